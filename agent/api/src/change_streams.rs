@@ -19,16 +19,16 @@ use crate::{Call, Error, HttpTransport};
 /// The agent's limit on the queries of one stream.
 const QUERIES_MAX: usize = 64;
 
-/// The longest query string of a stream. Reverse proxies commonly accept request lines of 8 KiB.
+/// The maximum length of a stream's query string, in bytes. Reverse proxies commonly accept request lines of 8 KiB.
 const QUERY_BYTES_MAX: usize = 7_000;
 
 /// The limit on concurrent requests for results.
 const FETCHES_MAX: usize = 8;
 
-/// How long new queries are collected before their stream is reopened.
+/// The delay before a stream is reopened, so that several new queries can be added at once.
 const REOPEN_DELAY: Duration = Duration::from_millis(100);
 
-/// The delay after a stream fails, before its queries send ordinary requests that reveal the cause.
+/// The delay after a stream fails. Its queries then send ordinary requests, which reveal the cause of the failure.
 const FAILURE_DELAY: Duration = Duration::from_secs(1);
 
 /// The idle timeout, after which a stream without events counts as dead. The agent sends a keepalive every 25 seconds.
@@ -37,7 +37,7 @@ const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The `/v1/stream` connections to one agent, which blocking queries share. See [`crate::Request::watch_over`].
 pub struct ChangeStreams {
     transport: HttpTransport,
-    /// Set once the agent turns out to have no `/v1/stream`, like Consul.
+    /// Whether the agent was found not to support `/v1/stream`. Consul does not support it.
     is_unsupported: AtomicBool,
     /// The queries of each stream. A stream ends when its last subscription is dropped.
     streams: Mutex<Vec<Weak<watch::Sender<StreamQueries>>>>,
@@ -83,8 +83,8 @@ impl ChangeStreams {
         })
     }
 
-    /// Waits until the result of `call` may have changed since `index`, for at most `wait`. Returns false at once if
-    /// the call cannot be streamed. `subscription` keeps the query in its stream between calls.
+    /// Waits up to `wait` for a signal that the result of `call` may have changed since `index`. Returns false at once
+    /// if the call cannot be streamed. `subscription` keeps the query in its stream between calls.
     pub(crate) async fn wait_for_change(
         self: &Arc<Self>,
         subscription: &mut Option<Subscription>,
@@ -142,7 +142,7 @@ impl ChangeStreams {
         Some(Subscription { id, members, index: rx })
     }
 
-    /// Keeps one stream open for its current members, until the last subscription is dropped.
+    /// Keeps one stream open for the queries that currently share it, until the last subscription is dropped.
     async fn keep_stream_open(
         self: Arc<Self>,
         tx: Weak<watch::Sender<StreamQueries>>,
@@ -173,7 +173,8 @@ impl ChangeStreams {
         }
     }
 
-    /// Publishes indexes until the stream ends. Returns whether the agent responded with a stream.
+    /// Opens a stream and passes each index to its query, until the stream ends. Returns whether the agent responded
+    /// with a stream.
     async fn stream(&self, members: &StreamQueries) -> Result<bool, Error> {
         let silent = |_| Error::Transport("timed out waiting for an event".to_owned());
         let call = members.values().fold(Call::get("/v1/stream"), |call, member| call.with("q", &member.query));
@@ -191,7 +192,8 @@ impl ChangeStreams {
     }
 }
 
-/// Returns the `q` parameter for a call. The path in that parameter is not escaped, so some paths cannot be expressed.
+/// Encodes a call as a `q` parameter. The path in that parameter is not escaped, so the result is `None` for a path
+/// that contains `?` or a control character.
 fn stream_query(call: &Call) -> Option<String> {
     let path = unescape_path(&call.path)?;
     let is_plain = !path.contains(|letter: char| letter == '?' || letter.is_control());

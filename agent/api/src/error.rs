@@ -44,7 +44,8 @@ impl Error {
         if let Error::Status { status, .. } = self { Some(*status) } else { None }
     }
 
-    /// Whether the request names a datacenter that the servers do not know, as opposed to one that is unreachable.
+    /// Whether the request failed because its datacenter is unknown to the servers. Returns false for a known
+    /// datacenter that is unreachable.
     pub fn is_unknown_datacenter(&self) -> bool {
         matches!(self, Error::Status { message, .. } if message.ends_with("No path to datacenter"))
     }

@@ -21,10 +21,10 @@ const SEMAPHORE_FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;
 /// The wait time of blocking queries.
 const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(15);
 
-/// The delay before retrying a free lock that could not be acquired, as during a lock delay.
+/// The retry delay when a lock is free but cannot be acquired, for example during a lock delay.
 const ACQUIRE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// How long the session outlives its last renewal.
+/// The session's TTL: the time from its last renewal until it expires.
 const SESSION_TTL: Duration = Duration::from_secs(15);
 
 /// How often the session is renewed.
@@ -68,7 +68,7 @@ enum Attempt {
     Acquired,
     /// The lock is taken. Another attempt can succeed only after the lock's keys change.
     Contended,
-    /// The lock looked free but could not be acquired. It may become available without any change to its keys.
+    /// The lock had no holder, but acquiring it failed. A later attempt may succeed even if the keys do not change.
     Delayed,
 }
 
@@ -103,7 +103,7 @@ impl Lock {
     pub async fn keep_alive(&self) {
         loop {
             tokio::time::sleep(RENEW_INTERVAL).await;
-            // After an error, the next renewal is still within the TTL.
+            // An error can be ignored, because the next renewal still comes before the TTL expires.
             if let Ok(None) = self.client.sessions().renew(&self.session).await {
                 return;
             }
@@ -140,12 +140,13 @@ impl Lock {
         }
     }
 
-    /// Stops contending and ends the session. Releases a lock that was granted at the last moment.
+    /// Gives up acquiring the lock and ends the session. Also releases the lock, in case it has just been acquired.
     ///
     /// # Errors
     /// A request failed. The session then expires by its TTL.
     pub async fn abandon(&self) -> Result<(), LockError> {
-        // A semaphore ignores holders without a contender key.
+        // For a semaphore, ending the session is enough: it deletes the contender key, and a holder without that key is
+        // ignored.
         if self.limit == 1 { self.release().await } else { self.end_session().await }
     }
 
@@ -297,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_with_other_flags_is_rejected() {
+    fn a_key_whose_flags_do_not_match_the_lock_type_is_rejected() {
         let cases = [
             (1, LOCK_FLAGS, Ok(true)),
             (1, SEMAPHORE_FLAGS, Err("Existing key does not match lock use".to_owned())),

@@ -7,7 +7,7 @@ use agent_runtime::env::BoxFuture;
 
 use crate::{BlockingQuery, Call, ChangeStreams, Client, Error, RawResponse};
 
-/// How long a server may take to catch up with a change that a stream has signaled.
+/// How long a fetch waits for the server to catch up after a stream has signaled a change.
 const CATCH_UP_WAIT: Duration = Duration::from_secs(1);
 
 type Decoder<T> = Arc<dyn Fn(RawResponse) -> Result<T, Error> + Send + Sync>;
@@ -100,7 +100,7 @@ impl<T> Request<T> {
             let shared = Arc::clone(&shared);
             Box::pin(async move {
                 let (request, call, streams, subscription) = &*shared;
-                // The subscription is dropped on failure, because one rejected query ends the stream for all queries.
+                // Drop the subscription on failure, because one rejected query would end the stream for all queries.
                 let mut slot = subscription.lock().await;
                 let mut subscription = slot.take();
                 let started = tokio::time::Instant::now();

@@ -4,7 +4,7 @@ pub use agent_core::fleet::blob::BlobRef;
 pub use agent_core::fleet::desired::{Revision, RevisionHeader, RevisionId};
 use serde::{Deserialize, Serialize};
 
-/// The status with which `PUT /v1/fleet/revision` returns a list of [`MissingBlob`].
+/// The HTTP status of a `PUT /v1/fleet/revision` response whose body is a list of [`MissingBlob`].
 pub const BLOBS_MISSING: u16 = 412;
 
 /// The maximum size of the content in one upload request, in bytes.
@@ -47,7 +47,7 @@ impl RevisionRequest {
     }
 }
 
-/// A blob that the hub lacks, entirely or in part.
+/// A blob that has not been uploaded to the hub, or was uploaded only in part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct MissingBlob {

@@ -40,7 +40,7 @@ impl<'a> From<&'a RolloutRequest> for PolicyText<'a> {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RolloutStatus {
-    /// The revision of every site that is not part of an active rollout.
+    /// The stable revision, which applies to every site outside an active rollout.
     pub stable: RevisionId,
     /// The latest rollout.
     pub rollout: Option<RolloutView>,

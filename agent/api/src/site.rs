@@ -43,7 +43,7 @@ pub struct SiteView {
     pub name: String,
     /// The status.
     pub status: SiteStatus,
-    /// Since when the site has been online or offline.
+    /// When the site last went online or offline.
     pub since: Option<String>,
     /// The labels.
     pub labels: Labels,
@@ -63,7 +63,7 @@ pub struct SiteView {
     pub health: Health,
     /// The revision that the site should run; `None` if the hub has no desired state.
     pub desired_revision: Option<RevisionId>,
-    /// Whether the site has yet to report that it applied the desired revision.
+    /// Whether the hub is still waiting for the site to report the desired revision as applied.
     pub behind: bool,
     /// The last report; `None` if the site has sent none.
     pub report: Option<ReportView>,
@@ -73,14 +73,15 @@ pub struct SiteView {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ReportView {
-    /// When the hub received the report. A site reports only changes, so an old report of an online site is current.
+    /// When the hub received the report. A site reports only changes, so an old report is still accurate while the site
+    /// is online.
     pub received: String,
     /// The time since the hub received the report.
     pub age_seconds: u64,
     /// The revision that the site has applied; 0 for none.
     pub applied_revision: RevisionId,
-    /// Whether every live node runs the applied revision, and the report includes the first results of that revision's
-    /// checks.
+    /// Whether the site has converged: every live node runs the applied revision, and the report includes the first
+    /// results of the revision's checks.
     pub converged: bool,
     /// The desired revision, if the site has rejected it.
     pub rejected: Option<RejectedRevision>,
@@ -88,8 +89,8 @@ pub struct ReportView {
     pub checks_critical: u32,
     /// The number of services, including those that are not listed.
     pub service_count: u32,
-    /// The services, those with failing instances first. `/v1/sites` omits healthy services that the request does not
-    /// name.
+    /// The services, sorted so that those with failing instances come first. `/v1/sites` lists a healthy service only
+    /// if the request names it.
     pub services: Vec<ServiceHealth>,
     /// The number of problems, including those that are not listed.
     pub problem_count: u32,
@@ -144,8 +145,8 @@ pub struct CauseView {
     pub sites: Vec<String>,
     /// When the first of the sites reported the failure.
     pub since: String,
-    /// The revision that most often directly preceded the failure at the affected sites; `None` if the failure did not
-    /// start right after a revision.
+    /// The revision that was applied just before the failure began. If it differs between sites, this is the most
+    /// common one. `None` if the failure did not start right after a revision.
     pub since_revision: Option<RevisionId>,
     /// The check output or error message at one of the sites.
     pub detail: String,
@@ -193,9 +194,9 @@ pub struct InvitationView {
     pub kind: String,
     /// The expiry time.
     pub expires: String,
-    /// How often the invitation may be used.
+    /// The maximum number of uses.
     pub uses: u32,
-    /// How often the invitation has been used.
+    /// The number of uses so far.
     pub used: u32,
     /// The pattern for site names.
     pub names: String,

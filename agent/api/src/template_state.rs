@@ -37,11 +37,12 @@ pub struct TemplateState {
     pub data_error: Option<DataError>,
     /// Why the last rendering or the last command failed; empty if both succeeded.
     pub error: String,
-    /// Why the last command failed. Renderings that change nothing keep this error; only a successful retry clears it.
+    /// Why the last command failed. Only a successful retry clears this error; a rendering that changes nothing does
+    /// not.
     #[serde(skip)]
     pub command_error: String,
-    /// Whether the current runner has finished an attempt, successful or not, to write the file and run the template's
-    /// command.
+    /// Whether the current runner has finished an attempt to write the file and run the template's command. A failed
+    /// attempt also counts.
     #[serde(skip)]
     pub has_result: bool,
 }
@@ -56,8 +57,9 @@ impl TemplateState {
         }
     }
 
-    /// The error that a site reports to its hub. Errors from an outage are omitted. No revision causes an outage, and
-    /// such an error lasts until the next retry, so it would fail a rollout just after the site has recovered.
+    /// Returns the error that a site reports to its hub. Omits errors caused by an outage, which is never a revision's
+    /// fault. Such an error lasts until the next retry, so it could fail a rollout after the site has already
+    /// recovered.
     pub fn site_problem(&self) -> Option<&str> {
         let denial = self.data_error.as_ref().filter(|data| data.fault == DataFault::Denied);
         Some(self.error.as_str()).filter(|error| !error.is_empty()).or(denial.map(|data| data.message.as_str()))
@@ -82,8 +84,8 @@ impl TemplateStates {
         self.states.send_replace(states);
     }
 
-    /// Starts a run of the templates with these sources and destinations. A template keeps its error until it succeeds,
-    /// because a runner restarts after a fatal error.
+    /// Starts a run of the templates with these sources and destinations. Each template keeps its previous error until
+    /// it succeeds, so that a fatal error stays visible when the runner restarts.
     pub fn begin(&self, templates: impl Iterator<Item = (String, String)>) {
         self.states.send_modify(|states| {
             let state = |(source, destination): (String, String)| {
@@ -115,8 +117,8 @@ impl TemplateStates {
         });
     }
 
-    /// Records the error that stopped a runner, for each template that has no result. If every template has a result
-    /// and none has an error, records the error for the first template.
+    /// Records the error that stopped a runner on each template that has no result yet. If all templates have already
+    /// succeeded, records the error on the first template.
     pub fn stopped(&self, reason: &str) {
         self.states.send_modify(|states| {
             let is_unexplained = states.iter().all(|state| state.has_result && state.error.is_empty());
@@ -128,7 +130,7 @@ impl TemplateStates {
         });
     }
 
-    /// Makes the runner leave all files as they are from now on. Its child process keeps running.
+    /// Stops the runner from changing any more files. Its child process keeps running.
     pub fn freeze(&self) {
         self.is_frozen.store(true, Ordering::SeqCst);
     }
@@ -159,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_site_reports_permission_errors_but_not_outage_errors() {
+    fn permission_errors_count_as_site_problems_but_outages_do_not() {
         for (fault, expected) in
             [(DataFault::Denied, Some("cause")), (DataFault::Unavailable, None), (DataFault::Vault, None)]
         {

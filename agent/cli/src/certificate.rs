@@ -16,7 +16,7 @@ use super::options::RequestScope;
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// How far certificates are backdated, because the clocks of small hosts are sometimes slow.
+/// How far certificates are backdated, because the clocks of small hosts are sometimes behind.
 const BACKDATE_MS: u64 = 60 * 60 * 1000;
 
 /// The `tls` subcommands.

@@ -18,8 +18,8 @@ use super::progress::Progress;
 /// How much of an uploaded file is read at a time.
 const UPLOAD_CHUNK_BYTES: usize = 256 << 10;
 
-/// A flag that records whether a command's latest request could connect, which decides the hint printed after a
-/// failure. Clones share the flag.
+/// A flag that records whether the command's latest request failed to connect. The flag selects the hint that is
+/// printed after a failure. Clones share the flag.
 #[derive(Clone, Default)]
 pub struct Reachability(Arc<AtomicBool>);
 

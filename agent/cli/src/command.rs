@@ -51,7 +51,7 @@ pub const GROUP_DEFAULTS: Command =
     Command { arguments: "<subcommand> [options] [args]", http: RequestScope::No, ..COMMAND_DEFAULTS };
 
 impl Command {
-    /// Whether flags may follow positional arguments, which Consul's commands do not allow.
+    /// Whether this command accepts flags after positional arguments. Consul's commands do not.
     pub fn takes_flags_anywhere(&self) -> bool {
         ["plugin ", "docs ", "site ", "invite ", "fleet ", "rollout "].iter().any(|group| self.name.starts_with(group))
     }
@@ -117,7 +117,7 @@ impl Invocation<'_> {
         self.data(terminal::escape_text(&String::from_utf8_lossy(bytes)).as_bytes());
     }
 
-    /// Writes bytes to standard output unchanged, such as a value that the user has requested.
+    /// Writes bytes to standard output without escaping. Use it for data such as a value that the user requested.
     pub fn data(&mut self, bytes: &[u8]) {
         // A closed pipe, as in `| head`, does not fail the command.
         let _ = self.out.write_all(bytes);

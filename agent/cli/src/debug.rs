@@ -125,7 +125,7 @@ async fn record_logs_and_metrics(
             sleep_until(next).await;
             let path = "/v1/agent/metrics";
             let answer = client.api().request(Call::get(path), RawResponse::ok).await.map_err(String::from);
-            // Record errors too: a busy or unreachable agent is useful for troubleshooting.
+            // Record errors too, because knowing that the agent was busy or unreachable helps with troubleshooting.
             let found = answer.map_or_else(String::into_bytes, |answer| answer.body.to_vec());
             files.push((format!("{}/metrics.json", SystemClock.wall_ms() / 1_000), found));
             next += interval;

@@ -13,7 +13,7 @@ use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
 /// The exit code when the checks could not run.
 const EXIT_UNKNOWN: u8 = 3;
 
-/// The request timeout. It covers the agent's probes and the agent's wait for a server to resolve the token.
+/// The request timeout. It allows time for the agent's probes, and for a server to resolve the token.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The rows of the command table.
@@ -109,7 +109,8 @@ fn format_report(Report { node, problems, skipped }: &Report) -> String {
         1 => format!("Found 1 problem on {node}."),
         count => format!("Found {count} problems on {node}."),
     });
-    // Messages quote member names and plugin errors, which must not be able to control the terminal.
+    // Remove control characters, because messages quote member names and plugin errors that could otherwise control the
+    // terminal.
     lines.iter().map(|line| line.replace(char::is_control, " ")).collect::<Vec<_>>().join("\n")
 }
 

@@ -154,7 +154,8 @@ fn revoke(run: &mut Invocation) -> Result<(), Failure> {
     let revoked = client.execute(call);
     revoked.map_err(|error| Failure::new(format!("Error revoking: {error}")))?;
     run.line(&format!("Certificate renewal is blocked for {node}"));
-    // An unknown node is still revoked: a node that was lost long ago is no longer in the catalog.
+    // Revoke the node even if the catalog does not list it, because a node that was lost long ago has been removed from
+    // the catalog.
     let known = client.json(Call::new("GET", format!("/v1/catalog/node/{}", escape_path(&node))));
     if known.is_ok_and(|known| known.is_null()) {
         run.eprint_line(&format!(

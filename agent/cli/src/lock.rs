@@ -116,7 +116,8 @@ fn missing_arguments_error() -> Failure {
     Failure::new("Key prefix and child command must be specified")
 }
 
-/// Acquires the lock, runs the child, and releases the lock. Returns whether the child failed on its own.
+/// Acquires the lock, runs the child, and releases the lock. Returns whether the child failed. Termination by this
+/// command does not count as a failure.
 async fn hold_and_run(run: &mut Invocation<'_>, client: &Client, wish: &LockOptions) -> Result<bool, Failure> {
     let mut signals = Signals::listen()?;
     let opened = signals.until_shutdown(Lock::open(client.api(), &wish.prefix, wish.limit, &wish.name)).await;
@@ -179,7 +180,7 @@ async fn run_child(run: &mut Invocation<'_>, keys: &Lock, signals: &mut Signals,
     command.env("CONSUL_LOCK_HELD", "true").kill_on_drop(true);
     command.stdin(if wish.pass_stdin { Stdio::inherit() } else { Stdio::null() });
     process_tree::configure_process_group(&mut command);
-    // If no shell is available, the guard process cannot start, so the child keeps running if `lock` is killed.
+    // Without a shell, the guard cannot start. The child then runs unguarded, and survives if `lock` is killed.
     let mut guard = Guard::start(&mut command).ok();
     let mut child = match command.spawn() {
         Ok(child) => child,
@@ -226,8 +227,8 @@ async fn run_child(run: &mut Invocation<'_>, keys: &Lock, signals: &mut Signals,
     has_ended && error.is_some()
 }
 
-/// Sends `signal` to the child and its descendants, and kills them after the grace period so that they do not overlap
-/// with the next lock holder. Signals received in the meantime are forwarded.
+/// Sends `signal` to the child and its descendants. Kills them after the grace period, so that they cannot run at the
+/// same time as the next lock holder. Forwards any signals received in the meantime.
 async fn terminate_child(child: &mut Child, signals: &mut Signals, signal: Signal) -> io::Result<ExitStatus> {
     let Some(mut tree) = ProcessTree::of(child) else { return child.wait().await };
     tree.signal(signal);

@@ -1,4 +1,4 @@
-//! Stops the child of a `lock` process that is itself killed, by `kill -9` or the OOM killer.
+//! Stops the child of `lock` if the `lock` process is killed, for example by `kill -9` or the OOM killer.
 //!
 //! A shell waits for end of file on a pipe that only this process holds open. The child starts in the shell's process
 //! group, so it never runs unguarded.
@@ -27,7 +27,8 @@ kill -KILL $program";
 pub struct Guard(Child);
 
 impl Guard {
-    /// Spawns the guard, and configures `program`, which is not yet spawned, to join the guard's process group.
+    /// Spawns the guard, and configures `program` to join the guard's process group. The caller spawns `program`
+    /// afterward.
     ///
     /// # Errors
     /// The shell cannot be started.

@@ -109,8 +109,8 @@ fn member_row(member: &Value) -> Vec<String> {
     ]
 }
 
-/// Returns a table row with the member's lictor version. The default table has no such column: it keeps Consul's
-/// columns, in which `Build` is the API version.
+/// Returns a table row with the member's lictor version. The default table omits that version to match Consul's
+/// columns; its `Build` column shows the API version.
 fn version_row(member: &Value) -> Vec<String> {
     let version = Some(member_tag(member, "lictor")).filter(|version| !version.is_empty());
     vec![

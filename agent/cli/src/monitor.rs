@@ -43,12 +43,12 @@ pub(crate) fn monitor(run: &mut Invocation, path: &str) -> Result<(), Failure> {
     client.wait_for(print_log(run, &client, call))
 }
 
-/// Prints the log until a shutdown signal arrives or the agent closes the stream, which is a failure.
+/// Prints the log until a shutdown signal arrives. Fails if the agent closes the stream first.
 async fn print_log(run: &mut Invocation<'_>, client: &Client, call: Call) -> Result<(), Failure> {
     let mut signals = Signals::listen()?;
     let (out, mut pending) = (&mut run.out, Vec::new());
     let printing = client.stream(call, |bytes| {
-        // A chunk may end within a character.
+        // Buffer the bytes, because a chunk may end in the middle of a UTF-8 character.
         pending.extend_from_slice(bytes);
         let incomplete = pending.utf8_chunks().last().map_or(0, |chunk| chunk.invalid().len());
         let lines: Vec<u8> = pending.drain(..pending.len() - incomplete).collect();

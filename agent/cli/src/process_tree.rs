@@ -25,7 +25,7 @@ pub fn in_foreground() -> bool {
 pub enum ProcessTree {
     /// A process group, identified by its leader: the child or its guard.
     Group(Pid),
-    /// The child and the descendants found so far. Misses a descendant whose parent exited before it was found.
+    /// The child and the descendants found so far. A descendant is missed if its parent exits before the search.
     Descendants(Vec<Pid>),
 }
 
@@ -52,7 +52,8 @@ impl ProcessTree {
         }
     }
 
-    /// Whether all processes have exited. Call it after the child itself has exited. Ignores zombies and the guard.
+    /// Whether all processes have exited, not counting zombies and the guard. Call this method only after the child has
+    /// exited.
     pub fn has_ended(&self) -> bool {
         match self {
             ProcessTree::Group(leader) => {

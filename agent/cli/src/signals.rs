@@ -9,7 +9,7 @@ use tokio::signal::unix::{self, SignalKind};
 use super::command::Failure;
 use super::process_tree::ProcessTree;
 
-/// Signals that terminate a process by default, but that Go's runtime, and therefore Consul, ignores.
+/// The signals that Consul ignores because Go's runtime does. By default, they would terminate the process.
 const IGNORED_SIGNALS: [SignalKind; 4] =
     [SignalKind::alarm(), SignalKind::io(), SignalKind::user_defined1(), SignalKind::user_defined2()];
 

@@ -123,15 +123,15 @@ impl SignalRequests {
             return Control::Stop;
         }
         let is_kill = Some(signal) == settings.kill_signal;
-        // A stop signal cancels a reload, however the old child process reacts to the signal.
+        // A stop signal cancels a pending reload, regardless of how the old child process handles the signal.
         if is_kill || self.reload.load(Ordering::SeqCst) && STOP_SIGNALS.contains(&signal) {
             self.stop.store(true, Ordering::SeqCst);
         }
         if is_kill { Control::Stop } else { Control::Signal(signal) }
     }
 
-    /// Whether the configuration is reloaded and a new session starts. A stop signal cancels the reload, whether it
-    /// arrived before or after the reload signal.
+    /// Whether to reload the configuration and start a new session. A stop signal cancels the reload, even if it
+    /// arrived before the reload signal.
     fn reloads(&self) -> bool {
         self.reload.load(Ordering::SeqCst) && !self.stop.load(Ordering::SeqCst)
     }
@@ -188,7 +188,7 @@ async fn run_with_signals(
                 (runner.report)(Level::Error, &format!("reload failed, keeping the current configuration: {reason}"));
                 continue;
             }
-            // The receiver outlives this future.
+            // The send cannot fail, because the receiver outlives this future.
             let _ = controls.send(intent.record(signal, settings)).await;
         }
         std::future::pending().await

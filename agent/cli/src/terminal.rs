@@ -1,12 +1,12 @@
-//! Escapes the characters with which names from other hosts could control the operator's terminal.
+//! Escapes control characters, so that names from other hosts cannot control the operator's terminal.
 
 /// Whether a character controls a terminal, or reorders the text that follows it.
 fn is_unsafe(character: char) -> bool {
     character.is_control() || matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Escapes unsafe characters, except where `is_kept` accepts the remaining text. The escapes use JSON's syntax, so a
-/// JSON document keeps its meaning.
+/// Escapes unsafe characters. A character is left unchanged if `is_kept` returns true for the text that starts at it.
+/// The escapes use JSON's syntax, so a JSON document keeps its meaning.
 fn escape(text: &str, is_kept: impl Fn(&str) -> bool) -> String {
     let mut escaped = String::with_capacity(text.len());
     for (at, character) in text.char_indices() {

@@ -127,7 +127,7 @@ async fn run_watch(
     greeted?;
     let kind = run.flags.last("type").unwrap_or_default().to_owned();
     let mut progress = WatchState::default();
-    // Printing once does not need a stream.
+    // Without a handler, the result is printed only once, so no stream is needed.
     let mut source = ResultSource::new(client, plan, !script.args.is_empty() && plan.supports_streaming());
     loop {
         let Ok(answer) = signals.until_shutdown(source.next(progress.index())).await else { return Ok(()) };
@@ -171,7 +171,7 @@ struct ResultSource<'a> {
     is_unable: bool,
     events: Option<Events>,
     query: BlockingQuery<Value>,
-    /// The current entries by key, for a prefix watch, whose stream sends only changes.
+    /// The current entries of a prefix watch, by key. They are stored here because the stream sends only changes.
     entries: BTreeMap<String, Value>,
 }
 

@@ -24,15 +24,16 @@ pub trait Catalog: Send + Sync {
     /// The number of known cluster members.
     fn members(&self) -> usize;
 
-    /// Announces this agent to the servers, which may be new and know no members. Only client agents need to do so.
+    /// Announces this agent to the servers, because newly started servers may not know any members. Only client agents
+    /// need this.
     fn introduce(&self) {}
 
-    /// Resolves when a server is available that may not have received this agent's writes, or immediately if such a
-    /// server is already available. `seen` holds state between calls, and starts at zero.
+    /// Waits for a server that may have missed this agent's writes. Resolves immediately if such a server is already
+    /// available. `seen` holds state between calls, and starts at zero.
     fn servers_changed<'a>(&'a self, seen: &'a mut u64) -> BoxFuture<'a, ()>;
 }
 
-/// Converts the outcome of a write that ACLs did not deny to a result for anti-entropy.
+/// Converts the outcome of a write to a result for anti-entropy. ACL denials must be handled before this call.
 pub fn sync_result(outcome: Result<Reply, WriteError>) -> SyncResult {
     match outcome {
         Ok(Reply::Refused(refusal)) => SyncResult::Failed(refusal.to_string()),

@@ -21,20 +21,21 @@ const AGENT_STATUS_PATH_PREFIXES: [&str; 2] = ["/v1/agent/", "/v1/status/"];
 /// Paths that free memory by removing records. `DELETE` requests are treated the same way.
 const MEMORY_FREEING_PATHS: [&str; 2] = ["/v1/catalog/deregister", "/v1/session/destroy/"];
 
-/// The memory limit divided by this number is the budget for incomplete request bodies (25% of the limit).
+/// Incomplete request bodies may use 25% of the memory limit. This is the divisor for that share.
 const BODY_BUDGET_DIVISOR: u64 = 4;
 
-/// The memory limit divided by this number is the amount of input that triggers an immediate memory measurement (6.25%
-/// of the limit).
+/// Memory is measured immediately once the bytes received reach 6.25% of the memory limit. This is the divisor for that
+/// threshold.
 const UNMEASURED_INPUT_DIVISOR: u64 = 16;
 
 /// The timeout for receiving a request body. The body occupies part of the shared budget while it arrives.
 pub const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The total memory, in bytes, for the bodies of requests whose token is not known to have a write permission.
+/// The memory budget for unverified request bodies, in bytes. A body is unverified unless its token is known to have a
+/// write permission.
 const UNVERIFIED_BODY_BYTES_MAX: u32 = 8 << 20;
 
-/// How long a request body whose token is not known to have a write permission waits for memory.
+/// How long an unverified request body waits for capacity in its memory budget.
 const UNVERIFIED_BODY_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The load shedding state, shared by all listeners.
@@ -78,7 +79,7 @@ impl LoadShedding {
         LoadShedding { limited: Some(limited), ..LoadShedding::default() }
     }
 
-    /// Counts received bytes toward an early memory measurement.
+    /// Counts received bytes. Reaching the threshold triggers an early memory measurement.
     pub fn record_input(&self, bytes: u64) {
         let Some(limited) = &self.limited else { return };
         let unseen_bytes = limited.unseen_bytes.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes);
@@ -119,7 +120,8 @@ impl LoadShedding {
         if is_essential(request) { Ok(()) } else { self.admit_nonessential() }
     }
 
-    /// Admits work that neither frees memory nor concerns the agent itself.
+    /// Checks whether the current level allows nonessential work. Work is essential if it frees memory or concerns the
+    /// agent itself.
     ///
     /// # Errors
     /// As [`LoadShedding::admit`].
@@ -146,7 +148,7 @@ impl LoadShedding {
     /// Reserves memory for a body whose token is not known to have a write permission.
     ///
     /// # Errors
-    /// 429: other bodies with such tokens have exhausted the budget.
+    /// 429: other unverified bodies have exhausted the budget.
     pub async fn reserve_unverified(&self, bytes: u64) -> Result<SemaphorePermit<'_>, ApiError> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(UNVERIFIED_BODY_BYTES_MAX);
         let permit = tokio::time::timeout(UNVERIFIED_BODY_WAIT_TIMEOUT, self.unverified.acquire_many(bytes)).await;

@@ -136,8 +136,8 @@ pub async fn store_peer_info(server: Server<'_>, name: &str, info: PeerInfo) -> 
     Ok(())
 }
 
-/// Returns the stored peering, or a new peering, with an ID and the new metadata. Also returns the index for the
-/// check-and-set.
+/// Returns the stored peering, or creates one if none exists. The result has an ID and the new metadata. Also returns
+/// the index for the check-and-set.
 fn stored_or_new_peering(server: Server<'_>, name: &str, meta: Meta) -> (Content<Peer>, Index) {
     let (mut content, index) = match server.read(|state| state.peer(name)) {
         Some(stored) => (stored.content, stored.modify_index),
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reconnecting_peer_writes_only_changes_and_cannot_claim_a_used_trust_domain() {
+    async fn peer_info_is_stored_only_if_changed_and_its_trust_domain_is_unused() {
         let test = TestServer::start().await;
         let server = test.server();
         let east = create_token_handshake(server, "east").await;

@@ -102,9 +102,9 @@ enum ReplicatedData {
 struct Progress {
     /// The source datacenter's index up to which everything is replicated.
     index: u64,
-    /// The node IDs of the source datacenter's servers when that datacenter returned `index`.
+    /// The node IDs that the source datacenter's servers had when `index` was received.
     servers: BTreeSet<Arc<str>>,
-    /// Since when the replica may be behind; `None` while it is known to be up to date.
+    /// The time when the replica may have started to fall behind; `None` while it is known to be up to date.
     behind_since: Option<Instant>,
     /// Whether ACLs have hidden keys since the last full comparison.
     filtered: bool,
@@ -133,7 +133,7 @@ pub struct ProgressView {
     pub index: u64,
     /// How long the replica may have been behind; zero while it is up to date.
     pub behind_ms: u64,
-    /// Whether the source has keys that the replication token may not read, and that are therefore not replicated.
+    /// Whether some keys of the source are not replicated because the replication token cannot read them.
     #[serde(rename = "FilteredByACLs")]
     pub filtered: bool,
     /// The last error; empty while replication works.
@@ -310,8 +310,7 @@ impl ReplicationTask {
     fn record_failure(&self, error: String, now_ms: UnixMs) {
         let mut progress = self.progress();
         progress.failures += 1;
-        // Do not warn at the first failure: a WAN connection that is opening or has just closed is available again
-        // soon.
+        // Do not warn at the first failure. The WAN connection may still be opening, or may be about to reconnect.
         if progress.failures == FAILURES_BEFORE_WARNING {
             let (datacenter, path) = (self.what.datacenter(), self.what.call().path);
             tracing::warn!(%datacenter, %path, %error, "replication from another datacenter is failing");

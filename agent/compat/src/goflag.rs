@@ -156,7 +156,7 @@ impl ParsedFlags {
 /// Parses `args`, which excludes the executable and command names, with the flag table.
 ///
 /// # Errors
-/// The first error from the left.
+/// Returns the error of the first invalid argument.
 pub fn parse(specs: &[FlagSpec], args: &[String]) -> Result<ParsedFlags, FlagError> {
     parse_arguments(specs, args, false)
 }

@@ -33,9 +33,11 @@ pub enum DecodeError {
 
 /// Decodes `bytes` and strips the byte order mark.
 ///
-/// UTF-16 without a byte order mark is detected by the zero byte in its first character: every supported format starts
-/// with an ASCII character and contains no NUL characters. If lines end in a bare carriage return, each carriage return
-/// is converted to a newline, because only a newline ends a comment.
+/// UTF-16 without a byte order mark is detected by the zero byte in its first character. This works because every
+/// supported format starts with an ASCII character and contains no NUL characters.
+///
+/// If lines end in a bare carriage return, each carriage return is converted to a newline, because only a newline ends
+/// a comment.
 ///
 /// # Errors
 /// The bytes are in another encoding, or are corrupt.

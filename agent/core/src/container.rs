@@ -184,8 +184,8 @@ impl Container {
         Some(service)
     }
 
-    /// Returns a port's attributes from labels and environment variables, keyed without the `SERVICE_` prefix, and
-    /// whether the service name is specific to that port.
+    /// Returns a port's attributes from labels and environment variables, keyed without the `SERVICE_` prefix. The flag
+    /// is true if the service name was set specifically for that port.
     fn port_attributes(&self, port: &str) -> (BTreeMap<String, String>, bool) {
         let env = self.config.env.iter().flatten().filter_map(|pair| pair.split_once('='));
         // An application may have its own variables with this prefix, such as SERVICE_PASSWORD.

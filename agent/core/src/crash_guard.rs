@@ -19,7 +19,7 @@ const CRASHES_BEFORE_QUARANTINE: u32 = 2;
 const QUARANTINE_MIN: Duration = Duration::from_secs(10 * 60);
 const QUARANTINE_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// How long a crash is remembered after the end of any quarantine that the crash has caused.
+/// How long a crash stays in the record. If the crash caused a quarantine, this period starts when the quarantine ends.
 const CRASH_MEMORY_DURATION: Duration = Duration::from_secs(3600);
 
 /// The maximum number of subjects whose crashes are counted.
@@ -91,7 +91,8 @@ impl CrashRecord {
         self.suspects.get(&subject).copied().filter(|suspicion| now < suspicion.quarantine_end())
     }
 
-    /// Returns the time until which an agent that started at `now`, after a crash, must record the running subjects.
+    /// Returns when the agent can stop recording which subjects are running. `now` is the time of its restart after a
+    /// crash.
     pub fn probation_end(&self, now: Duration) -> Duration {
         self.suspects.values().map(CrashHistory::forgotten_at).fold(now + CRASH_MEMORY_DURATION, Duration::max)
     }

@@ -1,8 +1,8 @@
 //! How a server divides the free space of its disk between new data, deletions and the next Raft snapshot.
 //!
-//! The log shrinks only after a new snapshot has been written next to the previous snapshot. A server whose data fills
-//! the space for the new snapshot can never free any space, so the server rejects growth while that space is still
-//! available.
+//! The log shrinks only after a new snapshot has been written next to the previous snapshot. If data filled the space
+//! that the new snapshot needs, the server could never free any space. The server therefore rejects growth before that
+//! happens.
 
 use crate::state::growth::Growth;
 

@@ -11,7 +11,7 @@ pub struct HostAddress {
     pub address: IpAddr,
     /// Whether the default route uses the interface that has this address.
     pub default_route: bool,
-    /// Whether the address's interface reaches only this host's containers or VMs, as a container engine's bridge does.
+    /// Whether the interface reaches only this host's containers or VMs. A container engine's bridge is an example.
     pub only_guests: bool,
 }
 

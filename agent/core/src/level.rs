@@ -104,8 +104,8 @@ impl View {
         heard.map(|agent| agent.name.as_str()).chain(servers.map(|(_, name)| name.as_str())).collect()
     }
 
-    /// Returns the level to which the current level, `now`, can rise: the highest that is requested and that all agents
-    /// support. Returns `None` if the level cannot rise.
+    /// Returns the highest level that all agents support, capped at the highest level that a live agent requests.
+    /// Returns `None` if that level is not above the current level, `now`.
     pub fn next_level(&self, now: Level) -> Option<Level> {
         let wanted = self.agents.iter().filter(|agent| agent.is_alive).map(|agent| agent.wants).max()?;
         (now + 1..=wanted.min(LEVEL)).rev().find(|level| self.agents_below_level(*level).is_empty())
@@ -127,8 +127,8 @@ impl State {
 }
 
 /// Returns the command that raises the datacenter's feature level. The command has no effect if the level was written
-/// concurrently. It is the only command that is proposed before the datacenter has reached the level that the command
-/// needs. The leader proposes it according to [`View::next_level`].
+/// concurrently. Unlike every other command, it may be proposed before the datacenter has the level that it needs. The
+/// leader proposes it according to [`View::next_level`].
 pub fn raise_level_command(state: &State, level: Level) -> Command {
     let before = state.document(Collection::Setting, DOCUMENT_ID).value;
     let cas = before.as_ref().map_or(0, |before| before.modify_index);

@@ -40,7 +40,7 @@ const EXPORTS: (mesh::Kind, &str) = (mesh::Kind::ExportedServices, "default");
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Peer {
-    /// The local ID of the peering, a UUID that the token contains.
+    /// The local ID of the peering, a UUID. The peering token contains this ID.
     #[serde(rename = "ID")]
     pub id: String,
     /// The peer's ID for the peering.
@@ -194,7 +194,7 @@ impl Token {
     }
 }
 
-/// A peer name is not a DNS label.
+/// The error for a peer name that is not a DNS label.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{name:?} is not a valid peer name: use 1 to 63 lowercase letters, digits and hyphens, with no hyphen at either end"

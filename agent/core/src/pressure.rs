@@ -60,8 +60,8 @@ pub fn descriptors_for_clients(open_files_max: Option<u64>) -> u64 {
 /// The minimum memory limit. With a lower limit, even an idle agent would shed all load.
 pub const LIMIT_BYTES_MIN: u64 = 16 << 20;
 
-/// The largest default memory limit. An agent that may use more memory has no default limit, because enforcing a limit
-/// costs throughput.
+/// The cap on the default memory limit, in bytes. If the computed default is higher, the agent has no default limit,
+/// because enforcing a limit costs throughput.
 const SMALL_HOST_BYTES_MAX: u64 = 2 << 30;
 
 /// The memory that the kernel lets the agent use, in bytes.
@@ -77,7 +77,7 @@ pub struct HostMemory {
     pub commit_limit: Option<u64>,
 }
 
-/// The non-heap address space: the executable, thread stacks and running plugins.
+/// An estimate of the non-heap address space, in bytes: the executable, thread stacks and running plugins.
 const MAPPED_BYTES: u64 = 128 << 20;
 
 fn lowest_limit(limits: impl IntoIterator<Item = Option<u64>>) -> Option<u64> {
@@ -85,8 +85,7 @@ fn lowest_limit(limits: impl IntoIterator<Item = Option<u64>>) -> Option<u64> {
 }
 
 impl HostMemory {
-    /// Returns the memory limit to enforce. A `configured` limit that the kernel would not let the agent reach is
-    /// lowered.
+    /// Returns the memory limit to enforce. Lowers a `configured` limit that exceeds the memory that the kernel allows.
     #[must_use]
     pub fn limit(&self, configured: Option<u64>) -> Option<u64> {
         // The host's memory is shared with other processes and the page cache.

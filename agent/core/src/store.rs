@@ -96,7 +96,7 @@ impl Store {
 
     /// Advances the readiness.
     pub fn advance_readiness(&self, readiness: Readiness) {
-        // Avoids a write to memory that every request reads.
+        // Every request reads this field, so avoid writing it needlessly.
         if !self.is_ready() {
             self.readiness.fetch_max(readiness as u8, Ordering::AcqRel);
         }
@@ -130,8 +130,8 @@ impl Store {
         wake(due);
     }
 
-    /// Stores the state for readers, without the chunks of a staged restore, so that the writer can free each chunk as
-    /// it is decoded.
+    /// Stores the state for readers. The chunks of a staged restore are left out, so that the writer can free each
+    /// chunk as it is decoded.
     fn set(&self, state: State) {
         self.state.store(Arc::new(State { restoring: None, ..state }));
     }

@@ -90,7 +90,8 @@ pub struct Watches {
     next: Ticket,
     keys: BTreeMap<String, Tickets>,
     prefixes: BTreeMap<String, Tickets>,
-    /// The number of watched prefixes of each byte length. Only these lengths of a touched key are looked up.
+    /// The number of watched prefixes of each byte length. When a key is touched, only its prefixes of these lengths
+    /// are looked up.
     prefix_lengths: BTreeMap<usize, usize>,
     others: BTreeMap<Topic, Tickets>,
 }
@@ -159,7 +160,8 @@ impl Watches {
         self.keys.is_empty() && self.prefixes.is_empty() && self.others.is_empty()
     }
 
-    /// Adds to `due` the subscriptions to those prefixes of `key` that are at most `length_max` bytes long.
+    /// Finds the subscriptions that watch a prefix of `key`, and adds them to `due`. Prefixes longer than `length_max`
+    /// bytes are skipped.
     fn add_prefixes_of(&self, key: &str, length_max: usize, due: &mut Tickets) {
         for length in self.prefix_lengths.range(..=length_max).map(|(length, _)| *length) {
             if let Some(prefix) = key.get(..length) {

@@ -59,7 +59,8 @@ enum Entry {
 struct CachedAnswer {
     service: ServiceName,
     index: Index,
-    /// The Unix second in which the entry is valid. Set only for an empty answer, which contains the time.
+    /// The Unix time, in seconds, at which the entry is valid. Set only for an empty answer, which contains the current
+    /// time.
     second: Option<u32>,
     /// The header of the empty answer.
     head: [u8; HEADER_BYTES],

@@ -1,5 +1,5 @@
-//! Forwards catalog questions to the leader while this server's disk accepts no writes, because this server's state is
-//! then outdated.
+//! Forwards catalog questions to the leader while this server cannot write to its disk. The local state is outdated
+//! during that time.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

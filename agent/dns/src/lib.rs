@@ -14,7 +14,7 @@
 //! A client agent sends its [`policy`] with each question, and the server answers as the client would. Recursion always
 //! uses the recursors of the agent that received the query.
 //!
-//! A server that has not caught up returns SERVFAIL, because resolvers would cache NXDOMAIN. An answer leaves from the
+//! A server that has not caught up returns SERVFAIL, because resolvers would cache NXDOMAIN. An answer is sent from the
 //! address that was queried. Every buffer, connection and recursion is bounded.
 
 mod cache;
@@ -81,7 +81,7 @@ pub enum Source {
         /// The resolver that forwards to the leader while this server's state is outdated.
         leader: Option<Arc<LeaderDns>>,
     },
-    /// The servers, which answer using this agent's policy.
+    /// The datacenter's servers, which apply this agent's DNS policy to their answers.
     Servers(Arc<dyn ServerResolver>),
 }
 

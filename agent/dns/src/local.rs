@@ -1,7 +1,8 @@
 //! Answers service lookups on a client agent from its views, without a request to a server.
 //!
 //! The first lookup of a service is forwarded and starts a subscription. Lookups are also forwarded while the
-//! subscription is interrupted, and if an instance has a host name, because the answer may then need other records.
+//! subscription is interrupted. A service with an instance that has a host name is always forwarded, because its answer
+//! may need other records.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,8 +54,8 @@ impl ServersDns {
         })
     }
 
-    /// Answers from an outdated view during an outage, if the view is newer than the cached answer, whose age is
-    /// `cached_age`.
+    /// Answers from an outdated view during an outage, if the view is newer than the cached answer. `cached_age` is the
+    /// age of that answer.
     fn answer_outdated(&self, question: &DnsQuestion, cached_age: Duration) -> Option<DnsAnswer> {
         let Policy { config, recursion } = policy::decode(&question.head.policy).ok()?;
         let reading = self.views.peek(&self.key(&question.packet, &config)?)?;

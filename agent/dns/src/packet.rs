@@ -70,7 +70,7 @@ pub fn decode(bytes: &[u8]) -> Result<Request, PacketError> {
     if flags & OPCODE != 0 && flags & OPCODE != OPCODE_NOTIFY {
         return Err(PacketError::Reply(4));
     }
-    // Require exactly one question, and no more other records than a valid query has.
+    // Require exactly one question, and at most 1 answer, 1 authority and 2 additional records.
     if word(4) != 1 || word(6) > 1 || word(8) > 1 || word(10) > 2 {
         return Err(PacketError::Reply(1));
     }

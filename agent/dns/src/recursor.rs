@@ -135,8 +135,8 @@ impl Recursors {
         recursors
     }
 
-    /// Returns the first usable reply from the recursors, like `ask`. Returns `None` without sending a query at the
-    /// concurrency limit.
+    /// Returns the first usable reply from the recursors, like `ask`. If the concurrency limit is reached, sends no
+    /// query and returns `None`.
     pub(super) async fn try_ask(&self, config: &DnsConfig, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let _permit = self.permit()?;
         self.ask(config, request, transport).await

@@ -120,7 +120,7 @@ impl RecursorAddresses {
         recursor: &Recursor,
         all: Vec<SocketAddr>,
     ) -> (Option<Vec<SocketAddr>>, Option<String>) {
-        // The ports usually differ, and then the host's addresses need not be listed.
+        // List the host's addresses only if a recursor uses one of this agent's DNS ports, which is rare.
         let in_question = all.iter().any(|found| self.own.iter().any(|own| own.port() == found.port()));
         let host = if in_question { host_addresses().await } else { Vec::new() };
         let (own, others): (Vec<_>, Vec<_>) =

@@ -65,8 +65,8 @@ pub fn remote_query(
     RemoteDnsQuery { datacenter, question, token, cache_key, fingerprint, stale_after: None }
 }
 
-/// Returns a digest of an answer that ignores its ID, the order of its records, and the SOA record, which contains the
-/// time.
+/// Returns a digest of an answer. The digest ignores the ID, the record order and the SOA record, which contains the
+/// current time.
 fn fingerprint(packet: &[u8]) -> Digest {
     let Ok(message) = Message::from_vec(packet) else { return Digest::of(packet) };
     let records = message.answers.iter().chain(&message.additionals);

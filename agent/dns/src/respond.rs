@@ -100,7 +100,8 @@ pub fn relay(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u
     let reverse = match parse(&request.name, request.kind, view.config) {
         Question::Foreign | Question::Reverse(None) => return responded,
         Question::Reverse(Some(_)) => true,
-        // Keep the local answer as the fallback: without servers, the domain has no name servers.
+        // The fallback for SOA and NS is the local answer: while no server is reachable, the domain has no name
+        // servers.
         _ if matches!(request.kind, Kind::Soa | Kind::Ns) => false,
         _ if request.kind == Kind::Axfr => return responded,
         Question::Address(_) | Question::NoAddress | Question::Unknown => return responded,
@@ -233,7 +234,7 @@ fn write(
     out: &mut Vec<u8>,
 ) {
     let room = size_limit(request, config, transport);
-    // The last packet that `trim` measures is usually the one to send.
+    // Keep the last packet that `trim` encodes to measure its size, because that packet can usually be sent as is.
     let mut written = None;
     trim(&mut answer, room, config, |answer| {
         packet::encode(bytes, request, answer, encoding, out);
@@ -341,7 +342,7 @@ impl Responder {
         self.respond_after_authorization(bytes, transport, None, out)
     }
 
-    /// Whether the DNS token could not be resolved at the primary datacenter. NXDOMAIN would be a wrong answer in that
+    /// Whether the primary datacenter has failed to resolve the DNS token. The answer must not be NXDOMAIN in that
     /// case.
     fn lacks_token(&self, store: &Store) -> bool {
         self.access.settings.token_resolution_datacenter().is_some()
@@ -444,7 +445,7 @@ impl Responder {
         resolved: &BTreeMap<String, Vec<Record>>,
         out: &mut Vec<u8>,
     ) {
-        // There is no further round: names that are still unresolved stay unresolved.
+        // Recursion runs only once per request, so any remaining names stay unresolved.
         if let Catalog::Here(store) = &self.catalog {
             let rights = self.rights(store);
             self.with_view(&store.snapshot(), rights.as_deref(), seed, resolved, |view, _| {
@@ -453,8 +454,7 @@ impl Responder {
         }
     }
 
-    /// Returns the permissions of the agent's DNS token. These permissions apply because DNS queries have no token of
-    /// their own.
+    /// Returns the permissions of the agent's DNS token, which apply to every query because DNS queries carry no token.
     fn rights(&self, store: &Store) -> TokenPermissions {
         if !self.access.settings.enabled {
             return None;

@@ -81,7 +81,7 @@ impl DnsResponder {
                 (DnsReply::Resolve { names, seed }, out)
             }
             Next::Drop => (DnsReply::Whole, Vec::new()),
-            // There is no further round: names that are still unresolved stay unresolved.
+            // Recursion runs only once per request, so any remaining names stay unresolved.
             _ => (DnsReply::Whole, out),
         };
         trace::log("Forwarded DNS query finished", packet, &out);

@@ -1,7 +1,8 @@
 //! UDP sockets that reply from the address that was queried.
 //!
-//! A wildcard socket would otherwise use the source address of the route to the client, and the client would drop the
-//! reply. The kernel reports each datagram's destination address, which becomes the source of the reply.
+//! By default, a wildcard socket replies from the source address of its route to the client. If that is not the queried
+//! address, the client drops the reply. These sockets get each datagram's destination address from the kernel, and use
+//! it as the source of the reply.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{Ipv6Addr, SocketAddr};

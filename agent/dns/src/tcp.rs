@@ -29,7 +29,7 @@ pub(super) async fn serve(listener: TcpListener, answers: StreamHandler) {
             Ok((stream, _)) => {
                 let answers = answers.clone();
                 connections.spawn(async move {
-                    // On success or error, the client sees the connection close.
+                    // The result is ignored: the client sees the connection close in either case.
                     let _ = serve_tcp_connection(stream, &answers).await;
                     drop(place);
                 });

@@ -7,9 +7,9 @@ use hyper::Method;
 use super::AgentApi;
 use super::routes::{Handler, Route};
 
-/// Routes without a rate limit. Operators need the snapshot, status, Raft and autopilot routes during an overload. If
-/// the ACL and mesh authorization routes were rate-limited, a flood of requests could keep cached authorization
-/// decisions in use after a revocation.
+/// Routes without a rate limit. Operators need the snapshot, status, Raft and autopilot routes during an overload. The
+/// ACL and mesh authorization routes are exempt so that a flood of requests cannot block revocations and keep cached
+/// authorization decisions in use.
 const UNLIMITED_ROUTES: [&str; 7] = [
     "/v1/snapshot/part",
     "/v1/status/",

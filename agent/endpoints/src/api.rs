@@ -137,7 +137,7 @@ pub struct AgentApi {
 
 /// The handler context of a server.
 pub struct ServerApi {
-    /// The part in common with client agents.
+    /// The context that servers have in common with client agents.
     pub agent: AgentApi,
     /// The replicated state.
     pub store: Arc<Store>,
@@ -173,7 +173,7 @@ pub struct ServerApi {
 
 /// The handler context of a client agent.
 pub struct ClientApi {
-    /// The part in common with servers.
+    /// The context that client agents have in common with servers.
     pub agent: AgentApi,
     /// The servers to which requests are forwarded.
     pub servers: Arc<Servers>,

@@ -33,7 +33,7 @@ impl ClientApi {
     /// # Errors
     /// 500 with Consul's message if no server responds.
     pub(crate) async fn forward_to_server(&self, request: &Request) -> Result<Response, ApiError> {
-        // A server accepts view polls from any agent, so an HTTP client's poll must not be forwarded.
+        // Never forward an HTTP client's view poll: the server would accept it as coming from this agent.
         if request.path == agent_cluster::views::wire::PATH {
             return Err(ApiError::denied());
         }
@@ -128,8 +128,8 @@ impl ServerApi {
         self.forward_to_leader(request).await
     }
 
-    /// Fetches a token's permissions from the leader while this server's disk accepts no writes. Returns `None`
-    /// otherwise, for a delegated token, and if no other server is the leader or gives a usable response.
+    /// Fetches a token's permissions from the leader while this server cannot write to its disk. Returns `None` if the
+    /// disk is writable, the token is delegated, no other server is the leader, or the leader gives no usable response.
     pub(crate) async fn permissions_at_leader(&self, secret: &str) -> Option<Result<TokenPermissions, UnknownToken>> {
         let leader = self.consensus.leader_during_disk_fault().filter(|_| !is_delegated(secret))?;
         let head = permissions_request(&self.identity.node_name, secret);
@@ -200,7 +200,8 @@ fn is_unknown_token(response: &Response) -> bool {
     classify_rejection(response) == Some(Rejection::UnknownToken)
 }
 
-/// Whether a response rejects the request's own token. The ACL API uses the same message for a missing record.
+/// Whether a response rejects the request's own token as unknown. The message is not enough to tell, because the ACL
+/// API also uses it for a missing record.
 fn rejects_token(request: &Request, response: &Response) -> bool {
     is_unknown_token(response) && (!request.path.starts_with("/v1/acl/") || request.path == "/v1/acl/token/self")
 }
@@ -293,8 +294,7 @@ fn accepts_stale(options: Option<&ReadOptions>) -> bool {
     options.is_some_and(|options| options.consistency == Consistency::Stale)
 }
 
-/// Returns the reason for a failed response if the failure is specific to this server, so that another server might
-/// succeed.
+/// Returns the reason for a failure that is specific to the responding server. Another server might succeed.
 fn server_failure(response: &Response) -> Option<Rejection> {
     classify_rejection(response).filter(|reason| matches!(reason, Rejection::NoLeader | Rejection::ServerStopped))
 }

@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_index_advances_every_5_seconds_and_far_future_indexes_wait_briefly() {
+    fn the_index_advances_every_5_seconds_and_a_far_future_index_blocks_for_1_second() {
         let seconds = [0, 1, 2, 3, 4, 5, 1_000, u64::MAX].map(|known| time_until_next_index(known, 11_000).as_secs());
         assert_eq!(seconds, [0, 0, 0, 4, 9, 1, 1, 1]);
     }

@@ -112,8 +112,8 @@ pub(crate) async fn answer(api: &ServerApi, request: &[u8]) -> Result<Vec<u8>, E
     serde_json::to_vec(&answer).map_err(unavailable_error)
 }
 
-/// Returns the CA that signs a request. A client pins its CA, so the client renews with that CA even after a snapshot
-/// restore has replaced the CA.
+/// Returns the CA that signs a request. A client pins its CA, so a renewal uses the client's original CA even if a
+/// snapshot restore has replaced it.
 fn issuer(state: &State, request: &EnrollRequest) -> Option<agent_core::ca::enrollment::AgentCa> {
     let chain = request.renewal.as_ref().map_or("", |renewed| &renewed.certificate);
     let former = state.former_cas().into_iter().find(|former| chain.ends_with(&former.certificate));

@@ -46,7 +46,7 @@ pub(super) async fn identify_as_member(api: &ServerApi, request: &mut Request, r
 /// Resolves the token of a request on a server. A request for another datacenter is authorized there.
 pub(super) async fn identify(api: &ServerApi, request: &mut Request, route: &Route) -> Result<(), ApiError> {
     if api.store.is_behind() && needs_state(api, request, route) {
-        // A deleted token or an empty catalog must not reappear after a power cut.
+        // Catch up first: after a power cut, the outdated state could accept a deleted token or serve an empty catalog.
         Box::pin(barrier(api, if request.has("stale") { Consistency::Stale } else { Consistency::Default })).await?;
     }
     if !api.access.requires_authorization(request.authorizer.token())
@@ -146,9 +146,8 @@ fn apply_token_permissions(
     if is_accepted { Ok(()) } else { Err(request.refusal()) }
 }
 
-/// Whether a read is authorized again before it returns. That applies to a read that may wait for a change, or that
-/// asks for the changes `since` an index. Combining old permissions with a newer index would hide newly readable
-/// records from all later requests.
+/// Whether a read must be authorized again before it returns: true for a blocking read, and for a read with `since`. A
+/// response with old permissions and a newer index would hide newly readable records from all later requests.
 pub(super) fn is_authorized_twice(request: &Request) -> bool {
     request.method == Method::GET && (request.has("since") || BLOCKING_PARAMETERS.iter().any(|name| request.has(name)))
 }

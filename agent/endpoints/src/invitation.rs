@@ -68,8 +68,8 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     };
     let is_for_datacenter = wanted.wan || wanted.site;
     if wanted.server || is_for_datacenter {
-        // These invitations give access to data: a server holds every token, another datacenter sees the tokens that
-        // are sent to it, and site policies apply to a site.
+        // These invitations require `acl:write` because they give access to data. A server holds every token, another
+        // datacenter sees the tokens that are sent to it, and site policies apply to a site.
         request.require(Access::Write, Resource::Acl)?;
     }
     let ttl = invitation_options(&wanted).validate().map_err(bad_invitation_request)?;

@@ -104,7 +104,7 @@ pub async fn respond(api: &Api, request: &mut Request) -> Response {
     response
 }
 
-/// Adds to a request the client agent's settings that a server needs in order to answer on the client's behalf.
+/// Adds this client agent's settings to a request, so that a server can answer on the agent's behalf.
 pub(crate) fn prepare_for_server<'a>(api: &ClientApi, request: &'a mut Request) -> &'a Request {
     mesh::settings::forward_default_policy(api, request);
     request
@@ -127,7 +127,7 @@ async fn dispatch_and_finalize(api: &Api, request: &mut Request) -> Response {
 
 /// Serves a request that another agent has admitted and forwarded.
 ///
-/// Thousands of queries may block here, so each case has its own future of the smallest size.
+/// Thousands of queries may block here, so each case has a separate future, which keeps the futures small.
 pub fn respond_to_agent(api: Arc<ServerApi>, mut request: Request) -> BoxFuture<'static, Response> {
     if let Err(error) = api.shedding.admit(&request) {
         return Box::pin(std::future::ready(error.last_response()));

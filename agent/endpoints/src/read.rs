@@ -29,8 +29,8 @@ use tokio::time::{Instant, timeout_at};
 use super::lists::ListQuery;
 use super::{AgentApi, ServerApi};
 
-/// How long a query with an index from before a data loss is held. This limits clients that never lower their index to
-/// one request per second.
+/// The delay before answering a query whose index predates a data loss. A client that never lowers its index is thus
+/// limited to one request per second.
 pub(super) const STALE_INDEX_DELAY: Duration = Duration::from_secs(1);
 
 /// How often a query is rechecked while its index is ahead of this server.
@@ -219,8 +219,8 @@ pub async fn read_list(
     Ok(found.with_result(body))
 }
 
-/// Waits for an index as [`read`] does, for a query whose result is built afterward. The value of the result is that
-/// index.
+/// Waits for an index as [`read`] does, and returns that index as the value. The caller builds the actual result
+/// afterward.
 ///
 /// # Errors
 /// The same as for [`read`].
@@ -286,7 +286,8 @@ fn is_ahead(api: &ServerApi, options: &ReadOptions) -> bool {
     options.index > api.store.read(|state| state.index)
 }
 
-/// Whether an index that is ahead of this server predates a loss of the servers' data. Such a query is delayed briefly.
+/// Whether the client's index, which is ahead of this server, predates a loss of the servers' data. If so, delays
+/// briefly before returning.
 async fn index_predates_data_loss(api: &ServerApi, options: &ReadOptions, deadline: Instant) -> bool {
     if !has_caught_up(api, options.consistency, deadline).await || !is_ahead(api, options) {
         return false;
@@ -296,8 +297,8 @@ async fn index_predates_data_loss(api: &ServerApi, options: &ReadOptions, deadli
     is_ahead(api, options)
 }
 
-/// Whether this server has every change that any client may have seen, after a [`barrier`] in this consistency mode. A
-/// stale read's barrier does not guarantee that, so for a stale read this function consults the leader.
+/// Whether this server has applied every change that a client may have seen. Call after a [`barrier`] in this
+/// consistency mode. A stale read's barrier gives no such guarantee, so this function then consults the leader.
 async fn has_caught_up(api: &ServerApi, consistency: Consistency, deadline: Instant) -> bool {
     match consistency {
         Consistency::Default | Consistency::Consistent => true,

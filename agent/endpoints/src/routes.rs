@@ -59,7 +59,7 @@ pub enum BodyLimit {
     Other,
 }
 
-/// The largest snapshot archive that one agent forwards to another in a single request, in bytes.
+/// The size limit for a snapshot archive that one agent forwards to another in a single request, in bytes.
 pub const SNAPSHOT_BYTES_MAX: usize = 63 << 20;
 
 /// The body size limit for routes without a limit of their own, in bytes.
@@ -433,8 +433,8 @@ async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Respo
     }
 }
 
-/// Forwards a request to the leader while this server's disk accepts no writes. That includes a blocking read that
-/// `failed` because the disk stopped accepting writes during the wait.
+/// Forwards a request to the leader while this server cannot write to its disk. If the disk failed while a blocking
+/// read was waiting, `failed` holds that read's result, which is returned if the request cannot be forwarded.
 async fn forward_while_disk_unwritable(
     api: &ServerApi,
     request: &mut Request,

@@ -229,7 +229,7 @@ fn parse_ttl_ms(api: &ServerApi, text: &str) -> Result<u64, ApiError> {
 
 async fn destroy(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let id = session_id(request)?;
-    // Destroying a session that does not exist needs no permission, so it must not write to the log.
+    // Skip the Raft write if the session does not exist, because such a request needs no permission.
     barrier(api, Consistency::Default).await?;
     if api.store.read(|state| state.session(id).value.is_some()) {
         api.write_as(request, Command::SessionDestroy { id: id.to_owned() }).await?;

@@ -148,7 +148,7 @@ async fn a_query_with_an_index_from_before_a_data_loss_returns_after_a_short_del
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_possibly_lagging_server_keeps_blocking_on_a_higher_index() {
+async fn a_leaderless_server_blocks_a_query_whose_index_is_ahead_of_its_own() {
     let api = leaderless_api().await;
     let Api::Server(server) = &*api else { unreachable!("the fixture is a server") };
     server.store.advance_readiness(Readiness::Ready);

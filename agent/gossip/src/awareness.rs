@@ -12,7 +12,7 @@ pub(super) struct Awareness {
 }
 
 impl Awareness {
-    /// Creates a healthy score, which will never exceed `max - 1`.
+    /// Creates a score of 0 (healthy), with an upper limit of `max - 1`.
     pub(super) fn new(max: u32) -> Awareness {
         Awareness { score: 0, worst: max.saturating_sub(1) }
     }

@@ -59,8 +59,8 @@ impl Gossip {
         holder.filter(|slot| self.table.get(*slot).is_some_and(|entry| !self.is_me(&entry.profile.name)))
     }
 
-    /// Probes the holder when a broadcast claims its name or ID for another member. Returns whether a probe is in
-    /// flight.
+    /// Starts probing the current holder of a name or ID that a broadcast assigns to another member. Returns whether a
+    /// probe is in flight.
     pub(super) fn probe_claim_from_broadcast(
         &mut self,
         now: Instant,
@@ -76,7 +76,7 @@ impl Gossip {
         true
     }
 
-    /// Probes the holder when a member that claims its name or ID requests a state sync. Returns the claimant's
+    /// Starts probing the current holder of a name or ID that the sender of a state sync claims. Returns the sender's
     /// snapshot if the request must be answered immediately.
     pub(super) fn probe_claim_from_request(
         &mut self,
@@ -160,8 +160,8 @@ impl Gossip {
         self.timers.set(Timer::Claim(seq), now + self.config.timing.probe_timeout);
     }
 
-    /// Handles a UDP ack and returns whether it belongs to a claim. The ack does not prove that the holder is alive:
-    /// the claimant itself sends the ack if the claimant's host still has the old address.
+    /// Handles a UDP ack and returns whether it belongs to a claim. The ack does not prove that the holder is alive. If
+    /// the claimant's host still has the holder's address, the ack comes from the claimant.
     pub(super) fn handle_holder_ack(&mut self, seq: u32) -> bool {
         let claim = self.claims.get_mut(&seq);
         claim.map(|claim| claim.is_answered = true).is_some()
@@ -213,8 +213,7 @@ impl Gossip {
     }
 
     /// Marks an unreachable holder as missing, so that the claimant can take its name or ID. If the claimant supersedes
-    /// the entry under the same name, no `Dead` message is sent, because other members would apply that message to the
-    /// claimant.
+    /// the entry under the same name, no `Dead` message is sent: other members would mark the claimant as failed.
     fn mark_holder_missing(&mut self, now: Instant, name: &Arc<str>, incarnation: u64, claimant: &Profile) {
         let Some(entry) = self.table.find(name).and_then(|slot| self.table.get_mut(slot)) else { return };
         entry.is_missing = true;

@@ -21,7 +21,7 @@ pub const LABEL_BYTES_MAX: usize = 64;
 /// The default size limit of a user event (name, payload and filters together), in bytes.
 pub const EVENT_BYTES_DEFAULT: usize = 512;
 
-/// The highest configurable user event size limit at which an event still fits in a datagram.
+/// The upper bound for the configured user event size limit, in bytes. An event of this size still fits in a datagram.
 pub const EVENT_BYTES_LIMIT: usize = 1000;
 
 /// The default retention of failed and left members: 72 hours, as Consul documents.
@@ -57,7 +57,7 @@ pub struct Config {
     pub reconnect_timeout: Duration,
     /// How long a member that left is retained.
     pub tombstone_timeout: Duration,
-    /// The largest user event in bytes; at most [`EVENT_BYTES_LIMIT`].
+    /// The size limit of a user event, in bytes; at most [`EVENT_BYTES_LIMIT`].
     pub event_bytes_max: usize,
 }
 
@@ -101,7 +101,8 @@ pub struct Timing {
     pub suspicion_mult: u32,
     /// The ratio of an unconfirmed suspicion's timeout to the minimum timeout.
     pub suspicion_max_mult: u32,
-    /// The multiplier of the pool size's logarithm that gives the number of retransmissions of a broadcast.
+    /// The retransmission multiplier. A broadcast's retransmission count is this value times the logarithm of the pool
+    /// size.
     pub retransmit_mult: u32,
     /// Time between two gossip rounds while broadcasts are queued.
     pub gossip_interval: Duration,
@@ -175,9 +176,9 @@ impl Timing {
 
     /// The number of times that each member retransmits a broadcast in a pool of size `members`.
     ///
-    /// This is higher than memberlist's count if the pool is so small that one round reaches every member. The count
-    /// then applies per recipient rather than in total, so that packet loss leaves no member out even though few
-    /// members relay the broadcast.
+    /// In a pool so small that one round reaches every member, the result is higher than memberlist's count. Such a
+    /// pool has few members to relay a broadcast, so the count applies per recipient rather than in total. Every member
+    /// then receives the broadcast despite packet loss.
     pub fn retransmissions(&self, members: usize) -> u32 {
         let digits = ((members + 1) as f64).log10().ceil() as u32;
         let others = members.saturating_sub(1);
@@ -198,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn suspicion_timeouts_match_the_published_values() {
+    fn suspicion_timeouts_match_consuls_documented_values() {
         let seconds = |members| {
             let (min, max) = (Timing::LAN.suspicion_min(members), Timing::LAN.suspicion_max(members));
             (min.as_secs_f64().round() as u64, max.as_secs_f64().round() as u64)

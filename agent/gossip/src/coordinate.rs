@@ -37,7 +37,7 @@ const GRAVITY_RHO: f64 = 150.0;
 /// The threshold, in seconds, below which a distance is treated as zero.
 const ZERO_THRESHOLD_SECONDS: f64 = 1.0e-6;
 
-/// The longest round-trip time that is accepted.
+/// The limit above which a measured round-trip time is ignored.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(10);
 
 /// The maximum number of peers whose samples are stored.

@@ -47,7 +47,7 @@ pub struct Counters {
     pub suspicions: u64,
     /// Members that failed.
     pub failures: u64,
-    /// Suspicions of the local member that it refuted.
+    /// Suspicions that the local member refuted.
     pub refutations: u64,
     /// Full state syncs initiated locally.
     pub exchanges: u64,

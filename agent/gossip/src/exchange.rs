@@ -133,8 +133,8 @@ impl Gossip {
             Ok(Request::Ping { target, source: _, messages }) => {
                 messages.iter().for_each(|message| self.receive(now, None, message));
                 self.is_me(&target).then(|| {
-                    // A sender that holds an old suspicion gets the refutation here, even after the refutation has left
-                    // the broadcast queue.
+                    // Include the refutation in case the sender still suspects this member. The refutation may already
+                    // have left the broadcast queue.
                     let mut messages: Vec<Vec<u8>> = self.refutation().iter().map(Message::encode).collect();
                     messages.extend(self.queue.peek(STREAM_BROADCASTS_MAX));
                     StreamResponse::Ack { messages }
@@ -243,8 +243,8 @@ impl Gossip {
             }
             (Ok(StreamResponse::Exchange(theirs)), StreamUse::Join(ticket, _)) => {
                 self.events.skip_until(theirs.event_time);
-                // The merged state is new only to this member and its existing peers, so the state is rebroadcast only
-                // if this member already had peers.
+                // Rebroadcast the merged state only if this member already had peers. The rest of the joined pool
+                // already has that state.
                 let brings_others = self.table.live_count() > 1;
                 self.merge(now, theirs, brings_others);
                 self.handle_join_success(now, ticket);

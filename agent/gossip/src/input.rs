@@ -291,7 +291,7 @@ pub enum Note {
 }
 
 impl Note {
-    /// Whether this note can be triggered by any host that can send a packet, using any spoofed source address.
+    /// Whether any host can trigger this note by sending a packet, even with a spoofed source address.
     pub(super) fn is_spoofable(&self) -> bool {
         match self {
             Note::OtherPool { .. }

@@ -189,13 +189,13 @@ impl Gossip {
         let age = Duration::from_secs(age_s.into());
         let has_left = state == SyncedMemberState::Left;
         let keep = if has_left { self.config.tombstone_timeout } else { self.config.reconnect_timeout };
-        // Skip a member that peers are about to reap. Otherwise every state sync would add that member again.
+        // Skip a member that peers are about to reap. Otherwise, state syncs would keep adding it back.
         let is_unwelcome = age >= keep.mul_f64(0.95) || self.conflict(now, &profile).is_some();
         if is_unwelcome || self.was_pruned(now, &profile.name, time) {
             return;
         }
-        // An `Instant` cannot precede this agent's startup, so a member that departed before this agent restarted is
-        // reaped later here than on other members.
+        // An `Instant` cannot precede this agent's startup. If the member departed before then, this agent reaps it
+        // later than other members do.
         let since = Instant::from_start(now.since_start().saturating_sub(age));
         let state = if has_left { State::Left } else { State::Failed };
         let entry = Entry { time, ..Entry::new(profile, incarnation, state, since) };
@@ -233,7 +233,7 @@ impl Gossip {
         let is_old = time <= me.time;
         me.time = me.time.max(time);
         if leaves && !is_old && !self.is_leaving() {
-            // Override another member's leave intent for this member with a newer join intent.
+            // Another member broadcast a leave intent for the local member. Override it with a newer join intent.
             let (name, time) = (self.my_name(), self.clock.tick());
             self.table.me_mut().time = time;
             let (leaves, prune) = (false, false);

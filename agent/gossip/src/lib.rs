@@ -24,8 +24,8 @@
 //!    [`Gossip::request_bytes_max`], then wait for its [`Output::Reply`] or [`Output::Close`]. Report an incomplete
 //!    frame as [`Input::StreamBroken`].
 //! 4. Persist the keys of [`Event::KeysChanged`], and [`Gossip::recent_peers`] after membership changes.
-//! 5. Validate operator input with [`Tags::new`], [`Key::new`], [`BoundedEvent::within`] and [`NAME_BYTES_MAX`]. The state
-//!    machine drops oversized values.
+//! 5. Validate operator input with [`Tags::new`], [`Key::new`], [`BoundedEvent::check_size_limit`] and
+//!    [`NAME_BYTES_MAX`]. The state machine drops oversized values.
 //! 6. Stop after [`Event::LeftPool`].
 //!
 //! # Why not the foca crate
@@ -33,8 +33,8 @@
 //! foca runs the WAN pool (`agent_core::wan`), where each message has its own stream. LAN gossip uses datagrams. At 20%
 //! packet loss, foca marked a live member as failed within a minute in 56 of 200 three-member pools; this
 //! implementation did so in none. foca's suspicions do not name the accuser, so it cannot count independent
-//! confirmations. Its probes have no nacks, which tell a member that it is slow itself. It also scans the whole member
-//! list for every packet.
+//! confirmations. Its probes have no nacks, so a member cannot detect its own slowness. foca also scans the whole
+//! member list for every packet.
 
 pub mod config;
 pub mod coordinate;

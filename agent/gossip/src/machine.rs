@@ -43,7 +43,7 @@ pub(super) const STREAMS_MAX: usize = 256;
 /// The maximum number of peers saved for the next start.
 const RECENT_PEERS_MAX: usize = 256;
 
-/// How long after a deadline the driver may call before the delay is treated as a local stall.
+/// The delay past a deadline beyond which a late call from the driver counts as a local stall.
 const STALL_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// One member's view of a gossip pool.
@@ -250,8 +250,8 @@ impl Gossip {
         }
     }
 
-    /// Returns the maximum frame size, in bytes, of an inbound stream. The limit grows with the pool, so that an
-    /// outsider cannot make an agent in a small pool buffer as much data as a large pool's state.
+    /// Returns the maximum frame size of an inbound stream, in bytes. The limit grows with the pool, so that an
+    /// outsider cannot make the agents of a small pool buffer large frames.
     pub fn request_bytes_max(&self) -> usize {
         const BASE_BYTES: usize = 1 << 20;
         const BYTES_PER_MEMBER: usize = 2 << 10;
@@ -529,7 +529,7 @@ impl Gossip {
     }
 
     fn fire(&mut self, now: Instant, fired: BoundedEvent) {
-        // The daemon reports an oversized event to the client, so here such an event is only dropped.
+        // Drop an oversized event silently. The daemon reports the error to the client.
         if fired.is_within(self.config.event_bytes_max.min(super::config::EVENT_BYTES_LIMIT)) {
             let event = self.events.stamp(fired);
             self.handle_user_event(now, event);

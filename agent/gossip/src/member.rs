@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// The longest node name accepted, in bytes.
+/// The maximum length of a node name, in bytes.
 pub const NAME_BYTES_MAX: usize = 128;
 
 /// The maximum encoded size of a member's tags in bytes, including lengths (memberlist's limit).

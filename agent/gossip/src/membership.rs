@@ -17,8 +17,8 @@ use super::timers::Timer;
 use super::wire::{MEMBERS_MAX, Message};
 use agent_compat::time::Instant;
 
-/// The maximum amount by which one message may advance an incarnation: about a century in milliseconds. A larger jump
-/// could leave a member no higher number to refute with.
+/// The maximum amount by which one message may advance an incarnation: about a century in milliseconds. After a larger
+/// jump, a member might run out of higher incarnations for its refutations.
 const INCARNATION_JUMP_MAX: u64 = 1 << 42;
 
 /// The reason a member is rejected.
@@ -103,7 +103,7 @@ impl Gossip {
             return;
         }
         let fresh = profile.filter(|profile| profile.revision == revision && revision > entry.profile.revision);
-        // A member that moved may have sent its refutation before its new address is known here.
+        // A moved member's refutation may arrive before its new address does.
         let is_found = entry.is_missing && fresh.is_some() && incarnation == entry.incarnation;
         let is_newer = incarnation > entry.incarnation || is_found;
         if !is_newer && (fresh.is_none() || !entry.is_living()) {
@@ -135,8 +135,8 @@ impl Gossip {
         }
     }
 
-    /// Returns the live member that an accusation targets, unless its incarnation is stale or implausible. An
-    /// accusation against the local member is refuted.
+    /// Returns the live member that an accusation targets, or `None` if the accusation's incarnation is stale or
+    /// implausible. If the target is the local member, refutes the accusation.
     fn accused_member(&mut self, now: Instant, name: &str, incarnation: u64, accuser: &Arc<str>) -> Option<Slot> {
         if self.is_me(name) {
             self.refute(now, incarnation, accuser);
@@ -266,8 +266,8 @@ impl Gossip {
         }
     }
 
-    /// Whether this accusation targets an old incarnation of the local member, which means that the refutation did not
-    /// reach every member.
+    /// Whether an accusation targets an old incarnation of the local member. If so, some member has missed the
+    /// refutation.
     pub(super) fn was_refuted(&self, name: &str, incarnation: u64) -> bool {
         self.is_me(name) && incarnation < self.table.me().incarnation
     }
@@ -319,9 +319,9 @@ impl Gossip {
         }
     }
 
-    /// Whether the node with `profile` may take over the name of `known`. A node at the same address is allowed,
-    /// whatever its node ID. A node with the same ID is allowed unless it is still alive at its old address. Any other
-    /// node is allowed if the holder has left, has been failed for long enough, or did not respond to a probe.
+    /// Whether the node with `profile` may take over the name of `known`. A node at the same address may always do so,
+    /// whatever its node ID. A node with the same ID may do so unless it is still alive at its old address. Any other
+    /// node must wait until the holder has left, has been failed for long enough, or has missed a probe.
     fn can_take_over_name(&self, now: Instant, known: &Entry, profile: &Profile) -> bool {
         let is_same = known.profile.id == profile.id;
         if known.profile.address == profile.address {

@@ -21,8 +21,8 @@ use agent_compat::time::Instant;
 /// The maximum number of concurrent indirect probes on behalf of other members.
 const RELAYS_MAX: usize = 1024;
 
-/// The number of consecutive probes acknowledged only over a stream after which UDP is considered blocked, not just
-/// lossy.
+/// The threshold for treating UDP as blocked rather than lossy: this many consecutive probes were acknowledged only
+/// over a stream.
 const UDP_BLOCKED_AFTER_PROBES: u8 = 2;
 
 /// The maximum number of broadcasts piggybacked on a stream probe.

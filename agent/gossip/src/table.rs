@@ -86,8 +86,8 @@ impl Entry {
 pub(super) struct Table {
     slots: Vec<Option<Entry>>,
     free: Vec<Slot>,
-    /// The slots, sorted by name hash, so that a lookup does not touch other entries. In a large pool, those entries
-    /// are not in the CPU cache.
+    /// The slots, sorted by name hash. A lookup thus avoids reading unrelated entries, which would miss the CPU cache
+    /// in a large pool.
     by_hash: Vec<(u64, Slot)>,
     by_id: BTreeMap<NodeId, Slot>,
     /// The other members, in probe order.

@@ -35,7 +35,7 @@ pub(super) enum Message {
     Ack { seq: u32, coordinate: Option<Coordinate> },
     /// A request to probe `target` on the sender's behalf.
     IndirectPing { seq: u32, target: Arc<str> },
-    /// An indirect probe has had no ack yet. Receiving this message shows the requester that its own network works.
+    /// A report that an indirect probe has had no ack yet. It shows the requester that its own network works.
     Nack { seq: u32 },
     /// A member is alive. The profile is included if it is new.
     Alive { name: Arc<str>, incarnation: u64, revision: u64, profile: Option<Arc<Profile>> },
@@ -60,7 +60,7 @@ pub(super) struct KeyQuery {
     pub(super) id: u64,
     pub(super) origin: Arc<str>,
     pub(super) answer_to: SocketAddr,
-    /// Whether this is a direct resend, which gets a response even if it is a duplicate.
+    /// Whether the query is being resent directly. A member responds to a resent query even if it is a duplicate.
     pub(super) again: bool,
     pub(super) operation: KeyOperation,
 }

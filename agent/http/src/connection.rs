@@ -33,8 +33,8 @@ pub type ResponseFuture<'a> = Pin<Box<dyn Future<Output = Response<Content>> + S
 /// A request handler.
 pub type Service<'a> = dyn Fn(Request<Incoming>) -> ResponseFuture<'a> + Send + Sync + 'a;
 
-/// Serves a connection, with request heads of up to `head_bytes_max`. Returns the stream after the last response, and
-/// the error if the client did not close the connection normally.
+/// Serves a connection, with request heads of up to `head_bytes_max`. Returns the stream after the last response. Also
+/// returns an error unless the client closed the connection normally.
 pub fn serve<'a>(
     stream: Box<dyn Stream>,
     head_bytes_max: usize,
@@ -47,7 +47,7 @@ pub fn serve<'a>(
             let answer = service(request);
             async { Ok::<_, Infallible>(answer.await) }
         });
-        // The builder is a temporary, so that it takes no memory in each of thousands of connections.
+        // The builder is a temporary, so that thousands of open connections do not each store a copy.
         let mut connection = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(HEAD_TIMEOUT)

@@ -85,8 +85,8 @@ impl<'a, S> RequestLineEncoder<'a, S> {
     }
 }
 
-/// Whether `byte` needs percent-encoding. That applies to the bytes that hyper's parser accepts but the `http` crate
-/// rejects in a path or query, and to `#`, which would cut off the rest of the target.
+/// Whether `byte` needs percent-encoding. Some bytes in a path or query pass hyper's parser but are rejected by the
+/// `http` crate. `#` needs encoding too, because it would cut off the rest of the target.
 fn needs_percent_encoding(byte: u8) -> bool {
     matches!(byte, b'"' | b'#' | b'<' | b'>' | b'`')
 }
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_line_after_a_request_without_a_body_is_encoded() {
+    async fn the_next_request_line_is_encoded_if_the_previous_request_had_no_body() {
         let head = "PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 33\r\n\r\n";
         let (first, second) = UNESCAPED_REQUEST.split_at(20);
         let pieces = [

@@ -154,8 +154,8 @@ fn drop_invalid_meta(service: &mut Value) {
     }
 }
 
-/// Replaces a forbidden check with a check that is always critical and states the reason, since the service's health is
-/// unknown.
+/// Returns a replacement for a forbidden check. The replacement is always critical, because the service's health is
+/// unknown, and its output states the reason.
 fn disabled_check(check: CheckSpec, why: &str) -> CheckSpec {
     match check.kind {
         CheckKind::Script { .. } | CheckKind::Docker { .. } | CheckKind::Http { .. } => CheckSpec {

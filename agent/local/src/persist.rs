@@ -28,8 +28,8 @@ use tracing::warn;
 /// The file format version. A file with a newer version is renamed and skipped.
 const VERSION: u32 = 1;
 
-/// The earliest time at which the clock is considered set: 1 January 2020. Devices without a battery boot in 1970 or at
-/// their build time.
+/// The earliest plausible wall clock time: 1 January 2020. An earlier time means that the clock is not set. Devices
+/// without a battery boot in 1970 or at their build time.
 const CLOCK_SET_FROM_MS: UnixMs = 1_577_836_800_000;
 
 /// The text that starts a record's last field, which holds the CRC-32 of everything before that field. Earlier versions
@@ -44,7 +44,7 @@ pub struct RecordStore {
 }
 
 #[derive(Serialize, Deserialize)]
-// A damaged field name must not make the checksum look absent.
+// Unknown fields are rejected, so that a damaged field name cannot make the checksum look absent.
 #[serde(deny_unknown_fields)]
 struct StoredRecord<T> {
     version: u32,
@@ -63,7 +63,7 @@ struct StoredTtl {
 
 /// A record whose file is named after its ID.
 trait KeyedRecord: DeserializeOwned {
-    /// A field that no other record type has. Fields have defaults, so parsing alone does not prove the type.
+    /// A field that only this record type has. Parsing alone cannot identify the type, because fields have defaults.
     const DISTINCTIVE_FIELD: &str;
 
     fn id(&self) -> &str;

@@ -124,8 +124,8 @@ impl AccessEntry {
     }
 }
 
-/// Returns the next version of the `mesh` config entry, and updates `revoked`. Every token may read that entry, even
-/// under `down_policy = "deny"`, so a denial shows that the token does not exist.
+/// Returns the next version of the `mesh` config entry, and updates `revoked`. A denial means that the token does not
+/// exist, because every token may read this entry, even under `down_policy = "deny"`.
 async fn next_mesh_entry(query: &mut BlockingQuery<ProxySettings>, revoked: &watch::Sender<bool>) -> ProxySettings {
     loop {
         match query.next().await {

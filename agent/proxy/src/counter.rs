@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::Notify;
 
-/// A counter of connections or requests. Each call passes the limit, because the limit can change at any time.
+/// A counter of connections or requests. The limit can change at any time, so callers supply it with each call.
 #[derive(Default)]
 pub(crate) struct Counter {
     count: AtomicUsize,

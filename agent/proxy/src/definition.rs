@@ -46,14 +46,15 @@ pub struct Inbound {
 }
 
 impl Inbound {
-    /// Returns the exposed paths of the registration, or else of the config entries, each with the authorization result
-    /// for its port.
+    /// Returns the exposed paths, each with the authorization result for its port. Uses the paths from the config
+    /// entries if the registration has none.
     pub(crate) fn paths<'a>(
         &'a self,
         service: &'a str,
         central: &'a [ExposedPath],
     ) -> impl Iterator<Item = (&'a ExposedPath, Result<(), Denial>)> {
-        // A config entry does not record its author, who may be a hub or have a token for only this service.
+        // Authorize a config entry's paths as if a hub had written them. The entry does not record its author, which
+        // may be a hub or a token limited to this service.
         let (paths, origin) =
             if self.exposed.is_empty() { (central, Origin::Hub) } else { (&self.exposed[..], self.origin) };
         let own_port = self.local.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
@@ -106,7 +107,7 @@ impl ProxySpec {
             Value::String(text) => text.clone(),
             other => other.to_string(),
         });
-        // A host name may resolve to another host's address.
+        // Bind to the registered address only if it is an IP address. A host name may resolve to another host.
         let own_address = address.parse::<IpAddr>().map_or(UNSPECIFIED_ADDRESS, |_| address);
         let listen = join_host_port(non_empty_or(&bind, own_address), non_empty_or(&own_port, &port.to_string()));
         let local =
@@ -122,7 +123,8 @@ impl ProxySpec {
                 local,
                 config: InboundSettings::read(&config),
                 exposed: ExposedPath::read_all(&proxy.expose.clone().into()),
-                // A separate process has no permissions beyond those of the operator who starts it for this registration.
+                // Treat the registration like a configuration file: a standalone proxy process has only the permissions
+                // of the operator who starts it.
                 origin: Origin::File,
                 ..Inbound::default()
             }),

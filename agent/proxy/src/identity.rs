@@ -113,8 +113,8 @@ async fn publish(source: Arc<dyn ProxySource>, service: String, tx: watch::Sende
             next = next_value(&mut roots_query, "CA roots") => roots = next,
             next = next_value(&mut leaf_query, &leaf_name) => {
                 leaf = next;
-                // A replaced root stops being trusted without a change of the query index, so each renewal reloads the
-                // roots.
+                // Reload the roots at each leaf certificate renewal. The query index does not change when a replaced
+                // root stops being trusted.
                 roots_query = source.roots();
             }
         }

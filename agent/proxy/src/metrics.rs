@@ -21,7 +21,7 @@ const LATENCY_BUCKET_COUNT: usize = 40;
 
 const FIRST_BUCKET_MS: f64 = 0.1;
 
-/// The time for a connection to write the buffered end of its last response.
+/// The time allowed for a connection to flush the end of its last response.
 const FLUSH_TIME: Duration = Duration::from_millis(100);
 
 /// The metrics of all upstreams in a process. An upstream is listed for as long as a proxy has it.

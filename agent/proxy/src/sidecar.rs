@@ -42,7 +42,7 @@ pub async fn run_sidecar(host: Host, spec: watch::Receiver<ProxySpec>) {
     Sidecar::new(&host, &service).apply_spec_changes(spec).await;
 }
 
-/// What a listener does with its connections.
+/// How a listener handles its connections.
 #[derive(Clone)]
 enum Role {
     Inbound(Arc<InboundProxy>),
@@ -223,8 +223,8 @@ impl CurrentRole {
         match client.protocol().await {
             Ok(Protocol::Tcp) => client.forward(stream, &caller).await,
             Ok(Protocol::Http | Protocol::Http2) => {
-                // Each request looks up the current upstream client, so release this client to let it stop once it is
-                // replaced.
+                // Release the upstream client, so that it can stop once it is replaced. Each request looks up the
+                // current client.
                 drop(client);
                 http::serve(stream, caller, self, shutdown).await;
             }

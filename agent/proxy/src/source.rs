@@ -109,7 +109,7 @@ pub(crate) async fn latest_value<T: Clone>(rx: &watch::Receiver<Option<T>>) -> O
         return current;
     }
     let mut rx = rx.clone();
-    // Boxed, because every request passes here and few have to wait.
+    // Boxed to keep the future small: every request calls this function, but few have to wait.
     Box::pin(tokio::time::timeout(LOAD_TIMEOUT, rx.wait_for(Option::is_some))).await.ok()?.ok()?.clone()
 }
 

@@ -83,7 +83,7 @@ async fn setup_without_policy() -> (Agent, Authorizer, MeshClient) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_policy_authorizes_new_callers_during_an_outage_until_the_token_is_rejected() {
+async fn a_cached_policy_authorizes_callers_in_an_outage_until_the_token_is_rejected() {
     let agent = Agent::default();
     let authorizer = Authorizer::start(agent.source(), "db");
     let entry =
@@ -128,7 +128,7 @@ async fn cached_decisions_survive_an_outage_but_not_the_deletion_of_the_token() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replaced_root_is_dropped_although_the_index_of_the_roots_is_unchanged() {
+async fn a_replaced_ca_root_is_dropped_even_if_the_query_index_is_unchanged() {
     let validity = Validity { from_ms: 0, until_ms: Env::real().clock.wall_ms() + 86_400_000 };
     let [(old_root, old_leaf), (new_root, new_leaf)] = ["old", "new"].map(|name| {
         let root = issue::mesh::create_mesh_root(name, "a.consul", 1, None, validity).unwrap();

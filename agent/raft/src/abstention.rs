@@ -22,8 +22,8 @@ pub(crate) struct Abstention {
     pub standing: RoleState,
     /// Whether the disk was empty and no leader has made contact yet.
     pub awaits_leader: bool,
-    /// Whether a leader has matched its log with this server's log since startup, and so no longer relies on lost
-    /// entries.
+    /// Whether a leader has matched its log with this server's log since startup. After that, the leader no longer
+    /// assumes that this server has the lost entries.
     pub is_matched: bool,
     /// The newest log entry among the other voters, once all of them have reported their last entry.
     pub newest_elsewhere: Option<Option<LogId>>,
@@ -41,8 +41,8 @@ impl Abstention {
 
     /// Whether the server may vote for a candidate, itself included, whose log ends at `candidate`.
     pub fn may_vote(&self, own: Option<LogId>, candidate: Option<LogId>) -> bool {
-        // While a cluster forms, only the initial membership and one blank entry exist. The term is no indication,
-        // because the first term can last for years.
+        // Detect a forming cluster by its log, which has only the initial membership and one blank entry. The term
+        // cannot show this, because the first term can last for years.
         let is_forming = candidate.is_none_or(|id| id.index <= 1);
         let has_tail = self.newest_elsewhere.is_some_and(|newest| candidate >= newest);
         !self.is_incomplete(own)

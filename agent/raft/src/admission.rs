@@ -20,8 +20,8 @@ use crate::snapshot::run_off_runtime;
 /// The interval between refreshes of a disk that is short of space.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The largest write size that is used to test whether a disk shortage has ended. A shortage lasts until the last
-/// rejected write, capped at this size, would fit.
+/// The cap on the write size that tests for the end of a disk shortage. The shortage ends once the last rejected write,
+/// or this many bytes if that is less, would fit.
 const PROBE_BYTES_MAX: u64 = 64 << 10;
 
 /// The minimum time between two leadership transfers for lack of disk space. The other servers may be just as short of
@@ -100,8 +100,8 @@ impl Consensus {
         self.inner.admission.shortage.subscribe()
     }
 
-    /// Returns the leader, if the leader is another server and this server's disk accepts no writes. Whole requests
-    /// must then be forwarded to the leader, to be authorized there.
+    /// Returns the leader if it is another server and the local disk accepts no writes. Callers must then forward whole
+    /// requests to the leader, which authorizes them.
     pub fn leader_during_disk_fault(&self) -> Option<Server> {
         self.inner.disk_fault()?;
         let leadership = self.leadership();

@@ -119,7 +119,7 @@ impl Inner {
                 self.catch_up(ReadMode::Lease).await;
             }
         } else if (is_matched || is_leader) && self.catch_up(ReadMode::Quorum).await == Some(Ok(())) {
-            // The required index may be that of an uncommitted entry, which a later leader does not have.
+            // Clear the required index too. It may refer to an uncommitted entry that later leaders do not have.
             self.update_role_state(|standing| (standing.integrity, standing.required_index) = (Integrity::Intact, 0))
                 .await?;
             if standing.integrity != Integrity::Intact {

@@ -20,7 +20,7 @@ use crate::disk::Health;
 /// The minimum log growth that justifies a snapshot, in bytes.
 const GROWTH_BYTES_MIN: u64 = 4 << 20;
 
-/// The log size up to which a replay at startup does not request a snapshot, in bytes.
+/// The log size above which a replay at startup requests a snapshot, in bytes.
 const REPLAY_BYTES_MIN: u64 = 256 << 10;
 
 /// How long after a snapshot the log is normally purged.
@@ -71,7 +71,8 @@ impl CompactionMeter {
         self.has_shrunk.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether a deletion has occurred since both the last call and the last snapshot, and clears that flag.
+    /// Returns and clears the deletion flag, which is set if a deletion occurred after both the last call and the last
+    /// snapshot.
     pub fn take_deletion_flag(&self) -> bool {
         self.has_shrunk.swap(false, Ordering::Relaxed)
     }

@@ -363,8 +363,8 @@ impl Inner {
         if in_log == 0 { self.abstention().standing.cluster } else { in_log }
     }
 
-    /// Returns the Raft ID of the current leader. Raft's metrics are not enough: Raft learns of no new leader, not even
-    /// of this server, until it has stored a vote.
+    /// Returns the Raft ID of the current leader. Raft's metrics alone can be stale: they show a new leader, even this
+    /// server, only after Raft has stored a vote.
     pub(crate) fn current_leader(&self, metrics: &RaftServerMetrics<TypeConfig>) -> Option<u64> {
         if self.alone.load(Ordering::Acquire) {
             return Some(self.raft_id);

@@ -32,7 +32,7 @@ const ENTRY_OVERHEAD_BYTES: usize = size_of::<(Entry, usize)>() + size_of::<Prop
 /// The maximum encoded size of the entries in one replication message. The first entry is always included.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
-/// How long the commit index must be unchanged before it is written on its own.
+/// How long the commit index must stay unchanged before it is written without waiting for another write.
 const COMMIT_SYNC_DELAY: Duration = Duration::from_secs(1);
 
 /// A summary of the entries that are in the log but not applied.
@@ -337,8 +337,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
         let log = self.log();
-        // Older formats could store a commit ahead of its entries. Such a commit proves nothing about the stored
-        // entries.
+        // Ignore a commit that is ahead of the log, which older formats could store. It does not show that the stored
+        // entries are committed.
         Ok(log.committed.filter(|committed| Some(*committed) <= log.last && committed.index < next_index(log.last)))
     }
 

@@ -25,7 +25,7 @@ use crate::types::{
     ApplyResponse, Entry, LogId, Payload, SharedProposal, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };
 
-/// The number of entries that may follow the last entry of an unfinished restore before the restore stops deferring
+/// The limit on other entries after the latest entry of an unfinished restore. Beyond it, the restore no longer defers
 /// snapshots.
 const RESTORE_IDLE_ENTRIES_MAX: u64 = 10_000;
 

@@ -274,9 +274,9 @@ impl Inner {
         self.propose_change(&stored, ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await
     }
 
-    /// Waits until a server has the whole current log. Until then the server abstains, so as a voter it would raise the
-    /// quorum without contributing a vote. Autopilot's `max_trailing_logs` accepts even an empty server while the log
-    /// is short.
+    /// Waits until a server has the whole current log. A server that lacks entries abstains, so promoting it would
+    /// raise the quorum without adding a vote. Autopilot's `max_trailing_logs` does not prevent that: while the log is
+    /// short, it accepts even an empty server.
     async fn wait_for_replication(&self, id: u64, name: &str) -> Step {
         let (target, mut hold) = (self.log.last(), LeaderWait::new(4 * self.timing.election_max));
         loop {
@@ -346,8 +346,8 @@ impl Inner {
         let Some(to) = to.or_else(|| self.most_up_to_date_voter()) else {
             return Err(refused_change_error("there is no other voter to transfer leadership to".to_owned()));
         };
-        // Drain in-flight proposals before the transfer; new proposals go to the next leader. No write ends with an
-        // unknown outcome unless it outlasts the drain timeout.
+        // Drain in-flight proposals before the transfer; new proposals go to the next leader. A write's outcome is then
+        // unknown only if the write outlasts the drain timeout.
         let _closed = self.proposals.close();
         let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.proposals.wait_until_drained()).await;
         if self.raft.trigger().transfer_leader(to).await.is_err() {

@@ -6,8 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::Notify;
 
-/// The amount that each caller that blocks new proposals adds to the count. It is larger than any possible number of
-/// requests.
+/// The amount added to the count for each caller that blocks new proposals. It exceeds any possible number of requests.
 const BLOCKER_INCREMENT: usize = 1 << 24;
 
 /// Tracks in-flight proposals and whether new ones may start.

@@ -79,7 +79,7 @@ impl Inner {
         }
     }
 
-    /// Returns the read index, which a read that starts now must observe, if this server is the leader.
+    /// On the leader, returns the read index: the log position that a read starting now must observe.
     pub(crate) async fn read_index(&self, mode: ReadMode) -> Result<Option<LogId>, ReadError> {
         let lease = self.timing.election_max;
         let option = match mode {

@@ -56,7 +56,7 @@ impl<T: Clone + Send + 'static> RequestBatcher<T> {
     }
 }
 
-/// A guard for the task that runs the rounds. However that task ends, the next caller starts a new task.
+/// A guard for the task that runs the rounds. It lets the next caller start a new task, no matter how this task ends.
 struct Runner<T> {
     rounds: Arc<RequestBatcher<T>>,
     /// Whether the task finished normally.
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_during_a_round_gets_the_result_of_the_next_round() {
+    async fn a_caller_arriving_mid_batch_gets_the_result_of_the_next_batch() {
         let (rounds, ask) = (Arc::new(RequestBatcher::default()), counting_request());
         let join = || {
             tokio::spawn({

@@ -90,8 +90,8 @@ impl Inner {
     }
 
     /// Rejects messages while the disk accepts no writes, because they would pile up in Raft. The server still tracks
-    /// the leader, and stops using its own state once the cluster has committed further entries, since those entries
-    /// may delete tokens.
+    /// the leader. Once the cluster commits further entries, the server stops using its local state, because those
+    /// entries may delete tokens.
     fn check_disk(&self, rpc: Rpc, body: &[u8]) -> Result<(), RpcRejection> {
         let Some(fault) = self.disk_fault() else { return Ok(()) };
         if matches!(rpc, Rpc::Append | Rpc::Heartbeat) {
@@ -143,7 +143,8 @@ impl Inner {
                 Ok(write(&response))
             }
             Rpc::PreVote if is_probe(&read(body)?) => {
-                // A server with an incomplete log cannot win an election, so the sender must not wait for this server.
+                // Report no last entry if the log is incomplete. This server then cannot win an election, so the sender
+                // must not wait for it.
                 let last = self.log.last().filter(|last| !self.abstention().is_incomplete(Some(*last)));
                 let vote = raft.server_metrics().borrow_watched().vote;
                 Ok(write(&VoteResponse::<TypeConfig>::new(vote, last, false)))

@@ -1,7 +1,7 @@
 //! Starts a [`Consensus`] from a disk.
 //!
 //! The order is: read the disk, restore the state, bootstrap if requested, and, on a single server, become leader
-//! before serving. Read `settings` before changing a default: two of openraft's defaults are unsafe here.
+//! before serving. Read `build_openraft_config` before changing a default: two of openraft's defaults are unsafe here.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -153,7 +153,7 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     // The newest membership in the log applies, whether or not it is committed.
     let membership = tail.membership.unwrap_or_else(|| reached.last_membership.membership().clone());
     let abstention = initial_abstention(&*disk, &log, &membership, id, bootstrap).await;
-    // An incomplete log may end at a point where the cluster had only its first server.
+    // Bootstrap only with a complete log. An incomplete log may end before the other servers joined.
     let is_complete = !abstention.is_incomplete(log.last());
     let bootstrap = bootstrap && is_complete;
     if bootstrap {
@@ -238,7 +238,8 @@ async fn join_or_form_cluster(
     if alone { elect_single_voter(raft).await } else { Ok(()) }
 }
 
-/// Waits until the disk accepts no writes and returns the cause, after giving Raft time for work that needs no writes.
+/// Waits until the disk stops accepting writes, and returns the cause. A grace period first lets Raft finish work that
+/// needs no writes.
 async fn wait_for_disk_fault(meter: &CompactionMeter) -> String {
     let fault = meter.health.until_suspended().await;
     tokio::time::sleep(DISK_FAULT_GRACE_PERIOD).await;
@@ -316,7 +317,8 @@ async fn initial_abstention(
     let mut standing = log.initial_standing;
     let is_torn = standing.integrity == Integrity::TornTail;
     if is_torn && membership.voter_ids().all(|voter| voter == id) {
-        // No other server can have the torn record, unless the stored membership was lost with that record.
+        // A sole voter has no peer that could have the torn record. The exception is a torn record that held the
+        // membership with the other voters.
         let lost_membership = standing.has_other_voters == Some(true);
         standing.integrity = if lost_membership { Integrity::Damaged } else { Integrity::Intact };
         // The disk stores the role state before any later vote or entry.
@@ -326,8 +328,8 @@ async fn initial_abstention(
     Abstention::new(standing, is_empty && !bootstrap)
 }
 
-/// Whether the last vote was for another server. If so, this server may be the last of several, and a removed server
-/// may not know that it was removed.
+/// Whether the last vote was for another server. If so, this server may be the last one left of a larger cluster. A
+/// removed server may be unaware of its removal.
 async fn voted_for_another(log: &LogStore, id: u64) -> io::Result<bool> {
     let vote = log.clone().read_vote().await?;
     Ok(vote.is_some_and(|vote| vote.leader_id.voted_for != id))
@@ -337,8 +339,8 @@ fn is_alone(membership: &Membership, id: u64) -> bool {
     membership.nodes().count() == 1 && is_quorum(membership, id)
 }
 
-/// Rejects bootstrapping on the log of another single-server cluster, in which this server could never be the leader. A
-/// server that joins a cluster is exempt: its log may start with another server's first entries.
+/// Rejects bootstrapping if the log belongs to another single-server cluster, where this server could never become the
+/// leader. A joining server is exempt, because its log may start with another server's first entries.
 fn check_owner(membership: &Membership, id: u64, server: &Server) -> Result<(), StartError> {
     let mut nodes = membership.nodes();
     match (nodes.next(), nodes.next()) {
@@ -423,8 +425,8 @@ async fn request_snapshots(inner: &Weak<Inner>, meter: &CompactionMeter) {
     }
 }
 
-/// Records gaining or losing leadership as contact: a newly elected leader has no acknowledgments yet, and a former
-/// leader was in contact with other servers until then.
+/// Resets the last contact time when this server gains or loses leadership. A new leader has no acknowledgments yet,
+/// and a former leader was in contact with other servers until the change.
 async fn track_leadership_changes(
     inner: Weak<Inner>,
     mut metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,

@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_unseen_value_wins_over_a_closed_channel() {
+    async fn an_unseen_value_is_delivered_even_after_the_channel_closes() {
         let (sender, mut receiver) = FifoWatch::channel(0);
         sender.send(1).unwrap();
         drop(sender);

@@ -19,7 +19,7 @@ pub(crate) const WIRE_VERSION: u8 = 1;
 /// that the HTTP API accepts.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// The largest snapshot that is accepted, in bytes.
+/// The size limit of a received snapshot, in bytes.
 pub(crate) const SNAPSHOT_BYTES_MAX: u64 = 64 << 30;
 
 /// The type of a Raft message.

@@ -17,8 +17,8 @@ use crate::trace::{self, TraceId};
 use crate::types::{ApplyResponse, SharedProposal};
 use crate::wire::{ForwardResponse, Rpc};
 
-/// The timeout after which a proposal's outcome is reported as unknown, when the leader has a quorum but the disks
-/// accept no more entries. Without a leader or quorum, the proposal fails earlier: see
+/// The timeout after which a proposal's outcome is reported as unknown. It applies when the leader has a quorum but the
+/// disks accept no more entries. Without a leader or quorum, the proposal fails earlier: see
 /// [`Inner::wait_for_contact_loss`].
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -70,7 +70,8 @@ impl Inner {
                 let answer = tokio::time::timeout(WRITE_TIMEOUT, self.propose_to_quorum(proposed)).await;
                 answer.unwrap_or(Err(WriteError::Unknown))
             }
-            // This server may have authorized the write with an outdated state.
+            // Reject the write instead of forwarding it. With a disk fault, this server may have authorized it against
+            // outdated state.
             Leader::Remote(..) if let Some(fault) = self.disk_fault() => Err(WriteError::Rejected(fault)),
             Leader::Remote(id, server) => {
                 tracing::debug!(trace_id = %TraceId(proposed.0.id), leader = %server.node, "forwarding to the leader");
@@ -115,8 +116,8 @@ impl Inner {
         tokio::time::sleep(self.timing.election_max).await;
     }
 
-    /// Waits until this server has been without a leader, or as leader without a quorum, for the hold time or
-    /// [`Inner::contact_timeout`], whichever is longer.
+    /// Waits until contact has been lost for the hold time or [`Inner::contact_timeout`], whichever is longer. A
+    /// follower needs contact with a leader, and a leader with a quorum.
     async fn wait_for_contact_loss(&self) {
         let patience = self.hold_time.max(self.contact_timeout());
         let mut left = patience;

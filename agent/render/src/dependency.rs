@@ -239,8 +239,8 @@ struct Parts {
 }
 
 impl Parts {
-    /// Splits a dependency string into its parts. `signs` lists which of `~` and `|` are separators here, and includes
-    /// `?` if the query may name a peer.
+    /// Splits a dependency string into its parts. `signs` contains the separators that apply: `~`, `|`, or both. It
+    /// also contains `?` if the query may name a peer.
     fn read(what: &str, written: &str, signs: &str, may_be_in_name: fn(char) -> bool) -> Result<Parts, FunctionError> {
         let mut parts = Parts::default();
         let mut rest = written;

@@ -135,8 +135,8 @@ impl Renderer {
         mut begin: impl FnMut(usize) -> Option<G>,
     ) -> Step {
         let mut step = Step::default();
-        // Dependencies that a template started or stopped reading. Another template may do the opposite in the same
-        // step.
+        // The dependencies that any template started or stopped reading. Within one step, one template may stop reading
+        // a dependency that another starts reading.
         let mut touched: BTreeMap<Arc<Dependency>, bool> = BTreeMap::new();
         // The first render is not debounced.
         let collects = self.entries.iter().all(|entry| entry.was_rendered || entry.is_put_off);
@@ -192,8 +192,8 @@ impl Renderer {
         step
     }
 
-    /// Updates a template's dependencies. Records each added or removed dependency in `touched`, with whether it had a
-    /// reader before the step.
+    /// Updates a template's dependencies. Each added or removed dependency is inserted into `touched`, where the value
+    /// is whether any template read the dependency before this step.
     fn set_used(&mut self, place: usize, used: BTreeSet<Dependency>, touched: &mut BTreeMap<Arc<Dependency>, bool>) {
         let known = |new: Dependency| match self.readers.get_key_value(&new) {
             Some((known, _)) => Arc::clone(known),

@@ -34,7 +34,7 @@ impl Guard {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned();
         let path = data_dir.join("crash-guard");
         let file = File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
-        // The record of an agent that is still running does not indicate a crash.
+        // Lock the file first: if another agent is still running, its record does not indicate a crash.
         file.try_lock()?;
         let mut bytes = [b' '; FILE_BYTES];
         file.read_at(&mut bytes, 0)?;

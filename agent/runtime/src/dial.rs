@@ -48,7 +48,8 @@ pub fn closed_port_message(port: u16) -> String {
     )
 }
 
-/// Opens a connection as [`connect`] does. If the port `is_closed`, only addresses of other hosts are tried.
+/// Opens a connection as [`connect`] does. If the port is closed according to `is_closed`, this host's own addresses
+/// are skipped.
 ///
 /// # Errors
 /// [`connect`] fails, or the port is closed.

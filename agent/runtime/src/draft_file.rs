@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use tempfile::TempPath;
 
-/// The disk space that is left for the Raft log, in bytes. A server stops if it cannot write.
+/// The free disk space to reserve for the Raft log, in bytes. A server stops if it cannot write its log.
 const RESERVE_BYTES: u64 = 16 << 20;
 
 /// Checks that `bytes` fit into the file system of `directory`, with a reserve. Passes if the free space is unknown.

@@ -41,8 +41,8 @@ pub fn report(error: &io::Error) -> bool {
     is_exhausted
 }
 
-/// Signals a shortage if `error`, from starting a thread or a process, means a lack of threads or, as in [`report`], of
-/// file descriptors.
+/// Signals a shortage if a thread or process failed to start for lack of threads or file descriptors. `error` is the
+/// spawn error; see also [`report`].
 pub fn report_spawn(error: &io::Error) {
     if !report(error) && Errno::from_io_error(error) == Some(Errno::AGAIN) {
         signal(&THREAD_SHORTAGE);
@@ -73,7 +73,8 @@ pub fn subscribe_to_thread_shortage() -> watch::Receiver<()> {
     THREAD_SHORTAGE.subscribe()
 }
 
-/// Runs `work`. Returns `None` if its result `is_failure` and a lack of descriptors or threads may be the cause.
+/// Runs `work` and returns its result. Returns `None` instead if `is_failure` is true for the result and a shortage of
+/// descriptors or threads may have caused the failure.
 pub async fn observe<T>(work: impl Future<Output = T>, is_failure: impl FnOnce(&T) -> bool) -> Option<T> {
     let observed = async {
         let result = work.await;

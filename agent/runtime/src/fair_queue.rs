@@ -34,7 +34,7 @@ struct LastRun {
     units: u32,
 }
 
-/// Why a job gets no more units.
+/// The reason that a running job cannot acquire more units.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GrowError {
     /// Other jobs hold the units. The job's next permit will be large enough.

@@ -29,7 +29,7 @@ fn read_with_root(root: &Path) -> HostMemory {
             }
             _ => continue,
         };
-        // A container may see only its own cgroup, at the top of the mount.
+        // Inside a container, the only visible cgroup may be the container's own, at the root of the mount.
         for group in Path::new(group.trim_start_matches('/')).ancestors() {
             let limit = |file: &&str| text(&Path::new(mount).join(group).join(file)).trim().parse::<u64>().ok();
             limits.extend(files.iter().filter_map(limit));
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn the_commit_limit_counts_only_without_overcommit() {
+    fn the_commit_limit_applies_only_if_overcommit_is_disabled() {
         let meminfo = ("proc/meminfo", "CommitLimit:  3 kB\n");
         let commit_limit = |mode| read_from(&[meminfo, ("proc/sys/vm/overcommit_memory", mode)]).commit_limit;
         assert_eq!(["0\n", "2\n"].map(commit_limit), [None, Some(3 << 10)]);

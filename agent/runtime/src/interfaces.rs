@@ -91,7 +91,7 @@ fn default_route_interface(routes: &str) -> Option<&str> {
     })
 }
 
-/// Whether an interface is a bridge without a port that leads to a device, such as the bridge of a container engine.
+/// Whether an interface is a bridge that is not connected to any network device, such as a container engine's bridge.
 fn has_only_guests(name: &str) -> bool {
     let interfaces = Path::new("/sys/class/net");
     let entries = |folder: PathBuf| Some(fs::read_dir(folder).ok()?.flatten().map(|entry| entry.file_name()));

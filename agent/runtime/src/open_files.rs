@@ -22,8 +22,8 @@ pub fn raise_limit() {
     }
 }
 
-/// Gives a process the limit that the agent inherited. Setting the limit between `fork` and `exec` would need `unsafe`,
-/// so a child has the higher limit briefly after it starts.
+/// Resets a child process's limit on open files to the limit that the agent inherited. The child has the higher limit
+/// briefly after it starts, because setting the limit between `fork` and `exec` would need `unsafe`.
 pub fn restore_limit(process_id: Option<u32>) {
     let process = process_id.and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
     if let (Some(process), Some(inherited)) = (process, INHERITED_LIMIT.get()) {

@@ -117,7 +117,7 @@ fn system_lookup(name: &str) -> io::Result<Vec<SocketAddr>> {
     Ok((name, 0).to_socket_addrs()?.collect())
 }
 
-/// The addresses that a hosts file gives `localhost`, or else the loopback addresses (RFC 6761).
+/// Returns the addresses of `localhost` in a hosts file, or the loopback addresses if the file has none (RFC 6761).
 fn localhost_addresses(hosts: &str) -> Vec<SocketAddr> {
     let of_line = |line: &str| {
         let mut words = line.split('#').next()?.split_whitespace();

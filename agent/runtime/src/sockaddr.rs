@@ -143,8 +143,7 @@ fn evaluate_source_stage<'a>(words: &[&str], host: &'a [Interface]) -> Result<Va
     })
 }
 
-/// Keeps the forwardable addresses of interfaces that are up, and sorts the addresses of the default route's interface
-/// first.
+/// Filters for forwardable addresses on interfaces that are up. Addresses on the default route's interface come first.
 fn routable_addresses(mut found: Vec<&Interface>) -> Vec<&Interface> {
     found.retain(|found| is_forwardable(found) && found.flags & UP != 0);
     sort(&mut found, &[(by_default_route, false), (by_type, false), (by_size, false)]);

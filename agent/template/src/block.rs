@@ -93,7 +93,7 @@ impl Block {
         }
     }
 
-    /// Takes a file mode whose digits are octal whether quoted or not, for TOML files.
+    /// Takes a file mode from a TOML file. The digits are read as octal, whether or not they are quoted.
     ///
     /// # Errors
     /// As [`Block::text`].

@@ -98,7 +98,7 @@ pub fn stage(target: &Target, text: &[u8]) -> Result<Option<StagedFile>, String>
     let owner = user.or(before.as_ref().map(MetadataExt::uid));
     let owning_group = group.or(before.as_ref().map(MetadataExt::gid));
     if let Err(error) = fchown(&file, owner, owning_group) {
-        // Lacking permission to preserve the owner is not an error, unless an owner or group is configured.
+        // A failure to preserve the previous owner is an error only if an owner or group is configured.
         if user.is_some() || group.is_some() {
             return Err(said(error));
         }
@@ -120,7 +120,7 @@ impl StagedFile {
         &self.beside
     }
 
-    /// Converts the staged file into a file of a group transaction, during which the previous file is kept as `old`.
+    /// Converts the staged file into an entry of a group transaction. The transaction keeps the previous file as `old`.
     pub fn into_replaced(mut self) -> ReplacedFile {
         let mut old = self.beside.as_os_str().to_owned();
         old.push(".old");

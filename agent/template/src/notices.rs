@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::runner::Report;
 
-/// How long data may be missing before the wait is logged. All data is missing until its query first returns.
+/// The delay before missing data is logged. Every dependency is briefly missing until its first query returns.
 const WAITING_DELAY: Duration = Duration::from_secs(2);
 
 /// The maximum number of dependencies that one log message names.

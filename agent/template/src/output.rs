@@ -61,7 +61,7 @@ impl<'a> Output<'a> {
         self.done.iter().all(|done| *done)
     }
 
-    /// Writes rendered output and runs the commands. A template in a group only starts the replacement of its group's
+    /// Writes rendered output and runs the commands. For a template in a group, this only starts replacing the group's
     /// files. Returns whether any file changed.
     ///
     /// # Errors

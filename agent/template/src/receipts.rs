@@ -22,8 +22,8 @@ impl PartialEq for Receipts {
     }
 }
 
-/// Returns the receipt to record once the commands succeed for `product`, and removes the template's previous receipt.
-/// Returns `None` if the template uses no receipts or already has this receipt.
+/// Removes the template's previous receipt and returns the receipt for `product`. The caller records the new receipt
+/// once the commands succeed. Returns `None` if the template uses no receipts or already has this receipt.
 pub(crate) fn pending_receipt(template: &TemplateSettings, product: &RenderedOutput) -> Option<Digest> {
     let TemplateSettings { renderer, config, contents, perms, check, exec, destination, .. } = template;
     let receipts = template.receipts.as_ref()?;

@@ -51,7 +51,7 @@ pub enum Exit {
 pub enum Control {
     /// Stops the runner and its supervised process.
     Stop,
-    /// Forwards a signal to the supervised process. Without such a process, a signal that means "stop" stops the
+    /// Forwards a signal to the supervised process. If there is no supervised process, a termination signal stops the
     /// runner.
     Signal(Signal),
 }
@@ -311,8 +311,8 @@ impl Runner {
             .collect())
     }
 
-    /// Sets each template's data error to the error of its first failing dependency, or clears the data error if no
-    /// dependency is failing.
+    /// Updates each template's data error. It is the error of the template's first failing dependency, or is cleared if
+    /// no dependency is failing.
     fn publish_data_errors(&self, followed: &mut SessionWatches) {
         let SessionWatches { renderer, places, data_errors, .. } = followed;
         data_errors.retain(|dependency| !renderer.readers_of(dependency).is_empty());

@@ -154,7 +154,8 @@ pub fn load(paths: &[String], flags: &Map<String, Value>) -> Result<Settings, St
     validate_and_assign_groups(decode(keys)?)
 }
 
-/// Prefixes an error with the file name and the line of the key that the error starts with.
+/// Prefixes an error message with the file name and a line number. The line is that of the key named at the start of
+/// the message.
 fn with_error_location(file: &str, text: &str, reason: &str) -> String {
     let path = reason.split([' ', ':']).next().unwrap_or_default();
     let key = path.rsplit('.').next().unwrap_or_default();
@@ -545,7 +546,7 @@ mod tests {
     }
 
     #[test]
-    fn later_files_and_flags_win_and_templates_are_collected() {
+    fn later_files_and_flags_override_settings_but_template_blocks_accumulate() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let write = |name: &str, text: &str| fs::write(folder.path().join(name), text).expect("a new file");
         write("a.hcl", "\u{feff}consul { address = \"a\" token = \"t\" }\r\ntemplate { source = \"1\" }\r\n");

@@ -227,7 +227,8 @@ pub fn stage_all(template: &TemplateSettings, product: &RenderedOutput) -> Resul
     Ok(changes)
 }
 
-/// Splits a `for_each` destination into the fixed directory that must contain all its files, and the templated rest.
+/// Splits a `for_each` destination into its fixed base directory and the templated remainder. All generated files must
+/// be inside the base directory.
 pub fn base_directory(destination: &str) -> Option<(&str, &str)> {
     let fixed = destination.split("{{").next().unwrap_or_default();
     let end = fixed.rfind('/')?;
@@ -247,8 +248,8 @@ fn check_base_directory(template: &TemplateSettings, product: &RenderedOutput) -
     Ok(())
 }
 
-/// Returns the staged list of generated files if it changed, and the files of elements that no longer exist. The list
-/// is stored next to the generated files.
+/// Finds the files of `for_each` elements that no longer exist. Also stages and returns the list of generated files, if
+/// that list changed. The list is stored next to the generated files.
 fn find_obsolete_files(
     template: &TemplateSettings,
     product: &RenderedOutput,

@@ -49,7 +49,7 @@ pub struct SupervisedProcess {
     variables: Variables,
     child: Child,
     report: Report,
-    /// The process group that was created for the process, until that group is empty.
+    /// The process group that was created for the process. `None` once the group is empty.
     group: Option<Pid>,
     /// Whether signals go to the whole process group, as they do in consul-template for a shell command line.
     signals_group: bool,
@@ -194,7 +194,7 @@ impl SupervisedProcess {
         self.signal_all(Signal::KILL);
         // The process itself may have moved to another group.
         let _ = self.child.kill().await;
-        // A zombie that its new parent does not reap stays in the group.
+        // Bound the wait, because a zombie stays in the group if its new parent never reaps it.
         let _ = timeout(WAIT_AFTER_KILL, async {
             while self.group.is_some_and(has_members) {
                 sleep(GROUP_POLL_INTERVAL).await;
@@ -214,7 +214,7 @@ fn pid_of(child: &Child) -> Option<Pid> {
     Pid::from_raw(i32::try_from(child.id()?).ok()?)
 }
 
-/// Whether a group whose leader has been reaped still has processes.
+/// Whether a process group still contains processes. The group's leader must already have been reaped.
 fn has_members(group: Pid) -> bool {
     // As PID 1 of a container, this process inherits orphaned processes, which stay in the group until they are reaped.
     while let Ok(Some(_)) = waitpgid(group, WaitOptions::NOHANG) {}

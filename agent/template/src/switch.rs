@@ -146,7 +146,7 @@ impl FileTransaction {
             }
             Step::Restore(file) => {
                 match &file.old {
-                    // If the backup is missing, the previous file is still in place.
+                    // A missing backup means that the previous file is still at its original path.
                     Some(old) => ignore_not_found(fs::rename(old, &file.path))?,
                     // There was no previous file, so remove the new file if it has been installed.
                     None if !file.new.as_ref().is_some_and(|new| new.exists()) => {

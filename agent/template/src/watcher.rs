@@ -36,8 +36,8 @@ pub trait DataSource: Send + Sync {
     /// Returns the API client for queries.
     fn client(&self) -> Client;
 
-    /// Returns change notifications that replace a blocking query, if the source has them. Spurious notifications are
-    /// allowed.
+    /// Subscribes to change notifications for a dependency, which are used instead of a blocking query. Returns `None`
+    /// if the source does not provide them. Spurious notifications are allowed.
     fn changes(&self, _: &Dependency) -> Option<Watch> {
         None
     }
@@ -85,7 +85,8 @@ impl Drop for AbortOnDropTask {
     }
 }
 
-/// The limit on concurrent non-blocking queries. Thousands of watchers start together with the agent.
+/// The limit on concurrent non-blocking queries. It is needed because thousands of watchers can start at once at agent
+/// startup.
 const QUERIES_MAX: usize = 64;
 
 /// The options that all watchers of a runner share.
@@ -177,8 +178,8 @@ async fn watch_with_token(
     let mut watcher =
         Watcher { data, dependency, options, failures: 0, index: None, changes, query: None, watch: None };
     loop {
-        // A server whose disk accepts no writes signals no changes, so switch to a blocking query, which goes to the
-        // leader.
+        // A server that cannot write to its disk stops signaling changes. Switch to a blocking query, which is
+        // forwarded to the leader.
         watcher.changes.take_if(|_| watcher.index.is_some() && !watcher.data.signals_changes());
         if let (Some(changes), Some(_)) = (&mut watcher.changes, watcher.index) {
             changes.await;

@@ -41,8 +41,8 @@ enum ClientAuthRequirement {
 /// A certificate issued by the datacenter's built-in CA. Certificates and the key are PEM-encoded.
 #[derive(Clone, PartialEq, Eq)]
 pub struct IssuedCertificate {
-    /// This agent's certificate followed by the CA certificate, which is included because a joining agent knows only
-    /// the CA's digest.
+    /// This agent's certificate, followed by the CA certificate. A joining agent needs the CA certificate in the chain
+    /// because it knows only the CA's digest.
     pub chain: String,
     /// The private key of this agent's certificate.
     pub key: String,
@@ -52,7 +52,7 @@ pub struct IssuedCertificate {
     pub holders: CaCoverage,
 }
 
-/// The servers that have a certificate from a CA. Servers obtain their certificates one at a time.
+/// Which servers already have a certificate from a CA. Servers obtain their certificates one at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CaCoverage {
     /// All servers that may be contacted, so connections to servers always use TLS.
@@ -137,8 +137,8 @@ impl AgentTls {
         let old = self.current();
         let new = build(Sources { settings: settings.clone(), ..old.sources.clone() }).await?;
         match &new.defect {
-            // Reject only new defects and date errors. A defect that the agent started with may be intended, such as
-            // separate CAs for clients and servers.
+            // Reject the certificate only if it is outside its validity period or has a new defect. A defect that was
+            // present at startup may be intentional, such as separate CAs for clients and servers.
             Some(defect) if defect.is_about_dates() || new.defect != old.defect => {
                 Err(ConfigError::Defect(defect.clone()))
             }

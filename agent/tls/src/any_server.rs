@@ -4,8 +4,8 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, Error, SignatureScheme};
 
-/// All signature schemes that a server may use. Shorter hashes come first, because a small RSA key can't sign the
-/// longer hashes.
+/// All signature schemes that a server may use. Schemes with shorter hashes come first, because a small RSA key cannot
+/// sign a long hash.
 const SCHEMES: [SignatureScheme; 13] = [
     SignatureScheme::ECDSA_NISTP256_SHA256,
     SignatureScheme::ECDSA_NISTP384_SHA384,

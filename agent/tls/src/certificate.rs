@@ -89,8 +89,8 @@ pub fn validity_of(pem: &str) -> Option<(UnixMs, UnixMs)> {
     Some((certificate.from_ms, certificate.until_ms))
 }
 
-/// Returns the DNS names and URIs of a certificate. webpki parses them, so that they are the same names that webpki
-/// verified.
+/// Returns the DNS names and URIs of a certificate. They are parsed with webpki, so that the result matches the names
+/// that webpki verified.
 pub(super) fn names(certificate: &CertificateDer<'_>) -> Vec<String> {
     let Ok(read) = webpki::EndEntityCert::try_from(certificate) else { return Vec::new() };
     read.valid_dns_names().chain(read.valid_uri_names()).map(str::to_owned).collect()

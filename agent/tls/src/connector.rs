@@ -83,7 +83,7 @@ impl TlsConnector {
     /// Performs the TLS handshake over `stream` with the server dialed as `host`, offering the `alpn` protocols.
     ///
     /// # Errors
-    /// The handshake failed. Messages match Go's, except for limitations that only lictor has.
+    /// The handshake failed. The error message matches Go's, unless the cause is a limitation specific to lictor.
     pub async fn connect(
         &self,
         stream: TcpStream,

@@ -1,4 +1,4 @@
-//! Error messages for failed handshakes. They match Go's, except for limitations that only lictor has.
+//! Error messages for failed handshakes. A message matches Go's, unless the cause is a limitation specific to lictor.
 
 use std::io;
 

@@ -19,8 +19,8 @@ const BODY_BYTES_MAX: usize = 1 << 20;
 
 const REDIRECTS_MAX: usize = 3;
 
-/// Why a URL is not acceptable. The message is worded to follow the name of the setting. It omits the URL, which may
-/// contain a password.
+/// The reason that a URL is rejected. The message continues a sentence that starts with the setting's name. It omits
+/// the URL, which may contain a password.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UrlError {
     /// The string is not an absolute URL.
@@ -40,8 +40,8 @@ pub enum UrlError {
     UnsupportedScheme,
 }
 
-/// The CA certificates of a [`Client`] are missing or malformed. The message is worded to follow the name of the
-/// setting.
+/// The CA certificates of a [`Client`] are missing or malformed. The message continues a sentence that starts with the
+/// setting's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("must contain CA certificates in PEM format")]
 pub struct InvalidCaError;

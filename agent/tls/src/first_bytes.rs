@@ -1,4 +1,5 @@
-//! A stream that records the first bytes read, because rustls does not report which unsupported version a server chose.
+//! A stream that records the first bytes read. When a server chooses an unsupported TLS version, rustls does not report
+//! the version, so it is read from these bytes.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

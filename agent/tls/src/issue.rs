@@ -260,8 +260,8 @@ fn to_offset_date_time(at_ms: UnixMs) -> Result<OffsetDateTime, IssueError> {
     OffsetDateTime::from_unix_timestamp(seconds).map_err(|_| IssueError::DateOutOfRange)
 }
 
-/// Re-signs a certificate with the given issuer and subject names. rcgen cannot encode repeated or multi-valued name
-/// parts, and an issuer name must match the CA's subject byte for byte.
+/// Re-signs a certificate with the given issuer and subject names. An issuer name must match the CA's subject byte for
+/// byte, but rcgen cannot encode repeated or multi-valued name parts.
 fn re_sign_with_names(draft: &[u8], issuer: &[u8], subject: Option<&[u8]>, key: &KeyPair) -> Option<Vec<u8>> {
     let mut fields = der::elements(der::elements(draft)?.first()?)?;
     let [_version, _serial, algorithm, draft_issuer, _validity, draft_subject, ..] = &mut fields[..] else {

@@ -41,9 +41,9 @@ pub struct PortTls {
     /// The active TLS configuration. `None` while there is no usable certificate, in which case all clients are
     /// rejected.
     in_use: ArcSwapOption<ActivePortTls>,
-    /// The sources of the certificate, locked during a change so that a reload and a renewal cannot undo each other.
-    /// `None` until the settings are loaded, because an issued certificate must not open the port before
-    /// `verify_incoming` is known.
+    /// The sources of the certificate. The lock is held during a change, so that a reload and a renewal cannot undo
+    /// each other. The value is `None` until the settings are loaded, which keeps an issued certificate from opening
+    /// the port before `verify_incoming` is known.
     sources: Mutex<Option<Sources>>,
 }
 

@@ -86,8 +86,8 @@ impl TrustedRoots {
         Ok(Some(trusted))
     }
 
-    /// Loads the CA certificates for an agent. Unlike `read`, trusts a non-CA certificate only as itself, not as an
-    /// issuer.
+    /// Loads the CA certificates for an agent. Unlike `read`, this pins a non-CA certificate: the certificate itself is
+    /// trusted, but not as an issuer.
     ///
     /// # Errors
     /// As [`TrustedRoots::read`]; or no certificate is a CA or self-signed.
@@ -159,8 +159,8 @@ impl TrustedRoots {
         })
     }
 
-    /// Verifies the two kinds of certificate that webpki cannot: pinned certificates and X.509 version 1. Returns
-    /// `None` for all others.
+    /// Verifies a pinned or X.509 version 1 certificate, neither of which webpki supports. Returns `None` for any other
+    /// certificate.
     pub(super) fn verify_without_path(&self, sent: &CertificateDer<'_>, now: UnixTime) -> Option<Result<(), Error>> {
         let certificate = Certificate::read(sent)?;
         if self.digests.contains(&Digest::of(sent)) {

@@ -140,7 +140,7 @@ impl WanTls {
         Ok(config)
     }
 
-    /// Verifies a chain against the CAs that need no invitation, and returns the leaf's names.
+    /// Verifies a chain against the CAs that are trusted without an invitation, and returns the leaf's names.
     ///
     /// # Errors
     /// No trusted CA has signed the certificate, or the certificate has expired.

@@ -48,8 +48,8 @@ impl SystemRoots {
             *last = Some(Instant::now());
             let roots = Arc::clone(&self.roots);
             runtime.spawn_blocking(move || {
-                // Keep the old roots if the bundle is empty, as it appears to be while it is being replaced or when no
-                // file can be opened.
+                // Keep the old roots if the bundle reads as empty. That happens while the bundle is being replaced, or
+                // when the process cannot open any file.
                 let read = TrustedRoots::of_system();
                 if !read.authorities().is_empty() {
                     roots.store(Arc::new(read));

@@ -18,7 +18,8 @@ pub(super) fn verify(der: &[u8], authorities: &RootCertStore, now: UnixTime) -> 
     verify_issuer(der, authorities)
 }
 
-/// Verifies only that a CA without name constraints has signed a certificate, which may be of any version.
+/// Verifies that a certificate of any X.509 version was signed by a CA without name constraints. Nothing else is
+/// checked.
 pub(super) fn verify_issuer(der: &[u8], authorities: &RootCertStore) -> Result<(), Error> {
     let certificate = Certificate::read(der).ok_or(CertificateError::BadEncoding)?;
     let (signed, algorithm, signature) = signed_parts(der).ok_or(CertificateError::BadEncoding)?;

@@ -47,9 +47,9 @@ pub(crate) const CONNECTION_WINDOW: u32 = 4 << 20;
 /// counts a few dozen bytes of overhead per datagram, and closes the connection if a single datagram does not fit.
 const DATAGRAM_BUFFER_BYTES: usize = 1 << 10;
 
-/// A site's initial round-trip time estimate. The first retransmission comes after three times this duration. By then
-/// the site has given up on an address that does not respond, so the attempt costs only two packets: the initial packet
-/// and the close.
+/// A site's initial round-trip time estimate. QUIC first retransmits after three times this duration, which is later
+/// than the site's timeout for an unresponsive address. Such an attempt therefore costs only two packets: the initial
+/// packet and the close.
 const SITE_INITIAL_RTT: Duration = Duration::from_millis(1_100);
 
 /// Everything needed to open or accept a connection with one certificate.
@@ -132,9 +132,9 @@ impl Config {
     }
 }
 
-/// Generates the key for QUIC Retry tokens from the environment's random source. By default, quinn takes this key and a
-/// client's first connection ID from the system's generator. The simulator could then not repeat a run, because a
-/// closing connection reacts to the bytes of a Retry packet.
+/// Generates the key for QUIC Retry tokens from the environment's random source, so that simulator runs are
+/// reproducible. By default, quinn takes this key and a client's first connection ID from the system's generator. The
+/// key affects a run because a closing connection reacts to the bytes of a Retry packet.
 fn generate_retry_token_key(env: &Env) -> Arc<hkdf::Prk> {
     Arc::new(hkdf::Salt::new(hkdf::HKDF_SHA256, &[]).extract(&random_bytes::<64>(&*env.random)))
 }
@@ -186,8 +186,8 @@ impl TimeSource for SteadyClock {
     }
 }
 
-/// A generator of random connection IDs. quinn's default IDs carry a hash whose key changes at every start, so a
-/// restarted server would drop the packets of its old connections instead of resetting those connections.
+/// A generator of random connection IDs. quinn's default IDs contain a hash whose key changes at every start. With
+/// those IDs, a restarted server would drop packets for its old connections instead of sending a stateless reset.
 struct RandomIds(Arc<dyn Random>);
 
 impl ConnectionIdGenerator for RandomIds {

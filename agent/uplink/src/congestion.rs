@@ -16,8 +16,8 @@ use quinn_proto::RttEstimator;
 /// The minimum congestion window, in bytes: one second at 256 kbit/s.
 const WINDOW_MIN: u64 = 32 << 10;
 
-/// A flag that is set once the other side has acknowledged a packet. A Retry packet counts as an acknowledgment, but
-/// quinn reports a Retry only to the congestion controller.
+/// A flag that is set once the other side has acknowledged a packet or sent a Retry packet. The congestion controller
+/// sets the flag, because quinn reports a Retry nowhere else.
 #[derive(Clone, Default)]
 pub(crate) struct ResponseFlag(Arc<AtomicBool>);
 

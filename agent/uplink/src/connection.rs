@@ -19,7 +19,8 @@ use crate::StreamError;
 use crate::address::AllowList;
 use crate::config::CONNECTION_WINDOW;
 
-/// How long after a request [`Uplink::keep_nat_open`] keeps sending packets, one every `NAT_REFRESH_INTERVAL`.
+/// The time for which [`Uplink::keep_nat_open`] keeps sending packets after a request. It sends one packet every
+/// `NAT_REFRESH_INTERVAL`.
 const NAT_REFRESH_PERIOD: Duration = Duration::from_secs(60);
 const NAT_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -121,9 +122,9 @@ impl Uplink {
         self.shared.used.notify_one();
     }
 
-    /// Sends a packet every second for a minute after each request, because a NAT whose address has changed blocks
-    /// inbound packets until an outbound packet has passed. Does nothing over TCP, because a TCP connection cannot
-    /// survive the address change.
+    /// Sends a packet every second for a minute after each request. If a NAT's address changes, the NAT blocks inbound
+    /// packets until it sees an outbound packet. Does nothing over TCP, because a TCP connection cannot survive the
+    /// address change.
     pub async fn keep_nat_open(&self) -> Infallible {
         let Shared { connection, used, .. } = &*self.shared;
         loop {
@@ -140,7 +141,7 @@ impl Uplink {
         }
     }
 
-    /// Sends a packet every `interval`, for a connection that needs packets more often than its keepalive sends them.
+    /// Sends a packet every `interval`. Use this when the connection's keepalive interval is too long.
     pub async fn heartbeat(&self, interval: Duration) -> Infallible {
         loop {
             tokio::time::sleep(interval).await;

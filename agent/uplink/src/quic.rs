@@ -44,7 +44,8 @@ enum Attempt {
 }
 
 impl Quic {
-    /// Listens on a UDP address. Given the `reset_key` of an earlier run, the endpoint resets that run's connections.
+    /// Listens on a UDP address. If `reset_key` is the key of an earlier run, the endpoint answers packets for that
+    /// run's connections with a stateless reset.
     ///
     /// # Errors
     /// The address cannot be bound, or the certificate is unusable.
@@ -185,8 +186,7 @@ impl IncomingConnection {
                 Attempt::Tcp(stream) => tunnel::accept(&config, stream, address).await,
             }
         };
-        // Box the handshake, so that a task that continues to serve the connection does not keep the handshake's
-        // memory.
+        // Box the handshake, so that its memory is freed while the calling task continues to serve the connection.
         timeout(HANDSHAKE_TIMEOUT, Box::pin(handshake)).await.map_err(|_| ConnectError::HandshakeTimeout)?
     }
 }

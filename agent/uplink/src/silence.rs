@@ -1,4 +1,5 @@
-//! Detects a dead hub server sooner than QUIC's idle timer does. That timer restarts at the first unanswered keepalive.
+//! Detects a dead hub server sooner than QUIC's idle timer, which is slow because the first unanswered keepalive
+//! restarts it.
 
 use std::time::Duration;
 

@@ -185,7 +185,7 @@ async fn a_site_falls_back_to_tcp_after_only_a_few_unanswered_udp_packets() {
 }
 
 #[tokio::test]
-async fn udp_is_tried_again_once_the_hub_accepts_tcp() {
+async fn a_site_retries_udp_after_its_tcp_connection_to_the_hub_succeeds() {
     let (udp, tcp) = loop {
         let udp = UdpSocket::bind(ANY_PORT).await.unwrap();
         if let Ok(tcp) = TcpListener::bind(udp.local_addr().unwrap()).await {
@@ -297,7 +297,7 @@ async fn an_invalid_packet_length_ends_the_tunnel() {
 }
 
 #[tokio::test]
-async fn a_restarted_hub_resets_a_site_at_its_next_keepalive() {
+async fn a_restarted_hub_answers_a_site_keepalive_with_a_connection_reset() {
     let (old, new, relay) = (start_endpoint(&[]), start_endpoint(&[]), UdpSocket::bind(ANY_PORT).await.unwrap());
     let hubs = [old.local_address().unwrap(), new.local_address().unwrap()];
     let current = std::cell::Cell::new(hubs[0]);

@@ -35,8 +35,8 @@ const PACKET_BYTES_MAX: u16 = 1_200;
 /// The capacity of the packet queue in each direction. This many packets fill one TLS record.
 const QUEUE_PACKETS: usize = 13;
 
-/// How long the QUIC connection stays open after the TCP connection has ended, and vice versa, so that a close reason
-/// in flight is still delivered.
+/// The delay between the end of one connection (TCP or QUIC) and closing the other. It allows a close reason in flight
+/// to be delivered.
 const LINGER: Duration = Duration::from_millis(250);
 
 /// Performs the outer TLS handshake and the inner QUIC handshake as a site.
@@ -81,8 +81,8 @@ impl Tunnel {
         let (outbound_tx, outbound_rx) = mpsc::channel(QUEUE_PACKETS);
         let socket = Arc::new(Socket { remote, rx: Mutex::new(inbound_rx), tx: outbound_tx });
         let bytes_max = config.path_mtu.unwrap_or(PACKET_BYTES_MAX);
-        // Use a new reset key. With the UDP endpoint's key, this endpoint would reveal the reset tokens of the UDP
-        // endpoint's connections.
+        // Use a new reset key. Sharing the UDP endpoint's key would let this tunnel reveal the reset tokens of UDP
+        // connections.
         let settings = config.endpoint(&reset_key::generate(&config.env), Some(bytes_max))?;
         let endpoint = Endpoint::new_with_abstract_socket(settings, server, socket, Arc::new(TokioRuntime))?;
         let copying = async move {

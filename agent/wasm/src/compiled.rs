@@ -30,7 +30,7 @@ use std::path::{Path, PathBuf};
 use wasmtime::Engine;
 use wasmtime::component::Component;
 
-/// The maximum number of cache entries that are kept although no loaded plugin uses them. The newest entries are kept.
+/// The maximum number of cache entries that no loaded plugin uses. Beyond this limit, the oldest are removed.
 const UNUSED_ENTRIES_MAX: usize = 64;
 /// The size of a MAC and of the MAC key, in bytes.
 const MAC_BYTES: usize = 32;
@@ -172,8 +172,8 @@ impl Cache {
             if !make {
                 return Err(io::Error::other("the key that authenticates cached plugin code is missing or damaged"));
             }
-            // Remove only a damaged key. A key that appeared in the meantime was created by another process, and is
-            // shared with it.
+            // Remove the key only if it was already there and is damaged. A key that has appeared since then belongs to
+            // another process, and both processes use it.
             if was_there {
                 let _ = fs::remove_file(&path);
             }

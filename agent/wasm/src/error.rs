@@ -14,7 +14,7 @@ pub struct HostError(pub(crate) String);
 /// An error from loading a component. A failed load leaves no state behind.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LoadError {
-    /// The file is not a component, but for example a core module, text or truncated. Holds a description.
+    /// The file is not a component. It may be a core module, a text file or a truncated file. Holds a description.
     #[error("not a WebAssembly component: {0}")]
     NotAComponent(String),
     /// The file exceeds this size limit, in bytes.
@@ -37,7 +37,7 @@ pub enum LoadError {
         /// The version that this agent provides.
         ours: String,
     },
-    /// The plugin has this import, which neither WASI 0.2 nor lictor's interfaces provide.
+    /// The plugin has an import that neither WASI 0.2 nor lictor's interfaces provide. Holds the import's name.
     #[error("the plugin imports {0}, but this agent provides only WASI 0.2 and lictor:plugin")]
     MissingImport(String),
     /// An import or export has a known name but the wrong type.

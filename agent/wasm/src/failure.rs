@@ -33,7 +33,7 @@ pub enum FailureKind {
     /// The run requested more than this memory limit, in bytes, and did not recover from the failed allocation.
     #[error("the plugin requested more than its {} of memory; raise limits.memory", format_size(*.0))]
     OutOfMemory(u64),
-    /// The run alone needs more than this shared memory limit for all plugins, in bytes.
+    /// The run by itself needs more memory than the limit that all plugins share. Holds that limit, in bytes.
     #[error("the plugin needs more than the shared memory limit of {}; raise plugin_memory_max", format_size(*.0))]
     HostOutOfMemory(u64),
     /// Other runs held the memory that this run needed. The host retries the run, so callers never see this failure.
@@ -143,8 +143,8 @@ impl Denials {
         self.lock().budget
     }
 
-    /// Returns two flags: whether the run's own limit denied memory, and whether the host's shared budget denied
-    /// memory.
+    /// Returns two flags: whether an allocation exceeded the run's own memory limit, and whether one exceeded the
+    /// host's shared budget.
     pub(crate) fn memory_denials(&self) -> (bool, bool) {
         let denied = self.lock();
         (denied.memory_limit, denied.memory_budget)

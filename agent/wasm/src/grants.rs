@@ -43,8 +43,8 @@ pub struct Grants {
 }
 
 impl Grants {
-    /// Returns the first `allow` key whose grants go beyond `limit`. `limit` must list each path exactly, because a
-    /// symlink under an allowed directory could point outside that directory.
+    /// Returns the first `allow` key that grants more than `limit` does. A path is covered only if `limit` lists that
+    /// exact path, because a symlink under an allowed directory could point outside the directory.
     pub fn exceeds(&self, limit: &Grants) -> Option<&'static str> {
         fn are_all_covered<T>(wanted: &[T], limit: &[T], covers: impl Fn(&T, &T) -> bool) -> bool {
             wanted.iter().all(|wanted| limit.iter().any(|limit| covers(limit, wanted)))
@@ -97,8 +97,8 @@ impl Grants {
         self.network.iter().any(|grant| grant.allows_resolved(name, to))
     }
 
-    /// Whether the plugin may look up the canonical `name` for a connection. With only host names granted, other
-    /// lookups are denied, because a DNS query can carry data out of the sandbox.
+    /// Whether the plugin may resolve the canonical `name` for a connection. If the grants list only host names, no
+    /// other name may be resolved, because a DNS query can leak data from the sandbox.
     pub(crate) fn network_allows_lookup(&self, name: &str) -> bool {
         self.network.iter().any(|grant| grant.hosts.allows_lookup(name))
     }

@@ -170,9 +170,9 @@ async fn connect(to: &Destination, grants: &Grants, denials: &Denials) -> Result
     Err(last)
 }
 
-/// Returns the reason that a request to `host` must not use `address`, if any. If the plugin has network grants, only
-/// those grants decide. Otherwise, special addresses such as loopback and cloud metadata are allowed only if the URL
-/// names them.
+/// Returns the reason to deny a request to `host` at `address`, or `None` if the request is allowed. If the plugin has
+/// network grants, only those grants apply. Otherwise, special addresses such as loopback and cloud metadata are
+/// allowed only if the URL names them.
 fn denial_reason(host: &str, address: SocketAddr, grants: &Grants) -> Option<&'static str> {
     if grants.is_closed(address) {
         return Some(crate::sockets::CLOSED_PORT_REASON);

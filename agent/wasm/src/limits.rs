@@ -88,8 +88,7 @@ fn bytes_to_kib(bytes: u64) -> u32 {
 
 /// The maximum total number of table elements in a run. CPython and SpiderMonkey need on the order of 10,000.
 const TABLE_ELEMENTS_MAX: usize = 100_000;
-/// The maximum number of core instances, of memories and of tables in one component instance. Each kind is counted
-/// separately.
+/// The limit on core instances per component instance. The same limit applies separately to memories and to tables.
 const CORE_ITEMS_MAX: usize = 64;
 
 /// Tracks the memory of one run, and returns that memory to the budget when the run's store is dropped.

@@ -71,7 +71,7 @@ impl RunLog {
         self.write(LogLevel::Debug, line);
     }
 
-    /// Logs how many lines were dropped, at the highest level of any dropped line, and returns that number.
+    /// Logs the number of dropped lines and returns it. The message uses the highest level among the dropped lines.
     pub(crate) fn end(&self) -> u64 {
         let (dropped, level) = {
             let state = self.lock();

@@ -120,7 +120,7 @@ fn is_import_provided(name: &str, renders: bool) -> bool {
         Some("logging") => true,
         Some("catalog") => renders,
         Some("device" | "icmp" | "serial" | "unix" | "udp" | "state" | "system") => !renders,
-        // An interface appears as an import if another interface `use`s its types, but types alone need no host
+        // These interfaces appear as imports only because another interface `use`s their types. Types need no host
         // support.
         Some("about" | "check" | "renderer" | "notifier" | "discoverer") => true,
         Some(_) => false,

@@ -4,9 +4,9 @@ use agent_core::plugin::release::{EngineVersion, Platform};
 
 use crate::{LoadError, checksum, compiled, engine};
 
-/// The version of the precompiled code format. Change it whenever precompiled code of the previous build stops loading:
-/// after an upgrade to another major version of wasmtime, or after a change to `engine::config`. A test loads a file
-/// that was compiled for this version.
+/// The version of the precompiled code format. Change it whenever this build can no longer load the previous build's
+/// precompiled code. That happens after a major upgrade of wasmtime or a change to `engine::config`. A test loads a
+/// file that was compiled for this version.
 const ENGINE: EngineVersion = EngineVersion { wasmtime: 48, revision: 1 };
 
 /// The platform of this build.

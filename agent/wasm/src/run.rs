@@ -131,7 +131,7 @@ impl Run {
         drop(state);
         let denied = denials.clauses();
         let kind = match ended {
-            // Discard even a successful result, which may only reflect the failed allocation.
+            // Discard the result even if the run succeeded, because the failed allocation may have affected it.
             _ if denials.is_starved() && denials.is_denied_by_system() => Err(FailureKind::NoSystemMemory),
             _ if denials.is_starved() => Err(FailureKind::Starved),
             Ok(Err(error)) if is_out_of_memory(&error) => Err(FailureKind::NoSystemMemory),
@@ -147,8 +147,8 @@ impl Run {
     }
 }
 
-/// Retries a run until it gets the memory that it needs. Each retry waits for twice as large a share of the memory
-/// budget. If the system denied the memory, each retry waits twice as long instead.
+/// Retries a run until it gets the memory that it needs. Each retry doubles the share of the memory budget that the run
+/// waits for. If the operating system denied the memory, each retry doubles the delay instead.
 pub(crate) async fn retry_until_memory_is_available<T, F>(
     shared: &Shared,
     run: impl Fn() -> F,

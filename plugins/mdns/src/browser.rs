@@ -9,7 +9,7 @@ use serde::Deserialize;
 use simple_dns::rdata::{RData, TXT};
 use simple_dns::{CLASS, Label, Name, Packet, PacketFlag, Question, ResourceRecord, TYPE};
 
-/// The maximum number of service instances. A run fails beyond this limit or the limit on hosts, because a partial
+/// The maximum number of service instances. Exceeding this limit or the host limit fails the run, because a partial
 /// result would make the agent remove devices that still exist.
 const INSTANCES_MAX: usize = 1024;
 const HOSTS_MAX: usize = 4096;
@@ -162,7 +162,7 @@ impl Browser {
         let mut services = Vec::new();
         for instance in self.instances.values() {
             let Some(SrvRecord { host, port, sender }) = &instance.location else { continue };
-            // A device also lists its addresses in other networks. Prefer the address that it sent from, which is
+            // A device also lists its addresses in other networks. Prefer the source address of its response, which is
             // reachable from this host.
             let rank =
                 |address: &&IpAddr| (*address != sender, matches!(address, IpAddr::V4(ip) if ip.is_link_local()));

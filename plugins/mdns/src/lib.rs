@@ -19,8 +19,8 @@ const MDNS_MULTICAST_GROUP: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::ne
 /// The time between queries. A device multicasts each record at most once per second.
 const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The default number of query rounds, which is enough for a device that sends its PTR, SRV and address records only
-/// one at a time.
+/// The default number of query rounds. It allows for a device that sends its PTR, SRV and address records in separate
+/// rounds.
 const ROUNDS_DEFAULT: u32 = 3;
 
 #[derive(Deserialize)]

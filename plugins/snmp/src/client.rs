@@ -214,8 +214,9 @@ struct Connection {
 }
 
 impl Connection {
-    /// Sends a request, retrying until `accept` accepts a reply. Devices silently ignore some wrong credentials, so the
-    /// error for a missing response includes `hint`, which lists those credentials.
+    /// Sends a request, and retries until `accept` accepts a reply. If no response arrives, the error includes `hint`.
+    /// The hint lists the credentials to check, because devices silently ignore requests with certain wrong
+    /// credentials.
     fn exchange<T>(&self, request: &[u8], hint: &str, accept: impl Fn(&[u8]) -> Result<T>) -> Result<T> {
         let mut failure = anyhow!("no response: {hint}");
         for _ in 0..=self.retries {

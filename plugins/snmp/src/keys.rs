@@ -7,7 +7,7 @@ use hmac::{Hmac, Mac};
 use lictor_plugin::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-/// The length in bytes to which a password is repeated before it is hashed.
+/// The length of the hash input for key derivation, in bytes. The password is repeated to fill this length.
 const STRETCHED_BYTES: usize = 1 << 20;
 
 /// A user's keys for one device. They are saved between runs, because each key requires hashing 1 MiB.

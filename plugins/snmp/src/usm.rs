@@ -18,7 +18,7 @@ const REPORTABLE: u8 = 4;
 /// The ID of the user-based security model.
 const USM_SECURITY_MODEL: u8 = 3;
 
-/// The largest UDP payload.
+/// The maximum message size in bytes, which is the largest possible UDP payload.
 const MESSAGE_BYTES_MAX: u16 = 65_507;
 
 /// The OID of `usmStats`, whose counters name the reason for a report.

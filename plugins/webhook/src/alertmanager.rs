@@ -18,8 +18,8 @@ const FAR_FUTURE_MS: u64 = 7_258_118_400_000;
 pub fn deliver(request: &Request, notification: &Notification) -> Result<()> {
     let end_ms = notification.occurred_at_ms;
     let response = send_json(request.clone(), &build_alerts_payload(notification, end_ms))?;
-    // If the end time is still in the future by Alertmanager's clock, Alertmanager keeps the later of the two end
-    // times, and the alert would fire forever. In that case, send the alert again with Alertmanager's own time.
+    // Alertmanager keeps the later end time if the new end time is still in the future by its own clock. The alert
+    // would then fire forever, so send it again with Alertmanager's current time.
     if let Some(receiver_ms) = receiver_time_ms(&response).filter(|receiver_ms| *receiver_ms < end_ms)
         && ended_severity(notification).is_some()
     {
@@ -57,8 +57,8 @@ fn build_alerts_payload(notification: &Notification, end_ms: u64) -> Value {
 fn build_alert(notification: &Notification, severity: Severity) -> Value {
     let name = if notification.event == Event::Test { "LictorTest" } else { "LictorAlert" };
     let mut labels = json!({"alertname": name, "severity": severity_name(severity)});
-    // A configured label may replace the alert's name, but not its severity: with a fixed severity, an update would end
-    // its own alert.
+    // A configured label may replace the alert's name, but not its severity. If the severity were constant, the old and
+    // new alerts would have the same labels, and an update would end the alert that it starts.
     for (name, value) in notification.labels.iter().filter(|(name, _)| name != "severity") {
         labels[name] = value.as_str().into();
     }

@@ -16,12 +16,12 @@ use lictor_plugin::{Context, Result, anyhow, bail, ensure};
 use serde::Deserialize;
 use serde_json::Value;
 
-/// The maximum size of a response body that an error quotes. A longer body is omitted, because truncating it could
-/// split a secret that the agent would otherwise recognize and hide.
+/// The size limit for quoting a response body in an error, in bytes. A longer body is omitted rather than truncated,
+/// because the agent cannot recognize and redact a partial secret.
 const QUOTED_BYTES_MAX: usize = 300;
 
-/// The default request timeout. It is below the default of `limits.wall`, so that the error names an unresponsive
-/// receiver as the cause, not that limit.
+/// The default request timeout. It is shorter than the default `limits.wall`, so that an unresponsive receiver causes a
+/// request timeout error instead of a wall time error.
 const TIMEOUT_SECONDS: u64 = 8;
 
 #[derive(Clone, Copy, Default, Deserialize)]

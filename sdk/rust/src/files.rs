@@ -1,5 +1,5 @@
-//! Reads files below `allow.directories`. Unlike with `std::fs`, the error for a path that is not granted names the
-//! missing grant.
+//! Reads files below `allow.directories`. If a path is not granted, the error names the missing grant, which a
+//! `std::fs` error does not.
 
 use std::fs::{self, File};
 use std::io::{self, Read};

@@ -106,7 +106,7 @@ impl Request {
         let request = self.prepare()?;
         let body = request.body().map_err(|()| anyhow!("could not open the request body"))?;
         let answer = outgoing_handler::handle(request, Some(options(self.timeout)?)).map_err(explain)?;
-        // If the connection fails, writing the body fails too, but only the error of the response gives the cause.
+        // A failed connection also makes writing the body fail, but only the response's error explains the cause.
         let sent = send_body(body, &self.body);
         answer.subscribe().block();
         let response = answer.get().and_then(Result::ok).ok_or_else(|| anyhow!("no answer"))?.map_err(explain)?;

@@ -34,8 +34,8 @@ pub struct WatcherPool {
     tally: Arc<ResponseTally>,
 }
 
-/// The response count of all watchers. The waiting thread is woken only by the last expected response, because waking a
-/// third thread for each of 10,000 responses would take CPU time from the two cores being measured.
+/// The response count of all watchers. Only the last expected response wakes the waiting thread. Waking it for each of
+/// 10,000 responses would take CPU time from the two cores being measured.
 #[derive(Default)]
 struct ResponseTally {
     seen: Mutex<ResponseCounts>,

@@ -63,8 +63,8 @@ impl Resolver {
     }
 }
 
-/// Returns whether `packet` is a successful response to `query` with the maximum number of answers without EDNS, and
-/// its first record has the queried name and type.
+/// Returns whether `packet` is a successful response to `query`. The response must have the maximum number of answers
+/// allowed without EDNS, and its first record must have the queried name and type.
 pub fn is_answer(packet: &[u8], query: &[u8]) -> bool {
     let Some((question, records)) = packet.split_at_checked(query.len()) else { return false };
     let kind = &query[query.len() - 4..query.len() - 2];

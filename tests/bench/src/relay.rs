@@ -25,7 +25,8 @@ pub struct LoadInterleaver {
 }
 
 impl LoadInterleaver {
-    /// Creates a relay for this many threads, all of which must call [`LoadInterleaver::run`] equally often.
+    /// Creates an interleaver for `runners` threads. Each thread must call [`LoadInterleaver::run`] the same number of
+    /// times.
     pub fn of(runners: usize) -> LoadInterleaver {
         LoadInterleaver { runners, joined: AtomicUsize::new(0), turn: Barrier::new(runners) }
     }

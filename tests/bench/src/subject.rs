@@ -262,7 +262,7 @@ impl ProcessUnderTest {
         (self.address, 8600).into()
     }
 
-    /// Kills the process and returns its standard error, if standard error was captured for a tracer.
+    /// Kills the process and returns its standard error, which is captured only when the process runs under a tracer.
     ///
     /// # Errors
     /// Reading fails.

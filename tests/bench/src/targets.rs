@@ -46,7 +46,7 @@ const TARGETS: &[(&str, Metric, Bound)] = &[
     (reads::CRITICAL.large, CPU, Bound::Share(0.6)),
     (reads::WATCHERS.large, reads::SENT, Bound::AtMost(2.0)),
     (reads::CACHED_WATCHERS.large, reads::SENT, Bound::AtMost(2.0)),
-    // This bound is less than the cost of one RPC, so the server must be idle to meet it.
+    // One RPC costs more CPU time than this bound, so the target is met only if the server does no work.
     (reads::CLIENT_DNS.large, CPU, Bound::AtMost(2.0)),
     (reads::CATALOG.large, ANONYMOUS, Bound::Share(0.12)),
     (reads::DNS.large, CPU, Bound::ShareOfLine(2.0, reads::DNS.small)),

@@ -241,8 +241,8 @@ fn first_chunk(framed: &[u8]) -> io::Result<Option<(&[u8], &[u8])>> {
     Ok(after.get(size + 2..).map(|rest| (&after[..size], rest)))
 }
 
-/// Moves complete chunks from `received` to `text`, and consumes events up to the first change event. Returns whether
-/// there was a change event.
+/// Moves complete HTTP chunks from `received` to `text`, then removes events from `text` until it finds a change event.
+/// Returns whether it found one.
 fn take_change_event(received: &mut Vec<u8>, text: &mut Vec<u8>) -> io::Result<bool> {
     while let Some((chunk, rest)) = first_chunk(received)? {
         text.extend_from_slice(chunk);

@@ -35,7 +35,7 @@ fuzz_target!(|bytes: &[u8]| {
             let request = RequestId(1);
             let mut outputs = gossip.step(Instant::START, Input::StreamRequest { request, from, bytes });
             let is_answer = |output: &Output| matches!(output, Output::Reply { .. } | Output::Close { .. });
-            // A request that claims a known node name gets a response only after the member with that name has been
+            // If a request claims the name of a known member, the response is delayed until that member has been
             // probed.
             while !outputs.iter().any(is_answer) {
                 let (at, _) = gossip.deadline().expect("an unanswered request has a timer");

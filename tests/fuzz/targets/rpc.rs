@@ -92,7 +92,7 @@ fuzz_target!(|bytes: &[u8]| {
     let [kind, bytes @ ..] = bytes else { return };
     match usize::from(*kind) {
         0 => {
-            // The conversion into a request may be rejected too.
+            // A head that parses may still fail to convert into a request, which is acceptable.
             if let Some(RequestHead::Http(head)) = open_frame_checked(bytes) {
                 drop(head.request(Bytes::new()));
             }

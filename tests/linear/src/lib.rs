@@ -151,7 +151,7 @@ fn is_linearizable(history: &[Operation]) -> bool {
     let mut steps: Vec<Step> = Vec::new();
     let mut from = 0;
     loop {
-        // The next operation must have been called before the earliest response among the remaining operations.
+        // An operation can be next only if it was called before any remaining operation returned.
         let open = (0..left.len()).filter(|place| !taken.has(*place));
         let first_answer = open.clone().map(|place| left[place].answered_at).min().unwrap_or(u64::MAX);
         if first_answer == u64::MAX {

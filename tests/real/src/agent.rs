@@ -115,7 +115,8 @@ impl Agent {
         Agent::spawn(command, unique_address(), arguments)
     }
 
-    /// Starts the agent through `command`, which runs the binary with the arguments that are appended to it.
+    /// Starts the agent by appending `agent` and the arguments to `command`. `command` is the binary or a wrapper for
+    /// it.
     pub fn spawn(mut command: Command, address: Ipv4Addr, arguments: &[&str]) -> Agent {
         let mut process = command
             .arg("agent")

@@ -27,8 +27,8 @@ pub struct CheckAgent {
     _directory: TempDir,
 }
 
-/// Returns the `hcl` block with this index in a plugin's README, with `replacements` applied. The block's `plugin` uses
-/// the built component, with limits that suit a busy machine.
+/// Returns the `hcl` block at `index` in a plugin's README, with `replacements` applied. In the result, the `plugin`
+/// block points to the built component and has limits that suit a busy machine.
 ///
 /// # Panics
 /// If the block does not contain a string that is to be replaced.
@@ -87,7 +87,7 @@ impl CheckAgent {
 
     /// Waits until a check has this status and its output contains `part`. Returns the output.
     pub fn wait_for(&self, id: &str, status: &str, part: &str) -> String {
-        // The last attempt panics with the check's output, before `until` would time out without showing the output.
+        // Fail before `poll_until` times out, so that the panic message includes the check's output.
         let last_attempt = Instant::now() + TIMEOUT / 2;
         poll_until(TIMEOUT, "check result", || {
             let (found, output) = self.result(id);

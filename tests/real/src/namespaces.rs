@@ -257,7 +257,7 @@ impl Host {
         move_into_link_name_space(name.as_fd(), Some(LinkNameSpaceType::Network)).expect("root may enter namespaces");
     }
 
-    /// Opens a connection to the HTTP API of the agent of this host, from this host.
+    /// Connects to the HTTP API of this host's agent, from inside the host's namespace.
     ///
     /// # Errors
     /// Any I/O error.

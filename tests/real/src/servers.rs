@@ -35,14 +35,14 @@ impl Drop for Server {
 /// The port of every address allocated here. Ephemeral ports are higher.
 const PORT: u16 = 7100;
 
-/// Returns an unused address that stays reserved however long the server takes to start listening.
+/// Returns an unused address. The address stays reserved, so a slow server cannot lose it before binding.
 pub fn free_address() -> SocketAddr {
     SocketAddr::from((unique_address(), PORT))
 }
 
 impl Server {
-    /// Starts the command that `command` builds from a directory and an address, and waits until it accepts
-    /// connections.
+    /// Starts a server and waits until it accepts connections. `command` builds the server's command from a directory
+    /// and an address.
     ///
     /// # Panics
     /// If the program is not installed, exits, or does not start listening.
@@ -91,8 +91,7 @@ pub fn start_mosquitto() -> Server {
     })
 }
 
-/// Returns directives for the `http` block of nginx that keep nginx out of `/var`, where it logs and buffers by
-/// default.
+/// Returns directives for nginx's `http` block that move its logs and buffers from the default `/var` to `directory`.
 pub fn nginx_paths(directory: &Path) -> String {
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|module| format!("{module}_temp_path {}/{module};", directory.display()));

@@ -21,8 +21,8 @@ pub fn installed_tool_path(program: &str) -> PathBuf {
     tools_dir().join("bin").join(program)
 }
 
-/// Returns a command for a program that `tests/setup` provides. The program's child processes also find the programs
-/// that `tests/setup` provides.
+/// Returns a command for a program that `tests/setup` installs. Its child processes can find the other installed
+/// programs.
 pub fn installed_command(program: &str) -> Command {
     let mut command = Command::new(program);
     let inherited = env::var("PATH").unwrap_or_default();

@@ -153,7 +153,7 @@ struct MatrixTarget {
 }
 
 impl MatrixTarget {
-    /// Creates a target that sends the requests to the agent that holds the fixture, with all tokens.
+    /// Creates a target in which one agent both holds the fixture and receives the requests. All test tokens are tried.
     fn single_agent(binary: Binary, agent: &Agent) -> MatrixTarget {
         MatrixTarget {
             binary,

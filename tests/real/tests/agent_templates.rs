@@ -168,7 +168,8 @@ fn a_group_is_consistent_after_kills_at_any_moment() {
             put(&agent, "/v1/kv/release", format!("{release};").as_bytes());
         }
         agent.kill();
-        // Simulate a power failure, so that the crash is not attributed to the template.
+        // Delete the crash guard to simulate a power failure. Otherwise the agent would blame the template for the
+        // kill.
         let _ = fs::remove_file(folder.join("data/crash-guard"));
     }
     let mut agent =

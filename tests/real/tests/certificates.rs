@@ -48,7 +48,7 @@ fn a_client_reaches_its_server_with_each_kind_of_certificate() {
 #[test]
 fn an_x509_v1_client_certificate_is_accepted_only_if_a_ca_signed_it() {
     let site = Site::new();
-    // All self-signed certificates of a site have the same subject.
+    // `self_sign` gives every certificate the same subject, so the impostor's subject matches the CA's.
     site.self_sign("impostor", "");
     site.self_sign("leaf", "-addext basicConstraints=CA:FALSE");
     site.write("trusted.pem", &(site.read("ca.pem") + &site.read("leaf.pem")));

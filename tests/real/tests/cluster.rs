@@ -23,7 +23,7 @@ fn start_server(folder: &Path, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr]
     start_server_with_performance(FAST_ELECTIONS, folder, name, address, seeds)
 }
 
-/// Starts a server like `server`, with these settings in the `performance` block.
+/// Starts a server like `start_server`, with these settings in the `performance` block.
 fn start_server_with_performance(
     performance: &str,
     folder: &Path,
@@ -162,7 +162,8 @@ fn a_cluster_survives_losing_its_leader_which_can_rejoin() {
 
     leading.kill();
 
-    // A read blocks until a new leader is elected. A write in flight to the dead leader would have an unknown outcome.
+    // Read first, which blocks until a new leader is elected. A write sent now could go to the dead leader and have an
+    // unknown outcome.
     assert_eq!(read_key(others[0].address, "before"), "1");
     put(others[0].address, "after", "2");
     assert_eq!(read_key(others[1].address, "before"), "1");

@@ -65,7 +65,8 @@ fn dig_and_kdig_get_answers_during_a_flood_of_10000_connections() {
         for number in 0..10_000 {
             let port = if number % 2 == 0 { 8853 } else { 8443 };
             open.push_back(TcpStream::connect((address, port)).expect("it listens"));
-            // 700 connections are above the agent's connection limit, and below the file descriptor limit.
+            // Keep 700 connections open: more than the agent's connection limit, but fewer than the file descriptor
+            // limit.
             if open.len() > 700 {
                 open.pop_front();
             }
@@ -98,6 +99,6 @@ fn a_stalled_handshake_does_not_block_other_clients() {
     silent.send_to(&first[..length], (agent.address, 8853)).expect("the agent listens");
     let (answered, from) = silent.recv_from(&mut first).expect("it goes on with the handshake");
     assert!(answered > 0 && from.port() == 8853);
-    // A timeout after 1 second would mean that the stalled handshake blocks this client's handshake.
+    // This query would hit its 1-second timeout if the stalled handshake blocked other handshakes.
     assert_eq!(ask("kdig", folder.path(), agent.address, 8853, &["+quic", "+retry=0", "+time=1"]), "10.1.2.3\n");
 }

@@ -173,7 +173,7 @@ fn a_member_without_udp_stays_alive() {
     let mute = 2;
 
     pool.network().block_udp(&[mute]);
-    // Keep checking for as long as it takes to detect two dead members in turn.
+    // Cut off each client agent in turn. All servers must stay alive for as long as detecting these failures takes.
     for dead in pool.clients() {
         pool.network().cut_off(&[dead]);
         poll_until(TIMEOUT, "failed member", || {
@@ -210,8 +210,8 @@ fn wall_clock_jumps_do_not_disrupt_the_cluster() {
     let other = other_servers(&pool, leader)[0];
     let term = || pool.get(other, "/v1/agent/self").map(|about| about["Stats"]["raft"]["term"].clone());
     let before = term();
-    // A session needs its node in the catalog, and a new leader registers nodes only after the other servers know that
-    // it is the leader.
+    // Wait for the node to be in the catalog, which a session requires. A new leader announces itself before it
+    // registers the nodes.
     let health = format!("/v1/health/node/{}", pool.name(other));
     poll_until(TIMEOUT, "node in the catalog", || pool.get(other, &health).filter(|it| it[0]["Status"] == "passing"));
     let created = pool.request(other, "PUT", "/v1/session/create", br#"{"TTL": "10s"}"#).expect("it answers").text();

@@ -208,7 +208,7 @@ fn the_hub_forwards_the_permissions_of_a_token_to_a_site_but_not_the_token() {
 }
 
 #[test]
-fn a_hub_without_acls_is_anonymous_at_a_site_with_acls() {
+fn a_site_with_acls_treats_requests_from_a_hub_without_acls_as_anonymous() {
     let disks = Disks::new();
     let hub = disks.start("hub", "hub", &[]);
     let _shop = disks.site(&hub, "shop", &[r#"-hcl=acl { enabled = true default_policy = "deny" }"#]);

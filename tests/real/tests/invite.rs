@@ -63,7 +63,7 @@ fn an_unconfigured_machine_joins_with_an_invitation() {
         nodes.as_array().is_some_and(|nodes| nodes.iter().any(|node| node["Node"] == "second")).then_some(())
     });
 
-    // The used invitation stays in the arguments, as it would under a service manager.
+    // Restart with the same arguments, including the used invitation, as a service manager would.
     second.kill();
     let mut again = join(folder.path(), "second", &invitation);
     again.wait_for_line("agent running!");

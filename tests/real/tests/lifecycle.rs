@@ -223,8 +223,8 @@ fn an_idle_server_writes_nothing() {
     let agent = start_persistent_server(folder.path(), &[]);
     wait_until(&agent, "/v1/catalog/node/life", "consul-network-segment");
     wait_until(&agent, "/v1/health/node/life", "serfHealth");
-    // The first leader also writes the autopilot configuration, concurrently. The configuration has no index until that
-    // write.
+    // Wait for the first leader to write the autopilot configuration in the background. The configuration has no index
+    // until it is written.
     poll_until(AGENT_TIMEOUT, "settings of autopilot", || {
         let settings = get(&agent, "/v1/operator/autopilot/configuration");
         let settings: serde_json::Value = serde_json::from_str(&settings).expect("JSON");

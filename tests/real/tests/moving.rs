@@ -182,8 +182,7 @@ fn a_server_that_lost_its_disk_rejoins_as_a_voter() {
     assert_rejoins_after(Cluster::lose_disk);
 }
 
-/// Without its Raft log, the server loses the record of its Raft votes, but the rest of the data directory still
-/// identifies the server.
+/// The server keeps its identity, which is stored elsewhere in the data directory, but forgets its Raft votes.
 #[test]
 fn a_server_that_lost_only_its_raft_log_rejoins_as_a_voter() {
     assert_rejoins_after(Cluster::lose_log);

@@ -85,7 +85,7 @@ fn the_last_of_many_rapid_changes_is_activated() {
     wait_for_status(agent.address, "web", "passing");
     let last = write(folder.path(), "last.wasm", &another_version(&trivial, 60));
 
-    // Trial runs of earlier versions finish while later versions are being read.
+    // Replace the file rapidly, so that trial runs of earlier versions overlap with the reading of later versions.
     for version in 1..=60 {
         install(&file, &another_version(&trivial, version));
         std::thread::yield_now();

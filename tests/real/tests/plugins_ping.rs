@@ -38,8 +38,7 @@ fn packet_loss_is_measured_and_a_silent_host_is_critical() {
     agent.wait_for("gateway", "passing", "5 of 5 replies");
     assert!(agent.gauge("gateway", "rtt_seconds", &[]).is_some_and(|rtt| rtt > 0.0 && rtt < 1.0));
 
-    // The rule counts only large packets, which only the next check sends, so that check loses exactly every second
-    // request.
+    // Drop every second large ping. Only the check below sends large pings, so it loses exactly 50% of its requests.
     let rules = "add table ip loss; add chain ip loss input { type filter hook input priority 0; }; \
                  add rule ip loss input icmp type echo-request ip length > 500 numgen inc mod 2 == 0 drop";
     expect_success(network.host(1).command(Path::new("nft")).arg(rules).output().unwrap());

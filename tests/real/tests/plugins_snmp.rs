@@ -22,8 +22,8 @@ const SECRETS: [(&str, &str); 4] = [
     ("WRONG", "wrong-secret"),
 ];
 
-/// The protocol combinations to test. Each has the plugin's and snmpd's names of an authentication protocol, followed
-/// by their names of a privacy protocol.
+/// The protocol combinations to test, as (authentication protocol in the plugin, in snmpd, privacy protocol in the
+/// plugin, in snmpd).
 const PROTOCOLS: [(&str, &str, &str, &str); 8] = [
     ("md5", "MD5", "des", "DES"),
     ("sha", "SHA", "aes", "AES"),

@@ -83,8 +83,8 @@ fn wait_for_health(address: Ipv4Addr, what: &str, is_wanted: impl Fn(&Response) 
     panic!("no {what}: {last}");
 }
 
-/// Waits until all servers are healthy voters and every server lists all of them as voters. The first server, which is
-/// the leader, can then be killed.
+/// Waits until all servers are healthy voters and every server knows all voters. After that, it is safe to kill the
+/// leader, which is the first server.
 fn wait_until_healthy(addresses: [Ipv4Addr; 3]) {
     let all = addresses.len();
     let knows = |address| count_voters(&request(address, "GET", "/v1/operator/raft/configuration", b"")) == all;

@@ -20,8 +20,8 @@ use real::servers::{free_address, mock_server, start_fixed_http_server};
 use real::tools::{binaries_dir, expect_success, target_dir, tools_dir};
 use serde_json::{Value, json};
 
-/// A prelude that isolates the steps: a loopback-only network, processes that exit with the shell, $1 as `/tmp`, the
-/// prebuilt agent in $2, and cargo's intermediate artifacts in $3.
+/// A shell prelude that isolates the README's steps. The network has only loopback, and all processes exit with the
+/// shell. `$1` becomes `/tmp`, `$2` has the prebuilt agent, and `$3` has cargo's intermediate artifacts.
 const SANDBOX_PRELUDE: &str = r#"
 ip link set dev lo up
 mkdir -p "$1/clone/target/release" "$1/build"
@@ -268,8 +268,8 @@ impl Example {
         let folder = target_dir().join("examples").join(format!("{}-{}", self.language, self.kind));
         let kept = folder.join(format!("{:016x}.wasm", fingerprint(&written)));
         if !kept.exists() {
-            // Rust projects share a build directory, in which they all have the same output file, so their builds take
-            // a lock.
+            // Lock while building a Rust project, because all Rust projects write the same file in a shared build
+            // directory.
             let lock =
                 fs::File::create(cargo_folder().join("examples.lock")).expect("the target folder can be written");
             if self.language == "rust" {
@@ -301,12 +301,12 @@ impl Example {
     }
 }
 
-/// Returns the precompiled form of `component`. That file is cached next to the component for as long as this agent
-/// accepts the file.
+/// Returns the path of the precompiled form of `component`. The file is cached next to the component, and is rebuilt if
+/// the agent cannot load it.
 fn precompile_cached(component: &Path) -> PathBuf {
     let kept = component.with_extension("cwasm");
-    // No plugin kind accepts the config `1`. The config is validated after loading, so a config error shows that the
-    // cached file loads.
+    // Test whether the cached file loads, by running it with the invalid config `1`. The config is validated after
+    // loading, so a config error means that the file loaded.
     let taken = lictor_command(&["plugin", "run", "-config=1"]).arg(&kept).output().expect("the agent runs");
     if !String::from_utf8_lossy(&taken.stderr).contains("-config: ") {
         let draft = component.with_extension("draft");

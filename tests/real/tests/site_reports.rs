@@ -144,7 +144,7 @@ fn a_failing_template_command_on_a_client_reaches_the_hub_under_default_deny() {
     let problem = &report["Problems"][0];
     assert_eq!((&problem["Node"], &problem["Name"]), (&json!("till-1"), &json!(file)));
     assert!(problem["Detail"].as_str().unwrap().contains("exit 3"), "{problem}");
-    // A new leader starts without any template status, and must not report that the problem is gone.
+    // A restarted leader has no template status yet. It must not report the template problem as resolved.
     let address = shop.address;
     shop.kill();
     let arguments = ["-server", "-bootstrap", "-datacenter=shop", &default_deny_acl_flag(), mutual_tls];

@@ -1,4 +1,5 @@
-//! Real servers with damaged files: refusal and salvage, repair from the cluster, and no old state after a power cut.
+//! Storage faults on real servers: refusing and salvaging damaged files, repairing them from the cluster, and never
+//! serving outdated state after a power cut.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -123,7 +124,7 @@ fn a_server_without_a_quorum_serves_no_outdated_state() {
 }
 
 #[test]
-fn an_empty_server_can_be_joined_but_serves_no_reads_until_it_has_caught_up() {
+fn an_empty_server_accepts_a_join_request_but_serves_no_reads_until_it_catches_up() {
     let directory = tempfile::tempdir().unwrap();
     let (root, [first, new]) = (directory.path(), [(); 2].map(|()| unique_address()));
     let settings = "server = true\nacl { enabled = true, default_policy = \"allow\" }";

@@ -248,7 +248,7 @@ fn errors_name_the_file_and_line_and_other_templates_keep_rendering() {
 fn a_hung_command_is_killed_with_its_child_processes() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
-    // Any surviving process would keep the pipe open.
+    // If a child process survived the timeout, it would keep the output pipe open and this test would hang.
     let config = "template {\n  contents = \"x\"\n  destination = \"file\"\n  command = \"sleep 600 & sleep 600\"\n  command_timeout = \"100ms\"\n}\n";
     write_config_file(folder, "config.hcl", config);
     let done = template_command(folder, Ipv4Addr::LOCALHOST, &["-config", "config.hcl", "-once"]).output();

@@ -197,8 +197,7 @@ fn identical_blocking_queries_share_a_request_but_keep_their_own_wait_times() {
     let directory = tempfile::tempdir().unwrap();
     let (_agents, [root, local]) = start_server_and_client(directory.path());
     let denied = Api { address: local.address, ..root.token("denied", READ_ALL) };
-    // A watcher that arrives after the change shares no request, so repeat until enough watchers have arrived before
-    // the change.
+    // Only watchers that arrive before the change can share a request. Retry until enough watchers arrive in time.
     eventually("a shared response", || {
         root.call_ok("PUT kv/a old");
         let before = root.call("GET kv/a?raw");

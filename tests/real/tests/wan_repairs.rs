@@ -142,7 +142,7 @@ fn a_duplicate_datacenter_name_is_rejected_until_the_first_datacenter_is_removed
 }
 
 #[test]
-fn a_shared_ca_admits_no_duplicate_datacenter_and_a_removed_one_needs_an_invitation() {
+fn sharing_a_ca_does_not_let_a_duplicate_or_removed_datacenter_join() {
     let hosts = ["hub", "east", "east"].map(Host::new);
     let files = tempfile::tempdir().expect("a temporary directory");
     for words in ["tls ca create", "tls cert create -server -dc=hub", "tls cert create -server -dc=east"] {
@@ -351,7 +351,7 @@ fn an_invited_agent_does_not_start_in_another_datacenter() {
 }
 
 #[test]
-fn a_rejected_dns_token_gets_no_cached_answers() {
+fn cached_dns_answers_are_not_served_after_the_dns_token_is_deleted() {
     const ROOT: &str = "7c2d8e10-3b4a-4c6f-8a21-9e5d0f7b1c01";
     const DNS: &str = "7c2d8e10-3b4a-4c6f-8a21-9e5d0f7b1c02";
     const ACCESSOR: &str = "7c2d8e10-3b4a-4c6f-8a21-9e5d0f7b1c03";

@@ -1,7 +1,7 @@
-//! The first sync of a new server, which needs a management token that the same server has yet to create.
+//! The race between a new server's first anti-entropy sync and the creation of the management token that it needs.
 //!
-//! A slow disk forces the race: the sync only reads before it authorizes its write, but creating the token takes a
-//! Raft write.
+//! A slow disk makes the sync win the race. Creating the token takes a Raft write, whereas the sync needs only reads
+//! before its token is checked.
 
 use std::time::Duration;
 

@@ -147,8 +147,8 @@ fn slow_members_do_not_mark_healthy_members_as_failed() {
     assert_eq!(healthy, 0);
 }
 
-/// Hosts that stall for longer than the suspicion timeout are correctly marked as failed. The messages that the stalled
-/// hosts missed must not make them mark other members as failed.
+/// A host that stalls for longer than the suspicion timeout is correctly marked as failed. That host must not mark
+/// other members as failed because it missed their messages.
 #[test]
 fn long_stalled_hosts_do_not_mark_healthy_members_as_failed() {
     let mut weather = NetworkConditions::reliable(8);

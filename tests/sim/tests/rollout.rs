@@ -4,7 +4,7 @@ use sim::fleet::rollout::{RolloutPlan, run};
 use sim::seeds::Seeds;
 
 #[test]
-fn power_cuts_lose_nothing_and_skip_no_gate() {
+fn a_rollout_loses_no_progress_and_skips_no_stage_gate_during_power_cuts() {
     // Take every fifth plan, so that a few seeds cover power cuts at both the hub and a site, and at several steps of
     // the rollout.
     Seeds { ci: 8, all: 300 }.check(|seed| run(seed * 5, &RolloutPlan::of(seed * 5)));

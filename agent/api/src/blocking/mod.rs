@@ -17,10 +17,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The average interval between requests while the result changes constantly.
 const RATE_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How far requests may run ahead of the rate that `RATE_INTERVAL` sets, so that occasional changes are never delayed.
+/// The burst allowance: how far requests may run ahead of one request per `RATE_INTERVAL`. It keeps occasional changes
+/// from being delayed.
 const RATE_BURST: Duration = Duration::from_secs(1);
 
-/// The minimum interval between requests if the agent responds early although the index is unchanged.
+/// The minimum interval between requests when the agent responds before the wait time with an unchanged index.
 const UNCHANGED_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A read that yields its current result and then each change. Created by [`crate::Request::watch`].
@@ -39,8 +40,8 @@ pub struct BlockingQuery<T> {
     failures: u32,
     /// The start and length of the delay before the next request.
     delay: (Instant, Duration),
-    /// The rate limiter's clock: the time at which the next request would be due if requests were sent at the average
-    /// rate.
+    /// The time at which the next request would be due at the average request rate. The rate limit is based on this
+    /// time.
     rate_clock: Instant,
 }
 
@@ -83,8 +84,8 @@ impl<T> BlockingQuery<T> {
         self.failures
     }
 
-    /// Counts a failure, so that the current result is fetched again after the backoff. Call this method if the last
-    /// result could not be processed.
+    /// Reports that the last result could not be processed. This counts as a failure, so the query fetches the current
+    /// result again after the backoff.
     pub fn retry(&mut self) {
         self.index = 0;
         self.failures = self.failures.saturating_add(1);

@@ -127,7 +127,7 @@ pub struct NewCheck {
     /// The timeout of a run; `None` for 10 seconds.
     #[serde(serialize_with = "wire::duration")]
     pub timeout: Option<Duration>,
-    /// Deregisters the instance when the check has been critical for this long.
+    /// How long the check may be critical before the instance is deregistered.
     #[serde(serialize_with = "wire::duration")]
     pub deregister_critical_service_after: Option<Duration>,
 }

@@ -19,7 +19,7 @@ pub struct KvEntry {
     /// The ID of the session that holds the lock.
     #[serde(deserialize_with = "wire::non_empty")]
     pub session: Option<String>,
-    /// How often the lock has been acquired.
+    /// The number of times that the lock has been acquired.
     pub lock_index: u64,
     /// The index at which the key was created.
     pub create_index: u64,

@@ -88,7 +88,7 @@ impl Client {
         self.transport.send(call).await
     }
 
-    /// A request for a list or map, which Go may encode as `null` when it is empty.
+    /// Builds a request for a list or map. Go may encode an empty list or map as `null`, so `null` is accepted.
     fn collection_request<T: DeserializeOwned + Default + 'static>(&self, call: Call) -> Request<T> {
         self.request(call, |raw| raw.json().map(Option::unwrap_or_default))
     }
@@ -104,7 +104,7 @@ impl Client {
     }
 }
 
-/// Builds a call to `path` followed by `name`, which the user chose and which is therefore escaped.
+/// Builds a call to `path/name`. Escapes `name`, because it comes from the user.
 fn call_with_name(method: &'static str, path: &str, name: &str) -> Call {
     Call::new(method, format!("{path}/{}", escape_path(name)))
 }

@@ -27,7 +27,7 @@ pub struct NewSession {
     /// How long the session is valid without renewal; `None` for no limit.
     #[serde(rename = "TTL", serialize_with = "wire::duration", skip_serializing_if = "Option::is_none")]
     pub ttl: Option<Duration>,
-    /// How long the session's locks cannot be acquired after the session ends; `None` for 15 seconds.
+    /// How long the session's locks stay unavailable after the session ends; `None` for 15 seconds.
     #[serde(serialize_with = "wire::duration", skip_serializing_if = "Option::is_none")]
     pub lock_delay: Option<Duration>,
     /// The IDs of the checks whose failure ends the session; `None` for the node's gossip health.

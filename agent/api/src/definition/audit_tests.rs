@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::{Proxy, Source, check, proxy, service};
 
-/// The accepted fields that no decoder reads, each with the reason why ignoring the field drops no restriction.
+/// The fields that are accepted but never read. Each comes with the reason why it is safe to ignore.
 const IGNORED_FIELDS: [(&str, &str); 10] = [
     ("Locality", "a routing hint"),
     ("Shell", "commands are always given as arguments"),

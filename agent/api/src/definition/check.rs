@@ -197,7 +197,8 @@ impl RawCheck {
         let runs = targets.iter().any(|target| !target.is_empty()) || !self.args.is_empty();
         let alias = !self.alias_node.is_empty() || !self.alias_service.is_empty();
         let reason = if let Some(reason) = self.unsupported_reason() {
-            // An unsupported check must not prevent the agent and its other services from starting. See `into_spec`.
+            // Accept an unsupported check in a file, so that the agent and its other services still start. See
+            // `into_spec`.
             if self.source == Source::File {
                 return Ok(());
             }

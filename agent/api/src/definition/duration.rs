@@ -21,7 +21,7 @@ pub(super) fn parse_nanoseconds(value: &Value) -> Result<i64, DecodeError> {
     }
 }
 
-/// Whether a value is a number that is too small to be meant as nanoseconds, and is therefore interpreted in a larger
+/// Whether a value is a number too small to be a plausible count of nanoseconds. Such a number is read in a larger
 /// unit.
 pub fn lacks_unit(value: &Value) -> bool {
     value.as_number().is_some_and(|number| inferred_unit_in_nanoseconds(number) != 1 && number.as_f64() != Some(0.0))

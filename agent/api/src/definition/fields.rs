@@ -34,8 +34,8 @@ fn is_empty_field(name: &str, value: &Value) -> bool {
             text.is_empty() || text == "default" && matches!(&*normalize_field_name(name), "namespace" | "partition")
         }
         Value::Array(items) => items.is_empty(),
-        // `{}` does not count as empty, because ignoring it could hide a misspelled operation that has no other
-        // content.
+        // `{}` does not count as empty. It could be a misspelled operation without parameters, which must not be
+        // ignored.
         Value::Object(members) => {
             !members.is_empty() && members.iter().all(|(name, value)| is_empty_field(name, value))
         }
@@ -63,7 +63,7 @@ impl<'a> Fields<'a> {
         }
         let object = as_object(value, source).ok_or_else(|| DecodeError::Shape(json_type_error(value, what)))?;
         let those = |null: bool| object.iter().filter(move |(_, value)| value.is_null() == null);
-        // A null value never overrides another spelling of the same field.
+        // If a field appears under two spellings, the non-null value wins.
         let found =
             those(true).chain(those(false)).map(|(name, value)| (normalize_field_name(name), (name.as_str(), value)));
         Ok(Fields { source, owner: "", found: found.collect() })
@@ -115,7 +115,7 @@ impl<'a> Fields<'a> {
         self.source
     }
 
-    /// The name of a field as the definition spells it.
+    /// Returns the spelling that the definition uses for the field `name`.
     pub fn written<'b>(&self, name: &'b str) -> &'b str
     where
         'a: 'b,
@@ -249,7 +249,7 @@ impl<'a> Fields<'a> {
         Ok(object.into_iter().flat_map(Map::iter))
     }
 
-    /// The items of a list of objects. A file may hold a single object instead.
+    /// Reads a list of objects. In a file, a single object is accepted as a list of one.
     ///
     /// # Errors
     /// The field has another type.

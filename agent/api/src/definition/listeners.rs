@@ -11,7 +11,7 @@ const PORTS_MAX: usize = 64;
 /// The maximum length of a port name in bytes, because DNS uses the name as a label.
 const NAME_BYTES_MAX: usize = 63;
 
-/// The longest path that Linux accepts.
+/// The maximum length of a socket path in bytes, which is Linux's limit for paths.
 const PATH_BYTES_MAX: usize = 4096;
 
 /// Decodes and validates the listeners of a service. If no port is marked as the default, the first port is the
@@ -42,7 +42,8 @@ pub fn decode_listeners(service: &Fields<'_>) -> Result<Listeners, DecodeError> 
     let default_at = ports.iter().position(|port| port.default).unwrap_or(0);
     if let Some(default) = ports.get_mut(default_at) {
         default.default = true;
-        // API responses contain both `Port` and `Ports`, and clients may register a response unchanged.
+        // Allow `Port` if it equals the default port. API responses contain both `Port` and `Ports`, and clients may
+        // register a response unchanged.
         if ![0, i64::from(default.port)].contains(&service.integer("Port")?) {
             return Err(invalid_ports("Port and Ports are mutually exclusive: remove Port"));
         }

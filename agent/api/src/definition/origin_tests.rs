@@ -1,5 +1,5 @@
-//! Tests which effects a service, check or proxy definition may have, depending on the definition's origin. A new field
-//! must be added to a row or to [`UNPRIVILEGED_FIELDS`]. The manual has the same table in `docs/security.md`.
+//! Tests the privileges that a service, check or proxy definition gets from its origin. Add each new field to a test
+//! case or to [`UNPRIVILEGED_FIELDS`]. The manual has the same table in `docs/security.md`.
 
 use std::sync::Arc;
 
@@ -20,9 +20,9 @@ const UNPRIVILEGED_FIELDS: &str = "
     MeshGateway Mode TransparentProxy MutualTLSMode EnvoyExtensions AccessLogs LocalServiceSocketPath DestinationType
     DestinationNamespace Datacenter DestinationPeer DestinationPartition LocalBindSocketPath LocalBindSocketMode";
 
-/// A test case: the name of an effect, a definition that requests the effect, a function that detects the effect, and
-/// the origins that are granted the effect. The origins are the initials of [`Origin::ALL`], with a dash for each
-/// origin that is denied.
+/// A test case with four parts: an effect's name, a definition that requests the effect, a function that detects the
+/// effect, and the permitted origins. The last part has one character per origin in [`Origin::ALL`]: the origin's
+/// initial if it is permitted, or a dash if it is denied.
 type EffectCase = (&'static str, Value, fn(&LocalView) -> bool, &'static str);
 
 fn permit(view: &LocalView) -> Option<Permit> {
@@ -143,7 +143,7 @@ fn state_after_definition(origin: Origin, mut definition: Value) -> Local {
 }
 
 #[test]
-fn a_definition_has_only_the_effects_that_its_origin_permits() {
+fn a_definition_is_limited_to_the_privileges_of_its_origin() {
     for (effect, definition, is_granted, expected) in check_effect_cases().into_iter().chain(proxy_effect_cases()) {
         let initial = |origin: Origin| match is_granted(state_after_definition(origin, definition.clone()).view()) {
             true => format!("{origin:?}")[..1].to_owned(),

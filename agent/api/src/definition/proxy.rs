@@ -1,7 +1,7 @@
 //! The `Proxy` part of a service. Restrictions that proxies cannot enforce are rejected.
 //!
-//! Stored as JSON text with canonical field names, so the views need not know
-//! how the client spelled them.
+//! A proxy is stored as JSON text with canonical field names, so code that reads it need not handle the client's
+//! spelling.
 
 use agent_core::mesh::unsupported::check_extensions;
 use serde::{Deserialize, Serialize};

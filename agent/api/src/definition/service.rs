@@ -152,7 +152,7 @@ pub fn tagged_addresses(fields: &Fields<'_>, source: Source) -> Result<BTreeMap<
     Ok(found)
 }
 
-/// Whether the application speaks the mesh protocol itself.
+/// Decodes whether the service is Connect-native, which means that it implements the mesh protocol itself.
 fn decode_connect_native(fields: &Fields<'_>, source: Source) -> Result<bool, DecodeError> {
     let Some(connect) = fields.get("Connect") else {
         return Ok(false);

@@ -85,7 +85,7 @@ fn decode_sidecar(
         proxy.local_service_port = parent.port.into();
     }
     raw.service.proxy_json = Proxy::to_json(&raw.proxy);
-    // A sidecar without a port is assigned a port later, when the ports in use are known.
+    // If the sidecar has no port, one is assigned later, when the ports in use are known.
     let is_free = raw.port == 0;
     raw.port += i64::from(is_free);
     raw.validate()?;

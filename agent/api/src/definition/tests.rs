@@ -168,7 +168,7 @@ fn the_error_for_an_unsupported_check_suggests_an_alternative() {
 }
 
 #[test]
-fn an_unsupported_check_in_a_file_is_critical_with_the_reason() {
+fn an_unsupported_check_in_a_file_becomes_critical_and_reports_why() {
     let service = json!({"name": "web", "check": {"os_service": "c", "interval": "10s",
         "status": "passing", "deregister_critical_service_after": "1m"}});
     let spec = decode_service(&service, &Defaults::file()).expect("valid");
@@ -280,7 +280,7 @@ fn the_check_field_is_numbered_after_the_checks_list_in_a_file() {
 }
 
 #[test]
-fn a_sole_check_has_no_number_in_its_id() {
+fn the_id_of_a_services_only_check_has_no_numeric_suffix() {
     let body = json!({"Name": "m", "ID": "i", "Checks": [{"ttl": 10_000_000_000_i64, "Status": "passing"}]});
     let spec = decode_service(&body, &Defaults::http()).expect("valid");
     assert_eq!(spec.checks[0].id, "service:i");

@@ -40,7 +40,7 @@ pub struct Archive<T> {
 }
 
 impl<T> Archive<T> {
-    /// Whether lictor saved the archive. Consul's state has another format.
+    /// Whether lictor saved the archive rather than Consul, which uses a different state format.
     pub fn is_ours(&self) -> bool {
         self.meta["Lictor"].is_string()
     }
@@ -248,7 +248,7 @@ impl<R: Read> StateReader<R> {
     }
 }
 
-/// The files of an archive with their names, bounded in number and size.
+/// Iterates over the files of an archive, with their names. Enforces the limits on the number and size of files.
 fn archive_entries<R: Read>(
     tar: &mut tar::Archive<R>,
 ) -> Result<impl Iterator<Item = Result<(String, Entry<'_, R>), String>>, String> {
@@ -264,7 +264,7 @@ fn archive_entries<R: Read>(
     }))
 }
 
-/// A gzip reader that reports the end of the stream as an error. Otherwise `tar` would accept an archive that is
+/// A gzip reader that returns an error instead of EOF. With a plain EOF, `tar` would accept an archive that is
 /// truncated between two files.
 struct Decompressor<R> {
     gzip: MultiGzDecoder<BufReader<R>>,
@@ -335,7 +335,7 @@ mod tests {
         for at in 0..packed.len() {
             let mut damaged = packed.clone();
             damaged[at] ^= 0x10;
-            // Some bytes of the gzip header have no meaning.
+            // Corruption may go undetected in unused bytes of the gzip header, but then the state must be intact.
             assert!(unpack(&damaged).ok().is_none_or(|found| found == state), "damaged at {at}");
         }
         assert_eq!(unpack(b"abc").unwrap_err(), "failed to decompress snapshot: unexpected EOF");
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_state_has_a_valid_header() {
+    fn a_tar_header_can_encode_the_maximum_state_size() {
         let mut header = Vec::new();
         write_header(&mut header, STATE_FILE, SIZE_BYTES_MAX).unwrap();
         assert_eq!(StateReader::open(&gzip(&header)[..]).unwrap().remaining(), SIZE_BYTES_MAX);

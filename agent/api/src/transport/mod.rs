@@ -15,7 +15,7 @@ use crate::Error;
 
 /// Sends requests to an agent.
 pub trait Transport: Send + Sync {
-    /// Sends a request and reads the whole response. An HTTP error status is a response, not an error.
+    /// Sends a request and reads the whole response. Returns `Ok` even if the response has an HTTP error status.
     fn send(&self, call: Call) -> BoxFuture<'_, Result<RawResponse, Error>>;
 }
 

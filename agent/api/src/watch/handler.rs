@@ -116,8 +116,8 @@ impl HttpTarget {
         Ok(HttpTarget { url, method: method.unwrap_or_else(|| "POST".to_owned()), header, timeout, skip_verify })
     }
 
-    /// Builds the request that sends `body`, in the form of an HTTP health check. A passing result means that the body
-    /// was delivered.
+    /// Builds an HTTP health check whose request sends `body` to the target. If the check passes, the body was
+    /// delivered.
     pub fn request(&self, index: u64, body: String) -> CheckSpec {
         let mut header = self.header.clone();
         header.insert("Content-Type".to_owned(), vec!["application/json".to_owned()]);
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_canceled_run_leaves_no_process() {
+    async fn canceling_a_script_kills_its_child_processes() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("pid");
         let line = format!("sleep 1000 & echo $! >{0}.tmp; mv {0}.tmp {0}; wait", file.display());

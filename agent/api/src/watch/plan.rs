@@ -46,7 +46,8 @@ pub enum Kind {
     Sites {
         /// Only the sites with this service; empty for all.
         service: String,
-        /// Whether to include only the sites that are failing, or where `service` is failing.
+        /// Whether to include only failing sites. If `service` is set, this selects the sites where that service is
+        /// failing.
         failing: bool,
     },
 }
@@ -223,15 +224,16 @@ fn take_required_field(fields: &mut Fields, name: &str, missing: &str) -> Result
     Some(fields.text(name)?).filter(|text| !text.is_empty()).ok_or_else(|| missing.to_owned())
 }
 
-/// Removes `AgeSeconds` from each site's report. The age differs in every response, so it would run the handler
-/// although nothing has changed.
+/// Removes `AgeSeconds` from each site's report. The age differs in every response, so it would trigger the handler
+/// without any real change.
 fn remove_report_ages(mut sites: Value) -> Value {
     let reports = sites.as_array_mut().into_iter().flatten().filter_map(|site| site.get_mut("Report")?.as_object_mut());
     reports.for_each(|report| report.retain(|field, _| field != "AgeSeconds"));
     sites
 }
 
-/// Adds an empty `Session` to an unlocked key. Handlers receive the field, but the API omits it.
+/// Adds an empty `Session` field to a KV entry that has none. The API omits the field for an unlocked key, but handlers
+/// must receive it.
 fn add_empty_session_field(mut entry: Value) -> Value {
     if let Some(entry) = entry.as_object_mut() {
         entry.entry("Session").or_insert_with(|| Value::from(""));

@@ -162,7 +162,8 @@ impl RecordKind {
             return Ok(id.to_owned());
         }
         let all = client.json(Call::new("GET", self.all))?;
-        // A prefix of zeros selects global-management, although it also matches the built-in read-only policy.
+        // Skip the built-in read-only policy, so that a prefix of zeros selects global-management instead of matching
+        // both.
         let is_candidate = |id: &String| id.starts_with(prefix) && (self.name != "policy" || id != READ_ONLY_POLICY_ID);
         let mut found = json_array_items(&all).iter().map(|one| json_field_text(one, self.id)).filter(is_candidate);
         match (found.next(), found.next()) {

@@ -25,7 +25,7 @@ pub(super) struct RecordKind {
     pub order: &'static [&'static str],
     /// Formats a record as text, alone or as a list item.
     pub lines: fn(&Value, Verbosity) -> String,
-    /// Adds the fields that are printed although the API omits them.
+    /// A function that adds the fields that the API omits but the output must show.
     pub complete: fn(&mut Value, listed: bool),
     /// Whether an empty line follows a single record.
     pub has_space: bool,

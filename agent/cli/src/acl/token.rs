@@ -253,8 +253,8 @@ fn update(run: &mut Invocation) -> Result<(), Failure> {
         "merge-templated-policies",
     ];
     let appended = link_fields_from_prefixed_flags(run, &client, "append-")?;
-    // Consul versions that have `-accessor-id` and the `-append-*` flags keep the token's policies, roles and
-    // identities that no flag mentions. Earlier versions remove them from the token.
+    // Earlier Consul versions remove any policies, roles and identities that the flags do not mention. Versions with
+    // `-accessor-id` and `-append-*` keep them, so those flags select the newer behavior.
     let keeps_unspecified = run.flags.is_set("accessor-id") || !appended.is_empty();
     for (member, merge) in LINK_FIELDS.into_iter().zip(merges) {
         if links.contains_key(member) && appended.contains_key(member) {

@@ -134,8 +134,8 @@ pub const COMMANDS: &[Command] = &[
     },
 ];
 
-/// Sends a request and decodes its response. `action`, such as "approving the device", follows "Error" in the error
-/// message.
+/// Sends a request and decodes its response. `action` names the operation in error messages, as in "Error approving the
+/// device".
 pub(crate) fn request_json<T: DeserializeOwned>(run: &Invocation, action: &str, call: Call) -> Result<T, Failure> {
     let decoded =
         run.client()?.json(call).and_then(|body| serde_json::from_value(body).map_err(|error| error.to_string()));

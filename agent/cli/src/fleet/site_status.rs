@@ -254,7 +254,7 @@ fn agent_path(run: &Invocation, endpoint: &str) -> Result<String, Failure> {
     Ok(format!("/v1/site/{}/agent/{endpoint}", escape_path(&only_positional_argument(run, "site name")?)))
 }
 
-/// Prints a site's response. The hub has removed its control characters.
+/// Prints a site's response, from which the hub has already removed control characters.
 fn print_site_response(run: &mut Invocation, endpoint: &str, (name, value): (&str, &str)) -> Result<(), Failure> {
     let response = run.client()?.execute(Call::get(agent_path(run, endpoint)?).with(name, value));
     let response = response.map_err(|error| Failure::new(format!("Error reading the site's {endpoint}: {error}")))?;

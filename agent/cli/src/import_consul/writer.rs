@@ -30,7 +30,7 @@ struct RecordKind {
     create_method: &'static str,
     /// The field that identifies a record in a path.
     id: &'static str,
-    /// The fields by which an imported record is matched to an existing record that has a different ID.
+    /// The fields used to match an imported record with an existing record when their IDs differ.
     unique: &'static [&'static str],
 }
 
@@ -168,7 +168,7 @@ impl Writer<'_> {
     ) -> Result<Option<String>, String> {
         let label = kind.label(&record);
         if let Err(missing) = self.resolve_links(&mut record, &label) {
-            // The rejected record may contain a deny rule, so importing this record without the link could grant more
+            // Reject this record too. The linked record may contain a deny rule, so dropping the link could grant extra
             // permissions.
             self.report.rejected.push(format!("Rejected {label}: it depends on {missing}, which was also rejected"));
             return Ok(None);
@@ -223,8 +223,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Imports config entries. An entry is validated against the entries that it refers to, so rejected entries are
-    /// retried for as long as other entries succeed.
+    /// Imports config entries. An entry may be rejected because it refers to an entry that is not imported yet, so
+    /// rejected entries are retried until a pass makes no progress.
     fn import_config_entries(&mut self, entries: &[Value]) -> Result<(), String> {
         let kinds = ["proxy-defaults", "service-defaults", "service-resolver"];
         let mut pending: Vec<&Value> = entries.iter().collect();

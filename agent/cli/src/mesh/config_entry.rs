@@ -102,7 +102,7 @@ fn with_cas_index(run: &Invocation, call: Call) -> Call {
     }
 }
 
-/// The config entry in a file, as written and as decoded. `-` is standard input.
+/// Reads a config entry from a file, or from standard input for `-`. Returns both the raw value and the decoded entry.
 fn read_entry_file(file: &str) -> Result<(Value, Entry), Failure> {
     let unread = |error: Failure| Failure::new(format!("Failed to load data: Failed to read file: {}", error.message));
     let written = match file {
@@ -147,7 +147,7 @@ fn write(run: &mut Invocation) -> Result<(), Failure> {
         _ => {
             run.line(&format!("Config entry written: {id}"));
             let sent = warnings_in(&response);
-            // A server of version 0.6 sends no warnings.
+            // Compute the warnings locally if the server sent none, because version 0.6 never sends any.
             warn(run, &if sent.is_empty() { report::of_entry(&entry) } else { sent });
             Ok(())
         }

@@ -99,7 +99,7 @@ pub(super) fn inspect(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The totals by record type, and with `-kvdetails` by key prefix.
+/// Returns the totals by record type and the totals by key prefix. The latter are computed only with `-kvdetails`.
 fn compute_totals(run: &Invocation, path: &str) -> Result<(Totals, Totals), Failure> {
     let depth = if run.flags.is_set("kvdepth") { run.flags.uint("kvdepth").max(1) } else { 2 };
     let depth = usize::try_from(depth).unwrap_or(usize::MAX);

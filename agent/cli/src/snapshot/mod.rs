@@ -125,7 +125,8 @@ fn save(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The text that `-append-filename` adds, such as `-dc1-leader`. It describes the agent that the command calls.
+/// Builds the suffix that `-append-filename` adds, such as `-dc1-leader`. The values come from the agent that the
+/// command connects to.
 fn name_suffix(client: &Client, parts: &str) -> Result<String, String> {
     const NAME_SUFFIX_PARTS: [&str; 4] = ["version", "dc", "node", "status"];
     let parts: Vec<&str> = parts.split(',').map(str::trim).collect();

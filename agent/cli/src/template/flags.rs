@@ -230,7 +230,7 @@ const CONFIG_KEYS_BY_FLAG: &[(&str, &[&str])] = &[
 
 /// Converts the flags to configuration keys.
 pub fn config_from_flags(flags: &ParsedFlags) -> Result<Map<String, Value>, String> {
-    // The empty block makes the VAULT_* variables apply.
+    // An empty `vault` block enables the VAULT_* environment variables.
     let mut keys = Map::from_iter([("vault".to_owned(), json!({}))]);
     for (flag, path) in CONFIG_KEYS_BY_FLAG {
         let values = flags.all(flag);

@@ -1,4 +1,4 @@
-//! Permissions that cross a site connection in place of a token.
+//! Delegated permissions, which are sent over a site connection instead of the caller's token.
 //!
 //! The receiving server gives each request a temporary token, so that all handlers treat it like any other. That token
 //! exists only in this process and only while the request runs. It is enforced even if ACLs are disabled.
@@ -17,8 +17,8 @@ use parking_lot::MutexGuard;
 
 use super::{AccessControl, TokenPermissions, UnknownToken};
 
-/// The prefix of a temporary token's secret. A token with this prefix is never unrestricted, not even after it has been
-/// forwarded to another server.
+/// The prefix of a temporary token's secret. ACLs are always enforced for a token with this prefix, even after it has
+/// been forwarded to another server.
 const DELEGATED_SECRET_PREFIX: &str = "lictor-delegated:";
 
 /// The prefix of a temporary token's secret if the request started at a site.
@@ -58,7 +58,8 @@ impl AccessControl {
         self.settings.enabled || is_delegated(secret)
     }
 
-    /// Creates a temporary token for a remote caller whose permissions last changed at the local `index`.
+    /// Creates a temporary token for a remote caller. `index` is the local index at which the caller's permissions last
+    /// changed.
     pub(crate) fn delegate(&self, caller: Caller, index: Index) -> Delegation<'_> {
         let secret =
             format!("{}{}", if caller.site.is_some() { SITE_PREFIX } else { DELEGATED_SECRET_PREFIX }, self.env.uuid());
@@ -71,7 +72,8 @@ impl AccessControl {
         self.delegations().get(secret).cloned().map(Some).ok_or(UnknownToken)
     }
 
-    /// The permissions that a token of this datacenter has in `datacenter`, and the token's expiry time or zero.
+    /// Resolves a token from this datacenter's state. Returns its permissions in `datacenter`, and its expiry time
+    /// (zero if it never expires).
     pub(crate) fn caller_for(
         &self,
         store: &Store,

@@ -36,7 +36,7 @@ pub use delegation::{is_delegated, is_from_site};
 pub use remote::Primary;
 pub use tokens::{AgentTokens, TokenUse};
 
-/// How long a request waits for a newly upgraded server to learn whether the previous version left ACLs unenforced in
+/// How long a request waits after an upgrade, while the server determines whether the previous version enforced ACLs in
 /// this datacenter.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -96,23 +96,23 @@ impl AccessSettings {
         Some(self.primary.as_str()).filter(|primary| self.enabled && self.copies && !primary.is_empty())
     }
 
-    /// The primary datacenter, if the primary resolves the tokens that the local datacenter does not store.
+    /// The name of the primary datacenter, if tokens that are not stored locally are resolved there.
     pub fn token_resolution_datacenter(&self) -> Option<&str> {
         Some(self.primary.as_str()).filter(|primary| self.enabled && !self.copies && !primary.is_empty())
     }
 
-    /// Whether ACLs may stay unenforced in a datacenter in which an earlier version did not enforce them. Returns false
-    /// if the datacenter has a management token, configured or replicated, because any caller could read that token.
+    /// Whether ACLs may stay unenforced after an upgrade from a version that did not enforce them. Returns false if the
+    /// datacenter has a configured or replicated management token, because any caller could read that token.
     pub fn may_leave_acls_unenforced(&self) -> bool {
         self.enabled && self.first_secret.0.is_empty() && self.replicated_from().is_none()
     }
 
-    /// Whether cached responses are served while the request's token cannot be checked.
+    /// Whether cached responses may be served when the request's token cannot be checked.
     pub fn serves_cached(&self) -> bool {
         !self.enabled || self.down_policy != DownPolicy::Deny
     }
 
-    /// The file that permits another ACL bootstrap.
+    /// The path of the reset file, which allows ACLs to be bootstrapped again.
     pub fn reset_file(&self) -> Option<PathBuf> {
         Some(self.data_dir.as_ref()?.join("acl-bootstrap-reset"))
     }
@@ -137,7 +137,7 @@ pub struct AccessControl {
     /// The temporary tokens of requests that came over site connections.
     delegations: Mutex<BTreeMap<String, Arc<ResolvedToken>>>,
     primary: OnceLock<Box<dyn Primary>>,
-    /// Whether this server was just upgraded and has yet to learn whether the previous version left ACLs unenforced.
+    /// Whether this server was just upgraded and is still determining whether the previous version enforced ACLs.
     upgrading: watch::Sender<bool>,
     /// Whether ACLs are known to be bootstrapped, after which they are always enforced.
     holds: AtomicBool,
@@ -227,7 +227,7 @@ impl AccessControl {
         self.tokens_changed.send_replace(());
     }
 
-    /// Resolves when one of the agent's own tokens differs from its value at this call.
+    /// Returns a future that resolves when the agent's token for `wanted` changes from its current value.
     pub fn token_changed(&self, wanted: TokenUse) -> impl Future<Output = ()> {
         let (mut changes, before) = (self.tokens_changed.subscribe(), self.token(wanted));
         async move { while changes.changed().await.is_ok() && self.token(wanted) == before {} }
@@ -255,8 +255,8 @@ impl AccessControl {
             })
     }
 
-    /// Sets whether this server has yet to learn whether the previous version left ACLs unenforced. Requests are held
-    /// back while `upgrading` is true.
+    /// Sets whether this server is still determining whether the previous version enforced ACLs. Requests wait while
+    /// `upgrading` is true.
     pub fn set_upgrading(&self, upgrading: bool) {
         self.upgrading.send_replace(upgrading);
     }
@@ -268,7 +268,7 @@ impl AccessControl {
     pub async fn resolve(&self, store: &Store, secret: &str) -> Result<TokenPermissions, UnknownToken> {
         if self.is_enforcement_undecided(store) {
             let mut upgrading = self.upgrading.subscribe();
-            // ACLs are enforced if no decision arrives.
+            // If the wait times out, ACLs are enforced.
             let _ = Box::pin(tokio::time::timeout(UPGRADE_TIMEOUT, upgrading.wait_for(|upgrading| !upgrading))).await;
         }
         match self.is_resolved_by_primary(store, secret) {
@@ -281,9 +281,9 @@ impl AccessControl {
         !self.holds.load(Ordering::Relaxed) && *self.upgrading.borrow() && !store.read(is_bootstrapped)
     }
 
-    /// Resolves a token as [`AccessControl::resolve`] does, but without waiting. A token of the primary datacenter has
-    /// the permissions of its last lookup, however old. Call this method only after `resolve`, or where the result
-    /// authorizes nothing.
+    /// Resolves a token as [`AccessControl::resolve`] does, but without waiting. For a token of the primary datacenter,
+    /// returns the result of the last lookup, regardless of its age. Call this method only after `resolve`, or when the
+    /// result is not used for authorization.
     ///
     /// # Errors
     /// [`UnknownToken`].

@@ -19,7 +19,8 @@ pub trait Primary: Send + Sync {
     /// Resolves a token at the primary. The timeout is shorter if the token `is_cached`.
     fn lookup<'a>(&'a self, secret: &'a str, is_cached: bool) -> BoxFuture<'a, Lookup>;
 
-    /// Returns a local Raft index that no client has seen yet, so that blocking queries notice changed permissions.
+    /// Returns a local Raft index that is new to all clients, so that their blocking queries detect the changed
+    /// permissions.
     fn next_index(&self) -> BoxFuture<'_, Option<Index>>;
 }
 
@@ -33,8 +34,8 @@ impl AccessControl {
         self.primary.get_or_init(|| primary);
     }
 
-    /// Whether the primary datacenter resolves this token. A secondary datacenter whose ACLs were bootstrapped resolves
-    /// its own tokens, including the anonymous token.
+    /// Whether this token must be resolved at the primary datacenter. A secondary datacenter that has bootstrapped ACLs
+    /// resolves its own tokens locally, including the anonymous token.
     pub fn is_resolved_by_primary(&self, store: &Store, secret: &str) -> bool {
         self.settings.token_resolution_datacenter().is_some()
             && self.enforces_acls(store)
@@ -98,7 +99,7 @@ impl AccessControl {
         self.permissions(lookup)
     }
 
-    /// The permissions that follow from a lookup and the down policy.
+    /// Returns the permissions for a lookup result, applying the down policy.
     ///
     /// # Errors
     /// [`UnknownToken`].

@@ -1,5 +1,5 @@
-//! The requesting agent's side of enrollment: requests a certificate with an invitation, with `auto_encrypt`, or with
-//! the agent's previous certificate.
+//! The client side of enrollment. An agent requests a certificate with an invitation, with `auto_encrypt`, or with its
+//! previous certificate.
 
 use std::io;
 use std::net::SocketAddr;
@@ -270,7 +270,7 @@ fn decode_credentials(answer: &[u8], trust: ServerVerification<'_>, key: &NewKey
     Ok(Credentials { agent: issued, https, gossip_keys: answer.gossip_keys })
 }
 
-/// The datacenter that an agent's certificate was issued for, from its name `ROLE.DATACENTER.DOMAIN`.
+/// Returns the datacenter of an agent's certificate, taken from the certificate's name `ROLE.DATACENTER.DOMAIN`.
 pub fn datacenter_of(issued: &IssuedCertificate) -> Option<String> {
     let leaf = CertificateDer::from_pem_slice(issued.chain.as_bytes()).ok()?;
     agent_tls::mesh::claimed_names(&[leaf]).iter().find_map(|name| {

@@ -51,7 +51,7 @@ pub struct EnrollRequest {
     /// The agent token, for `auto_encrypt`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub token: String,
-    /// Requests a second certificate for the same key, to serve HTTPS under these names.
+    /// The names for a second certificate, if the agent requests one for HTTPS. It uses the same key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub https: Option<AlternativeNames>,
 }

@@ -132,7 +132,7 @@ async fn request_certificate(deps: &Deps, held: Option<&IssuedCertificate>) -> R
     Err(errors.into_iter().next().map_or(RenewalError::NoCredential, RenewalError::Request))
 }
 
-/// Waits until gossip knows a live server.
+/// Waits until the gossip pool has a live server, and returns the addresses of the live servers.
 async fn alive_servers(deps: &Deps) -> Vec<SocketAddr> {
     loop {
         let known = deps.gossip.roster();

@@ -67,7 +67,7 @@ pub enum OwnCertificateError {
     Install(#[from] agent_tls::ConfigError),
 }
 
-/// Returns the CA in this server's Raft log, even if the server does not know whether the CA's entry is committed.
+/// Returns the CA from this server's Raft log. The CA's log entry may be uncommitted.
 pub async fn logged_ca(disk: Arc<dyn Disk>, node_id: &str) -> Option<AgentCa> {
     let examined = SurvivingServer::examine(disk, node_id).await;
     examined
@@ -80,7 +80,7 @@ pub async fn logged_ca(disk: Arc<dyn Disk>, node_id: &str) -> Option<AgentCa> {
 /// Issues and renews this server's certificate until the future is dropped. `logged` comes from [`logged_ca`], and is
 /// used until the state has a CA.
 pub async fn run(issuer: &Issuer<'_>, logged: Option<AgentCa>) {
-    // A CA from a log entry that was never committed must not override the CA of a later invitation.
+    // The logged CA may never have been committed, so it must not override the CA of a later invitation.
     let logged =
         logged.filter(|logged| issuer.tls.built_in_ca().is_none_or(|invited_by| invited_by == logged.certificate));
     if issuer.server.store.is_behind()
@@ -112,8 +112,8 @@ pub async fn run(issuer: &Issuer<'_>, logged: Option<AgentCa>) {
     }
 }
 
-/// Creates the built-in CA and this server's certificate now. A reload calls this before the server starts to require
-/// certificates, while the other servers can still replicate the CA.
+/// Creates the built-in CA and this server's certificate now. A reload calls this function before it makes the server
+/// require certificates, so that the CA can still replicate to the other servers.
 ///
 /// # Errors
 /// There is no leader, or the certificate cannot be issued.
@@ -158,8 +158,8 @@ async fn issue_own_certificate(issuer: &Issuer<'_>, authority: &AgentCa) -> Resu
     let made = signer.issue(&names, validity)?;
     let current_ca = &authority.certificate;
     let (mut chain, mut authority) = (made.certificate + authority.certificate.as_str(), authority.certificate.clone());
-    // After a snapshot restore, some agents know only the CA that the restore replaced. A follower that has not applied
-    // the restore yet also knows only that CA.
+    // A snapshot restore may replace the CA. Some agents then know only the former CA, as do followers that have not
+    // applied the restore yet.
     for former in issuer.server.store.read(State::former_cas) {
         let cross_signer = issue::SigningCa::read(former.certificate.as_bytes(), former.private_key.as_bytes())?;
         chain.push_str(&cross_signer.cross_sign(&signer, validity)?);

@@ -10,8 +10,8 @@ use tokio::time::{Instant, sleep_until};
 /// How often the wall clock is compared with the monotonic clock.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A timer for the next renewal, based on a reading of the wall clock and the monotonic clock. Start the timer before
-/// the certificate is issued, so that no clock step goes unnoticed.
+/// A timer for the next renewal. It compares the wall clock with the monotonic clock to detect clock steps. Start the
+/// timer before the certificate is issued, so that it detects every step.
 pub struct RenewalTimer<'a> {
     env: &'a Env,
     started: Instant,

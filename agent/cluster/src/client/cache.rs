@@ -87,9 +87,8 @@ impl StaleResponses {
 }
 
 impl StaleDnsAnswers {
-    /// Caches and returns a fresh DNS answer, or falls back after an error. The fallback first calls `newer` with the
-    /// age of the cached answer, so that the caller can supply a more recent answer. If `newer` returns `None`, the
-    /// cached answer is returned.
+    /// Caches and returns a fresh DNS answer. After an error, returns the cached answer instead, unless `newer`
+    /// supplies a more recent one. `newer` receives the age of the cached answer.
     pub fn cache_or_fall_back<E: fmt::Display>(
         &self,
         cache_key: &[u8],
@@ -177,7 +176,7 @@ impl CachedResponse {
     }
 }
 
-/// Sets the headers of a response that may have missed the changes of the last `age_ms`.
+/// Sets the headers that mark a response as stale by `age_ms` milliseconds.
 pub fn mark_outdated(response: &mut Response, age_ms: u64) {
     response.header(&names::LAST_CONTACT, age_ms.max(1).into());
     response.header(&names::KNOWN_LEADER, HeaderValue::from_static("false"));

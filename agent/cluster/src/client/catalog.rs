@@ -20,8 +20,8 @@ use crate::acl::{DENIED, TokenUse, UnknownToken};
 use crate::catalog::{Catalog, sync_result};
 use crate::rpc::{CatalogHead, Lane, Pool, RequestHead};
 
-/// The per-server timeout for a write or a non-blocking read. A server holds either kind of request while there is no
-/// leader.
+/// The per-server timeout for a write or a non-blocking read. Both can take long, because a server holds them while
+/// there is no leader.
 const CATALOG_CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The catalog as a client agent accesses it, through the servers.
@@ -110,7 +110,7 @@ impl Catalog for ServersCatalog {
     }
 }
 
-/// Access to the catalog of one remote server, for a server that cannot use its own copy of the catalog.
+/// Access to the catalog through a remote server. A server uses this when its own copy of the catalog is unusable.
 pub struct RemoteCatalog<'a> {
     /// The connections to other servers.
     pub pool: &'a Pool,
@@ -142,8 +142,8 @@ impl RemoteCatalog<'_> {
     }
 }
 
-/// Converts a server's reply to a sync result. An ACL denial is recognized by its message, because older agents could
-/// not decode a new variant in the wire format.
+/// Converts a server's reply to a sync result. An ACL denial is recognized by its message. It has no variant of its own
+/// in the wire format, because older agents could not decode one.
 fn sync_result_from_reply(reply: Result<Reply, WriteError>) -> SyncResult {
     match reply {
         Ok(Reply::Refused(Refusal::Other(message)))

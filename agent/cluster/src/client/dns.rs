@@ -11,8 +11,8 @@ use crate::rpc::frame::{DnsAnswer, DnsQuestion};
 /// The per-server timeout. It is short because servers answer from memory.
 const DNS_SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a server waits for a remote datacenter before it uses its cached answer, so that the answer reaches the
-/// client agent in time.
+/// How long a server waits for a remote datacenter before it falls back to its cached answer. The time is short enough
+/// for the answer to arrive before the client agent times out.
 pub const DNS_STALE_AFTER: Duration = DNS_SERVER_TIMEOUT.saturating_sub(Duration::from_millis(250));
 
 impl Servers {
@@ -29,7 +29,7 @@ impl Servers {
         cache_key: &[u8],
         newer: impl FnOnce(Duration) -> Option<DnsAnswer>,
     ) -> Option<DnsAnswer> {
-        // Resolvers retry on their own.
+        // Do not hold the query for retries, because DNS resolvers retry on their own.
         let patience = RetryPolicy { until: Instant::now(), repeatable: true, limit: Some(DNS_SERVER_TIMEOUT) };
         let token = self.token(|access| access.token(TokenUse::Dns));
         let answered = self.call_rate_limited(patience, |to| self.pool.forward_dns(to, question.clone(), &token)).await;

@@ -45,7 +45,7 @@ pub use cache::{CachedResponse, StaleDnsAnswers, StaleResponses, mark_outdated};
 pub use catalog::{RemoteCatalog, ServersCatalog};
 pub use dns::DNS_STALE_AFTER;
 
-/// The delay after no server has responded. The maximum is short, so that a server that returns is found even before
+/// The backoff after all servers have failed. Its maximum is short, so that a recovered server is found even before
 /// gossip reports it.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
@@ -84,7 +84,7 @@ struct ServerEvents {
     appeared: EventCounter,
     /// Incremented when a server fails, which changes the server list's deadline.
     failed: EventCounter,
-    /// Incremented when the servers turn out to have lost their record of this agent.
+    /// Incremented when this agent detects that the servers no longer know it.
     forgotten: EventCounter,
 }
 
@@ -310,8 +310,8 @@ impl Servers {
         }
     }
 
-    /// Resolves when the server at `address` stops being alive in gossip. Never resolves if that server is not alive
-    /// now.
+    /// Resolves when gossip stops listing the server at `address` as alive. If the server is not alive at the time of
+    /// the call, the future never resolves.
     async fn wait_until_gone(&self, address: SocketAddr) {
         let mut seen = self.happened.changed.get();
         if !self.list().is_alive(address) {
@@ -385,7 +385,7 @@ pub async fn run(servers: Arc<Servers>, pool: GossipHandle, datacenter: String, 
 /// Joins the servers that are alive in gossip. Servers that lost their state still appear alive at their old addresses,
 /// but know no clients until the next gossip state exchange.
 async fn announce_to_servers(pool: GossipHandle, datacenter: String) {
-    // An agent that is leaving is removed on purpose, and joining would add it back.
+    // Do not join while this agent is leaving, because the join would undo its removal.
     let stays = pool.inspect(|machine| machine.me().status == Status::Alive).await;
     if stays != Ok(true) {
         return;

@@ -10,7 +10,7 @@ use super::{ForwardError, Servers};
 use crate::rpc::{HttpHead, RequestHead};
 
 impl Servers {
-    /// Sends a poll to one server, so that the view learns of a failure before other servers are tried.
+    /// Sends a poll to one server without failing over, so that the view sees a failure before another server is tried.
     pub(crate) async fn poll(&self, request: &Request, limit: Duration) -> Result<Response, ForwardError> {
         self.admit()?;
         let address = self.list().order().next().ok_or(ForwardError::NoServers)?;

@@ -123,7 +123,8 @@ impl GossipFiles {
         stored.map_err(|error| KeyringError::Write { path: self.keys.clone(), error })
     }
 
-    /// Loads the peers of the previous run; none if it left gracefully. An unreadable file only logs a warning.
+    /// Loads the peers of the previous run. Returns no peers if the agent left gracefully. If the file is unreadable,
+    /// only logs a warning.
     pub(super) fn load_peers(&self) -> Vec<SocketAddr> {
         let text = match read(&self.peers, |_| true) {
             Ok(text) => text,
@@ -133,7 +134,7 @@ impl GossipFiles {
                 return Vec::new();
             }
         };
-        // Consul's version of this file is a log that has other lines too.
+        // Skip other lines, because Consul writes this file as a log with several kinds of lines.
         let living = text.lines().filter_map(|line| line.strip_prefix("alive: "));
         living.filter_map(|line| line.rsplit_once(' ')?.1.parse().ok()).collect()
     }

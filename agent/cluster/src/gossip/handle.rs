@@ -64,7 +64,7 @@ impl From<GossipError> for ApiError {
     }
 }
 
-/// A join that reached no member. Displays as Consul's list of errors.
+/// The error of a join that reached no member. It is displayed as a list of errors in Consul's format.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", error_list(reasons))]
 pub struct JoinError {

@@ -1,8 +1,7 @@
 //! Joins the `retry_join` addresses, and rejoins after losing the cluster.
 //!
-//! The addresses are tried until one responds, and again whenever the agent has lost all the members that it needs,
-//! because hosts are replaced and names can resolve to new addresses. Auto-join providers are queried for
-//! each attempt.
+//! The addresses are tried until one responds. They are tried again whenever the agent loses contact with the cluster,
+//! because hosts get replaced and names can resolve to new addresses. Auto-join providers are queried for each attempt.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -15,14 +14,14 @@ use agent_runtime::env::BoxFuture;
 
 use crate::gossip::{GossipHandle, RetryJoin, Roster, roster};
 
-/// The initial backoff after a failed join, which doubles up to `retry_interval`. It is short so that an agent that
-/// starts a second before the others does not stay alone for 30 seconds.
+/// The initial backoff after a failed join, which doubles up to `retry_interval`. It is short, because otherwise an
+/// agent that starts 1 second before the others would stay alone for 30 seconds.
 const JOIN_BACKOFF_MIN: Duration = Duration::from_secs(1);
 
 /// Queries an auto-join provider for addresses.
 pub type DiscoverFn = fn(Provider) -> BoxFuture<'static, Result<Vec<String>, String>>;
 
-/// The [`DiscoverFn`] function that always fails, for an agent that must not use the host's network, as in the simulator.
+/// A [`DiscoverFn`] that always fails. It is for agents that must not use the host's network, such as simulated agents.
 pub const NO_PROVIDERS: DiscoverFn = |_| Box::pin(async { Err("auto-join providers are disabled".to_owned()) });
 
 /// The limit on join attempts was reached. The message matches Consul's.
@@ -30,9 +29,9 @@ pub const NO_PROVIDERS: DiscoverFn = |_| Box::pin(async { Err("auto-join provide
 #[error("agent: max join LAN retry exhausted, exiting")]
 pub struct RetriesExhausted;
 
-/// Retries joining until a member responds, and again after losing all needed members. Returns immediately if there are
-/// no addresses. With an attempt limit, each attempt takes its full interval, and only the attempts before the first
-/// success count toward the limit.
+/// Joins the cluster with retries, and rejoins whenever this agent loses the cluster. Returns immediately if there are
+/// no addresses. If an attempt limit is set, it applies only to the initial join, and each attempt takes its full
+/// interval.
 ///
 /// # Errors
 /// The attempt limit was reached.
@@ -77,14 +76,14 @@ async fn join_first(pool: &GossipHandle, wanted: &RetryJoin, discover: DiscoverF
 /// The outcome of rejoining.
 #[derive(Debug, PartialEq, Eq)]
 enum RejoinOutcome {
-    /// The needed members are back, or this agent is leaving.
+    /// This agent has regained contact with the cluster, or is leaving.
     Over,
     /// All join addresses are this agent's own.
     Pointless,
 }
 
-/// Retries joining until the pool again has the members that this agent needs. It does not matter whether this agent or
-/// another member restored the connection.
+/// Retries joining until this agent is back in contact with the cluster. Also ends if another member restores the
+/// contact first.
 async fn rejoin_cluster(pool: &GossipHandle, wanted: &RetryJoin, discover: DiscoverFn) -> RejoinOutcome {
     let mut backoff = Backoff::new(JOIN_BACKOFF_MIN, wanted.interval);
     loop {
@@ -142,8 +141,8 @@ async fn join(pool: &GossipHandle, entries: &[String], discover: DiscoverFn) -> 
     }
 }
 
-/// Whether this agent has lost the members that it needs. A client agent needs a live server. A server needs at least
-/// one of the other servers that it knew. A server that knew no other server needs any member.
+/// Whether this agent has lost contact with the cluster. A client agent needs a live server. A server needs at least
+/// one of the other servers that it knew, or any member if it knew no other server.
 fn has_lost_cluster(me: &Member, roster: &Roster) -> bool {
     let datacenter = me.profile.tags.get("dc").unwrap_or_default();
     let mut servers = roster::servers_in_datacenter(roster, datacenter);

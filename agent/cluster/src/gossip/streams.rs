@@ -32,7 +32,7 @@ const LARGE_FRAME_BYTES: usize = 64 * 1024;
 /// The maximum number of large frames read concurrently.
 const LARGE_FRAMES_MAX: usize = 4;
 
-/// The backoff after an accept error, which persists while a system resource is exhausted.
+/// The backoff after an accept error. Such errors repeat for as long as a system resource is exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The result of reading an inbound stream.

@@ -210,8 +210,8 @@ impl Task {
         }
     }
 
-    /// Publishes a gossip event, or sends it as the reply to the request that awaits the event. The caller may have
-    /// dropped the receiver.
+    /// Handles a gossip event: publishes it, or sends it as the reply to a pending request. The requester may have
+    /// dropped its receiver.
     async fn handle_event(&mut self, event: Event) {
         match event {
             Event::UserEvent(event) => {

@@ -25,7 +25,7 @@ pub struct FeatureLevels {
     looked: Notify,
 }
 
-/// The error that some agents are not known to support the requested level. Nothing was written.
+/// The error returned when some agents may not support the requested level. Nothing was written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "this operation requires lictor {} or later on every agent; the following agents run an older version or have \
@@ -66,7 +66,7 @@ impl FeatureLevels {
         }
     }
 
-    /// Requests `level` and waits until it is reached, even if older agents delay that indefinitely.
+    /// Requests `level` and waits until it is reached. Waits indefinitely while older agents block the level.
     pub(crate) async fn wait_for_level(&self, level: Level) {
         self.request_level(level);
         loop {

@@ -37,8 +37,8 @@ const RECONCILE_INTERVAL: Duration = tombstone_timer::GRANULARITY;
 /// that reconciliation restores the node and its health.
 const RECONCILE_AFTER_NODE_CHANGE: Duration = Duration::from_secs(1);
 
-/// How long a new leader keeps the nodes of agents that are not in its gossip pool. Those agents need time to find the
-/// new leader.
+/// How long a new leader waits before it deregisters nodes that are missing from its gossip pool. Their agents need
+/// time to find the new leader.
 const UNKNOWN_NODE_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The dependencies of the leader loop.
@@ -152,8 +152,8 @@ struct LeaderDuties {
     sessions: SessionTimer,
     tombstones: TombstoneTimer,
     documents: DocumentTimer,
-    /// The sessions known to the timer. Only the sessions are stored, because a snapshot of the whole state would keep
-    /// deleted keys in memory.
+    /// The sessions that the timer tracks. This is not a snapshot of the whole state, which would keep deleted keys in
+    /// memory.
     known: OrdMap<SessionId, Arc<Session>>,
     /// The roster version of the last reconciliation.
     members: u64,

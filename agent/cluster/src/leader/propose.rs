@@ -22,8 +22,8 @@ use crate::leader::levels::FeatureLevels;
 /// the leader by gossip.
 const LEVEL_RAISE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Proposes a command with [`Consensus::write`], and records metrics. A command that some agent is too old to read is
-/// rejected.
+/// Proposes a command with [`Consensus::write`], and records metrics. Rejects the command if any agent is too old to
+/// read it.
 ///
 /// # Errors
 /// [`WriteError`].
@@ -44,7 +44,7 @@ pub async fn propose(
     write(consensus, metrics, command).await
 }
 
-/// Proposes the command that raises the feature level. No other command may require a level that is not yet reached.
+/// Proposes the command that raises the feature level. This is the only command that may exceed the current level.
 ///
 /// # Errors
 /// [`WriteError`].
@@ -92,8 +92,8 @@ fn timer_metric_for(command: &Command) -> Option<Timer> {
     }
 }
 
-/// Returns the function that generates the ID and wall time of each proposal. While a lock delay is active, the time
-/// ignores clock steps.
+/// Returns a function that generates the ID and timestamp of each proposal. While a lock delay is active, the timestamp
+/// does not follow steps of the wall clock.
 pub fn proposal_stamper(env: Env, store: Arc<Store>) -> ProposalStampFn {
     let time = Mutex::new(ProposalTime::default());
     Arc::new(move || {
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_clock_step_does_not_end_a_lock_delay() {
+    async fn a_wall_clock_jump_does_not_end_a_lock_delay_early() {
         const TODAY_MS: UnixMs = 1_790_000_000_000;
         let clock = Arc::new(SettableClock(AtomicU64::new(5_000)));
         let real = Env::real();

@@ -106,7 +106,8 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
     }
 }
 
-/// Counts an election that this server started after `counted_term`, and samples its followers' last contact times.
+/// Records Raft metrics: counts an election if this server started one after `counted_term`, and samples each
+/// follower's last contact time.
 fn record_metrics(deps: &Deps, counted_term: &mut u64) {
     if let Some(term) = deps.consensus.own_term().filter(|term| term > counted_term) {
         *counted_term = term;

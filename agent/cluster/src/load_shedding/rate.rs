@@ -10,7 +10,7 @@ use agent_runtime::telemetry::{Counter, Metrics};
 use hyper::StatusCode;
 use parking_lot::Mutex;
 
-/// The burst of `limits.request_limits`, in seconds of its rate.
+/// The burst size for `limits.request_limits`, as a number of seconds' worth of requests at the configured rate.
 const BURST_SECONDS: f64 = 10.0;
 
 /// What a server does with requests above `limits.request_limits`.
@@ -83,7 +83,7 @@ impl RateLimiter {
     /// Counts one request.
     ///
     /// # Errors
-    /// The budget is used up and enforced.
+    /// The rate limit is exceeded, and the limit is enforced.
     pub fn admit(&self, budget: Budget, now: Instant, metrics: &Metrics) -> Result<(), RateExceeded> {
         let Some(rate) = self.rate(budget) else { return Ok(()) };
         if self.buckets[budget as usize].lock().try_take(rate, now) {

@@ -52,8 +52,8 @@ impl Issuer {
         Ok(Issuer { source, url, client, cache: Mutex::new(KeyCache::new(MAX_AGE)), fetching: Arc::default() })
     }
 
-    /// Returns the keys with which to verify `token`. Fetches the issuer's keys, unless a fresh cached key has signed
-    /// the token.
+    /// Returns the keys for verifying `token`. Uses the cached keys if they are fresh and one of them signed the token.
+    /// Otherwise, fetches the issuer's keys.
     pub(super) async fn keys_for(
         self: Arc<Self>,
         env: &Env,
@@ -74,7 +74,7 @@ impl Issuer {
         }
         let due = self.cache().next_fetch(arrived, env.now());
         if let Some(due) = due {
-            // The fetch runs in its own task, so that a client that disconnects cannot cancel the fetch and evade the
+            // Fetch in a separate task. Otherwise a client could cancel the fetch by disconnecting, and so evade the
             // backoff.
             let (issuer, env, method) = (Arc::clone(&self), env.clone(), method.to_owned());
             let refresh = tokio::spawn(async move {

@@ -82,7 +82,7 @@ impl Authenticator {
     ) -> Result<Identity, LoginError> {
         let none = Map::new();
         let settings = method.members.get("Config").and_then(Value::as_object).unwrap_or(&none);
-        // A malformed token causes no request.
+        // Parse first, so that a malformed token never causes a request to the issuer.
         let parsed = Jwt::parse(token)?;
         match self.verifier(store, method, settings)? {
             Verifier::StaticKeys => Ok(jwt::verify(token, settings, env.clock.wall_ms())?),

@@ -20,7 +20,7 @@ use super::SigningLimits;
 use super::root::new_root;
 use crate::{Server, ServerError};
 
-/// How often the root's expiry is checked. Polling notices a stepped clock, which a deadline would miss.
+/// How often the root's expiry is checked. Unlike a deadline, polling detects a step of the wall clock.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Why an operation of the mesh CA failed.
@@ -176,7 +176,7 @@ impl MeshCa<'_> {
         self.read_stored_ca()
     }
 
-    /// Reads the CA after a write. The CA can be missing only because of a concurrent restore.
+    /// Reads the CA after it has been written. It exists unless a concurrent snapshot restore has removed it.
     fn read_stored_ca(&self) -> Result<StoredCa, CaError> {
         self.server.read(State::mesh_ca_record).ok_or(CaError::Server(ServerError::Conflict))
     }

@@ -59,8 +59,8 @@ pub async fn put(server: Server<'_>, mut entry: Entry, cas: Option<Index>) -> Re
     Ok(is_written)
 }
 
-/// Rejects a config entry that an older agent would ignore. Replication does not wait for the entry's feature level,
-/// because a delayed entry would also delay every later intention.
+/// Rejects a config entry that an older agent would ignore. Replicated entries skip this feature level check, because
+/// holding one back would also delay every later intention.
 async fn require_level(server: Server<'_>, entry: &Entry) -> Result<(), ServerError> {
     if entry.level() <= level::MESH || server.levels.has_reached(entry.level()) {
         return Ok(());
@@ -69,7 +69,7 @@ async fn require_level(server: Server<'_>, entry: &Entry) -> Result<(), ServerEr
     reached.map_err(|_| WriteError::NoLeader)?.map_err(|older| ServerError::Refused(Refusal::Other(older.to_string())))
 }
 
-/// Returns a warning for each part of a config entry that does not behave as written.
+/// Returns a warning for each part of a config entry that will not have its configured effect.
 pub fn entry_warnings(server: Server<'_>, entry: &Entry) -> Vec<String> {
     let mut warnings = server.read(|state| report::warnings_in_state(entry, state));
     let validity = (entry.kind == Kind::InlineCertificate).then(|| agent_tls::validity_of(entry.text("Certificate")));

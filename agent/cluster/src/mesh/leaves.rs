@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::SigningLimits;
 
-/// The longest time between two renewal checks. Polling notices a stepped clock.
+/// The maximum interval between renewal checks. Polling detects a step of the wall clock.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Access to the mesh CA: direct on a server, and by RPC on a client agent.

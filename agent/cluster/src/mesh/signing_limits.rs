@@ -19,7 +19,8 @@ pub struct SigningLimits {
 }
 
 impl SigningLimits {
-    /// Admits one signature, which is in flight until the returned permit is dropped.
+    /// Checks the limits for one signing operation. The operation counts as in flight until the returned permit is
+    /// dropped.
     ///
     /// # Errors
     /// A limit is reached.

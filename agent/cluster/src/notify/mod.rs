@@ -1,7 +1,7 @@
 //! Runs the `notify` blocks of a server. The rules are in [`agent_core::alert`].
 //!
 //! Every server records the names of its blocks in the replicated state. The leader runs one task for each block, so a
-//! failing notifier does not delay another, and deletes the state of blocks that no server has.
+//! failing notifier does not delay the others. The leader also deletes the state of blocks that no server declares.
 
 mod runner;
 mod supervisor;
@@ -29,8 +29,8 @@ pub trait NotificationSender: Send + Sync {
         notification: &'a Notification,
     ) -> BoxFuture<'a, Result<(), String>>;
 
-    /// Returns the reason why every delivery with these settings would fail, if the reason is known without sending.
-    /// The reason contains no secrets.
+    /// Checks the settings without sending anything. Returns a reason if every delivery is certain to fail. The reason
+    /// contains no secrets.
     fn problem(&self, _settings: &NotifierSettings) -> Option<String> {
         None
     }

@@ -1,6 +1,6 @@
 //! The leader's task for one notifier: feeds the state machine, proposes its writes and performs its deliveries.
 //!
-//! A delivery runs in its own task, so failures are queued while a receiver hangs.
+//! Each delivery runs in its own task, so new alerts are still queued while a receiver hangs.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -24,7 +24,7 @@ use crate::{Server, ServerError};
 /// The delay after a failed read or write of the replicated state.
 pub(super) const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// How often the leader looks for recorded servers that have left Raft.
+/// How often the leader checks for `notify` records of servers that are no longer Raft members.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The dependencies of a server's notifiers.

@@ -1,4 +1,4 @@
-//! Replicates the plugin files that the replicated keys below `lictor/plugins/` select.
+//! Replicates plugin files. The replicated keys below `lictor/plugins/` determine which files are needed.
 //!
 //! The leader downloads each file once, in chunks that go straight into the Raft log. An interrupted download therefore
 //! continues at the first missing chunk.
@@ -53,8 +53,8 @@ enum CopyError {
 pub(super) async fn replicate_plugins(deps: &Deps, rule: &Rule, listing: &[u8]) -> Result<(), String> {
     let mut plugins: Vec<RemotePlugin> = serde_json::from_slice(listing).map_err(|_| DECODE_ERROR)?;
     plugins.retain(|plugin| check_name(&plugin.name).is_ok() && rule.covers_plugin(&plugin.name));
-    // The reverse order copies a precompiled release before its component, because an agent without a compiler needs
-    // the release as soon as the component is selected.
+    // Iterate in reverse, so that a precompiled release is copied before its component. An agent without a compiler
+    // needs the release as soon as the component is selected.
     for plugin in plugins.iter().rev() {
         let component = plugins.iter().find(|other| release::store_name(&other.name) == plugin.name);
         let component = component.and_then(|component| Some(Digest::parse(&component.digest).ok()?.hex()));
@@ -87,7 +87,7 @@ async fn copy_version(deps: &Deps, rule: &Rule, name: &str, remote: &RemoteVersi
     let version = PluginVersion { digest, version, summary, size, signature, publish_index: 0 };
     let stored = deps.store.read(|state| state.plugins.get(name).cloned());
     let mut stored = stored.iter().flat_map(|plugin| &plugin.versions);
-    // A stored version needs no write, because the replicated key selects among the stored versions.
+    // Skip a version that is already stored. The replicated key determines which stored version is used.
     if stored.any(|stored| PluginVersion { publish_index: 0, ..stored.clone() } == version) {
         return Ok(());
     }
@@ -102,7 +102,8 @@ async fn copy_version(deps: &Deps, rule: &Rule, name: &str, remote: &RemoteVersi
         write(deps, Command::PluginChunk { digest, size, offset, bytes: bytes[..].into() }).await?;
     }
     let document = Box::new(Document::new(Collection::Applied, &format!("{MARKER_PREFIX}{name}"), "{}".into()));
-    // Servers that run lictor 0.6 cannot store the marker. The plugin then stays after its removal at the source.
+    // Servers that run lictor 0.6 cannot store the marker. Without it, the plugin is not removed when the source
+    // removes it.
     if let Err(error @ CopyError::Failed(_)) =
         write(deps, Command::Documents(vec![DocumentOp::Put { document, cas: None }])).await
     {

@@ -18,7 +18,7 @@ use super::pool::CallError;
 use super::serving::{CHUNKS_IN_FLIGHT_MAX, REQUESTS_MAX};
 use super::wire::{BODY_BYTES_MAX, Frame, FrameKind, PartialMessage};
 
-/// The size of the send queue above which new requests are rejected, in bytes.
+/// The maximum size of the send queue, in bytes. New requests are rejected while the queue is larger.
 const QUEUE_BYTES_MAX: usize = 2 * PAYLOAD_BYTES_MAX;
 
 /// An undecoded RPC response.
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_dropped_connection_closes() {
+    async fn dropping_a_client_connection_closes_its_stream() {
         let (here, mut there) = tokio::io::duplex(64);
         drop(ClientConnection::start(Box::new(here)));
         let mut said = Vec::new();

@@ -19,8 +19,8 @@ use tokio::sync::oneshot;
 use super::frame::DnsAnswer;
 use super::*;
 
-/// Long election timeouts, so that a brief stall of the host starts no election, which would leave the outcome of an
-/// in-flight write unknown.
+/// Raft timing with long election timeouts, so that a brief stall of the host does not start an election. An election
+/// would leave the outcome of an in-flight write unknown.
 const TIMING: Timing = Timing {
     heartbeat: Duration::from_millis(100),
     election_min: Duration::from_secs(1),

@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 
 use super::wire::PROTOCOL_VERSION;
 
-/// The largest head, in bytes: HTTP headers are at most 16 KiB.
+/// The maximum size of a head, in bytes. It must fit HTTP headers, which are limited to 16 KiB.
 pub const HEAD_BYTES_MAX: usize = 64 << 10;
 
-/// The largest payload that is held in memory, in bytes.
+/// The maximum size of a payload that is held in memory, in bytes.
 pub const PAYLOAD_BYTES_MAX: usize = MESSAGE_BYTES_MAX;
 
 /// The type and parameters of a request. Variants are only appended.
@@ -201,7 +201,7 @@ pub enum FrameError {
     /// The peer uses a different protocol.
     #[error("the peer does not speak lictor's RPC protocol")]
     Foreign,
-    /// A TLS handshake reached a server without a certificate.
+    /// The peer started a TLS handshake, but the server has no certificate.
     #[error("the remote agent requested TLS for an RPC connection, but this server has no certificate yet")]
     UnexpectedTls,
     /// The message exceeds the size limit.

@@ -26,10 +26,10 @@ pub(super) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// The timeout for the response to a ping.
 pub(super) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a peer may go without reading any queued data.
+/// The timeout for a peer that reads none of the queued data.
 const SEND_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The size of the send queue above which reading the peer's requests pauses, in bytes.
+/// The send queue size in bytes above which this side stops reading the peer's requests.
 const READ_PAUSE_QUEUE_BYTES: usize = 1 << 20;
 
 /// The maximum size of a payload that is copied into the send buffer. Larger payloads are written from their own
@@ -45,7 +45,7 @@ const RETAINED_BUFFER_BYTES: usize = 64 << 10;
 /// The initial size of the read buffer.
 const READ_BUFFER_INITIAL_BYTES: usize = 8 << 10;
 
-/// The maximum size by which the read buffer grows: enough for a frame and the data after it.
+/// The maximum growth of the read buffer in one step, in bytes. It is enough for one frame and the data that follows.
 const READ_BYTES_MAX: usize = 128 << 10;
 
 /// The send queue.
@@ -61,7 +61,7 @@ pub(super) struct SendQueue {
     /// Whether the connection closes once the queue is empty.
     is_last: bool,
     writer: Option<Waker>,
-    /// Whether another task woke the writer, in which case more tasks may be about to send.
+    /// Whether another task woke the writer. If so, more tasks may be about to send.
     is_woken: bool,
     reader: Option<Waker>,
     is_paused: bool,
@@ -151,7 +151,8 @@ impl SendQueue {
         self.is_last = true;
     }
 
-    /// The number of batches taken for writing. Data queued after the last batch was taken has not been sent.
+    /// The number of batches taken from the queue for writing. Data is certainly unsent if this number has not changed
+    /// since it was queued.
     pub fn batch_count(&self) -> u64 {
         self.taken
     }
@@ -266,7 +267,8 @@ impl<T: Send> Link<T> {
         result
     }
 
-    /// Records the time of a read. The writer need not be woken, because it is polled after the input is handled.
+    /// Records the time of a read. Does not wake the writer, because the writer is always polled after input is
+    /// handled.
     fn record_read(&self) {
         let mut state = self.lock();
         state.out.heard_at = Instant::now();
@@ -317,7 +319,7 @@ impl<T: Send> Link<T> {
         Ok(())
     }
 
-    /// Records that the batch was written. Returns the reader's waker if it can resume.
+    /// Records that the batch was written. Returns the reader's waker if reading can now resume.
     fn finish_batch(&self) -> Option<Waker> {
         let mut state = self.lock();
         let out = &mut state.out;

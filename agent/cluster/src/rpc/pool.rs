@@ -26,7 +26,7 @@ use super::frame::{Hello, PAYLOAD_BYTES_MAX, ReplyHead, RequestHead};
 /// The timeout for connecting and completing the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The timeout of a certificate request, which must first record the invitation's use.
+/// The timeout of a certificate request. It allows time for the server to record the use of the invitation.
 const ENROLL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The delay after a failed connection. The maximum is short, because a restarted server must be reached before the
@@ -104,8 +104,8 @@ struct Peer {
     is_told: AtomicBool,
 }
 
-/// How many more in-flight requests the first request connection may have than the second request connection. With this
-/// margin, light load needs only one connection.
+/// The load threshold for the second request connection. That connection is used only when the first has more than this
+/// many additional requests in flight, so a light load needs only one connection.
 const SECOND_CONNECTION_THRESHOLD: usize = 16;
 
 /// A guard that counts an in-flight request on one of the two request connections until the guard is dropped.
@@ -140,7 +140,7 @@ struct ConnectionSlot {
     opening: tokio::sync::Mutex<ConnectBackoff>,
 }
 
-/// An open connection, and a watch for changes of the certificates that it was opened with.
+/// An open connection, with a watch that signals when its TLS certificates change.
 struct OpenConnection {
     calling: Arc<ClientConnection>,
     changes: TlsChanges,

@@ -296,7 +296,7 @@ pub async fn serve(
     };
     let stop = async {
         stop.await;
-        // From now on, callers are notified that new requests were not processed, and try another server.
+        // From now on, new requests are rejected as unprocessed, so their callers try another server.
         closing.send_replace(true);
     };
     accept::accept_connections(listener, "an rpc connection", admit, stop, WRITE_DRAIN_TIMEOUT).await;
@@ -422,7 +422,8 @@ impl RequestHandler {
         let asks = match &head {
             RequestHead::Hello(_) | RequestHead::Enroll => None,
             RequestHead::Raft(_) => Some(RpcOperation::Raft),
-            // The catalog handler checks later which node's records a command writes.
+            // This check authorizes only queries. The catalog handler later checks whether the caller may write the
+            // node's records.
             RequestHead::Http(_)
             | RequestHead::Dns(_)
             | RequestHead::DnsAs(..)
@@ -469,7 +470,7 @@ impl RequestHandler {
         }))
     }
 
-    /// Validates a caller's handshake. The caller must be authorized at least to send queries. Returns the caller's
+    /// Validates a caller's handshake, and checks that the caller is authorized to send queries. Returns the caller's
     /// identity if the TLS settings restrict callers by identity.
     pub(super) fn check_handshake(&self, hello: &Hello, proof: &VerifiedNames) -> Result<Option<Principal>, String> {
         let Hello { datacenter, node, cluster } = hello;

@@ -47,7 +47,7 @@ pub(super) struct SharedTasks {
     running: BTreeMap<u64, RunningRequest>,
     /// The number of running requests that may change state.
     writes: watch::Sender<usize>,
-    /// Whether new requests are rejected as unprocessed.
+    /// Whether new requests are rejected with a reply that says they were not processed.
     is_closing: bool,
 }
 
@@ -87,8 +87,9 @@ impl State<SharedTasks> {
         self.out.close_when_drained();
     }
 
-    /// Stops accepting requests, and sends a closing notice. The caller closes the connection once it has read the
-    /// notice and has no pending calls. Closing the connection here would silently lose requests in transit.
+    /// Stops accepting requests, and sends a closing notice to the peer. The peer closes the connection once it has
+    /// read the notice and has no pending calls. Closing the connection from this side would silently lose requests in
+    /// transit.
     pub fn close(&mut self) {
         if !std::mem::replace(&mut self.side.is_closing, true) {
             self.out.queue_frame(FrameKind::Closing, 0, &[]);
@@ -273,7 +274,8 @@ impl ServerConnection {
         match poll_fn(|context| Poll::Ready(Pin::new(&mut work).poll(context))).await {
             Poll::Ready(reply) => self.reply(id, reply),
             Poll::Pending => {
-                // A blocking query lasts for minutes and has a negligible body, so it releases its reservation.
+                // Release the memory reservation of a blocking query, because the query lasts for minutes and its body
+                // is tiny.
                 let permit = if work.is_cancelable() { None } else { Some(permit) };
                 self.spawn_request(id, work, permit);
             }

@@ -32,8 +32,8 @@ struct EchoHandlers {
     dropped: Mutex<Option<oneshot::Sender<()>>>,
     /// The source of a streamed response's chunks.
     pieces: Mutex<Option<mpsc::Receiver<Bytes>>>,
-    /// The channels for stalling the handler's thread: a sender that reports the stall, and a receiver on which the
-    /// thread blocks.
+    /// The channels for stalling the handler's thread. The thread reports the stall on the sender, and then blocks on
+    /// the receiver.
     stall: Mutex<Option<(oneshot::Sender<()>, std::sync::mpsc::Receiver<()>)>>,
 }
 

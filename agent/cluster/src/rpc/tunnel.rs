@@ -21,8 +21,8 @@ use super::pool::{CallError, Pool};
 use super::server::{DRAIN_TIMEOUT, RequestHandler};
 use super::wire::PREAMBLE;
 
-/// The preamble of a tunnel, sent instead of the RPC preamble. An agent without tunnel support takes this preamble for
-/// a newer protocol version.
+/// The preamble of a tunnel, sent instead of the RPC preamble. To an agent without tunnel support, it looks like a
+/// newer protocol version.
 const TUNNEL_PREAMBLE: [u8; 8] = [b'l', b'i', b'c', b't', b'o', b'r', b'\n', b't'];
 
 /// The maximum size of the tunnel request and response, in bytes.

@@ -144,7 +144,8 @@ impl PartialMessage {
             return Err(FrameError::Damaged("received a malformed RPC message (its length is missing)".to_owned()));
         };
         match usize::try_from(u32::from_be_bytes(*size)).unwrap_or(usize::MAX) {
-            // A minimum size lets the memory budget bound the number of partial messages.
+            // Reject a message that fits in one frame. With this minimum size, the memory budget also limits the number
+            // of partial messages.
             ..=BODY_BYTES_MAX => Err(FrameError::Damaged(
                 "received a malformed RPC message (invalid length for a multipart message)".to_owned(),
             )),

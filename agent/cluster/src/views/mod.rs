@@ -4,8 +4,8 @@
 //! [`Upstream`]. A poll is a forwarded HTTP request, so it is authorized, routed and limited like any other, and a 0.6
 //! server rejects it with 404. The rules are in [`agent_core::subscription`].
 //!
-//! Views are bounded in number and bytes. An unused view stops polling but keeps its contents, which serve during an
-//! outage and make the next subscription cheap.
+//! Views are limited in number and size. An unused view stops polling but keeps its contents. Those contents are served
+//! during an outage, and make the next subscription cheap.
 
 mod poller;
 #[cfg(test)]
@@ -36,8 +36,8 @@ use crate::client::CachedResponse;
 use poller::Poller;
 pub use upstream::Upstream;
 
-/// The bytes budgeted for each view. The size limit for all views divided by this number is the maximum number of
-/// views.
+/// The memory budgeted for each view, in bytes. The maximum number of views is the total size limit divided by this
+/// value.
 const BYTES_PER_VIEW: usize = 64 << 10;
 
 /// The maximum number of subscriptions to one remote datacenter. Each subscription occupies one stream of a site
@@ -49,7 +49,7 @@ const REMOTE_SUBSCRIPTIONS_MAX: usize = 32;
 pub enum ViewSource {
     /// The instances of a service, which are updated by deltas.
     Instances(Subject),
-    /// The response to a blocking query with this path and query string, which is replaced whole.
+    /// The response to a blocking query with this path and query string. Each update replaces the whole response.
     Response(String),
 }
 
@@ -114,7 +114,7 @@ impl ViewContents {
 pub struct ViewSnapshot {
     /// The contents.
     pub contents: Arc<ViewContents>,
-    /// For how long the contents may have missed changes; `None` if the contents are current.
+    /// How long the contents may have been out of date; `None` if they are current.
     pub outdated: Option<Duration>,
 }
 
@@ -169,9 +169,9 @@ impl ViewTable {
         self.bytes = self.slots.values().map(ViewSlot::bytes).sum();
     }
 
-    /// Evicts the least recently used view among the selected views that no request is waiting on. Returns whether a
-    /// view was evicted. Empty views are evicted first, so that lookups of nonexistent names do not evict the views
-    /// that are needed during an outage.
+    /// Evicts the least recently used view that `selects` accepts, skipping views with waiting requests. Returns
+    /// whether a view was evicted. Empty views are evicted first, so that lookups of nonexistent names do not displace
+    /// the views needed during an outage.
     fn evict_one(&mut self, selects: impl Fn(&ViewKey, &ViewSlot) -> bool) -> bool {
         let unused = self.slots.iter().filter(|(key, slot)| !slot.has_users() && selects(key, slot));
         let oldest = unused.min_by_key(|(_, slot)| (slot.has_data(), slot.used)).map(|(key, _)| Arc::clone(key));
@@ -256,7 +256,7 @@ impl Views {
         Some(Subscription { views: Arc::clone(self), key, changed, connect_grace })
     }
 
-    /// The contents of a view, however old, without counting as a use.
+    /// Returns the contents of a view, even if they are stale. Does not mark the view as used.
     pub fn peek(&self, key: &ViewKey) -> Option<ViewSnapshot> {
         self.read(self.table().slots.get(key)?)
     }
@@ -271,7 +271,7 @@ impl Views {
     /// Evicts the views of a token that is no longer valid. `datacenter` is as in [`ViewKey`].
     pub fn evict_token(&self, datacenter: &str, token: &str) {
         let is_affected = |key: &ViewKey| key.token == token && key.datacenter == datacenter;
-        // A rejected view is kept, because its presence delays the next subscription attempt.
+        // Keep a rejected view, because it holds the backoff for the next subscription attempt.
         self.table().retain(|key, slot| !is_affected(key) || slot.status.link == SubscriptionState::Rejected);
     }
 
@@ -301,7 +301,7 @@ impl Views {
     }
 }
 
-/// A handle to a view that is in use. The view is not evicted to make room for another view while the handle exists.
+/// A handle to a view that is in use. While the handle exists, the view is never evicted to make room for another.
 pub struct Subscription {
     views: Arc<Views>,
     key: Arc<ViewKey>,

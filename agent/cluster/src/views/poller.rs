@@ -33,17 +33,18 @@ const UNCHANGED_INTERVAL: Duration = Duration::from_secs(1);
 /// The backoff after the second consecutive failed poll. The backoff doubles with each further failure.
 const BACKOFF: Duration = Duration::from_millis(100);
 
-/// The size limit for all views divided by this number is the size limit for one view.
+/// One view may use 50% of the size limit for all views. This is the divisor for that share.
 const VIEW_SIZE_DIVISOR: usize = 2;
 
-/// The size limit for all views divided by this number is the size limit for one encoded update. Decoded records are
-/// several times larger.
+/// One encoded update may use 12.5% of the size limit for all views. This is the divisor for that share. The share is
+/// small because decoded records are several times larger.
 const UPDATE_SIZE_DIVISOR: usize = 8;
 
 pub(super) struct Poller {
     views: Arc<Views>,
     key: Arc<ViewKey>,
-    /// Identifies the slot, which may be evicted and created again under the same key.
+    /// The identity of the view's slot. The key is not enough, because a slot may be evicted and created again under
+    /// the same key.
     slot: Weak<Notify>,
     upstream: Upstream,
 }

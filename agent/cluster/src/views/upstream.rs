@@ -55,7 +55,7 @@ const WAN_TIMING: Timing = Timing {
 pub(super) enum PollError {
     /// The poll is retried, and the view keeps its contents.
     Failed(String),
-    /// The view loses its contents, and no poll is sent for this long.
+    /// The poll was rejected. The view's contents are discarded, and polling pauses for the given duration.
     Rejected(String, Duration),
 }
 

@@ -17,8 +17,8 @@ pub const NEEDS_LEADER_PARAMETER: &str = "needs-leader";
 const UNCOMPRESSED_MARKER: u8 = 0;
 const DEFLATE_MARKER: u8 = 1;
 
-/// The size in bytes up to which an update is not compressed on the LAN, where CPU time matters more than a few hundred
-/// bytes.
+/// The maximum size of an update that is sent uncompressed on the LAN, in bytes. On the LAN, saving CPU time matters
+/// more than saving a few hundred bytes.
 const LAN_PLAIN_BYTES_MAX: usize = 1024;
 const WAN_PLAIN_BYTES_MAX: usize = 256;
 

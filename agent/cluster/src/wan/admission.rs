@@ -36,8 +36,8 @@ pub(super) async fn admit(
     if !is_member {
         redeem_invitation(links, &verified.datacenter, &handshake.server.id, invitation, is_trusted).await?;
     } else if is_unused {
-        // A federated datacenter needs no invitation. The invitation is still marked as used, because an unused
-        // invitation in that datacenter's configuration would let it rejoin after its removal.
+        // An already federated datacenter needs no invitation, but mark its invitation as used anyway. Otherwise the
+        // datacenter could use that invitation to rejoin after it is removed.
         let redeemed = redeem_invitation(links, &verified.datacenter, &handshake.server.id, invitation, true).await;
         redeemed.unwrap_or_else(|error| tracing::debug!(%error, "could not mark a WAN invitation as used"));
     }

@@ -29,8 +29,8 @@ use crate::gossip::{JoinError, roster};
 /// How often the pool state is compared with one neighbor, to make up for lost messages.
 const SYNC_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How often the dialing side sends a heartbeat packet. The packet reveals a restarted server, and opens a new NAT
-/// mapping after an address change.
+/// How often the dialing side sends a heartbeat packet. The heartbeat detects a restart of the remote server, and opens
+/// a new NAT mapping after an address change.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The maximum number of connections to federated datacenters and cluster peers. The site registry limits the

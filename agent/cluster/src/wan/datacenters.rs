@@ -84,7 +84,8 @@ impl Wan {
         }
     }
 
-    /// Evicts a datacenter that turned out not to exist, unless this server's state is too outdated to be sure of that.
+    /// Evicts a datacenter that was found not to exist. Does nothing if this server's state is too outdated to be
+    /// trusted.
     pub(super) fn evict_unknown(&self, datacenter: &str) {
         if self.store.get().is_some_and(|store| store.is_ready()) {
             self.cache.update(|cache, now| cache.remove_datacenter(now, datacenter));
@@ -105,7 +106,8 @@ impl Wan {
         let equal = self.cache.datacenters(Relation::Pool);
         links.close_excluded();
         links.step(Input::ExclusionsChanged);
-        // A datacenter that was converted to a site also drops the pool members that it reached only through its hub.
+        // If this datacenter was converted to a site, also remove the pool members that were reachable only through the
+        // new hub.
         let is_converted = equal.iter().any(|name| links.exclusion(name) == Some(Exclusion::Hub));
         if is_converted {
             for (server, _) in links.remote_members().into_iter().filter(|(_, rtt)| rtt.is_none()) {

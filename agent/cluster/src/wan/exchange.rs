@@ -73,7 +73,7 @@ impl WanRequest<'_> {
 pub enum SiblingRequest {
     /// Streams this server's connections: first all current connections, then each change.
     Subscribe,
-    /// Joins the rest of the stream to a new stream of the connection to this site or hub.
+    /// Relays the rest of this stream to the named site or hub, over a new stream of its connection.
     Relay(String),
     /// Asks whether this server's connection to a site still works. A connection that does not work is closed.
     Challenge(Challenge),
@@ -83,7 +83,8 @@ pub enum SiblingRequest {
     RefreshReport(String),
 }
 
-/// Describes a second connection from a site, so that the server with the first connection can check for a duplicate.
+/// A request to check whether a site's second connection is a duplicate. It is sent to the server that holds the first
+/// connection.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Challenge {
     /// The name of the site.

@@ -293,7 +293,8 @@ fn check_identity(links: &Links, verified: &VerifiedServer, server: &Server) -> 
     let is_namesake = |(known, status): &(Server, Status)| {
         known.name == server.name && known.id != server.id && *status == Status::Alive
     };
-    // An unreachable member with the same name is the server that the joining server replaces.
+    // A name conflicts only if its current holder is reachable. Otherwise the joining server is that member's
+    // replacement.
     if server.name == me.name || (links.members().iter().any(is_namesake) && links.path(&server.name).is_some()) {
         return Err(
             format!("another server named {} is already in the WAN pool: rename one of them", server.name).into()

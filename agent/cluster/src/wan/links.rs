@@ -208,7 +208,8 @@ impl Links {
         self.open().get(name)?.iter().rev().map(|link| &link.uplink).find(|uplink| !uplink.has_ended()).cloned()
     }
 
-    /// Whether a request may be relayed along these servers: none of them is in an excluded datacenter.
+    /// Whether a request may be relayed through these servers. Returns false if any of them is in an excluded
+    /// datacenter.
     pub(crate) fn may_relay(&self, route: &[ServerName]) -> bool {
         route
             .iter()
@@ -267,7 +268,7 @@ impl Links {
             if let Some(exclusion) = self.exclusion(&link.datacenter) {
                 link.uplink.close(&format!("datacenter {} {exclusion}", link.datacenter));
             } else if link.registry_index != self.registry_index(&link.datacenter) {
-                // The name may have been removed and given to another datacenter since the last call.
+                // The datacenter may have been removed since the last call, and its name reused by another datacenter.
                 link.uplink.close(
                     "the WAN connection was closed because the datacenter was removed from the federation (it may \
                      have rejoined since)",

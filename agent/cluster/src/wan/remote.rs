@@ -49,11 +49,11 @@ const ROUTE_GRACE: Duration = Duration::from_secs(1);
 /// The interval between checks for a route.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The size in bytes from which a response body is streamed.
+/// The size threshold for streaming a response body, in bytes. Smaller bodies are read whole.
 const UNSTREAMED_BODY_BYTES_MAX: usize = 256 << 10;
 
-/// The answer to a DNS query whose token was rejected. An agent returns SERVFAIL for the empty packet. Unlike an error,
-/// this answer does not make a client agent fall back to its cache.
+/// The answer to a DNS query whose token was rejected. It is an empty packet, for which an agent returns SERVFAIL. An
+/// error is not used, because it would make a client agent fall back to its cache.
 pub(super) const DNS_DENIED: DnsAnswer = DnsAnswer { head: DnsReply::Whole, packet: Bytes::new() };
 
 /// Why a remote request got no response.
@@ -146,7 +146,8 @@ impl Wan {
             return if is_hub { Ok(answer) } else { without_recursion(answer).map_err(failed) };
         }
         let to = RemoteTarget::Datacenter(datacenter);
-        // For DNS, a configured datacenter that has never been reached is unreachable, not unknown.
+        // For DNS, report a configured datacenter as unreachable rather than unknown, even if it has never been
+        // reached.
         let links = self.links_to(to).map_err(|error| {
             if self.datacenter_may_exist(datacenter) { RemoteError::NoResponse(no_route_error(to)) } else { error }
         })?;
@@ -269,8 +270,8 @@ fn decode_dns_answer(response: &Response) -> Result<DnsAnswer, CallError> {
     }
 }
 
-/// Tries the nearest servers until one responds. Each server gets half of the time that remains of `limit`. A request
-/// that may have been applied is retried only if `reads` is true.
+/// Tries the servers, nearest first, until one responds. `limit` is the total timeout, and each attempt gets half of
+/// the remaining time. A request that may have been applied is retried only if `reads` is true.
 async fn try_servers<T, F>(
     links: &Links,
     to: RemoteTarget<'_>,

@@ -53,7 +53,8 @@ pub(super) async fn serve(links: Arc<Links>, uplink: Uplink, peer: Option<Arc<st
                 tracing::debug!(%error, "could not serve a WAN request");
             }
         });
-        // Raise the limit early: the requester learns that a stream has closed only one round trip later.
+        // Raise the stream limit before it is reached, because it takes the requester a round trip to learn that a
+        // stream has closed.
         if streams.len() * 4 > allowed as usize && allowed < streams_max {
             allowed *= 2;
             uplink.set_stream_limit(allowed);
@@ -73,7 +74,8 @@ enum DispatchOutcome {
     Asked(Box<dyn Stream>, BoxFuture<'static, Response>),
 }
 
-/// Serves one request. Thousands may be blocking at once, so short-lived state is boxed and freed before the wait.
+/// Serves one request. Thousands of requests may block at once, so short-lived state is boxed and then freed before
+/// blocking.
 async fn serve_request(
     links: &Arc<Links>,
     uplink: &Uplink,

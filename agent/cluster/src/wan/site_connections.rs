@@ -1,4 +1,4 @@
-//! The interface through which the WAN port and WAN requests reach the connections between a hub and its sites.
+//! The interface between the WAN transport and the site connections, which link a hub with its sites.
 //!
 //! Site connections share the WAN port, certificate and framing, so `fleet` depends on the rest of `wan`. The rest of
 //! `wan` depends only on [`SiteConnections`].
@@ -58,10 +58,10 @@ pub(super) trait SiteConnections: Send + Sync {
     /// The names of this datacenter's hubs.
     fn hubs(&self) -> Vec<String>;
 
-    /// Whether a target of the WAN pool is in fact a hub, so that the pool must not dial it.
+    /// Whether a dial target of the WAN pool is actually a hub. The pool must not dial hubs.
     fn is_hub_target(&self, address: &str, invitation: Option<&Invitation>) -> bool;
 
-    /// Whether a connection of the WAN pool has reached a hub.
+    /// Whether the remote end of a WAN pool connection is a hub.
     fn is_hub_connection(&self, uplink: &Uplink) -> bool;
 
     /// The ID of the Raft cluster behind the connection to a site or hub.

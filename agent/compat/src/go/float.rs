@@ -11,7 +11,7 @@ pub enum Notation {
     Shorter,
 }
 
-/// A number of fractional digits that exceeds the needs of any `f64`. All further digits are zero.
+/// The maximum precision passed to the standard library. In any `f64`, all fractional digits beyond this many are zero.
 const DIGITS_MAX: usize = 1_100;
 
 /// Formats a number with `precision` fractional digits (significant digits for [`Notation::Shorter`]). Without a
@@ -69,8 +69,8 @@ pub fn format_float(number: f64, notation: Notation, precision: Option<usize>) -
     }
 }
 
-/// Returns the zeros that pad a number to a large precision, because the standard library supports a precision of at
-/// most 65,535.
+/// Returns the trailing zeros for a precision above `DIGITS_MAX`. They are added separately, because the standard
+/// library supports a precision of at most 65,535.
 fn padding_zeros(precision: usize) -> String {
     "0".repeat(precision.saturating_sub(DIGITS_MAX))
 }

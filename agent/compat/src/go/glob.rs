@@ -5,7 +5,7 @@
 pub fn matches(pattern: &str, text: &str) -> bool {
     let (pattern, text): (Vec<char>, Vec<char>) = (pattern.chars().collect(), text.chars().collect());
     let (mut at, mut place) = (0, 0);
-    // The pattern position of the last `*`, and the text position up to which it has matched.
+    // The position of the last `*` in the pattern, and the end of the text that this `*` has matched so far.
     let mut star: Option<(usize, usize)> = None;
     loop {
         if pattern.get(at) == Some(&'*') {
@@ -127,7 +127,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_escaped_string_matches_itself_and_no_pattern_panics(text in "[]a*?^\\[\\\\é/-]{0,6}", pattern in "[]a*?^\\[\\\\é/-]{0,6}") {
+        fn an_escaped_string_matches_itself_and_arbitrary_patterns_never_panic(text in "[]a*?^\\[\\\\é/-]{0,6}", pattern in "[]a*?^\\[\\\\é/-]{0,6}") {
             let _ = matches(&pattern, &text);
             let escaped: String = text.chars().flat_map(|letter| ['\\', letter]).collect();
             prop_assert!(matches(&escaped, &text));

@@ -47,7 +47,7 @@ pub fn json_type_error(value: &Value, go_type: &str) -> String {
 /// Returns Go's message for a field of the wrong type. `field` includes its struct type, as in `Entry.flags`.
 #[must_use]
 pub fn json_field_error(value: &Value, field: &str, go_type: &str) -> String {
-    // A number mismatches an integer type only because of its value, so the value is shown.
+    // A number can be the wrong type for an integer field only because of its value, so the message shows the value.
     let digits = match value {
         Value::Number(number) if matches!(go_type, "int" | "int64" | "uint" | "uint64") => format!(" {number}"),
         _ => String::new(),

@@ -24,7 +24,7 @@ pub fn strconv_error(function: &str, text: &str, fault: StrconvError) -> String 
 /// Parses an unsigned decimal integer (`ParseUint`).
 ///
 /// # Errors
-/// As [`strconv_error`].
+/// The input is invalid or out of range. [`strconv_error`] formats the message.
 pub fn parse_uint(text: &str) -> Result<u64, String> {
     parse_digits(text, 10).map_err(|fault| strconv_error("ParseUint", text, fault))
 }
@@ -32,7 +32,7 @@ pub fn parse_uint(text: &str) -> Result<u64, String> {
 /// Parses a decimal integer with an optional sign (`Atoi`).
 ///
 /// # Errors
-/// As [`strconv_error`].
+/// The input is invalid or out of range. [`strconv_error`] formats the message.
 pub fn atoi(text: &str) -> Result<i64, String> {
     parse_with_sign(text, |text| parse_digits(text, 10)).map_err(|fault| strconv_error("Atoi", text, fault))
 }

@@ -17,7 +17,7 @@ use regex_syntax::ast::{
 /// The cost of case-folding all of Unicode, in code points.
 const FULL_FOLD_COST: u64 = char::MAX as u64;
 
-/// The total cost that one [`RegexCompiler`] accepts.
+/// The limit on the total cost of the patterns that one [`RegexCompiler`] compiles.
 const COST_MAX: u64 = 32 * FULL_FOLD_COST;
 
 /// The cost of expanding a Unicode class, which takes several kilobytes.
@@ -83,7 +83,7 @@ impl RegexCompiler {
 #[derive(Default)]
 struct Rewriter<'a> {
     pattern: &'a str,
-    /// The length of the prefix of `pattern` that `output` covers.
+    /// The number of leading bytes of `pattern` that have been translated into `output`.
     copied: usize,
     output: String,
     /// Whether `(?i)` has occurred. Its scope is ignored, which only overestimates the cost.

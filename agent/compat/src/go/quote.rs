@@ -25,8 +25,8 @@ pub fn quote(text: &str) -> String {
     out
 }
 
-/// Whether a character is printable. The only printable whitespace is the ASCII space. Rust uses the same rule for
-/// characters that are not at the start of a string.
+/// Whether a character is printable. The only printable whitespace is the ASCII space. Rust's escaping uses the same
+/// rule, except for the first character of a string.
 fn is_printable(c: char) -> bool {
     matches!(c, ' '..='~') || ['a', c].iter().collect::<String>().escape_debug().eq(['a', c])
 }

@@ -186,8 +186,8 @@ impl ParsedTimeFields {
         }
     }
 
-    /// Parses fractional seconds with as many digits as the layout has zeros, or with any number of digits if the
-    /// layout has nines.
+    /// Parses fractional seconds. A layout such as `.000` requires one digit per zero, and a layout such as `.999`
+    /// accepts any number of digits.
     fn parse_layout_fraction<'t>(&mut self, written: &str, text: &'t str) -> Option<&'t str> {
         match written.ends_with('0') {
             true => self.parse_fraction(text, Some(written.len() - 1)),

@@ -1,4 +1,5 @@
-//! Reads JSON as HCL 1 does: a field that occurs twice keeps both blocks, where `serde_json` keeps only the last.
+//! Reads JSON as HCL 1 does: if a field occurs twice, both blocks are kept. `serde_json` would keep only the last
+//! block.
 
 use std::fmt;
 

@@ -226,8 +226,8 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Authorizes the use of a check ID. The IDs of built-in checks have an owner even while they are unused.
-    /// `included` is a service that is registered, and was authorized, together with the check.
+    /// Authorizes the use of a check ID. The ID of a built-in check has an owner even if the check does not exist.
+    /// `included` is the ID of an already authorized service that is registered together with the check.
     fn check_id(&self, records: NodeRecords<'_>, id: &str, included: Option<&str>) -> Decision {
         self.existing_check(records, id)?;
         match id.strip_prefix(SERVICE_MAINTENANCE_PREFIX) {

@@ -26,7 +26,8 @@ pub fn is_bootstrapped(state: &State) -> bool {
 }
 
 /// Returns the index at which `acl bootstrap` became unavailable, or `None` while any caller can run that command. A
-/// site whose hub has created a token has an administrator, although the site was never bootstrapped.
+/// token from a site's hub also makes the command unavailable, because the site then has an administrator without a
+/// bootstrap.
 #[must_use]
 pub fn bootstrap_closed_at(state: &State) -> Option<Index> {
     if let Some(marker) = state.document(Collection::Setting, BOOTSTRAP_SETTING_ID).value {

@@ -13,7 +13,7 @@ use crate::backoff::Backoff;
 /// How long cached keys are used without a fetch, by default.
 pub const MAX_AGE: Duration = Duration::from_secs(5 * 60);
 
-/// How long after the last successful fetch the keys are used while the issuer is unreachable.
+/// The maximum age of the keys that are used while the issuer is unreachable, measured from the last successful fetch.
 pub(crate) const STALE_KEYS_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The time between fetches that bring no new keys.
@@ -67,8 +67,8 @@ impl KeyCache {
         self.last.is_some_and(|last| last.has_failed)
     }
 
-    /// Returns when to fetch keys for a token that no fresh key verifies, or `None` if the token must be verified
-    /// without a fetch. `arrived` is the token's arrival time.
+    /// Returns when to fetch keys after the fresh keys have failed to verify a token. `None` means that the token must
+    /// be verified without a fetch. `arrived` is the token's arrival time.
     #[must_use]
     pub fn next_fetch(&self, arrived: Instant, now: Instant) -> Option<Instant> {
         let Some(last) = self.last else { return Some(now) };
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn cached_keys_outlast_an_outage_for_a_day() {
+    fn cached_keys_stay_usable_for_a_day_during_an_issuer_outage() {
         let mut cache = KeyCache::new(MAX_AGE);
         assert_eq!(
             (cache.usable_keys(instant_at_seconds(0)), cache.next_fetch(instant_at_seconds(0), instant_at_seconds(0))),
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn constant_tokens_with_unknown_keys_cause_two_key_fetches_per_minute() {
+    fn a_stream_of_tokens_with_unknown_keys_causes_two_key_fetches_per_minute() {
         for result in [key_set_of_issuer("a"), None] {
             let (mut cache, mut fetches) = (KeyCache::new(MAX_AGE), 0);
             for second in 0..3600 {

@@ -144,7 +144,7 @@ pub enum KeySetError {
     /// The document is not an OpenID Connect discovery document.
     #[error("the discovery document must be a JSON object with \"issuer\" and \"jwks_uri\"")]
     MalformedDiscovery,
-    /// The discovery document describes this other issuer.
+    /// The discovery document belongs to a different issuer, which the field names.
     #[error("the discovery document names the issuer {0:?}: set OIDCDiscoveryURL to that URL")]
     WrongIssuer(String),
 }

@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_datacenter_restriction_is_enforced_in_any_form() {
+    fn a_datacenter_restriction_is_enforced_in_every_stored_format() {
         for (field, value, expected) in [
             ("Datacenters", json!("dc1"), true),
             ("Datacenters", json!("dc2"), false),

@@ -59,8 +59,8 @@ impl Permissions {
         Permissions { all_of: Some(limits.into()), ..Permissions::new([], Default::Deny) }
     }
 
-    /// Whether these permissions are an intersection, as used for a caller behind a site connection. Such permissions
-    /// must never be widened.
+    /// Whether these permissions are an intersection, which is used for a caller whose request arrives over a site
+    /// connection. Such permissions must never be widened.
     #[must_use]
     pub fn is_intersection(&self) -> bool {
         self.all_of.is_some()

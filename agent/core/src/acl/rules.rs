@@ -207,7 +207,7 @@ pub fn validate(text: &str, notation: Notation) -> Result<(), RulesError> {
     Ok(())
 }
 
-/// Whether a field of a rule is a restriction that [`parse`] does not read.
+/// Whether a field of a rule contains a restriction that [`parse`] ignores.
 fn is_unenforced(kind: Kind, field: &str, value: &Value) -> bool {
     match field.to_ascii_lowercase().as_str() {
         "policy" => false,

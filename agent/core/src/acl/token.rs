@@ -50,7 +50,7 @@ pub enum TokenError {
     /// An ID is in the range of built-in records.
     #[error("Invalid Token: UUIDs with the prefix {RESERVED_PREFIX:?} are reserved")]
     ReservedId,
-    /// The named field is another token's accessor or secret.
+    /// The value of the named field is already the accessor ID or secret of another token.
     #[error("Invalid Token: {0} is already in use")]
     IdInUse(&'static str),
     /// A new token names an auth method.

@@ -12,7 +12,7 @@ use crate::Instant;
 use crate::client::last_seen::StaleCache;
 use crate::state::tables::UnixMs;
 
-/// How long the down policy applies after a failed lookup before the next attempt.
+/// The delay before a failed lookup is retried. The down policy applies in the meantime.
 const LOOKUP_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The permissions of a token while it cannot be resolved (`acl.down_policy`).
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_extends_neither_a_deleted_nor_an_expired_token() {
+    fn deleted_and_expired_tokens_stay_invalid_during_an_outage() {
         let (mut cache, now) = (TokenCache::new(TTL, DownPolicy::ExtendCache, 64 << 10), Instant::default());
         cache.record(now, "deleted", found_read_token());
         cache.record(now, "deleted", Lookup::Unknown);

@@ -29,7 +29,7 @@ type CheckKey = (NodeName, CheckId);
 pub struct CheckSource {
     datacenter: String,
     filter: CheckFilter,
-    /// The checks at the last report.
+    /// The checks as they were at the time of the last report.
     known: NodeTable<Check>,
     needs_rescan: bool,
 }

@@ -19,7 +19,7 @@ use crate::state::tables::{Collection, Document, DocumentOp, Index};
 /// The ID of the document that lists each server's notifiers.
 pub const DOCUMENT_ID: &str = "servers";
 
-/// How long the entry of a server outlives its Raft membership. The server may rejoin, or be replaced.
+/// How long a server's entry is kept after the server leaves Raft, in case the server rejoins or is replaced.
 pub(crate) const DEPARTED_SERVER_RETENTION: Duration = Duration::from_secs(3600);
 
 #[derive(Default, Serialize, Deserialize)]
@@ -81,8 +81,8 @@ pub fn declare(state: &State, id: &str, node: &str, notifiers: BTreeSet<String>)
 
 /// The alert documents after a restore of `saved` over `live`.
 ///
-/// Receivers have seen the messages of the running cluster, so a notifier that has state in the running cluster keeps
-/// that state. Any other notifier continues from the backup, as on a replacement cluster.
+/// A notifier that has state in the running cluster keeps that state, because its receiver has seen that cluster's
+/// messages. Any other notifier continues from the backup, as it would on a replacement cluster.
 pub(crate) fn alert_documents_after_restore(saved: &State, live: &State) -> Vec<Arc<Document>> {
     let mut documents = live.document_list(Collection::Alert).value;
     for name in Queue::names(saved).difference(&Queue::names(live)) {

@@ -22,7 +22,7 @@ use crate::state::tables::{Collection, Document, DocumentOp, Documents, UnixMs};
 
 const HEADER_PREFIX: &str = "queue/";
 
-/// An alert whose failure message is queued or delivered, and whose recovery message is not queued yet.
+/// An alert that has not ended: its failure message is queued or delivered, but its recovery message is not queued yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct OpenAlert {
@@ -167,7 +167,7 @@ impl<'a> Batch<'a> {
         self.length
     }
 
-    /// Whether the batch has capacity for another message, together with that message's alert, the header and an
+    /// Whether another message fits into the batch. Capacity is also needed for that message's alert, the header and an
     /// acknowledgment.
     pub(super) fn has_capacity(&self) -> bool {
         self.ops.len() + 4 <= OPS_MAX && self.text_bytes < TEXT_BYTES_MAX / 2

@@ -94,7 +94,7 @@ pub struct Policy {
     pub delay: Duration,
     /// How long an improvement must last before it is reported.
     pub flap_window: Duration,
-    /// The queue length from which only recovery messages are added.
+    /// The queue length at which the queue is full and accepts only recovery messages.
     pub queue_size: u64,
     /// How long a site must be disconnected before it counts as failing. This delay gives all sites time to reconnect
     /// after a hub server has restarted.
@@ -158,8 +158,8 @@ impl SecretConfig {
         Value::Object(self.0.clone()).to_string()
     }
 
-    /// Makes a plugin's error safe to show: one line, without config values, the values of the plugin's environment
-    /// variables, or any part of a URL except its scheme and host.
+    /// Returns a plugin's error as one line that is safe to show. Removes config values and the values of the plugin's
+    /// environment variables, and reduces each URL to its scheme and host.
     pub fn redact(&self, error: &str, environment: &[(String, String)]) -> String {
         let mut secrets = Vec::new();
         self.0.iter().for_each(|(key, value)| collect_values(key, value, &mut secrets));

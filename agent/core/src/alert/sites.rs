@@ -132,7 +132,7 @@ impl SiteAlerts {
                 _ => new.push(site),
             }
         }
-        // Newly failing sites get individual alerts before the sites that are still failing after a larger outage.
+        // Newly failing sites have priority for individual alerts over sites that are left from a larger outage.
         let mut remaining = Vec::new();
         for sites in [new, grouped] {
             match self.try_take_alerts(now, sites.len()) {
@@ -141,8 +141,7 @@ impl SiteAlerts {
             }
         }
         for (site, condition, known) in own {
-            // Report an unhealthy site again, so that its message lists the problems at the time when the message is
-            // queued.
+            // Report an unhealthy site again, so that its message lists the current problems when it is queued.
             if known != Some(ReportedAs::Own(condition)) || condition == FAILING && kind == SiteAlertKind::Unhealthy {
                 report(kind.key(&site.name), self.site_observation(site, condition));
             }
@@ -188,7 +187,7 @@ pub struct FleetSource {
     sources: Sources,
     offline_after: Duration,
     sites: Vec<SiteState>,
-    /// When this leader first saw each offline site as offline.
+    /// For each offline site, the time when this leader first noticed that the site was offline.
     offline_since: BTreeMap<String, Instant>,
     alerts: [SiteAlerts; 2],
     /// The index of the rollout documents at the last report, and the rollout's key.

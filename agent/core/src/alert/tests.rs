@@ -299,7 +299,7 @@ fn a_full_queue_accepts_recoveries_and_counts_unreported_failures_as_dropped() {
 }
 
 #[test]
-fn a_clock_step_affects_no_timer_and_dates_no_recovery_before_its_failure() {
+fn a_clock_step_does_not_affect_timers_or_timestamp_a_recovery_before_its_failure() {
     let mut world = NotifierHarness::with_default_settings();
     world.set("web", Critical);
     world.wall_ms += 86_400_000;
@@ -362,7 +362,7 @@ fn no_change_is_missed_while_a_large_catalog_grows_and_shrinks() {
     }
 }
 
-/// Returns a world with one open alert and one queued message. The servers `s1` and `s2` declare the notifier.
+/// Returns a harness with one open alert and one queued message. The servers `s1` and `s2` declare the notifier.
 fn world_with_declared_notifier() -> NotifierHarness {
     let mut world = NotifierHarness::new("", 0, 1000);
     for id in ["s1", "s2"] {

@@ -40,7 +40,7 @@ pub struct Observation {
     pub condition: Condition,
     /// The description of the subject for the title of a message.
     pub subject: String,
-    /// Why the condition is clear although the subject did not recover.
+    /// The explanation for a condition that became clear without a recovery of the subject.
     pub remark: Option<&'static str>,
     /// The labels that identify the subject for the receiver.
     pub labels: BTreeMap<String, String>,
@@ -184,7 +184,7 @@ impl Tracker {
         batch.finish(self.saved_drops + self.unsaved_drops, self.save_drops_at.is_some_and(|at| at <= now))
     }
 
-    /// Returns the time at which [`Tracker::plan`] will have the next write, if no subject changes before then.
+    /// Returns when [`Tracker::plan`] will next produce a write, unless a subject changes earlier.
     pub fn deadline(&self) -> Option<Instant> {
         let failure = self.failures.first().filter(|_| !self.is_full);
         failure.into_iter().chain(self.recoveries.first()).map(|(due, _)| *due).chain(self.save_drops_at).min()

@@ -36,7 +36,7 @@ pub enum EligibilityError {
          permission"
     )]
     NeedsNodeWrite(String),
-    /// The certificate to renew belongs to another agent than this node.
+    /// The certificate to renew was not issued to this node.
     #[error(
         "cannot renew the certificate because it was not issued to node {0}: rejoin the node with a new invitation \
          from `lictor invite`"
@@ -103,7 +103,8 @@ impl IssuingPolicy<'_> {
         {
             return Err(EligibilityError::OtherOwner(node.to_owned()));
         }
-        // Certificates from 0.6 have no marker, but servers with a cert_file invite no agents.
+        // Certificates from 0.6 lack `AUTO_ENCRYPT_URI`. A server with a `cert_file` invites no agents, so it treats
+        // every client certificate as one from `auto_encrypt`.
         Ok(!self.has_certificate_file && !certificate_names.iter().any(|name| name == AUTO_ENCRYPT_URI))
     }
 

@@ -30,8 +30,7 @@ pub const AUTHORITY_ID: &str = "current";
 /// The ID prefix of other datacenters' CAs.
 const DATACENTER_CA_ID_PREFIX: &str = "site/";
 
-/// How long an expired invitation is retained, so that an agent that presents it late learns the reason for the
-/// rejection.
+/// How long an expired invitation is retained, so that an agent that still presents it gets an expiration error.
 pub(crate) const INVITATION_RETENTION_MS: u64 = 7 * 24 * 3600 * 1000;
 
 /// The CA's certificate and private key, both in PEM format.

@@ -77,9 +77,9 @@ impl fmt::Display for Principal {
 impl Principal {
     /// Returns the identity of a certificate with these names under the DNS domain `domain`.
     ///
-    /// A certificate may name several datacenters, or both a server and a client: the identity that ranks highest in
-    /// `our_datacenter` is used. If the certificate names several nodes, the first node is used, so that extra names
-    /// add no permissions.
+    /// If the certificate names several datacenters, or both a server and a client, the identity with the highest rank
+    /// in `our_datacenter` is used. If it names several nodes, the first node is used, so that extra names add no
+    /// permissions.
     pub fn of<'a>(names: impl IntoIterator<Item = Name<'a>>, domain: &str, our_datacenter: &str) -> Principal {
         let mut found = Principal::Anonymous;
         for name in names {

@@ -29,7 +29,7 @@ pub const SERVERS_MAX: usize = 5;
 
 /// Whether a join address is meant as an invitation, even if it is malformed. Such an address must never be logged.
 pub fn looks_like_invitation(text: &str) -> bool {
-    // A host name ending in "invitation" is followed by a port, not a secret.
+    // A host name may also end in "invitation", but then the colon is followed by a port instead of a secret.
     let is_secret = |(_, rest): (&str, &str)| rest.trim().parse::<u16>().is_err();
     text.to_ascii_lowercase().split_once("invitation:").is_some_and(is_secret)
 }

@@ -9,10 +9,10 @@ use super::invitation::{AddressError, check_addresses};
 /// The default lifetime of an invitation.
 const TTL_DEFAULT: Duration = Duration::from_secs(3600);
 
-/// The longest lifetime of an invitation.
+/// The maximum lifetime of an invitation, except a site invitation.
 const TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// The longest lifetime of an invitation for a site, whose device may be in stock for years.
+/// The maximum lifetime of a site invitation. A site's device may stay in a warehouse for years before it is used.
 const SITE_TTL_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// The options of a new invitation. Without `server`, `wan` and `site`, the invitation is for a client agent.

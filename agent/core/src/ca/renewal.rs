@@ -36,8 +36,7 @@ impl ValidityPeriod {
     }
 
     /// Returns the time until a newly issued certificate is due for renewal. The delay is based on the remaining
-    /// validity, because a client whose clock is ahead of the server's would otherwise find every new certificate due
-    /// at once.
+    /// validity. Otherwise, a client whose clock is ahead of the server's would renew every new certificate at once.
     pub fn delay_after_renewal(self, now_ms: UnixMs, random: u64) -> Duration {
         jittered_half(self.lifetime().min(self.remaining(now_ms)), random)
     }
@@ -59,8 +58,8 @@ pub fn jittered_half(lifetime: Duration, random: u64) -> Duration {
     lifetime.mul_f64(0.45 + 0.1 * (random >> 32) as f64 / f64::from(u32::MAX))
 }
 
-/// The largest step of the wall clock after which a certificate stays valid until its renewal, with a margin. `delay`
-/// is the scheduled time until that renewal.
+/// Returns how far the wall clock may step without the certificate expiring before its renewal, less a safety margin.
+/// `delay` is the scheduled time until that renewal.
 pub fn step_tolerance(delay: Duration) -> Duration {
     (delay / 4).min(Duration::from_millis(BACKDATING_MS / 2))
 }

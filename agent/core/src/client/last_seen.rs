@@ -17,7 +17,7 @@ pub struct StaleCache<V> {
     clock: u64,
     answers: BTreeMap<Box<[u8]>, StaleCacheEntry<V>>,
     by_use: BTreeMap<u64, Box<[u8]>>,
-    /// The keys of `by_use` that are negative answers.
+    /// The keys in `by_use` whose entries are negative answers.
     negative: BTreeSet<u64>,
 }
 

@@ -1,7 +1,8 @@
 //! Converts the state in a Consul snapshot to request bodies of the HTTP API.
 //!
-//! The state is a list of records, each a type byte and a MessagePack value. So a record of an unknown type can be
-//! skipped. Records keep their IDs, and every record that is not converted is listed in [`ConsulState::skipped`].
+//! The state is a list of records. Each record is a type byte and a MessagePack value, so a record of an unknown type
+//! can be skipped. Records keep their IDs, and every record that is not converted is listed in
+//! [`ConsulState::skipped`].
 
 pub mod msgpack;
 

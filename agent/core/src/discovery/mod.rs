@@ -19,8 +19,8 @@ fn id_prefix(discoverer: &str) -> String {
     format!("discover:{discoverer}:")
 }
 
-/// Returns the name of the discoverer that registered a service. A service that only copies a discoverer's metadata,
-/// under another ID or in a configuration file, has no owner.
+/// Returns the name of the discoverer that registered a service. Matching metadata is not enough: a service has no
+/// owner if its ID lacks the discoverer's prefix or if it comes from a configuration file.
 fn owning_discoverer(local: &LocalService) -> Option<&str> {
     let name = ExternalSource::DISCOVERERS.owner(&local.service)?;
     (local.source == Source::Api && local.service.id.starts_with(&id_prefix(name))).then_some(name)

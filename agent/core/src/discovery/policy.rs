@@ -86,7 +86,7 @@ pub enum Rejection {
     /// The name is not a DNS label.
     #[error("the service name {0:?} must have 1 to 63 letters, digits and hyphens")]
     InvalidName(String),
-    /// The name is that of the servers' own service.
+    /// The name is reserved for the servers' own service.
     #[error("the service name \"consul\" is reserved")]
     ReservedName,
     /// `allow.services` excludes the name.

@@ -23,7 +23,7 @@ pub struct Reconciler {
 pub struct Plan {
     /// Inputs for the local state, each with the ID of its service. Removals come first.
     pub changes: Vec<(ServiceId, Input)>,
-    /// The results that are not registered, each with the start of the ID that the plugin returned.
+    /// The results that were not registered, each with its ID from the plugin, truncated.
     pub rejected: Vec<(String, Rejection)>,
 }
 
@@ -101,7 +101,7 @@ fn admit_results(
     (admitted, rejected)
 }
 
-/// Returns the inputs after which exactly the `wanted` services are registered. An unchanged service needs no input.
+/// Returns the inputs that make the registered services match `wanted` exactly. An unchanged service needs no input.
 fn required_changes(
     policy: &Policy,
     token: &str,

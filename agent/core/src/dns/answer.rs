@@ -16,7 +16,7 @@ use crate::acl::{Access, Permissions, Resource};
 use crate::state::State;
 use crate::state::tables::Node;
 
-/// The maximum number of in-domain names that an answer follows.
+/// The maximum length of a chain of in-domain names that is followed to build an answer.
 const CHASE_DEPTH_MAX: usize = 3;
 
 /// The maximum number of name servers listed.

@@ -27,7 +27,7 @@ pub use recursor::Recursor;
 pub use service::remote_query_answer;
 pub use share::{Share, Shares, UncacheableAnswer, shares};
 
-/// The largest DNS message, in bytes.
+/// The maximum size of a DNS message, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 65_535;
 
 /// The size of the message header, in bytes.

@@ -11,7 +11,7 @@ use crate::Instant;
 /// How long a responsive recursor's addresses are used before its name is resolved again.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The delay before resolving again the name of a recursor that is unresponsive or has no address.
+/// The delay before a recursor's name is resolved again if the recursor is unresponsive or has no address.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum number of addresses used per recursor.
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unresponsive_recursor_at_the_same_address_is_unreliable_until_it_responds() {
+    fn a_recursor_stays_unreliable_until_it_responds_if_its_address_is_unchanged() {
         let mut place = KnownAddresses::default();
         place.record_lookup(instant_at_second(0), Some(vec![address("10.0.0.1:53")]));
         place.record_no_response();

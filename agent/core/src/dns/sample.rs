@@ -22,7 +22,7 @@ mod tests {
     }
 
     #[test]
-    fn elements_are_equally_likely_however_many_the_caller_rejects() {
+    fn sampling_is_uniform_even_if_the_caller_rejects_elements() {
         for every in [1, 25] {
             let mut firsts = vec![0; 100 / every];
             for seed in 0..400 * firsts.len() as u64 {

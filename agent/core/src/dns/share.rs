@@ -19,7 +19,7 @@ use crate::state::tables::{Index, ServiceName, fold};
 /// The maximum number of shares in one answer.
 const SHARES_MAX: usize = 128;
 
-/// Marks a service answer that cannot be cached as shares until the service changes.
+/// A marker that a service's answer is not cacheable. The marker is valid until the service changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UncacheableAnswer {
     /// The lowercase service name.
@@ -50,7 +50,7 @@ pub struct Share {
     pub answer: Record,
     /// The additional records. The first record is for the target of the answer record.
     pub behind: Vec<Record>,
-    /// The deduplication key. A client sees only the first of the shares that have the same key.
+    /// The deduplication key. If several shares have the same key, a client sees only the first one.
     pub same: usize,
 }
 

@@ -13,7 +13,7 @@ use super::record::{Answer, Owner, Record, RecordData};
 /// The cap on `udp_answer_limit`, the number of answers sent over UDP without EDNS.
 pub const UDP_ANSWERS_MAX: usize = 8;
 
-/// The largest UDP packet without EDNS, in bytes (RFC 1035).
+/// The maximum size of a UDP packet without EDNS, in bytes (RFC 1035).
 pub const PLAIN_UDP_BYTES_MAX: usize = 512;
 
 /// The minimum record size: a name pointer, type, class, TTL and length.

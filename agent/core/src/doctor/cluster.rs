@@ -52,7 +52,7 @@ pub(super) fn check_quorum(facts: &Facts, findings: &mut Findings<'_>) {
 }
 
 pub(super) fn check_failure_tolerance(facts: &Facts, findings: &mut Findings<'_>) {
-    // Without a leader, the quorum check has reported the larger problem.
+    // If there is no leader, the quorum check has already reported that more serious problem.
     let Some(ServerStatus { voters, .. }) = facts.servers.iter().find_map(healthy_status) else { return };
     let healthy_voters =
         facts.servers.iter().filter(|server| voters.contains(&server.address)).filter_map(healthy_status).count();

@@ -1,4 +1,4 @@
-//! The input of the checks: what an agent has measured about itself, its host and its servers.
+//! The input of the checks: an agent's measurements of itself, its host and its servers.
 
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
@@ -229,7 +229,7 @@ pub struct Discoverer {
     pub name: String,
     /// The error of the last run; `None` if there was no error.
     pub error: Option<String>,
-    /// The number of services that ACLs keep out of the catalog.
+    /// The number of services whose catalog registration was denied by ACLs.
     pub blocked: usize,
     /// The number of results that were not registered.
     pub rejected: usize,

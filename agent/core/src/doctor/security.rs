@@ -3,7 +3,7 @@
 use super::Severity::{Critical, Warning};
 use super::{AclState, Certificate, CertificateSource, Facts, Findings, approximate_duration, join_first_names};
 
-/// How long before a manually replaced certificate expires the operator is warned.
+/// How far in advance the operator is warned about the expiration of a certificate that must be replaced manually.
 const EXPIRY_WARNING_MS: u64 = 30 * 24 * 3_600_000;
 
 /// How far the built-in CA backdates a certificate.

@@ -26,13 +26,13 @@ pub use schema::Family;
 use parser::{Expression, Match, Operator};
 use schema::Shape;
 
-/// The longest filter accepted, in bytes.
+/// The maximum length of a filter, in bytes.
 pub const TEXT_BYTES_MAX: usize = 16 * 1024;
 
 /// The maximum nesting depth of parentheses and `not`.
 pub const DEPTH_MAX: usize = 64;
 
-/// The largest compiled regular expression, in bytes.
+/// The maximum size of a compiled regular expression, in bytes.
 pub(crate) const REGEX_BYTES_MAX: usize = 1 << 20;
 
 /// The reason a filter was rejected. `Display` gives Consul's message.

@@ -349,7 +349,7 @@ impl Parser<'_> {
         self.space(at).unwrap_or(at)
     }
 
-    /// Matches a literal, given in quotes as it is shown in errors.
+    /// Matches a literal. `shown` is the literal in quotation marks, as it appears in error messages.
     fn literal(&mut self, at: usize, shown: &'static str) -> Option<usize> {
         let literal = match shown {
             "\"\\\"\"" => "\"",

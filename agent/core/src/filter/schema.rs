@@ -1,7 +1,7 @@
 //! The selectors of each record family, and the operators that they support.
 //!
-//! Selector names are Consul's JSON field names. Consul also cannot select the fields omitted here: indexes, check
-//! definitions and opaque proxy configuration.
+//! Selector names are Consul's JSON field names. As in Consul, indexes, check definitions and opaque proxy
+//! configuration cannot be selected.
 
 use super::parser::Operator;
 

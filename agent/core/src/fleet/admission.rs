@@ -172,8 +172,8 @@ fn redeem_invitation(
     Ok(Entitlement { labels, needs_approval, invitation_update: Some(invitation::update(id, &record)) })
 }
 
-/// Validates the ticket of a site that was admitted after the backup from which the hub was restored. The site may also
-/// have been removed since then, so it needs approval.
+/// Validates an admission ticket. A site needs its ticket if the hub was restored from a backup that predates the
+/// site's admission. The site may also have been removed after that backup, so it needs approval.
 fn redeem_ticket(state: &State, hello: &Hello, ca: &PinnedCa) -> Result<Entitlement, Rejection> {
     let expected = state.site_ticket(&hello.site, ca).ok_or(Rejection::NotInvited)?;
     // Comparing digests reveals nothing about the ticket through timing.

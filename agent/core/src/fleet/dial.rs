@@ -38,7 +38,7 @@ pub enum Outcome {
 pub struct HubSchedule {
     /// The position in the address list.
     cursor: usize,
-    /// The position at which the hub last responded.
+    /// The list position of the address at which the hub last responded.
     responsive: Option<usize>,
     /// Whether the current attempt uses `responsive`.
     is_returning: bool,
@@ -86,7 +86,8 @@ impl HubSchedule {
         if outcome != Outcome::Unreachable {
             self.responsive = Some(self.position());
         }
-        // Short connections do not normally end an outage, or else a flapping uplink would never back off.
+        // A short connection normally does not count as the end of an outage. Otherwise, a site with a flapping uplink
+        // would never back off.
         let is_first_in_a_day = self.last_closed.is_none_or(|closed| now.saturating_since(closed) >= DAY);
         if matches!(outcome, Outcome::Closed(_)) {
             self.last_closed = Some(now);
@@ -168,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn other_servers_are_tried_first_and_then_the_last_working_server_most_often() {
+    fn redialing_tries_other_servers_first_and_then_favors_the_last_working_server() {
         let (mut schedule, addresses) = (HubSchedule::new(7), ["a", "b", "c", "d"].map(String::from));
         let mut attempt = |outcome| {
             let address = schedule.address(&addresses).unwrap();

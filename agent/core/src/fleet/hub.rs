@@ -51,7 +51,7 @@ pub struct Hub {
     announced_addresses: Vec<String>,
     /// The hub's proof of admission.
     pub ticket: String,
-    /// A time that both the hub's and the site's clock have passed.
+    /// A lower bound on the current time: both the hub's clock and the site's clock have passed this time.
     passed_ms: UnixMs,
 }
 
@@ -81,8 +81,8 @@ impl Hub {
         if !welcome.configured_addresses.is_empty() {
             self.announced_addresses.clone_from(&welcome.configured_addresses);
         } else if welcome.server_addresses.contains(&address.to_string()) {
-            // If the dialed address is not among the servers' addresses, the hub is behind port forwarding, and this
-            // site cannot use those addresses.
+            // The servers' addresses are used only if they include the dialed address. Otherwise, the hub is behind
+            // port forwarding, and this site cannot use them.
             for address in welcome.server_addresses.iter().take(ADDRESSES_MAX) {
                 if !self.addresses().any(|known| known == address) {
                     self.announced_addresses.insert(0, address.clone());
@@ -130,8 +130,8 @@ pub fn update(state: &State, name: &str, change: impl FnOnce(&mut Hub)) -> Optio
     (record.content.known != before).then(|| store(&format!("{PREFIX}{name}"), &record))
 }
 
-/// Stores an invitation to a hub. An invitation that was stored before is ignored, unless `again` is true, which means
-/// that an operator has supplied the invitation again.
+/// Stores an invitation to a hub. A previously stored invitation is ignored unless `again` is true. `again` means that
+/// an operator has supplied the invitation again.
 pub fn join(state: &State, invitation: &Invitation, again: bool) -> Option<DocumentOp> {
     update(state, &invitation.datacenter, |hub| {
         if !hub.seen_invitations.contains(&invitation.id) {

@@ -211,8 +211,8 @@ impl Policies {
     }
 }
 
-/// Whether the registry forbids the services of `datacenter` to connect to a service of this hub. A site issues its own
-/// mesh certificates, so it can claim any service name that an intention allows.
+/// Whether the registry forbids the services of `datacenter` to connect to a service of this hub. Intentions are not
+/// enough, because a site issues its own mesh certificates and can claim any allowed service name.
 pub fn forbids_connection(state: &State, datacenter: &str, service: &str) -> bool {
     let name = datacenter.to_ascii_lowercase();
     state

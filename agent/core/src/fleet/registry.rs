@@ -70,7 +70,7 @@ pub struct Site {
     pub offline_since_ms: Option<UnixMs>,
     /// The devices that have requested this name.
     pub pending: Vec<PendingDevice>,
-    /// The devices that have lost this name, the oldest first.
+    /// The devices that were removed or replaced under this name, oldest first.
     pub revoked: Vec<RevokedDevice>,
     /// Whether the site was removed. The next device with this name needs approval, because policies may grant that
     /// device access to the old site's data.
@@ -231,8 +231,8 @@ pub fn reject(state: &State, name: &str, fingerprint: &str) -> Result<DocumentOp
     Ok(save(name, &record))
 }
 
-/// Removes a site with its pending devices, or a WAN-federated datacenter. `is_in_pool` identifies federated
-/// datacenters with a shared CA, which have no record.
+/// Removes a site with its pending devices, or a WAN-federated datacenter. A federated datacenter with a shared CA has
+/// no record, so `is_in_pool` indicates that it exists.
 ///
 /// # Errors
 /// The name is unknown.

@@ -99,8 +99,8 @@ pub struct Welcome {
     pub ca: Digest,
     /// The CA that the hub will use next (`wan.next_ca_file`).
     pub next_ca: Option<PinnedCa>,
-    /// A ticket that proves this admission to a hub that was restored from an older backup. The ticket is useless
-    /// without the site's key.
+    /// A ticket that the site presents if the hub is later restored from a backup that predates this admission. The
+    /// ticket is useless without the site's key.
     pub ticket: String,
 }
 

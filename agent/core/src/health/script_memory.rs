@@ -5,7 +5,7 @@ use std::time::Duration;
 /// The approximate size of the code of running programs, which the kernel counts as available memory.
 const PROGRAM_CODE_KIB: u64 = 24 << 10;
 
-/// How fast a process can fill memory: 2 GB a second.
+/// The assumed maximum rate at which a process fills memory: 2 GB per second.
 const FILL_KIB_PER_MS: u64 = 2_000;
 
 /// The host's memory, as the kernel reports it.

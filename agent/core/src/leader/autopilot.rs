@@ -234,8 +234,8 @@ fn add_missing_server(view: View<'_>) -> Option<Step> {
     missing.find(|known| known.id != view.own_id || !is_alone).map(|known| Step::Add(known.clone()))
 }
 
-/// Removes a server that left. A server that is unknown to gossip does not count as left, because a restarted leader
-/// has not yet discovered the other servers.
+/// Removes a server that left. A server that is unknown to gossip is kept, because a restarted leader may not have
+/// discovered the other servers yet.
 fn remove_left_server(view: View<'_>) -> Option<Step> {
     let left = |peer: &&Peer| {
         view.known.iter().any(|known| known.id == peer.id && known.presence == Presence::Gone) && peer.id != view.own_id
@@ -294,7 +294,8 @@ pub fn managed_servers(cluster: Option<u128>, level: Level, candidates: &[Candid
     ours.map(|candidate| candidate.server.clone()).collect()
 }
 
-/// Returns the live servers that `managed_servers` excludes only because they are below the datacenter's feature level.
+/// Returns the live servers that are below the datacenter's feature level, and that `managed_servers` would otherwise
+/// include.
 pub fn outdated_servers(cluster: Option<u128>, level: Level, candidates: &[Candidate]) -> Vec<&GossipServer> {
     let is_there =
         |candidate: &&Candidate| candidate.server.presence == Presence::Alive && candidate.can_belong_to(cluster);

@@ -13,7 +13,7 @@ use crate::state::tables::{Session, SessionId};
 /// Time between two attempts to destroy an expired session.
 pub const DESTROY_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// How many TTLs a session lives without renewal.
+/// The multiple of its TTL after which a session that is not renewed expires.
 const GRACE_TTLS: u32 = 2;
 
 /// A session and its TTL.

@@ -82,7 +82,7 @@ pub enum SyncedRecords {
 pub struct Drift {
     /// The records to write.
     pub pending: UnsyncedRecords,
-    /// The catalog's tags for services with `enable_tag_override` whose local tags differ.
+    /// The catalog's tags for each service with `enable_tag_override`, if they differ from the local tags.
     pub tags: BTreeMap<ServiceId, Vec<String>>,
 }
 
@@ -93,8 +93,8 @@ impl Drift {
     }
 }
 
-/// Finds the differences between the local state (`node` and `view`) and the catalog. `is_deferred` identifies the
-/// checks whose output sync is deferred, so that different output is ignored.
+/// Finds the differences between the local state (`node` and `view`) and the catalog. A difference in output is ignored
+/// for the checks that `is_deferred` selects, because their output is synced later.
 pub fn compare(
     node: &Node,
     view: &LocalView,

@@ -16,8 +16,8 @@ use crate::backoff::Backoff;
 /// The base delay before a failed sync is retried. It is also the unit of the retry's jitter.
 const SYNC_RETRY_DELAY: Duration = Duration::from_secs(15);
 
-/// The maximum delay of a full sync after the servers change, per doubling of the cluster beyond [`SMALL_CLUSTER_MEMBERS_MAX`]
-/// members. Smaller clusters sync immediately.
+/// The unit of the jitter before a full sync after the servers change. Each doubling of the cluster beyond
+/// [`SMALL_CLUSTER_MEMBERS_MAX`] members adds one unit. Smaller clusters sync immediately.
 const SERVERS_CHANGED_JITTER: Duration = Duration::from_secs(3);
 
 /// The minimum delay before a full sync after an external catalog change.
@@ -167,8 +167,8 @@ impl SyncSchedule {
     pub(super) fn catalog_differs(&mut self, now: Instant, random: u64) {
         self.is_different = true;
         if matches!(self.phase, Phase::Writing { .. }) {
-            // The write in flight will change the catalog again, so no comparison is scheduled. If the write is
-            // rejected, this catalog change may already have removed the cause of the rejection.
+            // No comparison is scheduled, because the write in flight will change the catalog again. Remember this
+            // change, because it may have fixed the cause if that write is rejected.
             self.is_hopeful = true;
         } else if self.recheck_at.is_none() {
             self.recheck_at = Some(now + self.next_recheck_delay(random));

@@ -21,7 +21,7 @@ const RECHECK_SPREAD: Duration = Duration::from_millis(500);
 /// The state of the definitions from the hub.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HubStatus {
-    /// Whether the catalog has, for each check, a result that is newer than the last [`super::Input::Recheck`].
+    /// Whether every check has a result in the catalog that is newer than the last [`super::Input::Recheck`].
     pub is_settled: bool,
     /// The services and checks whose registration was refused, each with its ID and the reason.
     pub refused: Vec<(String, Refusal)>,

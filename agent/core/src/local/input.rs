@@ -329,7 +329,7 @@ pub enum Refusal {
     /// The token lacks a permission.
     #[error(transparent)]
     Denied(MissingPermission),
-    /// The definition has an effect that its origin is not permitted to cause.
+    /// The definition's origin lacks the permission for one of its effects.
     #[error(transparent)]
     NotPermitted(Denial),
     /// A container tried to replace a service that does not belong to a container.

@@ -44,8 +44,8 @@ impl Address {
     }
 }
 
-/// The addresses of a proxy that accept connections without checking intentions: the service behind the proxy, and the
-/// proxy's upstream listeners.
+/// A proxy's addresses that accept connections without an intention check. These are the address of the service behind
+/// the proxy, and the proxy's upstream listeners.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct ProxyAddresses {
@@ -145,8 +145,8 @@ impl LocalView {
     /// Authorizes the registration of a check of `service`.
     ///
     /// # Errors
-    /// [`LocalView::authorize_check`] fails, or every run would fail because the policy closes the port in the check's
-    /// URL to this check.
+    /// [`LocalView::authorize_check`] fails, or the policy forbids the check to use the port in its URL, so that every
+    /// run would fail.
     pub(super) fn authorize_new_check(&self, spec: &CheckSpec, service: Option<&Service>) -> Result<(), Denial> {
         let closed = self.authorize_check(spec, service)?.closed_ports;
         self.local_http_check_port(spec)
@@ -191,8 +191,8 @@ impl LocalView {
         self.port_taken_from_check(&service.id, &proxy).map_or(Ok(()), |port| Err(Denial::CheckedPort(port)))
     }
 
-    /// Returns a port that a registered check uses, if registering this proxy would close that port to the check. Only
-    /// the operator's proxies may close a port to an existing check.
+    /// Returns a port that a registered check could no longer use if this proxy were registered. Only the operator's
+    /// proxies may take a port from an existing check.
     fn port_taken_from_check(&self, id: &str, proxy: &ProxyAddresses) -> Option<u16> {
         let author = Author { origin: proxy.origin, service: &proxy.service };
         let mut after = self.clone();
@@ -239,7 +239,7 @@ impl LocalView {
     /// Whether a gateway or tunnel for `service` is forbidden to connect to a port of this host. Gateways and tunnels
     /// take their addresses from the catalog, which does not store the author of a record.
     pub fn is_closed_to_catalog(&self, service: &str, port: u16) -> bool {
-        // A catalog record gets the same origin as a container, because neither is trusted on the basis of its origin.
+        // Use the origin of a container, because catalog records are equally untrusted.
         let author = Author { origin: Origin::Container, service };
         self.api_ports(author).chain(self.proxied_ports(author)).any(|closed| closed == port)
     }
@@ -252,7 +252,7 @@ impl LocalView {
             .filter(move |port| !self.policy.allows(author, Effect::ConnectToApi(*port)))
     }
 
-    /// Returns the loopback ports that the proxies of other services use and that `author` is forbidden to connect to.
+    /// Returns the loopback ports of other services' proxies that `author` must not connect to.
     fn proxied_ports(&self, author: Author<'_>) -> impl Iterator<Item = u16> {
         let local_port = |address: &Address| address.port().filter(|_| address.non_loopback_ip().is_none());
         let is_own = move |proxy: &ProxyAddresses| proxy.service.eq_ignore_ascii_case(author.service);

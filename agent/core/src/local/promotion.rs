@@ -54,8 +54,8 @@ impl LocalView {
         }
     }
 
-    /// Whether a service comes from a container or a discoverer. The token of such a source says nothing about the
-    /// author of the service's definition.
+    /// Whether a service comes from a container or a discoverer. The token of such a service does not identify the
+    /// author of its definition.
     fn is_external(&self, id: &str) -> bool {
         let sources = [ExternalSource::CONTAINERS, ExternalSource::DISCOVERERS];
         self.services.get(id).is_some_and(|local| sources.iter().any(|source| source.owner(&local.service).is_some()))

@@ -22,8 +22,8 @@ use crate::state::tables::Status;
 /// The minimum period over which the first probes after a start are spread.
 const SPREAD_MIN: Duration = Duration::from_secs(2);
 
-/// The time that each check adds to the spread of first probes, so that many checks do not overload the host and time
-/// out.
+/// The time that each check adds to the period over which first probes are spread. Otherwise, many checks could
+/// overload the host and time out.
 const SPREAD_PER_CHECK: Duration = Duration::from_millis(10);
 
 /// The longest time for which an agent counts as starting. The limit is needed because the servers may be unreachable.
@@ -55,7 +55,8 @@ impl Local {
             let is_same = known.kind == check.kind
                 && known.service_id == check.service_id
                 && !drift.pending.services.contains(&check.service_id);
-            // A check that was registered after the start may not run for a whole interval.
+            // Restore a status only if a probe confirms it soon. A check that was registered after startup may not run
+            // for a whole interval.
             let is_confirmed_soon = self.unprobed.contains(id) || self.tracks.get(id)?.streak.is_succeeding();
             (is_same && is_confirmed_soon && known.status != Status::Critical && self.has_default_status(local))
                 .then(|| (id.clone(), Outcome { status: known.status, output: known.output.clone() }))

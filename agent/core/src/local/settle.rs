@@ -132,7 +132,8 @@ impl Local {
         self.pending.gone_services.extend(services);
         let checks = before.gone_checks.into_iter().filter(|(id, _)| self.parting_checks.contains_key(id));
         self.pending.gone_checks.extend(checks);
-        // A blocked change may have been reverted, so that the catalog matches again.
+        // A change that ACLs denied may have been reverted locally. The service then matches the catalog and is no
+        // longer blocked.
         let resolved = self.view.blocked.iter().filter(|id| !self.pending.services.contains(*id));
         for id in resolved.cloned().collect::<Vec<_>>() {
             self.view.blocked.remove(&id);

@@ -1,7 +1,7 @@
 //! The stored state of the mesh CA, and the SPIFFE IDs in its certificates.
 //!
-//! The mesh CA is separate from the agent CA, so a service can never authenticate as an agent, and the root of one CA
-//! can be replaced without the other.
+//! The mesh CA is separate from the agent CA. A service can therefore never authenticate as an agent, and each CA's
+//! root can be replaced independently.
 
 use agent_compat::duration;
 use agent_compat::go::unescape_path;
@@ -23,8 +23,8 @@ const LEAF_TTL_MS: u64 = 72 * 3600 * 1000;
 const LEAF_TTL_MS_MIN: u64 = 3600 * 1000;
 const LEAF_TTL_MS_MAX: u64 = 365 * 24 * 3600 * 1000;
 
-/// The safety margin for root renewal. A root is renewed this long before its expiry would start to shorten the
-/// lifetime of new leaf certificates.
+/// The safety margin for root renewal. Near its expiry, a root can sign only leaf certificates with a shortened
+/// lifetime. The root is renewed this long before that period begins.
 const ROOT_RENEWAL_MARGIN_MS: u64 = 30 * 24 * 3600 * 1000;
 
 /// A root certificate. A replaced root stays trusted until its leaf certificates have expired.

@@ -14,7 +14,7 @@ pub struct Connection<'a> {
     pub target: &'a str,
     /// The identity in the client certificate.
     pub client: &'a SpiffeId,
-    /// The peer whose roots verified the certificate; empty if no peer's roots did.
+    /// The name of the peer whose root certificates verified the client certificate; otherwise empty.
     pub peer: &'a str,
 }
 
@@ -77,7 +77,7 @@ mod tests {
     use crate::state::document::Content;
     use crate::state::{Command, Proposal, apply};
 
-    /// Whether a connection to `target` is allowed in a state where `db` is exported to the peer `east`, and an
+    /// Whether a connection to `target` is allowed. In the test state, `db` is exported to the peer `east`, and an
     /// intention allows the local `web` to reach `db`.
     fn allows(policy: ConnectionPolicy, trust_domain: &str, peer: &str, target: &str) -> bool {
         let east = Peer { trust_domain: "east.consul".to_owned(), ..Peer::default() };

@@ -27,7 +27,7 @@ const CA_SETTING_NAMES: [&str; 12] = [
 /// Why the CA cannot honor its settings.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CaConfigError {
-    /// `LeafCertTTL` has this value, which is not a duration. A string is quoted.
+    /// `LeafCertTTL` is not a duration. Holds the value, in quotes if it is a string.
     #[error("LeafCertTTL {0} is not a valid duration")]
     MalformedLeafTtl(String),
     /// `LeafCertTTL` is below the minimum.

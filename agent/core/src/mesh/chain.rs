@@ -426,7 +426,7 @@ fn merge_split_headers(inner: &ServiceSplit<'_>, outer: &ServiceSplit<'_>) -> Va
     Some(combined.collect::<serde_json::Map<_, _>>()).filter(|fields| !fields.is_empty()).into()
 }
 
-/// Verifies that every chain that compiled before a change still compiles.
+/// Verifies that a change does not break any chain that compiled before the change.
 ///
 /// # Errors
 /// The first new compilation error.

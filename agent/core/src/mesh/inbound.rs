@@ -40,7 +40,7 @@ pub struct InboundPolicy {
     pub peering_disabled: bool,
     /// The peers, by trust domain in lowercase.
     pub peers: BTreeMap<String, PeerAccess>,
-    /// The sites whose access to the service is not granted by any site policy.
+    /// The sites that no site policy allows to reach the service.
     pub forbidden_sites: BTreeSet<String>,
     /// The total number of sites.
     pub site_count: u32,

@@ -309,8 +309,8 @@ pub(super) fn entry_names(destination: &NamespacedName) -> [String; 3] {
     ]
 }
 
-/// Authorizes a connection for a caller that cannot authorize individual HTTP requests: a native application, or a
-/// proxy of version 0.6. An intention with HTTP conditions therefore denies the connection. `otherwise` applies if no
+/// Authorizes a whole connection, on behalf of a native application or a proxy of version 0.6. Neither can authorize
+/// individual HTTP requests, so an intention with HTTP conditions denies the connection. `otherwise` applies if no
 /// intention matches.
 #[must_use]
 pub fn decide(

@@ -45,8 +45,8 @@ pub struct RemoteJwks {
 enum Keys {
     Inline(Arc<KeySet>),
     Remote(RemoteJwks),
-    /// A key source that proxies cannot read, with the name of the field that configures it. Every token is then
-    /// rejected.
+    /// A key source that proxies cannot read, so they reject every token. Holds the name of the field that configures
+    /// the source.
     Unsupported(&'static str),
 }
 
@@ -73,7 +73,7 @@ pub(super) struct VerifiedToken {
     pub claims: Value,
     /// The payload in base64url.
     pub payload: String,
-    /// The header that carried the token and must be removed; `None` if no header is to be removed from the request.
+    /// The header that carried the token, if the proxy must remove it from the request.
     pub consumed_header: Option<String>,
 }
 
@@ -147,7 +147,8 @@ impl Provider {
     ) -> Result<VerifiedToken, TokenRejection> {
         let mut found = self.locations.iter().filter_map(|location| Some((location, location.token(request)?)));
         let (location, token) = found.next().ok_or(TokenRejection::Missing)?;
-        // Reject a second, different token, because the service could read that token although it was not verified.
+        // Reject a request with two different tokens. Only the first is verified, but the service could read the
+        // second.
         if found.any(|(_, other)| other != token) {
             return Err(TokenRejection::Ambiguous);
         }

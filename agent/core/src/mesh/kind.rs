@@ -76,11 +76,11 @@ kinds! {
 }
 
 impl Kind {
-    /// The kinds that configure a gateway. The gateway's service has a kind of the same name.
+    /// The entry kinds that configure a gateway. Each name is also the service kind of that gateway.
     pub const GATEWAYS: [Kind; 3] = [Kind::IngressGateway, Kind::ApiGateway, Kind::TerminatingGateway];
 }
 
-/// A name that no config entry kind has.
+/// The error for an unrecognized config entry kind.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid config entry kind: {0}")]
 pub struct UnknownKind(String);

@@ -319,7 +319,7 @@ blocks! {
 }
 
 impl<'a> QueryCondition<'a> {
-    /// Converts to the type of a header's condition, which has all the fields of a query parameter's condition.
+    /// Converts this query parameter condition to a header condition, which has a superset of its fields.
     pub fn as_header_condition(&self) -> HeaderCondition<'a> {
         let QueryCondition { name, present, exact, regex } = *self;
         HeaderCondition { name, present, exact, regex, ..HeaderCondition::default() }

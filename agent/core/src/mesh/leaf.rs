@@ -1,4 +1,4 @@
-//! Leaf certificates: what a server signs, and how long an agent caches the result.
+//! Leaf certificates: their contents, and how long an agent caches them.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -33,7 +33,7 @@ blocks! {
 /// How a proxy rewrites or rejects a request before it matches the request against any rule.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Normalization {
-    /// Whether the service receives no `x-forwarded-client-cert` header.
+    /// Whether the proxy withholds the `x-forwarded-client-cert` header from the service.
     pub sanitize_client_cert: bool,
     keeps_path: bool,
     merges_slashes: bool,
@@ -50,7 +50,7 @@ enum EscapedSlashes {
     Unescape,
 }
 
-/// What happens to a request header.
+/// The action that a proxy takes for a request header.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum HeaderAction {
     /// The header is forwarded.
@@ -201,8 +201,8 @@ pub(super) fn decode_path(path: &str) -> Cow<'_, str> {
     Cow::Owned(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Returns a path as it is spelled in a normalized request from an ordinary client, with non-printable and non-ASCII
-/// bytes escaped.
+/// Escapes the non-printable and non-ASCII bytes of a path. The result matches the normalized path of a request from an
+/// ordinary client.
 pub(super) fn escape_as_request_path(path: &str) -> String {
     let escape = |byte: u8| if byte.is_ascii_graphic() { char::from(byte).to_string() } else { format!("%{byte:02X}") };
     normalize_escapes(path).bytes().map(escape).collect()

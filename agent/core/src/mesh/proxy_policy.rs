@@ -1,6 +1,6 @@
 //! The settings that proxies take from config entries, including TLS parameters and limits.
 //!
-//! These fields are stored as written, so every function that reads them accepts all the spellings that Consul accepts.
+//! These fields are stored without normalization, so their readers accept every spelling that Consul accepts.
 
 use serde_json::Value;
 
@@ -161,8 +161,8 @@ impl ProxySettings {
     }
 }
 
-/// Reads the limit at `path`. Returns `None` if it is absent or zero, which means no limit. A malformed limit counts as
-/// 0, which allows no connections.
+/// Reads the limit at `path`. Returns `None` (unlimited) if the field is absent or zero. Returns `Some(0)`, which
+/// allows no connections, if the field is malformed.
 pub(super) fn read_limit_field(settings: &Value, path: &str) -> Option<usize> {
     select(settings, path)
         .into_iter()

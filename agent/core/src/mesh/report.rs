@@ -1,7 +1,7 @@
 //! Reports every part of a stored config entry that does not behave as written.
 //!
-//! The schema of each kind states the [`Effect`] of its fields. Every field that is not stated to take effect is
-//! reported, so a new or misspelled field inside a free-form block cannot go unnoticed.
+//! The schema of each kind states the [`Effect`] of its fields. A field is reported unless the schema declares it
+//! effective. A new or misspelled field inside a free-form block therefore cannot go unnoticed.
 
 use std::collections::BTreeSet;
 
@@ -151,8 +151,8 @@ fn collapse_whitespace(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// Returns the paths below a value that cause no warning, in the syntax of [`Effect::Only`]. Returns `None` if no field
-/// below the value causes a warning.
+/// Returns the paths inside a value that can be set without a warning, in the syntax of [`Effect::Only`]. Returns
+/// `None` if that holds for all of the value's fields.
 fn effective_paths(shape: &Shape) -> Option<Vec<String>> {
     let below = |name: &str, paths: Vec<String>| paths.iter().map(|path| format!("{name}.{path}")).collect::<Vec<_>>();
     let fields = match shape {
@@ -186,8 +186,8 @@ fn ineffective_fields(entry: &Entry) -> BTreeSet<String> {
     found
 }
 
-/// Adds to `found` the paths of the fields at or below the field `name` that have no effect. `patterns` are the
-/// effective paths, relative to `parent`.
+/// Searches the field `name` and its descendants for fields that have no effect, and adds their paths to `found`.
+/// `patterns` are the effective paths, relative to `parent`.
 fn collect_ineffective_fields(
     name: &str,
     value: &Value,
@@ -250,8 +250,8 @@ fn invalid_source_warnings(entry: &Entry) -> Vec<String> {
     denied.collect()
 }
 
-/// Returns warnings if the HTTP conditions of an intentions entry lack the HTTP protocol or the JWT providers that they
-/// need.
+/// Returns warnings if an intentions entry has HTTP conditions, but the service does not use HTTP or a required JWT
+/// provider is missing.
 fn missing_prerequisites(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     let (name, mut warnings) = (&entry.name, Vec::new());
     let uses =

@@ -46,8 +46,8 @@ pub(super) enum Effect {
     /// Only these paths inside a free-form field take effect. Whitespace separates the paths, and a path covers all
     /// fields below it. `*` matches any field, and `a|b` matches the field `a` or `b`.
     Only(&'static str),
-    /// The field is not implemented, and has its own rule in place of the general warning. For example, the rule
-    /// rejects the entry or denies connections.
+    /// The field is not implemented, and gets special handling instead of the general warning. For example, the entry
+    /// is rejected or connections are denied.
     Checked,
     /// The field is metadata, or proxies need no such setting. It causes no warning.
     Informational,

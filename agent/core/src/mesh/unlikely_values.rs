@@ -23,7 +23,7 @@ const PROTOCOL_FIELDS: [&str; 3] = ["Protocol", "Config.Protocol", "UpstreamConf
 const RETRY_BLOCK_PATHS: [&str; 3] =
     ["Routes.Destination", "Rules.Filters.RetryFilter", "Rules.Services.Filters.RetryFilter"];
 
-/// The fields with a fixed set of values, other than protocols and retry conditions, each with its valid values.
+/// The valid values of each enumerated field. Protocols and retry conditions are not listed here.
 const CHOICES: [(&str, &[&str]); 2] = [
     ("LoadBalancer.Policy", &["round_robin", "random", "least_request", "ring_hash", "maglev"]),
     ("LoadBalancer.HashPolicies.Field", &["header", "cookie", "query_parameter"]),

@@ -21,8 +21,8 @@ const EXTERNAL_AUTHORIZATION: &str = "builtin/ext-authz";
 const REJECTING_EXTENSIONS: [&str; 4] =
     [EXTERNAL_AUTHORIZATION, "builtin/lua", "builtin/wasm", "builtin/http/localratelimit"];
 
-/// The fields that are rejected. Each has its path, the values that are accepted because they restrict nothing, and the
-/// remedy.
+/// The rejected fields, as `(path, exempt values, remedy)`. The exempt values are accepted because they restrict
+/// nothing.
 const REJECTED_FIELDS: [(&str, &[&str], &str); 4] = [
     ("RateLimits.InstanceLevel.*", &[], "remove the field and limit the rate in the service"),
     ("Config.BindAddress", &["0.0.0.0", "::"], "set proxy.config.bind_address in each service definition"),
@@ -90,7 +90,8 @@ pub fn check_extensions(extensions: &Value) -> Result<(), ValidationError> {
     Ok(())
 }
 
-/// Returns the field by which an intention names a source that lictor cannot identify, such as `Partition`.
+/// Returns the name of an unsupported field, such as `Partition`, that prevents lictor from identifying an intention's
+/// source.
 pub(super) fn unsupported_source_field(source: &IntentionSource<'_>) -> Option<&'static str> {
     let fields = [
         ("Partition", !matches!(source.partition, "" | "default")),
@@ -104,8 +105,8 @@ pub(super) fn requires_jwt(entry: &Entry) -> bool {
     entry.select("JWT").into_iter().any(|jwt| !jwt.is_object() || !select(jwt, "*").is_empty())
 }
 
-/// Returns the reason for denying all connections to a service, if an entry stored by an earlier version delegates
-/// their authorization to an Envoy extension.
+/// Returns a reason to deny all connections to a service if an Envoy extension is configured to authorize them. Only an
+/// earlier version can have stored such an entry.
 pub(super) fn external_authorization(find: &EntryLookup<'_>, service: &str) -> Option<String> {
     let delegates =
         |entry: &Entry| entry.select("EnvoyExtensions.Name").iter().any(|name| *name == EXTERNAL_AUTHORIZATION);

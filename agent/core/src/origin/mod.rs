@@ -57,8 +57,8 @@ pub struct Author<'a> {
     pub service: &'a str,
 }
 
-/// An action that uses a permission of the agent. Connecting to an ordinary address is not an effect, because every
-/// origin may do so.
+/// An action that uses the agent's own privileges. Every origin may connect to an ordinary address, so such a
+/// connection is not modeled as an effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect<'a> {
     /// Runs a program on the host or in a container.
@@ -96,7 +96,8 @@ pub struct ScriptPolicy {
 /// The settings that decide which origins may use a declared plugin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PluginAccess {
-    /// Whether the plugin has grants, through which a check's config can reach resources outside the sandbox.
+    /// Whether the plugin has grants. With grants, a check's config can direct the plugin at resources outside the
+    /// sandbox.
     pub has_grants: bool,
     /// The API callers that may use the plugin. The default is the administrators, or every caller if the plugin has no
     /// grants.
@@ -162,7 +163,7 @@ pub enum Denial {
         /// The change that would permit the use of the secret.
         remedy: String,
     },
-    /// A reference names no `secret` block.
+    /// A reference names a secret that no `secret` block defines.
     #[error("this agent has no secret block named {0:?}: add the block, or correct the reference")]
     UnknownSecret(String),
     /// Connecting to this port of the agent's API is denied. See [`Effect::ConnectToApi`].
@@ -191,7 +192,7 @@ pub enum Denial {
     /// A check has too many references to secrets.
     #[error("a check can have at most {REFERENCES_MAX} references to secrets")]
     TooManyReferences,
-    /// A denial that does not reject the definition: the definition is accepted and runs without the effect.
+    /// The effect is denied, but the definition is accepted and runs without it.
     #[error("Permission denied")]
     Withheld,
 }
@@ -271,10 +272,10 @@ impl Policy {
 /// The access that an agent's API grants to a request from an HTTP check, ordered from most to least.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ApiAccess {
-    /// The same access as for any other request.
+    /// Unrestricted: the request is treated like any other API request.
     #[default]
     Full,
-    /// Only the permissions of the request's own token, or else of the anonymous token.
+    /// Only the permissions of the request's own token. A request without a token uses the anonymous token.
     OwnToken,
     /// Only `/v1/status/`.
     StatusOnly,

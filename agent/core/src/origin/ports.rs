@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortRanges(Vec<RangeInclusive<u16>>);
 
-/// An entry is neither a port nor a range of ports.
+/// The error for an entry that is neither a port nor a port range.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{entry:?} is not a port, such as 9102, or a range, such as \"9000-9100\"")]
 pub struct InvalidPortRange {

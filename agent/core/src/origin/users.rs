@@ -7,8 +7,8 @@ use super::{Author, Origin};
 /// The `usable_by` entry for every API caller.
 const API: &str = "api";
 
-/// The prefix of a `usable_by` entry `service:NAME`, which covers the API callers that register checks for that
-/// service.
+/// The prefix of the `usable_by` entry `service:NAME`. That entry covers API callers when they register checks for the
+/// service NAME.
 const SERVICE_ENTRY_PREFIX: &str = "service:";
 
 const HUB: &str = "hub";
@@ -60,8 +60,8 @@ impl Users {
         }
     }
 
-    /// Returns the narrowest `usable_by` entry that includes an author. No entry includes a container, because a
-    /// container chooses its own service name.
+    /// Returns the narrowest `usable_by` entry that covers an author. Returns `None` for a configuration file. Also
+    /// returns `None` for a container, because a container chooses its own service name.
     pub(super) fn entry_for(author: Author<'_>) -> Option<String> {
         match author.origin {
             Origin::Administrator | Origin::Token if author.service.is_empty() => Some(API.to_owned()),

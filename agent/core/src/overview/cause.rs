@@ -54,8 +54,8 @@ pub struct Cause {
     pub service_count: usize,
 }
 
-/// Replaces each number in a check's output with `0`, because outputs of the same failure differ in addresses and
-/// times.
+/// Replaces each number in a check's output with `0`, so that outputs that differ only in addresses and times count as
+/// the same failure.
 fn mask_numbers(output: &str) -> String {
     let mut text = String::with_capacity(output.len());
     for letter in output.trim().chars() {

@@ -1,7 +1,7 @@
 //! Why a connection between peers ended.
 //!
-//! The protocol sends the reason as a string, so two fixed strings are part of the protocol. Only this module decodes
-//! them.
+//! The reason is sent as a string. Two of those strings have a fixed meaning in the protocol, and only this module
+//! decodes them.
 
 const DELETED_REASON: &str = "the peering was deleted there";
 const INTRODUCED_REASON: &str = "the peers know each other";
@@ -12,7 +12,8 @@ pub enum Disconnect {
     /// The peering no longer exists in the other cluster.
     #[error("the peering was deleted in the other cluster")]
     Deleted,
-    /// The connection that redeemed the token has finished. The peers then open permanent connections.
+    /// The initial connection, which only redeems the peering token, has finished. The peers then open permanent
+    /// connections.
     #[error("the peering token was accepted; reconnecting to the peer")]
     Introduced,
     /// Any other failure.

@@ -11,7 +11,7 @@ use crate::Instant;
 /// The number of runs that are kept.
 pub const RUNS_MAX: usize = 120;
 
-/// The maximum number of series that are kept for one check, and of values that one run can report.
+/// The maximum number of series kept for one check. It also limits the number of values that one run can report.
 pub const SERIES_MAX: usize = 32;
 
 /// One value of a run.

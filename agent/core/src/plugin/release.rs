@@ -27,13 +27,13 @@ const MAGIC: &[u8] = b"lictor-release-1";
 /// The suffix of the name under which a plugin's releases are stored.
 const NAME_SUFFIX: &str = "--release";
 
-/// The maximum offset from the start of a release file at which the manifest ends, in bytes.
+/// The maximum combined size of a release file's magic bytes and manifest, in bytes.
 pub const MANIFEST_BYTES_MAX: u64 = 8 << 10;
 
 /// The maximum number of variants in a release.
 const VARIANTS_MAX: usize = 24;
 
-/// The number of engine versions for which a release retains variants.
+/// The maximum number of engine versions for which a release retains variants.
 const ENGINES_MAX: usize = 4;
 
 /// The maximum length of a target name, in bytes.
@@ -128,8 +128,8 @@ impl fmt::Display for Variant {
     }
 }
 
-/// Returns the digest that a variant's signature covers. The hashed text is not a loadable plugin file, so the
-/// signature cannot be used for a plugin file.
+/// Returns the digest that a variant's signature covers. The hashed text is not a loadable plugin file, so a variant's
+/// signature cannot be passed off as the signature of a plugin file.
 fn signed_digest(component: &Digest, engine: EngineVersion, target: &str, code: &Digest) -> Digest {
     Digest::of(format!("lictor plugin variant v1\n{component}\n{engine}\n{code}\n{target}").as_bytes())
 }
@@ -289,8 +289,8 @@ impl Release {
         self.insert(variant, code);
     }
 
-    /// Copies the variants of an earlier release of the same component, except the variants that this release replaces.
-    /// If the result would cover too many engine versions, the variants for the oldest engine versions are not copied.
+    /// Copies the variants of an earlier release of the same component, unless this release replaces them. To stay
+    /// within the limit on engine versions, skips the variants for the oldest versions.
     pub fn inherit(&mut self, earlier: Release) {
         if earlier.manifest.component != self.manifest.component {
             return;

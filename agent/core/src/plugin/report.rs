@@ -1,8 +1,8 @@
 //! The plugin status that agents report to the leader, for `plugin show`.
 //!
-//! Reports are held in the leader's memory, so they cause no Raft writes. An agent sends its report when the report
-//! changes, and then holds a blocking query that returns when the leader changes. That query also shows that the report
-//! is current: an agent that restarts without plugins sends nothing, and its old report expires.
+//! Reports are held in the leader's memory, so they cause no Raft writes. An agent sends its report whenever it
+//! changes, and then holds a blocking query that returns when the leader changes. The open query also keeps the report
+//! from expiring. An agent that restarts without plugins sends nothing, so its old report expires.
 
 use std::collections::BTreeMap;
 

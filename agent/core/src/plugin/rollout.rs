@@ -171,8 +171,9 @@ impl<V: Clone + PartialEq> Rollout<V> {
     }
 }
 
-/// Returns the reason to reject a candidate after both versions have run the same check: the candidate failed where the
-/// active version did not, or reported a worse status. An `Err` argument is a run that returned no status.
+/// Compares the results of one check under both versions, and returns the reason to reject the candidate, if any. The
+/// candidate is rejected if it alone failed, or if it reported a worse status. An `Err` argument is a run that returned
+/// no status.
 pub fn check_rejection_reason<E: Display>(
     check: &str,
     serving: Result<Status, E>,
@@ -190,9 +191,9 @@ pub fn check_rejection_reason<E: Display>(
     }
 }
 
-/// Returns the reason to reject a candidate after both versions have run the same discoverer. Each result is the number
-/// of services found. Discovery protocols lose packets, so the numbers may differ: a candidate is rejected only if it
-/// fails or finds nothing where the active version does not.
+/// Compares the discovery results of both versions, and returns the reason to reject the candidate, if any. Each result
+/// is the number of services found. Discovery protocols lose packets, so the numbers may differ. The candidate is
+/// rejected only if it alone fails, or if it alone finds nothing.
 pub fn discovery_rejection_reason<E: Display>(
     block: &str,
     serving: Result<usize, E>,
@@ -224,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_discoverer_or_notifier_is_rejected_only_if_the_active_version_does_better() {
+    fn a_new_discovery_or_notifier_version_is_rejected_only_for_a_regression() {
         fn crashed_result<T>() -> Result<T, String> {
             Err("crashed".to_owned())
         }

@@ -46,8 +46,7 @@ pub struct Trust<'a> {
 }
 
 impl Artifact {
-    /// Checks that this file of `version` may be loaded at all, and returns whether the file may be loaded as native
-    /// code.
+    /// Checks that this file of `version` may be loaded. Returns whether it may also be loaded as native code.
     ///
     /// # Errors
     /// The file needs a trusted signature and has none.
@@ -76,7 +75,7 @@ impl Artifact {
     }
 }
 
-/// A plugin version, with the files of that version that an agent has.
+/// A plugin version, with the agent's local files for that version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
     /// Identifies the version. For a release, this is the digest of the component.
@@ -118,7 +117,7 @@ pub struct SavedState {
     pub origin: String,
     /// The last good version.
     pub active: Option<Version>,
-    /// The last rejection, for as long as the source still offers the rejected version.
+    /// The last rejection. It is kept while the source still offers the rejected version.
     pub rejection: Option<Rejection>,
     /// Whether the plugin was removed from the servers. The active version then runs only until the agent restarts.
     pub is_removed: bool,

@@ -29,8 +29,8 @@ pub struct Schema {
 }
 
 impl Schema {
-    /// Parses a schema. An empty string means `{"type": "object"}`, which accepts any object. A schema whose root
-    /// allows no object is rejected, because a config is always an object.
+    /// Parses a schema. An empty string means `{"type": "object"}`, which accepts any object. The root must accept
+    /// objects, because a config is always an object.
     pub fn parse(text: &str) -> Result<Schema, SchemaError> {
         parse::parse(text).map(|root| Schema { root })
     }

@@ -98,7 +98,7 @@ pub fn check(digest: &Digest, signature: Option<&Signature>, trusted: &[PublicKe
 /// An Ed25519 private key.
 pub struct SigningKey(Ed25519KeyPair);
 
-/// The input is not an Ed25519 key in PKCS#8 format.
+/// The error for input that is not an Ed25519 key in PKCS#8 format.
 #[derive(Debug, thiserror::Error)]
 #[error("not an ed25519 key in PKCS#8 format: {0}")]
 pub struct InvalidSigningKey(ring::error::KeyRejected);

@@ -106,7 +106,7 @@ pub const HIDDEN: &str = "<hidden>";
 /// The index key of the catch-all template. User-defined names cannot contain NUL.
 const CATCH_ALL_NAME: &str = "\0";
 
-/// A template was requested by its ID.
+/// The error for looking up a template by its ID instead of by name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("prepared query templates can only be resolved up by name, not by ID")]
 pub struct TemplateById;
@@ -115,7 +115,7 @@ pub struct TemplateById;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the message documents the fields")]
 pub enum QueryError {
-    /// A query without a name has no session.
+    /// The query has neither a name nor a session.
     #[error("Invalid prepared query: Must be bound to a session")]
     MissingSession,
     /// The token is the placeholder [`HIDDEN`].

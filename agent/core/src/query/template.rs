@@ -6,7 +6,7 @@ use regex::{Captures, Regex};
 use super::{Query, ServiceQuery};
 use crate::interpolation::{InterpolationError, interpolate_variables};
 
-/// The largest compiled pattern, in bytes.
+/// The maximum size of a compiled pattern, in bytes.
 const PATTERN_BYTES_MAX: usize = 1 << 20;
 
 fn compile_template_pattern(text: &str) -> Result<Regex, go::RegexError> {
@@ -92,7 +92,7 @@ pub(super) fn render_template(query: &Query, asked: &str) -> Query {
     let found = compile_template_pattern(&query.template.regexp).ok().and_then(|pattern| pattern.captures(asked));
     let mut query = query.clone();
     for (_, text) in interpolated_fields(&mut query.service) {
-        // A string that cannot be interpolated was written by a newer version. Leave that string unchanged.
+        // Interpolation fails only for a string that a newer version wrote. Leave such a string unchanged.
         if let Ok(filled) = interpolate_variables(text, |variable| {
             template_variable_value(variable, asked, &query.name, found.as_ref())
         }) {

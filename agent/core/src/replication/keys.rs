@@ -64,7 +64,7 @@ impl KeyChanges {
     }
 }
 
-/// The source datacenter sent a value that is not valid Base64.
+/// The error for a value from the source datacenter that is not valid Base64.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("could not decode the value of {key}: {cause}")]
 pub struct MalformedValue {
@@ -85,14 +85,14 @@ impl Rule {
         Some(format!("{}{rest}", self.destination()))
     }
 
-    /// Whether this rule can replicate keys that select plugin versions, without renaming those keys.
+    /// Whether this rule can replicate plugin version keys under their original names.
     #[must_use]
     pub fn covers_plugins(&self) -> bool {
         let overlaps = KEY_PREFIX.starts_with(&self.source) || self.source.starts_with(KEY_PREFIX);
         overlaps && self.destination() == self.source && !self.excludes(KEY_PREFIX)
     }
 
-    /// Whether this rule replicates the key that selects this plugin's version, without renaming the key.
+    /// Whether this rule replicates this plugin's version key under its original name.
     #[must_use]
     pub fn covers_plugin(&self, name: &str) -> bool {
         self.local_key(&plugin::plugin_version_key(name)) == Some(plugin::plugin_version_key(name))

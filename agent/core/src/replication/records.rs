@@ -69,8 +69,8 @@ pub fn source_datacenter_of(record: &Record) -> Option<&str> {
     Some(record.text(SOURCE)).filter(|source| !source.is_empty())
 }
 
-/// Returns the writes that bring the local replicas in line with the source datacenter, and the names of the records
-/// that cannot be replicated because a local record has the same name.
+/// Returns the writes that bring the local replicas in line with the source datacenter. Also returns the names of the
+/// records that were skipped because a local record has the same name.
 #[must_use]
 pub fn plan(
     news: RecordChanges,

@@ -19,7 +19,7 @@ pub(super) fn escape_for_json(value: &str) -> String {
     quoted[1..quoted.len() - 1].to_owned()
 }
 
-/// Returns the value itself, and the value as the common libraries for URLs, JSON and HTML escape it.
+/// Returns the value itself, and each escaped form that common URL, JSON and HTML libraries produce for it.
 pub(super) fn escaped_forms(value: &str) -> [String; 13] {
     let json = escape_for_json(value);
     let ascii = with_unicode_escapes(&json, |one| !one.is_ascii());

@@ -15,8 +15,8 @@ use super::escapes::escaped_forms;
 use super::{HIDDEN, Secret};
 use crate::health::spec::CheckKind;
 
-/// The minimum length of a value that is hidden wherever it occurs. A shorter value can occur in ordinary text, so it
-/// is hidden only together with its name.
+/// The minimum secret length, in bytes, for redacting every occurrence of the value. A shorter value can occur in
+/// ordinary text, so it is redacted only together with its name.
 const SECRET_BYTES_MIN: usize = 4;
 
 /// The maximum number of strings that one redactor searches for.
@@ -189,7 +189,7 @@ impl Redactor {
             if !name.is_empty() && (is_secret || value.len() >= 8 && !is_word) {
                 self.add_replacement(&format!("{name}={value}"), &format!("{name}={HIDDEN}"));
             }
-            // `auth=true` and `key=default` are too common to hide their values everywhere.
+            // Do not redact the values of `auth=true` and `key=default` everywhere: those words are too common.
             let is_common = is_word && ["auth", "key"].contains(&name) && !looks_generated(value);
             if is_secret && !is_common {
                 self.add(value);

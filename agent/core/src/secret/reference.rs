@@ -88,8 +88,8 @@ pub fn resolve_config(config: &str, values: &Values) -> String {
     parsed.to_string()
 }
 
-/// Resolves the references in a request body. In a form and in JSON, each value is escaped so that it cannot end its
-/// field.
+/// Resolves the references in a request body. In a form or JSON body, each value is escaped so that it cannot break out
+/// of its field.
 fn resolve_body(body: &str, is_form: bool, values: &Values) -> String {
     let is_json = serde_json::from_str::<Value>(body).is_ok();
     substitute(body, values, |value, before, _| {
@@ -103,8 +103,8 @@ fn resolve_body(body: &str, is_form: bool, values: &Values) -> String {
     })
 }
 
-/// Resolves the references in a string. In the user information, the path or the query of a URL, each value is
-/// percent-encoded so that it cannot end that part of the URL.
+/// Resolves the references in a string. A value inside a URL's user information, path or query is percent-encoded, so
+/// that it cannot break out of that component.
 fn resolve_text(text: &str, values: &Values) -> String {
     let is_scheme = |scheme: &str| scheme.trim().bytes().all(|byte| byte.is_ascii_alphanumeric());
     substitute(text, values, |value, before, after| {

@@ -1,7 +1,7 @@
 //! Applies a proposal to the state.
 //!
-//! As in Consul, a proposal that is in the log twice, because its proposer timed out and retried, is applied twice.
-//! Deduplication by proposal ID would belong here.
+//! A proposer that times out and retries can put the same proposal in the log twice. As in Consul, both copies are
+//! applied. Deduplication by proposal ID would belong here.
 
 use super::command::{ApplyResult, Proposal};
 use super::tables::{Index, State};

@@ -21,7 +21,7 @@ pub enum BundleOp {
     PutKey(String, BlobRef),
     /// Deletes a key.
     DeleteKey(String),
-    /// Deletes the keys under a prefix that are not recorded as items of the applied desired state.
+    /// Deletes the keys under a prefix, except those recorded as items of the applied desired state.
     PrunePrefix(String),
     /// Copies a blob into the plugin store, and publishes it under a name.
     PutPlugin(String, Box<PluginVersion>),

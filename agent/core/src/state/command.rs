@@ -104,8 +104,8 @@ pub enum Command {
     Documents(Vec<DocumentOp>),
     /// A chunk of a snapshot. The last chunk replaces the state with the snapshot.
     Restore(RestoreChunk),
-    /// A chunk of a snapshot, as in [`Command::Restore`]. This command accepts larger snapshots, and does not lock out
-    /// the agents and tokens of either the snapshot or the running state.
+    /// A chunk of a snapshot, as in [`Command::Restore`], but the snapshot may be larger. This restore also avoids
+    /// locking out agents and tokens, whether they come from the snapshot or from the running state.
     Recover(RestoreChunk),
     /// Atomically apply the desired state from a hub.
     ApplyBundle(Vec<BundleOp>),
@@ -232,7 +232,7 @@ pub enum Refusal {
     /// Any other error, with Consul's message.
     #[error("{0}")]
     Other(String),
-    /// A plugin file has not been uploaded up to the required offset.
+    /// The upload of a plugin file has not reached the required offset.
     #[error("the plugin upload is not complete: resume the upload at byte offset {have}")]
     PluginIncomplete {
         /// The number of bytes uploaded so far.

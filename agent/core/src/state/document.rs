@@ -38,8 +38,7 @@ pub const NAME_BYTES_MAX: usize = 512;
 /// The maximum number of names per document.
 pub const NAMES_MAX: usize = 16;
 
-/// The type of a document. Variants are only appended, and a new variant raises the feature level of the commands that
-/// use it.
+/// The type of a document. Add variants only at the end. Commands that use a new variant need a higher feature level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Collection {
     /// Datacenter-wide settings.
@@ -254,8 +253,8 @@ impl Documents {
         Some(document)
     }
 
-    /// Carries over the documents that determine datacenter membership from `before`: the settings and, if `before` has
-    /// a CA, the CAs, invitations and revocations.
+    /// Copies the documents that determine datacenter membership from `before`. The settings are always copied. The
+    /// CAs, invitations and revocations are copied only if `before` has a CA.
     pub(super) fn keep_membership(&mut self, before: &Documents) {
         let of_certificates = [Collection::Authority, Collection::Invitation, Collection::Revocation];
         let has_any = before.records.keys().any(|(collection, _)| *collection == Collection::Authority);
@@ -439,7 +438,7 @@ impl Write<'_> {
         if index.is_none_or(|index| index == modified) { Ok(()) } else { Err(Reply::Bool(false)) }
     }
 
-    /// Writes a document. An unchanged document keeps its index. A failure leaves the document missing from the draft
+    /// Writes a document. An unchanged document keeps its index. On failure, the document is left deleted in the draft
     /// copy of the state.
     fn document_put(&mut self, document: &Document) -> Result<(), Refusal> {
         let before = self.state.documents.remove(&document.key());

@@ -1,5 +1,5 @@
-//! Classifies commands by whether they enlarge the state. A server that is short of disk space or memory rejects the
-//! commands that enlarge the state first.
+//! Classifies commands by whether they enlarge the state. When a server runs short of disk space or memory, such
+//! commands are the first that it rejects.
 
 use super::bundle::BundleOp;
 use super::command::{CatalogVerb, DocumentOp, KvOp, Register, TxnOp};

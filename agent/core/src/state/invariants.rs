@@ -25,7 +25,7 @@ pub(super) fn ensure(holds: bool, rule: impl FnOnce() -> String) -> Result<(), I
     if holds { Ok(()) } else { Err(InvariantViolation(rule())) }
 }
 
-/// Checks that no record of a table changed before it was created or after the table's latest change.
+/// Checks that each record of a table satisfies `0 < create index <= modify index <= table index`.
 pub(super) fn check_index_order(
     table: &str,
     records: impl Iterator<Item = (Index, Index)>,

@@ -27,8 +27,8 @@ use crate::watch::Topic;
 /// The largest value accepted by default, in bytes (Consul's `kv_max_value_size`).
 pub const VALUE_BYTES_MAX: usize = 512 * 1024;
 
-/// The maximum number of tombstones that one [`super::Command::TombstoneReap`] removes. The next such command removes
-/// the remainder, up to the same limit.
+/// The maximum number of tombstones that one [`super::Command::TombstoneReap`] removes. Any others are left for later
+/// commands.
 const TOMBSTONES_PER_REAP_MAX: usize = 100_000;
 
 /// The maximum lock delay, in milliseconds, from Consul's session documentation. Longer delays are capped.
@@ -86,8 +86,8 @@ impl State {
         QueryResult { index: self.kv_prefix_index(prefix), value: names.map(str::to_owned).collect() }
     }
 
-    /// Returns the index of every query about the keys under `prefix`. This scans those keys, unless the prefix is
-    /// empty or is a directory that `kv_directories` tracks.
+    /// Returns the blocking query index for the keys under `prefix`. Computing it scans those keys, unless the prefix
+    /// is empty or is a directory that `kv_directories` tracks.
     pub fn kv_prefix_index(&self, prefix: &str) -> Index {
         if prefix.is_empty() {
             return self.indexes.kv.max(1);
@@ -129,7 +129,7 @@ pub(super) enum KvOutcome {
     StaleIndex,
     /// Another session has the lock.
     LockHeld,
-    /// The lock delay of the session that last held the lock has not ended.
+    /// The lock delay from the previous lock holder is still active.
     LockDelay,
     /// The session does not have the lock.
     NotHolder,
@@ -330,8 +330,8 @@ impl Write<'_> {
     }
 }
 
-/// Whether a lock delay is active. A remaining time above the maximum lock delay means that the clock has been set
-/// back. Such a delay is ignored, because it would block the lock for as long as the clock was set back.
+/// Whether a lock delay is active. If more than the maximum lock delay remains, the clock has been set back and the
+/// delay is ignored. Otherwise the clock jump would extend the delay.
 fn is_lock_delay_active(until_ms: u64, now_ms: u64) -> bool {
     until_ms > now_ms && until_ms - now_ms <= LOCK_DELAY_MS_MAX
 }

@@ -61,11 +61,11 @@ pub fn plugin_version_key(name: &str) -> String {
     format!("{KEY_PREFIX}{name}")
 }
 
-/// A string is not a valid plugin name.
+/// The error for an invalid plugin name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{shown:?} is not a plugin name: use 1 to {NAME_BYTES_MAX} characters of a-z, 0-9 and -")]
 pub struct InvalidPluginName {
-    /// The start of the string.
+    /// The first characters of the invalid name.
     shown: String,
 }
 

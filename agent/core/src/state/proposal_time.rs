@@ -9,8 +9,8 @@ use std::time::Duration;
 use super::tables::UnixMs;
 use crate::Instant;
 
-/// The largest clock deviation that is adopted immediately, because such a small deviation is an adjustment rather than
-/// a step.
+/// The threshold between a clock adjustment and a clock step, in milliseconds. Timestamps follow a deviation up to this
+/// size immediately.
 const CLOCK_ADJUSTMENT_MS_MAX: u64 = 1_000;
 
 /// Wall time that does not jump while a lock delay is active.
@@ -47,7 +47,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_step_is_adopted_once_no_deadline_is_pending() {
+    fn timestamps_follow_a_wall_clock_jump_only_after_pending_deadlines_pass() {
         let until_ms = |end: UnixMs| move |now_ms: UnixMs| now_ms < end;
         for (before, after) in [(5_000, TODAY_MS), (TODAY_MS, 5_000)] {
             let mut time = ProposalTime::default();

@@ -27,7 +27,7 @@ pub const RESTORE_CHUNK_BYTES: u64 = 256 << 10;
 /// The maximum snapshot size, in bytes: the largest value that the size field of a tar header can hold.
 pub const SIZE_BYTES_MAX: u64 = (1 << 36) - 1;
 
-/// The largest snapshot for [`super::Command::Restore`], in bytes.
+/// The maximum snapshot size that [`super::Command::Restore`] accepts, in bytes.
 pub const ORIGINAL_SIZE_BYTES_MAX: u64 = 1 << 30;
 
 /// The number of staged chunks that are joined into one allocation. The allocator returns a large allocation to the
@@ -217,7 +217,7 @@ fn refuse(why: &str) -> Result<(), Refusal> {
 
 /// Rewrites a record's indexes as if it had been written at `index`.
 fn with_indexes_at(record: Record, index: Index) -> Record {
-    /// Sets both indexes of a shared record.
+    /// Sets the create index and the modify index of a record behind an `Arc`.
     macro_rules! at {
         ($record:ident) => {{
             let mut record = Arc::unwrap_or_clone($record);

@@ -83,7 +83,7 @@ pub(super) fn from_postcard<T: DeserializeOwned>(what: &'static str, bytes: &[u8
     }
 }
 
-/// Serde helpers that serialize a byte slice in one call instead of byte by byte. Both ways produce the same encoding.
+/// Serde helpers that serialize a byte slice in one call. The encoding is the same as when serializing byte by byte.
 pub(super) mod shared_bytes {
     use std::fmt;
     use std::sync::Arc;

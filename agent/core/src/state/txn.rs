@@ -15,7 +15,7 @@ use super::write::Write;
 /// One operation of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TxnOp {
-    /// A KV write. It fails the transaction where a standalone write would return `false`.
+    /// A KV write. If the same write would return `false` outside a transaction, the transaction fails.
     Kv(KvOp),
     /// `get`: fails if the key is missing.
     KvGet {
@@ -302,7 +302,7 @@ impl Write<'_> {
     }
 }
 
-/// Checks the index `wanted` of a CAS verb against `at`, the modify index of the record if the record exists. Returns
+/// For a CAS verb, checks that `wanted` matches `at`, the record's modify index (`None` for a missing record). Returns
 /// `false` if the verb deletes the record, and `true` otherwise.
 fn check_verb_index(verb: CatalogVerb, what: &str, at: Option<Index>, wanted: Index) -> Result<bool, String> {
     match verb {

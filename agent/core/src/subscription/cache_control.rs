@@ -36,7 +36,7 @@ impl CacheControl {
         age < self.max_age.unwrap_or(CACHE_TTL).min(CACHE_TTL)
     }
 
-    /// Whether a cached response of this age is returned after a request to the servers has failed.
+    /// Whether a cached response of this age may serve as a fallback when the request to the servers fails.
     pub fn allows_after_error(&self, age: Duration) -> bool {
         self.stale_if_error.is_some_and(|limit| age <= limit.min(CACHE_TTL))
     }

@@ -25,7 +25,7 @@ use crate::digest::Digest;
 use crate::state::catalog::HealthInstance;
 use crate::state::tables::{Check, Index, Node, NodeName, Service, ServiceId, ServiceName, fold};
 
-/// The longest service name that can be subscribed to, in bytes.
+/// The maximum length of a subscribed service name, in bytes.
 pub const NAME_BYTES_MAX: usize = 256;
 
 /// The instances that a subscription covers. Variants are only appended.
@@ -89,7 +89,7 @@ pub struct Poll {
     pub cursor: Option<Cursor>,
 }
 
-/// The part of a view that an update keeps. Variants are only appended.
+/// The part of the subscriber's existing view that remains after an update. Variants are only appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Base {
     /// Nothing: the update is a snapshot.
@@ -104,7 +104,8 @@ pub enum Base {
     Resume {
         /// The unchanged instances; `None` for all.
         unchanged: Option<Vec<InstanceKey>>,
-        /// The digest of the resulting view. A mismatch reveals a cursor from a history that the servers have lost.
+        /// The digest of the resulting view. A mismatch means that the cursor refers to changes that the servers have
+        /// lost.
         digest: Digest,
     },
 }

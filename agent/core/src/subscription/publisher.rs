@@ -25,7 +25,7 @@ pub(super) const VERSIONS_MAX: usize = 128;
 /// How long a version is remembered after it was replaced.
 const VERSION_RETENTION: Duration = Duration::from_secs(30);
 
-/// How long a subject is remembered after its last poll. This exceeds the longest time that a poll blocks.
+/// How long a subject is remembered after its last poll. This is longer than any poll can block.
 const SUBJECT_RETENTION: Duration = Duration::from_secs(11 * 60);
 
 /// The instances of a subject at one index.
@@ -123,7 +123,8 @@ impl Publisher {
         }
     }
 
-    /// Whether a poll continues a subscription at this server with the same permissions. Only such a poll blocks.
+    /// Whether a poll continues a subscription at this server with the same permissions. Any other poll returns without
+    /// blocking.
     pub fn continues(&self, poll: &Poll, token: Option<&ResolvedToken>) -> bool {
         let permissions = token.map(|token| token.mark);
         poll.cursor.as_ref().is_some_and(|cursor| cursor.publisher == self.id && cursor.permissions == permissions)
@@ -240,7 +241,7 @@ impl Plan {
                 let [before, after] = [before, after].map(|one| one.filter(|one| self.subject.includes(&one.service)));
                 match after.filter(|one| self.is_instance_visible(one)) {
                     Some(after) => instances.push(InstanceRecords::from(&**after)),
-                    // The key of a hidden instance is not sent either.
+                    // Do not reveal the key of a hidden instance, even as a removal.
                     None => removed
                         .extend(before.filter(|one| self.is_instance_visible(one)).map(|one| key_of(&one.service))),
                 }
@@ -252,8 +253,9 @@ impl Plan {
         Changes { base: Base::Delta { removed }, instances, is_filtered }
     }
 
-    /// Computes the changes for a cursor whose version the publisher does not have, by comparing node indexes. Every
-    /// change of an instance or its checks, including a removal, advances the index of its node.
+    /// Computes the changes since a cursor by comparing node indexes. This is the fallback when the publisher does not
+    /// have the cursor's version. Every change to an instance or its checks, including a removal, advances the index of
+    /// its node.
     fn resume(&self, cursor: &Cursor) -> Changes {
         let (unchanged, instances) = if self.latest.index == cursor.version {
             (None, Vec::new())

@@ -8,7 +8,8 @@ use std::time::Duration;
 use crate::Instant;
 use crate::state::tables::Index;
 
-/// The longest time until an RPC connection to a frozen server fails. Changes may have been missed for this long.
+/// The maximum time to detect that a server has frozen, at which point the RPC connection fails. A view may miss
+/// changes for this long.
 const FROZEN_SERVER_DETECTION_TIME: Duration = Duration::from_secs(15);
 
 /// The state of a subscription.
@@ -48,7 +49,7 @@ pub struct Query {
     pub is_impatient: bool,
 }
 
-/// What to do with a [`Query`].
+/// How to handle a [`Query`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
     /// Answer from the view.
@@ -88,7 +89,7 @@ impl Status {
         };
     }
 
-    /// For how long the view may have missed changes.
+    /// Returns the length of time during which the view may have missed changes.
     pub fn age(&self, now: Instant) -> Duration {
         if self.link == SubscriptionState::Live { Duration::ZERO } else { now.saturating_since(self.confirmed) }
     }
@@ -104,7 +105,7 @@ impl Status {
         match contents.filter(|_| is_usable) {
             Some(index) if index > query.index || index == query.index && query.is_due => Decision::Serve,
             Some(index) if index == query.index => Decision::Wait,
-            // The client has seen a newer result than the view has, and must not see an older one.
+            // The client has already seen a newer result, so the view's older result must not be returned.
             Some(_) | None => Decision::Forward,
         }
     }

@@ -134,7 +134,7 @@ fn command() -> impl Strategy<Value = Command> {
 
 proptest! {
     #[test]
-    fn a_view_equals_a_direct_read(steps in prop::collection::vec((command(), 0..16u8), 1..60), first in 0..4usize) {
+    fn a_subscribers_view_always_equals_a_direct_read_of_the_state(steps in prop::collection::vec((command(), 0..16u8), 1..60), first in 0..4usize) {
         let tokens = [None, token_reading_all_except(Kind::Node, "a"), token_reading_all_except(Kind::Service, "proxy"), token_reading_all_except(Kind::Service, "web")];
         let (mut trial, mut servers) = (StateHarness::new(), [Publisher::new(1), Publisher::new(2)]);
         let mut subscribers = [false, true].map(|connect| Subscriber { subject: Subject::new("web", connect).unwrap(), view: None });
@@ -193,7 +193,7 @@ fn an_update_does_not_reveal_an_instance_that_acls_hide() {
 }
 
 #[test]
-fn a_cursor_from_a_history_that_the_servers_lost_is_detected() {
+fn a_subscriber_detects_that_its_view_has_diverged_from_the_servers() {
     let (mut lost, mut other, mut subscriber) =
         (state_with_instances(2), state_with_instances(2), Subscriber::of_web());
     register_web_with_status(&mut lost, "n0", Status::Warning);

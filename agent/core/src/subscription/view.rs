@@ -15,10 +15,11 @@ use crate::mesh::gateway::TERMINATING;
 use crate::state::State;
 use crate::state::tables::{Check, Index, fold};
 
-/// The approximate memory of a record without its text, including its entries in the state's indexes, in bytes.
+/// The estimated memory overhead of one record, in bytes. It includes the record's entries in the state's indexes, but
+/// not its strings.
 const RECORD_BYTES: usize = 512;
 
-/// The approximate memory of a tag or a map entry without its text, in bytes.
+/// The estimated memory overhead of one tag or map entry, in bytes, excluding its strings.
 const ENTRY_BYTES: usize = 96;
 
 /// Why an update was not applied.
@@ -121,7 +122,8 @@ impl View {
         self.entries.is_empty()
     }
 
-    /// Whether every instance has an IP address. A DNS answer for a host name may need other records of the catalog.
+    /// Whether every instance has an IP address. If an instance has a host name instead, a DNS answer may need other
+    /// catalog records.
     pub fn has_only_ip_addresses(&self) -> bool {
         self.host_names == 0
     }

@@ -25,7 +25,8 @@ const BYTES_MAX: [usize; 2] = [1 << 20, 256 << 10];
 const NAMES_MAX: usize = 8_192;
 const NAME_BYTES_MAX: usize = 255;
 
-/// The longest plausible downtime of the agent. A longer downtime means that the wall clock is wrong.
+/// The maximum plausible downtime of the agent, in milliseconds. A longer apparent downtime means that the wall clock
+/// is wrong.
 const DOWNTIME_MAX_MS: u64 = 2 * 365 * 24 * 3600 * 1000;
 
 /// A reading of the monotonic clock and the wall clock.
@@ -148,8 +149,8 @@ impl RemoteCache {
             Some(_) => _ = self.remove_datacenter(now, name),
             None => {}
         }
-        // Sites get a lower limit, which leaves capacity for WAN pool datacenters. The site registry stores the names
-        // of sites anyway.
+        // Sites get a lower limit, which leaves capacity for WAN pool datacenters. Site names are also stored in the
+        // site registry.
         let (limit, urgency) = match relation {
             Relation::Pool => (NAMES_MAX, Urgency::Required),
             Relation::Fleet => (NAMES_MAX / 2, Urgency::Shutdown),
@@ -192,7 +193,7 @@ impl RemoteCache {
 
     /// Evicts all responses, to free memory.
     pub fn clear(&mut self, now: Instant) {
-        // The responses must leave the file too, because later evictions would not find them in memory.
+        // Remove the responses from the file too. A later eviction searches only memory, and would leave them on disk.
         self.evict_by_suffix(now, &[]);
     }
 

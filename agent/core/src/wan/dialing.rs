@@ -1,7 +1,7 @@
 //! Decides which servers to open WAN connections to.
 //!
-//! The targets are the configured addresses, a second server in the datacenter of each such address, and the local
-//! servers whose names sort after this server's name. The caller dials and reports the outcome of each attempt.
+//! There are three kinds of targets: each configured address, a second server in that address's datacenter, and each
+//! local server whose name sorts after this server's name. The caller dials and reports the outcome of each attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -148,7 +148,7 @@ impl DialSchedule {
         }
     }
 
-    /// Returns a second target in each datacenter that this server has dialed, in case the first server there fails.
+    /// Returns a standby target in each datacenter that this server has dialed, in case the first server there fails.
     fn second_servers(&self, remote: &BTreeMap<String, Server>) -> Vec<Target> {
         let is_target = |(address, server): &(&String, &Server)| {
             let matches =

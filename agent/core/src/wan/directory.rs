@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// The maximum hops of a route: to another local server, to a hub, to another server of the hub, to the destination.
+/// The maximum number of hops in a route. The longest route goes through another local server, a hub server and a
+/// second hub server to the destination.
 pub const LINKS_MAX: usize = 4;
 
 /// Added to each hop's round-trip time, in microseconds, so that the shorter of two equally fast routes wins.
@@ -19,7 +20,7 @@ const SERVERS_MAX: usize = 4_096;
 pub struct ConnectionListNotice {
     /// The server's name.
     pub of: Arc<str>,
-    /// The version of the notice. Of a server's notices, the one with the greatest version applies.
+    /// The version of the notice. A server's notice with the highest version wins.
     pub version: u64,
     /// The connected servers, each with its round-trip time in microseconds.
     pub links: BTreeMap<Arc<str>, u32>,
@@ -59,7 +60,7 @@ pub struct WanRoutes(Vec<Option<SlotRoute>>);
 #[derive(Clone, Copy, Debug)]
 struct SlotRoute {
     rtt_us: u64,
-    /// The used length of `through`.
+    /// The number of slots in `through` that are in use.
     hops: usize,
     through: [Slot; LINKS_MAX],
 }

@@ -12,7 +12,8 @@ use super::member::Revision;
 use super::{Exchange, Server};
 use crate::Instant;
 
-/// How long sent updates are repeated to new neighbors. The state in a new neighbor's handshake may be this old.
+/// How long sent updates are replayed to new neighbors. The replay is needed because the state exchanged in the
+/// handshake may be outdated by this much.
 const REPLAY_WINDOW: Duration = Duration::from_secs(10);
 
 type Name = Arc<str>;
@@ -44,8 +45,8 @@ impl<V: Ord> Updates<V> {
         }
     }
 
-    /// Compares the current items with the last batch. Returns the items that are new or were first sent within
-    /// `REPLAY_WINDOW`, each with its source and whether the item is new.
+    /// Compares the current items with the last batch. Returns the items that are new, or that were first sent within
+    /// `REPLAY_WINDOW`. Each item comes with its source and a flag that marks it as new.
     fn advance<'a, T>(
         &mut self,
         now: Instant,

@@ -1,7 +1,8 @@
 //! One server's view of the WAN pool: a state machine around foca. The caller routes its messages by server name.
 //!
-//! Connections have keepalives, so a server that no chain of connections reaches is marked as failed. foca's probes
-//! are a slow end-to-end check, which keeps an idle pool cheap. Updates travel only between neighbors (`flood.rs`).
+//! Connections have keepalives, so a server is marked as failed when no chain of connections reaches it. foca's probes
+//! are only an infrequent end-to-end check, which keeps an idle pool cheap. Updates travel only between neighbors
+//! (`flood.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::{NonZeroU8, NonZeroU32, NonZeroUsize};
@@ -314,7 +315,7 @@ impl Pool {
         if header.message == Message::Gossip { Ok(()) } else { self.foca.handle_data(&to_bytes(&header), effects) }
     }
 
-    /// Raises this server's generation above that of every other identity in `known` that has this server's name. An
+    /// Makes this server's generation higher than that of every other identity in `known` with the same name. An
     /// earlier identity can have a higher generation if the clock has since been set back.
     fn supersede_own_identities<'a>(
         &mut self,
@@ -393,8 +394,7 @@ impl Pool {
     }
 
     fn announce_links(&mut self) {
-        // The notices of a later generation must have higher versions, however many notices the previous generation
-        // sent.
+        // A new generation's notice versions must exceed all versions that the previous generation sent.
         self.notice.version = self.notice.version.saturating_add(1).max(self.me().life << 20);
         self.directory.store_notice(self.notice.clone());
         self.routes = None;
@@ -404,9 +404,12 @@ impl Pool {
         Header { src: self.me().clone(), src_incarnation: self.incarnation, dst: to.clone(), message }
     }
 
-    /// Turns foca's messages into `Output::Send`, except for two kinds that are dropped: gossip to random members,
-    /// which flooding replaces, and failure notifications (`TurnUndead`) to members that are still active. Also records
-    /// this server's incarnation from the message headers, and drops a message whose header cannot be decoded.
+    /// Turns foca's messages into `Output::Send`, and records this server's incarnation from their headers. Drops these
+    /// messages:
+    ///
+    /// - gossip to random members, because flooding replaces it;
+    /// - failure notifications (`TurnUndead`) to members that are still active;
+    /// - messages whose header cannot be decoded.
     fn filter_messages(&mut self, effects: &mut Effects) {
         for bytes in std::mem::take(&mut effects.messages) {
             let Ok(header) = postcard::from_bytes::<Header<Server>>(&bytes) else { continue };

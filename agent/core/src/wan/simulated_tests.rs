@@ -42,7 +42,7 @@ struct Write {
     number: usize,
     passed: Vec<Name>,
     through: Vec<Name>,
-    /// The routes to try if the write was certainly not applied.
+    /// The alternative routes. They are tried only if the write is known not to have been applied.
     others: Vec<Vec<Name>>,
 }
 
@@ -319,7 +319,7 @@ impl World {
         self.now = end;
     }
 
-    /// The reachable servers that some server does not list as alive.
+    /// Describes each reachable server that is missing from another server's list of live members.
     fn disagreements(&self) -> Vec<String> {
         let (mut wrong, links) = (Vec::new(), self.links());
         for (name, pool) in &self.pools {

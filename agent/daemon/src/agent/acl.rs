@@ -27,7 +27,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The ACL startup steps that need a Raft leader.
 pub(super) struct AclStartup {
-    /// The path of the marker file, if the upgrade must be recorded in the state before the file is written.
+    /// The path of the marker file, if an upgrade is pending. The file is written only after the upgrade is recorded in
+    /// the state.
     pending_marker: Option<PathBuf>,
 }
 

@@ -42,7 +42,7 @@ async fn wait_for_first_address(given: &ParsedFlags) -> IpAddr {
 async fn wait_for_replacement(given: &ParsedFlags, current: IpAddr) -> IpAddr {
     let mut addresses = HostAddresses::listen();
     loop {
-        // A new address on the host is no reason to abandon the advertised address.
+        // Keep the advertised address while the host has it, even if the host gains another address.
         let is_gone = tokio::task::spawn_blocking(move || is_gone(current)).await.unwrap_or(false);
         if is_gone && let Some(address) = resolve_advertise_address(given).await.filter(|address| *address != current) {
             return address;

@@ -105,8 +105,8 @@ pub(super) async fn load_agent_tls(settings: &Settings, env: &Env) -> Result<Arc
     opened.map(Arc::new).map_err(|error| AgentError::Tls(error.to_string()))
 }
 
-/// Loads the certificates for HTTPS and encrypted DNS. If they are unusable, the agent still starts, but those ports
-/// serve no client.
+/// Loads the certificates for HTTPS and encrypted DNS. If they are unusable, the agent still starts, but clients cannot
+/// use those ports.
 pub(super) async fn load_https_tls(settings: &Settings) -> Arc<PortTls> {
     let tls = Arc::new(PortTls::default());
     if !has_tls_port(settings) {

@@ -120,7 +120,7 @@ enum Event {
     Beat,
     RaftStopped(String),
     JoinFailed(retry_join::RetriesExhausted),
-    /// The host has a new routable address, and either had none before or lost the advertised one.
+    /// The host has gained its first routable address, or a replacement for the advertised address that it lost.
     OtherAddress(IpAddr),
 }
 
@@ -221,7 +221,7 @@ async fn run_agent(
         }
     };
     drop(broken);
-    // Report a restart as a reload, because a service manager kills a process that reports a stop but keeps running.
+    // Report a restart as a reload. A service manager kills a process that keeps running after reporting a stop.
     running.manager.notify_state(if matches!(end, ExitReason::Again) { State::Reloading } else { State::Stopping });
     agent.shutdown().await;
     tracing::info!("shutdown complete");

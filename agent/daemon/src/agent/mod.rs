@@ -109,7 +109,7 @@ const SAVE_REPORTS_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the background tasks may take to stop. Other agents' in-flight writes complete during this time.
 const STOP_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// The role-specific resources acquired before the disk is opened: everything that the operating system can deny.
+/// The role-specific resources that the operating system can deny. They are acquired before the disk is opened.
 enum RoleResources {
     Server(Box<server::ServerResources>),
     Client(ClientParts),
@@ -325,7 +325,7 @@ impl Agent {
         }
     }
 
-    /// Stops updating rendered files. An agent that leaves would otherwise render the files without its own services.
+    /// Stops updating rendered files. Otherwise a leaving agent would render them again with its own services missing.
     pub(crate) fn freeze_templates(&self) {
         self.api.templates.freeze();
         self.api.hub_templates.freeze();
@@ -359,7 +359,7 @@ impl Agent {
     /// Returns when the disk is closed.
     pub async fn shutdown(self) {
         if let Some(server) = self.server() {
-            // A report that is not saved in time is replaced when its site reconnects.
+            // A timeout is harmless: each site sends a new report when it reconnects.
             let _ = tokio::time::timeout(SAVE_REPORTS_TIMEOUT, server.fleet.save_reports()).await;
         }
         let consensus = self.server().map(|server| server.consensus.clone());

@@ -31,7 +31,7 @@ use super::{AgentError, BackgroundTasks, Settings};
 /// The capacity of the channel for session renewals to the leader's timers. Senders wait when it is full.
 const RENEWAL_QUEUE_CAPACITY: usize = 1024;
 
-/// The resources that a server acquires before Raft starts: everything that the operating system can deny.
+/// The server resources that the operating system can deny. They are acquired before Raft starts.
 pub(super) struct ServerResources {
     store: Arc<Store>,
     levels: Arc<FeatureLevels>,
@@ -265,8 +265,8 @@ fn fleet_deps(RaftCatalog { store, consensus, levels, metrics, access, .. }: &Ra
     FleetDeps { store, consensus: consensus.clone(), levels, metrics, access }
 }
 
-/// Starts the server tasks other than the leader loop: replication from other datacenters, and the writes and signing
-/// that wait for a leader.
+/// Starts the server tasks other than the leader loop. They replicate from other datacenters, and perform the writes
+/// and certificate signing that need a leader.
 fn spawn_server_tasks(api: &Arc<ServerApi>, access: &Arc<AccessControl>, running: &mut BackgroundTasks) {
     let copying = replication::Deps {
         env: api.env.clone(),

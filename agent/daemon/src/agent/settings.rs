@@ -33,7 +33,7 @@ use crate::config::{self, Config};
 /// The configuration of one agent, and the settings that are derived from it.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The configuration at startup. Subsystems read from it every value that needs no conversion.
+    /// The configuration at startup. Subsystems read values directly from it unless they need conversion.
     pub config: Config,
     /// The node's identity.
     pub identity: AgentIdentity,
@@ -380,7 +380,8 @@ fn metric_collectors(telemetry: &config::checked::Telemetry) -> Vec<Collector> {
 /// with a multiplier of 1.
 fn raft_timing(multiplier: u32) -> Timing {
     let Timing { heartbeat, election_min, election_max } = Timing::default();
-    // Consul's default of 5 doubles the base timeouts: half as many heartbeats, and a new leader after about 2 seconds.
+    // The default multiplier of 5, as in Consul, doubles the base timeouts. That halves the heartbeat rate, and a new
+    // leader is elected after about 2 seconds.
     let stretch = |time: Duration| time * (2 * multiplier.max(1)) / 5;
     let heartbeat = stretch(heartbeat).max(heartbeat / 2);
     Timing {

@@ -51,7 +51,7 @@ fn restricted_proxy_spec(view: &LocalView, LocalService { service, origin, .. }:
     spec
 }
 
-/// Rejects a reload that would remove a registered proxy only because its new definition is invalid.
+/// Rejects a reload in which the new definition of a registered proxy is invalid. Such a reload would remove the proxy.
 ///
 /// # Errors
 /// Names the service and the error in its definition.

@@ -16,8 +16,8 @@ use tokio::time::sleep;
 /// The delay before a token is resolved again.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(60));
 
-/// Resolves the tokens of unprivileged registrations, and promotes the registrations of administrators. Returns when
-/// every token has been resolved or has no registrations left.
+/// Resolves the token of each unprivileged registration. If the token has `agent:write`, changes the registration's
+/// origin to administrator. Returns when every token has been resolved or has no registrations left.
 pub(super) async fn promote_administrator_registrations(api: Arc<Api>) {
     if !api.access.settings.enabled {
         return;

@@ -20,7 +20,7 @@ pub async fn run_watch(api: OwnApi, prober: Arc<dyn Prober>, watch: Watch) {
     loop {
         let answered = tokio::select! {
             biased;
-            // A new default token may be allowed to read different records at the same index, so the watch starts over.
+            // Restart the watch, because a new default token may see different records at the same index.
             () = &mut token_changed, if plan.token.is_empty() => {
                 (progress, token_changed) = (WatchState::default(), api.default_token_changed());
                 query = plan.query(&client);

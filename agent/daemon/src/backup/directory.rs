@@ -1,7 +1,7 @@
 //! The files of scheduled backups: `NODE-CLUSTER-INDEX-TIME.snap`. All methods block.
 //!
-//! Only files of this node and cluster are touched, so an empty replacement server cannot rotate out the backups that
-//! it will be restored from. Backups are ordered by Raft index, because the clock may be wrong.
+//! Only files of this node and cluster are touched. An empty replacement server therefore cannot delete the backups
+//! needed to restore it. Backups are ordered by Raft index, because the clock may be wrong.
 //!
 //! Archives that would distort this order are renamed, which excludes them from rotation.
 
@@ -21,7 +21,7 @@ pub struct Backup {
     pub path: PathBuf,
     pub index: Index,
     pub saved_ms: UnixMs,
-    /// Whether the backup command has yet to succeed for this archive.
+    /// Whether the backup command still needs a successful run for this archive.
     pub is_pending: bool,
     /// Whether the archive predates this process. A log salvage since then may have reused its Raft indexes for other
     /// data.
@@ -153,7 +153,8 @@ impl Directory {
         Ok(backups)
     }
 
-    /// This server's files with a suffix, each with the part of its name between prefix and suffix.
+    /// Lists this server's files that end in `suffix`. Each path comes with the part of its name between the prefix and
+    /// the suffix.
     fn files(&self, suffix: &str) -> io::Result<Vec<(PathBuf, String)>> {
         let ours = |entry: fs::DirEntry| {
             let name = entry.file_name().to_str()?.strip_prefix(&self.prefix)?.strip_suffix(suffix)?.to_owned();

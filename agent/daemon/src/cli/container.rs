@@ -1,10 +1,14 @@
 //! The container entrypoint: translates the arguments and environment of Consul's image into a lictor command line.
 //!
 //! The image has no shell, so the binary does this translation when it is invoked under the name of Consul's entrypoint
-//! script (<https://hub.docker.com/_/consul>). `agent` gets the image's directories and the addresses of the interfaces
-//! named in the environment, flags without a command imply `agent`, and `CONSUL_LOCAL_CONFIG` becomes a configuration
-//! file. When started as `root`, the process makes the image's user the owner of its directories and switches to that
-//! user. `CONSUL_ALLOW_PRIVILEGED_PORTS` needs no handling, because containers may bind low ports.
+//! script (<https://hub.docker.com/_/consul>):
+//!
+//! - `agent` gets the image's directories, and the addresses of the interfaces named in the environment.
+//! - Flags without a command imply `agent`.
+//! - `CONSUL_LOCAL_CONFIG` becomes a configuration file.
+//! - A process started as `root` makes the image's user the owner of its directories, and switches to that user.
+//!
+//! `CONSUL_ALLOW_PRIVILEGED_PORTS` needs no handling, because containers may bind low ports.
 
 use std::net::IpAddr;
 use std::os::unix::fs::{MetadataExt, chown};

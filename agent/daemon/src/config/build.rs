@@ -48,8 +48,8 @@ pub(super) fn dev_document() -> Document {
     document
 }
 
-/// Whether `allow_write_http_from` allows writes from `address`. The extra loopback listener is bound only if writes
-/// from its address are allowed, because a client that uses `localhost` could otherwise lose write access.
+/// Whether `allow_write_http_from` allows writes from `address`. If it does not, the extra loopback listener is not
+/// bound: a client that uses `localhost` could connect to it and lose write access.
 fn allows_writes_from(http: &Http, address: &SocketAddr) -> bool {
     let writers = &http.allow_write_http_from;
     writers.is_empty() || writers.iter().any(|network| network.contains(address.ip()))
@@ -178,8 +178,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Reads a non-negative number. Settings for which Consul has a specific range error do not use this method; they
-    /// are validated later.
+    /// Reads a non-negative number. Not for settings that have their own range error in Consul; those are validated
+    /// later.
     fn count(&mut self, path: &str, default: u32) -> u32 {
         let number = self.document.int(path).unwrap_or_else(|| i64::from(default));
         u32::try_from(number).unwrap_or_else(|_| {

@@ -180,7 +180,7 @@ pub struct Ports {
     pub serf_lan: Option<u16>,
     /// WAN federation.
     pub serf_wan: Option<u16>,
-    /// The first and last port that is assigned to sidecar proxies.
+    /// The first and last port of the range for sidecar proxies.
     pub sidecars: (u16, u16),
 }
 
@@ -361,11 +361,11 @@ pub struct Telemetry {
     pub disable_hostname: bool,
     /// The prefix of every metric name.
     pub prefix: String,
-    /// Name prefixes that are kept.
+    /// The name prefixes of metrics to report.
     pub allow: Vec<String>,
-    /// Name prefixes that are dropped.
+    /// The name prefixes of metrics to drop.
     pub block: Vec<String>,
-    /// Whether metrics that match no prefix are kept.
+    /// Whether to report metrics that match no prefix.
     pub keep_unmatched: bool,
     /// The statsd address, with its port.
     pub statsd: Option<String>,

@@ -95,7 +95,7 @@ pub(crate) fn sample_values(kind: Kind) -> Vec<Value> {
 }
 
 #[test]
-fn every_used_key_changes_the_configuration() {
+fn every_key_marked_as_used_affects_the_loaded_config() {
     let before = load_with_key(None).expect("a valid configuration");
     let changes = |path: &str, kind| {
         sample_values(kind).iter().any(|value| load_with_key(Some((path, value))).is_some_and(|after| after != before))

@@ -21,9 +21,9 @@ pub struct FleetLimits {
     pub commands: BTreeMap<String, Vec<String>>,
     /// The widest grants that a plugin from the hub may have.
     pub plugin_allow: Grants,
-    /// The node's own plugins that the hub's checks and templates may use, whatever grants those plugins have.
+    /// The locally declared plugins that the hub's checks and templates may use, regardless of the plugins' grants.
     pub usable_plugins: BTreeSet<String>,
-    /// The node's own plugins for which the hub may also supply the file.
+    /// The locally declared plugins whose file the hub may replace.
     pub replaceable_plugins: BTreeSet<String>,
     /// The methods that HTTP checks may use in addition to GET and HEAD.
     pub http_methods: BTreeSet<String>,

@@ -13,14 +13,13 @@ use super::raw::Document;
 /// The config key of the bootstrap config entries.
 const BOOTSTRAP_ENTRIES_KEY: &str = "config_entries.bootstrap";
 
-/// The kinds of config entries that exist to restrict something. Skipping an invalid entry of such a kind would fail
-/// open.
+/// The kinds of config entries that impose restrictions. Skipping an invalid entry of such a kind would fail open.
 const RESTRICTIVE_KINDS: [&str; 3] = ["service-intentions", "mesh", "control-plane-request-limit"];
 
 /// The settings of an agent that runs gateways.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GatewaySettings {
-    /// The only directory from which config entries can make a gateway read a private key.
+    /// The directory that must contain every gateway private key that a config entry names.
     pub key_directory: Option<std::path::PathBuf>,
 }
 

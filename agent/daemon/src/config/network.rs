@@ -90,7 +90,7 @@ fn read_bind_address(reader: &Reader<'_>, fallbacks: &mut Fallbacks<'_>) -> Resu
     if let Some(loopback) = fallbacks.loopback_fallback("bind_addr", text) {
         return Ok(loopback);
     }
-    // For a host name, Consul reports the error for an empty address.
+    // If the value is a host name, Consul reports the same error as for an empty address.
     address::parse_single_ip("bind_addr", text, fallbacks.host).map_err(|error| match error {
         AddressError::InvalidIp(key, _) => AddressError::Empty(key).into(),
         other => other.into(),

@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_are_read_with_defaults_and_debug_hides_their_config() {
+    fn notify_blocks_get_defaults_and_their_config_is_hidden_in_debug_output() {
         let loaded = load(
             r#"server = true
             notify "a" { plugin = "hook" }

@@ -6,9 +6,9 @@ use agent_endpoints::routes;
 
 use super::schema::{self, Kind, Tier};
 
-/// Each block of the configuration, with its item kind if a hub can assign the block, and the HTTP route that registers
-/// it, if any. A block with no item kind and no route comes only from the node's files, so it may use all permissions
-/// of the agent.
+/// The configuration blocks. Each row has the block's item kind, if a hub can assign the block, and the HTTP route that
+/// registers it, if any. A block with neither comes only from the node's files, so it may use all of the agent's
+/// permissions.
 const BLOCKS: [(&str, Option<ItemKind>, Option<&str>); 13] = [
     ("service services", Some(ItemKind::Service), Some("/v1/agent/service/register")),
     ("check checks", Some(ItemKind::Check), Some("/v1/agent/check/register")),

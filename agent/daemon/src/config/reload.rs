@@ -26,9 +26,9 @@ pub struct Reloadable {
     pub log_level: Level,
     /// Whether check output is discarded.
     pub discard_check_output: bool,
-    /// Name prefixes of metrics that are kept.
+    /// The name prefixes of metrics to report.
     pub metrics_allow: Vec<String>,
-    /// Name prefixes of metrics that are dropped.
+    /// The name prefixes of metrics to drop.
     pub metrics_block: Vec<String>,
     /// The maximum number of connections per client address; zero for no limit.
     pub http_conns_per_client_max: usize,

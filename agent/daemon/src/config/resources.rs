@@ -16,13 +16,14 @@ pub struct Resources {
     pub blocking_threads_max: usize,
     /// The maximum number of sockets per DNS address, further capped by the CPU count.
     pub dns_sockets_max: usize,
-    /// The size of a client agent's cache of responses for use while the servers are unreachable, in bytes.
+    /// The size limit of a client agent's response cache, in bytes. The cache is used while the servers are
+    /// unreachable.
     pub seen_bytes_max: usize,
-    /// The size of the cache of encoded lists, in bytes.
+    /// The size limit of the cache of encoded lists, in bytes.
     pub list_bytes_max: usize,
     /// The size limit for all views, in bytes.
     pub view_bytes_max: usize,
-    /// The size of the token permissions cache, in bytes.
+    /// The size limit of the token permissions cache, in bytes.
     pub rights_bytes_max: usize,
     /// The default of `limits.http_max_conns_per_client`.
     pub http_conns_per_client_max: usize,

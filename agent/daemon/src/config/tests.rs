@@ -243,7 +243,7 @@ fn an_agent_starts_on_a_host_without_a_network() {
 }
 
 #[test]
-fn an_offline_host_falls_back_for_missing_addresses() {
+fn an_offline_host_uses_fallbacks_for_addresses_that_it_lacks() {
     let bound = |hcl: &str, addresses: &[&str]| {
         let (config, warnings) = build_config_on_host(hcl, addresses);
         let network = config.network;

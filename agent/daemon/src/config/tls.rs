@@ -31,7 +31,8 @@ impl RawTlsSettings<'_> {
     }
 }
 
-/// Records an error only once, although `tls.defaults` is read for each kind of connection.
+/// Records an error unless it is already recorded. Duplicates arise because `tls.defaults` is read for each kind of
+/// connection.
 fn report_error_once(reader: &mut Reader<'_>, mistake: String) {
     if !reader.mistakes.contains(&mistake) {
         reader.mistakes.push(mistake);

@@ -1,4 +1,4 @@
-//! Rejects settings that would restrict something but are not implemented.
+//! Rejects restrictive settings that lictor does not implement.
 //!
 //! Other settings without effect only cause a warning. The tests classify every setting without effect.
 
@@ -10,10 +10,10 @@ use serde_json::Value;
 use super::raw::Document;
 use super::{Config, ConfigError};
 
-/// The age of a server's data above which Consul refuses to rejoin by default.
+/// Consul's default limit on the age of a server's data. A server with older data refuses to rejoin.
 const REJOIN_AGE_DEFAULT_NS: i64 = 168 * duration::HOUR;
 
-/// The settings that can be rejected, each with the condition for rejection as the reference manual states it.
+/// The settings that can be rejected. Each has the reference manual's description of when it is rejected.
 pub(crate) const REJECTED_SETTINGS: [(&str, &str); 10] = [
     ("partition", "unless it is `default`"),
     ("segment", "unless it is empty"),

@@ -32,7 +32,7 @@ struct UpdateLoop {
     saved: SavedState,
     /// The fingerprint of the agent version, platform and plugin settings. A rejection is saved with this fingerprint.
     conditions: Digest,
-    /// Whether the active version comes from the data directory and the source has not offered any version since.
+    /// Whether the active version was restored from the data directory, with no offer from the source since then.
     is_restored: bool,
     /// The files of the candidate version, until that version is activated or rejected.
     offered: Option<Offer>,

@@ -41,7 +41,7 @@ pub(super) struct StoreSource {
     is_first_query: bool,
     /// Whether the latest response, or its cached copy, contained a record of the plugin.
     has_record: bool,
-    /// The response that was processed last. `None` after a failure that is retried.
+    /// The last response that was processed. `None` after a retryable failure.
     processed: Option<Option<PublishedPlugin>>,
 }
 

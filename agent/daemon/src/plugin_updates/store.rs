@@ -23,7 +23,7 @@ use super::offer::{Offer, read_bounded, run_blocking_io};
 
 const HUB_ORIGIN: &str = "hub";
 
-/// The text that identifies the source of a plugin block in its saved state.
+/// Formats the source of a plugin block as it is recorded in the saved state.
 pub(super) fn origin_text(origin: &Origin) -> String {
     match origin {
         Origin::File(path) => format!("path {}", path.display()),

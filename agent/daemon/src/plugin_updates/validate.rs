@@ -1,7 +1,7 @@
 //! The plugin checks of `lictor validate`: whether this binary can load the code that each plugin would start with.
 //!
-//! When a new binary runs these checks before an upgrade, they report a missing variant for the new engine. The checks
-//! read only local files, write nothing and run no plugin code.
+//! Running these checks with a new binary before an upgrade reveals plugins that lack a variant for the new engine. The
+//! checks read only local files, write nothing and run no plugin code.
 
 use std::io;
 use std::path::Path;

@@ -162,7 +162,7 @@ fn shuffling_eventually_returns_every_instance() {
 }
 
 #[test]
-fn a_large_service_is_sampled_within_the_limits_of_each_client() {
+fn answers_for_a_large_service_are_samples_that_fit_each_clients_size_limit() {
     let mut cached = CachedWorld::with_instances(200);
     cached.world.config.enable_truncate = true;
     cached.config = Arc::new(cached.world.config.clone());

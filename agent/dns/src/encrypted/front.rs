@@ -47,6 +47,6 @@ async fn proxy_connection(mut client: TcpStream, behind: SocketAddr) {
         // A failure only adds a little latency.
         let _ = stream.set_nodelay(true);
     }
-    // On success or error, the client sees the connection close.
+    // The result is ignored: the client sees the connection close in either case.
     let _ = copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER_BYTES, BUFFER_BYTES).await;
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! front.rs  accepts TCP, bounded ── over loopback ──▶ hickory-server: TLS, HTTPS ── handler.rs ──┐
-//! quic.rs   accepts QUIC, bounded ───────────────────────────────────────────────────────────────┴──▶ stream::Answers
+//! quic.rs   accepts QUIC, bounded ───────────────────────────────────────────────────────────────┴──▶ StreamHandler
 //! slots.rs  the connection limit: a new connection evicts the oldest
 //! ```
 //!

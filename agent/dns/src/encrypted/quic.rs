@@ -51,7 +51,7 @@ pub(super) async fn serve(endpoint: Endpoint, answers: StreamHandler) {
         }
         let answers = answers.clone();
         places.admit(async move {
-            // On success or error, the client sees the connection close.
+            // The result is ignored: the client sees the connection close in either case.
             let _ = serve_quic_connection(incoming, &answers).await;
         });
     }

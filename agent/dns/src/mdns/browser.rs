@@ -55,7 +55,8 @@ impl Browser {
         let mut records = decode_records(packet).unwrap_or_default();
         // A TTL of zero withdraws a record.
         records.retain(|record| record.ttl > 0);
-        // Sort as PTR, SRV, then addresses, because a record is stored only after the record that refers to it.
+        // Sort PTR records first, then SRV, then addresses. A record is stored only if the record that refers to it is
+        // already stored.
         records
             .sort_by_key(|record| (record.record_type() != RecordType::PTR, record.record_type() != RecordType::SRV));
         records.into_iter().for_each(|record| self.store(record));

@@ -22,8 +22,8 @@ use crate::view::time;
 /// The description of the token that `acl bootstrap` creates.
 const BOOTSTRAP_DESCRIPTION: &str = "Bootstrap Token (Global Management)";
 
-/// Creates the bootstrap token and returns its ID. If the index of the last bootstrap is not `reset`, returns that
-/// index as `Err` instead.
+/// Creates the bootstrap token and returns its ID. `reset` must equal the index of the last bootstrap, or zero if there
+/// was none. Otherwise the inner result is `Err` with that index.
 async fn create_bootstrap_token(
     api: &ServerApi,
     secret: &str,

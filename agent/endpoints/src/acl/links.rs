@@ -99,7 +99,7 @@ impl LinkOwner {
 
     /// Copies the `Datacenters` of an identity or templated policy. A local token must not list any datacenters.
     ///
-    /// Without that list, the permissions apply in every datacenter, so a malformed list is rejected.
+    /// A malformed list is rejected, because ignoring it would make the permissions apply in every datacenter.
     fn with_datacenters(&self, what: &str, one: &Value, mut kept: Value) -> Result<Value, String> {
         let remedy = r#"use a list of names, such as "Datacenters": ["dc1"]"#;
         if field_of(one, "Datacenter").is_some_and(|name| *name != "") {

@@ -109,7 +109,7 @@ pub(super) const ROUTES: &[Route] = &[
     route!(here PUT "/v1/agent/token/" => agent_token::set).needs_agent(Access::Write),
 ];
 
-/// Rejects the request if ACLs are disabled, with the error that clients use to distinguish disabled ACLs from a
+/// Rejects the request if ACLs are disabled. Clients rely on this specific error to distinguish disabled ACLs from a
 /// missing endpoint.
 fn require_acls_enabled(api: &AgentApi) -> Result<(), ApiError> {
     match api.access.settings.enabled {

@@ -30,7 +30,8 @@ pub async fn changes_since(
     let options = ReadOptions::parse(api, request)?;
     let since = parse_uint_parameter(request, "since")?.unwrap_or(0);
     let topics = || collections.iter().copied().map(Topic::documents).collect();
-    // The caller's `since` may be the modify index of the caller's token, which is not an index of these collections.
+    // `since` may be the modify index of the caller's token instead of an index of these collections. If so, cap it at
+    // the collections' last change.
     let ask = |state: &State| {
         let changed = collections.iter().map(|collection| state.documents_changed(*collection)).max().unwrap_or(0);
         record_changes_since(state, collections, if since == options.index_min { since.min(changed) } else { since })

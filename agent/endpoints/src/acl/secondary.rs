@@ -23,7 +23,7 @@ use super::replication::wants_local_token;
 use super::{bad_request, require_acls_enabled};
 use crate::ServerApi;
 
-/// The largest encoded set of rules that is accepted for one token, in bytes.
+/// The size limit for the encoded rules of one token, in bytes.
 const RULES_BYTES_MAX: usize = 8 << 20;
 
 /// The primary datacenter, as reached through a server's WAN connections. The reference is weak, because the server
@@ -52,8 +52,8 @@ impl PrimaryOverWan {
         match response.status {
             StatusCode::OK => {
                 let body = response.body.collect_limited(RULES_BYTES_MAX).await.ok()?;
-                // Rules from a later version that cannot be decoded count as an unknown token. They must not count as
-                // an outage, in which the down policy might allow the request.
+                // If the rules cannot be decoded (they come from a newer version), treat the token as unknown.
+                // Reporting an outage instead could let the down policy allow the request.
                 Some(postcard::from_bytes(&body).map_or(Lookup::Unknown, |token| Lookup::Found(Arc::new(token))))
             }
             // The primary has ACLs disabled, does not know the token, or runs a version without this endpoint.

@@ -97,7 +97,7 @@ async fn update(api: &Api, request: &Request) -> Result<Response, ApiError> {
     update_ttl_check(api, request, status, output).await
 }
 
-/// Updates a TTL check. Clients register a check again when an update of the check returns 404.
+/// Updates a TTL check. Clients react to a 404 by registering the check again.
 async fn update_ttl_check(api: &Api, request: &Request, status: Status, output: String) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let update = Input::TtlUpdate { id: request.rest().to_owned(), status, output };

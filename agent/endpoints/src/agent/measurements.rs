@@ -29,8 +29,8 @@ pub(crate) const ROUTES: &[Route] = &[
 /// The deadline for another server's response.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves the measurements of a check on this agent. With `?node=` and `?dc=`, a caller that may not read
-/// `/v1/agent/self` can make sure that it has reached the right agent.
+/// Serves the measurements of a check on this agent. Fails if `?node=` and `?dc=` name another agent. A caller can thus
+/// verify that it reached the right agent without access to `/v1/agent/self`.
 async fn agent_measurements(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     if let Some(node) = request.parameter("node") {
@@ -42,8 +42,8 @@ async fn agent_measurements(api: &Api, request: &Request) -> Result<Response, Ap
     local_measurements(api, request)
 }
 
-/// Returns the measurements of a local check. A check that the token may not read gets the same response as a check
-/// that does not exist.
+/// Returns the measurements of a local check. If the token may not read the check, responds as if the check did not
+/// exist.
 fn local_measurements(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
     let id = required_parameter(request, "check")?;
     let view = api.local.view();

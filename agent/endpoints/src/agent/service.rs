@@ -36,8 +36,8 @@ pub(super) fn with_request_permissions(request: &Request, input: Input) -> Resul
     })
 }
 
-/// Returns the origin of a definition that a request registers. Without ACLs the caller is unknown, and so is not
-/// recorded as an administrator. This matters if ACLs are enabled later.
+/// Returns the origin to record for a definition that a request registers. While ACLs are disabled, the caller is
+/// unauthenticated and is not recorded as an administrator. This matters if ACLs are enabled later.
 pub(super) fn registration_origin(api: &Api, request: &Request) -> Origin {
     let agent = Resource::Agent(&api.identity.node_name);
     let is_administrator = api.access.settings.enabled && request.authorizer.allows(Access::Write, agent);

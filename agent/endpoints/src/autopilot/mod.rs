@@ -212,8 +212,8 @@ impl ServerView {
         }
     }
 
-    /// Fills in the leader's last term and index from the leader's own Raft statistics, because Raft tracks that
-    /// position only for followers.
+    /// Fills in the leader's last term and index from its own Raft statistics. Raft tracks that log position only for
+    /// followers.
     fn with_leader_log_position(self, stats: &agent_raft::Stats) -> Self {
         match self.leader {
             // A new leader first appends an entry, so its last log term is the current term.
@@ -264,7 +264,7 @@ mod tests {
         assert_eq!((&state["Healthy"], &server["Healthy"]), (&json!(true), &json!(true)), "{state}");
     }
 
-    /// No response recorded from Consul covers this case, because Consul takes 2 s to report any server.
+    /// The recorded Consul responses do not cover this case, because Consul reports no servers for the first 2 s.
     #[tokio::test]
     async fn a_single_server_is_healthy_with_zero_failure_tolerance() {
         let response = get_from_single_server("/v1/operator/autopilot/health").await;

@@ -97,7 +97,8 @@ impl CatalogList<'_> {
         let instances = state.instances(&name.to_ascii_lowercase())?;
         let mut tags: Option<BTreeSet<&String>> = None;
         for HealthInstance { node, service, .. } in instances.iter().map(Arc::as_ref) {
-            // Matching on a node or an instance reveals its fields, so that requires access to the node.
+            // A filter match reveals the fields of a node or an instance, so only instances on readable nodes are
+            // matched.
             if service.name == name && self.listing.lists_instance(node, service) {
                 tags.get_or_insert_default().extend(service.tags.iter());
             }

@@ -22,7 +22,8 @@ pub(crate) const ROUTES: &[Route] = &[
     route!(PUT "/v1/fleet/blobs" => upload_small).needs(Access::Write, Resource::Operator).with_reach(Reach::Ours),
 ];
 
-/// Runs `work` on the current state. `bytes` is how much `work` reads: above one chunk, it runs on a blocking thread.
+/// Runs `work` on the current state. `bytes` is the amount that `work` reads. If that exceeds one chunk, `work` runs on
+/// a blocking thread.
 pub(super) async fn run_on_state<T: Send + 'static>(
     api: &ServerApi,
     bytes: u64,
@@ -37,8 +38,8 @@ pub(super) async fn run_on_state<T: Send + 'static>(
 
 /// Authorizes a write, and waits until this server's state is current.
 ///
-/// A revision can contain ACL policies, so writing a revision needs `acl:write`. A site stores the blobs from its own
-/// hub in the same collection, where a sweep would delete them.
+/// A revision can contain ACL policies, so writing a revision needs `acl:write`. A site rejects the write: it stores
+/// its hub's blobs in the same collection, and a sweep would delete them.
 pub(super) async fn begin_write(api: &ServerApi, request: &Request) -> Result<(), ApiError> {
     request.require(Access::Write, Resource::Acl)?;
     api.server().barrier().await?;
@@ -73,8 +74,8 @@ fn check_capacity(api: &ServerApi, bytes: u64) -> Result<(), ApiError> {
     Err(ApiError::new(StatusCode::CONFLICT, message))
 }
 
-/// Returns the content of a blob. The content may hold secrets, so reading it needs `acl:write`, which also reveals the
-/// secrets of tokens.
+/// Returns the content of a blob. The content may hold secrets, so reading it needs `acl:write`, the same permission
+/// that reveals token secrets.
 async fn download(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     request.require(Access::Write, Resource::Acl)?;
     let digest = Digest::parse(request.rest()).map_err(ApiError::bad_request)?;

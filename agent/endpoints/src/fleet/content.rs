@@ -128,8 +128,8 @@ fn check_template(body: &Value) -> Result<DefinitionSummary, String> {
     Ok(DefinitionSummary { name: template.destination, plugins, warnings: settings.warnings })
 }
 
-/// Validates a template's destination path. Only the file name's characters are restricted, because only the site knows
-/// which part of the path is one of its template directories, where any name is allowed.
+/// Validates a template's destination path. Character restrictions apply only to the file name. A site's template
+/// directories may have any name, and only the site knows which part of the path is such a directory.
 fn check_destination(destination: &str) -> Result<(), String> {
     let mut names = destination.strip_prefix('/').unwrap_or_default().rsplit('/');
     match names.next().is_some_and(restrictions::is_file_name) && names.all(|name| !matches!(name, "" | "." | "..")) {

@@ -31,8 +31,8 @@ pub async fn decode(state: Arc<State>) -> NodeDefinitions {
     }
 }
 
-/// Returns the definitions that may apply to a node. Every client agent sends this query, so the query needs no
-/// permission while there are no definitions to protect.
+/// Returns the definitions that may apply to a node. Every client agent sends this query, so it requires a permission
+/// only once a bundle has been applied.
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (node, options) = (request.rest(), ReadOptions::parse(api, request)?);
     let snapshot =

@@ -23,7 +23,7 @@ pub const DENIED_FUNCTIONS: [&str; 12] = [
     "pkiCert",
 ];
 
-/// The longest `command_timeout`. A new revision waits for a running command.
+/// The upper limit for `command_timeout`. A running command delays the next revision.
 pub const COMMAND_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 
 /// Validates the ID of a service.

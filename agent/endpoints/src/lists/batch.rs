@@ -10,13 +10,14 @@ use agent_core::state::tables::{Check, KvEntry};
 /// The average number of records in a batch.
 const RECORDS_MEAN: usize = 16;
 
-/// The most records in a batch.
+/// The maximum number of records in a batch.
 const RECORDS_MAX: usize = 64;
 
 /// The value size in bytes above which a KV entry ends its batch. This bounds the size of a batch.
 const VALUE_BYTES_MAX: usize = 4 << 10;
 
-/// The memory of a record in a [`BatchId`], with an allowance for the addresses of replaced records, in bytes.
+/// The estimated memory per record in a [`BatchId`], in bytes. Includes an allowance for the addresses of replaced
+/// records.
 const RECORD_BYTES: usize = 48;
 
 /// A state record that can appear in a list. A change to the record replaces its `Arc`.
@@ -114,8 +115,8 @@ pub struct Batches<'a> {
 }
 
 impl<'a> Batches<'a> {
-    /// Batches that are reused while their records are unchanged. The result of `encode`, an array, may depend only on
-    /// the records and on the request.
+    /// Creates batches that are reused while their records are unchanged. `encode` must return an array that depends
+    /// only on the records and the request.
     pub fn reusable<T: ListRecord>(
         records: impl Iterator<Item = &'a Arc<T>> + Send + 'a,
         encode: impl Fn(&[&'a Arc<T>]) -> Vec<u8> + Copy + Send + 'a,

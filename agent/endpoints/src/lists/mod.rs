@@ -55,7 +55,8 @@ pub struct ListCache {
     blocking_thread: Arc<Semaphore>,
 }
 
-/// The latest result of a query for which requests are waiting. The request that holds the lock encodes the list.
+/// The latest result of a query, shared by all requests that wait for it. The request that holds the lock encodes the
+/// list.
 type Flight = Arc<tokio::sync::Mutex<Option<Arc<EncodedList>>>>;
 
 #[derive(Debug, Default)]

@@ -227,7 +227,7 @@ fn web(instances: usize) -> Arc<State> {
 }
 
 #[tokio::test]
-async fn a_change_re_encodes_only_a_few_batches_once_for_all_requests() {
+async fn concurrent_requests_share_one_partial_re_encoding_after_a_change() {
     let (cache, request, counting, mut state) =
         (ListCache::new(8 << 20), request("/", None), CountingAuthorizer::default(), web(1000));
     let list = counting.web();

@@ -53,8 +53,8 @@ async fn put(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     ))
 }
 
-/// Adds a response header for each warning about a part of an entry that does not behave as written. The body keeps the
-/// format that Consul's clients expect.
+/// Adds a response header for each warning. A warning names a part of an entry that does not behave as written. The
+/// body keeps the format that Consul's clients expect.
 fn with_warnings(mut warnings: Vec<String>, mut response: Response) -> Response {
     if warnings.len() > WARNINGS_MAX {
         let omitted = warnings.drain(WARNINGS_MAX - 1..).count();

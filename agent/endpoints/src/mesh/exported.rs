@@ -62,7 +62,8 @@ async fn unknown_peer_response(
         _ => json!([]),
     };
     let options = ReadOptions::parse(api, request)?;
-    // Any other index came from a peer that has been deleted since, so the result has already changed.
+    // Block only on `UNKNOWN_PEER_INDEX`. Any other index came from a peer that has since been deleted, so the result
+    // has already changed.
     let index = if options.index == UNKNOWN_PEER_INDEX { options.index } else { 0 };
     let query = |state: &State| {
         let exists = is_established(state, peer);

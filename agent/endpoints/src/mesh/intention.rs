@@ -246,7 +246,7 @@ fn find_exact_intention(
 async fn show_exact(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     barrier(api, Consistency::Default).await?;
     let (source, destination, found) = find_exact_intention(api, request)?;
-    // Otherwise the status would reveal whether the intention exists.
+    // Authorize before returning 404, so that the status does not reveal whether the intention exists.
     if !may_read_intention(request, &Intention { source, destination, ..Intention::default() }) {
         return Err(request.refusal());
     }

@@ -50,9 +50,8 @@ pub fn forwarding_datacenter(api: &ServerApi, request: &Request) -> Option<Strin
     is_primarys.then(|| primary.to_owned())
 }
 
-/// Whether a new entry is created in the primary datacenter. Without token replication, the entry stays local if the
-/// primary does not know the request's token, or if there is no replication token with which to replicate the entry
-/// back.
+/// Whether a new entry is created in the primary datacenter. Without token replication, this has two conditions: the
+/// primary knows the request's token, and this datacenter has a replication token to replicate the entry back.
 fn creates_in_primary(api: &ServerApi, token: &str) -> bool {
     let access = &api.access;
     access.settings.token_resolution_datacenter().is_none()

@@ -26,7 +26,8 @@ pub fn check_peering(api: &AgentApi, request: &Request) -> Result<(), ApiError> 
     }
 }
 
-/// Adds a client agent's default deny to an authorization request that it forwards to a server.
+/// Adds the default-deny parameter to an authorization request that this client agent forwards, if its
+/// `default_intention_policy` is `deny`.
 pub fn forward_default_policy(api: &AgentApi, request: &mut Request) {
     if api.limits.mesh.default_intention_policy == Some(DefaultPolicy::Deny)
         && (matches!(request.path.as_str(), "/v1/agent/connect/authorize" | "/v1/connect/intentions/check")

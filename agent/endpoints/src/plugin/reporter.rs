@@ -19,7 +19,7 @@ const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(600);
 /// The time limit for the leader to store a report.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The longest delay before a report, by the number of failures.
+/// The upper limit of the delay before a report. It doubles with each failure.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// Sends `report()` now, after the report changes, and to each new leader. `changed` signals that the report may have

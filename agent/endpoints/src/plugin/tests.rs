@@ -215,7 +215,7 @@ impl agent_api::Transport for OldServer {
 }
 
 #[tokio::test]
-async fn a_range_of_a_file_is_downloaded_from_new_and_old_servers() {
+async fn byte_range_downloads_work_with_both_current_and_older_servers() {
     let api = synced_api().await;
     let bytes: Vec<u8> = (0..2 * CHUNK_BYTES + 10).map(|position| (position % 251) as u8).collect();
     let (digest, size) = (push(&api, "redis", &bytes).await, bytes.len() as u64);

@@ -10,7 +10,7 @@ use crate::handle;
 use crate::tests::synced_api;
 
 #[test]
-fn the_busiest_prefixes_shadow_no_other_pattern() {
+fn no_other_route_pattern_starts_with_a_high_traffic_prefix() {
     for busy in BUSIEST_PREFIXES {
         let below: Vec<_> = route_metric_names().iter().filter(|name| name.starts_with(busy)).collect();
         assert_eq!(below, [&busy], "a pattern that begins with another one");

@@ -21,10 +21,10 @@ use tokio::task::yield_now;
 /// The minimum size of a body that is worth compressing, in bytes.
 const COMPRESSED_BYTES_MIN: usize = 8 << 10;
 
-/// The input that is compressed between two yields, in bytes.
+/// The number of input bytes to compress between two yields to the runtime.
 const COMPRESSION_SLICE_BYTES: usize = 64 << 10;
 
-/// The output that is written between two yields, in bytes.
+/// The number of bytes to write between two yields to the runtime.
 const WRITE_SLICE_BYTES: usize = 512 << 10;
 
 /// The maximum number of concurrent compressions of bodies larger than one slice.
@@ -48,9 +48,9 @@ pub(super) enum Coding {
 }
 
 impl Coding {
-    /// Chooses the coding for a request. Responses to the same host are not compressed, which would only cost time.
-    /// Neither are ACL responses: they contain secrets next to text that other users wrote, so their compressed size
-    /// could reveal the secrets.
+    /// Chooses the coding for a request. Responses to a client on the same host are not compressed, because that would
+    /// only cost time. ACL responses are not compressed either. They contain secrets next to text that other users
+    /// wrote, so their compressed size could reveal the secrets.
     pub(super) fn of(head: &Parts, peer: Option<SocketAddr>) -> Coding {
         if peer.is_none_or(|peer| peer.ip().to_canonical().is_loopback()) || head.uri.path().starts_with("/v1/acl/") {
             return Coding::Fixed;

@@ -16,12 +16,12 @@ use crate::identify::identify_here;
 use crate::routes::{BodyLimit, Route, check_route_access, remote_datacenter};
 use crate::{Api, respond_to_agent};
 
-/// The largest body that is read without a token check, in bytes. Such a body costs no more than its connection's
-/// buffers.
+/// The size limit for reading a body without a token check, in bytes. A body of this size uses no more memory than its
+/// connection's buffers.
 pub(super) const UNCHECKED_BYTES_MAX: u64 = 16 << 10;
 
-/// Admits a body of up to `bytes`. If the token is not known to have any write permission, reserves the bytes from a
-/// small memory budget, and returns the permit.
+/// Admits a body of up to `bytes`. Unless the token is known to have a write permission, the bytes are reserved from a
+/// small memory budget, and the permit is returned.
 pub(super) async fn admit<'a>(
     api: &'a Api,
     request: &mut Request,

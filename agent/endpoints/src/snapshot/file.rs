@@ -11,7 +11,7 @@ use tempfile::{SpooledTempFile, spooled_tempfile_in};
 use super::run_blocking;
 use crate::AgentApi;
 
-/// The largest spool that stays in memory, in bytes.
+/// The size in bytes above which a spool moves from memory to a file.
 const MEMORY_BYTES_MAX: usize = 1 << 20;
 
 /// The size of a spool's writes, in bytes.

@@ -25,7 +25,7 @@ use super::{PATH, run_blocking};
 use crate::routes::SNAPSHOT_BYTES_MAX;
 use crate::{AgentApi, Api, ServerApi, respond_to_agent};
 
-/// The largest archive that is read and forwarded like any other request body, in bytes.
+/// The size limit for reading and forwarding an archive like any other request body, in bytes.
 pub const BUFFERED_BYTES_MAX: u64 = 1 << 20;
 
 /// How long the caller may pause during an upload.

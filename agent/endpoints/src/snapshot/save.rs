@@ -1,7 +1,7 @@
 //! Saves a snapshot.
 //!
-//! A stream between agents cannot report that it broke off. So the caller's agent spools and verifies the archive, and
-//! then sends it with its length: a caller cannot mistake part of an archive for a backup.
+//! A stream between agents cannot report an interruption. The caller's agent therefore spools and verifies the archive,
+//! and then sends it with its length. A caller thus cannot mistake a partial archive for a backup.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -42,10 +42,11 @@ pub(super) async fn save(api: &ServerApi, request: &Request) -> Result<Response,
         let (mut spool, write) = (Spool::new(api), pack.clone());
         match run_blocking(move || write(&mut spool).map(|()| spool).map_err(|error| error.to_string())).await {
             Ok(spool) => return attach_spooled_body(response, spool).await,
-            // Do not fail: a server with a full or failing disk is in most need of a backup.
+            // Continue without a spool: a server with a full or failing disk needs a backup most urgently.
             Err(error) => tracing::warn!(%error, "could not buffer the snapshot on disk; streaming it directly"),
         }
-        // Packing is deterministic, so a dry run yields the length by which the caller detects a broken transfer.
+        // Packing is deterministic, so a dry run gives the `Content-Length`. The caller needs it to detect a truncated
+        // transfer.
         let write = pack.clone();
         let length = run_blocking(move || measure_output_bytes(write).map_err(|error| error.to_string())).await?;
         response.headers.insert(CONTENT_LENGTH, length.into());

@@ -119,8 +119,8 @@ pub(super) async fn propose(api: &ServerApi, position: Position, part: &[u8]) ->
     Ok(())
 }
 
-/// Raises the feature level as far as possible, since a new cluster starts at a lower level than its backup has.
-/// Returns the agents that prevent [`RECOVERY`].
+/// Raises the feature level as far as possible, because a new cluster starts below the level of its backup. Returns the
+/// outdated agents, if any, that keep the cluster from reaching [`RECOVERY`].
 async fn raise_level(api: &ServerApi) -> Result<Option<OutdatedAgents>, ApiError> {
     let raised = async {
         api.levels.try_reach_level(GATEWAYS).await.err()?;

@@ -182,7 +182,8 @@ fn is_refreshed_in_background(request: &Request) -> bool {
 /// Returns the source of the view that could answer a request.
 fn source_of(via: ForwardTarget<'_>, request: &Request, options: &ReadOptions) -> Option<ViewSource> {
     let is_client = matches!(via, ForwardTarget::Servers(_));
-    // A client agent leaves remote data to its server, so that each change crosses the WAN once for all its clients.
+    // A client agent forwards queries for remote data to its server. Each change then crosses the WAN once per server,
+    // not once per client.
     let is_relayed = named_peer(request).is_some() || is_client && remote_datacenter(via.api(), request).is_some();
     // The `?near` sort order depends on coordinates, and on the agent that received the request.
     let is_sorted = request.has("near");
@@ -239,8 +240,8 @@ async fn respond(
     Some(response)
 }
 
-/// Returns `result` for a read that accepts stale data, unless a view is better. A view is preferred to an error, and
-/// to the older data of a cache or a lagging server.
+/// Chooses between `result` and a view, for a read that accepts stale data. The view wins if `result` is an error, or
+/// has older data from a cache or a lagging server.
 async fn prefer_newer_view(
     via: ForwardTarget<'_>,
     key: &ViewKey,

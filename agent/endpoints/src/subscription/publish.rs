@@ -22,7 +22,7 @@ pub(crate) const ROUTES: &[Route] = &[route!(GET "/v1/internal/view" => poll).wi
 /// How often old versions are evicted while there are subscribers.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The largest delta that is encoded on the runtime's own thread, in instances.
+/// The maximum number of instances in a delta that is encoded on the runtime thread.
 const INLINE_INSTANCES_MAX: usize = 32;
 
 /// The state of a server's side of all subscriptions.
@@ -93,8 +93,8 @@ async fn poll(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     if options.index > 0 && publications.publisher().continues(&poll, token.map(|token| &**token)) {
         wait_for_change(api, &poll.subject, &options).await;
     }
-    // A subscriber that is ahead of this server would start over with a smaller index. Only a loss of the servers' data
-    // justifies that, so catch up with a consistent read first.
+    // If the subscriber is ahead of this server, first catch up with a consistent read. Otherwise the subscriber would
+    // restart from a smaller index, which is correct only after the servers have lost data.
     let is_ahead =
         || poll.cursor.as_ref().is_some_and(|cursor| cursor.state_index > api.store.read(|state| state.index));
     Box::pin(barrier(api, if is_ahead() { Consistency::Consistent } else { Consistency::Default })).await?;

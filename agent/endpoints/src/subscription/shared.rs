@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout_at};
 use super::{ForwardTarget, index_of};
 use crate::question_of;
 
-/// The largest streamed response that is collected for several queries, in bytes.
+/// The size limit for buffering a streamed response that several queries share, in bytes.
 const BODY_BYTES_MAX: usize = 64 << 20;
 
 /// The requests in flight, by query.
@@ -68,7 +68,8 @@ impl Sender<'_> {
         self.close();
         let is_private = |response: &Response| match index_of(response) {
             Some(sent) => sent == index,
-            // The stream of a route that does not block may never end.
+            // A response without an index comes from a non-blocking route. Its stream may never end, so it is not
+            // shared.
             None => matches!(response.body, Content::Stream(_)),
         };
         if Arc::strong_count(&self.flight) == 1 || result.as_ref().is_ok_and(is_private) {

@@ -71,7 +71,7 @@ fn check_size(api: &ServerApi, value: &serde_json::Value, ops: &[TxnOp]) -> Resu
     }
 }
 
-/// Rejects a hub's write to a key that selects the code of a site's plugins.
+/// Rejects a hub's write to a KV key that selects the version of a site's plugin.
 fn check_plugin_keys(api: &ServerApi, request: &Request, op: &TxnOp) -> Result<(), ApiError> {
     match op {
         TxnOp::Kv(KvOp::DeleteTree { prefix }) => scope::check_tree_deletion(api, request, prefix),

@@ -85,8 +85,8 @@ pub(super) fn check(request: &Request, has_page_key: bool) -> Result<(), ApiErro
     Err(ApiError::new(StatusCode::FORBIDDEN, format!("Permission denied: {remedy}")))
 }
 
-/// Removes the secret of an existing token from a response to a session. This runs on the agent that holds the session,
-/// because a server that answers for that agent sees only the token, not the session.
+/// Removes an existing token's secret from a response to a UI session. This must run on the agent that holds the
+/// session: a server that receives the forwarded request sees only the token.
 pub fn hide_secret(request: &Request, response: &mut Response) {
     if request.session.is_some()
         && request.path.starts_with("/v1/acl/token/")

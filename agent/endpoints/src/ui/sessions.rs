@@ -27,8 +27,8 @@ const SESSIONS_MAX: usize = 64;
 /// The placeholder token of an ended session. It matches no real token.
 pub(super) const ENDED_SESSION_TOKEN: &str = "signed out";
 
-/// The header value with which a page reports that it has signed in. The agent needs this report because the browser
-/// may have dropped the cookie.
+/// The header value that a page sends after signing in. It lets the agent recognize an ended session even if the
+/// browser has dropped the cookie.
 const SIGNED_IN_HEADER_VALUE: &str = "signed-in";
 
 /// The header that only this agent's pages send.

@@ -227,7 +227,8 @@ pub struct AgentServiceView<'a> {
 }
 
 impl<'a> AgentServiceView<'a> {
-    /// Creates the view of a local instance, with the hash of its definition if the endpoint returns that hash.
+    /// Creates the view of a local instance. `content_hash` is the hash of its definition, for the endpoints that
+    /// return it.
     pub fn new(service: &'a Service, content_hash: Option<&'a str>) -> Self {
         let Listeners { ports, socket_path } = service.listeners();
         AgentServiceView {

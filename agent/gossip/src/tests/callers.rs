@@ -16,7 +16,7 @@ const CALLERS: [(&str, &[u8]); 5] =
     [("lan.dc1", &[]), ("lan.dc1", &[1]), ("lan.dc1", &[1]), ("lan.dc2", &[1]), ("lan.dc1", &[2])];
 
 #[test]
-fn each_caller_gets_the_result_in_ports_txt_for_every_message() {
+fn messages_are_accepted_or_rejected_per_caller_as_listed_in_ports_txt() {
     let rows: Vec<Vec<&str>> =
         TABLE.lines().filter_map(|line| Some(line.strip_prefix("8301")?.split_whitespace().collect())).collect();
     let listed: Vec<&str> = rows.iter().map(|row| row[0]).collect();

@@ -35,7 +35,7 @@ fn a_join_reports_contacted_and_failed_addresses() {
 }
 
 #[test]
-fn a_member_can_join_its_own_second_address_without_a_conflict() {
+fn a_member_joining_itself_via_a_second_address_is_not_a_name_conflict() {
     let mut pool = Pool::default();
     pool.add(member_config(0));
     pool.also_at.insert(member_address(7), 0);

@@ -16,7 +16,7 @@ fn join_failure(pool: &Pool, number: usize) -> String {
 }
 
 #[test]
-fn another_datacenter_is_rejected_counted_and_reported_once() {
+fn packets_from_another_datacenter_are_rejected_counted_and_reported_once() {
     let mut pool = Pool::with_joined_members(2);
     pool.add(Config { label: "lan.dc2".to_owned(), ..member_config(2) });
     for _ in 0..3 {
@@ -41,7 +41,7 @@ fn a_member_with_a_duplicate_name_is_rejected_and_the_holder_keeps_the_name() {
 }
 
 #[test]
-fn a_claim_to_the_local_name_is_rejected() {
+fn a_joining_node_with_the_local_members_name_is_rejected() {
     let mut pool = Pool::with_joined_members(2);
     pool.add(Config { name: "m0".into(), ..member_config(5) });
     pool.join(2, 0);

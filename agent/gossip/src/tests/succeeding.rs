@@ -80,10 +80,10 @@ fn a_new_host_with_a_lower_incarnation_takes_over_a_name() {
     assert_rejoined_cleanly(pool);
 }
 
-/// A member that was offline while another member moved receives the moved member's refutation before it learns the new
-/// address.
+/// One member is offline while another member moves. It then receives the moved member's refutation before it learns
+/// the new address.
 #[test]
-fn a_member_that_refuted_from_its_new_address_is_not_marked_as_failed() {
+fn a_moved_member_stays_alive_if_its_refutation_arrives_before_its_new_address() {
     for id in [NodeId(1001), NodeId(7)] {
         let mut pool = Pool::with_joined_members(3);
         pool.dead.extend([1, 2]);
@@ -124,7 +124,8 @@ fn the_old_name_of_a_renamed_member_is_marked_as_left() {
     }
 }
 
-/// A second node cannot take a name by joining through a member that has had no recent contact with the name's holder.
+/// A second node cannot take a live member's name. This holds even if the node joins through a member that has had no
+/// recent contact with the name's holder.
 #[test]
 fn a_live_member_keeps_its_name_against_a_conflicting_broadcast() {
     let mut pool = Pool::with_joined_members(4);
@@ -139,7 +140,7 @@ fn a_live_member_keeps_its_name_against_a_conflicting_broadcast() {
 }
 
 #[test]
-fn leaving_closes_streams_that_wait_for_a_claim() {
+fn leaving_closes_join_streams_that_await_name_conflict_resolution() {
     let mut pool = restart_member(Config { address: member_address(9), incarnation: 9, ..member_config(1) });
     pool.run_for(std::time::Duration::from_millis(5));
     pool.step(0, Input::Leave);

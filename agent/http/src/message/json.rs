@@ -1,8 +1,7 @@
 //! JSON as Go's encoder writes it.
 //!
-//! `<`, `>`, `&` and the two Unicode line separators are escaped even inside
-//! plain strings, which clients in other languages have been known to compare
-//! byte for byte. Pretty output uses four spaces and ends with a newline.
+//! `<`, `>`, `&` and the two Unicode line separators are escaped in all strings, because some clients in other
+//! languages compare the output byte for byte. Pretty output is indented by 4 spaces and ends with a newline.
 
 use std::io;
 

@@ -28,7 +28,7 @@ impl Request {
     }
 }
 
-/// Whether a query parameter may hold a secret. `q` may, because it holds a whole URL for `/v1/stream`.
+/// Whether a query parameter may hold a secret. This includes `q`, which holds a whole URL in `/v1/stream` requests.
 fn is_secret_parameter(name: &str) -> bool {
     name.eq_ignore_ascii_case("token") || name == "q"
 }

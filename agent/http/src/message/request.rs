@@ -54,8 +54,8 @@ pub struct Request {
 }
 
 impl Request {
-    /// Parses a request. The result keeps no reference to `headers`, which are slices of the connection's buffer,
-    /// because a blocking query would pin the whole buffer.
+    /// Parses a request. The result keeps no reference to `headers`. They are slices of the connection's buffer, so a
+    /// reference would keep the whole buffer allocated during a blocking query.
     ///
     /// # Errors
     /// 400 if the path is badly encoded or contains a control character; 500 if the query is badly encoded.

@@ -54,7 +54,7 @@ struct Hop<'a> {
     referer: Option<String>,
     /// Whether the request goes to the host in the check definition.
     at_home: bool,
-    /// The access that an agent's API grants this request.
+    /// The level of access that this request gets if its target is an agent's API.
     api: ApiAccess,
 }
 
@@ -246,8 +246,8 @@ fn next_redirect_hop<'a>(hop: Hop<'a>, code: u16, location: &str, home: &str) ->
     let mut referer = hop.url.referer();
     // Omit the query from a `Referer` sent to another host, because the query may contain an API key.
     referer.truncate(referer.find('?').filter(|_| !at_home).unwrap_or(referer.len()));
-    // The checked server chooses the redirect's address, so a request to a new address must not be granted an agent's
-    // default token.
+    // A redirect to a new address must not be granted an agent's default token, because the checked server chooses that
+    // address.
     let api = if url.host == hop.url.host { hop.api } else { hop.api.max(ApiAccess::OwnToken) };
     Ok(Hop { method, url, body, referer: Some(referer).filter(|_| !leaves_https), at_home, api })
 }

@@ -1,4 +1,4 @@
-//! Keeps a script check that leaks memory from causing the agent to be killed.
+//! Kills a script check that leaks memory before the leak gets the agent killed.
 //!
 //! Before the kernel kills a process, it repeatedly evicts the code pages of all processes. On a small device, that
 //! stalls the agent for longer than the watchdog timeout, so the agent kills such a script first. The files in `/proc`
@@ -12,8 +12,8 @@ use agent_core::health::script_memory::Memory;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::time::Instant;
 
-/// The growth in memory use, in KiB, after which a script on an exhausted host is measured again. The script is also
-/// measured again after `RESCAN_INTERVAL`.
+/// The growth in memory use, in KiB, that triggers a new measurement of a script while the host is out of memory.
+/// Otherwise, the next measurement follows after `RESCAN_INTERVAL`.
 const RESCAN_STEP_KIB: u64 = 4 << 10;
 const RESCAN_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -29,7 +29,7 @@ pub type Discoverers = BTreeMap<String, Arc<Discoverer>>;
 pub struct Discoverer {
     /// The settings of the `discover` block.
     pub settings: DiscoverSettings,
-    /// The discoverer's state, which a reload keeps if a block with the same name still exists.
+    /// The discoverer's state. It survives a reload if a block with the same name still exists.
     state: Arc<Mutex<State>>,
 }
 
@@ -50,7 +50,7 @@ pub struct Status {
     pub failures: u64,
     /// The number of services in their grace period.
     pub missing: usize,
-    /// The number of results of the last successful run that were not registered.
+    /// The number of results that the last successful run returned but the agent did not register.
     pub rejected: usize,
     /// The first few rejected results, each as its ID and the reason.
     pub rejections: Vec<(String, String)>,

@@ -15,7 +15,7 @@ use crate::sync::LocalHandle;
 /// How long the first run waits for the plugin to load.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The longest delay after a failed run. The network is often not up yet when a host boots.
+/// The upper limit on the retry delay after a failed run. Runs often fail at boot, before the network is up.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// The maximum number of rejected services whose reason is stored.

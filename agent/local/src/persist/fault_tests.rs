@@ -33,7 +33,7 @@ const MIRRORED_FILE_NAMES: [&str; 9] = [
 type DirectoryImage = Vec<(PathBuf, Vec<u8>, SystemTime)>;
 
 #[test]
-fn a_damaged_file_yields_its_correct_content_or_an_error() {
+fn reading_a_damaged_file_never_returns_wrong_content() {
     let variable = |name, default| std::env::var(name).map_or(default, |value| value.parse::<u64>().unwrap());
     let directory = tempfile::tempdir().unwrap();
     let persist = RecordStore::new(directory.path());

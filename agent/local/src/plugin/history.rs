@@ -32,8 +32,8 @@ struct Store {
 }
 
 struct Entry {
-    /// The digest of the check's definition. Another owner can reuse a check's ID, and must not see the values of the
-    /// previous definition.
+    /// The digest of the check's definition. If another owner reuses the check ID, the digest keeps that owner from
+    /// seeing the earlier values.
     definition: Digest,
     history: History,
 }
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn no_series_are_added_at_the_limit_until_checks_are_removed() {
+    fn the_series_limit_blocks_new_series_until_checks_are_removed() {
         let histories = Histories::default();
         for number in 0..SERIES_MAX / 2 {
             histories.record(&sample_run(&number.to_string(), ""), &metrics());

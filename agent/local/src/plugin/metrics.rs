@@ -41,8 +41,8 @@ struct CheckMetrics {
 /// The maximum number of series per check. Bounds the cardinality of a plugin whose labels never repeat.
 const SERIES_MAX: usize = 256;
 
-/// The maximum number of checks with stored series. If metrics are never scraped, only this limit evicts the series of
-/// removed checks.
+/// The maximum number of checks with stored series. A scrape evicts the series of removed checks; this limit bounds
+/// them if metrics are never scraped.
 const CHECKS_MAX: usize = 1024;
 
 impl Measurements {

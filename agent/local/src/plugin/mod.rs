@@ -101,7 +101,7 @@ pub struct Run<'a> {
     pub timeout: Option<Duration>,
     /// The check's output limit in bytes, if set.
     pub output_bytes_max: Option<usize>,
-    /// The limits that follow from the check's origin.
+    /// The restrictions on this run, which depend on the check's origin.
     pub permit: &'a Permit,
 }
 
@@ -151,7 +151,7 @@ impl Plugins {
         self.changes.send_replace(());
     }
 
-    /// Signals each later change of the declarations or of a plugin's [`State`].
+    /// Subscribes to changes of the declarations and of any plugin's [`State`].
     pub fn changes(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
     }

@@ -30,7 +30,8 @@ impl LoadedVersion {
         ran.result.map_err(|failure| RunError::Failed(failure.to_string()))
     }
 
-    /// Runs a notifier with only its environment variables granted, so that it cannot deliver `sample`.
+    /// Runs a notifier on `sample` as a dry run. The plugin is granted only its environment variables, so it cannot
+    /// deliver the notification.
     ///
     /// # Errors
     /// The plugin's schema rejects the config, or the plugin crashes or exceeds a limit. The message has no secrets.

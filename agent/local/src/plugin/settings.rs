@@ -54,7 +54,8 @@ pub enum Origin {
     Hub {
         /// The digest of the version to run.
         digest: Digest,
-        /// Whether the hub has returned to an earlier revision. The previously active version then skips its trials.
+        /// Whether the hub has rolled back to an earlier revision. If so, the previously active version skips its trial
+        /// runs.
         is_undo: bool,
     },
 }
@@ -85,7 +86,7 @@ pub struct PluginSettings {
 impl PluginSettings {
     /// Returns the rules for which callers may use the plugin.
     pub fn access(&self, is_usable_by_hub: bool) -> PluginAccess {
-        // The `state` grant does not count, because saved state belongs to one check.
+        // Ignore the `state` grant, because each check has its own saved state.
         let has_grants = self.grants.exceeds(&Grants { state: true, ..Grants::default() }).is_some();
         PluginAccess { has_grants, usable_by: self.usable_by.clone(), is_usable_by_hub }
     }

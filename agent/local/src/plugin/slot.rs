@@ -251,7 +251,7 @@ impl LoadedVersion {
                 let mut unreported = ran.denied;
                 unreported.retain(|clause| !output.contains(clause));
                 if found.status != Status::Passing && !unreported.is_empty() {
-                    // WASI gives the plugin only an error code, which does not name the missing grant.
+                    // Name the missing grants here, because WASI gives the plugin only an error code.
                     let _ = write!(output, "\nThe plugin {}", unreported.join(", and "));
                 }
                 for (_, value) in found.metrics.iter_mut().flat_map(|metric| &mut metric.labels) {

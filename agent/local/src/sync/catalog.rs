@@ -81,7 +81,7 @@ impl RaftCatalog {
         if !self.access.settings.enabled {
             return Ok(None);
         }
-        // A follower that lags behind knows neither a new token nor the current owner of a record.
+        // Catch up first: a lagging follower may lack a new token or the current owner of a record.
         self.consensus.barrier(ReadMode::Lease).await.map_err(|_| WriteError::NoLeader)?;
         let mut found = self.access.resolve(&self.store, token).await;
         if found.is_err() && !token.is_empty() && token == self.access.settings.first_secret.0 {
@@ -97,8 +97,9 @@ impl RaftCatalog {
         Ok(decision.err().map(|missing| missing.to_string()))
     }
 
-    /// Waits until ACLs are bootstrapped, or for a timeout. The first sync of a new datacenter can precede the creation
-    /// of `acl.tokens.initial_management`, and a rejected write would not be retried before the next full sync.
+    /// Waits until ACLs are bootstrapped, or for a timeout. In a new datacenter, the first sync can run before
+    /// `acl.tokens.initial_management` is created. Without this wait, the write would be rejected and not retried until
+    /// the next full sync.
     async fn wait_for_bootstrap(&self) {
         let mut changed = self.store.watch(&[Topic::documents(Collection::AclToken)]);
         let deadline = Instant::now() + BOOTSTRAP_TIMEOUT;

@@ -19,7 +19,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(15);
 /// The minimum interval between reads of one node, which bounds the cost of a node that changes constantly.
 const READ_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// The extra interval between reads for each service and check of the node, because each response contains all those
+/// The time added to a node's read interval per service and check, because each response contains all of the node's
 /// records.
 const READ_INTERVAL_PER_RECORD: Duration = Duration::from_millis(1);
 

@@ -39,17 +39,17 @@ pub trait GatewaySource: Send + Sync {
     /// The agent's HTTP API, with the gateway's token.
     fn api(&self) -> &HttpSource;
 
-    /// Watches a newly signed leaf certificate, which therefore has the gateway's current DNS names.
+    /// Watches a leaf certificate that is newly signed, so that it has the gateway's current DNS names.
     fn listener_certificate(&self, gateway: &str) -> BlockingQuery<LeafCertificate>;
 
-    /// Whether a linked service is forbidden to use this port of the agent's host as its address.
+    /// Whether linked services are forbidden from using this port on the agent's host.
     fn is_port_closed(&self, service: &str, port: u16) -> bool;
 
     /// Watches the agent's load shedding level; `None` if the agent has no memory limit.
     fn shedding_level(&self) -> Option<watch::Receiver<Level>>;
 
-    /// Records memory that a client may have caused the agent to allocate, so that the agent measures its memory usage
-    /// early during a burst.
+    /// Reports an allocation that a client may have caused. During a burst, these reports make the agent measure its
+    /// memory usage sooner.
     fn record_input(&self, bytes: u64);
 }
 
@@ -144,8 +144,8 @@ impl Gateway {
         loop {
             let snapshot = match query.next().await {
                 Ok(response) => response.value,
-                // A denial is not treated as an outage, because the cached configuration would outlive every later
-                // change.
+                // Stop serving on a denial. Keeping the cached configuration, as during an outage, would ignore every
+                // later change.
                 Err(error) if error.rejection().is_some_and(Rejection::is_denial) => {
                     tracing::warn!(
                         gateway = name,

@@ -11,8 +11,8 @@ use super::GatewaySource;
 use crate::counter::{Counter, Slot};
 use crate::http::FailureLog;
 
-/// The buffer space that a connection or a request may fill without any input from its client, for example with a
-/// response that the client does not read.
+/// The estimated buffer space that a connection or request can fill with no input from its client. An unread response
+/// is one example.
 const BUFFERED_BYTES: u64 = 256 << 10;
 
 /// The connection and request limits that all ingress and API gateways of an agent share.

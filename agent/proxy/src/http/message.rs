@@ -83,7 +83,8 @@ pub(crate) fn remove_identity_headers(headers: &mut HeaderMap) {
     }
 }
 
-/// Applies header changes to a request. The caller cannot send a removed or replaced header as a trailer instead.
+/// Applies header changes to a request. Also filters the trailers, so that the caller cannot send a removed or replaced
+/// header there.
 pub(crate) fn apply_to_request(changes: &HeaderChanges, head: &mut Parts, body: &mut Body) {
     apply(changes, &mut head.headers);
     body.remove_trailers(replaced_header_names(changes));
@@ -147,7 +148,7 @@ pub(crate) fn normalize(head: &mut Parts, normalization: Normalization) -> Optio
 }
 
 fn redirect(path: &str, query: Option<&str>) -> Response<Body> {
-    // Browsers read two leading slashes as another host.
+    // Trim the leading slashes, because browsers read `//` as the start of a host name.
     let path = path.trim_start_matches(['/', '\\']);
     let location = query.map_or_else(|| format!("/{path}"), |query| format!("/{path}?{query}"));
     let Ok(location) = HeaderValue::try_from(location) else {
@@ -158,7 +159,7 @@ fn redirect(path: &str, query: Option<&str>) -> Response<Body> {
     response
 }
 
-/// Brings a received request into the form that handlers expect.
+/// Validates a received request and converts it to the form that handlers expect.
 ///
 /// # Errors
 /// The request is ambiguous, or it asks for a tunnel.

@@ -23,7 +23,7 @@ use super::{
     with_connection_close,
 };
 
-/// The most requests that share an HTTP/2 connection. Servers should allow at least this many (RFC 9113).
+/// The maximum number of concurrent requests per HTTP/2 connection. Servers should allow at least this many (RFC 9113).
 pub(crate) const STREAMS_PER_CONNECTION: usize = 100;
 
 /// The idle timeout of pooled connections. An unused connection is closed after one to two times this period.
@@ -49,8 +49,8 @@ pub(crate) struct OutgoingRequest {
 }
 
 impl OutgoingRequest {
-    /// Prepares a request for a service that speaks `protocol`. The other proxy may forward plain TCP, so the request
-    /// must already have the version that the service understands. `service` is the host if the request names none.
+    /// Prepares a request in the HTTP version of the service's `protocol`. The service's proxy may forward plain TCP,
+    /// in which case it cannot convert the request. `service` is the default host.
     pub fn new(
         mut head: Parts,
         body: Body,
@@ -180,7 +180,7 @@ pub(crate) struct Pool {
     /// A lock that lets concurrent requests share one new HTTP/2 connection. It holds the time and error of the last
     /// failed connection attempt.
     opening: tokio::sync::Mutex<Option<(Instant, String)>>,
-    /// The longest time that an HTTP/1.1 connection may have been idle and still be used for a non-idempotent request.
+    /// The maximum idle time of an HTTP/1.1 connection that is reused for a non-idempotent request.
     reuse_limit: Option<Duration>,
     /// Whether the pool belongs to one client, which needs the same connection for its next request.
     is_private: bool,
@@ -224,8 +224,8 @@ impl Drop for Lease {
 }
 
 impl Pool {
-    /// Creates a pool for connections to an application. Many applications close idle connections after 2 to 5 seconds,
-    /// which could race with a request that cannot be retried.
+    /// Creates a pool for connections to an application. Non-idempotent requests reuse only recently used connections.
+    /// Many applications close a connection after 2 to 5 idle seconds, which could race with such a request.
     pub(crate) fn for_application() -> Pool {
         Pool { reuse_limit: Some(Duration::from_secs(1)), ..Pool::default() }
     }
@@ -305,7 +305,8 @@ impl Pool {
         if let Some(lease) = self.take(outgoing) {
             return Ok(lease);
         }
-        // Otherwise each queued request would wait for its own timeout, one after another.
+        // Share the error of an attempt that failed while this request was queued. Otherwise, the queued requests would
+        // time out one after another.
         if let Some((_, error)) = last_failure.as_ref().filter(|(at, _)| *at > queued) {
             return Err(error.clone());
         }

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use super::Pool;
 
-/// The most addresses to which one client has private connections.
+/// The maximum number of private pools per client. Each pool is for one address.
 const POOLS_MAX: usize = 16;
 
 /// Whether a request starts or continues the authentication of its connection.

@@ -14,7 +14,7 @@ use super::{Body, BoxError};
 /// The size limit of a recording. A request is not retried once more bytes have been read from its body.
 const RECORDED_BYTES_MAX: usize = 64 << 10;
 
-/// Bounds the recording of a body that arrives in tiny frames, each of which keeps a read buffer alive.
+/// The maximum number of frames in a recording. Even a tiny frame keeps a whole read buffer allocated.
 const RECORDED_FRAMES_MAX: usize = 32;
 
 /// A request body that several attempts can read, one after another.

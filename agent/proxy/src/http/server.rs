@@ -37,11 +37,11 @@ use crate::listener::{Caller, Shutdown};
 /// connections much earlier.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How long an idle HTTP/1.1 connection stays open after a shutdown. Closing it at once would race with a request that
-/// is about to be sent, which the client could not safely retry.
+/// How long an idle HTTP/1.1 connection stays open after a shutdown. An immediate close could race with the client's
+/// next request, which the client could not safely retry.
 const SHUTDOWN_LINGER_TIME: Duration = Duration::from_secs(5);
 
-/// The most concurrent requests on one HTTP/2 connection.
+/// The maximum number of concurrent requests on one HTTP/2 connection.
 const STREAMS_MAX: u32 = 1024;
 
 /// The maximum length of a method name, in bytes.

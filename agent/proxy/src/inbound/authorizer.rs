@@ -18,7 +18,7 @@ use crate::source::{ProxySource, latest_value, log_failure};
 /// The interval between queries to a server that provides no inbound policy.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The longest backoff, which is also the longest time that a policy change can be delayed after an outage.
+/// The maximum backoff. It also bounds how long a policy change is delayed after an outage.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// The delay between two policy queries, per site of a hub. Building the policy reads all site records, which change
@@ -52,7 +52,7 @@ impl Authorizer {
         Authorizer { mode, _task: task }
     }
 
-    /// The current access of a caller, and the revision of the intentions.
+    /// Returns a caller's current authorization, and the revision of the intentions.
     pub async fn access(&self, client: &MeshClient) -> Result<(Access, u64), String> {
         match latest_value(&self.mode).await.ok_or("timed out waiting for the intentions")? {
             Mode::Local(rules, revision) => Ok((rules.access(&client.id, &client.peer), revision)),
@@ -100,7 +100,8 @@ async fn publish(source: Arc<dyn ProxySource>, service: String, tx: watch::Sende
     loop {
         let policy = match query.next().await {
             Ok(response) => response.value,
-            // The token may just lack `intentions:read`. If the token was deleted, the servers deny every caller.
+            // Fall back to asking the servers about each caller, since the token may just lack `intentions:read`. If
+            // the token was deleted, the servers deny every caller.
             Err(error) if is_denial(&error) => None,
             Err(error) => {
                 log_failure("intentions", &error);

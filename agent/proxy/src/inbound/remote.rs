@@ -17,7 +17,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::source::{ProxySource, log_failure};
 
-/// How long a decision is reused. A peering can be deleted without any change of intentions.
+/// How long a cached decision is reused. Decisions must expire, because deleting a peering does not change any
+/// intentions.
 const DECISION_TTL: Duration = Duration::from_secs(5);
 
 /// How long a connection waits for a cached decision to be refreshed.
@@ -76,7 +77,8 @@ impl RemoteAuthorizer {
         match self.source.authorize(Connection { target: service, client, peer }).await {
             Ok(decision) if decision.allowed => return Ok(true),
             Ok(decision) => tracing::debug!(service, from = client.uri(), reason = decision.reason, "caller denied"),
-            // A denial is not treated as an outage, because a cached decision would outlive every later deny intention.
+            // Reject the caller if the proxy's token is denied. Reusing a cached decision, as during an outage, would
+            // ignore every later deny intention.
             Err(error) if is_denial(&error) => {
                 tracing::warn!(
                     service,

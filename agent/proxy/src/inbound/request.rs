@@ -56,7 +56,8 @@ impl Handler for InboundRequests {
 
 impl InboundRequests {
     pub fn new(proxy: Arc<InboundProxy>, client: MeshClient) -> InboundRequests {
-        // A remote CA chooses the names in its certificates, so a name could inject further fields into the header.
+        // Omit a URI that contains separators. A remote CA chooses the names in its certificates, and could use
+        // separators to inject fields into the header.
         let uri = Some(client.id.uri()).filter(|uri| !uri.contains([',', ';', '=', '"']));
         let client_cert = uri.and_then(|uri| HeaderValue::try_from(format!("URI={uri}")).ok());
         InboundRequests { proxy, client, client_cert }
@@ -81,7 +82,8 @@ impl InboundRequests {
     }
 
     async fn check(&self, rules: &RequestRules, head: &mut Parts, body: &mut Body) -> Option<Response<Body>> {
-        // Any other protocol could carry further requests that the proxy does not see.
+        // Allow only WebSocket upgrades. Any other protocol could carry further requests that bypass the proxy's
+        // checks.
         if head.headers.get(UPGRADE).is_some_and(|protocol| !protocol.as_bytes().eq_ignore_ascii_case(b"websocket")) {
             head.headers.remove(UPGRADE);
             head.headers.remove(CONNECTION);

@@ -19,7 +19,7 @@ pub(super) struct Attempts<'a> {
     resolution: &'a Resolution,
     settings: &'a UpstreamSettings,
     hash: Option<u64>,
-    /// The private pools of a client that must return to the instance at which it has authenticated.
+    /// The client's private pools, if it has authenticated a connection and must keep using the same instance.
     pub private: Option<&'a PrivatePools>,
     pub history: AttemptHistory,
 }
@@ -74,7 +74,8 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Returns the next instance to try. Ejected instances are used only if no destination has any other instance.
+    /// Returns the next instance to try. Ejected instances are a last resort, after the other instances of all
+    /// destinations.
     pub async fn next(&self) -> Option<Attempt<'a>> {
         let passes = if self.settings.passive_health_check.is_some() { &[true, false][..] } else { &[false] };
         for skips_ejected in passes {

@@ -78,8 +78,8 @@ impl InstanceGroup {
     }
 }
 
-/// Returns the next result of a query; `None` if the query's datacenter is unknown. An unknown datacenter is not
-/// treated as an outage: the last addresses may still be routable, and must not be used.
+/// Returns the next result of a query; `None` if the query's datacenter is unknown. Unlike in an outage, the cached
+/// addresses must then not be used, even though they may still be routable.
 async fn next_unless_removed<T>(query: &mut BlockingQuery<T>, name: &str, removals: &watch::Sender<()>) -> Option<T> {
     loop {
         match query.next().await {

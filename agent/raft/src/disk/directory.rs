@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use super::legacy;
 use super::open::{OpenError, WithFileContext};
 
-/// The unit that a power cut may destroy while it is written, in bytes.
+/// The block size in bytes. A power cut during a write may destroy the whole block.
 pub(super) const BLOCK_BYTES: usize = 4096;
 
 /// An open file. It stays readable after it is removed.
@@ -207,7 +207,7 @@ impl StorageBackend for SystemFile {
     }
 }
 
-/// Creates the error for content that differs from what was written.
+/// Creates an error that reports corrupted data.
 pub(super) fn damage_error(why: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.into())
 }

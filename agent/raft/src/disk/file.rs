@@ -51,8 +51,8 @@ pub struct FileDisk {
 
 /// Defers [`Op::Committed`] until the next write that needs a sync anyway.
 ///
-/// The deferred op enters the queue with that write. If the op overtook a queued truncation, a restart would apply
-/// replaced entries.
+/// The deferred op enters the queue together with that write, so it cannot overtake a queued truncation. Otherwise, a
+/// restart could apply entries that had been replaced.
 #[derive(Debug, Default)]
 pub(super) struct PendingCommit(Mutex<Option<Op>>);
 

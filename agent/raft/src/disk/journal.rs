@@ -21,7 +21,7 @@ pub(super) const JOURNAL_FILE_NAME: &str = "journal";
 /// The size of the file, in blocks. Up to this many batches share a database transaction.
 pub(super) const JOURNAL_BLOCKS: usize = 256;
 
-/// The largest record, in blocks. Larger batches go directly to the database, so they are written only once.
+/// The maximum size of a record, in blocks. Larger batches go directly to the database, so they are written only once.
 pub(super) const RECORD_BLOCKS_MAX: usize = 17;
 
 const HEAD_BYTES: usize = 40;
@@ -172,7 +172,8 @@ pub(super) fn scan(file: &File, log_id: u64, round: u64) -> io::Result<Scan> {
             }
         }
     }
-    // An intact block of an earlier round proves that no complete record reaches that far.
+    // The tail ends at the first intact block of an earlier round, because a complete record would have overwritten
+    // that block.
     let tail = heads[end..].iter().take_while(|head| head.is_none_or(|head| head.round == round)).count();
     let partial = heads[end..].iter().flatten().find(|head| head.round == round);
     let expected = partial.map(|head| record_block_range(end, head.record_bytes).len());
@@ -267,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_current_round_of_this_log_is_read() {
+    fn records_from_other_journal_rounds_or_logs_are_ignored() {
         let mut journal = journal_with_three_records();
         journal.next_round();
         let ops = [Op::Truncate { from: 3 }, entry(3, 0), Op::Committed([1].into())];

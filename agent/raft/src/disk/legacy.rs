@@ -172,7 +172,7 @@ impl SnapshotSource for PlainSnapshot {
     }
 }
 
-/// Writes the `raft.redb` that makes older agents refuse the directory instead of starting empty.
+/// Writes a marker `raft.redb`. Older agents then refuse the directory instead of starting with an empty log.
 pub(super) fn write_marker(dir: &Dir) -> io::Result<()> {
     let redb = open_redb(PassthroughFile(dir.open(DATABASE, Mode::Create)?), OFFLINE_CACHE_BYTES)?;
     with_io_error(|| {

@@ -22,7 +22,7 @@ pub(super) const MANIFEST_FILE_NAMES: [&str; 2] = ["manifest-a", "manifest-b"];
 /// the manifest's block.
 const TRUNCATIONS_MAX: usize = 96;
 
-/// What the manifest stores.
+/// The data stored in the manifest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ManifestContents {
     /// The number of updates so far.
@@ -38,7 +38,7 @@ pub(super) struct ManifestContents {
     pub phase: Option<Phase>,
 }
 
-/// A log's ID and truncation history, with which salvage distinguishes current entries from replaced entries that
+/// A log's ID and truncation history. Salvage uses them to distinguish current entries from replaced entries that
 /// remain in free space.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Lineage {
@@ -102,8 +102,8 @@ pub(super) fn missing_manifest_error(dir: &Dir) -> OpenError {
 pub(super) struct Manifest {
     contents: Arc<Mutex<ManifestContents>>,
     files: Arc<[File]>,
-    /// Whether further updates are rejected. After a failed update, only one copy may be intact, and only
-    /// [`Manifest::store`] determines which one.
+    /// Whether further updates are rejected. A failed update may leave just one intact copy, and [`Manifest::store`]
+    /// must run to identify that copy.
     is_closed: Arc<AtomicBool>,
 }
 
@@ -121,7 +121,7 @@ impl Manifest {
         if !is_stored {
             contents.sequence = sequences[0].max(sequences[1]).map_or(0, |newest| newest + 1);
         }
-        // A killed process may have left its last update in the page cache.
+        // Sync the existing copies first: a killed process may have left its last update only in the page cache.
         for (name, _) in MANIFEST_FILE_NAMES.iter().zip(sequences).filter(|(_, sequence)| sequence.is_some()) {
             dir.open(name, Mode::Write).and_then(|file| file.sync_data()).at(dir.path(name))?;
         }

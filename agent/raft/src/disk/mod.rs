@@ -94,8 +94,8 @@ pub enum Op {
     },
     /// Replaces the vote.
     Vote(Bytes),
-    /// Replaces the committed log ID. May be deferred until the next write, because this op must never cost a flush of
-    /// its own.
+    /// Replaces the committed log ID. The disk may defer this op until the next write, so that it never causes an extra
+    /// flush.
     Committed(Bytes),
     /// Writes a deferred committed log ID.
     Sync,

@@ -17,7 +17,7 @@ use crate::wire::MESSAGE_BYTES_MAX;
 /// The snapshot and log entries that are readable in one set of files.
 pub(super) struct SalvageableLog {
     pub snapshot: Option<(u64, StoredSnapshot)>,
-    /// The highest log index of which the files contain any evidence.
+    /// The highest log index found anywhere in the files.
     pub newest_index: Option<u64>,
     files: Vec<File>,
     entries: BTreeMap<u64, Location>,

@@ -128,7 +128,8 @@ fn commit(
     let vote = recover_vote(dir, old).at(dir.path(""))?.map(Op::Vote);
     rebuild.storage.write(vote.into_iter().chain([Op::Standing(standing)])).at(dir.path(""))?;
     match old {
-        // The files that an unfinished repair set aside may be the last copy. The current files came from a leader.
+        // An earlier repair is unfinished. Keep the files that it set aside, which may be the last copy. Discard the
+        // current files, which came from a leader.
         Some(old) if old.standing.integrity == Integrity::Damaged => {
             rebuild.commit(Phase::Discard, old.set_aside.clone())
         }
@@ -150,7 +151,7 @@ fn recover_vote(dir: &Dir, old: Option<&ManifestContents>) -> io::Result<Option<
             newest.map(|(term, _)| LeaderId { term, voted_for: 0 })
         }
     };
-    // A committed vote for itself would make the server report itself as the leader.
+    // Store the vote as uncommitted. With a committed vote for itself, the server would report itself as the leader.
     Ok(leader_id.map(|leader_id| encode_vote(&Vote { leader_id, committed: false })))
 }
 

@@ -24,7 +24,7 @@ pub(super) const PREFIX: &str = "snapshot-";
 /// The name of a snapshot that is being written.
 const DRAFT_FILE_NAME: &str = "snapshot-draft";
 
-/// The name that a spool has between its creation and its unlinking.
+/// The temporary name of a spool file, which is unlinked right after its creation.
 const SPOOL_FILE_NAME: &str = "incoming";
 
 /// The maximum size of a trailer, which is enough for the checksums of 200 GB.

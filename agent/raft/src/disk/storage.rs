@@ -31,7 +31,7 @@ pub(super) struct Storage {
     journaled: Vec<Op>,
     manifest: Manifest,
     draft: Option<(u64, SnapshotFile)>,
-    /// Whether the log has not been purged since it was opened.
+    /// Whether the next purge is the first since the log was opened.
     is_fresh: bool,
     /// The directory. This field is dropped last, because it holds the directory's lock.
     dir: Dir,

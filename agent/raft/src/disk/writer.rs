@@ -3,7 +3,8 @@
 //! After a failed write or sync, the content of the files and of the page cache is unknown, so the write is never
 //! simply repeated. The writer closes the files and *suspends* writes. To resume, it opens and verifies the files as
 //! after a power cut, checks that every acknowledged entry is there, and only then writes the waiting operations.
-//! Meanwhile, reads use an in-memory [`overlay`] of the files. Damage is not waited out: it fails every operation.
+//! Meanwhile, reads use an in-memory [`overlay`] of the files. Damage does not suspend writes: it makes every operation
+//! fail.
 
 use std::io;
 use std::sync::Arc;
@@ -105,8 +106,8 @@ impl Writer {
         }
     }
 
-    /// Writes a snapshot op. The op fails instead of waiting for a suspended disk, because the log has all of the
-    /// snapshot's data. A failure frees the space that the snapshot took.
+    /// Writes a snapshot op. While writes are suspended, the op fails instead of waiting; the log still has all of the
+    /// snapshot's data. A failure frees the snapshot's disk space.
     fn write_snapshot(&mut self, op: Op) -> io::Result<()> {
         self.flush();
         let is_chunk = matches!(op, Op::SnapshotChunk { .. });
@@ -188,7 +189,7 @@ impl Writer {
         let free_bytes = self.dir.free_bytes();
         self.health.set_free_bytes(free_bytes);
         let Files::Suspended(view) = &mut self.files else { return };
-        // An attempt to resume reads all files and writes to them, so attempts without free space are made only rarely.
+        // Retry rarely while the disk lacks free space, because each attempt reads all files and writes to them.
         let has_space = free_bytes >= 2 * self.batch_bytes as u64 + TRANSACTION_BYTES;
         let (refreshes, wanted) = (self.backoff.0 + 1, self.backoff.1);
         if refreshes < if has_space { wanted } else { REFRESHES_MAX.1 } {
@@ -209,7 +210,7 @@ impl Writer {
 
     fn reopen(&self) -> io::Result<Storage> {
         self.dir.drop_cache();
-        // Without this check, missing files would become an empty log.
+        // Reject missing files, which would otherwise be recreated as an empty log.
         if !matches!(open::detect_layout(&self.dir)?, Layout::Current(_)) {
             return Err(damage_error("the files have been removed"));
         }

@@ -68,7 +68,7 @@ async fn filled_log() -> LogStore {
 }
 
 #[tokio::test]
-async fn entries_that_left_the_ring_are_read_from_the_disk() {
+async fn entries_evicted_from_the_ring_buffer_are_read_from_disk() {
     let mut log = filled_log().await;
     assert!(log.log().ring.len() < 4);
 
@@ -98,7 +98,7 @@ async fn message_size_is_bounded_for_entries_from_ring_and_disk() {
 }
 
 #[tokio::test]
-async fn truncating_below_the_ring_removes_entries_from_ring_and_disk() {
+async fn truncating_at_an_evicted_index_removes_entries_from_ring_buffer_and_disk() {
     let mut log = filled_log().await;
 
     log.truncate_after(Some(log_id(1, 2))).await.unwrap();
@@ -109,7 +109,7 @@ async fn truncating_below_the_ring_removes_entries_from_ring_and_disk() {
 }
 
 #[tokio::test]
-async fn purging_below_the_ring_removes_the_oldest_entries() {
+async fn purging_up_to_an_evicted_index_removes_the_oldest_entries() {
     let mut log = filled_log().await;
 
     log.purge(log_id(1, 5)).await.unwrap();

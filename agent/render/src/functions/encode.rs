@@ -17,7 +17,8 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("base64Encode", 1, |_, given| Ok(Value::from(STANDARD.encode(given.bytes(0)?.bytes())))),
     function("base64URLDecode", 1, |_, given| {
-        // The standard and URL-safe alphabets differ in two characters, and each rejects those of the other alphabet.
+        // Map the URL-safe characters to the standard alphabet. `+` and `/` are invalid in URL-safe input, so map them
+        // to an invalid character.
         let swapped = |byte: &u8| match byte {
             b'-' => b'+',
             b'_' => b'/',

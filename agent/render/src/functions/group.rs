@@ -158,7 +158,7 @@ fn contains_value(whole: &Value, part: &Value) -> bool {
     }
 }
 
-/// Counts the items of the first argument, a list, that the second argument contains. Passes that count and the list's
+/// Counts how many items of the first argument (a list) occur in the second argument. Passes the count and the list's
 /// length to `decide`.
 fn decide_by_contained_count(given: &Arguments<'_>, decide: fn(usize, usize) -> bool) -> Result<Value, FunctionError> {
     let wanted = given.list(0)?;

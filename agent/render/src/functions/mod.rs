@@ -186,7 +186,7 @@ pub struct Options {
     pub sandbox: String,
     /// Whether the Vault functions are available.
     pub has_vault: bool,
-    /// Whether errors must not quote values, even before the template has read from Vault.
+    /// Whether to omit values from error messages, even before the template has read from Vault.
     pub hides_values: bool,
     /// The template's destination, in which `pkiCert` looks for a certificate.
     pub destination: String,

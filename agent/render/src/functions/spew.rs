@@ -22,7 +22,7 @@ pub const FUNCTIONS: &[Function] = &[
 /// Prints debugging output, but only once all dependencies are available, so that it is not repeated.
 fn print_debug_output(scope: &Scope<'_>, text: &[u8]) -> Value {
     if scope.rendering.missing.is_empty() {
-        // Standard output is often the log.
+        // Hide secrets, because standard output often goes to the log.
         scope.host.print(if scope.holds_secrets { b"(hidden: the template reads from Vault)\n" } else { text });
     }
     Value::from("")

@@ -54,7 +54,8 @@ pub struct SpannedToken {
 }
 
 /// Tokenizes an action from `start`. Returns the tokens, the offset after the closing delimiter, and whether to trim
-/// the following whitespace. An error is returned as the last token, because an earlier token may be wrong too.
+/// the following whitespace. A lexing error becomes the last token, so that an error in an earlier token is reported
+/// first.
 pub fn tokenize_action(source: &str, start: usize, closing: &str) -> (Vec<SpannedToken>, usize, bool) {
     let mut lexer = Lexer { source, at: start };
     let mut found = Vec::new();

@@ -2,14 +2,15 @@
 //!
 //! Values are shared, so their sizes cannot be added up. Instead, each value counts its allocation when it is created
 //! and when it is freed. A render never leaves its thread, so the count is thread-local. Once the limit is exceeded,
-//! new values are empty and the evaluator fails at its next step, which spares every function an error path.
+//! new values are empty and the evaluator fails at its next step. Functions therefore need no error handling for the
+//! limit.
 
 use std::cell::Cell;
 
-/// The limit of a render on a host that sets none, in bytes.
+/// The default memory limit of a render, in bytes. It applies if the host sets no limit.
 const DEFAULT_BYTES_MAX: usize = 512 << 20;
 
-/// The largest text on any host, in bytes.
+/// The size limit of a single string or output, in bytes, regardless of the host's memory limit.
 const TEXT_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Clone, Copy)]
@@ -46,12 +47,12 @@ fn update(change: impl FnOnce(&mut Budget)) {
     }
 }
 
-/// The limit of the current render, in bytes.
+/// Returns the memory limit of the current render, in bytes.
 pub fn bytes_max() -> usize {
     BUDGET.get().map_or(DEFAULT_BYTES_MAX, |budget| budget.max)
 }
 
-/// The largest text that the current render may print or hold, in bytes.
+/// Returns the current render's size limit for its output or any single string, in bytes.
 pub fn text_bytes_max() -> usize {
     TEXT_BYTES_MAX.min(bytes_max() / 2)
 }

@@ -88,17 +88,19 @@ pub trait Functions {
     /// The call is invalid, or the function fails; see [`FunctionError`].
     fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, FunctionError>;
 
-    /// The name of the function that runs a template from the same source and returns its output; empty for none.
+    /// Returns the name of the function that renders another template of the same source to a string, or an empty
+    /// string if there is no such function.
     fn execute_template(&self) -> &'static str {
         ""
     }
 
-    /// Whether the result of a function replaces the map in its first argument, wherever that map is referenced.
+    /// Whether the function `name` modifies the map in its first argument. The function's result then replaces every
+    /// reference to that map.
     fn modifies_map(&self, _name: &str) -> bool {
         false
     }
 
-    /// Whether any value may now be secret, so that errors must not quote values.
+    /// Whether the template may have read a secret. If so, errors must not quote values.
     fn holds_secrets(&self) -> bool {
         false
     }

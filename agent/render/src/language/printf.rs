@@ -264,8 +264,8 @@ fn format_string_verb(bytes: &[u8], verb: char, layout: &Layout) -> Option<Vec<u
 
 /// Pads a field to its width, counted in characters.
 fn pad(written: &[u8], layout: Layout, out: &mut Vec<u8>) {
-    // Oversized output is rejected only at the end. Stop here so that a long list of wide fields cannot exhaust memory
-    // first.
+    // Stop early, so that a long list of wide fields cannot exhaust memory. The output size is otherwise checked only
+    // at the end.
     if out.len() > text_bytes_max() {
         return;
     }

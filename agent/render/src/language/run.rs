@@ -12,7 +12,8 @@ use super::{FunctionError, Functions, MissingKey, Template, TemplateError, built
 /// The maximum nesting depth of template calls and actions.
 const DEPTH_MAX: usize = 250;
 
-/// The maximum number of steps per run. The limit is higher than any file needs, but is reached within seconds.
+/// The maximum number of steps per run. No realistic template needs this many, and an endless loop reaches the limit
+/// within seconds.
 const STEPS_MAX: u64 = 50_000_000;
 
 /// The maximum number of source characters quoted in an error.
@@ -74,7 +75,7 @@ impl<'t> Evaluator<'t, '_> {
             None => written.to_owned(),
         };
         let (file, running) = (&self.template.name, go::quote(self.name));
-        // Values are empty once the limit is exceeded, which causes misleading errors.
+        // After the memory limit is exceeded, new values are empty and cause misleading errors.
         let exceeded = memory::is_exceeded().then(|| {
             format!("the template needs more than {} bytes of memory, which is the limit", memory::bytes_max())
         });
@@ -344,7 +345,7 @@ impl<'t> Evaluator<'t, '_> {
         Ok(value)
     }
 
-    /// Evaluates a field chain, whose last name may be a method that takes the arguments.
+    /// Evaluates a field chain. If the last name is a method, that method is called with the arguments.
     fn method(
         &mut self,
         operand: &'t Operand,

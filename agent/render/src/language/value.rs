@@ -13,7 +13,7 @@ use super::memory::{self, Charge};
 const TEXT_OVERHEAD_BYTES: usize = 32;
 const MAP_ENTRY_OVERHEAD_BYTES: usize = 96;
 
-/// The printed size of a number, or of the punctuation around a value.
+/// The estimated printed size of a number, or of the punctuation around a value, in bytes.
 const PRINTED_SCALAR_BYTES: usize = 8;
 
 /// A string that may contain any bytes, so that KV values are rendered unchanged.
@@ -214,7 +214,7 @@ pub fn too_deep_message() -> String {
     format!("the value is nested more than {DEPTH_MAX} levels deep")
 }
 
-/// The type of a record: Go's name for messages, and its fields in order.
+/// The type of a record: its Go type name, which error messages use, and its field names in order.
 #[derive(Debug)]
 pub struct Shape {
     /// The Go type name, such as `*dependency.Node`.
@@ -260,7 +260,8 @@ fn container_printed_bytes<'a>(values: impl IntoIterator<Item = &'a Value>) -> u
 /// A template value. Cheap to clone.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
-    /// No value at all, such as the data of a template that is given no data. Every field of this value is absent too.
+    /// The absence of a value, such as `.` in a template that was called without data. Accessing a field yields
+    /// `Absent` again.
     Absent,
     /// Go's `nil`. It has no fields.
     Nil,
@@ -329,7 +330,8 @@ impl Value {
         Value::Record(Arc::new(Record { shape, values, depth, printed_bytes, _charge }))
     }
 
-    /// The approximate printed size. Shared parts count each time, so this can far exceed the value's memory use.
+    /// Estimates the printed size in bytes. A shared value is counted once per reference, so the estimate can far
+    /// exceed the memory use.
     pub(super) fn printed_bytes(&self) -> usize {
         match self {
             Value::Text(text) => text.bytes().len() + PRINTED_SCALAR_BYTES,

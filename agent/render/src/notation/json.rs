@@ -146,7 +146,7 @@ fn format_json_float(number: f64) -> Result<String, String> {
 /// # Errors
 /// The JSON is invalid. The message matches Go's decoder.
 pub fn read(text: &str) -> Result<Value, String> {
-    // An upper bound on the size of the parser's tree, which the memory limit does not otherwise count.
+    // Estimate an upper bound for the parsed JSON tree, because the memory limit does not track that tree.
     let tree_bytes = text.matches([',', '[']).count() * 64 + text.matches('{').count() * 512;
     if !memory::admits(tree_bytes) {
         return Ok(Value::Nil);

@@ -281,7 +281,7 @@ fn write_text(text: &str, indent: usize, column: usize, out: &mut String) {
     }
 }
 
-/// Folds a line at a single space after the maximum width.
+/// Writes `text`, and folds long lines at a single space after the preferred line width.
 fn write_folded(text: &str, indent: usize, mut column: usize, out: &mut String) {
     let letters: Vec<char> = text.chars().collect();
     for (place, letter) in letters.iter().enumerate() {

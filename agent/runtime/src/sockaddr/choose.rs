@@ -50,8 +50,8 @@ pub(super) const LOOPBACK: u32 = 0x8;
 const POINT_TO_POINT: u32 = 0x10;
 pub(super) const MULTICAST: u32 = 0x1000;
 
-/// Matches an interface that has all the flags, or an address of any of the kinds. Some names mean both a flag and a
-/// kind.
+/// Builds the predicate for interface flags and address kinds. An address matches if its interface has all the listed
+/// flags, or if the address is of any listed kind. Some names denote both a flag and a kind.
 fn flags_predicate(wanted: &str) -> Result<AddressPredicate, String> {
     let mut bits = 0;
     let mut kinds: Vec<fn(&Interface) -> bool> = Vec::new();

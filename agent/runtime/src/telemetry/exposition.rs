@@ -34,7 +34,7 @@ pub(super) struct SeriesName {
     pub(super) labels: Labels,
 }
 
-/// An interval as Consul prints it.
+/// The metrics of one aggregation interval, in Consul's JSON format.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Interval {

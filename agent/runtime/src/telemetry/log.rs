@@ -139,7 +139,8 @@ pub struct LogStream {
 struct Shared {
     clock: Arc<dyn Clock>,
     level: AtomicU8,
-    /// The most verbose level that the console or a subscriber needs, so that a disabled line costs one atomic load.
+    /// The most verbose level that the console or any subscriber needs. Caching it makes the check for a disabled line
+    /// one atomic load.
     most: AtomicU8,
     json: bool,
     writer: mpsc::SyncSender<Line>,
@@ -469,7 +470,7 @@ impl Record {
     }
 }
 
-/// Formats a line in the log's format, for a command that has no log.
+/// Formats a line in the agent's log format, for commands that do not install a logger.
 pub fn line(at_ms: u64, level: Level, module: &str, message: &str, pairs: Vec<(&'static str, String)>) -> String {
     let fields = Fields { message: message.to_owned(), pairs };
     Record { at_ms, level, module: module.to_owned(), fields }.text("")

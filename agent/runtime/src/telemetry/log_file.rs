@@ -14,7 +14,7 @@ use crate::env::Clock;
 /// The number of digits in a file name's timestamp, which is in nanoseconds since the Unix epoch.
 const TIMESTAMP_DIGITS: usize = 19;
 
-/// The maximum number of files that can be created for one clock reading.
+/// The maximum number of files that can be created while the clock shows the same time.
 const FILES_PER_TIMESTAMP_MAX: usize = 1000;
 
 /// A log file that rotates when it reaches a size or age limit.

@@ -108,8 +108,8 @@ impl Metrics {
         self.blocking.load(Ordering::Relaxed)
     }
 
-    /// Returns the last complete interval for `/v1/agent/metrics`, or the current interval if the agent started during
-    /// it.
+    /// Returns the metrics of the last complete interval, for `/v1/agent/metrics`. During the agent's first interval,
+    /// returns that incomplete interval instead.
     pub fn interval(&self, gauges: &[Gauge]) -> Interval {
         let now = self.clock.wall_ms() / INTERVAL_MS;
         let interval = if now <= self.first { now } else { now - 1 };
@@ -203,7 +203,7 @@ impl Metrics {
         gauges.iter().filter_map(named).collect()
     }
 
-    /// Returns the used series in this slot range that pass the filters, with their full names.
+    /// Returns the series in this slot range that have values and pass the filters, with their full names.
     fn reported_series(&self, range: std::ops::Range<usize>) -> impl Iterator<Item = (SeriesName, &Series)> {
         let naming = self.naming.load_full();
         range.filter_map(move |place| {

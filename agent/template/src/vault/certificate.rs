@@ -31,8 +31,8 @@ pub fn parse_issued_certificate(response: &Json, settings: &VaultSettings) -> Re
     if chain.is_empty() {
         chain.extend(pem(&data["issuing_ca"]));
     }
-    // Vault backdates certificates, so count from now. If the local clock is wrong, the whole validity period is the
-    // best estimate of the remaining lifetime.
+    // Vault backdates certificates, so measure the remaining lifetime from now. If the local clock is wrong, use the
+    // whole validity period as the best estimate.
     let now_ms = SystemClock.wall_ms();
     let start_ms = if (from_ms..until_ms).contains(&now_ms) { now_ms } else { from_ms };
     let wait = refresh_delay(Duration::from_millis(until_ms.saturating_sub(start_ms)), settings);
@@ -48,9 +48,9 @@ fn first_certificate(bundle: &str) -> Option<String> {
     Some(format!("{}{END}\n", block.split_once(END)?.0))
 }
 
-/// Reads the certificate in a file, unless the certificate is due for replacement. The file must have exactly one leaf
-/// certificate and one key: otherwise a template could render an empty key, or the certificate of another `pkiCert`
-/// call.
+/// Reads a previously rendered certificate from a file. Returns `None` if the certificate is due for replacement. The
+/// file must contain exactly one leaf certificate and one key. Otherwise, a template could render an empty key, or the
+/// certificate of another `pkiCert` call.
 pub async fn read_reusable_certificate(path: &str, settings: &VaultSettings) -> Option<(Value, Lease)> {
     let path = path.to_owned();
     let read = move || {

@@ -127,7 +127,7 @@ impl Vault {
     pub(super) async fn send(&self, call: Call, token: &str) -> Result<Json, VaultError> {
         let _permit = self.requests.acquire().await;
         let mut response = self.exchange(&self.settings.address, call.clone(), token).await?;
-        // A standby node that does not forward the request names the active node.
+        // A standby node either forwards the request or redirects it to the active node.
         if response.status == 307 {
             let location = response.headers.get("location").and_then(|value| value.to_str().ok());
             let active = parse_active_node_address(location.unwrap_or_default(), &self.settings.address)?;
@@ -186,7 +186,7 @@ fn parse_active_node_address(location: &str, standby: &Address) -> Result<Addres
     }
 }
 
-/// Inserts `data` or `metadata` after the mount of a KV version 2 engine, unless the path has such a segment.
+/// Inserts `data` or `metadata` after the mount of a KV version 2 engine, unless the path already has such a segment.
 fn versioned_path(path: &str, mount: &str, segment: &str) -> String {
     let mount = mount.trim_end_matches('/');
     // A path may start with a namespace, which the mount omits.

@@ -19,7 +19,7 @@ use crate::watcher::Update;
 /// The shortest interval between requests for one secret.
 pub const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// The upper limit on a lifetime that Vault reports, which keeps deadlines from overflowing.
+/// The cap on lifetimes that Vault reports. It keeps deadlines from overflowing.
 const LIFETIME_MAX: Duration = Duration::from_hours(10 * 365 * 24);
 
 /// The delays between failed renewals.
@@ -79,8 +79,8 @@ pub fn positive_seconds(json: &Json) -> Option<Duration> {
     json.as_u64().filter(|seconds| *seconds > 0).map(|seconds| Duration::from_secs(seconds).min(LIFETIME_MAX))
 }
 
-/// Returns the delay before a secret is refreshed: the `lease_renewal_threshold` fraction of its lifetime, shortened by
-/// up to 5% so that hosts do not refresh together.
+/// Returns the delay before a secret is refreshed. The delay is the secret's lifetime multiplied by
+/// `lease_renewal_threshold`, less up to 5% of jitter so that hosts do not refresh together.
 pub fn refresh_delay(lifetime: Duration, settings: &VaultSettings) -> Duration {
     lifetime.min(LIFETIME_MAX).mul_f64(settings.lease_renewal_threshold * rand::rng().random_range(0.95..=1.0))
 }

@@ -28,8 +28,8 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 /// The polling interval for a token file that inotify cannot watch.
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(15);
 
-/// A cache from the latest wrapping token to the token that it contained. A wrapping token can be unwrapped only once,
-/// so the cache must survive a reload of the configuration.
+/// A cache that maps the latest wrapping token to its unwrapped token. A wrapping token can be unwrapped only once, so
+/// the cache must survive a configuration reload.
 static UNWRAPPED_TOKEN_CACHE: Mutex<BTreeMap<String, String>> = Mutex::const_new(BTreeMap::new());
 
 impl Vault {

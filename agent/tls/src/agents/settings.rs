@@ -21,8 +21,8 @@ pub struct AgentTlsSettings {
     pub verify_incoming: bool,
     /// Whether connections to servers must use TLS.
     pub verify_outgoing: bool,
-    /// Whether a server's certificate must contain a server name such as `server.dc1.consul`. Otherwise, any
-    /// certificate from a trusted CA is accepted as a server's.
+    /// Whether a server's certificate must contain a server name such as `server.dc1.consul`. If false, any certificate
+    /// from a trusted CA can identify a server.
     pub verify_server_name: bool,
     /// The allowed versions and cipher suites.
     pub protocols: Protocols,

@@ -9,8 +9,7 @@ use super::der::{self, Tag};
 use super::{IssueError, Names, NewKey, ParseError, Validity, leaf_params};
 use crate::keys::parse_key_pair;
 
-/// Generates an Ed25519 key, as PEM. The encoding is PKCS#8 version 1, because OpenSSL cannot read version 2, which
-/// ring writes.
+/// Generates an Ed25519 key, as PEM in PKCS#8 version 1. ring writes version 2, which OpenSSL cannot read.
 ///
 /// # Errors
 /// The system random number generator failed.

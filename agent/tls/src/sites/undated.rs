@@ -32,20 +32,20 @@ pub fn verify_ignoring_dates(
     let mut roots = TrustedRoots::none();
     roots.add(ca).map_err(VerifyError::InvalidCa)?;
     let names = verified_leaf_names(&roots, chain, at(validity.start)).or_else(|error| {
-        // webpki needs a time at which the whole path is valid. If such a time exists, the path is also valid at the
-        // latest start of its validity periods.
+        // webpki needs a time at which every certificate in the path is valid. If any such time exists, the latest
+        // start date in the path is one.
         let starts = chain.iter().filter_map(|der| Some(Certificate::read(der)?.from_ms));
         let starts: BTreeSet<_> = starts.filter(|start| validity.contains(start)).collect();
-        // The validity of a leaf from 1970 does not overlap with that of a later cross-signed CA. Trust that CA as a
-        // root, because webpki ignores the dates of roots.
+        // A leaf issued in 1970 may expire before a cross-signed CA becomes valid. Trust that CA as a root, because
+        // webpki ignores the dates of roots.
         trust_cross_signed(&mut roots, intermediates);
         starts.into_iter().find_map(|start| verified_leaf_names(&roots, chain, at(start)).ok()).ok_or(error)
     })?;
     Ok((names, validity))
 }
 
-/// Adds to `roots` each unconstrained CA that an unconstrained root has signed, directly or through other unconstrained
-/// CAs.
+/// Adds cross-signed CAs from `intermediates` to `roots`. A CA is added only if it has no constraints and its issuer is
+/// a root without name constraints. Each added CA then counts as a root.
 fn trust_cross_signed(roots: &mut TrustedRoots, intermediates: &[CertificateDer<'_>]) {
     let mut pending: Vec<_> = intermediates.iter().filter(|der| is_unconstrained_ca(der)).collect();
     while let Some(index) = pending.iter().position(|der| version1::verify_issuer(der, roots.authorities()).is_ok()) {

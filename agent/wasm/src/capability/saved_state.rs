@@ -22,8 +22,7 @@ const TOTAL_BYTES_MAX: usize = 4 << 20;
 /// The memory that an entry needs in addition to its state.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 
-/// The key of a saved state. It identifies the check, notifier or discoverer that owns the state, and that owner's
-/// config.
+/// The key of a saved state. It identifies the state's owner (a check, notifier or discoverer) and the owner's config.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct StateKey(Digest);
 

@@ -11,8 +11,7 @@ use crate::bindings::device::Failure;
 use crate::bindings::system::{self, DiskUsage, LoadAverage, MemoryUsage};
 use crate::state::RunState;
 
-/// One lock per path, which limits the stuck threads to one per path when an unresponsive network file system blocks
-/// `statvfs`.
+/// One lock per path. If an unresponsive network file system blocks `statvfs`, at most one thread per path is stuck.
 static DISK_LOCKS: Locks<PathBuf> = Locks::new();
 
 impl system::Host for RunState {

@@ -16,7 +16,7 @@ use crate::state::RunState;
 
 /// The maximum number of datagrams that one run may send.
 const DATAGRAMS_MAX: u32 = 1024;
-/// The largest possible datagram.
+/// The upper limit on the size of a datagram, in bytes.
 const DATAGRAM_BYTES_MAX: usize = 1 << 16;
 
 /// A socket with one destination.
@@ -100,8 +100,8 @@ fn multicast(group: SocketAddr, interface: &str, join: bool) -> io::Result<Socke
         }
     };
     if join {
-        // Binding to the group's address excludes datagrams for other groups, and unicast datagrams for a daemon such
-        // as Avahi.
+        // Bind to the group's address, so that the socket receives neither datagrams for other groups nor unicast
+        // datagrams meant for a daemon such as Avahi.
         sockopt::set_socket_reuseaddr(&fd, true)?;
         rustix::net::bind(&fd, &destination)?;
     } else {

@@ -185,8 +185,9 @@ pub(super) fn is_host(host: &str) -> bool {
     host.parse::<IpAddr>().is_ok() || (host.len() <= 253 && host.split('.').all(label))
 }
 
-/// Whether a grant for `name` extends to its address `ip`. A DNS server must not be able to direct a plugin to this
-/// host or to a cloud metadata service, so such addresses need a grant of their own.
+/// Whether a grant for `name` also covers `ip`, an address that `name` resolved to. Special addresses such as loopback
+/// and link-local need their own grant, so that a DNS server cannot use them to direct a plugin to this host or to a
+/// cloud metadata service. A grant for `localhost` covers loopback addresses.
 pub(crate) fn may_resolve_to(name: &str, ip: IpAddr) -> bool {
     let ip = ip.to_canonical();
     !is_special_address(ip) || (name == "localhost" && ip.is_loopback())

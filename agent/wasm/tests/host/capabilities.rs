@@ -54,8 +54,8 @@ impl DevicePluginFixture {
         self.fixture.log.messages().iter().filter(|line| *line == "holding").count()
     }
 
-    /// Asserts that a run that sleeps or spins while it holds the resource is stopped, and that the resource is then
-    /// usable again.
+    /// Runs a plugin that sleeps or spins while holding the resource. Asserts that the run is stopped and that the
+    /// resource is usable afterwards.
     async fn assert_released_after_hang(&self, grants: &Grants, capability: &str, with: &str) {
         let descriptors = count_open_descriptors();
         let sleeping = Limits { wall: Duration::from_secs(2), ..generous_limits() };
@@ -276,7 +276,7 @@ async fn a_host_name_grant_covers_only_that_name_and_port() {
 }
 
 #[tokio::test]
-async fn symlinks_of_a_sysfs_device_list_lead_only_to_its_devices() {
+async fn a_sysfs_class_grant_allows_only_the_devices_of_that_class() {
     let devices = DevicePluginFixture::new().await;
     let directory = |path| Grants { directories: vec![DirectoryGrant::parse(path).unwrap()], ..Grants::default() };
     let (class, device, file) =

@@ -27,7 +27,7 @@ async fn one_component_can_be_a_check_a_notifier_and_a_discoverer() {
 }
 
 #[tokio::test]
-async fn a_component_built_for_0_6_runs_unchanged() {
+async fn a_plugin_built_for_version_0_6_runs_unchanged() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {

@@ -7,7 +7,7 @@ use crate::options::{Kind, Options};
 use crate::report::{ANONYMOUS, CPU_PERCENT, Figure, RESIDENT, TOTAL_WRITTEN, bytes_to_mib};
 use crate::subject::{Mode, ProcessUnderTest, Target};
 
-/// The report line.
+/// The label of this benchmark's line in the report.
 pub const IDLE: &str = "idle for 60 s";
 
 const IDLE_DURATION: Duration = Duration::from_secs(60);

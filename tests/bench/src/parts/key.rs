@@ -18,7 +18,7 @@ pub const PUT: &str = "KV PUT";
 pub const LONE_PUT: &str = "KV PUT, one client";
 /// The report line for writes by a single client, with `profile = "edge"` for lictor.
 pub const LONE_PUT_EDGE: &str = "KV PUT, one client, profile edge";
-/// The report line for the disk baseline, which is the upper bound for a server that syncs every write.
+/// The report line for the disk's sequential fsync rate. A server that syncs every write cannot exceed this rate.
 const DISK_SYNCS: &str = "fsyncs one after the other";
 /// The report line for default reads.
 pub const GET: &str = "KV GET";
@@ -76,7 +76,7 @@ pub fn measure_kv_writes(options: &Options, kind: Kind) -> io::Result<Vec<Figure
 
 /// Measures writes from a single client, each of which waits for its own sync. Also measures the edge profile.
 pub fn measure_single_client_writes(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    // Take part in the interleaved time slices even after a failure, because the other runs wait for this run.
+    // The other runs wait for this run in every time slice, so this run takes its turns even if the agent fails.
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick);
     let outcomes = [LONE_PUT, LONE_PUT_EDGE].map(|line| {
         if line == LONE_PUT_EDGE

@@ -39,7 +39,7 @@ const FIRST_UPSTREAM_PORT: u16 = 9200;
 const HAPROXY_UPSTREAM_PORT: u16 = 9100;
 const HAPROXY_INBOUND_PORT: u16 = 9101;
 
-/// The entry port of the agent's proxies or of HAProxy, with the process that proxies the requests.
+/// A pair of proxies under test (the agent's or HAProxy's): the port that clients connect to, and the proxy process.
 struct ProxyChain<'a> {
     subject: &'a ProcessUnderTest,
     port: u16,
@@ -213,8 +213,7 @@ fn measure_large_download(subject: &ProcessUnderTest) -> io::Result<Figure> {
     Ok(Figure { line: LARGE, metric: ANONYMOUS, value: bytes_to_mib(peak - before) })
 }
 
-/// Measures the memory per idle proxy. Each proxy has forwarded requests and still has the pooled connection that they
-/// used.
+/// Measures the memory per idle proxy. Each proxy first forwards some requests, so it holds a pooled connection.
 fn measure_idle_proxies(subject: &mut ProcessUnderTest) -> io::Result<Figure> {
     subject.settle()?;
     let before = subject.usage()?.resident;

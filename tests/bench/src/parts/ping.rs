@@ -45,7 +45,7 @@ pub fn measure_ping_checks(options: &Options, kind: Kind) -> io::Result<Vec<Figu
     let (mut resident, mut anonymous) = (0, 0);
     for _ in 0..INTERVALS {
         subject.pause(INTERVAL);
-        // A check keeps its status for an interval, so these queries see every failure.
+        // A failed check keeps its status until its next run, so this polling misses no failure.
         verify_none_fails(&mut subject)?;
         let usage = subject.usage()?;
         (resident, anonymous) = (resident.max(usage.resident), anonymous.max(usage.anonymous));
@@ -135,7 +135,7 @@ fn wait_until_all_pass(subject: &mut ProcessUnderTest) -> io::Result<()> {
     }
 }
 
-/// Returns the first check that does not pass, or whose output does not confirm that it received all replies.
+/// Returns the first check that is not passing or whose output does not report a reply to every ping.
 fn first_incomplete_check(subject: &mut ProcessUnderTest) -> io::Result<Option<Value>> {
     let checks: serde_json::Map<String, Value> = serde_json::from_slice(&subject.caller.get("/v1/agent/checks")?)?;
     if checks.len() != CHECKS as usize {

@@ -91,7 +91,7 @@ fn measure_no_op_checks(options: &Options, kind: Kind) -> io::Result<Vec<Figure>
         |body: &[u8]| count_occurrences(body, br#""Status":"passing""#) == (CHECK_COUNT + NATIVE_COUNT) as usize;
     subject.wait_until("/v1/agent/checks", passing)?;
     let watched = runtime.block_on(watch(servers, &subject))?;
-    // This ignores the duration of each run, which is much shorter than the interval.
+    // The run count ignores the time that each run takes, because that time is much shorter than the interval.
     let runs = f64::from(CHECK_COUNT) * MEASUREMENT_DURATION.as_secs_f64() / INTERVAL.as_secs_f64();
     let spent = watched.cpu.saturating_sub(at_rest).as_secs_f64();
     Ok(vec![
@@ -169,7 +169,8 @@ async fn watch(servers: Vec<TcpListener>, subject: &ProcessUnderTest) -> io::Res
     Ok(CheckMeasurements { cpu, off })
 }
 
-/// Accepts connections until `until`, and returns the largest deviation of the gaps between them from the interval.
+/// Accepts connections until `until`. Returns the largest difference between the check interval and the time between
+/// two consecutive connections.
 async fn max_interval_deviation(server: TcpListener, from: Instant, until: Instant) -> io::Result<Duration> {
     let (mut off, mut runs, mut last) = (Duration::ZERO, 0, None::<Instant>);
     while let Ok(accepted) = timeout_at(until, server.accept()).await {
@@ -187,7 +188,8 @@ async fn max_interval_deviation(server: TcpListener, from: Instant, until: Insta
     }
 }
 
-/// Compares an agent without plugins to an agent that loads plugins that were compiled during its previous start.
+/// Measures plugin load time and memory, relative to an agent without plugins. The plugins are already compiled,
+/// because the agent loaded them before a restart.
 fn measure_plugin_loading(options: &Options) -> io::Result<Vec<Figure>> {
     let files = tempfile::Builder::new().prefix("plugins-").tempdir_in(data_folder()?)?;
     let mut subject = ProcessUnderTest::start_and_wait(options, Kind::Lictor, Mode::Quick)?;

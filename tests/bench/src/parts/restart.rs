@@ -8,7 +8,7 @@ use crate::report::{ANONYMOUS, DISK, Figure, RESIDENT, TIME, bytes_to_mib};
 use crate::subject::{Mode, ProcessUnderTest, Target};
 use crate::wire;
 
-/// The report line.
+/// The label of this benchmark's line in the report.
 pub const RESTART: &str = "restart with 100 000 keys";
 
 const KEYS: u64 = 100_000;

@@ -15,7 +15,7 @@ use crate::report::{ERRORS, Figure, GROWTH, WORST_LATENCY};
 use crate::subject::{Mode, ProcessUnderTest};
 use crate::wire;
 
-/// The report line.
+/// The label of this benchmark's line in the report.
 pub const SOAK: &str = "soak, 256 clients";
 
 const CLIENTS: usize = 256;

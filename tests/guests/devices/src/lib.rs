@@ -113,8 +113,8 @@ impl check::Guest for Devices {
             Ok((output, held)) => (check::Status::Passing, output, Some(held)),
             Err(failure) => (check::Status::Critical, format!("{failure:?}"), None),
         };
-        // An environment variable lets a test make one run hang without changing the config, because the config
-        // determines which saved state the run gets.
+        // A test can make one run hang by providing this environment variable. Changing the config would not work,
+        // because the config selects the run's saved state.
         let then = std::env::var("CARGO_PKG_NAME").map_or(field("then"), |_| "hang");
         if status == check::Status::Passing && !then.is_empty() {
             logging::log(logging::Level::Info, "holding");

@@ -80,8 +80,7 @@ fn recurse(depth: u64) -> u64 {
     recurse(depth + 1) + here[(depth % 64) as usize]
 }
 
-/// Logs a message as large as the guest's memory. The host's copy of the message takes memory in addition to the
-/// guest's.
+/// Logs a message as large as the guest's memory. The host copies the message, which uses additional host memory.
 fn alias(bytes: usize) -> Result<String, String> {
     let message = "m".repeat(bytes);
     logging::log(logging::Level::Info, &message);

@@ -14,7 +14,7 @@ use std::task::{Context, Poll, Waker};
 /// Returns the case files of one kind, sorted by name.
 ///
 /// # Panics
-/// If there are no case files. Otherwise a test would pass with no differences after the directory was moved.
+/// If there are no case files, so that a moved directory cannot make a test pass without running any case.
 pub fn files(kind: &str, extension: &str) -> Vec<PathBuf> {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../cases").join(kind);
     let entries = fs::read_dir(&folder).expect("the cases are there");

@@ -34,7 +34,7 @@ pub enum ApiFamily {
     Other,
 }
 
-/// A unique number in a record, and the resource that a token must be able to read to see that record.
+/// A unique number embedded in a record, and the ACL resource that protects the record from being read.
 pub struct Marker {
     pub number: String,
     pub kind: &'static str,
@@ -50,7 +50,7 @@ pub struct Case {
     /// The requests that create the state.
     state: Vec<String>,
     pub markers: Vec<Marker>,
-    /// The request under test. `$ID` stands for the last ID that the agent generated for the state.
+    /// The request under test. `$ID` is replaced by the last ID that the agent generated while the state was created.
     pub request: String,
 }
 

@@ -92,7 +92,7 @@ fn a_check_never_gets_the_default_token() {
     );
     assert!(output.contains("the agent's own API"), "{output}");
 
-    // A check from the operator's configuration gets the default token, but not after its target redirects it.
+    // A check defined in the agent's configuration sends the default token, but does not send it after a redirect.
     let check =
         |id: &str, url: &str| format!("check {{ id = {id:?} name = {id:?} http = {url:?} interval = \"1s\" }}\n");
     reload(directory.path(), &root, &format!("{config}\n{}{}", check("own", &url), check("moved", &redirect)));
@@ -191,8 +191,8 @@ fn a_proxy_cannot_claim_a_port_that_the_check_of_another_service_uses() {
     web.call_ok(&format!("PUT agent/service/register {own}"));
 }
 
-/// Version 0.7 did not store a registration's origin, so its registrations are treated as if a token without
-/// `agent:write` had made them.
+/// Version 0.7 did not store the origin of a registration. The agent treats such a registration as if its token lacked
+/// `agent:write`.
 #[test]
 fn a_stored_registration_gets_the_permissions_of_its_token() {
     let directory = tempfile::tempdir().unwrap();

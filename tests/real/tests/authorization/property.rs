@@ -1,4 +1,4 @@
-//! A request changes no record that its token may not write, and returns no record that its token may not read.
+//! A request changes only records that its token may write, and returns only records that its token may read.
 //!
 //! The test compares the agent's records before and after each request. It knows nothing of what a request does.
 
@@ -15,7 +15,7 @@ use super::case::{AgentPair, Case, seeds};
 struct Record {
     /// The kind and name of the resource that owns the record.
     owner: (&'static str, String),
-    /// The catalog node whose owner may remove the record.
+    /// The record's catalog node. A token that may write this node may also remove the record.
     node: Option<String>,
     content: Value,
 }

@@ -132,7 +132,7 @@ fn a_large_body_is_read_only_after_its_token_is_checked() {
         "that datacenter must authorize it first"
     );
 
-    // These requests can be authorized only after their body is read, so they share a budget.
+    // The agent must read these bodies before it can authorize the requests, so the uploads share a memory budget.
     let uploads: Vec<_> = (0..9).map(|_| send_upload_head(&anonymous, "catalog/register", 1 << 20)).collect();
     assert_eq!((uploads[7].0, uploads[8].0), (100, 429));
     assert_eq!(send_upload_head(&root, "catalog/register", 1 << 20).0, 100);

@@ -12,7 +12,7 @@ use super::lab::Lab;
 use crate::authorization::api::{Api, eventually, json_str_or_empty};
 
 #[test]
-fn changes_are_backed_up_and_only_this_clusters_files_are_rotated() {
+fn backups_are_saved_on_change_and_rotation_keeps_the_files_of_other_clusters() {
     let mut lab = Lab::new();
     let block = format!(r#"-hcl=backup {{ interval = "1s" retain = 2 directory = {:?} }}"#, lab.path("backups"));
     let server = lab.bootstrap("server", &[&block]);

@@ -1,4 +1,4 @@
-//! The commands, flags and settings that Consul added after 1.8.7, which no recorded case covers.
+//! Tests the commands, flags and settings that Consul added after 1.8.7. The recorded cases do not cover them.
 
 mod acl;
 mod data;

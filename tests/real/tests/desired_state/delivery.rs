@@ -42,7 +42,7 @@ fn an_interrupted_transfer_resumes_and_crosses_the_uplink_once() {
     assert_eq!(get_json(&client, "/v1/agent/checks")["big"]["Status"], "passing");
     let transferred = relay.bytes() - before;
     eprintln!("5 MB took {transferred} bytes");
-    // A transfer that restarted from the beginning would take over 8 MB.
+    // The upper bound shows that the transfer resumed: restarting it would have sent over 8 MB in total.
     assert!((SIZE..7_000_000).contains(&transferred), "{transferred} bytes");
 
     lab.apply(&hub, &key_assignment("small"));
@@ -94,7 +94,7 @@ fn a_small_change_takes_few_bytes_and_a_returning_site_gets_only_the_last_revisi
 }
 
 #[test]
-fn a_site_with_two_hubs_applies_the_revisions_of_one_hub_even_after_a_restore() {
+fn a_site_with_two_hubs_takes_revisions_from_only_one_even_after_a_hub_restore() {
     let lab = Lab::new();
     let (first, second) = (lab.hub("west", ""), lab.hub("east", ""));
     lab.apply(&second, &key_assignment("east"));

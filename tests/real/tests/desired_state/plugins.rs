@@ -41,8 +41,7 @@ fn a_converged_revision_reports_the_check_results_of_its_own_plugin_version() {
     let good = apply(&guest("trivial"));
     assert_eq!((until_converged(&hub, 2)["ProblemCount"].take(), active()), (0.into(), good.clone().into()));
 
-    // The undo activates the first version, although a trial would reject that version as worse than the active
-    // version.
+    // `rollout undo` activates the first version even though it is broken. A trial run would have rejected it.
     run(&hub, &["rollout", "undo"]);
     assert_eq!((until_converged(&hub, 1)["ChecksCritical"].take(), active()), (1.into(), first.into()));
 
@@ -53,7 +52,7 @@ fn a_converged_revision_reports_the_check_results_of_its_own_plugin_version() {
     assert!(problems.contains("a trial run of check"), "{problems}");
     assert_eq!(active(), good);
 
-    // A plugin from the hub does not inherit the grants of a new local `plugin` block.
+    // A local `plugin` block with the same name must not give its grants to the hub's plugin.
     let own = r#"plugin "trivial" { path = "$LAB/missing.wasm" allow { system = true } }"#;
     let config = fs::read_to_string(lab.path("site.hcl")).expect("it was written");
     lab.write("site.hcl", &(config + own));
@@ -63,7 +62,7 @@ fn a_converged_revision_reports_the_check_results_of_its_own_plugin_version() {
 }
 
 #[test]
-fn signed_releases_reach_agents_without_a_compiler_by_revision_and_replication() {
+fn non_compiling_agents_get_signed_plugins_from_revisions_and_from_kv_replication() {
     let lab = Lab::new();
     let hub = lab.hub("hub", "");
     let (key, trust) = keygen(&lab, &hub);

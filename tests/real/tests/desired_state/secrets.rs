@@ -167,10 +167,11 @@ fn a_secret_appears_only_where_a_token_may_read_it() {
         assert!(!text.contains(&invitation[invitation.len() - 30..]), "{place} has the invitation");
     }
 
-    // A snapshot needs `acl = "write"`. It has the tokens and the desired state, but nothing from the node's files.
+    // A snapshot requires `acl = "write"`, so it may contain the tokens and the desired state. It must contain no
+    // secret from the node's files.
     run(&site, &["snapshot", "save", snapshot.to_str().unwrap()]);
     let found = find_markers(&unpack_archive(&snapshot));
-    // In binary data, the byte after a marker may be a letter.
+    // Match by prefix, because in binary data the byte after a marker may look like another letter of its name.
     let is_one_of = |marker: &String, names: &[&str]| names.iter().any(|name| marker.starts_with(name));
     assert!(found.iter().any(|marker| is_one_of(marker, &["root"])), "{found:?}");
     assert!(found.iter().all(|marker| is_one_of(marker, &["hubquery", "key", "root", "template"])), "{found:?}");

@@ -123,7 +123,7 @@ fn devices_are_registered_checked_and_removed_after_the_grace_period() {
     let service = &healthy[0]["Service"];
     assert_eq!([&service["ID"], &service["Tags"][0], &service["Meta"]["discoverer"]], ["discover:lan:a", "lan", "lan"]);
 
-    // Neither unchanged results nor a missing device cause a write.
+    // The agent writes nothing for an unchanged device, or for a missing device that is within its grace period.
     let written = || {
         let files = ["services", "checks"].map(|kind| fs::read_dir(lab.folder.path().join("n1").join(kind)).unwrap());
         let files = files.into_iter().flatten().map(|file| file.unwrap().metadata().unwrap());
@@ -218,7 +218,7 @@ fn discovered_services_that_are_not_allowed_are_rejected_and_listed_in_the_statu
 }
 
 #[test]
-fn services_are_registered_with_the_blocks_token_and_not_the_agents() {
+fn discovered_services_are_registered_with_the_discoverer_token_not_the_agent_token() {
     const TOKEN: &str = "7c0f6a52-3b1e-4d0a-9a55-2f8e6c1d4b90";
     let lab = Lab::new();
     let acl = r#"acl { enabled = true default_policy = "deny" tokens { initial_management = "root" agent = "root" } }"#;

@@ -40,13 +40,12 @@ fn grpcio_and_a_websocket_client_work_through_two_proxies() {
     let host = mesh.agent.address.to_string();
     let (_services, ports) = Services::start(&host);
     mesh.config(&json!({"Kind": "service-defaults", "Name": "rpc", "Protocol": "grpc"}));
-    // Permissions make the inbound proxy inspect each call.
+    // An intention with L7 permissions makes the inbound proxy inspect each request.
     let source = json!({"Name": "web", "Permissions": [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]});
     for name in ["rpc", "chat"] {
         mesh.config(&json!({"Kind": "service-intentions", "Name": name, "Sources": [source]}));
     }
-    // Both `legacy` and `plain` speak gRPC, although `legacy` has the protocol `http` and the proxy of `plain` forwards
-    // TCP.
+    // The services `legacy` and `plain` also speak gRPC, but are configured with the protocols `http` and `tcp`.
     let tcp = json!({"Config": {"protocol": "tcp"}});
     let cases = [
         ("rpc", ports[0], json!({}), "grpc", 9192),
@@ -57,8 +56,8 @@ fn grpcio_and_a_websocket_client_work_through_two_proxies() {
     cases.iter().for_each(|(name, port, proxy, ..)| mesh.register(name, name, *port, proxy.clone()));
     mesh.register_caller(&cases.each_ref().map(|(name, .., port)| mesh.upstream(name, *port)));
     for (name, .., client, port) in cases {
-        // A service that does not understand this HTTP/1.1 probe causes a 502, which still shows that the service was
-        // reached.
+        // Wait until the service is reachable. A 502 counts, because the service may not understand this HTTP/1.1
+        // probe.
         poll_until(AGENT_TIMEOUT, name, || {
             mesh.send_to(port, "GET /", "", "").ok().filter(|response| response.status != 503)
         });

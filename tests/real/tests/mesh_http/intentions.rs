@@ -93,7 +93,7 @@ fn ambiguous_requests_are_rejected_and_chunks_keep_their_trailers() {
 }
 
 #[test]
-fn a_deny_intention_aborts_a_request_in_flight_and_an_allow_applies_to_the_next() {
+fn a_deny_intention_aborts_in_flight_requests_and_allowing_again_restores_access() {
     let mesh = Mesh::start();
     let backend = mesh.add_instance("api", "api");
     mesh.wait_for_instance("GET /", "api");
@@ -109,7 +109,7 @@ fn a_deny_intention_aborts_a_request_in_flight_and_an_allow_applies_to_the_next(
 }
 
 #[test]
-fn a_proxy_that_forwards_tcp_serves_http_callers_and_fails_closed_on_permissions() {
+fn a_tcp_proxy_serves_http_callers_but_fails_closed_under_an_l7_intention() {
     let mesh = Mesh::start();
     let backend = Backend::start(mesh.agent.address, "api");
     mesh.register("api", "api", backend.port, json!({"Config": {"protocol": "tcp"}}));

@@ -57,7 +57,8 @@ fn without_servers_a_client_agent_authorizes_callers_that_it_has_never_seen() {
         json!([{"Action": "deny", "HTTP": {"PathPrefix": "/admin"}}, {"Action": "allow", "HTTP": {"PathPrefix": "/"}}]);
     let sources = json!([{"Name": "web", "Permissions": permissions}, {"Name": "other", "Action": "allow"}, {"Name": "*", "Action": "deny"}]);
     mesh.config(&json!({"Kind": "service-intentions", "Name": "api", "Sources": sources}));
-    // A request to `ping` shows that a caller has loaded its routes and its certificate, without contacting `api`.
+    // Route `/ping` to a separate service. The test can then confirm that a caller has loaded its routes and
+    // certificate without contacting `api`.
     let route = json!({"Match": {"HTTP": {"PathExact": "/ping"}}, "Destination": {"Service": "ping"}});
     mesh.config(&json!({"Kind": "service-router", "Name": "api", "Routes": [route]}));
     let _backends = [mesh.add_instance("api", "api"), mesh.add_instance("ping", "ping")];

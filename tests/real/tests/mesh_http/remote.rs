@@ -48,8 +48,8 @@ fn a_peer_is_authorized_per_request_until_its_peering_is_deleted() {
     poll_until(AGENT_TIMEOUT, "a response from the peer", || (status("GET /") == 200).then_some(()));
     assert_eq!(status("POST /"), 403);
 
-    // After the deletion, the caller still knows the service's address, and the service's proxy still has the peer's
-    // roots.
+    // Deleting the peering must deny requests, although the caller still knows the service's address and the service's
+    // proxy still has the peer's CA roots.
     run(&west, &["peering", "delete", "-name=east"]);
     poll_until(AGENT_TIMEOUT, "a denied request", || (status("GET /") != 200).then_some(()));
     assert!((0..5).all(|_| status("GET /deleted") != 200));

@@ -241,7 +241,7 @@ impl Drop for StopOnDrop<'_> {
 }
 
 #[test]
-fn a_canary_takes_over_under_load_while_the_root_rotates_and_instances_are_drained() {
+fn traffic_shifts_to_a_canary_under_load_during_ca_rotation_and_instance_draining() {
     let mesh = Mesh::start();
     let subsets =
         ["v1", "v2"].map(|name| (name.to_owned(), json!({"Filter": format!("Service.Meta.version == {name}")})));

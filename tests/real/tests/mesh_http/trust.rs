@@ -1,4 +1,4 @@
-//! A connection is not reused for another user, and not kept for a removed site.
+//! Proxies do not share an authenticated connection between users, and do not keep connections to a removed site.
 
 use std::io::{BufRead, BufReader, Write};
 
@@ -27,7 +27,7 @@ fn start_connection_login_service(name: &'static str) -> u16 {
 }
 
 #[test]
-fn a_connection_that_a_client_has_authenticated_stays_with_that_client() {
+fn connections_authenticated_by_ntlm_or_negotiate_are_not_shared_between_clients() {
     let mesh = Mesh::start();
     for id in ["a", "b"] {
         let mut service =

@@ -53,8 +53,8 @@ fn an_alertmanager_alert_fires_until_its_recovery() {
     let alert = wait_for_firing(peer.address, &[["LictorAlert", "critical"]]).remove(0);
     assert_eq!((&alert["annotations"]["description"], &alert["labels"]["service"]), (&json!(MARKUP), &json!("pump")));
 
-    // The sample alert from `notify test` is newer than the real alert. Once the sample has expired, the real alert has
-    // also outlived `resolve_timeout`.
+    // `notify test` sends a sample alert after the real alert. When the sample expires, the real alert must therefore
+    // be older than `resolve_timeout`.
     poll_until(TIMEOUT, "empty queue", || (notifier_status(&server.agent, "am")["Queued"] == 0).then_some(()));
     let (is_ok, output) = server.agent.command(&["notify", "test"]);
     assert!(is_ok, "{output}");

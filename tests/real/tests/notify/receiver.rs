@@ -52,7 +52,7 @@ impl Receiver {
         self.is_offline.store(is_offline, Ordering::SeqCst);
     }
 
-    /// The requests for `path`, without immediate repetitions of a message.
+    /// Returns the requests for `path`, with consecutive duplicates removed.
     pub fn requests(&self, path: &str) -> Vec<ReceivedRequest> {
         let mut found: Vec<_> = self
             .accepted

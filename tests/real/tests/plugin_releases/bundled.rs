@@ -44,8 +44,8 @@ fn a_bundled_plugin_runs_until_a_published_version_passes_its_trials() {
 #[test]
 fn a_first_start_without_servers_uses_the_bundled_plugin_until_the_servers_respond() {
     let site = Site::new();
-    // The plugin was published before the agent started, so it replaces the bundled plugin although it would fail a
-    // trial.
+    // This version would fail a trial run. It still replaces the bundled plugin, because it is published before the
+    // agent starts.
     let (bundled, published) = (install(&site), site.write_broken_version());
     let server = site.start_server(&[]);
     site.push(&published);
@@ -70,8 +70,8 @@ fn a_plugin_block_can_require_the_bundled_plugin() {
 
     assert_eq!(wait_until_running(&site.start_server(&[block, CHECK]), &bundled)["Origin"], "bundled");
 
-    // If the precompiled code is damaged, the agent falls back to the component, unless the agent has no compiler.
-    // wasmtime itself would run this damaged file.
+    // Damage the precompiled code in a way that wasmtime does not detect. An agent with a compiler falls back to the
+    // component.
     let mut code = std::fs::read(&bundled).unwrap();
     code[20_000..24_000].fill(0);
     std::fs::write(&bundled, code).unwrap();

@@ -1,4 +1,4 @@
-//! A plugin that crashes the agent, or for which the system has no memory, does not make other work fail.
+//! A plugin that crashes the agent or cannot get memory must not make the agent's other work fail.
 
 use std::env::consts::ARCH;
 use std::fs;

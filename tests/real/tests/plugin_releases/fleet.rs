@@ -81,7 +81,7 @@ fn an_edge_agent_reports_a_missing_or_untrusted_variant_and_loads_one_added_late
 }
 
 #[test]
-fn a_saved_variant_does_not_run_after_its_key_is_revoked() {
+fn a_cached_precompiled_plugin_does_not_run_once_its_signing_key_is_untrusted() {
     let site = Site::new();
     let (server, edge) = (site.start_server(&[]), site.start_edge(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, CHECK]));
     let (good, (new_key, new_trust)) = (site.write_working_version(1), site.keygen("new.key"));

@@ -66,7 +66,7 @@ fn a_version_whose_trials_did_not_finish_is_tested_after_the_restart() {
 }
 
 #[test]
-fn changed_settings_retest_a_rejected_version_and_a_new_path_resets_the_state() {
+fn a_rejected_plugin_is_retested_on_a_settings_change_and_loaded_on_a_path_change() {
     let site = Site::new();
     let (server, good, broken) = start_with_rejected_version(&site);
     server.kill();
@@ -176,7 +176,7 @@ fn a_broken_discoverer_is_rejected() {
 }
 
 #[test]
-fn notifier_trials_send_nothing_and_reject_a_broken_version() {
+fn a_broken_notifier_version_is_rejected_without_sending_a_notification() {
     let site = Site::new();
     let receiver = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = receiver.local_addr().expect("its address");

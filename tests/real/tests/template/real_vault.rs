@@ -77,8 +77,8 @@ fn templates_follow_rotating_secrets() {
     let reader = RunningCommand::start(vault.template(text, &words));
     assert_eq!(vault.next_output(""), "[app] one");
 
-    // A token that a template creates is renewed up to its maximum TTL, which is longer than the period of the reader's
-    // token.
+    // The template creates a token, which must be renewed up to its maximum TTL. That TTL is longer than the renewal
+    // period of the reader's token.
     let text = r#"{{ with secret "auth/token/create" "policies=reader" "ttl=6s" "explicit_max_ttl=15s" }}{{ .Auth.ClientToken }}{{ end }}"#;
     let folder = vault.directory.path();
     write_config_file(folder, "token.ctmpl", text);

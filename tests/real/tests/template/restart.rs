@@ -28,7 +28,7 @@ fn a_restart_does_not_render_a_healthy_service_as_gone() {
     agent.kill();
     fs::remove_file(folder.join("log")).unwrap();
     let _agent = start("1000h");
-    // Once the agent has synced another service, it has also compared its checks with the catalog.
+    // Wait for a marker service to be synced, which shows that the agent has also compared its checks with the catalog.
     put(address, "/v1/agent/service/register", r#"{"Name": "marker"}"#);
     poll_until(AGENT_TIMEOUT, "the first sync", || get(address, "/v1/catalog/services").get("marker").map(drop));
     put(address, "/v1/kv/k", "!");

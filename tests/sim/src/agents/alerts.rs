@@ -54,7 +54,7 @@ impl Receiver {
         self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The events of one check in the order of arrival. Only immediate repetitions of a message are left out.
+    /// Returns the events of one check in order of arrival, with consecutive duplicate messages removed.
     fn events(&self, check: &str) -> Vec<Event> {
         let mut received = self.inbox().received.clone();
         received.dedup();
@@ -163,7 +163,7 @@ impl Scenarios<'_> {
             }
         }
         self.expect("link", &[Event::Failure])?;
-        // Neither a check that keeps failing nor a clock step writes to the alert collection.
+        // A steadily failing check and a clock step must cause no write to the alert collection.
         let index = |this: &Self| this.read(|state| state.documents_changed(Collection::Alert));
         let before = index(self);
         self.world.hosts.iter().for_each(|host| host.wall.set(-86_400_000));
@@ -175,8 +175,8 @@ impl Scenarios<'_> {
         self.expect("link", &[Event::Failure, Event::Recovery])
     }
 
-    /// Restores a backup that has neither the failing check nor its alert, and verifies that the receiver still gets
-    /// the recovery.
+    /// Restores a backup taken before a check failed, and verifies that the receiver still gets the recovery
+    /// notification.
     fn restore(&mut self) -> Result<(), String> {
         let backup = self.world.request_until_ok("GET", "/v1/snapshot".to_owned(), Bytes::new())?;
         self.set_check_status("fan", "critical")?;

@@ -158,7 +158,7 @@ async fn write_and_record_outcome(
 async fn get(scene: &ClientContext, door: usize, client: &mut Client, key: &str) -> Option<(KeyState, u64)> {
     let believes_itself = scene.plan.bugs.stale_leader_reads && scene.believes_is_leader(door);
     let mode = match (believes_itself, scene.plan.freezes_clocks, scene.random_below(10)) {
-        // A stale read here is the injected bug `stale_leader_reads`.
+        // The injected bug `stale_leader_reads` turns this read into a stale read.
         (true, _, _) => "?stale",
         (false, true, _) | (false, false, 0..3) => "?consistent",
         (false, false, _) => "",
@@ -231,8 +231,8 @@ pub async fn change_watched_key(scene: ClientContext) {
     }
 }
 
-/// Changes the watched key in consecutive log entries, and then leaves the key alone, so that no later change hides a
-/// lost wake-up. Runs after the other writers have stopped.
+/// Writes the watched key for the last time, in consecutive log entries. Runs after the other writers have stopped,
+/// because any later change would hide a lost wake-up.
 pub async fn make_last_changes(scene: ClientContext) {
     let (_, mut client) = scene.random_client("changer");
     // The first pause lets the other writers finish. The last write moves the log index past the watched key's index.

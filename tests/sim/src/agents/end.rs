@@ -83,8 +83,8 @@ impl World {
         wrong.map(|host| format!("serfHealth of {} is {:?}", host.name, healths.get(&host.name)))
     }
 
-    /// Describes a host that the agent on `host` does not see as an alive member. An agent that lost its member list in
-    /// a crash may relearn the list only at the next state exchange.
+    /// Returns an error message if the agent on `host` does not list every host as alive. After a crash, an agent may
+    /// have an incomplete member list until its next state exchange.
     fn missing_member(&self, host: &Host) -> Option<String> {
         let roster = host.life.as_ref()?.with_agent(|agent| agent.gossip().roster())?;
         let lives = |name: &str| {

@@ -1,7 +1,7 @@
 //! Simulated hosts, each with its own agent, disk and clocks.
 //!
-//! The clock of an agent's [`AgentProcess`] can run fast, run slow or stop. When a paused process resumes, its clock has either
-//! jumped ahead, as after SIGSTOP, or not advanced, as after a machine suspend.
+//! The clock of an agent's [`AgentProcess`] can run fast, run slow or stop. When a paused process resumes, its clock
+//! has either jumped ahead (as after SIGSTOP) or not advanced (as after a machine suspend).
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

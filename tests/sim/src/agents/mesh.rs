@@ -110,8 +110,8 @@ impl World {
         self.restart_without_servers(bug)
     }
 
-    /// Verifies that a gateway config entry is rejected while the server `old` cannot read it, and then upgrades that
-    /// server.
+    /// Verifies that a gateway config entry is rejected while the server `old` is too old to support it. Then upgrades
+    /// that server.
     fn upgrade_for_gateways(&mut self, old: usize) -> Result<(), String> {
         let defaults = json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}});
         self.put(CALLER_HOST, "/v1/config", &defaults)?;
@@ -300,7 +300,7 @@ fn intentions_entry(action_for_shop: &str) -> Value {
     ]})
 }
 
-/// Sends POST requests, which no proxy may repeat. Every request must succeed.
+/// Sends POST requests, each of which must succeed. The load uses POST because proxies must not retry it.
 async fn send_load(scene: ClientContext, address: SocketAddr, is_running: Arc<AtomicBool>) -> Result<(), String> {
     let mut client = scene.client_for_address("load", address);
     while is_running.load(Ordering::Relaxed) {

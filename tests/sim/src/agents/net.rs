@@ -288,7 +288,8 @@ impl Net {
         self.send_datagram_untraced(from, to, bytes);
     }
 
-    /// Sends a datagram without tracing its length, which is not determined by the seed.
+    /// Sends a datagram without recording it in the trace. Use this when the length varies between runs of the same
+    /// seed.
     pub(super) fn send_datagram_untraced(&self, from: SocketAddr, to: SocketAddr, bytes: &[u8]) {
         let weather = self.inner().weather;
         let copies = match (self.random.happens(weather.lost), self.random.happens(weather.twice)) {
@@ -356,7 +357,7 @@ impl Net {
         Effects { accept, answer: Some((dial.answer, Ok(stream(0)))), ..Effects::default() }.perform();
     }
 
-    /// Returns the arrival time of a segment sent now, unless an earlier segment delays it.
+    /// Returns the earliest arrival time of a segment sent now. An earlier segment may delay it further.
     pub(super) fn segment_arrival_time(&self) -> u64 {
         let lost = self.inner().weather.lost;
         let again = if self.random.happens(lost) { RETRANSMIT_DELAY_US } else { 0 };

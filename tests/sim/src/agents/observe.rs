@@ -72,9 +72,9 @@ impl World {
             let host = &self.hosts[asleep.door];
             let Some((life, store)) = host.life.as_ref().and_then(|life| Some((life, life.store()?))) else { continue };
             let index = store.snapshot().kv.get(WATCHED_KEY).map_or(0, |entry| entry.modify_index);
-            // Skip queries to an earlier process, because a host that lost power does not notify clients that their
-            // queries are gone. Also skip a restarted server that has not caught up: it must not respond yet, because
-            // it may have returned newer data before the restart.
+            // Skip queries that were sent to an earlier process, because a power loss does not close client
+            // connections. Also skip a restarted server that is still catching up. Such a server must not respond yet,
+            // because it may have returned newer data before the restart.
             if index <= asleep.seen || life.number != asleep.life || store.is_behind() {
                 continue;
             }

@@ -19,8 +19,8 @@ use super::net::{Datagram, Net};
 /// frames a whole handshake flight fits one datagram, so that the number of datagrams depends only on the seed.
 const MTU: u16 = 9_000;
 
-/// How long after an address's first datagram the planted reconnect bug still allows handshakes with that address, in
-/// microseconds.
+/// The grace period of the planted reconnect bug, in microseconds. The bug allows handshakes with an address for this
+/// long after that address's first datagram.
 const FIRST_CONNECTION_US: u64 = 10_000_000;
 
 struct Socket {

@@ -296,7 +296,7 @@ impl Workload {
     }
 }
 
-/// Whether a write failed because its first attempt, whose response was lost, has succeeded.
+/// Returns whether a retried write was rejected because an earlier attempt succeeded and its response was lost.
 fn is_duplicate(response: &Response) -> bool {
     String::from_utf8_lossy(&response.body).contains("already")
 }

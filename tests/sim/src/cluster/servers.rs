@@ -131,7 +131,7 @@ impl Servers {
         }
     }
 
-    /// Starts a stopped server with the current contents of its disk. A failure is reported in [`Servers::startup_errors`].
+    /// Starts a stopped server from the current contents of its disk. Records a failure in [`Servers::startup_errors`].
     ///
     /// # Panics
     /// When a simulated disk does not open.

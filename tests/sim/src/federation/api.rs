@@ -18,7 +18,8 @@ use crate::trace::Trace;
 
 /// The management token of the hub and of the peer.
 pub(crate) const ROOT_TOKEN: &str = "00000000-0000-4000-8000-100000000001";
-/// The management token of replacement servers in a secondary datacenter, which cannot reach the hub before the restore.
+/// The management token of a secondary datacenter's replacement servers. They need their own token because they cannot
+/// reach the hub until the backup is restored.
 pub(crate) const RESCUE_TOKEN: &str = "00000000-0000-4000-8000-100000000002";
 pub(crate) const AGENT_TOKEN: &str = "00000000-0000-4000-8000-100000000003";
 pub(crate) const REPLICATION_TOKEN: &str = "00000000-0000-4000-8000-100000000004";

@@ -12,7 +12,7 @@ use super::plan::Datacenter::{self, Edge, Hub, Peer, Replica};
 use super::plan::{Node, Plan};
 use super::workload::{READERS, Workload};
 
-/// The number of seconds before its issuance from which a certificate is valid.
+/// How long before its issue time a certificate becomes valid, in seconds.
 const CERTIFICATE_BACKDATING_SECONDS: f64 = 3600.0;
 
 pub(super) struct Checks {
@@ -29,7 +29,7 @@ impl Checks {
             return Err(format!("acl: {} accepted an unauthorized write", node.name()));
         }
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
-        // Only the hub can authorize requests without the WAN.
+        // Check the hub first, because the other federated datacenters need the WAN to authorize requests.
         retry("renewal", deadline, || self.certificates(&[Hub])).await?;
         retry("federation", deadline, || self.members()).await?;
         retry("renewal", deadline, || self.certificates(&[Replica, Edge, Peer])).await?;

@@ -107,7 +107,8 @@ impl Federation {
         self.run_for(BACKUP_AGE)?;
         let token = disaster(self)?;
         self.request(server, token, "PUT snapshot", backup)?;
-        // A write from before the restore must not be acknowledged after the ledger is rolled back.
+        // Stop the workload before rolling back the ledger, so that no write from before the restore is added to it
+        // later.
         self.stop_workload();
         self.workload.ledger().acknowledged.retain(|write| write.0 != datacenter || saved.contains(write));
         Ok(())

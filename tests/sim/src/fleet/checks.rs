@@ -14,7 +14,8 @@ use crate::federation::checks::{check_equal, json_to_plain_string};
 /// keepalive, and then for a retry that may fall back to TCP.
 pub(super) const RECONNECT_TIME: Duration = Duration::from_secs(120);
 
-/// The time in which all sites must be back. After a day without a connection, a site retries every 5 minutes.
+/// Returns the time limit for all sites to reconnect after an episode. The limit is longer after a week-long outage,
+/// because a site that has been offline for a day retries only every 5 minutes.
 pub(super) fn recovery_time(episode: Episode) -> Duration {
     if matches!(episode.fault, Some(Fault::DownForAWeek(_))) { Duration::from_secs(330) } else { RECONNECT_TIME }
 }

@@ -44,8 +44,8 @@ struct Load {
 }
 
 impl Load {
-    /// Returns the time that this load takes under the quota. The last response of each client counts against the quota
-    /// only after it was sent.
+    /// Returns the expected duration of this load under the quota. The size of each client's last response adds no
+    /// delay, because a response is charged to the quota after it is sent.
     fn duration(self) -> Duration {
         let for_bytes = u32::try_from(self.value_bytes / BYTES_PER_REQUEST).expect("a small value");
         let requests = self.clients * (self.requests_each + (self.requests_each - 1) * for_bytes);

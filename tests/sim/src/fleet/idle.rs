@@ -69,9 +69,8 @@ impl Fleet {
         })
     }
 
-    /// Checks the traffic and the Raft writes of an idle period. The hub may write one Raft entry with the status of
-    /// the sites, and one entry for each report that it had not saved yet. No device writes, even if the hub is
-    /// rejecting it.
+    /// Checks the traffic and the Raft writes of an idle period. The hub may write one Raft entry for the status of the
+    /// sites, and one for each unsaved report. Devices, including rejected ones, must write nothing.
     fn check_budgets(&mut self, online: &[Device]) -> Result<(), String> {
         let net = self.ground.net.clone();
         let bytes = |device: &Device| device.servers.iter().map(|node| net.uplink_bytes(node.ip())).sum::<usize>();

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::federation::host::Address;
 
-/// If the hub switches between two devices of one site name again within this many microseconds, the devices count as
-/// competing for that name. The competition must end within `CONTEST_US_MAX`.
+/// The window for detecting that two devices compete for one site name, in microseconds. They compete if the hub
+/// switches between them twice within this window. The competition must end within `CONTEST_US_MAX`.
 const COMPETING_SWITCH_GAP_US: u64 = 10_000_000;
 const CONTEST_US_MAX: u64 = 30_000_000;
 

@@ -155,7 +155,7 @@ impl Fleet {
         let current = self.device_at(episode.site);
         self.fault.isolated = None;
         self.install_hub()?;
-        // New servers know only the backup until the operator has repeated the change.
+        // Devices that were admitted at backup time count as admitted again, until the operator repeats the change.
         backup
             .admitted
             .iter()

@@ -150,7 +150,8 @@ impl Plan {
         let mut plan = Plan { hub_is_cluster, hub_has_acls, hub_has_names, sites, ..Plan::default() };
         let mut vacant = BTreeSet::from([sites.len() - 1]);
         plan.episodes = (0..EPISODES).map(|_| plan.random_episode(&random, &mut vacant)).collect();
-        // Heartbeats make the idle period of a cluster more expensive than all episodes.
+        // Most plans with a cluster skip the idle period, because simulating its heartbeats costs more than all
+        // episodes.
         plan.ends_idle = !(hub_is_cluster || sites.iter().any(|site| site.is_cluster)) || random.happens(200);
         plan
     }

@@ -102,7 +102,8 @@ impl Workload {
         }
     }
 
-    /// Writes a key, and reads in the same transaction which device has stored the key.
+    /// Writes a key at a site. The same transaction reads the `device` key, to identify the device that stored the
+    /// write.
     async fn write_to_site(&self, hub: Node, site: usize, key: String) {
         let operations = json!([{ "KV": { "Verb": "get", "Key": "device" } }, { "KV": { "Verb": "set", "Key": key } }]);
         let (request, started_us) = (format!("PUT txn?dc={}", site_name(site)), self.clock.us());

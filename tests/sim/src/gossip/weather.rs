@@ -72,7 +72,7 @@ impl NetworkConditions {
         opened + self.backoff_until_delivered(DATA, 1)
     }
 
-    /// Returns the time spent on retransmissions until `packets` consecutive packets get through.
+    /// Returns the total backoff until an attempt delivers `packets` packets in a row without loss.
     fn backoff_until_delivered(&mut self, first: Duration, packets: i32) -> Duration {
         let (mut waited, mut wait) = (Duration::ZERO, first);
         while self.loss > 0.0

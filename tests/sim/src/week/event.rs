@@ -116,7 +116,7 @@ impl EventGenerator {
         }
     }
 
-    /// Returns the next event. A majority of the servers never lose their disks at once.
+    /// Returns the next event. No event destroys the disks of a majority of the servers.
     pub fn next(&self) -> Event {
         match self.random_below(20) {
             0 | 1 => Event::Moves(vec![self.host()]),

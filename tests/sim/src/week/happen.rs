@@ -109,8 +109,8 @@ impl Week {
         }
     }
 
-    /// Runs for `time` while some hosts are down. In a long outage with a quorum, the remaining hosts must detect the
-    /// outage.
+    /// Runs for `time` while some hosts are down. If the outage is long and a quorum remains, also checks that the
+    /// remaining hosts detect the outage.
     fn run_during_outage(&mut self, time: Duration) {
         let has_majority = self.servers().filter(|host| host.is_reachable()).count() > self.servers().count() / 2;
         if time < CONVERGENCE_TIMEOUT || !has_majority {

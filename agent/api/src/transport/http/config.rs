@@ -17,7 +17,7 @@ pub struct Config {
     pub token: String,
     /// `user:password` for a reverse proxy in front of the agent.
     pub basic_auth: Option<String>,
-    /// The datacenter of requests that name none; empty for the agent's own.
+    /// The default datacenter for requests; empty for the agent's own.
     pub datacenter: String,
     /// Whether reads are stale unless they request consistency.
     pub stale: bool,
@@ -52,7 +52,8 @@ impl Config {
             "" => Address { https, ..Address::default() },
             address => Address::parse(address, https)?,
         };
-        // A request for another namespace or partition must not read or write the default one.
+        // Reject other namespaces and partitions, so that their requests never read or write the default one by
+        // mistake.
         for (flag, variable) in [("namespace", "CONSUL_NAMESPACE"), ("partition", "CONSUL_PARTITION")] {
             let named = string(variable);
             if !matches!(named.as_str(), "" | "default") {

@@ -13,7 +13,7 @@ pub struct Events {
     body: Incoming,
     /// The received part of the next event.
     buffer: Vec<u8>,
-    /// The length of the buffer prefix already searched for the terminator.
+    /// The number of bytes at the start of `buffer` that were already searched for the end of the event.
     searched: usize,
 }
 
@@ -53,7 +53,7 @@ impl Events {
         Ok(id.and_then(|id| id.split(',').map(|index| index.parse().ok()).collect()))
     }
 
-    /// The lines up to the next empty line.
+    /// Reads the lines up to the next empty line.
     async fn next_block(&mut self) -> Result<Option<String>, Error> {
         loop {
             let end = self.buffer[self.searched..].windows(2).position(|two| two == b"\n\n");

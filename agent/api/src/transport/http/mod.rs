@@ -27,7 +27,7 @@ use tokio::time::timeout;
 
 use crate::{Call, Config, Error, Events, RawResponse, Target, Transport};
 
-/// The largest response that is read into memory. It must hold a whole KV tree.
+/// The maximum size of a response that is read into memory, in bytes. The limit must allow for a whole KV tree.
 const RESPONSE_BYTES_MAX: usize = 512 << 20;
 
 /// The timeout for connecting, including the TLS handshake.

@@ -52,7 +52,7 @@ pub(super) fn format_stage_table(rollout: &RolloutView) -> String {
     format_columns(&[header.map(String::from).to_vec()].into_iter().chain(rows).collect::<Vec<Vec<String>>>())
 }
 
-/// Returns lines with the reason why the rollout stopped, and with the failed sites. Empty if nothing has failed.
+/// Formats the reason why the rollout stopped, and the list of failed sites. Returns no lines if nothing has failed.
 pub(super) fn format_failure_lines(rollout: &RolloutView) -> Vec<String> {
     let sites = rollout
         .failed_sites

@@ -16,8 +16,8 @@ const EXIT_ROLLOUT_FAILED: u8 = 2;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The number of consecutive failed requests after which the command gives up. The retries last longer than a leader
-/// election or a restart of the hub.
+/// The maximum number of consecutive failed requests. It is high enough for the retries to outlast a leader election or
+/// a restart of the hub.
 const RETRIES_MAX: u32 = 120;
 
 /// The wait time of a blocking query. After `QUERY_TIMEOUT`, the agent counts as unresponsive.
@@ -60,7 +60,7 @@ pub(super) fn watch_until_end(run: &mut Invocation, mut status: RolloutStatus) -
         };
         let has_ended = !matches!(rollout.phase, Phase::Running | Phase::Paused);
         let text = match !rollout.stages.is_empty() && (screen.is_terminal || has_ended) {
-            // The headline is split, because a terminal cuts off long lines here.
+            // Split the headline in two. Line wrapping is off, so a terminal would truncate a long line.
             true => format!(
                 "{}\n{}",
                 display::format_stage_table(rollout).trim_end(),

@@ -132,7 +132,7 @@ async fn a_server_waiting_for_the_built_in_ca_uses_no_plaintext_connections() {
 }
 
 #[tokio::test]
-async fn a_client_certificate_cannot_act_as_a_server_without_verify_server_hostname() {
+async fn client_certificates_cannot_act_as_servers_even_with_verify_server_hostname_off() {
     let files = Files::new();
     files.write_certificate("client", &files.issue("spiffe://consul/agent/client/dc/dc1/id/n"));
     let server = identity_with_tls(

@@ -21,7 +21,7 @@ pub struct RemoteDnsQuery {
     pub token: String,
     /// The key that identifies the question in the cache; `None` if the ACL down policy forbids cached answers.
     pub cache_key: Option<Vec<u8>>,
-    /// The function that computes the digest of an answer packet, without the parts that differ in every answer.
+    /// The function that hashes an answer packet, excluding the parts that change with every answer.
     pub fingerprint: fn(&[u8]) -> Digest,
     /// How long the caller waits for a fresh answer if a cached answer exists; `None` to wait until the query succeeds
     /// or fails.

@@ -83,12 +83,13 @@ fn lacks_leader(response: &Response) -> bool {
         && Rejection::classify(response.status.as_u16(), response.whole()) == Rejection::NoLeader
 }
 
-/// The fingerprint of a response that may be written to disk.
+/// Returns the fingerprint of a response, or `None` if the response must not be written to disk.
 fn fingerprint(request: &Request, response: &Response) -> Option<[u8; 32]> {
     let (path, token, body) = (&request.path, request.authorizer.token(), response.whole());
     let is_query_result = path.starts_with("/v1/query/") && path.ends_with("/execute");
     let is_storable = (is_query_result || PERSISTED_ROUTES.iter().any(|prefix| path.starts_with(prefix)))
-        // After a reboot, the clock may be too wrong to enforce the token's expiry.
+        // Do not persist responses for tokens that expire, because the clock may be too inaccurate after a reboot to
+        // enforce the expiry.
         && !response.headers.contains_key(&names::TOKEN_EXPIRES)
         && (token.is_empty() || !String::from_utf8_lossy(body).contains(token));
     is_storable.then(|| *Digest::of_chunks([response.status.as_str().as_bytes(), body]).as_bytes())

@@ -18,7 +18,8 @@ use tokio::time::sleep_until;
 use super::Wan;
 pub use dns::RemoteDnsQuery;
 
-/// The limit on DNS queries that continue after their caller has received a cached answer.
+/// The maximum number of DNS queries that keep running in the background after their caller has received a cached
+/// answer.
 const BACKGROUND_REFRESHES_MAX: usize = 64;
 
 /// The cache of one server.
@@ -81,8 +82,8 @@ impl SharedRemoteCache {
             .collect()
     }
 
-    /// Evicts a federated datacenter of the WAN pool, but not a site of the same name. Returns whether the datacenter
-    /// was known.
+    /// Evicts a datacenter of the WAN pool from the cache. Returns whether the datacenter was known. A site with the
+    /// same name is not affected.
     pub fn remove_pool_datacenter(&self, name: &str) -> bool {
         self.relation(name) == Some(Relation::Pool) && self.update(|cache, now| cache.remove_datacenter(now, name))
     }

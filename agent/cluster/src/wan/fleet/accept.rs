@@ -78,8 +78,8 @@ pub(super) async fn handshake(
     };
     let sending = async {
         if write(&mut stream, &verdict, &[]).await.is_ok() && admitted.is_err() {
-            // Closing the connection would discard the hub's decision if that is still in flight. The site ends the
-            // stream once it has read the decision.
+            // Wait for the site to end the stream, which it does after reading the decision. Closing the connection
+            // earlier could discard the decision in flight.
             let _ = stream.read(&mut [0]).await;
         }
     };
@@ -138,7 +138,8 @@ impl Fleet {
             let validity = verify_pinned(&ca.der(), &uplink.chain, &hello.site, &self.identity).ok()?;
             Some((ca, is_external, validity))
         })?;
-        // A site dates its own certificates by a clock that may be wrong. An external CA's dates are reliable.
+        // Check the validity period only for an external CA. A site's own CA relies on the site's clock, which may be
+        // wrong.
         (!is_external || validity.contains(&self.env.clock.wall_ms())).then_some(ca)
     }
 
@@ -184,8 +185,8 @@ impl AcceptedSite {
     }
 }
 
-/// Keeps the connection of a device open while the device waits for approval. An open connection costs the device less
-/// than retries do, and lets the device react to the decision at once.
+/// Keeps a device's connection open while the device waits for approval. This is cheaper for the device than retrying,
+/// and lets it react to the decision at once.
 async fn hold_pending(fleet: &Fleet, name: &str, ca: &PinnedCa, uplink: &Uplink) {
     let device = (name.to_owned(), ca.fingerprint());
     tracing::warn!(

@@ -1,4 +1,4 @@
-//! The open site connections of this datacenter, by the name of the datacenter at their other end.
+//! This datacenter's open site connections, indexed by the name of the remote site or hub.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -41,8 +41,8 @@ pub(super) fn presence(
 pub(super) struct Route {
     /// Identifies the [`Registration`] that added the route.
     owner: u64,
-    /// The site connection itself if `is_local`, or else the connection to the server of this datacenter that holds the
-    /// site connection.
+    /// The connection to send on. If `is_local`, it is the site connection itself. Otherwise it leads to the server of
+    /// this datacenter that holds the site connection.
     pub uplink: Uplink,
     pub is_local: bool,
     pub since: Instant,
@@ -51,8 +51,8 @@ pub(super) struct Route {
     pub forwarding: Arc<Semaphore>,
 }
 
-/// The queue of changes for another server of this datacenter: the names of the sites and hubs whose connections or
-/// reports on this server have changed since that server was last notified.
+/// The changes that have yet to be sent to another server of this datacenter. Each entry names a site or hub whose
+/// connection or report has changed on this server.
 #[derive(Default)]
 pub(super) struct Subscription {
     names: Mutex<BTreeSet<ServerName>>,
@@ -180,8 +180,8 @@ impl Connections {
         Some(Arc::clone(&self.table.lock().routes.get(name)?.first()?.presence))
     }
 
-    /// Returns the time since which the named site or hub has had no connection: the time that this server observed, or
-    /// else `stored`, or else this server's start time.
+    /// Returns when the named site or hub went offline. Prefers the time that this server observed, and falls back to
+    /// `stored` and then to this server's start time.
     pub fn offline_since(&self, name: &str, stored: Option<UnixMs>) -> UnixMs {
         let uptime_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let seen = self.table.lock().lost_ms.get(name).copied();

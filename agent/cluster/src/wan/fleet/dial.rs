@@ -35,7 +35,7 @@ const VERDICT_BYTES_MAX: usize = 32 << 10;
 /// again.
 const TCP_PREFERENCE_DURATION: Duration = Duration::from_secs(3600);
 
-/// How long a site that has connected over TCP tries QUIC on another port.
+/// The timeout for trying QUIC on another port of the hub, after a site has connected over TCP.
 const OTHER_PORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long `join -wan` waits for the connection.
@@ -200,7 +200,8 @@ impl HubConnection {
         if !welcome.server.is_valid() {
             return Err(attempt_error("the hub sent an invalid node name or version"));
         }
-        // A restored hub is verified through a cross-signed certificate, and names its current CA.
+        // A restored hub authenticates with a cross-signed certificate, and its welcome message names its current CA.
+        // Pin that CA if it is usable.
         let is_usable = |ca: &[u8]| verify_pinned(ca, &uplink.chain, name, &fleet.identity).is_ok();
         let current = uplink.chain.iter().find(|ca| Digest::of(ca) == welcome.ca && is_usable(ca));
         let ca = current.map_or(verified_by, |ca| PinnedCa::new(ca));
@@ -217,8 +218,9 @@ impl HubConnection {
         let _registration = fleet.connections.add_local(name, uplink, presence);
         fleet.attempts.send_modify(|attempts| _ = attempts.failures.remove(name));
         tracing::info!(hub = name, address = %uplink.address(), transport = ?uplink.transport(), "site connection established");
-        // Waiting for the idle timeout saves a handshake after a short outage. Reconnecting early is better if another
-        // hub server may be up, or if the connection uses TCP, which does not survive a change of address.
+        // Close a silent connection early if another hub server may be up, or if the connection uses TCP, which does
+        // not survive an address change. Otherwise wait for the idle timeout, which saves a handshake after a short
+        // outage.
         let has_alternative = welcome.server_addresses.len() > 1 || uplink.transport() == Transport::Tcp;
         let reason = tokio::select! {
             biased;
@@ -275,7 +277,7 @@ impl Fleet {
         hub.addresses().cloned().chain(configured).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Whether a connection of the WAN pool has reached a hub.
+    /// Whether the remote end of a WAN pool connection is a hub that this datacenter has joined.
     pub(super) fn has_reached_joined_hub(&self, uplink: &Uplink) -> bool {
         let state = self.deps.store.snapshot();
         state.hubs().any(|(name, hub)| hub.stage == Stage::Joined && self.authenticate_hub(name, &hub, uplink).is_ok())

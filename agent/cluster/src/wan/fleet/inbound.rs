@@ -39,8 +39,8 @@ const HUB_STREAMS_MAX: u32 = 4_096;
 /// error at once instead of waiting for a timeout.
 const SPARE_STREAMS: u32 = 64;
 
-/// The cost of a subscription against the request rate, as the size of an equivalent transfer. A subscription is costly
-/// because it may decode an old revision.
+/// The number of transferred bytes that a subscription counts as in the request rate limit. The cost is high because a
+/// subscription may require decoding an old revision.
 const SUBSCRIPTION_COST_BYTES: usize = 512 << 10;
 
 /// The other end of a connection.
@@ -107,7 +107,8 @@ pub(super) async fn serve(fleet: &Arc<Fleet>, links: &Links, uplink: &Uplink, re
                 Err(error) => return error.to_string(),
             },
         };
-        // A site may reset a stream while its write is still running, so the stream limit does not bound the tasks.
+        // Limit the tasks as well as the streams, because a site can reset a stream while the task for its write keeps
+        // running.
         if requests.len() < allowed_max as usize {
             requests.spawn(Arc::clone(&connection).serve_stream(stream).in_current_span());
         } else if requests.len() < (allowed_max + SPARE_STREAMS) as usize {
@@ -196,8 +197,8 @@ impl Connection {
         with_transfer_timeout(data.len(), write(&mut stream, &reply, &data)).await
     }
 
-    /// Serves a call. A read starts again if the site's permissions change while the read blocks. A tunnel is closed if
-    /// it is no longer allowed.
+    /// Serves a call. Restarts a blocking read if the site's permissions change, and closes a tunnel once it is no
+    /// longer allowed.
     async fn serve_call(&self, call: &Call, body: &Bytes, mut stream: Box<dyn Stream>) -> io::Result<()> {
         let is_read = matches!(&call.operation, Operation::Http { method, .. } if method == "GET");
         let _slots = match self.forwarding_slots(&call.to) {
@@ -229,7 +230,8 @@ impl Connection {
         }
     }
 
-    /// Reserves capacity at both ends, if a call will be forwarded to another site.
+    /// Reserves a forwarding slot for both the source and the destination, if the call will be forwarded to another
+    /// site.
     fn forwarding_slots(&self, to: &str) -> Result<Option<impl Sized + use<'_>>, TryAcquireError> {
         let (fleet, RemoteEnd::Site(from)) = (&self.fleet, &self.remote) else { return Ok(None) };
         let route = fleet.connections.routes(to).into_iter().next().filter(|_| fleet.grant(from, to).is_some());
@@ -243,8 +245,8 @@ impl Connection {
         let limit = match (&self.remote, &fleet.settings.hub_policy) {
             (RemoteEnd::Site(name), _) => {
                 call.caller.site = Some(name.clone());
-                // A site sends one set of rules. Further sets could only narrow the site's own request, and would cost
-                // the hub work.
+                // Keep only the first rule set, because a site sends just one. Extra sets could only restrict the
+                // site's own request, and would add work for the hub.
                 call.caller.limits.truncate(1);
                 Some(fleet.grant(name, &call.to)?)
             }

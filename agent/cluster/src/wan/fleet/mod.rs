@@ -20,7 +20,7 @@
 //! upkeep.rs       the hub's periodic work
 //! ```
 //!
-//! No step for one site visits the other sites. A connection that opens or closes causes no Raft write.
+//! Work for one site never iterates over the other sites. Opening or closing a connection causes no Raft write.
 
 mod accept;
 mod connections;

@@ -140,7 +140,8 @@ impl Destination<'_> {
             let is_relayed = hop != self.datacenter;
             match self.fleet.send(hop, &call, body, limit).await {
                 Ok(Reply::Http(response)) if response.status == UNKNOWN_DATACENTER_STATUS => {}
-                // The hub could not reach the other site, so a cached response may apply.
+                // The hub could not reach the destination site. Report it as unreachable, so that a cached response can
+                // be used.
                 Ok(Reply::Http(response))
                     if response.status == StatusCode::BAD_GATEWAY && is_relayed && is_read(&call) =>
                 {
@@ -167,7 +168,7 @@ impl Fleet {
         self.connections.routes(name)
     }
 
-    /// Sends a call on the connection to `hop`. A write that may have arrived is not sent again.
+    /// Sends a call on the connection to `hop`. Never retries a write that may have been received.
     pub(super) async fn send(
         &self,
         hop: &str,

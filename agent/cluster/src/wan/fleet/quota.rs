@@ -20,9 +20,9 @@ const SITE_REQUEST_RATE: Rate = Rate { per_second: 50.0, burst: 250.0 };
 /// The number of request or response bytes that count as one additional request against the rate limit.
 const BYTES_PER_REQUEST: usize = 32 << 10;
 
-/// The maximum number of concurrent requests that a hub server forwards from one site. `FORWARDED_TO_MAX` limits the
-/// requests forwarded to one site. `FORWARDED_TO_MAX` is far below the destination's stream limit, so that the hub's
-/// own requests always get a stream.
+/// The maximum number of concurrent requests that a hub server forwards on behalf of one site. `FORWARDED_TO_MAX` is
+/// the corresponding limit per destination site. That limit is far below the destination's stream limit, so that the
+/// hub's own requests always get a stream.
 pub(super) const FORWARDED_FROM_MAX: usize = 64;
 pub(super) const FORWARDED_TO_MAX: usize = 512;
 
@@ -31,8 +31,8 @@ pub(super) const FORWARDED_TO_MAX: usize = 512;
 const SITE_BUFFERED_BYTES_MAX: usize = 4 << 20;
 const ALL_SITES_BUFFERED_BYTES_MAX: usize = 128 << 20;
 
-/// The size up to which a message is not counted, so that small messages pass even if other sites have used up the
-/// shared allowance.
+/// The maximum size of a message that is exempt from the buffer allowances, in bytes. Small messages therefore pass
+/// even if other sites have used up the shared allowance.
 const UNCOUNTED_MESSAGE_BYTES_MAX: usize = 8 << 10;
 
 /// The minimum rate of a transfer in bytes per second, which applies after [`TRANSFER_GRACE`].

@@ -58,7 +58,8 @@ impl Fleet {
         state.site_documents().filter_map(decoded).collect()
     }
 
-    /// The permissions of the site `from` in the datacenter `to`. `None` if the site may not learn that `to` exists.
+    /// Returns the permissions of the site `from` in the datacenter `to`, or `None` if `to` must stay hidden from that
+    /// site.
     pub(super) fn grant(&self, from: &str, to: &str) -> Option<RuleSet> {
         let (policies, site) = (self.records.policies(&self.deps.store.snapshot()), self.site(from)?);
         match to == self.identity.datacenter {

@@ -27,12 +27,12 @@ pub(super) const UNKNOWN_DATACENTER_STATUS: StatusCode = StatusCode::MISDIRECTED
 /// The maximum size of a response body, in bytes.
 pub(super) const BODY_BYTES_MAX: usize = 16 << 20;
 
-/// The maximum size of a site's response that the hub forwards or may parse. The limit applies to all responses except
-/// those to the hub's own KV reads.
+/// The maximum size of a site's response, in bytes. The hub may parse or forward such a response. Responses to the
+/// hub's own KV reads are limited by `BODY_BYTES_MAX` instead.
 const SITE_RESPONSE_BYTES_MAX: usize = 2 << 20;
 
-/// The maximum size of a streamed site log, in bytes. The size and duration are limited because a forgotten client
-/// would use up a metered uplink.
+/// The maximum size of a streamed site log, in bytes. Size and duration are limited because a client that is left
+/// running would use up a metered uplink.
 const LOG_BYTES_MAX: u64 = 16 << 20;
 const LOG_DURATION_MAX: Duration = Duration::from_secs(3600);
 

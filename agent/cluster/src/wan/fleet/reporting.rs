@@ -80,7 +80,8 @@ pub fn handles_statuses(member: &Member) -> bool {
     member.profile.tags.get(LEVEL_TAG).and_then(|text| text.parse::<Level>().ok()) >= Some(ROLLOUTS)
 }
 
-/// The agents that are alive according to the catalog, but that gossip does not know, as after a restart of this server.
+/// Returns the agents that the catalog lists as alive but that are missing from gossip. This can happen after this
+/// server restarts.
 fn agents_unknown_to_gossip(state: &State, roster: &Roster) -> Vec<String> {
     let members: BTreeSet<String> = roster.members.iter().map(|member| fold(&member.profile.name)).collect();
     let is_alive =
@@ -94,7 +95,7 @@ struct ReportSnapshot {
     report: Report,
     /// Whether a node's status may still be in flight.
     is_incomplete: bool,
-    /// Whether the mere passage of time may change the report.
+    /// Whether the report depends on a timer, and so may change without any new event.
     has_timers: bool,
 }
 
@@ -115,8 +116,7 @@ impl Fleet {
         true
     }
 
-    /// Returns the state of each member that has not left, and whether the mere passage of time may change those
-    /// states.
+    /// Returns the state of each member that has not left. Also returns whether any of those states depends on a timer.
     fn node_states(&self, roster: &Roster) -> Option<(BTreeMap<String, NodeState>, bool)> {
         let (now, unheard) = (self.env.now(), self.deps.store.read(|state| agents_unknown_to_gossip(state, roster)));
         self.statuses.with_statuses_of_term(self.deps.consensus.leadership().term, |table| {

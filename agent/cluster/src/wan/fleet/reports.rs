@@ -42,7 +42,7 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(15);
 /// The minimum time between two passes of the leader over all reports.
 const SAVE_DELAY: Duration = Duration::from_secs(15);
 
-/// The maximum number of reports in one Raft entry. This many reports stay below the size limit of a command.
+/// The maximum number of reports in one Raft entry, chosen so that the entry stays below the size limit of a command.
 const REPORTS_PER_ENTRY_MAX: usize = 8;
 
 /// Why a site did not send its report on request.
@@ -325,7 +325,8 @@ impl Fleet {
         let (state, mut table) = (self.deps.store.snapshot(), self.reports.0.lock());
         table.streams.retain(|_, stream| stream.strong_count() > 0);
         table.saved.retain(|name, _| state.report_document(name).is_some());
-        // The record of a connected site may not have been replicated to this server yet.
+        // Also keep the report of any connected site, because its record may not have been replicated to this server
+        // yet.
         let is_current =
             |name: &str, stored: &StoredReport| self.site(name).is_some_and(|site| stored.belongs_to(&site));
         table.received.retain(|name, stored| is_current(name, stored) || self.is_connected(name));

@@ -93,8 +93,8 @@ impl Fleet {
         }
     }
 
-    /// Closes this server's connection to a site if a server whose name sorts earlier has a working connection to the
-    /// same site.
+    /// Closes this server's connection to a site if another server also has a working connection to that site, and that
+    /// server's name sorts first.
     pub(super) async fn close_if_duplicate(&self, name: &str) {
         let Some(own) = self.connections.local_route(name) else { return };
         let routes = self.connections.routes(name);
@@ -105,8 +105,8 @@ impl Fleet {
         }
     }
 
-    /// Checks for a duplicate site connection. Returns whether the existing connection behind `route` belongs to a
-    /// different process than `challenge` names, and still works.
+    /// Checks for a duplicate site connection. Returns true if the existing connection on `route` still works, and was
+    /// opened by a process other than the one in `challenge`.
     pub(super) async fn challenge(&self, route: &Route, challenge: Challenge) -> bool {
         if route.is_local {
             return self.answer_challenge(&challenge).await;

@@ -98,9 +98,8 @@ impl Fleet {
         self.connections.changes.subscribe()
     }
 
-    /// Returns the blocking query index of fleet queries on this server. The client's index may come from another
-    /// server. If the client's index is higher than this server's index and is plausible, this server's index advances
-    /// past the client's index.
+    /// Returns this server's index for blocking fleet queries. The client's index, `of_client`, may come from another
+    /// server and be higher. In that case, this server's index advances past it, unless it is implausibly high.
     pub fn query_index(&self, of_client: Index) -> Index {
         let replicated =
             self.deps.store.read(|state| state.documents_changed(Collection::Site) + Targets::index(state));

@@ -11,11 +11,12 @@ use super::Fleet;
 
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
-/// The maximum number of site records in one Raft entry. This many records stay below the size limit of a command.
+/// The maximum number of site records in one Raft entry, chosen so that the entry stays below the size limit of a
+/// command.
 const RECORDS_PER_ENTRY_MAX: usize = 16;
 
-/// How long a server may be without contact to a leader before it disconnects its sites. The limit bounds how long a
-/// removed site is served, so it does not scale with `raft_multiplier`.
+/// How long a server may be out of contact with the leader before it disconnects its sites. This limits how long an
+/// isolated server keeps serving a removed site, so it does not scale with `raft_multiplier`.
 const ISOLATION_LIMIT: Duration = Duration::from_secs(20);
 
 const ISOLATION_CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);

@@ -92,7 +92,7 @@ fn deleting_a_kv_tree_requires_write_access_to_every_key_in_it() {
 }
 
 #[test]
-fn each_transaction_operation_is_authorized_against_the_preceding_operations_result() {
+fn a_transaction_operation_is_authorized_against_the_state_after_earlier_operations() {
     use CatalogVerb::{Cas, Delete, DeleteCas, Get, Set};
     let of_service = |verb, id, name| TxnOp::Service { verb, service: test_service(id, name) };
     let of_check = |verb, id, service_id| TxnOp::Check { verb, check: test_check(id, service_id) };
@@ -238,8 +238,8 @@ fn sample_catalog() -> State {
     state
 }
 
-/// Returns an agent's view with the services and checks of `n1`, a sidecar of `web-1`, and `cache-1` with a sidecar
-/// whose destination is another service.
+/// Returns an agent's view with the services and checks of `n1`, plus a sidecar for `web-1` and the instance `cache-1`.
+/// The sidecar of `cache-1` has another service as its destination.
 fn local_view() -> LocalView {
     let mut view = LocalView::default();
     let services = [test_service("web-1", "web"), test_service("db-1", "db"), test_service("cache-1", "cache")];

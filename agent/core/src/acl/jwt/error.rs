@@ -13,7 +13,7 @@ pub enum SettingsError {
     /// The settings name no source of keys, or more than one.
     #[error("exactly one of 'JWTValidationPubKeys', 'JWKSURL', or 'OIDCDiscoveryURL' must be set for type \"jwt\"")]
     KeySourceCount,
-    /// The CAs are set for a URL that is not set.
+    /// A CA setting is present, but the corresponding URL setting is missing.
     #[error("'{unused_ca}' should not be set unless '{unset_url}' is set: use '{ca}'")]
     MisplacedCa { unused_ca: &'static str, unset_url: &'static str, ca: &'static str },
     /// The public key at this position is malformed or unsupported.

@@ -112,7 +112,8 @@ pub fn admit_datacenter(
     let stored = state.datacenter_ca(name).map(|record| record.content.known.authority);
     let is_trusted = applicant.is_trusted || stored.as_ref() == Some(&applicant.ca);
     let Some(known) = redeemed else {
-        // A used invitation admits further servers of its datacenter, but not the same CA under another name.
+        // A used invitation still admits the other servers of the same datacenter. It does not admit the same CA under
+        // another datacenter name.
         return if is_trusted { Ok(Vec::new()) } else { Err(AdmissionError::Used) };
     };
     if !is_trusted && (stored.is_some() || (applicant.is_name_in_use && exclusion.is_none())) {

@@ -27,7 +27,7 @@ pub struct NamedDefinition {
 }
 
 impl NamedDefinition {
-    /// Whether the block selects a node with this name, given suitable metadata.
+    /// Whether the block can select a node with this name. The node's metadata is not considered.
     pub fn may_select(&self, node: &str) -> bool {
         self.definition.nodes.get(NAME_LABEL).is_none_or(|pattern| agent_compat::go::matches(pattern, node))
     }

@@ -41,7 +41,7 @@ pub fn apply(
     let mut ops = Vec::new();
     for (kind, name) in before.items.keys().filter(|key| !bundle.items.contains_key(key)) {
         ops.push(delete_record_op(Collection::Applied, item_id(*kind, name)));
-        // An item that the hub may no longer write is not deleted, and now belongs to the site.
+        // If the hub has lost write access to an item, the item is kept and now belongs to the site.
         match (kind, allowed.require_item(*kind, name)) {
             (ItemKind::Key, Ok(())) => ops.push(BundleOp::DeleteKey(name.clone())),
             (ItemKind::Policy, Ok(())) => ops.push(delete_record_op(Collection::AclPolicy, policy_id(name))),
@@ -67,8 +67,8 @@ pub fn apply(
     Ok(guarded_bundle_command(state, ops))
 }
 
-/// Returns the command that stops managing the items from a hub that the site has left. Keys, policies and plugin files
-/// are kept.
+/// Returns the command that stops managing a hub's items after the site has left that hub. Keys, policies and plugin
+/// files are kept.
 pub fn release(state: &State) -> Option<Command> {
     let hub = state.applied()?.hub;
     if state.hubs().any(|(name, _)| name == hub) {

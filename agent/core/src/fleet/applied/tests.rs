@@ -226,7 +226,7 @@ fn requiring_a_permission_for_all_names_fails_if_a_rule_excludes_a_name() {
 }
 
 #[test]
-fn one_hub_provides_the_desired_state_until_the_site_leaves_that_hub() {
+fn a_site_takes_its_desired_state_from_one_hub_until_it_leaves_that_hub() {
     let mut site = new_site_state();
     join(&mut site, "backup");
     let provider = |site: &StateHarness, configured| site.state.desired_state_hub(configured);

@@ -74,8 +74,8 @@ pub fn has_blobs_of_former_hub(state: &State) -> bool {
     has_blobs && state.has_left_all_hubs() && !state.is_hub()
 }
 
-/// Returns the commands that delete the blobs that neither `target` nor the last two revisions need. A former hub also
-/// keeps the blobs of its own revisions.
+/// Returns the commands that delete unused blobs. The blobs of `target` and of the last two revisions are kept. If this
+/// site used to be a hub, the blobs of its own revisions are kept too.
 pub fn delete_unused_blobs(state: &State, target: &Bundle) -> Vec<Vec<DocumentOp>> {
     let mut kept: BTreeSet<_> = state.applied_blobs();
     kept.extend(state.revision_blobs());

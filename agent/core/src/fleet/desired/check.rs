@@ -20,7 +20,7 @@ pub struct Violation {
     pub assignment: Option<usize>,
     /// The item within that assignment.
     pub item: Option<(ItemKind, String)>,
-    /// The position of an earlier assignment that conflicts with the assignment at `assignment`.
+    /// For a conflict, the position of the earlier of the two conflicting assignments.
     pub other: Option<usize>,
     /// The cause and the remedy.
     pub message: String,
@@ -32,8 +32,8 @@ impl Violation {
     }
 }
 
-/// Validates a revision. Conflicts and the limits of a bundle are checked for `sites`, and for the sites that the
-/// selectors themselves describe.
+/// Validates a revision. Conflicts and bundle limits are checked for `sites`, and for hypothetical sites that have
+/// exactly the labels of a selector.
 pub fn check(revision: &Revision, sites: &Sites) -> Vec<Violation> {
     let mut violations: Vec<_> = check_totals(revision).map(|message| Violation::new(None, message)).collect();
     if !violations.is_empty() {
@@ -146,7 +146,7 @@ fn check_assignment(position: usize, assignment: &Assignment) -> Vec<Violation> 
     violations
 }
 
-/// Sites that the same shared assignments select.
+/// A group of sites that match the same shared assignments.
 struct SiteGroup {
     /// A description of one site in the group, for error messages.
     example: String,
@@ -176,8 +176,8 @@ fn group_sites_by_assignments(revision: &Revision, sites: &Sites) -> BTreeMap<Ve
     groups
 }
 
-/// Returns a violation for each item to which two selected assignments of the same tier give different content. In such
-/// a conflict, the later assignment wins.
+/// Returns a violation for each conflict: two selected assignments of the same tier that set different content for one
+/// item. In such a conflict, the later assignment wins.
 pub fn find_conflicts(revision: &Revision, selection: &[usize], sites: &str) -> Vec<Violation> {
     let (mut earlier, mut violations) = (BTreeMap::new(), Vec::new());
     for &position in selection {

@@ -49,8 +49,8 @@ impl AffectedSites {
 /// The changes that result from replacing one revision with another.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// The changes. An item appears several times if its change differs between sites. A change of an assignment that
-    /// reaches no site has an empty audience.
+    /// The changes. An item appears several times if its change differs between sites. A change to an assignment is
+    /// listed with zero sites if it reaches no site.
     pub changes: BTreeMap<Change, AffectedSites>,
     /// The number of sites whose bundle changes.
     pub sites: usize,
@@ -109,7 +109,7 @@ impl Plan {
         }
     }
 
-    /// Adds the changes that no current site receives, because they matter to future sites.
+    /// Adds the changes that affect no current site. They are listed because they may affect future sites.
     fn add_unused(&mut self, old: &Revision, new: &Revision) {
         let content = |change: &Change| [(true, change.new), (false, change.old)].map(|side| (item_key(change), side));
         let reached: BTreeSet<_> = self.changes.keys().flat_map(content).collect();

@@ -25,8 +25,8 @@ const RETAINED_BYTES_MAX: u64 = 3 * REVISION_BYTES_MAX;
 /// The storage limit for all blobs. The upload of a revision always fits after unused blobs have been deleted.
 pub const STORE_BYTES_MAX: u64 = RETAINED_BYTES_MAX + REVISION_BYTES_MAX + (8 << 20);
 
-/// The number of later revisions that must exist before an unused blob is deleted, because the blob may belong to an
-/// upload in progress.
+/// The number of revisions for which an unused blob is kept before it is deleted. The blob may belong to an upload in
+/// progress.
 const GRACE_REVISIONS: usize = 3;
 
 const GUARD_ID: &str = "guard";
@@ -136,8 +136,8 @@ impl Sweep {
         Sweep::plan(state, |_, written| written > recent)
     }
 
-    /// Plans the sweep of a full store. Among the unused blobs, the sweep keeps only the blobs of `upload`. Planning
-    /// decodes every revision.
+    /// Plans a sweep that frees space in a full store. The sweep deletes all unused blobs except those in `upload`.
+    /// Planning decodes every revision.
     pub fn for_full_store(state: &State, upload: &BTreeSet<Digest>) -> Sweep {
         Sweep::plan(state, |digest, _| upload.contains(digest))
     }

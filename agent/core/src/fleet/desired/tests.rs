@@ -238,7 +238,7 @@ fn a_sweep_does_not_delete_a_revision_that_a_concurrent_rollout_pins() {
 }
 
 #[test]
-fn storing_a_revision_and_sweeping_its_blobs_cannot_both_succeed() {
+fn storing_a_revision_conflicts_with_a_concurrent_sweep_of_its_blobs() {
     let mut state = hub_with_revisions(1);
     let revision = upload(&mut state, "new");
     let mut sweep = Sweep::for_full_store(&state, &BTreeSet::new());

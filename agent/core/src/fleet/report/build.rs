@@ -24,7 +24,7 @@ pub struct SiteFacts<'a> {
     /// The site's `wan.hub_policy`. The report counts, but does not list, the services and problems that the hub may
     /// not read.
     pub hub_policy: Option<&'a Permissions>,
-    /// The leader's node, if any caller can get a management token with `acl bootstrap`.
+    /// The leader's node name. Set only while any caller can get a management token with `acl bootstrap`.
     pub open_to_bootstrap: Option<&'a str>,
 }
 

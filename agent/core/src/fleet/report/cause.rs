@@ -77,8 +77,8 @@ impl Cause {
         Cause { kind, name: name.to_owned() }
     }
 
-    /// Returns the causes in a report. A service with critical instances is a cause even if no listed problem names it,
-    /// as when its node has failed or the report was truncated.
+    /// Returns the causes in a report. A service with critical instances is always a cause. The report may list no
+    /// problem for such a service if its node has failed or the report was truncated.
     pub(super) fn all_of(report: &Report) -> BTreeSet<Cause> {
         let services = report.services.iter().filter(|service| service.critical > 0);
         let services = services.map(|service| Cause { kind: CauseKind::Service, name: service.name.clone() });
@@ -126,7 +126,7 @@ pub struct CauseGroup<'a> {
 }
 
 impl CauseGroup<'_> {
-    /// Returns the revision after which the failure started at the most sites, and the number of those sites.
+    /// Returns the revision to which the most sites attribute the failure, and the number of those sites.
     pub fn since_revision(&self) -> Option<(RevisionId, usize)> {
         let most = self.revisions.iter().max_by_key(|(_, count)| **count).map(|(revision, count)| (*revision, *count));
         most.filter(|_| self.cause.kind != CauseKind::Revision)

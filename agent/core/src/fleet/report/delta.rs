@@ -9,8 +9,7 @@ use crate::fleet::desired::RevisionId;
 /// A message from the site on its report stream. The hub sends only request numbers on that stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportUpdate {
-    /// The number of the last hub request that the site had received before it built this report; 0 if there was no
-    /// request.
+    /// The number of the last hub request that the site received before building this report, or 0 if there was none.
     pub request: u64,
     /// The difference from the stream's previous report. The first delta is relative to the default report.
     pub delta: Delta,

@@ -142,8 +142,8 @@ impl NodeStatuses {
         self.0.retain(|node, entry| entry.requests > 0 || is_alive(node));
     }
 
-    /// Whether the state of some node may change through the passage of time: the node has no open request, and its
-    /// last request ended less than `horizon` ago.
+    /// Whether the state of any node may still change as time passes. That is the case if a node has no open request
+    /// and its last request ended less than `horizon` ago.
     pub fn has_timers(&self, now: Instant, horizon: Duration) -> bool {
         self.0.values().any(|entry| entry.requests == 0 && now < entry.since + horizon)
     }

@@ -15,7 +15,7 @@ use crate::token_bucket::{Rate, TokenBucket};
 const INTERVAL_MIN: Duration = Duration::from_secs(10);
 const INTERVAL_MAX: Duration = Duration::from_secs(300);
 
-/// The debt that one report adds. The interval grows only while reports are sent more often than once in this duration.
+/// The debt that one report adds. The interval grows only while reports are less than this duration apart on average.
 const DEBT_PER_REPORT: Duration = Duration::from_secs(600);
 
 /// The debt, counted in reports, above which the interval doubles with each report. `DEBT_REPORTS_MAX` is the maximum
@@ -23,8 +23,8 @@ const DEBT_PER_REPORT: Duration = Duration::from_secs(600);
 const DEBT_REPORTS_BEFORE_BACKOFF: u32 = 2;
 const DEBT_REPORTS_MAX: u32 = 8;
 
-/// The rate limit on reports that skip the backoff, except reports of a new revision. A node in a crash loop, or checks
-/// whose IDs keep changing, would otherwise defeat the backoff.
+/// The rate limit on reports that skip the backoff. Without it, a node in a crash loop or checks with changing IDs
+/// would defeat the backoff. Reports of a new revision are exempt.
 const BACKOFF_EXCEPTION_RATE: Rate = Rate { per_second: 1.0 / 1800.0, burst: 8.0 };
 
 /// The maximum number of problems that are remembered as recently sent.
@@ -98,8 +98,8 @@ impl Pacer {
         let (earliest, paced) = (self.sent_at + INTERVAL_MIN, self.sent_at + self.interval());
         let is_exception = is_prompt || has_new_problem && now >= earliest;
         if now >= paced || is_exception && self.exceptions.try_take(BACKOFF_EXCEPTION_RATE, now) {
-            // An early report of changed convergence, or of the first problem after convergence, counts only against
-            // `BACKOFF_EXCEPTION_RATE`. All other reports add to the debt.
+            // Two kinds of early report add no debt and count only against `BACKOFF_EXCEPTION_RATE`: a change of
+            // convergence, and the first problem after convergence.
             if !is_prompt || now >= paced {
                 self.debt = (self.debt_at(now) + DEBT_PER_REPORT).min(DEBT_PER_REPORT * DEBT_REPORTS_MAX);
                 self.sent_at = now;

@@ -22,7 +22,7 @@ const REVISION_ATTRIBUTION_WINDOW_MS: u64 = 10 * 60 * 1000;
 const ONLINE_WRITE_INTERVAL_MS: u64 = 60 * 60 * 1000;
 const OFFLINE_WRITE_INTERVAL_MS: u64 = 10 * 60 * 1000;
 
-/// The number of consecutive prompt writes after which the next write waits for `BACKOFF`.
+/// The number of consecutive revision or health changes that are written at once. Later writes wait for `BACKOFF`.
 const PROMPT_WRITES: u32 = 3;
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(4 * 60), Duration::from_millis(ONLINE_WRITE_INTERVAL_MS));
 
@@ -121,13 +121,13 @@ impl SavedReport {
             (false, true) => 0,
             (false, false) => OFFLINE_WRITE_INTERVAL_MS,
         };
-        // A time in the future comes from a clock that was wrong.
+        // If `written_ms` is in the future, the clock was wrong at the time of that write.
         let due_ms = if self.written_ms > now_ms { 0 } else { self.written_ms + interval_ms };
         (self.stored.report != current.report).then_some(due_ms)
     }
 
-    /// Returns when to write `current` because its revision or health differs from this report, or `None` if neither
-    /// differs. A flapping site backs off to one write in an hour.
+    /// Returns when to write `current` if its revision or health differs from this report, and otherwise `None`. A
+    /// flapping site backs off to one write per hour.
     pub fn prompt_write_due_ms(&self, current: &StoredReport, desired: Option<RevisionId>) -> Option<UnixMs> {
         let (saved, report) = (&self.stored.report, &current.report);
         let backoff_ms = match self.streak.checked_sub(PROMPT_WRITES) {

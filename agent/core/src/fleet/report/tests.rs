@@ -305,7 +305,7 @@ fn connection_held_by(server_name: &str) -> ConnectionDetails {
 }
 
 #[test]
-fn if_two_servers_accept_the_same_site_only_the_server_with_the_later_name_closes_its_connection() {
+fn a_duplicate_site_connection_is_closed_by_the_server_whose_name_sorts_last() {
     let [first, second] = ["hub-1", "hub-2"].map(connection_held_by);
     assert_eq!([first.yields_to(&second), second.yields_to(&first), first.yields_to(&first)], [false, true, false]);
 }

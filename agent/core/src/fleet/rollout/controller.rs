@@ -196,7 +196,7 @@ impl Progress {
             head.rollout.activity = Some(Activity::Updates);
             return head.store_targets().into_iter().chain(added).collect();
         }
-        // At least one site must test the revision, so wait for as long as it takes a site to come online.
+        // At least one site must test the revision, so the stage waits without a timeout for a site to come online.
         let is_untested = match stage.scope {
             Scope::Labels(_) => stage.counts.total() == 0,
             Scope::Total(_) => members.is_empty(),

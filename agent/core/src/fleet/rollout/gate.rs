@@ -79,7 +79,7 @@ impl Gate {
         Gate { stage, revision, policy, opened_at: now, wait_until: None, watches: BTreeMap::new() }
     }
 
-    /// Returns the time until which the stage waits for expected sites that are offline.
+    /// Returns when the stage stops waiting for its offline sites to come online.
     pub(super) fn fill_deadline(&self) -> Instant {
         self.opened_at + self.silence_limit()
     }

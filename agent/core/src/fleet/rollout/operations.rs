@@ -147,8 +147,8 @@ fn saturating_site_count(sites: usize) -> u32 {
     u32::try_from(sites).unwrap_or(u32::MAX)
 }
 
-/// Adds a canary stage of one site if the revision affects no site of the early stages, and would otherwise reach all
-/// remaining sites untested.
+/// Adds a canary stage of one site before the last stage if all earlier stages are empty. The revision would otherwise
+/// reach all affected sites untested.
 fn add_canary_stage_if_needed(scopes: &[Scope], candidates: &Candidates, sites: &Sites) -> Vec<Scope> {
     let is_empty = |scope: &Scope| candidates.remaining(scope, &BTreeSet::new(), sites).next().is_none();
     match scopes {

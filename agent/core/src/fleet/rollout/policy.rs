@@ -72,7 +72,7 @@ impl fmt::Display for Amount {
 pub enum Scope {
     /// The sites that match a selector.
     Labels(Labels),
-    /// As many sites as are needed for this stage and the earlier stages together to reach this amount.
+    /// A cumulative target: the stage adds sites until the rollout has this many members.
     Total(Amount),
 }
 

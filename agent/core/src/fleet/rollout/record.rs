@@ -94,7 +94,8 @@ pub struct Counts {
     pub unhealthy: u32,
     /// The sites that do not respond, and may still recover.
     pub silent: u32,
-    /// The failed sites, including sites that stopped counting against the failure limit when the rollout was resumed.
+    /// The failed sites. Includes failures from before the rollout was resumed, which no longer count against the
+    /// failure limit.
     pub failed: u32,
 }
 
@@ -160,7 +161,7 @@ impl Rollout {
     }
 }
 
-/// A site that a rollout has given the new revision.
+/// A site that a rollout has assigned to the new revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Member {

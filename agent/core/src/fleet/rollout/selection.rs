@@ -66,8 +66,8 @@ impl Candidates {
         })
     }
 
-    /// The sites that a stage can take now, with the reports that become their baselines. A site must be online and run
-    /// the previous revision, or its report would not show the effect of the change.
+    /// Returns the sites that a stage can add now, with the reports that become their baselines. A site must be online
+    /// and run the previous revision. Otherwise, its report would not show the effect of the change.
     pub(super) fn take<'a>(
         &'a self,
         scope: &Scope,

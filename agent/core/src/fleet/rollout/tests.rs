@@ -207,7 +207,7 @@ fn every_kind_of_failure_undoes_the_rollout_in_its_first_stage() {
 }
 
 #[test]
-fn a_site_fails_exactly_at_the_time_limit_of_its_condition() {
+fn a_site_fails_exactly_when_the_timeout_for_its_fault_expires() {
     type Fault = fn(&mut SimulatedSite);
     let faults: [(Fault, &str, u64); 5] = [
         (|site| site.rejects = Some(1), "", 0),
@@ -330,7 +330,7 @@ fn a_failure_that_the_previous_leader_stored_does_not_block_the_gate() {
     hub.run(120);
     let (mut previous, sites) = (std::mem::take(&mut hub.controller), hub.sites());
     hub.run(1);
-    // The new leader already waits for the site when this write is applied.
+    // The previous leader's write is applied when the new leader is already waiting for the site.
     let failure = previous.step(hub.now, 0, &hub.state, || sites).ops;
     assert!(hub.write(failure));
     hub.run(12);
@@ -352,7 +352,7 @@ fn a_stage_waits_for_sites_that_are_reconnecting() {
 }
 
 #[test]
-fn no_gate_passes_without_a_site_that_tested_the_revision() {
+fn a_stage_passes_its_gate_only_if_a_site_has_tested_the_revision() {
     let mut hub = SimulatedHub::new(4);
     ["s0", "s1"].into_iter().for_each(|name| hub.site(name).is_offline = true);
     hub.start(1, "ring=0", SHORT_WAIT_POLICY);

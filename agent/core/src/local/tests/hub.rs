@@ -48,7 +48,7 @@ fn a_hub_revision_is_settled_only_when_the_catalog_has_a_new_check_result() {
 }
 
 #[test]
-fn a_hub_revision_that_changes_a_ttl_check_is_settled_by_the_next_ttl_update() {
+fn a_hub_revision_with_a_changed_ttl_check_waits_for_the_next_ttl_update() {
     let mut world = World::new();
     for seconds in [100, 200] {
         world.step(Input::Hub(hub_definitions(vec![ttl("beat", seconds)])));

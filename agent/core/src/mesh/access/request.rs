@@ -87,8 +87,8 @@ struct ProviderClaims {
     claims: Vec<(Vec<String>, String)>,
 }
 
-/// Returns the permissions of an intention source with the field names of the API. The stored permissions keep the
-/// spelling in which they were written.
+/// Returns the permissions of an intention source, with field names spelled as in the API. The stored permissions keep
+/// their original spelling.
 pub(in crate::mesh) fn canonical_permissions(source: &IntentionSource<'_>) -> Result<Vec<Value>, ValidationError> {
     let read = |(place, written)| {
         shape::read(written, IntentionPermission::FIELDS)

@@ -35,7 +35,7 @@ impl RequestHead for Request<'_> {
     }
 }
 
-/// Returns a state with entries that were stored without validation, as an earlier version stored them.
+/// Returns a state whose entries were stored without validation, as by an earlier version.
 fn state_with_entries(entries: &[Value]) -> State {
     let mut trial = StateHarness::new();
     let put = |entry| Entry::read(entry).expect("a well-formed entry").put(None);
@@ -117,7 +117,7 @@ fn the_first_matching_permission_decides_or_else_the_default_policy() {
 }
 
 #[test]
-fn a_deny_matches_every_spelling_of_its_path() {
+fn a_deny_permission_matches_every_encoding_of_its_path() {
     for (field, rule, denied, allowed) in [
         ("PathPrefix", "/users/@me", "/users/@me /users/%40me/x /x/..%2Fusers/%40me", "/users/%2540me /users/me"),
         ("PathExact", "/job:run", "/job%3Arun /job%3Arun;x", "/job%3Arun2"),

@@ -16,10 +16,10 @@ pub enum ChainError {
          {expected:?}"
     )]
     InconsistentProtocols { chain: String, service: String, found: String, expected: String },
-    /// The splitters of these services lead back to one of them.
+    /// The splitters of these services form a cycle.
     #[error("detected circular reference: [{}]", .0.join(" -> "))]
     CircularSplit(Vec<String>),
-    /// The redirects of these targets lead back to one of them.
+    /// The redirects of these targets form a cycle.
     #[error("detected circular resolver redirect: [{}]", .0.join(" -> "))]
     CircularRedirect(Vec<String>),
     /// An entry refers to a subset that the service's resolver does not define.

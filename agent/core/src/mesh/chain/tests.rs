@@ -108,7 +108,7 @@ fn a_change_must_not_break_a_valid_chain() {
         "discovery chain \"db\" uses a protocol \"tcp\" that does not permit advanced routing or splitting behavior";
     assert_eq!(check_change(&http, &tcp, "db", "dc1").map_err(|error| error.to_string()), Err(why.to_owned()));
     assert_eq!(check_change(&http[..1], &http, "db", "dc1"), Ok(()));
-    // A chain that was already broken does not cause a rejection.
+    // A change is accepted if the chain was already broken before the change.
     assert_eq!(check_change(&tcp, &tcp, "db", "dc1"), Ok(()));
 }
 

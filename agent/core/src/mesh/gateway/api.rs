@@ -161,8 +161,8 @@ fn listener_error(listener: &ApiListener<'_>, cause: ValidationError) -> Listene
     ListenerError::Api { name: listener.name.to_owned(), cause }
 }
 
-/// Compiles the listeners of an API gateway. An `Err` item says why that listener stays closed. `entries` has the
-/// gateway's routes and certificates.
+/// Compiles the listeners of an API gateway from `entries`, the gateway's routes and certificates. A listener that must
+/// stay closed yields an `Err` with the reason.
 pub(super) fn listeners(gateway: &Value, entries: &[Value]) -> Vec<Result<Listener, ListenerError>> {
     let find = |kind: &str, name: &str| {
         entries.iter().find(|one| one["Kind"] == kind && text_in(one, "Name").eq_ignore_ascii_case(name)).cloned()
@@ -223,7 +223,7 @@ pub(super) fn route_problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<Strin
     problems
 }
 
-/// Returns the reason why a parent of a route selects no listener; `None` if the parent selects a listener.
+/// Explains why an item of a route's `Parents` matches no listener. Returns `None` if it matches one.
 fn why_unbound(parent: &Reference<'_>, route: &Route<'_>, gateway: Option<&Entry>) -> Option<String> {
     let Reference { name, section, .. } = *parent;
     let Some(gateway) = gateway else { return Some(format!("the api-gateway entry {name:?} does not exist")) };

@@ -14,8 +14,8 @@ const METHODS: [&str; 9] = ["CONNECT", "DELETE", "GET", "HEAD", "OPTIONS", "PATC
 pub(super) const JWT_UNSUPPORTED_MESSAGE: &str =
     "JWT is not supported at a gateway: require the JWT in the service's intentions";
 
-/// Compiles an `http-route` entry. Each item of a rule's `Matches` becomes one `Rule`, as does a rule without
-/// `Matches`.
+/// Compiles an `http-route` entry. Each item of a rule's `Matches` becomes one `Rule`. A rule without `Matches` also
+/// becomes one `Rule`.
 pub(super) fn compile_route_rules(written: &[HttpRule<'_>]) -> Result<Vec<Rule>, ValidationError> {
     let mut rules = Vec::new();
     for (place, fields) in written.iter().enumerate() {

@@ -22,8 +22,8 @@ use crate::mesh::validation::{ValidationError, Within, invalid};
 
 const SDS_REMEDY: &str = "use an api-gateway entry with your own certificate";
 
-/// Compiles the listeners of an ingress gateway. An `Err` item says why that listener stays closed. `links` has the
-/// services that the wildcards stand for.
+/// Compiles the listeners of an ingress gateway. Wildcards expand to the services in `links`. A listener that must stay
+/// closed yields an `Err` with the reason.
 pub(super) fn listeners(gateway: &IngressGateway<'_>, links: &[Link]) -> Vec<Result<Listener, ListenerError>> {
     let compiled = gateway.listeners.iter().map(|fields| compile_ingress_listener(gateway, fields, links)).enumerate();
     compiled.map(|(index, one)| one.map_err(|cause| ListenerError::Ingress { index, cause })).collect()

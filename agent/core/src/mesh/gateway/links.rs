@@ -38,7 +38,7 @@ pub struct Link {
     pub key_file: String,
     /// The name for which the service's certificate must be valid.
     pub sni: String,
-    /// Whether the entry names the service only by `*`.
+    /// Whether the entry matches the service only through the wildcard `*`.
     pub from_wildcard: bool,
     /// The create index and the modify index of the gateway's entry.
     #[serde(skip)]
@@ -52,7 +52,7 @@ struct ServiceList {
 }
 
 struct ListedService {
-    /// The link as it is written. Its service may be the wildcard.
+    /// The link as written in the config entry. Its service name may be the wildcard.
     link: Link,
     /// Whether the service is in the default namespace and partition.
     is_local: bool,
@@ -117,13 +117,13 @@ impl State {
         links
     }
 
-    /// Looks up a gateway's entry, if the entry's name matches `name` ignoring only ASCII case. Entry IDs fold Unicode
-    /// case, while ACLs fold only ASCII, so a different name could otherwise address the same entry.
+    /// Looks up a gateway's entry by name, ignoring only ASCII case, as ACLs do. Entry IDs ignore Unicode case, so a
+    /// plain lookup could return the entry for a name that ACLs treat as different.
     pub(super) fn gateway_entry(&self, kind: Kind, name: &str) -> Option<Entry> {
         Entry::find(self, kind, name).filter(|entry| entry.name.eq_ignore_ascii_case(name))
     }
 
-    /// Returns an index that is at least the index of the last change to any gateway's links.
+    /// Returns an upper bound on the index of the last change to any gateway's links.
     #[must_use]
     pub fn gateway_links_index(&self) -> Index {
         self.documents_changed(Collection::ConfigEntry).max(self.indexes.services).max(1)
@@ -206,8 +206,8 @@ impl State {
         self.entries_of(kind).filter(serves).map(|gateway| fold(text_in(&gateway, "Name"))).collect()
     }
 
-    /// Returns an index that is at least the index of the last change to an entry of `kind`; zero if no entry was ever
-    /// written or deleted.
+    /// Returns an upper bound on the index of the last change to an entry of `kind`; zero if no entry was ever written
+    /// or deleted.
     #[must_use]
     pub fn entries_index(&self, kind: Kind) -> Index {
         let documents = self.documents_below(Collection::ConfigEntry, format!("{kind}/"));

@@ -34,7 +34,7 @@ pub const TERMINATING: &str = Kind::TerminatingGateway.name();
 /// The service kinds of gateways.
 pub const KINDS: [&str; 3] = [INGRESS, Kind::ApiGateway.name(), TERMINATING];
 
-/// Validates an entry of one of the API gateway's kinds, and fills in its defaults.
+/// Validates an API gateway, route or certificate entry, and fills in its defaults.
 pub(super) fn check(entry: &mut Entry) -> Result<(), ValidationError> {
     match entry.kind {
         Kind::ApiGateway => api::check(entry),
@@ -72,7 +72,7 @@ fn parse_listener_port(number: i64) -> Result<u16, ValidationError> {
     port.filter(|port| *port > 0).ok_or_else(|| invalid!("Port must be between 1 and 65535"))
 }
 
-/// Rejects a reference to another namespace or partition, because its traffic must not reach the local service with the
+/// Rejects a reference to another namespace or partition. Otherwise the traffic would reach the local service of the
 /// same name.
 fn check_tenancy(namespace: &str, partition: &str) -> Result<(), ValidationError> {
     let fields = [("Namespace", namespace), ("Partition", partition)];

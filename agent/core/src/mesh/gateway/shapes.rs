@@ -61,8 +61,8 @@ blocks! {
         "DisableAutoHostRewrite": bool, IfSet, Informational;
     }
 
-    /// An `api-gateway` entry. Here and in routes, `Status` is accepted because clients send it back with an entry that
-    /// they have read. It is not stored.
+    /// An `api-gateway` entry. Gateway and route entries accept a `Status` field but do not store it. Clients send that
+    /// field when they write back an entry that they have read.
     struct ApiGateway<'a> {
         "Listeners" as listeners: Vec<ApiListener<'a>>, Always, Applied;
         "Status": &Value, IfSet, Informational;

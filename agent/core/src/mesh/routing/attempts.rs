@@ -49,7 +49,7 @@ impl AttemptHistory {
         self.unreachable.iter().filter(|key| key.destination == destination).count() >= TRIES_BEFORE_FAILOVER
     }
 
-    /// Removes from `instances` the instances of a destination that the next attempt must not use.
+    /// Filters `instances`, which belong to `destination`, down to those that the next attempt may use.
     pub fn retain_usable<T>(&self, destination: usize, instances: &mut Vec<T>, id: impl Fn(&T) -> u64) {
         instances.retain(|one| !self.unreachable.contains(&InstanceKey { destination, id: id(one) }));
         if instances.iter().any(|one| !self.avoided.contains(&id(one))) {
@@ -62,8 +62,8 @@ impl AttemptHistory {
         self.unreachable.push(instance);
     }
 
-    /// Records an attempt to send a request that can be sent again, and returns the next step. `instance` is `None` if
-    /// no instance was left to try.
+    /// Records one attempt to send a replayable request, and returns the next step. `instance` is `None` if no instance
+    /// was left to try.
     pub fn step(
         &mut self,
         instance: Option<InstanceKey>,

@@ -186,8 +186,7 @@ fn effective_weight(candidate: &Candidate) -> u64 {
     candidate.weight.max(1).into()
 }
 
-/// Returns the index of the candidate whose range contains `point`, where the `u64` values are divided among the
-/// candidates by weight.
+/// Divides the `u64` range among the candidates by weight, and returns the index of the candidate that owns `point`.
 fn pick_candidate_by_weight(candidates: &[Candidate], point: u64) -> Option<usize> {
     let total: u64 = candidates.iter().map(effective_weight).sum();
     let (target, mut sum) = (((u128::from(point) * u128::from(total)) >> 64) as u64, 0);

@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_request_with_both_length_headers_is_ambiguous_however_it_is_split() {
+    fn only_content_length_with_transfer_encoding_is_ambiguous_at_any_read_size() {
         let both = "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\ncontent-LENGTH: 5\r\n\r\n";
         let length = both.len();
         let bytes = format!(

@@ -163,8 +163,8 @@ pub struct RequestMatch {
     pub methods: Vec<String>,
     /// The conditions on headers.
     pub headers: Vec<HeaderMatch>,
-    /// Whether a header matches if any one of its comma-separated values does, so that a client cannot evade a match by
-    /// repeating the header.
+    /// Whether each comma-separated value of a header is tested separately, and one match suffices. This prevents a
+    /// client from evading a match by repeating the header.
     pub splits_header_values: bool,
     /// The conditions on query parameters.
     pub query: Vec<HeaderMatch>,
@@ -209,8 +209,8 @@ impl RequestMatch {
             && self.query.iter().all(|parameter| parameter.accepts(request.parameter(&parameter.name)))
     }
 
-    /// Replaces the matched prefix of a path that satisfies the conditions. Returns `None` unless the path condition is
-    /// a prefix or an exact path.
+    /// Replaces the matched prefix of `path`, which must satisfy the conditions. Returns `None` unless the path
+    /// condition is a prefix match or an exact match.
     #[must_use]
     pub fn rewrite(&self, path: &str, replacement: &str) -> Option<String> {
         let (TextMatch::Exact(prefix) | TextMatch::Prefix(prefix)) = self.path.as_ref()? else { return None };

@@ -50,8 +50,8 @@ impl PassiveHealthCheck {
         select(settings, "PassiveHealthCheck").into_iter().next().map(PassiveHealthCheck::read)
     }
 
-    /// Whether one more of `total` instances may be ejected. The first ejection is always allowed, unless the limit is
-    /// 0%.
+    /// Whether another instance may be ejected, given that `ejected` of `total` already are. The first ejection is
+    /// always allowed, unless the limit is 0%.
     #[must_use]
     pub fn may_eject(&self, ejected: usize, total: usize) -> bool {
         self.max_ejection_percent > 0

@@ -105,8 +105,8 @@ impl RouteTable {
         RouteTable { protocol: Protocol::parse(&chain.protocol).unwrap_or_default(), destinations, routes }
     }
 
-    /// Returns the route table of an upstream to which config entries do not apply: a peer's service or a prepared
-    /// query.
+    /// Returns a route table with one destination. It is used for a peer's service or a prepared query, because config
+    /// entries do not apply to those upstreams.
     #[must_use]
     pub fn for_single_destination(destination: Destination) -> RouteTable {
         let resolution = Resolution { destinations: vec![0], ..Resolution::default() };
@@ -129,7 +129,7 @@ impl RouteTable {
         for (index, route) in self.routes.iter().enumerate() {
             let invalid = |cause: &ValidationError| RouteError::InvalidRoute { index, cause: cause.clone() };
             let conditions = route.conditions.as_ref().map_err(invalid)?;
-            // The last route is the catch-all and is not matched, so that it also accepts `OPTIONS *`, which has no
+            // The last route is the catch-all. Skip its conditions, so that it also accepts `OPTIONS *`, which has no
             // path.
             if index + 1 < self.routes.len() && !conditions.matches(request) {
                 continue;

@@ -13,12 +13,13 @@ const IMPLEMENTED_FIELDS: &str =
     Name OnlyPassing Peer Protocol Redirect Routes Service ServiceSubset Services Sources Splits Subsets TLS Targets
     Type Weight";
 
-/// Fields with restrictions that are enforced, rejected, turned into a deny, or reported by the `unsupported` module.
+/// Fields that hold restrictions. Each restriction is enforced, rejected, treated as a deny, or reported by the
+/// `unsupported` module.
 const INSPECTED_FIELDS: &str =
     "Config EnvoyExtensions HTTP JWT Namespace Partition Permissions RateLimits RequestHeaders
     ResponseHeaders SamenessGroup TransparentProxy UpstreamConfig";
 
-/// Fields that can only relax a requirement that proxies always enforce, so that ignoring them is safe.
+/// Fields that are safe to ignore, because they could only relax a requirement that proxies always enforce.
 const RELAXING_FIELDS: &str = "AllowEnablingPermissiveMutualTLS Checks Expose ExternalSNI ListenerPort LocalPathPort
     MutualTLSMode ParsedFromCheck Path Paths";
 

@@ -127,8 +127,8 @@ impl State {
         Some(old)
     }
 
-    /// Shares the memory of equal tags and metadata with the adjacent instances of the service. Unlike interning, this
-    /// needs no pool of values that must be cleaned up.
+    /// Makes an instance share its tag and metadata allocations with adjacent instances of the service, if the values
+    /// are equal. Unlike interning, this needs no pool of values to clean up.
     fn share_fields(&self, name: &ServiceName, service: &mut Service) {
         let Some(instances) = self.instances.get(name) else { return };
         for neighbor in instances.neighbors_of(&*service).into_iter().flatten() {

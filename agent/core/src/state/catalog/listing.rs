@@ -62,7 +62,7 @@ impl Listing<'_> {
         self.matches_health(instance, &self.tags)
     }
 
-    /// Whether [`Listing::service_checks`] or [`Listing::checks_in_state`] includes `check`, given that the check has
+    /// Whether [`Listing::service_checks`] or [`Listing::checks_in_state`] includes `check`. Assumes that the check has
     /// the queried service or status.
     pub fn lists_check(&self, state: &State, check: &Check) -> bool {
         let has_meta = || state.node(&check.node).value.is_some_and(|node| self.selects_node(&node));
@@ -128,8 +128,8 @@ impl Listing<'_> {
         self.select_health(found, &[])
     }
 
-    /// Returns the mesh-capable instances of a service, but only to a token that may read that service, so that proxies
-    /// are not listed without access to their destination.
+    /// Returns the mesh-capable instances of a service if the token may read that service. Listing a proxy thus
+    /// requires access to its destination.
     fn readable_mesh_instances(&self, state: &State, service: &str) -> Vec<HealthInstance> {
         if self.can_read_service(service) { state.mesh_instances(service) } else { Vec::new() }
     }
@@ -154,8 +154,8 @@ impl Listing<'_> {
         QueryResult { index, value: self.select_checks(state, value) }
     }
 
-    /// The checks with the status named by `word`; empty if the status is unknown. Topics: `Checks`, and `Nodes` with
-    /// `node-meta`.
+    /// The checks with the status named by `word`; empty if the status is unknown. Topic: `Checks`. A query with
+    /// `node-meta` also watches `Nodes`.
     pub fn checks_in_state(&self, state: &State, word: &str) -> QueryResult<Vec<Arc<Check>>> {
         let found = CheckState::parse(word).map(|wanted| state.checks_in_state(wanted).value).unwrap_or_default();
         QueryResult { index: self.checks_in_state_index(state), value: self.select_checks(state, found) }

@@ -26,7 +26,8 @@ impl Service {
         destination.or_else(|| self.connect_native.then(|| fold_name(&self.name)))
     }
 
-    /// Whether an instance that is registered under one of [`State::mesh_names`] accepts connections for the service.
+    /// Whether this instance accepts mesh connections for `service`. The instance must be registered under one of
+    /// [`State::mesh_names`].
     #[must_use]
     pub fn serves_in_mesh(&self, service: &str) -> bool {
         self.kind == TERMINATING || self.mesh_service_name().is_some_and(|own| own.eq_ignore_ascii_case(service))

@@ -41,7 +41,7 @@ use crate::watch::Topic;
 /// The ID of the check that reports whether a node's agent is alive.
 pub const SERF_HEALTH: &str = "serfHealth";
 
-/// The ID and name of the service that every server is registered as.
+/// The service ID and service name under which every server is registered.
 pub const SERVER_SERVICE: &str = "consul";
 
 /// The ID of the node maintenance check.

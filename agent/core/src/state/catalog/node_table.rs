@@ -1,7 +1,7 @@
 //! A table of the records that belong to nodes: service instances or checks.
 //!
-//! Each record contains its own key, so the table stores no second copy of the key, and copying a tree node copies no
-//! strings.
+//! Each record contains its own key, so the table stores no second copy of it. Copying a node of the underlying tree
+//! therefore copies no strings.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -92,8 +92,8 @@ impl<T: NodeRecord> NodeTable<T> {
         records.map(|(_, record)| record).take_while(move |record| record.key().0.eq_ignore_ascii_case(node))
     }
 
-    /// Iterates over the records that differ in `newer`, in order, each as a pair of its old and its new version. The
-    /// cost is proportional to the number of changes between the two versions of the table.
+    /// Iterates in order over the records that differ in `newer`, as `(old, new)` pairs. The cost is proportional to
+    /// the number of changes between the two tables.
     pub fn diff<'a>(&'a self, newer: &'a Self) -> impl Iterator<Item = (Option<&'a Arc<T>>, Option<&'a Arc<T>>)>
     where
         T: Eq,
@@ -105,8 +105,8 @@ impl<T: NodeRecord> NodeTable<T> {
         })
     }
 
-    /// Returns the nearest records at or before `key` and at or after `key`. If a record has that key, it is returned
-    /// twice.
+    /// Returns two records: the last one at or before `key`, and the first one at or after `key`. On an exact match,
+    /// both are the same record.
     pub(super) fn neighbors_of(&self, key: &dyn NodeRecord) -> [Option<&Arc<T>>; 2] {
         [self.0.get_prev(key), self.0.get_next(key)].map(|entry| entry.map(|(_, record)| record))
     }

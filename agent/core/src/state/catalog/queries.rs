@@ -120,9 +120,9 @@ impl State {
 
     /// Returns a node with its instances, sorted by ID. Topic: `NodeServices`.
     ///
-    /// A change to the result advances both the node's index and `State::instances_index`. The node's index also
-    /// advances when a check changes, and `instances_index` when another node changes. The lower of the two indexes is
-    /// used, because it is closer to the last change of the result and never precedes that change.
+    /// The result's index is the lower of two upper bounds on its last change: the node's index and
+    /// `State::instances_index`. Both advance when the result changes. The first also advances when a check changes,
+    /// and the second when another node changes.
     pub fn node_services(&self, name_or_id: &str) -> QueryResult<Option<(Arc<Node>, Vec<Arc<Service>>)>> {
         let QueryResult { index, value } = self.node(name_or_id);
         let value = value.map(|node| {
@@ -184,8 +184,8 @@ impl State {
         self.services.values().filter(|service| is_address(&service.address, address)).filter_map(with_node).collect()
     }
 
-    /// Returns the index for queries about one node. A lookup by ID also includes the index of the last removal of any
-    /// node name or ID, so that the returned index never decreases.
+    /// Returns the index for queries about one node. For a lookup by ID, the index is at least that of the last removal
+    /// of any node name or ID, so that it never decreases.
     fn node_index(&self, name_or_id: &str) -> Index {
         let folded = fold_name(name_or_id);
         let index = match self.node_indexes.get(&folded) {

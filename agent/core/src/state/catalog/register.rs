@@ -21,9 +21,10 @@ impl Write<'_> {
         self.all_or_nothing(|draft| draft.register(register))
     }
 
-    /// Whether a registration cannot fail, and so needs no draft copy of the state for rollback. Drafts are costly: a
-    /// draft shares its tables with the state, so each write to the draft copies the affected parts of a table. This
-    /// happens even if an earlier command of the same batch has already copied those parts.
+    /// Whether a registration is certain to succeed. Such a registration needs no draft copy of the state for rollback.
+    ///
+    /// Drafts are costly: a draft shares its tables with the state, so each write copies the affected parts of a table.
+    /// The copy is made even if an earlier command of the same batch has already copied those parts.
     fn cannot_fail(&self, register: &Register) -> bool {
         let Register { node, skip_node_update: _, service, checks } = register;
         let name = fold_name(&node.name);
@@ -114,8 +115,7 @@ impl Write<'_> {
         self.mark_node_record(&name);
     }
 
-    /// Returns the case-folded name under which the node's ID is registered, if that name differs from the node's new
-    /// name.
+    /// Returns the node's previous case-folded name if its ID is already registered under a different name.
     fn renamed_from(&self, node: &Node) -> Option<NodeName> {
         if node.id.is_empty() {
             return None;

@@ -122,7 +122,8 @@ impl Keys {
     }
 }
 
-/// Returns the smallest string that sorts after every string that starts with `prefix`, if such a string exists.
+/// Returns the exclusive upper bound of the strings that start with `prefix`: the smallest string that sorts after all
+/// of them. Returns `None` if there is no such string.
 fn successor(prefix: &str) -> Option<String> {
     let mut stem = prefix.trim_end_matches(char::MAX).to_owned();
     let last = stem.pop()?;

@@ -127,7 +127,7 @@ impl Write<'_> {
 
     /// Evicts files to make space for a new upload. Evicts nothing if eviction would not free enough space.
     fn evict_plugin_files_for_upload(&mut self, digest: &Digest, size: u64) -> Result<(), Refusal> {
-        // Restart an upload that declared a different size.
+        // Discard an earlier upload of this digest that declared a different size.
         self.state.plugin_files.remove(digest);
         let kept = self.state.pinned_plugin_files();
         let kept_bytes = self.state.plugin_bytes(|digest| kept.contains(digest));

@@ -30,8 +30,8 @@ const FORMER_PREFIX: &str = "former/";
 /// The setting that holds the [`MembershipAdoption`].
 const ADOPTION_ID: &str = "adopted-backup";
 
-/// A record of the backup from which this cluster adopted its membership. The record is used to recognize a later
-/// backup of the same lost cluster.
+/// Identifies the backup from which this cluster adopted its membership. This lets the cluster recognize a later backup
+/// of the same lost cluster.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct MembershipAdoption {
@@ -54,8 +54,8 @@ impl State {
     }
 }
 
-/// Merges the surviving records of the running state `live` into the backup `saved`, whose records already have the
-/// index of the restore. `saved_index` is the backup's original index.
+/// Merges the surviving records of the running state `live` into the backup `saved`. The records of `saved` already
+/// carry the Raft index of the restore; `saved_index` is the backup's original index.
 pub(super) fn merge(saved: &mut State, live: &State, id: u128, saved_index: Index) {
     let index = saved.index;
     let parent = last_adoption(saved).map(|(adoption, _)| adoption.id).unwrap_or_default();
@@ -122,7 +122,7 @@ fn keep_membership(saved: &mut State, live: &State) {
 }
 
 /// Adds the running membership to the backup's membership, and records the adoption. Running records with the index
-/// `superseded` are dropped, except for CAs, because they came from an earlier backup that this backup supersedes.
+/// `superseded` came from an earlier backup that this one replaces. Those records are dropped, except for CAs.
 fn adopt_membership(saved: &mut State, live: &State, superseded: Index, adoption: &MembershipAdoption) {
     for document in documents_in_collections(live, &MEMBERSHIP_COLLECTIONS) {
         let is_ca = document.collection == Collection::Authority && document.id == AUTHORITY_ID;

@@ -194,7 +194,8 @@ fn restrict_template(mut settings: TemplateSettings, limits: &FleetLimits) -> Re
     }
     reject_field_if_set(perms.is_some_and(|mode| mode > 0o777), "a setuid, setgid or sticky bit in perms")?;
     (options.sandbox, *is_confined) = (directory_of(destination, &limits.template_directories)?, true);
-    // Errors go into the site's report, whose readers need no permission for the template or its keys.
+    // Hide values in errors. Errors go into the site's report, which can be read without permission for the template or
+    // its keys.
     options.hides_values = true;
     options.denied.extend(DENIED_FUNCTIONS.map(str::to_owned));
     if renderer.is_empty() {

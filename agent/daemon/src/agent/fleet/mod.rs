@@ -162,7 +162,7 @@ impl HubDefinitions {
     }
 }
 
-/// On a server, sets the limits that the server enforces on the hub's definitions while it is the leader.
+/// Sets the limits that a server enforces on the hub's definitions while it is the leader.
 fn set_site_limits(api: &Api, config: &NodeConfig) {
     let Api::Server(server) = api else { return };
     let limits = config.limits.clone();

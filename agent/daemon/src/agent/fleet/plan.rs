@@ -120,7 +120,8 @@ impl Plan {
             }
             settings = PluginSettings { origin: settings.origin, ..own.clone() };
         }
-        // The hub chooses the plugin's code, so the hub's limits on API ports apply whichever check runs the plugin.
+        // The hub chooses the plugin's code. The hub's limits on API ports therefore apply to every check that runs the
+        // plugin.
         let is_closed = |port: &u16| !self.policy.allows(HUB, Effect::ConnectToApi(*port));
         settings.grants.closed_ports = self.policy.api_ports.iter().copied().filter(is_closed).collect();
         self.declare(config, name, settings);

@@ -1,7 +1,7 @@
 //! Brings a plan into effect in order, and publishes the node's progress.
 //!
-//! Plugins come first, then templates and their commands, then a new run of each check. A rollout gate therefore never
-//! sees a result that predates a part of the revision.
+//! Plugins come first, then templates and their commands, then a new run of each check. A rollout gate therefore sees
+//! only check results from after the whole revision took effect.
 
 use std::collections::BTreeMap;
 use std::future::{pending, poll_fn};
@@ -69,8 +69,8 @@ impl<'a> Attempt<'a> {
         Attempt { api, plan, receipts, slots }
     }
 
-    /// Publishes the node's progress until the outcome of a plugin changes, which makes the template and check results
-    /// outdated.
+    /// Publishes the node's progress. Returns when the outcome of a plugin changes, because the template and check
+    /// results are then outdated.
     async fn settle(&self, templates: &mut Option<Templates>) {
         let outcomes = self.wait_for_plugin_outcomes(|outcomes| outcomes.values().all(Option::is_some)).await;
         let rest = async {

@@ -47,7 +47,7 @@ impl SecuredServer {
         self.agent.server().unwrap()
     }
 
-    /// Calls the HTTP API. Returns the JSON of a success, or the status.
+    /// Calls the HTTP API. Returns the JSON body on success, and the status code on failure.
     pub async fn call(&self, token: &str, method: Method, path: &str, body: Value) -> Result<Value, u16> {
         let request =
             Request::new(method, &path.parse().unwrap(), &HeaderMap::new(), body.to_string().into(), None).unwrap();

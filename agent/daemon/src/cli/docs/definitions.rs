@@ -52,7 +52,7 @@ mod tests {
             service("TaggedAddresses", &json!({"wan": block}), defaults)
         }),
         ("Service", "Weights.", |block, defaults| service("Weights", &block, defaults)),
-        // `Connect` ignores unknown fields, so only a field that it reads can cause an error.
+        // `Connect` ignores unknown fields, so an error shows that the decoder reads the field.
         ("Service", "Connect.", |block, defaults| match service("Connect", &block, defaults) {
             Ok(()) => Err(DecodeError::UnknownKey(block.to_string())),
             error => error,
@@ -82,7 +82,7 @@ mod tests {
         code.split('"').filter(is_name).map(str::to_owned).collect()
     }
 
-    /// Whether a file or a request may contain the field. An error about the field's value counts as acceptance.
+    /// Whether a file or a request may contain the field. A field counts as accepted even if its value is rejected.
     fn accepts(decode: Decoder, name: &str) -> bool {
         [Defaults::file(), Defaults::http()].iter().any(|defaults| {
             let result = decode(json!({name: 1}), defaults);

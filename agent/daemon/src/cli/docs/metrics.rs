@@ -31,8 +31,8 @@ mod tests {
 
     use super::*;
 
-    /// The strings that identify the source files that name metrics. Gauges have no central table: they are built on
-    /// request.
+    /// A source file that contains one of these strings defines metric names. Gauges have no central table: they are
+    /// built on request.
     const MARKERS: [&str; 4] = ["Gauge", "const COUNTERS", "\"wan.link.", "\"plugin.check."];
 
     fn collect_names(path: &Path, names: &mut BTreeSet<String>) {

@@ -1,7 +1,7 @@
 //! `fleet plan` and `fleet apply`.
 //!
-//! The hub stores a revision and starts its rollout only if the stable revision is still the one that the plan was
-//! compared with. If two applies run concurrently, one of them therefore fails.
+//! The hub stores a revision and starts its rollout only if the stable revision has not changed since the plan was
+//! computed. If two applies run concurrently, one of them therefore fails.
 
 use agent_api::revision::RevisionRequest;
 use agent_api::rollout::{RolloutRequest, RolloutStatus};

@@ -15,7 +15,7 @@ const LINES_MAX: usize = 2000;
 /// The number of unchanged lines that are shown around a change.
 const CONTEXT_LINES: usize = 2;
 
-/// A line of a diff. Two lines also count as different if only their concealed parts differ.
+/// A line of a diff. Comparisons of lines include their concealed parts.
 #[derive(PartialEq)]
 struct Line {
     shown: String,
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_is_compared_by_line_and_binary_content_is_not() {
+    fn text_has_a_line_diff_and_binary_content_has_no_diff() {
         let diff = diff_item(ItemKind::Key, Some(b"1\n2\n3\n4\n5\n6\n"), b"1\n2\n3\n4\nfive\n6\n7\n");
         assert_eq!(diff.unwrap(), ["  ...", "  3", "  4", "- 5", "+ five", "  6", "+ 7"]);
         assert_eq!(diff_item(ItemKind::Key, Some(b"a"), b"\xff"), None);

@@ -61,8 +61,7 @@ impl<'a> Report<'a> {
         Ok(())
     }
 
-    /// Returns the changes to print. Omits a key prefix that an override only repeats, if the repetition changes
-    /// nothing for any site.
+    /// Returns the changes to print. Omits a key prefix that an override repeats with no effect on any site.
     fn relevant_changes<'p>(&self, plan: &'p Plan) -> Vec<(&'p Change, &'p AffectedSites)> {
         let [before, after]: [BTreeSet<&str>; 2] = [self.old, &self.directory.revision].map(|revision| {
             revision.items().filter(|item| item.kind == ItemKind::Prefix).map(|item| item.name.as_str()).collect()

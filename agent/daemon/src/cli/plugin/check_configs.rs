@@ -1,8 +1,8 @@
 //! For `lictor validate`: checks the `config` of each plugin check against the plugin's schema, as a reload does.
 //!
 //! A plugin reports its own schema, so the plugin has to be loaded. It runs in the sandbox without grants. Precompiled
-//! files are native code and are skipped. The servers select the version of a published plugin, so a config that does
-//! not match the schema of the bundled version causes only a warning.
+//! files are native code and are skipped. A published plugin is checked against its bundled version. A mismatch is then
+//! only a warning, because the servers select the version that runs.
 
 use agent_core::local::Definitions;
 use agent_core::plugin::Schema;

@@ -99,8 +99,8 @@ fn read(path: &str, bytes_max: u64) -> Result<Vec<u8>, Failure> {
 /// The memory limit for one plugin run, in bytes.
 const MEMORY_BYTES_MAX: u64 = 2 << 30;
 
-/// Loads a plugin in this process. Precompiled native code is trusted, so the caller must have checked that the file's
-/// name permits native code.
+/// Loads a plugin in this process. Precompiled native code is loaded as trusted code. The caller must first check that
+/// the file name permits native code.
 async fn load(component: Vec<u8>) -> Result<Plugin, String> {
     let settings = HostSettings {
         cache: None,

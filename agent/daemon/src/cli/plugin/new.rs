@@ -26,7 +26,7 @@ pub const FLAGS: &[FlagSpec] = &[
     ),
 ];
 
-/// A kind of plugin, with the text that differs in its project files.
+/// A kind of plugin, and the kind-specific text for its project files.
 struct Kind {
     name: &'static str,
     /// The WIT world.
@@ -85,7 +85,7 @@ pub fn new(run: &mut Invocation) -> Result<(), Failure> {
         ("{{kind}}", kind.name),
         ("{{world}}", kind.world),
         ("{{peer}}", kind.peer),
-        // The checks in Python and JavaScript compare a value instead of opening a connection.
+        // The Python and JavaScript example checks compare a value instead of opening a connection.
         (
             "{{flags}}",
             if kind.name == "check" && language != "rust" { r#"-config '{"value": 1}'"# } else { kind.flags },

@@ -148,11 +148,10 @@ impl ReleasePush<'_> {
         }
     }
 
-    /// Makes the servers retain the release of each plugin version that they retain.
+    /// Ensures that every plugin version stored on the servers keeps its release.
     ///
-    /// After a rollback, the servers retain the plugin's selected version longer than newer versions. The selected
-    /// version's release would still be pruned as the oldest release, so this function first publishes that release
-    /// again.
+    /// After a rollback, the servers retain the selected plugin version longer than newer versions. But they would
+    /// still prune its release, which is the oldest. To prevent that, this function first publishes that release again.
     fn retain_matching_releases(
         &self,
         uploader: &mut Uploader,

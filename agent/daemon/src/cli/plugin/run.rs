@@ -177,7 +177,7 @@ fn render(
         None => String::new(),
     };
     let ran = client.wait_for(async {
-        // Errors are ignored so that a renderer that reads no catalog data can run without an agent.
+        // Errors are ignored, so that a renderer can run without an agent unless it needs catalog data.
         let info = client.api().agent().info().await.unwrap_or_default();
         let (node, datacenter) = (info.node_name, info.datacenter);
         let request = RenderRequest { config, template, node, datacenter };

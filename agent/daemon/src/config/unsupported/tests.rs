@@ -63,7 +63,7 @@ const TUNING_SETTINGS: &str = "
     gossip_wan.retransmit_mult gossip_wan.suspicion_mult http_config.read_timeout http_config.read_header_timeout
     http_config.write_timeout http_config.idle_timeout";
 
-/// Settings that limit the age of DNS answers, but not access to the answers. These settings cause a warning.
+/// Settings that limit the staleness of DNS answers. They do not restrict access, so they only cause a warning.
 const DNS_STALENESS_SETTINGS: &str = "dns_config.allow_stale dns_config.max_stale";
 
 /// Settings that take effect together with a `template` block.

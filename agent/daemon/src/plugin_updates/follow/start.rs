@@ -29,8 +29,8 @@ impl UpdateLoop {
         if let (None, Some(version)) = (this.slot.active_version(), this.saved.active.clone()) {
             this.is_restored = this.restore(&version).await;
         }
-        // A bundled plugin that runs only because the servers were unreachable is not saved, and trials do not compare
-        // against it.
+        // A bundled plugin may be running as a fallback because the servers were unreachable. Such a fallback is not
+        // saved and is not a baseline for trials.
         let active = this.slot.active_version().filter(|_| this.saved.active.is_some()).map(|active| active.digest());
         let rejection = this.saved.rejection.clone().map(|rejection| (rejection.version, rejection.reason));
         // When the hub rolls back to the previous version, that version skips its trials. A trial could reject the

@@ -55,8 +55,8 @@ fn federation_facts(api: &Api) -> Federation {
     let mut failures = server.wan.failures();
     let mut unreachable = Vec::new();
     for (member, status) in server.wan.members() {
-        // A member behind NAT cannot be dialed even while it is reachable, so its pool status decides whether it has
-        // failed.
+        // Use the pool status to decide whether a member has failed. Dial errors are not enough: a healthy member
+        // behind NAT cannot be dialed.
         let address = member.address.to_string();
         let failure = failures.extract_if(.., |failure| failure.address == address).last();
         if status == wan::pool::Status::Failed {

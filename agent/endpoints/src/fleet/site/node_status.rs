@@ -51,8 +51,8 @@ pub async fn run(api: Arc<Api>) {
     let mut plugins = api.plugins.as_ref().map(|plugins| plugins.changes());
     let mut shortages = api.shortages.changes();
     let mut message = NodeMessage { instance: api.env.random.u64(), ..NodeMessage::default() };
-    // A server always sends its status. Most sites have no other node, and the site's report should not wait for a
-    // status that never comes.
+    // A server sends its status even if it is the default. In most sites the server is the only node, and the site's
+    // report would otherwise keep waiting for a status.
     let mut is_needed = api.identity.server;
     loop {
         (message.sequence, message.status) = (message.sequence + 1, build_node_status(&api));
@@ -188,7 +188,7 @@ pub(crate) async fn receive(
         Some(who) if !is_rpc_authorized(who, RpcOperation::Records { node }, &api.identity.datacenter) => {
             return Err(StatusError::Denied);
         }
-        // A server has authorized the request that it forwards.
+        // A request that a server forwards was already authorized by that server.
         Some(Principal::Server { .. } | Principal::Client { node: Some(_), .. }) => true,
         Some(Principal::Client { node: None, .. } | Principal::Anonymous) | None => false,
     };

@@ -48,7 +48,7 @@ pub(super) async fn forward_to_site(
     let forwarded = crate::own_api::request(Method::GET, &target, request.authorizer.token(), Bytes::new())?;
     let response = api.wan.http(RemoteTarget::Datacenter(site), &forwarded, false).await;
     let response = response.map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, error.to_string()))?;
-    // The response is the site's own text, so a 5xx status must not look like a failure of this server.
+    // Do not relay a site's 5xx status, which would look like a failure of this server.
     let status = if response.status.is_success() || response.status.is_client_error() {
         response.status
     } else {

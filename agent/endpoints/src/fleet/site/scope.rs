@@ -83,7 +83,7 @@ pub(crate) fn check(api: &ServerApi, request: &Request, route: &Route) -> Result
     Ok(())
 }
 
-/// Rejects a write from the hub to a key that selects the code of one of the site's own plugins.
+/// Rejects a hub's write to a KV key that selects the version of a plugin that the site itself declares.
 pub(crate) fn check_key_write(api: &ServerApi, request: &Request, key: &str) -> Result<(), ApiError> {
     match key.strip_prefix(plugin::KEY_PREFIX).filter(|_| is_delegated(request.authorizer.token())) {
         Some(name) if !api.fleet.hub_may_replace_plugin(name) => {
@@ -98,8 +98,8 @@ pub(crate) fn check_key_write(api: &ServerApi, request: &Request, key: &str) -> 
     }
 }
 
-/// Rejects the hub's deletion of the keys below `prefix` if [`check_key_write`] protects one of those keys. A plugin
-/// whose key is deleted runs its newest version.
+/// Rejects a hub's recursive delete of `prefix` if it covers a key that [`check_key_write`] protects. Deleting such a
+/// key would switch the plugin to its newest version.
 pub(crate) fn check_tree_deletion(api: &ServerApi, request: &Request, prefix: &str) -> Result<(), ApiError> {
     if !is_delegated(request.authorizer.token()) {
         return Ok(());

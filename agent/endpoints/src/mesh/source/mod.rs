@@ -64,7 +64,8 @@ impl AgentSource {
         if self.token.is_empty() { self.api.access.token(TokenUse::Default) } else { self.token.to_string() }
     }
 
-    /// Returns this agent's server API, if the agent is a server whose state is still being replicated.
+    /// Returns this agent's server API. Returns `None` on a client agent, and on a server that defers to the leader
+    /// because of a disk fault.
     fn server(&self) -> Option<&Arc<ServerApi>> {
         match &*self.api {
             Api::Server(server) if server.consensus.leader_during_disk_fault().is_none() => Some(server),

@@ -20,7 +20,7 @@ const BODY_BYTES_MAX: u64 = 1 << 20;
 /// The maximum number of characters of a malformed line to quote in an error.
 const QUOTED_CHARS_MAX: usize = 80;
 
-/// The number of consecutive informational (1xx) responses at which reading a response fails.
+/// The limit on consecutive informational (1xx) responses. Reading fails when the limit is reached.
 const INFORMATIONAL_RESPONSES_MAX: usize = 5;
 
 /// The status line and headers of a response.

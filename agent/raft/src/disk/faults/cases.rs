@@ -26,7 +26,7 @@ async fn cluster_with_writes(servers: usize, count: usize) -> SimulatedCluster {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_restarted_alone_has_its_state_or_reports_that_it_is_behind() {
+async fn a_server_restarted_without_peers_is_up_to_date_or_reports_that_it_is_behind() {
     for (pause, is_behind) in [(IDLE_TIME, false), (Duration::from_millis(20), true)] {
         let mut world = cluster_with_writes(3, 5).await;
         sleep(pause).await;
@@ -69,7 +69,7 @@ async fn a_write_costs_about_one_block_and_an_idle_cluster_writes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_with_a_damaged_last_record_elects_no_candidate_without_that_record() {
+async fn a_server_votes_only_for_candidates_that_have_its_damaged_last_record() {
     let mut world = cluster_with_writes(3, 1).await;
     world.stop(2).await;
     world.converge().await;
@@ -149,7 +149,7 @@ async fn repeated_repairs_keep_one_set_of_damaged_files() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_large_snapshot_that_is_damaged_on_a_running_leader_is_rewritten_and_sent() {
+async fn a_running_leader_rewrites_its_damaged_large_snapshot_and_sends_it() {
     let mut world = cluster_with_writes(3, 1).await;
     world.stop(2).await;
     world.converge().await;
@@ -258,7 +258,7 @@ async fn a_new_server_is_not_ready_until_it_has_caught_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_lost_its_disk_elects_no_lagging_server_in_the_first_term() {
+async fn a_wiped_server_does_not_vote_for_a_lagging_candidate_in_the_first_term() {
     let mut world = cluster_with_writes(3, 1).await;
     let leader = ALL_SERVERS.into_iter().find(|id| world.server(*id).leadership().is_self).unwrap();
     let (lagging, wiped) = ((leader + 1) % 3, (leader + 2) % 3);

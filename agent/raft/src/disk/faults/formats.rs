@@ -45,7 +45,7 @@ fn assert_survives_every_power_cut(original: &FileSystem) {
             return assert!(cut > 50);
         }
         let files = files.after_power_cut(&mut SmallRng::seed_from_u64(cut));
-        // The previous version finds either its files unchanged or a format that it rejects.
+        // The previous lictor version must find either its own files, unchanged, or a format that it rejects.
         let after = files.files();
         if !before.iter().all(|(name, bytes)| after.get(name) == Some(bytes)) {
             assert_eq!(*read_meta(&legacy_database(&files), legacy::FORMAT).unwrap().unwrap(), [FORMAT_VERSION]);

@@ -62,8 +62,8 @@ async fn run_disk_outage_scenario(seed: u64, servers: usize) -> &'static str {
         assert_eq!(world.server(0).barrier(ReadMode::Quorum).await, Ok(()), "{fault:?}");
         assert!(world.server(0).leadership().is_self && world.missing_writes(0).is_empty(), "{fault:?}");
     } else if victims.len() == 1 && !restarts {
-        // The other servers continue, even if the victim was the leader. A victim that misses a write stops using its
-        // state.
+        // The other servers continue, even if the faulty server was the leader. Once the faulty server misses a write,
+        // it stops using its local state.
         let (victim, other) = (world.server(victims[0]), (victims[0] + 1) % servers);
         world.files[victims[0]].fail_after(fault, 0);
         world.write(other, &[100_000]).await;
@@ -108,7 +108,8 @@ async fn run_single_server_scenario(seed: u64) -> &'static str {
     assert_eq!(started.is_err(), is_damaged, "{faults:?}: {started:?}, {findings:?}");
     let Err(error) = started else {
         let Some(first) = world.missing_writes(0).into_iter().min() else { return "all data" };
-        // The documented limit: damage to the end of the journal that looks like an interrupted write.
+        // Writes may be lost only in the documented case: damage to the end of the journal that looks like an
+        // interrupted write.
         let is_reported =
             findings.iter().any(|(_, finding)| matches!(finding, Finding::Warning(why) if why.contains("last record")));
         assert!(is_reported && faults.contains_key(journal::JOURNAL_FILE_NAME), "{faults:?} lost writes: {findings:?}");

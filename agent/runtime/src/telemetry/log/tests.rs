@@ -47,7 +47,7 @@ fn text_lines_match_consuls_format() {
 }
 
 #[test]
-fn a_command_without_a_log_formats_lines_like_the_agent_log() {
+fn lines_formatted_without_a_logger_match_the_agent_log_format() {
     let pairs = vec![("type", "key".to_owned()), ("error", "no agent".to_owned())];
     let written = line(1_000, Level::Error, "watch.watch", "Watch errored", pairs);
     assert_eq!(written, "1970-01-01T00:00:01.000Z [ERROR] watch.watch: Watch errored: type=key error=\"no agent\"\n");

@@ -57,8 +57,8 @@ fn query_until(dns: SocketAddr, start: Instant, end: Instant) -> io::Result<Hist
     let timer = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
     let (resolver, mut latencies) = (Resolver::new(dns)?, Histogram::new());
     for due in (0..).map(|number| start + INTERVAL * CLIENTS * number).take_while(|due| *due < end) {
-        // The latency of a query that had to wait for the previous answer is measured from its scheduled time.
-        // Otherwise, a long stall would be a single sample.
+        // If a query had to wait for the previous answer, measure its latency from its scheduled time. Otherwise, a
+        // long stall would affect only one sample.
         let sent = if due <= Instant::now() {
             due
         } else {

@@ -25,7 +25,7 @@ use super::state::{self, read, write};
 /// The number of loopback addresses and UDP sockets. The sites share them, because each QUIC endpoint reserves 3 MB.
 const ADDRESSES: usize = 250;
 
-/// The interval at which new sites start, per server of the hub.
+/// The interval between site starts for each server of the hub.
 const START_INTERVAL: Duration = Duration::from_millis(10);
 
 const IP_AND_UDP_HEADER_BYTES: u64 = 28;

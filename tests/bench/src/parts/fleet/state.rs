@@ -1,5 +1,5 @@
-//! The desired and reported state of a simulated site. It uses the wire format and the pacing of a real site, but has no
-//! Raft log to write.
+//! The desired and reported state of a simulated site. A simulated site uses the wire format and the pacing of a real
+//! site, but writes no Raft log.
 
 use std::convert::Infallible;
 use std::io;

@@ -129,7 +129,7 @@ impl KvSubscriber {
                     self.record.record_violation(self.copy.apply(&String::from_utf8_lossy(&event)));
                     events += 1;
                     if events % EVENTS_PER_CHECK == 0 {
-                        // If the agent does not respond now, a later check compares the replica.
+                        // Ignore a failed read, because the replica is compared again later.
                         let _ = self.compare_with_read(agent);
                     }
                 }
@@ -217,7 +217,8 @@ impl KvReplica {
             let told = told.unwrap_or_else(PoisonError::into_inner).0;
             let (at, differences) = (told.index, told.differences(&entries));
             drop(told);
-            // A request that timed out at the client may have been applied after the read.
+            // Retry if the index has changed. A write that timed out at the client may have been applied after the
+            // first read.
             if differences.is_err() && read(pool, self.prefix).0 != index {
                 continue;
             }

@@ -51,7 +51,7 @@ pub struct PendingOperation {
 }
 
 impl WorkloadRecorder {
-    /// Creates an empty record.
+    /// Creates a recorder with no recorded operations.
     pub fn new(sessions: Vec<String>) -> WorkloadRecorder {
         let inner = Inner {
             epoch: 0,
@@ -85,8 +85,8 @@ impl WorkloadRecorder {
         self.inner().epoch
     }
 
-    /// Starts a new epoch and checks the histories of the epoch before last, whose requests have completed by now or
-    /// never will.
+    /// Starts a new epoch, and checks the histories from two epochs earlier. Every request of that earlier epoch has
+    /// either completed or will never complete.
     pub fn next_epoch(&self, pool: &Pool) {
         let old = {
             let mut inner = self.inner();

@@ -113,8 +113,8 @@ fn grpcio_and_a_websocket_client_work_through_a_gateway() {
     mesh.config(&ingress_gateway_entry(json!(cases.map(listener))));
     for (name, _, local, port) in cases {
         mesh.register(name, name, local, json!({}));
-        // A service that does not understand this HTTP/1.1 probe causes a 502, which still shows that the service was
-        // reached.
+        // Wait until the service is reachable. A 502 counts, because the service may not understand this HTTP/1.1
+        // probe.
         poll_until(AGENT_TIMEOUT, name, || {
             mesh.get_host(port, "any", "/").ok().filter(|response| response.status != 503)
         });

@@ -1,4 +1,4 @@
-//! Clients of a gateway that take memory and file descriptors, or disappear.
+//! Gateway clients that try to exhaust the agent's memory or file descriptors, or that vanish without closing.
 
 use std::io::Write;
 

@@ -45,7 +45,7 @@ fn each_service_behind_a_terminating_gateway_is_subject_to_its_own_intentions() 
     register_external(&mesh, "mail", (address, backends[1].port).into());
     assert_eq!(responding_instance_id(&mesh.until_status(HTTP_GATEWAY_PORT, "any", "/", 200)), "billing");
     assert_eq!(responding_instance_id(&mesh.until_status(TCP_GATEWAY_PORT, "any", "/", 200)), "mail");
-    // The wildcard link also covers `api` until the sidecar of `api` is in the catalog.
+    // Poll, because the gateway's wildcard also matches `api` until the sidecar of `api` reaches the catalog.
     poll_until(AGENT_TIMEOUT, "the linked services", || {
         (mesh.gateway_services() == ["billing:0", "mail:0"]).then_some(())
     });

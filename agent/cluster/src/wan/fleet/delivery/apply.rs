@@ -34,7 +34,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_sec
 /// local client can cause.
 const REVERT_DELAY: Duration = Duration::from_secs(1);
 
-/// The longest reason for a rejection, in characters.
+/// The maximum length of a rejection reason, in characters.
 const REASON_CHARS_MAX: usize = 500;
 
 #[derive(Debug, thiserror::Error)]
@@ -210,7 +210,7 @@ impl Fleet {
     }
 
     /// Stores the missing chunks of blobs. If `is_inline` is set, the chunks come from the offer itself. A new offer
-    /// interrupts only the wait for the hub, so no write is in flight when this method returns.
+    /// can interrupt a download from the hub but not a write, so no write is in flight when this method returns.
     async fn store_blobs(
         &self,
         offer: &Arc<Offer>,
@@ -264,7 +264,7 @@ impl Fleet {
         let Some(applied) = state.applied() else { return Ok(()) };
         let bundle = state.applied_bundle();
         let planned = run_cpu_work(bundle_work_bytes(&bundle), move || {
-            // The hub's items are no longer enforced if the site has since restricted the hub.
+            // Revert nothing if the site's limits have been tightened and no longer allow the applied bundle.
             limits.check(&state, &bundle).ok()?;
             plan::apply(&state, &applied.hub, &bundle, &limits.permissions).ok()?
         });

@@ -8,8 +8,8 @@
 //! apply.rs    at the site: the leader transfers, validates and applies the offer, and reverts local changes
 //! ```
 //!
-//! A hub server confirms with its leader that its state is current before it sends an update. A site therefore never
-//! compares indexes, and follows a hub that was restored from a backup like any other.
+//! Before it sends an update, a hub server confirms with its leader that its state is current. A site therefore never
+//! needs to compare indexes, and needs no special handling for a hub that was restored from a backup.
 
 mod apply;
 mod bundles;
@@ -25,7 +25,7 @@ use tokio::sync::{Mutex, watch};
 
 use super::Fleet;
 
-/// The maximum amount of data, in bytes, that `compute` processes directly on the async runtime.
+/// The maximum amount of data, in bytes, that `run_cpu_work` processes directly on the async runtime.
 const INLINE_WORK_BYTES_MAX: u64 = 128 << 10;
 
 /// One server's delivery state, as a hub and as a site.
@@ -54,7 +54,8 @@ impl Fleet {
         self.delivery.limits.borrow().as_ref().is_some_and(|limits| limits.may_replace_plugin(name))
     }
 
-    /// On a site's leader: watches the hub's current target revision, if the site has rejected that revision.
+    /// Watches the revision that this site has rejected, for as long as it is the hub's target. Applies only to the
+    /// site's leader.
     pub(crate) fn rejected_revision(&self) -> watch::Receiver<Option<RejectedRevision>> {
         self.delivery.rejected.subscribe()
     }

@@ -24,8 +24,8 @@ use crate::wan::fleet::quota::with_transfer_timeout;
 /// The delay before a failed subscription is opened again on the same connection.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(3600));
 
-/// How long a subscription must last to count as a success and reset the backoff. A subscription that fails at once
-/// costs traffic at each attempt.
+/// How long a subscription must last before the backoff is reset. Otherwise a subscription that keeps failing right
+/// after it opens would waste traffic on frequent retries.
 const STABLE_SUBSCRIPTION_TIME: Duration = Duration::from_secs(60);
 
 /// The bundle that a connected hub wants this site to have.
@@ -63,7 +63,8 @@ impl Drop for OfferGuard<'_> {
 }
 
 impl Fleet {
-    /// Receives the desired state on a connection, whenever `hub` is the hub that provides this site's desired state.
+    /// Receives the desired state over a connection to `hub`, for as long as that hub is this site's provider of
+    /// desired state.
     pub(in crate::wan::fleet) async fn subscribe_to_desired_state(&self, hub: &str, uplink: &Uplink) -> Infallible {
         resubscribe(|| async {
             loop {

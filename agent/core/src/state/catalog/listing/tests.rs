@@ -32,8 +32,8 @@ fn rack_node_meta(name: &str) -> BTreeMap<String, String> {
     [("rack".to_owned(), name.to_owned())].into()
 }
 
-/// Returns a catalog in which `web` is passing on node `a` and warning on node `b`. Each node's name is also its rack
-/// and its instance's tag.
+/// Returns a catalog in which `web` is passing on node `a` and warning on node `b`. Each node's name is reused as its
+/// rack metadata and as the tag of its instance.
 fn catalog_with_two_web_instances() -> StateHarness {
     let mut trial = StateHarness::new();
     for (name, status) in [("a", Status::Passing), ("b", Status::Warning)] {

@@ -15,8 +15,8 @@ async fn announce(site: &RawSite, bytes: u32) -> Box<dyn Stream> {
     stream
 }
 
-/// Announces five requests of 1 MiB. The hub rejects one, and the other four fill the site's buffers until the result
-/// is dropped.
+/// Announces five requests of 1 MiB. The hub rejects one. The other four keep the site's buffers full until the
+/// returned tasks are dropped.
 async fn fill_buffers(site: &RawSite) -> JoinSet<u16> {
     let mut requests = JoinSet::new();
     for _ in 0..5 {

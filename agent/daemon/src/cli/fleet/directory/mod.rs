@@ -132,7 +132,7 @@ impl Directory {
     }
 }
 
-/// The results of the files that have been read so far.
+/// Accumulates the results of reading the directory's files.
 #[derive(Default)]
 struct Reader {
     /// The assignments and their source locations, in the order that they have in a revision.

@@ -96,8 +96,8 @@ impl Block {
         Node { line: self.line, content: Content::Object(self.fields.clone()) }.into()
     }
 
-    /// Converts an error message from one of the agent's decoders to an error at the line of the field that the message
-    /// names, or else at the line of the block.
+    /// Adds a line number to an error message from one of the agent's decoders. Uses the line of the field that the
+    /// message names, or else the line of the block.
     pub(super) fn locate(&self, message: &str) -> LineError {
         let words = message.strip_prefix("invalid config key ").unwrap_or(message);
         let (mut line, mut scope) = (self.line, self.fields.iter().collect::<Vec<_>>());
