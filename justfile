@@ -126,7 +126,7 @@ federations COUNT="300" FIRST="0": (_seeds "federation::seeded_faults" COUNT FIR
 fleets COUNT="300" FIRST="0": (_seeds "fleet::seeded_faults" COUNT FIRST)
 
 # Simulate staged rollouts with power cuts: COUNT seeds starting at FIRST.
-rollouts COUNT="300" FIRST="0": (_seeds "rollout::power_cuts_lose_nothing_and_skip_no_gate" COUNT FIRST)
+rollouts COUNT="300" FIRST="0": (_seeds "rollout::a_rollout_loses_no_progress_and_skips_no_stage_gate_during_power_cuts" COUNT FIRST)
 
 # Roll out good and bad revisions to SITES real sites, of which 10% are offline.
 real-rollout SITES="100": build
