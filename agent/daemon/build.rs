@@ -17,11 +17,11 @@ fn main() -> io::Result<()> {
     }
     println!("cargo::rerun-if-changed=build.rs");
     let out = PathBuf::from(env::var_os("OUT_DIR").expect("Cargo sets OUT_DIR"));
-    fs::write(out.join("plugin.deflate"), plugin_texts()?)
+    fs::write(out.join("plugin.deflate"), compressed_plugin_scaffold()?)
 }
 
 /// Returns the files of a new plugin, joined by NUL bytes and compressed.
-fn plugin_texts() -> io::Result<Vec<u8>> {
+fn compressed_plugin_scaffold() -> io::Result<Vec<u8>> {
     let mut texts = Vec::new();
     for (_, source) in plugin_files::ALL.into_iter().flatten() {
         let path = format!("../../{source}");

@@ -17,19 +17,19 @@ use tokio::time::{sleep, timeout};
 use crate::{Call, Error, HttpTransport};
 
 /// The agent's limit on the queries of one stream.
-const QUERIES_MAX: usize = 64;
+const QUERIES_PER_STREAM_MAX: usize = 64;
 
 /// The maximum length of a stream's query string, in bytes. Reverse proxies commonly accept request lines of 8 KiB.
 const QUERY_BYTES_MAX: usize = 7_000;
 
 /// The limit on concurrent requests for results.
-const FETCHES_MAX: usize = 8;
+const CONCURRENT_FETCHES_MAX: usize = 8;
 
 /// The delay before a stream is reopened, so that several new queries can be added at once.
 const REOPEN_DELAY: Duration = Duration::from_millis(100);
 
 /// The delay after a stream fails. Its queries then send ordinary requests, which reveal the cause of the failure.
-const FAILURE_DELAY: Duration = Duration::from_secs(1);
+const DELAY_AFTER_STREAM_FAILURE: Duration = Duration::from_secs(1);
 
 /// The idle timeout, after which a stream without events counts as dead. The agent sends a keepalive every 25 seconds.
 const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -79,7 +79,7 @@ impl ChangeStreams {
             is_unsupported: AtomicBool::new(false),
             streams: Mutex::default(),
             next_id: AtomicU64::new(0),
-            fetches: Semaphore::new(FETCHES_MAX),
+            fetches: Semaphore::new(CONCURRENT_FETCHES_MAX),
         })
     }
 
@@ -119,11 +119,11 @@ impl ChangeStreams {
         if self.is_unsupported.load(Ordering::Relaxed) {
             return None;
         }
-        let query = stream_query(&self.transport.with_defaults(call.clone()))?;
+        let query = encode_stream_query_parameter(&self.transport.with_defaults(call.clone()))?;
         let bytes = encode_query(&[("q".to_owned(), query.clone())]).len() + 1;
         let has_capacity = |members: &StreamQueries| {
             let used: usize = members.values().map(|member| member.bytes).sum();
-            members.len() < QUERIES_MAX && used + bytes <= QUERY_BYTES_MAX
+            members.len() < QUERIES_PER_STREAM_MAX && used + bytes <= QUERY_BYTES_MAX
         };
         if !has_capacity(&StreamQueries::new()) {
             return None;
@@ -157,14 +157,14 @@ impl ChangeStreams {
             };
             let result = tokio::select! {
                 biased;
-                result = self.stream(&members) => result,
+                result = self.publish_streamed_indexes(&members) => result,
                 () = outdated => continue,
             };
             match result {
                 Err(Error::Status { status: ..=428 | 430..500, .. }) | Ok(false) => {
                     self.is_unsupported.store(true, Ordering::Relaxed);
                 }
-                Ok(true) | Err(_) => sleep(FAILURE_DELAY).await,
+                Ok(true) | Err(_) => sleep(DELAY_AFTER_STREAM_FAILURE).await,
             }
             // Dropping the senders wakes the queries. Queries whose next request succeeds subscribe again.
             if let Some(tx) = tx.upgrade() {
@@ -175,7 +175,7 @@ impl ChangeStreams {
 
     /// Opens a stream and passes each index to its query, until the stream ends. Returns whether the agent responded
     /// with a stream.
-    async fn stream(&self, members: &StreamQueries) -> Result<bool, Error> {
+    async fn publish_streamed_indexes(&self, members: &StreamQueries) -> Result<bool, Error> {
         let silent = |_| Error::Transport("timed out waiting for an event".to_owned());
         let call = members.values().fold(Call::get("/v1/stream"), |call, member| call.with("q", &member.query));
         let indexes: Vec<String> = members.values().map(|member| member.index.borrow().to_string()).collect();
@@ -194,7 +194,7 @@ impl ChangeStreams {
 
 /// Encodes a call as a `q` parameter. The path in that parameter is not escaped, so the result is `None` for a path
 /// that contains `?` or a control character.
-fn stream_query(call: &Call) -> Option<String> {
+fn encode_stream_query_parameter(call: &Call) -> Option<String> {
     let path = unescape_path(&call.path)?;
     let is_plain = !path.contains(|letter: char| letter == '?' || letter.is_control());
     is_plain.then(|| format!("{path}?{}", encode_query(&call.query)))

@@ -64,7 +64,7 @@ struct SemaphoreHolders {
 }
 
 /// The outcome of one attempt to acquire.
-enum Attempt {
+enum AcquireOutcome {
     Acquired,
     /// The lock is taken. Another attempt can succeed only after the lock's keys change.
     Contended,
@@ -118,21 +118,22 @@ impl Lock {
         if self.limit > 1 {
             self.put(&self.contender_key(), Vec::new(), Condition::Acquire(&self.session)).await?;
         }
-        let mut query = self.keys().watch().wait(BLOCKING_QUERY_WAIT).backoff(|_| ACQUIRE_RETRY_DELAY);
+        let mut query = self.list_prefix_request().watch().wait(BLOCKING_QUERY_WAIT).backoff(|_| ACQUIRE_RETRY_DELAY);
         loop {
             let keys = query.next_response().await?.value;
             let attempt = if self.limit == 1 { self.try_lock(&keys).await } else { self.try_semaphore(&keys).await };
             match attempt? {
-                Attempt::Acquired => return Ok(()),
-                Attempt::Contended => {}
-                Attempt::Delayed => query.retry(),
+                AcquireOutcome::Acquired => return Ok(()),
+                AcquireOutcome::Contended => {}
+                AcquireOutcome::Delayed => query.retry(),
             }
         }
     }
 
     /// Returns when the lock is lost. Tolerates `retries` consecutive failed queries, one second apart.
     pub async fn lost(&self, retries: u32) {
-        let mut query = self.keys().watch().wait(BLOCKING_QUERY_WAIT).backoff(|_| Duration::from_secs(1));
+        let mut query =
+            self.list_prefix_request().watch().wait(BLOCKING_QUERY_WAIT).backoff(|_| Duration::from_secs(1));
         while query.failures() <= retries {
             if query.next_response().await.is_ok_and(|keys| !self.is_held_by_this_session(&keys.value)) {
                 return;
@@ -164,7 +165,7 @@ impl Lock {
     /// # Errors
     /// A request failed, or the key now has another use.
     pub async fn clean_up(&self) -> Result<bool, LockError> {
-        let keys = self.keys().await?;
+        let keys = self.list_prefix_request().await?;
         let Some(entry) = self.lock_entry(&keys)? else { return Ok(true) };
         let is_in_use = match self.limit {
             1 => entry.session.is_some(),
@@ -183,32 +184,36 @@ impl Lock {
         Ok(self.client.sessions().destroy(&self.session).await?)
     }
 
-    async fn try_lock(&self, keys: &[KvEntry]) -> Result<Attempt, LockError> {
+    async fn try_lock(&self, keys: &[KvEntry]) -> Result<AcquireOutcome, LockError> {
         if let Some(holder) = self.lock_entry(keys)?.and_then(|entry| entry.session.as_ref()) {
-            return Ok(if *holder == self.session { Attempt::Acquired } else { Attempt::Contended });
+            return Ok(if *holder == self.session { AcquireOutcome::Acquired } else { AcquireOutcome::Contended });
         }
         let is_acquired = self.put(&self.key(), Vec::new(), Condition::Acquire(&self.session)).await?;
-        Ok(if is_acquired { Attempt::Acquired } else { Attempt::Delayed })
+        Ok(if is_acquired { AcquireOutcome::Acquired } else { AcquireOutcome::Delayed })
     }
 
-    async fn try_semaphore(&self, keys: &[KvEntry]) -> Result<Attempt, LockError> {
+    async fn try_semaphore(&self, keys: &[KvEntry]) -> Result<AcquireOutcome, LockError> {
         let mut holders = self.live_holders(keys)?;
         if holders.limit != 0 && holders.limit != self.limit {
             return Err(LockError::LimitConflict { stored: holders.limit, requested: self.limit });
         }
         if holders.holders.len() >= self.limit {
-            return Ok(Attempt::Contended);
+            return Ok(AcquireOutcome::Contended);
         }
         holders.limit = self.limit;
         holders.holders.insert(self.session.clone(), true);
-        Ok(if self.write(keys, &holders).await? { Attempt::Acquired } else { Attempt::Contended })
+        Ok(if self.write_semaphore_holders(keys, &holders).await? {
+            AcquireOutcome::Acquired
+        } else {
+            AcquireOutcome::Contended
+        })
     }
 
     async fn leave_semaphore(&self) -> Result<(), LockError> {
         loop {
-            let keys = self.keys().await?;
-            let mut holders = self.holders(&keys)?;
-            if holders.holders.remove(&self.session).is_none() || self.write(&keys, &holders).await? {
+            let keys = self.list_prefix_request().await?;
+            let mut holders = self.decode_semaphore_holders(&keys)?;
+            if holders.holders.remove(&self.session).is_none() || self.write_semaphore_holders(&keys, &holders).await? {
                 break;
             }
         }
@@ -216,7 +221,7 @@ impl Lock {
         Ok(())
     }
 
-    async fn write(&self, keys: &[KvEntry], holders: &SemaphoreHolders) -> Result<bool, LockError> {
+    async fn write_semaphore_holders(&self, keys: &[KvEntry], holders: &SemaphoreHolders) -> Result<bool, LockError> {
         let index = find_entry(keys, &self.key()).map_or(0, |entry| entry.modify_index);
         Ok(self.put(&self.key(), serde_json::to_vec(holders)?, Condition::Cas(index)).await?)
     }
@@ -226,17 +231,17 @@ impl Lock {
             return find_entry(keys, &self.key()).is_some_and(|entry| entry.session.as_ref() == Some(&self.session));
         }
         find_entry(keys, &self.contender_key()).is_some()
-            && self.holders(keys).is_ok_and(|holders| holders.holders.contains_key(&self.session))
+            && self.decode_semaphore_holders(keys).is_ok_and(|holders| holders.holders.contains_key(&self.session))
     }
 
     /// The holders whose sessions still exist.
     fn live_holders(&self, keys: &[KvEntry]) -> Result<SemaphoreHolders, LockError> {
-        let mut holders = self.holders(keys)?;
+        let mut holders = self.decode_semaphore_holders(keys)?;
         holders.holders.retain(|session, _| keys.iter().any(|entry| entry.session.as_ref() == Some(session)));
         Ok(holders)
     }
 
-    fn holders(&self, keys: &[KvEntry]) -> Result<SemaphoreHolders, LockError> {
+    fn decode_semaphore_holders(&self, keys: &[KvEntry]) -> Result<SemaphoreHolders, LockError> {
         match self.lock_entry(keys)? {
             Some(entry) if !entry.value.is_empty() => Ok(serde_json::from_slice(&entry.value)?),
             _ => Ok(SemaphoreHolders::default()),
@@ -265,7 +270,7 @@ impl Lock {
         self.client.kv().put_with(key, value, self.flags(), condition)
     }
 
-    fn keys(&self) -> Request<Vec<KvEntry>> {
+    fn list_prefix_request(&self) -> Request<Vec<KvEntry>> {
         self.client.kv().list(&format!("{}/", self.prefix)).consistent()
     }
 }

@@ -8,7 +8,7 @@ use agent_runtime::env::BoxFuture;
 use crate::{BlockingQuery, Call, ChangeStreams, Client, Error, RawResponse};
 
 /// How long a fetch waits for the server to catch up after a stream has signaled a change.
-const CATCH_UP_WAIT: Duration = Duration::from_secs(1);
+const SERVER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Decoder<T> = Arc<dyn Fn(RawResponse) -> Result<T, Error> + Send + Sync>;
 
@@ -109,7 +109,7 @@ impl<T> Request<T> {
                 }
                 let index = if started.elapsed() < wait && subscription.is_some() { index } else { 0 };
                 let _permit = streams.fetch_permit().await;
-                let response = request.send_blocking(index, CATCH_UP_WAIT).await?;
+                let response = request.send_blocking(index, SERVER_CATCH_UP_TIMEOUT).await?;
                 *slot = subscription;
                 Ok(response)
             })

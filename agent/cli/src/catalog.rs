@@ -77,18 +77,18 @@ pub const COMMANDS: &[Command] = &[
 ];
 
 fn list_datacenters(run: &mut Invocation) -> Result<(), Failure> {
-    run.no_args()?;
+    run.reject_positional_args()?;
     let client = run.client()?;
     let answer = client.wait_for(client.api().catalog().datacenters());
     let answer = answer.map_err(|error| Failure::new(format!("Error listing datacenters: {error}")))?;
     for name in &answer {
-        run.line(&terminal::escape_list_item(name));
+        run.print_line(&terminal::escape_list_item(name));
     }
     Ok(())
 }
 
 fn list_nodes(run: &mut Invocation) -> Result<(), Failure> {
-    run.no_args()?;
+    run.reject_positional_args()?;
     let client = run.client()?;
     let flag = |name| run.flags.last(name).unwrap_or_default();
     let request = match flag("service") {
@@ -110,7 +110,7 @@ fn list_nodes(run: &mut Invocation) -> Result<(), Failure> {
     };
     let mut rows = vec![titles.iter().map(|&title| title.to_owned()).collect()];
     rows.extend(nodes.iter().map(|node| node_row(node, detailed)));
-    run.line(&table::format_columns(&rows));
+    run.print_line(&table::format_columns(&rows));
     Ok(())
 }
 
@@ -132,7 +132,7 @@ fn with_node_meta<T>(run: &Invocation, request: Request<T>) -> Request<T> {
 }
 
 fn list_services(run: &mut Invocation) -> Result<(), Failure> {
-    run.no_args()?;
+    run.reject_positional_args()?;
     let services = tags_by_service(run)?;
     if services.is_empty() {
         run.eprint_line("No services match the given query - try expanding your search.");
@@ -144,9 +144,9 @@ fn list_services(run: &mut Invocation) -> Result<(), Failure> {
             .iter()
             .map(|(name, tags)| (terminal::escape_list_item(name), terminal::escape_list_item(&joined(tags))))
             .collect();
-        run.line(&table::format_pairs(&rows));
+        run.print_line(&table::format_pairs(&rows));
     } else {
-        run.line(&services.keys().map(|name| terminal::escape_list_item(name)).collect::<Vec<_>>().join("\n"));
+        run.print_line(&services.keys().map(|name| terminal::escape_list_item(name)).collect::<Vec<_>>().join("\n"));
     }
     Ok(())
 }

@@ -105,7 +105,7 @@ pub const COMMANDS: &[Command] = &[
 ];
 
 fn ca_create(run: &mut Invocation) -> Result<(), Failure> {
-    run.no_args()?;
+    run.reject_positional_args()?;
     let domain = run.flags.last("domain").unwrap_or("consul").to_owned();
     let mut domains = Vec::new();
     if run.flags.bool("name-constraint") {
@@ -129,7 +129,7 @@ fn ca_create(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 fn cert_create(run: &mut Invocation) -> Result<(), Failure> {
-    run.no_args()?;
+    run.reject_positional_args()?;
     let kinds: Vec<&str> = ["server", "client", "cli"].into_iter().filter(|kind| run.flags.bool(kind)).collect();
     let [kind] = kinds[..] else { return Err(Failure::new("Please provide either -server, -client, or -cli")) };
     let text = |flag: &str, default: &str| run.flags.last(flag).unwrap_or(default).to_owned();
@@ -165,10 +165,10 @@ fn cert_create(run: &mut Invocation) -> Result<(), Failure> {
     let made = authority.map_err(IssueError::from).and_then(|authority| authority.issue(&names, validity));
     let made = made.map_err(|why| Failure::new(format!("{why} ({ca}, {ca_key})")))?;
     if kind == "server" {
-        run.line("==> WARNING: A server certificate lets its holder join as a server and read all cluster");
-        run.line("    data. Install it only on servers, and protect it like the CA's private key.");
+        run.print_line("==> WARNING: A server certificate lets its holder join as a server and read all cluster");
+        run.print_line("    data. Install it only on servers, and protect it like the CA's private key.");
     }
-    run.line(&format!("==> Using {ca} and {ca_key}"));
+    run.print_line(&format!("==> Using {ca} and {ca_key}"));
     let (certificate, key) = unused_file_names(&format!("{datacenter}-{kind}-{domain}"));
     save(run, &made, &certificate, &key)
 }
@@ -198,7 +198,7 @@ fn save(run: &mut Invocation, made: &CertificateWithKey, certificate: &str, key:
         let opened = OpenOptions::new().write(true).create_new(true).mode(mode).open(file);
         let written = opened.and_then(|mut opened| opened.write_all(text.as_bytes()).and_then(|()| opened.sync_all()));
         written.map_err(|error| Failure::new(format!("could not write {file}: {}", go::io_error(&error))))?;
-        run.line(&format!("==> Saved {file}"));
+        run.print_line(&format!("==> Saved {file}"));
     }
     Ok(())
 }

@@ -94,22 +94,22 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::send`], or a status other than 200.
-    pub fn execute(&self, call: Call) -> Result<RawResponse, String> {
+    pub fn send_expecting_200(&self, call: Call) -> Result<RawResponse, String> {
         Ok(self.send(call)?.ok()?)
     }
 
     /// Sends a request and decodes the JSON response.
     ///
     /// # Errors
-    /// As [`Client::execute`], or invalid JSON.
-    pub fn json(&self, call: Call) -> Result<Value, String> {
+    /// As [`Client::send_expecting_200`], or invalid JSON.
+    pub fn fetch_json(&self, call: Call) -> Result<Value, String> {
         Ok(self.send(call)?.json()?)
     }
 
     /// Writes the body of the response to `file`. Returns the index of the response.
     ///
     /// # Errors
-    /// As [`Client::execute`], or a write error.
+    /// As [`Client::send_expecting_200`], or a write error.
     pub fn download(&self, call: Call, mut file: &File, progress: &Progress) -> Result<u64, String> {
         let mut response = self.reachability.record(self.wait_for(self.http.stream(call)))?;
         progress.start("Downloading", response.remaining().unwrap_or(0));
@@ -123,7 +123,7 @@ impl Client {
     /// Sends `call` with `file` as its body. The file may be a pipe.
     ///
     /// # Errors
-    /// As [`Client::execute`].
+    /// As [`Client::send_expecting_200`].
     pub fn upload(&self, call: Call, mut file: File, progress: Progress) -> Result<RawResponse, Error> {
         let length = file.metadata().ok().filter(std::fs::Metadata::is_file).map(|metadata| metadata.len());
         progress.start("Uploading", length.unwrap_or(0));
@@ -144,8 +144,8 @@ impl Client {
     /// Passes each chunk of the response to `each`, until the response ends or the connection closes.
     ///
     /// # Errors
-    /// As [`Client::execute`].
-    pub async fn stream(&self, call: Call, mut each: impl FnMut(&[u8])) -> Result<(), String> {
+    /// As [`Client::send_expecting_200`].
+    pub async fn stream_response_chunks(&self, call: Call, mut each: impl FnMut(&[u8])) -> Result<(), String> {
         let mut response = self.reachability.record(self.http.stream(call).await)?;
         while let Ok(Some(chunk)) = response.chunk().await {
             each(&chunk);
@@ -153,11 +153,11 @@ impl Client {
         Ok(())
     }
 
-    /// Subscribes to a read as server-sent events. See [`HttpTransport::events`].
+    /// Subscribes to a read as server-sent events. See [`HttpTransport::open_event_stream`].
     ///
     /// # Errors
-    /// As [`Client::execute`].
-    pub async fn events(&self, call: Call) -> Result<Option<Events>, Error> {
+    /// As [`Client::send_expecting_200`].
+    pub async fn open_event_stream(&self, call: Call) -> Result<Option<Events>, Error> {
         self.reachability.record(self.http.events(call).await)
     }
 }

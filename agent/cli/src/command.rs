@@ -108,17 +108,17 @@ impl Invocation<'_> {
     }
 
     /// Writes a line to standard output, with its control characters escaped.
-    pub fn line(&mut self, line: &str) {
-        self.data(format!("{}\n", terminal::escape_text(line)).as_bytes());
+    pub fn print_line(&mut self, line: &str) {
+        self.print_raw(format!("{}\n", terminal::escape_text(line)).as_bytes());
     }
 
     /// Writes text to standard output, with its control characters escaped.
-    pub fn bytes(&mut self, bytes: &[u8]) {
-        self.data(terminal::escape_text(&String::from_utf8_lossy(bytes)).as_bytes());
+    pub fn print_escaped(&mut self, bytes: &[u8]) {
+        self.print_raw(terminal::escape_text(&String::from_utf8_lossy(bytes)).as_bytes());
     }
 
     /// Writes bytes to standard output without escaping. Use it for data such as a value that the user requested.
-    pub fn data(&mut self, bytes: &[u8]) {
+    pub fn print_raw(&mut self, bytes: &[u8]) {
         // A closed pipe, as in `| head`, does not fail the command.
         let _ = self.out.write_all(bytes);
     }
@@ -144,7 +144,7 @@ impl Invocation<'_> {
     ///
     /// # Errors
     /// Positional arguments were given.
-    pub fn no_args(&self) -> Result<(), Failure> {
+    pub fn reject_positional_args(&self) -> Result<(), Failure> {
         if self.args().is_empty() { Ok(()) } else { Err(too_many_arguments_error(0, self.args().len())) }
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use agent_compat::goflag::{FlagArgument, FlagSpec, ParsedFlags};
-use agent_runtime::sockaddr::host_addresses;
+use agent_runtime::sockaddr::evaluate_for_this_host;
 use agent_runtime::telemetry::{CommandLog, Level, LogOptions};
 use agent_template::SystemHost;
 use agent_template::confd::{Confd, Settings, load, run};
@@ -95,10 +95,10 @@ fn settings_from_flags(flags: &ParsedFlags) -> Map<String, Value> {
 
 fn confd(invocation: &mut Invocation) -> Result<(), Failure> {
     if invocation.flags.bool("version") {
-        invocation.line(version_text().trim_end());
+        invocation.print_line(version_text().trim_end());
         return Ok(());
     }
-    invocation.no_args()?;
+    invocation.reject_positional_args()?;
     let file = invocation.flags.last("config-file").unwrap_or(DEFAULT_CONFIG_FILE).to_owned();
     let settings = load(&file, &settings_from_flags(&invocation.flags)).map_err(Failure::new)?;
     for warning in &settings.warnings {
@@ -111,7 +111,10 @@ fn confd(invocation: &mut Invocation) -> Result<(), Failure> {
     let confd = Confd {
         settings,
         data: client.template_source(),
-        host: SystemHost { addresses: host_addresses, memory_limit: agent_runtime::host_memory::read().limit(None) },
+        host: SystemHost {
+            addresses: evaluate_for_this_host,
+            memory_limit: agent_runtime::host_memory::read().limit(None),
+        },
         report: Arc::new(move |level, message: &str| log.write(level, "confd", message)),
     };
     client.wait_for(async {

@@ -60,7 +60,7 @@ const LOG_BYTES_MAX: usize = 64 << 20;
 type CapturedFiles = Vec<(String, Vec<u8>)>;
 
 fn run(run: &mut Invocation) -> Result<(), Failure> {
-    run.no_args()?;
+    run.reject_positional_args()?;
     let length = |name: &str, default: &str| {
         let text = run.flags.last(name).unwrap_or(default);
         let parsed = duration::parse_ms(text).map(Duration::from_millis);
@@ -82,7 +82,7 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
     for (part, path) in CAPTURE_TARGETS.into_iter().take(3).filter(|(part, _)| is_wanted(part)) {
         files.push((format!("{part}.json"), fetch_body(&client, path)?));
     }
-    run.line(&format!(
+    run.print_line(&format!(
         "Recording debug data for {}. Press Ctrl-C to stop early.",
         duration::format_ms(total.as_millis() as u64)
     ));
@@ -93,7 +93,7 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
     ))?;
     files.extend(recorded);
     let to = write_capture(&name, &files, !run.flags.is_set("archive") || run.flags.bool("archive"));
-    run.line(&format!("Saved {}", to.map_err(|error| Failure::new(format!("could not write {name}: {error}")))?));
+    run.print_line(&format!("Saved {}", to.map_err(|error| Failure::new(format!("could not write {name}: {error}")))?));
     Ok(())
 }
 
@@ -106,7 +106,7 @@ fn index_json(total: Duration, interval: Duration, is_wanted: &impl Fn(&str) -> 
 }
 
 fn fetch_body(client: &Client, path: &str) -> Result<Vec<u8>, Failure> {
-    let answer = client.execute(Call::new("GET", path).with("pretty", ""));
+    let answer = client.send_expecting_200(Call::new("GET", path).with("pretty", ""));
     answer.map(|answer| answer.body.to_vec()).map_err(|error| Failure::new(format!("{path}: {error}")))
 }
 
@@ -139,8 +139,9 @@ async fn record_logs_and_metrics(
                     log.extend_from_slice(bytes);
                 }
             };
-            if let Err(error) =
-                client.stream(Call::new("GET", "/v1/agent/monitor").with("loglevel", "debug"), take).await
+            if let Err(error) = client
+                .stream_response_chunks(Call::new("GET", "/v1/agent/monitor").with("loglevel", "debug"), take)
+                .await
             {
                 log.extend_from_slice(error.as_bytes());
             }

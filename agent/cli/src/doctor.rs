@@ -56,7 +56,7 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 fn print_report(run: &mut Invocation) -> Result<Report, Failure> {
-    run.no_args()?;
+    run.reject_positional_args()?;
     let is_json = match run.flags.last("format").unwrap_or("pretty") {
         "pretty" => false,
         "json" => true,
@@ -73,7 +73,7 @@ fn print_report(run: &mut Invocation) -> Result<Report, Failure> {
         true => serde_json::to_string_pretty(&report).map_err(Failure::new)?,
         false => format_report(&report),
     };
-    run.line(&output);
+    run.print_line(&output);
     Ok(report)
 }
 

@@ -68,9 +68,9 @@ fn event(run: &mut Invocation) -> Result<(), Failure> {
     }
     let client = run.client()?;
     client
-        .json(Call::new("GET", "/v1/agent/self"))
+        .fetch_json(Call::new("GET", "/v1/agent/self"))
         .map_err(|error| Failure::new(format!("Error querying Consul agent: {error}")))?;
-    let fired = client.json(call).map_err(|error| Failure::new(format!("Error firing event: {error}")))?;
-    run.line(&format!("Event ID: {}", json_field_text(&fired, "ID")));
+    let fired = client.fetch_json(call).map_err(|error| Failure::new(format!("Error firing event: {error}")))?;
+    run.print_line(&format!("Event ID: {}", json_field_text(&fired, "ID")));
     Ok(())
 }

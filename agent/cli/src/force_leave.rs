@@ -30,6 +30,6 @@ fn force_leave(run: &mut Invocation) -> Result<(), Failure> {
     for flag in ["prune", "wan"].into_iter().filter(|flag| run.flags.bool(flag)) {
         call = call.with(flag, "1");
     }
-    let left = run.client()?.execute(call);
+    let left = run.client()?.send_expecting_200(call);
     left.map(|_| ()).map_err(|error| Failure::new(format!("Error force leaving: {error}")))
 }

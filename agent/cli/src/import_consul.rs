@@ -34,8 +34,8 @@ pub const COMMANDS: &[Command] = &[Command {
 
 fn run(run: &mut Invocation) -> Result<(), Failure> {
     let file = snapshot::file_argument(run)?;
-    let (progress, line) = Progress::show();
-    let saved = read_consul_snapshot(progress.reading("Reading", &snapshot::open(&file)?))
+    let (progress, line) = Progress::start_drawing();
+    let saved = read_consul_snapshot(progress.start_file_read_phase("Reading", &snapshot::open(&file)?))
         .map_err(|reason| Failure::new(format!("Error reading {file}: {reason}")))?;
     let is_dry = run.flags.bool("dry-run");
     let report = match is_dry {
@@ -48,14 +48,14 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
         names.iter().for_each(|name| run.eprint_line(&format!("Skipped ({reason}): {name:?}")));
     }
     report.remarks.iter().chain(&report.rejected).for_each(|remark| run.eprint_line(remark));
-    run.line(&format_import_summary(&saved));
+    run.print_line(&format_import_summary(&saved));
     if !report.rejected.is_empty() {
         let count = report.rejected.len();
         return Err(Failure::new(format!(
             "The import finished, but {count} record(s) were rejected. Recreate them manually."
         )));
     }
-    run.line(if is_dry { "\nNothing was written." } else { "\nImported." });
+    run.print_line(if is_dry { "\nNothing was written." } else { "\nImported." });
     Ok(())
 }
 

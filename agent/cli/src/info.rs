@@ -16,7 +16,7 @@ pub const COMMANDS: &[Command] = &[Command {
 
 /// Runs `info`.
 fn info(run: &mut Invocation) -> Result<(), Failure> {
-    let answer = run.client()?.json(Call::new("GET", "/v1/agent/self"));
+    let answer = run.client()?.fetch_json(Call::new("GET", "/v1/agent/self"));
     let answer = answer.map_err(|error| Failure::new(format!("Error querying agent: {error}")))?;
     let Some(stats) = answer.get("Stats").and_then(Value::as_object) else {
         return Err(Failure::new("Agent did not return stats"));
@@ -24,7 +24,7 @@ fn info(run: &mut Invocation) -> Result<(), Failure> {
     let mut families: Vec<_> = stats.iter().collect();
     families.sort_by_key(|(name, _)| name.as_str());
     for (name, values) in families {
-        run.line(&format!("{name}:"));
+        run.print_line(&format!("{name}:"));
         let mut lines: Vec<String> = values
             .as_object()
             .into_iter()
@@ -32,7 +32,7 @@ fn info(run: &mut Invocation) -> Result<(), Failure> {
             .map(|(key, _)| format!("\t{key} = {}", json_field_text(values, key)))
             .collect();
         lines.sort();
-        lines.iter().for_each(|line| run.line(line));
+        lines.iter().for_each(|line| run.print_line(line));
     }
     Ok(())
 }

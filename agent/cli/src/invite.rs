@@ -90,7 +90,7 @@ pub const COMMANDS: &[Command] = &[
 ];
 
 fn invite(run: &mut Invocation) -> Result<(), Failure> {
-    run.no_args()?;
+    run.reject_positional_args()?;
     let body = InvitationRequest {
         server: run.flags.bool("server"),
         wan: run.flags.bool("wan"),
@@ -103,10 +103,10 @@ fn invite(run: &mut Invocation) -> Result<(), Failure> {
         approve: run.flags.bool("approve"),
     };
     let call = Call::new("PUT", "/v1/operator/invitation".to_owned()).json(&serde_json::json!(body));
-    let made = run.client()?.json(call);
+    let made = run.client()?.fetch_json(call);
     let made = made.map_err(|error| Failure::new(format!("Error inviting: {error}")))?;
     let line = json_field_text(&made, "Invitation");
-    run.line(&line);
+    run.print_line(&line);
     let is_local = |server: &ServerEndpoint| server.address.is_loopback();
     if Invitation::parse(&line)
         .is_ok_and(|invitation| invitation.addresses.is_empty() && invitation.servers.iter().all(is_local))
@@ -120,7 +120,7 @@ fn invite(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 fn list(run: &mut Invocation) -> Result<(), Failure> {
-    run.no_args()?;
+    run.reject_positional_args()?;
     let invitations: Vec<InvitationView> =
         request_json(run, "listing invitations", Call::get("/v1/operator/invitations"))?;
     let header = ["ID", "Kind", "Used", "Expires", "Approval", "Names", "Labels"].map(String::from).to_vec();
@@ -140,7 +140,7 @@ fn cancel(run: &mut Invocation) -> Result<(), Failure> {
     }
     let call = Call::new("DELETE", format!("/v1/operator/invitation/{}", escape_path(&id)));
     request_json::<bool>(run, "canceling the invitation", call)?;
-    run.line(&format!("Canceled invitation {id}"));
+    run.print_line(&format!("Canceled invitation {id}"));
     Ok(())
 }
 
@@ -151,12 +151,12 @@ fn revoke(run: &mut Invocation) -> Result<(), Failure> {
     let node = node.clone();
     let call = Call::new("PUT", format!("/v1/operator/revocation/{}", escape_path(&node)));
     let client = run.client()?;
-    let revoked = client.execute(call);
+    let revoked = client.send_expecting_200(call);
     revoked.map_err(|error| Failure::new(format!("Error revoking: {error}")))?;
-    run.line(&format!("Certificate renewal is blocked for {node}"));
+    run.print_line(&format!("Certificate renewal is blocked for {node}"));
     // Revoke the node even if the catalog does not list it, because a node that was lost long ago has been removed from
     // the catalog.
-    let known = client.json(Call::new("GET", format!("/v1/catalog/node/{}", escape_path(&node))));
+    let known = client.fetch_json(Call::new("GET", format!("/v1/catalog/node/{}", escape_path(&node))));
     if known.is_ok_and(|known| known.is_null()) {
         run.eprint_line(&format!(
             "No node named {node:?} is registered. Run `lictor catalog nodes` to list the nodes."

@@ -31,7 +31,7 @@ fn join(run: &mut Invocation) -> Result<(), Failure> {
         if run.flags.bool("wan") {
             call = call.with("wan", "1");
         }
-        match client.execute(call) {
+        match client.send_expecting_200(call) {
             Ok(_) => joined += 1,
             Err(error) => run.eprint_line(&format!("Error joining address '{address}': {error}")),
         }
@@ -39,6 +39,6 @@ fn join(run: &mut Invocation) -> Result<(), Failure> {
     if joined == 0 {
         return Err(Failure::new("Failed to join any nodes."));
     }
-    run.line(&format!("Successfully joined cluster by contacting {joined} nodes."));
+    run.print_line(&format!("Successfully joined cluster by contacting {joined} nodes."));
     Ok(())
 }

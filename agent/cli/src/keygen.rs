@@ -21,6 +21,6 @@ pub const COMMANDS: &[Command] = &[Command {
 fn keygen(run: &mut Invocation) -> Result<(), Failure> {
     let mut key = [0; 32];
     rand::rng().fill_bytes(&mut key);
-    run.line(&STANDARD.encode(key));
+    run.print_line(&STANDARD.encode(key));
     Ok(())
 }

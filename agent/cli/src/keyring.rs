@@ -68,18 +68,18 @@ fn keyring(run: &mut Invocation) -> Result<(), Failure> {
     let client = run.client()?;
     let failed = |error: String| Failure::new(format!("error: {error}"));
     if let [(flag, method, remark)] = changes[..] {
-        run.line(remark);
+        run.print_line(remark);
         let body = json!({ "Key": run.flags.last(flag).unwrap_or_default() }).to_string();
         let call = with_relays(Call::new(method, "/v1/operator/keyring").body(body.into_bytes()));
-        return client.execute(call).map(|_| ()).map_err(failed);
+        return client.send_expecting_200(call).map(|_| ()).map_err(failed);
     }
     let [(_, field, remark)] = lists[..] else { return Ok(()) };
-    run.line(remark);
+    run.print_line(remark);
     let mut call = with_relays(Call::new("GET", "/v1/operator/keyring"));
     if local_only {
         call = call.with("local-only", "true");
     }
-    let answer = client.json(call).map_err(failed)?;
+    let answer = client.fetch_json(call).map_err(failed)?;
     for ring in json_array_items(&answer) {
         print_pool_keys(run, ring, field);
     }
@@ -91,12 +91,12 @@ fn print_pool_keys(run: &mut Invocation, ring: &Value, field: &str) {
     let is_wan = ring.get("WAN").and_then(Value::as_bool) == Some(true);
     let datacenter = json_field_text(ring, "Datacenter");
     let pool = if is_wan { "WAN".to_owned() } else { format!("{datacenter} (LAN)") };
-    run.line(&format!("\n{pool}:"));
+    run.print_line(&format!("\n{pool}:"));
     for (node, message) in ring.get("Messages").and_then(Value::as_object).into_iter().flatten() {
-        run.line(&format!("  ===> {node}: {}", message.as_str().unwrap_or_default()));
+        run.print_line(&format!("  ===> {node}: {}", message.as_str().unwrap_or_default()));
     }
     let nodes = json_field_text(ring, "NumNodes");
     for (key, count) in ring.get(field).and_then(Value::as_object).into_iter().flatten() {
-        run.line(&format!("  {key} [{count}/{nodes}]"));
+        run.print_line(&format!("  {key} [{count}/{nodes}]"));
     }
 }

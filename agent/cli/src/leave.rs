@@ -18,8 +18,8 @@ fn leave(run: &mut Invocation) -> Result<(), Failure> {
         let given = run.args().join(" ");
         return Err(Failure::new(format!("Error found unexpected args: [{given}]\n{}", run.help)));
     }
-    let left = run.client()?.execute(Call::new("PUT", "/v1/agent/leave"));
+    let left = run.client()?.send_expecting_200(Call::new("PUT", "/v1/agent/leave"));
     left.map_err(|error| Failure::new(format!("Error leaving: {error}")))?;
-    run.line("Graceful leave complete");
+    run.print_line("Graceful leave complete");
     Ok(())
 }

@@ -74,7 +74,7 @@ enum Event {
 fn lock(run: &mut Invocation) -> Result<(), Failure> {
     let wish = parse_lock_options(run)?;
     let client = run.client()?;
-    let has_failed = client.wait_for(hold_and_run(run, &client, &wish))?;
+    let has_failed = client.wait_for(run_child_under_lock(run, &client, &wish))?;
     match has_failed && run.flags.bool("child-exit-code") {
         true => Err(Failure { message: String::new(), code: 2 }),
         false => Ok(()),
@@ -118,10 +118,10 @@ fn missing_arguments_error() -> Failure {
 
 /// Acquires the lock, runs the child, and releases the lock. Returns whether the child failed. Termination by this
 /// command does not count as a failure.
-async fn hold_and_run(run: &mut Invocation<'_>, client: &Client, wish: &LockOptions) -> Result<bool, Failure> {
+async fn run_child_under_lock(run: &mut Invocation<'_>, client: &Client, wish: &LockOptions) -> Result<bool, Failure> {
     let mut signals = Signals::listen()?;
     let opened = signals.until_shutdown(Lock::open(client.api(), &wish.prefix, wish.limit, &wish.name)).await;
-    let keys = opened.map_err(|_| acquisition_aborted())?.map_err(acquisition_failed)?;
+    let keys = opened.map_err(|_| acquisition_aborted_error())?.map_err(acquisition_failed_error)?;
     match wish.limit {
         1 => print_verbose(run, wish, &format!("Setting up lock at path: {}", keys.key())),
         limit => print_verbose(run, wish, &format!("Setting up semaphore (limit {limit}) at prefix: {}", wish.prefix)),
@@ -144,15 +144,15 @@ async fn hold_and_run(run: &mut Invocation<'_>, client: &Client, wish: &LockOpti
 
 fn print_verbose(run: &mut Invocation<'_>, wish: &LockOptions, text: &str) {
     if wish.verbose {
-        run.line(text);
+        run.print_line(text);
     }
 }
 
-fn acquisition_aborted() -> Failure {
+fn acquisition_aborted_error() -> Failure {
     Failure::new("Shutdown triggered or timeout during lock acquisition")
 }
 
-fn acquisition_failed(error: impl std::fmt::Display) -> Failure {
+fn acquisition_failed_error(error: impl std::fmt::Display) -> Failure {
     Failure::new(format!("Lock acquisition failed: {error}"))
 }
 
@@ -165,10 +165,10 @@ async fn acquire(keys: &Lock, signals: &mut Signals, timeout: Option<Duration>) 
     };
     tokio::select! {
         biased;
-        _ = signals.next() => Err(acquisition_aborted()),
-        acquired = keys.acquire() => acquired.map_err(acquisition_failed),
-        () = limit => Err(acquisition_aborted()),
-        () = keys.keep_alive() => Err(acquisition_failed("the lock's session expired or was destroyed")),
+        _ = signals.next() => Err(acquisition_aborted_error()),
+        acquired = keys.acquire() => acquired.map_err(acquisition_failed_error),
+        () = limit => Err(acquisition_aborted_error()),
+        () = keys.keep_alive() => Err(acquisition_failed_error("the lock's session expired or was destroyed")),
     }
 }
 
@@ -240,7 +240,7 @@ async fn terminate_child(child: &mut Child, signals: &mut Signals, signal: Signa
     loop {
         tokio::select! {
             biased;
-            status = wait_for_tree(child, &tree) => return status,
+            status = wait_for_process_tree_exit(child, &tree) => return status,
             signal = signals.next() => tree.signal(signal),
             () = &mut grace => break,
         }
@@ -250,7 +250,7 @@ async fn terminate_child(child: &mut Child, signals: &mut Signals, signal: Signa
 }
 
 /// Waits until the child and all its descendants have exited.
-async fn wait_for_tree(child: &mut Child, tree: &ProcessTree) -> io::Result<ExitStatus> {
+async fn wait_for_process_tree_exit(child: &mut Child, tree: &ProcessTree) -> io::Result<ExitStatus> {
     let status = child.wait().await?;
     while !tree.has_ended() {
         tokio::time::sleep(EXIT_POLL_INTERVAL).await;

@@ -13,7 +13,7 @@ use super::process_tree::{self, ProcessTree};
 
 /// The guard's shell script. Each input line is either the process to kill (by default, the shell's own process group)
 /// or `done`. If the pipe closes before `done`, the script terminates the target as `lock` would.
-const SCRIPT: &str = "trap '' HUP INT QUIT TERM ALRM USR1 USR2
+const KILL_ON_EOF_SCRIPT: &str = "trap '' HUP INT QUIT TERM ALRM USR1 USR2
 program=0
 while read -r line; do
     test \"$line\" = done && exit
@@ -34,10 +34,10 @@ impl Guard {
     /// The shell cannot be started.
     pub fn start(program: &mut Command) -> io::Result<Guard> {
         let mut shell = std::process::Command::new("/bin/sh");
-        shell.args(["-c", SCRIPT]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+        shell.args(["-c", KILL_ON_EOF_SCRIPT]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         // A separate process group keeps the guard from being killed with this process.
         let shell = shell.process_group(0).spawn()?;
-        if let (false, Ok(group)) = (process_tree::in_foreground(), i32::try_from(shell.id())) {
+        if let (false, Ok(group)) = (process_tree::is_terminal_foreground_process(), i32::try_from(shell.id())) {
             program.process_group(group);
         }
         Ok(Guard(shell))
@@ -46,7 +46,7 @@ impl Guard {
     /// Sends the child's PID to the guard. The guard needs the PID only when `lock` runs in the foreground of a
     /// terminal, where the child stays in this process's group.
     pub(crate) fn set_child(&mut self, tree: &ProcessTree) {
-        if let Some(program) = tree.in_our_group() {
+        if let Some(program) = tree.child_pid_if_in_own_group() {
             self.send_line(&format!("{program}\n"));
         }
     }

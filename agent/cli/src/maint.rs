@@ -59,7 +59,7 @@ fn set_maintenance_mode(run: &mut Invocation, enable: bool, service: &str, reaso
     let answer = client.wait_for(request);
     answer.map_err(|error| Failure::new(format!("Error {verb} {what} maintenance: {error}")))?;
     let state = if enable { "enabled" } else { "disabled" };
-    run.line(&match service {
+    run.print_line(&match service {
         "" => format!("Node maintenance is now {state}"),
         id => format!("Service maintenance is now {state} for {}", quote(id)),
     });
@@ -76,9 +76,9 @@ fn show_maintenance(run: &mut Invocation) -> Result<(), Failure> {
     for (id, check) in checks {
         let reason = check.notes;
         if id == "_node_maintenance" {
-            run.line(&format!("Node:\n  Name:   {node}\n  Reason: {reason}\n"));
+            run.print_line(&format!("Node:\n  Name:   {node}\n  Reason: {reason}\n"));
         } else if let Some(service) = id.strip_prefix("_service_maintenance:") {
-            run.line(&format!("Service:\n  ID:     {service}\n  Reason: {reason}\n"));
+            run.print_line(&format!("Service:\n  ID:     {service}\n  Reason: {reason}\n"));
         }
     }
     Ok(())

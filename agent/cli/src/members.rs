@@ -44,7 +44,7 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
         call = call.with("filter", filter);
     }
     let answer =
-        run.client()?.json(call).map_err(|error| Failure::new(format!("Error retrieving members: {error}")))?;
+        run.client()?.fetch_json(call).map_err(|error| Failure::new(format!("Error retrieving members: {error}")))?;
     let mut members: Vec<&Value> =
         json_array_items(&answer).iter().filter(|member| pattern.is_match(member_status_name(member))).collect();
     if members.is_empty() {
@@ -60,7 +60,7 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
     };
     let mut rows = vec![titles.iter().map(|&title| title.to_owned()).collect()];
     rows.extend(members.into_iter().map(cells));
-    run.line(&table::format_columns(&rows));
+    run.print_line(&table::format_columns(&rows));
     Ok(())
 }
 

@@ -47,7 +47,7 @@ pub(crate) fn monitor(run: &mut Invocation, path: &str) -> Result<(), Failure> {
 async fn print_log(run: &mut Invocation<'_>, client: &Client, call: Call) -> Result<(), Failure> {
     let mut signals = Signals::listen()?;
     let (out, mut pending) = (&mut run.out, Vec::new());
-    let printing = client.stream(call, |bytes| {
+    let printing = client.stream_response_chunks(call, |bytes| {
         // Buffer the bytes, because a chunk may end in the middle of a UTF-8 character.
         pending.extend_from_slice(bytes);
         let incomplete = pending.utf8_chunks().last().map_or(0, |chunk| chunk.invalid().len());
@@ -61,7 +61,7 @@ async fn print_log(run: &mut Invocation<'_>, client: &Client, call: Call) -> Res
         Err(_) => Ok(()),
         Ok(Err(error)) => Err(Failure::new(format!("Error starting monitor: {error}"))),
         Ok(Ok(())) => {
-            run.line(STREAM_CLOSED_MESSAGE);
+            run.print_line(STREAM_CLOSED_MESSAGE);
             Err(Failure::new(""))
         }
     }

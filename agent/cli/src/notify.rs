@@ -61,7 +61,7 @@ fn request_json<T: DeserializeOwned>(run: &Invocation, call: Call, action: &str)
 }
 
 fn status(run: &mut Invocation) -> Result<(), Failure> {
-    run.no_args()?;
+    run.reject_positional_args()?;
     let is_json = match run.flags.last("format").unwrap_or("pretty") {
         "pretty" => false,
         "json" => true,
@@ -74,7 +74,7 @@ fn status(run: &mut Invocation) -> Result<(), Failure> {
         false if statuses.is_empty() => NO_NOTIFIERS.to_owned(),
         false => format_notifier_statuses(&statuses),
     };
-    run.line(&output);
+    run.print_line(&output);
     Ok(())
 }
 
@@ -114,7 +114,7 @@ fn test(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new(NO_NOTIFIERS));
     }
     for TestResult { name, server, error } in &results {
-        run.line(&terminal::escape_list_item(&match error {
+        run.print_line(&terminal::escape_list_item(&match error {
             None => format!("{name}: server {server} delivered the test message"),
             Some(error) => format!("{name}: server {server} could not deliver the test message: {error}"),
         }));

@@ -11,13 +11,13 @@ use tokio::process::{Child, Command};
 
 /// Sets the process group of a child before it is spawned, as [`ProcessTree::of`] expects.
 pub fn configure_process_group(program: &mut Command) {
-    if !in_foreground() {
+    if !is_terminal_foreground_process() {
         program.process_group(0);
     }
 }
 
 /// Whether this process is in the foreground of a terminal.
-pub fn in_foreground() -> bool {
+pub fn is_terminal_foreground_process() -> bool {
     ProcessStat::read("self").is_some_and(|this| this.group == this.group_in_foreground)
 }
 
@@ -68,7 +68,7 @@ impl ProcessTree {
     }
 
     /// Returns the child's PID if it is in this process's group.
-    pub fn in_our_group(&self) -> Option<i32> {
+    pub fn child_pid_if_in_own_group(&self) -> Option<i32> {
         match self {
             ProcessTree::Group(_) => None,
             ProcessTree::Descendants(found) => found.first().map(|program| program.as_raw_nonzero().get()),

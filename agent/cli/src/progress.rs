@@ -29,7 +29,7 @@ struct Phase {
 
 impl Progress {
     /// Starts to draw the line.
-    pub fn show() -> (Progress, ProgressLine) {
+    pub fn start_drawing() -> (Progress, ProgressLine) {
         let progress = Progress::default();
         let drawing = io::stderr().is_terminal().then(|| {
             let ((tx, rx), progress) = (sync_channel(0), progress.clone());
@@ -51,7 +51,7 @@ impl Progress {
     }
 
     /// Starts a phase that consists of reading `file`.
-    pub fn reading<'a>(&'a self, label: &'static str, file: &'a std::fs::File) -> impl Read + 'a {
+    pub fn start_file_read_phase<'a>(&'a self, label: &'static str, file: &'a std::fs::File) -> impl Read + 'a {
         self.start(label, file.metadata().map_or(0, |metadata| metadata.len()));
         ProgressReader(file, self)
     }
@@ -66,7 +66,7 @@ impl Progress {
         let (mut elapsed, mut width) = (Duration::ZERO, 0);
         while stop.recv_timeout(REDRAW_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             elapsed += REDRAW_INTERVAL;
-            let line = self.phase().line(elapsed);
+            let line = self.phase().format_progress_line(elapsed);
             width = line.len().max(width);
             let _ = write!(io::stderr(), "\r{line:width$}");
         }
@@ -77,7 +77,7 @@ impl Progress {
 }
 
 impl Phase {
-    fn line(&self, elapsed: Duration) -> String {
+    fn format_progress_line(&self, elapsed: Duration) -> String {
         let percent = (self.done.min(self.total) * 100).checked_div(self.total);
         let percent = percent.map(|percent| format!(" {percent}%")).unwrap_or_default();
         format!("{}{percent} ({}s)", self.label, elapsed.as_secs())
@@ -109,7 +109,10 @@ mod tests {
     #[test]
     fn a_percentage_is_shown_if_the_total_is_known() {
         for (total, expected) in [(0, "Uploading (3s)"), (200, "Uploading 25% (3s)"), (10, "Uploading 100% (3s)")] {
-            assert_eq!(Phase { label: "Uploading", done: 50, total }.line(Duration::from_secs(3)), expected);
+            assert_eq!(
+                Phase { label: "Uploading", done: 50, total }.format_progress_line(Duration::from_secs(3)),
+                expected
+            );
         }
     }
 }

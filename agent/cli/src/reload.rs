@@ -15,8 +15,8 @@ pub const COMMANDS: &[Command] = &[Command {
 }];
 
 fn reload(run: &mut Invocation) -> Result<(), Failure> {
-    let reloaded = run.client()?.execute(Call::new("PUT", "/v1/agent/reload"));
+    let reloaded = run.client()?.send_expecting_200(Call::new("PUT", "/v1/agent/reload"));
     reloaded.map_err(|error| Failure::new(format!("Error reloading: {error}")))?;
-    run.line("Configuration reload triggered");
+    run.print_line("Configuration reload triggered");
     Ok(())
 }

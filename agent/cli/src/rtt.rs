@@ -34,7 +34,7 @@ fn rtt(run: &mut Invocation) -> Result<(), Failure> {
     let other = match other {
         Some(other) => other,
         None => {
-            let answer = client.json(Call::new("GET", "/v1/agent/self"));
+            let answer = client.fetch_json(Call::new("GET", "/v1/agent/self"));
             let answer = answer.map_err(|error| Failure::new(format!("Unable to look up agent info: {error}")))?;
             let config = &answer["Config"];
             let name = json_field_text(config, "NodeName");
@@ -42,7 +42,7 @@ fn rtt(run: &mut Invocation) -> Result<(), Failure> {
         }
     };
     let path = if is_wan { "/v1/coordinate/datacenters" } else { "/v1/coordinate/nodes" };
-    let answer = client.json(Call::new("GET", path));
+    let answer = client.fetch_json(Call::new("GET", path));
     let answer = answer.map_err(|error| Failure::new(format!("Error getting coordinates: {error}")))?;
     let place = |name: &str| {
         let found = if is_wan { find_wan_coordinate(&answer, name) } else { find_node_coordinate(&answer, name) };
@@ -51,7 +51,7 @@ fn rtt(run: &mut Invocation) -> Result<(), Failure> {
     let distance = place(&one)?.distance(&place(&other)?);
     let pool = if is_wan { "WAN" } else { "LAN" };
     let ms = distance.as_secs_f64() * 1000.0;
-    run.line(&format!("Estimated {one} <-> {other} rtt: {ms:.3} ms (using {pool} coordinates)"));
+    run.print_line(&format!("Estimated {one} <-> {other} rtt: {ms:.3} ms (using {pool} coordinates)"));
     Ok(())
 }
 

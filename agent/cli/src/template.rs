@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use agent_api::{Address, Config};
 use agent_runtime::notify::ServiceManager;
-use agent_runtime::sockaddr::host_addresses;
+use agent_runtime::sockaddr::evaluate_for_this_host;
 use agent_runtime::telemetry::{CommandLog, Level};
 use agent_template::settings::{Consul, load};
 use agent_template::{Control, Exit, Runner, STOP_SIGNALS, Settings, SystemHost, check_templates};
@@ -56,11 +56,11 @@ pub const COMMANDS: &[Command] = &[Command {
 
 fn template(run: &mut Invocation) -> Result<(), Failure> {
     if run.flags.bool("v") || run.flags.bool("version") {
-        run.line(version_text().trim_end());
+        run.print_line(version_text().trim_end());
         return Ok(());
     }
     let wrong = |message: String, code| Failure { message, code };
-    run.no_args().map_err(|failure| wrong(failure.message, EXIT_INVALID_FLAGS))?;
+    run.reject_positional_args().map_err(|failure| wrong(failure.message, EXIT_INVALID_FLAGS))?;
     let keys = config_from_flags(&run.flags).map_err(|reason| wrong(reason, EXIT_INVALID_FLAGS))?;
     let sources = Arc::new(ConfigSources { paths: run.flags.all("config").to_vec(), keys });
     loop {
@@ -70,9 +70,9 @@ fn template(run: &mut Invocation) -> Result<(), Failure> {
         }
         let _pid_file =
             PidFile::write(settings.pid_file.as_deref()).map_err(|reason| wrong(reason, EXIT_RUNNER_FAILED))?;
-        match execute(run, settings, &sources)? {
-            AfterSession::Reload => run.eprint_line("Reloading configuration..."),
-            AfterSession::End => return Ok(()),
+        match run_template_session(run, settings, &sources)? {
+            ActionAfterRun::Reload => run.eprint_line("Reloading configuration..."),
+            ActionAfterRun::End => return Ok(()),
         }
     }
 }
@@ -94,7 +94,7 @@ impl ConfigSources {
 }
 
 /// Checks the configuration and the templates before a reload stops the current session.
-async fn check_reload(run: &Invocation<'_>, sources: &Arc<ConfigSources>) -> Result<(), String> {
+async fn validate_config_before_reload(run: &Invocation<'_>, sources: &Arc<ConfigSources>) -> Result<(), String> {
     let sources = Arc::clone(sources);
     let loaded =
         spawn_blocking(move || sources.load().and_then(|settings| check_templates(&settings).map(|()| settings)));
@@ -103,7 +103,7 @@ async fn check_reload(run: &Invocation<'_>, sources: &Arc<ConfigSources>) -> Res
 }
 
 /// The action to take after a session, which is one run of the template runner.
-enum AfterSession {
+enum ActionAfterRun {
     Reload,
     End,
 }
@@ -132,12 +132,16 @@ impl SignalRequests {
 
     /// Whether to reload the configuration and start a new session. A stop signal cancels the reload, even if it
     /// arrived before the reload signal.
-    fn reloads(&self) -> bool {
+    fn should_reload(&self) -> bool {
         self.reload.load(Ordering::SeqCst) && !self.stop.load(Ordering::SeqCst)
     }
 }
 
-fn execute(run: &Invocation, settings: Settings, sources: &Arc<ConfigSources>) -> Result<AfterSession, Failure> {
+fn run_template_session(
+    run: &Invocation,
+    settings: Settings,
+    sources: &Arc<ConfigSources>,
+) -> Result<ActionAfterRun, Failure> {
     let failed = |reason: String| Failure { message: reason, code: EXIT_RUNNER_FAILED };
     let client = client_settings(&settings.consul, run.variable).map_err(failed)?;
     let variables = agent_environment_variables(&client);
@@ -147,7 +151,10 @@ fn execute(run: &Invocation, settings: Settings, sources: &Arc<ConfigSources>) -
         settings: Arc::new(settings),
         is_dry: run.flags.bool("dry"),
         data: client.template_source(),
-        host: SystemHost { addresses: host_addresses, memory_limit: agent_runtime::host_memory::read().limit(None) },
+        host: SystemHost {
+            addresses: evaluate_for_this_host,
+            memory_limit: agent_runtime::host_memory::read().limit(None),
+        },
         variables,
         report: Arc::new(move |level, message: &str| log.write(level, "template", message)),
         renderers: None,
@@ -156,8 +163,8 @@ fn execute(run: &Invocation, settings: Settings, sources: &Arc<ConfigSources>) -
     };
     let (ended, reloads) = client.wait_for(run_with_signals(run, &runner, sources)).map_err(failed)?;
     match ended {
-        Exit::Done | Exit::ChildExited(0) => Ok(AfterSession::End),
-        Exit::Stopped if reloads => Ok(AfterSession::Reload),
+        Exit::Done | Exit::ChildExited(0) => Ok(ActionAfterRun::End),
+        Exit::Stopped if reloads => Ok(ActionAfterRun::Reload),
         Exit::Stopped => Err(Failure { message: "Cleaning up...".to_owned(), code: EXIT_INTERRUPTED }),
         Exit::ChildExited(code) => Err(Failure { message: format!("child process exited with code {code}"), code }),
         Exit::Failed(reason) => Err(failed(reason)),
@@ -183,7 +190,7 @@ async fn run_with_signals(
     let dispatch = async {
         while let Some(signal) = received.recv().await {
             if Some(signal) == settings.reload_signal
-                && let Err(reason) = check_reload(run, sources).await
+                && let Err(reason) = validate_config_before_reload(run, sources).await
             {
                 (runner.report)(Level::Error, &format!("reload failed, keeping the current configuration: {reason}"));
                 continue;
@@ -205,7 +212,7 @@ async fn run_with_signals(
             intent.record(signal, settings);
         }
     }
-    Ok((ended, intent.reloads()))
+    Ok((ended, intent.should_reload()))
 }
 
 /// The signals that are always handled. Without a child process, the runner ignores all of them except the stop

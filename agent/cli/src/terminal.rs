@@ -1,7 +1,7 @@
 //! Escapes control characters, so that names from other hosts cannot control the operator's terminal.
 
 /// Whether a character controls a terminal, or reorders the text that follows it.
-fn is_unsafe(character: char) -> bool {
+fn is_control_or_bidi_character(character: char) -> bool {
     character.is_control() || matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
@@ -10,7 +10,7 @@ fn is_unsafe(character: char) -> bool {
 fn escape(text: &str, is_kept: impl Fn(&str) -> bool) -> String {
     let mut escaped = String::with_capacity(text.len());
     for (at, character) in text.char_indices() {
-        match is_unsafe(character) && !is_kept(&text[at..]) {
+        match is_control_or_bidi_character(character) && !is_kept(&text[at..]) {
             true => escaped.push_str(&format!("\\u{:04x}", u32::from(character))),
             false => escaped.push(character),
         }

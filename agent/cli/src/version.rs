@@ -19,8 +19,8 @@ pub const COMMANDS: &[Command] = &[Command {
 
 fn version(run: &mut Invocation) -> Result<(), Failure> {
     match run.flags.last("format").unwrap_or("pretty") {
-        "pretty" => run.line(&version_text()),
-        "json" => run.line(&format!(
+        "pretty" => run.print_line(&version_text()),
+        "json" => run.print_line(&format!(
             "{{\n   \"Version\": \"{API_VERSION}\",\n   \"Revision\": \"\",\n   \"Prerelease\": \"\",\n   \"RPC\": {{\n      \"Default\": 2,\n      \"Min\": 2,\n      \"Max\": 3\n   }}\n}}"
         )),
         other => return Err(Failure::new(format!("Unknown format: {other}"))),

@@ -138,7 +138,7 @@ async fn run_watch(
             Ok((index, value)) => {
                 let Some(news) = progress.record(index, value) else { continue };
                 if script.args.is_empty() {
-                    run.line(&pretty_json(news));
+                    run.print_line(&pretty_json(news));
                     return Ok(());
                 }
                 if !run_handler(script, index, news, signals).await? {
@@ -184,7 +184,7 @@ impl<'a> ResultSource<'a> {
     /// Returns the next result and its index. `seen` is the previous index, or zero.
     async fn next(&mut self, seen: u64) -> Result<(u64, Value), String> {
         if self.can_push && (seen == 0 || self.events.is_none()) {
-            self.events = self.client.events(self.plan.call()).await?;
+            self.events = self.client.open_event_stream(self.plan.call()).await?;
             self.can_push = self.events.is_some();
             self.is_unable = !self.can_push;
         }
@@ -198,12 +198,12 @@ impl<'a> ResultSource<'a> {
         };
         let answer = serde_json::from_str(&data)
             .map_err(|error| format!("the agent's response to the watch is not valid JSON: {error}"))?;
-        let answer = if matches!(self.plan.kind, Kind::KeyPrefix(_)) { self.with_changes(answer) } else { answer };
+        let answer = if matches!(self.plan.kind, Kind::KeyPrefix(_)) { self.apply_key_changes(answer) } else { answer };
         Ok((index, self.plan.handler_input(seen, answer)))
     }
 
     /// Applies changes and returns all entries of the prefix. Returns null if there are none, as for a missing key.
-    fn with_changes(&mut self, mut changes: Value) -> Value {
+    fn apply_key_changes(&mut self, mut changes: Value) -> Value {
         if changes["Reset"] == true {
             self.entries.clear();
         }

@@ -26,7 +26,7 @@ const BODY_BUDGET_DIVISOR: u64 = 4;
 
 /// Memory is measured immediately once the bytes received reach 6.25% of the memory limit. This is the divisor for that
 /// threshold.
-const UNMEASURED_INPUT_DIVISOR: u64 = 16;
+const MEMORY_CHECK_THRESHOLD_DIVISOR: u64 = 16;
 
 /// The timeout for receiving a request body. The body occupies part of the shared budget while it arrives.
 pub const BODY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -73,14 +73,14 @@ impl LoadShedding {
             bodies: Semaphore::new(bodies_bytes_max as usize),
             bodies_bytes_max,
             unseen_bytes: AtomicU64::new(0),
-            unseen_bytes_max: limit_bytes / UNMEASURED_INPUT_DIVISOR,
+            unseen_bytes_max: limit_bytes / MEMORY_CHECK_THRESHOLD_DIVISOR,
             too_much_unseen: Notify::new(),
         };
         LoadShedding { limited: Some(limited), ..LoadShedding::default() }
     }
 
     /// Counts received bytes. Reaching the threshold triggers an early memory measurement.
-    pub fn record_input(&self, bytes: u64) {
+    pub fn record_received_bytes(&self, bytes: u64) {
         let Some(limited) = &self.limited else { return };
         let unseen_bytes = limited.unseen_bytes.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes);
         if unseen_bytes > limited.unseen_bytes_max {
@@ -96,7 +96,7 @@ impl LoadShedding {
     }
 
     /// Sets the load shedding level.
-    pub fn set(&self, level: Level) {
+    pub fn set_shedding_level(&self, level: Level) {
         if let Some(limited) = &self.limited {
             limited.level.send_replace(level);
         }
@@ -140,7 +140,7 @@ impl LoadShedding {
     pub fn reserve_body(&self, bytes: u64) -> Result<Option<SemaphorePermit<'_>>, ApiError> {
         let Some(limited) = &self.limited else { return Ok(None) };
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(limited.bodies_bytes_max);
-        self.record_input(bytes.into());
+        self.record_received_bytes(bytes.into());
         let room = limited.bodies.try_acquire_many(bytes);
         room.map(Some).map_err(|_| low_memory_error("requests with large bodies are refused"))
     }
@@ -149,7 +149,7 @@ impl LoadShedding {
     ///
     /// # Errors
     /// 429: other unverified bodies have exhausted the budget.
-    pub async fn reserve_unverified(&self, bytes: u64) -> Result<SemaphorePermit<'_>, ApiError> {
+    pub async fn reserve_body_for_unverified_token(&self, bytes: u64) -> Result<SemaphorePermit<'_>, ApiError> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(UNVERIFIED_BODY_BYTES_MAX);
         let permit = tokio::time::timeout(UNVERIFIED_BODY_WAIT_TIMEOUT, self.unverified.acquire_many(bytes)).await;
         permit.ok().and_then(Result::ok).ok_or_else(|| {
@@ -226,13 +226,13 @@ mod tests {
         for (level, refused) in
             [(Level::None, 0), (Level::Caches, 0), (Level::BlockingQueries, 2), (Level::Requests, 4)]
         {
-            shedding.set(level);
+            shedding.set_shedding_level(level);
             for (place, request) in requests.iter().enumerate() {
                 assert_eq!(shedding.admit(request).is_err(), place < refused, "{level:?} {request:?}");
             }
         }
         let unlimited = LoadShedding::default();
-        unlimited.set(Level::Requests);
+        unlimited.set_shedding_level(Level::Requests);
         assert!(unlimited.admit(&requests[0]).is_ok());
     }
 
@@ -263,9 +263,9 @@ mod tests {
         };
         drop(shedding.reserve_body(60).unwrap());
         assert!(!asks().await);
-        shedding.record_input(41);
+        shedding.record_received_bytes(41);
         assert!(asks().await);
-        shedding.record_input(60);
+        shedding.record_received_bytes(60);
         assert!(!asks().await);
     }
 
@@ -278,9 +278,9 @@ mod tests {
         let mut never = pin!(std::future::pending());
         let waiting = shedding.run_sheddable(never.as_mut());
         let others = async {
-            shedding.set(Level::Caches);
+            shedding.set_shedding_level(Level::Caches);
             tokio::task::yield_now().await;
-            shedding.set(Level::BlockingQueries);
+            shedding.set_shedding_level(Level::BlockingQueries);
         };
         let (response, ()) = tokio::join!(waiting, others);
 

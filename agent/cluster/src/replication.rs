@@ -155,7 +155,7 @@ impl ReplicatedData {
     }
 
     /// The request for all replicated data.
-    fn call(&self) -> Call {
+    fn full_fetch_request(&self) -> Call {
         match self {
             ReplicatedData::Keys(rule) => {
                 Call::get(format!("/v1/kv/{}", escape_path(&rule.source))).with("recurse", "")
@@ -167,7 +167,7 @@ impl ReplicatedData {
     }
 
     /// Returns the commands that bring the local state up to date.
-    fn plan(&self, (news, is_partial): (&[u8], bool), state: &State) -> Result<Vec<Command>, String> {
+    fn plan_update_commands(&self, (news, is_partial): (&[u8], bool), state: &State) -> Result<Vec<Command>, String> {
         match self {
             ReplicatedData::Keys(rule) => {
                 let mut news = serde_json::from_slice::<KeyChanges>(news).map_err(|_| DECODE_ERROR)?;
@@ -207,8 +207,12 @@ impl Replication {
     pub fn new(rules: Vec<Rule>, acl_from: Option<&str>, entries_from: Option<&str>) -> Replication {
         let acl = acl_from.map(|datacenter| ReplicatedData::Acl(datacenter.to_owned()));
         let entries = entries_from.map(|datacenter| ReplicatedData::Entries(datacenter.to_owned()));
-        let plugins: Vec<_> =
-            rules.iter().filter(|rule| rule.covers_plugins()).cloned().map(ReplicatedData::Plugins).collect();
+        let plugins: Vec<_> = rules
+            .iter()
+            .filter(|rule| rule.can_replicate_plugin_version_keys())
+            .cloned()
+            .map(ReplicatedData::Plugins)
+            .collect();
         let all = acl.into_iter().chain(entries).chain(rules.into_iter().map(ReplicatedData::Keys)).chain(plugins);
         Replication { copies: all.map(|what| ReplicationTask { what, progress: Mutex::default() }).collect() }
     }
@@ -224,7 +228,7 @@ impl Replication {
     }
 
     /// The datacenter that config entries are replicated from, if any.
-    pub fn entries_from(&self) -> Option<&str> {
+    pub fn config_entry_source_datacenter(&self) -> Option<&str> {
         self.copies.iter().find_map(|copy| match &copy.what {
             ReplicatedData::Entries(datacenter) => Some(datacenter.as_str()),
             ReplicatedData::Keys(_) | ReplicatedData::Plugins(_) | ReplicatedData::Acl(_) => None,
@@ -297,7 +301,7 @@ impl ReplicationTask {
     async fn replicate_with_backoff(&self, deps: &Deps) -> Infallible {
         let mut backoff = BACKOFF;
         loop {
-            match self.step(deps).await {
+            match self.replicate_next_change(deps).await {
                 Ok(()) => backoff.reset(),
                 Err(error) => {
                     self.record_failure(error, deps.env.clock.wall_ms());
@@ -312,7 +316,7 @@ impl ReplicationTask {
         progress.failures += 1;
         // Do not warn at the first failure. The WAN connection may still be opening, or may be about to reconnect.
         if progress.failures == FAILURES_BEFORE_WARNING {
-            let (datacenter, path) = (self.what.datacenter(), self.what.call().path);
+            let (datacenter, path) = (self.what.datacenter(), self.what.full_fetch_request().path);
             tracing::warn!(%datacenter, %path, %error, "replication from another datacenter is failing");
         }
         progress.failed_ms = Some(now_ms);
@@ -321,7 +325,7 @@ impl ReplicationTask {
     }
 
     /// Waits for the next change and replicates it.
-    async fn step(&self, deps: &Deps) -> Result<(), String> {
+    async fn replicate_next_change(&self, deps: &Deps) -> Result<(), String> {
         let Progress { index: from, servers: known, failures, .. } = self.progress().clone();
         // Do not block after a failure. Otherwise the failure would be reported until the source changes again.
         let (index, news, is_partial) = self.fetch_changes(deps, from, failures == 0).await?;
@@ -335,7 +339,7 @@ impl ReplicationTask {
             self.progress().behind_since.get_or_insert_with(Instant::now);
             // Apply the writes of earlier leaders first.
             deps.consensus.barrier(ReadMode::Quorum).await.map_err(|error| error.to_string())?;
-            for command in self.what.plan((&news, is_partial), &deps.store.snapshot())? {
+            for command in self.what.plan_update_commands((&news, is_partial), &deps.store.snapshot())? {
                 write(deps, command).await?;
             }
             if let ReplicatedData::Plugins(rule) = &self.what {
@@ -344,12 +348,12 @@ impl ReplicationTask {
         }
         let mut progress = self.progress();
         if progress.failures >= FAILURES_BEFORE_WARNING {
-            tracing::info!(datacenter = %self.what.datacenter(), path = %self.what.call().path, "replication from another datacenter has resumed");
+            tracing::info!(datacenter = %self.what.datacenter(), path = %self.what.full_fetch_request().path, "replication from another datacenter has resumed");
         }
         let succeeded_ms = Some(deps.env.clock.wall_ms());
         let filtered = is_partial || progress.filtered && !KeyChanges::is_reset(&news);
         if filtered && !progress.filtered {
-            tracing::warn!(datacenter = %self.what.datacenter(), path = %self.what.call().path, "some keys are not replicated \
+            tracing::warn!(datacenter = %self.what.datacenter(), path = %self.what.full_fetch_request().path, "some keys are not replicated \
                 because the replication token (acl.tokens.replication) or the site policy does not grant \
                 read access to them");
         }
@@ -361,11 +365,11 @@ impl ReplicationTask {
     /// Fetches the source's changes after index `from`. Returns the new index, the body, and whether ACLs filtered the
     /// body. Waits for a change if `blocks` is set and `from` is not zero.
     async fn fetch_changes(&self, deps: &Deps, from: u64, blocks: bool) -> Result<(u64, Bytes, bool), String> {
-        let call = self.what.call().with("since", from.to_string());
+        let call = self.what.full_fetch_request().with("since", from.to_string());
         let call = if blocks { call.blocking(from, BLOCKING_QUERY_WAIT) } else { call };
         let response = get_from_source(deps, self.what.datacenter(), &call).await?;
         let index = response.headers.get(&names::INDEX).and_then(|index| index.to_str().ok()?.parse().ok());
-        let is_partial = response.headers.contains_key(&names::FILTERED);
+        let is_partial = response.headers.contains_key(&names::RESULTS_FILTERED_BY_ACLS);
         let status = response.status;
         let body = response.body.collect_limited(RESPONSE_BYTES_MAX).await?;
         match (status, index) {
@@ -383,7 +387,10 @@ async fn get_from_source(deps: &Deps, datacenter: &str, call: &Call) -> Result<R
     let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None);
     let request = request.map_err(|error| error.to_string())?;
     let request = Request { authorizer: Authorizer::new(deps.access.token(TokenUse::Replication)), ..request };
-    deps.wan.http(RemoteTarget::Datacenter(datacenter), &request, false).await.map_err(|error| error.to_string())
+    deps.wan
+        .send_remote_http(RemoteTarget::Datacenter(datacenter), &request, false)
+        .await
+        .map_err(|error| error.to_string())
 }
 
 async fn write(deps: &Deps, command: Command) -> Result<(), String> {

@@ -165,7 +165,7 @@ pub fn parse(specs: &[FlagSpec], args: &[String]) -> Result<ParsedFlags, FlagErr
 ///
 /// # Errors
 /// As [`parse`].
-pub fn parse_anywhere(specs: &[FlagSpec], args: &[String]) -> Result<ParsedFlags, FlagError> {
+pub fn parse_interspersed(specs: &[FlagSpec], args: &[String]) -> Result<ParsedFlags, FlagError> {
     parse_arguments(specs, args, true)
 }
 

@@ -122,7 +122,7 @@ impl Container {
     /// Returns the container's service registrations; empty unless it is running.
     pub fn services(&self, rules: &RegistrationRules) -> Vec<Value> {
         let ports = if self.state.running && !self.state.restarting { self.ports(rules) } else { Vec::new() };
-        ports.iter().filter_map(|port| self.service(rules, port, ports.len() > 1)).collect()
+        ports.iter().filter_map(|port| self.service_definition(rules, port, ports.len() > 1)).collect()
     }
 
     fn ports(&self, rules: &RegistrationRules) -> Vec<Port<'_>> {
@@ -153,7 +153,7 @@ impl Container {
         found.collect()
     }
 
-    fn service(&self, rules: &RegistrationRules, port: &Port<'_>, is_one_of_several: bool) -> Option<Value> {
+    fn service_definition(&self, rules: &RegistrationRules, port: &Port<'_>, is_one_of_several: bool) -> Option<Value> {
         let (mut said, named_by_port) = self.port_attributes(port.number);
         let mut take = |name: &str| said.remove(name).filter(|value| !value.is_empty());
         if take("ignore").is_some() {
@@ -174,7 +174,7 @@ impl Container {
         let tags: Vec<String> =
             split_on_unescaped_commas(&tags).into_iter().chain(rules.tags.iter().cloned()).chain(udp).collect();
         let mut service = json!({"ID": id, "Name": name, "Tags": tags, "Address": port.address, "Port": port.port});
-        if let Some(check) = self.check(&said, port) {
+        if let Some(check) = self.check_definition(&said, port) {
             service["Check"] = check;
         }
         // Metadata is public, and the command or path of a check may contain a password.
@@ -189,7 +189,9 @@ impl Container {
     fn port_attributes(&self, port: &str) -> (BTreeMap<String, String>, bool) {
         let env = self.config.env.iter().flatten().filter_map(|pair| pair.split_once('='));
         // An application may have its own variables with this prefix, such as SERVICE_PASSWORD.
-        let env = env.filter(|(name, value)| is_setting(name) || !is_credential_name(name) && !has_credentials(value));
+        let env = env.filter(|(name, value)| {
+            is_registration_setting(name) || !is_credential_name(name) && !has_credentials(value)
+        });
         let labels = self.config.labels.iter().flatten().map(|(name, value)| (name.as_str(), value.as_str()));
         let (mut of_all, mut of_port) = (BTreeMap::new(), BTreeMap::new());
         for (name, value) in env.chain(labels) {
@@ -211,7 +213,7 @@ impl Container {
         name.split([':', '@']).next().unwrap_or_default()
     }
 
-    fn check(&self, said: &BTreeMap<String, String>, port: &Port<'_>) -> Option<Value> {
+    fn check_definition(&self, said: &BTreeMap<String, String>, port: &Port<'_>) -> Option<Value> {
         let get = |name: &str| said.get(&format!("check_{name}")).map(String::as_str).filter(|value| !value.is_empty());
         let address = if port.address.is_empty() { "127.0.0.1" } else { &port.address };
         let at = if address.contains(':') {
@@ -258,7 +260,7 @@ impl Container {
 }
 
 /// Whether a variable configures the registration, and so does not become metadata.
-fn is_setting(variable: &str) -> bool {
+fn is_registration_setting(variable: &str) -> bool {
     let name = variable.trim_start_matches("SERVICE_").trim_start_matches(|one: char| one.is_ascii_digit());
     let name = name.trim_start_matches('_').to_lowercase();
     ["name", "id", "tags", "ignore"].contains(&name.as_str()) || name.starts_with("check_")

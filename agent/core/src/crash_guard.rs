@@ -20,18 +20,18 @@ const QUARANTINE_MIN: Duration = Duration::from_secs(10 * 60);
 const QUARANTINE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// How long a crash stays in the record. If the crash caused a quarantine, this period starts when the quarantine ends.
-const CRASH_MEMORY_DURATION: Duration = Duration::from_secs(3600);
+const CRASH_HISTORY_RETENTION: Duration = Duration::from_secs(3600);
 
 /// The maximum number of subjects whose crashes are counted.
 const SUSPECTS_MAX: usize = 32;
 
 /// A plugin file or a template, identified by its content, so that a corrected version runs at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Subject(u64);
+pub struct CrashSuspect(u64);
 
-impl From<Digest> for Subject {
-    fn from(digest: Digest) -> Subject {
-        Subject(u64::from_be_bytes(*digest.as_bytes().first_chunk().expect("a digest has 32 bytes")))
+impl From<Digest> for CrashSuspect {
+    fn from(digest: Digest) -> CrashSuspect {
+        CrashSuspect(u64::from_be_bytes(*digest.as_bytes().first_chunk().expect("a digest has 32 bytes")))
     }
 }
 
@@ -56,8 +56,8 @@ impl CrashHistory {
         Duration::from_secs(self.last_s).saturating_add(self.quarantine())
     }
 
-    fn forgotten_at(&self) -> Duration {
-        self.quarantine_end().saturating_add(CRASH_MEMORY_DURATION)
+    fn expires_at(&self) -> Duration {
+        self.quarantine_end().saturating_add(CRASH_HISTORY_RETENTION)
     }
 }
 
@@ -67,16 +67,16 @@ pub struct CrashRecord {
     /// The kernel's boot ID.
     pub boot: String,
     /// The subjects that are using a CPU. A subject is listed once for each of its threads.
-    pub running: Vec<Subject>,
+    pub running: Vec<CrashSuspect>,
     /// The subjects of recent crashes.
-    pub suspects: BTreeMap<Subject, CrashHistory>,
+    pub suspects: BTreeMap<CrashSuspect, CrashHistory>,
 }
 
 impl CrashRecord {
     /// Counts a crash for each subject that was running, and returns the record to start with. Returns `None` if this
     /// record is not from the current boot, `boot`.
     pub fn after_crash(mut self, boot: &str, now: Duration) -> Option<CrashRecord> {
-        self.suspects.retain(|_, suspicion| now < suspicion.forgotten_at());
+        self.suspects.retain(|_, suspicion| now < suspicion.expires_at());
         for subject in BTreeSet::from_iter(std::mem::take(&mut self.running)) {
             if self.suspects.len() < SUSPECTS_MAX || self.suspects.contains_key(&subject) {
                 let suspicion = self.suspects.entry(subject).or_default();
@@ -87,14 +87,14 @@ impl CrashRecord {
     }
 
     /// Returns the crash history of a subject that is quarantined at `now`, or `None` if the subject may run.
-    pub fn quarantine(&self, subject: Subject, now: Duration) -> Option<CrashHistory> {
+    pub fn quarantine(&self, subject: CrashSuspect, now: Duration) -> Option<CrashHistory> {
         self.suspects.get(&subject).copied().filter(|suspicion| now < suspicion.quarantine_end())
     }
 
     /// Returns when the agent can stop recording which subjects are running. `now` is the time of its restart after a
     /// crash.
-    pub fn probation_end(&self, now: Duration) -> Duration {
-        self.suspects.values().map(CrashHistory::forgotten_at).fold(now + CRASH_MEMORY_DURATION, Duration::max)
+    pub fn suspect_tracking_end(&self, now: Duration) -> Duration {
+        self.suspects.values().map(CrashHistory::expires_at).fold(now + CRASH_HISTORY_RETENTION, Duration::max)
     }
 }
 
@@ -108,13 +108,13 @@ mod tests {
     /// running.
     fn record_after_crashes(crashes: &[(u32, &[u64])]) -> CrashRecord {
         crashes.iter().fold(CrashRecord::default(), |record, (minute, running)| {
-            let running = running.iter().copied().map(Subject).collect();
+            let running = running.iter().copied().map(CrashSuspect).collect();
             CrashRecord { running, ..record }.after_crash("", *minute * MINUTE).expect("the boot is the same")
         })
     }
 
     fn is_disabled(record: &CrashRecord, subject: u64, minute: u32) -> bool {
-        record.quarantine(Subject(subject), minute * MINUTE).is_some()
+        record.quarantine(CrashSuspect(subject), minute * MINUTE).is_some()
     }
 
     #[test]
@@ -133,9 +133,9 @@ mod tests {
     #[test]
     fn each_further_crash_doubles_the_quarantine_up_to_a_day() {
         let record = |crashes| record_after_crashes(&vec![(0, &[1][..]); crashes]);
-        let minutes = |crashes| record(crashes).suspects[&Subject(1)].quarantine().as_secs() / 60;
+        let minutes = |crashes| record(crashes).suspects[&CrashSuspect(1)].quarantine().as_secs() / 60;
         assert_eq!([2, 3, 4, 100].map(minutes), [10, 20, 40, 1440]);
-        assert_eq!(record(3).probation_end(MINUTE), 80 * MINUTE);
+        assert_eq!(record(3).suspect_tracking_end(MINUTE), 80 * MINUTE);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use crate::state::growth::Growth;
 
 /// The maximum number of Raft log bytes that the journal holds. Entries in the journal take additional disk space only
 /// when they move to the database.
-const JOURNAL_BYTES: u64 = 1 << 20;
+const JOURNAL_CAPACITY_BYTES: u64 = 1 << 20;
 
 /// The worst-case ratio of disk space to log entry size: the database rounds an entry up to a power of two.
 const LOG_DISK_OVERHEAD_FACTOR: u64 = 2;
@@ -33,13 +33,13 @@ pub struct Usage {
 impl Usage {
     /// Returns the minimum log growth between two snapshots when space is short. This minimum limits write
     /// amplification to 16.
-    fn log_min(&self) -> u64 {
+    fn min_log_bytes_between_snapshots(&self) -> u64 {
         LOG_BYTES_MIN.max(self.snapshot / 16)
     }
 
     /// The free space that writes of `bytes` require; zero for writes that are always attempted.
-    pub fn required(&self, growth: Growth, bytes: u64) -> u64 {
-        let reserve = RESERVE_BYTES + (LOG_DISK_OVERHEAD_FACTOR + 1) * self.log_min();
+    pub fn required_free_bytes(&self, growth: Growth, bytes: u64) -> u64 {
+        let reserve = RESERVE_BYTES + (LOG_DISK_OVERHEAD_FACTOR + 1) * self.min_log_bytes_between_snapshots();
         let reserve = match growth {
             Growth::Shrinks | Growth::Steady => return 0,
             Growth::Control => reserve,
@@ -47,21 +47,21 @@ impl Usage {
         };
         let next_snapshot = self.snapshot + self.log;
         next_snapshot
-            + LOG_DISK_OVERHEAD_FACTOR * self.log.min(JOURNAL_BYTES)
+            + LOG_DISK_OVERHEAD_FACTOR * self.log.min(JOURNAL_CAPACITY_BYTES)
             + (LOG_DISK_OVERHEAD_FACTOR + 1) * bytes
             + reserve
     }
 
     /// Whether writes of `bytes` may be added to the log.
     pub fn admits(&self, growth: Growth, bytes: u64) -> bool {
-        self.free >= self.required(growth, bytes)
+        self.free >= self.required_free_bytes(growth, bytes)
     }
 
     /// Whether the log must be compacted before it reaches its usual size, so that the log does not use up the space
     /// for new data.
     pub fn needs_early_snapshot(&self) -> bool {
-        let headroom = self.free.saturating_sub(self.required(Growth::Data, 0));
-        self.log > self.log_min().max(headroom / 4)
+        let headroom = self.free.saturating_sub(self.required_free_bytes(Growth::Data, 0));
+        self.log > self.min_log_bytes_between_snapshots().max(headroom / 4)
     }
 }
 

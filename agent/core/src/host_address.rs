@@ -17,7 +17,7 @@ pub struct HostAddress {
 
 /// The chosen advertise address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Choice {
+pub struct AdvertiseAddressChoice {
     /// The address.
     pub address: IpAddr,
     /// Whether this is a fallback, used only until the host has an externally reachable address.
@@ -28,7 +28,7 @@ pub struct Choice {
 /// the default route's interface. A host without a network still serves local processes, on its link-local or loopback
 /// address.
 #[must_use]
-pub fn choose(host: &[HostAddress], ipv4: bool) -> Choice {
+pub fn choose_advertise_address(host: &[HostAddress], ipv4: bool) -> AdvertiseAddressChoice {
     let mut candidates: Vec<&HostAddress> = host.iter().filter(|found| found.address.is_ipv4() == ipv4).collect();
     candidates.sort_by_key(|found| !found.default_route);
     let first = |wanted: fn(IpAddr) -> bool, only_guests: bool| {
@@ -36,18 +36,21 @@ pub fn choose(host: &[HostAddress], ipv4: bool) -> Choice {
         found.find(|found| wanted(found.address)).map(|found| found.address)
     };
     if let Some(address) = first(is_private, false).or_else(|| first(is_global, false)) {
-        return Choice { address, is_fallback: false };
+        return AdvertiseAddressChoice { address, is_fallback: false };
     }
     let loopback = if ipv4 { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
     // An IPv6 link-local address is unusable without its interface.
     let link_local = first(|address| matches!(address, IpAddr::V4(v4) if v4.is_link_local()), false);
-    Choice { address: link_local.or_else(|| first(is_private, true)).unwrap_or(loopback), is_fallback: true }
+    AdvertiseAddressChoice {
+        address: link_local.or_else(|| first(is_private, true)).unwrap_or(loopback),
+        is_fallback: true,
+    }
 }
 
 /// Whether a host has no externally reachable address, neither IPv4 nor IPv6.
 #[must_use]
 pub fn is_offline(host: &[HostAddress]) -> bool {
-    choose(host, true).is_fallback && choose(host, false).is_fallback
+    choose_advertise_address(host, true).is_fallback && choose_advertise_address(host, false).is_fallback
 }
 
 /// Whether Consul considers an address private when choosing the advertise address.
@@ -85,7 +88,8 @@ mod tests {
     }
 
     fn choose_from_list(text: &str, ipv4: bool) -> (String, bool) {
-        let Choice { address, is_fallback } = choose(&parse_host_addresses(text), ipv4);
+        let AdvertiseAddressChoice { address, is_fallback } =
+            choose_advertise_address(&parse_host_addresses(text), ipv4);
         (address.to_string(), is_fallback)
     }
 

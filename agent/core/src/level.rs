@@ -17,7 +17,7 @@ use crate::state::{Command, State};
 pub type Level = u32;
 
 /// The highest level that this version supports.
-pub const LEVEL: Level = GATEWAYS;
+pub const HIGHEST_SUPPORTED_LEVEL: Level = GATEWAYS;
 
 /// The level that adds invitations, and TLS between agents if TLS is configured.
 pub const TLS: Level = 1;
@@ -51,7 +51,7 @@ pub const GATEWAYS: Level = 9;
 pub const LEVEL_TAG: &str = "level";
 
 /// The gossip tag that holds the level that an agent requests. Consul has no such tag.
-pub const WANTS_TAG: &str = "wants_level";
+pub const REQUESTED_LEVEL_TAG: &str = "wants_level";
 
 /// The ID of the document that stores the datacenter's level.
 pub const DOCUMENT_ID: &str = "level";
@@ -108,7 +108,7 @@ impl View {
     /// Returns `None` if that level is not above the current level, `now`.
     pub fn next_level(&self, now: Level) -> Option<Level> {
         let wanted = self.agents.iter().filter(|agent| agent.is_alive).map(|agent| agent.wants).max()?;
-        (now + 1..=wanted.min(LEVEL)).rev().find(|level| self.agents_below_level(*level).is_empty())
+        (now + 1..=wanted.min(HIGHEST_SUPPORTED_LEVEL)).rev().find(|level| self.agents_below_level(*level).is_empty())
     }
 }
 
@@ -180,7 +180,7 @@ mod tests {
         ];
         for (agents, expected) in cases {
             assert_eq!(view(&agents).next_level(0), expected, "{agents:?}");
-            assert_eq!(view(&agents).next_level(LEVEL), None, "{agents:?}");
+            assert_eq!(view(&agents).next_level(HIGHEST_SUPPORTED_LEVEL), None, "{agents:?}");
         }
     }
 

@@ -34,7 +34,7 @@ pub(crate) const PEER_PREFIX: &str = "peer/";
 pub const PEERING_DISABLED: &str = "peering must be enabled to use this endpoint: set peering.enabled = true";
 
 /// The kind and name of the config entry that lists the exported services.
-const EXPORTS: (mesh::Kind, &str) = (mesh::Kind::ExportedServices, "default");
+const EXPORTED_SERVICES_ENTRY: (mesh::Kind, &str) = (mesh::Kind::ExportedServices, "default");
 
 /// The stored fields of a peering.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -265,12 +265,12 @@ impl State {
 
     /// Returns the index of the last change to the `exported-services` entry.
     pub fn exports_changed(&self) -> Index {
-        self.document(Collection::ConfigEntry, &Entry::id(EXPORTS.0, EXPORTS.1)).index
+        self.document(Collection::ConfigEntry, &Entry::id(EXPORTED_SERVICES_ENTRY.0, EXPORTED_SERVICES_ENTRY.1)).index
     }
 
     /// Returns the service names that the config entry exports to a peer, without expanding `*`.
-    fn written_exports(&self, peer: &str) -> BTreeSet<String> {
-        let entry = Entry::find(self, EXPORTS.0, EXPORTS.1);
+    fn configured_export_names(&self, peer: &str) -> BTreeSet<String> {
+        let entry = Entry::find(self, EXPORTED_SERVICES_ENTRY.0, EXPORTED_SERVICES_ENTRY.1);
         let services = entry.iter().flat_map(|entry| entry.list_of("Services"));
         let services = services.filter(|service| matches!(service["Namespace"].as_str(), None | Some("default" | "*")));
         let is_for = |service: &&serde_json::Value| {
@@ -282,7 +282,7 @@ impl State {
 
     /// The registered services that are exported to a peer.
     pub fn exported(&self, peer: &str) -> BTreeSet<String> {
-        let written = self.written_exports(peer);
+        let written = self.configured_export_names(peer);
         let all = self.service_list(&BTreeMap::new()).value;
         let is_exported = |name: &&String| {
             let is_it = |written: &String| written.eq_ignore_ascii_case(name);
@@ -293,13 +293,13 @@ impl State {
 
     /// The exported service names with the peers that consume them. `*` expands to the registered services.
     pub fn export_consumers(&self) -> BTreeMap<String, BTreeSet<String>> {
-        let entry = Entry::find(self, EXPORTS.0, EXPORTS.1);
+        let entry = Entry::find(self, EXPORTED_SERVICES_ENTRY.0, EXPORTED_SERVICES_ENTRY.1);
         let services = entry.iter().flat_map(|entry| entry.list_of("Services"));
         let consumers = services.filter_map(|service| service["Consumers"].as_array()).flatten();
         let peers: BTreeSet<&str> = consumers.filter_map(|consumer| consumer["Peer"].as_str()).collect();
         let mut exports: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for peer in peers {
-            let mut names = self.written_exports(peer);
+            let mut names = self.configured_export_names(peer);
             if names.remove("*") {
                 names.extend(self.exported(peer));
             }
@@ -315,7 +315,7 @@ impl State {
         let is_it = |written: &String| {
             written == "*" && !service.eq_ignore_ascii_case(SERVER_SERVICE) || written.eq_ignore_ascii_case(service)
         };
-        self.written_exports(peer).iter().any(is_it)
+        self.configured_export_names(peer).iter().any(is_it)
     }
 
     /// A peer's permissions: read access to the exported services, their proxies and their nodes.

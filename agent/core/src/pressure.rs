@@ -25,7 +25,7 @@ impl Level {
     /// from driving memory use up to the levels at which reads fail. It also ensures that a restarted server has enough
     /// memory to load the state.
     #[must_use]
-    pub fn rejects_growth(self) -> bool {
+    pub fn rejects_state_growth(self) -> bool {
         self >= Level::Caches
     }
 
@@ -52,7 +52,7 @@ pub fn gateway_clients_max(open_files_max: Option<u64>) -> usize {
 /// Returns the number of open file descriptors at which listeners stop accepting connections. The remaining descriptors
 /// are reserved for checks, files and outbound connections.
 #[must_use]
-pub fn descriptors_for_clients(open_files_max: Option<u64>) -> u64 {
+pub fn accept_descriptor_limit(open_files_max: Option<u64>) -> u64 {
     let limit = open_files_max.unwrap_or(u64::MAX);
     limit - (limit / 4).min(256)
 }
@@ -62,7 +62,7 @@ pub const LIMIT_BYTES_MIN: u64 = 16 << 20;
 
 /// The cap on the default memory limit, in bytes. If the computed default is higher, the agent has no default limit,
 /// because enforcing a limit costs throughput.
-const SMALL_HOST_BYTES_MAX: u64 = 2 << 30;
+const DEFAULT_LIMIT_BYTES_MAX: u64 = 2 << 30;
 
 /// The memory that the kernel lets the agent use, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -78,7 +78,7 @@ pub struct HostMemory {
 }
 
 /// An estimate of the non-heap address space, in bytes: the executable, thread stacks and running plugins.
-const MAPPED_BYTES: u64 = 128 << 20;
+const NON_HEAP_BYTES_ESTIMATE: u64 = 128 << 20;
 
 fn lowest_limit(limits: impl IntoIterator<Item = Option<u64>>) -> Option<u64> {
     limits.into_iter().flatten().min()
@@ -93,15 +93,17 @@ impl HostMemory {
         let of_cgroup = self.cgroup.map(|max| max - max / 8);
         // Beyond the address space and commit limits, allocations fail, which aborts the process. Both limits also
         // count pages that are not resident.
-        let allocatable =
-            lowest_limit([self.address_space.map(|max| max.saturating_sub(MAPPED_BYTES)), self.commit_limit]);
+        let allocatable = lowest_limit([
+            self.address_space.map(|max| max.saturating_sub(NON_HEAP_BYTES_ESTIMATE)),
+            self.commit_limit,
+        ]);
         let default = lowest_limit([of_host, of_cgroup, allocatable.map(|max| max - max / 4)]);
         let default = default.map(|bytes| bytes.max(LIMIT_BYTES_MIN));
         let reachable = lowest_limit([self.total.map(|total| total - total / 8), self.cgroup, allocatable]);
         match configured {
             Some(bytes) if reachable.is_none_or(|reachable| bytes <= reachable) => Some(bytes),
             Some(bytes) => default.map(|default| default.min(bytes)),
-            None => default.filter(|bytes| *bytes <= SMALL_HOST_BYTES_MAX),
+            None => default.filter(|bytes| *bytes <= DEFAULT_LIMIT_BYTES_MAX),
         }
     }
 }

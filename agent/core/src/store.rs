@@ -88,7 +88,7 @@ impl Store {
     }
 
     /// Marks the state as [`Readiness::Behind`], and wakes all readers, which would otherwise miss the changes.
-    pub fn fall_behind(&self) {
+    pub fn mark_behind_and_wake_readers(&self) {
         self.reset_readiness(Readiness::Behind);
         let due = self.waiting.lock().fire_all();
         wake(due);

@@ -125,7 +125,7 @@ impl Watches {
                 }
                 Topic::KvPrefix(prefix) => {
                     if remove(&mut self.prefixes, prefix, ticket) {
-                        self.forget_length(prefix.len());
+                        self.decrement_prefix_length_count(prefix.len());
                     }
                 }
                 other => {
@@ -170,7 +170,7 @@ impl Watches {
         }
     }
 
-    fn forget_length(&mut self, length: usize) {
+    fn decrement_prefix_length_count(&mut self, length: usize) {
         if let Some(count) = self.prefix_lengths.get_mut(&length) {
             *count -= 1;
             if *count == 0 {

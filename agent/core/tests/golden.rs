@@ -14,8 +14,8 @@ use agent_core::plugin::signature::{PublicKey, Signature};
 use agent_core::state::bundle::BundleOp;
 use agent_core::state::command::{CatalogVerb, KvOp, KvWrite, Register, TxnOp};
 use agent_core::state::tables::{
-    AutopilotConfig, Check, CheckDefinition, Collection, Document, DocumentOp, Node, PluginVersion, RestoreChunk,
-    RestoreDraft, Service, ServiceAddress, Session, SessionBehavior, Status, Weights,
+    AutopilotConfig, Check, CheckDefinition, Collection, Document, DocumentOp, Node, PartialSnapshotUpload,
+    PluginVersion, RestoreChunk, Service, ServiceAddress, Session, SessionBehavior, Status, Weights,
 };
 use agent_core::state::{Command, Proposal, State, apply, snapshot};
 
@@ -333,7 +333,7 @@ fn state_with_access_control() -> State {
 /// Returns a state with a restore in progress.
 fn state_that_is_being_restored() -> State {
     let pieces = vec![b"piece".as_slice().into()];
-    let draft = RestoreDraft { id: 7, size: 300_000, until_ms: 1_800_000_000_000, pieces };
+    let draft = PartialSnapshotUpload { id: 7, size: 300_000, until_ms: 1_800_000_000_000, pieces };
     State { restoring: Some(draft.into()), ..state_with_access_control() }
 }
 

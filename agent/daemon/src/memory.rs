@@ -41,7 +41,7 @@ pub async fn enforce_limit(limit_bytes: u64, api: &Api, forget_dns: impl Fn()) {
             }
         };
         if let Some(level) = pressure.step(resident_bytes) {
-            api.shedding.set(level);
+            api.shedding.set_shedding_level(level);
             report_memory_shortage(api, level, limit_bytes);
             match level {
                 Level::None => tracing::info!(
@@ -63,7 +63,7 @@ pub async fn enforce_limit(limit_bytes: u64, api: &Api, forget_dns: impl Fn()) {
 
 fn report_memory_shortage(api: &Api, level: Level, limit_bytes: u64) {
     if let Api::Server(server) = api {
-        server.consensus.set_memory_short(level.rejects_growth());
+        server.consensus.set_memory_short(level.rejects_state_growth());
     }
     let effect = match level {
         Level::None => None,

@@ -15,7 +15,10 @@ use std::sync::Arc;
 
 use agent_core::digest::Digest;
 use agent_core::dns::trim::SizeLimit;
-use agent_core::dns::{Answer, DnsConfig, RecordData, ResponseCode, Share, Shares, UncacheableAnswer, View, shares};
+use agent_core::dns::{
+    Answer, CacheableAnswer, DnsConfig, InstanceRecords, RecordData, ResponseCode, UncacheableAnswer, View,
+    cacheable_answer,
+};
 use agent_core::split_mix::SplitMix64;
 use agent_core::state::State;
 use agent_core::state::tables::{Index, ServiceName};
@@ -33,7 +36,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 256;
 const PACKET_BYTES_MAX: usize = 4096;
 
 /// The TC (truncated) bit in the header's third byte.
-const TRUNCATED: u8 = 0x02;
+const TRUNCATED_FLAG: u8 = 0x02;
 
 /// The size of an OPT record without options.
 const OPT_BYTES: usize = 11;
@@ -142,10 +145,11 @@ impl Entry {
         if room.bytes_max > PACKET_BYTES_MAX {
             return None;
         }
-        let Shares { service, index, list, without, answers_max } = match shares(view, &request.name, request.kind)? {
-            Ok(shares) => shares,
-            Err(unshared) => return Some(Entry::Unshared(unshared)),
-        };
+        let CacheableAnswer { service, index, list, without, answers_max } =
+            match cacheable_answer(view, &request.name, request.kind)? {
+                Ok(shares) => shares,
+                Err(unshared) => return Some(Entry::Unshared(unshared)),
+            };
         let mut empty = Vec::new();
         let encoding = Encoding { recursion_available: !config.recursors.is_empty(), compress: true, edns: true };
         packet::encode(bytes, &request, &without, encoding, &mut empty);
@@ -224,7 +228,7 @@ impl CachedAnswer {
             out[at..at + 2].copy_from_slice(&(before + more as u16).to_be_bytes());
         }
         if self.enable_truncate && count < self.had {
-            out[2] |= TRUNCATED;
+            out[2] |= TRUNCATED_FLAG;
         }
         out.extend_from_slice(&self.tail);
         true
@@ -251,15 +255,18 @@ impl CachedAnswer {
         let mut size_bytes = 0;
         let fits = |at: &usize| {
             let piece = &self.pieces[self.order[*at]];
-            size_bytes +=
-                if self.is_first_with_name(*at) { piece.with_first_additional().len() } else { piece.answer().len() };
+            size_bytes += if self.is_first_group_for_target_name(*at) {
+                piece.with_first_additional().len()
+            } else {
+                piece.answer().len()
+            };
             size_bytes <= room
         };
         (0..most).take_while(fits).count()
     }
 
     /// Whether the record group at position `at` is the first in the order with its target name.
-    fn is_first_with_name(&self, at: usize) -> bool {
+    fn is_first_group_for_target_name(&self, at: usize) -> bool {
         let name = self.pieces[self.order[at]].name;
         self.order[..at].iter().all(|other| self.pieces[*other].name != name)
     }
@@ -273,7 +280,7 @@ impl CachedAnswer {
         }
         let (mut answer_at, mut additionals) = (answers_at, 0);
         for (at, piece) in self.order[..count].iter().map(|at| &self.pieces[*at]).enumerate() {
-            if whole || self.is_first_with_name(at) {
+            if whole || self.is_first_group_for_target_name(at) {
                 additionals += piece.write_additionals(whole, answer_at, out);
             }
             answer_at += piece.answer().len();
@@ -283,7 +290,7 @@ impl CachedAnswer {
 }
 
 /// Encodes each share (the records of one instance) as a record group. Returns `None` if any share cannot be encoded.
-fn encode_record_groups(bytes: &[u8], request: &Request, list: Vec<Share>) -> Option<Vec<RecordGroup>> {
+fn encode_record_groups(bytes: &[u8], request: &Request, list: Vec<InstanceRecords>) -> Option<Vec<RecordGroup>> {
     let mut names = BTreeMap::new();
     let mut pieces = Vec::with_capacity(list.len());
     let mut packet = Vec::new();

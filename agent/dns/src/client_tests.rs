@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
-use super::respond::{Next, Transport, relay};
+use super::respond::{NextStep, Transport, respond_or_defer_to_servers};
 use super::tests::{World, load_dns_config, query_udp, start_mock_recursor};
 use super::*;
 
@@ -96,8 +96,8 @@ impl cases::dns::DnsTarget for CatalogViaClient {
             View { state: &nothing, config, datacenter: "dc1", unix_s: 7, seed: 1, resolved: &resolved, rights: None };
         let mut reply = Vec::new();
         let transport = if tcp { Transport::Tcp } else { Transport::Udp };
-        match relay(view, packet, transport, &mut reply).next {
-            Next::QueryServers { .. } => {
+        match respond_or_defer_to_servers(view, packet, transport, &mut reply).next {
+            NextStep::QueryServers { .. } => {
                 let head = DnsHead { tcp, policy: policy::encode(config), resolved: None };
                 responder_for(&self.0).answer("", &head, packet, false).expect("it makes sense").packet.to_vec()
             }
@@ -108,7 +108,7 @@ impl cases::dns::DnsTarget for CatalogViaClient {
 
 #[test]
 fn a_client_answers_recorded_questions_as_consul_does() {
-    for file in cases::files("dns", "txt") {
+    for file in cases::case_files("dns", "txt") {
         let case = std::fs::read_to_string(&file).expect("the case is readable");
         let config = cases::dns::config(&case).map(load_dns_config).unwrap_or_default();
         let answered =
@@ -254,7 +254,7 @@ async fn pending_server_queries_are_bounded_and_do_not_block_other_queries() {
     let theirs = DnsConfig { recursors: vec![start_mock_recursor(0).await], ..DnsConfig::default() };
     let (_client, address) = start_client_dns(UnresponsiveServers(sender), theirs).await;
     let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.expect("a free port");
-    for _ in 0..forward::QUESTIONS_MAX {
+    for _ in 0..forward::IN_FLIGHT_QUESTIONS_MAX {
         socket.send_to(&encode_question("n1.node.consul A"), address).await.expect("the client is there");
         questions.recv().await.expect("it is asked");
     }

@@ -28,17 +28,17 @@ use tokio::time::timeout;
 
 use super::packet::HEADER_BYTES;
 use super::policy;
-use super::recursor::{NAMES_MAX, Recursors};
+use super::recursor::{RESOLVED_NAMES_PER_ANSWER_MAX, Recursors};
 use super::respond::Transport;
 
 /// The maximum number of questions in flight to the servers.
-pub(super) const QUESTIONS_MAX: usize = 512;
+pub(super) const IN_FLIGHT_QUESTIONS_MAX: usize = 512;
 
 /// The total timeout for querying the servers. Resolvers commonly time out after 5 s.
 const SERVER_QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The maximum size of the recursor responses that are sent with a question, in bytes.
-const RESOLVED_BYTES_MAX: usize = 16 << 10;
+const RECURSOR_RESPONSES_BYTES_MAX: usize = 16 << 10;
 
 /// Forwards DNS questions to servers.
 pub trait ServerResolver: Send + Sync {
@@ -81,18 +81,18 @@ impl Forwarder {
         let encoded = policy::encode(&config);
         Forwarder {
             servers,
-            places: Arc::new(Semaphore::new(QUESTIONS_MAX)),
+            places: Arc::new(Semaphore::new(IN_FLIGHT_QUESTIONS_MAX)),
             policy: ArcSwap::from_pointee((config, encoded)),
             nothing: State::default(),
         }
     }
 
     /// Acquires a permit for one query, or returns `None` at the concurrency limit.
-    pub(super) fn permit(&self) -> Option<OwnedSemaphorePermit> {
+    pub(super) fn try_acquire_permit(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.places).try_acquire_owned().ok()
     }
 
-    fn policy(&self, config: &Arc<DnsConfig>) -> Arc<[u8]> {
+    fn encoded_policy(&self, config: &Arc<DnsConfig>) -> Arc<[u8]> {
         let last = self.policy.load();
         if Arc::ptr_eq(&last.0, config) {
             return Arc::clone(&last.1);
@@ -104,7 +104,7 @@ impl Forwarder {
 
     /// Sends `request` to the servers. `reply` holds the fallback response on entry, and the response to send on
     /// return. If no server responds, `reverse` questions go to the recursors.
-    pub(super) async fn finish(
+    pub(super) async fn forward_to_servers(
         &self,
         recursors: &Recursors,
         config: &Arc<DnsConfig>,
@@ -113,7 +113,7 @@ impl Forwarder {
         reverse: bool,
         reply: &mut Vec<u8>,
     ) {
-        let head = DnsHead { tcp: transport == Transport::Tcp, policy: self.policy(config), resolved: None };
+        let head = DnsHead { tcp: transport == Transport::Tcp, policy: self.encoded_policy(config), resolved: None };
         let question = DnsQuestion { head, packet: Bytes::copy_from_slice(request) };
         let said = self.ask(question.clone()).await;
         match said.map(|said| (said.head, said.packet)) {
@@ -160,9 +160,9 @@ async fn resolve(
     names: Vec<String>,
 ) -> Vec<(String, Vec<u8>)> {
     let mut replies = Vec::new();
-    let mut room = RESOLVED_BYTES_MAX;
+    let mut room = RECURSOR_RESPONSES_BYTES_MAX;
     let Some(_permit) = recursors.permit() else { return replies };
-    for name in names.into_iter().take(NAMES_MAX) {
+    for name in names.into_iter().take(RESOLVED_NAMES_PER_ANSWER_MAX) {
         let reply = recursors.resolve(config, request, &name).await.unwrap_or_default();
         let size = name.len() + reply.len();
         if size <= room {

@@ -62,12 +62,12 @@ use stream::StreamHandler;
 pub use encrypted::{EncryptedAddresses, EncryptedDns};
 pub use forward::{RemoteResolver, ServerResolver};
 pub use leader::LeaderDns;
-pub use local::ServersDns;
+pub use local::ClientCatalogResolver;
 pub use remote::{WanDns, remote_query};
 pub use responder::{DnsResponder, RemoteLookup};
 
 /// The maximum number of bind attempts when the OS picks a port that is free for TCP but in use for UDP.
-const PORT_TRIES: usize = 16;
+const BIND_ATTEMPTS_MAX: usize = 16;
 
 /// The source of catalog data.
 #[derive(Clone)]
@@ -166,7 +166,8 @@ pub async fn start(options: DnsOptions) -> io::Result<DnsServer> {
             tries += 1;
             match (0..count).map(|_| Socket::bind(at)).collect::<io::Result<Vec<_>>>() {
                 Ok(sockets) => break (at, listener, sockets),
-                Err(error) if error.kind() == io::ErrorKind::AddrInUse && at != address && tries < PORT_TRIES => {}
+                Err(error)
+                    if error.kind() == io::ErrorKind::AddrInUse && at != address && tries < BIND_ATTEMPTS_MAX => {}
                 Err(error) => return Err(context(error)),
             }
         };

@@ -25,7 +25,7 @@ use super::respond::{Transport, respond_with_recursion_flag};
 
 /// Resolves the catalog questions of a client agent.
 #[derive(Clone)]
-pub struct ServersDns {
+pub struct ClientCatalogResolver {
     /// The servers to which questions are forwarded.
     pub servers: Arc<Servers>,
     /// The agent's views.
@@ -36,9 +36,9 @@ pub struct ServersDns {
     pub env: Env,
 }
 
-impl ServersDns {
+impl ClientCatalogResolver {
     /// Returns the key of the view that holds all records for a question; `None` if no view can answer the question.
-    fn key(&self, packet: &[u8], config: &DnsConfig) -> Option<ViewKey> {
+    fn view_key_for_question(&self, packet: &[u8], config: &DnsConfig) -> Option<ViewKey> {
         let request =
             decode(packet).ok().filter(|request| !matches!(request.kind, Kind::Soa | Kind::Ns | Kind::Axfr))?;
         let (subject, datacenter) = match parse(&request.name, request.kind, config) {
@@ -56,9 +56,9 @@ impl ServersDns {
 
     /// Answers from an outdated view during an outage, if the view is newer than the cached answer. `cached_age` is the
     /// age of that answer.
-    fn answer_outdated(&self, question: &DnsQuestion, cached_age: Duration) -> Option<DnsAnswer> {
+    fn answer_from_outdated_view(&self, question: &DnsQuestion, cached_age: Duration) -> Option<DnsAnswer> {
         let Policy { config, recursion } = policy::decode(&question.head.policy).ok()?;
-        let reading = self.views.peek(&self.key(&question.packet, &config)?)?;
+        let reading = self.views.peek(&self.view_key_for_question(&question.packet, &config)?)?;
         let instances =
             usable_instances(&reading.contents).filter(|_| reading.outdated.is_none_or(|age| age <= cached_age))?;
         let view = View {
@@ -80,17 +80,19 @@ fn usable_instances(contents: &ViewContents) -> Option<&Instances> {
     contents.instances().filter(|instances| instances.has_only_ip_addresses())
 }
 
-impl ServerResolver for ServersDns {
+impl ServerResolver for ClientCatalogResolver {
     fn ask(&self, question: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>> {
         let this = self.clone();
         Box::pin(async move {
-            this.servers.dns(&question, &cache_key(&question), |age| this.answer_outdated(&question, age)).await
+            this.servers
+                .dns(&question, &cache_key(&question), |age| this.answer_from_outdated_view(&question, age))
+                .await
         })
     }
 
     fn current_view(&self, packet: &[u8], config: &DnsConfig) -> Option<Arc<ViewContents>> {
         let upstream = Upstream::Servers(Arc::clone(&self.servers));
-        let subscription = self.views.subscribe(self.key(packet, config)?, &upstream)?;
+        let subscription = self.views.subscribe(self.view_key_for_question(packet, config)?, &upstream)?;
         let contents = subscription.current_contents().filter(|contents| usable_instances(contents).is_some())?;
         subscription.count_hit();
         Some(contents)

@@ -14,7 +14,7 @@ use hickory_proto::rr::RecordType;
 use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
 
 /// The largest offset that a compression pointer can address.
-const POINTER_MAX: usize = 0x3fff;
+const COMPRESSION_POINTER_OFFSET_MAX: usize = 0x3fff;
 
 const RESPONSE: u16 = 0x8000;
 const OPCODE: u16 = 0x7800;
@@ -189,7 +189,7 @@ pub fn encode(bytes: &[u8], request: &Request, answer: &Answer, encoding: Encodi
     write_u16_at(out, 2, flags | rcode_number(answer.code));
     let mut writer = Writer { out, names: BTreeMap::new(), compress: encoding.compress };
     let counts = [&answer.answers, &answer.authorities, &answer.additionals]
-        .map(|section| section.iter().filter(|record| writer.record(record)).count() as u16);
+        .map(|section| section.iter().filter(|record| writer.write_record(record)).count() as u16);
     let edns = request.edns.as_ref().filter(|_| encoding.edns);
     if let Some(edns) = edns {
         write_edns(edns, out);
@@ -243,9 +243,9 @@ struct Writer<'a, 'b> {
 
 impl<'a> Writer<'a, '_> {
     /// Writes a record. Writes nothing and returns `false` if it contains an invalid name.
-    fn record(&mut self, record: &'a Record) -> bool {
+    fn write_record(&mut self, record: &'a Record) -> bool {
         let start = self.out.len();
-        let written = self.try_record(record);
+        let written = self.try_write_record(record);
         if written.is_none() {
             self.out.truncate(start);
             self.names.retain(|_, at| usize::from(*at) < start);
@@ -253,12 +253,12 @@ impl<'a> Writer<'a, '_> {
         written.is_some()
     }
 
-    fn try_record(&mut self, record: &'a Record) -> Option<()> {
+    fn try_write_record(&mut self, record: &'a Record) -> Option<()> {
         match &record.owner {
             // The question directly follows the header. Without compression, its name is copied.
             Owner::Question if self.compress => self.out.extend_from_slice(&[0xc0, HEADER_BYTES as u8]),
             Owner::Question => self.copy_question(),
-            Owner::Name(name) => self.name(name, self.compress)?,
+            Owner::Name(name) => self.write_name(name, self.compress)?,
         }
         let record_type: u16 = match record.data {
             RecordData::A(_) => 1,
@@ -275,22 +275,24 @@ impl<'a> Writer<'a, '_> {
         self.out.extend_from_slice(&record.ttl_s.to_be_bytes());
         let length_at = self.out.len();
         self.out.extend_from_slice(&[0, 0]);
-        self.data(&record.data)?;
+        self.write_record_data(&record.data)?;
         let length = u16::try_from(self.out.len() - length_at - 2).ok()?;
         write_u16_at(self.out, length_at, length);
         Some(())
     }
 
-    fn data(&mut self, data: &'a RecordData) -> Option<()> {
+    fn write_record_data(&mut self, data: &'a RecordData) -> Option<()> {
         match data {
             RecordData::A(ip) => self.out.extend_from_slice(&ip.octets()),
             RecordData::Aaaa(ip) => self.out.extend_from_slice(&ip.octets()),
-            RecordData::Cname(name) | RecordData::Ns(name) | RecordData::Ptr(name) => self.name(name, self.compress)?,
+            RecordData::Cname(name) | RecordData::Ns(name) | RecordData::Ptr(name) => {
+                self.write_name(name, self.compress)?
+            }
             RecordData::Srv { weight, port, target } => {
                 for word in [1, *weight, *port] {
                     self.out.extend_from_slice(&word.to_be_bytes());
                 }
-                self.name(target, false)?;
+                self.write_name(target, false)?;
             }
             RecordData::Txt(text) => {
                 for chunk in text.as_bytes().chunks(255) {
@@ -302,8 +304,8 @@ impl<'a> Writer<'a, '_> {
                 }
             }
             RecordData::Soa { primary, mailbox, serial, timers_s } => {
-                self.name(primary, self.compress)?;
-                self.name(mailbox, self.compress)?;
+                self.write_name(primary, self.compress)?;
+                self.write_name(mailbox, self.compress)?;
                 for word in [&[*serial][..], timers_s].concat() {
                     self.out.extend_from_slice(&word.to_be_bytes());
                 }
@@ -318,7 +320,7 @@ impl<'a> Writer<'a, '_> {
     }
 
     /// Writes a name, using a compression pointer if `point` is set. Returns `None` if `name` is not a valid DNS name.
-    fn name(&mut self, name: &'a str, point: bool) -> Option<()> {
+    fn write_name(&mut self, name: &'a str, point: bool) -> Option<()> {
         if name.len() > 253 {
             return None;
         }
@@ -328,7 +330,7 @@ impl<'a> Writer<'a, '_> {
                 self.out.extend_from_slice(&(0xc000 | at).to_be_bytes());
                 return Some(());
             }
-            if self.compress && self.out.len() <= POINTER_MAX {
+            if self.compress && self.out.len() <= COMPRESSION_POINTER_OFFSET_MAX {
                 self.names.entry(rest).or_insert(self.out.len() as u16);
             }
             let (label, after) = rest.split_once('.').unwrap_or((rest, ""));

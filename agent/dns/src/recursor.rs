@@ -23,16 +23,16 @@ use tokio::time::{Instant, timeout};
 use super::forward::Forwarder;
 use super::packet;
 use super::recursor_addresses::RecursorAddresses;
-use super::respond::{Next, QueryKind, Responder, Transport, write_servfail};
+use super::respond::{NextStep, QueryKind, Responder, Transport, write_servfail};
 
 /// The maximum number of concurrent recursions.
-const RECURSIONS_MAX: usize = 512;
+const CONCURRENT_RECURSIONS_MAX: usize = 512;
 
 /// The maximum number of records taken from the answer for one name.
-const RECORDS_MAX: usize = 64;
+const RECORDS_PER_NAME_MAX: usize = 64;
 
 /// The maximum number of names resolved for one answer.
-pub(super) const NAMES_MAX: usize = 16;
+pub(super) const RESOLVED_NAMES_PER_ANSWER_MAX: usize = 16;
 
 /// Queries the recursors, with bounded concurrency.
 pub(super) struct Recursors {
@@ -45,7 +45,7 @@ impl Recursors {
     /// Creates the recursor client for an agent that serves DNS on the addresses `own`.
     pub(super) fn new(env: Env, own: &[SocketAddr]) -> Self {
         let directory = RecursorAddresses::new(env.clone(), own);
-        Recursors { places: Arc::new(Semaphore::new(RECURSIONS_MAX)), directory, env }
+        Recursors { places: Arc::new(Semaphore::new(CONCURRENT_RECURSIONS_MAX)), directory, env }
     }
 
     /// Updates the recursor list from a new policy.
@@ -64,11 +64,11 @@ impl Recursors {
         for recursor in self.recursors_in_query_order(config) {
             // The system resolver may query this agent for the recursor's own name. Waiting for that lookup would
             // deadlock.
-            if recursor.may_be_resolved_by_question(&asked) && !self.directory.has_reliable_address(&recursor) {
+            if recursor.may_be_own_name_lookup(&asked) && !self.directory.has_reliable_address(&recursor) {
                 continue;
             }
             let limit = Duration::from_millis(config.recursor_timeout_ms.max(1));
-            if let Some(mut reply) = self.ask_one(&recursor, request, transport, limit).await {
+            if let Some(mut reply) = self.query_recursor(&recursor, request, transport, limit).await {
                 reply[..2].copy_from_slice(&request[..2]);
                 return Some(reply);
             }
@@ -78,7 +78,7 @@ impl Recursors {
 
     /// Queries one recursor. If the recursor does not respond, its address may have changed, so its host name is
     /// resolved once more.
-    async fn ask_one(
+    async fn query_recursor(
         &self,
         recursor: &Recursor,
         request: &[u8],
@@ -96,7 +96,7 @@ impl Recursors {
                 match timeout(limit, self.exchange(address, request, transport)).await {
                     Ok(Ok(reply)) => {
                         self.directory.record_response(recursor, address);
-                        if is_answer(&reply) {
+                        if is_noerror_or_nxdomain(&reply) {
                             return Some(reply);
                         }
                         tracing::debug!(%recursor, %address, "recursor refused a query");
@@ -167,20 +167,20 @@ fn address_type(request: &[u8]) -> RecordType {
 }
 
 /// Acquires a permit for the step `next`, or returns `None` at the concurrency limit.
-pub(super) fn permit(recursors: &Recursors, responder: &Responder, next: &Next) -> Option<OwnedSemaphorePermit> {
+pub(super) fn permit(recursors: &Recursors, responder: &Responder, next: &NextStep) -> Option<OwnedSemaphorePermit> {
     match next {
-        Next::QueryServers { .. } => responder.catalog_forwarder()?.permit(),
+        NextStep::QueryServers { .. } => responder.catalog_forwarder()?.try_acquire_permit(),
         _ => recursors.permit(),
     }
 }
 
 /// Runs the step `next`, and leaves the response in `reply`.
-pub(super) async fn finish(
+pub(super) async fn complete_response(
     recursors: &Recursors,
     responder: &Responder,
     request: &[u8],
     transport: Transport,
-    next: Next,
+    next: NextStep,
     reply: &mut Vec<u8>,
 ) {
     match RequestId::of_packet(request) {
@@ -195,51 +195,51 @@ async fn run_step(
     responder: &Responder,
     request: &[u8],
     transport: Transport,
-    next: Next,
+    next: NextStep,
     reply: &mut Vec<u8>,
 ) {
     let config = responder.config();
     let next = match next {
-        Next::Authorize => Box::pin(responder.authorize(request, transport, reply)).await,
+        NextStep::Authorize => Box::pin(responder.authorize(request, transport, reply)).await,
         next => next,
     };
     match next {
-        Next::Drop | Next::Send | Next::Authorize => {}
-        Next::Forward => {
+        NextStep::Drop | NextStep::Send | NextStep::Authorize => {}
+        NextStep::Forward => {
             if let Some(answer) = recursors.ask(&config, request, transport).await {
                 *reply = answer;
             }
         }
-        Next::Remote { datacenter } => {
+        NextStep::Remote { datacenter } => {
             if let Some(remote) = responder.remote() {
                 let servers = remote.servers(datacenter, reply.clone().into());
                 // Fall back to SERVFAIL, because resolvers would cache NXDOMAIN for a datacenter that is only
                 // unreachable.
                 write_servfail(request, reply);
-                Forwarder::new(servers).finish(recursors, &config, request, transport, false, reply).await;
+                Forwarder::new(servers).forward_to_servers(recursors, &config, request, transport, false, reply).await;
             }
         }
-        Next::Failover(query) => responder.fail_over(query, request, transport, reply).await,
-        Next::QueryServers { reverse } => {
+        NextStep::Failover(query) => responder.fail_over(query, request, transport, reply).await,
+        NextStep::QueryServers { reverse } => {
             if let Some(asking) = responder.catalog_forwarder() {
                 let asked = Instant::now();
-                asking.finish(recursors, &config, request, transport, reverse, reply).await;
+                asking.forward_to_servers(recursors, &config, request, transport, reverse, reply).await;
                 responder.record_query_duration(if reverse { QueryKind::Reverse } else { QueryKind::Domain }, asked);
             }
         }
-        Next::Resolve { names, seed } => {
+        NextStep::Resolve { names, seed } => {
             let mut resolved = BTreeMap::new();
-            for name in names.into_iter().take(NAMES_MAX) {
+            for name in names.into_iter().take(RESOLVED_NAMES_PER_ANSWER_MAX) {
                 let reply = recursors.resolve(&config, request, &name).await.unwrap_or_default();
                 resolved.insert(name, extract_reply_records(&reply));
             }
-            responder.respond_again(request, transport, seed, &resolved, reply);
+            responder.respond_with_recursor_records(request, transport, seed, &resolved, reply);
         }
     }
 }
 
 /// Whether a reply is a definite answer: NOERROR or NXDOMAIN.
-fn is_answer(reply: &[u8]) -> bool {
+fn is_noerror_or_nxdomain(reply: &[u8]) -> bool {
     let code = ResponseCode::from_low(reply[3] & 0x0f);
     code == ResponseCode::NoError || code == ResponseCode::NXDomain
 }
@@ -247,7 +247,7 @@ fn is_answer(reply: &[u8]) -> bool {
 /// Extracts the records from a reply of [`Recursors::resolve`]. A malformed reply yields no records.
 pub(super) fn extract_reply_records(reply: &[u8]) -> Vec<Record> {
     let Ok(reply) = Message::from_vec(reply) else { return Vec::new() };
-    reply.answers.iter().take(RECORDS_MAX).filter_map(convert_hickory_record).collect()
+    reply.answers.iter().take(RECORDS_PER_NAME_MAX).filter_map(convert_hickory_record).collect()
 }
 
 fn convert_hickory_record(found: &hickory_proto::rr::Record) -> Option<Record> {

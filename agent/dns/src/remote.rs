@@ -61,7 +61,7 @@ pub fn remote_query(
     token: String,
     access: &AccessControl,
 ) -> RemoteDnsQuery {
-    let cache_key = access.settings.serves_cached().then(|| cache_key(&question));
+    let cache_key = access.settings.may_serve_cached_responses().then(|| cache_key(&question));
     RemoteDnsQuery { datacenter, question, token, cache_key, fingerprint, stale_after: None }
 }
 

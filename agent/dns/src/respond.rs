@@ -1,7 +1,7 @@
 //! Turns a request packet into an answer packet, for any transport.
 //!
 //! Answers come from the latest state without waiting. If another server is needed, the caller receives
-//! [`Next::Forward`] or [`Next::Resolve`], performs the query, and may call again with the result.
+//! [`NextStep::Forward`] or [`NextStep::Resolve`], performs the query, and may call again with the result.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,7 +36,7 @@ pub enum Transport {
 
 /// The next step for a request.
 #[derive(Clone, Debug)]
-pub enum Next {
+pub enum NextStep {
     /// Send nothing, not even an error.
     Drop,
     /// Send the response in the buffer.
@@ -83,7 +83,7 @@ pub enum QueryKind {
 #[derive(Clone, Debug)]
 pub struct ResponseOutcome {
     /// The next step.
-    pub next: Next,
+    pub next: NextStep,
     /// The category of the question.
     pub asked: QueryKind,
 }
@@ -94,7 +94,12 @@ pub fn respond(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec
 }
 
 /// Responds on an agent without a catalog, deferring catalog questions to the servers. `view` has an empty state.
-pub fn relay(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) -> ResponseOutcome {
+pub fn respond_or_defer_to_servers(
+    view: View<'_>,
+    bytes: &[u8],
+    transport: Transport,
+    out: &mut Vec<u8>,
+) -> ResponseOutcome {
     let responded = respond(view, bytes, transport, out);
     let Ok(request) = packet::decode(bytes) else { return responded };
     let reverse = match parse(&request.name, request.kind, view.config) {
@@ -117,20 +122,20 @@ pub fn relay(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u
             false
         }
     };
-    ResponseOutcome { next: Next::QueryServers { reverse }, ..responded }
+    ResponseOutcome { next: NextStep::QueryServers { reverse }, ..responded }
 }
 
 /// Responds on a server whose catalog is not usable yet, with SERVFAIL for catalog questions. `view` has an empty
 /// state.
 fn respond_without_catalog(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) -> ResponseOutcome {
-    let responded = relay(view, bytes, transport, out);
+    let responded = respond_or_defer_to_servers(view, bytes, transport, out);
     match responded.next {
-        Next::QueryServers { reverse: true } if !view.config.recursors.is_empty() => {
-            ResponseOutcome { next: Next::Forward, ..responded }
+        NextStep::QueryServers { reverse: true } if !view.config.recursors.is_empty() => {
+            ResponseOutcome { next: NextStep::Forward, ..responded }
         }
-        Next::QueryServers { .. } => {
+        NextStep::QueryServers { .. } => {
             write_servfail(bytes, out);
-            ResponseOutcome { next: Next::Send, ..responded }
+            ResponseOutcome { next: NextStep::Send, ..responded }
         }
         _ => responded,
     }
@@ -148,10 +153,10 @@ pub(super) fn respond_with_recursion_flag(
     let other = |next| ResponseOutcome { next, asked: QueryKind::Other };
     let request = match packet::decode(bytes) {
         Ok(request) => request,
-        Err(PacketError::Drop) => return other(Next::Drop),
+        Err(PacketError::Drop) => return other(NextStep::Drop),
         Err(PacketError::Reply(code)) => {
             packet::encode_refusal(bytes, code, out);
-            return other(Next::Send);
+            return other(NextStep::Send);
         }
     };
     let View { config, seed, .. } = view;
@@ -166,25 +171,25 @@ pub(super) fn respond_with_recursion_flag(
             let (names, failover) = (std::mem::take(&mut answer.unresolved), answer.failover.take());
             write(bytes, &request, answer, encoding, config, transport, out);
             match failover {
-                Some(query) => Next::Failover(query),
-                None if alone || names.is_empty() => Next::Send,
-                None => Next::Resolve { names, seed },
+                Some(query) => NextStep::Failover(query),
+                None if alone || names.is_empty() => NextStep::Send,
+                None => NextStep::Resolve { names, seed },
             }
         }
         Decision::Remote { datacenter, otherwise } => {
             let encoding = Encoding { recursion_available: !alone, compress: !config.disable_compression, edns: true };
             write(bytes, &request, otherwise, encoding, config, transport, out);
-            Next::Remote { datacenter }
+            NextStep::Remote { datacenter }
         }
         Decision::Recurse if alone => {
             let encoding = Encoding { recursion_available: false, compress: true, edns: false };
             packet::encode(bytes, &request, &failed(ResponseCode::Refused), encoding, out);
-            Next::Send
+            NextStep::Send
         }
         Decision::Recurse | Decision::RecurseReverse => {
             let encoding = Encoding { recursion_available: true, compress: true, edns: true };
             packet::encode(bytes, &request, &failed(ResponseCode::ServFail), encoding, out);
-            if alone { Next::Send } else { Next::Forward }
+            if alone { NextStep::Send } else { NextStep::Forward }
         }
     };
     ResponseOutcome { next, asked }
@@ -245,13 +250,20 @@ fn write(
         packet::encode(bytes, request, &answer, encoding, out);
     }
     if out.len() > room.bytes_max.max(trim::PLAIN_UDP_BYTES_MAX) {
-        shorten(bytes, request, answer, encoding, room.bytes_max, out);
+        write_truncated_answer(bytes, request, answer, encoding, room.bytes_max, out);
     }
 }
 
 /// Shrinks an answer that is still too large, such as a node with much metadata or one huge record. Drops the
 /// additional section first, then all records, and sets TC so that the client retries over TCP.
-fn shorten(bytes: &[u8], request: &Request, answer: Answer, encoding: Encoding, bytes_max: usize, out: &mut Vec<u8>) {
+fn write_truncated_answer(
+    bytes: &[u8],
+    request: &Request,
+    answer: Answer,
+    encoding: Encoding,
+    bytes_max: usize,
+    out: &mut Vec<u8>,
+) {
     let lean = Answer { additionals: Vec::new(), ..answer };
     packet::encode(bytes, request, &lean, encoding, out);
     if out.len() > bytes_max.min(MESSAGE_BYTES_MAX) {
@@ -310,34 +322,34 @@ impl Responder {
     }
 
     /// Handles a new request and records its duration. Only UDP answers may come from a cache.
-    pub(super) fn respond_first(
+    pub(super) fn respond_to_new_request(
         &self,
         bytes: &[u8],
         transport: Transport,
         cache: Option<&mut Cache>,
         out: &mut Vec<u8>,
-    ) -> Next {
+    ) -> NextStep {
         let needs_catalog =
             |request: Request| parse(&request.name, request.kind, &self.config.load()) != Question::Foreign;
         if let Catalog::Here(store) = &self.catalog
             && self.access.settings.enabled
-            && self.access.dns_must_wait(store, &self.access.token(TokenUse::Dns))
+            && self.access.dns_tokens_need_resolving(store, &self.access.token(TokenUse::Dns))
             && packet::decode(bytes).is_ok_and(needs_catalog)
         {
             write_servfail(bytes, out);
-            return Next::Authorize;
+            return NextStep::Authorize;
         }
         let next = self.respond_after_authorization(bytes, transport, cache, out);
-        if matches!(next, Next::Send) {
+        if matches!(next, NextStep::Send) {
             trace::log("DNS query finished", bytes, out);
         }
         next
     }
 
-    /// Performs the [`Next::Authorize`] step.
-    pub(super) async fn authorize(&self, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) -> Next {
+    /// Performs the [`NextStep::Authorize`] step.
+    pub(super) async fn authorize(&self, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) -> NextStep {
         if let Catalog::Here(store) = &self.catalog {
-            self.access.prepare_dns(store, &self.access.token(TokenUse::Dns)).await;
+            self.access.resolve_dns_tokens(store, &self.access.token(TokenUse::Dns)).await;
         }
         self.respond_after_authorization(bytes, transport, None, out)
     }
@@ -346,7 +358,7 @@ impl Responder {
     /// case.
     fn lacks_token(&self, store: &Store) -> bool {
         self.access.settings.token_resolution_datacenter().is_some()
-            && self.rights(store).is_some_and(|token| token.is_unresolved())
+            && self.dns_token_permissions(store).is_some_and(|token| token.is_unresolved())
     }
 
     fn respond_after_authorization(
@@ -355,24 +367,24 @@ impl Responder {
         transport: Transport,
         cache: Option<&mut Cache>,
         out: &mut Vec<u8>,
-    ) -> Next {
+    ) -> NextStep {
         let started = tokio::time::Instant::now();
         let seed = self.env.random.u64();
         let responded = match &self.catalog {
             Catalog::Here(store) if !store.is_ready() || self.lacks_token(store) => {
                 let has_substitute = self.leader.as_ref().is_some_and(|(leader, _)| (leader.substitute)().is_some());
-                let respond = if has_substitute { relay } else { respond_without_catalog };
+                let respond = if has_substitute { respond_or_defer_to_servers } else { respond_without_catalog };
                 self.with_view(&State::default(), None, seed, &self.nothing_resolved, |view, _| {
                     respond(view, bytes, transport, out)
                 })
             }
             Catalog::Here(store) => {
-                let rights = self.rights(store);
+                let rights = self.dns_token_permissions(store);
                 let rights = rights.as_deref();
                 self.with_view(&store.snapshot(), rights, seed, &self.nothing_resolved, |view, config| {
                     let mark = rights.map(|resolved| resolved.mark);
                     match cache.is_some_and(|cache| cache.answer(&view, config, mark, bytes, out)) {
-                        true => ResponseOutcome { next: Next::Send, asked: QueryKind::Domain },
+                        true => ResponseOutcome { next: NextStep::Send, asked: QueryKind::Domain },
                         false => respond(view, bytes, transport, out),
                     }
                 })
@@ -382,21 +394,23 @@ impl Responder {
                 let local = contents.as_ref().and_then(|contents| contents.instances());
                 let state = local.map_or(&asking.nothing, |local| &local.state);
                 self.with_view(state, None, seed, &self.nothing_resolved, |view, config| {
-                    let Some(local) = local else { return relay(view, bytes, transport, out) };
+                    let Some(local) = local else { return respond_or_defer_to_servers(view, bytes, transport, out) };
                     match cache.is_some_and(|cache| cache.answer(&view, config, local.cursor.permissions, bytes, out)) {
-                        true => ResponseOutcome { next: Next::Send, asked: QueryKind::Domain },
+                        true => ResponseOutcome { next: NextStep::Send, asked: QueryKind::Domain },
                         false => respond(view, bytes, transport, out),
                     }
                 })
             }
         };
         // Forwarded questions are timed when the servers respond.
-        if !matches!(responded.next, Next::QueryServers { .. }) {
+        if !matches!(responded.next, NextStep::QueryServers { .. }) {
             self.record_query_duration(responded.asked, started);
         }
         match responded.next {
-            Next::Remote { datacenter } if !self.remote().is_some_and(|remote| remote.knows(&datacenter)) => Next::Send,
-            Next::Failover(_) if self.remote.is_none() => Next::Send,
+            NextStep::Remote { datacenter } if !self.remote().is_some_and(|remote| remote.knows(&datacenter)) => {
+                NextStep::Send
+            }
+            NextStep::Failover(_) if self.remote.is_none() => NextStep::Send,
             next => next,
         }
     }
@@ -414,7 +428,7 @@ impl Responder {
         let seed = self.env.random.u64();
         self.with_view(&store.snapshot(), None, seed, &self.nothing_resolved, |view, config| {
             respond_with_remote_result(view, !config.recursors.is_empty(), bytes, transport, (&query, found), out);
-            ResponseOutcome { next: Next::Send, asked: QueryKind::Domain }
+            ResponseOutcome { next: NextStep::Send, asked: QueryKind::Domain }
         });
     }
 
@@ -425,7 +439,7 @@ impl Responder {
             QueryKind::Reverse => Timer::DnsPtrQuery,
             QueryKind::Other => return,
         };
-        self.metrics.time(timer, started.elapsed().as_secs_f64() * 1000.0);
+        self.metrics.record_duration(timer, started.elapsed().as_secs_f64() * 1000.0);
     }
 
     /// Returns the forwarder for catalog questions that cannot be answered locally.
@@ -437,7 +451,7 @@ impl Responder {
     }
 
     /// Responds again, using the records that the recursors returned.
-    pub(super) fn respond_again(
+    pub(super) fn respond_with_recursor_records(
         &self,
         bytes: &[u8],
         transport: Transport,
@@ -447,7 +461,7 @@ impl Responder {
     ) {
         // Recursion runs only once per request, so any remaining names stay unresolved.
         if let Catalog::Here(store) = &self.catalog {
-            let rights = self.rights(store);
+            let rights = self.dns_token_permissions(store);
             self.with_view(&store.snapshot(), rights.as_deref(), seed, resolved, |view, _| {
                 respond(view, bytes, transport, out)
             });
@@ -455,7 +469,7 @@ impl Responder {
     }
 
     /// Returns the permissions of the agent's DNS token, which apply to every query because DNS queries carry no token.
-    fn rights(&self, store: &Store) -> TokenPermissions {
+    fn dns_token_permissions(&self, store: &Store) -> TokenPermissions {
         if !self.access.settings.enabled {
             return None;
         }

@@ -17,8 +17,8 @@ use agent_runtime::env::Env;
 use bytes::Bytes;
 
 use super::policy::{self, Policy};
-use super::recursor::{NAMES_MAX, extract_reply_records};
-use super::respond::{Next, Transport, respond_with_recursion_flag, respond_with_remote_result};
+use super::recursor::{RESOLVED_NAMES_PER_ANSWER_MAX, extract_reply_records};
+use super::respond::{NextStep, Transport, respond_with_recursion_flag, respond_with_remote_result};
 use super::trace;
 
 /// The remote target of a question that the local catalog cannot answer.
@@ -60,7 +60,7 @@ impl DnsResponder {
             }
             Question::Query { .. } | Question::OfPeer { .. } => {
                 match self.respond_with_client_policy(token, head, packet, false).ok()?.0 {
-                    Next::Failover(query) => Some(RemoteLookup::Query(query)),
+                    NextStep::Failover(query) => Some(RemoteLookup::Query(query)),
                     _ => None,
                 }
             }
@@ -75,12 +75,12 @@ impl DnsResponder {
     pub fn answer(&self, token: &str, head: &DnsHead, packet: &[u8], wan_addresses: bool) -> Result<DnsAnswer, String> {
         let (next, out) = self.respond_with_client_policy(token, head, packet, wan_addresses)?;
         let (reply, out) = match next {
-            Next::Forward => (DnsReply::Recurse, Vec::new()),
-            Next::Resolve { mut names, seed } if head.resolved.is_none() => {
-                names.truncate(NAMES_MAX);
+            NextStep::Forward => (DnsReply::Recurse, Vec::new()),
+            NextStep::Resolve { mut names, seed } if head.resolved.is_none() => {
+                names.truncate(RESOLVED_NAMES_PER_ANSWER_MAX);
                 (DnsReply::Resolve { names, seed }, out)
             }
-            Next::Drop => (DnsReply::Whole, Vec::new()),
+            NextStep::Drop => (DnsReply::Whole, Vec::new()),
             // Recursion runs only once per request, so any remaining names stay unresolved.
             _ => (DnsReply::Whole, out),
         };
@@ -120,7 +120,7 @@ impl DnsResponder {
         head: &DnsHead,
         packet: &[u8],
         wan_addresses: bool,
-    ) -> Result<(Next, Vec<u8>), String> {
+    ) -> Result<(NextStep, Vec<u8>), String> {
         if !self.store.is_ready() {
             return Err("cannot answer DNS queries: this server has not caught up with a leader yet".to_owned());
         }
@@ -139,7 +139,7 @@ impl DnsResponder {
         let (seed, resolved) = match &head.resolved {
             None => (self.env.random.u64(), BTreeMap::new()),
             Some(said) => {
-                let known = said.replies.iter().take(NAMES_MAX);
+                let known = said.replies.iter().take(RESOLVED_NAMES_PER_ANSWER_MAX);
                 (said.seed, known.map(|(name, reply)| (name.clone(), extract_reply_records(reply))).collect())
             }
         };

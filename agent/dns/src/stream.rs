@@ -7,8 +7,8 @@ use std::time::Duration;
 use agent_core::dns::MESSAGE_BYTES_MAX;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::recursor::{Recursors, finish, permit};
-use super::respond::{Next, Responder, Transport};
+use super::recursor::{Recursors, complete_response, permit};
+use super::respond::{NextStep, Responder, Transport};
 
 /// The timeout for an idle connection, and for reading or writing one message.
 pub(super) const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -25,13 +25,13 @@ impl StreamHandler {
     /// packet must be dropped without a reply.
     pub async fn answer(&self, request: &[u8], reply: &mut Vec<u8>) -> bool {
         let StreamHandler { responder, recursors } = self;
-        let next = responder.respond_first(request, Transport::Tcp, None, reply);
+        let next = responder.respond_to_new_request(request, Transport::Tcp, None, reply);
         match next {
-            Next::Drop => return false,
-            Next::Send => {}
+            NextStep::Drop => return false,
+            NextStep::Send => {}
             _ => {
                 if let Some(_permit) = permit(recursors, responder, &next) {
-                    finish(recursors, responder, request, Transport::Tcp, next, reply).await;
+                    complete_response(recursors, responder, request, Transport::Tcp, next, reply).await;
                 }
             }
         }

@@ -14,7 +14,7 @@ use super::stream::{STREAM_IDLE_TIMEOUT, StreamHandler, read, write};
 const CONNECTIONS_MAX: usize = 256;
 
 /// The backoff after `accept` fails, such as when file descriptors run out.
-pub(super) const ACCEPT_RETRY: Duration = Duration::from_millis(50);
+pub(super) const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Accepts connections until the task is dropped.
 pub(super) async fn serve(listener: TcpListener, answers: StreamHandler) {
@@ -34,7 +34,7 @@ pub(super) async fn serve(listener: TcpListener, answers: StreamHandler) {
                     drop(place);
                 });
             }
-            Err(_) => sleep(ACCEPT_RETRY).await,
+            Err(_) => sleep(ACCEPT_ERROR_BACKOFF).await,
         }
     }
 }

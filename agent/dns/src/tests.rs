@@ -14,12 +14,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 
 use super::cache::Cache;
-use super::respond::{Next, Transport, relay, respond};
+use super::respond::{NextStep, Transport, respond, respond_or_defer_to_servers};
 use super::*;
 
 #[test]
 fn answers_to_recorded_questions_match_consul() {
-    for file in cases::files("dns", "txt") {
+    for file in cases::case_files("dns", "txt") {
         let case = std::fs::read_to_string(&file).expect("the case is readable");
         let config = cases::dns::config(&case).map(load_dns_config).unwrap_or_default();
         let answered = cases::dns::with_actual_answers(&case, &mut World { config, ..World::default() });
@@ -109,7 +109,7 @@ fn invalid_queries_are_rejected_or_dropped() {
         let next = respond(world.context(&BTreeMap::new()), &packet, Transport::Udp, &mut reply).next;
         let head: String = reply.iter().take(4).map(|byte| format!("{byte:02x}")).collect();
         match expected {
-            None => assert!(matches!(next, Next::Drop), "{packet:?}"),
+            None => assert!(matches!(next, NextStep::Drop), "{packet:?}"),
             Some(expected) => assert_eq!((head.as_str(), reply.len()), (expected, 12), "{packet:?}"),
         }
     }
@@ -136,9 +136,11 @@ fn damaged_packets_are_answered_or_dropped() {
             let view = world.context(&nothing);
             let (mut reply, mut relayed) = (Vec::new(), Vec::new());
             let next = respond(view, &damaged, Transport::Udp, &mut reply).next;
-            let relayed_next = relay(View { state: &empty, ..view }, &damaged, Transport::Udp, &mut relayed).next;
+            let relayed_next =
+                respond_or_defer_to_servers(View { state: &empty, ..view }, &damaged, Transport::Udp, &mut relayed)
+                    .next;
             for (next, reply) in [(next, reply), (relayed_next, relayed)] {
-                if !matches!(next, Next::Drop) {
+                if !matches!(next, NextStep::Drop) {
                     assert!(reply.len() >= 12 && reply[..2] == damaged[..2] && reply[2] & 0x80 != 0, "{damaged:?}");
                 }
             }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 
 use super::cache::Cache;
-use super::recursor::{Recursors, finish, permit};
-use super::respond::{Next, Responder, Transport};
+use super::recursor::{Recursors, complete_response, permit};
+use super::respond::{NextStep, Responder, Transport};
 use super::socket::Socket;
 use agent_core::dns::MESSAGE_BYTES_MAX;
 
@@ -32,9 +32,9 @@ pub(super) async fn serve(socket: Socket, responder: Arc<Responder>, recursors: 
         for _ in 0..REQUESTS_BEFORE_YIELD {
             let Ok((length, asker)) = socket.try_receive(&mut request) else { break };
             let bytes = &request[..length];
-            match responder.respond_first(bytes, Transport::Udp, Some(&mut cache), &mut reply) {
-                Next::Drop => {}
-                Next::Send => socket.send(&reply, asker).await,
+            match responder.respond_to_new_request(bytes, Transport::Udp, Some(&mut cache), &mut reply) {
+                NextStep::Drop => {}
+                NextStep::Send => socket.send(&reply, asker).await,
                 next => {
                     match permit(&recursors, &responder, &next) {
                         Some(permit) => {
@@ -42,7 +42,8 @@ pub(super) async fn serve(socket: Socket, responder: Arc<Responder>, recursors: 
                             let (socket, responder, recursors) = (socket.clone(), responder.clone(), recursors.clone());
                             let (bytes, mut reply) = (bytes.to_vec(), reply.clone());
                             waiting.spawn(async move {
-                                finish(&recursors, &responder, &bytes, Transport::Udp, next, &mut reply).await;
+                                complete_response(&recursors, &responder, &bytes, Transport::Udp, next, &mut reply)
+                                    .await;
                                 socket.send(&reply, asker).await;
                                 drop(permit);
                             });

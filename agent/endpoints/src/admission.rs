@@ -1,6 +1,6 @@
 //! Applies the agent's own restrictions (peering and rate limits) to a request before the request's token is resolved.
 
-use agent_cluster::load_shedding::rate::Budget;
+use agent_cluster::load_shedding::rate::RateLimitKind;
 use agent_http::message::{ApiError, Request};
 use hyper::Method;
 
@@ -22,18 +22,18 @@ const UNLIMITED_ROUTES: [&str; 7] = [
 
 /// Admits a request that enters the cluster at this agent.
 pub(super) fn admit_direct(api: &AgentApi, request: &Request, route: &Route) -> Result<(), ApiError> {
-    charge_rate_limit(api, route, Budget::Rpc)?;
+    charge_rate_limit(api, route, RateLimitKind::Rpc)?;
     admit_forwarded(api, request, route)
 }
 
 /// Admits a request that has already passed `limits.rpc_rate` at the agent where it entered the cluster.
 pub(super) fn admit_forwarded(api: &AgentApi, request: &Request, route: &Route) -> Result<(), ApiError> {
-    super::mesh::settings::check_peering(api, request)?;
-    let budget = if request.method == Method::GET { Budget::Read } else { Budget::Write };
+    super::mesh::settings::reject_if_peering_disabled(api, request)?;
+    let budget = if request.method == Method::GET { RateLimitKind::Read } else { RateLimitKind::Write };
     if api.identity.server { charge_rate_limit(api, route, budget) } else { Ok(()) }
 }
 
-fn charge_rate_limit(api: &AgentApi, route: &Route, budget: Budget) -> Result<(), ApiError> {
+fn charge_rate_limit(api: &AgentApi, route: &Route, budget: RateLimitKind) -> Result<(), ApiError> {
     let is_limited = api.limits.rates.rate(budget).is_some()
         && matches!(route.handler, Handler::Server(_))
         && !UNLIMITED_ROUTES.iter().any(|prefix| route.pattern.starts_with(prefix));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::enrollment;
 use agent_cluster::client::DNS_STALE_AFTER;
-use agent_cluster::load_shedding::rate::Budget;
+use agent_cluster::load_shedding::rate::RateLimitKind;
 use agent_cluster::peering;
 use agent_cluster::rpc::frame::{DnsAnswer, DnsQuestion, ProxyAddress};
 use agent_cluster::rpc::tunnel::TunnelTarget;
@@ -41,7 +41,7 @@ pub struct AgentRequests {
 
 impl AgentRequests {
     /// Counts a request against `limits.request_limits`.
-    fn admit(&self, budget: Budget) -> Result<(), String> {
+    fn admit(&self, budget: RateLimitKind) -> Result<(), String> {
         let api = &self.api;
         // A client agent tries another server after an error.
         if api.consensus.leader_during_disk_fault().is_some() {
@@ -63,7 +63,7 @@ impl RpcHandlers for AgentRequests {
 
     fn http(&self, head: HttpHead<'_>, body: Bytes) -> BoxFuture<'static, Response> {
         let id = head.request_id().or_else(RequestId::generate);
-        match head.request(body) {
+        match head.into_http_request(body) {
             Ok(request) => with_request_id(id, respond_to_agent(Arc::clone(&self.api), request)),
             Err(error) => Box::pin(std::future::ready(error.response())),
         }
@@ -76,7 +76,7 @@ impl RpcHandlers for AgentRequests {
         body: Bytes,
     ) -> BoxFuture<'static, Response> {
         let id = head.request_id().or_else(RequestId::generate);
-        match head.request(body) {
+        match head.into_http_request(body) {
             Ok(request) => with_request_id(
                 id,
                 respond_to_agent(Arc::clone(&self.api), Request { is_remote_origin: true, of_peer: peer, ..request }),
@@ -92,7 +92,9 @@ impl RpcHandlers for AgentRequests {
         head: CatalogHead,
         payload: Bytes,
     ) -> BoxFuture<'static, Result<Vec<u8>, String>> {
-        if let Err(error) = self.admit(if matches!(head, CatalogHead::Write) { Budget::Write } else { Budget::Read }) {
+        if let Err(error) =
+            self.admit(if matches!(head, CatalogHead::Write) { RateLimitKind::Write } else { RateLimitKind::Read })
+        {
             return Box::pin(std::future::ready(Err(error)));
         }
         let (catalog, who, token) = (Arc::clone(&self.catalog), who.cloned(), token.to_owned());
@@ -111,7 +113,7 @@ impl RpcHandlers for AgentRequests {
         head: &DnsHead,
         packet: &Bytes,
     ) -> Option<BoxFuture<'static, Result<DnsAnswer, String>>> {
-        let must_wait = self.api.access.dns_must_wait(&self.api.store, token);
+        let must_wait = self.api.access.dns_tokens_need_resolving(&self.api.store, token);
         if !must_wait && remote_target(&self.api, &self.dns, token, head, packet).is_none() {
             return None;
         }
@@ -120,7 +122,7 @@ impl RpcHandlers for AgentRequests {
         Some(with_request_id(
             RequestId::of_packet(packet),
             Box::pin(async move {
-                api.access.prepare_dns(&api.store, &token).await;
+                api.access.resolve_dns_tokens(&api.store, &token).await;
                 let Some(elsewhere) = remote_target(&api, &dns, &token, &question.head, &question.packet) else {
                     return dns.answer(&token, &question.head, &question.packet, false);
                 };
@@ -178,7 +180,7 @@ impl RpcHandlers for AgentRequests {
     }
 
     fn dns(&self, token: &str, head: &DnsHead, packet: &[u8]) -> Result<DnsAnswer, String> {
-        self.admit(Budget::Read)?;
+        self.admit(RateLimitKind::Read)?;
         self.dns.answer(token, head, packet, false)
     }
 
@@ -189,7 +191,7 @@ impl RpcHandlers for AgentRequests {
         wan_addresses: bool,
     ) -> BoxFuture<'_, Result<DnsAnswer, String>> {
         Box::pin(async move {
-            self.api.access.prepare_dns(&self.api.store, "").await;
+            self.api.access.resolve_dns_tokens(&self.api.store, "").await;
             self.dns.answer("", &head, &packet, wan_addresses)
         })
     }
@@ -249,9 +251,11 @@ async fn handle_agent_catalog_request(
             if !who.is_none_or(|who| is_rpc_authorized(who, RpcOperation::Records { node }, &api.identity.datacenter)) {
                 return Err(format!("the calling agent's certificate is not valid for node {node}"));
             }
-            postcard::to_allocvec(&catalog.write_as(command, token, own_node).await)
+            postcard::to_allocvec(&catalog.write_for_agent(command, token, own_node).await)
         }
-        CatalogHead::Read { node, past } => postcard::to_allocvec(&catalog.read_as(&node, past, token, own_node).await),
+        CatalogHead::Read { node, past } => {
+            postcard::to_allocvec(&catalog.read_for_agent(&node, past, token, own_node).await)
+        }
         CatalogHead::Status { node, is_forwarded } => postcard::to_allocvec(
             &Box::pin(node_status::receive(api, (who, token), (&node, is_forwarded), payload)).await,
         ),

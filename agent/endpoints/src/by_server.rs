@@ -42,7 +42,7 @@ impl ClientApi {
             Method::GET => ReadOptions::parse(self, request).ok(),
             _ => None,
         };
-        let is_cached = is_cacheable(request) && self.access.settings.serves_cached();
+        let is_cached = is_cacheable(request) && self.access.settings.may_serve_cached_responses();
         let question = options.as_ref().filter(|_| is_cached).map(|_| question_of(request));
         let retry_policy = retry_policy(servers, request, options.as_ref(), question.as_deref());
         let head = RequestHead::Http(HttpHead::of(request, &self.identity.node_name));
@@ -52,7 +52,7 @@ impl ClientApi {
             async move {
                 let response = servers.pool.forward_http(to, head, body).await?;
                 // An error from another datacenter is not a failure of the forwarding server.
-                match server_failure(&response).filter(|_| !is_remote) {
+                match server_specific_rejection(&response).filter(|_| !is_remote) {
                     Some(Rejection::ServerStopped) if retry_policy.repeatable => {
                         Err(CallError::Lost("raft has stopped".to_owned()))
                     }
@@ -68,14 +68,14 @@ impl ClientApi {
             (Ok(response), question) => {
                 // A server that is catching up after a power failure rejects even stale reads.
                 if accepts_stale(options.as_ref())
-                    && server_failure(&response) == Some(Rejection::NoLeader)
+                    && server_specific_rejection(&response) == Some(Rejection::NoLeader)
                     && let Some((seen, age_ms)) =
                         question.as_ref().and_then(|question| servers.seen.cached_response(question))
                 {
-                    return Ok(seen.response(age_ms));
+                    return Ok(seen.into_response_with_age(age_ms));
                 }
                 if rejects_token(request, &response) && !is_remote {
-                    self.evict(request.authorizer.token());
+                    self.evict_token_caches(request.authorizer.token());
                 }
                 if let Some(question) = question {
                     servers.seen.cache_response(&question, &response);
@@ -85,7 +85,7 @@ impl ClientApi {
             (Err(failure), Some(question)) if accepts_stale(options.as_ref()) => servers
                 .seen
                 .cached_response(&question)
-                .map(|(seen, age_ms)| seen.response(age_ms))
+                .map(|(seen, age_ms)| seen.into_response_with_age(age_ms))
                 .ok_or_else(|| forward_error_to_api_error(&failure)),
             (Err(failure), _) => Err(forward_error_to_api_error(&failure)),
         }
@@ -97,7 +97,11 @@ impl ClientApi {
     ///
     /// # Errors
     /// No server could open the connection.
-    pub async fn proxy(&self, to: RemoteTarget<'_>, proxy: &ProxyAddress<'_>) -> Result<Box<dyn Stream>, String> {
+    pub async fn connect_to_remote_proxy(
+        &self,
+        to: RemoteTarget<'_>,
+        proxy: &ProxyAddress<'_>,
+    ) -> Result<Box<dyn Stream>, String> {
         let place = &match to {
             RemoteTarget::Datacenter(name) => TunnelTarget::Datacenter(name.to_owned()),
             RemoteTarget::Peer(name) => TunnelTarget::Peer(name.to_owned()),
@@ -150,7 +154,7 @@ impl ClientApi {
     /// There is no such token.
     pub async fn permissions(&self, secret: &str) -> Result<TokenPermissions, UnknownToken> {
         let last = match self.access.fresh_lookup_or_last_permissions(secret) {
-            Ok(fresh) => return self.access.permissions(fresh),
+            Ok(fresh) => return self.access.permissions_from_lookup(fresh),
             Err(last) => last,
         };
         let head = permissions_request(&self.identity.node_name, secret);
@@ -168,7 +172,7 @@ impl ClientApi {
             Ok(response) if response.status == StatusCode::OK => {
                 match postcard::from_bytes::<Option<ResolvedToken>>(response.whole()) {
                     Ok(None) => return Ok(None),
-                    Ok(Some(token)) if token.is_by_down_policy() => Lookup::Unreachable,
+                    Ok(Some(token)) if token.is_from_down_policy() => Lookup::Unreachable,
                     Ok(Some(token)) => Lookup::Found(Arc::new(token)),
                     Err(error) => {
                         tracing::warn!(%error, "could not decode the token permissions that a server sent");
@@ -177,22 +181,22 @@ impl ClientApi {
                 }
             }
             Ok(response) if is_unknown_token(&response) => {
-                self.evict(secret);
+                self.evict_token_caches(secret);
                 return Err(UnknownToken);
             }
             // Servers that do not support ACLs lack this endpoint.
             Ok(response) if response.status == StatusCode::NOT_FOUND => return Ok(None),
             Ok(_) | Err(_) => Lookup::Unreachable,
         };
-        self.access.record(secret, lookup)
+        self.access.cache_lookup_and_get_permissions(secret, lookup)
     }
 
     /// Drops everything that is cached for a token that the servers no longer know.
-    fn evict(&self, secret: &str) {
-        self.servers.seen.evict_ending_with(&token_suffix(secret));
+    fn evict_token_caches(&self, secret: &str) {
+        self.servers.seen.evict_by_query_suffix(&token_suffix(secret));
         self.subscriptions.evict_token(secret);
         // The result is ignored, because recording an unknown token always returns "unknown token".
-        let _ = self.access.record(secret, Lookup::Unknown);
+        let _ = self.access.cache_lookup_and_get_permissions(secret, Lookup::Unknown);
     }
 }
 
@@ -216,10 +220,10 @@ impl ServerApi {
         let token = request.authorizer.token();
         // The remote datacenter authorizes the request, so the ACL down policy decides whether a cached response may be
         // used.
-        let uses_cache = self.access.settings.serves_cached() && !is_delegated(token);
-        let result = match self.cacheable_read(request).filter(|_| uses_cache) {
+        let uses_cache = self.access.settings.may_serve_cached_responses() && !is_delegated(token);
+        let result = match self.cache_key_and_accepts_stale(request).filter(|_| uses_cache) {
             Some((query, allows_stale)) => self.wan.cached_http(datacenter, request, &query, allows_stale).await,
-            None => self.wan.http(RemoteTarget::Datacenter(datacenter), request, false).await,
+            None => self.wan.send_remote_http(RemoteTarget::Datacenter(datacenter), request, false).await,
         };
         let response = result.map_err(ApiError::internal)?;
         if rejects_token(request, &response) {
@@ -241,12 +245,12 @@ impl ServerApi {
         if let RemoteTarget::Datacenter(datacenter) = to {
             return self.forward_to_datacenter(datacenter, request).await;
         }
-        let (cache, read) = (&self.wan.peer_cache, self.cacheable_read(request));
+        let (cache, read) = (&self.wan.peer_cache, self.cache_key_and_accepts_stale(request));
         let stale = || {
             read.as_ref().filter(|(_, allows_stale)| *allows_stale).and_then(|(query, _)| cache.cached_response(query))
         };
         let has_stale = stale().is_some();
-        match self.wan.http(to, request, has_stale).await {
+        match self.wan.send_remote_http(to, request, has_stale).await {
             Ok(response) => {
                 if let Some((query, _)) = &read {
                     cache.cache_response(query, &response);
@@ -254,14 +258,14 @@ impl ServerApi {
                 Ok(response)
             }
             Err(error) => match stale().filter(|_| error != RemoteError::NoPath) {
-                Some((cached, age_ms)) => Ok(cached.response(age_ms)),
+                Some((cached, age_ms)) => Ok(cached.into_response_with_age(age_ms)),
                 None => Err(ApiError::internal(error.to_string())),
             },
         }
     }
 
     /// Returns the cache key of a read, and whether the read accepts a stale response.
-    fn cacheable_read(&self, request: &Request) -> Option<(String, bool)> {
+    fn cache_key_and_accepts_stale(&self, request: &Request) -> Option<(String, bool)> {
         let options =
             (request.method == Method::GET && is_cacheable(request)).then(|| ReadOptions::parse(self, request))?;
         Some((question_of(request), options.ok()?.consistency == Consistency::Stale))
@@ -295,7 +299,7 @@ fn accepts_stale(options: Option<&ReadOptions>) -> bool {
 }
 
 /// Returns the reason for a failure that is specific to the responding server. Another server might succeed.
-fn server_failure(response: &Response) -> Option<Rejection> {
+fn server_specific_rejection(response: &Response) -> Option<Rejection> {
     classify_rejection(response).filter(|reason| matches!(reason, Rejection::NoLeader | Rejection::ServerStopped))
 }
 
@@ -382,7 +386,7 @@ mod tests {
 
         let asked = question_of(&request("/v1/kv/a?stale&index=3&wait=1s"));
         let (seen, age_ms) = servers.seen.cached_response(&asked).expect("it was seen");
-        let response = seen.response(age_ms);
+        let response = seen.into_response_with_age(age_ms);
 
         let header = |name: &str| response.headers[name].to_str().expect("text").to_owned();
         assert_eq!(response.whole(), b"value");

@@ -12,7 +12,7 @@ use agent_core::state::tables::fold;
 use agent_gossip::Gossip;
 use agent_gossip::coordinate::{Coordinate, DIMENSIONS};
 use agent_http::message::authorize::{Access, Resource};
-use agent_http::message::decode::request_body;
+use agent_http::message::decode::parse_json_body;
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
@@ -20,12 +20,12 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::ServerApi;
-use super::read::{Consistency, ReadOptions, STALE_INDEX_DELAY, barrier};
-use super::routes::{Reach, Route, route};
+use super::read::{Consistency, PRE_DATA_LOSS_INDEX_DELAY, ReadOptions, barrier};
+use super::routes::{Route, ServingLocation, route};
 use super::view::CoordinateView;
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(GET "/v1/coordinate/datacenters" => datacenters).with_reach(Reach::Here).open(),
+    route!(GET "/v1/coordinate/datacenters" => datacenters).with_reach(ServingLocation::Here).allow_without_token(),
     route!(GET "/v1/coordinate/nodes" => nodes),
     route!(GET "/v1/coordinate/node/" => node),
     route!(PUT "/v1/coordinate/update" => update),
@@ -118,7 +118,7 @@ fn time_until_next_index(known: u64, now_ms: u64) -> Duration {
     match known.saturating_mul(UPDATE_INTERVAL_MS).saturating_sub(now_ms) {
         // Another server's clock may be slightly ahead. An index that is further ahead predates a clock change.
         ms if ms <= 2 * UPDATE_INTERVAL_MS => Duration::from_millis(ms),
-        _ => STALE_INDEX_DELAY,
+        _ => PRE_DATA_LOSS_INDEX_DELAY,
     }
 }
 
@@ -155,7 +155,7 @@ async fn datacenters(api: &ServerApi, request: &Request) -> Result<Response, Api
 /// Returns the coordinates of reachable remote servers, by datacenter and node.
 fn remote_coordinates(api: &ServerApi) -> BTreeMap<String, BTreeMap<String, Coordinate>> {
     let mut places: BTreeMap<String, BTreeMap<String, Coordinate>> = BTreeMap::new();
-    for (server, rtt) in api.wan.distances() {
+    for (server, rtt) in api.wan.remote_server_rtts() {
         let node = server.name.strip_suffix(&*server.datacenter).and_then(|name| name.strip_suffix('.'));
         let place = Coordinate { error: 0.0, height: rtt.as_secs_f64(), ..Coordinate::default() };
         let node = node.unwrap_or(&server.name).to_owned();
@@ -166,7 +166,7 @@ fn remote_coordinates(api: &ServerApi) -> BTreeMap<String, BTreeMap<String, Coor
 
 /// Stores the coordinate of an external node. As in Consul, an update for an unregistered node has no effect.
 async fn update(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let body = request_body(&request.body)?;
+    let body = parse_json_body(&request.body)?;
     let fields = Fields::open(&body, &["Node", "Segment", "Coord"], Source::Http, "structs.CoordinateUpdateRequest")?;
     let name = fields.string("Node")?;
     request.require(Access::Write, Resource::Node(&name))?;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
 /// The size limit for all cached bodies and keys, in bytes. A full cache is cleared.
-const BYTES_MAX: usize = 1024 * 1024;
+const BODY_CACHE_BYTES_MAX: usize = 1024 * 1024;
 
 /// The size limit for one body, in bytes. A larger body would evict too many other bodies.
 const BODY_BYTES_MAX: usize = 256 * 1024;
@@ -47,14 +47,14 @@ impl BodyCache {
             && *kept_at == index
         {
             if *lacks {
-                authorizer.note_refused();
+                authorizer.set_denied_flag();
             }
             return body.clone();
         }
         // Encode outside the lock, so that other lookups proceed. If two callers race, one result is cached.
         let body = Bytes::from(encode());
         if body.len() <= BODY_BYTES_MAX {
-            self.lock().insert_body(key, index, body.clone(), authorizer.has_refused());
+            self.lock().insert_body(key, index, body.clone(), authorizer.has_denied_access());
         }
         body
     }
@@ -75,7 +75,7 @@ impl CachedBodies {
             self.bytes -= key.len() + old.len();
         }
         let bytes = key.len() + body.len();
-        if self.bytes + bytes > BYTES_MAX {
+        if self.bytes + bytes > BODY_CACHE_BYTES_MAX {
             self.bodies.clear();
             self.bytes = 0;
         }
@@ -85,8 +85,8 @@ impl CachedBodies {
 }
 
 /// Returns the cache key for a local response: the path, parameters and the caller's permissions.
-pub(super) fn shared_key(request: &Request) -> String {
-    let rights = request.authorizer.resolved().map(|resolved| resolved.mark.hex());
+pub(super) fn local_response_cache_key(request: &Request) -> String {
+    let rights = request.authorizer.resolved_permissions().map(|resolved| resolved.mark.hex());
     build_cache_key(request, rights.as_deref().unwrap_or_default())
 }
 
@@ -152,7 +152,7 @@ mod tests {
         }
         let kept = encoded.lock();
         assert_eq!(kept.bytes, kept.bodies.iter().map(|(key, (_, body, _))| key.len() + body.len()).sum::<usize>());
-        assert!(kept.bytes <= BYTES_MAX);
+        assert!(kept.bytes <= BODY_CACHE_BYTES_MAX);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use agent_cluster::gossip::encode_key;
 use agent_core::ca::eligibility::{
     AUTO_ENCRYPT_URI, Applicant, EligibilityError, IssuingPolicy, check_auto_encrypt_token,
 };
-use agent_core::ca::enrollment::{AlternativeNames, Refusal, readmit, store_invitation_op};
+use agent_core::ca::enrollment::{AlternativeNames, Refusal, store_invitation_op, unrevoke_node_op};
 use agent_core::digest::Digest;
 use agent_core::state::document::Content;
 use agent_core::state::{Command, Reply, State};
@@ -82,7 +82,7 @@ pub(crate) async fn answer(api: &ServerApi, request: &[u8]) -> Result<Vec<u8>, E
         .check_applicant(applicant, api.consensus.servers().iter().map(|server| server.node.as_str()))?;
     // The invitation or token may have been created so recently that this server has not applied it yet.
     barrier(api, Consistency::Default).await.map_err(unavailable_error)?;
-    let authority = api.store.read(|state| issuer(state, &request)).ok_or(EnrollError::NoCa)?;
+    let authority = api.store.read(|state| select_signing_ca(state, &request)).ok_or(EnrollError::NoCa)?;
     let credential = authorize(api, &authority.certificate, &request, &public_key).await?;
 
     let signer = SigningCa::read(authority.certificate.as_bytes(), authority.private_key.as_bytes())?;
@@ -114,7 +114,7 @@ pub(crate) async fn answer(api: &ServerApi, request: &[u8]) -> Result<Vec<u8>, E
 
 /// Returns the CA that signs a request. A client pins its CA, so a renewal uses the client's original CA even if a
 /// snapshot restore has replaced it.
-fn issuer(state: &State, request: &EnrollRequest) -> Option<agent_core::ca::enrollment::AgentCa> {
+fn select_signing_ca(state: &State, request: &EnrollRequest) -> Option<agent_core::ca::enrollment::AgentCa> {
     let chain = request.renewal.as_ref().map_or("", |renewed| &renewed.certificate);
     let former = state.former_cas().into_iter().find(|former| chain.ends_with(&former.certificate));
     former.or_else(|| state.authority())
@@ -137,7 +137,7 @@ async fn authorize(
     public_key: &[u8],
 ) -> Result<Credential, EnrollError> {
     if let Some(invited) = &request.invitation {
-        return redeem(api, invited, request, Digest::of(public_key)).await.map(|()| Credential::Invitation);
+        return redeem_invitation(api, invited, request, Digest::of(public_key)).await.map(|()| Credential::Invitation);
     }
     let credential = match &request.renewal {
         Some(renewed) if is_invited_client(api, authority, renewed, &request.node, public_key)? => {
@@ -159,7 +159,7 @@ fn check_not_revoked(api: &ServerApi, node: &str) -> Result<(), EnrollError> {
 }
 
 /// Redeems an invitation, and records its use.
-async fn redeem(
+async fn redeem_invitation(
     api: &ServerApi,
     invited: &InvitationCredential,
     request: &EnrollRequest,
@@ -175,7 +175,7 @@ async fn redeem(
             return check_not_revoked(api, &request.node);
         };
         let content = Content { known: used, ..known.content };
-        let ops = vec![store_invitation_op(invited.id, &content, known.index), readmit(&request.node)];
+        let ops = vec![store_invitation_op(invited.id, &content, known.index), unrevoke_node_op(&request.node)];
         let applied = api.server().write(Command::Documents(ops)).await?;
         match applied.reply {
             Reply::Bool(false) => barrier(api, Consistency::Default).await.map_err(unavailable_error)?,

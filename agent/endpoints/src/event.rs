@@ -77,7 +77,7 @@ async fn fire(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
     let fired = fired.check_size_limit(EVENT_BYTES_DEFAULT).map_err(|error| {
         ApiError::internal(error_list(&[format!("error broadcasting event to segment \"\": {error}")]))
     })?;
-    api.gossip.fire(fired.clone()).await?;
+    api.gossip.fire_user_event(fired.clone()).await?;
     Ok(Response::json(request, api.limits.pretty, &EventView::new(&fired, 0)))
 }
 

@@ -131,11 +131,11 @@ pub(crate) fn fleet_gauges(fleet: &Fleet, is_hub: bool, now_ms: UnixMs) -> Vec<G
     let of_site = |site: &SiteState| {
         let values = [
             ("site.up", Some(site.connection.is_some().into())),
-            ("site.behind", Some(site.is_behind().into())),
+            ("site.behind", Some(site.is_behind_desired_revision().into())),
             ("site.checks_critical", site.last_report().map(|report| report.checks_critical.into())),
             ("site.problems", site.last_report().map(|report| report.problem_count.into())),
             ("site.report_age", site.report.as_ref().map(|stored| stored.age_seconds(now_ms))),
-            ("site.bytes", fleet.site_bytes(&site.name)),
+            ("site.bytes", fleet.bytes_exchanged_with_site(&site.name)),
         ];
         values.map(|(metric, value)| Some(labeled(metric, "site", &site.name, value?)))
     };
@@ -168,7 +168,7 @@ pub(crate) fn certificate_gauges(api: &Api) -> Vec<Gauge> {
         ("mesh.active-signing-ca.expiry", mesh_root_ms),
     ];
     let gauges = expiries.into_iter().filter_map(|(name, until_ms)| Some(gauge(name, until_ms?)));
-    let gauges = gauges.chain(api.leaves.expiries().into_iter().map(|(service, until_ms)| Gauge {
+    let gauges = gauges.chain(api.leaves.expiry_times_by_service().into_iter().map(|(service, until_ms)| Gauge {
         labels: vec![("service".into(), service)],
         ..gauge("leaf-certs.cert_expiry", until_ms)
     }));

@@ -1,6 +1,6 @@
 //! `/v1/health`: health checks and the health of service instances.
 
-use agent_core::filter::Family;
+use agent_core::filter::RecordKind;
 use agent_core::state::tables::fold;
 use agent_core::watch::Topic;
 use agent_http::message::{ApiError, Request, Response};
@@ -9,22 +9,22 @@ use super::ServerApi;
 use super::catalog::list::ListSubject;
 use super::catalog::{catalog_response, list, listing, mark_cached, required_path_name};
 use super::read::{ReadOptions, read};
-use super::routes::{Reach, Route, route};
+use super::routes::{Route, ServingLocation, route};
 use super::view::CheckView;
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/health/node/" => node),
     route!(GET "/v1/health/checks/" => checks),
     route!(GET "/v1/health/state/" => state),
-    route!(GET "/v1/health/service/" => service).with_reach(Reach::Peers),
-    route!(GET "/v1/health/connect/" => connect).with_reach(Reach::Peers),
+    route!(GET "/v1/health/service/" => service).with_reach(ServingLocation::Peers),
+    route!(GET "/v1/health/connect/" => connect).with_reach(ServingLocation::Peers),
 ];
 
 /// Lists the checks of a node and its services.
 async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let name = required_path_name(request, "node name")?;
-    let listing = listing::parse(api, request, &options, Family::Checks).await?;
+    let listing = listing::parse(api, request, &options, RecordKind::Checks).await?;
     let found = read(api, &options, || vec![Topic::Node(fold(name))], |state| listing.node_checks(state, name)).await?;
     let views: Vec<_> = found.value.iter().map(|check| CheckView::new(check)).collect();
     Ok(catalog_response(api, request, &found, &views))
@@ -34,26 +34,26 @@ async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 async fn checks(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let subject = ListSubject::ServiceChecks(fold(required_path_name(request, "service name")?));
-    list(api, request, &options, Family::Checks, subject).await
+    list(api, request, &options, RecordKind::Checks, subject).await
 }
 
 /// Lists the checks in a state, which may be `any`.
 async fn state(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let subject = ListSubject::ChecksInState(required_path_name(request, "check state")?.to_owned());
-    list(api, request, &options, Family::Checks, subject).await
+    list(api, request, &options, RecordKind::Checks, subject).await
 }
 
 /// Lists a service's instances with the checks that determine their health.
 async fn service(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let subject = ListSubject::Health(fold(required_path_name(request, "service name")?));
-    Ok(mark_cached(request, list(api, request, &options, Family::Health, subject).await?))
+    Ok(mark_cached(request, list(api, request, &options, RecordKind::Health, subject).await?))
 }
 
 /// Lists a service's mesh-capable instances.
 async fn connect(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let subject = ListSubject::MeshHealth(required_path_name(request, "service name")?.to_owned());
-    Ok(mark_cached(request, list(api, request, &options, Family::Health, subject).await?))
+    Ok(mark_cached(request, list(api, request, &options, RecordKind::Health, subject).await?))
 }

@@ -1,6 +1,6 @@
 //! Resolves the token of a request before its handler runs. A blocking query is authorized again before it returns.
 
-use agent_cluster::acl::{DENIED, TokenPermissions, UnknownToken};
+use agent_cluster::acl::{PERMISSION_DENIED_MESSAGE, TokenPermissions, UnknownToken};
 use agent_core::acl::resolve::permission_change_topics;
 use agent_core::digest::Digest;
 use agent_http::message::authorize::Authorizer;
@@ -11,7 +11,8 @@ use tokio::time::Instant;
 
 use super::read::{Consistency, barrier};
 use super::routes::{
-    Handler, LocalHandler, Reach, Route, RoutePermission, ServerHandler, check_route_access, remote_datacenter,
+    Handler, LocalHandler, Route, RoutePermission, ServerHandler, ServingLocation, check_route_access,
+    remote_datacenter,
 };
 use super::{Api, ServerApi};
 
@@ -19,7 +20,11 @@ use super::{Api, ServerApi};
 const BLOCKING_PARAMETERS: [&str; 2] = ["index", "hash"];
 
 /// Resolves the token of a request that this agent answers itself.
-pub(super) async fn identify_here(api: &Api, request: &mut Request, route: &Route) -> Result<(), ApiError> {
+pub(super) async fn resolve_token_for_local_request(
+    api: &Api,
+    request: &mut Request,
+    route: &Route,
+) -> Result<(), ApiError> {
     if !api.access.settings.enabled {
         return Ok(());
     }
@@ -31,7 +36,7 @@ pub(super) async fn identify_here(api: &Api, request: &mut Request, route: &Rout
     apply_token_permissions(request, route, found)
 }
 
-/// Resolves the token of a request as [`identify`] does, for a handler that does not read the replicated state. Such a
+/// Resolves the token of a request as [`resolve_token_on_server`] does, for a handler that does not read the replicated state. Such a
 /// handler works even while the state is outdated.
 pub(super) async fn identify_as_member(api: &ServerApi, request: &mut Request, route: &Route) -> Result<(), ApiError> {
     if api.access.settings.enabled
@@ -40,17 +45,21 @@ pub(super) async fn identify_as_member(api: &ServerApi, request: &mut Request, r
     {
         return apply_token_permissions(request, route, found);
     }
-    identify(api, request, route).await
+    resolve_token_on_server(api, request, route).await
 }
 
 /// Resolves the token of a request on a server. A request for another datacenter is authorized there.
-pub(super) async fn identify(api: &ServerApi, request: &mut Request, route: &Route) -> Result<(), ApiError> {
-    if api.store.is_behind() && needs_state(api, request, route) {
+pub(super) async fn resolve_token_on_server(
+    api: &ServerApi,
+    request: &mut Request,
+    route: &Route,
+) -> Result<(), ApiError> {
+    if api.store.is_behind() && depends_on_replicated_state(api, request, route) {
         // Catch up first: after a power cut, the outdated state could accept a deleted token or serve an empty catalog.
         Box::pin(barrier(api, if request.has("stale") { Consistency::Stale } else { Consistency::Default })).await?;
     }
     if !api.access.requires_authorization(request.authorizer.token())
-        || route.reach != Reach::Here && remote_datacenter(api, request).is_some()
+        || route.reach != ServingLocation::Here && remote_datacenter(api, request).is_some()
     {
         return Ok(());
     }
@@ -61,12 +70,12 @@ pub(super) async fn identify(api: &ServerApi, request: &mut Request, route: &Rou
     let is_required = route.right != RoutePermission::Nothing;
     let found = resolve(api, request.authorizer.token(), is_required || request.method == Method::PUT).await?;
     if is_required {
-        reject_unresolved(api, &found)?;
+        reject_unresolved_token(api, &found)?;
     }
     apply_token_permissions(request, route, found)
 }
 
-/// Resolves a token as [`identify`] does, for an operation that runs in process and needs a valid token.
+/// Resolves a token as [`resolve_token_on_server`] does, for an operation that runs in process and needs a valid token.
 pub(super) async fn resolve_authorizer(api: &ServerApi, token: &str) -> Result<Authorizer, ApiError> {
     if api.store.is_behind() {
         Box::pin(barrier(api, Consistency::Default)).await?;
@@ -74,17 +83,17 @@ pub(super) async fn resolve_authorizer(api: &ServerApi, token: &str) -> Result<A
     let mut authorizer = Authorizer::new(token.to_owned());
     if api.access.requires_authorization(token) {
         let found = resolve(api, token, true).await?;
-        reject_unresolved(api, &found)?;
-        authorizer.limit(Ok(found?));
+        reject_unresolved_token(api, &found)?;
+        authorizer.restrict_to_permissions(Ok(found?));
     }
     Ok(authorizer)
 }
 
-/// Resolves a token as [`identify_here`] does, for an operation that runs in process and needs a valid token.
+/// Resolves a token as [`resolve_token_for_local_request`] does, for an operation that runs in process and needs a valid token.
 pub(super) async fn local_authorizer(api: &Api, token: &str) -> Result<Authorizer, ApiError> {
     let mut local = Authorizer::new(token.to_owned());
     if api.access.settings.enabled {
-        local.limit(Ok(match (api.access.recovery_permissions(token), api) {
+        local.restrict_to_permissions(Ok(match (api.access.recovery_permissions(token), api) {
             (Some(recovery), _) => Some(recovery),
             (None, Api::Server(server)) => match Box::pin(server.permissions_at_leader(token)).await {
                 Some(found) => found?,
@@ -104,7 +113,7 @@ async fn resolve(
 ) -> Result<Result<TokenPermissions, UnknownToken>, ApiError> {
     let started = Instant::now();
     let mut found = api.access.resolve(&api.store, token).await;
-    api.metrics.time(Timer::ResolveToken, started.elapsed().as_secs_f64() * 1000.0);
+    api.metrics.record_duration(Timer::ResolveToken, started.elapsed().as_secs_f64() * 1000.0);
     if found.is_err() && retry {
         // The token may be newer than this server's state.
         Box::pin(barrier(api, Consistency::Default)).await?;
@@ -117,20 +126,22 @@ async fn resolve(
     Ok(found)
 }
 
-fn reject_unresolved(api: &ServerApi, found: &Result<TokenPermissions, UnknownToken>) -> Result<(), ApiError> {
+fn reject_unresolved_token(api: &ServerApi, found: &Result<TokenPermissions, UnknownToken>) -> Result<(), ApiError> {
     let is_unresolved = matches!(found, Ok(Some(token)) if token.is_unresolved());
     if is_unresolved {
         // Return an error, because a filtered list would look as if every service were gone.
         let primary = &api.access.settings.primary;
-        let why = format!("{DENIED}: the token cannot be resolved while primary datacenter {primary} is unreachable");
+        let why = format!(
+            "{PERMISSION_DENIED_MESSAGE}: the token cannot be resolved while primary datacenter {primary} is unreachable"
+        );
         return Err(ApiError::new(StatusCode::FORBIDDEN, why));
     }
     Ok(())
 }
 
 /// Whether the response or its authorization depends on this server's replicated state.
-fn needs_state(api: &ServerApi, request: &Request, route: &Route) -> bool {
-    let is_remote = route.reach != Reach::Here && remote_datacenter(api, request).is_some();
+fn depends_on_replicated_state(api: &ServerApi, request: &Request, route: &Route) -> bool {
+    let is_remote = route.reach != ServingLocation::Here && remote_datacenter(api, request).is_some();
     let reads_state = matches!(route.handler, Handler::Server(_)) && !request.path.starts_with("/v1/operator/");
     let needs_token = api.access.settings.enabled && route.right != RoutePermission::Nothing;
     !is_remote && !request.path.starts_with("/v1/status/") && (reads_state || needs_token)
@@ -142,13 +153,13 @@ fn apply_token_permissions(
     found: Result<TokenPermissions, UnknownToken>,
 ) -> Result<(), ApiError> {
     let is_accepted = found.is_ok() || route.right == RoutePermission::Nothing;
-    request.authorizer.limit(found);
+    request.authorizer.restrict_to_permissions(found);
     if is_accepted { Ok(()) } else { Err(request.refusal()) }
 }
 
 /// Whether a read must be authorized again before it returns: true for a blocking read, and for a read with `since`. A
 /// response with old permissions and a newer index would hide newly readable records from all later requests.
-pub(super) fn is_authorized_twice(request: &Request) -> bool {
+pub(super) fn needs_reauthorization(request: &Request) -> bool {
     request.method == Method::GET && (request.has("since") || BLOCKING_PARAMETERS.iter().any(|name| request.has(name)))
 }
 
@@ -167,12 +178,12 @@ pub(super) async fn run_blocking_on_server(
     };
     // The permissions can change again during the repeated read, which waits for this server to catch up.
     loop {
-        Box::pin(identify(api, request, route)).await?;
+        Box::pin(resolve_token_on_server(api, request, route)).await?;
         if let Some(result) = result.filter(|_| permissions_fingerprint(&request.authorizer) == before) {
             return result;
         }
         before = permissions_fingerprint(&request.authorizer);
-        stop_blocking(request);
+        remove_blocking_parameters(request);
         check_route_access(api, request, route)?;
         result = Some(handler(api, request).await);
     }
@@ -187,18 +198,18 @@ pub(super) async fn run_blocking_locally(
 ) -> Result<Response, ApiError> {
     let before = permissions_fingerprint(&request.authorizer);
     let result = handler(api, request).await;
-    Box::pin(identify_here(api, request, route)).await?;
+    Box::pin(resolve_token_for_local_request(api, request, route)).await?;
     if permissions_fingerprint(&request.authorizer) == before {
         return result;
     }
-    stop_blocking(request);
+    remove_blocking_parameters(request);
     check_route_access(api, request, route)?;
     handler(api, request).await
 }
 
 /// Resolves when a token's permissions differ from those in its authorizer.
 pub(super) async fn permissions_changed(api: &ServerApi, authorizer: &Authorizer) {
-    let Some(before) = authorizer.resolved() else { return std::future::pending().await };
+    let Some(before) = authorizer.resolved_permissions() else { return std::future::pending().await };
     let mut changed = api.store.watch(&permission_change_topics(Some(&before.accessor)));
     while matches!(api.access.resolve_cached(&api.store, authorizer.token()), Ok(Some(now)) if now.mark == before.mark)
     {
@@ -208,9 +219,9 @@ pub(super) async fn permissions_changed(api: &ServerApi, authorizer: &Authorizer
 
 /// Returns a digest that identifies a token's permissions.
 pub(super) fn permissions_fingerprint(authorizer: &Authorizer) -> Option<Digest> {
-    authorizer.resolved().map(|token| token.mark)
+    authorizer.resolved_permissions().map(|token| token.mark)
 }
 
-fn stop_blocking(request: &mut Request) {
+fn remove_blocking_parameters(request: &mut Request) {
     request.query.retain(|(name, _)| !BLOCKING_PARAMETERS.contains(&name.as_str()));
 }

@@ -24,19 +24,23 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde::Serialize;
 
-use super::routes::{Reach, Route, route};
+use super::routes::{Route, ServingLocation, route};
 use super::{AgentIdentity, ServerApi};
 use crate::fleet::site::update;
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(PUT "/v1/operator/invitation" => create).needs(Access::Write, Resource::Operator).with_reach(Reach::Ours),
-    route!(GET "/v1/operator/invitations" => list).needs(Access::Read, Resource::Operator).with_reach(Reach::Ours),
+    route!(PUT "/v1/operator/invitation" => create)
+        .needs(Access::Write, Resource::Operator)
+        .with_reach(ServingLocation::Ours),
+    route!(GET "/v1/operator/invitations" => list)
+        .needs(Access::Read, Resource::Operator)
+        .with_reach(ServingLocation::Ours),
     route!(DELETE "/v1/operator/invitation/" => cancel_invitation)
         .needs(Access::Write, Resource::Operator)
-        .with_reach(Reach::Ours),
+        .with_reach(ServingLocation::Ours),
     route!(PUT "/v1/operator/revocation/" => revoke_node)
         .needs(Access::Write, Resource::Operator)
-        .with_reach(Reach::Ours),
+        .with_reach(ServingLocation::Ours),
 ];
 
 #[derive(Serialize)]
@@ -76,7 +80,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     if is_for_datacenter && api.wan.port() == 0 {
         return Err(ApiError::new(StatusCode::CONFLICT, PORT_DISABLED_ERROR));
     }
-    if api.servers.tls().has_files() && !is_for_datacenter {
+    if api.servers.tls().uses_certificate_files() && !is_for_datacenter {
         let why = "cannot invite an agent because this datacenter uses certificate files instead of the built-in CA: \
                    create the agent's certificate with `lictor tls cert create`";
         return Err(ApiError::new(StatusCode::CONFLICT, why));
@@ -96,7 +100,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         false => roster::server_addresses(&api.gossip.roster(), &datacenter),
     };
     if is_for_datacenter {
-        api.wan.request_open();
+        api.wan.request_port_opening();
     }
     let invitation = Invitation { datacenter, servers, authority, id, secret, is_site: wanted.site, addresses };
     let ttl = duration::format(i64::try_from(ttl.as_nanos()).unwrap_or(i64::MAX));

@@ -8,7 +8,7 @@ use agent_cluster::gossip::{decode_key, encode_key};
 use agent_compat::go;
 use agent_gossip::{Key, KeyOperation, KeyReport};
 use agent_http::message::authorize::{Access, Resource};
-use agent_http::message::decode::first_value;
+use agent_http::message::decode::parse_first_json_value;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use serde::Serialize;
@@ -45,7 +45,7 @@ fn authorize(request: &Request, access: Access, refusal: &str) -> Result<(), Api
 async fn list(api: &Api, request: &Request) -> Result<Response, ApiError> {
     authorize(request, Access::Read, "Reading keyring denied by ACLs")?;
     check_parameters(request)?;
-    let report = api.gossip.keys(KeyOperation::List).await?;
+    let report = api.gossip.run_keyring_operation(KeyOperation::List).await?;
     require_all_members_succeeded(api, &report)?;
     let view = KeyringView {
         wan: false,
@@ -81,7 +81,7 @@ async fn change_keyring(
     operation: impl FnOnce(Key) -> KeyOperation,
 ) -> Result<Response, ApiError> {
     authorize(request, Access::Write, "Modifying keyring denied due to ACLs")?;
-    let body = first_value(&request.body)
+    let body = parse_first_json_value(&request.body)
         .map_err(|reason| ApiError::bad_request(format!("Bad request: Request decode failed: {reason}")))?;
     if check_parameters(request)? {
         let text = "Bad request: Invalid use of local-only: local-only can only be set for list requests";
@@ -92,7 +92,7 @@ async fn change_keyring(
     });
     let key = decode_key(key.unwrap_or_default())
         .map_err(|error| error_from_reasons(&[format!("{} (LAN) error: {error}", api.identity.datacenter)]))?;
-    let report = api.gossip.keys(operation(key)).await?;
+    let report = api.gossip.run_keyring_operation(operation(key)).await?;
     require_all_members_succeeded(api, &report)?;
     Ok(Response::empty(StatusCode::OK))
 }

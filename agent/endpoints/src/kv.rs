@@ -24,7 +24,7 @@ use serde::{Serialize, Serializer};
 
 use self::list::KeyList;
 use super::ServerApi;
-use super::encoded::shared_key;
+use super::encoded::local_response_cache_key;
 use super::lists;
 use super::read::{ReadOptions, read, read_list};
 use super::routes::{Route, route};
@@ -163,10 +163,10 @@ async fn get(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     // Boxed, so that the futures of the many single-key blocking queries stay small.
     if request.has("keys") {
-        return Box::pin(keys(api, request, &options)).await;
+        return Box::pin(list_keys_under_prefix(api, request, &options)).await;
     }
     if request.has("recurse") {
-        return Box::pin(recurse(api, request, &options)).await;
+        return Box::pin(list_entries_under_prefix(api, request, &options)).await;
     }
     // A single key is not filtered by ACLs, and clients use its index for check-and-set.
     let options = ReadOptions { index_min: 0, ..options };
@@ -196,18 +196,23 @@ fn require_list_permission(api: &ServerApi, request: &Request, prefix: &str) -> 
     }
 }
 
-/// The body that [`changes`] returns when nothing changed.
-pub(super) const NO_CHANGES: &[u8] = br#"{"Reset":false,"Deleted":[],"Changed":[]}"#;
+/// The body that [`list_changes_since_index`] returns when nothing changed.
+pub(super) const NO_CHANGES_BODY: &[u8] = br#"{"Reset":false,"Deleted":[],"Changed":[]}"#;
 
 /// Returns the `Changed` and `Deleted` keys under a prefix since an index, for streams. With `Reset`, the response
 /// lists all keys. The response has the index of the whole state, so that a subscriber to an idle prefix does not fall
 /// behind. The body is encoded once and shared.
-async fn changes(api: &ServerApi, request: &Request, options: &ReadOptions, since: u64) -> Result<Response, ApiError> {
+async fn list_changes_since_index(
+    api: &ServerApi,
+    request: &Request,
+    options: &ReadOptions,
+    since: u64,
+) -> Result<Response, ApiError> {
     let prefix = request.rest();
     require_list_permission(api, request, prefix)?;
     // After a permission change, unchanged keys may have become readable or hidden.
     let permissions_changed = since < options.index_min;
-    let key = format!("{permissions_changed}{}", shared_key(request));
+    let key = format!("{permissions_changed}{}", local_response_cache_key(request));
     let encode = |state: &State| {
         let found = state.kv_since(prefix, since);
         let is_reset = found.is_none() || permissions_changed;
@@ -228,16 +233,20 @@ async fn changes(api: &ServerApi, request: &Request, options: &ReadOptions, sinc
     let ask = |state: &State| {
         let body = api.encoded.get_or_encode(&key, state.index, &request.authorizer, || encode(state));
         // Keep blocking while this prefix is unchanged, even if the state index has advanced.
-        QueryResult { index: if body == NO_CHANGES { 0 } else { state.index }, value: (state.index, body) }
+        QueryResult { index: if body == NO_CHANGES_BODY { 0 } else { state.index }, value: (state.index, body) }
     };
     let mut found = read(api, options, || vec![Topic::KvPrefix(prefix.to_owned())], ask).await?;
     found.index = found.value.0.max(1);
     Ok(found.with_headers(Response::encoded_json(found.value.1.clone())))
 }
 
-async fn recurse(api: &ServerApi, request: &Request, options: &ReadOptions) -> Result<Response, ApiError> {
+async fn list_entries_under_prefix(
+    api: &ServerApi,
+    request: &Request,
+    options: &ReadOptions,
+) -> Result<Response, ApiError> {
     if let Some(since) = parse_uint_parameter(request, "since")? {
-        return Box::pin(changes(api, request, options, since)).await;
+        return Box::pin(list_changes_since_index(api, request, options, since)).await;
     }
     let names = KeyLookupNames::new(request.rest(), |prefix| require_list_permission(api, request, prefix))?;
     let list = KeyList { names: &names, separator: None, authorizer: &request.authorizer };
@@ -245,7 +254,11 @@ async fn recurse(api: &ServerApi, request: &Request, options: &ReadOptions) -> R
     Ok(if lists::is_empty(&found.value) { found.not_found() } else { found.into_response() })
 }
 
-async fn keys(api: &ServerApi, request: &Request, options: &ReadOptions) -> Result<Response, ApiError> {
+async fn list_keys_under_prefix(
+    api: &ServerApi,
+    request: &Request,
+    options: &ReadOptions,
+) -> Result<Response, ApiError> {
     let names = KeyLookupNames::new(request.rest(), |prefix| require_list_permission(api, request, prefix))?;
     let separator = Some(request.parameter("separator").unwrap_or_default());
     let list = KeyList { names: &names, separator, authorizer: &request.authorizer };
@@ -267,7 +280,7 @@ fn raw_value_response(value: Vec<u8>) -> Response {
 async fn put(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     ReadOptions::parse(api, request)?;
     let key = required_key(request)?;
-    check_conflict(request, &["cas", "acquire", "release"])?;
+    reject_conflicting_parameters(request, &["cas", "acquire", "release"])?;
     let flags = parse_uint_parameter(request, "flags")?.unwrap_or(0);
     let write = KvWrite { key: key.to_owned(), value: Arc::from(&request.body[..]), flags };
     let op = if let Some(index) = parse_uint_parameter(request, "cas")? {
@@ -284,7 +297,7 @@ async fn put(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
 
 async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     ReadOptions::parse(api, request)?;
-    check_conflict(request, &["recurse", "cas"])?;
+    reject_conflicting_parameters(request, &["recurse", "cas"])?;
     let path = request.rest();
     let op = if request.has("recurse") {
         KvOp::DeleteTree { prefix: path.to_owned() }
@@ -315,7 +328,7 @@ fn required_key(request: &Request) -> Result<&str, ApiError> {
 }
 
 /// Rejects a request that has more than one of the parameters in `names`.
-fn check_conflict(request: &Request, names: &[&str]) -> Result<(), ApiError> {
+fn reject_conflicting_parameters(request: &Request, names: &[&str]) -> Result<(), ApiError> {
     if names.iter().filter(|name| request.has(name)).count() < 2 {
         return Ok(());
     }

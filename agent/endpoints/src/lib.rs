@@ -80,7 +80,7 @@ use agent_runtime::env::BoxFuture;
 use agent_runtime::telemetry::RequestId;
 use hyper::header::HeaderValue;
 
-pub use agent::process::gauges_now;
+pub use agent::process::collect_current_gauges;
 pub use api::{AgentApi, AgentIdentity, Api, ClientApi, ReloadableSettings, ServerApi};
 pub use encoded::{BodyCache, forwarded_cache_key as question_of};
 pub use fleet::site::node_status::run as report_node_status;
@@ -132,7 +132,7 @@ pub fn respond_to_agent(api: Arc<ServerApi>, mut request: Request) -> BoxFuture<
     if let Err(error) = api.shedding.admit(&request) {
         return Box::pin(std::future::ready(error.last_response()));
     }
-    api.shedding.record_input(request.body.len() as u64);
+    api.shedding.record_received_bytes(request.body.len() as u64);
     if fleet::site::pass_through::is_from_hub(&request) {
         return Box::pin(async {
             fleet::site::pass_through::serve_hub_request(api, request).await.unwrap_or_else(|error| error.response())
@@ -141,19 +141,19 @@ pub fn respond_to_agent(api: Arc<ServerApi>, mut request: Request) -> BoxFuture<
     if api.shedding.is_sheddable(&request) {
         return Box::pin(async move {
             let response = api.shedding.run_sheddable(pin!(routes::dispatch_for_agent(&api, &mut request))).await;
-            note_finished(&request);
+            log_forwarded_request_finished(&request);
             response
         });
     }
 
     Box::pin(async move {
         let response = routes::dispatch_for_agent(&api, &mut request).await;
-        note_finished(&request);
+        log_forwarded_request_finished(&request);
         response
     })
 }
 
-fn note_finished(request: &Request) {
+fn log_forwarded_request_finished(request: &Request) {
     tracing::debug!(method = %request.method, url = %request.redacted_url(), from = %request.peer_label(), agent = request.agent.as_deref(), "Forwarded request finished");
 }
 

@@ -12,11 +12,13 @@ use futures_util::future::join_all;
 use hyper::StatusCode;
 
 use super::ServerApi;
-use super::routes::{Reach, Route, route};
+use super::routes::{Route, ServingLocation, route};
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(GET "/v1/notify/status" => status).needs(Access::Read, Resource::Operator).with_reach(Reach::Leader),
-    route!(PUT "/v1/notify/test" => test).needs(Access::Write, Resource::Operator),
+    route!(GET "/v1/notify/status" => status)
+        .needs(Access::Read, Resource::Operator)
+        .with_reach(ServingLocation::Leader),
+    route!(PUT "/v1/notify/test" => send_test_notification).needs(Access::Write, Resource::Operator),
 ];
 
 async fn status(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -37,7 +39,7 @@ async fn status(api: &ServerApi, request: &Request) -> Result<Response, ApiError
 
 /// Sends a test notification. This runs on the server that receives the request, so that a follower can be tested
 /// before it becomes the leader.
-async fn test(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn send_test_notification(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (declared, server) = (api.notifiers.declarations(), &api.identity.node_name);
     let wanted = request.parameter("name").filter(|name| !name.is_empty());
     if let Some(name) = wanted.filter(|name| !declared.contains_key(*name)) {

@@ -66,7 +66,7 @@ impl OwnApi {
     }
 
     /// Whether this server's state is outdated, so that [`OwnApi::watch`] misses changes.
-    pub fn is_behind(&self) -> bool {
+    pub fn is_state_outdated(&self) -> bool {
         matches!(&*self.api, Api::Server(server) if server.store.is_behind())
     }
 

@@ -31,10 +31,10 @@ use super::{AgentApi, ServerApi};
 
 /// The delay before answering a query whose index predates a data loss. A client that never lowers its index is thus
 /// limited to one request per second.
-pub(super) const STALE_INDEX_DELAY: Duration = Duration::from_secs(1);
+pub(super) const PRE_DATA_LOSS_INDEX_DELAY: Duration = Duration::from_secs(1);
 
 /// How often a query is rechecked while its index is ahead of this server.
-const AHEAD_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+const FUTURE_INDEX_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How often a blocking query that feeds a view checks that this server still has a leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -106,7 +106,7 @@ impl ReadOptions {
         let pairs = request.parameters("node-meta").map(|pair| pair.split_once(':').unwrap_or((pair, "")));
         let node_meta = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
         let filter = request.parameter("filter").unwrap_or_default().to_owned();
-        let index_min = request.authorizer.resolved().map_or(0, |token| token.modify_index);
+        let index_min = request.authorizer.resolved_permissions().map_or(0, |token| token.modify_index);
         let needs_leader = index > 0 && consistency != Consistency::Stale && request.has(NEEDS_LEADER_PARAMETER);
         Ok(ReadOptions { consistency, index, index_min, wait, node_meta, filter, needs_leader })
     }
@@ -256,15 +256,18 @@ fn wait_for_newer_index<'a, T>(
                 return Ok(answer);
             }
             // Boxed, because this check is rare.
-            if is_ahead(api, options) && Box::pin(index_predates_data_loss(api, options, deadline)).await {
+            if is_client_index_ahead(api, options) && Box::pin(index_predates_data_loss(api, options, deadline)).await {
                 return Ok(api.store.read(&ask));
             }
-            let look_again =
-                if is_ahead(api, options) { deadline.min(Instant::now() + AHEAD_RECHECK_INTERVAL) } else { deadline };
+            let look_again = if is_client_index_ahead(api, options) {
+                deadline.min(Instant::now() + FUTURE_INDEX_RECHECK_INTERVAL)
+            } else {
+                deadline
+            };
             tokio::select! {
                 biased;
                 () = &mut changed => {}
-                () = async { Box::pin(leader_lost(api)).await }, if options.needs_leader => {}
+                () = async { Box::pin(wait_for_leader_loss(api)).await }, if options.needs_leader => {}
                 () = tokio::time::sleep_until(look_again) => if Instant::now() >= deadline { return Ok(answer) },
             }
         }
@@ -272,7 +275,7 @@ fn wait_for_newer_index<'a, T>(
 }
 
 /// Resolves a few seconds after this server loses its leader and so stops receiving changes.
-pub(crate) async fn leader_lost(api: &ServerApi) {
+pub(crate) async fn wait_for_leader_loss(api: &ServerApi) {
     loop {
         tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
         if !api.consensus.has_leader() {
@@ -282,19 +285,19 @@ pub(crate) async fn leader_lost(api: &ServerApi) {
 }
 
 /// Whether the client's index is greater than this server's latest index.
-fn is_ahead(api: &ServerApi, options: &ReadOptions) -> bool {
+fn is_client_index_ahead(api: &ServerApi, options: &ReadOptions) -> bool {
     options.index > api.store.read(|state| state.index)
 }
 
 /// Whether the client's index, which is ahead of this server, predates a loss of the servers' data. If so, delays
 /// briefly before returning.
 async fn index_predates_data_loss(api: &ServerApi, options: &ReadOptions, deadline: Instant) -> bool {
-    if !has_caught_up(api, options.consistency, deadline).await || !is_ahead(api, options) {
+    if !has_caught_up(api, options.consistency, deadline).await || !is_client_index_ahead(api, options) {
         return false;
     }
-    tokio::time::sleep_until(deadline.min(Instant::now() + STALE_INDEX_DELAY)).await;
+    tokio::time::sleep_until(deadline.min(Instant::now() + PRE_DATA_LOSS_INDEX_DELAY)).await;
     // Check again, because a server that has just started may have been replaying its log.
-    is_ahead(api, options)
+    is_client_index_ahead(api, options)
 }
 
 /// Whether this server has applied every change that a client may have seen. Call after a [`barrier`] in this
@@ -322,7 +325,7 @@ pub async fn barrier(api: &ServerApi, consistency: Consistency) -> Result<(), Ap
     let started = Instant::now();
     api.consensus.barrier(mode).await.map_err(ApiError::internal)?;
     if consistency == Consistency::Consistent {
-        api.metrics.time(Timer::ConsistentRead, started.elapsed().as_secs_f64() * 1000.0);
+        api.metrics.record_duration(Timer::ConsistentRead, started.elapsed().as_secs_f64() * 1000.0);
     }
     Ok(())
 }

@@ -15,7 +15,7 @@ use agent_runtime::env::BoxFuture;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
 
-use super::identify::{self, identify, identify_here};
+use super::identify::{self, resolve_token_for_local_request, resolve_token_on_server};
 use super::read::{ReadOptions, check_namespace};
 use super::subscription::{self, ForwardTarget};
 use super::{
@@ -80,7 +80,7 @@ pub enum RoutePermission {
 
 /// Where a request is served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reach {
+pub enum ServingLocation {
     /// On the receiving agent. `?dc=` is ignored.
     Here,
     /// Only in the local datacenter. Requests from other datacenters are rejected.
@@ -107,7 +107,7 @@ pub struct Route {
     /// The required ACL permission.
     pub right: RoutePermission,
     /// Where the request is served.
-    pub reach: Reach,
+    pub reach: ServingLocation,
     /// The handler.
     pub handler: Handler,
 }
@@ -120,19 +120,19 @@ impl Route {
     }
 
     /// Requires the `agent` permission for the responding agent.
-    pub(crate) const fn needs_agent(mut self, access: Access) -> Route {
+    pub(crate) const fn needs_agent_permission(mut self, access: Access) -> Route {
         self.right = RoutePermission::OwnAgent(access);
         self
     }
 
     /// Makes the route accept requests without a valid token.
-    pub const fn open(mut self) -> Route {
+    pub const fn allow_without_token(mut self) -> Route {
         self.right = RoutePermission::Nothing;
         self
     }
 
     /// Sets where the request is served.
-    pub(crate) const fn with_reach(mut self, reach: Reach) -> Route {
+    pub(crate) const fn with_reach(mut self, reach: ServingLocation) -> Route {
         self.reach = reach;
         self
     }
@@ -159,7 +159,7 @@ macro_rules! route {
             pattern: $pattern,
             body: $crate::routes::BodyLimit::$body,
             right: $crate::routes::RoutePermission::CheckedByHandler,
-            reach: $crate::routes::Reach::$reach,
+            reach: $crate::routes::ServingLocation::$reach,
             handler: $crate::routes::Handler::$by(|api, request| Box::pin($handler(api, request))),
         }
     };
@@ -223,11 +223,11 @@ struct Endpoint {
 }
 
 /// The metric names for requests that match no endpoint. They precede the patterns in the name list.
-const UNROUTED_NAMES: [&str; 4] = ["blocked", "redirect", "unknown", "ui"];
-const BLOCKED: usize = 0;
-const REDIRECT: usize = 1;
-const UNKNOWN: usize = 2;
-const UI: usize = 3;
+const UNROUTED_METRIC_NAMES: [&str; 4] = ["blocked", "redirect", "unknown", "ui"];
+const BLOCKED_METRIC_INDEX: usize = 0;
+const REDIRECT_METRIC_INDEX: usize = 1;
+const UNKNOWN_METRIC_INDEX: usize = 2;
+const UI_METRIC_INDEX: usize = 3;
 
 struct RouteTable {
     names: Vec<&'static str>,
@@ -246,7 +246,7 @@ static TABLE: LazyLock<RouteTable> = LazyLock::new(|| {
     for route in ROUTE_TABLES.iter().chain(MESH_ROUTE_TABLES).copied().flatten() {
         by_pattern.entry(route.pattern).or_default().routes.push(route);
     }
-    let mut names = UNROUTED_NAMES.to_vec();
+    let mut names = UNROUTED_METRIC_NAMES.to_vec();
     for (pattern, endpoint) in &mut by_pattern {
         endpoint.place = names.len();
         names.push(pattern);
@@ -294,20 +294,20 @@ pub async fn dispatch(api: &Api, request: &mut Request) -> (Response, usize) {
     if api.limits.blocked.iter().any(|prefix| request.path.starts_with(prefix.as_str())) {
         return (
             ApiError::new(StatusCode::FORBIDDEN, "Endpoint is blocked by agent configuration").response(),
-            BLOCKED,
+            BLOCKED_METRIC_INDEX,
         );
     }
     if let Some(clean) = path::normalized_path(&request.path) {
-        return (path::permanent_redirect(request, &clean), REDIRECT);
+        return (path::permanent_redirect(request, &clean), REDIRECT_METRIC_INDEX);
     }
     let Some((pattern, endpoint)) = find(&request.path) else {
         if let Some(prefix) = TABLE.prefixes.iter().find(|(prefix, _)| prefix.strip_suffix('/') == Some(&request.path))
         {
-            return (path::permanent_redirect(request, prefix.0), REDIRECT);
+            return (path::permanent_redirect(request, prefix.0), REDIRECT_METRIC_INDEX);
         }
         return match Box::pin(ui::answer(api, request)).await {
-            Some(response) => (response, UI),
-            None => (Response::empty(StatusCode::NOT_FOUND), UNKNOWN),
+            Some(response) => (response, UI_METRIC_INDEX),
+            None => (Response::empty(StatusCode::NOT_FOUND), UNKNOWN_METRIC_INDEX),
         };
     };
     request.rest_at = pattern.len();
@@ -356,7 +356,7 @@ pub(crate) async fn dispatch_for_agent(api: &ServerApi, request: &mut Request) -
         let answered = Box::pin(answer_peer(api, request, route, &peer)).await;
         return finalize_response(request, answered);
     }
-    if request.is_remote_origin && route.reach == Reach::Ours {
+    if request.is_remote_origin && route.reach == ServingLocation::Ours {
         return ApiError::denied().response();
     }
     match route.handler {
@@ -379,7 +379,7 @@ pub(crate) async fn dispatch_for_agent(api: &ServerApi, request: &mut Request) -
 /// Serves a peer's request for exported services.
 async fn answer_peer(api: &ServerApi, request: &mut Request, route: &Route, peer: &str) -> Result<Response, ApiError> {
     match (route.reach, route.handler) {
-        (Reach::Peers, Handler::Server(handler)) => {
+        (ServingLocation::Peers, Handler::Server(handler)) => {
             super::mesh::exported::answer_peer_query(api, request, handler, peer).await
         }
         _ => Err(ApiError::denied()),
@@ -394,9 +394,9 @@ async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Respo
     }
     match (route.handler, api) {
         (Handler::Here(handler), api) => {
-            identify_here(api, request, route).await?;
+            resolve_token_for_local_request(api, request, route).await?;
             match check_route_access(api, request, route)? {
-                None if api.access.settings.enabled && identify::is_authorized_twice(request) => {
+                None if api.access.settings.enabled && identify::needs_reauthorization(request) => {
                     Box::pin(identify::run_blocking_locally(api, request, route, handler)).await
                 }
                 None => handler(api, request).await,
@@ -405,7 +405,7 @@ async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Respo
         }
         (Handler::Member(handler), Api::Server(server)) => answer_as_member(server, request, route, handler).await,
         (Handler::Member(handler), Api::Client(client)) => {
-            identify_here(api, request, route).await?;
+            resolve_token_for_local_request(api, request, route).await?;
             match check_route_access(api, request, route)? {
                 None => handler(api, request).await,
                 Some(_) => Box::pin(client.forward_to_server(request)).await,
@@ -487,7 +487,7 @@ async fn answer_at_server(
     route: &Route,
     handler: ServerHandler,
 ) -> Result<Response, ApiError> {
-    identify(api, request, route).await?;
+    resolve_token_on_server(api, request, route).await?;
     if let Some(datacenter) = check_route_access(api, request, route)? {
         if subscription::applies_to(request) {
             return Box::pin(subscription::read(ForwardTarget::Datacenter(api, datacenter), request)).await;
@@ -500,17 +500,17 @@ async fn answer_at_server(
     if let Some(primary) = acl::delegation_target(api, request)? {
         return Box::pin(api.forward_to_datacenter(primary, request)).await;
     }
-    if route.reach == Reach::Primary
+    if route.reach == ServingLocation::Primary
         && let Some(primary) = remote_owner_datacenter(api, request)
     {
         return Box::pin(api.forward_to_datacenter(&primary, request)).await;
     }
-    if route.reach == Reach::Leader
+    if route.reach == ServingLocation::Leader
         && let Some(answer) = Box::pin(api.forward_to_leader(request)).await
     {
         return answer;
     }
-    match api.access.settings.enabled && identify::is_authorized_twice(request) {
+    match api.access.settings.enabled && identify::needs_reauthorization(request) {
         true => Box::pin(identify::run_blocking_on_server(api, request, route, handler)).await,
         false => handler(api, request).await,
     }
@@ -530,11 +530,11 @@ pub(super) fn check_route_access<'a>(
     request: &'a Request,
     route: &Route,
 ) -> Result<Option<&'a str>, ApiError> {
-    if named_peer(request).is_some() && route.reach != Reach::Peers {
+    if named_peer(request).is_some() && route.reach != ServingLocation::Peers {
         let why = format!("{} does not support cluster peering: remove the ?peer= parameter", route.pattern);
         return Err(ApiError::bad_request(why));
     }
-    let elsewhere = remote_datacenter(api, request).filter(|_| route.reach != Reach::Here);
+    let elsewhere = remote_datacenter(api, request).filter(|_| route.reach != ServingLocation::Here);
     match route.right {
         // The remote datacenter authorizes the request with its own tokens.
         _ if elsewhere.is_some() => {}
@@ -542,12 +542,12 @@ pub(super) fn check_route_access<'a>(
         RoutePermission::Fixed(access, resource) => request.require(access, resource)?,
         RoutePermission::OwnAgent(access) => request.require(access, Resource::Agent(&api.identity.node_name))?,
     }
-    if route.reach == Reach::Here {
+    if route.reach == ServingLocation::Here {
         return Ok(None);
     }
     check_namespace(request)?;
     // Forwarding a request again could create a loop.
-    if elsewhere.is_some() && (route.reach == Reach::Ours || request.is_remote_origin) {
+    if elsewhere.is_some() && (route.reach == ServingLocation::Ours || request.is_remote_origin) {
         return Err(no_path_to_datacenter());
     }
     if elsewhere.is_some() && request.method == Method::GET {
@@ -577,10 +577,10 @@ fn finalize_response(request: &Request, answered: Result<Response, ApiError>) ->
     match answered {
         Ok(response) => {
             let mut response = subscription::mark_cached(request, response);
-            if request.method == Method::GET && request.authorizer.has_refused() && response.status.is_success() {
-                response.header(&names::FILTERED, HeaderValue::from_static("true"));
+            if request.method == Method::GET && request.authorizer.has_denied_access() && response.status.is_success() {
+                response.header(&names::RESULTS_FILTERED_BY_ACLS, HeaderValue::from_static("true"));
             }
-            if let Some(token) = request.authorizer.resolved().filter(|token| token.expires_ms > 0) {
+            if let Some(token) = request.authorizer.resolved_permissions().filter(|token| token.expires_ms > 0) {
                 response.header(&names::TOKEN_EXPIRES, token.expires_ms.into());
             }
             response

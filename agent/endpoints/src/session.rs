@@ -13,19 +13,19 @@ use agent_core::state::catalog::SERF_HEALTH;
 use agent_core::state::tables::{Session, SessionBehavior};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
-use agent_http::message::decode::request_body;
+use agent_http::message::decode::parse_json_body;
 use agent_http::message::{ApiError, Request, Response};
 use serde::Serialize;
 use serde_json::Value;
 
 use super::ServerApi;
 use super::read::{Consistency, ReadOptions, barrier, read};
-use super::routes::{Reach, Route, route};
+use super::routes::{Route, ServingLocation, route};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(PUT "/v1/session/create" => create),
     route!(PUT "/v1/session/destroy/" => destroy),
-    route!(PUT "/v1/session/renew/" => renew).with_reach(Reach::Leader),
+    route!(PUT "/v1/session/renew/" => renew).with_reach(ServingLocation::Leader),
     route!(GET "/v1/session/info/" => info),
     route!(GET "/v1/session/node/" => node),
     route!(GET "/v1/session/list" => list),
@@ -101,7 +101,7 @@ struct SessionCreatedView<'a> {
 }
 
 async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let body = if request.body.is_empty() { Value::Null } else { request_body(&request.body)? };
+    let body = if request.body.is_empty() { Value::Null } else { parse_json_body(&request.body)? };
     let session =
         Session { id: api.env.uuid(), ..decode_session(api, request.agent_name(&api.identity.node_name), &body)? };
     let id = session.id.clone();

@@ -7,10 +7,10 @@ use super::routes::{Route, route};
 use super::{Api, ServerApi, ui};
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(here GET "/" => serve_liveness).open(),
-    route!(here HEAD "/" => serve_liveness).open(),
-    route!(GET "/v1/status/leader" => leader).open(),
-    route!(GET "/v1/status/peers" => peers).open(),
+    route!(here GET "/" => serve_liveness).allow_without_token(),
+    route!(here HEAD "/" => serve_liveness).allow_without_token(),
+    route!(GET "/v1/status/leader" => leader).allow_without_token(),
+    route!(GET "/v1/status/peers" => peers).allow_without_token(),
 ];
 
 /// Serves `/`, which load balancers use as a liveness check: Consul's banner, or a redirect to the UI if it is enabled.

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use agent_core::level::{LEVEL, raise_level_command};
+use agent_core::level::{HIGHEST_SUPPORTED_LEVEL, raise_level_command};
 use agent_http::message::{Request, Response};
 use bytes::Bytes;
 use hyper::Method;
@@ -18,10 +18,14 @@ use super::{Api, handle};
 #[tokio::test]
 async fn responses_to_recorded_requests_match_consul() {
     let mut differences = Vec::new();
-    for file in cases::files("http", "json") {
+    for file in cases::case_files("http", "json") {
         let api = synced_api().await;
         let Api::Server(server) = &*api else { unreachable!("it is a server's") };
-        server.consensus.write(raise_level_command(&server.store.snapshot(), LEVEL)).await.expect("it leads");
+        server
+            .consensus
+            .write(raise_level_command(&server.store.snapshot(), HIGHEST_SUPPORTED_LEVEL))
+            .await
+            .expect("it leads");
         differences.extend(cases::http::replay(&file, async |request| replay_request(&api, request).await).await);
     }
     assert!(differences.is_empty(), "{}", differences.join("\n"));

@@ -28,8 +28,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::Api;
-use super::kv::NO_CHANGES;
-use super::server::respond_within_memory;
+use super::kv::NO_CHANGES_BODY;
+use super::server::respond_with_load_shedding;
 use shared::StreamEvent;
 
 /// The maximum number of queries per stream.
@@ -40,19 +40,20 @@ const STREAM_QUERIES_MAX: usize = 64;
 const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(25);
 
 /// The backoff after a query that returned immediately without a change, which prevents a busy loop.
-const UNCHANGED_BACKOFF: Duration = Duration::from_secs(1);
+const UNCHANGED_RESULT_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The number of events buffered per client. Further events wait until the client reads.
 const EVENT_BUFFER_LEN: usize = 2;
 
-static LAST_EVENT: HeaderName = HeaderName::from_static("last-event-id");
+static LAST_EVENT_ID_HEADER: HeaderName = HeaderName::from_static("last-event-id");
 
 /// If the request asks for a stream, returns its `Last-Event-ID`, which may be empty.
 pub(super) fn requested_stream_position(request: &Request, headers: &HeaderMap) -> Option<String> {
     let is_events = |value: &hyper::header::HeaderValue| value.as_bytes().starts_with(b"text/event-stream");
     let is_wanted = request.method == Method::GET
         && (headers.get(ACCEPT).is_some_and(is_events) || request.path == "/v1/stream" || request.has("stream"));
-    let last = || headers.get(&LAST_EVENT).and_then(|value| value.to_str().ok()).unwrap_or_default().to_owned();
+    let last =
+        || headers.get(&LAST_EVENT_ID_HEADER).and_then(|value| value.to_str().ok()).unwrap_or_default().to_owned();
     is_wanted.then(last)
 }
 
@@ -165,7 +166,7 @@ async fn run_query_once(
     asker: &StreamClient,
 ) -> Result<Option<Bytes>, Response> {
     let mut request = question.request(asker).map_err(|error| error.response())?;
-    let response = respond_within_memory(api, &mut request).await;
+    let response = respond_with_load_shedding(api, &mut request).await;
     let index = response.headers.get(&names::INDEX).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
     let index = match (index, response.status) {
         (Some(index), StatusCode::OK | StatusCode::NOT_FOUND) => index,
@@ -189,7 +190,7 @@ async fn run_query_once(
     if std::str::from_utf8(&body).is_err() {
         return Err(ApiError::bad_request("this response cannot be streamed: it is not UTF-8 text").response());
     }
-    if question.is_prefix && !is_first && body == NO_CHANGES {
+    if question.is_prefix && !is_first && body == NO_CHANGES_BODY {
         return Ok(None);
     }
     // Trailing whitespace is part of a raw value, so only JSON is trimmed.
@@ -208,8 +209,8 @@ async fn fetch_next_result(
         Ok(news) => news.is_none(),
         Err(response) => response.status.is_server_error(),
     };
-    if has_no_news && started.elapsed() < UNCHANGED_BACKOFF {
-        tokio::time::sleep(UNCHANGED_BACKOFF).await;
+    if has_no_news && started.elapsed() < UNCHANGED_RESULT_BACKOFF {
+        tokio::time::sleep(UNCHANGED_RESULT_BACKOFF).await;
     }
     answered
 }

@@ -20,7 +20,7 @@ pub(super) const ROUTES: &[Route] =
     &[route!(GET "/v1/operator/usage" => usage).needs(Access::Read, Resource::Operator)];
 
 /// The maximum size of a response from another datacenter.
-const REMOTE_BYTES_MAX: usize = 64 << 10;
+const REMOTE_RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 /// The service kinds that belong to the mesh.
 const MESH_SERVICE_KINDS: [&str; 4] = ["connect-proxy", "ingress-gateway", "mesh-gateway", "terminating-gateway"];
@@ -68,7 +68,7 @@ async fn remote_usage(api: &ServerApi, request: &Request, datacenter: &str) -> R
     let mut query = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), request.peer)?;
     query.authorizer = Authorizer::new(request.authorizer.token().to_owned());
     let Response { status, body, .. } = api.forward_to_datacenter(datacenter, &query).await?;
-    let body = body.collect_limited(REMOTE_BYTES_MAX).await.map_err(ApiError::internal)?;
+    let body = body.collect_limited(REMOTE_RESPONSE_BYTES_MAX).await.map_err(ApiError::internal)?;
     let view = serde_json::from_slice::<Value>(&body).ok().filter(|_| status.is_success());
     let usage = view.and_then(|view| view["Usage"].as_object()?.values().next().cloned());
     usage.ok_or_else(|| ApiError::internal(String::from_utf8_lossy(&body).into_owned()))

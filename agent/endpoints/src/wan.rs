@@ -10,14 +10,18 @@ use hyper::StatusCode;
 use serde::Serialize;
 
 use super::ServerApi;
-use super::routes::{Reach, Route, route};
+use super::routes::{Route, ServingLocation, route};
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(GET "/v1/operator/links" => links).needs(Access::Read, Resource::Operator).with_reach(Reach::Here),
-    route!(GET "/v1/operator/replication" => replication)
+    route!(GET "/v1/operator/links" => list_wan_connections)
         .needs(Access::Read, Resource::Operator)
-        .with_reach(Reach::Leader),
-    route!(GET "/v1/internal/dns" => dns).open().with_reach(Reach::Here),
+        .with_reach(ServingLocation::Here),
+    route!(GET "/v1/operator/replication" => replication_status)
+        .needs(Access::Read, Resource::Operator)
+        .with_reach(ServingLocation::Leader),
+    route!(GET "/v1/internal/dns" => answer_forwarded_dns_query)
+        .allow_without_token()
+        .with_reach(ServingLocation::Here),
 ];
 
 /// An open or failed WAN connection to another server.
@@ -29,12 +33,12 @@ enum WanConnectionView {
 }
 
 /// Returns the leader's progress in replicating from other datacenters.
-async fn replication(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn replication_status(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     Ok(Response::json(request, api.limits.pretty, &api.replication.progress()))
 }
 
 /// Lists this server's WAN connections, followed by the addresses that it could not connect to.
-async fn links(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn list_wan_connections(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let open =
         api.wan.links().into_iter().chain(api.fleet.links(!request.has("no-sites"))).map(WanConnectionView::Open);
     let views: Vec<WanConnectionView> =
@@ -43,7 +47,7 @@ async fn links(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
 }
 
 /// Answers a DNS query that another datacenter forwards with its DNS token.
-async fn dns(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn answer_forwarded_dns_query(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     if !request.is_remote_origin {
         return Err(ApiError::denied());
     }
@@ -51,7 +55,7 @@ async fn dns(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (head, wan_addresses, packet) =
         query.map_err(|error| ApiError::bad_request(format!("invalid DNS query: {error}")))?;
     let token = request.authorizer.token();
-    api.access.prepare_dns(&api.store, token).await;
+    api.access.resolve_dns_tokens(&api.store, token).await;
     let responder =
         DnsResponder::new(Arc::clone(&api.store), &api.identity.datacenter, api.env.clone(), Arc::clone(&api.access));
     let answer = responder.answer(token, &head, packet, wan_addresses).map_err(ApiError::bad_request)?;

@@ -18,7 +18,7 @@ const ENDPOINTS_WITH_ADDRESSES: [&str; 7] = [
 ];
 
 /// The maximum size of a response to translate, in bytes.
-const BYTES_MAX: usize = 64 << 20;
+const TRANSLATED_RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// Substitutes WAN addresses in a remote datacenter's response, if the endpoint returns addresses.
 ///
@@ -34,7 +34,7 @@ pub(super) async fn translate_response(
     {
         return Ok(response);
     }
-    let whole = response.body.collect_limited(BYTES_MAX).await;
+    let whole = response.body.collect_limited(TRANSLATED_RESPONSE_BYTES_MAX).await;
     let whole = whole.map_err(|why| {
         ApiError::internal(format!(
             "could not read the remote datacenter's response to apply translate_wan_addrs: {why}"

@@ -1,6 +1,6 @@
 //! Writes on behalf of a request: authorized by [`agent_core::acl::effect`], then proposed.
 
-use agent_core::acl::effect::Writer;
+use agent_core::acl::effect::WriteAuthorizer;
 use agent_core::state::{ApplyResult, Command};
 use agent_http::message::{ApiError, Request};
 
@@ -18,7 +18,8 @@ impl ServerApi {
             if !matches!(command, Command::Kv(_)) {
                 Box::pin(barrier(self, Consistency::Default)).await?;
             }
-            let decision = self.store.read(|state| Writer::new(&token.rights).command(state, &command));
+            let decision =
+                self.store.read(|state| WriteAuthorizer::new(&token.rights).authorize_command(state, &command));
             decision.map_err(|_| ApiError::denied())?;
         }
         self.write(command).await

@@ -30,7 +30,7 @@ impl Awareness {
     }
 
     /// Scales a duration by the health score.
-    pub(super) fn scale(self, time: Duration) -> Duration {
+    pub(super) fn scale_by_health_score(self, time: Duration) -> Duration {
         time * (self.score + 1)
     }
 }
@@ -43,8 +43,11 @@ mod tests {
     fn the_health_score_is_bounded_and_recovers() {
         let mut awareness = Awareness::new(8);
         awareness.worsen(20);
-        assert_eq!(awareness.scale(Duration::from_secs(1)), Duration::from_secs(8));
+        assert_eq!(awareness.scale_by_health_score(Duration::from_secs(1)), Duration::from_secs(8));
         (0..10).for_each(|_| awareness.improve());
-        assert_eq!((awareness.score(), awareness.scale(Duration::from_secs(1))), (0, Duration::from_secs(1)));
+        assert_eq!(
+            (awareness.score(), awareness.scale_by_health_score(Duration::from_secs(1))),
+            (0, Duration::from_secs(1))
+        );
     }
 }

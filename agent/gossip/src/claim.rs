@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::exchange::StreamUse;
+use super::exchange::StreamPurpose;
 use super::input::{Output, RequestId};
 use super::machine::Gossip;
 use super::member::Profile;
@@ -18,7 +18,7 @@ use super::wire::{Message, Request, Snapshot};
 use agent_compat::time::Instant;
 
 /// The maximum number of claims being checked at a time.
-const CLAIMS_MAX: usize = 64;
+const PENDING_CLAIMS_MAX: usize = 64;
 
 /// The maximum number of streams that wait for the outcome of one claim.
 const WAITING_STREAMS_MAX: usize = 8;
@@ -28,7 +28,7 @@ pub(super) const HOLDER_PINGS_MAX: u32 = 4;
 
 /// A claim to the name or node ID of a live member.
 #[derive(Debug)]
-pub(super) struct Claim {
+pub(super) struct IdentityClaim {
     /// The current holder's name.
     holder: Arc<str>,
     /// The claimant's latest profile.
@@ -46,11 +46,11 @@ pub(super) struct Claim {
 }
 
 /// The pending claims, keyed by probe sequence number.
-pub(super) type Claims = BTreeMap<u32, Claim>;
+pub(super) type Claims = BTreeMap<u32, IdentityClaim>;
 
 impl Gossip {
     /// Returns the member that holds the claimed name or ID, if it can be probed.
-    fn holder_of(&self, conflict: &Conflict, claimant: &Profile) -> Option<Slot> {
+    fn member_holding_claimed_identity(&self, conflict: &Conflict, claimant: &Profile) -> Option<Slot> {
         let holder = match conflict {
             Conflict::Name { .. } => self.table.find(&claimant.name),
             Conflict::Id { holder } => self.table.find(holder),
@@ -109,7 +109,8 @@ impl Gossip {
         incarnation: u64,
         claimant: &Arc<Profile>,
     ) -> Option<u32> {
-        let holder = Arc::clone(&self.table.get(self.holder_of(conflict, claimant)?)?.profile.name);
+        let holder =
+            Arc::clone(&self.table.get(self.member_holding_claimed_identity(conflict, claimant)?)?.profile.name);
         if let Some((seq, claim)) = self.claims.iter_mut().find(|(_, claim)| claim.holder == holder) {
             let is_same = claim.claimant.name == claimant.name
                 && claim.claimant.id == claimant.id
@@ -119,11 +120,11 @@ impl Gossip {
             }
             return is_same.then_some(*seq);
         }
-        if self.claims.len() >= CLAIMS_MAX {
+        if self.claims.len() >= PENDING_CLAIMS_MAX {
             return None;
         }
-        let seq = self.take_seq();
-        let claim = Claim {
+        let seq = self.next_sequence_number();
+        let claim = IdentityClaim {
             holder: Arc::clone(&holder),
             claimant: Arc::clone(claimant),
             incarnation,
@@ -137,7 +138,7 @@ impl Gossip {
         self.ping_holder(now, seq);
         if let Some(to) = self.table.find(&holder).and_then(|slot| self.address_of(slot)) {
             let request = Request::Ping { target: holder, source: self.my_name(), messages: Vec::new() };
-            let is_open = self.open_stream(to, StreamUse::Holder(seq), &request);
+            let is_open = self.open_stream(to, StreamPurpose::Holder(seq), &request);
             if let Some(claim) = self.claims.get_mut(&seq) {
                 claim.is_stream_over = !is_open;
             }
@@ -172,7 +173,8 @@ impl Gossip {
         let Some(claim) = self.claims.get(&seq) else { return };
         // If the ack has the claimant's node ID and revision, the holder and the claimant are one agent with two
         // addresses.
-        let has_moved = self.table.holder(claim.claimant.id).is_some_and(|entry| entry.profile.name == claim.holder);
+        let has_moved =
+            self.table.find_by_node_id(claim.claimant.id).is_some_and(|entry| entry.profile.name == claim.holder);
         let is_its_life = |message: &[u8]| {
             matches!(Message::decode(message), Some(Message::Alive { name, revision, .. })
                 if name == claim.claimant.name && revision == claim.claimant.revision)
@@ -191,15 +193,15 @@ impl Gossip {
     fn settle_claim(&mut self, now: Instant, seq: u32, is_there: bool) {
         let Some(claim) = self.claims.remove(&seq) else { return };
         self.timers.cancel(Timer::Claim(seq));
-        let Claim { holder, claimant, incarnation, spreads, waiting, .. } = claim;
+        let IdentityClaim { holder, claimant, incarnation, spreads, waiting, .. } = claim;
         if is_there {
-            if let Some(conflict) = self.conflict(now, &claimant).filter(|_| waiting.is_empty()) {
-                self.refuse_member(&claimant.name, claimant.address, conflict);
+            if let Some(conflict) = self.find_admission_conflict(now, &claimant).filter(|_| waiting.is_empty()) {
+                self.record_rejected_member(&claimant.name, claimant.address, conflict);
             }
             for (request, theirs) in waiting {
                 match self.conflict_of_sender(now, &theirs) {
                     Some(conflict) => self.refuse_sender(request, &theirs, conflict),
-                    None => self.respond_to_exchange(now, request, theirs),
+                    None => self.respond_to_state_sync(now, request, theirs),
                 }
             }
             return;
@@ -208,7 +210,7 @@ impl Gossip {
         let (name, revision) = (Arc::clone(&claimant.name), claimant.revision);
         self.handle_alive(now, &name, incarnation, revision, Some(claimant), spreads);
         for (request, theirs) in waiting {
-            self.respond_to_exchange(now, request, theirs);
+            self.respond_to_state_sync(now, request, theirs);
         }
     }
 
@@ -239,7 +241,7 @@ impl Gossip {
     /// Retires the old name of a member that returns under a new name. Both names belong to the same member, because a
     /// node ID belongs to one data directory, and no other member can be at the same address.
     pub(super) fn retire_former_name(&mut self, now: Instant, profile: &Profile) {
-        let Some(former) = self.table.holder(profile.id) else { return };
+        let Some(former) = self.table.find_by_node_id(profile.id) else { return };
         let (name, incarnation) = (Arc::clone(&former.profile.name), former.incarnation);
         let is_here = former.profile.address == profile.address && former.profile.revision < profile.revision;
         if name == profile.name || self.is_me(&name) {
@@ -258,7 +260,7 @@ impl Gossip {
 
     /// Whether this is a stale profile of a member that has since been renamed.
     pub(super) fn is_former_name(&self, profile: &Profile) -> bool {
-        self.table.holder(profile.id).is_some_and(|holder| {
+        self.table.find_by_node_id(profile.id).is_some_and(|holder| {
             holder.profile.name != profile.name
                 && holder.profile.address == profile.address
                 && holder.profile.revision >= profile.revision

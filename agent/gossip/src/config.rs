@@ -22,7 +22,7 @@ pub const LABEL_BYTES_MAX: usize = 64;
 pub const EVENT_BYTES_DEFAULT: usize = 512;
 
 /// The upper bound for the configured user event size limit, in bytes. An event of this size still fits in a datagram.
-pub const EVENT_BYTES_LIMIT: usize = 1000;
+pub const EVENT_BYTES_CONFIGURABLE_MAX: usize = 1000;
 
 /// The default retention of failed and left members: 72 hours, as Consul documents.
 pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(72 * 3600);
@@ -57,7 +57,7 @@ pub struct Config {
     pub reconnect_timeout: Duration,
     /// How long a member that left is retained.
     pub tombstone_timeout: Duration,
-    /// The size limit of a user event, in bytes; at most [`EVENT_BYTES_LIMIT`].
+    /// The size limit of a user event, in bytes; at most [`EVENT_BYTES_CONFIGURABLE_MAX`].
     pub event_bytes_max: usize,
 }
 
@@ -83,7 +83,7 @@ impl Config {
     }
 
     /// Whether a member's or sender's address is in the allowed networks.
-    pub fn allows(&self, address: IpAddr) -> bool {
+    pub fn allows_address(&self, address: IpAddr) -> bool {
         self.allowed.is_empty() || self.allowed.iter().any(|network| network.contains(address))
     }
 }
@@ -158,18 +158,18 @@ impl Timing {
     };
 
     /// The shortest time from suspicion to failure in a pool of `members`.
-    pub fn suspicion_min(&self, members: usize) -> Duration {
+    pub fn suspicion_timeout_min(&self, members: usize) -> Duration {
         let scale = (members.max(1) as f64).log10().max(1.0);
         self.probe_interval.mul_f64(f64::from(self.suspicion_mult) * scale)
     }
 
     /// The timeout of an unconfirmed suspicion.
-    pub fn suspicion_max(&self, members: usize) -> Duration {
-        self.suspicion_min(members) * self.suspicion_max_mult
+    pub fn suspicion_timeout_max(&self, members: usize) -> Duration {
+        self.suspicion_timeout_min(members) * self.suspicion_max_mult
     }
 
     /// The number of confirmations that reduce a suspicion to its minimum timeout; zero in a tiny pool.
-    pub fn confirmations(&self, members: usize) -> u32 {
+    pub fn expected_confirmations(&self, members: usize) -> u32 {
         let wanted = self.suspicion_mult.saturating_sub(2);
         if members.saturating_sub(2) < wanted as usize { 0 } else { wanted }
     }
@@ -179,7 +179,7 @@ impl Timing {
     /// In a pool so small that one round reaches every member, the result is higher than memberlist's count. Such a
     /// pool has few members to relay a broadcast, so the count applies per recipient rather than in total. Every member
     /// then receives the broadcast despite packet loss.
-    pub fn retransmissions(&self, members: usize) -> u32 {
+    pub fn retransmit_limit(&self, members: usize) -> u32 {
         let digits = ((members + 1) as f64).log10().ceil() as u32;
         let others = members.saturating_sub(1);
         let listeners = if others <= self.gossip_nodes { others.max(1) as u32 } else { 1 };
@@ -201,24 +201,24 @@ mod tests {
     #[test]
     fn suspicion_timeouts_match_consuls_documented_values() {
         let seconds = |members| {
-            let (min, max) = (Timing::LAN.suspicion_min(members), Timing::LAN.suspicion_max(members));
+            let (min, max) = (Timing::LAN.suspicion_timeout_min(members), Timing::LAN.suspicion_timeout_max(members));
             (min.as_secs_f64().round() as u64, max.as_secs_f64().round() as u64)
         };
         let table = [3, 10, 32, 100, 500, 1000, 5000].map(seconds);
         assert_eq!(table, [(4, 24), (4, 24), (6, 36), (8, 48), (11, 65), (12, 72), (15, 89)]);
-        assert_eq!(Timing::WAN.suspicion_min(10), Duration::from_secs(30));
+        assert_eq!(Timing::WAN.suspicion_timeout_min(10), Duration::from_secs(30));
     }
 
     #[test]
     fn scaled_counts_and_intervals_match_the_published_values() {
-        assert_eq!([5, 8, 9, 99, 100, 1000].map(|members| Timing::LAN.retransmissions(members)), [4, 4, 4, 8, 12, 16]);
-        assert_eq!([1, 3, 4, 100].map(|members| Timing::LAN.confirmations(members)), [0, 0, 2, 2]);
+        assert_eq!([5, 8, 9, 99, 100, 1000].map(|members| Timing::LAN.retransmit_limit(members)), [4, 4, 4, 8, 12, 16]);
+        assert_eq!([1, 3, 4, 100].map(|members| Timing::LAN.expected_confirmations(members)), [0, 0, 2, 2]);
         let every = [32, 33, 64, 65, 1000].map(|members| Timing::LAN.scaled_exchange_interval(members).as_secs());
         assert_eq!(every, [30, 60, 60, 90, 180]);
     }
 
     #[test]
     fn a_tiny_pool_retransmits_four_times_per_recipient() {
-        assert_eq!([1, 2, 3, 4].map(|members| Timing::LAN.retransmissions(members)), [4, 4, 8, 12]);
+        assert_eq!([1, 2, 3, 4].map(|members| Timing::LAN.retransmit_limit(members)), [4, 4, 8, 12]);
     }
 }

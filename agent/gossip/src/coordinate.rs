@@ -86,7 +86,7 @@ impl Coordinate {
     }
 
     /// Moves away from `other` by `force` seconds, or toward it if `force` is negative.
-    fn push(&mut self, force: f64, other: &Coordinate, rng: &mut impl Rng) {
+    fn apply_force(&mut self, force: f64, other: &Coordinate, rng: &mut impl Rng) {
         let (unit, distance) = unit_vector_and_distance(&self.vector, &other.vector, rng);
         for (place, component) in self.vector.iter_mut().zip(unit) {
             *place += component * force;
@@ -104,12 +104,12 @@ pub struct CoordinateTracker {
     place: Coordinate,
     errors: [f64; ADJUSTMENT_WINDOW],
     next_error: usize,
-    samples: BTreeMap<u32, Latency>,
+    samples: BTreeMap<u32, LatencySamples>,
     resets: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Latency {
+struct LatencySamples {
     seconds: [f64; LATENCY_SAMPLES],
     count: u8,
     next: u8,
@@ -122,19 +122,19 @@ impl CoordinateTracker {
     }
 
     /// Returns how many times the coordinate was reset after an overflow.
-    pub fn resets(&self) -> u64 {
+    pub fn reset_count(&self) -> u64 {
         self.resets
     }
 
     /// Updates the coordinate from one round trip to `peer`, whose reported coordinate is `theirs`. Invalid
     /// measurements and coordinates are ignored.
-    pub fn measure(&mut self, peer: u32, theirs: &Coordinate, round_trip: Duration, rng: &mut impl Rng) {
+    pub fn record_round_trip(&mut self, peer: u32, theirs: &Coordinate, round_trip: Duration, rng: &mut impl Rng) {
         if !theirs.is_valid() || round_trip > ROUND_TRIP_MAX {
             return;
         }
         let seconds = self.record_and_get_median(peer, round_trip.as_secs_f64());
         self.update_vivaldi(theirs, seconds, rng);
-        self.adjust(theirs, seconds);
+        self.update_adjustment(theirs, seconds);
         self.apply_gravity(rng);
         if !self.place.is_valid() {
             self.place = Coordinate::default();
@@ -173,10 +173,10 @@ impl CoordinateTracker {
         let weight = self.place.error / total;
         let error = ERROR_GAIN * weight * wrongness + self.place.error * (1.0 - ERROR_GAIN * weight);
         self.place.error = error.min(ERROR_MAX);
-        self.place.push(COORDINATE_GAIN * weight * (seconds - distance), theirs, rng);
+        self.place.apply_force(COORDINATE_GAIN * weight * (seconds - distance), theirs, rng);
     }
 
-    fn adjust(&mut self, theirs: &Coordinate, seconds: f64) {
+    fn update_adjustment(&mut self, theirs: &Coordinate, seconds: f64) {
         self.errors[self.next_error] = seconds - self.place.raw_seconds_to(theirs);
         self.next_error = (self.next_error + 1) % ADJUSTMENT_WINDOW;
         self.place.adjustment = self.errors.iter().sum::<f64>() / (2.0 * ADJUSTMENT_WINDOW as f64);
@@ -187,7 +187,7 @@ impl CoordinateTracker {
         let origin = Coordinate::default();
         let distance = origin.seconds_to(&self.place);
         let force = -(distance / GRAVITY_RHO).powi(2);
-        self.place.push(force, &origin, rng);
+        self.place.apply_force(force, &origin, rng);
     }
 }
 
@@ -260,7 +260,7 @@ mod tests {
                 let b = rng.random_range(0..members.len());
                 if a != b {
                     let theirs = members[b].coordinate().clone();
-                    members[a].measure(b as u32, &theirs, true_time(a, b), &mut rng);
+                    members[a].record_round_trip(b as u32, &theirs, true_time(a, b), &mut rng);
                 }
             }
         }
@@ -281,10 +281,10 @@ mod tests {
         let peer = Coordinate::default();
         let mut settled = CoordinateTracker::default();
         for _ in 0..100 {
-            settled.measure(1, &peer, milliseconds(10), &mut rng);
+            settled.record_round_trip(1, &peer, milliseconds(10), &mut rng);
         }
         let before = settled.coordinate().distance(&peer);
-        settled.measure(1, &peer, milliseconds(900), &mut rng);
+        settled.record_round_trip(1, &peer, milliseconds(900), &mut rng);
         let moved = settled.coordinate().distance(&peer).abs_diff(before);
         assert!(moved < milliseconds(1), "{moved:?}");
     }
@@ -293,8 +293,8 @@ mod tests {
     fn impossible_measurements_are_ignored() {
         let mut rng = StdRng::seed_from_u64(1);
         let mut member = CoordinateTracker::default();
-        member.measure(1, &coordinate_at([f64::NAN; DIMENSIONS], 0.0, 0.0), milliseconds(1), &mut rng);
-        member.measure(1, &Coordinate::default(), Duration::from_secs(11), &mut rng);
+        member.record_round_trip(1, &coordinate_at([f64::NAN; DIMENSIONS], 0.0, 0.0), milliseconds(1), &mut rng);
+        member.record_round_trip(1, &Coordinate::default(), Duration::from_secs(11), &mut rng);
         assert_eq!(member.coordinate(), &Coordinate::default());
     }
 
@@ -306,7 +306,7 @@ mod tests {
             let mut member = CoordinateTracker::default();
             let theirs = Coordinate { vector: numbers, error, adjustment, height };
             for _ in 0..3 {
-                member.measure(1, &theirs, Duration::from_micros(micros), &mut rng);
+                member.record_round_trip(1, &theirs, Duration::from_micros(micros), &mut rng);
                 prop_assert!(member.coordinate().is_valid());
                 let _ = member.coordinate().distance(&theirs);
             }

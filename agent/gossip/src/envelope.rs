@@ -45,7 +45,7 @@ pub fn frame_length(header: [u8; FRAME_HEADER_BYTES], bytes_max: usize) -> Resul
 
 /// The reason a packet was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Refusal {
+pub(super) enum PacketRejection {
     /// The packet is malformed or truncated.
     #[error("could not decode the peer's response")]
     Malformed,
@@ -102,29 +102,29 @@ impl Envelope {
     }
 
     /// Validates a packet and returns its body, decrypted if necessary.
-    pub(super) fn open<'a>(&self, packet: &'a [u8]) -> Result<Cow<'a, [u8]>, Refusal> {
-        let (fixed, rest) = packet.split_first_chunk::<FIXED_HEADER_BYTES>().ok_or(Refusal::Malformed)?;
+    pub(super) fn open<'a>(&self, packet: &'a [u8]) -> Result<Cow<'a, [u8]>, PacketRejection> {
+        let (fixed, rest) = packet.split_first_chunk::<FIXED_HEADER_BYTES>().ok_or(PacketRejection::Malformed)?;
         let [magic, version, flags, label_length] = *fixed;
         if magic != MAGIC {
-            return Err(Refusal::Malformed);
+            return Err(PacketRejection::Malformed);
         }
         if version != VERSION {
-            return Err(Refusal::OtherVersion(version));
+            return Err(PacketRejection::OtherVersion(version));
         }
-        let (label, body) = rest.split_at_checked(usize::from(label_length)).ok_or(Refusal::Malformed)?;
+        let (label, body) = rest.split_at_checked(usize::from(label_length)).ok_or(PacketRejection::Malformed)?;
         if label != self.label.as_bytes() {
-            return Err(Refusal::OtherPool(String::from_utf8_lossy(label).into_owned()));
+            return Err(PacketRejection::OtherPool(String::from_utf8_lossy(label).into_owned()));
         }
         match flags {
-            FLAG_PLAIN if self.verify_incoming && !self.ring.is_empty() => Err(Refusal::NotEncrypted),
+            FLAG_PLAIN if self.verify_incoming && !self.ring.is_empty() => Err(PacketRejection::NotEncrypted),
             FLAG_PLAIN => Ok(Cow::Borrowed(body)),
-            FLAG_SEALED if self.ring.is_empty() => Err(Refusal::NoKeys),
+            FLAG_SEALED if self.ring.is_empty() => Err(PacketRejection::NoKeys),
             FLAG_SEALED => {
                 let clear = &packet[..FIXED_HEADER_BYTES + label.len()];
-                let (nonce, sealed) = body.split_first_chunk::<NONCE_BYTES>().ok_or(Refusal::Malformed)?;
-                self.ring.open(*nonce, clear, sealed).map(Cow::Owned).ok_or(Refusal::NotAuthentic)
+                let (nonce, sealed) = body.split_first_chunk::<NONCE_BYTES>().ok_or(PacketRejection::Malformed)?;
+                self.ring.open(*nonce, clear, sealed).map(Cow::Owned).ok_or(PacketRejection::NotAuthentic)
             }
-            _ => Err(Refusal::Malformed),
+            _ => Err(PacketRejection::Malformed),
         }
     }
 
@@ -181,10 +181,14 @@ mod tests {
         let rolling_out = Envelope::new("lan.dc1", keyring_with_key(1), false, true);
         let cases = [
             (plain_envelope("lan.dc1"), plain_envelope("lan.dc1"), Ok(())),
-            (plain_envelope("lan.dc2"), plain_envelope("lan.dc1"), Err(Refusal::OtherPool("lan.dc2".to_owned()))),
-            (plain_envelope("lan.dc1"), encrypted_envelope("lan.dc1", 1), Err(Refusal::NotEncrypted)),
-            (encrypted_envelope("lan.dc1", 1), plain_envelope("lan.dc1"), Err(Refusal::NoKeys)),
-            (encrypted_envelope("lan.dc1", 1), encrypted_envelope("lan.dc1", 2), Err(Refusal::NotAuthentic)),
+            (
+                plain_envelope("lan.dc2"),
+                plain_envelope("lan.dc1"),
+                Err(PacketRejection::OtherPool("lan.dc2".to_owned())),
+            ),
+            (plain_envelope("lan.dc1"), encrypted_envelope("lan.dc1", 1), Err(PacketRejection::NotEncrypted)),
+            (encrypted_envelope("lan.dc1", 1), plain_envelope("lan.dc1"), Err(PacketRejection::NoKeys)),
+            (encrypted_envelope("lan.dc1", 1), encrypted_envelope("lan.dc1", 2), Err(PacketRejection::NotAuthentic)),
             (encrypted_envelope("lan.dc1", 1), encrypted_envelope("lan.dc1", 1), Ok(())),
             (rolling_in, plain_envelope("lan.dc1"), Ok(())),
             (rolling_out, encrypted_envelope("lan.dc1", 1), Ok(())),
@@ -201,7 +205,7 @@ mod tests {
     fn a_packet_with_a_newer_protocol_version_is_rejected() {
         let mut packet = plain_envelope("lan.dc1").seal(b"hello", &mut rng());
         packet[1] = 9;
-        assert_eq!(plain_envelope("lan.dc1").open(&packet), Err(Refusal::OtherVersion(9)));
+        assert_eq!(plain_envelope("lan.dc1").open(&packet), Err(PacketRejection::OtherVersion(9)));
     }
 
     #[test]

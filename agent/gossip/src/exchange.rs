@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use super::input::{Event, Note, RequestId, StreamId, Ticket};
+use super::input::{Diagnostic, Event, RequestId, StreamId, Ticket};
 use super::machine::Gossip;
 use super::membership::Conflict;
 use super::probe::STREAM_BROADCASTS_MAX;
@@ -24,14 +24,14 @@ use agent_compat::time::Instant;
 const JOIN_ADDRESSES_MAX: usize = 64;
 
 /// The maximum number of joins in flight.
-const JOINS_MAX: usize = 64;
+const CONCURRENT_JOINS_MAX: usize = 64;
 
 /// The number of recent user events included in a state sync.
 const SYNCED_EVENTS_MAX: usize = 32;
 
 /// The purpose of an outbound stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum StreamUse {
+pub(super) enum StreamPurpose {
     /// The initial state sync of a join.
     Join(Ticket, SocketAddr),
     /// A periodic state sync, or a state sync that tries to reconnect to a failed member.
@@ -59,7 +59,7 @@ impl Gossip {
         let mut join = Join::default();
         let mut opened = Vec::new();
         for (number, address) in addresses.into_iter().enumerate() {
-            let is_too_many = number >= JOIN_ADDRESSES_MAX || self.joins.len() >= JOINS_MAX;
+            let is_too_many = number >= JOIN_ADDRESSES_MAX || self.joins.len() >= CONCURRENT_JOINS_MAX;
             if address == self.config.address {
                 // Consul counts its own address as contacted, so all agents can share one join list.
                 join.contacted += 1;
@@ -82,7 +82,7 @@ impl Gossip {
         }
         for address in opened {
             let request = Request::Exchange(self.snapshot(now, true));
-            if !self.open_stream(address, StreamUse::Join(ticket, address), &request) {
+            if !self.open_stream(address, StreamPurpose::Join(ticket, address), &request) {
                 self.join_failed(
                     ticket,
                     address,
@@ -93,10 +93,10 @@ impl Gossip {
     }
 
     /// Starts the periodic state sync with a random live member.
-    pub(super) fn exchange(&mut self, now: Instant) {
-        let living = self.table.choose(1, &mut self.rng, |_, entry| entry.is_living());
+    pub(super) fn start_periodic_state_sync(&mut self, now: Instant) {
+        let living = self.table.choose_random_members(1, &mut self.rng, |_, entry| entry.is_living());
         let Some(to) = living.first().and_then(|slot| self.address_of(*slot)) else { return };
-        self.exchange_with(now, to);
+        self.start_state_sync_with(now, to);
         let wait = self.config.timing.scaled_exchange_interval(self.table.live_count());
         self.timers.set(Timer::Exchange, now + wait);
     }
@@ -111,15 +111,15 @@ impl Gossip {
     /// Tries to reach a failed member. The probability grows with the number of failed members, so that the whole pool
     /// makes about one attempt per failed member per interval.
     pub(super) fn reconnect(&mut self, now: Instant) {
-        let failed = self.table.others().filter(|(_, entry)| entry.state == State::Failed).count();
+        let failed = self.table.other_members().filter(|(_, entry)| entry.state == State::Failed).count();
         if failed == 0 {
             return;
         }
         let share = failed as f64 / self.table.live_count() as f64;
         if self.rng.random::<f64>() <= share {
-            let chosen = self.table.choose(1, &mut self.rng, |_, entry| entry.state == State::Failed);
+            let chosen = self.table.choose_random_members(1, &mut self.rng, |_, entry| entry.state == State::Failed);
             if let Some(to) = chosen.first().and_then(|slot| self.address_of(*slot)) {
-                self.exchange_with(now, to);
+                self.start_state_sync_with(now, to);
             }
         }
         self.timers.set(Timer::Reconnect, now + self.config.timing.reconnect_interval);
@@ -129,7 +129,7 @@ impl Gossip {
     pub(super) fn receive_request(&mut self, now: Instant, request: RequestId, from: SocketAddr, bytes: &[u8]) {
         self.counters.streams_in += 1;
         let answer = match self.read_request(from, bytes) {
-            Ok(Request::Exchange(theirs)) => return self.respond_to_exchange(now, request, theirs),
+            Ok(Request::Exchange(theirs)) => return self.respond_to_state_sync(now, request, theirs),
             Ok(Request::Ping { target, source: _, messages }) => {
                 messages.iter().for_each(|message| self.receive(now, None, message));
                 self.is_me(&target).then(|| {
@@ -147,7 +147,7 @@ impl Gossip {
             Err(answer) => answer,
         };
         match answer {
-            Some(answer) => self.answer(request, &answer),
+            Some(answer) => self.send_stream_response(request, &answer),
             None => self.outputs.push(super::input::Output::Close { request }),
         }
     }
@@ -156,7 +156,7 @@ impl Gossip {
     pub(super) fn receive_broken_stream(&mut self, from: SocketAddr) {
         self.counters.streams_in += 1;
         if self.accepts_packets_from(from) {
-            self.refuse(from, super::envelope::Refusal::Malformed);
+            self.record_rejected_packet(from, super::envelope::PacketRejection::Malformed);
         }
     }
 
@@ -170,20 +170,20 @@ impl Gossip {
             Err(refusal) => {
                 // A response in our own envelope helps a misconfigured peer, and reveals nothing to an attacker.
                 let reason = refusal.to_string();
-                self.refuse(from, refusal);
+                self.record_rejected_packet(from, refusal);
                 return Err(Some(StreamResponse::Refused(reason)));
             }
         };
         Request::decode(&body).ok_or_else(|| {
-            self.refuse(from, super::envelope::Refusal::Malformed);
+            self.record_rejected_packet(from, super::envelope::PacketRejection::Malformed);
             None
         })
     }
 
     /// Responds to a state sync. The response is delayed if the sender claims another member's name or ID.
-    pub(super) fn respond_to_exchange(&mut self, now: Instant, request: RequestId, theirs: Snapshot) {
+    pub(super) fn respond_to_state_sync(&mut self, now: Instant, request: RequestId, theirs: Snapshot) {
         if self.is_own_join(&theirs) {
-            return self.answer(request, &StreamResponse::Exchange(theirs));
+            return self.send_stream_response(request, &StreamResponse::Exchange(theirs));
         }
         if let Some(conflict) = self.conflict_of_sender(now, &theirs) {
             if let Some(theirs) = self.probe_claim_from_request(now, &conflict, request, theirs) {
@@ -194,7 +194,7 @@ impl Gossip {
         // Merge first, so that if the peer considers this member failed, the refutation is part of the response.
         self.merge(now, theirs, true);
         let answer = StreamResponse::Exchange(self.snapshot(now, false));
-        self.answer(request, &answer);
+        self.send_stream_response(request, &answer);
     }
 
     /// Whether this member sent the snapshot to itself, because one of its join addresses leads back to this member.
@@ -213,7 +213,7 @@ impl Gossip {
             return Some(Conflict::Name { holder: self.config.address });
         }
         self.retire_former_name(now, sender);
-        self.conflict(now, sender)
+        self.find_admission_conflict(now, sender)
     }
 
     /// Rejects a conflicting sender with Consul's error message. The sender's state is not merged.
@@ -226,45 +226,45 @@ impl Gossip {
             Conflict::Network => format!("Member '{name}' has an address outside the allowed networks: {address}"),
             Conflict::Full => format!("Member '{name}' was refused: the gossip pool has reached its member limit"),
         };
-        self.refuse_member(name, address, conflict);
-        self.answer(request, &StreamResponse::Refused(reason));
+        self.record_rejected_member(name, address, conflict);
+        self.send_stream_response(request, &StreamResponse::Refused(reason));
     }
 
     /// Handles the response on an outbound stream.
     pub(super) fn receive_stream_response(&mut self, now: Instant, stream: StreamId, bytes: &[u8]) {
         let Some(stream_use) = self.streams.remove(&stream) else { return };
         let answer = match self.envelope.open(bytes) {
-            Ok(body) => StreamResponse::decode(&body).ok_or(super::envelope::Refusal::Malformed),
+            Ok(body) => StreamResponse::decode(&body).ok_or(super::envelope::PacketRejection::Malformed),
             Err(refusal) => Err(refusal),
         };
         match (answer, stream_use) {
-            (Ok(StreamResponse::Exchange(theirs)), StreamUse::Join(ticket, _)) if self.is_own_join(&theirs) => {
-                self.count_contact(ticket);
+            (Ok(StreamResponse::Exchange(theirs)), StreamPurpose::Join(ticket, _)) if self.is_own_join(&theirs) => {
+                self.record_join_contact(ticket);
             }
-            (Ok(StreamResponse::Exchange(theirs)), StreamUse::Join(ticket, _)) => {
-                self.events.skip_until(theirs.event_time);
+            (Ok(StreamResponse::Exchange(theirs)), StreamPurpose::Join(ticket, _)) => {
+                self.events.ignore_events_up_to(theirs.event_time);
                 // Rebroadcast the merged state only if this member already had peers. The rest of the joined pool
                 // already has that state.
                 let brings_others = self.table.live_count() > 1;
                 self.merge(now, theirs, brings_others);
                 self.handle_join_success(now, ticket);
             }
-            (Ok(StreamResponse::Exchange(theirs)), StreamUse::Exchange(_)) => self.merge(now, theirs, true),
-            (Ok(StreamResponse::Ack { messages }), StreamUse::Ping(seq)) => {
+            (Ok(StreamResponse::Exchange(theirs)), StreamPurpose::Exchange(_)) => self.merge(now, theirs, true),
+            (Ok(StreamResponse::Ack { messages }), StreamPurpose::Ping(seq)) => {
                 messages.iter().for_each(|message| self.receive(now, None, message));
                 self.handle_stream_ack(seq);
             }
-            (Ok(StreamResponse::Ack { messages }), StreamUse::Holder(seq)) => {
+            (Ok(StreamResponse::Ack { messages }), StreamPurpose::Holder(seq)) => {
                 self.handle_holder_stream_ack(now, seq, &messages)
             }
-            (Ok(StreamResponse::Ack { messages }), StreamUse::Refutation(_)) => {
+            (Ok(StreamResponse::Ack { messages }), StreamPurpose::Refutation(_)) => {
                 messages.iter().for_each(|message| self.receive(now, None, message));
             }
             (Ok(StreamResponse::Refused(reason)), stream_use) => self.abandon_stream(stream_use, &reason),
             (Err(refusal), stream_use) => {
                 let reason = refusal.to_string();
-                if let StreamUse::Join(_, from) | StreamUse::Exchange(from) = stream_use {
-                    self.refuse(from, refusal);
+                if let StreamPurpose::Join(_, from) | StreamPurpose::Exchange(from) = stream_use {
+                    self.record_rejected_packet(from, refusal);
                 }
                 self.abandon_stream(stream_use, &reason);
             }
@@ -279,27 +279,27 @@ impl Gossip {
         let Some(stream_use) = self.streams.remove(&stream) else { return };
         self.counters.streams_failed += 1;
         match stream_use {
-            StreamUse::Join(ticket, address) => self.join_failed(ticket, address, reason.to_owned()),
+            StreamPurpose::Join(ticket, address) => self.join_failed(ticket, address, reason.to_owned()),
             // The next sync picks another member, so there is no retry. A failed member is not expected to respond.
-            StreamUse::Exchange(address) => {
-                if self.table.others().any(|(_, entry)| entry.profile.address == address && entry.is_living()) {
-                    self.note_once(Note::ExchangeFailed { address, reason: reason.to_owned() });
+            StreamPurpose::Exchange(address) => {
+                if self.table.other_members().any(|(_, entry)| entry.profile.address == address && entry.is_living()) {
+                    self.emit_diagnostic_once(Diagnostic::ExchangeFailed { address, reason: reason.to_owned() });
                 }
             }
-            StreamUse::Holder(seq) => self.holder_stream_failed(seq),
+            StreamPurpose::Holder(seq) => self.holder_stream_failed(seq),
             // Probes and suspicions have their own timers.
-            StreamUse::Ping(_) | StreamUse::Refutation(_) | StreamUse::Deliver => {}
+            StreamPurpose::Ping(_) | StreamPurpose::Refutation(_) | StreamPurpose::Deliver => {}
         }
     }
 
-    fn abandon_stream(&mut self, stream_use: StreamUse, reason: &str) {
+    fn abandon_stream(&mut self, stream_use: StreamPurpose, reason: &str) {
         match stream_use {
-            StreamUse::Join(ticket, address) => self.join_failed(ticket, address, reason.to_owned()),
-            StreamUse::Exchange(address) => {
-                self.note_once(Note::ExchangeRefused { address, reason: reason.to_owned() });
+            StreamPurpose::Join(ticket, address) => self.join_failed(ticket, address, reason.to_owned()),
+            StreamPurpose::Exchange(address) => {
+                self.emit_diagnostic_once(Diagnostic::ExchangeRefused { address, reason: reason.to_owned() });
             }
-            StreamUse::Holder(seq) => self.holder_stream_failed(seq),
-            StreamUse::Ping(_) | StreamUse::Refutation(_) | StreamUse::Deliver => {}
+            StreamPurpose::Holder(seq) => self.holder_stream_failed(seq),
+            StreamPurpose::Ping(_) | StreamPurpose::Refutation(_) | StreamPurpose::Deliver => {}
         }
     }
 
@@ -314,10 +314,10 @@ impl Gossip {
             BroadcastSubject::Intent(Arc::clone(&name)),
             &Message::Intent { name, time, leaves, prune },
         );
-        self.count_contact(ticket);
+        self.record_join_contact(ticket);
     }
 
-    fn count_contact(&mut self, ticket: Ticket) {
+    fn record_join_contact(&mut self, ticket: Ticket) {
         if let Some(join) = self.joins.get_mut(&ticket) {
             join.contacted += 1;
             join.waiting -= 1;
@@ -341,10 +341,10 @@ impl Gossip {
         }
     }
 
-    fn exchange_with(&mut self, now: Instant, to: SocketAddr) {
+    fn start_state_sync_with(&mut self, now: Instant, to: SocketAddr) {
         self.counters.exchanges += 1;
         let request = Request::Exchange(self.snapshot(now, false));
-        self.open_stream(to, StreamUse::Exchange(to), &request);
+        self.open_stream(to, StreamPurpose::Exchange(to), &request);
     }
 
     /// Returns the full local state.
@@ -361,13 +361,13 @@ impl Gossip {
         self.clock.witness(theirs.time);
         let sender = theirs.sender;
         for known in theirs.members {
-            self.merge_one(now, known, &sender, spreads);
+            self.merge_member_record(now, known, &sender, spreads);
         }
         // Deliver the oldest event first, in the order they were fired.
         theirs.events.into_iter().rev().for_each(|event| self.handle_user_event(now, event));
     }
 
-    fn merge_one(&mut self, now: Instant, known: MemberRecord, sender: &Arc<str>, spreads: bool) {
+    fn merge_member_record(&mut self, now: Instant, known: MemberRecord, sender: &Arc<str>, spreads: bool) {
         let MemberRecord { profile, incarnation, state, time, age_s } = known;
         self.clock.witness(time);
         let name = Arc::clone(&profile.name);

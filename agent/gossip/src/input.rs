@@ -142,7 +142,7 @@ pub enum Output {
     /// An event for the rest of the agent.
     Event(Event),
     /// A diagnostic for the operator.
-    Note(Note),
+    Note(Diagnostic),
 }
 
 /// A change in the pool.
@@ -201,7 +201,7 @@ pub struct KeyReport {
 
 /// A diagnostic for the operator. Each note is reported once per cause, however often the cause recurs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Note {
+pub enum Diagnostic {
     /// A host is sending packets for another pool.
     OtherPool {
         /// The sender's host; its port changes with every stream.
@@ -290,24 +290,24 @@ pub enum Note {
     },
 }
 
-impl Note {
+impl Diagnostic {
     /// Whether any host can trigger this note by sending a packet, even with a spoofed source address.
     pub(super) fn is_spoofable(&self) -> bool {
         match self {
-            Note::OtherPool { .. }
-            | Note::OtherVersion { .. }
-            | Note::NotAuthentic { .. }
-            | Note::NotEncrypted { .. }
-            | Note::Malformed { .. }
-            | Note::NotAllowed { .. } => true,
-            Note::NameConflict { .. }
-            | Note::IdConflict { .. }
-            | Note::DatagramsBlocked { .. }
-            | Note::Refuted { .. }
-            | Note::Suspected { .. }
-            | Note::PoolFull { .. }
-            | Note::ExchangeRefused { .. }
-            | Note::ExchangeFailed { .. } => false,
+            Diagnostic::OtherPool { .. }
+            | Diagnostic::OtherVersion { .. }
+            | Diagnostic::NotAuthentic { .. }
+            | Diagnostic::NotEncrypted { .. }
+            | Diagnostic::Malformed { .. }
+            | Diagnostic::NotAllowed { .. } => true,
+            Diagnostic::NameConflict { .. }
+            | Diagnostic::IdConflict { .. }
+            | Diagnostic::DatagramsBlocked { .. }
+            | Diagnostic::Refuted { .. }
+            | Diagnostic::Suspected { .. }
+            | Diagnostic::PoolFull { .. }
+            | Diagnostic::ExchangeRefused { .. }
+            | Diagnostic::ExchangeFailed { .. } => false,
         }
     }
 }

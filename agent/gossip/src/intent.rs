@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::exchange::StreamUse;
+use super::exchange::StreamPurpose;
 use super::input::Event;
 use super::lamport::LamportTime;
 use super::machine::Gossip;
@@ -57,7 +57,7 @@ impl Intents {
     }
 
     /// Buffers an intent if it is the member's latest and there is capacity. Returns whether the intent was stored.
-    fn remember(&mut self, name: &Arc<str>, intent: Intent) -> bool {
+    fn buffer_if_latest(&mut self, name: &Arc<str>, intent: Intent) -> bool {
         let is_news = self.unknown.get(name).is_none_or(|known| known.time < intent.time);
         if is_news && (self.unknown.len() < INTENTS_MAX || self.unknown.contains_key(name)) {
             self.unknown.insert(Arc::clone(name), intent);
@@ -96,10 +96,10 @@ impl Gossip {
         let intent = Message::Intent { name: Arc::clone(&name), time, leaves: true, prune: false };
         let dead = Message::Dead { name: Arc::clone(&name), incarnation, accuser: Arc::clone(&name) };
         // Datagrams may be lost or blocked, so one member is also notified over a stream and relays the leave.
-        let listener = self.table.choose(1, &mut self.rng, |_, entry| entry.state == State::Alive);
+        let listener = self.table.choose_random_members(1, &mut self.rng, |_, entry| entry.state == State::Alive);
         if let Some(to) = listener.first().and_then(|slot| self.address_of(*slot)) {
             let messages = vec![intent.encode(), dead.encode()];
-            self.open_stream(to, StreamUse::Deliver, &Request::Deliver { messages });
+            self.open_stream(to, StreamPurpose::Deliver, &Request::Deliver { messages });
         }
         self.broadcast(now, BroadcastSubject::Intent(Arc::clone(&name)), &intent);
         self.broadcast(now, BroadcastSubject::Member(name), &dead);
@@ -108,7 +108,9 @@ impl Gossip {
 
     /// Completes the leave once its broadcast has been retransmitted enough times.
     pub(super) fn finish_leaving_if_announced(&mut self, _now: Instant) {
-        if self.leaving == LeaveState::Announcing && !self.queue.holds(&BroadcastSubject::Member(self.my_name())) {
+        if self.leaving == LeaveState::Announcing
+            && !self.queue.has_broadcast_for(&BroadcastSubject::Member(self.my_name()))
+        {
             self.finish_leaving();
         }
     }
@@ -143,7 +145,7 @@ impl Gossip {
         }
         let message = Message::Intent { name: Arc::clone(name), time, leaves, prune };
         let Some(slot) = self.table.find(name) else {
-            if self.intents.remember(name, Intent { time, leaves }) {
+            if self.intents.buffer_if_latest(name, Intent { time, leaves }) {
                 self.broadcast(now, BroadcastSubject::Intent(Arc::clone(name)), &message);
             }
             return;
@@ -190,7 +192,7 @@ impl Gossip {
         let has_left = state == SyncedMemberState::Left;
         let keep = if has_left { self.config.tombstone_timeout } else { self.config.reconnect_timeout };
         // Skip a member that peers are about to reap. Otherwise, state syncs would keep adding it back.
-        let is_unwelcome = age >= keep.mul_f64(0.95) || self.conflict(now, &profile).is_some();
+        let is_unwelcome = age >= keep.mul_f64(0.95) || self.find_admission_conflict(now, &profile).is_some();
         if is_unwelcome || self.was_pruned(now, &profile.name, time) {
             return;
         }
@@ -218,7 +220,7 @@ impl Gossip {
             State::Alive | State::Suspect => None,
         };
         let ends: Vec<(Slot, Instant)> =
-            self.table.others().filter_map(|(slot, entry)| Some((slot, end(entry)?))).collect();
+            self.table.other_members().filter_map(|(slot, entry)| Some((slot, end(entry)?))).collect();
         for (slot, at) in ends {
             if at <= now {
                 self.remove_member(slot);

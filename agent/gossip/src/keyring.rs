@@ -93,7 +93,7 @@ impl KeyRing {
     pub fn new(keys: impl IntoIterator<Item = Key>) -> KeyRing {
         let mut ring = KeyRing::default();
         for key in keys {
-            if !ring.holds(&key) && ring.keys.len() < KEYS_MAX {
+            if !ring.contains_key(&key) && ring.keys.len() < KEYS_MAX {
                 ring.push(key);
             }
         }
@@ -121,7 +121,7 @@ impl KeyRing {
     /// The keyring is empty or full.
     pub fn install(&mut self, key: Key) -> Result<(), String> {
         self.require_not_empty()?;
-        if self.holds(&key) {
+        if self.contains_key(&key) {
             return Ok(());
         }
         if self.keys.len() >= KEYS_MAX {
@@ -177,7 +177,7 @@ impl KeyRing {
         })
     }
 
-    fn holds(&self, key: &Key) -> bool {
+    fn contains_key(&self, key: &Key) -> bool {
         self.keys().any(|held| held == key)
     }
 

@@ -106,7 +106,7 @@ impl Gossip {
         if self.is_me(&query.origin) {
             self.handle_key_response(answer);
         } else if query.again {
-            self.deliver(query.answer_to, &Message::KeyAnswer(answer));
+            self.send_over_stream(query.answer_to, &Message::KeyAnswer(answer));
         } else {
             self.send_or_stream(query.answer_to, Message::KeyAnswer(answer));
         }
@@ -139,7 +139,7 @@ impl Gossip {
         let message = Message::KeyQuery(query);
         for name in silent {
             if let Some(to) = self.table.find(&name).and_then(|slot| self.address_of(slot)) {
-                self.deliver(to, &message);
+                self.send_over_stream(to, &message);
             }
         }
         self.timers.set(Timer::Keys(id), end);

@@ -5,7 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 /// The maximum amount by which one message may advance a clock. A larger jump is treated as an error and ignored.
-const JUMP_MAX: u64 = 1 << 40;
+const CLOCK_JUMP_MAX: u64 = 1 << 40;
 
 /// A Lamport timestamp.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -29,7 +29,7 @@ impl LamportClock {
 
     /// Advances the clock to a timestamp received from another member.
     pub(super) fn witness(&mut self, seen: LamportTime) {
-        if seen.0.saturating_sub(self.0) <= JUMP_MAX {
+        if seen.0.saturating_sub(self.0) <= CLOCK_JUMP_MAX {
             self.0 = self.0.max(seen.0);
         }
     }

@@ -66,7 +66,7 @@ mod tests;
 pub use config::{Config, DATAGRAM_BYTES_MAX, Timing};
 pub use counters::Counters;
 pub use envelope::{FRAME_HEADER_BYTES, RESPONSE_FRAME_BYTES_MAX, frame_length};
-pub use input::{Event, Input, KeyOperation, KeyReport, Note, Output, RequestId, StreamId, Ticket};
+pub use input::{Diagnostic, Event, Input, KeyOperation, KeyReport, Output, RequestId, StreamId, Ticket};
 pub use keyring::{Key, KeyRing};
 pub use lamport::LamportTime;
 pub use machine::{Gossip, Stats};

@@ -16,15 +16,15 @@ use super::awareness::Awareness;
 use super::claim::{Claims, HOLDER_PINGS_MAX};
 use super::config::{Config, DATAGRAM_BYTES_MAX, Timing};
 use super::counters::Counters;
-use super::envelope::{Envelope, Refusal};
-use super::exchange::{Join, StreamUse};
-use super::input::{Event, Input, Note, Output, RequestId, StreamId, Ticket};
+use super::envelope::{Envelope, PacketRejection};
+use super::exchange::{Join, StreamPurpose};
+use super::input::{Diagnostic, Event, Input, Output, RequestId, StreamId, Ticket};
 use super::intent::{Intents, LeaveState};
 use super::keyring::KeyRing;
 use super::keys::KeyQueries;
 use super::lamport::LamportClock;
 use super::member::{Member, Profile};
-use super::probe::{Probe, Relay};
+use super::probe::{Probe, RelayedProbe};
 use super::queue::{BroadcastSubject, Queue};
 use super::table::{Entry, Slot, State, Table};
 use super::timers::{Timer, Timers};
@@ -35,7 +35,7 @@ use agent_compat::time::Instant;
 
 /// The maximum number of notes remembered for deduplication; further notes are dropped. Notes about packets have a
 /// separate quota, so that outsiders cannot crowd out notes about members.
-const NOTES_MAX: usize = 1024;
+const REPORTED_DIAGNOSTICS_MAX: usize = 1024;
 
 /// The maximum number of open outbound streams.
 pub(super) const STREAMS_MAX: usize = 256;
@@ -58,9 +58,9 @@ pub struct Gossip {
     pub(super) timers: Timers,
     pub(super) awareness: Awareness,
     pub(super) probe: Option<Probe>,
-    pub(super) relays: BTreeMap<u32, Relay>,
+    pub(super) relays: BTreeMap<u32, RelayedProbe>,
     pub(super) next_seq: u32,
-    pub(super) streams: BTreeMap<StreamId, StreamUse>,
+    pub(super) streams: BTreeMap<StreamId, StreamPurpose>,
     next_stream: u64,
     pub(super) joins: BTreeMap<Ticket, Join>,
     pub(super) claims: Claims,
@@ -71,8 +71,8 @@ pub struct Gossip {
     pub(super) key_queries: KeyQueries,
     pub(super) locator: CoordinateTracker,
     pub(super) counters: Counters,
-    noted: BTreeSet<Note>,
-    noted_of_packets: BTreeSet<Note>,
+    noted: BTreeSet<Diagnostic>,
+    noted_of_packets: BTreeSet<Diagnostic>,
     gossiped_at: Option<Instant>,
     pub(super) outputs: Vec<Output>,
 }
@@ -167,7 +167,7 @@ impl Gossip {
             Input::Leave => self.leave(now),
             Input::ForceLeave { name, prune } => self.force_leave(now, &name, prune),
             Input::SetTags(tags) => self.set_tags(now, tags),
-            Input::Fire(fired) => self.fire(now, fired),
+            Input::Fire(fired) => self.fire_user_event(now, fired),
             Input::Keys { ticket, operation } => self.start_key_query(now, ticket, operation),
             Input::Tick => {}
         }
@@ -180,7 +180,7 @@ impl Gossip {
 
     /// Returns the latest time at which to call [`Gossip::step`] again, and the reason. `None` for a lone member.
     pub fn deadline(&self) -> Option<(Instant, &'static str)> {
-        self.timers.next()
+        self.timers.next_deadline()
     }
 
     /// Returns all members, including the local one, sorted by name.
@@ -200,7 +200,7 @@ impl Gossip {
 
     /// Returns the live members to try at the next start with `-rejoin`; only a subset in a large pool.
     pub fn recent_peers(&self) -> Vec<(Arc<str>, SocketAddr)> {
-        let living = self.table.others().filter(|(_, entry)| entry.is_living());
+        let living = self.table.other_members().filter(|(_, entry)| entry.is_living());
         let peers = living.map(|(_, entry)| (Arc::clone(&entry.profile.name), entry.profile.address));
         peers.take(RECENT_PEERS_MAX).collect()
     }
@@ -233,7 +233,7 @@ impl Gossip {
     /// Returns statistics for operators.
     pub fn stats(&self) -> Stats {
         let count = |state| self.table.iter().filter(|entry| entry.state == state).count();
-        let (intent_queue, query_queue, event_queue) = self.queue.lengths();
+        let (intent_queue, query_queue, event_queue) = self.queue.counts_by_kind();
         Stats {
             members: self.table.len(),
             failed: count(State::Failed),
@@ -246,7 +246,7 @@ impl Gossip {
             event_queue,
             query_queue,
             encrypted: !self.envelope.ring.is_empty(),
-            coordinate_resets: self.locator.resets(),
+            coordinate_resets: self.locator.reset_count(),
         }
     }
 
@@ -270,12 +270,12 @@ impl Gossip {
 
     fn run_timer(&mut self, now: Instant, timer: Timer) {
         match timer {
-            Timer::Gossip => self.gossip(now),
+            Timer::Gossip => self.run_gossip_round(now),
             Timer::Probe => self.probe_next(now),
             Timer::ProbeTimeout => self.probe_indirectly(now),
             Timer::Relay(seq) => self.relay_timed_out(now, seq),
             Timer::Suspect(slot) => self.suspicion_expired(now, slot),
-            Timer::Exchange => self.exchange(now),
+            Timer::Exchange => self.start_periodic_state_sync(now),
             Timer::Reconnect => self.reconnect(now),
             Timer::Reap => self.reap(now),
             Timer::Leave => self.finish_leaving(),
@@ -303,7 +303,7 @@ impl Gossip {
     /// Compensates for a local stall, which must not count against other members: cancels the probe and extends
     /// suspicions by the delay.
     fn compensate_for_stall(&mut self, now: Instant) {
-        let Some((due, _)) = self.timers.next() else { return };
+        let Some((due, _)) = self.timers.next_deadline() else { return };
         let late = now.saturating_since(due);
         if late < STALL_THRESHOLD {
             return;
@@ -313,7 +313,7 @@ impl Gossip {
         self.timers.cancel(Timer::ProbeTimeout);
         self.restart_holder_pings();
         let slots: Vec<Slot> =
-            self.table.others().filter(|(_, entry)| entry.suspicion.is_some()).map(first_of_pair).collect();
+            self.table.other_members().filter(|(_, entry)| entry.suspicion.is_some()).map(first_of_pair).collect();
         for slot in slots {
             if let Some(suspicion) = self.table.get_mut(slot).and_then(|entry| entry.suspicion.as_mut()) {
                 suspicion.postpone(late);
@@ -332,35 +332,39 @@ impl Gossip {
         match opened {
             Ok(body) => match wire::split(&body) {
                 Some(messages) => messages.into_iter().for_each(|message| self.receive(now, Some(from), message)),
-                None => self.refuse(from, Refusal::Malformed),
+                None => self.record_rejected_packet(from, PacketRejection::Malformed),
             },
-            Err(refusal) => self.refuse(from, refusal),
+            Err(refusal) => self.record_rejected_packet(from, refusal),
         }
     }
 
     /// Whether packets from this address are accepted.
     pub(super) fn accepts_packets_from(&mut self, from: SocketAddr) -> bool {
-        let is_allowed = self.config.allows(from.ip());
+        let is_allowed = self.config.allows_address(from.ip());
         if !is_allowed {
             self.counters.refused_network += 1;
-            self.note_once(Note::NotAllowed { address: from.ip() });
+            self.emit_diagnostic_once(Diagnostic::NotAllowed { address: from.ip() });
         }
         is_allowed
     }
 
     /// Counts a rejected packet and reports it once per host.
-    pub(super) fn refuse(&mut self, from: SocketAddr, refusal: Refusal) {
+    pub(super) fn record_rejected_packet(&mut self, from: SocketAddr, refusal: PacketRejection) {
         let counters = &mut self.counters;
         let from = from.ip();
         let (counter, note) = match refusal {
-            Refusal::Malformed => (&mut counters.malformed, Note::Malformed { from }),
-            Refusal::OtherVersion(version) => (&mut counters.refused_version, Note::OtherVersion { from, version }),
-            Refusal::OtherPool(label) => (&mut counters.refused_label, Note::OtherPool { from, label }),
-            Refusal::NotEncrypted => (&mut counters.refused_plain, Note::NotEncrypted { from }),
-            Refusal::NotAuthentic | Refusal::NoKeys => (&mut counters.refused_key, Note::NotAuthentic { from }),
+            PacketRejection::Malformed => (&mut counters.malformed, Diagnostic::Malformed { from }),
+            PacketRejection::OtherVersion(version) => {
+                (&mut counters.refused_version, Diagnostic::OtherVersion { from, version })
+            }
+            PacketRejection::OtherPool(label) => (&mut counters.refused_label, Diagnostic::OtherPool { from, label }),
+            PacketRejection::NotEncrypted => (&mut counters.refused_plain, Diagnostic::NotEncrypted { from }),
+            PacketRejection::NotAuthentic | PacketRejection::NoKeys => {
+                (&mut counters.refused_key, Diagnostic::NotAuthentic { from })
+            }
         };
         *counter += 1;
-        self.note_once(note);
+        self.emit_diagnostic_once(note);
     }
 
     /// Handles one message. `from` is `None` if the message arrived over a stream, in which case a message that needs a
@@ -372,7 +376,7 @@ impl Gossip {
         };
         match (message, from) {
             (Message::Ping { seq, target, source: _ }, Some(from)) => self.answer_ping(from, seq, &target),
-            (Message::IndirectPing { seq, target }, Some(from)) => self.relay(now, from, seq, &target),
+            (Message::IndirectPing { seq, target }, Some(from)) => self.relay_probe(now, from, seq, &target),
             (Message::Suspect { name, incarnation, .. } | Message::Dead { name, incarnation, .. }, Some(from))
                 if self.was_refuted(&name, incarnation) =>
             {
@@ -421,9 +425,9 @@ impl Gossip {
         self.timers.set(Timer::Gossip, earliest + delay);
     }
 
-    fn gossip(&mut self, now: Instant) {
+    fn run_gossip_round(&mut self, now: Instant) {
         let Timing { gossip_nodes, gossip_to_dead, gossip_interval, .. } = self.config.timing;
-        let listeners = self.table.choose(gossip_nodes, &mut self.rng, |_, entry| {
+        let listeners = self.table.choose_random_members(gossip_nodes, &mut self.rng, |_, entry| {
             entry.is_living() || (entry.state == State::Failed && now.saturating_since(entry.since) < gossip_to_dead)
         });
         for slot in &listeners {
@@ -443,8 +447,8 @@ impl Gossip {
         let bytes_max = DATAGRAM_BYTES_MAX - self.envelope.overhead();
         let mut body = Vec::with_capacity(bytes_max);
         messages.iter().for_each(|message| wire::append(&mut body, &message.encode()));
-        let limit = self.config.timing.retransmissions(self.table.live_count());
-        self.queue.fill(&mut body, bytes_max, limit);
+        let limit = self.config.timing.retransmit_limit(self.table.live_count());
+        self.queue.fill_packet(&mut body, bytes_max, limit);
         if body.is_empty() {
             return;
         }
@@ -460,17 +464,17 @@ impl Gossip {
         if self.envelope.overhead() + wire::LENGTH_BYTES + bytes.len() <= DATAGRAM_BYTES_MAX {
             self.send(to, &[message]);
         } else {
-            self.deliver(to, &message);
+            self.send_over_stream(to, &message);
         }
     }
 
     /// Sends a message over a new stream.
-    pub(super) fn deliver(&mut self, to: SocketAddr, message: &Message) {
-        self.open_stream(to, StreamUse::Deliver, &Request::Deliver { messages: vec![message.encode()] });
+    pub(super) fn send_over_stream(&mut self, to: SocketAddr, message: &Message) {
+        self.open_stream(to, StreamPurpose::Deliver, &Request::Deliver { messages: vec![message.encode()] });
     }
 
     /// Opens a stream unless too many are open. Returns whether it was opened.
-    pub(super) fn open_stream(&mut self, to: SocketAddr, stream_use: StreamUse, request: &Request) -> bool {
+    pub(super) fn open_stream(&mut self, to: SocketAddr, stream_use: StreamPurpose, request: &Request) -> bool {
         if self.streams.len() >= STREAMS_MAX {
             return false;
         }
@@ -478,9 +482,9 @@ impl Gossip {
         self.next_stream += 1;
         self.counters.streams_out += 1;
         let timeout = match stream_use {
-            StreamUse::Ping(_) => self.awareness.scale(self.config.timing.probe_interval),
-            StreamUse::Holder(_) => self.config.timing.probe_timeout * HOLDER_PINGS_MAX,
-            StreamUse::Refutation(wait) => wait.min(self.config.timing.stream_timeout),
+            StreamPurpose::Ping(_) => self.awareness.scale_by_health_score(self.config.timing.probe_interval),
+            StreamPurpose::Holder(_) => self.config.timing.probe_timeout * HOLDER_PINGS_MAX,
+            StreamPurpose::Refutation(wait) => wait.min(self.config.timing.stream_timeout),
             _ => self.config.timing.stream_timeout,
         };
         self.streams.insert(stream, stream_use);
@@ -490,7 +494,7 @@ impl Gossip {
     }
 
     /// Sends a response on an inbound stream.
-    pub(super) fn answer(&mut self, request: RequestId, answer: &StreamResponse) {
+    pub(super) fn send_stream_response(&mut self, request: RequestId, answer: &StreamResponse) {
         let bytes = self.envelope.frame(&answer.encode(), &mut self.rng);
         self.outputs.push(Output::Reply { request, bytes });
     }
@@ -516,22 +520,22 @@ impl Gossip {
         self.outputs.push(Output::Event(event));
     }
 
-    pub(super) fn note(&mut self, note: Note) {
+    pub(super) fn emit_diagnostic(&mut self, note: Diagnostic) {
         self.outputs.push(Output::Note(note));
     }
 
     /// Reports a note unless it was reported before.
-    pub(super) fn note_once(&mut self, note: Note) {
+    pub(super) fn emit_diagnostic_once(&mut self, note: Diagnostic) {
         let noted = if note.is_spoofable() { &mut self.noted_of_packets } else { &mut self.noted };
-        if noted.len() < NOTES_MAX && noted.insert(note.clone()) {
-            self.note(note);
+        if noted.len() < REPORTED_DIAGNOSTICS_MAX && noted.insert(note.clone()) {
+            self.emit_diagnostic(note);
         }
     }
 
-    fn fire(&mut self, now: Instant, fired: BoundedEvent) {
+    fn fire_user_event(&mut self, now: Instant, fired: BoundedEvent) {
         // Drop an oversized event silently. The daemon reports the error to the client.
-        if fired.is_within(self.config.event_bytes_max.min(super::config::EVENT_BYTES_LIMIT)) {
-            let event = self.events.stamp(fired);
+        if fired.is_within(self.config.event_bytes_max.min(super::config::EVENT_BYTES_CONFIGURABLE_MAX)) {
+            let event = self.events.assign_lamport_time(fired);
             self.handle_user_event(now, event);
         }
     }

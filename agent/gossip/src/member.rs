@@ -69,7 +69,7 @@ impl Tags {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
 
-    pub(super) fn is_bounded(&self) -> bool {
+    pub(super) fn is_within_limits(&self) -> bool {
         self.bytes() <= TAGS_BYTES_MAX
     }
 

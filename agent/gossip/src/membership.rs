@@ -7,7 +7,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::input::{Event, Note};
+use super::input::{Diagnostic, Event};
 use super::machine::Gossip;
 use super::member::{Profile, Tags};
 use super::queue::BroadcastSubject;
@@ -58,9 +58,9 @@ impl Gossip {
                 return;
             }
             self.retire_former_name(now, profile);
-            if let Some(conflict) = self.conflict(now, profile) {
+            if let Some(conflict) = self.find_admission_conflict(now, profile) {
                 if !self.probe_claim_from_broadcast(now, &conflict, incarnation, profile, spreads) {
-                    self.refuse_member(name, profile.address, conflict);
+                    self.record_rejected_member(name, profile.address, conflict);
                 }
                 return;
             }
@@ -85,7 +85,7 @@ impl Gossip {
         if spreads {
             self.broadcast_alive(now, slot, true);
         }
-        self.emit_member(slot, Event::MemberUp);
+        self.emit_member_event(slot, Event::MemberUp);
         self.start_periodic_timers(now);
     }
 
@@ -128,10 +128,10 @@ impl Gossip {
             self.broadcast_alive(now, slot, is_changed);
         }
         if !was_living {
-            self.emit_member(slot, Event::MemberUp);
+            self.emit_member_event(slot, Event::MemberUp);
             self.start_periodic_timers(now);
         } else if is_changed {
-            self.emit_member(slot, Event::MemberChanged);
+            self.emit_member_event(slot, Event::MemberChanged);
         }
     }
 
@@ -160,8 +160,8 @@ impl Gossip {
             return;
         }
         let (timing, members) = (self.config.timing, self.table.live_count());
-        let (min, max) = (timing.suspicion_min(members), timing.suspicion_max(members));
-        let confirmations = timing.confirmations(members);
+        let (min, max) = (timing.suspicion_timeout_min(members), timing.suspicion_timeout_max(members));
+        let confirmations = timing.expected_confirmations(members);
         let suspicion = Suspicion::new(now, Arc::clone(accuser), min, max, confirmations);
         let deadline = suspicion.deadline();
         self.timers.set(Timer::Suspect(slot), deadline);
@@ -171,7 +171,7 @@ impl Gossip {
             entry.suspicion = Some(Box::new(suspicion));
         }
         self.counters.suspicions += 1;
-        self.note(Note::Suspected { name: name.to_owned() });
+        self.emit_diagnostic(Diagnostic::Suspected { name: name.to_owned() });
         self.broadcast_suspicion(now, slot, accuser);
         // The accuser requests a refutation. In a tiny pool every member requests one, since each member declares the
         // failure without confirmations.
@@ -211,7 +211,7 @@ impl Gossip {
             self.schedule_reconnect(now);
             (Event::MemberFailed, self.config.reconnect_timeout)
         };
-        self.emit_member(slot, event);
+        self.emit_member_event(slot, event);
         // The member may have departed long before it was discovered here.
         let since = self.table.get(slot).map_or(now, |entry| entry.since);
         self.timers.set_no_later(Timer::Reap, (since + wait).max(now));
@@ -224,7 +224,7 @@ impl Gossip {
         let profile = Profile { tags, revision: me.incarnation, ..(*me.profile).clone() };
         self.table.set_profile(LOCAL_SLOT, Arc::new(profile));
         self.broadcast_alive(now, LOCAL_SLOT, true);
-        self.emit_member(LOCAL_SLOT, Event::MemberChanged);
+        self.emit_member_event(LOCAL_SLOT, Event::MemberChanged);
     }
 
     /// Broadcasts that a member is alive. Includes the member's profile if the profile is new or is still queued for
@@ -233,7 +233,7 @@ impl Gossip {
         let Some(entry) = self.table.get(slot) else { return };
         let (name, incarnation) = (Arc::clone(&entry.profile.name), entry.incarnation);
         let subject = BroadcastSubject::Member(Arc::clone(&name));
-        let carries = is_new || self.queue.holds_profile(&subject);
+        let carries = is_new || self.queue.has_profile_broadcast_for(&subject);
         let profile = carries.then(|| Arc::clone(&entry.profile));
         let revision = entry.profile.revision;
         self.broadcast(now, subject, &Message::Alive { name, incarnation, revision, profile });
@@ -255,7 +255,7 @@ impl Gossip {
             // A profile with a lower incarnation describes a previous holder of the name, so it is not a conflict.
             if incarnation >= me.incarnation {
                 let (name, holder) = (self.my_name(), me.profile.address);
-                self.refuse_member(&name, theirs.address, Conflict::Name { holder });
+                self.record_rejected_member(&name, theirs.address, Conflict::Name { holder });
             }
             return;
         }
@@ -296,15 +296,15 @@ impl Gossip {
         self.awareness.worsen(1);
         self.counters.refutations += 1;
         self.broadcast_alive(now, LOCAL_SLOT, is_of_earlier_life);
-        self.note(Note::Refuted { accuser: accuser.to_string() });
+        self.emit_diagnostic(Diagnostic::Refuted { accuser: accuser.to_string() });
     }
 
     /// Returns the reason to reject a member with this profile, if any.
-    pub(super) fn conflict(&self, now: Instant, profile: &Profile) -> Option<Conflict> {
-        if !self.config.allows(profile.address.ip()) {
+    pub(super) fn find_admission_conflict(&self, now: Instant, profile: &Profile) -> Option<Conflict> {
+        if !self.config.allows_address(profile.address.ip()) {
             return Some(Conflict::Network);
         }
-        if let Some(holder) = self.table.holder(profile.id)
+        if let Some(holder) = self.table.find_by_node_id(profile.id)
             && holder.is_living()
             && holder.profile.name != profile.name
         {
@@ -336,29 +336,29 @@ impl Gossip {
         }
     }
 
-    pub(super) fn refuse_member(&mut self, name: &str, theirs: SocketAddr, conflict: Conflict) {
+    pub(super) fn record_rejected_member(&mut self, name: &str, theirs: SocketAddr, conflict: Conflict) {
         let name = name.to_owned();
         match conflict {
             Conflict::Name { holder } => {
                 self.counters.name_conflicts += 1;
-                self.note_once(Note::NameConflict { name, ours: holder, theirs });
+                self.emit_diagnostic_once(Diagnostic::NameConflict { name, ours: holder, theirs });
             }
             Conflict::Id { holder } => {
                 self.counters.id_conflicts += 1;
-                self.note_once(Note::IdConflict { name, holder: holder.to_string() });
+                self.emit_diagnostic_once(Diagnostic::IdConflict { name, holder: holder.to_string() });
             }
             Conflict::Network => {
                 self.counters.refused_network += 1;
-                self.note_once(Note::NotAllowed { address: theirs.ip() });
+                self.emit_diagnostic_once(Diagnostic::NotAllowed { address: theirs.ip() });
             }
             Conflict::Full => {
                 self.counters.pool_full += 1;
-                self.note_once(Note::PoolFull { name });
+                self.emit_diagnostic_once(Diagnostic::PoolFull { name });
             }
         }
     }
 
-    pub(super) fn emit_member(&mut self, slot: Slot, event: fn(super::member::Member) -> Event) {
+    pub(super) fn emit_member_event(&mut self, slot: Slot, event: fn(super::member::Member) -> Event) {
         if let Some(member) = self.table.get(slot).map(Entry::member) {
             self.emit(event(member));
         }

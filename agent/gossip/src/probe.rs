@@ -9,8 +9,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::exchange::StreamUse;
-use super::input::Note;
+use super::exchange::StreamPurpose;
+use super::input::Diagnostic;
 use super::machine::Gossip;
 use super::table::{Entry, Slot, State};
 use super::timers::Timer;
@@ -19,7 +19,7 @@ use crate::coordinate::Coordinate;
 use agent_compat::time::Instant;
 
 /// The maximum number of concurrent indirect probes on behalf of other members.
-const RELAYS_MAX: usize = 1024;
+const RELAYED_PROBES_MAX: usize = 1024;
 
 /// The threshold for treating UDP as blocked rather than lossy: this many consecutive probes were acknowledged only
 /// over a stream.
@@ -52,7 +52,7 @@ impl Probe {
 
 /// An indirect probe on behalf of another member.
 #[derive(Debug)]
-pub(super) struct Relay {
+pub(super) struct RelayedProbe {
     asked_by: SocketAddr,
     seq: u32,
     is_late: bool,
@@ -66,15 +66,15 @@ impl Gossip {
         let Some(entry) = self.table.get(slot) else { return };
         let (target, incarnation, to) = (Arc::clone(&entry.profile.name), entry.incarnation, entry.profile.address);
         let mut messages: Vec<Message> = suspect_message(entry).into_iter().collect();
-        let seq = self.take_seq();
+        let seq = self.next_sequence_number();
         messages.push(Message::Ping { seq, target, source: self.my_name() });
         self.counters.probes += 1;
         let (is_indirect, helpers, nacks, by_stream) = (false, 0, 0, false);
         self.probe = Some(Probe { seq, slot, incarnation, sent_at: now, is_indirect, helpers, nacks, by_stream });
         self.send(to, &messages);
         let timing = self.config.timing;
-        self.timers.set(Timer::ProbeTimeout, now + self.awareness.scale(timing.probe_timeout));
-        self.timers.set(Timer::Probe, now + self.awareness.scale(timing.probe_interval));
+        self.timers.set(Timer::ProbeTimeout, now + self.awareness.scale_by_health_score(timing.probe_timeout));
+        self.timers.set(Timer::Probe, now + self.awareness.scale_by_health_score(timing.probe_interval));
     }
 
     /// Falls back to indirect probes and a stream after the direct probe times out.
@@ -84,7 +84,7 @@ impl Gossip {
         let (target, to) = (Arc::clone(&entry.profile.name), entry.profile.address);
         let mut messages: Vec<Vec<u8>> = suspect_message(entry).iter().map(Message::encode).collect();
         let wanted = self.config.timing.indirect_probes;
-        let helpers = self.table.choose(wanted, &mut self.rng, |candidate, entry| {
+        let helpers = self.table.choose_random_members(wanted, &mut self.rng, |candidate, entry| {
             candidate != slot && entry.state == State::Alive && entry.by_stream < UDP_BLOCKED_AFTER_PROBES
         });
         for helper in &helpers {
@@ -98,7 +98,7 @@ impl Gossip {
         }
         messages.extend(self.queue.peek(STREAM_BROADCASTS_MAX));
         let request = Request::Ping { target, source: self.my_name(), messages };
-        self.open_stream(to, StreamUse::Ping(seq), &request);
+        self.open_stream(to, StreamPurpose::Ping(seq), &request);
     }
 
     /// Notifies a suspected member over a stream, so that it can refute. On a lossy network, gossip may drop the
@@ -108,7 +108,7 @@ impl Gossip {
         let (target, to) = (Arc::clone(&entry.profile.name), entry.profile.address);
         let messages = suspect_message(entry).iter().map(Message::encode).collect();
         let request = Request::Ping { target, source: self.my_name(), messages };
-        self.open_stream(to, StreamUse::Refutation(wait), &request);
+        self.open_stream(to, StreamPurpose::Refutation(wait), &request);
     }
 
     pub(super) fn answer_ping(&mut self, from: SocketAddr, seq: u32, target: &str) {
@@ -137,7 +137,7 @@ impl Gossip {
         // Only a direct ack measures the round-trip time to the target.
         if let Some(theirs) = coordinate.filter(|_| !probe.is_indirect) {
             let round_trip = now.saturating_since(probe.sent_at);
-            self.locator.measure(probe.slot, &theirs, round_trip, &mut self.rng);
+            self.locator.record_round_trip(probe.slot, &theirs, round_trip, &mut self.rng);
             entry.coordinate = Some(Box::new(theirs));
         }
     }
@@ -157,14 +157,14 @@ impl Gossip {
 
     /// Probes a member on behalf of another member. Only known members are probed, so that an outsider cannot choose
     /// the destination.
-    pub(super) fn relay(&mut self, now: Instant, asked_by: SocketAddr, seq: u32, target: &str) {
-        let slot = self.table.find(target).filter(|_| self.relays.len() < RELAYS_MAX);
+    pub(super) fn relay_probe(&mut self, now: Instant, asked_by: SocketAddr, seq: u32, target: &str) {
+        let slot = self.table.find(target).filter(|_| self.relays.len() < RELAYED_PROBES_MAX);
         let Some(to) = slot.and_then(|slot| self.address_of(slot)) else {
             self.send(asked_by, &[Message::Nack { seq }]);
             return;
         };
-        let ours = self.take_seq();
-        self.relays.insert(ours, Relay { asked_by, seq, is_late: false });
+        let ours = self.next_sequence_number();
+        self.relays.insert(ours, RelayedProbe { asked_by, seq, is_late: false });
         self.send(to, &[Message::Ping { seq: ours, target: target.into(), source: self.my_name() }]);
         // Send the nack early enough for the requester to receive it in time (Lifeguard uses 80% of the timeout).
         self.timers.set(Timer::Relay(ours), now + self.config.timing.probe_timeout.mul_f64(0.8));
@@ -207,7 +207,7 @@ impl Gossip {
         entry.by_stream = entry.by_stream.saturating_add(1);
         if entry.by_stream == UDP_BLOCKED_AFTER_PROBES {
             let (name, address) = (entry.profile.name.to_string(), entry.profile.address);
-            self.note(Note::DatagramsBlocked { name, address });
+            self.emit_diagnostic(Diagnostic::DatagramsBlocked { name, address });
         }
     }
 
@@ -218,7 +218,7 @@ impl Gossip {
         blocked.map(|entry| entry.profile.name.to_string()).collect()
     }
 
-    pub(super) fn take_seq(&mut self) -> u32 {
+    pub(super) fn next_sequence_number(&mut self) -> u32 {
         self.next_seq = self.next_seq.wrapping_add(1);
         self.next_seq
     }

@@ -31,7 +31,7 @@ pub(super) enum BroadcastSubject {
 
 impl BroadcastSubject {
     /// The priority class. Lower values are sent first.
-    fn class(&self) -> u8 {
+    fn priority_class(&self) -> u8 {
         match self {
             BroadcastSubject::Member(_) | BroadcastSubject::Intent(_) => 0,
             BroadcastSubject::Keys(_) | BroadcastSubject::Event(..) => 1,
@@ -62,7 +62,7 @@ impl Queue {
         if let Some(turn) = self.subjects.remove(&subject) {
             self.turns.remove(&turn);
         }
-        let turn = (subject.class(), 0, Reverse(self.next));
+        let turn = (subject.priority_class(), 0, Reverse(self.next));
         self.next += 1;
         self.subjects.insert(subject.clone(), turn);
         self.turns.insert(turn, QueuedBroadcast { subject, bytes, has_profile });
@@ -71,7 +71,7 @@ impl Queue {
 
     /// Appends as many broadcasts to `body` as fit in `bytes_max`. Each broadcast is transmitted at most `limit` times
     /// across all calls.
-    pub(super) fn fill(&mut self, body: &mut Vec<u8>, bytes_max: usize, limit: u32) {
+    pub(super) fn fill_packet(&mut self, body: &mut Vec<u8>, bytes_max: usize, limit: u32) {
         let mut told = Vec::new();
         for (turn, rumour) in &self.turns {
             if body.len() + BROADCAST_BYTES_MIN > bytes_max {
@@ -91,12 +91,12 @@ impl Queue {
     }
 
     /// Whether a broadcast on this subject is queued.
-    pub(super) fn holds(&self, subject: &BroadcastSubject) -> bool {
+    pub(super) fn has_broadcast_for(&self, subject: &BroadcastSubject) -> bool {
         self.subjects.contains_key(subject)
     }
 
     /// Whether a broadcast on this subject is queued and carries a profile.
-    pub(super) fn holds_profile(&self, subject: &BroadcastSubject) -> bool {
+    pub(super) fn has_profile_broadcast_for(&self, subject: &BroadcastSubject) -> bool {
         let rumour = self.subjects.get(subject).and_then(|turn| self.turns.get(turn));
         rumour.is_some_and(|rumour| rumour.has_profile)
     }
@@ -106,7 +106,7 @@ impl Queue {
     }
 
     /// Returns the numbers of queued membership broadcasts (including intents), keyring queries and user events.
-    pub(super) fn lengths(&self) -> (usize, usize, usize) {
+    pub(super) fn counts_by_kind(&self) -> (usize, usize, usize) {
         let count =
             |wanted: fn(&BroadcastSubject) -> bool| self.subjects.keys().filter(|subject| wanted(subject)).count();
         let keys = count(|subject| matches!(subject, BroadcastSubject::Keys(_)));
@@ -148,7 +148,7 @@ mod tests {
 
     fn next_packet_messages(queue: &mut Queue, bytes_max: usize) -> Vec<Vec<u8>> {
         let mut body = Vec::new();
-        queue.fill(&mut body, bytes_max, 2);
+        queue.fill_packet(&mut body, bytes_max, 2);
         wire::split(&body).unwrap().into_iter().map(<[u8]>::to_vec).collect()
     }
 
@@ -169,9 +169,9 @@ mod tests {
     fn a_newer_broadcast_replaces_an_older_one_on_the_same_subject() {
         let mut queue = Queue::default();
         queue.push(member_subject("a"), vec![1; 10], true, 1);
-        assert!(queue.holds_profile(&member_subject("a")));
+        assert!(queue.has_profile_broadcast_for(&member_subject("a")));
         queue.push(member_subject("a"), vec![2; 10], false, 1);
-        assert!(!queue.holds_profile(&member_subject("a")));
+        assert!(!queue.has_profile_broadcast_for(&member_subject("a")));
         assert_eq!(next_packet_messages(&mut queue, 100), [[2; 10]]);
     }
 
@@ -187,6 +187,6 @@ mod tests {
     fn the_queue_length_is_bounded() {
         let mut queue = Queue::default();
         let dropped: u64 = (0..5000).map(|id| queue.push(BroadcastSubject::Event(1, id), vec![0; 10], false, 0)).sum();
-        assert_eq!((dropped, queue.lengths()), (904, (0, 0, 4096)));
+        assert_eq!((dropped, queue.counts_by_kind()), (904, (0, 0, 4096)));
     }
 }

@@ -21,7 +21,7 @@ pub(super) type Slot = u32;
 pub(super) const LOCAL_SLOT: Slot = 0;
 
 /// The pool size up to which members are chosen by a full scan. Larger pools use random sampling.
-const FULL_SCAN_MAX: usize = 64;
+const FULL_SCAN_MEMBERS_MAX: usize = 64;
 
 /// A member's SWIM state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,11 +123,11 @@ impl Table {
     }
 
     pub(super) fn find(&self, name: &str) -> Option<Slot> {
-        self.position(name).map(|at| self.by_hash[at].1)
+        self.hash_index_position(name).map(|at| self.by_hash[at].1)
     }
 
     /// Looks up a member by node ID.
-    pub(super) fn holder(&self, id: NodeId) -> Option<&Entry> {
+    pub(super) fn find_by_node_id(&self, id: NodeId) -> Option<&Entry> {
         self.get(*self.by_id.get(&id)?)
     }
 
@@ -144,7 +144,7 @@ impl Table {
     }
 
     /// Returns all members except the local one, with their slots.
-    pub(super) fn others(&self) -> impl Iterator<Item = (Slot, &Entry)> {
+    pub(super) fn other_members(&self) -> impl Iterator<Item = (Slot, &Entry)> {
         self.order.iter().filter_map(|slot| Some((*slot, self.get(*slot)?)))
     }
 
@@ -195,7 +195,7 @@ impl Table {
 
     pub(super) fn remove(&mut self, slot: Slot) -> Option<Entry> {
         let name = Arc::clone(&self.get(slot)?.profile.name);
-        if let Some(at) = self.position(&name) {
+        if let Some(at) = self.hash_index_position(&name) {
             self.by_hash.remove(at);
         }
         let entry = self.slots[slot as usize].take()?;
@@ -235,9 +235,14 @@ impl Table {
     }
 
     /// Chooses up to `count` random members that satisfy `wanted`, excluding the local one.
-    pub(super) fn choose(&self, count: usize, rng: &mut impl Rng, wanted: impl Fn(Slot, &Entry) -> bool) -> Vec<Slot> {
+    pub(super) fn choose_random_members(
+        &self,
+        count: usize,
+        rng: &mut impl Rng,
+        wanted: impl Fn(Slot, &Entry) -> bool,
+    ) -> Vec<Slot> {
         let is_wanted = |slot: Slot| self.get(slot).is_some_and(|entry| wanted(slot, entry));
-        if self.order.len() <= FULL_SCAN_MAX {
+        if self.order.len() <= FULL_SCAN_MEMBERS_MAX {
             let mut candidates: Vec<Slot> = self.order.iter().copied().filter(|slot| is_wanted(*slot)).collect();
             shuffle(&mut candidates, rng);
             candidates.truncate(count);
@@ -266,7 +271,7 @@ impl Table {
         }
     }
 
-    fn position(&self, name: &str) -> Option<usize> {
+    fn hash_index_position(&self, name: &str) -> Option<usize> {
         let hash = hash(name);
         let start = self.by_hash.partition_point(|(other, _)| *other < hash);
         let same = self.by_hash[start..].iter().take_while(|(other, _)| *other == hash);
@@ -347,7 +352,7 @@ mod tests {
         for others in [5, 200] {
             let (table, mut rng) = table_with_members(others);
             for _ in 0..100 {
-                let chosen = table.choose(3, &mut rng, |slot, _| slot != 2);
+                let chosen = table.choose_random_members(3, &mut rng, |slot, _| slot != 2);
                 assert_eq!(chosen.iter().collect::<BTreeSet<_>>().len(), 3);
                 assert!(!chosen.contains(&2) && !chosen.contains(&LOCAL_SLOT));
             }
@@ -359,9 +364,9 @@ mod tests {
         let (mut table, mut rng) = table_with_members(3);
         let slot = table.find("m2").unwrap();
         table.remove(slot);
-        assert_eq!((table.find("m2"), table.holder(NodeId(2)).is_none(), table.len()), (None, true, 3));
+        assert_eq!((table.find("m2"), table.find_by_node_id(NodeId(2)).is_none(), table.len()), (None, true, 3));
         assert_eq!(table.insert(entry(9), &mut rng), slot);
-        assert_eq!(table.holder(NodeId(9)).unwrap().profile.name.as_ref(), "m9");
+        assert_eq!(table.find_by_node_id(NodeId(9)).unwrap().profile.name.as_ref(), "m9");
         let names: Vec<&str> = table.sorted().iter().map(|entry| entry.profile.name.as_ref()).collect();
         assert_eq!(names, ["m0", "m1", "m3", "m9"]);
     }

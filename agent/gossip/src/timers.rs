@@ -95,7 +95,7 @@ impl Timers {
         Some(timer)
     }
 
-    pub(super) fn next(&self) -> Option<(Instant, &'static str)> {
+    pub(super) fn next_deadline(&self) -> Option<(Instant, &'static str)> {
         self.due.first().map(|(at, timer)| (*at, timer.reason()))
     }
 }

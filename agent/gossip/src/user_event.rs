@@ -1,6 +1,6 @@
 //! User events: small messages that every member receives once.
 //!
-//! Handles the size limit, the Lamport clock, deduplication, and the last [`RECENT_MAX`] events for `event list`.
+//! Handles the size limit, the Lamport clock, deduplication, and the last [`RECENT_EVENTS_MAX`] events for `event list`.
 //! [`machine`](super::machine) broadcasts them.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -17,7 +17,7 @@ pub fn index_of(id: u128) -> u64 {
 }
 
 /// The number of events retained for listing, as in Consul.
-pub const RECENT_MAX: usize = 256;
+pub const RECENT_EVENTS_MAX: usize = 256;
 
 /// How far an event may lag behind the newest event, in Lamport time, before it is treated as a duplicate.
 const EVENT_TIME_WINDOW: u64 = 512;
@@ -89,7 +89,7 @@ pub(super) struct UserEvents {
 
 impl UserEvents {
     /// Assigns a Lamport time to a locally fired event.
-    pub(super) fn stamp(&mut self, fired: BoundedEvent) -> UserEvent {
+    pub(super) fn assign_lamport_time(&mut self, fired: BoundedEvent) -> UserEvent {
         UserEvent { time: self.clock.tick(), fired }
     }
 
@@ -105,7 +105,7 @@ impl UserEvents {
         }
         self.evict_old();
         let event = Arc::new(event);
-        if self.recent.len() == RECENT_MAX {
+        if self.recent.len() == RECENT_EVENTS_MAX {
             self.recent.pop_front();
         }
         self.recent.push_back(Arc::clone(&event));
@@ -113,7 +113,7 @@ impl UserEvents {
     }
 
     /// Treats all events up to `time` as received, so that events from before a join are not delivered.
-    pub(super) fn skip_until(&mut self, time: LamportTime) {
+    pub(super) fn ignore_events_up_to(&mut self, time: LamportTime) {
         self.clock.witness(time);
         self.oldest = self.oldest.max(LamportTime(self.clock.time().0.saturating_add(1)));
     }
@@ -157,7 +157,7 @@ mod tests {
         assert!(events.record_if_new(event(3, 1)).is_some());
         assert!(events.record_if_new(event(3, 1)).is_none());
         assert!(events.record_if_new(event(3, 2)).is_some());
-        assert_eq!(events.stamp(bounded_event(9)).time, LamportTime(4));
+        assert_eq!(events.assign_lamport_time(bounded_event(9)).time, LamportTime(4));
     }
 
     #[test]
@@ -167,7 +167,7 @@ mod tests {
         assert!(events.record_if_new(event(487, 2)).is_none());
         assert!(events.record_if_new(event(488, 2)).is_some());
         let mut joined = UserEvents::default();
-        joined.skip_until(LamportTime(10));
+        joined.ignore_events_up_to(LamportTime(10));
         assert!(joined.record_if_new(event(10, 1)).is_none());
         assert!(joined.record_if_new(event(11, 1)).is_some());
     }
@@ -179,7 +179,7 @@ mod tests {
             events.record_if_new(event(id, id.into()));
         }
         let kept: Vec<u128> = events.recent().map(|event| event.fired.id).collect();
-        assert_eq!((kept.len(), kept[0], kept[255]), (RECENT_MAX, 44, 299));
+        assert_eq!((kept.len(), kept[0], kept[255]), (RECENT_EVENTS_MAX, 44, 299));
     }
 
     #[test]

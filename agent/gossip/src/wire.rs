@@ -143,23 +143,23 @@ impl Message {
 
     fn is_bounded(&self) -> bool {
         match self {
-            Message::Ping { target, source, .. } => is_bounded_name(target) && is_bounded_name(source),
+            Message::Ping { target, source, .. } => is_name_within_limit(target) && is_name_within_limit(source),
             Message::Ack { coordinate, .. } => coordinate.as_ref().is_none_or(Coordinate::is_valid),
-            Message::IndirectPing { target, .. } => is_bounded_name(target),
+            Message::IndirectPing { target, .. } => is_name_within_limit(target),
             Message::Nack { .. } => true,
             Message::Alive { name, profile, .. } => {
-                is_bounded_name(name)
-                    && profile.as_ref().is_none_or(|profile| is_bounded_profile(profile) && profile.name == *name)
+                is_name_within_limit(name)
+                    && profile.as_ref().is_none_or(|profile| is_profile_within_limits(profile) && profile.name == *name)
             }
             Message::Suspect { name, accuser, .. } | Message::Dead { name, accuser, .. } => {
-                is_bounded_name(name) && is_bounded_name(accuser)
+                is_name_within_limit(name) && is_name_within_limit(accuser)
             }
-            Message::Intent { name, .. } => is_bounded_name(name),
-            Message::UserEvent(event) => is_bounded_event(event),
-            Message::KeyQuery(query) => is_bounded_name(&query.origin),
+            Message::Intent { name, .. } => is_name_within_limit(name),
+            Message::UserEvent(event) => is_event_within_limit(event),
+            Message::KeyQuery(query) => is_name_within_limit(&query.origin),
             Message::KeyAnswer(answer) => {
                 let error_bytes = answer.error.as_ref().map_or(0, String::len);
-                is_bounded_name(&answer.name) && answer.keys.len() <= KEYS_MAX && error_bytes <= 256
+                is_name_within_limit(&answer.name) && answer.keys.len() <= KEYS_MAX && error_bytes <= 256
             }
         }
     }
@@ -175,7 +175,7 @@ impl Request {
         from_bytes::<Request>(bytes).filter(|request| match request {
             Request::Exchange(snapshot) => snapshot.is_bounded(),
             Request::Ping { target, source, messages } => {
-                is_bounded_name(target) && is_bounded_name(source) && messages.len() <= MESSAGES_MAX
+                is_name_within_limit(target) && is_name_within_limit(source) && messages.len() <= MESSAGES_MAX
             }
             Request::Deliver { messages } => messages.len() <= MESSAGES_MAX,
         })
@@ -199,23 +199,23 @@ impl StreamResponse {
 
 impl Snapshot {
     fn is_bounded(&self) -> bool {
-        is_bounded_name(&self.sender)
+        is_name_within_limit(&self.sender)
             && self.members.len() <= MEMBERS_MAX
-            && self.members.iter().all(|known| is_bounded_profile(&known.profile))
-            && self.events.iter().all(is_bounded_event)
+            && self.members.iter().all(|known| is_profile_within_limits(&known.profile))
+            && self.events.iter().all(is_event_within_limit)
     }
 }
 
-fn is_bounded_name(name: &str) -> bool {
+fn is_name_within_limit(name: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len())
 }
 
-fn is_bounded_profile(profile: &Profile) -> bool {
-    is_bounded_name(&profile.name) && profile.tags.is_bounded()
+fn is_profile_within_limits(profile: &Profile) -> bool {
+    is_name_within_limit(&profile.name) && profile.tags.is_within_limits()
 }
 
-fn is_bounded_event(event: &UserEvent) -> bool {
-    event.fired.is_within(super::config::EVENT_BYTES_LIMIT)
+fn is_event_within_limit(event: &UserEvent) -> bool {
+    event.fired.is_within(super::config::EVENT_BYTES_CONFIGURABLE_MAX)
 }
 
 fn to_bytes<T: Serialize>(value: &T) -> Vec<u8> {

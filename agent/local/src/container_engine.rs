@@ -34,13 +34,13 @@ const CHANGE_ACTIONS: [&str; 6] = ["start", "die", "died", "rename", "destroy", 
 pub enum EngineError {
     /// The request could not be sent, or the engine did not respond.
     #[error("{}: {cause}", .socket.display())]
-    Unreachable { socket: PathBuf, cause: Cause },
+    Unreachable { socket: PathBuf, cause: TransportCause },
     /// The engine responded with an error status. `message` is the engine's explanation, if it sent one.
     #[error("{}", .message.clone().unwrap_or_else(|| format!("the container engine returned {status}")))]
     Rejected { status: StatusCode, message: Option<String> },
     /// The response body was interrupted or is too large.
     #[error(transparent)]
-    UnreadableBody(Cause),
+    UnreadableBody(TransportCause),
     /// The response is not the expected JSON.
     #[error("invalid response from the container engine: {0}")]
     InvalidResponse(serde_json::Error),
@@ -56,7 +56,7 @@ pub enum EngineError {
 }
 
 /// An I/O or HTTP error.
-type Cause = Box<dyn std::error::Error + Send + Sync>;
+type TransportCause = Box<dyn std::error::Error + Send + Sync>;
 
 /// A container engine client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -123,7 +123,7 @@ impl Engine {
     ///
     /// # Errors
     /// The engine is unreachable or rejects the request.
-    pub async fn changes(&self) -> Result<ContainerEvents, EngineError> {
+    pub async fn subscribe_to_events(&self) -> Result<ContainerEvents, EngineError> {
         let filters = json!({"type": ["container"]}).to_string();
         let path = format!("/events?{}", encode_query(&[("filters".to_owned(), filters)]));
         let response = self.send_api_request(Method::GET, &path, None).await?;
@@ -137,7 +137,7 @@ impl Engine {
     ///
     /// # Errors
     /// The engine is unreachable or rejects the request.
-    pub async fn run(
+    pub async fn exec_in_container(
         &self,
         container: &str,
         command: &[String],
@@ -181,7 +181,7 @@ impl Engine {
         path: &str,
         body: Option<Value>,
     ) -> Result<Response<Incoming>, EngineError> {
-        let explain = |cause: Cause| EngineError::Unreachable { socket: self.socket.clone(), cause };
+        let explain = |cause: TransportCause| EngineError::Unreachable { socket: self.socket.clone(), cause };
         let stream = UnixStream::connect(&self.socket).await.map_err(|error| explain(error.into()))?;
         // Use the same stream type as the other clients, so that hyper's connection code is compiled only once.
         let stream: Box<dyn Stream> = Box::new(stream);

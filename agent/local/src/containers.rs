@@ -57,7 +57,7 @@ impl ContainerWatcher {
 
     async fn watch_until_disconnected(&self, is_lost: &mut bool) -> Result<Infallible, EngineError> {
         // Subscribe before listing, so that no change is missed.
-        let mut changes = self.engine.changes().await?;
+        let mut changes = self.engine.subscribe_to_events().await?;
         let running = self.engine.running_container_ids().await?;
         self.remove_stopped_containers(&running).await;
         for id in &running {

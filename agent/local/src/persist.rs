@@ -18,7 +18,7 @@ use agent_core::local::{PersistedState, Record, TtlState};
 use agent_core::state::tables::{CheckId, UnixMs};
 use agent_raft::disk::open::has_log;
 use agent_runtime::durable_file::{
-    Durability, checksum, read_bounded, remove, remove_durably, replace, with_file_name,
+    Durability, add_file_name_to_error, checksum, read_bounded, remove, remove_durably, replace,
 };
 use agent_runtime::mirrored;
 use serde::de::DeserializeOwned;
@@ -30,7 +30,7 @@ const VERSION: u32 = 1;
 
 /// The earliest plausible wall clock time: 1 January 2020. An earlier time means that the clock is not set. Devices
 /// without a battery boot in 1970 or at their build time.
-const CLOCK_SET_FROM_MS: UnixMs = 1_577_836_800_000;
+const EARLIEST_PLAUSIBLE_TIME_MS: UnixMs = 1_577_836_800_000;
 
 /// The text that starts a record's last field, which holds the CRC-32 of everything before that field. Earlier versions
 /// ignore the field.
@@ -107,7 +107,7 @@ impl RecordStore {
         let checks = read_all::<CheckSpec>(&self.checks_directory()).into_iter().map(|(_, spec)| spec).collect();
         let mut ttl = BTreeMap::new();
         for (path, stored) in read_all::<StoredTtl>(&self.ttl_states_directory()) {
-            let has_no_age = stored.expires_ms < CLOCK_SET_FROM_MS && now_ms >= CLOCK_SET_FROM_MS;
+            let has_no_age = stored.expires_ms < EARLIEST_PLAUSIBLE_TIME_MS && now_ms >= EARLIEST_PLAUSIBLE_TIME_MS;
             if stored.expires_ms > now_ms || has_no_age {
                 ttl.insert(stored.id, stored.state);
             } else if let Err(error) = remove(&path) {
@@ -186,15 +186,15 @@ impl RecordStore {
         remove_durably(&self.checks_directory().join(file_name(id)))
     }
 
-    /// Returns a server's node ID as [`RecordStore::node_id`] does, but generates a new ID if the Raft log is missing.
+    /// Returns a server's node ID as [`RecordStore::load_or_create_node_id`] does, but generates a new ID if the Raft log is missing.
     ///
     /// A server that lost its log has also lost its vote, so it must not vote again under the old ID.
     ///
     /// # Errors
     /// A file cannot be read or written, or does not contain a UUID; or the directory belongs to a Consul server, which
     /// still needs the stored ID.
-    pub fn server_id(&self, fresh: impl FnOnce() -> String) -> io::Result<String> {
-        if !has_log(&self.data_dir).map_err(|error| with_file_name(&self.data_dir, &error))? {
+    pub fn load_or_create_server_id(&self, fresh: impl FnOnce() -> String) -> io::Result<String> {
+        if !has_log(&self.data_dir).map_err(|error| add_file_name_to_error(&self.data_dir, &error))? {
             if self.data_dir.join("raft/raft.db").exists() {
                 let why = format!(
                     "data_dir {} has the data of a Consul server: use another directory, and migrate the data with `lictor import-consul`",
@@ -204,14 +204,14 @@ impl RecordStore {
             }
             mirrored::remove(&self.data_dir.join("node-id"))?;
         }
-        self.node_id(fresh)
+        self.load_or_create_node_id(fresh)
     }
 
     /// Reads the node ID from the file `node-id`. If the file is missing, generates the ID with `fresh` and writes it.
     ///
     /// # Errors
     /// The file cannot be read or written, or does not contain a UUID.
-    pub fn node_id(&self, fresh: impl FnOnce() -> String) -> io::Result<String> {
+    pub fn load_or_create_node_id(&self, fresh: impl FnOnce() -> String) -> io::Result<String> {
         let path = self.data_dir.join("node-id");
         match mirrored::read_validated(&path, |bytes| uuid::Uuid::try_parse_ascii(bytes.trim_ascii()).is_ok()) {
             Ok(bytes) => {
@@ -229,10 +229,10 @@ impl RecordStore {
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let id = fresh();
-                mirrored::write(&path, id.as_bytes()).map_err(|error| with_file_name(&path, &error))?;
+                mirrored::write(&path, id.as_bytes()).map_err(|error| add_file_name_to_error(&path, &error))?;
                 Ok(id)
             }
-            Err(error) => Err(with_file_name(&path, &error)),
+            Err(error) => Err(add_file_name_to_error(&path, &error)),
         }
     }
 
@@ -268,7 +268,7 @@ fn write<T: Serialize>(folder: &Path, id: &str, record: &T, durability: Durabili
     if fs::read(&path).is_ok_and(|known| known == bytes) {
         return Ok(());
     }
-    replace(&path, &bytes, durability).map_err(|error| with_file_name(&path, &error))
+    replace(&path, &bytes, durability).map_err(|error| add_file_name_to_error(&path, &error))
 }
 
 /// Lists the files in a directory, sorted by name.
@@ -428,7 +428,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         fs::create_dir(folder.path().join("raft")).unwrap();
         fs::write(folder.path().join("raft/raft.db"), "").unwrap();
-        let refused = RecordStore::new(folder.path()).server_id(|| unreachable!()).unwrap_err();
+        let refused = RecordStore::new(folder.path()).load_or_create_server_id(|| unreachable!()).unwrap_err();
         assert!(refused.to_string().contains("import-consul"), "{refused}");
     }
 
@@ -446,7 +446,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let persist = RecordStore::new(folder.path());
         persist.store(&ttl_record("c"), 5_000).unwrap();
-        assert_eq!(persist.load(CLOCK_SET_FROM_MS + 1).ttl["c"].status, Status::Passing);
+        assert_eq!(persist.load(EARLIEST_PLAUSIBLE_TIME_MS + 1).ttl["c"].status, Status::Passing);
     }
 
     #[test]
@@ -489,15 +489,15 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let persist = RecordStore::new(folder.path());
         let ids = ["adf4238a-882b-9ddc-4a9d-5b6758e4159e", "40e4a748-2192-161a-0510-9bf59fe950b9"].map(str::to_owned);
-        assert_eq!(persist.server_id(|| ids[0].clone()).unwrap(), ids[0]);
+        assert_eq!(persist.load_or_create_server_id(|| ids[0].clone()).unwrap(), ids[0]);
         let log = folder.path().join("raft/raft.redb");
         fs::create_dir(log.parent().unwrap()).unwrap();
         fs::write(&log, "").unwrap();
-        assert_eq!(persist.server_id(|| unreachable!()).unwrap(), ids[0]);
+        assert_eq!(persist.load_or_create_server_id(|| unreachable!()).unwrap(), ids[0]);
 
         fs::remove_file(&log).unwrap();
 
-        assert_eq!(persist.server_id(|| ids[1].clone()).unwrap(), ids[1]);
+        assert_eq!(persist.load_or_create_server_id(|| ids[1].clone()).unwrap(), ids[1]);
     }
 
     #[test]
@@ -505,9 +505,15 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let persist = RecordStore::new(folder.path().join("deep/data"));
         let id = "0B6B2F4C-0000-4000-8000-000000000001";
-        assert_eq!(persist.node_id(|| id.to_lowercase()).unwrap(), id.to_lowercase());
-        assert_eq!(persist.node_id(|| unreachable!()).unwrap(), id.to_lowercase());
+        assert_eq!(persist.load_or_create_node_id(|| id.to_lowercase()).unwrap(), id.to_lowercase());
+        assert_eq!(persist.load_or_create_node_id(|| unreachable!()).unwrap(), id.to_lowercase());
         fs::write(persist.data_dir.join("node-id"), "nonsense").unwrap();
-        assert!(persist.node_id(|| unreachable!()).unwrap_err().to_string().contains("does not contain a UUID"));
+        assert!(
+            persist
+                .load_or_create_node_id(|| unreachable!())
+                .unwrap_err()
+                .to_string()
+                .contains("does not contain a UUID")
+        );
     }
 }

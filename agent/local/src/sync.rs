@@ -33,7 +33,7 @@ use writer::{Change, StateWriter};
 const REQUESTS_MAX: usize = 256;
 
 /// The capacity of the queue of background task results. Tasks wait when the queue is full.
-const REPORTS_MAX: usize = 256;
+const TASK_RESULT_QUEUE_CAPACITY: usize = 256;
 
 /// The dependencies of the event loop.
 pub struct Deps {
@@ -140,7 +140,7 @@ pub async fn start(deps: Deps) -> Result<(LocalHandle, JoinHandle<()>), LocalErr
     let (shortage, disk_shortage) = watch::channel(None);
     let handle = LocalHandle { requests, view: view.clone(), version, disk_shortage };
     let (answer, loaded) = oneshot::channel();
-    let task = tokio::spawn(Loop::run(deps, incoming, view, published, shortage, answer));
+    let task = tokio::spawn(SyncLoop::run(deps, incoming, view, published, shortage, answer));
     match loaded.await.unwrap_or(Err(LocalError::Stopped)) {
         // A persistence failure is already logged, and does not prevent startup.
         Ok(()) | Err(LocalError::NotPersisted(_)) => Ok((handle, task)),
@@ -166,7 +166,7 @@ enum Event {
     Closed,
 }
 
-struct Loop {
+struct SyncLoop {
     env: Env,
     local: Local,
     catalog: Arc<dyn Catalog>,
@@ -179,7 +179,7 @@ struct Loop {
     published: watch::Sender<u64>,
 }
 
-impl Loop {
+impl SyncLoop {
     async fn run(
         deps: Deps,
         mut incoming: mpsc::Receiver<(Input, ReplySender)>,
@@ -189,7 +189,7 @@ impl Loop {
         loaded: ReplySender,
     ) {
         let Deps { env, catalog, prober, persist, settings, config } = deps;
-        let (reports, mut reported) = mpsc::channel(REPORTS_MAX);
+        let (reports, mut reported) = mpsc::channel(TASK_RESULT_QUEUE_CAPACITY);
         let (writer, persisted) = StateWriter::start(persist, env.clone(), shortage).await;
         let runs = RunningProbes::new(prober, reports.clone());
         let mirrors = NodeWatchers::new(catalog.clone(), reports.clone());
@@ -198,7 +198,7 @@ impl Loop {
         followers.spawn(catalog::report_server_changes(catalog.clone(), reports.clone()));
         let (node, changed) = (local.node_name().to_owned(), |_, remote| Input::RemoteChanged(remote));
         followers.spawn(mirrors::watch_node_records(catalog.clone(), node, reports.clone(), changed));
-        let mut this = Loop { env, local, catalog, runs, mirrors, writer, reports, view, published };
+        let mut this = SyncLoop { env, local, catalog, runs, mirrors, writer, reports, view, published };
         this.step(Input::Load { config, persisted }, Some(loaded)).await;
         loop {
             match this.next(&mut incoming, &mut reported).await {
@@ -244,7 +244,7 @@ impl Loop {
             match output {
                 Output::Run { spec, run } => self.runs.start(spec, run),
                 Output::Cancel { id: _, run } => self.runs.cancel(run),
-                Output::ReadRemote => self.read_remote(),
+                Output::ReadRemote => self.spawn_catalog_read(),
                 Output::Sync { id, commands, tokens } => {
                     let writes = commands.into_iter().zip(tokens).collect();
                     tokio::spawn(catalog::write_all(self.catalog.clone(), id, writes, self.reports.clone()));
@@ -269,7 +269,7 @@ impl Loop {
         }
     }
 
-    fn read_remote(&self) {
+    fn spawn_catalog_read(&self) {
         let (catalog, reports) = (self.catalog.clone(), self.reports.clone());
         let node = self.local.node_name().to_owned();
         tokio::spawn(async move {

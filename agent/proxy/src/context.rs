@@ -86,12 +86,12 @@ impl Context {
 
 impl Settings {
     /// Returns the settings for inbound traffic. The registration's settings override those of the config entries.
-    pub fn inbound(&self, registered: InboundSettings) -> InboundSettings {
+    pub fn effective_inbound_settings(&self, registered: InboundSettings) -> InboundSettings {
         registered.or(self.service.inbound).or(self.proxy.inbound)
     }
 
     /// Returns the settings for an upstream. The registration's settings override those of the config entries.
-    pub fn upstream(&self, upstream: &Upstream) -> UpstreamSettings {
+    pub fn effective_upstream_settings(&self, upstream: &Upstream) -> UpstreamSettings {
         upstream.config.or(self.service.upstream(&upstream.service, &upstream.peer))
     }
 
@@ -101,20 +101,20 @@ impl Settings {
     }
 
     /// Starts the access log entry of a request, if the log is enabled.
-    pub(crate) fn access_entry(&self, head: &Parts) -> Option<AccessEntry> {
-        let entry = || AccessEntry { method: head.method.clone(), uri: head.uri.clone(), started: Instant::now() };
+    pub(crate) fn start_access_log_entry(&self, head: &Parts) -> Option<AccessLogEntry> {
+        let entry = || AccessLogEntry { method: head.method.clone(), uri: head.uri.clone(), started: Instant::now() };
         self.proxy.access_logs.then(entry)
     }
 }
 
 /// A request that is logged once its response starts.
-pub(crate) struct AccessEntry {
+pub(crate) struct AccessLogEntry {
     method: Method,
     uri: Uri,
     started: Instant,
 }
 
-impl AccessEntry {
+impl AccessLogEntry {
     /// Writes the entry to the access log. The query string is omitted because it may contain secrets.
     pub fn write(&self, from: &str, to: &str, caller: &Caller, status: StatusCode) {
         let client = caller.address.map(|address| address.to_string()).unwrap_or_default();

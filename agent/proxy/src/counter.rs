@@ -7,28 +7,28 @@ use tokio::sync::Notify;
 
 /// A counter of connections or requests. The limit can change at any time, so callers supply it with each call.
 #[derive(Default)]
-pub(crate) struct Counter {
+pub(crate) struct ConcurrencyCounter {
     count: AtomicUsize,
     freed: Notify,
 }
 
 /// A guard that counts one connection or request until it is dropped.
-pub(crate) struct Slot(Arc<Counter>);
+pub(crate) struct Slot(Arc<ConcurrencyCounter>);
 
-impl Counter {
-    pub fn admit(self: &Arc<Self>, limit: Option<usize>) -> Option<Slot> {
+impl ConcurrencyCounter {
+    pub fn try_acquire_slot(self: &Arc<Self>, limit: Option<usize>) -> Option<Slot> {
         let increment = |count: usize| (count < limit.unwrap_or(usize::MAX)).then_some(count + 1);
         self.count.fetch_update(Ordering::AcqRel, Ordering::Acquire, increment).ok().map(|_| Slot(Arc::clone(self)))
     }
 
-    /// Counts a connection or request as [`Counter::admit`] does, but waits for a free slot if `limit` is reached.
-    pub async fn wait(self: &Arc<Self>, limit: Option<usize>) -> Slot {
+    /// Counts a connection or request as [`ConcurrencyCounter::try_acquire_slot`] does, but waits for a free slot if `limit` is reached.
+    pub async fn acquire_slot(self: &Arc<Self>, limit: Option<usize>) -> Slot {
         loop {
             // The notification is enabled before the check, so that no release between the check and the wait is
             // missed.
             let mut freed = std::pin::pin!(self.freed.notified());
             freed.as_mut().enable();
-            if let Some(slot) = self.admit(limit) {
+            if let Some(slot) = self.try_acquire_slot(limit) {
                 return slot;
             }
             freed.await;

@@ -48,7 +48,7 @@ pub struct Inbound {
 impl Inbound {
     /// Returns the exposed paths, each with the authorization result for its port. Uses the paths from the config
     /// entries if the registration has none.
-    pub(crate) fn paths<'a>(
+    pub(crate) fn effective_exposed_paths<'a>(
         &'a self,
         service: &'a str,
         central: &'a [ExposedPath],

@@ -7,7 +7,7 @@ use agent_core::mesh::authority::SpiffeId;
 use agent_core::mesh::chain::Destination;
 use agent_core::mesh::proxy_policy::ProxySettings;
 use agent_runtime::env::Clock;
-use agent_tls::mesh::{MeshTls, claimed_names};
+use agent_tls::mesh::{MeshTls, unverified_leaf_names};
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -52,12 +52,12 @@ impl Identity {
         service: &str,
     ) -> Identity {
         let (tx, tls) = watch::channel(None);
-        tasks.spawn(publish(Arc::clone(&source), service.to_owned(), tx));
+        tasks.spawn(publish_tls_config(Arc::clone(&source), service.to_owned(), tx));
         Identity { tls, remote: Arc::new(RemoteRoots::new(source)), clock }
     }
 
     /// Returns the current TLS configuration. Waits until the first configuration is loaded.
-    pub async fn current(&self) -> TlsConfigResult {
+    pub async fn current_tls_config(&self) -> TlsConfigResult {
         let mut rx = self.tls.clone();
         let loaded = rx.wait_for(Option::is_some).await.ok().and_then(|tls| tls.clone());
         loaded.ok_or("the proxy is stopping")?
@@ -72,7 +72,7 @@ impl Identity {
             }
             Err(error) => error.to_string(),
         };
-        let Some(claimed) = parse_service_spiffe_ids(&claimed_names(chain)).into_iter().next() else {
+        let Some(claimed) = parse_service_spiffe_ids(&unverified_leaf_names(chain)).into_iter().next() else {
             return Err(local_error);
         };
         let mesh = self.remote.mesh_of(&claimed).await.map_err(|error| format!("{local_error}; {error}"))?;
@@ -91,7 +91,7 @@ fn parse_service_spiffe_ids(names: &[String]) -> Vec<SpiffeId> {
     names.iter().filter_map(|name| SpiffeId::parse(name)).collect()
 }
 
-async fn publish(source: Arc<dyn ProxySource>, service: String, tx: watch::Sender<Option<TlsConfigResult>>) {
+async fn publish_tls_config(source: Arc<dyn ProxySource>, service: String, tx: watch::Sender<Option<TlsConfigResult>>) {
     let (mut leaf_query, mut roots_query) = (source.leaf(&service), source.roots());
     let mut mesh_query = source.settings(Kind::Mesh, "global");
     let leaf_name = format!("leaf certificate of {service}");

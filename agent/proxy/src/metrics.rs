@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use crate::counter::Counter;
+use crate::counter::ConcurrencyCounter;
 
 /// The number of time slots that rates and percentiles cover, including the current slot.
 const TIME_SLOT_COUNT: usize = 6;
@@ -22,14 +22,14 @@ const LATENCY_BUCKET_COUNT: usize = 40;
 const FIRST_BUCKET_MS: f64 = 0.1;
 
 /// The time allowed for a connection to flush the end of its last response.
-const FLUSH_TIME: Duration = Duration::from_millis(100);
+const RESPONSE_FLUSH_GRACE_PERIOD: Duration = Duration::from_millis(100);
 
 /// The metrics of all upstreams in a process. An upstream is listed for as long as a proxy has it.
 #[derive(Default)]
 pub struct ProxyMetrics {
     meters: Mutex<BTreeMap<(String, String), Weak<Meter>>>,
     /// The HTTP requests whose responses are not complete, in either direction.
-    pub(crate) in_flight: Arc<Counter>,
+    pub(crate) in_flight: Arc<ConcurrencyCounter>,
 }
 
 /// The traffic from one service to one upstream. For a TCP upstream, each connection counts as a request.
@@ -64,10 +64,10 @@ pub(crate) struct Meter {
 struct Counts {
     requests: u64,
     errors: u64,
-    slots: [Option<Box<Slot>>; TIME_SLOT_COUNT],
+    slots: [Option<Box<TimeSlotCounts>>; TIME_SLOT_COUNT],
 }
 
-struct Slot {
+struct TimeSlotCounts {
     number: u64,
     errors: u64,
     buckets: [u32; LATENCY_BUCKET_COUNT],
@@ -89,8 +89,8 @@ impl ProxyMetrics {
     /// Resolves when the HTTP requests in flight have finished.
     pub async fn until_idle(&self) {
         while self.in_flight.count() > 0 {
-            drop(self.in_flight.wait(Some(1)).await);
-            tokio::time::sleep(FLUSH_TIME).await;
+            drop(self.in_flight.acquire_slot(Some(1)).await);
+            tokio::time::sleep(RESPONSE_FLUSH_GRACE_PERIOD).await;
         }
     }
 
@@ -130,7 +130,8 @@ impl Meter {
         counts.errors += u64::from(is_error);
         let slot = &mut counts.slots[(number % TIME_SLOT_COUNT as u64) as usize];
         slot.take_if(|slot| slot.number != number);
-        let slot = slot.get_or_insert_with(|| Box::new(Slot { number, errors: 0, buckets: [0; LATENCY_BUCKET_COUNT] }));
+        let slot = slot
+            .get_or_insert_with(|| Box::new(TimeSlotCounts { number, errors: 0, buckets: [0; LATENCY_BUCKET_COUNT] }));
         slot.errors += u64::from(is_error);
         slot.buckets[bucket.min(LATENCY_BUCKET_COUNT - 1)] += 1;
     }

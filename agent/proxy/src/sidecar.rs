@@ -44,20 +44,20 @@ pub async fn run_sidecar(host: Host, spec: watch::Receiver<ProxySpec>) {
 
 /// How a listener handles its connections.
 #[derive(Clone)]
-enum Role {
+enum ListenerRole {
     Inbound(Arc<InboundProxy>),
     Upstream(Arc<UpstreamClient>),
     Exposed(Arc<ExposedPathsHandler>),
 }
 
 /// The current role of a listener. A change of the role also applies to open HTTP connections.
-struct CurrentRole(watch::Receiver<Role>);
+struct CurrentRole(watch::Receiver<ListenerRole>);
 
 struct Sidecar {
     context: Arc<Context>,
     inbound: Option<(Inbound, Arc<InboundProxy>)>,
     /// The running listeners, by address.
-    listeners: BTreeMap<String, (watch::Sender<Role>, ShutdownGuard)>,
+    listeners: BTreeMap<String, (watch::Sender<ListenerRole>, ShutdownGuard)>,
     /// Listeners that were opened in advance.
     bound: BTreeMap<String, Box<dyn Listener>>,
     tasks: JoinSet<()>,
@@ -94,10 +94,12 @@ impl Sidecar {
             false
         });
         match inbound {
-            Some(inbound) => wanted.push((inbound.listen.clone(), Role::Inbound(self.inbound_proxy(inbound)))),
+            Some(inbound) => wanted.push((inbound.listen.clone(), ListenerRole::Inbound(self.inbound_proxy(inbound)))),
             None => self.inbound = None,
         }
-        wanted.extend(spec.upstreams.iter().map(|upstream| (upstream.listen.clone(), self.upstream(upstream))));
+        wanted.extend(
+            spec.upstreams.iter().map(|upstream| (upstream.listen.clone(), self.upstream_listener_role(upstream))),
+        );
         wanted.extend(inbound.into_iter().flat_map(|inbound| self.exposed_path_listeners(inbound, central_paths)));
         let mut before = std::mem::take(&mut self.listeners);
         for (address, role) in wanted {
@@ -120,7 +122,7 @@ impl Sidecar {
         }
     }
 
-    fn role_at(&self, address: &str) -> Option<Role> {
+    fn role_at(&self, address: &str) -> Option<ListenerRole> {
         self.listeners.get(address).map(|(tx, _)| tx.borrow().clone())
     }
 
@@ -138,42 +140,42 @@ impl Sidecar {
         proxy
     }
 
-    fn upstream(&self, upstream: &Upstream) -> Role {
+    fn upstream_listener_role(&self, upstream: &Upstream) -> ListenerRole {
         match self.role_at(&upstream.listen) {
-            Some(Role::Upstream(client)) if client.upstream == *upstream => Role::Upstream(client),
-            _ => Role::Upstream(UpstreamClient::start(&self.context, upstream.clone())),
+            Some(ListenerRole::Upstream(client)) if client.upstream == *upstream => ListenerRole::Upstream(client),
+            _ => ListenerRole::Upstream(UpstreamClient::start(&self.context, upstream.clone())),
         }
     }
 
     /// Returns the address and role of each listener for exposed paths. These listeners bind to the same host as the
     /// inbound listener.
-    fn exposed_path_listeners(&self, inbound: &Inbound, central_paths: &[ExposedPath]) -> Vec<(String, Role)> {
+    fn exposed_path_listeners(&self, inbound: &Inbound, central_paths: &[ExposedPath]) -> Vec<(String, ListenerRole)> {
         let [bind, local] =
             [&inbound.listen, &inbound.local].map(|address| address.rsplit_once(':').unwrap_or_default().0);
         let local = local.trim_matches(['[', ']']);
         let mut by_address: BTreeMap<String, Vec<ExposedPath>> = BTreeMap::new();
         let service = &self.context.service;
-        for (path, decision) in inbound.paths(service, central_paths) {
+        for (path, decision) in inbound.effective_exposed_paths(service, central_paths) {
             match decision {
                 Ok(()) => by_address.entry(format!("{bind}:{}", path.listener_port)).or_default().push(path.clone()),
                 Err(error) => tracing::warn!(service, path = path.path, %error, "the proxy does not expose a path"),
             }
         }
         let role = |(address, paths): (String, Vec<ExposedPath>)| match self.role_at(&address) {
-            Some(Role::Exposed(known)) if known.paths == paths && known.host == local => {
-                (address, Role::Exposed(known))
+            Some(ListenerRole::Exposed(known)) if known.paths == paths && known.host == local => {
+                (address, ListenerRole::Exposed(known))
             }
-            _ => (address, Role::Exposed(Arc::new(ExposedPathsHandler::new(&self.context, local, paths)))),
+            _ => (address, ListenerRole::Exposed(Arc::new(ExposedPathsHandler::new(&self.context, local, paths)))),
         };
         by_address.into_iter().map(role).collect()
     }
 
-    fn listen(&mut self, address: &str, role: Role) -> (watch::Sender<Role>, ShutdownGuard) {
+    fn listen(&mut self, address: &str, role: ListenerRole) -> (watch::Sender<ListenerRole>, ShutdownGuard) {
         let service = self.context.service.clone();
         let (purpose, to) = match &role {
-            Role::Inbound(_) => ("inbound connections", None),
-            Role::Upstream(client) => ("upstream connections", Some(client.upstream.service.clone())),
-            Role::Exposed(_) => ("exposed paths, without TLS", None),
+            ListenerRole::Inbound(_) => ("inbound connections", None),
+            ListenerRole::Upstream(client) => ("upstream connections", Some(client.upstream.service.clone())),
+            ListenerRole::Exposed(_) => ("exposed paths, without TLS", None),
         };
         let opened = move |address: &str| tracing::info!(service, address, to, "Proxy is listening for {purpose}");
         let ((tx, role), (guard, shutdown)) = (watch::channel(role), Shutdown::channel());
@@ -194,14 +196,14 @@ impl Sidecar {
 }
 
 impl CurrentRole {
-    fn get(&self) -> Role {
+    fn get(&self) -> ListenerRole {
         self.0.borrow().clone()
     }
 
     async fn serve(self: Arc<Self>, stream: Box<dyn Stream>, caller: Caller, shutdown: Shutdown) {
         match self.get() {
-            Role::Inbound(proxy) => Box::pin(proxy.serve(stream, caller, shutdown)).await,
-            Role::Upstream(client) => {
+            ListenerRole::Inbound(proxy) => Box::pin(proxy.serve(stream, caller, shutdown)).await,
+            ListenerRole::Upstream(client) => {
                 let revoked = client.context.until_revoked();
                 tokio::select! {
                     biased;
@@ -209,7 +211,7 @@ impl CurrentRole {
                     () = revoked => {}
                 }
             }
-            Role::Exposed(_) => http::serve(stream, caller, self, shutdown).await,
+            ListenerRole::Exposed(_) => http::serve(stream, caller, self, shutdown).await,
         }
     }
 
@@ -238,9 +240,9 @@ impl CurrentRole {
 impl Handler for CurrentRole {
     fn handle(self: Arc<Self>, request: Request<Body>, caller: Caller) -> BoxFuture<'static, Response<Body>> {
         match self.get() {
-            Role::Upstream(client) => Box::pin(async move { client.send(request, &caller).await }),
-            Role::Exposed(exposed) => Box::pin(async move { exposed.send(request).await }),
-            Role::Inbound(_) => Box::pin(async {
+            ListenerRole::Upstream(client) => Box::pin(async move { client.send(request, &caller).await }),
+            ListenerRole::Exposed(exposed) => Box::pin(async move { exposed.send(request).await }),
+            ListenerRole::Inbound(_) => Box::pin(async {
                 with_connection_close(text_response(StatusCode::SERVICE_UNAVAILABLE, "this port now requires mTLS"))
             }),
         }

@@ -19,9 +19,9 @@ use super::*;
 use crate::identity::Identity;
 use crate::inbound::authorizer::{Authorizer, MeshClient};
 
-const AUTHORIZE: &str = "/v1/agent/connect/authorize";
-const INTENTIONS: &str = "/v1/connect/intentions/match";
-const POLICY: &str = "/v1/internal/connect/policy/db";
+const AUTHORIZE_PATH: &str = "/v1/agent/connect/authorize";
+const INTENTIONS_PATH: &str = "/v1/connect/intentions/match";
+const POLICY_PATH: &str = "/v1/internal/connect/policy/db";
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// A scripted agent with one response for each path. A blocking query waits until the response's index differs.
@@ -49,8 +49,8 @@ impl Agent {
     }
 
     async fn set_decision(&self, status: u16, index: u64, allowed: bool) {
-        self.set(AUTHORIZE, status, 0, json!({"Authorized": allowed, "Reason": ""})).await;
-        self.set(INTENTIONS, status, index, json!({})).await;
+        self.set(AUTHORIZE_PATH, status, 0, json!({"Authorized": allowed, "Reason": ""})).await;
+        self.set(INTENTIONS_PATH, status, index, json!({})).await;
     }
 
     fn source(&self) -> Arc<dyn ProxySource> {
@@ -78,7 +78,7 @@ async fn allows(authorizer: &Authorizer, client: &MeshClient) -> Result<bool, St
 async fn setup_without_policy() -> (Agent, Authorizer, MeshClient) {
     let agent = Agent::default();
     let authorizer = Authorizer::start(agent.source(), "db");
-    agent.set(POLICY, 404, 0, Value::Null).await;
+    agent.set(POLICY_PATH, 404, 0, Value::Null).await;
     (agent, authorizer, client("web", ""))
 }
 
@@ -88,15 +88,15 @@ async fn a_cached_policy_authorizes_callers_in_an_outage_until_the_token_is_reje
     let authorizer = Authorizer::start(agent.source(), "db");
     let entry =
         json!({"Kind": "service-intentions", "Name": "db", "Fields": {"Sources": [{"Name": "api", "Action": "deny"}]}});
-    agent.set(POLICY, 200, 1, json!({"DefaultAllow": true, "Entries": [entry]})).await;
+    agent.set(POLICY_PATH, 200, 1, json!({"DefaultAllow": true, "Entries": [entry]})).await;
     agent.set_decision(500, 0, false).await;
-    agent.set(POLICY, 500, 0, Value::Null).await;
+    agent.set(POLICY_PATH, 500, 0, Value::Null).await;
     for (name, peer, expected) in [("web", "", true), ("api", "", false), ("web", "deleted", false)] {
         assert_eq!(allows(&authorizer, &client(name, peer)).await, Ok(expected), "{name} {peer}");
     }
 
     agent.set_decision(403, 0, true).await;
-    agent.set(POLICY, 403, 0, Value::Null).await;
+    agent.set(POLICY_PATH, 403, 0, Value::Null).await;
     assert_eq!(allows(&authorizer, &client("web", "")).await, Ok(false));
 }
 
@@ -145,6 +145,6 @@ async fn a_replaced_ca_root_is_dropped_even_if_the_query_index_is_unchanged() {
         agent.set("/v1/agent/connect/ca/roots", 200, 1, json!({"Roots": roots})).await;
         let leaf = json!({"CertPEM": new_leaf.certificate, "PrivateKeyPEM": new_leaf.key});
         agent.set("/v1/agent/connect/ca/leaf/web", 200, leaf_index, leaf).await;
-        assert_eq!(identity.current().await.unwrap().names(&old_chain, &SystemClock).is_ok(), is_trusted);
+        assert_eq!(identity.current_tls_config().await.unwrap().names(&old_chain, &SystemClock).is_ok(), is_trusted);
     }
 }

@@ -18,15 +18,15 @@ use crate::consensus::{Consensus, Inner, LeaderWait, Server, WriteError};
 use crate::snapshot::run_off_runtime;
 
 /// The interval between refreshes of a disk that is short of space.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+const DISK_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The cap on the write size that tests for the end of a disk shortage. The shortage ends once the last rejected write,
 /// or this many bytes if that is less, would fit.
-const PROBE_BYTES_MAX: u64 = 64 << 10;
+const SHORTAGE_TEST_WRITE_BYTES_MAX: u64 = 64 << 10;
 
 /// The minimum time between two leadership transfers for lack of disk space. The other servers may be just as short of
 /// space.
-const TRANSFER_INTERVAL: Duration = Duration::from_secs(300);
+const LEADERSHIP_TRANSFER_INTERVAL_MIN: Duration = Duration::from_secs(300);
 
 pub(crate) struct Admission {
     pub meter: Arc<CompactionMeter>,
@@ -65,14 +65,15 @@ impl Admission {
 
     /// Whether to transfer leadership: another process has taken the disk space, so another server probably has more
     /// free space.
-    fn should_transfer(&self) -> bool {
+    fn should_transfer_leadership(&self) -> bool {
         let (usage, last) = (self.meter.usage(), *self.last_transfer.lock());
-        usage.free < usage.required(Growth::Control, 0) / 2 && last.is_none_or(|at| at.elapsed() >= TRANSFER_INTERVAL)
+        usage.free < usage.required_free_bytes(Growth::Control, 0) / 2
+            && last.is_none_or(|at| at.elapsed() >= LEADERSHIP_TRANSFER_INTERVAL_MIN)
     }
 
     fn disk_full_message(&self, growth: Growth, bytes: u64) -> String {
         let usage = self.meter.usage();
-        let (free, required) = (usage.free >> 10, usage.required(growth, bytes).div_ceil(1 << 10));
+        let (free, required) = (usage.free >> 10, usage.required_free_bytes(growth, bytes).div_ceil(1 << 10));
         format!(
             "the server's disk is nearly full: {free} KiB are free, and new data needs {required} KiB, including a \
              reserve for compaction"
@@ -164,19 +165,19 @@ impl Inner {
                 return if is_alone { Err(WriteError::Rejected(fault)) } else { Ok(None) };
             }
             // Read the compaction state first, so that the refresh sees the result of a compaction that has just ended.
-            let is_reclaiming = !admission.meter.usage().admits(growth, bytes) && self.reclaim().await;
+            let is_reclaiming = !admission.meter.usage().admits(growth, bytes) && self.reclaim_disk_space().await;
             self.disk.refresh().await;
             if let Some(reservation) = admission.reserve(growth, bytes) {
                 return Ok(Some(reservation));
             }
             let fits_later = is_reclaiming || admission.meter.usage().admits(growth, bytes);
-            if !fits_later || hold.pause().await.is_err() {
+            if !fits_later || hold.wait_before_retry().await.is_err() {
                 break;
             }
         }
-        admission.probe_bytes.store(bytes.min(PROBE_BYTES_MAX), Ordering::Relaxed);
+        admission.probe_bytes.store(bytes.min(SHORTAGE_TEST_WRITE_BYTES_MAX), Ordering::Relaxed);
         admission.meter.low_space.notify_one();
-        if !is_alone && admission.should_transfer() {
+        if !is_alone && admission.should_transfer_leadership() {
             return Ok(None);
         }
         Err(WriteError::Rejected(format!("{}; delete data first", admission.disk_full_message(growth, bytes))))
@@ -184,7 +185,7 @@ impl Inner {
 
     /// Requests a snapshot if deletions have freed enough space to justify the flash wear. Returns whether space is
     /// about to be freed.
-    async fn reclaim(&self) -> bool {
+    async fn reclaim_disk_space(&self) -> bool {
         let (meter, _one_at_a_time) = (&self.admission.meter, self.admission.measuring.lock().await);
         if !meter.is_due() && meter.take_deletion_flag() {
             let (state, usage) = (self.store.snapshot(), meter.usage());
@@ -198,18 +199,18 @@ impl Inner {
 
     /// Refreshes the disk, publishes any shortage, and gives up leadership if necessary. Returns whether the disk needs
     /// another refresh.
-    async fn monitor_once(self: Arc<Self>) -> bool {
+    async fn check_disk_once(self: Arc<Self>) -> bool {
         let admission = &self.admission;
         self.disk.refresh().await;
         if !admission.meter.usage().admits(Growth::Data, admission.probe_bytes.load(Ordering::Relaxed)) {
-            self.reclaim().await;
+            self.reclaim_disk_space().await;
         }
         let shortage = admission.current_shortage();
         let is_short = shortage.is_some() || !admission.meter.usage().admits(Growth::Data, 0);
         admission.shortage.send_if_modified(|known| std::mem::replace(known, shortage) != *known);
         self.update_candidacy();
         let consensus = Consensus { inner: Arc::clone(&self) };
-        if consensus.leadership().is_self && (self.disk_fault().is_some() || admission.should_transfer()) {
+        if consensus.leadership().is_self && (self.disk_fault().is_some() || admission.should_transfer_leadership()) {
             // If stepping down fails, the server remains the leader and rejects the writes that it cannot store.
             let _ = timeout(4 * self.timing.election_max, consensus.step_down()).await;
             *admission.last_transfer.lock() = Some(Instant::now());
@@ -219,13 +220,13 @@ impl Inner {
 }
 
 /// Monitors the disk until the future is dropped or the server is gone.
-pub(crate) async fn monitor(inner: Weak<Inner>, meter: Arc<CompactionMeter>) {
+pub(crate) async fn monitor_disk(inner: Weak<Inner>, meter: Arc<CompactionMeter>) {
     while let Some(inner) = inner.upgrade() {
-        let is_short = inner.monitor_once().await;
+        let is_short = inner.check_disk_once().await;
         let is_suspended = meter.health.fault().is_some();
         tokio::select! {
             biased;
-            () = sleep(REFRESH_INTERVAL), if is_short || is_suspended => {}
+            () = sleep(DISK_RECHECK_INTERVAL), if is_short || is_suspended => {}
             _ = meter.health.until_suspended(), if !is_suspended => {}
             () = meter.low_space.notified(), if !is_suspended => {}
         }

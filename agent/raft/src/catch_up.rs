@@ -16,11 +16,11 @@ use tokio::time::{Instant, sleep};
 use crate::abstention::Abstention;
 use crate::consensus::{Inner, ReadMode};
 use crate::disk::{Integrity, Op, RoleState, write_durably};
-use crate::types::{LogId, TypeConfig, Vote, cluster_of};
+use crate::types::{LogId, TypeConfig, Vote, cluster_id_of};
 use crate::wire::Rpc;
 
 /// How often a server reports that it still abstains.
-const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+const ABSTENTION_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Whether a pre-vote is a probe, which only requests the receiver's last entry. A probe has term 0, which no election
 /// has, so it changes nothing.
@@ -32,19 +32,19 @@ pub(crate) fn is_probe(request: &VoteRequest<TypeConfig>) -> bool {
 pub(crate) async fn run(weak: Weak<Inner>) {
     let watches = weak.upgrade().map(|inner| (inner.raft.server_metrics(), inner.leader_hint.subscribe()));
     let Some((mut metrics, mut hint)) = watches else { return };
-    let mut report_at = Instant::now() + REPORT_INTERVAL;
+    let mut report_at = Instant::now() + ABSTENTION_REPORT_INTERVAL;
     while let Some(inner) = weak.upgrade() {
         drop(metrics.borrow_and_update());
         // A damaged disk stops Raft, which reports it.
-        if inner.reject_if_stopped().is_err() || inner.advance().await.is_err() {
+        if inner.reject_if_stopped().is_err() || inner.advance_catch_up().await.is_err() {
             return;
         }
         let RoleState { integrity, required_index, .. } = inner.abstention().standing;
         let abstains = integrity != Integrity::Intact || required_index > 0;
         if !abstains {
-            report_at = Instant::now() + REPORT_INTERVAL;
+            report_at = Instant::now() + ABSTENTION_REPORT_INTERVAL;
         } else if Instant::now() >= report_at {
-            report_at = Instant::now() + REPORT_INTERVAL;
+            report_at = Instant::now() + ABSTENTION_REPORT_INTERVAL;
             tracing::warn!(
                 "this server may have lost Raft log entries and is waiting to fetch them from a leader. If no \
                  leader is elected, stop all servers and run `lictor operator raft verify` on each server"
@@ -81,7 +81,7 @@ impl Inner {
     }
 
     /// On a server that started empty, stores the last index of the first leader's log before any entry is accepted.
-    pub(crate) async fn note_first_leader(self: &Arc<Self>, known: Option<LogId>) -> io::Result<()> {
+    pub(crate) async fn record_first_leader_index(self: &Arc<Self>, known: Option<LogId>) -> io::Result<()> {
         self.store.advance_readiness(Readiness::Behind);
         if !self.abstention().awaits_leader {
             return Ok(());
@@ -111,7 +111,7 @@ impl Inner {
         self.raft.runtime_config().elect(self.may_campaign());
     }
 
-    async fn advance(&self) -> io::Result<()> {
+    async fn advance_catch_up(&self) -> io::Result<()> {
         let Abstention { standing, is_matched, .. } = *self.abstention();
         let is_leader = self.raft.server_metrics().borrow_watched().current_leader == Some(self.raft_id);
         if standing.integrity == Integrity::Intact && !self.abstention().is_incomplete(self.log.last()) {
@@ -141,7 +141,7 @@ impl Inner {
             let stored = self.membership();
             if stored.nodes().next().is_some() && !self.abstention().is_incomplete(self.log.last()) {
                 standing.required_index = 0;
-                standing.cluster = cluster_of(stored.membership());
+                standing.cluster = cluster_id_of(stored.membership());
                 standing.has_other_voters = Some(stored.voter_ids().any(|id| id != self.raft_id));
             }
         })

@@ -18,10 +18,10 @@ use tokio::time::Instant;
 use crate::disk::Health;
 
 /// The minimum log growth that justifies a snapshot, in bytes.
-const GROWTH_BYTES_MIN: u64 = 4 << 20;
+const SNAPSHOT_LOG_GROWTH_THRESHOLD_BYTES: u64 = 4 << 20;
 
 /// The log size above which a replay at startup requests a snapshot, in bytes.
-const REPLAY_BYTES_MIN: u64 = 256 << 10;
+const STARTUP_SNAPSHOT_THRESHOLD_BYTES: u64 = 256 << 10;
 
 /// How long after a snapshot the log is normally purged.
 const PURGE_DELAY: Duration = Duration::from_secs(1);
@@ -80,7 +80,7 @@ impl CompactionMeter {
     /// Requests a snapshot that starts after the last deletion. A snapshot that is already running does not qualify.
     pub fn request_snapshot_after_deletion(&self) {
         self.record_deletion();
-        self.request();
+        self.request_snapshot();
     }
 
     /// Whether a snapshot is about to free space. Also starts a snapshot that has become due because free space has
@@ -123,14 +123,14 @@ impl CompactionMeter {
     }
 
     /// Requests a snapshot regardless of the log's size.
-    pub fn request(&self) {
+    pub fn request_snapshot(&self) {
         self.is_overdue.store(true, Ordering::Relaxed);
         self.due.notify_one();
     }
 
     /// Defers snapshots while a restore is staged, because a snapshot would hold the staged chunks in memory and write
     /// them again.
-    pub fn pause(&self, is_paused: bool) {
+    pub fn set_snapshots_paused(&self, is_paused: bool) {
         if self.is_paused.swap(is_paused, Ordering::Relaxed) && self.is_due() {
             self.due.notify_one();
         }
@@ -139,7 +139,8 @@ impl CompactionMeter {
     /// Whether a snapshot is due.
     pub fn is_due(&self) -> bool {
         let usage = self.usage();
-        let has_grown = usage.log > GROWTH_BYTES_MIN.max(usage.snapshot) || usage.needs_early_snapshot();
+        let has_grown =
+            usage.log > SNAPSHOT_LOG_GROWTH_THRESHOLD_BYTES.max(usage.snapshot) || usage.needs_early_snapshot();
         has_grown && !self.is_paused.load(Ordering::Relaxed) || self.is_overdue.load(Ordering::Relaxed)
     }
 
@@ -165,7 +166,7 @@ impl CompactionMeter {
 
     /// Records the size of the log found after the snapshot at startup.
     pub fn record_initial_log(&self, bytes: u64) {
-        let long = REPLAY_BYTES_MIN.max(self.snapshot_bytes.load(Ordering::Relaxed) / 16);
+        let long = STARTUP_SNAPSHOT_THRESHOLD_BYTES.max(self.snapshot_bytes.load(Ordering::Relaxed) / 16);
         self.is_overdue.store(bytes > long, Ordering::Relaxed);
         self.record_growth(bytes);
     }
@@ -183,7 +184,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_snapshot_is_due_when_the_log_exceeds_4_mb_and_the_last_snapshot() {
         let meter = CompactionMeter::default();
-        meter.record_growth(GROWTH_BYTES_MIN);
+        meter.record_growth(SNAPSHOT_LOG_GROWTH_THRESHOLD_BYTES);
         assert!(tokio::time::timeout(Duration::from_millis(1), meter.wait_until_due()).await.is_err());
 
         meter.record_growth(1);
@@ -192,8 +193,8 @@ mod tests {
 
         let begun = meter.snapshot_started();
         meter.record_growth(10);
-        meter.record_snapshot_stored(begun, 2 * GROWTH_BYTES_MIN);
-        meter.record_growth(2 * GROWTH_BYTES_MIN - 10);
+        meter.record_snapshot_stored(begun, 2 * SNAPSHOT_LOG_GROWTH_THRESHOLD_BYTES);
+        meter.record_growth(2 * SNAPSHOT_LOG_GROWTH_THRESHOLD_BYTES - 10);
         assert!(!meter.is_due(), "not as much as the snapshot yet");
         meter.record_growth(1);
         assert!(meter.is_due());

@@ -25,12 +25,12 @@ use crate::admission::Admission;
 use crate::disk::Disk;
 use crate::log::LogStore;
 use crate::machine::Machine;
-use crate::network::{CallError, Transport, call, locate};
+use crate::network::{CallError, Transport, call, with_current_address};
 use crate::proposals::Proposals;
 use crate::rounds::RequestBatcher;
 use crate::serve::PartialSnapshot;
 use crate::start::{ProposalStampFn, Timing};
-use crate::types::{Membership, TypeConfig, Vote, cluster_of, is_quorum, is_voter};
+use crate::types::{Membership, TypeConfig, Vote, cluster_id_of, is_sole_voter, is_voter};
 use crate::wire::{Envelope, Rpc};
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, Machine>;
@@ -199,7 +199,7 @@ impl Consensus {
     }
 
     /// The current term, if this server was a candidate in it.
-    pub fn own_term(&self) -> Option<u64> {
+    pub fn term_if_own_candidacy(&self) -> Option<u64> {
         let candidate = self.inner.raft.server_metrics().borrow_watched().vote.leader_id;
         (candidate.voted_for == self.inner.raft_id).then_some(candidate.term)
     }
@@ -304,7 +304,7 @@ impl Consensus {
     /// Waits until Raft stops on its own, and returns the reason: a damaged disk or a violated invariant.
     ///
     /// No more writes are acknowledged, so the agent should exit. Stays pending after [`Consensus::shutdown`].
-    pub async fn stopped(&self) -> String {
+    pub async fn wait_for_fatal_error(&self) -> String {
         let mut metrics = self.inner.raft.server_metrics();
         // This channel changes only with leadership and membership, so load does not wake it. It closes when Raft
         // stops.
@@ -354,11 +354,11 @@ impl Inner {
         if id == self.raft_id {
             return Some(Server { voter, ..self.server.clone() });
         }
-        membership.get_node(&id).map(|node| locate(&*self.transport, node.to_server(voter)))
+        membership.get_node(&id).map(|node| with_current_address(&*self.transport, node.to_server(voter)))
     }
 
     pub(crate) fn cluster(&self) -> u128 {
-        let in_log = cluster_of(self.raft.server_metrics().borrow_watched().membership_config.membership());
+        let in_log = cluster_id_of(self.raft.server_metrics().borrow_watched().membership_config.membership());
         // A server under repair has no log, but must neither join nor form another cluster.
         if in_log == 0 { self.abstention().standing.cluster } else { in_log }
     }
@@ -402,7 +402,7 @@ impl Inner {
     /// The time since the last contact with the leader or, on the leader, since a quorum's last acknowledgment. `None`
     /// if there was no contact since startup.
     pub(crate) fn silence(&self) -> Option<Duration> {
-        if is_quorum(self.raft.server_metrics().borrow_watched().membership_config.membership(), self.raft_id) {
+        if is_sole_voter(self.raft.server_metrics().borrow_watched().membership_config.membership(), self.raft_id) {
             return Some(Duration::ZERO);
         }
         let acked = self.raft.data_metrics().borrow_watched().last_quorum_acked.map(|at| at.elapsed());
@@ -444,7 +444,7 @@ impl LeaderWait {
     }
 
     /// Waits before the next retry, with exponential backoff.
-    pub(crate) async fn pause(&mut self) -> Result<(), LeaderWaitTimeout> {
+    pub(crate) async fn wait_before_retry(&mut self) -> Result<(), LeaderWaitTimeout> {
         let next = Instant::now() + self.backoff.next_delay();
         if next > self.until {
             return Err(LeaderWaitTimeout);

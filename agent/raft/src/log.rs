@@ -146,7 +146,7 @@ impl LogStore {
                     return Ok(entries);
                 }
                 if from >= log.ring_start {
-                    log.copy(from, to, room, &mut entries);
+                    log.copy_from_ring(from, to, room, &mut entries);
                     return Ok(entries);
                 }
                 to.min(log.ring_start)
@@ -167,11 +167,11 @@ impl LogStore {
 }
 
 impl Log {
-    fn should_have(&self, index: u64) -> bool {
+    fn is_in_log_range(&self, index: u64) -> bool {
         (next_index(self.purged)..next_index(self.last)).contains(&index)
     }
 
-    fn copy(&self, from: u64, to: u64, mut room: usize, entries: &mut Vec<Entry>) {
+    fn copy_from_ring(&self, from: u64, to: u64, mut room: usize, entries: &mut Vec<Entry>) {
         let skip = usize::try_from(from - self.ring_start).unwrap_or(usize::MAX);
         for (entry, size) in self.ring.iter().skip(skip) {
             if entry.log_id.index >= to || (!entries.is_empty() && *size > room) {
@@ -286,7 +286,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
             let entries = log.entries(from, to, MESSAGE_BYTES_MAX).await?;
             // A database page that is damaged while the server runs can hide entries without corrupting any entry.
             let has_gap = entries.iter().zip(from..).any(|(entry, index)| entry.log_id.index != index);
-            if (has_gap || entries.is_empty()) && log.log().should_have(from) {
+            if (has_gap || entries.is_empty()) && log.log().is_in_log_range(from) {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
                     format!("log entries starting at index {from} are missing"),

@@ -69,7 +69,7 @@ impl Machine {
 
     fn defer_snapshots(&self) {
         let idle = self.lock().last_log_id.map_or(0, |id| id.index.saturating_sub(self.restore_index));
-        self.snapshots.meter.pause(self.state.restoring.is_some() && idle < RESTORE_IDLE_ENTRIES_MAX);
+        self.snapshots.meter.set_snapshots_paused(self.state.restoring.is_some() && idle < RESTORE_IDLE_ENTRIES_MAX);
     }
 
     async fn apply_entry(&mut self, entry: Entry, touched: &mut BTreeSet<Topic>) -> io::Result<ApplyResponse> {
@@ -92,7 +92,7 @@ impl Machine {
                     true => self.apply_off_runtime(index, proposal).await?,
                     false => apply(&mut self.state, index, &proposal),
                 };
-                tracing::debug!(request_id = trace.request(), index = applied.index, "applied a log entry");
+                tracing::debug!(request_id = trace.request_id(), index = applied.index, "applied a log entry");
                 tracing::trace!(trace_id = %trace, index = applied.index, changes = ?applied.changes, "Raft write applied");
                 touched.extend(applied.changes);
                 if !applied.turns.is_empty() || !std::mem::replace(&mut self.has_noted, true) {

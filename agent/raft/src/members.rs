@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::consensus::{Consensus, Inner, Leader, LeaderWait, LeaderWaitTimeout, Raft, Server, describe_fatal_error};
 use crate::network::CallError;
-use crate::types::{LogId, ServerNode, StoredMembership, cluster_of, is_voter, raft_id};
+use crate::types::{LogId, ServerNode, StoredMembership, cluster_id_of, is_voter, raft_id};
 use crate::wire::Rpc;
 
 /// The timeout after which a change's outcome is reported as unknown.
@@ -120,7 +120,9 @@ impl Consensus {
             match changed {
                 ChangeResponse::Done => return Ok(()),
                 ChangeResponse::Failed(error) => return Err(error),
-                ChangeResponse::NotLeader => hold.pause().await.map_err(|LeaderWaitTimeout| ChangeError::NoLeader)?,
+                ChangeResponse::NotLeader => {
+                    hold.wait_before_retry().await.map_err(|LeaderWaitTimeout| ChangeError::NoLeader)?
+                }
             }
         }
     }
@@ -130,7 +132,7 @@ impl Consensus {
     ///
     /// # Errors
     /// [`ChangeError`].
-    pub async fn resign(&self) -> Result<(), ChangeError> {
+    pub async fn remove_self_from_cluster(&self) -> Result<(), ChangeError> {
         if self.servers().len() < 2 {
             return Ok(());
         }
@@ -186,7 +188,7 @@ pub(crate) enum ChangeStepError {
     Failed(ChangeError),
 }
 
-pub(crate) type Step = Result<(), ChangeStepError>;
+pub(crate) type ChangeStepResult = Result<(), ChangeStepError>;
 
 fn refused_change_error(why: String) -> ChangeStepError {
     ChangeStepError::Failed(ChangeError::Refused(why))
@@ -207,7 +209,7 @@ impl Inner {
                 Change::Promote(id) => self.promote(raft_id(id), id).await,
                 Change::Demote(id) => self.demote(raft_id(id), id).await,
                 Change::Remove(id) => self.remove(raft_id(id)).await,
-                Change::Transfer(to) => self.transfer(to.as_deref()).await,
+                Change::Transfer(to) => self.transfer_leadership_to(to.as_deref()).await,
             }
         };
         match tokio::time::timeout(CHANGE_TIMEOUT, changing).await {
@@ -223,7 +225,7 @@ impl Inner {
     ///
     /// Raft could start the next change from the joint configuration, but might reach a membership that excludes the
     /// leader, which Raft cannot handle.
-    pub(crate) async fn finish_joint_configuration(&self) -> Step {
+    pub(crate) async fn finish_joint_configuration(&self) -> ChangeStepResult {
         let membership = self.membership();
         let voters = membership.membership().get_joint_config();
         let (true, Some(last)) = (voters.len() > 1, voters.last()) else { return Ok(()) };
@@ -238,10 +240,10 @@ impl Inner {
         StoredMembership::clone(&self.raft.server_metrics().borrow_watched().membership_config)
     }
 
-    async fn add(&self, server: &Server) -> Step {
+    async fn add(&self, server: &Server) -> ChangeStepResult {
         let id = raft_id(&server.id);
         let stored = self.membership();
-        let node = ServerNode::new(server, cluster_of(stored.membership()));
+        let node = ServerNode::new(server, cluster_id_of(stored.membership()));
         if stored.membership().get_node(&id) == Some(&node) {
             return Ok(());
         }
@@ -262,7 +264,7 @@ impl Inner {
         self.propose_change(&stored, change, true).await
     }
 
-    async fn promote(&self, id: u64, name: &str) -> Step {
+    async fn promote(&self, id: u64, name: &str) -> ChangeStepResult {
         let stored = self.membership();
         if is_voter(stored.membership(), id) {
             return Ok(());
@@ -277,7 +279,7 @@ impl Inner {
     /// Waits until a server has the whole current log. A server that lacks entries abstains, so promoting it would
     /// raise the quorum without adding a vote. Autopilot's `max_trailing_logs` does not prevent that: while the log is
     /// short, it accepts even an empty server.
-    async fn wait_for_replication(&self, id: u64, name: &str) -> Step {
+    async fn wait_for_replication(&self, id: u64, name: &str) -> ChangeStepResult {
         let (target, mut hold) = (self.log.last(), LeaderWait::new(4 * self.timing.election_max));
         loop {
             let metrics = self.raft.metrics();
@@ -285,13 +287,13 @@ impl Inner {
             if matched.ok_or(ChangeStepError::NotLeader)? >= target {
                 return Ok(());
             }
-            hold.pause().await.map_err(|LeaderWaitTimeout| {
+            hold.wait_before_retry().await.map_err(|LeaderWaitTimeout| {
                 refused_change_error(format!("server {name} has not caught up with the log yet"))
             })?;
         }
     }
 
-    async fn demote(&self, id: u64, name: &str) -> Step {
+    async fn demote(&self, id: u64, name: &str) -> ChangeStepResult {
         let stored = self.membership();
         if !is_voter(stored.membership(), id) {
             return Ok(());
@@ -300,7 +302,7 @@ impl Inner {
         self.propose_change(&stored, ChangeMembers::RemoveVoters(BTreeSet::from([id])), true).await
     }
 
-    async fn remove(&self, id: u64) -> Step {
+    async fn remove(&self, id: u64) -> ChangeStepResult {
         let stored = self.membership();
         let Some(node) = stored.membership().get_node(&id) else { return Ok(()) };
         let ids = BTreeSet::from([id]);
@@ -313,21 +315,21 @@ impl Inner {
 
     /// Prepares to remove a voter: rejects removing the last voter, and transfers leadership if the voter is this
     /// server.
-    async fn prepare_voter_removal(&self, stored: &StoredMembership, id: u64, name: &str) -> Step {
+    async fn prepare_voter_removal(&self, stored: &StoredMembership, id: u64, name: &str) -> ChangeStepResult {
         if stored.membership().voter_ids().count() < 2 {
             return Err(refused_change_error(format!(
                 "server {name} is the last voter; add another voting server first"
             )));
         }
         if id == self.raft_id {
-            self.transfer(None).await?;
+            self.transfer_leadership_to(None).await?;
             // The new leader makes the change.
             return Err(ChangeStepError::NotLeader);
         }
         Ok(())
     }
 
-    async fn transfer(&self, to: Option<&str>) -> Step {
+    async fn transfer_leadership_to(&self, to: Option<&str>) -> ChangeStepResult {
         let id = to.map(raft_id);
         if id == Some(self.raft_id) {
             return Ok(());
@@ -342,13 +344,13 @@ impl Inner {
     }
 
     /// Transfers leadership to `to`, or else to the most up-to-date voter, and waits for the new leader.
-    async fn hand_over_leadership(&self, to: Option<u64>) -> Step {
+    async fn hand_over_leadership(&self, to: Option<u64>) -> ChangeStepResult {
         let Some(to) = to.or_else(|| self.most_up_to_date_voter()) else {
             return Err(refused_change_error("there is no other voter to transfer leadership to".to_owned()));
         };
         // Drain in-flight proposals before the transfer; new proposals go to the next leader. A write's outcome is then
         // unknown only if the write outlasts the drain timeout.
-        let _closed = self.proposals.close();
+        let _closed = self.proposals.block_new_proposals();
         let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.proposals.wait_until_drained()).await;
         if self.raft.trigger().transfer_leader(to).await.is_err() {
             return Err(ChangeStepError::Failed(ChangeError::Unknown));
@@ -392,7 +394,7 @@ impl Inner {
         from: &StoredMembership,
         change: ChangeMembers<u64, ServerNode>,
         retain: bool,
-    ) -> Step {
+    ) -> ChangeStepResult {
         self.disable_single_voter_fast_path();
         let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: *from.log_id() };
         let change = self.raft.change_membership_if(change, retain, [unchanged]).await;
@@ -416,7 +418,7 @@ impl Inner {
     }
 
     /// Waits until the metrics show a completed change, so that the next change starts from the new membership.
-    async fn wait_for_membership(&self, log_id: LogId) -> Step {
+    async fn wait_for_membership(&self, log_id: LogId) -> ChangeStepResult {
         let mut metrics = self.raft.server_metrics();
         while *metrics.borrow_and_update().membership_config.log_id() < Some(log_id) {
             if metrics.changed().await.is_err() {

@@ -71,7 +71,7 @@ pub trait Transport: Send + Sync + 'static {
 }
 
 /// Returns `server` with its current address.
-pub(crate) fn locate(transport: &dyn Transport, server: Server) -> Server {
+pub(crate) fn with_current_address(transport: &dyn Transport, server: Server) -> Server {
     Server { address: transport.address_of(&server.id).unwrap_or(server.address), ..server }
 }
 
@@ -111,7 +111,9 @@ pub(crate) async fn call<A: DeserializeOwned>(
     let address = transport.address_of(&target.id).filter(|address| *address != target.address);
     let moved = address.map(|address| Server { address, ..target.clone() });
     match transport.call(moved.as_ref().unwrap_or(target), rpc, body).await {
-        Ok(answer) => wire::read(&answer).map_err(|why| CallError::Lost(TransportError::Broken(why.to_string()))),
+        Ok(answer) => {
+            wire::decode_message(&answer).map_err(|why| CallError::Lost(TransportError::Broken(why.to_string())))
+        }
         Err(error @ TransportError::Unreachable(_)) => Err(CallError::NotSent(error)),
         Err(error @ TransportError::Refused(_)) => Err(CallError::Refused(error)),
         Err(error @ TransportError::Broken(_)) => Err(CallError::Lost(error)),

@@ -32,7 +32,7 @@ impl Proposals {
     }
 
     /// Blocks new proposals until the guard is dropped.
-    pub(crate) fn close(&self) -> BlockProposalsGuard<'_> {
+    pub(crate) fn block_new_proposals(&self) -> BlockProposalsGuard<'_> {
         self.count.fetch_add(BLOCKER_INCREMENT, Ordering::AcqRel);
         BlockProposalsGuard(self)
     }
@@ -74,7 +74,7 @@ mod tests {
     async fn closing_blocks_new_proposals_and_waits_for_those_in_flight() {
         let proposals = Proposals::default();
         let under_way = proposals.begin().expect("it is open");
-        let closed = proposals.close();
+        let closed = proposals.block_new_proposals();
         assert!(proposals.begin().is_none());
 
         let started = tokio::time::Instant::now();
@@ -92,7 +92,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn draining_ends_immediately_with_no_proposals_in_flight() {
         let proposals = Proposals::default();
-        let (_one, _two) = (proposals.close(), proposals.close());
+        let (_one, _two) = (proposals.block_new_proposals(), proposals.block_new_proposals());
         proposals.wait_until_drained().await;
         assert!(proposals.begin().is_none());
     }

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::types::{
     Entry, LogId, Membership, Payload, ServerNode, SharedProposal, SnapshotMeta, StoredMembership, Vote,
 };
-use crate::types::{cluster_of, log_id};
+use crate::types::{cluster_id_of, log_id};
 
 /// The version byte that prefixes every record this build writes.
 pub const RECORD_VERSION: u8 = 1;
@@ -188,7 +188,7 @@ pub(crate) fn encode_entry(entry: &Entry) -> Bytes {
     match &entry.payload {
         Payload::Blank => {}
         Payload::Normal(SharedProposal(proposal)) => bytes.extend_from_slice(&proposal.encode()),
-        Payload::Membership(membership) => bytes = encode_cluster(cluster_of(membership), bytes),
+        Payload::Membership(membership) => bytes = encode_cluster(cluster_id_of(membership), bytes),
     }
     bytes.into()
 }
@@ -215,7 +215,7 @@ pub(crate) fn encode_snapshot_head(head: &SnapshotHead) -> Bytes {
         chunks: *chunks,
         size_bytes: *size_bytes,
     };
-    encode_cluster(cluster_of(last_membership.membership()), encode(&record)).into()
+    encode_cluster(cluster_id_of(last_membership.membership()), encode(&record)).into()
 }
 
 pub(crate) fn decode_snapshot_head(bytes: &[u8]) -> io::Result<SnapshotHead> {

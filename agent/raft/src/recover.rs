@@ -25,7 +25,7 @@ use crate::disk::{Disk, Integrity, Op, RoleState, snapshot_data, write_durably};
 use crate::log::LogStore;
 use crate::snapshot::SnapshotStore;
 use crate::types::{LogId, Membership, Payload, ServerNode, SharedProposal, SnapshotMeta, StoredMembership, Vote};
-use crate::types::{cluster_of, log_id, raft_id};
+use crate::types::{cluster_id_of, log_id, raft_id};
 
 /// The reason that a server cannot be recovered. Nothing was changed, unless the disk failed during a write; in that
 /// case, run the command again.
@@ -107,7 +107,7 @@ impl SurvivingServer {
             Some(found) => Ok(SurvivingServer {
                 server: found,
                 others: others.into_iter().map(server).collect(),
-                cluster: cluster_of(membership),
+                cluster: cluster_id_of(membership),
                 state,
                 is_damaged,
                 disk,

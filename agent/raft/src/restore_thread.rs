@@ -8,7 +8,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 
 use tokio::sync::oneshot;
 
-use crate::snapshot::has_threads;
+use crate::snapshot::is_multi_threaded_runtime;
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -18,7 +18,7 @@ pub(crate) struct RestoreThread(Option<SyncSender<Job>>);
 
 impl RestoreThread {
     pub(crate) async fn run<T: Send + 'static>(&mut self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
-        if !has_threads() {
+        if !is_multi_threaded_runtime() {
             return Ok(work());
         }
         let jobs = self.0.take().map_or_else(spawn, Ok)?;

@@ -16,12 +16,12 @@ use tokio::time::Instant;
 use crate::catch_up::is_probe;
 use crate::consensus::{Consensus, Inner, ReadError, ReadMode, WriteError, describe_fatal_error};
 use crate::disk::{SnapshotData, Spool};
-use crate::snapshot::{SPARE_BYTES, run_off_runtime};
+use crate::snapshot::{RESERVED_FREE_SPACE_BYTES, run_off_runtime};
 use crate::trace::TraceId;
 use crate::types::{SharedProposal, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::wire::{
-    Chunk, ChunkResponse, Envelope, ForwardResponse, ReadIndexResponse, Rpc, RpcRejection, SNAPSHOT_BYTES_MAX, read,
-    split_envelope, write,
+    Chunk, ChunkResponse, Envelope, ForwardResponse, ReadIndexResponse, Rpc, RpcRejection, SNAPSHOT_BYTES_MAX,
+    decode_message, encode_response, split_envelope,
 };
 use crate::writes::Outcome;
 
@@ -30,7 +30,7 @@ const PARTIAL_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The maximum size of a snapshot that is received in memory, in bytes. Receiving in memory avoids writing the snapshot
 /// to disk twice.
-const IN_MEMORY_BYTES_MAX: u64 = 4 << 20;
+const IN_MEMORY_SNAPSHOT_BYTES_MAX: u64 = 4 << 20;
 
 /// The state of a transfer after a chunk.
 enum Progress {
@@ -95,11 +95,11 @@ impl Inner {
     fn check_disk(&self, rpc: Rpc, body: &[u8]) -> Result<(), RpcRejection> {
         let Some(fault) = self.disk_fault() else { return Ok(()) };
         if matches!(rpc, Rpc::Append | Rpc::Heartbeat) {
-            let AppendEntriesRequest::<TypeConfig> { vote, leader_commit, .. } = read(body)?;
+            let AppendEntriesRequest::<TypeConfig> { vote, leader_commit, .. } = decode_message(body)?;
             let falls_behind =
                 !self.store.is_behind() && leader_commit > self.raft.metrics().borrow_watched().last_applied;
             if falls_behind {
-                self.store.fall_behind();
+                self.store.mark_behind_and_wake_readers();
             }
             self.record_contact_if_current(&vote);
             self.leader_hint.send_if_modified(|hint| {
@@ -122,17 +122,17 @@ impl Inner {
         let raft = &self.raft;
         match rpc {
             Rpc::Append | Rpc::Heartbeat => {
-                let request: AppendEntriesRequest<TypeConfig> = read(body)?;
+                let request: AppendEntriesRequest<TypeConfig> = decode_message(body)?;
                 let vote = request.vote;
                 let known = request.leader_commit.max(request.prev_log_id);
-                self.note_first_leader(known).await.map_err(disk_failure_rejection)?;
+                self.record_first_leader_index(known).await.map_err(disk_failure_rejection)?;
                 // Record contact first, so that the contact time is current when watchers learn of the leader. Record
                 // contact again afterwards, because the disk may be slow.
                 self.record_contact_if_current(&vote);
                 let answer = raft.append_entries(request).await.map_err(stopped_rejection)?;
                 self.abstention().is_matched |= matches!(answer, AppendEntriesResponse::Success);
                 self.record_contact_if_current(&vote);
-                Ok(write(&answer))
+                Ok(encode_response(&answer))
             }
             Rpc::Vote => {
                 let request = self.accept_vote_request(body)?;
@@ -140,49 +140,51 @@ impl Inner {
                 // An empty server votes only while the cluster forms. It is then a founding member, and has lost no
                 // entries.
                 self.abstention().awaits_leader &= !response.vote_granted;
-                Ok(write(&response))
+                Ok(encode_response(&response))
             }
-            Rpc::PreVote if is_probe(&read(body)?) => {
+            Rpc::PreVote if is_probe(&decode_message(body)?) => {
                 // Report no last entry if the log is incomplete. This server then cannot win an election, so the sender
                 // must not wait for it.
                 let last = self.log.last().filter(|last| !self.abstention().is_incomplete(Some(*last)));
                 let vote = raft.server_metrics().borrow_watched().vote;
-                Ok(write(&VoteResponse::<TypeConfig>::new(vote, last, false)))
+                Ok(encode_response(&VoteResponse::<TypeConfig>::new(vote, last, false)))
             }
             Rpc::PreVote => {
                 let request = self.accept_vote_request(body)?;
-                raft.pre_vote(request).await.map(|answer| write(&answer)).map_err(stopped_rejection)
+                raft.pre_vote(request).await.map(|answer| encode_response(&answer)).map_err(stopped_rejection)
             }
             Rpc::TransferLeader if !self.may_campaign() => Err(RpcRejection::Abstains),
-            Rpc::TransferLeader => match raft.handle_transfer_leader(read(body)?).await {
-                Ok(answer) => Ok(write(&answer)),
+            Rpc::TransferLeader => match raft.handle_transfer_leader(decode_message(body)?).await {
+                Ok(answer) => Ok(encode_response(&answer)),
                 Err(fatal) => Err(RpcRejection::Stopped(describe_fatal_error(&fatal))),
             },
             Rpc::Snapshot => {
-                let chunk: Chunk = read(body)?;
-                self.note_first_leader(chunk.meta.last_log_id).await.map_err(disk_failure_rejection)?;
+                let chunk: Chunk = decode_message(body)?;
+                self.record_first_leader_index(chunk.meta.last_log_id).await.map_err(disk_failure_rejection)?;
                 self.record_contact_if_current(&chunk.vote);
-                self.receive_snapshot_chunk(envelope.from, chunk).await.map(|answer| write(&answer))
+                self.receive_snapshot_chunk(envelope.from, chunk).await.map(|answer| encode_response(&answer))
             }
-            Rpc::Forward => Ok(write(&self.propose_forwarded(read(body)?).await)),
+            Rpc::Forward => Ok(encode_response(&self.propose_forwarded(decode_message(body)?).await)),
             Rpc::ReadIndex => {
-                let mode = if read(body)? { ReadMode::Quorum } else { ReadMode::Lease };
+                let mode = if decode_message(body)? { ReadMode::Quorum } else { ReadMode::Lease };
                 match self.read_index(mode).await {
-                    Ok(entry) => Ok(write(&entry.map_or(ReadIndexResponse::NotLeader, ReadIndexResponse::Entry))),
+                    Ok(entry) => {
+                        Ok(encode_response(&entry.map_or(ReadIndexResponse::NotLeader, ReadIndexResponse::Entry)))
+                    }
                     Err(ReadError::Stopped(why)) => Err(RpcRejection::Stopped(why)),
-                    Err(ReadError::NoLeader) => Ok(write(&ReadIndexResponse::NotLeader)),
+                    Err(ReadError::NoLeader) => Ok(encode_response(&ReadIndexResponse::NotLeader)),
                 }
             }
             Rpc::Change => {
-                let change = read(body)?;
-                Ok(write(&self.change_as_leader(&change).await))
+                let change = decode_message(body)?;
+                Ok(encode_response(&self.change_as_leader(&change).await))
             }
         }
     }
 
     /// Decodes a vote request, and rejects it if this server abstains.
     fn accept_vote_request(&self, body: &[u8]) -> Result<VoteRequest<TypeConfig>, RpcRejection> {
-        let request: VoteRequest<TypeConfig> = read(body)?;
+        let request: VoteRequest<TypeConfig> = decode_message(body)?;
         let own = self.log.last();
         if self.abstention().may_vote(own, request.last_log_id) { Ok(request) } else { Err(RpcRejection::Abstains) }
     }
@@ -197,7 +199,7 @@ impl Inner {
     async fn propose_forwarded(&self, proposal: Proposal) -> ForwardResponse {
         let trace = TraceId(proposal.id);
         tracing::debug!(
-            trace_id = %trace, request_id = trace.request(),
+            trace_id = %trace, request_id = trace.request_id(),
             "received a write forwarded by another server"
         );
         match self.propose_to_quorum(&SharedProposal(Arc::new(proposal))).await {
@@ -238,8 +240,8 @@ impl Inner {
     /// Whether the disk has space to receive a snapshot. A large snapshot is briefly on disk twice: in the spool and in
     /// its final file.
     fn has_space_for_snapshot(&self, size_bytes: u64) -> bool {
-        let copies = if size_bytes <= IN_MEMORY_BYTES_MAX { 1 } else { 2 };
-        copies * size_bytes + SPARE_BYTES <= self.admission.meter.health.free_bytes()
+        let copies = if size_bytes <= IN_MEMORY_SNAPSHOT_BYTES_MAX { 1 } else { 2 };
+        copies * size_bytes + RESERVED_FREE_SPACE_BYTES <= self.admission.meter.health.free_bytes()
     }
 
     /// Appends a chunk to the partial snapshot. May block.
@@ -263,7 +265,7 @@ impl Inner {
             None if !self.has_space_for_snapshot(size_bytes) => {
                 return Err(disk_failure_rejection(std::io::ErrorKind::StorageFull.into()));
             }
-            None if size_bytes <= IN_MEMORY_BYTES_MAX => Box::new(Vec::new()),
+            None if size_bytes <= IN_MEMORY_SNAPSHOT_BYTES_MAX => Box::new(Vec::new()),
             None => self.disk.spool().map_err(disk_failure_rejection)?,
         };
         if spool.size_bytes() == offset {

@@ -25,7 +25,7 @@ use crate::types::{Snapshot, SnapshotMeta, TypeConfig};
 pub(crate) const SNAPSHOT_WRITE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The space that a snapshot leaves free, for the database transaction that activates it.
-pub(crate) const SPARE_BYTES: u64 = 64 << 10;
+pub(crate) const RESERVED_FREE_SPACE_BYTES: u64 = 64 << 10;
 
 /// The store of the current snapshot on the disk. Clones share the store.
 #[derive(Clone)]
@@ -83,7 +83,7 @@ impl SnapshotStore {
 
     /// Fails if the snapshot would not fit, which prevents a write that would only fill the disk.
     fn check_space(&self, size_bytes: u64) -> io::Result<()> {
-        let (needed, free) = (size_bytes.saturating_add(SPARE_BYTES), self.meter.health.free_bytes());
+        let (needed, free) = (size_bytes.saturating_add(RESERVED_FREE_SPACE_BYTES), self.meter.health.free_bytes());
         if needed <= free {
             return Ok(());
         }
@@ -105,7 +105,7 @@ impl SnapshotStore {
                 "could not read the stored Raft snapshot to send it to a follower; creating a new snapshot"
             );
         }
-        self.meter.request();
+        self.meter.request_snapshot();
     }
 
     pub(crate) async fn current(&self) -> io::Result<Option<Snapshot>> {
@@ -233,7 +233,7 @@ impl SnapshotBuilder {
             let state = state.clone();
             store.check_space(run_off_runtime(move || encoding::size(&state)).await?)?;
         }
-        if has_threads() {
+        if is_multi_threaded_runtime() {
             store.store_state_snapshot(&self.meta, state).await
         } else {
             store.store_snapshot_data(&self.meta, &(Arc::new(encoding::encode(&state)) as SnapshotData)).await
@@ -272,13 +272,13 @@ pub(crate) async fn read_chunk(data: &SnapshotData, offset: u64) -> io::Result<V
 }
 
 /// Whether work can run on other threads. Simulations have a single thread.
-pub(crate) fn has_threads() -> bool {
+pub(crate) fn is_multi_threaded_runtime() -> bool {
     Handle::current().runtime_flavor() != RuntimeFlavor::CurrentThread
 }
 
 /// Runs long work on the blocking pool, or inline on a single-threaded runtime.
 pub(crate) async fn run_off_runtime<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
-    match has_threads() {
+    match is_multi_threaded_runtime() {
         true => tokio::task::spawn_blocking(work).await.map_err(io::Error::other),
         false => Ok(work()),
     }

@@ -27,7 +27,7 @@ use crate::members::{ChangeError, initialize};
 use crate::network::{Network, Transport};
 use crate::proposals::Proposals;
 use crate::snapshot::{SNAPSHOT_WRITE_RETRY_DELAY, SnapshotStore};
-use crate::types::{Membership, TypeConfig, is_quorum, raft_id};
+use crate::types::{Membership, TypeConfig, is_sole_voter, raft_id};
 
 /// The timeout for transferring a whole snapshot. Chunks that have arrived by then are not resent.
 const SNAPSHOT_TIMEOUT_MS: u64 = 600_000;
@@ -157,10 +157,10 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     let is_complete = !abstention.is_incomplete(log.last());
     let bootstrap = bootstrap && is_complete;
     if bootstrap {
-        check_owner(&membership, id, &server)?;
+        reject_other_servers_log(&membership, id, &server)?;
     }
     let is_new = membership.nodes().next().is_none();
-    let alone = (is_complete && is_alone(&membership, id)) || (is_new && bootstrap);
+    let alone = (is_complete && is_sole_member_and_voter(&membership, id)) || (is_new && bootstrap);
     let is_intact = is_complete && abstention.standing.integrity == Integrity::Intact;
     store.reset_readiness(if alone {
         Readiness::Ready
@@ -266,7 +266,7 @@ async fn is_only_member(snapshots: &SnapshotStore, log: &LogStore, id: u64) -> i
     let in_log = log.summarize_unapplied(stored.last_log_id).await?.membership;
     let is_complete = !Abstention::new(standing, false).is_incomplete(log.last())
         && (standing.integrity == Integrity::Intact || standing.has_other_voters != Some(true));
-    Ok(is_complete && is_alone(in_log.as_ref().unwrap_or(stored.last_membership.membership()), id))
+    Ok(is_complete && is_sole_member_and_voter(in_log.as_ref().unwrap_or(stored.last_membership.membership()), id))
 }
 
 /// Returns the readiness of a cluster member. `is_applied` is whether the member's log is intact and has no unapplied
@@ -335,13 +335,13 @@ async fn voted_for_another(log: &LogStore, id: u64) -> io::Result<bool> {
     Ok(vote.is_some_and(|vote| vote.leader_id.voted_for != id))
 }
 
-fn is_alone(membership: &Membership, id: u64) -> bool {
-    membership.nodes().count() == 1 && is_quorum(membership, id)
+fn is_sole_member_and_voter(membership: &Membership, id: u64) -> bool {
+    membership.nodes().count() == 1 && is_sole_voter(membership, id)
 }
 
 /// Rejects bootstrapping if the log belongs to another single-server cluster, where this server could never become the
 /// leader. A joining server is exempt, because its log may start with another server's first entries.
-fn check_owner(membership: &Membership, id: u64, server: &Server) -> Result<(), StartError> {
+fn reject_other_servers_log(membership: &Membership, id: u64, server: &Server) -> Result<(), StartError> {
     let mut nodes = membership.nodes();
     match (nodes.next(), nodes.next()) {
         (Some((owner, node)), None) if *owner != id => {
@@ -378,7 +378,7 @@ async fn elect_single_voter(raft: &Raft) -> Result<(), StartError> {
             Err(RaftError::Fatal(fatal)) => return Err(fatal.into()),
             Err(RaftError::APIError(error)) => {
                 let why = error.to_string();
-                hold.pause().await.map_err(|LeaderWaitTimeout| StartError::Stopped(why))?;
+                hold.wait_before_retry().await.map_err(|LeaderWaitTimeout| StartError::Stopped(why))?;
             }
         }
     }
@@ -395,14 +395,14 @@ async fn run_background_tasks(
 ) {
     let finish_changes = async {
         while metrics.changed().await.is_ok() {
-            finish_change(&inner, &metrics);
+            finish_pending_joint_configuration(&inner, &metrics);
         }
     };
     tokio::select! {
         biased;
         () = finish_changes => {}
         () = request_snapshots(&inner, &meter) => {}
-        () = admission::monitor(inner.clone(), meter.clone()) => {}
+        () = admission::monitor_disk(inner.clone(), meter.clone()) => {}
     }
     if let Some(inner) = inner.upgrade() {
         inner.alone.store(false, Ordering::Release);
@@ -443,7 +443,10 @@ async fn track_leadership_changes(
 }
 
 /// On the leader, completes a pending joint configuration, unless a membership change is already running.
-fn finish_change(inner: &Weak<Inner>, metrics: &WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>) {
+fn finish_pending_joint_configuration(
+    inner: &Weak<Inner>,
+    metrics: &WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
+) {
     let Some(inner) = inner.upgrade() else { return };
     let is_due = {
         let metrics = metrics.borrow_watched();

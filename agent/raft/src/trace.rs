@@ -16,7 +16,7 @@ pub(crate) struct TraceId(pub(crate) u128);
 
 impl TraceId {
     /// The ID of the request that proposed the write.
-    pub(crate) fn request(&self) -> String {
+    pub(crate) fn request_id(&self) -> String {
         format!("{:016x}", self.0 >> 64)
     }
 }

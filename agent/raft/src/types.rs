@@ -92,12 +92,12 @@ pub(crate) fn raft_id(node_id: &str) -> u64 {
 }
 
 /// The cluster ID in `membership`; zero if there is none.
-pub(crate) fn cluster_of(membership: &Membership) -> u128 {
+pub(crate) fn cluster_id_of(membership: &Membership) -> u128 {
     membership.nodes().next().map_or(0, |(_, node)| node.cluster)
 }
 
 /// Whether a server is a quorum by itself.
-pub(crate) fn is_quorum(membership: &Membership, id: u64) -> bool {
+pub(crate) fn is_sole_voter(membership: &Membership, id: u64) -> bool {
     let sets = membership.get_joint_config();
     !sets.is_empty() && sets.iter().all(|voters| voters.len() == 1 && voters.contains(&id))
 }

@@ -95,7 +95,7 @@ pub(crate) fn split_envelope(bytes: &[u8]) -> Result<(Envelope, &[u8]), RpcRejec
 }
 
 /// Decodes a message or a response.
-pub(crate) fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RpcRejection> {
+pub(crate) fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RpcRejection> {
     match postcard::take_from_bytes(bytes) {
         Ok((message, [])) => Ok(message),
         Ok((_, rest)) => Err(RpcRejection::Damaged(format!("{} unexpected trailing bytes", rest.len()))),
@@ -107,20 +107,20 @@ pub(crate) fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RpcRejection>
 ///
 /// # Errors
 /// [`RpcRejection`]: the message cannot be decoded.
-pub fn inspect(rpc: Rpc, message: &[u8]) -> Result<(), RpcRejection> {
+pub fn check_decodable(rpc: Rpc, message: &[u8]) -> Result<(), RpcRejection> {
     let (_, body) = split_envelope(message)?;
     match rpc {
-        Rpc::Append | Rpc::Heartbeat => read::<AppendEntriesRequest<TypeConfig>>(body).map(drop),
-        Rpc::Vote | Rpc::PreVote => read::<VoteRequest<TypeConfig>>(body).map(drop),
-        Rpc::TransferLeader => read::<TransferLeaderRequest<TypeConfig>>(body).map(drop),
-        Rpc::Snapshot => read::<Chunk>(body).map(drop),
-        Rpc::Forward => read::<Proposal>(body).map(drop),
-        Rpc::ReadIndex => read::<bool>(body).map(drop),
-        Rpc::Change => read::<Change>(body).map(drop),
+        Rpc::Append | Rpc::Heartbeat => decode_message::<AppendEntriesRequest<TypeConfig>>(body).map(drop),
+        Rpc::Vote | Rpc::PreVote => decode_message::<VoteRequest<TypeConfig>>(body).map(drop),
+        Rpc::TransferLeader => decode_message::<TransferLeaderRequest<TypeConfig>>(body).map(drop),
+        Rpc::Snapshot => decode_message::<Chunk>(body).map(drop),
+        Rpc::Forward => decode_message::<Proposal>(body).map(drop),
+        Rpc::ReadIndex => decode_message::<bool>(body).map(drop),
+        Rpc::Change => decode_message::<Change>(body).map(drop),
     }
 }
 
-pub(crate) fn write<T: Serialize>(answer: &T) -> Vec<u8> {
+pub(crate) fn encode_response<T: Serialize>(answer: &T) -> Vec<u8> {
     postcard::to_stdvec(answer).expect("Raft responses are serializable")
 }
 
@@ -182,9 +182,9 @@ mod tests {
 
         let (envelope, rest) = split_envelope(&sealed).unwrap();
 
-        assert_eq!((envelope, read(rest).unwrap()), (ENVELOPE, Some(9u64)));
-        assert_eq!(inspect(Rpc::ReadIndex, &encode_with_envelope(ENVELOPE, &true)), Ok(()));
-        assert!(inspect(Rpc::Vote, &encode_with_envelope(ENVELOPE, &true)).is_err());
+        assert_eq!((envelope, decode_message(rest).unwrap()), (ENVELOPE, Some(9u64)));
+        assert_eq!(check_decodable(Rpc::ReadIndex, &encode_with_envelope(ENVELOPE, &true)), Ok(()));
+        assert!(check_decodable(Rpc::Vote, &encode_with_envelope(ENVELOPE, &true)).is_err());
         assert_eq!(sealed, [1, 7, 1, 172, 2, 1, 9]);
     }
 
@@ -192,11 +192,11 @@ mod tests {
     fn truncated_padded_or_newer_messages_are_rejected() {
         let whole = encode_with_envelope(ENVELOPE, &Some(9u64));
         for cut in 0..whole.len() {
-            let read = split_envelope(&whole[..cut]).and_then(|(_, rest)| read::<Option<u64>>(rest));
+            let read = split_envelope(&whole[..cut]).and_then(|(_, rest)| decode_message::<Option<u64>>(rest));
             assert!(matches!(read, Err(RpcRejection::Damaged(_))), "cut at {cut}");
         }
         let longer = [whole.as_slice(), &[0]].concat();
-        assert!(split_envelope(&longer).and_then(|(_, rest)| read::<Option<u64>>(rest)).is_err());
+        assert!(split_envelope(&longer).and_then(|(_, rest)| decode_message::<Option<u64>>(rest)).is_err());
         let mut newer = whole;
         newer[0] = 2;
         let refused = split_envelope(&newer).unwrap_err();

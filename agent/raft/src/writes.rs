@@ -49,7 +49,7 @@ impl Consensus {
             }
             let timed_out =
                 |LeaderWaitTimeout| self.inner.disk_fault().map_or(WriteError::NoLeader, WriteError::Rejected);
-            hold.pause().await.map_err(timed_out)?;
+            hold.wait_before_retry().await.map_err(timed_out)?;
         }
     }
 }

@@ -10,10 +10,10 @@ use serde_json::Value as Json;
 
 use super::dependency::{Dependency, InstanceSelector};
 use super::language::{Key, Record, Shape, Value};
-use super::notation::json::value_of;
+use super::notation::json::json_to_template_value;
 
 /// The Go type of a key and its value, as returned by `ls` and `tree`.
-pub(crate) static PAIR: Shape = Shape {
+pub(crate) static KV_PAIR_SHAPE: Shape = Shape {
     name: "*dependency.KeyPair",
     fields: &["Path", "Key", "Value", "CreateIndex", "ModifyIndex", "LockIndex", "Flags", "Session"],
 };
@@ -60,7 +60,7 @@ static CHECK: Shape = Shape {
     ],
 };
 
-static DEFINITION: Shape = Shape {
+static CHECK_DEFINITION_SHAPE: Shape = Shape {
     name: "api.HealthCheckDefinition",
     fields: &[
         "Interval",
@@ -98,10 +98,10 @@ static NODE_SERVICE: Shape = Shape {
 
 static NODE_WITH_SERVICES: Shape = Shape { name: "*dependency.CatalogNode", fields: &["Node", "Services"] };
 
-static ROOT: Shape =
+static CA_ROOT_SHAPE: Shape =
     Shape { name: "*api.CARoot", fields: &["ID", "Name", "RootCertPEM", "Active", "CreateIndex", "ModifyIndex"] };
 
-static LEAF: Shape = Shape {
+static LEAF_CERTIFICATE_SHAPE: Shape = Shape {
     name: "*api.LeafCert",
     fields: &[
         "SerialNumber",
@@ -217,7 +217,7 @@ pub fn response_to_value(dependency: &Dependency, status: u16, body: &[u8]) -> R
     let items = || json.as_array().map(Vec::as_slice).unwrap_or_default();
     Ok(match dependency {
         Dependency::Key { .. } => match items().first() {
-            Some(pair) => value_bytes(pair)?,
+            Some(pair) => decode_kv_value(pair)?,
             None => Value::Nil,
         },
         Dependency::Keys { prefix, .. } => {
@@ -253,7 +253,7 @@ pub fn response_to_value(dependency: &Dependency, status: u16, body: &[u8]) -> R
         Dependency::Datacenters { .. } => {
             let mut names: Vec<&str> = items().iter().filter_map(Json::as_str).collect();
             names.sort();
-            Value::texts(names)
+            Value::string_list(names)
         }
         Dependency::Peerings => {
             let mut peerings: Vec<Value> = items().iter().map(convert_peering).collect();
@@ -262,11 +262,11 @@ pub fn response_to_value(dependency: &Dependency, status: u16, body: &[u8]) -> R
         }
         Dependency::Roots => Value::list(json["Roots"].as_array().into_iter().flatten().map(convert_ca_root)),
         Dependency::Leaf { .. } => convert_leaf_certificate(&json),
-        Dependency::File { .. } | Dependency::Vault(_) => value_of(&json),
+        Dependency::File { .. } | Dependency::Vault(_) => json_to_template_value(&json),
     })
 }
 
-fn value_bytes(pair: &Json) -> Result<Value, String> {
+fn decode_kv_value(pair: &Json) -> Result<Value, String> {
     let encoded = pair["Value"].as_str().unwrap_or_default();
     Ok(Value::from(go::base64::decode(encoded.as_bytes())?))
 }
@@ -279,14 +279,14 @@ fn convert_kv_pair(pair: &Json, prefix: &str) -> Result<Value, String> {
     let fields = vec![
         Value::from(path),
         Value::from(key),
-        value_bytes(pair)?,
+        decode_kv_value(pair)?,
         index("CreateIndex"),
         index("ModifyIndex"),
         index("LockIndex"),
         index("Flags"),
         convert_string(&pair["Session"]),
     ];
-    Ok(Value::record(&PAIR, fields))
+    Ok(Value::record(&KV_PAIR_SHAPE, fields))
 }
 
 fn convert_instances(asked: &InstanceSelector, entries: &[Json]) -> Value {
@@ -294,7 +294,7 @@ fn convert_instances(asked: &InstanceSelector, entries: &[Json]) -> Value {
     let mut found: Vec<Value> = Vec::with_capacity(entries.len());
     for entry in entries {
         let (node, service, checks) = (&entry["Node"], &entry["Service"], &entry["Checks"]);
-        let status = status_of(checks);
+        let status = aggregate_check_status(checks);
         if !accepts(status) {
             continue;
         }
@@ -333,7 +333,7 @@ fn convert_instances(asked: &InstanceSelector, entries: &[Json]) -> Value {
     Value::list(found)
 }
 
-fn status_of(checks: &Json) -> &'static str {
+fn aggregate_check_status(checks: &Json) -> &'static str {
     let text = |value: &Json| value.as_str().unwrap_or_default().to_owned();
     let checks = checks.as_array().into_iter().flatten();
     worst_status(checks.map(|check| (text(&check["CheckID"]), text(&check["Status"]))))
@@ -368,34 +368,34 @@ fn convert_check(check: &Json) -> Value {
 
 /// A check's definition, with the zero values of the fields that the API omits.
 fn convert_check_definition(definition: &Json) -> Value {
-    let fields = DEFINITION.fields.iter().map(|name| match (*name, &definition[*name]) {
+    let fields = CHECK_DEFINITION_SHAPE.fields.iter().map(|name| match (*name, &definition[*name]) {
         ("Interval" | "Timeout" | "DeregisterCriticalServiceAfter", json) => Value::from(json.as_str().unwrap_or("0s")),
         ("TLSSkipVerify" | "TCPUseTLS" | "GRPCUseTLS", json) => Value::Bool(*json == true),
-        ("Header", json) => value_of(json),
+        ("Header", json) => json_to_template_value(json),
         (_, json) => convert_string(json),
     });
-    Value::record(&DEFINITION, fields.collect())
+    Value::record(&CHECK_DEFINITION_SHAPE, fields.collect())
 }
 
 /// Converts a service mesh CA root.
 fn convert_ca_root(root: &Json) -> Value {
-    let fields = ROOT.fields.iter().map(|name| match *name {
+    let fields = CA_ROOT_SHAPE.fields.iter().map(|name| match *name {
         "RootCertPEM" => convert_string(&root["RootCert"]),
         "Active" => Value::Bool(root["Active"].as_bool().unwrap_or(false)),
         "CreateIndex" | "ModifyIndex" => Value::Uint(root[*name].as_u64().unwrap_or(0)),
         name => convert_string(&root[name]),
     });
-    Value::record(&ROOT, fields.collect())
+    Value::record(&CA_ROOT_SHAPE, fields.collect())
 }
 
 /// Converts a leaf certificate.
 fn convert_leaf_certificate(leaf: &Json) -> Value {
-    let fields = LEAF.fields.iter().map(|name| match *name {
+    let fields = LEAF_CERTIFICATE_SHAPE.fields.iter().map(|name| match *name {
         "ValidAfter" | "ValidBefore" => Value::Time(go::parse_time(leaf[*name].as_str().unwrap_or_default())),
         "CreateIndex" | "ModifyIndex" => Value::Uint(leaf[*name].as_u64().unwrap_or(0)),
         name => convert_string(&leaf[name]),
     });
-    Value::record(&LEAF, fields.collect())
+    Value::record(&LEAF_CERTIFICATE_SHAPE, fields.collect())
 }
 
 fn convert_peering(peering: &Json) -> Value {
@@ -453,13 +453,13 @@ fn convert_integer(json: &Json) -> Value {
 fn sorted_tags(tags: &Json) -> Value {
     let mut tags: Vec<&str> = tags.as_array().into_iter().flatten().filter_map(Json::as_str).collect();
     tags.sort();
-    Value::texts(tags)
+    Value::string_list(tags)
 }
 
 fn string_map(json: &Json) -> Value {
     let members = json.as_object().into_iter().flatten();
     let entries: BTreeMap<Key, Value> = members.map(|(name, item)| (Key::from(name), convert_string(item))).collect();
-    Value::map_of(entries, Value::from(""))
+    Value::map_with_default(entries, Value::from(""))
 }
 
 fn convert_tagged_addresses(json: &Json) -> Value {
@@ -467,7 +467,7 @@ fn convert_tagged_addresses(json: &Json) -> Value {
         |item: &Json| Value::record(&ADDRESS, vec![convert_string(&item["Address"]), convert_integer(&item["Port"])]);
     let members = json.as_object().into_iter().flatten();
     let entries: BTreeMap<Key, Value> = members.map(|(name, item)| (Key::from(name), address(item))).collect();
-    Value::map_of(entries, Value::record(&ADDRESS, vec![Value::from(""), Value::Int(0)]))
+    Value::map_with_default(entries, Value::record(&ADDRESS, vec![Value::from(""), Value::Int(0)]))
 }
 
 /// Returns a string field of a struct; empty if there is no such field.

@@ -108,7 +108,7 @@ impl Dependency {
     /// # Errors
     /// The syntax is invalid. The messages match consul-template's.
     pub fn key(written: &str) -> Result<Dependency, FunctionError> {
-        let parts = Parts::read("kv.get", written, "", is_key_character)?;
+        let parts = DependencyParts::read("kv.get", written, "", is_key_character)?;
         Ok(Dependency::Key { path: parts.name, datacenter: parts.datacenter })
     }
 
@@ -117,7 +117,7 @@ impl Dependency {
     /// # Errors
     /// The syntax is invalid.
     pub fn keys(written: &str) -> Result<Dependency, FunctionError> {
-        let parts = Parts::read("kv.list", written, "", is_key_character)?;
+        let parts = DependencyParts::read("kv.list", written, "", is_key_character)?;
         Ok(Dependency::Keys { prefix: parts.name, datacenter: parts.datacenter })
     }
 
@@ -127,8 +127,9 @@ impl Dependency {
     /// The syntax is invalid, or a status is unknown.
     pub fn service(written: &str, is_mesh: bool) -> Result<Dependency, FunctionError> {
         let what = "health.service";
-        let parts =
-            Parts::read(what, written, "~|?", |letter| is_word_character(letter) || matches!(letter, '.' | '=' | ':'))?;
+        let parts = DependencyParts::read(what, written, "~|?", |letter| {
+            is_word_character(letter) || matches!(letter, '.' | '=' | ':')
+        })?;
         let (tag, name) = parts.name.rsplit_once('.').unwrap_or(("", &parts.name));
         if name.is_empty() || name.contains(['=', ':']) {
             return Err(invalid_format_error(what, written));
@@ -159,7 +160,7 @@ impl Dependency {
     /// # Errors
     /// The syntax is invalid.
     pub fn services(written: &str) -> Result<Dependency, FunctionError> {
-        let parts = Parts::read("catalog.services", written, "", |_| false)?;
+        let parts = DependencyParts::read("catalog.services", written, "", |_| false)?;
         Ok(Dependency::Services { datacenter: parts.datacenter })
     }
 
@@ -168,7 +169,7 @@ impl Dependency {
     /// # Errors
     /// The syntax is invalid.
     pub fn nodes(written: &str) -> Result<Dependency, FunctionError> {
-        let parts = Parts::read("catalog.nodes", written, "~", |_| false)?;
+        let parts = DependencyParts::read("catalog.nodes", written, "~", |_| false)?;
         Ok(Dependency::Nodes { datacenter: parts.datacenter, near: parts.near })
     }
 
@@ -177,7 +178,7 @@ impl Dependency {
     /// # Errors
     /// The syntax is invalid.
     pub fn peerings(written: &str) -> Result<Dependency, FunctionError> {
-        let parts = Parts::read("list.peerings", written, "", |_| false)?;
+        let parts = DependencyParts::read("list.peerings", written, "", |_| false)?;
         if parts.datacenter.is_empty() {
             Ok(Dependency::Peerings)
         } else {
@@ -190,7 +191,8 @@ impl Dependency {
     /// # Errors
     /// The syntax is invalid.
     pub fn node(written: &str) -> Result<Dependency, FunctionError> {
-        let parts = Parts::read("catalog.node", written, "", |letter| is_word_character(letter) || letter == '.')?;
+        let parts =
+            DependencyParts::read("catalog.node", written, "", |letter| is_word_character(letter) || letter == '.')?;
         Ok(Dependency::Node { name: parts.name, datacenter: parts.datacenter })
     }
 }
@@ -230,7 +232,7 @@ impl fmt::Display for Dependency {
 
 /// The parts of a string in consul-template's notation: `name?query@datacenter~near|filter`.
 #[derive(Debug, Default)]
-struct Parts {
+struct DependencyParts {
     name: String,
     datacenter: String,
     peer: String,
@@ -238,11 +240,16 @@ struct Parts {
     filter: String,
 }
 
-impl Parts {
+impl DependencyParts {
     /// Splits a dependency string into its parts. `signs` contains the separators that apply: `~`, `|`, or both. It
     /// also contains `?` if the query may name a peer.
-    fn read(what: &str, written: &str, signs: &str, may_be_in_name: fn(char) -> bool) -> Result<Parts, FunctionError> {
-        let mut parts = Parts::default();
+    fn read(
+        what: &str,
+        written: &str,
+        signs: &str,
+        may_be_in_name: fn(char) -> bool,
+    ) -> Result<DependencyParts, FunctionError> {
+        let mut parts = DependencyParts::default();
         let mut rest = written;
         if signs.contains('|')
             && let Some((before, filter)) = rest.split_once('|')

@@ -32,7 +32,7 @@ pub use functions::{
     Options, Rendering, render, render_keys,
 };
 pub use language::{Delimiters, Template, TemplateError, Value};
-pub use renderer::{Renderer, Source, Step, Wait};
+pub use renderer::{DebounceSettings, Renderer, Source, Step};
 
 #[cfg(test)]
 mod tests;

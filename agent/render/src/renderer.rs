@@ -15,7 +15,7 @@ use super::language::{Template, TemplateError, Value};
 
 /// The debounce settings for rerendering a template.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Wait {
+pub struct DebounceSettings {
     /// The required period without changes.
     pub min: Duration,
     /// The maximum delay if changes keep arriving.
@@ -32,7 +32,7 @@ pub struct Source {
     /// The options for the template's functions.
     pub options: Options,
     /// The debounce settings; `None` to render immediately.
-    pub wait: Option<Wait>,
+    pub wait: Option<DebounceSettings>,
 }
 
 /// The actions that are due. Templates are identified by their position in the renderer's list.
@@ -105,7 +105,7 @@ impl Renderer {
 
     /// The templates that read a dependency.
     #[must_use]
-    pub fn readers_of(&self, dependency: &Dependency) -> &[usize] {
+    pub fn templates_reading(&self, dependency: &Dependency) -> &[usize] {
         self.readers.get(dependency).map_or(&[], Vec::as_slice)
     }
 
@@ -117,7 +117,7 @@ impl Renderer {
 
     /// The next time that [`Renderer::step`] is due even without new values.
     #[must_use]
-    pub fn next_step(&self) -> Option<Instant> {
+    pub fn next_step_deadline(&self) -> Option<Instant> {
         self.entries.iter().filter_map(|entry| entry.due).map(|(at, _)| at).min()
     }
 
@@ -158,7 +158,7 @@ impl Renderer {
                 Ok(rendering) => rendering.used.clone(),
                 Err((_, used)) => used.clone(),
             };
-            self.set_used(place, used, &mut touched);
+            self.set_template_dependencies(place, used, &mut touched);
             let entry = &mut self.entries[place];
             if is_due {
                 // Clear the deadline even if the template fails or lacks data: a deadline in the past would make the
@@ -194,7 +194,12 @@ impl Renderer {
 
     /// Updates a template's dependencies. Each added or removed dependency is inserted into `touched`, where the value
     /// is whether any template read the dependency before this step.
-    fn set_used(&mut self, place: usize, used: BTreeSet<Dependency>, touched: &mut BTreeMap<Arc<Dependency>, bool>) {
+    fn set_template_dependencies(
+        &mut self,
+        place: usize,
+        used: BTreeSet<Dependency>,
+        touched: &mut BTreeMap<Arc<Dependency>, bool>,
+    ) {
         let known = |new: Dependency| match self.readers.get_key_value(&new) {
             Some((known, _)) => Arc::clone(known),
             None => Arc::new(new),
@@ -226,7 +231,7 @@ mod tests {
     use crate::language::Delimiters;
     use crate::tests::FakeHost;
 
-    fn renderer(sources: &[&str], wait: Option<Wait>) -> Renderer {
+    fn renderer(sources: &[&str], wait: Option<DebounceSettings>) -> Renderer {
         let source = |text: &&str| Source {
             template: Template::parse("t", *text, &Delimiters::default(), &Dialect::ConsulTemplate)
                 .expect("it can be read"),
@@ -253,7 +258,7 @@ mod tests {
 
     #[test]
     fn a_deferred_template_does_not_disable_debouncing_of_others() {
-        let wait = Wait { min: Duration::from_secs(2), max: Duration::from_secs(8) };
+        let wait = DebounceSettings { min: Duration::from_secs(2), max: Duration::from_secs(8) };
         let mut renderer = renderer(&["disabled", r#"{{ key "a" }}"#], Some(wait));
         let mut rendered = |value: &str| {
             renderer.set_dependency_value(&key("a"), Value::from(value));
@@ -298,7 +303,7 @@ mod tests {
 
     #[test]
     fn changes_are_debounced_after_the_first_render() {
-        let wait = Wait { min: Duration::from_secs(2), max: Duration::from_secs(5) };
+        let wait = DebounceSettings { min: Duration::from_secs(2), max: Duration::from_secs(5) };
         let mut renderer = renderer(&["{{ key \"a\" }}"], Some(wait));
         step(&mut renderer, at_second(0));
         renderer.set_dependency_value(&key("a"), Value::from("0"));
@@ -307,27 +312,27 @@ mod tests {
             renderer.set_dependency_value(&key("a"), Value::from(second.to_string()));
             assert_eq!(step(&mut renderer, at_second(second)).0, [""; 0]);
         }
-        assert_eq!(renderer.next_step(), Some(at_second(7)), "five seconds after the first change");
+        assert_eq!(renderer.next_step_deadline(), Some(at_second(7)), "five seconds after the first change");
         assert_eq!(step(&mut renderer, at_second(7)).0, ["0:6"]);
-        assert_eq!(renderer.next_step(), None);
+        assert_eq!(renderer.next_step_deadline(), None);
         renderer.set_dependency_value(&key("a"), Value::from("last"));
         step(&mut renderer, at_second(20));
-        assert_eq!(renderer.next_step(), Some(at_second(22)));
+        assert_eq!(renderer.next_step_deadline(), Some(at_second(22)));
         assert_eq!(step(&mut renderer, at_second(21)).0, [""; 0]);
         assert_eq!(step(&mut renderer, at_second(22)).0, ["0:last"]);
     }
 
     #[test]
     fn a_template_that_fails_after_debouncing_schedules_no_further_step() {
-        let wait = Wait { min: Duration::from_secs(2), max: Duration::from_secs(5) };
+        let wait = DebounceSettings { min: Duration::from_secs(2), max: Duration::from_secs(5) };
         let mut renderer = renderer(&["{{ key \"a\" | parseInt }}"], Some(wait));
         for value in ["1", "2", "x"] {
             renderer.step(at_second(0), &FakeHost);
             renderer.set_dependency_value(&key("a"), Value::from(value));
         }
-        assert_eq!(renderer.next_step(), Some(at_second(2)));
+        assert_eq!(renderer.next_step_deadline(), Some(at_second(2)));
         assert_eq!(renderer.step(at_second(2), &FakeHost).failed.len(), 1);
-        assert_eq!(renderer.next_step(), None);
+        assert_eq!(renderer.next_step_deadline(), None);
     }
 
     #[test]

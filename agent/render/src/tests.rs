@@ -34,10 +34,10 @@ pub fn parse_cases(text: &str) -> Vec<Case> {
     cases
 }
 
-const FUNCTIONS: &str = include_str!("../../../tests/cases/template/functions.txt");
+const FUNCTION_CASES: &str = include_str!("../../../tests/cases/template/functions.txt");
 const NEWER_FUNCTION_CASES: &str = include_str!("../../../tests/cases/template/newer.txt");
-const CONFD: &str = include_str!("../../../tests/cases/template/confd.txt");
-const SPRIG: &str = include_str!("../../../tests/cases/template/sprig.txt");
+const CONFD_CASES: &str = include_str!("../../../tests/cases/template/confd.txt");
+const SPRIG_CASES: &str = include_str!("../../../tests/cases/template/sprig.txt");
 const RECORDED_RESPONSES_JSON: &str = include_str!("../../../tests/cases/template/answers.json");
 
 /// Recorded responses from a real Consul, by path and query.
@@ -136,7 +136,7 @@ fn render_until_complete(source: &str, answers: &RecordedResponses) -> Result<St
 fn function_results_match_consul_template() {
     let answers = RecordedResponses::read();
     let mut wrong = Vec::new();
-    for case in [FUNCTIONS, NEWER_FUNCTION_CASES, SPRIG].into_iter().flat_map(parse_cases) {
+    for case in [FUNCTION_CASES, NEWER_FUNCTION_CASES, SPRIG_CASES].into_iter().flat_map(parse_cases) {
         let got = render_until_complete(&case.template, &answers);
         if got != case.expected {
             wrong.push(format!("{}\n  expected {:?}\n       got {got:?}", case.template, case.expected));
@@ -202,7 +202,7 @@ fn function_results_match_confd() {
         render_keys(&template, &keys, &FakeHost).map(|text| String::from_utf8_lossy(&text).into_owned())
     };
     let mut wrong = Vec::new();
-    for case in parse_cases(CONFD) {
+    for case in parse_cases(CONFD_CASES) {
         let got = run(&case.template).map_err(|error| error.to_string());
         if got != case.expected {
             wrong.push(format!("{}\n  expected {:?}\n       got {got:?}", case.template, case.expected));

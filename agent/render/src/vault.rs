@@ -74,7 +74,7 @@ pub fn secret_value(response: &Json) -> Value {
     };
     let auth = response.get("auth").filter(|auth| auth.is_object()).map_or(Value::Nil, |auth| {
         let [duration, renewable] = lease(auth);
-        let metadata = Value::map_of(to_map_entries(&auth["metadata"]), Value::from(""));
+        let metadata = Value::map_with_default(to_map_entries(&auth["metadata"]), Value::from(""));
         let (token, accessor) = (text(&auth["client_token"]), text(&auth["accessor"]));
         Value::record(&AUTH, vec![token, accessor, to_string_list(&auth["policies"]), metadata, duration, renewable])
     });
@@ -90,7 +90,7 @@ pub fn secret_names_value(response: &Json) -> Value {
     let mut names: Vec<&str> =
         response["data"]["keys"].as_array().into_iter().flatten().filter_map(Json::as_str).collect();
     names.sort();
-    Value::texts(names)
+    Value::string_list(names)
 }
 
 /// Builds the value that `pkiCert` returns from PEM strings. `chain` starts with the issuing CA.
@@ -101,11 +101,11 @@ pub fn certificate_value(certificate: &str, key: &str, chain: &[String]) -> Valu
     // Older templates write `.Data.Cert`.
     let data = [("Cert", &certificate), ("Key", &key), ("CA", &ca)];
     let data = Value::map(data.map(|(name, pem)| (Key::from(name), pem.clone())).into());
-    Value::record(&CERTIFICATE, vec![certificate, key, ca, Value::texts(chain), data])
+    Value::record(&CERTIFICATE, vec![certificate, key, ca, Value::string_list(chain), data])
 }
 
 fn to_string_list(json: &Json) -> Value {
-    Value::texts(json.as_array().into_iter().flatten().filter_map(Json::as_str))
+    Value::string_list(json.as_array().into_iter().flatten().filter_map(Json::as_str))
 }
 
 fn to_map_entries(json: &Json) -> BTreeMap<Key, Value> {
@@ -118,6 +118,6 @@ fn json_to_value(json: &Json) -> Value {
         Json::Number(number) => Value::Text(Text::number(number)),
         Json::Array(items) => Value::list(items.iter().map(json_to_value)),
         Json::Object(_) => Value::map(to_map_entries(json)),
-        other => super::notation::json::value_of(other),
+        other => super::notation::json::json_to_template_value(other),
     }
 }

@@ -38,7 +38,7 @@ pub async fn accept_connections(
         match accepted {
             Ok((stream, peer)) => admit(&mut open, stream, peer),
             Err(error) => {
-                if !exhaustion::report(&error) {
+                if !exhaustion::report_if_descriptor_shortage(&error) {
                     tracing::warn!(error = %error, "could not accept {what}");
                 }
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
@@ -53,27 +53,27 @@ pub async fn accept_connections(
 
 /// Counts open connections by source address.
 #[derive(Clone, Default)]
-pub struct AddressCounts(Arc<Mutex<BTreeMap<IpAddr, usize>>>);
+pub struct ConnectionsPerAddress(Arc<Mutex<BTreeMap<IpAddr, usize>>>);
 
 /// A guard that counts one connection until dropped.
-pub struct Slot {
-    counts: AddressCounts,
+pub struct ConnectionSlot {
+    counts: ConnectionsPerAddress,
     address: IpAddr,
 }
 
-impl AddressCounts {
+impl ConnectionsPerAddress {
     /// Counts a connection, unless the address already has `max` connections.
-    pub fn admit(&self, address: IpAddr, max: usize) -> Option<Slot> {
+    pub fn try_acquire_slot(&self, address: IpAddr, max: usize) -> Option<ConnectionSlot> {
         let mut counts = self.0.lock();
         let count = counts.get(&address).copied().unwrap_or(0);
         (count < max).then(|| {
             counts.insert(address, count + 1);
-            Slot { counts: self.clone(), address }
+            ConnectionSlot { counts: self.clone(), address }
         })
     }
 }
 
-impl Drop for Slot {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         let mut counts = self.counts.0.lock();
         if let Some(count @ 2..) = counts.remove(&self.address) {

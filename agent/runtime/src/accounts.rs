@@ -7,7 +7,7 @@ use std::fs;
 /// # Errors
 /// There is no such user.
 pub fn look_up_user_id(name: &str) -> Result<Option<u32>, String> {
-    find(name, "/etc/passwd", "user")
+    look_up_id_in_file(name, "/etc/passwd", "user")
 }
 
 /// Returns a group's ID.
@@ -15,11 +15,11 @@ pub fn look_up_user_id(name: &str) -> Result<Option<u32>, String> {
 /// # Errors
 /// There is no such group.
 pub fn look_up_group_id(name: &str) -> Result<Option<u32>, String> {
-    find(name, "/etc/group", "group")
+    look_up_id_in_file(name, "/etc/group", "group")
 }
 
 /// Looks up an ID in `/etc/passwd` or `/etc/group`. In both files, the name is the first field and the ID is the third.
-fn find(name: &str, file: &str, what: &str) -> Result<Option<u32>, String> {
+fn look_up_id_in_file(name: &str, file: &str, what: &str) -> Result<Option<u32>, String> {
     if name.is_empty() {
         return Ok(None);
     }

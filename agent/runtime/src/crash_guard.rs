@@ -12,13 +12,13 @@ use std::path::Path;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use agent_core::crash_guard::{CrashRecord, Subject};
+use agent_core::crash_guard::{CrashRecord, CrashSuspect};
 use agent_core::digest::Digest;
 use parking_lot::{Mutex, MutexGuard};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 
-const FILE_BYTES: usize = 4096;
+const RECORD_FILE_BYTES: usize = 4096;
 
 static GUARD: OnceLock<Mutex<Guard>> = OnceLock::new();
 
@@ -36,16 +36,16 @@ impl Guard {
         let file = File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
         // Lock the file first: if another agent is still running, its record does not indicate a crash.
         file.try_lock()?;
-        let mut bytes = [b' '; FILE_BYTES];
+        let mut bytes = [b' '; RECORD_FILE_BYTES];
         file.read_at(&mut bytes, 0)?;
         let now = uptime();
         let crashed = serde_json::from_slice::<CrashRecord>(&bytes).ok().and_then(|left| left.after_crash(&boot, now));
-        let probation_end = crashed.as_ref().map(|record| record.probation_end(now));
+        let probation_end = crashed.as_ref().map(|record| record.suspect_tracking_end(now));
         Ok(Guard { file, record: crashed.unwrap_or(CrashRecord { boot, ..CrashRecord::default() }), probation_end })
     }
 
     fn write(&self, mut content: Vec<u8>) {
-        content.resize(FILE_BYTES, b' ');
+        content.resize(RECORD_FILE_BYTES, b' ');
         // If the write fails, the only consequence is that a crash is not counted.
         let _ = self.file.write_all_at(&content, 0);
     }
@@ -102,7 +102,7 @@ pub struct Quarantine {
 ///
 /// # Errors
 /// [`Quarantine`].
-pub fn check(digest: Digest) -> Result<(), Quarantine> {
+pub fn check_not_quarantined(digest: Digest) -> Result<(), Quarantine> {
     let now = uptime();
     let Some(suspicion) = lock_guard().and_then(|guard| guard.record.quarantine(digest.into(), now)) else {
         return Ok(());
@@ -114,13 +114,13 @@ pub fn check(digest: Digest) -> Result<(), Quarantine> {
 /// A guard that attributes any crash to a plugin or template until the guard is dropped. Do not hold the guard while
 /// waiting.
 #[must_use]
-pub struct CrashAttributionGuard(Option<Subject>);
+pub struct CrashAttributionGuard(Option<CrashSuspect>);
 
 /// Records that this thread begins to load or run the plugin file or template with this digest.
 pub fn enter(digest: Digest) -> CrashAttributionGuard {
     let Some(mut guard) = lock_guard() else { return CrashAttributionGuard(None) };
     let Some(end) = guard.probation_end else { return CrashAttributionGuard(None) };
-    let subject = (uptime() < end).then(|| Subject::from(digest));
+    let subject = (uptime() < end).then(|| CrashSuspect::from(digest));
     match subject {
         Some(subject) => guard.record.running.push(subject),
         None => {

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use crate::env::{Env, Stream};
 
 /// The connect timeout per address, for a host with several addresses.
-const ADDRESS_TIMEOUT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT_PER_ADDRESS: Duration = Duration::from_secs(2);
 
 /// Formats `HOST:PORT`, with brackets if the host contains colons.
 pub fn join_host_port(host: &str, port: impl std::fmt::Display) -> String {
@@ -53,7 +53,7 @@ pub fn closed_port_message(port: u16) -> String {
 ///
 /// # Errors
 /// [`connect`] fails, or the port is closed.
-pub async fn connect_unless_closed(
+pub async fn connect_unless_local_port_closed(
     env: &Env,
     (host, port): (&str, u16),
     is_closed: bool,
@@ -88,7 +88,7 @@ async fn connect_to_any(env: &Env, addresses: &[SocketAddr]) -> io::Result<Box<d
     let no_address = || io::Error::other("the host does not resolve to an IP address");
     let (last, others) = addresses.split_last().ok_or_else(no_address)?;
     for address in others {
-        if let Ok(Ok(stream)) = timeout(ADDRESS_TIMEOUT, env.network.connect(*address)).await {
+        if let Ok(Ok(stream)) = timeout(CONNECT_TIMEOUT_PER_ADDRESS, env.network.connect(*address)).await {
             return Ok(stream);
         }
     }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use tempfile::TempPath;
 
 /// The free disk space to reserve for the Raft log, in bytes. A server stops if it cannot write its log.
-const RESERVE_BYTES: u64 = 16 << 20;
+const RAFT_LOG_RESERVE_BYTES: u64 = 16 << 20;
 
 /// Checks that `bytes` fit into the file system of `directory`, with a reserve. Passes if the free space is unknown.
 ///
@@ -16,7 +16,7 @@ const RESERVE_BYTES: u64 = 16 << 20;
 /// The file system has too little free space.
 pub fn check_space(directory: &Path, bytes: u64) -> io::Result<()> {
     let Some(stats) = rustix::fs::statvfs(directory).ok().filter(|stats| stats.f_blocks > 0) else { return Ok(()) };
-    let (free, needed) = (stats.f_bavail.saturating_mul(stats.f_frsize), bytes.saturating_add(RESERVE_BYTES));
+    let (free, needed) = (stats.f_bavail.saturating_mul(stats.f_frsize), bytes.saturating_add(RAFT_LOG_RESERVE_BYTES));
     if free >= needed {
         return Ok(());
     }

@@ -18,7 +18,7 @@ pub enum Durability {
 }
 
 /// Adds the file's name to an error.
-pub fn with_file_name(path: &Path, error: &io::Error) -> io::Error {
+pub fn add_file_name_to_error(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
@@ -73,7 +73,7 @@ pub fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
 /// Removes a file if it exists.
 pub fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
-        Err(error) if !was_absent(path, &error) => Err(with_file_name(path, &error)),
+        Err(error) if !is_removal_of_missing_file(path, &error) => Err(add_file_name_to_error(path, &error)),
         Ok(()) | Err(_) => Ok(()),
     }
 }
@@ -82,14 +82,14 @@ pub fn remove(path: &Path) -> io::Result<()> {
 pub fn remove_durably(path: &Path) -> io::Result<()> {
     let directory = path.parent().expect("a stored file is in a directory");
     match fs::remove_file(path).and_then(|()| fs::File::open(directory)?.sync_all()) {
-        Err(error) if !was_absent(path, &error) => Err(with_file_name(path, &error)),
+        Err(error) if !is_removal_of_missing_file(path, &error) => Err(add_file_name_to_error(path, &error)),
         Ok(()) | Err(_) => Ok(()),
     }
 }
 
 /// Whether a removal failed for a file that does not exist. A read-only file system rejects even the removal of a
 /// missing file.
-fn was_absent(path: &Path, error: &io::Error) -> bool {
+fn is_removal_of_missing_file(path: &Path, error: &io::Error) -> bool {
     match error.kind() {
         io::ErrorKind::ReadOnlyFilesystem => matches!(path.try_exists(), Ok(false)),
         kind => kind == io::ErrorKind::NotFound,

@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use agent_core::pressure::descriptors_for_clients;
+use agent_core::pressure::accept_descriptor_limit;
 use rustix::io::{Errno, fcntl_dupfd_cloexec};
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::watch;
@@ -22,18 +22,18 @@ static DESCRIPTOR_SHORTAGE: LazyLock<watch::Sender<()>> = LazyLock::new(watch::S
 static THREAD_SHORTAGE: LazyLock<watch::Sender<()>> = LazyLock::new(watch::Sender::default);
 
 tokio::task_local! {
-    /// Whether the work in [`observe`] has lacked a descriptor or a thread.
-    static WAS_AFFECTED: Cell<bool>;
+    /// Whether the work in [`run_detecting_shortage`] has lacked a descriptor or a thread.
+    static WORK_HIT_SHORTAGE: Cell<bool>;
 }
 
 fn signal(shortage: &watch::Sender<()>) {
     shortage.send_replace(());
     // The error is ignored: most work runs outside `observe`, where this flag does not exist.
-    let _ = WAS_AFFECTED.try_with(|was_affected| was_affected.set(true));
+    let _ = WORK_HIT_SHORTAGE.try_with(|was_affected| was_affected.set(true));
 }
 
 /// Signals a shortage if `error` means that no more files can be opened. Returns whether a shortage was signaled.
-pub fn report(error: &io::Error) -> bool {
+pub fn report_if_descriptor_shortage(error: &io::Error) -> bool {
     let is_exhausted = matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE));
     if is_exhausted {
         signal(&DESCRIPTOR_SHORTAGE);
@@ -42,9 +42,9 @@ pub fn report(error: &io::Error) -> bool {
 }
 
 /// Signals a shortage if a thread or process failed to start for lack of threads or file descriptors. `error` is the
-/// spawn error; see also [`report`].
-pub fn report_spawn(error: &io::Error) {
-    if !report(error) && Errno::from_io_error(error) == Some(Errno::AGAIN) {
+/// spawn error; see also [`report_if_descriptor_shortage`].
+pub fn report_if_spawn_shortage(error: &io::Error) {
+    if !report_if_descriptor_shortage(error) && Errno::from_io_error(error) == Some(Errno::AGAIN) {
         signal(&THREAD_SHORTAGE);
     }
 }
@@ -55,7 +55,7 @@ pub fn report_spawn(error: &io::Error) {
 pub async fn wait_for_client_descriptor(listener: &impl AsFd) {
     let is_available = || {
         let lowest_free = fcntl_dupfd_cloexec(listener, 0).ok().and_then(|fd| u64::try_from(fd.as_raw_fd()).ok());
-        lowest_free.is_some_and(|used| used < descriptors_for_clients(getrlimit(Resource::Nofile).current))
+        lowest_free.is_some_and(|used| used < accept_descriptor_limit(getrlimit(Resource::Nofile).current))
     };
     while !is_available() {
         signal(&DESCRIPTOR_SHORTAGE);
@@ -75,7 +75,10 @@ pub fn subscribe_to_thread_shortage() -> watch::Receiver<()> {
 
 /// Runs `work` and returns its result. Returns `None` instead if `is_failure` is true for the result and a shortage of
 /// descriptors or threads may have caused the failure.
-pub async fn observe<T>(work: impl Future<Output = T>, is_failure: impl FnOnce(&T) -> bool) -> Option<T> {
+pub async fn run_detecting_shortage<T>(
+    work: impl Future<Output = T>,
+    is_failure: impl FnOnce(&T) -> bool,
+) -> Option<T> {
     let observed = async {
         let result = work.await;
         if !is_failure(&result) {
@@ -83,16 +86,16 @@ pub async fn observe<T>(work: impl Future<Output = T>, is_failure: impl FnOnce(&
         }
         // Libraries often hide the cause of their errors.
         if let Err(error) = io::pipe().and_then(|first| Ok((first, io::pipe()?))) {
-            report(&error);
+            report_if_descriptor_shortage(&error);
         }
-        (!WAS_AFFECTED.with(Cell::get)).then_some(result)
+        (!WORK_HIT_SHORTAGE.with(Cell::get)).then_some(result)
     };
-    WAS_AFFECTED.scope(Cell::new(false), observed).await
+    WORK_HIT_SHORTAGE.scope(Cell::new(false), observed).await
 }
 
 /// Keeps one thread for file access alive, and never returns. When no more threads can be started, Tokio queues
 /// blocking work for an existing thread, but panics if it has no such thread.
-pub async fn keep_one_thread() {
+pub async fn keep_blocking_thread_alive() {
     loop {
         // This fails only while the runtime shuts down.
         let _ = tokio::task::spawn_blocking(|| ()).await;

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 const SLOW_JOB_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// The maximum number of jobs whose last run is recorded.
-const HISTORY_MAX: usize = 4096;
+const TRACKED_JOBS_MAX: usize = 4096;
 
 /// A queue for a bounded resource that is measured in units.
 #[derive(Debug)]
@@ -74,8 +74,8 @@ impl FairQueue {
 
     /// Sleeps for `time` and counts the job as delayed meanwhile. Use this when a job has its units, but the operating
     /// system has denied it the resource.
-    pub async fn pause(&self, time: Duration) {
-        let _counted = DelayedJobGuard::count(&self.delayed);
+    pub async fn sleep_as_delayed_job(&self, time: Duration) {
+        let _counted = DelayedJobGuard::increment(&self.delayed);
         tokio::time::sleep(time).await;
     }
 
@@ -94,7 +94,7 @@ impl FairQueue {
         let (_slow, held) = match timeout(SLOW_JOB_THRESHOLD, &mut acquired).await {
             Ok(permits) => permits,
             Err(_) => {
-                let _counted = DelayedJobGuard::count(&self.delayed);
+                let _counted = DelayedJobGuard::increment(&self.delayed);
                 acquired.await
             }
         };
@@ -109,7 +109,7 @@ fn capacity_for_slow_jobs(capacity: u32) -> u32 {
 struct DelayedJobGuard<'a>(&'a watch::Sender<usize>);
 
 impl<'a> DelayedJobGuard<'a> {
-    fn count(delayed: &'a watch::Sender<usize>) -> Self {
+    fn increment(delayed: &'a watch::Sender<usize>) -> Self {
         delayed.send_modify(|count| *count += 1);
         DelayedJobGuard(delayed)
     }
@@ -150,7 +150,7 @@ impl Drop for Permit {
         );
         history.remove(&self.job);
         if run.was_slow || run.units > self.requested {
-            if history.len() >= HISTORY_MAX {
+            if history.len() >= TRACKED_JOBS_MAX {
                 history.pop_first();
             }
             history.insert(std::mem::take(&mut self.job), run);

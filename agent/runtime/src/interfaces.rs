@@ -40,7 +40,7 @@ impl Interface {
             },
             flags: read_interface_flags(&name).unwrap_or_else(|| u32::from(found.is_oper_up())),
             default_route: default_route == Some(name.as_str()),
-            only_guests: has_only_guests(&name),
+            only_guests: is_host_only_bridge(&name),
             name,
         }
     }
@@ -92,7 +92,7 @@ fn default_route_interface(routes: &str) -> Option<&str> {
 }
 
 /// Whether an interface is a bridge that is not connected to any network device, such as a container engine's bridge.
-fn has_only_guests(name: &str) -> bool {
+fn is_host_only_bridge(name: &str) -> bool {
     let interfaces = Path::new("/sys/class/net");
     let entries = |folder: PathBuf| Some(fs::read_dir(folder).ok()?.flatten().map(|entry| entry.file_name()));
     // A bond or a virtual network has no device itself, but is layered on interfaces that do.

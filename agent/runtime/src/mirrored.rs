@@ -26,7 +26,7 @@ const MODIFICATION_TIME_BACKDATE: Duration = Duration::from_secs(2);
 
 /// How a usable file compares with its copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Condition {
+pub enum FileIntegrity {
     /// The file and both copies agree.
     Intact,
     /// The file is correct, but a copy is missing, damaged or has an outdated time.
@@ -85,21 +85,21 @@ pub fn read_validated(path: &Path, is_valid: impl Fn(&[u8]) -> bool) -> io::Resu
         }
     })?;
     match condition {
-        Condition::Intact => {}
-        Condition::CopyOutdated => {
+        FileIntegrity::Intact => {}
+        FileIntegrity::CopyOutdated => {
             tracing::warn!(file = %path.display(), "the backup copies of a file are damaged or outdated; rewriting them");
             write_checksummed_copies(path, &content);
         }
-        Condition::Unprotected if is_valid(&content) => write_checksummed_copies(path, &content),
-        Condition::Unprotected => {}
-        Condition::Edited if is_valid(&content) => {
+        FileIntegrity::Unprotected if is_valid(&content) => write_checksummed_copies(path, &content),
+        FileIntegrity::Unprotected => {}
+        FileIntegrity::Edited if is_valid(&content) => {
             tracing::warn!(file = %path.display(), "a file was changed outside the agent; using its new content");
             write_checksummed_copies(path, &content);
         }
-        Condition::Edited | Condition::Truncated => {
-            tracing::warn!(file = %path.display(), "a file was truncated or contains an invalid edit; {}", undo_hint(path));
+        FileIntegrity::Edited | FileIntegrity::Truncated => {
+            tracing::warn!(file = %path.display(), "a file was truncated or contains an invalid edit; {}", copy_recovery_hint(path));
         }
-        Condition::Restorable => {
+        FileIntegrity::Restorable => {
             tracing::warn!(file = %path.display(), "restoring a damaged file from its backup copy");
             if let Err(error) = restore(path, &content) {
                 tracing::warn!(
@@ -116,7 +116,7 @@ pub fn read_validated(path: &Path, is_valid: impl Fn(&[u8]) -> bool) -> io::Resu
 ///
 /// # Errors
 /// The file cannot be read, or [`io::ErrorKind::InvalidData`] if its correct content is unknown.
-pub fn inspect(path: &Path) -> io::Result<(Condition, Vec<u8>)> {
+pub fn inspect(path: &Path) -> io::Result<(FileIntegrity, Vec<u8>)> {
     let modified = fs::metadata(path)?.mtime();
     let found = match read_bounded(path) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Err(error),
@@ -124,7 +124,7 @@ pub fn inspect(path: &Path) -> io::Result<(Condition, Vec<u8>)> {
     };
     let paths = copy_paths(path);
     if path.is_symlink() || !paths.iter().any(|copy| copy.exists()) {
-        return Ok((Condition::Unprotected, found?));
+        return Ok((FileIntegrity::Unprotected, found?));
     }
     let copies: Vec<IntactCopy> = paths.iter().filter_map(|copy| read_copy(path, copy)).collect();
     let Some(copy) = copies.first() else {
@@ -132,30 +132,30 @@ pub fn inspect(path: &Path) -> io::Result<(Condition, Vec<u8>)> {
     };
     if found.as_ref().is_ok_and(|found| *found == copy.content) {
         let current = copies.iter().filter(|copy| copy.modified == modified && copy.has_original_time).count();
-        return Ok((if current == paths.len() { Condition::Intact } else { Condition::CopyOutdated }, found?));
+        return Ok((if current == paths.len() { FileIntegrity::Intact } else { FileIntegrity::CopyOutdated }, found?));
     }
     if copy.modified == modified {
-        return Ok((Condition::Restorable, copy.content.clone()));
+        return Ok((FileIntegrity::Restorable, copy.content.clone()));
     }
     let found = found?;
     if !copy.has_original_time {
         return Err(unverifiable_file_error(
             path,
-            &format!("the content does not match its backup copy; {}", undo_hint(path)),
+            &format!("the content does not match its backup copy; {}", copy_recovery_hint(path)),
         ));
     }
     if found.len() == copy.content.len() && found.iter().zip(&copy.content).filter(|(a, b)| a != b).count() == 1 {
         return Err(unverifiable_file_error(
             path,
-            &format!("one byte has changed since the agent saved the file; {}", undo_hint(path)),
+            &format!("one byte has changed since the agent saved the file; {}", copy_recovery_hint(path)),
         ));
     }
     let is_truncated = found.len() < copy.content.trim_ascii_end().len() && copy.content.starts_with(&found);
-    Ok((if is_truncated { Condition::Truncated } else { Condition::Edited }, found))
+    Ok((if is_truncated { FileIntegrity::Truncated } else { FileIntegrity::Edited }, found))
 }
 
 /// Returns a hint that explains how an operator can read the content of a copy.
-pub fn undo_hint(path: &Path) -> String {
+pub fn copy_recovery_hint(path: &Path) -> String {
     format!("to see the previous content, run `tail -c +13 {}.copy`", path.display())
 }
 

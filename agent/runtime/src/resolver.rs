@@ -22,7 +22,7 @@ const THREADS_MAX: u32 = 32;
 const STACK_BYTES: usize = 256 << 10;
 
 /// The timeout of a lookup, including the time in the queue. A caller may apply a shorter timeout.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 type LookupResult = Result<Vec<SocketAddr>, (io::ErrorKind, String)>;
 type PendingLookup = watch::Receiver<Option<LookupResult>>;
@@ -38,7 +38,7 @@ pub async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
         return Ok(vec![(address, port).into()]);
     }
     let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "the name server did not respond");
-    let mut addresses = timeout(TIMEOUT, SYSTEM_RESOLVER.resolve(host)).await.map_err(timed_out)??;
+    let mut addresses = timeout(LOOKUP_TIMEOUT, SYSTEM_RESOLVER.resolve(host)).await.map_err(timed_out)??;
     addresses.iter_mut().for_each(|address| address.set_port(port));
     Ok(addresses)
 }
@@ -54,7 +54,7 @@ pub async fn resolve_address(address: &str) -> io::Result<Vec<SocketAddr>> {
 }
 
 /// Watches the number of lookups that have waited for a thread for more than a second.
-pub fn delayed_lookups() -> watch::Receiver<usize> {
+pub fn watch_delayed_lookups() -> watch::Receiver<usize> {
     SYSTEM_RESOLVER.threads.watch_delayed_jobs()
 }
 
@@ -100,7 +100,7 @@ impl Resolver {
                 drop(permit);
                 tx.send_replace(Some(answer));
             })
-            .inspect_err(exhaustion::report_spawn)?;
+            .inspect_err(exhaustion::report_if_spawn_shortage)?;
         pending.insert(name.to_owned(), rx.clone());
         Ok(rx)
     }
@@ -147,15 +147,15 @@ mod tests {
 
     #[test]
     fn hanging_lookups_block_neither_other_lookups_nor_file_access() {
-        static SILENCE: RwLock<()> = RwLock::new(());
+        static HANG_LOCK: RwLock<()> = RwLock::new(());
         static LOOKUPS: AtomicU32 = AtomicU32::new(0);
         let resolver = Resolver::new(|name| {
             LOOKUPS.fetch_add(1, Ordering::Relaxed);
-            let _silence = name.ends_with(".example").then(|| SILENCE.read());
+            let _silence = name.ends_with(".example").then(|| HANG_LOCK.read());
             Ok(localhost_addresses(""))
         });
         let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).enable_time().build();
-        let _silence = SILENCE.write();
+        let _silence = HANG_LOCK.write();
         runtime.unwrap().block_on(async {
             for number in 0..100 {
                 let name = format!("far{}.example", number % 12);

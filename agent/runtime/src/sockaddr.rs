@@ -12,7 +12,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
 use super::interfaces::Interface;
-use choose::{UP, compile_go_regex, is_forwardable, is_special, selector_predicates};
+use choose::{UP, compile_go_regex, is_forwardable, is_special_purpose, selector_predicates};
 use order::{by_default_route, by_size, by_type, parse_sort_key, sort};
 
 /// Replaces every `{{ ... }}` in an address; several results are separated by spaces.
@@ -47,7 +47,7 @@ fn evaluate(expression: &str, host: &[Interface]) -> Result<String, String> {
     let mut value = evaluate_source_stage(&stages.next().unwrap_or_default(), host)?;
     for stage in stages {
         value = match value {
-            Value::Interfaces(found) => apply(&stage, found)?,
+            Value::Interfaces(found) => evaluate_later_stage(&stage, found)?,
             Value::Text(_) => {
                 return Err(format!("{:?} must come before `attr` or `join`", stage.join(" ")));
             }
@@ -113,19 +113,22 @@ fn evaluate_source_stage<'a>(words: &[&str], host: &'a [Interface]) -> Result<Va
     Ok(match words {
         ["GetAllInterfaces"] => Value::Interfaces(host.iter().collect()),
         ["GetDefaultInterfaces"] => Value::Interfaces(all(&|found| found.default_route)),
-        ["GetPrivateInterfaces"] => Value::Interfaces(routable_addresses(all(&is_special))),
-        ["GetPublicInterfaces"] => Value::Interfaces(routable_addresses(all(&|found| !is_special(found)))),
-        ["GetPrivateIP"] => Value::Text(format_first_address(&routable_addresses(all(&is_special)), format_address)),
-        ["GetPublicIP"] => {
-            Value::Text(format_first_address(&routable_addresses(all(&|found| !is_special(found))), format_address))
+        ["GetPrivateInterfaces"] => Value::Interfaces(routable_addresses(all(&is_special_purpose))),
+        ["GetPublicInterfaces"] => Value::Interfaces(routable_addresses(all(&|found| !is_special_purpose(found)))),
+        ["GetPrivateIP"] => {
+            Value::Text(format_first_address(&routable_addresses(all(&is_special_purpose)), format_address))
         }
+        ["GetPublicIP"] => Value::Text(format_first_address(
+            &routable_addresses(all(&|found| !is_special_purpose(found))),
+            format_address,
+        )),
         ["GetPrivateIPs"] => Value::Text(join(
-            &sort_by_type_and_size(all(&|found| is_special(found) && is_forwardable(found))),
+            &sort_by_type_and_size(all(&|found| is_special_purpose(found) && is_forwardable(found))),
             format_address,
             " ",
         )),
         ["GetPublicIPs"] => {
-            Value::Text(join(&sort_by_type_and_size(all(&|found| !is_special(found))), format_address, " "))
+            Value::Text(join(&sort_by_type_and_size(all(&|found| !is_special_purpose(found))), format_address, " "))
         }
         ["GetInterfaceIP", pattern] => {
             let mut found = named(pattern)?;
@@ -156,7 +159,7 @@ fn sort_by_type_and_size(mut found: Vec<&Interface>) -> Vec<&Interface> {
 }
 
 /// Evaluates a stage after the first.
-fn apply<'a>(words: &[&str], mut found: Vec<&'a Interface>) -> Result<Value<'a>, String> {
+fn evaluate_later_stage<'a>(words: &[&str], mut found: Vec<&'a Interface>) -> Result<Value<'a>, String> {
     match words {
         ["include", key, wanted] => {
             let tests = selector_predicates(key, wanted)?;
@@ -202,9 +205,9 @@ fn parse_number<T: FromStr>(word: &str) -> Result<T, String> {
 }
 
 /// Formats one attribute of an address.
-type Attribute = fn(&Interface) -> String;
+type AttributeFormatter = fn(&Interface) -> String;
 
-fn attribute_formatter(key: &str) -> Result<Attribute, String> {
+fn attribute_formatter(key: &str) -> Result<AttributeFormatter, String> {
     match key.to_ascii_lowercase().as_str() {
         "address" => Ok(format_address),
         "name" => Ok(|found| found.name.clone()),
@@ -234,11 +237,11 @@ fn network_address(found: &Interface) -> IpAddr {
 }
 
 /// Formats the first address, or returns an empty string if there is none.
-fn format_first_address(found: &[&Interface], print: Attribute) -> String {
+fn format_first_address(found: &[&Interface], print: AttributeFormatter) -> String {
     found.first().map(|found| print(found)).unwrap_or_default()
 }
 
-fn join(found: &[&Interface], print: Attribute, separator: &str) -> String {
+fn join(found: &[&Interface], print: AttributeFormatter, separator: &str) -> String {
     found.iter().map(|found| print(found)).collect::<Vec<_>>().join(separator)
 }
 
@@ -246,6 +249,6 @@ fn join(found: &[&Interface], print: Attribute, separator: &str) -> String {
 ///
 /// # Errors
 /// The expression is invalid or unsupported.
-pub fn host_addresses(expression: &str) -> Result<String, String> {
+pub fn evaluate_for_this_host(expression: &str) -> Result<String, String> {
     expand(&format!("{{{{ {expression} }}}}"), &super::interfaces::all())
 }

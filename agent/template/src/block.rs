@@ -23,7 +23,7 @@ impl Block {
     }
 
     /// Returns the full name of a key, for error messages.
-    pub fn name(&self, key: &str) -> String {
+    pub fn full_key_name(&self, key: &str) -> String {
         if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) }
     }
 
@@ -34,14 +34,14 @@ impl Block {
     }
 
     fn type_error<T>(&self, key: &str, expected: &str, got: &Value) -> Result<T, String> {
-        Err(format!("{} must be {expected}, not {got}", self.name(key)))
+        Err(format!("{} must be {expected}, not {got}", self.full_key_name(key)))
     }
 
     /// Takes a string. Numbers and booleans are converted to strings.
     ///
     /// # Errors
     /// The value has the wrong type or format.
-    pub fn text(&mut self, key: &'static str) -> Result<Option<String>, String> {
+    pub fn take_string(&mut self, key: &'static str) -> Result<Option<String>, String> {
         match self.take(key) {
             None => Ok(None),
             Some(Value::String(text)) => Ok(Some(text)),
@@ -53,8 +53,8 @@ impl Block {
     /// Takes a boolean, which may be quoted.
     ///
     /// # Errors
-    /// As [`Block::text`].
-    pub fn bool(&mut self, key: &'static str) -> Result<Option<bool>, String> {
+    /// As [`Block::take_string`].
+    pub fn take_bool(&mut self, key: &'static str) -> Result<Option<bool>, String> {
         match self.take(key) {
             None => Ok(None),
             Some(Value::Bool(on)) => Ok(Some(on)),
@@ -66,8 +66,8 @@ impl Block {
     /// Takes a non-negative integer, which may be quoted.
     ///
     /// # Errors
-    /// As [`Block::text`].
-    pub fn number(&mut self, key: &'static str) -> Result<Option<u64>, String> {
+    /// As [`Block::take_string`].
+    pub fn take_number(&mut self, key: &'static str) -> Result<Option<u64>, String> {
         match self.take(key) {
             None => Ok(None),
             Some(Value::Number(number)) if number.is_u64() => Ok(number.as_u64()),
@@ -79,8 +79,8 @@ impl Block {
     /// Takes a file mode: an HCL number such as `0644`, or a string of octal digits.
     ///
     /// # Errors
-    /// As [`Block::text`].
-    pub fn mode(&mut self, key: &'static str) -> Result<Option<u32>, String> {
+    /// As [`Block::take_string`].
+    pub fn take_file_mode(&mut self, key: &'static str) -> Result<Option<u32>, String> {
         let Some(value) = self.take(key) else { return Ok(None) };
         let mode = match &value {
             Value::Number(number) => number.as_u64().and_then(|mode| u32::try_from(mode).ok()),
@@ -96,9 +96,9 @@ impl Block {
     /// Takes a file mode from a TOML file. The digits are read as octal, whether or not they are quoted.
     ///
     /// # Errors
-    /// As [`Block::text`].
-    pub fn octal(&mut self, key: &'static str) -> Result<Option<u32>, String> {
-        let Some(digits) = self.text(key)?.filter(|digits| !digits.is_empty()) else { return Ok(None) };
+    /// As [`Block::take_string`].
+    pub fn take_octal_file_mode(&mut self, key: &'static str) -> Result<Option<u32>, String> {
+        let Some(digits) = self.take_string(key)?.filter(|digits| !digits.is_empty()) else { return Ok(None) };
         match u32::from_str_radix(digits.trim_start_matches("0o"), 8) {
             Ok(mode) if mode <= 0o7777 => Ok(Some(mode)),
             _ => self.type_error(key, "a mode such as \"0644\"", &Value::String(digits)),
@@ -108,14 +108,14 @@ impl Block {
     /// Takes a duration such as `5s`.
     ///
     /// # Errors
-    /// As [`Block::text`].
-    pub fn duration(&mut self, key: &'static str) -> Result<Option<Duration>, String> {
+    /// As [`Block::take_string`].
+    pub fn take_duration(&mut self, key: &'static str) -> Result<Option<Duration>, String> {
         match self.take(key) {
             None => Ok(None),
             Some(Value::Number(number)) if number.as_u64() == Some(0) => Ok(Some(Duration::ZERO)),
             Some(Value::String(text)) => match duration::parse_ms(&text) {
                 Ok(ms) => Ok(Some(Duration::from_millis(ms))),
-                Err(error) => Err(format!("{}: {error}", self.name(key))),
+                Err(error) => Err(format!("{}: {error}", self.full_key_name(key))),
             },
             Some(other) => self.type_error(key, "a duration such as \"5s\"", &other),
         }
@@ -124,8 +124,8 @@ impl Block {
     /// Takes a list of strings. A single string counts as a one-element list.
     ///
     /// # Errors
-    /// As [`Block::text`].
-    pub fn texts(&mut self, key: &'static str) -> Result<Option<Vec<String>>, String> {
+    /// As [`Block::take_string`].
+    pub fn take_strings(&mut self, key: &'static str) -> Result<Option<Vec<String>>, String> {
         match self.take(key) {
             None => Ok(None),
             Some(Value::String(text)) => Ok(Some(vec![text])),
@@ -143,8 +143,8 @@ impl Block {
     /// Takes a nested block. Repeated blocks are merged, and later values win.
     ///
     /// # Errors
-    /// As [`Block::text`].
-    pub fn block(&mut self, key: &'static str) -> Result<Option<Block>, String> {
+    /// As [`Block::take_string`].
+    pub fn take_block(&mut self, key: &'static str) -> Result<Option<Block>, String> {
         let Some(value) = self.take(key) else { return Ok(None) };
         let mut keys = Map::new();
         for part in block_occurrences(&value) {
@@ -153,16 +153,16 @@ impl Block {
                 other => return self.type_error(key, "a block", other),
             }
         }
-        Ok(Some(Block { path: self.name(key), keys, known: Vec::new() }))
+        Ok(Some(Block { path: self.full_key_name(key), keys, known: Vec::new() }))
     }
 
     /// Takes all blocks with this name.
     ///
     /// # Errors
-    /// As [`Block::text`].
-    pub fn blocks(&mut self, key: &'static str) -> Result<Vec<Block>, String> {
+    /// As [`Block::take_string`].
+    pub fn take_blocks(&mut self, key: &'static str) -> Result<Vec<Block>, String> {
         let Some(value) = self.take(key) else { return Ok(Vec::new()) };
-        let path = self.name(key);
+        let path = self.full_key_name(key);
         let blocks = block_occurrences(&value).iter().map(|part| match part {
             Value::Object(keys) => Ok(Block { path: path.clone(), keys: keys.clone(), known: Vec::new() }),
             other => self.type_error(key, "a block", other),
@@ -173,8 +173,8 @@ impl Block {
     /// Takes all blocks of the form `name "label" { }`, with their labels.
     ///
     /// # Errors
-    /// As [`Block::text`], or a block has no label.
-    pub fn labeled_blocks(&mut self, key: &'static str) -> Result<Vec<(String, Block)>, String> {
+    /// As [`Block::take_string`], or a block has no label.
+    pub fn take_labeled_blocks(&mut self, key: &'static str) -> Result<Vec<(String, Block)>, String> {
         let Some(value) = self.take(key) else { return Ok(Vec::new()) };
         let mut found = Vec::new();
         for part in block_occurrences(&value) {
@@ -185,7 +185,7 @@ impl Block {
                     let Value::Object(part) = part else { return self.type_error(key, "a block with a name", &value) };
                     merge(&mut keys, part.clone());
                 }
-                found.push((label.clone(), Block { path: self.name(key), keys, known: Vec::new() }));
+                found.push((label.clone(), Block { path: self.full_key_name(key), keys, known: Vec::new() }));
             }
         }
         Ok(found)
@@ -194,8 +194,8 @@ impl Block {
     /// Takes an arbitrary object as JSON text. Returns `{}` if the key is absent.
     ///
     /// # Errors
-    /// As [`Block::text`].
-    pub fn json(&mut self, key: &'static str) -> Result<String, String> {
+    /// As [`Block::take_string`].
+    pub fn take_object_as_json(&mut self, key: &'static str) -> Result<String, String> {
         match self.take(key) {
             None => Ok("{}".to_owned()),
             Some(Value::Array(items)) if items.len() == 1 && items[0].is_object() => Ok(items[0].to_string()),
@@ -211,7 +211,7 @@ impl Block {
 
     /// The full names of the keys that have not been read.
     pub(crate) fn unread_keys(&self) -> Vec<String> {
-        self.keys.keys().map(|key| self.name(key)).collect()
+        self.keys.keys().map(|key| self.full_key_name(key)).collect()
     }
 
     /// Rejects keys that have not been read.
@@ -226,7 +226,7 @@ impl Block {
             .filter(|known| edit_distance(known, key) <= 2)
             .min_by_key(|known| edit_distance(known, key));
         let hint = close.map_or(String::new(), |known| format!("; did you mean {known}?"));
-        Err(format!("{} is not a known setting{hint}", self.name(key)))
+        Err(format!("{} is not a known setting{hint}", self.full_key_name(key)))
     }
 }
 

@@ -53,7 +53,7 @@ impl Default for Retry {
 
 impl Retry {
     /// Returns the delay after `failures` consecutive failures, or `None` if the retries are exhausted.
-    pub fn wait(&self, failures: u64) -> Option<Duration> {
+    pub fn delay_after_failures(&self, failures: u64) -> Option<Duration> {
         if self.attempts > 0 && failures > self.attempts {
             return None;
         }
@@ -68,12 +68,12 @@ impl Retry {
 /// A key is invalid. The message names the key and the cause.
 pub fn parse_retry_block(block: &mut Block) -> Result<Retry, String> {
     let usual = Retry::default();
-    let Some(mut retry) = block.block("retry")? else { return Ok(usual) };
-    let enabled = retry.bool("enabled")?.unwrap_or(true);
+    let Some(mut retry) = block.take_block("retry")? else { return Ok(usual) };
+    let enabled = retry.take_bool("enabled")?.unwrap_or(true);
     let found = Retry {
-        attempts: retry.number("attempts")?.unwrap_or(usual.attempts),
-        backoff: retry.duration("backoff")?.unwrap_or(usual.backoff),
-        max_backoff: retry.duration("max_backoff")?.unwrap_or(usual.max_backoff),
+        attempts: retry.take_number("attempts")?.unwrap_or(usual.attempts),
+        backoff: retry.take_duration("backoff")?.unwrap_or(usual.backoff),
+        max_backoff: retry.take_duration("max_backoff")?.unwrap_or(usual.max_backoff),
     };
     retry.finish()?;
     Ok(if enabled { found } else { Retry { attempts: 1, backoff: Duration::ZERO, ..found } })
@@ -84,10 +84,10 @@ pub fn parse_retry_block(block: &mut Block) -> Result<Retry, String> {
 /// # Errors
 /// A key is invalid. The message names the key and the cause.
 pub fn parse_consul_block(mut block: Block) -> Result<Consul, String> {
-    let auth = match block.block("auth")? {
+    let auth = match block.take_block("auth")? {
         Some(mut auth) => {
-            let enabled = auth.bool("enabled")?.unwrap_or(true);
-            let (user, password) = (auth.text("username")?.unwrap_or_default(), auth.text("password")?);
+            let enabled = auth.take_bool("enabled")?.unwrap_or(true);
+            let (user, password) = (auth.take_string("username")?.unwrap_or_default(), auth.take_string("password")?);
             auth.finish()?;
             (enabled && !user.is_empty()).then(|| match password {
                 Some(password) if !password.is_empty() => format!("{user}:{password}"),
@@ -98,25 +98,25 @@ pub fn parse_consul_block(mut block: Block) -> Result<Consul, String> {
     };
     let retry = parse_retry_block(&mut block)?;
     // Ignored: these settings tune large connection pools, and our connections are few and short-lived.
-    drop(block.block("transport")?);
+    drop(block.take_block("transport")?);
     let mut consul = Consul { auth, retry, ..Consul::default() };
-    if let Some(mut ssl) = block.block("ssl")? {
-        let enabled = ssl.bool("enabled")?;
-        consul.verify = ssl.bool("verify")?;
-        consul.cert = ssl.text("cert")?;
-        consul.key = ssl.text("key")?;
-        consul.ca_cert = ssl.text("ca_cert")?;
-        consul.ca_path = ssl.text("ca_path")?;
-        consul.server_name = ssl.text("server_name")?;
+    if let Some(mut ssl) = block.take_block("ssl")? {
+        let enabled = ssl.take_bool("enabled")?;
+        consul.verify = ssl.take_bool("verify")?;
+        consul.cert = ssl.take_string("cert")?;
+        consul.key = ssl.take_string("key")?;
+        consul.ca_cert = ssl.take_string("ca_cert")?;
+        consul.ca_path = ssl.take_string("ca_path")?;
+        consul.server_name = ssl.take_string("server_name")?;
         ssl.finish()?;
         let texts = [&consul.cert, &consul.key, &consul.ca_cert, &consul.ca_path, &consul.server_name];
         let says_something = texts.iter().any(|text| text.as_ref().is_some_and(|text| !text.is_empty()));
         consul.https = enabled.or(says_something.then_some(true));
     }
-    consul.address = block.text("address")?;
-    consul.token = block.text("token")?;
-    consul.token_file = block.text("token_file")?;
-    if let Some(namespace) = block.text("namespace")?.filter(|name| !matches!(name.as_str(), "" | "default")) {
+    consul.address = block.take_string("address")?;
+    consul.token = block.take_string("token")?;
+    consul.token_file = block.take_string("token_file")?;
+    if let Some(namespace) = block.take_string("namespace")?.filter(|name| !matches!(name.as_str(), "" | "default")) {
         return Err(format!("consul.namespace {namespace:?} is not supported: use \"default\""));
     }
     block.finish()?;
@@ -130,7 +130,8 @@ mod tests {
     #[test]
     fn backoff_doubles_up_to_the_maximum_until_retries_are_exhausted() {
         let retry = Retry { attempts: 3, backoff: Duration::from_secs(1), max_backoff: Duration::from_secs(3) };
-        let waits: Vec<Option<u64>> = (1..=4).map(|failures| retry.wait(failures).map(|wait| wait.as_secs())).collect();
+        let waits: Vec<Option<u64>> =
+            (1..=4).map(|failures| retry.delay_after_failures(failures).map(|wait| wait.as_secs())).collect();
         assert_eq!(waits, [Some(1), Some(2), Some(3), None]);
     }
 }

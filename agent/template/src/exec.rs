@@ -58,16 +58,16 @@ impl Default for Exec {
 /// A key is invalid. The message names the key and the cause.
 pub fn parse_exec_block(mut block: Block, timeout: Duration) -> Result<Option<Exec>, String> {
     let usual = Exec::default();
-    let enabled = block.bool("enabled")?.unwrap_or(true);
-    let env = match block.block("env")? {
+    let enabled = block.take_bool("enabled")?.unwrap_or(true);
+    let env = match block.take_block("env")? {
         Some(mut env) => {
             let mut both = |new: &'static str, old: &'static str| -> Result<Vec<String>, String> {
-                Ok([env.texts(new)?, env.texts(old)?].into_iter().flatten().flatten().collect())
+                Ok([env.take_strings(new)?, env.take_strings(old)?].into_iter().flatten().flatten().collect())
             };
             let (allowlist, denylist) = (both("allowlist", "whitelist")?, both("denylist", "blacklist")?);
             let found = Environment {
-                pristine: env.bool("pristine")?.unwrap_or(false),
-                custom: env.texts("custom")?.unwrap_or_default(),
+                pristine: env.take_bool("pristine")?.unwrap_or(false),
+                custom: env.take_strings("custom")?.unwrap_or_default(),
                 allowlist,
                 denylist,
             };
@@ -77,12 +77,12 @@ pub fn parse_exec_block(mut block: Block, timeout: Duration) -> Result<Option<Ex
         None => Environment::default(),
     };
     let found = Exec {
-        command: block.texts("command")?.unwrap_or_default(),
-        timeout: block.duration("timeout")?.unwrap_or(timeout),
-        splay: block.duration("splay")?.unwrap_or(usual.splay),
+        command: block.take_strings("command")?.unwrap_or_default(),
+        timeout: block.take_duration("timeout")?.unwrap_or(timeout),
+        splay: block.take_duration("splay")?.unwrap_or(usual.splay),
         reload_signal: take_signal(&mut block, "reload_signal", None)?,
         kill_signal: take_signal(&mut block, "kill_signal", Some(Signal::INT))?.unwrap_or(Signal::INT),
-        kill_timeout: block.duration("kill_timeout")?.unwrap_or(usual.kill_timeout),
+        kill_timeout: block.take_duration("kill_timeout")?.unwrap_or(usual.kill_timeout),
         env,
     };
     block.finish()?;
@@ -91,12 +91,14 @@ pub fn parse_exec_block(mut block: Block, timeout: Duration) -> Result<Option<Ex
 
 /// Takes a signal name from a block. An empty name means no signal.
 pub fn take_signal(block: &mut Block, key: &'static str, usual: Option<Signal>) -> Result<Option<Signal>, String> {
-    match block.text(key)?.as_deref() {
+    match block.take_string(key)?.as_deref() {
         None => Ok(usual),
         Some("" | "SIGNULL") => Ok(None),
         Some(name) => match parse_signal_name(name) {
             Some(signal) => Ok(Some(signal)),
-            None => Err(format!("{}: unknown signal {name:?}; use a name such as \"SIGHUP\"", block.name(key))),
+            None => {
+                Err(format!("{}: unknown signal {name:?}; use a name such as \"SIGHUP\"", block.full_key_name(key)))
+            }
         },
     }
 }

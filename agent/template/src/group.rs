@@ -18,9 +18,9 @@ use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 
 use super::program::{Variables, run_shell_line};
-use super::runner::{Report, Runner};
+use super::runner::{LogCallback, Runner};
 use super::settings::{Group, TemplateSettings};
-use super::staging::{Changes, RenderedOutput, as_file_name, base_directory, check_staged, stage_all};
+use super::staging::{PendingFileChanges, RenderedOutput, base_directory, check_staged, sanitize_file_name, stage_all};
 use super::switch::{FileTransaction, ReplacedFile, recover};
 
 /// The interval at which the health check is polled after a reload.
@@ -169,7 +169,7 @@ pub fn group_display_name(name: &str) -> String {
 
 /// Returns the path of a group's replacement journal, which is next to the group's first file.
 fn journal_path(first: &TemplateSettings, group: &str) -> PathBuf {
-    let name = format!(".{}.template-group", as_file_name(group));
+    let name = format!(".{}.template-group", sanitize_file_name(group));
     match base_directory(&first.destination) {
         Some((folder, _)) if !first.for_each.is_empty() => Path::new(folder).join(name),
         _ => Path::new(&first.destination).with_file_name(name),
@@ -186,7 +186,7 @@ struct ReplacementTask {
     owes_reload: bool,
     client: Client,
     variables: Variables,
-    report: Report,
+    report: LogCallback,
     stopping: watch::Receiver<bool>,
 }
 
@@ -195,7 +195,7 @@ impl ReplacementTask {
     async fn run(&self) -> Result<bool, String> {
         let Some(limit) = self.group.reload_limit else { return self.replace().await };
         // Don't take the lock if there is nothing to do.
-        if self.stage().await?.iter().all(Changes::is_empty) && !self.owes_reload {
+        if self.stage().await?.iter().all(PendingFileChanges::is_empty) && !self.owes_reload {
             return Ok(false);
         }
         self.replace_with_lock(limit).await
@@ -264,7 +264,7 @@ impl ReplacementTask {
     }
 
     /// Stages the latest output and runs the check commands. Returns the pending changes.
-    async fn stage(&self) -> Result<Vec<Changes>, String> {
+    async fn stage(&self) -> Result<Vec<PendingFileChanges>, String> {
         let products = {
             let mut latest = self.latest.lock();
             latest.is_new = false;
@@ -285,7 +285,8 @@ impl ReplacementTask {
     }
 
     async fn replace(&self) -> Result<bool, String> {
-        let files: Vec<ReplacedFile> = self.stage().await?.into_iter().flat_map(Changes::into_replaced).collect();
+        let files: Vec<ReplacedFile> =
+            self.stage().await?.into_iter().flat_map(PendingFileChanges::into_replaced).collect();
         if files.is_empty() && !self.owes_reload {
             return Ok(false);
         }

@@ -13,7 +13,7 @@ use agent_compat::go::io_error;
 use agent_render::{CertificateRequest, Host, Issuer, KeyType};
 use agent_runtime::dns_exchange::query_server;
 use agent_runtime::env::{Clock, SystemClock, hostname};
-use agent_tls::issue::{Names, NewKey, SigningCa, Validity, supplied};
+use agent_tls::issue::{CertificateKeyPair, Names, SigningCa, Validity, supplied};
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RData, RecordType};
 use rand::RngExt;
@@ -63,7 +63,7 @@ impl Host for SystemHost {
 
     fn generate_key(&self, key_type: KeyType) -> Result<String, String> {
         match key_type {
-            KeyType::Ecdsa => Ok(NewKey::generate().map_err(|error| error.to_string())?.pem()),
+            KeyType::Ecdsa => Ok(CertificateKeyPair::generate().map_err(|error| error.to_string())?.pem()),
             KeyType::Ed25519 => supplied::generate_ed25519_key().map_err(|error| error.to_string()),
         }
     }
@@ -79,7 +79,7 @@ impl Host for SystemHost {
             Issuer::Subject { is_ca } => supplied::issue_self_signed(&subject, &names, validity, *is_ca),
             Issuer::Ca { certificate, key } => {
                 let ca = SigningCa::read(certificate.as_bytes(), key.as_bytes()).map_err(|error| error.to_string())?;
-                ca.sign(&subject.public(), &names, validity)
+                ca.sign(&subject.public_key_der(), &names, validity)
             }
         };
         issued.map_err(|error| error.to_string())

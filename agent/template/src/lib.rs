@@ -51,7 +51,7 @@ pub use host::SystemHost;
 pub use plugin::{PluginRenderer, PluginResult, PluginTemplate};
 pub use prepare::check_templates;
 pub use program::run_shell_line;
-pub use receipts::Receipts;
+pub use receipts::CommandReceipts;
 pub use runner::{Control, Exit, Renderers, Runner, STOP_SIGNALS};
 pub use settings::Settings;
 pub use watcher::{DataSource, RemoteSource};

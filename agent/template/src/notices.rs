@@ -8,17 +8,17 @@ use agent_render::Dependency;
 use agent_runtime::telemetry::Level;
 use tokio::time::Instant;
 
-use super::runner::Report;
+use super::runner::LogCallback;
 
 /// The delay before missing data is logged. Every dependency is briefly missing until its first query returns.
-const WAITING_DELAY: Duration = Duration::from_secs(2);
+const MISSING_DATA_LOG_DELAY: Duration = Duration::from_secs(2);
 
 /// The maximum number of dependencies that one log message names.
 const LOGGED_DEPENDENCIES_MAX: usize = 5;
 
 /// The state that keeps a session from flooding the log with query failures and missing data.
 pub struct SessionLogState {
-    report: Report,
+    report: LogCallback,
     /// The recently logged causes of failures, each with the time at which the failed query is retried.
     rounds: BTreeMap<String, Instant>,
     /// The missing data of each template.
@@ -28,7 +28,7 @@ pub struct SessionLogState {
 
 impl SessionLogState {
     /// Creates an empty log state that writes its messages to `report`.
-    pub fn new(report: &Report) -> SessionLogState {
+    pub fn new(report: &LogCallback) -> SessionLogState {
         SessionLogState {
             report: Arc::clone(report),
             rounds: BTreeMap::new(),
@@ -56,24 +56,24 @@ impl SessionLogState {
     }
 
     /// Records which templates lack data, and which have been rendered.
-    pub fn track(&mut self, waiting: &[(usize, Vec<Dependency>)], rendered: impl Iterator<Item = usize>) {
+    pub fn track_missing_data(&mut self, waiting: &[(usize, Vec<Dependency>)], rendered: impl Iterator<Item = usize>) {
         for place in rendered {
             self.missing.remove(&place);
         }
         for (place, missing) in waiting {
             if self.missing.insert(*place, missing.clone()).as_ref() != Some(missing) {
-                self.waiting_due.get_or_insert_with(|| Instant::now() + WAITING_DELAY);
+                self.waiting_due.get_or_insert_with(|| Instant::now() + MISSING_DATA_LOG_DELAY);
             }
         }
     }
 
-    /// Returns when to call [`SessionLogState::log_waiting`].
-    pub fn waiting_due(&self) -> Option<Instant> {
+    /// Returns when to call [`SessionLogState::log_missing_data`].
+    pub fn missing_data_log_deadline(&self) -> Option<Instant> {
         self.waiting_due
     }
 
     /// Logs which missing data keeps the child process from starting.
-    pub fn log_waiting(&mut self) {
+    pub fn log_missing_data(&mut self) {
         self.waiting_due = None;
         let missing: BTreeSet<&Dependency> = self.missing.values().flatten().collect();
         if missing.is_empty() {

@@ -77,7 +77,7 @@ impl<'a> Output<'a> {
             if self.runner.settings.once && self.done[place] {
                 continue;
             }
-            self.note_rendered(place);
+            self.record_rendered(place);
             match template.group.is_empty() || self.runner.is_dry {
                 true => _ = single.insert(place, Arc::new(product)),
                 false => self.groups.record_output(self.runner, &template.group, place, product),
@@ -94,7 +94,7 @@ impl<'a> Output<'a> {
         if let Some(states) = &self.runner.states {
             states.note(place, |state| (state.error, state.has_result) = (reason.clone(), true));
         }
-        self.escalate(place, reason)
+        self.return_if_fatal_or_log(place, reason)
     }
 
     /// Reports a quarantined template. This is never fatal, so that the other templates keep running.
@@ -106,7 +106,7 @@ impl<'a> Output<'a> {
     }
 
     /// Returns the error if it is fatal for this template, and otherwise logs it.
-    fn escalate(&self, place: usize, reason: String) -> Result<(), String> {
+    fn return_if_fatal_or_log(&self, place: usize, reason: String) -> Result<(), String> {
         if self.runner.settings.templates[place].error_fatal {
             return Err(reason);
         }
@@ -114,7 +114,7 @@ impl<'a> Output<'a> {
         Ok(())
     }
 
-    fn note_rendered(&self, place: usize) {
+    fn record_rendered(&self, place: usize) {
         if let Some(states) = &self.runner.states {
             states.note(place, |state| {
                 state.rendered = current_timestamp_text();
@@ -125,7 +125,7 @@ impl<'a> Output<'a> {
 
     /// Records that a template's file is up to date. `command` is the result of the template's command, if the command
     /// has just run.
-    fn note_written(&self, place: usize, command: Option<&Result<(), String>>) {
+    fn record_file_up_to_date(&self, place: usize, command: Option<&Result<(), String>>) {
         if let Some(states) = &self.runner.states {
             states.note(place, |state| {
                 if let Some(result) = command {
@@ -137,7 +137,7 @@ impl<'a> Output<'a> {
     }
 
     /// Records the result of a retry, without overwriting the error of a later render or check.
-    fn note_retried(&self, place: usize, result: &Result<(), String>) {
+    fn record_retry_result(&self, place: usize, result: &Result<(), String>) {
         if let Some(states) = &self.runner.states {
             states.note(place, |state| {
                 let previous = std::mem::replace(&mut state.command_error, result.clone().err().unwrap_or_default());
@@ -148,7 +148,7 @@ impl<'a> Output<'a> {
         }
     }
 
-    fn note_changed(&self, place: usize) {
+    fn record_file_changed(&self, place: usize) {
         let template = &self.runner.settings.templates[place];
         (self.runner.report)(Level::Info, &format!("rendered {}", describe_template(template)));
         if let Some(states) = &self.runner.states {
@@ -195,7 +195,7 @@ impl<'a> Output<'a> {
                     self.done[place] = true;
                     match is_changed || owed.contains_key(&place) {
                         true => changed.push(place),
-                        false => self.note_written(place, None),
+                        false => self.record_file_up_to_date(place, None),
                     }
                 }
                 Err(reason) => {
@@ -216,8 +216,8 @@ impl<'a> Output<'a> {
 
     /// Runs the commands of templates whose files have changed.
     async fn run_commands(&mut self, changed: &[usize]) -> Result<(), String> {
-        changed.iter().for_each(|place| self.note_changed(*place));
-        self.execute(changed, |output, place, result| output.note_written(place, Some(result))).await
+        changed.iter().for_each(|place| self.record_file_changed(*place));
+        self.execute(changed, |output, place, result| output.record_file_up_to_date(place, Some(result))).await
     }
 
     /// Returns when to call [`Output::retry`] next.
@@ -242,7 +242,7 @@ impl<'a> Output<'a> {
             }
         }
         let is_changed = self.write(single).await?;
-        self.execute(&self.retries.due(), Self::note_retried).await?;
+        self.execute(&self.retries.due(), Self::record_retry_result).await?;
         Ok(is_changed)
     }
 
@@ -262,7 +262,7 @@ impl<'a> Output<'a> {
                     (runner.report)(Level::Info, &format!("executing command {command}"));
                     let result = program::run(exec, &runner.variables).await;
                     let result = result.map_err(|reason| format!("failed to execute command {command}: {reason}"));
-                    outcome = outcome.and(result.clone().or_else(|reason| self.escalate(*place, reason)));
+                    outcome = outcome.and(result.clone().or_else(|reason| self.return_if_fatal_or_log(*place, reason)));
                     ran.insert(&exec.command, result.clone());
                     result
                 }
@@ -279,7 +279,7 @@ impl<'a> Output<'a> {
     }
 
     /// Waits for a group's replacement to succeed or fail. This is cancel-safe.
-    pub(crate) async fn next_group(&mut self) -> Replacement {
+    pub(crate) async fn next_group_replacement(&mut self) -> Replacement {
         self.groups.next().await
     }
 
@@ -295,7 +295,7 @@ impl<'a> Output<'a> {
                 places.iter().for_each(|place| self.done[*place] = true);
                 match is_changed {
                     true => self.run_commands(&places).await?,
-                    false => places.iter().for_each(|place| self.note_written(*place, None)),
+                    false => places.iter().for_each(|place| self.record_file_up_to_date(*place, None)),
                 }
                 is_changed
             }

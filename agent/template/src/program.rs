@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use agent_api::watch::Script;
 use agent_compat::go::{io_error, matches};
-use agent_render::language::{Key, MissingKey};
+use agent_render::language::{Key, MissingKeyPolicy};
 use agent_render::{Delimiters, Dialect, Template, Value};
 use agent_runtime::process_group::ProcessGroup;
 use tokio::process::{Child, Command};
@@ -32,7 +32,7 @@ pub fn expand_command(command: &str, src: &str, dest: &str) -> Result<String, St
     let template = Template::parse("command", command, &Delimiters::default(), &Dialect::Confd);
     let data = [("src", src), ("dest", dest)].map(|(name, value)| (Key::from(name), Value::from(value)));
     let data = Value::map(data.into_iter().collect());
-    let printed = template.and_then(|template| template.run(&data, MissingKey::Absent, &mut { Dialect::Confd }));
+    let printed = template.and_then(|template| template.run(&data, MissingKeyPolicy::Absent, &mut { Dialect::Confd }));
     printed.map(|text| String::from_utf8_lossy(&text).into_owned()).map_err(|error| error.to_string())
 }
 

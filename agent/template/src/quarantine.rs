@@ -14,7 +14,7 @@ impl Quarantines {
     /// Registers the next template by its text. Returns the template's quarantine, if the template is quarantined.
     pub(crate) fn add(&mut self, text: &str) -> Option<Quarantine> {
         let digest = Digest::of(text.as_bytes());
-        let quarantine = crash_guard::check(digest).err();
+        let quarantine = crash_guard::check_not_quarantined(digest).err();
         self.templates.push((digest, quarantine));
         quarantine
     }
@@ -27,7 +27,7 @@ impl Quarantines {
     }
 
     /// Returns when the next quarantine ends.
-    pub(crate) fn next_end(&self) -> Option<Instant> {
+    pub(crate) fn earliest_expiry(&self) -> Option<Instant> {
         self.templates.iter().filter_map(|(_, quarantine)| Some(quarantine.as_ref()?.until)).min()
     }
 }

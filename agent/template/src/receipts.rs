@@ -14,10 +14,10 @@ use super::staging::RenderedOutput;
 
 /// The digest of each template's last successful run, by destination. Clones share their content.
 #[derive(Clone, Debug, Default)]
-pub struct Receipts(pub watch::Sender<BTreeMap<String, Digest>>);
+pub struct CommandReceipts(pub watch::Sender<BTreeMap<String, Digest>>);
 
-impl PartialEq for Receipts {
-    fn eq(&self, other: &Receipts) -> bool {
+impl PartialEq for CommandReceipts {
+    fn eq(&self, other: &CommandReceipts) -> bool {
         self.0.same_channel(&other.0)
     }
 }

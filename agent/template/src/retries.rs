@@ -32,7 +32,7 @@ impl Retries {
     /// Records the result of a template's command or write.
     pub fn record(&mut self, place: usize, succeeded: bool) {
         let count = self.0.remove(&place).map_or(1, |failure| failure.count + 1);
-        if let Some(delay) = BACKOFF.wait(count).filter(|_| !succeeded) {
+        if let Some(delay) = BACKOFF.delay_after_failures(count).filter(|_| !succeeded) {
             self.0.insert(place, Failure { count, retry_at: Instant::now() + delay });
         }
     }

@@ -57,7 +57,7 @@ pub enum Control {
 }
 
 /// Receives log messages.
-pub type Report = Arc<dyn Fn(Level, &str) + Send + Sync>;
+pub type LogCallback = Arc<dyn Fn(Level, &str) + Send + Sync>;
 
 /// Renderer plugins, and the agent identity that they receive.
 pub struct Renderers {
@@ -82,7 +82,7 @@ pub struct Runner {
     /// Additional environment variables for commands.
     pub variables: Variables,
     /// The log callback.
-    pub report: Report,
+    pub report: LogCallback,
     /// The renderer plugins. Only set inside an agent.
     pub renderers: Option<Renderers>,
     /// The status of each template. Only set inside an agent.
@@ -190,11 +190,11 @@ impl Runner {
                     return Ok(ended);
                 }
             }
-            let due = followed.renderer.next_step().map(|at| followed.begun + at.since_start());
+            let due = followed.renderer.next_step_deadline().map(|at| followed.begun + at.since_start());
             let (reload_at, retry_at) = (program.as_ref().and_then(SupervisedProcess::reload_at), output.next_retry());
             let mut next = tokio::select! {
                            biased;
-                           control = controls.recv() => match must_stop(control, program.as_ref()) {
+                           control = controls.recv() => match forward_signal_or_should_stop(control, program.as_ref()) {
                                true => return Ok(Exit::Stopped),
                                false => None,
                            },
@@ -203,8 +203,8 @@ impl Runner {
                                Some(exit) => return Ok(exit),
                                None => None,
                            },
-                           () = sleep_until(notices.waiting_due()), if program.is_none() => {
-                               notices.log_waiting();
+                           () = sleep_until(notices.missing_data_log_deadline()), if program.is_none() => {
+                               notices.log_missing_data();
                                None
                            }
                            () = sleep_until(retry_at) => {
@@ -219,12 +219,12 @@ impl Runner {
                                is_changed |= output.write_and_run_commands(products).await?;
                                None
                            }
-                           replacement = output.next_group() => {
+                           replacement = output.next_group_replacement() => {
                                is_changed |= output.finish_group_replacement(replacement).await?;
                                None
                            }
                            () = sleep_until(due) => None,
-                           () = sleep_until(followed.quarantines.next_end()) => None,
+                           () = sleep_until(followed.quarantines.earliest_expiry()) => None,
                        };
             while let Some(told) = next {
                 followed.data_errors.observe(&told, TokioInstant::now());
@@ -278,7 +278,7 @@ impl Runner {
         let step;
         (followed.renderer, followed.quarantines, step) = stepped.await.map_err(|error| error.to_string())?;
         if self.settings.exec.is_some() && !self.is_dry && !output.is_complete() {
-            notices.track(&step.waiting, step.rendered.iter().map(|(place, _)| *place));
+            notices.track_missing_data(&step.waiting, step.rendered.iter().map(|(place, _)| *place));
         }
         for gone in &step.forget {
             followed.tasks.remove(gone);
@@ -315,11 +315,11 @@ impl Runner {
     /// no dependency is failing.
     fn publish_data_errors(&self, followed: &mut SessionWatches) {
         let SessionWatches { renderer, places, data_errors, .. } = followed;
-        data_errors.retain(|dependency| !renderer.readers_of(dependency).is_empty());
+        data_errors.retain(|dependency| !renderer.templates_reading(dependency).is_empty());
         let Some(states) = &self.states else { return };
         let mut errors = vec![None; places.len()];
         for (dependency, error) in data_errors.errors() {
-            for reader in renderer.readers_of(dependency) {
+            for reader in renderer.templates_reading(dependency) {
                 errors[*reader].get_or_insert(error);
             }
         }
@@ -398,7 +398,7 @@ impl Runner {
 }
 
 /// Forwards a signal to the supervised process. Returns whether the runner must stop instead.
-fn must_stop(control: Option<Control>, program: Option<&SupervisedProcess>) -> bool {
+fn forward_signal_or_should_stop(control: Option<Control>, program: Option<&SupervisedProcess>) -> bool {
     let Some(Control::Signal(signal)) = control else { return true };
     program.inspect(|program| program.signal(signal)).is_none() && STOP_SIGNALS.contains(&signal)
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use agent_compat::{duration, go, hcl, text};
-use agent_render::{Delimiters, Options, Wait};
+use agent_render::{DebounceSettings, Delimiters, Options};
 use rustix::process::Signal;
 use serde_json::{Map, Value, json};
 
@@ -112,9 +112,9 @@ pub struct TemplateSettings {
     pub is_confined: bool,
     /// The record of successful command runs. If set, the commands also run for an unchanged file, until they have
     /// succeeded. Set for templates that come from a hub.
-    pub receipts: Option<crate::Receipts>,
+    pub receipts: Option<crate::CommandReceipts>,
     /// The minimum and maximum time to batch changes before rendering.
-    pub wait: Option<Wait>,
+    pub wait: Option<DebounceSettings>,
 }
 
 impl TemplateSettings {
@@ -204,10 +204,10 @@ fn validate_and_assign_groups(mut settings: Settings) -> Result<Settings, String
 fn decode(keys: Map<String, Value>) -> Result<Settings, String> {
     let mut all = Block::new(keys);
     let mut warnings = Vec::new();
-    let consul = all.block("consul")?.map(parse_consul_block).transpose()?.unwrap_or_default();
-    let vault = all.block("vault")?.map(VaultSettings::decode).transpose()?.flatten();
+    let consul = all.take_block("consul")?.map(parse_consul_block).transpose()?.unwrap_or_default();
+    let vault = all.take_block("vault")?.map(VaultSettings::decode).transpose()?.flatten();
     let wait = decode_wait(&mut all)?;
-    let delimiters = match all.block("default_delimiters")? {
+    let delimiters = match all.take_block("default_delimiters")? {
         Some(mut block) => {
             let delimiters = decode_delimiters(&mut block, ["left", "right"], &Delimiters::default())?;
             block.finish()?;
@@ -215,16 +215,16 @@ fn decode(keys: Map<String, Value>) -> Result<Settings, String> {
         }
         None => Delimiters::default(),
     };
-    let error_fatal = all.bool("template_error_fatal")?;
+    let error_fatal = all.take_bool("template_error_fatal")?;
     let defaults = Defaults { wait, delimiters, error_fatal: error_fatal.unwrap_or(true), has_vault: vault.is_some() };
-    let templates = all.blocks("template")?;
+    let templates = all.take_blocks("template")?;
     let templates: Vec<TemplateSettings> =
         templates.into_iter().map(|block| decode_template(block, &defaults)).collect::<Result<_, _>>()?;
     let mut groups = BTreeMap::new();
-    for (name, block) in all.labeled_blocks("template_group")? {
+    for (name, block) in all.take_labeled_blocks("template_group")? {
         groups.insert(name, decode_group(block)?);
     }
-    let exec = match all.block("exec")? {
+    let exec = match all.take_block("exec")? {
         Some(block) => parse_exec_block(block, Duration::ZERO)?,
         None => None,
     };
@@ -232,26 +232,26 @@ fn decode(keys: Map<String, Value>) -> Result<Settings, String> {
         ("deduplicate", "remove the deduplicate block"),
         ("nomad", "use consul-template for templates that read from Nomad"),
     ] {
-        if let Some(mut block) = all.block(key)?
-            && block.bool("enabled")? != Some(false)
+        if let Some(mut block) = all.take_block(key)?
+            && block.take_bool("enabled")? != Some(false)
         {
             warnings.push(format!("{key} has no effect: {instead}"));
         }
     }
-    all.bool("err_on_failed_lookup")?;
+    all.take_bool("err_on_failed_lookup")?;
     let settings = Settings {
         consul,
         vault,
         templates,
         groups,
         exec,
-        once: all.bool("once")?.unwrap_or(false),
-        parse_only: all.bool("parse_only")?.unwrap_or(false),
-        max_stale: all.duration("max_stale")?.unwrap_or(Duration::from_secs(2)),
-        block_query_wait: all.duration("block_query_wait")?.unwrap_or(Duration::from_secs(60)),
+        once: all.take_bool("once")?.unwrap_or(false),
+        parse_only: all.take_bool("parse_only")?.unwrap_or(false),
+        max_stale: all.take_duration("max_stale")?.unwrap_or(Duration::from_secs(2)),
+        block_query_wait: all.take_duration("block_query_wait")?.unwrap_or(Duration::from_secs(60)),
         reload_signal: take_signal(&mut all, "reload_signal", Some(Signal::HUP))?,
         kill_signal: take_signal(&mut all, "kill_signal", Some(Signal::INT))?,
-        pid_file: all.text("pid_file")?.filter(|path| !path.is_empty()),
+        pid_file: all.take_string("pid_file")?.filter(|path| !path.is_empty()),
         log: decode_log_options(&mut all)?,
         warnings,
     };
@@ -261,28 +261,28 @@ fn decode(keys: Map<String, Value>) -> Result<Settings, String> {
 
 /// Decodes the log options. Logs go to standard error, and also to `log_file` and `syslog` if set.
 fn decode_log_options(all: &mut Block) -> Result<LogOptions, String> {
-    let written = all.text("log_level")?.unwrap_or_else(|| "warn".to_owned());
+    let written = all.take_string("log_level")?.unwrap_or_else(|| "warn".to_owned());
     let level = match written.to_lowercase().as_str() {
         "warning" => Some(Level::Warn),
         known => Level::parse(known),
     };
     let level = level.ok_or_else(|| format!("log_level must be trace, debug, info, warn or err, not {written:?}"))?;
     let mut options = LogOptions::console(level, DEFAULT_LOG_NAME);
-    if let Some(mut block) = all.block("log_file")? {
-        options.file = block.text("path")?.filter(|path| !path.is_empty()).map(PathBuf::from);
-        options.rotate_bytes = block.number("log_rotate_bytes")?.unwrap_or(0);
-        let after = block.duration("log_rotate_duration")?.unwrap_or(Duration::from_hours(24));
+    if let Some(mut block) = all.take_block("log_file")? {
+        options.file = block.take_string("path")?.filter(|path| !path.is_empty()).map(PathBuf::from);
+        options.rotate_bytes = block.take_number("log_rotate_bytes")?.unwrap_or(0);
+        let after = block.take_duration("log_rotate_duration")?.unwrap_or(Duration::from_hours(24));
         options.rotate_ms = u64::try_from(after.as_millis()).unwrap_or(u64::MAX);
-        options.rotate_files_max = match block.text("log_rotate_max_files")? {
+        options.rotate_files_max = match block.take_string("log_rotate_max_files")? {
             Some(text) => go::atoi(&text).map_err(|reason| format!("log_file.log_rotate_max_files: {reason}"))?,
             None => 0,
         };
         block.finish()?;
     }
-    if let Some(mut block) = all.block("syslog")? {
-        let facility = block.text("facility")?.unwrap_or_else(|| "LOCAL0".to_owned());
-        let name = block.text("name")?.unwrap_or_else(|| DEFAULT_LOG_NAME.to_owned());
-        let is_on = block.bool("enabled")?.unwrap_or(true);
+    if let Some(mut block) = all.take_block("syslog")? {
+        let facility = block.take_string("facility")?.unwrap_or_else(|| "LOCAL0".to_owned());
+        let name = block.take_string("name")?.unwrap_or_else(|| DEFAULT_LOG_NAME.to_owned());
+        let is_on = block.take_bool("enabled")?.unwrap_or(true);
         block.finish()?;
         if is_on {
             let syslog = SyslogOptions::new(&facility, &name);
@@ -293,27 +293,27 @@ fn decode_log_options(all: &mut Block) -> Result<LogOptions, String> {
 }
 
 /// Decodes `wait { min = "5s" max = "10s" }` or `wait = "5s:10s"`.
-fn decode_wait(block: &mut Block) -> Result<Option<Wait>, String> {
+fn decode_wait(block: &mut Block) -> Result<Option<DebounceSettings>, String> {
     if block.holds_string("wait") {
-        let written = block.text("wait")?.unwrap_or_default();
-        return parse_wait(&written).map_err(|reason| format!("{}: {reason}", block.name("wait")));
+        let written = block.take_string("wait")?.unwrap_or_default();
+        return parse_wait(&written).map_err(|reason| format!("{}: {reason}", block.full_key_name("wait")));
     }
-    let Some(mut wait) = block.block("wait")? else { return Ok(None) };
-    let enabled = wait.bool("enabled")?.unwrap_or(true);
-    let (min, max) = (wait.duration("min")?.unwrap_or_default(), wait.duration("max")?);
+    let Some(mut wait) = block.take_block("wait")? else { return Ok(None) };
+    let enabled = wait.take_bool("enabled")?.unwrap_or(true);
+    let (min, max) = (wait.take_duration("min")?.unwrap_or_default(), wait.take_duration("max")?);
     let max = max.unwrap_or(min.saturating_mul(4));
     if max < min {
-        return Err(format!("{} must not be less than min in the same wait block", wait.name("max")));
+        return Err(format!("{} must not be less than min in the same wait block", wait.full_key_name("max")));
     }
     wait.finish()?;
-    Ok((enabled && !min.is_zero()).then_some(Wait { min, max }))
+    Ok((enabled && !min.is_zero()).then_some(DebounceSettings { min, max }))
 }
 
 /// Parses `min:max`. The maximum defaults to 4 times the minimum.
 ///
 /// # Errors
 /// A duration is invalid, or the maximum is less than the minimum.
-fn parse_wait(written: &str) -> Result<Option<Wait>, String> {
+fn parse_wait(written: &str) -> Result<Option<DebounceSettings>, String> {
     let (min, max) = written.split_once(':').map_or((written, None), |(min, max)| (min, Some(max)));
     let read =
         |text: &str| duration::parse_ms(text.trim()).map(Duration::from_millis).map_err(|error| error.to_string());
@@ -322,25 +322,28 @@ fn parse_wait(written: &str) -> Result<Option<Wait>, String> {
     if max < min {
         return Err("the maximum wait must not be less than the minimum".to_owned());
     }
-    Ok((!min.is_zero()).then_some(Wait { min, max }))
+    Ok((!min.is_zero()).then_some(DebounceSettings { min, max }))
 }
 
 fn decode_delimiters(block: &mut Block, keys: [&'static str; 2], usual: &Delimiters) -> Result<Delimiters, String> {
     let [left, right] = keys;
     let given =
         |text: Option<String>, usual: &str| text.filter(|text| !text.is_empty()).unwrap_or_else(|| usual.to_owned());
-    Ok(Delimiters { left: given(block.text(left)?, &usual.left), right: given(block.text(right)?, &usual.right) })
+    Ok(Delimiters {
+        left: given(block.take_string(left)?, &usual.left),
+        right: given(block.take_string(right)?, &usual.right),
+    })
 }
 
 fn decode_group(mut block: Block) -> Result<Group, String> {
     let given = |text: Option<String>| text.filter(|text| !text.is_empty());
-    let limit = block.number("reload_limit")?.filter(|limit| *limit > 0);
+    let limit = block.take_number("reload_limit")?.filter(|limit| *limit > 0);
     let found = Group {
         reload_limit: limit.map(|limit| usize::try_from(limit).unwrap_or(usize::MAX)),
-        reload: given(block.text("reload")?),
-        timeout: block.duration("timeout")?.unwrap_or(Duration::from_secs(30)),
-        health_check: given(block.text("health_check")?),
-        health_timeout: block.duration("health_timeout")?.unwrap_or(Duration::from_secs(10)),
+        reload: given(block.take_string("reload")?),
+        timeout: block.take_duration("timeout")?.unwrap_or(Duration::from_secs(30)),
+        health_check: given(block.take_string("health_check")?),
+        health_timeout: block.take_duration("health_timeout")?.unwrap_or(Duration::from_secs(10)),
     };
     block.finish()?;
     Ok(found)
@@ -348,7 +351,7 @@ fn decode_group(mut block: Block) -> Result<Group, String> {
 
 /// The global defaults that templates inherit.
 struct Defaults {
-    wait: Option<Wait>,
+    wait: Option<DebounceSettings>,
     delimiters: Delimiters,
     error_fatal: bool,
     has_vault: bool,
@@ -356,44 +359,45 @@ struct Defaults {
 
 fn decode_template(mut block: Block, defaults: &Defaults) -> Result<TemplateSettings, String> {
     let text = |found: Option<String>| found.unwrap_or_default();
-    let perms = block.mode("perms")?.filter(|mode| *mode != 0);
-    let command_timeout = block.duration("command_timeout")?.unwrap_or(Duration::from_secs(30));
-    let command = block.texts("command")?.filter(|words| words.iter().any(|word| !word.is_empty()));
-    let inner = match block.block("exec")? {
+    let perms = block.take_file_mode("perms")?.filter(|mode| *mode != 0);
+    let command_timeout = block.take_duration("command_timeout")?.unwrap_or(Duration::from_secs(30));
+    let command = block.take_strings("command")?.filter(|words| words.iter().any(|word| !word.is_empty()));
+    let inner = match block.take_block("exec")? {
         Some(inner) => parse_exec_block(inner, command_timeout)?,
         None => None,
     };
-    let own_wait = block.holds_string("wait") || !matches!(block.clone().block("wait"), Ok(None));
-    let check = block.text("check")?.filter(|command| !command.is_empty());
-    let destination = text(block.text("destination")?);
+    let own_wait = block.holds_string("wait") || !matches!(block.clone().take_block("wait"), Ok(None));
+    let check = block.take_string("check")?.filter(|command| !command.is_empty());
+    let destination = text(block.take_string("destination")?);
     // `uid` and `gid` are the older names. -1 means unchanged.
-    let mut owner = |name, id| Ok::<_, String>(text(block.text(name)?.or(block.text(id)?.filter(|id| id != "-1"))));
+    let mut owner =
+        |name, id| Ok::<_, String>(text(block.take_string(name)?.or(block.take_string(id)?.filter(|id| id != "-1"))));
     let (user, owning_group) = (owner("user", "uid")?, owner("group", "gid")?);
     let found = TemplateSettings {
-        renderer: text(block.text("renderer")?),
-        config: block.json("config")?,
-        for_each: text(block.text("for_each")?),
-        group: text(block.text("template_group")?),
+        renderer: text(block.take_string("renderer")?),
+        config: block.take_object_as_json("config")?,
+        for_each: text(block.take_string("for_each")?),
+        group: text(block.take_string("template_group")?),
         check,
-        source: text(block.text("source")?),
-        contents: text(block.text("contents")?),
+        source: text(block.take_string("source")?),
+        contents: text(block.take_string("contents")?),
         destination: destination.clone(),
-        create_dest_dirs: block.bool("create_dest_dirs")?.unwrap_or(true),
+        create_dest_dirs: block.take_bool("create_dest_dirs")?.unwrap_or(true),
         perms,
         user,
         owning_group,
-        backup: block.bool("backup")?.unwrap_or(false),
+        backup: block.take_bool("backup")?.unwrap_or(false),
         exec: inner.or(command.map(|command| Exec { command, timeout: command_timeout, ..Exec::default() })),
-        error_fatal: block.bool("error_fatal")?.unwrap_or(defaults.error_fatal),
+        error_fatal: block.take_bool("error_fatal")?.unwrap_or(defaults.error_fatal),
         delimiters: decode_delimiters(&mut block, ["left_delimiter", "right_delimiter"], &defaults.delimiters)?,
         options: Options {
-            error_on_missing_key: block.bool("error_on_missing_key")?.unwrap_or(false),
-            denied: [block.texts("function_denylist")?, block.texts("function_blacklist")?]
+            error_on_missing_key: block.take_bool("error_on_missing_key")?.unwrap_or(false),
+            denied: [block.take_strings("function_denylist")?, block.take_strings("function_blacklist")?]
                 .into_iter()
                 .flatten()
                 .flatten()
                 .collect(),
-            sandbox: text(block.text("sandbox_path")?),
+            sandbox: text(block.take_string("sandbox_path")?),
             has_vault: defaults.has_vault,
             hides_values: false,
             destination,
@@ -402,9 +406,9 @@ fn decode_template(mut block: Block, defaults: &Defaults) -> Result<TemplateSett
         receipts: None,
         wait: if own_wait { decode_wait(&mut block)? } else { defaults.wait },
     };
-    let (source, contents) = (block.name("source"), block.name("contents"));
-    let (destination, for_each) = (block.name("destination"), block.name("for_each"));
-    let command = block.name("command");
+    let (source, contents) = (block.full_key_name("source"), block.full_key_name("contents"));
+    let (destination, for_each) = (block.full_key_name("destination"), block.full_key_name("for_each"));
+    let command = block.full_key_name("command");
     block.finish()?;
     if !found.for_each.is_empty() {
         if !found.renderer.is_empty() {
@@ -542,7 +546,7 @@ mod tests {
         let keys = json!({"template": {"contents": "x", "destination": "x"}}).as_object().cloned();
         let settings = decode_agent_templates(keys.expect("an object")).expect("it is right");
         assert!(!settings.templates[0].error_fatal);
-        assert!(settings.consul.retry.wait(1_000_000).is_some());
+        assert!(settings.consul.retry.delay_after_failures(1_000_000).is_some());
     }
 
     #[test]

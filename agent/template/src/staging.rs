@@ -183,7 +183,7 @@ pub async fn check_file(check: &str, new: &str, path: &str) -> Result<(), String
 
 /// A template's pending file changes, which are applied together with those of its group.
 #[derive(Default)]
-pub struct Changes {
+pub struct PendingFileChanges {
     /// The staged destination files. The template's check runs on these.
     pub own: Vec<StagedFile>,
     /// The other staged files.
@@ -192,7 +192,7 @@ pub struct Changes {
     pub gone: Vec<PathBuf>,
 }
 
-impl Changes {
+impl PendingFileChanges {
     /// Returns whether there are no changes.
     pub fn is_empty(&self) -> bool {
         self.own.is_empty() && self.others.is_empty() && self.gone.is_empty()
@@ -209,8 +209,8 @@ impl Changes {
 ///
 /// # Errors
 /// A file can't be staged. The message includes the path.
-pub fn stage_all(template: &TemplateSettings, product: &RenderedOutput) -> Result<Changes, String> {
-    let mut changes = Changes::default();
+pub fn stage_all(template: &TemplateSettings, product: &RenderedOutput) -> Result<PendingFileChanges, String> {
+    let mut changes = PendingFileChanges::default();
     if !template.for_each.is_empty() {
         check_base_directory(template, product)?;
     }
@@ -256,7 +256,7 @@ fn find_obsolete_files(
 ) -> Result<(Option<StagedFile>, Vec<PathBuf>), String> {
     let (folder, rest) = base_directory(&template.destination).unwrap_or((".", &template.destination));
     // Other templates may write to the same directory.
-    let name = as_file_name(&format!("{rest} {}", template.for_each));
+    let name = sanitize_file_name(&format!("{rest} {}", template.for_each));
     let list = Path::new(folder).join(format!(".{name}.for_each"));
     let said = |reason: String| format!("{}: {reason}", list.display());
     let before: BTreeSet<String> = match fs::read(&list) {
@@ -286,12 +286,12 @@ fn find_obsolete_files(
     Ok((stage(&target, &text)?, gone))
 }
 
-/// The maximum number of characters that `as_file_name` keeps.
+/// The maximum number of characters that `sanitize_file_name` keeps.
 const FILE_NAME_CHARS_MAX: usize = 40;
 
 /// Sanitizes `text` for use in a file name. If sanitizing changes the text, a digest prefix is appended to keep names
 /// distinct.
-pub fn as_file_name(text: &str) -> String {
+pub fn sanitize_file_name(text: &str) -> String {
     let plain = |letter: char| if letter.is_alphanumeric() || "._-".contains(letter) { letter } else { '-' };
     let name: String = text.chars().map(plain).take(FILE_NAME_CHARS_MAX).collect();
     if name == text { name } else { format!("{name}-{}", &Digest::of(text.as_bytes()).hex()[..8]) }
@@ -355,8 +355,8 @@ mod tests {
         assert_eq!(base_directory("/etc/sites/a-{{ . }}/x"), Some(("/etc/sites/", "a-{{ . }}/x")));
         assert_eq!(base_directory("sites/{{ . }}"), Some(("sites/", "{{ . }}")));
         assert_eq!((base_directory("/{{ . }}"), base_directory("{{ . }}/x")), (None, None));
-        assert_eq!(as_file_name("web"), "web");
-        assert_eq!(as_file_name("{{ . }}.conf"), "---.---.conf-5058b847");
-        assert_ne!(as_file_name("a b"), as_file_name("a/b"));
+        assert_eq!(sanitize_file_name("web"), "web");
+        assert_eq!(sanitize_file_name("{{ . }}.conf"), "---.---.conf-5058b847");
+        assert_ne!(sanitize_file_name("a b"), sanitize_file_name("a/b"));
     }
 }

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::exec::Exec;
 use super::program::{Variables, exit_code_of, spawn};
-use super::runner::{Control, Exit, Report, STOP_SIGNALS};
+use super::runner::{Control, Exit, LogCallback, STOP_SIGNALS};
 
 /// The interval between checks of whether a stopping process group has exited.
 const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -24,14 +24,14 @@ const WAIT_AFTER_KILL: Duration = Duration::from_secs(1);
 
 /// The requests that arrived while the process was stopping.
 #[derive(Default)]
-pub struct Interruptions {
+pub struct RequestsDuringStop {
     /// Whether [`Control::Stop`] arrived or the control channel closed.
     pub stop: bool,
     /// Whether one of [`STOP_SIGNALS`] arrived.
     stop_signal: bool,
 }
 
-impl Interruptions {
+impl RequestsDuringStop {
     /// Records a request, and returns the signal to forward.
     fn record(&mut self, control: Option<Control>) -> Option<Signal> {
         let Some(Control::Signal(signal)) = control else {
@@ -48,7 +48,7 @@ pub struct SupervisedProcess {
     exec: Exec,
     variables: Variables,
     child: Child,
-    report: Report,
+    report: LogCallback,
     /// The process group that was created for the process. `None` once the group is empty.
     group: Option<Pid>,
     /// Whether signals go to the whole process group, as they do in consul-template for a shell command line.
@@ -62,7 +62,7 @@ impl SupervisedProcess {
     ///
     /// # Errors
     /// The process could not be started.
-    pub fn start(exec: &Exec, variables: &Variables, report: &Report) -> Result<SupervisedProcess, String> {
+    pub fn start(exec: &Exec, variables: &Variables, report: &LogCallback) -> Result<SupervisedProcess, String> {
         let has_arguments = matches!(&exec.command[..], [line] if line.trim().contains(' '));
         // Only the foreground process group can read from a terminal.
         let needs_group = has_arguments || !stdin().is_terminal();
@@ -145,15 +145,15 @@ impl SupervisedProcess {
 
     /// Stops the process and then the rest of its group, and forwards signals meanwhile. Kills whatever remains after
     /// the kill timeout.
-    pub async fn stop_process_group(&mut self, controls: &mut mpsc::Receiver<Control>) -> Interruptions {
+    pub async fn stop_process_group(&mut self, controls: &mut mpsc::Receiver<Control>) -> RequestsDuringStop {
         let is_running = self.child.id().is_some();
         if is_running {
             self.signal(self.exec.kill_signal);
         }
         let mut is_group_signaled = is_running && self.signals_group;
-        let (mut interruptions, mut is_open) = (Interruptions::default(), true);
+        let (mut interruptions, mut is_open) = (RequestsDuringStop::default(), true);
         let mut deadline = pin!(sleep(self.exec.kill_timeout));
-        while self.child.id().is_some() || self.group.is_some_and(has_members) {
+        while self.child.id().is_some() || self.group.is_some_and(process_group_has_members) {
             let is_running = self.child.id().is_some();
             if !is_running && !is_group_signaled {
                 // A shell starts its background jobs with SIGINT ignored.
@@ -196,7 +196,7 @@ impl SupervisedProcess {
         let _ = self.child.kill().await;
         // Bound the wait, because a zombie stays in the group if its new parent never reaps it.
         let _ = timeout(WAIT_AFTER_KILL, async {
-            while self.group.is_some_and(has_members) {
+            while self.group.is_some_and(process_group_has_members) {
                 sleep(GROUP_POLL_INTERVAL).await;
             }
         })
@@ -215,7 +215,7 @@ fn pid_of(child: &Child) -> Option<Pid> {
 }
 
 /// Whether a process group still contains processes. The group's leader must already have been reaped.
-fn has_members(group: Pid) -> bool {
+fn process_group_has_members(group: Pid) -> bool {
     // As PID 1 of a container, this process inherits orphaned processes, which stay in the group until they are reaped.
     while let Ok(Some(_)) = waitpgid(group, WaitOptions::NOHANG) {}
     test_kill_process_group(group).is_ok()

@@ -87,7 +87,7 @@ impl Drop for AbortOnDropTask {
 
 /// The limit on concurrent non-blocking queries. It is needed because thousands of watchers can start at once at agent
 /// startup.
-const QUERIES_MAX: usize = 64;
+const CONCURRENT_NON_BLOCKING_QUERIES_MAX: usize = 64;
 
 /// The options that all watchers of a runner share.
 #[derive(Debug)]
@@ -104,7 +104,7 @@ pub struct QueryOptions {
 impl QueryOptions {
     /// Creates shared options.
     pub fn new(wait: Duration, max_stale: Duration, retry: Retry) -> Arc<QueryOptions> {
-        Arc::new(QueryOptions { wait, max_stale, retry, turns: Semaphore::new(QUERIES_MAX) })
+        Arc::new(QueryOptions { wait, max_stale, retry, turns: Semaphore::new(CONCURRENT_NON_BLOCKING_QUERIES_MAX) })
     }
 }
 
@@ -228,7 +228,7 @@ impl Watcher {
         // A file may appear at any time and is cheap to poll, so retry forever.
         let wait = match *self.dependency {
             Dependency::File { .. } => Some(FILE_POLL_INTERVAL),
-            _ => self.options.retry.wait(self.failures),
+            _ => self.options.retry.delay_after_failures(self.failures),
         };
         let dependency = Arc::clone(&self.dependency);
         let Some(wait) = wait else {
@@ -250,7 +250,7 @@ impl Watcher {
         match &*self.dependency {
             Dependency::File { path, sandbox } => {
                 let (path, sandbox) = (path.clone(), sandbox.clone());
-                Ok(Some(self.next_file(path, sandbox).await?))
+                Ok(Some(self.next_file_contents(path, sandbox).await?))
             }
             Dependency::Datacenters { only_reachable: true } => match self.fetch().await? {
                 Some(all) => Ok(Some(self.reachable_datacenters(all).await)),
@@ -294,7 +294,7 @@ impl Watcher {
     }
 
     /// Returns the contents of a file: immediately on the first call, and then after each write.
-    async fn next_file(&mut self, path: String, sandbox: String) -> Result<Value, String> {
+    async fn next_file_contents(&mut self, path: String, sandbox: String) -> Result<Value, String> {
         if let Some(watch) = self.watch.take() {
             if watch.changed().await.is_err() {
                 tokio::time::sleep(FILE_POLL_INTERVAL).await;

@@ -16,7 +16,7 @@ use tokio::time::Sleep;
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{Accept, TlsAcceptor};
 
-use super::certificate::names;
+use super::certificate::dns_names_and_uris;
 use super::prefixed_stream::PrefixedStream;
 
 /// The content type of a TLS handshake record, which is the first byte that every TLS client sends.
@@ -44,7 +44,7 @@ impl VerifiedNames {
 
     fn set(&self, certificate: &CertificateDer<'_>) {
         // There is only one handshake per connection.
-        let _ = self.0.set(names(certificate));
+        let _ = self.0.set(dns_names_and_uris(certificate));
     }
 }
 
@@ -107,7 +107,7 @@ impl InboundStream {
     }
 
     /// Drives the handshake, then returns the stream to read from and write to.
-    fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Stream>>> {
+    fn poll_established_stream(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Stream>>> {
         if let Some(deadline) = &mut self.deadline
             && deadline.as_mut().poll(context).is_ready()
         {
@@ -175,13 +175,13 @@ impl AsyncRead for InboundStream {
         if let State::Refused(begun) = &mut self.state {
             return Pin::new(begun).poll_read(context, into);
         }
-        ready!(self.poll_open(context))?.poll_read(context, into)
+        ready!(self.poll_established_stream(context))?.poll_read(context, into)
     }
 }
 
 impl AsyncWrite for InboundStream {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        ready!(self.poll_open(context))?.poll_write(context, bytes)
+        ready!(self.poll_established_stream(context))?.poll_write(context, bytes)
     }
 
     fn poll_write_vectored(
@@ -189,7 +189,7 @@ impl AsyncWrite for InboundStream {
         context: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_open(context))?.poll_write_vectored(context, pieces)
+        ready!(self.poll_established_stream(context))?.poll_write_vectored(context, pieces)
     }
 
     fn is_write_vectored(&self) -> bool {

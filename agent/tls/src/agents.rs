@@ -12,7 +12,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use agent_core::ca::identity::{Name, Principal, is_never_server};
+use agent_core::ca::identity::{Name, Principal, is_client_or_mesh_certificate};
 use agent_core::health::spec::TlsOptions;
 use agent_runtime::env::{Clock, Network, Stream, SystemClock};
 use rustls::pki_types::CertificateDer;
@@ -139,7 +139,7 @@ impl AgentTls {
         match &new.defect {
             // Reject the certificate only if it is outside its validity period or has a new defect. A defect that was
             // present at startup may be intentional, such as separate CAs for clients and servers.
-            Some(defect) if defect.is_about_dates() || new.defect != old.defect => {
+            Some(defect) if defect.is_outside_validity_period() || new.defect != old.defect => {
                 Err(ConfigError::Defect(defect.clone()))
             }
             _ => Ok(new),
@@ -172,8 +172,8 @@ impl AgentTls {
     }
 
     /// Whether this agent's certificate comes from a file.
-    pub fn has_files(&self) -> bool {
-        self.current().sources.settings.has_files()
+    pub fn uses_certificate_files(&self) -> bool {
+        self.current().sources.settings.uses_tls_files()
     }
 
     /// The built-in CA that this agent trusts, as PEM.
@@ -183,7 +183,7 @@ impl AgentTls {
 
     /// Returns the validity period of this agent's certificate from the built-in CA, if the agent has such a
     /// certificate.
-    pub fn issued_validity(&self) -> Option<(u64, u64)> {
+    pub fn issued_certificate_validity(&self) -> Option<(u64, u64)> {
         crate::validity_of(&self.current().sources.issued.as_ref()?.chain)
     }
 
@@ -211,9 +211,9 @@ impl AgentTls {
     ///
     /// # Errors
     /// The files can't be used.
-    pub async fn for_wan(&self) -> Result<Option<WanTls>, ConfigError> {
+    pub async fn build_wan_tls(&self) -> Result<Option<WanTls>, ConfigError> {
         let in_use = self.current();
-        let reading = tokio::task::spawn_blocking(move || in_use.sources.for_wan());
+        let reading = tokio::task::spawn_blocking(move || in_use.sources.build_wan_tls());
         reading.await?
     }
 
@@ -225,7 +225,7 @@ impl AgentTls {
         match (in_use.demand, names) {
             (ClientAuthRequirement::Nothing, _) => None,
             (ClientAuthRequirement::Certificate | ClientAuthRequirement::Role, None) => Some(Principal::Anonymous),
-            (ClientAuthRequirement::Certificate, Some(names)) if !is_never_server(names.clone()) => None,
+            (ClientAuthRequirement::Certificate, Some(names)) if !is_client_or_mesh_certificate(names.clone()) => None,
             (ClientAuthRequirement::Certificate | ClientAuthRequirement::Role, Some(names)) => {
                 Some(Principal::of_caller(names, domain, datacenter))
             }
@@ -277,7 +277,7 @@ pub(super) fn find_certificate_defect(settings: &AgentTlsSettings) -> Result<Opt
 }
 
 async fn build(sources: Sources) -> Result<ActiveTls, ConfigError> {
-    if sources.issued.is_none() && !sources.settings.has_files() {
+    if sources.issued.is_none() && !sources.settings.uses_tls_files() {
         // There are no files to read, so no blocking thread is needed.
         return sources.build();
     }

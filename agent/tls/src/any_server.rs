@@ -28,9 +28,9 @@ const SCHEMES: [SignatureScheme; 13] = [
 /// Signatures are not verified either. They would only prove that the server holds the key of the certificate it sent,
 /// and an impostor can send its own certificate.
 #[derive(Debug)]
-pub struct AnyServer;
+pub struct AcceptAnyServerVerifier;
 
-impl ServerCertVerifier for AnyServer {
+impl ServerCertVerifier for AcceptAnyServerVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,

@@ -78,7 +78,7 @@ impl Certificate {
 
 /// Returns whether a certificate can act as a CA. Certificates before X.509 version 3 always can, because they have no
 /// basic constraints.
-pub fn may_sign(der: &[u8]) -> bool {
+pub fn can_act_as_ca(der: &[u8]) -> bool {
     Certificate::read(der).is_some_and(|certificate| certificate.is_ca || certificate.version < 3)
 }
 
@@ -91,7 +91,7 @@ pub fn validity_of(pem: &str) -> Option<(UnixMs, UnixMs)> {
 
 /// Returns the DNS names and URIs of a certificate. They are parsed with webpki, so that the result matches the names
 /// that webpki verified.
-pub(super) fn names(certificate: &CertificateDer<'_>) -> Vec<String> {
+pub(super) fn dns_names_and_uris(certificate: &CertificateDer<'_>) -> Vec<String> {
     let Ok(read) = webpki::EndEntityCert::try_from(certificate) else { return Vec::new() };
     read.valid_dns_names().chain(read.valid_uri_names()).map(str::to_owned).collect()
 }

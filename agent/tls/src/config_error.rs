@@ -4,7 +4,7 @@ use tokio::task::JoinError;
 
 use crate::{Defect, KeyError, PemError, RootsError};
 
-pub(crate) const NO_SERVER_CA: &str =
+pub(crate) const MISSING_SERVER_CA_MESSAGE: &str =
     "verify_outgoing needs a CA to verify servers: set ca_file or ca_path, or join with an invitation";
 
 /// Why a TLS configuration could not be built.
@@ -68,7 +68,7 @@ pub enum MissingSetting {
     #[error("verify_incoming needs ca_file (or ca_path), cert_file and key_file")]
     IncomingRpcFiles,
     /// The CA for verifying servers.
-    #[error("{NO_SERVER_CA}")]
+    #[error("{MISSING_SERVER_CA_MESSAGE}")]
     ServerCa,
     /// The CA that this datacenter presents to other datacenters.
     #[error("WAN federation requires this datacenter's CA certificate: set ca_file")]

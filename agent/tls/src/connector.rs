@@ -13,8 +13,8 @@ use tokio::net::TcpStream;
 use tokio::sync::OnceCell;
 use tokio_rustls::client::TlsStream;
 
-use super::any_server::AnyServer;
-use super::config_error::{ConfigError, NO_SERVER_CA};
+use super::any_server::AcceptAnyServerVerifier;
+use super::config_error::{ConfigError, MISSING_SERVER_CA_MESSAGE};
 use super::explain::{HandshakeError, explain};
 use super::files::OwnCertificate;
 use super::first_bytes::FirstBytes;
@@ -33,7 +33,7 @@ pub enum ConnectError {
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// TLS is required, and this agent has no CA yet.
-    #[error("{NO_SERVER_CA}. If the cluster uses the built-in CA, ignore this error during startup")]
+    #[error("{MISSING_SERVER_CA_MESSAGE}. If the cluster uses the built-in CA, ignore this error during startup")]
     NoCa,
     /// The TCP connection could not be opened.
     #[error(transparent)]
@@ -65,7 +65,7 @@ impl TlsConnector {
     }
 
     /// Creates a connector from an agent's own TLS settings. Without `roots`, it trusts the system roots.
-    pub(super) fn of_agent(
+    pub(super) fn from_agent_settings(
         roots: Option<Arc<TrustedRoots>>,
         identity: Option<OwnCertificate>,
         protocols: Protocols,
@@ -115,7 +115,7 @@ impl TlsConnector {
         let algorithms = ring::default_provider().signature_verification_algorithms;
         let builder = self.protocols.client()?.dangerous();
         let builder = if options.skip_verify {
-            builder.with_custom_certificate_verifier(Arc::new(AnyServer))
+            builder.with_custom_certificate_verifier(Arc::new(AcceptAnyServerVerifier))
         } else if let Some(roots) = self.roots.clone() {
             builder.with_custom_certificate_verifier(Arc::new(TrustedServerVerifier {
                 roots,

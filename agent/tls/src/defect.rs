@@ -35,12 +35,12 @@ enum Cause {
 
 impl Defect {
     /// Returns whether other agents reject the certificate regardless of their clocks and their `ca_file`.
-    pub fn is_certain(&self) -> bool {
+    pub fn causes_rejection_by_all_agents(&self) -> bool {
         matches!(self.cause, Cause::MissingServerName(_) | Cause::MarkedAsCa | Cause::SignatureAlgorithm)
     }
 
     /// Returns whether the defect is that the certificate has expired or is not valid yet.
-    pub(super) fn is_about_dates(&self) -> bool {
+    pub(super) fn is_outside_validity_period(&self) -> bool {
         matches!(self.cause, Cause::Expired | Cause::NotValidYet)
     }
 

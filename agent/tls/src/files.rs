@@ -100,7 +100,7 @@ impl OwnCertificate {
     }
 
     /// Returns the expiry time of the leaf certificate.
-    pub(super) fn until_ms(&self) -> Option<UnixMs> {
+    pub(super) fn expiry_ms(&self) -> Option<UnixMs> {
         self.leaf().map(|leaf| leaf.until_ms)
     }
 

@@ -58,23 +58,23 @@ pub struct Names {
 }
 
 /// A key pair for which a certificate is requested.
-pub struct NewKey(KeyPair);
+pub struct CertificateKeyPair(KeyPair);
 
-impl NewKey {
+impl CertificateKeyPair {
     /// Generates a key pair.
     ///
     /// # Errors
     /// The system random number generator failed.
-    pub fn generate() -> Result<NewKey, IssueError> {
-        KeyPair::generate().map(NewKey).map_err(IssueError::Rcgen)
+    pub fn generate() -> Result<CertificateKeyPair, IssueError> {
+        KeyPair::generate().map(CertificateKeyPair).map_err(IssueError::Rcgen)
     }
 
     /// Parses a PEM private key.
     ///
     /// # Errors
     /// The text is not a valid key.
-    pub fn of_pem(text: &str) -> Result<NewKey, IssueError> {
-        KeyPair::from_pem(text).map(NewKey).map_err(IssueError::Rcgen)
+    pub fn of_pem(text: &str) -> Result<CertificateKeyPair, IssueError> {
+        KeyPair::from_pem(text).map(CertificateKeyPair).map_err(IssueError::Rcgen)
     }
 
     /// Returns the private key as PEM. The result is secret.
@@ -83,7 +83,7 @@ impl NewKey {
     }
 
     /// Returns the public key as DER.
-    pub fn public(&self) -> Vec<u8> {
+    pub fn public_key_der(&self) -> Vec<u8> {
         self.0.subject_public_key_info()
     }
 
@@ -159,7 +159,10 @@ impl SigningCa {
     /// A name is invalid or not permitted for this CA, or the CA's key does not match its certificate.
     pub fn issue(&self, names: &Names, validity: Validity) -> Result<CertificateWithKey, IssueError> {
         let key = KeyPair::generate().map_err(IssueError::Rcgen)?;
-        Ok(CertificateWithKey { certificate: self.certify(&key, names, validity)?, key: key.serialize_pem() })
+        Ok(CertificateWithKey {
+            certificate: self.sign_leaf_certificate(&key, names, validity)?,
+            key: key.serialize_pem(),
+        })
     }
 
     /// Issues a certificate for an existing `public_key`, given as DER.
@@ -168,7 +171,7 @@ impl SigningCa {
     /// As [`SigningCa::issue`], or the key type is unsupported.
     pub fn sign(&self, public_key: &[u8], names: &Names, validity: Validity) -> Result<String, IssueError> {
         let key = PublicKey::read(public_key).ok_or(IssueError::UnsupportedPublicKey)?;
-        self.certify(&key, names, validity)
+        self.sign_leaf_certificate(&key, names, validity)
     }
 
     /// Cross-signs another CA, so that an agent that trusts only this CA accepts the other CA's certificates.
@@ -183,7 +186,12 @@ impl SigningCa {
         Ok(pem(&self.sign_with_subject(&wanted, other.issuer.key(), Some(&other.subject))?))
     }
 
-    fn certify(&self, key: &impl PublicKeyData, names: &Names, validity: Validity) -> Result<String, IssueError> {
+    fn sign_leaf_certificate(
+        &self,
+        key: &impl PublicKeyData,
+        names: &Names,
+        validity: Validity,
+    ) -> Result<String, IssueError> {
         let mut wanted = leaf_params(names, validity)?;
         wanted.use_authority_key_identifier_extension = true;
         let certificate = self.sign_with_subject(&wanted, key, None)?;

@@ -58,7 +58,7 @@ mod version1;
 
 pub use accepted::VerifiedNames;
 pub use agents::{AgentTls, AgentTlsSettings, CaCoverage, IssuedCertificate, RpcLimits, TlsChanges};
-pub use certificate::{Expiry, may_sign, validity_of};
+pub use certificate::{Expiry, can_act_as_ca, validity_of};
 pub use config_error::{ConfigError, MissingSetting};
 pub use connector::{ConnectError, Session, TlsConnector, handshake};
 pub use defect::Defect;

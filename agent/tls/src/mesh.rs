@@ -87,7 +87,7 @@ impl MeshTls {
 }
 
 /// Returns the leaf certificate's names without verifying the chain. The names must not be trusted.
-pub fn claimed_names(chain: &[CertificateDer<'_>]) -> Vec<String> {
+pub fn unverified_leaf_names(chain: &[CertificateDer<'_>]) -> Vec<String> {
     chain.first().and_then(|first| unverified_names(first).ok()).unwrap_or_default()
 }
 

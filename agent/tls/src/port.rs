@@ -185,12 +185,12 @@ impl Sources {
             (true, true, None) => return Ok(None),
             _ => return Err(MissingSetting::PortCertificate.into()),
         };
-        let mut expiry = Expiry { certificate_ms: own.until_ms(), ca_ms: None };
+        let mut expiry = Expiry { certificate_ms: own.expiry_ms(), ca_ms: None };
         let builder = protocols.server()?;
         let builder = if *verify_incoming {
             let roots = TrustedRoots::read_cas(ca_file, ca_path)?;
             let roots = roots.ok_or(MissingSetting::ClientCa)?;
-            expiry.ca_ms = roots.until_ms();
+            expiry.ca_ms = roots.earliest_expiry_ms();
             builder.with_client_cert_verifier(Arc::new(TrustedClientVerifier::mandatory(Arc::new(roots))))
         } else {
             builder.with_no_client_auth()

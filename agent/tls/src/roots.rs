@@ -12,7 +12,7 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{Error, RootCertStore};
 
-use super::certificate::{Certificate, may_sign};
+use super::certificate::{Certificate, can_act_as_ca};
 use super::files::{PemError, read_certificate_file};
 use super::version1;
 
@@ -96,7 +96,7 @@ impl TrustedRoots {
         let (mut trusted, mut has_self_signed) = (TrustedRoots::none(), false);
         for (file, certificate) in found {
             match Certificate::read(&certificate) {
-                Some(read) if !may_sign(&certificate) => {
+                Some(read) if !can_act_as_ca(&certificate) => {
                     has_self_signed |= read.subject == read.issuer;
                     trusted.pin(&certificate);
                 }
@@ -137,7 +137,7 @@ impl TrustedRoots {
     }
 
     /// Returns the earliest expiry time of any certificate.
-    pub(super) fn until_ms(&self) -> Option<UnixMs> {
+    pub(super) fn earliest_expiry_ms(&self) -> Option<UnixMs> {
         self.until_ms
     }
 
@@ -153,7 +153,7 @@ impl TrustedRoots {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
-        self.verify_without_path(sent, now).unwrap_or_else(|| {
+        self.verify_pinned_or_version1(sent, now).unwrap_or_else(|| {
             let (parsed, algorithms) = (ParsedCertificate::try_from(sent)?, webpki::ALL_VERIFICATION_ALGS);
             verify_server_cert_signed_by_trust_anchor(&parsed, &self.authorities, intermediates, now, algorithms)
         })
@@ -161,7 +161,11 @@ impl TrustedRoots {
 
     /// Verifies a pinned or X.509 version 1 certificate, neither of which webpki supports. Returns `None` for any other
     /// certificate.
-    pub(super) fn verify_without_path(&self, sent: &CertificateDer<'_>, now: UnixTime) -> Option<Result<(), Error>> {
+    pub(super) fn verify_pinned_or_version1(
+        &self,
+        sent: &CertificateDer<'_>,
+        now: UnixTime,
+    ) -> Option<Result<(), Error>> {
         let certificate = Certificate::read(sent)?;
         if self.digests.contains(&Digest::of(sent)) {
             return Some(certificate.check_dates(now).map_err(Error::from));

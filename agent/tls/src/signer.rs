@@ -57,13 +57,13 @@ pub fn names_of_signer(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::issue::{Names, NewKey, SigningCa, Validity, create_ca};
+    use crate::issue::{CertificateKeyPair, Names, SigningCa, Validity, create_ca};
 
     #[test]
     fn a_signature_identifies_the_owner_of_an_expired_certificate() {
         let long = Validity { from_ms: 0, until_ms: 10 * 86_400_000 };
         let [ours, theirs] = [create_ca("ours", &[], long).unwrap(), create_ca("theirs", &[], long).unwrap()];
-        let (key, other_key) = (NewKey::generate().unwrap(), NewKey::generate().unwrap());
+        let (key, other_key) = (CertificateKeyPair::generate().unwrap(), CertificateKeyPair::generate().unwrap());
         let names = Names {
             common_name: "client.dc1.consul".to_owned(),
             dns_names: vec!["client.dc1.consul".to_owned()],
@@ -71,9 +71,10 @@ mod tests {
             ..Names::default()
         };
         let signer = SigningCa::read(ours.certificate.as_bytes(), ours.key.as_bytes()).unwrap();
-        let certificate = signer.sign(&key.public(), &names, Validity { from_ms: 1000, until_ms: 2000 }).unwrap();
+        let certificate =
+            signer.sign(&key.public_key_der(), &names, Validity { from_ms: 1000, until_ms: 2000 }).unwrap();
 
-        let signed = |key: &NewKey| key.sign(b"message").unwrap();
+        let signed = |key: &CertificateKeyPair| key.sign(b"message").unwrap();
         let ask = |authority: &str, message: &[u8], signature: &[u8]| {
             names_of_signer(authority, &certificate, message, signature)
         };

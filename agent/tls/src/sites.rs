@@ -103,7 +103,7 @@ impl WanTls {
     ///
     /// # Errors
     /// The certificate can't be used.
-    pub fn outgoing_to_hub(&self) -> Result<ClientConfig, Error> {
+    pub fn client_config_for_hub(&self) -> Result<ClientConfig, Error> {
         let mut config = outgoing(&self.own, &[&TLS13])?;
         config.alpn_protocols = vec![SITE_PROTOCOL.to_vec()];
         config.resumption = Resumption::disabled();
@@ -115,7 +115,7 @@ impl WanTls {
     ///
     /// # Errors
     /// The certificate can't be used.
-    pub fn incoming_tunnel(&self) -> Result<ServerConfig, Error> {
+    pub fn tunnel_server_config(&self) -> Result<ServerConfig, Error> {
         let builder = ServerConfig::builder_with_provider(Arc::new(super::ciphers::provider()));
         let builder = builder.with_protocol_versions(&[&TLS13])?.with_no_client_auth();
         let leaf = self.own.chain.iter().take(1).cloned().collect();
@@ -130,7 +130,7 @@ impl WanTls {
     ///
     /// # Errors
     /// TLS 1.3 is unavailable.
-    pub fn outgoing_tunnel() -> Result<ClientConfig, Error> {
+    pub fn tunnel_client_config() -> Result<ClientConfig, Error> {
         let provider = Arc::new(super::ciphers::provider());
         let anyone = Arc::new(AnyCertificateVerifier(provider.signature_verification_algorithms));
         let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13])?.dangerous();
@@ -144,7 +144,11 @@ impl WanTls {
     ///
     /// # Errors
     /// No trusted CA has signed the certificate, or the certificate has expired.
-    pub fn names(&self, chain: &[CertificateDer<'_>], clock: &dyn Clock) -> Result<Vec<String>, VerifyError> {
+    pub fn verify_chain_and_get_names(
+        &self,
+        chain: &[CertificateDer<'_>],
+        clock: &dyn Clock,
+    ) -> Result<Vec<String>, VerifyError> {
         verified_leaf_names(&self.roots, chain, now(clock))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use agent_core::ca::identity::{Name, is_never_server};
+use agent_core::ca::identity::{Name, is_client_or_mesh_certificate};
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
 use rustls::crypto::WebPkiSupportedAlgorithms;
@@ -10,7 +10,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, Error};
 
-use super::certificate::{Certificate, names};
+use super::certificate::{Certificate, dns_names_and_uris};
 use super::roots::TrustedRoots;
 use super::signatures::verifies_signatures;
 
@@ -45,7 +45,7 @@ impl ServerCertVerifier for TrustedServerVerifier {
         self.roots.verify_server(sent, intermediates, now)?;
         if self.verifies_name {
             verify_server_name(&ParsedCertificate::try_from(sent)?, name)?;
-        } else if is_never_server(names(sent).iter().map(|name| Name::from(&**name))) {
+        } else if is_client_or_mesh_certificate(dns_names_and_uris(sent).iter().map(|name| Name::from(&**name))) {
             return Err(Error::General(
                 "x509: the certificate was issued to a client agent or a service, not to a server".to_owned(),
             ));

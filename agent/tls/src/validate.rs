@@ -16,9 +16,9 @@ pub fn validate(agent: &AgentTlsSettings, https: Option<&PortTlsSettings>) -> Re
     let mut warnings = Vec::new();
     if are_readable(&agent.cert_file, [&agent.key_file, &agent.ca_file, &agent.ca_path]) {
         match agents::find_certificate_defect(agent) {
-            Err(error) if agent.verifies() => return Err(error),
+            Err(error) if agent.has_any_verify_setting() => return Err(error),
             Err(error) => warnings.push(error.to_string()),
-            Ok(Some(defect)) if defect.is_certain() => return Err(ConfigError::Defect(defect)),
+            Ok(Some(defect)) if defect.causes_rejection_by_all_agents() => return Err(ConfigError::Defect(defect)),
             Ok(defect) => warnings.extend(defect.map(|defect| defect.to_string())),
         }
     }

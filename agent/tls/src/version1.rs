@@ -22,7 +22,7 @@ pub(super) fn verify(der: &[u8], authorities: &RootCertStore, now: UnixTime) -> 
 /// checked.
 pub(super) fn verify_issuer(der: &[u8], authorities: &RootCertStore) -> Result<(), Error> {
     let certificate = Certificate::read(der).ok_or(CertificateError::BadEncoding)?;
-    let (signed, algorithm, signature) = signed_parts(der).ok_or(CertificateError::BadEncoding)?;
+    let (signed, algorithm, signature) = split_certificate_and_signature(der).ok_or(CertificateError::BadEncoding)?;
     let algorithms = webpki::ALL_VERIFICATION_ALGS.iter().copied();
     let algorithms: Vec<_> = algorithms.filter(|known| known.signature_alg_id().as_ref() == algorithm).collect();
     let is_signed = authorities.roots.iter().any(|authority| {
@@ -64,7 +64,7 @@ fn read(der: &[u8]) -> Option<Certificate> {
 
 /// Splits a certificate into its signed bytes, algorithm identifier and signature, in the encodings that webpki
 /// compares.
-fn signed_parts(certificate: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
+fn split_certificate_and_signature(certificate: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     let [signed, algorithm, signature] = der::elements(certificate)?[..] else { return None };
     let signature = der::contents(signature, Tag::BitString)?.strip_prefix(&[0])?;
     Some((signed, der::contents(algorithm, Tag::Sequence)?, signature))

@@ -83,18 +83,18 @@ impl Config {
             path_mtu,
             server,
             pool_client,
-            site_client: build_quic_client_config(env, QuicClientConfig::try_from(tls.outgoing_to_hub()?)?),
-            tunnel_acceptor: Arc::new(tls.incoming_tunnel()?).into(),
-            tunnel_connector: Arc::new(WanTls::outgoing_tunnel()?).into(),
+            site_client: build_quic_client_config(env, QuicClientConfig::try_from(tls.client_config_for_hub()?)?),
+            tunnel_acceptor: Arc::new(tls.tunnel_server_config()?).into(),
+            tunnel_connector: Arc::new(WanTls::tunnel_client_config()?).into(),
         })
     }
 
     /// Builds the client configuration for one connection attempt of a site over UDP. `responded` is set when the hub
     /// responds.
-    pub(crate) fn site_over_udp(&self, keep_alive: Duration, responded: ResponseFlag) -> ClientConfig {
+    pub(crate) fn site_udp_client_config(&self, keep_alive: Duration, responded: ResponseFlag) -> ClientConfig {
         let mut transport = build_transport_config(self.path_mtu, idle_timeout(keep_alive));
-        transport.congestion_controller_factory(Arc::new(MinimumWindowFactory::reporting_to(responded)));
-        self.site(transport, keep_alive)
+        transport.congestion_controller_factory(Arc::new(MinimumWindowFactory::with_response_flag(responded)));
+        self.site_client_config(transport, keep_alive)
     }
 
     /// Builds the client configuration for a site that connects over TCP.
@@ -102,18 +102,21 @@ impl Config {
     /// With TCP's headers and acknowledgments a keepalive costs 2.5 times as much as over UDP, but NATs keep TCP
     /// mappings longer. The keepalive interval is therefore stretched: the default becomes 55 seconds, just below the
     /// idle timeout of many proxies.
-    pub(crate) fn site_over_tcp(&self, keep_alive: Duration) -> ClientConfig {
-        self.site(build_transport_config(self.path_mtu, idle_timeout(keep_alive)), tcp_keep_alive_interval(keep_alive))
+    pub(crate) fn site_tcp_client_config(&self, keep_alive: Duration) -> ClientConfig {
+        self.site_client_config(
+            build_transport_config(self.path_mtu, idle_timeout(keep_alive)),
+            tcp_keep_alive_interval(keep_alive),
+        )
     }
 
-    fn site(&self, mut transport: TransportConfig, interval: Duration) -> ClientConfig {
+    fn site_client_config(&self, mut transport: TransportConfig, interval: Duration) -> ClientConfig {
         transport.keep_alive_interval(Some(interval)).initial_rtt(SITE_INITIAL_RTT);
         let mut client = self.site_client.clone();
         client.transport_config(Arc::new(transport));
         client
     }
 
-    pub fn endpoint(
+    pub fn build_endpoint_config(
         &self,
         reset_key: &ResetKey,
         packet_bytes_max: Option<u16>,
@@ -121,7 +124,7 @@ impl Config {
         let mut config = EndpointConfig::new(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, reset_key)));
         let random = Arc::clone(&self.env.random);
         config.rng_seed(Some(random_bytes(&*random)));
-        config.cid_generator(move || Box::new(RandomIds(Arc::clone(&random))));
+        config.cid_generator(move || Box::new(RandomConnectionIdGenerator(Arc::clone(&random))));
         // A restarted hub must send a stateless reset to every site, so resets are not rate-limited. A reset is smaller
         // than the packet that triggers it, so it cannot amplify traffic or loop.
         config.min_reset_interval(Duration::ZERO);
@@ -188,9 +191,9 @@ impl TimeSource for SteadyClock {
 
 /// A generator of random connection IDs. quinn's default IDs contain a hash whose key changes at every start. With
 /// those IDs, a restarted server would drop packets for its old connections instead of sending a stateless reset.
-struct RandomIds(Arc<dyn Random>);
+struct RandomConnectionIdGenerator(Arc<dyn Random>);
 
-impl ConnectionIdGenerator for RandomIds {
+impl ConnectionIdGenerator for RandomConnectionIdGenerator {
     fn generate_cid(&mut self) -> ConnectionId {
         ConnectionId::new(&self.0.u64().to_be_bytes())
     }

@@ -27,26 +27,26 @@ impl ResponseFlag {
     }
 }
 
-/// Creates a [`MinimumWindow`] for each connection.
+/// Creates a [`CubicWithMinimumWindow`] for each connection.
 #[derive(Default)]
 pub(crate) struct MinimumWindowFactory(Arc<CubicConfig>, Option<ResponseFlag>);
 
 impl MinimumWindowFactory {
-    pub fn reporting_to(responded: ResponseFlag) -> Self {
+    pub fn with_response_flag(responded: ResponseFlag) -> Self {
         MinimumWindowFactory(Arc::default(), Some(responded))
     }
 }
 
 impl ControllerFactory for MinimumWindowFactory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
-        Box::new(MinimumWindow(Arc::clone(&self.0).build(now, mtu), self.1.clone()))
+        Box::new(CubicWithMinimumWindow(Arc::clone(&self.0).build(now, mtu), self.1.clone()))
     }
 }
 
 /// CUBIC with a minimum window.
-struct MinimumWindow(Box<dyn Controller>, Option<ResponseFlag>);
+struct CubicWithMinimumWindow(Box<dyn Controller>, Option<ResponseFlag>);
 
-impl Controller for MinimumWindow {
+impl Controller for CubicWithMinimumWindow {
     fn on_sent(&mut self, now: Instant, bytes: u64, last_packet_number: u64) {
         self.0.on_sent(now, bytes, last_packet_number);
     }
@@ -79,7 +79,7 @@ impl Controller for MinimumWindow {
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
-        Box::new(MinimumWindow(self.0.clone_box(), self.1.clone()))
+        Box::new(CubicWithMinimumWindow(self.0.clone_box(), self.1.clone()))
     }
 
     fn initial_window(&self) -> u64 {

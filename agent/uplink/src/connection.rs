@@ -21,7 +21,7 @@ use crate::config::CONNECTION_WINDOW;
 
 /// The time for which [`Uplink::keep_nat_open`] keeps sending packets after a request. It sends one packet every
 /// `NAT_REFRESH_INTERVAL`.
-const NAT_REFRESH_PERIOD: Duration = Duration::from_secs(60);
+const NAT_REFRESH_DURATION_AFTER_REQUEST: Duration = Duration::from_secs(60);
 const NAT_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The QUIC application error code that is sent whenever a connection is closed.
@@ -113,7 +113,7 @@ impl Uplink {
     }
 
     /// Returns whether the connection is between a site and its hub, rather than between pool members or cluster peers.
-    pub fn is_site(&self) -> bool {
+    pub fn is_site_to_hub(&self) -> bool {
         self.shared.is_site
     }
 
@@ -129,10 +129,10 @@ impl Uplink {
         let Shared { connection, used, .. } = &*self.shared;
         loop {
             used.notified().await;
-            let mut until = Instant::now() + NAT_REFRESH_PERIOD;
+            let mut until = Instant::now() + NAT_REFRESH_DURATION_AFTER_REQUEST;
             while self.transport() == Transport::Quic && Instant::now() < until {
                 if timeout(NAT_REFRESH_INTERVAL, used.notified()).await.is_ok() {
-                    until = Instant::now() + NAT_REFRESH_PERIOD;
+                    until = Instant::now() + NAT_REFRESH_DURATION_AFTER_REQUEST;
                 } else {
                     // Ignore the error: the task that serves the connection notices when the connection closes.
                     let _ = connection.send_datagram(Bytes::from_static(&[0]));
@@ -161,7 +161,7 @@ impl Uplink {
     }
 
     /// Returns the connection's traffic counters.
-    pub fn counts(&self) -> TrafficCounters {
+    pub fn traffic_counters(&self) -> TrafficCounters {
         let stats = self.shared.connection.stats();
         TrafficCounters {
             bytes_sent: stats.udp_tx.bytes,
@@ -173,8 +173,8 @@ impl Uplink {
     }
 
     /// Returns whether the connection has lost more than 1% of the packets that it sent.
-    pub fn loses_packets(&self) -> bool {
-        let TrafficCounters { packets_sent, packets_lost, .. } = self.counts();
+    pub fn has_high_packet_loss(&self) -> bool {
+        let TrafficCounters { packets_sent, packets_lost, .. } = self.traffic_counters();
         packets_lost * 100 > packets_sent
     }
 
@@ -199,7 +199,7 @@ impl Uplink {
         halves: Result<(SendStream, RecvStream), ConnectionError>,
     ) -> Result<Box<dyn Stream>, StreamError> {
         let (tx, rx) = halves.map_err(|error| {
-            let reason = if self.is_site() { self.reason(&error) } else { error.to_string() };
+            let reason = if self.is_site_to_hub() { self.describe_close_reason(&error) } else { error.to_string() };
             match error {
                 ConnectionError::ApplicationClosed(_) => StreamError::ClosedByPeer { reason },
                 _ => StreamError::Disconnected { reason },
@@ -234,10 +234,10 @@ impl Uplink {
     /// Waits until the connection is closed. Returns the reason that either side gave to [`Uplink::close`], or the
     /// transport error.
     pub async fn closed(&self) -> String {
-        self.reason(&self.shared.connection.closed().await)
+        self.describe_close_reason(&self.shared.connection.closed().await)
     }
 
-    fn reason(&self, error: &ConnectionError) -> String {
+    fn describe_close_reason(&self, error: &ConnectionError) -> String {
         let reason = match (error, self.shared.local_reason.get()) {
             (ConnectionError::ApplicationClosed(close), _) if !close.reason.is_empty() => {
                 String::from_utf8_lossy(&close.reason).into_owned()

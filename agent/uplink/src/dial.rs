@@ -179,7 +179,7 @@ impl HubAttempt<'_> {
 
     async fn quic_handshake(&mut self, to: SocketAddr, silence: Duration) -> Result<Uplink, ConnectError> {
         let (Dialer { endpoint, config }, responded) = (self.dialer, ResponseFlag::default());
-        let client = config.site_over_udp(self.keep_alive, responded.clone());
+        let client = config.site_udp_client_config(self.keep_alive, responded.clone());
         let mut connecting = endpoint.connect_with(client, to, &self.hub.host.to_str())?;
         let result = match timeout(silence, &mut connecting).await {
             Ok(result) => result,

@@ -58,7 +58,7 @@ impl Quic {
     ) -> Result<Quic, EndpointError> {
         let QuicSocket { socket, path_mtu } = env.network.quic_socket(address)?;
         let config = Config::new(env, AllowList(allowed.into()), path_mtu, tls)?;
-        let (settings, server) = (config.endpoint(reset_key, path_mtu)?, Some(config.server.clone()));
+        let (settings, server) = (config.build_endpoint_config(reset_key, path_mtu)?, Some(config.server.clone()));
         let endpoint = Endpoint::new_with_abstract_socket(settings, server, socket, Arc::new(TokioRuntime));
         let (tcp_tx, tcp_rx) = mpsc::channel(PENDING_CONNECTIONS_MAX);
         Ok(Quic {

@@ -19,10 +19,10 @@ impl Uplink {
     pub async fn close_when_silent(&self, keep_alive: Duration) -> String {
         let interval =
             if self.transport() == Transport::Tcp { tcp_keep_alive_interval(keep_alive) } else { keep_alive };
-        let (mut received, mut silence) = (self.counts().bytes_received, Duration::ZERO);
+        let (mut received, mut silence) = (self.traffic_counters().bytes_received, Duration::ZERO);
         while silence < interval + KEEPALIVE_RESPONSE_TIMEOUT {
             sleep(CHECK_INTERVAL).await;
-            let before = std::mem::replace(&mut received, self.counts().bytes_received);
+            let before = std::mem::replace(&mut received, self.traffic_counters().bytes_received);
             silence = if received == before { silence + CHECK_INTERVAL } else { Duration::ZERO };
         }
         self.close("the hub server did not answer a keepalive");

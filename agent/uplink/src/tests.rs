@@ -109,10 +109,10 @@ async fn one_port_accepts_both_sites_and_wan_pool_members() {
     let (hub, address) = start_hub(&[]).await;
     let dialer = start_endpoint(&[]).dialer();
     let (member, accepted) = tokio::join!(dialer.dial(address), accept(&hub));
-    assert!(!member.unwrap().is_site() && !accepted.is_site());
+    assert!(!member.unwrap().is_site_to_hub() && !accepted.is_site_to_hub());
     for transport in TRANSPORTS {
         let (site, accepted) = connect(&hub, address, &dial_options_preferring(transport)).await;
-        assert!(site.is_site() && accepted.is_site());
+        assert!(site.is_site_to_hub() && accepted.is_site_to_hub());
     }
 }
 
@@ -131,7 +131,7 @@ async fn either_side_can_send_more_data_than_the_flow_control_window() {
     for transport in TRANSPORTS {
         let (site, hub) = connected_pair(transport).await;
         tokio::join!(echo(&site, &hub, 1 << 20), echo(&hub, &site, 1 << 20));
-        assert!(transport == Transport::Quic || site.counts().packets_lost == 0);
+        assert!(transport == Transport::Quic || site.traffic_counters().packets_lost == 0);
     }
 }
 

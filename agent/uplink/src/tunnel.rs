@@ -33,11 +33,11 @@ use crate::{ConnectError, EndpointError, reset_key};
 const PACKET_BYTES_MAX: u16 = 1_200;
 
 /// The capacity of the packet queue in each direction. This many packets fill one TLS record.
-const QUEUE_PACKETS: usize = 13;
+const PACKET_QUEUE_CAPACITY: usize = 13;
 
 /// The delay between the end of one connection (TCP or QUIC) and closing the other. It allows a close reason in flight
 /// to be delivered.
-const LINGER: Duration = Duration::from_millis(250);
+const CLOSE_LINGER_TIME: Duration = Duration::from_millis(250);
 
 /// Performs the outer TLS handshake and the inner QUIC handshake as a site.
 pub(crate) async fn connect(
@@ -49,7 +49,7 @@ pub(crate) async fn connect(
 ) -> Result<Uplink, ConnectError> {
     let stream = config.tunnel_connector.connect(name.clone(), stream).await.map_err(ConnectError::TunnelHandshake)?;
     let tunnel = Tunnel::start(config, Box::new(stream), to, None)?;
-    let connecting = tunnel.endpoint.connect_with(config.site_over_tcp(keep_alive), to, &name.to_str());
+    let connecting = tunnel.endpoint.connect_with(config.site_tcp_client_config(keep_alive), to, &name.to_str());
     tunnel.establish(connecting?).await
 }
 
@@ -61,7 +61,7 @@ pub(crate) async fn accept(config: &Config, stream: Box<dyn Stream>, from: Socke
     let tunnel = Tunnel::start(config, Box::new(stream), from, Some(server))?;
     let connecting = tunnel.endpoint.accept().await.ok_or(ConnectError::TunnelClosed)?.accept();
     let uplink = tunnel.establish(connecting?).await?;
-    if uplink.is_site() { Ok(uplink) } else { Err(ConnectError::TcpOnlyForSites) }
+    if uplink.is_site_to_hub() { Ok(uplink) } else { Err(ConnectError::TcpOnlyForSites) }
 }
 
 /// A tunnel during the QUIC handshake. Dropping the tunnel closes the TCP connection.
@@ -77,13 +77,13 @@ impl Tunnel {
         remote: SocketAddr,
         server: Option<ServerConfig>,
     ) -> Result<Tunnel, EndpointError> {
-        let (inbound_tx, inbound_rx) = mpsc::channel(QUEUE_PACKETS);
-        let (outbound_tx, outbound_rx) = mpsc::channel(QUEUE_PACKETS);
+        let (inbound_tx, inbound_rx) = mpsc::channel(PACKET_QUEUE_CAPACITY);
+        let (outbound_tx, outbound_rx) = mpsc::channel(PACKET_QUEUE_CAPACITY);
         let socket = Arc::new(Socket { remote, rx: Mutex::new(inbound_rx), tx: outbound_tx });
         let bytes_max = config.path_mtu.unwrap_or(PACKET_BYTES_MAX);
         // Use a new reset key. Sharing the UDP endpoint's key would let this tunnel reveal the reset tokens of UDP
         // connections.
-        let settings = config.endpoint(&reset_key::generate(&config.env), Some(bytes_max))?;
+        let settings = config.build_endpoint_config(&reset_key::generate(&config.env), Some(bytes_max))?;
         let endpoint = Endpoint::new_with_abstract_socket(settings, server, socket, Arc::new(TokioRuntime))?;
         let copying = async move {
             let (reader, writer) = tokio::io::split(stream);
@@ -125,10 +125,10 @@ async fn supervise(
     };
     let error = tokio::select! {
         biased;
-        () = quic_ended => return drop(timeout(LINGER, copying).await),
+        () = quic_ended => return drop(timeout(CLOSE_LINGER_TIME, copying).await),
         error = &mut copying => error,
     };
-    sleep(LINGER).await;
+    sleep(CLOSE_LINGER_TIME).await;
     match (connection.upgrade(), error.kind()) {
         (Some(connection), io::ErrorKind::UnexpectedEof) => connection.close("the TCP connection was closed"),
         (Some(connection), _) => connection.close(&format!("the TCP connection failed: {error}")),
@@ -158,7 +158,7 @@ async fn read_packets(
 
 async fn write_packets(mut writer: impl AsyncWrite + Unpin, mut rx: mpsc::Receiver<Vec<u8>>) -> io::Result<Infallible> {
     let mut frames = Vec::new();
-    while rx.recv_many(&mut frames, QUEUE_PACKETS).await > 0 {
+    while rx.recv_many(&mut frames, PACKET_QUEUE_CAPACITY).await > 0 {
         let record = std::mem::take(&mut frames).concat();
         writer.write_all(&record).await?;
         writer.flush().await?;

@@ -3,7 +3,7 @@
 //! wasmtime cannot validate native code, so the author of that code controls this process. Each loader is sound because
 //! it accepts only code of known origin:
 //!
-//! - [`load_own_output`] takes the compiler's output directly from memory.
+//! - [`load_freshly_compiled_code`] takes the compiler's output directly from memory.
 //! - [`Cache::load`] takes `<directory>/<digest>-<engine>.cwasm`, which ends with an HMAC-SHA256 of its name and
 //!   content. The key is in the same directory, readable only by this user. The MAC is verified and the code is mapped
 //!   through the same open file, so a substituted file is never mapped. If it cannot be mapped, the same file is read.
@@ -47,7 +47,7 @@ pub(crate) fn load_trusted_code(engine: &Engine, code: &[u8]) -> wasmtime::Resul
 
 /// Loads code that this process has just compiled.
 #[cfg(feature = "compiler")]
-pub(crate) fn load_own_output(engine: &Engine, code: &[u8]) -> wasmtime::Result<Component> {
+pub(crate) fn load_freshly_compiled_code(engine: &Engine, code: &[u8]) -> wasmtime::Result<Component> {
     // SAFETY: `host::compile` passes the output of `Engine::precompile_component`.
     unsafe { Component::deserialize(engine, code) }
 }
@@ -67,7 +67,7 @@ impl Cache {
 
     /// Loads a component's cached code, if it is present and intact. A corrupt entry is removed.
     pub(crate) fn load(&self, digest: Digest, engine: &Engine, log: Log<'_>) -> Option<Component> {
-        let name = self.name(digest);
+        let name = self.entry_file_name(digest);
         match self.open(&name, engine) {
             Ok(code) => Some(code),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -90,7 +90,7 @@ impl Cache {
         code: &[u8],
         log: Log<'_>,
     ) -> Option<Component> {
-        let name = self.name(digest);
+        let name = self.entry_file_name(digest);
         let kept = self.write(&name, code).and_then(|()| self.open(&name, engine));
         self.remove_stale_entries(digest, log);
         kept.inspect_err(|error| log(LogLevel::Warn, &format!("could not cache compiled code in file {name}: {error}")))
@@ -113,13 +113,13 @@ impl Cache {
         self.used.lock()
     }
 
-    fn name(&self, digest: Digest) -> String {
+    fn entry_file_name(&self, digest: Digest) -> String {
         format!("{}-{}{SUFFIX}", digest.hex(), self.engine)
     }
 
     fn open(&self, name: &str, engine: &Engine) -> io::Result<Component> {
         let mut file = open_private_file(&self.folder.join(name))?;
-        let key = self.key(false)?;
+        let key = self.load_mac_key(false)?;
         check_mac(&key, name, &mut file)?;
         let same = format!("/proc/self/fd/{}", file.as_raw_fd());
         // SAFETY: the MAC proves that this program wrote this open file, and the file is mapped through its descriptor.
@@ -136,7 +136,7 @@ impl Cache {
 
     /// Writes an entry atomically.
     fn write(&self, name: &str, code: &[u8]) -> io::Result<()> {
-        let key = self.key(true)?;
+        let key = self.load_mac_key(true)?;
         let mut mac = hmac::Context::with_key(&key);
         mac.update(name.as_bytes());
         mac.update(code);
@@ -154,7 +154,7 @@ impl Cache {
     }
 
     /// Loads the directory's MAC key. If `make` is set, creates the directory and the key as needed.
-    fn key(&self, make: bool) -> io::Result<hmac::Key> {
+    fn load_mac_key(&self, make: bool) -> io::Result<hmac::Key> {
         if make {
             create_private_directory(&self.folder)?;
         }

@@ -17,7 +17,7 @@ const DEVICES_MAX: usize = 256;
 pub(crate) fn open(mut wasi: WasiCtxBuilder, directories: &[DirectoryGrant]) -> Result<WasiCtxBuilder, Failure> {
     let mut devices_left = DEVICES_MAX;
     for DirectoryGrant { host, guest } in directories {
-        let devices = is_device_list(host).then(|| fs::read_dir(host));
+        let devices = is_sysfs_device_directory(host).then(|| fs::read_dir(host));
         // Skip a missing device list: a host without devices of that class has no such directory, and one configuration
         // must work on all hosts of a fleet.
         if matches!(&devices, Some(Err(error)) if error.kind() == std::io::ErrorKind::NotFound) {
@@ -39,7 +39,7 @@ pub(crate) fn open(mut wasi: WasiCtxBuilder, directories: &[DirectoryGrant]) -> 
 }
 
 /// Whether the kernel fills this directory with symlinks to devices.
-fn is_device_list(path: &Path) -> bool {
+fn is_sysfs_device_directory(path: &Path) -> bool {
     let parts: Vec<_> = path.iter().map(|part| part.to_str().unwrap_or_default()).collect();
     matches!(parts[..], ["/", "sys", "class", _] | ["/", "sys", "bus", _, "devices"] | ["/", "sys", "block"])
 }

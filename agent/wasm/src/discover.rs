@@ -9,7 +9,9 @@ use crate::{FailureKind, results};
 /// would remove services.
 const SERVICES_MAX: usize = 1024;
 
-pub(crate) fn from_guest(found: Result<Vec<Service>, String>) -> Result<Vec<DiscoveredService>, FailureKind> {
+pub(crate) fn validate_discovered_services(
+    found: Result<Vec<Service>, String>,
+) -> Result<Vec<DiscoveredService>, FailureKind> {
     let services = found.map_err(results::reported_failure)?;
     if services.len() > SERVICES_MAX {
         let count = services.len();

@@ -121,7 +121,7 @@ impl Denials {
     }
 
     /// Sets whether the run must be retried because other runs held the memory that it requested.
-    pub(crate) fn set_starved(&self, is_starved: bool) {
+    pub(crate) fn set_starved_of_memory(&self, is_starved: bool) {
         self.lock().is_starved = is_starved;
     }
 
@@ -131,15 +131,15 @@ impl Denials {
         (denied.is_starved, denied.is_denied_by_system) = (true, true);
     }
 
-    pub(crate) fn is_denied_by_system(&self) -> bool {
+    pub(crate) fn is_memory_denied_by_os(&self) -> bool {
         self.lock().is_denied_by_system
     }
 
-    pub(crate) fn is_starved(&self) -> bool {
+    pub(crate) fn is_starved_of_memory(&self) -> bool {
         self.lock().is_starved
     }
 
-    pub(crate) fn budget(&self) -> u64 {
+    pub(crate) fn memory_budget_bytes(&self) -> u64 {
         self.lock().budget
     }
 
@@ -150,7 +150,7 @@ impl Denials {
         (denied.memory_limit, denied.memory_budget)
     }
 
-    pub(crate) fn clauses(&self) -> Vec<String> {
+    pub(crate) fn denial_messages(&self) -> Vec<String> {
         self.lock().clauses.clone()
     }
 

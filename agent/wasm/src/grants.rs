@@ -45,7 +45,7 @@ pub struct Grants {
 impl Grants {
     /// Returns the first `allow` key that grants more than `limit` does. A path is covered only if `limit` lists that
     /// exact path, because a symlink under an allowed directory could point outside the directory.
-    pub fn exceeds(&self, limit: &Grants) -> Option<&'static str> {
+    pub fn first_key_exceeding(&self, limit: &Grants) -> Option<&'static str> {
         fn are_all_covered<T>(wanted: &[T], limit: &[T], covers: impl Fn(&T, &T) -> bool) -> bool {
             wanted.iter().all(|wanted| limit.iter().any(|limit| covers(limit, wanted)))
         }
@@ -83,7 +83,7 @@ impl Grants {
     }
 
     /// Returns whether `to` is an address of this host with a port in `closed_ports`.
-    pub(crate) fn is_closed(&self, to: SocketAddr) -> bool {
+    pub(crate) fn is_closed_local_port(&self, to: SocketAddr) -> bool {
         self.closed_ports.contains(&to.port()) && agent_runtime::dial::is_local(to.ip())
     }
 

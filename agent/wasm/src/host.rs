@@ -122,7 +122,7 @@ impl Host {
     pub async fn load(&self, component: Vec<u8>) -> Result<Plugin, LoadError> {
         load::check_component_header(&component)?;
         let (begun, (digest, template)) = self.load_code(component, Shared::load_component).await?;
-        self.plugin(digest, self.shared.native.engine.clone(), template, begun).await
+        self.build_plugin(digest, self.shared.native.engine.clone(), template, begun).await
     }
 
     /// Loads a plugin like [`Host::load`], but also accepts the output of [`Host::compile`] (`.cwasm`). The caller
@@ -143,7 +143,7 @@ impl Host {
             return Err(LoadError::TooLarge(load::COMPILED_BYTES_MAX));
         }
         let (begun, (digest, (engine, template))) = self.load_code(compiled, Shared::load_precompiled).await?;
-        self.plugin(digest, engine, template, begun).await
+        self.build_plugin(digest, engine, template, begun).await
     }
 
     /// Runs `load` on a blocking thread, retrying while the system is out of memory. Also returns the start time.
@@ -160,12 +160,14 @@ impl Host {
                 // Hold the permit until the work finishes, even if the caller has been canceled.
                 let _one = one;
                 let digest = Digest::of(&file);
-                crash_guard::check(digest)?;
+                crash_guard::check_not_quarantined(digest)?;
                 let _running = crash_guard::enter(digest);
                 Ok((digest, load(&shared, digest, &file)?))
             });
             match loaded.await {
-                Err(LoadError::NoSystemMemory) => self.shared.budget.queue.pause(BACKOFF.maximum()).await,
+                Err(LoadError::NoSystemMemory) => {
+                    self.shared.budget.queue.sleep_as_delayed_job(BACKOFF.maximum()).await
+                }
                 loaded => return Ok((begun, loaded?)),
             }
         }
@@ -173,7 +175,7 @@ impl Host {
 
     /// Returns whether a file's name ends in `.cwasm`, which declares native code. An operator expects any other file
     /// to run in the sandbox.
-    pub fn may_be_native(path: &std::path::Path) -> bool {
+    pub fn has_cwasm_extension(path: &std::path::Path) -> bool {
         path.extension().is_some_and(|extension| extension == "cwasm")
     }
 
@@ -182,7 +184,7 @@ impl Host {
     /// # Errors
     /// [`LoadError::Misnamed`].
     pub fn check_file_name(path: &std::path::Path, file: &[u8]) -> Result<(), LoadError> {
-        if Host::is_compiled(file) && !Host::may_be_native(path) { Err(LoadError::Misnamed) } else { Ok(()) }
+        if Host::is_compiled(file) && !Host::has_cwasm_extension(path) { Err(LoadError::Misnamed) } else { Ok(()) }
     }
 
     /// Whether a file is precompiled (`.cwasm`), based on its first bytes.
@@ -197,7 +199,7 @@ impl Host {
         ahead(component, target).map(checksum::append)
     }
 
-    async fn plugin(
+    async fn build_plugin(
         &self,
         digest: Digest,
         engine: Engine,
@@ -209,7 +211,7 @@ impl Host {
     }
 
     /// Watches the number of runs that have waited for memory for more than a second.
-    pub fn delayed_runs(&self) -> watch::Receiver<usize> {
+    pub fn watch_delayed_runs(&self) -> watch::Receiver<usize> {
         self.shared.budget.queue.watch_delayed_jobs()
     }
 
@@ -295,7 +297,7 @@ fn compile(
     let code = engine.precompile_component(component).map_err(failed)?;
     match keep(&code) {
         Some(kept) => Ok(kept),
-        None => compiled::load_own_output(engine, &code).map_err(failed),
+        None => compiled::load_freshly_compiled_code(engine, &code).map_err(failed),
     }
 }
 

@@ -86,7 +86,7 @@ impl Http {
             self.denials.add(|| format!("was not allowed to request {shown} because allow.urls does not grant it"));
             return Err(Error::HttpRequestDenied);
         }
-        if !self.opened.take(&self.denials) {
+        if !self.opened.try_consume_socket(&self.denials) {
             return Err(Error::ConnectionLimitReached);
         }
         let (lookup, tls) = (self.lookup.clone(), self.tls.clone());
@@ -174,7 +174,7 @@ async fn connect(to: &Destination, grants: &Grants, denials: &Denials) -> Result
 /// network grants, only those grants apply. Otherwise, special addresses such as loopback and cloud metadata are
 /// allowed only if the URL names them.
 fn denial_reason(host: &str, address: SocketAddr, grants: &Grants) -> Option<&'static str> {
-    if grants.is_closed(address) {
+    if grants.is_closed_local_port(address) {
         return Some(crate::sockets::CLOSED_PORT_REASON);
     }
     if !grants.network.is_empty() {

@@ -130,7 +130,7 @@ impl MemoryMeter {
                 self.budget.used.fetch_add(by, Ordering::Relaxed);
                 self.used = wanted;
             }
-            Err(GrowError::Busy) => self.denials.set_starved(true),
+            Err(GrowError::Busy) => self.denials.set_starved_of_memory(true),
             Err(GrowError::TooLarge) => self.denials.record_memory_budget_exceeded(self.budget.max),
         }
         grown.is_ok()

@@ -72,7 +72,7 @@ impl RunLog {
     }
 
     /// Logs the number of dropped lines and returns it. The message uses the highest level among the dropped lines.
-    pub(crate) fn end(&self) -> u64 {
+    pub(crate) fn report_dropped_lines(&self) -> u64 {
         let (dropped, level) = {
             let state = self.lock();
             (state.dropped, state.dropped_level)
@@ -85,7 +85,7 @@ impl RunLog {
     }
 
     /// Returns the most recent output lines, oldest first.
-    pub(crate) fn last_printed(&self) -> Vec<String> {
+    pub(crate) fn recent_output_lines(&self) -> Vec<String> {
         self.lock().last_printed.clone()
     }
 

@@ -103,7 +103,7 @@ impl Plugin {
     }
 
     /// The time taken to read or compile, link and describe the plugin. Excludes waiting for other plugins to load.
-    pub fn loaded_in(&self) -> Duration {
+    pub fn load_duration(&self) -> Duration {
         self.inner.loaded_in
     }
 
@@ -191,7 +191,7 @@ impl Plugin {
         config: &str,
     ) -> RunReport<Result<CheckOutcome, Failure>> {
         let LinkedComponent { pre, check: Some(export), .. } = &self.inner.template else {
-            return start_failure_report(self.wrong_world(World::HealthCheck));
+            return start_failure_report(self.wrong_world_failure(World::HealthCheck));
         };
         let (mut run, key) = match self.prepare(World::HealthCheck, grants, limits, subject, config).await {
             Ok(prepared) => prepared,
@@ -215,7 +215,7 @@ impl Plugin {
         notification: &Notification,
     ) -> RunReport<Result<(), Failure>> {
         let LinkedComponent { pre, notifier: Some(export), .. } = &self.inner.template else {
-            return start_failure_report(self.wrong_world(World::Notifier));
+            return start_failure_report(self.wrong_world_failure(World::Notifier));
         };
         let (mut run, key) = match self.prepare(World::Notifier, grants, limits, subject, config).await {
             Ok(prepared) => prepared,
@@ -228,7 +228,7 @@ impl Plugin {
         });
         let ended = ended.await;
         if let Ok(Ok(Ok(()))) = ended {
-            run.keep_result();
+            run.prevent_retry();
         }
         self.finish(run, key, ended).map(|sent| sent.map_err(results::reported_failure))
     }
@@ -241,7 +241,7 @@ impl Plugin {
         config: &str,
     ) -> RunReport<Result<Vec<DiscoveredService>, Failure>> {
         let LinkedComponent { pre, discoverer: Some(export), .. } = &self.inner.template else {
-            return start_failure_report(self.wrong_world(World::Discoverer));
+            return start_failure_report(self.wrong_world_failure(World::Discoverer));
         };
         let (mut run, key) = match self.prepare(World::Discoverer, grants, limits, subject, config).await {
             Ok(prepared) => prepared,
@@ -253,7 +253,7 @@ impl Plugin {
             export.call_discover(&mut run.store, config).await
         });
         let ended = ended.await;
-        self.finish(run, key, ended).map(discover::from_guest)
+        self.finish(run, key, ended).map(discover::validate_discovered_services)
     }
 
     async fn render_once(
@@ -265,7 +265,7 @@ impl Plugin {
         catalog: Arc<dyn Catalog>,
     ) -> RunReport<Result<Vec<File>, Failure>> {
         let LinkedComponent { pre, renderer: Some(export), .. } = &self.inner.template else {
-            return start_failure_report(self.wrong_world(World::TemplateRenderer));
+            return start_failure_report(self.wrong_world_failure(World::TemplateRenderer));
         };
         let mut run = match Run::prepare(self.start(grants, limits, subject, Some(catalog))).await {
             Ok(run) => run,
@@ -307,7 +307,7 @@ impl Plugin {
         key: Option<StateKey>,
         ended: Result<wasmtime::Result<T>, Interruption>,
     ) -> RunReport<Result<T, Failure>> {
-        if let (Some(key), Ok(Ok(_)), false) = (key, &ended, run.is_starved()) {
+        if let (Some(key), Ok(Ok(_)), false) = (key, &ended, run.is_starved_of_memory()) {
             self.inner.states.set(key, std::mem::take(&mut run.store.data_mut().capabilities.state));
         }
         run.finish(ended)
@@ -334,7 +334,7 @@ impl Plugin {
         }
     }
 
-    fn wrong_world(&self, needed: World) -> Failure {
+    fn wrong_world_failure(&self, needed: World) -> Failure {
         let (name, is, needed) = (&self.inner.name, self.world().name(), needed.name());
         FailureKind::WrongWorld(format!("the plugin {name} is a {is} and cannot run as a {needed}")).into()
     }

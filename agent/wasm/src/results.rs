@@ -51,8 +51,10 @@ fn validate_metric(metric: check::Metric) -> Option<Metric> {
     };
     let is_counted_down = kind == MetricKind::Counter && value < 0.0;
     let labels_fit = labels.len() <= LABELS_MAX
-        && labels.iter().all(|(label, value)| is_name(label, LABEL_BYTES_MAX) && value.len() <= LABEL_BYTES_MAX);
-    (is_name(&name, 64) && value.is_finite() && !is_counted_down && labels_fit).then_some(Metric {
+        && labels
+            .iter()
+            .all(|(label, value)| is_valid_metric_identifier(label, LABEL_BYTES_MAX) && value.len() <= LABEL_BYTES_MAX);
+    (is_valid_metric_identifier(&name, 64) && value.is_finite() && !is_counted_down && labels_fit).then_some(Metric {
         name,
         kind,
         value,
@@ -60,7 +62,7 @@ fn validate_metric(metric: check::Metric) -> Option<Metric> {
     })
 }
 
-fn is_name(text: &str, max: usize) -> bool {
+fn is_valid_metric_identifier(text: &str, max: usize) -> bool {
     (1..=max).contains(&text.len()) && text.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_'))
 }
 
@@ -93,7 +95,7 @@ pub(crate) fn validate_rendered_files(
     }
     let mut paths = std::collections::BTreeSet::new();
     for renderer::File { path, .. } in &files {
-        if !is_plain_path(path) {
+        if !is_safe_relative_path(path) {
             return broken(format!(
                 "the file path {:?} must be relative and must not contain . or .. segments",
                 crate::lines::sanitize_line(path)
@@ -106,7 +108,7 @@ pub(crate) fn validate_rendered_files(
     Ok(files.into_iter().map(|renderer::File { path, content }| File { path, content }).collect())
 }
 
-fn is_plain_path(path: &str) -> bool {
+fn is_safe_relative_path(path: &str) -> bool {
     let plain = |segment: &str| !matches!(segment, "" | "." | "..");
     path.is_empty() || (path.len() <= PATH_BYTES_MAX && path.split('/').all(plain) && !path.contains(['\0', '\\']))
 }

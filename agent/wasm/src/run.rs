@@ -113,12 +113,12 @@ impl Run {
     }
 
     /// Prevents a retry of this run, because its side effect must not be repeated.
-    pub(crate) fn keep_result(&self) {
-        self.denials.set_starved(false);
+    pub(crate) fn prevent_retry(&self) {
+        self.denials.set_starved_of_memory(false);
     }
 
-    pub(crate) fn is_starved(&self) -> bool {
-        self.denials.is_starved()
+    pub(crate) fn is_starved_of_memory(&self) -> bool {
+        self.denials.is_starved_of_memory()
     }
 
     /// Releases the run's resources and returns its report.
@@ -129,19 +129,23 @@ impl Run {
         let reads = state.reads.iter().cloned().collect();
         // Flushes the guest's unterminated output to the log and frees its memory.
         drop(state);
-        let denied = denials.clauses();
+        let denied = denials.denial_messages();
         let kind = match ended {
             // Discard the result even if the run succeeded, because the failed allocation may have affected it.
-            _ if denials.is_starved() && denials.is_denied_by_system() => Err(FailureKind::NoSystemMemory),
-            _ if denials.is_starved() => Err(FailureKind::Starved),
+            _ if denials.is_starved_of_memory() && denials.is_memory_denied_by_os() => Err(FailureKind::NoSystemMemory),
+            _ if denials.is_starved_of_memory() => Err(FailureKind::Starved),
             Ok(Err(error)) if is_out_of_memory(&error) => Err(FailureKind::NoSystemMemory),
             Ok(Ok(value)) => Ok(value),
             Ok(Err(error)) => Err(classify_engine_error(&error, &limits, &denials, &lines)),
             Err(Interruption::Cpu) => Err(FailureKind::OutOfCpu(limits.cpu)),
             Err(Interruption::Wall) => Err(FailureKind::TimedOut(limits.wall)),
         };
-        let usage =
-            Usage { cpu: clock.used(), wall: started.elapsed(), memory_bytes_peak, log_lines_dropped: lines.end() };
+        let usage = Usage {
+            cpu: clock.used(),
+            wall: started.elapsed(),
+            memory_bytes_peak,
+            log_lines_dropped: lines.report_dropped_lines(),
+        };
         let result = kind.map_err(|kind| Failure { kind, denied: denied.clone() });
         RunReport { result, usage, reads, denied }
     }
@@ -162,7 +166,7 @@ where
         match report.result {
             Err(Failure { kind: FailureKind::Starved, .. }) => {}
             Err(Failure { kind: FailureKind::NoSystemMemory, .. }) => {
-                shared.budget.queue.pause(backoff.next_delay()).await;
+                shared.budget.queue.sleep_as_delayed_job(backoff.next_delay()).await;
             }
             _ => return report,
         }
@@ -181,7 +185,7 @@ fn create_store(engine: &Engine, state: RunState, limits: &Limits, clock: &Arc<C
     store.set_hostcall_fuel(handed);
     store.set_epoch_deadline(1);
     let clock = clock.clone();
-    store.epoch_deadline_callback(move |_| match clock.is_used_up() {
+    store.epoch_deadline_callback(move |_| match clock.is_limit_reached() {
         true => Ok(UpdateDeadline::Interrupt),
         false => Ok(UpdateDeadline::Yield(1)),
     });
@@ -233,7 +237,7 @@ fn classify_engine_error(error: &wasmtime::Error, limits: &Limits, denials: &Den
     }
     match denials.memory_denials() {
         (true, _) => return FailureKind::OutOfMemory(limits.memory_bytes),
-        (false, true) => return FailureKind::HostOutOfMemory(denials.budget()),
+        (false, true) => return FailureKind::HostOutOfMemory(denials.memory_budget_bytes()),
         (false, false) => {}
     }
     let text = error.root_cause().to_string();
@@ -254,7 +258,7 @@ fn classify_engine_error(error: &wasmtime::Error, limits: &Limits, denials: &Den
         (Some(trap), None) => trap.to_string(),
         (None, None) => text,
     };
-    let printed = lines.last_printed();
+    let printed = lines.recent_output_lines();
     FailureKind::Trapped(match printed.as_slice() {
         [] => what,
         printed => format!("{what}; last output: {}", printed.join(" | ")),
@@ -293,7 +297,7 @@ impl CpuClock {
     }
 
     /// Returns whether the CPU time limit is reached. Must be called during a poll.
-    fn is_used_up(&self) -> bool {
+    fn is_limit_reached(&self) -> bool {
         let poll = thread_cpu_ns().saturating_sub(self.since.load(Ordering::Relaxed));
         self.spent.load(Ordering::Relaxed) + poll >= self.max
     }

@@ -42,7 +42,7 @@ impl SocketQuotas {
     }
 
     /// Consumes one socket from the quota. Records a denial and returns `false` if none is left.
-    pub(crate) fn take(&self, denials: &Denials) -> bool {
+    pub(crate) fn try_consume_socket(&self, denials: &Denials) -> bool {
         let taken = take_one(&self.left);
         if !taken {
             denials.add(|| format!("exceeded its limit of {} sockets and requests (limits.sockets)", self.max));
@@ -51,7 +51,7 @@ impl SocketQuotas {
     }
 
     /// Consumes one DNS lookup from the quota. Records a denial and returns `false` if none is left.
-    pub(crate) fn take_name(&self, denials: &Denials) -> bool {
+    pub(crate) fn try_consume_dns_lookup(&self, denials: &Denials) -> bool {
         let taken = take_one(&self.names_left);
         if !taken {
             denials.add(|| format!("exceeded its limit of {DNS_LOOKUPS_MAX} DNS lookups"));
@@ -94,7 +94,7 @@ pub(crate) fn is_socket_use_allowed(
             (address.port() == 0 && address.ip().is_unspecified(), "bind a socket to")
         }
         SocketAddrUse::TcpListen | SocketAddrUse::TcpAccept => (false, "listen on"),
-        SocketAddrUse::TcpConnect if grants.is_closed(address) => {
+        SocketAddrUse::TcpConnect if grants.is_closed_local_port(address) => {
             denials.add(|| format!("was not allowed to connect to {address}, which {CLOSED_PORT_REASON}"));
             return false;
         }
@@ -128,12 +128,12 @@ impl wasmtime::component::HasData for HasSockets {
 
 impl Sockets<'_> {
     /// Checks that a socket may be created. Without a network grant no socket is usable, so this fails early.
-    fn may_open(&self) -> Result<(), SocketError> {
+    fn check_socket_allowed(&self) -> Result<(), SocketError> {
         if self.grants.network.is_empty() {
             self.denials.add(|| "was not allowed to open a socket because allow.network is empty".to_owned());
             return Err(ErrorCode::AccessDenied.into());
         }
-        match self.opened.take(self.denials) {
+        match self.opened.try_consume_socket(self.denials) {
             true => Ok(()),
             false => Err(ErrorCode::NewSocketLimit.into()),
         }
@@ -170,14 +170,14 @@ impl network::HostNetwork for Sockets<'_> {
 
 impl tcp_create_socket::Host for Sockets<'_> {
     fn create_tcp_socket(&mut self, family: IpAddressFamily) -> SocketResult<Resource<TcpSocket>> {
-        self.may_open()?;
+        self.check_socket_allowed()?;
         self.wasi.create_tcp_socket(family)
     }
 }
 
 impl udp_create_socket::Host for Sockets<'_> {
     async fn create_udp_socket(&mut self, family: IpAddressFamily) -> SocketResult<Resource<UdpSocket>> {
-        self.may_open()?;
+        self.check_socket_allowed()?;
         self.wasi.create_udp_socket(family).await
     }
 }
@@ -233,7 +233,7 @@ impl ip_name_lookup::Host for Sockets<'_> {
                     .add(|| format!("was not allowed to resolve {name} because allow.network does not grant it"));
                 return Err(ErrorCode::AccessDenied.into());
             }
-            Err(_) if !self.opened.take_name(self.denials) => return Err(ErrorCode::AccessDenied.into()),
+            Err(_) if !self.opened.try_consume_dns_lookup(self.denials) => return Err(ErrorCode::AccessDenied.into()),
             Err(_) => NameLookup { pending: Some(self.look_up(&name)), found: Err(ErrorCode::WouldBlock) },
         };
         let found = self.wasi.table.push(found)?;

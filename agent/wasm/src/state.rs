@@ -89,7 +89,7 @@ impl RunState {
     }
 
     /// Records a read and returns the catalog. Fails if the run has reached its read limit.
-    fn read(&mut self, read: Read) -> Result<Arc<dyn Catalog>, catalog::Failure> {
+    fn record_catalog_read(&mut self, read: Read) -> Result<Arc<dyn Catalog>, catalog::Failure> {
         if self.reads.len() >= READS_MAX && !self.reads.contains(&read) {
             return Err(catalog::Failure::Invalid(format!(
                 "a renderer can make at most {READS_MAX} distinct catalog reads per run"
@@ -139,35 +139,35 @@ impl catalog::Host for RunState {
     ) -> CatalogResult<Vec<catalog::Instance>> {
         let read =
             Read::Instances { service: service.clone(), tag: tag.clone(), passing, datacenter: datacenter.clone() };
-        match self.read(read) {
+        match self.record_catalog_read(read) {
             Ok(from) => Ok(from.instances(&service, &tag, passing, &datacenter).await),
             Err(failure) => Ok(Err(failure)),
         }
     }
 
     async fn services(&mut self, datacenter: String) -> CatalogResult<Vec<(String, Vec<String>)>> {
-        match self.read(Read::Services { datacenter: datacenter.clone() }) {
+        match self.record_catalog_read(Read::Services { datacenter: datacenter.clone() }) {
             Ok(from) => Ok(from.services(&datacenter).await),
             Err(failure) => Ok(Err(failure)),
         }
     }
 
     async fn nodes(&mut self, datacenter: String) -> CatalogResult<Vec<catalog::Node>> {
-        match self.read(Read::Nodes { datacenter: datacenter.clone() }) {
+        match self.record_catalog_read(Read::Nodes { datacenter: datacenter.clone() }) {
             Ok(from) => Ok(from.nodes(&datacenter).await),
             Err(failure) => Ok(Err(failure)),
         }
     }
 
     async fn key(&mut self, path: String, datacenter: String) -> CatalogResult<Option<catalog::Entry>> {
-        match self.read(Read::Key { path: path.clone(), datacenter: datacenter.clone() }) {
+        match self.record_catalog_read(Read::Key { path: path.clone(), datacenter: datacenter.clone() }) {
             Ok(from) => Ok(from.key(&path, &datacenter).await),
             Err(failure) => Ok(Err(failure)),
         }
     }
 
     async fn tree(&mut self, prefix: String, datacenter: String) -> CatalogResult<Vec<catalog::Entry>> {
-        match self.read(Read::Tree { prefix: prefix.clone(), datacenter: datacenter.clone() }) {
+        match self.record_catalog_read(Read::Tree { prefix: prefix.clone(), datacenter: datacenter.clone() }) {
             Ok(from) => Ok(from.tree(&prefix, &datacenter).await),
             Err(failure) => Ok(Err(failure)),
         }

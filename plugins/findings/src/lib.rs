@@ -24,7 +24,7 @@ impl Findings {
     }
 
     /// Adds a line that describes `value`. If the value crosses a threshold, the line names the threshold in `unit`.
-    pub fn compare(&mut self, line: String, value: f64, thresholds: &Thresholds, unit: &str) {
+    pub fn add_threshold_result(&mut self, line: String, value: f64, thresholds: &Thresholds, unit: &str) {
         match thresholds.judge(value) {
             (status, Some(limit)) => self.add(status, format!("{line}, {limit}{unit}")),
             (status, None) => self.add(status, line),
@@ -83,7 +83,7 @@ mod tests {
         let thresholds = Thresholds { warning_above: Some(80.0), critical_above: Some(90.0), ..Default::default() };
         let mut findings = Findings::default();
         for value in [10.0, 95.0, 85.0] {
-            findings.compare(format!("{value}% used"), value, &thresholds, "%");
+            findings.add_threshold_result(format!("{value}% used"), value, &thresholds, "%");
         }
         let outcome = findings.outcome();
         assert_eq!(outcome.status, Status::Critical);

@@ -96,14 +96,14 @@ fn run(config: Config) -> Result<Outcome> {
 fn check_memory(findings: &mut Findings, memory: &Memory, usage: &MemoryUsage) {
     if let Some(used) = percent(usage.total.saturating_sub(usage.available), usage.total) {
         let line = format!("memory ({} available) is {used:.1}% used", format_size(usage.available));
-        findings.compare(line, used, &memory.used_percent, "%");
+        findings.add_threshold_result(line, used, &memory.used_percent, "%");
         findings.gauge("memory_used_percent", used, &[]);
         findings.gauge("memory_available_bytes", usage.available as f64, &[]);
     } else {
         findings.add(Status::Critical, "memory: the kernel reports a size of 0 bytes".into());
     }
     if let Some(used) = percent(usage.swap_total.saturating_sub(usage.swap_free), usage.swap_total) {
-        findings.compare(format!("swap is {used:.1}% used"), used, &memory.swap_used_percent, "%");
+        findings.add_threshold_result(format!("swap is {used:.1}% used"), used, &memory.swap_used_percent, "%");
         findings.gauge("swap_used_percent", used, &[]);
     }
 }
@@ -116,7 +116,7 @@ fn check_load(findings: &mut Findings, load: &Load, average: &LoadAverage) {
     };
     let per_cpu = value / f64::from(average.cpus.max(1));
     let line = format!("{}-minute load average is {value:.2}, or {per_cpu:.2} per CPU", load.minutes);
-    findings.compare(line, per_cpu, &load.per_cpu, "");
+    findings.add_threshold_result(line, per_cpu, &load.per_cpu, "");
     findings.gauge("load_per_cpu", per_cpu, &[]);
 }
 
@@ -128,13 +128,18 @@ fn check_disk(findings: &mut Findings, disk: &Disk, usage: &DiskUsage) {
     let Some(used) = percent(used_bytes, used_bytes.saturating_add(usage.available)) else {
         return findings.add(Status::Critical, format!("disk {path} has a size of 0 bytes: check the mount point"));
     };
-    findings.compare(format!("disk {path} is {used:.1}% used"), used, &disk.used_percent, "%");
+    findings.add_threshold_result(format!("disk {path} is {used:.1}% used"), used, &disk.used_percent, "%");
     let line = format!("disk {path} has {} available", format_size(usage.available));
-    findings.compare(line, usage.available as f64, &disk.available_bytes, " bytes");
+    findings.add_threshold_result(line, usage.available as f64, &disk.available_bytes, " bytes");
     findings.gauge("disk_used_percent", used, &labels);
     findings.gauge("disk_available_bytes", usage.available as f64, &labels);
     if let Some(used) = percent(usage.inodes_total.saturating_sub(usage.inodes_free), usage.inodes_total) {
-        findings.compare(format!("disk {path} uses {used:.1}% of its inodes"), used, &disk.inodes_used_percent, "%");
+        findings.add_threshold_result(
+            format!("disk {path} uses {used:.1}% of its inodes"),
+            used,
+            &disk.inodes_used_percent,
+            "%",
+        );
         findings.gauge("inodes_used_percent", used, &labels);
     }
 }

@@ -36,7 +36,12 @@ pub fn check(findings: &mut Findings, rules: &[Rule]) -> Result<()> {
         let Some(rule) = rules.iter().find(|rule| matches(&rule.sensor, &sensor.name)) else { continue };
         let reading = read_celsius(&sensor.input);
         if let Ok(celsius) = reading {
-            findings.compare(format!("{} is {celsius:.1} °C", sensor.name), celsius, &rule.thresholds, " °C");
+            findings.add_threshold_result(
+                format!("{} is {celsius:.1} °C", sensor.name),
+                celsius,
+                &rule.thresholds,
+                " °C",
+            );
             findings.gauge("temperature_celsius", celsius, &[("sensor", &sensor.name)]);
         }
         readings.push((&sensor.name, reading));

@@ -69,7 +69,7 @@ impl Browser {
 
     /// Builds the query packets that request missing records. With `browse`, the packets also request the instances of
     /// each service type.
-    pub fn queries(&self, browse: bool) -> Result<Vec<Vec<u8>>> {
+    pub fn build_query_packets(&self, browse: bool) -> Result<Vec<Vec<u8>>> {
         let mut questions: Vec<_> = self.wanted.iter().filter(|_| browse).map(|(key, _)| (key, TYPE::PTR)).collect();
         for (key, instance) in self.instances.iter().filter(|(_, instance)| !instance.types.is_empty()) {
             match &instance.location {
@@ -113,20 +113,20 @@ impl Browser {
                 // A subtype's instances are named after the main type.
                 let is_of_type = |target: &NameLabels| target.len() == 4 && name.ends_with(&target[1..]);
                 if is_of_type(&lowercase_labels(&pointer.0))
-                    && let Some(instance) = self.instance(&pointer.0)
+                    && let Some(instance) = self.instance_entry_if_wanted(&pointer.0)
                 {
                     instance.types.retain(|position| !positions.contains(position));
                     instance.types.extend(positions.into_iter().filter(|_| is_valid));
                 }
             }
             RData::SRV(srv) => {
-                if let Some(instance) = self.instance(&record.name) {
+                if let Some(instance) = self.instance_entry_if_wanted(&record.name) {
                     instance.location =
                         is_valid.then(|| SrvRecord { host: lowercase_labels(&srv.target), port: srv.port, sender });
                 }
             }
             RData::TXT(txt) => {
-                if let Some(instance) = self.instance(&record.name) {
+                if let Some(instance) = self.instance_entry_if_wanted(&record.name) {
                     instance.txt = is_valid.then(|| parse_txt_attributes(txt));
                 }
             }
@@ -137,7 +137,7 @@ impl Browser {
     }
 
     /// Returns the entry of an instance, or `None` if the instance's service type is not wanted.
-    fn instance(&mut self, name: &Name<'_>) -> Option<&mut Instance> {
+    fn instance_entry_if_wanted(&mut self, name: &Name<'_>) -> Option<&mut Instance> {
         let key = lowercase_labels(name);
         let is_wanted = key.len() == 4 && self.wanted.iter().any(|(wanted, _)| wanted.ends_with(&key[1..]));
         let label = String::from_utf8_lossy(name.as_bytes().next()?).into_owned();
@@ -178,7 +178,7 @@ impl Browser {
                     wanted.txt.as_ref().is_none_or(|keys| keys.iter().any(|wanted| wanted.eq_ignore_ascii_case(key)))
                 };
                 let txt = instance.txt.iter().flatten().filter(|(key, _)| is_copied(key));
-                meta.extend(txt.map(|(key, value)| (meta_key(key), value.clone())));
+                meta.extend(txt.map(|(key, value)| (txt_key_to_meta_key(key), value.clone())));
                 let protocol = String::from_utf8_lossy(&key[key.len() - 3][1..]).replace('_', "-");
                 services.push(Service {
                     id: format!("{}.{service_type}", instance.label.to_ascii_lowercase()),
@@ -229,7 +229,7 @@ fn parse_txt_attributes(txt: &TXT<'_>) -> BTreeMap<String, String> {
 
 /// Converts a TXT key to a service metadata key. The `txt-` prefix keeps a device from setting metadata that has a
 /// meaning for other tools.
-fn meta_key(key: &str) -> String {
+fn txt_key_to_meta_key(key: &str) -> String {
     format!("txt-{}", key.replace(|c: char| !c.is_ascii_alphanumeric() && c != '-', "_"))
 }
 

@@ -42,7 +42,7 @@ fn discover(config: Config) -> Result<Vec<Service>> {
         .context("could not join the mDNS group (without a default route, set config.interface)")?;
     for round in 0..config.wait_seconds.unwrap_or(ROUNDS_DEFAULT) {
         // The browse query is repeated after 1, 2, 4... seconds, in case a packet was lost.
-        for query in browser.queries((round + 1).is_power_of_two())? {
+        for query in browser.build_query_packets((round + 1).is_power_of_two())? {
             socket.send(&query).context("could not send an mDNS query")?;
         }
         let end = Instant::now() + QUERY_INTERVAL;

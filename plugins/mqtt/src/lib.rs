@@ -47,7 +47,7 @@ fn run(config: Config) -> Result<Outcome> {
     let began = Instant::now();
     let stamp = unique_run_id();
     let mut broker = tcp::Bounded::new(tcp::connect(&config.address, Duration::from_secs(5))?, READ_BYTES_MAX);
-    sign_in(&mut broker, &config, &stamp)?;
+    connect_to_broker(&mut broker, &config, &stamp)?;
     if let Some(topic) = &config.topic {
         round_trip(&mut broker, topic, stamp.as_bytes())
             .with_context(|| format!("the test message on topic {topic} was not delivered"))?;
@@ -62,7 +62,7 @@ fn run(config: Config) -> Result<Outcome> {
     Ok(outcome.gauge("seconds", took))
 }
 
-fn sign_in<S: Read + Write>(broker: &mut tcp::Bounded<S>, config: &Config, stamp: &str) -> Result<()> {
+fn connect_to_broker<S: Read + Write>(broker: &mut tcp::Bounded<S>, config: &Config, stamp: &str) -> Result<()> {
     let password = config.password.get()?;
     let id = config.client_id.clone().unwrap_or_else(|| format!("lictor{}", &stamp[stamp.len().saturating_sub(12)..]));
     let named = u8::from(config.username.is_some());

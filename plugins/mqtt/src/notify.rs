@@ -7,7 +7,8 @@ use lictor_plugin::notify::{Notification, to_json};
 use lictor_plugin::{Context, Result, ensure, tcp};
 
 use crate::{
-    Config, DISCONNECT, PUBLISH, READ_BYTES_MAX, append_mqtt_string, encode_packet, sign_in, unique_run_id, wait_for,
+    Config, DISCONNECT, PUBLISH, READ_BYTES_MAX, append_mqtt_string, connect_to_broker, encode_packet, unique_run_id,
+    wait_for,
 };
 
 const QOS_1: u8 = 0x02;
@@ -26,7 +27,7 @@ pub fn publish(config: Config, notification: Notification) -> Result<()> {
     body.extend(to_json(&notification).to_string().into_bytes());
 
     let mut broker = tcp::Bounded::new(tcp::connect(&config.address, Duration::from_secs(5))?, READ_BYTES_MAX);
-    sign_in(&mut broker, &config, &unique_run_id())?;
+    connect_to_broker(&mut broker, &config, &unique_run_id())?;
     broker.write_all(&encode_packet(PUBLISH | QOS_1, &body)).context("could not send the message")?;
     wait_for(&mut broker, |kind, body| (kind == PUBACK && body == PACKET_ID).then_some(()))
         .context("the broker did not acknowledge the message")?;

@@ -92,10 +92,10 @@ fn evaluate(config: &Config, address: &str, replies: &Replies) -> Outcome {
     match replies.total.checked_div(replies.count) {
         None => findings.add(Status::Critical, line),
         Some(rtt) => {
-            findings.compare(line, loss, &config.loss_percent, "%");
+            findings.add_threshold_result(line, loss, &config.loss_percent, "%");
             let micros = rtt.as_micros() as u64;
             let line = format!("average round-trip time is {}.{:03} ms", micros / 1000, micros % 1000);
-            findings.compare(line, rtt.as_secs_f64(), &config.rtt_seconds, " s");
+            findings.add_threshold_result(line, rtt.as_secs_f64(), &config.rtt_seconds, " s");
             findings.gauge("rtt_seconds", rtt.as_secs_f64(), &[]);
             findings.gauge("rtt_max_seconds", replies.slowest.as_secs_f64(), &[]);
         }

@@ -42,7 +42,7 @@ fn run(config: Config) -> Result<Outcome> {
         .context("could not log in to PostgreSQL")?;
     let outcome = match &config.query {
         Some(query) => {
-            let value = session.first_value(query).context("the query failed")?;
+            let value = session.query_first_value(query).context("the query failed")?;
             config.demands.outcome("the query's value", &value.context("the query returned no value")?)?
         }
         None => Outcome::passing(format!("{} let {} in", config.address, config.user)),

@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 
 /// The maximum iteration count. The server chooses the count, and each iteration costs CPU time. PostgreSQL's default
 /// is 4,096.
-const ROUNDS_MAX: u32 = 100_000;
+const ITERATION_COUNT_MAX: u32 = 100_000;
 
 /// The state of one SCRAM exchange.
 pub struct Exchange {
@@ -25,12 +25,12 @@ impl Exchange {
     }
 
     /// Returns the client-first message.
-    pub fn first(&self) -> String {
+    pub fn client_first_message(&self) -> String {
         format!("n,,n=,r={}", self.nonce)
     }
 
     /// Returns the client-final message and the expected server signature.
-    pub fn answer(&self, password: &str, challenge: &str) -> Result<(String, String)> {
+    pub fn client_final_message(&self, password: &str, challenge: &str) -> Result<(String, String)> {
         let field = |name: &str| challenge.split(',').find_map(|part| part.strip_prefix(name));
         let nonce = field("r=")
             .filter(|nonce| nonce.starts_with(&self.nonce))
@@ -41,7 +41,7 @@ impl Exchange {
         let rounds: u32 = field("i=")
             .and_then(|rounds| rounds.parse().ok())
             .context("the server sent an invalid SCRAM login challenge (no iteration count)")?;
-        if !(1..=ROUNDS_MAX).contains(&rounds) {
+        if !(1..=ITERATION_COUNT_MAX).contains(&rounds) {
             bail!("the server's SCRAM iteration count of {rounds} is not supported");
         }
         let salted = pbkdf2_block(password.as_bytes(), &salt, rounds);
@@ -91,8 +91,8 @@ mod tests {
     #[test]
     fn invalid_or_too_expensive_challenges_are_rejected() {
         let exchange = Exchange { nonce: "a".into() };
-        assert!(exchange.answer("x", "r=ab,s=AAAA,i=1000000000").is_err());
-        assert!(exchange.answer("x", "r=zb,s=AAAA,i=4096").is_err());
-        assert!(exchange.answer("x", "").is_err());
+        assert!(exchange.client_final_message("x", "r=ab,s=AAAA,i=1000000000").is_err());
+        assert!(exchange.client_final_message("x", "r=zb,s=AAAA,i=4096").is_err());
+        assert!(exchange.client_final_message("x", "").is_err());
     }
 }

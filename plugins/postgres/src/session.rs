@@ -32,14 +32,14 @@ impl<S: Read + Write> Session<S> {
     fn authenticate(&mut self, user: &str, password: Option<&str>) -> Result<()> {
         let secret = || password.context("the server requires a password: set password or password_env");
         loop {
-            let body = self.expect(b'R')?;
+            let body = self.receive_expected_message(b'R')?;
             let (kind, rest) =
                 body.split_at_checked(4).context("the server sent a truncated authentication message")?;
             match u32::from_be_bytes([kind[0], kind[1], kind[2], kind[3]]) {
                 0 => return Ok(()),
                 3 => self.send_password(secret()?)?,
                 5 => self.send_password(&md5_password_response(user, secret()?, rest))?,
-                10 => self.scram(secret()?, rest)?,
+                10 => self.authenticate_with_scram(secret()?, rest)?,
                 other => bail!("the server requires authentication method {other}, which this check does not support"),
             }
         }
@@ -51,18 +51,18 @@ impl<S: Read + Write> Session<S> {
         self.send(b'p', &body)
     }
 
-    fn scram(&mut self, password: &str, mechanisms: &[u8]) -> Result<()> {
+    fn authenticate_with_scram(&mut self, password: &str, mechanisms: &[u8]) -> Result<()> {
         if !mechanisms.split(|byte| *byte == 0).any(|name| name == b"SCRAM-SHA-256") {
             bail!("the server does not offer SCRAM-SHA-256");
         }
         let exchange = scram::Exchange::begin();
-        let first = exchange.first();
+        let first = exchange.client_first_message();
         let mut body = b"SCRAM-SHA-256\0".to_vec();
         body.extend((first.len() as u32).to_be_bytes());
         body.extend(first.as_bytes());
         self.send(b'p', &body)?;
         let challenge = self.receive_sasl_message(11)?;
-        let (last, signature) = exchange.answer(password, &challenge)?;
+        let (last, signature) = exchange.client_final_message(password, &challenge)?;
         self.send(b'p', last.as_bytes())?;
         if self.receive_sasl_message(12)?.trim_end() != format!("v={signature}") {
             bail!("could not authenticate the server: its SCRAM signature is invalid");
@@ -71,7 +71,7 @@ impl<S: Read + Write> Session<S> {
     }
 
     fn receive_sasl_message(&mut self, kind: u32) -> Result<String> {
-        let body = self.expect(b'R')?;
+        let body = self.receive_expected_message(b'R')?;
         let rest = body
             .strip_prefix(&kind.to_be_bytes()[..])
             .context("the server sent an unexpected authentication message")?;
@@ -80,7 +80,7 @@ impl<S: Read + Write> Session<S> {
 
     /// Runs a query and returns the first column of the first row as text, or `None` if that value is null or there are
     /// no rows.
-    pub fn first_value(&mut self, query: &str) -> Result<Option<String>> {
+    pub fn query_first_value(&mut self, query: &str) -> Result<Option<String>> {
         let mut body = Vec::new();
         append_c_string(&mut body, query)?;
         self.send(b'Q', &body)?;
@@ -109,7 +109,7 @@ impl<S: Read + Write> Session<S> {
         }
     }
 
-    fn expect(&mut self, wanted: u8) -> Result<Vec<u8>> {
+    fn receive_expected_message(&mut self, wanted: u8) -> Result<Vec<u8>> {
         match self.receive()? {
             (kind, body) if kind == wanted => Ok(body),
             _ => bail!("the server's response is not in the PostgreSQL protocol"),

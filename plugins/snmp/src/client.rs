@@ -48,7 +48,7 @@ enum Version {
 
 impl Device {
     /// Whether requests are authenticated with SNMPv3 keys.
-    pub fn uses_keys(&self) -> bool {
+    pub fn uses_snmpv3_authentication(&self) -> bool {
         self.auth_protocol.is_some()
     }
 
@@ -83,7 +83,7 @@ pub fn get(device: &Device, oids: &[ObjectIdentifier], keys: &mut Option<Keys>) 
     while !wanted.is_empty() {
         let names: Vec<_> = wanted.iter().map(|index| oids[*index].clone()).collect();
         let response = match device.version {
-            Version::V3 => get_as_user(&connection, device, &names, keys),
+            Version::V3 => get_with_snmpv3_user(&connection, device, &names, keys),
             _ => get_with_community(&connection, device, &names),
         };
         let response = response.with_context(|| format!("SNMP request to {address} failed"))?;
@@ -95,7 +95,7 @@ pub fn get(device: &Device, oids: &[ObjectIdentifier], keys: &mut Option<Keys>) 
             wanted.remove(failed);
             continue;
         }
-        for (index, value) in wanted.drain(..).zip(values_of(response, &names)?) {
+        for (index, value) in wanted.drain(..).zip(extract_response_values(response, &names)?) {
             values[index] = value;
         }
     }
@@ -121,7 +121,7 @@ fn get_with_community(connection: &Connection, device: &Device, oids: &[ObjectId
     })
 }
 
-fn get_as_user(
+fn get_with_snmpv3_user(
     connection: &Connection,
     device: &Device,
     oids: &[ObjectIdentifier],
@@ -183,7 +183,7 @@ fn build_get_pdu(oids: &[ObjectIdentifier]) -> Pdu {
     Pdu { request_id, error_status: 0, error_index: 0, variable_bindings: oids.iter().map(binding).collect() }
 }
 
-fn values_of(response: Pdu, oids: &[ObjectIdentifier]) -> Result<Vec<Value>> {
+fn extract_response_values(response: Pdu, oids: &[ObjectIdentifier]) -> Result<Vec<Value>> {
     match response.error_status {
         Pdu::ERROR_STATUS_NO_ERROR => {}
         Pdu::ERROR_STATUS_TOO_BIG => bail!("the response is too large for the device: split oids among several checks"),
@@ -269,8 +269,8 @@ mod tests {
         let oid = |last| ObjectIdentifier::new(vec![1, 3, last]).unwrap();
         let binding = VarBind { name: oid(1), value: VarBindValue::Value(7_u8.into()) };
         let response = Pdu { request_id: 1, error_status: 0, error_index: 0, variable_bindings: vec![binding] };
-        assert_eq!(values_of(response.clone(), &[oid(1)]).unwrap(), [Value::Text("7".into())]);
-        assert!(values_of(response.clone(), &[oid(2)]).is_err());
-        assert!(values_of(response, &[oid(1), oid(2)]).is_err());
+        assert_eq!(extract_response_values(response.clone(), &[oid(1)]).unwrap(), [Value::Text("7".into())]);
+        assert!(extract_response_values(response.clone(), &[oid(2)]).is_err());
+        assert!(extract_response_values(response, &[oid(1), oid(2)]).is_err());
     }
 }

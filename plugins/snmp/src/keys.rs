@@ -8,7 +8,7 @@ use lictor_plugin::{Context, Result};
 use serde::{Deserialize, Serialize};
 
 /// The length of the hash input for key derivation, in bytes. The password is repeated to fill this length.
-const STRETCHED_BYTES: usize = 1 << 20;
+const EXPANDED_PASSWORD_BYTES: usize = 1 << 20;
 
 /// A user's keys for one device. They are saved between runs, because each key requires hashing 1 MiB.
 #[derive(Clone, Default, Deserialize, Serialize)]
@@ -71,15 +71,15 @@ impl Auth {
     pub fn key(self, password: &[u8], engine_id: &[u8]) -> Vec<u8> {
         let block = password.repeat(4096_usize.div_ceil(password.len()));
         let mut hasher = self.hasher();
-        for start in (0..STRETCHED_BYTES).step_by(block.len()) {
-            hasher.update(&block[..block.len().min(STRETCHED_BYTES - start)]);
+        for start in (0..EXPANDED_PASSWORD_BYTES).step_by(block.len()) {
+            hasher.update(&block[..block.len().min(EXPANDED_PASSWORD_BYTES - start)]);
         }
         let master = hasher.finalize();
         self.hash(&[&master, engine_id, &master].concat())
     }
 
     /// The length of a message authentication code.
-    pub fn mac_bytes(self) -> usize {
+    pub fn mac_length(self) -> usize {
         match self {
             Auth::Md5 | Auth::Sha => 12,
             Auth::Sha224 => 16,
@@ -103,7 +103,7 @@ impl Auth {
             Auth::Sha384 => hmac::<Hmac<sha2::Sha384>>(key, message),
             Auth::Sha512 => hmac::<Hmac<sha2::Sha512>>(key, message),
         };
-        mac.truncate(self.mac_bytes());
+        mac.truncate(self.mac_length());
         mac
     }
 }

@@ -57,7 +57,7 @@ lictor_plugin::check! {
 
 fn run(config: Config) -> Result<Outcome> {
     let has_rates = config.oids.iter().any(|object| object.rate);
-    if !has_rates && !config.device.uses_keys() {
+    if !has_rates && !config.device.uses_snmpv3_authentication() {
         return check(&config, false, &mut SavedState::default());
     }
     let mut saved = state::load().context("rates and SNMPv3 keys are stored between runs")?.unwrap_or_default();
@@ -134,7 +134,7 @@ impl Object {
         match number {
             Some(number) => {
                 let shown = if self.scale.is_some() { format_rounded(number) } else { shown };
-                findings.compare(format!("{} is {shown}", self.name()), number, &self.thresholds, "");
+                findings.add_threshold_result(format!("{} is {shown}", self.name()), number, &self.thresholds, "");
             }
             None if needs_number => bail!("is {shown:?}, which is not a number"),
             None => findings.add(Status::Passing, format!("{} is {shown:?}", self.name())),
@@ -147,7 +147,12 @@ impl Object {
         match rate {
             Rate::PerSecond(rate) => {
                 let rate = rate * self.scale.unwrap_or(1.0);
-                findings.compare(format!("{name} is {} per second", format_rounded(rate)), rate, &self.thresholds, "");
+                findings.add_threshold_result(
+                    format!("{name} is {} per second", format_rounded(rate)),
+                    rate,
+                    &self.thresholds,
+                    "",
+                );
                 findings.gauge("rate", rate, &[("name", name)]);
             }
             Rate::FirstSample => findings.add(Status::Passing, format!("{name} has no rate until the next run")),

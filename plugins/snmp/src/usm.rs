@@ -54,7 +54,7 @@ pub enum Reply {
 }
 
 impl Session {
-    fn level(&self) -> u8 {
+    fn security_level_flags(&self) -> u8 {
         self.auth.map_or(0, |_| AUTHENTICATED) | self.privacy.map_or(0, |_| ENCRYPTED)
     }
 
@@ -71,7 +71,7 @@ impl Session {
             authoritative_engine_boots: boots.into(),
             authoritative_engine_time: time.into(),
             user_name: self.username.as_bytes().into(),
-            authentication_parameters: vec![0; self.auth.map_or(0, Auth::mac_bytes)].into(),
+            authentication_parameters: vec![0; self.auth.map_or(0, Auth::mac_length)].into(),
             privacy_parameters: self.privacy.map_or_else(OctetString::default, |_| salt.into()),
         };
         let mut message = Message {
@@ -79,7 +79,7 @@ impl Session {
             global_data: HeaderData {
                 message_id: id.into(),
                 max_size: MESSAGE_BYTES_MAX.into(),
-                flags: [self.level() | REPORTABLE].into(),
+                flags: [self.security_level_flags() | REPORTABLE].into(),
                 security_model: USM_SECURITY_MODEL.into(),
             },
             security_parameters: encode(&security)?.into(),
@@ -129,7 +129,7 @@ impl Session {
         match scoped.data {
             Pdus::Report(report) => Ok(interpret_report(&report.0, engine, level != 0)),
             Pdus::Response(response) => {
-                ensure!(level == self.level(), "wrong security level");
+                ensure!(level == self.security_level_flags(), "wrong security level");
                 ensure!(engine.id == self.engine.id, "wrong engine ID");
                 ensure!(security.user_name == self.username.as_bytes(), "wrong username");
                 ensure!(response.0.request_id == id, "wrong request ID");
@@ -142,13 +142,16 @@ impl Session {
     /// Verifies the message authentication code of a datagram. The code is computed over the message with the code's
     /// own bytes set to zero.
     fn authenticate(&self, datagram: &[u8], mac: &[u8]) -> Result<()> {
-        const INVALID: &str = "invalid authentication code";
+        const INVALID_MAC_MESSAGE: &str = "invalid authentication code";
         let auth = self.auth.context("wrong security level")?;
-        ensure!(mac.len() == auth.mac_bytes(), INVALID);
-        let start = datagram.windows(mac.len()).position(|window| window == mac).context(INVALID)?;
+        ensure!(mac.len() == auth.mac_length(), INVALID_MAC_MESSAGE);
+        let start = datagram.windows(mac.len()).position(|window| window == mac).context(INVALID_MAC_MESSAGE)?;
         let mut signed = datagram.to_vec();
         signed[start..start + mac.len()].fill(0);
-        ensure!(bool::from(subtle::ConstantTimeEq::ct_eq(&auth.mac(&self.keys.auth, &signed)[..], mac)), INVALID);
+        ensure!(
+            bool::from(subtle::ConstantTimeEq::ct_eq(&auth.mac(&self.keys.auth, &signed)[..], mac)),
+            INVALID_MAC_MESSAGE
+        );
         Ok(())
     }
 }

@@ -65,10 +65,12 @@ fn run(config: Config) -> Result<Outcome> {
     let mut findings = Findings::default();
     if let Some(thresholds) = failed_units {
         let mut failed = list_units(&mut bus, "ListUnitsFiltered", "failed")?;
-        failed.retain(|unit| !config.ignore.iter().any(|pattern| matches(&full_name(pattern), &unit.name)));
-        check_failed(&mut findings, &failed, &thresholds);
+        failed.retain(|unit| {
+            !config.ignore.iter().any(|pattern| matches(&with_default_unit_suffix(pattern), &unit.name))
+        });
+        check_failed_units(&mut findings, &failed, &thresholds);
     }
-    for name in config.units.iter().map(|name| full_name(name)) {
+    for name in config.units.iter().map(|name| with_default_unit_suffix(name)) {
         // Make one call per unit, because the reply omits invalid names and replaces an alias with the unit's main
         // name.
         let unit = list_units(&mut bus, "ListUnitsByNames", &name)?.pop();
@@ -84,7 +86,7 @@ fn run(config: Config) -> Result<Outcome> {
 }
 
 /// Adds `.service` to a name without a unit type, as systemctl does.
-fn full_name(name: &str) -> String {
+fn with_default_unit_suffix(name: &str) -> String {
     let has_type = name.rsplit_once('.').is_some_and(|(_, suffix)| UNIT_TYPES.contains(&suffix));
     if has_type || name.ends_with('*') { name.to_owned() } else { format!("{name}.service") }
 }
@@ -125,7 +127,7 @@ fn evaluate(unit: &Unit, passing_states: &[String]) -> (Status, String) {
     (status, format!("{active_state} ({sub_state})"))
 }
 
-fn check_failed(findings: &mut Findings, failed: &[Unit], thresholds: &Thresholds) {
+fn check_failed_units(findings: &mut Findings, failed: &[Unit], thresholds: &Thresholds) {
     let mut names: Vec<&str> = failed.iter().map(|unit| unit.name.as_str()).collect();
     names.sort_unstable();
     if names.len() > LISTED_FAILED_UNITS_MAX {
@@ -137,6 +139,6 @@ fn check_failed(findings: &mut Findings, failed: &[Unit], thresholds: &Threshold
         1 => format!("1 failed unit ({})", names[0]),
         count => format!("{count} failed units ({})", names.join(", ")),
     };
-    findings.compare(line, failed.len() as f64, thresholds, "");
+    findings.add_threshold_result(line, failed.len() as f64, thresholds, "");
     findings.gauge("failed_units", failed.len() as f64, &[]);
 }

@@ -13,15 +13,15 @@ use serde_json::{Value, json};
 use crate::{format_check_outputs, send_json};
 
 /// The end time of a firing alert: the year 2200, in Unix milliseconds.
-const FAR_FUTURE_MS: u64 = 7_258_118_400_000;
+const FIRING_ALERT_END_MS: u64 = 7_258_118_400_000;
 
 pub fn deliver(request: &Request, notification: &Notification) -> Result<()> {
     let end_ms = notification.occurred_at_ms;
     let response = send_json(request.clone(), &build_alerts_payload(notification, end_ms))?;
     // Alertmanager keeps the later end time if the new end time is still in the future by its own clock. The alert
     // would then fire forever, so send it again with Alertmanager's current time.
-    if let Some(receiver_ms) = receiver_time_ms(&response).filter(|receiver_ms| *receiver_ms < end_ms)
-        && ended_severity(notification).is_some()
+    if let Some(receiver_ms) = parse_date_header_ms(&response).filter(|receiver_ms| *receiver_ms < end_ms)
+        && severity_of_resolved_alert(notification).is_some()
     {
         send_json(request.clone(), &build_alerts_payload(notification, receiver_ms))?;
     }
@@ -30,7 +30,7 @@ pub fn deliver(request: &Request, notification: &Notification) -> Result<()> {
 
 /// Returns the severity of the alert that this notification ends, if any. The severity is a label, so a change of
 /// severity ends one Alertmanager alert and starts another.
-fn ended_severity(notification: &Notification) -> Option<Severity> {
+fn severity_of_resolved_alert(notification: &Notification) -> Option<Severity> {
     match notification.event {
         Event::Recovery => Some(notification.severity),
         Event::Failure => notification.previous_severity.filter(|previous| *previous != notification.severity),
@@ -46,12 +46,15 @@ fn build_alerts_payload(notification: &Notification, end_ms: u64) -> Value {
         alert
     };
     let firing = match notification.event {
-        Event::Failure => Some(with_times(notification.severity, FAR_FUTURE_MS)),
+        Event::Failure => Some(with_times(notification.severity, FIRING_ALERT_END_MS)),
         // An alert without times ends after Alertmanager's resolve_timeout.
         Event::Test => Some(build_alert(notification, notification.severity)),
         Event::Recovery => None,
     };
-    firing.into_iter().chain(ended_severity(notification).map(|severity| with_times(severity, end_ms))).collect()
+    firing
+        .into_iter()
+        .chain(severity_of_resolved_alert(notification).map(|severity| with_times(severity, end_ms)))
+        .collect()
 }
 
 fn build_alert(notification: &Notification, severity: Severity) -> Value {
@@ -66,7 +69,7 @@ fn build_alert(notification: &Notification, severity: Severity) -> Value {
     json!({"labels": labels, "annotations": annotations})
 }
 
-fn receiver_time_ms(response: &Response) -> Option<u64> {
+fn parse_date_header_ms(response: &Response) -> Option<u64> {
     let (_, date) = response.headers.iter().find(|(name, _)| name == "date")?;
     let time = httpdate::parse_http_date(str::from_utf8(date).ok()?).ok()?;
     u64::try_from(time.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()
@@ -74,5 +77,5 @@ fn receiver_time_ms(response: &Response) -> Option<u64> {
 
 /// Formats a time as in RFC 3339.
 pub fn format_rfc3339(unix_ms: u64) -> String {
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms.min(FAR_FUTURE_MS))).to_string()
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms.min(FIRING_ALERT_END_MS))).to_string()
 }

@@ -45,7 +45,7 @@ fn escape_for_slack(text: &str) -> String {
     escaped
 }
 
-pub fn ntfy_headers(request: Request, notification: &Notification) -> Request {
+pub fn add_ntfy_headers(request: Request, notification: &Notification) -> Request {
     let (priority, tag) = match (notification.event, notification.severity) {
         (Event::Failure, Severity::Critical) => ("high", "rotating_light"),
         (Event::Failure, Severity::Warning) => ("default", "warning"),

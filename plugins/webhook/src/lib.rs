@@ -18,7 +18,7 @@ use serde_json::Value;
 
 /// The size limit for quoting a response body in an error, in bytes. A longer body is omitted rather than truncated,
 /// because the agent cannot recognize and redact a partial secret.
-const QUOTED_BYTES_MAX: usize = 300;
+const QUOTED_RESPONSE_BYTES_MAX: usize = 300;
 
 /// The default request timeout. It is shorter than the default `limits.wall`, so that an unresponsive receiver causes a
 /// request timeout error instead of a wall time error.
@@ -68,7 +68,9 @@ fn notify(config: Config, mut notification: Notification) -> Result<()> {
     match config.format {
         Format::Generic => send_json(request, &to_json(&notification)).map(drop),
         Format::Slack => send_json(request, &chat::slack_payload(&notification)).map(drop),
-        Format::Ntfy => send_body(chat::ntfy_headers(request, &notification), chat::ntfy_body(&notification)).map(drop),
+        Format::Ntfy => {
+            send_body(chat::add_ntfy_headers(request, &notification), chat::ntfy_body(&notification)).map(drop)
+        }
         Format::Alertmanager => alertmanager::deliver(&request, &notification),
     }
 }
@@ -115,7 +117,7 @@ fn send_body(request: Request, body: String) -> Result<Response> {
     let response = request.send().map_err(|error| anyhow!("the request failed: {}", error.root_cause()))?;
     match (response.status, response.body.len()) {
         (200..300, _) => Ok(response),
-        (status, 1..=QUOTED_BYTES_MAX) => {
+        (status, 1..=QUOTED_RESPONSE_BYTES_MAX) => {
             bail!("the receiver responded with status {status}: {}", response.text().trim())
         }
         (status, _) => bail!("the receiver responded with status {status}"),

@@ -185,7 +185,7 @@ async fn read_event_stream(mut connection: Connection, path: String, tally: Arc<
     connection.open_event_stream(&request).await?;
     drop((request, path));
     loop {
-        connection.event().await?;
+        connection.read_change_event().await?;
         if !tally.record_response() {
             return Ok(());
         }

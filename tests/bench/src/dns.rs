@@ -12,7 +12,7 @@ use rustix::net::{RecvFlags, SendFlags};
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
-use crate::load::{Client, Outcome, Plan, run};
+use crate::load::{Client, LoadPlan, Outcome, run};
 use crate::options::Kind;
 use crate::subject::ProcessUnderTest;
 
@@ -95,7 +95,7 @@ pub fn encode_query(name: &str, kind: u16) -> Vec<u8> {
 ///
 /// # Errors
 /// A socket cannot be created, or the agent has exited. Query errors are reported in the outcome.
-pub fn run_dns_load(plan: Plan, subject: &ProcessUnderTest, name: &'static str, kind: u16) -> io::Result<Outcome> {
+pub fn run_dns_load(plan: LoadPlan, subject: &ProcessUnderTest, name: &'static str, kind: u16) -> io::Result<Outcome> {
     let address = subject.dns();
     let echoed = subject.kind == Kind::Limit;
     run(plan, subject, |_| async move {

@@ -14,7 +14,7 @@ use hyper::client::conn::http2::{SendRequest, handshake};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpStream;
 
-use crate::load::{Client, Outcome, Plan, run};
+use crate::load::{Client, LoadPlan, Outcome, run};
 use crate::subject::{Role, Target};
 
 /// The client port. It is the same as Consul's API port, because etcd never shares an address with an agent.
@@ -85,7 +85,7 @@ fn encode_put_request(key: &[u8], value: &[u8]) -> Bytes {
 ///
 /// # Errors
 /// A client cannot connect, or etcd has exited. Request errors are reported in the outcome.
-pub fn run_etcd_write_load(plan: Plan, target: &impl Target, keys: u64) -> io::Result<Outcome> {
+pub fn run_etcd_write_load(plan: LoadPlan, target: &impl Target, keys: u64) -> io::Result<Outcome> {
     let address = target.api();
     run(plan, target, |number| open(address, number, keys))
 }

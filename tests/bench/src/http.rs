@@ -5,7 +5,7 @@ use std::io;
 use tokio::runtime::Builder;
 use tokio::task::LocalSet;
 
-use crate::load::{Client, Outcome, Plan, run};
+use crate::load::{Client, LoadPlan, Outcome, run};
 use crate::subject::{ProcessUnderTest, Target};
 use crate::wire::Connection;
 
@@ -20,7 +20,7 @@ pub struct RequestSequence {
 
 impl RequestSequence {
     /// Returns a number below `count`, evenly distributed and in a different sequence for each client.
-    pub fn pick(self, count: u64) -> u64 {
+    pub fn pick_index_below(self, count: u64) -> u64 {
         (self.client as u64 * 7_919 + self.turn * 104_729) % count
     }
 }
@@ -49,7 +49,7 @@ impl<R: Fn(RequestSequence, &mut Vec<u8>) + 'static> Client for HttpLoadClient<R
 ///
 /// # Errors
 /// A client cannot connect, or the agent has exited. Request errors are reported in the outcome.
-pub fn run_http_load<R>(plan: Plan, target: &impl Target, render: R) -> io::Result<Outcome>
+pub fn run_http_load<R>(plan: LoadPlan, target: &impl Target, render: R) -> io::Result<Outcome>
 where
     R: Fn(RequestSequence, &mut Vec<u8>) + Copy + Sync + 'static,
 {

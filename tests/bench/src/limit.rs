@@ -33,13 +33,13 @@ const RESPONSE_BODY: &[u8] = &[b'h'; 250];
 /// # Errors
 /// The address is in use.
 pub fn serve(address: Ipv4Addr) -> io::Result<()> {
-    echo((address, 8600).into())?;
+    start_udp_echo_threads((address, 8600).into())?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     runtime.block_on(serve_baseline_http(wire::api_address(address)))
 }
 
 /// Starts one echo thread per core, all on the same socket.
-fn echo(address: SocketAddr) -> io::Result<()> {
+fn start_udp_echo_threads(address: SocketAddr) -> io::Result<()> {
     let socket = UdpSocket::bind(address)?;
     for _ in 0..thread::available_parallelism().map_or(1, NonZero::get) {
         let socket = socket.try_clone()?;
@@ -90,18 +90,18 @@ async fn answer(request: Request<Incoming>, changes: watch::Sender<u64>) -> Resu
 ///
 /// # Errors
 /// A file operation failed.
-pub fn syncs_per_second(length: Duration) -> io::Result<f64> {
-    const RECORDS: u64 = 4096;
+pub fn measure_disk_syncs_per_second(length: Duration) -> io::Result<f64> {
+    const PREALLOCATED_RECORDS: u64 = 4096;
     let record = [b's'; 256];
     let file: File = tempfile::tempfile_in(crate::subject::data_folder()?)?;
-    for number in 0..RECORDS {
+    for number in 0..PREALLOCATED_RECORDS {
         file.write_all_at(&record, number * record.len() as u64)?;
     }
     file.sync_all()?;
     let begun = Instant::now();
     let mut syncs = 0;
     while begun.elapsed() < length {
-        file.write_all_at(&record, syncs % RECORDS * record.len() as u64)?;
+        file.write_all_at(&record, syncs % PREALLOCATED_RECORDS * record.len() as u64)?;
         file.sync_data()?;
         syncs += 1;
     }

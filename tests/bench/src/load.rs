@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::histogram::Histogram;
 use crate::options::Options;
 use crate::process::{Usage, own_usage};
-use crate::report::{ANONYMOUS, CPU, Figure, GENERATOR_CPU, P50, P99, RATE, RESIDENT, bytes_to_mib};
+use crate::report::{ANONYMOUS_MEMORY, CPU, Figure, GENERATOR_CPU, P50, P99, RATE, RESIDENT_MEMORY, bytes_to_mib};
 use crate::subject::Target;
 
 /// How long after the measurement window a response may still arrive. A later response counts as an error.
@@ -35,7 +35,7 @@ pub trait Client: 'static {
 
 /// The concurrency and duration of a load.
 #[derive(Clone, Copy, Debug)]
-pub struct Plan {
+pub struct LoadPlan {
     /// The number of concurrent clients.
     pub clients: usize,
     /// The duration of the warm-up before the measurement window.
@@ -44,10 +44,10 @@ pub struct Plan {
     pub length: Duration,
 }
 
-impl Plan {
+impl LoadPlan {
     /// Creates a plan for `clients` concurrent clients with the configured durations.
-    pub fn of(options: &Options, clients: usize) -> Plan {
-        Plan { clients, warm_up: options.warm_up, length: options.length }
+    pub fn of(options: &Options, clients: usize) -> LoadPlan {
+        LoadPlan { clients, warm_up: options.warm_up, length: options.length }
     }
 }
 
@@ -77,7 +77,7 @@ pub struct Outcome {
 
 impl Outcome {
     /// Returns the number of requests completed within the window, but at least 1.
-    pub fn exchanges(&self) -> f64 {
+    pub fn completed_requests(&self) -> f64 {
         self.seen.latency.total().max(1) as f64
     }
 
@@ -86,19 +86,19 @@ impl Outcome {
         let micros = |duration: Duration| duration.as_secs_f64() * 1e6;
         let figure = |metric, value| Figure { line, metric, value };
         vec![
-            figure(RATE, self.exchanges() / self.length.as_secs_f64()),
+            figure(RATE, self.completed_requests() / self.length.as_secs_f64()),
             figure(P50, micros(self.seen.latency.quantile(0.5))),
             figure(P99, micros(self.seen.latency.quantile(0.99))),
-            figure(CPU, micros(self.after.cpu - self.before.cpu) / self.exchanges()),
-            figure(GENERATOR_CPU, micros(self.own_cpu) / self.exchanges()),
-            figure(RESIDENT, bytes_to_mib(self.after.resident)),
-            figure(ANONYMOUS, bytes_to_mib(self.after.anonymous)),
+            figure(CPU, micros(self.after.cpu - self.before.cpu) / self.completed_requests()),
+            figure(GENERATOR_CPU, micros(self.own_cpu) / self.completed_requests()),
+            figure(RESIDENT_MEMORY, bytes_to_mib(self.after.resident)),
+            figure(ANONYMOUS_MEMORY, bytes_to_mib(self.after.anonymous)),
         ]
     }
 
     /// Merges this outcome with the outcome of a later load on the same agent, excluding the agent's activity between
     /// the two loads.
-    pub fn merge_later(mut self, later: Outcome) -> Outcome {
+    pub fn merge_with_later_outcome(mut self, later: Outcome) -> Outcome {
         self.seen.latency.add(&later.seen.latency);
         self.seen.errors += later.seen.errors;
         self.seen.first_error = self.seen.first_error.or(later.seen.first_error);
@@ -116,7 +116,7 @@ impl Outcome {
     ///
     /// # Errors
     /// A client failed.
-    pub fn without_errors(self) -> io::Result<Outcome> {
+    pub fn require_no_errors(self) -> io::Result<Outcome> {
         match &self.seen.first_error {
             None => Ok(self),
             Some(error) => Err(io::Error::other(format!("{} clients stopped, the first: {error}", self.seen.errors))),
@@ -128,7 +128,7 @@ impl Outcome {
 ///
 /// # Errors
 /// A client cannot connect, or the agent has exited. Request errors are reported in the outcome.
-pub fn run<C, O, F>(plan: Plan, target: &impl Target, open: O) -> io::Result<Outcome>
+pub fn run<C, O, F>(plan: LoadPlan, target: &impl Target, open: O) -> io::Result<Outcome>
 where
     C: Client,
     O: Fn(usize) -> F + Sync,
@@ -167,7 +167,7 @@ struct Window {
 }
 
 impl Window {
-    fn from_now(plan: Plan) -> Window {
+    fn from_now(plan: LoadPlan) -> Window {
         let start = Instant::now() + plan.warm_up;
         Window { start, end: start + plan.length }
     }
@@ -175,7 +175,7 @@ impl Window {
 
 /// Runs one thread's share of the clients.
 fn run_load_thread<C, O, F>(
-    plan: Plan,
+    plan: LoadPlan,
     numbers: impl Iterator<Item = usize>,
     open: &O,
     connected: &Barrier,

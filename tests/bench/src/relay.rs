@@ -9,7 +9,7 @@ use std::sync::Barrier;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::load::{Outcome, Plan};
+use crate::load::{LoadPlan, Outcome};
 
 /// The measured duration of a time slice.
 const TIME_SLICE: Duration = Duration::from_millis(100);
@@ -36,16 +36,16 @@ impl LoadInterleaver {
     ///
     /// # Errors
     /// Returns the first error from `load`. The other runners continue.
-    pub fn run(&self, length: Duration, load: impl Fn(Plan, u64) -> io::Result<Outcome>) -> io::Result<Outcome> {
+    pub fn run(&self, length: Duration, load: impl Fn(LoadPlan, u64) -> io::Result<Outcome>) -> io::Result<Outcome> {
         let place = self.joined.fetch_add(1, Ordering::Relaxed) % self.runners;
-        let plan = Plan { clients: 1, warm_up: WARM_UP, length: TIME_SLICE };
+        let plan = LoadPlan { clients: 1, warm_up: WARM_UP, length: TIME_SLICE };
         let mut sum: Option<io::Result<Outcome>> = None;
         self.turn.wait();
         for number in 0..length.div_duration_f64(TIME_SLICE).ceil() as u64 {
             for turn in 0..self.runners {
                 if turn == place {
                     sum = Some(match sum.take() {
-                        Some(Ok(before)) => load(plan, number).map(|outcome| before.merge_later(outcome)),
+                        Some(Ok(before)) => load(plan, number).map(|outcome| before.merge_with_later_outcome(outcome)),
                         Some(error) => error,
                         None => load(plan, number),
                     });

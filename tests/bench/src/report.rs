@@ -30,11 +30,11 @@ pub const CPU: Metric = metric("agent's CPU", "µs each");
 /// The load generator's CPU time per request.
 pub const GENERATOR_CPU: Metric = metric("generator's CPU", "µs each");
 /// The resident memory at the end of the measurement.
-pub const RESIDENT: Metric = metric("resident memory", "MiB");
+pub const RESIDENT_MEMORY: Metric = metric("resident memory", "MiB");
 /// The anonymous memory at the end of the measurement.
-pub const ANONYMOUS: Metric = metric("anonymous memory", "MiB");
+pub const ANONYMOUS_MEMORY: Metric = metric("anonymous memory", "MiB");
 /// The bytes that the agent wrote to disk per request.
-pub const WRITTEN: Metric = metric("written", "bytes each");
+pub const WRITTEN_PER_REQUEST: Metric = metric("written", "bytes each");
 /// The `fsync` and `fdatasync` calls per request.
 pub const SYNCS: Metric = metric("fsyncs", "each");
 /// The time from the start of the process, or of a write, to the event that the line names.
@@ -50,13 +50,13 @@ pub const MEMORY_PER_ITEM: Metric = metric("memory", "KiB each");
 /// The number of connections.
 pub const CONNECTION_COUNT: Metric = metric("connections", "in all");
 /// The anonymous memory per watcher.
-pub const WATCHER_ANONYMOUS: Metric = metric("anonymous memory", "KiB each");
+pub const ANONYMOUS_MEMORY_PER_WATCHER: Metric = metric("anonymous memory", "KiB each");
 /// The number of clients that failed.
 pub const ERRORS: Metric = metric("errors", "clients");
 /// The maximum latency.
 pub const WORST_LATENCY: Metric = metric("worst latency", "ms");
 /// The growth of anonymous memory from start to end.
-pub const GROWTH: Metric = metric("anonymous memory's growth", "%");
+pub const MEMORY_GROWTH: Metric = metric("anonymous memory's growth", "%");
 
 /// One measured value.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -133,7 +133,7 @@ impl Connection {
     ///
     /// # Errors
     /// The connection closed, or an unexpected event arrived.
-    pub async fn event(&mut self) -> io::Result<()> {
+    pub async fn read_change_event(&mut self) -> io::Result<()> {
         while !take_change_event(&mut self.received, &mut self.body)? {
             self.receive().await?;
         }
@@ -186,17 +186,17 @@ fn parse_header_line(head: &mut Head, line: &[u8]) -> io::Result<()> {
         let text = std::str::from_utf8(value).map_err(|_| invalid_response_error("a header is not text"))?;
         text.trim().parse::<u64>().map_err(|_| invalid_response_error("a header is not a number"))
     };
-    if let Some(value) = value_of(line, b"content-length:") {
+    if let Some(value) = header_value(line, b"content-length:") {
         head.framing = Framing::Length(number(value)? as usize);
-    } else if let Some(value) = value_of(line, b"x-consul-index:") {
+    } else if let Some(value) = header_value(line, b"x-consul-index:") {
         head.index = Some(number(value)?);
-    } else if value_of(line, b"transfer-encoding:").is_some() {
+    } else if header_value(line, b"transfer-encoding:").is_some() {
         head.framing = Framing::Chunked;
     }
     Ok(())
 }
 
-fn value_of<'a>(line: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
+fn header_value<'a>(line: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     let (start, value) = line.split_at_checked(name.len())?;
     start.eq_ignore_ascii_case(name).then_some(value)
 }

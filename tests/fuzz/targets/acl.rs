@@ -3,21 +3,21 @@
 #![no_main]
 
 use agent_core::acl::jwt::verify;
-use agent_core::acl::key_set::{Discovery, KeySet};
+use agent_core::acl::key_set::{KeySet, OidcDiscoveryDocument};
 use agent_core::acl::kubernetes::ServiceAccount;
 use agent_core::acl::login::{Identity, interpolate_bind_name};
-use agent_core::acl::rules::{Notation, parse, translate};
+use agent_core::acl::rules::{RuleSyntax, parse, translate_legacy_rules};
 use libfuzzer_sys::fuzz_target;
 
 /// A public key whose private key is not available to the fuzzer.
 const KEY: &str = "-----BEGIN PUBLIC KEY-----\nMFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAE6BJJOwZ90yR1y/Aaxxcmjv8aXIW9\nafQtp8Rp853UIesVg15iwIRMy5x+Jwn2MI/3IdrCOEsz3k3q7XZLBk4yTw==\n-----END PUBLIC KEY-----\n";
 
 fuzz_target!(|text: &str| {
-    if let Err(refused) = parse(text, Notation::Current) {
+    if let Err(refused) = parse(text, RuleSyntax::Current) {
         assert!(!refused.to_string().is_empty());
     }
-    if let Ok(translated) = translate(text) {
-        assert_eq!(parse(&translated, Notation::Current), parse(text, Notation::Legacy));
+    if let Ok(translated) = translate_legacy_rules(text) {
+        assert_eq!(parse(&translated, RuleSyntax::Current), parse(text, RuleSyntax::Legacy));
     }
     let identity = Identity { values: [("name".to_owned(), "x".to_owned())].into(), ..Identity::default() };
     if let Ok(filled) = interpolate_bind_name(text, &identity) {
@@ -28,7 +28,7 @@ fuzz_target!(|text: &str| {
             assert!(!keys.verifies(algorithm, None, b"message", b""));
         }
     }
-    if let Ok(discovery) = Discovery::parse(text.as_bytes(), "https://issuer.example") {
+    if let Ok(discovery) = OidcDiscoveryDocument::parse(text.as_bytes(), "https://issuer.example") {
         assert!(discovery.issuer.starts_with("https://issuer.example"));
     }
     if let Ok(account) = ServiceAccount::from_review(text.as_bytes()) {

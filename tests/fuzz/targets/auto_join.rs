@@ -10,7 +10,7 @@ fuzz_target!(|bytes: &[u8]| {
         assert!(error.to_string().starts_with("provider="));
     }
     if let Ok(list) = serde_json::from_slice(bytes) {
-        assert!(pods::addresses(&list, false).all(|address| !address.is_empty()));
+        assert!(pods::pod_join_addresses(&list, false).all(|address| !address.is_empty()));
     }
     let Some(Ok(Provider::Mdns(query))) = Provider::parse("provider=mdns service=a") else { unreachable!() };
     let mut browser = Browser::new(&query).expect("the name is valid");

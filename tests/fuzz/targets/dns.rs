@@ -9,7 +9,7 @@ use agent_core::dns::{DnsConfig, View};
 use agent_core::state::command::Register;
 use agent_core::state::tables::{Node, Service};
 use agent_core::state::{Command, Proposal, State, apply};
-use agent_dns::respond::{Next, Transport, relay, respond};
+use agent_dns::respond::{NextStep, Transport, respond, respond_or_defer_to_servers};
 use libfuzzer_sys::fuzz_target;
 
 static STATE: LazyLock<State> = LazyLock::new(|| {
@@ -45,17 +45,17 @@ fuzz_target!(|packet: &[u8]| {
         let mut reply = Vec::new();
         let responded = match is_client {
             false => respond(view, packet, transport, &mut reply),
-            true => relay(client, packet, transport, &mut reply),
+            true => respond_or_defer_to_servers(client, packet, transport, &mut reply),
         };
         match responded.next {
-            Next::Drop => {}
-            Next::Send
-            | Next::Forward
-            | Next::Resolve { .. }
-            | Next::QueryServers { .. }
-            | Next::Remote { .. }
-            | Next::Failover(_)
-            | Next::Authorize => {
+            NextStep::Drop => {}
+            NextStep::Send
+            | NextStep::Forward
+            | NextStep::Resolve { .. }
+            | NextStep::QueryServers { .. }
+            | NextStep::Remote { .. }
+            | NextStep::Failover(_)
+            | NextStep::Authorize => {
                 assert!(reply.len() >= 12 && reply.len() <= 65_535);
                 assert!(reply[..2] == packet[..2] && reply[2] & 0x80 != 0);
             }

@@ -2,7 +2,7 @@
 //! and must never panic or be slow.
 #![no_main]
 
-use agent_core::filter::{Family, Filter, HealthRow, InstanceRow, JsonRow, NodeRow, Selectable};
+use agent_core::filter::{Filter, HealthRow, InstanceRow, JsonRow, NodeRow, RecordKind, Selectable};
 use agent_core::state::tables::{Node, Service};
 use libfuzzer_sys::fuzz_target;
 
@@ -12,13 +12,13 @@ fuzz_target!(|text: &str| {
     let datacenter = "dc1";
     let json = r#"{"Name":"n","Port":1,"Tags":{"a":"b"},"Routes":[{"On":true,"Codes":[1.5],"Methods":["GET"]}]}"#;
     let json = json.parse().expect("valid JSON");
-    let rows: [(Family, &dyn Selectable); 6] = [
-        (Family::Members, &JsonRow(&json)),
-        (Family::ConfigEntries, &JsonRow(&json)),
-        (Family::Nodes, &NodeRow { node: &node, datacenter }),
-        (Family::Instances, &InstanceRow { node: &node, service: &service, datacenter }),
-        (Family::Services, &service),
-        (Family::Health, &HealthRow { node: &node, service: &service, checks: &[], datacenter }),
+    let rows: [(RecordKind, &dyn Selectable); 6] = [
+        (RecordKind::Members, &JsonRow(&json)),
+        (RecordKind::ConfigEntries, &JsonRow(&json)),
+        (RecordKind::Nodes, &NodeRow { node: &node, datacenter }),
+        (RecordKind::Instances, &InstanceRow { node: &node, service: &service, datacenter }),
+        (RecordKind::Services, &service),
+        (RecordKind::Health, &HealthRow { node: &node, service: &service, checks: &[], datacenter }),
     ];
     for (family, row) in rows {
         match Filter::compile(family, text) {

@@ -19,8 +19,8 @@ fuzz_target!(|text: &str| {
         }
     }
     let settings = Normalization::default();
-    if let Ok(path) = settings.path(text) {
-        assert_eq!(settings.path(&path).as_deref(), Ok(&*path));
+    if let Ok(path) = settings.normalize_path(text) {
+        assert_eq!(settings.normalize_path(&path).as_deref(), Ok(&*path));
         assert!(path.split('/').all(|segment| segment != ".."));
     }
 });

@@ -5,11 +5,11 @@ use agent_api::definition::{Defaults, decode_check, decode_service};
 use agent_endpoints::catalog::body::{decode_deregister, decode_register};
 use agent_endpoints::txn::body::decode_ops;
 use agent_http::message::ApiError;
-use agent_http::message::decode::request_body;
+use agent_http::message::decode::parse_json_body;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|body: &[u8]| {
-    let body = match request_body(body) {
+    let body = match parse_json_body(body) {
         Ok(body) => body,
         Err(refused) => return assert!(!refused.to_string().is_empty()),
     };

@@ -13,8 +13,8 @@ fuzz_target!(|bytes: &[u8]| {
     assert!((0..8).all(|request| whole.is_ambiguous(request) == split.is_ambiguous(request)));
 
     let (settings, path) = (Normalization::default(), format!("/{}", String::from_utf8_lossy(bytes)));
-    if let Ok(normal) = settings.path(&path) {
-        assert_eq!(settings.path(&normal).as_ref(), Ok(&normal));
+    if let Ok(normal) = settings.normalize_path(&path) {
+        assert_eq!(settings.normalize_path(&normal).as_ref(), Ok(&normal));
         assert!(has_dot_segment(&path) || !has_dot_segment(&normal));
     }
 });

@@ -94,14 +94,14 @@ fuzz_target!(|bytes: &[u8]| {
         0 => {
             // A head that parses may still fail to convert into a request, which is acceptable.
             if let Some(RequestHead::Http(head)) = open_frame_checked(bytes) {
-                drop(head.request(Bytes::new()));
+                drop(head.into_http_request(Bytes::new()));
             }
         }
         1 => drop(open_frame_checked::<ReplyHead<'_>>(bytes)),
         2 => fuzz_connection_frames(bytes),
         255 => fuzz_site_message(bytes),
         kind => {
-            if let Err(refused) = raft::inspect(KINDS[kind % KINDS.len()], bytes) {
+            if let Err(refused) = raft::check_decodable(KINDS[kind % KINDS.len()], bytes) {
                 assert!(!refused.to_string().is_empty());
             }
         }

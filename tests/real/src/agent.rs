@@ -157,11 +157,11 @@ impl Agent {
     /// Waits until the agent is the leader, is listening and handles signals. Consul may win the election before it
     /// listens and handles signals; lictor sets up both before the election.
     pub fn wait_for_leadership(&mut self) {
-        const RUNS: &str = "Consul agent running!";
+        const CONSUL_RUNNING_MESSAGE: &str = "Consul agent running!";
         self.wait_for_line("cluster leadership acquired");
         let has_said = |text: &str| self.said.iter().any(|line| line.contains(text));
-        if has_said("Starting Consul agent") && !has_said(RUNS) {
-            self.wait_for_line(RUNS);
+        if has_said("Starting Consul agent") && !has_said(CONSUL_RUNNING_MESSAGE) {
+            self.wait_for_line(CONSUL_RUNNING_MESSAGE);
         }
     }
 

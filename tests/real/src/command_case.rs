@@ -141,13 +141,13 @@ impl CliHarness {
     }
 
     fn matches(&self, expected: &[String], got: &[String]) -> bool {
-        let patterns: Vec<String> = expected.iter().map(|line| self.pattern(line)).collect();
+        let patterns: Vec<String> = expected.iter().map(|line| self.expected_line_regex(line)).collect();
         let pattern = Regex::new(&format!(r"\A{}\z", patterns.concat())).expect("patterns are escaped");
         let text: String = got.iter().map(|line| format!("{line}\n")).collect();
         pattern.is_match(&text)
     }
 
-    fn pattern(&self, line: &str) -> String {
+    fn expected_line_regex(&self, line: &str) -> String {
         let marker = &line[..line.len().min(2)];
         if line[marker.len()..] == *"«lines»" {
             return format!("(?:{}.*\n)*", regex::escape(marker));

@@ -15,14 +15,14 @@ use crate::tools::target_dir;
 ///
 /// # Panics
 /// If the guests fail to build.
-pub fn guest(name: &str) -> Vec<u8> {
+pub fn guest_component(name: &str) -> Vec<u8> {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
     let folder = BUILT.get_or_init(build);
     fs::read(folder.join(format!("{name}.wasm"))).expect("the guest was built")
 }
 
 /// Returns a component with the same behavior and a different digest.
-pub fn another_version(component: &[u8], mark: u8) -> Vec<u8> {
+pub fn with_different_digest(component: &[u8], mark: u8) -> Vec<u8> {
     // A custom section (id 0) of three bytes: the length of its name, the name, and nothing else.
     [component, &[0, 3, 1, b'v', mark]].concat()
 }

@@ -71,7 +71,7 @@ impl Connection {
         let mut message = head.into_bytes();
         message.extend_from_slice(body);
         self.send(&message)?;
-        self.response()
+        self.read_response()
     }
 
     /// Sends raw bytes.
@@ -86,12 +86,12 @@ impl Connection {
     ///
     /// # Errors
     /// The connection closed, or the response is not HTTP/1.1 with a length or chunked encoding.
-    pub fn response(&mut self) -> io::Result<Response> {
-        let mut response = self.head()?;
+    pub fn read_response(&mut self) -> io::Result<Response> {
+        let mut response = self.read_response_head()?;
         response.body = match response.header("transfer-encoding") {
-            Some(_) => self.chunks()?,
+            Some(_) => self.read_chunked_body()?,
             None => match response.header("content-length").map(str::parse) {
-                Some(length) => self.bytes(length.map_err(io::Error::other)?)?,
+                Some(length) => self.read_bytes(length.map_err(io::Error::other)?)?,
                 None if response.header("connection") == Some("close") => self.read_to_eof()?,
                 None => Vec::new(),
             },
@@ -99,17 +99,17 @@ impl Connection {
         Ok(response)
     }
 
-    /// Reads the head of the next response. Use [`Connection::chunk`] to read a streaming body.
+    /// Reads the head of the next response. Use [`Connection::read_chunk`] to read a streaming body.
     ///
     /// # Errors
     /// The connection closed, or the response is not HTTP/1.1.
-    pub fn head(&mut self) -> io::Result<Response> {
-        let first = self.line()?;
+    pub fn read_response_head(&mut self) -> io::Result<Response> {
+        let first = self.read_line()?;
         let status = first.split(' ').nth(1).and_then(|code| code.parse().ok());
         let status = status.ok_or_else(|| io::Error::other(format!("not a status line: {first:?}")))?;
         let mut headers = Vec::new();
         loop {
-            let line = self.line()?;
+            let line = self.read_line()?;
             match line.split_once(": ") {
                 Some((name, value)) => headers.push((name.to_owned(), value.to_owned())),
                 None => break,
@@ -124,10 +124,10 @@ impl Connection {
         Ok(bytes)
     }
 
-    fn chunks(&mut self) -> io::Result<Vec<u8>> {
+    fn read_chunked_body(&mut self) -> io::Result<Vec<u8>> {
         let mut body = Vec::new();
         loop {
-            match self.chunk()? {
+            match self.read_chunk()? {
                 last if last.is_empty() => return Ok(body),
                 chunk => body.extend(chunk),
             }
@@ -138,21 +138,21 @@ impl Connection {
     ///
     /// # Errors
     /// The connection closed, or the chunk is malformed.
-    pub fn chunk(&mut self) -> io::Result<Vec<u8>> {
-        let size = self.line()?;
+    pub fn read_chunk(&mut self) -> io::Result<Vec<u8>> {
+        let size = self.read_line()?;
         let length = usize::from_str_radix(&size, 16).map_err(io::Error::other)?;
-        let chunk = self.bytes(length)?;
-        self.line()?;
+        let chunk = self.read_bytes(length)?;
+        self.read_line()?;
         Ok(chunk)
     }
 
-    fn bytes(&mut self, length: usize) -> io::Result<Vec<u8>> {
+    fn read_bytes(&mut self, length: usize) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; length];
         self.stream.read_exact(&mut bytes)?;
         Ok(bytes)
     }
 
-    fn line(&mut self) -> io::Result<String> {
+    fn read_line(&mut self) -> io::Result<String> {
         let mut line = String::new();
         match self.stream.read_line(&mut line)? {
             0 => Err(io::ErrorKind::UnexpectedEof.into()),

@@ -75,7 +75,7 @@ impl Network {
     }
 
     fn create_namespaces(&self) {
-        let switch = self.switch();
+        let switch = self.switch_namespace();
         run_ip_command(&["netns", "add", &switch]);
         run_ip_command(&[
             "-n",
@@ -118,7 +118,7 @@ impl Network {
         ));
     }
 
-    fn switch(&self) -> String {
+    fn switch_namespace(&self) -> String {
         format!("{}-switch", self.prefix)
     }
 
@@ -210,7 +210,7 @@ impl Network {
     }
 
     fn nft(&self, rules: &str) {
-        nft(&self.switch(), rules);
+        nft(&self.switch_namespace(), rules);
     }
 }
 
@@ -231,7 +231,7 @@ impl Drop for Network {
         for host in &self.hosts {
             remove(&host.namespace);
         }
-        remove(&self.switch());
+        remove(&self.switch_namespace());
     }
 }
 

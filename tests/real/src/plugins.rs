@@ -71,7 +71,7 @@ impl PluginAgent {
             self.register(&name(number), plugin, config);
         }
         for (number, (plugin, (config, status, part))) in cases.iter().enumerate() {
-            let (found, output) = self.outcome(&name(number));
+            let (found, output) = self.wait_for_check_result(&name(number));
             let expected = found == *status && output.contains(part);
             assert!(expected, "{plugin} with {config} is {found}, not {status} with {part:?}: {output}");
         }
@@ -98,13 +98,13 @@ impl PluginAgent {
     /// On timeout.
     pub fn wait_for(&self, name: &str, status: &str, part: &str) {
         poll_until(AGENT_TIMEOUT, &format!("check {name} that is {status} and says {part:?}"), || {
-            let (found, output) = self.outcome(name);
+            let (found, output) = self.wait_for_check_result(name);
             (found == status && output.contains(part)).then_some(())
         });
     }
 
     /// Waits for a check to run, and returns its status and output.
-    pub fn outcome(&self, name: &str) -> (String, String) {
+    pub fn wait_for_check_result(&self, name: &str) -> (String, String) {
         poll_until(AGENT_TIMEOUT, "outcome of the check", || {
             let checks = get(self.agent.address, "/v1/agent/checks");
             let field = |field: &str| checks[name][field].as_str().unwrap_or_default().to_owned();

@@ -147,13 +147,13 @@ impl Pool {
         self.agents[place].is_some()
     }
 
-    fn take(&mut self, place: usize) -> Agent {
+    fn take_agent(&mut self, place: usize) -> Agent {
         self.agents[place].take().expect("the agent runs")
     }
 
     /// Kills an agent with `SIGKILL`.
     pub fn kill(&mut self, place: usize) {
-        let mut agent = self.take(place);
+        let mut agent = self.take_agent(place);
         self.members[place].said.extend_from_slice(agent.output_lines());
         agent.kill();
     }
@@ -166,7 +166,7 @@ impl Pool {
 
     /// Waits for an agent to exit, and returns its exit code and its output since the last start.
     pub fn wait(&mut self, place: usize) -> (i32, String) {
-        let (code, said) = self.take(place).wait();
+        let (code, said) = self.take_agent(place).wait();
         self.members[place].said.extend(said.lines().map(str::to_owned));
         (code, said)
     }
@@ -217,7 +217,7 @@ impl Pool {
 
     /// Reads a value through an agent with additional query parameters, such as `&stale`. Returns `None` unless the
     /// status is 200.
-    pub fn value(&self, place: usize, key: &str, parameters: &str) -> Option<String> {
+    pub fn read_kv_value(&self, place: usize, key: &str, parameters: &str) -> Option<String> {
         let answer = self.request(place, "GET", &format!("/v1/kv/{key}?raw{parameters}"), b"").ok()?;
         (answer.status == 200).then(|| answer.text())
     }
@@ -244,8 +244,8 @@ impl Pool {
         let members = self.get(seen_by, "/v1/agent/members")?;
         let found = members.as_array()?.iter().find(|found| found["Name"] == self.name(member))?;
         // Indexed by Serf's status codes.
-        const NAMES: [&str; 5] = ["none", "alive", "leaving", "left", "failed"];
-        NAMES.get(usize::try_from(found["Status"].as_u64()?).ok()?).copied()
+        const MEMBER_STATUS_NAMES: [&str; 5] = ["none", "alive", "leaving", "left", "failed"];
+        MEMBER_STATUS_NAMES.get(usize::try_from(found["Status"].as_u64()?).ok()?).copied()
     }
 }
 

@@ -62,7 +62,7 @@ fn wait_until_in_catalog(agent: Agent) -> Agent {
 
 fn replay_acl_stories(binary: Binary) {
     let mut differences = Vec::new();
-    for file in cases::files("acl", "json") {
+    for file in cases::case_files("acl", "json") {
         let agent = start(binary, &[]);
         let tell = async |request: cases::http::Request| {
             let (path, body) =
@@ -80,7 +80,7 @@ fn replay_acl_cli_cases(program: Binary, binary: Binary) {
     let agent = start(binary, &[]);
     let mut bench =
         CliHarness::new(program, agent.address, folder.path()).with_variable("CONSUL_HTTP_TOKEN", BOOTSTRAP_SECRET);
-    for file in cases::files("acl", "txt").into_iter().filter(|file| file.ends_with("cli.txt")) {
+    for file in cases::case_files("acl", "txt").into_iter().filter(|file| file.ends_with("cli.txt")) {
         let (differences, recorded) = bench.replay(&fs::read_to_string(&file).expect("cases are text"));
         if binary == Binary::Consul && env::var_os("RECORD").is_some() {
             fs::write(&file, recorded).expect("the tree is writable");
@@ -96,7 +96,7 @@ fn replay_acl_cli_cases(program: Binary, binary: Binary) {
 }
 
 /// The names of the resources in the matrix fixture.
-const NAMES: [&str; 9] = ["a/x", "b/x", "web", "db", "n1", "n2", "policy", "true", "false"];
+const RESOURCE_NAMES: [&str; 9] = ["a/x", "b/x", "web", "db", "n1", "n2", "policy", "true", "false"];
 
 /// Formats a response in the matrix notation.
 fn format_matrix_response(response: &Response) -> String {
@@ -106,12 +106,12 @@ fn format_matrix_response(response: &Response) -> String {
         return format!("{status} {}", text.trim_end()).trim_end().to_owned();
     }
     let shows = |name: &&&str| text.contains(&format!("\"{name}\"")) || text.trim_end() == **name;
-    let shown: Vec<&str> = NAMES.iter().filter(shows).copied().collect();
+    let shown: Vec<&str> = RESOURCE_NAMES.iter().filter(shows).copied().collect();
     format!("{status} {}", shown.join(" ")).trim_end().to_owned()
 }
 
 fn acl_case_file(name: &str) -> PathBuf {
-    cases::files("acl", "txt").into_iter().find(|file| file.ends_with(name)).expect("it is there")
+    cases::case_files("acl", "txt").into_iter().find(|file| file.ends_with(name)).expect("it is there")
 }
 
 /// Creates tokens with different permissions, and returns their names and secrets.
@@ -236,7 +236,7 @@ fn run_matrix(name: &str, asked: &MatrixTarget) -> (Vec<String>, usize, String) 
 }
 
 /// Runs a matrix file and compares the responses. With `RECORD` set, rewrites the file instead.
-fn compare(name: &str, asked: &MatrixTarget) {
+fn assert_matrix_matches_recording(name: &str, asked: &MatrixTarget) {
     let (differences, _, recorded) = run_matrix(name, asked);
     if env::var_os("RECORD").is_some() {
         return fs::write(acl_case_file(name), recorded).expect("the tree is writable");
@@ -256,12 +256,18 @@ fn lictor_enforces_acls_as_recorded() {
 
 #[test]
 fn consul_enforces_acls_as_recorded() {
-    compare("matrix.txt", &MatrixTarget::single_agent(Binary::Consul, &start(Binary::Consul, &[])));
+    assert_matrix_matches_recording(
+        "matrix.txt",
+        &MatrixTarget::single_agent(Binary::Consul, &start(Binary::Consul, &[])),
+    );
 }
 
 #[test]
 fn lictor_enforces_acls_on_its_own_endpoints() {
-    compare("own.txt", &MatrixTarget::single_agent(Binary::Lictor, &start(Binary::Lictor, &[])));
+    assert_matrix_matches_recording(
+        "own.txt",
+        &MatrixTarget::single_agent(Binary::Lictor, &start(Binary::Lictor, &[])),
+    );
 }
 
 /// Starts a server and the client `n1`, both with a default ACL policy of `deny`.

@@ -41,7 +41,7 @@ fn write(address: Ipv4Addr, line: &str) {
 #[test]
 fn responses_match_the_consul_api_reference() {
     let mut differences = Vec::new();
-    for file in cases::files("current", "json") {
+    for file in cases::case_files("current", "json") {
         let agent = start(&[]);
         let send = async |step: cases::http::Request| request(agent.address, &step.method, &step.path, &step.body);
         differences.extend(cases::expect_ready(cases::http::replay(&file, send)));
@@ -52,7 +52,7 @@ fn responses_match_the_consul_api_reference() {
 #[test]
 fn every_parameter_works_or_is_rejected_by_name_or_is_listed_as_ignored() {
     let agent = start(&[]);
-    let file = &cases::files("current", "txt")[0];
+    let file = &cases::case_files("current", "txt")[0];
     let manual = fs::read_to_string(file.with_file_name("../../../docs/differences.md")).unwrap();
     let (_, ignored) = manual.split_once("## Ignored API parameters").unwrap();
     let ignored = ignored.split("\n## ").next().unwrap();
@@ -163,6 +163,6 @@ fn local_service_health_is_plain_text_if_accept_starts_with_text_plain() {
     for (accept, start) in [("text/plain", "passing"), ("application/json, text/plain", "{")] {
         let head = format!("GET /v1/agent/health/service/id/web HTTP/1.1\r\nHost: agent\r\nAccept: {accept}\r\n\r\n");
         connection.send(head.as_bytes()).unwrap();
-        assert!(connection.response().unwrap().text().starts_with(start), "{accept}");
+        assert!(connection.read_response().unwrap().text().starts_with(start), "{accept}");
     }
 }

@@ -29,13 +29,13 @@ impl Device<'_> {
         Device { host, process: command.spawn().expect("the binary can be started"), _folder: folder }
     }
 
-    fn ask(&self, address: impl Into<SocketAddr>, method: &str, path: &str) -> io::Result<Response> {
+    fn send_request(&self, address: impl Into<SocketAddr>, method: &str, path: &str) -> io::Result<Response> {
         Connection::from_stream(connect(self.host, address.into())?)?.request(method, path, b"1")
     }
 
     /// Sends a GET request over loopback. Returns `None` while the agent is not listening.
     fn get(&self, path: &str) -> Option<Value> {
-        serde_json::from_str(&self.ask((Ipv4Addr::LOCALHOST, 8500), "GET", path).ok()?.text()).ok()
+        serde_json::from_str(&self.send_request((Ipv4Addr::LOCALHOST, 8500), "GET", path).ok()?.text()).ok()
     }
 }
 
@@ -56,24 +56,24 @@ fn connect(host: &Host, address: SocketAddr) -> io::Result<TcpStream> {
     thread::scope(|scope| scope.spawn(connect).join().expect("connecting does not panic"))
 }
 
-fn ip(host: &Host, words: &str) {
+fn run_ip_command(host: &Host, words: &str) {
     let ran = host.command(Path::new("ip")).args(words.split(' ')).status().expect("ip can be started");
     assert!(ran.success(), "ip {words}");
 }
 
 fn unplug(host: &Host) {
-    ip(host, "address flush dev eth0");
-    ip(host, "link set dev eth0 down");
+    run_ip_command(host, "address flush dev eth0");
+    run_ip_command(host, "link set dev eth0 down");
 }
 
 fn plug_in(host: &Host) {
-    ip(host, "link set dev eth0 up");
-    ip(host, &format!("address add {}/24 dev eth0", host.address));
+    run_ip_command(host, "link set dev eth0 up");
+    run_ip_command(host, &format!("address add {}/24 dev eth0", host.address));
 }
 
 fn wait_until_writable(device: &Device, address: impl Into<SocketAddr> + Copy) {
     poll_until(AGENT_TIMEOUT, "write", || {
-        let answer = device.ask(address, "PUT", "/v1/kv/a").ok()?;
+        let answer = device.send_request(address, "PUT", "/v1/kv/a").ok()?;
         (answer.text().trim_end() == "true").then_some(())
     });
 }
@@ -114,14 +114,14 @@ fn a_device_starts_before_its_static_address_is_assigned() {
 fn a_device_with_a_link_local_address_joins_once_it_gets_a_routable_address() {
     let network = Network::of(2);
     let (host, other) = (network.host(0), network.host(1));
-    ip(host, "address flush dev eth0");
-    ip(host, "address add 169.254.7.7/16 dev eth0");
+    run_ip_command(host, "address flush dev eth0");
+    run_ip_command(host, "address add 169.254.7.7/16 dev eth0");
     let server = Device::boot(other, &["-node=server", "-server", "-bootstrap"]);
     let join = format!("-retry-join={}", other.address);
     let device = Device::boot(host, &["-node=device", "-retry-interval=1s", &join]);
     poll_until(AGENT_TIMEOUT, "agent that answers", || device.get("/v1/agent/self"));
 
-    ip(host, &format!("address add {}/24 dev eth0", host.address));
+    run_ip_command(host, &format!("address add {}/24 dev eth0", host.address));
 
     let expected = host.address.to_string();
     poll_until(AGENT_TIMEOUT, "member at its new address", || {
@@ -164,5 +164,5 @@ fn a_host_without_ipv6_is_served_over_ipv4() {
     assert!(off.expect("sysctl can be started").success());
     let device = Device::boot(host, &["-server", "-bootstrap"]);
     wait_until_writable(&device, (Ipv4Addr::LOCALHOST, 8500));
-    assert!(device.ask((Ipv6Addr::LOCALHOST, 8500), "GET", "/").is_err());
+    assert!(device.send_request((Ipv6Addr::LOCALHOST, 8500), "GET", "/").is_err());
 }

@@ -35,7 +35,7 @@ fn consul_answers_dns_as_recorded() {
 /// Replays each case file of a kind against a separate agent, and asserts that no response differs from the recording.
 /// Several agents run concurrently, because startup is mostly idle time.
 fn assert_cases_match_recordings(kind: &str, extension: &str, tell: impl Fn(&Path) -> String + Sync) {
-    let files = cases::files(kind, extension);
+    let files = cases::case_files(kind, extension);
     let mut differences = String::new();
     for group in files.chunks(6) {
         thread::scope(|scope| {

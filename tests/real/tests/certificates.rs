@@ -11,17 +11,17 @@ use real::http::{get, request};
 use real::pool::poll_until;
 use tempfile::TempDir;
 
-const EC: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
+const EC_KEY_OPTIONS: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
 const MUTUAL_TLS_CONFIG: &str = "verify_incoming_rpc = true\nverify_outgoing = true\n";
 const VERIFY_HOSTNAME_CONFIG: &str =
     "verify_incoming_rpc = true\nverify_outgoing = true\nverify_server_hostname = true\n";
 const SINGLE_SERVER_CONFIG: &str = "server = true\nbootstrap = true\n";
-const HTTPS: &str = "ports { https = 8501 }\n";
+const HTTPS_PORT_CONFIG: &str = "ports { https = 8501 }\n";
 const SERVER_NAME: &str = "subjectAltName=DNS:server.dc1.consul";
 
 #[test]
 fn a_client_reaches_its_server_with_each_kind_of_certificate() {
-    let site = Site::new();
+    let site = CertificateDirectory::new();
     site.issue("host", "ca", "subjectAltName=DNS:web1.example.test");
     site.issue("wildcard", "ca", "subjectAltName=DNS:*.dc1.consul");
     site.issue("v1", "ca", "");
@@ -47,7 +47,7 @@ fn a_client_reaches_its_server_with_each_kind_of_certificate() {
 
 #[test]
 fn an_x509_v1_client_certificate_is_accepted_only_if_a_ca_signed_it() {
-    let site = Site::new();
+    let site = CertificateDirectory::new();
     // `self_sign` gives every certificate the same subject, so the impostor's subject matches the CA's.
     site.self_sign("impostor", "");
     site.self_sign("leaf", "-addext basicConstraints=CA:FALSE");
@@ -55,7 +55,12 @@ fn an_x509_v1_client_certificate_is_accepted_only_if_a_ca_signed_it() {
     let server = site.start(
         "server",
         &[],
-        &[SINGLE_SERVER_CONFIG, HTTPS, "verify_incoming = true", &site.tls_file_settings("trusted", "server")],
+        &[
+            SINGLE_SERVER_CONFIG,
+            HTTPS_PORT_CONFIG,
+            "verify_incoming = true",
+            &site.tls_file_settings("trusted", "server"),
+        ],
     );
     for issuer in ["ca", "impostor", "leaf"] {
         site.issue("v1", issuer, "");
@@ -69,7 +74,7 @@ fn an_x509_v1_client_certificate_is_accepted_only_if_a_ca_signed_it() {
 #[test]
 fn a_ca_with_a_non_pkcs8_key_and_repeated_subject_attributes_can_sign() {
     for generate in ["genrsa -traditional -out old.key 2048", "ecparam -genkey -name secp384r1 -out old.key"] {
-        let site = Site::new();
+        let site = CertificateDirectory::new();
         site.openssl(generate);
         site.openssl("req -x509 -key old.key -out old.pem -subj /DC=test/DC=example/OU=a/OU=b+O=c/CN=ca");
         let (succeeded, said) = site.run(&Binary::Lictor.path(), "tls cert create -server -ca=old.pem -key=old.key");
@@ -80,7 +85,7 @@ fn a_ca_with_a_non_pkcs8_key_and_repeated_subject_attributes_can_sign() {
 
 #[test]
 fn validate_and_reload_name_the_remedy_for_an_unusable_certificate() {
-    let site = Site::new();
+    let site = CertificateDirectory::new();
     site.issue("v1", "ca", "");
     site.issue("marked", "ca", &format!("{SERVER_NAME}\nbasicConstraints=CA:TRUE"));
     site.openssl("req -x509 -newkey rsa:1024 -nodes -keyout weak.key -out weak.pem -subj /CN=weak");
@@ -115,7 +120,7 @@ fn validate_and_reload_name_the_remedy_for_an_unusable_certificate() {
 
 #[test]
 fn only_the_configured_cipher_suites_are_negotiated() {
-    let site = Site::new();
+    let site = CertificateDirectory::new();
     let suites =
         r#"tls_cipher_suites = "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384" ports { https = 8501, dns_tls = 8853 }"#;
     let server = site.start("server", &[], &[SINGLE_SERVER_CONFIG, suites, &site.tls_file_settings("ca", "server")]);
@@ -130,9 +135,10 @@ fn only_the_configured_cipher_suites_are_negotiated() {
 
 #[test]
 fn checks_use_the_agents_certificates_only_with_enable_agent_tls_for_checks() {
-    let site = Site::new();
+    let site = CertificateDirectory::new();
     let files = site.tls_file_settings("ca", "server");
-    let target = site.start("target", &[], &[SINGLE_SERVER_CONFIG, HTTPS, "verify_incoming = true", &files]);
+    let target =
+        site.start("target", &[], &[SINGLE_SERVER_CONFIG, HTTPS_PORT_CONFIG, "verify_incoming = true", &files]);
     let check = format!(
         r#"check {{ name = "c", interval = "1s", http = "https://{}:8501/v1/status/leader" }}"#,
         target.address
@@ -154,7 +160,7 @@ fn checks_use_the_agents_certificates_only_with_enable_agent_tls_for_checks() {
 
 #[test]
 fn an_auto_encrypt_client_renews_with_its_token_and_serves_https() {
-    let site = Site::new();
+    let site = CertificateDirectory::new();
     let secret = "7c1f0f3e-5a54-4c1b-9d55-0d1f6f0a3b21";
     let acl = |token: &str| {
         format!(r#"acl {{ enabled = true, default_policy = "deny", tokens {{ {token} = "{secret}" }} }}"#)
@@ -177,8 +183,14 @@ fn an_auto_encrypt_client_renews_with_its_token_and_serves_https() {
         site.0.path().display()
     );
     let seeds = [server.address];
-    let start =
-        || site.start_at(address, "client", &seeds, &[VERIFY_HOSTNAME_CONFIG, HTTPS, &requesting, &acl("agent")]);
+    let start = || {
+        site.start_at(
+            address,
+            "client",
+            &seeds,
+            &[VERIFY_HOSTNAME_CONFIG, HTTPS_PORT_CONFIG, &requesting, &acl("agent")],
+        )
+    };
     // The second request comes from a client that already has a certificate.
     for _ in 0..2 {
         let client = start();
@@ -198,10 +210,13 @@ fn an_auto_encrypt_client_renews_with_its_token_and_serves_https() {
 
 #[test]
 fn the_expiry_of_every_certificate_is_a_metric() {
-    let site = Site::new();
+    let site = CertificateDirectory::new();
     let more = "verify_incoming = true connect { enabled = true } telemetry { disable_hostname = true }";
-    let server =
-        site.start("server", &[], &[SINGLE_SERVER_CONFIG, HTTPS, more, &site.tls_file_settings("ca", "server")]);
+    let server = site.start(
+        "server",
+        &[],
+        &[SINGLE_SERVER_CONFIG, HTTPS_PORT_CONFIG, more, &site.tls_file_settings("ca", "server")],
+    );
     wait_for_write(&server);
     get(server.address, "/v1/agent/connect/ca/leaf/web");
     let metrics = request(server.address, "GET", "/v1/agent/metrics?format=prometheus", b"").text();
@@ -222,7 +237,7 @@ fn the_expiry_of_every_certificate_is_a_metric() {
 
 #[test]
 fn a_server_without_a_leader_rejects_agents_without_a_certificate() {
-    let site = Site::new();
+    let site = CertificateDirectory::new();
     for (name, files) in [("files", site.tls_file_settings("ca", "server")), ("built-in", String::new())] {
         let mut server = site.start(name, &[], &["server = true bootstrap_expect = 2", VERIFY_HOSTNAME_CONFIG, &files]);
         let _plain = site.start(&format!("plain-{name}"), &[server.address], &[]);
@@ -239,7 +254,7 @@ fn a_server_without_a_leader_rejects_agents_without_a_certificate() {
 
 #[test]
 fn a_cluster_that_adopts_the_built_in_ca_elects_a_leader_after_a_power_cut() {
-    let site = Site::new();
+    let site = CertificateDirectory::new();
     let (names, addresses) = (["one", "two", "three"], [unique_address(), unique_address(), unique_address()]);
     let role = "server = true bootstrap_expect = 3";
     let start = |verify: &str| {
@@ -269,11 +284,11 @@ fn wait_for_write(agent: &Agent) {
 }
 
 /// A directory with the CA `ca`, the certificate `server`, and the files of the agents.
-struct Site(TempDir);
+struct CertificateDirectory(TempDir);
 
-impl Site {
-    fn new() -> Site {
-        let site = Site(tempfile::tempdir().expect("a temporary directory"));
+impl CertificateDirectory {
+    fn new() -> CertificateDirectory {
+        let site = CertificateDirectory(tempfile::tempdir().expect("a temporary directory"));
         site.self_sign("ca", "");
         site.issue("server", "ca", SERVER_NAME);
         site
@@ -304,14 +319,16 @@ impl Site {
     }
 
     fn self_sign(&self, name: &str, options: &str) {
-        self.openssl(&format!("req -x509 {EC} -keyout {name}.key -out {name}.pem -days 30 -subj /CN=root {options}"));
+        self.openssl(&format!(
+            "req -x509 {EC_KEY_OPTIONS} -keyout {name}.key -out {name}.pem -days 30 -subj /CN=root {options}"
+        ));
     }
 
     /// Issues the certificate `name` from the CA `ca`. Without extensions, the certificate is X.509 version 1.
     fn issue(&self, name: &str, ca: &str, extensions: &str) {
         self.write("extensions", extensions);
         let options = if extensions.is_empty() { "" } else { "-extfile extensions" };
-        self.openssl(&format!("req {EC} -keyout {name}.key -out request -subj /CN={name}"));
+        self.openssl(&format!("req {EC_KEY_OPTIONS} -keyout {name}.key -out request -subj /CN={name}"));
         self.openssl(&format!("x509 -req -in request -CA {ca}.pem -CAkey {ca}.key -days 9 -out {name}.pem {options}"));
     }
 

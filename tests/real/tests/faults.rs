@@ -59,9 +59,11 @@ fn writes_resume_within_3_seconds_of_killing_the_leader() {
     let split_votes = term(&pool) - first_term - 1;
     println!("writes were accepted again after {} ms and {split_votes} split votes", took.as_millis());
     assert!(split_votes <= 3 && took < FAILOVER_MAX + split_votes * ELECTION_MAX, "{took:?}, {split_votes}");
-    assert_eq!(pool.value(others[1], "before", "").as_deref(), Some("1"));
+    assert_eq!(pool.read_kv_value(others[1], "before", "").as_deref(), Some("1"));
     pool.start_agent(lost);
-    poll_until(TIMEOUT, "leader that caught up", || pool.value(lost, "after", "&stale").filter(|value| value == "2"));
+    poll_until(TIMEOUT, "leader that caught up", || {
+        pool.read_kv_value(lost, "after", "&stale").filter(|value| value == "2")
+    });
 }
 
 /// Checks for stale reads because a paused leader briefly believes that it is still the leader when it resumes.
@@ -84,12 +86,12 @@ fn a_paused_leader_serves_no_stale_default_reads_when_it_resumes() {
 
     let answers: Vec<(u16, String)> = asleep
         .iter_mut()
-        .map(|asleep| asleep.response().expect("it answers"))
+        .map(|asleep| asleep.read_response().expect("it answers"))
         .map(|it| (it.status, it.text()))
         .collect();
     assert!(answers.iter().all(|(status, text)| *status != 200 || text == "new"), "{answers:?}");
     poll_until(TIMEOUT, "answer of the one that slept", || {
-        pool.value(sleeper, "key", "").filter(|value| value == "new")
+        pool.read_kv_value(sleeper, "key", "").filter(|value| value == "new")
     });
     // If the election was slow, the other servers marked the paused server as failed. That server refutes the failure
     // when it learns of it.
@@ -110,12 +112,12 @@ fn a_partitioned_follower_is_marked_failed_and_catches_up_after_healing() {
     for number in 0..100 {
         assert!(pool.put(other, &format!("meanwhile/{number}"), "1"), "two of three take writes");
     }
-    assert_eq!(pool.value(lost, "meanwhile/0", "&stale"), None);
+    assert_eq!(pool.read_kv_value(lost, "meanwhile/0", "&stale"), None);
     pool.network().heal();
 
     poll_until(TIMEOUT, "member that is alive", || pool.status_of(lost, leader).filter(|status| *status == "alive"));
-    poll_until(TIMEOUT, "follower that caught up", || pool.value(lost, "meanwhile/99", "&stale"));
-    assert_eq!(pool.value(lost, "meanwhile/50", "").as_deref(), Some("1"), "and it answers default reads");
+    poll_until(TIMEOUT, "follower that caught up", || pool.read_kv_value(lost, "meanwhile/99", "&stale"));
+    assert_eq!(pool.read_kv_value(lost, "meanwhile/50", "").as_deref(), Some("1"), "and it answers default reads");
     assert_eq!(pool.leader(), leader, "who comes back disturbs nobody");
 }
 
@@ -141,14 +143,20 @@ fn a_partitioned_leader_rejects_writes_and_default_reads() {
     let reads = ["GET /v1/kv/key?raw", "GET /v1/kv/key?raw&consistent"].map(|head| ask(head, ""));
     let write = ask("PUT /v1/kv/key", "lost");
     for mut asked in reads.into_iter().chain([write]) {
-        let answer = asked.response().expect("the agent answers");
+        let answer = asked.read_response().expect("the agent answers");
         assert_eq!(answer.status, 500, "the smaller side knows nothing of the newer value and can't keep another");
     }
-    assert_eq!(pool.value(lost, "key", "&stale").as_deref(), Some("old"), "what is known to be old is answered");
+    assert_eq!(
+        pool.read_kv_value(lost, "key", "&stale").as_deref(),
+        Some("old"),
+        "what is known to be old is answered"
+    );
     pool.network().heal();
 
-    poll_until(TIMEOUT, "answer of the old leader", || pool.value(lost, "key", "").filter(|value| value == "new"));
-    assert_eq!(pool.value(others[1], "key", "").as_deref(), Some("new"));
+    poll_until(TIMEOUT, "answer of the old leader", || {
+        pool.read_kv_value(lost, "key", "").filter(|value| value == "new")
+    });
+    assert_eq!(pool.read_kv_value(others[1], "key", "").as_deref(), Some("new"));
 }
 
 /// A leader that can send but not receive must not prevent the followers from electing a new leader.
@@ -163,7 +171,7 @@ fn a_leader_that_receives_no_packets_is_replaced() {
     poll_until(TIMEOUT, "acknowledged write", || pool.put(others[0], "key", "1").then_some(()));
     println!("writes were accepted again {} ms after the leader went deaf", began.elapsed().as_millis());
     pool.network().heal();
-    poll_until(TIMEOUT, "leader that follows", || pool.value(deaf, "key", "&stale"));
+    poll_until(TIMEOUT, "leader that follows", || pool.read_kv_value(deaf, "key", "&stale"));
 }
 
 /// Unanswered UDP probes are retried over TCP, so a firewall that blocks UDP does not make a member fail.
@@ -246,7 +254,7 @@ fn no_request_through_a_client_fails_during_a_rolling_restart() {
             pool.terminate(place);
             assert!(pool.put(client, &written, "1"));
             pool.start_agent(place);
-            poll_until(TIMEOUT, "server that caught up", || pool.value(place, &written, "&stale"));
+            poll_until(TIMEOUT, "server that caught up", || pool.read_kv_value(place, &written, "&stale"));
             poll_until(TIMEOUT, "member that is alive", || pool.status_of(place, client).filter(|is| *is == "alive"));
             // Restart the next server only when the restarted server is healthy again.
             poll_until(TIMEOUT, "healthy cluster", || pool.get(client, "/v1/operator/autopilot/health"));
@@ -314,7 +322,7 @@ fn a_server_with_a_full_disk_catches_up_without_a_restart() {
     assert!(acknowledged.len() > 90, "the other two go on");
     pool.agent(full).wait_for_line("resource shortage");
     poll_until(TIMEOUT, "a write that the full server forwards", || pool.put(full, "forwarded", "1").then_some(()));
-    assert_eq!(pool.value(full, "forwarded", "").as_deref(), Some("1"));
+    assert_eq!(pool.read_kv_value(full, "forwarded", "").as_deref(), Some("1"));
     pool.request(full, "PUT", "/v1/agent/service/register", br#"{"Name": "late"}"#).expect("a response");
     poll_until(TIMEOUT, "a service of the full server", || {
         pool.get(other, "/v1/catalog/service/late")?.get(0).cloned()
@@ -323,7 +331,7 @@ fn a_server_with_a_full_disk_catches_up_without_a_restart() {
     disk.free_space();
     for (key, _) in acknowledged {
         poll_until(TIMEOUT, "acknowledged write on the server whose disk was full", || {
-            pool.value(full, &key, "&stale")
+            pool.read_kv_value(full, &key, "&stale")
         });
         let answer = pool.request(other, "GET", &format!("/v1/kv/{key}?raw"), b"").expect("an answer");
         assert_eq!((answer.status, answer.body.len()), (200, value.len()), "{key}: {}", answer.text());

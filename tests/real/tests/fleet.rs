@@ -16,11 +16,11 @@ use tempfile::TempDir;
 const ROOT: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
 
 /// The data directories of one test.
-struct Disks(TempDir);
+struct DataDirectories(TempDir);
 
-impl Disks {
-    fn new() -> Disks {
-        Disks(tempfile::tempdir().expect("a temporary directory"))
+impl DataDirectories {
+    fn new() -> DataDirectories {
+        DataDirectories(tempfile::tempdir().expect("a temporary directory"))
     }
 
     /// Starts the only server of a datacenter. `node` also names its data directory.
@@ -35,13 +35,13 @@ impl Disks {
         self.start_at(unique_address(), node, datacenter, more)
     }
 
-    fn site(&self, hub: &Agent, name: &str, more: &[&str]) -> Agent {
+    fn start_site(&self, hub: &Agent, name: &str, more: &[&str]) -> Agent {
         let mut site = self.start(name, name, &[&["-retry-join-wan", &invite(hub, &[])], more].concat());
         site.wait_for_line("site connection established");
         site
     }
 
-    fn three_servers(&self, datacenter: &str, more: &[&str]) -> Vec<Agent> {
+    fn start_three_servers(&self, datacenter: &str, more: &[&str]) -> Vec<Agent> {
         let addresses = [(); 3].map(|()| unique_address());
         let common = ["-server", "-bootstrap-expect=3", "-datacenter", datacenter, r#"-hcl=wan { keep_alive = "5s" }"#];
         let start = |(index, address): (usize, &Ipv4Addr)| {
@@ -114,9 +114,9 @@ fn any_file_contains(path: &Path, text: &str) -> bool {
 
 #[test]
 fn a_hub_and_a_site_stop_without_waiting_for_a_timeout() {
-    let disks = Disks::new();
+    let disks = DataDirectories::new();
     let hub = disks.start("hub", "hub", &["-log-level=debug"]);
-    for agent in [disks.site(&hub, "shop", &["-log-level=debug"]), hub] {
+    for agent in [disks.start_site(&hub, "shop", &["-log-level=debug"]), hub] {
         agent.signal(Signal::TERM);
         let (_, log) = agent.wait();
         assert!(log.contains("shutdown complete") && !log.contains("did not stop"), "{log}");
@@ -125,9 +125,9 @@ fn a_hub_and_a_site_stop_without_waiting_for_a_timeout() {
 
 #[test]
 fn a_site_can_access_other_datacenters_only_as_a_site_policy_allows() {
-    let disks = Disks::new();
+    let disks = DataDirectories::new();
     let hub = disks.start("hub", "hub", &[]);
-    let [shop, depot] = ["shop", "depot"].map(|name| disks.site(&hub, name, &[]));
+    let [shop, depot] = ["shop", "depot"].map(|name| disks.start_site(&hub, name, &[]));
     register(&hub, "orders");
     register(&depot, "stock");
     assert_eq!(put(&hub, "/v1/kv/price?dc=depot", 1), 200);
@@ -165,16 +165,16 @@ fn a_site_can_access_other_datacenters_only_as_a_site_policy_allows() {
         get(&hub, "/v1/agent/metrics?format=prometheus").text().contains("rpc_queries_blocking 1").then_some(())
     });
     run(&hub, &["site", "policy", "delete", "at-hub"]);
-    assert_eq!(blocked.response().unwrap().status, 403);
+    assert_eq!(blocked.read_response().unwrap().status, 403);
 }
 
 #[test]
 fn the_hub_forwards_the_permissions_of_a_token_to_a_site_but_not_the_token() {
-    let disks = Disks::new();
+    let disks = DataDirectories::new();
     let hub = disks.start("hub", "hub", &[&default_deny_acl_flag(ROOT)]);
-    let mut open = disks.site(&hub, "open", &["-log-level=debug"]);
+    let mut open = disks.start_site(&hub, "open", &["-log-level=debug"]);
     let narrow = r#"-hcl=wan { hub_policy = "key_prefix \"app/\" { policy = \"write\" }" }"#;
-    let strict = disks.site(&hub, "strict", &[&default_deny_acl_flag("own-root"), narrow]);
+    let strict = disks.start_site(&hub, "strict", &[&default_deny_acl_flag("own-root"), narrow]);
     let rules = r#"-rules=key_prefix "app/" { policy = "write" }"#;
     run(&hub, &["acl", "policy", "create", "-name=app", "-valid-datacenter=open", rules]);
     let app = "0d5c2a1e-3f4b-4c6d-8e7f-9a0b1c2d3e4f";
@@ -209,16 +209,16 @@ fn the_hub_forwards_the_permissions_of_a_token_to_a_site_but_not_the_token() {
 
 #[test]
 fn a_site_with_acls_treats_requests_from_a_hub_without_acls_as_anonymous() {
-    let disks = Disks::new();
+    let disks = DataDirectories::new();
     let hub = disks.start("hub", "hub", &[]);
-    let _shop = disks.site(&hub, "shop", &[r#"-hcl=acl { enabled = true default_policy = "deny" }"#]);
+    let _shop = disks.start_site(&hub, "shop", &[r#"-hcl=acl { enabled = true default_policy = "deny" }"#]);
     assert_eq!(put(&hub, "/v1/acl/bootstrap?dc=shop", ""), 403);
     assert_eq!(put(&hub, "/v1/kv/a?dc=shop", 1), 403);
 }
 
 #[test]
 fn the_removal_and_the_offline_status_of_a_site_survive_restarts() {
-    let disks = Disks::new();
+    let disks = DataDirectories::new();
     let hub = disks.start("hub", "hub", &[]);
     let image = ["-retry-join-wan", &invite(&hub, &["-uses=3"])];
     let [mut stolen, closed] = ["stolen", "closed"].map(|name| disks.start(name, name, &image));
@@ -247,7 +247,7 @@ fn the_removal_and_the_offline_status_of_a_site_survive_restarts() {
 
 #[test]
 fn a_new_device_waits_for_approval_and_a_clone_is_rejected() {
-    let disks = Disks::new();
+    let disks = DataDirectories::new();
     let hub = disks.start("hub", "hub", &[]);
     let image = ["-retry-join-wan", &invite(&hub, &["-approve", "-label=ring=2"])];
     let mut old = disks.start("old", "shop", &image);
@@ -258,7 +258,7 @@ fn a_new_device_waits_for_approval_and_a_clone_is_rejected() {
     run(&hub, &["site", "approve", "shop"]);
     wait_until_datacenter_is_reachable(&hub, "shop");
 
-    let copy = Disks::new();
+    let copy = DataDirectories::new();
     assert!(
         Command::new("cp").arg("-r").arg(disks.0.path().join("old")).arg(copy.0.path()).status().unwrap().success()
     );
@@ -277,11 +277,11 @@ fn a_new_device_waits_for_approval_and_a_clone_is_rejected() {
 
 #[test]
 fn sites_return_to_a_hub_that_was_restored_on_a_new_machine() {
-    let disks = Disks::new();
+    let disks = DataDirectories::new();
     let hub = disks.start("hub", "hub", &[]);
-    let [_early, moved] = ["early", "moved"].map(|name| disks.site(&hub, name, &[]));
+    let [_early, moved] = ["early", "moved"].map(|name| disks.start_site(&hub, name, &[]));
     let backup = get(&hub, "/v1/snapshot").body;
-    let _late = disks.site(&hub, "late", &[]);
+    let _late = disks.start_site(&hub, "late", &[]);
     let address = hub.address;
     hub.signal(Signal::TERM);
     hub.wait();
@@ -302,9 +302,9 @@ fn sites_return_to_a_hub_that_was_restored_on_a_new_machine() {
 
 #[test]
 fn all_servers_share_one_site_connection_that_fails_over_when_either_end_is_lost() {
-    let disks = Disks::new();
-    let mut hubs = disks.three_servers("hub", &[]);
-    let mut shops = disks.three_servers("shop", &["-retry-join-wan", &invite(&hubs[0], &[])]);
+    let disks = DataDirectories::new();
+    let mut hubs = disks.start_three_servers("hub", &[]);
+    let mut shops = disks.start_three_servers("shop", &["-retry-join-wan", &invite(&hubs[0], &[])]);
     let all_connected = |hubs: &[Agent], shops: &[Agent]| {
         hubs.iter().for_each(|hub| wait_until_datacenter_is_reachable(hub, "shop"));
         shops.iter().for_each(|shop| wait_until_datacenter_is_reachable(shop, "hub"));
@@ -323,7 +323,7 @@ fn all_servers_share_one_site_connection_that_fails_over_when_either_end_is_lost
 
 #[test]
 fn a_datacenter_converted_to_a_site_loses_access_to_the_hub_and_can_leave_it() {
-    let disks = Disks::new();
+    let disks = DataDirectories::new();
     let hub = disks.start("hub", "hub", &[]);
     let invitation = run(&hub, &["invite", "-wan"]);
     let joining = ["-retry-join-wan", invitation.lines().next().unwrap()];
@@ -345,10 +345,10 @@ fn a_datacenter_converted_to_a_site_loses_access_to_the_hub_and_can_leave_it() {
 
 #[test]
 fn a_site_replicates_from_one_hub_and_relays_nothing_to_another_hub() {
-    let disks = Disks::new();
+    let disks = DataDirectories::new();
     let [first, second] = ["first", "second"].map(|name| disks.start(name, name, &[]));
     run(&first, &["site", "policy", "write", "config", r#"-rules=key_prefix "config/" { policy = "list" }"#]);
-    let shop = disks.site(&first, "shop", &[r#"-hcl=replicate { datacenter = "first" source = "config/" }"#]);
+    let shop = disks.start_site(&first, "shop", &[r#"-hcl=replicate { datacenter = "first" source = "config/" }"#]);
     assert!(shop.command(&["join", "-wan", &invite(&second, &[])]).0);
     put(&first, "/v1/kv/config/a", "value");
     poll_until(AGENT_TIMEOUT, "replication", || {
@@ -359,7 +359,7 @@ fn a_site_replicates_from_one_hub_and_relays_nothing_to_another_hub() {
 
 #[test]
 fn invalid_site_settings_and_invitations_are_rejected() {
-    let disks = Disks::new();
+    let disks = DataDirectories::new();
     let hub = disks.start("hub", "hub", &[]);
     for (flag, error) in [
         ("-names=", "Names must"),
@@ -389,7 +389,7 @@ fn invalid_site_settings_and_invitations_are_rejected() {
 
 #[test]
 fn a_site_follows_an_announced_change_of_the_hub_ca() {
-    let disks = Disks::new();
+    let disks = DataDirectories::new();
     let [old, new] = ["old", "new"].map(|name| {
         let directory = disks.0.path().join(name);
         std::fs::create_dir(&directory).unwrap();
@@ -405,7 +405,7 @@ fn a_site_follows_an_announced_change_of_the_hub_ca() {
     };
     let announce = format!(r#"-hcl=wan {{ next_ca_file = "{new}/consul-agent-ca.pem" }}"#);
     let hub = disks.start("hub", "hub", &[&files(&old), &announce]);
-    let (mut shop, address) = (disks.site(&hub, "shop", &[]), hub.address);
+    let (mut shop, address) = (disks.start_site(&hub, "shop", &[]), hub.address);
     hub.kill();
     wait_until_datacenter_is_reachable(&disks.start_at(address, "hub", "hub", &[&files(&new)]), "shop");
     let _retired = disks.start_at(address, "hub", "hub", &[&files(&old)]);

@@ -17,7 +17,7 @@ fn ask(agent: &Agent, token: &str, method: &str, path: &str, body: &str) -> Resp
     let head =
         format!("{method} {path} HTTP/1.1\r\nHost: x\r\nX-Consul-Token: {token}\r\nContent-Length: {length}\r\n\r\n");
     connection.send(format!("{head}{body}").as_bytes()).expect("the agent reads");
-    connection.response().expect("the agent answers")
+    connection.read_response().expect("the agent answers")
 }
 
 /// Populates Consul with the data to migrate.

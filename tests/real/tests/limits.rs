@@ -30,7 +30,7 @@ fn put_chunks(address: Ipv4Addr, path: &str, chunk: &[u8], count: usize) -> Resp
     let sent = (0..count).try_for_each(|_| connection.send(&[head.as_bytes(), chunk, b"\r\n"].concat()));
     // The agent may respond before it has read the whole body.
     let _ = sent.and_then(|()| connection.send(b"0\r\n\r\n"));
-    connection.response().expect("the agent answers")
+    connection.read_response().expect("the agent answers")
 }
 
 /// The number of bytes that clients keep sending after the response starts. It far exceeds the kernel's socket buffers.
@@ -47,7 +47,9 @@ fn response_after_sending_body(address: Ipv4Addr, head: &str) -> Response {
     for _ in 0..TRAILING_BYTES / piece.len() {
         stream.write_all(&piece).expect("the agent lets its client finish");
     }
-    Connection::from_stream(stream).and_then(|mut connection| connection.response()).expect("the answer is still there")
+    Connection::from_stream(stream)
+        .and_then(|mut connection| connection.read_response())
+        .expect("the answer is still there")
 }
 
 fn head_of_put(path: &str, bytes: usize) -> String {
@@ -140,7 +142,7 @@ fn excess_connections_are_rejected_and_existing_ones_stay_open() {
         for connection in &mut open {
             assert_eq!(connection.request("GET", "/v1/status/leader", b"").expect("within the limit").status, 200);
         }
-        let refused = Connection::open(agent.address).expect("it is accepted first").response();
+        let refused = Connection::open(agent.address).expect("it is accepted first").read_response();
         // Consul closes right after responding, which may reset the connection before the response is read.
         if let Ok(refused) = refused {
             assert_eq!(refused.status, 429, "{binary:?}");

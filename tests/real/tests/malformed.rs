@@ -120,7 +120,7 @@ fn pipelined_requests_are_answered_in_order() {
     let mut connection = Connection::open(agent.address).expect("the agent accepts connections");
     let requests = [&write("1"), read, &write("2"), read, "BREW /v1/kv/a HTTP/1.1\r\nHost: x\r\n\r\n", read].concat();
     connection.send(requests.as_bytes()).expect("the agent reads");
-    let answers = [(); 6].map(|()| connection.response().expect("the agent answers").text().trim_end().to_owned());
+    let answers = [(); 6].map(|()| connection.read_response().expect("the agent answers").text().trim_end().to_owned());
     assert_eq!(answers, ["true", "1", "true", "2", "method BREW not allowed", "2"]);
 }
 

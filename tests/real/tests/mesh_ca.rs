@@ -9,14 +9,14 @@ use real::tools::faketime_library;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-const LEAF: &str = "/v1/agent/connect/ca/leaf/web";
-const ROOTS: &str = "/v1/connect/ca/roots";
+const LEAF_PATH: &str = "/v1/agent/connect/ca/leaf/web";
+const ROOTS_PATH: &str = "/v1/connect/ca/roots";
 
 #[test]
 fn a_leaf_with_the_minimum_ttl_is_renewed_only_after_half_its_lifetime() {
     let server = Server::start(r#"leaf_cert_ttl = "1h""#);
-    let first = server.get(LEAF);
-    let next = || server.get(&format!("{LEAF}?index={}&wait=100ms", first["ModifyIndex"]));
+    let first = server.get(LEAF_PATH);
+    let next = || server.get(&format!("{LEAF_PATH}?index={}&wait=100ms", first["ModifyIndex"]));
     assert_eq!(next(), first);
     server.set_clock("+31m");
     assert_ne!(next(), first);
@@ -25,11 +25,11 @@ fn a_leaf_with_the_minimum_ttl_is_renewed_only_after_half_its_lifetime() {
 #[test]
 fn a_generated_root_is_renewed_before_and_after_its_expiry() {
     let server = Server::start(r#"root_cert_ttl = "2400h""#);
-    assert_eq!(server.get(ROOTS)["Roots"][0]["SerialNumber"], 1);
+    assert_eq!(server.get(ROOTS_PATH)["Roots"][0]["SerialNumber"], 1);
     for (offset, serial, trusted_roots) in [("+10d", 1, 1), ("+90d", 2, 2), ("+900d", 3, 1)] {
         server.set_clock(offset);
-        let leaf = server.get(LEAF);
-        let roots = &server.get(ROOTS)["Roots"];
+        let leaf = server.get(LEAF_PATH);
+        let roots = &server.get(ROOTS_PATH)["Roots"];
         assert_eq!((&roots[0]["SerialNumber"], roots.as_array().map(Vec::len)), (&json!(serial), Some(trusted_roots)));
         assert!(leaf["ValidBefore"].as_str() < roots[0]["NotAfter"].as_str());
     }
@@ -45,7 +45,7 @@ fn a_supplied_root_is_reported_before_it_expires_and_rejected_afterwards() {
 
     server.set_clock("+11d");
 
-    for response in [request(server.agent.address, "GET", LEAF, b""), server.configure(&root)] {
+    for response in [request(server.agent.address, "GET", LEAF_PATH, b""), server.configure(&root)] {
         assert!(response.status == 500 && response.text().contains("expired at"), "{}", response.text());
     }
 }
@@ -57,11 +57,11 @@ fn roots_with_non_pkcs8_keys_and_repeated_subject_attributes_sign_and_cross_sign
         (&["genrsa", "-traditional", "2048"][..], "/DC=com/DC=example/OU=a/OU=b/CN=rsa"),
         (&["ecparam", "-genkey", "-name", "secp384r1"], "/DC=com/DC=example/CN=ec"),
     ] {
-        server.save("previous.pem", &server.get(ROOTS)["Roots"][0]["RootCert"]);
+        server.save("previous.pem", &server.get(ROOTS_PATH)["Roots"][0]["RootCert"]);
         let response = server.configure(&server.create_root(key, subject));
         assert_eq!(response.status, 200, "{}", response.text());
-        server.save("current.pem", &server.get(ROOTS)["Roots"][0]["RootCert"]);
-        server.save("leaf.pem", &server.get(LEAF)["CertPEM"]);
+        server.save("current.pem", &server.get(ROOTS_PATH)["Roots"][0]["RootCert"]);
+        server.save("leaf.pem", &server.get(LEAF_PATH)["CertPEM"]);
         for root in ["current.pem", "previous.pem"] {
             server.openssl(&["verify", "-CAfile", root, "-untrusted", "leaf.pem", "leaf.pem"]);
         }

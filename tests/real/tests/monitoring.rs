@@ -118,7 +118,7 @@ fn the_accept_header_selects_the_metrics_format_unless_a_parameter_is_given() {
         let mut connection = Connection::open(agent.address).unwrap();
         let head = format!("GET /v1/agent/metrics{parameter} HTTP/1.1\r\nHost: localhost\r\nAccept: {accept}\r\n\r\n");
         connection.send(head.as_bytes()).unwrap();
-        let response = connection.response().unwrap();
+        let response = connection.read_response().unwrap();
         assert!(response.header("content-type").unwrap().starts_with(expected), "{accept} {parameter}");
     }
 }

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use real::agent::{Agent, Binary};
-use real::guests::{guest, sha256_of_file, write};
+use real::guests::{guest_component, sha256_of_file, write};
 use real::plugins::lictor_command;
 use real::servers::{Server, mock_server};
 use real::tools::{expect_success, installed_command};
@@ -22,7 +22,7 @@ const PASSWORD: &str = "open sesame";
 /// The user `ci` with the bcrypt hash of [`PASSWORD`].
 const HTPASSWD: &str = "ci:$2b$04$hf43M2JxH9OxLi8MmqN50uqAfFFEUPYoDyXQ8/wGKTpN/a9h.HLYC\n";
 
-const LOGIN: [&str; 2] = ["-username=ci", "-password-file=password"];
+const LOGIN_FLAGS: [&str; 2] = ["-username=ci", "-password-file=password"];
 
 /// A working directory with `trivial.wasm`, `password`, `htpasswd` and the registry's storage.
 struct Workspace(TempDir);
@@ -30,7 +30,7 @@ struct Workspace(TempDir);
 impl Workspace {
     fn new() -> Workspace {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        write(directory.path(), "trivial.wasm", &guest("trivial"));
+        write(directory.path(), "trivial.wasm", &guest_component("trivial"));
         write(directory.path(), "password", format!("{PASSWORD}\n").as_bytes());
         write(directory.path(), "htpasswd", HTPASSWD.as_bytes());
         Workspace(directory)
@@ -41,7 +41,7 @@ impl Workspace {
     }
 
     /// Starts a registry. `configure` extends its configuration.
-    fn registry(&self, configure: impl FnOnce(&mut Value, SocketAddr)) -> Server {
+    fn start_registry(&self, configure: impl FnOnce(&mut Value, SocketAddr)) -> Server {
         Server::start(|directory, address| {
             let storage = json!({"filesystem": {"rootdirectory": self.path("storage")}});
             let mut config = json!({"version": "0.1", "storage": storage, "http": {"addr": address.to_string()}});
@@ -53,7 +53,7 @@ impl Workspace {
     }
 
     /// Runs `lictor plugin`. Returns its standard output, or its standard error if it fails.
-    fn plugin(&self, words: &[&str], flags: &[&str]) -> Result<String, String> {
+    fn run_plugin_command(&self, words: &[&str], flags: &[&str]) -> Result<String, String> {
         let done = lictor_command(&["plugin"])
             .args(words)
             .args(flags)
@@ -67,16 +67,16 @@ impl Workspace {
 
     /// Publishes `trivial.wasm`, and returns the pinned reference.
     fn publish(&self, registry: &Server, flags: &[&str]) -> Result<String, String> {
-        self.plugin(&["publish", "trivial.wasm", &format!("{}/acme/pulled:1.0", registry.address)], flags)
+        self.run_plugin_command(&["publish", "trivial.wasm", &format!("{}/acme/pulled:1.0", registry.address)], flags)
     }
 
     /// The registry's file for a blob or manifest.
-    fn blob(&self, digest: &str) -> PathBuf {
+    fn blob_path(&self, digest: &str) -> PathBuf {
         self.path(&format!("storage/docker/registry/v2/blobs/sha256/{}/{}/data", &digest[7..9], &digest[7..]))
     }
 
-    fn document(&self, digest: &str) -> Value {
-        serde_json::from_slice(&fs::read(self.blob(digest)).expect("the blob exists")).expect("JSON")
+    fn read_json_blob(&self, digest: &str) -> Value {
+        serde_json::from_slice(&fs::read(self.blob_path(digest)).expect("the blob exists")).expect("JSON")
     }
 
     fn openssl(&self, arguments: &str) {
@@ -89,7 +89,7 @@ impl Workspace {
     }
 
     fn assert_pulled(&self) {
-        assert_eq!(fs::read(self.path("pulled.wasm")).expect("the file was pulled"), guest("trivial"));
+        assert_eq!(fs::read(self.path("pulled.wasm")).expect("the file was pulled"), guest_component("trivial"));
     }
 }
 
@@ -99,7 +99,9 @@ fn manifest_digest(reference: &str) -> &str {
 
 /// Starts an HTTP server that responds with `respond(request head)`. Returns its address and the request heads that it
 /// has received.
-fn http_server(respond: impl Fn(&str) -> (u16, Vec<u8>) + Send + 'static) -> (SocketAddr, Arc<Mutex<Vec<String>>>) {
+fn start_recording_http_server(
+    respond: impl Fn(&str) -> (u16, Vec<u8>) + Send + 'static,
+) -> (SocketAddr, Arc<Mutex<Vec<String>>>) {
     let heads = Arc::new(Mutex::new(Vec::new()));
     let received = Arc::clone(&heads);
     let address = mock_server(move |mut stream| {
@@ -116,28 +118,28 @@ fn http_server(respond: impl Fn(&str) -> (u16, Vec<u8>) + Send + 'static) -> (So
 #[test]
 fn a_signed_release_travels_through_a_registry_in_the_wasm_layout() {
     let work = Workspace::new();
-    let registry = work.registry(|_, _| {});
-    let public_key = work.plugin(&["keygen"], &[]).unwrap();
+    let registry = work.start_registry(|_, _| {});
+    let public_key = work.run_plugin_command(&["keygen"], &[]).unwrap();
     let flags = ["-plain-http", "-key=plugin.key", "-target=portable"];
 
     let reference = work.publish(&registry, &flags).unwrap();
 
     assert_eq!(work.publish(&registry, &flags).unwrap(), reference, "the same files have the same digest");
     let component = sha256_of_file(&work.path("trivial.wasm").display().to_string());
-    let manifest = work.document(manifest_digest(&reference));
+    let manifest = work.read_json_blob(manifest_digest(&reference));
     let [layer] = &manifest["layers"].as_array().unwrap()[..] else { panic!("not one layer: {manifest}") };
     assert_eq!((&layer["mediaType"], &layer["digest"]), (&json!("application/wasm"), &json!(component)));
     assert_eq!(manifest["config"]["mediaType"], "application/vnd.wasm.config.v0+json");
-    let config = work.document(manifest["config"]["digest"].as_str().unwrap());
+    let config = work.read_json_blob(manifest["config"]["digest"].as_str().unwrap());
     assert_eq!(
         json!([config["architecture"], config["os"], config["layerDigests"]]),
         json!(["wasm", "wasip2", [component]])
     );
     assert!(config["component"]["exports"].to_string().contains("lictor:plugin/check@"), "{config}");
 
-    work.plugin(&["pull", &reference], &["-plain-http"]).unwrap();
+    work.run_plugin_command(&["pull", &reference], &["-plain-http"]).unwrap();
     work.assert_pulled();
-    work.plugin(&["verify", "pulled.wasm", "-key", &public_key], &[]).unwrap();
+    work.run_plugin_command(&["verify", "pulled.wasm", "-key", &public_key], &[]).unwrap();
     let settings = format!("plugin_trust = [{public_key:?}] plugin_compile = false plugin \"trivial\" {{}}");
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-hcl", &settings]);
     agent.wait_for_leadership();
@@ -146,7 +148,7 @@ fn a_signed_release_travels_through_a_registry_in_the_wasm_layout() {
     agent.wait_for_line("activated a plugin version");
 
     let unsigned = work.publish(&registry, &["-plain-http"]).unwrap();
-    work.plugin(&["pull", &unsigned], &["-plain-http"]).unwrap();
+    work.run_plugin_command(&["pull", &unsigned], &["-plain-http"]).unwrap();
     let leftovers = ["pulled.wasm.sig", "pulled.wasm.release", "pulled.wasm.release.sig"];
     assert!(!leftovers.iter().any(|name| work.path(name).exists()));
 }
@@ -154,22 +156,22 @@ fn a_signed_release_travels_through_a_registry_in_the_wasm_layout() {
 #[test]
 fn a_pull_requires_a_digest_and_verifies_every_blob() {
     let work = Workspace::new();
-    let registry = work.registry(|_, _| {});
+    let registry = work.start_registry(|_, _| {});
     let reference = work.publish(&registry, &["-plain-http"]).unwrap();
-    let pull = |reference: &str| work.plugin(&["pull", reference], &["-plain-http"]);
+    let pull = |reference: &str| work.run_plugin_command(&["pull", reference], &["-plain-http"]);
 
     let error = pull(reference.split_once('@').unwrap().0).unwrap_err();
     assert!(error.contains("must include a digest") && error.ends_with(&reference), "{error}");
-    let manifest = work.document(manifest_digest(&reference));
+    let manifest = work.read_json_blob(manifest_digest(&reference));
     let blobs = [&manifest["config"], &manifest["layers"][0]].map(|blob| blob["digest"].as_str().unwrap());
     for digest in [manifest_digest(&reference), blobs[0], blobs[1]] {
-        let original = fs::read(work.blob(digest)).unwrap();
+        let original = fs::read(work.blob_path(digest)).unwrap();
         let mut changed = original.clone();
         changed[original.windows(4).position(|text| text == b"wasm" || text == b"wasi").unwrap()] = b'v';
-        fs::write(work.blob(digest), changed).unwrap();
+        fs::write(work.blob_path(digest), changed).unwrap();
         let error = pull(&reference).unwrap_err();
         assert!(error.contains("does not match the digest") && !work.path("pulled.wasm").exists(), "{error}");
-        fs::write(work.blob(digest), original).unwrap();
+        fs::write(work.blob_path(digest), original).unwrap();
     }
     let unknown = pull(&format!("{}/acme/pulled@sha256:{}", registry.address, "0".repeat(64))).unwrap_err();
     assert!(unknown.contains("404 Not Found"), "{unknown}");
@@ -180,7 +182,7 @@ fn a_pull_requires_a_digest_and_verifies_every_blob() {
 fn https_is_the_default_and_basic_credentials_are_checked() {
     let work = Workspace::new();
     let new_key = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes";
-    let registry = work.registry(|config, address| {
+    let registry = work.start_registry(|config, address| {
         work.openssl(&format!("{new_key} -subj /CN=ca -keyout ca.key -out ca.pem"));
         work.openssl(&format!(
             "{new_key} -subj /CN=registry -keyout tls.key -out tls.pem -CA ca.pem -CAkey ca.key \
@@ -190,17 +192,17 @@ fn https_is_the_default_and_basic_credentials_are_checked() {
         config["http"]["tls"] = json!({"certificate": work.path("tls.pem"), "key": work.path("tls.key")});
         config["auth"] = work.basic_auth();
     });
-    let trusted = ["-ca-file=ca.pem", LOGIN[0], LOGIN[1]];
+    let trusted = ["-ca-file=ca.pem", LOGIN_FLAGS[0], LOGIN_FLAGS[1]];
 
     for (flags, expected) in [
-        (&LOGIN[..], "Use -ca-file for a private CA"),
+        (&LOGIN_FLAGS[..], "Use -ca-file for a private CA"),
         (&trusted[..1], "log in with -username and -password-file"),
-        (&[trusted[0], "-username=other", LOGIN[1]], "check the credentials"),
+        (&[trusted[0], "-username=other", LOGIN_FLAGS[1]], "check the credentials"),
     ] {
         let error = work.publish(&registry, flags).unwrap_err();
         assert!(error.contains(expected), "{flags:?}: {error}");
     }
-    work.plugin(&["pull", &work.publish(&registry, &trusted).unwrap()], &trusted).unwrap();
+    work.run_plugin_command(&["pull", &work.publish(&registry, &trusted).unwrap()], &trusted).unwrap();
     work.assert_pulled();
 }
 
@@ -225,20 +227,20 @@ fn a_bearer_token_is_requested_from_the_token_service_that_the_registry_names() 
     let work = Workspace::new();
     let (token, certificate) = signed_token(&work);
     let login = format!("authorization: Basic {}", STANDARD.encode(format!("ci:{PASSWORD}")));
-    let (service, requests) = http_server(move |head| match head.contains(&login) {
+    let (service, requests) = start_recording_http_server(move |head| match head.contains(&login) {
         true => (200, json!({"token": token}).to_string().into_bytes()),
         false => (401, Vec::new()),
     });
-    let registry = work.registry(|config, _| {
+    let registry = work.start_registry(|config, _| {
         let realm = format!("http://{service}/token");
         config["auth"] =
             json!({"token": {"realm": realm, "service": "registry", "issuer": "issuer", "rootcertbundle": certificate}});
     });
-    let flags = ["-plain-http", LOGIN[0], LOGIN[1]];
+    let flags = ["-plain-http", LOGIN_FLAGS[0], LOGIN_FLAGS[1]];
 
     let error = work.publish(&registry, &flags[..1]).unwrap_err();
     assert!(error.contains("could not get a registry token") && error.contains("log in with"), "{error}");
-    work.plugin(&["pull", &work.publish(&registry, &flags).unwrap()], &flags).unwrap();
+    work.run_plugin_command(&["pull", &work.publish(&registry, &flags).unwrap()], &flags).unwrap();
 
     work.assert_pulled();
     let pull_request = requests.lock().unwrap().pop().unwrap();
@@ -248,20 +250,20 @@ fn a_bearer_token_is_requested_from_the_token_service_that_the_registry_names() 
 #[test]
 fn credentials_are_not_forwarded_to_blob_storage() {
     let work = Workspace::new();
-    let reference = work.publish(&work.registry(|_, _| {}), &["-plain-http"]).unwrap();
+    let reference = work.publish(&work.start_registry(|_, _| {}), &["-plain-http"]).unwrap();
     let root = work.path("storage");
-    let (storage, requests) = http_server(move |head| {
+    let (storage, requests) = start_recording_http_server(move |head| {
         let path = Path::new(head.split(' ').nth(1).unwrap()).strip_prefix("/").unwrap();
         (200, fs::read(root.join(path)).unwrap())
     });
-    let registry = work.registry(|config, _| {
+    let registry = work.start_registry(|config, _| {
         config["auth"] = work.basic_auth();
         let redirect = json!({"name": "redirect", "options": {"baseurl": format!("http://{storage}")}});
         config["middleware"] = json!({"storage": [redirect]});
     });
 
     let reference = format!("{}/acme/pulled@{}", registry.address, manifest_digest(&reference));
-    work.plugin(&["pull", &reference, "-plain-http"], &LOGIN).unwrap();
+    work.run_plugin_command(&["pull", &reference, "-plain-http"], &LOGIN_FLAGS).unwrap();
 
     work.assert_pulled();
     let requests = requests.lock().unwrap();

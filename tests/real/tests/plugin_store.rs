@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
-use real::guests::{another_version, guest, pad_component, sha256_of_file, write};
+use real::guests::{guest_component, pad_component, sha256_of_file, with_different_digest, write};
 use real::http::{get, request};
 use real::pool::poll_until;
 use serde_json::Value;
@@ -52,12 +52,12 @@ fn run_successfully(mut command: Command) -> (String, String) {
 
 /// A 3 MiB plugin.
 fn large_plugin() -> Vec<u8> {
-    pad_component(&guest("trivial"), 3 << 20)
+    pad_component(&guest_component("trivial"), 3 << 20)
 }
 
 /// A plugin of a few tens of kilobytes.
 fn small_plugin() -> Vec<u8> {
-    another_version(&guest("trivial"), 2)
+    with_different_digest(&guest_component("trivial"), 2)
 }
 
 /// Downloads a whole file in chunks.

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 
 use real::address::unique_address;
 use real::agent::{Agent, Binary, write_config_file};
-use real::guests::{another_version, guest, only_plugin_status, sha256_of_file, wait_for_status, write};
+use real::guests::{
+    guest_component, only_plugin_status, sha256_of_file, wait_for_status, with_different_digest, write,
+};
 use real::http::{get, get_until, request};
 use rustix::process::Signal;
 use serde_json::Value;
@@ -35,7 +37,7 @@ fn agent_with_file(folder: &Path, component: &[u8], config: &str) -> (Agent, Pat
 #[test]
 fn a_plugin_runs_as_a_check_and_exports_its_measurements() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (agent, _) = agent_with_file(folder.path(), &guest("hostile"), "do = \"pass\" with = \"42\"");
+    let (agent, _) = agent_with_file(folder.path(), &guest_component("hostile"), "do = \"pass\" with = \"42\"");
     wait_for_status(agent.address, "web", "passing");
     assert_eq!(get(agent.address, "/v1/agent/checks")["service:web"]["Type"], "plugin");
     let metrics = request(agent.address, "GET", "/v1/agent/metrics?format=prometheus", b"").text();
@@ -45,7 +47,7 @@ fn a_plugin_runs_as_a_check_and_exports_its_measurements() {
 #[test]
 fn registering_a_check_requires_a_declared_plugin_and_a_valid_config() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (agent, _) = agent_with_file(folder.path(), &guest("hostile"), "do = \"pass\"");
+    let (agent, _) = agent_with_file(folder.path(), &guest_component("hostile"), "do = \"pass\"");
     let register = |plugin: &str, config: &str| {
         let body = format!(r#"{{"Name": "again", "Plugin": "{plugin}", "Config": {config}, "Interval": "1s"}}"#);
         let answer = request(agent.address, "PUT", "/v1/agent/check/register", body.as_bytes());
@@ -64,12 +66,12 @@ fn registering_a_check_requires_a_declared_plugin_and_a_valid_config() {
 #[test]
 fn a_changed_file_is_activated_after_its_trial_runs() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let trivial = guest("trivial");
+    let trivial = guest_component("trivial");
     let (mut agent, file) = agent_with_file(folder.path(), &trivial, "");
     wait_for_status(agent.address, "web", "passing");
     let before = only_plugin_status(agent.address)["Serving"]["Digest"].clone();
 
-    install(&file, &another_version(&trivial, 2));
+    install(&file, &with_different_digest(&trivial, 2));
 
     agent.wait_for_line("activated a plugin version");
     let now = only_plugin_status(agent.address);
@@ -80,14 +82,14 @@ fn a_changed_file_is_activated_after_its_trial_runs() {
 #[test]
 fn the_last_of_many_rapid_changes_is_activated() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let trivial = guest("trivial");
+    let trivial = guest_component("trivial");
     let (mut agent, file) = agent_with_file(folder.path(), &trivial, "");
     wait_for_status(agent.address, "web", "passing");
-    let last = write(folder.path(), "last.wasm", &another_version(&trivial, 60));
+    let last = write(folder.path(), "last.wasm", &with_different_digest(&trivial, 60));
 
     // Replace the file rapidly, so that trial runs of earlier versions overlap with the reading of later versions.
     for version in 1..=60 {
-        install(&file, &another_version(&trivial, version));
+        install(&file, &with_different_digest(&trivial, version));
         std::thread::yield_now();
     }
 
@@ -97,11 +99,11 @@ fn the_last_of_many_rapid_changes_is_activated() {
 #[test]
 fn a_truncated_or_failing_version_is_rejected_and_the_old_version_stays_active() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let trivial = guest("trivial");
+    let trivial = guest_component("trivial");
     let (mut agent, file) = agent_with_file(folder.path(), &trivial, "");
     wait_for_status(agent.address, "web", "passing");
     let before = only_plugin_status(agent.address)["Serving"].clone();
-    let hostile = guest("hostile");
+    let hostile = guest_component("hostile");
     for (component, reason) in [(&trivial[..trivial.len() / 2], "component"), (&hostile[..], "a trial run of check")] {
         install(&file, component);
         agent.wait_for_line("refused a new version of a plugin");
@@ -110,7 +112,7 @@ fn a_truncated_or_failing_version_is_rejected_and_the_old_version_stays_active()
         assert!(said.contains(reason), "{said}");
         assert_eq!(now["Serving"], before);
     }
-    install(&file, &another_version(&trivial, 3));
+    install(&file, &with_different_digest(&trivial, 3));
     agent.wait_for_line("activated a plugin version");
     assert_eq!(only_plugin_status(agent.address)["Refused"], Value::Null, "what came after is good again");
 }
@@ -132,7 +134,7 @@ fn a_plugin_that_fails_to_load_makes_its_check_critical_with_the_reason() {
         found[0]["Output"].as_str().is_some_and(|said| said.contains("absent.wasm"))
     });
 
-    install(&file, &guest("trivial"));
+    install(&file, &guest_component("trivial"));
 
     wait_for_status(agent.address, "web", "passing");
 }
@@ -140,7 +142,8 @@ fn a_plugin_that_fails_to_load_makes_its_check_critical_with_the_reason() {
 #[test]
 fn reload_updates_grants_and_loads_new_plugins() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (mut agent, file) = agent_with_file(folder.path(), &guest("hostile"), "do = \"variable\" with = \"PATH\"");
+    let (mut agent, file) =
+        agent_with_file(folder.path(), &guest_component("hostile"), "do = \"variable\" with = \"PATH\"");
     wait_for_status(agent.address, "web", "critical");
     let text = format!(
         "plugin \"check\" {{ path = {file:?} allow {{ environment = [\"PATH\"] }} }}
@@ -175,7 +178,7 @@ fn a_client_tracks_the_published_version_and_rolls_back_on_a_kv_write() {
     let config = write_config_file(folder.path(), "client.hcl", text);
     let mut client =
         Agent::start_member(folder.path(), "c1", unique_address(), &addresses, &[&format!("-config-file={config}")]);
-    let trivial = guest("trivial");
+    let trivial = guest_component("trivial");
     let push = |agent: &Agent, file: &str| {
         let (ok, said) = agent.command(&["plugin", "push", "-name=published", file]);
         assert!(ok, "{said}");
@@ -185,12 +188,12 @@ fn a_client_tracks_the_published_version_and_rolls_back_on_a_kv_write() {
     wait_for_status(client.address, "web", "passing");
     let first = only_plugin_status(client.address)["Serving"]["Digest"].as_str().expect("it serves").to_owned();
 
-    push(&servers[1], &write(folder.path(), "two.wasm", &another_version(&trivial, 2)));
+    push(&servers[1], &write(folder.path(), "two.wasm", &with_different_digest(&trivial, 2)));
     client.wait_for_line("activated a plugin version");
     client.wait_for_line("activated a plugin version");
     assert_ne!(only_plugin_status(client.address)["Serving"]["Digest"], first.as_str());
 
-    push(&client, &write(folder.path(), "worse.wasm", &guest("hostile")));
+    push(&client, &write(folder.path(), "worse.wasm", &guest_component("hostile")));
     client.wait_for_line("refused a new version of a plugin");
     assert_eq!(get(client.address, "/v1/health/checks/web")[0]["Status"], "passing");
 

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 const ROOT: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
 const INTENTION_CHECK_PATH: &str = "/v1/connect/intentions/check?source=web&destination=db";
-const NONE: &Value = &Value::Null;
+const NO_BODY: &Value = &Value::Null;
 
 #[test]
 fn the_default_intention_policy_overrides_the_acl_default() {
@@ -17,7 +17,7 @@ fn the_default_intention_policy_overrides_the_acl_default() {
     assert_eq!(get(denying.address, INTENTION_CHECK_PATH)["Allowed"], false);
     let allowing = start_secured_server(r#"default_intention_policy = "allow""#);
     assert_eq!(
-        expect_json_body(&send(&allowing, &token_header(ROOT), "GET", INTENTION_CHECK_PATH, NONE))["Allowed"],
+        expect_json_body(&send(&allowing, &token_header(ROOT), "GET", INTENTION_CHECK_PATH, NO_BODY))["Allowed"],
         true
     );
 }
@@ -42,7 +42,7 @@ fn disabling_connect_stops_an_existing_ca() {
         let arguments = ["-server", "-bootstrap", &format!("-hcl=connect {{ enabled = {enabled} }}")];
         let mut agent = Agent::start_member(data.path(), "s1", address, &[], &arguments);
         agent.wait_for_leadership();
-        assert_eq!(send(&agent, "", "GET", "/v1/agent/connect/ca/leaf/web", NONE).status, expected);
+        assert_eq!(send(&agent, "", "GET", "/v1/agent/connect/ca/leaf/web", NO_BODY).status, expected);
     }
 }
 
@@ -56,7 +56,7 @@ fn mesh_and_peering_rules_override_the_operator_rule() {
     ] {
         let token = new_token_header(&agent, name, rules);
         assert_eq!(send(&agent, &token, "PUT", "/v1/config", &json!({"Kind": "mesh"})).status, expected, "{name}");
-        assert_eq!(send(&agent, &token, "GET", "/v1/peerings", NONE).status, expected, "{name}");
+        assert_eq!(send(&agent, &token, "GET", "/v1/peerings", NO_BODY).status, expected, "{name}");
     }
 }
 
@@ -68,11 +68,11 @@ fn a_token_learns_nothing_about_a_service_that_it_cannot_read() {
     let web = new_token_header(&agent, "web", r#"operator = "read" service "web" { policy = "write" }"#);
 
     for path in [exact("api"), exact("absent"), "/v1/internal/config/records".to_owned()] {
-        assert_eq!(send(&agent, &web, "GET", &path, NONE).status, 403, "{path}");
+        assert_eq!(send(&agent, &web, "GET", &path, NO_BODY).status, 403, "{path}");
     }
     for source in ["api", "absent"] {
         let listed =
-            send(&agent, &web, "GET", &format!("/v1/connect/intentions?filter=SourceName%3D%3D{source}"), NONE);
+            send(&agent, &web, "GET", &format!("/v1/connect/intentions?filter=SourceName%3D%3D{source}"), NO_BODY);
         assert_eq!(listed.header("x-consul-results-filtered-by-acls"), Some("true"), "{source}");
     }
     let redirect = json!({"Kind": "service-resolver", "Name": "web", "Redirect": {"Service": "db"}});
@@ -94,7 +94,7 @@ fn the_service_list_of_a_peer_is_filtered_by_acls() {
     expect_json_body(&send(&east, &operator, "POST", "/v1/peering/establish", &peering));
 
     assert_eq!(
-        expect_json_body(&send(&east, &operator, "GET", "/v1/catalog/services?peer=west", NONE)),
+        expect_json_body(&send(&east, &operator, "GET", "/v1/catalog/services?peer=west", NO_BODY)),
         json!({"web": []})
     );
 }
@@ -107,9 +107,13 @@ fn request_limits_apply_to_direct_and_forwarded_requests() {
         let (client, _data) = start_client(&server, "");
         for agent in [&server, &client] {
             let requests = [("PUT", "/v1/kv/a"), ("GET", "/v1/kv/a"), ("GET", "/v1/operator/raft/configuration")];
-            assert_eq!(requests.map(|(method, path)| send(agent, "", method, path, NONE).status), expected, "{mode}");
+            assert_eq!(
+                requests.map(|(method, path)| send(agent, "", method, path, NO_BODY).status),
+                expected,
+                "{mode}"
+            );
         }
-        let metrics = send(&server, "", "GET", "/v1/agent/metrics?format=prometheus", NONE).text();
+        let metrics = send(&server, "", "GET", "/v1/agent/metrics?format=prometheus", NO_BODY).text();
         assert!(
             metrics.lines().any(|line| line.starts_with("consul_rpc_rate_limit_exceeded") && !line.ends_with(" 0"))
         );
@@ -119,9 +123,9 @@ fn request_limits_apply_to_direct_and_forwarded_requests() {
 #[test]
 fn an_agent_enforces_its_rpc_rate_and_header_size() {
     let agent = start_server("limits { rpc_rate = 0.0001 rpc_max_burst = 2 } http_config { max_header_bytes = 1000 }");
-    assert_eq!([(); 3].map(|()| send(&agent, "", "GET", "/v1/catalog/nodes", NONE).status), [200, 200, 429]);
+    assert_eq!([(); 3].map(|()| send(&agent, "", "GET", "/v1/catalog/nodes", NO_BODY).status), [200, 200, 429]);
     let with_header =
-        |bytes| send(&agent, &format!("X-Pad: {}\r\n", "a".repeat(bytes)), "GET", "/v1/agent/self", NONE).status;
+        |bytes| send(&agent, &format!("X-Pad: {}\r\n", "a".repeat(bytes)), "GET", "/v1/agent/self", NO_BODY).status;
     assert_eq!([500, 1500].map(with_header), [200, 431]);
 }
 
@@ -133,11 +137,14 @@ fn a_web_ui_session_cookie_cannot_be_used_to_read_secrets() {
         let login = send(agent, "", "POST", "/v1/internal/ui/login", &json!({"Token": ROOT}));
         let cookie = login.header("set-cookie").and_then(|cookie| cookie.split(';').next()).expect("a cookie");
         let session = format!("Cookie: {cookie}\r\nX-Lictor-UI: signed-in\r\n");
-        let own = expect_json_body(&send(agent, &session, "GET", "/v1/acl/token/self", NONE));
+        let own = expect_json_body(&send(agent, &session, "GET", "/v1/acl/token/self", NO_BODY));
         let by_accessor = &*format!("/v1/acl/token/{}", own["AccessorID"].as_str().expect("an accessor"));
 
         for path in ["/v1/acl/token/self", by_accessor, "/v1/acl/tokens", "/v1/agent/self"] {
-            assert!(!expect_json_body(&send(agent, &session, "GET", path, NONE)).to_string().contains(ROOT), "{path}");
+            assert!(
+                !expect_json_body(&send(agent, &session, "GET", path, NO_BODY)).to_string().contains(ROOT),
+                "{path}"
+            );
         }
         for (method, path) in [
             ("GET", "/v1/acl/token/self?stream"),
@@ -153,7 +160,7 @@ fn a_web_ui_session_cookie_cannot_be_used_to_read_secrets() {
             ("PUT", "/v1/internal/ui/../../acl/token"),
             ("PUT", by_accessor),
         ] {
-            assert_eq!(send(agent, &session, method, path, NONE).status, 403, "{method} {path}");
+            assert_eq!(send(agent, &session, method, path, NO_BODY).status, 403, "{method} {path}");
         }
 
         let page =
@@ -171,9 +178,9 @@ fn secrets_in_urls_reach_neither_the_log_nor_the_metrics() {
         send(&agent, &token_header(ROOT), method, &format!("/v1/{path}{ROOT}"), &json!({}));
     }
     for query in ["", "?wan=1"] {
-        send(&agent, &token_header(ROOT), "PUT", &format!("/v1/agent/join/lictor-invitation:{ROOT}{query}"), NONE);
+        send(&agent, &token_header(ROOT), "PUT", &format!("/v1/agent/join/lictor-invitation:{ROOT}{query}"), NO_BODY);
     }
-    let metrics = send(&agent, &token_header(ROOT), "GET", "/v1/agent/metrics?format=prometheus", NONE).text();
+    let metrics = send(&agent, &token_header(ROOT), "GET", "/v1/agent/metrics?format=prometheus", NO_BODY).text();
     agent.wait_for_line("/v1/agent/metrics");
     assert!(!metrics.contains(ROOT));
     assert_eq!(agent.output_lines().iter().find(|line| line.contains(ROOT)), None);
@@ -189,7 +196,7 @@ fn start_secured_server(hcl: &str) -> Agent {
     let agent = start_server(&format!(
         r#"acl {{ enabled = true default_policy = "deny" tokens {{ master = "{ROOT}" }} }} {hcl}"#
     ));
-    let has_token = || send(&agent, &token_header(ROOT), "GET", "/v1/acl/token/self", NONE).status == 200;
+    let has_token = || send(&agent, &token_header(ROOT), "GET", "/v1/acl/token/self", NO_BODY).status == 200;
     poll_until(AGENT_TIMEOUT, "the management token", || has_token().then_some(()));
     agent
 }
@@ -231,7 +238,7 @@ fn send(agent: &Agent, headers: &str, method: &str, path: &str, body: &Value) ->
     let message =
         format!("{method} {path} HTTP/1.1\r\nHost: agent\r\n{headers}Content-Length: {}\r\n\r\n{body}", body.len());
     let mut connection = Connection::open(agent.address).expect("the agent accepts connections");
-    connection.send(message.as_bytes()).and_then(|()| connection.response()).expect("the agent responds")
+    connection.send(message.as_bytes()).and_then(|()| connection.read_response()).expect("the agent responds")
 }
 
 #[track_caller]

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use real::address::unique_address;
 use real::agent::{Agent, Binary};
-use real::guests::{another_version, guest};
+use real::guests::{guest_component, with_different_digest};
 use real::http::{get, request};
 use real::pool::poll_until;
 use serde_json::Value;
@@ -39,8 +39,8 @@ impl Fleet {
     }
 
     /// Starts a site. All sites share a file system, so each site has its own template directory.
-    fn site(&self, number: usize, address: Ipv4Addr) -> Agent {
-        let output = self.output(number);
+    fn start_site(&self, number: usize, address: Ipv4Addr) -> Agent {
+        let output = self.template_output_directory(number);
         fs::create_dir_all(&output).expect("a writable directory");
         let limits = format!("-hcl=fleet {{ template_directories = [{output:?}] }}");
         start_server(
@@ -51,13 +51,13 @@ impl Fleet {
         )
     }
 
-    fn output(&self, site: usize) -> PathBuf {
+    fn template_output_directory(&self, site: usize) -> PathBuf {
         self.root.path().join(format!("out-{site}"))
     }
 
     /// The version of the fleet directory that a site has rendered.
     fn rendered_version(&self, site: usize) -> String {
-        fs::read_to_string(self.output(site).join("till.conf")).unwrap_or_default()
+        fs::read_to_string(self.template_output_directory(site).join("till.conf")).unwrap_or_default()
     }
 
     /// Applies a plugin, a check that uses it, and a template. Returns the exit code and the output.
@@ -74,7 +74,7 @@ impl Fleet {
             "#
         );
         for site in 0..sites {
-            let destination = self.output(site).join("till.conf");
+            let destination = self.template_output_directory(site).join("till.conf");
             text += &format!(
                 "site \"shop-{site}\" {{ template {{ contents = \"{{{{ key `config/version` }}}}\" destination = {destination:?} }} }}\n"
             );
@@ -89,15 +89,15 @@ impl Fleet {
         (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
     }
 
-    fn until_sites(&self, count: usize, what: &str, condition: impl Fn(&Value) -> bool) {
+    fn wait_for_matching_sites(&self, count: usize, what: &str, condition: impl Fn(&Value) -> bool) {
         poll_until(DEADLINE, what, || {
             let sites = get(self.hub.address, "/v1/sites");
             (sites.as_array()?.iter().filter(|site| condition(site)).count() == count).then_some(())
         });
     }
 
-    fn until_running(&self, count: usize, revision: u64) {
-        self.until_sites(count, &format!("{count} healthy sites with revision {revision}"), |site| {
+    fn wait_until_sites_run_revision(&self, count: usize, revision: u64) {
+        self.wait_for_matching_sites(count, &format!("{count} healthy sites with revision {revision}"), |site| {
             let report = &site["Report"];
             (&site["Status"], &report["AppliedRevision"], &report["Converged"], &report["ProblemCount"])
                 == (&"online".into(), &revision.into(), &true.into(), &0.into())
@@ -116,14 +116,14 @@ fn applied_revisions(site: &mut Agent) -> Vec<u64> {
 fn a_bad_revision_stops_at_the_first_stage_and_offline_sites_get_only_the_final_one() {
     let count = std::env::var("SITES").map_or(6, |count| count.parse().unwrap());
     let fleet = Fleet::start(count);
-    let mut sites: Vec<Agent> = (0..count).map(|number| fleet.site(number, unique_address())).collect();
-    fleet.until_running(count, 0);
+    let mut sites: Vec<Agent> = (0..count).map(|number| fleet.start_site(number, unique_address())).collect();
+    fleet.wait_until_sites_run_revision(count, 0);
     assert!(fleet.hub.command(&["site", "label", "shop-0", "ring=0"]).0);
     let online = count - count.div_ceil(10);
     let stopped: Vec<Ipv4Addr> = sites.drain(online..).map(|site| site.address).collect();
-    fleet.until_sites(stopped.len(), "offline sites", |site| site["Status"] == "offline");
+    fleet.wait_for_matching_sites(stopped.len(), "offline sites", |site| site["Status"] == "offline");
 
-    let (code, output) = fleet.apply("one", &guest("trivial"), count);
+    let (code, output) = fleet.apply("one", &guest_component("trivial"), count);
     assert_eq!(code, Some(0), "{output}");
     for (number, site) in sites.iter().enumerate() {
         let checks = get(site.address, "/v1/health/checks/till");
@@ -131,16 +131,16 @@ fn a_bad_revision_stops_at_the_first_stage_and_offline_sites_get_only_the_final_
         assert_eq!(fleet.rendered_version(number), "one");
     }
 
-    let (code, output) = fleet.apply("two", &guest("trapping"), count);
+    let (code, output) = fleet.apply("two", &guest_component("trapping"), count);
     assert_eq!(code, Some(2), "{output}");
     assert!(output.contains("Revision 2 was undone") && output.contains("shop-0: "), "{output}");
-    fleet.until_running(online, 1);
+    fleet.wait_until_sites_run_revision(online, 1);
     assert_eq!(fleet.rendered_version(0), "one");
 
-    let (code, output) = fleet.apply("three", &another_version(&guest("trivial"), 3), count);
+    let (code, output) = fleet.apply("three", &with_different_digest(&guest_component("trivial"), 3), count);
     assert_eq!(code, Some(0), "{output}");
-    sites.extend(stopped.into_iter().zip(online..).map(|(address, number)| fleet.site(number, address)));
-    fleet.until_running(count, 3);
+    sites.extend(stopped.into_iter().zip(online..).map(|(address, number)| fleet.start_site(number, address)));
+    fleet.wait_until_sites_run_revision(count, 3);
     for (number, site) in sites.iter_mut().enumerate() {
         let expected: &[u64] = match number {
             0 => &[1, 2, 1, 3],
@@ -155,8 +155,8 @@ fn a_bad_revision_stops_at_the_first_stage_and_offline_sites_get_only_the_final_
 #[test]
 fn an_operator_pauses_resumes_and_undoes_a_rollout() {
     let fleet = Fleet::start(2);
-    let sites = [0, 1].map(|number| fleet.site(number, unique_address()));
-    fleet.until_running(2, 0);
+    let sites = [0, 1].map(|number| fleet.start_site(number, unique_address()));
+    fleet.wait_until_sites_run_revision(2, 0);
     let directory = fleet.root.path().join("fleet");
     fs::create_dir(&directory).unwrap();
     fs::write(directory.join("fleet.hcl"), r#"assignment "all" { keys "config/" { values = { a = "1" } } }"#).unwrap();
@@ -168,13 +168,13 @@ fn an_operator_pauses_resumes_and_undoes_a_rollout() {
     expect(&["fleet", "apply", "-store-only", directory.to_str().unwrap()], true, "evision 1");
     expect(&["rollout", "start", "-stages=ring=0", "1"], false, "stage ring=0 matches no site");
     expect(&["rollout", "start", "-stages=name=shop-1", "-wait=1h", "-detach", "1"], true, "Started");
-    fleet.until_running(1, 1);
+    fleet.wait_until_sites_run_revision(1, 1);
     expect(&["rollout", "start", "1"], false, "is running");
     expect(&["rollout", "pause"], true, "Revision 1 is paused in stage 1 of 2 (name=shop-1)");
     expect(&["rollout", "resume"], true, "Revision 1, stage 1 of 2");
     assert_eq!(sites.each_ref().map(|site| request(site.address, "GET", "/v1/kv/config/a", b"").status), [404, 200]);
     expect(&["rollout", "undo"], true, "Revision 1 was undone");
-    fleet.until_running(2, 0);
+    fleet.wait_until_sites_run_revision(2, 0);
     assert_eq!(request(sites[1].address, "GET", "/v1/kv/config/a", b"").status, 404);
     expect(&["rollout", "status", "-watch"], false, "was undone");
 }

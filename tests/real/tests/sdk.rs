@@ -32,14 +32,15 @@ cd /tmp/clone
 "#;
 
 /// The step that is skipped because the agent is prebuilt.
-const AGENT_BUILD: &str = "cargo build --release\n";
+const AGENT_BUILD_COMMAND: &str = "cargo build --release\n";
 
 #[test]
 fn the_readme_steps_end_with_a_critical_service() {
     let page = include_str!("../../../sdk/README.md");
     let steps: Vec<String> = blocks(page).iter().map(as_shell_commands).collect();
-    assert!(steps[0].starts_with(AGENT_BUILD), "the first step builds the agent: {}", steps[0]);
-    let script = format!("{SANDBOX_PRELUDE}{}", steps.join("echo '=== the next step'\n").replacen(AGENT_BUILD, "", 1));
+    assert!(steps[0].starts_with(AGENT_BUILD_COMMAND), "the first step builds the agent: {}", steps[0]);
+    let script =
+        format!("{SANDBOX_PRELUDE}{}", steps.join("echo '=== the next step'\n").replacen(AGENT_BUILD_COMMAND, "", 1));
     let folder = tempfile::tempdir().expect("a temporary folder");
     let mut machine = Command::new("unshare");
     machine.args("--mount --net --pid --fork --kill-child --mount-proc bash -euc".split(' ')).args([&script, "bash"]);

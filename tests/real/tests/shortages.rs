@@ -15,7 +15,7 @@ use real::pool::{poll_until, repeat_for};
 use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 use serde_json::{Value, json};
 
-const SHORTAGES: &str = "/v1/agent/shortages";
+const SHORTAGES_PATH: &str = "/v1/agent/shortages";
 
 fn put(agent: &Agent, key: &str, size: usize) -> Response {
     request(agent.address, "PUT", &format!("/v1/kv/{key}"), &vec![b'x'; size])
@@ -26,7 +26,7 @@ fn poll(address: Ipv4Addr, path: &str, is_wanted: impl Fn(&Value) -> bool) {
 }
 
 /// Whether DNS has an address for `till.service.consul`.
-fn resolves_till(agent: &Agent) -> bool {
+fn dns_resolves_test_service(agent: &Agent) -> bool {
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a free port");
     socket.set_read_timeout(Some(AGENT_TIMEOUT)).expect("the timeout is not zero");
     let query = b"\0\x01\0\0\0\x01\0\0\0\0\0\0\x04till\x07service\x06consul\0\0\x01\0\x01";
@@ -44,26 +44,26 @@ mod disk {
         let arguments = [&["-server", "-bootstrap", "-node=shop", "-profile=edge", &data, till], more].concat();
         let mut agent = Agent::start_at(address, Binary::Lictor, &arguments);
         agent.wait_for_leadership();
-        poll_until(AGENT_TIMEOUT, "the service in DNS", || resolves_till(&agent).then_some(()));
+        poll_until(AGENT_TIMEOUT, "the service in DNS", || dns_resolves_test_service(&agent).then_some(()));
         agent
     }
 
     fn assert_reads_but_rejects_writes(agent: &mut Agent, cause: &str) {
         assert_eq!(request(agent.address, "GET", "/v1/kv/price?raw", b"").text(), "xxxxx");
-        assert!(resolves_till(agent));
+        assert!(dns_resolves_test_service(agent));
         let rejected = put(agent, "new", 10);
         assert_eq!(rejected.status, 503, "{}", rejected.text());
         assert!(rejected.text().contains(cause), "{}", rejected.text());
 
         agent.wait_for_line("resource shortage");
-        assert_eq!(get(agent.address, SHORTAGES)[0]["Resource"], "disk");
+        assert_eq!(get(agent.address, SHORTAGES_PATH)[0]["Resource"], "disk");
         let metrics = request(agent.address, "GET", "/v1/agent/metrics?format=prometheus", b"").text();
         assert!(metrics.contains("agent_shortage{resource=\"disk\"} 1"), "{metrics}");
         assert!(agent.command(&["doctor"]).1.contains("Resource shortage (disk)"));
     }
 
     fn assert_writes_resume(agent: &Agent) {
-        poll(agent.address, SHORTAGES, |all| *all == json!([]));
+        poll(agent.address, SHORTAGES_PATH, |all| *all == json!([]));
         assert_eq!(put(agent, "new", 10).status, 200);
     }
 
@@ -115,7 +115,7 @@ mod disk {
             let response = write(format!("/v1/kv/small/{}", number % 20), 2000);
             assert_eq!(response.status, 200, "write {number}: {}", response.text());
         }
-        assert_eq!(get(agent.address, SHORTAGES), json!([]));
+        assert_eq!(get(agent.address, SHORTAGES_PATH), json!([]));
 
         let accepted = (0..1000).take_while(|number| write(format!("/v1/kv/junk/{number}"), 20_000).status == 200);
         assert!((20..200).contains(&accepted.count()));
@@ -177,9 +177,9 @@ mod disk {
         let response = request(address, "PUT", "/v1/agent/service/register", br#"{"Name": "till"}"#);
 
         assert!(response.status == 500 && response.text().contains("the change is in effect"), "{}", response.text());
-        poll(address, SHORTAGES, |all| all[0]["Resource"] == "disk");
+        poll(address, SHORTAGES_PATH, |all| all[0]["Resource"] == "disk");
         disk.free_space();
-        poll(address, SHORTAGES, |all| *all == json!([]));
+        poll(address, SHORTAGES_PATH, |all| *all == json!([]));
         agent.kill();
         disk.remount("ro");
         let [log, pid] = ["log", "pid"].map(|name| format!("-{name}-file={}/agent.{name}", disk.path().display()));
@@ -189,7 +189,7 @@ mod disk {
         // If a service is deregistered before it was saved, the agent has nothing left to save.
         assert_eq!(request(address, "PUT", "/v1/agent/service/register", br#"{"Name": "brief"}"#).status, 500);
         assert_eq!(request(address, "PUT", "/v1/agent/service/deregister/brief", b"").status, 200);
-        poll(address, SHORTAGES, |all| *all == json!([]));
+        poll(address, SHORTAGES_PATH, |all| *all == json!([]));
     }
 
     #[test]
@@ -279,11 +279,11 @@ mod disk {
         let woken = waiting.join().expect("the blocking query returns");
         assert!(woken.text().contains(r#""Value":null"#), "{}", woken.text());
         assert_eq!(call(&leader, "PUT", "/v1/agent/service/register", br#"{"Name": "till"}"#).status, 200);
-        poll_until(AGENT_TIMEOUT, "the new service in DNS", || resolves_till(&full).then_some(()));
-        assert_eq!(get(full.address, SHORTAGES)[0]["Resource"], "disk");
+        poll_until(AGENT_TIMEOUT, "the new service in DNS", || dns_resolves_test_service(&full).then_some(()));
+        assert_eq!(get(full.address, SHORTAGES_PATH)[0]["Resource"], "disk");
 
         disk.free_space();
-        poll(full.address, SHORTAGES, |all| *all == json!([]));
+        poll(full.address, SHORTAGES_PATH, |all| *all == json!([]));
         assert_eq!(call(&leader, "PUT", "/v1/kv/a", b"3").status, 200);
         shows("3");
     }
@@ -339,7 +339,7 @@ mod host {
         let limited = as_user("prlimit").args([&format!("--pid={}", agent.id()), "--nproc=1:"]).status();
 
         assert!(limited.expect("prlimit is installed").success());
-        poll(agent.address, SHORTAGES, |all| all[0]["Resource"] == "threads");
+        poll(agent.address, SHORTAGES_PATH, |all| all[0]["Resource"] == "threads");
         assert_eq!(request(agent.address, "PUT", "/v1/agent/service/register", br#"{"Name": "till"}"#).status, 200);
         assert_eq!(get(agent.address, "/v1/agent/checks")["true"]["Status"], "passing");
     }
@@ -418,7 +418,7 @@ fn idle_connections_leave_descriptors_for_checks() {
 
     agent.wait_for_line("the limit on open files is reached");
     let mut text = |path: &str| connections[0].request("GET", path, b"").expect("a response").text();
-    assert!(text(SHORTAGES).contains("open-files"));
+    assert!(text(SHORTAGES_PATH).contains("open-files"));
     repeat_for(Duration::from_secs(2), || assert!(text("/v1/agent/checks").contains("passing")));
     fs::write(down, "").expect("a writable directory");
     poll_until(AGENT_TIMEOUT, "the failure of the check", || {

@@ -72,7 +72,7 @@ fn site_names(response: &Response) -> Vec<String> {
     sites.iter().map(|site| site["Name"].as_str().expect("a name").to_owned()).collect()
 }
 
-fn start_get(agent: &Agent, path: &str) -> Connection {
+fn send_get_without_waiting(agent: &Agent, path: &str) -> Connection {
     let mut connection =
         Connection::open(agent.address).and_then(|open| open.with_read_timeout(TIMEOUT)).expect("a connection");
     connection.send(format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").as_bytes()).expect("a sent request");
@@ -86,7 +86,7 @@ fn the_hub_answers_fleet_queries_from_reports() {
     let [depot, shop] = ["depot", "shop"].map(|name| start_site(directory.path(), &hub, name, &[]));
     ["depot", "shop"].iter().for_each(|name| drop(wait_for_report(&hub, name, |report| report["Converged"] == true)));
     let index = get(&hub, "/v1/sites").header("X-Consul-Index").unwrap().to_owned();
-    let mut blocked = start_get(&hub, &format!("/v1/sites?failing&service=till&index={index}"));
+    let mut blocked = send_get_without_waiting(&hub, &format!("/v1/sites?failing&service=till&index={index}"));
     let metrics = || get(&hub, "/v1/agent/metrics?format=prometheus").text();
     poll_until(AGENT_TIMEOUT, "blocking query", || metrics().contains("rpc_queries_blocking 1").then_some(()));
 
@@ -94,7 +94,7 @@ fn the_hub_answers_fleet_queries_from_reports() {
     wait_for_report(&hub, "depot", |report| report["Services"][0]["Name"] == "till");
     set_check_status(&shop, "till", "critical", "<b>jam</b>\u{1b}[2J");
 
-    assert_eq!(site_names(&blocked.response().unwrap()), ["shop"]);
+    assert_eq!(site_names(&blocked.read_response().unwrap()), ["shop"]);
     for (query, expected) in [
         ("service=till", &["depot", "shop"][..]),
         ("failing", &["shop"]),
@@ -194,14 +194,14 @@ fn reading_a_sites_agent_api_via_the_hub_needs_agent_read_in_token_and_hub_polic
     assert_eq!(run(&hub, &["site", "templates", "shop"]).trim(), "[]");
     assert_eq!(get(&shop, "/v1/site/strict/agent/metrics?dc=hub").status, 403);
 
-    let mut log = start_get(&hub, &format!("/v1/site/shop/agent/monitor?loglevel=debug&token={agent}"));
-    let head = log.head().unwrap();
+    let mut log = send_get_without_waiting(&hub, &format!("/v1/site/shop/agent/monitor?loglevel=debug&token={agent}"));
+    let head = log.read_response_head().unwrap();
     assert_eq!((head.status, head.header("X-Content-Type-Options")), (200, Some("nosniff")));
     assert_eq!(head.header("Content-Type"), Some("text/plain; charset=utf-8"));
     get(&shop, "/v1/kv/a-line-in-the-log");
     let mut text = String::new();
     while !text.contains("a-line-in-the-log") {
-        let chunk = log.chunk().unwrap();
+        let chunk = log.read_chunk().unwrap();
         assert!(!chunk.is_empty(), "the log ended: {text}");
         text.push_str(&String::from_utf8_lossy(&chunk));
     }

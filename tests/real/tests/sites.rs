@@ -359,12 +359,12 @@ fn keys_are_replicated_from_a_remote_datacenter() {
 
 #[test]
 fn tokens_of_the_primary_datacenter_are_valid_in_secondaries() {
-    const MASTER: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
-    const READER: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d12";
+    const MANAGEMENT_TOKEN: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
+    const READER_TOKEN: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d12";
     let folder = tempfile::tempdir().expect("a temporary folder");
     let acl = |name: &str, more: &str, token: &str| {
         let text = format!(
-            r#"{more} acl {{ enabled = true default_policy = "deny" enable_token_replication = true tokens {{ {token} = "{MASTER}" }} }}"#
+            r#"{more} acl {{ enabled = true default_policy = "deny" enable_token_replication = true tokens {{ {token} = "{MANAGEMENT_TOKEN}" }} }}"#
         );
         format!("-config-file={}", write_config_file(folder.path(), name, &text))
     };
@@ -375,38 +375,45 @@ fn tokens_of_the_primary_datacenter_are_valid_in_secondaries() {
     let hub = start_datacenter("hub", &[&acl("hub.hcl", "", "initial_management")]);
     let policy = r#"{"Name": "read", "Rules": "key_prefix \"\" { policy = \"read\" }"}"#;
     poll_until(AGENT_TIMEOUT, "first token", || {
-        (ask(&hub, "PUT", "acl/policy", MASTER, policy).0 == 200).then_some(())
+        (ask(&hub, "PUT", "acl/policy", MANAGEMENT_TOKEN, policy).0 == 200).then_some(())
     });
-    let reader = format!(r#"{{"SecretID": "{READER}", "Policies": [{{"Name": "read"}}]}}"#);
-    let (_, reader) = ask(&hub, "PUT", "acl/token", MASTER, &reader);
+    let reader = format!(r#"{{"SecretID": "{READER_TOKEN}", "Policies": [{{"Name": "read"}}]}}"#);
+    let (_, reader) = ask(&hub, "PUT", "acl/token", MANAGEMENT_TOKEN, &reader);
     let reader: Value = serde_json::from_str(&reader).expect("the new token");
-    let (succeeded, line) = hub.command(&["invite", "-wan", &format!("-token={MASTER}")]);
+    let (succeeded, line) = hub.command(&["invite", "-wan", &format!("-token={MANAGEMENT_TOKEN}")]);
     assert!(succeeded, "{line}");
     let line = line.lines().next().expect("it prints the invitation");
     let spoke = acl("spoke.hcl", r#"primary_datacenter = "hub""#, "replication");
     let spoke = start_datacenter("spoke", &["-retry-join-wan", line, &spoke]);
 
-    let reads = |agent: &Agent| ask(agent, "GET", "kv/none", READER, "").0 == 404;
+    let reads = |agent: &Agent| ask(agent, "GET", "kv/none", READER_TOKEN, "").0 == 404;
     poll_until(AGENT_TIMEOUT, "copy of the token", || reads(&spoke).then_some(()));
-    assert_eq!(ask(&spoke, "PUT", "kv/none", READER, "x").0, 403);
+    assert_eq!(ask(&spoke, "PUT", "kv/none", READER_TOKEN, "x").0, 403);
     assert_eq!(ask(&spoke, "PUT", "acl/bootstrap", "", "").0, 403, "there is a first token");
     let (_, progress) = ask(&spoke, "GET", "acl/replication", "", "");
     let progress: Value = serde_json::from_str(&progress).expect("JSON");
     assert_eq!((&progress["Running"], &progress["SourceDatacenter"]), (&true.into(), &"hub".into()), "{progress}");
 
-    let (status, said) = ask(&spoke, "PUT", "acl/role", MASTER, r#"{"Name": "made-there"}"#);
+    let (status, said) = ask(&spoke, "PUT", "acl/role", MANAGEMENT_TOKEN, r#"{"Name": "made-there"}"#);
     assert_eq!(status, 200, "{said}");
-    assert_eq!(ask(&hub, "GET", "acl/role/name/made-there", MASTER, "").0, 200, "it belongs to the primary one");
+    assert_eq!(
+        ask(&hub, "GET", "acl/role/name/made-there", MANAGEMENT_TOKEN, "").0,
+        200,
+        "it belongs to the primary one"
+    );
     poll_until(AGENT_TIMEOUT, "its copy", || {
-        (ask(&spoke, "GET", "acl/role/name/made-there", MASTER, "").0 == 200).then_some(())
+        (ask(&spoke, "GET", "acl/role/name/made-there", MANAGEMENT_TOKEN, "").0 == 200).then_some(())
     });
-    let (_, local) = ask(&spoke, "PUT", "acl/token", MASTER, r#"{"Local": true}"#);
+    let (_, local) = ask(&spoke, "PUT", "acl/token", MANAGEMENT_TOKEN, r#"{"Local": true}"#);
     let local: Value = serde_json::from_str(&local).expect("the new token");
     let path = format!("acl/token/{}", local["AccessorID"].as_str().expect("its id"));
-    assert_eq!((ask(&spoke, "GET", &path, MASTER, "").0, ask(&hub, "GET", &path, MASTER, "").0), (200, 403));
+    assert_eq!(
+        (ask(&spoke, "GET", &path, MANAGEMENT_TOKEN, "").0, ask(&hub, "GET", &path, MANAGEMENT_TOKEN, "").0),
+        (200, 403)
+    );
 
     let path = format!("acl/token/{}", reader["AccessorID"].as_str().expect("its id"));
-    assert_eq!(ask(&spoke, "DELETE", &path, MASTER, "").0, 200);
+    assert_eq!(ask(&spoke, "DELETE", &path, MANAGEMENT_TOKEN, "").0, 200);
     assert!(!reads(&hub));
     poll_until(AGENT_TIMEOUT, "end of the copy", || (!reads(&spoke)).then_some(()));
 }

@@ -10,7 +10,7 @@ use std::{env, fs};
 
 use real::address::unique_address;
 use real::agent::{Agent, Binary, write_config_file};
-use real::guests::guest;
+use real::guests::guest_component;
 use real::http::Connection;
 use real::tools::installed_command;
 use serde_json::{Value, json};
@@ -93,7 +93,7 @@ fn a_plugin_loads_and_runs_as_a_check() {
     let plugin = env::var_os("LICTOR_PLUGIN").map_or_else(
         || {
             let file = folder.path().join("trivial.wasm");
-            fs::write(&file, guest("trivial")).expect("a temporary folder is writable");
+            fs::write(&file, guest_component("trivial")).expect("a temporary folder is writable");
             file
         },
         Into::into,

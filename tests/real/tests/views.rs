@@ -66,7 +66,7 @@ fn with_cache_control(api: &Api, path: &str, directives: &str) -> Response {
     let mut connection = Connection::open(api.address).expect("the agent listens");
     let headers = format!("Host: agent\r\nX-Consul-Token: {}\r\nCache-Control: {directives}", api.secret);
     connection.send(format!("GET /v1/{path} HTTP/1.1\r\n{headers}\r\n\r\n").as_bytes()).expect("an open connection");
-    connection.response().expect("a response")
+    connection.read_response().expect("a response")
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn a_view_follows_the_permissions_of_its_token() {
     let directory = tempfile::tempdir().unwrap();
     let ([server, client], [root, _]) = start_server_and_client(directory.path());
     (0..3).for_each(|number| register(&root, number, "passing"));
-    let reader = root.token("reader", READ_ALL).for_agent(&client);
+    let reader = root.create_token_with_policy("reader", READ_ALL).for_agent(&client);
     let watcher = watch(&reader, "health/service/web?", consul_index(&reader.call("GET health/service/web?cached")));
 
     root.set_rules("reader", &format!(r#"{READ_ALL} node "n1" {{ policy = "deny" }}"#));
@@ -196,7 +196,7 @@ fn cache_control_applies_to_prepared_queries() {
 fn identical_blocking_queries_share_a_request_but_keep_their_own_wait_times() {
     let directory = tempfile::tempdir().unwrap();
     let (_agents, [root, local]) = start_server_and_client(directory.path());
-    let denied = Api { address: local.address, ..root.token("denied", READ_ALL) };
+    let denied = Api { address: local.address, ..root.create_token_with_policy("denied", READ_ALL) };
     // Only watchers that arrive before the change can share a request. Retry until enough watchers arrive in time.
     eventually("a shared response", || {
         root.call_ok("PUT kv/a old");
@@ -261,7 +261,7 @@ fn a_sites_subscription_is_limited_by_the_site_policy_and_the_local_token() {
     allow(READ_ALL);
     let latest = watch_remote_change(&root, &remote);
 
-    let reader = remote.token("reader", READ_ALL);
+    let reader = remote.create_token_with_policy("reader", READ_ALL);
     let watcher = watch(&reader, "health/service/web?dc=dc1", latest);
     eventually("second subscription", || read_metric(&remote, LIVE_VIEWS_METRIC) == 2);
     remote.delete_token(&reader);
@@ -290,7 +290,7 @@ fn a_cached_response_reports_its_age_when_its_server_has_no_leader() {
 
     second.kill();
 
-    assert_eq!(waiting.response().unwrap().status, 500);
+    assert_eq!(waiting.read_response().unwrap().status, 500);
     eventually("an outdated view", || cached().header("x-consul-knownleader") == Some("false"));
     assert_ne!(cached().header("age"), Some("0"));
 }

@@ -353,12 +353,13 @@ fn an_invited_agent_does_not_start_in_another_datacenter() {
 #[test]
 fn cached_dns_answers_are_not_served_after_the_dns_token_is_deleted() {
     const ROOT: &str = "7c2d8e10-3b4a-4c6f-8a21-9e5d0f7b1c01";
-    const DNS: &str = "7c2d8e10-3b4a-4c6f-8a21-9e5d0f7b1c02";
+    const DNS_TOKEN: &str = "7c2d8e10-3b4a-4c6f-8a21-9e5d0f7b1c02";
     const ACCESSOR: &str = "7c2d8e10-3b4a-4c6f-8a21-9e5d0f7b1c03";
     let hosts = ["hub", "east"].map(Host::new);
-    let acl = format!(r#"-hcl=acl {{ enabled = true tokens {{ initial_management = "{ROOT}" dns = "{DNS}" }} }}"#);
+    let acl =
+        format!(r#"-hcl=acl {{ enabled = true tokens {{ initial_management = "{ROOT}" dns = "{DNS_TOKEN}" }} }}"#);
     let hub = hosts[0].start(&[&acl]);
-    let token = format!(r#"{{"AccessorID": "{ACCESSOR}", "SecretID": "{DNS}"}}"#);
+    let token = format!(r#"{{"AccessorID": "{ACCESSOR}", "SecretID": "{DNS_TOKEN}"}}"#);
     let create = || request(hub.address, "PUT", &format!("/v1/acl/token?token={ROOT}"), token.as_bytes());
     poll_until(AGENT_TIMEOUT, "the DNS token", || (create().status == 200).then_some(()));
     let _east = hosts[1].start(&["-retry-join-wan", &invite(&hub, &["-site", "-token", ROOT])]);

@@ -37,7 +37,7 @@ pub fn run(seed: u64, token: ServiceToken) -> Report {
     let mut hosts = [Host::with_config(SERVER, configuration(token), seed, &ground)];
     hosts[0].disks.set_speed(SLOW_DISK);
     hosts[0].boot(&ground);
-    let (deadline_us, mut raced) = (ground.clock.after(FIRST_SYNC_TIMEOUT), false);
+    let (deadline_us, mut raced) = (ground.clock.deadline_us(FIRST_SYNC_TIMEOUT), false);
     let result = loop {
         if let Err(failure) = driver::advance(&ground, &mut hosts, &users, 1) {
             break Err(failure);
@@ -46,7 +46,7 @@ pub fn run(seed: u64, token: ServiceToken) -> Report {
             Progress::Blocked => break Err("sync: ACLs rejected the registration".to_owned()),
             Progress::Registered if raced => break Ok(()),
             Progress::Registered => break Err("race: the server never led without the token".to_owned()),
-            _ if ground.clock.us() > deadline_us => {
+            _ if ground.clock.elapsed_us() > deadline_us => {
                 break Err(format!("sync: no registration within {FIRST_SYNC_TIMEOUT:?}"));
             }
             Progress::LeaderWithoutToken => raced = true,

@@ -26,7 +26,7 @@ const BACKLOG: usize = 64;
 const FIRST_EPHEMERAL_PORT: u16 = 20_000;
 
 /// The length of a socket's receive queue, in datagrams.
-const SOCKET_DATAGRAMS: usize = 1024;
+const RECEIVE_QUEUE_LEN: usize = 1024;
 
 /// Network latency conditions.
 #[derive(Clone, Copy, Debug)]
@@ -120,19 +120,19 @@ impl SimNetwork {
         if inner.sockets.get(&address).is_some_and(|socket| !socket.is_closed()) {
             return Err(io::ErrorKind::AddrInUse.into());
         }
-        let (sender, arrivals) = mpsc::channel(SOCKET_DATAGRAMS);
+        let (sender, arrivals) = mpsc::channel(RECEIVE_QUEUE_LEN);
         inner.sockets.insert(address, sender);
         Ok(SimDatagrams { network: self.clone(), address, arrivals: tokio::sync::Mutex::new(arrivals) })
     }
 
     /// Cuts every open connection.
-    pub fn cut_all(&self) {
+    pub fn cut_all_connections(&self) {
         let relays = std::mem::take(&mut self.inner().relays);
         relays.into_values().flatten().for_each(|relay| relay.abort());
     }
 
     /// Cuts one random open connection.
-    pub fn cut_one(&self) {
+    pub fn cut_random_connection(&self) {
         let mut inner = self.inner();
         inner.relays.retain(|_, relays| relays.iter().any(|relay| !relay.is_finished()));
         if inner.relays.is_empty() {

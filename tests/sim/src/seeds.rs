@@ -16,7 +16,7 @@ use crate::log;
 use crate::world::Report;
 
 /// The number of seeds within which a planted bug must be detected.
-const DETECTION_SEEDS: u64 = 40;
+const BUG_DETECTION_SEEDS_MAX: u64 = 40;
 
 /// The number of seeds of a test.
 #[derive(Clone, Copy, Debug)]
@@ -114,7 +114,7 @@ pub fn requested_seeds() -> Option<Range<u64>> {
 /// # Panics
 /// No seed detects the bug.
 pub fn first_failure(likely_seed: u64, simulate: impl Fn(u64) -> Report) -> String {
-    let mut seeds = (likely_seed..DETECTION_SEEDS).chain(0..likely_seed);
+    let mut seeds = (likely_seed..BUG_DETECTION_SEEDS_MAX).chain(0..likely_seed);
     let found = seeds.find_map(|seed| Some((seed, simulate(seed).broken.into_iter().next()?)));
     let (seed, failure) = found.expect("a seed detects the planted bug");
     println!("seed {seed}: {failure}");

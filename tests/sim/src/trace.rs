@@ -49,7 +49,7 @@ impl Trace {
     pub fn note(&self, what: fmt::Arguments<'_>) {
         let us = match &self.time {
             Time::Runtime(started) => started.elapsed().as_micros(),
-            Time::World(clock) => u128::from(clock.us()),
+            Time::World(clock) => u128::from(clock.elapsed_us()),
         };
         let line = format!("{us:>12} µs  {what}");
         let mut inner = self.inner();

@@ -86,7 +86,7 @@ pub async fn run(seed: u64, plan: Plan) -> Report {
     let world = World::new(seed, plan);
     let agent = world.boot().await;
     world.prepare().await;
-    let mut clients = world.clients();
+    let mut clients = world.spawn_clients();
     let agent = world.inject_faults(agent, plan).await;
     world.heal();
     while let Some(ended) = clients.join_next().await {
@@ -139,7 +139,7 @@ impl World {
         }
     }
 
-    fn clients(&self) -> JoinSet<()> {
+    fn spawn_clients(&self) -> JoinSet<()> {
         let mut clients = JoinSet::new();
         let scene = || self.scene.clone();
         (0..2).for_each(|number| drop(clients.spawn(kv::run(scene(), number))));
@@ -177,7 +177,7 @@ impl World {
     /// Simulates a power failure of the agent's host.
     fn crash(&self, agent: Agent) {
         self.scene.trace.note(format_args!("world: crash"));
-        self.scene.network.cut_all();
+        self.scene.network.cut_all_connections();
         self.disks.crash();
         drop(agent);
     }
@@ -197,8 +197,8 @@ impl World {
                     self.scene.pause(1, 800).await;
                     agent = self.boot().await;
                 }
-                4 => network.cut_all(),
-                5 => network.cut_one(),
+                4 => network.cut_all_connections(),
+                5 => network.cut_random_connection(),
                 6 => self.disks.set_speed(Speed::SLOW),
                 7 => self.disks.set_speed(Speed::FAST),
                 8 => network.set_conditions(NetworkConditions::HIGH_LATENCY),

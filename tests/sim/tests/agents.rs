@@ -36,7 +36,7 @@ fn new_features_wait_until_the_last_server_is_upgraded() {
 
 #[test]
 fn killing_the_leader_during_acl_bootstrap_leaves_exactly_one_token() {
-    Seeds { ci: 4, all: 10 }.check(access::bootstrap);
+    Seeds { ci: 4, all: 10 }.check(access::simulate_acl_bootstrap);
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn plugin_reports_reach_each_new_leader() {
 
 #[test]
 fn acl_bootstrap_waits_until_the_last_server_is_upgraded() {
-    Seeds { ci: 1, all: 3 }.check(access::upgrade);
+    Seeds { ci: 1, all: 3 }.check(access::simulate_acl_upgrade);
 }
 
 #[test]

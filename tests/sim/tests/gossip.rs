@@ -45,14 +45,14 @@ fn a_tag_change_and_a_failure_propagate_in_time() {
     let has_failed = |member: &Gossip| member.member(&name).is_some_and(|member| member.status == Status::Failed);
     let first = world.run_until(0.5 / member_count() as f64, seconds(120), has_failed);
     let most = world.run_until(0.99, seconds(60), has_failed).zip(first).map(|(rest, first)| first + rest);
-    let shortest = Timing::LAN.suspicion_min(member_count());
+    let shortest = Timing::LAN.suspicion_timeout_min(member_count());
     print_measurement("a death is noticed by the first after", first);
     print_measurement("a death is noticed by 99 % after", most);
     print_measurement("  memberlist's shortest suspicion", Some(shortest));
-    print_measurement("  memberlist's longest suspicion", Some(Timing::LAN.suspicion_max(member_count())));
+    print_measurement("  memberlist's longest suspicion", Some(Timing::LAN.suspicion_timeout_max(member_count())));
     assert!(first.unwrap() >= shortest);
     assert!(most.unwrap() < shortest + seconds(8), "{most:?}");
-    assert!(world.falsely_failed(Instant::START).0.is_empty());
+    assert!(world.false_failures_since(Instant::START).0.is_empty());
 }
 
 /// Measures failure detection in small pools, which are the most common and have the shortest published detection
@@ -62,7 +62,7 @@ fn failures_are_detected_quickly_in_small_pools() {
     for count in [3, 5, 10, 100] {
         let mut times: Vec<Duration> = (0..10).map(|seed| failure_detection_time(count, seed)).collect();
         times.sort();
-        let shortest = Timing::LAN.suspicion_min(count);
+        let shortest = Timing::LAN.suspicion_timeout_min(count);
         let [least, half, most, formula] = [times[0], times[5], times[9], shortest].map(|time| time.as_secs_f64());
         println!(
             "{count:>6} members  a death is noticed by all after {least:.1} to {most:.1} s, half of the time {half:.1} s"
@@ -105,7 +105,7 @@ fn packet_loss_causes_no_false_failures() {
     // Indirect probes compensate for lost datagrams. The TCP fallback is rarely needed, and nothing is logged.
     assert!(by_stream * 1000 < sum(|counters| counters.probes), "{by_stream}");
     assert_eq!(world.notes().len(), 0, "{:?}", world.notes().first());
-    assert_eq!(world.falsely_failed(Instant::START).0.len(), 0);
+    assert_eq!(world.false_failures_since(Instant::START).0.len(), 0);
 }
 
 /// Packet loss affects small pools more: there are few members for indirect probes, and the suspicion timeout is short
@@ -121,7 +121,7 @@ fn heavy_packet_loss_causes_no_false_failures_in_small_pools() {
                 NetworkConditions { loss: f64::from(percent) / 100.0, ..NetworkConditions::reliable(seed) },
             );
             world.run(seconds(60));
-            given_up += usize::from(!world.falsely_failed(Instant::START).0.is_empty());
+            given_up += usize::from(!world.false_failures_since(Instant::START).0.is_empty());
             suspicions += world.running_members().map(|number| world.member(number).counters().suspicions).sum::<u64>();
         }
         println!(
@@ -138,7 +138,7 @@ fn slow_members_do_not_mark_healthy_members_as_failed() {
     let slow = weather.slow.clone();
     let mut world = converged_pool(weather);
     world.run(seconds(20));
-    let (accused, opinions) = world.falsely_failed(Instant::START);
+    let (accused, opinions) = world.false_failures_since(Instant::START);
     let healthy = accused.difference(&slow).count();
     println!(
         "1 % slow: {healthy} healthy and {} slow members given up, by {opinions} opinions in all",
@@ -158,7 +158,7 @@ fn long_stalled_hosts_do_not_mark_healthy_members_as_failed() {
     let slow = weather.slow.clone();
     let mut world = World::new_converged(100, weather);
     world.run(seconds(60));
-    let (accused, opinions) = world.falsely_failed(Instant::START);
+    let (accused, opinions) = world.false_failures_since(Instant::START);
     println!("   100 members  4 stand still for 12 s at a time: given up {accused:?}, by {opinions} opinions in all");
     assert_eq!(accused, slow);
 }
@@ -173,7 +173,7 @@ fn local_health_awareness_reduces_false_suspicions_by_lagging_members() {
         let mut world =
             World::new_converged_with_config(100, weather, |number| Config { timing, ..member_config(number) });
         world.run(seconds(60));
-        assert!(world.falsely_failed(Instant::START).0.iter().all(|number| number % 20 == 0));
+        assert!(world.false_failures_since(Instant::START).0.iter().all(|number| number % 20 == 0));
         let healthy = world.running_members().filter(|number| number % 20 != 0);
         healthy.map(|number| world.member(number).counters().refutations).sum::<u64>()
     };
@@ -190,7 +190,7 @@ fn a_member_whose_datagrams_are_blocked_stays_alive() {
     weather.blocked = [5].into();
     let mut world = World::new_converged(100, weather);
     world.run(seconds(300));
-    assert!(world.falsely_failed(Instant::START).0.is_empty());
+    assert!(world.false_failures_since(Instant::START).0.is_empty());
     assert!(world.running_members().all(|at| world.status(5, at) == Some(Status::Alive)));
 }
 
@@ -243,7 +243,7 @@ fn key_rotation_succeeds_under_packet_loss() {
     }
     world.run(seconds(60));
     assert!(world.running_members().all(|number| world.member(number).keys() == &KeyRing::new([gossip_key(2)])));
-    assert!(world.falsely_failed(Instant::START).0.is_empty());
+    assert!(world.false_failures_since(Instant::START).0.is_empty());
 }
 
 #[test]

@@ -15,14 +15,14 @@ const DEFAULT_WAIT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The average interval between requests while the result changes constantly.
-const RATE_INTERVAL: Duration = Duration::from_millis(20);
+const AVERAGE_REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The burst allowance: how far requests may run ahead of one request per `RATE_INTERVAL`. It keeps occasional changes
+/// The burst allowance: how far requests may run ahead of one request per `AVERAGE_REQUEST_INTERVAL`. It keeps occasional changes
 /// from being delayed.
-const RATE_BURST: Duration = Duration::from_secs(1);
+const REQUEST_BURST_ALLOWANCE: Duration = Duration::from_secs(1);
 
 /// The minimum interval between requests when the agent responds before the wait time with an unchanged index.
-const UNCHANGED_INTERVAL: Duration = Duration::from_secs(1);
+const UNCHANGED_RESULT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A read that yields its current result and then each change. Created by [`crate::Request::watch`].
 ///
@@ -113,18 +113,19 @@ impl<T> BlockingQuery<T> {
     /// # Errors
     /// The request failed. Call again to retry.
     pub async fn next_response(&mut self) -> Result<Response<T>, Error> {
-        let throttle = self.rate_clock.saturating_duration_since(Instant::now()).saturating_sub(RATE_BURST);
+        let throttle =
+            self.rate_clock.saturating_duration_since(Instant::now()).saturating_sub(REQUEST_BURST_ALLOWANCE);
         let delay = self.delay.1.saturating_sub(self.delay.0.elapsed()).max(throttle);
         if !delay.is_zero() {
             sleep(delay).await;
         }
         let sent = Instant::now();
-        self.rate_clock = self.rate_clock.max(sent) + RATE_INTERVAL;
+        self.rate_clock = self.rate_clock.max(sent) + AVERAGE_REQUEST_INTERVAL;
         let result = (self.fetch)(self.index, self.wait).await;
         let response = result.inspect_err(|_| self.retry())?;
         let interval = match response.index {
             0 => self.poll_interval,
-            index if index == self.index => UNCHANGED_INTERVAL.min(self.wait),
+            index if index == self.index => UNCHANGED_RESULT_POLL_INTERVAL.min(self.wait),
             _ => Duration::ZERO,
         };
         (self.index, self.failures, self.delay) = (response.index, 0, (sent, interval));

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::catalog::Service;
 use super::health::{Check, CheckStatus};
-use super::{call_with_name, encode_json_body, wire};
+use super::{call_with_escaped_name, encode_json_body, wire};
 use crate::{Call, Client, Request};
 
 /// The identity of an agent.
@@ -168,34 +168,39 @@ impl Agent<'_> {
 
     /// Registers or replaces a service instance. The agent syncs it to the catalog in the background.
     pub fn register(&self, service: &NewService) -> Request<()> {
-        self.0.execute(Call::new("PUT", "/v1/agent/service/register").body(encode_json_body(service)))
+        self.0.request_ignoring_response_body(
+            Call::new("PUT", "/v1/agent/service/register").body(encode_json_body(service)),
+        )
     }
 
     /// Removes a service instance and its checks.
     pub fn deregister(&self, service_id: &str) -> Request<()> {
-        self.0.execute(call_with_name("PUT", "/v1/agent/service/deregister", service_id))
+        self.0.request_ignoring_response_body(call_with_escaped_name("PUT", "/v1/agent/service/deregister", service_id))
     }
 
     /// Reports the result of a TTL check and restarts its TTL.
     pub fn update_ttl(&self, check_id: &str, status: CheckStatus, output: &str) -> Request<()> {
         let body = json!({"Status": status.as_str(), "Output": output});
-        self.0.execute(call_with_name("PUT", "/v1/agent/check/update", check_id).json(&body))
+        self.0.request_ignoring_response_body(
+            call_with_escaped_name("PUT", "/v1/agent/check/update", check_id).json(&body),
+        )
     }
 
     /// Enables maintenance mode for a service instance, or for the node if `service_id` is `None`.
     pub fn enable_maintenance(&self, service_id: Option<&str>, reason: &str) -> Request<()> {
-        self.0.execute(maintenance_call(service_id).with("enable", "true").with("reason", reason))
+        self.0
+            .request_ignoring_response_body(maintenance_call(service_id).with("enable", "true").with("reason", reason))
     }
 
     /// Disables maintenance mode for a service instance, or for the node if `service_id` is `None`.
     pub fn disable_maintenance(&self, service_id: Option<&str>) -> Request<()> {
-        self.0.execute(maintenance_call(service_id).with("enable", "false"))
+        self.0.request_ignoring_response_body(maintenance_call(service_id).with("enable", "false"))
     }
 }
 
 fn maintenance_call(service_id: Option<&str>) -> Call {
     match service_id {
-        Some(id) => call_with_name("PUT", "/v1/agent/service/maintenance", id),
+        Some(id) => call_with_escaped_name("PUT", "/v1/agent/service/maintenance", id),
         None => Call::new("PUT", "/v1/agent/maintenance"),
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-use super::{call_with_name, wire};
+use super::{call_with_escaped_name, wire};
 use crate::{Call, Client, Request};
 
 /// A node.
@@ -100,7 +100,7 @@ impl Catalog<'_> {
 
     /// Reads a node by name or ID.
     pub fn node(&self, node: &str) -> Request<Option<NodeServices>> {
-        self.0.json(call_with_name("GET", "/v1/catalog/node", node))
+        self.0.json(call_with_escaped_name("GET", "/v1/catalog/node", node))
     }
 
     /// Lists all service names with their tags.
@@ -110,6 +110,6 @@ impl Catalog<'_> {
 
     /// Lists the node of each instance of a service. For the instances, see [`crate::health::Health::service`].
     pub fn service_nodes(&self, service: &str) -> Request<Vec<Node>> {
-        self.0.collection_request(call_with_name("GET", "/v1/catalog/service", service))
+        self.0.collection_request(call_with_escaped_name("GET", "/v1/catalog/service", service))
     }
 }

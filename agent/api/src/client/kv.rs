@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-use super::{call_with_name, wire};
+use super::{call_with_escaped_name, wire};
 use crate::{Call, Client, Request};
 
 /// A key with its value.
@@ -103,5 +103,5 @@ impl Kv<'_> {
 }
 
 fn key_call(method: &'static str, key: &str) -> Call {
-    call_with_name(method, "/v1/kv", key)
+    call_with_escaped_name(method, "/v1/kv", key)
 }

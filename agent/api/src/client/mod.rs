@@ -99,13 +99,13 @@ impl Client {
     }
 
     /// A request whose response body is ignored.
-    fn execute(&self, call: Call) -> Request<()> {
+    fn request_ignoring_response_body(&self, call: Call) -> Request<()> {
         self.request(call, |raw| raw.ok().map(drop))
     }
 }
 
 /// Builds a call to `path/name`. Escapes `name`, because it comes from the user.
-fn call_with_name(method: &'static str, path: &str, name: &str) -> Call {
+fn call_with_escaped_name(method: &'static str, path: &str, name: &str) -> Call {
     Call::new(method, format!("{path}/{}", escape_path(name)))
 }
 

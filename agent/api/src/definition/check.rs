@@ -71,7 +71,7 @@ pub fn decode_check(value: &Value, defaults: &Defaults) -> Result<CheckSpec, Dec
     if !is_named_enough {
         return Err(validation_error("Missing check name"));
     }
-    let status = raw.status().ok_or_else(|| validation_error("Bad check status"))?;
+    let status = raw.parse_initial_status().ok_or_else(|| validation_error("Bad check status"))?;
     let mut spec = raw.into_spec(status)?;
     if spec.id.is_empty() {
         spec.id.clone_from(&spec.name);
@@ -181,7 +181,7 @@ impl RawCheck {
     }
 
     /// Returns the initial status, or `None` if it is not a valid Consul status.
-    pub(super) fn status(&self) -> Option<Option<Status>> {
+    pub(super) fn parse_initial_status(&self) -> Option<Option<Status>> {
         if self.status.is_empty() { Some(None) } else { Status::parse(&self.status).map(Some) }
     }
 

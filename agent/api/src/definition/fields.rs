@@ -77,17 +77,17 @@ impl<'a> Fields<'a> {
     /// Returns the error for a field whose value is not of type `go_type`.
     pub fn mismatch(&self, value: &Value, field: &str, go_type: &str) -> DecodeError {
         DecodeError::Shape(match self.source {
-            Source::Http => self.mismatch_in_body(value, field, go_type),
-            Source::File => self.mismatch_in_file(value, field, go_type),
+            Source::Http => self.request_type_mismatch_message(value, field, go_type),
+            Source::File => self.file_type_mismatch_message(value, field, go_type),
         })
     }
 
-    fn mismatch_in_body(&self, value: &Value, field: &str, go_type: &str) -> String {
+    fn request_type_mismatch_message(&self, value: &Value, field: &str, go_type: &str) -> String {
         json_field_error(value, &format!("{}.{field}", self.owner), go_type)
     }
 
     /// Formats the error with the field name as spelled in the file.
-    fn mismatch_in_file(&self, value: &Value, field: &str, go_type: &str) -> String {
+    fn file_type_mismatch_message(&self, value: &Value, field: &str, go_type: &str) -> String {
         let key = self.written(field);
         match go_type.starts_with("[]") {
             true => format!("'{key}': source data must be an array or slice, got {}", json_kind(value)),
@@ -199,7 +199,7 @@ impl<'a> Fields<'a> {
     pub fn strings(&self, name: &str) -> Result<Vec<String>, DecodeError> {
         match self.get(name) {
             None => Ok(Vec::new()),
-            Some(Value::Array(items)) => self.strings_of(items, name),
+            Some(Value::Array(items)) => self.decode_string_items(items, name),
             Some(other) => Err(self.mismatch(other, name, "[]string")),
         }
     }
@@ -225,7 +225,7 @@ impl<'a> Fields<'a> {
     /// The field has another type.
     pub fn header(&self, name: &str) -> Result<BTreeMap<String, Vec<String>>, DecodeError> {
         let lines = |value: &Value| match value {
-            Value::Array(items) => self.strings_of(items, name),
+            Value::Array(items) => self.decode_string_items(items, name),
             other => Err(self.mismatch(other, name, "[]string")),
         };
         self.map(name, "map[string][]string")?
@@ -262,7 +262,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    fn strings_of(&self, items: &[Value], name: &str) -> Result<Vec<String>, DecodeError> {
+    fn decode_string_items(&self, items: &[Value], name: &str) -> Result<Vec<String>, DecodeError> {
         let text = |item: &Value| match item {
             Value::Null => Ok(String::new()),
             Value::String(text) => Ok(text.clone()),

@@ -25,12 +25,12 @@ const UNPRIVILEGED_FIELDS: &str = "
 /// initial if it is permitted, or a dash if it is denied.
 type EffectCase = (&'static str, Value, fn(&LocalView) -> bool, &'static str);
 
-fn permit(view: &LocalView) -> Option<Permit> {
+fn web_check_permit(view: &LocalView) -> Option<Permit> {
     Some(view.runnable(view.checks.get("service:web")?).ok()?.permit.clone())
 }
 
 fn web_check_runs(view: &LocalView) -> bool {
-    permit(view).is_some()
+    web_check_permit(view).is_some()
 }
 
 fn has_proxy(view: &LocalView) -> bool {
@@ -44,16 +44,16 @@ fn check_effect_cases() -> Vec<EffectCase> {
     };
     let http = || of(json!({"HTTP": "http://h/", "Method": "PUT", "DisableRedirects": true}));
     let plugin = |name: &str| of(json!({"Plugin": name}));
-    let presents: fn(&LocalView) -> bool = |view| permit(view).is_some_and(|it| !it.withholds_certificate);
+    let presents: fn(&LocalView) -> bool = |view| web_check_permit(view).is_some_and(|it| !it.withholds_certificate);
     let copies: fn(&LocalView) -> bool = |view| view.checks["service:web"].check.output.contains("private");
     vec![
         ("connect", of(json!({"UDP": "h:1"})), web_check_runs, "FATHDC"),
         ("certificate", of(json!({"TCP": "h:1", "TCPUseTLS": true, "TLSServerName": "h"})), presents, "FAT-DC"),
         ("certificate", of(json!({"GRPC": "h:1", "GRPCUseTLS": true, "TLSSkipVerify": true})), presents, "FAT-DC"),
         ("certificate", of(json!({"H2PING": "h:1", "H2PingUseTLS": true})), presents, "FAT-DC"),
-        ("default token", http(), |view| permit(view).unwrap().api == ApiAccess::Full, "F-----"),
-        ("agent API", http(), |view| permit(view).unwrap().api != ApiAccess::StatusOnly, "FAT---"),
-        ("port behind a proxy", http(), |view| permit(view).unwrap().closed_ports != [9191, 5432], "FA-H--"),
+        ("default token", http(), |view| web_check_permit(view).unwrap().api == ApiAccess::Full, "F-----"),
+        ("agent API", http(), |view| web_check_permit(view).unwrap().api != ApiAccess::StatusOnly, "FAT---"),
+        ("port behind a proxy", http(), |view| web_check_permit(view).unwrap().closed_ports != [9191, 5432], "FA-H--"),
         // The agent replaces the arguments of a hub's check with a command of its `fleet` block.
         ("script", of(json!({"Args": ["x"]})), web_check_runs, "F--H--"),
         ("script", of(json!({"ScriptArgs": ["x"], "DockerContainerID": "c"})), web_check_runs, "F--H--"),
@@ -61,7 +61,12 @@ fn check_effect_cases() -> Vec<EffectCase> {
         ("plugin with grants", plugin("granted"), web_check_runs, "FA--D-"),
         ("plugin for this service", plugin("for-web"), web_check_runs, "FAT-D-"),
         ("plugin for another service", plugin("for-db"), web_check_runs, "F---D-"),
-        ("API through a plugin", plugin("plain"), |view| permit(view).unwrap().closed_ports.is_empty(), "F-----"),
+        (
+            "API through a plugin",
+            plugin("plain"),
+            |view| web_check_permit(view).unwrap().closed_ports.is_empty(),
+            "F-----",
+        ),
         ("secret", of(json!({"HTTP": "http://h/?${secret:own}"})), web_check_runs, "F-----"),
         ("secret", of(json!({"HTTP": "http://h/", "Header": {"A": ["${secret:own}"]}})), web_check_runs, "F-----"),
         ("secret", of(json!({"HTTP": "http://h/", "Body": "${secret:own}"})), web_check_runs, "F-----"),

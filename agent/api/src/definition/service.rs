@@ -129,7 +129,7 @@ impl RawService {
         self.checks.iter().try_for_each(RawCheck::validate)?;
         let wrong = "Status for checks must 'passing', 'warning', 'critical'";
         let judge = |check: RawCheck| {
-            let status = check.status().ok_or_else(|| validation_error(wrong))?;
+            let status = check.parse_initial_status().ok_or_else(|| validation_error(wrong))?;
             check.into_spec(status)
         };
         Ok((service, self.checks.into_iter().map(judge).collect::<Result<_, _>>()?))

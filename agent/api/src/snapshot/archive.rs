@@ -235,7 +235,7 @@ impl<R: Read> StateReader<R> {
     /// The archive cannot be read.
     pub fn next_part(&mut self, bytes_max: u64) -> Result<Vec<u8>, String> {
         let mut part = vec![0; usize::try_from(self.remaining().min(bytes_max)).map_err(|error| error.to_string())?];
-        self.0.read_exact(&mut part).map_err(read_error)?;
+        self.0.read_exact(&mut part).map_err(describe_read_error)?;
         if self.remaining() == 0 {
             self.0.get_mut().finish((FILES_MAX as u64 + 1) * SMALL_FILE_BYTES_MAX)?;
         }
@@ -253,8 +253,8 @@ fn archive_entries<R: Read>(
     tar: &mut tar::Archive<R>,
 ) -> Result<impl Iterator<Item = Result<(String, Entry<'_, R>), String>>, String> {
     // Without `raw`, long names and PAX headers of any size would be read into memory.
-    Ok(tar.entries().map_err(read_error)?.raw(true).enumerate().map(|(position, file)| {
-        let file = file.map_err(read_error)?;
+    Ok(tar.entries().map_err(describe_read_error)?.raw(true).enumerate().map(|(position, file)| {
+        let file = file.map_err(describe_read_error)?;
         let name = String::from_utf8_lossy(&file.path_bytes()).trim_start_matches("./").to_owned();
         let size_max = if name == STATE_FILE { SIZE_BYTES_MAX } else { SMALL_FILE_BYTES_MAX };
         if position >= FILES_MAX || file.size() > size_max {
@@ -300,15 +300,15 @@ impl<R: Read> Read for Decompressor<R> {
 
 fn read_all(mut from: impl Read) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
-    from.read_to_end(&mut bytes).map(|_| bytes).map_err(read_error)
+    from.read_to_end(&mut bytes).map(|_| bytes).map_err(describe_read_error)
 }
 
 fn discard(from: &mut impl Read) -> Result<u64, String> {
-    io::copy(from, &mut io::sink()).map_err(read_error)
+    io::copy(from, &mut io::sink()).map_err(describe_read_error)
 }
 
 /// Converts a read error to a message. The messages for decompression errors match Consul's.
-fn read_error(error: io::Error) -> String {
+fn describe_read_error(error: io::Error) -> String {
     match error.kind() {
         // The error is not included, because the messages of `tar` quote raw bytes of the input.
         ErrorKind::Other => "not a snapshot: the decompressed file is not a valid tar archive".to_owned(),

@@ -61,7 +61,8 @@ impl Handler {
     /// # Errors
     /// The handler is missing, duplicated, incomplete or of an unknown type. Messages match Consul's.
     pub fn take(fields: &mut Fields) -> Result<Handler, String> {
-        let (kind, line, args) = (fields.text("handler_type")?, fields.text("handler")?, fields.texts("args")?);
+        let (kind, line, args) =
+            (fields.take_string("handler_type")?, fields.take_string("handler")?, fields.take_string_list("args")?);
         match (kind.as_str(), line, args) {
             ("" | "script", line, Some(_)) if !line.is_empty() => Err("Only one watch handler allowed".to_owned()),
             ("" | "script", line, None) if !line.is_empty() => {
@@ -71,7 +72,7 @@ impl Handler {
             ("" | "script", ..) => Err("Must define a watch handler".to_owned()),
             ("http", ..) => {
                 let mut config = fields
-                    .object("http_handler_config")
+                    .take_object("http_handler_config")
                     .ok_or("Handler type 'http' requires 'http_handler_config' to be set")?;
                 let target = HttpTarget::take(&mut config);
                 target.map(Handler::Http).map_err(|error| format!("Failed to parse 'http_handler_config': {error}"))
@@ -92,12 +93,12 @@ impl Handler {
 
 impl HttpTarget {
     fn take(fields: &mut Fields) -> Result<HttpTarget, String> {
-        let url = fields.text("path")?;
+        let url = fields.take_string("path")?;
         if url.is_empty() {
             return Err("Requires 'path' to be set".to_owned());
         }
-        let method = Some(fields.text("method")?).filter(|method| !method.is_empty());
-        let timeout = fields.text("timeout")?;
+        let method = Some(fields.take_string("method")?).filter(|method| !method.is_empty());
+        let timeout = fields.take_string("timeout")?;
         let timeout = match timeout.as_str() {
             "" => HTTP_TIMEOUT,
             text => {
@@ -106,13 +107,13 @@ impl HttpTarget {
             }
         };
         let mut header = BTreeMap::new();
-        if let Some(mut written) = fields.object("header") {
+        if let Some(mut written) = fields.take_object("header") {
             for name in written.0.keys().cloned().collect::<Vec<_>>() {
-                let values = written.texts(&name)?.unwrap_or_default();
+                let values = written.take_string_list(&name)?.unwrap_or_default();
                 header.insert(name, values);
             }
         }
-        let skip_verify = fields.bool("tls_skip_verify")?;
+        let skip_verify = fields.take_bool("tls_skip_verify")?;
         Ok(HttpTarget { url, method: method.unwrap_or_else(|| "POST".to_owned()), header, timeout, skip_verify })
     }
 
@@ -172,8 +173,8 @@ impl Script {
         let (mut output, mut errors) = (Vec::new(), Vec::new());
         let (status, (), ()) = tokio::join!(
             feed(&mut child, input),
-            capture_prefix(stdout, &mut output),
-            capture_prefix(stderr, &mut errors)
+            drain_and_capture_start(stdout, &mut output),
+            drain_and_capture_start(stderr, &mut errors)
         );
         group.detach();
         output.extend(errors);
@@ -238,7 +239,7 @@ pub async fn feed(child: &mut Child, input: &[u8]) -> io::Result<ExitStatus> {
 }
 
 /// Drains the output stream so that the script never blocks, and stores only the start of the output.
-async fn capture_prefix(from: Option<impl AsyncRead + Unpin>, kept: &mut Vec<u8>) {
+async fn drain_and_capture_start(from: Option<impl AsyncRead + Unpin>, kept: &mut Vec<u8>) {
     let Some(mut from) = from else { return };
     let mut chunk = [0; 1024];
     while let Ok(size) = from.read(&mut chunk).await {

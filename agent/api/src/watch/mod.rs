@@ -57,7 +57,7 @@ impl Fields {
         self.0.insert(name.to_owned(), value.into());
     }
 
-    fn text(&mut self, name: &str) -> Result<String, String> {
+    fn take_string(&mut self, name: &str) -> Result<String, String> {
         match self.0.remove(name).as_ref().map(unwrap_single_item_list) {
             None | Some(Value::Null) => Ok(String::new()),
             Some(Value::String(text)) => Ok(text.clone()),
@@ -65,7 +65,7 @@ impl Fields {
         }
     }
 
-    fn bool(&mut self, name: &str) -> Result<bool, String> {
+    fn take_bool(&mut self, name: &str) -> Result<bool, String> {
         match self.0.remove(name).as_ref().map(unwrap_single_item_list) {
             None | Some(Value::Null) => Ok(false),
             Some(Value::Bool(bool)) => Ok(*bool),
@@ -77,7 +77,7 @@ impl Fields {
     }
 
     /// Reads a list of strings. A single string is accepted as a list.
-    fn texts(&mut self, name: &str) -> Result<Option<Vec<String>>, String> {
+    fn take_string_list(&mut self, name: &str) -> Result<Option<Vec<String>>, String> {
         let refused = || format!("Expecting {name} to be a list of strings");
         match self.0.remove(name) {
             None | Some(Value::Null) => Ok(None),
@@ -90,7 +90,7 @@ impl Fields {
         }
     }
 
-    fn object(&mut self, name: &str) -> Option<Fields> {
+    fn take_object(&mut self, name: &str) -> Option<Fields> {
         match self.0.remove(name).as_ref().map(unwrap_single_item_list) {
             Some(Value::Object(fields)) => Some(Fields(fields.clone())),
             _ => None,

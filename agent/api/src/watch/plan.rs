@@ -73,7 +73,8 @@ impl Plan {
     /// # Errors
     /// A field is missing, unknown or of the wrong type. Messages match Consul's.
     pub fn take(fields: &mut Fields) -> Result<Plan, String> {
-        let (datacenter, token, kind) = (fields.text("datacenter")?, fields.text("token")?, fields.text("type")?);
+        let (datacenter, token, kind) =
+            (fields.take_string("datacenter")?, fields.take_string("token")?, fields.take_string("type")?);
         let kind = match kind.as_str() {
             "" => return Err("Watch type must be specified".to_owned()),
             "key" => Kind::Key(take_required_field(fields, "key", "Must specify a single key to watch")?),
@@ -84,10 +85,15 @@ impl Plan {
             "nodes" => Kind::Nodes,
             "service" => Kind::Service {
                 name: take_required_field(fields, "service", "Must specify a single service to watch")?,
-                tags: fields.texts("tag")?.unwrap_or_default().into_iter().filter(|tag| !tag.is_empty()).collect(),
-                passing: fields.bool("passingonly")?,
+                tags: fields
+                    .take_string_list("tag")?
+                    .unwrap_or_default()
+                    .into_iter()
+                    .filter(|tag| !tag.is_empty())
+                    .collect(),
+                passing: fields.take_bool("passingonly")?,
             },
-            "checks" => match (fields.text("service")?, fields.text("state")?) {
+            "checks" => match (fields.take_string("service")?, fields.take_string("state")?) {
                 (service, state) if !service.is_empty() && !state.is_empty() => {
                     return Err("Cannot specify service and state".to_owned());
                 }
@@ -95,7 +101,7 @@ impl Plan {
                 (_, state) if state.is_empty() => Kind::Checks("any".to_owned()),
                 (_, state) => Kind::Checks(state),
             },
-            "event" => Kind::Event(fields.text("name")?),
+            "event" => Kind::Event(fields.take_string("name")?),
             "agent_service" => {
                 Kind::AgentService(take_required_field(fields, "service_id", "Must specify a service ID to watch")?)
             }
@@ -103,17 +109,17 @@ impl Plan {
             "connect_leaf" => {
                 Kind::ConnectLeaf(take_required_field(fields, "service", "Must specify a single service to watch")?)
             }
-            "sites" => Kind::Sites { service: fields.text("service")?, failing: fields.bool("failing")? },
+            "sites" => Kind::Sites { service: fields.take_string("service")?, failing: fields.take_bool("failing")? },
             other => return Err(format!("Unsupported watch type: {other}")),
         };
-        let stale = fields.bool("stale")?;
+        let stale = fields.take_bool("stale")?;
         let filter = match kind {
             Kind::Services
             | Kind::Nodes
             | Kind::Service { .. }
             | Kind::ServiceChecks(_)
             | Kind::Checks(_)
-            | Kind::Sites { .. } => fields.text("filter")?,
+            | Kind::Sites { .. } => fields.take_string("filter")?,
             // Other watch types leave `filter` unread, so it is rejected as an unknown field.
             _ => String::new(),
         };
@@ -221,7 +227,7 @@ async fn fetch_by_hash(client: Client, mut call: Call, hash: u64, wait: Duration
 }
 
 fn take_required_field(fields: &mut Fields, name: &str, missing: &str) -> Result<String, String> {
-    Some(fields.text(name)?).filter(|text| !text.is_empty()).ok_or_else(|| missing.to_owned())
+    Some(fields.take_string(name)?).filter(|text| !text.is_empty()).ok_or_else(|| missing.to_owned())
 }
 
 /// Removes `AgeSeconds` from each site's report. The age differs in every response, so it would trigger the handler

@@ -103,13 +103,13 @@ fn format_binding_rule(rule: &Value, shown: Verbosity) -> String {
     let mut lines = LabeledLines::new(if shown.listed { "   " } else { "" }, 14);
     match shown.listed {
         true => lines.text = format!("{}:\n", json_field_text(rule, "ID")),
-        false => lines.row("ID", &json_field_text(rule, "ID")),
+        false => lines.append_row("ID", &json_field_text(rule, "ID")),
     }
     for member in ["AuthMethod", "Description", "BindType", "BindName", "Selector"] {
-        lines.row(member, &json_field_text(rule, member));
+        lines.append_row(member, &json_field_text(rule, member));
     }
     if shown.meta {
-        lines.meta(rule);
+        lines.append_hash_and_indexes(rule);
     }
     lines.text
 }

@@ -10,17 +10,17 @@ use crate::command::{Failure, Invocation, json_array_items, json_field_text};
 use crate::ordered::OrderedJson;
 
 pub(super) fn print(run: &mut Invocation, client: &Client, id: &str) -> Result<(), Failure> {
-    let token = client.json(Call::get(format!("{}/{id}", TOKEN_KIND.one)).with("expanded", "true"));
+    let token = client.fetch_json(Call::get(format!("{}/{id}", TOKEN_KIND.one)).with("expanded", "true"));
     let token = token.map_err(|error| Failure::new(format!("Error reading token {id:?}: {error}")))?;
     if token.get("AgentACLDefaultPolicy").is_none() {
         return Err(Failure::new("The servers do not support -expanded: upgrade them, or omit the flag"));
     }
     match run.wants_json()? {
-        true => run.bytes(&json::encode(&OrderedJson(&token, TOKEN_KIND.order), true)),
+        true => run.print_escaped(&json::encode(&OrderedJson(&token, TOKEN_KIND.order), true)),
         false => {
             let verbosity = Verbosity { listed: false, meta: run.flags.bool("meta") };
-            run.bytes((TOKEN_KIND.lines)(&token, verbosity).as_bytes());
-            run.bytes(format_expanded_token(&token).as_bytes());
+            run.print_escaped((TOKEN_KIND.lines)(&token, verbosity).as_bytes());
+            run.print_escaped(format_expanded_token(&token).as_bytes());
         }
     }
     Ok(())
@@ -30,15 +30,15 @@ fn format_expanded_token(token: &Value) -> String {
     let mut output = String::new();
     for role in json_array_items(&token["ExpandedRoles"]) {
         let mut lines = LabeledLines::new("   ", 14);
-        lines.row("ID", &json_field_text(role, "ID"));
-        lines.row("Description", &json_field_text(role, "Description"));
-        lines.links(role);
+        lines.append_row("ID", &json_field_text(role, "ID"));
+        lines.append_row("Description", &json_field_text(role, "Description"));
+        lines.append_policies_roles_and_identities(role);
         output += &format!("\nRole Name: {}\n{}", json_field_text(role, "Name"), lines.text);
     }
     for policy in json_array_items(&token["ExpandedPolicies"]) {
         let mut lines = LabeledLines::new("   ", 14);
-        lines.row("ID", &json_field_text(policy, "ID"));
-        lines.row("Description", &json_field_text(policy, "Description"));
+        lines.append_row("ID", &json_field_text(policy, "ID"));
+        lines.append_row("Description", &json_field_text(policy, "Description"));
         let rules: String =
             json_field_text(policy, "Rules").trim().lines().map(|line| format!("      {line}\n")).collect();
         output += &format!("\nPolicy Name: {}\n{}   Rules:\n{rules}", json_field_text(policy, "Name"), lines.text);

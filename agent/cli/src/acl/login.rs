@@ -56,7 +56,7 @@ fn login(run: &mut Invocation) -> Result<(), Failure> {
     let pairs = run.flags.all("meta").iter().filter_map(|pair| pair.split_once('='));
     let meta: Map<String, Value> = pairs.map(|(key, value)| (key.to_owned(), value.into())).collect();
     let body = json!({"AuthMethod": flag_value_or_empty(run, "method"), "BearerToken": proof.trim(), "Meta": meta});
-    let token = run.client()?.json(Call::new("POST", "/v1/acl/login").body(body.to_string().into_bytes()));
+    let token = run.client()?.fetch_json(Call::new("POST", "/v1/acl/login").body(body.to_string().into_bytes()));
     let token = token.map_err(|error| Failure::new(format!("Error logging in: {error}")))?;
     let sink = flag_value_or_empty(run, "token-sink-file");
     let written = replace_secret(&Path::new(".").join(sink), json_field_text(&token, "SecretID").as_bytes());
@@ -64,7 +64,7 @@ fn login(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 fn logout(run: &mut Invocation) -> Result<(), Failure> {
-    run.no_args()?;
-    let ended = run.client()?.execute(Call::new("POST", "/v1/acl/logout"));
+    run.reject_positional_args()?;
+    let ended = run.client()?.send_expecting_200(Call::new("POST", "/v1/acl/logout"));
     ended.map_err(|error| Failure::new(format!("Error destroying token: {error}"))).map(drop)
 }

@@ -125,15 +125,15 @@ fn format_auth_method(method: &Value, shown: Verbosity) -> String {
     let mut lines = if shown.listed { LabeledLines::new("   ", 14) } else { LabeledLines::new("", 15) };
     match shown.listed {
         true => lines.text = format!("{}:\n", json_field_text(method, "Name")),
-        false => lines.row("Name", &json_field_text(method, "Name")),
+        false => lines.append_row("Name", &json_field_text(method, "Name")),
     }
-    lines.row("Type", &json_field_text(method, "Type"));
-    lines.optional_row("DisplayName", &json_field_text(method, "DisplayName"));
-    lines.row("Description", &json_field_text(method, "Description"));
-    lines.optional_row("MaxTokenTTL", &json_field_text(method, "MaxTokenTTL"));
-    lines.optional_row("TokenLocality", &json_field_text(method, "TokenLocality"));
+    lines.append_row("Type", &json_field_text(method, "Type"));
+    lines.append_row_if_nonempty("DisplayName", &json_field_text(method, "DisplayName"));
+    lines.append_row("Description", &json_field_text(method, "Description"));
+    lines.append_row_if_nonempty("MaxTokenTTL", &json_field_text(method, "MaxTokenTTL"));
+    lines.append_row_if_nonempty("TokenLocality", &json_field_text(method, "TokenLocality"));
     if shown.meta {
-        lines.meta(method);
+        lines.append_hash_and_indexes(method);
     }
     if !shown.listed {
         let config = serde_json::to_string_pretty(&method["Config"]).unwrap_or_default();

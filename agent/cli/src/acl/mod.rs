@@ -154,14 +154,14 @@ fn copy_flags_to_body(run: &Invocation, body: &mut Value, flags: &[(&str, &str)]
 
 impl RecordKind {
     /// Resolves an ID prefix to the full ID.
-    fn id(&self, client: &Client, prefix: &str) -> Result<String, String> {
+    fn resolve_id_prefix(&self, client: &Client, prefix: &str) -> Result<String, String> {
         if prefix.len() == 36 {
             return Ok(prefix.to_owned());
         }
         if let Some(id) = built_in_policy_id(prefix).filter(|_| self.name == "policy") {
             return Ok(id.to_owned());
         }
-        let all = client.json(Call::new("GET", self.all))?;
+        let all = client.fetch_json(Call::new("GET", self.all))?;
         // Skip the built-in read-only policy, so that a prefix of zeros selects global-management instead of matching
         // both.
         let is_candidate = |id: &String| id.starts_with(prefix) && (self.name != "policy" || id != READ_ONLY_POLICY_ID);
@@ -177,21 +177,21 @@ impl RecordKind {
     fn selected_id(&self, run: &Invocation, client: &Client) -> Result<String, Failure> {
         let found = match (flag_value_or_empty(run, "id"), flag_value_or_empty(run, "name")) {
             ("", name) => {
-                let all = client.json(Call::new("GET", self.all));
+                let all = client.fetch_json(Call::new("GET", self.all));
                 all.and_then(|all| {
                     let one = json_array_items(&all).iter().find(|one| json_field_text(one, "Name") == name);
                     one.map(|one| json_field_text(one, "ID"))
                         .ok_or_else(|| format!("No such {} with name {name}", self.name))
                 })
             }
-            (id, _) => self.id(client, id),
+            (id, _) => self.resolve_id_prefix(client, id),
         };
         found.map_err(|error| Failure::new(format!("Error determining {} ID: {error}", self.name)))
     }
 
     /// Reads a record by ID.
     fn read(&self, client: &Client, id: &str) -> Result<Value, Failure> {
-        let read = client.json(Call::new("GET", format!("{}/{id}", self.one)));
+        let read = client.fetch_json(Call::new("GET", format!("{}/{id}", self.one)));
         read.map_err(|error| Failure::new(format!("Error reading {} {id:?}: {error}", self.name)))
     }
 
@@ -201,23 +201,23 @@ impl RecordKind {
             "" => (self.one.to_owned(), format!("Failed to create new {}", self.name)),
             id => (format!("{}/{id}", self.one), format!("Error updating {} {id:?}", self.name)),
         };
-        let written = client.json(Call::new("PUT", path).body(body.to_string().into_bytes()));
+        let written = client.fetch_json(Call::new("PUT", path).body(body.to_string().into_bytes()));
         let written = written.map_err(|error| Failure::new(format!("{failed}: {error}")))?;
         self.print(run, &written)
     }
 
     fn delete(&self, run: &mut Invocation, client: &Client, id: &str) -> Result<(), Failure> {
-        let deleted = client.execute(Call::new("DELETE", format!("{}/{id}", self.one)));
+        let deleted = client.send_expecting_200(Call::new("DELETE", format!("{}/{id}", self.one)));
         deleted.map_err(|error| Failure::new(format!("Error deleting {} {id:?}: {error}", self.name)))?;
         let mut title = self.name.to_owned();
         title[..1].make_ascii_uppercase();
-        run.line(&format!("{title} {id:?} deleted successfully"));
+        run.print_line(&format!("{title} {id:?} deleted successfully"));
         Ok(())
     }
 
     /// Prints the records that `call` returns.
     fn list(&self, run: &mut Invocation, call: Call) -> Result<(), Failure> {
-        let all = run.client()?.json(call);
+        let all = run.client()?.fetch_json(call);
         let all = all.map_err(|error| Failure::new(format!("Failed to retrieve the {} list: {error}", self.name)))?;
         self.print_all(run, &all)
     }
@@ -246,7 +246,7 @@ fn link_fields_from_prefixed_flags(
         }
         for prefix in run.flags.all(&format!("{family}{}-id", kind.name)) {
             let id = kind
-                .id(client, prefix)
+                .resolve_id_prefix(client, prefix)
                 .map_err(|error| Failure::new(format!("Error resolving {} ID {prefix}: {error}", kind.name)))?;
             add(member, json!({"ID": id}));
         }
@@ -274,7 +274,7 @@ fn link_fields_from_prefixed_flags(
 }
 
 /// Appends references to policies, roles or identities to the field `member` of a request body, skipping duplicates.
-fn add_links(body: &mut Value, member: &str, links: Option<&Value>) {
+fn append_unique_links(body: &mut Value, member: &str, links: Option<&Value>) {
     let mut all = json_array_items(&body[member]).to_vec();
     for link in links.into_iter().flat_map(json_array_items) {
         let is_known = |known: &&Value| {

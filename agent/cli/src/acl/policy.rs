@@ -106,14 +106,14 @@ fn format_policy(policy: &Value, shown: Verbosity) -> String {
     if shown.listed {
         lines.text = format!("{}:\n", json_field_text(policy, "Name"));
     }
-    lines.row("ID", &json_field_text(policy, "ID"));
+    lines.append_row("ID", &json_field_text(policy, "ID"));
     if !shown.listed {
-        lines.row("Name", &json_field_text(policy, "Name"));
+        lines.append_row("Name", &json_field_text(policy, "Name"));
     }
-    lines.row("Description", &json_field_text(policy, "Description"));
-    lines.row("Datacenters", &join_with_commas(json_array_items(&policy["Datacenters"])));
+    lines.append_row("Description", &json_field_text(policy, "Description"));
+    lines.append_row("Datacenters", &join_with_commas(json_array_items(&policy["Datacenters"])));
     if shown.meta {
-        lines.meta(policy);
+        lines.append_hash_and_indexes(policy);
     }
     if !shown.listed {
         lines.text.push_str(&format!("Rules:\n{}\n", json_field_text(policy, "Rules")));
@@ -146,10 +146,10 @@ fn create(run: &mut Invocation) -> Result<(), Failure> {
         }
         let token = load_flag_value(run, "from-token")?.trim().to_owned();
         let accessor = match run.flags.bool("token-secret") {
-            true => super::token::accessor_of(&client, &token)?,
+            true => super::token::look_up_accessor_id(&client, &token)?,
             false => token,
         };
-        let rules = client.execute(Call::new("GET", format!("/v1/acl/rules/translate/{accessor}")));
+        let rules = client.send_expecting_200(Call::new("GET", format!("/v1/acl/rules/translate/{accessor}")));
         let rules = rules.map_err(|error| Failure::new(format!("Error reading the rules of the token: {error}")))?;
         body["Rules"] = String::from_utf8_lossy(&rules.body).into();
     }

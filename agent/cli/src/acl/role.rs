@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::show::{LabeledLines, RecordKind, Verbosity};
 use super::{
     DESCRIPTION, FORMAT, ID, LINK_FIELDS, META, NO_MERGE, NODE_IDENTITY, POLICY_ID, POLICY_NAME, SERVICE_IDENTITY,
-    TEMPLATED_POLICY, VAR, add_links, copy_flags_to_body, flag_value_or_empty, link_fields_from_flags,
+    TEMPLATED_POLICY, VAR, append_unique_links, copy_flags_to_body, flag_value_or_empty, link_fields_from_flags,
 };
 use crate::client::Call;
 use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_field_text};
@@ -102,15 +102,15 @@ fn format_role(role: &Value, shown: Verbosity) -> String {
     if shown.listed {
         lines.text = format!("{}:\n", json_field_text(role, "Name"));
     }
-    lines.row("ID", &json_field_text(role, "ID"));
+    lines.append_row("ID", &json_field_text(role, "ID"));
     if !shown.listed {
-        lines.row("Name", &json_field_text(role, "Name"));
+        lines.append_row("Name", &json_field_text(role, "Name"));
     }
-    lines.row("Description", &json_field_text(role, "Description"));
+    lines.append_row("Description", &json_field_text(role, "Description"));
     if shown.meta {
-        lines.meta(role);
+        lines.append_hash_and_indexes(role);
     }
-    lines.links(role);
+    lines.append_policies_roles_and_identities(role);
     lines.text
 }
 
@@ -144,7 +144,7 @@ fn update(run: &mut Invocation) -> Result<(), Failure> {
     };
     copy_flags_to_body(run, &mut body, &[("name", "Name"), ("description", "Description")]);
     for member in LINK_FIELDS.into_iter().filter(|member| *member != "Roles") {
-        add_links(&mut body, member, links.get(member));
+        append_unique_links(&mut body, member, links.get(member));
     }
     ROLE_KIND.write(run, &client, &id, &body)
 }

@@ -55,13 +55,13 @@ impl RecordKind {
         if is_json_format(run)? {
             let mut record = record.clone();
             (self.complete)(&mut record, false);
-            run.bytes(&json::encode(&OrderedJson(&record, self.order), true));
+            run.print_escaped(&json::encode(&OrderedJson(&record, self.order), true));
             return Ok(());
         }
         let shown = Verbosity { listed: false, meta: run.flags.bool("meta") };
-        run.bytes((self.lines)(record, shown).as_bytes());
+        run.print_escaped((self.lines)(record, shown).as_bytes());
         if self.has_space {
-            run.line("");
+            run.print_line("");
         }
         Ok(())
     }
@@ -71,13 +71,13 @@ impl RecordKind {
         let mut records = json_array_items(records).to_vec();
         records.iter_mut().for_each(|record| (self.complete)(record, true));
         if is_json_format(run)? {
-            run.bytes(&json::encode(&OrderedJson(&records.into(), self.order), true));
+            run.print_escaped(&json::encode(&OrderedJson(&records.into(), self.order), true));
             return Ok(());
         }
         let shown = Verbosity { listed: true, meta: run.flags.bool("meta") };
         let lines: String = records.iter().map(|record| (self.lines)(record, shown)).collect();
         if !lines.is_empty() {
-            run.line(lines.strip_suffix("\n\n").map_or(lines.as_str(), |_| &lines[..lines.len() - 1]));
+            run.print_line(lines.strip_suffix("\n\n").map_or(lines.as_str(), |_| &lines[..lines.len() - 1]));
         }
         Ok(())
     }
@@ -99,28 +99,28 @@ impl LabeledLines {
     }
 
     /// Appends a labeled line.
-    pub fn row(&mut self, label: &str, value: &str) {
+    pub fn append_row(&mut self, label: &str, value: &str) {
         let (indent, width, label) = (self.indent, self.width, format!("{label}:"));
         self.text.push_str(&format!("{indent}{label:width$}{value}\n"));
     }
 
     /// Appends a labeled line unless the value is empty.
-    pub fn optional_row(&mut self, label: &str, value: &str) {
+    pub fn append_row_if_nonempty(&mut self, label: &str, value: &str) {
         if !value.is_empty() {
-            self.row(label, value);
+            self.append_row(label, value);
         }
     }
 
     /// Appends the hash and indexes.
-    pub fn meta(&mut self, record: &Value) {
+    pub fn append_hash_and_indexes(&mut self, record: &Value) {
         let hash = STANDARD.decode(json_field_text(record, "Hash")).unwrap_or_default();
-        self.optional_row("Hash", &hash.iter().map(|byte| format!("{byte:02x}")).collect::<String>());
-        self.row("Create Index", &json_field_text(record, "CreateIndex"));
-        self.row("Modify Index", &json_field_text(record, "ModifyIndex"));
+        self.append_row_if_nonempty("Hash", &hash.iter().map(|byte| format!("{byte:02x}")).collect::<String>());
+        self.append_row("Create Index", &json_field_text(record, "CreateIndex"));
+        self.append_row("Modify Index", &json_field_text(record, "ModifyIndex"));
     }
 
     /// Appends the policies, roles and identities.
-    pub fn links(&mut self, record: &Value) {
+    pub fn append_policies_roles_and_identities(&mut self, record: &Value) {
         let link = |link: &Value| format!("{} - {}", json_field_text(link, "ID"), json_field_text(link, "Name"));
         let service = |identity: &Value| {
             let datacenters = match &identity["Datacenters"] {

@@ -56,12 +56,13 @@ fn templated_policy_error(error: impl std::fmt::Display) -> Failure {
 }
 
 fn list(run: &mut Invocation) -> Result<(), Failure> {
-    let all = run.client()?.json(Call::new("GET", "/v1/acl/templated-policies")).map_err(templated_policy_error)?;
+    let all =
+        run.client()?.fetch_json(Call::new("GET", "/v1/acl/templated-policies")).map_err(templated_policy_error)?;
     if is_json_format(run)? {
-        run.bytes(&encode(&all, true));
+        run.print_escaped(&encode(&all, true));
         return Ok(());
     }
-    all.as_object().into_iter().flatten().for_each(|(name, _)| run.line(name));
+    all.as_object().into_iter().flatten().for_each(|(name, _)| run.print_line(name));
     Ok(())
 }
 
@@ -108,12 +109,12 @@ fn only_field(value: &Value) -> Option<(&String, &Value)> {
 
 /// Prints the templated policy that `call` returns. `rules` names the response field that contains the policy's rules.
 fn print_templated_policy(run: &mut Invocation, name: &str, call: Call, rules: &str) -> Result<(), Failure> {
-    let policy: Value = run.client()?.json(call).map_err(templated_policy_error)?;
+    let policy: Value = run.client()?.fetch_json(call).map_err(templated_policy_error)?;
     if is_json_format(run)? {
-        run.bytes(&encode(&policy, true));
+        run.print_escaped(&encode(&policy, true));
         return Ok(());
     }
-    run.line(&format!("Name:        {name}\nDescription: {}", json_field_text(&policy, "Description")));
-    run.line(&format!("Rules:\n{}", json_field_text(&policy, rules)));
+    run.print_line(&format!("Name:        {name}\nDescription: {}", json_field_text(&policy, "Description")));
+    run.print_line(&format!("Rules:\n{}", json_field_text(&policy, rules)));
     Ok(())
 }

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use super::show::{LabeledLines, RecordKind, Verbosity};
 use super::{
     DESCRIPTION, FORMAT, ID, LINK_FIELDS, META, NODE_IDENTITY, POLICY_ID, POLICY_NAME, SERVICE_IDENTITY,
-    TEMPLATED_POLICY, VAR, add_links, copy_flags_to_body, expanded_token, flag_value_or_empty, link_fields_from_flags,
-    link_fields_from_prefixed_flags,
+    TEMPLATED_POLICY, VAR, append_unique_links, copy_flags_to_body, expanded_token, flag_value_or_empty,
+    link_fields_from_flags, link_fields_from_prefixed_flags,
 };
 use crate::client::{Call, Client};
 use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_field_text};
@@ -159,22 +159,22 @@ fn format_timestamp_field(record: &Value, member: &str) -> String {
 
 fn format_token(token: &Value, shown: Verbosity) -> String {
     let mut lines = LabeledLines::new("", 18);
-    lines.row("AccessorID", &json_field_text(token, "AccessorID"));
+    lines.append_row("AccessorID", &json_field_text(token, "AccessorID"));
     if !shown.listed {
-        lines.row("SecretID", &json_field_text(token, "SecretID"));
+        lines.append_row("SecretID", &json_field_text(token, "SecretID"));
     }
-    lines.row("Description", &json_field_text(token, "Description"));
-    lines.row("Local", &json_field_text(token, "Local"));
-    lines.optional_row("Auth Method", &json_field_text(token, "AuthMethod"));
-    lines.row("Create Time", &format_timestamp_field(token, "CreateTime"));
-    lines.optional_row("Expiration Time", &format_timestamp_field(token, "ExpirationTime"));
+    lines.append_row("Description", &json_field_text(token, "Description"));
+    lines.append_row("Local", &json_field_text(token, "Local"));
+    lines.append_row_if_nonempty("Auth Method", &json_field_text(token, "AuthMethod"));
+    lines.append_row("Create Time", &format_timestamp_field(token, "CreateTime"));
+    lines.append_row_if_nonempty("Expiration Time", &format_timestamp_field(token, "ExpirationTime"));
     if shown.listed {
-        lines.row("Legacy", &json_field_text(token, "Legacy"));
+        lines.append_row("Legacy", &json_field_text(token, "Legacy"));
     }
     if shown.meta {
-        lines.meta(token);
+        lines.append_hash_and_indexes(token);
     }
-    lines.links(token);
+    lines.append_policies_roles_and_identities(token);
     let rules = json_field_text(token, "Rules");
     if !rules.is_empty() {
         lines.text.push_str(&format!("Rules:\n{rules}\n"));
@@ -186,8 +186,8 @@ fn format_token(token: &Value, shown: Verbosity) -> String {
 }
 
 /// Looks up a token's accessor ID by its secret ID.
-pub(super) fn accessor_of(client: &Client, secret: &str) -> Result<String, Failure> {
-    let found = client.json(Call::new("GET", "/v1/acl/token/self").with("token", secret));
+pub(super) fn look_up_accessor_id(client: &Client, secret: &str) -> Result<String, Failure> {
+    let found = client.fetch_json(Call::new("GET", "/v1/acl/token/self").with("token", secret));
     let found = found.map_err(|error| Failure::new(format!("Error looking up the token by its secret ID: {error}")))?;
     Ok(json_field_text(&found, "AccessorID"))
 }
@@ -201,9 +201,9 @@ fn accessor_id_flag<'a>(run: &'a Invocation) -> &'a str {
 fn selected_accessor_id(run: &Invocation, client: &Client) -> Result<String, Failure> {
     match accessor_id_flag(run) {
         "anonymous" => Ok(ANONYMOUS_ID.to_owned()),
-        prefix => {
-            TOKEN_KIND.id(client, prefix).map_err(|error| Failure::new(format!("Error determining token ID: {error}")))
-        }
+        prefix => TOKEN_KIND
+            .resolve_id_prefix(client, prefix)
+            .map_err(|error| Failure::new(format!("Error determining token ID: {error}"))),
     }
 }
 
@@ -265,7 +265,7 @@ fn update(run: &mut Invocation) -> Result<(), Failure> {
         if run.flags.bool(merge) || (keeps_unspecified && !links.contains_key(member)) {
             body[member] = known[member].clone();
         }
-        add_links(&mut body, member, links.get(member).or(appended.get(member)));
+        append_unique_links(&mut body, member, links.get(member).or(appended.get(member)));
     }
     TOKEN_KIND.write(run, &client, &id, &body)
 }
@@ -279,7 +279,7 @@ fn clone(run: &mut Invocation) -> Result<(), Failure> {
     let mut body = json!({});
     copy_flags_to_body(run, &mut body, &[("description", "Description")]);
     let call = Call::new("PUT", format!("{}/{id}/clone", TOKEN_KIND.one)).body(body.to_string().into_bytes());
-    let cloned = client.json(call).map_err(|error| Failure::new(format!("Error cloning token: {error}")))?;
+    let cloned = client.fetch_json(call).map_err(|error| Failure::new(format!("Error cloning token: {error}")))?;
     TOKEN_KIND.print(run, &cloned)
 }
 

@@ -3,7 +3,7 @@
 use agent_compat::goflag::FlagSpec;
 use serde_json::json;
 
-use super::token::{TOKEN_KIND, accessor_of};
+use super::token::{TOKEN_KIND, look_up_accessor_id};
 use super::{FORMAT, load_argument_text};
 use crate::client::Call;
 use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_field_text};
@@ -77,7 +77,7 @@ fn bootstrap(run: &mut Invocation) -> Result<(), Failure> {
         }
         more => return Err(crate::command::too_many_arguments_error(1, more.len())),
     }
-    let made = run.client()?.json(call);
+    let made = run.client()?.fetch_json(call);
     let made = made.map_err(|error| Failure::new(format!("Failed ACL bootstrapping: {error}")))?;
     TOKEN_KIND.print(run, &made)
 }
@@ -97,8 +97,8 @@ fn set_agent_token(run: &mut Invocation) -> Result<(), Failure> {
     let body = json!({"Token": token}).to_string().into_bytes();
     let call = Call::new("PUT", format!("/v1/agent/token/{path}")).body(body);
     let failed = |error| Failure::new(format!("Failed to set ACL token {kind:?}: {error}"));
-    run.client()?.execute(call).map_err(failed)?;
-    run.line(&format!("ACL token {kind:?} set successfully"));
+    run.client()?.send_expecting_200(call).map_err(failed)?;
+    run.print_line(&format!("ACL token {kind:?} set successfully"));
     Ok(())
 }
 
@@ -114,8 +114,8 @@ fn translate_rules(run: &mut Invocation) -> Result<(), Failure> {
     let call = if run.flags.bool("token-accessor") || run.flags.bool("token-secret") {
         let given = said.trim().to_owned();
         let id = match run.flags.bool("token-secret") {
-            true => accessor_of(&client, &given)?,
-            false => TOKEN_KIND.id(&client, &given).map_err(Failure::new)?,
+            true => look_up_accessor_id(&client, &given)?,
+            false => TOKEN_KIND.resolve_id_prefix(&client, &given).map_err(Failure::new)?,
         };
         let token = TOKEN_KIND.read(&client, &id)?;
         if json_field_text(&token, "Rules").is_empty() {
@@ -133,6 +133,6 @@ fn translate_rules(run: &mut Invocation) -> Result<(), Failure> {
         return Err(failed(said.strip_prefix("Bad request: ").map_or(said.clone(), str::to_owned)));
     }
     let translated = answer.ok().map_err(String::from).map_err(failed)?;
-    run.line(&String::from_utf8_lossy(&translated.body));
+    run.print_line(&String::from_utf8_lossy(&translated.body));
     Ok(())
 }

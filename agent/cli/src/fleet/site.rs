@@ -43,7 +43,7 @@ pub const COMMANDS: &[Command] = &[
             fingerprint in the device's log.",
         examples: &["site approve shop-17"],
         flags: &[FINGERPRINT],
-        run: Some(|run| admit(run, "approve")),
+        run: Some(|run| approve_device(run, "approve")),
         ..COMMAND_WITH_NAME_ARGUMENT
     },
     Command {
@@ -53,7 +53,7 @@ pub const COMMANDS: &[Command] = &[
                 device's access. The site keeps its labels.",
         examples: &["site replace shop-17"],
         flags: &[FINGERPRINT],
-        run: Some(|run| admit(run, "replace")),
+        run: Some(|run| approve_device(run, "replace")),
         ..COMMAND_WITH_NAME_ARGUMENT
     },
     Command {
@@ -73,7 +73,7 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] name key=value...",
         about: "Sets a site's labels. Site policies select sites by label. An empty value deletes the label.",
         examples: &["site label shop-17 ring=2 trial="],
-        run: Some(label),
+        run: Some(update_site_labels),
         ..COMMAND_DEFAULTS
     },
     Command {
@@ -83,7 +83,7 @@ pub const COMMANDS: &[Command] = &[
             and all of its servers must run lictor 0.7 or later. The converted datacenter loses access to\n\
             other datacenters, unless a site policy grants access.",
         examples: &["site convert shop-17"],
-        run: Some(convert),
+        run: Some(convert_datacenter_to_site),
         ..COMMAND_WITH_NAME_ARGUMENT
     },
     Command {
@@ -138,7 +138,7 @@ pub const COMMANDS: &[Command] = &[
 /// device".
 pub(crate) fn request_json<T: DeserializeOwned>(run: &Invocation, action: &str, call: Call) -> Result<T, Failure> {
     let decoded =
-        run.client()?.json(call).and_then(|body| serde_json::from_value(body).map_err(|error| error.to_string()));
+        run.client()?.fetch_json(call).and_then(|body| serde_json::from_value(body).map_err(|error| error.to_string()));
     decoded.map_err(|error| Failure::new(format!("Error {action}: {error}")))
 }
 
@@ -153,7 +153,7 @@ pub(crate) fn print<T: Serialize>(
         "json" => serde_json::to_string_pretty(value).map_err(Failure::new)?,
         other => return Err(Failure::new(format!("Unknown -format {other:?}: use pretty or json"))),
     };
-    run.line(text.trim_end());
+    run.print_line(text.trim_end());
     Ok(())
 }
 
@@ -184,16 +184,20 @@ pub(crate) fn call_with_escaped_name(method: &'static str, prefix: &str, name: &
     Call::new(method, format!("{prefix}/{}", escape_path(name)))
 }
 
-pub(crate) fn with_flag(run: &Invocation, call: Call, flag: &'static str) -> Call {
+pub(crate) fn with_flag_as_query_parameter(run: &Invocation, call: Call, flag: &'static str) -> Call {
     run.flags.last(flag).into_iter().fold(call, |call, value| call.with(flag, value))
 }
 
-fn admit(run: &mut Invocation, action: &str) -> Result<(), Failure> {
+fn approve_device(run: &mut Invocation, action: &str) -> Result<(), Failure> {
     let name = only_positional_argument(run, "site name")?;
-    let call = with_flag(run, call_with_escaped_name("PUT", &format!("/v1/sites/{action}"), &name), "fingerprint");
+    let call = with_flag_as_query_parameter(
+        run,
+        call_with_escaped_name("PUT", &format!("/v1/sites/{action}"), &name),
+        "fingerprint",
+    );
     let site: SiteView = request_json(run, "approving the device", call)?;
     let fingerprint = site.device.map(|device| device.fingerprint).unwrap_or_default();
-    run.line(&format!("Approved device {fingerprint} for site {name}"));
+    run.print_line(&format!("Approved device {fingerprint} for site {name}"));
     Ok(())
 }
 
@@ -203,13 +207,13 @@ fn remove(run: &mut Invocation) -> Result<(), Failure> {
     request_json::<bool>(
         run,
         "removing the site",
-        with_flag(run, call_with_escaped_name("DELETE", "/v1/site", &name), "fingerprint"),
+        with_flag_as_query_parameter(run, call_with_escaped_name("DELETE", "/v1/site", &name), "fingerprint"),
     )?;
     if run.flags.is_set("fingerprint") {
-        run.line(&format!("Rejected the pending device for site {name}"));
+        run.print_line(&format!("Rejected the pending device for site {name}"));
         return Ok(());
     }
-    run.line(&format!("Removed {name}"));
+    run.print_line(&format!("Removed {name}"));
     let invitations =
         request_json::<Vec<InvitationView>>(run, "listing invitations", Call::get("/v1/operator/invitations"));
     if let Some(id) = site.and_then(|site| site.device?.invitation)
@@ -224,7 +228,7 @@ fn remove(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-fn label(run: &mut Invocation) -> Result<(), Failure> {
+fn update_site_labels(run: &mut Invocation) -> Result<(), Failure> {
     let usage = || Failure::new(format!("Specify a site name and at least one key=value.\n\n{}", run.help));
     let (name, changes) = run.args().split_first().filter(|(_, changes)| !changes.is_empty()).ok_or_else(usage)?;
     let changes: BTreeMap<_, _> =
@@ -234,18 +238,18 @@ fn label(run: &mut Invocation) -> Result<(), Failure> {
         "changing the labels",
         call_with_escaped_name("PUT", "/v1/sites/labels", name).json(&json!(changes)),
     )?;
-    run.line(&format!("Labels of {}: {}", site.name, format_labels(&site.labels)));
+    run.print_line(&format!("Labels of {}: {}", site.name, format_labels(&site.labels)));
     Ok(())
 }
 
-fn convert(run: &mut Invocation) -> Result<(), Failure> {
+fn convert_datacenter_to_site(run: &mut Invocation) -> Result<(), Failure> {
     let name = only_positional_argument(run, "datacenter name")?;
     request_json::<SiteView>(
         run,
         "converting the datacenter",
         call_with_escaped_name("PUT", "/v1/sites/convert", &name),
     )?;
-    run.line(&format!("Converted {name} to a site"));
+    run.print_line(&format!("Converted {name} to a site"));
     run.eprint_line(&format!(
         "If ACLs are enabled, {name} may still have the secrets of some ACL tokens. Replace every token that was \
         replicated to it or used in a request to it, including the token used for this command."
@@ -266,12 +270,12 @@ fn write_policy(run: &mut Invocation) -> Result<(), Failure> {
         "writing the site policy",
         call_with_escaped_name("PUT", "/v1/sites/policy", &name).json(&json!(policy)),
     )?;
-    run.line(&format!("Wrote site policy {name}"));
+    run.print_line(&format!("Wrote site policy {name}"));
     Ok(())
 }
 
 fn list_policies(run: &mut Invocation) -> Result<(), Failure> {
-    run.no_args()?;
+    run.reject_positional_args()?;
     let policies: BTreeMap<String, SitePolicy> =
         request_json(run, "listing site policies", Call::get("/v1/sites/policies"))?;
     let selector =
@@ -292,6 +296,6 @@ fn list_policies(run: &mut Invocation) -> Result<(), Failure> {
 fn delete_policy(run: &mut Invocation) -> Result<(), Failure> {
     let name = only_positional_argument(run, "policy name")?;
     request_json::<bool>(run, "deleting the site policy", call_with_escaped_name("DELETE", "/v1/sites/policy", &name))?;
-    run.line(&format!("Deleted site policy {name}"));
+    run.print_line(&format!("Deleted site policy {name}"));
     Ok(())
 }

@@ -8,7 +8,7 @@ use crate::client::Call;
 use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
 use crate::fleet::site::{
     COMMAND_WITH_NAME_ARGUMENT, FORMAT, call_with_escaped_name, format_labels, only_positional_argument,
-    parse_label_flag, print, request_json, with_flag,
+    parse_label_flag, print, request_json, with_flag_as_query_parameter,
 };
 use crate::monitor;
 use crate::table::{format_columns, format_pairs};
@@ -56,7 +56,7 @@ pub const COMMANDS: &[Command] = &[
             cause. `site list -cause` lists the sites of one cause.",
         examples: &["site summary"],
         flags: &[FORMAT],
-        run: Some(summary),
+        run: Some(print_fleet_summary),
         ..COMMAND_DEFAULTS
     },
     Command {
@@ -73,7 +73,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Prints the log of a site's leader as it is written. The hub ends the stream after 1 hour or 16 MiB.",
         examples: &["site monitor -log-level=debug shop-17"],
         flags: monitor::FLAGS,
-        run: Some(|run| monitor::monitor(run, &agent_path(run, "monitor")?)),
+        run: Some(|run| monitor::monitor(run, &site_agent_endpoint_path(run, "monitor")?)),
         ..COMMAND_WITH_NAME_ARGUMENT
     },
     Command {
@@ -95,10 +95,10 @@ pub const COMMANDS: &[Command] = &[
 ];
 
 fn list(run: &mut Invocation) -> Result<(), Failure> {
-    run.no_args()?;
+    run.reject_positional_args()?;
     let mut call = Call::get("/v1/sites");
     for flag in ["status", "cause", "filter", "search", "service"] {
-        call = with_flag(run, call, flag);
+        call = with_flag_as_query_parameter(run, call, flag);
     }
     for flag in ["failing", "behind"].into_iter().filter(|flag| run.flags.bool(flag)) {
         call = call.with(flag, "true");
@@ -227,8 +227,8 @@ fn report_sections(report: &ReportView) -> impl Iterator<Item = String> {
     problems.into_iter().chain(format_truncated_table(&header, services.collect(), report.service_count as usize))
 }
 
-fn summary(run: &mut Invocation) -> Result<(), Failure> {
-    run.no_args()?;
+fn print_fleet_summary(run: &mut Invocation) -> Result<(), Failure> {
+    run.reject_positional_args()?;
     let summary: FleetSummary = request_json(run, "summarizing the sites", Call::get("/v1/sites/summary"))?;
     print(run, &summary, |summary| {
         let FleetSummary { online, offline, pending, failing, warning, behind, .. } = summary;
@@ -250,14 +250,15 @@ fn summary(run: &mut Invocation) -> Result<(), Failure> {
     })
 }
 
-fn agent_path(run: &Invocation, endpoint: &str) -> Result<String, Failure> {
+fn site_agent_endpoint_path(run: &Invocation, endpoint: &str) -> Result<String, Failure> {
     Ok(format!("/v1/site/{}/agent/{endpoint}", escape_path(&only_positional_argument(run, "site name")?)))
 }
 
 /// Prints a site's response, from which the hub has already removed control characters.
 fn print_site_response(run: &mut Invocation, endpoint: &str, (name, value): (&str, &str)) -> Result<(), Failure> {
-    let response = run.client()?.execute(Call::get(agent_path(run, endpoint)?).with(name, value));
+    let response =
+        run.client()?.send_expecting_200(Call::get(site_agent_endpoint_path(run, endpoint)?).with(name, value));
     let response = response.map_err(|error| Failure::new(format!("Error reading the site's {endpoint}: {error}")))?;
-    run.line(String::from_utf8_lossy(&response.body).trim_end());
+    run.print_line(String::from_utf8_lossy(&response.body).trim_end());
     Ok(())
 }

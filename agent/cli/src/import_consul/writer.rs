@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use agent_api::{RawResponse, Rejection};
 use agent_compat::go::escape_path;
 use agent_core::acl::record::{MANAGEMENT_POLICY_ID, READ_ONLY_POLICY_ID};
-use agent_core::consul_snapshot::{ConsulState, Key, MeshCa};
+use agent_core::consul_snapshot::{ConsulState, KvEntry, MeshCa};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
@@ -44,15 +44,16 @@ const POLICY: RecordKind = RecordKind {
 const ROLE: RecordKind = RecordKind { list_path: "/v1/acl/roles", path: "/v1/acl/role", ..POLICY };
 const TOKEN: RecordKind =
     RecordKind { list_path: "/v1/acl/tokens", path: "/v1/acl/token", id: "AccessorID", unique: &[], ..POLICY };
-const METHOD: RecordKind =
+const AUTH_METHOD: RecordKind =
     RecordKind { list_path: "/v1/acl/auth-methods", path: "/v1/acl/auth-method", id: "Name", ..POLICY };
-const RULE: RecordKind = RecordKind {
+const BINDING_RULE: RecordKind = RecordKind {
     list_path: "/v1/acl/binding-rules",
     path: "/v1/acl/binding-rule",
     unique: &["AuthMethod", "Selector", "BindType", "BindName", "BindVars"],
     ..POLICY
 };
-const QUERY: RecordKind = RecordKind { list_path: "/v1/query", path: "/v1/query", create_method: "POST", ..POLICY };
+const PREPARED_QUERY: RecordKind =
+    RecordKind { list_path: "/v1/query", path: "/v1/query", create_method: "POST", ..POLICY };
 
 impl RecordKind {
     fn unique_key(&self, record: &Value) -> Option<Vec<String>> {
@@ -97,7 +98,7 @@ pub fn import(client: &Client, saved: &ConsulState, progress: &Progress) -> Resu
     writer.import_mesh(saved)?;
     writer.import_keys(&saved.keys)?;
     progress.start("Importing prepared queries", saved.queries.len() as u64);
-    writer.import_records(&QUERY, &saved.queries)?;
+    writer.import_records(&PREPARED_QUERY, &saved.queries)?;
     Ok(writer.report)
 }
 
@@ -115,8 +116,8 @@ impl Writer<'_> {
             (POLICY, &saved.policies),
             (ROLE, &saved.roles),
             (TOKEN, &saved.tokens),
-            (METHOD, &saved.auth_methods),
-            (RULE, &saved.binding_rules),
+            (AUTH_METHOD, &saved.auth_methods),
+            (BINDING_RULE, &saved.binding_rules),
         ];
         let count: usize = kinds.iter().map(|(_, records)| records.len()).sum();
         let answer = self.client.send(Call::new("GET", POLICY.list_path))?;
@@ -135,7 +136,7 @@ impl Writer<'_> {
             return Ok(());
         }
         let id = |record: &Value| json_field_text(record, kind.id);
-        let existing = self.client.json(Call::new("GET", kind.list_path))?;
+        let existing = self.client.fetch_json(Call::new("GET", kind.list_path))?;
         let [existing_ids, imported_ids]: [BTreeSet<String>; 2] =
             [json_array_items(&existing), records].map(|records| records.iter().map(id).collect());
         let others = json_array_items(&existing).iter().filter(|record| !imported_ids.contains(&id(record)));
@@ -249,11 +250,11 @@ impl Writer<'_> {
         }
     }
 
-    fn import_keys(&mut self, mut keys: &[Key]) -> Result<(), String> {
+    fn import_keys(&mut self, mut keys: &[KvEntry]) -> Result<(), String> {
         self.progress.start("Importing keys", keys.len() as u64);
         while !keys.is_empty() {
             let mut bytes = 0;
-            let fits = |key: &&Key| {
+            let fits = |key: &&KvEntry| {
                 bytes += key.key.len() + key.value.len();
                 bytes <= BATCH_BYTES_MAX
             };
@@ -268,7 +269,7 @@ impl Writer<'_> {
             }
             // Write the keys one by one: a key may be too large for a transaction, or may have caused the transaction
             // to fail.
-            for Key { key, value, flags } in batch {
+            for KvEntry { key, value, flags } in batch {
                 let call = Call::new("PUT", format!("/v1/kv/{}", escape_path(key))).with("flags", flags.to_string());
                 self.write(call.body(value.clone()), &format!("key {key:?}"))?;
             }
@@ -305,6 +306,6 @@ fn put_json_call(path: &str, body: &Value) -> Call {
     Call::new("PUT", path).body(body.to_string().into_bytes())
 }
 
-fn kv_set_operation(Key { key, value, flags }: &Key) -> Value {
+fn kv_set_operation(KvEntry { key, value, flags }: &KvEntry) -> Value {
     json!({"KV": {"Verb": "set", "Key": key, "Value": STANDARD.encode(value), "Flags": flags}})
 }

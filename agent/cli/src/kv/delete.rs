@@ -36,6 +36,6 @@ pub fn delete(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new(format!("Error! Did not delete key {key}: CAS failed")));
     }
     let what = if recurse { "keys with prefix" } else { "key" };
-    run.line(&format!("Success! Deleted {what}: {key}"));
+    run.print_line(&format!("Success! Deleted {what}: {key}"));
     Ok(())
 }

@@ -23,7 +23,7 @@ pub fn get(run: &mut Invocation) -> Result<(), Failure> {
     let key = key.strip_prefix('/').unwrap_or(&key).to_owned();
     if keys {
         for name in read(run, |kv| kv.keys(&key, run.flags.last("separator").unwrap_or("/")))? {
-            run.line(&terminal::escape_list_item(&name));
+            run.print_line(&terminal::escape_list_item(&name));
         }
         return Ok(());
     }
@@ -40,17 +40,17 @@ fn print_entries(run: &mut Invocation, entries: &[KvEntry], recurse: bool) -> Re
         let value = if encoded { STANDARD.encode(&entry.value).into_bytes() } else { entry.value.clone() };
         if detailed {
             if at > 0 {
-                run.line("");
+                run.print_line("");
             }
             let shown = format_entry_details(entry, &String::from_utf8_lossy(&value));
-            run.data(format!("{shown}\n").as_bytes());
+            run.print_raw(format!("{shown}\n").as_bytes());
             continue;
         }
         if recurse {
-            run.bytes(format!("{}:", terminal::escape_list_item(&entry.key)).as_bytes());
+            run.print_escaped(format!("{}:", terminal::escape_list_item(&entry.key)).as_bytes());
         }
-        run.data(&value);
-        run.line("");
+        run.print_raw(&value);
+        run.print_line("");
     }
     Ok(())
 }

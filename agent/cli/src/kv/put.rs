@@ -43,7 +43,7 @@ pub fn put(run: &mut Invocation) -> Result<(), Failure> {
         (false, false, false) => Condition::Always,
     };
     let result = write(run, |kv| kv.put_with(&key, data, flags.uint("flags"), condition));
-    run.line(&write_result_message(&key, condition, result).map_err(Failure::new)?);
+    run.print_line(&write_result_message(&key, condition, result).map_err(Failure::new)?);
     Ok(())
 }
 

@@ -31,7 +31,7 @@ pub fn export(run: &mut Invocation) -> Result<(), Failure> {
             )
         })
         .collect();
-    run.line(&if exported.is_empty() { "[]".to_owned() } else { format!("[\n{}\n]", exported.join(",\n")) });
+    run.print_line(&if exported.is_empty() { "[]".to_owned() } else { format!("[\n{}\n]", exported.join(",\n")) });
     Ok(())
 }
 
@@ -55,7 +55,7 @@ pub fn import(run: &mut Invocation) -> Result<(), Failure> {
             .map_err(|error| Failure::new(format!("Error base 64 decoding value for key {key}: {error}")))?;
         write(run, |kv| kv.put_with(&key, value, flags, Condition::Always))
             .map_err(|error| Failure::new(format!("Error! Failed writing data for key {key}: {error}")))?;
-        run.line(&format!("Imported: {key}"));
+        run.print_line(&format!("Imported: {key}"));
     }
     Ok(())
 }

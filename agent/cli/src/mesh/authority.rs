@@ -57,7 +57,7 @@ pub const COMMANDS: &[Command] = &[
 ];
 
 fn get_ca_config(run: &mut Invocation) -> Result<(), Failure> {
-    let found = run.client()?.json(Call::new("GET", CA_CONFIGURATION_PATH));
+    let found = run.client()?.fetch_json(Call::new("GET", CA_CONFIGURATION_PATH));
     let mut found = found.map_err(|error| Failure::new(format!("Error querying CA configuration: {error}")))?;
     if let Value::Object(members) = &mut found {
         members.retain(|_, value| *value != false);
@@ -66,7 +66,7 @@ fn get_ca_config(run: &mut Invocation) -> Result<(), Failure> {
     let text = String::from_utf8_lossy(&json::encode(&OrderedJson(&found, &order), true)).into_owned();
     for line in text.lines() {
         let rest = line.trim_start_matches("    ");
-        run.line(&format!("{}{rest}", "\t".repeat((line.len() - rest.len()) / 4)));
+        run.print_line(&format!("{}{rest}", "\t".repeat((line.len() - rest.len()) / 4)));
     }
     Ok(())
 }
@@ -80,8 +80,10 @@ fn set_ca_config(run: &mut Invocation) -> Result<(), Failure> {
         read_text_file(&file).map_err(|error| Failure::new(format!("Error reading config file: {}", error.message)))?;
     let settings: Value =
         serde_json::from_str(&text).map_err(|error| Failure::new(format!("Error parsing config file: {error}")))?;
-    let done = run.client()?.execute(Call::new("PUT", CA_CONFIGURATION_PATH).body(settings.to_string().into_bytes()));
+    let done = run
+        .client()?
+        .send_expecting_200(Call::new("PUT", CA_CONFIGURATION_PATH).body(settings.to_string().into_bytes()));
     done.map_err(|error| Failure::new(format!("Error setting CA configuration: {error}")))?;
-    run.line("Configuration updated!");
+    run.print_line("Configuration updated!");
     Ok(())
 }

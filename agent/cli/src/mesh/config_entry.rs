@@ -139,16 +139,16 @@ fn write(run: &mut Invocation) -> Result<(), Failure> {
     let call = with_cas_index(run, Call::new("PUT", "/v1/config").body(written.to_string().into_bytes()));
     let id = format!("{}/{}", entry.kind, entry.name);
     let failed = |error: String| Failure::new(format!("Error writing config entry {id}: {error}"));
-    let response = run.client()?.execute(call).map_err(failed)?;
+    let response = run.client()?.send_expecting_200(call).map_err(failed)?;
     match response.json::<Value>().map_err(|error| failed(error.to_string()))? {
         Value::Bool(false) => Err(Failure::new(format!(
             "Error writing config entry {id}: the entry's index does not match -modify-index"
         ))),
         _ => {
-            run.line(&format!("Config entry written: {id}"));
+            run.print_line(&format!("Config entry written: {id}"));
             let sent = warnings_in(&response);
             // Compute the warnings locally if the server sent none, because version 0.6 never sends any.
-            warn(run, &if sent.is_empty() { report::of_entry(&entry) } else { sent });
+            warn(run, &if sent.is_empty() { report::standalone_entry_warnings(&entry) } else { sent });
             Ok(())
         }
     }
@@ -157,9 +157,10 @@ fn write(run: &mut Invocation) -> Result<(), Failure> {
 fn read(run: &mut Invocation) -> Result<(), Failure> {
     let (kind, name) = (required_flag(run, "kind")?, required_flag(run, "name")?);
     let failed = |error: String| Failure::new(format!("Error reading config entry {kind}/{name}: {error}"));
-    let response = run.client()?.execute(Call::new("GET", config_entry_path(&kind, &name))).map_err(failed)?;
+    let response =
+        run.client()?.send_expecting_200(Call::new("GET", config_entry_path(&kind, &name))).map_err(failed)?;
     let found: Value = response.json().map_err(|error| failed(error.to_string()))?;
-    run.bytes(&json::encode(&OrderedJson(&found, &field_order(kind.parse().ok())), true));
+    run.print_escaped(&json::encode(&OrderedJson(&found, &field_order(kind.parse().ok())), true));
     warn(run, &warnings_in(&response));
     Ok(())
 }
@@ -170,10 +171,10 @@ fn list_entry_names(run: &mut Invocation) -> Result<(), Failure> {
     if let Some(filter) = run.flags.last("filter") {
         call = call.with("filter", filter);
     }
-    let found = run.client()?.json(call);
+    let found = run.client()?.fetch_json(call);
     let failed = |error| Failure::new(format!("Error listing config entries for kind \"{kind}\": {error}"));
     for entry in json_array_items(&found.map_err(failed)?) {
-        run.line(&json_field_text(entry, "Name"));
+        run.print_line(&json_field_text(entry, "Name"));
     }
     Ok(())
 }
@@ -188,11 +189,11 @@ fn delete(run: &mut Invocation) -> Result<(), Failure> {
     };
     let call = with_cas_index(run, Call::new("DELETE", config_entry_path(&kind, &name)));
     let failed = |error| Failure::new(format!("Error deleting config entry {kind}/{name}: {error}"));
-    let response = run.client()?.execute(call).map_err(failed)?;
+    let response = run.client()?.send_expecting_200(call).map_err(failed)?;
     match response.json::<Value>().map_err(|error| failed(error.to_string()))? {
         Value::Bool(false) => Err(failed("the entry's index does not match -modify-index".to_owned())),
         _ => {
-            run.line(&format!("Config entry deleted: {kind}/{name}"));
+            run.print_line(&format!("Config entry deleted: {kind}/{name}"));
             warn(run, &warnings_in(&response));
             Ok(())
         }

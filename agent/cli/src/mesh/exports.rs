@@ -42,35 +42,35 @@ pub const COMMANDS: &[Command] = &[
 ];
 
 fn export(run: &mut Invocation) -> Result<(), Failure> {
-    run.no_args()?;
+    run.reject_positional_args()?;
     let name = run.flags.last("name").unwrap_or_default().to_owned();
     let peers = run.flags.last("consumer-peers").unwrap_or_default().to_owned();
     let names: Vec<&str> = peers.split(',').map(str::trim).collect();
     if name.is_empty() || names.contains(&"") {
         return Err(Failure::new("Must specify -name, and -consumer-peers without empty names"));
     }
-    update_entry(&run.client()?, &name, &names)
+    update_exported_services_entry(&run.client()?, &name, &names)
         .map_err(|error| Failure::new(format!("Error exporting service {name:?}: {error}")))?;
-    run.line(&format!("Successfully exported service {name:?} to cluster peers {peers:?}"));
+    run.print_line(&format!("Successfully exported service {name:?} to cluster peers {peers:?}"));
     Ok(())
 }
 
-fn update_entry(client: &Client, service: &str, peers: &[&str]) -> Result<(), String> {
+fn update_exported_services_entry(client: &Client, service: &str, peers: &[&str]) -> Result<(), String> {
     let stored = client.send(Call::get("/v1/config/exported-services/default"))?.optional::<Value>()?;
     let stored = stored.filter(Value::is_object);
     let mut entry = stored.clone().unwrap_or_else(|| json!({"Kind": "exported-services", "Name": "default"}));
-    entry["Services"] = with_export(json_array_items(&entry["Services"]).to_vec(), service, peers).into();
+    entry["Services"] = add_service_export(json_array_items(&entry["Services"]).to_vec(), service, peers).into();
     if stored.as_ref() == Some(&entry) {
         return Ok(());
     }
     let index = entry["ModifyIndex"].as_u64().unwrap_or(0);
-    match client.json(Call::new("PUT", "/v1/config").with("cas", index.to_string()).json(&entry))? {
+    match client.fetch_json(Call::new("PUT", "/v1/config").with("cas", index.to_string()).json(&entry))? {
         Value::Bool(false) => Err("the config entry was modified concurrently: try again".to_owned()),
         _ => Ok(()),
     }
 }
 
-fn with_export(mut services: Vec<Value>, name: &str, peers: &[&str]) -> Vec<Value> {
+fn add_service_export(mut services: Vec<Value>, name: &str, peers: &[&str]) -> Vec<Value> {
     let position = services.iter().position(|service| json_field_text(service, "Name") == name).unwrap_or_else(|| {
         services.push(json!({"Name": name}));
         services.len() - 1
@@ -86,16 +86,16 @@ fn with_export(mut services: Vec<Value>, name: &str, peers: &[&str]) -> Vec<Valu
 }
 
 fn list_exported_services(run: &mut Invocation) -> Result<(), Failure> {
-    run.no_args()?;
+    run.reject_positional_args()?;
     let is_json = run.wants_json()?;
     let mut call = Call::get("/v1/exported-services");
     if let Some(filter) = run.flags.last("filter") {
         call = call.with("filter", filter);
     }
-    let services = run.client()?.json(call);
+    let services = run.client()?.fetch_json(call);
     let services = services.map_err(|error| Failure::new(format!("Error reading exported services: {error}")))?;
     if is_json {
-        run.bytes(&encode(&services, true));
+        run.print_escaped(&encode(&services, true));
         return Ok(());
     }
     let mut rows = vec![vec!["Service".to_owned(), "Consumer Peers".to_owned()]];
@@ -104,6 +104,6 @@ fn list_exported_services(run: &mut Invocation) -> Result<(), Failure> {
             json_array_items(&service["Consumers"]["Peers"]).iter().filter_map(Value::as_str).collect();
         rows.push(vec![json_field_text(service, "Service"), peers.join(", ")]);
     }
-    run.line(&table::format_columns(&rows));
+    run.print_line(&table::format_columns(&rows));
     Ok(())
 }

@@ -129,11 +129,11 @@ fn create(run: &mut Invocation) -> Result<(), Failure> {
         let body = one.to_string().into_bytes();
         if let Some(before) = before {
             let call = Call::new("PUT", format!("{INTENTIONS_PATH}/{}", json_field_text(&before, "ID"))).body(body);
-            client.execute(call).map_err(failed)?;
+            client.send_expecting_200(call).map_err(failed)?;
             continue;
         }
-        client.execute(Call::new("POST", INTENTIONS_PATH).body(body)).map_err(failed)?;
-        run.line(&format!("Created: {}", describe_intention(&one)));
+        client.send_expecting_200(Call::new("POST", INTENTIONS_PATH).body(body)).map_err(failed)?;
+        run.print_line(&format!("Created: {}", describe_intention(&one)));
     }
     Ok(())
 }
@@ -145,11 +145,11 @@ fn check(run: &mut Invocation) -> Result<(), Failure> {
     };
     let call =
         Call::new("GET", format!("{INTENTIONS_PATH}/check")).with("source", source).with("destination", destination);
-    let answer = run.client()?.json(call);
+    let answer = run.client()?.fetch_json(call);
     let answer =
         answer.map_err(|error| Failure { message: format!("Error checking the connection: {error}"), code: 2 })?;
     let allowed = answer["Allowed"] == true;
-    run.line(if allowed { "Allowed" } else { "Denied" });
+    run.print_line(if allowed { "Allowed" } else { "Denied" });
     if allowed { Ok(()) } else { Err(Failure::new("")) }
 }
 
@@ -162,16 +162,18 @@ fn match_intentions(run: &mut Invocation) -> Result<(), Failure> {
     }
     let (by, service) = (if run.flags.bool("source") { "source" } else { "destination" }, service.clone());
     let call = Call::new("GET", format!("{INTENTIONS_PATH}/match")).with("by", by).with("name", service.as_str());
-    let found =
-        run.client()?.json(call).map_err(|error| Failure::new(format!("Error matching the connection: {error}")))?;
+    let found = run
+        .client()?
+        .fetch_json(call)
+        .map_err(|error| Failure::new(format!("Error matching the connection: {error}")))?;
     for one in json_array_items(&found[&service]) {
-        run.line(&describe_intention(one));
+        run.print_line(&describe_intention(one));
     }
     Ok(())
 }
 
 fn fetch_all_intentions(client: &Client) -> Result<Value, Failure> {
-    client.json(Call::new("GET", INTENTIONS_PATH)).map_err(|error| Failure::new(format!("Error: {error}")))
+    client.fetch_json(Call::new("GET", INTENTIONS_PATH)).map_err(|error| Failure::new(format!("Error: {error}")))
 }
 
 fn find_intention(client: &Client, source: &str, destination: &str) -> Result<Option<Value>, Failure> {
@@ -204,7 +206,7 @@ fn selected_intention(run: &Invocation, client: &Client) -> Result<Value, Failur
 
 fn get(run: &mut Invocation) -> Result<(), Failure> {
     let one = selected_intention(run, &run.client()?)?;
-    let mut row = |name: &str, value: &str| run.line(&format!("{name:<14}{value}"));
+    let mut row = |name: &str, value: &str| run.print_line(&format!("{name:<14}{value}"));
     for (name, member) in
         [("Source:", "SourceName"), ("Destination:", "DestinationName"), ("Action:", "Action"), ("ID:", "ID")]
     {
@@ -221,10 +223,10 @@ fn get(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 fn list_intentions(run: &mut Invocation) -> Result<(), Failure> {
-    run.no_args()?;
+    run.reject_positional_args()?;
     let found = fetch_all_intentions(&run.client()?)?;
     if json_array_items(&found).is_empty() {
-        run.line("There are no intentions.");
+        run.print_line("There are no intentions.");
         return Ok(());
     }
     let members = ["ID", "SourceName", "Action", "DestinationName", "Precedence"];
@@ -234,7 +236,7 @@ fn list_intentions(run: &mut Invocation) -> Result<(), Failure> {
         if member == "SourceName" && !peer.is_empty() { format!("{shown} (peer {peer})") } else { shown }
     };
     let rows = json_array_items(&found).iter().map(|one| members.map(|member| cell(one, member)).to_vec());
-    run.line(&format_columns(&[heads].into_iter().chain(rows).collect::<Vec<_>>()));
+    run.print_line(&format_columns(&[heads].into_iter().chain(rows).collect::<Vec<_>>()));
     Ok(())
 }
 
@@ -244,8 +246,8 @@ fn delete(run: &mut Invocation) -> Result<(), Failure> {
         [id] => id.clone(),
         _ => json_field_text(&selected_intention(run, &client)?, "ID"),
     };
-    let gone = client.execute(Call::new("DELETE", format!("{INTENTIONS_PATH}/{}", escape_path(&id))));
+    let gone = client.send_expecting_200(Call::new("DELETE", format!("{INTENTIONS_PATH}/{}", escape_path(&id))));
     gone.map_err(|error| Failure::new(format!("Error reading the intention: {error}")))?;
-    run.line("Intention deleted.");
+    run.print_line("Intention deleted.");
     Ok(())
 }

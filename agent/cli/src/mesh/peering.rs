@@ -48,7 +48,7 @@ pub const COMMANDS: &[Command] = &[
             ),
             FORMAT,
         ],
-        run: Some(generate),
+        run: Some(generate_peering_token),
         ..PEERING_COMMAND
     },
     Command {
@@ -102,7 +102,7 @@ fn required_name_flag(run: &Invocation) -> Result<String, Failure> {
     name.map(str::to_owned).ok_or_else(|| Failure::new("Missing the required -name flag"))
 }
 
-fn prints_json(run: &Invocation) -> Result<bool, Failure> {
+fn is_json_output_requested(run: &Invocation) -> Result<bool, Failure> {
     match run.flags.last("format").unwrap_or_default() {
         "" | "pretty" => Ok(false),
         "json" => Ok(true),
@@ -111,7 +111,7 @@ fn prints_json(run: &Invocation) -> Result<bool, Failure> {
 }
 
 fn print_json(run: &mut Invocation, value: &Value) {
-    run.line(&serde_json::to_string_pretty(value).expect("a JSON value is serializable"));
+    run.print_line(&serde_json::to_string_pretty(value).expect("a JSON value is serializable"));
 }
 
 fn metadata_from_flags(run: &Invocation) -> Map<String, Value> {
@@ -119,7 +119,7 @@ fn metadata_from_flags(run: &Invocation) -> Map<String, Value> {
 }
 
 fn execute_request(run: &Invocation, call: Call, doing: &str) -> Result<RawResponse, Failure> {
-    let answered = run.client()?.execute(call);
+    let answered = run.client()?.send_expecting_200(call);
     answered.map_err(|error| Failure::new(format!("Error {doing}: {error}")))
 }
 
@@ -127,8 +127,8 @@ fn encode_json_body(value: &Value) -> Vec<u8> {
     value.to_string().into_bytes()
 }
 
-fn generate(run: &mut Invocation) -> Result<(), Failure> {
-    let (name, as_json) = (required_name_flag(run)?, prints_json(run)?);
+fn generate_peering_token(run: &mut Invocation) -> Result<(), Failure> {
+    let (name, as_json) = (required_name_flag(run)?, is_json_output_requested(run)?);
     let addresses = run.flags.last("server-external-addresses").unwrap_or_default();
     let addresses: Vec<&str> = addresses.split(',').map(str::trim).filter(|address| !address.is_empty()).collect();
     let wanted = json!({"PeerName": name, "Meta": metadata_from_flags(run), "ServerExternalAddresses": addresses});
@@ -138,7 +138,7 @@ fn generate(run: &mut Invocation) -> Result<(), Failure> {
         .map_err(Failure::new)?;
     match as_json {
         true => print_json(run, &made),
-        false => run.line(&json_field_text(&made, "PeeringToken")),
+        false => run.print_line(&json_field_text(&made, "PeeringToken")),
     }
     Ok(())
 }
@@ -150,7 +150,7 @@ fn establish(run: &mut Invocation) -> Result<(), Failure> {
     let wanted = json!({"PeerName": name, "PeeringToken": token, "Meta": metadata_from_flags(run)});
     let call = Call::new("POST", "/v1/peering/establish").body(encode_json_body(&wanted));
     execute_request(run, call, &format!("establishing peering for {name}"))?;
-    run.line(&format!("Successfully established peering connection with {name}"));
+    run.print_line(&format!("Successfully established peering connection with {name}"));
     Ok(())
 }
 
@@ -173,7 +173,7 @@ fn service_count(peer: &Value, which: &str) -> usize {
 }
 
 fn read(run: &mut Invocation) -> Result<(), Failure> {
-    let as_json = prints_json(run)?;
+    let as_json = is_json_output_requested(run)?;
     let peer = fetch_peering(run)?;
     if as_json {
         print_json(run, &peer);
@@ -199,12 +199,12 @@ fn read(run: &mut Invocation) -> Result<(), Failure> {
     lines.push(line("Exported Services", service_count(&peer, "ExportedServices").to_string()));
     lines.push(line("Create Index", json_field_text(&peer, "CreateIndex")));
     lines.push(line("Modify Index", json_field_text(&peer, "ModifyIndex")));
-    run.line(&lines.join("\n"));
+    run.print_line(&lines.join("\n"));
     Ok(())
 }
 
 fn list_peerings(run: &mut Invocation) -> Result<(), Failure> {
-    let as_json = prints_json(run)?;
+    let as_json = is_json_output_requested(run)?;
     let peers = execute_request(run, Call::new("GET", "/v1/peerings"), "listing peerings")?
         .json::<Value>()
         .map_err(Failure::new)?;
@@ -213,7 +213,7 @@ fn list_peerings(run: &mut Invocation) -> Result<(), Failure> {
         return Ok(());
     }
     if json_array_items(&peers).is_empty() {
-        run.line("There are no peering connections.");
+        run.print_line("There are no peering connections.");
         return Ok(());
     }
     let titles = ["Name", "State", "Imported Svcs", "Exported Svcs", "Meta"].map(str::to_owned).to_vec();
@@ -231,12 +231,12 @@ fn list_peerings(run: &mut Invocation) -> Result<(), Failure> {
         ]
     };
     let rows: Vec<Vec<String>> = [titles].into_iter().chain(json_array_items(&peers).iter().map(row)).collect();
-    run.line(&format_columns(&rows));
+    run.print_line(&format_columns(&rows));
     Ok(())
 }
 
 fn list_services_exported_to_peer(run: &mut Invocation) -> Result<(), Failure> {
-    let as_json = prints_json(run)?;
+    let as_json = is_json_output_requested(run)?;
     let peer = fetch_peering(run)?;
     let names = &peer["StreamStatus"]["ExportedServices"];
     if as_json {
@@ -244,7 +244,7 @@ fn list_services_exported_to_peer(run: &mut Invocation) -> Result<(), Failure> {
         return Ok(());
     }
     for name in json_array_items(names).iter().filter_map(Value::as_str) {
-        run.line(name);
+        run.print_line(name);
     }
     Ok(())
 }
@@ -253,6 +253,6 @@ fn delete(run: &mut Invocation) -> Result<(), Failure> {
     let name = required_name_flag(run)?;
     fetch_peering(run)?;
     execute_request(run, Call::new("DELETE", format!("/v1/peering/{}", escape_path(&name))), "deleting peering")?;
-    run.line(&format!("Successfully submitted peering connection, {name}, for deletion"));
+    run.print_line(&format!("Successfully submitted peering connection, {name}, for deletion"));
     Ok(())
 }

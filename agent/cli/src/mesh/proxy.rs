@@ -95,8 +95,9 @@ fn proxy_spec_from_flags(run: &Invocation, client: &Client) -> Result<ProxySpec,
         (id, _) => id.to_owned(),
     };
     if !id.is_empty() {
-        let known =
-            client.json(Call::new("GET", format!("/v1/agent/service/{}", escape_path(&id)))).map_err(config_error)?;
+        let known = client
+            .fetch_json(Call::new("GET", format!("/v1/agent/service/{}", escape_path(&id))))
+            .map_err(config_error)?;
         let port = known["Port"].as_u64().and_then(|port| u16::try_from(port).ok()).unwrap_or(0);
         return Ok(ProxySpec::new(&json_field_text(&known, "Address"), port, &known["Proxy"].to_string()));
     }
@@ -123,7 +124,7 @@ fn proxy_spec_from_flags(run: &Invocation, client: &Client) -> Result<ProxySpec,
 
 /// Returns the ID of a service's sidecar proxy. Fails unless exactly one is registered.
 fn find_sidecar_id(client: &Client, service: &str) -> Result<String, Failure> {
-    let known = client.json(Call::new("GET", "/v1/agent/services")).map_err(config_error)?;
+    let known = client.fetch_json(Call::new("GET", "/v1/agent/services")).map_err(config_error)?;
     let known = known.as_object().into_iter().flatten();
     let is_it = |(_, one): &(&String, &Value)| {
         one["Kind"] == "connect-proxy" && one["Proxy"]["DestinationServiceID"] == service

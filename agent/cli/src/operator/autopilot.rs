@@ -77,7 +77,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Shows the leader, the voters, the failure tolerance and the health of each server.",
         http: RequestScope::Servers,
         flags: &[FlagSpec::value("format", "string", "Output format: pretty or json.")],
-        run: Some(state),
+        run: Some(print_autopilot_state),
         ..COMMAND_DEFAULTS
     },
 ];
@@ -115,7 +115,7 @@ fn get_config(run: &mut Invocation) -> Result<(), Failure> {
             "RedundancyZoneTag" | "UpgradeVersionTag" => quote(&json_field_text(&config, field)),
             _ => json_field_text(&config, field),
         };
-        run.line(&format!("{field} = {shown}"));
+        run.print_line(&format!("{field} = {shown}"));
     }
     Ok(())
 }
@@ -137,15 +137,15 @@ fn set_config(run: &mut Invocation) -> Result<(), Failure> {
     let call = Call::new("PUT", AUTOPILOT_CONFIG_PATH)
         .with("cas", json_field_text(&config, "ModifyIndex"))
         .body(config.to_string().into_bytes());
-    let answer = client.json(call);
+    let answer = client.fetch_json(call);
     match answer.map_err(|error| Failure::new(format!("Error setting Autopilot configuration: {error}")))? {
-        Value::Bool(true) => run.line("Configuration updated!"),
+        Value::Bool(true) => run.print_line("Configuration updated!"),
         _ => return Err(Failure::new("Configuration could not be atomically updated, please try again")),
     }
     Ok(())
 }
 
-fn state(run: &mut Invocation) -> Result<(), Failure> {
+fn print_autopilot_state(run: &mut Invocation) -> Result<(), Failure> {
     const SERVER_FIELDS: [(&str, &str); 10] = [
         ("Name:", "Name"),
         ("Address:", "Address"),
@@ -159,23 +159,26 @@ fn state(run: &mut Invocation) -> Result<(), Failure> {
         ("Last Index:", "LastIndex"),
     ];
     let is_json = run.wants_json()?;
-    let state = run.client()?.json(Call::get("/v1/operator/autopilot/state"));
+    let state = run.client()?.fetch_json(Call::get("/v1/operator/autopilot/state"));
     let state = state.map_err(|error| Failure::new(format!("Error checking autopilot state: {error}")))?;
     if is_json {
-        run.bytes(&json::encode(&state, true));
+        run.print_escaped(&json::encode(&state, true));
         return Ok(());
     }
     for label in ["Healthy:", "Failure Tolerance:", "Optimistic Failure Tolerance:", "Leader:"] {
-        run.line(&format!("{label:30}{}", json_field_text(&state, &label.replace([' ', ':'], ""))));
+        run.print_line(&format!("{label:30}{}", json_field_text(&state, &label.replace([' ', ':'], ""))));
     }
-    run.line("Voters:");
-    json_array_items(&state["Voters"]).iter().filter_map(Value::as_str).for_each(|id| run.line(&format!("   {id}")));
-    run.line("Servers:");
+    run.print_line("Voters:");
+    json_array_items(&state["Voters"])
+        .iter()
+        .filter_map(Value::as_str)
+        .for_each(|id| run.print_line(&format!("   {id}")));
+    run.print_line("Servers:");
     for (id, server) in state["Servers"].as_object().into_iter().flatten() {
-        run.line(&format!("   {id}"));
+        run.print_line(&format!("   {id}"));
         SERVER_FIELDS
             .iter()
-            .for_each(|(label, field)| run.line(&format!("      {label:17}{}", json_field_text(server, field))));
+            .for_each(|(label, field)| run.print_line(&format!("      {label:17}{}", json_field_text(server, field))));
     }
     Ok(())
 }
@@ -192,7 +195,7 @@ fn check_durations(run: &Invocation) -> Result<(), Failure> {
 }
 
 fn fetch_config(client: &Client) -> Result<Value, Failure> {
-    let config = client.json(Call::new("GET", AUTOPILOT_CONFIG_PATH));
+    let config = client.fetch_json(Call::new("GET", AUTOPILOT_CONFIG_PATH));
     let failed = |error: String| Failure::new(format!("Error querying Autopilot configuration: {error}"));
     let config = config.map_err(failed)?;
     if config.is_object() { Ok(config) } else { Err(failed("the agent's response is not a JSON object".to_owned())) }

@@ -58,7 +58,7 @@ pub const COMMANDS: &[Command] = &[
 ];
 
 fn list_peers(run: &mut Invocation) -> Result<(), Failure> {
-    let answer = run.client()?.json(Call::new("GET", "/v1/operator/raft/configuration"));
+    let answer = run.client()?.fetch_json(Call::new("GET", "/v1/operator/raft/configuration"));
     let answer = answer.map_err(|error| {
         Failure::new(format!("Error getting peers: Failed to retrieve raft configuration: {error}"))
     })?;
@@ -75,7 +75,7 @@ fn list_peers(run: &mut Invocation) -> Result<(), Failure> {
             protocol.unwrap_or_else(|| "<=1".to_owned()),
         ]);
     }
-    run.line(&table::format_columns(&rows));
+    run.print_line(&table::format_columns(&rows));
     Ok(())
 }
 
@@ -89,8 +89,8 @@ fn remove_peer(run: &mut Invocation) -> Result<(), Failure> {
         (None, Some(address)) => ("address", address),
     };
     let call = Call::new("DELETE", "/v1/operator/raft/peer").with(what, peer.clone());
-    run.client()?.execute(call).map_err(|error| failed(&error))?;
-    run.line(&format!("Removed peer with {what} {}", quote(&peer)));
+    run.client()?.send_expecting_200(call).map_err(|error| failed(&error))?;
+    run.print_line(&format!("Removed peer with {what} {}", quote(&peer)));
     Ok(())
 }
 
@@ -99,11 +99,11 @@ fn transfer_leader(run: &mut Invocation) -> Result<(), Failure> {
     if let Some(id) = run.flags.last("id").filter(|id| !id.is_empty()) {
         call = call.with("id", id);
     }
-    let answer = run.client()?.json(call);
+    let answer = run.client()?.fetch_json(call);
     let answer = answer.map_err(|error| Failure::new(format!("Error transferring leadership: {error}")))?;
     if answer.get("Success").and_then(Value::as_bool) != Some(true) {
         return Err(Failure::new("Error transferring leadership: the target server did not become leader"));
     }
-    run.line("Success");
+    run.print_line("Success");
     Ok(())
 }

@@ -31,14 +31,14 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::bool("billable", "Show only the regular services, without proxies, gateways and servers."),
             FlagSpec::bool("connect", "Show only the mesh instances, by kind."),
         ],
-        run: Some(instances),
+        run: Some(print_instance_usage),
         ..COMMAND_DEFAULTS
     },
 ];
 
 /// Runs `operator usage instances`.
-fn instances(run: &mut Invocation) -> Result<(), Failure> {
-    run.no_args()?;
+fn print_instance_usage(run: &mut Invocation) -> Result<(), Failure> {
+    run.reject_positional_args()?;
     let (titles, rows): (&[&str], fn(&Value) -> Vec<Vec<String>>) =
         match (run.flags.bool("billable"), run.flags.bool("connect")) {
             (true, true) => return Err(Failure::new("Specify either -billable or -connect, not both")),
@@ -53,7 +53,7 @@ fn instances(run: &mut Invocation) -> Result<(), Failure> {
     for (datacenter, usage) in usage.map_err(|error| Failure::new(format!("Error getting usage: {error}")))? {
         lines.extend(rows(&usage).into_iter().map(|cells| [vec![datacenter.clone()], cells].concat()));
     }
-    run.line(&table::format_columns(&lines));
+    run.print_line(&table::format_columns(&lines));
     Ok(())
 }
 
@@ -61,14 +61,14 @@ fn instances(run: &mut Invocation) -> Result<(), Failure> {
 fn fetch_usage(client: &Client, all_datacenters: bool) -> Result<Map<String, Value>, String> {
     let call = Call::get("/v1/operator/usage");
     let calls = if all_datacenters {
-        let names = client.json(Call::get("/v1/catalog/datacenters"))?;
+        let names = client.fetch_json(Call::get("/v1/catalog/datacenters"))?;
         json_array_items(&names).iter().filter_map(Value::as_str).map(|name| call.clone().with("dc", name)).collect()
     } else {
         vec![call]
     };
     let mut usage = Map::new();
     for call in calls {
-        usage.extend(client.json(call)?["Usage"].as_object().cloned().unwrap_or_default());
+        usage.extend(client.fetch_json(call)?["Usage"].as_object().cloned().unwrap_or_default());
     }
     Ok(usage)
 }

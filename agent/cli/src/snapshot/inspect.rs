@@ -16,9 +16,9 @@ const META_FIELDS: [&str; 5] = ["ID", "Size", "Index", "Term", "Version"];
 
 /// The number of records and their size in bytes, by name.
 #[derive(Default)]
-struct Totals(BTreeMap<String, (u64, u64)>);
+struct RecordTotals(BTreeMap<String, (u64, u64)>);
 
-impl Totals {
+impl RecordTotals {
     fn add(&mut self, name: String, bytes: u64) {
         let (count, sum) = self.0.entry(name).or_default();
         (*count, *sum) = (*count + 1, *sum + bytes);
@@ -34,12 +34,12 @@ impl Totals {
         rows
     }
 
-    fn json(&self) -> Value {
+    fn to_json(&self) -> Value {
         let rows = self.largest_first().into_iter();
         rows.map(|(name, (count, sum))| json!({"Name": name, "Count": count, "Sum": sum})).collect()
     }
 
-    fn table(&self, title: &str) -> String {
+    fn format_table(&self, title: &str) -> String {
         let row = |name: &str, count: String, size: String| vec![name.to_owned(), count, size];
         let mut rows = vec![row(title, "Count".to_owned(), "Size".to_owned())];
         let largest = self.largest_first().into_iter();
@@ -50,10 +50,10 @@ impl Totals {
 }
 
 /// Verifies the archive, and returns its metadata and whether lictor saved it.
-fn verify(path: &str) -> Result<(Value, bool), Failure> {
+fn verify_and_read_metadata(path: &str) -> Result<(Value, bool), Failure> {
     let file = open(path)?;
-    let (progress, _line) = Progress::show();
-    let archive = archive::scan(progress.reading("Verifying", &file), |_, _| ());
+    let (progress, _line) = Progress::start_drawing();
+    let archive = archive::scan(progress.start_file_read_phase("Verifying", &file), |_, _| ());
     let archive = archive.map_err(|error| Failure::new(format!("Error verifying snapshot: {error}")))?;
     let is_ours = archive.is_ours();
     Ok((archive.meta, is_ours))
@@ -76,7 +76,7 @@ pub(super) fn inspect(run: &mut Invocation) -> Result<(), Failure> {
     if !has_details && (run.flags.is_set("kvdepth") || run.flags.is_set("kvfilter")) {
         return Err(Failure::new("-kvdepth and -kvfilter require -kvdetails"));
     }
-    let (meta, is_ours) = verify(&path)?;
+    let (meta, is_ours) = verify_and_read_metadata(&path)?;
     if has_details && !is_ours {
         return Err(consul_snapshot_error());
     }
@@ -85,26 +85,26 @@ pub(super) fn inspect(run: &mut Invocation) -> Result<(), Failure> {
     if is_json {
         let meta: BTreeMap<_, _> = META_FIELDS.iter().map(|field| (field, &meta[field])).collect();
         let report = json!({
-            "Meta": meta, "Stats": types.json(), "TotalSize": types.bytes(),
-            "StatsKV": keys.json(), "TotalSizeKV": keys.bytes(),
+            "Meta": meta, "Stats": types.to_json(), "TotalSize": types.bytes(),
+            "StatsKV": keys.to_json(), "TotalSizeKV": keys.bytes(),
         });
-        run.bytes(&encode(&report, true));
+        run.print_escaped(&encode(&report, true));
         return Ok(());
     }
-    run.line(&table::format_pairs(&META_FIELDS.map(|field| (field.to_owned(), json_field_text(&meta, field)))));
-    run.line("");
+    run.print_line(&table::format_pairs(&META_FIELDS.map(|field| (field.to_owned(), json_field_text(&meta, field)))));
+    run.print_line("");
     if has_details {
-        run.line(&format!("{}\n\n{}", types.table("Type"), keys.table("Key Name")));
+        run.print_line(&format!("{}\n\n{}", types.format_table("Type"), keys.format_table("Key Name")));
     }
     Ok(())
 }
 
 /// Returns the totals by record type and the totals by key prefix. The latter are computed only with `-kvdetails`.
-fn compute_totals(run: &Invocation, path: &str) -> Result<(Totals, Totals), Failure> {
+fn compute_totals(run: &Invocation, path: &str) -> Result<(RecordTotals, RecordTotals), Failure> {
     let depth = if run.flags.is_set("kvdepth") { run.flags.uint("kvdepth").max(1) } else { 2 };
     let depth = usize::try_from(depth).unwrap_or(usize::MAX);
     let (has_details, prefix) = (run.flags.bool("kvdetails"), run.flags.last("kvfilter").unwrap_or_default());
-    let (mut types, mut keys) = (Totals::default(), Totals::default());
+    let (mut types, mut keys) = (RecordTotals::default(), RecordTotals::default());
     read_records(path, |record| {
         types.add(record.type_name(), record.size_bytes());
         if let Some(key) = record.key().filter(|key| has_details && key.starts_with(prefix)) {
@@ -116,14 +116,14 @@ fn compute_totals(run: &Invocation, path: &str) -> Result<(Totals, Totals), Fail
 
 pub(super) fn decode(run: &mut Invocation) -> Result<(), Failure> {
     let path = file_argument(run)?;
-    let (meta, is_ours) = verify(&path)?;
+    let (meta, is_ours) = verify_and_read_metadata(&path)?;
     if !is_ours {
         return Err(consul_snapshot_error());
     }
-    run.line(&json!({"Type": "SnapshotHeader", "Data": meta}).to_string());
+    run.print_line(&json!({"Type": "SnapshotHeader", "Data": meta}).to_string());
     read_records(&path, |record| {
         if let Some(data) = record.data() {
-            run.line(&json!({"Type": record.type_name(), "Data": data}).to_string());
+            run.print_line(&json!({"Type": record.type_name(), "Data": data}).to_string());
         }
     })
 }

@@ -113,15 +113,17 @@ fn save(run: &mut Invocation) -> Result<(), Failure> {
     let unwritable =
         |error: io::Error| Failure::new(format!("Error writing snapshot file: open {file}: {}", go::io_error(&error)));
     let mut draft = Draft::create(Path::new(&file)).map_err(unwritable)?;
-    let (progress, line) = Progress::show();
+    let (progress, line) = Progress::start_drawing();
     progress.start("Waiting for the servers", 0);
     let index = client.download(Call::new("GET", "/v1/snapshot"), draft.file(), &progress);
     let index = index.map_err(|error| Failure::new(format!("Error saving snapshot: {error}")))?;
-    archive::verify_checksums(progress.reading("Verifying", draft.sync_and_rewind().map_err(unwritable)?))
-        .map_err(|error| Failure::new(format!("Error verifying snapshot file: {error}")))?;
+    archive::verify_checksums(
+        progress.start_file_read_phase("Verifying", draft.sync_and_rewind().map_err(unwritable)?),
+    )
+    .map_err(|error| Failure::new(format!("Error verifying snapshot file: {error}")))?;
     draft.commit().map_err(unwritable)?;
     drop(line);
-    run.line(&format!("Saved and verified snapshot to index {index}"));
+    run.print_line(&format!("Saved and verified snapshot to index {index}"));
     Ok(())
 }
 
@@ -133,7 +135,7 @@ fn name_suffix(client: &Client, parts: &str) -> Result<String, String> {
     if let Some(unknown) = parts.iter().find(|part| !NAME_SUFFIX_PARTS.contains(part)) {
         return Err(format!("unknown part {unknown:?}: use version, dc, node or status"));
     }
-    let config = &client.json(Call::get("/v1/agent/self"))?["Config"];
+    let config = &client.fetch_json(Call::get("/v1/agent/self"))?["Config"];
     let mut suffix = String::new();
     for part in NAME_SUFFIX_PARTS.into_iter().filter(|part| parts.contains(part)) {
         let value = match part {
@@ -143,7 +145,7 @@ fn name_suffix(client: &Client, parts: &str) -> Result<String, String> {
             "dc" => json_field_text(config, "Datacenter"),
             "node" => json_field_text(config, "NodeName"),
             _ => {
-                let raft = client.json(Call::get("/v1/operator/raft/configuration").with("stale", ""))?;
+                let raft = client.fetch_json(Call::get("/v1/operator/raft/configuration").with("stale", ""))?;
                 let own = json_array_items(&raft["Servers"]).iter().find(|server| server["Node"] == config["NodeName"]);
                 if own.is_some_and(|server| server["Leader"] == true) { "leader" } else { "follower" }.to_owned()
             }
@@ -155,10 +157,10 @@ fn name_suffix(client: &Client, parts: &str) -> Result<String, String> {
 
 fn restore(run: &mut Invocation) -> Result<(), Failure> {
     let archive = open(&file_argument(run)?)?;
-    let (progress, line) = Progress::show();
+    let (progress, line) = Progress::start_drawing();
     let answer = run.client()?.upload(Call::new("PUT", "/v1/snapshot"), archive, progress);
     answer.map_err(|error| Failure::new(format!("Error restoring snapshot: {error}")))?;
     drop(line);
-    run.line("Restored snapshot");
+    run.print_line("Restored snapshot");
     Ok(())
 }

@@ -22,7 +22,7 @@ use super::{AccessControl, TokenPermissions, UnknownToken};
 const DELEGATED_SECRET_PREFIX: &str = "lictor-delegated:";
 
 /// The prefix of a temporary token's secret if the request started at a site.
-const SITE_PREFIX: &str = "lictor-delegated:site:";
+const SITE_DELEGATED_SECRET_PREFIX: &str = "lictor-delegated:site:";
 
 /// Whether a token is a temporary token that represents a remote caller on a site connection.
 pub fn is_delegated(secret: &str) -> bool {
@@ -31,7 +31,7 @@ pub fn is_delegated(secret: &str) -> bool {
 
 /// Whether a token is a temporary token that represents a caller at a site.
 pub fn is_from_site(secret: &str) -> bool {
-    secret.starts_with(SITE_PREFIX)
+    secret.starts_with(SITE_DELEGATED_SECRET_PREFIX)
 }
 
 /// A guard for a temporary token. The token is valid until the guard is dropped.
@@ -61,8 +61,11 @@ impl AccessControl {
     /// Creates a temporary token for a remote caller. `index` is the local index at which the caller's permissions last
     /// changed.
     pub(crate) fn delegate(&self, caller: Caller, index: Index) -> Delegation<'_> {
-        let secret =
-            format!("{}{}", if caller.site.is_some() { SITE_PREFIX } else { DELEGATED_SECRET_PREFIX }, self.env.uuid());
+        let secret = format!(
+            "{}{}",
+            if caller.site.is_some() { SITE_DELEGATED_SECRET_PREFIX } else { DELEGATED_SECRET_PREFIX },
+            self.env.uuid()
+        );
         let token = Arc::new(caller.resolve(index));
         self.delegations().insert(secret.clone(), token);
         Delegation { access: self, secret }
@@ -74,7 +77,7 @@ impl AccessControl {
 
     /// Resolves a token from this datacenter's state. Returns its permissions in `datacenter`, and its expiry time
     /// (zero if it never expires).
-    pub(crate) fn caller_for(
+    pub(crate) fn caller_permissions_in_datacenter(
         &self,
         store: &Store,
         secret: &str,

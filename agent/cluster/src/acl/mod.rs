@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use agent_core::acl::enforcement::{is_bootstrapped, is_left_open};
+use agent_core::acl::enforcement::{is_bootstrapped, is_unenforced_since_upgrade};
 use agent_core::acl::resolve::{TokenScope, acl_state_index, resolve};
 use agent_core::acl::rules::{Grant, Kind, Rule};
 use agent_core::acl::token_cache::TokenCache;
@@ -31,14 +31,14 @@ use cache::ResolvedTokens;
 
 pub use agent_core::acl::token_cache::{DownPolicy, Lookup};
 pub use agent_core::secret::Secret;
-pub use agent_http::message::authorize::{DENIED, TokenPermissions, UnknownToken};
+pub use agent_http::message::authorize::{PERMISSION_DENIED_MESSAGE, TokenPermissions, UnknownToken};
 pub use delegation::{is_delegated, is_from_site};
-pub use remote::Primary;
+pub use remote::PrimaryDatacenterClient;
 pub use tokens::{AgentTokens, TokenUse};
 
 /// How long a request waits after an upgrade, while the server determines whether the previous version enforced ACLs in
 /// this datacenter.
-const UPGRADE_TIMEOUT: Duration = Duration::from_secs(5);
+const ENFORCEMENT_DECISION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The ACL settings of an agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,7 +92,7 @@ impl AccessSettings {
     }
 
     /// The datacenter that tokens, policies and roles are replicated from, if any.
-    pub fn replicated_from(&self) -> Option<&str> {
+    pub fn replication_source_datacenter(&self) -> Option<&str> {
         Some(self.primary.as_str()).filter(|primary| self.enabled && self.copies && !primary.is_empty())
     }
 
@@ -104,16 +104,16 @@ impl AccessSettings {
     /// Whether ACLs may stay unenforced after an upgrade from a version that did not enforce them. Returns false if the
     /// datacenter has a configured or replicated management token, because any caller could read that token.
     pub fn may_leave_acls_unenforced(&self) -> bool {
-        self.enabled && self.first_secret.0.is_empty() && self.replicated_from().is_none()
+        self.enabled && self.first_secret.0.is_empty() && self.replication_source_datacenter().is_none()
     }
 
     /// Whether cached responses may be served when the request's token cannot be checked.
-    pub fn serves_cached(&self) -> bool {
+    pub fn may_serve_cached_responses(&self) -> bool {
         !self.enabled || self.down_policy != DownPolicy::Deny
     }
 
     /// The path of the reset file, which allows ACLs to be bootstrapped again.
-    pub fn reset_file(&self) -> Option<PathBuf> {
+    pub fn bootstrap_reset_file(&self) -> Option<PathBuf> {
         Some(self.data_dir.as_ref()?.join("acl-bootstrap-reset"))
     }
 }
@@ -136,7 +136,7 @@ pub struct AccessControl {
     remote: Mutex<TokenCache>,
     /// The temporary tokens of requests that came over site connections.
     delegations: Mutex<BTreeMap<String, Arc<ResolvedToken>>>,
-    primary: OnceLock<Box<dyn Primary>>,
+    primary: OnceLock<Box<dyn PrimaryDatacenterClient>>,
     /// Whether this server was just upgraded and is still determining whether the previous version enforced ACLs.
     upgrading: watch::Sender<bool>,
     /// Whether ACLs are known to be bootstrapped, after which they are always enforced.
@@ -183,11 +183,13 @@ impl AccessControl {
 
     /// The agent's token for a purpose, or the default token.
     pub fn token(&self, wanted: TokenUse) -> String {
-        self.own_token(wanted).or_else(|| self.own_token(TokenUse::Default)).unwrap_or_default()
+        self.token_without_default_fallback(wanted)
+            .or_else(|| self.token_without_default_fallback(TokenUse::Default))
+            .unwrap_or_default()
     }
 
     /// The agent's token for a purpose, without the fallback to the default token.
-    pub fn own_token(&self, wanted: TokenUse) -> Option<String> {
+    pub fn token_without_default_fallback(&self, wanted: TokenUse) -> Option<String> {
         let (set, configured) = (self.set.load(), self.configured.load());
         set.get(wanted).or(configured.get(wanted)).filter(|token| !token.is_empty()).map(str::to_owned)
     }
@@ -196,7 +198,7 @@ impl AccessControl {
     /// empty.
     ///
     /// Deregistration starts with the agent token, because the token of a service may be deleted before the service.
-    pub fn tokens_for(&self, command: &Command, given: &str) -> Vec<String> {
+    pub fn candidate_tokens_for_command(&self, command: &Command, given: &str) -> Vec<String> {
         let agent = self.token(TokenUse::Agent);
         let own = if given.is_empty() { self.token(TokenUse::Default) } else { given.to_owned() };
         let is_of_node = |register: &Register| {
@@ -235,7 +237,8 @@ impl AccessControl {
 
     /// The permissions of the agent recovery token, if `secret` is that token.
     pub fn recovery_permissions(&self, secret: &str) -> Option<Arc<ResolvedToken>> {
-        let is_it = self.settings.enabled && self.own_token(TokenUse::Recovery).is_some_and(|token| token == secret);
+        let is_it = self.settings.enabled
+            && self.token_without_default_fallback(TokenUse::Recovery).is_some_and(|token| token == secret);
         is_it.then(|| {
             let rules = vec![Rule::exact(Kind::Agent, &self.node, Grant::Write), Rule::all(Kind::Node, Grant::Read)];
             Arc::new(ResolvedToken::new(rules, ByDefault::Deny, "agent-recovery"))
@@ -251,7 +254,7 @@ impl AccessControl {
         self.settings.enabled
             && (self.holds.load(Ordering::Relaxed) || {
                 self.holds.store(store.read(is_bootstrapped), Ordering::Relaxed);
-                !(self.settings.may_leave_acls_unenforced() && store.read(is_left_open))
+                !(self.settings.may_leave_acls_unenforced() && store.read(is_unenforced_since_upgrade))
             })
     }
 
@@ -269,7 +272,11 @@ impl AccessControl {
         if self.is_enforcement_undecided(store) {
             let mut upgrading = self.upgrading.subscribe();
             // If the wait times out, ACLs are enforced.
-            let _ = Box::pin(tokio::time::timeout(UPGRADE_TIMEOUT, upgrading.wait_for(|upgrading| !upgrading))).await;
+            let _ = Box::pin(tokio::time::timeout(
+                ENFORCEMENT_DECISION_TIMEOUT,
+                upgrading.wait_for(|upgrading| !upgrading),
+            ))
+            .await;
         }
         match self.is_resolved_by_primary(store, secret) {
             true => Box::pin(self.resolve_at_primary(store, secret)).await,
@@ -289,7 +296,7 @@ impl AccessControl {
     /// [`UnknownToken`].
     pub fn resolve_cached(&self, store: &Store, secret: &str) -> Result<TokenPermissions, UnknownToken> {
         match self.is_resolved_by_primary(store, secret) {
-            true => self.permissions(self.last_lookup(secret).ok_or(UnknownToken)?.0),
+            true => self.permissions_from_lookup(self.last_lookup(secret).ok_or(UnknownToken)?.0),
             false => self.resolve_locally(store, secret),
         }
     }
@@ -321,11 +328,11 @@ impl AccessControl {
     /// The permissions for a DNS query, on a server. An unknown token is treated as the anonymous token.
     pub fn dns_permissions(&self, store: &Store, token: &str) -> TokenPermissions {
         let found = self.resolve_cached(store, token).or_else(|UnknownToken| self.resolve_cached(store, ""));
-        found.unwrap_or_else(|UnknownToken| Some(Arc::new(ResolvedToken::by_down_policy(ByDefault::Deny))))
+        found.unwrap_or_else(|UnknownToken| Some(Arc::new(ResolvedToken::from_down_policy(ByDefault::Deny))))
     }
 
-    /// Whether [`AccessControl::prepare_dns`] must run before [`AccessControl::dns_permissions`].
-    pub fn dns_must_wait(&self, store: &Store, token: &str) -> bool {
+    /// Whether [`AccessControl::resolve_dns_tokens`] must run before [`AccessControl::dns_permissions`].
+    pub fn dns_tokens_need_resolving(&self, store: &Store, token: &str) -> bool {
         let is_stale = |secret: &str| {
             self.is_resolved_by_primary(store, secret) && self.last_lookup(secret).is_none_or(|(_, is_fresh)| !is_fresh)
         };
@@ -336,8 +343,8 @@ impl AccessControl {
     }
 
     /// Resolves the tokens that [`AccessControl::dns_permissions`] uses.
-    pub async fn prepare_dns(&self, store: &Store, token: &str) {
-        if self.dns_must_wait(store, token) && self.resolve(store, token).await.is_err() {
+    pub async fn resolve_dns_tokens(&self, store: &Store, token: &str) {
+        if self.dns_tokens_need_resolving(store, token) && self.resolve(store, token).await.is_err() {
             // The result is ignored here, because `dns_permissions` reads it from the cache.
             let _ = self.resolve(store, "").await;
         }
@@ -361,7 +368,7 @@ mod tests {
     fn put(store: &Store, record: &Record) {
         let mut state = State::clone(&store.snapshot());
         let index = state.index + 1;
-        let command = Command::Documents(vec![record.put()]);
+        let command = Command::Documents(vec![record.check_and_set_op()]);
         let applied = apply(&mut state, index, &Proposal { id: 1, now_ms: 1, command });
         store.publish(state, &applied.changes);
     }

@@ -15,7 +15,7 @@ use parking_lot::MutexGuard;
 use super::{AccessControl, Lookup, TokenPermissions, UnknownToken};
 
 /// The connection of a secondary datacenter's server to the primary.
-pub trait Primary: Send + Sync {
+pub trait PrimaryDatacenterClient: Send + Sync {
     /// Resolves a token at the primary. The timeout is shorter if the token `is_cached`.
     fn lookup<'a>(&'a self, secret: &'a str, is_cached: bool) -> BoxFuture<'a, Lookup>;
 
@@ -30,7 +30,7 @@ fn is_anonymous(secret: &str) -> bool {
 
 impl AccessControl {
     /// Sets the connection to the primary datacenter. Only the first call has an effect.
-    pub fn set_primary(&self, primary: Box<dyn Primary>) {
+    pub fn set_primary(&self, primary: Box<dyn PrimaryDatacenterClient>) {
         self.primary.get_or_init(|| primary);
     }
 
@@ -52,10 +52,10 @@ impl AccessControl {
         secret: &str,
     ) -> Result<TokenPermissions, UnknownToken> {
         let last = match self.fresh_lookup_or_last_permissions(secret) {
-            Ok(fresh) => return self.permissions(fresh),
+            Ok(fresh) => return self.permissions_from_lookup(fresh),
             Err(last) => last,
         };
-        let Some(primary) = self.primary.get() else { return self.permissions(Lookup::Unreachable) };
+        let Some(primary) = self.primary.get() else { return self.permissions_from_lookup(Lookup::Unreachable) };
         let lookup = match primary.lookup(secret, last.is_some()).await {
             Lookup::Found(token) => {
                 // Apply this datacenter's default policy instead of the primary's.
@@ -74,7 +74,7 @@ impl AccessControl {
             }
             failed @ (Lookup::Unknown | Lookup::Unreachable) => failed,
         };
-        self.record(secret, lookup)
+        self.cache_lookup_and_get_permissions(secret, lookup)
     }
 
     /// Returns the cached lookup of a token if it needs no refresh. An unknown token is always looked up again, because
@@ -94,21 +94,25 @@ impl AccessControl {
     ///
     /// # Errors
     /// [`UnknownToken`].
-    pub fn record(&self, secret: &str, lookup: Lookup) -> Result<TokenPermissions, UnknownToken> {
-        let lookup = self.remote_token_cache().record(self.env.now(), secret, lookup);
-        self.permissions(lookup)
+    pub fn cache_lookup_and_get_permissions(
+        &self,
+        secret: &str,
+        lookup: Lookup,
+    ) -> Result<TokenPermissions, UnknownToken> {
+        let lookup = self.remote_token_cache().record_lookup(self.env.now(), secret, lookup);
+        self.permissions_from_lookup(lookup)
     }
 
     /// Returns the permissions for a lookup result, applying the down policy.
     ///
     /// # Errors
     /// [`UnknownToken`].
-    pub fn permissions(&self, lookup: Lookup) -> Result<TokenPermissions, UnknownToken> {
+    pub fn permissions_from_lookup(&self, lookup: Lookup) -> Result<TokenPermissions, UnknownToken> {
         self.remote_token_cache().permissions(lookup, self.env.clock.wall_ms()).map(Some).ok_or(UnknownToken)
     }
 
     pub(super) fn last_lookup(&self, secret: &str) -> Option<(Lookup, bool)> {
-        self.remote_token_cache().last(self.env.now(), secret)
+        self.remote_token_cache().last_lookup(self.env.now(), secret)
     }
 
     fn remote_token_cache(&self) -> MutexGuard<'_, TokenCache> {

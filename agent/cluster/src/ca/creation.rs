@@ -1,7 +1,7 @@
 //! Creates the built-in agent CA on first use.
 
 use agent_core::ca::enrollment::{AgentCa, store_initial_ca};
-use agent_core::ca::renewal::CLOCK_SET_FROM_MS;
+use agent_core::ca::renewal::EARLIEST_PLAUSIBLE_TIME_MS;
 use agent_core::state::State;
 use agent_tls::issue::{self, IssueError, Validity};
 
@@ -36,7 +36,7 @@ pub async fn get_or_create_agent_ca(server: Server<'_>) -> Result<AgentCa, Creat
     }
     let now_ms = server.env.clock.wall_ms();
     // A CA that is created at first boot, while the clock still shows 1970, must remain valid after the clock is set.
-    let until_ms = now_ms.max(CLOCK_SET_FROM_MS).saturating_add(LIFETIME_MS);
+    let until_ms = now_ms.max(EARLIEST_PLAUSIBLE_TIME_MS).saturating_add(LIFETIME_MS);
     let validity = Validity { from_ms: now_ms.saturating_sub(BACKDATE_MS), until_ms };
     let name = format!("lictor {} {:016x}", server.datacenter, server.env.random.u64());
     let issued = issue::create_ca(&name, &[], validity).map_err(CreationError::Certificate)?;

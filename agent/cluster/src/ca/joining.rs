@@ -9,7 +9,7 @@ use agent_core::ca::enrollment::AlternativeNames;
 use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
 use agent_runtime::env::Env;
-use agent_tls::issue::{IssueError, NewKey};
+use agent_tls::issue::{CertificateKeyPair, IssueError};
 use agent_tls::{AgentTls, CaCoverage, IssuedCertificate, PinnedError, connect_with_pinned_ca};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -24,11 +24,11 @@ use crate::rpc::{CallError, enroll};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The delay between attempts while the local clock is behind.
-const CLOCK_RETRY_DELAY: Duration = Duration::from_secs(3);
+const CLOCK_BEHIND_RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// What to do if a server's certificate is not valid yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OnEarlyClock {
+pub enum ClockBehindPolicy {
     /// Retry until the local clock is set.
     Wait,
     /// Return the error.
@@ -101,13 +101,13 @@ pub async fn redeem_invitation(
     env: &Env,
     applicant: &Enrollee,
     invitation: &Invitation,
-    on_early_clock: OnEarlyClock,
+    on_early_clock: ClockBehindPolicy,
 ) -> Result<Credentials, EnrollError> {
-    let key = NewKey::generate()?;
+    let key = CertificateKeyPair::generate()?;
     let request = EnrollRequest {
         node: applicant.node.clone(),
         server: applicant.server,
-        public_key: STANDARD.encode(key.public()),
+        public_key: STANDARD.encode(key.public_key_der()),
         invitation: Some(InvitationCredential { id: invitation.id, secret: invitation.secret }),
         ..EnrollRequest::default()
     };
@@ -115,7 +115,7 @@ pub async fn redeem_invitation(
     let servers: Vec<SocketAddr> = servers.collect();
     let mut has_warned = false;
     loop {
-        match request_from_any(
+        match request_certificate_from_any_server(
             env,
             applicant,
             servers.clone(),
@@ -126,7 +126,7 @@ pub async fn redeem_invitation(
         .await
         {
             Err(error @ EnrollError::Unreachable { is_clock_behind: true, .. })
-                if on_early_clock == OnEarlyClock::Wait =>
+                if on_early_clock == ClockBehindPolicy::Wait =>
             {
                 if !std::mem::replace(&mut has_warned, true) {
                     tracing::warn!(
@@ -134,7 +134,7 @@ pub async fn redeem_invitation(
                         "cannot use the invitation yet because this host's clock is behind; waiting for the system clock to be set"
                     );
                 }
-                sleep(CLOCK_RETRY_DELAY).await;
+                sleep(CLOCK_BEHIND_RETRY_DELAY).await;
             }
             result => return result,
         }
@@ -153,17 +153,18 @@ pub(crate) async fn request_auto_encrypt(
     token: String,
     https: Option<AlternativeNames>,
 ) -> Result<Credentials, EnrollError> {
-    let key = NewKey::generate()?;
+    let key = CertificateKeyPair::generate()?;
     let request = EnrollRequest {
         node: applicant.node.clone(),
         server: applicant.server,
-        public_key: STANDARD.encode(key.public()),
+        public_key: STANDARD.encode(key.public_key_der()),
         invitation: None,
         renewal: None,
         token,
         https,
     };
-    request_from_any(env, applicant, servers, ServerVerification::Configured(tls), &key, &request).await
+    request_certificate_from_any_server(env, applicant, servers, ServerVerification::Configured(tls), &key, &request)
+        .await
 }
 
 /// How a server is verified.
@@ -185,20 +186,28 @@ pub async fn renew(
     servers: impl IntoIterator<Item = SocketAddr>,
     held: &IssuedCertificate,
 ) -> Result<Credentials, EnrollError> {
-    let (key, old_key) = (NewKey::generate()?, NewKey::of_pem(&held.key)?);
+    let (key, old_key) = (CertificateKeyPair::generate()?, CertificateKeyPair::of_pem(&held.key)?);
     let request = EnrollRequest {
         node: applicant.node.clone(),
         server: applicant.server,
-        public_key: STANDARD.encode(key.public()),
+        public_key: STANDARD.encode(key.public_key_der()),
         invitation: None,
         renewal: Some(RenewalCredential {
             certificate: held.chain.clone(),
-            signature: STANDARD.encode(old_key.sign(&key.public())?),
+            signature: STANDARD.encode(old_key.sign(&key.public_key_der())?),
         }),
         ..EnrollRequest::default()
     };
     let authority = certificate_digest(&held.authority)?;
-    request_from_any(env, applicant, servers, ServerVerification::PinnedCa(authority), &key, &request).await
+    request_certificate_from_any_server(
+        env,
+        applicant,
+        servers,
+        ServerVerification::PinnedCa(authority),
+        &key,
+        &request,
+    )
+    .await
 }
 
 /// Why a connection to one server failed.
@@ -214,12 +223,12 @@ enum ConnectError {
     Timeout,
 }
 
-async fn request_from_any(
+async fn request_certificate_from_any_server(
     env: &Env,
     applicant: &Enrollee,
     servers: impl IntoIterator<Item = SocketAddr>,
     trust: ServerVerification<'_>,
-    key: &NewKey,
+    key: &CertificateKeyPair,
     request: &EnrollRequest,
 ) -> Result<Credentials, EnrollError> {
     let request = serde_json::to_vec(request).map_err(EnrollError::Encode)?;
@@ -256,7 +265,11 @@ async fn request_from_any(
     }
 }
 
-fn decode_credentials(answer: &[u8], trust: ServerVerification<'_>, key: &NewKey) -> Result<Credentials, EnrollError> {
+fn decode_credentials(
+    answer: &[u8],
+    trust: ServerVerification<'_>,
+    key: &CertificateKeyPair,
+) -> Result<Credentials, EnrollError> {
     let answer: EnrollResponse = serde_json::from_slice(answer).map_err(EnrollError::Decode)?;
     if let ServerVerification::PinnedCa(authority) = trust
         && certificate_digest(&answer.authority)? != authority
@@ -273,7 +286,7 @@ fn decode_credentials(answer: &[u8], trust: ServerVerification<'_>, key: &NewKey
 /// Returns the datacenter of an agent's certificate, taken from the certificate's name `ROLE.DATACENTER.DOMAIN`.
 pub fn datacenter_of(issued: &IssuedCertificate) -> Option<String> {
     let leaf = CertificateDer::from_pem_slice(issued.chain.as_bytes()).ok()?;
-    agent_tls::mesh::claimed_names(&[leaf]).iter().find_map(|name| {
+    agent_tls::mesh::unverified_leaf_names(&[leaf]).iter().find_map(|name| {
         let rest = name.strip_prefix("client.").or_else(|| name.strip_prefix("server."))?;
         Some(rest.split_once('.')?.0.to_owned())
     })

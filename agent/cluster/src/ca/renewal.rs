@@ -16,7 +16,7 @@ use agent_tls::{AgentTls, ConfigError, IssuedCertificate, PortTls, validity_of};
 use super::RenewalTimer;
 use super::certificate_file::CertificateFile;
 use super::joining::{
-    Credentials, EnrollError, Enrollee, OnEarlyClock, redeem_invitation, renew, request_auto_encrypt,
+    ClockBehindPolicy, Credentials, EnrollError, Enrollee, redeem_invitation, renew, request_auto_encrypt,
 };
 use crate::acl::{AccessControl, TokenUse};
 use crate::gossip::{GossipHandle, roster};
@@ -125,7 +125,7 @@ async fn request_certificate(deps: &Deps, held: Option<&IssuedCertificate>) -> R
         }
     }
     if let Some(invitation) = &deps.invitation
-        && let Ok(issued) = redeem_invitation(env, applicant, invitation, OnEarlyClock::Fail).await
+        && let Ok(issued) = redeem_invitation(env, applicant, invitation, ClockBehindPolicy::Fail).await
     {
         return Ok(issued);
     }

@@ -68,7 +68,7 @@ pub enum OwnCertificateError {
 }
 
 /// Returns the CA from this server's Raft log. The CA's log entry may be uncommitted.
-pub async fn logged_ca(disk: Arc<dyn Disk>, node_id: &str) -> Option<AgentCa> {
+pub async fn read_ca_from_raft_log(disk: Arc<dyn Disk>, node_id: &str) -> Option<AgentCa> {
     let examined = SurvivingServer::examine(disk, node_id).await;
     examined
         .inspect_err(|error| tracing::debug!(%error, "found no built-in CA in the Raft log"))
@@ -77,7 +77,7 @@ pub async fn logged_ca(disk: Arc<dyn Disk>, node_id: &str) -> Option<AgentCa> {
         .authority()
 }
 
-/// Issues and renews this server's certificate until the future is dropped. `logged` comes from [`logged_ca`], and is
+/// Issues and renews this server's certificate until the future is dropped. `logged` comes from [`read_ca_from_raft_log`], and is
 /// used until the state has a CA.
 pub async fn run(issuer: &Issuer<'_>, logged: Option<AgentCa>) {
     // The logged CA may never have been committed, so it must not override the CA of a later invitation.
@@ -106,7 +106,7 @@ pub async fn run(issuer: &Issuer<'_>, logged: Option<AgentCa>) {
         tokio::select! {
             biased;
             () = changed => {}
-            () = create_when_needed(issuer), if replicated.is_none() => {}
+            () = create_ca_when_needed(issuer), if replicated.is_none() => {}
             () = timer.wait(renewal.unwrap_or_default()), if renewal.is_some() => {}
         }
     }
@@ -117,13 +117,13 @@ pub async fn run(issuer: &Issuer<'_>, logged: Option<AgentCa>) {
 ///
 /// # Errors
 /// There is no leader, or the certificate cannot be issued.
-pub async fn prepare(issuer: &Issuer<'_>) -> Result<(), OwnCertificateError> {
+pub async fn ensure_ca_and_issue_certificate(issuer: &Issuer<'_>) -> Result<(), OwnCertificateError> {
     let authority = get_or_create_agent_ca(issuer.server).await.map_err(OwnCertificateError::CreateCa)?;
     issue_own_certificate(issuer, &authority).await
 }
 
 /// Creates the built-in CA when the TLS settings need it. Returns once the CA is needed and exists.
-async fn create_when_needed(issuer: &Issuer<'_>) {
+async fn create_ca_when_needed(issuer: &Issuer<'_>) {
     let mut changes = issuer.tls.changes();
     let mut report_at = Instant::now() + MISSING_CERTIFICATE_GRACE;
     loop {

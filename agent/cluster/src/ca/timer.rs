@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use agent_core::ca::renewal::step_tolerance;
+use agent_core::ca::renewal::clock_step_tolerance;
 use agent_core::state::tables::UnixMs;
 use agent_runtime::env::Env;
 use tokio::time::{Instant, sleep_until};
@@ -34,7 +34,7 @@ impl<'a> RenewalTimer<'a> {
             }
             let expected = Duration::from_millis(self.started_wall_ms) + self.started.elapsed();
             let step = expected.abs_diff(Duration::from_millis(self.env.clock.wall_ms()));
-            if step > step_tolerance(delay) {
+            if step > clock_step_tolerance(delay) {
                 tracing::info!(
                     seconds = step.as_secs(),
                     "the system clock jumped; renewing the agent certificate so that it is valid at the new time"

@@ -17,10 +17,10 @@ pub async fn open_when_needed(server: Server<'_>, wan: &Wan, gossip: &GossipHand
     tokio::select! {
         biased;
         () = wan.until_open_requested() => {}
-        () = until_invited(server) => wan.request_open(),
-        () = until_any_server_is_federated(gossip, server.datacenter) => wan.request_open(),
+        () = until_invited(server) => wan.request_port_opening(),
+        () = until_any_server_is_federated(gossip, server.datacenter) => wan.request_port_opening(),
     }
-    while !tls.has_files() && get_or_create_agent_ca(server).await.is_err() {
+    while !tls.uses_certificate_files() && get_or_create_agent_ca(server).await.is_err() {
         tokio::time::sleep(super::server_certificate::CA_WRITE_RETRY_DELAY).await;
     }
 }

@@ -71,7 +71,7 @@ impl StaleResponses {
     }
 
     /// Evicts the responses whose query ends with `suffix`.
-    pub fn evict_ending_with(&self, suffix: &str) {
+    pub fn evict_by_query_suffix(&self, suffix: &str) {
         self.entries().evict_by_suffix(suffix.as_bytes());
     }
 
@@ -168,16 +168,16 @@ impl CachedResponse {
     }
 
     /// The response, with its age in the headers.
-    pub fn response(self, age_ms: u64) -> Response {
+    pub fn into_response_with_age(self, age_ms: u64) -> Response {
         let CachedResponse { status, headers, body } = self;
         let mut response = Response { status, headers, body: Content::Whole(body) };
-        mark_outdated(&mut response, age_ms);
+        set_staleness_headers(&mut response, age_ms);
         response
     }
 }
 
 /// Sets the headers that mark a response as stale by `age_ms` milliseconds.
-pub fn mark_outdated(response: &mut Response, age_ms: u64) {
+pub fn set_staleness_headers(response: &mut Response, age_ms: u64) {
     response.header(&names::LAST_CONTACT, age_ms.max(1).into());
     response.header(&names::KNOWN_LEADER, HeaderValue::from_static("false"));
     response.header(&AGE, (age_ms / 1000).into());

@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use super::{ForwardError, RetryPolicy, Servers};
-use crate::acl::{DENIED, TokenUse, UnknownToken};
+use crate::acl::{PERMISSION_DENIED_MESSAGE, TokenUse, UnknownToken};
 use crate::catalog::{Catalog, sync_result};
 use crate::rpc::{CatalogHead, Lane, Pool, RequestHead};
 
@@ -25,9 +25,9 @@ use crate::rpc::{CatalogHead, Lane, Pool, RequestHead};
 const CATALOG_CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The catalog as a client agent accesses it, through the servers.
-pub struct ServersCatalog(pub Arc<Servers>);
+pub struct CatalogViaServers(pub Arc<Servers>);
 
-impl ServersCatalog {
+impl CatalogViaServers {
     async fn ask<T: DeserializeOwned>(
         &self,
         token: &str,
@@ -50,7 +50,7 @@ fn head_with_token(token: &str, head: CatalogHead) -> RequestHead<'_> {
     if token.is_empty() { RequestHead::Catalog(head) } else { RequestHead::CatalogAs(token, head) }
 }
 
-impl ServersCatalog {
+impl CatalogViaServers {
     /// Sends a blocking query to one server, and waits for as long as that server is alive.
     async fn send_blocking_query<T: DeserializeOwned>(&self, head: &RequestHead<'_>) -> Option<T> {
         let servers = &self.0;
@@ -61,10 +61,10 @@ impl ServersCatalog {
     }
 }
 
-impl Catalog for ServersCatalog {
+impl Catalog for CatalogViaServers {
     fn write<'a>(&'a self, command: Command, token: &'a str) -> BoxFuture<'a, SyncResult> {
         Box::pin(async move {
-            let token = self.0.token(|_| token.to_owned());
+            let token = self.0.token_if_servers_support_it(|_| token.to_owned());
             let payload = postcard::to_allocvec(&command).expect("commands are serializable");
             sync_result_from_reply(
                 match self.ask(&token, CatalogHead::Write, payload.into(), Some(CATALOG_CALL_TIMEOUT)).await {
@@ -77,12 +77,12 @@ impl Catalog for ServersCatalog {
     }
 
     fn tokens(&self, command: &Command, given: &str) -> Vec<String> {
-        self.0.access.tokens_for(command, given)
+        self.0.access.candidate_tokens_for_command(command, given)
     }
 
     fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, CatalogNodeRecords), ReadError>> {
         Box::pin(async move {
-            let token = self.0.token(|access| access.token(TokenUse::Agent));
+            let token = self.0.token_if_servers_support_it(|access| access.token(TokenUse::Agent));
             let head = |past| CatalogHead::Read { node: name.to_owned(), past };
             if past > 0
                 && let Some(Ok(answer)) =
@@ -147,7 +147,7 @@ impl RemoteCatalog<'_> {
 fn sync_result_from_reply(reply: Result<Reply, WriteError>) -> SyncResult {
     match reply {
         Ok(Reply::Refused(Refusal::Other(message)))
-            if message.starts_with(DENIED) || message == UnknownToken.to_string() =>
+            if message.starts_with(PERMISSION_DENIED_MESSAGE) || message == UnknownToken.to_string() =>
         {
             SyncResult::Blocked(message)
         }

@@ -31,9 +31,9 @@ impl Servers {
     ) -> Option<DnsAnswer> {
         // Do not hold the query for retries, because DNS resolvers retry on their own.
         let patience = RetryPolicy { until: Instant::now(), repeatable: true, limit: Some(DNS_SERVER_TIMEOUT) };
-        let token = self.token(|access| access.token(TokenUse::Dns));
+        let token = self.token_if_servers_support_it(|access| access.token(TokenUse::Dns));
         let answered = self.call_rate_limited(patience, |to| self.pool.forward_dns(to, question.clone(), &token)).await;
-        match self.access.settings.serves_cached() {
+        match self.access.settings.may_serve_cached_responses() {
             true => self.dns_cache.cache_or_fall_back(cache_key, &self.dns_token(), answered, newer),
             false => answered.ok(),
         }

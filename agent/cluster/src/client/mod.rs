@@ -37,12 +37,12 @@ use tokio::time::Instant;
 
 use crate::acl::AccessControl;
 use crate::gossip::{GossipHandle, roster};
-use crate::load_shedding::rate::{Budget, RateLimiter};
+use crate::load_shedding::rate::{RateLimitKind, RateLimiter};
 use crate::rpc::{CallError, Pool};
 use count::EventCounter;
 
-pub use cache::{CachedResponse, StaleDnsAnswers, StaleResponses, mark_outdated};
-pub use catalog::{RemoteCatalog, ServersCatalog};
+pub use cache::{CachedResponse, StaleDnsAnswers, StaleResponses, set_staleness_headers};
+pub use catalog::{CatalogViaServers, RemoteCatalog};
 pub use dns::DNS_STALE_AFTER;
 
 /// The backoff after all servers have failed. Its maximum is short, so that a recovered server is found even before
@@ -50,7 +50,7 @@ pub use dns::DNS_STALE_AFTER;
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 /// The maximum number of servers that this agent announces itself to at once. Gossip informs the remaining servers.
-const ANNOUNCE_SERVERS_MAX: usize = 8;
+const ANNOUNCEMENT_RECIPIENTS_MAX: usize = 8;
 
 /// A client agent's list of servers, shared by all its requests.
 pub struct Servers {
@@ -177,14 +177,14 @@ impl Servers {
     where
         F: Future<Output = Result<T, CallError>>,
     {
-        self.admit()?;
+        self.check_rpc_rate_limit()?;
         self.call_with_retries(patience, call).await
     }
 
     /// Counts a request against `limits.rpc_rate`.
-    fn admit(&self) -> Result<(), ForwardError> {
+    fn check_rpc_rate_limit(&self) -> Result<(), ForwardError> {
         let Some(rates) = self.rates.get() else { return Ok(()) };
-        let admitted = rates.admit(Budget::Rpc, self.env.now(), &self.metrics);
+        let admitted = rates.admit(RateLimitKind::Rpc, self.env.now(), &self.metrics);
         admitted.map_err(|error| ForwardError::Unreachable(error.to_string()))
     }
 
@@ -200,7 +200,7 @@ impl Servers {
     }
 
     /// Returns the token for an RPC message, or an empty string until all servers support tokens.
-    fn token(&self, token: impl FnOnce(&AccessControl) -> String) -> String {
+    fn token_if_servers_support_it(&self, token: impl FnOnce(&AccessControl) -> String) -> String {
         if self.take_tokens.load(Ordering::Relaxed) { token(&self.access) } else { String::new() }
     }
 
@@ -305,14 +305,14 @@ impl Servers {
         tokio::select! {
             biased;
             answer = call => answer,
-            () = self.wait_until_gone(address) => Err(CallError::Lost("the server left the cluster or failed".to_owned())),
+            () = self.wait_until_server_not_alive(address) => Err(CallError::Lost("the server left the cluster or failed".to_owned())),
             () = too_slow => Err(CallError::Lost("timed out waiting for the server".to_owned())),
         }
     }
 
     /// Resolves when gossip stops listing the server at `address` as alive. If the server is not alive at the time of
     /// the call, the future never resolves.
-    async fn wait_until_gone(&self, address: SocketAddr) {
+    async fn wait_until_server_not_alive(&self, address: SocketAddr) {
         let mut seen = self.happened.changed.get();
         if !self.list().is_alive(address) {
             std::future::pending::<()>().await;
@@ -396,7 +396,7 @@ async fn announce_to_servers(pool: GossipHandle, datacenter: String) {
         heard.filter(|server| server.presence == Presence::Alive).map(|server| server.name).collect();
     let members = roster.members.iter().filter(|member| heard.contains(&*member.profile.name));
     let hosts: Vec<String> =
-        members.take(ANNOUNCE_SERVERS_MAX).map(|member| member.profile.address.to_string()).collect();
+        members.take(ANNOUNCEMENT_RECIPIENTS_MAX).map(|member| member.profile.address.to_string()).collect();
     if let Err(error) = pool.join(&hosts).await {
         tracing::debug!(%error, "could not contact the servers over gossip");
     }

@@ -12,7 +12,7 @@ use crate::rpc::{HttpHead, RequestHead};
 impl Servers {
     /// Sends a poll to one server without failing over, so that the view sees a failure before another server is tried.
     pub(crate) async fn poll(&self, request: &Request, limit: Duration) -> Result<Response, ForwardError> {
-        self.admit()?;
+        self.check_rpc_rate_limit()?;
         let address = self.list().order().next().ok_or(ForwardError::NoServers)?;
         self.metrics.count(Counter::Rpc);
         let head = RequestHead::Http(HttpHead::of(request, ""));

@@ -102,7 +102,7 @@ impl GossipHandle {
     }
 
     /// The number of streams that were rejected because too many were open.
-    pub fn refused_streams(&self) -> u64 {
+    pub fn refused_stream_count(&self) -> u64 {
         self.limits.refused.load(Ordering::Relaxed)
     }
 
@@ -190,7 +190,7 @@ impl GossipHandle {
     ///
     /// # Errors
     /// [`GossipError::Stopped`].
-    pub async fn fire(&self, fired: BoundedEvent) -> Result<(), GossipError> {
+    pub async fn fire_user_event(&self, fired: BoundedEvent) -> Result<(), GossipError> {
         self.send_request(|reply| Request::Fire { fired, reply }).await
     }
 
@@ -198,7 +198,7 @@ impl GossipHandle {
     ///
     /// # Errors
     /// [`GossipError::Stopped`].
-    pub async fn keys(&self, operation: KeyOperation) -> Result<KeyReport, GossipError> {
+    pub async fn run_keyring_operation(&self, operation: KeyOperation) -> Result<KeyReport, GossipError> {
         self.send_request(|reply| Request::Keys { operation, reply }).await
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Membership changes use Consul's wording, which operators search for. Rejected input is logged as a warning.
 
-use agent_gossip::{Event, Member, Note};
+use agent_gossip::{Diagnostic, Event, Member};
 
 /// Logs an event.
 pub(super) fn log_event(event: &Event) {
@@ -26,49 +26,49 @@ fn name_and_ip(member: &Member) -> String {
 }
 
 /// Logs a diagnostic note.
-pub(super) fn log_note(note: &Note) {
+pub(super) fn log_diagnostic_note(note: &Diagnostic) {
     match note {
-        Note::OtherPool { from, label } => {
+        Diagnostic::OtherPool { from, label } => {
             tracing::warn!(
                 %from, %label,
                 "refused gossip packets from a different gossip pool: check that the sender has the same \
                  datacenter setting as this agent"
             )
         }
-        Note::OtherVersion { from, version } => {
+        Diagnostic::OtherVersion { from, version } => {
             tracing::warn!(%from, version, "refused gossip packets because the sender uses an incompatible protocol version");
         }
-        Note::NotAuthentic { from } => {
+        Diagnostic::NotAuthentic { from } => {
             tracing::warn!(%from, "refused gossip packets: No installed keys could decrypt the message");
         }
-        Note::NotEncrypted { from } => {
+        Diagnostic::NotEncrypted { from } => {
             tracing::warn!(%from, "refused unencrypted gossip packets: Encryption is configured but remote state is not encrypted");
         }
-        Note::Malformed { from } => tracing::warn!(%from, "refused malformed gossip packets"),
-        Note::NotAllowed { address } => {
+        Diagnostic::Malformed { from } => tracing::warn!(%from, "refused malformed gossip packets"),
+        Diagnostic::NotAllowed { address } => {
             tracing::warn!(%address, "refused a gossip packet or member because its address is not allowed by \
                 serf_lan_allowed_cidrs");
         }
-        Note::NameConflict { name, ours, theirs } => {
+        Diagnostic::NameConflict { name, ours, theirs } => {
             tracing::error!(node = %name, holder = %ours, refused = %theirs, "two members claim the same node name: rename one of them");
         }
-        Note::IdConflict { name, holder } => {
+        Diagnostic::IdConflict { name, holder } => {
             tracing::error!(node = %name, holder = %holder, "two members claim the same node ID, so the newer member \
                 is rejected: give each agent a unique node ID");
         }
-        Note::DatagramsBlocked { name, address } => {
+        Diagnostic::DatagramsBlocked { name, address } => {
             tracing::warn!(node = %name, %address, "Was able to connect over TCP but UDP probes failed, network may be misconfigured");
         }
-        Note::Refuted { accuser } => tracing::warn!(from = %accuser, "Refuting a suspect message"),
-        Note::Suspected { name } => tracing::info!(node = %name, "Suspect node has failed, no acks received"),
-        Note::PoolFull { name } => {
+        Diagnostic::Refuted { accuser } => tracing::warn!(from = %accuser, "Refuting a suspect message"),
+        Diagnostic::Suspected { name } => tracing::info!(node = %name, "Suspect node has failed, no acks received"),
+        Diagnostic::PoolFull { name } => {
             tracing::error!(node = %name, "rejected a new member because the gossip pool already has the maximum \
                 number of members")
         }
-        Note::ExchangeRefused { address, reason } => {
+        Diagnostic::ExchangeRefused { address, reason } => {
             tracing::warn!(%address, %reason, "a member refused to exchange gossip state");
         }
-        Note::ExchangeFailed { address, reason } => {
+        Diagnostic::ExchangeFailed { address, reason } => {
             tracing::warn!(%address, %reason, "could not exchange gossip state with a member over TCP");
         }
     }

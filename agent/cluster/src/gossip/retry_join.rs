@@ -22,7 +22,7 @@ const JOIN_BACKOFF_MIN: Duration = Duration::from_secs(1);
 pub type DiscoverFn = fn(Provider) -> BoxFuture<'static, Result<Vec<String>, String>>;
 
 /// A [`DiscoverFn`] that always fails. It is for agents that must not use the host's network, such as simulated agents.
-pub const NO_PROVIDERS: DiscoverFn = |_| Box::pin(async { Err("auto-join providers are disabled".to_owned()) });
+pub const DISCOVERY_DISABLED: DiscoverFn = |_| Box::pin(async { Err("auto-join providers are disabled".to_owned()) });
 
 /// The limit on join attempts was reached. The message matches Consul's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -44,7 +44,7 @@ pub async fn maintain_membership(
         return Ok(());
     }
     tracing::info!(cluster = "LAN", "Joining cluster...");
-    join_first(&pool, &wanted, discover).await?;
+    retry_initial_join(&pool, &wanted, discover).await?;
     // `inspect` fails only after the agent has stopped.
     while let Ok(me) = pool.inspect(|machine| machine.me()).await {
         let roster = pool.roster();
@@ -57,7 +57,11 @@ pub async fn maintain_membership(
 }
 
 /// Retries the initial join until a member responds.
-async fn join_first(pool: &GossipHandle, wanted: &RetryJoin, discover: DiscoverFn) -> Result<(), RetriesExhausted> {
+async fn retry_initial_join(
+    pool: &GossipHandle,
+    wanted: &RetryJoin,
+    discover: DiscoverFn,
+) -> Result<(), RetriesExhausted> {
     let RetryJoin { addresses, interval, attempts_max } = wanted;
     let mut attempts = 0;
     let mut backoff = Backoff::new(if *attempts_max > 0 { *interval } else { JOIN_BACKOFF_MIN }, *interval);
@@ -285,7 +289,7 @@ mod tests {
         tasks.spawn({
             let pool = client.clone();
             async move {
-                maintain_membership(pool, RetryJoin { addresses, interval, attempts_max: 1 }, NO_PROVIDERS)
+                maintain_membership(pool, RetryJoin { addresses, interval, attempts_max: 1 }, DISCOVERY_DISABLED)
                     .await
                     .expect("it joined")
             }

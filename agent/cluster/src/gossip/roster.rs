@@ -8,7 +8,7 @@ use agent_core::API_VERSION;
 use agent_core::ca::invitation::{SERVERS_MAX, ServerEndpoint};
 use agent_core::leader::autopilot::{CLUSTER_TAG, Candidate, GossipServer};
 use agent_core::leader::reconcile::{self, Presence, ServerTags};
-use agent_core::level::{self, LEVEL_TAG, Level, WANTS_TAG};
+use agent_core::level::{self, LEVEL_TAG, Level, REQUESTED_LEVEL_TAG};
 use agent_gossip::{Member, Status};
 
 use crate::gossip::Roster;
@@ -77,14 +77,14 @@ pub(crate) fn agent_feature_levels(roster: &Roster, datacenter: &str) -> Vec<lev
         name: member.profile.name.to_string(),
         is_alive: Presence::from(member.status) == Presence::Alive,
         level: level_tag(member, LEVEL_TAG),
-        wants: level_tag(member, WANTS_TAG),
+        wants: level_tag(member, REQUESTED_LEVEL_TAG),
     };
     of_ours.map(agent).collect()
 }
 
 /// Whether any member is waiting for a feature level.
-pub(crate) fn any_member_wants_level(roster: &Roster) -> bool {
-    roster.members.iter().any(|member| level_tag(member, WANTS_TAG) > 0)
+pub(crate) fn any_member_awaits_feature_level(roster: &Roster) -> bool {
+    roster.members.iter().any(|member| level_tag(member, REQUESTED_LEVEL_TAG) > 0)
 }
 
 /// The feature level in a tag; zero if the tag is missing, as on agents of the first release.

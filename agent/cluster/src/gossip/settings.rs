@@ -8,7 +8,7 @@ use std::time::Duration;
 use agent_compat::cidr::Cidr;
 use agent_core::API_VERSION;
 use agent_core::leader::autopilot::CLUSTER_TAG;
-use agent_core::level::{LEVEL_TAG, Level, WANTS_TAG};
+use agent_core::level::{LEVEL_TAG, Level, REQUESTED_LEVEL_TAG};
 use agent_gossip::config::RECONNECT_TIMEOUT;
 use agent_gossip::{self as gossip, Key, KeyRing, NodeId, Tags, Timing};
 
@@ -83,7 +83,7 @@ impl MemberIdentity {
         if let Some(cluster) = self.cluster {
             set(CLUSTER_TAG, format!("{cluster:032x}"));
         }
-        for (name, number) in [("expect", self.expect), (LEVEL_TAG, self.level), (WANTS_TAG, self.wants)] {
+        for (name, number) in [("expect", self.expect), (LEVEL_TAG, self.level), (REQUESTED_LEVEL_TAG, self.wants)] {
             if number > 0 {
                 set(name, number.to_string());
             }

@@ -24,13 +24,13 @@ const INBOUND_STREAMS_MAX: usize = 64;
 const INBOUND_STREAMS_PER_IP_MAX: usize = 16;
 
 /// The timeout of an inbound stream.
-const INCOMING_TIMEOUT: Duration = Duration::from_secs(10);
+const INBOUND_STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The size in bytes above which a frame counts against the limit on concurrent large frames.
-const LARGE_FRAME_BYTES: usize = 64 * 1024;
+const LARGE_FRAME_THRESHOLD_BYTES: usize = 64 * 1024;
 
 /// The maximum number of large frames read concurrently.
-const LARGE_FRAMES_MAX: usize = 4;
+const CONCURRENT_LARGE_FRAMES_MAX: usize = 4;
 
 /// The backoff after an accept error. Such errors repeat for as long as a system resource is exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -67,7 +67,7 @@ impl Default for Limits {
         Limits {
             request_bytes_max: AtomicUsize::new(1 << 20),
             refused: AtomicU64::new(0),
-            large: Semaphore::new(LARGE_FRAMES_MAX),
+            large: Semaphore::new(CONCURRENT_LARGE_FRAMES_MAX),
         }
     }
 }
@@ -132,7 +132,7 @@ pub(super) async fn accept(
 }
 
 async fn serve(mut stream: Box<dyn Stream>, from: SocketAddr, arrivals: mpsc::Sender<StreamOutcome>, limits: &Limits) {
-    let end = tokio::time::Instant::now() + INCOMING_TIMEOUT;
+    let end = tokio::time::Instant::now() + INBOUND_STREAM_TIMEOUT;
     let bytes_max = limits.request_bytes_max.load(Ordering::Relaxed);
     match tokio::time::timeout_at(end, next_frame(&mut stream, bytes_max, &limits.large)).await {
         Ok(Ok(Some(bytes))) => {
@@ -202,9 +202,9 @@ async fn next_frame(stream: &mut Box<dyn Stream>, bytes_max: usize, large: &Sema
     stream.read_exact(&mut header[begun..]).await?;
     let length =
         frame_length(header, bytes_max).map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))?;
-    let _turn = if length > LARGE_FRAME_BYTES { large.acquire().await.ok() } else { None };
+    let _turn = if length > LARGE_FRAME_THRESHOLD_BYTES { large.acquire().await.ok() } else { None };
     // The buffer grows with the bytes received, not with the announced length.
-    let mut body = Vec::with_capacity(length.min(LARGE_FRAME_BYTES));
+    let mut body = Vec::with_capacity(length.min(LARGE_FRAME_THRESHOLD_BYTES));
     stream.take(length as u64).read_to_end(&mut body).await?;
     if body.len() == length { Ok(Some(body)) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }

@@ -192,10 +192,10 @@ impl Task {
                 }
                 Output::Event(event) => {
                     log::log_event(&event);
-                    roster_changed |= is_about_members(&event);
+                    roster_changed |= is_membership_event(&event);
                     self.handle_event(event).await;
                 }
-                Output::Note(note) => log::log_note(&note),
+                Output::Note(note) => log::log_diagnostic_note(&note),
             }
         }
         if roster_changed {
@@ -274,7 +274,7 @@ impl Task {
     }
 }
 
-fn is_about_members(event: &Event) -> bool {
+fn is_membership_event(event: &Event) -> bool {
     match event {
         Event::MemberUp(_)
         | Event::MemberFailed(_)

@@ -148,7 +148,7 @@ async fn inbound_streams_are_limited_per_address() {
     let mut answer = Vec::new();
     // The peer closes the stream, which may appear as EOF or as a reset.
     let _ = late.read_to_end(&mut answer).await;
-    assert_eq!((answer.len(), one.handle.refused_streams()), (0, 1));
+    assert_eq!((answer.len(), one.handle.refused_stream_count()), (0, 1));
     drop(silent);
 }
 
@@ -160,7 +160,7 @@ async fn keys_are_listed_by_every_member() {
         (start_member_with_settings("one", with_key).await, start_member_with_settings("two", with_key).await);
     assert_eq!(two.handle.join(&[one.address.to_string()]).await, Ok(1));
     wait_for_status(&one.handle, "two", Status::Alive).await;
-    let report = one.handle.keys(KeyOperation::List).await.expect("it is running");
+    let report = one.handle.run_keyring_operation(KeyOperation::List).await.expect("it is running");
     assert_eq!((report.members, report.keys.get(&key), report.silent.len()), (2, Some(&2), 0));
 }
 

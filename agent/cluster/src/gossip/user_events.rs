@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use agent_compat::go;
 use agent_core::local::LocalView;
-use agent_gossip::user_event::RECENT_MAX;
+use agent_gossip::user_event::RECENT_EVENTS_MAX;
 use agent_gossip::{BoundedEvent, UserEvent};
 
 /// The latest user events that apply to this agent.
@@ -24,7 +24,7 @@ impl ReceivedEvents {
     /// Returns a copy with `event` appended.
     pub(super) fn with_event(&self, event: Arc<UserEvent>) -> ReceivedEvents {
         let mut events = self.events.clone();
-        if events.len() == RECENT_MAX {
+        if events.len() == RECENT_EVENTS_MAX {
             events.pop_front();
         }
         events.push_back(event);
@@ -115,6 +115,6 @@ mod tests {
             })
         };
         let heard = (0..300).fold(ReceivedEvents::default(), |heard, id| heard.with_event(event(id)));
-        assert_eq!((heard.version, heard.events.len(), heard.events[0].fired.id), (300, RECENT_MAX, 44));
+        assert_eq!((heard.version, heard.events.len(), heard.events[0].fired.id), (300, RECENT_EVENTS_MAX, 44));
     }
 }

@@ -35,7 +35,7 @@ const RECONCILE_INTERVAL: Duration = tombstone_timer::GRANULARITY;
 
 /// The delay between a change to a catalog node and the next reconciliation. If the node of a live agent was removed,
 /// that reconciliation restores the node and its health.
-const RECONCILE_AFTER_NODE_CHANGE: Duration = Duration::from_secs(1);
+const NODE_CHANGE_RECONCILE_DELAY: Duration = Duration::from_secs(1);
 
 /// How long a new leader waits before it deregisters nodes that are missing from its gossip pool. Their agents need
 /// time to find the new leader.
@@ -129,7 +129,7 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
             Event::Due => duties.tick_timers(&deps).await,
             Event::NodesChanged => {
                 looks_soon = true;
-                look.reset_after(RECONCILE_AFTER_NODE_CHANGE);
+                look.reset_after(NODE_CHANGE_RECONCILE_DELAY);
             }
             Event::MembersChanged => run_timed(&deps, Timer::LeaderReconcile, duties.reconcile_catalog(&deps)).await,
             Event::Look => {
@@ -264,7 +264,7 @@ impl LeaderDuties {
 async fn run_timed(deps: &Deps, timer: Timer, duty: impl Future<Output = ()>) {
     let started = tokio::time::Instant::now();
     duty.await;
-    deps.metrics.time(timer, started.elapsed().as_secs_f64() * 1000.0);
+    deps.metrics.record_duration(timer, started.elapsed().as_secs_f64() * 1000.0);
 }
 
 /// Proposes a command. A failed command is retried: soon by the session timer, or else at the next reconciliation.

@@ -65,10 +65,10 @@ async fn write(consensus: &Consensus, metrics: &Metrics, command: Command) -> Re
     let applied = consensus.write(command).await;
     let ms = started.elapsed().as_secs_f64() * 1000.0;
     if applied.is_ok() {
-        metrics.time(Timer::RaftCommit, ms);
+        metrics.record_duration(Timer::RaftCommit, ms);
     }
     if let Some(family) = family {
-        metrics.time(family, ms);
+        metrics.record_duration(family, ms);
     }
     applied
 }
@@ -94,7 +94,7 @@ fn timer_metric_for(command: &Command) -> Option<Timer> {
 
 /// Returns a function that generates the ID and timestamp of each proposal. While a lock delay is active, the timestamp
 /// does not follow steps of the wall clock.
-pub fn proposal_stamper(env: Env, store: Arc<Store>) -> ProposalStampFn {
+pub fn proposal_id_and_time_generator(env: Env, store: Arc<Store>) -> ProposalStampFn {
     let time = Mutex::new(ProposalTime::default());
     Arc::new(move || {
         // Every server logs the upper 64 bits of the proposal ID as the request ID.
@@ -132,7 +132,7 @@ mod tests {
         let env = Env::new(clock.clone(), real.random, real.network);
         let mut state = State::default();
         state.lock_delays.insert("key".to_owned(), 20_000);
-        let stamp = proposal_stamper(env, Arc::new(Store::new(state)));
+        let stamp = proposal_id_and_time_generator(env, Arc::new(Store::new(state)));
         assert_eq!(stamp().1, 5_000);
 
         clock.0.store(TODAY_MS, Ordering::Relaxed);

@@ -109,12 +109,12 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
 /// Records Raft metrics: counts an election if this server started one after `counted_term`, and samples each
 /// follower's last contact time.
 fn record_metrics(deps: &Deps, counted_term: &mut u64) {
-    if let Some(term) = deps.consensus.own_term().filter(|term| term > counted_term) {
+    if let Some(term) = deps.consensus.term_if_own_candidacy().filter(|term| term > counted_term) {
         *counted_term = term;
         deps.metrics.count(Counter::RaftCandidate);
     }
     for silence in deps.consensus.followers().iter().filter_map(|follower| follower.last_contact) {
-        deps.metrics.time(Timer::RaftLastContact, silence.as_secs_f64() * 1000.0);
+        deps.metrics.record_duration(Timer::RaftLastContact, silence.as_secs_f64() * 1000.0);
     }
 }
 
@@ -175,7 +175,8 @@ async fn init_autopilot_config(deps: &Deps) {
     if deps.store.snapshot().autopilot.is_some() {
         return;
     }
-    let command = Command::Autopilot { config: Box::new(deps.server_health.initial().clone()), cas: Some(0) };
+    let command =
+        Command::Autopilot { config: Box::new(deps.server_health.initial_autopilot_config().clone()), cas: Some(0) };
     if let Err(error) = propose(&deps.consensus, &deps.levels, &deps.metrics, command).await {
         tracing::warn!(%error, "could not initialize autopilot configuration: will retry");
     }

@@ -42,7 +42,7 @@ pub struct RateLimits {
 
 /// The rate limit that a request counts against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Budget {
+pub enum RateLimitKind {
     /// Requests that this agent makes to a server, including to itself.
     Rpc,
     /// Reads that this server receives.
@@ -53,7 +53,7 @@ pub enum Budget {
 
 /// The error for a request that exceeded a rate limit. The request was rejected before it had any effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RateExceeded(Budget);
+pub struct RateExceeded(RateLimitKind);
 
 /// The rate limits of one agent, with the token buckets that track recent requests.
 #[derive(Debug, Default)]
@@ -69,14 +69,14 @@ impl RateLimiter {
     }
 
     /// The rate limit of a budget; `None` if the budget is unlimited.
-    pub fn rate(&self, budget: Budget) -> Option<Rate> {
+    pub fn rate(&self, budget: RateLimitKind) -> Option<Rate> {
         let RateLimits { mode, read_rate, write_rate, rpc_rate, rpc_burst } = self.limits;
         let with_burst = |per_second: f64| Rate { per_second, burst: (per_second * BURST_SECONDS).ceil() };
         match budget {
-            Budget::Rpc => rpc_rate.map(|per_second| Rate { per_second, burst: rpc_burst }),
-            Budget::Read | Budget::Write if mode == Mode::Disabled => None,
-            Budget::Read => read_rate.map(with_burst),
-            Budget::Write => write_rate.map(with_burst),
+            RateLimitKind::Rpc => rpc_rate.map(|per_second| Rate { per_second, burst: rpc_burst }),
+            RateLimitKind::Read | RateLimitKind::Write if mode == Mode::Disabled => None,
+            RateLimitKind::Read => read_rate.map(with_burst),
+            RateLimitKind::Write => write_rate.map(with_burst),
         }
     }
 
@@ -84,14 +84,16 @@ impl RateLimiter {
     ///
     /// # Errors
     /// The rate limit is exceeded, and the limit is enforced.
-    pub fn admit(&self, budget: Budget, now: Instant, metrics: &Metrics) -> Result<(), RateExceeded> {
+    pub fn admit(&self, budget: RateLimitKind, now: Instant, metrics: &Metrics) -> Result<(), RateExceeded> {
         let Some(rate) = self.rate(budget) else { return Ok(()) };
         if self.buckets[budget as usize].lock().try_take(rate, now) {
             return Ok(());
         }
         let (counter, enforced) = match budget {
-            Budget::Rpc => (Counter::RpcExceeded, true),
-            Budget::Read | Budget::Write => (Counter::RateLimitExceeded, self.limits.mode == Mode::Enforcing),
+            RateLimitKind::Rpc => (Counter::RpcExceeded, true),
+            RateLimitKind::Read | RateLimitKind::Write => {
+                (Counter::RateLimitExceeded, self.limits.mode == Mode::Enforcing)
+            }
         };
         metrics.count(counter);
         tracing::debug!(?budget, enforced, "request exceeded a rate limit");
@@ -102,9 +104,9 @@ impl RateLimiter {
 impl fmt::Display for RateExceeded {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.0 {
-            Budget::Rpc => "RPC rate limit exceeded",
-            Budget::Read => "rate limit exceeded, try again later (limits.request_limits.read_rate)",
-            Budget::Write => "rate limit exceeded, try again later (limits.request_limits.write_rate)",
+            RateLimitKind::Rpc => "RPC rate limit exceeded",
+            RateLimitKind::Read => "rate limit exceeded, try again later (limits.request_limits.read_rate)",
+            RateLimitKind::Write => "rate limit exceeded, try again later (limits.request_limits.write_rate)",
         })
     }
 }
@@ -112,9 +114,9 @@ impl fmt::Display for RateExceeded {
 impl From<RateExceeded> for ApiError {
     fn from(error: RateExceeded) -> ApiError {
         let status = match error.0 {
-            Budget::Rpc | Budget::Read => StatusCode::TOO_MANY_REQUESTS,
+            RateLimitKind::Rpc | RateLimitKind::Read => StatusCode::TOO_MANY_REQUESTS,
             // Consul uses 503 for requests that only the leader can serve.
-            Budget::Write => StatusCode::SERVICE_UNAVAILABLE,
+            RateLimitKind::Write => StatusCode::SERVICE_UNAVAILABLE,
         };
         ApiError::new(status, error.to_string())
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use agent_core::Instant;
 use agent_core::acl::jwt::{Jwt, RemoteKeys};
 use agent_core::acl::key_cache::{KeyCache, MAX_AGE};
-use agent_core::acl::key_set::{Discovery, KeySet, KeySetError};
+use agent_core::acl::key_set::{KeySet, KeySetError, OidcDiscoveryDocument};
 use agent_runtime::env::Env;
 use agent_tls::fetch::{Client, FetchError, UrlError, append_path, parse_url, resolve_reference};
 use parking_lot::{Mutex, MutexGuard};
@@ -72,7 +72,7 @@ impl Issuer {
         if let Some(keys) = signing_keys() {
             return Ok(keys);
         }
-        let due = self.cache().next_fetch(arrived, env.now());
+        let due = self.cache().next_fetch_time(arrived, env.now());
         if let Some(due) = due {
             // Fetch in a separate task. Otherwise a client could cancel the fetch by disconnecting, and so evade the
             // backoff.
@@ -105,16 +105,16 @@ impl Issuer {
             Ok(keys) if keys.is_empty() => tracing::warn!(method, "the issuer publishes no supported signing key"),
             Ok(_) => tracing::debug!(method, "fetched the signing keys of an auth method"),
         }
-        self.cache().record(started, env.now(), fetched.ok());
+        self.cache().record_fetch(started, env.now(), fetched.ok());
     }
 
     async fn fetch(&self, env: &Env) -> Result<KeySet, KeyFetchError> {
         if !self.source.is_discovered {
             return Ok(KeySet::parse(&self.client.get(env, &self.url).await?)?);
         }
-        let document = self.client.get(env, &append_path(&self.url, Discovery::PATH)).await?;
-        let Discovery { issuer, jwks_uri } = Discovery::parse(&document, &self.source.url)?;
+        let document = self.client.get(env, &append_path(&self.url, OidcDiscoveryDocument::PATH)).await?;
+        let OidcDiscoveryDocument { issuer, jwks_uri } = OidcDiscoveryDocument::parse(&document, &self.source.url)?;
         let url = resolve_reference(&self.url, &jwks_uri).map_err(KeyFetchError::InvalidJwksUri)?;
-        Ok(KeySet::parse(&self.client.get(env, &url).await?)?.issued_by(issuer))
+        Ok(KeySet::parse(&self.client.get(env, &url).await?)?.with_required_issuer(issuer))
     }
 }

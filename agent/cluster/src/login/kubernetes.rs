@@ -4,7 +4,9 @@
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_core::acl::kubernetes::{ApiServer, REVIEW_PATH, ReviewError, ServiceAccount, review_request};
+use agent_core::acl::kubernetes::{
+    ApiServer, ReviewError, ServiceAccount, TOKEN_REVIEW_PATH, token_review_request_body,
+};
 use agent_runtime::env::Env;
 use agent_tls::fetch::{Client, append_path, parse_url};
 use bytes::Bytes;
@@ -18,7 +20,7 @@ use super::{LoginError, MethodError};
 const REVIEW_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum number of token reviews in flight for one auth method.
-const REVIEWS_MAX: usize = 8;
+const CONCURRENT_TOKEN_REVIEWS_MAX: usize = 8;
 
 /// The shortest interval between two warnings about one auth method.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
@@ -47,7 +49,7 @@ impl TokenReviewer {
             client: Client::new(&server.ca_pem)
                 .map_err(|error| MethodError::InvalidCa { setting: "Config.CACert", error })?,
             token: server.token,
-            slots: Semaphore::new(REVIEWS_MAX),
+            slots: Semaphore::new(CONCURRENT_TOKEN_REVIEWS_MAX),
             next_warning: Mutex::new(Instant::START),
         })
     }
@@ -70,7 +72,7 @@ impl TokenReviewer {
 
     async fn look_up(&self, env: &Env, token: &str) -> Result<ServiceAccount, Failure> {
         let _slot = self.slots.acquire().await;
-        let review = self.call(env, REVIEW_PATH, Some(review_request(token))).await?;
+        let review = self.call(env, TOKEN_REVIEW_PATH, Some(token_review_request_body(token))).await?;
         let account = ServiceAccount::from_review(&review).map_err(Failure::Rejected)?;
         let object = self.call(env, &account.path(), None).await?;
         account.with_annotations(&object).map_err(Failure::Rejected)

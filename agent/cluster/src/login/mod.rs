@@ -103,7 +103,7 @@ impl Authenticator {
         if let Some(entry) = methods.get(&method.id).filter(is_current) {
             return Ok(entry.verifier.clone());
         }
-        let verifier = Verifier::new(method.text("Type"), settings)?;
+        let verifier = Verifier::new(method.string_field("Type"), settings)?;
         methods.retain(|name, _| store.read(|state| state.document(Collection::AuthMethod, name).value.is_some()));
         let entry =
             CacheEntry { modify_index: method.modify_index, settings: settings.clone(), verifier: verifier.clone() };

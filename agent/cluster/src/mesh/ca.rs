@@ -5,7 +5,7 @@ use std::time::Duration;
 use agent_core::mesh::authority::{MeshCaRecord, StoredCa, put};
 use agent_core::mesh::ca_config;
 use agent_core::mesh::leaf::{LeafTemplate, SignedLeaf};
-use agent_core::mesh::rotation::{REPLACE_ROOT, RootError, RootSource, timestamp};
+use agent_core::mesh::rotation::{REPLACE_ROOT_HINT, RootError, RootSource, timestamp};
 use agent_core::mesh::{Entry, Kind, gateway};
 use agent_core::state::State;
 use agent_core::state::document::Content;
@@ -166,7 +166,7 @@ impl MeshCa<'_> {
 
     async fn renew_if_due(self, mut stored: StoredCa) -> Result<StoredCa, CaError> {
         let (ca, now_ms) = (&mut stored.content.known, self.now_ms());
-        let Some(source) = ca.due_renewal(now_ms, issue::mesh::common_name) else { return Ok(stored) };
+        let Some(source) = ca.root_source_if_renewal_due(now_ms, issue::mesh::common_name) else { return Ok(stored) };
         let next = new_root(ca, source, &ca.config, now_ms)?;
         ca.activate(next, now_ms);
         // If several servers try at once, the check-and-set lets only one of them succeed.
@@ -190,7 +190,7 @@ fn warn_of_expiry(ca: &MeshCaRecord, now_ms: UnixMs) {
     let Some(root) = ca.active().filter(|_| ca.root_needs_renewal(now_ms)) else { return };
     let expiry = timestamp(root.until_ms);
     match now_ms < root.until_ms {
-        true => tracing::warn!(expiry, "the mesh root certificate expires soon: {REPLACE_ROOT}"),
-        false => tracing::error!(expiry, "the mesh root certificate has expired: {REPLACE_ROOT}"),
+        true => tracing::warn!(expiry, "the mesh root certificate expires soon: {REPLACE_ROOT_HINT}"),
+        false => tracing::error!(expiry, "the mesh root certificate has expired: {REPLACE_ROOT_HINT}"),
     }
 }

@@ -17,7 +17,7 @@ use crate::{Server, ServerError};
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a write waits for the leader to raise the feature level.
-const LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
+const FEATURE_LEVEL_RAISE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a config entry was not changed.
 #[derive(Debug, thiserror::Error)]
@@ -50,8 +50,8 @@ pub async fn put(server: Server<'_>, mut entry: Entry, cas: Option<Index>) -> Re
         let now = format_time(now_ms, "2006-01-02T15:04:05.999Z07:00");
         intention::assign_source_ids(&mut entry, before.as_ref(), &now, || server.env.uuid());
     }
-    check_chains(server, &entry, Some(&entry))?;
-    require_level(server, &entry).await?;
+    validate_discovery_chains(server, &entry, Some(&entry))?;
+    require_entry_feature_level(server, &entry).await?;
     let is_written = server.write_documents(vec![entry.put(cas)]).await?;
     if is_written {
         log_warnings(server, &entry);
@@ -61,11 +61,11 @@ pub async fn put(server: Server<'_>, mut entry: Entry, cas: Option<Index>) -> Re
 
 /// Rejects a config entry that an older agent would ignore. Replicated entries skip this feature level check, because
 /// holding one back would also delay every later intention.
-async fn require_level(server: Server<'_>, entry: &Entry) -> Result<(), ServerError> {
+async fn require_entry_feature_level(server: Server<'_>, entry: &Entry) -> Result<(), ServerError> {
     if entry.level() <= level::MESH || server.levels.has_reached(entry.level()) {
         return Ok(());
     }
-    let reached = tokio::time::timeout(LEVEL_TIMEOUT, server.levels.try_reach_level(entry.level())).await;
+    let reached = tokio::time::timeout(FEATURE_LEVEL_RAISE_TIMEOUT, server.levels.try_reach_level(entry.level())).await;
     reached.map_err(|_| WriteError::NoLeader)?.map_err(|older| ServerError::Refused(Refusal::Other(older.to_string())))
 }
 
@@ -86,7 +86,7 @@ pub fn entry_warnings(server: Server<'_>, entry: &Entry) -> Vec<String> {
 /// See [`EntryError`].
 pub async fn delete(server: Server<'_>, kind: Kind, name: &str, cas: Option<Index>) -> Result<bool, EntryError> {
     let entry = server.read(|state| Entry::find(state, kind, name)).unwrap_or_else(|| Entry::new(kind, name));
-    check_chains(server, &entry, None)?;
+    validate_discovery_chains(server, &entry, None)?;
     Ok(server.write_documents(vec![entry.delete(cas)]).await?)
 }
 
@@ -99,7 +99,7 @@ pub async fn bootstrap(server: Server<'_>, configured: &[Value]) {
     let read = |written| Entry::read(written).ok().and_then(|mut entry| check(&mut entry).is_ok().then_some(entry));
     let mut entries: Vec<Entry> = configured.iter().filter_map(read).collect();
     // All other entries depend on the protocol that the defaults set, and routers and splitters depend on resolvers.
-    let rank = |entry: &Entry| chain::KINDS.iter().position(|kind| *kind == entry.kind);
+    let rank = |entry: &Entry| chain::CHAIN_ENTRY_KINDS.iter().position(|kind| *kind == entry.kind);
     entries.sort_by_key(|entry| {
         (entry.level(), !matches!(entry.kind, Kind::ProxyDefaults | Kind::ServiceDefaults), rank(entry))
     });
@@ -137,8 +137,12 @@ fn log_warnings(server: Server<'_>, entry: &Entry) {
     }
 }
 
-fn check_chains(server: Server<'_>, changed: &Entry, replacement: Option<&Entry>) -> Result<(), EntryError> {
-    if !chain::KINDS.contains(&changed.kind) {
+fn validate_discovery_chains(
+    server: Server<'_>,
+    changed: &Entry,
+    replacement: Option<&Entry>,
+) -> Result<(), EntryError> {
+    if !chain::CHAIN_ENTRY_KINDS.contains(&changed.kind) {
         return Ok(());
     }
     let before = server.read(|state| Entry::list(state, None));

@@ -7,14 +7,14 @@ use agent_core::mesh::leaf::{Leaf, LeafCache, SignedLeaf};
 use agent_core::state::tables::{Index, UnixMs};
 use agent_http::message::ApiError;
 use agent_runtime::env::Env;
-use agent_tls::issue::NewKey;
+use agent_tls::issue::CertificateKeyPair;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use super::SigningLimits;
 
 /// The maximum interval between renewal checks. Polling detects a step of the wall clock.
-const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const RENEWAL_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// Access to the mesh CA: direct on a server, and by RPC on a client agent.
 pub trait LeafIssuer {
@@ -35,7 +35,7 @@ pub struct LeafCertificates {
 
 impl LeafCertificates {
     /// The expiry of every cached certificate, by service.
-    pub fn expiries(&self) -> Vec<(String, UnixMs)> {
+    pub fn expiry_times_by_service(&self) -> Vec<(String, UnixMs)> {
         self.cache().expiries()
     }
 
@@ -59,8 +59,8 @@ impl LeafCertificates {
             let leaf = match cached {
                 Some(leaf) => leaf,
                 None => {
-                    let key = NewKey::generate().map_err(ApiError::internal)?;
-                    let signed = Box::pin(issuer.sign(service, &key.public())).await?;
+                    let key = CertificateKeyPair::generate().map_err(ApiError::internal)?;
+                    let signed = Box::pin(issuer.sign(service, &key.public_key_der())).await?;
                     self.cache().insert(service, signed, key.ec_pem(), roots_index, env.clock.wall_ms())
                 }
             };
@@ -69,7 +69,8 @@ impl LeafCertificates {
                 return Ok(leaf);
             }
             let until_due = Duration::from_millis(leaf.fresh_ms.end.saturating_sub(env.clock.wall_ms()));
-            roots_index = issuer.roots_index(roots_index, remaining.min(until_due).min(CHECK_INTERVAL)).await?;
+            roots_index =
+                issuer.roots_index(roots_index, remaining.min(until_due).min(RENEWAL_CHECK_INTERVAL_MAX)).await?;
         }
     }
 

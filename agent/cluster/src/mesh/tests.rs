@@ -6,7 +6,7 @@ use agent_core::mesh::authority::MeshCaRecord;
 use agent_core::mesh::leaf::SignedLeaf;
 use agent_core::mesh::rotation::RootError;
 use agent_http::message::ApiError;
-use agent_tls::issue::{self, NewKey, Validity};
+use agent_tls::issue::{self, CertificateKeyPair, Validity};
 use serde_json::{Value, json};
 
 use super::*;
@@ -75,7 +75,7 @@ async fn concurrent_requests_create_one_ca_unless_the_mesh_is_disabled() {
 async fn a_new_key_rotates_the_root_once_and_replaces_cached_leaves() {
     let mesh = TestMesh::start().await;
     assert_eq!(mesh.leaf(0).await.chain.matches("BEGIN").count(), 1);
-    let key = NewKey::generate().unwrap().pem();
+    let key = CertificateKeyPair::generate().unwrap().pem();
     for key in [json!(key), json!(key), json!(""), Value::Null] {
         mesh.configure(json!({"PrivateKey": key})).await.unwrap();
         let ca = mesh.stored_ca().await;
@@ -100,12 +100,12 @@ async fn a_user_supplied_root_ca_needs_its_private_key_and_stops_signing_when_ex
     let until_ms = mesh.test.server().env.clock.wall_ms() + 60_000;
     let root =
         issue::mesh::create_mesh_root("Example", "a.consul", 1, None, Validity { from_ms: 0, until_ms }).unwrap();
-    let other = NewKey::generate().unwrap();
+    let other = CertificateKeyPair::generate().unwrap();
     for (key, is_accepted) in [(String::new(), false), (other.pem(), false), (root.key, true)] {
         let result = mesh.configure(json!({"RootCert": root.certificate, "PrivateKey": key})).await;
         assert_eq!(result.is_ok(), is_accepted, "{result:?}");
     }
     assert_eq!(mesh.leaf(0).await.until_ms, until_ms);
     mesh.test.advance_minutes(1);
-    assert_eq!(mesh.ca().sign("web", &other.public()).await, Err(RootError::Expired(until_ms).into()));
+    assert_eq!(mesh.ca().sign("web", &other.public_key_der()).await, Err(RootError::Expired(until_ms).into()));
 }

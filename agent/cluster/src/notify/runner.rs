@@ -41,7 +41,7 @@ pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSetting
     let mut machine = Notifier::new(&name, &deps.datacenter, &settings, deps.env.random.u64());
     let mut changed = deps.store.watch(&[Topic::Checks, Topic::documents(Collection::Alert), Targets::topic()]);
     let (mut sites, mut records) = (deps.fleet.site_changes(), deps.store.watch(&[Topic::documents(Collection::Site)]));
-    let (mut has_sites, mut sites_read_at) = (settings.sources.has_sites(), None);
+    let (mut has_sites, mut sites_read_at) = (settings.sources.watches_sites(), None);
     let mut delivery = JoinSet::new();
     loop {
         let next_sites = *sites_read_at.get_or_insert_with(|| {
@@ -69,7 +69,7 @@ pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSetting
             Ok(()) = reloaded.changed() => {
                 if let Some(settings) = reloaded.borrow_and_update().get(&name) {
                     machine.configure(settings);
-                    (has_sites, sites_read_at) = (settings.sources.has_sites(), None);
+                    (has_sites, sites_read_at) = (settings.sources.watches_sites(), None);
                 }
             }
             () = sites_changed(&mut sites, &mut records, next_sites), if has_sites => sites_read_at = None,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::alert::declarations::{self, Cleanup};
+use agent_core::alert::declarations::{self, UnusedNotifierCleanup};
 use agent_core::alert::settings::NotifierDeclarations;
 use agent_core::level::ALERTS;
 use agent_core::state::tables::{Collection, DocumentOp};
@@ -63,7 +63,7 @@ impl Deps {
 struct LeadershipTerm {
     leadership: Leadership,
     runners: BTreeMap<String, JoinSet<()>>,
-    cleanup: Cleanup,
+    cleanup: UnusedNotifierCleanup,
 }
 
 /// Runs until the future is dropped.
@@ -121,7 +121,7 @@ impl LeadershipTerm {
         // Record this server's blocks before starting their tasks. Otherwise the next leader could delete the messages
         // that this leader queues.
         while let Some(op) =
-            deps.store.read(|state| declarations::declare(state, &deps.node_id, &deps.node_name, names()))
+            deps.store.read(|state| declarations::declare_notifiers_op(state, &deps.node_id, &deps.node_name, names()))
         {
             deps.server().write_documents(vec![op]).await?;
         }

@@ -20,7 +20,7 @@ use super::{DECODE_ERROR, Deps, get_from_source};
 use crate::leader::propose::propose;
 
 /// The ID prefix of the documents that mark a plugin as replicated. Only those plugins are ever removed.
-const MARKER_PREFIX: &str = "replicated-plugin/";
+const REPLICATED_PLUGIN_MARKER_PREFIX: &str = "replicated-plugin/";
 
 /// An element of `/v1/plugins`.
 #[derive(Deserialize)]
@@ -43,7 +43,7 @@ struct RemoteVersion {
     signature: String,
 }
 
-enum CopyError {
+enum PluginReplicationError {
     /// The plugin was rejected. A retry cannot succeed before the source changes.
     Rejected(String),
     Failed(String),
@@ -52,7 +52,7 @@ enum CopyError {
 /// Makes the plugin store match `listing`, the source's response to `/v1/plugins`.
 pub(super) async fn replicate_plugins(deps: &Deps, rule: &Rule, listing: &[u8]) -> Result<(), String> {
     let mut plugins: Vec<RemotePlugin> = serde_json::from_slice(listing).map_err(|_| DECODE_ERROR)?;
-    plugins.retain(|plugin| check_name(&plugin.name).is_ok() && rule.covers_plugin(&plugin.name));
+    plugins.retain(|plugin| check_name(&plugin.name).is_ok() && rule.replicates_version_key_of(&plugin.name));
     // Iterate in reverse, so that a precompiled release is copied before its component. An agent without a compiler
     // needs the release as soon as the component is selected.
     for plugin in plugins.iter().rev() {
@@ -61,10 +61,12 @@ pub(super) async fn replicate_plugins(deps: &Deps, rule: &Rule, listing: &[u8]) 
         let release = plugin.versions.iter().find(|version| Some(&version.version) == component.as_ref());
         let selected = release.or_else(|| plugin.versions.iter().find(|version| version.digest == plugin.digest));
         let Some(selected) = selected else { continue };
-        match copy_version(deps, rule, &plugin.name, selected).await {
+        match replicate_plugin_version(deps, rule, &plugin.name, selected).await {
             Ok(()) => {}
-            Err(CopyError::Failed(error)) => return Err(format!("could not copy plugin {}: {error}", plugin.name)),
-            Err(CopyError::Rejected(error)) => {
+            Err(PluginReplicationError::Failed(error)) => {
+                return Err(format!("could not copy plugin {}: {error}", plugin.name));
+            }
+            Err(PluginReplicationError::Rejected(error)) => {
                 tracing::warn!(
                     plugin = plugin.name,
                     datacenter = rule.datacenter,
@@ -74,14 +76,21 @@ pub(super) async fn replicate_plugins(deps: &Deps, rule: &Rule, listing: &[u8]) 
             }
         }
     }
-    remove_unlisted(deps, rule, plugins.iter().map(|plugin| plugin.name.as_str()).collect()).await
+    remove_plugins_deleted_at_source(deps, rule, plugins.iter().map(|plugin| plugin.name.as_str()).collect()).await
 }
 
-async fn copy_version(deps: &Deps, rule: &Rule, name: &str, remote: &RemoteVersion) -> Result<(), CopyError> {
-    let digest = Digest::parse(&remote.digest).map_err(|error| CopyError::Rejected(error.to_string()))?;
+async fn replicate_plugin_version(
+    deps: &Deps,
+    rule: &Rule,
+    name: &str,
+    remote: &RemoteVersion,
+) -> Result<(), PluginReplicationError> {
+    let digest = Digest::parse(&remote.digest).map_err(|error| PluginReplicationError::Rejected(error.to_string()))?;
     let signature = Signature::from_base64(&remote.key, &remote.signature);
     if signature::check(&digest, signature.as_ref(), &deps.plugin_trust).is_err() {
-        return Err(CopyError::Rejected("the file has no valid signature by a key in plugin_trust".to_owned()));
+        return Err(PluginReplicationError::Rejected(
+            "the file has no valid signature by a key in plugin_trust".to_owned(),
+        ));
     }
     let (version, summary, size) = (remote.version.clone(), remote.summary.clone(), remote.size);
     let version = PluginVersion { digest, version, summary, size, signature, publish_index: 0 };
@@ -94,17 +103,22 @@ async fn copy_version(deps: &Deps, rule: &Rule, name: &str, remote: &RemoteVersi
     let have = deps.store.read(|state| state.plugin_files.get(&digest).map_or(0, |file| file.uploaded_bytes()));
     for offset in (have..size.min(FILE_BYTES_MAX)).step_by(CHUNK_BYTES as usize) {
         let call = Call::get(format!("/v1/plugin/chunk/{digest}")).with("offset", offset.to_string());
-        let response = get_from_source(deps, &rule.datacenter, &call).await.map_err(CopyError::Failed)?;
+        let response = get_from_source(deps, &rule.datacenter, &call).await.map_err(PluginReplicationError::Failed)?;
         if response.status != StatusCode::OK {
-            return Err(CopyError::Failed(format!("the source responded with status {}", response.status)));
+            return Err(PluginReplicationError::Failed(format!(
+                "the source responded with status {}",
+                response.status
+            )));
         }
-        let bytes = response.body.collect_limited(CHUNK_BYTES as usize).await.map_err(CopyError::Failed)?;
+        let bytes =
+            response.body.collect_limited(CHUNK_BYTES as usize).await.map_err(PluginReplicationError::Failed)?;
         write(deps, Command::PluginChunk { digest, size, offset, bytes: bytes[..].into() }).await?;
     }
-    let document = Box::new(Document::new(Collection::Applied, &format!("{MARKER_PREFIX}{name}"), "{}".into()));
+    let document =
+        Box::new(Document::new(Collection::Applied, &format!("{REPLICATED_PLUGIN_MARKER_PREFIX}{name}"), "{}".into()));
     // Servers that run lictor 0.6 cannot store the marker. Without it, the plugin is not removed when the source
     // removes it.
-    if let Err(error @ CopyError::Failed(_)) =
+    if let Err(error @ PluginReplicationError::Failed(_)) =
         write(deps, Command::Documents(vec![DocumentOp::Put { document, cas: None }])).await
     {
         return Err(error);
@@ -114,15 +128,20 @@ async fn copy_version(deps: &Deps, rule: &Rule, name: &str, remote: &RemoteVersi
 
 /// Removes the replicated plugins that the source no longer lists. The listing omits plugins that the token cannot
 /// read, so the source must confirm each removal.
-async fn remove_unlisted(deps: &Deps, rule: &Rule, listed: BTreeSet<&str>) -> Result<(), String> {
+async fn remove_plugins_deleted_at_source(deps: &Deps, rule: &Rule, listed: BTreeSet<&str>) -> Result<(), String> {
     let state = deps.store.snapshot();
-    let marked = state.documents_below(Collection::Applied, MARKER_PREFIX).map(|(name, _)| name.to_owned());
-    let unlisted: Vec<_> = marked.filter(|name| rule.covers_plugin(name) && !listed.contains(name.as_str())).collect();
+    let marked =
+        state.documents_below(Collection::Applied, REPLICATED_PLUGIN_MARKER_PREFIX).map(|(name, _)| name.to_owned());
+    let unlisted: Vec<_> =
+        marked.filter(|name| rule.replicates_version_key_of(name) && !listed.contains(name.as_str())).collect();
     for name in unlisted {
         let response = get_from_source(deps, &rule.datacenter, &Call::get(format!("/v1/plugin/name/{name}"))).await?;
         if response.status == StatusCode::NOT_FOUND {
-            let marker =
-                DocumentOp::Delete { collection: Collection::Applied, id: format!("{MARKER_PREFIX}{name}"), cas: None };
+            let marker = DocumentOp::Delete {
+                collection: Collection::Applied,
+                id: format!("{REPLICATED_PLUGIN_MARKER_PREFIX}{name}"),
+                cas: None,
+            };
             super::write(deps, Command::PluginRemove { name }).await?;
             super::write(deps, Command::Documents(vec![marker])).await?;
         }
@@ -130,11 +149,13 @@ async fn remove_unlisted(deps: &Deps, rule: &Rule, listed: BTreeSet<&str>) -> Re
     Ok(())
 }
 
-async fn write(deps: &Deps, command: Command) -> Result<(), CopyError> {
+async fn write(deps: &Deps, command: Command) -> Result<(), PluginReplicationError> {
     let applied = propose(&deps.consensus, &deps.levels, &deps.metrics, command).await;
-    match applied.map_err(|error| CopyError::Failed(error.to_string()))?.reply {
-        Reply::Refused(refusal @ Refusal::PluginIncomplete { .. }) => Err(CopyError::Failed(refusal.to_string())),
-        Reply::Refused(refusal) => Err(CopyError::Rejected(refusal.to_string())),
+    match applied.map_err(|error| PluginReplicationError::Failed(error.to_string()))?.reply {
+        Reply::Refused(refusal @ Refusal::PluginIncomplete { .. }) => {
+            Err(PluginReplicationError::Failed(refusal.to_string()))
+        }
+        Reply::Refused(refusal) => Err(PluginReplicationError::Rejected(refusal.to_string())),
         _ => Ok(()),
     }
 }

@@ -13,9 +13,9 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::frame::{self, FrameError, HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ReplyHead, RequestHead};
-use super::link::{CancelOutcome, Link, Side, State};
+use super::link::{CancelOutcome, FrameHandler, Link, State};
 use super::pool::CallError;
-use super::serving::{CHUNKS_IN_FLIGHT_MAX, REQUESTS_MAX};
+use super::serving::{CHUNKS_IN_FLIGHT_MAX, REQUESTS_PER_CONNECTION_MAX};
 use super::wire::{BODY_BYTES_MAX, Frame, FrameKind, PartialMessage};
 
 /// The maximum size of the send queue, in bytes. New requests are rejected while the queue is larger.
@@ -97,7 +97,7 @@ impl ClientConnection {
         let calls = PendingCalls { last_id: 0, waiting: BTreeMap::new(), is_closing: false };
         let shared = Arc::new(Shared { link: Link::new(calls), is_closed: AtomicBool::new(false) });
         tokio::spawn(drive_connection(shared.clone(), stream));
-        Arc::new(ClientConnection { shared, places: Semaphore::new(REQUESTS_MAX) })
+        Arc::new(ClientConnection { shared, places: Semaphore::new(REQUESTS_PER_CONNECTION_MAX) })
     }
 
     /// Whether the connection rejects new requests.
@@ -127,7 +127,7 @@ impl ClientConnection {
 
 impl Drop for ClientConnection {
     fn drop(&mut self) {
-        self.shared.link.with_state(State::<PendingCalls>::close);
+        self.shared.link.with_state(State::<PendingCalls>::stop_accepting_requests);
     }
 }
 
@@ -164,13 +164,13 @@ impl State<PendingCalls> {
 
     /// Cancels a call.
     fn cancel_call(&mut self, id: u64) {
-        if self.remove_pending(id).is_some() && self.out.withdraw(id) != CancelOutcome::Unsent {
+        if self.remove_pending(id).is_some() && self.out.cancel_large_message(id) != CancelOutcome::Unsent {
             self.out.queue_frame(FrameKind::Cancel, id, &[]);
         }
     }
 
     /// Stops accepting new requests.
-    fn close(&mut self) {
+    fn stop_accepting_requests(&mut self) {
         self.side.is_closing = true;
         if self.side.waiting.is_empty() {
             self.out.close_when_drained();
@@ -178,14 +178,18 @@ impl State<PendingCalls> {
     }
 
     /// Removes all pending calls after the connection has ended, and returns each call's error.
-    fn end(&mut self, why: &str) -> Vec<(oneshot::Sender<Result<RpcResponse, CallError>>, CallError)> {
+    fn drain_pending_calls_with_errors(
+        &mut self,
+        why: &str,
+    ) -> Vec<(oneshot::Sender<Result<RpcResponse, CallError>>, CallError)> {
         self.side.is_closing = true;
         let waiting = std::mem::take(&mut self.side.waiting);
         let mut ended = Vec::new();
         for (id, waiting) in waiting {
             let (sender, is_unsent) = match waiting {
                 PendingCall::Answer(sender, taken) => {
-                    let is_unsent = taken == self.out.batch_count() || self.out.withdraw(id) == CancelOutcome::Unsent;
+                    let is_unsent =
+                        taken == self.out.batch_count() || self.out.cancel_large_message(id) == CancelOutcome::Unsent;
                     (sender, is_unsent)
                 }
                 PendingCall::Rest(sender, _) => (sender, false),
@@ -244,7 +248,7 @@ async fn drive_connection(shared: Arc<Shared>, stream: Box<dyn Stream>) {
     let ended = shared.link.run(stream, &mut side).await;
     shared.is_closed.store(true, Ordering::Release);
     let why = ended.err().map_or_else(|| "the RPC connection was closed".to_owned(), |error| error.to_string());
-    for (sender, error) in shared.link.with_state(|state| state.end(&why)) {
+    for (sender, error) in shared.link.with_state(|state| state.drain_pending_calls_with_errors(&why)) {
         // The caller may have dropped the receiver.
         let _ = sender.send(Err(error));
     }
@@ -254,7 +258,7 @@ struct ClientSide {
     shared: Arc<Shared>,
 }
 
-impl Side for ClientSide {
+impl FrameHandler for ClientSide {
     type Shared = PendingCalls;
 
     fn body_max(&self) -> usize {
@@ -278,7 +282,7 @@ impl Side for ClientSide {
             FrameKind::End => drop(self.shared.link.with_state(|state| state.remove_pending(id))),
             FrameKind::Closing => {
                 self.shared.is_closed.store(true, Ordering::Release);
-                self.shared.link.with_state(State::<PendingCalls>::close);
+                self.shared.link.with_state(State::<PendingCalls>::stop_accepting_requests);
             }
             FrameKind::Unprocessed => {
                 self.complete_call(id, Err(CallError::NotSent("the server is shutting down".to_owned())))
@@ -315,7 +319,7 @@ impl ClientSide {
         let whole = self.shared.link.with_state(|state| {
             let Some(PendingCall::Rest(_, partial)) = state.side.waiting.get_mut(&id) else { return Ok(None) };
             partial.add(body)?;
-            Ok(if partial.is_whole() { state.remove_pending(id) } else { None })
+            Ok(if partial.is_complete() { state.remove_pending(id) } else { None })
         })?;
         if let Some(PendingCall::Rest(sender, partial)) = whole {
             // The caller may have dropped the receiver.

@@ -58,7 +58,7 @@ impl<'a> HttpHead<'a> {
     ///
     /// # Errors
     /// 400 if the method or URI is invalid.
-    pub fn request(self, body: Bytes) -> Result<Request, ApiError> {
+    pub fn into_http_request(self, body: Bytes) -> Result<Request, ApiError> {
         let HttpHead { method, uri, token, agent, peer } = self;
         let method = Method::from_bytes(method.as_bytes()).map_err(|_| ApiError::bad_request("400 Bad Request"))?;
         let uri: Uri = uri.parse().map_err(|_| ApiError::bad_request("400 Bad Request"))?;
@@ -174,7 +174,7 @@ mod tests {
             let head = RequestId(7).scope(async { HttpHead::of(&sent, "n") }).await;
 
             assert_eq!(head.request_id(), Some(RequestId(7)));
-            let received = head.request(Bytes::new()).unwrap();
+            let received = head.into_http_request(Bytes::new()).unwrap();
             assert_eq!((received.path, received.raw_query), (sent.path, sent.raw_query));
         }
     }

@@ -1,7 +1,7 @@
 //! The send queue and I/O task of one RPC connection, on either side.
 //!
 //! Senders add frames to [`SendQueue`] and wake the task, which yields once so that all ready frames leave in one write. The
-//! task also handles ordering, keep-alives and backpressure. [`Side`], implemented in `calls.rs` and `serving.rs`,
+//! task also handles ordering, keep-alives and backpressure. [`FrameHandler`], implemented in `calls.rs` and `serving.rs`,
 //! interprets the frames.
 
 use std::collections::VecDeque;
@@ -18,7 +18,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::frame::FrameError;
-use super::wire::{self, BODY_BYTES_MAX, Frame, FrameKind, HEADER_BYTES, PREAMBLE, SIZE_BYTES};
+use super::wire::{self, BODY_BYTES_MAX, Frame, FrameKind, HEADER_BYTES, LENGTH_PREFIX_BYTES, PREAMBLE};
 
 /// The idle time after which a keep-alive ping is sent.
 pub(super) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -34,7 +34,7 @@ const READ_PAUSE_QUEUE_BYTES: usize = 1 << 20;
 
 /// The maximum size of a payload that is copied into the send buffer. Larger payloads are written from their own
 /// buffers.
-const COPIED_BYTES_MAX: usize = 16 << 10;
+const COPIED_PAYLOAD_BYTES_MAX: usize = 16 << 10;
 
 /// The maximum number of frames of large messages in one batch, so that large messages do not delay small messages.
 const LARGE_FRAMES_PER_BATCH: usize = 4;
@@ -92,7 +92,7 @@ pub(super) enum CancelOutcome {
 #[derive(Default)]
 struct Batch {
     small: Vec<u8>,
-    frames: Vec<([u8; HEADER_BYTES + SIZE_BYTES], usize, Bytes, Bytes)>,
+    frames: Vec<([u8; HEADER_BYTES + LENGTH_PREFIX_BYTES], usize, Bytes, Bytes)>,
 }
 
 impl SendQueue {
@@ -120,7 +120,7 @@ impl SendQueue {
         let encoded = postcard::to_extend(head, std::mem::take(&mut self.small));
         self.small = encoded.expect("RPC headers are serializable");
         let size = self.small.len() - begin - HEADER_BYTES;
-        if payload.len() <= COPIED_BYTES_MAX && size + payload.len() <= BODY_BYTES_MAX {
+        if payload.len() <= COPIED_PAYLOAD_BYTES_MAX && size + payload.len() <= BODY_BYTES_MAX {
             self.small.extend_from_slice(&payload);
             self.small[begin..begin + HEADER_BYTES].copy_from_slice(&wire::encode_header(
                 kind,
@@ -163,7 +163,7 @@ impl SendQueue {
     }
 
     /// Removes the unsent part of a large message.
-    pub fn withdraw(&mut self, id: u64) -> CancelOutcome {
+    pub fn cancel_large_message(&mut self, id: u64) -> CancelOutcome {
         let Some(place) = self.large.iter().position(|large| large.id == id) else { return CancelOutcome::Gone };
         let large = self.large.remove(place).expect("the position was just found in the queue");
         self.large_bytes -= large.head.len() + large.payload.len();
@@ -175,7 +175,7 @@ impl SendQueue {
     }
 
     /// Moves the next data to send into `batch`, reusing its buffers.
-    fn take(&mut self, batch: &mut Batch) {
+    fn fill_next_batch(&mut self, batch: &mut Batch) {
         if std::mem::take(&mut self.is_pong_due) {
             self.queue_frame(FrameKind::Pong, 0, &[]);
         }
@@ -197,13 +197,13 @@ impl SendQueue {
         let size = large.head.len() + large.payload.len();
         let (kind, extra) = match large.is_begun {
             false if size <= BODY_BYTES_MAX => (large.kind, 0),
-            false => (FrameKind::Begin, SIZE_BYTES),
+            false => (FrameKind::Begin, LENGTH_PREFIX_BYTES),
             true => (FrameKind::More, 0),
         };
         let room = BODY_BYTES_MAX - extra;
         let head = large.head.split_to(large.head.len().min(room));
         let piece = large.payload.split_to(large.payload.len().min(room - head.len()));
-        let mut header = [0; HEADER_BYTES + SIZE_BYTES];
+        let mut header = [0; HEADER_BYTES + LENGTH_PREFIX_BYTES];
         header[..HEADER_BYTES].copy_from_slice(&wire::encode_header(kind, large.id, extra + head.len() + piece.len()));
         header[HEADER_BYTES..]
             .copy_from_slice(&u32::try_from(size).expect("the message size limit fits the length field").to_be_bytes());
@@ -228,7 +228,7 @@ pub(super) struct State<T> {
 }
 
 /// The frame handling of one side of a connection.
-pub(super) trait Side: Send {
+pub(super) trait FrameHandler: Send {
     /// The state shared with the tasks that use the connection.
     type Shared: Send;
 
@@ -301,7 +301,7 @@ impl<T: Send> Link<T> {
                 // Let other ready tasks queue their frames first, so that all are sent in one write.
                 tokio::task::yield_now().await;
             }
-            self.lock().out.take(&mut batch);
+            self.lock().out.fill_next_batch(&mut batch);
             stream.write_all(&batch.small).await.map_err(broken)?;
             for (header, size, head, piece) in batch.frames.drain(..) {
                 let mut frame = Buf::chain(&header[..size], head).chain(piece);
@@ -359,7 +359,7 @@ impl<T: Send> Link<T> {
     /// Passes received frames to `side` until the stream ends.
     async fn read<S>(&self, mut stream: impl AsyncRead + Unpin, side: &mut S) -> Result<(), FrameError>
     where
-        S: Side<Shared = T>,
+        S: FrameHandler<Shared = T>,
     {
         let mut buffer = BytesMut::new();
         let mut is_greeted = false;
@@ -424,7 +424,7 @@ impl<T: Send> Link<T> {
     /// The connection failed. A deliberate close by either side is not an error.
     pub async fn run<S>(&self, stream: Box<dyn Stream>, side: &mut S) -> Result<(), FrameError>
     where
-        S: Side<Shared = T>,
+        S: FrameHandler<Shared = T>,
     {
         let (reading, writing) = tokio::io::split(stream);
         let mut read = pin!(self.read(reading, side));

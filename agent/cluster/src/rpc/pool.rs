@@ -155,7 +155,7 @@ struct ConnectBackoff {
 }
 
 impl ConnectionSlot {
-    fn open_connection(&self) -> Option<Arc<ClientConnection>> {
+    fn usable_connection(&self) -> Option<Arc<ClientConnection>> {
         let open = self.open.lock();
         let open = open.as_ref().filter(|open| !open.calling.is_closed() && !open.changes.has_changed());
         open.map(|open| Arc::clone(&open.calling))
@@ -263,11 +263,11 @@ impl Pool {
         to: SocketAddr,
         line: &ConnectionSlot,
     ) -> Result<Arc<ClientConnection>, String> {
-        if let Some(open) = line.open_connection() {
+        if let Some(open) = line.usable_connection() {
             return Ok(open);
         }
         let mut opening = line.opening.lock().await;
-        if let Some(open) = line.open_connection() {
+        if let Some(open) = line.usable_connection() {
             return Ok(open);
         }
         line.set(None);

@@ -16,7 +16,7 @@ use agent_core::ca::identity::{Principal, RpcOperation, is_rpc_authorized};
 use agent_core::peering::{PeerHandshake, PeerInfo};
 use agent_http::message::Response;
 use agent_raft::{Rpc, RpcRejection};
-use agent_runtime::accept::{self, AddressCounts, Slot};
+use agent_runtime::accept::{self, ConnectionSlot, ConnectionsPerAddress};
 use agent_runtime::env::{BoxFuture, Listener, Stream};
 use agent_runtime::telemetry::Counter;
 use agent_tls::VerifiedNames;
@@ -229,7 +229,7 @@ pub(super) enum PendingResponse {
 
 impl PendingResponse {
     /// Whether the request may change state, in which case the caller needs its outcome.
-    pub(super) fn writes(&self) -> bool {
+    pub(super) fn may_change_state(&self) -> bool {
         match self {
             PendingResponse::Ready(_) | PendingResponse::Dns(_) => false,
             PendingResponse::Raft(_) | PendingResponse::Enroll(_) => true,
@@ -281,17 +281,18 @@ pub async fn serve(
     let budget = Arc::new(Semaphore::new(REQUEST_MEMORY_BUDGET_KIB));
     let handler = Arc::new(RequestHandler { identity, serve, counts, budget, logged: Mutex::default() });
     let (closing, told) = watch::channel(false);
-    let by_address = AddressCounts::default();
+    let by_address = ConnectionsPerAddress::default();
     let admit = |open: &mut JoinSet<()>, stream, peer: Option<SocketAddr>| {
         if open.len() >= CONNECTIONS_MAX {
-            return handler.refuse(peer, "too many RPC connections");
+            return handler.record_rejection(peer, "too many RPC connections");
         }
         let address = peer.map_or(IpAddr::from([0; 4]), |peer| peer.ip());
-        match by_address.admit(address, handler.identity.tls.limits().connections_per_client_max) {
+        match by_address.try_acquire_slot(address, handler.identity.tls.limits().connections_per_client_max) {
             Some(slot) => _ = open.spawn(serve_connection(handler.clone(), (stream, slot), peer, told.clone())),
-            None => {
-                handler.refuse(peer, "too many RPC connections from one address: see limits.rpc_max_conns_per_client")
-            }
+            None => handler.record_rejection(
+                peer,
+                "too many RPC connections from one address: see limits.rpc_max_conns_per_client",
+            ),
         }
     };
     let stop = async {
@@ -304,7 +305,7 @@ pub async fn serve(
 
 async fn serve_connection(
     handler: Arc<RequestHandler>,
-    (stream, slot): (Box<dyn Stream>, Slot),
+    (stream, slot): (Box<dyn Stream>, ConnectionSlot),
     peer: Option<SocketAddr>,
     mut closing: watch::Receiver<bool>,
 ) {
@@ -341,7 +342,8 @@ async fn serve_connection(
         }
     };
     let mut is_anonymous = std::pin::pin!(is_anonymous);
-    let (mut is_stopping, mut writes) = (closing.clone(), link.with_state(|state| state.side.writes()));
+    let (mut is_stopping, mut writes) =
+        (closing.clone(), link.with_state(|state| state.side.watch_in_flight_write_count()));
     let drained = async {
         // An error means that the server has stopped, which also ends this connection.
         let _ = is_stopping.wait_for(|closing| *closing).await;
@@ -356,24 +358,24 @@ async fn serve_connection(
             ended = &mut served => {
                 return match ended {
                     Ok(()) => {}
-                    Err(FrameError::Silent) if !caller.is_known() => handler.refuse(peer, "the remote agent did not identify itself after connecting"),
+                    Err(FrameError::Silent) if !caller.is_known() => handler.record_rejection(peer, "the remote agent did not identify itself after connecting"),
                     Err(error @ (FrameError::Broken(_) | FrameError::Silent)) => {
                         tracing::debug!(%error, "rpc connection ended");
                     }
-                    Err(nonsense) => handler.refuse(peer, &nonsense.to_string()),
+                    Err(nonsense) => handler.record_rejection(peer, &nonsense.to_string()),
                 };
             }
-            () = &mut is_anonymous => return handler.refuse(peer, "the remote agent did not identify itself after connecting"),
+            () = &mut is_anonymous => return handler.record_rejection(peer, "the remote agent did not identify itself after connecting"),
             // An error means that the server has stopped, which also ends this connection.
             Ok(_) = closing.wait_for(|closing| *closing), if !is_closing => is_closing = true,
             () = &mut drained, if !is_drained => {
                 is_drained = true;
-                link.with_state(|state| state.end());
+                link.with_state(|state| state.close_after_queued_responses());
             }
             // Close gracefully, so that the next connection uses the new certificates.
             () = certificates.next(), if !is_closing => is_closing = true,
         }
-        link.with_state(|state| state.close());
+        link.with_state(|state| state.announce_closing());
     }
 }
 
@@ -385,7 +387,7 @@ impl RequestHandler {
 
     /// Counts and logs a rejection. Each combination of host and reason is logged only once, because rejected callers
     /// retry.
-    pub(super) fn refuse(&self, peer: Option<SocketAddr>, why: &str) {
+    pub(super) fn record_rejection(&self, peer: Option<SocketAddr>, why: &str) {
         self.counts.refused.fetch_add(1, Ordering::Relaxed);
         self.serve.counted(Counter::RpcRefused);
         let why = &why[..why.floor_char_boundary(LOGGED_REASON_BYTES_MAX)];

@@ -19,12 +19,12 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
 use super::frame::{self, FrameError, HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ReplyHead, RequestHead};
-use super::link::{Link, SendQueue, Side, State};
+use super::link::{FrameHandler, Link, SendQueue, State};
 use super::server::{Caller, NO_HANDSHAKE_ERROR, PendingResponse, Reply, RequestHandler};
 use super::wire::{BODY_BYTES_MAX, Frame, FrameKind, PartialMessage};
 
 /// The maximum number of concurrent requests on one connection. Most of them are blocking queries.
-pub(super) const REQUESTS_MAX: usize = 16_384;
+pub(super) const REQUESTS_PER_CONNECTION_MAX: usize = 16_384;
 
 /// The maximum number of in-flight chunks of a streamed payload.
 pub(super) const CHUNKS_IN_FLIGHT_MAX: usize = 16;
@@ -63,7 +63,7 @@ struct RunningRequest {
 
 impl SharedTasks {
     /// Watches the number of in-flight requests that may change state.
-    pub fn writes(&self) -> watch::Receiver<usize> {
+    pub fn watch_in_flight_write_count(&self) -> watch::Receiver<usize> {
         self.writes.subscribe()
     }
 
@@ -83,14 +83,14 @@ impl SharedTasks {
 
 impl State<SharedTasks> {
     /// Closes the connection once the queued responses are sent.
-    pub fn end(&mut self) {
+    pub fn close_after_queued_responses(&mut self) {
         self.out.close_when_drained();
     }
 
     /// Stops accepting requests, and sends a closing notice to the peer. The peer closes the connection once it has
     /// read the notice and has no pending calls. Closing the connection from this side would silently lose requests in
     /// transit.
-    pub fn close(&mut self) {
+    pub fn announce_closing(&mut self) {
         if !std::mem::replace(&mut self.side.is_closing, true) {
             self.out.queue_frame(FrameKind::Closing, 0, &[]);
         }
@@ -136,7 +136,7 @@ impl Drop for ServerConnection {
     }
 }
 
-impl Side for ServerConnection {
+impl FrameHandler for ServerConnection {
     type Shared = SharedTasks;
 
     fn body_max(&self) -> usize {
@@ -155,7 +155,7 @@ impl Side for ServerConnection {
         match kind {
             FrameKind::Whole => {
                 let permit = self.reserve_memory(body.len()).await?;
-                self.request(id, body, None, permit).await?;
+                self.handle_request(id, body, None, permit).await?;
             }
             FrameKind::Begin | FrameKind::More if !self.caller.is_known() => {
                 self.refuse(id, NO_HANDSHAKE_ERROR.to_owned())
@@ -164,8 +164,9 @@ impl Side for ServerConnection {
                 if self.partial.contains_key(&id) {
                     return Err(duplicate_id_error(id));
                 }
-                let permit =
-                    self.reserve_memory(PartialMessage::size(body, HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX)?).await?;
+                let permit = self
+                    .reserve_memory(PartialMessage::parse_declared_length(body, HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX)?)
+                    .await?;
                 let partial = PartialMessage::begin(body, HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX)?;
                 self.partial.insert(id, (partial, Instant::now(), permit));
             }
@@ -173,11 +174,11 @@ impl Side for ServerConnection {
                 // Frames of a canceled or timed-out request may still arrive.
                 let Some((partial, ..)) = self.partial.get_mut(&id) else { return Ok(()) };
                 partial.add(body)?;
-                if partial.is_whole() {
+                if partial.is_complete() {
                     let (partial, _, permit) =
                         self.partial.remove(&id).expect("the partial request was just looked up");
                     let message = Bytes::from(partial.into_bytes());
-                    self.request(id, &message, Some(&message), permit).await?;
+                    self.handle_request(id, &message, Some(&message), permit).await?;
                 }
             }
             FrameKind::Cancel => self.cancel(id),
@@ -231,7 +232,7 @@ impl ServerConnection {
     }
 
     fn refuse(&self, id: u64, why: String) {
-        self.handler.refuse(self.caller.peer, &why);
+        self.handler.record_rejection(self.caller.peer, &why);
         self.link.with_state(|state| queue_response(&mut state.out, id, Err(why)));
         if !self.caller.is_known() {
             self.link.with_state(|state| state.out.close_when_drained());
@@ -240,7 +241,7 @@ impl ServerConnection {
 
     /// Responds to a request immediately, or spawns a task for it. A large request stays in its buffer, `whole`, and is
     /// not copied.
-    async fn request(
+    async fn handle_request(
         &self,
         id: u64,
         message: &[u8],
@@ -253,17 +254,23 @@ impl ServerConnection {
                 Ok(None)
             }
             SharedTasks { running, .. } if running.contains_key(&id) => Err(duplicate_id_error(id)),
-            SharedTasks { running, .. } => Ok(Some(running.len() >= REQUESTS_MAX)),
+            SharedTasks { running, .. } => Ok(Some(running.len() >= REQUESTS_PER_CONNECTION_MAX)),
         })?;
         match is_full {
-            Some(false) => self.begin(id, message, whole, permit).await,
+            Some(false) => self.decode_and_dispatch_request(id, message, whole, permit).await,
             Some(true) => self.refuse(id, "too many concurrent requests on one connection".to_owned()),
             None => {}
         }
         Ok(())
     }
 
-    async fn begin(&self, id: u64, message: &[u8], whole: Option<&Bytes>, permit: OwnedSemaphorePermit) {
+    async fn decode_and_dispatch_request(
+        &self,
+        id: u64,
+        message: &[u8],
+        whole: Option<&Bytes>,
+        permit: OwnedSemaphorePermit,
+    ) {
         let (head, payload) = match frame::split_head_and_payload::<RequestHead<'_>>(message) {
             Ok(opened) => opened,
             Err(error) if self.caller.is_known() => return self.refuse(id, error.to_string()),
@@ -298,7 +305,7 @@ impl ServerConnection {
 
     /// Spawns a task to finish a pending request.
     fn spawn_request(&self, id: u64, work: PendingResponse, permit: Option<OwnedSemaphorePermit>) {
-        let (may_end, writes) = (work.is_cancelable(), work.writes());
+        let (may_end, writes) = (work.is_cancelable(), work.may_change_state());
         let credit = may_end.then(|| Arc::new(Semaphore::new(CHUNKS_IN_FLIGHT_MAX)));
         let (handler, caller, link) = (self.handler.clone(), self.caller.clone(), self.link.clone());
         let pieces_credit = credit.clone();
@@ -320,7 +327,7 @@ impl ServerConnection {
             let may_end = state.side.running.get(&id).is_some_and(|running| running.abort.is_some());
             let running = if may_end { state.side.remove(id) } else { None };
             // Discard the unsent part of a large response.
-            state.out.withdraw(id);
+            state.out.cancel_large_message(id);
             running?.abort
         });
         if let Some(abort) = abort {
@@ -375,7 +382,7 @@ async fn send_response_when_ready(
     };
     match work.await {
         Reply::Refused(why) => {
-            handler.refuse(caller.peer, &why);
+            handler.record_rejection(caller.peer, &why);
             done(Err(why));
         }
         Reply::Whole(head, payload) => done(Ok((head, payload))),

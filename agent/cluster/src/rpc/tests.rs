@@ -113,7 +113,7 @@ fn peer_identity(datacenter: &str, cluster: Option<u128>) -> PeerIdentity {
 
 /// Starts a server in datacenter `dc1` and cluster 7.
 async fn start(echo: EchoHandlers) -> (std::net::SocketAddr, Arc<RpcCounters>) {
-    start_until(echo, std::future::pending()).await
+    start_server_with_stop_signal(echo, std::future::pending()).await
 }
 
 /// Starts a server with this identity. Returns its address and counters.
@@ -133,7 +133,7 @@ async fn start_with_identity(identity: PeerIdentity) -> (std::net::SocketAddr, A
 }
 
 /// Starts a server that stops when `stop` resolves.
-async fn start_until(
+async fn start_server_with_stop_signal(
     echo: EchoHandlers,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> (std::net::SocketAddr, Arc<RpcCounters>) {
@@ -307,7 +307,7 @@ impl RawConnection {
     async fn open_with_handshake(address: std::net::SocketAddr) -> RawConnection {
         let mut raw = RawConnection::open(address).await;
         raw.send(FrameKind::Whole, 1, &encode_hello("x")).await;
-        assert_eq!(raw.answer().await, Ok(1));
+        assert_eq!(raw.read_response_id().await, Ok(1));
         raw
     }
 
@@ -332,7 +332,7 @@ impl RawConnection {
     }
 
     /// Reads the next response. Returns its request ID, or the reason for the rejection.
-    async fn answer(&mut self) -> Result<u64, String> {
+    async fn read_response_id(&mut self) -> Result<u64, String> {
         let (kind, id, body) = self.next().await.ok_or("it hung up")?;
         assert_eq!(kind, FrameKind::Whole);
         match frame::split_head_and_payload(&body).unwrap() {
@@ -360,7 +360,7 @@ async fn frames_of_a_request_canceled_in_transit_are_ignored() {
 
     raw.send(FrameKind::Whole, 3, &encode(&RequestHead::Raft(Rpc::Append))).await;
 
-    assert_eq!(raw.answer().await, Ok(3));
+    assert_eq!(raw.read_response_id().await, Ok(3));
     assert_eq!(counts.refused.load(Ordering::Relaxed), 0);
 }
 
@@ -369,7 +369,7 @@ async fn a_stopping_server_rejects_new_requests_and_finishes_running_ones() {
     let (sender, pieces) = mpsc::channel(1);
     let (stop, stopped) = oneshot::channel::<()>();
     let echo = EchoHandlers { pieces: Mutex::new(Some(pieces)), ..EchoHandlers::default() };
-    let (address, _) = start_until(echo, async { drop(stopped.await) }).await;
+    let (address, _) = start_server_with_stop_signal(echo, async { drop(stopped.await) }).await;
     let mut raw = RawConnection::open_with_handshake(address).await;
     raw.send(FrameKind::Whole, 2, &encode(&http_get_head("/"))).await;
     assert_eq!(raw.next().await.map(|(kind, id, _)| (kind, id)), Some((FrameKind::Stream, 2)));
@@ -386,7 +386,7 @@ async fn a_stopping_server_rejects_new_requests_and_finishes_running_ones() {
 #[tokio::test]
 async fn a_blocking_query_does_not_delay_server_shutdown() {
     let (stop, stopped) = oneshot::channel::<()>();
-    let (address, counts) = start_until(EchoHandlers::default(), async { drop(stopped.await) }).await;
+    let (address, counts) = start_server_with_stop_signal(EchoHandlers::default(), async { drop(stopped.await) }).await;
     let mut raw = RawConnection::open_with_handshake(address).await;
     let before = counts.served.load(Ordering::Relaxed);
     raw.send(FrameKind::Whole, 2, &encode(&RequestHead::Catalog(CatalogHead::Read { node: "n".to_owned(), past: 1 })))
@@ -417,7 +417,7 @@ async fn an_unread_stream_does_not_block_other_requests() {
     }
 
     raw.send(FrameKind::Whole, 3, &encode(&RequestHead::Raft(Rpc::Append))).await;
-    assert_eq!(raw.answer().await, Ok(3));
+    assert_eq!(raw.read_response_id().await, Ok(3));
 
     for _ in 0..CHUNKS_IN_FLIGHT_MAX {
         raw.send(FrameKind::Credit, 2, &[]).await;

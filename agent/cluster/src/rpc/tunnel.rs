@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_runtime::accept::Slot;
+use agent_runtime::accept::ConnectionSlot;
 use agent_runtime::env::Stream;
 use agent_tls::{PrefixedStream, VerifiedNames};
 use bytes::Bytes;
@@ -105,12 +105,12 @@ impl Pool {
 /// Otherwise returns the connection, for RPC.
 pub(super) async fn serve_if_tunnel(
     handler: &Arc<RequestHandler>,
-    (mut stream, slot): (Box<dyn Stream>, Slot),
+    (mut stream, slot): (Box<dyn Stream>, ConnectionSlot),
     proof: &VerifiedNames,
     peer: Option<SocketAddr>,
     deadline: Instant,
     mut closing: watch::Receiver<bool>,
-) -> Option<(Box<dyn Stream>, Slot)> {
+) -> Option<(Box<dyn Stream>, ConnectionSlot)> {
     let mut first = [0; PREAMBLE.len()];
     let stopped = async {
         // An error means that the server has stopped, which also ends this connection.
@@ -133,7 +133,7 @@ pub(super) async fn serve_if_tunnel(
         // A peer that disconnects immediately was only probing the port.
         Ok(Err(_)) => None,
         Err(_) => {
-            handler.refuse(peer, "the remote agent did not identify itself after connecting");
+            handler.record_rejection(peer, "the remote agent did not identify itself after connecting");
             None
         }
     }
@@ -141,7 +141,7 @@ pub(super) async fn serve_if_tunnel(
 
 async fn serve_tunnel(
     handler: &Arc<RequestHandler>,
-    (mut stream, slot): (Box<dyn Stream>, Slot),
+    (mut stream, slot): (Box<dyn Stream>, ConnectionSlot),
     proof: &VerifiedNames,
     deadline: Instant,
 ) -> io::Result<()> {

@@ -19,7 +19,7 @@ pub const BODY_BYTES_MAX: usize = 64 << 10;
 pub const HEADER_BYTES: usize = 13;
 
 /// The size of the length prefix of a multi-frame message, in bytes.
-pub(crate) const SIZE_BYTES: usize = 4;
+pub(crate) const LENGTH_PREFIX_BYTES: usize = 4;
 
 /// The type of a frame. Values are only appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -139,8 +139,8 @@ impl PartialMessage {
     ///
     /// # Errors
     /// The length is missing, exceeds `max` bytes, or would fit in one frame.
-    pub fn size(body: &[u8], max: usize) -> Result<usize, FrameError> {
-        let Some((size, _)) = body.split_first_chunk::<SIZE_BYTES>() else {
+    pub fn parse_declared_length(body: &[u8], max: usize) -> Result<usize, FrameError> {
+        let Some((size, _)) = body.split_first_chunk::<LENGTH_PREFIX_BYTES>() else {
             return Err(FrameError::Damaged("received a malformed RPC message (its length is missing)".to_owned()));
         };
         match usize::try_from(u32::from_be_bytes(*size)).unwrap_or(usize::MAX) {
@@ -157,10 +157,10 @@ impl PartialMessage {
     /// Starts a message from the body of a [`FrameKind::Begin`] frame.
     ///
     /// # Errors
-    /// As [`PartialMessage::size`] and [`PartialMessage::add`].
+    /// As [`PartialMessage::parse_declared_length`] and [`PartialMessage::add`].
     pub fn begin(body: &[u8], max: usize) -> Result<PartialMessage, FrameError> {
-        let mut partial = PartialMessage { size: PartialMessage::size(body, max)?, bytes: Vec::new() };
-        partial.add(&body[SIZE_BYTES..])?;
+        let mut partial = PartialMessage { size: PartialMessage::parse_declared_length(body, max)?, bytes: Vec::new() };
+        partial.add(&body[LENGTH_PREFIX_BYTES..])?;
         Ok(partial)
     }
 
@@ -184,7 +184,7 @@ impl PartialMessage {
     }
 
     /// Whether the message is complete.
-    pub fn is_whole(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.bytes.len() == self.size
     }
 
@@ -232,9 +232,9 @@ mod tests {
         let begin = |size: usize| [u32::try_from(size).unwrap().to_be_bytes().as_slice(), b"ab"].concat();
         let mut partial = PartialMessage::begin(&begin(size), size).unwrap();
         partial.add(&[b'c'; BODY_BYTES_MAX]).unwrap();
-        assert!(!partial.is_whole() && partial.add(b"ef").is_err());
+        assert!(!partial.is_complete() && partial.add(b"ef").is_err());
         partial.add(b"e").unwrap();
-        assert!(partial.is_whole());
+        assert!(partial.is_complete());
         assert_eq!(partial.into_bytes().len(), size);
         assert_eq!(PartialMessage::begin(&begin(size), size - 1).unwrap_err(), FrameError::TooLarge(size - 1));
         assert!(

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use agent_core::level::{LEVEL, raise_level_command};
+use agent_core::level::{HIGHEST_SUPPORTED_LEVEL, raise_level_command};
 use agent_core::mesh::{Entry, Kind};
 use agent_raft::disk::memory::MemoryDisk;
 use agent_raft::network::NoPeers;
@@ -53,7 +53,7 @@ impl TestServer {
         })
         .await
         .unwrap();
-        consensus.write(raise_level_command(&store.snapshot(), LEVEL)).await.unwrap();
+        consensus.write(raise_level_command(&store.snapshot(), HIGHEST_SUPPORTED_LEVEL)).await.unwrap();
         let metrics = Metrics::new(clock.clone(), Naming::default(), &[]);
         TestServer { levels: FeatureLevels::new(Arc::clone(&store)), clock, env, store, consensus, metrics }
     }

@@ -38,7 +38,7 @@ pub use upstream::Upstream;
 
 /// The memory budgeted for each view, in bytes. The maximum number of views is the total size limit divided by this
 /// value.
-const BYTES_PER_VIEW: usize = 64 << 10;
+const BUDGETED_BYTES_PER_VIEW: usize = 64 << 10;
 
 /// The maximum number of subscriptions to one remote datacenter. Each subscription occupies one stream of a site
 /// connection.
@@ -91,7 +91,7 @@ impl ViewContents {
         if let ViewData::Instances(view) = &self.data { Some(view) } else { None }
     }
 
-    fn permissions(&self) -> Option<Digest> {
+    fn permissions_digest(&self) -> Option<Digest> {
         self.instances()?.cursor.permissions
     }
 
@@ -240,7 +240,7 @@ impl Views {
             return None;
         }
         if link.is_none() {
-            if table.slots.len() >= self.bytes_max / BYTES_PER_VIEW && !table.evict_one(|_, _| true) {
+            if table.slots.len() >= self.bytes_max / BUDGETED_BYTES_PER_VIEW && !table.evict_one(|_, _| true) {
                 return None;
             }
             let changed = Arc::new(Notify::new());
@@ -310,19 +310,19 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    fn slot<T>(&self, act: impl FnOnce(&mut ViewSlot) -> T) -> Option<T> {
+    fn with_view_slot<T>(&self, act: impl FnOnce(&mut ViewSlot) -> T) -> Option<T> {
         self.views.table().slots.get_mut(&*self.key).filter(|slot| Arc::ptr_eq(&slot.changed, &self.changed)).map(act)
     }
 
     /// The contents, if they are current.
     pub fn current_contents(&self) -> Option<Arc<ViewContents>> {
-        let reading = self.slot(|slot| self.views.read(slot))??;
+        let reading = self.with_view_slot(|slot| self.views.read(slot))??;
         reading.outdated.is_none().then_some(reading.contents)
     }
 
     /// Whether the view has contents, however old.
     pub fn has_contents(&self) -> bool {
-        self.slot(|slot| slot.contents.is_some()) == Some(true)
+        self.with_view_slot(|slot| slot.contents.is_some()) == Some(true)
     }
 
     /// Counts a response that was served from this view, for metrics.
@@ -342,11 +342,11 @@ impl Subscription {
         loop {
             let mut changed = pin!(self.changed.notified());
             changed.as_mut().enable();
-            let (status, reading) = self.slot(|slot| (slot.status, self.views.read(slot)))?;
+            let (status, reading) = self.with_view_slot(|slot| (slot.status, self.views.read(slot)))?;
             let now = tokio::time::Instant::now();
             grace_ends =
                 (status.link == SubscriptionState::Connecting).then(|| grace_ends.unwrap_or(now + self.connect_grace));
-            let current = reading.as_ref().map(|reading| reading.contents.permissions());
+            let current = reading.as_ref().map(|reading| reading.contents.permissions_digest());
             let is_rebuilt = current.is_some_and(|current| *permissions.get_or_insert(current) != current);
             let is_due = now >= deadline;
             let query = Query {
@@ -373,6 +373,6 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.slot(|slot| slot.used = self.views.env.now());
+        self.with_view_slot(|slot| slot.used = self.views.env.now());
     }
 }

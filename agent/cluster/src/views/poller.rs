@@ -28,17 +28,17 @@ use crate::client::CachedResponse;
 const POLL_WAIT: Duration = Duration::from_secs(5 * 60);
 
 /// The shortest time between two polls that bring no change.
-const UNCHANGED_INTERVAL: Duration = Duration::from_secs(1);
+const UNCHANGED_POLL_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// The backoff after the second consecutive failed poll. The backoff doubles with each further failure.
 const BACKOFF: Duration = Duration::from_millis(100);
 
 /// One view may use 50% of the size limit for all views. This is the divisor for that share.
-const VIEW_SIZE_DIVISOR: usize = 2;
+const VIEW_SIZE_LIMIT_DIVISOR: usize = 2;
 
 /// One encoded update may use 12.5% of the size limit for all views. This is the divisor for that share. The share is
 /// small because decoded records are several times larger.
-const UPDATE_SIZE_DIVISOR: usize = 8;
+const UPDATE_SIZE_LIMIT_DIVISOR: usize = 8;
 
 pub(super) struct Poller {
     views: Arc<Views>,
@@ -101,7 +101,7 @@ impl Poller {
                 Ok(index) => {
                     failures = 0;
                     let is_unchanged = link == SubscriptionState::Live && Some(index) == old_index;
-                    let next = started + if is_unchanged { UNCHANGED_INTERVAL } else { timing.interval };
+                    let next = started + if is_unchanged { UNCHANGED_POLL_INTERVAL_MIN } else { timing.interval };
                     if next > Instant::now() {
                         sleep_until(next).await;
                     }
@@ -197,7 +197,7 @@ impl Poller {
             if status == StatusCode::NOT_FOUND {
                 return Err(PollError::lasting_rejection("the server does not support subscriptions"));
             }
-            let (is_small, has_base) = (wire::is_small(&message), old.is_some());
+            let (is_small, has_base) = (wire::is_small_and_uncompressed(&message), old.is_some());
             let (views, subject, base) = (Arc::clone(&self.views), subject.clone(), old.take());
             let apply = move || apply(&views, &subject, base.as_deref(), &message);
             let applied = match is_small {
@@ -236,7 +236,7 @@ impl Poller {
         let exchange = async {
             let Response { status, headers, body } = self.upstream.send(&self.key.datacenter, &request, limit).await?;
             let body = body
-                .collect_limited(self.views.bytes_max / UPDATE_SIZE_DIVISOR)
+                .collect_limited(self.views.bytes_max / UPDATE_SIZE_LIMIT_DIVISOR)
                 .await
                 .map_err(PollError::lasting_rejection)?;
             Ok((status, headers, body))
@@ -245,7 +245,7 @@ impl Poller {
         let (status, headers, body) = result?;
         self.views.received_bytes.fetch_add(body.len() as u64, Ordering::Relaxed);
         match status {
-            _ if body.len() > self.views.bytes_max / UPDATE_SIZE_DIVISOR => {
+            _ if body.len() > self.views.bytes_max / UPDATE_SIZE_LIMIT_DIVISOR => {
                 Err(PollError::lasting_rejection(UpdateError::TooLarge))
             }
             StatusCode::OK | StatusCode::NOT_FOUND if !headers.contains_key(AGE) => Ok((status, headers, body)),
@@ -262,9 +262,15 @@ fn apply(
     old: Option<&ViewContents>,
     message: &[u8],
 ) -> Result<Option<View>, PollError> {
-    let update = wire::decode(message, views.bytes_max / UPDATE_SIZE_DIVISOR).map_err(PollError::lasting_rejection)?;
+    let update =
+        wire::decode(message, views.bytes_max / UPDATE_SIZE_LIMIT_DIVISOR).map_err(PollError::lasting_rejection)?;
     views.metrics.count(if update.base == Base::Empty { Counter::ViewSnapshot } else { Counter::ViewDelta });
-    match View::updated(old.and_then(ViewContents::instances), subject, update, views.bytes_max / VIEW_SIZE_DIVISOR) {
+    match View::with_update_applied(
+        old.and_then(ViewContents::instances),
+        subject,
+        update,
+        views.bytes_max / VIEW_SIZE_LIMIT_DIVISOR,
+    ) {
         Ok(view) => Ok(Some(view)),
         Err(UpdateError::Diverged) => Ok(None),
         Err(error) => Err(PollError::lasting_rejection(error)),

@@ -17,7 +17,7 @@ fn views_with_capacity(count_max: usize) -> (Arc<Views>, impl Fn(&str) -> Option
     let metrics = Arc::new(Metrics::new(env.clock.clone(), Naming::default(), &[]));
     let (pool, access) = (Pool::new(env.clone(), identity), AccessControl::with_acls_disabled(env.clone()));
     let upstream = Upstream::Servers(Servers::new(env.clone(), pool, Arc::clone(&metrics), access, Duration::ZERO, 0));
-    let views = Views::new(env, metrics, "c1", count_max * BYTES_PER_VIEW);
+    let views = Views::new(env, metrics, "c1", count_max * BUDGETED_BYTES_PER_VIEW);
     (Arc::clone(&views), move |name: &str| {
         let source = ViewSource::Instances(Subject::Service(name.to_owned()));
         views.subscribe(
@@ -34,11 +34,11 @@ async fn only_unused_views_are_evicted_for_new_ones() {
     assert!(subscribe("c").is_none() && subscribe("a").is_some());
     drop(second);
     assert!(subscribe("c").is_some());
-    assert!(first.slot(|_| ()).is_some());
+    assert!(first.with_view_slot(|_| ()).is_some());
     assert_eq!(views.table().slots.len(), 2);
 
     views.close();
-    assert!(first.slot(|_| ()).is_none() && subscribe("a").is_none());
+    assert!(first.with_view_slot(|_| ()).is_none() && subscribe("a").is_none());
 }
 
 #[tokio::test(start_paused = true)]
@@ -68,7 +68,7 @@ async fn nonexistent_names_do_not_evict_views_that_have_data() {
         let contents = Arc::new(ViewContents { data, index: 1, expires_ms: None });
         let subscription = subscribe(name).unwrap();
         subscription.views.table().bytes += contents.bytes();
-        subscription.slot(|slot| slot.contents = Some(contents));
+        subscription.with_view_slot(|slot| slot.contents = Some(contents));
     };
     fill("web", "[{}]");
     for number in 0..400 {

@@ -89,11 +89,13 @@ impl Upstream {
             Upstream::Servers(servers) => {
                 servers.poll(request, limit).await.map_err(|error| PollError::Failed(error.to_string()))
             }
-            Upstream::Wan(wan) => match wan.http(RemoteTarget::Datacenter(datacenter), request, false).await {
-                Ok(response) => Ok(response),
-                Err(error @ RemoteError::NoPath) => Err(PollError::temporary_rejection(error)),
-                Err(error) => Err(PollError::Failed(error.to_string())),
-            },
+            Upstream::Wan(wan) => {
+                match wan.send_remote_http(RemoteTarget::Datacenter(datacenter), request, false).await {
+                    Ok(response) => Ok(response),
+                    Err(error @ RemoteError::NoPath) => Err(PollError::temporary_rejection(error)),
+                    Err(error) => Err(PollError::Failed(error.to_string())),
+                }
+            }
         }
     }
 }

@@ -19,8 +19,8 @@ const DEFLATE_MARKER: u8 = 1;
 
 /// The maximum size of an update that is sent uncompressed on the LAN, in bytes. On the LAN, saving CPU time matters
 /// more than saving a few hundred bytes.
-const LAN_PLAIN_BYTES_MAX: usize = 1024;
-const WAN_PLAIN_BYTES_MAX: usize = 256;
+const LAN_UNCOMPRESSED_BYTES_MAX: usize = 1024;
+const WAN_UNCOMPRESSED_BYTES_MAX: usize = 256;
 
 /// Why an update could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -35,8 +35,8 @@ pub(super) enum DecodeError {
 pub fn encode(update: &Update, is_remote: bool) -> Vec<u8> {
     let plain = postcard::to_extend(update, vec![UNCOMPRESSED_MARKER]).expect("updates can be serialized");
     let (plain_bytes_max, level) = match is_remote {
-        true => (WAN_PLAIN_BYTES_MAX, Compression::default()),
-        false => (LAN_PLAIN_BYTES_MAX, Compression::fast()),
+        true => (WAN_UNCOMPRESSED_BYTES_MAX, Compression::default()),
+        false => (LAN_UNCOMPRESSED_BYTES_MAX, Compression::fast()),
     };
     if plain.len() <= plain_bytes_max {
         return plain;
@@ -46,8 +46,8 @@ pub fn encode(update: &Update, is_remote: bool) -> Vec<u8> {
 }
 
 /// Whether an update is small and uncompressed, and therefore quick to decode.
-pub(super) fn is_small(message: &[u8]) -> bool {
-    message.len() <= LAN_PLAIN_BYTES_MAX && message.first() == Some(&UNCOMPRESSED_MARKER)
+pub(super) fn is_small_and_uncompressed(message: &[u8]) -> bool {
+    message.len() <= LAN_UNCOMPRESSED_BYTES_MAX && message.first() == Some(&UNCOMPRESSED_MARKER)
 }
 
 /// Decodes an update of at most `bytes_max` uncompressed bytes.

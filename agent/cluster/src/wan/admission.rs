@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::ca::enrollment::{DatacenterApplicant, admit_datacenter, trust_inviter};
+use agent_core::ca::enrollment::{DatacenterApplicant, admit_datacenter, trust_inviting_datacenter};
 use agent_core::digest::Digest;
 use agent_core::wan::pool::Status;
 use agent_uplink::Uplink;
@@ -89,7 +89,9 @@ async fn redeem_invitation(
 pub(super) async fn store_inviter_ca(links: Arc<Links>, uplink: Uplink, datacenter: Arc<str>, ca: Digest) {
     let Some(ca) = uplink.chain.iter().find(|certificate| Digest::of(certificate) == ca) else { return };
     let (server, ca) = (local_server(&links), STANDARD.encode(ca));
-    while let Some(op) = server.read(|state| trust_inviter(state, &datacenter, &ca)).filter(|_| !uplink.has_ended()) {
+    while let Some(op) =
+        server.read(|state| trust_inviting_datacenter(state, &datacenter, &ca)).filter(|_| !uplink.has_ended())
+    {
         match server.update_documents(vec![op]).await {
             Ok(()) => {
                 return tracing::info!(

@@ -10,7 +10,7 @@ use agent_core::ca::invitation::{Invitation, InvitationError};
 use agent_core::fleet::handshake_limit::HandshakeLimit;
 use agent_core::wan::pool::Status;
 use agent_core::wan::{DialSchedule, Origin, Outcome, Server, Target};
-use agent_runtime::accept::{AddressCounts, Slot};
+use agent_runtime::accept::{ConnectionSlot, ConnectionsPerAddress};
 use agent_tls::{ConfigError, WanTls};
 use agent_uplink::reset_key::ResetKeyError;
 use agent_uplink::{Dialer, EndpointError, IncomingConnection, Quic, Uplink, reset_key};
@@ -69,7 +69,7 @@ struct Connector {
     /// The inbound handshakes in progress.
     inbound: JoinSet<Option<(InboundPeer, Uplink)>>,
     /// The number of inbound handshakes in progress, by address.
-    handshakes: AddressCounts,
+    handshakes: ConnectionsPerAddress,
     /// The open connections and the background tasks.
     tasks: JoinSet<()>,
     handshake_rate: HandshakeLimit,
@@ -116,7 +116,7 @@ pub(super) async fn run(
     loop {
         while connector.tasks.try_join_next().is_some() {}
         let roster_version = connector.links.deps.gossip.roster().version;
-        let next = connector.dial_due().map_or(sync_at, |due| due.min(sync_at));
+        let next = connector.dial_due_targets().map_or(sync_at, |due| due.min(sync_at));
         tokio::select! {
             biased;
             extra_port = &mut becomes_hub, if !listens_on_tcp => {
@@ -137,7 +137,7 @@ pub(super) async fn run(
             () = certificates.next() => connector.reload_certificate().await,
             () = sleep_until(next) => if Instant::now() >= sync_at {
                 sync_at = Instant::now() + SYNC_INTERVAL;
-                connector.sync();
+                connector.sync_with_random_neighbor();
             },
         }
     }
@@ -148,7 +148,7 @@ impl Connector {
     async fn start(wan: &Arc<Wan>, deps: Deps, fleet: Arc<dyn SiteConnections>) -> Result<Connector, StartError> {
         let mut certificates = deps.tls.changes();
         let tls = loop {
-            match deps.tls.for_wan().await? {
+            match deps.tls.build_wan_tls().await? {
                 Some(tls) => break Arc::new(tls),
                 None => certificates.next().await,
             }
@@ -162,7 +162,7 @@ impl Connector {
         tracing::info!(address = %settings.bind, "Started WAN server");
         let links = Links::new(wan, deps, fleet);
         let mut schedule = DialSchedule::new(settings.retry_interval, wan.env.random.u64());
-        for text in settings.join.iter().filter(|text| Invitation::for_site(text).is_none()) {
+        for text in settings.join.iter().filter(|text| Invitation::parse_site_invitation(text).is_none()) {
             schedule.add(text, Origin::Configured)?;
         }
         links.peers.set_dialer(quic.dialer(), Arc::clone(&tls));
@@ -186,7 +186,7 @@ impl Connector {
             joining: Vec::new(),
             dials,
             inbound,
-            handshakes: AddressCounts::default(),
+            handshakes: ConnectionsPerAddress::default(),
             tasks,
             handshake_rate: HandshakeLimit::default(),
             sites: JoinSet::new(),
@@ -204,7 +204,7 @@ impl Connector {
     }
 
     /// Dials the targets that are due. Returns the time at which the next target is due.
-    fn dial_due(&mut self) -> Option<Instant> {
+    fn dial_due_targets(&mut self) -> Option<Instant> {
         self.schedule.set_members(&local_servers_to_dial(&self.links), &remote_servers(&self.links));
         let is_excluded = |datacenter: &str| self.links.exclusion(datacenter).is_some();
         for target in self.schedule.take_due_targets(self.links.env.now(), &self.links.neighbors(), &is_excluded) {
@@ -277,7 +277,7 @@ impl Connector {
     fn serve_pool_connection(&mut self, server: &Server, uplink: Uplink, direction: Direction) {
         self.links.add(server, uplink.clone(), direction);
         if server.is_legacy() {
-            self.tasks.spawn(Arc::clone(&self.links).poll_legacy(Arc::clone(&server.name), uplink.clone()));
+            self.tasks.spawn(Arc::clone(&self.links).poll_legacy_neighbor(Arc::clone(&server.name), uplink.clone()));
         }
         if *server.datacenter == self.links.identity.datacenter {
             self.tasks.spawn(Arc::clone(&self.links.fleet).follow_sibling(uplink.clone()));
@@ -303,7 +303,11 @@ impl Connector {
     fn receive(&mut self, incoming: IncomingConnection) {
         let has_capacity = self.inbound.len() < HANDSHAKES_MAX
             && self.handshake_rate.admit(self.links.env.now(), incoming.address().ip());
-        match self.handshakes.admit(incoming.address().ip(), HANDSHAKES_PER_ADDRESS_MAX).filter(|_| has_capacity) {
+        match self
+            .handshakes
+            .try_acquire_slot(incoming.address().ip(), HANDSHAKES_PER_ADDRESS_MAX)
+            .filter(|_| has_capacity)
+        {
             Some(slot) => {
                 _ = self.inbound.spawn(receive(Arc::clone(&self.links), Arc::clone(&self.tls), incoming, slot))
             }
@@ -330,7 +334,7 @@ impl Connector {
 
     /// Uses the current certificate for new connections.
     async fn reload_certificate(&mut self) {
-        let renewed = match self.links.deps.tls.for_wan().await {
+        let renewed = match self.links.deps.tls.build_wan_tls().await {
             Ok(Some(tls)) => self.quic.renew(&tls).map_err(|error| error.to_string()).map(|()| {
                 self.tls = Arc::new(tls);
                 self.schedule.retry_now();
@@ -346,7 +350,7 @@ impl Connector {
     }
 
     /// Syncs the pool state with a random neighbor.
-    fn sync(&mut self) {
+    fn sync_with_random_neighbor(&mut self) {
         let servers: Vec<_> = self.links.neighbors().into_iter().collect();
         if !servers.is_empty() {
             let position = (self.links.env.random.u64() % servers.len() as u64) as usize;
@@ -359,7 +363,7 @@ async fn receive(
     links: Arc<Links>,
     tls: Arc<WanTls>,
     incoming: IncomingConnection,
-    _slot: Slot,
+    _slot: ConnectionSlot,
 ) -> Option<(InboundPeer, Uplink)> {
     let uplink = match timeout(DIAL_TIMEOUT, incoming.accept()).await {
         Ok(Ok(uplink)) => uplink,

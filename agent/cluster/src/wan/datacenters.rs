@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::ca::invitation::Invitation;
-use agent_core::fleet::Exclusion;
+use agent_core::fleet::WanPoolExclusion;
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::wan::Input;
-use agent_core::wan::cache::Relation;
+use agent_core::wan::cache::DatacenterLinkKind;
 use agent_core::wan::target::RemoteTarget;
 use agent_core::watch::Topic;
 use tokio::time::sleep;
@@ -18,7 +18,7 @@ use super::Wan;
 use super::links::Links;
 
 /// The minimum time between two passes over the exclusions, because a busy site registry changes often.
-const ENFORCE_INTERVAL: Duration = Duration::from_millis(500);
+const EXCLUSION_ENFORCEMENT_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
 impl Wan {
     /// Whether there may be any remote datacenter or peer. This is cheap enough for every DNS query.
@@ -43,17 +43,17 @@ impl Wan {
     /// Whether `datacenter` is a federated datacenter of the WAN pool, even if it has been unreachable since this
     /// server started.
     pub(super) fn is_in_pool(&self, datacenter: &str) -> bool {
-        let is_known = self.cache.relation(datacenter) == Some(Relation::Pool)
-            || self.open_links().is_some_and(|links| links.has_members_in(datacenter))
+        let is_known = self.cache.relation(datacenter) == Some(DatacenterLinkKind::Pool)
+            || self.links_if_running().is_some_and(|links| links.has_members_in(datacenter))
             || self.read_state(|state| state.datacenter_ca(datacenter)).is_some();
         is_known && self.exclusion(datacenter).is_none()
     }
 
     pub(super) fn is_in_fleet(&self, datacenter: &str) -> bool {
-        self.via_fleet(RemoteTarget::Datacenter(datacenter)).is_some()
+        self.fleet_route_to(RemoteTarget::Datacenter(datacenter)).is_some()
     }
 
-    fn exclusion(&self, datacenter: &str) -> Option<Exclusion> {
+    fn exclusion(&self, datacenter: &str) -> Option<WanPoolExclusion> {
         self.read_state(|state| state.pool_exclusion(datacenter))
     }
 
@@ -63,9 +63,9 @@ impl Wan {
 
     /// The other datacenters of the WAN pool, nearest first, each with its round-trip time if there is a route.
     pub fn datacenters(&self) -> Vec<(String, Option<Duration>)> {
-        let stored = self.cache.datacenters(Relation::Pool);
+        let stored = self.cache.datacenters(DatacenterLinkKind::Pool);
         let mut nearest: BTreeMap<String, Option<Duration>> = stored.into_iter().map(|name| (name, None)).collect();
-        for (server, rtt) in self.open_links().map(|links| links.remote_members()).unwrap_or_default() {
+        for (server, rtt) in self.links_if_running().map(|links| links.remote_members()).unwrap_or_default() {
             let best = nearest.entry(server.datacenter.to_string()).or_default();
             *best = [*best, rtt].into_iter().flatten().min();
         }
@@ -76,7 +76,7 @@ impl Wan {
 
     /// Marks a server as left, and with `prune` removes the server from all lists. Returns whether the server is known.
     pub fn force_leave(&self, name: &str, prune: bool) -> bool {
-        match (self.open_links(), name.rsplit_once('.')) {
+        match (self.links_if_running(), name.rsplit_once('.')) {
             (Some(links), Some((_, datacenter))) if links.has_members_in(datacenter) => links.force_leave(name, prune),
             // After a restart, this server may know only the datacenter's name and none of its servers.
             (_, Some((_, datacenter))) => prune && self.cache.remove_pool_datacenter(datacenter),
@@ -86,7 +86,7 @@ impl Wan {
 
     /// Evicts a datacenter that was found not to exist. Does nothing if this server's state is too outdated to be
     /// trusted.
-    pub(super) fn evict_unknown(&self, datacenter: &str) {
+    pub(super) fn evict_nonexistent_datacenter(&self, datacenter: &str) {
         if self.store.get().is_some_and(|store| store.is_ready()) {
             self.cache.update(|cache, now| cache.remove_datacenter(now, datacenter));
         }
@@ -96,19 +96,19 @@ impl Wan {
     pub(super) async fn enforce_exclusions(self: Arc<Self>, links: Arc<Links>) {
         loop {
             let changed = links.deps.store.watch(&[Topic::documents(Collection::Site)]);
-            self.drop_excluded(&links);
-            sleep(ENFORCE_INTERVAL).await;
+            self.drop_excluded_datacenters(&links);
+            sleep(EXCLUSION_ENFORCEMENT_INTERVAL_MIN).await;
             changed.await;
         }
     }
 
-    fn drop_excluded(&self, links: &Arc<Links>) {
-        let equal = self.cache.datacenters(Relation::Pool);
+    fn drop_excluded_datacenters(&self, links: &Arc<Links>) {
+        let equal = self.cache.datacenters(DatacenterLinkKind::Pool);
         links.close_excluded();
         links.step(Input::ExclusionsChanged);
         // If this datacenter was converted to a site, also remove the pool members that were reachable only through the
         // new hub.
-        let is_converted = equal.iter().any(|name| links.exclusion(name) == Some(Exclusion::Hub));
+        let is_converted = equal.iter().any(|name| links.exclusion(name) == Some(WanPoolExclusion::Hub));
         if is_converted {
             for (server, _) in links.remote_members().into_iter().filter(|(_, rtt)| rtt.is_none()) {
                 links.force_leave(&server.name, true);
@@ -119,8 +119,8 @@ impl Wan {
         {
             self.cache.remove_pool_datacenter(name);
         }
-        for name in self.cache.datacenters(Relation::Fleet).iter().filter(|name| !self.is_in_fleet(name)) {
-            self.evict_unknown(name);
+        for name in self.cache.datacenters(DatacenterLinkKind::Fleet).iter().filter(|name| !self.is_in_fleet(name)) {
+            self.evict_nonexistent_datacenter(name);
         }
         links.notify();
     }

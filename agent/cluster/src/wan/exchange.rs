@@ -18,7 +18,7 @@ use crate::rpc::frame::{FrameError, HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddr
 use crate::rpc::{DnsHead, HttpHead};
 
 /// The maximum number of servers in an envelope: one for each hop of a route.
-pub(crate) const ROUTE_HOPS_MAX: usize = agent_core::wan::directory::LINKS_MAX;
+pub(crate) const ROUTE_HOPS_MAX: usize = agent_core::wan::directory::ROUTE_HOPS_MAX;
 
 /// The first message of a stream.
 #[derive(Debug, Serialize, Deserialize)]

@@ -70,7 +70,7 @@ impl Wan {
     async fn execute_remotely(&self, query: &Query, token: &str, datacenter: &str) -> Result<Vec<Value>, ApiError> {
         let failed = |why: String| ApiError::internal(why);
         let (mut sent, mut token) = (query.clone(), token);
-        if self.via_fleet(RemoteTarget::Datacenter(datacenter)).is_some() {
+        if self.fleet_route_to(RemoteTarget::Datacenter(datacenter)).is_some() {
             // The query's token and ID must not cross a site connection. The ID alone is enough to execute the query.
             sent = Query { service: sent.service, ..Query::default() };
             token = if query.token.is_empty() || is_delegated(token) { token } else { &query.token };
@@ -80,7 +80,7 @@ impl Wan {
         let asked = Request::new(Method::POST, &uri, &HeaderMap::new(), Bytes::from(body), None)?;
         let asked = Request { authorizer: Authorizer::new(token.to_owned()), ..asked };
         decode_instances(
-            self.http(RemoteTarget::Datacenter(datacenter), &asked, false)
+            self.send_remote_http(RemoteTarget::Datacenter(datacenter), &asked, false)
                 .await
                 .map_err(|error| failed(error.to_string()))?,
         )
@@ -98,7 +98,7 @@ impl Wan {
         let asked = async {
             let uri: Uri = target.parse().map_err(|_| ApiError::bad_request("invalid service name"))?;
             let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None)?;
-            let answer = self.http(RemoteTarget::Peer(&wanted.failover.peer), &request, false).await;
+            let answer = self.send_remote_http(RemoteTarget::Peer(&wanted.failover.peer), &request, false).await;
             answer.map_err(ApiError::internal)
         };
         let response = match timeout(PER_DATACENTER_TIMEOUT, asked).await {
@@ -107,7 +107,7 @@ impl Wan {
                 Some(response)
             }
             Ok(Err(_)) | Err(_) => {
-                self.peer_cache.cached_response(&question).map(|(seen, age_ms)| seen.response(age_ms))
+                self.peer_cache.cached_response(&question).map(|(seen, age_ms)| seen.into_response_with_age(age_ms))
             }
         };
         let Some(response) = response else { return Vec::new() };

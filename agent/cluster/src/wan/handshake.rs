@@ -8,7 +8,7 @@ use std::time::Duration;
 use agent_core::ca::enrollment::AdmissionError;
 use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
-use agent_core::fleet::Exclusion;
+use agent_core::fleet::WanPoolExclusion;
 use agent_core::wan::pool::Status;
 use agent_core::wan::{Outcome, Server};
 use agent_tls::WanTls;
@@ -23,7 +23,7 @@ use super::exchange::{
 };
 use super::links::{InvalidPoolState, Links};
 use super::site_connections::ServeSite;
-use super::trust::{VerifiedServer, identify, identify_by_digest};
+use super::trust::{VerifiedServer, identify_by_digest, identify_server_by_certificate};
 use crate::gossip::resolve;
 use crate::rpc::frame::{FrameError, ReplyHead};
 
@@ -51,7 +51,7 @@ pub(super) enum ConnectError {
     Hub,
     /// This datacenter has excluded the remote one.
     #[error("datacenter {0} {1}")]
-    Excluded(String, Exclusion),
+    Excluded(String, WanPoolExclusion),
     /// The handshake was rejected.
     #[error("{0}")]
     Rejected(String),
@@ -145,7 +145,7 @@ pub(super) async fn initiate(
     if links.fleet.is_hub_connection(uplink) {
         return Err(ConnectError::Hub);
     }
-    let trusted = identify(&uplink.chain, tls, links);
+    let trusted = identify_server_by_certificate(&uplink.chain, tls, links);
     let new_ca = invitation.filter(|_| trusted.is_err()).map(|invitation| invitation.authority);
     let verified = match invitation {
         Some(invitation) => verify_inviter(links, uplink, invitation, trusted.is_ok())?,
@@ -153,7 +153,7 @@ pub(super) async fn initiate(
     };
     check_not_excluded(links, &verified.datacenter)?;
     let handshake = Handshake {
-        server: links.me(),
+        server: links.own_member_record(),
         cluster: (links.deps.cluster)(),
         invitation: invitation.map(|invitation| WanInvitation {
             id: invitation.id,
@@ -164,7 +164,9 @@ pub(super) async fn initiate(
     let request = async {
         let mut stream = uplink.open().await.map_err(|error| error.to_string())?;
         let envelope = Envelope { through: Vec::new(), asks: WanRequest::Handshake(Box::new(handshake)) };
-        write(&mut stream, &envelope, &links.view().encode(None)).await.map_err(|error| error.to_string())?;
+        write(&mut stream, &envelope, &links.full_pool_state().encode(None))
+            .await
+            .map_err(|error| error.to_string())?;
         read(&mut stream).await.map_err(|error| error.to_string())
     };
     let response = timeout(HANDSHAKE_TIMEOUT, request).await.map_err(|_| handshake_timeout_error())??;
@@ -219,7 +221,7 @@ pub(super) enum InboundPeer {
 /// # Errors
 /// Why the remote server was rejected.
 pub(super) async fn accept(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<InboundPeer, ConnectError> {
-    if uplink.is_site() {
+    if uplink.is_site_to_hub() {
         return Ok(InboundPeer::Site(Arc::clone(&links.fleet).accept(links, uplink, tls).await?));
     }
     // Boxed, so that a site's handshake does not reserve memory for the future of `respond`.
@@ -228,7 +230,7 @@ pub(super) async fn accept(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) ->
 
 async fn respond(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<InboundPeer, ConnectError> {
     let mut stream = uplink.accept_stream().await.map_err(|error| error.to_string())?;
-    let trusted = identify(&uplink.chain, tls, links);
+    let trusted = identify_server_by_certificate(&uplink.chain, tls, links);
     let bytes_max = if trusted.is_ok() { HANDSHAKE_BYTES_MAX } else { UNTRUSTED_HANDSHAKE_BYTES_MAX };
     let message = read_up_to(&mut stream, bytes_max).await.map_err(|error| error.to_string())?;
     let (Envelope { asks, .. }, view) = split_message(&message)?;
@@ -243,7 +245,8 @@ async fn respond(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<In
     let decision = authorize(links, uplink, trusted, &handshake).await.and_then(|()| Ok(links.merge(&view)?));
     let written = match &decision {
         Ok(_) => {
-            let payload = postcard::to_allocvec(&(links.me(), links.view())).map_err(|error| error.to_string())?;
+            let payload = postcard::to_allocvec(&(links.own_member_record(), links.full_pool_state()))
+                .map_err(|error| error.to_string())?;
             write(&mut stream, &ReplyHead::Done, &payload).await
         }
         Err(error) => write(&mut stream, &refusal_head(error.to_string()), &[]).await,
@@ -265,7 +268,7 @@ async fn authorize(
     let is_duplicate = |cluster| match *server.datacenter == links.identity.datacenter {
         true => (links.deps.cluster)().is_some_and(|own| own != cluster),
         // With a shared CA, only the cluster ID distinguishes two datacenters with the same name.
-        false => trusted.is_ok() && links.has_other_cluster(server, cluster),
+        false => trusted.is_ok() && links.has_cluster_id_conflict(server, cluster),
     };
     if handshake.cluster.is_some_and(is_duplicate) {
         let name = &server.datacenter;
@@ -286,7 +289,7 @@ fn check_identity(links: &Links, verified: &VerifiedServer, server: &Server) -> 
         return Err(format!("the remote server's certificate is not valid for {}", server.name).into());
     }
     check_not_excluded(links, &server.datacenter)?;
-    let me = links.me();
+    let me = links.own_member_record();
     if server.id == me.id {
         return Err(ConnectError::OwnAddress);
     }

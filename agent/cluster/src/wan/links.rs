@@ -7,9 +7,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::fleet::Exclusion;
+use agent_core::fleet::WanPoolExclusion;
 use agent_core::state::tables::Index;
-use agent_core::wan::cache::Relation;
+use agent_core::wan::cache::DatacenterLinkKind;
 use agent_core::wan::pool::Status;
 use agent_core::wan::{Input, Pool, Server};
 use agent_runtime::env::{Env, Stream};
@@ -108,12 +108,12 @@ impl Links {
             deps,
             fleet,
             cache: Arc::clone(&wan.cache),
-            pool: Mutex::new(Pool::new(wan.me(), wan.env.random.u64())),
+            pool: Mutex::new(Pool::new(wan.advertised_member_record(), wan.env.random.u64())),
             deadline: watch::Sender::default(),
             open: Mutex::default(),
             failures: ArcSwap::default(),
             changed: watch::Sender::default(),
-            messages: Arc::new(Semaphore::new(gossip::MESSAGES_MAX as usize)),
+            messages: Arc::new(Semaphore::new(gossip::MESSAGES_IN_FLIGHT_MAX as usize)),
             peers: Peers::default(),
         })
     }
@@ -127,7 +127,7 @@ impl Links {
     }
 
     /// Returns this server's own member record.
-    pub fn me(&self) -> Server {
+    pub fn own_member_record(&self) -> Server {
         self.pool().me().clone()
     }
 
@@ -139,7 +139,7 @@ impl Links {
     }
 
     /// Returns the reason why a datacenter is excluded from the pool, or `None` if it is not excluded.
-    pub fn exclusion(&self, datacenter: &str) -> Option<Exclusion> {
+    pub fn exclusion(&self, datacenter: &str) -> Option<WanPoolExclusion> {
         self.deps
             .store
             .read(|state| state.pool_exclusion(datacenter))
@@ -172,7 +172,7 @@ impl Links {
 
     /// Whether `datacenter` belongs to the WAN pool, even if it has been unreachable since this server started.
     pub(crate) fn is_pool_datacenter(&self, datacenter: &str) -> bool {
-        self.cache.relation(datacenter) == Some(Relation::Pool) || self.has_members_in(datacenter)
+        self.cache.relation(datacenter) == Some(DatacenterLinkKind::Pool) || self.has_members_in(datacenter)
     }
 
     /// The members in other datacenters, each with its round-trip time if there is a route.
@@ -189,7 +189,7 @@ impl Links {
     }
 
     /// The open connections.
-    pub fn views(&self) -> Vec<LinkView> {
+    pub fn connection_views(&self) -> Vec<LinkView> {
         let view = |name: &ServerName, Link { uplink, datacenter, since, direction, .. }: &Link| {
             LinkView::new(name.clone(), datacenter.clone(), uplink, *since, *direction == Direction::Outbound)
         };
@@ -226,7 +226,7 @@ impl Links {
     }
 
     /// Whether another server of `server`'s datacenter is connected with a different cluster ID.
-    pub(crate) fn has_other_cluster(&self, server: &Server, cluster: u128) -> bool {
+    pub(crate) fn has_cluster_id_conflict(&self, server: &Server, cluster: u128) -> bool {
         let conflicts = |link: &Link| {
             link.datacenter == server.datacenter
                 && matches!(link.direction, Direction::Inbound(Some(id)) if id != cluster)
@@ -253,7 +253,7 @@ impl Links {
         self.open().entry(Arc::clone(&server.name)).or_default().push(link);
         // The datacenter may have been excluded since the handshake.
         self.close_excluded();
-        self.announce();
+        self.announce_connections_to_pool();
     }
 
     /// Returns the Raft index at which a datacenter name was last removed or readmitted.
@@ -288,11 +288,11 @@ impl Links {
             }
         }
         drop(open);
-        self.announce();
+        self.announce_connections_to_pool();
     }
 
     /// Reports the current connections to the pool.
-    fn announce(self: &Arc<Self>) {
+    fn announce_connections_to_pool(self: &Arc<Self>) {
         let rtt_us = |links: &Vec<Link>| links.last().map_or(0, |link| link.uplink.rtt_us());
         // Read the connections under the pool's lock, so that an older list cannot overtake a newer list.
         self.step_with(|| {

@@ -83,7 +83,7 @@ pub use views::{FailureView, LinkView};
 const PEER_CACHE_BYTES_MAX: usize = 1 << 20;
 
 /// The limit on pending `join -wan` requests.
-const JOINS_MAX: usize = 16;
+const PENDING_JOINS_MAX: usize = 16;
 
 /// The error of a server without a WAN port.
 pub const PORT_DISABLED_ERROR: &str = "ports.serf_wan is disabled on this server";
@@ -213,13 +213,13 @@ impl Wan {
     ///
     /// The connector owns the links, to avoid a reference cycle: the links refer to the handlers, and the handlers
     /// refer to this `Wan`. A cycle would keep the agent's other tasks from ending.
-    fn open_links(&self) -> Option<Arc<Links>> {
+    fn links_if_running(&self) -> Option<Arc<Links>> {
         self.links.get()?.upgrade()
     }
 
     /// Creates the WAN state with the port closed.
     pub fn new(env: Env, settings: WanSettings, identity: Identity) -> Arc<Wan> {
-        let (joins, to_join) = mpsc::channel(JOINS_MAX);
+        let (joins, to_join) = mpsc::channel(PENDING_JOINS_MAX);
         let is_wanted = watch::Sender::new(settings.is_open || !settings.join.is_empty());
         let (to_join, opened) = (Mutex::new(Some(to_join)), watch::Sender::default());
         let peer_cache = StaleResponses::new(env.clone(), PEER_CACHE_BYTES_MAX);
@@ -278,7 +278,7 @@ impl Wan {
     }
 
     /// Returns the member record that this server advertises to the WAN pool.
-    fn me(&self) -> Server {
+    fn advertised_member_record(&self) -> Server {
         let Identity { node, datacenter, id, tags, .. } = &self.identity;
         Server {
             name: format!("{node}.{datacenter}").into(),
@@ -302,7 +302,7 @@ impl Wan {
     }
 
     /// Requests that the port be opened.
-    pub fn request_open(&self) {
+    pub fn request_port_opening(&self) {
         if self.port() > 0 {
             self.is_wanted.send_if_modified(|is_wanted| !std::mem::replace(is_wanted, true));
         }
@@ -325,8 +325,8 @@ impl Wan {
         if self.port() == 0 {
             return Err(refused(PORT_DISABLED_ERROR));
         }
-        self.request_open();
-        if let Some((fleet, invitation)) = self.fleet.get().zip(Invitation::for_site(address)) {
+        self.request_port_opening();
+        if let Some((fleet, invitation)) = self.fleet.get().zip(Invitation::parse_site_invitation(address)) {
             return fleet.join(&invitation).await.map_err(|cause| refused(&cause));
         }
         let (reply, joined) = oneshot::channel();
@@ -349,7 +349,8 @@ impl Wan {
 
     /// The members of the WAN pool, this server first.
     pub fn members(&self) -> Vec<(Server, Status)> {
-        self.open_links().map_or_else(|| vec![(self.me(), Status::Alive)], |links| links.members())
+        self.links_if_running()
+            .map_or_else(|| vec![(self.advertised_member_record(), Status::Alive)], |links| links.members())
     }
 
     /// Returns the node IDs of a datacenter's known servers, including failed servers. For a site or a hub, returns its
@@ -361,24 +362,26 @@ impl Wan {
     }
 
     /// The reachable servers of other datacenters, each with its round-trip time.
-    pub fn distances(&self) -> Vec<(Server, Duration)> {
-        let members = self.open_links().map(|links| links.remote_members()).unwrap_or_default();
+    pub fn remote_server_rtts(&self) -> Vec<(Server, Duration)> {
+        let members = self.links_if_running().map(|links| links.remote_members()).unwrap_or_default();
         members.into_iter().filter_map(|(server, rtt)| Some((server, rtt?))).collect()
     }
 
     /// The open connections.
     pub fn links(&self) -> Vec<LinkView> {
-        self.open_links().map(|links| links.views()).unwrap_or_default()
+        self.links_if_running().map(|links| links.connection_views()).unwrap_or_default()
     }
 
     /// The addresses whose last connection attempt failed.
     pub fn failures(&self) -> Vec<FailureView> {
-        self.open_links().map(|links| [links.fleet.failures(), links.failure_views()].concat()).unwrap_or_default()
+        self.links_if_running()
+            .map(|links| [links.fleet.failures(), links.failure_views()].concat())
+            .unwrap_or_default()
     }
 
     /// Announces that this server leaves gracefully.
     pub async fn leave(&self) {
-        if let Some(links) = self.open_links() {
+        if let Some(links) = self.links_if_running() {
             links.leave().await;
         }
     }

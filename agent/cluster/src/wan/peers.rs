@@ -89,7 +89,7 @@ pub(super) struct Peers {
 }
 
 impl Peers {
-    fn open(&self) -> MutexGuard<'_, BTreeMap<String, Vec<PeerConnection>>> {
+    fn lock_open_connections(&self) -> MutexGuard<'_, BTreeMap<String, Vec<PeerConnection>>> {
         self.open.lock()
     }
 
@@ -100,7 +100,7 @@ impl Peers {
 
     /// The connected servers of a peer, nearest first.
     pub fn paths(&self, name: &str) -> Vec<(ServerName, Path)> {
-        let open = self.open();
+        let open = self.lock_open_connections();
         let alive = open.get(&name.to_lowercase()).into_iter().flatten().filter(|open| !open.uplink.has_ended());
         let path = |open: &PeerConnection| {
             let (uplink, rtt_us) = (open.uplink.clone(), open.uplink.rtt_us().into());
@@ -113,7 +113,7 @@ impl Peers {
 
     /// Closes the connections of deleted peerings.
     fn retain_peers(&self, peers: &[StoredPeering]) {
-        for (name, links) in self.open().iter() {
+        for (name, links) in self.lock_open_connections().iter() {
             let stays = |open: &&PeerConnection| {
                 peers.iter().any(|peer| peer.name == *name && peer.content.known.id == open.id)
             };
@@ -227,7 +227,7 @@ pub(super) async fn serve_peer_connection(
 ) -> Disconnect {
     let open = PeerConnection { id: id.to_owned(), server: server.into(), uplink: uplink.clone() };
     {
-        let mut all = links.peers.open();
+        let mut all = links.peers.lock_open_connections();
         let of_peer = all.entry(name.to_owned()).or_default();
         of_peer.retain(|open| !open.uplink.has_ended());
         if of_peer.len() >= LINKS_MAX {
@@ -248,7 +248,7 @@ pub(super) async fn serve_peer_connection(
         },
         false => serving.await,
     };
-    if let Some(of_peer) = links.peers.open().get_mut(name) {
+    if let Some(of_peer) = links.peers.lock_open_connections().get_mut(name) {
         of_peer.retain(|open| !open.uplink.has_ended());
     }
     links.peers.changed.send_replace(());
@@ -381,11 +381,11 @@ impl Wan {
         if self.port() == 0 {
             return Err(RedeemError::PortDisabled);
         }
-        self.request_open();
+        self.request_port_opening();
         let mut opened = self.watch_open_port();
         let is_open = timeout(OPEN_TIMEOUT, opened.wait_for(Option::is_some)).await;
         is_open.map_err(|_| RedeemError::NotListening(self.port()))?.map_err(|_| RedeemError::ShuttingDown)?;
-        let links = self.open_links().ok_or(RedeemError::NotStarted)?;
+        let links = self.links_if_running().ok_or(RedeemError::NotStarted)?;
         let dialling = links.peers.dialling.borrow().clone();
         let (dialer, tls) = dialling.ok_or(RedeemError::NoCertificate)?;
         let mut failure = RedeemError::NoAddress;
@@ -410,15 +410,15 @@ impl Wan {
     }
 
     /// The status of the connections to a peer.
-    pub fn peer_links(&self, name: &str) -> PeerStatus {
-        let Some(links) = self.open_links() else { return PeerStatus::default() };
+    pub fn peer_connection_status(&self, name: &str) -> PeerStatus {
+        let Some(links) = self.links_if_running() else { return PeerStatus::default() };
         let failures = links.peers.failures.lock();
         PeerStatus { open: links.peers.paths(name).len(), failure: failures.get(name).cloned() }
     }
 
     /// Waits up to `longest` for a connection to a peer.
     pub(crate) async fn until_peer_connected(&self, name: &str, longest: Duration) {
-        let Some(links) = self.open_links() else { return };
+        let Some(links) = self.links_if_running() else { return };
         let mut changed = links.peers.changed.subscribe();
         let linked = async { while links.peers.paths(name).is_empty() && changed.changed().await.is_ok() {} };
         // Connection attempts continue after the timeout.

@@ -29,7 +29,7 @@ use crate::rpc::frame::{DnsAnswer, DnsQuestion, DnsReply, ProxyAddress, ReplyHea
 use crate::rpc::{CallError, HttpHead};
 
 /// The maximum number of servers that a request tries.
-const SERVERS_MAX: usize = 4;
+const SERVERS_TRIED_MAX: usize = 4;
 
 /// The time limit for a read that does not block.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,7 +44,7 @@ const DNS_TIMEOUT: Duration = Duration::from_secs(3);
 const HEDGE_DELAY_MIN: Duration = Duration::from_millis(20);
 
 /// How long a request waits for a route.
-const ROUTE_GRACE: Duration = Duration::from_secs(1);
+const ROUTE_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The interval between checks for a route.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -81,7 +81,7 @@ fn no_route_error(to: RemoteTarget<'_>) -> ForwardError {
     ForwardError::Unreachable(format!("no route to {to}"))
 }
 
-fn open_paths(to: RemoteTarget<'_>, links: &Links) -> Vec<(ServerName, Path)> {
+fn available_paths(to: RemoteTarget<'_>, links: &Links) -> Vec<(ServerName, Path)> {
     match to {
         RemoteTarget::Datacenter(name) => links.paths(name),
         RemoteTarget::Peer(name) => links.peers.paths(name),
@@ -104,7 +104,7 @@ impl Wan {
     ///
     /// # Errors
     /// [`RemoteError`].
-    pub async fn http(
+    pub async fn send_remote_http(
         &self,
         to: RemoteTarget<'_>,
         request: &Request,
@@ -122,7 +122,7 @@ impl Wan {
             false => READ_TIMEOUT,
         };
         let limit = (reads && !waits).then_some(limit);
-        if let Some((fleet, route)) = self.via_fleet(to) {
+        if let Some((fleet, route)) = self.fleet_route_to(to) {
             return fleet.http(route, request, limit).await;
         }
         let links = self.links_to(to)?;
@@ -135,15 +135,20 @@ impl Wan {
     ///
     /// # Errors
     /// [`RemoteError`].
-    pub async fn dns(&self, datacenter: &str, question: &DnsQuestion, token: &str) -> Result<DnsAnswer, RemoteError> {
-        if let Some((fleet, route)) = self.via_fleet(RemoteTarget::Datacenter(datacenter)) {
+    pub async fn query_remote_dns(
+        &self,
+        datacenter: &str,
+        question: &DnsQuestion,
+        token: &str,
+    ) -> Result<DnsAnswer, RemoteError> {
+        if let Some((fleet, route)) = self.fleet_route_to(RemoteTarget::Datacenter(datacenter)) {
             let failed = |error| RemoteError::NoResponse(ForwardError::of(error, true));
             let request = self.dns_request(question, token).map_err(failed)?;
             let response = timeout(DNS_TIMEOUT, fleet.http(route, &request, None)).await;
             let answer = decode_dns_answer(&response.map_err(|elapsed| failed(connection_lost_error(elapsed)))??)
                 .map_err(failed)?;
             let is_hub = fleet.hubs().iter().any(|hub| hub == datacenter);
-            return if is_hub { Ok(answer) } else { without_recursion(answer).map_err(failed) };
+            return if is_hub { Ok(answer) } else { refuse_recursion_request(answer).map_err(failed) };
         }
         let to = RemoteTarget::Datacenter(datacenter);
         // For DNS, report a configured datacenter as unreachable rather than unknown, even if it has never been
@@ -160,7 +165,7 @@ impl Wan {
     /// # Errors
     /// [`RemoteError`].
     pub async fn proxy(&self, target: RemoteTarget<'_>, to: &ProxyAddress<'_>) -> Result<Box<dyn Stream>, RemoteError> {
-        if let Some((fleet, route)) = self.via_fleet(target) {
+        if let Some((fleet, route)) = self.fleet_route_to(target) {
             return fleet.tunnel(route, to).await;
         }
         let links = self.links_to(target)?;
@@ -220,7 +225,7 @@ impl Wan {
 
     /// Returns the connections to use for a datacenter of the WAN pool or for a cluster peer.
     fn links_to(&self, to: RemoteTarget<'_>) -> Result<Arc<Links>, RemoteError> {
-        let links = self.open_links();
+        let links = self.links_if_running();
         let is_known = match to {
             RemoteTarget::Datacenter(name) => self.is_in_pool(name),
             RemoteTarget::Peer(name) => {
@@ -236,7 +241,10 @@ impl Wan {
 
     /// Returns the site connections that lead to a target, or `None` if the target is not reached over a site
     /// connection.
-    pub(super) fn via_fleet<'a>(&'a self, to: RemoteTarget<'a>) -> Option<(&'a dyn SiteConnections, SiteRoute<'a>)> {
+    pub(super) fn fleet_route_to<'a>(
+        &'a self,
+        to: RemoteTarget<'a>,
+    ) -> Option<(&'a dyn SiteConnections, SiteRoute<'a>)> {
         let (RemoteTarget::Datacenter(datacenter), Some(fleet)) = (to, self.fleet.get()) else { return None };
         let next_hops = fleet.next_hops(datacenter, &|| self.is_in_pool(datacenter));
         (!next_hops.is_empty()).then_some((&**fleet, SiteRoute { datacenter, next_hops }))
@@ -244,7 +252,7 @@ impl Wan {
 }
 
 /// Keeps a site from using this datacenter's recursors.
-fn without_recursion(answer: DnsAnswer) -> Result<DnsAnswer, CallError> {
+fn refuse_recursion_request(answer: DnsAnswer) -> Result<DnsAnswer, CallError> {
     match answer.head {
         DnsReply::Whole | DnsReply::Resolve { .. } => Ok(DnsAnswer { head: DnsReply::Whole, ..answer }),
         DnsReply::Recurse => {
@@ -284,7 +292,7 @@ where
 {
     let mut failure = no_route_error(to);
     let until = limit.map(|limit| Instant::now() + limit);
-    for (server, path) in wait_for_paths(links, to).await.into_iter().take(SERVERS_MAX) {
+    for (server, path) in wait_for_paths(links, to).await.into_iter().take(SERVERS_TRIED_MAX) {
         tracing::debug!(%server, "forwarding to {to}");
         let answered = match until {
             None => ask(path).await,
@@ -324,7 +332,7 @@ async fn send_hedged_read<T, F>(path: &Path, ask: impl Fn() -> F) -> Result<T, C
 where
     F: Future<Output = Result<T, CallError>>,
 {
-    if !path.uplink.loses_packets() {
+    if !path.uplink.has_high_packet_loss() {
         return ask().await;
     }
     let late = Duration::from_micros(path.rtt_us) * 9 / 8 + HEDGE_DELAY_MIN;
@@ -342,9 +350,9 @@ where
 
 /// Returns the paths to a target. Waits briefly if there are none, because a closed connection may be about to reopen.
 async fn wait_for_paths(links: &Links, to: RemoteTarget<'_>) -> Vec<(ServerName, Path)> {
-    let until = Instant::now() + ROUTE_GRACE;
+    let until = Instant::now() + ROUTE_WAIT_TIMEOUT;
     loop {
-        let paths = open_paths(to, links);
+        let paths = available_paths(to, links);
         if !paths.is_empty() || Instant::now() >= until {
             return paths;
         }
@@ -412,7 +420,7 @@ mod tests {
     fn a_site_cannot_request_recursion() {
         let answer = |head| DnsAnswer { head, packet: Bytes::from_static(b"packet") };
         let resolve = DnsReply::Resolve { names: vec!["internal.example".to_owned()], seed: 0 };
-        assert_eq!(without_recursion(answer(resolve)).ok(), Some(answer(DnsReply::Whole)));
-        assert!(without_recursion(answer(DnsReply::Recurse)).is_err());
+        assert_eq!(refuse_recursion_request(answer(resolve)).ok(), Some(answer(DnsReply::Whole)));
+        assert!(refuse_recursion_request(answer(DnsReply::Recurse)).is_err());
     }
 }

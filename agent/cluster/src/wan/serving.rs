@@ -21,7 +21,7 @@ use super::links::Links;
 use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ReplyHead};
 
 /// The maximum number of concurrent requests from one server. Most of them are blocking queries.
-const STREAMS_MAX: u32 = 16_384;
+const STREAMS_PER_SERVER_MAX: u32 = 16_384;
 
 /// The maximum number of concurrent requests from one server of a peer.
 const PEER_STREAMS_MAX: u32 = 1_024;
@@ -35,7 +35,7 @@ const BUFFER_BYTES: usize = 16 << 10;
 /// Serves requests until the connection closes, and returns the reason why it closed. If `peer` names a cluster peer,
 /// the remote server can access only the services exported to that peer.
 pub(super) async fn serve(links: Arc<Links>, uplink: Uplink, peer: Option<Arc<str>>) -> String {
-    let streams_max = if peer.is_some() { PEER_STREAMS_MAX } else { STREAMS_MAX };
+    let streams_max = if peer.is_some() { PEER_STREAMS_MAX } else { STREAMS_PER_SERVER_MAX };
     uplink.raise_receive_window();
     uplink.set_stream_limit(POOL_INITIAL_STREAM_LIMIT);
     let mut streams = JoinSet::new();
@@ -151,7 +151,10 @@ async fn read_and_dispatch(
         log_relay(next, &asks, &payload);
         let passed = match links.link(next).filter(|_| rest.len() < ROUTE_HOPS_MAX && links.may_relay(&through)) {
             Some(uplink) => uplink.open().await.map_err(|error| error.to_string()),
-            None => Err(format!("could not forward the request: no WAN connection from {} to {next}", links.me().name)),
+            None => Err(format!(
+                "could not forward the request: no WAN connection from {} to {next}",
+                links.own_member_record().name
+            )),
         };
         return match passed {
             Ok(mut onward) => {
@@ -236,7 +239,7 @@ async fn relay(asking: Box<dyn Stream>, answering: Box<dyn Stream>) {
     };
     let back = async {
         // The requester sees the stream end even if the copy fails.
-        let _ = copy_lazily(&mut reply, &mut to_asker).await;
+        let _ = copy_with_lazy_buffer(&mut reply, &mut to_asker).await;
         let _ = to_asker.shutdown().await;
     };
     tokio::select! {
@@ -247,7 +250,10 @@ async fn relay(asking: Box<dyn Stream>, answering: Box<dyn Stream>) {
 }
 
 /// Copies a stream. Allocates the buffer only when data arrives, because most responses follow a long wait.
-async fn copy_lazily(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+async fn copy_with_lazy_buffer(
+    from: &mut (impl AsyncRead + Unpin),
+    to: &mut (impl AsyncWrite + Unpin),
+) -> io::Result<()> {
     let mut first = [0; 64];
     let length = from.read(&mut first).await?;
     to.write_all(&first[..length]).await?;

@@ -37,10 +37,16 @@ fn server_from_names(names: &[String], ours: &Identity) -> Result<VerifiedServer
 
 /// Identifies a server by its certificate. The issuer must be a CA that all datacenters share, or the CA of an admitted
 /// datacenter. The CA of an admitted datacenter is trusted only for that datacenter.
-pub(super) fn identify(chain: &[CertificateDer<'_>], tls: &WanTls, links: &Links) -> Result<VerifiedServer, String> {
+pub(super) fn identify_server_by_certificate(
+    chain: &[CertificateDer<'_>],
+    tls: &WanTls,
+    links: &Links,
+) -> Result<VerifiedServer, String> {
     let (ours, clock) = (&links.identity, &*links.env.clock);
-    let by_ours =
-        tls.names(chain, clock).map_err(|error| error.to_string()).and_then(|names| server_from_names(&names, ours));
+    let by_ours = tls
+        .verify_chain_and_get_names(chain, clock)
+        .map_err(|error| error.to_string())
+        .and_then(|names| server_from_names(&names, ours));
     let Err(why) = by_ours else { return by_ours };
     for (datacenter, authority) in (links.deps.sites)() {
         let Ok(authority) = STANDARD.decode(authority) else { continue };
@@ -92,7 +98,7 @@ pub(super) fn identify_by_digest(
 
 /// Verifies that `ca` has issued a server certificate for `datacenter`. Returns the certificate's validity period
 /// without checking that period.
-pub(super) fn verify_pinned(
+pub(super) fn verify_against_pinned_ca(
     ca: &[u8],
     chain: &[CertificateDer<'_>],
     datacenter: &str,

@@ -40,7 +40,7 @@ impl LinkView {
             opened_there: !is_outbound,
             up_seconds: since.elapsed().as_secs(),
             round_trip_ms: f64::from(uplink.rtt_us()) / 1_000.0,
-            counts: uplink.counts(),
+            counts: uplink.traffic_counters(),
         }
     }
 

@@ -16,7 +16,7 @@ pub fn matches(pattern: &str, text: &str) -> bool {
         let fits = match text.get(place) {
             None if at == pattern.len() => return true,
             None => false,
-            Some(letter) => matches_char(&pattern[at..], *letter),
+            Some(letter) => first_element_matches(&pattern[at..], *letter),
         };
         match (fits, star) {
             (false, None) => return false,
@@ -28,7 +28,7 @@ pub fn matches(pattern: &str, text: &str) -> bool {
                 (at, place) = (behind + 1, taken + 1);
             }
             (true, _) => {
-                at += element_length(&pattern[at..]);
+                at += first_element_length(&pattern[at..]);
                 place += 1;
             }
         }
@@ -36,7 +36,7 @@ pub fn matches(pattern: &str, text: &str) -> bool {
 }
 
 /// Returns the length of the pattern's first element. An element is the part of a pattern that matches one character.
-fn element_length(pattern: &[char]) -> usize {
+fn first_element_length(pattern: &[char]) -> usize {
     match pattern.first() {
         Some('\\') => 2,
         Some('[') => {
@@ -51,14 +51,14 @@ fn element_length(pattern: &[char]) -> usize {
 }
 
 /// Whether the pattern's first element matches a character.
-fn matches_char(pattern: &[char], letter: char) -> bool {
+fn first_element_matches(pattern: &[char], letter: char) -> bool {
     match pattern {
         ['?', ..] => letter != '/',
         ['\\', escaped, ..] => *escaped == letter,
         // A trailing backslash is malformed.
         ['\\'] => false,
         ['[', rest @ ..] => {
-            let length = element_length(pattern);
+            let length = first_element_length(pattern);
             if length > pattern.len() {
                 return false;
             }

@@ -14,7 +14,7 @@ pub fn json_error(json: &str, error: &serde_json::Error) -> String {
     }
     let text = error.to_string();
     let reason = text.split(" at line ").next().unwrap_or_default();
-    let Some((before, found)) = error_position(json, error) else {
+    let Some((before, found)) = split_at_invalid_character(json, error) else {
         return text;
     };
     let context = match reason {
@@ -69,7 +69,7 @@ pub fn json_kind(value: &Value) -> &'static str {
 }
 
 /// Returns the input before the invalid character, and the character.
-fn error_position<'a>(json: &'a str, error: &serde_json::Error) -> Option<(&'a str, char)> {
+fn split_at_invalid_character<'a>(json: &'a str, error: &serde_json::Error) -> Option<(&'a str, char)> {
     let start: usize = json.split_inclusive('\n').take(error.line().checked_sub(1)?).map(str::len).sum();
     // An unexpected line feed is reported at the start of the next line.
     let at = (start + error.column()).checked_sub(1)?;

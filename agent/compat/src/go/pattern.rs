@@ -15,13 +15,13 @@ use regex_syntax::ast::{
 };
 
 /// The cost of case-folding all of Unicode, in code points.
-const FULL_FOLD_COST: u64 = char::MAX as u64;
+const UNICODE_CASE_FOLD_COST: u64 = char::MAX as u64;
 
 /// The limit on the total cost of the patterns that one [`RegexCompiler`] compiles.
-const COST_MAX: u64 = 32 * FULL_FOLD_COST;
+const CLASS_EXPANSION_COST_MAX: u64 = 32 * UNICODE_CASE_FOLD_COST;
 
 /// The cost of expanding a Unicode class, which takes several kilobytes.
-const UNICODE_CLASS_COST: u64 = COST_MAX / 1024;
+const UNICODE_CLASS_COST: u64 = CLASS_EXPANSION_COST_MAX / 1024;
 
 /// The default limits of the `regex` crate.
 const DEFAULT_BYTES_MAX: usize = 10 << 20;
@@ -69,7 +69,7 @@ impl RegexCompiler {
         let parsed = parsed.map_err(|error| RegexError(error.kind().to_string()))?;
         let Ok((rewritten, cost)) = ast::visit(&parsed, Rewriter { pattern, ..Rewriter::default() });
         self.cost = self.cost.saturating_add(cost);
-        if self.cost > COST_MAX {
+        if self.cost > CLASS_EXPANSION_COST_MAX {
             return Err(RegexError("the regular expression has too many large character classes".to_owned()));
         }
         RegexBuilder::new(&rewritten).size_limit(self.bytes_max).nest_limit(self.depth_max).build().map_err(|error| {
@@ -100,17 +100,17 @@ impl Rewriter<'_> {
         self.copied = span.end.offset;
     }
 
-    fn flags(&mut self, flags: Option<&Flags>) {
+    fn track_case_insensitive_flag(&mut self, flags: Option<&Flags>) {
         self.folds_case |= flags.and_then(|flags| flags.flag_state(Flag::CaseInsensitive)) == Some(true);
     }
 
-    fn charge_folding(&mut self, code_points: u64) {
+    fn add_case_folding_cost(&mut self, code_points: u64) {
         if self.folds_case {
             self.cost = self.cost.saturating_add(code_points * (self.class_depth + 1));
         }
     }
 
-    fn perl_class(&mut self, class: &ClassPerl) {
+    fn rewrite_perl_class(&mut self, class: &ClassPerl) {
         let members = match class.kind {
             ClassPerlKind::Digit => "0-9",
             ClassPerlKind::Space => r"\t\n\f\r\x20",
@@ -119,9 +119,9 @@ impl Rewriter<'_> {
         self.replace(class.span, &format!("[{}{members}]", if class.negated { "^" } else { "" }));
     }
 
-    fn unicode_class(&mut self, class: &ClassUnicode) {
+    fn rewrite_unicode_class(&mut self, class: &ClassUnicode) {
         self.cost = self.cost.saturating_add(UNICODE_CLASS_COST);
-        self.charge_folding(FULL_FOLD_COST);
+        self.add_case_folding_cost(UNICODE_CASE_FOLD_COST);
         // Go also negates a class with `\p{^Greek}`.
         if let ClassUnicodeKind::Named(name) = &class.kind
             && let Some(name) = name.strip_prefix('^')
@@ -142,30 +142,30 @@ impl Visitor for Rewriter<'_> {
     fn visit_pre(&mut self, ast: &Ast) -> Result<(), Infallible> {
         use AssertionKind::{EndLine, EndText, StartLine, StartText};
         match ast {
-            Ast::Flags(set) => self.flags(Some(&set.flags)),
-            Ast::Group(group) => self.flags(group.flags()),
+            Ast::Flags(set) => self.track_case_insensitive_flag(Some(&set.flags)),
+            Ast::Group(group) => self.track_case_insensitive_flag(group.flags()),
             Ast::Assertion(boundary) if !matches!(boundary.kind, StartLine | EndLine | StartText | EndText) => {
                 let span = boundary.span;
                 self.replace(span, &format!("(?-u:{})", &self.pattern[span.start.offset..span.end.offset]));
             }
-            Ast::ClassPerl(class) => self.perl_class(class),
-            Ast::ClassUnicode(class) => self.unicode_class(class),
+            Ast::ClassPerl(class) => self.rewrite_perl_class(class),
+            Ast::ClassUnicode(class) => self.rewrite_unicode_class(class),
             _ => {}
         }
         Ok(())
     }
 
     fn visit_class_set_item_pre(&mut self, item: &ClassSetItem) -> Result<(), Infallible> {
-        self.charge_folding(match item {
+        self.add_case_folding_cost(match item {
             ClassSetItem::Range(range) => u64::from(range.end.c).abs_diff(range.start.c.into()),
-            ClassSetItem::Ascii(class) if class.negated => FULL_FOLD_COST,
-            ClassSetItem::Perl(class) if class.negated => FULL_FOLD_COST,
-            ClassSetItem::Bracketed(class) if class.negated => FULL_FOLD_COST,
+            ClassSetItem::Ascii(class) if class.negated => UNICODE_CASE_FOLD_COST,
+            ClassSetItem::Perl(class) if class.negated => UNICODE_CASE_FOLD_COST,
+            ClassSetItem::Bracketed(class) if class.negated => UNICODE_CASE_FOLD_COST,
             _ => 0,
         });
         match item {
-            ClassSetItem::Perl(class) => self.perl_class(class),
-            ClassSetItem::Unicode(class) => self.unicode_class(class),
+            ClassSetItem::Perl(class) => self.rewrite_perl_class(class),
+            ClassSetItem::Unicode(class) => self.rewrite_unicode_class(class),
             ClassSetItem::Bracketed(_) => self.class_depth += 1,
             _ => {}
         }

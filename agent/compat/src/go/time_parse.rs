@@ -69,7 +69,7 @@ pub fn parse_time_with_layout(example: &str, text: &str) -> Result<i64, String> 
             rest = time.parse_layout_fraction(written, rest).ok_or_else(|| mismatch(rest, written))?;
             wanted = &wanted[written.len()..];
         } else if let Some((written, _, part)) = leading_layout_element(wanted) {
-            rest = time.read(*part, written, rest).ok_or_else(|| mismatch(rest, written))?;
+            rest = time.parse_layout_element(*part, written, rest).ok_or_else(|| mismatch(rest, written))?;
             wanted = &wanted[written.len()..];
             // Seconds may have a fraction even if the layout has none.
             if matches!(part, LayoutElement::Number(Field::Second, ..)) && leading_fraction_element(wanted).is_none() {
@@ -129,7 +129,7 @@ struct ParsedTimeFields {
 
 impl ParsedTimeFields {
     /// Parses one element from the start of `text`, and returns the remaining input.
-    fn read<'t>(&mut self, part: LayoutElement, written: &str, text: &'t str) -> Option<&'t str> {
+    fn parse_layout_element<'t>(&mut self, part: LayoutElement, written: &str, text: &'t str) -> Option<&'t str> {
         match part {
             LayoutElement::Number(field, least, most) => {
                 let text = if written.starts_with('_') { text.trim_start_matches(' ') } else { text };

@@ -68,7 +68,7 @@ impl<'a> Lexer<'a> {
 
     /// Returns the next token and its start position.
     pub(super) fn next(&mut self) -> Result<(Token, Position), ParseError> {
-        self.skip_blank()?;
+        self.skip_whitespace_and_comments()?;
         let place = self.place;
         let Some(first) = self.peek() else { return Ok((Token::End, place)) };
         let token = match first {
@@ -116,7 +116,7 @@ impl<'a> Lexer<'a> {
     }
 
     /// Skips whitespace and all three kinds of comments.
-    fn skip_blank(&mut self) -> Result<(), ParseError> {
+    fn skip_whitespace_and_comments(&mut self) -> Result<(), ParseError> {
         loop {
             self.bump_while(is_blank);
             if self.rest.starts_with('#') || self.rest.starts_with("//") {
@@ -254,7 +254,7 @@ impl<'a> Lexer<'a> {
             // The newline after the marker is not consumed, because the parser does not depend on newlines.
             if trimmed == marker {
                 let indent = &line[..line.len() - line.trim_start_matches([' ', '\t']).len()];
-                return Ok(join_lines(&lines, if indented { indent } else { "" }));
+                return Ok(join_heredoc_lines(&lines, if indented { indent } else { "" }));
             }
             lines.push(line);
             self.bump();
@@ -278,7 +278,7 @@ fn illegal_character_error(character: char, place: Position) -> ParseError {
 }
 
 /// Joins the lines of a heredoc. As in HCL 1, the indent is removed only if every line has it.
-fn join_lines(lines: &[&str], indent: &str) -> String {
+fn join_heredoc_lines(lines: &[&str], indent: &str) -> String {
     let cut = if lines.iter().all(|line| line.starts_with(indent)) { indent.len() } else { 0 };
     lines.iter().fold(String::new(), |mut text, line| {
         text.push_str(&line[cut..]);

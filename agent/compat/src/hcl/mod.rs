@@ -53,7 +53,7 @@ pub fn parse(text: &str) -> Result<Value, ParseError> {
 ///
 /// # Errors
 /// As [`parse`].
-pub fn parse_with_repeats(text: &str) -> Result<serde_json::Map<String, Value>, ParseError> {
+pub fn parse_keeping_repeated_keys(text: &str) -> Result<serde_json::Map<String, Value>, ParseError> {
     let mut document = parse(text)?;
     if text.trim_start().starts_with('{') {
         document =

@@ -32,7 +32,7 @@ impl From<Node> for Value {
             Content::Object(fields) => {
                 let mut object = Map::new();
                 for (key, value) in fields {
-                    parser::insert(&mut object, key, value.into());
+                    parser::insert_or_merge_field(&mut object, key, value.into());
                 }
                 Value::Object(object)
             }
@@ -64,7 +64,7 @@ pub fn from_json(text: &str) -> Result<Node, ParseError> {
     let mut scanner = Scanner { rest: text, line: 1 };
     match text.trim().is_empty() {
         true => Ok(Node { line: 1, content: Content::Object(Vec::new()) }),
-        false => scanner.node().ok_or_else(|| error_without_position("invalid JSON".to_owned())),
+        false => scanner.parse_node().ok_or_else(|| error_without_position("invalid JSON".to_owned())),
     }
 }
 
@@ -81,36 +81,36 @@ impl Scanner<'_> {
         self.rest = rest;
     }
 
-    fn take(&mut self, bracket: char) -> bool {
+    fn consume_bracket(&mut self, bracket: char) -> bool {
         self.skip_separators();
         self.rest.strip_prefix(bracket).map(|rest| self.rest = rest).is_some()
     }
 
-    fn scalar(&mut self) -> Option<Value> {
+    fn parse_scalar(&mut self) -> Option<Value> {
         let mut values = Deserializer::from_str(self.rest).into_iter();
         let value = values.next()?.ok()?;
         self.rest = &self.rest[values.byte_offset()..];
         Some(value)
     }
 
-    fn node(&mut self) -> Option<Node> {
+    fn parse_node(&mut self) -> Option<Node> {
         self.skip_separators();
         let line = self.line;
-        let content = if self.take('{') {
+        let content = if self.consume_bracket('{') {
             let mut fields = Vec::new();
-            while !self.take('}') {
-                let (line, key) = (self.line, self.scalar()?.as_str()?.to_owned());
-                fields.push((key, Node { line, ..self.node()? }));
+            while !self.consume_bracket('}') {
+                let (line, key) = (self.line, self.parse_scalar()?.as_str()?.to_owned());
+                fields.push((key, Node { line, ..self.parse_node()? }));
             }
             Content::Object(fields)
-        } else if self.take('[') {
+        } else if self.consume_bracket('[') {
             let mut items = Vec::new();
-            while !self.take(']') {
-                items.push(self.node()?);
+            while !self.consume_bracket(']') {
+                items.push(self.parse_node()?);
             }
             Content::List(items)
         } else {
-            Content::Scalar(self.scalar()?)
+            Content::Scalar(self.parse_scalar()?)
         };
         Some(Node { line, content })
     }

@@ -13,7 +13,7 @@ pub(super) fn parse_document(text: &str) -> Result<Node, ParseError> {
     let mut lexer = Lexer::new(text);
     let (token, place) = lexer.next()?;
     let mut parser = Parser { lexer, token, place };
-    let members = parser.members(&Token::End, 1)?;
+    let members = parser.parse_fields(&Token::End, 1)?;
     Ok(Node { line: 1, content: Content::Object(members) })
 }
 
@@ -33,11 +33,11 @@ impl Parser<'_> {
     }
 
     /// Parses an object's fields up to `end`, which is not consumed. Commas between fields are optional.
-    fn members(&mut self, end: &Token, depth: usize) -> Result<Vec<(String, Node)>, ParseError> {
+    fn parse_fields(&mut self, end: &Token, depth: usize) -> Result<Vec<(String, Node)>, ParseError> {
         self.check_depth(depth)?;
         let mut members = Vec::new();
         while self.token != *end {
-            members.push(self.member(depth)?);
+            members.push(self.parse_field(depth)?);
             if self.token == Token::Comma {
                 self.advance()?;
             }
@@ -46,7 +46,7 @@ impl Parser<'_> {
     }
 
     /// Parses `key = value`, `key { ... }` or `key "label" ... { ... }`.
-    fn member(&mut self, depth: usize) -> Result<(String, Node), ParseError> {
+    fn parse_field(&mut self, depth: usize) -> Result<(String, Node), ParseError> {
         let place = self.place;
         let key = match self.advance()? {
             Token::Identifier(key) | Token::Text(key) => key,
@@ -62,14 +62,14 @@ impl Parser<'_> {
         let block = match (&self.token, labels.is_empty()) {
             (Token::Assign, true) => {
                 self.advance()?;
-                return Ok((key, Node { line: place.line, content: self.value(depth)? }));
+                return Ok((key, Node { line: place.line, content: self.parse_value(depth)? }));
             }
             (Token::Assign, false) => {
                 return Err(self.place.error(format!(
                     "unexpected \"=\" in the {key:?} block: write \"{{\" directly after the block's name"
                 )));
             }
-            (Token::BraceOpen, _) => self.object(depth + labels.len())?,
+            (Token::BraceOpen, _) => self.parse_object(depth + labels.len())?,
             (Token::End | Token::BraceClose, _) => {
                 return Err(self
                     .place
@@ -86,19 +86,19 @@ impl Parser<'_> {
     }
 
     /// Parses `{ ... }`. The current token must be the opening brace.
-    fn object(&mut self, depth: usize) -> Result<Content, ParseError> {
+    fn parse_object(&mut self, depth: usize) -> Result<Content, ParseError> {
         self.advance()?;
-        let members = self.members(&Token::BraceClose, depth + 1)?;
+        let members = self.parse_fields(&Token::BraceClose, depth + 1)?;
         self.advance()?;
         Ok(Content::Object(members))
     }
 
-    fn value(&mut self, depth: usize) -> Result<Content, ParseError> {
+    fn parse_value(&mut self, depth: usize) -> Result<Content, ParseError> {
         if self.token == Token::BraceOpen {
-            return self.object(depth);
+            return self.parse_object(depth);
         }
         if self.token == Token::BracketOpen {
-            return self.list(depth + 1);
+            return self.parse_list(depth + 1);
         }
         let place = self.place;
         match self.advance()? {
@@ -113,12 +113,12 @@ impl Parser<'_> {
     }
 
     /// Parses `[ ... ]`. Commas are required between items, and a trailing comma is allowed.
-    fn list(&mut self, depth: usize) -> Result<Content, ParseError> {
+    fn parse_list(&mut self, depth: usize) -> Result<Content, ParseError> {
         self.check_depth(depth)?;
         self.advance()?;
         let mut items = Vec::new();
         while self.token != Token::BracketClose {
-            items.push(Node { line: self.place.line, content: self.value(depth)? });
+            items.push(Node { line: self.place.line, content: self.parse_value(depth)? });
             if self.token == Token::Comma {
                 self.advance()?;
             } else if self.token != Token::BracketClose {
@@ -139,7 +139,7 @@ impl Parser<'_> {
 }
 
 /// Inserts a field. A repeated key becomes an array if both values are objects or arrays.
-pub(super) fn insert(members: &mut Map<String, Value>, key: String, value: Value) {
+pub(super) fn insert_or_merge_field(members: &mut Map<String, Value>, key: String, value: Value) {
     let Some(present) = members.get_mut(&key) else {
         members.insert(key, value);
         return;

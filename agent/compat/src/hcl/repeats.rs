@@ -7,7 +7,7 @@ use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
 
-use super::parser::insert;
+use super::parser::insert_or_merge_field;
 
 pub(super) fn from_json(text: &str) -> serde_json::Result<Value> {
     serde_json::from_str::<Tree>(text).map(Value::from)
@@ -48,7 +48,7 @@ impl<'de> Visitor<'de> for ObjectVisitor {
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Self::Value, A::Error> {
         let mut fields = Map::new();
         while let Some((name, value)) = entries.next_entry::<String, Tree>()? {
-            insert(&mut fields, name, value.into());
+            insert_or_merge_field(&mut fields, name, value.into());
         }
         Ok(fields)
     }

@@ -34,27 +34,27 @@ type Decision = Result<(), MissingPermission>;
 
 /// The sender of a write.
 #[derive(Clone, Copy, Debug)]
-pub struct Writer<'a> {
+pub struct WriteAuthorizer<'a> {
     /// The permissions of the sender's token.
     pub rights: &'a Permissions,
     /// The node that the sender's certificate names. The sender has `node:write` on that node without a token.
     pub own_node: Option<&'a str>,
 }
 
-impl<'a> Writer<'a> {
+impl<'a> WriteAuthorizer<'a> {
     /// Creates a sender that is identified only by its token.
     #[must_use]
     pub fn new(rights: &'a Permissions) -> Self {
-        Writer { rights, own_node: None }
+        WriteAuthorizer { rights, own_node: None }
     }
 
     /// Authorizes a change of the replicated state.
     ///
     /// # Errors
     /// The first permission that is missing.
-    pub fn command(&self, state: &State, command: &Command) -> Decision {
+    pub fn authorize_command(&self, state: &State, command: &Command) -> Decision {
         match command {
-            Command::Register(register) => self.register(state, register),
+            Command::Register(register) => self.authorize_registration(state, register),
             Command::Deregister { node, service_id, check_id } => self.node(node).or_else(|missing| {
                 let records = NodeRecords::Catalog(state, node);
                 match (service_id, check_id) {
@@ -65,10 +65,10 @@ impl<'a> Writer<'a> {
                     (None, None) => Err(missing),
                 }
             }),
-            Command::Kv(op) => self.key(op),
+            Command::Kv(op) => self.authorize_kv_op(op),
             Command::SessionCreate(session) => self.require(Access::Write, Resource::Session(&session.node)),
-            Command::SessionDestroy { id } => self.session(state, id),
-            Command::Txn(ops) => self.transaction(state, ops).into_iter().collect(),
+            Command::SessionDestroy { id } => self.authorize_session_write(state, id),
+            Command::Txn(ops) => self.authorize_transaction(state, ops).into_iter().collect(),
             // These commands have endpoints with their own permissions. If they were accepted through any other
             // endpoint, they could change anything.
             Command::TombstoneReap { .. }
@@ -85,10 +85,10 @@ impl<'a> Writer<'a> {
 
     /// Authorizes a transaction and returns one decision per operation. Each operation is checked against the state
     /// that results from the preceding operations. Reads are allowed: the caller filters their results.
-    pub fn transaction(&self, state: &State, ops: &[TxnOp]) -> Vec<Decision> {
+    pub fn authorize_transaction(&self, state: &State, ops: &[TxnOp]) -> Vec<Decision> {
         let mut draft = state.clone();
         let decide = |op: &TxnOp| {
-            self.operation(&draft, op)?;
+            self.authorize_txn_op(&draft, op)?;
             if let Some(op) = unconditional_catalog_write(op) {
                 apply(&mut draft, state.index + 1, &Proposal { id: 0, now_ms: 0, command: Command::Txn(vec![op]) });
             }
@@ -101,31 +101,31 @@ impl<'a> Writer<'a> {
     ///
     /// # Errors
     /// The first permission that is missing.
-    pub fn local_change(&self, view: &LocalView, node: &str, input: &Input) -> Decision {
+    pub fn authorize_local_change(&self, view: &LocalView, node: &str, input: &Input) -> Decision {
         let records = NodeRecords::Agent(view, node);
         match input {
             Input::AddService { spec, .. } => {
-                self.put_service(records, &spec.service)?;
-                spec.checks.iter().try_for_each(|check| self.local_check(records, check))
+                self.authorize_service_write(records, &spec.service)?;
+                spec.checks.iter().try_for_each(|check| self.authorize_local_check(records, check))
             }
             Input::AddCheck { spec, .. } => {
                 self.require_owner_write(records, &spec.service_id)?;
-                self.local_check(records, spec)
+                self.authorize_local_check(records, spec)
             }
             Input::RemoveService { id } => {
-                self.existing_service(records, id)?;
+                self.authorize_existing_service(records, id)?;
                 // The sidecar is removed too. Write access to the sidecar's destination service is sufficient for that.
                 let Some(sidecar) = view.sidecar_of(id) else { return Ok(()) };
                 let destination = sidecar.proxy_destination().unwrap_or_default();
                 self.service(records, &destination).or_else(|_| self.service(records, &sidecar.name))
             }
             Input::ServiceMaintenance { id, .. } => {
-                self.existing_service(records, id)?;
-                self.existing_check(records, &format!("{SERVICE_MAINTENANCE_PREFIX}{id}"))
+                self.authorize_existing_service(records, id)?;
+                self.authorize_existing_check(records, &format!("{SERVICE_MAINTENANCE_PREFIX}{id}"))
             }
-            Input::RemoveCheck { id } | Input::TtlUpdate { id, .. } => self.existing_check(records, id),
+            Input::RemoveCheck { id } | Input::TtlUpdate { id, .. } => self.authorize_existing_check(records, id),
             Input::NodeMaintenance { .. } => self.node(node),
-            Input::Restricted { input, .. } => self.local_change(view, node, input),
+            Input::Restricted { input, .. } => self.authorize_local_change(view, node, input),
             Input::Load { .. }
             | Input::Discovered { .. }
             | Input::Reload(_)
@@ -146,29 +146,29 @@ impl<'a> Writer<'a> {
         }
     }
 
-    fn register(&self, state: &State, register: &Register) -> Decision {
+    fn authorize_registration(&self, state: &State, register: &Register) -> Decision {
         let Register { node, skip_node_update, service, checks } = register;
         let known = state.nodes.get(&fold(&node.name));
         if known.is_none_or(|known| !skip_node_update && !is_same_node(known, node)) {
-            self.put_node(state, node)?;
+            self.authorize_node_write(state, node)?;
         } else if service.is_none() && checks.is_empty() {
             // Nothing changes, but the command would still be written to the log.
             self.node(&node.name)?;
         }
         let records = NodeRecords::Catalog(state, &node.name);
-        service.iter().try_for_each(|service| self.put_service(records, service))?;
+        service.iter().try_for_each(|service| self.authorize_service_write(records, service))?;
         let included = service.as_ref().map(|service| id_or_name(&service.id, &service.name));
         checks.iter().try_for_each(|check| {
             if included != Some(&check.service_id) {
                 self.require_owner_write(records, &check.service_id)?;
             }
-            self.check_id(records, id_or_name(&check.id, &check.name), included)
+            self.authorize_check_id(records, id_or_name(&check.id, &check.name), included)
         })
     }
 
-    fn operation(&self, state: &State, op: &TxnOp) -> Decision {
+    fn authorize_txn_op(&self, state: &State, op: &TxnOp) -> Decision {
         match op {
-            TxnOp::Kv(op) => self.key(op),
+            TxnOp::Kv(op) => self.authorize_kv_op(op),
             TxnOp::KvCheckIndex { key, .. } | TxnOp::KvCheckSession { key, .. } | TxnOp::KvCheckNotExists { key } => {
                 self.require(Access::Read, Resource::Key(key))
             }
@@ -178,8 +178,10 @@ impl<'a> Writer<'a> {
             | TxnOp::Node { verb: CatalogVerb::Get, .. }
             | TxnOp::Service { verb: CatalogVerb::Get, .. }
             | TxnOp::Check { verb: CatalogVerb::Get, .. } => Ok(()),
-            TxnOp::Node { node, .. } => self.put_node(state, node),
-            TxnOp::Service { service, .. } => self.put_service(NodeRecords::Catalog(state, &service.node), service),
+            TxnOp::Node { node, .. } => self.authorize_node_write(state, node),
+            TxnOp::Service { service, .. } => {
+                self.authorize_service_write(NodeRecords::Catalog(state, &service.node), service)
+            }
             TxnOp::Check { check, .. } => {
                 let records = NodeRecords::Catalog(state, &check.node);
                 self.require_owner_write(records, &check.service_id)?;
@@ -188,15 +190,15 @@ impl<'a> Writer<'a> {
                 if !check.service_id.is_empty() && !check.service_name.is_empty() {
                     self.service(records, &check.service_name)?;
                 }
-                self.check_id(records, id_or_name(&check.id, &check.name), None)
+                self.authorize_check_id(records, id_or_name(&check.id, &check.name), None)
             }
-            TxnOp::SessionDelete { id } => self.session(state, id),
+            TxnOp::SessionDelete { id } => self.authorize_session_write(state, id),
         }
     }
 
     /// Authorizes a node write. Registering a known node ID under a new name removes the old node, so the old node must
     /// be writable too.
-    fn put_node(&self, state: &State, node: &Node) -> Decision {
+    fn authorize_node_write(&self, state: &State, node: &Node) -> Decision {
         self.node(&node.name)?;
         let renamed = state.node_ids.get(&fold(&node.id)).filter(|name| **name != fold(&node.name));
         renamed.and_then(|name| state.nodes.get(name)).map_or(Ok(()), |old| self.node(&old.name))
@@ -204,10 +206,10 @@ impl<'a> Writer<'a> {
 
     /// Authorizes a service write. A proxy receives the traffic of its destination service, so registering a proxy also
     /// requires write access to the destination.
-    fn put_service(&self, records: NodeRecords<'_>, service: &Service) -> Decision {
+    fn authorize_service_write(&self, records: NodeRecords<'_>, service: &Service) -> Decision {
         self.service(records, &service.name)?;
         let id = id_or_name(&service.id, &service.name);
-        self.existing_service(records, id)?;
+        self.authorize_existing_service(records, id)?;
         if id == SERVER_SERVICE {
             self.service(records, SERVER_SERVICE)?;
         }
@@ -216,8 +218,8 @@ impl<'a> Writer<'a> {
 
     /// Authorizes a check on an agent. An alias check copies the status and output of its target, so the target must be
     /// readable.
-    fn local_check(&self, records: NodeRecords<'_>, spec: &CheckSpec) -> Decision {
-        self.check_id(records, &spec.id, None)?;
+    fn authorize_local_check(&self, records: NodeRecords<'_>, spec: &CheckSpec) -> Decision {
+        self.authorize_check_id(records, &spec.id, None)?;
         let CheckKind::Alias { node, service } = &spec.kind else { return Ok(()) };
         match records.service(service) {
             _ if !node.is_empty() => self.require(Access::Read, Resource::Node(node)),
@@ -228,8 +230,8 @@ impl<'a> Writer<'a> {
 
     /// Authorizes the use of a check ID. The ID of a built-in check has an owner even if the check does not exist.
     /// `included` is the ID of an already authorized service that is registered together with the check.
-    fn check_id(&self, records: NodeRecords<'_>, id: &str, included: Option<&str>) -> Decision {
-        self.existing_check(records, id)?;
+    fn authorize_check_id(&self, records: NodeRecords<'_>, id: &str, included: Option<&str>) -> Decision {
+        self.authorize_existing_check(records, id)?;
         match id.strip_prefix(SERVICE_MAINTENANCE_PREFIX) {
             Some(service_id) if included != Some(service_id) => self.require_owner_write(records, service_id),
             None if id == SERF_HEALTH || id == NODE_MAINTENANCE_ID => self.node(records.node()),
@@ -237,11 +239,11 @@ impl<'a> Writer<'a> {
         }
     }
 
-    fn existing_check(&self, records: NodeRecords<'_>, id: &str) -> Decision {
+    fn authorize_existing_check(&self, records: NodeRecords<'_>, id: &str) -> Decision {
         records.check(id).map_or(Ok(()), |check| self.require_owner_write(records, &check.service_id))
     }
 
-    fn existing_service(&self, records: NodeRecords<'_>, id: &str) -> Decision {
+    fn authorize_existing_service(&self, records: NodeRecords<'_>, id: &str) -> Decision {
         records.service(id).map_or(Ok(()), |service| self.service(records, &service.name))
     }
 
@@ -264,7 +266,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    fn key(&self, op: &KvOp) -> Decision {
+    fn authorize_kv_op(&self, op: &KvOp) -> Decision {
         let resource = match op {
             KvOp::DeleteTree { prefix } => Resource::KeyPrefix(prefix),
             KvOp::Delete { key } | KvOp::DeleteCas { key, .. } => Resource::Key(key),
@@ -275,7 +277,7 @@ impl<'a> Writer<'a> {
         self.require(Access::Write, resource)
     }
 
-    fn session(&self, state: &State, id: &str) -> Decision {
+    fn authorize_session_write(&self, state: &State, id: &str) -> Decision {
         state.session(id).value.map_or(Ok(()), |session| self.require(Access::Write, Resource::Session(&session.node)))
     }
 

@@ -29,17 +29,17 @@ pub fn is_bootstrapped(state: &State) -> bool {
 /// token from a site's hub also makes the command unavailable, because the site then has an administrator without a
 /// bootstrap.
 #[must_use]
-pub fn bootstrap_closed_at(state: &State) -> Option<Index> {
+pub fn bootstrap_disabled_index(state: &State) -> Option<Index> {
     if let Some(marker) = state.document(Collection::Setting, BOOTSTRAP_SETTING_ID).value {
         return Some(marker.modify_index);
     }
     let tokens = state.document_list(Collection::AclToken).value;
-    tokens.iter().map(|token| token.create_index).min().filter(|_| !is_left_open(state))
+    tokens.iter().map(|token| token.create_index).min().filter(|_| !is_unenforced_since_upgrade(state))
 }
 
 /// Whether the datacenter did not enforce ACLs when it was upgraded, and has not been bootstrapped since.
 #[must_use]
-pub fn is_left_open(state: &State) -> bool {
+pub fn is_unenforced_since_upgrade(state: &State) -> bool {
     let was_open = |record: Record| record.members.get("Open").is_some_and(|open| *open == true);
     !is_bootstrapped(state) && Record::by_id(state, Collection::Setting, UPGRADE_SETTING_ID).is_some_and(was_open)
 }
@@ -48,7 +48,7 @@ pub fn is_left_open(state: &State) -> bool {
 /// nothing to record. A server proposes the command on its first start after an upgrade. It must do so before raising
 /// the feature level, because a level below [`ACLS`] shows that the previous version ran without ACLs.
 #[must_use]
-pub fn record_upgrade(state: &State) -> Option<Command> {
+pub fn record_upgrade_command(state: &State) -> Option<Command> {
     if is_bootstrapped(state) || state.document(Collection::Setting, UPGRADE_SETTING_ID).value.is_some() {
         return None;
     }
@@ -80,14 +80,14 @@ mod tests {
             if has_data {
                 write(&mut state, |_| Command::Kv(KvOp::Set(KvWrite { key: "a".into(), ..KvWrite::default() })));
             }
-            assert!(!is_left_open(&state));
-            write(&mut state, |state| record_upgrade(state).unwrap());
-            assert_eq!(is_left_open(&state), expected);
-            assert_eq!(record_upgrade(&state), None, "the first server decides");
+            assert!(!is_unenforced_since_upgrade(&state));
+            write(&mut state, |state| record_upgrade_command(state).unwrap());
+            assert_eq!(is_unenforced_since_upgrade(&state), expected);
+            assert_eq!(record_upgrade_command(&state), None, "the first server decides");
             write(&mut state, |_| {
-                Command::Documents(vec![Record::new(Collection::Setting, BOOTSTRAP_SETTING_ID, "").put()])
+                Command::Documents(vec![Record::new(Collection::Setting, BOOTSTRAP_SETTING_ID, "").check_and_set_op()])
             });
-            assert!(!is_left_open(&state));
+            assert!(!is_unenforced_since_upgrade(&state));
         }
     }
 
@@ -104,8 +104,8 @@ mod tests {
                 let session = Session { id: "s1".into(), node: "n1".into(), ..Session::default() };
                 write(&mut state, |_| Command::SessionCreate(Box::new(session)));
             }
-            write(&mut state, |state| record_upgrade(state).unwrap());
-            assert_eq!(is_left_open(&state), expected, "{name}, session: {has_session}");
+            write(&mut state, |state| record_upgrade_command(state).unwrap());
+            assert_eq!(is_unenforced_since_upgrade(&state), expected, "{name}, session: {has_session}");
         }
     }
 }

@@ -77,8 +77,8 @@ const DISCOVERY_SETTING_NAMES: [&str; 2] = ["OIDCDiscoveryURL", "OIDCDiscoveryCA
 /// # Errors
 /// A setting is invalid. The message matches Consul's.
 pub fn key_source(settings: &Map<String, Value>) -> Result<KeySource, SettingsError> {
-    reject_unknown(settings, &JWT_SETTING_NAMES)?;
-    check_types(settings)?;
+    reject_unknown_settings(settings, &JWT_SETTING_NAMES)?;
+    check_setting_types(settings)?;
     let is_set =
         |name: &str| settings.get(name).is_some_and(|value| !matches!(value.as_str(), Some("")) && !value.is_null());
     let string = |name: &str| settings.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
@@ -107,7 +107,7 @@ pub fn key_source(settings: &Map<String, Value>) -> Result<KeySource, SettingsEr
 }
 
 /// Rejects a setting that is not in `known`, with Consul's error message.
-pub(super) fn reject_unknown(settings: &Map<String, Value>, known: &[&str]) -> Result<(), SettingsError> {
+pub(super) fn reject_unknown_settings(settings: &Map<String, Value>, known: &[&str]) -> Result<(), SettingsError> {
     match settings.keys().find(|name| !known.contains(&name.as_str())) {
         Some(name) => Err(SettingsError::Unknown(name.clone())),
         None => Ok(()),
@@ -120,7 +120,7 @@ fn parse_static_keys(pems: &[String]) -> Result<KeySet, SettingsError> {
 }
 
 /// Rejects settings of the wrong type. Such a setting would otherwise be ignored, and its restriction not enforced.
-fn check_types(settings: &Map<String, Value>) -> Result<(), SettingsError> {
+fn check_setting_types(settings: &Map<String, Value>) -> Result<(), SettingsError> {
     for (name, value) in settings.iter().filter(|(_, value)| !value.is_null()) {
         let (is_valid, expected) = match name.as_str() {
             "BoundIssuer" | "JWKSURL" | "OIDCDiscoveryURL" => (value.is_string(), "a string"),
@@ -220,7 +220,7 @@ impl<'a> Jwt<'a> {
     /// The reason the token is rejected.
     pub fn verify(&self, keys: &KeySet, settings: &Map<String, Value>, now_ms: UnixMs) -> Result<Identity, JwtError> {
         // Earlier versions stored auth methods without this check.
-        check_types(settings)?;
+        check_setting_types(settings)?;
         let (algorithm, supported) = (&self.algorithm, setting_strings(settings.get("JWTSupportedAlgs")));
         if !supported.is_empty() && !supported.contains(algorithm) {
             return Err(JwtError::UnlistedAlgorithm(algorithm.clone()));

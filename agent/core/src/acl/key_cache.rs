@@ -20,7 +20,7 @@ pub(crate) const STALE_KEYS_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The maximum time that the verification of a token waits for the backoff to end.
-const WAIT_MAX: Duration = Duration::from_secs(2);
+const BACKOFF_WAIT_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug)]
 struct FetchAttempt {
@@ -70,16 +70,16 @@ impl KeyCache {
     /// Returns when to fetch keys after the fresh keys have failed to verify a token. `None` means that the token must
     /// be verified without a fetch. `arrived` is the token's arrival time.
     #[must_use]
-    pub fn next_fetch(&self, arrived: Instant, now: Instant) -> Option<Instant> {
+    pub fn next_fetch_time(&self, arrived: Instant, now: Instant) -> Option<Instant> {
         let Some(last) = self.last else { return Some(now) };
         // A successful fetch that began before the token arrived may predate the token's key.
         let is_answered = arrived < if last.has_failed { last.ended } else { last.started };
         let allowed = now.max(last.ended + last.backoff.delay());
-        (!is_answered && allowed <= now + WAIT_MAX).then_some(allowed)
+        (!is_answered && allowed <= now + BACKOFF_WAIT_MAX).then_some(allowed)
     }
 
     /// Records the result of a fetch: the new keys, which replace all cached keys, or `None` for a failure.
-    pub fn record(&mut self, started: Instant, ended: Instant, fetched: Option<KeySet>) {
+    pub fn record_fetch(&mut self, started: Instant, ended: Instant, fetched: Option<KeySet>) {
         let is_new = fetched.as_ref().is_some_and(|new| self.keys.as_ref().is_none_or(|(old, _)| **old != *new));
         let backoff = match self.last {
             Some(FetchAttempt { ended, mut backoff, .. }) if !is_new && started < ended + BACKOFF.maximum() * 2 => {
@@ -104,27 +104,30 @@ mod tests {
     }
 
     fn key_set_of_issuer(issuer: &str) -> Option<KeySet> {
-        Some(KeySet::default().issued_by(issuer.to_owned()))
+        Some(KeySet::default().with_required_issuer(issuer.to_owned()))
     }
 
     #[test]
     fn cached_keys_stay_usable_for_a_day_during_an_issuer_outage() {
         let mut cache = KeyCache::new(MAX_AGE);
         assert_eq!(
-            (cache.usable_keys(instant_at_seconds(0)), cache.next_fetch(instant_at_seconds(0), instant_at_seconds(0))),
+            (
+                cache.usable_keys(instant_at_seconds(0)),
+                cache.next_fetch_time(instant_at_seconds(0), instant_at_seconds(0))
+            ),
             (None, Some(instant_at_seconds(0)))
         );
-        cache.record(instant_at_seconds(0), instant_at_seconds(1), key_set_of_issuer("a"));
+        cache.record_fetch(instant_at_seconds(0), instant_at_seconds(1), key_set_of_issuer("a"));
         assert!(
             cache.fresh_keys(instant_at_seconds(299)).is_some() && cache.fresh_keys(instant_at_seconds(300)).is_none()
         );
-        cache.record(instant_at_seconds(300), instant_at_seconds(305), None);
+        cache.record_fetch(instant_at_seconds(300), instant_at_seconds(305), None);
         assert!(
             cache.is_failing()
                 && cache.usable_keys(instant_at_seconds(86_399)).is_some()
                 && cache.usable_keys(instant_at_seconds(86_400)).is_none()
         );
-        cache.record(instant_at_seconds(90_000), instant_at_seconds(90_000), key_set_of_issuer("b"));
+        cache.record_fetch(instant_at_seconds(90_000), instant_at_seconds(90_000), key_set_of_issuer("b"));
         assert_eq!(cache.fresh_keys(instant_at_seconds(90_001)).unwrap().issuer(), Some("b"));
     }
 
@@ -133,17 +136,17 @@ mod tests {
         for result in [key_set_of_issuer("a"), None] {
             let (mut cache, mut fetches) = (KeyCache::new(MAX_AGE), 0);
             for second in 0..3600 {
-                if cache.next_fetch(instant_at_seconds(second), instant_at_seconds(second))
+                if cache.next_fetch_time(instant_at_seconds(second), instant_at_seconds(second))
                     == Some(instant_at_seconds(second))
                 {
-                    cache.record(instant_at_seconds(second), instant_at_seconds(second), result.clone());
+                    cache.record_fetch(instant_at_seconds(second), instant_at_seconds(second), result.clone());
                     fetches += 1;
                 }
             }
             assert_eq!(fetches, 124);
-            cache.record(instant_at_seconds(4000), instant_at_seconds(4000), result);
+            cache.record_fetch(instant_at_seconds(4000), instant_at_seconds(4000), result);
             assert_eq!(
-                cache.next_fetch(instant_at_seconds(4000), instant_at_seconds(4000)),
+                cache.next_fetch_time(instant_at_seconds(4000), instant_at_seconds(4000)),
                 Some(instant_at_seconds(4001)),
                 "a quiet minute resets the backoff"
             );
@@ -153,10 +156,10 @@ mod tests {
     #[test]
     fn concurrent_logins_share_a_key_fetch_unless_it_may_predate_their_signing_key() {
         let mut cache = KeyCache::new(MAX_AGE);
-        cache.record(instant_at_seconds(10), instant_at_seconds(12), key_set_of_issuer("a"));
-        assert_eq!(cache.next_fetch(instant_at_seconds(9), instant_at_seconds(12)), None);
-        assert_eq!(cache.next_fetch(instant_at_seconds(11), instant_at_seconds(12)), Some(instant_at_seconds(13)));
-        cache.record(instant_at_seconds(13), instant_at_seconds(18), None);
-        assert_eq!(cache.next_fetch(instant_at_seconds(17), instant_at_seconds(18)), None);
+        cache.record_fetch(instant_at_seconds(10), instant_at_seconds(12), key_set_of_issuer("a"));
+        assert_eq!(cache.next_fetch_time(instant_at_seconds(9), instant_at_seconds(12)), None);
+        assert_eq!(cache.next_fetch_time(instant_at_seconds(11), instant_at_seconds(12)), Some(instant_at_seconds(13)));
+        cache.record_fetch(instant_at_seconds(13), instant_at_seconds(18), None);
+        assert_eq!(cache.next_fetch_time(instant_at_seconds(17), instant_at_seconds(18)), None);
     }
 }

@@ -166,7 +166,7 @@ impl KeySet {
 
     /// Restricts the keys to tokens with this `iss` claim.
     #[must_use]
-    pub fn issued_by(self, issuer: String) -> KeySet {
+    pub fn with_required_issuer(self, issuer: String) -> KeySet {
         KeySet { issuer: Some(issuer), ..self }
     }
 
@@ -195,14 +195,14 @@ impl KeySet {
 
 /// The fields of an OpenID Connect discovery document that locate the keys.
 #[derive(Debug, PartialEq, Eq, Deserialize)]
-pub struct Discovery {
+pub struct OidcDiscoveryDocument {
     /// The `iss` claim of the issuer's tokens.
     pub issuer: String,
     /// The URL of the key set.
     pub jwks_uri: String,
 }
 
-impl Discovery {
+impl OidcDiscoveryDocument {
     /// The document's path below the issuer's URL.
     pub const PATH: &'static str = "/.well-known/openid-configuration";
 
@@ -210,8 +210,8 @@ impl Discovery {
     ///
     /// # Errors
     /// The document is malformed, or describes another issuer.
-    pub fn parse(json: &[u8], issuer_url: &str) -> Result<Discovery, KeySetError> {
-        let found: Discovery = serde_json::from_slice(json).map_err(|_| KeySetError::MalformedDiscovery)?;
+    pub fn parse(json: &[u8], issuer_url: &str) -> Result<OidcDiscoveryDocument, KeySetError> {
+        let found: OidcDiscoveryDocument = serde_json::from_slice(json).map_err(|_| KeySetError::MalformedDiscovery)?;
         if found.issuer.trim_end_matches('/') != issuer_url.trim_end_matches('/') {
             return Err(KeySetError::WrongIssuer(found.issuer.chars().take(200).collect()));
         }
@@ -261,7 +261,12 @@ mod tests {
         }
         assert!(KeySet::parse(br#"{"keys": []}"#).unwrap().is_empty());
         let document = br#"{"issuer": "https://a.example/", "jwks_uri": "https://a.example/keys"}"#;
-        assert_eq!(Discovery::parse(document, "https://a.example").unwrap().issuer, "https://a.example/");
-        assert!(Discovery::parse(document, "https://b.example").unwrap_err().to_string().contains("names the issuer"));
+        assert_eq!(OidcDiscoveryDocument::parse(document, "https://a.example").unwrap().issuer, "https://a.example/");
+        assert!(
+            OidcDiscoveryDocument::parse(document, "https://b.example")
+                .unwrap_err()
+                .to_string()
+                .contains("names the issuer")
+        );
     }
 }

@@ -2,13 +2,13 @@
 
 use serde_json::{Map, Value, json};
 
-use super::jwt::{Jwt, JwtError, SettingsError, reject_unknown};
+use super::jwt::{Jwt, JwtError, SettingsError, reject_unknown_settings};
 
 /// The settings of an auth method of type `kubernetes`.
 pub(crate) const KUBERNETES_SETTING_NAMES: [&str; 3] = ["Host", "CACert", "ServiceAccountJWT"];
 
 /// The path at which the API server validates tokens.
-pub const REVIEW_PATH: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
+pub const TOKEN_REVIEW_PATH: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
 
 /// The annotation that replaces a service account's name in binding rules.
 const NAME_ANNOTATION: &str = "consul.hashicorp.com/service-name";
@@ -47,7 +47,7 @@ impl ApiServer {
     /// # Errors
     /// A setting is unknown, missing or malformed.
     pub fn from_settings(settings: &Map<String, Value>) -> Result<ApiServer, ApiServerError> {
-        reject_unknown(settings, &KUBERNETES_SETTING_NAMES).map_err(ApiServerError::UnknownSetting)?;
+        reject_unknown_settings(settings, &KUBERNETES_SETTING_NAMES).map_err(ApiServerError::UnknownSetting)?;
         let string = |name: &'static str| match settings.get(name) {
             None | Some(Value::Null) => Ok(""),
             Some(value) => value.as_str().map(str::trim).ok_or(ApiServerError::NotAString(name)),
@@ -63,9 +63,9 @@ impl ApiServer {
     }
 }
 
-/// The body of a request to [`REVIEW_PATH`].
+/// The body of a request to [`TOKEN_REVIEW_PATH`].
 #[must_use]
-pub fn review_request(token: &str) -> String {
+pub fn token_review_request_body(token: &str) -> String {
     json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": token}}).to_string()
 }
 

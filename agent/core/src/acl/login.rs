@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use super::kubernetes::ServiceAccount;
 use super::record::Record;
 use super::templated::Template;
-use crate::filter::{self, Family, Filter, Selectable};
+use crate::filter::{self, Filter, RecordKind, Selectable};
 use crate::interpolation::{self, InterpolationError};
 use crate::state::State;
 use crate::state::tables::Collection;
@@ -26,8 +26,8 @@ pub struct Identity {
 impl Identity {
     /// The selectors that binding rules may use for this identity.
     #[must_use]
-    pub fn selector_family(&self) -> Family {
-        if self.service_account.is_some() { Family::KubernetesLogin } else { Family::Login }
+    pub fn selector_family(&self) -> RecordKind {
+        if self.service_account.is_some() { RecordKind::KubernetesLogin } else { RecordKind::Login }
     }
 
     fn variable(&self, name: &str) -> Option<&str> {
@@ -86,25 +86,27 @@ pub fn granted_token_fields(state: &State, method: &str, identity: &Identity, da
     let mut granted: BTreeMap<&str, Vec<Value>> = BTreeMap::new();
     for rule in Record::all(state, Collection::BindingRule) {
         let selects = || {
-            Filter::compile(identity.selector_family(), rule.text("Selector"))
+            Filter::compile(identity.selector_family(), rule.string_field("Selector"))
                 .is_ok_and(|filter| filter.matches(identity))
         };
-        if rule.text("AuthMethod") != method || !selects() {
+        if rule.string_field("AuthMethod") != method || !selects() {
             continue;
         }
-        let kind = rule.text("BindType");
+        let kind = rule.string_field("BindType");
         let name = match kind {
             // The bind name is ignored if the template takes no name.
             TEMPLATED_POLICY_BIND_TYPE => {
                 rule.members.get("BindVars").and_then(|all| all["Name"].as_str()).unwrap_or("-")
             }
-            _ => rule.text("BindName"),
+            _ => rule.string_field("BindName"),
         };
         let Some(name) = interpolate_bind_name(name, identity).ok().filter(|name| is_valid_bind_name(name)) else {
             continue;
         };
         let (member, grant) = match kind {
-            TEMPLATED_POLICY_BIND_TYPE => ("TemplatedPolicies", templated_policy_link(rule.text("BindName"), &name)),
+            TEMPLATED_POLICY_BIND_TYPE => {
+                ("TemplatedPolicies", templated_policy_link(rule.string_field("BindName"), &name))
+            }
             "service" => ("ServiceIdentities", json!({"ServiceName": name})),
             "node" => ("NodeIdentities", json!({"NodeName": name, "Datacenter": datacenter})),
             "policy" => match Record::named(state, Collection::AclPolicy, &name) {
@@ -135,7 +137,7 @@ mod tests {
         let mut state = State::default();
         let mut put = |record: &Record| {
             let index = state.index + 1;
-            let command = Command::Documents(vec![record.put()]);
+            let command = Command::Documents(vec![record.check_and_set_op()]);
             apply(&mut state, index, &Proposal { id: 1, now_ms: 1, command });
         };
         put(&Record::new(Collection::AclRole, "id of r1", "r1"));

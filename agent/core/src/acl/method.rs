@@ -46,7 +46,7 @@ pub fn canonical_settings(settings: Map<String, Value>) -> Result<Map<String, Va
 #[must_use]
 pub fn sample_identity(method: &Record) -> Identity {
     let any = || "x".to_owned();
-    if method.text("Type") == KUBERNETES {
+    if method.string_field("Type") == KUBERNETES {
         let account = ServiceAccount { namespace: any(), name: any(), uid: any() };
         return Identity { service_account: Some(account), ..Identity::default() };
     }

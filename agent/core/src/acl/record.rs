@@ -240,7 +240,7 @@ impl Record {
 
     /// Returns a check-and-set write, which fails if the record has changed since it was read.
     #[must_use]
-    pub fn put(&self) -> DocumentOp {
+    pub fn check_and_set_op(&self) -> DocumentOp {
         DocumentOp::Put { document: Box::new(self.document()), cas: Some(self.modify_index) }
     }
 
@@ -285,19 +285,19 @@ impl Record {
 
     /// Returns a string field; empty if it is missing.
     #[must_use]
-    pub fn text(&self, member: &str) -> &str {
+    pub fn string_field(&self, member: &str) -> &str {
         self.members.get(member).and_then(Value::as_str).unwrap_or_default()
     }
 
     /// Returns a list field; empty if it is missing.
     #[must_use]
-    pub fn list(&self, member: &str) -> &[Value] {
+    pub fn list_field(&self, member: &str) -> &[Value] {
         self.members.get(member).and_then(Value::as_array).map_or(&[], Vec::as_slice)
     }
 
     /// Returns the strings in a list field.
-    pub fn texts<'a>(&'a self, member: &str) -> impl Iterator<Item = &'a str> + use<'a> {
-        self.list(member).iter().filter_map(Value::as_str)
+    pub fn string_list_field<'a>(&'a self, member: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+        self.list_field(member).iter().filter_map(Value::as_str)
     }
 
     /// Sets a field. Null or an empty list removes the field.
@@ -328,7 +328,10 @@ mod tests {
         record.set("Roles", json!([]));
         let read = Record::of(&record.document());
         assert!(read == record, "{:?}", read.members);
-        assert_eq!((read.text("Since"), read.texts("Policies").collect::<Vec<_>>()), ("2031", vec!["p"]));
+        assert_eq!(
+            (read.string_field("Since"), read.string_list_field("Policies").collect::<Vec<_>>()),
+            ("2031", vec!["p"])
+        );
         assert!(!record.members.contains_key("Roles"));
     }
 }

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::record::{ANONYMOUS_SECRET, MANAGEMENT_POLICY_ID, Record};
 use super::rights::{Default, Permissions};
-use super::rules::{Grant, Kind, Notation, Rule, parse};
+use super::rules::{Grant, Kind, Rule, RuleSyntax, parse};
 use super::templated::{NODE_TEMPLATE_NAME, SERVICE_TEMPLATE_NAME, rules_of};
 use crate::digest::Digest;
 use crate::state::State;
@@ -51,20 +51,20 @@ impl ResolvedToken {
 
     /// Returns the permissions that the down policy gives to a token that could not be resolved.
     #[must_use]
-    pub fn by_down_policy(default: Default) -> ResolvedToken {
+    pub fn from_down_policy(default: Default) -> ResolvedToken {
         ResolvedToken::new(Vec::new(), default, "")
     }
 
-    /// Whether this token was created by [`ResolvedToken::by_down_policy`].
+    /// Whether this token was created by [`ResolvedToken::from_down_policy`].
     #[must_use]
-    pub fn is_by_down_policy(&self) -> bool {
+    pub fn is_from_down_policy(&self) -> bool {
         self.accessor.is_empty()
     }
 
     /// Whether the token could not be resolved and the down policy grants nothing.
     #[must_use]
     pub fn is_unresolved(&self) -> bool {
-        self.is_by_down_policy() && self.rights.denies_everything()
+        self.is_from_down_policy() && self.rights.denies_everything()
     }
 
     /// Whether the token has not expired.
@@ -109,36 +109,37 @@ pub fn resolve(state: &State, secret: &str, now_ms: UnixMs, place: &TokenScope) 
 /// Returns all rules of a token, or `None` if some rules cannot be parsed. Raises `modify_index` to the highest modify
 /// index of the token's roles and policies.
 fn token_rules(state: &State, token: &Record, datacenter: &str, modify_index: &mut Index) -> Option<Vec<Rule>> {
-    match token.text("Type") {
+    match token.string_field("Type") {
         "" => {}
         "management" => return Some(management_rules()),
-        _ => return parse(token.text("Rules"), Notation::Legacy).ok(),
+        _ => return parse(token.string_field("Rules"), RuleSyntax::Legacy).ok(),
     }
     let mut linked = |collection: Collection, id: &str| {
         *modify_index = state.document(collection, id).index.max(*modify_index);
         Record::by_id(state, collection, id)
     };
-    let roles = token.texts("Roles").filter_map(|id| linked(Collection::AclRole, id));
+    let roles = token.string_list_field("Roles").filter_map(|id| linked(Collection::AclRole, id));
     let holders: Vec<Record> = roles.chain([token.clone()]).collect();
     let mut rules = Vec::new();
-    let policies: BTreeSet<&str> = holders.iter().flat_map(|holder| holder.texts("Policies")).collect();
+    let policies: BTreeSet<&str> = holders.iter().flat_map(|holder| holder.string_list_field("Policies")).collect();
     for id in policies {
         if id == MANAGEMENT_POLICY_ID {
             rules.extend(management_rules());
         } else if let Some(policy) = linked(Collection::AclPolicy, id)
-            && applies_in_datacenter(policy.list("Datacenters"), datacenter)
+            && applies_in_datacenter(policy.list_field("Datacenters"), datacenter)
         {
-            rules.extend(parse(policy.text("Rules"), Notation::Current).ok()?);
+            rules.extend(parse(policy.string_field("Rules"), RuleSyntax::Current).ok()?);
         }
     }
     let mut add = |template: &Value, name: &Value| {
         rules.extend(rules_of(template.as_str().unwrap_or_default(), name.as_str().unwrap_or_default()));
     };
     for holder in &holders {
-        let here = |member: &str| holder.list(member).iter().filter(|one| link_applies_in_datacenter(one, datacenter));
+        let here =
+            |member: &str| holder.list_field(member).iter().filter(|one| link_applies_in_datacenter(one, datacenter));
         here("ServiceIdentities").for_each(|identity| add(&SERVICE_TEMPLATE_NAME.into(), &identity["ServiceName"]));
         here("TemplatedPolicies").for_each(|one| add(&one["TemplateName"], &one["TemplateVariables"]["Name"]));
-        let nodes = holder.list("NodeIdentities").iter().filter(|identity| identity["Datacenter"] == datacenter);
+        let nodes = holder.list_field("NodeIdentities").iter().filter(|identity| identity["Datacenter"] == datacenter);
         nodes.for_each(|identity| add(&NODE_TEMPLATE_NAME.into(), &identity["NodeName"]));
     }
     Some(rules)
@@ -187,7 +188,7 @@ mod tests {
         let mut record = Record::by_id(state, collection, id).unwrap_or(Record::new(collection, id, name));
         record.members = members.as_object().expect("an object").clone();
         record.expires_ms = if id == "t1" { 100 } else { 0 };
-        write(state, Command::Documents(vec![record.put()]));
+        write(state, Command::Documents(vec![record.check_and_set_op()]));
     }
 
     fn token_scope(default: Default) -> TokenScope {
@@ -277,7 +278,7 @@ mod tests {
         let rights = Permissions::new(management_rules(), Default::Deny);
         let mut state = State::default();
         let built_in = Record::by_id(&state, Collection::AclPolicy, MANAGEMENT_POLICY_ID).expect("it is built in");
-        let mut read = parse(built_in.text("Rules"), Notation::Current).expect("they are right");
+        let mut read = parse(built_in.string_field("Rules"), RuleSyntax::Current).expect("they are right");
         // The `operator` rule implies these rules, unless another policy of the token has a narrower rule.
         read.extend([Kind::Mesh, Kind::Peering].map(|kind| Rule::exact(kind, "", Grant::Write)));
         assert_eq!(rights, Permissions::new(read, Default::Deny), "what people read is what holds");
@@ -316,8 +317,8 @@ mod tests {
 
     #[test]
     fn a_token_is_unresolved_only_if_the_down_policy_denies_it() {
-        assert!(ResolvedToken::by_down_policy(Default::Deny).is_unresolved());
-        assert!(!ResolvedToken::by_down_policy(Default::Allow).is_unresolved());
+        assert!(ResolvedToken::from_down_policy(Default::Deny).is_unresolved());
+        assert!(!ResolvedToken::from_down_policy(Default::Allow).is_unresolved());
         assert!(!ResolvedToken::new(Vec::new(), Default::Deny, "accessor").is_unresolved());
     }
 }

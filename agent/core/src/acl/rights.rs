@@ -73,7 +73,7 @@ impl Permissions {
             return limits.iter().all(|limit| limit.allows(access, resource));
         }
         if let (Access::Write, Resource::KeyPrefix(prefix)) = (access, resource) {
-            return self.written.allows_writing_below(prefix);
+            return self.written.allows_key_prefix_write(prefix);
         }
         let (kind, name) = resource.parts();
         let case_matters = kind.ignores_case() && (self.folded.is_some() || has_upper_case(name));
@@ -83,7 +83,7 @@ impl Permissions {
 
     /// Returns a copy without the rule kinds that older agents cannot decode.
     #[must_use]
-    pub fn for_older_agents(&self) -> Permissions {
+    pub fn without_newer_rule_kinds(&self) -> Permissions {
         Permissions::new(self.rules().filter(|rule| rule.kind <= Kind::Session), self.default())
     }
 
@@ -127,10 +127,10 @@ mod tests {
 
     use super::*;
     use crate::acl::rule_table::grant_allows;
-    use crate::acl::rules::{Notation, parse};
+    use crate::acl::rules::{RuleSyntax, parse};
 
     fn parse_permissions(text: &str, default: Default) -> Permissions {
-        Permissions::new(parse(text, Notation::Current).expect("they are right"), default)
+        Permissions::new(parse(text, RuleSyntax::Current).expect("they are right"), default)
     }
 
     #[test]
@@ -183,7 +183,7 @@ mod tests {
         let all =
             self::parse_permissions(r#"service_prefix "" { policy = "write" intentions = "write" }"#, Default::Deny);
         assert!(all.allows(Access::Write, Resource::Intention("*")));
-        assert!(all.for_older_agents().rules().all(|rule| rule.kind == Kind::Service));
+        assert!(all.without_newer_rule_kinds().rules().all(|rule| rule.kind == Kind::Service));
     }
 
     #[test]

@@ -48,7 +48,7 @@ impl RuleTable {
         if kind == Kind::Intention {
             return self.allows_intention(access, name);
         }
-        match self.exact(kind, name).or_else(|| self.prefix(kind, name)) {
+        match self.exact_match_grant(kind, name).or_else(|| self.longest_prefix_grant(kind, name)) {
             Some(grant) => grant_allows(grant, access),
             None if matches!(kind, Kind::Mesh | Kind::Peering) => self.allows(access, Kind::Operator, ""),
             None => self.default == Default::Allow && kind != Kind::Acl,
@@ -68,7 +68,8 @@ impl RuleTable {
     /// Authorizes access to a wildcard intention. A read requires read access for at least one service, and a write
     /// requires write access for all services.
     fn allows_wildcard_intention(&self, access: Access) -> bool {
-        let unmatched = self.prefix(Kind::Service, "").is_none().then_some(self.default == Default::Allow);
+        let unmatched =
+            self.longest_prefix_grant(Kind::Service, "").is_none().then_some(self.default == Default::Allow);
         let grants = [&self.exact, &self.prefixes].into_iter().flat_map(|table| {
             let services = table.iter().filter(|(kind, ..)| *kind == Kind::Service);
             services.filter_map(move |(_, name, _)| intention_grant(table, name))
@@ -81,8 +82,8 @@ impl RuleTable {
     }
 
     /// Whether every key under a prefix is writable, including keys that do not exist yet.
-    pub(super) fn allows_writing_below(&self, prefix: &str) -> bool {
-        let above = match self.prefix(Kind::Key, prefix) {
+    pub(super) fn allows_key_prefix_write(&self, prefix: &str) -> bool {
+        let above = match self.longest_prefix_grant(Kind::Key, prefix) {
             Some(grant) => grant == Grant::Write,
             None => self.default == Default::Allow,
         };
@@ -95,12 +96,12 @@ impl RuleTable {
         above && below(&self.exact) && below(&self.prefixes)
     }
 
-    fn exact(&self, kind: Kind, name: &str) -> Option<Grant> {
+    fn exact_match_grant(&self, kind: Kind, name: &str) -> Option<Grant> {
         find_grant(&self.exact, kind, name)
     }
 
     /// Returns the grant of the longest prefix rule that matches `name`.
-    fn prefix(&self, kind: Kind, name: &str) -> Option<Grant> {
+    fn longest_prefix_grant(&self, kind: Kind, name: &str) -> Option<Grant> {
         self.longest_prefix(kind, name).map(|(_, grant)| grant)
     }
 

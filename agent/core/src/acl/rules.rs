@@ -169,7 +169,7 @@ impl Rule {
 
 /// The rule syntax version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Notation {
+pub enum RuleSyntax {
     /// `key` matches an exact name, and `key_prefix` matches a prefix.
     Current,
     /// The syntax before Consul 1.4, in which `key` matches a prefix.
@@ -180,7 +180,7 @@ pub enum Notation {
 ///
 /// # Errors
 /// The rules are invalid. The message names the resource.
-pub fn parse(text: &str, notation: Notation) -> Result<Vec<Rule>, RulesError> {
+pub fn parse(text: &str, notation: RuleSyntax) -> Result<Vec<Rule>, RulesError> {
     rules_of(&parse_document(text)?, notation)
 }
 
@@ -188,7 +188,7 @@ pub fn parse(text: &str, notation: Notation) -> Result<Vec<Rule>, RulesError> {
 ///
 /// # Errors
 /// As [`parse`], or the rules contain a restriction that would not be enforced.
-pub fn validate(text: &str, notation: Notation) -> Result<(), RulesError> {
+pub fn validate(text: &str, notation: RuleSyntax) -> Result<(), RulesError> {
     let document = parse_document(text)?;
     rules_of(&document, notation)?;
     let unenforced = |word: &str| Err(RulesError::Unenforced { word: word.to_owned() });
@@ -228,20 +228,20 @@ fn contains_deny(value: &Value) -> bool {
 }
 
 fn parse_document(text: &str) -> Result<Map<String, Value>, RulesError> {
-    hcl::parse_with_repeats(text).map_err(RulesError::Syntax)
+    hcl::parse_keeping_repeated_keys(text).map_err(RulesError::Syntax)
 }
 
 /// The kind that a top-level keyword names, and whether its rules apply to prefixes.
-fn parse_resource_keyword(word: &str, notation: Notation) -> Option<(Kind, bool)> {
+fn parse_resource_keyword(word: &str, notation: RuleSyntax) -> Option<(Kind, bool)> {
     let word = word.to_ascii_lowercase();
     let found = match word.strip_suffix("_prefix") {
         Some(singular) => (Kind::parse(singular).filter(|kind| kind.has_names())?, true),
-        None => (Kind::parse(&word)?, notation == Notation::Legacy),
+        None => (Kind::parse(&word)?, notation == RuleSyntax::Legacy),
     };
     (found.0 != Kind::Intention).then_some(found)
 }
 
-fn rules_of(document: &Map<String, Value>, notation: Notation) -> Result<Vec<Rule>, RulesError> {
+fn rules_of(document: &Map<String, Value>, notation: RuleSyntax) -> Result<Vec<Rule>, RulesError> {
     let mut rules = Vec::new();
     for (word, value) in document {
         let Some((kind, is_prefix)) = parse_resource_keyword(word, notation) else { continue };
@@ -353,8 +353,8 @@ pub(crate) fn format_rules(rules: &[Rule]) -> String {
 ///
 /// # Errors
 /// As [`parse`].
-pub fn translate(text: &str) -> Result<String, RulesError> {
-    parse(text, Notation::Legacy).map(|rules| format_rules(&rules))
+pub fn translate_legacy_rules(text: &str) -> Result<String, RulesError> {
+    parse(text, RuleSyntax::Legacy).map(|rules| format_rules(&rules))
 }
 
 #[cfg(test)]
@@ -362,7 +362,7 @@ mod tests {
     use super::*;
 
     fn parse_current_rules(text: &str) -> Result<Vec<Rule>, RulesError> {
-        parse(text, Notation::Current)
+        parse(text, RuleSyntax::Current)
     }
 
     #[test]
@@ -435,18 +435,18 @@ mod tests {
             (r#"service "a" { policy = "read" intention = "deny" }"#, "intention"),
             (r#"key "a" { policy = "write" sentinel { code = "main = false" } }"#, "sentinel"),
         ] {
-            let error = validate(text, Notation::Current).expect_err(text);
+            let error = validate(text, RuleSyntax::Current).expect_err(text);
             assert!(error.to_string().contains(&format!("{named:?}")), "{error}");
         }
-        assert_eq!(validate(r#"namespace_prefix "" { acl = "write" }"#, Notation::Current), Ok(()));
+        assert_eq!(validate(r#"namespace_prefix "" { acl = "write" }"#, RuleSyntax::Current), Ok(()));
     }
 
     #[test]
     fn legacy_rules_match_prefixes() {
         let text = "key \"a\" { policy = \"read\" }\noperator = \"write\"";
-        let translated = translate(text).expect("they are right");
+        let translated = translate_legacy_rules(text).expect("they are right");
         assert_eq!(translated, "key_prefix \"a\" {\n  policy = \"read\"\n}\noperator = \"write\"");
-        assert_eq!(parse_current_rules(&translated), parse(text, Notation::Legacy));
+        assert_eq!(parse_current_rules(&translated), parse(text, RuleSyntax::Legacy));
     }
 
     #[test]
@@ -454,13 +454,16 @@ mod tests {
         for name in ["${a}", "${\u{1}}", r"${a\b}", r#"${"}"#, "${"] {
             let text = serde_json::json!({"key": {name: {"policy": "deny"}}}).to_string();
             let expected = Rule { is_prefix: true, ..Rule::exact(Kind::Key, name, Grant::Deny) };
-            assert_eq!(parse_current_rules(&translate(&text).expect("valid rules")), Ok(vec![expected]));
+            assert_eq!(parse_current_rules(&translate_legacy_rules(&text).expect("valid rules")), Ok(vec![expected]));
         }
     }
 
     #[test]
     fn a_translation_keeps_the_rules_for_intentions() {
         let text = r#"service "a" { policy = "write" intentions = "deny" } service "b" { policy = "read" }"#;
-        assert_eq!(parse_current_rules(&translate(text).expect("valid rules")), parse(text, Notation::Legacy));
+        assert_eq!(
+            parse_current_rules(&translate_legacy_rules(text).expect("valid rules")),
+            parse(text, RuleSyntax::Legacy)
+        );
     }
 }

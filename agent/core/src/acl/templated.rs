@@ -105,14 +105,14 @@ impl Template {
 
     /// Renders the rules for `name` as HCL.
     #[must_use]
-    pub fn fill(&self, name: &str) -> String {
+    pub fn render_for_name(&self, name: &str) -> String {
         format_rules(&self.rules(name))
     }
 
     /// Renders the rules as HCL, keeping the name placeholder.
     #[must_use]
-    pub fn text(&self) -> String {
-        self.fill(NAME_PLACEHOLDER)
+    pub fn render_with_placeholder(&self) -> String {
+        self.render_for_name(NAME_PLACEHOLDER)
     }
 }
 
@@ -124,7 +124,7 @@ pub(crate) fn rules_of(template: &str, name: &str) -> Vec<Rule> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::rules::{Notation, parse};
+    use super::super::rules::{RuleSyntax, parse};
     use super::super::{Default, Permissions};
     use super::*;
 
@@ -132,9 +132,14 @@ mod tests {
     fn rendered_templates_match_their_enforced_rules() {
         for template in &TEMPLATES {
             let rights = |rules| Permissions::new(rules, Default::Deny);
-            let shown = parse(&template.fill("web"), Notation::Current).expect(template.name);
+            let shown = parse(&template.render_for_name("web"), RuleSyntax::Current).expect(template.name);
             assert_eq!(rights(shown), rights(template.rules("web")), "{}", template.name);
-            assert_eq!(template.needs_name(), template.text().contains("\"{{.Name}}\""), "{}", template.name);
+            assert_eq!(
+                template.needs_name(),
+                template.render_with_placeholder().contains("\"{{.Name}}\""),
+                "{}",
+                template.name
+            );
         }
         assert!(TEMPLATES.is_sorted_by_key(|template| template.name));
     }

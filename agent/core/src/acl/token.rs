@@ -142,10 +142,11 @@ pub fn update(state: &State, accessor: &str, request: &TokenRequest, now_ms: Uni
     if token.members.get("Local").and_then(Value::as_bool).unwrap_or(false) != request.local {
         return Err(TokenError::LocalChanged(token.id));
     }
-    if !request.auth_method.is_empty() && request.auth_method != token.text("AuthMethod") {
+    if !request.auth_method.is_empty() && request.auth_method != token.string_field("AuthMethod") {
         return Err(TokenError::AuthMethodChanged(token.id));
     }
-    if request.ttl_ns != 0 || request.expires_ms.is_some_and(|at_ms| at_ms != parse_time(token.text("ExpirationTime")))
+    if request.ttl_ns != 0
+        || request.expires_ms.is_some_and(|at_ms| at_ms != parse_time(token.string_field("ExpirationTime")))
     {
         return Err(TokenError::ExpirationChanged(token.id));
     }

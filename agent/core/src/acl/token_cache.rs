@@ -55,7 +55,7 @@ impl TokenCache {
     }
 
     /// The last lookup of a token, and whether it is still fresh.
-    pub fn last(&mut self, now: Instant, secret: &str) -> Option<(Lookup, bool)> {
+    pub fn last_lookup(&mut self, now: Instant, secret: &str) -> Option<(Lookup, bool)> {
         let (lookup, at) = self.found.find(secret.as_bytes()).or_else(|| self.failed.find(secret.as_bytes()))?;
         let ttl = if lookup == Lookup::Unreachable { LOOKUP_RETRY_DELAY.min(self.ttl) } else { self.ttl };
         Some((lookup, now.saturating_since(at) < ttl))
@@ -63,7 +63,7 @@ impl TokenCache {
 
     /// Stores a lookup result and returns the result that applies. With `extend-cache`, a failed lookup renews the
     /// cached entry.
-    pub fn record(&mut self, now: Instant, secret: &str, mut lookup: Lookup) -> Lookup {
+    pub fn record_lookup(&mut self, now: Instant, secret: &str, mut lookup: Lookup) -> Lookup {
         let key = secret.as_bytes();
         if lookup == Lookup::Unreachable && self.down_policy == DownPolicy::ExtendCache {
             lookup = self.found.find(key).map_or(lookup, |(cached, _)| cached);
@@ -86,7 +86,7 @@ impl TokenCache {
             (Lookup::Unreachable, DownPolicy::Allow) => DefaultPolicy::Allow,
             (Lookup::Unreachable, DownPolicy::Deny | DownPolicy::ExtendCache) => DefaultPolicy::Deny,
         };
-        Some(Arc::new(ResolvedToken::by_down_policy(default)))
+        Some(Arc::new(ResolvedToken::from_down_policy(default)))
     }
 }
 
@@ -108,11 +108,15 @@ mod tests {
         let policies = [DownPolicy::ExtendCache, DownPolicy::Deny, DownPolicy::Allow];
         for (policy, expected) in policies.into_iter().zip([[true, false], [false, false], [true, true]]) {
             let (mut cache, start) = (TokenCache::new(TTL, policy, 1 << 20), Instant::default());
-            cache.record(start, "cached", found_read_token());
-            assert_eq!(cache.last(start + TTL, "cached"), Some((found_read_token(), false)));
+            cache.record_lookup(start, "cached", found_read_token());
+            assert_eq!(cache.last_lookup(start + TTL, "cached"), Some((found_read_token(), false)));
             let allowed = ["cached", "other"].map(|secret| {
-                let lookup = cache.record(start + TTL, secret, Lookup::Unreachable);
-                assert_eq!(cache.last(start + TTL, secret), Some((lookup.clone(), true)), "not every request waits");
+                let lookup = cache.record_lookup(start + TTL, secret, Lookup::Unreachable);
+                assert_eq!(
+                    cache.last_lookup(start + TTL, secret),
+                    Some((lookup.clone(), true)),
+                    "not every request waits"
+                );
                 let token = cache.permissions(lookup, 99).unwrap();
                 assert!(!token.rights.allows(Access::Read, Resource::Acl));
                 token.rights.allows(Access::Read, Resource::Key("a"))
@@ -124,17 +128,17 @@ mod tests {
     #[test]
     fn deleted_and_expired_tokens_stay_invalid_during_an_outage() {
         let (mut cache, now) = (TokenCache::new(TTL, DownPolicy::ExtendCache, 64 << 10), Instant::default());
-        cache.record(now, "deleted", found_read_token());
-        cache.record(now, "deleted", Lookup::Unknown);
-        assert_eq!(cache.record(now, "deleted", Lookup::Unreachable), Lookup::Unreachable);
+        cache.record_lookup(now, "deleted", found_read_token());
+        cache.record_lookup(now, "deleted", Lookup::Unknown);
+        assert_eq!(cache.record_lookup(now, "deleted", Lookup::Unreachable), Lookup::Unreachable);
         assert_eq!(cache.permissions(found_read_token(), 100), None);
     }
 
     #[test]
     fn invalid_secrets_evict_no_valid_token() {
         let (mut cache, now) = (TokenCache::new(TTL, DownPolicy::ExtendCache, 64 << 10), Instant::default());
-        cache.record(now, "valid", found_read_token());
-        (0..5_000).for_each(|number| drop(cache.record(now, &number.to_string(), Lookup::Unreachable)));
-        assert_eq!(cache.last(now, "valid"), Some((found_read_token(), true)));
+        cache.record_lookup(now, "valid", found_read_token());
+        (0..5_000).for_each(|number| drop(cache.record_lookup(now, &number.to_string(), Lookup::Unreachable)));
+        assert_eq!(cache.last_lookup(now, "valid"), Some((found_read_token(), true)));
     }
 }

@@ -21,7 +21,7 @@ const NAME_BYTES_MAX: usize = 256;
 const OUTPUT_BYTES_MAX: usize = 2048;
 
 /// The maximum number of services listed in the alert for an unreachable node.
-const SERVICES_MAX: usize = 20;
+const LISTED_SERVICES_MAX: usize = 20;
 
 type CheckKey = (NodeName, CheckId);
 
@@ -87,7 +87,7 @@ impl CheckSource {
                 _ => Condition::Clear,
             }
         } else if check.id == SERF_HEALTH {
-            self.unreachable_node(state, node, &mut output)
+            self.unreachable_node_condition(state, node, &mut output)
         } else {
             Condition::Silenced
         };
@@ -115,7 +115,7 @@ impl CheckSource {
 
     /// Returns the condition of an unreachable node. The node is failing if the filter would select any of its checks
     /// in the critical state. Appends the services of those checks to `output`.
-    fn unreachable_node(&self, state: &State, node: &str, output: &mut String) -> Condition {
+    fn unreachable_node_condition(&self, state: &State, node: &str, output: &mut String) -> Condition {
         let is_selected = |check: &&Check| {
             !is_maintenance(&check.id)
                 && self.filter.matches(&Check { status: Status::Critical, ..Check::clone(check) })
@@ -128,11 +128,11 @@ impl CheckSource {
         let services: BTreeSet<&str> =
             failing.iter().map(|check| check.service_name.as_str()).filter(|name| !name.is_empty()).collect();
         if !services.is_empty() {
-            let listed: Vec<&str> = services.iter().copied().take(SERVICES_MAX).collect();
+            let listed: Vec<&str> = services.iter().copied().take(LISTED_SERVICES_MAX).collect();
             output.push_str(&format!("\nAffected services: {}", listed.join(", ")));
         }
-        if services.len() > SERVICES_MAX {
-            output.push_str(&format!(" and {} more", services.len() - SERVICES_MAX));
+        if services.len() > LISTED_SERVICES_MAX {
+            output.push_str(&format!(" and {} more", services.len() - LISTED_SERVICES_MAX));
         }
         Condition::Failing(Severity::Critical)
     }

@@ -62,7 +62,7 @@ pub(crate) fn servers_by_notifier(state: &State) -> BTreeMap<String, Vec<String>
 }
 
 /// The write that records a server's notifiers; `None` if they are recorded already.
-pub fn declare(state: &State, id: &str, node: &str, notifiers: BTreeSet<String>) -> Option<DocumentOp> {
+pub fn declare_notifiers_op(state: &State, id: &str, node: &str, notifiers: BTreeSet<String>) -> Option<DocumentOp> {
     let (mut content, index) = read_declarations(state);
     if notifiers.is_empty() {
         content.known.servers.remove(id)?;
@@ -85,7 +85,7 @@ pub fn declare(state: &State, id: &str, node: &str, notifiers: BTreeSet<String>)
 /// messages. Any other notifier continues from the backup, as it would on a replacement cluster.
 pub(crate) fn alert_documents_after_restore(saved: &State, live: &State) -> Vec<Arc<Document>> {
     let mut documents = live.document_list(Collection::Alert).value;
-    for name in Queue::names(saved).difference(&Queue::names(live)) {
+    for name in Queue::notifier_names(saved).difference(&Queue::notifier_names(live)) {
         documents.extend(Queue::new(saved, name).documents());
     }
     if live.document(Collection::Alert, DOCUMENT_ID).value.is_none() {
@@ -96,12 +96,12 @@ pub(crate) fn alert_documents_after_restore(saved: &State, live: &State) -> Vec<
 
 /// The leader's state machine that deletes the state of unused notifiers.
 #[derive(Default)]
-pub struct Cleanup {
+pub struct UnusedNotifierCleanup {
     /// When each recorded server was first found missing from Raft.
     departed: BTreeMap<String, Instant>,
 }
 
-impl Cleanup {
+impl UnusedNotifierCleanup {
     /// Returns the next write, which may be empty. `members` are the node IDs of the Raft members.
     pub fn plan(&mut self, now: Instant, state: &State, members: &BTreeSet<String>) -> Vec<DocumentOp> {
         let (mut content, index) = read_declarations(state);
@@ -114,7 +114,9 @@ impl Cleanup {
             return vec![declarations_write_op(&content, index)];
         }
         let is_declared = |name: &str| servers.values().any(|server| server.known.notifiers.contains(name));
-        let Some(name) = Queue::names(state).into_iter().find(|name| !is_declared(name)) else { return Vec::new() };
+        let Some(name) = Queue::notifier_names(state).into_iter().find(|name| !is_declared(name)) else {
+            return Vec::new();
+        };
         let unchanged = DocumentOp::Expect { collection: Collection::Alert, id: DOCUMENT_ID.to_owned(), index };
         let unused = Queue::new(state, name);
         std::iter::once(unchanged).chain(unused.documents().map(|found| queue::delete(&found))).take(OPS_MAX).collect()

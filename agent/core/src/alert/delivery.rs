@@ -37,7 +37,7 @@ pub struct Delivery {
 impl Delivery {
     /// Returns the message to send now, if any.
     pub fn start(&mut self, now: Instant, queue: &Queue<'_>) -> Option<Notification> {
-        let front = queue.front();
+        let front = queue.oldest_message_document();
         match &self.phase {
             Phase::Sending(_) => return None,
             Phase::Backoff(until) if now < *until => return None,
@@ -75,9 +75,11 @@ impl Delivery {
     }
 
     /// The operation that removes a delivered message from the queue.
-    pub fn acknowledgment(&self, queue: &Queue<'_>) -> Option<DocumentOp> {
+    pub fn dequeue_delivered_op(&self, queue: &Queue<'_>) -> Option<DocumentOp> {
         match &self.phase {
-            Phase::Delivered(message) if queue.front() == Some(message) => Some(queue::delete(message)),
+            Phase::Delivered(message) if queue.oldest_message_document() == Some(message) => {
+                Some(queue::delete(message))
+            }
             _ => None,
         }
     }

@@ -70,7 +70,7 @@ impl<'a> Queue<'a> {
     }
 
     /// The names of the notifiers that have state.
-    pub fn names(state: &State) -> BTreeSet<&str> {
+    pub fn notifier_names(state: &State) -> BTreeSet<&str> {
         state.documents_below(Collection::Alert, HEADER_PREFIX).map(|(name, _)| name).collect()
     }
 
@@ -81,13 +81,13 @@ impl<'a> Queue<'a> {
     }
 
     /// The number of failures that were never reported because the queue was full.
-    pub fn dropped(&self) -> u64 {
+    pub fn dropped_failure_count(&self) -> u64 {
         self.header().known.dropped
     }
 
     /// The oldest message.
     pub fn oldest(&self) -> Option<QueuedMessage> {
-        Some(parse(self.front()?)?.known)
+        Some(parse(self.oldest_message_document()?)?.known)
     }
 
     /// The open alerts.
@@ -101,7 +101,7 @@ impl<'a> Queue<'a> {
     }
 
     /// The document of the oldest message.
-    pub(super) fn front(&self) -> Option<&'a Arc<Document>> {
+    pub(super) fn oldest_message_document(&self) -> Option<&'a Arc<Document>> {
         self.messages().next().map(|(_, document)| document)
     }
 

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
-use crate::filter::{Family, Filter, FilterError};
+use crate::filter::{Filter, FilterError, RecordKind};
 use crate::secret::HIDDEN;
 use crate::state::tables::Check;
 
 /// The minimum length of a config value that is always redacted. Shorter values occur in ordinary words, so they are
 /// redacted only if their key marks them as credentials.
-const SECRET_BYTES_MIN: usize = 6;
+const REDACTED_VALUE_BYTES_MIN: usize = 6;
 
 /// The notifiers of one server, by name.
 pub type NotifierDeclarations = BTreeMap<String, NotifierSettings>;
@@ -82,7 +82,7 @@ impl Sources {
     }
 
     /// Whether the notifier needs the state of the sites.
-    pub fn has_sites(self) -> bool {
+    pub fn watches_sites(self) -> bool {
         self.offline_sites || self.unhealthy_sites
     }
 }
@@ -122,7 +122,7 @@ impl CheckFilter {
     /// # Errors
     /// The expression is invalid.
     pub fn compile(text: &str) -> Result<CheckFilter, FilterError> {
-        Ok(CheckFilter(Some((text.to_owned(), Filter::compile(Family::Checks, text)?))))
+        Ok(CheckFilter(Some((text.to_owned(), Filter::compile(RecordKind::Checks, text)?))))
     }
 
     /// Whether the filter selects `check`.
@@ -189,12 +189,12 @@ fn collect_secrets<'a>(key: &str, text: &'a str, secrets: &mut Vec<&'a str>) {
         let (authority, path) = split_authority(rest);
         let credentials = authority.rsplit_once('@').map_or("", |(credentials, _)| credentials);
         let parts = credentials.split(':').chain(path.split(['/', '?', '&', '=', '#'])).chain([path]);
-        secrets.extend(parts.filter(|part| part.len() >= SECRET_BYTES_MIN));
+        secrets.extend(parts.filter(|part| part.len() >= REDACTED_VALUE_BYTES_MIN));
         return;
     }
     let key = key.to_ascii_lowercase();
     let is_credential = ["password", "token", "secret", "key"].iter().any(|word| key.contains(word));
-    if text.len() >= SECRET_BYTES_MIN || is_credential && !text.is_empty() {
+    if text.len() >= REDACTED_VALUE_BYTES_MIN || is_credential && !text.is_empty() {
         secrets.push(text);
     }
 }

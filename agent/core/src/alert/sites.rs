@@ -22,7 +22,7 @@ use crate::token_bucket::{Rate, TokenBucket};
 const INDIVIDUAL_ALERT_RATE: Rate = Rate { per_second: 1.0 / 30.0, burst: 20.0 };
 
 /// How often the sites of a small group are considered for individual alerts.
-const PROMOTION_INTERVAL: Duration = Duration::from_secs(30);
+const GROUP_SPLIT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The maximum number of digits in the size of a group of failing sites.
 const GROUP_SIZE_DIGITS_MAX: usize = 6;
@@ -103,7 +103,7 @@ impl SiteAlerts {
     }
 
     /// Takes `count` alerts from the rate limit's allowance. Returns false, and takes nothing, if fewer are available.
-    fn try_take_alerts(&mut self, now: Instant, count: usize) -> bool {
+    fn try_consume_alert_allowance(&mut self, now: Instant, count: usize) -> bool {
         let mut allowance = self.allowance;
         let is_allowed = (0..count).all(|_| allowance.try_take(INDIVIDUAL_ALERT_RATE, now));
         if is_allowed {
@@ -135,7 +135,7 @@ impl SiteAlerts {
         // Newly failing sites have priority for individual alerts over sites that are left from a larger outage.
         let mut remaining = Vec::new();
         for sites in [new, grouped] {
-            match self.try_take_alerts(now, sites.len()) {
+            match self.try_consume_alert_allowance(now, sites.len()) {
                 true => own.extend(sites.into_iter().map(|site| (site, FAILING, None))),
                 false => remaining.extend(sites.into_iter().map(|site| site.name.as_str())),
             }
@@ -266,7 +266,7 @@ impl FleetSource {
             let grouped = alerts.observe_sites((now, queue), sites, &mut report);
             alerts.observe_group(&grouped, is_selected && now < start_ends, &mut report);
             timers.extend(
-                (1..=INDIVIDUAL_ALERT_RATE.burst as usize).contains(&grouped.len()).then(|| now + PROMOTION_INTERVAL),
+                (1..=INDIVIDUAL_ALERT_RATE.burst as usize).contains(&grouped.len()).then(|| now + GROUP_SPLIT_INTERVAL),
             );
             timers.extend(is_selected.then_some(start_ends));
         }

@@ -69,7 +69,7 @@ pub fn notifier_statuses(
 ) -> Vec<NotifierStatus> {
     let servers = servers_by_notifier(state);
     let names: BTreeSet<&str> =
-        declared.keys().chain(servers.keys()).map(String::as_str).chain(Queue::names(state)).collect();
+        declared.keys().chain(servers.keys()).map(String::as_str).chain(Queue::notifier_names(state)).collect();
     let status = |name: &str| {
         let (queue, settings) = (Queue::new(state, name), declared.get(name));
         let Progress { failed_attempts, last_error, unsaved_drops } = progress(name);
@@ -80,7 +80,7 @@ pub fn notifier_statuses(
             queued: queue.length(),
             is_full: settings.is_some_and(|settings| queue.length() >= settings.policy.queue_size),
             oldest_queued_at_ms: queue.oldest().map(|message| message.queued_at_ms),
-            dropped: queue.dropped() + unsaved_drops,
+            dropped: queue.dropped_failure_count() + unsaved_drops,
             failed_attempts,
             last_error,
             open_alerts: queue.alert_count(),

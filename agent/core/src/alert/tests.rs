@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::declarations::{Cleanup, DEPARTED_SERVER_RETENTION, alert_documents_after_restore, declare};
+use super::declarations::{
+    DEPARTED_SERVER_RETENTION, UnusedNotifierCleanup, alert_documents_after_restore, declare_notifiers_op,
+};
 use super::settings::{CheckFilter, Policy, SecretConfig, Sources};
 use super::tracker::Condition;
 use super::*;
@@ -71,7 +73,7 @@ impl NotifierHarness {
     }
 
     /// Registers the service `name` on `n1`, with a check of the same name that has `status`.
-    fn set(&mut self, name: &str, status: Status) {
+    fn set_service_status(&mut self, name: &str, status: Status) {
         self.trial.add(registration(node("n1"), Some(service(name, name)), vec![check(name, name, status)]));
         self.settle();
     }
@@ -86,7 +88,7 @@ impl NotifierHarness {
         self.settle();
     }
 
-    fn elect(&mut self) {
+    fn elect_new_leader(&mut self) {
         self.notifier = Notifier::new(NOTIFIER_NAME, "dc1", &self.settings, self.trial.index << 32);
         self.settle();
     }
@@ -137,12 +139,12 @@ impl NotifierHarness {
 fn a_failure_is_reported_after_the_delay_and_its_recovery_after_the_flap_window() {
     let mut world = NotifierHarness::with_default_settings();
     let started_ms = world.wall_ms;
-    world.set("web", Critical);
+    world.set_service_status("web", Critical);
     world.wait(DELAY_S - 1);
     assert_eq!((world.received.len(), world.writes), (0, 0));
     world.wait(1);
     assert_eq!(world.titles(), ["CRITICAL: web"]);
-    world.set("web", Passing);
+    world.set_service_status("web", Passing);
     world.wait(FLAP_WINDOW_S - 1);
     assert_eq!(world.received.len(), 1);
     world.wait(1);
@@ -158,16 +160,16 @@ fn a_failure_is_reported_after_the_delay_and_its_recovery_after_the_flap_window(
 fn brief_failures_and_unchanged_failures_cause_no_raft_writes() {
     let mut world = NotifierHarness::with_default_settings();
     for status in [Critical, Passing, Warning, Passing] {
-        world.set("web", status);
+        world.set_service_status("web", status);
         world.wait(DELAY_S - 1);
     }
     assert_eq!(world.writes, 0);
-    world.set("web", Critical);
+    world.set_service_status("web", Critical);
     world.wait(DELAY_S);
     let writes = world.writes;
     let changed = Check { output: "another error".into(), ..check("web", "web", Critical) };
     world.trial.add(registration(node("n1"), None, vec![changed]));
-    world.elect();
+    world.elect_new_leader();
     world.wait(86_400);
     assert_eq!((world.writes, world.received.len(), world.notifier.deadline()), (writes, 1, None));
 }
@@ -176,7 +178,7 @@ fn brief_failures_and_unchanged_failures_cause_no_raft_writes() {
 fn a_change_of_severity_updates_the_alert() {
     let mut world = NotifierHarness::with_default_settings();
     for status in [Warning, Critical, Warning] {
-        world.set("web", status);
+        world.set_service_status("web", status);
         world.wait(FLAP_WINDOW_S);
     }
     assert_eq!(world.titles(), ["WARNING: web", "CRITICAL: web", "WARNING: web"]);
@@ -189,11 +191,11 @@ fn a_change_of_severity_updates_the_alert() {
 fn an_unreachable_node_raises_one_alert_if_the_filter_selects_any_of_its_checks() {
     for (filter, count) in [("", 2), (r#"ServiceName == web and Status == critical"#, 2), ("ServiceName == other", 0)] {
         let mut world = NotifierHarness::new(filter, DELAY_S, 1000);
-        world.set("web", Passing);
-        world.set("db", Critical);
+        world.set_service_status("web", Passing);
+        world.set_service_status("db", Critical);
         world.set_check(SERF_HEALTH, "", Critical);
         world.wait(3600);
-        world.set("db", Passing);
+        world.set_service_status("db", Passing);
         world.set_check(SERF_HEALTH, "", Passing);
         world.wait(3600);
         let expected = ["CRITICAL: node n1 is unreachable", "RESOLVED: node n1 is unreachable"];
@@ -206,12 +208,12 @@ fn an_unreachable_node_raises_one_alert_if_the_filter_selects_any_of_its_checks(
 fn maintenance_mode_postpones_failure_and_recovery_messages() {
     for (id, service) in [(NODE_MAINTENANCE_ID.to_owned(), ""), (format!("{SERVICE_MAINTENANCE_PREFIX}web"), "web")] {
         let mut world = NotifierHarness::with_default_settings();
-        world.set("web", Passing);
+        world.set_service_status("web", Passing);
         for (status, count) in [(Critical, 0), (Passing, 1)] {
             world.set_check(&id, service, Critical);
-            world.set("web", status);
+            world.set_service_status("web", status);
             world.wait(3600);
-            world.elect();
+            world.elect_new_leader();
             world.wait(3600);
             assert_eq!(world.received.len(), count, "{id}");
             world.remove(&id);
@@ -224,9 +226,9 @@ fn maintenance_mode_postpones_failure_and_recovery_messages() {
 #[test]
 fn service_maintenance_does_not_silence_other_services() {
     let mut world = NotifierHarness::with_default_settings();
-    world.set("db", Critical);
+    world.set_service_status("db", Critical);
     world.set_check(&format!("{SERVICE_MAINTENANCE_PREFIX}db"), "db", Critical);
-    world.set("web", Critical);
+    world.set_service_status("web", Critical);
     world.wait(3600);
     assert_eq!(world.titles(), ["CRITICAL: web"]);
 }
@@ -234,11 +236,11 @@ fn service_maintenance_does_not_silence_other_services() {
 #[test]
 fn an_alert_ends_when_its_check_is_deregistered_or_deselected() {
     let mut world = NotifierHarness::new("", 0, 1000);
-    world.set("web", Critical);
+    world.set_service_status("web", Critical);
     world.remove("web");
-    world.elect();
+    world.elect_new_leader();
     world.wait(FLAP_WINDOW_S);
-    world.set("web", Critical);
+    world.set_service_status("web", Critical);
     world.settings.filter = CheckFilter::compile("ServiceName == db").unwrap();
     world.notifier.configure(&world.settings);
     world.settle();
@@ -251,14 +253,14 @@ fn an_alert_ends_when_its_check_is_deregistered_or_deselected() {
 fn delivery_backs_off_in_an_outage_and_a_new_leader_sends_the_messages_in_order() {
     let mut world = NotifierHarness::new("", 0, 1000);
     world.is_online = false;
-    world.set("web", Critical);
+    world.set_service_status("web", Critical);
     let queued = world.queue().oldest().unwrap().notification;
-    world.set("web", Passing);
+    world.set_service_status("web", Passing);
     world.wait(86_400);
     assert!((300..400).contains(&world.attempts), "{}", world.attempts);
     assert_eq!((world.writes, world.notifier.progress().last_error.as_str()), (2, "offline"));
     world.is_online = true;
-    world.elect();
+    world.elect_new_leader();
     assert_eq!(world.titles(), ["CRITICAL: web", "RESOLVED: web"]);
     assert_eq!(world.received[0], queued);
 }
@@ -268,7 +270,7 @@ fn a_repeated_write_does_not_queue_a_message_twice() {
     let mut world = NotifierHarness::new("", 0, 1000);
     world.trial.add(registration(node("n1"), None, vec![check("disk", "", Critical)]));
     let late = world.notifier.plan(world.now, world.wall_ms, &world.trial.state);
-    world.elect();
+    world.elect_new_leader();
     assert_eq!(world.trial.apply(Command::Documents(late)), Reply::Bool(false));
     world.wait(3600);
     assert_eq!(world.titles(), ["CRITICAL: check \"disk\" on node n1"]);
@@ -277,19 +279,19 @@ fn a_repeated_write_does_not_queue_a_message_twice() {
 #[test]
 fn a_full_queue_accepts_recoveries_and_counts_unreported_failures_as_dropped() {
     let mut world = NotifierHarness::new("", 0, 1);
-    world.set("web", Critical);
+    world.set_service_status("web", Critical);
     world.is_online = false;
-    world.set("queued", Critical);
-    world.set("waiting", Critical);
+    world.set_service_status("queued", Critical);
+    world.set_service_status("waiting", Critical);
     let writes = world.writes;
     for _ in 0..50 {
-        world.set("dropped", Critical);
+        world.set_service_status("dropped", Critical);
         world.wait(1);
-        world.set("dropped", Passing);
+        world.set_service_status("dropped", Passing);
     }
-    world.set("web", Passing);
+    world.set_service_status("web", Passing);
     world.wait(FLAP_WINDOW_S);
-    assert_eq!((world.queue().length(), world.queue().dropped(), world.writes - writes), (2, 50, 2));
+    assert_eq!((world.queue().length(), world.queue().dropped_failure_count(), world.writes - writes), (2, 50, 2));
     assert_eq!(world.notifier.progress().unsaved_drops, 0);
     world.is_online = true;
     world.wait(60);
@@ -301,12 +303,12 @@ fn a_full_queue_accepts_recoveries_and_counts_unreported_failures_as_dropped() {
 #[test]
 fn a_clock_step_does_not_affect_timers_or_timestamp_a_recovery_before_its_failure() {
     let mut world = NotifierHarness::with_default_settings();
-    world.set("web", Critical);
+    world.set_service_status("web", Critical);
     world.wall_ms += 86_400_000;
     world.settle();
     assert_eq!(world.received.len(), 0);
     world.wait(DELAY_S);
-    world.set("web", Passing);
+    world.set_service_status("web", Passing);
     world.wall_ms = 0;
     world.wait(FLAP_WINDOW_S);
     assert_eq!(world.received[1].occurred_at_ms, world.received[0].started_at_ms);
@@ -363,21 +365,21 @@ fn no_change_is_missed_while_a_large_catalog_grows_and_shrinks() {
 }
 
 /// Returns a harness with one open alert and one queued message. The servers `s1` and `s2` declare the notifier.
-fn world_with_declared_notifier() -> NotifierHarness {
+fn harness_with_declared_notifier() -> NotifierHarness {
     let mut world = NotifierHarness::new("", 0, 1000);
     for id in ["s1", "s2"] {
-        let op = declare(&world.trial.state, id, id, [NOTIFIER_NAME.to_owned()].into()).unwrap();
+        let op = declare_notifiers_op(&world.trial.state, id, id, [NOTIFIER_NAME.to_owned()].into()).unwrap();
         world.write(vec![op]);
-        assert_eq!(declare(&world.trial.state, id, id, [NOTIFIER_NAME.to_owned()].into()), None);
+        assert_eq!(declare_notifiers_op(&world.trial.state, id, id, [NOTIFIER_NAME.to_owned()].into()), None);
     }
     world.is_online = false;
-    world.set("web", Critical);
+    world.set_service_status("web", Critical);
     world
 }
 
 #[test]
 fn notifier_state_is_deleted_only_when_no_server_declares_the_notifier() {
-    let (mut world, mut cleanup) = (world_with_declared_notifier(), Cleanup::default());
+    let (mut world, mut cleanup) = (harness_with_declared_notifier(), UnusedNotifierCleanup::default());
     let mut clean = |world: &mut NotifierHarness, after: Duration, members: &[&str]| {
         let members: BTreeSet<String> = members.iter().map(|id| (*id).to_owned()).collect();
         while let ops @ [_, ..] = &cleanup.plan(Instant::from_start(after), &world.trial.state, &members)[..] {
@@ -385,7 +387,7 @@ fn notifier_state_is_deleted_only_when_no_server_declares_the_notifier() {
         }
         world.queue().length()
     };
-    let op = declare(&world.trial.state, "s1", "s1", BTreeSet::new()).unwrap();
+    let op = declare_notifiers_op(&world.trial.state, "s1", "s1", BTreeSet::new()).unwrap();
     world.write(vec![op]);
     assert_eq!(clean(&mut world, Duration::ZERO, &["s1", "s2"]), 1);
     assert_eq!(clean(&mut world, DEPARTED_SERVER_RETENTION * 5, &["s1", "s2"]), 1);
@@ -396,7 +398,7 @@ fn notifier_state_is_deleted_only_when_no_server_declares_the_notifier() {
 
 #[test]
 fn a_restore_keeps_a_live_alert_queue_and_gives_a_new_cluster_the_saved_queue() {
-    let mut world = world_with_declared_notifier();
+    let mut world = harness_with_declared_notifier();
     let saved = world.trial.state.clone();
     world.is_online = true;
     world.wait(60);
@@ -438,10 +440,10 @@ proptest! {
         let (statuses, mut position) = ([Passing, Warning, Critical], 0);
         for (step, seconds, election) in changes {
             position = (position + step) % statuses.len();
-            world.set("web", statuses[position]);
+            world.set_service_status("web", statuses[position]);
             world.wait(seconds);
             if election == 0 {
-                world.elect();
+                world.elect_new_leader();
             }
         }
         world.wait(2 * FLAP_WINDOW_S);
@@ -456,9 +458,9 @@ proptest! {
     ) {
         let mut world = NotifierHarness::new("", 10, 2);
         for (name, status, seconds, fault) in steps {
-            world.set(&name.to_string(), status);
+            world.set_service_status(&name.to_string(), status);
             match fault {
-                0 => world.elect(),
+                0 => world.elect_new_leader(),
                 1 => world.is_online = !world.is_online,
                 2 => world.remove(&name.to_string()),
                 _ => {}

@@ -20,7 +20,7 @@ use crate::state::document::Content;
 use crate::state::tables::{DocumentOp, Documents, UnixMs};
 
 /// How long the count of dropped failures may stay unsaved. This bounds the writes that a full queue causes.
-const SAVE_DROPS_AFTER: Duration = Duration::from_secs(60);
+const DROP_COUNT_SAVE_DELAY: Duration = Duration::from_secs(60);
 
 /// The condition of an alert's subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -143,7 +143,7 @@ impl Tracker {
             has_unknown |= reported.is_some() && !self.entries.contains_key(&key);
             self.update(now, key, |entry| entry.reported = reported);
         }
-        let saved = queue.dropped();
+        let saved = queue.dropped_failure_count();
         self.unsaved_drops = self.unsaved_drops.saturating_sub(saved.saturating_sub(self.saved_drops));
         self.saved_drops = saved;
         self.save_drops_at = self.save_drops_at.filter(|_| self.unsaved_drops > 0);
@@ -155,7 +155,7 @@ impl Tracker {
         let is_waiting = |entry: &Entry| entry.reported.is_none() && entry.due.is_some_and(|due| due <= now);
         if self.is_full && observation.condition == Condition::Clear && self.entries.get(&key).is_some_and(is_waiting) {
             self.unsaved_drops += 1;
-            self.save_drops_at.get_or_insert(now + SAVE_DROPS_AFTER);
+            self.save_drops_at.get_or_insert(now + DROP_COUNT_SAVE_DELAY);
         }
         self.update(now, key, |entry| {
             if !entry.is_failing() {
@@ -190,7 +190,7 @@ impl Tracker {
         failure.into_iter().chain(self.recoveries.first()).map(|(due, _)| *due).chain(self.save_drops_at).min()
     }
 
-    /// The number of dropped failures that [`Queue::dropped`] does not include yet.
+    /// The number of dropped failures that [`Queue::dropped_failure_count`] does not include yet.
     pub fn unsaved_drops(&self) -> u64 {
         self.unsaved_drops
     }
@@ -199,19 +199,19 @@ impl Tracker {
     fn update(&mut self, now: Instant, key: String, change: impl FnOnce(&mut Entry)) {
         let mut entry = self.entries.remove(&key).unwrap_or_else(|| Entry::new(now));
         if let Some(due) = entry.due {
-            self.index_of(&entry).remove(&(due, key.clone()));
+            self.due_time_index_for(&entry).remove(&(due, key.clone()));
         }
         change(&mut entry);
         entry.due = entry.next_message_at(&self.policy);
         if let Some(due) = entry.due {
-            self.index_of(&entry).insert((due, key.clone()));
+            self.due_time_index_for(&entry).insert((due, key.clone()));
         }
         if entry.is_failing() || entry.reported.is_some() {
             self.entries.insert(key, entry);
         }
     }
 
-    fn index_of(&mut self, entry: &Entry) -> &mut BTreeSet<(Instant, String)> {
+    fn due_time_index_for(&mut self, entry: &Entry) -> &mut BTreeSet<(Instant, String)> {
         if entry.is_failing() { &mut self.failures } else { &mut self.recoveries }
     }
 }

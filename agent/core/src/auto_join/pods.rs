@@ -9,7 +9,7 @@ const PORT_ANNOTATION: &str = "consul.hashicorp.com/auto-join-port";
 
 /// Returns the addresses of the running pods that are not marked as unready. An address has a port only if its pod has
 /// the port annotation.
-pub fn addresses(pod_list: &Value, host_network: bool) -> impl Iterator<Item = String> {
+pub fn pod_join_addresses(pod_list: &Value, host_network: bool) -> impl Iterator<Item = String> {
     list_items(&pod_list["items"]).filter_map(move |pod| pod_join_address(pod, host_network))
 }
 
@@ -61,7 +61,10 @@ mod tests {
             pod("Running", "False", "10.0.0.6", ""),
             pod("Pending", "True", "10.0.0.7", ""),
         ]});
-        assert_eq!(addresses(&pods, false).collect::<Vec<_>>(), ["10.0.0.1", "[fd00::2]:8301", "10.0.0.3:7301"]);
-        assert_eq!(addresses(&pods, true).collect::<Vec<_>>(), ["10.9.9.9", "10.9.9.9:9301", "10.9.9.9:99"]);
+        assert_eq!(
+            pod_join_addresses(&pods, false).collect::<Vec<_>>(),
+            ["10.0.0.1", "[fd00::2]:8301", "10.0.0.3:7301"]
+        );
+        assert_eq!(pod_join_addresses(&pods, true).collect::<Vec<_>>(), ["10.9.9.9", "10.9.9.9:9301", "10.9.9.9:99"]);
     }
 }

@@ -185,7 +185,7 @@ mod tests {
         assert_eq!(POLICY.check_auto_encrypt(), Err(EligibilityError::NeedsInvitation));
         assert_eq!(IssuingPolicy { allows_auto_encrypt: true, ..POLICY }.check_auto_encrypt(), Ok(()));
         let token = Permissions::new(
-            rules::parse(r#"node "till" { policy = "write" }"#, rules::Notation::Current).unwrap(),
+            rules::parse(r#"node "till" { policy = "write" }"#, rules::RuleSyntax::Current).unwrap(),
             rights::Default::Deny,
         );
         assert_eq!([None, Some(&token)].map(|token| check_auto_encrypt_token("till", token)), [Ok(()), Ok(())]);

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub use datacenters::{
-    AdmissionError, DatacenterApplicant, DatacenterCa, admit_datacenter, trust_datacenter, trust_inviter,
+    AdmissionError, DatacenterApplicant, DatacenterCa, admit_datacenter, trust_datacenter, trust_inviting_datacenter,
 };
 pub use names::{AlternativeNames, NameError, check_node_name};
 
@@ -134,7 +134,7 @@ impl StoredInvitation {
         if self.server != is_server && self.secret == Digest::of(secret) {
             return Err(Refusal::Role { server: self.server });
         }
-        match self.redeem_by(secret, key, now_ms)? {
+        match self.redeem_with_key(secret, key, now_ms)? {
             Some(used) => Ok(Some(StoredInvitation { used_for: Some(node.to_owned()), ..used })),
             None if self.used_for.as_deref() == Some(node) => Ok(None),
             None => Err(Refusal::Used),
@@ -155,10 +155,10 @@ impl StoredInvitation {
         if !self.site {
             return Err(Refusal::Guest { site: false });
         }
-        self.redeem_by(secret, authority, now_ms)
+        self.redeem_with_key(secret, authority, now_ms)
     }
 
-    fn redeem_by(&self, secret: &[u8], key: Digest, now_ms: UnixMs) -> Result<Option<StoredInvitation>, Refusal> {
+    fn redeem_with_key(&self, secret: &[u8], key: Digest, now_ms: UnixMs) -> Result<Option<StoredInvitation>, Refusal> {
         if self.secret != Digest::of(secret) {
             return Err(Refusal::WrongSecret);
         }
@@ -268,7 +268,7 @@ pub fn revoke(node: &str) -> DocumentOp {
 }
 
 /// Removes a node's revocation.
-pub fn readmit(node: &str) -> DocumentOp {
+pub fn unrevoke_node_op(node: &str) -> DocumentOp {
     DocumentOp::Delete { collection: Collection::Revocation, id: node.to_lowercase(), cas: None }
 }
 

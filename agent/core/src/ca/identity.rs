@@ -91,7 +91,7 @@ impl Principal {
             if other.rank(our_datacenter) > found.rank(our_datacenter) {
                 found = other;
             } else {
-                found.learn_node(other);
+                found.fill_missing_node_name(other);
             }
         }
         found
@@ -105,7 +105,7 @@ impl Principal {
         domain: &str,
         our_datacenter: &str,
     ) -> Principal {
-        match (Principal::of(names.clone(), domain, our_datacenter), is_never_server(names)) {
+        match (Principal::of(names.clone(), domain, our_datacenter), is_client_or_mesh_certificate(names)) {
             (Principal::Anonymous, false) => {
                 Principal::Client { datacenter: our_datacenter.to_ascii_lowercase(), node: None }
             }
@@ -134,7 +134,7 @@ impl Principal {
     }
 
     /// Fills in a missing node name from `other` if the role and datacenter match.
-    fn learn_node(&mut self, other: Principal) {
+    fn fill_missing_node_name(&mut self, other: Principal) {
         if let (Principal::Client { datacenter, node }, Principal::Client { datacenter: at, node: known })
         | (Principal::Server { datacenter, node }, Principal::Server { datacenter: at, node: known }) = (self, other)
             && *datacenter == at
@@ -164,7 +164,7 @@ pub fn is_rpc_authorized(who: &Principal, asks: RpcOperation<'_>, our_datacenter
 
 /// Whether a certificate was issued to a client agent or a mesh service. Obtaining such a certificate takes few
 /// permissions, so it is never accepted as a server certificate, even without `verify_server_hostname`.
-pub fn is_never_server<'a>(names: impl IntoIterator<Item = Name<'a>>) -> bool {
+pub fn is_client_or_mesh_certificate<'a>(names: impl IntoIterator<Item = Name<'a>>) -> bool {
     names.into_iter().any(|name| {
         let Name::Uri(uri) = name else { return false };
         let Some((_, path)) = uri.strip_prefix("spiffe://").and_then(|rest| rest.split_once('/')) else { return false };

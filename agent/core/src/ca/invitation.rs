@@ -107,7 +107,7 @@ pub enum SiteError {
 ///
 /// # Errors
 /// The datacenter cannot be a site of `hub`. The message names the setting to change.
-pub fn check_site_of(hub: &str, datacenter: &str, primary_datacenter: &str) -> Result<(), SiteError> {
+pub fn check_can_be_site_of(hub: &str, datacenter: &str, primary_datacenter: &str) -> Result<(), SiteError> {
     if hub.eq_ignore_ascii_case(datacenter) {
         return Err(SiteError::SameName { hub: hub.to_owned() });
     }
@@ -179,7 +179,7 @@ pub enum InvitationError {
 
 impl Invitation {
     /// Parses a join address as a site invitation. Returns `None` if the address is anything else.
-    pub fn for_site(text: &str) -> Option<Invitation> {
+    pub fn parse_site_invitation(text: &str) -> Option<Invitation> {
         Invitation::parse(text).ok().filter(|invitation| invitation.is_site)
     }
 

@@ -11,7 +11,7 @@ use crate::state::tables::UnixMs;
 pub const BACKDATING_MS: u64 = 60 * 60 * 1000;
 
 /// The earliest plausible wall clock time (2026-01-01). A clock that shows an earlier time has not been set.
-pub const CLOCK_SET_FROM_MS: UnixMs = 1_767_225_600_000;
+pub const EARLIEST_PLAUSIBLE_TIME_MS: UnixMs = 1_767_225_600_000;
 
 /// The validity of a certificate from the built-in CA.
 #[derive(Clone, Copy, Debug, Default)]
@@ -60,7 +60,7 @@ pub fn jittered_half(lifetime: Duration, random: u64) -> Duration {
 
 /// Returns how far the wall clock may step without the certificate expiring before its renewal, less a safety margin.
 /// `delay` is the scheduled time until that renewal.
-pub fn step_tolerance(delay: Duration) -> Duration {
+pub fn clock_step_tolerance(delay: Duration) -> Duration {
     (delay / 4).min(Duration::from_millis(BACKDATING_MS / 2))
 }
 

@@ -73,9 +73,9 @@ impl ServerList {
     /// Handles one input.
     pub fn step(&mut self, now: Instant, input: Input) -> Vec<Output> {
         match input {
-            Input::Servers(candidates) => self.replace(&candidates),
+            Input::Servers(candidates) => self.replace_servers(&candidates),
             Input::Failed(address) => {
-                self.fail(now, address);
+                self.mark_failed(now, address);
                 Vec::new()
             }
             Input::Tick => {
@@ -109,7 +109,7 @@ impl ServerList {
         self.order.iter().filter(|entry| entry.is_alive).count()
     }
 
-    fn replace(&mut self, candidates: &[Candidate]) -> Vec<Output> {
+    fn replace_servers(&mut self, candidates: &[Candidate]) -> Vec<Output> {
         let cluster = most_common_cluster(candidates);
         let staying = candidates.iter().filter(|candidate| candidate.server.presence != Presence::Gone);
         let old = std::mem::take(&mut self.order);
@@ -137,7 +137,7 @@ impl ServerList {
         outputs.chain(appeared.map(|entry| Output::Appeared(entry.address))).collect()
     }
 
-    fn fail(&mut self, now: Instant, address: SocketAddr) {
+    fn mark_failed(&mut self, now: Instant, address: SocketAddr) {
         if let Some(entry) = self.order.iter_mut().find(|entry| entry.address == address) {
             entry.has_failed = true;
             self.rebalance_at.get_or_insert(now + REBALANCE_INTERVAL);

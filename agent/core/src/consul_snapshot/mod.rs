@@ -25,7 +25,7 @@ const BUILT_IN_ID_PREFIX: &str = "00000000-0000-0000-0000-";
 
 /// A KV entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Key {
+pub struct KvEntry {
     /// The key.
     pub key: String,
     /// The value.
@@ -38,7 +38,7 @@ pub struct Key {
 #[derive(Clone, Default, PartialEq)]
 pub struct ConsulState {
     /// KV entries.
-    pub keys: Vec<Key>,
+    pub keys: Vec<KvEntry>,
     /// Nodes, and each of their services and checks, as registrations.
     pub registrations: Vec<Value>,
     /// ACL policies.
@@ -115,13 +115,13 @@ pub enum ReadError {
 /// The snapshot is corrupt. The message names the location.
 pub fn read(state: &[u8]) -> Result<ConsulState, ReadError> {
     let mut reader = Reader::new(state);
-    let head = reader.item().filter(|head| head.get("LastIndex").is_some());
+    let head = reader.read_item().filter(|head| head.get("LastIndex").is_some());
     head.ok_or(ReadError::MissingHeader)?;
     let mut saved = ConsulState::default();
     let mut ca_records = Vec::new();
     let mut number = 1_usize;
-    while let Some(kind) = reader.byte() {
-        let record = reader.item().ok_or(ReadError::CorruptRecord { number })?;
+    while let Some(kind) = reader.read_byte() {
+        let record = reader.read_item().ok_or(ReadError::CorruptRecord { number })?;
         match kind {
             kind::CA_ROOT | kind::CA_PROVIDER | kind::CA_CONFIG => ca_records.push((kind, record)),
             _ => saved.import_record(kind, &record),
@@ -136,7 +136,7 @@ pub fn read(state: &[u8]) -> Result<ConsulState, ReadError> {
 impl ConsulState {
     fn import_record(&mut self, kind: u8, record: &Item) {
         if let Some((reason, name_field)) = skip_reason(kind, record) {
-            return self.skip(reason, record.text(name_field));
+            return self.record_skipped(reason, record.text(name_field));
         }
         match kind {
             kind::REGISTRATION => self.registrations.extend(convert_registration(record)),
@@ -156,9 +156,9 @@ impl ConsulState {
             }
             kind::CONFIG_ENTRY => match decode_config_entry(record) {
                 Some(entry) => self.entries.push(entry),
-                None => self.skip("unreadable config entries", entry_kind(record).unwrap_or_default()),
+                None => self.record_skipped("unreadable config entries", entry_kind(record).unwrap_or_default()),
             },
-            _ => self.skip(&format!("records of unknown type {kind}"), String::new()),
+            _ => self.record_skipped(&format!("records of unknown type {kind}"), String::new()),
         }
     }
 
@@ -178,8 +178,10 @@ impl ConsulState {
                     config["PrivateKey"] = provider.text("PrivateKey").into();
                     self.mesh_ca = Some(MeshCa { cluster_id: settings.text("ClusterID"), config });
                 }
-                (Some(Item::Bool(true)), None) => self.skip("mesh CA roots without a private key", root.text("ID")),
-                _ => self.skip("inactive mesh CA roots", root.text("ID")),
+                (Some(Item::Bool(true)), None) => {
+                    self.record_skipped("mesh CA roots without a private key", root.text("ID"))
+                }
+                _ => self.record_skipped("inactive mesh CA roots", root.text("ID")),
             }
         }
     }
@@ -188,13 +190,15 @@ impl ConsulState {
         for rule in std::mem::take(&mut self.binding_rules) {
             match self.auth_methods.iter().any(|method| method["Name"] == rule["AuthMethod"]) {
                 true => self.binding_rules.push(rule),
-                false => self
-                    .skip("binding rules whose auth method was not imported", rule["ID"].as_str().unwrap_or("").into()),
+                false => self.record_skipped(
+                    "binding rules whose auth method was not imported",
+                    rule["ID"].as_str().unwrap_or("").into(),
+                ),
             }
         }
     }
 
-    fn skip(&mut self, reason: &str, name: String) {
+    fn record_skipped(&mut self, reason: &str, name: String) {
         self.skipped.entry(reason.to_owned()).or_default().push(name);
     }
 }
@@ -229,7 +233,7 @@ fn skip_reason(kind: u8, record: &Item) -> Option<(&'static str, &'static str)> 
     })
 }
 
-fn decode_kv_entry(record: &Item) -> Key {
+fn decode_kv_entry(record: &Item) -> KvEntry {
     let number = |name| match record.get(name) {
         Some(Item::Int(number)) => number.cast_unsigned(),
         Some(Item::Large(number)) => *number,
@@ -239,20 +243,20 @@ fn decode_kv_entry(record: &Item) -> Key {
         Some(Item::Bytes(value)) => value.clone(),
         _ => Vec::new(),
     };
-    Key { key: record.text("Key"), value, flags: number("Flags") }
+    KvEntry { key: record.text("Key"), value, flags: number("Flags") }
 }
 
 /// Decodes a config entry, whose kind and write request are nested in a second layer of MessagePack.
 fn decode_config_entry(record: &Item) -> Option<Value> {
     let Item::Bytes(packed) = record else { return None };
     let mut reader = Reader::new(packed);
-    let kind = match reader.item()? {
+    let kind = match reader.read_item()? {
         Item::Bytes(kind) => String::from_utf8(kind).ok()?,
         _ => return None,
     };
-    let mut entry = match reader.item()?.get("Entry")? {
+    let mut entry = match reader.read_item()?.get("Entry")? {
         // `proxy-defaults` has a third layer of encoding.
-        Item::Bytes(packed) => json_without_fields(&Reader::new(packed).item()?, &["Hash"]),
+        Item::Bytes(packed) => json_without_fields(&Reader::new(packed).read_item()?, &["Hash"]),
         entry => json_without_fields(entry, &["Hash"]),
     };
     entry.as_object_mut()?.iter_mut().filter(|(name, _)| *name != "Config").for_each(|(_, value)| remove_nulls(value));
@@ -268,7 +272,7 @@ fn decode_config_entry(record: &Item) -> Option<Value> {
 /// Returns the kind of a config entry. The kind is readable even if the rest of the entry is not.
 fn entry_kind(record: &Item) -> Option<String> {
     let Item::Bytes(packed) = record else { return None };
-    Reader::new(packed).item()?.json().as_str().map(str::to_owned)
+    Reader::new(packed).read_item()?.json().as_str().map(str::to_owned)
 }
 
 /// Removes unset fields. Consul stores some unset fields that its API omits.
@@ -354,7 +358,7 @@ mod tests {
     #[test]
     fn a_consul_snapshot_is_parsed_and_a_truncated_snapshot_is_rejected() {
         let saved = read(SMALL_SNAPSHOT).expect("Consul 1.8.7 has written it");
-        assert_eq!(saved.keys, [Key { key: "a/b".to_owned(), value: b"hello".to_vec(), flags: 0 }]);
+        assert_eq!(saved.keys, [KvEntry { key: "a/b".to_owned(), value: b"hello".to_vec(), flags: 0 }]);
         assert_eq!((saved.queries.len(), saved.skipped["sessions"].len()), (1, 1));
         assert!(saved.registrations.iter().any(|found| found["Service"]["Port"] == 5432));
         assert!(

@@ -103,14 +103,14 @@ impl<'a> Reader<'a> {
     }
 
     /// One byte, or `None` at the end.
-    pub fn byte(&mut self) -> Option<u8> {
+    pub fn read_byte(&mut self) -> Option<u8> {
         let (first, rest) = self.bytes.split_first()?;
         self.bytes = rest;
         Some(*first)
     }
 
     /// The next value, or `None` if it is truncated or nested too deeply.
-    pub fn item(&mut self) -> Option<Item> {
+    pub fn read_item(&mut self) -> Option<Item> {
         // rmpv counts two levels for each list or map, and three for a string.
         Item::convert(rmpv::decode::read_value_with_max_depth(&mut self.bytes, 2 * DEPTH_MAX + 1).ok()?, DEPTH_MAX)
     }
@@ -144,21 +144,21 @@ mod tests {
         ];
         for (bytes, expected) in cases {
             let mut reader = Reader::new(bytes);
-            assert_eq!(reader.item().map(|item| item.json()), Some(expected), "{bytes:x?}");
-            assert_eq!(reader.byte(), None, "{bytes:x?}");
-            assert_eq!(Reader::new(&bytes[..bytes.len() - 1]).item(), None, "{bytes:x?} is cut off");
+            assert_eq!(reader.read_item().map(|item| item.json()), Some(expected), "{bytes:x?}");
+            assert_eq!(reader.read_byte(), None, "{bytes:x?}");
+            assert_eq!(Reader::new(&bytes[..bytes.len() - 1]).read_item(), None, "{bytes:x?} is cut off");
         }
-        assert_eq!(Reader::new(&[0x91; 100]).item(), None, "it is too deep");
-        assert_eq!(Reader::new(b"\xdd\xff\xff\xff\xff\x01").item(), None, "there are not that many");
+        assert_eq!(Reader::new(&[0x91; 100]).read_item(), None, "it is too deep");
+        assert_eq!(Reader::new(b"\xdd\xff\xff\xff\xff\x01").read_item(), None, "there are not that many");
     }
 
     #[test]
     fn nesting_is_bounded() {
         for leaf in [&b"\x01"[..], b"\xa1a"] {
-            let nested = |lists| Reader::new(&[&vec![0x91; lists], leaf].concat()).item();
+            let nested = |lists| Reader::new(&[&vec![0x91; lists], leaf].concat()).read_item();
             assert!(nested(DEPTH_MAX - 1).is_some() && nested(DEPTH_MAX).is_none());
         }
         let maps_as_keys = [vec![0x81; 20], vec![1; 21]].concat();
-        assert!(Reader::new(&maps_as_keys).item().unwrap().json().to_string().len() < 100);
+        assert!(Reader::new(&maps_as_keys).read_item().unwrap().json().to_string().len() < 100);
     }
 }

@@ -52,7 +52,7 @@ impl CheckTemplate {
     }
 
     /// Instantiates the check for one service. `number` is the check's position in the `discover` block, starting at 1.
-    pub(super) fn attach(&self, service: &Service, number: usize) -> CheckSpec {
+    pub(super) fn instantiate_for_service(&self, service: &Service, number: usize) -> CheckSpec {
         let CheckTemplate(spec) = self;
         CheckSpec {
             id: format!("{}{ID_INFIX}{number}", service.id),
@@ -66,7 +66,7 @@ impl CheckTemplate {
 }
 
 /// Whether a check comes from a template. The operator can register other checks for a discovered service.
-pub(super) fn is_attached(local: &LocalCheck) -> bool {
+pub(super) fn is_from_template(local: &LocalCheck) -> bool {
     let suffix = local.check.id.strip_prefix(&local.check.service_id);
     local.source == Source::Api && suffix.is_some_and(|suffix| suffix.starts_with(ID_INFIX))
 }

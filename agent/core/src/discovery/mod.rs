@@ -45,7 +45,8 @@ pub(crate) fn verify_ownership(view: &LocalView, discoverer: &str, input: &Input
         let mut existing = view.checks.iter().filter(|(known, _)| known.eq_ignore_ascii_case(id));
         let is_owned = existing.all(|(_, local)| {
             let service = view.services.get(&local.check.service_id);
-            check::is_attached(local) && service.is_some_and(|service| owning_discoverer(service) == Some(discoverer))
+            check::is_from_template(local)
+                && service.is_some_and(|service| owning_discoverer(service) == Some(discoverer))
         });
         is_owned.then_some(()).ok_or(Refusal::NotOwned(id.to_owned()))
     };

@@ -22,7 +22,7 @@ const TAG_BYTES_MAX: usize = 256;
 const META_BYTES_MAX: usize = 4096;
 
 /// The maximum number of characters from a device's text that appear in an ID or a message.
-const SHOWN_CHARS_MAX: usize = 64;
+const DEVICE_TEXT_CHARS_MAX: usize = 64;
 
 /// The rules of one `discover` block.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -163,7 +163,7 @@ impl Policy {
     /// replaced characters.
     fn service_id(&self, id: &str) -> ServiceId {
         let safe = |c: char| if c.is_ascii_alphanumeric() || "._".contains(c) { c.to_ascii_lowercase() } else { '-' };
-        let readable: String = id.chars().take(SHOWN_CHARS_MAX).map(safe).collect();
+        let readable: String = id.chars().take(DEVICE_TEXT_CHARS_MAX).map(safe).collect();
         let prefix = id_prefix(&self.name);
         if readable == id {
             return format!("{prefix}{id}");
@@ -203,7 +203,7 @@ fn filter_valid_metadata(found: &[(String, String)]) -> BTreeMap<String, String>
 }
 
 pub(super) fn truncate(text: &str) -> String {
-    text.chars().take(SHOWN_CHARS_MAX).collect()
+    text.chars().take(DEVICE_TEXT_CHARS_MAX).collect()
 }
 
 fn is_label(text: &str) -> bool {

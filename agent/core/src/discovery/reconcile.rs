@@ -114,11 +114,12 @@ fn required_changes(
         .filter(|id| !wanted.contains_key(*id));
     let mut changes: Vec<_> = removed.map(|id| change(id, Input::RemoveService { id: id.clone() })).collect();
     let mut attached: BTreeMap<&str, Vec<&String>> = BTreeMap::new();
-    for (id, local) in view.checks.iter().filter(|(_, local)| check::is_attached(local)) {
+    for (id, local) in view.checks.iter().filter(|(_, local)| check::is_from_template(local)) {
         attached.entry(&local.check.service_id).or_default().push(id);
     }
     for (id, service) in wanted {
-        let checks = policy.checks.iter().zip(1..).map(|(template, number)| template.attach(&service, number));
+        let checks =
+            policy.checks.iter().zip(1..).map(|(template, number)| template.instantiate_for_service(&service, number));
         let spec =
             ServiceSpec { checks: checks.collect(), service, token: token.to_owned(), origin: Origin::Discoverer };
         let mut stale = attached.remove(id.as_str()).unwrap_or_default();

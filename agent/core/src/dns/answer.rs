@@ -17,7 +17,7 @@ use crate::state::State;
 use crate::state::tables::Node;
 
 /// The maximum length of a chain of in-domain names that is followed to build an answer.
-const CHASE_DEPTH_MAX: usize = 3;
+const CNAME_DEPTH_MAX: usize = 3;
 
 /// The maximum number of name servers listed.
 const NAME_SERVERS_MAX: usize = 3;
@@ -156,7 +156,7 @@ fn lookup(view: &View<'_>, question: Question<'_>, scope: LookupScope) -> Answer
         }
         Question::Address(ip) => {
             let mut answer = Answer::empty(ResponseCode::NoError);
-            answer.answers.push(question_record(view.config.node_ttl_s, RecordData::address(ip)));
+            answer.answers.push(record_for_queried_name(view.config.node_ttl_s, RecordData::address(ip)));
             answer
         }
         Question::NoAddress => Answer::empty(ResponseCode::NoError),
@@ -178,7 +178,7 @@ pub(super) fn is_local_datacenter(view: &View<'_>, datacenter: Option<&str>) -> 
 }
 
 /// Returns a record owned by the queried name.
-pub(super) fn question_record(ttl_s: u32, data: RecordData) -> Record {
+pub(super) fn record_for_queried_name(ttl_s: u32, data: RecordData) -> Record {
     Record { owner: Owner::Question, ttl_s, data }
 }
 
@@ -244,11 +244,14 @@ fn node_answer(view: &View<'_>, name: &str, kind: Kind, depth: usize) -> Answer 
         Ok(ip) => {
             let wanted = if ip.is_ipv4() { Kind::A } else { Kind::Aaaa };
             if kind == wanted || kind == Kind::Any {
-                answer.answers.push(question_record(ttl_s, RecordData::address(ip)));
+                answer.answers.push(record_for_queried_name(ttl_s, RecordData::address(ip)));
             }
         }
         Err(_) if kind != Kind::Txt => {
-            answer.answers.push(question_record(ttl_s, RecordData::Cname(without_dot(&node.address).to_owned())));
+            answer.answers.push(record_for_queried_name(
+                ttl_s,
+                RecordData::Cname(without_trailing_dot(&node.address).to_owned()),
+            ));
             let records = resolve_target(view, &node.address, depth, &mut answer.unresolved);
             answer.answers.extend(records);
         }
@@ -276,20 +279,20 @@ pub(super) fn metadata_txt_records(node: &Node, owner: &Owner, ttl_s: u32) -> im
     })
 }
 
-pub(super) fn without_dot(name: &str) -> &str {
+pub(super) fn without_trailing_dot(name: &str) -> &str {
     name.strip_suffix('.').unwrap_or(name)
 }
 
 /// Resolves a host name that an answer points to: locally if it is in a served domain, otherwise from the recursors'
 /// records.
 pub(super) fn resolve_target(view: &View<'_>, target: &str, depth: usize, unresolved: &mut Vec<String>) -> Vec<Record> {
-    let target = without_dot(target);
+    let target = without_trailing_dot(target);
     let folded = target.to_ascii_lowercase();
     let ours = [&view.config.domain, &view.config.alt_domain]
         .into_iter()
         .any(|domain| strip_domain(&folded, domain).is_some());
     if ours {
-        if depth >= CHASE_DEPTH_MAX {
+        if depth >= CNAME_DEPTH_MAX {
             return Vec::new();
         }
         let scope = LookupScope { kind: Kind::Any, depth: depth + 1, answers_max: usize::MAX };
@@ -340,7 +343,7 @@ fn reverse_lookup_answer(view: &View<'_>, ip: Option<IpAddr>, kind: Kind) -> Opt
         Some(format!("{}.service.{}.{}", service.name, view.datacenter, view.config.domain))
     })?;
     let mut answer = Answer::empty(ResponseCode::NoError);
-    answer.answers.push(question_record(0, RecordData::Ptr(name)));
+    answer.answers.push(record_for_queried_name(0, RecordData::Ptr(name)));
     if kind == Kind::Soa {
         answer.authorities.push(soa_record(view));
     }

@@ -25,7 +25,7 @@ pub use config::DnsConfig;
 pub use record::{Answer, Kind, Owner, Record, RecordData, ResponseCode};
 pub use recursor::Recursor;
 pub use service::remote_query_answer;
-pub use share::{Share, Shares, UncacheableAnswer, shares};
+pub use share::{CacheableAnswer, InstanceRecords, UncacheableAnswer, cacheable_answer};
 
 /// The maximum size of a DNS message, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 65_535;

@@ -49,7 +49,7 @@ impl fmt::Display for Recursor {
 impl Recursor {
     /// Whether a question for `name` (lowercase, no trailing dot) could come from resolving this recursor's own name.
     /// The system resolver may append a search domain.
-    pub fn may_be_resolved_by_question(&self, name: &str) -> bool {
+    pub fn may_be_own_name_lookup(&self, name: &str) -> bool {
         let Recursor::Name { host, .. } = self else { return false };
         let host = host.trim_end_matches('.').to_ascii_lowercase();
         name.strip_prefix(&host).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
@@ -228,9 +228,9 @@ mod tests {
             ("www.dns.example", false),
             ("", false),
         ] {
-            assert_eq!(recursor.may_be_resolved_by_question(name), expected, "{name}");
+            assert_eq!(recursor.may_be_own_name_lookup(name), expected, "{name}");
         }
-        assert!(!Recursor::from(([127, 0, 0, 1], 53)).may_be_resolved_by_question("127.0.0.1"));
+        assert!(!Recursor::from(([127, 0, 0, 1], 53)).may_be_own_name_lookup("127.0.0.1"));
     }
 
     #[test]

@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::answer::{
-    LookupScope, View, metadata_txt_records, node_dns_name, nxdomain, question_record, resolve_target, soa_record,
-    without_dot,
+    LookupScope, View, metadata_txt_records, node_dns_name, nxdomain, record_for_queried_name, resolve_target,
+    soa_record, without_trailing_dot,
 };
 use super::record::{Answer, Kind, Owner, Record, RecordData, ResponseCode};
 use super::sample::in_random_order;
@@ -156,7 +156,7 @@ pub(super) fn healthy_instances<'a>(
     let instances = view.state.instances(&fold(name)).map(|instances| instances.iter().collect::<Vec<_>>());
     let shuffled = in_random_order(instances.unwrap_or_default(), view.seed);
     let selected = shuffled.filter(move |instance| is_eligible(view, instance, &tags));
-    selected.map(|instance| with_view_addresses(view, instance))
+    selected.map(|instance| with_wan_addresses_if_required(view, instance))
 }
 
 /// Whether an instance is in the answer to a question with these tags.
@@ -173,7 +173,10 @@ fn is_visible(view: &View<'_>, instance: &HealthInstance) -> bool {
 }
 
 /// Returns the instance with its WAN addresses if the view requires them.
-pub(super) fn with_view_addresses<'a>(view: &View<'_>, instance: &'a HealthInstance) -> Cow<'a, HealthInstance> {
+pub(super) fn with_wan_addresses_if_required<'a>(
+    view: &View<'_>,
+    instance: &'a HealthInstance,
+) -> Cow<'a, HealthInstance> {
     if !view.config.wan_addresses {
         return Cow::Borrowed(instance);
     }
@@ -185,7 +188,8 @@ pub(super) fn with_view_addresses<'a>(view: &View<'_>, instance: &'a HealthInsta
 fn visible_instances(view: &View<'_>, mut instances: Vec<HealthInstance>) -> Vec<HealthInstance> {
     instances.retain(|instance| is_visible(view, instance));
     if view.config.wan_addresses {
-        instances = instances.iter().map(|instance| with_view_addresses(view, instance).into_owned()).collect();
+        instances =
+            instances.iter().map(|instance| with_wan_addresses_if_required(view, instance).into_owned()).collect();
     }
     shuffle(&mut instances, view.seed);
     instances
@@ -208,7 +212,7 @@ fn add_address_records(
         let address = instance.borrow().address();
         match address.parse::<IpAddr>() {
             Ok(ip) if matches_address_type(kind, ip) && seen.insert(address.to_owned()) => {
-                answer.answers.push(question_record(ttl_s, RecordData::address(ip)));
+                answer.answers.push(record_for_queried_name(ttl_s, RecordData::address(ip)));
             }
             Ok(_) => continue,
             // A CNAME must be the only record of its name, so it is returned only if there are no addresses.
@@ -222,7 +226,7 @@ fn add_address_records(
         }
     }
     if let (Some(host), true) = (alias.as_deref(), answer.answers.is_empty()) {
-        answer.answers.push(question_record(ttl_s, RecordData::Cname(without_dot(host).to_owned())));
+        answer.answers.push(record_for_queried_name(ttl_s, RecordData::Cname(without_trailing_dot(host).to_owned())));
         let behind = resolve_target(view, host, depth, &mut answer.unresolved);
         answer.answers.extend(behind.into_iter().map(|record| Record { ttl_s, ..record }));
         // Clients need the CNAME chain first, whatever order the recursor used.
@@ -277,21 +281,21 @@ pub(super) fn srv_records(
     let (target, mut behind) = match address.parse::<IpAddr>() {
         Ok(ip) => {
             let own = !service.address.is_empty();
-            let target = if own { address_name(view, ip) } else { node_dns_name(view, node) };
+            let target = if own { hex_addr_dns_name(view, ip) } else { node_dns_name(view, node) };
             let owner = Owner::Name(target.clone());
             (target, vec![Record { owner, ttl_s, data: RecordData::address(ip) }])
         }
-        Err(_) => (without_dot(address).to_owned(), resolve_target(view, address, depth, unresolved)),
+        Err(_) => (without_trailing_dot(address).to_owned(), resolve_target(view, address, depth, unresolved)),
     };
     behind.iter_mut().for_each(|record| record.ttl_s = ttl_s);
     if view.config.node_meta_txt && !node.meta.is_empty() {
         behind.extend(metadata_txt_records(node, &Owner::Name(node_dns_name(view, node)), ttl_s));
     }
-    (question_record(ttl_s, RecordData::Srv { weight, port: service.port, target }), behind)
+    (record_for_queried_name(ttl_s, RecordData::Srv { weight, port: service.port, target }), behind)
 }
 
 /// Returns the `addr` name that encodes an IP address in hexadecimal.
-fn address_name(view: &View<'_>, ip: IpAddr) -> String {
+fn hex_addr_dns_name(view: &View<'_>, ip: IpAddr) -> String {
     let digits = match ip {
         IpAddr::V4(ip) => format!("{:08x}", ip.to_bits()),
         IpAddr::V6(ip) => format!("{:032x}", ip.to_bits()),

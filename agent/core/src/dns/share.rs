@@ -9,15 +9,15 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::answer::{View, is_local_datacenter, question_record, rewrite_to_alt_domain, soa_record};
+use super::answer::{View, is_local_datacenter, record_for_queried_name, rewrite_to_alt_domain, soa_record};
 use super::name::{Question, parse};
 use super::record::{Answer, Kind, Record, RecordData, ResponseCode};
-use super::service::{is_eligible, matches_address_type, srv_records, with_view_addresses};
+use super::service::{is_eligible, matches_address_type, srv_records, with_wan_addresses_if_required};
 use crate::state::catalog::HealthInstance;
 use crate::state::tables::{Index, ServiceName, fold};
 
 /// The maximum number of shares in one answer.
-const SHARES_MAX: usize = 128;
+const CACHEABLE_INSTANCES_MAX: usize = 128;
 
 /// A marker that a service's answer is not cacheable. The marker is valid until the service changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,13 +30,13 @@ pub struct UncacheableAnswer {
 
 /// The cacheable parts of an answer, valid until the service changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Shares {
+pub struct CacheableAnswer {
     /// The lowercase service name.
     pub service: ServiceName,
     /// The service's [`crate::state::tables::State::service_index`]. The shares are valid until this index changes.
     pub index: Index,
     /// One share for each instance that has a record of the requested type.
-    pub list: Vec<Share>,
+    pub list: Vec<InstanceRecords>,
     /// The base answer, to which the shares are added.
     pub without: Answer,
     /// The maximum number of records in the answer section; zero for no limit.
@@ -45,7 +45,7 @@ pub struct Shares {
 
 /// The records that one instance adds to an answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Share {
+pub struct InstanceRecords {
     /// The record for the answer section.
     pub answer: Record,
     /// The additional records. The first record is for the target of the answer record.
@@ -56,7 +56,11 @@ pub struct Share {
 
 /// Returns the shares for `asked_name` (lowercase, no trailing dot); `None` unless this is an A, AAAA or SRV question
 /// for a registered service.
-pub fn shares(view: &View<'_>, asked_name: &str, kind: Kind) -> Option<Result<Shares, UncacheableAnswer>> {
+pub fn cacheable_answer(
+    view: &View<'_>,
+    asked_name: &str,
+    kind: Kind,
+) -> Option<Result<CacheableAnswer, UncacheableAnswer>> {
     let Question::Service { name, tag, port: None, datacenter } = parse(asked_name, kind, view.config) else {
         return None;
     };
@@ -67,8 +71,8 @@ pub fn shares(view: &View<'_>, asked_name: &str, kind: Kind) -> Option<Result<Sh
     let index = view.state.service_index(&service);
     let tags: Vec<String> = tag.map(str::to_owned).into_iter().collect();
     let instances = view.state.instances(&service)?.iter().filter(|instance| is_eligible(view, instance, &tags));
-    let instances = instances.map(|instance| with_view_addresses(view, instance));
-    let Some(list) = build_shares(view, instances, kind, view.config.service_ttl_s(name)) else {
+    let instances = instances.map(|instance| with_wan_addresses_if_required(view, instance));
+    let Some(list) = build_cacheable_answer(view, instances, kind, view.config.service_ttl_s(name)) else {
         return Some(Err(UncacheableAnswer { service, index }));
     };
     let answers_max = if kind == Kind::Srv { 0 } else { view.config.a_record_limit };
@@ -77,15 +81,15 @@ pub fn shares(view: &View<'_>, asked_name: &str, kind: Kind) -> Option<Result<Sh
         without.authorities.push(soa_record(view));
         rewrite_to_alt_domain(view.config, asked_name, &mut without);
     }
-    Some(Ok(Shares { service, index, list, without, answers_max }))
+    Some(Ok(CacheableAnswer { service, index, list, without, answers_max }))
 }
 
-fn build_shares<'a>(
+fn build_cacheable_answer<'a>(
     view: &View<'_>,
     instances: impl Iterator<Item = Cow<'a, HealthInstance>>,
     kind: Kind,
     ttl_s: u32,
-) -> Option<Vec<Share>> {
+) -> Option<Vec<InstanceRecords>> {
     let mut instances = instances.peekable();
     instances.peek()?;
     let mut listed = Vec::new();
@@ -94,7 +98,7 @@ fn build_shares<'a>(
         if kind == Kind::Srv || matches_address_type(kind, ip) {
             listed.push((instance, ip));
         }
-        if listed.len() > SHARES_MAX {
+        if listed.len() > CACHEABLE_INSTANCES_MAX {
             return None;
         }
     }
@@ -105,9 +109,13 @@ fn build_shares<'a>(
         let mut number = |node, port| *numbers.entry((node, instance.address(), port)).or_insert(next);
         list.push(if kind == Kind::Srv {
             let (answer, behind) = srv_records(view, instance, ttl_s, 0, &mut Vec::new());
-            Share { answer, behind, same: number(instance.node.name.as_str(), instance.service.port) }
+            InstanceRecords { answer, behind, same: number(instance.node.name.as_str(), instance.service.port) }
         } else {
-            Share { answer: question_record(ttl_s, RecordData::address(*ip)), behind: Vec::new(), same: number("", 0) }
+            InstanceRecords {
+                answer: record_for_queried_name(ttl_s, RecordData::address(*ip)),
+                behind: Vec::new(),
+                same: number("", 0),
+            }
         });
     }
     Some(list)

@@ -12,7 +12,7 @@ const SKEW_CRITICAL_MS: u64 = 5 * 60_000;
 /// The earliest plausible time, 2026-01-01. An earlier time predates this software, so the clock was never set.
 const EARLIEST_PLAUSIBLE_TIME_MS: u64 = 1_767_225_600_000;
 
-const NO_OPERATOR_READ: &str = "The ACL token lacks the operator:read permission.";
+const MISSING_OPERATOR_READ_MESSAGE: &str = "The ACL token lacks the operator:read permission.";
 
 /// The status of a server that is reachable and has a leader.
 fn healthy_status(server: &ServerProbe) -> Option<&ServerStatus> {
@@ -106,7 +106,7 @@ pub(super) fn check_gossip(facts: &Facts, findings: &mut Findings<'_>) {
 }
 
 pub(super) fn check_wan(facts: &Facts, findings: &mut Findings<'_>) {
-    let Some(federation) = &facts.federation else { return findings.skip(NO_OPERATOR_READ) };
+    let Some(federation) = &facts.federation else { return findings.skip(MISSING_OPERATOR_READ_MESSAGE) };
     let remedy = match federation.is_site {
         true => {
             "Check that this site can reach the hub's WAN port (8302 by default) over UDP or TCP. If the port \
@@ -138,7 +138,7 @@ pub(super) fn check_wan(facts: &Facts, findings: &mut Findings<'_>) {
 }
 
 pub(super) fn check_replication(facts: &Facts, findings: &mut Findings<'_>) {
-    let Some(federation) = &facts.federation else { return findings.skip(NO_OPERATOR_READ) };
+    let Some(federation) = &facts.federation else { return findings.skip(MISSING_OPERATOR_READ_MESSAGE) };
     for Failure { subject, cause } in &federation.replication {
         findings.add(
             Warning,

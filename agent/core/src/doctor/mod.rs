@@ -19,7 +19,7 @@ pub use facts::{
 };
 
 /// The maximum number of names that one message lists.
-const NAMES_MAX: usize = 10;
+const LISTED_NAMES_MAX: usize = 10;
 
 type CheckFn = fn(&Facts, &mut Findings<'_>);
 
@@ -125,9 +125,9 @@ impl Findings<'_> {
 
 /// Joins the first few names, and counts the others.
 fn join_first_names(names: &[String]) -> String {
-    match names.len().saturating_sub(NAMES_MAX) {
+    match names.len().saturating_sub(LISTED_NAMES_MAX) {
         0 => names.join(", "),
-        more => format!("{} and {more} more", names[..NAMES_MAX].join(", ")),
+        more => format!("{} and {more} more", names[..LISTED_NAMES_MAX].join(", ")),
     }
 }
 

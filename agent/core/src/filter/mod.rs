@@ -21,7 +21,7 @@ use crate::state::tables::ServiceAddress;
 
 pub use json_row::JsonRow;
 pub use record::{HealthRow, InstanceRow, NodeRow};
-pub use schema::Family;
+pub use schema::RecordKind;
 
 use parser::{Expression, Match, Operator};
 use schema::Shape;
@@ -48,7 +48,7 @@ pub enum FilterError {
 
 /// A record that can be filtered.
 pub trait Selectable {
-    /// Returns the value of the selector `path`, which must be valid for the record's [`Family`].
+    /// Returns the value of the selector `path`, which must be valid for the record's [`RecordKind`].
     fn select(&self, path: &[String]) -> Value<'_>;
 }
 
@@ -116,7 +116,7 @@ impl Filter {
     /// # Errors
     /// The expression is malformed, uses a selector that the family lacks, uses an operator or value that the selector
     /// does not support, or exceeds this module's limits. The error message matches Consul's.
-    pub fn compile(family: Family, text: &str) -> Result<Filter, FilterError> {
+    pub fn compile(family: RecordKind, text: &str) -> Result<Filter, FilterError> {
         if text.is_empty() {
             return Ok(Filter { root: None });
         }

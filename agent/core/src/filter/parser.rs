@@ -80,10 +80,10 @@ impl Operator {
 /// A syntax error and its position, worded as in Consul.
 pub(super) fn parse(text: &str) -> Result<Expression, String> {
     let mut parser = Parser { text, furthest: 0, expected: BTreeSet::new(), errors: Vec::new(), depth: 0 };
-    let start = parser.optional_space(0);
-    let found = parser.or(start).and_then(|(expression, at)| {
-        let at = parser.optional_space(at);
-        parser.end(at).then_some(expression)
+    let start = parser.skip_whitespace(0);
+    let found = parser.parse_or(start).and_then(|(expression, at)| {
+        let at = parser.skip_whitespace(at);
+        parser.match_end_of_input(at).then_some(expression)
     });
     match found {
         Some(expression) if parser.errors.is_empty() => Ok(expression),
@@ -106,20 +106,20 @@ struct Parser<'t> {
 type ParseResult<T> = Option<(T, usize)>;
 
 impl Parser<'_> {
-    fn or(&mut self, at: usize) -> ParseResult<Expression> {
+    fn parse_or(&mut self, at: usize) -> ParseResult<Expression> {
         self.depth += 1;
         let found = if self.depth > DEPTH_MAX {
             self.record_error(at, None, &format!("the expression is nested deeper than {DEPTH_MAX} levels"));
             None
         } else {
-            self.parse_separated_list(at, r#""or""#, Self::and, Expression::Any)
+            self.parse_separated_list(at, r#""or""#, Self::parse_and, Expression::Any)
         };
         self.depth -= 1;
         found
     }
 
-    fn and(&mut self, at: usize) -> ParseResult<Expression> {
-        self.parse_separated_list(at, r#""and""#, Self::not, Expression::All)
+    fn parse_and(&mut self, at: usize) -> ParseResult<Expression> {
+        self.parse_separated_list(at, r#""and""#, Self::parse_not, Expression::All)
     }
 
     /// Parses one or more matches of `rule`, separated by `word`.
@@ -132,7 +132,7 @@ impl Parser<'_> {
     ) -> ParseResult<Expression> {
         let (first, mut at) = rule(self, at)?;
         let mut list = vec![first];
-        while let Some((next, after)) = self.words(at, &[word], true).and_then(|after| rule(self, after)) {
+        while let Some((next, after)) = self.match_keywords(at, &[word], true).and_then(|after| rule(self, after)) {
             list.push(next);
             at = after;
         }
@@ -140,11 +140,11 @@ impl Parser<'_> {
         Some((only.unwrap_or_else(|| wrap(list)), at))
     }
 
-    fn not(&mut self, start: usize) -> ParseResult<Expression> {
+    fn parse_not(&mut self, start: usize) -> ParseResult<Expression> {
         // Consecutive `not`s are parsed in a loop, so that stack depth does not depend on the input.
         let mut at = start;
         let mut starts = vec![start];
-        while let Some(after) = self.literal(at, r#""not""#).and_then(|at| self.space(at)) {
+        while let Some(after) = self.match_literal(at, r#""not""#).and_then(|at| self.match_whitespace(at)) {
             at = after;
             starts.push(at);
             if starts.len() > DEPTH_MAX {
@@ -154,7 +154,7 @@ impl Parser<'_> {
         }
         // `not` may also be a selector, so backtrack one word at a time.
         while let Some(start) = starts.pop() {
-            if let Some((mut expression, after)) = self.group(start) {
+            if let Some((mut expression, after)) = self.parse_group(start) {
                 for _ in &starts {
                     expression = Expression::Not(Box::new(expression));
                 }
@@ -164,36 +164,36 @@ impl Parser<'_> {
         None
     }
 
-    fn group(&mut self, at: usize) -> ParseResult<Expression> {
-        let Some(inside) = self.literal(at, r#""(""#) else { return self.comparison(at) };
-        let inside = self.optional_space(inside);
-        let (expression, after) = self.or(inside)?;
-        let after = self.optional_space(after);
-        let Some(end) = self.literal(after, r#"")""#) else {
+    fn parse_group(&mut self, at: usize) -> ParseResult<Expression> {
+        let Some(inside) = self.match_literal(at, r#""(""#) else { return self.parse_comparison(at) };
+        let inside = self.skip_whitespace(inside);
+        let (expression, after) = self.parse_or(inside)?;
+        let after = self.skip_whitespace(after);
+        let Some(end) = self.match_literal(after, r#"")""#) else {
             self.record_error(after, Some("grouping"), "Unmatched parentheses");
             return None;
         };
         Some((expression, end))
     }
 
-    fn comparison(&mut self, at: usize) -> ParseResult<Expression> {
-        let selected = self.selector(at);
+    fn parse_comparison(&mut self, at: usize) -> ParseResult<Expression> {
+        let selected = self.parse_selector(at);
         if let Some((path, after)) = &selected {
-            if let Some((operator, after)) = self.infix(*after)
-                && let Some((value, after)) = self.value(after)
+            if let Some((operator, after)) = self.parse_infix_operator(*after)
+                && let Some((value, after)) = self.parse_value(after)
             {
                 return Some((match_expression(path.clone(), operator, value), after));
             }
-            if let Some((operator, after)) = self.suffix(*after) {
+            if let Some((operator, after)) = self.parse_suffix_operator(*after) {
                 return Some((match_expression(path.clone(), operator, String::new()), after));
             }
         }
         let (value, after) = match selected {
             Some((path, after)) => (path.join("."), after),
-            None => self.number(at).or_else(|| self.string(at))?,
+            None => self.parse_number(at).or_else(|| self.parse_string(at))?,
         };
-        let (operator, after) = self.membership(after)?;
-        let Some((path, end)) = self.selector(after) else {
+        let (operator, after) = self.parse_membership_operator(after)?;
+        let Some((path, end)) = self.parse_selector(after) else {
             self.record_error(after, Some("match"), "Invalid selector");
             return None;
         };
@@ -201,11 +201,11 @@ impl Parser<'_> {
     }
 
     /// Parses an operator between a selector and a value.
-    fn infix(&mut self, at: usize) -> ParseResult<Operator> {
+    fn parse_infix_operator(&mut self, at: usize) -> ParseResult<Operator> {
         for (literal, operator) in [(r#""==""#, Operator::Equal), (r#""!=""#, Operator::NotEqual)] {
-            let spaced = self.optional_space(at);
-            if let Some(after) = self.literal(spaced, literal) {
-                return Some((operator, self.optional_space(after)));
+            let spaced = self.skip_whitespace(at);
+            if let Some(after) = self.match_literal(spaced, literal) {
+                return Some((operator, self.skip_whitespace(after)));
             }
         }
         for (words, operator) in [
@@ -214,7 +214,7 @@ impl Parser<'_> {
             (&[r#""matches""#], Operator::Matches),
             (&[r#""not""#, r#""matches""#], Operator::NotMatches),
         ] {
-            if let Some(after) = self.words(at, words, true) {
+            if let Some(after) = self.match_keywords(at, words, true) {
                 return Some((operator, after));
             }
         }
@@ -222,45 +222,46 @@ impl Parser<'_> {
     }
 
     /// Parses an operator that takes no value.
-    fn suffix(&mut self, at: usize) -> ParseResult<Operator> {
-        if let Some(after) = self.words(at, &[r#""is""#, r#""empty""#], false) {
+    fn parse_suffix_operator(&mut self, at: usize) -> ParseResult<Operator> {
+        if let Some(after) = self.match_keywords(at, &[r#""is""#, r#""empty""#], false) {
             return Some((Operator::IsEmpty, after));
         }
-        self.words(at, &[r#""is""#, r#""not""#, r#""empty""#], false).map(|after| (Operator::IsNotEmpty, after))
+        self.match_keywords(at, &[r#""is""#, r#""not""#, r#""empty""#], false)
+            .map(|after| (Operator::IsNotEmpty, after))
     }
 
     /// Parses an operator between a value and a selector.
-    fn membership(&mut self, at: usize) -> ParseResult<Operator> {
-        if let Some(after) = self.words(at, &[r#""in""#], true) {
+    fn parse_membership_operator(&mut self, at: usize) -> ParseResult<Operator> {
+        if let Some(after) = self.match_keywords(at, &[r#""in""#], true) {
             return Some((Operator::In, after));
         }
-        self.words(at, &[r#""not""#, r#""in""#], true).map(|after| (Operator::NotIn, after))
+        self.match_keywords(at, &[r#""not""#, r#""in""#], true).map(|after| (Operator::NotIn, after))
     }
 
     /// Matches keywords with whitespace before each keyword, and after the last keyword if `trailing` is true.
-    fn words(&mut self, at: usize, words: &[&'static str], trailing: bool) -> Option<usize> {
+    fn match_keywords(&mut self, at: usize, words: &[&'static str], trailing: bool) -> Option<usize> {
         let mut at = at;
         for word in words {
-            let spaced = self.space(at)?;
-            at = self.literal(spaced, word)?;
+            let spaced = self.match_whitespace(at)?;
+            at = self.match_literal(spaced, word)?;
         }
-        if trailing { self.space(at) } else { Some(at) }
+        if trailing { self.match_whitespace(at) } else { Some(at) }
     }
 
-    fn value(&mut self, at: usize) -> ParseResult<String> {
-        if let Some((path, after)) = self.selector(at) {
+    fn parse_value(&mut self, at: usize) -> ParseResult<String> {
+        if let Some((path, after)) = self.parse_selector(at) {
             return Some((path.join("."), after));
         }
-        self.number(at).or_else(|| self.string(at))
+        self.parse_number(at).or_else(|| self.parse_string(at))
     }
 
-    fn selector(&mut self, at: usize) -> ParseResult<Vec<String>> {
+    fn parse_selector(&mut self, at: usize) -> ParseResult<Vec<String>> {
         let (first, mut at) = self.name(at)?;
         let mut path = vec![first];
         loop {
-            let next = match self.literal(at, r#"".""#) {
+            let next = match self.match_literal(at, r#"".""#) {
                 Some(after) => self.name(after),
-                None => self.index(at),
+                None => self.parse_index(at),
             };
             let Some((part, after)) = next else { return Some((path, at)) };
             path.push(part);
@@ -269,59 +270,66 @@ impl Parser<'_> {
     }
 
     fn name(&mut self, at: usize) -> ParseResult<String> {
-        let mut end = self.class(at, "[a-zA-Z]", |c| c.is_ascii_alphabetic())?;
-        while let Some(after) = self.class(end, "[a-zA-Z0-9_]", |c| c.is_ascii_alphanumeric() || c == '_') {
+        let mut end = self.match_character_class(at, "[a-zA-Z]", |c| c.is_ascii_alphabetic())?;
+        while let Some(after) =
+            self.match_character_class(end, "[a-zA-Z0-9_]", |c| c.is_ascii_alphanumeric() || c == '_')
+        {
             end = after;
         }
         Some((self.text[at..end].to_owned(), end))
     }
 
-    fn index(&mut self, at: usize) -> ParseResult<String> {
-        let open = self.literal(at, r#""[""#)?;
-        let open = self.optional_space(open);
-        let Some((key, after)) = self.string(open) else {
+    fn parse_index(&mut self, at: usize) -> ParseResult<String> {
+        let open = self.match_literal(at, r#""[""#)?;
+        let open = self.skip_whitespace(open);
+        let Some((key, after)) = self.parse_string(open) else {
             self.record_error(open, Some("index"), "Invalid index");
             return None;
         };
-        let after = self.optional_space(after);
-        let Some(end) = self.literal(after, r#""]""#) else {
+        let after = self.skip_whitespace(after);
+        let Some(end) = self.match_literal(after, r#""]""#) else {
             self.record_error(after, Some("index"), "Unclosed index expression");
             return None;
         };
         Some((key, end))
     }
 
-    fn number(&mut self, start: usize) -> ParseResult<String> {
+    fn parse_number(&mut self, start: usize) -> ParseResult<String> {
         let digit = |c: char| c.is_ascii_digit();
-        let at = self.literal(start, r#""-""#).unwrap_or(start);
-        let mut end = match self.literal(at, r#""0""#) {
+        let at = self.match_literal(start, r#""-""#).unwrap_or(start);
+        let mut end = match self.match_literal(at, r#""0""#) {
             Some(after) => after,
             None => {
-                let mut end = self.class(at, "[1-9]", |c| ('1'..='9').contains(&c))?;
-                while let Some(after) = self.class(end, "[0-9]", digit) {
+                let mut end = self.match_character_class(at, "[1-9]", |c| ('1'..='9').contains(&c))?;
+                while let Some(after) = self.match_character_class(end, "[0-9]", digit) {
                     end = after;
                 }
                 end
             }
         };
-        if let Some(mut after) = self.literal(end, r#"".""#).and_then(|dot| self.class(dot, "[0-9]", digit)) {
-            while let Some(next) = self.class(after, "[0-9]", digit) {
+        if let Some(mut after) =
+            self.match_literal(end, r#"".""#).and_then(|dot| self.match_character_class(dot, "[0-9]", digit))
+        {
+            while let Some(next) = self.match_character_class(after, "[0-9]", digit) {
                 after = next;
             }
             end = after;
         }
         // A number must be followed by whitespace, `)` or the end of the input.
-        if self.space(end).is_none() && !self.end(end) && self.literal(end, r#"")""#).is_none() {
+        if self.match_whitespace(end).is_none()
+            && !self.match_end_of_input(end)
+            && self.match_literal(end, r#"")""#).is_none()
+        {
             self.record_error(end, Some("number"), "Invalid number literal");
             return None;
         }
         Some((self.text[start..end].to_owned(), end))
     }
 
-    fn string(&mut self, at: usize) -> ParseResult<String> {
-        let (quote, open) = match self.literal(at, "\"`\"") {
+    fn parse_string(&mut self, at: usize) -> ParseResult<String> {
+        let (quote, open) = match self.match_literal(at, "\"`\"") {
             Some(open) => ('`', open),
-            None => ('"', self.literal(at, "\"\\\"\"")?),
+            None => ('"', self.match_literal(at, "\"\\\"\"")?),
         };
         let Some(length) = self.text[open..].find(quote) else {
             self.record_error(self.text.len(), Some("string"), "Unterminated string literal");
@@ -336,21 +344,21 @@ impl Parser<'_> {
         Some((value, end))
     }
 
-    fn space(&mut self, at: usize) -> Option<usize> {
+    fn match_whitespace(&mut self, at: usize) -> Option<usize> {
         let blank = |c: char| matches!(c, ' ' | '\t' | '\r' | '\n');
-        let mut end = self.class(at, SPACE, blank)?;
-        while let Some(after) = self.class(end, SPACE, blank) {
+        let mut end = self.match_character_class(at, SPACE, blank)?;
+        while let Some(after) = self.match_character_class(end, SPACE, blank) {
             end = after;
         }
         Some(end)
     }
 
-    fn optional_space(&mut self, at: usize) -> usize {
-        self.space(at).unwrap_or(at)
+    fn skip_whitespace(&mut self, at: usize) -> usize {
+        self.match_whitespace(at).unwrap_or(at)
     }
 
     /// Matches a literal. `shown` is the literal in quotation marks, as it appears in error messages.
-    fn literal(&mut self, at: usize, shown: &'static str) -> Option<usize> {
+    fn match_literal(&mut self, at: usize, shown: &'static str) -> Option<usize> {
         let literal = match shown {
             "\"\\\"\"" => "\"",
             _ => &shown[1..shown.len() - 1],
@@ -362,7 +370,12 @@ impl Parser<'_> {
         None
     }
 
-    fn class(&mut self, at: usize, shown: &'static str, member: impl Fn(char) -> bool) -> Option<usize> {
+    fn match_character_class(
+        &mut self,
+        at: usize,
+        shown: &'static str,
+        member: impl Fn(char) -> bool,
+    ) -> Option<usize> {
         match self.text[at..].chars().next() {
             Some(c) if member(c) => Some(at + c.len_utf8()),
             _ => {
@@ -372,7 +385,7 @@ impl Parser<'_> {
         }
     }
 
-    fn end(&mut self, at: usize) -> bool {
+    fn match_end_of_input(&mut self, at: usize) -> bool {
         if at < self.text.len() {
             self.record_expected(at, "EOF");
         }

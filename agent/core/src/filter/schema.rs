@@ -7,7 +7,7 @@ use super::parser::Operator;
 
 /// A kind of record that an endpoint lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Family {
+pub enum RecordKind {
     /// `/v1/catalog/nodes`: [`super::NodeRow`].
     Nodes,
     /// `/v1/catalog/service/:name`: [`super::InstanceRow`].
@@ -35,20 +35,20 @@ pub enum Family {
     ConfigEntries,
 }
 
-impl Family {
+impl RecordKind {
     pub(super) fn shape(self) -> &'static Shape {
         match self {
-            Family::Nodes => &NODE,
-            Family::Instances => &INSTANCE,
-            Family::Services => &SERVICE,
-            Family::Checks => &CHECK,
-            Family::Health => &HEALTH,
-            Family::Login => &LOGIN,
-            Family::KubernetesLogin => &KUBERNETES_LOGIN,
-            Family::Intentions => &INTENTION,
-            Family::Sites => &SITE,
-            Family::Members => &MEMBER,
-            Family::ConfigEntries => &Shape::Untyped,
+            RecordKind::Nodes => &NODE,
+            RecordKind::Instances => &INSTANCE,
+            RecordKind::Services => &SERVICE,
+            RecordKind::Checks => &CHECK,
+            RecordKind::Health => &HEALTH,
+            RecordKind::Login => &LOGIN,
+            RecordKind::KubernetesLogin => &KUBERNETES_LOGIN,
+            RecordKind::Intentions => &INTENTION,
+            RecordKind::Sites => &SITE,
+            RecordKind::Members => &MEMBER,
+            RecordKind::ConfigEntries => &Shape::Untyped,
         }
     }
 }

@@ -10,13 +10,13 @@ use crate::state::tables::{Check, Node, Service, Status, Weights};
 #[test]
 fn results_match_those_recorded_from_consul() {
     let world = RecordedCatalog::new();
-    let mut family = Family::Instances;
+    let mut family = RecordKind::Instances;
     let mut lines = include_str!("recorded.txt").lines().filter(|line| !line.starts_with('#'));
     let mut wrong = Vec::new();
     while let Some(line) = lines.next() {
         match line {
-            "[instances]" => family = Family::Instances,
-            "[health]" => family = Family::Health,
+            "[instances]" => family = RecordKind::Instances,
+            "[health]" => family = RecordKind::Health,
             text => {
                 let expected = lines.next().expect("an expression is followed by its answer").trim_start();
                 let got = world.answer(family, text);
@@ -31,13 +31,13 @@ fn results_match_those_recorded_from_consul() {
 
 #[test]
 fn an_empty_filter_matches_everything() {
-    let filter = Filter::compile(Family::Services, "").expect("nothing to refuse");
+    let filter = Filter::compile(RecordKind::Services, "").expect("nothing to refuse");
     assert!(filter.is_empty() && filter.matches(&Service::default()));
 }
 
 #[test]
 fn a_regular_expression_that_does_not_compile_is_rejected() {
-    let refused = Filter::compile(Family::Checks, "Name matches `(`").expect_err("the parenthesis is open");
+    let refused = Filter::compile(RecordKind::Checks, "Name matches `(`").expect_err("the parenthesis is open");
     assert!(
         refused.to_string().starts_with(
             r#"Failed to create boolean expression evaluator: Failed to compile regular expression "(": error parsing regexp: "#
@@ -55,14 +55,14 @@ fn length_depth_and_regex_size_are_bounded() {
         format!("Name matches `{}`", "(a{1,500}){1,500}"),
         format!("Name matches `{}`", "(".repeat(4_000)),
     ] {
-        assert!(Filter::compile(Family::Checks, &text).is_err(), "{}", &text[..20]);
+        assert!(Filter::compile(RecordKind::Checks, &text).is_err(), "{}", &text[..20]);
     }
 }
 
 #[test]
 fn a_long_and_chain_is_parsed_without_recursion() {
     let text = vec!["Name == x"; 1_000].join(" and ");
-    assert!(Filter::compile(Family::Checks, &text).is_ok());
+    assert!(Filter::compile(RecordKind::Checks, &text).is_ok());
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn proxy_selectors_read_the_raw_json_that_the_client_sent() {
         ("Proxy.Expose.Paths.Path != x", false),
         ("Proxy.MeshGateway.Mode == ``", true),
     ] {
-        assert_eq!(passes(Family::Services, text, &service), expected, "{text}");
+        assert_eq!(passes(RecordKind::Services, text, &service), expected, "{text}");
     }
 }
 
@@ -103,27 +103,27 @@ fn node_service_and_check_fields_are_selectable() {
         "Node == n1 and Address == `10.1.0.1` and Datacenter == dc1 and ID == ``",
         "Meta.env == prod and TaggedAddresses.wan == `1.2.3.4` and wan in TaggedAddresses",
     ] {
-        assert!(passes(Family::Nodes, text, &node), "{text}");
+        assert!(passes(RecordKind::Nodes, text, &node), "{text}");
     }
     for text in [
         "ID == web1 and Service == web and Port == 8080 and Kind == `` and Address == `10.9.0.1`",
         "v1 in Tags and Meta.ver == 3 and Weights.Warning == 2 and TaggedAddresses.lan.Port == 8080",
         "EnableTagOverride == false and Connect.Native == false",
     ] {
-        assert!(passes(Family::Services, text, &*world.services[0]), "{text}");
+        assert!(passes(RecordKind::Services, text, &*world.services[0]), "{text}");
     }
     for text in [
         "CheckID == c1 and Name == `C one` and Status == passing and Notes == nn and Output == fine and Type == ``",
         "Node == n1 and ServiceID == web1 and ServiceName == web and primary in ServiceTags",
     ] {
-        assert!(passes(Family::Checks, text, &*world.checks[0][0]), "{text}");
+        assert!(passes(RecordKind::Checks, text, &*world.checks[0][0]), "{text}");
     }
 }
 
 proptest! {
     #[test]
     fn arbitrary_input_never_panics(text in "\\PC{0,60}") {
-        let _ = RecordedCatalog::new().answer(Family::Health, &text);
+        let _ = RecordedCatalog::new().answer(RecordKind::Health, &text);
     }
 
     #[test]
@@ -132,7 +132,7 @@ proptest! {
             " ", "(", ")", "not", "and", "or", "in", "is", "empty", "contains", "matches", "==", "!=", ".", "[", "]", "\"", "`",
             "\\", "\n", "0", "5", "-", "x", "é", "Node", "Service", "Checks", "Status", "Tags", "Meta", "Port", "ServiceTags",
         ]), 0..24)) {
-        let _ = RecordedCatalog::new().answer(Family::Health, &words.concat());
+        let _ = RecordedCatalog::new().answer(RecordKind::Health, &words.concat());
     }
 }
 
@@ -192,7 +192,7 @@ impl RecordedCatalog {
     }
 
     /// Returns the result in the format of `recorded.txt`.
-    fn answer(&self, family: Family, text: &str) -> String {
+    fn answer(&self, family: RecordKind, text: &str) -> String {
         let filter = match Filter::compile(family, text) {
             Ok(filter) => filter,
             Err(FilterError::Malformed(refused) | FilterError::SchemaMismatch(refused)) => {
@@ -203,12 +203,12 @@ impl RecordedCatalog {
             let (node, service) = (&*self.nodes[*at], &*self.services[*at]);
             let health = HealthRow { node, service, checks: &self.checks[*at], datacenter: "dc1" };
             let instance = InstanceRow { node, service, datacenter: "dc1" };
-            filter.matches(if family == Family::Health { &health as &dyn Selectable } else { &instance })
+            filter.matches(if family == RecordKind::Health { &health as &dyn Selectable } else { &instance })
         });
         format!("={}", passing.count())
     }
 }
 
-fn passes(family: Family, text: &str, record: &dyn Selectable) -> bool {
+fn passes(family: RecordKind, text: &str, record: &dyn Selectable) -> bool {
     Filter::compile(family, text).unwrap_or_else(|refused| panic!("{text}: {refused}")).matches(record)
 }

@@ -15,7 +15,7 @@ use crate::state::State;
 use crate::state::tables::{DocumentOp, UnixMs};
 
 /// The maximum number of devices that may wait for approval under one site name.
-pub(super) const PENDING_MAX: usize = 4;
+pub(super) const PENDING_DEVICES_MAX: usize = 4;
 
 /// Why the hub rejects a site. It is sent to the site, so new variants must be appended at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -95,7 +95,7 @@ pub enum Decision {
 }
 
 /// The terms on which an invitation or a ticket admits a device.
-struct Entitlement {
+struct AdmissionTerms {
     labels: Labels,
     needs_approval: bool,
     invitation_update: Option<DocumentOp>,
@@ -123,7 +123,7 @@ pub fn decide(state: &State, applicant: Applicant<'_>, now_ms: UnixMs) -> Result
     if state.site_with_ca(ca).is_some() {
         return Err(Rejection::KeyInUse);
     }
-    let Entitlement { labels, needs_approval, invitation_update } = match hello.invitation {
+    let AdmissionTerms { labels, needs_approval, invitation_update } = match hello.invitation {
         Some(credential) => redeem_invitation(state, &hello.site, site, credential, now_ms)?,
         None => redeem_ticket(state, hello, ca)?,
     };
@@ -134,7 +134,7 @@ pub fn decide(state: &State, applicant: Applicant<'_>, now_ms: UnixMs) -> Result
     let device = Device { ca: ca.clone(), external_ca, invitation, server, address, since_ms: now_ms };
     if record.index == 0 && !needs_approval {
         (site.device, site.labels) = (Some(device), labels);
-    } else if site.pending.len() < PENDING_MAX {
+    } else if site.pending.len() < PENDING_DEVICES_MAX {
         site.pending.push(PendingDevice { device, labels });
     } else {
         return Err(Rejection::TooManyPending);
@@ -148,7 +148,7 @@ fn redeem_invitation(
     site: &Site,
     Credential { id, secret }: Credential,
     now_ms: UnixMs,
-) -> Result<Entitlement, Rejection> {
+) -> Result<AdmissionTerms, Rejection> {
     let found = state.site_invitation(id).filter(|record| record.content.known.secret == Digest::of(&secret));
     let mut record = found.ok_or(Rejection::UnknownInvitation)?;
     let invitation = &mut record.content.known;
@@ -169,16 +169,16 @@ fn redeem_invitation(
     }
     let (labels, needs_approval) = (invitation.labels.clone(), invitation.approve);
     // The invitation is written even if it is unchanged, so that a concurrent cancellation wins.
-    Ok(Entitlement { labels, needs_approval, invitation_update: Some(invitation::update(id, &record)) })
+    Ok(AdmissionTerms { labels, needs_approval, invitation_update: Some(invitation::update(id, &record)) })
 }
 
 /// Validates an admission ticket. A site needs its ticket if the hub was restored from a backup that predates the
 /// site's admission. The site may also have been removed after that backup, so it needs approval.
-fn redeem_ticket(state: &State, hello: &Hello, ca: &PinnedCa) -> Result<Entitlement, Rejection> {
+fn redeem_ticket(state: &State, hello: &Hello, ca: &PinnedCa) -> Result<AdmissionTerms, Rejection> {
     let expected = state.site_ticket(&hello.site, ca).ok_or(Rejection::NotInvited)?;
     // Comparing digests reveals nothing about the ticket through timing.
     match Digest::of(expected.as_bytes()) == Digest::of(hello.ticket.as_bytes()) {
-        true => Ok(Entitlement { labels: Labels::new(), needs_approval: true, invitation_update: None }),
+        true => Ok(AdmissionTerms { labels: Labels::new(), needs_approval: true, invitation_update: None }),
         false => Err(Rejection::NotInvited),
     }
 }

@@ -1,6 +1,6 @@
 //! The messages that deliver a site's desired state.
 //!
-//! The site opens one stream with its [`BundlePosition`]. The hub responds with an [`Update`], and sends another update
+//! The site opens one stream with its [`BundleVersion`]. The hub responds with an [`Update`], and sends another update
 //! whenever the site's bundle changes. Each update is the difference from the previous bundle, and needs no
 //! acknowledgment. The content of small items is inlined in the update. The site requests larger contents by
 //! [`ChunkId`] on other streams.
@@ -18,7 +18,7 @@ pub const UPDATE_BYTES_MAX: usize = 16 << 20;
 
 /// The size limits for inlined content: per item, and for all items in one update.
 const INLINE_BYTES_MAX: u64 = 4 << 10;
-const INLINE_TOTAL_MAX: u64 = 64 << 10;
+const INLINE_TOTAL_BYTES_MAX: u64 = 64 << 10;
 
 /// The maximum number of chunks in one fetch request. Within the fetch limits, a response fits into one Raft command.
 pub const FETCH_CHUNKS_MAX: usize = 30;
@@ -30,18 +30,18 @@ pub type InlineContents = BTreeMap<Digest, Vec<u8>>;
 
 /// Identifies a bundle. A revision number is not enough: labels change, and a restored hub reuses numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct BundlePosition {
+pub struct BundleVersion {
     /// The revision.
     pub revision: RevisionId,
     /// The digest of the list of items.
     pub items: Digest,
 }
 
-impl BundlePosition {
+impl BundleVersion {
     /// The position of a bundle.
-    pub fn of(bundle: &Bundle) -> BundlePosition {
+    pub fn of(bundle: &Bundle) -> BundleVersion {
         let encoded = postcard::to_allocvec(&bundle.items).expect("a map of plain values can be serialized");
-        BundlePosition { revision: bundle.revision, items: Digest::of(&encoded) }
+        BundleVersion { revision: bundle.revision, items: Digest::of(&encoded) }
     }
 }
 
@@ -54,7 +54,7 @@ enum Content {
 /// The change from one bundle to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Update {
-    target: BundlePosition,
+    target: BundleVersion,
     /// The removed items. `None` removes all previous items.
     removed: Option<Vec<(ItemKind, String)>>,
     changed: Vec<(ItemKind, String, Content)>,
@@ -71,7 +71,7 @@ impl Update {
     /// Without a `base`, the update lists every item but inlines no contents, because the site may already have most of
     /// the contents.
     pub fn between(base: Option<&Items>, target: &Bundle, read: impl Fn(&BlobRef) -> Option<Vec<u8>>) -> Update {
-        let mut budget = INLINE_TOTAL_MAX;
+        let mut budget = INLINE_TOTAL_BYTES_MAX;
         let mut content = |blob: &BlobRef| {
             let fits = base.is_some() && blob.size <= INLINE_BYTES_MAX.min(budget);
             let Some(bytes) = fits.then(|| read(blob)).flatten() else { return Content::Blob(*blob) };
@@ -80,7 +80,7 @@ impl Update {
         };
         let changed = target.items.iter().filter(|(key, blob)| base.and_then(|base| base.get(key)) != Some(blob));
         Update {
-            target: BundlePosition::of(target),
+            target: BundleVersion::of(target),
             removed: base.map(|base| base.keys().filter(|key| !target.items.contains_key(key)).cloned().collect()),
             changed: changed.map(|((kind, name), blob)| (*kind, name.clone(), content(blob))).collect(),
         }
@@ -109,7 +109,7 @@ impl Update {
             bundle.items.insert((kind, name), blob);
         }
         bundle.revision = self.target.revision;
-        if BundlePosition::of(bundle) == self.target { Ok(inline) } else { Err(UpdateMismatch) }
+        if BundleVersion::of(bundle) == self.target { Ok(inline) } else { Err(UpdateMismatch) }
     }
 }
 

@@ -146,7 +146,12 @@ pub fn join(state: &State, invitation: &Invitation, again: bool) -> Option<Docum
 }
 
 /// Prepares this WAN-federated datacenter to become a site of the hub `name`.
-pub fn convert(state: &State, name: &str, ca: PinnedCa, initial_addresses: Vec<String>) -> Option<DocumentOp> {
+pub fn convert_to_site_op(
+    state: &State,
+    name: &str,
+    ca: PinnedCa,
+    initial_addresses: Vec<String>,
+) -> Option<DocumentOp> {
     update(state, name, |hub| {
         (hub.stage, hub.cas, hub.initial_addresses) = (Stage::Converting, vec![ca], initial_addresses)
     })

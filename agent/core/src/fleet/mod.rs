@@ -130,7 +130,7 @@ impl PinnedCa {
 
 /// Why a datacenter may not be a member of the WAN gossip pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Exclusion {
+pub enum WanPoolExclusion {
     /// `site remove` was run for the datacenter.
     #[error("was removed from the federation: create a new invitation with `lictor invite -wan`")]
     Removed,
@@ -145,12 +145,15 @@ pub enum Exclusion {
 impl State {
     /// Returns the reason why `datacenter` is excluded from the WAN pool, or `None` if it is not excluded. Topic:
     /// `documents` of [`Collection::Site`].
-    pub fn pool_exclusion(&self, datacenter: &str) -> Option<Exclusion> {
+    pub fn pool_exclusion(&self, datacenter: &str) -> Option<WanPoolExclusion> {
         let name = datacenter.to_ascii_lowercase();
         match self.site(&name).map(|record| record.content.known) {
-            Some(site) if site.device.is_some() => Some(Exclusion::Site),
-            Some(site) if site.removed => Some(Exclusion::Removed),
-            _ => self.hub(&name).filter(|hub| hub.content.known.stage == hub::Stage::Joined).map(|_| Exclusion::Hub),
+            Some(site) if site.device.is_some() => Some(WanPoolExclusion::Site),
+            Some(site) if site.removed => Some(WanPoolExclusion::Removed),
+            _ => self
+                .hub(&name)
+                .filter(|hub| hub.content.known.stage == hub::Stage::Joined)
+                .map(|_| WanPoolExclusion::Hub),
         }
     }
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::registry::Site;
 use super::wire::{Caller, RuleSet};
 use super::{LabelError, Labels, check_selector, is_name_byte, is_valid_name, load, new_record, selects, store};
-use crate::acl::rules::{Grant, Kind, Notation, Rule, RulesError, parse, validate};
+use crate::acl::rules::{Grant, Kind, Rule, RuleSyntax, RulesError, parse, validate};
 use crate::acl::{Permissions, ResolvedToken};
 use crate::ca::enrollment::Record;
 use crate::digest::Digest;
@@ -83,7 +83,7 @@ pub enum PolicyError {
 
 impl SitePolicy {
     fn compile(&self) -> Result<Vec<Rule>, RulesError> {
-        let mut rules = parse(&self.rules, Notation::Current)?;
+        let mut rules = parse(&self.rules, RuleSyntax::Current)?;
         for service in &self.services {
             let names = [service.clone(), format!("{service}-sidecar-proxy")];
             rules.extend(names.map(|name| Rule::exact(Kind::Service, &name, Grant::Read)));
@@ -102,7 +102,7 @@ impl SitePolicy {
         if self.services.iter().any(|name| name.is_empty() || name.contains(['*', ','])) {
             return Err(PolicyError::InexactService);
         }
-        validate(&self.rules, Notation::Current)?;
+        validate(&self.rules, RuleSyntax::Current)?;
         let rules = self.compile()?;
         if rules.is_empty() {
             return Err(PolicyError::Empty);

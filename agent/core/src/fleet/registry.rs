@@ -16,7 +16,7 @@ const PREFIX: &str = "site/";
 
 /// The maximum number of revoked keys that are kept for a site name. An older key is treated as a new device, which
 /// needs approval.
-const REVOKED_MAX: usize = 32;
+const REVOKED_KEYS_MAX: usize = 32;
 
 /// A site's hardware, identified by the CA that it created at its first start.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,7 +66,7 @@ pub struct Site {
     pub device: Option<Device>,
     /// The site's labels.
     pub labels: Labels,
-    /// Since when the site has been offline, as of the last [`checkpoint`].
+    /// Since when the site has been offline, as of the last [`store_observation_if_changed`].
     pub offline_since_ms: Option<UnixMs>,
     /// The devices that have requested this name.
     pub pending: Vec<PendingDevice>,
@@ -124,7 +124,7 @@ impl Site {
 
     fn revoke(&mut self, device: &Device) {
         self.revoked.push(RevokedDevice { fingerprint: device.ca.fingerprint(), invitation: device.invitation });
-        self.revoked.drain(..self.revoked.len().saturating_sub(REVOKED_MAX));
+        self.revoked.drain(..self.revoked.len().saturating_sub(REVOKED_KEYS_MAX));
     }
 
     /// Takes the pending device whose fingerprint starts with `prefix`.
@@ -256,7 +256,7 @@ pub fn readmit(state: &State, name: &str) -> Option<DocumentOp> {
 }
 
 /// Turns a WAN-federated datacenter into a site.
-pub fn convert(state: &State, name: &str, device: Device) -> Vec<DocumentOp> {
+pub fn convert_datacenter_to_site(state: &State, name: &str, device: Device) -> Vec<DocumentOp> {
     let mut record = load_or_new(state, name);
     record.content.known.device = Some(device);
     vec![save(name, &record), distrust_datacenter(name)]
@@ -288,7 +288,12 @@ pub enum Observation {
 }
 
 /// Stores an observation if the site's status or server has changed. A change of only the address causes no write.
-pub fn checkpoint(state: &State, name: &str, site: &Site, observed: Observation) -> Option<DocumentOp> {
+pub fn store_observation_if_changed(
+    state: &State,
+    name: &str,
+    site: &Site,
+    observed: Observation,
+) -> Option<DocumentOp> {
     let is_current = match &observed {
         Observation::Online(server, _) => site.offline_since_ms.is_none() && site.device.as_ref()?.server == *server,
         Observation::Offline(since_ms) => site.offline_since_ms == Some(*since_ms),

@@ -1,9 +1,9 @@
 //! Tests of a site's lifecycle against the replicated state.
 
-use super::admission::{Applicant, Decision, PENDING_MAX, Rejection, decide};
+use super::admission::{Applicant, Decision, PENDING_DEVICES_MAX, Rejection, decide};
 use super::invitation::{SiteInvitation, become_hub, cancel};
 use super::policy::{Policies, SitePolicy};
-use super::registry::{ChangeError, Observation, approve, checkpoint, reject, relabel, remove};
+use super::registry::{ChangeError, Observation, approve, reject, relabel, remove, store_observation_if_changed};
 use super::wire::{Caller, Credential, Hello, RuleSet, ServerInfo, Welcome};
 use super::*;
 use crate::acl::{Access, Resource};
@@ -83,7 +83,7 @@ fn admission_enforces_the_invitations_secret_expiry_name_pattern_and_use_limit()
     apply_document_ops(state, |state| vec![cancel(state, 1).unwrap()]);
     assert_eq!(connect(state, "shop1", 1, None), Ok(Decision::Accept));
     assert_eq!(connect(state, "shop1", 4, Some(1)), Err(Rejection::UnknownInvitation));
-    assert_eq!(state.pool_exclusion("SHOP1"), Some(Exclusion::Site));
+    assert_eq!(state.pool_exclusion("SHOP1"), Some(WanPoolExclusion::Site));
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn a_replacement_device_waits_for_approval_and_keeps_the_site_labels() {
     let state = &mut hub_state_with_invitation(1);
     connect(state, "shop1", 1, Some(1)).unwrap();
     apply_document_ops(state, |state| vec![relabel(state, "shop1", &parse_label_pairs("ring= city=oslo")).unwrap()]);
-    for key in (2..).take(PENDING_MAX) {
+    for key in (2..).take(PENDING_DEVICES_MAX) {
         assert_eq!(connect(state, "shop1", key, Some(1)), Ok(Decision::Wait));
     }
     assert_eq!(connect(state, "shop1", 9, Some(1)), Err(Rejection::TooManyPending));
@@ -116,7 +116,7 @@ fn a_removed_device_cannot_regain_its_site_name_with_its_stored_credentials() {
     assert_eq!(connect(state, "shop1", 1, Some(1)), Err(Rejection::Revoked));
     assert_eq!(present_hello(state, &Hello { ticket, ..hello("shop1", 1, None) }), Err(Rejection::Revoked));
     assert_eq!(connect(state, "shop1", 2, Some(1)), Ok(Decision::Wait));
-    assert_eq!(state.pool_exclusion("shop1"), Some(Exclusion::Removed));
+    assert_eq!(state.pool_exclusion("shop1"), Some(WanPoolExclusion::Removed));
 
     apply_document_ops(state, |_| vec![invitation(1).create(2)]);
     assert_eq!(connect(state, "shop1", 1, Some(2)), Ok(Decision::Wait));
@@ -141,7 +141,7 @@ fn a_checkpoint_is_written_only_when_the_site_status_changes() {
     connect(state, "shop1", 1, Some(1)).unwrap();
     let online = || Observation::Online(ServerInfo::default(), ([192, 0, 2, 9], 9).into());
     let written = [online(), Observation::Offline(5), Observation::Offline(5), online(), online()].map(|observed| {
-        let op = checkpoint(state, "shop1", &state.site("shop1").unwrap().content.known, observed);
+        let op = store_observation_if_changed(state, "shop1", &state.site("shop1").unwrap().content.known, observed);
         op.map(|op| apply_document_ops(state, |_| vec![op])).is_some()
     });
     assert_eq!(written, [false, true, false, true, false]);

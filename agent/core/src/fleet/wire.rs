@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::PinnedCa;
 use super::admission::Rejection;
-use super::delivery::{BundlePosition, ChunkId};
+use super::delivery::{BundleVersion, ChunkId};
 use crate::acl::rules::Rule;
 use crate::acl::{Access, Default as DefaultPolicy, Permissions, Resource};
 use crate::digest::Digest;
@@ -114,7 +114,7 @@ pub enum SiteRequest {
     /// The site's reports follow as [`super::report::ReportUpdate`]s, for as long as the connection lasts.
     Reports,
     /// A site subscribes to its desired state. See [`super::delivery`].
-    Follow(BundlePosition),
+    Follow(BundleVersion),
     /// A site requests chunks of the blobs in its desired state.
     Fetch(Vec<ChunkId>),
 }

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 /// The approximate size of the code of running programs, which the kernel counts as available memory.
-const PROGRAM_CODE_KIB: u64 = 24 << 10;
+const RUNNING_CODE_ESTIMATE_KIB: u64 = 24 << 10;
 
 /// The assumed maximum rate at which a process fills memory: 2 GB per second.
-const FILL_KIB_PER_MS: u64 = 2_000;
+const MEMORY_GROWTH_KIB_PER_MS: u64 = 2_000;
 
 /// The host's memory, as the kernel reports it.
 #[derive(Clone, Copy, Debug)]
@@ -19,7 +19,7 @@ pub struct Memory {
 
 impl Memory {
     fn headroom_kib(self) -> Option<u64> {
-        self.available_kib.checked_sub(PROGRAM_CODE_KIB.max(self.total_kib / 10))
+        self.available_kib.checked_sub(RUNNING_CODE_ESTIMATE_KIB.max(self.total_kib / 10))
     }
 
     /// Whether the kernel is about to evict the code of running programs.
@@ -35,7 +35,7 @@ impl Memory {
     /// Returns the delay before the host's memory is measured again. The delay is short enough that a script cannot
     /// allocate much more than the remaining headroom in the meantime.
     pub fn poll_interval(self) -> Duration {
-        Duration::from_millis((self.headroom_kib().unwrap_or(0) / FILL_KIB_PER_MS).clamp(10, 1_000))
+        Duration::from_millis((self.headroom_kib().unwrap_or(0) / MEMORY_GROWTH_KIB_PER_MS).clamp(10, 1_000))
     }
 }
 

@@ -14,7 +14,7 @@ use crate::state::tables::{Session, SessionId};
 pub const DESTROY_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The multiple of its TTL after which a session that is not renewed expires.
-const GRACE_TTLS: u32 = 2;
+const TTL_MULTIPLIER: u32 = 2;
 
 /// A session and its TTL.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -105,7 +105,7 @@ impl SessionTimer {
 
     fn track(&mut self, now: Instant, lease: Lease) {
         if self.leading && lease.ttl_ms > 0 && !self.sessions.contains_key(&lease.id) {
-            let grace = Duration::from_millis(lease.ttl_ms).saturating_mul(GRACE_TTLS);
+            let grace = Duration::from_millis(lease.ttl_ms).saturating_mul(TTL_MULTIPLIER);
             self.arm(lease.id, Timer { grace, at: now + grace });
         }
     }

@@ -141,7 +141,7 @@ pub fn plan(node: &Node, view: &LocalView, pending: &UnsyncedRecords) -> Vec<(Co
         let register = Register { node: node.clone(), ..Register::default() };
         commands.push((Command::Register(Box::new(register)), vec![SyncedRecords::Node(Box::new(node.clone()))]));
     }
-    commands.extend(deregister_gone(node, pending));
+    commands.extend(deregister_removed_records(node, pending));
     let mut checks: BTreeMap<&str, Vec<Arc<LocalCheck>>> = BTreeMap::new();
     for check in pending.checks.iter().filter_map(|id| view.checks.get(id)) {
         checks.entry(&check.check.service_id).or_default().push(check.clone());
@@ -154,7 +154,7 @@ pub fn plan(node: &Node, view: &LocalView, pending: &UnsyncedRecords) -> Vec<(Co
     commands
 }
 
-fn deregister_gone(node: &Node, pending: &UnsyncedRecords) -> Vec<(Command, Vec<SyncedRecords>)> {
+fn deregister_removed_records(node: &Node, pending: &UnsyncedRecords) -> Vec<(Command, Vec<SyncedRecords>)> {
     let mut of_gone_services: BTreeMap<&str, Vec<SyncedRecords>> = BTreeMap::new();
     let mut commands = Vec::new();
     for (id, service_id) in &pending.gone_checks {

@@ -93,13 +93,13 @@ impl SyncSchedule {
     pub(super) fn next_action(&self, now: Instant, pending: bool) -> SyncAction {
         match self.phase {
             Phase::Reading | Phase::Writing { .. } => SyncAction::Rest,
-            Phase::Idle if now >= self.compare_at() => SyncAction::Compare,
+            Phase::Idle if now >= self.next_comparison_time() => SyncAction::Compare,
             Phase::Idle if pending && self.may_write => SyncAction::Write,
             Phase::Idle => SyncAction::Rest,
         }
     }
 
-    fn compare_at(&self) -> Instant {
+    fn next_comparison_time(&self) -> Instant {
         self.recheck_at.map_or(self.full_at, |at| at.min(self.full_at))
     }
 
@@ -157,14 +157,14 @@ impl SyncSchedule {
     }
 
     /// Schedules an early comparison because the servers changed.
-    pub(super) fn servers_changed(&mut self, now: Instant, random: u64) {
+    pub(super) fn on_servers_changed(&mut self, now: Instant, random: u64) {
         self.is_hopeful = !matches!(self.phase, Phase::Idle);
         self.full_at = self.full_at.min(now + self.servers_changed_jitter(random));
     }
 
     /// Schedules an early comparison because the catalog was changed externally, or because the servers are new and
     /// lack this node's records.
-    pub(super) fn catalog_differs(&mut self, now: Instant, random: u64) {
+    pub(super) fn on_catalog_drift(&mut self, now: Instant, random: u64) {
         self.is_different = true;
         if matches!(self.phase, Phase::Writing { .. }) {
             // No comparison is scheduled, because the write in flight will change the catalog again. Remember this
@@ -188,7 +188,7 @@ impl SyncSchedule {
 
     pub(super) fn deadline(&self) -> Option<(Instant, &'static str)> {
         match self.phase {
-            Phase::Idle => Some((self.compare_at(), "waiting for the next full catalog sync")),
+            Phase::Idle => Some((self.next_comparison_time(), "waiting for the next full catalog sync")),
             Phase::Reading | Phase::Writing { .. } => None,
         }
     }
@@ -217,7 +217,7 @@ mod tests {
             cadence.set_cluster_size(members);
             cadence.start_read();
             cadence.finish_comparison(Instant::START, 0, true);
-            cadence.servers_changed(Instant::START, u64::MAX);
+            cadence.on_servers_changed(Instant::START, u64::MAX);
             cadence.deadline().map(|(at, _)| at.since_start().as_secs_f64().round())
         };
         assert_eq!([1, 128, 129, 5000].map(wait), [Some(0.0), Some(0.0), Some(3.0), Some(18.0)]);

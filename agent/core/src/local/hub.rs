@@ -16,7 +16,7 @@ use crate::origin::Origin;
 use crate::state::tables::CheckId;
 
 /// The period over which the start times of rerun checks are randomly spread.
-const RECHECK_SPREAD: Duration = Duration::from_millis(500);
+const CHECK_RERUN_JITTER: Duration = Duration::from_millis(500);
 
 /// The state of the definitions from the hub.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -102,14 +102,14 @@ impl Local {
 
     /// Schedules an early run of the hub's checks and of all checks that use one of `plugins`. The checks keep their
     /// status until they run.
-    pub(super) fn recheck(&mut self, now: Instant, plugins: &BTreeSet<String>) {
+    pub(super) fn schedule_check_reruns(&mut self, now: Instant, plugins: &BTreeSet<String>) {
         let uses_plugin =
             |spec: &CheckSpec| matches!(&spec.kind, CheckKind::Plugin { plugin, .. } if plugins.contains(plugin));
         let affected =
             self.view.checks.values().filter(|check| check.source == Source::Hub || uses_plugin(&check.spec));
         let probed = affected.map(|check| Arc::clone(&check.spec)).filter(|spec| spec.kind.is_probed());
         for spec in probed.collect::<Vec<_>>() {
-            self.probe_within(now, &spec, RECHECK_SPREAD);
+            self.schedule_probe_within(now, &spec, CHECK_RERUN_JITTER);
             self.awaited.insert(spec.id.clone());
         }
         self.is_rechecking = true;
@@ -118,7 +118,7 @@ impl Local {
 
     /// Sets `is_settled` once the results of the rerun checks have reached the catalog. Later status changes do not
     /// reset the flag.
-    pub(super) fn settle_hub(&mut self) {
+    pub(super) fn mark_hub_settled_if_synced(&mut self) {
         if self.is_rechecking && self.awaited.is_empty() && self.pending.is_empty() {
             self.is_rechecking = false;
             self.set_hub_status(HubStatus { is_settled: true, ..HubStatus::clone(&self.view.hub) });

@@ -10,7 +10,7 @@ use super::input::{Definitions, Input, LogLine, Output, Plugins, Refusal, TtlSta
 use super::timers::Timers;
 use super::view::LocalView;
 use crate::Instant;
-use crate::acl::effect::Writer;
+use crate::acl::effect::WriteAuthorizer;
 use crate::discovery::verify_ownership;
 use crate::health::schedule::Schedule;
 use crate::health::streak::Streak;
@@ -171,7 +171,7 @@ impl Local {
         );
         match input {
             Input::Restricted { token, input } => {
-                match Writer::new(&token.rights).local_change(&self.view, self.node_name(), &input) {
+                match WriteAuthorizer::new(&token.rights).authorize_local_change(&self.view, self.node_name(), &input) {
                     Ok(()) => return self.step(now, *input),
                     Err(missing) => self.reply(Err(Refusal::Denied(missing))),
                 }
@@ -207,23 +207,23 @@ impl Local {
                 self.reply(Ok(()));
             }
             Input::TtlUpdate { id, status, output } => {
-                let result = self.ttl_update(now, &id, status, output);
+                let result = self.apply_ttl_update(now, &id, status, output);
                 self.reply(result);
             }
             Input::NodeMaintenance { enable, reason } => {
-                let result = self.node_maintenance(now, enable, reason);
+                let result = self.set_node_maintenance(now, enable, reason);
                 self.reply(result);
             }
             Input::ServiceMaintenance { id, enable, reason } => {
-                let result = self.service_maintenance(now, &id, enable, reason);
+                let result = self.set_service_maintenance(now, &id, enable, reason);
                 self.reply(result);
             }
             Input::Hub(definitions) => {
                 self.settings.hub = definitions;
                 self.apply_hub_definitions(now);
             }
-            Input::Recheck(plugins) => self.recheck(now, &plugins),
-            Input::ProbeDone { id, run, outcome } => self.probe_done(now, &id, run, outcome),
+            Input::Recheck(plugins) => self.schedule_check_reruns(now, &plugins),
+            Input::ProbeDone { id, run, outcome } => self.apply_probe_result(now, &id, run, outcome),
             Input::AliasNode { node, remote } => self.set_mirrored_node(node, *remote),
             Input::Plugins(plugins) => {
                 self.settings.plugins = plugins;
@@ -235,7 +235,7 @@ impl Local {
                 self.reply(Ok(()));
             }
             Input::Promote(token) => {
-                self.promote(now, &token.0);
+                self.set_administrator_origin_for_token(now, &token.0);
                 self.reply(Ok(()));
             }
             Input::Adjust { node_meta, discard_check_output } => {
@@ -246,7 +246,7 @@ impl Local {
             Input::ClusterSize(members) => self.cadence.set_cluster_size(members),
             Input::ServersChanged => self.servers_changed(now),
             Input::RemoteView(remote) => self.handle_remote_view(now, remote),
-            Input::RemoteChanged(remote) => self.remote_changed(now, &remote),
+            Input::RemoteChanged(remote) => self.on_catalog_records_changed(now, &remote),
             Input::SyncDone { id, results } => self.sync_done(now, id, results),
             Input::Tick => {}
         }

@@ -71,7 +71,7 @@ impl ProxyAddresses {
     }
 
     /// Whether this proxy forwards to an address of another service's proxy.
-    fn reaches(&self, other: &ProxyAddresses) -> bool {
+    fn forwards_to_proxy(&self, other: &ProxyAddresses) -> bool {
         !self.service.eq_ignore_ascii_case(&other.service) && other.all().any(|address| address.overlaps(&self.target))
     }
 }
@@ -188,12 +188,12 @@ impl LocalView {
         for port in exposed.filter(|port| proxy.target.port() != Some(*port)) {
             self.policy.authorize(author, Effect::ExposePort(port))?;
         }
-        self.port_taken_from_check(&service.id, &proxy).map_or(Ok(()), |port| Err(Denial::CheckedPort(port)))
+        self.port_conflicting_with_check(&service.id, &proxy).map_or(Ok(()), |port| Err(Denial::CheckedPort(port)))
     }
 
     /// Returns a port that a registered check could no longer use if this proxy were registered. Only the operator's
     /// proxies may take a port from an existing check.
-    fn port_taken_from_check(&self, id: &str, proxy: &ProxyAddresses) -> Option<u16> {
+    fn port_conflicting_with_check(&self, id: &str, proxy: &ProxyAddresses) -> Option<u16> {
         let author = Author { origin: proxy.origin, service: &proxy.service };
         let mut after = self.clone();
         after.proxies.insert(id.to_owned(), proxy.clone());
@@ -230,7 +230,11 @@ impl LocalView {
         let Err(denial) = self.policy.authorize(author, Effect::BypassProxy(port)) else { return Ok(()) };
         let has_precedence =
             |other: &ProxyAddresses| is_new || matches!(other.origin, Origin::File | Origin::Administrator);
-        match self.proxies.iter().any(|(known, other)| known != id && has_precedence(other) && proxy.reaches(other)) {
+        match self
+            .proxies
+            .iter()
+            .any(|(known, other)| known != id && has_precedence(other) && proxy.forwards_to_proxy(other))
+        {
             true => Err(denial),
             false => Ok(()),
         }

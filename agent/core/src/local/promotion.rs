@@ -12,7 +12,7 @@ use crate::origin::Origin;
 
 impl Local {
     /// Sets the origin of the stored registrations that were made with this token to `Origin::Administrator`.
-    pub(super) fn promote(&mut self, now: Instant, token: &str) {
+    pub(super) fn set_administrator_origin_for_token(&mut self, now: Instant, token: &str) {
         let (view, origin) = (self.view.clone(), Origin::Administrator);
         for LocalService { service, token, .. } in view.unprivileged_services().filter(|local| local.token == token) {
             let spec = ServiceSpec { service: service.clone(), checks: Vec::new(), token: token.clone(), origin };

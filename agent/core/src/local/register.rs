@@ -21,10 +21,10 @@ use crate::state::catalog::{NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
 use crate::state::tables::{Check, Service, Status};
 
 /// The minimum check interval, in milliseconds.
-const INTERVAL_FLOOR_MS: u64 = 1_000;
+const CHECK_INTERVAL_MIN_MS: u64 = 1_000;
 
 /// The minimum time a check must be critical before its service is deregistered, in milliseconds.
-const DEREGISTER_FLOOR_MS: u64 = 60_000;
+const DEREGISTER_CRITICAL_AFTER_MIN_MS: u64 = 60_000;
 
 impl Local {
     /// Loads the configured and persisted definitions at startup.
@@ -288,16 +288,16 @@ impl Local {
         let spec = Arc::new(spec);
         self.view.checks.insert(id, Arc::new(LocalCheck { spec: spec.clone(), check, source }));
         self.mark_view_changed();
-        self.arm(now, &spec, starts_over);
+        self.schedule_check(now, &spec, starts_over);
     }
 
     pub(super) fn apply_check_defaults(&self, spec: &mut CheckSpec) {
         if spec.kind.is_probed() {
-            spec.interval_ms = spec.interval_ms.max(INTERVAL_FLOOR_MS);
+            spec.interval_ms = spec.interval_ms.max(CHECK_INTERVAL_MIN_MS);
         }
         if spec.deregister_critical_service_after_ms > 0 {
             spec.deregister_critical_service_after_ms =
-                spec.deregister_critical_service_after_ms.max(DEREGISTER_FLOOR_MS);
+                spec.deregister_critical_service_after_ms.max(DEREGISTER_CRITICAL_AFTER_MIN_MS);
         }
         if spec.output_bytes_max == 0 {
             spec.output_bytes_max = self.settings.output_bytes_max;
@@ -329,9 +329,9 @@ impl Local {
 
     /// Schedules a check's probes or TTL timer, or registers the check as an alias. An unchanged check keeps its
     /// schedule.
-    fn arm(&mut self, now: Instant, spec: &CheckSpec, starts_over: bool) {
+    fn schedule_check(&mut self, now: Instant, spec: &CheckSpec, starts_over: bool) {
         if starts_over {
-            self.disarm(&spec.id);
+            self.unschedule_check(&spec.id);
             let note = self.restored.remove(&spec.id).map(|state| state.output).unwrap_or_default();
             let track = self.tracks.entry(spec.id.clone()).or_default();
             *track = CheckTracker { critical_since: track.critical_since, note, ..CheckTracker::default() };
@@ -364,7 +364,7 @@ impl Local {
 
     /// Moves the next run of a probed check to a random time within `spread`, or within the check's interval if the
     /// interval is shorter.
-    pub(super) fn probe_within(&mut self, now: Instant, spec: &CheckSpec, spread: Duration) {
+    pub(super) fn schedule_probe_within(&mut self, now: Instant, spec: &CheckSpec, spread: Duration) {
         let interval = Duration::from_millis(spec.interval_ms);
         let stagger = self.random_duration(interval.min(spread));
         if let Some(run) = self.schedule.start(now, &spec.id, interval, stagger) {
@@ -372,7 +372,7 @@ impl Local {
         }
     }
 
-    pub(super) fn disarm(&mut self, id: &str) {
+    pub(super) fn unschedule_check(&mut self, id: &str) {
         if let Some(run) = self.schedule.stop(id) {
             self.emit(Output::Cancel { id: id.to_owned(), run });
         }
@@ -402,7 +402,7 @@ impl Local {
 
     pub(super) fn remove_check(&mut self, id: &str) {
         let Some(check) = self.view.checks.remove(id) else { return };
-        self.disarm(id);
+        self.unschedule_check(id);
         self.watch_nodes();
         self.timers.cancel(&Alarm::Flush(id.to_owned()));
         self.tracks.remove(id);
@@ -421,7 +421,7 @@ impl Local {
         self.log(LogLine::new(LogSeverity::Debug, "removed check").check(id));
     }
 
-    pub(super) fn node_maintenance(&mut self, now: Instant, enable: bool, reason: String) -> Result<(), Refusal> {
+    pub(super) fn set_node_maintenance(&mut self, now: Instant, enable: bool, reason: String) -> Result<(), Refusal> {
         let notes = maintenance_reason_or_default(reason, "node");
         let spec = CheckSpec {
             name: "Node Maintenance Mode".to_owned(),
@@ -431,7 +431,7 @@ impl Local {
         self.set_maintenance(now, enable, spec)
     }
 
-    pub(super) fn service_maintenance(
+    pub(super) fn set_service_maintenance(
         &mut self,
         now: Instant,
         id: &str,

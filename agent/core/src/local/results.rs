@@ -18,7 +18,13 @@ use crate::state::tables::{CheckId, Status};
 const REAP_INTERVAL: Duration = Duration::from_secs(30);
 
 impl Local {
-    pub(super) fn ttl_update(&mut self, now: Instant, id: &str, status: Status, output: String) -> Result<(), Refusal> {
+    pub(super) fn apply_ttl_update(
+        &mut self,
+        now: Instant,
+        id: &str,
+        status: Status,
+        output: String,
+    ) -> Result<(), Refusal> {
         let no_ttl = || Refusal::NoTtl(id.to_owned());
         let spec = self.view.checks.get(id).ok_or_else(no_ttl)?.spec.clone();
         let CheckKind::Ttl { ttl_ms } = spec.kind else { return Err(no_ttl()) };
@@ -34,14 +40,14 @@ impl Local {
         Ok(())
     }
 
-    pub(super) fn expire(&mut self, now: Instant, id: &str) {
+    pub(super) fn expire_ttl_check(&mut self, now: Instant, id: &str) {
         let note = self.tracks.get(id).map(|t| t.note.as_str()).unwrap_or_default();
         let output = text::ttl_expired_output(note);
         self.log(LogLine::new(LogSeverity::Warn, "Check missed TTL, is now critical").check(id));
         self.set_result(now, id, Outcome { status: Status::Critical, output });
     }
 
-    pub(super) fn probe_done(&mut self, now: Instant, id: &str, run: RunId, outcome: Outcome) {
+    pub(super) fn apply_probe_result(&mut self, now: Instant, id: &str, run: RunId, outcome: Outcome) {
         if !self.schedule.finish_run(now, id, run) {
             return;
         }
@@ -92,7 +98,7 @@ impl Local {
         if is_new_status || self.settings.check_update_interval.is_zero() {
             self.pending.checks.insert(id.to_owned());
         } else {
-            self.defer(now, id);
+            self.defer_output_sync(now, id);
         }
     }
 
@@ -122,7 +128,7 @@ impl Local {
     }
 
     /// Defers the sync of an output-only change by 0.5 to 1.5 times `check_update_interval`.
-    fn defer(&mut self, now: Instant, id: &str) {
+    fn defer_output_sync(&mut self, now: Instant, id: &str) {
         let alarm = Alarm::Flush(id.to_owned());
         if self.timers.is_set(&alarm) || self.pending.checks.contains(id) {
             return;
@@ -134,7 +140,7 @@ impl Local {
 
     /// Deregisters services with a check that has been critical for longer than the check's
     /// `deregister_critical_service_after`.
-    pub(super) fn reap(&mut self, now: Instant) {
+    pub(super) fn deregister_critical_services(&mut self, now: Instant) {
         let mut overdue: Vec<(CheckId, String)> = Vec::new();
         let mut is_waiting = false;
         for (id, track) in &self.tracks {

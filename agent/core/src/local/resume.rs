@@ -20,14 +20,14 @@ use crate::health::spec::Outcome;
 use crate::state::tables::Status;
 
 /// The minimum period over which the first probes after a start are spread.
-const SPREAD_MIN: Duration = Duration::from_secs(2);
+const FIRST_PROBE_WINDOW_MIN: Duration = Duration::from_secs(2);
 
 /// The time that each check adds to the period over which first probes are spread. Otherwise, many checks could
 /// overload the host and time out.
-const SPREAD_PER_CHECK: Duration = Duration::from_millis(10);
+const FIRST_PROBE_WINDOW_PER_CHECK: Duration = Duration::from_millis(10);
 
 /// The longest time for which an agent counts as starting. The limit is needed because the servers may be unreachable.
-const STARTUP_MAX: Duration = Duration::from_secs(10);
+const STARTUP_PHASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Local {
     /// Schedules early first probes for the checks that the agent starts with.
@@ -37,12 +37,13 @@ impl Local {
         if specs.is_empty() {
             return;
         }
-        let spread = SPREAD_MIN.max(SPREAD_PER_CHECK.saturating_mul(u32::try_from(specs.len()).unwrap_or(u32::MAX)));
+        let spread = FIRST_PROBE_WINDOW_MIN
+            .max(FIRST_PROBE_WINDOW_PER_CHECK.saturating_mul(u32::try_from(specs.len()).unwrap_or(u32::MAX)));
         for spec in specs {
-            self.probe_within(now, &spec, spread);
+            self.schedule_probe_within(now, &spec, spread);
             self.unprobed.insert(spec.id.clone());
         }
-        self.timers.set(Alarm::Startup, now + STARTUP_MAX);
+        self.timers.set(Alarm::Startup, now + STARTUP_PHASE_TIMEOUT);
         self.view.is_starting = true;
         self.mark_view_changed();
     }
@@ -68,7 +69,7 @@ impl Local {
     }
 
     /// Ends the startup phase once the catalog has an actual status for each check, instead of the default status.
-    pub(super) fn settle_startup(&mut self) {
+    pub(super) fn end_startup_if_synced(&mut self) {
         let is_synced = self.has_compared && self.unprobed.is_empty() && self.pending.is_empty();
         if self.view.is_starting && (is_synced || !self.timers.is_set(&Alarm::Startup)) {
             self.timers.cancel(&Alarm::Startup);

@@ -16,11 +16,11 @@ impl Local {
     pub(super) fn finish_step(&mut self, now: Instant) {
         while let Some(alarm) = self.timers.next_due(now) {
             match alarm {
-                Alarm::Expire(id) => self.expire(now, &id),
+                Alarm::Expire(id) => self.expire_ttl_check(now, &id),
                 Alarm::Flush(id) => {
                     self.pending.checks.insert(id);
                 }
-                Alarm::Reap => self.reap(now),
+                Alarm::Reap => self.deregister_critical_services(now),
                 Alarm::Startup => {}
             }
         }
@@ -28,15 +28,18 @@ impl Local {
             let check = self.view.checks.get(&id).expect("only registered checks are on the schedule");
             match self.view.runnable(check) {
                 Ok(spec) => self.emit(Output::Run { spec, run }),
-                Err(denial) => {
-                    self.probe_done(now, &id, run, Outcome { status: Status::Critical, output: denial.to_string() })
-                }
+                Err(denial) => self.apply_probe_result(
+                    now,
+                    &id,
+                    run,
+                    Outcome { status: Status::Critical, output: denial.to_string() },
+                ),
             }
         }
         self.update_alias_checks(now);
         self.sync(now);
-        self.settle_hub();
-        self.settle_startup();
+        self.mark_hub_settled_if_synced();
+        self.end_startup_if_synced();
     }
 
     fn sync(&mut self, now: Instant) {
@@ -46,11 +49,11 @@ impl Local {
                 self.cadence.start_read();
                 self.emit(Output::ReadRemote);
             }
-            SyncAction::Write => self.write(),
+            SyncAction::Write => self.start_catalog_write(),
         }
     }
 
-    fn write(&mut self) {
+    fn start_catalog_write(&mut self) {
         let planned = anti_entropy::plan(&self.settings.node, &self.view, &self.pending);
         for id in &self.pending.checks {
             self.timers.cancel(&Alarm::Flush(id.clone()));
@@ -82,7 +85,7 @@ impl Local {
 
     pub(super) fn servers_changed(&mut self, now: Instant) {
         let random = self.random.next_u64();
-        self.cadence.servers_changed(now, random);
+        self.cadence.on_servers_changed(now, random);
     }
 
     pub(super) fn handle_remote_view(&mut self, now: Instant, remote: Result<Box<CatalogNodeRecords>, String>) {
@@ -105,11 +108,11 @@ impl Local {
     }
 
     /// Handles a change to this node's catalog records, usually caused by this agent's own write.
-    pub(super) fn remote_changed(&mut self, now: Instant, remote: &CatalogNodeRecords) {
+    pub(super) fn on_catalog_records_changed(&mut self, now: Instant, remote: &CatalogNodeRecords) {
         self.track_node_presence(remote);
         if !self.drift(remote).is_empty() {
             let random = self.random.next_u64();
-            self.cadence.catalog_differs(now, random);
+            self.cadence.on_catalog_drift(now, random);
         }
     }
 
@@ -155,7 +158,7 @@ impl Local {
             match result {
                 SyncResult::Done => {
                     self.log_synced(&covered);
-                    self.note_blocked(&covered, false);
+                    self.record_acl_denials(&covered, false);
                     covered.into_iter().for_each(|c| self.mark_synced(c));
                 }
                 SyncResult::Blocked(why) => self.skip_blocked_records(covered, &why),
@@ -174,7 +177,7 @@ impl Local {
     }
 
     /// Records whether ACLs denied the registration of the services among these records.
-    fn note_blocked(&mut self, covered: &[SyncedRecords], is_blocked: bool) {
+    fn record_acl_denials(&mut self, covered: &[SyncedRecords], is_blocked: bool) {
         for covered in covered {
             if let SyncedRecords::Check(sent) = covered {
                 self.note_hub_check_blocked(&sent.check.id, is_blocked && sent.source == Source::Hub);
@@ -193,7 +196,7 @@ impl Local {
 
     /// Logs records that ACLs blocked, and skips them until the next full sync.
     fn skip_blocked_records(&mut self, covered: Vec<SyncedRecords>, why: &str) {
-        self.note_blocked(&covered, true);
+        self.record_acl_denials(&covered, true);
         let line = |message| LogLine::new(LogSeverity::Warn, message).error(why);
         for covered in covered {
             self.log(match &covered {

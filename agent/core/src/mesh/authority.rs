@@ -96,7 +96,7 @@ impl MeshCaRecord {
     }
 
     /// Returns the roots that are trusted at `now_ms`.
-    pub fn trusted(&self, now_ms: UnixMs) -> impl Iterator<Item = &Root> {
+    pub fn trusted_roots(&self, now_ms: UnixMs) -> impl Iterator<Item = &Root> {
         self.roots.iter().filter(move |root| root.trusted_until_ms == 0 || now_ms < root.trusted_until_ms)
     }
 
@@ -220,7 +220,8 @@ mod tests {
         let hour = 3_600_000;
         authority.activate(root(1), 0);
         authority.activate(root(2), hour);
-        let trusted = |authority: &MeshCaRecord, at| authority.trusted(at).map(|root| root.serial).collect::<Vec<_>>();
+        let trusted =
+            |authority: &MeshCaRecord, at| authority.trusted_roots(at).map(|root| root.serial).collect::<Vec<_>>();
         assert_eq!([trusted(&authority, hour), trusted(&authority, 3 * hour)], [vec![2, 1], vec![2]]);
         assert!(authority.roots[1].private_key.is_empty(), "it signs no more");
         authority.activate(root(3), 4 * hour);

@@ -70,7 +70,7 @@ pub(super) trait Field<'a> {
 }
 
 /// A list of strings. A stored list can contain null.
-pub(super) type Texts<'a> = Vec<Option<&'a str>>;
+pub(super) type NullableStrings<'a> = Vec<Option<&'a str>>;
 
 /// A duration in Go's format; empty if the field is not set.
 #[derive(Clone, Copy, Default)]

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::Kind;
 use super::block::Field;
-use super::entry::{Entry, text_in};
+use super::entry::{Entry, string_field_of};
 use super::kinds::{ProxyDefaults, ServiceDefaults, ServiceResolver, ServiceRouter, ServiceSplit, ServiceSplitter};
 use super::namespaced::DEFAULT_NAMESPACE;
 use super::overrides::Overrides;
@@ -26,10 +26,10 @@ pub use error::ChainError;
 pub use graph::{Chain, Failover, MeshGateway, Node, Resolver, Route, Split, Subset, Target};
 
 /// The default connect timeout.
-const CONNECT_TIMEOUT: &str = "5s";
+const DEFAULT_CHAIN_CONNECT_TIMEOUT: &str = "5s";
 
 /// The kinds of config entries that affect a chain.
-pub const KINDS: [Kind; 5] =
+pub const CHAIN_ENTRY_KINDS: [Kind; 5] =
     [Kind::ProxyDefaults, Kind::ServiceDefaults, Kind::ServiceResolver, Kind::ServiceRouter, Kind::ServiceSplitter];
 
 /// Looks up a config entry by kind and name.
@@ -85,7 +85,7 @@ pub(super) fn protocol(find: &EntryLookup<'_>, service: &str) -> String {
         find(Kind::ServiceDefaults, service).map(|entry| ServiceDefaults::of(&entry.members).protocol.to_lowercase());
     let global = || {
         let entry = find(Kind::ProxyDefaults, "global")?;
-        Some(text_in(ProxyDefaults::of(&entry.members).config, "protocol").to_lowercase())
+        Some(string_field_of(ProxyDefaults::of(&entry.members).config, "protocol").to_lowercase())
     };
     let is_set = |protocol: &String| !protocol.is_empty();
     own.filter(is_set).or_else(global).filter(is_set).unwrap_or_else(|| "tcp".to_owned())
@@ -117,7 +117,7 @@ pub fn compile(find: &EntryLookup<'_>, question: &ChainRequest<'_>) -> Result<Ch
     }
     let start = match is_readable {
         true => compiler.add_router_node(service)?,
-        false => compiler.add_resolver_node(compiler.target(service, ""))?,
+        false => compiler.add_resolver_node(compiler.local_target_key(service, ""))?,
     };
     let Compiler { protocol, nodes, targets, changed, .. } = compiler;
     Ok(Chain {
@@ -151,7 +151,7 @@ struct Compiler<'a> {
 }
 
 impl Compiler<'_> {
-    fn target(&self, service: &str, subset: &str) -> TargetKey {
+    fn local_target_key(&self, service: &str, subset: &str) -> TargetKey {
         TargetKey {
             service: service.to_owned(),
             subset: subset.to_owned(),
@@ -193,7 +193,7 @@ impl Compiler<'_> {
             let wanted = if wanted.is_empty() { service } else { wanted };
             let next = match subset {
                 "" => self.add_splitter_node(wanted, &mut Vec::new())?,
-                subset => self.add_resolver_node(self.target(wanted, subset))?,
+                subset => self.add_resolver_node(self.local_target_key(wanted, subset))?,
             };
             routes.push(Route { definition: route.json.clone(), next_node: next });
         }
@@ -214,7 +214,7 @@ impl Compiler<'_> {
 
     fn add_splitter_node(&mut self, service: &str, above: &mut Vec<String>) -> Result<String, ChainError> {
         if (self.find)(Kind::ServiceSplitter, service).is_none() {
-            return self.add_resolver_node(self.target(service, ""));
+            return self.add_resolver_node(self.local_target_key(service, ""));
         }
         let splits = self.flatten_splits(service, above)?;
         Ok(self.add(Node::Splitter { name: format!("{service}.default"), splits }))
@@ -223,7 +223,7 @@ impl Compiler<'_> {
     /// Returns a splitter's splits, with nested splitters flattened.
     fn flatten_splits(&mut self, service: &str, above: &mut Vec<String>) -> Result<Vec<Split>, ChainError> {
         let Some(splitter) = (self.find)(Kind::ServiceSplitter, service) else {
-            let next_node = self.add_resolver_node(self.target(service, ""))?;
+            let next_node = self.add_resolver_node(self.local_target_key(service, ""))?;
             return Ok(vec![Split { definition: Value::Null, weight: 100.0, next_node }]);
         };
         above.push(service.to_owned());
@@ -232,7 +232,7 @@ impl Compiler<'_> {
             let ServiceSplit { weight, service: wanted, subset, .. } = split;
             let wanted = if wanted.is_empty() { service } else { wanted };
             if wanted == service || !subset.is_empty() {
-                let next_node = self.add_resolver_node(self.target(wanted, subset))?;
+                let next_node = self.add_resolver_node(self.local_target_key(wanted, subset))?;
                 shares.push(Split {
                     definition: merge_split_headers(&split, &ServiceSplit::default()),
                     weight,
@@ -299,13 +299,13 @@ impl Compiler<'_> {
         let resolver = resolver_fields(entry.as_ref());
         let id = self.add_target(&target, &resolver)?;
         let said = resolver.connect_timeout.0;
-        let mut timeout = if said.is_empty() { CONNECT_TIMEOUT } else { said };
+        let mut timeout = if said.is_empty() { DEFAULT_CHAIN_CONNECT_TIMEOUT } else { said };
         let wanted = &*self.question.connect_timeout;
         if !wanted.is_empty() && wanted != timeout {
             timeout = wanted;
             self.changed.connect_timeout = wanted.to_owned();
         }
-        let targets = self.failover(&target, &resolver)?;
+        let targets = self.add_failover_targets(&target, &resolver)?;
         let load_balancer = resolver.load_balancer.clone();
         let resolver = Resolver {
             connect_timeout: timeout.to_owned(),
@@ -318,7 +318,11 @@ impl Compiler<'_> {
     }
 
     /// Returns the failover targets, which are tried when `target` has no instance.
-    fn failover(&mut self, target: &TargetKey, resolver: &ServiceResolver<'_>) -> Result<Vec<String>, ChainError> {
+    fn add_failover_targets(
+        &mut self,
+        target: &TargetKey,
+        resolver: &ServiceResolver<'_>,
+    ) -> Result<Vec<String>, ChainError> {
         let Some(to) = resolver.failover.get(&*target.subset).or_else(|| resolver.failover.get("*")) else {
             return Ok(Vec::new());
         };
@@ -373,7 +377,7 @@ impl Compiler<'_> {
             namespace: DEFAULT_NAMESPACE.to_owned(),
             datacenter: target.datacenter.clone(),
             peer: target.peer.clone(),
-            mesh_gateway: self.gateway(target, &defaults),
+            mesh_gateway: self.mesh_gateway_for_target(target, &defaults),
             subset: subset.unwrap_or_default(),
             external: !external.is_empty(),
             sni: if external.is_empty() { name.clone() } else { external.to_owned() },
@@ -384,7 +388,7 @@ impl Compiler<'_> {
     }
 
     /// Returns the mesh gateway setting for a target. The setting is empty unless the target is in a remote datacenter.
-    fn gateway(&mut self, target: &TargetKey, defaults: &ServiceDefaults<'_>) -> MeshGateway {
+    fn mesh_gateway_for_target(&mut self, target: &TargetKey, defaults: &ServiceDefaults<'_>) -> MeshGateway {
         if target.datacenter == self.question.here || !target.peer.is_empty() {
             return MeshGateway::default();
         }

@@ -7,12 +7,12 @@ use super::namespaced::{DEFAULT_NAMESPACE, NamespacedName};
 use super::normalization::Normalization;
 use super::{Kind, ShapeError, UnknownKind, shape};
 use crate::level::{self, Level};
-use crate::replication::records::SOURCE;
+use crate::replication::records::SOURCE_DATACENTER_FIELD;
 use crate::state::State;
 use crate::state::tables::{Collection, Document, DocumentOp, Index};
 
 /// The entry name for singleton kinds.
-const GLOBAL: &str = "global";
+const SINGLETON_ENTRY_NAME: &str = "global";
 
 /// The fields that every kind accepts in addition to its own fields. The two indexes are ignored on input.
 const COMMON_FIELDS: [&str; 6] = ["Kind", "Name", "Namespace", "Partition", "CreateIndex", "ModifyIndex"];
@@ -56,9 +56,9 @@ pub enum DecodeError {
 }
 
 /// The name under which an entry is stored. Kinds with a single entry have a fixed name.
-fn stored_name<'a>(kind: Kind, name: &'a str) -> &'a str {
+fn stored_name(kind: Kind, name: &str) -> &str {
     match kind {
-        Kind::ProxyDefaults | Kind::Mesh => GLOBAL,
+        Kind::ProxyDefaults | Kind::Mesh => SINGLETON_ENTRY_NAME,
         Kind::ExportedServices => "default",
         _ => name,
     }
@@ -130,7 +130,10 @@ impl Entry {
         let (kind, _) = document.id.split_once('/')?;
         let mut members: Map<String, Value> = serde_json::from_str(&document.text).ok()?;
         let Some(Value::String(name)) = members.remove("Name") else { return None };
-        let source = members.remove(SOURCE).and_then(|source| source.as_str().map(str::to_owned)).unwrap_or_default();
+        let source = members
+            .remove(SOURCE_DATACENTER_FIELD)
+            .and_then(|source| source.as_str().map(str::to_owned))
+            .unwrap_or_default();
         let Document { create_index, modify_index, .. } = *document;
         Some(Entry { members, source, create_index, modify_index, ..Entry::new(kind.parse().ok()?, &name) })
     }
@@ -139,7 +142,7 @@ impl Entry {
     #[must_use]
     pub fn id(kind: Kind, name: &str) -> String {
         // Consul's clients address the `mesh` entry as `mesh/mesh`.
-        let name = if (kind, name) == (Kind::Mesh, "mesh") { GLOBAL } else { name };
+        let name = if (kind, name) == (Kind::Mesh, "mesh") { SINGLETON_ENTRY_NAME } else { name };
         format!("{kind}/{}", name.to_lowercase())
     }
 
@@ -240,7 +243,7 @@ pub(super) fn objects_mut(list: Option<&mut Value>) -> impl Iterator<Item = &mut
 }
 
 /// Returns a string field of an object, or an empty string if it is missing.
-pub(super) fn text_in<'a>(object: &'a Value, member: &str) -> &'a str {
+pub(super) fn string_field_of<'a>(object: &'a Value, member: &str) -> &'a str {
     object.get(member).and_then(Value::as_str).unwrap_or_default()
 }
 

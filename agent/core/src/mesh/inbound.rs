@@ -25,7 +25,7 @@ use crate::state::tables::{Collection, Index};
 use crate::watch::Topic;
 
 /// The collections with intentions, peerings, the local trust domain and sites.
-const COLLECTIONS: [Collection; 4] =
+const INBOUND_POLICY_COLLECTIONS: [Collection; 4] =
     [Collection::ConfigEntry, Collection::Authority, Collection::MeshAuthority, Collection::Site];
 
 /// The part of the state that is needed to authorize the callers of one service. The default value denies every caller.
@@ -100,13 +100,18 @@ impl InboundPolicy {
     /// The index of the last change that may affect a policy.
     #[must_use]
     pub fn index(state: &State) -> Index {
-        COLLECTIONS.iter().map(|collection| state.documents_changed(*collection)).max().unwrap_or(0).max(1)
+        INBOUND_POLICY_COLLECTIONS
+            .iter()
+            .map(|collection| state.documents_changed(*collection))
+            .max()
+            .unwrap_or(0)
+            .max(1)
     }
 
     /// Returns the topics that signal a change that may affect a policy.
     #[must_use]
     pub fn topics() -> Vec<Topic> {
-        COLLECTIONS.into_iter().map(Topic::documents).collect()
+        INBOUND_POLICY_COLLECTIONS.into_iter().map(Topic::documents).collect()
     }
 }
 

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::Kind;
 use super::access::canonical_permissions;
-use super::entry::{Entry, text_in};
+use super::entry::{Entry, string_field_of};
 use super::kinds::{IntentionSource, IntentionsEntry};
 use super::namespaced::{DEFAULT_NAMESPACE, NamespacedName};
 use super::shape::select;
@@ -21,7 +21,7 @@ use crate::state::State;
 use crate::state::tables::{DocumentOp, Index};
 
 /// The wildcard that matches every service.
-pub const ALL: &str = "*";
+pub const SERVICE_WILDCARD: &str = "*";
 
 /// An intention.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -68,7 +68,7 @@ pub enum IntentionError {
 /// Returns an intention's precedence, as Consul computes it.
 #[must_use]
 pub fn precedence(source: &NamespacedName, destination: &NamespacedName) -> u8 {
-    1 + 3 * destination.exactness() + source.exactness()
+    1 + 3 * destination.specificity() + source.specificity()
 }
 
 fn is_same_ignoring_case(one: &str, other: &str) -> bool {
@@ -145,11 +145,11 @@ impl Intention {
                 if text.contains(char::is_control) {
                     wrong.push(format!("{side}{part} must not contain control characters"));
                 }
-                if text != ALL && text.contains(ALL) {
+                if text != SERVICE_WILDCARD && text.contains(SERVICE_WILDCARD) {
                     wrong.push(format!("{side}{part}: wildcard character '*' cannot be used with partial values"));
                 }
             }
-            if namespace == ALL && name != ALL {
+            if namespace == SERVICE_WILDCARD && name != SERVICE_WILDCARD {
                 wrong.push(format!("{side}Name: exact value cannot follow wildcard namespace"));
             }
         }
@@ -207,7 +207,7 @@ impl Intention {
         peer: &str,
         destination: &NamespacedName,
     ) -> Option<Intention> {
-        let entry = Entry::find(state, Kind::ServiceIntentions, &destination.entry())?;
+        let entry = Entry::find(state, Kind::ServiceIntentions, &destination.config_entry_name())?;
         Intention::intentions_in_entry(&entry)
             .find(|one| one.source.eq_ignore_case(source) && is_same_ignoring_case(&one.peer, peer))
     }
@@ -232,12 +232,12 @@ impl Intention {
         }
         let moved = before.filter(|before| !before.destination.eq_ignore_case(&self.destination));
         let mut ops: Vec<DocumentOp> = moved.into_iter().flat_map(|before| before.delete(state)).collect();
-        let name = self.destination.entry();
+        let name = self.destination.config_entry_name();
         let entry = Entry::find(state, Kind::ServiceIntentions, &name);
         let cas = entry.as_ref().map_or(0, |entry| entry.modify_index);
         let mut entry = entry.unwrap_or_else(|| Entry::new(Kind::ServiceIntentions, &name));
         let mut sources = entry.list_of("Sources").to_vec();
-        sources.retain(|source| text_in(source, "LegacyID") != self.id);
+        sources.retain(|source| string_field_of(source, "LegacyID") != self.id);
         sources.push(self.source());
         entry.members.insert("Sources".to_owned(), sort_sources(sources).into());
         ops.push(entry.put(Some(cas)));
@@ -247,11 +247,11 @@ impl Intention {
     /// The operations that delete the intention.
     #[must_use]
     pub fn delete(&self, state: &State) -> Vec<DocumentOp> {
-        let Some(mut entry) = Entry::find(state, Kind::ServiceIntentions, &self.destination.entry()) else {
+        let Some(mut entry) = Entry::find(state, Kind::ServiceIntentions, &self.destination.config_entry_name()) else {
             return Vec::new();
         };
         let mut sources = entry.list_of("Sources").to_vec();
-        sources.retain(|source| text_in(source, "LegacyID") != self.id);
+        sources.retain(|source| string_field_of(source, "LegacyID") != self.id);
         let cas = Some(entry.modify_index);
         vec![match sources.is_empty() {
             true => entry.delete(cas),
@@ -287,7 +287,9 @@ impl filter::Selectable for Intention {
 
 /// Sorts sources by name, with the wildcard last.
 fn sort_sources(mut sources: Vec<Value>) -> Vec<Value> {
-    sources.sort_by_cached_key(|source| (text_in(source, "Name") == ALL, text_in(source, "Name").to_owned()));
+    sources.sort_by_cached_key(|source| {
+        (string_field_of(source, "Name") == SERVICE_WILDCARD, string_field_of(source, "Name").to_owned())
+    });
     sources
 }
 
@@ -301,11 +303,11 @@ pub struct Decision {
 }
 
 /// The names of the entries that apply to a destination, the most specific first.
-pub(super) fn entry_names(destination: &NamespacedName) -> [String; 3] {
+pub(super) fn applicable_entry_names(destination: &NamespacedName) -> [String; 3] {
     [
-        destination.entry(),
-        NamespacedName::new(&destination.namespace, ALL).entry(),
-        NamespacedName::new(ALL, ALL).entry(),
+        destination.config_entry_name(),
+        NamespacedName::new(&destination.namespace, SERVICE_WILDCARD).config_entry_name(),
+        NamespacedName::new(SERVICE_WILDCARD, SERVICE_WILDCARD).config_entry_name(),
     ]
 }
 
@@ -325,10 +327,10 @@ pub fn decide(
         allowed: false,
         reason: format!("Denied because {place} uses {field}, which cannot be evaluated for a connection"),
     };
-    if let Some(reason) = unsupported::external_authorization(&find, &destination.name) {
+    if let Some(reason) = unsupported::ext_authz_denial_reason(&find, &destination.name) {
         return Decision { allowed: false, reason };
     }
-    for entry in entry_names(destination).iter().filter_map(|name| find(Kind::ServiceIntentions, name)) {
+    for entry in applicable_entry_names(destination).iter().filter_map(|name| find(Kind::ServiceIntentions, name)) {
         // A JWT requirement of the entry applies to every source, including sources that the entry does not list.
         if unsupported::requires_jwt(&entry) {
             return denied("JWT", &Entry::id(Kind::ServiceIntentions, &entry.name));
@@ -397,10 +399,10 @@ pub fn assign_source_ids(entry: &mut Entry, before: Option<&Entry>, now: &str, u
         let is_it = |other: &&Value| {
             ["Namespace", "Name", "Peer"]
                 .iter()
-                .all(|member| is_same_ignoring_case(text_in(other, member), text_in(source, member)))
+                .all(|member| is_same_ignoring_case(string_field_of(other, member), string_field_of(source, member)))
         };
         let was = known.iter().find(is_it);
-        let had = |member: &str| was.map_or("", |was| text_in(was, member)).to_owned();
+        let had = |member: &str| was.map_or("", |was| string_field_of(was, member)).to_owned();
         let or = |had: String, new: &dyn Fn() -> String| if had.is_empty() { new() } else { had };
         source["LegacyID"] = or(had("LegacyID"), &uuid).into();
         source["LegacyCreateTime"] = or(had("LegacyCreateTime"), &|| now.to_owned()).into();
@@ -549,7 +551,8 @@ mod tests {
         let mut second = written("deny").expect("it is right");
         assign_source_ids(&mut second, Some(&first), "now", || "other".to_owned());
         let source = &second.list_of("Sources")[0];
-        let found = ["Name", "LegacyID", "LegacyCreateTime", "LegacyUpdateTime"].map(|member| text_in(source, member));
+        let found =
+            ["Name", "LegacyID", "LegacyCreateTime", "LegacyUpdateTime"].map(|member| string_field_of(source, member));
         assert_eq!((found, source["Precedence"].as_u64()), (["web", "new", "then", "now"], Some(9)));
         assert!(written("maybe").expect_err("no action").to_string().contains("Sources[1]: 1 error occurred"));
     }

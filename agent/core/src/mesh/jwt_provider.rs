@@ -42,7 +42,7 @@ pub struct RemoteJwks {
     pub ca_pem: String,
 }
 
-enum Keys {
+enum JwksSource {
     Inline(Arc<KeySet>),
     Remote(RemoteJwks),
     /// A key source that proxies cannot read, so they reject every token. Holds the name of the field that configures
@@ -50,7 +50,7 @@ enum Keys {
     Unsupported(&'static str),
 }
 
-enum Location {
+enum TokenLocation {
     Header { name: String, prefix: String, is_forwarded: bool },
     Query(String),
     Cookie(String),
@@ -60,8 +60,8 @@ enum Location {
 pub(super) struct Provider {
     issuer: String,
     audiences: Vec<String>,
-    keys: Keys,
-    locations: Vec<Location>,
+    keys: JwksSource,
+    locations: Vec<TokenLocation>,
     skew_s: u64,
     /// The header in which the service receives the token's payload.
     pub payload_header: Option<String>,
@@ -107,11 +107,12 @@ pub(super) enum TokenRejection {
 impl Provider {
     pub fn read(entry: &Entry) -> Result<Provider, ValidationError> {
         let fields = JwtProvider::of(&entry.members);
-        let mut locations: Vec<Location> = fields.locations.iter().map(Location::read).collect::<Result<_, _>>()?;
+        let mut locations: Vec<TokenLocation> =
+            fields.locations.iter().map(TokenLocation::read).collect::<Result<_, _>>()?;
         if locations.is_empty() {
             let (name, prefix) = ("authorization".to_owned(), "Bearer ".to_owned());
-            locations.push(Location::Header { name, prefix, is_forwarded: false });
-            locations.push(Location::Query("access_token".to_owned()));
+            locations.push(TokenLocation::Header { name, prefix, is_forwarded: false });
+            locations.push(TokenLocation::Query("access_token".to_owned()));
         }
         let forwarding = fields.forwarding.as_ref();
         let payload_header =
@@ -120,7 +121,7 @@ impl Provider {
         Ok(Provider {
             issuer: fields.issuer.to_owned(),
             audiences: fields.audiences.into_iter().flatten().map(str::to_owned).collect(),
-            keys: Keys::read(&entry.name, &fields.key_set)?,
+            keys: JwksSource::read(&entry.name, &fields.key_set)?,
             locations,
             skew_s: skew_s.ok_or_else(|| invalid!("ClockSkewSeconds must not be negative"))?,
             payload_header,
@@ -129,12 +130,12 @@ impl Provider {
     }
 
     pub fn remote(&self) -> Option<&RemoteJwks> {
-        if let Keys::Remote(remote) = &self.keys { Some(remote) } else { None }
+        if let JwksSource::Remote(remote) = &self.keys { Some(remote) } else { None }
     }
 
     /// Returns the name of the unsupported field that causes every token to be rejected, if any.
     pub fn unsupported_field(&self) -> Option<&'static str> {
-        if let Keys::Unsupported(field) = self.keys { Some(field) } else { None }
+        if let JwksSource::Unsupported(field) = self.keys { Some(field) } else { None }
     }
 
     /// Verifies the request's token, taken from the first configured location that has a token. An error never contains
@@ -153,9 +154,9 @@ impl Provider {
             return Err(TokenRejection::Ambiguous);
         }
         let keys = match &self.keys {
-            Keys::Inline(keys) => Arc::clone(keys),
-            Keys::Remote(remote) => fetched(&remote.provider).ok_or(TokenRejection::KeysUnavailable)?,
-            Keys::Unsupported(field) => return Err(TokenRejection::UnsupportedKeys(field)),
+            JwksSource::Inline(keys) => Arc::clone(keys),
+            JwksSource::Remote(remote) => fetched(&remote.provider).ok_or(TokenRejection::KeysUnavailable)?,
+            JwksSource::Unsupported(field) => return Err(TokenRejection::UnsupportedKeys(field)),
         };
         let jwt = Jwt::parse(&token).map_err(|_| TokenRejection::Malformed)?;
         if !jwt.is_signed_by(&keys) {
@@ -168,8 +169,8 @@ impl Provider {
             payload.push('=');
         }
         let consumed_header = match location {
-            Location::Header { name, is_forwarded: false, .. } => Some(name.clone()),
-            Location::Header { .. } | Location::Query(_) | Location::Cookie(_) => None,
+            TokenLocation::Header { name, is_forwarded: false, .. } => Some(name.clone()),
+            TokenLocation::Header { .. } | TokenLocation::Query(_) | TokenLocation::Cookie(_) => None,
         };
         Ok(VerifiedToken { claims, payload, consumed_header })
     }
@@ -208,20 +209,20 @@ fn read_header_name_field(name: &str, field: &str) -> Result<String, ValidationE
     }
 }
 
-impl Location {
-    fn read(fields: &JwtLocation<'_>) -> Result<Location, ValidationError> {
+impl TokenLocation {
+    fn read(fields: &JwtLocation<'_>) -> Result<TokenLocation, ValidationError> {
         let name = |location: &NamedLocation<'_>| match location.name {
             "" => Err(invalid!("each item of Locations must have a Name")),
             name => Ok(name.to_owned()),
         };
         match (&fields.header, &fields.query, &fields.cookie) {
-            (Some(header), None, None) => Ok(Location::Header {
+            (Some(header), None, None) => Ok(TokenLocation::Header {
                 name: read_header_name_field(header.name, "Locations.Header.Name")?,
                 prefix: header.value_prefix.to_owned(),
                 is_forwarded: header.forward,
             }),
-            (None, Some(parameter), None) => name(parameter).map(Location::Query),
-            (None, None, Some(cookie)) => name(cookie).map(Location::Cookie),
+            (None, Some(parameter), None) => name(parameter).map(TokenLocation::Query),
+            (None, None, Some(cookie)) => name(cookie).map(TokenLocation::Cookie),
             _ => Err(invalid!("each item of Locations must set exactly one of Header, QueryParam and Cookie")),
         }
     }
@@ -230,15 +231,15 @@ impl Location {
     /// invalid.
     fn token(&self, request: &dyn RequestHead) -> Option<String> {
         let values: Vec<String> = match self {
-            Location::Header { name, prefix, .. } => {
+            TokenLocation::Header { name, prefix, .. } => {
                 let value = request.header(name)?;
                 let (start, token) = value.split_at_checked(prefix.len())?;
                 return start.eq_ignore_ascii_case(prefix).then(|| token.trim().to_owned());
             }
-            Location::Query(name) => {
+            TokenLocation::Query(name) => {
                 parse_query(request.query())?.into_iter().filter(|(key, _)| key == name).map(|pair| pair.1).collect()
             }
-            Location::Cookie(name) => {
+            TokenLocation::Cookie(name) => {
                 let cookies = request.header("cookie")?;
                 let pairs = cookies.split([';', ',']).filter_map(|cookie| cookie.trim().split_once('='));
                 pairs.filter(|(key, _)| key == name).map(|(_, value)| value.trim_matches('"').to_owned()).collect()
@@ -248,32 +249,32 @@ impl Location {
     }
 }
 
-impl Keys {
-    fn read(provider: &str, fields: &JsonWebKeySet<'_>) -> Result<Keys, ValidationError> {
+impl JwksSource {
+    fn read(provider: &str, fields: &JsonWebKeySet<'_>) -> Result<JwksSource, ValidationError> {
         match (&fields.local, &fields.remote) {
-            (Some(local), None) => Keys::local(local).within("JSONWebKeySet.Local"),
-            (None, Some(remote)) => Keys::remote(provider, remote).within("JSONWebKeySet.Remote"),
+            (Some(local), None) => JwksSource::local(local).within("JSONWebKeySet.Local"),
+            (None, Some(remote)) => JwksSource::remote(provider, remote).within("JSONWebKeySet.Remote"),
             _ => Err(invalid!("JSONWebKeySet must set exactly one of Local and Remote")),
         }
     }
 
-    fn local(fields: &LocalKeySet<'_>) -> Result<Keys, ValidationError> {
+    fn local(fields: &LocalKeySet<'_>) -> Result<JwksSource, ValidationError> {
         match (fields.jwks, fields.filename) {
             ("", "") => Err(invalid!(" must set JWKS")),
-            ("", _) => Ok(Keys::Unsupported("JSONWebKeySet.Local.Filename")),
+            ("", _) => Ok(JwksSource::Unsupported("JSONWebKeySet.Local.Filename")),
             (encoded, "") => {
                 let encoded: String = encoded.split_whitespace().collect();
                 let json = STANDARD.decode(encoded).map_err(|_| invalid!(".JWKS must be a key set in base64"))?;
                 match KeySet::parse(&json).map_err(|why| invalid!(".JWKS: {why}"))? {
                     keys if keys.is_empty() => Err(invalid!(".JWKS has no RSA, P-256, P-384 or Ed25519 signing key")),
-                    keys => Ok(Keys::Inline(Arc::new(keys))),
+                    keys => Ok(JwksSource::Inline(Arc::new(keys))),
                 }
             }
             _ => Err(invalid!(" must not set both JWKS and Filename")),
         }
     }
 
-    fn remote(provider: &str, fields: &RemoteKeySet<'_>) -> Result<Keys, ValidationError> {
+    fn remote(provider: &str, fields: &RemoteKeySet<'_>) -> Result<JwksSource, ValidationError> {
         let uri = fields.uri;
         if !uri.starts_with("https://") && !uri.starts_with("http://") {
             return Err(invalid!(".URI must be an https or http URL"));
@@ -287,14 +288,14 @@ impl Keys {
         let ca_pem = ca_pem.unwrap_or_default();
         // Falling back to the system's CAs would trust more CAs than the entry specifies.
         if ca_pem.is_empty() && !super::shape::select(certificates.json, "*.*").is_empty() {
-            return Ok(Keys::Unsupported("JSONWebKeySet.Remote.JWKSCluster.TLSCertificates without inline CAs"));
+            return Ok(JwksSource::Unsupported("JSONWebKeySet.Remote.JWKSCluster.TLSCertificates without inline CAs"));
         }
         if !ca_pem.is_empty() && !ca_pem.contains("-----BEGIN CERTIFICATE-----") {
             return Err(invalid!(".JWKSCluster.TLSCertificates.TrustedCA must be in PEM format"));
         }
         let cache_ns = duration::parse(fields.cache_duration.0).ok().and_then(|ns| u64::try_from(ns).ok());
         let timeout_ms = fields.timeout_ms.and_then(|ms| u64::try_from(ms).ok());
-        Ok(Keys::Remote(RemoteJwks {
+        Ok(JwksSource::Remote(RemoteJwks {
             provider: provider.to_owned(),
             uri: uri.to_owned(),
             cache: cache_ns.map_or(DEFAULT_JWKS_CACHE_TTL, Duration::from_nanos).max(JWKS_CACHE_TTL_MIN),

@@ -7,16 +7,16 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::block::{DurationText, Texts, WithJson, blocks};
+use super::block::{DurationText, NullableStrings, WithJson, blocks};
 
 /// The paths that take effect in the `UpstreamConfig` of `service-defaults`.
-const UPSTREAM_CONFIG: &str = "Overrides.Name|Peer Defaults|Overrides.Protocol|ConnectTimeoutMs
+const EFFECTIVE_UPSTREAM_CONFIG_PATHS: &str = "Overrides.Name|Peer Defaults|Overrides.Protocol|ConnectTimeoutMs
     Defaults|Overrides.Limits.MaxConnections|MaxPendingRequests|MaxConcurrentRequests
     Defaults|Overrides.PassiveHealthCheck.Interval|MaxFailures|EnforcingConsecutive5xx
     Defaults|Overrides.PassiveHealthCheck.MaxEjectionPercent|BaseEjectionTime";
 
 /// The paths that take effect in the `Config` of `proxy-defaults`.
-const PROXY_CONFIG: &str = "Protocol|MaxInboundConnections|HandshakeTimeoutMs
+const EFFECTIVE_PROXY_CONFIG_PATHS: &str = "Protocol|MaxInboundConnections|HandshakeTimeoutMs
     LocalConnectTimeoutMs|LocalRequestTimeoutMs|LocalIdleTimeoutMs";
 
 blocks! {
@@ -29,7 +29,7 @@ blocks! {
         "MeshGateway" as mesh_gateway: MeshGatewayConfig<'a>, Always, Ignored;
         "Expose": Expose, Always, Applied;
         "ExternalSNI" as external_sni: &'a str, IfSet, Ignored;
-        "UpstreamConfig": &Value, IfSet, Only(UPSTREAM_CONFIG);
+        "UpstreamConfig": &Value, IfSet, Only(EFFECTIVE_UPSTREAM_CONFIG_PATHS);
         "Destination": &Value, IfSet, Ignored;
         "MaxInboundConnections": i64, IfSet, Applied;
         "LocalConnectTimeoutMs": i64, IfSet, Applied;
@@ -41,7 +41,7 @@ blocks! {
 
     /// The `proxy-defaults` entry. [`super::proxy_policy::ProxySettings`] reads the settings of proxies.
     struct ProxyDefaults<'a> {
-        "Config" as config: &'a Value, IfSet, Only(PROXY_CONFIG);
+        "Config" as config: &'a Value, IfSet, Only(EFFECTIVE_PROXY_CONFIG_PATHS);
         "Mode": &str, IfSet, Ignored;
         "TransparentProxy": &Value, IfSet, Ignored;
         "MutualTLSMode": &str, IfSet, Ignored;
@@ -91,7 +91,7 @@ blocks! {
         "CaseInsensitive" as case_insensitive: bool, IfSet, Applied;
         "Header" as headers: Vec<HeaderCondition<'a>>, IfSet, Applied;
         "QueryParam" as query: Vec<QueryCondition<'a>>, IfSet, Applied;
-        "Methods" as methods: Texts<'a>, IfSet, Applied;
+        "Methods" as methods: NullableStrings<'a>, IfSet, Applied;
     }
 
     struct HeaderCondition<'a> {
@@ -123,7 +123,7 @@ blocks! {
         "IdleTimeout" as idle_timeout: DurationText<'a>, IfSet, Applied;
         "NumRetries" as retries: i64, IfSet, Applied;
         "RetryOnConnectFailure" as retry_on_connect_failure: bool, IfSet, Applied;
-        "RetryOn" as retry_on: Texts<'a>, IfSet, Applied;
+        "RetryOn" as retry_on: NullableStrings<'a>, IfSet, Applied;
         "RetryOnStatusCodes" as retry_on_statuses: Vec<i64>, IfSet, Applied;
         "RequestHeaders" as request_headers: &'a Value, IfSet, Applied;
         "ResponseHeaders" as response_headers: &'a Value, IfSet, Applied;
@@ -133,7 +133,7 @@ blocks! {
     struct HeaderModifiers<'a> {
         "Add" as add: BTreeMap<&'a str, &'a str>, IfSet, Applied;
         "Set" as set: BTreeMap<&'a str, &'a str>, IfSet, Applied;
-        "Remove" as remove: Texts<'a>, IfSet, Applied;
+        "Remove" as remove: NullableStrings<'a>, IfSet, Applied;
     }
 
     /// A `service-splitter` entry.
@@ -182,7 +182,7 @@ blocks! {
         "Service" as service: &'a str, IfSet, Applied;
         "ServiceSubset" as subset: &'a str, IfSet, Applied;
         "Namespace" as namespace: &'a str, IfSet, Ignored;
-        "Datacenters" as datacenters: Texts<'a>, IfSet, Applied;
+        "Datacenters" as datacenters: NullableStrings<'a>, IfSet, Applied;
         "Targets" as targets: Vec<FailoverTarget<'a>>, IfSet, Applied;
         "Policy": &Value, IfSet, Ignored;
         "SamenessGroup" as sameness_group: &'a str, IfSet, Ignored;
@@ -251,7 +251,7 @@ blocks! {
     struct JwtProvider<'a> {
         "JSONWebKeySet" as key_set: JsonWebKeySet<'a>, IfSet, Applied;
         "Issuer" as issuer: &'a str, IfSet, Applied;
-        "Audiences" as audiences: Texts<'a>, IfSet, Applied;
+        "Audiences" as audiences: NullableStrings<'a>, IfSet, Applied;
         "Locations" as locations: Vec<JwtLocation<'a>>, IfSet, Applied;
         "Forwarding" as forwarding: Option<JwtForwarding<'a>>, IfSet, Applied;
         "ClockSkewSeconds" as clock_skew_s: Option<i64>, IfSet, Applied;

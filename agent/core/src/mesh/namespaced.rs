@@ -3,7 +3,7 @@
 //! All local services are in the `default` namespace. Intentions for other namespaces are stored but match no
 //! connection.
 
-use super::intention::ALL;
+use super::intention::SERVICE_WILDCARD;
 
 /// The namespace of all local services.
 pub(crate) const DEFAULT_NAMESPACE: &str = "default";
@@ -60,7 +60,7 @@ impl NamespacedName {
 
     /// Returns the name of the corresponding config entry.
     #[must_use]
-    pub fn entry(&self) -> String {
+    pub fn config_entry_name(&self) -> String {
         match self.namespace.eq_ignore_ascii_case(DEFAULT_NAMESPACE) {
             true => self.name.clone(),
             false => format!("{}{NAMESPACE_SEPARATOR}{}", self.namespace, self.name),
@@ -69,14 +69,14 @@ impl NamespacedName {
 
     /// Returns the specificity: 2 for one service, 1 for a whole namespace, 0 for all services.
     #[must_use]
-    pub fn exactness(&self) -> u8 {
-        u8::from(self.namespace != ALL) + u8::from(self.name != ALL)
+    pub fn specificity(&self) -> u8 {
+        u8::from(self.namespace != SERVICE_WILDCARD) + u8::from(self.name != SERVICE_WILDCARD)
     }
 
     /// Whether this name matches `other`, taking wildcards into account.
     #[must_use]
     pub fn covers(&self, other: &NamespacedName) -> bool {
-        let fits = |own: &str, other: &str| own == ALL || own.eq_ignore_ascii_case(other);
+        let fits = |own: &str, other: &str| own == SERVICE_WILDCARD || own.eq_ignore_ascii_case(other);
         fits(&self.namespace, &other.namespace) && fits(&self.name, &other.name)
     }
 

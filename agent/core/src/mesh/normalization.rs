@@ -133,7 +133,7 @@ impl Normalization {
 
     /// Returns the action to take for the request header with this name.
     #[must_use]
-    pub fn header(&self, name: &str) -> HeaderAction {
+    pub fn action_for_header(&self, name: &str) -> HeaderAction {
         if name.contains('_') { self.underscores } else { HeaderAction::Keep }
     }
 
@@ -141,8 +141,8 @@ impl Normalization {
     ///
     /// # Errors
     /// The request must not be forwarded.
-    pub fn path<'a>(&self, path: &'a str) -> Result<Cow<'a, str>, PathError> {
-        if path == "*" || path.starts_with('/') && is_plain(path) {
+    pub fn normalize_path<'a>(&self, path: &'a str) -> Result<Cow<'a, str>, PathError> {
+        if path == "*" || path.starts_with('/') && needs_no_normalization(path) {
             return Ok(Cow::Borrowed(path));
         }
         if !path.starts_with('/') {
@@ -178,7 +178,7 @@ impl Normalization {
 /// Returns the path as a lenient server interprets it: with escaped slashes decoded, `;parameters` removed and slashes
 /// merged. Returns `None` if that interpretation equals the path.
 pub(super) fn leniently_decoded_path(path: &str) -> Option<String> {
-    if !path.starts_with('/') || is_plain(path) && !path.contains(';') {
+    if !path.starts_with('/') || needs_no_normalization(path) && !path.contains(';') {
         return None;
     }
     Some(remove_dot_segments(&merge_slashes(&decode_leniently(path)))).filter(|reading| reading != path)
@@ -218,7 +218,7 @@ fn escaped_byte(text: &str) -> Option<u8> {
 /// the prefix that a route has matched.
 #[must_use]
 pub fn has_dot_segment(path: &str) -> bool {
-    !is_plain(path) && decode_leniently(path).split('/').any(|segment| matches!(segment, "." | ".."))
+    !needs_no_normalization(path) && decode_leniently(path).split('/').any(|segment| matches!(segment, "." | ".."))
 }
 
 /// Decodes escaped slashes and removes `;parameters`.
@@ -229,7 +229,7 @@ fn decode_leniently(path: &str) -> String {
 }
 
 /// Whether the path is unchanged by every normalization setting. This is the common case, and needs no allocation.
-fn is_plain(path: &str) -> bool {
+fn needs_no_normalization(path: &str) -> bool {
     !path.contains(['%', '\\']) && !path.contains("/.") && !path.contains("//")
 }
 
@@ -308,26 +308,32 @@ mod tests {
             ("/.well-known//x%2fy%c3%a4", "/.well-known//x%2Fy%C3%A4"),
             ("/%%32e%%32e/é%", "/%252e%252e/é%25"),
         ] {
-            assert_eq!(Normalization::default().path(path).as_deref(), Ok(expected), "{path}");
+            assert_eq!(Normalization::default().normalize_path(path).as_deref(), Ok(expected), "{path}");
         }
         for path in ["", "admin", "/a%00"] {
-            assert!(matches!(Normalization::default().path(path), Err(PathError::Invalid(_))), "{path}");
+            assert!(matches!(Normalization::default().normalize_path(path), Err(PathError::Invalid(_))), "{path}");
         }
     }
 
     #[test]
     fn the_mesh_entry_selects_how_slashes_and_underscores_are_treated() {
         let slashes = |action: &str| normalization_with("PathWithEscapedSlashesAction", action);
-        assert_eq!(normalization_with("MergeSlashes", true).path("//a///b/").as_deref(), Ok("/a/b/"));
+        assert_eq!(normalization_with("MergeSlashes", true).normalize_path("//a///b/").as_deref(), Ok("/a/b/"));
         assert_eq!(
-            normalization_with("InsecureDisablePathNormalization", true).path("/a/../%62").as_deref(),
+            normalization_with("InsecureDisablePathNormalization", true).normalize_path("/a/../%62").as_deref(),
             Ok("/a/../%62")
         );
-        assert_eq!(slashes("UNESCAPE_AND_FORWARD").path("/a/..%2fb%5Cc").as_deref(), Ok("/b/c"));
-        assert!(matches!(slashes("REJECT_REQUEST").path("/a%2fb"), Err(PathError::Invalid(_))));
-        assert_eq!(slashes("UNESCAPE_AND_REDIRECT").path("/%2fhost"), Err(PathError::Redirect("/host".to_owned())));
+        assert_eq!(slashes("UNESCAPE_AND_FORWARD").normalize_path("/a/..%2fb%5Cc").as_deref(), Ok("/b/c"));
+        assert!(matches!(slashes("REJECT_REQUEST").normalize_path("/a%2fb"), Err(PathError::Invalid(_))));
+        assert_eq!(
+            slashes("UNESCAPE_AND_REDIRECT").normalize_path("/%2fhost"),
+            Err(PathError::Redirect("/host".to_owned()))
+        );
         let dropping = normalization_with("HeadersWithUnderscoresAction", "DROP_HEADER");
-        assert_eq!([dropping.header("x_a"), dropping.header("x-a")], [HeaderAction::Drop, HeaderAction::Keep]);
+        assert_eq!(
+            [dropping.action_for_header("x_a"), dropping.action_for_header("x-a")],
+            [HeaderAction::Drop, HeaderAction::Keep]
+        );
         assert_eq!(normalization_with("HeadersWithUnderscoresAction", "drop"), Normalization::STRICTEST);
         assert_eq!(Normalization::read(&Value::Null), Normalization::default());
     }
@@ -336,8 +342,8 @@ mod tests {
         #[test]
         fn normalization_is_idempotent_and_leaves_no_dot_segment(path in "/(/|\\.|%2e|%2F|%|%32|e|\\\\|a){0,12}") {
             for settings in [Normalization::default(), normalization_with("PathWithEscapedSlashesAction", "UNESCAPE_AND_FORWARD")] {
-                let normal = settings.path(&path).expect("the path has no null character");
-                let again = settings.path(&normal).expect("the path has no null character");
+                let normal = settings.normalize_path(&path).expect("the path has no null character");
+                let again = settings.normalize_path(&normal).expect("the path has no null character");
                 prop_assert_eq!(&again, &normal);
                 prop_assert!(normal.split('/').all(|segment| segment != "." && segment != ".."));
             }

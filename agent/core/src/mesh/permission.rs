@@ -11,7 +11,7 @@ use crate::state::tables::fold;
 pub type PermissionCheck<'a> = dyn Fn(Access, Resource<'_>) -> bool + 'a;
 
 /// The fields through which an entry sends traffic to another service.
-const REFERENCES: [&str; 5] = [
+const SERVICE_REFERENCE_PATHS: [&str; 5] = [
     "Routes.Destination.Service",
     "Splits.Service",
     "Redirect.Service",
@@ -30,7 +30,8 @@ pub fn may_read(allows: &PermissionCheck<'_>, kind: Kind, name: &str) -> bool {
 #[must_use]
 pub fn may_write(allows: &PermissionCheck<'_>, state: &State, entry: &Entry) -> bool {
     let replaced = Entry::find(state, entry.kind, &entry.name);
-    let mut referenced = REFERENCES.iter().flat_map(|path| entry.select(path)).filter_map(|name| name.as_str());
+    let mut referenced =
+        SERVICE_REFERENCE_PATHS.iter().flat_map(|path| entry.select(path)).filter_map(|name| name.as_str());
     may_access(allows, Access::Write, entry.kind, &entry.name)
         && replaced.is_none_or(|replaced| may_access(allows, Access::Write, replaced.kind, &replaced.name))
         && referenced.all(|service| allows(Access::Read, Resource::Service(service)))

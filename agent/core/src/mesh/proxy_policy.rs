@@ -4,7 +4,7 @@
 
 use serde_json::Value;
 
-use super::block::{Texts, blocks};
+use super::block::{NullableStrings, blocks};
 use super::normalization::Normalization;
 use super::routing::{ExposedPath, InboundSettings, UpstreamSettings, flag_at, text_at};
 use super::shape::{self, select};
@@ -21,7 +21,7 @@ blocks! {
     struct TlsConfig<'a> {
         "TLSMinVersion" as min_version: &'a str, IfSet, Applied;
         "TLSMaxVersion" as max_version: &'a str, IfSet, Applied;
-        "CipherSuites" as cipher_suites: Texts<'a>, IfSet, Applied;
+        "CipherSuites" as cipher_suites: NullableStrings<'a>, IfSet, Applied;
     }
 }
 

@@ -12,7 +12,7 @@ use super::access::{JwtRequirement, Permission};
 use super::chain::{EntryLookup, protocol};
 use super::entry::Entry;
 use super::gateway::shapes::TerminatingGateway;
-use super::intention::ALL;
+use super::intention::SERVICE_WILDCARD;
 use super::jwt_provider::Provider;
 use super::kinds::IntentionsEntry;
 use super::shape::{Effect, Shape, is_same_field_name, select};
@@ -20,15 +20,16 @@ use super::{gateway, rules, unlikely_values, unsupported};
 use crate::state::State;
 
 /// The field paths that take effect in the `Config` of a registered proxy or gateway.
-const PROXY_CONFIG: &str = "BindAddress|BindPort|Protocol|MaxInboundConnections|HandshakeTimeoutMs
+const EFFECTIVE_REGISTERED_PROXY_PATHS: &str = "BindAddress|BindPort|Protocol|MaxInboundConnections|HandshakeTimeoutMs
     LocalConnectTimeoutMs|LocalRequestTimeoutMs|LocalIdleTimeoutMs";
 
 /// The field paths that take effect in the `Config` of a registered proxy's upstream.
-const UPSTREAM_CONFIG: &str = "Protocol|ConnectTimeoutMs Limits.MaxConnections|MaxPendingRequests|MaxConcurrentRequests
+const EFFECTIVE_REGISTERED_UPSTREAM_PATHS: &str =
+    "Protocol|ConnectTimeoutMs Limits.MaxConnections|MaxPendingRequests|MaxConcurrentRequests
     PassiveHealthCheck.Interval|MaxFailures|EnforcingConsecutive5xx|MaxEjectionPercent|BaseEjectionTime";
 
 /// Fields and values that are not reported, because they describe the behavior that proxies have anyway.
-const DEFAULTS: [(&str, &str); 5] = [
+const UNREPORTED_DEFAULT_VALUES: [(&str, &str); 5] = [
     ("Namespace", "default"),
     ("Namespace", "*"),
     ("Partition", "default"),
@@ -36,21 +37,22 @@ const DEFAULTS: [(&str, &str); 5] = [
     ("MutualTLSMode", "strict"),
 ];
 
-const NO_TRANSPARENT_PROXY: &str = "transparent proxying is not supported, so list the upstreams in the registration";
-const NO_MESH_GATEWAY: &str = "the servers relay connections to other datacenters and peers, not mesh gateways";
+const NO_TRANSPARENT_PROXY_REASON: &str =
+    "transparent proxying is not supported, so list the upstreams in the registration";
+const NO_MESH_GATEWAY_REASON: &str = "the servers relay connections to other datacenters and peers, not mesh gateways";
 const UNKNOWN_FIELD_REASON: &str = "it is misspelled, or lictor's proxy does not implement it";
-const ALWAYS_MTLS: &str = "proxies always require mTLS";
+const ALWAYS_MTLS_REASON: &str = "proxies always require mTLS";
 
 /// The reasons why fields have no effect, by field name. The first name in this list that occurs in a field's path
 /// selects the reason.
-const REASONS: [(&str, &str); 11] = [
-    ("MeshGateway", NO_MESH_GATEWAY),
-    ("Peering", NO_MESH_GATEWAY),
-    ("Mode", NO_TRANSPARENT_PROXY),
-    ("TransparentProxy", NO_TRANSPARENT_PROXY),
-    ("Destination", NO_TRANSPARENT_PROXY),
-    ("MutualTLSMode", ALWAYS_MTLS),
-    ("AllowEnablingPermissiveMutualTLS", ALWAYS_MTLS),
+const INEFFECTIVE_FIELD_REASONS: [(&str, &str); 11] = [
+    ("MeshGateway", NO_MESH_GATEWAY_REASON),
+    ("Peering", NO_MESH_GATEWAY_REASON),
+    ("Mode", NO_TRANSPARENT_PROXY_REASON),
+    ("TransparentProxy", NO_TRANSPARENT_PROXY_REASON),
+    ("Destination", NO_TRANSPARENT_PROXY_REASON),
+    ("MutualTLSMode", ALWAYS_MTLS_REASON),
+    ("AllowEnablingPermissiveMutualTLS", ALWAYS_MTLS_REASON),
     ("AccessLogs", "access logs go to the agent's log, in its format"),
     ("Checks", "the agent runs health checks directly, not through the proxy"),
     ("Consumers", "only Peer is supported"),
@@ -59,16 +61,18 @@ const REASONS: [(&str, &str); 11] = [
 
 /// The warnings that depend only on the entry.
 #[must_use]
-pub fn of_entry(entry: &Entry) -> Vec<String> {
+pub fn standalone_entry_warnings(entry: &Entry) -> Vec<String> {
     let mut warnings: Vec<String> = unsupported::check(entry).err().iter().map(ToString::to_string).collect();
     warnings.extend(ineffective_fields(entry).iter().map(|path| {
-        let known = REASONS.iter().find(|(name, _)| path.split('.').any(|field| is_same_field_name(field, name)));
+        let known = INEFFECTIVE_FIELD_REASONS
+            .iter()
+            .find(|(name, _)| path.split('.').any(|field| is_same_field_name(field, name)));
         format!("{path} has no effect: {}", known.map_or(UNKNOWN_FIELD_REASON, |(_, why)| why))
     }));
     let invalid = rules::check_routing(entry).err();
     warnings.extend(invalid.map(|why| format!("requests that reach an invalid route or split fail: {why}")));
     warnings.extend(header_variable_warnings(entry));
-    warnings.extend(unlikely_values::of_fields(&Value::Object(entry.members.clone())));
+    warnings.extend(unlikely_values::unlikely_value_warnings(&Value::Object(entry.members.clone())));
     match entry.kind {
         Kind::ServiceIntentions => warnings.extend(invalid_source_warnings(entry)),
         Kind::JwtProvider => warnings.extend(unusable_provider_warning(entry)),
@@ -81,7 +85,7 @@ pub fn of_entry(entry: &Entry) -> Vec<String> {
 /// Returns the warnings that depend on the entry and on the entries that it refers to.
 #[must_use]
 pub fn warnings(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
-    [of_entry(entry), reference_warnings(entry, find)].concat()
+    [standalone_entry_warnings(entry), reference_warnings(entry, find)].concat()
 }
 
 /// Returns all warnings for an entry, including warnings about the other entries that depend on it.
@@ -94,7 +98,7 @@ pub fn warnings_in_state(entry: &Entry, state: &State) -> Vec<String> {
 
 /// Returns warnings about the entries that deleting an entry would break, each paired with the affected entry.
 #[must_use]
-pub fn of_deletion(kind: Kind, name: &str, state: &State) -> Vec<(Entry, String)> {
+pub fn deletion_warnings(kind: Kind, name: &str, state: &State) -> Vec<(Entry, String)> {
     let dependent_kinds: &[Kind] = match kind {
         Kind::InlineCertificate | Kind::FileSystemCertificate => &[Kind::ApiGateway],
         Kind::ApiGateway => &[Kind::HttpRoute, Kind::TcpRoute],
@@ -123,15 +127,17 @@ pub fn of_deletion(kind: Kind, name: &str, state: &State) -> Vec<(Entry, String)
 pub fn of_registration(service: &Value) -> Vec<String> {
     let (mut ineffective, mut warnings) = (BTreeSet::new(), Vec::new());
     for proxy in ["Proxy", "Connect.SidecarService.Proxy"].iter().flat_map(|path| select(service, path)) {
-        for (path, listed) in [("Config", PROXY_CONFIG), ("Upstreams.Config", UPSTREAM_CONFIG)] {
+        for (path, listed) in
+            [("Config", EFFECTIVE_REGISTERED_PROXY_PATHS), ("Upstreams.Config", EFFECTIVE_REGISTERED_UPSTREAM_PATHS)]
+        {
             let patterns: Vec<&str> = listed.split_whitespace().collect();
             for (name, value) in select(proxy, path).into_iter().filter_map(Value::as_object).flatten() {
                 collect_ineffective_fields(name, value, path, &patterns, &mut ineffective);
             }
         }
         let upstreams = json!({"UpstreamConfig": {"Defaults": select(proxy, "Upstreams.Config")}});
-        let of_upstreams = unlikely_values::of_fields(&upstreams);
-        warnings.extend(unlikely_values::of_fields(proxy));
+        let of_upstreams = unlikely_values::unlikely_value_warnings(&upstreams);
+        warnings.extend(unlikely_values::unlikely_value_warnings(proxy));
         warnings.extend(of_upstreams.iter().map(|warning| warning.replace("UpstreamConfig.*", "Upstreams.Config")));
     }
     warnings.extend(ineffective.iter().map(|path| format!("{path} has no effect: {UNKNOWN_FIELD_REASON}")));
@@ -202,7 +208,7 @@ fn collect_ineffective_fields(
     let below: Vec<&str> = matching.collect();
     if below.contains(&"")
         || !is_set(value)
-        || DEFAULTS.iter().any(|(field, usual)| is_same_field_name(name, field) && value == usual)
+        || UNREPORTED_DEFAULT_VALUES.iter().any(|(field, usual)| is_same_field_name(name, field) && value == usual)
     {
         return;
     }
@@ -257,7 +263,7 @@ fn missing_prerequisites(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     let uses =
         [("JWT", unsupported::requires_jwt(entry)), ("Permissions", !entry.select("Sources.Permissions").is_empty())];
     for (field, _) in uses.into_iter().filter(|(_, is_used)| *is_used) {
-        if name == ALL {
+        if name == SERVICE_WILDCARD {
             warnings.push(format!("{field} denies all matching connections to services whose protocol is tcp"));
         } else if !["http", "http2", "grpc"].contains(&protocol(find, name).as_str()) {
             warnings.push(format!(

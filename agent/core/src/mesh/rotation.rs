@@ -13,10 +13,10 @@ use super::ca_config::{ROOT_TTL_MS, root_ttl_ms};
 use crate::state::tables::UnixMs;
 
 /// The name of the CA setting that holds a supplied private key. The key is never shown again.
-pub const PRIVATE_KEY: &str = "PrivateKey";
+pub const PRIVATE_KEY_SETTING: &str = "PrivateKey";
 
 /// The remedy for an expiring root.
-pub const REPLACE_ROOT: &str = "supply a new RootCert and PrivateKey with `lictor connect ca set-config`";
+pub const REPLACE_ROOT_HINT: &str = "supply a new RootCert and PrivateKey with `lictor connect ca set-config`";
 
 /// How far a generated root is backdated. Hosts without a clock battery can be years behind.
 const BACKDATE_MS: UnixMs = 2 * 365 * 24 * 3600 * 1000;
@@ -28,7 +28,7 @@ pub enum RootError {
     #[error("the mesh CA has no root certificate")]
     Missing,
     /// The active root has expired.
-    #[error("the mesh root certificate expired at {}: {}", timestamp(*.0), REPLACE_ROOT)]
+    #[error("the mesh root certificate expired at {}: {}", timestamp(*.0), REPLACE_ROOT_HINT)]
     Expired(UnixMs),
     /// A certificate was supplied without its key.
     #[error("RootCert requires the matching PrivateKey")]
@@ -72,7 +72,7 @@ impl<'a> RootSource<'a> {
     /// A certificate has no key.
     pub fn of(config: &'a Map<String, Value>) -> Result<Self, RootError> {
         let pem = |name: &str| config.get(name).and_then(Value::as_str).filter(|pem| !pem.is_empty());
-        match (pem("RootCert"), pem(PRIVATE_KEY)) {
+        match (pem("RootCert"), pem(PRIVATE_KEY_SETTING)) {
             (Some(certificate), Some(key)) => Ok(RootSource::Supplied { certificate, key }),
             (Some(_), None) => Err(RootError::KeyMissing),
             (None, key) => Ok(key.map_or(RootSource::Generated, RootSource::Key)),
@@ -108,7 +108,7 @@ impl MeshCaRecord {
 
     /// Returns the source of the next root if an automatic renewal is due. `common_name` reads the subject of a PEM
     /// certificate.
-    pub fn due_renewal(
+    pub fn root_source_if_renewal_due(
         &self,
         now_ms: UnixMs,
         common_name: impl FnOnce(&str) -> Option<String>,
@@ -132,7 +132,7 @@ impl MeshCaRecord {
 
     /// Replaces the CA settings, and drops `PrivateKey` from them, because the key is stored only with its root.
     pub fn set_config(&mut self, mut config: Map<String, Value>) {
-        config.remove(PRIVATE_KEY);
+        config.remove(PRIVATE_KEY_SETTING);
         self.config = config;
     }
 
@@ -184,7 +184,7 @@ mod tests {
             ("Example Corp", ROOT_TTL_MS + 1, None),
         ] {
             assert!(
-                ca_with_root_named(name).due_renewal(now_ms, |pem| Some(pem.to_owned())) == expected,
+                ca_with_root_named(name).root_source_if_renewal_due(now_ms, |pem| Some(pem.to_owned())) == expected,
                 "{name} at {now_ms}"
             );
         }

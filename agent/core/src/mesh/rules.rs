@@ -16,7 +16,7 @@ use super::kinds::{
 use super::routing::{HeaderChanges, RequestMatch, RoutePolicy};
 use super::validation::{ValidationError, Within, invalid};
 use super::{gateway, intention, unsupported};
-use crate::filter::{Family, Filter};
+use crate::filter::{Filter, RecordKind};
 
 /// The required sum of the weights of a splitter.
 const TOTAL_WEIGHT: f64 = 100.0;
@@ -165,7 +165,7 @@ fn check_resolver(entry: &Entry) -> Result<(), ValidationError> {
                 "Subset {name:?} is invalid: must be 63 characters or fewer, begin or end with lower case alphanumeric characters, and contain lower case alphanumeric characters or '-' in between"
             ));
         }
-        Filter::compile(Family::Health, subset.filter)
+        Filter::compile(RecordKind::Health, subset.filter)
             .map_err(|error| invalid!("Filter for subset {name:?} is not a valid expression: {error}"))?;
     }
     let is_subset = |name: &str| name.is_empty() || resolver.subsets.contains_key(name);

@@ -81,7 +81,7 @@ pub enum ShapeError {
 /// The value does not match the schema. Type errors take precedence over unknown fields.
 pub(super) fn read(value: &Value, members: &'static [FieldShape]) -> Result<Map<String, Value>, ShapeError> {
     let mut reader = Reader::default();
-    let found = reader.object(value, members, "");
+    let found = reader.decode_object(value, members, "");
     if !reader.mistakes.is_empty() {
         return Err(ShapeError::WrongTypes(reader.mistakes));
     }
@@ -149,7 +149,7 @@ fn is_unset(value: &Value) -> bool {
 }
 
 impl Reader {
-    fn object(&mut self, value: &Value, members: &'static [FieldShape], path: &str) -> Map<String, Value> {
+    fn decode_object(&mut self, value: &Value, members: &'static [FieldShape], path: &str) -> Map<String, Value> {
         let mut found = Map::new();
         for FieldShape { name, shape, visibility, .. } in members {
             if *visibility == FieldVisibility::Always {
@@ -160,7 +160,7 @@ impl Reader {
             Value::Object(object) => object,
             // HCL parses a block as a list of one object.
             Value::Array(items) if items.len() == 1 && items[0].is_object() => {
-                return self.object(&items[0], members, path);
+                return self.decode_object(&items[0], members, path);
             }
             Value::Null => return found,
             other => {
@@ -175,7 +175,7 @@ impl Reader {
                 self.unknown.push(format!("invalid config key {:?}", child_path(path, written)));
                 continue;
             };
-            let value = self.value(value, shape, &child_path(path, name));
+            let value = self.decode_value(value, shape, &child_path(path, name));
             if !is_unset(&value) {
                 found.insert((*name).to_owned(), value);
             }
@@ -183,19 +183,19 @@ impl Reader {
         found
     }
 
-    fn value(&mut self, value: &Value, shape: &'static Shape, path: &str) -> Value {
+    fn decode_value(&mut self, value: &Value, shape: &'static Shape, path: &str) -> Value {
         if value.is_null() {
             return Value::Null;
         }
         let read = match shape {
             Shape::Any => return value.clone(),
-            Shape::Object(members) => return self.object(value, members, path).into(),
+            Shape::Object(members) => return self.decode_object(value, members, path).into(),
             Shape::List(item) => {
                 let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
                 let each = items.iter().enumerate();
-                return each.map(|(place, one)| self.value(one, item, &format!("{path}[{place}]"))).collect();
+                return each.map(|(place, one)| self.decode_value(one, item, &format!("{path}[{place}]"))).collect();
             }
-            Shape::Map(item) => return self.map(value, item, path),
+            Shape::Map(item) => return self.decode_map(value, item, path),
             Shape::Text => decode_text(value),
             Shape::Flag => decode_flag(value),
             Shape::Integer => decode_integer(value),
@@ -208,17 +208,17 @@ impl Reader {
         })
     }
 
-    fn map(&mut self, value: &Value, item: &'static Shape, path: &str) -> Value {
+    fn decode_map(&mut self, value: &Value, item: &'static Shape, path: &str) -> Value {
         match value {
             Value::Object(object) => {
                 let each = object.iter();
-                each.map(|(key, one)| (key.clone(), self.value(one, item, &format!("{path}[{key}]")))).collect()
+                each.map(|(key, one)| (key.clone(), self.decode_value(one, item, &format!("{path}[{key}]")))).collect()
             }
             // Repeated HCL blocks, each with its own label.
             Value::Array(blocks) => {
                 let mut all = Map::new();
                 for block in blocks {
-                    if let Value::Object(found) = self.map(block, item, path) {
+                    if let Value::Object(found) = self.decode_map(block, item, path) {
                         all.extend(found);
                     }
                 }

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::Kind;
 use super::chain::{EntryLookup, protocol};
-use super::entry::{Entry, text_in};
+use super::entry::{Entry, string_field_of};
 use super::gateway;
 use super::normalization::escape_as_request_path;
 use super::proxy_policy::parse_count;
@@ -24,7 +24,7 @@ const RETRY_BLOCK_PATHS: [&str; 3] =
     ["Routes.Destination", "Rules.Filters.RetryFilter", "Rules.Services.Filters.RetryFilter"];
 
 /// The valid values of each enumerated field. Protocols and retry conditions are not listed here.
-const CHOICES: [(&str, &[&str]); 2] = [
+const VALID_VALUES_BY_FIELD: [(&str, &[&str]); 2] = [
     ("LoadBalancer.Policy", &["round_robin", "random", "least_request", "ring_hash", "maglev"]),
     ("LoadBalancer.HashPolicies.Field", &["header", "cookie", "query_parameter"]),
 ];
@@ -72,7 +72,7 @@ const DURATION_FIELDS: [&str; 10] = [
 ];
 
 /// Returns warnings about the fields of an entry, or of a registration that has the layout of an entry.
-pub(super) fn of_fields(fields: &Value) -> Vec<String> {
+pub(super) fn unlikely_value_warnings(fields: &Value) -> Vec<String> {
     let checks: [fn(&Value) -> Vec<String>; 5] =
         [unknown_value_warnings, numeric_field_warnings, retry_warnings, url_path_warnings, incomplete_blocks];
     checks.iter().flat_map(|check| check(fields)).collect()
@@ -94,7 +94,7 @@ fn unknown_value_warnings(fields: &Value) -> Vec<String> {
             warnings.push(format!("{path} {name:?} is unknown and is treated as tcp: use tcp, http, http2 or grpc"));
         }
     }
-    warnings.extend(CHOICES.iter().flat_map(|(path, known)| unknown_names(fields, path, known)));
+    warnings.extend(VALID_VALUES_BY_FIELD.iter().flat_map(|(path, known)| unknown_names(fields, path, known)));
     warnings
 }
 
@@ -154,8 +154,8 @@ fn retry_warnings(fields: &Value) -> Vec<String> {
 
 fn url_path_warnings(fields: &Value) -> Vec<String> {
     let literal = select(fields, "Rules.Matches.Path").into_iter();
-    let literal = literal.filter(|path| !text_in(path, "Match").eq_ignore_ascii_case("regex"));
-    let of_rules = literal.map(|path| ("Rules.Matches.Path.Value", text_in(path, "Value")));
+    let literal = literal.filter(|path| !string_field_of(path, "Match").eq_ignore_ascii_case("regex"));
+    let of_rules = literal.map(|path| ("Rules.Matches.Path.Value", string_field_of(path, "Value")));
     let all = URL_PATH_FIELDS
         .iter()
         .flat_map(|field| strings_at_path(fields, field).map(|path| (*field, path)))
@@ -259,8 +259,11 @@ fn http_dependents(service: &str, state: &State) -> Vec<String> {
     };
     for (kind, field) in [(Kind::IngressGateway, "Listeners"), (Kind::HttpRoute, "Rules")] {
         for other in state.entries_of(kind) {
-            if select(&other, field).into_iter().any(|one| !is_tcp(text_in(one, "Protocol")) && lists_service(one)) {
-                effects.push(format!("the {kind} entry {:?} sends it HTTP/1.1", text_in(&other, "Name")));
+            if select(&other, field)
+                .into_iter()
+                .any(|one| !is_tcp(string_field_of(one, "Protocol")) && lists_service(one))
+            {
+                effects.push(format!("the {kind} entry {:?} sends it HTTP/1.1", string_field_of(&other, "Name")));
             }
         }
     }
@@ -336,9 +339,9 @@ mod tests {
             (|v| json!({"JWT": {"Providers": v}}), json!([]), json!([{"Name": "idp"}]), "requires no JWT"),
         ];
         for (layout, wrong, right, expected) in cases {
-            let warnings = of_fields(&layout(wrong));
+            let warnings = unlikely_value_warnings(&layout(wrong));
             assert!(warnings.len() == 1 && warnings[0].contains(expected), "{expected}: {warnings:?}");
-            assert_eq!(of_fields(&layout(right)), Vec::<String>::new());
+            assert_eq!(unlikely_value_warnings(&layout(right)), Vec::<String>::new());
         }
     }
 }

@@ -15,11 +15,11 @@ use super::proxy_policy::{TlsPolicy, parse_count};
 use super::shape::select;
 use super::validation::{ValidationError, invalid};
 
-const EXTERNAL_AUTHORIZATION: &str = "builtin/ext-authz";
+const EXT_AUTHZ_EXTENSION: &str = "builtin/ext-authz";
 
 /// Envoy extensions that can reject requests.
 const REJECTING_EXTENSIONS: [&str; 4] =
-    [EXTERNAL_AUTHORIZATION, "builtin/lua", "builtin/wasm", "builtin/http/localratelimit"];
+    [EXT_AUTHZ_EXTENSION, "builtin/lua", "builtin/wasm", "builtin/http/localratelimit"];
 
 /// The rejected fields, as `(path, exempt values, remedy)`. The exempt values are accepted because they restrict
 /// nothing.
@@ -32,9 +32,10 @@ const REJECTED_FIELDS: [(&str, &[&str], &str); 4] = [
 
 /// The paths of the objects that name a routing target. Ignoring a target's namespace or partition would send traffic
 /// to the wrong service.
-const TARGETS: [&str; 5] = ["Routes.Destination", "Splits", "Redirect", "Failover.*", "Failover.*.Targets"];
+const ROUTING_TARGET_PATHS: [&str; 5] =
+    ["Routes.Destination", "Splits", "Redirect", "Failover.*", "Failover.*.Targets"];
 
-const CONNECTION_LIMITS: [&str; 3] =
+const CONNECTION_LIMIT_PATHS: [&str; 3] =
     ["MaxInboundConnections", "Config.MaxInboundConnections", "UpstreamConfig.*.Limits.MaxConnections"];
 
 /// Rejects an entry with a restriction that would not be enforced.
@@ -53,11 +54,11 @@ pub fn check(entry: &Entry) -> Result<(), ValidationError> {
         reject(path, harmless, remedy)?;
     }
     let use_default = "remove the field or use \"default\"";
-    for target in TARGETS {
+    for target in ROUTING_TARGET_PATHS {
         reject(&format!("{target}.Namespace"), &["default"], use_default)?;
         reject(&format!("{target}.Partition"), &["default"], use_default)?;
     }
-    for path in CONNECTION_LIMITS {
+    for path in CONNECTION_LIMIT_PATHS {
         if entry.select(path).into_iter().any(|limit| parse_count(limit).is_none()) {
             return Err(invalid!("{path} must be a non-negative number"));
         }
@@ -107,9 +108,9 @@ pub(super) fn requires_jwt(entry: &Entry) -> bool {
 
 /// Returns a reason to deny all connections to a service if an Envoy extension is configured to authorize them. Only an
 /// earlier version can have stored such an entry.
-pub(super) fn external_authorization(find: &EntryLookup<'_>, service: &str) -> Option<String> {
+pub(super) fn ext_authz_denial_reason(find: &EntryLookup<'_>, service: &str) -> Option<String> {
     let delegates =
-        |entry: &Entry| entry.select("EnvoyExtensions.Name").iter().any(|name| *name == EXTERNAL_AUTHORIZATION);
+        |entry: &Entry| entry.select("EnvoyExtensions.Name").iter().any(|name| *name == EXT_AUTHZ_EXTENSION);
     let entry = [find(Kind::ServiceDefaults, service), find(Kind::ProxyDefaults, "global")]
         .into_iter()
         .flatten()

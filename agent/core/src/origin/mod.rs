@@ -20,7 +20,7 @@ pub use ports::{InvalidPortRange, PortRanges};
 pub use users::{Users, UsersError};
 
 /// The request header that tells an agent's API that an HTTP check sent the request on behalf of another party.
-pub const HEADER: &str = "X-Lictor-Origin";
+pub const ORIGIN_HEADER: &str = "X-Lictor-Origin";
 
 /// The author of a definition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,7 +75,7 @@ pub enum Effect<'a> {
     CallApi,
     /// Uses an agent's default token for requests to that agent's API.
     UseDefaultToken,
-    /// Connects to a port of this agent's API with a protocol that cannot carry [`HEADER`].
+    /// Connects to a port of this agent's API with a protocol that cannot carry [`ORIGIN_HEADER`].
     ConnectToApi(u16),
     /// Connects to the local port behind another service's proxy, or to one of that proxy's upstreams. Both bypass
     /// intentions.
@@ -282,7 +282,7 @@ pub enum ApiAccess {
 }
 
 impl ApiAccess {
-    /// Returns the value of [`HEADER`] that requests this access; `None` if no header is needed.
+    /// Returns the value of [`ORIGIN_HEADER`] that requests this access; `None` if no header is needed.
     pub fn header(self) -> Option<&'static str> {
         match self {
             ApiAccess::Full => None,
@@ -291,7 +291,7 @@ impl ApiAccess {
         }
     }
 
-    /// Reads the values of [`HEADER`]. The strictest value applies, because a check can add headers of its own.
+    /// Reads the values of [`ORIGIN_HEADER`]. The strictest value applies, because a check can add headers of its own.
     pub fn of_headers<'a>(values: impl Iterator<Item = &'a [u8]>) -> ApiAccess {
         let access = |value: &[u8]| if value == b"api" { ApiAccess::OwnToken } else { ApiAccess::StatusOnly };
         values.map(access).max().unwrap_or_default()

@@ -5,16 +5,16 @@ use std::collections::BTreeSet;
 use super::{Author, Origin};
 
 /// The `usable_by` entry for every API caller.
-const API: &str = "api";
+const USABLE_BY_API: &str = "api";
 
 /// The prefix of the `usable_by` entry `service:NAME`. That entry covers API callers when they register checks for the
 /// service NAME.
 const SERVICE_ENTRY_PREFIX: &str = "service:";
 
-const HUB: &str = "hub";
+const USABLE_BY_HUB: &str = "hub";
 
 /// The `usable_by` entry for the checks of `discover` blocks.
-const DISCOVER: &str = "discover";
+const USABLE_BY_DISCOVER: &str = "discover";
 
 /// The authors that may use a plugin or a secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,7 +38,7 @@ impl Users {
     /// # Errors
     /// Names the first invalid entry.
     pub fn of_plugin(entries: Vec<String>) -> Result<Users, UsersError> {
-        Users::parse(entries, &[API])
+        Users::parse(entries, &[USABLE_BY_API])
     }
 
     /// Parses the `usable_by` setting of a `secret` block.
@@ -46,7 +46,7 @@ impl Users {
     /// # Errors
     /// Names the first invalid entry.
     pub fn of_secret(entries: Vec<String>) -> Result<Users, UsersError> {
-        Users::parse(entries, &[API, HUB, DISCOVER])
+        Users::parse(entries, &[USABLE_BY_API, USABLE_BY_HUB, USABLE_BY_DISCOVER])
     }
 
     fn parse(entries: Vec<String>, words: &'static [&'static str]) -> Result<Users, UsersError> {
@@ -55,7 +55,7 @@ impl Users {
         };
         match entries.iter().find(|entry| !words.contains(&entry.as_str()) && !is_service(entry)) {
             None => Ok(Users(entries.into_iter().collect())),
-            Some(entry) if entry == HUB => Err(UsersError::HubForPlugin),
+            Some(entry) if entry == USABLE_BY_HUB => Err(UsersError::HubForPlugin),
             Some(entry) => Err(UsersError::InvalidEntry { entry: entry.clone(), words }),
         }
     }
@@ -64,16 +64,16 @@ impl Users {
     /// returns `None` for a container, because a container chooses its own service name.
     pub(super) fn entry_for(author: Author<'_>) -> Option<String> {
         match author.origin {
-            Origin::Administrator | Origin::Token if author.service.is_empty() => Some(API.to_owned()),
+            Origin::Administrator | Origin::Token if author.service.is_empty() => Some(USABLE_BY_API.to_owned()),
             Origin::Administrator | Origin::Token => Some(format!("{SERVICE_ENTRY_PREFIX}{}", author.service)),
-            Origin::Hub => Some(HUB.to_owned()),
-            Origin::Discoverer => Some(DISCOVER.to_owned()),
+            Origin::Hub => Some(USABLE_BY_HUB.to_owned()),
+            Origin::Discoverer => Some(USABLE_BY_DISCOVER.to_owned()),
             Origin::File | Origin::Container => None,
         }
     }
 
     pub(super) fn includes_author(&self, author: Author<'_>) -> bool {
-        matches!(author.origin, Origin::Administrator | Origin::Token) && self.0.contains(API)
+        matches!(author.origin, Origin::Administrator | Origin::Token) && self.0.contains(USABLE_BY_API)
             || Users::entry_for(author).is_some_and(|entry| self.0.contains(&entry))
     }
 }

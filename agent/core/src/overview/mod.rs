@@ -141,11 +141,11 @@ impl Overview {
             making.places.insert(name, place);
         }
         let visible = state.nodes.iter().filter(|(_, node)| sees(Resource::Node(&node.name)));
-        let nodes = visible.map(|(folded, node)| making.node(folded, node)).collect();
+        let nodes = visible.map(|(folded, node)| making.add_node_and_services(folded, node)).collect();
         let mut causes = cause::group_by_cause(&making.troubles);
         let cause_count = causes.len();
         causes.truncate(cause::CAUSES_LISTED_MAX);
-        let services = making.services.into_iter().map(|draft| draft.row(history)).collect();
+        let services = making.services.into_iter().map(|draft| draft.into_service_row(history)).collect();
         let first_instances = state.instances.values().filter_map(|instances| instances.iter().next());
         let gateways = first_instances.filter(|one| gateway::KINDS.contains(&one.service.kind.as_str()));
         let mut in_mesh =
@@ -157,7 +157,7 @@ impl Overview {
 
 impl<'a> OverviewBuilder<'a> {
     /// Adds a node and its services.
-    fn node(&mut self, folded: &'a String, node: &'a Node) -> NodeRow {
+    fn add_node_and_services(&mut self, folded: &'a String, node: &'a Node) -> NodeRow {
         let history = self.history;
         let checks: Vec<&Check> = self.state.checks_of(folded).map(|check| &**check).collect();
         let of = |id: &str| checks.iter().filter(|check| check.service_id == id).copied().collect::<Vec<&Check>>();
@@ -209,7 +209,7 @@ impl<'a> OverviewBuilder<'a> {
 }
 
 impl ServiceRowBuilder<'_> {
-    fn row(self, history: &History) -> ServiceRow {
+    fn into_service_row(self, history: &History) -> ServiceRow {
         let story = timeline::merge_timelines(&self.instances, history.since_ms(), Counts::of);
         ServiceRow {
             name: self.name.to_owned(),

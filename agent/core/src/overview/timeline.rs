@@ -11,7 +11,7 @@ pub type Timeline<T> = Vec<(UnixMs, T)>;
 const CHART_SPAN_MS: u64 = 3_600_000;
 
 /// A timeline with more steps than this is reduced to one step per minute.
-const STEPS_MAX: usize = 60;
+const DOWNSAMPLING_THRESHOLD_STEPS: usize = 60;
 
 /// Returns a check's timeline.
 pub(super) fn of_check(history: &History, check: &Check) -> Timeline<Condition> {
@@ -49,7 +49,7 @@ pub(super) fn trim_for_chart(mut story: Timeline<Counts>, latest_ms: UnixMs) -> 
     let from = latest_ms.saturating_sub(CHART_SPAN_MS);
     let begins = story.iter().rposition(|(at, _)| *at <= from).unwrap_or(0);
     story.drain(..begins);
-    if story.len() > STEPS_MAX {
+    if story.len() > DOWNSAMPLING_THRESHOLD_STEPS {
         let now = story.last().copied();
         story.dedup_by(|later, kept| {
             let is_same_minute = later.0 / 60_000 == kept.0 / 60_000;
@@ -90,7 +90,7 @@ mod tests {
         let (failing, passing) = (Counts::of(&[Failing]), Counts::of(&[Passing]));
         let step = |number: u64| (number * 10_000, if number == 1_001 { failing } else { passing });
         let all = trim_for_chart((0..=1_200).map(step).collect(), 12_000_000);
-        assert!(all.len() <= STEPS_MAX + 2, "{}", all.len());
+        assert!(all.len() <= DOWNSAMPLING_THRESHOLD_STEPS + 2, "{}", all.len());
         assert_eq!(all[0].0, 8_400_000);
         assert_eq!(all.iter().filter(|(_, counts)| *counts == failing).count(), 1);
         assert_eq!(all.last(), Some(&(12_000_000, passing)));

@@ -74,7 +74,7 @@ pub struct MeasuredSeries {
 
 impl History {
     /// The number of series.
-    pub fn series(&self) -> usize {
+    pub fn series_count(&self) -> usize {
         self.series.len()
     }
 
@@ -185,10 +185,10 @@ mod tests {
                 [Sample { labels: &labels, ..gauge("value", 1.0) }].into_iter(),
                 usize::MAX,
             );
-            assert!(history.series() <= SERIES_MAX);
+            assert!(history.series_count() <= SERIES_MAX);
         }
         let mut history = History::default();
         history.record(instant_at(0), [gauge("a", 1.0), gauge("b", 2.0)].into_iter(), 1);
-        assert_eq!(history.series(), 1);
+        assert_eq!(history.series_count(), 1);
     }
 }

@@ -40,7 +40,7 @@ const ENGINES_MAX: usize = 4;
 const TARGET_BYTES_MAX: usize = 32;
 
 /// The target of interpreted code, which runs on any CPU.
-pub const PORTABLE: &str = "portable";
+pub const PORTABLE_TARGET: &str = "portable";
 
 /// The name under which the releases of `plugin` are stored.
 pub fn store_name(plugin: &str) -> String {
@@ -88,7 +88,7 @@ pub struct Platform {
 pub struct Variant {
     /// The engine version that compiled the code.
     pub engine: EngineVersion,
-    /// A CPU architecture, or [`PORTABLE`].
+    /// A CPU architecture, or [`PORTABLE_TARGET`].
     pub target: String,
     /// The digest of the compressed code.
     pub digest: Digest,
@@ -118,7 +118,7 @@ impl Variant {
 
     /// Whether the code runs on `platform`.
     pub fn runs_on(&self, platform: &Platform) -> bool {
-        self.engine == platform.engine && [platform.architecture, PORTABLE].contains(&self.target.as_str())
+        self.engine == platform.engine && [platform.architecture, PORTABLE_TARGET].contains(&self.target.as_str())
     }
 }
 
@@ -243,7 +243,7 @@ impl Manifest {
 
     fn best_variant(&self, platform: &Platform, trusted: &[PublicKey]) -> Result<usize, VariantError> {
         let mut matching: Vec<_> = self.variants.iter().enumerate().filter(|(_, one)| one.runs_on(platform)).collect();
-        matching.sort_by_key(|(_, variant)| variant.target == PORTABLE);
+        matching.sort_by_key(|(_, variant)| variant.target == PORTABLE_TARGET);
         let mut error = VariantError::Missing;
         for (position, variant) in matching {
             match variant.verify(&self.component, trusted) {

@@ -16,7 +16,7 @@ use crate::state::tables::UnixMs;
 const TEXT_BYTES_MAX: usize = 400;
 
 /// How long a report stays current after its agent's last request.
-const GRACE_MS: u64 = 20_000;
+const REPORT_GRACE_PERIOD_MS: u64 = 20_000;
 
 /// The status of one plugin on one agent. Fields that do not apply are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -193,7 +193,8 @@ impl Reports {
     pub fn status(&self, node: Node<'_>, plugin: &str, now_ms: UnixMs) -> (NodeState, Option<&PluginStatus>) {
         let entry = self.0.get(node.name);
         let status = entry.and_then(|entry| entry.report.get(plugin));
-        let is_current = entry.is_some_and(|entry| entry.queries > 0 || now_ms < entry.last_request_ms + GRACE_MS);
+        let is_current =
+            entry.is_some_and(|entry| entry.queries > 0 || now_ms < entry.last_request_ms + REPORT_GRACE_PERIOD_MS);
         match status {
             _ if !node.is_alive => (NodeState::Unreachable, status),
             _ if !node.can_report => (NodeState::TooOld, None),
@@ -241,7 +242,7 @@ mod tests {
         assert_eq!(reports.status(NODE, "ping", 600_000).0, NodeState::Active);
         reports.query_ended("n1", 600_000);
         assert_eq!(reports.status(NODE, "ping", 600_001).0, NodeState::Active);
-        assert_eq!(reports.status(NODE, "ping", 600_000 + GRACE_MS), (NodeState::NotReported, None));
+        assert_eq!(reports.status(NODE, "ping", 600_000 + REPORT_GRACE_PERIOD_MS), (NodeState::NotReported, None));
         assert!(reports.status(Node { is_alive: false, ..NODE }, "ping", 900_000).1.is_some());
     }
 

@@ -91,7 +91,7 @@ impl<V: Clone + PartialEq> Rollout<V> {
     }
 
     /// Whether `version` must be compared with an active version before it is activated.
-    pub fn must_compare(&self, version: &V) -> bool {
+    pub fn needs_comparison_with_active(&self, version: &V) -> bool {
         self.serving.is_some() && self.forced.as_ref() != Some(version)
     }
 
@@ -106,7 +106,7 @@ impl<V: Clone + PartialEq> Rollout<V> {
     }
 
     /// The last rejected version and the reason, while that version is still wanted.
-    pub fn refused(&self) -> Option<(&V, &str)> {
+    pub fn last_rejection(&self) -> Option<(&V, &str)> {
         self.refused.as_ref().map(|(version, reason)| (version, reason.as_str()))
     }
 
@@ -116,9 +116,9 @@ impl<V: Clone + PartialEq> Rollout<V> {
             Input::Wanted(version) => self.handle_wanted(version),
             Input::Loaded(version) => {
                 self.candidate_is(&version).then_some(())?;
-                match self.must_compare(&version) && self.trials > 0 {
+                match self.needs_comparison_with_active(&version) && self.trials > 0 {
                     true => Some(Output::Try(version)),
-                    false => self.serve(),
+                    false => self.activate_candidate(),
                 }
             }
             Input::Retry { force } => {
@@ -132,7 +132,7 @@ impl<V: Clone + PartialEq> Rollout<V> {
                 candidate.trials_passed += 1;
                 match candidate.trials_passed < self.trials {
                     true => Some(Output::Try(version)),
-                    false => self.serve(),
+                    false => self.activate_candidate(),
                 }
             }
         }
@@ -158,7 +158,7 @@ impl<V: Clone + PartialEq> Rollout<V> {
         self.candidate.as_ref().is_some_and(|candidate| candidate.version == *version)
     }
 
-    fn serve(&mut self) -> Option<Output<V>> {
+    fn activate_candidate(&mut self) -> Option<Output<V>> {
         let version = self.candidate.take()?.version;
         self.serving = Some(version.clone());
         Some(Output::Serve(version))
@@ -289,10 +289,10 @@ mod tests {
             let mut rollout = serving(1, 2);
             rollout.step(Input::Wanted(2));
             assert_eq!(rollout.step(failure), Some(Output::Refuse { version: 2, reason: "torn".to_owned() }));
-            assert_eq!((rollout.serving(), rollout.refused()), (Some(&1), Some((&2, "torn"))));
+            assert_eq!((rollout.serving(), rollout.last_rejection()), (Some(&1), Some((&2, "torn"))));
             assert_eq!(rollout.step(Input::Wanted(2)), None, "the same version would fail again");
             assert_eq!(rollout.step(Input::Wanted(3)), Some(Output::Load(3)));
-            assert_eq!(rollout.refused(), None);
+            assert_eq!(rollout.last_rejection(), None);
         }
     }
 

@@ -169,15 +169,15 @@ impl SavedState {
 
     /// Returns the state that applies when the agent starts. A plugin starts without a previous version if it was
     /// removed, or if its source was changed while the agent was stopped.
-    pub fn at_start(self, origin: &str, conditions: &Digest) -> SavedState {
+    pub fn adjusted_for_startup(self, origin: &str, conditions: &Digest) -> SavedState {
         match self.origin == origin && !self.is_removed {
-            true => self.at_reload(origin, conditions),
+            true => self.adjusted_for_reload(origin, conditions),
             false => SavedState::new(origin),
         }
     }
 
     /// The state that applies after a reload. The active version keeps running, even if the source has changed.
-    pub fn at_reload(self, origin: &str, conditions: &Digest) -> SavedState {
+    pub fn adjusted_for_reload(self, origin: &str, conditions: &Digest) -> SavedState {
         let rejection = self.rejection.filter(|rejection| rejection.conditions == *conditions);
         SavedState { origin: origin.to_owned(), rejection, ..self }
     }
@@ -224,11 +224,14 @@ mod tests {
             rejection: Some(Rejection { version: Digest::of(b"bad"), reason: "worse".to_owned(), conditions: block }),
             ..SavedState::new("a")
         };
-        assert_eq!(SavedState::decode(&state.encode()).unwrap().at_start("a", &block), state);
-        assert_eq!(state.clone().at_start("a", &edited), SavedState { rejection: None, ..state.clone() });
-        assert_eq!(state.clone().at_start("b", &edited), SavedState::new("b"));
-        assert_eq!(state.clone().at_reload("b", &edited).at_start("b", &edited).active, state.active);
-        assert_eq!(SavedState { is_removed: true, ..state }.at_start("a", &block), SavedState::new("a"));
+        assert_eq!(SavedState::decode(&state.encode()).unwrap().adjusted_for_startup("a", &block), state);
+        assert_eq!(state.clone().adjusted_for_startup("a", &edited), SavedState { rejection: None, ..state.clone() });
+        assert_eq!(state.clone().adjusted_for_startup("b", &edited), SavedState::new("b"));
+        assert_eq!(
+            state.clone().adjusted_for_reload("b", &edited).adjusted_for_startup("b", &edited).active,
+            state.active
+        );
+        assert_eq!(SavedState { is_removed: true, ..state }.adjusted_for_startup("a", &block), SavedState::new("a"));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The subset of JSON Schema (draft 2020-12) listed in `wit/about.wit`. Parsing is strict, so no constraint is ignored.
 //!
-//! Parsing bounds a schema's size, depth and weight (see `WEIGHT_MAX`). The cost of validating a config is at most the
+//! Parsing bounds a schema's size, depth and weight (see `SCHEMA_COMPLEXITY_MAX`). The cost of validating a config is at most the
 //! schema's weight times the number of values in the config. Annotations (`title`, `description`, `default`,
 //! `examples`, `$schema`) are skipped. Any other unknown keyword is an error, reported with its JSON pointer (RFC
 //! 6901).
@@ -18,7 +18,7 @@ pub const TEXT_BYTES_MAX: usize = 64 << 10;
 pub const DEPTH_MAX: usize = 32;
 /// The maximum weight of a schema. The root, each subschema, each `enum` value and each `required` name count as 1, and
 /// each pattern as 16.
-pub(crate) const WEIGHT_MAX: usize = 1024;
+pub(crate) const SCHEMA_COMPLEXITY_MAX: usize = 1024;
 /// The maximum number of messages per validation.
 pub const MESSAGES_MAX: usize = 16;
 
@@ -116,7 +116,7 @@ impl Type {
     }
 
     /// Returns the type as a phrase for messages, such as "an integer".
-    fn phrase(self) -> &'static str {
+    fn name_with_article(self) -> &'static str {
         Type::ALL.iter().find(|(t, _, _)| *t == self).map_or("", |(_, _, phrase)| *phrase)
     }
 

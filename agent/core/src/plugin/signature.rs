@@ -1,6 +1,6 @@
 //! Ed25519 signatures of plugin files.
 //!
-//! The signed message is [`DOMAIN`] followed by the 32-byte SHA-256 digest, so a signature cannot be reused for another
+//! The signed message is [`DOMAIN_SEPARATION_PREFIX`] followed by the 32-byte SHA-256 digest, so a signature cannot be reused for another
 //! purpose. The caller supplies random seeds and handles key files.
 
 use base64::Engine;
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::digest::Digest;
 
 /// The domain separation prefix of the signed message.
-pub const DOMAIN: &[u8] = b"lictor plugin signature v1\0";
+pub const DOMAIN_SEPARATION_PREFIX: &[u8] = b"lictor plugin signature v1\0";
 
 /// The first word of a `.sig` file. The public key and the signature follow in base64.
 pub const FILE_MAGIC: &str = "lictor-plugin-signature-v1";
@@ -132,7 +132,7 @@ impl SigningKey {
 }
 
 fn message_to_sign(digest: &Digest) -> Vec<u8> {
-    [DOMAIN, digest.as_bytes()].concat()
+    [DOMAIN_SEPARATION_PREFIX, digest.as_bytes()].concat()
 }
 
 #[cfg(test)]

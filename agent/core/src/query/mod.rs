@@ -109,7 +109,7 @@ const CATCH_ALL_NAME: &str = "\0";
 /// The error for looking up a template by its ID instead of by name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("prepared query templates can only be resolved up by name, not by ID")]
-pub struct TemplateById;
+pub struct TemplateLookupByIdError;
 
 /// Why a prepared query is invalid. The messages match Consul's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -184,10 +184,10 @@ impl Query {
     ///
     /// # Errors
     /// The ID belongs to a template, which can be resolved only by name.
-    pub fn find(state: &State, asked: &str) -> Result<Option<Query>, TemplateById> {
+    pub fn find(state: &State, asked: &str) -> Result<Option<Query>, TemplateLookupByIdError> {
         if let Some(query) = Query::by_id(state, asked) {
             return match query.is_template() {
-                true => Err(TemplateById),
+                true => Err(TemplateLookupByIdError),
                 false => Ok(Some(query)),
             };
         }
@@ -294,7 +294,7 @@ impl Query {
 }
 
 /// Returns the sorted IDs of the queries bound to a session.
-pub(crate) fn of_session(state: &State, session: &str) -> Vec<String> {
+pub(crate) fn query_ids_for_session(state: &State, session: &str) -> Vec<String> {
     let all = state.document_list(Collection::Query).value;
     let is_its = |document: &Document| Query::read(document).is_some_and(|query| query.session == session);
     all.iter().filter(|document| is_its(document)).map(|document| document.id.clone()).collect()

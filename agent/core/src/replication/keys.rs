@@ -87,14 +87,14 @@ impl Rule {
 
     /// Whether this rule can replicate plugin version keys under their original names.
     #[must_use]
-    pub fn covers_plugins(&self) -> bool {
+    pub fn can_replicate_plugin_version_keys(&self) -> bool {
         let overlaps = KEY_PREFIX.starts_with(&self.source) || self.source.starts_with(KEY_PREFIX);
         overlaps && self.destination() == self.source && !self.excludes(KEY_PREFIX)
     }
 
     /// Whether this rule replicates this plugin's version key under its original name.
     #[must_use]
-    pub fn covers_plugin(&self, name: &str) -> bool {
+    pub fn replicates_version_key_of(&self, name: &str) -> bool {
         self.local_key(&plugin::plugin_version_key(name)) == Some(plugin::plugin_version_key(name))
     }
 

@@ -21,7 +21,7 @@ pub const ACL_COLLECTIONS: &[Collection] = &[Collection::AclPolicy, Collection::
 pub const CONFIG_ENTRY_COLLECTIONS: &[Collection] = &[Collection::ConfigEntry];
 
 /// The field that holds a replica's source datacenter.
-pub(crate) const SOURCE: &str = "SourceDatacenter";
+pub(crate) const SOURCE_DATACENTER_FIELD: &str = "SourceDatacenter";
 
 /// The maximum total document size per command, in bytes. A single larger document gets its own command.
 const COMMAND_TEXT_BYTES_MAX: usize = 256 << 10;
@@ -66,7 +66,7 @@ pub fn is_local(record: &Record) -> bool {
 /// Returns a replica's source datacenter, or `None` for a local record.
 #[must_use]
 pub fn source_datacenter_of(record: &Record) -> Option<&str> {
-    Some(record.text(SOURCE)).filter(|source| !source.is_empty())
+    Some(record.string_field(SOURCE_DATACENTER_FIELD)).filter(|source| !source.is_empty())
 }
 
 /// Returns the writes that bring the local replicas in line with the source datacenter. Also returns the names of the
@@ -88,7 +88,7 @@ pub fn plan(
     }
     for document in news.changed.into_iter().filter(|document| collections.contains(&document.collection)) {
         let mut record = Record::of(&document);
-        record.set(SOURCE, datacenter.into());
+        record.set(SOURCE_DATACENTER_FIELD, datacenter.into());
         let copy = record.document();
         let known = state.document(document.collection, &document.id).value;
         let is_same = |known: &Document| {
@@ -228,7 +228,7 @@ mod tests {
         assert_eq!(replicate_acls(&primary, &mut other, 0).1, ["policy read"]);
 
         let ours = Record::named(&other.state, Collection::AclPolicy, "read").expect("it is there");
-        assert_eq!((ours.text("Rules"), source_datacenter_of(&ours)), ("ours", None));
+        assert_eq!((ours.string_field("Rules"), source_datacenter_of(&ours)), ("ours", None));
         assert_eq!(document_names(&other, Collection::AclRole), ["other"]);
     }
     #[test]

@@ -42,7 +42,7 @@ pub fn is_credential_name(name: &str) -> bool {
 }
 
 /// Whether a value has the shape of a generated key.
-fn looks_generated(value: &str) -> bool {
+fn looks_like_generated_key(value: &str) -> bool {
     let has_digit = value.contains(|one: char| one.is_ascii_digit());
     let has_letter = value.contains(|one: char| one.is_ascii_alphabetic());
     !value.contains(' ') && (value.len() >= 16 || value.len() >= 8 && has_digit && has_letter)
@@ -157,7 +157,7 @@ impl Redactor {
     }
 
     /// Adds the value of a `secret` block, regardless of its length. The value may be a whole URL or header.
-    pub fn add_value(&mut self, Secret(value): &Secret) {
+    pub fn add_secret_block_value(&mut self, Secret(value): &Secret) {
         self.add_replacement(value, HIDDEN);
         self.add(&STANDARD.encode(value));
         self.add_named_value("secret", value);
@@ -177,20 +177,20 @@ impl Redactor {
     }
 
     /// Like [`Redactor::add_url`], but for a URL whose path is also secret, such as the URL of a webhook.
-    pub fn add_whole_url(&mut self, url: &str) {
+    pub fn add_url_with_secret_path(&mut self, url: &str) {
         self.add_url(url);
         self.add(Url::parse(url).path.trim_start_matches('/'));
     }
 
     fn add_parameters<'a>(&mut self, parameters: impl Iterator<Item = (&'a str, &'a str)>) {
         for (name, value) in parameters.filter(|(_, value)| !value.is_empty()) {
-            let is_secret = is_credential_name(name) || looks_generated(value);
+            let is_secret = is_credential_name(name) || looks_like_generated_key(value);
             let is_word = value.bytes().all(|byte| byte.is_ascii_lowercase() || b"_-,".contains(&byte));
             if !name.is_empty() && (is_secret || value.len() >= 8 && !is_word) {
                 self.add_replacement(&format!("{name}={value}"), &format!("{name}={HIDDEN}"));
             }
             // Do not redact the values of `auth=true` and `key=default` everywhere: those words are too common.
-            let is_common = is_word && ["auth", "key"].contains(&name) && !looks_generated(value);
+            let is_common = is_word && ["auth", "key"].contains(&name) && !looks_like_generated_key(value);
             if is_secret && !is_common {
                 self.add(value);
             }
@@ -200,13 +200,13 @@ impl Redactor {
     /// Adds the value of a header or an environment variable, if it may be a credential.
     pub fn add_named_value(&mut self, name: &str, value: &str) {
         if value.contains("://") {
-            self.add_whole_url(value);
+            self.add_url_with_secret_path(value);
         } else if is_credential_name(name) {
             // The value may follow a scheme such as `Bearer`, or be one of several cookies.
             let last_word = value.rsplit(' ').next().unwrap_or_default();
             let cookies = value.split(';').filter_map(|pair| Some(pair.split_once('=')?.1));
             cookies.chain([value, last_word]).for_each(|part| self.add(part));
-        } else if looks_generated(value) && !PUBLIC_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
+        } else if looks_like_generated_key(value) && !PUBLIC_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
             self.add(value);
         }
     }
@@ -297,7 +297,7 @@ mod tests {
     #[test]
     fn a_secret_is_hidden_in_the_escaped_forms_that_common_libraries_produce() {
         let mut redactor = Redactor::default();
-        redactor.add_value(&Secret("ä/\"<'&x".into()));
+        redactor.add_secret_block_value(&Secret("ä/\"<'&x".into()));
         for form in [
             r#"\u00e4/\"<'&x"#,
             r#"\u00e4\/\"<'&x"#,

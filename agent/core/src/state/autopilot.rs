@@ -1,6 +1,6 @@
 //! The replicated autopilot configuration and its write rules.
 //!
-//! [`crate::leader::autopilot`] interprets the configuration, and the leader writes its initial value.
+//! [`crate::leader::set_autopilot_config`] interprets the configuration, and the leader writes its initial value.
 
 use std::sync::Arc;
 
@@ -59,7 +59,7 @@ impl Default for AutopilotConfig {
 impl Write<'_> {
     /// Writes the record, as a check-and-set if `cas` is given. As in Consul, a write that changes no setting still
     /// advances the modify index.
-    pub(super) fn autopilot(&mut self, config: &AutopilotConfig, cas: Option<Index>) -> Reply {
+    pub(super) fn set_autopilot_config(&mut self, config: &AutopilotConfig, cas: Option<Index>) -> Reply {
         let before = self.state.autopilot.as_ref();
         let seen = before.map_or(0, |config| config.modify_index);
         if cas.is_some_and(|index| index != seen) {

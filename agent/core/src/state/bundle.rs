@@ -33,13 +33,13 @@ impl Write<'_> {
     /// Applies all operations atomically. Replies false, and changes nothing, if a condition fails or a blob is
     /// missing.
     pub(super) fn apply_bundle(&mut self, ops: &[BundleOp]) -> Reply {
-        let done = self.all_or_nothing(|draft| ops.iter().try_for_each(|op| draft.bundle_op(op)));
+        let done = self.all_or_nothing(|draft| ops.iter().try_for_each(|op| draft.apply_bundle_op(op)));
         done.map_or_else(|stopped| stopped, |()| Reply::Bool(true))
     }
 
-    fn bundle_op(&mut self, op: &BundleOp) -> Result<(), Reply> {
+    fn apply_bundle_op(&mut self, op: &BundleOp) -> Result<(), Reply> {
         let result = match op {
-            BundleOp::Document(op) => return self.document_op(op),
+            BundleOp::Document(op) => return self.apply_document_op(op),
             BundleOp::PutKey(key, content) => {
                 let value = self.state.blob(content).ok_or(Reply::Bool(false))?.into();
                 self.kv(&KvOp::Set(KvWrite { key: key.clone(), value, flags: 0 })).map(drop)

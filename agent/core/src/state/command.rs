@@ -152,7 +152,7 @@ impl Command {
                 write.reap(*up_to);
                 Reply::Done
             }
-            Command::Autopilot { config, cas } => write.autopilot(config, *cas),
+            Command::Autopilot { config, cas } => write.set_autopilot_config(config, *cas),
             Command::PluginChunk { digest, size, offset, bytes } => {
                 write.plugin_chunk(digest, *size, *offset, bytes).into()
             }

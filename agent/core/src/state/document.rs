@@ -255,7 +255,7 @@ impl Documents {
 
     /// Copies the documents that determine datacenter membership from `before`. The settings are always copied. The
     /// CAs, invitations and revocations are copied only if `before` has a CA.
-    pub(super) fn keep_membership(&mut self, before: &Documents) {
+    pub(super) fn copy_membership_documents_from(&mut self, before: &Documents) {
         let of_certificates = [Collection::Authority, Collection::Invitation, Collection::Revocation];
         let has_any = before.records.keys().any(|(collection, _)| *collection == Collection::Authority);
         if has_any {
@@ -413,26 +413,26 @@ impl Write<'_> {
         if let Err(refusal) = check_sizes(ops) {
             return Reply::Refused(refusal);
         }
-        let done = self.all_or_nothing(|draft| ops.iter().try_for_each(|op| draft.document_op(op)));
+        let done = self.all_or_nothing(|draft| ops.iter().try_for_each(|op| draft.apply_document_op(op)));
         done.map_or_else(|stopped| stopped, |()| Reply::Bool(true))
     }
 
-    pub(super) fn document_op(&mut self, op: &DocumentOp) -> Result<(), Reply> {
+    pub(super) fn apply_document_op(&mut self, op: &DocumentOp) -> Result<(), Reply> {
         match op {
             DocumentOp::Put { document, cas } => {
-                self.document_expect(document.collection, &document.id, *cas)?;
+                self.check_document_cas(document.collection, &document.id, *cas)?;
                 self.document_put(document).map_err(Reply::Refused)
             }
             DocumentOp::Delete { collection, id, cas } => {
-                self.document_expect(*collection, id, *cas)?;
+                self.check_document_cas(*collection, id, *cas)?;
                 self.document_delete(&(*collection, id.clone()));
                 Ok(())
             }
-            DocumentOp::Expect { collection, id, index } => self.document_expect(*collection, id, Some(*index)),
+            DocumentOp::Expect { collection, id, index } => self.check_document_cas(*collection, id, Some(*index)),
         }
     }
 
-    fn document_expect(&self, collection: Collection, id: &str, index: Option<Index>) -> Result<(), Reply> {
+    fn check_document_cas(&self, collection: Collection, id: &str, index: Option<Index>) -> Result<(), Reply> {
         let found = self.state.documents.records.get(&(collection, id.to_owned()));
         let modified = found.map_or(0, |document| document.modify_index);
         if index.is_none_or(|index| index == modified) { Ok(()) } else { Err(Reply::Bool(false)) }

@@ -350,7 +350,9 @@ pub(super) fn check_kv_invariants(state: &State) -> Result<(), InvariantViolatio
         ensure(known, || format!("session_keys does not list key {key:?}"))?;
     }
     ensure(held == state.session_keys.len(), || "session_keys lists keys that are not locked".to_string())?;
-    ensure(state.has_exact_directories(), || "kv_directories does not match the keys and tombstones".to_string())?;
+    ensure(state.is_directory_table_consistent(), || {
+        "kv_directories does not match the keys and tombstones".to_string()
+    })?;
     let entries = state.kv.values().map(|entry| (entry.create_index, entry.modify_index));
     check_index_order("kv", entries, state.indexes.kv)?;
     check_index_order("tombstones", state.tombstones.values().map(|at| (*at, *at)), state.indexes.kv)

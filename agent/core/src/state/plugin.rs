@@ -215,22 +215,22 @@ impl Write<'_> {
             return Err(Refusal::Other(why));
         }
         let version = PluginVersion { size, publish_index: self.index, ..version.clone() };
-        let kept = before.as_ref().map_or_else(Vec::new, |before| self.plugin_versions(before));
+        let kept = before.as_ref().map_or_else(Vec::new, |before| self.plugin_versions_selected_first(before));
         self.plugin_publish(name, version, kept, before.as_ref());
-        let value = self.plugin_newest(name).to_string();
+        let value = self.newest_plugin_digest(name).to_string();
         let flags = self.state.kv.get(&plugin_version_key(name)).map_or(0, |entry| entry.flags);
         self.kv(&KvOp::Set(KvWrite { key: plugin_version_key(name), value: value.as_bytes().into(), flags }))?;
         Ok(true)
     }
 
     /// Returns the most recently published digest.
-    fn plugin_newest(&self, name: &str) -> Digest {
+    fn newest_plugin_digest(&self, name: &str) -> Digest {
         self.state.plugins[name].versions[0].digest
     }
 
     /// Returns a plugin's versions with the selected version first, because that version is the likeliest rollback
     /// target.
-    fn plugin_versions(&self, plugin: &Arc<Plugin>) -> Vec<PluginVersion> {
+    fn plugin_versions_selected_first(&self, plugin: &Arc<Plugin>) -> Vec<PluginVersion> {
         let mut versions = plugin.versions.clone();
         if let VersionSelector::Version(at) = self.state.resolve_plugin(plugin).wanted {
             versions[..=at].rotate_right(1);

@@ -230,15 +230,15 @@ pub fn check_no_change_is_missed(
 }
 
 /// Positions to overwrite, with their new bytes.
-pub type Damage = Vec<(prop::sample::Index, u8)>;
+pub type ByteCorruptions = Vec<(prop::sample::Index, u8)>;
 
 /// Generates 1 to 3 corrupt bytes.
-pub fn any_byte_corruption() -> impl Strategy<Value = Damage> {
+pub fn any_byte_corruption() -> impl Strategy<Value = ByteCorruptions> {
     prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4)
 }
 
 /// Decodes a corrupted command and snapshot. Decoding may fail, but must not panic.
-pub fn decode_corrupted(command: Command, damage: &Damage) {
+pub fn decode_corrupted(command: Command, damage: &ByteCorruptions) {
     let mut trial = StateHarness::new();
     trial.apply(command.clone());
     let proposal = Proposal { id: 1, now_ms: 2, command };

@@ -28,7 +28,7 @@ pub const RESTORE_CHUNK_BYTES: u64 = 256 << 10;
 pub const SIZE_BYTES_MAX: u64 = (1 << 36) - 1;
 
 /// The maximum snapshot size that [`super::Command::Restore`] accepts, in bytes.
-pub const ORIGINAL_SIZE_BYTES_MAX: u64 = 1 << 30;
+pub const RESTORE_COMMAND_BYTES_MAX: u64 = 1 << 30;
 
 /// The number of staged chunks that are joined into one allocation. The allocator returns a large allocation to the
 /// system as soon as it is freed. A small allocation that another thread frees may stay resident, which would double
@@ -36,7 +36,7 @@ pub const ORIGINAL_SIZE_BYTES_MAX: u64 = 1 << 30;
 const CHUNKS_PER_BLOCK: usize = 65;
 
 /// [`RESTORE_CHUNK_BYTES`] as a `usize`.
-pub const CHUNK_LENGTH: usize = RESTORE_CHUNK_BYTES as usize;
+pub const RESTORE_CHUNK_BYTES_USIZE: usize = RESTORE_CHUNK_BYTES as usize;
 
 /// The version of the restore rules. An old log must be replayed with the rules that applied when it was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +66,7 @@ pub struct RestoreChunk {
 
 /// A partially uploaded snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RestoreDraft {
+pub struct PartialSnapshotUpload {
     /// The restore ID.
     pub id: u128,
     /// The size of the whole snapshot, in bytes.
@@ -77,18 +77,20 @@ pub struct RestoreDraft {
     pub pieces: Vec<Arc<[u8]>>,
 }
 
-impl RestoreDraft {
+impl PartialSnapshotUpload {
     fn received_bytes(&self) -> u64 {
         self.pieces.iter().map(|piece| piece.len() as u64).sum()
     }
 
     fn push(&mut self, chunk: Arc<[u8]>) {
         self.pieces.push(chunk);
-        let blocks = self.pieces.partition_point(|piece| piece.len() > CHUNK_LENGTH);
+        let blocks = self.pieces.partition_point(|piece| piece.len() > RESTORE_CHUNK_BYTES_USIZE);
         let chunks = &self.pieces[blocks..];
-        if chunks.len() == CHUNKS_PER_BLOCK && chunks.iter().all(|chunk| chunk.len() == CHUNK_LENGTH) {
-            let mut block: Arc<[u8]> = std::iter::repeat_n(0, CHUNKS_PER_BLOCK * CHUNK_LENGTH).collect();
-            for (slot, chunk) in Arc::make_mut(&mut block).chunks_mut(CHUNK_LENGTH).zip(self.pieces.drain(blocks..)) {
+        if chunks.len() == CHUNKS_PER_BLOCK && chunks.iter().all(|chunk| chunk.len() == RESTORE_CHUNK_BYTES_USIZE) {
+            let mut block: Arc<[u8]> = std::iter::repeat_n(0, CHUNKS_PER_BLOCK * RESTORE_CHUNK_BYTES_USIZE).collect();
+            for (slot, chunk) in
+                Arc::make_mut(&mut block).chunks_mut(RESTORE_CHUNK_BYTES_USIZE).zip(self.pieces.drain(blocks..))
+            {
                 slot.copy_from_slice(&chunk);
             }
             self.pieces.push(block);
@@ -119,16 +121,16 @@ impl Read for StagedChunkReader {
 
 impl State {
     /// Returns the snapshot records for a restore in progress.
-    pub(super) fn restore_records(&self) -> impl Iterator<Item = Record> {
+    pub(super) fn pending_restore_records(&self) -> impl Iterator<Item = Record> {
         self.restoring.iter().flat_map(|draft| {
-            let RestoreDraft { id, size, until_ms, pieces } = &**draft;
+            let PartialSnapshotUpload { id, size, until_ms, pieces } = &**draft;
             let piece = |(place, bytes): (usize, &[u8])| RestoreChunk {
                 id: *id,
                 size: *size,
                 offset: place as u64 * RESTORE_CHUNK_BYTES,
                 bytes: bytes.into(),
             };
-            let pieces = pieces.iter().flat_map(|block| block.chunks(CHUNK_LENGTH)).enumerate().map(piece);
+            let pieces = pieces.iter().flat_map(|block| block.chunks(RESTORE_CHUNK_BYTES_USIZE)).enumerate().map(piece);
             pieces.map(|piece| Record::RestoreChunk { piece, until_ms: *until_ms })
         })
     }
@@ -136,7 +138,7 @@ impl State {
     /// Loads a staged chunk of a restore in progress from a snapshot.
     pub(super) fn restore_staged_chunk(&mut self, piece: RestoreChunk, until_ms: UnixMs) {
         let RestoreChunk { id, size, bytes, .. } = piece;
-        let begun = || Arc::new(RestoreDraft { id, size, until_ms, pieces: Vec::new() });
+        let begun = || Arc::new(PartialSnapshotUpload { id, size, until_ms, pieces: Vec::new() });
         Arc::make_mut(self.restoring.get_or_insert_with(begun)).push(bytes);
     }
 }
@@ -153,7 +155,7 @@ impl Write<'_> {
     pub(super) fn restore(&mut self, piece: &RestoreChunk, rules: RestoreRules) -> Result<(), Refusal> {
         let RestoreChunk { id, size, offset, bytes } = piece;
         let (staged, size_max) = match rules {
-            RestoreRules::Original => (self.state.restoring.take(), ORIGINAL_SIZE_BYTES_MAX),
+            RestoreRules::Original => (self.state.restoring.take(), RESTORE_COMMAND_BYTES_MAX),
             // A late chunk of a superseded restore must not cancel the newer restore.
             RestoreRules::Recovery => {
                 (self.state.restoring.take_if(|draft| draft.id == *id || *offset == 0), SIZE_BYTES_MAX)
@@ -161,7 +163,9 @@ impl Write<'_> {
         };
         let mut draft = match staged.filter(|draft| draft.id == *id) {
             Some(draft) => draft,
-            None if *offset == 0 => Arc::new(RestoreDraft { id: *id, size: *size, until_ms: 0, pieces: Vec::new() }),
+            None if *offset == 0 => {
+                Arc::new(PartialSnapshotUpload { id: *id, size: *size, until_ms: 0, pieces: Vec::new() })
+            }
             None => return refuse("this snapshot restore timed out or was interrupted by another restore: try again"),
         };
         let expected = RESTORE_CHUNK_BYTES.min(size.saturating_sub(*offset));
@@ -182,7 +186,7 @@ impl Write<'_> {
 
     fn replace_state(
         &mut self,
-        RestoreDraft { id, pieces, .. }: RestoreDraft,
+        PartialSnapshotUpload { id, pieces, .. }: PartialSnapshotUpload,
         rules: RestoreRules,
     ) -> Result<(), Refusal> {
         let mut saved_index = 0;
@@ -201,7 +205,7 @@ impl Write<'_> {
             return Err(Refusal::Other(why));
         }
         match rules {
-            RestoreRules::Original => saved.documents.keep_membership(&self.state.documents),
+            RestoreRules::Original => saved.documents.copy_membership_documents_from(&self.state.documents),
             RestoreRules::Recovery => merge::merge(&mut saved, self.state, id, saved_index),
         }
         *self.state = saved;
@@ -327,13 +331,13 @@ mod tests {
     fn chunks_joined_into_one_block_are_stored_and_restored_like_separate_chunks() {
         let mut saved = StateHarness::new();
         for number in 0..CHUNKS_PER_BLOCK + 2 {
-            saved.set(&format!("k/{number}"), &format!("{number:04}").repeat(CHUNK_LENGTH / 4));
+            saved.set(&format!("k/{number}"), &format!("{number:04}").repeat(RESTORE_CHUNK_BYTES_USIZE / 4));
         }
         let (mut trial, mut commands) = (StateHarness::new(), restore_commands(&snapshot::encode(&saved.state), 1));
         let (last, staged) = (commands.pop().unwrap(), commands.len());
         commands.into_iter().for_each(|command| assert_eq!(trial.apply(command), Reply::Done));
         assert_eq!(trial.state.restoring.as_ref().unwrap().pieces.len(), staged - CHUNKS_PER_BLOCK + 1);
-        assert_eq!(trial.state.restore_records().count(), staged);
+        assert_eq!(trial.state.pending_restore_records().count(), staged);
         assert!(snapshot::decode(&snapshot::encode(&trial.state)).unwrap() == trial.state);
         assert_eq!(trial.apply(last), Reply::Done);
         assert!(trial.state.kv.values().map(|key| &key.value).eq(saved.state.kv.values().map(|key| &key.value)));
@@ -341,8 +345,8 @@ mod tests {
 
     #[test]
     fn only_the_recover_command_accepts_a_snapshot_larger_than_a_gibibyte() {
-        let bytes: Arc<[u8]> = vec![0; CHUNK_LENGTH].into();
-        let chunk = |id, offset| RestoreChunk { id, size: ORIGINAL_SIZE_BYTES_MAX + 1, offset, bytes: bytes.clone() };
+        let bytes: Arc<[u8]> = vec![0; RESTORE_CHUNK_BYTES_USIZE].into();
+        let chunk = |id, offset| RestoreChunk { id, size: RESTORE_COMMAND_BYTES_MAX + 1, offset, bytes: bytes.clone() };
         let mut trial = StateHarness::new();
         assert_ne!(trial.apply(Command::Restore(chunk(1, 0))), Reply::Done);
         assert_eq!(trial.apply(Command::Recover(chunk(2, 0))), Reply::Done);

@@ -14,7 +14,7 @@ use super::command::Refusal;
 use super::invariants::{InvariantViolation, check_index_order, ensure};
 use super::tables::{CheckId, Collection, Index, NodeName, State, Status, fold};
 use super::write::Write;
-use crate::query::of_session;
+use crate::query::query_ids_for_session;
 use crate::watch::Topic;
 
 /// A session ID: a UUID in text form.
@@ -139,10 +139,10 @@ impl Write<'_> {
             SessionBehavior::Release => false,
             SessionBehavior::Delete => true,
         };
-        for key in self.keys_of(&session.id) {
+        for key in self.keys_locked_by_session(&session.id) {
             self.kv_invalidate(&key, delete, session.lock_delay_ms);
         }
-        for query in of_session(self.state, id) {
+        for query in query_ids_for_session(self.state, id) {
             self.document_delete(&(Collection::Query, query));
         }
     }
@@ -171,7 +171,7 @@ impl Write<'_> {
         }
     }
 
-    fn keys_of(&self, session: &SessionId) -> Vec<String> {
+    fn keys_locked_by_session(&self, session: &SessionId) -> Vec<String> {
         let from = (Bound::Included((session.clone(), String::new())), Bound::Unbounded);
         self.state
             .session_keys

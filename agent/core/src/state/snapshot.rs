@@ -86,7 +86,7 @@ pub(super) fn read_transformed(
     mut change: impl FnMut(Record) -> Record,
 ) -> Result<State, DecodeError> {
     let mut restore = StateRestorer::default();
-    read_records(from, |record| restore.record(change(record)))?;
+    read_records(from, |record| restore.restore_record(change(record)))?;
     Ok(restore.state)
 }
 

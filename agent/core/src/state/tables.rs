@@ -19,7 +19,7 @@ use super::invariants::InvariantViolation;
 pub use super::kv::KvEntry;
 use super::kv::{Directories, Keys};
 pub use super::plugin::{Plugin, PluginFile, PluginIndexes, PluginVersion};
-pub use super::restore::{RestoreChunk, RestoreDraft};
+pub use super::restore::{PartialSnapshotUpload, RestoreChunk};
 pub use super::session::{Session, SessionBehavior, SessionId};
 use super::{autopilot, catalog, document, kv, plugin, session};
 use crate::digest::Digest;
@@ -128,7 +128,7 @@ pub struct State {
     /// Documents of all collections.
     pub documents: Documents,
     /// The snapshot being restored, if a restore is in progress.
-    pub restoring: Option<Arc<RestoreDraft>>,
+    pub restoring: Option<Arc<PartialSnapshotUpload>>,
     /// The change indexes of the tables.
     pub indexes: TableIndexes,
 }
@@ -217,7 +217,7 @@ impl State {
             .chain(self.autopilot.iter().cloned().map(Record::Autopilot))
             .chain(self.plugin_records())
             .chain(self.documents.snapshot_records())
-            .chain(self.restore_records())
+            .chain(self.pending_restore_records())
     }
 }
 
@@ -246,7 +246,7 @@ impl StateRestorer {
     ///
     /// # Errors
     /// The record is not valid at this position.
-    pub fn record(&mut self, record: Record) -> Result<(), RecordError> {
+    pub fn restore_record(&mut self, record: Record) -> Result<(), RecordError> {
         let state = &mut self.state;
         match record {
             Record::Start { index, indexes } => {

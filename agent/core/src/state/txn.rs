@@ -126,7 +126,7 @@ pub(super) fn run(write: &mut Write<'_>, ops: &[TxnOp]) -> Reply {
         let mut results = Vec::new();
         let mut failures = Vec::new();
         for (op_index, op) in ops.iter().enumerate() {
-            if let Err(what) = draft.txn_op(op, &mut results) {
+            if let Err(what) = draft.apply_txn_op(op, &mut results) {
                 failures.push(failure(op_index, what));
             }
         }
@@ -177,9 +177,9 @@ fn key_of(op: &KvOp) -> &str {
 }
 
 impl Write<'_> {
-    fn txn_op(&mut self, op: &TxnOp, results: &mut Vec<TxnResult>) -> Result<(), String> {
+    fn apply_txn_op(&mut self, op: &TxnOp, results: &mut Vec<TxnResult>) -> Result<(), String> {
         match op {
-            TxnOp::Kv(op) => results.extend(self.txn_kv(op)?.map(TxnResult::Kv)),
+            TxnOp::Kv(op) => results.extend(self.apply_txn_kv_op(op)?.map(TxnResult::Kv)),
             TxnOp::KvGet { key } => {
                 let entry = self.state.kv.get(key).ok_or_else(|| format!("key {key:?} doesn't exist"))?;
                 results.push(TxnResult::Kv(entry.clone()));
@@ -200,18 +200,20 @@ impl Write<'_> {
                     return Err(format!("key {key:?} exists"));
                 }
             }
-            TxnOp::Node { verb, node } => results.extend(self.txn_node(*verb, node)?.map(TxnResult::Node)),
+            TxnOp::Node { verb, node } => results.extend(self.apply_txn_node_op(*verb, node)?.map(TxnResult::Node)),
             TxnOp::Service { verb, service } => {
-                results.extend(self.txn_service(*verb, service)?.map(TxnResult::Service))
+                results.extend(self.apply_txn_service_op(*verb, service)?.map(TxnResult::Service))
             }
-            TxnOp::Check { verb, check } => results.extend(self.txn_check(*verb, check)?.map(TxnResult::Check)),
+            TxnOp::Check { verb, check } => {
+                results.extend(self.apply_txn_health_check_op(*verb, check)?.map(TxnResult::Check))
+            }
             TxnOp::SessionDelete { id } => self.session_end(id),
         }
         Ok(())
     }
 
     /// Runs a KV operation. A write returns the resulting entry without its value, and a deletion returns `None`.
-    fn txn_kv(&mut self, op: &KvOp) -> Result<Option<Arc<KvEntry>>, String> {
+    fn apply_txn_kv_op(&mut self, op: &KvOp) -> Result<Option<Arc<KvEntry>>, String> {
         let key = key_of(op);
         let outcome = self.kv(op).map_err(refusal_message)?;
         let verb = match op {
@@ -253,7 +255,7 @@ impl Write<'_> {
         }
     }
 
-    fn txn_node(&mut self, verb: CatalogVerb, node: &Node) -> Result<Option<Arc<Node>>, String> {
+    fn apply_txn_node_op(&mut self, verb: CatalogVerb, node: &Node) -> Result<Option<Arc<Node>>, String> {
         let name = fold(&node.name);
         let what = format!("node {:?}", node.name);
         let at = self.state.nodes.get(&name).map(|existing| existing.modify_index);
@@ -271,7 +273,7 @@ impl Write<'_> {
         Ok(self.state.nodes.get(&name).cloned())
     }
 
-    fn txn_service(&mut self, verb: CatalogVerb, service: &Service) -> Result<Option<Arc<Service>>, String> {
+    fn apply_txn_service_op(&mut self, verb: CatalogVerb, service: &Service) -> Result<Option<Arc<Service>>, String> {
         let id = if service.id.is_empty() { &service.name } else { &service.id };
         let key = (fold(&service.node), id.clone());
         let what = format!("service {id:?} on node {:?}", service.node);
@@ -286,7 +288,7 @@ impl Write<'_> {
         self.state.services.get(&key).cloned().map(Some).ok_or_else(|| format!("{what} doesn't exist"))
     }
 
-    fn txn_check(&mut self, verb: CatalogVerb, check: &Check) -> Result<Option<Arc<Check>>, String> {
+    fn apply_txn_health_check_op(&mut self, verb: CatalogVerb, check: &Check) -> Result<Option<Arc<Check>>, String> {
         let id = if check.id.is_empty() { &check.name } else { &check.id };
         let key = (fold(&check.node), id.clone());
         let what = format!("check {id:?} on node {:?}", check.node);

@@ -95,7 +95,7 @@ impl Publisher {
     }
 
     /// Returns the version of a subject in `state`. `state` must not be older than the state passed to an earlier call.
-    pub fn latest(&mut self, now: Instant, state: &State, subject: &Subject) -> Arc<Version> {
+    pub fn latest_subject_version(&mut self, now: Instant, state: &State, subject: &Subject) -> Arc<Version> {
         let entries = state.documents_changed(Collection::ConfigEntry);
         let checked = [state.indexes.nodes, state.indexes.services, state.indexes.checks, entries];
         let Some(history) = self.subjects.get_mut(subject) else {
@@ -125,15 +125,15 @@ impl Publisher {
 
     /// Whether a poll continues a subscription at this server with the same permissions. Any other poll returns without
     /// blocking.
-    pub fn continues(&self, poll: &Poll, token: Option<&ResolvedToken>) -> bool {
+    pub fn is_continued_subscription(&self, poll: &Poll, token: Option<&ResolvedToken>) -> bool {
         let permissions = token.map(|token| token.mark);
         poll.cursor.as_ref().is_some_and(|cursor| cursor.publisher == self.id && cursor.permissions == permissions)
     }
 
     /// Collects the inputs of an update, so that the update can be computed without access to the publisher.
     pub fn plan(&mut self, now: Instant, state: Arc<State>, poll: Poll, token: Option<Arc<ResolvedToken>>) -> Plan {
-        let latest = self.latest(now, &state, &poll.subject);
-        let continued = poll.cursor.as_ref().filter(|_| self.continues(&poll, token.as_deref()));
+        let latest = self.latest_subject_version(now, &state, &poll.subject);
+        let continued = poll.cursor.as_ref().filter(|_| self.is_continued_subscription(&poll, token.as_deref()));
         let known = continued.and_then(|cursor| self.subjects.get(&poll.subject)?.find(cursor.version));
         let permissions = token.as_ref().map(|token| token.mark);
         let is_usable = |cursor: &Cursor| cursor.permissions == permissions && cursor.state_index <= state.index;
@@ -155,7 +155,7 @@ impl Publisher {
     }
 
     /// The number of subscribed subjects.
-    pub fn subjects(&self) -> usize {
+    pub fn subject_count(&self) -> usize {
         self.subjects.len()
     }
 }
@@ -219,7 +219,7 @@ impl Plan {
             && self.may_read(Resource::Node(&instance.node.name))
     }
 
-    fn visible(&self) -> impl Iterator<Item = &HealthInstance> {
+    fn visible_instances(&self) -> impl Iterator<Item = &HealthInstance> {
         self.latest.instances(&self.subject).filter(|one| self.is_instance_visible(one))
     }
 
@@ -228,7 +228,7 @@ impl Plan {
     }
 
     fn snapshot(&self) -> Changes {
-        let instances = self.visible().map(InstanceRecords::from).collect();
+        let instances = self.visible_instances().map(InstanceRecords::from).collect();
         Changes { base: Base::Empty, instances, is_filtered: self.hides_any_instance() }
     }
 
@@ -261,11 +261,11 @@ impl Plan {
             (None, Vec::new())
         } else {
             let has_changed = |one: &&HealthInstance| self.state.node(&one.node.name).index > cursor.state_index;
-            let (changed, unchanged): (Vec<_>, Vec<_>) = self.visible().partition(has_changed);
+            let (changed, unchanged): (Vec<_>, Vec<_>) = self.visible_instances().partition(has_changed);
             let unchanged = unchanged.into_iter().map(|one| key_of(&one.service)).collect();
             (Some(unchanged), changed.into_iter().map(InstanceRecords::from).collect())
         };
-        let base = Base::Resume { unchanged, digest: digest(self.visible()) };
+        let base = Base::Resume { unchanged, digest: digest(self.visible_instances()) };
         Changes { base, instances, is_filtered: self.hides_any_instance() }
     }
 }

@@ -15,9 +15,9 @@ use super::*;
 use crate::Instant;
 use crate::acl::rules::{Grant, Kind, Rule};
 use crate::acl::{Access, Authorize, Default as ByDefault, ResolvedToken, Resource};
-use crate::filter::{Family, Filter};
+use crate::filter::{Filter, RecordKind};
 use crate::mesh::Entry;
-use crate::mesh::gateway::TERMINATING;
+use crate::mesh::gateway::TERMINATING_SERVICE_KIND;
 use crate::state::catalog::{Listing, Near};
 use crate::state::tables::Status;
 use crate::state::trial::{StateHarness, check, node, node_with_id, registration, service};
@@ -46,7 +46,7 @@ fn read(state: &State, subject: &Subject, token: &Token) -> (Index, Vec<Instance
     let caller = Caller(token.clone(), AtomicBool::new(false));
     let listing = Listing {
         datacenter: "dc1".to_owned(),
-        filter: Filter::compile(Family::Health, "").unwrap(),
+        filter: Filter::compile(RecordKind::Health, "").unwrap(),
         near: Near::default(),
         node_meta: BTreeMap::new(),
         tags: Vec::new(),
@@ -78,15 +78,19 @@ impl Subscriber {
     /// Polls once, and compares the resulting view with a direct read.
     fn poll(&mut self, publisher: &mut Publisher, state: &State, token: &Token) -> Update {
         let mut update = self.fetch(publisher, state, token);
-        let view = match View::updated(self.view.as_ref(), &self.subject, update.clone(), usize::MAX) {
+        let view = match View::with_update_applied(self.view.as_ref(), &self.subject, update.clone(), usize::MAX) {
             // A terminating gateway can become one of the subject's instances without any change to its node. The
             // subscriber then needs a snapshot.
             Err(UpdateError::Diverged)
-                if state.instances.values().flat_map(|all| all.iter()).any(|one| one.service.kind == TERMINATING) =>
+                if state
+                    .instances
+                    .values()
+                    .flat_map(|all| all.iter())
+                    .any(|one| one.service.kind == TERMINATING_SERVICE_KIND) =>
             {
                 self.view = None;
                 update = self.fetch(publisher, state, token);
-                View::updated(None, &self.subject, update.clone(), usize::MAX).unwrap()
+                View::with_update_applied(None, &self.subject, update.clone(), usize::MAX).unwrap()
             }
             view => view.unwrap(),
         };
@@ -105,7 +109,7 @@ fn command() -> impl Strategy<Value = Command> {
         (pick(&["i1", "i2"]), pick(&["web", "Web", "db", "proxy"]), pick(&["", "web", "db", "native", "gateway"]));
     let instance = instance.prop_map(|(id, name, mesh)| match mesh {
         "" | "native" => Service { connect_native: mesh == "native", ..service(id, name) },
-        "gateway" => Service { kind: TERMINATING.to_owned(), ..service(id, name) },
+        "gateway" => Service { kind: TERMINATING_SERVICE_KIND.to_owned(), ..service(id, name) },
         destination => Service {
             kind: "connect-proxy".to_owned(),
             proxy_json: format!(r#"{{"DestinationServiceName":"{destination}"}}"#),
@@ -125,7 +129,7 @@ fn command() -> impl Strategy<Value = Command> {
         check_id: check.map(str::to_owned),
     });
     let link = (pick(&["db", "proxy"]), pick(&["web", "*", "db", ""])).prop_map(|(name, linked)| {
-        let written = serde_json::json!({"Kind": TERMINATING, "Name": name, "Services": {"Name": linked}});
+        let written = serde_json::json!({"Kind": TERMINATING_SERVICE_KIND, "Name": name, "Services": {"Name": linked}});
         let entry = Entry::read(&written).expect("a well-formed entry");
         Command::Documents(vec![if linked.is_empty() { entry.delete(None) } else { entry.put(None) }])
     });
@@ -202,7 +206,7 @@ fn a_subscriber_detects_that_its_view_has_diverged_from_the_servers() {
 
     register_web_with_status(&mut other, "n0", Status::Critical);
     let update = subscriber.fetch(&mut Publisher::new(2), &other.state, &None);
-    let result = View::updated(subscriber.view.as_ref(), &subscriber.subject, update, usize::MAX);
+    let result = View::with_update_applied(subscriber.view.as_ref(), &subscriber.subject, update, usize::MAX);
     assert_eq!(result.err(), Some(UpdateError::Diverged));
 }
 
@@ -210,7 +214,8 @@ fn a_subscriber_detects_that_its_view_has_diverged_from_the_servers() {
 fn an_oversized_update_or_an_update_for_another_service_is_rejected() {
     let subscriber = Subscriber::of_web();
     let update = subscriber.fetch(&mut Publisher::new(1), &state_with_instances(10).state, &None);
-    let error = |subject: &Subject, bytes_max| View::updated(None, subject, update.clone(), bytes_max).err();
+    let error =
+        |subject: &Subject, bytes_max| View::with_update_applied(None, subject, update.clone(), bytes_max).err();
     assert_eq!(error(&subscriber.subject, 4096), Some(UpdateError::TooLarge));
     assert_eq!(error(&Subject::Service("db".to_owned()), usize::MAX), Some(UpdateError::Invalid));
 }
@@ -221,16 +226,16 @@ fn the_publisher_limits_its_remembered_versions_and_subjects() {
     subscriber.poll(&mut publisher, &trial.state, &None);
     for number in 0..=VERSIONS_MAX {
         register_web_with_status(&mut trial, "n0", [Status::Critical, Status::Passing][number % 2]);
-        publisher.latest(Instant::START, &trial.state, &subscriber.subject);
+        publisher.latest_subject_version(Instant::START, &trial.state, &subscriber.subject);
     }
     assert!(matches!(subscriber.poll(&mut publisher, &trial.state, &None).base, Base::Resume { .. }));
 
     for number in 0..SUBJECTS_MAX + 10 {
-        publisher.latest(Instant::START, &trial.state, &Subject::Service(number.to_string()));
+        publisher.latest_subject_version(Instant::START, &trial.state, &Subject::Service(number.to_string()));
     }
-    assert_eq!(publisher.subjects(), SUBJECTS_MAX);
+    assert_eq!(publisher.subject_count(), SUBJECTS_MAX);
     publisher.expire(Instant::START + Duration::from_secs(3600));
-    assert_eq!(publisher.subjects(), 0);
+    assert_eq!(publisher.subject_count(), 0);
 }
 
 #[test]

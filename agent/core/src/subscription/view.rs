@@ -11,16 +11,16 @@ use imbl::OrdMap;
 
 use super::publisher::Version;
 use super::{Base, Cursor, InstanceKey, InstanceRecords, Subject, Update, digest, key_of};
-use crate::mesh::gateway::TERMINATING;
+use crate::mesh::gateway::TERMINATING_SERVICE_KIND;
 use crate::state::State;
 use crate::state::tables::{Check, Index, fold};
 
 /// The estimated memory overhead of one record, in bytes. It includes the record's entries in the state's indexes, but
 /// not its strings.
-const RECORD_BYTES: usize = 512;
+const RECORD_OVERHEAD_BYTES_ESTIMATE: usize = 512;
 
 /// The estimated memory overhead of one tag or map entry, in bytes, excluding its strings.
-const ENTRY_BYTES: usize = 96;
+const MAP_ENTRY_OVERHEAD_BYTES_ESTIMATE: usize = 96;
 
 /// Why an update was not applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -63,7 +63,7 @@ impl View {
     ///
     /// # Errors
     /// [`UpdateError`].
-    pub fn updated(
+    pub fn with_update_applied(
         old: Option<&View>,
         subject: &Subject,
         update: Update,
@@ -174,7 +174,7 @@ impl View {
             let state = Arc::make_mut(&mut self.state);
             // A view has no config entries from which to derive a gateway's services. The server has already linked
             // this gateway to the service, so record that link in the `speakers` index.
-            if state.store_service(service).kind == TERMINATING && matches!(subject, Subject::Connect(_)) {
+            if state.store_service(service).kind == TERMINATING_SERVICE_KIND && matches!(subject, Subject::Connect(_)) {
                 state.speakers.insert((fold(subject.name()), key.0.clone(), key.1.clone()), ());
             }
         }
@@ -212,5 +212,5 @@ fn bytes_of(instance: &InstanceRecords) -> usize {
         + service.meta.len()
         + checks.iter().map(of_check).sum::<usize>();
     let text = postcard::experimental::serialized_size(instance).expect("records can be serialized");
-    (2 + checks.len()) * RECORD_BYTES + entries * ENTRY_BYTES + text
+    (2 + checks.len()) * RECORD_OVERHEAD_BYTES_ESTIMATE + entries * MAP_ENTRY_OVERHEAD_BYTES_ESTIMATE + text
 }

@@ -12,17 +12,17 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::Instant;
-use crate::ca::renewal::CLOCK_SET_FROM_MS;
+use crate::ca::renewal::EARLIEST_PLAUSIBLE_TIME_MS;
 use crate::client::last_seen::StaleCache;
 use crate::digest::Digest;
 use crate::state::tables::UnixMs;
 use schedule::{HOUR, Urgency, WriteSchedule};
 
 /// The memory limits for HTTP responses and for DNS answers, in bytes. Neither kind evicts the other.
-const BYTES_MAX: [usize; 2] = [1 << 20, 256 << 10];
+const CACHE_BYTES_MAX_BY_PROTOCOL: [usize; 2] = [1 << 20, 256 << 10];
 
 /// The limits on datacenter names: their number, and the length of each.
-const NAMES_MAX: usize = 8_192;
+const DATACENTER_NAMES_MAX: usize = 8_192;
 const NAME_BYTES_MAX: usize = 255;
 
 /// The maximum plausible downtime of the agent, in milliseconds. A longer apparent downtime means that the wall clock
@@ -31,7 +31,7 @@ const DOWNTIME_MAX_MS: u64 = 2 * 365 * 24 * 3600 * 1000;
 
 /// A reading of the monotonic clock and the wall clock.
 #[derive(Clone, Copy, Debug)]
-pub struct Now {
+pub struct ClockReadings {
     /// The monotonic clock.
     pub instant: Instant,
     /// The wall clock, which may be wrong.
@@ -40,7 +40,7 @@ pub struct Now {
 
 /// How a remote datacenter is reached. Variants are only appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Relation {
+pub enum DatacenterLinkKind {
     /// Through the WAN pool.
     Pool,
     /// Through a site connection.
@@ -99,7 +99,7 @@ struct Entry {
 impl Entry {
     /// Returns the entry's age by the wall clock. If that age is implausible, returns the time for which the agent has
     /// held the entry.
-    fn age_ms(&self, since: Instant, now: Now) -> u64 {
+    fn age_ms(&self, since: Instant, now: ClockReadings) -> u64 {
         let held = Duration::from_millis(self.saved_age_ms) + now.instant.saturating_since(since);
         let held_ms = u64::try_from(held.as_millis()).unwrap_or(u64::MAX);
         let by_wall = self.received_ms.map_or(0, |received_ms| now.wall_ms.saturating_sub(received_ms));
@@ -109,8 +109,8 @@ impl Entry {
 
 /// The stored form of the cache. Fields are only appended.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct CacheImage {
-    datacenters: BTreeMap<String, Relation>,
+pub struct PersistedRemoteCache {
+    datacenters: BTreeMap<String, DatacenterLinkKind>,
     /// The cached responses by protocol, least recently used first.
     entries: [Vec<(Vec<u8>, Entry)>; 2],
 }
@@ -118,15 +118,15 @@ pub struct CacheImage {
 /// The names and last responses of remote datacenters.
 #[derive(Debug)]
 pub struct RemoteCache {
-    datacenters: BTreeMap<String, Relation>,
+    datacenters: BTreeMap<String, DatacenterLinkKind>,
     entries: [StaleCache<Entry>; 2],
     schedule: WriteSchedule,
 }
 
 impl RemoteCache {
     /// Restores a cache from its stored form.
-    pub fn new(now: Instant, image: CacheImage) -> RemoteCache {
-        let mut entries = BYTES_MAX.map(StaleCache::new);
+    pub fn new(now: Instant, image: PersistedRemoteCache) -> RemoteCache {
+        let mut entries = CACHE_BYTES_MAX_BY_PROTOCOL.map(StaleCache::new);
         for (cache, stored) in entries.iter_mut().zip(image.entries) {
             for (key, entry) in stored {
                 let size = entry.value.bytes.len();
@@ -137,12 +137,12 @@ impl RemoteCache {
     }
 
     /// The names of the known datacenters.
-    pub fn datacenters(&self) -> &BTreeMap<String, Relation> {
+    pub fn datacenters(&self) -> &BTreeMap<String, DatacenterLinkKind> {
         &self.datacenters
     }
 
     /// Records that a datacenter exists.
-    pub fn add_datacenter(&mut self, now: Instant, name: &str, relation: Relation) {
+    pub fn add_datacenter(&mut self, now: Instant, name: &str, relation: DatacenterLinkKind) {
         match self.datacenters.get(name) {
             Some(known) if *known == relation => return,
             // The relation has changed, so the cached responses were authorized by rules that no longer apply.
@@ -152,8 +152,8 @@ impl RemoteCache {
         // Sites get a lower limit, which leaves capacity for WAN pool datacenters. Site names are also stored in the
         // site registry.
         let (limit, urgency) = match relation {
-            Relation::Pool => (NAMES_MAX, Urgency::Required),
-            Relation::Fleet => (NAMES_MAX / 2, Urgency::Shutdown),
+            DatacenterLinkKind::Pool => (DATACENTER_NAMES_MAX, Urgency::Required),
+            DatacenterLinkKind::Fleet => (DATACENTER_NAMES_MAX / 2, Urgency::Shutdown),
         };
         if self.datacenters.len() < limit && name.len() <= NAME_BYTES_MAX {
             self.datacenters.insert(name.to_owned(), relation);
@@ -216,7 +216,7 @@ impl RemoteCache {
     }
 
     /// A cached response and its age in milliseconds.
-    pub fn get(&mut self, now: Now, key: &CacheKey) -> Option<(Vec<u8>, u64)> {
+    pub fn get(&mut self, now: ClockReadings, key: &CacheKey) -> Option<(Vec<u8>, u64)> {
         let (entry, since) = self.entries[key.protocol as usize].find(&key.bytes)?;
         let age_ms = entry.age_ms(since, now);
         Some((entry.value.bytes, age_ms))
@@ -228,14 +228,14 @@ impl RemoteCache {
     }
 
     /// Returns the image to write to disk; `None` if the image on disk is current.
-    pub fn save(&mut self, now: Now) -> Option<CacheImage> {
+    pub fn save(&mut self, now: ClockReadings) -> Option<PersistedRemoteCache> {
         let stored = |(key, entry, since): (&[u8], &Entry, Instant)| {
             let saved_age_ms = entry.age_ms(since, now);
-            let by_wall = now.wall_ms.checked_sub(saved_age_ms).filter(|ms| *ms >= CLOCK_SET_FROM_MS);
+            let by_wall = now.wall_ms.checked_sub(saved_age_ms).filter(|ms| *ms >= EARLIEST_PLAUSIBLE_TIME_MS);
             let entry = Entry { saved_age_ms, received_ms: entry.received_ms.or(by_wall), ..entry.clone() };
             entry.value.fingerprint.is_some().then(|| (key.to_vec(), entry))
         };
-        self.schedule.take(now.instant).then(|| CacheImage {
+        self.schedule.take_pending_write(now.instant).then(|| PersistedRemoteCache {
             datacenters: self.datacenters.clone(),
             entries: self.entries.each_ref().map(|cache| cache.entries().filter_map(stored).collect()),
         })

@@ -143,13 +143,13 @@ impl DialSchedule {
             entry.origin != Origin::Members || local.contains(address) || remote.contains_key(address)
         });
         let local = local.iter().map(|address| Target { address: address.clone(), invitation: None });
-        for target in local.chain(self.second_servers(remote)) {
+        for target in local.chain(self.standby_targets(remote)) {
             self.insert(target, Origin::Members);
         }
     }
 
     /// Returns a standby target in each datacenter that this server has dialed, in case the first server there fails.
-    fn second_servers(&self, remote: &BTreeMap<String, Server>) -> Vec<Target> {
+    fn standby_targets(&self, remote: &BTreeMap<String, Server>) -> Vec<Target> {
         let is_target = |(address, server): &(&String, &Server)| {
             let matches =
                 |entry: &Entry| entry.target.address == **address || entry.server.as_ref() == Some(&server.name);
@@ -246,10 +246,10 @@ impl DialSchedule {
                 (entry.phase, entry.datacenter) = (Phase::Waiting(now + DELAY_MIN), Some(datacenter));
                 return false;
             }
-            Outcome::Rejected(error) => (entry.backoff.after_rejection(self.retry_interval), error),
+            Outcome::Rejected(error) => (entry.backoff.delay_after_rejection(self.retry_interval), error),
             Outcome::Failed(error) => {
                 let outage = entry.lost_at.map(|lost_at| now.saturating_since(lost_at));
-                (entry.backoff.after_failure(self.retry_interval, outage), error)
+                (entry.backoff.delay_after_failure(self.retry_interval, outage), error)
             }
         };
         entry.phase = Phase::Waiting(now + with_jitter(delay, self.random.next_u64()));

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// The maximum number of hops in a route. The longest route goes through another local server, a hub server and a
 /// second hub server to the destination.
-pub const LINKS_MAX: usize = 4;
+pub const ROUTE_HOPS_MAX: usize = 4;
 
 /// Added to each hop's round-trip time, in microseconds, so that the shorter of two equally fast routes wins.
 const HOP_COST_US: u64 = 1_000;
@@ -62,27 +62,28 @@ struct SlotRoute {
     rtt_us: u64,
     /// The number of slots in `through` that are in use.
     hops: usize,
-    through: [Slot; LINKS_MAX],
+    through: [Slot; ROUTE_HOPS_MAX],
 }
 
 impl Directory {
     /// Stores a notice unless a newer notice of the same server is known. Returns whether the directory changed.
     pub fn store_notice(&mut self, notice: ConnectionListNotice) -> bool {
         let ConnectionListNotice { of, version, links } = notice;
-        let Some(slot) = self.slot(&of).filter(|_| links.len() <= SERVERS_MAX) else { return false };
+        let Some(slot) = self.find_or_assign_slot(&of).filter(|_| links.len() <= SERVERS_MAX) else { return false };
         let known = &self.servers[slot as usize];
         // Release 0.6 empties the notice of a failed server without changing the notice's version.
         if (version, !links.is_empty()) <= (known.version, !known.links.is_empty()) {
             return false;
         }
-        let links = links.iter().filter_map(|(name, rtt_us)| Some((self.slot(name)?, *rtt_us))).collect();
+        let links =
+            links.iter().filter_map(|(name, rtt_us)| Some((self.find_or_assign_slot(name)?, *rtt_us))).collect();
         let known = &mut self.servers[slot as usize];
         (known.version, known.links) = (version, links);
         true
     }
 
     /// Finds or assigns a server's slot; `None` if the directory is full.
-    fn slot(&mut self, name: &Arc<str>) -> Option<Slot> {
+    fn find_or_assign_slot(&mut self, name: &Arc<str>) -> Option<Slot> {
         if let Some(slot) = self.slots.get(name) {
             return Some(*slot);
         }
@@ -123,13 +124,13 @@ impl Directory {
         reached.into_iter().map(|slot| self.name(slot)).collect()
     }
 
-    /// The best route from `me` through `relays` to every server within [`LINKS_MAX`] hops.
+    /// The best route from `me` through `relays` to every server within [`ROUTE_HOPS_MAX`] hops.
     pub fn routes(&self, me: &str, relays: &BTreeSet<&str>) -> WanRoutes {
         let mut routes: Vec<Option<SlotRoute>> = vec![None; self.servers.len()];
         let Some(&me) = self.slots.get(me) else { return WanRoutes(routes) };
-        routes[me as usize] = Some(SlotRoute { rtt_us: 0, hops: 0, through: [0; LINKS_MAX] });
+        routes[me as usize] = Some(SlotRoute { rtt_us: 0, hops: 0, through: [0; ROUTE_HOPS_MAX] });
         let mut reached = vec![me];
-        for hops in 0..LINKS_MAX {
+        for hops in 0..ROUTE_HOPS_MAX {
             // The routes are copied, so that each round adds exactly one hop.
             let frontier: Vec<_> = reached.drain(..).filter_map(|from| Some((from, routes[from as usize]?))).collect();
             for (from, route) in frontier {

@@ -90,7 +90,12 @@ impl Flood {
     }
 
     /// Returns the part of `view` that each neighbor lacks, and records those updates as sent.
-    pub fn batch(&mut self, now: Instant, view: &Exchange, neighbors: Vec<Server>) -> Vec<(Server, Exchange)> {
+    pub fn take_updates_for_neighbors(
+        &mut self,
+        now: Instant,
+        view: &Exchange,
+        neighbors: Vec<Server>,
+    ) -> Vec<(Server, Exchange)> {
         let members =
             self.members.advance(now, &view.members, |member| (member.id().name.clone(), Revision::of(member)));
         let notices = self.notices.advance(now, &view.notices, |notice| (notice.of.clone(), notice.version));

@@ -210,7 +210,7 @@ impl Pool {
     }
 
     /// Returns this server's whole view of the pool.
-    pub fn exchange(&self) -> Exchange {
+    pub fn full_membership_view(&self) -> Exchange {
         let me = match self.has_left {
             true => self.me().tombstone(false),
             false => Member::new(self.me().clone(), self.incarnation, State::Alive),
@@ -256,7 +256,7 @@ impl Pool {
         }
         self.filter_messages(&mut effects);
         if self.has_left || self.batch_deadline().is_some_and(|at| at <= now) {
-            result = result.and(self.fail_unreachable(now, &mut effects));
+            result = result.and(self.mark_unreachable_servers_failed(now, &mut effects));
             self.send_batch(now, is_excluded, &mut effects);
         }
         if effects.outputs.iter().any(|output| matches!(output, Output::Up(_) | Output::Gone(_))) {
@@ -425,7 +425,7 @@ impl Pool {
         }
     }
 
-    fn fail_unreachable(&mut self, now: Instant, effects: &mut Effects) -> Result<(), foca::Error> {
+    fn mark_unreachable_servers_failed(&mut self, now: Instant, effects: &mut Effects) -> Result<(), foca::Error> {
         let previous = std::mem::take(&mut self.unreachable);
         let reachable = self.directory.reachable(&self.me().name, &self.live_names());
         let mut failed = Vec::new();
@@ -444,7 +444,7 @@ impl Pool {
         let is_neighbor =
             |server: &&Server| self.notice.links.contains_key(&server.name) && !is_excluded(&server.datacenter);
         let neighbors = self.foca.iter_membership_state().map(Member::id).filter(is_neighbor).cloned().collect();
-        let batch = self.flood.batch(now, &self.exchange(), neighbors);
+        let batch = self.flood.take_updates_for_neighbors(now, &self.full_membership_view(), neighbors);
         let count = u32::try_from(batch.len()).unwrap_or(u32::MAX).max(1);
         self.batch_at = now + (BATCH_INTERVAL_PER_NEIGHBOR * count).min(BATCH_INTERVAL_MAX);
         self.has_updates = false;

@@ -14,7 +14,7 @@ pub(super) const DELAY_MIN: Duration = Duration::from_secs(1);
 const REJECTED_DELAY_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// For this long after a connection is lost, the delay is at most [`SHORT_OUTAGE_DELAY_MAX`].
-const SHORT_OUTAGE: Duration = Duration::from_secs(15 * 60);
+const SHORT_OUTAGE_THRESHOLD: Duration = Duration::from_secs(15 * 60);
 const SHORT_OUTAGE_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// The consecutive failures of one target.
@@ -26,15 +26,19 @@ pub(super) struct RedialBackoff {
 
 impl RedialBackoff {
     /// The delay after a rejection. `retry_interval` is the setting `retry_interval_wan`.
-    pub fn after_rejection(&mut self, retry_interval: Duration) -> Duration {
+    pub fn delay_after_rejection(&mut self, retry_interval: Duration) -> Duration {
         next_delay(&mut self.rejections, REJECTED_DELAY_MAX.max(retry_interval))
     }
 
     /// Returns the delay after a failure other than a rejection. `outage` is the time since the last connection was
     /// lost.
-    pub fn after_failure(&mut self, retry_interval: Duration, outage: Option<Duration>) -> Duration {
+    pub fn delay_after_failure(&mut self, retry_interval: Duration, outage: Option<Duration>) -> Duration {
         let delay = next_delay(&mut self.failures, retry_interval.max(DELAY_MIN));
-        if outage.is_some_and(|outage| outage < SHORT_OUTAGE) { delay.min(SHORT_OUTAGE_DELAY_MAX) } else { delay }
+        if outage.is_some_and(|outage| outage < SHORT_OUTAGE_THRESHOLD) {
+            delay.min(SHORT_OUTAGE_DELAY_MAX)
+        } else {
+            delay
+        }
     }
 }
 

@@ -194,7 +194,7 @@ impl World {
                         self.send(name, route.through, bytes);
                     }
                 }
-                Output::Gone(server) => self.check_failure(name, &server),
+                Output::Gone(server) => self.record_and_check_departure(name, &server),
                 Output::Rejoined => {
                     self.noticed.remove(name);
                     self.schedule_event_after(Duration::ZERO, Event::Notice(Arc::clone(name)));
@@ -215,7 +215,7 @@ impl World {
     }
 
     /// Sends a write from a random server to a random datacenter, over its known routes.
-    fn write_somewhere(&mut self) {
+    fn send_random_write(&mut self) {
         let names: Vec<Name> = self.pools.keys().cloned().collect();
         if names.is_empty() {
             return;
@@ -257,7 +257,7 @@ impl World {
 
     /// Records that `by` has marked `gone` as failed or left. A reachable server must not be marked as failed once the
     /// pool has converged.
-    fn check_failure(&mut self, by: &Name, gone: &Server) {
+    fn record_and_check_departure(&mut self, by: &Name, gone: &Server) {
         self.departures.push((by.clone(), gone.name.clone()));
         let runs = self.pools.get(&gone.name).is_some_and(|pool| pool.me().life == gone.life);
         if runs
@@ -308,7 +308,10 @@ impl World {
                     for other in
                         neighbors.iter().filter(|other| !before.as_ref().is_some_and(|had| had.contains(*other)))
                     {
-                        let (known, told) = (self.pools[other].exchange(), self.pools.get(&name).map(Pool::exchange));
+                        let (known, told) = (
+                            self.pools[other].full_membership_view(),
+                            self.pools.get(&name).map(Pool::full_membership_view),
+                        );
                         self.step(&name, Input::Exchange(known));
                         told.into_iter().for_each(|told| self.step(other, Input::Exchange(told)));
                     }
@@ -320,7 +323,7 @@ impl World {
     }
 
     /// Describes each reachable server that is missing from another server's list of live members.
-    fn disagreements(&self) -> Vec<String> {
+    fn membership_view_errors(&self) -> Vec<String> {
         let (mut wrong, links) = (Vec::new(), self.links());
         for (name, pool) in &self.pools {
             let reached = reachable_servers(&links, name);
@@ -339,7 +342,7 @@ impl World {
 /// Returns `from` and the servers that `from` has a route to.
 fn reachable_servers(links: &BTreeMap<Name, Vec<Name>>, from: &Name) -> BTreeSet<Name> {
     let mut reached = BTreeSet::from([from.clone()]);
-    for _ in 0..directory::LINKS_MAX {
+    for _ in 0..directory::ROUTE_HOPS_MAX {
         let next: Vec<Name> = reached.iter().filter_map(|name| links.get(name)).flatten().cloned().collect();
         reached.extend(next);
     }
@@ -357,7 +360,7 @@ fn servers_that_start_together_agree_on_the_members_within_10_seconds() {
     let mut wrong = Vec::new();
     for _ in 0..20 {
         world.run(Duration::from_millis(500));
-        wrong = world.disagreements();
+        wrong = world.membership_view_errors();
         if wrong.is_empty() {
             return;
         }
@@ -396,13 +399,13 @@ fn run_with_faults(seed: u64) -> Vec<String> {
             }
         }
         for _ in 0..world.random.next_below(60) {
-            world.write_somewhere();
+            world.send_random_write();
             world.run(Duration::from_secs(1));
         }
     }
     world.run(Duration::from_secs(600));
     let mut wrong = std::mem::take(&mut world.wrong);
-    wrong.extend(world.disagreements());
+    wrong.extend(world.membership_view_errors());
     let twice = world.written.iter().enumerate().filter(|(_, times)| **times > 1);
     wrong.extend(twice.map(|(number, times)| format!("write {number} was carried out {times} times")));
     assert!(world.written.contains(&1), "writes arrive");
@@ -434,8 +437,8 @@ fn a_server_that_restarts_with_an_earlier_clock_rejoins_and_is_listed_once() {
     let me = server(&server_name(0, 0), Instant::START);
     let previous = Pool::new(Server { life: 1_000, ..me.clone() }, 0);
     let mut pool = Pool::new(me, 0);
-    let (outputs, _) = pool.step(Instant::START, Input::Exchange(previous.exchange()), &|_| false);
+    let (outputs, _) = pool.step(Instant::START, Input::Exchange(previous.full_membership_view()), &|_| false);
     assert!(outputs.contains(&Output::Rejoined));
-    assert_eq!(pool.exchange().members.iter().map(|member| member.id().life).collect::<Vec<_>>(), [1_001]);
+    assert_eq!(pool.full_membership_view().members.iter().map(|member| member.id().life).collect::<Vec<_>>(), [1_001]);
     assert_eq!(pool.members().count(), 0);
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::acl::AccessControl;
-use agent_core::acl::enforcement::{bootstrap_closed_at, record_upgrade};
+use agent_core::acl::enforcement::{bootstrap_disabled_index, record_upgrade_command};
 use agent_core::level::ACLS;
 use agent_core::watch::Topic;
 use agent_endpoints::ServerApi;
@@ -18,12 +18,12 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 /// An empty file in the data directory. Its absence identifies the first start after an upgrade from 0.6 or earlier.
-const MARKER_FILE: &str = "acl-upgrade-done";
+const ACL_UPGRADE_MARKER_FILE: &str = "acl-upgrade-done";
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// How often the server logs that the datacenter does not enforce ACLs.
-const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+const BOOTSTRAP_REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The ACL startup steps that need a Raft leader.
 pub(super) struct AclStartup {
@@ -37,7 +37,7 @@ impl AclStartup {
     /// server already belongs to a cluster.
     pub(super) async fn prepare(access: &AccessControl, is_member: bool) -> AclStartup {
         let mut pending_marker = None;
-        if let Some(marker) = access.settings.data_dir.as_ref().map(|directory| directory.join(MARKER_FILE))
+        if let Some(marker) = access.settings.data_dir.as_ref().map(|directory| directory.join(ACL_UPGRADE_MARKER_FILE))
             && tokio::fs::try_exists(&marker).await.is_ok_and(|exists| !exists)
         {
             match is_member && access.settings.may_leave_acls_unenforced() {
@@ -80,7 +80,7 @@ impl AclStartup {
 
 async fn propose_upgrade(api: &ServerApi) -> Result<(), ApiError> {
     barrier(api, Consistency::Default).await?;
-    if let Some(command) = api.store.read(record_upgrade) {
+    if let Some(command) = api.store.read(record_upgrade_command) {
         api.write(command).await?;
         barrier(api, Consistency::Default).await?;
     }
@@ -95,10 +95,10 @@ async fn log_bootstrap_reminders(api: &ServerApi) {
              bootstrap token. Run \
              `lictor acl bootstrap` to start enforcing them"
         );
-        sleep(REPORT_INTERVAL).await;
+        sleep(BOOTSTRAP_REMINDER_INTERVAL).await;
     }
     let settings = &api.access.settings;
-    if settings.primary.is_empty() && api.store.read(bootstrap_closed_at).is_none() {
+    if settings.primary.is_empty() && api.store.read(bootstrap_disabled_index).is_none() {
         tracing::warn!(
             "ACLs are not bootstrapped: run `lictor acl bootstrap` now, because any caller can run it to get a \
              management token"
@@ -112,6 +112,6 @@ async fn log_bootstrap_reminders(api: &ServerApi) {
 
 async fn write_marker(path: PathBuf) {
     if let Ok(Err(error)) = spawn_blocking(move || replace_secret(&path, b"")).await {
-        tracing::warn!(%error, "could not write the ACL upgrade marker file {MARKER_FILE} in the data directory");
+        tracing::warn!(%error, "could not write the ACL upgrade marker file {ACL_UPGRADE_MARKER_FILE} in the data directory");
     }
 }

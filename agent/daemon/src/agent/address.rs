@@ -23,7 +23,7 @@ pub async fn wait_for_new_address(given: &ParsedFlags, network: &NetworkConfig) 
     if network.is_fallback {
         wait_for_first_address(given).await
     } else {
-        wait_for_replacement(given, network.advertise).await
+        wait_for_replacement_address(given, network.advertise).await
     }
 }
 
@@ -39,11 +39,11 @@ async fn wait_for_first_address(given: &ParsedFlags) -> IpAddr {
 
 /// Waits until the host loses `current`, and returns the replacement. Never resolves if the advertise address is set
 /// explicitly.
-async fn wait_for_replacement(given: &ParsedFlags, current: IpAddr) -> IpAddr {
+async fn wait_for_replacement_address(given: &ParsedFlags, current: IpAddr) -> IpAddr {
     let mut addresses = HostAddresses::listen();
     loop {
         // Keep the advertised address while the host has it, even if the host gains another address.
-        let is_gone = tokio::task::spawn_blocking(move || is_gone(current)).await.unwrap_or(false);
+        let is_gone = tokio::task::spawn_blocking(move || is_address_unassigned(current)).await.unwrap_or(false);
         if is_gone && let Some(address) = resolve_advertise_address(given).await.filter(|address| *address != current) {
             return address;
         }
@@ -58,6 +58,6 @@ async fn resolve_advertise_address(given: &ParsedFlags) -> Option<IpAddr> {
 }
 
 /// Whether an address is not assigned to this host.
-fn is_gone(address: IpAddr) -> bool {
+fn is_address_unassigned(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
 }

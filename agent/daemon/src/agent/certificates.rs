@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use agent_cluster::ca::certificate_file::CertificateFile;
-use agent_cluster::ca::joining::{self, OnEarlyClock};
+use agent_cluster::ca::joining::{self, ClockBehindPolicy};
 use agent_cluster::ca::server_certificate;
 use agent_cluster::gossip;
 use agent_core::ca::invitation::Invitation;
@@ -39,7 +39,7 @@ impl Settings {
             ));
         }
         let (None, Some(invitation)) = (&self.issued, &self.config.gossip.invitation) else { return Ok(()) };
-        if self.identity.server && self.has_own_cluster(disks, invitation).await? {
+        if self.identity.server && self.has_cluster_other_than_inviters(disks, invitation).await? {
             return Err(format!(
                 "could not join with the invitation: this server has its own cluster, and clusters \
                  cannot be merged. Start the server with an empty data directory instead of {}, and without \
@@ -48,7 +48,8 @@ impl Settings {
                 data_dir.display()
             ));
         }
-        let accepted = joining::redeem_invitation(env, &self.enrollee(), invitation, OnEarlyClock::Wait).await;
+        let accepted =
+            joining::redeem_invitation(env, &self.enrollment_identity(), invitation, ClockBehindPolicy::Wait).await;
         let credentials = accepted.map_err(|why| format!("could not join with the invitation: {why}"))?;
         gossip::save_keyring(data_dir, &credentials.gossip_keys).map_err(|error| error.to_string())?;
         file.store(&credentials.agent).map_err(|error| error.to_string())?;
@@ -58,7 +59,11 @@ impl Settings {
     }
 
     /// Whether this server belongs to a cluster other than the inviter's, or would bootstrap a new cluster.
-    async fn has_own_cluster(&self, disks: &dyn Disks, invitation: &Invitation) -> Result<bool, String> {
+    async fn has_cluster_other_than_inviters(
+        &self,
+        disks: &dyn Disks,
+        invitation: &Invitation,
+    ) -> Result<bool, String> {
         // A new server has no log to open.
         if !self.config.data_dir.as_ref().is_some_and(|data_dir| data_dir.join("raft").exists()) {
             return Ok(self.elects_itself);
@@ -87,7 +92,7 @@ pub(super) async fn load_agent_tls(settings: &Settings, env: &Env) -> Result<Arc
     let opened = match open(configured.clone()).await {
         // This configuration verifies no certificates, so unusable certificate files must not keep the agent from
         // starting.
-        Err(error) if !configured.verifies() => {
+        Err(error) if !configured.has_any_verify_setting() => {
             tracing::error!(%error, "could not read the agent TLS certificates; continuing without them");
             let [cert_file, key_file, ca_file, ca_path] = <[String; 4]>::default();
             let without = AgentTlsSettings {
@@ -115,14 +120,14 @@ pub(super) async fn load_https_tls(settings: &Settings) -> Arc<PortTls> {
     if let Err(error) = tls.load(&settings.config.https_tls).await {
         tracing::error!(%error, "could not read the certificates for HTTPS and encrypted DNS: fix the certificate \
             files and run `lictor reload`");
-    } else if settings.config.https_tls.cert_file.is_empty() && !is_https_automatic(settings) {
+    } else if settings.config.https_tls.cert_file.is_empty() && !uses_auto_encrypt_for_https(settings) {
         tracing::error!("no certificate is configured for HTTPS and encrypted DNS: set cert_file and key_file");
     }
     tls
 }
 
 /// Whether `auto_encrypt` supplies the HTTPS certificate.
-pub(super) fn is_https_automatic(settings: &Settings) -> bool {
+pub(super) fn uses_auto_encrypt_for_https(settings: &Settings) -> bool {
     let is_applicant = settings.config.agent_tls.asks_for_certificate && !settings.identity.server;
     is_applicant && has_tls_port(settings) && settings.config.https_tls.cert_file.is_empty()
 }
@@ -155,7 +160,9 @@ impl Agent {
             && agents.relies_on_built_in_ca()
             && !tls.settings().relies_on_built_in_ca()
         {
-            server_certificate::prepare(&server.certificate_issuer()).await.map_err(|error| error.to_string())?;
+            server_certificate::ensure_ca_and_issue_certificate(&server.certificate_issuer())
+                .await
+                .map_err(|error| error.to_string())?;
         }
         if self.has_tls_port() {
             self.api.https_tls.load(https).await.map_err(|error| error.to_string())?;

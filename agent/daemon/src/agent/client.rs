@@ -5,7 +5,7 @@ use std::sync::Arc;
 use agent_cluster::acl::AccessControl;
 use agent_cluster::ca::renewal;
 use agent_cluster::catalog::Catalog;
-use agent_cluster::client::{self, Servers, ServersCatalog};
+use agent_cluster::client::{self, CatalogViaServers, Servers};
 use agent_cluster::rpc;
 use agent_endpoints::{AgentApi, ClientApi};
 use agent_runtime::env::Env;
@@ -48,7 +48,7 @@ impl ClientParts {
     }
 
     pub(super) fn catalog(&self) -> Arc<dyn Catalog> {
-        Arc::new(ServersCatalog(Arc::clone(&self.servers)))
+        Arc::new(CatalogViaServers(Arc::clone(&self.servers)))
     }
 
     /// Starts tracking the servers in the LAN pool.
@@ -58,11 +58,11 @@ impl ClientParts {
         if settings.issued.is_some() || settings.config.agent_tls.asks_for_certificate {
             let deps = renewal::Deps {
                 env: agent.env.clone(),
-                applicant: settings.enrollee(),
+                applicant: settings.enrollment_identity(),
                 datacenter: datacenter.clone(),
                 gossip: pool.clone(),
                 tls: Arc::clone(&agent.agent_tls),
-                https: certificates::is_https_automatic(settings).then(|| Arc::clone(&agent.https_tls)),
+                https: certificates::uses_auto_encrypt_for_https(settings).then(|| Arc::clone(&agent.https_tls)),
                 access: Arc::clone(&agent.access),
                 data_dir: settings.config.data_dir.clone(),
                 invitation: settings.config.gossip.invitation.clone(),

@@ -99,14 +99,14 @@ fn prepare(given: &ParsedFlags, name: &str) -> Result<(StartupConfig, Runtime, L
         .enable_all()
         .build()
         .map_err(|error| format!("could not start the agent's worker threads: {error}"))?;
-    runtime.spawn(exhaustion::keep_one_thread());
+    runtime.spawn(exhaustion::keep_blocking_thread_alive());
     let log = LogStream::install(&settings::log_options(&loaded.config.log, name), Arc::new(SystemClock))
         .map_err(|error| format!("could not open the log: {error}"))?;
     Ok((StartupConfig { loaded, memory_limit }, runtime, log))
 }
 
 /// How long a leaving server waits to be removed from the Raft configuration.
-const RESIGN_TIMEOUT: Duration = Duration::from_secs(5);
+const RAFT_REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An event in the agent's main loop.
 enum Event {
@@ -171,9 +171,9 @@ async fn run_agent(
         _ = signals.terminate.recv() => return Ok(ExitReason::Stopped),
     }
     settings.adjustable.summary = config.summary(&ignored, &[]);
-    settings.template_destinations = super::templates::destinations(templates.as_ref());
+    settings.template_destinations = super::templates::template_destination_paths(templates.as_ref());
     let (start_join, retry_join) = (settings.gossip.start_join.clone(), settings.gossip.retry_join.clone());
-    let plugins = Plugins::new(settings::plugin_host(&config), config.plugins.declared.clone());
+    let plugins = Plugins::new(settings::plugin_host_options(&config), config.plugins.declared.clone());
     let prober = SystemProber::default().with_plugins(Arc::clone(&plugins));
     let prober = prober.with_engine(settings.config.containers.socket.clone());
     let notification_sender = Some(Arc::clone(&plugins) as _);
@@ -410,7 +410,7 @@ async fn leave_cluster(agent: &Agent) {
     server.wan.leave().await;
     // Remove this server from the Raft voters, so that it no longer counts toward the quorum. The other servers must
     // agree to the removal before the timeout.
-    match tokio::time::timeout(RESIGN_TIMEOUT, server.consensus.resign()).await {
+    match tokio::time::timeout(RAFT_REMOVAL_TIMEOUT, server.consensus.remove_self_from_cluster()).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::warn!(%error, "could not remove this server from the Raft configuration"),
         Err(_) => {

@@ -42,7 +42,7 @@ use agent_cluster::load_shedding::LoadShedding;
 use agent_cluster::notify::NotificationSender;
 use agent_cluster::views::Views;
 use agent_core::local::Definitions;
-use agent_dns::{DnsOptions, DnsServer, EncryptedDns, ServersDns};
+use agent_dns::{ClientCatalogResolver, DnsOptions, DnsServer, EncryptedDns};
 use agent_endpoints::own_api::OwnApi;
 use agent_endpoints::{AgentApi, Api, NextEvents, ServerApi, Sessions, Subscriptions};
 use agent_local::checks::Prober;
@@ -177,7 +177,7 @@ async fn access_control(settings: &Settings, env: &Env) -> Arc<AccessControl> {
 
 /// Assigns the registration token, if there is one, to configured services and checks that have no token.
 fn assign_registration_token(access: &AccessControl, definitions: &mut Definitions) {
-    let Some(token) = access.own_token(TokenUse::Registration) else { return };
+    let Some(token) = access.token_without_default_fallback(TokenUse::Registration) else { return };
     let Definitions { services, checks } = definitions;
     let of_services = services.iter_mut().map(|service| &mut service.token);
     for own in of_services.chain(checks.iter_mut().map(|check| &mut check.token)).filter(|own| own.is_empty()) {
@@ -207,7 +207,7 @@ impl Agent {
         let dns = start_dns(&settings, &env, &prepared, (&metrics, &access, &views), &https_tls).await?;
         let role = prepared.start_raft(&*parts.disks, &settings, &env, &metrics).await?;
         if let RoleParts::Server(server) = &role {
-            settings.gossip.identity.cluster = server.cluster();
+            settings.gossip.identity.cluster = server.stored_cluster_id();
         }
 
         let mut running = BackgroundTasks { stop: watch::Sender::new(false), tasks: JoinSet::new() };
@@ -305,7 +305,7 @@ impl Agent {
     /// Resolves with the cause if Raft stops unexpectedly.
     pub fn raft_failure(&self) -> BoxFuture<'static, String> {
         match self.server().map(|server| server.consensus.clone()) {
-            Some(consensus) => Box::pin(async move { consensus.stopped().await }),
+            Some(consensus) => Box::pin(async move { consensus.wait_for_fatal_error().await }),
             None => Box::pin(std::future::pending()),
         }
     }
@@ -341,7 +341,7 @@ impl Agent {
         if let Some(running) = self.templates.take() {
             running.stop().await;
         }
-        let destinations = templates::destinations(settings.as_ref());
+        let destinations = templates::template_destination_paths(settings.as_ref());
         self.hub.configure(|node| node.template_destinations = destinations).await;
         self.api.templates.replace(Vec::new());
         if let Some(settings) = settings {
@@ -469,7 +469,7 @@ async fn start_dns(
 ) -> Result<DnsServer, AgentError> {
     let source = match prepared {
         RoleResources::Server(prepared) => prepared.dns_source(),
-        RoleResources::Client(parts) => agent_dns::Source::Servers(Arc::new(ServersDns {
+        RoleResources::Client(parts) => agent_dns::Source::Servers(Arc::new(ClientCatalogResolver {
             servers: Arc::clone(&parts.servers),
             views: Arc::clone(views),
             datacenter: settings.identity.datacenter.as_str().into(),

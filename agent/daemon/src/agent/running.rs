@@ -44,7 +44,7 @@ impl BackgroundTasks {
     pub fn spawn_configured_tasks(&mut self, settings: &Settings, api: &Arc<Api>, dns: &DnsServer) {
         self.enforce_limit(settings.config.limits.memory_bytes_max, api, dns);
         self.spawn_until_stopped(shortages::track_shortages(Arc::clone(api)));
-        self.spawn_until_stopped(stored_origins::promote_administrator_registrations(Arc::clone(api)));
+        self.spawn_until_stopped(stored_origins::mark_agent_write_registrations_privileged(Arc::clone(api)));
         self.send_metrics(settings.collectors.clone(), api);
         self.spawn_until_stopped(agent_endpoints::report_node_status(Arc::clone(api)));
         self.watch_containers(&settings.config.containers, &api.local);
@@ -82,7 +82,7 @@ impl BackgroundTasks {
             let (metrics, api) = (Arc::clone(&api.metrics), Arc::clone(api));
             let look = move || -> BoxFuture<'static, _> {
                 let api = Arc::clone(&api);
-                Box::pin(async move { agent_endpoints::gauges_now(&api).await })
+                Box::pin(async move { agent_endpoints::collect_current_gauges(&api).await })
             };
             self.spawn_until_stopped(agent_runtime::telemetry::collector::send(metrics, collectors, look));
         }

@@ -145,13 +145,13 @@ impl ServerResources {
                 Arc::clone(&self.book),
             )),
             store: Arc::clone(&self.store),
-            stamp: propose::proposal_stamper(env.clone(), Arc::clone(&self.store)),
+            stamp: propose::proposal_id_and_time_generator(env.clone(), Arc::clone(&self.store)),
         };
         let consensus = Consensus::start(config).await.map_err(AgentError::Raft)?;
         self.started.get_or_init(|| consensus.clone());
         let logged_ca =
             match settings.config.agent_tls.relies_on_built_in_ca() && self.store.read(State::authority).is_none() {
-                true => server_certificate::logged_ca(disk, &identity.node_id).await,
+                true => server_certificate::read_ca_from_raft_log(disk, &identity.node_id).await,
                 false => None,
             };
         if let Some(known) = consensus.cluster() {
@@ -174,7 +174,7 @@ impl ServerParts {
     }
 
     /// The ID of the cluster that this server belonged to before it stopped.
-    pub(super) fn cluster(&self) -> Option<u128> {
+    pub(super) fn stored_cluster_id(&self) -> Option<u128> {
         self.consensus.cluster()
     }
 

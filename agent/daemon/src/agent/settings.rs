@@ -14,7 +14,7 @@ use agent_cluster::load_shedding::rate::RateLimiter;
 use agent_cluster::replication::Replication;
 use agent_cluster::wan::WanSettings;
 use agent_cluster::wan::fleet::FleetSettings;
-use agent_core::level::LEVEL;
+use agent_core::level::HIGHEST_SUPPORTED_LEVEL;
 use agent_core::local::{self, Definitions};
 use agent_core::origin::{Policy, ScriptPolicy};
 use agent_core::state::tables::Node;
@@ -80,8 +80,8 @@ pub struct Settings {
 pub fn node_id(config: &Config, persist: Option<&RecordStore>, env: &Env) -> io::Result<String> {
     match (&config.identity.node_id, persist) {
         (Some(id), _) => Ok(id.clone()),
-        (None, Some(persist)) if config.server.enabled => persist.server_id(|| env.uuid()),
-        (None, Some(persist)) => persist.node_id(|| env.uuid()),
+        (None, Some(persist)) if config.server.enabled => persist.load_or_create_server_id(|| env.uuid()),
+        (None, Some(persist)) => persist.load_or_create_node_id(|| env.uuid()),
         (None, None) => Ok(env.uuid()),
     }
 }
@@ -126,12 +126,16 @@ fn debug_config(config: &Config) -> Map<String, Value> {
 impl Settings {
     /// Returns the replication settings.
     pub(super) fn replication(&self) -> Replication {
-        Replication::new(self.config.wan.replicate.clone(), self.access.replicated_from(), self.config_entry_source())
+        Replication::new(
+            self.config.wan.replicate.clone(),
+            self.access.replication_source_datacenter(),
+            self.config_entry_source_datacenter(),
+        )
     }
 
     /// Returns the primary datacenter, if this datacenter is a secondary with a service mesh. Config entries are
     /// replicated from the primary even if tokens are not.
-    fn config_entry_source(&self) -> Option<&str> {
+    fn config_entry_source_datacenter(&self) -> Option<&str> {
         Some(self.access.primary.as_str()).filter(|primary| self.config.mesh_authority.is_some() && !primary.is_empty())
     }
 
@@ -182,7 +186,7 @@ impl Settings {
     }
 
     /// The identity under which this agent requests certificates.
-    pub(crate) fn enrollee(&self) -> Enrollee {
+    pub(crate) fn enrollment_identity(&self) -> Enrollee {
         let AgentIdentity { node_name, server, .. } = &self.identity;
         Enrollee { node: node_name.clone(), server: *server, server_name: self.config.agent_tls.server_name() }
     }
@@ -190,7 +194,7 @@ impl Settings {
     /// Returns the settings of a single in-memory server called `node_name`, for tests and the simulator. The server has
     /// the default configuration, except that it serves no DNS, does not federate and uses Raft's shortest timeouts.
     pub fn single_server(node_name: &str, node_id: &str, http: SocketAddr, seed: u64) -> Settings {
-        let config = config::single_server(node_name, http);
+        let config = config::single_server_config(node_name, http);
         let defaults = Settings::of(&config, node_id.to_owned(), Definitions::default(), seed);
         let address = http.ip().to_string();
         let node = Node { id: node_id.to_owned(), name: node_name.to_owned(), address, ..Node::default() };
@@ -236,7 +240,7 @@ fn member_identity(identity: &AgentIdentity, expect: u32) -> gossip::MemberIdent
         bootstrap: identity.bootstrap,
         expect,
         cluster: None,
-        level: LEVEL,
+        level: HIGHEST_SUPPORTED_LEVEL,
         wants: 0,
         wan_port: None,
     }
@@ -288,7 +292,7 @@ fn lan_pool_settings(config: &Config, identity: &AgentIdentity) -> gossip::PoolS
 }
 
 /// Returns the options for the plugin host.
-pub(crate) fn plugin_host(config: &Config) -> HostOptions {
+pub(crate) fn plugin_host_options(config: &Config) -> HostOptions {
     HostOptions {
         cache: config.data_dir.as_ref().map(|folder| folder.join("plugins").join("compiled")),
         memory_bytes_max: config.plugins.memory_bytes_max,
@@ -336,14 +340,14 @@ fn api_limits(config: &Config) -> Limits {
         certificate_lifetime: config.certificate_lifetime,
         plugin_trust: config.plugins.trusted.clone(),
         memory_bytes_max: config.limits.memory_bytes_max.unwrap_or(0),
-        ui: ui(&config.web_ui),
+        ui: web_ui_settings(&config.web_ui),
         mesh: config.mesh_switches,
         rates: Arc::new(RateLimiter::new(config.rates)),
     }
 }
 
 /// Returns the web UI settings; `None` if the UI is disabled.
-fn ui(web_ui: &config::checked::WebUi) -> Option<Ui> {
+fn web_ui_settings(web_ui: &config::checked::WebUi) -> Option<Ui> {
     let is_there = web_ui.enabled || web_ui.dir.is_some();
     is_there.then(|| Ui { path: web_ui.content_path.clone(), folder: web_ui.dir.clone() })
 }

@@ -21,7 +21,13 @@ pub(super) async fn track_shortages(api: Arc<Api>) {
     tokio::join!(
         track_disk_shortage(&api),
         track_plugin_memory_shortage(&api),
-        track_intermittent_shortage(&api, Resource::Resolver, lookups, resolver::delayed_lookups(), |count| *count > 0),
+        track_intermittent_shortage(
+            &api,
+            Resource::Resolver,
+            lookups,
+            resolver::watch_delayed_lookups(),
+            |count| *count > 0
+        ),
         track_intermittent_shortage(
             &api,
             Resource::OpenFiles,
@@ -60,8 +66,14 @@ async fn track_disk_shortage(api: &Api) {
 async fn track_plugin_memory_shortage(api: &Api) {
     let Some(plugins) = &api.plugins else { return };
     let detail = "plugin runs are delayed because plugin_memory_max or the system's memory is used up";
-    track_intermittent_shortage(api, Resource::PluginMemory, detail, plugins.delayed_runs().await, |count| *count > 0)
-        .await;
+    track_intermittent_shortage(
+        api,
+        Resource::PluginMemory,
+        detail,
+        plugins.watch_memory_delayed_runs().await,
+        |count| *count > 0,
+    )
+    .await;
 }
 
 /// Reports a shortage of `resource` for as long as `signal` keeps changing or `is_short` is true for its value.

@@ -18,7 +18,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from
 
 /// Resolves the token of each unprivileged registration. If the token has `agent:write`, changes the registration's
 /// origin to administrator. Returns when every token has been resolved or has no registrations left.
-pub(super) async fn promote_administrator_registrations(api: Arc<Api>) {
+pub(super) async fn mark_agent_write_registrations_privileged(api: Arc<Api>) {
     if !api.access.settings.enabled {
         return;
     }
@@ -26,7 +26,7 @@ pub(super) async fn promote_administrator_registrations(api: Arc<Api>) {
     let mut backoff = BACKOFF;
     while !pending.is_empty() {
         for token in std::mem::take(&mut pending) {
-            match is_administrator(&api, &token).await {
+            match token_has_agent_write(&api, &token).await {
                 // If the new origin cannot be saved, the next start resolves the token again.
                 Some(true) => _ = api.local.send(Input::Promote(Secret(token))).await,
                 None if api.local.view().unprivileged_tokens().contains(token.as_str()) => pending.push(token),
@@ -39,11 +39,11 @@ pub(super) async fn promote_administrator_registrations(api: Arc<Api>) {
 
 /// Whether a token has `agent:write` on this node. `None` if the token is unknown, or if no server has confirmed its
 /// permissions.
-async fn is_administrator(api: &Api, secret: &str) -> Option<bool> {
+async fn token_has_agent_write(api: &Api, secret: &str) -> Option<bool> {
     let permissions = match api {
         Api::Server(server) => server.access.resolve(&server.store, secret).await,
         Api::Client(client) => client.permissions(secret).await,
     };
-    let token = permissions.ok()?.filter(|token| !token.is_by_down_policy())?;
+    let token = permissions.ok()?.filter(|token| !token.is_from_down_policy())?;
     Some(token.rights.allows(Access::Write, Resource::Agent(&api.identity.node_name)))
 }

@@ -48,7 +48,7 @@ impl DataSource for AgentSource {
     }
 
     fn signals_changes(&self) -> bool {
-        !self.0.is_behind()
+        !self.0.is_state_outdated()
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use agent_api::template_state::TemplateStates;
 use agent_core::digest::Digest;
 use agent_endpoints::own_api::OwnApi;
-use agent_runtime::sockaddr::host_addresses;
+use agent_runtime::sockaddr::evaluate_for_this_host;
 use agent_runtime::telemetry::Level;
 use agent_template::{Control, Exit, Renderers, Runner, Settings, SystemHost};
 use tokio::sync::mpsc;
@@ -62,7 +62,7 @@ impl Templates {
 }
 
 /// The files that templates write.
-pub(super) fn destinations(settings: Option<&Settings>) -> Vec<PathBuf> {
+pub(super) fn template_destination_paths(settings: Option<&Settings>) -> Vec<PathBuf> {
     settings
         .iter()
         .flat_map(|settings| &settings.templates)
@@ -101,7 +101,7 @@ async fn render(
             settings: Arc::clone(&settings),
             is_dry: false,
             data: Arc::new(AgentSource(api.clone())),
-            host: SystemHost { addresses: host_addresses, memory_limit: api.memory_limit() },
+            host: SystemHost { addresses: evaluate_for_this_host, memory_limit: api.memory_limit() },
             variables: Vec::new(),
             report: Arc::new(|level, message: &str| match level {
                 Level::Error => tracing::error!("{message}"),

@@ -32,7 +32,7 @@ pub async fn run_watch(api: OwnApi, prober: Arc<dyn Prober>, watch: Watch) {
             Ok(Response { index, value }) => {
                 let value = plan.handler_input(progress.index(), value);
                 if let Some(news) = progress.record(index, value) {
-                    handle(&*prober, &handler, index, news).await;
+                    invoke_watch_handler(&*prober, &handler, index, news).await;
                 }
             }
             Err(error) => {
@@ -44,7 +44,7 @@ pub async fn run_watch(api: OwnApi, prober: Arc<dyn Prober>, watch: Watch) {
 }
 
 /// Invokes the handler with a new result. Handler failures are only logged.
-async fn handle(prober: &dyn Prober, handler: &Handler, index: u64, news: &Value) {
+async fn invoke_watch_handler(prober: &dyn Prober, handler: &Handler, index: u64, news: &Value) {
     let name = handler.name();
     let body = news.to_string();
     match handler {
@@ -60,7 +60,7 @@ async fn handle(prober: &dyn Prober, handler: &Handler, index: u64, news: &Value
         Handler::Http(target) => {
             let mut outcome = prober.probe(&target.request(index, body)).await;
             let mut redactor = Redactor::default();
-            redactor.add_whole_url(&target.url);
+            redactor.add_url_with_secret_path(&target.url);
             outcome.output = redactor.apply(outcome.output);
             match outcome.status {
                 Status::Passing => {

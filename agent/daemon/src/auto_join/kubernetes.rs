@@ -55,7 +55,7 @@ async fn list(server: &ApiServer, query: &PodQuery) -> Result<Vec<String>, Strin
             warn_of_invalid_port(pod, query);
             warnings += 1;
         }
-        addresses.extend(pods::addresses(&page, query.host_network).take(ADDRESSES_MAX - addresses.len()));
+        addresses.extend(pods::pod_join_addresses(&page, query.host_network).take(ADDRESSES_MAX - addresses.len()));
         next_page = page["metadata"]["continue"].as_str().unwrap_or_default().to_owned();
         if next_page.is_empty() || addresses.len() == ADDRESSES_MAX {
             return Ok(addresses);
@@ -65,7 +65,7 @@ async fn list(server: &ApiServer, query: &PodQuery) -> Result<Vec<String>, Strin
 
 /// Whether a pod is skipped only because of its port annotation.
 fn has_invalid_port(pod: &Value, host_network: bool) -> bool {
-    let is_joined = |pod: &Value| pods::addresses(&json!({"items": [pod]}), host_network).next().is_some();
+    let is_joined = |pod: &Value| pods::pod_join_addresses(&json!({"items": [pod]}), host_network).next().is_some();
     !is_joined(pod) && is_joined(&json!({"status": pod["status"]}))
 }
 

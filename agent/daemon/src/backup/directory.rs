@@ -78,7 +78,7 @@ impl Directory {
     }
 
     /// Returns the newest backup, or `None` if that backup is damaged.
-    pub(crate) fn newest_intact(&self) -> io::Result<Option<Backup>> {
+    pub(crate) fn newest_backup_if_intact(&self) -> io::Result<Option<Backup>> {
         let Some(newest) = self.list()?.pop() else { return Ok(None) };
         if let Err(error) = archive::verify(File::open(&newest.path)?) {
             tracing::warn!(error, file = %newest.path.display(), "the newest backup is damaged; saving a new backup");
@@ -90,7 +90,7 @@ impl Directory {
 
     /// Renames the archives with a Raft index above `index`, which can exist after a log salvage. Such an archive may
     /// be the only copy of lost data.
-    pub(crate) fn set_aside_after(&self, index: Index) -> io::Result<()> {
+    pub(crate) fn rename_backups_newer_than(&self, index: Index) -> io::Result<()> {
         for backup in self.list()?.into_iter().filter(|backup| backup.index > index) {
             let renamed = backup.path.with_added_extension("before-rollback");
             fs::rename(&backup.path, &renamed)?;
@@ -179,7 +179,7 @@ mod tests {
         state.tombstones.insert("a".to_owned(), 3);
         state.index = 5;
         directory.save(&state, 1, 0, false).unwrap();
-        let inherited = directory.newest_intact().unwrap().unwrap();
+        let inherited = directory.newest_backup_if_intact().unwrap().unwrap();
         state.index = 9;
         assert!(inherited.is_current(&state));
         state.tombstones.insert("a".to_owned(), 4);

@@ -47,7 +47,7 @@ pub async fn run(api: Arc<ServerApi>, settings: BackupSettings) {
     let directory =
         Arc::new(Directory::new(&settings.directory, &api.identity.node_name, wait_for_cluster_id(&api).await));
     // If the directory is unreadable, the first run reports that.
-    let mut newest = run_on_directory(&directory, Directory::newest_intact).await.unwrap_or_default();
+    let mut newest = run_on_directory(&directory, Directory::newest_backup_if_intact).await.unwrap_or_default();
     let mut wait = Duration::ZERO;
     if let Some(backup) = newest.as_ref().filter(|backup| !backup.is_pending) {
         // A restart does not reset the schedule, unless the clock now shows a time before the newest backup.
@@ -108,7 +108,7 @@ async fn back_up(
     let (state, term, now_ms) = (api.store.snapshot(), api.consensus.stats().term, api.env.clock.wall_ms());
     let (last, retain, has_command) = (newest.clone(), settings.retain, settings.command.is_some());
     let current = run_on_directory(directory, move |directory| {
-        directory.set_aside_after(state.index)?;
+        directory.rename_backups_newer_than(state.index)?;
         let backup = match last.filter(|last| last.is_current(&state)) {
             Some(unchanged) => Backup { is_inherited: false, ..unchanged },
             None => directory.save(&state, term, now_ms, has_command)?,

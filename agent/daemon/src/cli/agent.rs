@@ -88,19 +88,20 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
         return Err(invalid(errors.join("\n")));
     }
     if !invocation.flags.bool("quiet") {
-        invocation.line("Configuration is valid!");
+        invocation.print_line("Configuration is valid!");
     }
     Ok(())
 }
 
 /// Warns about certificate files that cannot be opened, and about a TLS port without a certificate.
 fn missing_certificate_warnings(config: &Config) -> Vec<String> {
-    const KEYS: [&str; 4] = ["cert_file", "key_file", "ca_file", "ca_path"];
+    const TLS_FILE_SETTINGS: [&str; 4] = ["cert_file", "key_file", "ca_file", "ca_path"];
     let (rpc, https) = (&config.agent_tls, &config.https_tls);
-    let mut files: BTreeSet<_> = KEYS.iter().zip([&rpc.cert_file, &rpc.key_file, &rpc.ca_file, &rpc.ca_path]).collect();
+    let mut files: BTreeSet<_> =
+        TLS_FILE_SETTINGS.iter().zip([&rpc.cert_file, &rpc.key_file, &rpc.ca_file, &rpc.ca_path]).collect();
     let mut warnings = Vec::new();
     if config.has_tls_port() {
-        files.extend(KEYS.iter().zip([&https.cert_file, &https.key_file, &https.ca_file, &https.ca_path]));
+        files.extend(TLS_FILE_SETTINGS.iter().zip([&https.cert_file, &https.key_file, &https.ca_file, &https.ca_path]));
         let is_automatic = rpc.asks_for_certificate && !config.server.enabled;
         if https.cert_file.is_empty() && !is_automatic {
             let warning =

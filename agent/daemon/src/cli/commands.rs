@@ -5,7 +5,7 @@ use agent_cli::command::Command;
 use super::{agent, docs, fleet, plugin, raft_recover, raft_verify, services};
 
 /// The commands that need the agent's configuration, its storage or the plugin runtime.
-const FAMILIES: &[&[Command]] = &[
+const COMMAND_GROUPS: &[&[Command]] = &[
     agent::COMMANDS,
     docs::COMMANDS,
     fleet::COMMANDS,
@@ -17,7 +17,7 @@ const FAMILIES: &[&[Command]] = &[
 
 /// All commands, unsorted.
 fn all_unsorted() -> impl Iterator<Item = &'static Command> {
-    FAMILIES.iter().copied().flatten().chain(agent_cli::commands())
+    COMMAND_GROUPS.iter().copied().flatten().chain(agent_cli::commands())
 }
 
 /// Every command, sorted by name.

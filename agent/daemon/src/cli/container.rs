@@ -21,8 +21,8 @@ use agent_runtime::reexec;
 pub const ENTRYPOINT_NAME: &str = "docker-entrypoint.sh";
 
 /// The user and group that own the files in Consul's image.
-const USER: u32 = 100;
-const GROUP: u32 = 1000;
+const IMAGE_UID: u32 = 100;
+const IMAGE_GID: u32 = 1000;
 
 /// A command line, and the setup to perform before running it.
 #[derive(Debug, PartialEq, Eq)]
@@ -60,9 +60,9 @@ impl EntrypointPlan {
         let line = match arguments.split_first() {
             // A full command line specifies its own directories.
             Some((program, rest)) if matches!(program.as_str(), "consul" | "lictor") => rest.to_vec(),
-            Some((first, rest)) if is_agent(first) => agent_line(rest, &config, &data, container)?,
+            Some((first, rest)) if is_agent(first) => agent_command_line(rest, &config, &data, container)?,
             Some((flag, _)) if flag.starts_with('-') && !is_help_or_version_flag(flag) => {
-                agent_line(arguments, &config, &data, container)?
+                agent_command_line(arguments, &config, &data, container)?
             }
             // Pass any other command, or none, through unchanged.
             _ => arguments.to_vec(),
@@ -94,22 +94,27 @@ impl EntrypointPlan {
         for folder in &self.owned {
             chown_to_image_user(folder).map_err(|error| {
                 format!(
-                    "could not change the owner of {} to user {USER} ({error}): to run as root instead, set the \
+                    "could not change the owner of {} to user {IMAGE_UID} ({error}): to run as root instead, set the \
                      environment variable CONSUL_DISABLE_PERM_MGMT",
                     folder.display()
                 )
             })?;
         }
-        let error = reexec::reexec_as_user(USER, GROUP, &self.arguments);
+        let error = reexec::reexec_as_user(IMAGE_UID, IMAGE_GID, &self.arguments);
         Err(format!(
-            "could not run as user {USER} ({error}): to run as root instead, set the environment variable \
+            "could not run as user {IMAGE_UID} ({error}): to run as root instead, set the environment variable \
              CONSUL_DISABLE_PERM_MGMT"
         ))
     }
 }
 
 /// Builds the `agent` command line from the image's directories, the interface addresses and the given arguments.
-fn agent_line(given: &[String], config: &str, data: &str, container: &Container<'_>) -> Result<Vec<String>, String> {
+fn agent_command_line(
+    given: &[String],
+    config: &str,
+    data: &str,
+    container: &Container<'_>,
+) -> Result<Vec<String>, String> {
     let mut line = vec!["agent".to_owned(), format!("-data-dir={data}"), format!("-config-dir={config}")];
     for (name, flag) in [("CONSUL_BIND_INTERFACE", "bind"), ("CONSUL_CLIENT_INTERFACE", "client")] {
         if let Some(interface) = (container.variable)(name).filter(|value| !value.is_empty()) {
@@ -128,7 +133,7 @@ fn is_help_or_version_flag(flag: &str) -> bool {
 /// Changes a directory's owner to the image's user. A missing directory is ignored.
 fn chown_to_image_user(folder: &Path) -> io::Result<()> {
     match fs::metadata(folder) {
-        Ok(found) if found.uid() != USER => chown(folder, Some(USER), Some(GROUP)),
+        Ok(found) if found.uid() != IMAGE_UID => chown(folder, Some(IMAGE_UID), Some(IMAGE_GID)),
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
@@ -157,10 +162,10 @@ mod tests {
 
     #[test]
     fn arguments_are_interpreted_as_in_consuls_image() {
-        const FOLDERS: &str = "-data-dir=/consul/data -config-dir=/consul/config";
+        const DIRECTORY_FLAGS: &str = "-data-dir=/consul/data -config-dir=/consul/config";
         for (given, expected) in [
-            (&["agent", "-dev", "-client", "0.0.0.0"][..], format!("agent {FOLDERS} -dev -client 0.0.0.0")),
-            (&["-server", "-bootstrap"], format!("agent {FOLDERS} -server -bootstrap")),
+            (&["agent", "-dev", "-client", "0.0.0.0"][..], format!("agent {DIRECTORY_FLAGS} -dev -client 0.0.0.0")),
+            (&["-server", "-bootstrap"], format!("agent {DIRECTORY_FLAGS} -server -bootstrap")),
             (&["consul", "agent", "-dev"], "agent -dev".to_owned()),
             (&["consul", "members"], "members".to_owned()),
             (&["members"], "members".to_owned()),

@@ -76,7 +76,7 @@ pub fn run(args: &[String], shell: &Shell, out: &mut dyn Write, err: &mut dyn Wr
         Request::EarlyFlags(command) => (1, help::misplaced_flags_error(program, command)),
         Request::Run(command, rest) => return execute(command, rest, shell, out, err),
     };
-    let text = unsupported::explain(args).unwrap_or(text);
+    let text = unsupported::unsupported_command_message(args).unwrap_or(text);
     let text = text.trim_end_matches('\n');
     // A closed output stream does not affect the exit code.
     let _ = if code == 0 { writeln!(out, "{text}") } else { writeln!(err, "{text}") };
@@ -122,7 +122,7 @@ fn execute(command: &'static Command, args: &[String], shell: &Shell, out: &mut 
     let table = help::flags(command);
     let help = help::command_help(shell.program, command);
     let parsed = match command.takes_flags_anywhere() {
-        true => goflag::parse_anywhere(&table, args),
+        true => goflag::parse_interspersed(&table, args),
         false => goflag::parse(&table, args),
     };
     let reachability = &Reachability::default();

@@ -62,7 +62,7 @@ fn recover(run: &mut Invocation) -> Result<(), Failure> {
         done.map_err(failed)
     })?;
     if run.flags.bool("yes") {
-        run.line(
+        run.print_line(
             "\nDone. Start this server, which will become the leader. Then start the other servers with empty \
             data directories.",
         );
@@ -97,14 +97,14 @@ fn node_id(run: &Invocation, data_dir: &Path) -> Result<String, String> {
     if !file.exists() {
         return Err(format!("{} does not exist: specify the server's node ID with -node-id", file.display()));
     }
-    RecordStore::new(data_dir.to_owned()).node_id(String::new).map_err(|error| error.to_string())
+    RecordStore::new(data_dir.to_owned()).load_or_create_node_id(String::new).map_err(|error| error.to_string())
 }
 
 /// Prints a summary of the server's state and, with `-yes`, recovers the server.
 async fn summarize_and_recover(run: &mut Invocation<'_>, disk: Arc<FileDisk>, id: &str) -> Result<(), String> {
     let survivor = SurvivingServer::examine(disk, id).await.map_err(|error| error.to_string())?;
     for line in summary(&survivor) {
-        run.line(&line);
+        run.print_line(&line);
     }
     if !run.flags.bool("yes") {
         return Ok(());

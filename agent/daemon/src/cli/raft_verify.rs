@@ -65,7 +65,7 @@ fn verify(run: &mut Invocation) -> Result<(), Failure> {
         )],
     };
     for (file, finding) in raft.iter().chain(&local) {
-        run.line(&match finding {
+        run.print_line(&match finding {
             Finding::Intact => format!("ok       {}", file.display()),
             Finding::Warning(why) => format!("warning  {}: {why}", file.display()),
             Finding::Damaged(why) => format!("DAMAGED  {}: {why}", file.display()),
@@ -92,14 +92,14 @@ fn salvage(run: &mut Invocation, inspection: &Inspection) -> Result<(), Failure>
     };
     let time = kept_until_ms.and_then(|ms| jiff::Timestamp::from_millisecond(ms.try_into().ok()?).ok());
     let time = time.map(|time| format!(", written at {time}")).unwrap_or_default();
-    run.line(&format!("\nIntact   up to term {term}, index {index}{time}"));
-    run.line(&match lost {
+    run.print_line(&format!("\nIntact   up to term {term}, index {index}{time}"));
+    run.print_line(&match lost {
         Some((first, last)) => format!("Lost     at least {} log entries, index {first} to {last}", last - first + 1),
         None => {
             "Lost     an unknown number of log entries: the log cannot be read beyond the last intact entry".to_owned()
         }
     });
-    run.line(ROLLBACK_WARNING);
+    run.print_line(ROLLBACK_WARNING);
     let next = match (apply, has_other_voters) {
         (false, false) => Err("Nothing was changed. Run this again with -salvage to keep the intact part."),
         (false, true) => {
@@ -110,6 +110,6 @@ fn salvage(run: &mut Invocation, inspection: &Inspection) -> Result<(), Failure>
         (true, true) => Ok("\nSalvaged. This server does not vote until it has caught up with a leader.\n\
                             If the cluster cannot elect a leader, run `lictor operator raft recover`."),
     };
-    run.line(next.map_err(Failure::new)?);
+    run.print_line(next.map_err(Failure::new)?);
     Ok(())
 }

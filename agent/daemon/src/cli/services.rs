@@ -83,9 +83,9 @@ fn register(run: &mut Invocation) -> Result<(), Failure> {
         let name = json_field_text(&service, "name");
         let call = Call::new("PUT", "/v1/agent/service/register").body(service.to_string().into_bytes());
         client
-            .execute(call)
+            .send_expecting_200(call)
             .map_err(|error| Failure::new(format!("Error registering service {}: {error}", quote(&name))))?;
-        run.line(&format!("Registered service: {name}"));
+        run.print_line(&format!("Registered service: {name}"));
     }
     Ok(())
 }
@@ -134,9 +134,9 @@ fn deregister(run: &mut Invocation) -> Result<(), Failure> {
     for (id, name) in named {
         let call = Call::new("PUT", format!("/v1/agent/service/deregister/{}", escape_path(&id)));
         client
-            .execute(call)
+            .send_expecting_200(call)
             .map_err(|error| Failure::new(format!("Error registering service {}: {error}", quote(&name))))?;
-        run.line(&format!("Deregistered service: {id}"));
+        run.print_line(&format!("Deregistered service: {id}"));
     }
     Ok(())
 }

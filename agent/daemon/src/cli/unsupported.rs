@@ -18,7 +18,7 @@ const COMMANDS: [(&str, &str); 12] = [
 ];
 
 /// Returns the error message if `args` begin with an unsupported command.
-pub(super) fn explain(args: &[String]) -> Option<String> {
+pub(super) fn unsupported_command_message(args: &[String]) -> Option<String> {
     let is_named = |name: &str| name.split(' ').eq(args.iter().take(name.split(' ').count()));
     let (name, reason) = COMMANDS.iter().find(|(name, _)| is_named(name))?;
     Some(format!("The command `{name}` is not supported: {reason}."))
@@ -32,7 +32,7 @@ mod tests {
     fn no_implemented_command_is_listed_as_unsupported() {
         for command in crate::cli::commands::all() {
             let words: Vec<String> = command.name.split(' ').map(str::to_owned).collect();
-            assert_eq!(explain(&words), None);
+            assert_eq!(unsupported_command_message(&words), None);
         }
     }
 }

@@ -7,7 +7,7 @@ use agent_core::acl::Default as ByDefault;
 use super::build::Reader;
 
 /// The config keys of each agent token. The newest key is listed last and takes precedence.
-const TOKENS: [(TokenUse, &[&str]); 6] = [
+const AGENT_TOKEN_CONFIG_KEYS: [(TokenUse, &[&str]); 6] = [
     (TokenUse::Default, &["acl_token", "acl.tokens.default"]),
     (TokenUse::Agent, &["acl_agent_token", "acl.tokens.agent"]),
     (TokenUse::Recovery, &["acl_agent_master_token", "acl.tokens.agent_master", "acl.tokens.agent_recovery"]),
@@ -16,14 +16,14 @@ const TOKENS: [(TokenUse, &[&str]); 6] = [
     (TokenUse::Registration, &["acl.tokens.config_file_service_registration"]),
 ];
 
-pub(super) fn config(reader: &mut Reader<'_>, warnings: &mut Vec<String>) -> AccessSettings {
+pub(super) fn read_acl_settings(reader: &mut Reader<'_>, warnings: &mut Vec<String>) -> AccessSettings {
     let document = reader.document;
     let text = |keys: &[&str]| {
         let found = keys.iter().rev().filter_map(|key| document.text(key));
         found.into_iter().find(|text| !text.is_empty()).unwrap_or_default()
     };
     let mut tokens = AgentTokens::default();
-    for (wanted, keys) in TOKENS {
+    for (wanted, keys) in AGENT_TOKEN_CONFIG_KEYS {
         let token = text(keys);
         if !token.is_empty() {
             tokens.set(wanted, token);

@@ -19,7 +19,7 @@ pub(super) enum Address {
 
 impl Address {
     /// Returns the listen address for `port`. Unix sockets ignore the port.
-    pub(super) fn listen(&self, port: u16) -> ListenAddress {
+    pub(super) fn to_listen_address(&self, port: u16) -> ListenAddress {
         match self {
             Address::Ip(ip) => ListenAddress::Tcp(SocketAddr::new(*ip, port)),
             Address::Unix(path) => ListenAddress::Unix(path.clone()),

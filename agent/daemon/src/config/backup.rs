@@ -11,7 +11,7 @@ use crate::backup::BackupSettings;
 const RETAIN_DEFAULT: i64 = 30;
 
 /// Reads the `backup` block. Errors are collected in `reader`.
-pub(super) fn config(reader: &mut Reader<'_>) -> Option<BackupSettings> {
+pub(super) fn read_backup_settings(reader: &mut Reader<'_>) -> Option<BackupSettings> {
     let document = reader.document;
     let text = |path| document.text(path).filter(|text| !text.is_empty());
     let (directory, command, retain) =

@@ -59,7 +59,7 @@ fn allows_writes_from(http: &Http, address: &SocketAddr) -> bool {
 ///
 /// # Errors
 /// A setting is invalid. The messages match Consul's.
-pub(super) fn config(
+pub(super) fn build_config(
     document: &Document,
     dev: bool,
     host: &[Interface],
@@ -70,18 +70,18 @@ pub(super) fn config(
     let resources = read_resource_profile(&mut reader);
     let limits = read_limits(&mut reader, &resources);
     let http = read_http_settings(&mut reader);
-    let rates = rates::config(&mut reader);
+    let rates = rates::read_rate_limits(&mut reader);
     let mesh_switches = mesh::read_mesh_switches(&mut reader);
-    let access = access::config(&mut reader, warnings);
+    let access = access::read_acl_settings(&mut reader, warnings);
     let https_tls = tls::read_https_tls(&mut reader);
     let checks = read_check_settings(&mut reader);
     let plugins = read_plugin_settings(&mut reader, &resources);
-    let notifiers = super::notify::config(&mut reader, &plugins.declared);
-    let fleet = super::fleet::config(&mut reader);
-    let shared = super::shared::config(&mut reader);
-    let backup = backup::config(&mut reader);
-    let containers = containers::config(&mut reader);
-    let discover = discover::config(&mut reader, &plugins.declared);
+    let notifiers = super::notify::read_notify_blocks(&mut reader, &plugins.declared);
+    let fleet = super::fleet::read_fleet_limits(&mut reader);
+    let shared = super::shared::read_shared_resources(&mut reader);
+    let backup = backup::read_backup_settings(&mut reader);
+    let containers = containers::read_container_settings(&mut reader);
+    let discover = discover::read_discover_blocks(&mut reader, &plugins.declared);
     let log = read_log_settings(&mut reader)?;
     let leave = read_leave_settings(&mut reader, server_enabled);
     let telemetry = read_telemetry_settings(&mut reader, warnings);
@@ -89,15 +89,15 @@ pub(super) fn config(
     let agent_tls = tls::read_agent_tls(&mut reader, server_enabled, &datacenter(document)?, &dns.domain);
     let certificate_lifetime = reader.duration("certificate_lifetime", 72 * 3600 * duration::SECOND);
     let autopilot = read_autopilot_config(&mut reader);
-    let gossip = gossip::config(&mut reader, host)?;
-    let mut network = network::config(&mut reader, host, warnings)?;
-    let wan = wan::config(&mut reader, host);
+    let gossip = gossip::read_gossip_settings(&mut reader, host)?;
+    let mut network = network::read_network_settings(&mut reader, host, warnings)?;
+    let wan = wan::read_wan_settings(&mut reader, host);
     // These settings have no effect, but invalid values are still errors.
     reader.duration("dns_config.max_stale", 0);
     reader.duration("telemetry.prometheus_retention_time", 0);
     network.http_extra_loopback = network.http_extra_loopback.filter(|address| allows_writes_from(&http, address));
     reader.finish()?;
-    warnings.extend(shared.api_warning([network.ports.http, network.ports.https]));
+    warnings.extend(shared.shared_api_port_warning([network.ports.http, network.ports.https]));
     let data_dir = optional_path_setting(document, "data_dir");
     if data_dir.is_none() && !dev {
         return Err(ConfigError::new("data_dir cannot be empty"));
@@ -168,7 +168,7 @@ impl Reader<'_> {
     }
 
     /// Parses a duration into whole seconds, for DNS TTLs.
-    fn seconds(&mut self, path: &str, text: &str) -> u32 {
+    fn parse_ttl_seconds(&mut self, path: &str, text: &str) -> u32 {
         match duration::parse_ms(text) {
             Ok(milliseconds) => u32::try_from(milliseconds / 1000).unwrap_or(u32::MAX),
             Err(error) => {
@@ -180,7 +180,7 @@ impl Reader<'_> {
 
     /// Reads a non-negative number. Not for settings that have their own range error in Consul; those are validated
     /// later.
-    fn count(&mut self, path: &str, default: u32) -> u32 {
+    fn read_non_negative_int(&mut self, path: &str, default: u32) -> u32 {
         let number = self.document.int(path).unwrap_or_else(|| i64::from(default));
         u32::try_from(number).unwrap_or_else(|_| {
             self.mistakes.push(format!("{path} cannot be {number}. Must be greater than or equal to zero"));
@@ -408,7 +408,8 @@ fn read_dns_config(reader: &mut Reader<'_>, host: &[Interface]) -> Result<DnsCon
         domain: domain("domain").filter(|name| !name.is_empty()).unwrap_or(defaults.domain),
         alt_domain: domain("alt_domain").unwrap_or_default(),
         only_passing: bool("dns_config.only_passing", false),
-        node_ttl_s: reader.seconds("dns_config.node_ttl", document.text("dns_config.node_ttl").unwrap_or("0")),
+        node_ttl_s: reader
+            .parse_ttl_seconds("dns_config.node_ttl", document.text("dns_config.node_ttl").unwrap_or("0")),
         service_ttl_s: service_ttls(reader),
         // `validate` rejects negative numbers later.
         a_record_limit: non_negative_number(document, "dns_config.a_record_limit", 0),
@@ -418,10 +419,10 @@ fn read_dns_config(reader: &mut Reader<'_>, host: &[Interface]) -> Result<DnsCon
         node_meta_txt: bool("dns_config.enable_additional_node_meta_txt", true),
         wan_addresses: false,
         soa: SoaConfig {
-            refresh_s: reader.count("dns_config.soa.refresh", defaults.soa.refresh_s),
-            retry_s: reader.count("dns_config.soa.retry", defaults.soa.retry_s),
-            expire_s: reader.count("dns_config.soa.expire", defaults.soa.expire_s),
-            min_ttl_s: reader.count("dns_config.soa.min_ttl", defaults.soa.min_ttl_s),
+            refresh_s: reader.read_non_negative_int("dns_config.soa.refresh", defaults.soa.refresh_s),
+            retry_s: reader.read_non_negative_int("dns_config.soa.retry", defaults.soa.retry_s),
+            expire_s: reader.read_non_negative_int("dns_config.soa.expire", defaults.soa.expire_s),
+            min_ttl_s: reader.read_non_negative_int("dns_config.soa.min_ttl", defaults.soa.min_ttl_s),
         },
         recursors: address::parse_recursors(&document.list("recursors"), host)?,
         recursor_strategy: match document.text("dns_config.recursor_strategy") {
@@ -443,7 +444,7 @@ fn read_dns_config(reader: &mut Reader<'_>, host: &[Interface]) -> Result<DnsCon
 fn service_ttls(reader: &mut Reader<'_>) -> BTreeMap<String, u32> {
     let written = reader.document.map("dns_config.service_ttl");
     let read = written.into_iter().map(|(name, text)| {
-        let seconds = reader.seconds(&format!("dns_config.service_ttl[{name:?}]"), &text);
+        let seconds = reader.parse_ttl_seconds(&format!("dns_config.service_ttl[{name:?}]"), &text);
         (name.to_ascii_lowercase(), seconds)
     });
     read.collect()

@@ -396,7 +396,7 @@ impl Config {
     pub(crate) fn dev_for_tests(node_name: &str) -> Config {
         let mut document = super::build::dev_document();
         document.set("node_name", node_name.into());
-        let mut config = super::build::config(&document, true, &[], &mut Vec::new())
+        let mut config = super::build::build_config(&document, true, &[], &mut Vec::new())
             .expect("the -dev defaults are a valid configuration");
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
         let zero = Some(0);

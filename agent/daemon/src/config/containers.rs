@@ -8,7 +8,7 @@ use super::build::Reader;
 use super::checked::Containers;
 
 /// Reads the `containers` block. Errors are collected in `reader`.
-pub(super) fn config(reader: &mut Reader<'_>) -> Containers {
+pub(super) fn read_container_settings(reader: &mut Reader<'_>) -> Containers {
     let document = reader.document;
     let socket = document.text("containers.socket").filter(|text| !text.is_empty());
     let path = socket.map(|text| text.strip_prefix("unix://").unwrap_or(text));

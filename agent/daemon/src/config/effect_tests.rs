@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use super::schema::{self, Kind, Tier};
+use super::schema::{self, KeySupport, Kind};
 use super::*;
 
 /// Loads a base configuration plus `key`, dropping warnings. Returns `None` if the value is rejected.
@@ -31,7 +31,7 @@ pub(crate) fn load_with_key(
         default_route: false,
         only_guests: false,
     };
-    let loaded = finish(&document, false, &[host], Vec::new()).ok()?;
+    let loaded = build_loaded_config(&document, false, &[host], Vec::new()).ok()?;
     Some((loaded.config, loaded.definitions, loaded.watches, loaded.templates))
 }
 
@@ -100,7 +100,7 @@ fn every_key_marked_as_used_affects_the_loaded_config() {
     let changes = |path: &str, kind| {
         sample_values(kind).iter().any(|value| load_with_key(Some((path, value))).is_some_and(|after| after != before))
     };
-    let used = schema::all().filter(|(_, key)| key.tier == Tier::Used);
+    let used = schema::all().filter(|(_, key)| key.tier == KeySupport::Used);
     let idle: Vec<&str> = used.filter(|(path, key)| !changes(path, key.kind)).map(|(path, _)| path).collect();
     assert_eq!(idle, Vec::<&str>::new(), "these change nothing: call them ignored, or add a value they take");
 }

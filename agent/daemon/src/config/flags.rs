@@ -207,7 +207,7 @@ mod tests {
     fn the_help_marks_exactly_the_flags_without_effect() {
         for AgentFlag(name, path, help) in FLAGS {
             let is_rejected = REJECTED_SETTINGS.iter().any(|(rejected, _)| rejected == path);
-            let is_ignored = !is_rejected && schema::key(path).is_some_and(|key| key.tier != schema::Tier::Used);
+            let is_ignored = !is_rejected && schema::key(path).is_some_and(|key| key.tier != schema::KeySupport::Used);
             assert_eq!(
                 (help.starts_with("Not supported:"), help.starts_with("Ignored:")),
                 (is_rejected, is_ignored),

@@ -33,7 +33,7 @@ pub struct FleetLimits {
     pub allow_agent_api: bool,
 }
 
-pub(super) fn config(reader: &mut Reader<'_>) -> FleetLimits {
+pub(super) fn read_fleet_limits(reader: &mut Reader<'_>) -> FleetLimits {
     let document = reader.document;
     let mut report = |key: &str, error: &str| reader.mistakes.push(format!("fleet.{key}: {error}"));
     let hub = document.text("fleet.hub").filter(|name| !name.is_empty()).map(str::to_ascii_lowercase);

@@ -27,9 +27,9 @@ const INTERVAL_MIN: Duration = Duration::from_millis(1);
 ///
 /// # Errors
 /// A setting is invalid. The messages match Consul's.
-pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Result<Gossip, ConfigError> {
+pub(super) fn read_gossip_settings(reader: &mut Reader<'_>, host: &[Interface]) -> Result<Gossip, ConfigError> {
     let document = reader.document;
-    let bind = own_address(reader, host, "serf_lan");
+    let bind = read_single_local_address(reader, host, "serf_lan");
     let key = match document.text("encrypt").filter(|text| !text.is_empty()) {
         Some(text) => {
             Some(decode_key(text).map_err(|error| ConfigError::new(format!("encrypt has invalid key: {error}")))?)
@@ -78,7 +78,7 @@ pub(super) fn join_list(document: &Document, key: &str, host: &[Interface]) -> V
 
 /// Returns a warning for each join entry that cannot work. Such an entry is not an error, because other entries may
 /// work.
-pub(super) fn provider_warnings(document: &Document) -> Vec<String> {
+pub(super) fn join_entry_warnings(document: &Document) -> Vec<String> {
     let lan = document.list("retry_join");
     let errors = lan.iter().filter_map(|entry| Provider::parse(entry)?.err());
     let mut warnings: Vec<String> = errors.map(|error| format!("retry_join: {error}")).collect();
@@ -108,7 +108,7 @@ fn is_join_entry(entry: &str) -> bool {
 }
 
 /// Reads the single local address in the setting `key`. Falls back to loopback while the host has no network.
-pub(super) fn own_address(reader: &mut Reader<'_>, host: &[Interface], key: &str) -> Option<IpAddr> {
+pub(super) fn read_single_local_address(reader: &mut Reader<'_>, host: &[Interface], key: &str) -> Option<IpAddr> {
     let text = reader.document.text(key).filter(|text| !text.is_empty())?;
     Fallbacks::on(host).loopback_fallback(key, text).or_else(|| {
         let found = address::parse_single_ip(key, text, host);

@@ -89,7 +89,7 @@ pub(super) fn read_bootstrap_entries(
 }
 
 fn is_restrictive_entry(entry: &Value) -> bool {
-    RESTRICTIVE_KINDS.contains(&agent_http::message::decode::text_of(entry, "Kind"))
+    RESTRICTIVE_KINDS.contains(&agent_http::message::decode::string_field_or_empty(entry, "Kind"))
         || Entry::read(entry).is_ok_and(|entry| unsupported::check(&entry).is_err())
 }
 

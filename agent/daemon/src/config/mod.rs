@@ -154,7 +154,7 @@ fn load_with_interfaces(given: &ParsedFlags, host: &[Interface]) -> Result<Loade
         let source = format!("flags-{position}.hcl");
         document.merge(decode(&source, fragment, Format::Hcl)?);
     }
-    finish(&document, dev, host, warnings)
+    build_loaded_config(&document, dev, host, warnings)
 }
 
 /// Returns the address that a newly started agent would advertise, or `None` while any address is still a fallback. An
@@ -178,7 +178,7 @@ pub fn validate(paths: &[PathBuf], format: Option<Format>) -> Result<LoadedConfi
     let mut warnings = Vec::new();
     let mut document = Document::default();
     files::read(paths, format, &mut document, &mut warnings)?;
-    finish(&document, false, &interfaces::all(), warnings)
+    build_loaded_config(&document, false, &interfaces::all(), warnings)
 }
 
 /// Returns the raw service definitions in the given files and directories, and warnings about skipped files.
@@ -232,20 +232,20 @@ fn reject_unknown_keys<T>(
 }
 
 /// Builds the final configuration from the merged document and the host's interfaces.
-fn finish(
+fn build_loaded_config(
     document: &Document,
     dev: bool,
     host: &[Interface],
     mut warnings: Vec<String>,
 ) -> Result<LoadedConfig, ConfigError> {
-    let config = build::config(document, dev, host, &mut warnings)?;
+    let config = build::build_config(document, dev, host, &mut warnings)?;
     unsupported::check(document, &config)?;
     let services =
         decode_definitions_under(document, "services", definition::decode_services)?.into_iter().flatten().collect();
     let checks = decode_definitions_under(document, "checks", definition::decode_check)?;
     let watches = decode_definitions_under(document, "watches", |written, _| Watch::parse(written))?;
     let templates = read_template_settings(document, &mut warnings)?;
-    warnings.extend(gossip::provider_warnings(document));
+    warnings.extend(gossip::join_entry_warnings(document));
     let ignored = document.ignored_keys();
     warnings.extend(ignored.iter().map(|path| format!("key {path:?} is accepted but not implemented yet: ignored")));
     let written = (document.definitions("services"), document.definitions("checks"));
@@ -256,13 +256,13 @@ fn finish(
 
 /// Returns the default configuration of an in-memory server that bootstraps alone, and serves only HTTP at `http`. The
 /// result does not depend on the host.
-pub(crate) fn single_server(node_name: &str, http: SocketAddr) -> Config {
+pub(crate) fn single_server_config(node_name: &str, http: SocketAddr) -> Config {
     let written = serde_json::json!({
         "node_name": node_name, "server": true, "bootstrap": true, "bind_addr": http.ip(), "data_dir": "unused",
         "ports": {"dns": -1}, "telemetry": {"disable_hostname": true},
     });
     let document = Document::decode("defaults", written).expect("the schema has these keys");
-    let mut config = build::config(&document, false, &[], &mut Vec::new()).expect("the node name is valid");
+    let mut config = build::build_config(&document, false, &[], &mut Vec::new()).expect("the node name is valid");
     (config.data_dir, config.network.http) = (None, vec![ListenAddress::Tcp(http)]);
     config
 }

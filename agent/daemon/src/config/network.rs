@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use agent_core::host_address::{self, Choice};
+use agent_core::host_address::{self, AdvertiseAddressChoice};
 use agent_dns::EncryptedAddresses;
 use agent_runtime::interfaces::{self, Interface};
 
@@ -17,7 +17,7 @@ use super::fallback::Fallbacks;
 ///
 /// # Errors
 /// A setting is invalid. The messages match Consul's.
-pub(super) fn config(
+pub(super) fn read_network_settings(
     reader: &mut Reader<'_>,
     host: &[Interface],
     warnings: &mut Vec<String>,
@@ -31,7 +31,8 @@ pub(super) fn config(
     if let Some(text) = document.text("serf_lan") {
         fallbacks.loopback_fallback("serf_lan", text);
     }
-    let Choice { address: advertise, is_fallback } = choose_advertise_address(reader, bind, &mut fallbacks)?;
+    let AdvertiseAddressChoice { address: advertise, is_fallback } =
+        choose_advertise_address(reader, bind, &mut fallbacks)?;
     if is_fallback {
         warnings.push(format!(
             "this host has no routable address: advertising {advertise} until a routable address is available. To \
@@ -57,9 +58,11 @@ pub(super) fn config(
         }
     }
     let dns = socket_addresses(&dns_hosts, ports.dns);
-    let encrypted_dns = encrypted_dns(reader, &dns_hosts);
-    let http = ports.http.map_or_else(Vec::new, |port| http.iter().map(|found| found.listen(port)).collect());
-    let https = ports.https.map_or_else(Vec::new, |port| https.iter().map(|found| found.listen(port)).collect());
+    let encrypted_dns = read_encrypted_dns_addresses(reader, &dns_hosts);
+    let http =
+        ports.http.map_or_else(Vec::new, |port| http.iter().map(|found| found.to_listen_address(port)).collect());
+    let https =
+        ports.https.map_or_else(Vec::new, |port| https.iter().map(|found| found.to_listen_address(port)).collect());
     let besides = |key: &str, port: Option<u16>| {
         let is_written = ["client_addr", key].iter().any(|key| document.text(key).is_some());
         let address = SocketAddr::new(IPV6_LOOPBACK, port?);
@@ -101,7 +104,7 @@ fn socket_addresses(hosts: &[IpAddr], port: Option<u16>) -> Vec<SocketAddr> {
     port.map_or_else(Vec::new, |port| hosts.iter().map(|ip| SocketAddr::new(*ip, port)).collect())
 }
 
-fn encrypted_dns(reader: &mut Reader<'_>, hosts: &[IpAddr]) -> EncryptedAddresses {
+fn read_encrypted_dns_addresses(reader: &mut Reader<'_>, hosts: &[IpAddr]) -> EncryptedAddresses {
     let mut at = |key: &str| socket_addresses(hosts, read_port(reader, key, -1));
     EncryptedAddresses { tls: at("ports.dns_tls"), https: at("ports.dns_https"), quic: at("ports.dns_quic") }
 }
@@ -124,8 +127,8 @@ fn choose_advertise_address(
     reader: &Reader<'_>,
     bind: IpAddr,
     fallbacks: &mut Fallbacks<'_>,
-) -> Result<Choice, ConfigError> {
-    let written = |address| Choice { address, is_fallback: false };
+) -> Result<AdvertiseAddressChoice, ConfigError> {
+    let written = |address| AdvertiseAddressChoice { address, is_fallback: false };
     let keys = ["advertise_addr", "advertise_addr_ipv4", "advertise_addr_ipv6"];
     for key in keys {
         let Some(text) = reader.document.text(key).filter(|text| !text.is_empty()) else { continue };
@@ -141,7 +144,7 @@ fn choose_advertise_address(
     if !bind.is_unspecified() {
         return Ok(written(bind));
     }
-    Ok(host_address::choose(&interfaces::advertise_candidates(fallbacks.host), bind.is_ipv4()))
+    Ok(host_address::choose_advertise_address(&interfaces::advertise_candidates(fallbacks.host), bind.is_ipv4()))
 }
 
 fn read_ports(reader: &mut Reader<'_>) -> Ports {

@@ -18,7 +18,7 @@ const QUEUE_SIZE_MAX: u64 = 100_000;
 const MISSING_NAME_ERROR: &str = "a notify block needs a name, such as notify \"ops\" { plugin = \"webhook\" }";
 
 /// Reads the `notify` blocks. Errors are collected in `reader`.
-pub(super) fn config(reader: &mut Reader<'_>, plugins: &PluginDeclarations) -> NotifierDeclarations {
+pub(super) fn read_notify_blocks(reader: &mut Reader<'_>, plugins: &PluginDeclarations) -> NotifierDeclarations {
     let blocks = reader.document.definitions("notify");
     if !blocks.is_empty() && reader.document.bool("server") != Some(true) {
         reader.mistakes.push("notify requires server = true: move the notify blocks to the servers".to_owned());
@@ -98,13 +98,13 @@ fn read_duration_field(fields: &Fields<'_>, key: &str, default: Duration) -> Res
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Format, LoadedConfig, decode, finish};
+    use super::super::{Format, LoadedConfig, build_loaded_config, decode};
     use super::*;
 
     fn load(text: &str) -> Result<LoadedConfig, String> {
         let text = format!("data_dir = \"/x\"\nbind_addr = \"127.0.0.1\"\nplugin \"hook\" {{}}\n{text}");
         let document = decode("test.hcl", &text, Format::Hcl).map_err(|error| error.to_string())?;
-        finish(&document, false, &[], Vec::new()).map_err(|error| error.to_string())
+        build_loaded_config(&document, false, &[], Vec::new()).map_err(|error| error.to_string())
     }
 
     #[test]

@@ -4,7 +4,7 @@
 use agent_core::fleet::desired::ItemKind;
 use agent_endpoints::routes;
 
-use super::schema::{self, Kind, Tier};
+use super::schema::{self, KeySupport, Kind};
 
 /// The configuration blocks. Each row has the block's item kind, if a hub can assign the block, and the HTTP route that
 /// registers it, if any. A block with neither comes only from the node's files, so it may use all of the agent's
@@ -29,7 +29,7 @@ const BLOCKS: [(&str, Option<ItemKind>, Option<&str>); 13] = [
 fn every_kind_of_definition_has_its_origins_listed() {
     let mut listed: Vec<&str> = BLOCKS.iter().flat_map(|(names, ..)| names.split(' ')).collect();
     listed.sort_unstable();
-    let blocks = schema::all().filter(|(_, key)| key.kind == Kind::Any && key.tier == Tier::Used);
+    let blocks = schema::all().filter(|(_, key)| key.kind == Kind::Any && key.tier == KeySupport::Used);
     assert_eq!(blocks.map(|(path, _)| path).collect::<Vec<_>>(), listed);
 
     let assigned: Vec<ItemKind> = BLOCKS.iter().filter_map(|(_, kind, _)| *kind).collect();

@@ -5,7 +5,7 @@ use agent_cluster::load_shedding::rate::{Mode, RateLimits};
 use super::build::Reader;
 
 /// Reads the rate limits. A negative rate means no limit. Errors are collected in `reader`.
-pub(super) fn config(reader: &mut Reader<'_>) -> RateLimits {
+pub(super) fn read_rate_limits(reader: &mut Reader<'_>) -> RateLimits {
     let document = reader.document;
     let rate = |key: &str| document.float(key).filter(|rate| *rate >= 0.0);
     let mode = match document.text("limits.request_limits.mode").unwrap_or_default() {

@@ -9,7 +9,7 @@ use agent_compat::go::error_list;
 use serde_json::{Map, Value};
 
 use super::ConfigError;
-use super::schema::{self, Key, Kind, Tier};
+use super::schema::{self, Key, KeySupport, Kind};
 
 /// A type-checked tree of known keys. Names are lowercase, and nulls are omitted.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -40,14 +40,14 @@ impl Document {
         };
         let mut members = type_check_group("", members, &mut mistakes);
         // Normalize single definitions to lists, so that the definitions of all files are concatenated.
-        move_definition(&mut members, "service", "services");
-        move_definition(&mut members, "check", "checks");
-        move_definition(&mut members, "plugin", "plugins");
-        move_definition(&mut members, "notify", "notify");
-        move_definition(&mut members, "secret", "secret");
-        move_definition(&mut members, "discover", "discover");
-        move_definition(&mut members, "template", "templates");
-        move_definition(&mut members, "replicate", "replicate");
+        move_definitions_to_plural_key(&mut members, "service", "services");
+        move_definitions_to_plural_key(&mut members, "check", "checks");
+        move_definitions_to_plural_key(&mut members, "plugin", "plugins");
+        move_definitions_to_plural_key(&mut members, "notify", "notify");
+        move_definitions_to_plural_key(&mut members, "secret", "secret");
+        move_definitions_to_plural_key(&mut members, "discover", "discover");
+        move_definitions_to_plural_key(&mut members, "template", "templates");
+        move_definitions_to_plural_key(&mut members, "replicate", "replicate");
         mistakes.into_result(source)?;
         Ok(Document { members })
     }
@@ -132,7 +132,7 @@ impl Document {
 
     /// The keys that have no effect and are set to a value other than their default.
     pub(super) fn ignored_keys(&self) -> Vec<&'static str> {
-        let set = schema::all().filter(|(_, key)| key.tier == Tier::Ignored);
+        let set = schema::all().filter(|(_, key)| key.tier == KeySupport::Ignored);
         set.filter(|(path, key)| lookup(&self.members, path).is_some_and(|value| !is_default(value, key)))
             .map(|(path, _)| path)
             .collect()
@@ -177,7 +177,7 @@ impl DecodeErrors {
         Ok(())
     }
 
-    fn wrong_kind(&mut self, path: &str, wanted: &str, value: &Value) {
+    fn record_type_error(&mut self, path: &str, wanted: &str, value: &Value) {
         let cure = match schema::is_duration(path) && value.is_number() {
             true => format!(": write it with its unit, such as \"{value}s\""),
             false => String::new(),
@@ -289,7 +289,7 @@ fn type_check_scalar(
     let value = unwrap_single_item(value);
     let converted = convert(&value);
     if converted.is_none() {
-        mistakes.wrong_kind(path, wanted, &value);
+        mistakes.record_type_error(path, wanted, &value);
     }
     converted
 }
@@ -312,7 +312,7 @@ fn list(path: &str, value: Value, mistakes: &mut DecodeErrors) -> Option<Value> 
         items.iter_mut().filter(|item| item.is_number()).for_each(|item| *item = item.to_string().into());
     }
     for (position, item) in items.iter().enumerate().filter(|(_, item)| !item.is_string()) {
-        mistakes.wrong_kind(&format!("{path}[{position}]"), "string", item);
+        mistakes.record_type_error(&format!("{path}[{position}]"), "string", item);
     }
     Some(Value::Array(items))
 }
@@ -320,7 +320,7 @@ fn list(path: &str, value: Value, mistakes: &mut DecodeErrors) -> Option<Value> 
 fn map(path: &str, value: Value, mistakes: &mut DecodeErrors) -> Option<Value> {
     let members = unwrap_object(path, value, mistakes)?;
     for (name, value) in members.iter().filter(|(_, value)| !value.is_string()) {
-        mistakes.wrong_kind(&format!("{path}[{name}]"), "string", value);
+        mistakes.record_type_error(&format!("{path}[{name}]"), "string", value);
     }
     Some(Value::Object(members))
 }
@@ -334,7 +334,7 @@ fn unwrap_single_item(value: Value) -> Value {
 }
 
 /// Moves the definitions under `one` to the end of the list under `many`.
-fn move_definition(members: &mut Map<String, Value>, one: &str, many: &str) {
+fn move_definitions_to_plural_key(members: &mut Map<String, Value>, one: &str, many: &str) {
     let items: Vec<Value> = [many, one]
         .into_iter()
         .filter_map(|name| members.remove(name))

@@ -1,7 +1,7 @@
 //! The table of all configuration keys, with their types and whether they have an effect.
 //!
 //! The key names are those of Consul 1.8 and later, including deprecated names. An unknown key is rejected by name. A
-//! key in [`Tier::Ignored`] is type-checked and causes a warning. [`super::raw`] and [`super::checked`] read the
+//! key in [`KeySupport::Ignored`] is type-checked and causes a warning. [`super::raw`] and [`super::checked`] read the
 //! values. An unimplemented key that would restrict something is rejected by [`super::unsupported`], whose tests
 //! classify all such keys.
 
@@ -28,7 +28,7 @@ pub(crate) enum Kind {
 
 /// How the agent treats a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Tier {
+pub(crate) enum KeySupport {
     /// The key has an effect.
     Used,
     /// The key has no effect, and a non-default value causes a warning.
@@ -41,16 +41,16 @@ pub(crate) enum Tier {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Key {
     pub kind: Kind,
-    pub tier: Tier,
+    pub tier: KeySupport,
     /// The default value as a string. Setting the key to this value causes no warning.
     pub default: &'static str,
 }
 
 /// Keys of one group with the same kind and tier. An ignored key may be written as `name=default`.
-struct Row(&'static str, Kind, Tier, &'static [&'static str]);
+struct Row(&'static str, Kind, KeySupport, &'static [&'static str]);
 
+use KeySupport::{Ignored, NotApplicable, Used};
 use Kind::{Any, Bool, Float, Int, List, Map, Size, Text};
-use Tier::{Ignored, NotApplicable, Used};
 
 static ROWS: &[Row] = &[
     // Identity and listen addresses.
@@ -255,18 +255,18 @@ static ROWS: &[Row] = &[
     Row("tls", Bool, Used, &["enable_agent_tls_for_checks"]),
     Row("tls.defaults", Text, Used, TLS_FILES),
     Row("tls.defaults", Text, Used, &["tls_cipher_suites"]),
-    Row("tls.defaults", Bool, Used, TLS_SWITCHES),
+    Row("tls.defaults", Bool, Used, TLS_VERIFY_KEYS),
     Row("tls.defaults", Bool, NotApplicable, &["use_auto_cert"]),
     Row("tls.internal_rpc", Text, Used, TLS_FILES),
     Row("tls.internal_rpc", Text, Used, &["tls_cipher_suites"]),
-    Row("tls.internal_rpc", Bool, Used, TLS_SWITCHES),
+    Row("tls.internal_rpc", Bool, Used, TLS_VERIFY_KEYS),
     Row("tls.internal_rpc", Bool, NotApplicable, &["use_auto_cert"]),
     Row("tls.https", Text, Used, TLS_FILES),
     Row("tls.https", Text, Used, &["tls_cipher_suites"]),
     Row("tls.https", Bool, Used, &["verify_incoming"]),
     Row("tls.https", Bool, NotApplicable, &["verify_outgoing", "verify_server_hostname", "use_auto_cert"]),
-    Row("tls.grpc", Text, Ignored, TLS_TEXTS),
-    Row("tls.grpc", Bool, Ignored, TLS_BOOLS),
+    Row("tls.grpc", Text, Ignored, TLS_STRING_KEYS),
+    Row("tls.grpc", Bool, Ignored, TLS_BOOL_KEYS),
     Row("auto_encrypt", Bool, Used, &["tls", "allow_tls"]),
     Row("auto_encrypt", List, Used, &["dns_san", "ip_san"]),
     Row("auto_config", Bool, Ignored, &["enabled"]),
@@ -289,9 +289,10 @@ static ROWS: &[Row] = &[
 ];
 
 const TLS_FILES: &[&str] = &["ca_file", "ca_path", "cert_file", "key_file", "tls_min_version"];
-const TLS_TEXTS: &[&str] = &["ca_file", "ca_path", "cert_file", "key_file", "tls_min_version", "tls_cipher_suites"];
-const TLS_SWITCHES: &[&str] = &["verify_incoming", "verify_outgoing", "verify_server_hostname"];
-const TLS_BOOLS: &[&str] = &["verify_incoming", "verify_outgoing", "verify_server_hostname", "use_auto_cert"];
+const TLS_STRING_KEYS: &[&str] =
+    &["ca_file", "ca_path", "cert_file", "key_file", "tls_min_version", "tls_cipher_suites"];
+const TLS_VERIFY_KEYS: &[&str] = &["verify_incoming", "verify_outgoing", "verify_server_hostname"];
+const TLS_BOOL_KEYS: &[&str] = &["verify_incoming", "verify_outgoing", "verify_server_hostname", "use_auto_cert"];
 
 /// The keys by full path, and the paths of their enclosing objects.
 struct Index {

@@ -40,7 +40,7 @@ impl SharedResources {
     }
 
     /// Returns a warning if `shared_ports` includes a port of the agent's API.
-    pub(super) fn api_warning(&self, api_ports: [Option<u16>; 2]) -> Option<String> {
+    pub(super) fn shared_api_port_warning(&self, api_ports: [Option<u16>; 2]) -> Option<String> {
         let port = api_ports.into_iter().flatten().find(|port| self.ports.contains(*port))?;
         Some(format!(
             "shared_ports includes the agent's API port {port}, so any service's proxy can use the default token: \
@@ -49,7 +49,7 @@ impl SharedResources {
     }
 }
 
-pub(super) fn config(reader: &mut Reader<'_>) -> SharedResources {
+pub(super) fn read_shared_resources(reader: &mut Reader<'_>) -> SharedResources {
     let document = reader.document;
     let ports = PortRanges::parse(&document.list("shared_ports")).map_err(|error| format!("shared_ports: {error}"));
     let secrets = parse_secret_blocks(&document.definitions("secret"));

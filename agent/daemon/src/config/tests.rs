@@ -27,8 +27,9 @@ fn loaded_file(name: &str) -> LoadedConfig {
 
 fn rejection_message(hcl: &str) -> String {
     let text = format!("data_dir = \"/x\" bind_addr = \"127.0.0.1\" {hcl}");
-    let refused = decode("case.hcl", &text, Format::Hcl)
-        .and_then(|document| finish(&document, false, &interfaces_with_addresses(&["10.1.2.3"]), Vec::new()));
+    let refused = decode("case.hcl", &text, Format::Hcl).and_then(|document| {
+        build_loaded_config(&document, false, &interfaces_with_addresses(&["10.1.2.3"]), Vec::new())
+    });
     refused.expect_err(hcl).to_string()
 }
 
@@ -84,7 +85,7 @@ fn ignored_keys_cause_a_warning_unless_set_to_the_default() {
     let text = r#"data_dir = "/x" bind_addr = "127.0.0.1" protocol = 2 raft_protocol = 3
         retry_join_wan = [] autopilot { redundancy_zone_tag = "rack" }"#;
     let document = decode("case.hcl", text, Format::Hcl).expect("known keys");
-    let loaded = finish(&document, false, &[], Vec::new()).expect("valid values");
+    let loaded = build_loaded_config(&document, false, &[], Vec::new()).expect("valid values");
     let warning = |key: &str| format!("key {key:?} is accepted but not implemented yet: ignored");
     assert_eq!(loaded.warnings, [warning("autopilot.redundancy_zone_tag")]);
 }
@@ -109,7 +110,7 @@ fn autopilot_settings_are_parsed_and_validated() {
     let autopilot = |inside: &str| {
         let text = format!(r#"data_dir = "/x" bind_addr = "127.0.0.1" autopilot {{ {inside} }}"#);
         let document = decode("case.hcl", &text, Format::Hcl).expect("known keys");
-        finish(&document, false, &[], Vec::new())
+        build_loaded_config(&document, false, &[], Vec::new())
             .map(|loaded| loaded.config.autopilot)
             .map_err(|error| error.to_string())
     };
@@ -201,7 +202,7 @@ fn an_invalid_sidecar_is_a_warning_and_all_services_still_load() {
     let text = r#"data_dir = "/x" bind_addr = "127.0.0.1" service { name = "db" }
         service { name = "web" connect { sidecar_service { id = "x" } } check { ttl = 30 } }"#;
     let document = decode("case.hcl", text, Format::Hcl).expect("known keys");
-    let loaded = finish(&document, false, &[], Vec::new()).expect("valid values");
+    let loaded = build_loaded_config(&document, false, &[], Vec::new()).expect("valid values");
     assert_eq!(loaded.definitions.services.len(), 2);
     let [proxy, duration] = &loaded.warnings[..] else { panic!("two warnings, not {:?}", loaded.warnings) };
     assert!(proxy.contains(r#"without a sidecar proxy because their sidecar_service is invalid: "web""#), "{proxy}");
@@ -225,8 +226,8 @@ fn interfaces_with_addresses(addresses: &[&str]) -> Vec<Interface> {
 fn build_config_on_host(hcl: &str, addresses: &[&str]) -> (Config, Vec<String>) {
     let document = decode("case.hcl", &format!("data_dir = \"/x\" {hcl}"), Format::Hcl).expect("known keys");
     let mut warnings = Vec::new();
-    let config =
-        build::config(&document, false, &interfaces_with_addresses(addresses), &mut warnings).expect("valid values");
+    let config = build::build_config(&document, false, &interfaces_with_addresses(addresses), &mut warnings)
+        .expect("valid values");
     (config, warnings)
 }
 

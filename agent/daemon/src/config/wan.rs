@@ -4,9 +4,9 @@ use std::net::IpAddr;
 
 use agent_cluster::wan::fleet::FleetSettings;
 use agent_compat::duration;
-use agent_core::acl::rules::{Notation, parse, validate};
+use agent_core::acl::rules::{RuleSyntax, parse, validate};
 use agent_core::auto_join::provider_name;
-use agent_core::ca::invitation::{self, Invitation, check_addresses, check_site_of};
+use agent_core::ca::invitation::{self, Invitation, check_addresses, check_can_be_site_of};
 use agent_core::fleet::PinnedCa;
 use agent_core::replication::keys::{Rule, check};
 use agent_runtime::interfaces::Interface;
@@ -15,10 +15,10 @@ use super::address;
 use super::build::Reader;
 use super::checked::Wan;
 use super::fallback::Fallbacks;
-use super::gossip::{allowed_cidrs, join_list, own_address};
+use super::gossip::{allowed_cidrs, join_list, read_single_local_address};
 
 /// Reads the WAN settings. Errors are collected in `reader`.
-pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Wan {
+pub(super) fn read_wan_settings(reader: &mut Reader<'_>, host: &[Interface]) -> Wan {
     let mut join = ["start_join_wan", "retry_join_wan"].map(|key| join_list(reader.document, key, host)).concat();
     // Drop auto-join entries; a warning is issued for them instead. Such entries may contain credentials, which a
     // failed join would write to the log.
@@ -35,7 +35,7 @@ pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Wan {
                     .to_owned())
             }
             Ok(invitation) => {
-                check_site_of(&invitation.datacenter, datacenter, primary).map_err(|error| error.to_string())
+                check_can_be_site_of(&invitation.datacenter, datacenter, primary).map_err(|error| error.to_string())
             }
         };
         if let Err(mistake) = checked {
@@ -43,7 +43,7 @@ pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Wan {
         }
     }
     Wan {
-        bind: own_address(reader, host, "serf_wan"),
+        bind: read_single_local_address(reader, host, "serf_wan"),
         advertise: read_wan_advertise_address(reader, host),
         join,
         allowed: allowed_cidrs(reader, "serf_wan_allowed_cidrs").unwrap_or_else(|error| {
@@ -68,7 +68,7 @@ fn read_fleet_settings(reader: &mut Reader<'_>) -> FleetSettings {
         report("addresses", &error.to_string());
     }
     let hub_policy = document.text("wan.hub_policy").map(|text| {
-        let rules = validate(text, Notation::Current).and_then(|()| parse(text, Notation::Current));
+        let rules = validate(text, RuleSyntax::Current).and_then(|()| parse(text, RuleSyntax::Current));
         rules.inspect_err(|error| report("hub_policy", &error.to_string())).unwrap_or_default()
     });
     let extra_tcp_port = document
@@ -79,7 +79,7 @@ fn read_fleet_settings(reader: &mut Reader<'_>) -> FleetSettings {
         let certificates = agent_tls::files::read_certificate_file(file)
             .inspect_err(|error| report("next_ca_file", &error.to_string()))
             .ok()?;
-        if !matches!(&certificates[..], [only] if agent_tls::may_sign(only)) {
+        if !matches!(&certificates[..], [only] if agent_tls::can_act_as_ca(only)) {
             report("next_ca_file", &format!("{file} must contain exactly one CA certificate in PEM format"));
         }
         Some(PinnedCa::new(certificates.first()?))

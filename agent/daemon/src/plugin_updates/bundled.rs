@@ -6,10 +6,10 @@
 use std::io;
 use std::path::Path;
 
-use agent_core::plugin::release::{PORTABLE, Platform};
+use agent_core::plugin::release::{PORTABLE_TARGET, Platform};
 use agent_core::plugin::saved::Provenance;
 
-use super::offer::{NO_COMPILER, Offer};
+use super::offer::{NO_COMPILER_MESSAGE, Offer};
 
 /// The default of `plugin_dir`.
 pub const DEFAULT_DIRECTORY: &str = "/usr/lib/lictor/plugins";
@@ -20,7 +20,8 @@ pub const DEFAULT_DIRECTORY: &str = "/usr/lib/lictor/plugins";
 /// # Errors
 /// A file exists, but no file is usable.
 pub fn find(directory: &Path, name: &str, platform: &Platform) -> io::Result<Option<Offer>> {
-    let extensions = [format!("{}.cwasm", platform.architecture), "wasm".to_owned(), format!("{PORTABLE}.cwasm")];
+    let extensions =
+        [format!("{}.cwasm", platform.architecture), "wasm".to_owned(), format!("{PORTABLE_TARGET}.cwasm")];
     // Cargo replaces hyphens: the package `http-json` is built as `http_json.wasm`.
     let stems = [name.to_owned(), name.replace('-', "_")];
     let mut first_error = None;
@@ -41,7 +42,7 @@ fn require_usable(offer: Offer, platform: &Platform) -> io::Result<Offer> {
     if offer.version.artifacts[0].is_precompiled {
         agent_wasm::check_precompiled(&offer.files[0]).map_err(io::Error::other)?;
     } else if !platform.compiles || !offer.files[0].starts_with(b"\0asm") {
-        let cause = if platform.compiles { "the file is damaged" } else { NO_COMPILER };
+        let cause = if platform.compiles { "the file is damaged" } else { NO_COMPILER_MESSAGE };
         return Err(io::Error::other(format!("{cause}: install the plugins that come with this lictor version")));
     }
     Ok(offer)

@@ -11,7 +11,7 @@ use agent_core::digest::Digest;
 use agent_core::local;
 use agent_core::plugin::rollout::{Input, Output, Rollout};
 use agent_core::plugin::saved::{Rejection, SavedState};
-use agent_local::plugin::{LoadFailure, Slot};
+use agent_local::plugin::{LoadFailure, PluginSlot};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
@@ -27,7 +27,7 @@ enum TaskResult {
 
 struct UpdateLoop {
     deps: Deps,
-    slot: Arc<Slot>,
+    slot: Arc<PluginSlot>,
     rollout: Rollout<Digest>,
     saved: SavedState,
     /// The fingerprint of the agent version, platform and plugin settings. A rejection is saved with this fingerprint.
@@ -44,14 +44,14 @@ struct UpdateLoop {
 }
 
 /// Keeps a plugin up to date for as long as the future is polled.
-pub(super) async fn run_update_loop(deps: Deps, slot: Arc<Slot>) {
+pub(super) async fn run_update_loop(deps: Deps, slot: Arc<PluginSlot>) {
     loop {
         run_until_retry(deps.clone(), Arc::clone(&slot)).await;
     }
 }
 
-async fn run_until_retry(deps: Deps, slot: Arc<Slot>) {
-    let mut retries = slot.retries();
+async fn run_until_retry(deps: Deps, slot: Arc<PluginSlot>) {
+    let mut retries = slot.subscribe_to_retries();
     let mut this = UpdateLoop::start(deps, slot).await;
     let mut next = std::pin::pin!(Source::new(&this.deps, &this.slot).next());
     loop {
@@ -83,7 +83,7 @@ impl UpdateLoop {
             let (version, reason) = (*version, reason.clone());
             self.saved.rejection = Some(Rejection { version, reason, conditions: self.conditions });
         }
-        let refused = self.rollout.refused().map(|(version, _)| *version);
+        let refused = self.rollout.last_rejection().map(|(version, _)| *version);
         self.saved.rejection.take_if(|rejection| Some(rejection.version) != refused);
         self.save(None).await;
         match output {
@@ -138,7 +138,7 @@ impl UpdateLoop {
             Ok(TaskResult::Loaded(version, Ok(loaded))) => {
                 // A version that was superseded while it was loading is dropped.
                 self.rollout.candidate().filter(|(wanted, _)| **wanted == version)?;
-                let active = self.slot.active_version().filter(|_| self.rollout.must_compare(&version));
+                let active = self.slot.active_version().filter(|_| self.rollout.needs_comparison_with_active(&version));
                 let fault = active.and_then(|active| trial::missing_kind_reason(&active, &loaded.version));
                 self.candidate = Some(loaded);
                 Some(if fault.is_some() { Input::Tried { version, fault } } else { Input::Loaded(version) })
@@ -221,7 +221,8 @@ impl UpdateLoop {
     /// Shows the rollout in `/v1/agent/plugins` and in the report to the leader.
     fn publish_status(&self) {
         let candidate = self.rollout.candidate().map(|(version, passed)| (version.to_string(), passed));
-        let mut refused = self.rollout.refused().map(|(version, reason)| (version.to_string(), reason.to_owned()));
+        let mut refused =
+            self.rollout.last_rejection().map(|(version, reason)| (version.to_string(), reason.to_owned()));
         if let (Some((_, reason)), Some(_), None) = (&mut refused, &self.saved.rejection, self.rollout.serving()) {
             *reason = format!(
                 "the agent rejected the current version and can no longer use the last good one: provide another \

@@ -9,7 +9,7 @@ use agent_core::digest::Digest;
 use agent_core::plugin::saved::{Artifact, Provenance, Trust, Version};
 use agent_local::plugin::settings::Origin;
 use agent_local::plugin::trust::signature_error_message;
-use agent_local::plugin::{LoadFailure, LoadedVersion, Slot, VersionFile};
+use agent_local::plugin::{LoadFailure, LoadedVersion, PluginSlot, VersionFile};
 use agent_wasm::{COMPILED_BYTES_MAX, Host};
 use bytes::Bytes;
 use flate2::Compression;
@@ -19,7 +19,8 @@ use flate2::write::DeflateEncoder;
 use super::Deps;
 
 /// The error message for a component on an agent without a compiler.
-pub(super) const NO_COMPILER: &str = "this agent does not compile plugins (edge binary, or plugin_compile = false)";
+pub(super) const NO_COMPILER_MESSAGE: &str =
+    "this agent does not compile plugins (edge binary, or plugin_compile = false)";
 
 /// A version that a source provides.
 #[derive(Clone)]
@@ -65,16 +66,17 @@ pub(super) struct LoadedOffer {
 
 /// Verifies the first file of an offer against the current settings, and loads it. This is the only place where an
 /// agent decides to load native code.
-pub(super) async fn load(deps: &Deps, slot: &Slot, offer: &Offer) -> Result<LoadedOffer, LoadFailure> {
+pub(super) async fn load(deps: &Deps, slot: &PluginSlot, offer: &Offer) -> Result<LoadedOffer, LoadFailure> {
     let (digest, artifact, file) = (offer.version.digest, &offer.version.artifacts[0], offer.files[0].clone());
-    let trust = Trust { keys: deps.fetcher.trusted(), has_path: matches!(slot.settings.origin, Origin::File(_)) };
+    let trust =
+        Trust { keys: deps.fetcher.trusted_signing_keys(), has_path: matches!(slot.settings.origin, Origin::File(_)) };
     let may_be_native = artifact.authorize(&digest, trust).map_err(|error| signature_error_message(&error))?;
     // Check the file name again, because an earlier version of the agent may have saved a file that fails this check.
     if let (Origin::File(path), Provenance::Path) = (&slot.settings.origin, &artifact.provenance) {
         Host::check_file_name(path, &file).map_err(|error| error.to_string())?;
     }
     if !artifact.is_precompiled && !deps.plugins.options().platform.compiles {
-        return Err(format!("{NO_COMPILER}: use a file from `lictor plugin compile`").into());
+        return Err(format!("{NO_COMPILER_MESSAGE}: use a file from `lictor plugin compile`").into());
     }
     let (code, component) = match &artifact.provenance {
         Provenance::Variant(variant) => {

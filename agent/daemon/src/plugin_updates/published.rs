@@ -18,7 +18,7 @@ use agent_local::plugin::trust::{key_text, signature_error_message};
 use agent_wasm::Host;
 
 use super::Deps;
-use super::offer::{NO_COMPILER, Offer};
+use super::offer::{NO_COMPILER_MESSAGE, Offer};
 use super::source::{ErrorKind, SourceError};
 
 /// The delay after a failed query.
@@ -60,7 +60,7 @@ impl StoreSource {
     /// Returns the selected version: immediately on the first call, and after a change or a backoff on later calls.
     pub(super) async fn next(&mut self) -> Result<Offer, SourceError> {
         let record = self.next_record().await.inspect_err(|_| self.processed = None)?;
-        let offer = self.offer(record.as_ref()).await;
+        let offer = self.download_selected_version(record.as_ref()).await;
         self.processed = Some(record);
         if offer.as_ref().is_err_and(|error| error.kind == ErrorKind::Temporary) {
             self.processed = None;
@@ -93,10 +93,10 @@ impl StoreSource {
         }
     }
 
-    async fn offer(&self, record: Option<&PublishedPlugin>) -> Result<Offer, SourceError> {
+    async fn download_selected_version(&self, record: Option<&PublishedPlugin>) -> Result<Offer, SourceError> {
         let version = self.select(record)?;
         if !self.platform.compiles && !self.is_precompiled(version).await? {
-            return self.variants(version.digest).await;
+            return self.download_variants(version.digest).await;
         }
         let file = self.fetcher.fetch(version).await?;
         Ok(Offer::of_file(version.digest, file, Provenance::Published(version.signature)))
@@ -131,7 +131,7 @@ impl StoreSource {
     }
 
     /// Downloads this agent's variants of a component.
-    async fn variants(&self, component: Digest) -> Result<Offer, SourceError> {
+    async fn download_variants(&self, component: Digest) -> Result<Offer, SourceError> {
         let unusable = |error| ErrorKind::Permanent.error(variant_error_message(error, &component, &self.platform));
         let releases = self.fetcher.published(&release::store_name(&self.name)).await.map_err(FetchError::from)?;
         let release = releases.as_ref().and_then(|releases| releases.release_of(&component));
@@ -145,7 +145,7 @@ impl StoreSource {
             return Err(unusable(VariantError::Missing));
         }
         let mut offer = Offer { version: Version { digest: component, artifacts: Vec::new() }, files: Vec::new() };
-        for position in manifest.select(&self.platform, self.fetcher.trusted()).map_err(unusable)? {
+        for position in manifest.select(&self.platform, self.fetcher.trusted_signing_keys()).map_err(unusable)? {
             let (variant, range) = (manifest.variants[position].clone(), ranges[position].clone());
             let digest = variant.digest;
             offer.files.push(self.fetcher.cached_or_download(digest, release.digest, range).await?);
@@ -174,7 +174,7 @@ impl From<FetchError> for SourceError {
 
 fn variant_error_message(error: VariantError, component: &Digest, platform: &Platform) -> String {
     match error {
-        VariantError::Missing => format!("{NO_COMPILER}, and {}", missing_variant_message(component, platform)),
+        VariantError::Missing => format!("{NO_COMPILER_MESSAGE}, and {}", missing_variant_message(component, platform)),
         VariantError::Untrusted(SignatureError::Unknown(key)) => format!(
             "this agent needs the precompiled variant of the plugin, which is native code and must be signed by a key \
              in plugin_trust: add the signing key {} to plugin_trust and restart the agent, or push the plugin with a \

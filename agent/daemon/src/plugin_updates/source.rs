@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 
 use agent_core::plugin::saved::Provenance;
-use agent_local::plugin::Slot;
+use agent_local::plugin::PluginSlot;
 use agent_local::plugin::settings::Origin;
 use agent_runtime::file_watch::FileWatch;
 
@@ -49,7 +49,7 @@ pub(super) enum Source {
 }
 
 impl Source {
-    pub(super) fn new(deps: &Deps, slot: &Slot) -> Source {
+    pub(super) fn new(deps: &Deps, slot: &PluginSlot) -> Source {
         let store = |pinned| Source::Store(Box::new(StoreSource::new(deps, &slot.store_name(), pinned)));
         match &slot.settings.origin {
             Origin::File(path) => Source::File { path: path.clone(), watch: None },
@@ -62,7 +62,7 @@ impl Source {
     /// Returns the next version or error, and the source itself for the following call. Not cancellation safe.
     pub(super) async fn next(mut self) -> (Source, Result<Offer, SourceError>) {
         let found = match &mut self {
-            Source::File { path, watch } => next_file(path.clone(), watch).await,
+            Source::File { path, watch } => read_next_file_version(path.clone(), watch).await,
             Source::Bundled(unread) => match unread.take() {
                 Some((deps, name)) => find_bundled(&deps, &name).await.and_then(|found| {
                     let directory = &deps.plugins.options().bundled_directory;
@@ -86,7 +86,7 @@ pub(super) async fn find_bundled(deps: &Deps, name: &str) -> Result<Option<Offer
 }
 
 /// Reads the file immediately on the first call, and after its next change on later calls.
-async fn next_file(path: PathBuf, watch: &mut Option<FileWatch>) -> Result<Offer, SourceError> {
+async fn read_next_file_version(path: PathBuf, watch: &mut Option<FileWatch>) -> Result<Offer, SourceError> {
     match watch {
         Some(watch) => {
             if watch.changed().await.is_err() {

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use agent_core::digest::Digest;
 use agent_core::plugin::saved::SavedState;
 use agent_local::plugin::settings::Origin;
-use agent_runtime::durable_file::{replace_secret, with_file_name};
+use agent_runtime::durable_file::{add_file_name_to_error, replace_secret};
 use agent_runtime::mirrored;
 use bytes::Bytes;
 use tokio::sync::Mutex;
@@ -54,7 +54,7 @@ impl Store {
             // The saved state is discarded when a plugin moves between the hub and the node's own configuration. See
             // [`Origin::is_hub`].
             return match (state.origin == HUB_ORIGIN) == (origin == HUB_ORIGIN) {
-                true => state.clone().at_reload(origin, conditions),
+                true => state.clone().adjusted_for_reload(origin, conditions),
                 false => SavedState::new(origin),
             };
         }
@@ -65,7 +65,7 @@ impl Store {
                 plugin's current version without trial runs");
             None
         });
-        state.map_or_else(|| SavedState::new(origin), |state| state.at_start(origin, conditions))
+        state.map_or_else(|| SavedState::new(origin), |state| state.adjusted_for_startup(origin, conditions))
     }
 
     /// Saves a plugin's state. `offer` has the files of the active version, or is `None` if those files are already
@@ -120,7 +120,7 @@ impl Directory {
 
     /// Reads a plugin's state without repairing the mirrored copies of its file, so this is safe while an agent uses
     /// the directory.
-    pub(super) fn inspect(&self, name: &str) -> io::Result<Option<SavedState>> {
+    pub(super) fn read_state_without_repair(&self, name: &str) -> io::Result<Option<SavedState>> {
         let path = self.state_path(name);
         decode(&path, mirrored::inspect(&path).map(|(_, content)| content))
     }
@@ -128,10 +128,10 @@ impl Directory {
     /// Reads a saved file and verifies its digest.
     pub(super) fn file(&self, name: &str, digest: &Digest) -> io::Result<Bytes> {
         let path = self.files_path(name).join(digest.hex());
-        let bytes = File::open(&path).and_then(read_bounded).map_err(|error| with_file_name(&path, &error))?;
+        let bytes = File::open(&path).and_then(read_bounded).map_err(|error| add_file_name_to_error(&path, &error))?;
         match Digest::of(&bytes) == *digest {
             true => Ok(bytes.into()),
-            false => Err(with_file_name(&path, &io::Error::other("the file is damaged"))),
+            false => Err(add_file_name_to_error(&path, &io::Error::other("the file is damaged"))),
         }
     }
 
@@ -140,7 +140,7 @@ impl Directory {
         for (artifact, file) in copies.iter().flat_map(|offer| offer.version.artifacts.iter().zip(&offer.files)) {
             if self.file(name, &artifact.digest).is_err() {
                 let path = self.files_path(name).join(artifact.digest.hex());
-                replace_secret(&path, file).map_err(|error| with_file_name(&path, &error))?;
+                replace_secret(&path, file).map_err(|error| add_file_name_to_error(&path, &error))?;
                 // The plugin's directory may be new.
                 File::open(self.0.join("active"))?.sync_all()?;
             }
@@ -148,8 +148,8 @@ impl Directory {
         let path = self.state_path(name);
         if state.active.is_none() && state.rejection.is_none() {
             mirrored::remove(&path)?;
-        } else if self.inspect(name).ok().flatten().as_ref() != Some(state) {
-            mirrored::write(&path, &state.encode()).map_err(|error| with_file_name(&path, &error))?;
+        } else if self.read_state_without_repair(name).ok().flatten().as_ref() != Some(state) {
+            mirrored::write(&path, &state.encode()).map_err(|error| add_file_name_to_error(&path, &error))?;
             File::open(&self.0)?.sync_all()?;
         }
         let artifacts = state.active.iter().flat_map(|version| &version.artifacts);
@@ -175,7 +175,7 @@ fn decode(path: &Path, content: io::Result<Vec<u8>>) -> io::Result<Option<SavedS
     match content.and_then(|bytes| SavedState::decode(&bytes).map_err(io::Error::other)) {
         Ok(state) => Ok(Some(state)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(with_file_name(path, &error)),
+        Err(error) => Err(add_file_name_to_error(path, &error)),
     }
 }
 
@@ -183,7 +183,7 @@ fn decode(path: &Path, content: io::Result<Vec<u8>>) -> io::Result<Option<SavedS
 fn unlisted_entries(directory: &Path, names: &BTreeSet<String>) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.map_err(|error| with_file_name(directory, &error))?,
+        entries => entries.map_err(|error| add_file_name_to_error(directory, &error))?,
     };
     let is_listed = |path: &PathBuf| path.file_prefix().is_some_and(|name| names.contains(&*name.to_string_lossy()));
     Ok(entries.flatten().map(|entry| entry.path()).filter(|path| !is_listed(path)).collect())

@@ -9,13 +9,13 @@ use agent_core::plugin::notification::Notification;
 use agent_core::plugin::rollout;
 use agent_endpoints::Api;
 use agent_local::discovery::Discoverer;
-use agent_local::plugin::{LoadedVersion, Run, Slot};
+use agent_local::plugin::{LoadedVersion, PluginSlot, Run};
 use agent_wasm::World;
 
 use super::Deps;
 
 /// The maximum number of checks in a trial. Checks are selected in the order of their IDs.
-const CHECKS_MAX: usize = 32;
+const CHECKS_PER_TRIAL_MAX: usize = 32;
 
 /// The checks, discoverers and notifiers of this agent that use one plugin.
 pub(super) struct Trial {
@@ -30,7 +30,7 @@ impl Trial {
         let uses = |spec: &CheckSpec| matches!(&spec.kind, CheckKind::Plugin { plugin: name, .. } if name == plugin);
         let view = api.local.view();
         let checks = view.checks.values().filter(|check| uses(&check.spec));
-        let checks = checks.filter_map(|check| view.runnable(check).ok()).take(CHECKS_MAX).collect();
+        let checks = checks.filter_map(|check| view.runnable(check).ok()).take(CHECKS_PER_TRIAL_MAX).collect();
         let discoverers =
             plugins.discoverers.load().values().filter(|one| one.settings.plugin == plugin).cloned().collect();
         let mut notifiers = Vec::new();
@@ -44,7 +44,12 @@ impl Trial {
 
     /// Runs each check, discoverer and notifier with the active version and then with the candidate. Returns the reason
     /// to reject the candidate, if any.
-    pub(super) async fn run(self, slot: &Slot, serving: &LoadedVersion, candidate: &LoadedVersion) -> Option<String> {
+    pub(super) async fn run(
+        self,
+        slot: &PluginSlot,
+        serving: &LoadedVersion,
+        candidate: &LoadedVersion,
+    ) -> Option<String> {
         for spec in &self.checks {
             let Some(run) = Run::of(spec) else { continue };
             let before = serving.run(slot, &run).await.0.map(|outcome| outcome.status);

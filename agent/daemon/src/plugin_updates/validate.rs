@@ -17,7 +17,7 @@ use agent_local::plugin::settings::Origin;
 use agent_local::plugin::trust::signature_error_message;
 
 use super::bundled;
-use super::offer::{NO_COMPILER, Offer};
+use super::offer::{NO_COMPILER_MESSAGE, Offer};
 use super::published::missing_variant_message;
 use super::store::{Directory, origin_text};
 use crate::config::Config;
@@ -70,7 +70,7 @@ impl Installation<'_> {
         match is_precompiled {
             true => agent_wasm::check_precompiled(file).map_err(io::Error::other),
             false if self.platform.compiles => Ok(()),
-            false => Err(io::Error::other(format!("{NO_COMPILER}: use a file from `lictor plugin compile`"))),
+            false => Err(io::Error::other(format!("{NO_COMPILER_MESSAGE}: use a file from `lictor plugin compile`"))),
         }
     }
 
@@ -78,19 +78,21 @@ impl Installation<'_> {
     fn check_published(&self, name: &str, origin: &Origin) -> io::Result<bool> {
         let Some(data_dir) = self.data_dir else { return Ok(false) };
         let directory = Directory::new(data_dir);
-        let state = directory.inspect(name)?.filter(|state| state.origin == origin_text(origin) && !state.is_removed);
+        let state = directory
+            .read_state_without_repair(name)?
+            .filter(|state| state.origin == origin_text(origin) && !state.is_removed);
         if let Some(version) = state.and_then(|state| state.active).filter(Version::is_published) {
             return self.check_version(&version, |digest| directory.file(name, digest)).map(|()| true);
         }
         // An agent of version 0.6, or an agent that could not load any plugin version, has only its download cache.
         let cache = PluginDiskCache::new(data_dir);
-        let record = cache.inspect_record(name).and_then(|body| PublishedPlugin::read(body.into()).ok());
+        let record = cache.peek_cached_record(name).and_then(|body| PublishedPlugin::read(body.into()).ok());
         let selected = record.as_ref().and_then(|record| match origin {
             Origin::Digest(digest) => record.version_by_digest(digest),
             _ => record.wanted.as_ref(),
         });
         let Some(selected) = selected else { return Ok(false) };
-        let Some(file) = cache.inspect_file(&selected.digest) else {
+        let Some(file) = cache.peek_cached_file(&selected.digest) else {
             return if self.platform.compiles { Ok(true) } else { Err(self.missing_variant_error(&selected.digest)) };
         };
         let offer = Offer::of_file(selected.digest, file.clone(), Provenance::Published(selected.signature));

@@ -34,11 +34,11 @@ impl CachedWorld {
     /// Registers `count` instances of `web`, each on its own node with metadata and a check.
     fn with_instances(count: usize) -> Self {
         let mut cached = CachedWorld::default();
-        (0..count).for_each(|number| cached.instance(number, "passing"));
+        (0..count).for_each(|number| cached.register_web_instance(number, "passing"));
         cached
     }
 
-    fn instance(&mut self, number: usize, status: &str) {
+    fn register_web_instance(&mut self, number: usize, status: &str) {
         self.world.register(&format!(
             r#"{{"Node":"n{number:02}","Address":"10.1.0.{number}","NodeMeta":{{"a":"b","c":"d"}},
             "Service":{{"Service":"web","Port":80}},"Check":{{"CheckID":"c","Status":"{status}","ServiceID":"web"}}}}"#
@@ -80,7 +80,7 @@ impl cases::dns::DnsTarget for CachedWorld {
 #[test]
 fn cached_answers_to_recorded_questions_match_consul() {
     let mut hits = 0;
-    for file in cases::files("dns", "txt") {
+    for file in cases::case_files("dns", "txt") {
         let case = std::fs::read_to_string(&file).expect("the case is readable");
         let mut cached = CachedWorld::with(cases::dns::config(&case).map(load_dns_config).unwrap_or_default());
         let answered = cases::dns::with_actual_answers(&case, &mut cached);
@@ -95,9 +95,9 @@ fn cached_answers_to_recorded_questions_match_consul() {
 fn an_instance_that_turns_critical_is_dropped_from_answers() {
     let mut cached = CachedWorld::with_instances(2);
     assert_eq!(cached.ask("web.service.consul A").len(), 3);
-    cached.instance(0, "critical");
+    cached.register_web_instance(0, "critical");
     assert_eq!(cached.ask("web.service.consul A"), ["NOERROR aa", "answer web.service.consul. 0 A 10.1.0.1"]);
-    cached.instance(1, "critical");
+    cached.register_web_instance(1, "critical");
     assert_eq!(cached.ask("web.service.consul A")[0], "NXDOMAIN aa");
 }
 
@@ -166,7 +166,7 @@ fn answers_for_a_large_service_are_samples_that_fit_each_clients_size_limit() {
     let mut cached = CachedWorld::with_instances(200);
     cached.world.config.enable_truncate = true;
     cached.config = Arc::new(cached.world.config.clone());
-    cached.instance(7, "critical");
+    cached.register_web_instance(7, "critical");
     let mut seen = BTreeSet::new();
     for _ in 0..1500 {
         let lines = cached.ask("web.service.consul A");
@@ -182,7 +182,7 @@ fn answers_for_a_large_service_are_samples_that_fit_each_clients_size_limit() {
     // Computing an empty answer scans all instances, so the empty answer is cached.
     cached.ask("web.service.consul AAAA");
     assert_eq!(cached.hits, 1);
-    (100..200).for_each(|number| cached.instance(number, "critical"));
+    (100..200).for_each(|number| cached.register_web_instance(number, "critical"));
     cached.ask("web.service.consul A");
     assert_eq!(cached.hits, 2);
 }

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use super::slots::ConnectionSlots;
 use crate::stream::STREAM_IDLE_TIMEOUT;
-use crate::tcp::ACCEPT_RETRY;
+use crate::tcp::ACCEPT_ERROR_BACKOFF;
 
 /// The buffer size for each direction, in bytes. Most DNS messages fit.
 const BUFFER_BYTES: usize = 2 << 10;
@@ -26,7 +26,7 @@ pub(super) async fn relay(listener: TcpListener, behind: SocketAddr) {
             Some(client) = spoken.recv() => speaking.admit(proxy_connection(client, behind)),
             accepted = listener.accept() => match accepted {
                 Ok((client, _)) => silent.admit(await_first_byte(client, speaks.clone())),
-                Err(_) => sleep(ACCEPT_RETRY).await,
+                Err(_) => sleep(ACCEPT_ERROR_BACKOFF).await,
             },
         }
     }

@@ -14,10 +14,10 @@ use super::slots::{CONNECTIONS_MAX, ConnectionSlots};
 use crate::stream::{STREAM_IDLE_TIMEOUT, StreamHandler, read, write};
 
 /// The maximum number of concurrent questions per connection.
-const QUESTIONS_MAX: u32 = 16;
+const QUESTIONS_PER_CONNECTION_MAX: u32 = 16;
 
 /// The receive window of one stream, in bytes. The connection's windows are twice this size.
-const STREAM_BYTES_MAX: u32 = MESSAGE_BYTES_MAX as u32 + 2;
+const STREAM_RECEIVE_WINDOW_BYTES: u32 = MESSAGE_BYTES_MAX as u32 + 2;
 
 /// Listens on `address`.
 ///
@@ -28,11 +28,11 @@ pub(super) fn listen(address: SocketAddr, tls: Arc<rustls::ServerConfig>) -> io:
     let mut transport = TransportConfig::default();
     transport
         .max_idle_timeout(Some(STREAM_IDLE_TIMEOUT.try_into().map_err(io::Error::other)?))
-        .max_concurrent_bidi_streams(VarInt::from_u32(QUESTIONS_MAX))
+        .max_concurrent_bidi_streams(VarInt::from_u32(QUESTIONS_PER_CONNECTION_MAX))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
-        .stream_receive_window(VarInt::from_u32(STREAM_BYTES_MAX))
-        .receive_window(VarInt::from_u32(2 * STREAM_BYTES_MAX))
-        .send_window(u64::from(2 * STREAM_BYTES_MAX))
+        .stream_receive_window(VarInt::from_u32(STREAM_RECEIVE_WINDOW_BYTES))
+        .receive_window(VarInt::from_u32(2 * STREAM_RECEIVE_WINDOW_BYTES))
+        .send_window(u64::from(2 * STREAM_RECEIVE_WINDOW_BYTES))
         .datagram_receive_buffer_size(None);
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(crypto));
     config.transport_config(Arc::new(transport)).max_incoming(CONNECTIONS_MAX);

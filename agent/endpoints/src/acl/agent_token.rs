@@ -2,7 +2,7 @@
 
 use agent_cluster::acl::TokenUse;
 use agent_core::local::Input;
-use agent_http::message::decode::{request_body, text_of};
+use agent_http::message::decode::{parse_json_body, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use tokio::task::spawn_blocking;
@@ -12,10 +12,11 @@ use crate::Api;
 
 pub(super) async fn set(api: &Api, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    let body = request_body(&request.body)?;
+    let body = parse_json_body(&request.body)?;
     let word = request.rest();
     let unknown = || ApiError::not_found(format!("Token {word:?} is unknown"));
-    let tokens = api.access.set_token(TokenUse::parse(word).ok_or_else(unknown)?, text_of(&body, "Token"));
+    let tokens =
+        api.access.set_token(TokenUse::parse(word).ok_or_else(unknown)?, string_field_or_empty(&body, "Token"));
     // Registrations that ACLs blocked may now succeed.
     api.local.send(Input::ServersChanged).await?;
     if let Some(folder) = api.access.settings.tokens_directory() {

@@ -3,7 +3,7 @@
 use agent_core::acl::ResolvedToken;
 use agent_core::acl::rules::Kind;
 use agent_http::message::authorize::{Access, Resource};
-use agent_http::message::decode::{first_value, text_of};
+use agent_http::message::decode::{parse_first_json_value, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use serde_json::Value;
@@ -17,7 +17,7 @@ const AUTHORIZATIONS_PER_REQUEST_MAX: usize = 64;
 pub(super) async fn authorize(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
     let undecoded = |reason| bad_request(format!("Failed to decode request body: {reason}"));
-    let Value::Array(mut questions) = first_value(&request.body).map_err(undecoded)? else {
+    let Value::Array(mut questions) = parse_first_json_value(&request.body).map_err(undecoded)? else {
         return Err(undecoded("expected a list of objects with Resource, Segment and Access".to_owned()));
     };
     if questions.len() > AUTHORIZATIONS_PER_REQUEST_MAX {
@@ -26,8 +26,11 @@ pub(super) async fn authorize(api: &ServerApi, request: &Request) -> Result<Resp
         )));
     }
     for question in &mut questions {
-        let (kind, name, access) =
-            (text_of(question, "Resource"), text_of(question, "Segment"), text_of(question, "Access"));
+        let (kind, name, access) = (
+            string_field_or_empty(question, "Resource"),
+            string_field_or_empty(question, "Segment"),
+            string_field_or_empty(question, "Access"),
+        );
         let resource = parse_acl_resource(kind, name)
             .ok_or_else(|| bad_request(format!("Invalid ACL resource requested: {kind:?}")))?;
         let access = match access {
@@ -61,13 +64,13 @@ fn parse_acl_resource<'a>(kind: &str, name: &'a str) -> Option<Resource<'a>> {
 
 /// Returns all permissions of the request's token, so that a client agent can authorize requests while the servers are
 /// unreachable.
-pub(super) async fn rights(_: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+pub(super) async fn show_token_permissions(_: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     // Omit the rule kinds that older agents cannot decode. Client agents need no intention rules, because only servers
     // authorize requests about intentions.
     let resolved = request
         .authorizer
-        .resolved()
-        .map(|known| ResolvedToken { rights: known.rights.for_older_agents(), ..(**known).clone() });
+        .resolved_permissions()
+        .map(|known| ResolvedToken { rights: known.rights.without_newer_rule_kinds(), ..(**known).clone() });
     let body = postcard::to_allocvec(&resolved);
     let mut response = Response::text(StatusCode::OK, body.map_err(ApiError::internal)?);
     response.set_header("content-type", "application/octet-stream");

@@ -9,16 +9,20 @@ use agent_core::filter::{Filter, FilterError};
 use agent_core::level::ROLLOUTS;
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
-use agent_http::message::decode::text_of;
+use agent_http::message::decode::string_field_or_empty;
 use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Map, Value};
 
 use super::templated_policy::validation_error;
-use super::{Kind, MissingRecordResponse, require_acls_enabled, set_view_field, write as write_documents};
+use super::{AclRecordKind, MissingRecordResponse, require_acls_enabled, set_view_field, write as write_documents};
 use crate::ServerApi;
 
-const RULE: Kind =
-    Kind { collection: Collection::BindingRule, name: "binding rule", title: "Binding Rule", besides: &["Namespace"] };
+const RULE: AclRecordKind = AclRecordKind {
+    collection: Collection::BindingRule,
+    name: "binding rule",
+    title: "Binding Rule",
+    besides: &["Namespace"],
+};
 
 const BINDING_RULE_STRING_FIELDS: [&str; 5] = ["Description", "AuthMethod", "Selector", "BindType", "BindName"];
 
@@ -36,7 +40,7 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     let method = request.parameter("authmethod").unwrap_or_default();
     super::show(api, request, MissingRecordResponse::NotFound, &|state| {
         let mut rules = Record::all(state, Collection::BindingRule);
-        rules.retain(|rule| method.is_empty() || rule.text("AuthMethod") == method);
+        rules.retain(|rule| method.is_empty() || rule.string_field("AuthMethod") == method);
         Some(rules.iter().map(view).collect())
     })
     .await
@@ -58,11 +62,11 @@ fn canonical_variables(variables: BTreeMap<String, String>) -> Value {
 
 pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    let body = RULE.body(request)?;
-    let fields = RULE.fields(&body)?;
-    let mut rule = RULE.target(api, request, &fields)?;
+    let body = RULE.parse_request_body(request)?;
+    let fields = RULE.open_body_fields(&body)?;
+    let mut rule = RULE.find_or_create_record(api, request, &fields)?;
     for member in BINDING_RULE_STRING_FIELDS {
-        let text = RULE.text(&fields, member)?;
+        let text = RULE.read_string_field(&fields, member)?;
         // An update may omit the auth method.
         if member != "AuthMethod" || !text.is_empty() {
             rule.set(member, text.into());
@@ -71,7 +75,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
     let variables = fields.string_map("BindVars").map_err(|error| RULE.decode_error(error))?;
     rule.set("BindVars", canonical_variables(variables));
     let invalid = |why: &str| Err(RULE.invalid_record_error(why));
-    let method = rule.text("AuthMethod");
+    let method = rule.string_field("AuthMethod");
     if method.is_empty() {
         return invalid("no AuthMethod is set");
     }
@@ -79,23 +83,23 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
         return Err(ApiError::internal(format!("cannot find auth method with name {method:?}")));
     };
     let identity = sample_identity(&known);
-    if let Err(error) = Filter::compile(identity.selector_family(), rule.text("Selector")) {
+    if let Err(error) = Filter::compile(identity.selector_family(), rule.string_field("Selector")) {
         let (FilterError::Malformed(why) | FilterError::SchemaMismatch(why)) = error;
         return Err(ApiError::internal(format!("invalid Binding Rule: Selector is invalid: {why}")));
     }
-    let kind = rule.text("BindType");
+    let kind = rule.string_field("BindType");
     if !matches!(kind, "service" | "role" | "policy" | "node" | TEMPLATED_POLICY_BIND_TYPE) {
         return invalid(&format!("unknown BindType {kind:?}"));
     }
     let (given, member) = match kind {
         TEMPLATED_POLICY_BIND_TYPE => {
-            (rule.members.get("BindVars").map_or("", |variables| text_of(variables, "Name")), "BindVars")
+            (rule.members.get("BindVars").map_or("", |variables| string_field_or_empty(variables, "Name")), "BindVars")
         }
-        _ => (rule.text("BindName"), "BindName"),
+        _ => (rule.string_field("BindName"), "BindName"),
     };
     let why = match interpolate_bind_name(given, &identity) {
         Ok(name) if kind == TEMPLATED_POLICY_BIND_TYPE => {
-            validation_error(rule.text("BindName"), &name).unwrap_or_default()
+            validation_error(rule.string_field("BindName"), &name).unwrap_or_default()
         }
         Ok(name) if name.is_empty() => "no BindName is set".to_owned(),
         Ok(name) if !is_valid_bind_name(&name) => "invalid BindName".to_owned(),
@@ -112,7 +116,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
             .await
             .map_err(|outdated| RULE.invalid_record_error(format!("BindType policy: {outdated}")))?;
     }
-    write_documents(api, vec![rule.put()]).await?;
+    write_documents(api, vec![rule.check_and_set_op()]).await?;
     let view = api.store.read(|state| find(state, &rule.id));
     Ok(Response::json(request, api.limits.pretty, &view))
 }

@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use agent_compat::go::uuid_error;
-use agent_core::acl::enforcement::{BOOTSTRAP_SETTING_ID, bootstrap_closed_at, is_bootstrapped};
+use agent_core::acl::enforcement::{BOOTSTRAP_SETTING_ID, bootstrap_disabled_index, is_bootstrapped};
 use agent_core::acl::record::{ANONYMOUS_SECRET, MANAGEMENT_POLICY_ID, Record};
 use agent_core::level::ACLS;
 use agent_core::state::tables::{Collection, Document, DocumentOp, Index};
 use agent_core::state::{Command, Reply};
-use agent_http::message::decode::{first_value, text_of};
+use agent_http::message::decode::{parse_first_json_value, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use serde_json::json;
@@ -17,7 +17,7 @@ use tokio::task::spawn_blocking;
 use super::{bad_request, require_acls_enabled, token};
 use crate::ServerApi;
 use crate::read::{Consistency, barrier};
-use crate::view::time;
+use crate::view::format_consul_time;
 
 /// The description of the token that `acl bootstrap` creates.
 const BOOTSTRAP_DESCRIPTION: &str = "Bootstrap Token (Global Management)";
@@ -44,7 +44,7 @@ async fn create_bootstrap_token(
     let existing = api.store.read(|state| Record::named(state, Collection::AclToken, &secret));
     let (id, modify_index) = existing.map_or_else(|| (api.env.uuid(), 0), |token| (token.id, token.modify_index));
     let mut first = Record { modify_index, ..Record::new(Collection::AclToken, &id, &secret) };
-    let now = time(api.env.clock.wall_ms());
+    let now = format_consul_time(api.env.clock.wall_ms());
     first.set("Description", about.into());
     first.set("Policies", json!([MANAGEMENT_POLICY_ID]));
     first.set("CreateTime", now.clone().into());
@@ -52,7 +52,7 @@ async fn create_bootstrap_token(
     let text = json!({"CreateTime": now, "AccessorID": first.id}).to_string();
     let marker = Document::new(Collection::Setting, BOOTSTRAP_SETTING_ID, text.into());
     let marker = DocumentOp::Put { document: Box::new(marker), cas: Some(before) };
-    let applied = api.write(Command::Documents(vec![marker, first.put()])).await?;
+    let applied = api.write(Command::Documents(vec![marker, first.check_and_set_op()])).await?;
     barrier(api, Consistency::Default).await?;
     Ok(if applied.reply == Reply::Bool(false) { Err(made(api)) } else { Ok(first.id) })
 }
@@ -97,19 +97,19 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
     {
         return answer;
     }
-    let body = if request.body.trim_ascii().is_empty() { Ok(json!({})) } else { first_value(&request.body) };
+    let body = if request.body.trim_ascii().is_empty() { Ok(json!({})) } else { parse_first_json_value(&request.body) };
     let body = body.map_err(|reason| bad_request(format!("Request decode failed: {reason}")))?;
-    let wanted = text_of(&body, "BootstrapSecret");
+    let wanted = string_field_or_empty(&body, "BootstrapSecret");
     if !wanted.is_empty() && uuid_error(wanted).is_some() {
         return Err(bad_request("BootstrapSecret is not a valid UUID"));
     }
-    let file = api.access.settings.reset_file();
+    let file = api.access.settings.bootstrap_reset_file();
     let reset = match &file {
-        Some(file) => reset_index(file.clone()).await,
+        Some(file) => load_bootstrap_reset_index(file.clone()).await,
         None => 0,
     };
     barrier(api, Consistency::Default).await?;
-    let (closed_at, has_marker) = api.store.read(|state| (bootstrap_closed_at(state), is_bootstrapped(state)));
+    let (closed_at, has_marker) = api.store.read(|state| (bootstrap_disabled_index(state), is_bootstrapped(state)));
     let made = match closed_at.filter(|_| api.access.enforces_acls(&api.store)) {
         Some(index) if index != reset => Err(index),
         Some(index) if has_marker => create_bootstrap_token(api, wanted, BOOTSTRAP_DESCRIPTION, index).await?,
@@ -131,12 +131,12 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
 }
 
 /// Reads the reset index that an operator wrote after losing all tokens. Returns zero if there is no reset index.
-async fn reset_index(file: PathBuf) -> Index {
-    let read = spawn_blocking(move || read_reset(&file)).await;
+async fn load_bootstrap_reset_index(file: PathBuf) -> Index {
+    let read = spawn_blocking(move || read_reset_index_file(&file)).await;
     read.unwrap_or_default()
 }
 
-fn read_reset(file: &Path) -> Index {
+fn read_reset_index_file(file: &Path) -> Index {
     let text = std::fs::read(file).ok().and_then(|read| Some(agent_compat::text::decode(&read).ok()?.into_owned()));
     let Some(text) = text else { return 0 };
     text.trim().parse().unwrap_or_else(|_| {

@@ -2,9 +2,9 @@
 
 use agent_cluster::acl::UnknownToken;
 use agent_core::acl::record::{MANAGEMENT_POLICY_ID, Record};
-use agent_core::acl::rules::{Notation, translate as translated, validate};
+use agent_core::acl::rules::{RuleSyntax, translate_legacy_rules as translated, validate};
 use agent_core::state::tables::Collection;
-use agent_http::message::decode::{request_body, text_of};
+use agent_http::message::decode::{parse_json_body, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use serde_json::{Value, json};
@@ -18,15 +18,16 @@ fn find(api: &ServerApi, secret: &str) -> Option<Record> {
 }
 
 fn is_management(token: &Record) -> bool {
-    token.text("Type") == "management" || token.texts("Policies").any(|id| id == MANAGEMENT_POLICY_ID)
+    token.string_field("Type") == "management"
+        || token.string_list_field("Policies").any(|id| id == MANAGEMENT_POLICY_ID)
 }
 
 fn view(token: &Record) -> Value {
     json!({
         "ID": token.name,
-        "Name": token.text("Description"),
+        "Name": token.string_field("Description"),
         "Type": if is_management(token) { "management" } else { "client" },
-        "Rules": token.text("Rules"),
+        "Rules": token.string_field("Rules"),
         "CreateIndex": token.create_index,
         "ModifyIndex": token.modify_index,
     })
@@ -46,29 +47,29 @@ async fn put(api: &ServerApi, request: &Request, secret: &str, body: &Value) -> 
         }
         None => Record::new(Collection::AclToken, &api.env.uuid(), &secret),
     };
-    let (kind, rules) = (text_of(body, "Type"), text_of(body, "Rules"));
+    let (kind, rules) = (string_field_or_empty(body, "Type"), string_field_or_empty(body, "Rules"));
     if !matches!(kind, "" | "client" | "management") {
         return Err(ApiError::internal("Invalid ACL Type"));
     }
-    validate(rules, Notation::Legacy)
+    validate(rules, RuleSyntax::Legacy)
         .map_err(|error| ApiError::internal(format!("ACL rule compilation failed: {error}")))?;
     token.set("Type", if kind.is_empty() { "client" } else { kind }.into());
-    token.set("Description", text_of(body, "Name").into());
+    token.set("Description", string_field_or_empty(body, "Name").into());
     token.set("Rules", rules.into());
-    write(api, vec![token.put()]).await?;
+    write(api, vec![token.check_and_set_op()]).await?;
     Ok(Response::json(request, api.limits.pretty, &json!({"ID": secret})))
 }
 
 pub(super) async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    let body = if request.body.is_empty() { json!({}) } else { request_body(&request.body)? };
-    put(api, request, text_of(&body, "ID"), &body).await
+    let body = if request.body.is_empty() { json!({}) } else { parse_json_body(&request.body)? };
+    put(api, request, string_field_or_empty(&body, "ID"), &body).await
 }
 
 pub(super) async fn update(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    let body = request_body(&request.body)?;
-    match text_of(&body, "ID") {
+    let body = parse_json_body(&request.body)?;
+    match string_field_or_empty(&body, "ID") {
         "" => Err(ApiError::bad_request("ACL ID must be set")),
         id => put(api, request, id, &body).await,
     }
@@ -128,5 +129,5 @@ pub(super) async fn translate_token(api: &ServerApi, request: &Request) -> Resul
     if !token.members.contains_key("Type") {
         return Err(ApiError::internal("No rules to translate: this is not a legacy token"));
     }
-    translated_rules_response(token.text("Rules"))
+    translated_rules_response(token.string_field("Rules"))
 }

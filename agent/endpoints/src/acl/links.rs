@@ -6,17 +6,17 @@ use agent_core::acl::record::{Record, api_field_names};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_http::message::ApiError;
-use agent_http::message::decode::{field_of, text_of};
+use agent_http::message::decode::{field_of, string_field_or_empty};
 use serde_json::{Map, Value, json};
 
 use super::templated_policy::validation_error;
-use super::{Kind, set_view_field};
+use super::{AclRecordKind, set_view_field};
 use crate::ServerApi;
 
 /// Adds the IDs and names of a record's linked policies and roles to `view`. Skips links to deleted policies and roles.
 pub(super) fn add_links_to_view(state: &State, record: &Record, view: &mut Map<String, Value>) {
     for (member, collection) in [("Policies", Collection::AclPolicy), ("Roles", Collection::AclRole)] {
-        let linked = record.texts(member).filter_map(|id| Record::by_id(state, collection, id));
+        let linked = record.string_list_field(member).filter_map(|id| Record::by_id(state, collection, id));
         let shown: Vec<Value> = linked.map(|linked| json!({"ID": linked.id, "Name": linked.name})).collect();
         view.remove(member);
         if !shown.is_empty() {
@@ -28,7 +28,7 @@ pub(super) fn add_links_to_view(state: &State, record: &Record, view: &mut Map<S
 /// Copies the links and identities from a request body into a record.
 pub(super) fn copy_links(
     api: &ServerApi,
-    kind: &Kind,
+    kind: &AclRecordKind,
     record: &mut Record,
     fields: &Fields<'_>,
 ) -> Result<(), ApiError> {
@@ -41,11 +41,16 @@ pub(super) fn copy_links(
         [("Policies", Collection::AclPolicy, "policy"), ("Roles", Collection::AclRole, "role")]
     {
         if api_field_names(kind.collection).contains(&member) {
-            record.set(member, convert_unique(list(member)?, |link| holder.id(api, link, collection, what))?.into());
+            record.set(
+                member,
+                convert_unique(list(member)?, |link| holder.resolve_link_id(api, link, collection, what))?.into(),
+            );
         }
     }
     let mut services = convert_unique(list("ServiceIdentities")?, |one| holder.validate_service_identity(one))?;
-    services.sort_by(|one, other| text_of(one, "ServiceName").cmp(text_of(other, "ServiceName")));
+    services.sort_by(|one, other| {
+        string_field_or_empty(one, "ServiceName").cmp(string_field_or_empty(other, "ServiceName"))
+    });
     record.set("ServiceIdentities", services.into());
     record.set(
         "NodeIdentities",
@@ -53,7 +58,7 @@ pub(super) fn copy_links(
     );
     record.set(
         "TemplatedPolicies",
-        convert_unique(list("TemplatedPolicies")?, |one| holder.templated_policy(one))?.into(),
+        convert_unique(list("TemplatedPolicies")?, |one| holder.validate_templated_policy(one))?.into(),
     );
     Ok(())
 }
@@ -84,8 +89,14 @@ impl LinkOwner {
     }
 
     /// Resolves a link to the ID of its policy or role.
-    fn id(&self, api: &ServerApi, link: &Value, collection: Collection, what: &str) -> Result<Value, String> {
-        let (id, name) = (text_of(link, "ID"), text_of(link, "Name"));
+    fn resolve_link_id(
+        &self,
+        api: &ServerApi,
+        link: &Value,
+        collection: Collection,
+        what: &str,
+    ) -> Result<Value, String> {
+        let (id, name) = (string_field_or_empty(link, "ID"), string_field_or_empty(link, "Name"));
         let found = api.store.read(|state| match id {
             "" => Record::named(state, collection, name),
             id => Record::by_id(state, collection, id),
@@ -100,7 +111,7 @@ impl LinkOwner {
     /// Copies the `Datacenters` of an identity or templated policy. A local token must not list any datacenters.
     ///
     /// A malformed list is rejected, because ignoring it would make the permissions apply in every datacenter.
-    fn with_datacenters(&self, what: &str, one: &Value, mut kept: Value) -> Result<Value, String> {
+    fn copy_validated_datacenters(&self, what: &str, one: &Value, mut kept: Value) -> Result<Value, String> {
         let remedy = r#"use a list of names, such as "Datacenters": ["dc1"]"#;
         if field_of(one, "Datacenter").is_some_and(|name| *name != "") {
             return Err(format!("{what} has the unknown field Datacenter: {remedy}"));
@@ -118,19 +129,21 @@ impl LinkOwner {
     }
 
     fn validate_service_identity(&self, identity: &Value) -> Result<Value, String> {
-        match text_of(identity, "ServiceName") {
+        match string_field_or_empty(identity, "ServiceName") {
             "" => Err(self.missing_field_message("Service identity is missing the service name")),
             name if !is_valid_bind_name(name) => {
                 Err(format!("Service identity {name:?} has an invalid name. {ALLOWED_CHARACTERS_MESSAGE}"))
             }
-            name => {
-                self.with_datacenters(&format!("Service identity {name:?}"), identity, json!({"ServiceName": name}))
-            }
+            name => self.copy_validated_datacenters(
+                &format!("Service identity {name:?}"),
+                identity,
+                json!({"ServiceName": name}),
+            ),
         }
     }
 
     fn validate_node_identity(&self, identity: &Value) -> Result<Value, String> {
-        match (text_of(identity, "NodeName"), text_of(identity, "Datacenter")) {
+        match (string_field_or_empty(identity, "NodeName"), string_field_or_empty(identity, "Datacenter")) {
             ("", _) => Err(self.missing_field_message("Node identity is missing the node name")),
             (name, _) if !is_valid_bind_name(name) => {
                 Err(format!("Node identity has an invalid name. {ALLOWED_CHARACTERS_MESSAGE}"))
@@ -140,15 +153,16 @@ impl LinkOwner {
         }
     }
 
-    fn templated_policy(&self, policy: &Value) -> Result<Value, String> {
-        let template = text_of(policy, "TemplateName");
-        let name = field_of(policy, "TemplateVariables").map_or("", |variables| text_of(variables, "Name"));
+    fn validate_templated_policy(&self, policy: &Value) -> Result<Value, String> {
+        let template = string_field_or_empty(policy, "TemplateName");
+        let name =
+            field_of(policy, "TemplateVariables").map_or("", |variables| string_field_or_empty(variables, "Name"));
         if template.is_empty() {
             return Err(self.missing_field_message("templated policy is missing the template name"));
         }
         match validation_error(template, name) {
             Some(why) => Err(why),
-            None => self.with_datacenters(
+            None => self.copy_validated_datacenters(
                 &format!("templated policy {template:?}"),
                 policy,
                 templated_policy_link(template, name),

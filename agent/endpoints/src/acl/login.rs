@@ -6,22 +6,23 @@ use agent_core::acl::login::granted_token_fields;
 use agent_core::acl::record::Record;
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
-use agent_http::message::decode::{field_of, first_value, text_of};
+use agent_http::message::decode::{field_of, parse_first_json_value, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 
 use super::{bad_request, delete_document_op, require_acls_enabled, token, write};
 use crate::ServerApi;
-use crate::view::time;
+use crate::view::format_consul_time;
 
 pub(super) async fn login(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    let body = first_value(&request.body);
+    let body = parse_first_json_value(&request.body);
     let body = body.map_err(|reason| bad_request(format!("Failed to decode request body: {reason}")))?;
-    let name = text_of(&body, "AuthMethod");
+    let name = string_field_or_empty(&body, "AuthMethod");
     let find = |state: &State| Record::by_id(state, Collection::AuthMethod, name);
     let method = api.store.read(find).ok_or(UnknownToken)?;
-    let identity = api.authenticator.authenticate(&api.env, &api.store, &method, text_of(&body, "BearerToken"));
+    let identity =
+        api.authenticator.authenticate(&api.env, &api.store, &method, string_field_or_empty(&body, "BearerToken"));
     let identity = Box::pin(identity).await.map_err(ApiError::internal)?;
     // The auth method may have been changed or deleted while the server waited for the identity provider.
     let members = api.store.read(|state| match find(state) {
@@ -41,15 +42,15 @@ pub(super) async fn login(api: &ServerApi, request: &Request) -> Result<Response
     let about = about.map(|meta| format!(": {meta}")).unwrap_or_default();
     token.set("Description", format!("token created via login{about}").into());
     token.set("AuthMethod", name.into());
-    token.set("Local", (method.text("TokenLocality") != "global").into());
-    token.set("CreateTime", time(now_ms).into());
-    if let Ok(ttl_ms) = duration::parse_ms(method.text("MaxTokenTTL"))
+    token.set("Local", (method.string_field("TokenLocality") != "global").into());
+    token.set("CreateTime", format_consul_time(now_ms).into());
+    if let Ok(ttl_ms) = duration::parse_ms(method.string_field("MaxTokenTTL"))
         && ttl_ms > 0
     {
         token.expires_ms = now_ms.saturating_add(ttl_ms);
-        token.set("ExpirationTime", time(token.expires_ms).into());
+        token.set("ExpirationTime", format_consul_time(token.expires_ms).into());
     }
-    write(api, vec![token.put()]).await?;
+    write(api, vec![token.check_and_set_op()]).await?;
     Ok(token::written_token_response(api, request, &token.id))
 }
 
@@ -58,7 +59,7 @@ pub(super) async fn logout(api: &ServerApi, request: &Request) -> Result<Respons
     let token = request.authorizer.token();
     let found = api.store.read(|state| Record::named(state, Collection::AclToken, token));
     let found = found.filter(|_| !token.is_empty()).ok_or(UnknownToken)?;
-    if found.text("AuthMethod").is_empty() {
+    if found.string_field("AuthMethod").is_empty() {
         return Err(ApiError::denied());
     }
     write(api, vec![delete_document_op(Collection::AclToken, &found.id)]).await?;

@@ -6,17 +6,17 @@ use agent_core::acl::method::{TYPES, canonical_settings};
 use agent_core::acl::record::Record;
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
-use agent_http::message::decode::text_of;
+use agent_http::message::decode::string_field_or_empty;
 use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Map, Value};
 
 use super::{
-    Kind, MissingRecordResponse, bad_request, delete_document_op, require_acls_enabled, set_view_field,
+    AclRecordKind, MissingRecordResponse, bad_request, delete_document_op, require_acls_enabled, set_view_field,
     write as write_documents,
 };
 use crate::ServerApi;
 
-const METHOD: Kind = Kind {
+const METHOD: AclRecordKind = AclRecordKind {
     collection: Collection::AuthMethod,
     name: "auth method",
     title: "Auth Method",
@@ -26,8 +26,8 @@ const METHOD: Kind = Kind {
 };
 
 /// The bounds of `MaxTokenTTL`, in nanoseconds.
-const TTL_MIN_NS: i64 = duration::MINUTE;
-const TTL_MAX_NS: i64 = 24 * duration::HOUR;
+const TOKEN_TTL_MIN_NS: i64 = duration::MINUTE;
+const TOKEN_TTL_MAX_NS: i64 = 24 * duration::HOUR;
 
 fn view(method: &Record, with_settings: bool) -> Value {
     let mut view = super::view(method);
@@ -55,9 +55,9 @@ pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response,
 
 pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    let mut body = METHOD.body(request)?;
+    let mut body = METHOD.parse_request_body(request)?;
     if !request.rest().is_empty() {
-        let name = text_of(&body, "Name");
+        let name = string_field_or_empty(&body, "Name");
         if !name.is_empty() && name != request.rest() {
             return Err(bad_request("AuthMethod Name in URL and payload do not match"));
         }
@@ -66,17 +66,17 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
             set_view_field(body, "Name", request.rest());
         }
     }
-    let fields = METHOD.fields(&body)?;
-    let text = |member: &str| METHOD.text(&fields, member);
+    let fields = METHOD.open_body_fields(&body)?;
+    let text = |member: &str| METHOD.read_string_field(&fields, member);
     let name = text("Name")?;
     let known = api.store.read(|state| Record::by_id(state, Collection::AuthMethod, &name));
     let mut method = known.unwrap_or_else(|| Record::new(Collection::AuthMethod, &name, &name));
     METHOD.set_unique_name(api, &mut method, &fields)?;
     let kind = match text("Type")? {
-        kind if kind.is_empty() => method.text("Type").to_owned(),
+        kind if kind.is_empty() => method.string_field("Type").to_owned(),
         kind => kind,
     };
-    if method.modify_index > 0 && kind != method.text("Type") {
+    if method.modify_index > 0 && kind != method.string_field("Type") {
         return Err(ApiError::internal("the Type field of an Auth Method is immutable"));
     }
     if !TYPES.contains(&kind.as_str()) {
@@ -88,9 +88,9 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
         Err(ApiError::internal(format!("MaxTokenTTL {ttl} cannot be {than} than {limit}")))
     };
     match ttl_ns {
-        0 | TTL_MIN_NS..=TTL_MAX_NS => {}
-        ..TTL_MIN_NS => return limit("less", TTL_MIN_NS),
-        _ => return limit("more", TTL_MAX_NS),
+        0 | TOKEN_TTL_MIN_NS..=TOKEN_TTL_MAX_NS => {}
+        ..TOKEN_TTL_MIN_NS => return limit("less", TOKEN_TTL_MIN_NS),
+        _ => return limit("more", TOKEN_TTL_MAX_NS),
     }
     let locality = text("TokenLocality")?;
     if !matches!(locality.as_str(), "" | "local" | "global") {
@@ -111,7 +111,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
     ] {
         method.set(member, if text.is_empty() { Value::Null } else { text.into() });
     }
-    write_documents(api, vec![method.put()]).await?;
+    write_documents(api, vec![method.check_and_set_op()]).await?;
     let view = api.store.read(|state| find(state, &method.id));
     Ok(Response::json(request, api.limits.pretty, &view))
 }
@@ -121,8 +121,9 @@ pub(super) async fn delete(api: &ServerApi, request: &Request) -> Result<Respons
     require_acls_enabled(api)?;
     let name = request.rest();
     let mut gone = api.store.read(|state| {
-        let of =
-            |collection| Record::all(state, collection).into_iter().filter(|record| record.text("AuthMethod") == name);
+        let of = |collection| {
+            Record::all(state, collection).into_iter().filter(|record| record.string_field("AuthMethod") == name)
+        };
         of(Collection::BindingRule).chain(of(Collection::AclToken)).collect::<Vec<_>>()
     });
     // Delete the method first, so that no login can succeed while its rules and tokens are being deleted.

@@ -39,18 +39,18 @@ pub(super) use secondary::delegation_target;
 
 use super::import_id::new_id;
 use super::read::{Consistency, ReadOptions, barrier, read};
-use super::routes::{Reach, Route, route};
+use super::routes::{Route, ServingLocation, route};
 use super::{AgentApi, ServerApi};
 use agent_api::definition::{DecodeError, Fields, Source};
 use agent_cluster::acl::UnknownToken;
 use agent_http::message::authorize::{Access, Resource};
-use agent_http::message::decode::first_value;
+use agent_http::message::decode::parse_first_json_value;
 use agent_http::message::{ApiError, Request, Response};
 
 /// Defines routes that require ACL read or write permission.
 macro_rules! routes {
     ($($access:ident $method:ident $pattern:literal => $handler:path $([$reach:ident])?),* $(,)?) => {
-        &[$(route!($method $pattern => $handler).needs(Access::$access, Resource::Acl)$(.with_reach(Reach::$reach))?),*]
+        &[$(route!($method $pattern => $handler).needs(Access::$access, Resource::Acl)$(.with_reach(ServingLocation::$reach))?),*]
     };
 }
 
@@ -96,17 +96,19 @@ pub(super) const MANAGEMENT_ROUTES: &[Route] = routes![
 ];
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(PUT "/v1/acl/bootstrap" => bootstrap::bootstrap).open(),
-    route!(GET "/v1/acl/replication" => replication::progress).open().with_reach(Reach::Leader),
-    route!(GET "/v1/internal/acl/records" => replication::records).needs(Access::Write, Resource::Acl),
-    route!(POST "/v1/acl/login" => login::login).open(),
+    route!(PUT "/v1/acl/bootstrap" => bootstrap::bootstrap).allow_without_token(),
+    route!(GET "/v1/acl/replication" => replication::acl_replication_status)
+        .allow_without_token()
+        .with_reach(ServingLocation::Leader),
+    route!(GET "/v1/internal/acl/records" => replication::list_acl_changes).needs(Access::Write, Resource::Acl),
+    route!(POST "/v1/acl/login" => login::login).allow_without_token(),
     route!(POST "/v1/acl/logout" => login::logout),
-    route!(GET "/v1/acl/token/self" => token::show_own),
-    route!(GET "/v1/acl/info/" => legacy::info).open(),
+    route!(GET "/v1/acl/token/self" => token::show_own_token),
+    route!(GET "/v1/acl/info/" => legacy::info).allow_without_token(),
     route!(POST "/v1/internal/acl/authorize" => authorize::authorize),
-    route!(GET "/v1/internal/acl/rights" => authorize::rights),
+    route!(GET "/v1/internal/acl/rights" => authorize::show_token_permissions),
     route!(GET "/v1/internal/acl/resolve" => secondary::resolve_for_secondary),
-    route!(here PUT "/v1/agent/token/" => agent_token::set).needs_agent(Access::Write),
+    route!(here PUT "/v1/agent/token/" => agent_token::set).needs_agent_permission(Access::Write),
 ];
 
 /// Rejects the request if ACLs are disabled. Clients rely on this specific error to distinguish disabled ACLs from a
@@ -127,7 +129,7 @@ pub(crate) fn default_policy(api: &AgentApi) -> &'static str {
 }
 
 /// A kind of ACL record, with its names for error messages.
-struct Kind {
+struct AclRecordKind {
     collection: Collection,
     /// The name in lowercase.
     name: &'static str,
@@ -141,7 +143,7 @@ fn bad_request(why: impl std::fmt::Display) -> ApiError {
     ApiError::bad_request(format!("Bad request: {why}"))
 }
 
-impl Kind {
+impl AclRecordKind {
     fn decoding_failed(&self, reason: impl std::fmt::Display) -> ApiError {
         bad_request(format!("{} decoding failed: {reason}", self.title.replace(' ', "")))
     }
@@ -151,16 +153,16 @@ impl Kind {
     }
 
     /// Parses the request body.
-    fn body(&self, request: &Request) -> Result<Value, ApiError> {
-        first_value(&request.body).map_err(|reason| self.decoding_failed(reason))
+    fn parse_request_body(&self, request: &Request) -> Result<Value, ApiError> {
+        parse_first_json_value(&request.body).map_err(|reason| self.decoding_failed(reason))
     }
 
-    fn fields<'a>(&self, body: &'a Value) -> Result<Fields<'a>, ApiError> {
+    fn open_body_fields<'a>(&self, body: &'a Value) -> Result<Fields<'a>, ApiError> {
         let known = [api_field_names(self.collection), self.besides].concat();
         Fields::open(body, &known, Source::Http, "structs.ACL").map_err(|error| self.decode_error(error))
     }
 
-    fn text(&self, fields: &Fields<'_>, member: &str) -> Result<String, ApiError> {
+    fn read_string_field(&self, fields: &Fields<'_>, member: &str) -> Result<String, ApiError> {
         fields.string(member).map_err(|error| self.decode_error(error))
     }
 
@@ -177,8 +179,13 @@ impl Kind {
     }
 
     /// Returns the record to write: the record that the path names, or a new record.
-    fn target(&self, api: &ServerApi, request: &Request, fields: &Fields<'_>) -> Result<Record, ApiError> {
-        let (id, given) = (request.rest(), self.text(fields, "ID")?);
+    fn find_or_create_record(
+        &self,
+        api: &ServerApi,
+        request: &Request,
+        fields: &Fields<'_>,
+    ) -> Result<Record, ApiError> {
+        let (id, given) = (request.rest(), self.read_string_field(fields, "ID")?);
         if id.is_empty() {
             let exists = |id: &str| api.store.read(|state| Record::by_id(state, self.collection, id).is_some());
             return match given.is_empty() {
@@ -195,7 +202,7 @@ impl Kind {
 
     /// Sets a record's name from the request body, unless another record has that name.
     fn set_unique_name(&self, api: &ServerApi, record: &mut Record, fields: &Fields<'_>) -> Result<(), ApiError> {
-        let name = self.text(fields, "Name")?;
+        let name = self.read_string_field(fields, "Name")?;
         let invalid = |why: &str| Err(self.invalid_record_error(why));
         if name.is_empty() {
             return invalid("no Name is set");

@@ -1,25 +1,26 @@
 //! `/v1/acl/policy`: named sets of rules.
 
 use agent_core::acl::record::{Record, built_in_policy_name};
-use agent_core::acl::rules::{Notation, validate};
+use agent_core::acl::rules::{RuleSyntax, validate};
 use agent_core::state::tables::Collection;
 use agent_http::message::{ApiError, Request, Response};
 use serde_json::Value;
 
 use super::{
-    Kind, MissingRecordResponse, require_acls_enabled, set_view_field, view_with_hash, write as write_documents,
+    AclRecordKind, MissingRecordResponse, require_acls_enabled, set_view_field, view_with_hash,
+    write as write_documents,
 };
 use crate::ServerApi;
 
-const POLICY: Kind =
-    Kind { collection: Collection::AclPolicy, name: "policy", title: "Policy", besides: &["Namespace"] };
+const POLICY: AclRecordKind =
+    AclRecordKind { collection: Collection::AclPolicy, name: "policy", title: "Policy", besides: &["Namespace"] };
 
 pub(super) fn view(record: &Record, with_rules: bool) -> Value {
     let mut view = view_with_hash(record);
     set_view_field(&mut view, "ID", record.id.as_str());
     set_view_field(&mut view, "Name", record.name.as_str());
     for member in ["Description", "Rules"] {
-        set_view_field(&mut view, member, record.text(member));
+        set_view_field(&mut view, member, record.string_field(member));
     }
     if !with_rules {
         view.remove("Rules");
@@ -53,11 +54,11 @@ pub(super) async fn show_named(api: &ServerApi, request: &Request) -> Result<Res
 
 pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    let body = POLICY.body(request)?;
-    let fields = POLICY.fields(&body)?;
-    let mut policy = POLICY.target(api, request, &fields)?;
+    let body = POLICY.parse_request_body(request)?;
+    let fields = POLICY.open_body_fields(&body)?;
+    let mut policy = POLICY.find_or_create_record(api, request, &fields)?;
     POLICY.set_unique_name(api, &mut policy, &fields)?;
-    let rules = POLICY.text(&fields, "Rules")?;
+    let rules = POLICY.read_string_field(&fields, "Rules")?;
     let datacenters = fields.strings("Datacenters").map_err(|error| POLICY.decode_error(error))?;
     if let Some(name) = built_in_policy_name(&policy.id) {
         let refused = |what: &str| {
@@ -66,15 +67,15 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
         if !datacenters.is_empty() {
             return refused("Datacenters of");
         }
-        if rules != policy.text("Rules") {
+        if rules != policy.string_field("Rules") {
             return refused("Rules for");
         }
     }
-    validate(&rules, Notation::Current).map_err(ApiError::internal)?;
-    policy.set("Description", POLICY.text(&fields, "Description")?.into());
+    validate(&rules, RuleSyntax::Current).map_err(ApiError::internal)?;
+    policy.set("Description", POLICY.read_string_field(&fields, "Description")?.into());
     policy.set("Rules", rules.into());
     policy.set("Datacenters", datacenters.into());
-    write_documents(api, vec![policy.put()]).await?;
+    write_documents(api, vec![policy.check_and_set_op()]).await?;
     let written = api.store.read(|state| Record::by_id(state, Collection::AclPolicy, &policy.id));
     Ok(Response::json(request, api.limits.pretty, &view(&written.unwrap_or(policy), true)))
 }

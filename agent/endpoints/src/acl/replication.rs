@@ -5,7 +5,7 @@ use agent_core::replication::records::{ACL_COLLECTIONS, record_changes_since, so
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
-use agent_http::message::decode::{field_of, first_value};
+use agent_http::message::decode::{field_of, parse_first_json_value};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
@@ -16,7 +16,7 @@ use crate::read::{ReadOptions, read};
 use crate::{ServerApi, view};
 
 /// Returns the ACL changes since an index, including secrets, for secondary datacenters.
-pub(super) async fn records(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+pub(super) async fn list_acl_changes(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
     changes_since(api, request, ACL_COLLECTIONS).await
 }
@@ -42,11 +42,11 @@ pub async fn changes_since(
 }
 
 /// Returns the leader's ACL replication status.
-pub(super) async fn progress(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+pub(super) async fn acl_replication_status(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
     let copy = api.replication.acl_progress();
     let (running, index) = copy.as_ref().map_or((false, 0), |copy| (copy.error.is_empty(), copy.index));
-    let time = |at: Option<u64>| at.map_or("0001-01-01T00:00:00Z".to_owned(), view::time);
+    let time = |at: Option<u64>| at.map_or("0001-01-01T00:00:00Z".to_owned(), view::format_consul_time);
     let view = json!({
         "Enabled": copy.is_some(),
         "Running": running,
@@ -64,7 +64,7 @@ pub(super) async fn progress(api: &ServerApi, request: &Request) -> Result<Respo
 /// Returns the remote datacenter that owns the token, policy or role being written, if any. The primary datacenter owns
 /// new records, except local tokens. An existing record is owned by its source datacenter.
 pub fn owning_datacenter(api: &ServerApi, request: &Request) -> Option<String> {
-    let primary = api.access.settings.replicated_from().filter(|_| !request.is_remote_origin)?;
+    let primary = api.access.settings.replication_source_datacenter().filter(|_| !request.is_remote_origin)?;
     let family = request.path.trim_start_matches("/v1/acl/").split('/').next()?;
     let collection = match family {
         "token" => Collection::AclToken,
@@ -85,5 +85,5 @@ pub fn owning_datacenter(api: &ServerApi, request: &Request) -> Option<String> {
 
 /// Whether the body of a token write sets `Local`.
 pub(super) fn wants_local_token(request: &Request) -> bool {
-    field_of(&first_value(&request.body).unwrap_or_default(), "Local") == Some(&Value::Bool(true))
+    field_of(&parse_first_json_value(&request.body).unwrap_or_default(), "Local") == Some(&Value::Bool(true))
 }

@@ -7,18 +7,20 @@ use agent_http::message::{ApiError, Request, Response};
 use serde_json::Value;
 
 use super::{
-    Kind, MissingRecordResponse, links, require_acls_enabled, set_view_field, view_with_hash, write as write_documents,
+    AclRecordKind, MissingRecordResponse, links, require_acls_enabled, set_view_field, view_with_hash,
+    write as write_documents,
 };
 use crate::ServerApi;
 
-const ROLE: Kind = Kind { collection: Collection::AclRole, name: "role", title: "Role", besides: &["Namespace"] };
+const ROLE: AclRecordKind =
+    AclRecordKind { collection: Collection::AclRole, name: "role", title: "Role", besides: &["Namespace"] };
 
 pub(super) fn view(state: &State, record: &Record) -> Value {
     let mut view = view_with_hash(record);
     links::add_links_to_view(state, record, &mut view);
     set_view_field(&mut view, "ID", record.id.as_str());
     set_view_field(&mut view, "Name", record.name.as_str());
-    set_view_field(&mut view, "Description", record.text("Description"));
+    set_view_field(&mut view, "Description", record.string_field("Description"));
     view.into()
 }
 
@@ -26,7 +28,7 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     let policy = request.parameter("policy").unwrap_or_default();
     super::show(api, request, MissingRecordResponse::NotFound, &|state| {
         let mut roles = Record::all(state, Collection::AclRole);
-        roles.retain(|role| policy.is_empty() || role.texts("Policies").any(|id| id == policy));
+        roles.retain(|role| policy.is_empty() || role.string_list_field("Policies").any(|id| id == policy));
         Some(roles.iter().map(|role| view(state, role)).collect())
     })
     .await
@@ -50,13 +52,13 @@ pub(super) async fn show_named(api: &ServerApi, request: &Request) -> Result<Res
 
 pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    let body = ROLE.body(request)?;
-    let fields = ROLE.fields(&body)?;
-    let mut role = ROLE.target(api, request, &fields)?;
+    let body = ROLE.parse_request_body(request)?;
+    let fields = ROLE.open_body_fields(&body)?;
+    let mut role = ROLE.find_or_create_record(api, request, &fields)?;
     ROLE.set_unique_name(api, &mut role, &fields)?;
-    role.set("Description", ROLE.text(&fields, "Description")?.into());
+    role.set("Description", ROLE.read_string_field(&fields, "Description")?.into());
     links::copy_links(api, &ROLE, &mut role, &fields)?;
-    write_documents(api, vec![role.put()]).await?;
+    write_documents(api, vec![role.check_and_set_op()]).await?;
     let view = api.store.read(|state| {
         let written = Record::by_id(state, Collection::AclRole, &role.id);
         view(state, written.as_ref().unwrap_or(&role))

@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, Weak};
 
-use agent_cluster::acl::{Lookup, Primary, UnknownToken};
+use agent_cluster::acl::{Lookup, PrimaryDatacenterClient, UnknownToken};
 use agent_compat::go::encode_query;
 use agent_core::acl::enforcement::is_bootstrapped;
 use agent_core::acl::record::Record;
@@ -30,7 +30,7 @@ const RULES_BYTES_MAX: usize = 8 << 20;
 /// owns this value.
 pub struct PrimaryOverWan(pub Weak<ServerApi>);
 
-impl Primary for PrimaryOverWan {
+impl PrimaryDatacenterClient for PrimaryOverWan {
     fn lookup<'a>(&'a self, secret: &'a str, is_cached: bool) -> BoxFuture<'a, Lookup> {
         Box::pin(async move { self.request(secret, is_cached).await.unwrap_or(Lookup::Unreachable) })
     }
@@ -47,8 +47,11 @@ impl PrimaryOverWan {
         let uri = format!("/v1/internal/acl/resolve?{query}").parse().ok()?;
         let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None).ok()?;
         let request = Request { authorizer: Authorizer::new(secret.to_owned()), ..request };
-        let response =
-            api.wan.http(RemoteTarget::Datacenter(&api.access.settings.primary), &request, is_cached).await.ok()?;
+        let response = api
+            .wan
+            .send_remote_http(RemoteTarget::Datacenter(&api.access.settings.primary), &request, is_cached)
+            .await
+            .ok()?;
         match response.status {
             StatusCode::OK => {
                 let body = response.body.collect_limited(RULES_BYTES_MAX).await.ok()?;

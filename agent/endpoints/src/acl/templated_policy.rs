@@ -2,7 +2,7 @@
 
 use agent_core::acl::login::is_valid_bind_name;
 use agent_core::acl::templated::{TEMPLATES, Template};
-use agent_http::message::decode::{first_value, text_of};
+use agent_http::message::decode::{parse_first_json_value, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Map, Value, json};
 
@@ -18,7 +18,7 @@ fn view(template: &Template) -> Value {
         "TemplateName": template.name,
         "Description": template.about,
         "Schema": if template.needs_name() { SCHEMA } else { "" },
-        "Template": template.text(),
+        "Template": template.render_with_placeholder(),
     })
 }
 
@@ -57,16 +57,16 @@ pub(super) async fn show(api: &AgentApi, request: &Request) -> Result<Response, 
 pub(super) async fn preview(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
     let template = requested_template(request)?;
-    let body = if request.body.is_empty() { Ok(json!({})) } else { first_value(&request.body) };
+    let body = if request.body.is_empty() { Ok(json!({})) } else { parse_first_json_value(&request.body) };
     let body = body.map_err(|reason| bad_request(format!("Failed to decode request body: {reason}")))?;
-    let name = text_of(&body, "Name");
+    let name = string_field_or_empty(&body, "Name");
     if let Some(why) = validation_error(template.name, name) {
         return Err(bad_request(why));
     }
     let policy = json!({
         "Name": template.name.replace('/', "-"),
         "Description": template.about,
-        "Rules": template.fill(name),
+        "Rules": template.render_for_name(name),
     });
     Ok(Response::json(request, api.limits.pretty, &policy))
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use agent_cluster::acl::{AccessControl, AccessSettings, AgentTokens};
 use agent_core::acl::Default as ByDefault;
-use agent_core::level::{LEVEL, raise_level_command};
+use agent_core::level::{HIGHEST_SUPPORTED_LEVEL, raise_level_command};
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::{Request, Response};
 use agent_runtime::env::Env;
@@ -30,7 +30,7 @@ async fn start_agent_with_acls(data_dir: Option<PathBuf>) -> Arc<Api> {
     let access = AccessControl::new(settings, AgentTokens::default(), Env::real(), ("dc1", "n1"), 1 << 20);
     let api = api_with(Arc::new(access)).await;
     let Api::Server(server) = &*api else { unreachable!("it is a server") };
-    let level = raise_level_command(&server.store.snapshot(), LEVEL);
+    let level = raise_level_command(&server.store.snapshot(), HIGHEST_SUPPORTED_LEVEL);
     server.consensus.write(level).await.expect("it leads");
     api
 }
@@ -270,7 +270,7 @@ async fn connecting_to_a_peers_proxy_requires_service_read() {
     use crate::mesh::proxy::open_remote;
     use agent_cluster::rpc::frame::ProxyAddress;
     use agent_core::wan::target::RemoteTarget;
-    use agent_http::message::authorize::DENIED;
+    use agent_http::message::authorize::PERMISSION_DENIED_MESSAGE;
 
     let world = World::new().await;
     let reader = world.token("db", r#"service "db" { policy = "read" }"#).await;
@@ -281,7 +281,7 @@ async fn connecting_to_a_peers_proxy_requires_service_read() {
     };
     assert_eq!(open("db", &reader).await, "No path to datacenter", "it may, and has nobody to ask");
     for (service, token) in [("web", reader.as_str()), ("db", "")] {
-        assert_eq!(open(service, token).await, DENIED, "{service}");
+        assert_eq!(open(service, token).await, PERMISSION_DENIED_MESSAGE, "{service}");
     }
     assert_eq!(open("db", "unknown").await, "ACL not found");
 }

@@ -16,11 +16,12 @@ use agent_http::message::{ApiError, Request, Response};
 use serde_json::Value;
 
 use super::{
-    Kind, MissingRecordResponse, bad_request, links, require_acls_enabled, set_view_field, view_with_hash, write,
+    AclRecordKind, MissingRecordResponse, bad_request, links, require_acls_enabled, set_view_field, view_with_hash,
+    write,
 };
 use crate::ServerApi;
 
-pub(super) const TOKEN: Kind = Kind {
+pub(super) const TOKEN: AclRecordKind = AclRecordKind {
     collection: Collection::AclToken,
     name: "token",
     title: "Token",
@@ -32,7 +33,7 @@ pub(super) fn view(state: &State, token: &Record, secret: Option<&str>) -> Value
     let mut view = view_with_hash(token);
     links::add_links_to_view(state, token, &mut view);
     set_view_field(&mut view, "AccessorID", token.id.as_str());
-    set_view_field(&mut view, "Description", token.text("Description"));
+    set_view_field(&mut view, "Description", token.string_field("Description"));
     view.entry("Local").or_insert(false.into());
     view.entry("CreateTime").or_insert("0001-01-01T00:00:00Z".into());
     if view.remove("Type").is_some() {
@@ -54,9 +55,9 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
         let mut tokens = Record::all(state, Collection::AclToken);
         tokens.retain(|token| {
             token.is_live(now_ms)
-                && (policy.is_empty() || token.texts("Policies").any(|id| id == policy))
-                && (role.is_empty() || token.texts("Roles").any(|id| id == role))
-                && (method.is_empty() || token.text("AuthMethod") == method)
+                && (policy.is_empty() || token.string_list_field("Policies").any(|id| id == policy))
+                && (role.is_empty() || token.string_list_field("Roles").any(|id| id == role))
+                && (method.is_empty() || token.string_field("AuthMethod") == method)
                 && (service.is_empty() || has_service_identity(token, service))
         });
         Some(tokens.iter().map(|token| view(state, token, None)).collect())
@@ -70,15 +71,17 @@ fn has_service_identity(token: &Record, service: &str) -> bool {
     let is_templated = |policy: &Value| {
         policy["TemplateName"] == "builtin/service" && is_service(&policy["TemplateVariables"]["Name"])
     };
-    token.list("ServiceIdentities").iter().any(|identity| is_service(&identity["ServiceName"]))
-        || token.list("TemplatedPolicies").iter().any(is_templated)
+    token.list_field("ServiceIdentities").iter().any(|identity| is_service(&identity["ServiceName"]))
+        || token.list_field("TemplatedPolicies").iter().any(is_templated)
 }
 
 /// Adds the fields of `?expanded`: the token's roles, the policies of the token and of its roles, and the defaults of
 /// this server.
-fn expand(api: &ServerApi, state: &State, token: &Record, view: &mut Value) {
-    let roles = Vec::from_iter(token.texts("Roles").filter_map(|id| Record::by_id(state, Collection::AclRole, id)));
-    let ids: BTreeSet<&str> = roles.iter().chain([token]).flat_map(|holder| holder.texts("Policies")).collect();
+fn add_expanded_fields(api: &ServerApi, state: &State, token: &Record, view: &mut Value) {
+    let roles =
+        Vec::from_iter(token.string_list_field("Roles").filter_map(|id| Record::by_id(state, Collection::AclRole, id)));
+    let ids: BTreeSet<&str> =
+        roles.iter().chain([token]).flat_map(|holder| holder.string_list_field("Policies")).collect();
     let policies = ids.into_iter().filter_map(|id| Record::by_id(state, Collection::AclPolicy, id));
     view["ExpandedPolicies"] = policies.map(|policy| super::policy::view(&policy, true)).collect();
     view["ExpandedRoles"] = roles.iter().map(|role| super::role::view(state, role)).collect();
@@ -102,7 +105,7 @@ pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response,
         let token = token::find(state, id, now_ms)?;
         let mut view = view(state, &token, Some(if sees_secret { &token.name } else { "<hidden>" }));
         if is_expanded {
-            expand(api, state, &token, &mut view);
+            add_expanded_fields(api, state, &token, &mut view);
         }
         Some(view)
     })
@@ -110,7 +113,7 @@ pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response,
 }
 
 /// Reads the request's own token, which requires no permission.
-pub(super) async fn show_own(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+pub(super) async fn show_own_token(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let secret = request.authorizer.token();
     super::show(api, request, MissingRecordResponse::Unknown, &|state| {
         let token = Record::named(state, Collection::AclToken, secret)?;
@@ -128,17 +131,17 @@ fn decode(fields: &Fields<'_>) -> Result<TokenRequest, ApiError> {
     };
     let invalid_time =
         || TOKEN.decoding_failed("ExpirationTime must be an RFC 3339 time such as \"2030-01-02T15:04:05Z\"");
-    let expires_ms = match TOKEN.text(fields, "ExpirationTime")?.as_str() {
+    let expires_ms = match TOKEN.read_string_field(fields, "ExpirationTime")?.as_str() {
         "" => None,
         text => Some(try_parse_time(text).ok_or_else(invalid_time)?),
     };
     Ok(TokenRequest {
-        accessor: TOKEN.text(fields, "AccessorID")?,
-        secret: TOKEN.text(fields, "SecretID")?,
-        description: TOKEN.text(fields, "Description")?,
+        accessor: TOKEN.read_string_field(fields, "AccessorID")?,
+        secret: TOKEN.read_string_field(fields, "SecretID")?,
+        description: TOKEN.read_string_field(fields, "Description")?,
         local: fields.flag("Local").map_err(|error| TOKEN.decoding_failed(error))?.unwrap_or(false),
-        auth_method: TOKEN.text(fields, "AuthMethod")?,
-        rules: TOKEN.text(fields, "Rules")?,
+        auth_method: TOKEN.read_string_field(fields, "AuthMethod")?,
+        rules: TOKEN.read_string_field(fields, "Rules")?,
         ttl_ns,
         expires_ms,
     })
@@ -150,7 +153,7 @@ fn token_api_error(error: TokenError) -> ApiError {
 }
 
 async fn write_token_and_respond(api: &ServerApi, request: &Request, token: &Record) -> Result<Response, ApiError> {
-    write(api, vec![token.put()]).await?;
+    write(api, vec![token.check_and_set_op()]).await?;
     Ok(written_token_response(api, request, &token.id))
 }
 
@@ -165,8 +168,8 @@ pub(super) fn written_token_response(api: &ServerApi, request: &Request, id: &st
 
 pub(super) async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    let body = TOKEN.body(request)?;
-    let fields = TOKEN.fields(&body)?;
+    let body = TOKEN.parse_request_body(request)?;
+    let fields = TOKEN.open_body_fields(&body)?;
     let (decoded, now_ms) = (decode(&fields)?, api.env.clock.wall_ms());
     let mut token =
         token::create(&api.store.snapshot(), &decoded, now_ms, || api.env.uuid()).map_err(token_api_error)?;
@@ -176,8 +179,8 @@ pub(super) async fn create(api: &ServerApi, request: &Request) -> Result<Respons
 
 pub(super) async fn update(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    let body = TOKEN.body(request)?;
-    let fields = TOKEN.fields(&body)?;
+    let body = TOKEN.parse_request_body(request)?;
+    let fields = TOKEN.open_body_fields(&body)?;
     if let Some((id, what)) = request.rest().split_once('/') {
         return match what {
             "clone" => clone(api, request, id, &fields).await,
@@ -197,7 +200,7 @@ pub(super) async fn update(api: &ServerApi, request: &Request) -> Result<Respons
 
 async fn clone(api: &ServerApi, request: &Request, id: &str, fields: &Fields<'_>) -> Result<Response, ApiError> {
     TOKEN.check_id(id)?;
-    let (description, now_ms) = (TOKEN.text(fields, "Description")?, api.env.clock.wall_ms());
+    let (description, now_ms) = (TOKEN.read_string_field(fields, "Description")?, api.env.clock.wall_ms());
     let original = token::find(&api.store.snapshot(), id, now_ms).ok_or(UnknownToken)?;
     let clone = token::clone(original, &description, now_ms, || api.env.uuid()).map_err(token_api_error)?;
     write_token_and_respond(api, request, &clone).await

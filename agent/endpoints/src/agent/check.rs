@@ -1,11 +1,11 @@
 //! `/v1/agent/check`: local check registration and TTL updates.
 
 use agent_api::definition::{Defaults, Fields, Source, decode_check, warnings_of};
-use agent_core::filter::{Family, Filter, FilterError};
+use agent_core::filter::{Filter, FilterError, RecordKind};
 use agent_core::local::{Input, Refusal};
 use agent_core::state::tables::{Check, Status};
 use agent_http::message::authorize::{Access, Resource};
-use agent_http::message::decode::request_body;
+use agent_http::message::decode::parse_json_body;
 use agent_http::message::{ApiError, Request, Response};
 use agent_local::sync::LocalError;
 
@@ -38,7 +38,7 @@ async fn checks(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let view = api.local.view();
     let mut listed: Vec<_> = view.checks.values().collect();
     listed.retain(|local| request.authorizer.allows(Access::Read, acl_resource_of_check(api, &local.check)));
-    match Filter::compile(Family::Checks, request.parameter("filter").unwrap_or_default()) {
+    match Filter::compile(RecordKind::Checks, request.parameter("filter").unwrap_or_default()) {
         Ok(filter) => listed.retain(|local| filter.matches(&local.check)),
         Err(FilterError::SchemaMismatch(_)) if listed.is_empty() => {}
         Err(FilterError::SchemaMismatch(reason)) => return Err(ApiError::internal(reason)),
@@ -51,7 +51,7 @@ async fn checks(api: &Api, request: &Request) -> Result<Response, ApiError> {
 
 async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let body = request_body(&request.body)?;
+    let body = parse_json_body(&request.body)?;
     let mut spec = decode_check(&body, &Defaults::http())?;
     (spec.token, spec.origin) = (definition_sync_token(spec.token, request), registration_origin(api, request));
     let source = agent_core::local::Source::Api;
@@ -89,7 +89,7 @@ fn note_parameter(request: &Request) -> String {
 }
 
 async fn update(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    let body = request_body(&request.body)?;
+    let body = parse_json_body(&request.body)?;
     let fields = Fields::open(&body, &["Status", "Output"], Source::Http, "agent.checkUpdate")?.of("checkUpdate");
     let (word, output) = (fields.string("Status")?, fields.string("Output")?);
     let status =

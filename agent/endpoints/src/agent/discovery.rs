@@ -14,7 +14,8 @@ use crate::Api;
 use crate::read::check_namespace;
 use crate::routes::{Route, route};
 
-pub(crate) const ROUTES: &[Route] = &[route!(here GET "/v1/agent/discovery" => list).needs_agent(Access::Read)];
+pub(crate) const ROUTES: &[Route] =
+    &[route!(here GET "/v1/agent/discovery" => list).needs_agent_permission(Access::Read)];
 
 /// The status of one `discover` block. It omits the block's config and token, which may be secret.
 #[derive(Serialize)]
@@ -87,7 +88,7 @@ pub(super) fn gauges(api: &Api) -> Vec<Gauge> {
 }
 
 /// Returns the facts about the `discover` blocks that `lictor doctor` checks.
-pub(super) fn facts(api: &Api) -> Vec<doctor::Discoverer> {
+pub(super) fn discoverer_doctor_facts(api: &Api) -> Vec<doctor::Discoverer> {
     let facts = discoverer_views(api).into_iter().map(
         |DiscovererView { name, error, blocked, rejected, rejections, .. }| {
             let first = rejections.into_iter().next();

@@ -8,15 +8,15 @@ use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use serde::Serialize;
 
-use super::verdict::{AggregatedStatus, deciding_checks};
+use super::verdict::{AggregatedStatus, service_and_node_checks};
 use crate::Api;
 use crate::read::check_namespace;
 use crate::routes::{Route, route};
 use crate::view::{AgentCheckView, AgentServiceView};
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(here GET "/v1/agent/health/service/id/" => by_id),
-    route!(here GET "/v1/agent/health/service/name/" => by_name),
+    route!(here GET "/v1/agent/health/service/id/" => service_health_by_id),
+    route!(here GET "/v1/agent/health/service/name/" => service_health_by_name),
 ];
 
 #[derive(Serialize)]
@@ -29,13 +29,13 @@ struct Report<'a> {
 
 /// Builds the health report of one service instance. The status includes the node's checks, which are listed only if
 /// the token may read the node.
-fn report<'a>(
+fn build_instance_health_report<'a>(
     api: &'a Api,
     request: &Request,
     view: &'a LocalView,
     local: &'a LocalService,
 ) -> (AggregatedStatus, Report<'a>) {
-    let mut checks = deciding_checks(view, &local.service.id);
+    let mut checks = service_and_node_checks(view, &local.service.id);
     let verdict = AggregatedStatus::worst_of(checks.iter().copied());
     checks.retain(|check| request.authorizer.allows(Access::Read, super::check::acl_resource_of_check(api, check)));
     let report = Report {
@@ -65,7 +65,7 @@ fn build_health_response(api: &Api, request: &Request, code: u16, reason: &str, 
     response
 }
 
-async fn by_id(api: &Api, request: &Request) -> Result<Response, ApiError> {
+async fn service_health_by_id(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let id = request.rest();
     if id.is_empty() {
@@ -85,12 +85,12 @@ async fn by_id(api: &Api, request: &Request) -> Result<Response, ApiError> {
         return Ok(build_health_response(api, request, 404, &reason, &nothing));
     };
     request.require(Access::Read, Resource::Service(&local.service.name))?;
-    let (verdict, report) = report(api, request, &view, local);
-    Ok(build_health_response(api, request, verdict.code(), verdict.as_str(), &report))
+    let (verdict, report) = build_instance_health_report(api, request, &view, local);
+    Ok(build_health_response(api, request, verdict.http_status_code(), verdict.as_str(), &report))
 }
 
 /// Reports all instances of a service. The worst status determines the status code.
-async fn by_name(api: &Api, request: &Request) -> Result<Response, ApiError> {
+async fn service_health_by_name(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let name = request.rest();
     if name.is_empty() {
@@ -99,9 +99,10 @@ async fn by_name(api: &Api, request: &Request) -> Result<Response, ApiError> {
     request.require(Access::Read, Resource::Service(name))?;
     let view = api.local.view();
     let named = view.services.values().filter(|local: &&Arc<LocalService>| local.service.name == name);
-    let (verdicts, reports): (Vec<_>, Vec<_>) = named.map(|local| report(api, request, &view, local)).unzip();
+    let (verdicts, reports): (Vec<_>, Vec<_>) =
+        named.map(|local| build_instance_health_report(api, request, &view, local)).unzip();
     Ok(match verdicts.into_iter().max() {
-        Some(worst) => build_health_response(api, request, worst.code(), worst.as_str(), &reports),
+        Some(worst) => build_health_response(api, request, worst.http_status_code(), worst.as_str(), &reports),
         None => build_health_response(api, request, 404, &format!("ServiceName {name} Not Found"), &reports),
     })
 }

@@ -20,8 +20,8 @@ use crate::{AgentIdentity, Api, ReloadableSettings};
 const LICTOR_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(here GET "/v1/agent/self" => self_).needs_agent(Access::Read),
-    route!(here GET "/v1/agent/version" => version).open(),
+    route!(here GET "/v1/agent/self" => self_).needs_agent_permission(Access::Read),
+    route!(here GET "/v1/agent/version" => version).allow_without_token(),
 ];
 
 #[derive(Serialize)]

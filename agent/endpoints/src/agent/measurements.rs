@@ -27,7 +27,7 @@ pub(crate) const ROUTES: &[Route] = &[
 ];
 
 /// The deadline for another server's response.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const SERVER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves the measurements of a check on this agent. Fails if `?node=` and `?dc=` name another agent. A caller can thus
 /// verify that it reached the right agent without access to `/v1/agent/self`.
@@ -75,11 +75,12 @@ async fn server_measurements(api: &ServerApi, request: &Request) -> Result<Respo
     let uri = format!("{}?forwarded&node={}&check={}", request.path, escape_query(node), escape_query(check));
     let (token, agent) = (request.authorizer.token(), request.agent_name(&api.identity.node_name));
     let head = RequestHead::Http(HttpHead { method: "GET", uri: uri.into(), token, agent, peer: request.peer });
-    let cause = match timeout(TIMEOUT, api.servers.forward_http(server.address, &head, Bytes::new())).await {
-        Ok(Ok(response)) => return Ok(response),
-        Ok(Err(error)) => error.to_string(),
-        Err(_) => "timed out".to_owned(),
-    };
+    let cause =
+        match timeout(SERVER_RESPONSE_TIMEOUT, api.servers.forward_http(server.address, &head, Bytes::new())).await {
+            Ok(Ok(response)) => return Ok(response),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "timed out".to_owned(),
+        };
     Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, format!("could not reach server {node:?}: {cause}")))
 }
 

@@ -2,7 +2,7 @@
 
 use agent_http::message::authorize::Access;
 use agent_http::message::{ApiError, Request, Response};
-use agent_local::plugin::Slot;
+use agent_local::plugin::PluginSlot;
 use agent_local::plugin::settings::Origin;
 use agent_wasm::RequestedGrants;
 use serde::Serialize;
@@ -12,8 +12,8 @@ use crate::read::check_namespace;
 use crate::routes::{Route, route};
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(here GET "/v1/agent/plugins" => plugins).needs_agent(Access::Read),
-    route!(here PUT "/v1/agent/plugin/retry/" => retry).needs_agent(Access::Write),
+    route!(here GET "/v1/agent/plugins" => plugins).needs_agent_permission(Access::Read),
+    route!(here PUT "/v1/agent/plugin/retry/" => retry).needs_agent_permission(Access::Write),
 ];
 
 /// The API representation of a plugin.
@@ -28,7 +28,7 @@ struct PluginView {
     source: String,
     serving: Option<VersionView>,
     candidate: Option<CandidateView>,
-    refused: Option<RefusedView>,
+    refused: Option<RejectedVersionView>,
     #[serde(skip_serializing_if = "Option::is_none")]
     source_error: Option<String>,
     swapped: u64,
@@ -47,14 +47,14 @@ struct VersionView {
     /// The kind of code that runs: `component`, `precompiled`, or a variant such as `aarch64/48.1`.
     code: String,
     /// The grants that the plugin requests.
-    wants: WantsView,
+    wants: RequestedGrantsView,
     /// The load time, in milliseconds.
     load_ms: f64,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct WantsView {
+struct RequestedGrantsView {
     network: Vec<String>,
     urls: Vec<String>,
     directories: Vec<String>,
@@ -71,7 +71,7 @@ struct CandidateView {
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct RefusedView {
+struct RejectedVersionView {
     digest: String,
     reason: String,
 }
@@ -97,16 +97,16 @@ async fn retry(api: &Api, request: &Request) -> Result<Response, ApiError> {
     if slot.state().refused.is_none() {
         return Err(ApiError::bad_request(format!("plugin {name:?} has no rejected version on this agent")));
     }
-    slot.retry(force);
+    slot.retry_rejected_version(force);
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 
-fn requested_grants_view(wants: &RequestedGrants) -> WantsView {
+fn requested_grants_view(wants: &RequestedGrants) -> RequestedGrantsView {
     let RequestedGrants { network, urls, directories, environment } = wants.clone();
-    WantsView { network, urls, directories, environment }
+    RequestedGrantsView { network, urls, directories, environment }
 }
 
-fn view(slot: &Slot) -> PluginView {
+fn view(slot: &PluginSlot) -> PluginView {
     let state = slot.state();
     let (origin, source) = match &slot.settings.origin {
         Origin::File(path) => ("file", path.display().to_string()),
@@ -125,7 +125,7 @@ fn view(slot: &Slot) -> PluginView {
             source: state.source,
             code: state.code.clone(),
             wants: requested_grants_view(&description.wants),
-            load_ms: (serving.plugin.loaded_in().as_secs_f64() * 1e6).round() / 1e3,
+            load_ms: (serving.plugin.load_duration().as_secs_f64() * 1e6).round() / 1e3,
         }
     });
     let trials = slot.settings.trials;
@@ -135,7 +135,7 @@ fn view(slot: &Slot) -> PluginView {
         source,
         serving,
         candidate: state.candidate.map(|(digest, trials_passed)| CandidateView { digest, trials_passed, trials }),
-        refused: state.refused.map(|(digest, reason)| RefusedView { digest, reason }),
+        refused: state.refused.map(|(digest, reason)| RejectedVersionView { digest, reason }),
         source_error: state.source_error,
         swapped: state.swapped,
         refusals: state.refusals,

@@ -1,6 +1,6 @@
 //! `/v1/agent/members`, `join` and `force-leave`: this agent's view of the gossip pool.
 
-use agent_core::filter::{Family, JsonRow};
+use agent_core::filter::{JsonRow, RecordKind};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
@@ -12,7 +12,7 @@ use crate::view::MemberView;
 
 pub(crate) const ROUTES: &[Route] = &[
     route!(here GET "/v1/agent/members" => members),
-    route!(here PUT "/v1/agent/join/" => join).needs_agent(Access::Write),
+    route!(here PUT "/v1/agent/join/" => join).needs_agent_permission(Access::Write),
     route!(here PUT "/v1/agent/force-leave/" => force_leave).needs(Access::Write, Resource::Operator),
 ];
 
@@ -22,7 +22,7 @@ async fn members(api: &Api, request: &Request) -> Result<Response, ApiError> {
     if !matches!(request.parameter("segment"), None | Some("" | "_all")) {
         return Err(ApiError::internal("Network segments are not supported in this version of Consul"));
     }
-    let filter = super::service::compile_filter_parameter(request, Family::Members)?;
+    let filter = super::service::compile_filter_parameter(request, RecordKind::Members)?;
     let may_read = |name: &str| request.authorizer.allows(Access::Read, Resource::Node(name));
     let mut views: Vec<MemberView> = if is_wan(request) {
         let servers = match api {

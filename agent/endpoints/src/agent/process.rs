@@ -15,15 +15,15 @@ use crate::routes::{Route, route};
 use crate::{Api, autopilot, gauges};
 
 /// The number of log lines buffered per client. The logger drops further lines.
-const MONITOR_LINES: usize = 64;
+const MONITOR_BUFFERED_LINES_MAX: usize = 64;
 
 pub(crate) const ROUTES: &[Route] = &[
     route!(here PUT "/v1/agent/maintenance" => maintenance),
-    route!(here PUT "/v1/agent/reload" => reload).needs_agent(Access::Write),
-    route!(here PUT "/v1/agent/leave" => leave).needs_agent(Access::Write),
-    route!(here GET "/v1/agent/metrics" => metrics).needs_agent(Access::Read),
-    route!(here GET "/v1/agent/monitor" => monitor).needs_agent(Access::Read),
-    route!(here GET "/v1/agent/shortages" => shortages).needs_agent(Access::Read),
+    route!(here PUT "/v1/agent/reload" => reload).needs_agent_permission(Access::Write),
+    route!(here PUT "/v1/agent/leave" => leave).needs_agent_permission(Access::Write),
+    route!(here GET "/v1/agent/metrics" => metrics).needs_agent_permission(Access::Read),
+    route!(here GET "/v1/agent/monitor" => monitor).needs_agent_permission(Access::Read),
+    route!(here GET "/v1/agent/shortages" => list_resource_shortages).needs_agent_permission(Access::Read),
 ];
 
 async fn maintenance(api: &Api, request: &Request) -> Result<Response, ApiError> {
@@ -46,19 +46,24 @@ async fn leave(api: &Api, _: &Request) -> Result<Response, ApiError> {
 
 async fn metrics(api: &Api, request: &Request) -> Result<Response, ApiError> {
     if !request.wants_prometheus() {
-        return Ok(Response::json(request, api.limits.pretty, &api.metrics.interval(&gauges_now(api).await)));
+        return Ok(Response::json(
+            request,
+            api.limits.pretty,
+            &api.metrics.last_complete_interval(&collect_current_gauges(api).await),
+        ));
     }
-    let mut response = Response::text(StatusCode::OK, api.metrics.prometheus(&gauges_now(api).await));
+    let mut response =
+        Response::text(StatusCode::OK, api.metrics.render_prometheus(&collect_current_gauges(api).await));
     response.set_header("content-type", "text/plain; version=0.0.4; charset=utf-8");
     Ok(response)
 }
 
-async fn shortages(api: &Api, request: &Request) -> Result<Response, ApiError> {
+async fn list_resource_shortages(api: &Api, request: &Request) -> Result<Response, ApiError> {
     Ok(Response::json(request, api.limits.pretty, &api.shortages.all()))
 }
 
 /// Returns the current value of every gauge.
-pub async fn gauges_now(api: &Api) -> Vec<Gauge> {
+pub async fn collect_current_gauges(api: &Api) -> Vec<Gauge> {
     let mut found = vec![gauges::unlabeled_gauge("rpc.queries_blocking", api.metrics.queries_blocking() as f64)];
     match api {
         Api::Server(server) => {
@@ -85,7 +90,7 @@ pub async fn gauges_now(api: &Api) -> Vec<Gauge> {
     }
     // If the gossip loop is not running, there are no pool gauges.
     if let Ok((stats, counters)) = api.gossip.inspect(|pool| (pool.stats(), *pool.counters())).await {
-        found.extend(gauges::gossip_pool_gauges(&stats, &counters, api.gossip.refused_streams()));
+        found.extend(gauges::gossip_pool_gauges(&stats, &counters, api.gossip.refused_stream_count()));
     }
     // Without procfs there are no memory gauges.
     let status = tokio::task::spawn_blocking(|| std::fs::read_to_string("/proc/self/status")).await;
@@ -100,14 +105,14 @@ async fn monitor(api: &Api, request: &Request) -> Result<Response, ApiError> {
         Level::parse(word).ok_or_else(|| ApiError::bad_request(format!("Bad request: Unknown log level: {word}")))?;
     let log = api.log.as_ref().ok_or_else(|| ApiError::internal("log streaming is not available on this agent"))?;
     let lines = log.subscribe_to_lines(level, request.has("logjson"));
-    let (sender, chunks) = mpsc::channel(MONITOR_LINES);
-    tokio::spawn(forward(lines, sender));
+    let (sender, chunks) = mpsc::channel(MONITOR_BUFFERED_LINES_MAX);
+    tokio::spawn(forward_log_lines(lines, sender));
     let mut response = Response::stream(chunks);
     response.set_header("content-type", "text/plain; charset=utf-8");
     Ok(response)
 }
 
-async fn forward(mut lines: mpsc::Receiver<String>, sender: mpsc::Sender<Bytes>) {
+async fn forward_log_lines(mut lines: mpsc::Receiver<String>, sender: mpsc::Sender<Bytes>) {
     loop {
         let line = tokio::select! {
             biased;

@@ -4,25 +4,25 @@ use std::sync::Arc;
 
 use agent_api::definition::{Defaults, decode_services, warnings_of};
 use agent_compat::go::parse_bool;
-use agent_core::acl::effect::Writer;
-use agent_core::filter::{Family, Filter};
+use agent_core::acl::effect::WriteAuthorizer;
+use agent_core::filter::{Filter, RecordKind};
 use agent_core::health::spec::ServiceSpec;
 use agent_core::local::{Input, LocalService, LocalView, Refusal, Source};
 use agent_core::origin::Origin;
 use agent_core::state::tables::Service;
 use agent_http::message::authorize::{Access, Resource};
-use agent_http::message::decode::request_body;
+use agent_http::message::decode::parse_json_body;
 use agent_http::message::{ApiError, Request, Response, json};
 use agent_local::sync::LocalError;
 
 use crate::Api;
 use crate::read::{ReadOptions, check_namespace};
-use crate::routes::{Reach, Route, route};
+use crate::routes::{Route, ServingLocation, route};
 use crate::view::{AgentServiceView, ViewsById};
 
 pub(crate) const ROUTES: &[Route] = &[
     route!(here GET "/v1/agent/services" => services),
-    route!(here GET "/v1/agent/service/" => service).with_reach(Reach::Datacenter),
+    route!(here GET "/v1/agent/service/" => service).with_reach(ServingLocation::Datacenter),
     route!(here PUT "/v1/agent/service/register" => register),
     route!(here PUT "/v1/agent/service/deregister/" => deregister),
     route!(here PUT "/v1/agent/service/maintenance/" => maintenance),
@@ -50,14 +50,14 @@ pub(super) fn definition_sync_token(own: String, request: &Request) -> String {
 }
 
 /// Compiles the `filter` parameter of a request.
-pub(crate) fn compile_filter_parameter(request: &Request, family: Family) -> Result<Filter, ApiError> {
+pub(crate) fn compile_filter_parameter(request: &Request, family: RecordKind) -> Result<Filter, ApiError> {
     let text = request.parameter("filter").unwrap_or_default();
     Filter::compile(family, text).map_err(ApiError::internal)
 }
 
 async fn services(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let filter = compile_filter_parameter(request, Family::Services)?;
+    let filter = compile_filter_parameter(request, RecordKind::Services)?;
     let view = api.local.view();
     let listed = view.services.values().map(|local| &local.service).filter(|service| {
         request.authorizer.allows(Access::Read, Resource::Service(&service.name)) && filter.matches(*service)
@@ -104,7 +104,7 @@ fn content_hash(service: &Service) -> String {
 
 async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let body = request_body(&request.body)?;
+    let body = parse_json_body(&request.body)?;
     let specs = decode_services(&body, &Defaults::http())?;
     let replace_existing_checks = matches!(request.parameter("replace-existing-checks"), Some("" | "true"));
     let (origin, view) = (registration_origin(api, request), api.local.view());
@@ -116,8 +116,9 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let inputs: Vec<Input> = specs.into_iter().map(input).collect();
     if let Some(token) = request.limits()? {
         // A service is not registered if ACLs deny the registration of its sidecar.
-        let writer = Writer::new(&token.rights);
-        let decision = inputs.iter().try_for_each(|input| writer.local_change(&view, &api.identity.node_name, input));
+        let writer = WriteAuthorizer::new(&token.rights);
+        let decision =
+            inputs.iter().try_for_each(|input| writer.authorize_local_change(&view, &api.identity.node_name, input));
         decision.map_err(|missing| LocalError::Refused(Refusal::Denied(missing)))?;
     }
     permitted.map_err(|denial| LocalError::Refused(Refusal::NotPermitted(denial)))?;

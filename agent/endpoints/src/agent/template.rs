@@ -7,7 +7,8 @@ use crate::Api;
 use crate::read::check_namespace;
 use crate::routes::{Route, route};
 
-pub(crate) const ROUTES: &[Route] = &[route!(here GET "/v1/agent/templates" => templates).needs_agent(Access::Read)];
+pub(crate) const ROUTES: &[Route] =
+    &[route!(here GET "/v1/agent/templates" => templates).needs_agent_permission(Access::Read)];
 
 async fn templates(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;

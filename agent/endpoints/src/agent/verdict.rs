@@ -31,7 +31,7 @@ impl AggregatedStatus {
     }
 
     /// Returns the corresponding HTTP status code.
-    pub fn code(self) -> u16 {
+    pub fn http_status_code(self) -> u16 {
         match self {
             AggregatedStatus::Passing => 200,
             AggregatedStatus::Warning => 429,
@@ -58,7 +58,7 @@ impl AggregatedStatus {
 
 /// Returns the checks that determine a local service's health: the service's checks and the node's checks, sorted by
 /// ID.
-pub(crate) fn deciding_checks<'a>(view: &'a LocalView, service_id: &str) -> Vec<&'a Check> {
+pub(crate) fn service_and_node_checks<'a>(view: &'a LocalView, service_id: &str) -> Vec<&'a Check> {
     let decides = |check: &Check| check.service_id.is_empty() || check.service_id == service_id;
     view.checks.values().map(|local: &'a Arc<_>| &local.check).filter(|check| decides(check)).collect()
 }

@@ -6,7 +6,7 @@
 use agent_compat::duration;
 use agent_compat::go::{StrconvError, json_field_error, json_type_error, strconv_error};
 use agent_core::state::tables::AutopilotConfig;
-use agent_http::message::decode::first_value;
+use agent_http::message::decode::parse_first_json_value;
 use serde_json::Value;
 
 /// Decodes the settings. Missing and null fields are zero.
@@ -22,7 +22,7 @@ pub fn decode(body: &[u8]) -> Result<AutopilotConfig, String> {
         server_stabilization_time_ns: 0,
         ..AutopilotConfig::default()
     };
-    let fields = match first_value(body)? {
+    let fields = match parse_first_json_value(body)? {
         Value::Null => return Ok(config),
         Value::Object(fields) => fields,
         other => return Err(json_type_error(&other, "api.AutopilotConfiguration")),

@@ -19,17 +19,18 @@ use serde_json::{Map, json};
 
 use super::ServerApi;
 use super::read::{Consistency, ReadOptions, barrier};
-use super::routes::{Reach, Route, route};
+use super::routes::{Route, ServingLocation, route};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/operator/autopilot/configuration" => configuration).needs(Access::Read, Resource::Operator),
-    route!(PUT "/v1/operator/autopilot/configuration" => configure).needs(Access::Write, Resource::Operator),
+    route!(PUT "/v1/operator/autopilot/configuration" => set_autopilot_configuration)
+        .needs(Access::Write, Resource::Operator),
     route!(GET "/v1/operator/autopilot/health" => health)
         .needs(Access::Read, Resource::Operator)
-        .with_reach(Reach::Leader),
+        .with_reach(ServingLocation::Leader),
     route!(GET "/v1/operator/autopilot/state" => state)
         .needs(Access::Read, Resource::Operator)
-        .with_reach(Reach::Leader),
+        .with_reach(ServingLocation::Leader),
 ];
 
 /// The autopilot configuration in Consul's format.
@@ -73,7 +74,7 @@ async fn configuration(api: &ServerApi, request: &Request) -> Result<Response, A
 }
 
 /// Replaces all settings. Omitted fields become zero, as in Consul.
-async fn configure(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn set_autopilot_configuration(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let config = body::decode(&request.body)
         .map_err(|reason| ApiError::bad_request(format!("Bad request: Error parsing autopilot config: {reason}")))?;
     let cas = request.parameter("cas").map(parse_uint).transpose();
@@ -166,7 +167,13 @@ pub(super) fn local_health_report(api: &ServerApi) -> Report {
     let roster = api.gossip.roster();
     let candidates = roster::servers_in_datacenter(&roster, &api.identity.datacenter);
     let known = managed_servers(api.consensus.cluster(), api.levels.current_level(), &candidates);
-    api.server_health.report(api.env.now(), &api.store.snapshot(), &api.consensus, &api.identity.node_id, &known)
+    api.server_health.build_health_report(
+        api.env.now(),
+        &api.store.snapshot(),
+        &api.consensus,
+        &api.identity.node_id,
+        &known,
+    )
 }
 
 /// Combines the health report with gossip and Raft details.

@@ -59,15 +59,18 @@ impl CatalogList<'_> {
     }
 
     /// Selects the whole list before encoding it in batches, because sorting needs all records.
-    fn batches_of_full_selection<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a> {
+    fn select_all_then_batch<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a> {
         let listing = &self.listing;
         let format = RecordEncoder { datacenter: &listing.datacenter, pretty };
-        let instances = |found| Batches::of_records(found, move |batch: &[Instance]| format.instances(batch));
-        let health = |found| Batches::of_records(found, move |batch: &[HealthInstance]| format.health(batch));
-        let checks = |found| Batches::of_records(found, move |batch: &[Arc<Check>]| format.checks(batch));
+        let instances = |found| Batches::of_records(found, move |batch: &[Instance]| format.encode_instances(batch));
+        let health =
+            |found| Batches::of_records(found, move |batch: &[HealthInstance]| format.encode_health_instances(batch));
+        let checks = |found| Batches::of_records(found, move |batch: &[Arc<Check>]| format.encode_checks(batch));
         match &self.subject {
-            ListSubject::Nodes => Batches::of_records(listing.nodes(state).value, move |batch| format.nodes(batch)),
-            ListSubject::Services => self.services(state, pretty).into_object(),
+            ListSubject::Nodes => {
+                Batches::of_records(listing.nodes(state).value, move |batch| format.encode_nodes(batch))
+            }
+            ListSubject::Services => self.service_list_batches(state, pretty).into_object(),
             ListSubject::Instances(name) => instances(listing.instances(state, name).value),
             ListSubject::MeshInstances(name) => instances(listing.mesh_instances(state, name).value),
             ListSubject::Health(name) => health(listing.health(state, name).value),
@@ -77,7 +80,7 @@ impl CatalogList<'_> {
         }
     }
 
-    fn services<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a> {
+    fn service_list_batches<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a> {
         if !self.listing.node_meta.is_empty() || !self.listing.filter.is_empty() {
             return Batches::of_records(state.service_tags.values(), move |batch| {
                 let selected = batch.iter().filter_map(|service| self.selected_tags(state, &service.name));
@@ -131,27 +134,31 @@ impl ListQuery for CatalogList<'_> {
         let format = RecordEncoder { datacenter: &listing.datacenter, pretty };
         let is_listed = move |check: &&Arc<Check>| listing.lists_check(state, check);
         match &self.subject {
-            _ if listing.near.is_sorting() => self.batches_of_full_selection(state, pretty),
-            ListSubject::MeshInstances(_) | ListSubject::MeshHealth(_) => self.batches_of_full_selection(state, pretty),
-            ListSubject::Services => self.services(state, pretty).into_object(),
+            _ if listing.near.is_sorting() => self.select_all_then_batch(state, pretty),
+            ListSubject::MeshInstances(_) | ListSubject::MeshHealth(_) => self.select_all_then_batch(state, pretty),
+            ListSubject::Services => self.service_list_batches(state, pretty).into_object(),
             ListSubject::Nodes => Batches::of_records(state.nodes.values(), move |batch| {
-                format.nodes(batch.iter().copied().filter(|node| listing.lists_node(node)))
+                format.encode_nodes(batch.iter().copied().filter(|node| listing.lists_node(node)))
             }),
             ListSubject::Instances(name) => Batches::reusable(table_records(state.instances(name)), move |batch| {
                 let listed = batch.iter().filter(|one| listing.lists_instance(&one.node, &one.service));
                 let instances = listed.map(|one| Instance { node: one.node.clone(), service: one.service.clone() });
-                format.instances(&instances.collect::<Vec<_>>())
+                format.encode_instances(&instances.collect::<Vec<_>>())
             }),
             ListSubject::Health(name) => Batches::reusable(table_records(state.instances(name)), move |batch| {
-                format.health(batch.iter().copied().filter(|instance| listing.lists_health(instance)))
+                format.encode_health_instances(
+                    batch.iter().copied().filter(|instance| listing.includes_health_instance(instance)),
+                )
             }),
             // An instance includes its node, so a change of the node's metadata replaces the instance.
             ListSubject::ServiceChecks(name) => Batches::reusable(table_records(state.instances(name)), move |batch| {
-                format.checks(batch.iter().flat_map(|instance| instance.own_checks()).filter(is_listed))
+                format
+                    .encode_checks(batch.iter().flat_map(|instance| instance.service_level_checks()).filter(is_listed))
             }),
             ListSubject::ChecksInState(word) => {
                 let checks = table_records(CheckState::parse(word).map(|wanted| state.check_table(wanted)));
-                let encode = move |batch: &[&'a Arc<Check>]| format.checks(batch.iter().copied().filter(is_listed));
+                let encode =
+                    move |batch: &[&'a Arc<Check>]| format.encode_checks(batch.iter().copied().filter(is_listed));
                 match listing.node_meta.is_empty() {
                     true => Batches::reusable(checks, encode),
                     // These batches are not reusable, because node metadata can change while the checks stay the same.
@@ -174,21 +181,24 @@ struct RecordEncoder<'a> {
 }
 
 impl RecordEncoder<'_> {
-    fn nodes<'a>(self, nodes: impl IntoIterator<Item = &'a Arc<Node>>) -> Vec<u8> {
+    fn encode_nodes<'a>(self, nodes: impl IntoIterator<Item = &'a Arc<Node>>) -> Vec<u8> {
         json::encode(&Vec::from_iter(nodes.into_iter().map(|node| NodeView::new(node, self.datacenter))), self.pretty)
     }
 
-    fn instances(self, instances: &[Instance]) -> Vec<u8> {
+    fn encode_instances(self, instances: &[Instance]) -> Vec<u8> {
         let views = instances.iter().map(|instance| CatalogServiceView::new(instance, self.datacenter));
         json::encode(&Vec::from_iter(views), self.pretty)
     }
 
-    fn health<'a, T: Borrow<HealthInstance> + 'a>(self, instances: impl IntoIterator<Item = &'a T>) -> Vec<u8> {
+    fn encode_health_instances<'a, T: Borrow<HealthInstance> + 'a>(
+        self,
+        instances: impl IntoIterator<Item = &'a T>,
+    ) -> Vec<u8> {
         let views = instances.into_iter().map(|instance| HealthView::new(instance.borrow(), self.datacenter));
         json::encode(&Vec::from_iter(views), self.pretty)
     }
 
-    fn checks<'a>(self, checks: impl IntoIterator<Item = &'a Arc<Check>>) -> Vec<u8> {
+    fn encode_checks<'a>(self, checks: impl IntoIterator<Item = &'a Arc<Check>>) -> Vec<u8> {
         json::encode(&Vec::from_iter(checks.into_iter().map(|check| CheckView::new(check))), self.pretty)
     }
 }

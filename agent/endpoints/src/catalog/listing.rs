@@ -1,7 +1,7 @@
 //! Decodes the query parameters that the catalog and health endpoints share into a [`Listing`].
 
 use agent_compat::go::parse_bool;
-use agent_core::filter::{Family, Filter};
+use agent_core::filter::{Filter, RecordKind};
 use agent_core::state::catalog::{Listing, Near};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request};
@@ -18,9 +18,9 @@ pub async fn parse<'a>(
     api: &ServerApi,
     request: &'a Request,
     options: &ReadOptions,
-    family: Family,
+    family: RecordKind,
 ) -> Result<Listing<'a>, ApiError> {
-    let listing = parse_unsorted(api, request, options, family)?;
+    let listing = parse_ignoring_near(api, request, options, family)?;
     Ok(Listing { near: parse_near(api, request, request.parameter("near").unwrap_or_default()).await?, ..listing })
 }
 
@@ -28,14 +28,14 @@ pub async fn parse<'a>(
 ///
 /// # Errors
 /// The same as for [`parse`].
-pub(crate) fn parse_unsorted<'a>(
+pub(crate) fn parse_ignoring_near<'a>(
     api: &AgentApi,
     request: &'a Request,
     options: &ReadOptions,
-    family: Family,
+    family: RecordKind,
 ) -> Result<Listing<'a>, ApiError> {
     let filter = Filter::compile(family, &options.filter).map_err(ApiError::internal)?;
-    let passing = match request.parameter("passing").filter(|_| family == Family::Health) {
+    let passing = match request.parameter("passing").filter(|_| family == RecordKind::Health) {
         None => false,
         Some("") => true,
         Some(text) => parse_bool(text).ok_or_else(|| ApiError::bad_request("Invalid value for ?passing"))?,

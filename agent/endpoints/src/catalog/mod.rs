@@ -6,7 +6,7 @@ pub mod listing;
 pub(super) mod summary;
 pub(super) mod write;
 
-use agent_core::filter::Family;
+use agent_core::filter::RecordKind;
 use agent_core::state::catalog::Listing;
 use agent_core::state::tables::fold;
 use agent_core::watch::Topic;
@@ -17,15 +17,15 @@ use serde::Serialize;
 use self::list::{CatalogList, ListSubject};
 use super::ServerApi;
 use super::read::{ReadOptions, ReadResult, check_namespace, read, read_list};
-use super::routes::{Reach, Route, route};
+use super::routes::{Route, ServingLocation, route};
 use super::view::{NodeView, ServiceView, ViewsById};
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(GET "/v1/catalog/datacenters" => datacenters).with_reach(Reach::Here).open(),
+    route!(GET "/v1/catalog/datacenters" => datacenters).with_reach(ServingLocation::Here).allow_without_token(),
     route!(GET "/v1/catalog/nodes" => nodes),
-    route!(GET "/v1/catalog/services" => services).with_reach(Reach::Peers),
-    route!(GET "/v1/catalog/service/" => service).with_reach(Reach::Peers),
-    route!(GET "/v1/catalog/connect/" => connect).with_reach(Reach::Peers),
+    route!(GET "/v1/catalog/services" => services).with_reach(ServingLocation::Peers),
+    route!(GET "/v1/catalog/service/" => service).with_reach(ServingLocation::Peers),
+    route!(GET "/v1/catalog/connect/" => list_mesh_instances).with_reach(ServingLocation::Peers),
     route!(GET "/v1/catalog/node/" => node),
     route!(GET "/v1/catalog/node-services/" => node_services),
 ];
@@ -61,7 +61,7 @@ pub(super) async fn list(
     api: &ServerApi,
     request: &Request,
     options: &ReadOptions,
-    family: Family,
+    family: RecordKind,
     subject: ListSubject,
 ) -> Result<Response, ApiError> {
     let list = CatalogList { subject, listing: listing::parse(api, request, options, family).await? };
@@ -97,13 +97,13 @@ async fn datacenters(api: &ServerApi, request: &Request) -> Result<Response, Api
 }
 
 async fn nodes(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    list(api, request, &ReadOptions::parse(api, request)?, Family::Nodes, ListSubject::Nodes).await
+    list(api, request, &ReadOptions::parse(api, request)?, RecordKind::Nodes, ListSubject::Nodes).await
 }
 
 /// Lists the service names with their tags. `filter` selects the instances whose names and tags are listed.
 async fn services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let listing = listing::parse_unsorted(api, request, &options, Family::Instances)?;
+    let listing = listing::parse_ignoring_near(api, request, &options, RecordKind::Instances)?;
     let list = CatalogList { subject: ListSubject::Services, listing: Listing { tags: Vec::new(), ..listing } };
     Ok(mark_cached(request, answer_list(api, request, &options, &list).await?))
 }
@@ -111,13 +111,13 @@ async fn services(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
 async fn service(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let subject = ListSubject::Instances(fold(required_path_name(request, "service name")?));
-    Ok(mark_cached(request, list(api, request, &options, Family::Instances, subject).await?))
+    Ok(mark_cached(request, list(api, request, &options, RecordKind::Instances, subject).await?))
 }
 
-async fn connect(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn list_mesh_instances(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let subject = ListSubject::MeshInstances(required_path_name(request, "service name")?.to_owned());
-    Ok(mark_cached(request, list(api, request, &options, Family::Instances, subject).await?))
+    Ok(mark_cached(request, list(api, request, &options, RecordKind::Instances, subject).await?))
 }
 
 #[derive(Serialize)]
@@ -131,7 +131,7 @@ struct NodeWithServices<'a, S> {
 async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let name = required_path_name(request, "node name")?;
-    let listing = listing::parse(api, request, &options, Family::Services).await?;
+    let listing = listing::parse(api, request, &options, RecordKind::Services).await?;
     let topics = || vec![Topic::node_services(name)];
     let found = read(api, &options, topics, |state| listing.node_services(state, name)).await?;
     let view = found.value.as_ref().map(|(node, services)| NodeWithServices {
@@ -148,7 +148,7 @@ async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 async fn node_services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let name = required_path_name(request, "node name")?;
-    let listing = listing::parse(api, request, &options, Family::Services).await?;
+    let listing = listing::parse(api, request, &options, RecordKind::Services).await?;
     let topics = || vec![Topic::node_services(name)];
     let found = read(api, &options, topics, |state| listing.node_services(state, name)).await?;
     let view = match &found.value {

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use agent_core::filter::Family;
+use agent_core::filter::RecordKind;
 use agent_core::state::catalog::{HealthInstance, Listing};
 use agent_core::state::tables::{Check, Index, Node, Status, fold};
 use agent_core::state::{QueryResult, State};
@@ -40,7 +40,7 @@ fn catalog_index(state: &State) -> Index {
 
 async fn nodes(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let list = NodeList(listing::parse_unsorted(api, request, &options, Family::Nodes)?);
+    let list = NodeList(listing::parse_ignoring_near(api, request, &options, RecordKind::Nodes)?);
     Ok(read_list(api, request, &options, catalog_topics, &list).await?.into_response())
 }
 
@@ -69,7 +69,7 @@ async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 
 async fn services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let list = ServiceList(listing::parse_unsorted(api, request, &options, Family::Health)?);
+    let list = ServiceList(listing::parse_ignoring_near(api, request, &options, RecordKind::Health)?);
     Ok(read_list(api, request, &options, catalog_topics, &list).await?.into_response())
 }
 
@@ -123,7 +123,8 @@ impl ListQuery for ServiceList<'_> {
     fn batches<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a> {
         Batches::of_records(state.instances.values(), move |batch| {
             let summaries = batch.iter().filter_map(|instances| {
-                let listed = instances.iter().map(Arc::as_ref).filter(|instance| self.0.lists_health(instance));
+                let listed =
+                    instances.iter().map(Arc::as_ref).filter(|instance| self.0.includes_health_instance(instance));
                 ServiceSummary::new(&listed.collect::<Vec<_>>(), &self.0.datacenter)
             });
             json::encode(&Vec::from_iter(summaries), pretty)

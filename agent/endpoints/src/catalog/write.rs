@@ -1,18 +1,18 @@
 //! `/v1/catalog/register` and `/v1/catalog/deregister`: direct catalog writes that bypass an agent's local state.
 
-use agent_http::message::decode::request_body;
+use agent_http::message::decode::parse_json_body;
 use agent_http::message::{ApiError, Request, Response};
 
 use super::body::{BodyError, CatalogWrite, decode_deregister, decode_register};
 use crate::ServerApi;
 use crate::read::check_namespace;
-use crate::routes::{Reach, Route, no_path_to_datacenter, route};
+use crate::routes::{Route, ServingLocation, no_path_to_datacenter, route};
 
 /// The routes for catalog writes. The body names the target datacenter, which has its own tokens. The routes therefore
 /// accept any token, and the handler authorizes only local writes.
 pub(crate) const ROUTES: &[Route] = &[
-    route!(PUT "/v1/catalog/register" => register).with_reach(Reach::Here).open(),
-    route!(PUT "/v1/catalog/deregister" => deregister).with_reach(Reach::Here).open(),
+    route!(PUT "/v1/catalog/register" => register).with_reach(ServingLocation::Here).allow_without_token(),
+    route!(PUT "/v1/catalog/deregister" => deregister).with_reach(ServingLocation::Here).allow_without_token(),
 ];
 
 impl From<BodyError> for ApiError {
@@ -25,11 +25,11 @@ impl From<BodyError> for ApiError {
 }
 
 async fn register(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    write(api, request, decode_register(&request_body(&request.body)?)?).await
+    write(api, request, decode_register(&parse_json_body(&request.body)?)?).await
 }
 
 async fn deregister(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    write(api, request, decode_deregister(&request_body(&request.body)?)?).await
+    write(api, request, decode_deregister(&parse_json_body(&request.body)?)?).await
 }
 
 async fn write(api: &ServerApi, request: &Request, write: CatalogWrite) -> Result<Response, ApiError> {

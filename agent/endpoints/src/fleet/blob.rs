@@ -14,12 +14,14 @@ use hyper::StatusCode;
 
 use crate::ServerApi;
 use crate::fleet::site::update;
-use crate::routes::{Reach, Route, route};
+use crate::routes::{Route, ServingLocation, route};
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(GET "/v1/fleet/blob/" => download).needs(Access::Read, Resource::Operator).with_reach(Reach::Ours),
-    route!(PUT "/v1/fleet/blob/" => upload).needs(Access::Write, Resource::Operator).with_reach(Reach::Ours),
-    route!(PUT "/v1/fleet/blobs" => upload_small).needs(Access::Write, Resource::Operator).with_reach(Reach::Ours),
+    route!(GET "/v1/fleet/blob/" => download).needs(Access::Read, Resource::Operator).with_reach(ServingLocation::Ours),
+    route!(PUT "/v1/fleet/blob/" => upload).needs(Access::Write, Resource::Operator).with_reach(ServingLocation::Ours),
+    route!(PUT "/v1/fleet/blobs" => upload_small_blobs)
+        .needs(Access::Write, Resource::Operator)
+        .with_reach(ServingLocation::Ours),
 ];
 
 /// Runs `work` on the current state. `bytes` is the amount that `work` reads. If that exceeds one chunk, `work` runs on
@@ -40,7 +42,7 @@ pub(super) async fn run_on_state<T: Send + 'static>(
 ///
 /// A revision can contain ACL policies, so writing a revision needs `acl:write`. A site rejects the write: it stores
 /// its hub's blobs in the same collection, and a sweep would delete them.
-pub(super) async fn begin_write(api: &ServerApi, request: &Request) -> Result<(), ApiError> {
+pub(super) async fn authorize_write_and_catch_up(api: &ServerApi, request: &Request) -> Result<(), ApiError> {
     request.require(Access::Write, Resource::Acl)?;
     api.server().barrier().await?;
     match api.store.read(|state| state.hubs().next().map(|(hub, _)| hub.to_owned())) {
@@ -53,7 +55,7 @@ pub(super) async fn begin_write(api: &ServerApi, request: &Request) -> Result<()
 }
 
 /// Applies the steps of a sweep, which deletes old revisions and unused blobs, until the sweep ends.
-pub(super) async fn sweep(api: &ServerApi, mut sweep: Sweep) -> Result<(), ApiError> {
+pub(super) async fn run_blob_sweep(api: &ServerApi, mut sweep: Sweep) -> Result<(), ApiError> {
     loop {
         let ops = api.store.read(|state| sweep.next(state));
         if ops.is_empty() {
@@ -91,7 +93,7 @@ async fn download(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
 
 /// Stores whole chunks of a blob, and seals the blob if it is complete. Repeating a request has no effect.
 async fn upload(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    begin_write(api, request).await?;
+    authorize_write_and_catch_up(api, request).await?;
     let number = |name: &str| {
         let number = request.parameter(name).and_then(|text| text.parse().ok()).filter(|n| *n <= BLOB_BYTES_MAX);
         number.ok_or_else(|| ApiError::bad_request(format!("the ?{name}= parameter must be 0 to {BLOB_BYTES_MAX}")))
@@ -125,7 +127,7 @@ async fn seal(api: &ServerApi, blob: BlobRef) -> Result<(), ApiError> {
             Ok(ops) => _ = api.server().write_documents(ops).await?,
             Err(SealError::Missing(_)) => break,
             Err(SealError::Mismatch) => {
-                sweep(api, api.store.read(|state| Sweep::for_corrupt_upload(state, blob.digest))).await?;
+                run_blob_sweep(api, api.store.read(|state| Sweep::for_corrupt_upload(state, blob.digest))).await?;
                 let message = format!("the chunks of {} do not match that digest: upload the blob again", blob.digest);
                 return Err(ApiError::new(StatusCode::CONFLICT, message));
             }
@@ -135,8 +137,8 @@ async fn seal(api: &ServerApi, blob: BlobRef) -> Result<(), ApiError> {
 }
 
 /// Stores several small blobs, each of which fits in one chunk.
-async fn upload_small(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    begin_write(api, request).await?;
+async fn upload_small_blobs(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    authorize_write_and_catch_up(api, request).await?;
     // The decoder's error would quote the body.
     let texts = serde_json::from_slice::<Vec<String>>(&request.body).ok().filter(|all| all.len() <= UPLOAD_BLOBS_MAX);
     let decode = |text: &String| STANDARD.decode(text).ok().filter(|content| content.len() <= CHUNK_BYTES);

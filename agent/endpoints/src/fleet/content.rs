@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use agent_api::definition::{self, Defaults, Source};
-use agent_core::acl::rules::{self, Notation};
+use agent_core::acl::rules::{self, RuleSyntax};
 use agent_core::digest::Digest;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::check::check_nodes;
@@ -164,7 +164,7 @@ pub fn check_plugin(name: &str, definition: &Definition, has_file: bool) -> Resu
 /// # Errors
 /// The rules are invalid.
 pub fn check_policy(policy: &PolicyItem) -> Result<(), String> {
-    rules::validate(&policy.rules, Notation::Current).map_err(|error| error.to_string())
+    rules::validate(&policy.rules, RuleSyntax::Current).map_err(|error| error.to_string())
 }
 
 /// Validates a plugin file and its signature. `component` is set if the file is the release of that component.

@@ -10,17 +10,18 @@ use agent_http::message::{ApiError, Request, Response};
 
 use crate::ServerApi;
 use crate::read::{ReadOptions, read};
-use crate::routes::{Reach, Route, route};
+use crate::routes::{Route, ServingLocation, route};
 
-pub(crate) const ROUTES: &[Route] = &[route!(GET "/v1/internal/hub-definitions/" => show).with_reach(Reach::Ours)];
+pub(crate) const ROUTES: &[Route] =
+    &[route!(GET "/v1/internal/hub-definitions/" => show).with_reach(ServingLocation::Ours)];
 
 /// The maximum number of blob documents for which definitions are decoded inline. Decoding more documents may take too
 /// long for a runtime thread.
-const INLINE_DOCUMENTS_MAX: usize = 16;
+const INLINE_DECODE_DOCUMENTS_MAX: usize = 16;
 
 /// Decodes the definitions of the applied bundle.
 pub async fn decode(state: Arc<State>) -> NodeDefinitions {
-    if state.documents_below(Collection::Blob, "").nth(INLINE_DOCUMENTS_MAX).is_none() {
+    if state.documents_below(Collection::Blob, "").nth(INLINE_DECODE_DOCUMENTS_MAX).is_none() {
         return state.node_definitions();
     }
     match tokio::task::spawn_blocking(move || state.node_definitions()).await {

@@ -21,20 +21,22 @@ use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 
-use super::blob::{begin_write, run_on_state, sweep};
+use super::blob::{authorize_write_and_catch_up, run_blob_sweep, run_on_state};
 use super::content;
 use crate::ServerApi;
 use crate::read::{ReadOptions, read};
-use crate::routes::{Reach, Route, route};
+use crate::routes::{Route, ServingLocation, route};
 
 pub(crate) const ROUTES: &[Route] = &[
     route!(GET "/v1/fleet/revisions" => list).needs(Access::Read, Resource::Operator),
-    route!(GET "/v1/fleet/revision/" => show).needs(Access::Read, Resource::Operator).with_reach(Reach::Ours),
-    route!(PUT "/v1/fleet/revision" => create).needs(Access::Write, Resource::Operator).with_reach(Reach::Ours),
+    route!(GET "/v1/fleet/revision/" => show).needs(Access::Read, Resource::Operator).with_reach(ServingLocation::Ours),
+    route!(PUT "/v1/fleet/revision" => create)
+        .needs(Access::Write, Resource::Operator)
+        .with_reach(ServingLocation::Ours),
 ];
 
 /// The maximum number of errors in one response.
-const ERRORS_MAX: usize = 20;
+const ERRORS_PER_RESPONSE_MAX: usize = 20;
 
 async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
@@ -70,7 +72,7 @@ struct Submission {
 }
 
 /// The next step of a [`Submission`].
-enum Step {
+enum SubmissionStep {
     /// The client must upload the missing blobs. The sweep is set if the blob store has no space for them yet.
     Upload(Vec<MissingBlob>, Option<Sweep>),
     Store(RevisionHeader, Vec<DocumentOp>),
@@ -78,29 +80,29 @@ enum Step {
 }
 
 async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    begin_write(api, request).await?;
+    authorize_write_and_catch_up(api, request).await?;
     let body: RevisionRequest = serde_json::from_slice(&request.body)
         .map_err(|error| ApiError::bad_request(format!("Request decode failed: {error}")))?;
     body.check().map_err(ApiError::bad_request)?;
     if body.manifest.size > MANIFEST_BYTES_MAX {
         return Err(ApiError::bad_request(format!("the manifest exceeds {MANIFEST_BYTES_MAX} bytes")));
     }
-    let accessor = request.authorizer.resolved().map(|token| token.accessor.clone()).unwrap_or_default();
+    let accessor = request.authorizer.resolved_permissions().map(|token| token.accessor.clone()).unwrap_or_default();
     let (trusted, now_ms) = (api.limits.plugin_trust.clone(), api.env.clock.wall_ms());
     let submission = Arc::new(Submission { request: body, accessor, trusted, now_ms });
     let bytes = api.store.read(store::stored_bytes);
     let header = loop {
         let submission = Arc::clone(&submission);
         match run_on_state(api, bytes, move |state| submission.step(state)).await?? {
-            Step::Exists(header) => return Ok(Response::json(request, api.limits.pretty, &header)),
-            Step::Store(header, ops) => {
+            SubmissionStep::Exists(header) => return Ok(Response::json(request, api.limits.pretty, &header)),
+            SubmissionStep::Store(header, ops) => {
                 if api.server().write_documents(ops).await? {
                     break header;
                 }
             }
-            Step::Upload(missing, urgent) => {
+            SubmissionStep::Upload(missing, urgent) => {
                 if let Some(urgent) = urgent {
-                    sweep(api, urgent).await?;
+                    run_blob_sweep(api, urgent).await?;
                 }
                 let mut response = Response::json(request, false, &missing);
                 response.status = StatusCode::PRECONDITION_FAILED;
@@ -109,14 +111,16 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         }
     };
     tracing::info!(revision = header.id, author = header.author, accessor = header.accessor, "stored a fleet revision");
-    if let Err(error) = async { sweep(api, run_on_state(api, bytes, Sweep::after_new_revision).await?).await }.await {
+    if let Err(error) =
+        async { run_blob_sweep(api, run_on_state(api, bytes, Sweep::after_new_revision).await?).await }.await
+    {
         tracing::warn!(%error, "could not delete old fleet revisions; the next apply will try again");
     }
     Ok(Response::json(request, api.limits.pretty, &header))
 }
 
 impl Submission {
-    fn step(&self, state: &State) -> Result<Step, ApiError> {
+    fn step(&self, state: &State) -> Result<SubmissionStep, ApiError> {
         let RevisionRequest { manifest, base, author, message, .. } = self.request.clone();
         let head = state.rollout_head().unwrap_or_default();
         if head.stable != base {
@@ -141,7 +145,7 @@ impl Submission {
                 && *newest == RevisionHeader { id: newest.id, created_ms: newest.created_ms, ..header.clone() }
         });
         let ops = store::put_revision(state, &header);
-        Ok(stable.or(repeated).map_or(Step::Store(header, ops), Step::Exists))
+        Ok(stable.or(repeated).map_or(SubmissionStep::Store(header, ops), SubmissionStep::Exists))
     }
 
     /// Decodes the manifest and validates its structure.
@@ -163,14 +167,14 @@ fn labels_by_site(state: &State) -> Sites {
 }
 
 fn fail_if_any_errors(errors: Vec<impl ToString>) -> Result<(), ApiError> {
-    let lines: Vec<_> = errors.iter().take(ERRORS_MAX).map(ToString::to_string).collect();
+    let lines: Vec<_> = errors.iter().take(ERRORS_PER_RESPONSE_MAX).map(ToString::to_string).collect();
     if lines.is_empty() {
         return Ok(());
     }
     Err(ApiError::bad_request(format!("the revision is invalid: {}", lines.join("\n"))))
 }
 
-fn upload_step(state: &State, blobs: &BTreeSet<BlobRef>) -> Step {
+fn upload_step(state: &State, blobs: &BTreeSet<BlobRef>) -> SubmissionStep {
     // The last chunk is sent again if only the seal is missing.
     let chunk = |blob: &BlobRef| state.first_missing_chunk(blob).unwrap_or(blob.chunks().saturating_sub(1));
     let missing = blobs.iter().filter(|blob| !state.has_blob(blob));
@@ -179,5 +183,5 @@ fn upload_step(state: &State, blobs: &BTreeSet<BlobRef>) -> Step {
     let bytes =
         store::stored_bytes(state) + missing.iter().map(|missing| blob_storage_bytes(&missing.blob)).sum::<u64>();
     let urgent = || Sweep::for_full_store(state, &blobs.iter().map(|blob| blob.digest).collect());
-    Step::Upload(missing, (bytes > STORE_BYTES_MAX).then(urgent))
+    SubmissionStep::Upload(missing, (bytes > STORE_BYTES_MAX).then(urgent))
 }

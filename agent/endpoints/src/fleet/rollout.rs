@@ -17,12 +17,12 @@ use hyper::StatusCode;
 use crate::ServerApi;
 use crate::fleet::site::update;
 use crate::read::{ReadOptions, read};
-use crate::routes::{Reach, Route, route};
+use crate::routes::{Route, ServingLocation, route};
 
 const FAILED_SITES_MAX: usize = 100;
 
 const fn operator_write_route(route: Route) -> Route {
-    route.needs(Access::Write, Resource::Operator).with_reach(Reach::Ours)
+    route.needs(Access::Write, Resource::Operator).with_reach(ServingLocation::Ours)
 }
 
 pub(crate) const ROUTES: &[Route] = &[
@@ -86,7 +86,7 @@ async fn apply_rollout_action(api: &ServerApi, request: &Request, action: Action
     let id = request.parameter("id").map(str::parse).transpose();
     let id = id.map_err(|_| ApiError::bad_request("the ?id= parameter must be the number of a rollout"))?;
     let now_ms = api.env.clock.wall_ms();
-    update(api, |state| operations::change(state, action, id, now_ms).map_err(api_error)).await?;
+    update(api, |state| operations::change_latest_rollout(state, action, id, now_ms).map_err(api_error)).await?;
     tracing::info!(action = action.name(), "an operator changed the rollout");
     Ok(Response::json(request, api.limits.pretty, &api.store.read(rollout_status)))
 }

@@ -8,17 +8,17 @@ use agent_core::state::catalog::{HealthInstance, NodeRecord, ServiceTags};
 use agent_core::state::tables::{Check, KvEntry};
 
 /// The average number of records in a batch.
-const RECORDS_MEAN: usize = 16;
+const RECORDS_PER_BATCH_MEAN: usize = 16;
 
 /// The maximum number of records in a batch.
-const RECORDS_MAX: usize = 64;
+const RECORDS_PER_BATCH_MAX: usize = 64;
 
 /// The value size in bytes above which a KV entry ends its batch. This bounds the size of a batch.
-const VALUE_BYTES_MAX: usize = 4 << 10;
+const BATCH_END_VALUE_THRESHOLD_BYTES: usize = 4 << 10;
 
 /// The estimated memory per record in a [`BatchId`], in bytes. Includes an allowance for the addresses of replaced
 /// records.
-const RECORD_BYTES: usize = 48;
+const BATCH_ID_BYTES_PER_RECORD: usize = 48;
 
 /// A state record that can appear in a list. A change to the record replaces its `Arc`.
 pub trait ListRecord: Send + Sync + 'static {
@@ -47,15 +47,15 @@ impl ListRecord for ServiceTags {
 
 impl ListRecord for KvEntry {
     fn ends_batch(&self) -> bool {
-        self.value.len() > VALUE_BYTES_MAX || is_boundary((&self.key, ""))
+        self.value.len() > BATCH_END_VALUE_THRESHOLD_BYTES || is_boundary((&self.key, ""))
     }
 }
 
-/// Whether a batch ends at this key. True for one key in [`RECORDS_MEAN`].
+/// Whether a batch ends at this key. True for one key in [`RECORDS_PER_BATCH_MEAN`].
 fn is_boundary((first, second): (&str, &str)) -> bool {
     let hash =
         |hash, text: &str| text.bytes().fold(hash, |hash: u64, byte| hash.wrapping_mul(257).wrapping_add(byte.into()));
-    mix_bits(hash(hash(1, first), second)).is_multiple_of(RECORDS_MEAN as u64)
+    mix_bits(hash(hash(1, first), second)).is_multiple_of(RECORDS_PER_BATCH_MEAN as u64)
 }
 
 /// The identity of a batch: the addresses of its records. Two batches with the same identity have the same records.
@@ -75,7 +75,7 @@ impl BatchId {
     }
 
     pub fn size_bytes(&self) -> usize {
-        self.0.len() * RECORD_BYTES
+        self.0.len() * BATCH_ID_BYTES_PER_RECORD
     }
 }
 
@@ -123,8 +123,8 @@ impl<'a> Batches<'a> {
     ) -> Self {
         let mut records = records.fuse();
         Batches::from_fn(move || {
-            let mut batch = Vec::with_capacity(RECORDS_MAX);
-            for record in records.by_ref().take(RECORDS_MAX) {
+            let mut batch = Vec::with_capacity(RECORDS_PER_BATCH_MAX);
+            for record in records.by_ref().take(RECORDS_PER_BATCH_MAX) {
                 batch.push(record);
                 if record.ends_batch() {
                     break;
@@ -141,7 +141,7 @@ impl<'a> Batches<'a> {
     ) -> Self {
         let mut records = records.into_iter().fuse();
         Batches::from_fn(move || {
-            let batch: Vec<T> = records.by_ref().take(RECORDS_MEAN).collect();
+            let batch: Vec<T> = records.by_ref().take(RECORDS_PER_BATCH_MEAN).collect();
             Batch { id: None, records: batch.len(), encode: Box::new(move || encode(&batch)) }
         })
     }

@@ -25,10 +25,10 @@ const WORK_PER_RECORD_BYTES: usize = 64;
 const COPY_TO_ENCODE_SPEED_RATIO: usize = 8;
 
 /// The size in bytes below which a single-batch body is not cached, because encoding it is as fast as looking it up.
-const BODY_BYTES_MIN: usize = 512;
+const CACHED_BODY_BYTES_MIN: usize = 512;
 
 /// The memory of a [`Span`] and its map entry, in bytes.
-const SPAN_BYTES: usize = 64;
+const SPAN_OVERHEAD_BYTES: usize = 64;
 
 /// The complete JSON body of a list.
 #[derive(Debug)]
@@ -58,18 +58,18 @@ impl EncodedList {
     /// Returns the body with its index. If ACLs filtered the list, records that in the request's authorizer.
     pub fn result(&self, authorizer: &Authorizer) -> QueryResult<Bytes> {
         if self.is_filtered {
-            authorizer.note_refused();
+            authorizer.set_denied_flag();
         }
         QueryResult { index: self.index, value: self.body.clone() }
     }
 
     /// Whether the body is so small that caching it would save no time.
-    pub fn is_trivial(&self) -> bool {
-        self.batches <= 1 && self.body.len() < BODY_BYTES_MIN
+    pub fn is_too_small_to_cache(&self) -> bool {
+        self.batches <= 1 && self.body.len() < CACHED_BODY_BYTES_MIN
     }
 
     pub fn size_bytes(&self) -> usize {
-        self.body.len() + self.spans.keys().map(|id| SPAN_BYTES + id.size_bytes()).sum::<usize>()
+        self.body.len() + self.spans.keys().map(|id| SPAN_OVERHEAD_BYTES + id.size_bytes()).sum::<usize>()
     }
 }
 
@@ -97,7 +97,7 @@ impl<'a> Encoder<'a> {
 
     pub async fn encode(mut self, query: &dyn ListQuery, state: &State) -> EncodedList {
         // Earlier denials of this request must not be attributed to the shared list.
-        let had_refused = self.authorizer.take_refused();
+        let had_refused = self.authorizer.take_denied_flag();
         let Batches { brackets, batches } = query.batches(state, self.pretty);
         let mut list = EncodedList {
             index: query.index(state),
@@ -108,7 +108,7 @@ impl<'a> Encoder<'a> {
         };
         let (mut runs, mut length) = (Vec::new(), 0);
         for Batch { id, records, encode } in batches {
-            list.is_filtered |= self.authorizer.take_refused();
+            list.is_filtered |= self.authorizer.take_denied_flag();
             let (run, is_filtered) =
                 self.reusable_batch(id.as_ref()).unwrap_or_else(|| self.encode_batch(records, encode));
             let start = length + usize::from(!run.is_empty());
@@ -117,13 +117,13 @@ impl<'a> Encoder<'a> {
             list.is_filtered |= is_filtered;
             list.batches += 1;
             runs.extend(Some(run).filter(|run| !run.is_empty()));
-            self.pace(records * WORK_PER_RECORD_BYTES / COPY_TO_ENCODE_SPEED_RATIO).await;
+            self.add_work_and_maybe_yield(records * WORK_PER_RECORD_BYTES / COPY_TO_ENCODE_SPEED_RATIO).await;
         }
-        list.is_filtered |= self.authorizer.has_refused();
+        list.is_filtered |= self.authorizer.has_denied_access();
         if had_refused {
-            self.authorizer.note_refused();
+            self.authorizer.set_denied_flag();
         }
-        list.body = self.join(brackets, runs, length).await;
+        list.body = self.concatenate_batches(brackets, runs, length).await;
         list
     }
 
@@ -138,11 +138,11 @@ impl<'a> Encoder<'a> {
         let json = Bytes::from(encode());
         self.work += json.len() + records * WORK_PER_RECORD_BYTES;
         let end = json.trim_ascii_end().len() - 1;
-        (json.slice(1..json[..end].trim_ascii_end().len()), self.authorizer.take_refused())
+        (json.slice(1..json[..end].trim_ascii_end().len()), self.authorizer.take_denied_flag())
     }
 
     /// Joins the encoded batches (`runs`) into one body. `length` is their total size, with one separator per batch.
-    async fn join(&mut self, [open, close]: [u8; 2], runs: Vec<Bytes>, length: usize) -> Bytes {
+    async fn concatenate_batches(&mut self, [open, close]: [u8; 2], runs: Vec<Bytes>, length: usize) -> Bytes {
         let mut body = Vec::with_capacity(length + 3);
         body.push(open);
         for run in runs {
@@ -150,7 +150,7 @@ impl<'a> Encoder<'a> {
                 body.push(b',');
             }
             body.extend_from_slice(&run);
-            self.pace(run.len() / COPY_TO_ENCODE_SPEED_RATIO).await;
+            self.add_work_and_maybe_yield(run.len() / COPY_TO_ENCODE_SPEED_RATIO).await;
         }
         body.extend((self.pretty && length > 0).then_some(b'\n'));
         body.push(close);
@@ -160,7 +160,7 @@ impl<'a> Encoder<'a> {
 
     /// Adds `work` to the total, and lets other tasks run after each slice of work. The first slice needs no permit, so
     /// small lists never wait.
-    async fn pace(&mut self, work: usize) {
+    async fn add_work_and_maybe_yield(&mut self, work: usize) {
         self.work += work;
         if self.work < WORK_PER_SLICE_BYTES {
             return;

@@ -24,14 +24,14 @@ use tokio::sync::{OwnedMutexGuard, Semaphore};
 pub use batch::{Batches, ListRecord};
 use encoder::{EncodedList, Encoder};
 
-use super::encoded::shared_key;
+use super::encoded::local_response_cache_key;
 
 /// The maximum number of large lists that are encoded at once. While a list is being encoded, it takes twice the memory
 /// of its body.
-const LARGE_LISTS_MAX: usize = 2;
+const CONCURRENT_LARGE_ENCODINGS_MAX: usize = 2;
 
 /// The memory of a cache entry in addition to its key and list, in bytes.
-const ENTRY_BYTES: usize = 256;
+const ENTRY_OVERHEAD_BYTES: usize = 256;
 
 /// A query whose result is a JSON array or object with one element per record.
 pub trait ListQuery: Sync {
@@ -57,7 +57,7 @@ pub struct ListCache {
 
 /// The latest result of a query, shared by all requests that wait for it. The request that holds the lock encodes the
 /// list.
-type Flight = Arc<tokio::sync::Mutex<Option<Arc<EncodedList>>>>;
+type SharedEncodingSlot = Arc<tokio::sync::Mutex<Option<Arc<EncodedList>>>>;
 
 #[derive(Debug, Default)]
 struct Entries {
@@ -66,13 +66,14 @@ struct Entries {
     by_age: BTreeMap<u64, Arc<str>>,
     bytes: usize,
     /// The queries in flight by key, each with the number of requests that share it.
-    flights: BTreeMap<String, (usize, Flight)>,
+    flights: BTreeMap<String, (usize, SharedEncodingSlot)>,
 }
 
 impl ListCache {
     /// Creates a cache of at most `bytes_max`.
     pub fn new(bytes_max: usize) -> Self {
-        let (large_lists, blocking_thread) = (Semaphore::new(LARGE_LISTS_MAX), Arc::new(Semaphore::new(1)));
+        let (large_lists, blocking_thread) =
+            (Semaphore::new(CONCURRENT_LARGE_ENCODINGS_MAX), Arc::new(Semaphore::new(1)));
         ListCache { bytes_max, entries: Mutex::default(), large_lists, blocking_thread }
     }
 
@@ -86,13 +87,13 @@ impl ListCache {
         latest: LatestStateFn<'_>,
     ) -> QueryResult<Bytes> {
         // A list sorted by `near` is not shared, because distances change while the index stays the same.
-        let key = (!request.has("near")).then(|| shared_key(request));
-        self.keyed_body(key, &request.authorizer, query, pretty, wanted, latest).await
+        let key = (!request.has("near")).then(|| local_response_cache_key(request));
+        self.body_with_cache_key(key, &request.authorizer, query, pretty, wanted, latest).await
     }
 
     /// Returns a list's body as [`ListCache::body`] does, but with a cache key that the caller supplies. Without a key,
     /// the body is not shared.
-    pub(crate) async fn keyed_body(
+    pub(crate) async fn body_with_cache_key(
         &self,
         key: Option<String>,
         authorizer: &Authorizer,
@@ -112,7 +113,7 @@ impl ListCache {
         // Boxed, so that the futures of blocking queries reserve no space for the encoding.
         let list = Box::pin(async {
             let Some(key) = &key else { return Arc::new(encode(None).await) };
-            let mut turn = self.join(key).await;
+            let mut turn = self.wait_for_encoding_turn(key).await;
             match turn.previous() {
                 Some(list) if list.index >= wanted => list,
                 previous => turn.publish(encode(previous).await),
@@ -126,20 +127,20 @@ impl ListCache {
     ///
     /// # Errors
     /// The agent is shutting down.
-    pub(crate) async fn whole_body(
+    pub(crate) async fn unbatched_body(
         &self,
         request: &Request,
         wanted: Index,
         is_large: bool,
         encode: Box<dyn FnOnce(&Authorizer) -> QueryResult<Vec<u8>> + Send>,
     ) -> Result<QueryResult<Bytes>, ApiError> {
-        let key = shared_key(request);
-        let mut turn = self.join(&key).await;
+        let key = local_response_cache_key(request);
+        let mut turn = self.wait_for_encoding_turn(&key).await;
         if let Some(list) = turn.previous().filter(|list| list.index >= wanted) {
             return Ok(list.result(&request.authorizer));
         }
         let authorizer = request.authorizer.clone_without_token();
-        let encode = move || EncodedList::from_whole_body(encode(&authorizer), authorizer.has_refused());
+        let encode = move || EncodedList::from_whole_body(encode(&authorizer), authorizer.has_denied_access());
         let list = if is_large {
             let permit = Arc::clone(&self.blocking_thread).acquire_owned().await;
             let encoded = tokio::task::spawn_blocking(move || (encode(), drop(permit)).0).await;
@@ -161,7 +162,7 @@ impl ListCache {
     }
 
     /// Waits for the earlier requests with this key, and returns this request's turn to encode the list.
-    async fn join<'a>(&'a self, key: &'a str) -> EncodingTurn<'a> {
+    async fn wait_for_encoding_turn<'a>(&'a self, key: &'a str) -> EncodingTurn<'a> {
         let flight = {
             let mut entries = self.lock();
             let (requests, flight) = entries.flights.entry(key.to_owned()).or_default();
@@ -184,7 +185,7 @@ struct EncodingTurn<'a> {
     membership: FlightMembership<'a>,
 }
 
-/// A guard that counts a request as a member of its [`Flight`] until the guard is dropped.
+/// A guard that counts a request as a member of its [`SharedEncodingSlot`] until the guard is dropped.
 struct FlightMembership<'a> {
     cache: &'a ListCache,
     key: &'a str,
@@ -219,7 +220,7 @@ impl Entries {
     fn replace(&mut self, key: &str, list: &Arc<EncodedList>, bytes_max: usize) {
         self.remove(key);
         let bytes = entry_bytes(key, list);
-        if bytes > bytes_max || list.is_trivial() {
+        if bytes > bytes_max || list.is_too_small_to_cache() {
             return;
         }
         while self.bytes + bytes > bytes_max
@@ -242,7 +243,7 @@ impl Entries {
 }
 
 fn entry_bytes(key: &str, list: &EncodedList) -> usize {
-    ENTRY_BYTES + key.len() + list.size_bytes()
+    ENTRY_OVERHEAD_BYTES + key.len() + list.size_bytes()
 }
 
 /// Whether a body has no elements.

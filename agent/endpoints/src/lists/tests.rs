@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use agent_core::acl::rules::{Notation, parse};
+use agent_core::acl::rules::{RuleSyntax, parse};
 use agent_core::acl::{Access, Authorize, ResolvedToken, Resource};
-use agent_core::filter::{Family, Filter};
+use agent_core::filter::{Filter, RecordKind};
 use agent_core::split_mix::SplitMix64;
 use agent_core::state::catalog::{Listing, Near, Register};
 use agent_core::state::command::{KvOp, KvWrite};
@@ -28,8 +28,8 @@ const RULES: &str = r#"node_prefix "" { policy = "read" } node "n7" { policy = "
 
 fn request(uri: &str, rules: Option<&str>) -> Request {
     let mut request = Request::new(Method::GET, &uri.parse().unwrap(), &HeaderMap::new(), Bytes::new(), None).unwrap();
-    let resolve = |rules| ResolvedToken::new(parse(rules, Notation::Current).unwrap(), DENY, "accessor").into();
-    request.authorizer.limit(Ok(rules.map(resolve)));
+    let resolve = |rules| ResolvedToken::new(parse(rules, RuleSyntax::Current).unwrap(), DENY, "accessor").into();
+    request.authorizer.restrict_to_permissions(Ok(rules.map(resolve)));
     request
 }
 
@@ -112,7 +112,7 @@ fn catalog_list<'a>(request: &'a Request, subject: &ListSubject, variant: usize)
         2 => listing.node_meta = [("rack".to_owned(), "1".to_owned())].into(),
         3 if matches!(subject, ListSubject::Health(_)) => {
             listing.filter =
-                Filter::compile(Family::Health, r#"Node.Node matches "^n1" and Checks.Status == warning"#).unwrap();
+                Filter::compile(RecordKind::Health, r#"Node.Node matches "^n1" and Checks.Status == warning"#).unwrap();
         }
         3 => listing.near = Near::new("n9", Vec::<(&str, _)>::new()),
         _ => {}
@@ -152,9 +152,13 @@ async fn every_catalog_list_and_its_acl_header_equal_a_direct_encoding() {
                 for request in [request(&uri, rules), request(&uri, rules)] {
                     let found = list_body(&cache, &request, &catalog_list(&request, subject, variant), &state).await;
                     assert_eq!(str::from_utf8(&found), str::from_utf8(&expected), "{subject:?} {uri} in round {round}");
-                    assert_eq!(request.authorizer.has_refused(), direct.authorizer.has_refused(), "{subject:?} {uri}");
+                    assert_eq!(
+                        request.authorizer.has_denied_access(),
+                        direct.authorizer.has_denied_access(),
+                        "{subject:?} {uri}"
+                    );
                 }
-                filtered.extend(rules.map(|_| (number, direct.authorizer.has_refused())));
+                filtered.extend(rules.map(|_| (number, direct.authorizer.has_denied_access())));
             }
         }
         (0..if round == 1 { 150 } else { 1 + round % 3 })
@@ -259,7 +263,7 @@ async fn concurrent_encoding_is_limited_for_large_lists_but_not_for_small_lists(
         requests[..3].iter().map(|request| Box::pin(list_body(&cache, request, &list, &large))).collect();
     for (round, number) in (0..2).flat_map(|round| (0..3).map(move |number| (round, number))) {
         assert!((&mut running[number]).now_or_never().is_none());
-        let is_queued = round > 0 && number >= LARGE_LISTS_MAX;
+        let is_queued = round > 0 && number >= CONCURRENT_LARGE_ENCODINGS_MAX;
         assert!(if is_queued { 0..1 } else { 1..300 }.contains(&counting.take()), "{round} {number}");
     }
     assert!(list_body(&cache, &requests[3], &list, &small).now_or_never().is_some());
@@ -276,7 +280,7 @@ async fn the_cache_is_bounded_and_evicts_the_oldest_list() {
     for number in 0..50 {
         list_body(&cache, &request(&format!("/{number}"), None), &counting.web(), &state).await;
     }
-    let is_cached = |path| cache.cached(&shared_key(&request(path, None))).is_some();
+    let is_cached = |path| cache.cached(&local_response_cache_key(&request(path, None))).is_some();
     assert_eq!(["/0", "/48", "/49"].map(is_cached), [false, true, true]);
     let entries = cache.lock();
     assert_eq!(entries.bytes, entries.lists.iter().map(|(key, (_, list))| entry_bytes(key, list)).sum::<usize>());

@@ -3,12 +3,12 @@
 use agent_cluster::ServerError;
 use agent_core::mesh::authority::{Root, StoredCa};
 use agent_core::mesh::ca_config;
-use agent_core::mesh::rotation::{PRIVATE_KEY, timestamp};
+use agent_core::mesh::rotation::{PRIVATE_KEY_SETTING, timestamp};
 use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
-use agent_http::message::decode::{field_of, first_value, text_of};
+use agent_http::message::decode::{field_of, parse_first_json_value, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
 use agent_tls::issue::mesh::certificate_ids;
 use hyper::StatusCode;
@@ -17,13 +17,13 @@ use serde_json::{Map, Value, json};
 use crate::ServerApi;
 use crate::import_id::import_id;
 use crate::read::{ReadOptions, ReadResult, read};
-use crate::routes::{Reach, Route, route};
+use crate::routes::{Route, ServingLocation, route};
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(GET "/v1/connect/ca/roots" => roots).open().with_reach(Reach::Peers),
-    route!(GET "/v1/agent/connect/ca/roots" => roots).open().with_reach(Reach::Here),
+    route!(GET "/v1/connect/ca/roots" => roots).allow_without_token().with_reach(ServingLocation::Peers),
+    route!(GET "/v1/agent/connect/ca/roots" => roots).allow_without_token().with_reach(ServingLocation::Here),
     route!(GET "/v1/connect/ca/configuration" => configuration).needs(Access::Write, Resource::Operator),
-    route!(PUT "/v1/connect/ca/configuration" => configure).needs(Access::Write, Resource::Operator),
+    route!(PUT "/v1/connect/ca/configuration" => set_ca_configuration).needs(Access::Write, Resource::Operator),
 ];
 
 /// The setting that is echoed as the provider state, as in Consul.
@@ -63,12 +63,12 @@ async fn roots(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
     let known = &stored.content.known;
     let now_ms = api.env.clock.wall_ms();
     if request.parameter("pem").is_some_and(|wanted| wanted != "false") {
-        let all: String = known.trusted(now_ms).map(|root| root.certificate.as_str()).collect();
+        let all: String = known.trusted_roots(now_ms).map(|root| root.certificate.as_str()).collect();
         let mut response = found.with_headers(Response::text(StatusCode::OK, all));
         response.set_header("content-type", "application/pem-certificate-chain");
         return Ok(response);
     }
-    let views: Vec<Value> = known.trusted(now_ms).map(|root| root_view(root, stored)).collect();
+    let views: Vec<Value> = known.trusted_roots(now_ms).map(|root| root_view(root, stored)).collect();
     let active = views.first().map_or(Value::Null, |root| root["ID"].clone());
     let view = json!({"ActiveRootID": active, "TrustDomain": known.trust_domain, "Roots": views});
     Ok(found.json(api, request, &view))
@@ -84,7 +84,7 @@ async fn configuration(api: &ServerApi, request: &Request) -> Result<Response, A
             .collect();
     config.extend(stored.content.known.config.clone());
     // Omit the private key. Earlier versions stored it here if the setting was spelled `read_private_key_file`.
-    config.retain(|name, _| ca_config::canonical_name(name) != Some(PRIVATE_KEY));
+    config.retain(|name, _| ca_config::canonical_name(name) != Some(PRIVATE_KEY_SETTING));
     let state = config.get(PROVIDER_STATE_SETTING).cloned();
     let view = json!({
         "Provider": "consul", "Config": config, "State": state, "ForceWithoutCrossSigning": false,
@@ -94,10 +94,10 @@ async fn configuration(api: &ServerApi, request: &Request) -> Result<Response, A
 }
 
 /// Replaces the CA configuration. A new private key, with or without its certificate, rotates the root.
-async fn configure(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn set_ca_configuration(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let undecoded = |why: String| ApiError::bad_request(format!("Bad request: Request decode failed: {why}"));
-    let body = first_value(&request.body).map_err(undecoded)?;
-    let provider = text_of(&body, "Provider");
+    let body = parse_first_json_value(&request.body).map_err(undecoded)?;
+    let provider = string_field_or_empty(&body, "Provider");
     if !matches!(provider, "" | "consul") {
         return Err(ApiError::internal(format!("could not initialize provider: unknown CA provider {provider:?}")));
     }

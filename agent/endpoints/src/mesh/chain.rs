@@ -5,7 +5,7 @@ use agent_core::mesh::chain::{Chain, ChainRequest};
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Authorizer, Resource};
-use agent_http::message::decode::{field_of, first_value, text_of};
+use agent_http::message::decode::{field_of, parse_first_json_value, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Value, json};
 
@@ -21,7 +21,7 @@ pub(super) const ROUTES: &[Route] =
 fn duration_of(body: &Value, name: &str) -> String {
     match field_of(body, name) {
         Some(Value::Number(number)) => duration::format(number.as_i64().unwrap_or(0)),
-        _ => text_of(body, name).to_owned(),
+        _ => string_field_or_empty(body, name).to_owned(),
     }
 }
 
@@ -32,14 +32,15 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         return Err(ApiError::bad_request("Bad request: Missing chain name"));
     }
     let undecoded = |why: String| ApiError::bad_request(format!("Bad request: Request decoding failed: {why}"));
-    let body = if request.body.is_empty() { Value::Null } else { first_value(&request.body).map_err(undecoded)? };
+    let body =
+        if request.body.is_empty() { Value::Null } else { parse_first_json_value(&request.body).map_err(undecoded)? };
     let gateway = field_of(&body, "OverrideMeshGateway").cloned().unwrap_or_default();
     let question = ChainRequest {
         service,
         datacenter: request.parameter("compile-dc").unwrap_or_default(),
-        protocol: text_of(&body, "OverrideProtocol").to_owned(),
+        protocol: string_field_or_empty(&body, "OverrideProtocol").to_owned(),
         connect_timeout: duration_of(&body, "OverrideConnectTimeout"),
-        mesh_gateway: text_of(&gateway, "Mode").to_owned(),
+        mesh_gateway: string_field_or_empty(&gateway, "Mode").to_owned(),
         ..ChainRequest::default()
     };
     let found = read_chain(api, &request.authorizer, &ReadOptions::parse(api, request)?, question).await?;

@@ -2,14 +2,14 @@
 
 use agent_cluster::ServerError;
 use agent_cluster::mesh::config_entry;
-use agent_core::filter::{Family, Filter, JsonRow};
+use agent_core::filter::{Filter, JsonRow, RecordKind};
 use agent_core::mesh::entry::{Entry, field_order};
 use agent_core::mesh::{Kind, check, report};
 use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Authorizer, Resource};
-use agent_http::message::decode::first_value;
+use agent_http::message::decode::parse_first_json_value;
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
@@ -20,12 +20,12 @@ use super::{may_read, require_write};
 use crate::ServerApi;
 use crate::kv::parse_uint_parameter;
 use crate::read::{ReadOptions, ReadResult, check_namespace, read};
-use crate::routes::{Reach, Route, route};
+use crate::routes::{Route, ServingLocation, route};
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(PUT "/v1/config" => put).with_reach(Reach::Primary),
+    route!(PUT "/v1/config" => put).with_reach(ServingLocation::Primary),
     route!(GET "/v1/config/" => show),
-    route!(DELETE "/v1/config/" => delete).with_reach(Reach::Primary),
+    route!(DELETE "/v1/config/" => delete).with_reach(ServingLocation::Primary),
     route!(GET "/v1/internal/ui/config-warnings" => all_warnings),
 ];
 
@@ -37,7 +37,7 @@ const WARNING_CHARS_MAX: usize = 320;
 async fn put(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let undecoded = |why: String| ApiError::bad_request(format!("Bad request: Request decoding failed: {why}"));
-    let written = first_value(&request.body).map_err(undecoded)?;
+    let written = parse_first_json_value(&request.body).map_err(undecoded)?;
     let mut entry = Entry::read(&written).map_err(|error| undecoded(error.to_string()))?;
     require_write(api, request, &entry)?;
     let cas = parse_uint_parameter(request, "cas")?;
@@ -133,7 +133,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 /// Parses the `filter` parameter for a list of entries. The filter's selectors must start with fields of the listed
 /// `kind`.
 fn list_filter(request: &Request, kind: Option<Kind>) -> Result<Filter, ApiError> {
-    let filter = crate::agent::service::compile_filter_parameter(request, Family::ConfigEntries)?;
+    let filter = crate::agent::service::compile_filter_parameter(request, RecordKind::ConfigEntries)?;
     let known = field_order(kind);
     if let Some(unknown) = filter.fields().into_iter().find(|field| !known.contains(field)) {
         let why = format!("invalid filter: Selector {unknown:?} is not valid: use one of {}", known.join(", "));
@@ -174,7 +174,7 @@ async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     let kind = wanted.parse::<Kind>().map_err(ApiError::bad_request)?;
     require_write(api, request, &Entry::new(kind, name))?;
     let cas = parse_uint_parameter(request, "cas")?;
-    let affected = api.server().read(|state| report::of_deletion(kind, name, state));
+    let affected = api.server().read(|state| report::deletion_warnings(kind, name, state));
     let done = config_entry::delete(api.server(), kind, name, cas).await?;
     let response = match cas {
         Some(_) => Response::json(request, api.limits.pretty, &done),

@@ -14,7 +14,7 @@ use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Map, Value, json};
 
 use crate::ServerApi;
-use crate::identify::identify;
+use crate::identify::resolve_token_on_server;
 use crate::read::{ReadOptions, read};
 use crate::routes::{Route, ServerHandler, route};
 
@@ -98,7 +98,7 @@ pub async fn forward_to_peer(
     }
     let mut response = api.forward_to_remote(RemoteTarget::Peer(peer), request).await?;
     // The token may have lost permissions while the peer held a blocking query.
-    identify(api, request, route).await?;
+    resolve_token_on_server(api, request, route).await?;
     authorize(request)?;
     if route.pattern == "/v1/catalog/services" && response.status.is_success() {
         let mut services: Map<String, Value> = serde_json::from_slice(response.whole())
@@ -131,7 +131,7 @@ pub async fn answer_peer_query(
         let changed = api.store.watch(&topics);
         let (exports, rights) = api.store.read(|state| (state.exports_changed(), state.peer_permissions(peer)));
         let mark = rights.mark;
-        request.authorizer.limit(Ok(Some(Arc::new(rights))));
+        request.authorizer.restrict_to_permissions(Ok(Some(Arc::new(rights))));
         if exports > seen {
             request.query.retain(|(name, _)| name != "index");
         }

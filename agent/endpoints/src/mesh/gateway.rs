@@ -1,6 +1,6 @@
 //! The endpoints that list the services of a gateway, the gateways of a service, and a gateway's configuration.
 
-use agent_core::filter::Family;
+use agent_core::filter::RecordKind;
 use agent_core::mesh::Kind;
 use agent_core::mesh::gateway::Link;
 use agent_core::state::{QueryResult, State};
@@ -12,13 +12,13 @@ use serde_json::{Value, json};
 use crate::ServerApi;
 use crate::catalog::{catalog_response, listing, mark_cached, required_path_name};
 use crate::read::{ReadOptions, read};
-use crate::routes::{Reach, Route, route};
+use crate::routes::{Route, ServingLocation, route};
 use crate::view::HealthView;
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/catalog/gateway-services/" => services),
     route!(GET "/v1/health/ingress/" => ingress),
-    route!(GET "/v1/internal/connect/gateway/" => configuration).with_reach(Reach::Ours),
+    route!(GET "/v1/internal/connect/gateway/" => show_gateway_config).with_reach(ServingLocation::Ours),
 ];
 
 /// Lists the services of the named gateway.
@@ -70,7 +70,7 @@ fn gateway_service_view(gateway: &str, kind: Kind, link: &Link) -> Value {
 async fn ingress(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let service = required_path_name(request, "service name")?;
-    let listing = listing::parse(api, request, &options, Family::Health).await?;
+    let listing = listing::parse(api, request, &options, RecordKind::Health).await?;
     let topics = || api.store.read(|state| state.ingress_changes(service).0);
     let query = |state: &State| QueryResult {
         index: state.ingress_changes(service).1,
@@ -82,7 +82,7 @@ async fn ingress(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
 }
 
 /// Returns the configuration that an agent needs to run a gateway, including the private keys of its listeners.
-async fn configuration(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn show_gateway_config(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let (kind, name) = request.rest().split_once('/').unwrap_or_default();
     let Some(kind) = kind.parse().ok().filter(|kind| Kind::GATEWAYS.contains(kind) && !name.is_empty()) else {

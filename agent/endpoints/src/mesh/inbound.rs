@@ -10,9 +10,10 @@ use super::require;
 use super::settings::request_policy;
 use crate::ServerApi;
 use crate::read::{ReadOptions, ReadResult, read_index};
-use crate::routes::{Reach, Route, route};
+use crate::routes::{Route, ServingLocation, route};
 
-pub(super) const ROUTES: &[Route] = &[route!(GET "/v1/internal/connect/policy/" => show).with_reach(Reach::Ours)];
+pub(super) const ROUTES: &[Route] =
+    &[route!(GET "/v1/internal/connect/policy/" => show).with_reach(ServingLocation::Ours)];
 
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (options, settings) = (ReadOptions::parse(api, request)?, request_policy(api, request));

@@ -2,7 +2,7 @@
 
 use agent_api::definition::{Fields, Source};
 use agent_core::digest::Digest;
-use agent_core::filter::{Family, Filter};
+use agent_core::filter::{Filter, RecordKind};
 use agent_core::mesh::intention::{Intention, decide};
 use agent_core::mesh::namespaced::NamespacedName;
 use agent_core::mesh::{Entry, Kind};
@@ -10,7 +10,7 @@ use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
-use agent_http::message::decode::first_value;
+use agent_http::message::decode::parse_first_json_value;
 use agent_http::message::{ApiError, Request, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -22,20 +22,20 @@ use super::settings::request_policy;
 use crate::ServerApi;
 use crate::import_id::new_id;
 use crate::read::{Consistency, ReadOptions, barrier, check_namespace, read};
-use crate::routes::{Reach, Route, route};
-use crate::view::time;
+use crate::routes::{Route, ServingLocation, route};
+use crate::view::format_consul_time;
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/connect/intentions" => list),
-    route!(POST "/v1/connect/intentions" => create).with_reach(Reach::Primary),
+    route!(POST "/v1/connect/intentions" => create).with_reach(ServingLocation::Primary),
     route!(GET "/v1/connect/intentions/match" => list_matching_intentions),
     route!(GET "/v1/connect/intentions/check" => check),
     route!(GET "/v1/connect/intentions/exact" => show_exact),
-    route!(PUT "/v1/connect/intentions/exact" => put_exact).with_reach(Reach::Primary),
-    route!(DELETE "/v1/connect/intentions/exact" => delete_exact).with_reach(Reach::Primary),
+    route!(PUT "/v1/connect/intentions/exact" => put_exact).with_reach(ServingLocation::Primary),
+    route!(DELETE "/v1/connect/intentions/exact" => delete_exact).with_reach(ServingLocation::Primary),
     route!(GET "/v1/connect/intentions/" => show),
-    route!(PUT "/v1/connect/intentions/" => update).with_reach(Reach::Primary),
-    route!(DELETE "/v1/connect/intentions/" => delete).with_reach(Reach::Primary),
+    route!(PUT "/v1/connect/intentions/" => update).with_reach(ServingLocation::Primary),
+    route!(DELETE "/v1/connect/intentions/" => delete).with_reach(ServingLocation::Primary),
 ];
 
 const INTENTION_FIELDS: &[&str] = &[
@@ -96,7 +96,7 @@ fn may_read_intention(request: &Request, one: &Intention) -> bool {
 async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let options = ReadOptions::parse(api, request)?;
-    let filter = Filter::compile(Family::Intentions, &options.filter).map_err(ApiError::internal)?;
+    let filter = Filter::compile(RecordKind::Intentions, &options.filter).map_err(ApiError::internal)?;
     let ask = |state: &State| QueryResult {
         index: state.documents_changed(Collection::ConfigEntry).max(1),
         value: Intention::all(state),
@@ -110,7 +110,7 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 /// Decodes the intention in the request body.
 fn intention_from_body(request: &Request) -> Result<Intention, ApiError> {
     let undecoded = |why: String| ApiError::internal(format!("Failed to decode request body: {why}"));
-    let body = first_value(&request.body).map_err(undecoded)?;
+    let body = parse_first_json_value(&request.body).map_err(undecoded)?;
     let known = Fields::open(&body, INTENTION_FIELDS, Source::Http, "api.Intention")
         .map_err(|error| undecoded(error.to_string()))?;
     let known = known.of("Intention");
@@ -145,13 +145,13 @@ fn intention_from_body(request: &Request) -> Result<Intention, ApiError> {
 }
 
 fn require_intention_write(api: &ServerApi, request: &Request, destination: &NamespacedName) -> Result<(), ApiError> {
-    require_write(api, request, &Entry::new(Kind::ServiceIntentions, &destination.entry()))
+    require_write(api, request, &Entry::new(Kind::ServiceIntentions, &destination.config_entry_name()))
 }
 
 /// Stores an intention, replacing `before`.
 async fn store(api: &ServerApi, mut one: Intention, before: Option<&Intention>) -> Result<(), ApiError> {
     one.check().map_err(ApiError::internal)?;
-    one.updated_at = time(api.env.clock.wall_ms());
+    one.updated_at = format_consul_time(api.env.clock.wall_ms());
     one.created_at = before.map_or_else(|| one.updated_at.clone(), |before| before.created_at.clone());
     let ops = api.store.read(|state| one.write(state, before)).map_err(ApiError::internal)?;
     Ok(api.server().update_documents(ops).await?)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_api::Call;
-use agent_cluster::load_shedding::rate::Budget;
+use agent_cluster::load_shedding::rate::RateLimitKind;
 use agent_cluster::mesh::{LeafCertificates, LeafIssuer};
 use agent_core::mesh::leaf::{Leaf, SignedLeaf};
 use agent_core::state::tables::Index;
@@ -49,19 +49,19 @@ struct LocalIssuer<'a> {
 
 impl LocalIssuer<'_> {
     /// Counts a request against `limits.request_limits`, in the same way as a request from a client agent.
-    fn charge(&self, budget: Budget) -> Result<(), ApiError> {
+    fn charge_request_limit(&self, budget: RateLimitKind) -> Result<(), ApiError> {
         Ok(self.api.limits.rates.admit(budget, self.api.env.now(), &self.api.metrics)?)
     }
 }
 
 impl LeafIssuer for LocalIssuer<'_> {
     async fn roots_index(&self, after: Index, wait: Duration) -> Result<Index, ApiError> {
-        self.charge(Budget::Read)?;
+        self.charge_request_limit(RateLimitKind::Read)?;
         Ok(read_ca(self.api, &ReadOptions::blocking(after, wait)).await?.index)
     }
 
     async fn sign(&self, service: &str, public_key: &[u8]) -> Result<SignedLeaf, ApiError> {
-        self.charge(Budget::Write)?;
+        self.charge_request_limit(RateLimitKind::Write)?;
         require(&resolve_authorizer(self.api, self.token).await?, Access::Write, Resource::Service(service))?;
         Ok(self.api.mesh_ca().sign(service, public_key).await?)
     }

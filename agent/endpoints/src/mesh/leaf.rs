@@ -6,7 +6,7 @@
 use agent_core::mesh::authority::SpiffeId;
 use agent_core::mesh::authorization::Connection;
 use agent_http::message::authorize::{Access, Resource};
-use agent_http::message::decode::{first_value, text_of};
+use agent_http::message::decode::{parse_first_json_value, string_field_or_empty};
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};
 use agent_tls::issue::mesh::certificate_ids;
@@ -18,14 +18,14 @@ use serde_json::{Value, json};
 use super::issuer;
 use super::settings::request_policy;
 use crate::read::{Consistency, barrier, parse_wait};
-use crate::routes::{Reach, Route, route};
-use crate::view::time;
+use crate::routes::{Route, ServingLocation, route};
+use crate::view::format_consul_time;
 use crate::{Api, ServerApi};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(here GET "/v1/agent/connect/ca/leaf/" => show),
-    route!(POST "/v1/agent/connect/authorize" => authorize).with_reach(Reach::Here),
-    route!(POST "/v1/internal/connect/sign" => sign).with_reach(Reach::Ours),
+    route!(POST "/v1/agent/connect/authorize" => authorize).with_reach(ServingLocation::Here),
+    route!(POST "/v1/internal/connect/sign" => sign).with_reach(ServingLocation::Ours),
 ];
 
 async fn show(api: &Api, request: &Request) -> Result<Response, ApiError> {
@@ -41,7 +41,7 @@ async fn show(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let marks = certificate_ids(&signed.chain).map_err(ApiError::internal)?;
     let view = json!({
         "SerialNumber": marks.serial, "CertPEM": signed.chain, "PrivateKeyPEM": leaf.key, "Service": service,
-        "ServiceURI": signed.uri, "ValidAfter": time(signed.from_ms), "ValidBefore": time(signed.until_ms),
+        "ServiceURI": signed.uri, "ValidAfter": format_consul_time(signed.from_ms), "ValidBefore": format_consul_time(signed.until_ms),
         "CreateIndex": leaf.index, "ModifyIndex": leaf.index,
     });
     let mut response = Response::json(request, api.limits.pretty, &view);
@@ -53,10 +53,10 @@ async fn show(api: &Api, request: &Request) -> Result<Response, ApiError> {
 
 /// Issues a leaf certificate for a service's public key.
 async fn sign(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let body = first_value(&request.body).map_err(ApiError::bad_request)?;
-    let service = text_of(&body, "Service");
+    let body = parse_first_json_value(&request.body).map_err(ApiError::bad_request)?;
+    let service = string_field_or_empty(&body, "Service");
     request.require(Access::Write, Resource::Service(service))?;
-    let public_key = STANDARD.decode(text_of(&body, "PublicKey")).map_err(ApiError::bad_request)?;
+    let public_key = STANDARD.decode(string_field_or_empty(&body, "PublicKey")).map_err(ApiError::bad_request)?;
     let signed = api.mesh_ca().sign(service, &public_key).await?;
     Ok(Response::json(request, false, &signed))
 }
@@ -64,16 +64,17 @@ async fn sign(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 /// Decides whether a service accepts a connection from the owner of a certificate.
 async fn authorize(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let bad = |why: &str| ApiError::bad_request(format!("Bad request: {why}"));
-    let body: Value = first_value(&request.body).map_err(|why| bad(&format!("Request decode failed: {why}")))?;
-    let target = text_of(&body, "Target");
+    let body: Value =
+        parse_first_json_value(&request.body).map_err(|why| bad(&format!("Request decode failed: {why}")))?;
+    let target = string_field_or_empty(&body, "Target");
     if target.is_empty() {
         return Err(bad("Target service must be specified"));
     }
-    let client = SpiffeId::parse(text_of(&body, "ClientCertURI"));
+    let client = SpiffeId::parse(string_field_or_empty(&body, "ClientCertURI"));
     let client = client.ok_or_else(|| bad("ClientCertURI not a valid Connect identifier"))?;
     request.require(Access::Write, Resource::Service(target))?;
     barrier(api, Consistency::Default).await?;
-    let connection = Connection { target, client: &client, peer: text_of(&body, "Peer") };
+    let connection = Connection { target, client: &client, peer: string_field_or_empty(&body, "Peer") };
     let decision = api.store.read(|state| request_policy(api, request).authorize(state, connection));
     let view = json!({"Authorized": decision.allowed, "Reason": decision.reason});
     Ok(Response::json(request, api.limits.pretty, &view))

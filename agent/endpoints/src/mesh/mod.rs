@@ -44,8 +44,8 @@ pub(super) const ROUTES: &[&[Route]] = &[
 pub async fn run(api: Arc<ServerApi>, bootstrap_entries: Vec<serde_json::Value>) {
     let server = api.server();
     // A secondary without token replication may have no access to the primary's entries, so it creates its own.
-    let is_replica =
-        api.replication.entries_from().is_some() && api.access.settings.token_resolution_datacenter().is_none();
+    let is_replica = api.replication.config_entry_source_datacenter().is_some()
+        && api.access.settings.token_resolution_datacenter().is_none();
     let entries = if is_replica { Vec::new() } else { bootstrap_entries };
     tokio::join!(bootstrap(server, &entries), log_stored_entry_warnings(server), api.mesh_ca().maintain());
 }

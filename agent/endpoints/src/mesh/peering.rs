@@ -11,7 +11,7 @@ use agent_core::state::{QueryResult, State};
 use agent_core::wan::target::RemoteTarget;
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
-use agent_http::message::decode::{field_of, first_value, text_of};
+use agent_http::message::decode::{field_of, parse_first_json_value, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::dial::join_host_port;
 use hyper::{HeaderMap, Method, StatusCode};
@@ -20,19 +20,25 @@ use serde_json::{Value, json};
 use crate::ServerApi;
 use crate::invitation::{server_ca, wan_endpoints};
 use crate::read::{ReadOptions, check_namespace, read};
-use crate::routes::{Reach, Route, route};
+use crate::routes::{Route, ServingLocation, route};
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(POST "/v1/peering/token" => generate).needs(Access::Write, Resource::Peering).with_reach(Reach::Ours),
-    route!(POST "/v1/peering/establish" => establish).needs(Access::Write, Resource::Peering).with_reach(Reach::Ours),
+    route!(POST "/v1/peering/token" => generate_peering_token)
+        .needs(Access::Write, Resource::Peering)
+        .with_reach(ServingLocation::Ours),
+    route!(POST "/v1/peering/establish" => establish)
+        .needs(Access::Write, Resource::Peering)
+        .with_reach(ServingLocation::Ours),
     route!(GET "/v1/peering/" => show).needs(Access::Read, Resource::Peering),
-    route!(DELETE "/v1/peering/" => remove).needs(Access::Write, Resource::Peering).with_reach(Reach::Ours),
+    route!(DELETE "/v1/peering/" => remove).needs(Access::Write, Resource::Peering).with_reach(ServingLocation::Ours),
     route!(GET "/v1/peerings" => list).needs(Access::Read, Resource::Peering),
-    route!(GET "/v1/internal/connect/peer" => peer_by_trust_domain).open().with_reach(Reach::Ours),
+    route!(GET "/v1/internal/connect/peer" => peer_by_trust_domain)
+        .allow_without_token()
+        .with_reach(ServingLocation::Ours),
 ];
 
 /// How long a peer may take to list its exported services.
-const EXPORTS_TIMEOUT: Duration = Duration::from_secs(2);
+const LIST_EXPORTED_SERVICES_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Encodes a DER certificate as PEM.
 fn certificate_to_pem(certificate: &[u8]) -> String {
@@ -46,11 +52,11 @@ fn peering_error(why: impl std::fmt::Display) -> ApiError {
 /// Decodes a request body and validates the peer name in it.
 fn decode_peer_request(request: &Request) -> Result<(Value, String), ApiError> {
     let undecoded = |why: String| peering_error(format!("Body decoding failed: {why}"));
-    let body = first_value(&request.body).map_err(undecoded)?;
-    if !matches!(text_of(&body, "Partition"), "" | "default") {
+    let body = parse_first_json_value(&request.body).map_err(undecoded)?;
+    if !matches!(string_field_or_empty(&body, "Partition"), "" | "default") {
         return Err(peering_error("Partition is not supported: remove the field or use \"default\""));
     }
-    let name = text_of(&body, "PeerName").to_owned();
+    let name = string_field_or_empty(&body, "PeerName").to_owned();
     if name.is_empty() {
         return Err(peering_error("PeerName is required in the payload: choose a local name for the other cluster"));
     }
@@ -71,7 +77,7 @@ async fn create_mesh_ca(api: &ServerApi) {
 }
 
 /// Generates the token with which another cluster becomes a peer.
-async fn generate(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn generate_peering_token(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (body, name) = decode_peer_request(request)?;
     if api.wan.port() == 0 {
         return Err(ApiError::new(StatusCode::CONFLICT, PORT_DISABLED_ERROR));
@@ -85,7 +91,7 @@ async fn generate(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
     let authority = server_ca(api).await?;
     create_mesh_ca(api).await;
     let (peer_id, secret) = peering::create_secret(api.server(), &name, meta).await?;
-    api.wan.request_open();
+    api.wan.request_port_opening();
     let servers = wan_endpoints(api);
     let own = servers.iter().map(|server| join_host_port(&server.address.to_string(), server.gossip_port)).collect();
     let token = Token {
@@ -103,7 +109,7 @@ async fn generate(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
 /// Redeems another cluster's peering token.
 async fn establish(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (body, name) = decode_peer_request(request)?;
-    let token = text_of(&body, "PeeringToken");
+    let token = string_field_or_empty(&body, "PeeringToken");
     if token.is_empty() {
         return Err(peering_error(
             "PeeringToken is required in the payload: run `lictor peering generate-token` in the other cluster",
@@ -118,7 +124,7 @@ async fn establish(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
 
 /// Returns the state of a peering, as the name that Consul uses for that state.
 fn state_of(api: &ServerApi, peer: &StoredPeering) -> &'static str {
-    let links = api.wan.peer_links(&peer.name);
+    let links = api.wan.peer_connection_status(&peer.name);
     match &peer.content.known {
         _ if links.open > 0 => "ACTIVE",
         _ if links.failure == Some(Disconnect::Deleted) => "TERMINATED",
@@ -138,7 +144,7 @@ fn peering_view(api: &ServerApi, peer: &StoredPeering, imported: &[String]) -> V
         "CreateIndex": peer.create_index, "ModifyIndex": peer.modify_index,
         "Remote": {"Partition": "", "Datacenter": known.datacenter},
     });
-    let failure = api.wan.peer_links(&peer.name).failure;
+    let failure = api.wan.peer_connection_status(&peer.name).failure;
     if let Some(failure) = failure.filter(|_| view["State"] != "ACTIVE") {
         view["LastError"] = failure.to_string().into();
     }
@@ -150,13 +156,13 @@ async fn imported_services(api: &ServerApi, name: &str) -> Vec<String> {
     let asked = async {
         let uri = hyper::Uri::from_static("/v1/catalog/services?stale");
         let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Default::default(), None).ok()?;
-        let response = api.wan.http(RemoteTarget::Peer(name), &request, false).await.ok()?;
+        let response = api.wan.send_remote_http(RemoteTarget::Peer(name), &request, false).await.ok()?;
         let names: BTreeMap<String, Value> = serde_json::from_slice(response.whole()).ok()?;
         Some(names.into_keys().collect())
     };
-    match api.wan.peer_links(name).open {
+    match api.wan.peer_connection_status(name).open {
         0 => Vec::new(),
-        _ => tokio::time::timeout(EXPORTS_TIMEOUT, asked).await.ok().flatten().unwrap_or_default(),
+        _ => tokio::time::timeout(LIST_EXPORTED_SERVICES_TIMEOUT, asked).await.ok().flatten().unwrap_or_default(),
     }
 }
 

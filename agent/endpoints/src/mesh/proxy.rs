@@ -4,14 +4,14 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_cluster::load_shedding::rate::Budget;
+use agent_cluster::load_shedding::rate::RateLimitKind;
 use agent_cluster::rpc::frame::ProxyAddress;
 use agent_core::mesh::chain::Destination;
 use agent_core::peering::PEERING_DISABLED;
 use agent_core::wan::target::RemoteTarget;
 use agent_http::message::ApiError;
-use agent_http::message::authorize::{Access, Authorizer, DENIED, Resource};
-use agent_runtime::dial::connect_unless_closed;
+use agent_http::message::authorize::{Access, Authorizer, PERMISSION_DENIED_MESSAGE, Resource};
+use agent_runtime::dial::connect_unless_local_port_closed;
 use agent_runtime::env::Stream;
 
 use super::source::queries::{instance_endpoint, read_instances};
@@ -33,7 +33,7 @@ pub async fn open(
 ) -> Result<Box<dyn Stream>, String> {
     authorize(&api, peer.as_deref(), to).await.map_err(|error| error.to_string())?;
     let is_closed = api.local.view().is_closed_to_catalog(&to.service, to.port);
-    connect_unless_closed(&api.env, (&to.host, to.port), is_closed, PROXY_CONNECT_TIMEOUT).await
+    connect_unless_local_port_closed(&api.env, (&to.host, to.port), is_closed, PROXY_CONNECT_TIMEOUT).await
 }
 
 /// Authorizes a tunnel to an address. Only the addresses of registered mesh instances are allowed: otherwise a tunnel
@@ -41,14 +41,14 @@ pub async fn open(
 pub(super) async fn authorize(api: &ServerApi, peer: Option<&str>, to: &ProxyAddress<'_>) -> Result<(), ApiError> {
     let ProxyAddress { service, host, port, token } = to;
     api.shedding.admit_nonessential()?;
-    api.limits.rates.admit(Budget::Read, api.env.now(), &api.metrics)?;
+    api.limits.rates.admit(RateLimitKind::Read, api.env.now(), &api.metrics)?;
     barrier(api, Consistency::Stale).await?;
     let caller = match peer {
         None => resolve_authorizer(api, token).await?,
         Some(_) if api.limits.mesh.peering_disabled => return Err(ApiError::bad_request(PEERING_DISABLED)),
         Some(peer) => {
             let mut exports = Authorizer::new(String::new());
-            exports.limit(Ok(Some(Arc::new(api.store.read(|state| state.peer_permissions(peer))))));
+            exports.restrict_to_permissions(Ok(Some(Arc::new(api.store.read(|state| state.peer_permissions(peer))))));
             exports
         }
     };
@@ -81,7 +81,7 @@ pub async fn open_remote(
         };
         let rights = rights.map_err(|error| error.to_string())?;
         if !rights.is_none_or(|known| known.rights.allows(Access::Read, Resource::Service(&proxy.service))) {
-            return Err(DENIED.to_owned());
+            return Err(PERMISSION_DENIED_MESSAGE.to_owned());
         }
         proxy.token = Cow::Borrowed("");
     }

@@ -6,7 +6,7 @@ use agent_core::mesh::namespaced::NamespacedName;
 use agent_core::mesh::{Entry, Kind};
 use agent_core::replication::records::CONFIG_ENTRY_COLLECTIONS;
 use agent_http::message::authorize::{Access, Resource};
-use agent_http::message::decode::{first_value, text_of};
+use agent_http::message::decode::{parse_first_json_value, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
 use serde_json::Value;
 
@@ -16,11 +16,11 @@ use crate::acl::changes_since;
 use crate::routes::{Route, route};
 
 pub(super) const ROUTES: &[Route] =
-    &[route!(GET "/v1/internal/config/records" => records).needs(Access::Read, Resource::Operator)];
+    &[route!(GET "/v1/internal/config/records" => list_config_entry_changes).needs(Access::Read, Resource::Operator)];
 
 /// Returns the changes since an index, for other datacenters. The result is never filtered, because a partial replica
 /// could lack deny rules.
-async fn records(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn list_config_entry_changes(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let response = changes_since(api, request, CONFIG_ENTRY_COLLECTIONS).await?;
     let reads_all = || {
         let entries = api.store.read(|state| Entry::list(state, None));
@@ -36,7 +36,7 @@ async fn records(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
 
 /// Returns the primary datacenter if a write must be forwarded there. Locally created entries stay local.
 pub fn forwarding_datacenter(api: &ServerApi, request: &Request) -> Option<String> {
-    let primary = api.replication.entries_from().filter(|_| !request.is_remote_origin)?;
+    let primary = api.replication.config_entry_source_datacenter().filter(|_| !request.is_remote_origin)?;
     let changed = affected_entry(api, request);
     // Private keys are not replicated.
     if changed.as_ref().is_some_and(|(kind, _)| *kind == Kind::InlineCertificate) {
@@ -45,22 +45,23 @@ pub fn forwarding_datacenter(api: &ServerApi, request: &Request) -> Option<Strin
     let stored = changed.and_then(|(kind, name)| api.store.read(|state| Entry::find(state, kind, &name)));
     let is_primarys = match stored {
         Some(entry) => !entry.source.is_empty(),
-        None => creates_in_primary(api, request.authorizer.token()),
+        None => should_create_entry_in_primary(api, request.authorizer.token()),
     };
     is_primarys.then(|| primary.to_owned())
 }
 
 /// Whether a new entry is created in the primary datacenter. Without token replication, this has two conditions: the
 /// primary knows the request's token, and this datacenter has a replication token to replicate the entry back.
-fn creates_in_primary(api: &ServerApi, token: &str) -> bool {
+fn should_create_entry_in_primary(api: &ServerApi, token: &str) -> bool {
     let access = &api.access;
     access.settings.token_resolution_datacenter().is_none()
-        || access.own_token(TokenUse::Replication).is_some() && access.is_resolved_by_primary(&api.store, token)
+        || access.token_without_default_fallback(TokenUse::Replication).is_some()
+            && access.is_resolved_by_primary(&api.store, token)
 }
 
 /// Returns the kind and name of the entry that a request would change.
 fn affected_entry(api: &ServerApi, request: &Request) -> Option<(Kind, String)> {
-    let body = || first_value(&request.body).unwrap_or_default();
+    let body = || parse_first_json_value(&request.body).unwrap_or_default();
     let Some(intention) = request.path.strip_prefix("/v1/connect/intentions") else {
         return match request.rest().split_once('/') {
             Some((wanted, name)) => Some((wanted.parse().ok()?, name.to_owned())),
@@ -72,10 +73,10 @@ fn affected_entry(api: &ServerApi, request: &Request) -> Option<(Kind, String)> 
         "" => destination_in_body(&body()),
         id => api.store.read(|state| Intention::by_id(state, id))?.destination,
     };
-    Some((Kind::ServiceIntentions, destination.entry()))
+    Some((Kind::ServiceIntentions, destination.config_entry_name()))
 }
 
 /// Returns the destination of a new intention.
 fn destination_in_body(body: &Value) -> NamespacedName {
-    NamespacedName::new(text_of(body, "DestinationNS"), text_of(body, "DestinationName"))
+    NamespacedName::new(string_field_or_empty(body, "DestinationNS"), string_field_or_empty(body, "DestinationName"))
 }

@@ -10,13 +10,13 @@ use crate::routes::named_peer;
 
 /// The query parameter with which a client agent asks a server to deny by default. The parameter can only make a
 /// decision stricter.
-const DEFAULT_DENY: &str = "default-deny";
+const DEFAULT_DENY_PARAMETER: &str = "default-deny";
 
 /// Rejects a request from or about a peer while peering is disabled.
 ///
 /// # Errors
 /// 400, naming the setting.
-pub fn check_peering(api: &AgentApi, request: &Request) -> Result<(), ApiError> {
+pub fn reject_if_peering_disabled(api: &AgentApi, request: &Request) -> Result<(), ApiError> {
     let involves_peer =
         || request.of_peer.is_some() || named_peer(request).is_some() || request.path.starts_with("/v1/peering");
     if api.limits.mesh.peering_disabled && involves_peer() {
@@ -33,7 +33,8 @@ pub fn forward_default_policy(api: &AgentApi, request: &mut Request) {
         && (matches!(request.path.as_str(), "/v1/agent/connect/authorize" | "/v1/connect/intentions/check")
             || request.path.starts_with("/v1/internal/connect/policy/"))
     {
-        request.raw_query = Some(format!("{DEFAULT_DENY}&{}", request.raw_query.as_deref().unwrap_or_default()));
+        request.raw_query =
+            Some(format!("{DEFAULT_DENY_PARAMETER}&{}", request.raw_query.as_deref().unwrap_or_default()));
     }
 }
 
@@ -50,7 +51,7 @@ pub(super) fn connection_policy(api: &AgentApi) -> ConnectionPolicy {
 /// Returns the settings of [`connection_policy`], plus the default deny of the client agent that forwarded the request.
 pub(super) fn request_policy(api: &AgentApi, request: &Request) -> ConnectionPolicy {
     let mut policy = connection_policy(api);
-    if request.has(DEFAULT_DENY) {
+    if request.has(DEFAULT_DENY_PARAMETER) {
         policy.intention_default = Some(DefaultPolicy::Deny);
     }
     policy

@@ -101,7 +101,7 @@ impl Fetcher {
     }
 
     /// Returns the trusted signing keys from `plugin_trust`.
-    pub fn trusted(&self) -> &[PublicKey] {
+    pub fn trusted_signing_keys(&self) -> &[PublicKey] {
         &self.trusted
     }
 

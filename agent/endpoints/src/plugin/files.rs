@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 use agent_core::digest::Digest;
 use agent_core::state::plugin::FILE_BYTES_MAX;
 use agent_core::state::tables::UnixMs;
-use agent_runtime::durable_file::with_file_name;
+use agent_runtime::durable_file::add_file_name_to_error;
 use agent_runtime::mirrored;
 use bytes::Bytes;
 
@@ -66,12 +66,12 @@ impl PluginDiskCache {
     }
 
     /// Reads a cached file without changing the cache. Returns `None` if the file is missing or damaged. Blocks.
-    pub fn inspect_file(&self, digest: &Digest) -> Option<Bytes> {
+    pub fn peek_cached_file(&self, digest: &Digest) -> Option<Bytes> {
         read(&self.path(digest), FILE_BYTES_MAX).ok().filter(|bytes| Digest::of(bytes) == *digest).map(Bytes::from)
     }
 
     /// Reads the cached record of a plugin without changing the cache. Blocks.
-    pub fn inspect_record(&self, name: &str) -> Option<Vec<u8>> {
+    pub fn peek_cached_record(&self, name: &str) -> Option<Vec<u8>> {
         mirrored::inspect(&self.record_path(name)).ok().map(|(_, content)| content)
     }
 
@@ -89,7 +89,7 @@ impl PluginDiskCache {
         let path = self.record_path(name);
         let known = move || match mirrored::read(&path) {
             Ok(known) if known == bytes => Ok(()),
-            Ok(_) | Err(_) => mirrored::write(&path, &bytes).map_err(|error| with_file_name(&path, &error)),
+            Ok(_) | Err(_) => mirrored::write(&path, &bytes).map_err(|error| add_file_name_to_error(&path, &error)),
         };
         run_blocking(known).await
     }

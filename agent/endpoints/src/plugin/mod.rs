@@ -18,7 +18,7 @@ use agent_core::state::plugin::{self, CHUNK_BYTES};
 use agent_core::state::{Command, Refusal, Reply, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
-use agent_http::message::decode::first_value;
+use agent_http::message::decode::parse_first_json_value;
 use agent_http::message::{ApiError, Request, Response};
 use agent_local::plugin::trust::signature_error_message;
 use bytes::Bytes;
@@ -26,7 +26,7 @@ use hyper::StatusCode;
 
 use super::ServerApi;
 use super::read::{Consistency, ReadOptions, barrier, read};
-use super::routes::{Reach, Route, route};
+use super::routes::{Route, ServingLocation, route};
 use view::{PluginView, Publication, UploadProgressView};
 
 pub(super) const ROUTES: &[Route] = &[
@@ -34,11 +34,11 @@ pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/plugin/name/" => show),
     route!(PUT "/v1/plugin/name/" => publish),
     route!(DELETE "/v1/plugin/name/" => remove),
-    route!(GET "/v1/plugin/chunk/" => chunk),
+    route!(GET "/v1/plugin/chunk/" => get_chunk_or_upload_progress),
     route!(PUT "/v1/plugin/chunk/" => upload),
-    route!(GET "/v1/plugin/nodes/" => nodes::list).with_reach(Reach::Leader),
-    route!(PUT "/v1/internal/plugin-report/" => nodes::receive).with_reach(Reach::Leader),
-    route!(GET "/v1/internal/plugin-report/" => nodes::watch).with_reach(Reach::Leader),
+    route!(GET "/v1/plugin/nodes/" => nodes::list).with_reach(ServingLocation::Leader),
+    route!(PUT "/v1/internal/plugin-report/" => nodes::receive_plugin_report).with_reach(ServingLocation::Leader),
+    route!(GET "/v1/internal/plugin-report/" => nodes::watch).with_reach(ServingLocation::Leader),
 ];
 
 /// The header with the total file size, in bytes.
@@ -73,7 +73,7 @@ async fn publish(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
     let (name, key) = plugin_name_and_key(request)?;
     request.require(Access::Write, Resource::Key(&key))?;
     let bad = |reason: String| ApiError::bad_request(format!("Request decode failed: {reason}"));
-    let body = first_value(&request.body).map_err(bad)?;
+    let body = parse_first_json_value(&request.body).map_err(bad)?;
     let publication: Publication = serde_json::from_value(body).map_err(|error| bad(error.to_string()))?;
     let version = publication.record().map_err(bad)?;
     let trusted = &api.limits.plugin_trust;
@@ -110,7 +110,7 @@ async fn upload(api: &ServerApi, request: &Request) -> Result<Response, ApiError
 
 /// Returns a chunk of a complete file, or the part of the chunk that `?start` and `?length` select. With `?have`,
 /// returns the progress of the upload.
-async fn chunk(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn get_chunk_or_upload_progress(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let digest = requested_digest(request)?;
     request.require(Access::Read, Resource::KeyPrefix(plugin::KEY_PREFIX))?;
     if request.has("have") {

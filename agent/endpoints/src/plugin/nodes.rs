@@ -18,7 +18,7 @@ use crate::ServerApi;
 use crate::read::{Consistency, ReadOptions, barrier};
 
 /// The maximum number of nodes in a response.
-const NODES_MAX: usize = 1000;
+const NODES_PER_RESPONSE_MAX: usize = 1000;
 
 /// The reports that this server received while it was the leader.
 #[derive(Debug, Default)]
@@ -55,7 +55,7 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
         let may_read_agent = request.authorizer.allows(Access::Read, Resource::Agent(node));
         NodeView { node: node.to_owned(), state, status: if may_read_agent { status } else { redact_status(status) } }
     };
-    let nodes = nodes.into_iter().take(NODES_MAX).map(view).collect();
+    let nodes = nodes.into_iter().take(NODES_PER_RESPONSE_MAX).map(view).collect();
     drop(reports);
     Ok(Response::json(request, api.limits.pretty, &NodesView { nodes, counts }))
 }
@@ -80,7 +80,7 @@ fn member_to_node(member: &Member) -> Option<Node<'_>> {
 }
 
 /// Stores an agent's report, and returns the report's index.
-pub(super) async fn receive(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+pub(super) async fn receive_plugin_report(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let node = request.rest();
     request.require(Access::Write, Resource::Node(node))?;
     let report: Report = serde_json::from_slice(&request.body)

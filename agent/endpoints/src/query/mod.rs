@@ -9,7 +9,7 @@ use agent_core::state::tables::{Collection, DocumentOp};
 use agent_core::state::{Command, QueryResult, Reply, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Authorizer, Resource};
-use agent_http::message::decode::request_body;
+use agent_http::message::decode::parse_json_body;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use serde::Serialize;
@@ -143,7 +143,7 @@ async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError
 
 /// Decodes the query in the request body.
 fn query_from_body(request: &Request) -> Result<Query, ApiError> {
-    Ok(body::decode(&request_body(&request.body)?)?)
+    Ok(body::decode(&parse_json_body(&request.body)?)?)
 }
 
 /// Looks up a query by ID or name.
@@ -247,7 +247,7 @@ async fn execute_locally(api: &ServerApi, request: &Request, query: &Query) -> R
         true => None,
         false => {
             let mut authorizer = Authorizer::new(query.token.clone());
-            authorizer.limit(Ok(api.access.resolve(&api.store, &query.token).await?));
+            authorizer.restrict_to_permissions(Ok(api.access.resolve(&api.store, &query.token).await?));
             Some(authorizer)
         }
     };

@@ -20,7 +20,7 @@ fn no_other_route_pattern_starts_with_a_high_traffic_prefix() {
 #[tokio::test]
 async fn a_request_for_an_unknown_datacenter_reaches_no_handler() {
     let api = synced_api().await;
-    let routes = ROUTE_TABLES.iter().copied().flatten().filter(|route| route.reach != Reach::Here);
+    let routes = ROUTE_TABLES.iter().copied().flatten().filter(|route| route.reach != ServingLocation::Here);
     for Route { method, pattern, .. } in routes {
         let uri = format!("{pattern}?dc=elsewhere").parse().expect("patterns are paths");
         let request = Request::new(method.clone(), &uri, &HeaderMap::new(), Bytes::new(), None);
@@ -41,7 +41,7 @@ async fn a_peer_may_call_only_the_routes_for_exported_services() {
         let request = Request { of_peer, is_remote_origin: true, ..request.expect("a good request") };
         let response = crate::respond_to_agent(Arc::clone(server), request).await;
         match reach {
-            Reach::Peers => open.push(*pattern),
+            ServingLocation::Peers => open.push(*pattern),
             _ => assert_eq!(response.status, StatusCode::FORBIDDEN, "{method} {pattern}"),
         }
     }
@@ -60,7 +60,7 @@ async fn a_peer_may_call_only_the_routes_for_exported_services() {
 #[tokio::test]
 async fn routes_without_peering_support_reject_the_peer_parameter() {
     let api = synced_api().await;
-    for Route { method, pattern, .. } in all().filter(|route| route.reach != Reach::Peers) {
+    for Route { method, pattern, .. } in all().filter(|route| route.reach != ServingLocation::Peers) {
         let uri = format!("{pattern}?peer=east").parse().expect("patterns are paths");
         let request = Request::new(method.clone(), &uri, &HeaderMap::new(), Bytes::new(), None);
         let response = handle(&api, request.expect("a good request")).await;

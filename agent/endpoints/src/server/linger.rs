@@ -16,10 +16,10 @@ use tokio::io::{AsyncRead, AsyncWriteExt, ReadBuf};
 use tokio::time::{Instant, timeout_at};
 
 /// The maximum number of bytes to discard per connection.
-const BYTES_MAX: usize = 256 << 20;
+const DISCARDED_BYTES_MAX: usize = 256 << 20;
 
 /// The maximum time for which a client may keep sending.
-const TIME_MAX: Duration = Duration::from_secs(60);
+const LINGER_TOTAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The idle timeout, after which the connection is closed anyway.
 const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -29,8 +29,8 @@ const DISCARD_CHUNK_BYTES: usize = 16 << 10;
 
 /// Closes a connection without losing the last response written to it.
 pub async fn close(mut stream: Box<dyn Stream>) {
-    let end = Instant::now() + TIME_MAX;
-    let mut left = BYTES_MAX;
+    let end = Instant::now() + LINGER_TOTAL_TIMEOUT;
+    let mut left = DISCARDED_BYTES_MAX;
     // An error means that the client has already disconnected.
     let _ = timeout_at(end, stream.shutdown()).await;
     while left > 0 {
@@ -92,7 +92,7 @@ mod tests {
         while client.write_all(b"x").await.is_ok() {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
-        assert_eq!(closed.await, TIME_MAX);
+        assert_eq!(closed.await, LINGER_TOTAL_TIMEOUT);
 
         let (mut client, closed) = start_lingering_close();
         let mut sent = 0;
@@ -100,6 +100,6 @@ mod tests {
             sent += DISCARD_CHUNK_BYTES;
         }
         assert_eq!(closed.await, Duration::ZERO);
-        assert!((BYTES_MAX..=BYTES_MAX + 2 * DISCARD_CHUNK_BYTES).contains(&sent), "{sent}");
+        assert!((DISCARDED_BYTES_MAX..=DISCARDED_BYTES_MAX + 2 * DISCARD_CHUNK_BYTES).contains(&sent), "{sent}");
     }
 }

@@ -31,7 +31,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use self::outgoing::{Coding, Compressor};
+use self::outgoing::{Compressor, ContentCoding};
 use super::routes::{BodyLimit, DEFAULT_BODY_BYTES_MAX, Route, SNAPSHOT_BYTES_MAX, route_of};
 use super::snapshot::BUFFERED_BYTES_MAX;
 use super::{Api, respond, stream};
@@ -73,7 +73,7 @@ async fn serve_connection(
     let service = |message: hyper::Request<Incoming>| -> ResponseFuture<'_> {
         let api = &api;
         let (head, body) = message.into_parts();
-        let coding = Coding::of(&head, peer);
+        let coding = ContentCoding::of(&head, peer);
         let request = origin::check(&head.method, &head.headers, &api.limits).and_then(|()| {
             let mut request = Request::new(head.method, &head.uri, &head.headers, Bytes::new(), peer)?;
             request.follows = stream::requested_stream_position(&request, &head.headers).map(Box::new);
@@ -113,14 +113,14 @@ async fn answer_request(
     request: Result<Request, ApiError>,
     body: Incoming,
     compressor: &Compressor,
-    coding: Coding,
+    coding: ContentCoding,
 ) -> hyper::Response<Content> {
     let mut response = match request {
         Ok(mut request) => match api.shedding.admit(&request) {
             Ok(()) => match read_body(api, &mut request, body).await {
                 Ok(_room) => match request.follows.take() {
                     Some(last) => Box::pin(stream::serve_stream(Arc::clone(api), &request, &last)).await,
-                    None => respond_within_memory(api, &mut request).await,
+                    None => respond_with_load_shedding(api, &mut request).await,
                 },
                 Err(error) => error.last_response(),
             },
@@ -138,7 +138,7 @@ async fn answer_request(
 }
 
 /// Serves a request. A blocking query is shed if memory runs low.
-pub(super) async fn respond_within_memory(api: &Api, request: &mut Request) -> Response {
+pub(super) async fn respond_with_load_shedding(api: &Api, request: &mut Request) -> Response {
     match api.shedding.is_sheddable(request) {
         // Boxed, so that the futures of the many non-blocking requests stay small.
         true => Box::pin(async { api.shedding.run_sheddable(pin!(respond(api, request))).await }).await,
@@ -160,7 +160,7 @@ async fn read_body<'a>(
         BodyLimit::KvValue => (api.limits.kv_value_bytes_max, "kv_max_value_size"),
         BodyLimit::Txn => (api.limits.txn_bytes_max, "txn_max_req_len"),
         BodyLimit::Snapshot if body.size_hint().exact().is_none_or(|bytes| bytes > BUFFERED_BYTES_MAX) => {
-            return Box::pin(defer_body(api, request, route, body)).await;
+            return Box::pin(authorize_streamed_body(api, request, route, body)).await;
         }
         BodyLimit::Snapshot => (SNAPSHOT_BYTES_MAX, "snapshot"),
         BodyLimit::Other => (DEFAULT_BODY_BYTES_MAX, "http_config"),
@@ -170,7 +170,7 @@ async fn read_body<'a>(
         return Err(ApiError::too_large(announced, max, setting));
     }
     let bytes = body.size_hint().exact().unwrap_or(max as u64);
-    let unverified = match bytes > upload::UNCHECKED_BYTES_MAX {
+    let unverified = match bytes > upload::UNAUTHENTICATED_BODY_BYTES_MAX {
         true => Box::pin(upload::admit(api, request, route, bytes)).await?,
         false => None,
     };
@@ -196,7 +196,7 @@ async fn read_body<'a>(
 }
 
 /// Checks the token, and leaves the body for the handler to stream.
-async fn defer_body<'a>(
+async fn authorize_streamed_body<'a>(
     api: &'a Api,
     request: &mut Request,
     route: Option<&Route>,

@@ -1,8 +1,8 @@
 //! Limits the requests that an agent's HTTP check sends on behalf of the check's author. See [`agent_core::origin`].
 
 use agent_core::acl::record::ANONYMOUS_SECRET;
-use agent_core::origin::{ApiAccess, HEADER};
-use agent_http::message::authorize::DENIED;
+use agent_core::origin::{ApiAccess, ORIGIN_HEADER};
+use agent_http::message::authorize::PERMISSION_DENIED_MESSAGE;
 use agent_http::message::{ApiError, Request};
 use hyper::StatusCode;
 use hyper::header::{HeaderMap, HeaderValue};
@@ -13,11 +13,11 @@ use hyper::header::{HeaderMap, HeaderValue};
 /// # Errors
 /// 403 if the check may not request this path.
 pub(super) fn restrict_check_request(request: &mut Request, headers: &HeaderMap) -> Result<(), ApiError> {
-    match ApiAccess::of_headers(headers.get_all(HEADER).iter().map(HeaderValue::as_bytes)) {
+    match ApiAccess::of_headers(headers.get_all(ORIGIN_HEADER).iter().map(HeaderValue::as_bytes)) {
         ApiAccess::Full => return Ok(()),
         ApiAccess::StatusOnly if !matches!(request.path.as_str(), "/v1/status/leader" | "/v1/status/peers") => {
             let message = format!(
-                "{DENIED}: a check from a hub, container or discoverer can request only /v1/status/leader and \
+                "{PERMISSION_DENIED_MESSAGE}: a check from a hub, container or discoverer can request only /v1/status/leader and \
                  /v1/status/peers: define the check in a configuration file, or set fleet.allow_agent_api for a hub"
             );
             return Err(ApiError::new(StatusCode::FORBIDDEN, message));

@@ -19,7 +19,7 @@ use tokio::sync::{OnceCell, Semaphore};
 use tokio::task::yield_now;
 
 /// The minimum size of a body that is worth compressing, in bytes.
-const COMPRESSED_BYTES_MIN: usize = 8 << 10;
+const COMPRESSION_THRESHOLD_BYTES: usize = 8 << 10;
 
 /// The number of input bytes to compress between two yields to the runtime.
 const COMPRESSION_SLICE_BYTES: usize = 64 << 10;
@@ -28,7 +28,7 @@ const COMPRESSION_SLICE_BYTES: usize = 64 << 10;
 const WRITE_SLICE_BYTES: usize = 512 << 10;
 
 /// The maximum number of concurrent compressions of bodies larger than one slice.
-const COMPRESSIONS_MAX: usize = 2;
+const CONCURRENT_COMPRESSIONS_MAX: usize = 2;
 
 /// The maximum number of bodies whose compressed form is cached for sharing.
 const SHARED_BODIES_MAX: usize = 64;
@@ -38,7 +38,7 @@ const SHARED_BYTES_MAX: usize = 4 << 20;
 
 /// The content coding that a request allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Coding {
+pub(super) enum ContentCoding {
     /// The response is not compressed, regardless of `Accept-Encoding`.
     Fixed,
     /// The client does not accept gzip.
@@ -47,21 +47,21 @@ pub(super) enum Coding {
     Gzip,
 }
 
-impl Coding {
+impl ContentCoding {
     /// Chooses the coding for a request. Responses to a client on the same host are not compressed, because that would
     /// only cost time. ACL responses are not compressed either. They contain secrets next to text that other users
     /// wrote, so their compressed size could reveal the secrets.
-    pub(super) fn of(head: &Parts, peer: Option<SocketAddr>) -> Coding {
+    pub(super) fn of(head: &Parts, peer: Option<SocketAddr>) -> ContentCoding {
         if peer.is_none_or(|peer| peer.ip().to_canonical().is_loopback()) || head.uri.path().starts_with("/v1/acl/") {
-            return Coding::Fixed;
+            return ContentCoding::Fixed;
         }
         let weight = |name: &str| {
             let values = head.headers.get_all(ACCEPT_ENCODING).into_iter().filter_map(|value| value.to_str().ok());
             values.flat_map(|value| value.split(',')).find_map(|entry| weight_of(name, entry))
         };
         match weight("gzip").or_else(|| weight("*")) {
-            Some(weight) if weight > 0.0 => Coding::Gzip,
-            _ => Coding::Identity,
+            Some(weight) if weight > 0.0 => ContentCoding::Gzip,
+            _ => ContentCoding::Identity,
         }
     }
 }
@@ -82,20 +82,20 @@ pub(super) struct Compressor {
 
 impl Compressor {
     pub(super) fn new() -> Self {
-        Compressor { running: Semaphore::new(COMPRESSIONS_MAX), shared: Mutex::default() }
+        Compressor { running: Semaphore::new(CONCURRENT_COMPRESSIONS_MAX), shared: Mutex::default() }
     }
 
     /// Prepares a response. Streams and small responses are unchanged.
-    pub(super) async fn prepare(&self, response: &mut Response, coding: Coding) {
-        if response.whole().len() < COMPRESSED_BYTES_MIN {
+    pub(super) async fn prepare(&self, response: &mut Response, coding: ContentCoding) {
+        if response.whole().len() < COMPRESSION_THRESHOLD_BYTES {
             return;
         }
-        let is_negotiated = coding != Coding::Fixed && is_compressible(response);
+        let is_negotiated = coding != ContentCoding::Fixed && is_compressible(response);
         let Response { headers, body: Content::Whole(body), .. } = response else { return };
         if is_negotiated {
             headers.append(VARY, HeaderValue::from_static("Accept-Encoding"));
         }
-        if is_negotiated && coding == Coding::Gzip {
+        if is_negotiated && coding == ContentCoding::Gzip {
             // Boxed, so that the futures of other requests reserve no space for the compression.
             *body = Box::pin(self.compress(body)).await;
             headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
@@ -186,16 +186,16 @@ mod tests {
     use super::*;
     use crate::tests::{ApiFixture, get, put, unsynced_fixture};
 
-    fn choose_coding(path: &str, peer: Option<&str>, accepted: &str) -> Coding {
+    fn choose_coding(path: &str, peer: Option<&str>, accepted: &str) -> ContentCoding {
         let request = hyper::Request::get(path).header(ACCEPT_ENCODING, accepted).body(()).unwrap();
-        Coding::of(&request.into_parts().0, peer.map(|peer| peer.parse().unwrap()))
+        ContentCoding::of(&request.into_parts().0, peer.map(|peer| peer.parse().unwrap()))
     }
 
     fn json_of_size(bytes: usize) -> Bytes {
         (0..).flat_map(|number: u32| format!("{number},").into_bytes()).take(bytes).collect()
     }
 
-    async fn prepare_response(compressor: &Compressor, mut response: Response, coding: Coding) -> Response {
+    async fn prepare_response(compressor: &Compressor, mut response: Response, coding: ContentCoding) -> Response {
         compressor.prepare(&mut response, coding).await;
         response
     }
@@ -204,21 +204,22 @@ mod tests {
     fn gzip_is_used_only_for_a_remote_client_that_accepts_it() {
         let remote = Some("192.0.2.1:1");
         for accepted in ["gzip", "br, GZIP", "gzip ; q=0.5", "*", "identity;q=0,gzip;Q=1"] {
-            assert_eq!(choose_coding("/v1/kv/", remote, accepted), Coding::Gzip, "{accepted}");
+            assert_eq!(choose_coding("/v1/kv/", remote, accepted), ContentCoding::Gzip, "{accepted}");
         }
         for accepted in ["", "br", "gzip;q=0", "*, gzip;q=0.000", "*;q=0", "gzip;q=x", "gzip;q=NaN", "gzipped"] {
-            assert_eq!(choose_coding("/v1/kv/", remote, accepted), Coding::Identity, "{accepted}");
+            assert_eq!(choose_coding("/v1/kv/", remote, accepted), ContentCoding::Identity, "{accepted}");
         }
         for peer in [None, Some("127.0.0.9:1"), Some("[::1]:1"), Some("[::ffff:127.0.0.1]:1")] {
-            assert_eq!(choose_coding("/v1/kv/", peer, "gzip"), Coding::Fixed, "{peer:?}");
+            assert_eq!(choose_coding("/v1/kv/", peer, "gzip"), ContentCoding::Fixed, "{peer:?}");
         }
-        assert_eq!(choose_coding("/v1/acl/tokens", remote, "gzip"), Coding::Fixed);
+        assert_eq!(choose_coding("/v1/acl/tokens", remote, "gzip"), ContentCoding::Fixed);
     }
 
     #[tokio::test]
     async fn a_shared_body_is_compressed_once_and_then_released() {
         let (compressor, body) = (Compressor::new(), json_of_size(300_000));
-        let respond = |body: &Bytes| prepare_response(&compressor, Response::encoded_json(body.clone()), Coding::Gzip);
+        let respond =
+            |body: &Bytes| prepare_response(&compressor, Response::encoded_json(body.clone()), ContentCoding::Gzip);
         assert!(respond(&body).now_or_never().is_none(), "it yields, and a canceled request blocks no other");
         let (first, second) = tokio::join!(respond(&body), respond(&body));
         assert_eq!(first.whole().as_ptr(), second.whole().as_ptr());
@@ -241,12 +242,12 @@ mod tests {
             response
         };
         let cases = [
-            (Response::encoded_json(json_of_size(10_000)), Coding::Identity, true),
-            (Response::encoded_json(json_of_size(10_000)), Coding::Fixed, false),
-            (Response::encoded_json(json_of_size(1_000)), Coding::Gzip, false),
-            (with("content-type", "application/x-gzip"), Coding::Gzip, false),
-            (with("content-encoding", "br"), Coding::Gzip, false),
-            (Response::stream(Chunks::new(stream::iter([json_of_size(10_000)]))), Coding::Gzip, false),
+            (Response::encoded_json(json_of_size(10_000)), ContentCoding::Identity, true),
+            (Response::encoded_json(json_of_size(10_000)), ContentCoding::Fixed, false),
+            (Response::encoded_json(json_of_size(1_000)), ContentCoding::Gzip, false),
+            (with("content-type", "application/x-gzip"), ContentCoding::Gzip, false),
+            (with("content-encoding", "br"), ContentCoding::Gzip, false),
+            (Response::stream(Chunks::new(stream::iter([json_of_size(10_000)]))), ContentCoding::Gzip, false),
         ];
         for (response, coding, varies) in cases {
             let (body, encoding) = (response.whole().to_vec(), response.headers.get(CONTENT_ENCODING).cloned());
@@ -287,7 +288,8 @@ mod tests {
     #[tokio::test]
     async fn a_large_body_is_written_in_slices_with_its_length() {
         let body = json_of_size(2 * WRITE_SLICE_BYTES + 1);
-        let response = prepare_response(&Compressor::new(), Response::encoded_json(body.clone()), Coding::Fixed).await;
+        let response =
+            prepare_response(&Compressor::new(), Response::encoded_json(body.clone()), ContentCoding::Fixed).await;
         assert!(matches!(response.body, Content::Stream(_)));
         assert_eq!(response.headers[CONTENT_LENGTH], body.len().to_string());
         assert!(response.body.collect_limited(usize::MAX).await.unwrap() == body);

@@ -12,13 +12,13 @@ use hyper::{Method, StatusCode};
 use serde_json::Value;
 use tokio::sync::SemaphorePermit;
 
-use crate::identify::identify_here;
+use crate::identify::resolve_token_for_local_request;
 use crate::routes::{BodyLimit, Route, check_route_access, remote_datacenter};
 use crate::{Api, respond_to_agent};
 
 /// The size limit for reading a body without a token check, in bytes. A body of this size uses no more memory than its
 /// connection's buffers.
-pub(super) const UNCHECKED_BYTES_MAX: u64 = 16 << 10;
+pub(super) const UNAUTHENTICATED_BODY_BYTES_MAX: u64 = 16 << 10;
 
 /// Admits a body of up to `bytes`. Unless the token is known to have a write permission, the bytes are reserved from a
 /// small memory budget, and the permit is returned.
@@ -35,11 +35,11 @@ pub(super) async fn admit<'a>(
         Some(route) if remote_datacenter(api, request).is_none() => may_write(api, request, route).await?,
         Some(_) | None => false,
     };
-    if is_verified { Ok(None) } else { api.shedding.reserve_unverified(bytes).await.map(Some) }
+    if is_verified { Ok(None) } else { api.shedding.reserve_body_for_unverified_token(bytes).await.map(Some) }
 }
 
 async fn may_write(api: &Api, request: &mut Request, route: &Route) -> Result<bool, ApiError> {
-    identify_here(api, request, route).await?;
+    resolve_token_for_local_request(api, request, route).await?;
     // A client agent may have cached older permissions, so only a server rejects the request here.
     if matches!(api, Api::Server(_)) {
         check_route_access(api, request, route)?;

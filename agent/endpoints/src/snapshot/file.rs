@@ -12,13 +12,13 @@ use super::run_blocking;
 use crate::AgentApi;
 
 /// The size in bytes above which a spool moves from memory to a file.
-const MEMORY_BYTES_MAX: usize = 1 << 20;
+const IN_MEMORY_SPOOL_BYTES_MAX: usize = 1 << 20;
 
 /// The size of a spool's writes, in bytes.
-pub(super) const BATCH_BYTES: usize = 256 << 10;
+pub(super) const SPOOL_WRITE_BYTES: usize = 256 << 10;
 
 /// The size of the frames of a response body, in bytes.
-pub(super) const SEND_BYTES: usize = 64 << 10;
+pub(super) const RESPONSE_FRAME_BYTES: usize = 64 << 10;
 
 /// A temporary buffer for a snapshot archive in transit. Its file has no name, so the file disappears with the request
 /// or the process.
@@ -36,7 +36,7 @@ impl Spool {
     pub fn new(api: &AgentApi) -> Spool {
         let directory = api.access.settings.data_dir.clone().unwrap_or_else(std::env::temp_dir);
         Spool {
-            file: spooled_tempfile_in(MEMORY_BYTES_MAX, &directory),
+            file: spooled_tempfile_in(IN_MEMORY_SPOOL_BYTES_MAX, &directory),
             directory,
             size: 0,
             batch: Vec::new(),
@@ -52,7 +52,7 @@ impl Spool {
     /// Appends without blocking the runtime.
     pub async fn append(mut self, bytes: &[u8]) -> Result<Spool, ApiError> {
         self.batch.extend_from_slice(bytes);
-        if self.batch.len() < BATCH_BYTES {
+        if self.batch.len() < SPOOL_WRITE_BYTES {
             return Ok(self);
         }
         run_blocking(move || self.flush().map(|()| self).map_err(|error| spool_error_message(&error))).await
@@ -76,7 +76,7 @@ impl Spool {
 
     /// Reads the next batch without blocking the runtime.
     pub(crate) async fn next_batch(mut self) -> Result<(Bytes, Spool), ApiError> {
-        let spool = run_blocking(move || self.read_up_to(SEND_BYTES).map(|_| ()).map(|()| self)).await?;
+        let spool = run_blocking(move || self.read_up_to(RESPONSE_FRAME_BYTES).map(|_| ()).map(|()| self)).await?;
         // Copy here, so that the bytes are allocated on the thread that frees them. Otherwise every blocking thread
         // would retain dozens of buffers.
         Ok((Bytes::copy_from_slice(&spool.last_read), spool))
@@ -95,7 +95,7 @@ impl Read for Spool {
 
 impl Write for Spool {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.size + bytes.len() as u64 > MEMORY_BYTES_MAX as u64 {
+        if self.size + bytes.len() as u64 > IN_MEMORY_SPOOL_BYTES_MAX as u64 {
             check_space(&self.directory, bytes.len() as u64)?;
         }
         self.file.write(bytes).inspect(|count| self.size += *count as u64)

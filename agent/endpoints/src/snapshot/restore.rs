@@ -20,7 +20,7 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::file::Spool;
-use super::stage::{self, PART_BYTES, Position};
+use super::stage::{self, PART_BYTES, RestorePartPosition};
 use super::{PATH, run_blocking};
 use crate::routes::SNAPSHOT_BYTES_MAX;
 use crate::{AgentApi, Api, ServerApi, respond_to_agent};
@@ -36,7 +36,7 @@ pub(super) async fn restore(api: &ServerApi, request: &Request) -> Result<Respon
     let body = request.body.clone();
     let opened = run_blocking(move || Ok((archive::verify(&body[..])?, StateReader::open(Cursor::new(body))?)));
     let (records, mut state) = opened.await?;
-    let mut position = first_position(api, &state, records);
+    let mut position = first_part_position(api, &state, records);
     while position.offset < position.size {
         let part;
         (part, state) = run_blocking(move || Ok((state.next_part(PART_BYTES)?, state))).await?;
@@ -54,9 +54,10 @@ pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Res
         Ok((archive::verify(&mut spool)?, StateReader::open(spool.flush_and_rewind()?)?))
     });
     let (records, mut state) = opened.await?;
-    let mut position = first_position(api, &state, records);
+    let mut position = first_part_position(api, &state, records);
     let query = request.raw_query.as_deref().unwrap_or_default();
-    let cancellation = request_for_same_caller(request, Method::DELETE, &position.target(query), Vec::new())?;
+    let cancellation =
+        request_for_same_caller(request, Method::DELETE, &position.to_request_target(query), Vec::new())?;
     let mut guard = CancelOnDrop { api, request: Some(cancellation) };
     while position.offset < position.size {
         let mut part = stage::part_buffer();
@@ -64,10 +65,11 @@ pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Res
             Ok((compress(&state.next_part(PART_BYTES)?, part).map_err(|error| error.to_string())?, state))
         })
         .await?;
-        let response = send(api, request_for_same_caller(request, Method::PUT, &position.target(query), part)?).await?;
+        let response =
+            send(api, request_for_same_caller(request, Method::PUT, &position.to_request_target(query), part)?).await?;
         match response.status {
             StatusCode::OK => position.offset += PART_BYTES,
-            StatusCode::NOT_FOUND => return send_whole(api, request, query, state.into_inner()).await,
+            StatusCode::NOT_FOUND => return send_archive_in_one_request(api, request, query, state.into_inner()).await,
             _ => return Ok(response),
         }
     }
@@ -75,8 +77,8 @@ pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Res
     Ok(Response::empty(StatusCode::OK))
 }
 
-fn first_position(api: &AgentApi, state: &StateReader<impl Read>, records: u64) -> Position {
-    Position { id: api.env.random.u64(), size: state.remaining(), records, offset: 0 }
+fn first_part_position(api: &AgentApi, state: &StateReader<impl Read>, records: u64) -> RestorePartPosition {
+    RestorePartPosition { id: api.env.random.u64(), size: state.remaining(), records, offset: 0 }
 }
 
 async fn spool_upload(api: &AgentApi, mut body: Incoming) -> Result<Spool, ApiError> {
@@ -97,7 +99,12 @@ async fn spool_upload(api: &AgentApi, mut body: Incoming) -> Result<Spool, ApiEr
 }
 
 /// Sends the archive in one request, for 0.6 servers.
-async fn send_whole(api: &Api, request: &Request, query: &str, spool: Spool) -> Result<Response, ApiError> {
+async fn send_archive_in_one_request(
+    api: &Api,
+    request: &Request,
+    query: &str,
+    spool: Spool,
+) -> Result<Response, ApiError> {
     if spool.size() > SNAPSHOT_BYTES_MAX as u64 {
         let why =
             "the snapshot is too large for this server's version, which accepts at most 63 MiB: upgrade the server";

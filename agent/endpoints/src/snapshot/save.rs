@@ -18,7 +18,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
-use super::file::{BATCH_BYTES, SEND_BYTES, Spool};
+use super::file::{RESPONSE_FRAME_BYTES, SPOOL_WRITE_BYTES, Spool};
 use super::run_blocking;
 use crate::read::{ReadOptions, read};
 use crate::routes::remote_datacenter;
@@ -79,8 +79,9 @@ pub async fn verify_relayed(api: &AgentApi, request: &Request, mut response: Res
 }
 
 async fn attach_spooled_body(mut response: Response, spool: Spool) -> Result<Response, ApiError> {
-    if spool.size() <= BATCH_BYTES as u64 {
-        let bytes = run_blocking(move || spool.flush_and_rewind()?.read_up_to(BATCH_BYTES).map(<[u8]>::to_vec)).await?;
+    if spool.size() <= SPOOL_WRITE_BYTES as u64 {
+        let bytes =
+            run_blocking(move || spool.flush_and_rewind()?.read_up_to(SPOOL_WRITE_BYTES).map(<[u8]>::to_vec)).await?;
         return Ok(Response { body: Content::Whole(bytes.into()), ..response });
     }
     response.headers.insert(CONTENT_LENGTH, spool.size().into());
@@ -140,7 +141,7 @@ struct Pipe {
 
 impl Write for Pipe {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let bytes = &bytes[..bytes.len().min(SEND_BYTES)];
+        let bytes = &bytes[..bytes.len().min(RESPONSE_FRAME_BYTES)];
         // A spawned task owns the send timeout, because polling a timer from this thread would panic while the runtime
         // shuts down.
         let batch = match self.tx.try_send(Bytes::copy_from_slice(bytes)) {

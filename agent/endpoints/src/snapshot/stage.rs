@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use agent_cluster::leader::levels::OutdatedAgents;
 use agent_core::level::{FLEET, GATEWAYS, MESH, RECOVERY, ROLLOUTS};
-use agent_core::state::restore::{CHUNK_LENGTH, ORIGINAL_SIZE_BYTES_MAX, RESTORE_CHUNK_BYTES, RestoreChunk};
+use agent_core::state::restore::{
+    RESTORE_CHUNK_BYTES, RESTORE_CHUNK_BYTES_USIZE, RESTORE_COMMAND_BYTES_MAX, RestoreChunk,
+};
 use agent_core::state::{Command, snapshot};
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::draft_file::check_space;
@@ -31,7 +33,7 @@ const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The position of a part in its restore.
 #[derive(Clone, Copy)]
-pub(super) struct Position {
+pub(super) struct RestorePartPosition {
     /// The restore's random ID, which is the same for all parts.
     pub id: u64,
     /// The size of the whole state, in bytes.
@@ -42,19 +44,19 @@ pub(super) struct Position {
     pub offset: u64,
 }
 
-impl Position {
+impl RestorePartPosition {
     /// The request target for this part. `query` is the caller's, which may name a datacenter.
-    pub fn target(self, query: &str) -> String {
-        let Position { id, size, records, offset } = self;
+    pub fn to_request_target(self, query: &str) -> String {
+        let RestorePartPosition { id, size, records, offset } = self;
         format!("/v1/snapshot/part?id={id}&size={size}&records={records}&offset={offset}&{query}")
     }
 
-    fn of(request: &Request) -> Result<Position, ApiError> {
+    fn of(request: &Request) -> Result<RestorePartPosition, ApiError> {
         let number = |name: &str| {
             let parsed = request.parameter(name).and_then(|text| text.parse().ok());
             parsed.ok_or_else(|| ApiError::bad_request(format!("parameter {name} must be a number")))
         };
-        Ok(Position {
+        Ok(RestorePartPosition {
             id: number("id")?,
             size: number("size")?,
             records: number("records")?,
@@ -71,7 +73,7 @@ pub(super) fn part_buffer() -> Vec<u8> {
 
 /// Receives a gzipped part from the agent that holds the archive.
 pub(super) async fn receive(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let (position, body) = (Position::of(request)?, request.body.clone());
+    let (position, body) = (RestorePartPosition::of(request)?, request.body.clone());
     let mut part = part_buffer();
     let part = run_blocking(move || match GzDecoder::new(&body[..]).take(PART_BYTES + 1).read_to_end(&mut part) {
         Ok(length) if (1..=PART_BYTES).contains(&(length as u64)) => Ok(part),
@@ -84,7 +86,7 @@ pub(super) async fn receive(api: &ServerApi, request: &Request) -> Result<Respon
 
 /// Frees the staged chunks of an interrupted restore, which would otherwise stay until they expire.
 pub(super) async fn cancel(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let empty = RestoreChunk { id: Position::of(request)?.id.into(), size: 0, offset: 1, bytes: [].into() };
+    let empty = RestoreChunk { id: RestorePartPosition::of(request)?.id.into(), size: 0, offset: 1, bytes: [].into() };
     let command = if api.levels.has_reached(RECOVERY) { Command::Recover } else { Command::Restore };
     // The state machine rejects an empty chunk, and discards the restore that the chunk belongs to.
     let _ = api.write(command(empty)).await;
@@ -92,17 +94,17 @@ pub(super) async fn cancel(api: &ServerApi, request: &Request) -> Result<Respons
 }
 
 /// Proposes a part to Raft. The last part replaces the state.
-pub(super) async fn propose(api: &ServerApi, position: Position, part: &[u8]) -> Result<(), ApiError> {
-    let Position { id, size, mut offset, .. } = position;
+pub(super) async fn propose(api: &ServerApi, position: RestorePartPosition, part: &[u8]) -> Result<(), ApiError> {
+    let RestorePartPosition { id, size, mut offset, .. } = position;
     if offset == 0 {
         check_capacity(api, position).await?;
     }
-    let older = raise_level(api).await?;
-    if let Some(older) = older.as_ref().filter(|_| size > ORIGINAL_SIZE_BYTES_MAX) {
+    let older = raise_feature_level(api).await?;
+    if let Some(older) = older.as_ref().filter(|_| size > RESTORE_COMMAND_BYTES_MAX) {
         return Err(ApiError::internal(format!("cannot restore more than 1 GiB of snapshot data: {older}")));
     }
     let command = if older.is_none() { Command::Recover } else { Command::Restore };
-    for chunk in part.chunks(CHUNK_LENGTH) {
+    for chunk in part.chunks(RESTORE_CHUNK_BYTES_USIZE) {
         api.write(command(RestoreChunk { id: id.into(), size, offset, bytes: chunk.into() })).await?;
         offset += chunk.len() as u64;
     }
@@ -121,7 +123,7 @@ pub(super) async fn propose(api: &ServerApi, position: Position, part: &[u8]) ->
 
 /// Raises the feature level as far as possible, because a new cluster starts below the level of its backup. Returns the
 /// outdated agents, if any, that keep the cluster from reaching [`RECOVERY`].
-async fn raise_level(api: &ServerApi) -> Result<Option<OutdatedAgents>, ApiError> {
+async fn raise_feature_level(api: &ServerApi) -> Result<Option<OutdatedAgents>, ApiError> {
     let raised = async {
         api.levels.try_reach_level(GATEWAYS).await.err()?;
         api.levels.try_reach_level(ROLLOUTS).await.err()?;
@@ -135,7 +137,10 @@ async fn raise_level(api: &ServerApi) -> Result<Option<OutdatedAgents>, ApiError
 }
 
 /// Rejects a state that would exhaust this server's disk or memory limit.
-async fn check_capacity(api: &ServerApi, Position { size, records, .. }: Position) -> Result<(), ApiError> {
+async fn check_capacity(
+    api: &ServerApi,
+    RestorePartPosition { size, records, .. }: RestorePartPosition,
+) -> Result<(), ApiError> {
     let (state, limit) = (api.store.snapshot(), api.limits.memory_bytes_max);
     let data_dir = api.access.settings.data_dir.clone().filter(|_| size > PART_BYTES);
     run_blocking(move || {

@@ -19,7 +19,7 @@ mod via;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_cluster::client::mark_outdated;
+use agent_cluster::client::set_staleness_headers;
 use agent_cluster::views::{ViewKey, ViewSnapshot, ViewSource, Views};
 use agent_compat::go::{encode_query, escape_path};
 use agent_core::state::tables::Index;
@@ -82,7 +82,7 @@ impl Subscriptions {
         tokio::select! {
             biased;
             () = stop => self.views.close(),
-            () = self.publications.expire() => {}
+            () = self.publications.evict_old_versions_periodically() => {}
         }
     }
 
@@ -212,7 +212,9 @@ async fn answer_from_view(
     let (api, is_cached) = (via.api(), request.has("cached"));
     let subscription = api.subscriptions.views.subscribe(key.clone(), &via.upstream())?;
     let is_hit = subscription.has_contents();
-    let reading = subscription.wait(options.index, deadline, is_cached && api.access.settings.serves_cached()).await?;
+    let reading = subscription
+        .wait(options.index, deadline, is_cached && api.access.settings.may_serve_cached_responses())
+        .await?;
     let mut response = Box::pin(respond(via, key, request, options, &reading)).await?;
     if reading.outdated.is_none() {
         via.cache_for_outages(request, &response);
@@ -235,7 +237,7 @@ async fn respond(
     via.key(key.source.clone(), request).filter(|current| current == key)?;
     let mut response = render::render_response(via, &key.source, request, options, &reading.contents).await?;
     if let Some(age) = reading.outdated {
-        mark_outdated(&mut response, u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
+        set_staleness_headers(&mut response, u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
     }
     Some(response)
 }
@@ -257,7 +259,7 @@ async fn prefer_newer_view(
         Ok(response) if response.status != StatusCode::INTERNAL_SERVER_ERROR => return result,
         Ok(_) | Err(_) => (true, 0),
     };
-    let accepts_outdated = is_outage && via.api().access.settings.serves_cached();
+    let accepts_outdated = is_outage && via.api().access.settings.may_serve_cached_responses();
     let is_better = |reading: &ViewSnapshot| {
         reading.contents.index >= index_min.max(options.index)
             && (accepts_outdated || !is_outage && reading.outdated.is_none())

@@ -14,16 +14,16 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::ServerApi;
-use crate::read::{Consistency, ReadOptions, barrier, leader_lost};
-use crate::routes::{Reach, Route, route};
+use crate::read::{Consistency, ReadOptions, barrier, wait_for_leader_loss};
+use crate::routes::{Route, ServingLocation, route};
 
-pub(crate) const ROUTES: &[Route] = &[route!(GET "/v1/internal/view" => poll).with_reach(Reach::Here)];
+pub(crate) const ROUTES: &[Route] = &[route!(GET "/v1/internal/view" => poll).with_reach(ServingLocation::Here)];
 
 /// How often old versions are evicted while there are subscribers.
-const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
+const VERSION_EVICTION_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The maximum number of instances in a delta that is encoded on the runtime thread.
-const INLINE_INSTANCES_MAX: usize = 32;
+const INLINE_DELTA_INSTANCES_MAX: usize = 32;
 
 /// The state of a server's side of all subscriptions.
 pub(super) struct Publications {
@@ -46,7 +46,7 @@ impl Publications {
     }
 
     pub fn subject_count(&self) -> usize {
-        self.publisher().subjects()
+        self.publisher().subject_count()
     }
 
     pub fn clear(&self) {
@@ -54,11 +54,11 @@ impl Publications {
     }
 
     /// Evicts old versions periodically, forever. No timer runs while there are no subscribers.
-    pub async fn expire(&self) {
+    pub async fn evict_old_versions_periodically(&self) {
         loop {
             self.polled.notified().await;
             while self.subject_count() > 0 {
-                sleep(EXPIRY_INTERVAL).await;
+                sleep(VERSION_EVICTION_INTERVAL).await;
                 self.publisher().expire(self.env.now());
             }
         }
@@ -90,7 +90,7 @@ async fn poll(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         // Limit the wait, because nothing signals a change of a token in the primary datacenter.
         options.wait = options.wait.min(api.access.settings.token_ttl);
     }
-    if options.index > 0 && publications.publisher().continues(&poll, token.map(|token| &**token)) {
+    if options.index > 0 && publications.publisher().is_continued_subscription(&poll, token.map(|token| &**token)) {
         wait_for_change(api, &poll.subject, &options).await;
     }
     // If the subscriber is ahead of this server, first catch up with a consistent read. Otherwise the subscriber would
@@ -107,7 +107,7 @@ async fn poll(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     publications.polled.notify_one();
     let (pretty, is_remote) = (api.limits.pretty, request.is_remote_origin);
     let body = match plan.is_delta().then(|| plan.update(pretty)) {
-        Some(update) if update.instances.len() <= INLINE_INSTANCES_MAX => wire::encode(&update, is_remote),
+        Some(update) if update.instances.len() <= INLINE_DELTA_INSTANCES_MAX => wire::encode(&update, is_remote),
         delta => {
             let encode = move || wire::encode(&delta.unwrap_or_else(|| plan.update(pretty)), is_remote);
             Box::pin(publications.compute_large_update(encode)).await?
@@ -118,7 +118,7 @@ async fn poll(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 
 fn latest_version(api: &ServerApi, subject: &Subject) -> Arc<Version> {
     let mut publisher = api.subscriptions.publications.publisher();
-    publisher.latest(api.env.now(), &api.store.snapshot(), subject)
+    publisher.latest_subject_version(api.env.now(), &api.store.snapshot(), subject)
 }
 
 /// Waits until the subject changes, the wait time is over, or this server has lost its leader.
@@ -141,7 +141,7 @@ async fn wait_for_change(api: &ServerApi, subject: &Subject, options: &ReadOptio
             biased;
             () = &mut changed => {}
             () = sleep_until(deadline) => return,
-            () = leader_lost(api) => return,
+            () = wait_for_leader_loss(api) => return,
         }
     }
 }

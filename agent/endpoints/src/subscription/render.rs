@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use agent_cluster::views::{ViewContents, ViewData, ViewSource};
-use agent_core::filter::Family;
+use agent_core::filter::RecordKind;
 use agent_core::state::catalog::Listing;
 use agent_core::subscription::Subject;
 use agent_core::subscription::view::View;
@@ -13,7 +13,7 @@ use hyper::header::HeaderValue;
 
 use super::ForwardTarget;
 use crate::catalog::list::{self, CatalogList};
-use crate::catalog::listing::parse_unsorted;
+use crate::catalog::listing::parse_ignoring_near;
 use crate::question_of;
 use crate::read::{Consistency, ReadOptions};
 
@@ -24,7 +24,7 @@ pub(super) fn parse_health_listing<'a>(
     request: &'a Request,
     options: &ReadOptions,
 ) -> Option<Listing<'a>> {
-    let listing = parse_unsorted(via.api(), request, options, Family::Health).ok()?;
+    let listing = parse_ignoring_near(via.api(), request, options, RecordKind::Health).ok()?;
     Some(Listing { datacenter: via.datacenter().to_owned(), ..listing })
 }
 
@@ -69,14 +69,14 @@ async fn render_instances(
     let key = format!("{} {permissions} {} {}", cursor.publisher, cursor.is_filtered, question_of(request));
     let (lists, pretty) = (&via.api().subscriptions.lists, view.pretty || request.has("pretty"));
     let state = || Arc::clone(&view.state);
-    let body = lists.keyed_body(Some(key), &request.authorizer, &query, pretty, view.index, &state).await;
+    let body = lists.body_with_cache_key(Some(key), &request.authorizer, &query, pretty, view.index, &state).await;
     let mut response = Response::encoded_json(body.value);
     response.header(&names::INDEX, body.index.into());
     response.header(&names::KNOWN_LEADER, HeaderValue::from_static("true"));
     response.header(&names::LAST_CONTACT, HeaderValue::from_static("0"));
     response.header(&names::CONSISTENCY, HeaderValue::from_static("leader"));
     if cursor.is_filtered {
-        response.header(&names::FILTERED, HeaderValue::from_static("true"));
+        response.header(&names::RESULTS_FILTERED_BY_ACLS, HeaderValue::from_static("true"));
     }
     Some(response)
 }

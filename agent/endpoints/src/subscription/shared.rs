@@ -23,42 +23,42 @@ use super::{ForwardTarget, index_of};
 use crate::question_of;
 
 /// The size limit for buffering a streamed response that several queries share, in bytes.
-const BODY_BYTES_MAX: usize = 64 << 20;
+const SHARED_RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// The requests in flight, by query.
 #[derive(Default)]
-pub(super) struct InFlightRequests(Mutex<BTreeMap<Digest, Arc<Flight>>>);
+pub(super) struct InFlightRequests(Mutex<BTreeMap<Digest, Arc<SharedRequest>>>);
 
 #[derive(Default)]
-struct Flight {
+struct SharedRequest {
     /// The shared result; `None` if the request returned no change that the other queries can use.
     outcome: OnceLock<Option<Box<Result<CachedResponse, ApiError>>>>,
     ended: Notify,
 }
 
 impl InFlightRequests {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Digest, Arc<Flight>>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Digest, Arc<SharedRequest>>> {
         self.0.lock()
     }
 
     /// Starts a shared request for `key`. If one is already in flight, returns that request as the error.
-    fn start(&self, key: Digest) -> Result<Sender<'_>, Arc<Flight>> {
+    fn start(&self, key: Digest) -> Result<SharedRequestOwner<'_>, Arc<SharedRequest>> {
         let mut flights = self.lock();
         if let Some(flight) = flights.get(&key) {
             return Err(Arc::clone(flight));
         }
-        Ok(Sender { flights: self, key: Some(key), flight: Arc::clone(flights.entry(key).or_default()) })
+        Ok(SharedRequestOwner { flights: self, key: Some(key), flight: Arc::clone(flights.entry(key).or_default()) })
     }
 }
 
 /// The handle of the query that sends a shared request. Dropping the handle ends the flight.
-struct Sender<'a> {
+struct SharedRequestOwner<'a> {
     flights: &'a InFlightRequests,
     key: Option<Digest>,
-    flight: Arc<Flight>,
+    flight: Arc<SharedRequest>,
 }
 
-impl Sender<'_> {
+impl SharedRequestOwner<'_> {
     /// Stops further queries from joining this request.
     fn close(&mut self) {
         self.key.take().and_then(|key| self.flights.lock().remove(&key));
@@ -77,7 +77,7 @@ impl Sender<'_> {
         }
         let result = match result {
             Ok(Response { status, headers, body }) => {
-                let body = body.collect_limited(BODY_BYTES_MAX).await.map_err(ApiError::internal);
+                let body = body.collect_limited(SHARED_RESPONSE_BYTES_MAX).await.map_err(ApiError::internal);
                 body.map(|body| Response { status, headers, body: Content::Whole(body) })
             }
             Err(error) => Err(error),
@@ -88,7 +88,7 @@ impl Sender<'_> {
     }
 }
 
-impl Drop for Sender<'_> {
+impl Drop for SharedRequestOwner<'_> {
     fn drop(&mut self) {
         self.close();
         self.flight.outcome.get_or_init(|| None);
@@ -96,7 +96,7 @@ impl Drop for Sender<'_> {
     }
 }
 
-impl Flight {
+impl SharedRequest {
     async fn outcome(&self) -> Option<Result<Response, ApiError>> {
         let mut ended = pin!(self.ended.notified());
         ended.as_mut().enable();

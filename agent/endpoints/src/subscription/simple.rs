@@ -80,7 +80,7 @@ pub(super) async fn read(api: &ClientApi, request: &Request) -> Result<Response,
             }
             result
         }
-        _ if !api.access.settings.serves_cached() => result,
+        _ if !api.access.settings.may_serve_cached_responses() => result,
         _ => cache.get(&key, |age| control.allows_after_error(age)).map_or(result, Ok),
     }
 }

@@ -67,14 +67,14 @@ impl<'a> ForwardTarget<'a> {
     pub(super) async fn permissions_changed(self, request: &Request) {
         let ForwardTarget::Datacenter(server, _) = self else { return std::future::pending().await };
         let mut authorizer = Authorizer::new(request.authorizer.token().to_owned());
-        authorizer.limit(server.access.resolve_cached(&server.store, authorizer.token()));
+        authorizer.restrict_to_permissions(server.access.resolve_cached(&server.store, authorizer.token()));
         Box::pin(permissions_changed(server, &authorizer)).await;
     }
 
     /// Caches a view's response for use during outages, as if the request had been forwarded.
     pub(super) fn cache_for_outages(self, request: &Request, response: &Response) {
         match self {
-            _ if !self.api().access.settings.serves_cached() => {}
+            _ if !self.api().access.settings.may_serve_cached_responses() => {}
             ForwardTarget::Servers(client) => client.servers.seen.cache_response(&question_of(request), response),
             ForwardTarget::Datacenter(server, datacenter) => {
                 server.wan.cache_http_response(datacenter, request, &question_of(request), response);

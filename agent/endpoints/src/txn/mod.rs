@@ -5,10 +5,10 @@
 
 pub mod body;
 
-use agent_core::acl::effect::Writer;
+use agent_core::acl::effect::WriteAuthorizer;
 use agent_core::state::command::{KvOp, KvWrite, Proposal, TxnFailure, TxnOp, TxnResult};
 use agent_core::state::{Command, Reply, apply};
-use agent_http::message::authorize::{Access, DENIED, Resource};
+use agent_http::message::authorize::{Access, PERMISSION_DENIED_MESSAGE, Resource};
 use agent_http::message::{ApiError, Request, Response, decode};
 use hyper::StatusCode;
 use serde::Serialize;
@@ -34,7 +34,7 @@ struct Outcome {
 
 async fn txn(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let parse_failed = |reason: String| ApiError::bad_request(format!("Failed to parse body: {reason}"));
-    let value = decode::first_value(&request.body).map_err(parse_failed)?;
+    let value = decode::parse_first_json_value(&request.body).map_err(parse_failed)?;
     let Body { ops, failures, writes } = decode_ops(&value).map_err(|error| parse_failed(error.to_string()))?;
     check_size(api, &value, &ops)?;
     ops.iter().try_for_each(|op| check_plugin_keys(api, request, op))?;
@@ -102,9 +102,9 @@ async fn denied_operations(
         // A follower that lags behind does not know the current owner of a record.
         barrier(api, Consistency::Default).await?;
     }
-    let decisions = Writer::new(&token.rights).transaction(&api.store.snapshot(), ops);
+    let decisions = WriteAuthorizer::new(&token.rights).authorize_transaction(&api.store.snapshot(), ops);
     let denied = (0..).zip(decisions).filter(|(_, decision)| decision.is_err());
-    Ok(denied.map(|(op_index, _)| TxnFailure { op_index, what: DENIED.to_owned() }).collect())
+    Ok(denied.map(|(op_index, _)| TxnFailure { op_index, what: PERMISSION_DENIED_MESSAGE.to_owned() }).collect())
 }
 
 /// Removes the results that the token may not read.
@@ -139,17 +139,17 @@ fn reply_to_outcome(reply: Reply) -> Result<Outcome, ApiError> {
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct AnswerView<'a> {
+struct TxnResponseView<'a> {
     results: Option<Vec<ResultView<'a>>>,
     errors: Option<Vec<FailureView<'a>>>,
     #[serde(flatten)]
-    read: Option<ReadView>,
+    read: Option<ReadOnlyTxnMetaView>,
 }
 
 /// The fields that Consul adds to the response of a read-only transaction. Only `known_leader` varies.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct ReadView {
+struct ReadOnlyTxnMetaView {
     index: u64,
     last_contact: u64,
     known_leader: bool,
@@ -184,13 +184,18 @@ fn view_of<'a>(api: &'a ServerApi, result: &'a TxnResult) -> ResultView<'a> {
 fn txn_response(api: &ServerApi, request: &Request, outcome: &Outcome, read_only: bool) -> Response {
     let known_leader = api.consensus.has_leader();
     let failed = !outcome.failures.is_empty();
-    let view = AnswerView {
+    let view = TxnResponseView {
         results: (!failed).then(|| outcome.results.iter().map(|result| view_of(api, result)).collect()),
         errors: failed.then(|| {
             let failures = outcome.failures.iter();
             failures.map(|failure| FailureView { op_index: failure.op_index, what: &failure.what }).collect()
         }),
-        read: read_only.then_some(ReadView { index: 0, last_contact: 0, known_leader, consistency_level: "" }),
+        read: read_only.then_some(ReadOnlyTxnMetaView {
+            index: 0,
+            last_contact: 0,
+            known_leader,
+            consistency_level: "",
+        }),
     };
     let mut response = Response::json(request, api.limits.pretty, &view);
     if failed {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use agent_http::message::authorize::Authorizer;
-use agent_http::message::decode::{field_of, request_body, text_of};
+use agent_http::message::decode::{field_of, parse_json_body, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
 use bytes::Bytes;
 use hyper::header::HeaderMap;
@@ -22,11 +22,11 @@ pub(super) async fn sign_in_status(api: &Api, request: &Request) -> Result<Respo
     if authorizer.token() == ENDED_SESSION_TOKEN {
         // The session has ended: clear the cookie, and respond as to a request without a token.
         let mut response = get_with_token(api, request, "/v1/internal/ui/login", "").await?;
-        response.set_header("set-cookie", &api.sessions.end(""));
+        response.set_header("set-cookie", &api.sessions.end_session(""));
         return Ok(response);
     }
-    let sees_nothing = || authorizer.resolved().is_some_and(|resolved| resolved.rights.denies_everything());
-    if authorizer.is_unknown() || request.session.is_none() && sees_nothing() {
+    let sees_nothing = || authorizer.resolved_permissions().is_some_and(|resolved| resolved.rights.denies_everything());
+    if authorizer.is_token_unknown() || request.session.is_none() && sees_nothing() {
         return Err(ApiError::new(StatusCode::UNAUTHORIZED, "sign in first"));
     }
     let view = json!({"AccessControl": api.access.settings.enabled, "SignedIn": request.session.is_some()});
@@ -43,8 +43,8 @@ async fn get_with_token(api: &Api, request: &Request, path: &'static str, token:
 
 /// Stores the token in a new session, and sets the session cookie.
 pub(super) async fn sign_in(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    let body = request_body(&request.body)?;
-    let token = text_of(&body, "Token").trim();
+    let body = parse_json_body(&request.body)?;
+    let token = string_field_or_empty(&body, "Token").trim();
     if token.is_empty() {
         return Err(ApiError::bad_request("Token is missing: provide the secret ID of an ACL token"));
     }
@@ -60,7 +60,7 @@ pub(super) async fn sign_in(api: &Api, request: &Request) -> Result<Response, Ap
     let is_encrypted = field_of(&body, "Encrypted").is_some_and(|value| *value == true);
     let page_key = api.env.uuid();
     let mut response = Response::json(request, false, &json!({"PageKey": page_key}));
-    response.set_header("set-cookie", &api.sessions.begin(token, &page_key, is_encrypted));
+    response.set_header("set-cookie", &api.sessions.start_session(token, &page_key, is_encrypted));
     Ok(response)
 }
 
@@ -68,7 +68,7 @@ pub(super) async fn sign_in(api: &Api, request: &Request) -> Result<Response, Ap
 pub(super) async fn sign_out(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let mut response = Response::json(request, false, &json!({}));
     if let Some(name) = &request.session {
-        response.set_header("set-cookie", &api.sessions.end(name));
+        response.set_header("set-cookie", &api.sessions.end_session(name));
     }
     Ok(response)
 }

@@ -37,12 +37,12 @@ pub struct Ui {
 }
 
 /// The number of instances and checks above which summaries are computed on a blocking thread.
-const INLINE_RECORDS_MAX: usize = 500;
+const INLINE_SUMMARY_RECORDS_MAX: usize = 500;
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(here GET "/v1/internal/ui/login" => login::sign_in_status).open(),
-    route!(here POST "/v1/internal/ui/login" => login::sign_in).open(),
-    route!(here DELETE "/v1/internal/ui/login" => login::sign_out).open(),
+    route!(here GET "/v1/internal/ui/login" => login::sign_in_status).allow_without_token(),
+    route!(here POST "/v1/internal/ui/login" => login::sign_in).allow_without_token(),
+    route!(here DELETE "/v1/internal/ui/login" => login::sign_out).allow_without_token(),
     route!(GET "/v1/internal/ui/overview" => overview),
     route!(GET "/v1/internal/ui/service/" => service),
     route!(GET "/v1/internal/ui/rights/" => token_rules).needs(Access::Read, Resource::Acl),
@@ -55,7 +55,7 @@ async fn overview(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
     let encode = move |state: &State, history: &History, sees: ReadPredicate<'_>| {
         json::encode(&Overview::of(state, history, sees), pretty)
     };
-    summary(api, request, &options, TOPICS.to_vec(), index, encode).await
+    respond_with_catalog_summary(api, request, &options, TOPICS.to_vec(), index, encode).await
 }
 
 /// Returns one service with the details of its checks.
@@ -67,14 +67,15 @@ async fn service(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
         json::encode(&ServiceDetail::of(state, history, &name, sees), pretty)
     };
     let topics = vec![Topic::Service(folded.clone())];
-    summary(api, request, &options, topics, move |state| state.service_index(&folded), encode).await
+    respond_with_catalog_summary(api, request, &options, topics, move |state| state.service_index(&folded), encode)
+        .await
 }
 
 /// A predicate that reports whether the request may read a resource.
 type ReadPredicate<'a> = &'a dyn Fn(Resource<'_>) -> bool;
 
 /// Answers a blocking query with a summary of the catalog, which is computed once for all requests.
-async fn summary(
+async fn respond_with_catalog_summary(
     api: &ServerApi,
     request: &Request,
     options: &ReadOptions,
@@ -83,14 +84,14 @@ async fn summary(
     encode: impl FnOnce(&State, &History, ReadPredicate<'_>) -> Vec<u8> + Send + 'static,
 ) -> Result<Response, ApiError> {
     let found = read_index(api, options, || topics, &index).await?;
-    let is_large = api.store.read(|state| state.services.len() + state.checks.len() > INLINE_RECORDS_MAX);
+    let is_large = api.store.read(|state| state.services.len() + state.checks.len() > INLINE_SUMMARY_RECORDS_MAX);
     let store = Arc::clone(&api.store);
     let encode = move |authorizer: &Authorizer| {
         let state = store.snapshot();
         let value = encode(&state, &store.history(), &|resource| authorizer.allows(Access::Read, resource));
         QueryResult { index: index(&state), value }
     };
-    let body = api.lists.whole_body(request, found.value, is_large, Box::new(encode)).await?;
+    let body = api.lists.unbatched_body(request, found.value, is_large, Box::new(encode)).await?;
     Ok(found.with_result(body).into_catalog_response())
 }
 

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::scope;
 
 /// The lifetime of a session.
-const LIFETIME: Duration = Duration::from_secs(12 * 3600);
+const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 
 /// The maximum number of sessions. A new session beyond that evicts the oldest.
 const SESSIONS_MAX: usize = 64;
@@ -67,9 +67,9 @@ impl Sessions {
     }
 
     /// Starts a session, and returns the cookie to set. `is_encrypted` marks the cookie as `Secure`.
-    pub fn begin(&self, token: &str, page_key: &str, is_encrypted: bool) -> String {
+    pub fn start_session(&self, token: &str, page_key: &str, is_encrypted: bool) -> String {
         let name = self.env.uuid();
-        let (mut open, until) = (self.lock_unexpired(), Instant::now() + LIFETIME);
+        let (mut open, until) = (self.lock_unexpired(), Instant::now() + SESSION_LIFETIME);
         if open.len() >= SESSIONS_MAX {
             open.remove(0);
         }
@@ -79,11 +79,11 @@ impl Sessions {
             page_key: Secret(page_key.to_owned()),
             until,
         });
-        self.cookie(&name, LIFETIME, is_encrypted)
+        self.cookie(&name, SESSION_LIFETIME, is_encrypted)
     }
 
     /// Ends a session, and returns a cookie that clears the session cookie.
-    pub fn end(&self, name: &str) -> String {
+    pub fn end_session(&self, name: &str) -> String {
         self.lock_unexpired().retain(|session| session.name != name);
         self.cookie("", Duration::ZERO, false)
     }
@@ -144,7 +144,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_cookie_is_accepted_only_with_the_ui_header_and_until_it_expires() {
         let sessions = Sessions::new(Env::real(), "n1");
-        let cookie = sessions.begin("secret", "key", true);
+        let cookie = sessions.start_session("secret", "key", true);
         assert!(cookie.contains("HttpOnly; SameSite=Strict; Secure") && !cookie.contains("secret"), "{cookie}");
         let sent = format!("other=1; {}", cookie.split(';').next().unwrap_or_default());
         let own = ("x-lictor-ui", "1");
@@ -155,7 +155,7 @@ mod tests {
         let of_another_agent = sent.replace("lictor-n1", "lictor-n2");
         assert_eq!(token_for_headers(&sessions, &[("cookie", &of_another_agent), own]), "");
 
-        tokio::time::advance(LIFETIME).await;
+        tokio::time::advance(SESSION_LIFETIME).await;
         assert_eq!(token_for_headers(&sessions, &[("cookie", &sent), own]), ENDED_SESSION_TOKEN);
     }
 
@@ -163,11 +163,11 @@ mod tests {
     fn the_oldest_session_is_evicted_at_the_limit() {
         let sessions = Sessions::new(Env::real(), "n1");
         let cookies: Vec<String> =
-            (0..=SESSIONS_MAX).map(|number| sessions.begin(&number.to_string(), "key", false)).collect();
+            (0..=SESSIONS_MAX).map(|number| sessions.start_session(&number.to_string(), "key", false)).collect();
         let own = |cookie: &str| token_for_headers(&sessions, &[("cookie", cookie), ("x-lictor-ui", "1")]);
         assert_eq!((own(&cookies[0]).as_str(), own(&cookies[1]).as_str()), (ENDED_SESSION_TOKEN, "1"));
         let name = cookies[1].split(['=', ';']).nth(1).expect("it has a value");
-        sessions.end(name);
+        sessions.end_session(name);
         assert_eq!(own(&cookies[1]), ENDED_SESSION_TOKEN);
     }
 }

@@ -43,7 +43,7 @@ impl<V: Serialize> Serialize for ViewsById<'_, V> {
 }
 
 /// Formats a time as Consul does.
-pub fn time(unix_ms: UnixMs) -> String {
+pub fn format_consul_time(unix_ms: UnixMs) -> String {
     format_time(i64::try_from(unix_ms).unwrap_or(i64::MAX), "2006-01-02T15:04:05.999Z07:00")
 }
 

@@ -18,7 +18,7 @@ pub(super) struct ConnectView {
 
 /// The endpoint family whose format to use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Style {
+pub(super) enum EndpointFormat {
     Catalog,
     Agent,
 }
@@ -45,7 +45,7 @@ pub(super) struct ProxyView {
 
 impl ProxyView {
     /// Creates the view from the JSON stored in the service record.
-    pub(super) fn new(proxy_json: &str, style: Style) -> Self {
+    pub(super) fn new(proxy_json: &str, style: EndpointFormat) -> Self {
         let proxy = if proxy_json.is_empty() { Proxy::default() } else { Proxy::from_json(proxy_json) };
         ProxyView {
             destination_service_name: proxy.destination_service_name,
@@ -79,9 +79,9 @@ struct UpstreamView {
 }
 
 impl UpstreamView {
-    fn new(upstream: Upstream, style: Style) -> Self {
+    fn new(upstream: Upstream, style: EndpointFormat) -> Self {
         let config = upstream.config.map_or(Value::Null, Value::Object);
-        let all = style == Style::Catalog;
+        let all = style == EndpointFormat::Catalog;
         UpstreamView {
             destination_type: upstream.destination_type,
             destination_namespace: upstream.destination_namespace,

@@ -7,7 +7,7 @@ use agent_core::state::catalog::{HealthInstance, Instance, Listeners, NamedPort}
 use agent_core::state::tables::{Check, Index, Service, ServiceAddress, Weights};
 use serde::{Serialize, Serializer};
 
-use super::proxy::{ConnectView, ProxyView, Style};
+use super::proxy::{ConnectView, EndpointFormat, ProxyView};
 use super::{CheckView, NodeView, NullWhenEmpty, non_empty_tags};
 
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -92,7 +92,7 @@ impl<'a> ServiceView<'a> {
             socket_path,
             weights: service.weights.into(),
             enable_tag_override: service.enable_tag_override,
-            proxy: ProxyView::new(&service.proxy_json, Style::Catalog),
+            proxy: ProxyView::new(&service.proxy_json, EndpointFormat::Catalog),
             connect: ConnectView { native: service.connect_native },
             create_index: service.create_index,
             modify_index: service.modify_index,
@@ -162,7 +162,7 @@ impl<'a> CatalogServiceView<'a> {
             service_ports: ports,
             service_socket_path: socket_path,
             service_enable_tag_override: service.enable_tag_override,
-            service_proxy: ProxyView::new(&service.proxy_json, Style::Catalog),
+            service_proxy: ProxyView::new(&service.proxy_json, EndpointFormat::Catalog),
             service_connect: ConnectView { native: service.connect_native },
             create_index: service.create_index,
             modify_index: service.modify_index,
@@ -245,7 +245,7 @@ impl<'a> AgentServiceView<'a> {
             weights: service.weights.into(),
             enable_tag_override: service.enable_tag_override,
             content_hash,
-            proxy: (!service.kind.is_empty()).then(|| ProxyView::new(&service.proxy_json, Style::Agent)),
+            proxy: (!service.kind.is_empty()).then(|| ProxyView::new(&service.proxy_json, EndpointFormat::Agent)),
             connect: service.connect_native.then_some(ConnectView { native: true }),
             datacenter: "",
         }

@@ -8,7 +8,7 @@ use super::super::wire::{KeyQuery, KeyResponse, Message, Request, Snapshot};
 use super::super::*;
 use super::pool::{Pool, member_address, member_config};
 
-const TABLE: &str = include_str!("../../../../tests/cases/ports.txt");
+const PORT_ACCESS_TABLE: &str = include_str!("../../../../tests/cases/ports.txt");
 
 /// The pool label and gossip keys of the caller in each column of the table: none, client, server, other datacenter,
 /// peer.
@@ -17,8 +17,10 @@ const CALLERS: [(&str, &[u8]); 5] =
 
 #[test]
 fn messages_are_accepted_or_rejected_per_caller_as_listed_in_ports_txt() {
-    let rows: Vec<Vec<&str>> =
-        TABLE.lines().filter_map(|line| Some(line.strip_prefix("8301")?.split_whitespace().collect())).collect();
+    let rows: Vec<Vec<&str>> = PORT_ACCESS_TABLE
+        .lines()
+        .filter_map(|line| Some(line.strip_prefix("8301")?.split_whitespace().collect()))
+        .collect();
     let listed: Vec<&str> = rows.iter().map(|row| row[0]).collect();
     assert_eq!(listed, [enum_variant_names::<Message>("Datagram."), enum_variant_names::<Request>("Stream.")].concat());
     for row in rows {

@@ -96,7 +96,7 @@ fn an_unknown_message_is_skipped_and_the_rest_of_the_packet_is_read() {
     wire::append(&mut body, &[200, 1, 2, 3]);
     wire::append(&mut body, &sample_messages()[4].encode());
     pool.inject(0, member_address(1), &wrap_in_envelope(&body));
-    assert_eq!(pool.status(9, 0), Some(Status::Alive));
+    assert_eq!(pool.status_seen_by(9, 0), Some(Status::Alive));
     assert_eq!(pool.members[0].counters().messages_skipped, 1);
 }
 

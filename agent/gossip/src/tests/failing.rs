@@ -42,7 +42,7 @@ fn a_failed_member_is_reaped_after_the_reconnect_timeout() {
     pool.run(590);
     assert!(pool.all_report_status(2, Status::Failed));
     pool.run(60);
-    assert_eq!((pool.status(2, 0), pool.status(2, 1)), (None, None));
+    assert_eq!((pool.status_seen_by(2, 0), pool.status_seen_by(2, 1)), (None, None));
     assert_eq!(pool.count_events(0, |event| matches!(event, Event::MemberReaped(_))), 1);
 }
 
@@ -58,9 +58,9 @@ fn a_new_member_reaps_a_failed_member_at_the_same_time_as_existing_members() {
     pool.run(500);
     pool.join(3, 0);
     pool.run(5);
-    assert_eq!(pool.status(2, 3), Some(Status::Failed));
+    assert_eq!(pool.status_seen_by(2, 3), Some(Status::Failed));
     pool.run(150);
-    assert_eq!([0, 1, 3].map(|at| pool.status(2, at)), [None; 3]);
+    assert_eq!([0, 1, 3].map(|at| pool.status_seen_by(2, at)), [None; 3]);
     assert_eq!(pool.count_events(3, |event| matches!(event, Event::MemberReaped(_))), 1);
 }
 
@@ -71,7 +71,7 @@ fn a_member_whose_datagrams_are_blocked_stays_alive() {
     pool.run(300);
     assert!((0..5).all(|of| pool.all_report_status(of, Status::Alive)));
     assert_eq!((0..5).map(|at| pool.count_events(at, is_member_failed_event)).sum::<usize>(), 0);
-    let blocked = Note::DatagramsBlocked { name: "m2".to_owned(), address: member_address(2) };
+    let blocked = Diagnostic::DatagramsBlocked { name: "m2".to_owned(), address: member_address(2) };
     let said = pool.notes.iter().filter(|(at, note)| *at == 0 && *note == blocked).count();
     assert_eq!(said, 1);
 }
@@ -105,7 +105,7 @@ fn a_suspicion_with_an_implausibly_high_incarnation_is_ignored() {
 fn a_suspected_member_is_notified_and_refutes() {
     let mut pool = Pool::with_joined_members(3);
     pool.inject_message(2, 1, &suspect_message(1));
-    assert!(pool.notes.iter().any(|(at, note)| *at == 2 && *note == Note::Suspected { name: "m0".to_owned() }));
+    assert!(pool.notes.iter().any(|(at, note)| *at == 2 && *note == Diagnostic::Suspected { name: "m0".to_owned() }));
     pool.run(5);
     assert!(pool.all_report_status(0, Status::Alive));
     assert!(pool.members[2].member("m0").unwrap().incarnation > 1);
@@ -119,7 +119,7 @@ fn a_suspected_member_with_blocked_udp_refutes_over_a_stream() {
     pool.blocked.insert(0);
     pool.inject_message(2, 1, &suspect_message(1));
     pool.run_for(Duration::from_millis(3));
-    assert_eq!(pool.status(0, 2), Some(Status::Alive), "there and back again");
+    assert_eq!(pool.status_seen_by(0, 2), Some(Status::Alive), "there and back again");
     assert!(pool.members[2].member("m0").unwrap().incarnation > 1);
 }
 

@@ -57,7 +57,7 @@ fn one_join_merges_two_pools() {
         pool.join(number, 3);
     }
     pool.run(5);
-    assert_eq!(pool.status(5, 1), None);
+    assert_eq!(pool.status_seen_by(5, 1), None);
     pool.join(3, 0);
     pool.run(5);
     assert!((0..6).all(|of| pool.all_report_status(of, Status::Alive)));
@@ -87,7 +87,7 @@ fn a_restart_with_an_earlier_clock_supersedes_the_old_incarnation() {
     pool.run(2);
     pool.dead.insert(1);
     pool.run(60);
-    assert_eq!(pool.status(1, 0), Some(Status::Failed));
+    assert_eq!(pool.status_seen_by(1, 0), Some(Status::Failed));
     let tags = Tags::new([("build".to_owned(), "2".to_owned())].into()).unwrap();
     pool.add(Config { tags: tags.clone(), incarnation: 5, ..member_config(1) });
     pool.join(2, 0);
@@ -135,7 +135,7 @@ fn a_new_member_learns_of_left_and_failed_members() {
     pool.add(member_config(4));
     pool.join(4, 0);
     pool.run(5);
-    assert_eq!((pool.status(2, 4), pool.status(3, 4)), (Some(Status::Left), Some(Status::Failed)));
+    assert_eq!((pool.status_seen_by(2, 4), pool.status_seen_by(3, 4)), (Some(Status::Left), Some(Status::Failed)));
 }
 
 #[test]

@@ -94,7 +94,7 @@ fn a_member_with_the_wrong_key_is_rejected_with_a_reason() {
     pool.add(Config { keys: keyring_with_keys(&[9]), ..member_config(2) });
     pool.join(2, 0);
     pool.run(5);
-    assert_eq!(pool.status(2, 0), None);
+    assert_eq!(pool.status_seen_by(2, 0), None);
     let reason = "No installed keys could decrypt the message".to_owned();
     let failures = vec![(member_address(0), reason)];
     assert_eq!(
@@ -111,7 +111,7 @@ fn an_unencrypted_member_is_rejected_by_an_encrypted_pool() {
     pool.add(member_config(2));
     pool.join(2, 0);
     pool.run(5);
-    assert_eq!(pool.status(2, 0), None);
+    assert_eq!(pool.status_seen_by(2, 0), None);
     assert_eq!(pool.members[0].counters().refused_plain, 1);
 }
 
@@ -130,6 +130,6 @@ fn encryption_is_rolled_out_without_splitting_the_pool() {
         pool.add(Config { name: "m1".into(), id: NodeId(2), address: member_address(1), ..second });
         pool.join(1, 0);
         pool.run(60);
-        assert_eq!((pool.status(1, 0), pool.status(0, 1)), (Some(Status::Alive), Some(Status::Alive)));
+        assert_eq!((pool.status_seen_by(1, 0), pool.status_seen_by(0, 1)), (Some(Status::Alive), Some(Status::Alive)));
     }
 }

@@ -58,7 +58,7 @@ fn a_member_that_left_can_rejoin() {
     pool.add(Config { incarnation: 9, ..member_config(2) });
     pool.join(3, 0);
     pool.run(60);
-    assert_eq!((pool.status(2, 0), pool.status(2, 1)), (Some(Status::Alive), Some(Status::Alive)));
+    assert_eq!((pool.status_seen_by(2, 0), pool.status_seen_by(2, 1)), (Some(Status::Alive), Some(Status::Alive)));
 }
 
 #[test]
@@ -79,7 +79,7 @@ fn a_pruned_member_is_removed_everywhere_and_does_not_reappear() {
     pool.run(30);
     pool.step(1, force_leave_input("m3", true));
     pool.run(200);
-    assert_eq!([0, 1, 2].map(|at| pool.status(3, at)), [None, None, None]);
+    assert_eq!([0, 1, 2].map(|at| pool.status_seen_by(3, at)), [None, None, None]);
 }
 
 #[test]

@@ -38,7 +38,7 @@ pub(super) struct Pool {
     /// Every datagram sent so far: recipient, source address and bytes.
     pub(super) heard: Vec<(usize, SocketAddr, Vec<u8>)>,
     pub(super) events: Vec<(usize, Event)>,
-    pub(super) notes: Vec<(usize, Note)>,
+    pub(super) notes: Vec<(usize, Diagnostic)>,
 }
 
 /// The address of a member.
@@ -77,7 +77,7 @@ impl Pool {
 
     pub(super) fn step(&mut self, number: usize, input: Input) {
         let outputs = self.members[number].step(self.now, input);
-        outputs.into_iter().for_each(|output| self.perform(number, output));
+        outputs.into_iter().for_each(|output| self.perform_output(number, output));
     }
 
     pub(super) fn run(&mut self, seconds: u64) {
@@ -88,7 +88,7 @@ impl Pool {
         let end = self.now + time;
         while let Some(at) = self.next_event_time().filter(|at| *at <= end) {
             self.now = at;
-            self.deliver();
+            self.deliver_due_packets();
             for number in 0..self.members.len() {
                 let is_due = self.members[number].deadline().is_some_and(|(due, _)| due <= at);
                 if is_due && !self.dead.contains(&number) {
@@ -112,14 +112,14 @@ impl Pool {
     }
 
     /// Returns the status of member `of` as seen by member `at`.
-    pub(super) fn status(&self, of: usize, at: usize) -> Option<Status> {
+    pub(super) fn status_seen_by(&self, of: usize, at: usize) -> Option<Status> {
         self.members[at].member(&format!("m{of}")).map(|member| member.status)
     }
 
     /// Whether all other running members see member `of` with this status.
     pub(super) fn all_report_status(&self, of: usize, status: Status) -> bool {
         let others = (0..self.members.len()).filter(|at| *at != of && !self.dead.contains(at));
-        others.into_iter().all(|at| self.status(of, at) == Some(status))
+        others.into_iter().all(|at| self.status_seen_by(of, at) == Some(status))
     }
 
     /// Delivers a raw datagram from any address.
@@ -145,7 +145,7 @@ impl Pool {
         due.into_iter().chain(arrives).min().map(|at| at.max(self.now))
     }
 
-    fn deliver(&mut self) {
+    fn deliver_due_packets(&mut self) {
         while let Some(entry) = self.under_way.first_entry().filter(|entry| entry.key().0 <= self.now) {
             let (to, delivery) = entry.remove();
             if self.dead.contains(&to) {
@@ -169,7 +169,7 @@ impl Pool {
         }
     }
 
-    fn perform(&mut self, number: usize, output: Output) {
+    fn perform_output(&mut self, number: usize, output: Output) {
         match output {
             Output::Datagram { to, bytes } => {
                 assert!(bytes.len() <= DATAGRAM_BYTES_MAX, "{} bytes", bytes.len());

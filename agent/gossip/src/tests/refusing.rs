@@ -23,7 +23,7 @@ fn packets_from_another_datacenter_are_rejected_counted_and_reported_once() {
         pool.join(2, 0);
     }
     pool.run(1);
-    assert_eq!((pool.status(2, 0), pool.status(0, 2)), (None, None));
+    assert_eq!((pool.status_seen_by(2, 0), pool.status_seen_by(0, 2)), (None, None));
     assert_eq!(pool.members[0].counters().refused_label, 3);
     assert_eq!(pool.notes.iter().filter(|(at, _)| *at == 0).count(), 1);
     assert_eq!(join_failure(&pool, 2), "the peer belongs to another gossip pool: lan.dc1");
@@ -46,7 +46,7 @@ fn a_joining_node_with_the_local_members_name_is_rejected() {
     pool.add(Config { name: "m0".into(), ..member_config(5) });
     pool.join(2, 0);
     pool.run(10);
-    assert_eq!(pool.status(0, 1), Some(Status::Alive));
+    assert_eq!(pool.status_seen_by(0, 1), Some(Status::Alive));
     assert_eq!(pool.members[1].member("m0").unwrap().profile.address, member_address(0));
     assert_eq!(pool.members[0].counters().name_conflicts, 1);
 }
@@ -58,7 +58,7 @@ fn a_duplicate_node_id_is_rejected_with_consuls_error_message() {
     pool.add(Config { id, ..member_config(2) });
     pool.join(2, 0);
     pool.run(10);
-    assert_eq!(pool.status(2, 0), None);
+    assert_eq!(pool.status_seen_by(2, 0), None);
     assert_eq!(join_failure(&pool, 2), format!("Member 'm2' has conflicting node ID '{id}' with member 'm1'"));
 }
 
@@ -72,7 +72,7 @@ fn members_from_other_networks_are_refused() {
     pool.join(1, 0);
     pool.join(2, 0);
     pool.run(10);
-    assert_eq!((pool.status(1, 0), pool.status(5, 0)), (Some(Status::Alive), None));
+    assert_eq!((pool.status_seen_by(1, 0), pool.status_seen_by(5, 0)), (Some(Status::Alive), None));
     assert!(pool.members[0].counters().refused_network > 0);
 }
 
@@ -85,7 +85,7 @@ fn malformed_packets_are_counted_and_reported_once_per_sender() {
     let broken = Input::StreamBroken { from: ([192, 0, 2, 1], 9).into() };
     pool.step(0, broken);
     assert_eq!(pool.members[0].counters().malformed, 101);
-    assert_eq!(pool.notes.iter().filter(|(_, note)| matches!(note, Note::Malformed { .. })).count(), 1);
+    assert_eq!(pool.notes.iter().filter(|(_, note)| matches!(note, Diagnostic::Malformed { .. })).count(), 1);
 }
 
 /// After a failure, a leave, a tag change and a key rotation, replaying all packets changes nothing.
@@ -130,7 +130,7 @@ fn the_number_of_diagnostic_notes_is_bounded() {
     pool.add(Config { name: "m1".into(), ..member_config(5) });
     pool.join(2, 0);
     pool.run(1);
-    assert!(pool.notes.iter().any(|(at, note)| *at == 0 && matches!(note, Note::NameConflict { .. })));
+    assert!(pool.notes.iter().any(|(at, note)| *at == 0 && matches!(note, Diagnostic::NameConflict { .. })));
 }
 
 /// Truncates encrypted and unencrypted packets at every length. Each prefix is either rejected and counted, or contains
@@ -154,7 +154,7 @@ fn truncated_packets_are_refused_and_counted() {
         let counters = pool.members[0].counters();
         let refused = counters.malformed + counters.refused_key;
         assert_eq!(refused, packet.len() as u64 - u64::from(header < packet.len()), "{counters:?}");
-        assert_eq!(pool.status(1, 0), Some(Status::Alive));
+        assert_eq!(pool.status_seen_by(1, 0), Some(Status::Alive));
         pool.inject(0, member_address(7), &packet);
         assert_eq!(pool.members[0].counters().suspicions, 1);
     }
@@ -185,6 +185,6 @@ fn unanswered_streams_are_counted_and_reported_once() {
     pool.run(200);
     assert!(pool.members[0].counters().streams_failed >= 3, "{:?}", pool.members[0].counters());
     let reason = "connection refused".to_owned();
-    assert_eq!(pool.notes, [(0, Note::ExchangeFailed { address: member_address(1), reason })]);
-    assert_eq!(pool.status(1, 0), Some(Status::Alive));
+    assert_eq!(pool.notes, [(0, Diagnostic::ExchangeFailed { address: member_address(1), reason })]);
+    assert_eq!(pool.status_seen_by(1, 0), Some(Status::Alive));
 }

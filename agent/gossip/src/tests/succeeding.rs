@@ -25,10 +25,15 @@ fn is_listed_as_alive(pool: &Pool, number: usize) -> bool {
 fn assert_rejoined_cleanly(mut pool: Pool) -> Pool {
     let joined = |event: &Event| matches!(event, Event::Joined { contacted: 1, .. });
     assert_eq!(pool.count_events(3, joined), 1, "{:?}", pool.events);
-    assert!(!pool.notes.iter().any(|(_, note)| matches!(note, Note::NameConflict { .. } | Note::IdConflict { .. })));
+    assert!(
+        !pool
+            .notes
+            .iter()
+            .any(|(_, note)| matches!(note, Diagnostic::NameConflict { .. } | Diagnostic::IdConflict { .. }))
+    );
     pool.run(120);
     assert!(is_listed_as_alive(&pool, 3), "{:?}", pool.members[0].members().collect::<Vec<_>>());
-    assert!([0, 2].iter().all(|at| pool.status(*at, 3) == Some(Status::Alive)));
+    assert!([0, 2].iter().all(|at| pool.status_seen_by(*at, 3) == Some(Status::Alive)));
     pool
 }
 
@@ -120,7 +125,7 @@ fn the_old_name_of_a_renamed_member_is_marked_as_left() {
         let mut pool = restart_member(Config { name: "new".into(), address, incarnation: 9, ..member_config(1) });
         assert!(pool.run_until(3, |pool| is_listed_as_alive(pool, 3)).is_some());
         let pool = assert_rejoined_cleanly(pool);
-        assert_eq!([0, 2].map(|at| pool.status(1, at)), [Some(Status::Left); 2]);
+        assert_eq!([0, 2].map(|at| pool.status_seen_by(1, at)), [Some(Status::Left); 2]);
     }
 }
 
@@ -136,7 +141,7 @@ fn a_live_member_keeps_its_name_against_a_conflicting_broadcast() {
     pool.inject_message(0, 2, &rumour);
     pool.run(10);
     assert!((0..4).all(|at| pool.members[at].member("m1").unwrap().profile.address == member_address(1)));
-    assert!(pool.notes.iter().any(|(at, note)| *at == 0 && matches!(note, Note::NameConflict { .. })));
+    assert!(pool.notes.iter().any(|(at, note)| *at == 0 && matches!(note, Diagnostic::NameConflict { .. })));
 }
 
 #[test]

@@ -8,7 +8,7 @@ pub use agent_core::acl::{Access, Resource};
 use agent_core::secret::Secret;
 
 /// The error message for a denied request.
-pub const DENIED: &str = "Permission denied";
+pub const PERMISSION_DENIED_MESSAGE: &str = "Permission denied";
 
 /// The error for a token that does not exist or has expired.
 ///
@@ -24,12 +24,12 @@ pub type TokenPermissions = Option<Arc<ResolvedToken>>;
 #[derive(Debug)]
 pub struct Authorizer {
     token: Secret,
-    limits: Option<Limits>,
+    limits: Option<TokenRestrictions>,
 }
 
 /// The permissions of a restricted token.
 #[derive(Debug)]
-struct Limits {
+struct TokenRestrictions {
     /// The token's permissions; `None` for an unknown token.
     resolved: Option<Arc<ResolvedToken>>,
     /// Whether a permission check has failed, so that a list may have been filtered.
@@ -48,12 +48,13 @@ impl Authorizer {
         Authorizer { token: Secret(token), limits: None }
     }
 
-    /// Restricts the request to the resolved permissions. If the permissions are unchanged, [`Authorizer::has_refused`]
+    /// Restricts the request to the resolved permissions. If the permissions are unchanged, [`Authorizer::has_denied_access`]
     /// keeps its value.
-    pub fn limit(&mut self, found: Result<TokenPermissions, UnknownToken>) {
-        let is_unchanged = matches!((&found, self.resolved()), (Ok(Some(new)), Some(old)) if new.mark == old.mark);
-        let refused = AtomicBool::new(is_unchanged && self.has_refused());
-        let limits = |resolved| Limits { resolved, refused };
+    pub fn restrict_to_permissions(&mut self, found: Result<TokenPermissions, UnknownToken>) {
+        let is_unchanged =
+            matches!((&found, self.resolved_permissions()), (Ok(Some(new)), Some(old)) if new.mark == old.mark);
+        let refused = AtomicBool::new(is_unchanged && self.has_denied_access());
+        let limits = |resolved| TokenRestrictions { resolved, refused };
         self.limits = match found {
             Ok(None) => None,
             Ok(Some(resolved)) => Some(limits(Some(resolved))),
@@ -74,18 +75,18 @@ impl Authorizer {
     }
 
     /// The permissions; `None` if unrestricted or if the token is unknown.
-    pub fn resolved(&self) -> Option<&Arc<ResolvedToken>> {
+    pub fn resolved_permissions(&self) -> Option<&Arc<ResolvedToken>> {
         self.limits.as_ref()?.resolved.as_ref()
     }
 
     /// Whether the token is unknown.
-    pub fn is_unknown(&self) -> bool {
+    pub fn is_token_unknown(&self) -> bool {
         self.limits.as_ref().is_some_and(|limits| limits.resolved.is_none())
     }
 
     /// Whether the token has this permission.
     pub fn allows(&self, access: Access, resource: Resource<'_>) -> bool {
-        let Some(Limits { resolved, refused }) = &self.limits else { return true };
+        let Some(TokenRestrictions { resolved, refused }) = &self.limits else { return true };
         let allows = resolved.as_ref().is_some_and(|resolved| resolved.rights.allows(access, resource));
         if !allows {
             refused.store(true, Ordering::Relaxed);
@@ -94,23 +95,26 @@ impl Authorizer {
     }
 
     /// Whether any permission check has failed.
-    pub fn has_refused(&self) -> bool {
+    pub fn has_denied_access(&self) -> bool {
         self.limits.as_ref().is_some_and(|limits| limits.refused.load(Ordering::Relaxed))
     }
 
-    /// Returns whether any permission check has failed, as [`Authorizer::has_refused`] does, and resets that flag.
-    pub fn take_refused(&self) -> bool {
+    /// Returns whether any permission check has failed, as [`Authorizer::has_denied_access`] does, and resets that flag.
+    pub fn take_denied_flag(&self) -> bool {
         self.limits.as_ref().is_some_and(|limits| limits.refused.swap(false, Ordering::Relaxed))
     }
 
     /// Returns an authorizer with the same permissions, but without the token's secret or the record of failed checks.
     pub fn clone_without_token(&self) -> Authorizer {
-        let copy = |limits: &Limits| Limits { resolved: limits.resolved.clone(), refused: AtomicBool::new(false) };
+        let copy = |limits: &TokenRestrictions| TokenRestrictions {
+            resolved: limits.resolved.clone(),
+            refused: AtomicBool::new(false),
+        };
         Authorizer { token: Secret::default(), limits: self.limits.as_ref().map(copy) }
     }
 
     /// Records that a reused response was filtered by ACLs.
-    pub fn note_refused(&self) {
+    pub fn set_denied_flag(&self) {
         if let Some(limits) = &self.limits {
             limits.refused.store(true, Ordering::Relaxed);
         }

@@ -17,16 +17,16 @@ use super::ApiError;
 ///
 /// # Errors
 /// 400 `Request decode failed: ...`.
-pub fn request_body(body: &[u8]) -> Result<Value, ApiError> {
-    first_value(body).map_err(|reason| ApiError::bad_request(format!("Request decode failed: {reason}")))
+pub fn parse_json_body(body: &[u8]) -> Result<Value, ApiError> {
+    parse_first_json_value(body).map_err(|reason| ApiError::bad_request(format!("Request decode failed: {reason}")))
 }
 
 /// Parses the first JSON value in `body`.
 ///
 /// # Errors
 /// The JSON is invalid, with the message of Go's decoder, or the encoding is unsupported.
-pub fn first_value(body: &[u8]) -> Result<Value, String> {
-    let (text, replaced) = decode(body)?;
+pub fn parse_first_json_value(body: &[u8]) -> Result<Value, String> {
+    let (text, replaced) = decode_text_lossy(body)?;
     if let Some(why) = replaced {
         tracing::warn!("replaced invalid characters in a JSON request body with U+FFFD: {why}");
     }
@@ -49,12 +49,12 @@ pub fn field_of<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
 }
 
 /// Returns a string field; empty if it is missing.
-pub fn text_of<'a>(object: &'a Value, name: &str) -> &'a str {
+pub fn string_field_or_empty<'a>(object: &'a Value, name: &str) -> &'a str {
     field_of(object, name).and_then(Value::as_str).unwrap_or_default()
 }
 
 /// Decodes a body as text. Also returns the reason if invalid characters were replaced.
-fn decode(body: &[u8]) -> Result<(Cow<'_, str>, Option<DecodeError>), String> {
+fn decode_text_lossy(body: &[u8]) -> Result<(Cow<'_, str>, Option<DecodeError>), String> {
     match text::decode(body) {
         Ok(text) => Ok((text, None)),
         // Go replaces invalid UTF-8 instead of rejecting it, so some clients rely on sending invalid UTF-8.
@@ -80,13 +80,13 @@ mod tests {
             ("x", "invalid character 'x' looking for beginning of value"),
         ];
         for (body, text) in cases {
-            assert_eq!(first_value(body.as_bytes()).unwrap_err(), text, "{body}");
+            assert_eq!(parse_first_json_value(body.as_bytes()).unwrap_err(), text, "{body}");
         }
     }
 
     #[test]
     fn data_after_the_first_value_is_ignored() {
-        assert_eq!(first_value(b"{} trailing"), Ok(Value::Object(serde_json::Map::new())));
+        assert_eq!(parse_first_json_value(b"{} trailing"), Ok(Value::Object(serde_json::Map::new())));
     }
 
     #[test]
@@ -94,18 +94,18 @@ mod tests {
         let text = "\u{feff}{\"Name\": \"café\"}\r\n";
         let utf16 = |bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
         for body in [text.as_bytes().to_vec(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
-            assert_eq!(first_value(&body), Ok(serde_json::json!({"Name": "café"})), "{body:?}");
+            assert_eq!(parse_first_json_value(&body), Ok(serde_json::json!({"Name": "café"})), "{body:?}");
         }
-        assert_eq!(first_value(b"\xef\xbb\xbf\"\xe9\""), Ok(Value::String("\u{fffd}".to_owned())));
-        assert_eq!(first_value(b"\xef\xbb\xbf"), Err("EOF".to_owned()));
-        assert!(first_value(b"\xff\xfe\0\0{\0\0\0").unwrap_err().contains("UTF-32"));
+        assert_eq!(parse_first_json_value(b"\xef\xbb\xbf\"\xe9\""), Ok(Value::String("\u{fffd}".to_owned())));
+        assert_eq!(parse_first_json_value(b"\xef\xbb\xbf"), Err("EOF".to_owned()));
+        assert!(parse_first_json_value(b"\xff\xfe\0\0{\0\0\0").unwrap_err().contains("UTF-32"));
     }
 
     #[test]
     fn invalid_utf8_is_replaced_and_reported() {
-        let (_, replaced) = decode(b"{\n\"Name\": \"K\xfcche\"}").unwrap();
+        let (_, replaced) = decode_text_lossy(b"{\n\"Name\": \"K\xfcche\"}").unwrap();
         let said = replaced.unwrap().to_string();
         assert_eq!(said, "line 2, column 11: byte 0xFC is not UTF-8; save the text as UTF-8");
-        assert_eq!(first_value(b"\"\xff\""), Ok(Value::String("\u{fffd}".to_owned())));
+        assert_eq!(parse_first_json_value(b"\"\xff\""), Ok(Value::String("\u{fffd}".to_owned())));
     }
 }

@@ -5,7 +5,7 @@
 use hyper::StatusCode;
 
 use super::Response;
-use super::authorize::{DENIED, UnknownToken};
+use super::authorize::{PERMISSION_DENIED_MESSAGE, UnknownToken};
 
 /// An error with its HTTP status. `Display` gives the response body.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -28,7 +28,7 @@ impl ApiError {
 
     /// 403: permission denied.
     pub fn denied() -> Self {
-        Self::new(StatusCode::FORBIDDEN, DENIED)
+        Self::new(StatusCode::FORBIDDEN, PERMISSION_DENIED_MESSAGE)
     }
 
     /// 404: not found.

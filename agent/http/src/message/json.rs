@@ -59,7 +59,7 @@ pub fn push_number(number: u64, out: &mut String) {
 /// Whether `text` certainly needs no Go-specific escaping: it has no `<`, `>`, `&` or first byte of a line separator.
 ///
 /// Scans each block without an early exit, so that the compiler can vectorize the loop.
-fn is_plain(text: &[u8]) -> bool {
+fn needs_no_go_escaping(text: &[u8]) -> bool {
     let special = |byte: &u8| matches!(byte, b'<' | b'>' | b'&' | 0xe2);
     let (blocks, rest) = text.as_chunks::<32>();
     blocks.iter().all(|block| !block.iter().fold(false, |found, byte| found | special(byte)))
@@ -72,7 +72,7 @@ struct GoEscapingFormatter<F>(F);
 impl<F: Formatter> Formatter for GoEscapingFormatter<F> {
     fn write_string_fragment<W: ?Sized + io::Write>(&mut self, writer: &mut W, fragment: &str) -> io::Result<()> {
         let mut rest = fragment;
-        if is_plain(fragment.as_bytes()) {
+        if needs_no_go_escaping(fragment.as_bytes()) {
             return writer.write_all(fragment.as_bytes());
         }
         while let Some(at) = rest.find(['<', '>', '&', '\u{2028}', '\u{2029}']) {

@@ -150,12 +150,16 @@ impl Request {
     /// # Errors
     /// 403 for an unknown token.
     pub fn limits(&self) -> Result<Option<&Arc<ResolvedToken>>, ApiError> {
-        if self.authorizer.is_unknown() { Err(self.refusal()) } else { Ok(self.authorizer.resolved()) }
+        if self.authorizer.is_token_unknown() {
+            Err(self.refusal())
+        } else {
+            Ok(self.authorizer.resolved_permissions())
+        }
     }
 
     /// The error for a failed permission check.
     pub fn refusal(&self) -> ApiError {
-        if self.authorizer.is_unknown() { UnknownToken.into() } else { ApiError::denied() }
+        if self.authorizer.is_token_unknown() { UnknownToken.into() } else { ApiError::denied() }
     }
 
     /// Returns the client's address for logging.

@@ -22,7 +22,7 @@ pub mod names {
     /// Milliseconds since this server's last contact with the leader.
     pub static LAST_CONTACT: HeaderName = HeaderName::from_static("x-consul-lastcontact");
     /// Whether ACLs filtered the results.
-    pub static FILTERED: HeaderName = HeaderName::from_static("x-consul-results-filtered-by-acls");
+    pub static RESULTS_FILTERED_BY_ACLS: HeaderName = HeaderName::from_static("x-consul-results-filtered-by-acls");
     /// When the token expires, in Unix milliseconds. An agent does not serve the response from its cache after that
     /// time.
     pub static TOKEN_EXPIRES: HeaderName = HeaderName::from_static("x-lictor-token-expires");

@@ -26,11 +26,11 @@ const ADDRESS_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 /// # Errors
 /// Go's message, such as `dial tcp 127.0.0.1:1: connect: connection refused`.
 pub(super) async fn dial(host_port: &str, deadline: Instant) -> Result<TcpStream, String> {
-    dial_unless_closed(host_port, &[], deadline).await
+    dial_unless_port_forbidden(host_port, &[], deadline).await
 }
 
 /// Opens a connection as [`dial`] does, but fails if the target is one of the `closed_ports` on this host.
-pub(super) async fn dial_unless_closed(
+pub(super) async fn dial_unless_port_forbidden(
     host_port: &str,
     closed_ports: &[u16],
     deadline: Instant,
@@ -66,7 +66,8 @@ pub(super) async fn resolve(network: &str, host_port: &str, deadline: Instant) -
         Ok(port) => port,
         Err(_) => {
             let listed = tokio::fs::read_to_string(SERVICES_FILE).await.unwrap_or_default();
-            let found = port_of(port, network, &listed).or_else(|| port_of(port, network, COMMON_SERVICES));
+            let found = look_up_service_port(port, network, &listed)
+                .or_else(|| look_up_service_port(port, network, COMMON_SERVICES));
             found.ok_or_else(|| format!("dial {network}: address {network}/{port}: unknown port"))?
         }
     };
@@ -81,7 +82,7 @@ pub(super) async fn resolve(network: &str, host_port: &str, deadline: Instant) -
 }
 
 /// Looks up a service's port in `/etc/services` format: name, port/protocol, aliases, comment.
-fn port_of(service: &str, network: &str, list: &str) -> Option<u16> {
+fn look_up_service_port(service: &str, network: &str, list: &str) -> Option<u16> {
     list.lines().find_map(|line| {
         let mut words = line.split('#').next()?.split_whitespace();
         let (name, port) = (words.next()?, words.next()?);
@@ -145,9 +146,9 @@ mod tests {
             ("http", "udp", None),
             ("time", "udp", None),
         ] {
-            assert_eq!(port_of(service, network, list), expected, "{service}/{network}");
+            assert_eq!(look_up_service_port(service, network, list), expected, "{service}/{network}");
         }
-        assert_eq!(port_of("https", "tcp", COMMON_SERVICES), Some(443));
+        assert_eq!(look_up_service_port("https", "tcp", COMMON_SERVICES), Some(443));
     }
 
     #[tokio::test]

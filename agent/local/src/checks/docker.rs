@@ -18,7 +18,7 @@ pub(super) async fn probe(
     output_bytes_max: usize,
 ) -> Outcome {
     let engine = engine.map_or_else(Engine::default, Engine::with_socket);
-    match timeout(limit, engine.run(container, args, output_bytes_max)).await {
+    match timeout(limit, engine.exec_in_container(container, args, output_bytes_max)).await {
         Ok(Ok(ran)) => {
             let status = status_of(i32::try_from(ran.code).ok());
             Outcome { status, output: String::from_utf8_lossy(&ran.output).into_owned() }

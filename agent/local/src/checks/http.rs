@@ -23,7 +23,7 @@ use tokio::io::{AsyncWriteExt, BufReader};
 use tokio::time::{Instant, timeout_at};
 
 use super::critical_outcome;
-use super::dial::dial_unless_closed;
+use super::dial::dial_unless_port_forbidden;
 use super::tail::Tail;
 use response::{Head, read_body, read_head};
 use url::Url;
@@ -135,7 +135,7 @@ async fn send_hop(
     }
     let message = serialize_request(request, hop)?;
     let address = format!("{host}:{}", hop.url.port().unwrap_or(default_port));
-    let stream = dial_unless_closed(&address, &request.permit.closed_ports, deadline).await?;
+    let stream = dial_unless_port_forbidden(&address, &request.permit.closed_ports, deadline).await?;
     let stream: Box<dyn Stream> = match hop.url.scheme.as_str() {
         "https" => {
             let bare = host.trim_start_matches('[').trim_end_matches(']');
@@ -157,11 +157,11 @@ async fn send_hop(
 
 /// Serializes the request.
 fn serialize_request(request: &Request<'_>, hop: &Hop<'_>) -> Result<Vec<u8>, String> {
-    if !is_token(hop.method) {
+    if !is_valid_http_token(hop.method) {
         return Err(format!("net/http: invalid method {:?}", hop.method));
     }
     for (name, values) in request.header {
-        if !is_token(name) {
+        if !is_valid_http_token(name) {
             return Err(format!("net/http: invalid header field name {name:?}"));
         }
         if values.iter().flat_map(|value| value.bytes()).any(|byte| byte.is_ascii_control() && byte != b'\t') {
@@ -187,7 +187,7 @@ fn serialize_request(request: &Request<'_>, hop: &Hop<'_>) -> Result<Vec<u8>, St
             lines.push(format!("{name}: {value}"));
         }
     }
-    lines.extend(hop.api.header().map(|value| format!("{}: {value}", origin::HEADER)));
+    lines.extend(hop.api.header().map(|value| format!("{}: {value}", origin::ORIGIN_HEADER)));
     if !hop.body.is_empty() || matches!(hop.method, "POST" | "PUT" | "PATCH") {
         lines.push(format!("Content-Length: {}", hop.body.len()));
     }
@@ -204,7 +204,7 @@ fn serialize_request(request: &Request<'_>, hop: &Hop<'_>) -> Result<Vec<u8>, St
 }
 
 /// Returns whether `text` is a valid method or header name (RFC 9110, section 5.6.2).
-fn is_token(text: &str) -> bool {
+fn is_valid_http_token(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte))
 }
 

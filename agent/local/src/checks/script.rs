@@ -32,7 +32,7 @@ pub(super) const KILLED_MESSAGE: &str =
 
 pub(super) async fn probe(args: &[String], timeout: Duration, output_bytes_max: usize) -> Outcome {
     let Some(program) = args.first() else { return critical_outcome("exec: no command".to_owned()) };
-    let (mut child, mut output) = match spawn(args).inspect_err(agent_runtime::exhaustion::report_spawn) {
+    let (mut child, mut output) = match spawn(args).inspect_err(agent_runtime::exhaustion::report_if_spawn_shortage) {
         Ok(started) => started,
         Err(error) => return critical_outcome(exec_error_message(program, &error)),
     };

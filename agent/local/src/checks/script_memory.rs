@@ -37,7 +37,7 @@ pub(super) async fn until_group_exhausts_memory(group: u32) -> u64 {
             if is_falling {
                 signal_process_group(group, Signal::STOP);
             }
-            if let Some(kib) = excessive_kib(proc, memory, group) {
+            if let Some(kib) = memory_kib_if_over_limit(proc, memory, group) {
                 return kib >> 10;
             }
             if is_falling {
@@ -66,7 +66,7 @@ fn host_memory(proc: &Path) -> Option<Memory> {
 }
 
 /// Returns the process group's memory use in KiB if the group must be killed, and `None` otherwise.
-fn excessive_kib(proc: &Path, memory: Memory, group: u32) -> Option<u64> {
+fn memory_kib_if_over_limit(proc: &Path, memory: Memory, group: u32) -> Option<u64> {
     let is_process = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().parse::<u32>().is_ok();
     let statuses = fs::read_dir(proc).ok()?.flatten().filter(is_process);
     let statuses = statuses.filter_map(|process| fs::read_to_string(process.path().join("status")).ok());
@@ -94,7 +94,7 @@ mod tests {
         let verdicts = |available: u32| {
             let table = format!("MemTotal: 100000 kB\nMemAvailable: {available} kB\n");
             fs::write(proc.path().join("meminfo"), table).unwrap();
-            [7, 9].map(|group| excessive_kib(proc.path(), host_memory(proc.path()).unwrap(), group))
+            [7, 9].map(|group| memory_kib_if_over_limit(proc.path(), host_memory(proc.path()).unwrap(), group))
         };
         assert_eq!(verdicts(25_000), [None, None]);
         assert_eq!(verdicts(24_000), [Some(30_000), None]);

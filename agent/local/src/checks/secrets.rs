@@ -22,7 +22,7 @@ pub(crate) async fn read(permit: &Permit) -> Result<(Values, Redactor), String> 
         let value = read_value(path).await.map_err(|error| {
             format!("could not read the secret {name:?} from {}: {}", path.display(), go_style_os_error(&error))
         })?;
-        redactor.add_value(&value);
+        redactor.add_secret_block_value(&value);
         values.insert(name.clone(), value);
     }
     Ok((values, redactor))

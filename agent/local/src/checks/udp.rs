@@ -17,14 +17,14 @@ pub(super) async fn probe(address: &str, timeout: Duration) -> Outcome {
         Ok(None) => return critical_outcome(format!("dial udp: lookup {address}: no such host")),
         Err(error) => return critical_outcome(error),
     };
-    match timeout_at(deadline, exchange(peer)).await {
+    match timeout_at(deadline, send_and_await_reply(peer)).await {
         Ok(Err(error)) => critical_outcome(format!("udp {peer}: {}", go_style_os_error(&error))),
         Ok(Ok(())) | Err(_) => passing_outcome(format!("UDP connect {address}: Success")),
     }
 }
 
 /// Sends one datagram and waits for a response. The socket is connected, so that it receives ICMP errors.
-async fn exchange(peer: SocketAddr) -> std::io::Result<()> {
+async fn send_and_await_reply(peer: SocketAddr) -> std::io::Result<()> {
     let any = match peer {
         SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
         SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),

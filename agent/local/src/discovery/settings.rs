@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::plugin::PluginDeclarations;
 
-const KEYS: &[&str] =
+const DISCOVER_BLOCK_KEYS: &[&str] =
     &["plugin", "config", "interval", "grace_period", "max_services", "allow", "tags", "token", "check", "checks"];
 
 /// The check fields that a `discover` block cannot set, because the discoverer names the checks and decides when a
@@ -101,7 +101,7 @@ fn parse_discover_settings(
     body: &Value,
     plugins: &PluginDeclarations,
 ) -> Result<DiscoverSettings, DecodeError> {
-    let fields = open_block(body, KEYS, "")?;
+    let fields = block_fields(body, DISCOVER_BLOCK_KEYS, "")?;
     let plugin = fields.string("plugin")?;
     if plugin.is_empty() {
         return Err(invalid_setting_error("plugin is required: set it to the name of a plugin block"));
@@ -121,7 +121,7 @@ fn parse_discover_settings(
 }
 
 fn parse_result_policy(name: &str, fields: &Fields<'_>) -> Result<Policy, DecodeError> {
-    let allow = open_block(fields.get("allow").unwrap_or(&Value::Null), &["services", "addresses"], "allow.")?;
+    let allow = block_fields(fields.get("allow").unwrap_or(&Value::Null), &["services", "addresses"], "allow.")?;
     let services_max =
         fields.get("max_services").map_or(Ok(SERVICE_LIMIT_DEFAULT), |_| fields.integer("max_services"))?;
     if !(1..=SERVICES_MAX).contains(&services_max) {
@@ -139,7 +139,7 @@ fn parse_result_policy(name: &str, fields: &Fields<'_>) -> Result<Policy, Decode
         services: parse_allow_list(
             &allow,
             "services",
-            name_pattern,
+            parse_name_pattern,
             "a service name or a pattern such as \"camera-*\"",
         )?,
         addresses: parse_allow_list(
@@ -169,7 +169,7 @@ fn parse_allow_list<T>(
     allow.get(key).map(|_| allow.strings(key)?.iter().map(rule).collect()).transpose()
 }
 
-fn name_pattern(text: &str) -> Option<String> {
+fn parse_name_pattern(text: &str) -> Option<String> {
     let is_valid = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-*".contains(&byte));
     is_valid.then(|| text.to_ascii_lowercase())
 }
@@ -200,7 +200,7 @@ fn parse_duration_field(fields: &Fields<'_>, key: &str, default: Duration) -> Re
     Ok(Duration::from_nanos(nanoseconds))
 }
 
-fn open_block<'a>(block: &'a Value, known: &[&str], prefix: &str) -> Result<Fields<'a>, DecodeError> {
+fn block_fields<'a>(block: &'a Value, known: &[&str], prefix: &str) -> Result<Fields<'a>, DecodeError> {
     Fields::open(block, known, Source::File, "object").map_err(|error| match error {
         DecodeError::UnknownKey(key) => {
             invalid_setting_error(format!("unknown key {prefix}{key}; valid keys are {}", known.join(", ")))

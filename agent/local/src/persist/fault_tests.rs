@@ -86,7 +86,7 @@ fn check_mirrored(seed: u64, path: &Path, damaged: &BTreeSet<PathBuf>, finding: 
     assert_eq!([result.is_err(), matches!(finding, Finding::Damaged(_))], [copies == [true; 2]; 2], "{context}");
     let Ok(bytes) = result else { return "error" };
     assert!(bytes == expected_content(path) && fs::read(path).unwrap() == bytes, "{context}");
-    assert_eq!(mirrored::inspect(path).unwrap().0, mirrored::Condition::Intact, "{context}");
+    assert_eq!(mirrored::inspect(path).unwrap().0, mirrored::FileIntegrity::Intact, "{context}");
     let was_intact = !damaged.contains(path) && copies == [false; 2];
     assert_eq!(*finding == Finding::Intact, was_intact, "{context}");
     if was_intact { "not damaged" } else { "repaired" }

@@ -10,7 +10,7 @@ use agent_core::digest::Digest;
 use agent_core::health::spec::{CheckSpec, ServiceSpec};
 use agent_core::state::plugin::FILE_BYTES_MAX;
 use agent_raft::disk::verify::Finding;
-use agent_runtime::mirrored::{self, COPY_EXTENSIONS, Condition};
+use agent_runtime::mirrored::{self, COPY_EXTENSIONS, FileIntegrity};
 
 use super::{KeyedRecord, RecordStore, StoredTtl, list_files, read_record};
 
@@ -63,16 +63,18 @@ fn warning(text: &str) -> Finding {
 
 fn verify_mirrored(path: &Path) -> Finding {
     match mirrored::inspect(path).map(|(condition, _)| condition) {
-        Ok(Condition::Intact) => Finding::Intact,
-        Ok(Condition::CopyOutdated) => {
+        Ok(FileIntegrity::Intact) => Finding::Intact,
+        Ok(FileIntegrity::CopyOutdated) => {
             warning("intact, but its backup copy is damaged or outdated; the agent repairs the copy at its next start")
         }
-        Ok(Condition::Unprotected) => warning("not checked, because no checksum is stored for this file"),
-        Ok(Condition::Edited) => {
+        Ok(FileIntegrity::Unprotected) => warning("not checked, because no checksum is stored for this file"),
+        Ok(FileIntegrity::Edited) => {
             warning("changed outside the agent; the agent uses the edited file if its content is valid")
         }
-        Ok(Condition::Truncated) => Finding::Damaged(format!("truncated; {}", mirrored::undo_hint(path))),
-        Ok(Condition::Restorable) => warning("damaged; the agent restores it from its backup copy at the next start"),
+        Ok(FileIntegrity::Truncated) => Finding::Damaged(format!("truncated; {}", mirrored::copy_recovery_hint(path))),
+        Ok(FileIntegrity::Restorable) => {
+            warning("damaged; the agent restores it from its backup copy at the next start")
+        }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             warning("missing; the agent assumes that the file was deleted on purpose")
         }

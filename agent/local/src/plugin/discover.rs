@@ -5,7 +5,7 @@ use agent_core::secret::Redactor;
 use agent_wasm::World;
 
 use super::redaction::RunSecrets;
-use super::{LoadedVersion, RunError, Slot};
+use super::{LoadedVersion, PluginSlot, RunError};
 use crate::discovery::DiscoverSettings;
 
 impl LoadedVersion {
@@ -13,8 +13,12 @@ impl LoadedVersion {
     ///
     /// # Errors
     /// The plugin is not a discoverer, its config is invalid, or the run failed.
-    pub async fn discover(&self, slot: &Slot, block: &DiscoverSettings) -> Result<Vec<DiscoveredService>, RunError> {
-        self.can_run(slot, World::Discoverer, &block.config)?;
+    pub async fn discover(
+        &self,
+        slot: &PluginSlot,
+        block: &DiscoverSettings,
+    ) -> Result<Vec<DiscoveredService>, RunError> {
+        self.check_kind_and_config(slot, World::Discoverer, &block.config)?;
         let (grants, limits) = (&slot.settings.grants, &slot.settings.limits);
         let subject = format!("discover:{}", block.policy.name);
         let secrets = RunSecrets::new(Redactor::default(), grants, &block.config);

@@ -50,7 +50,7 @@ impl Histories {
         let Store { checks, series } = &mut *self.store.lock();
         let definition = definition_digest(run);
         let previous = checks.remove(run.check);
-        *series -= previous.as_ref().map_or(0, |entry| entry.history.series());
+        *series -= previous.as_ref().map_or(0, |entry| entry.history.series_count());
         let previous = previous.filter(|entry| entry.definition == definition);
         let mut history = previous.map(|entry| entry.history).unwrap_or_default();
         let samples = metrics.iter().map(|Metric { name, kind, value, labels }| Sample {
@@ -59,9 +59,9 @@ impl Histories {
             is_counter: *kind == MetricKind::Counter,
             value: *value,
         });
-        history.record(self.now(), samples, SERIES_MAX.saturating_sub(*series + history.series()));
-        if history.series() > 0 {
-            *series += history.series();
+        history.record(self.now(), samples, SERIES_MAX.saturating_sub(*series + history.series_count()));
+        if history.series_count() > 0 {
+            *series += history.series_count();
             checks.insert(run.check.to_owned(), Entry { definition, history });
         }
     }
@@ -88,7 +88,7 @@ impl Histories {
     fn retain(&self, is_registered: impl Fn(&str) -> bool) {
         let Store { checks, series } = &mut *self.store.lock();
         checks.retain(|check, _| is_registered(check));
-        *series = checks.values().map(|entry| entry.history.series()).sum();
+        *series = checks.values().map(|entry| entry.history.series_count()).sum();
     }
 
     fn now(&self) -> Instant {

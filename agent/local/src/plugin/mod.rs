@@ -34,7 +34,7 @@ pub use error::{ActivationError, RunError, UnavailableError};
 pub use history::Histories;
 pub use metrics::PluginMetric;
 pub use settings::PluginDeclarations;
-pub use slot::{LoadedVersion, Slot, State};
+pub use slot::{LoadedVersion, PluginSlot, State};
 
 use crate::discovery::Discoverers;
 use agent_tls::TlsConnector;
@@ -80,7 +80,7 @@ pub struct Plugins {
     options: HostOptions,
     /// The Wasm host. It is created when the first plugin loads, so that an agent without plugins has no Wasm engine.
     host: OnceCell<Host>,
-    slots: ArcSwap<BTreeMap<String, Arc<Slot>>>,
+    slots: ArcSwap<BTreeMap<String, Arc<PluginSlot>>>,
     changes: watch::Sender<()>,
     measured: Measurements,
     /// The recent values of each check.
@@ -124,7 +124,7 @@ impl Plugins {
     /// Creates the declared plugins, with no version loaded yet.
     pub fn new(options: HostOptions, declared: PluginDeclarations) -> Arc<Plugins> {
         let changes = watch::Sender::default();
-        let slot = |(name, settings): (String, _)| (name.clone(), Slot::new(name, settings, changes.clone()));
+        let slot = |(name, settings): (String, _)| (name.clone(), PluginSlot::new(name, settings, changes.clone()));
         let slots = ArcSwap::from_pointee(declared.into_iter().map(slot).collect());
         Arc::new(Plugins {
             options,
@@ -138,12 +138,12 @@ impl Plugins {
     }
 
     /// Replaces the declarations. A plugin with the same name keeps its active version. Restart the update loops afterwards.
-    pub fn declare(&self, declared: PluginDeclarations) {
+    pub fn replace_declarations(&self, declared: PluginDeclarations) {
         let old = self.slots.load();
         let slot = |(name, settings): (String, settings::PluginSettings)| {
             let slot = match old.get(&name).filter(|slot| slot.settings.origin.is_hub() == settings.origin.is_hub()) {
                 Some(slot) => slot.with_settings(settings),
-                None => Slot::new(name.clone(), settings, self.changes.clone()),
+                None => PluginSlot::new(name.clone(), settings, self.changes.clone()),
             };
             (name, slot)
         };
@@ -162,7 +162,7 @@ impl Plugins {
     }
 
     /// Every plugin, by name.
-    pub fn slots(&self) -> Arc<BTreeMap<String, Arc<Slot>>> {
+    pub fn slots(&self) -> Arc<BTreeMap<String, Arc<PluginSlot>>> {
         self.slots.load_full()
     }
 
@@ -195,7 +195,7 @@ impl Plugins {
     ///
     /// # Errors
     /// The plugin is not declared or not loaded.
-    pub fn active_version(&self, name: &str) -> Result<(Arc<Slot>, Arc<LoadedVersion>), UnavailableError> {
+    pub fn active_version(&self, name: &str) -> Result<(Arc<PluginSlot>, Arc<LoadedVersion>), UnavailableError> {
         let Some(slot) = self.slots.load().get(name).cloned() else {
             return Err(UnavailableError::NotDeclared { name: name.to_owned() });
         };
@@ -217,11 +217,11 @@ impl Plugins {
 
     /// Returns a receiver for the number of runs that are waiting for memory. First waits until a plugin has been
     /// loaded.
-    pub async fn delayed_runs(&self) -> watch::Receiver<usize> {
+    pub async fn watch_memory_delayed_runs(&self) -> watch::Receiver<usize> {
         let mut changes = self.changes();
         loop {
             if let Some(host) = self.host.get() {
-                return host.delayed_runs();
+                return host.watch_delayed_runs();
             }
             changes.changed().await.expect("the sender is in `self`");
         }

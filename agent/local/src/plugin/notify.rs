@@ -8,7 +8,7 @@ use agent_runtime::env::BoxFuture;
 use agent_wasm::{FailureKind, Grants, World};
 
 use super::redaction::RunSecrets;
-use super::{LoadedVersion, Plugins, RunError, Slot};
+use super::{LoadedVersion, PluginSlot, Plugins, RunError};
 
 impl LoadedVersion {
     /// Makes one delivery attempt with the grants of `slot`. `subject` names the notifier in log lines.
@@ -17,12 +17,12 @@ impl LoadedVersion {
     /// Why the notification was not delivered. The message may quote the config.
     pub async fn notify(
         &self,
-        slot: &Slot,
+        slot: &PluginSlot,
         subject: &str,
         config: &str,
         notification: &Notification,
     ) -> Result<(), RunError> {
-        self.can_run(slot, World::Notifier, config)?;
+        self.check_kind_and_config(slot, World::Notifier, config)?;
         let (grants, limits) = (&slot.settings.grants, &slot.settings.limits);
         let ran = collect_secrets(slot, config)
             .run_with_redaction(self.plugin.notify(grants, limits, subject, config, notification))
@@ -37,13 +37,13 @@ impl LoadedVersion {
     /// The plugin's schema rejects the config, or the plugin crashes or exceeds a limit. The message has no secrets.
     pub async fn notify_dry_run(
         &self,
-        slot: &Slot,
+        slot: &PluginSlot,
         name: &str,
         settings: &NotifierSettings,
         sample: &Notification,
     ) -> Result<(), RunError> {
         let config = settings.config.expose();
-        self.can_run(slot, World::Notifier, &config)
+        self.check_kind_and_config(slot, World::Notifier, &config)
             .map_err(|error| error.redacted(|message| redact(slot, settings, message)))?;
         let grants = Grants { environment: slot.settings.grants.environment.clone(), ..Grants::default() };
         let run = self.plugin.notify(&grants, &slot.settings.limits, name, &config, sample);
@@ -74,20 +74,20 @@ impl NotificationSender for Plugins {
             Ok(active) => active,
             Err(error) => return Some(error.to_string()),
         };
-        let error = version.can_run(&slot, World::Notifier, &settings.config.expose()).err()?;
+        let error = version.check_kind_and_config(&slot, World::Notifier, &settings.config.expose()).err()?;
         Some(redact(&slot, settings, &error.to_string()))
     }
 }
 
 /// Collects the secrets to hide in a notifier's log lines. The path of a webhook URL counts as a secret.
-fn collect_secrets(slot: &Slot, config: &str) -> RunSecrets {
+fn collect_secrets(slot: &PluginSlot, config: &str) -> RunSecrets {
     let mut redactor = Redactor::default();
-    config.split('"').filter(|text| text.contains("://")).for_each(|url| redactor.add_whole_url(url));
+    config.split('"').filter(|text| text.contains("://")).for_each(|url| redactor.add_url_with_secret_path(url));
     RunSecrets::new(redactor, &slot.settings.grants, config)
 }
 
 /// Hides the values of the notifier's config and environment variables.
-fn redact(slot: &Slot, settings: &NotifierSettings, error: &str) -> String {
+fn redact(slot: &PluginSlot, settings: &NotifierSettings, error: &str) -> String {
     let granted = slot.settings.grants.environment.iter();
     let environment = granted.filter_map(|name| Some((name.clone(), std::env::var(name).ok()?)));
     settings.config.redact(error, &environment.collect::<Vec<_>>())

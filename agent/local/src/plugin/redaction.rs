@@ -36,7 +36,7 @@ impl RunSecrets {
     }
 
     /// Removes fragments of secrets from a check's output, which the host has truncated to `bytes_max`.
-    pub(super) fn without_fragments(&self, output: String, bytes_max: u64) -> String {
+    pub(super) fn redact_truncated_secrets(&self, output: String, bytes_max: u64) -> String {
         self.0.hide_truncated_secrets(output, usize::try_from(bytes_max).unwrap_or(usize::MAX))
     }
 

@@ -16,10 +16,10 @@ use agent_wasm::{
 use serde_json::Value;
 
 /// The default number of trial runs of a new version alongside the active version.
-const TRIALS_DEFAULT: u32 = 3;
+const TRIAL_RUNS_DEFAULT: u32 = 3;
 
 /// The maximum value of `trials`.
-const TRIALS_MAX: u32 = 100;
+const TRIAL_RUNS_MAX: u32 = 100;
 
 /// The maximum number of plugins per agent.
 const PLUGINS_MAX: usize = 256;
@@ -87,7 +87,7 @@ impl PluginSettings {
     /// Returns the rules for which callers may use the plugin.
     pub fn access(&self, is_usable_by_hub: bool) -> PluginAccess {
         // Ignore the `state` grant, because each check has its own saved state.
-        let has_grants = self.grants.exceeds(&Grants { state: true, ..Grants::default() }).is_some();
+        let has_grants = self.grants.first_key_exceeding(&Grants { state: true, ..Grants::default() }).is_some();
         PluginAccess { has_grants, usable_by: self.usable_by.clone(), is_usable_by_hub }
     }
 }
@@ -136,7 +136,7 @@ pub enum SettingsError {
     #[error(transparent)]
     Digest(#[from] InvalidDigest),
     /// `trials` exceeds its maximum.
-    #[error("trials is {0}; at most {TRIALS_MAX} are allowed")]
+    #[error("trials is {0}; at most {TRIAL_RUNS_MAX} are allowed")]
     TooManyTrials(u32),
     /// `usable_by` is invalid.
     #[error(transparent)]
@@ -189,7 +189,7 @@ pub fn parse_declarations(written: &[Value]) -> Result<PluginDeclarations, Decla
 /// # Errors
 /// The block is invalid. The message names the key.
 pub fn parse_plugin_settings(block: &Value) -> Result<PluginSettings, SettingsError> {
-    let fields = open_block(block, &["path", "digest", "allow", "limits", "trials", "bundled", "usable_by"], "")?;
+    let fields = block_fields(block, &["path", "digest", "allow", "limits", "trials", "bundled", "usable_by"], "")?;
     let is_bundled = fields.flag("bundled")? == Some(true);
     let origin = match (fields.string("path")?, fields.string("digest")?) {
         (path, digest) if path.is_empty() && digest.is_empty() && is_bundled => Origin::Bundled,
@@ -200,10 +200,10 @@ pub fn parse_plugin_settings(block: &Value) -> Result<PluginSettings, SettingsEr
         _ => return Err(SettingsError::PathWithDigest),
     };
     let trials = match fields.get("trials") {
-        None => TRIALS_DEFAULT,
+        None => TRIAL_RUNS_DEFAULT,
         Some(_) => fields.count("trials")?,
     };
-    if trials > TRIALS_MAX {
+    if trials > TRIAL_RUNS_MAX {
         return Err(SettingsError::TooManyTrials(trials));
     }
     let none = Value::Null;
@@ -221,7 +221,7 @@ pub fn parse_plugin_settings(block: &Value) -> Result<PluginSettings, SettingsEr
 /// # Errors
 /// A key or a grant is invalid.
 pub fn parse_grants(block: &Value) -> Result<Grants, SettingsError> {
-    let fields = open_block(block, GRANT_KEYS, "allow.")?;
+    let fields = block_fields(block, GRANT_KEYS, "allow.")?;
     let flag = |key| fields.flag(key).map(Option::unwrap_or_default);
     let list = |key| fields.strings(key);
     fn parse_each<T>(texts: Vec<String>, parse: fn(&str) -> Result<T, GrantError>) -> Result<Vec<T>, GrantError> {
@@ -244,7 +244,7 @@ pub fn parse_grants(block: &Value) -> Result<Grants, SettingsError> {
 }
 
 fn parse_limits(block: &Value) -> Result<Limits, SettingsError> {
-    let fields = open_block(block, &["memory", "cpu", "wall", "output", "files", "sockets"], "limits.")?;
+    let fields = block_fields(block, &["memory", "cpu", "wall", "output", "files", "sockets"], "limits.")?;
     let default = Limits::default();
     let size = |key: &str, default: u64| fields.get(key).map_or(Ok(default), |value| parse_size_bytes(value, key));
     let time = |key: &str, default: Duration| match fields.get(key) {
@@ -272,7 +272,11 @@ fn parse_limits(block: &Value) -> Result<Limits, SettingsError> {
 
 /// Returns the fields of a block, or of a list with one block. The error for an unknown key shows the key with `prefix`
 /// and lists the valid keys.
-fn open_block<'a>(block: &'a Value, known: &'static [&'static str], prefix: &str) -> Result<Fields<'a>, SettingsError> {
+fn block_fields<'a>(
+    block: &'a Value,
+    known: &'static [&'static str],
+    prefix: &str,
+) -> Result<Fields<'a>, SettingsError> {
     let block = match block {
         Value::Array(items) if items.len() == 1 => &items[0],
         other => other,
@@ -339,7 +343,7 @@ mod tests {
         let Limits { memory_bytes, cpu, sockets, output_bytes, .. } = redis.limits;
         assert_eq!((memory_bytes, cpu, sockets, output_bytes), (32 << 20, Duration::from_millis(50), 2, 512));
         assert_eq!(redis.trials, 1);
-        assert_eq!((&declared["other"].origin, declared["other"].trials), (&Origin::Published, TRIALS_DEFAULT));
+        assert_eq!((&declared["other"].origin, declared["other"].trials), (&Origin::Published, TRIAL_RUNS_DEFAULT));
     }
 
     #[test]

@@ -51,7 +51,7 @@ pub struct State {
 }
 
 /// A declared plugin.
-pub struct Slot {
+pub struct PluginSlot {
     /// The plugin name.
     pub name: String,
     /// The declared settings.
@@ -66,21 +66,21 @@ pub struct Slot {
     changes: watch::Sender<()>,
 }
 
-impl Slot {
-    pub(super) fn new(name: String, settings: PluginSettings, changes: watch::Sender<()>) -> Arc<Slot> {
+impl PluginSlot {
+    pub(super) fn new(name: String, settings: PluginSettings, changes: watch::Sender<()>) -> Arc<PluginSlot> {
         let (state, retries) = Default::default();
-        Arc::new(Slot { name, settings, serving: Arc::default(), swaps: Arc::default(), state, retries, changes })
+        Arc::new(PluginSlot { name, settings, serving: Arc::default(), swaps: Arc::default(), state, retries, changes })
     }
 
     /// Returns a slot for the same plugin with new settings.
-    pub(super) fn with_settings(&self, settings: PluginSettings) -> Arc<Slot> {
+    pub(super) fn with_settings(&self, settings: PluginSettings) -> Arc<PluginSlot> {
         let (name, serving, swaps) = (self.name.clone(), Arc::clone(&self.serving), Arc::clone(&self.swaps));
         let mut state = self.state();
         if settings != self.settings {
             (state.offered, state.refused, state.source_error) = (None, None, None);
         }
         let (state, retries) = (watch::Sender::new(state), watch::Sender::default());
-        Arc::new(Slot { name, settings, serving, swaps, state, retries, changes: self.changes.clone() })
+        Arc::new(PluginSlot { name, settings, serving, swaps, state, retries, changes: self.changes.clone() })
     }
 
     /// The active version.
@@ -117,12 +117,12 @@ impl Slot {
     }
 
     /// Asks the update loop to load the rejected version again. With `force`, the version skips its trials.
-    pub fn retry(&self, force: bool) {
+    pub fn retry_rejected_version(&self, force: bool) {
         self.retries.send_replace(force);
     }
 
-    /// Subscribes to calls of [`Slot::retry`].
-    pub fn retries(&self) -> watch::Receiver<bool> {
+    /// Subscribes to calls of [`PluginSlot::retry_rejected_version`].
+    pub fn subscribe_to_retries(&self) -> watch::Receiver<bool> {
         self.retries.subscribe()
     }
 
@@ -143,7 +143,7 @@ impl Slot {
 
     /// Returns the digest of the desired version if that version is active, or else the reason that it is not active.
     /// Returns `None` while the version is being fetched, loaded or tested.
-    pub fn outcome(&self) -> Option<Result<Digest, ActivationError>> {
+    pub fn activation_result(&self) -> Option<Result<Digest, ActivationError>> {
         let state = self.state();
         let wanted = match self.settings.origin {
             Origin::Digest(digest) | Origin::Hub { digest, .. } => Some(digest),
@@ -155,7 +155,7 @@ impl Slot {
         active.map(Ok).or(rejection.or(state.source_error.map(ActivationError::UnreadableSource)).map(Err))
     }
 
-    /// Resolves when [`Slot::outcome`] may differ from its value at the time of this call.
+    /// Resolves when [`PluginSlot::activation_result`] may differ from its value at the time of this call.
     pub fn changed(&self) -> impl Future<Output = ()> + Send + '_ {
         let (mut states, mut swaps) = (self.state.subscribe(), self.version_changes());
         async move {
@@ -229,7 +229,7 @@ impl LoadedVersion {
     }
 
     /// Runs a check with the grants of `slot`.
-    pub async fn run(&self, slot: &Slot, run: &Run<'_>) -> CheckRun {
+    pub async fn run(&self, slot: &PluginSlot, run: &Run<'_>) -> CheckRun {
         let (values, redactor) = match secrets::read(run.permit).await {
             Ok(secrets) => secrets,
             Err(reason) => return (Err(RunError::NotStarted(reason)), Vec::new()),
@@ -240,14 +240,14 @@ impl LoadedVersion {
             grants.to_mut().closed_ports.extend(&run.permit.closed_ports);
         }
         let secrets = RunSecrets::new(redactor, &grants, &config);
-        if let Err(error) = self.can_run(slot, World::HealthCheck, &config) {
+        if let Err(error) = self.check_kind_and_config(slot, World::HealthCheck, &config) {
             return (Err(error.redacted(|message| secrets.redact(message))), Vec::new());
         }
         let limits = effective_limits(&slot.settings.limits, run);
         let ran = secrets.run_with_redaction(self.plugin.check(&grants, &limits, run.check, &config)).await;
         match ran.result {
             Ok(mut found) => {
-                let mut output = secrets.without_fragments(found.output, limits.output_bytes);
+                let mut output = secrets.redact_truncated_secrets(found.output, limits.output_bytes);
                 let mut unreported = ran.denied;
                 unreported.retain(|clause| !output.contains(clause));
                 if found.status != Status::Passing && !unreported.is_empty() {
@@ -268,13 +268,13 @@ impl LoadedVersion {
     /// data.
     pub async fn render(
         &self,
-        slot: &Slot,
+        slot: &PluginSlot,
         subject: &str,
         request: RenderRequest,
         catalog: Arc<dyn Catalog>,
         hides_values: bool,
     ) -> (Result<Vec<File>, RunError>, Vec<Read>) {
-        if let Err(error) = self.can_run(slot, World::TemplateRenderer, &request.config) {
+        if let Err(error) = self.check_kind_and_config(slot, World::TemplateRenderer, &request.config) {
             return (Err(error), Vec::new());
         }
         let (grants, limits) = (&slot.settings.grants, &slot.settings.limits);
@@ -295,7 +295,7 @@ impl LoadedVersion {
     }
 
     /// Checks that the version is of the needed kind and that its schema accepts the config.
-    pub(super) fn can_run(&self, slot: &Slot, needed: World, config: &str) -> Result<(), RunError> {
+    pub(super) fn check_kind_and_config(&self, slot: &PluginSlot, needed: World, config: &str) -> Result<(), RunError> {
         if !self.plugin.supports(needed) {
             let (actual, needed) = (self.plugin.world().name(), needed.name());
             return Err(RunError::NotStarted(format!("plugin {:?} is a {actual}, not a {needed}", slot.name)));

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_cluster::acl::{AccessControl, DENIED, TokenUse, UnknownToken};
+use agent_cluster::acl::{AccessControl, PERMISSION_DENIED_MESSAGE, TokenUse, UnknownToken};
 use agent_cluster::catalog::{Catalog, sync_result};
 use agent_cluster::client::RemoteCatalog;
 use agent_cluster::leader::levels::FeatureLevels;
 use agent_cluster::leader::propose::propose;
 use agent_cluster::rpc::Pool;
-use agent_core::acl::effect::Writer;
+use agent_core::acl::effect::WriteAuthorizer;
 use agent_core::acl::enforcement::is_bootstrapped;
 use agent_core::acl::{Access, Resource};
 use agent_core::local::anti_entropy::CatalogNodeRecords;
@@ -60,7 +60,12 @@ impl RaftCatalog {
     ///
     /// # Errors
     /// [`WriteError`].
-    pub async fn write_as(&self, command: Command, token: &str, own_node: Option<&str>) -> Result<Reply, WriteError> {
+    pub async fn write_for_agent(
+        &self,
+        command: Command,
+        token: &str,
+        own_node: Option<&str>,
+    ) -> Result<Reply, WriteError> {
         if let Some(why) = self.denial_reason(&command, token, own_node).await? {
             return Ok(Reply::Refused(Refusal::Other(why)));
         }
@@ -93,7 +98,8 @@ impl RaftCatalog {
             Ok(Some(resolved)) => resolved,
             Err(UnknownToken) => return Ok(Some(UnknownToken.to_string())),
         };
-        let decision = Writer { rights: &resolved.rights, own_node }.command(&self.store.snapshot(), command);
+        let decision =
+            WriteAuthorizer { rights: &resolved.rights, own_node }.authorize_command(&self.store.snapshot(), command);
         Ok(decision.err().map(|missing| missing.to_string()))
     }
 
@@ -110,7 +116,7 @@ impl RaftCatalog {
     ///
     /// # Errors
     /// [`ReadError`].
-    pub async fn read_as(
+    pub async fn read_for_agent(
         &self,
         name: &str,
         past: Index,
@@ -152,7 +158,7 @@ impl Catalog for RaftCatalog {
     }
 
     fn tokens(&self, command: &Command, given: &str) -> Vec<String> {
-        self.access.tokens_for(command, given)
+        self.access.candidate_tokens_for_command(command, given)
     }
 
     fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, CatalogNodeRecords), ReadError>> {
@@ -209,13 +215,13 @@ pub(super) async fn write_all(
     let mut running = JoinSet::new();
     for (place, (command, token)) in writes.into_iter().enumerate() {
         if place == 0 {
-            results[0] = write_one(&*catalog, command, &token).await;
+            results[0] = write_with_first_authorized_token(&*catalog, command, &token).await;
             continue;
         }
         let (catalog, permits) = (catalog.clone(), permits.clone());
         running.spawn(async move {
             let _permit = permits.acquire_owned().await;
-            (place, write_one(&*catalog, command, &token).await)
+            (place, write_with_first_authorized_token(&*catalog, command, &token).await)
         });
     }
     while let Some(written) = running.join_next().await {
@@ -228,10 +234,10 @@ pub(super) async fn write_all(
 }
 
 /// Writes a command with the first token that is authorized for it.
-async fn write_one(catalog: &dyn Catalog, command: Command, given: &str) -> SyncResult {
-    let mut result = SyncResult::Blocked(DENIED.to_owned());
+async fn write_with_first_authorized_token(catalog: &dyn Catalog, command: Command, given: &str) -> SyncResult {
+    let mut result = SyncResult::Blocked(PERMISSION_DENIED_MESSAGE.to_owned());
     for token in catalog.tokens(&command, given) {
-        result = write_with(catalog, command.clone(), &token).await;
+        result = write_with_token(catalog, command.clone(), &token).await;
         if !matches!(result, SyncResult::Blocked(_)) {
             break;
         }
@@ -239,13 +245,13 @@ async fn write_one(catalog: &dyn Catalog, command: Command, given: &str) -> Sync
     result
 }
 
-async fn write_with(catalog: &dyn Catalog, command: Command, token: &str) -> SyncResult {
-    let span = tracing::trace_span!("sync", trace_id = Empty, check = check_ids(&command));
+async fn write_with_token(catalog: &dyn Catalog, command: Command, token: &str) -> SyncResult {
+    let span = tracing::trace_span!("sync", trace_id = Empty, check = format_check_ids(&command));
     catalog.write(command, token).instrument(span).await
 }
 
 /// The IDs of the checks in a registration, for logging.
-fn check_ids(command: &Command) -> Option<String> {
+fn format_check_ids(command: &Command) -> Option<String> {
     let Command::Register(register) = command else { return None };
     let ids: Vec<&str> = register.checks.iter().map(|check| &*check.id).collect();
     (!ids.is_empty()).then(|| ids.join(","))

@@ -69,7 +69,8 @@ impl RunningProbes {
 async fn probe_until_conclusive(prober: &dyn Prober, spec: &CheckSpec) -> Outcome {
     loop {
         let is_failure = |outcome: &Outcome| outcome.status != Status::Passing;
-        if let Some(outcome) = exhaustion::observe(probe_catching_panics(prober, spec), is_failure).await {
+        if let Some(outcome) = exhaustion::run_detecting_shortage(probe_catching_panics(prober, spec), is_failure).await
+        {
             return outcome;
         }
         tokio::time::sleep(EXHAUSTION_RETRY_DELAY).await;

@@ -21,7 +21,7 @@ use tokio_rustls::TlsAcceptor;
 use super::certificates::{ReloadingTlsConfig, read_certificates, read_key};
 use super::overload::OverloadGuard;
 use super::{Gateway, Snapshots};
-use crate::counter::Counter;
+use crate::counter::ConcurrencyCounter;
 use crate::http::{
     self, Body, FORWARDING_HEADERS, Handler, Head, apply, apply_to_request, normalize, remove_header,
     remove_identity_headers, rewrite_path, text_response, with_connection_close,
@@ -81,7 +81,7 @@ struct ListenerState {
 struct CurrentListenerState {
     port: watch::Receiver<Arc<ListenerState>>,
     registered: InboundSettings,
-    connections: Arc<Counter>,
+    connections: Arc<ConcurrencyCounter>,
     overload: OverloadGuard,
 }
 
@@ -114,7 +114,7 @@ impl Ingress {
             let is_http = matches!(routes, Routes::Http(_));
             let key = (number, tls.is_some(), is_http);
             let port = Arc::new(ListenerState {
-                tls: tls.map(|settings| self.termination(settings, is_http)),
+                tls: tls.map(|settings| self.build_tls_termination(settings, is_http)),
                 routes,
                 normalization: snapshot.normalization(),
                 upstreams: Arc::clone(&self.upstreams),
@@ -139,7 +139,7 @@ impl Ingress {
         }
     }
 
-    fn termination(&self, settings: ListenerTls, is_http: bool) -> TlsTermination {
+    fn build_tls_termination(&self, settings: ListenerTls, is_http: bool) -> TlsTermination {
         let alpn: &'static [&'static str] = if is_http { &["h2", "http/1.1"] } else { &[] };
         let (gateway, leaf) = (Arc::clone(&self.gateway), self.leaf.clone());
         TlsTermination { gateway, settings, leaf, alpn, config: ReloadingTlsConfig::new() }
@@ -152,7 +152,7 @@ impl Ingress {
         let ((tx, current), (guard, shutdown)) = (watch::channel(port), Shutdown::channel());
         let current = Arc::new(CurrentListenerState {
             port: current,
-            registered: self.gateway.spec.inbound(),
+            registered: self.gateway.spec.inbound_settings(),
             connections: Arc::default(),
             overload: OverloadGuard::new(&self.gateway.capacity, &self.gateway.source),
         });
@@ -177,7 +177,7 @@ impl Upstreams {
         }
     }
 
-    fn client(&self, backend: &Backend) -> Arc<UpstreamClient> {
+    fn get_or_start_client(&self, backend: &Backend) -> Arc<UpstreamClient> {
         let mut clients = self.clients.lock();
         let known = clients.get(&backend.service).and_then(|known| Upstreams::find(known, backend));
         known.unwrap_or_else(|| {
@@ -204,7 +204,7 @@ impl CurrentListenerState {
 
     async fn serve(self: Arc<Self>, stream: Box<dyn Stream>, caller: Caller, shutdown: Shutdown) {
         let Some(_slot) = self.overload.admit_connection() else { return };
-        let stream = self.overload.observe(stream);
+        let stream = self.overload.with_input_accounting(stream);
         tokio::select! {
             biased;
             () = Arc::clone(&self).serve_admitted(stream, caller, shutdown) => {}
@@ -216,8 +216,8 @@ impl CurrentListenerState {
         let port = self.get();
         let context = &port.upstreams.context;
         let Ok(settings) = context.settings().await else { return };
-        let limit = settings.inbound(self.registered).max_connections;
-        let Some(_slot) = self.connections.admit(limit) else {
+        let limit = settings.effective_inbound_settings(self.registered).max_connections;
+        let Some(_slot) = self.connections.try_acquire_slot(limit) else {
             // Clients outside the mesh must not be able to fill the log.
             return tracing::debug!(
                 gateway = context.service,
@@ -232,7 +232,11 @@ impl CurrentListenerState {
                 Err(error) => return tracing::debug!(error, "TLS handshake with a gateway's client failed"),
             };
         }
-        let tcp = if let Routes::Tcp(backend) = &port.routes { Some(port.upstreams.client(backend)) } else { None };
+        let tcp = if let Routes::Tcp(backend) = &port.routes {
+            Some(port.upstreams.get_or_start_client(backend))
+        } else {
+            None
+        };
         drop(port);
         match tcp {
             Some(client) => client.forward(stream, &caller).await,
@@ -251,7 +255,7 @@ impl Handler for CurrentListenerState {
                 ));
             };
             let mut response = self.get().forward(request, caller).await;
-            response.body_mut().hold(slot);
+            response.body_mut().retain_until_end(slot);
             response
         })
     }
@@ -279,15 +283,15 @@ impl ListenerState {
             return text_response(StatusCode::BAD_REQUEST, "the rewritten path is invalid");
         }
         apply_to_request(&backend.policy.request_headers, &mut head, &mut body);
-        let client = self.upstreams.client(backend);
-        let mut response = client.send_with(Request::from_parts(head, body), &caller, &backend.policy).await;
+        let client = self.upstreams.get_or_start_client(backend);
+        let mut response = client.send_with_overrides(Request::from_parts(head, body), &caller, &backend.policy).await;
         apply(&backend.policy.response_headers, response.headers_mut());
         response
     }
 
     async fn not_found(&self, head: &Parts, caller: &Caller) -> Response<Body> {
         let context = &self.upstreams.context;
-        if let Some(entry) = context.settings().await.ok().and_then(|settings| settings.access_entry(head)) {
+        if let Some(entry) = context.settings().await.ok().and_then(|settings| settings.start_access_log_entry(head)) {
             entry.write(&context.service, "", caller, StatusCode::NOT_FOUND);
         }
         text_response(StatusCode::NOT_FOUND, "the gateway has no route for this host and path")
@@ -314,14 +318,15 @@ impl TlsTermination {
             let pairs = pems.chunks(2).map(|pair| parse_certificate_and_key(&pair[0], &pair[1]));
             server_config(&pairs.collect::<Result<Vec<_>, _>>()?, &self.settings.parameters, self.alpn)
         };
-        let config = self.config.get(self.read(), |pems| build(pems).map_err(|error| error.to_string())).await?;
+        let config =
+            self.config.get(self.read_pem_files(), |pems| build(pems).map_err(|error| error.to_string())).await?;
         let handshake = timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(config).accept(stream)).await;
         let secured = handshake.map_err(|_| "the TLS handshake timed out")?.map_err(|error| error.to_string())?;
         Ok(Box::new(secured))
     }
 
     /// Reads the chain and then the key of each certificate, as PEM.
-    async fn read(&self) -> Result<Vec<String>, String> {
+    async fn read_pem_files(&self) -> Result<Vec<String>, String> {
         let mut pems = Vec::new();
         for source in &self.settings.certificates {
             pems.extend(match source {

@@ -76,7 +76,7 @@ impl GatewaySpec {
             if config["envoy_gateway_no_default_bind"] == true || config["envoy_gateway_no_default_bind"] == "true" {
                 return Err("envoy_gateway_no_default_bind is not supported: set proxy.config.bind_address".to_owned());
             }
-            if service.kind == gateway::TERMINATING && service.port == 0 {
+            if service.kind == gateway::TERMINATING_SERVICE_KIND && service.port == 0 {
                 return Err("a terminating gateway needs a port".to_owned());
             }
             let address = match &config["bind_address"] {
@@ -91,7 +91,7 @@ impl GatewaySpec {
     }
 
     /// The settings in the registration, which override those in config entries.
-    fn inbound(&self) -> InboundSettings {
+    fn inbound_settings(&self) -> InboundSettings {
         InboundSettings { max_connections: self.max_connections, ..InboundSettings::default() }
     }
 
@@ -125,11 +125,11 @@ impl Gateway {
             tokio::select! {
                 biased;
                 () = stop => {}
-                () = gateway.publish(tx) => {}
+                () = gateway.publish_snapshots(tx) => {}
             }
         };
         let served = async {
-            match gateway.spec.kind == gateway::TERMINATING {
+            match gateway.spec.kind == gateway::TERMINATING_SERVICE_KIND {
                 true => terminating::run(&gateway, snapshots).await,
                 false => ingress::run(&gateway, snapshots).await,
             }
@@ -137,7 +137,7 @@ impl Gateway {
         tokio::join!(published, served);
     }
 
-    async fn publish(&self, tx: watch::Sender<Snapshot>) {
+    async fn publish_snapshots(&self, tx: watch::Sender<Snapshot>) {
         let GatewaySpec { kind, name, .. } = &self.spec;
         let call = Call::get(format!("/v1/internal/connect/gateway/{kind}/{}", escape_path(name)));
         let mut query = self.source.api().0.json::<Snapshot>(call).watch();
@@ -165,7 +165,7 @@ impl Gateway {
     }
 
     /// Watches the non-critical instances of a service that is outside the mesh.
-    fn instances(&self, service: &str) -> BlockingQuery<Vec<Endpoint>> {
+    fn watch_external_instances(&self, service: &str) -> BlockingQuery<Vec<Endpoint>> {
         let call = Call::get(format!("/v1/health/service/{}", escape_path(service)));
         self.source.api().0.request(call, decode_instances).watch()
     }

@@ -8,18 +8,18 @@ use tokio::sync::watch;
 use tokio_util::io::InspectReader;
 
 use super::GatewaySource;
-use crate::counter::{Counter, Slot};
+use crate::counter::{ConcurrencyCounter, Slot};
 use crate::http::FailureLog;
 
 /// The estimated buffer space that a connection or request can fill with no input from its client. An unread response
 /// is one example.
-const BUFFERED_BYTES: u64 = 256 << 10;
+const BUFFER_ALLOWANCE_BYTES: u64 = 256 << 10;
 
 /// The connection and request limits that all ingress and API gateways of an agent share.
 pub struct GatewayCapacity {
     limit: usize,
-    connections: Arc<Counter>,
-    requests: Arc<Counter>,
+    connections: Arc<ConcurrencyCounter>,
+    requests: Arc<ConcurrencyCounter>,
     log: FailureLog,
 }
 
@@ -30,8 +30,8 @@ impl GatewayCapacity {
         GatewayCapacity { limit, connections: Arc::default(), requests: Arc::default(), log: FailureLog::default() }
     }
 
-    fn admit(&self, counter: &Arc<Counter>) -> Option<Slot> {
-        let slot = counter.admit(Some(self.limit));
+    fn admit(&self, counter: &Arc<ConcurrencyCounter>) -> Option<Slot> {
+        let slot = counter.try_acquire_slot(Some(self.limit));
         if slot.is_none() && self.log.is_due() {
             tracing::warn!(
                 limit = self.limit,
@@ -55,11 +55,11 @@ impl OverloadGuard {
         OverloadGuard { capacity: Arc::clone(capacity), source: Arc::clone(source), level: source.shedding_level() }
     }
 
-    fn admit(&self, counter: &Arc<Counter>) -> Option<Slot> {
+    fn admit(&self, counter: &Arc<ConcurrencyCounter>) -> Option<Slot> {
         if self.level.as_ref().is_some_and(|level| level.borrow().rejects_gateway_clients()) {
             return None;
         }
-        self.capacity.admit(counter).inspect(|_| self.source.record_input(BUFFERED_BYTES))
+        self.capacity.admit(counter).inspect(|_| self.source.record_input(BUFFER_ALLOWANCE_BYTES))
     }
 
     /// Counts a connection until the slot is dropped.
@@ -73,7 +73,7 @@ impl OverloadGuard {
     }
 
     /// Wraps a client's stream so that its input counts toward the agent's next memory measurement.
-    pub fn observe(&self, stream: Box<dyn Stream>) -> Box<dyn Stream> {
+    pub fn with_input_accounting(&self, stream: Box<dyn Stream>) -> Box<dyn Stream> {
         if self.level.is_none() {
             return stream;
         }

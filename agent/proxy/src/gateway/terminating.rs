@@ -8,7 +8,7 @@ use std::time::Duration;
 use agent_core::health::spec::TlsOptions;
 use agent_core::mesh::gateway::Link;
 use agent_core::mesh::routing::{InboundSettings, Protocol};
-use agent_runtime::dial::connect_unless_closed;
+use agent_runtime::dial::connect_unless_local_port_closed;
 use agent_runtime::env::{BoxFuture, Stream};
 use agent_tls::gateway::{client_config, parse_certificate_and_key};
 use agent_tls::handshake;
@@ -88,7 +88,7 @@ struct Target {
 
 impl Target {
     /// Replaces the proxy's connection pool. Also replaces the service that it connects to, if `replacement` is set.
-    fn reset(&self, replacement: Option<Arc<dyn Connect>>) {
+    fn reset_connection_pool(&self, replacement: Option<Arc<dyn Connect>>) {
         let mut service = self.service.lock();
         if let Some(replacement) = replacement {
             *service = replacement;
@@ -113,7 +113,7 @@ impl Services {
             linked.insert(name, service);
         }
         for running in before.values().filter_map(|removed| removed.running.get()) {
-            running.target.reset(Some(Arc::new(UnlinkedService)));
+            running.target.reset_connection_pool(Some(Arc::new(UnlinkedService)));
         }
     }
 
@@ -157,7 +157,7 @@ fn service_of(server_name: &str) -> Option<&str> {
 
 impl LinkedService {
     fn new(gateway: &Arc<Gateway>, link: Link, running: Option<RunningProxy>) -> LinkedService {
-        running.iter().for_each(|running| running.link(gateway, &link));
+        running.iter().for_each(|running| running.apply_link(gateway, &link));
         let (guard, unlinked) = Shutdown::channel();
         LinkedService { link, running: running.map_or_else(OnceLock::new, OnceLock::from), unlinked, _guard: guard }
     }
@@ -166,20 +166,21 @@ impl LinkedService {
         self.running.get_or_init(|| {
             let (name, service): (_, Arc<dyn Connect>) = (&self.link.service, Arc::new(UnlinkedService));
             let proxy = InboundProxy::start(&Context::start(&gateway.host, name), Arc::clone(&service));
-            let target = Arc::new(Target { proxy, settings: gateway.spec.inbound(), service: Mutex::new(service) });
+            let target =
+                Arc::new(Target { proxy, settings: gateway.spec.inbound_settings(), service: Mutex::new(service) });
             let ((tx, instances), mut task) = (watch::channel(None), JoinSet::new());
-            task.spawn(publish(Arc::clone(gateway), name.clone(), Arc::clone(&target), tx));
+            task.spawn(publish_instances(Arc::clone(gateway), name.clone(), Arc::clone(&target), tx));
             let running = RunningProxy { target, instances, _task: task };
-            running.link(gateway, &self.link);
+            running.apply_link(gateway, &self.link);
             running
         })
     }
 }
 
 impl RunningProxy {
-    fn link(&self, gateway: &Arc<Gateway>, link: &Link) {
+    fn apply_link(&self, gateway: &Arc<Gateway>, link: &Link) {
         let (gateway, instances) = (Arc::clone(gateway), self.instances.clone());
-        self.target.reset(Some(Arc::new(ExternalService {
+        self.target.reset_connection_pool(Some(Arc::new(ExternalService {
             gateway,
             link: link.clone(),
             instances,
@@ -188,18 +189,18 @@ impl RunningProxy {
     }
 }
 
-async fn publish(
+async fn publish_instances(
     gateway: Arc<Gateway>,
     service: String,
     target: Arc<Target>,
     tx: watch::Sender<Option<Arc<[Endpoint]>>>,
 ) {
-    let (mut query, name) = (gateway.instances(&service), format!("instances of {service}"));
+    let (mut query, name) = (gateway.watch_external_instances(&service), format!("instances of {service}"));
     loop {
         let instances: Arc<[Endpoint]> = next_value(&mut query, &name).await.into();
         if tx.send_replace(Some(Arc::clone(&instances))).is_some_and(|before| before != instances) {
             // Pooled connections may lead to an instance that is gone.
-            target.reset(None);
+            target.reset_connection_pool(None);
         }
     }
 }
@@ -246,7 +247,8 @@ impl ExternalService {
         let tls = if self.link.ca_file.is_empty() { None } else { Some(self.tls_config().await?) };
         let is_closed = self.gateway.source.is_port_closed(&self.link.service, instance.port);
         let stream =
-            connect_unless_closed(&self.gateway.host.env, (&instance.host, instance.port), is_closed, limit).await?;
+            connect_unless_local_port_closed(&self.gateway.host.env, (&instance.host, instance.port), is_closed, limit)
+                .await?;
         let Some(config) = tls else { return Ok(stream) };
         let options = TlsOptions { server_name: self.link.sni.clone(), skip_verify: false };
         let secured = timeout(HANDSHAKE_TIMEOUT, handshake(config, stream, &instance.host, &options)).await;
@@ -259,11 +261,11 @@ impl ExternalService {
             let own = if let [_, chain, key] = pems { Some(parse_certificate_and_key(chain, key)?) } else { None };
             client_config(&pems[0], own.as_ref(), is_http2.then_some("h2"))
         };
-        self.tls.get(self.read(), |pems| build(pems).map_err(|error| error.to_string())).await
+        self.tls.get(self.read_pem_files(), |pems| build(pems).map_err(|error| error.to_string())).await
     }
 
     /// Reads the CA certificates and then, if configured, the client certificate and its key, as PEM.
-    async fn read(&self) -> Result<Vec<String>, String> {
+    async fn read_pem_files(&self) -> Result<Vec<String>, String> {
         let Link { ca_file, cert_file, key_file, .. } = &self.link;
         let mut pems = vec![read_certificates(ca_file).await?];
         if !cert_file.is_empty() {

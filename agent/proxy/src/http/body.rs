@@ -34,7 +34,7 @@ impl Body {
     }
 
     /// Keeps a value, such as a pooled connection, until the body ends or is dropped.
-    pub fn hold(&mut self, value: impl Send + Sync + 'static) {
+    pub fn retain_until_end(&mut self, value: impl Send + Sync + 'static) {
         self.held.push(Box::new(value));
     }
 

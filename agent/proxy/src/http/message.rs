@@ -126,7 +126,7 @@ pub(crate) fn normalize(head: &mut Parts, normalization: Normalization) -> Optio
     let bad_request = |why: &str| Some(text_response(StatusCode::BAD_REQUEST, why));
     let mut dropped = Vec::new();
     for name in head.headers.keys() {
-        match normalization.header(name.as_str()) {
+        match normalization.action_for_header(name.as_str()) {
             HeaderAction::Keep => {}
             HeaderAction::Drop => dropped.push(name.clone()),
             HeaderAction::Reject => return bad_request("header names must not contain underscores"),
@@ -138,7 +138,7 @@ pub(crate) fn normalize(head: &mut Parts, normalization: Normalization) -> Optio
     if head.method == Method::OPTIONS && head.uri.path() == "*" {
         return None;
     }
-    let path = match normalization.path(head.uri.path()) {
+    let path = match normalization.normalize_path(head.uri.path()) {
         Ok(Cow::Borrowed(path)) if path == head.uri.path() => return None,
         Ok(path) => path.into_owned(),
         Err(PathError::Invalid(why)) => return bad_request(why),
@@ -163,7 +163,7 @@ fn redirect(path: &str, query: Option<&str>) -> Response<Body> {
 ///
 /// # Errors
 /// The request is ambiguous, or it asks for a tunnel.
-pub(super) fn accept_request(head: &mut Parts) -> Result<(), &'static str> {
+pub(super) fn sanitize_request_head(head: &mut Parts) -> Result<(), &'static str> {
     if head.method == Method::CONNECT {
         return Err("CONNECT is not supported: use the tcp protocol for a forward proxy");
     }
@@ -198,7 +198,7 @@ pub(super) fn accept_request(head: &mut Parts) -> Result<(), &'static str> {
 }
 
 /// Removes the headers of the upstream connection from a response.
-pub(super) fn accept_response<B>(response: &mut Response<B>) -> Result<(), &'static str> {
+pub(super) fn sanitize_response_head<B>(response: &mut Response<B>) -> Result<(), &'static str> {
     let is_switching = response.status() == StatusCode::SWITCHING_PROTOCOLS;
     *response.version_mut() = Version::HTTP_11;
     let headers = response.headers_mut();

@@ -15,7 +15,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::message::accept_response;
+use super::message::sanitize_response_head;
 use super::private::PrivatePools;
 use super::replay::Recording;
 use super::{
@@ -92,7 +92,7 @@ impl OutgoingRequest {
         is_idempotent(self.head.method.as_str())
     }
 
-    fn request(&self) -> Result<Request<Body>, String> {
+    fn build_request(&self) -> Result<Request<Body>, String> {
         let mut head = self.head.clone();
         let body = match &self.body {
             Some(recording) => recording.replay().ok_or("the request body is too large to send again")?.into(),
@@ -261,13 +261,13 @@ impl Pool {
         let private = outgoing.private_pools().map(|pools| pools.replacement_for(self));
         let (pool, mut resends) = (private.as_deref().unwrap_or(self), 0);
         loop {
-            let pooled = if outgoing.is_http2 || resends == 0 { pool.take(outgoing) } else { None };
+            let pooled = if outgoing.is_http2 || resends == 0 { pool.lease_pooled_connection(outgoing) } else { None };
             let is_reused = pooled.is_some();
             let lease = match pooled {
                 Some(lease) => lease,
                 None => Box::pin(pool.open(to, timeout, outgoing)).await.map_err(Failure::unreachable)?,
             };
-            let failure = match exchange(lease, outgoing).await {
+            let failure = match send_on_lease(lease, outgoing).await {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
@@ -279,7 +279,7 @@ impl Pool {
         }
     }
 
-    fn take(&self, outgoing: &OutgoingRequest) -> Option<Lease> {
+    fn lease_pooled_connection(&self, outgoing: &OutgoingRequest) -> Option<Lease> {
         let mut connections = self.connections.lock();
         if outgoing.is_http2 {
             connections.shared.retain(|(_, sender)| !sender.is_closed());
@@ -302,7 +302,7 @@ impl Pool {
         }
         let queued = Instant::now();
         let mut last_failure = self.opening.lock().await;
-        if let Some(lease) = self.take(outgoing) {
+        if let Some(lease) = self.lease_pooled_connection(outgoing) {
             return Ok(lease);
         }
         // Share the error of an attempt that failed while this request was queued. Otherwise, the queued requests would
@@ -348,9 +348,9 @@ impl Connections {
     }
 }
 
-async fn exchange(mut lease: Lease, outgoing: &OutgoingRequest) -> Result<Response<Body>, Failure> {
+async fn send_on_lease(mut lease: Lease, outgoing: &OutgoingRequest) -> Result<Response<Body>, Failure> {
     let invalid = |error: String| Failure { outcome: Outcome::Reset, error };
-    let request = outgoing.request().map_err(invalid)?;
+    let request = outgoing.build_request().map_err(invalid)?;
     let sent: Result<Response<Incoming>, _> = match &mut lease {
         Lease::Http1(Some(sender), _) => {
             // A private connection may still be finishing its last response. If it has closed, sending fails too.
@@ -361,8 +361,8 @@ async fn exchange(mut lease: Lease, outgoing: &OutgoingRequest) -> Result<Respon
         Lease::Http2(sender) => http2::SendRequest::clone(sender).try_send_request(request).await,
     };
     let mut response = sent.map_err(|error| Failure::from_send_error(&error))?.map(Body::from);
-    accept_response(&mut response).map_err(|why| invalid(why.to_owned()))?;
-    response.body_mut().hold(lease);
+    sanitize_response_head(&mut response).map_err(|why| invalid(why.to_owned()))?;
+    response.body_mut().retain_until_end(lease);
     Ok(response)
 }
 

@@ -23,13 +23,13 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tokio_util::io::InspectReader;
 
-use super::message::accept_request;
+use super::message::sanitize_request_head;
 use super::private::{PrivatePools, authenticates_connection};
 use super::{
     Body, CONNECTION_WINDOW_BYTES, HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, is_upgrade, text_response,
     with_connection_close,
 };
-use crate::counter::Counter;
+use crate::counter::ConcurrencyCounter;
 use crate::forward;
 use crate::listener::{Caller, Shutdown};
 
@@ -71,7 +71,7 @@ struct Connection {
 /// Serves requests until the client closes the connection, or until it is idle after `shutdown`. A client that does not
 /// speak HTTP gets no response. Dropping the future aborts all requests and any upgraded connection.
 pub(crate) async fn serve(stream: Box<dyn Stream>, caller: Caller, handler: Arc<dyn Handler>, shutdown: Shutdown) {
-    let Ok(Some(stream)) = timeout(IDLE_TIMEOUT, read_method(stream)).await else { return };
+    let Ok(Some(stream)) = timeout(IDLE_TIMEOUT, sniff_http_stream(stream)).await else { return };
     let connection = Arc::new(Connection {
         handler,
         caller,
@@ -93,7 +93,7 @@ pub(crate) async fn serve(stream: Box<dyn Stream>, caller: Caller, handler: Arc<
 }
 
 /// If debug logging is enabled, gives a request an ID that appears in each of the request's log lines.
-fn traced(response: BoxFuture<'static, Response<Body>>) -> BoxFuture<'static, Response<Body>> {
+fn with_request_id(response: BoxFuture<'static, Response<Body>>) -> BoxFuture<'static, Response<Body>> {
     let Some(id) = RequestId::generate() else { return response };
     id.scope(async {
         let response = response.await;
@@ -103,7 +103,7 @@ fn traced(response: BoxFuture<'static, Response<Body>>) -> BoxFuture<'static, Re
 }
 
 /// Reads until the first word of the stream is complete. Returns `None` if that word cannot be an HTTP method.
-async fn read_method(mut stream: Box<dyn Stream>) -> Option<PrefixedStream> {
+async fn sniff_http_stream(mut stream: Box<dyn Stream>) -> Option<PrefixedStream> {
     let mut first = Vec::with_capacity(1024);
     loop {
         stream.read_buf(&mut first).await.ok().filter(|length| *length > 0)?;
@@ -145,12 +145,12 @@ impl Connection {
     }
 
     async fn serve_http2(self: Arc<Self>, stream: PrefixedStream) -> hyper::Result<()> {
-        let in_flight = Arc::<Counter>::default();
+        let in_flight = Arc::<ConcurrencyCounter>::default();
         let respond = |request| {
-            let (connection, slot) = (Arc::clone(&self), in_flight.admit(None));
+            let (connection, slot) = (Arc::clone(&self), in_flight.try_acquire_slot(None));
             async move {
                 let Ok(mut response) = connection.respond(request).await;
-                response.body_mut().hold(slot);
+                response.body_mut().retain_until_end(slot);
                 Ok::<_, Infallible>(response)
             }
         };
@@ -174,7 +174,7 @@ impl Connection {
         // A graceful shutdown waits for the client, which may never respond.
         let abandoned = async {
             loop {
-                drop(in_flight.wait(Some(1)).await);
+                drop(in_flight.acquire_slot(Some(1)).await);
                 sleep(IDLE_TIMEOUT).await;
                 if in_flight.count() == 0 {
                     return;
@@ -200,9 +200,9 @@ impl Connection {
     }
 
     async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
-        let mut response = match self.accept(request) {
+        let mut response = match self.validate_request(request) {
             Ok((request, client)) => {
-                let response = traced(Arc::clone(&self.handler).handle(request, self.caller)).await;
+                let response = with_request_id(Arc::clone(&self.handler).handle(request, self.caller)).await;
                 if response.status() == StatusCode::SWITCHING_PROTOCOLS {
                     return Ok(self.switch_protocols(client, response));
                 }
@@ -220,12 +220,12 @@ impl Connection {
     }
 
     /// Validates a request. If the request asks for an upgrade, also returns the client's side of the upgrade.
-    fn accept(&self, request: Request<Incoming>) -> Result<(Request<Body>, Option<OnUpgrade>), &'static str> {
+    fn validate_request(&self, request: Request<Incoming>) -> Result<(Request<Body>, Option<OnUpgrade>), &'static str> {
         if self.scanner.lock().is_ambiguous(self.requests.fetch_add(1, Ordering::Relaxed)) {
             return Err("the request has both Content-Length and Transfer-Encoding");
         }
         let (mut head, body) = request.into_parts();
-        accept_request(&mut head)?;
+        sanitize_request_head(&mut head)?;
         if self.private.get().is_some() || authenticates_connection(&head.headers) {
             head.extensions.insert(self.private.get_or_init(PrivatePools::default).clone());
         }

@@ -23,7 +23,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// The delay between two policy queries, per site of a hub. Building the policy reads all site records, which change
 /// constantly while sites enroll.
-const DELAY_PER_SITE: Duration = Duration::from_micros(200);
+const POLICY_QUERY_DELAY_PER_SITE: Duration = Duration::from_micros(200);
 
 /// A caller whose certificate has been verified.
 pub(crate) struct MeshClient {
@@ -33,7 +33,7 @@ pub(crate) struct MeshClient {
 }
 
 #[derive(Clone)]
-enum Mode {
+enum AuthorizationMode {
     /// The rules to evaluate locally, and a revision that changes with their config entries.
     Local(Arc<InboundRules>, u64),
     Remote(Arc<RemoteAuthorizer>),
@@ -41,22 +41,22 @@ enum Mode {
 
 /// Decides which callers a service accepts.
 pub(crate) struct Authorizer {
-    mode: watch::Receiver<Option<Mode>>,
+    mode: watch::Receiver<Option<AuthorizationMode>>,
     _task: JoinSet<()>,
 }
 
 impl Authorizer {
     pub fn start(source: Arc<dyn ProxySource>, service: &str) -> Authorizer {
         let ((tx, mode), mut task) = (watch::channel(None), JoinSet::new());
-        task.spawn(publish(source, service.to_owned(), tx));
+        task.spawn(publish_authorization_mode(source, service.to_owned(), tx));
         Authorizer { mode, _task: task }
     }
 
     /// Returns a caller's current authorization, and the revision of the intentions.
     pub async fn access(&self, client: &MeshClient) -> Result<(Access, u64), String> {
         match latest_value(&self.mode).await.ok_or("timed out waiting for the intentions")? {
-            Mode::Local(rules, revision) => Ok((rules.access(&client.id, &client.peer), revision)),
-            Mode::Remote(remote) => match Box::pin(remote.allows(&client.id, &client.peer)).await? {
+            AuthorizationMode::Local(rules, revision) => Ok((rules.access(&client.id, &client.peer), revision)),
+            AuthorizationMode::Remote(remote) => match Box::pin(remote.allows(&client.id, &client.peer)).await? {
                 true => Ok((Access::Allow, 0)),
                 false => Ok((Access::Deny("the servers denied the connection".to_owned()), 0)),
             },
@@ -66,7 +66,7 @@ impl Authorizer {
     /// The key sets that the intentions need.
     pub fn remote_jwks(&self) -> Arc<[RemoteJwks]> {
         match &*self.mode.borrow() {
-            Some(Mode::Local(rules, _)) => Arc::clone(&rules.remote_jwks),
+            Some(AuthorizationMode::Local(rules, _)) => Arc::clone(&rules.remote_jwks),
             _ => Arc::default(),
         }
     }
@@ -77,7 +77,7 @@ impl Authorizer {
         loop {
             // Subscribe first, so that a change during the check is not missed.
             let mut generation = match &*mode.borrow_and_update() {
-                Some(Mode::Remote(remote)) => Some(remote.generation.clone()),
+                Some(AuthorizationMode::Remote(remote)) => Some(remote.generation.clone()),
                 _ => None,
             };
             generation.iter_mut().for_each(watch::Receiver::mark_unchanged);
@@ -93,7 +93,11 @@ impl Authorizer {
     }
 }
 
-async fn publish(source: Arc<dyn ProxySource>, service: String, tx: watch::Sender<Option<Mode>>) {
+async fn publish_authorization_mode(
+    source: Arc<dyn ProxySource>,
+    service: String,
+    tx: watch::Sender<Option<AuthorizationMode>>,
+) {
     let backoff = |failures: u32| Backoff::new(Duration::from_millis(125), BACKOFF_MAX).doubled(failures);
     let mut query = source.inbound_policy(&service).poll_interval(POLL_INTERVAL).backoff(backoff);
     let (mut current, mut revision): (Option<InboundPolicy>, u64) = (None, 0);
@@ -112,13 +116,13 @@ async fn publish(source: Arc<dyn ProxySource>, service: String, tx: watch::Sende
             let entries = [&policy, &current].map(|policy| policy.as_ref().map(|policy| &policy.entries));
             revision += u64::from(entries[0] != entries[1]);
             tx.send_replace(Some(match &policy {
-                Some(policy) => Mode::Local(Arc::new(InboundRules::new(policy, &service)), revision),
-                None => Mode::Remote(Arc::new(RemoteAuthorizer::start(Arc::clone(&source), &service))),
+                Some(policy) => AuthorizationMode::Local(Arc::new(InboundRules::new(policy, &service)), revision),
+                None => AuthorizationMode::Remote(Arc::new(RemoteAuthorizer::start(Arc::clone(&source), &service))),
             }));
             current = policy;
         }
         if let Some(policy) = current.as_ref().filter(|policy| policy.site_count > 0) {
-            sleep(DELAY_PER_SITE * policy.site_count).await;
+            sleep(POLICY_QUERY_DELAY_PER_SITE * policy.site_count).await;
         }
     }
 }

@@ -22,9 +22,9 @@ use crate::http::Head;
 
 /// The remote key sets of one service, by provider.
 #[derive(Default)]
-pub(super) struct RemoteKeys(Mutex<BTreeMap<String, Arc<Provider>>>);
+pub(super) struct RemoteKeys(Mutex<BTreeMap<String, Arc<ProviderKeyCache>>>);
 
-struct Provider {
+struct ProviderKeyCache {
     source: RemoteJwks,
     cache: Mutex<KeyCache>,
     /// The lock that is held during a fetch.
@@ -46,7 +46,7 @@ impl RemoteKeys {
             let consulted = RefCell::new(BTreeMap::new());
             let lookup = |name: &str| {
                 let provider = self.provider(sources, name)?;
-                let keys = provider.current(env, arrived);
+                let keys = provider.cached_keys(env, arrived);
                 consulted.borrow_mut().insert(name.to_owned(), (provider, keys.is_some()));
                 keys
             };
@@ -54,7 +54,7 @@ impl RemoteKeys {
         };
         let is_unauthenticated = result.as_ref().is_err_and(|denial| denial.status == 401);
         let outdated = consulted.into_values().filter(|(_, had_keys)| is_unauthenticated || !had_keys);
-        let outdated: Vec<Arc<Provider>> = outdated.map(|(provider, _)| provider).collect();
+        let outdated: Vec<Arc<ProviderKeyCache>> = outdated.map(|(provider, _)| provider).collect();
         if outdated.is_empty() {
             return result;
         }
@@ -72,22 +72,22 @@ impl RemoteKeys {
 
     /// Returns the key cache of the named provider. A provider whose config entry has changed starts with an empty
     /// cache.
-    fn provider(&self, sources: &[RemoteJwks], name: &str) -> Option<Arc<Provider>> {
+    fn provider(&self, sources: &[RemoteJwks], name: &str) -> Option<Arc<ProviderKeyCache>> {
         let source = sources.iter().find(|source| source.provider == name)?;
         let mut known = self.0.lock();
         known.retain(|_, provider| sources.contains(&provider.source));
         let new = || {
             let cache = Mutex::new(KeyCache::new(source.cache));
-            Arc::new(Provider { source: source.clone(), cache, fetching: Arc::default() })
+            Arc::new(ProviderKeyCache { source: source.clone(), cache, fetching: Arc::default() })
         };
         Some(Arc::clone(known.entry(name.to_owned()).or_insert_with(new)))
     }
 }
 
-impl Provider {
+impl ProviderKeyCache {
     /// The keys that a request may use without waiting. During an outage of the provider, these are the expired keys,
     /// and they are refreshed in the background.
-    fn current(self: &Arc<Self>, env: &Env, now: Instant) -> Option<Arc<KeySet>> {
+    fn cached_keys(self: &Arc<Self>, env: &Env, now: Instant) -> Option<Arc<KeySet>> {
         let cache = self.cache.lock();
         if !cache.is_failing() {
             return cache.fresh_keys(now);
@@ -102,7 +102,7 @@ impl Provider {
 
     /// Starts a fetch if one is due. The fetch runs as a task, so that a client cannot cancel it and evade the backoff.
     fn refresh(self: &Arc<Self>, env: &Env, arrived: Instant, turn: OwnedMutexGuard<()>) -> Option<JoinHandle<()>> {
-        let due = self.cache.lock().next_fetch(arrived, env.now())?;
+        let due = self.cache.lock().next_fetch_time(arrived, env.now())?;
         let (provider, env) = (Arc::clone(self), env.clone());
         Some(tokio::spawn(async move {
             sleep_until(env.deadline(due)).await;
@@ -112,7 +112,7 @@ impl Provider {
             if let Err(error) = &fetched {
                 tracing::warn!(provider = source.provider, error, "could not fetch the keys of a JWT provider");
             }
-            provider.cache.lock().record(started, env.now(), fetched.ok());
+            provider.cache.lock().record_fetch(started, env.now(), fetched.ok());
             drop(turn);
         }))
     }

@@ -20,7 +20,7 @@ use self::authorizer::{Authorizer, MeshClient};
 use self::jwks::RemoteKeys;
 pub(crate) use self::local::{LocalService, PlainAddress};
 use self::request::InboundRequests;
-use crate::counter::Counter;
+use crate::counter::ConcurrencyCounter;
 use crate::http::{self, Connect};
 use crate::listener::{Caller, DRAIN_TIMEOUT, Shutdown};
 use crate::{Context, HANDSHAKE_TIMEOUT, forward};
@@ -30,7 +30,7 @@ pub(crate) struct InboundProxy {
     context: Arc<Context>,
     authorizer: Authorizer,
     keys: RemoteKeys,
-    connections: Arc<Counter>,
+    connections: Arc<ConcurrencyCounter>,
     local: Mutex<Arc<LocalService>>,
 }
 
@@ -57,7 +57,8 @@ impl InboundProxy {
     /// Serves a new connection.
     pub async fn serve(self: Arc<Self>, stream: Box<dyn Stream>, caller: Caller, shutdown: Shutdown) {
         let Ok(settings) = self.context.settings().await else { return };
-        let limit = settings.inbound(self.local().config).handshake_timeout.unwrap_or(HANDSHAKE_TIMEOUT);
+        let limit =
+            settings.effective_inbound_settings(self.local().config).handshake_timeout.unwrap_or(HANDSHAKE_TIMEOUT);
         // Health checks connect without sending anything, so a failure here is not logged.
         if let Ok(Ok(start)) = timeout(limit, LazyConfigAcceptor::new(Acceptor::default(), stream)).await {
             self.accept(start, caller, shutdown).await;
@@ -77,9 +78,10 @@ impl InboundProxy {
         caller: Caller,
         shutdown: Shutdown,
     ) -> Result<(), String> {
-        let (service, settings) = (&self.context.service, self.context.settings().await?.inbound(self.local().config));
+        let (service, settings) =
+            (&self.context.service, self.context.settings().await?.effective_inbound_settings(self.local().config));
         // Rejecting before the handshake lets the caller try another instance.
-        let Some(_slot) = self.connections.admit(settings.max_connections) else {
+        let Some(_slot) = self.connections.try_acquire_slot(settings.max_connections) else {
             let limit = settings.max_connections;
             tracing::warn!(service, limit, "connection rejected: the proxy has reached its inbound connection limit");
             return Ok(());
@@ -117,7 +119,7 @@ impl InboundProxy {
         start: StartHandshake<Box<dyn Stream>>,
     ) -> Result<(Box<dyn Stream>, MeshClient), String> {
         let identity = &self.context.identity;
-        let tls = identity.current().await?;
+        let tls = identity.current_tls_config().await?;
         let secured = start.into_stream(Arc::clone(&tls.incoming)).await.map_err(|error| error.to_string())?;
         let verified = identity.verify(&tls, secured.get_ref().1.peer_certificates().unwrap_or_default()).await?;
         let id = verified.services.into_iter().next().ok_or("the client certificate has no service identity")?;

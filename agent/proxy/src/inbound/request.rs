@@ -36,13 +36,16 @@ impl Handler for InboundRequests {
                 Err(error) => return self.unavailable_response(error),
             };
             let (mut head, mut body) = request.into_parts();
-            let logged = settings.access_entry(&head);
-            let response = match self.admit(&mut head, &mut body, &settings).await {
+            let logged = settings.start_access_log_entry(&head);
+            let response = match self.normalize_and_authorize(&mut head, &mut body, &settings).await {
                 Some(rejection) => rejection,
                 None => {
-                    let (local, in_flight) = (self.proxy.local(), context.host.metrics.in_flight.admit(None));
-                    let mut response = local.send(&context.service, &settings.inbound(local.config), head, body).await;
-                    response.body_mut().hold(in_flight);
+                    let (local, in_flight) =
+                        (self.proxy.local(), context.host.metrics.in_flight.try_acquire_slot(None));
+                    let mut response = local
+                        .send(&context.service, &settings.effective_inbound_settings(local.config), head, body)
+                        .await;
+                    response.body_mut().retain_until_end(in_flight);
                     response
                 }
             };
@@ -64,7 +67,12 @@ impl InboundRequests {
     }
 
     /// Normalizes and authorizes a request. Returns the response if the request is rejected.
-    async fn admit(&self, head: &mut Parts, body: &mut Body, settings: &Settings) -> Option<Response<Body>> {
+    async fn normalize_and_authorize(
+        &self,
+        head: &mut Parts,
+        body: &mut Body,
+        settings: &Settings,
+    ) -> Option<Response<Body>> {
         let normalization = settings.mesh.normalization;
         if let Some(rejection) = normalize(head, normalization) {
             return Some(rejection);
@@ -75,13 +83,18 @@ impl InboundRequests {
         }
         match self.proxy.authorizer.access(&self.client).await {
             Ok((Access::Allow, _)) => None,
-            Ok((Access::PerRequest(rules), _)) => Box::pin(self.check(&rules, head, body)).await,
+            Ok((Access::PerRequest(rules), _)) => Box::pin(self.enforce_request_rules(&rules, head, body)).await,
             Ok((Access::Deny(reason), _)) => Some(with_connection_close(self.deny(StatusCode::FORBIDDEN, &reason))),
             Err(error) => Some(self.unavailable_response(&error)),
         }
     }
 
-    async fn check(&self, rules: &RequestRules, head: &mut Parts, body: &mut Body) -> Option<Response<Body>> {
+    async fn enforce_request_rules(
+        &self,
+        rules: &RequestRules,
+        head: &mut Parts,
+        body: &mut Body,
+    ) -> Option<Response<Body>> {
         // Allow only WebSocket upgrades. Any other protocol could carry further requests that bypass the proxy's
         // checks.
         if head.headers.get(UPGRADE).is_some_and(|protocol| !protocol.as_bytes().eq_ignore_ascii_case(b"websocket")) {

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use agent_core::mesh::routing::{AttemptHistory, Candidate, InstanceKey, Resolution, SelectionInput, UpstreamSettings};
+use agent_core::mesh::routing::{
+    AttemptHistory, Candidate, InstanceKey, ResolvedDestinations, SelectionInput, UpstreamSettings,
+};
 use agent_runtime::dial::join_host_port;
 
 use super::destinations::{Instance, InstanceGroup, Routing};
@@ -16,7 +18,7 @@ use crate::{CONNECT_TIMEOUT, Context};
 pub(super) struct Attempts<'a> {
     context: &'a Context,
     routing: &'a Routing,
-    resolution: &'a Resolution,
+    resolution: &'a ResolvedDestinations,
     settings: &'a UpstreamSettings,
     hash: Option<u64>,
     /// The client's private pools, if it has authenticated a connection and must keep using the same instance.
@@ -54,7 +56,7 @@ impl<'a> Attempts<'a> {
     pub fn new(
         context: &'a Context,
         routing: &'a Routing,
-        resolution: &'a Resolution,
+        resolution: &'a ResolvedDestinations,
         settings: &'a UpstreamSettings,
         hash: Option<u64>,
     ) -> Self {
@@ -119,7 +121,7 @@ impl<'a> Attempts<'a> {
     }
 
     /// Records the result of an attempt for the passive health check.
-    pub fn record(&self, attempt: &Attempt<'_>, failed: bool) {
+    pub fn record_for_passive_health_check(&self, attempt: &Attempt<'_>, failed: bool) {
         let Some(check) = &self.settings.passive_health_check else { return };
         let (instance, env) = (&attempt.active.0, &self.context.host.env);
         let now = env.now();

@@ -61,7 +61,7 @@ impl InstanceGroup {
         group.task.spawn(async move {
             loop {
                 let endpoints = next_unless_removed(&mut query, &name, &removals).await;
-                update(&tx, endpoints.unwrap_or_default());
+                publish_endpoints(&tx, endpoints.unwrap_or_default());
             }
         });
         Arc::new(group)
@@ -95,7 +95,7 @@ async fn next_unless_removed<T>(query: &mut BlockingQuery<T>, name: &str, remova
 }
 
 /// Publishes new endpoints. Unchanged endpoints keep their connections and their health state.
-fn update(tx: &watch::Sender<Option<Instances>>, mut endpoints: Vec<Endpoint>) {
+fn publish_endpoints(tx: &watch::Sender<Option<Instances>>, mut endpoints: Vec<Endpoint>) {
     endpoints.sort();
     let before = tx.borrow().clone().unwrap_or_default();
     let instance = |endpoint: Endpoint| match before.binary_search_by(|known| known.endpoint.cmp(&endpoint)) {
@@ -112,9 +112,13 @@ fn update(tx: &watch::Sender<Option<Instances>>, mut endpoints: Vec<Endpoint>) {
 }
 
 /// Publishes the routing of an upstream for as long as this future is polled.
-pub(super) async fn publish(source: Arc<dyn ProxySource>, upstream: Upstream, tx: watch::Sender<Option<Arc<Routing>>>) {
+pub(super) async fn publish_routing(
+    source: Arc<dyn ProxySource>,
+    upstream: Upstream,
+    tx: watch::Sender<Option<Arc<Routing>>>,
+) {
     if upstream.is_prepared_query {
-        return publish_query(&*source, &upstream, &tx).await;
+        return publish_prepared_query_routing(&*source, &upstream, &tx).await;
     }
     let publish_table = |table: RouteTable| {
         let before = tx.borrow().clone();
@@ -147,7 +151,11 @@ pub(super) async fn publish(source: Arc<dyn ProxySource>, upstream: Upstream, tx
 
 /// Publishes the routing of a prepared query upstream. The query's result names the service and the datacenter, which
 /// change when the query fails over.
-async fn publish_query(source: &dyn ProxySource, upstream: &Upstream, tx: &watch::Sender<Option<Arc<Routing>>>) {
+async fn publish_prepared_query_routing(
+    source: &dyn ProxySource,
+    upstream: &Upstream,
+    tx: &watch::Sender<Option<Arc<Routing>>>,
+) {
     let mut query = source.prepared_query(&upstream.service, &upstream.datacenter);
     let name = format!("prepared query {}", upstream.service);
     let (mut destination, mut endpoints) = next_value(&mut query, &name).await;
@@ -161,7 +169,7 @@ async fn publish_query(source: &dyn ProxySource, upstream: &Upstream, tx: &watch
         })));
         let current = destination.clone();
         while destination == current {
-            update(&instances_tx, endpoints);
+            publish_endpoints(&instances_tx, endpoints);
             let next = next_unless_removed(&mut query, &name, &removals).await;
             (destination, endpoints) = next.unwrap_or_else(|| (current.clone(), Vec::new()));
         }

@@ -38,7 +38,7 @@ impl Connect for MeshDialer<'_> {
 impl MeshDialer<'_> {
     async fn open(&self, address: &str, timeout: Duration) -> Result<Box<dyn Stream>, String> {
         let identity = &self.context.identity;
-        let tls = identity.current().await?;
+        let tls = identity.current_tls_config().await?;
         let stream = self.dial(address, timeout).await?;
         let handshake = TlsConnector::from(Arc::clone(&tls.outgoing)).connect(self.server_name(), stream);
         let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;

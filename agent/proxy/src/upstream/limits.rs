@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use agent_core::mesh::routing::UpstreamSettings;
 
-use crate::counter::{Counter, Slot};
+use crate::counter::{ConcurrencyCounter, Slot};
 
 /// The default of `MaxPendingRequests`.
 const PENDING_MAX: usize = 1024;
@@ -12,8 +12,8 @@ const PENDING_MAX: usize = 1024;
 /// The requests and TCP connections of one upstream.
 #[derive(Default)]
 pub(super) struct Limiter {
-    pub active: Arc<Counter>,
-    pending: Arc<Counter>,
+    pub active: Arc<ConcurrencyCounter>,
+    pending: Arc<ConcurrencyCounter>,
 }
 
 impl Limiter {
@@ -22,14 +22,14 @@ impl Limiter {
         let connections = settings.max_connections.map_or(usize::MAX, |limit| limit.saturating_mul(streams));
         let requests = settings.max_concurrent_requests.unwrap_or(usize::MAX);
         let limit = Some(connections.min(requests));
-        if let Some(slot) = self.active.admit(limit) {
+        if let Some(slot) = self.active.try_acquire_slot(limit) {
             return Ok(slot);
         }
         if requests <= connections {
             return Err("the upstream has reached MaxConcurrentRequests");
         }
-        let pending = self.pending.admit(settings.max_pending_requests.or(Some(PENDING_MAX)));
+        let pending = self.pending.try_acquire_slot(settings.max_pending_requests.or(Some(PENDING_MAX)));
         let _pending = pending.filter(|_| connections > 0).ok_or("the upstream has reached MaxPendingRequests")?;
-        Ok(self.active.wait(limit).await)
+        Ok(self.active.acquire_slot(limit).await)
     }
 }

@@ -43,7 +43,7 @@ impl UpstreamClient {
     /// Starts watching the upstream. Its `listen` field is not used.
     pub fn start(context: &Arc<Context>, upstream: Upstream) -> Arc<UpstreamClient> {
         let ((tx, routing), mut task) = (watch::channel(None), JoinSet::new());
-        task.spawn(destinations::publish(Arc::clone(&context.host.source), upstream.clone(), tx));
+        task.spawn(destinations::publish_routing(Arc::clone(&context.host.source), upstream.clone(), tx));
         let meter = context.host.metrics.meter(&context.service, &upstream.label());
         let (context, limiter) = (Arc::clone(context), Limiter::default());
         Arc::new(UpstreamClient { upstream, context, routing, limiter, meter, log: FailureLog::default(), _task: task })
@@ -52,7 +52,7 @@ impl UpstreamClient {
     /// The protocol of the upstream.
     pub async fn protocol(&self) -> Result<Protocol, &'static str> {
         let (settings, routing) = self.current_settings_and_routing().await?;
-        Ok(settings.upstream(&self.upstream).protocol.unwrap_or(routing.table.protocol))
+        Ok(settings.effective_upstream_settings(&self.upstream).protocol.unwrap_or(routing.table.protocol))
     }
 
     /// Forwards a TCP connection to an instance until both sides have closed it.
@@ -71,8 +71,8 @@ impl UpstreamClient {
     /// Connects to the first instance that responds with the expected identity.
     async fn open(&self, caller: &Caller) -> Result<(Box<dyn Stream>, InstanceLoadGuard, Slot), String> {
         let (settings, routing) = self.current_settings_and_routing().await?;
-        let settings = settings.upstream(&self.upstream);
-        let slot = self.limiter.active.admit(settings.max_connections);
+        let settings = settings.effective_upstream_settings(&self.upstream);
+        let slot = self.limiter.active.try_acquire_slot(settings.max_connections);
         let slot = slot.ok_or("the upstream has reached its connection limit")?;
         let resolution = routing.table.route_connection(self.context.host.env.random.u64()).ok_or(NO_INSTANCE)?;
         let hash = resolution.balancer.affinity(None, caller.address.map(|address| address.ip()), 0).hash;
@@ -80,7 +80,7 @@ impl UpstreamClient {
         let mut failure = NO_INSTANCE.to_owned();
         while let Some(attempt) = attempts.next().await {
             let connected = attempts.dialer(&attempt).connect(attempts.connect_timeout()).await;
-            attempts.record(&attempt, connected.is_err());
+            attempts.record_for_passive_health_check(&attempt, connected.is_err());
             match connected {
                 Ok(stream) => return Ok((stream, attempt.active, slot)),
                 Err(error) => failure = error,

@@ -20,12 +20,17 @@ use crate::listener::Caller;
 impl UpstreamClient {
     /// Sends a request. A failure becomes a response with status 502, 503 or 504.
     pub async fn send(&self, request: Request<Body>, caller: &Caller) -> Response<Body> {
-        self.send_with(request, caller, &RoutePolicy::default()).await
+        self.send_with_overrides(request, caller, &RoutePolicy::default()).await
     }
 
     /// Sends a request as [`UpstreamClient::send`] does. The timeouts and retries in `overrides` replace those of the
     /// discovery chain.
-    pub async fn send_with(&self, request: Request<Body>, caller: &Caller, overrides: &RoutePolicy) -> Response<Body> {
+    pub async fn send_with_overrides(
+        &self,
+        request: Request<Body>,
+        caller: &Caller,
+        overrides: &RoutePolicy,
+    ) -> Response<Body> {
         let started = Instant::now();
         let (settings, routing) = match self.current_settings_and_routing().await {
             Ok(current) => current,
@@ -35,7 +40,7 @@ impl UpstreamClient {
             }
         };
         let (mut head, body) = request.into_parts();
-        let logged = settings.access_entry(&head);
+        let logged = settings.start_access_log_entry(&head);
         let response = match normalize(&mut head, settings.mesh.normalization) {
             Some(rejection) => rejection,
             None => self.route(&settings, &routing, (head, body), caller, overrides).await,
@@ -55,7 +60,7 @@ impl UpstreamClient {
         caller: &Caller,
         overrides: &RoutePolicy,
     ) -> Response<Body> {
-        let (settings, random) = (settings.upstream(&self.upstream), &self.context.host.env.random);
+        let (settings, random) = (settings.effective_upstream_settings(&self.upstream), &self.context.host.env.random);
         let selection = match routing.table.route_request(&Head(&head), random.u64()) {
             Ok(selection) => selection,
             Err(error) => return text_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
@@ -79,13 +84,13 @@ impl UpstreamClient {
                 Ok(slot) => slot,
                 Err(error) => return text_response(StatusCode::SERVICE_UNAVAILABLE, error),
             };
-            let in_flight = self.context.host.metrics.in_flight.admit(None);
+            let in_flight = self.context.host.metrics.in_flight.try_acquire_slot(None);
             let mut attempts = Attempts::new(&self.context, routing, resolution, &settings, affinity.hash);
             attempts.private = outgoing.private_pools();
-            let result = self.exchange(attempts, &outgoing, retry).await;
+            let result = self.send_with_retries(attempts, &outgoing, retry).await;
             let mut response =
                 result.unwrap_or_else(|failure| failure.into_response(&self.upstream.service, &outgoing, &self.log));
-            response.body_mut().hold((slot, in_flight));
+            response.body_mut().retain_until_end((slot, in_flight));
             response
         };
         let Some(mut response) = run_until_deadline(&mut deadline, exchange).await else {
@@ -102,7 +107,7 @@ impl UpstreamClient {
 
     /// Tries instances until one responds. A request that no instance has received is sent to the next instance. Any
     /// other request is resent only as `retry` allows.
-    async fn exchange(
+    async fn send_with_retries(
         &self,
         mut attempts: Attempts<'_>,
         outgoing: &OutgoingRequest,
@@ -117,7 +122,7 @@ impl UpstreamClient {
             };
             let outcome = result.as_ref().map_or_else(|failure| failure.outcome, outcome_of);
             if let Some(attempt) = attempt.as_ref().filter(|_| !outgoing.is_aborted()) {
-                attempts.record(attempt, outcome.is_failure());
+                attempts.record_for_passive_health_check(attempt, outcome.is_failure());
             }
             let (instance, random) = (attempt.as_ref().map(Attempt::key), self.context.host.env.random.u64());
             match outgoing.can_resend().then(|| attempts.history.step(instance, outcome, retry, random)) {
@@ -128,7 +133,7 @@ impl UpstreamClient {
                 }
                 Some(AfterAttempt::Finish) | None => {
                     let mut response = result?;
-                    response.body_mut().hold(attempt.map(|attempt| attempt.active));
+                    response.body_mut().retain_until_end(attempt.map(|attempt| attempt.active));
                     return Ok(response);
                 }
             }

@@ -48,7 +48,7 @@ impl<T> Histogram<T> {
     }
 
     /// The upper bound of the bucket that contains the quantile `per_mille` / 1000; zero when empty.
-    pub fn per_mille(&self, per_mille: u64) -> u64 {
+    pub fn quantile_per_mille(&self, per_mille: u64) -> u64 {
         let total = self.total();
         let wanted = total.saturating_mul(per_mille).div_ceil(1000);
         let mut seen = 0;
@@ -65,10 +65,10 @@ impl<T> Histogram<T> {
     pub fn percentile_stats(&self) -> PercentileStats {
         PercentileStats {
             samples: self.total(),
-            p50: self.per_mille(500),
-            p90: self.per_mille(900),
-            p99: self.per_mille(990),
-            p99_9: self.per_mille(999),
+            p50: self.quantile_per_mille(500),
+            p90: self.quantile_per_mille(900),
+            p99: self.quantile_per_mille(990),
+            p99_9: self.quantile_per_mille(999),
         }
     }
 }
@@ -139,6 +139,6 @@ mod tests {
     fn the_largest_value_is_counted() {
         let mut histogram = Histogram::<()>::new();
         histogram.record(u64::MAX);
-        assert_eq!(histogram.per_mille(500), u64::MAX);
+        assert_eq!(histogram.quantile_per_mille(500), u64::MAX);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! On its own, redb rewrites its only header in place, trusts its pages after a clean shutdown, and falls back to the
 //! previous commit when the newest commit is damaged. [`GuardedFile`] stores the header in the manifest after the pages
-//! are durable, so the newest commit is always complete. [`verify_on_open`] then makes redb check every page of that
+//! are durable, so the newest commit is always complete. [`force_verification_on_open`] then makes redb check every page of that
 //! commit and accept no other commit. Only this module depends on the header layout of redb's file format 3.
 
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ const SLOT_OFFSETS: [usize; 2] = [64, 192];
 const SLOT_BYTES: usize = 128;
 
 /// Makes redb verify the file on open: marks the header as left by a crash, and puts the newest commit in both slots.
-pub(super) fn verify_on_open(header: &mut [u8]) {
+pub(super) fn force_verification_on_open(header: &mut [u8]) {
     let primary = usize::from(header[FLAGS_OFFSET] & PRIMARY_SLOT);
     header.copy_within(SLOT_OFFSETS[primary]..SLOT_OFFSETS[primary] + SLOT_BYTES, SLOT_OFFSETS[1 - primary]);
     header[FLAGS_OFFSET] = (header[FLAGS_OFFSET] | RECOVERY_REQUIRED) & !TWO_PHASE_COMMIT;
@@ -48,7 +48,7 @@ impl GuardedFile {
     pub fn new(file: File, manifest: Manifest) -> GuardedFile {
         let mut header = manifest.get(|contents| contents.header.clone());
         match header.len() {
-            HEADER_BYTES => verify_on_open(&mut header),
+            HEADER_BYTES => force_verification_on_open(&mut header),
             _ => header = vec![0; HEADER_BYTES],
         }
         GuardedFile { file, manifest, header: Mutex::new(header) }
@@ -94,11 +94,11 @@ impl StorageBackend for GuardedFile {
 #[derive(Debug)]
 pub(super) struct Overlay {
     file: File,
-    changes: Mutex<Changes>,
+    changes: Mutex<OverlayChanges>,
 }
 
 #[derive(Debug)]
-struct Changes {
+struct OverlayChanges {
     len: u64,
     /// The length of the prefix of the underlying file that is still visible.
     file_len: u64,
@@ -109,11 +109,11 @@ struct Changes {
 impl Overlay {
     pub fn new(file: File) -> io::Result<Overlay> {
         let len = file.len()?;
-        Ok(Overlay { file, changes: Mutex::new(Changes { len, file_len: len, blocks: BTreeMap::new() }) })
+        Ok(Overlay { file, changes: Mutex::new(OverlayChanges { len, file_len: len, blocks: BTreeMap::new() }) })
     }
 
     /// Returns the block that contains `offset`, and the position of `offset` within that block.
-    fn block(&self, changes: &Changes, offset: u64) -> io::Result<(Vec<u8>, usize)> {
+    fn block(&self, changes: &OverlayChanges, offset: u64) -> io::Result<(Vec<u8>, usize)> {
         let skip = offset % BLOCK_BYTES as u64;
         let start = offset - skip;
         if let Some(block) = changes.blocks.get(&start) {

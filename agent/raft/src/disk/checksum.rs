@@ -22,13 +22,13 @@ pub(super) const FRAME_HEAD_BYTES: usize = 24;
 pub(super) const NO_INDEX: u64 = u64::MAX;
 
 /// Overwrites the end of `block` with the checksum of the rest.
-pub(super) fn seal(block: &mut [u8]) {
+pub(super) fn write_checksum(block: &mut [u8]) {
     let (content, checksum) = block.split_last_chunk_mut().expect("callers reserve space for the checksum");
     *checksum = crc32fast::hash(content).to_le_bytes();
 }
 
 /// The content of a sealed block, if its checksum matches.
-pub(super) fn unseal(block: &[u8]) -> Option<&[u8]> {
+pub(super) fn verify_and_strip_checksum(block: &[u8]) -> Option<&[u8]> {
     let (content, checksum) = block.split_last_chunk()?;
     (crc32fast::hash(content).to_le_bytes() == *checksum).then_some(content)
 }
@@ -47,7 +47,7 @@ impl<'a> Frame<'a> {
         let length = u32::try_from(self.value.len()).expect("entries are bounded by the message size").to_le_bytes();
         let (id, index, epoch) = (self.log_id.to_le_bytes(), self.index.to_le_bytes(), self.epoch.to_le_bytes());
         let mut bytes = [&id[..], &length, &index, &epoch, self.value, &[0; CHECKSUM_BYTES]].concat();
-        seal(&mut bytes);
+        write_checksum(&mut bytes);
         bytes.into()
     }
 
@@ -58,7 +58,7 @@ impl<'a> Frame<'a> {
     }
 
     pub fn decode(bytes: &'a [u8]) -> Option<Frame<'a>> {
-        let (id, rest) = unseal(bytes)?.split_first_chunk()?;
+        let (id, rest) = verify_and_strip_checksum(bytes)?.split_first_chunk()?;
         let (index, rest) = rest.get(4..)?.split_first_chunk()?;
         let (epoch, value) = rest.split_first_chunk()?;
         let (log_id, index, epoch) = (u64::from_le_bytes(*id), u64::from_le_bytes(*index), u32::from_le_bytes(*epoch));
@@ -66,7 +66,7 @@ impl<'a> Frame<'a> {
     }
 
     /// The value of the frame that is expected at `index`.
-    pub fn value(bytes: &'a [u8], index: u64) -> io::Result<&'a [u8]> {
+    pub fn decode_value_at_index(bytes: &'a [u8], index: u64) -> io::Result<&'a [u8]> {
         match Frame::decode(bytes).filter(|frame| frame.index == index) {
             Some(frame) => Ok(frame.value),
             None if index == NO_INDEX => Err(damage_error("checksum mismatch in the log metadata")),

@@ -17,10 +17,10 @@ pub(super) const DATABASE_FILE_NAME: &str = "log.redb";
 pub(super) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 pub(super) const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 
-pub(super) const COMMITTED: &str = "committed";
+pub(super) const COMMITTED_KEY: &str = "committed";
 pub(super) const PURGED_KEY: &str = "purged";
-pub(super) const SNAPSHOT: &str = "snapshot";
-pub(super) const SNAPSHOT_ID: &str = "snapshot_id";
+pub(super) const SNAPSHOT_KEY: &str = "snapshot";
+pub(super) const SNAPSHOT_ID_KEY: &str = "snapshot_id";
 /// The metadata key of the first journal round that is not in the database.
 pub(super) const JOURNAL_ROUND_KEY: &str = "journal_round";
 
@@ -41,7 +41,7 @@ impl Database {
 
     /// Applies `ops`, whose entries are frames, in one transaction, and records the next journal round.
     pub fn commit<'a>(&self, round: u64, ops: impl Iterator<Item = &'a Op>) -> io::Result<()> {
-        with_io_error(|| {
+        map_redb_error(|| {
             let transaction = self.redb.begin_write()?;
             let (mut meta, mut log) = (transaction.open_table(META)?, transaction.open_table(LOG)?);
             let mut set = |key, value: &[u8]| {
@@ -61,28 +61,30 @@ impl Database {
                     }
                     Op::Committed(record) => committed = Some(record),
                     Op::Snapshot { id, record } => {
-                        set(SNAPSHOT, record)?;
-                        set(SNAPSHOT_ID, &id.to_le_bytes())?;
+                        set(SNAPSHOT_KEY, record)?;
+                        set(SNAPSHOT_ID_KEY, &id.to_le_bytes())?;
                     }
                     Op::Vote(_) | Op::Standing(_) | Op::SnapshotChunk { .. } | Op::Sync => {}
                 }
             }
-            committed.map(|record| set(COMMITTED, record)).transpose()?;
+            committed.map(|record| set(COMMITTED_KEY, record)).transpose()?;
             drop((meta, log));
             Ok(transaction.commit()?)
         })
     }
 
     fn meta(&self, key: &str) -> io::Result<Option<Bytes>> {
-        read_meta(&self.redb, key)?.map(|frame| Frame::value(&frame, NO_INDEX).map(Bytes::from)).transpose()
+        read_meta(&self.redb, key)?
+            .map(|frame| Frame::decode_value_at_index(&frame, NO_INDEX).map(Bytes::from))
+            .transpose()
     }
 
-    pub fn round(&self) -> io::Result<u64> {
+    pub fn journal_round(&self) -> io::Result<u64> {
         decode_u64(&self.meta(JOURNAL_ROUND_KEY)?.unwrap_or_default())
     }
 
     pub fn snapshot_id(&self) -> io::Result<Option<u64>> {
-        self.meta(SNAPSHOT_ID)?.as_deref().map(decode_u64).transpose()
+        self.meta(SNAPSHOT_ID_KEY)?.as_deref().map(decode_u64).transpose()
     }
 
     /// The log ID of the last purged entry.
@@ -91,31 +93,34 @@ impl Database {
     }
 
     pub fn last_index(&self) -> io::Result<Option<u64>> {
-        with_io_error(|| Ok(self.redb.begin_read()?.open_table(LOG)?.last()?.map(|(index, _)| index.value())))
+        map_redb_error(|| Ok(self.redb.begin_read()?.open_table(LOG)?.last()?.map(|(index, _)| index.value())))
     }
 
     /// Loads the database's part of [`DiskState`].
     pub fn load(&self) -> io::Result<DiskState> {
-        with_io_error(|| {
+        map_redb_error(|| {
             let log = self.redb.begin_read()?.open_table(LOG)?;
             let mut log_bytes = 0;
             for entry in log.iter()? {
                 let (index, frame) = entry?;
-                log_bytes += Frame::value(frame.value(), index.value())?.len() as u64;
+                log_bytes += Frame::decode_value_at_index(frame.value(), index.value())?.len() as u64;
             }
-            let last = log.last()?.map(|(index, frame)| Frame::value(frame.value(), index.value()).map(Bytes::from));
-            let (committed, purged, snapshot) = (self.meta(COMMITTED)?, self.meta(PURGED_KEY)?, self.meta(SNAPSHOT)?);
+            let last = log
+                .last()?
+                .map(|(index, frame)| Frame::decode_value_at_index(frame.value(), index.value()).map(Bytes::from));
+            let (committed, purged, snapshot) =
+                (self.meta(COMMITTED_KEY)?, self.meta(PURGED_KEY)?, self.meta(SNAPSHOT_KEY)?);
             Ok(DiskState { committed, purged, last: last.transpose()?, log_bytes, snapshot, ..DiskState::default() })
         })
     }
 
     /// Reads the entries in `from..to`, up to `bytes_max`, as [`super::Disk::read`] specifies.
     pub fn read(&self, from: u64, to: u64, mut bytes_max: usize) -> io::Result<Vec<Bytes>> {
-        with_io_error(|| {
+        map_redb_error(|| {
             let mut entries = Vec::new();
             for entry in self.redb.begin_read()?.open_table(LOG)?.range(from..to.max(from))? {
                 let (index, frame) = entry?;
-                let value = Frame::value(frame.value(), index.value())?;
+                let value = Frame::decode_value_at_index(frame.value(), index.value())?;
                 if !entries.is_empty() && value.len() > bytes_max {
                     break;
                 }
@@ -128,16 +133,16 @@ impl Database {
 
     /// Returns free pages to the file system.
     pub fn compact(&mut self) -> io::Result<()> {
-        with_io_error(|| Ok(self.redb.compact().map(drop)?))
+        map_redb_error(|| Ok(self.redb.compact().map(drop)?))
     }
 }
 
 pub(super) fn open_redb(backend: impl StorageBackend, cache_bytes: usize) -> io::Result<redb::Database> {
-    with_io_error(|| Ok(redb::Database::builder().set_cache_size(cache_bytes).create_with_backend(backend)?))
+    map_redb_error(|| Ok(redb::Database::builder().set_cache_size(cache_bytes).create_with_backend(backend)?))
 }
 
 pub(super) fn read_meta(redb: &redb::Database, key: &str) -> io::Result<Option<Bytes>> {
-    with_io_error(|| Ok(redb.begin_read()?.open_table(META)?.get(key)?.map(|value| Bytes::from(value.value()))))
+    map_redb_error(|| Ok(redb.begin_read()?.open_table(META)?.get(key)?.map(|value| Bytes::from(value.value()))))
 }
 
 pub(super) fn decode_u64(bytes: &[u8]) -> io::Result<u64> {
@@ -145,7 +150,7 @@ pub(super) fn decode_u64(bytes: &[u8]) -> io::Result<u64> {
 }
 
 /// Runs redb calls and converts their error.
-pub(super) fn with_io_error<T>(calls: impl FnOnce() -> Result<T, redb::Error>) -> io::Result<T> {
+pub(super) fn map_redb_error<T>(calls: impl FnOnce() -> Result<T, redb::Error>) -> io::Result<T> {
     calls().map_err(|error| match error {
         redb::Error::Io(error) => error,
         redb::Error::PreviousIo => io::Error::other(error),

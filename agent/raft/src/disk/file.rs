@@ -62,7 +62,7 @@ impl PendingCommit {
     }
 
     /// Returns `op` and the commit to write before it, or `None` if `op` is deferred.
-    pub(super) fn combine(&self, op: Op) -> Option<(Option<Op>, Op)> {
+    pub(super) fn defer_or_attach_commit(&self, op: Op) -> Option<(Option<Op>, Op)> {
         match op {
             Op::Committed(_) => {
                 *self.slot() = Some(op);
@@ -170,7 +170,7 @@ impl Disk for FileDisk {
 
     fn submit(&self, op: Op, done: Completion) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let Some((committed, op)) = self.committed.combine(op) else { return done.complete(Ok(())) };
+            let Some((committed, op)) = self.committed.defer_or_attach_commit(op) else { return done.complete(Ok(())) };
             let size = u32::try_from(op.size_bytes()).unwrap_or(u32::MAX).min(QUEUE_BYTES_MAX);
             let _queued = Arc::clone(&self.queue_bytes).acquire_many_owned(size).await.ok();
             // A closed disk drops the request, which reports a failure to its completion.
@@ -187,7 +187,7 @@ impl Disk for FileDisk {
     }
 
     fn spool(&self) -> io::Result<Box<dyn Spool>> {
-        Ok(Box::new(SnapshotFile::spool(&self.dir.upgrade().ok_or_else(disk_closed_error)?)?))
+        Ok(Box::new(SnapshotFile::create_spool(&self.dir.upgrade().ok_or_else(disk_closed_error)?)?))
     }
 
     fn health(&self) -> Arc<Health> {

@@ -12,7 +12,7 @@
 use std::io;
 use std::ops::Range;
 
-use super::checksum::{CHECKSUM_BYTES, seal, unseal};
+use super::checksum::{CHECKSUM_BYTES, verify_and_strip_checksum, write_checksum};
 use super::directory::{BLOCK_BYTES, File, damage_error, none_if_damaged, read_at};
 use super::{Bytes, Op};
 
@@ -63,7 +63,7 @@ impl Journal {
     }
 
     /// Marks blocks as unused. `positions` are ascending.
-    pub fn format(&mut self, positions: &[usize]) -> io::Result<()> {
+    pub fn mark_blocks_unused(&mut self, positions: &[usize]) -> io::Result<()> {
         for run in positions.chunk_by(|a, b| a + 1 == *b).flat_map(|run| run.chunks(RECORD_BLOCKS_MAX)) {
             self.write(run[0]..run[0] + run.len(), UNUSED_ROUND, &[])?;
         }
@@ -96,7 +96,7 @@ impl Journal {
             block[..HEAD_BYTES].copy_from_slice(head.map(u64::to_le_bytes).as_flattened());
             let payload = payloads.next().unwrap_or_default();
             block[HEAD_BYTES..][..payload.len()].copy_from_slice(payload);
-            seal(block);
+            write_checksum(block);
         }
         self.file.write((blocks.start * BLOCK_BYTES) as u64, aligned)
     }
@@ -120,7 +120,7 @@ struct Head {
 fn read_block(file: &File, position: usize) -> io::Result<(Option<Head>, Vec<u8>)> {
     let block = none_if_damaged(read_at(file, (position * BLOCK_BYTES) as u64, BLOCK_BYTES))?;
     let block = block.unwrap_or_else(|| vec![0; BLOCK_BYTES]);
-    let head = unseal(&block).and_then(|content| {
+    let head = verify_and_strip_checksum(&block).and_then(|content| {
         let [log_id, round, at, first, record_bytes] = content.as_chunks().0.first_chunk()?.map(u64::from_le_bytes);
         let head = Head { log_id, round, first: first as usize, record_bytes: record_bytes as usize };
         (at == position as u64).then_some(head)
@@ -254,7 +254,7 @@ mod tests {
     fn journal_with_three_records() -> Journal {
         let mut journal = Journal::new(Box::new(InMemoryBackend::new()), 9, 1);
         journal.file.set_len((JOURNAL_BLOCKS * BLOCK_BYTES) as u64).unwrap();
-        journal.format(&Vec::from_iter(0..JOURNAL_BLOCKS)).unwrap();
+        journal.mark_blocks_unused(&Vec::from_iter(0..JOURNAL_BLOCKS)).unwrap();
         for op in [entry(1, 10), entry(2, 10), entry(3, 10_000)] {
             assert!(journal.append(&[op]).unwrap());
         }
@@ -294,7 +294,7 @@ mod tests {
     fn a_record_with_an_unwritten_block_was_never_acknowledged() {
         for unwritten in 2..5 {
             let mut journal = journal_with_three_records();
-            journal.format(&[unwritten]).unwrap();
+            journal.mark_blocks_unused(&[unwritten]).unwrap();
             assert_eq!(scan_summary(&journal), Some((2, false)));
         }
     }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use redb::{ReadableDatabase, StorageBackend, TableDefinition};
 
-use super::backend::{HEADER_BYTES, Overlay, PassthroughFile, is_two_phase, verify_on_open};
-use super::database::{self, LOG, META, decode_u64, open_redb, read_meta, with_io_error};
+use super::backend::{HEADER_BYTES, Overlay, PassthroughFile, force_verification_on_open, is_two_phase};
+use super::database::{self, LOG, META, decode_u64, map_redb_error, open_redb, read_meta};
 use super::directory::{Dir, File, Mode, damage_error, none_if_damaged, read_at};
 use super::open::{FORMAT_VERSION, OpenError, WithFileContext};
 use super::rebuild::Rebuild;
@@ -38,7 +38,7 @@ pub(super) struct LegacyDirectory {
 impl LegacyDirectory {
     pub fn open(dir: &Dir) -> Result<LegacyDirectory, OpenError> {
         let path = || dir.path(DATABASE);
-        let redb = open_unchanged(dir).at(path())?;
+        let redb = open_without_modifying(dir).at(path())?;
         match read_meta(&redb, FORMAT).at(path())?.as_deref() {
             Some([1..FORMAT_VERSION]) => {}
             Some([FORMAT_VERSION]) => return Err(manifest::missing_manifest_error(dir)),
@@ -49,7 +49,7 @@ impl LegacyDirectory {
         }
         let read_number = |key| read_meta(&redb, key).and_then(|value| value.as_deref().map(decode_u64).transpose());
         let (round, snapshot) =
-            (read_number(database::JOURNAL_ROUND_KEY).at(path())?, read_number(database::SNAPSHOT_ID).at(path())?);
+            (read_number(database::JOURNAL_ROUND_KEY).at(path())?, read_number(database::SNAPSHOT_ID_KEY).at(path())?);
         let mut legacy = LegacyDirectory { dir: dir.clone(), redb, snapshot: None, journaled: Vec::new(), gap: None };
         if let Some(id) = snapshot {
             legacy.snapshot =
@@ -63,7 +63,7 @@ impl LegacyDirectory {
         let data: SnapshotData =
             match none_if_damaged(self.dir.open(&snapshot_file::snapshot_file_name(id), Mode::Read))? {
                 Some(file) => Arc::new(PlainSnapshot { size_bytes: file.len()?, file }),
-                None => Arc::new(with_io_error(|| {
+                None => Arc::new(map_redb_error(|| {
                     let mut whole = Vec::new();
                     for chunk in self.redb.begin_read()?.open_table(CHUNKS)?.range((id, 0)..=(id, u32::MAX))? {
                         whole.extend_from_slice(chunk?.1.value());
@@ -73,7 +73,7 @@ impl LegacyDirectory {
             };
         // Without a checksum, decoding is the only check.
         snapshot_data::decode(&*data)?;
-        Ok(StoredSnapshot { record: read_meta(&self.redb, database::SNAPSHOT)?.unwrap_or_default(), data })
+        Ok(StoredSnapshot { record: read_meta(&self.redb, database::SNAPSHOT_KEY)?.unwrap_or_default(), data })
     }
 
     fn read_journal(&mut self, round: u64) -> io::Result<()> {
@@ -107,9 +107,9 @@ impl LegacyDirectory {
 
     /// The entries in the database.
     pub fn entries(&self) -> io::Result<impl Iterator<Item = io::Result<(u64, Bytes)>>> {
-        let entries = with_io_error(|| Ok(self.redb.begin_read()?.open_table(LOG)?.range::<u64>(..)?))?;
+        let entries = map_redb_error(|| Ok(self.redb.begin_read()?.open_table(LOG)?.range::<u64>(..)?))?;
         Ok(entries
-            .map(|entry| with_io_error(|| Ok(entry.map(|(index, bytes)| (index.value(), bytes.value().into()))?))))
+            .map(|entry| map_redb_error(|| Ok(entry.map(|(index, bytes)| (index.value(), bytes.value().into()))?))))
     }
 
     /// Copies all data, up to any damage in the journal, and the newest readable vote.
@@ -122,19 +122,19 @@ impl LegacyDirectory {
         }
         rebuild.copy_entries(self.entries()?)?;
         let vote = read_meta(&self.redb, VOTE)?.map(Op::Vote);
-        let committed = read_meta(&self.redb, database::COMMITTED)?.map(Op::Committed);
+        let committed = read_meta(&self.redb, database::COMMITTED_KEY)?.map(Op::Committed);
         let later_votes = self.gap.into_iter().flat_map(|(_, ops)| ops).filter(|op| matches!(op, Op::Vote(_)));
         rebuild.storage.write(vote.into_iter().chain(committed).chain(self.journaled).chain(later_votes))
     }
 }
 
-fn open_unchanged(dir: &Dir) -> io::Result<redb::Database> {
+fn open_without_modifying(dir: &Dir) -> io::Result<redb::Database> {
     let file = Overlay::new(dir.open(DATABASE, Mode::Read)?)?;
     let mut header = [0; HEADER_BYTES];
     file.read(0, &mut header)?;
     // Without a two-phase commit, the last commit may be incomplete, and redb verifies it by itself.
     if is_two_phase(&header) {
-        verify_on_open(&mut header);
+        force_verification_on_open(&mut header);
         file.write(0, &header)?;
     }
     open_redb(file, OFFLINE_CACHE_BYTES)
@@ -173,9 +173,9 @@ impl SnapshotSource for PlainSnapshot {
 }
 
 /// Writes a marker `raft.redb`. Older agents then refuse the directory instead of starting with an empty log.
-pub(super) fn write_marker(dir: &Dir) -> io::Result<()> {
+pub(super) fn write_downgrade_guard(dir: &Dir) -> io::Result<()> {
     let redb = open_redb(PassthroughFile(dir.open(DATABASE, Mode::Create)?), OFFLINE_CACHE_BYTES)?;
-    with_io_error(|| {
+    map_redb_error(|| {
         let transaction = redb.begin_write()?;
         transaction.open_table(META)?.insert(FORMAT, [FORMAT_VERSION].as_slice())?;
         Ok(transaction.commit()?)

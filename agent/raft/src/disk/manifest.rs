@@ -11,7 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use super::RoleState;
-use super::checksum::{CHECKSUM_BYTES, seal, unseal};
+use super::checksum::{CHECKSUM_BYTES, verify_and_strip_checksum, write_checksum};
 use super::directory::{BLOCK_BYTES, Dir, File, Mode, damage_error, none_if_damaged, read_at};
 use super::open::{FORMAT_VERSION, OpenError, WithFileContext};
 use super::rebuild::Phase;
@@ -73,7 +73,7 @@ impl Lineage {
 pub(super) fn read_copies(dir: &Dir) -> Result<[Option<ManifestContents>; 2], OpenError> {
     let [a, b] = MANIFEST_FILE_NAMES.map(|name| {
         let block = none_if_damaged(dir.open(name, Mode::Read).and_then(|file| read_at(&file, 0, BLOCK_BYTES)));
-        match block.at(dir.path(name))?.as_deref().and_then(unseal) {
+        match block.at(dir.path(name))?.as_deref().and_then(verify_and_strip_checksum) {
             Some([FORMAT_VERSION, rest @ ..]) => Ok(postcard::from_bytes(rest).ok()),
             Some([found, ..]) if *found > FORMAT_VERSION => {
                 Err(OpenError::Newer { file: dir.path(name), found: *found })
@@ -173,7 +173,7 @@ fn write(file: &File, contents: &ManifestContents) -> io::Result<()> {
     let mut block = [0; BLOCK_BYTES];
     block[0] = FORMAT_VERSION;
     postcard::to_slice(contents, &mut block[1..BLOCK_BYTES - CHECKSUM_BYTES]).map_err(io::Error::other)?;
-    seal(&mut block);
+    write_checksum(&mut block);
     file.write(0, &block)?;
     file.sync_data()
 }

@@ -144,7 +144,7 @@ pub(super) fn detect_layout(dir: &Dir) -> Result<Layout, OpenError> {
     let is_current = has(database::DATABASE_FILE_NAME) || manifest::MANIFEST_FILE_NAMES.into_iter().any(has);
     Ok(if is_current && !rebuild::is_uncommitted(dir).at(dir.path(""))? {
         Layout::Current(manifest::read(dir)?.map(Box::new))
-    } else if has(legacy::DATABASE) || names.iter().any(|name| rebuild::is_data(name)) {
+    } else if has(legacy::DATABASE) || names.iter().any(|name| rebuild::is_log_data_file(name)) {
         Layout::Legacy
     } else {
         Layout::Empty

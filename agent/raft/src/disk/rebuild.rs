@@ -88,7 +88,7 @@ impl Rebuild {
 
     /// Replaces the files of an older format, if there are any, with the new files.
     pub(crate) fn commit_migration(self, first: Phase) -> Result<Manifest, OpenError> {
-        legacy::write_marker(&prefixed_directory(&self.dir, NEW_FILE_PREFIX)).at(self.dir.path(""))?;
+        legacy::write_downgrade_guard(&prefixed_directory(&self.dir, NEW_FILE_PREFIX)).at(self.dir.path(""))?;
         self.commit(first, None)
     }
 }
@@ -126,7 +126,7 @@ fn clean_up(dir: &Dir) -> io::Result<()> {
 }
 
 /// Whether a file holds a part of the log.
-pub(super) fn is_data(name: &str) -> bool {
+pub(super) fn is_log_data_file(name: &str) -> bool {
     name == database::DATABASE_FILE_NAME
         || name == journal::JOURNAL_FILE_NAME
         || name.starts_with(snapshot_file::PREFIX)
@@ -142,9 +142,9 @@ fn finish(dir: &Dir, manifest: &Manifest) -> io::Result<()> {
         match phase {
             Phase::SetAside => {
                 let set_aside = |name: &String| dir.rename(name, &format!("{DAMAGED_FILE_PREFIX}{name}"));
-                dir.list()?.iter().filter(|name| is_data(name)).try_for_each(set_aside)?;
+                dir.list()?.iter().filter(|name| is_log_data_file(name)).try_for_each(set_aside)?;
             }
-            Phase::Discard => dir.remove_where(&is_data)?,
+            Phase::Discard => dir.remove_where(&is_log_data_file)?,
             Phase::Install => {
                 prefixed_directory(dir, NEW_FILE_PREFIX).list()?.iter().try_for_each(|name| install(name))?
             }

@@ -86,7 +86,7 @@ impl SalvageableLog {
         let from = self.snapshot.as_ref().map_or(0, |(id, _)| id + 1);
         self.entries.range(from..).map(|(index, location)| {
             let frame = read_at(&self.files[location.file], location.offset, location.size)?;
-            Ok((*index, Frame::value(&frame, *index)?.into()))
+            Ok((*index, Frame::decode_value_at_index(&frame, *index)?.into()))
         })
     }
 }

@@ -80,18 +80,21 @@ pub(super) fn reset(dir: &Dir, old: Option<&ManifestContents>) -> Result<Manifes
 /// Finds the intact prefix of the log. If `apply` is set and a prefix exists, replaces the log with that prefix.
 pub(super) fn salvage(dir: &Dir, old: Option<&ManifestContents>, apply: bool) -> Result<SalvageReport, OpenError> {
     let standing = old.map(|old| old.standing).unwrap_or_default();
-    let (mut plan, remains) = longest_prefix(dir, old).at(dir.path(""))?;
+    let (mut plan, remains) = find_longest_intact_prefix(dir, old).at(dir.path(""))?;
     plan.has_other_voters = standing.has_other_voters.unwrap_or(plan.has_other_voters);
     if apply && plan.kept.is_some() {
         let mut rebuild = Rebuild::begin(dir)?;
-        copy(&remains, plan.next_index(), &mut rebuild).at(dir.path(""))?;
+        copy_salvaged_log(&remains, plan.next_index(), &mut rebuild).at(dir.path(""))?;
         commit(dir, rebuild, old, plan.role_state_after_salvage(standing))?;
     }
     Ok(plan)
 }
 
 /// Finds the longest intact prefix in the current files and, during a repair, in the files that were set aside.
-fn longest_prefix(dir: &Dir, old: Option<&ManifestContents>) -> io::Result<(SalvageReport, SalvageableLog)> {
+fn find_longest_intact_prefix(
+    dir: &Dir,
+    old: Option<&ManifestContents>,
+) -> io::Result<(SalvageReport, SalvageableLog)> {
     let search = |dir: &Dir, lineage| {
         let remains = SalvageableLog::search(dir, lineage)?;
         let mut plan = SalvageReport::starting_at_snapshot(remains.snapshot.as_ref())?;
@@ -110,7 +113,7 @@ fn longest_prefix(dir: &Dir, old: Option<&ManifestContents>) -> io::Result<(Salv
     Ok((plan.ending_at(newest_index), remains))
 }
 
-fn copy(remains: &SalvageableLog, end: u64, rebuild: &mut Rebuild) -> io::Result<()> {
+fn copy_salvaged_log(remains: &SalvageableLog, end: u64, rebuild: &mut Rebuild) -> io::Result<()> {
     if let Some((id, snapshot)) = &remains.snapshot {
         rebuild.copy_snapshot(*id, snapshot)?;
         let last = decode_snapshot_head(&snapshot.record)?.meta.last_log_id;
@@ -159,7 +162,7 @@ fn recover_vote(dir: &Dir, old: Option<&ManifestContents>) -> io::Result<Option<
 /// salvage also migrates the directory.
 pub(super) fn salvage_legacy(dir: &Dir, apply: bool) -> Result<SalvageReport, OpenError> {
     let legacy = LegacyDirectory::open(dir)?;
-    let plan = legacy_prefix(&legacy).at(dir.path(""))?;
+    let plan = find_legacy_intact_prefix(&legacy).at(dir.path(""))?;
     if apply && plan.kept.is_some() {
         let mut rebuild = Rebuild::begin(dir)?;
         legacy.copy_to(&mut rebuild).at(dir.path(""))?;
@@ -169,7 +172,7 @@ pub(super) fn salvage_legacy(dir: &Dir, apply: bool) -> Result<SalvageReport, Op
     Ok(plan)
 }
 
-fn legacy_prefix(legacy: &LegacyDirectory) -> io::Result<SalvageReport> {
+fn find_legacy_intact_prefix(legacy: &LegacyDirectory) -> io::Result<SalvageReport> {
     fn entries(ops: &[Op]) -> impl Iterator<Item = &(u64, Bytes)> {
         ops.iter().flat_map(|op| if let Op::Append(entries) = op { entries.as_slice() } else { &[] })
     }

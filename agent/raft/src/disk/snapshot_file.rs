@@ -14,7 +14,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::StoredSnapshot;
-use super::checksum::{CHECKSUM_BYTES, seal, unseal};
+use super::checksum::{CHECKSUM_BYTES, verify_and_strip_checksum, write_checksum};
 use super::directory::{Dir, File, Mode, damage_error, read_at};
 use super::open::WithFileContext;
 use super::snapshot_data::{CHUNK_BYTES, SnapshotData, SnapshotSource, Spool};
@@ -54,12 +54,12 @@ impl SnapshotFile {
         Ok(SnapshotFile { file: dir.open(name, Mode::Create)?, path: dir.path(name), trailer: Trailer::default() })
     }
 
-    pub fn draft(dir: &Dir) -> io::Result<SnapshotFile> {
+    pub fn create_draft(dir: &Dir) -> io::Result<SnapshotFile> {
         SnapshotFile::create(dir, DRAFT_FILE_NAME)
     }
 
     /// Creates a temporary file that disappears when it is dropped.
-    pub fn spool(dir: &Dir) -> io::Result<SnapshotFile> {
+    pub fn create_spool(dir: &Dir) -> io::Result<SnapshotFile> {
         let spool = SnapshotFile::create(dir, SPOOL_FILE_NAME)?;
         dir.remove(SPOOL_FILE_NAME).map(|()| spool)
     }
@@ -73,7 +73,7 @@ impl SnapshotFile {
         let trailer = Trailer { id, record: record.to_vec(), ..self.trailer };
         let mut bytes = postcard::to_stdvec(&trailer).map_err(io::Error::other)?;
         bytes.extend([0; CHECKSUM_BYTES]);
-        seal(&mut bytes);
+        write_checksum(&mut bytes);
         bytes.extend(u32::try_from(bytes.len()).map_err(io::Error::other)?.to_le_bytes());
         self.file.write(trailer.size_bytes, &bytes)?;
         self.file.sync_data()?;
@@ -91,7 +91,7 @@ impl SnapshotFile {
         let length = u64::from(u32::from_le_bytes(length));
         let start = end.checked_sub(length).filter(|_| length <= TRAILER_BYTES_MAX).ok_or_else(invalid)?;
         let bytes = read_at(&file, start, length as usize)?;
-        let trailer = unseal(&bytes).and_then(|bytes| postcard::from_bytes::<Trailer>(bytes).ok());
+        let trailer = verify_and_strip_checksum(&bytes).and_then(|bytes| postcard::from_bytes::<Trailer>(bytes).ok());
         let trailer = trailer.filter(|trailer| (trailer.id, trailer.size_bytes) == (id, start)).ok_or_else(invalid)?;
         Ok(SnapshotFile { file, path: dir.path(&snapshot_file_name(id)), trailer })
     }

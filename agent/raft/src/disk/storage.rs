@@ -47,7 +47,7 @@ impl Storage {
             Database::open(dir.open(database::DATABASE_FILE_NAME, Mode::Create)?, &manifest, OFFLINE_CACHE_BYTES)?;
         dir.open(journal::JOURNAL_FILE_NAME, Mode::Create)?;
         let mut journal = Journal::new(dir.open(journal::JOURNAL_FILE_NAME, Mode::Direct)?, log_id, 0);
-        journal.format(&Vec::from_iter(0..journal::JOURNAL_BLOCKS))?;
+        journal.mark_blocks_unused(&Vec::from_iter(0..journal::JOURNAL_BLOCKS))?;
         let mut storage =
             Storage { database, journal, journaled: Vec::new(), manifest, draft: None, is_fresh: true, dir };
         storage.checkpoint(&[]).map(|()| storage)
@@ -59,7 +59,8 @@ impl Storage {
             (|| dir.path(database::DATABASE_FILE_NAME), || dir.path(journal::JOURNAL_FILE_NAME));
         let file = dir.open(database::DATABASE_FILE_NAME, Mode::Write).at(in_database())?;
         let database = Database::open(file, &manifest, cache_bytes).at(in_database())?;
-        let (round, snapshot) = (database.round().at(in_database())?, database.snapshot_id().at(in_database())?);
+        let (round, snapshot) =
+            (database.journal_round().at(in_database())?, database.snapshot_id().at(in_database())?);
         if let Some(id) = snapshot {
             SnapshotFile::open(&dir, id)
                 .and_then(SnapshotFile::verify)
@@ -85,7 +86,7 @@ impl Storage {
         }
         let mut journal =
             Journal::new(dir.open(journal::JOURNAL_FILE_NAME, Mode::Direct).at(in_journal())?, log_id, round);
-        journal.format(&scan.invalid).at(in_journal())?;
+        journal.mark_blocks_unused(&scan.invalid).at(in_journal())?;
         snapshot_file::remove_old_snapshots(&dir, snapshot);
         let path = in_database();
         let mut storage =
@@ -156,7 +157,7 @@ impl Storage {
     /// Appends a chunk to the snapshot draft. Syncs each chunk, so that completing the snapshot does not stall the log.
     fn write_chunk(&mut self, id: u64, number: u32, bytes: &[u8]) -> io::Result<()> {
         if number == 0 {
-            self.draft = Some((id, SnapshotFile::draft(&self.dir)?));
+            self.draft = Some((id, SnapshotFile::create_draft(&self.dir)?));
         }
         match &mut self.draft {
             Some((of, draft)) if *of == id => draft.push_chunk(bytes).and_then(|()| draft.sync()),

@@ -128,7 +128,7 @@ fn verify_current(dir: &Dir, contents: ManifestContents) -> Result<Vec<FileResul
     let database = dir.open(database::DATABASE_FILE_NAME, Mode::Read).and_then(Overlay::new).and_then(|file| {
         let database = Database::open(Box::new(file), &Manifest::in_memory(contents), OFFLINE_CACHE_BYTES)?;
         database.load()?;
-        Ok((database.round()?, database.snapshot_id()?))
+        Ok((database.journal_round()?, database.snapshot_id()?))
     });
     match database {
         // Only the database records which journal round and which snapshot are current.

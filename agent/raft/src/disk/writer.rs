@@ -19,7 +19,7 @@ const TRANSACTION_BYTES: u64 = 128 << 10;
 
 /// The maximum number of refreshes between two attempts to resume writes. The first limit applies while the disk has
 /// enough free space for the batch, and the second otherwise.
-const REFRESHES_MAX: (u32, u32) = (8, 64);
+const RESUME_BACKOFF_REFRESHES_MAX: (u32, u32) = (8, 64);
 
 enum Files {
     Writable(Storage),
@@ -53,7 +53,7 @@ impl Writer {
         let (durable_end, files) = match open::open(&dir, cache_bytes, on_damage) {
             Ok(storage) => (storage.end_index(), Files::Writable(storage)),
             Err(error) if error.is_transient() && matches!(open::detect_layout(&dir), Ok(Layout::Current(Some(_)))) => {
-                let Ok(view) = open_view(&dir, cache_bytes) else { return Err(error) };
+                let Ok(view) = open_overlay_storage(&dir, cache_bytes) else { return Err(error) };
                 health.set_fault(Some(error.to_string()));
                 (view.end_index(), Files::Suspended(Some(view)))
             }
@@ -158,7 +158,7 @@ impl Writer {
             let in_manifest = self.batch.iter().position(|op| matches!(op, Op::Vote(_) | Op::Standing(_)));
             let count = in_manifest.map_or(self.batch.len(), |position| position + 1);
             storage.write(self.batch[..count].iter().cloned())?;
-            self.durable_end = self.batch.drain(..count).fold(self.durable_end, |end, op| end_after(end, &op));
+            self.durable_end = self.batch.drain(..count).fold(self.durable_end, |end, op| end_index_after(end, &op));
         }
         Ok(())
     }
@@ -173,7 +173,7 @@ impl Writer {
             }
         }
         if let Files::Suspended(view @ None) = &mut self.files {
-            let mut opened = open_view(&self.dir, self.cache_bytes)?;
+            let mut opened = open_overlay_storage(&self.dir, self.cache_bytes)?;
             opened.write(self.batch.iter().cloned())?;
             *view = Some(opened);
         }
@@ -192,11 +192,11 @@ impl Writer {
         // Retry rarely while the disk lacks free space, because each attempt reads all files and writes to them.
         let has_space = free_bytes >= 2 * self.batch_bytes as u64 + TRANSACTION_BYTES;
         let (refreshes, wanted) = (self.backoff.0 + 1, self.backoff.1);
-        if refreshes < if has_space { wanted } else { REFRESHES_MAX.1 } {
+        if refreshes < if has_space { wanted } else { RESUME_BACKOFF_REFRESHES_MAX.1 } {
             self.backoff.0 = refreshes;
             return;
         }
-        (self.backoff, *view) = ((0, (2 * wanted).min(REFRESHES_MAX.0)), None);
+        (self.backoff, *view) = ((0, (2 * wanted).min(RESUME_BACKOFF_REFRESHES_MAX.0)), None);
         match self.reopen() {
             Ok(storage) => self.files = Files::Writable(storage),
             Err(error) => self.suspend("reopen", &error),
@@ -217,7 +217,7 @@ impl Writer {
         let storage = open::open(&self.dir, self.cache_bytes, OnDamage::Fail)?;
         // Any prefix of the batch may have been written.
         let ends = self.batch.iter().scan(self.durable_end, |end, op| {
-            *end = end_after(*end, op);
+            *end = end_index_after(*end, op);
             Some(*end)
         });
         let (required, found) = (ends.fold(self.durable_end, u64::min), storage.end_index()?);
@@ -260,12 +260,12 @@ impl Writer {
     }
 }
 
-fn open_view(dir: &Dir, cache_bytes: usize) -> io::Result<Storage> {
+fn open_overlay_storage(dir: &Dir, cache_bytes: usize) -> io::Result<Storage> {
     Ok(open::open(&overlay::overlay_directory(dir)?, cache_bytes, OnDamage::Fail)?)
 }
 
 /// The index after the last entry once `op` is applied to a log that ends at `end`.
-fn end_after(end: u64, op: &Op) -> u64 {
+fn end_index_after(end: u64, op: &Op) -> u64 {
     match op {
         Op::Append(entries) => entries.last().map_or(end, |(index, _)| index + 1),
         Op::Truncate { from } => end.min(*from),

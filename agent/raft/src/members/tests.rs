@@ -516,7 +516,7 @@ async fn an_interrupted_snapshot_transfer_resumes_until_it_expires() {
     };
     let send = async |chunk: crate::wire::Chunk| {
         let answer = a.handle(Rpc::Snapshot, &encode_with_envelope(envelope, &chunk)).await?;
-        match crate::wire::read(&answer)? {
+        match crate::wire::decode_message(&answer)? {
             crate::wire::ChunkResponse::From(offset) => Ok(offset),
             crate::wire::ChunkResponse::Whole(_) => panic!("it is not whole"),
         }

@@ -10,13 +10,13 @@ use super::sprig::list::range_with_step;
 use super::text::{join_strings, replace_occurrences};
 use super::{ANY_ARGUMENT_COUNT, Function, Scope, function, variadic};
 use crate::answer::field_text;
-use crate::language::{FunctionError, Key, Shape, Text, Value, record_matches};
-use crate::notation::json::value_of;
+use crate::language::{FunctionError, Key, Shape, Text, Value, is_record_of_type};
+use crate::notation::json::json_to_template_value;
 
 /// The keys that a template may read, with their values. Each key starts with a slash.
 pub type Keys = BTreeMap<String, Text>;
 
-static PAIR: Shape = Shape { name: "memkv.KVPair", fields: &["Key", "Value"] };
+static KV_PAIR_SHAPE: Shape = Shape { name: "memkv.KVPair", fields: &["Key", "Value"] };
 
 static SERVICE: Shape = Shape { name: "*net.SRV", fields: &["Target", "Port", "Priority", "Weight"] };
 
@@ -75,12 +75,12 @@ pub const FUNCTIONS: &[Function] = &[
     function("jsonArray", 1, |_, given| {
         parse_json_of_type(&given.text(0)?, "[]interface {}", serde_json::Value::is_array)
     }),
-    function("lookupIP", 1, |scope, given| Ok(Value::texts(scope.host.resolve(&given.text(0)?)))),
+    function("lookupIP", 1, |scope, given| Ok(Value::string_list(scope.host.resolve(&given.text(0)?)))),
     function("lookupIPV4", 1, |scope, given| {
-        Ok(Value::texts(scope.host.resolve(&given.text(0)?).into_iter().filter(|address| address.contains('.'))))
+        Ok(Value::string_list(scope.host.resolve(&given.text(0)?).into_iter().filter(|address| address.contains('.'))))
     }),
     function("lookupIPV6", 1, |scope, given| {
-        Ok(Value::texts(scope.host.resolve(&given.text(0)?).into_iter().filter(|address| address.contains(':'))))
+        Ok(Value::string_list(scope.host.resolve(&given.text(0)?).into_iter().filter(|address| address.contains(':'))))
     }),
     function("lookupIfaceIPV4", 1, |scope, given| address_of_interface(scope, &given.text(0)?, "IPv4")),
     function("lookupIfaceIPV6", 1, |scope, given| address_of_interface(scope, &given.text(0)?, "IPv6")),
@@ -92,8 +92,8 @@ pub const FUNCTIONS: &[Function] = &[
         });
         Ok(Value::list(found))
     }),
-    function("ls", 1, |scope, given| Ok(Value::texts(child_names(scope, &given.text(0)?, false)))),
-    function("lsdir", 1, |scope, given| Ok(Value::texts(child_names(scope, &given.text(0)?, true)))),
+    function("ls", 1, |scope, given| Ok(Value::string_list(child_names(scope, &given.text(0)?, false)))),
+    function("lsdir", 1, |scope, given| Ok(Value::string_list(child_names(scope, &given.text(0)?, true)))),
     variadic("map", 0, ANY_ARGUMENT_COUNT, |_, given| {
         if !given.count().is_multiple_of(2) {
             return Err("invalid map call".into());
@@ -134,7 +134,7 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("sortKVByLength", 1, |_, given| {
         let mut items = given.list(0)?.to_vec();
-        if items.iter().any(|item| !record_matches(item, &PAIR)) {
+        if items.iter().any(|item| !is_record_of_type(item, &KV_PAIR_SHAPE)) {
             return Err(wrong_type("[]memkv.KVPair", given.value(0)));
         }
         items.sort_by_cached_key(|item| field_text(item, "Key").len());
@@ -143,8 +143,8 @@ pub const FUNCTIONS: &[Function] = &[
     function("split", 2, |_, given| {
         let (text, separator) = (given.text(0)?, given.text(1)?);
         Ok(match separator.is_empty() {
-            true => Value::texts(text.chars().map(String::from)),
-            false => Value::texts(text.split(&*separator)),
+            true => Value::string_list(text.chars().map(String::from)),
+            false => Value::string_list(text.split(&*separator)),
         })
     }),
     function("sub", 2, |_, given| calculate(given, i64::wrapping_sub)),
@@ -201,7 +201,7 @@ fn parse_json_of_type(
 ) -> Result<Value, FunctionError> {
     let json: serde_json::Value = serde_json::from_str(text).map_err(|error| go::json_error(text, &error))?;
     match is_of_type(&json) {
-        true => Ok(value_of(&json)),
+        true => Ok(json_to_template_value(&json)),
         false => Err(go::json_type_error(&json, go_type).into()),
     }
 }
@@ -223,7 +223,7 @@ fn encryption_unsupported() -> Result<Value, FunctionError> {
 }
 
 fn kv_pair_value(key: &str, value: &Text) -> Value {
-    Value::record(&PAIR, vec![Value::from(key), Value::Text(value.clone())])
+    Value::record(&KV_PAIR_SHAPE, vec![Value::from(key), Value::Text(value.clone())])
 }
 
 fn calculate(given: &Arguments<'_>, with: fn(i64, i64) -> i64) -> Result<Value, FunctionError> {

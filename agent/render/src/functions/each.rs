@@ -6,8 +6,10 @@ use agent_compat::go::quote;
 
 use super::arguments::wrong_type;
 use super::{Dialect, Scope};
-use crate::language::memory::Charge;
-use crate::language::{Delimiters, FunctionError, Functions, Key, MissingKey, Shape, Template, TemplateError, Value};
+use crate::language::memory::MemoryCharge;
+use crate::language::{
+    Delimiters, FunctionError, Functions, Key, MissingKeyPolicy, Shape, Template, TemplateError, Value,
+};
 
 /// The name of the function that collects the elements. The function is available only in the `for_each` expression.
 const COLLECT_FUNCTION_NAME: &str = "for_each";
@@ -41,7 +43,7 @@ impl ForEach {
     pub(super) fn run(
         &self,
         template: &Template,
-        missing_key: MissingKey,
+        missing_key: MissingKeyPolicy,
         scope: &mut Scope<'_>,
     ) -> Result<Vec<(String, Vec<u8>)>, TemplateError> {
         let mut taken = ElementCollector { scope, elements: Vec::new() };
@@ -49,7 +51,7 @@ impl ForEach {
         let elements = taken.elements;
         let wrong = |reason: String| Err(TemplateError(format!("template: destination: {reason}")));
         let (mut files, mut paths) = (Vec::new(), BTreeSet::new());
-        let mut output = Charge::default();
+        let mut output = MemoryCharge::default();
         for element in elements {
             // A file's contents must not depend on the files rendered before it.
             scope.scratch.clear();

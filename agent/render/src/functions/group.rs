@@ -36,20 +36,20 @@ pub const FUNCTIONS: &[Function] = &[
     function("containsNone", 2, |_, given| decide_by_contained_count(given, |found, _| found == 0)),
     function("containsNotAll", 2, |_, given| decide_by_contained_count(given, |found, all| found < all)),
     function("explode", 1, |_, given| {
-        let mut tree = Tree::default();
+        let mut tree = KeyTree::default();
         for pair in given.list(0)? {
             let Value::Record(pair) = pair else { return Err(wrong_type("[]*dependency.KeyPair", pair)) };
             let value = pair.get("Value").cloned().unwrap_or(Value::Nil);
             tree.add(&field_text(&Value::Record(pair.clone()), "Key"), value, "explode")?;
         }
-        Ok(tree.value())
+        Ok(tree.into_value())
     }),
     function("explodeMap", 1, |_, given| {
-        let mut tree = Tree::default();
+        let mut tree = KeyTree::default();
         for (key, value) in &map_argument(given, 0)?.entries {
             tree.add(&key.name(), value.clone(), "explodeMap")?;
         }
-        Ok(tree.value())
+        Ok(tree.into_value())
     }),
     function("in", 2, |_, given| Ok(Value::Bool(contains_value(given.value(0), given.value(1))))),
     function("mergeMap", 2, |_, given| Ok(merge_maps(given.value(0), map_argument(given, 1)?, false))),
@@ -62,7 +62,7 @@ pub const FUNCTIONS: &[Function] = &[
             .filter_map(|part| part.split_once(&*pair))
             .map(|(key, value)| (Key::from(key), Value::from(value)))
             .collect();
-        Ok(Value::map_of(entries, Value::from("")))
+        Ok(Value::map_with_default(entries, Value::from("")))
     }),
 ];
 
@@ -90,7 +90,10 @@ fn group_records(items: &[Value], keys: impl Fn(&Record) -> Vec<Key>) -> Result<
             groups.entry(key).or_default().push(item.clone());
         }
     }
-    Ok(Value::map_of(groups.into_iter().map(|(key, items)| (key, Value::list(items))).collect(), Value::list([])))
+    Ok(Value::map_with_default(
+        groups.into_iter().map(|(key, items)| (key, Value::list(items))).collect(),
+        Value::list([]),
+    ))
 }
 
 /// Groups KV pairs by the first segment of their keys, and indexes each group by the rest of the key.
@@ -106,7 +109,7 @@ fn group_by_key(pairs: &[Value]) -> Result<Value, FunctionError> {
         groups.entry(Key::from(top)).or_default().insert(Key::from(rest), shortened);
     }
     let empty = Value::map(BTreeMap::new());
-    Ok(Value::map_of(groups.into_iter().map(|(key, group)| (key, Value::map(group))).collect(), empty))
+    Ok(Value::map_with_default(groups.into_iter().map(|(key, group)| (key, Value::map(group))).collect(), empty))
 }
 
 /// Groups instances by the values of the named metadata keys, joined with underscores.
@@ -141,7 +144,10 @@ fn group_by_meta(names: &str, instances: &[Value]) -> Result<Value, FunctionErro
         }
         groups.entry(Key::from(parts.join("_"))).or_default().push(instance.clone());
     }
-    Ok(Value::map_of(groups.into_iter().map(|(key, items)| (key, Value::list(items))).collect(), Value::list([])))
+    Ok(Value::map_with_default(
+        groups.into_iter().map(|(key, items)| (key, Value::list(items))).collect(),
+        Value::list([]),
+    ))
 }
 
 /// Whether a list contains a value, or a string contains a substring. An integer never equals a float.
@@ -178,7 +184,7 @@ pub fn merge_maps(into: &Value, from: &Map, overrides: bool) -> Value {
         };
         entries.insert(key.clone(), merged);
     }
-    Value::map_of(entries, known.absent.clone())
+    Value::map_with_default(entries, known.absent.clone())
 }
 
 /// The maximum number of path segments in a key, so that KV writers cannot create arbitrarily deep values.
@@ -186,14 +192,14 @@ const KEY_SEGMENTS_MAX: usize = 100;
 
 /// Values nested by the path segments of their keys.
 #[derive(Default)]
-struct Tree(BTreeMap<String, Branch>);
+struct KeyTree(BTreeMap<String, Branch>);
 
 enum Branch {
     Value(Value),
-    Tree(Tree),
+    Tree(KeyTree),
 }
 
-impl Tree {
+impl KeyTree {
     fn add(&mut self, key: &str, value: Value, function: &str) -> Result<(), FunctionError> {
         if key.matches('/').count() >= KEY_SEGMENTS_MAX {
             return Err(format!(
@@ -204,7 +210,7 @@ impl Tree {
         let mut tree = self;
         let (mut rest, mut before) = (key, key);
         while let Some((top, below)) = rest.split_once('/') {
-            match tree.0.entry(top.to_owned()).or_insert_with(|| Branch::Tree(Tree::default())) {
+            match tree.0.entry(top.to_owned()).or_insert_with(|| Branch::Tree(KeyTree::default())) {
                 Branch::Tree(inner) => tree = inner,
                 Branch::Value(taken) => {
                     let (path, top, taken) = (go::quote(before), go::quote(top), go::quote(&format_value(taken)));
@@ -219,10 +225,10 @@ impl Tree {
         Ok(())
     }
 
-    fn value(self) -> Value {
+    fn into_value(self) -> Value {
         let value = |branch| match branch {
             Branch::Value(value) => value,
-            Branch::Tree(tree) => tree.value(),
+            Branch::Tree(tree) => tree.into_value(),
         };
         Value::map(self.0.into_iter().map(|(name, branch)| (Key::from(name), value(branch))).collect())
     }

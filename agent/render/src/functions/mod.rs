@@ -23,7 +23,7 @@ use std::sync::Arc;
 use agent_compat::go;
 
 use super::dependency::Dependency;
-use super::language::{FunctionError, Functions, MissingKey, Template, TemplateError, Value, memory};
+use super::language::{FunctionError, Functions, MissingKeyPolicy, Template, TemplateError, Value, memory};
 use arguments::Arguments;
 pub use confd::Keys;
 pub use each::ForEach;
@@ -205,7 +205,7 @@ pub fn render(
     options: &Options,
 ) -> Result<Rendering, (TemplateError, BTreeSet<Dependency>)> {
     let mut scope = Scope::new(Dialect::ConsulTemplate, facts, &NO_KEYS, host, options);
-    let missing_key = if options.error_on_missing_key { MissingKey::Refused } else { MissingKey::Zero };
+    let missing_key = if options.error_on_missing_key { MissingKeyPolicy::Refused } else { MissingKeyPolicy::Zero };
     let (mut printed, mut each) = (Vec::new(), None);
     let ran = memory::with_memory_limit(host.memory_bytes_max(), || match for_each {
         None => template.run(&Value::Absent, missing_key, &mut scope).map(|text| printed = text),
@@ -227,7 +227,9 @@ pub fn render(
 pub fn render_keys(template: &Template, keys: &Keys, host: &dyn Host) -> Result<Vec<u8>, TemplateError> {
     let options = Options::default();
     let mut scope = Scope::new(Dialect::Confd, &NO_DEPENDENCY_VALUES, keys, host, &options);
-    memory::with_memory_limit(host.memory_bytes_max(), || template.run(&Value::Absent, MissingKey::Absent, &mut scope))
+    memory::with_memory_limit(host.memory_bytes_max(), || {
+        template.run(&Value::Absent, MissingKeyPolicy::Absent, &mut scope)
+    })
 }
 
 static NO_DEPENDENCY_VALUES: DependencyValues = DependencyValues::new();
@@ -284,11 +286,11 @@ impl Dialect {
         };
         match self {
             Dialect::ConsulTemplate => match name.strip_prefix("sprig_") {
-                Some(name) => among(sprig::FAMILIES, name),
-                None => among(FAMILIES, name),
+                Some(name) => among(sprig::FUNCTION_TABLES, name),
+                None => among(FUNCTION_TABLES, name),
             },
-            Dialect::Confd if confd::SPRIG_FUNCTION_NAMES.contains(&name) => among(sprig::FAMILIES, name),
-            Dialect::Confd if confd::CONSUL_TEMPLATE_FUNCTION_NAMES.contains(&name) => among(FAMILIES, name),
+            Dialect::Confd if confd::SPRIG_FUNCTION_NAMES.contains(&name) => among(sprig::FUNCTION_TABLES, name),
+            Dialect::Confd if confd::CONSUL_TEMPLATE_FUNCTION_NAMES.contains(&name) => among(FUNCTION_TABLES, name),
             Dialect::Confd => among(&[confd::FUNCTIONS, METHODS], name),
         }
     }
@@ -392,7 +394,7 @@ const fn variadic(
 /// The maximum argument count of a function that accepts any number of arguments.
 const ANY_ARGUMENT_COUNT: usize = usize::MAX;
 
-const FAMILIES: &[&[Function]] = &[
+const FUNCTION_TABLES: &[&[Function]] = &[
     read::FUNCTIONS,
     text::FUNCTIONS,
     encode::FUNCTIONS,
@@ -425,7 +427,7 @@ mod tests {
     #[test]
     fn template_functions_do_not_panic_on_edge_case_arguments() {
         let (values, facts, options) = (edge_case_values(), DependencyValues::new(), Options::default());
-        let families = FAMILIES.iter().chain(sprig::FAMILIES).copied().chain([confd::FUNCTIONS]);
+        let families = FUNCTION_TABLES.iter().chain(sprig::FUNCTION_TABLES).copied().chain([confd::FUNCTIONS]);
         for function in families.flatten() {
             for count in function.least..=function.most.min(function.least.max(3)) {
                 // Try all combinations of up to two arguments. Further arguments take neighboring values.

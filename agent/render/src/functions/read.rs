@@ -35,7 +35,10 @@ pub const FUNCTIONS: &[Function] = &[
         path => {
             let key = Dependency::key(path)?;
             // A template that reads a key waits until the key exists.
-            Ok(scope.read(key.clone()).filter(|value| *value != Value::Nil).unwrap_or_else(|| scope.wait_for(key)))
+            Ok(scope
+                .read(key.clone())
+                .filter(|value| *value != Value::Nil)
+                .unwrap_or_else(|| scope.mark_dependency_missing(key)))
         }
     }),
     function("keyExists", 1, |scope, given| match &*given.text(0)? {
@@ -61,12 +64,12 @@ pub const FUNCTIONS: &[Function] = &[
         scope.read_list(Dependency::peerings(&given.strings_from(0)?.concat())?)
     }),
     function("safeLs", 1, |scope, given| read_kv_pairs(scope, &given.text(0)?, is_direct_child, true)),
-    function("safeTree", 1, |scope, given| read_kv_pairs(scope, &given.text(0)?, is_key, true)),
+    function("safeTree", 1, |scope, given| read_kv_pairs(scope, &given.text(0)?, is_non_directory_key, true)),
     variadic("service", 0, ANY_ARGUMENT_COUNT, |scope, given| read_service_instances(scope, given, false)),
     variadic("services", 0, ANY_ARGUMENT_COUNT, |scope, given| {
         scope.read_list(Dependency::services(&given.strings_from(0)?.concat())?)
     }),
-    function("tree", 1, |scope, given| read_kv_pairs(scope, &given.text(0)?, is_key, false)),
+    function("tree", 1, |scope, given| read_kv_pairs(scope, &given.text(0)?, is_non_directory_key, false)),
     // Functions of other products or editions return a specific error instead of being undefined.
     variadic("exportedServices", 0, ANY_ARGUMENT_COUNT, |_, _| enterprise_unsupported()),
     variadic("importedServices", 0, ANY_ARGUMENT_COUNT, |_, _| enterprise_unsupported()),
@@ -103,7 +106,7 @@ impl Scope<'_> {
     }
 
     /// Marks the render as incomplete until `dependency` changes.
-    fn wait_for(&mut self, dependency: Dependency) -> Value {
+    fn mark_dependency_missing(&mut self, dependency: Dependency) -> Value {
         self.rendering.missing.insert(dependency);
         Value::from("")
     }
@@ -123,7 +126,7 @@ fn is_direct_child(key: &str) -> bool {
 }
 
 /// Whether a path names a key rather than a directory.
-fn is_key(key: &str) -> bool {
+fn is_non_directory_key(key: &str) -> bool {
     !key.is_empty() && !key.ends_with('/')
 }
 
@@ -143,7 +146,7 @@ fn read_kv_pairs(
         _ => Value::list([]),
     };
     if must_be_some && !found.is_true() {
-        scope.wait_for(keys);
+        scope.mark_dependency_missing(keys);
     }
     Ok(found)
 }

@@ -9,7 +9,7 @@ use crate::language::memory::{self, text_bytes_max};
 use crate::language::{FunctionError, Value};
 
 /// The memory charged for each part of a split string.
-pub const PART_BYTES: usize = 64;
+pub const SPLIT_PART_COST_BYTES: usize = 64;
 
 pub const FUNCTIONS: &[Function] = &[
     function("indent", 2, |_, given| {
@@ -33,7 +33,7 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("split", 2, |_, given| {
         let (separator, text) = (given.text(0)?, given.text(1)?);
-        Ok(Value::texts(split(text.trim(), &separator)))
+        Ok(Value::string_list(split(text.trim(), &separator)))
     }),
     function("toLower", 1, |_, given| Ok(Value::from(given.text(0)?.to_lowercase()))),
     function("toTitle", 1, |_, given| Ok(Value::from(to_title_case(&given.text(0)?)))),
@@ -94,7 +94,7 @@ pub fn replace_regex_matches(pattern: &str, text: &str, to: &str) -> Result<Stri
     let (mut refused, references) = (Ok(()), to.matches('$').count());
     let new = pattern.replace_all(text, |found: &Captures<'_>| {
         let mut new = String::new();
-        if refused.is_ok() && memory::admits(references.saturating_mul(found[0].len())) {
+        if refused.is_ok() && memory::check_fits_in_budget(references.saturating_mul(found[0].len())) {
             found.expand(to, &mut new);
             length = length.saturating_add(new.len());
             refused = check_text_length(length);
@@ -108,7 +108,11 @@ pub fn replace_regex_matches(pattern: &str, text: &str, to: &str) -> Result<Stri
 /// Splits a string. An empty string has no parts, and an empty separator splits into characters.
 pub fn split(text: &str, separator: &str) -> Vec<String> {
     match (text, separator) {
-        _ if text.is_empty() || !memory::admits(text.matches(separator).count() * PART_BYTES) => Vec::new(),
+        _ if text.is_empty()
+            || !memory::check_fits_in_budget(text.matches(separator).count() * SPLIT_PART_COST_BYTES) =>
+        {
+            Vec::new()
+        }
         (text, "") => text.chars().map(String::from).collect(),
         (text, separator) => text.split(separator).map(str::to_owned).collect(),
     }

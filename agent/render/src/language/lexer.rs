@@ -74,7 +74,7 @@ pub fn tokenize_action(source: &str, start: usize, closing: &str) -> (Vec<Spanne
         let token = match (ends, lexer.rest().is_empty()) {
             (true, _) => Err("unclosed left paren".to_owned()),
             (false, true) => Err("unclosed action".to_owned()),
-            (false, false) => lexer.token(closing),
+            (false, false) => lexer.read_token(closing),
         };
         match &token {
             Ok(Token::Open) => depth += 1,
@@ -105,7 +105,7 @@ impl<'a> Lexer<'a> {
         &self.source[self.at..]
     }
 
-    fn token(&mut self, closing: &str) -> Result<Token, String> {
+    fn read_token(&mut self, closing: &str) -> Result<Token, String> {
         let rest = self.rest();
         let mut letters = rest.chars();
         let (first, second) = (letters.next().unwrap_or_default(), letters.next().unwrap_or_default());
@@ -121,29 +121,29 @@ impl<'a> Lexer<'a> {
             '|' => simple(self, 1, Token::Pipe),
             '(' => simple(self, 1, Token::Open),
             ')' => simple(self, 1, Token::Close),
-            '"' => self.quoted_string(),
+            '"' => self.read_quoted_string(),
             '`' => match rest[1..].find('`') {
                 Some(length) => simple(self, length + 2, Token::Text(rest[1..=length].into())),
                 None => Err("unterminated raw quoted string".to_owned()),
             },
-            '\'' => self.character(),
+            '\'' => self.read_character_literal(),
             '$' => {
-                let name = self.name(1, closing)?;
+                let name = self.read_name(1, closing)?;
                 Ok(Token::Variable(name))
             }
             '.' if !second.is_ascii_digit() => match is_alphanumeric(second) {
-                true => self.name(1, closing).map(Token::Field),
+                true => self.read_name(1, closing).map(Token::Field),
                 false => simple(self, 1, Token::Dot),
             },
-            '.' | '+' | '-' | '0'..='9' => self.number(),
-            _ if is_alphanumeric(first) => self.name(0, closing).map(Token::Name),
+            '.' | '+' | '-' | '0'..='9' => self.read_number_literal(),
+            _ if is_alphanumeric(first) => self.read_name(0, closing).map(Token::Name),
             _ if first.is_ascii_graphic() => simple(self, 1, Token::Sign(first)),
             _ => Err(format!("unrecognized character in action: {}", format_code_point(first))),
         }
     }
 
     /// Reads a name that starts after `skipped` bytes.
-    fn name(&mut self, skipped: usize, closing: &str) -> Result<String, String> {
+    fn read_name(&mut self, skipped: usize, closing: &str) -> Result<String, String> {
         let rest = &self.rest()[skipped..];
         let length = rest.find(|letter| !is_alphanumeric(letter)).unwrap_or(rest.len());
         let behind = rest[length..].chars().next();
@@ -155,7 +155,7 @@ impl<'a> Lexer<'a> {
         Ok(rest[..length].to_owned())
     }
 
-    fn quoted_string(&mut self) -> Result<Token, String> {
+    fn read_quoted_string(&mut self) -> Result<Token, String> {
         let rest = self.rest();
         let mut escaped = false;
         for (place, letter) in rest.char_indices().skip(1) {
@@ -176,7 +176,7 @@ impl<'a> Lexer<'a> {
         Err("unterminated quoted string".to_owned())
     }
 
-    fn character(&mut self) -> Result<Token, String> {
+    fn read_character_literal(&mut self) -> Result<Token, String> {
         let rest = self.rest();
         let unfinished = || "unterminated character constant".to_owned();
         // An escaped character does not end the constant.
@@ -203,7 +203,7 @@ impl<'a> Lexer<'a> {
         Ok(Token::Int(i64::from(u32::from(letter))))
     }
 
-    fn number(&mut self) -> Result<Token, String> {
+    fn read_number_literal(&mut self) -> Result<Token, String> {
         let rest = self.rest();
         let mut length = 0;
         let mut before = ' ';

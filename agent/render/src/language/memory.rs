@@ -63,53 +63,53 @@ pub fn is_exceeded() -> bool {
 }
 
 /// Whether `bytes` more bytes fit within the limit. If not, the render fails, and the caller may return any value.
-pub fn admits(bytes: usize) -> bool {
+pub fn check_fits_in_budget(bytes: usize) -> bool {
     update(|budget| budget.is_exceeded |= budget.used.saturating_add(bytes) > budget.max);
     !is_exceeded()
 }
 
-pub(super) fn allocate(bytes: usize) {
-    admits(bytes);
+pub(super) fn record_allocation(bytes: usize) {
+    check_fits_in_budget(bytes);
     update(|budget| budget.used += bytes);
 }
 
-pub(super) fn free(bytes: usize) {
+pub(super) fn record_deallocation(bytes: usize) {
     update(|budget| budget.used = budget.used.saturating_sub(bytes));
 }
 
 /// An amount of memory that counts toward the limit until the charge is dropped. Comparisons ignore the amount.
 #[derive(Debug, Default)]
-pub struct Charge(usize);
+pub struct MemoryCharge(usize);
 
-impl Charge {
+impl MemoryCharge {
     /// Counts `bytes` toward the limit.
-    pub fn new(bytes: usize) -> Charge {
-        allocate(bytes);
-        Charge(bytes)
+    pub fn new(bytes: usize) -> MemoryCharge {
+        record_allocation(bytes);
+        MemoryCharge(bytes)
     }
 
     /// Counts `bytes` more toward the limit. Returns whether the render is within its limit.
     pub fn add(&mut self, bytes: usize) -> bool {
-        allocate(bytes);
+        record_allocation(bytes);
         self.0 += bytes;
         !is_exceeded()
     }
 }
 
-impl Clone for Charge {
-    fn clone(&self) -> Charge {
-        Charge::new(self.0)
+impl Clone for MemoryCharge {
+    fn clone(&self) -> MemoryCharge {
+        MemoryCharge::new(self.0)
     }
 }
 
-impl PartialEq for Charge {
-    fn eq(&self, _: &Charge) -> bool {
+impl PartialEq for MemoryCharge {
+    fn eq(&self, _: &MemoryCharge) -> bool {
         true
     }
 }
 
-impl Drop for Charge {
+impl Drop for MemoryCharge {
     fn drop(&mut self) {
-        free(self.0);
+        record_deallocation(self.0);
     }
 }

@@ -19,7 +19,7 @@ mod value;
 
 pub use print::{format_value, print, print_all};
 pub use printf::printf;
-pub use value::{Key, Map, Record, Shape, Text, Value, record_matches};
+pub use value::{Key, Map, Record, Shape, Text, Value, is_record_of_type};
 
 use parser::Templates;
 
@@ -40,7 +40,7 @@ impl Default for Delimiters {
 
 /// The behavior when a map does not contain a key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum MissingKey {
+pub enum MissingKeyPolicy {
     /// No value, which is printed as `<no value>`.
     #[default]
     Absent,
@@ -140,7 +140,7 @@ impl Template {
     pub fn run(
         &self,
         data: &Value,
-        missing_key: MissingKey,
+        missing_key: MissingKeyPolicy,
         functions: &mut dyn Functions,
     ) -> Result<Vec<u8>, TemplateError> {
         memory::with_memory_limit(None, || run::run(self, data, missing_key, functions))

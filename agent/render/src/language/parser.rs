@@ -9,7 +9,7 @@ use super::tree::{Branch, Command, Kind, Node, Operand, Pipeline, Span};
 use super::{Delimiters, TemplateError};
 
 /// The maximum nesting depth of actions and parentheses.
-const DEPTH_MAX: usize = 100;
+const NESTING_DEPTH_MAX: usize = 100;
 
 /// The keywords that can start an action.
 const KEYWORDS: [&str; 10] = ["block", "break", "continue", "define", "else", "end", "if", "range", "template", "with"];
@@ -40,7 +40,7 @@ pub fn parse(
         depth: 0,
         defined: Templates::new(),
     };
-    let read = parser.parse_nodes(false).and_then(|(nodes, _)| parser.add(name, nodes, 0));
+    let read = parser.parse_nodes(false).and_then(|(nodes, _)| parser.add_definition(name, nodes, 0));
     read.map_err(|(place, message)| {
         let line = 1 + source[..place.min(source.len())].matches('\n').count();
         TemplateError(format!("template: {name}:{line}: {message}"))
@@ -82,8 +82,8 @@ impl Parser<'_> {
     /// Parses nodes up to the enclosing block's `end` or `else`, or to the end of the source.
     fn parse_nodes(&mut self, is_inner: bool) -> Result<(Vec<Node>, Terminator), SyntaxError> {
         self.depth += 1;
-        if self.depth > DEPTH_MAX {
-            return Err((self.at, format!("actions are nested more than {DEPTH_MAX} levels deep")));
+        if self.depth > NESTING_DEPTH_MAX {
+            return Err((self.at, format!("actions are nested more than {NESTING_DEPTH_MAX} levels deep")));
         }
         let mut pieces = Vec::new();
         let end = loop {
@@ -98,7 +98,7 @@ impl Parser<'_> {
                 Some("end") => Terminator::End,
                 Some("else") => Terminator::Else,
                 _ => {
-                    pieces.extend(self.action()?);
+                    pieces.extend(self.parse_action()?);
                     continue;
                 }
             };
@@ -172,18 +172,18 @@ impl Parser<'_> {
         }
     }
 
-    fn action(&mut self) -> Result<Option<Node>, SyntaxError> {
+    fn parse_action(&mut self) -> Result<Option<Node>, SyntaxError> {
         let place = self.next_token_offset();
         let Some(keyword) = self.peek_keyword() else {
-            let pipeline = self.pipeline("command")?;
+            let pipeline = self.parse_pipeline("command")?;
             self.expect_end_of_action("command")?;
             return Ok(Some(Node::Action(pipeline)));
         };
         self.next += 1;
         match keyword.as_str() {
-            "if" => self.branch("if").map(Node::If).map(Some),
-            "with" => self.branch("with").map(Node::With).map(Some),
-            "range" => self.branch("range").map(Node::Range).map(Some),
+            "if" => self.parse_branch("if").map(Node::If).map(Some),
+            "with" => self.parse_branch("with").map(Node::With).map(Some),
+            "range" => self.parse_branch("range").map(Node::Range).map(Some),
             "break" | "continue" => {
                 self.expect_end_of_action(&format!("{{{{{keyword}}}}}"))?;
                 if self.loops == 0 {
@@ -191,41 +191,41 @@ impl Parser<'_> {
                 }
                 Ok(Some(if keyword == "break" { Node::Break } else { Node::Continue }))
             }
-            "template" => self.call(place).map(Some),
-            "define" => self.define().map(|()| None),
+            "template" => self.parse_template_call(place).map(Some),
+            "define" => self.parse_define_action().map(|()| None),
             // Only `block` remains: `end` and `else` never reach this point.
-            _ => self.block(place).map(Some),
+            _ => self.parse_block_action(place).map(Some),
         }
     }
 
-    fn call(&mut self, place: usize) -> Result<Node, SyntaxError> {
-        let name = self.quoted_name("template clause")?;
+    fn parse_template_call(&mut self, place: usize) -> Result<Node, SyntaxError> {
+        let name = self.parse_quoted_name("template clause")?;
         let data = match self.words.get(self.next) {
             None => None,
-            Some(_) => Some(self.pipeline("template clause")?),
+            Some(_) => Some(self.parse_pipeline("template clause")?),
         };
         self.expect_end_of_action("template clause")?;
         Ok(Node::Call { name, data, at: Span::new(place, self.end_of_tokens()) })
     }
 
-    fn define(&mut self) -> Result<(), SyntaxError> {
+    fn parse_define_action(&mut self) -> Result<(), SyntaxError> {
         let place = self.next_token_offset();
         if self.depth > 1 {
             return Err((place, "unexpected <define> in command".to_owned()));
         }
-        let name = self.quoted_name("define clause")?;
+        let name = self.parse_quoted_name("define clause")?;
         self.expect_end_of_action("define clause")?;
         let nodes = self.parse_definition_body(place, "define clause")?;
-        self.add(&name, nodes, place)
+        self.add_definition(&name, nodes, place)
     }
 
-    fn block(&mut self, place: usize) -> Result<Node, SyntaxError> {
-        let name = self.quoted_name("block clause")?;
-        let data = self.pipeline("block clause")?;
+    fn parse_block_action(&mut self, place: usize) -> Result<Node, SyntaxError> {
+        let name = self.parse_quoted_name("block clause")?;
+        let data = self.parse_pipeline("block clause")?;
         self.expect_end_of_action("block clause")?;
         let at = Span::new(place, self.end_of_tokens());
         let nodes = self.parse_definition_body(place, "block clause")?;
-        self.add(&name, nodes, place)?;
+        self.add_definition(&name, nodes, place)?;
         Ok(Node::Call { name, data: Some(data), at })
     }
 
@@ -244,7 +244,7 @@ impl Parser<'_> {
 
     /// Defines a template. A whitespace-only definition does not replace an existing definition. Two nonempty
     /// definitions are an error.
-    fn add(&mut self, name: &str, nodes: Vec<Node>, place: usize) -> Result<(), SyntaxError> {
+    fn add_definition(&mut self, name: &str, nodes: Vec<Node>, place: usize) -> Result<(), SyntaxError> {
         let is_empty = |nodes: &[Node]| {
             nodes.iter().all(|node| matches!(node, Node::Text(at) if self.source[at.start..at.end].trim().is_empty()))
         };
@@ -258,7 +258,7 @@ impl Parser<'_> {
         Ok(())
     }
 
-    fn quoted_name(&mut self, context: &str) -> Result<String, SyntaxError> {
+    fn parse_quoted_name(&mut self, context: &str) -> Result<String, SyntaxError> {
         match self.words.get(self.next).map(|word| word.token.clone()) {
             Some(Token::Text(name)) => {
                 self.next += 1;
@@ -269,9 +269,9 @@ impl Parser<'_> {
     }
 
     /// Parses the part common to `if`, `with` and `range`.
-    fn branch(&mut self, keyword: &str) -> Result<Branch, SyntaxError> {
+    fn parse_branch(&mut self, keyword: &str) -> Result<Branch, SyntaxError> {
         let known = self.variables.len();
-        let test = self.pipeline(keyword)?;
+        let test = self.parse_pipeline(keyword)?;
         self.expect_end_of_action(keyword)?;
         let is_loop = keyword == "range";
         self.loops += usize::from(is_loop);
@@ -293,11 +293,11 @@ impl Parser<'_> {
         match (keyword, self.peek_keyword().as_deref()) {
             ("if", Some("if")) => {
                 self.next += 1;
-                self.parse_nested(|parser| parser.branch("if").map(Node::If))
+                self.parse_nested(|parser| parser.parse_branch("if").map(Node::If))
             }
             ("with", Some("with")) => {
                 self.next += 1;
-                self.parse_nested(|parser| parser.branch("with").map(Node::With))
+                self.parse_nested(|parser| parser.parse_branch("with").map(Node::With))
             }
             _ => {
                 self.expect_end_of_action("else clause")?;
@@ -317,8 +317,8 @@ impl Parser<'_> {
         read: impl FnOnce(&mut Self) -> Result<Node, SyntaxError>,
     ) -> Result<Vec<Node>, SyntaxError> {
         self.depth += 1;
-        if self.depth > DEPTH_MAX {
-            return Err((self.at, format!("actions are nested more than {DEPTH_MAX} levels deep")));
+        if self.depth > NESTING_DEPTH_MAX {
+            return Err((self.at, format!("actions are nested more than {NESTING_DEPTH_MAX} levels deep")));
         }
         let node = read(self)?;
         self.depth -= 1;
@@ -326,7 +326,7 @@ impl Parser<'_> {
     }
 
     /// Parses commands up to the end of the action or a closing parenthesis.
-    fn pipeline(&mut self, context: &str) -> Result<Pipeline, SyntaxError> {
+    fn parse_pipeline(&mut self, context: &str) -> Result<Pipeline, SyntaxError> {
         let start = self.next_token_offset();
         let (variables, assigns) = self.parse_declarations(context)?;
         let mut commands: Vec<Command> = Vec::new();
@@ -335,7 +335,7 @@ impl Parser<'_> {
             if matches!(word.token, Token::Declare | Token::Assign | Token::Comma | Token::Pipe | Token::Sign(_)) {
                 return Err(self.unexpected_token_error(context));
             }
-            let command = self.command()?;
+            let command = self.parse_command()?;
             if !commands.is_empty() && command.operands.first().is_some_and(Operand::is_constant) {
                 let stage = commands.len() + 1;
                 return Err((place, format!("non executable command in pipeline stage {stage}")));
@@ -386,7 +386,7 @@ impl Parser<'_> {
         }
     }
 
-    fn command(&mut self) -> Result<Command, SyntaxError> {
+    fn parse_command(&mut self) -> Result<Command, SyntaxError> {
         let mut operands: Vec<Operand> = Vec::new();
         while let Some(word) = self.words.get(self.next) {
             if matches!(word.token, Token::Pipe | Token::Close) {
@@ -395,14 +395,14 @@ impl Parser<'_> {
             if !operands.is_empty() && !word.is_apart {
                 return Err(self.unexpected_token_error("operand"));
             }
-            operands.push(self.operand()?);
+            operands.push(self.parse_operand()?);
         }
         Ok(Command { operands })
     }
 
     /// Parses a term and the field accesses directly after it.
-    fn operand(&mut self) -> Result<Operand, SyntaxError> {
-        let term = self.term()?;
+    fn parse_operand(&mut self) -> Result<Operand, SyntaxError> {
+        let term = self.parse_term()?;
         let behind = self.next_token_offset();
         let mut fields = Vec::new();
         while let Some(SpannedToken { token: Token::Field(name), is_apart: false, .. }) = self.words.get(self.next) {
@@ -434,7 +434,7 @@ impl Parser<'_> {
         Ok(Operand { kind, at })
     }
 
-    fn term(&mut self) -> Result<Operand, SyntaxError> {
+    fn parse_term(&mut self) -> Result<Operand, SyntaxError> {
         let Some(word) = self.words.get(self.next).cloned() else { return Err(self.unexpected_token_error("operand")) };
         let kind = match word.token {
             Token::Name(name) => match name.as_str() {
@@ -457,10 +457,13 @@ impl Parser<'_> {
             Token::Open => {
                 self.next += 1;
                 self.depth += 1;
-                if self.depth > DEPTH_MAX {
-                    return Err((word.at.start, format!("parentheses are nested more than {DEPTH_MAX} levels deep")));
+                if self.depth > NESTING_DEPTH_MAX {
+                    return Err((
+                        word.at.start,
+                        format!("parentheses are nested more than {NESTING_DEPTH_MAX} levels deep"),
+                    ));
                 }
-                let pipeline = self.pipeline("parenthesized pipeline")?;
+                let pipeline = self.parse_pipeline("parenthesized pipeline")?;
                 self.depth -= 1;
                 // The lexer guarantees that every parenthesis is closed.
                 let end = self.words.get(self.next).map_or(pipeline.at.end, |word| word.at.end);

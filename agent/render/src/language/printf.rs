@@ -16,7 +16,7 @@ pub fn printf(format: &[u8], values: &[Value]) -> Vec<u8> {
     let mut rest = format;
     while let Some(place) = rest.iter().position(|byte| *byte == b'%') {
         printer.out.extend_from_slice(&rest[..place]);
-        rest = printer.verb(&rest[place + 1..]);
+        rest = printer.print_next_verb(&rest[place + 1..]);
     }
     printer.out.extend_from_slice(rest);
     if !printer.reordered && printer.next < values.len() {
@@ -27,7 +27,7 @@ pub fn printf(format: &[u8], values: &[Value]) -> Vec<u8> {
 
 /// The flags, width and precision between `%` and the verb.
 #[derive(Clone, Copy, Default)]
-struct Layout {
+struct VerbOptions {
     minus: bool,
     plus: bool,
     sharp: bool,
@@ -47,8 +47,8 @@ struct Printer<'a> {
 
 impl Printer<'_> {
     /// Prints one verb and returns the rest of the format.
-    fn verb<'t>(&mut self, text: &'t [u8]) -> &'t [u8] {
-        let mut layout = Layout::default();
+    fn print_next_verb<'t>(&mut self, text: &'t [u8]) -> &'t [u8] {
+        let mut layout = VerbOptions::default();
         let mut rest = text;
         while let Some((flag, after)) = rest.split_first() {
             match flag {
@@ -137,10 +137,10 @@ fn print_with_type(value: &Value, out: &mut Vec<u8>) {
     }
 }
 
-fn print_verb(value: &Value, verb: char, layout: Layout, out: &mut Vec<u8>) {
+fn print_verb(value: &Value, verb: char, layout: VerbOptions, out: &mut Vec<u8>) {
     if verb == 'T' {
         let name = if matches!(value, Value::Nil | Value::Absent) { "<nil>" } else { value.type_name() };
-        return pad(name.as_bytes(), layout, out);
+        return write_padded(name.as_bytes(), layout, out);
     }
     let written = match value {
         Value::Bool(on) if matches!(verb, 't' | 'v') => Some(on.to_string().into_bytes()),
@@ -180,7 +180,7 @@ fn print_verb(value: &Value, verb: char, layout: Layout, out: &mut Vec<u8>) {
         }
     };
     match written {
-        Some(written) => pad(&written, layout, out),
+        Some(written) => write_padded(&written, layout, out),
         None if matches!(value, Value::Absent | Value::Nil) => {
             out.extend_from_slice(format!("%!{verb}(<nil>)").as_bytes());
         }
@@ -192,7 +192,7 @@ fn print_verb(value: &Value, verb: char, layout: Layout, out: &mut Vec<u8>) {
     }
 }
 
-fn format_integer_verb(number: i128, verb: char, layout: &Layout) -> Option<Vec<u8>> {
+fn format_integer_verb(number: i128, verb: char, layout: &VerbOptions) -> Option<Vec<u8>> {
     let magnitude = number.unsigned_abs();
     let letter = || u32::try_from(number).ok().and_then(char::from_u32).unwrap_or(char::REPLACEMENT_CHARACTER);
     let (prefix, digits) = match verb {
@@ -212,7 +212,7 @@ fn format_integer_verb(number: i128, verb: char, layout: &Layout) -> Option<Vec<
     Some(with_sign_and_padding(number < 0, &format!("{prefix}{digits}"), layout))
 }
 
-fn format_float_verb(number: f64, verb: char, layout: &Layout) -> Option<Vec<u8>> {
+fn format_float_verb(number: f64, verb: char, layout: &VerbOptions) -> Option<Vec<u8>> {
     let (notation, precision) = match verb {
         'f' | 'F' => (Notation::Plain, layout.precision.or(Some(6))),
         'e' | 'E' => (Notation::Exponent, layout.precision.or(Some(6))),
@@ -227,7 +227,7 @@ fn format_float_verb(number: f64, verb: char, layout: &Layout) -> Option<Vec<u8>
 }
 
 /// Writes the sign, followed by any zero padding and the digits.
-fn with_sign_and_padding(negative: bool, digits: &str, layout: &Layout) -> Vec<u8> {
+fn with_sign_and_padding(negative: bool, digits: &str, layout: &VerbOptions) -> Vec<u8> {
     let sign = match (negative, layout.plus, layout.space) {
         (true, ..) => "-",
         (false, true, _) => "+",
@@ -243,7 +243,7 @@ fn zero_pad(digits: &str, width: usize) -> String {
     format!("{}{digits}", "0".repeat(width.saturating_sub(digits.len())))
 }
 
-fn format_string_verb(bytes: &[u8], verb: char, layout: &Layout) -> Option<Vec<u8>> {
+fn format_string_verb(bytes: &[u8], verb: char, layout: &VerbOptions) -> Option<Vec<u8>> {
     let short = |bytes: &[u8]| match layout.precision {
         None => bytes.to_vec(),
         Some(length) => String::from_utf8_lossy(bytes).chars().take(length).collect::<String>().into_bytes(),
@@ -263,7 +263,7 @@ fn format_string_verb(bytes: &[u8], verb: char, layout: &Layout) -> Option<Vec<u
 }
 
 /// Pads a field to its width, counted in characters.
-fn pad(written: &[u8], layout: Layout, out: &mut Vec<u8>) {
+fn write_padded(written: &[u8], layout: VerbOptions, out: &mut Vec<u8>) {
     // Stop early, so that a long list of wide fields cannot exhaust memory. The output size is otherwise checked only
     // at the end.
     if out.len() > text_bytes_max() {

@@ -3,11 +3,11 @@
 use agent_compat::go;
 
 use super::edits::Edits;
-use super::memory::{self, Charge, text_bytes_max};
+use super::memory::{self, MemoryCharge, text_bytes_max};
 use super::redact::redact;
 use super::tree::{Branch, Command, Kind, Node, Operand, Pipeline, Span};
 use super::value::{DEPTH_MAX as NESTED_MAX, Key, Value, too_deep_message};
-use super::{FunctionError, Functions, MissingKey, Template, TemplateError, builtin, print};
+use super::{FunctionError, Functions, MissingKeyPolicy, Template, TemplateError, builtin, print};
 
 /// The maximum nesting depth of template calls and actions.
 const DEPTH_MAX: usize = 250;
@@ -22,7 +22,7 @@ const QUOTED_CHARS_MAX: usize = 200;
 pub fn run(
     template: &Template,
     data: &Value,
-    missing_key: MissingKey,
+    missing_key: MissingKeyPolicy,
     functions: &mut dyn Functions,
 ) -> Result<Vec<u8>, TemplateError> {
     let mut run = Evaluator {
@@ -36,7 +36,7 @@ pub fn run(
         steps: 0,
         edits: Edits::default(),
     };
-    run.template(&template.name, data, Span::default())?;
+    run.execute_named_template(&template.name, data, Span::default())?;
     run.check_memory(Span::default())?;
     Ok(run.printed)
 }
@@ -51,7 +51,7 @@ enum Flow {
 
 struct Evaluator<'t, 'f> {
     template: &'t Template,
-    missing_key: MissingKey,
+    missing_key: MissingKeyPolicy,
     functions: &'f mut dyn Functions,
     /// The name of the executing template.
     name: &'t str,
@@ -88,18 +88,18 @@ impl<'t> Evaluator<'t, '_> {
     }
 
     /// Executes the named template in a new variable scope.
-    fn template(&mut self, name: &str, data: &Value, at: Span) -> Result<(), TemplateError> {
+    fn execute_named_template(&mut self, name: &str, data: &Value, at: Span) -> Result<(), TemplateError> {
         let Some((name, nodes)) = self.template.templates.get_key_value(name) else {
             return self.fail(at, format!("template {} not defined", go::quote(name)));
         };
         let outer = (self.name, std::mem::replace(&mut self.variables, vec![("", data.clone())]));
         self.name = name;
-        self.nodes(nodes, data, at)?;
+        self.execute_nodes(nodes, data, at)?;
         (self.name, self.variables) = outer;
         Ok(())
     }
 
-    fn nodes(&mut self, nodes: &'t [Node], dot: &Value, at: Span) -> Result<Flow, TemplateError> {
+    fn execute_nodes(&mut self, nodes: &'t [Node], dot: &Value, at: Span) -> Result<Flow, TemplateError> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
             return self.fail(at, format!("exceeded maximum template depth ({DEPTH_MAX})"));
@@ -107,7 +107,7 @@ impl<'t> Evaluator<'t, '_> {
         let known = self.variables.len();
         let mut flow = Flow::On;
         for node in nodes {
-            flow = self.node(node, dot)?;
+            flow = self.execute_node(node, dot)?;
             if flow != Flow::On {
                 break;
             }
@@ -117,30 +117,30 @@ impl<'t> Evaluator<'t, '_> {
         Ok(flow)
     }
 
-    fn node(&mut self, node: &'t Node, dot: &Value) -> Result<Flow, TemplateError> {
+    fn execute_node(&mut self, node: &'t Node, dot: &Value) -> Result<Flow, TemplateError> {
         match node {
             Node::Text(at) => {
-                self.step(*at)?;
+                self.count_step_and_check_limits(*at)?;
                 self.printed.extend_from_slice(&self.template.source.as_bytes()[at.start..at.end]);
             }
             Node::Action(pipeline) => {
-                self.step(pipeline.at)?;
-                let value = self.pipeline(pipeline, dot)?;
+                self.count_step_and_check_limits(pipeline.at)?;
+                let value = self.evaluate_pipeline(pipeline, dot)?;
                 if pipeline.variables.is_empty() {
                     let value = self.edits.resolve_deep(&value).or_else(|reason| self.fail(pipeline.at, reason))?;
                     self.check_printed_size(pipeline.at, std::slice::from_ref(&value))?;
                     print::print(&value, &mut self.printed);
                 }
             }
-            Node::If(branch) | Node::With(branch) => return self.branch(node, branch, dot),
-            Node::Range(branch) => return self.range(branch, dot),
+            Node::If(branch) | Node::With(branch) => return self.execute_if_or_with(node, branch, dot),
+            Node::Range(branch) => return self.execute_range(branch, dot),
             Node::Call { name, data, at } => {
-                self.step(*at)?;
+                self.count_step_and_check_limits(*at)?;
                 let data = match data {
-                    Some(pipeline) => self.pipeline(pipeline, dot)?,
+                    Some(pipeline) => self.evaluate_pipeline(pipeline, dot)?,
                     None => Value::Absent,
                 };
-                self.template(name, &data, *at)?;
+                self.execute_named_template(name, &data, *at)?;
             }
             Node::Break => return Ok(Flow::Break),
             Node::Continue => return Ok(Flow::Continue),
@@ -149,7 +149,7 @@ impl<'t> Evaluator<'t, '_> {
     }
 
     /// Counts a step and enforces the step, output and memory limits.
-    fn step(&mut self, at: Span) -> Result<(), TemplateError> {
+    fn count_step_and_check_limits(&mut self, at: Span) -> Result<(), TemplateError> {
         self.steps += 1;
         if self.steps > STEPS_MAX {
             return self.fail(at, format!("rendering stopped after {STEPS_MAX} steps: shorten the template's loops"));
@@ -168,7 +168,7 @@ impl<'t> Evaluator<'t, '_> {
     /// Fails if printing or encoding `values` would expand them beyond the memory limit.
     fn check_printed_size(&self, at: Span, values: &[Value]) -> Result<(), TemplateError> {
         // Indentation grows with the depth.
-        let indented = |value: &Value| value.printed_bytes().saturating_mul(1 + value.depth() / 8);
+        let indented = |value: &Value| value.estimated_printed_bytes().saturating_mul(1 + value.depth() / 8);
         let (bytes, max) = (values.iter().map(indented).fold(0, usize::saturating_add), memory::bytes_max() / 2);
         if bytes > max {
             return self.fail(at, format!("the values expand to more than {max} bytes, which is the limit"));
@@ -176,31 +176,31 @@ impl<'t> Evaluator<'t, '_> {
         self.check_memory(at)
     }
 
-    fn branch(&mut self, node: &'t Node, branch: &'t Branch, dot: &Value) -> Result<Flow, TemplateError> {
+    fn execute_if_or_with(&mut self, node: &'t Node, branch: &'t Branch, dot: &Value) -> Result<Flow, TemplateError> {
         let at = branch.test.at;
-        self.step(at)?;
+        self.count_step_and_check_limits(at)?;
         let known = self.variables.len();
-        let value = self.pipeline(&branch.test, dot)?;
+        let value = self.evaluate_pipeline(&branch.test, dot)?;
         let flow = match (value.is_true(), node) {
-            (true, Node::With(_)) => self.nodes(&branch.then, &value, at)?,
-            (true, _) => self.nodes(&branch.then, dot, at)?,
-            (false, _) => self.nodes(&branch.otherwise, dot, at)?,
+            (true, Node::With(_)) => self.execute_nodes(&branch.then, &value, at)?,
+            (true, _) => self.execute_nodes(&branch.then, dot, at)?,
+            (false, _) => self.execute_nodes(&branch.otherwise, dot, at)?,
         };
         self.variables.truncate(known);
         Ok(flow)
     }
 
-    fn range(&mut self, branch: &'t Branch, dot: &Value) -> Result<Flow, TemplateError> {
+    fn execute_range(&mut self, branch: &'t Branch, dot: &Value) -> Result<Flow, TemplateError> {
         let at = branch.test.at;
-        self.step(at)?;
+        self.count_step_and_check_limits(at)?;
         let known = self.variables.len();
-        let value = self.pipeline(&branch.test, dot)?;
+        let value = self.evaluate_pipeline(&branch.test, dot)?;
         let mut any = false;
         let mut each = |run: &mut Self, index: Value, element: Value| {
             any = true;
-            run.step(at)?;
+            run.count_step_and_check_limits(at)?;
             run.set_loop_variables(&branch.test, index, &element);
-            let flow = run.nodes(&branch.then, &element, at)?;
+            let flow = run.execute_nodes(&branch.then, &element, at)?;
             Ok(flow != Flow::Break)
         };
         match &value {
@@ -238,7 +238,7 @@ impl<'t> Evaluator<'t, '_> {
                 return self.fail(at, format!("range can't iterate over {}", print::format_value(other)));
             }
         }
-        let flow = if any { Flow::On } else { self.nodes(&branch.otherwise, dot, at)? };
+        let flow = if any { Flow::On } else { self.execute_nodes(&branch.otherwise, dot, at)? };
         self.variables.truncate(known);
         Ok(flow)
     }
@@ -262,10 +262,10 @@ impl<'t> Evaluator<'t, '_> {
         }
     }
 
-    fn pipeline(&mut self, pipeline: &'t Pipeline, dot: &Value) -> Result<Value, TemplateError> {
+    fn evaluate_pipeline(&mut self, pipeline: &'t Pipeline, dot: &Value) -> Result<Value, TemplateError> {
         let mut value = None;
         for command in &pipeline.commands {
-            let result = self.command(command, dot, value)?;
+            let result = self.evaluate_command(command, dot, value)?;
             value = Some(self.edits.resolve_shallow(result));
         }
         let value = value.unwrap_or(Value::Absent);
@@ -279,31 +279,36 @@ impl<'t> Evaluator<'t, '_> {
     }
 
     /// Evaluates a command. `last` is the previous command's result, which becomes the last argument.
-    fn command(&mut self, command: &'t Command, dot: &Value, last: Option<Value>) -> Result<Value, TemplateError> {
+    fn evaluate_command(
+        &mut self,
+        command: &'t Command,
+        dot: &Value,
+        last: Option<Value>,
+    ) -> Result<Value, TemplateError> {
         let Some((first, rest)) = command.operands.split_first() else { return Ok(Value::Absent) };
         let end = rest.last().map_or(first.at.end, |operand| operand.at.end);
         let whole = Span { start: first.at.start, end, mark: first.at.mark };
         match &first.kind {
-            Kind::Function(name) => self.function(name, [first.at, whole], rest, dot, last),
-            Kind::Field(names) => self.method(first, dot, names, rest, dot, last),
+            Kind::Function(name) => self.evaluate_function_call(name, [first.at, whole], rest, dot, last),
+            Kind::Field(names) => self.evaluate_field_or_method_call(first, dot, names, rest, dot, last),
             Kind::Variable(name, names) if !names.is_empty() => {
-                let value = self.variable(name);
-                self.method(first, &value, names, rest, dot, last)
+                let value = self.look_up_variable(name);
+                self.evaluate_field_or_method_call(first, &value, names, rest, dot, last)
             }
             Kind::Chain(inner, names) => {
-                let value = self.operand(inner, dot)?;
-                self.method(first, &value, names, rest, dot, last)
+                let value = self.evaluate_operand(inner, dot)?;
+                self.evaluate_field_or_method_call(first, &value, names, rest, dot, last)
             }
             Kind::Nil => self.fail(first.at, "nil is not a command"),
             _ if !rest.is_empty() || last.is_some() => {
                 let written = &self.template.source[first.at.start..first.at.end];
                 self.fail(first.at, format!("can't give argument to non-function {written}"))
             }
-            _ => self.operand(first, dot),
+            _ => self.evaluate_operand(first, dot),
         }
     }
 
-    fn operand(&mut self, operand: &'t Operand, dot: &Value) -> Result<Value, TemplateError> {
+    fn evaluate_operand(&mut self, operand: &'t Operand, dot: &Value) -> Result<Value, TemplateError> {
         Ok(match &operand.kind {
             Kind::Dot => dot.clone(),
             Kind::Nil => Value::Nil,
@@ -312,31 +317,36 @@ impl<'t> Evaluator<'t, '_> {
             Kind::Int(number) => Value::Int(*number),
             Kind::Uint(number) => return self.fail(operand.at, format!("{number} overflows int")),
             Kind::Float(number) => Value::Float(*number),
-            Kind::Field(names) => return self.fields(operand, dot, names),
+            Kind::Field(names) => return self.evaluate_field_chain(operand, dot, names),
             Kind::Variable(name, names) => {
-                let value = self.variable(name);
-                return self.fields(operand, &value, names);
+                let value = self.look_up_variable(name);
+                return self.evaluate_field_chain(operand, &value, names);
             }
             Kind::Chain(inner, names) => {
-                let value = self.operand(inner, dot)?;
-                return self.method(operand, &value, names, &[], dot, None);
+                let value = self.evaluate_operand(inner, dot)?;
+                return self.evaluate_field_or_method_call(operand, &value, names, &[], dot, None);
             }
-            Kind::Function(name) => return self.function(name, [operand.at; 2], &[], dot, None),
-            Kind::Pipeline(pipeline) => return self.pipeline(pipeline, dot),
+            Kind::Function(name) => return self.evaluate_function_call(name, [operand.at; 2], &[], dot, None),
+            Kind::Pipeline(pipeline) => return self.evaluate_pipeline(pipeline, dot),
         })
     }
 
-    fn variable(&self, name: &str) -> Value {
+    fn look_up_variable(&self, name: &str) -> Value {
         self.variables.iter().rev().find(|(known, _)| *known == name).map_or(Value::Absent, |(_, value)| value.clone())
     }
 
-    fn fields(&mut self, operand: &Operand, value: &Value, names: &[String]) -> Result<Value, TemplateError> {
+    fn evaluate_field_chain(
+        &mut self,
+        operand: &Operand,
+        value: &Value,
+        names: &[String],
+    ) -> Result<Value, TemplateError> {
         let mut value = value.clone();
         for name in names {
             value = self.edits.resolve_shallow(value);
             value = match look_up_field(&value, name, self.missing_key) {
                 Ok(field) => field,
-                Err(reason) => match method_of(&value, name).filter(|method| self.functions.knows(method)) {
+                Err(reason) => match method_function_name(&value, name).filter(|method| self.functions.knows(method)) {
                     Some(method) => self.call(&method, name, [operand.at; 2], &[value])?,
                     None => return self.fail(operand.at, reason),
                 },
@@ -346,7 +356,7 @@ impl<'t> Evaluator<'t, '_> {
     }
 
     /// Evaluates a field chain. If the last name is a method, that method is called with the arguments.
-    fn method(
+    fn evaluate_field_or_method_call(
         &mut self,
         operand: &'t Operand,
         value: &Value,
@@ -356,9 +366,9 @@ impl<'t> Evaluator<'t, '_> {
         last: Option<Value>,
     ) -> Result<Value, TemplateError> {
         let Some((name, before)) = names.split_last() else { return Ok(value.clone()) };
-        let value = self.fields(operand, value, before)?;
-        if let Some(method) = method_of(&value, name).filter(|method| self.functions.knows(method)) {
-            let mut arguments = self.arguments(arguments, dot, last)?;
+        let value = self.evaluate_field_chain(operand, value, before)?;
+        if let Some(method) = method_function_name(&value, name).filter(|method| self.functions.knows(method)) {
+            let mut arguments = self.evaluate_arguments(arguments, dot, last)?;
             if !matches!(value, Value::Object(_)) {
                 arguments.insert(0, value);
             }
@@ -370,10 +380,10 @@ impl<'t> Evaluator<'t, '_> {
         if !arguments.is_empty() || last.is_some() {
             return self.fail(operand.at, format!("{name} has arguments but cannot be invoked as function"));
         }
-        self.fields(operand, &value, std::slice::from_ref(name))
+        self.evaluate_field_chain(operand, &value, std::slice::from_ref(name))
     }
 
-    fn arguments(
+    fn evaluate_arguments(
         &mut self,
         operands: &'t [Operand],
         dot: &Value,
@@ -381,14 +391,14 @@ impl<'t> Evaluator<'t, '_> {
     ) -> Result<Vec<Value>, TemplateError> {
         let mut arguments = Vec::with_capacity(operands.len() + 1);
         for operand in operands {
-            arguments.push(self.operand(operand, dot)?);
+            arguments.push(self.evaluate_operand(operand, dot)?);
         }
         arguments.extend(last);
         Ok(arguments)
     }
 
     /// Calls a function. `at` holds the span of its name and the span of the whole call.
-    fn function(
+    fn evaluate_function_call(
         &mut self,
         name: &str,
         at: [Span; 2],
@@ -399,7 +409,7 @@ impl<'t> Evaluator<'t, '_> {
         if name == "and" || name == "or" {
             return self.evaluate_and_or(name, at[0], operands, dot, last);
         }
-        let arguments = self.arguments(operands, dot, last)?;
+        let arguments = self.evaluate_arguments(operands, dot, last)?;
         if name == self.functions.execute_template() {
             return self.execute_template(&arguments, at[1]);
         }
@@ -417,7 +427,7 @@ impl<'t> Evaluator<'t, '_> {
     ) -> Result<Value, TemplateError> {
         let mut value = None;
         for operand in operands {
-            let found = self.operand(operand, dot)?;
+            let found = self.evaluate_operand(operand, dot)?;
             let found = self.edits.resolve_shallow(found);
             let decides = found.is_true() == (name == "or");
             value = Some(found);
@@ -438,8 +448,8 @@ impl<'t> Evaluator<'t, '_> {
             _ => return self.fail(at, "executeTemplate takes a template name and an optional data argument"),
         };
         let printed = std::mem::take(&mut self.printed);
-        let _outer_output = Charge::new(printed.len());
-        self.template(&name.chars(), &data, at)?;
+        let _outer_output = MemoryCharge::new(printed.len());
+        self.execute_named_template(&name.chars(), &data, at)?;
         let text = std::mem::replace(&mut self.printed, printed);
         Ok(Value::from(text))
     }
@@ -480,7 +490,7 @@ impl<'t> Evaluator<'t, '_> {
 }
 
 /// Returns the function name for a value's method.
-fn method_of(value: &Value, name: &str) -> Option<String> {
+fn method_function_name(value: &Value, name: &str) -> Option<String> {
     match value {
         Value::Object(object) => Some(format!("{object}.{name}")),
         Value::List(_) => Some(format!("[].{name}")),
@@ -490,18 +500,18 @@ fn method_of(value: &Value, name: &str) -> Option<String> {
 }
 
 /// Looks up a struct field or a map entry.
-fn look_up_field(value: &Value, name: &str, missing_key: MissingKey) -> Result<Value, String> {
+fn look_up_field(value: &Value, name: &str, missing_key: MissingKeyPolicy) -> Result<Value, String> {
     match value {
-        Value::Absent if missing_key == MissingKey::Refused => {
+        Value::Absent if missing_key == MissingKeyPolicy::Refused => {
             Err(format!("nil data; no entry for key {}", go::quote(name)))
         }
         Value::Absent => Ok(Value::Absent),
         Value::Nil => Err(format!("nil pointer evaluating interface {{}}.{name}")),
         Value::Map(map) => match (map.entries.get(&Key::from(name)), missing_key) {
             (Some(value), _) => Ok(value.clone()),
-            (None, MissingKey::Absent) => Ok(Value::Absent),
-            (None, MissingKey::Zero) => Ok(map.absent.clone()),
-            (None, MissingKey::Refused) => Err(format!("map has no entry for key {}", go::quote(name))),
+            (None, MissingKeyPolicy::Absent) => Ok(Value::Absent),
+            (None, MissingKeyPolicy::Zero) => Ok(map.absent.clone()),
+            (None, MissingKeyPolicy::Refused) => Err(format!("map has no entry for key {}", go::quote(name))),
         },
         Value::Record(record) if record.get(name).is_some() => Ok(record.get(name).cloned().unwrap_or(Value::Nil)),
         other => Err(format!("can't evaluate field {name} in type {}", other.type_name())),

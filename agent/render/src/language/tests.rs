@@ -40,7 +40,7 @@ fn run(source: &str) -> Result<String, String> {
     let template =
         Template::parse("t", source, &Delimiters::default(), &TestFunctions).map_err(|error| error.to_string())?;
     let printed =
-        template.run(&Value::Absent, MissingKey::Zero, &mut TestFunctions).map_err(|error| error.to_string())?;
+        template.run(&Value::Absent, MissingKeyPolicy::Zero, &mut TestFunctions).map_err(|error| error.to_string())?;
     Ok(String::from_utf8_lossy(&printed).into_owned())
 }
 
@@ -81,7 +81,7 @@ proptest! {
 
     #[test]
     fn arbitrary_printf_formats_do_not_panic(format in "(%[-+# 0]{0,2}[0-9]{0,6}(\\.[0-9]{0,6})?(\\[[0-9]{1,2}\\])?[*vdsqxXUcbOfegtT%é]|a|%){0,3}") {
-        let values = [Value::Int(i64::MIN), Value::Float(-0.1), Value::from("é"), Value::texts(["a", "b"]), Value::Nil];
+        let values = [Value::Int(i64::MIN), Value::Float(-0.1), Value::from("é"), Value::string_list(["a", "b"]), Value::Nil];
         for first in 0..values.len() {
             let _ = printf(format.as_bytes(), &values[first..]);
         }

@@ -7,14 +7,14 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::memory::{self, Charge};
+use super::memory::{self, MemoryCharge};
 
 /// The memory overhead of a string, in bytes.
 const TEXT_OVERHEAD_BYTES: usize = 32;
 const MAP_ENTRY_OVERHEAD_BYTES: usize = 96;
 
 /// The estimated printed size of a number, or of the punctuation around a value, in bytes.
-const PRINTED_SCALAR_BYTES: usize = 8;
+const ESTIMATED_SCALAR_PRINTED_BYTES: usize = 8;
 
 /// A string that may contain any bytes, so that KV values are rendered unchanged.
 #[derive(Clone)]
@@ -80,8 +80,8 @@ impl fmt::Debug for Text {
 
 impl<T: AsRef<[u8]>> From<T> for Text {
     fn from(bytes: T) -> Text {
-        let bytes = if memory::admits(bytes.as_ref().len()) { bytes.as_ref() } else { &[] };
-        memory::allocate(bytes.len() + TEXT_OVERHEAD_BYTES);
+        let bytes = if memory::check_fits_in_budget(bytes.as_ref().len()) { bytes.as_ref() } else { &[] };
+        memory::record_allocation(bytes.len() + TEXT_OVERHEAD_BYTES);
         Text { bytes: Arc::from(bytes), is_number: false }
     }
 }
@@ -95,7 +95,7 @@ impl Default for Text {
 impl Drop for Text {
     fn drop(&mut self) {
         if Arc::strong_count(&self.bytes) == 1 {
-            memory::free(self.bytes.len() + TEXT_OVERHEAD_BYTES);
+            memory::record_deallocation(self.bytes.len() + TEXT_OVERHEAD_BYTES);
         }
     }
 }
@@ -144,7 +144,7 @@ pub struct List {
     items: Vec<Value>,
     depth: usize,
     printed_bytes: usize,
-    _charge: Charge,
+    _charge: MemoryCharge,
 }
 
 impl Deref for List {
@@ -164,23 +164,23 @@ pub struct Map {
     pub absent: Value,
     depth: usize,
     printed_bytes: usize,
-    charge: Charge,
-    pub(super) identity: Identity,
+    charge: MemoryCharge,
+    pub(super) identity: MapIdentity,
 }
 
 /// An ID that distinguishes maps with equal contents, as their addresses do in Go. Comparisons ignore the ID.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Identity(pub(super) u64);
+pub(super) struct MapIdentity(pub(super) u64);
 
-impl Identity {
-    fn new() -> Identity {
+impl MapIdentity {
+    fn new() -> MapIdentity {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        Identity(NEXT.fetch_add(1, Ordering::Relaxed))
+        MapIdentity(NEXT.fetch_add(1, Ordering::Relaxed))
     }
 }
 
-impl PartialEq for Identity {
-    fn eq(&self, _: &Identity) -> bool {
+impl PartialEq for MapIdentity {
+    fn eq(&self, _: &MapIdentity) -> bool {
         true
     }
 }
@@ -196,10 +196,10 @@ impl Map {
             return Err(too_deep_message());
         }
         self.depth = depth;
-        let key_bytes = key.value().printed_bytes();
-        self.printed_bytes = self.printed_bytes.saturating_add(value.printed_bytes());
+        let key_bytes = key.value().estimated_printed_bytes();
+        self.printed_bytes = self.printed_bytes.saturating_add(value.estimated_printed_bytes());
         self.printed_bytes = match self.entries.insert(key, value) {
-            Some(old) => self.printed_bytes.saturating_sub(old.printed_bytes()),
+            Some(old) => self.printed_bytes.saturating_sub(old.estimated_printed_bytes()),
             None => {
                 self.charge.add(MAP_ENTRY_OVERHEAD_BYTES);
                 self.printed_bytes.saturating_add(key_bytes)
@@ -232,7 +232,7 @@ pub struct Record {
     pub values: Vec<Value>,
     depth: usize,
     printed_bytes: usize,
-    _charge: Charge,
+    _charge: MemoryCharge,
 }
 
 impl Record {
@@ -254,7 +254,7 @@ fn container_depth<'a>(values: impl IntoIterator<Item = &'a Value>) -> usize {
 }
 
 fn container_printed_bytes<'a>(values: impl IntoIterator<Item = &'a Value>) -> usize {
-    values.into_iter().map(Value::printed_bytes).fold(PRINTED_SCALAR_BYTES, usize::saturating_add)
+    values.into_iter().map(Value::estimated_printed_bytes).fold(ESTIMATED_SCALAR_PRINTED_BYTES, usize::saturating_add)
 }
 
 /// A template value. Cheap to clone.
@@ -293,7 +293,7 @@ impl Value {
     /// A list.
     #[must_use]
     pub fn list(items: impl IntoIterator<Item = Value>) -> Value {
-        let mut charge = Charge::new(size_of::<List>());
+        let mut charge = MemoryCharge::new(size_of::<List>());
         let items: Vec<Value> = items.into_iter().take_while(|_| charge.add(size_of::<Value>())).collect();
         let (depth, printed_bytes) = (container_depth(&items), container_printed_bytes(&items));
         Value::List(Arc::new(List { items, depth, printed_bytes, _charge: charge }))
@@ -301,24 +301,24 @@ impl Value {
 
     /// A list of strings.
     #[must_use]
-    pub fn texts<T: AsRef<[u8]>>(items: impl IntoIterator<Item = T>) -> Value {
+    pub fn string_list<T: AsRef<[u8]>>(items: impl IntoIterator<Item = T>) -> Value {
         Value::list(items.into_iter().map(Value::from))
     }
 
     /// A map whose missing keys yield nil.
     #[must_use]
     pub fn map(entries: BTreeMap<Key, Value>) -> Value {
-        Value::map_of(entries, Value::Nil)
+        Value::map_with_default(entries, Value::Nil)
     }
 
     /// A map whose missing keys yield `absent`.
     #[must_use]
-    pub(crate) fn map_of(entries: BTreeMap<Key, Value>, absent: Value) -> Value {
+    pub(crate) fn map_with_default(entries: BTreeMap<Key, Value>, absent: Value) -> Value {
         let depth = container_depth(entries.values());
-        let key_bytes = entries.keys().map(|key| key.value().printed_bytes());
+        let key_bytes = entries.keys().map(|key| key.value().estimated_printed_bytes());
         let printed_bytes = key_bytes.fold(container_printed_bytes(entries.values()), usize::saturating_add);
-        let charge = Charge::new(size_of::<Map>() + entries.len().next_multiple_of(8) * MAP_ENTRY_OVERHEAD_BYTES);
-        Value::Map(Arc::new(Map { entries, absent, depth, printed_bytes, charge, identity: Identity::new() }))
+        let charge = MemoryCharge::new(size_of::<Map>() + entries.len().next_multiple_of(8) * MAP_ENTRY_OVERHEAD_BYTES);
+        Value::Map(Arc::new(Map { entries, absent, depth, printed_bytes, charge, identity: MapIdentity::new() }))
     }
 
     /// A struct.
@@ -326,21 +326,23 @@ impl Value {
     pub fn record(shape: &'static Shape, values: Vec<Value>) -> Value {
         debug_assert_eq!(shape.fields.len(), values.len(), "{}", shape.name);
         let depth = container_depth(&values);
-        let (printed_bytes, _charge) = (container_printed_bytes(&values), Charge::new(size_of_val(&*values)));
+        let (printed_bytes, _charge) = (container_printed_bytes(&values), MemoryCharge::new(size_of_val(&*values)));
         Value::Record(Arc::new(Record { shape, values, depth, printed_bytes, _charge }))
     }
 
     /// Estimates the printed size in bytes. A shared value is counted once per reference, so the estimate can far
     /// exceed the memory use.
-    pub(super) fn printed_bytes(&self) -> usize {
+    pub(super) fn estimated_printed_bytes(&self) -> usize {
         match self {
-            Value::Text(text) => text.bytes().len() + PRINTED_SCALAR_BYTES,
+            Value::Text(text) => text.bytes().len() + ESTIMATED_SCALAR_PRINTED_BYTES,
             Value::List(list) => list.printed_bytes,
             Value::Map(map) => map.printed_bytes,
             Value::Record(record) => record.printed_bytes,
             // The encoders write at most this many numbers.
-            Value::Numbers(start, end) => end.saturating_sub(*start).clamp(1, 1 << 20) as usize * PRINTED_SCALAR_BYTES,
-            _ => PRINTED_SCALAR_BYTES,
+            Value::Numbers(start, end) => {
+                end.saturating_sub(*start).clamp(1, 1 << 20) as usize * ESTIMATED_SCALAR_PRINTED_BYTES
+            }
+            _ => ESTIMATED_SCALAR_PRINTED_BYTES,
         }
     }
 
@@ -405,6 +407,6 @@ impl<T: AsRef<[u8]>> From<T> for Value {
 
 /// Whether a value is a struct of the type `shape`.
 #[must_use]
-pub fn record_matches(value: &Value, shape: &'static Shape) -> bool {
+pub fn is_record_of_type(value: &Value, shape: &'static Shape) -> bool {
     matches!(value, Value::Record(record) if std::ptr::eq(record.shape, shape))
 }

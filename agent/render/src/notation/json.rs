@@ -28,7 +28,7 @@ impl Style {
 /// The value contains NaN or an infinity.
 pub fn write(value: &Value, style: Style) -> Result<String, String> {
     let mut writer = Writer { style, depth: 0, out: String::new() };
-    writer.value(value)?;
+    writer.write_value(value)?;
     Ok(writer.out)
 }
 
@@ -39,7 +39,7 @@ struct Writer {
 }
 
 impl Writer {
-    fn value(&mut self, value: &Value) -> Result<(), String> {
+    fn write_value(&mut self, value: &Value) -> Result<(), String> {
         match value {
             Value::Absent | Value::Nil | Value::Object(_) => self.out.push_str("null"),
             Value::Bool(on) => self.out.push_str(if *on { "true" } else { "false" }),
@@ -47,21 +47,23 @@ impl Writer {
             Value::Uint(number) => self.out.push_str(&number.to_string()),
             Value::Float(number) => self.out.push_str(&format_json_float(*number)?),
             Value::Text(text) if text.is_number() => self.out.push_str(&text.chars()),
-            Value::Text(text) => self.text(&text.chars()),
-            Value::Time(at) => self.text(&go::format_time(*at, "2006-01-02T15:04:05.999Z07:00")),
-            Value::List(items) => self.items('[', ']', items.iter(), Self::value)?,
+            Value::Text(text) => self.write_quoted_string(&text.chars()),
+            Value::Time(at) => self.write_quoted_string(&go::format_time(*at, "2006-01-02T15:04:05.999Z07:00")),
+            Value::List(items) => self.write_delimited_items('[', ']', items.iter(), Self::write_value)?,
             Value::Numbers(start, end) => {
-                self.items('[', ']', (*start..*end).take(1 << 20), |writer, number| writer.value(&Value::Int(number)))?;
+                self.write_delimited_items('[', ']', (*start..*end).take(1 << 20), |writer, number| {
+                    writer.write_value(&Value::Int(number))
+                })?;
             }
-            Value::Map(map) => self.items('{', '}', map.entries.iter(), |writer, (key, item)| {
-                writer.text(&key.name());
-                writer.member(item)
+            Value::Map(map) => self.write_delimited_items('{', '}', map.entries.iter(), |writer, (key, item)| {
+                writer.write_quoted_string(&key.name());
+                writer.write_member_value(item)
             })?,
             Value::Record(record) => {
                 let members = record.shape.fields.iter().zip(&record.values);
-                self.items('{', '}', members, |writer, (name, item)| {
-                    writer.text(name);
-                    writer.member(item)
+                self.write_delimited_items('{', '}', members, |writer, (name, item)| {
+                    writer.write_quoted_string(name);
+                    writer.write_member_value(item)
                 })?;
             }
         }
@@ -69,12 +71,12 @@ impl Writer {
     }
 
     /// Writes the colon and value after a field name.
-    fn member(&mut self, item: &Value) -> Result<(), String> {
+    fn write_member_value(&mut self, item: &Value) -> Result<(), String> {
         self.out.push_str(if self.style.is_pretty { ": " } else { ":" });
-        self.value(item)
+        self.write_value(item)
     }
 
-    fn items<I>(
+    fn write_delimited_items<I>(
         &mut self,
         open: char,
         close: char,
@@ -107,7 +109,7 @@ impl Writer {
         }
     }
 
-    fn text(&mut self, text: &str) {
+    fn write_quoted_string(&mut self, text: &str) {
         self.out.push('"');
         for letter in text.chars() {
             match letter {
@@ -115,15 +117,15 @@ impl Writer {
                 '\n' => self.out.push_str("\\n"),
                 '\r' => self.out.push_str("\\r"),
                 '\t' => self.out.push_str("\\t"),
-                '<' | '>' | '&' if self.style.escapes_html => self.escaped(letter),
-                '\0'..='\u{1f}' | '\u{2028}' | '\u{2029}' => self.escaped(letter),
+                '<' | '>' | '&' if self.style.escapes_html => self.write_unicode_escape(letter),
+                '\0'..='\u{1f}' | '\u{2028}' | '\u{2029}' => self.write_unicode_escape(letter),
                 other => self.out.push(other),
             }
         }
         self.out.push('"');
     }
 
-    fn escaped(&mut self, letter: char) {
+    fn write_unicode_escape(&mut self, letter: char) {
         self.out.push_str(&format!("\\u{:04x}", u32::from(letter)));
     }
 }
@@ -148,25 +150,25 @@ fn format_json_float(number: f64) -> Result<String, String> {
 pub fn read(text: &str) -> Result<Value, String> {
     // Estimate an upper bound for the parsed JSON tree, because the memory limit does not track that tree.
     let tree_bytes = text.matches([',', '[']).count() * 64 + text.matches('{').count() * 512;
-    if !memory::admits(tree_bytes) {
+    if !memory::check_fits_in_budget(tree_bytes) {
         return Ok(Value::Nil);
     }
     let value: serde_json::Value = serde_json::from_str(text).map_err(|error| go::json_error(text, &error))?;
-    Ok(value_of(&value))
+    Ok(json_to_template_value(&value))
 }
 
 /// Converts parsed JSON to a value.
 #[must_use]
-pub fn value_of(json: &serde_json::Value) -> Value {
+pub fn json_to_template_value(json: &serde_json::Value) -> Value {
     match json {
         serde_json::Value::Null => Value::Nil,
         serde_json::Value::Bool(on) => Value::Bool(*on),
         serde_json::Value::Number(number) => Value::Float(number.as_f64().unwrap_or(f64::NAN)),
         serde_json::Value::String(text) => Value::from(text),
-        serde_json::Value::Array(items) => Value::list(items.iter().map(value_of)),
+        serde_json::Value::Array(items) => Value::list(items.iter().map(json_to_template_value)),
         serde_json::Value::Object(members) => {
             let entries: BTreeMap<Key, Value> =
-                members.iter().map(|(name, item)| (Key::from(name), value_of(item))).collect();
+                members.iter().map(|(name, item)| (Key::from(name), json_to_template_value(item))).collect();
             Value::map(entries)
         }
     }

@@ -12,7 +12,7 @@ use crate::language::{Key, Value, format_value};
 const PREFERRED_LINE_WIDTH: usize = 80;
 
 /// The maximum number of values in a document. Aliased values count each time they appear.
-const VALUES_MAX: usize = 1 << 20;
+const DOCUMENT_VALUES_MAX: usize = 1 << 20;
 
 /// The maximum nesting depth.
 const DEPTH_MAX: usize = 100;
@@ -100,11 +100,11 @@ fn write_members(members: &[(String, Value)], indent: usize, out: &mut String) {
         }
         out.push_str(name);
         out.push(':');
-        write_member(item, indent, out);
+        write_mapping_value(item, indent, out);
     }
 }
 
-fn write_member(item: &Value, indent: usize, out: &mut String) {
+fn write_mapping_value(item: &Value, indent: usize, out: &mut String) {
     if let Some(inner) = sorted_entries(item).filter(|inner| !inner.is_empty()) {
         out.push('\n');
         return write_members(&inner, indent + 2, out);
@@ -203,7 +203,7 @@ fn choose_quoting_style(text: &str, is_key: bool) -> Style {
         return if is_key || text.ends_with(' ') { Style::Double } else { Style::Literal };
     }
     // Double-quote a string that would otherwise be parsed as another type.
-    if !matches!(resolve_plain_scalar(text), Value::Text(_)) || is_base_sixty(text) || is_date(text) {
+    if !matches!(resolve_plain_scalar(text), Value::Text(_)) || is_base_60_number(text) || is_date(text) {
         return Style::Double;
     }
     match is_plain {
@@ -214,7 +214,7 @@ fn choose_quoting_style(text: &str, is_key: bool) -> Style {
 }
 
 /// Detects base 60 numbers: `1:30` is 90 in YAML 1.1.
-fn is_base_sixty(text: &str) -> bool {
+fn is_base_60_number(text: &str) -> bool {
     let unsigned = text.trim_start_matches(['+', '-']);
     let mut parts = unsigned.split(':');
     let starts = parts.next().is_some_and(|part| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit()));
@@ -415,8 +415,10 @@ impl Builder {
 
     fn add(&mut self, value: Value, anchor: usize, size: usize) -> Result<(), String> {
         self.values += size;
-        if self.values > VALUES_MAX || !crate::language::memory::admits(self.values * size_of::<Value>()) {
-            return Err(format!("the document has more than {VALUES_MAX} values"));
+        if self.values > DOCUMENT_VALUES_MAX
+            || !crate::language::memory::check_fits_in_budget(self.values * size_of::<Value>())
+        {
+            return Err(format!("the document has more than {DOCUMENT_VALUES_MAX} values"));
         }
         if anchor > 0 {
             self.anchors.insert(anchor, (value.clone(), size));

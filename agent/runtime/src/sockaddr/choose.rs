@@ -94,12 +94,12 @@ fn is_global_unicast(found: &Interface) -> bool {
 
 /// Whether routers forward packets to the address.
 pub(super) fn is_forwardable(found: &Interface) -> bool {
-    !is_in_any_network(found, NOT_FORWARDABLE)
+    !is_in_any_network(found, NON_FORWARDABLE_BLOCKS)
 }
 
 /// Whether the address is special-purpose under RFC 6890, which is go-sockaddr's definition of private.
-pub(super) fn is_special(found: &Interface) -> bool {
-    is_in_any_network(found, SPECIAL_PURPOSE)
+pub(super) fn is_special_purpose(found: &Interface) -> bool {
+    is_in_any_network(found, SPECIAL_PURPOSE_BLOCKS)
 }
 
 fn network_predicate(written: &str) -> Result<AddressPredicate, String> {
@@ -108,7 +108,7 @@ fn network_predicate(written: &str) -> Result<AddressPredicate, String> {
 }
 
 fn rfc_predicate(number: &str) -> Result<AddressPredicate, String> {
-    let known = RFCS.iter().find(|(rfc, _)| *rfc == number);
+    let known = ADDRESS_BLOCKS_BY_RFC.iter().find(|(rfc, _)| *rfc == number);
     let (_, networks) = known.ok_or_else(|| format!("filtering addresses by RFC {number} is not supported"))?;
     Ok(boxed_predicate(move |found| is_in_any_network(found, networks)))
 }
@@ -122,7 +122,7 @@ fn is_within_range(found: &Interface, range: Cidr) -> bool {
 }
 
 /// Address blocks by the RFC that reserves them, with go-sockaddr's prefix lengths.
-pub(super) const RFCS: &[(&str, &[&str])] = &[
+pub(super) const ADDRESS_BLOCKS_BY_RFC: &[(&str, &[&str])] = &[
     ("1122", &["0.0.0.0/8", "127.0.0.0/8"]),
     ("1918", &["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"]),
     ("3849", &["2001:db8::/32"]),
@@ -130,10 +130,10 @@ pub(super) const RFCS: &[(&str, &[&str])] = &[
     ("4193", &["fc00::/7"]),
     ("5737", &["192.0.2.0/24", "198.51.100.0/24", "203.0.113.0/24"]),
     ("6598", &["100.64.0.0/10"]),
-    ("6890", SPECIAL_PURPOSE),
+    ("6890", SPECIAL_PURPOSE_BLOCKS),
 ];
 
-const SPECIAL_PURPOSE: &[&str] = &[
+const SPECIAL_PURPOSE_BLOCKS: &[&str] = &[
     "0.0.0.0/8",
     "10.0.0.0/8",
     "100.64.0.0/10",
@@ -158,7 +158,7 @@ const SPECIAL_PURPOSE: &[&str] = &[
     "fe80::/10",
 ];
 
-pub(super) const NOT_FORWARDABLE: &[&str] = &[
+pub(super) const NON_FORWARDABLE_BLOCKS: &[&str] = &[
     "0.0.0.0/8",
     "127.0.0.0/8",
     "169.254.0.0/16",

@@ -56,9 +56,9 @@ pub(super) fn sort(found: &mut [&Interface], orders: &[Order]) {
         });
         compared.fold(Ordering::Equal, Ordering::then) == Ordering::Less
     };
-    for place in GAP..found.len() {
-        if is_less(found[place], found[place - GAP]) {
-            found.swap(place, place - GAP);
+    for place in SHELL_SORT_GAP..found.len() {
+        if is_less(found[place], found[place - SHELL_SORT_GAP]) {
+            found.swap(place, place - SHELL_SORT_GAP);
         }
     }
     for end in 1..found.len() {
@@ -70,4 +70,4 @@ pub(super) fn sort(found: &mut [&Interface], orders: &[Order]) {
     }
 }
 
-const GAP: usize = 6;
+const SHELL_SORT_GAP: usize = 6;

@@ -4,7 +4,7 @@ use agent_compat::cidr::Cidr;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::choose::{BROADCAST, LOOPBACK, MULTICAST, NOT_FORWARDABLE, RFCS};
+use super::choose::{ADDRESS_BLOCKS_BY_RFC, BROADCAST, LOOPBACK, MULTICAST, NON_FORWARDABLE_BLOCKS};
 use super::*;
 
 const UP_AND_BROADCAST: u32 = UP | BROADCAST | MULTICAST;
@@ -123,7 +123,7 @@ fn errors_name_the_unsupported_or_invalid_part() {
 
 #[test]
 fn every_address_block_is_valid_cidr() {
-    let blocks = RFCS.iter().flat_map(|(_, blocks)| *blocks).chain(NOT_FORWARDABLE);
+    let blocks = ADDRESS_BLOCKS_BY_RFC.iter().flat_map(|(_, blocks)| *blocks).chain(NON_FORWARDABLE_BLOCKS);
     assert!(blocks.map(|block| Cidr::parse(block)).all(|network| network.is_some()));
 }
 

@@ -22,13 +22,13 @@ use crate::env::BoxFuture;
 const BATCH_DELAY: Duration = Duration::from_millis(100);
 
 /// How often gauges are sent.
-const GAUGE_INTERVAL: Duration = Duration::from_secs(10);
+const GAUGE_SEND_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The timeout for resolving a collector's address and sending to it.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long sending must succeed before an outage is over. The first datagram to a closed port always succeeds.
-const RECOVERY_PERIOD: Duration = Duration::from_secs(60);
+const OUTAGE_RECOVERY_PERIOD: Duration = Duration::from_secs(60);
 
 /// The maximum datagram size that avoids IP fragmentation, in bytes.
 const DATAGRAM_BYTES_MAX: usize = 1400;
@@ -55,7 +55,7 @@ pub struct Collector {
 
 /// A value and its statsd type: `c`, `ms` or `g`.
 #[derive(Clone, Debug)]
-pub(super) struct Measure {
+pub(super) struct StatsdMeasurement {
     pub name: String,
     pub labels: Labels,
     pub value: f64,
@@ -70,17 +70,17 @@ pub async fn send(
 ) {
     let mut links: Vec<CollectorConnection> = collectors.into_iter().map(CollectorConnection::new).collect();
     let mut received = metrics.subscribe_to_values();
-    let mut gauges_due = interval(GAUGE_INTERVAL);
+    let mut gauges_due = interval(GAUGE_SEND_INTERVAL);
     gauges_due.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let measures = tokio::select! {
             first = received.recv() => {
                 let Some(first) = first else { return };
                 sleep(BATCH_DELAY).await;
-                metrics.measures(iter::once(first).chain(iter::from_fn(|| received.try_recv().ok())).take(COLLECTOR_QUEUE_MAX))
+                metrics.to_measurements(iter::once(first).chain(iter::from_fn(|| received.try_recv().ok())).take(COLLECTOR_QUEUE_MAX))
             }
             _ = gauges_due.tick() => {
-                let gauge = |Gauge { name, labels, value }| Measure { name: name.into_owned(), labels, value, unit: "g" };
+                let gauge = |Gauge { name, labels, value }| StatsdMeasurement { name: name.into_owned(), labels, value, unit: "g" };
                 look().await.into_iter().map(gauge).collect()
             }
         };
@@ -109,13 +109,13 @@ impl CollectorConnection {
         CollectorConnection { collector, socket: None, failed_at: None }
     }
 
-    async fn send(&mut self, measures: &[Measure], naming: &Naming) {
+    async fn send(&mut self, measures: &[StatsdMeasurement], naming: &Naming) {
         let packets = pack_into_packets(measures, &self.collector.kind, naming);
         let sent = timeout(SEND_TIMEOUT, self.try_send(&packets)).await;
         let address = &self.collector.address;
         match sent.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(()) => {
-                if self.failed_at.take_if(|failed_at| failed_at.elapsed() >= RECOVERY_PERIOD).is_some() {
+                if self.failed_at.take_if(|failed_at| failed_at.elapsed() >= OUTAGE_RECOVERY_PERIOD).is_some() {
                     tracing::info!(address, "resumed sending metrics");
                 }
             }
@@ -155,7 +155,7 @@ async fn connect(collector: &Collector) -> io::Result<Socket> {
 }
 
 /// Formats the measures that are not filtered out, and packs the lines into packets.
-fn pack_into_packets(measures: &[Measure], kind: &Kind, naming: &Naming) -> Vec<String> {
+fn pack_into_packets(measures: &[StatsdMeasurement], kind: &Kind, naming: &Naming) -> Vec<String> {
     let mut packets = vec![String::new()];
     for line in measures.iter().filter_map(|measure| format_statsd_line(measure, kind, naming)) {
         match packets.last_mut() {
@@ -174,8 +174,8 @@ fn route_metric_name(path: &str) -> String {
     parts.join(".")
 }
 
-fn format_statsd_line(measure: &Measure, kind: &Kind, naming: &Naming) -> Option<String> {
-    let Measure { name, labels, value, unit } = measure;
+fn format_statsd_line(measure: &StatsdMeasurement, kind: &Kind, naming: &Naming) -> Option<String> {
+    let StatsdMeasurement { name, labels, value, unit } = measure;
     // Collectors that support tags identify the host by a tag, not in the name.
     let is_flat = !matches!(kind, Kind::Dogstatsd(_));
     let mut line =
@@ -225,7 +225,8 @@ mod tests {
         let address = closed.local_addr().expect("it is bound");
         closed.connect(address).await.expect("it connects");
         let mut link = CollectorConnection::new(Collector { kind: Kind::Statsd, address: address.to_string() });
-        let measures = [Measure { name: "raft.apply".to_owned(), labels: Labels::new(), value: 1.0, unit: "c" }];
+        let measures =
+            [StatsdMeasurement { name: "raft.apply".to_owned(), labels: Labels::new(), value: 1.0, unit: "c" }];
         while link.failed_at.is_none() {
             link.send(&measures, &Naming::default()).await;
         }
@@ -260,7 +261,7 @@ mod tests {
 
         metrics.count(Counter::RaftApply);
         metrics.count(Counter::RaftApply);
-        metrics.time(Timer::KvsApply, 1.5);
+        metrics.record_duration(Timer::KvsApply, 1.5);
         metrics.record_http_request(&Method::PUT, 1, 2.5);
         let count = statsd.recv(&mut datagram).await.expect("what was counted follows");
         let flat =

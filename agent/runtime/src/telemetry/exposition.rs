@@ -12,7 +12,7 @@ use serde::{Serialize, Serializer};
 use super::series::{Aggregate, Total};
 
 /// The length of an interval, in seconds.
-const INTERVAL_S: f64 = 10.0;
+const AGGREGATION_INTERVAL_S: f64 = 10.0;
 
 /// Labels of a series, in order.
 pub type Labels = Vec<(Cow<'static, str>, String)>;
@@ -106,7 +106,7 @@ fn aggregate_view((SeriesName { name, labels }, values): (SeriesName, Aggregate)
     AggregateView {
         name,
         count: values.count,
-        rate: values.sum / INTERVAL_S,
+        rate: values.sum / AGGREGATION_INTERVAL_S,
         sum: values.sum,
         min: values.min,
         max: values.max,
@@ -138,19 +138,19 @@ pub(super) fn encode_prometheus(
     let mut text = PrometheusWriter::default();
     for (shown, value) in sort_series(gauges) {
         let name = text.start_family(&shown.name, "gauge");
-        text.line(&name, "", &shown.labels, None, value);
+        text.write_sample(&name, "", &shown.labels, None, value);
     }
     for (shown, total) in sort_series(counters) {
         let name = text.start_family(&shown.name, "counter");
-        text.line(&name, "", &shown.labels, None, total.sum);
+        text.write_sample(&name, "", &shown.labels, None, total.sum);
     }
     for (shown, total) in sort_series(samples) {
         let name = text.start_family(&shown.name, "summary");
         for (quantile, value) in ["0.5", "0.9", "0.99"].into_iter().zip(total.quantiles) {
-            text.line(&name, "", &shown.labels, Some(quantile), value);
+            text.write_sample(&name, "", &shown.labels, Some(quantile), value);
         }
-        text.line(&name, "_sum", &shown.labels, None, total.sum);
-        text.line(&name, "_count", &shown.labels, None, total.count as f64);
+        text.write_sample(&name, "_sum", &shown.labels, None, total.sum);
+        text.write_sample(&name, "_count", &shown.labels, None, total.count as f64);
     }
     text.text
 }
@@ -173,7 +173,7 @@ impl PrometheusWriter {
         name
     }
 
-    fn line(&mut self, name: &str, suffix: &str, labels: &Labels, quantile: Option<&str>, value: f64) {
+    fn write_sample(&mut self, name: &str, suffix: &str, labels: &Labels, quantile: Option<&str>, value: f64) {
         self.text.push_str(name);
         self.text.push_str(suffix);
         let labels = labels.iter().map(|(label, value)| (&**label, value.as_str()));

@@ -190,7 +190,7 @@ impl LogStream {
             dropped: AtomicU64::new(0),
             followers: Mutex::new(Vec::new()),
         });
-        if let Some(record) = shared.compiled_out_warning(options.level, STATIC_MAX_LEVEL) {
+        if let Some(record) = shared.warning_if_level_compiled_out(options.level, STATIC_MAX_LEVEL) {
             shared.write(Line::Text(record.level, record.line(options.json, "    ")));
         }
         if let Some(text) = outputs.startup_warning() {
@@ -211,7 +211,7 @@ impl LogStream {
     /// Subscribes to lines at `level` and above. Dropping the receiver unsubscribes.
     pub fn subscribe_to_lines(&self, level: Level, json: bool) -> tokio::sync::mpsc::Receiver<String> {
         let (lines, receiver) = tokio::sync::mpsc::channel(SUBSCRIBER_QUEUE_LINES_MAX);
-        if let Some(record) = self.shared.compiled_out_warning(level, STATIC_MAX_LEVEL) {
+        if let Some(record) = self.shared.warning_if_level_compiled_out(level, STATIC_MAX_LEVEL) {
             // A new channel has spare capacity.
             lines.try_send(record.line(json, "")).ok();
         }
@@ -238,7 +238,7 @@ impl LogStream {
 }
 
 impl Shared {
-    fn wants(&self, level: Level, target: &str) -> bool {
+    fn is_event_enabled(&self, level: Level, target: &str) -> bool {
         level as u8 <= self.most.load(Ordering::Relaxed) && is_logged_target(level, target)
     }
 
@@ -254,7 +254,7 @@ impl Shared {
     }
 
     /// Returns a warning if the requested level is compiled out of this build (feature `terse`).
-    fn compiled_out_warning(&self, wanted: Level, most: LevelFilter) -> Option<Record> {
+    fn warning_if_level_compiled_out(&self, wanted: Level, most: LevelFilter) -> Option<Record> {
         let most = Level::from_tracing_level(most.into_level()?);
         let (wanted, most) = (wanted.lowercase_name(), (wanted > most).then(|| most.lowercase_name())?);
         let message = format!(
@@ -321,7 +321,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogLayer {
     }
 
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
-        self.shared.wants(Level::from_tracing_level(*metadata.level()), metadata.target())
+        self.shared.is_event_enabled(Level::from_tracing_level(*metadata.level()), metadata.target())
     }
 
     fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
@@ -498,7 +498,7 @@ impl Writer {
         while let Ok(line) = lines.recv() {
             match line {
                 Line::Text(level, text) => self.write(level, &text),
-                Line::Console(text) => self.show(&text),
+                Line::Console(text) => self.write_to_console(&text),
                 Line::Flush(done) => {
                     // Ignore errors: the console may be closed, or the caller may have stopped waiting.
                     let _ = self.console.flush();
@@ -508,13 +508,13 @@ impl Writer {
         }
     }
 
-    fn show(&mut self, text: &str) {
+    fn write_to_console(&mut self, text: &str) {
         // A closed console must not stop the log file or the agent.
         let _ = self.console.write_all(text.as_bytes()).and_then(|()| self.console.flush());
     }
 
     fn write(&mut self, level: Level, text: &str) {
-        self.show(text);
+        self.write_to_console(text);
         if let Err(reason) = self.outputs.write(level, text, &*self.clock) {
             let _ = writeln!(self.console, "==> {reason}");
         }

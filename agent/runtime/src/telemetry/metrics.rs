@@ -11,14 +11,14 @@ use arc_swap::ArcSwap;
 use hyper::Method;
 use tokio::sync::mpsc;
 
-use super::collector::Measure;
+use super::collector::StatsdMeasurement;
 use super::exposition::{self, Gauge, Interval, Labels, SeriesName};
 use super::names::{COUNTERS, Counter, HTTP_TIMER_NAME, Naming, TIMERS, Timer};
 use super::series::{Series, Total};
 use crate::env::Clock;
 
 /// The length of an interval, in milliseconds.
-const INTERVAL_MS: u64 = 10_000;
+const AGGREGATION_INTERVAL_MS: u64 = 10_000;
 
 /// The values of the `method` label. The last value covers all other methods, since clients can send arbitrary methods.
 const METHODS: [&str; 8] = ["GET", "PUT", "POST", "DELETE", "HEAD", "OPTIONS", "PATCH", "OTHER"];
@@ -59,7 +59,7 @@ impl Metrics {
     pub fn new(clock: Arc<dyn Clock>, naming: Naming, routes: &'static [&'static str]) -> Self {
         let count = COUNTERS.len() + TIMERS.len() + routes.len() * METHODS.len();
         let places = (0..count).map(|_| OnceLock::new()).collect();
-        let first = clock.wall_ms() / INTERVAL_MS;
+        let first = clock.wall_ms() / AGGREGATION_INTERVAL_MS;
         let naming = ArcSwap::from_pointee(naming);
         Metrics { clock, naming, routes, places, first, blocking: AtomicU64::new(0), receiver: OnceLock::new() }
     }
@@ -77,7 +77,7 @@ impl Metrics {
 
     /// Counts a client read as both an RPC and a query.
     pub fn count_read(&self) {
-        let interval = self.clock.wall_ms() / INTERVAL_MS;
+        let interval = self.clock.wall_ms() / AGGREGATION_INTERVAL_MS;
         for counter in [Counter::Rpc, Counter::Query] {
             self.series(counter as usize, false).add(interval, 1.0);
             self.forward_to_collectors(counter as usize, 1.0);
@@ -85,7 +85,7 @@ impl Metrics {
     }
 
     /// Records a duration in milliseconds.
-    pub fn time(&self, timer: Timer, ms: f64) {
+    pub fn record_duration(&self, timer: Timer, ms: f64) {
         self.add(COUNTERS.len() + timer as usize, true, ms);
     }
 
@@ -110,15 +110,15 @@ impl Metrics {
 
     /// Returns the metrics of the last complete interval, for `/v1/agent/metrics`. During the agent's first interval,
     /// returns that incomplete interval instead.
-    pub fn interval(&self, gauges: &[Gauge]) -> Interval {
-        let now = self.clock.wall_ms() / INTERVAL_MS;
+    pub fn last_complete_interval(&self, gauges: &[Gauge]) -> Interval {
+        let now = self.clock.wall_ms() / AGGREGATION_INTERVAL_MS;
         let interval = if now <= self.first { now } else { now - 1 };
         let shown = |range: std::ops::Range<usize>| {
             let values = self.reported_series(range);
             values.filter_map(|(shown, series)| Some((shown, series.aggregate_for_interval(interval)?))).collect()
         };
         exposition::build_interval(
-            interval * INTERVAL_MS,
+            interval * AGGREGATION_INTERVAL_MS,
             self.gauges(gauges),
             shown(0..COUNTERS.len()),
             shown(COUNTERS.len()..self.places.len()),
@@ -127,8 +127,8 @@ impl Metrics {
 
     /// Renders the totals since startup in the Prometheus text format 0.0.4. Unused counters and timers are reported as
     /// zero, because `increase()` misses the first value of a new series.
-    pub fn prometheus(&self, gauges: &[Gauge]) -> String {
-        let now = self.clock.wall_ms() / INTERVAL_MS;
+    pub fn render_prometheus(&self, gauges: &[Gauge]) -> String {
+        let now = self.clock.wall_ms() / AGGREGATION_INTERVAL_MS;
         let naming = self.naming.load();
         let total = |place: usize| {
             let total = match self.places[place].get() {
@@ -148,7 +148,7 @@ impl Metrics {
     }
 
     fn add(&self, place: usize, timed: bool, value: f64) {
-        self.series(place, timed).add(self.clock.wall_ms() / INTERVAL_MS, value);
+        self.series(place, timed).add(self.clock.wall_ms() / AGGREGATION_INTERVAL_MS, value);
         self.forward_to_collectors(place, value);
     }
 
@@ -168,12 +168,12 @@ impl Metrics {
     }
 
     /// Converts values to named measurements, summing each counter.
-    pub(super) fn measures(&self, received: impl Iterator<Item = SeriesValue>) -> Vec<Measure> {
+    pub(super) fn to_measurements(&self, received: impl Iterator<Item = SeriesValue>) -> Vec<StatsdMeasurement> {
         let mut sums = [0.0; COUNTERS.len()];
         let mut measures = Vec::new();
         let measure = |place, value, unit| {
             let (name, labels) = self.series_name_and_labels(place);
-            Measure { name: name.to_owned(), labels, value, unit }
+            StatsdMeasurement { name: name.to_owned(), labels, value, unit }
         };
         for (place, value) in received {
             match sums.get_mut(place) {
@@ -252,17 +252,17 @@ mod tests {
     }
 
     fn json_of(metrics: &Metrics) -> Value {
-        serde_json::to_value(metrics.interval(&[])).expect("metrics are JSON")
+        serde_json::to_value(metrics.last_complete_interval(&[])).expect("metrics are JSON")
     }
 
     #[test]
     fn reports_only_the_last_complete_interval() {
         let (clock, metrics) = metrics_at(1_000_000);
-        metrics.time(Timer::KvsApply, 2.0);
-        metrics.time(Timer::KvsApply, 4.0);
+        metrics.record_duration(Timer::KvsApply, 2.0);
+        metrics.record_duration(Timer::KvsApply, 4.0);
         assert_eq!(json_of(&metrics)["Samples"][0]["Count"], 2, "the first interval is shown while it runs");
         clock.0.store(1_010_000, Ordering::Relaxed);
-        metrics.time(Timer::KvsApply, 100.0);
+        metrics.record_duration(Timer::KvsApply, 100.0);
         let shown = json_of(&metrics);
         assert_eq!(shown["Timestamp"], "1970-01-01 00:16:40 +0000 UTC");
         assert_eq!((&shown["Samples"][0]["Sum"], &shown["Samples"][0]["Mean"]), (&json!(6), &json!(3)));
@@ -275,7 +275,7 @@ mod tests {
         let (_, metrics) = metrics_at(1_000_000);
         metrics.count(Counter::RaftApply);
         let gauge = Gauge { name: "raft.applied_index".into(), labels: Vec::new(), value: 7.0 };
-        let text = serde_json::to_string(&metrics.interval(&[gauge])).expect("metrics are JSON");
+        let text = serde_json::to_string(&metrics.last_complete_interval(&[gauge])).expect("metrics are JSON");
         let expected = concat!(
             r#"{"Timestamp":"1970-01-01 00:16:40 +0000 UTC","#,
             r#""Gauges":[{"Name":"consul.box.raft.applied_index","Value":7,"Labels":{}}],"Points":[],"#,
@@ -290,7 +290,7 @@ mod tests {
         let (_, metrics) = metrics_at(1_000_000);
         metrics.count(Counter::RaftApply);
         metrics.count(Counter::RaftApply);
-        metrics.time(Timer::DnsPtrQuery, 0.5);
+        metrics.record_duration(Timer::DnsPtrQuery, 0.5);
         let allowed = ["consul.box", "consul.raft.apply", "consul.raft.state.leader", "consul.dns.ptr"];
         metrics.set_filters(allowed.map(str::to_owned).into(), vec!["consul".to_owned()]);
         let gauge =
@@ -307,7 +307,7 @@ mod tests {
             "consul_dns_ptr_query{node=\"n\\\"1\",quantile=\"0.99\"} 0.5\n",
             "consul_dns_ptr_query_sum{node=\"n\\\"1\"} 0.5\nconsul_dns_ptr_query_count{node=\"n\\\"1\"} 1\n",
         );
-        assert_eq!(metrics.prometheus(&[gauge]), expected);
+        assert_eq!(metrics.render_prometheus(&[gauge]), expected);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 const SERIES_SHARDS: usize = 4;
 
 /// The number of recent values that each shard keeps for quantiles.
-const RECENT_MAX: usize = 64;
+const QUANTILE_SAMPLES_MAX: usize = 64;
 
 /// Summary statistics for the values of an interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -106,9 +106,9 @@ struct Values {
 fn thread_shard_index() -> usize {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     thread_local! {
-        static OWN: usize = NEXT.fetch_add(1, Ordering::Relaxed) % SERIES_SHARDS;
+        static THREAD_SHARD_INDEX: usize = NEXT.fetch_add(1, Ordering::Relaxed) % SERIES_SHARDS;
     }
-    OWN.with(|own| *own)
+    THREAD_SHARD_INDEX.with(|own| *own)
 }
 
 impl Series {
@@ -172,11 +172,11 @@ impl Values {
     }
 
     fn record_recent(&mut self, value: f32) {
-        if self.recent.len() < RECENT_MAX {
+        if self.recent.len() < QUANTILE_SAMPLES_MAX {
             return self.recent.push(value);
         }
         self.recent[self.oldest] = value;
-        self.oldest = (self.oldest + 1) % RECENT_MAX;
+        self.oldest = (self.oldest + 1) % QUANTILE_SAMPLES_MAX;
     }
 }
 

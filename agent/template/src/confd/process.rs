@@ -23,7 +23,7 @@ use crate::consul::Retry;
 use crate::files::{Target, stage};
 use crate::host::SystemHost;
 use crate::program::{expand_command, run_shell_line};
-use crate::runner::Report;
+use crate::runner::LogCallback;
 use crate::watcher::{DataSource, QueryOptions, Update, build_dependency_request, watch_dependency};
 
 /// The wait time of blocking queries.
@@ -38,7 +38,7 @@ pub struct Confd {
     /// The host that template functions use.
     pub host: SystemHost,
     /// The log callback.
-    pub report: Report,
+    pub report: LogCallback,
 }
 
 /// Renders until the future is dropped, or once in one-time mode. Returns whether all resources succeeded.
@@ -155,7 +155,7 @@ impl Confd {
     }
 
     async fn render(&self, resource: &Resource, known: Option<&DependencyValues>) -> Result<(), String> {
-        let keys = self.keys(resource, known).await?;
+        let keys = self.load_resource_keys(resource, known).await?;
         let (host, given) = (self.host.clone(), resource.clone());
         let staged = tokio::task::spawn_blocking(move || {
             let text = render_resource_template(&given, &keys, &host)?;
@@ -203,7 +203,7 @@ impl Confd {
     }
 
     /// Returns the keys of a resource, with its prefix stripped.
-    async fn keys(&self, resource: &Resource, known: Option<&DependencyValues>) -> Result<Keys, String> {
+    async fn load_resource_keys(&self, resource: &Resource, known: Option<&DependencyValues>) -> Result<Keys, String> {
         let wanted = resource.full_keys();
         let found = match &self.settings.backend {
             Backend::Env => from_environment(&wanted),

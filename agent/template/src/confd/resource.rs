@@ -88,7 +88,7 @@ pub fn read(folder: &Path, prefix: &str) -> (Vec<Resource>, Vec<String>) {
 fn read_resource_file(file: &Path, folder: &Path, prefix: &str) -> Result<Resource, String> {
     let mut all = Block::new(lowercase_keys(read_toml(file)?));
     let named = |reason: String| format!("{}: {reason}", file.display());
-    let block = all.block("template").map_err(named)?;
+    let block = all.take_block("template").map_err(named)?;
     let block = block.ok_or_else(|| named("the [template] section is missing".to_owned()))?;
     decode(block, folder, prefix).map_err(named)
 }
@@ -106,28 +106,28 @@ fn decode(mut block: Block, folder: &Path, prefix: &str) -> Result<Resource, Str
     let needed = |text: Option<String>, name: &str| {
         text.filter(|text| !text.is_empty()).ok_or_else(|| format!("template.{name} is missing"))
     };
-    let src = needed(block.text("src")?, "src")?;
-    let dest = needed(block.text("dest")?, "dest")?;
-    let mode = block.octal("mode")?;
+    let src = needed(block.take_string("src")?, "src")?;
+    let dest = needed(block.take_string("dest")?, "dest")?;
+    let mode = block.take_octal_file_mode("mode")?;
     // An absent ID or -1 means the user or group of this process.
     let owner = |text: Option<String>| text.filter(|text| text != "-1").unwrap_or_default();
-    let (uid, gid) = (owner(block.text("uid")?), owner(block.text("gid")?));
-    let (user, group) = (owner(block.text("owner")?), owner(block.text("group")?));
-    let own_prefix = block.text("prefix")?.unwrap_or_default();
+    let (uid, gid) = (owner(block.take_string("uid")?), owner(block.take_string("gid")?));
+    let (user, group) = (owner(block.take_string("owner")?), owner(block.take_string("group")?));
+    let own_prefix = block.take_string("prefix")?.unwrap_or_default();
     let prefix = if prefix.is_empty() { own_prefix } else { prefix.to_owned() };
     let command = |text: Option<String>| text.filter(|text| !text.is_empty());
     Ok(Resource {
         src: folder.join("templates").join(src),
         dest: dest.into(),
-        keys: block.texts("keys")?.unwrap_or_default(),
+        keys: block.take_strings("keys")?.unwrap_or_default(),
         prefix: join_path("/", &prefix),
         mode,
         user: if user.is_empty() { uid } else { user },
         group: if group.is_empty() { gid } else { group },
-        check: command(block.text("check_cmd")?),
-        reload: command(block.text("reload_cmd")?),
-        check_timeout: block.duration("check_cmd_timeout")?.unwrap_or_default(),
-        reload_timeout: block.duration("reload_cmd_timeout")?.unwrap_or_default(),
+        check: command(block.take_string("check_cmd")?),
+        reload: command(block.take_string("reload_cmd")?),
+        check_timeout: block.take_duration("check_cmd_timeout")?.unwrap_or_default(),
+        reload_timeout: block.take_duration("reload_cmd_timeout")?.unwrap_or_default(),
         ignored: block.unread_keys(),
     })
 }

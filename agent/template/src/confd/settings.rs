@@ -91,9 +91,9 @@ pub fn load(file: &str, flags: &Map<String, Value>) -> Result<Settings, String> 
 }
 
 fn decode(block: &mut Block) -> Result<Settings, String> {
-    let backend = block.text("backend")?.unwrap_or_else(|| "consul".to_owned());
-    let paths = block.texts("file")?.unwrap_or_default();
-    let filter = block.text("filter")?.unwrap_or_else(|| "*".to_owned());
+    let backend = block.take_string("backend")?.unwrap_or_else(|| "consul".to_owned());
+    let paths = block.take_strings("file")?.unwrap_or_default();
+    let filter = block.take_string("filter")?.unwrap_or_else(|| "*".to_owned());
     let backend = match backend.as_str() {
         "consul" => Backend::Consul,
         "env" => Backend::Env,
@@ -101,13 +101,13 @@ fn decode(block: &mut Block) -> Result<Settings, String> {
         "file" => Backend::File { paths: paths.into_iter().map(PathBuf::from).collect(), filter },
         other => return Err(format!("unsupported backend {other:?}: use consul, env or file")),
     };
-    let mut nodes = block.texts("node")?.unwrap_or_default();
-    nodes.extend(block.texts("nodes")?.unwrap_or_default());
-    let (basic, user) = (block.bool("basic-auth")?.unwrap_or(false), block.text("username")?);
-    let password = block.text("password")?.unwrap_or_default();
+    let mut nodes = block.take_strings("node")?.unwrap_or_default();
+    nodes.extend(block.take_strings("nodes")?.unwrap_or_default());
+    let (basic, user) = (block.take_bool("basic-auth")?.unwrap_or(false), block.take_string("username")?);
+    let password = block.take_string("password")?.unwrap_or_default();
     let mut warnings = Vec::new();
     for key in ["srv-domain", "srv-record"] {
-        if block.text(key)?.is_some_and(|text| !text.is_empty()) {
+        if block.take_string(key)?.is_some_and(|text| !text.is_empty()) {
             warnings.push(format!("{key} has no effect: set the agent's address with -node"));
         }
     }
@@ -115,20 +115,20 @@ fn decode(block: &mut Block) -> Result<Settings, String> {
     Ok(Settings {
         backend,
         node: nodes.into_iter().next(),
-        scheme: block.text("scheme")?.unwrap_or_else(|| "http".to_owned()),
-        ca: given(block.text("client-ca-keys")?).or(given(block.text("client-cakeys")?)),
-        cert: given(block.text("client-cert")?),
-        key: given(block.text("client-key")?),
+        scheme: block.take_string("scheme")?.unwrap_or_else(|| "http".to_owned()),
+        ca: given(block.take_string("client-ca-keys")?).or(given(block.take_string("client-cakeys")?)),
+        cert: given(block.take_string("client-cert")?),
+        key: given(block.take_string("client-key")?),
         auth: given(user).filter(|_| basic).map(|user| format!("{user}:{password}")),
-        folder: block.text("confdir")?.unwrap_or_else(|| "/etc/confd".to_owned()).into(),
-        prefix: block.text("prefix")?.unwrap_or_default(),
-        interval: Duration::from_secs(block.number("interval")?.unwrap_or(600).max(1)),
-        watches: block.bool("watch")?.unwrap_or(false),
-        one_time: block.bool("onetime")?.unwrap_or(false),
-        noop: block.bool("noop")?.unwrap_or(false),
-        sync_only: block.bool("sync-only")?.unwrap_or(false),
-        keeps_staged: block.bool("keep-stage-file")?.unwrap_or(false),
-        log_level: block.text("log-level")?.unwrap_or_else(|| "info".to_owned()),
+        folder: block.take_string("confdir")?.unwrap_or_else(|| "/etc/confd".to_owned()).into(),
+        prefix: block.take_string("prefix")?.unwrap_or_default(),
+        interval: Duration::from_secs(block.take_number("interval")?.unwrap_or(600).max(1)),
+        watches: block.take_bool("watch")?.unwrap_or(false),
+        one_time: block.take_bool("onetime")?.unwrap_or(false),
+        noop: block.take_bool("noop")?.unwrap_or(false),
+        sync_only: block.take_bool("sync-only")?.unwrap_or(false),
+        keeps_staged: block.take_bool("keep-stage-file")?.unwrap_or(false),
+        log_level: block.take_string("log-level")?.unwrap_or_else(|| "info".to_owned()),
         warnings,
     })
 }

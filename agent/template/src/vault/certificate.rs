@@ -10,7 +10,7 @@ use std::time::Duration;
 use agent_compat::go::base64;
 use agent_render::{Value, vault};
 use agent_runtime::env::{Clock, SystemClock};
-use agent_tls::{may_sign, validity_of};
+use agent_tls::{can_act_as_ca, validity_of};
 use serde_json::Value as Json;
 
 use super::client::VaultError;
@@ -65,7 +65,7 @@ pub async fn read_reusable_certificate(path: &str, settings: &VaultSettings) -> 
         let der = base64::decode(lines.concat().as_bytes()).ok()?;
         let pem = format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", lines.join("\n"));
         match label {
-            "CERTIFICATE" if may_sign(&der) => chain.push(pem),
+            "CERTIFICATE" if can_act_as_ca(&der) => chain.push(pem),
             "CERTIFICATE" => leaves.push(pem),
             _ if label.ends_with("PRIVATE KEY") => keys.push(pem),
             _ => {}

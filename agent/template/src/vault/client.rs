@@ -18,7 +18,7 @@ use super::settings::VaultSettings;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The limit on concurrent requests.
-const REQUESTS_MAX: usize = 16;
+const CONCURRENT_REQUESTS_MAX: usize = 16;
 
 /// The maximum number of characters that are reported from Vault's error message.
 const MESSAGE_CHARS_MAX: usize = 300;
@@ -82,7 +82,7 @@ impl From<agent_api::Error> for VaultError {
 impl Vault {
     /// Creates a client without opening a connection.
     pub fn new(settings: VaultSettings) -> Arc<Vault> {
-        let (new_tokens, requests) = (watch::Sender::new(()), Semaphore::new(REQUESTS_MAX));
+        let (new_tokens, requests) = (watch::Sender::new(()), Semaphore::new(CONCURRENT_REQUESTS_MAX));
         Arc::new(Vault { settings, new_tokens, session: Mutex::default(), requests })
     }
 
@@ -91,11 +91,10 @@ impl Vault {
         let token = self.token().await?;
         let mount = match query.operation {
             Operation::Certificate { .. } => None,
-            _ => self.versioned_mount(&query.path, &token).await?,
+            _ => self.find_kv_v2_mount(&query.path, &token).await?,
         };
         let segment = if query.operation == Operation::List { "metadata" } else { "data" };
-        let path =
-            mount.as_ref().map_or_else(|| query.path.clone(), |mount| versioned_path(&query.path, mount, segment));
+        let path = mount.as_ref().map_or_else(|| query.path.clone(), |mount| kv_v2_path(&query.path, mount, segment));
         let path = format!("/v1/{}", escape_path(&path));
         let call = match query.operation {
             Operation::Read => Call { query: query.parameters.clone().into_iter().collect(), ..Call::get(path) },
@@ -110,7 +109,7 @@ impl Vault {
     }
 
     /// Returns the mount that contains `path`, if that mount is a KV version 2 secrets engine.
-    async fn versioned_mount(&self, path: &str, token: &str) -> Result<Option<String>, VaultError> {
+    async fn find_kv_v2_mount(&self, path: &str, token: &str) -> Result<Option<String>, VaultError> {
         match self.send(Call::get(format!("/v1/sys/internal/ui/mounts/{}", escape_path(path))), token).await {
             Ok(response) => {
                 let mount = &response["data"];
@@ -187,7 +186,7 @@ fn parse_active_node_address(location: &str, standby: &Address) -> Result<Addres
 }
 
 /// Inserts `data` or `metadata` after the mount of a KV version 2 engine, unless the path already has such a segment.
-fn versioned_path(path: &str, mount: &str, segment: &str) -> String {
+fn kv_v2_path(path: &str, mount: &str, segment: &str) -> String {
     let mount = mount.trim_end_matches('/');
     // A path may start with a namespace, which the mount omits.
     let Some(start) = format!("/{path}/").find(&format!("/{mount}/")) else { return path.to_owned() };
@@ -224,7 +223,7 @@ mod tests {
             ("secret", "metadata", "secret/metadata"),
             ("secret/metadata", "metadata", "secret/metadata"),
         ] {
-            assert_eq!(versioned_path(path, "secret/", segment), expected);
+            assert_eq!(kv_v2_path(path, "secret/", segment), expected);
         }
     }
 }

@@ -122,7 +122,7 @@ impl Vault {
                 Err(error) => error,
             };
             failures += 1;
-            let wait = if error.is_rejection() { Duration::ZERO } else { BACKOFF.wait(failures)? };
+            let wait = if error.is_rejection() { Duration::ZERO } else { BACKOFF.delay_after_failures(failures)? };
             let reason = format!("could not renew the lease: {error}").into();
             updates.send(Update::Failed(Arc::clone(dependency), reason, wait)).await.ok()?;
             if error.is_rejection() {

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::client::{Vault, VaultError};
 use super::lease::{BACKOFF, INTERVAL_MIN, positive_seconds};
 use super::settings::KubernetesLogin;
-use crate::runner::Report;
+use crate::runner::LogCallback;
 
 /// The longest interval between renewals. A renewal also detects that the token has been revoked.
 const RENEWAL_INTERVAL_MAX: Duration = Duration::from_secs(300);
@@ -49,7 +49,7 @@ impl Vault {
     }
 
     /// Keeps a valid session. Never returns.
-    pub(super) async fn maintain_session(&self, login: &KubernetesLogin, report: &Report) {
+    pub(super) async fn maintain_session(&self, login: &KubernetesLogin, report: &LogCallback) {
         let mut failures = 0;
         loop {
             match self.session(login).await {
@@ -61,7 +61,7 @@ impl Vault {
                 }
                 Err(error) => {
                     failures += 1;
-                    let wait = BACKOFF.wait(failures).unwrap_or(INTERVAL_MIN);
+                    let wait = BACKOFF.delay_after_failures(failures).unwrap_or(INTERVAL_MIN);
                     report(Level::Warn, &format!("Vault: {error} (retrying in {wait:?})"));
                     sleep(wait).await;
                 }
@@ -71,7 +71,7 @@ impl Vault {
 
     /// Keeps renewing a session's token. Completes when the token has less than half of its lifetime left or has been
     /// revoked.
-    async fn renew_until_login_is_due(&self, session: &Session, report: &Report) {
+    async fn renew_until_login_is_due(&self, session: &Session, report: &LogCallback) {
         let Some(lifetime) = session.lifetime else { return pending().await };
         if !session.is_renewable || !self.settings.renew_token {
             return sleep_until(session.started + (lifetime / 2).max(INTERVAL_MIN)).await;

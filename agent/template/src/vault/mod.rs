@@ -40,7 +40,7 @@ impl Vault {
                 Err(error) => {
                     failures += 1;
                     let (dependency, reason) = (Arc::clone(&dependency), error.to_string().into());
-                    let Some(wait) = self.settings.retry.wait(failures) else {
+                    let Some(wait) = self.settings.retry.delay_after_failures(failures) else {
                         // The runner may have stopped already.
                         let _ = updates.send(Update::RetriesExhausted(dependency, reason)).await;
                         return;

@@ -62,9 +62,9 @@ impl fmt::Debug for TokenSource {
 impl VaultSettings {
     /// Decodes the `vault` block. Returns `None` if Vault is disabled or no address is set.
     pub(crate) fn decode(mut block: Block) -> Result<Option<VaultSettings>, String> {
-        let enabled = block.bool("enabled")?.unwrap_or(true);
+        let enabled = block.take_bool("enabled")?.unwrap_or(true);
         let address = string_setting_or_env(&mut block, "address", "VAULT_ADDR")?;
-        let (tls, https) = decode_ssl_block(block.block("ssl")?.unwrap_or_default())?;
+        let (tls, https) = decode_ssl_block(block.take_block("ssl")?.unwrap_or_default())?;
         let file = string_setting_or_env(&mut block, "vault_agent_token_file", "")?;
         let fixed = string_setting_or_env(&mut block, "token", "VAULT_TOKEN")?;
         let (token, login, renews_by_default) = match (file, fixed, decode_kubernetes_login(&mut block)?) {
@@ -75,7 +75,7 @@ impl VaultSettings {
                 (TokenSource::Fixed(token.trim().to_owned()), None, !token.is_empty())
             }
         };
-        let threshold = block.text("lease_renewal_threshold")?.map_or(Ok(0.9), |text| text.parse::<f64>());
+        let threshold = block.take_string("lease_renewal_threshold")?.map_or(Ok(0.9), |text| text.parse::<f64>());
         let settings = VaultSettings {
             address: Address::default(),
             tls,
@@ -86,7 +86,7 @@ impl VaultSettings {
             unwrap_token: bool_setting_or_env(&mut block, "unwrap_token", "VAULT_UNWRAP_TOKEN")?.unwrap_or(false),
             renew_token: bool_setting_or_env(&mut block, "renew_token", "VAULT_RENEW_TOKEN")?
                 .unwrap_or(renews_by_default),
-            default_lease_duration: match block.duration("default_lease_duration")? {
+            default_lease_duration: match block.take_duration("default_lease_duration")? {
                 None | Some(Duration::ZERO) => Duration::from_secs(300),
                 Some(duration) => duration.max(Duration::from_secs(1)),
             },
@@ -97,7 +97,7 @@ impl VaultSettings {
             retry: parse_retry_block(&mut block)?,
         };
         // Ignore these settings, which only tune consul-template's own Vault client.
-        drop((block.block("transport")?, block.text("grace")?));
+        drop((block.take_block("transport")?, block.take_string("grace")?));
         block.finish()?;
         let Some(address) = address.filter(|_| enabled) else { return Ok(None) };
         let address = Address::parse(&address, https).map_err(|error| format!("vault.address: {error}"))?;
@@ -120,7 +120,7 @@ fn decode_kubernetes_login(block: &mut Block) -> Result<Option<(KubernetesLogin,
 
 /// Decodes the `ssl` block. Also returns whether an address without a scheme uses TLS.
 fn decode_ssl_block(mut block: Block) -> Result<(TlsConfig, bool), String> {
-    let https = block.bool("enabled")?.unwrap_or(true);
+    let https = block.take_bool("enabled")?.unwrap_or(true);
     let skips_by_default =
         non_empty_env_variable("VAULT_SKIP_VERIFY").and_then(|value| parse_bool(&value)) == Some(true);
     let client_cert = string_setting_or_env(&mut block, "cert", "VAULT_CLIENT_CERT")?.unwrap_or_default();
@@ -132,7 +132,7 @@ fn decode_ssl_block(mut block: Block) -> Result<(TlsConfig, bool), String> {
             .unwrap_or_else(|| client_cert.clone()),
         client_cert,
         server_name: string_setting_or_env(&mut block, "server_name", "VAULT_TLS_SERVER_NAME")?.unwrap_or_default(),
-        skip_verify: block.bool("verify")?.map_or(skips_by_default, |verify| !verify),
+        skip_verify: block.take_bool("verify")?.map_or(skips_by_default, |verify| !verify),
     };
     block.finish()?;
     Ok((tls, https))
@@ -140,12 +140,12 @@ fn decode_ssl_block(mut block: Block) -> Result<(TlsConfig, bool), String> {
 
 fn string_setting_or_env(block: &mut Block, key: &'static str, fallback: &str) -> Result<Option<String>, String> {
     // The usual error message would quote the value, which may be secret.
-    let value = block.text(key).map_err(|_| format!("{} must be a string", block.name(key)))?;
+    let value = block.take_string(key).map_err(|_| format!("{} must be a string", block.full_key_name(key)))?;
     Ok(value.filter(|value| !value.is_empty()).or_else(|| non_empty_env_variable(fallback)))
 }
 
 fn bool_setting_or_env(block: &mut Block, key: &'static str, fallback: &str) -> Result<Option<bool>, String> {
-    Ok(block.bool(key)?.or_else(|| parse_bool(&non_empty_env_variable(fallback)?)))
+    Ok(block.take_bool(key)?.or_else(|| parse_bool(&non_empty_env_variable(fallback)?)))
 }
 
 fn non_empty_env_variable(name: &str) -> Option<String> {

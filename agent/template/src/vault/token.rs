@@ -20,7 +20,7 @@ use tokio::time::sleep;
 use super::client::{Vault, VaultError};
 use super::lease::{BACKOFF, INTERVAL_MIN, positive_seconds};
 use super::settings::TokenSource;
-use crate::runner::Report;
+use crate::runner::LogCallback;
 
 /// The maximum size of a token file, in bytes.
 const FILE_BYTES_MAX: u64 = 64 << 10;
@@ -72,7 +72,7 @@ impl Vault {
     }
 
     /// Renews the token, and watches its file. Never returns.
-    pub(crate) async fn maintain_token(self: Arc<Self>, report: Report) {
+    pub(crate) async fn maintain_token(self: Arc<Self>, report: LogCallback) {
         if let Some(login) = &self.settings.login {
             return self.maintain_session(login, &report).await;
         }
@@ -80,7 +80,7 @@ impl Vault {
         loop {
             tokio::select! {
                 biased;
-                token = self.next_token(known.as_deref()) => known = Some(token),
+                token = self.wait_for_new_token(known.as_deref()) => known = Some(token),
                 () = self.keep_renewing(&report) => {}
             }
             self.new_tokens.send_replace(());
@@ -88,7 +88,7 @@ impl Vault {
     }
 
     /// Renews the token each time half of its lifetime has passed, for as long as Vault allows renewal. Never returns.
-    async fn keep_renewing(&self, report: &Report) {
+    async fn keep_renewing(&self, report: &LogCallback) {
         if !self.settings.renew_token {
             return pending().await;
         }
@@ -103,7 +103,7 @@ impl Vault {
                 Ok(None) | Err(VaultError::Status(400, _)) => break,
                 Err(error) => {
                     failures += 1;
-                    let wait = BACKOFF.wait(failures).unwrap_or(INTERVAL_MIN);
+                    let wait = BACKOFF.delay_after_failures(failures).unwrap_or(INTERVAL_MIN);
                     report(Level::Warn, &format!("could not renew the Vault token: {error} (retrying in {wait:?})"));
                     wait
                 }
@@ -114,7 +114,7 @@ impl Vault {
     }
 
     /// Waits until the token file has a token other than `known`.
-    async fn next_token(&self, known: Option<&str>) -> String {
+    async fn wait_for_new_token(&self, known: Option<&str>) -> String {
         let TokenSource::File(path) = &self.settings.token else { return pending().await };
         loop {
             // Start watching the file before reading it, so that no change is missed.

@@ -54,7 +54,7 @@ impl AgentTlsSettings {
     }
 
     /// Whether any `verify_*` setting is enabled.
-    pub fn verifies(&self) -> bool {
+    pub fn has_any_verify_setting(&self) -> bool {
         self.verify_incoming || self.verify_outgoing || self.verify_server_name
     }
 
@@ -65,11 +65,11 @@ impl AgentTlsSettings {
 
     /// Whether connections are verified, and only the built-in CA can supply the certificate.
     pub fn relies_on_built_in_ca(&self) -> bool {
-        self.verifies() && !self.has_files()
+        self.has_any_verify_setting() && !self.uses_tls_files()
     }
 
     /// Whether any certificate, key or CA comes from a file.
-    pub fn has_files(&self) -> bool {
+    pub fn uses_tls_files(&self) -> bool {
         [&self.cert_file, &self.key_file, &self.ca_file, &self.ca_path].iter().any(|name| !name.is_empty())
     }
 }

@@ -76,7 +76,7 @@ impl Sources {
             .ok_or_else(|| ConfigError::UnknownIssuer { ca_file: ca_file.clone(), cert_file: cert_file.clone() })
     }
 
-    pub fn for_wan(&self) -> Result<Option<WanTls>, ConfigError> {
+    pub fn build_wan_tls(&self) -> Result<Option<WanTls>, ConfigError> {
         let AgentTlsSettings { cert_file, key_file, ca_file, ca_path, .. } = &self.settings;
         let own = match (&self.issued, cert_file.is_empty()) {
             (_, false) => OwnCertificate::read(cert_file, key_file)?,
@@ -99,7 +99,7 @@ impl Sources {
         let settings = &self.settings;
         let (own, roots) = (self.own_certificate()?, self.roots()?);
         // A server without TLS files starts, but rejects every agent until the server has a certificate.
-        let awaits_ca = settings.is_server && !settings.has_files();
+        let awaits_ca = settings.is_server && !settings.uses_tls_files();
         if settings.verify_incoming && (roots.is_none() || own.is_none()) && !awaits_ca {
             return Err(MissingSetting::IncomingRpcFiles.into());
         }
@@ -133,14 +133,14 @@ impl Sources {
                 (true, true) => ClientAuthRequirement::Role,
             },
             expiry: Expiry {
-                certificate_ms: own.as_ref().and_then(OwnCertificate::until_ms),
-                ca_ms: roots.as_ref().and_then(|roots| roots.until_ms()),
+                certificate_ms: own.as_ref().and_then(OwnCertificate::expiry_ms),
+                ca_ms: roots.as_ref().and_then(|roots| roots.earliest_expiry_ms()),
             },
-            defect: own.as_ref().and_then(|own| self.defect(own, roots.as_ref())),
+            defect: own.as_ref().and_then(|own| self.find_own_certificate_defect(own, roots.as_ref())),
             digest: Some(Digest::of(&contents)),
             checks: settings.for_checks.then(|| {
                 let (protocols, name) = (settings.protocols.clone(), settings.check_server_name.clone());
-                Arc::new(TlsConnector::of_agent(roots, own, protocols, name))
+                Arc::new(TlsConnector::from_agent_settings(roots, own, protocols, name))
             }),
             sources: self,
         })
@@ -172,13 +172,14 @@ impl Sources {
         Ok(roots.map(Arc::new))
     }
 
-    fn defect(&self, own: &OwnCertificate, roots: Option<&Arc<TrustedRoots>>) -> Option<Defect> {
+    fn find_own_certificate_defect(&self, own: &OwnCertificate, roots: Option<&Arc<TrustedRoots>>) -> Option<Defect> {
         let settings = &self.settings;
         if settings.cert_file.is_empty() {
             return None;
         }
-        Defect::check_validity_period(own, &settings.cert_file)
-            .or_else(|| Defect::verify_as_other_agent(own, roots.filter(|_| settings.verifies())?, settings))
+        Defect::check_validity_period(own, &settings.cert_file).or_else(|| {
+            Defect::verify_as_other_agent(own, roots.filter(|_| settings.has_any_verify_setting())?, settings)
+        })
     }
 
     /// Builds the server configuration. A client certificate is optional, so that a new agent can request one.

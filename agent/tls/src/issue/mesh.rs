@@ -6,8 +6,8 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::{
-    CertificateWithKey, IssueError, Names, NewKey, ParseError, SigningCa, Validity, base_certificate_params,
-    parse_key_pair, uri_name,
+    CertificateKeyPair, CertificateWithKey, IssueError, Names, ParseError, SigningCa, Validity,
+    base_certificate_params, parse_key_pair, uri_name,
 };
 use crate::certificate::Certificate;
 use crate::issue::der::{self, Tag};
@@ -122,7 +122,7 @@ pub fn common_name(pem: &str) -> Option<String> {
     parsed.subject().iter_common_name().next()?.as_str().ok().map(str::to_owned)
 }
 
-impl NewKey {
+impl CertificateKeyPair {
     /// Returns the private key as RFC 5915 PEM, which Consul uses and some programs expect.
     pub fn ec_pem(&self) -> String {
         /// The DER-encoded key parameters for the P-256 curve.
@@ -167,7 +167,7 @@ mod tests {
             ..Names::default()
         };
         let leaf = signer.issue(&names, TEN_DAY_VALIDITY).unwrap();
-        let key = NewKey::of_pem(&leaf.key).unwrap();
+        let key = CertificateKeyPair::of_pem(&leaf.key).unwrap();
         let of = |root: &str| names_of_signer(root, &leaf.certificate, b"hello", &key.sign(b"hello").unwrap());
         assert_eq!(of(&new.certificate).unwrap(), names.uris);
         assert!(of(&old.certificate).is_err(), "the chain is missing");
@@ -182,10 +182,10 @@ mod tests {
 
     #[test]
     fn a_key_round_trips_through_consuls_encoding() {
-        let key = NewKey::generate().unwrap();
+        let key = CertificateKeyPair::generate().unwrap();
         let text = key.ec_pem();
         assert!(text.starts_with("-----BEGIN EC PRIVATE KEY-----\n"), "{text}");
-        assert_eq!(read_key(&text).unwrap().subject_public_key_info(), key.public());
+        assert_eq!(read_key(&text).unwrap().subject_public_key_info(), key.public_key_der());
         let again = create_mesh_root("mesh", "a.consul", 7, Some(&text), TEN_DAY_VALIDITY).unwrap();
         assert!(check_root(&again, TEN_DAY_VALIDITY).is_ok());
         let other = create_mesh_root("mesh", "a.consul", 7, None, TEN_DAY_VALIDITY).unwrap();

@@ -6,7 +6,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivateKeyDer, alg_id};
 
 use super::der::{self, Tag};
-use super::{IssueError, Names, NewKey, ParseError, Validity, leaf_params};
+use super::{CertificateKeyPair, IssueError, Names, ParseError, Validity, leaf_params};
 use crate::keys::parse_key_pair;
 
 /// Generates an Ed25519 key, as PEM in PKCS#8 version 1. ring writes version 2, which OpenSSL cannot read.
@@ -28,17 +28,22 @@ pub fn generate_ed25519_key() -> Result<String, IssueError> {
 ///
 /// # Errors
 /// The text has no key of a supported type.
-pub fn read_key(pem: &str) -> Result<NewKey, ParseError> {
+pub fn read_key(pem: &str) -> Result<CertificateKeyPair, ParseError> {
     let der = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| ParseError::SuppliedKeyPem)?;
     let pair: KeyPair = parse_key_pair(&der).map_err(|_| ParseError::SuppliedKeyType)?;
-    Ok(NewKey(pair))
+    Ok(CertificateKeyPair(pair))
 }
 
 /// Issues a self-signed certificate, as PEM.
 ///
 /// # Errors
 /// A name or a date is invalid.
-pub fn issue_self_signed(key: &NewKey, names: &Names, validity: Validity, is_ca: bool) -> Result<String, IssueError> {
+pub fn issue_self_signed(
+    key: &CertificateKeyPair,
+    names: &Names,
+    validity: Validity,
+    is_ca: bool,
+) -> Result<String, IssueError> {
     let mut wanted = leaf_params(names, validity)?;
     if is_ca {
         wanted.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

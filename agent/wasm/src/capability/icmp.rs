@@ -54,7 +54,7 @@ async fn open(run: &mut RunState, host: &str) -> Result<Target, Failure> {
     let addresses = run.resolve(host).await?;
     let mut granted = addresses.iter().filter(|ip| grants.icmp.iter().any(|grant| grant.allows(host, **ip)));
     let Some(first) = granted.next() else { return Err(run.deny(denied(&addresses[0].to_string()))) };
-    run.count_socket()?;
+    run.consume_socket_quota()?;
     // Try each granted address, because a host without an IPv6 route cannot connect to the name's IPv6 addresses.
     granted.fold(Target::connect(*first), |opened, ip| opened.or_else(|_| Target::connect(*ip)))
 }

@@ -64,8 +64,8 @@ impl RunState {
     }
 
     /// Counts a socket or serial port against `limits.sockets`.
-    fn count_socket(&self) -> Result<(), Failure> {
-        match self.opened.take(&self.denials) {
+    fn consume_socket_quota(&self) -> Result<(), Failure> {
+        match self.opened.try_consume_socket(&self.denials) {
             true => Ok(()),
             false => Err(Failure::Denied("the plugin opened too many sockets: raise limits.sockets".to_owned())),
         }
@@ -80,7 +80,7 @@ impl RunState {
         if host.is_empty() || host.len() > 255 {
             return Err(Failure::Failed("a host name must have 1 to 255 characters".to_owned()));
         }
-        if !self.opened.take_name(&self.denials) {
+        if !self.opened.try_consume_dns_lookup(&self.denials) {
             return Err(Failure::Denied(format!("the plugin exceeded its limit of {DNS_LOOKUPS_MAX} DNS lookups")));
         }
         let mut addresses = self.lookup.lookup(host).await.map_err(os_failure(format!("could not resolve {host}")))?;

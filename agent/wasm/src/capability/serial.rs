@@ -42,7 +42,7 @@ async fn open(run: &mut RunState, path: &str, settings: Settings, timeout_ms: u3
         let message = "a serial port needs a baud rate above 0, 5 to 8 data bits, and 1 or 2 stop bits";
         return Err(Failure::Failed(message.to_owned()));
     }
-    run.count_socket()?;
+    run.consume_socket_quota()?;
     let opened = async { Port::open(granted, settings).await.map_err(os_failure(format!("could not open {path}"))) };
     match with_timeout_ms(timeout_ms, opened).await {
         Ok(port) => Ok(Channel(Stream::Serial(port))),

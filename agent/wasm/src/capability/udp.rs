@@ -37,7 +37,7 @@ impl udp::Host for RunState {
                 Err(self
                     .deny(format!("was not allowed to use multicast group {group}: add {group:?} to allow.multicast")))
             }
-            Some(group) => self.count_socket().and_then(|()| {
+            Some(group) => self.consume_socket_quota().and_then(|()| {
                 let on = if interface.is_empty() { String::new() } else { format!(" on the interface {interface:?}") };
                 multicast(group, &interface, join)
                     .map_err(os_failure(format!("could not use multicast group {group}{on}")))
@@ -60,7 +60,7 @@ async fn connect(run: &mut RunState, address: &str) -> Result<Socket, Failure> {
     let addresses: Vec<_> = run.resolve(&host).await?.into_iter().map(|ip| SocketAddr::new(ip, port)).collect();
     let mut granted = addresses.iter().filter(|to| grants.network_allows_resolved(&host, **to));
     let Some(first) = granted.next() else { return Err(run.deny(denied(&addresses[0].to_string()))) };
-    run.count_socket()?;
+    run.consume_socket_quota()?;
     let connected =
         granted.fold(open_unicast_socket(*first), |connected, to| connected.or_else(|_| open_unicast_socket(*to)));
     connected.map_err(os_failure(format!("could not connect to {address}")))

@@ -30,7 +30,7 @@ async fn an_infinite_loop_hits_the_cpu_limit_without_blocking_other_tasks() {
 async fn sleeping_hits_the_wall_time_limit_and_uses_no_cpu_time() {
     let fixture = Fixture::new();
     let limits = Limits { wall: Duration::from_millis(200), ..Limits::default() };
-    let ran = fixture.attack("sleep", "", &no_grants(), &limits).await;
+    let ran = fixture.run_hostile_guest("sleep", "", &no_grants(), &limits).await;
     assert_report_contains(&ran, &["did not finish within 200 ms", "raise limits.wall"]);
     assert!(ran.usage.cpu < Duration::from_millis(100));
 }
@@ -48,8 +48,9 @@ async fn a_dropped_run_releases_its_resources() {
 #[tokio::test]
 async fn a_memory_bomb_stops_at_the_memory_limit() {
     let fixture = Fixture::new();
-    let ran =
-        fixture.attack("eat", "", &no_grants(), &Limits { cpu: Duration::from_secs(5), ..Limits::default() }).await;
+    let ran = fixture
+        .run_hostile_guest("eat", "", &no_grants(), &Limits { cpu: Duration::from_secs(5), ..Limits::default() })
+        .await;
     assert_report_contains(&ran, &["requested more than its 16 MiB of memory", "raise limits.memory"]);
     assert!(ran.usage.memory_bytes_peak <= 16 << 20);
 }
@@ -57,8 +58,9 @@ async fn a_memory_bomb_stops_at_the_memory_limit() {
 #[tokio::test]
 async fn the_memory_of_all_runs_together_is_bounded() {
     let fixture = Fixture::with_settings(Some(crate::fixture::shared_cache()), 8 << 20, rustls::RootCertStore::empty());
-    let ran =
-        fixture.attack("eat", "", &no_grants(), &Limits { cpu: Duration::from_secs(5), ..Limits::default() }).await;
+    let ran = fixture
+        .run_hostile_guest("eat", "", &no_grants(), &Limits { cpu: Duration::from_secs(5), ..Limits::default() })
+        .await;
     assert_report_contains(&ran, &["shared memory limit of 8 MiB", "plugin_memory_max"]);
 }
 
@@ -91,13 +93,13 @@ async fn stack_overflows_panics_and_exits_have_distinct_errors() {
     let fixture = Fixture::new();
     let limits = Limits { cpu: Duration::from_secs(5), ..Limits::default() };
     assert_report_contains(
-        &fixture.attack("recurse", "", &no_grants(), &limits).await,
+        &fixture.run_hostile_guest("recurse", "", &no_grants(), &limits).await,
         &["crashed", "infinite recursion"],
     );
-    let ran = fixture.attack("panic", "over tea", &no_grants(), &limits).await;
+    let ran = fixture.run_hostile_guest("panic", "over tea", &no_grants(), &limits).await;
     assert_report_contains(&ran, &["aborted (possibly a panic)", "told to panic: over tea"]);
     assert_report_contains(
-        &fixture.attack("exit", "", &no_grants(), &limits).await,
+        &fixture.run_hostile_guest("exit", "", &no_grants(), &limits).await,
         &["exited with", "instead of returning"],
     );
 }
@@ -105,14 +107,14 @@ async fn stack_overflows_panics_and_exits_have_distinct_errors() {
 #[tokio::test]
 async fn long_output_is_truncated_and_endless_output_hits_the_cpu_limit() {
     let fixture = Fixture::new();
-    let ran = fixture.attack("output", "5000000", &no_grants(), &Limits::default()).await;
+    let ran = fixture.run_hostile_guest("output", "5000000", &no_grants(), &Limits::default()).await;
     assert_eq!(ran.result.unwrap().output.len(), 4096);
 
     let generous = Limits { memory_bytes: 64 << 20, cpu: Duration::from_secs(5), ..Limits::default() };
-    let ran = fixture.attack("output", "20000000", &no_grants(), &generous).await;
+    let ran = fixture.run_hostile_guest("output", "20000000", &no_grants(), &generous).await;
     assert_report_contains(&ran, &["passed more than 9 MiB to the agent in one call"]);
 
-    let ran = fixture.attack("print", "", &no_grants(), &Limits::default()).await;
+    let ran = fixture.run_hostile_guest("print", "", &no_grants(), &Limits::default()).await;
     assert_report_contains(&ran, &["CPU time"]);
     assert!(ran.usage.log_lines_dropped > 0);
 }
@@ -120,21 +122,21 @@ async fn long_output_is_truncated_and_endless_output_hits_the_cpu_limit() {
 #[tokio::test]
 async fn log_lines_are_limited_truncated_and_sanitized() {
     let fixture = Fixture::new();
-    let ran = fixture.attack("log", "1000", &no_grants(), &Limits::default()).await;
+    let ran = fixture.run_hostile_guest("log", "1000", &no_grants(), &Limits::default()).await;
     assert_eq!(ran.usage.log_lines_dropped, 1000 - 64);
     let lines: Vec<_> = fixture.log.0.lock().unwrap().iter().filter(|line| line.1 == "victim").cloned().collect();
     assert_eq!(lines.len(), 64 + 1);
     assert_eq!(lines[64].3, "936 more lines were dropped: the limit is 64 per run");
     assert_eq!(lines[3], ("hostile".into(), "victim".into(), LogLevel::Info, "line 3 forged".into()));
 
-    fixture.attack("alias", "1000000", &no_grants(), &Limits::default()).await;
+    fixture.run_hostile_guest("alias", "1000000", &no_grants(), &Limits::default()).await;
     assert_eq!(fixture.log.messages().last().map(String::len), Some(1024));
 }
 
 #[tokio::test]
 async fn invalid_metrics_are_dropped() {
     let fixture = Fixture::new();
-    let outcome = fixture.attack("pass", "fine", &no_grants(), &Limits::default()).await.result.unwrap();
+    let outcome = fixture.run_hostile_guest("pass", "fine", &no_grants(), &Limits::default()).await.result.unwrap();
     let names: Vec<&str> = outcome.metrics.iter().map(|metric| metric.name.as_str()).collect();
     assert_eq!((outcome.status, names), (Status::Passing, vec!["good"]));
 }
@@ -152,17 +154,17 @@ async fn a_directory_grant_is_read_only_and_cannot_be_escaped() {
     let grant = DirectoryGrant::parse(&format!("{}=/data", inside.display())).unwrap();
     let grants = Grants { directories: vec![grant], ..Grants::default() };
     let limits = Limits::default();
-    let ran = fixture.attack("read", "/data/file", &grants, &limits).await;
+    let ran = fixture.run_hostile_guest("read", "/data/file", &grants, &limits).await;
     assert_eq!(ran.result.unwrap().output, "contents");
     for path in ["/data/../secret", "/data/link", "/data/absolute", "/etc/passwd"] {
-        let outcome = fixture.attack("read", path, &grants, &limits).await.result.unwrap();
+        let outcome = fixture.run_hostile_guest("read", path, &grants, &limits).await.result.unwrap();
         assert_eq!(outcome.status, Status::Critical, "{path}: {}", outcome.output);
         assert!(!outcome.output.contains("secret"), "{path}: {}", outcome.output);
     }
-    let outcome = fixture.attack("write", "/data/file", &grants, &limits).await.result.unwrap();
+    let outcome = fixture.run_hostile_guest("write", "/data/file", &grants, &limits).await.result.unwrap();
     assert_eq!(outcome.status, Status::Critical);
     std::fs::create_dir(inside.join("empty")).unwrap();
-    let outcome = fixture.attack("modify", "/data", &grants, &limits).await.result.unwrap();
+    let outcome = fixture.run_hostile_guest("modify", "/data", &grants, &limits).await.result.unwrap();
     assert_eq!((outcome.status, outcome.output.as_str()), (Status::Passing, ""));
     assert_eq!(std::fs::read_to_string(inside.join("file")).unwrap(), "contents");
 }
@@ -171,7 +173,7 @@ async fn a_directory_grant_is_read_only_and_cannot_be_escaped() {
 async fn a_missing_granted_directory_is_named_in_the_error() {
     let fixture = Fixture::new();
     let grants = Grants { directories: vec![DirectoryGrant::parse("/no/such/folder").unwrap()], ..Grants::default() };
-    let ran = fixture.attack("pass", "", &grants, &Limits::default()).await;
+    let ran = fixture.run_hostile_guest("pass", "", &grants, &Limits::default()).await;
     assert_report_contains(
         &ran,
         &["could not be started", "/no/such/folder, which is listed in allow.directories", "No such file"],
@@ -184,7 +186,10 @@ async fn only_granted_environment_variables_are_visible() {
     let fixture = Fixture::new();
     let limits = Limits::default();
     let grants = Grants { environment: vec!["CARGO_PKG_NAME".to_owned()], ..Grants::default() };
-    let ran = fixture.attack("variables", "", &grants, &limits).await;
+    let ran = fixture.run_hostile_guest("variables", "", &grants, &limits).await;
     assert_eq!(ran.result.unwrap().output, "CARGO_PKG_NAME=agent-wasm ");
-    assert_report_contains(&fixture.attack("variable", "PATH", &grants, &limits).await, &["Critical", "not found"]);
+    assert_report_contains(
+        &fixture.run_hostile_guest("variable", "PATH", &grants, &limits).await,
+        &["Critical", "not found"],
+    );
 }

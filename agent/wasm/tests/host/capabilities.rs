@@ -46,11 +46,11 @@ impl DevicePluginFixture {
         self.plugin.check(grants, &generous_limits(), "check", &config.to_string()).await
     }
 
-    async fn expect(&self, grants: &Grants, capability: &str, with: &str, words: &[&str]) {
+    async fn assert_capability_reports(&self, grants: &Grants, capability: &str, with: &str, words: &[&str]) {
         assert_report_contains(&self.run(grants, json!({"use": capability, "with": with})).await, words);
     }
 
-    fn holding_log_count(&self) -> usize {
+    fn count_holding_log_lines(&self) -> usize {
         self.fixture.log.messages().iter().filter(|line| *line == "holding").count()
     }
 
@@ -61,12 +61,12 @@ impl DevicePluginFixture {
         let sleeping = Limits { wall: Duration::from_secs(2), ..generous_limits() };
         let spinning = Limits { cpu: Duration::from_millis(200), ..generous_limits() };
         for (then, limits, remedy) in [("hang", sleeping, "limits.wall"), ("spin", spinning, "limits.cpu")] {
-            let holders = self.holding_log_count();
+            let holders = self.count_holding_log_lines();
             let config = json!({"use": capability, "with": with, "then": then}).to_string();
             assert_report_contains(&self.plugin.check(grants, &limits, "check", &config).await, &[remedy]);
-            assert_eq!(self.holding_log_count(), holders + 1, "the run got the resource");
+            assert_eq!(self.count_holding_log_lines(), holders + 1, "the run got the resource");
             wait_until("the run's descriptors are closed", || count_open_descriptors() <= descriptors).await;
-            self.expect(grants, capability, with, &["Passing"]).await;
+            self.assert_capability_reports(grants, capability, with, &["Passing"]).await;
         }
         self.fixture.assert_host_unharmed().await;
     }
@@ -80,40 +80,63 @@ fn icmp_grants(hosts: &str) -> Grants {
 async fn icmp_reaches_only_granted_hosts() {
     let devices = DevicePluginFixture::new().await;
     let denied = ["Critical", "add \"127.0.0.1\" to allow.icmp"];
-    devices.expect(&Grants::default(), "icmp", "127.0.0.1", &denied).await;
-    devices.expect(&network_grants(&["127.0.0.1:*"]), "icmp", "127.0.0.1", &denied).await;
-    devices.expect(&icmp_grants("127.0.0.2"), "icmp", "127.0.0.1", &denied).await;
-    devices.expect(&icmp_grants("127.0.0.2"), "icmp", "::ffff:127.0.0.1", &["Critical", "allow.icmp"]).await;
-    devices.expect(&icmp_grants("127.0.0.0/24"), "icmp", "127.0.0.1", &["Passing: reply from 127.0.0.1"]).await;
-    devices.expect(&icmp_grants("127.0.0.1"), "icmp flood", "127.0.0.1", &["Critical", "limit of 100 pings"]).await;
+    devices.assert_capability_reports(&Grants::default(), "icmp", "127.0.0.1", &denied).await;
+    devices.assert_capability_reports(&network_grants(&["127.0.0.1:*"]), "icmp", "127.0.0.1", &denied).await;
+    devices.assert_capability_reports(&icmp_grants("127.0.0.2"), "icmp", "127.0.0.1", &denied).await;
+    devices
+        .assert_capability_reports(&icmp_grants("127.0.0.2"), "icmp", "::ffff:127.0.0.1", &["Critical", "allow.icmp"])
+        .await;
+    devices
+        .assert_capability_reports(
+            &icmp_grants("127.0.0.0/24"),
+            "icmp",
+            "127.0.0.1",
+            &["Passing: reply from 127.0.0.1"],
+        )
+        .await;
+    devices
+        .assert_capability_reports(
+            &icmp_grants("127.0.0.1"),
+            "icmp flood",
+            "127.0.0.1",
+            &["Critical", "limit of 100 pings"],
+        )
+        .await;
 
     devices.fixture.names.set("localhost", "127.0.0.1");
     devices.fixture.names.set("router.example", "127.0.0.1");
-    devices.expect(&icmp_grants("localhost"), "icmp", "localhost", &["Passing: reply from 127.0.0.1"]).await;
     devices
-        .expect(&icmp_grants("localhost"), "icmp", "router.example", &["add \"router.example\" to allow.icmp"])
+        .assert_capability_reports(&icmp_grants("localhost"), "icmp", "localhost", &["Passing: reply from 127.0.0.1"])
         .await;
-    devices.expect(&icmp_grants("router.example"), "icmp", "router.example", &denied).await;
+    devices
+        .assert_capability_reports(
+            &icmp_grants("localhost"),
+            "icmp",
+            "router.example",
+            &["add \"router.example\" to allow.icmp"],
+        )
+        .await;
+    devices.assert_capability_reports(&icmp_grants("router.example"), "icmp", "router.example", &denied).await;
     devices.assert_released_after_hang(&icmp_grants("127.0.0.1"), "icmp", "127.0.0.1").await;
 }
 
 /// A pseudo-terminal whose other end answers each write in upper case.
-struct Terminal {
+struct UppercaseEchoTerminal {
     process: Child,
     path: String,
 }
 
-impl Terminal {
-    fn new() -> Terminal {
+impl UppercaseEchoTerminal {
+    fn new() -> UppercaseEchoTerminal {
         let script = "import os\nmaster, port = os.openpty()\nprint(os.ttyname(port), flush=True)\n\
                       while True: os.write(master, os.read(master, 100).upper())";
         let mut process = Command::new("python3").args(["-c", script]).stdout(Stdio::piped()).spawn().unwrap();
         let path = BufReader::new(process.stdout.take().unwrap()).lines().next().unwrap().unwrap();
-        Terminal { process, path }
+        UppercaseEchoTerminal { process, path }
     }
 }
 
-impl Drop for Terminal {
+impl Drop for UppercaseEchoTerminal {
     fn drop(&mut self) {
         self.process.kill().unwrap();
         self.process.wait().unwrap();
@@ -127,13 +150,22 @@ fn serial_grants(path: &str) -> Grants {
 #[tokio::test]
 async fn only_granted_serial_ports_are_opened() {
     let devices = DevicePluginFixture::new().await;
-    let (port, neighbor) = (Terminal::new(), Terminal::new());
+    let (port, neighbor) = (UppercaseEchoTerminal::new(), UppercaseEchoTerminal::new());
     let denied = format!("add {:?} to allow.serial", port.path);
-    devices.expect(&Grants::default(), "serial", &port.path, &["Critical", &denied]).await;
-    devices.expect(&serial_grants(&neighbor.path), "serial", &port.path, &["Critical", &denied]).await;
-    devices.expect(&serial_grants("/dev/pts"), "serial", &port.path, &["Critical", &denied]).await;
-    devices.expect(&serial_grants("/dev/null"), "serial", "/dev/null", &["Critical", "not a serial port"]).await;
-    devices.expect(&serial_grants(&port.path), "serial", &port.path, &["Passing: HELLO"]).await;
+    devices.assert_capability_reports(&Grants::default(), "serial", &port.path, &["Critical", &denied]).await;
+    devices
+        .assert_capability_reports(&serial_grants(&neighbor.path), "serial", &port.path, &["Critical", &denied])
+        .await;
+    devices.assert_capability_reports(&serial_grants("/dev/pts"), "serial", &port.path, &["Critical", &denied]).await;
+    devices
+        .assert_capability_reports(
+            &serial_grants("/dev/null"),
+            "serial",
+            "/dev/null",
+            &["Critical", "not a serial port"],
+        )
+        .await;
+    devices.assert_capability_reports(&serial_grants(&port.path), "serial", &port.path, &["Passing: HELLO"]).await;
     let settings = Command::new("stty").args(["-a", "-F", &port.path]).output().unwrap().stdout;
     let settings = String::from_utf8(settings).unwrap();
     assert!(["speed 19200", " cstopb", "-echo "].iter().all(|part| settings.contains(part)), "{settings}");
@@ -143,7 +175,7 @@ async fn only_granted_serial_ports_are_opened() {
 #[tokio::test]
 async fn only_one_run_or_process_uses_a_serial_bus_at_a_time() {
     let devices = DevicePluginFixture::new().await;
-    let port = Terminal::new();
+    let port = UppercaseEchoTerminal::new();
     let directory = tempfile::tempdir().unwrap();
     let alias = directory.path().join("by-id").display().to_string();
     std::os::unix::fs::symlink(&port.path, &alias).unwrap();
@@ -152,7 +184,7 @@ async fn only_one_run_or_process_uses_a_serial_bus_at_a_time() {
 
     let holder = devices.run(&direct, json!({"use": "serial", "with": port.path, "then": "hang"}));
     let second = async {
-        wait_until("the first run holds the port", || devices.holding_log_count() == 1).await;
+        wait_until("the first run holds the port", || devices.count_holding_log_lines() == 1).await;
         devices.run(&aliased, impatient.clone()).await
     };
     tokio::select! {
@@ -161,7 +193,7 @@ async fn only_one_run_or_process_uses_a_serial_bus_at_a_time() {
         ran = second => assert_report_contains(&ran, &["Critical", "another check or process is using the port"]),
     }
 
-    let queued = || devices.expect(&aliased, "serial", &alias, &["Passing: HELLO ["]);
+    let queued = || devices.assert_capability_reports(&aliased, "serial", &alias, &["Passing: HELLO ["]);
     tokio::join!(queued(), queued(), queued(), queued());
 
     let flags = rustix::fs::OFlags::RDWR | rustix::fs::OFlags::NOCTTY;
@@ -188,11 +220,11 @@ async fn a_plugin_connects_only_to_granted_unix_sockets() {
         }
     });
     let unix = |name: &str| Grants { unix: vec![path(name).into()], ..Grants::default() };
-    devices.expect(&Grants::default(), "unix", &path("a"), &["Critical", "to allow.unix"]).await;
+    devices.assert_capability_reports(&Grants::default(), "unix", &path("a"), &["Critical", "to allow.unix"]).await;
     for neighbor in ["ab", "a/../ab"] {
-        devices.expect(&unix("a"), "unix", &path(neighbor), &["Critical", "to allow.unix"]).await;
+        devices.assert_capability_reports(&unix("a"), "unix", &path(neighbor), &["Critical", "to allow.unix"]).await;
     }
-    devices.expect(&unix("a"), "unix", &path("a"), &["Passing: welcome"]).await;
+    devices.assert_capability_reports(&unix("a"), "unix", &path("a"), &["Passing: welcome"]).await;
     assert_report_contains(
         &devices.run(&unix("ab"), json!({"use": "unix", "with": path("ab"), "timeout_ms": 50})).await,
         &["TimedOut"],
@@ -216,9 +248,9 @@ async fn udp_reaches_only_granted_ports_and_times_out() {
     let (address, neighbor) = (server.local_addr().unwrap().to_string(), silent.local_addr().unwrap().to_string());
     answer_datagrams(server);
     let denied = format!("add {address:?} to allow.network");
-    devices.expect(&Grants::default(), "udp", &address, &["Critical", &denied]).await;
-    devices.expect(&network_grants(&[&neighbor]), "udp", &address, &["Critical", &denied]).await;
-    devices.expect(&network_grants(&[&address]), "udp", &address, &["Passing: welcome"]).await;
+    devices.assert_capability_reports(&Grants::default(), "udp", &address, &["Critical", &denied]).await;
+    devices.assert_capability_reports(&network_grants(&[&neighbor]), "udp", &address, &["Critical", &denied]).await;
+    devices.assert_capability_reports(&network_grants(&[&address]), "udp", &address, &["Passing: welcome"]).await;
     let unanswered = json!({"use": "udp", "with": neighbor, "timeout_ms": 50});
     assert_report_contains(&devices.run(&network_grants(&[&neighbor]), unanswered).await, &["TimedOut"]);
     devices.assert_released_after_hang(&network_grants(&[&address]), "udp", &address).await;
@@ -237,15 +269,15 @@ async fn multicast_reaches_only_granted_groups() {
     let (text, denied) = (group.to_string(), format!("add \"{group}\" to allow.multicast"));
     let neighbors = [(Ipv4Addr::new(239, 255, 77, 2), group.port()).into(), (ip, group.port() ^ 1).into()];
     for grants in [Grants::default(), network_grants(&[&text]), multicast(neighbors[0]), multicast(neighbors[1])] {
-        devices.expect(&grants, "multicast", &text, &["Critical", &denied]).await;
-        devices.expect(&grants, "join", &text, &["Critical", &denied]).await;
+        devices.assert_capability_reports(&grants, "multicast", &text, &["Critical", &denied]).await;
+        devices.assert_capability_reports(&grants, "join", &text, &["Critical", &denied]).await;
     }
-    devices.expect(&multicast(group), "multicast", &text, &["Passing: welcome"]).await;
+    devices.assert_capability_reports(&multicast(group), "multicast", &text, &["Passing: welcome"]).await;
     devices.assert_released_after_hang(&multicast(group), "multicast", &text).await;
 
     // A member of a group receives its own datagram.
     let joined = neighbors[0].to_string();
-    devices.expect(&multicast(neighbors[0]), "join", &joined, &["Passing: hello"]).await;
+    devices.assert_capability_reports(&multicast(neighbors[0]), "join", &joined, &["Passing: hello"]).await;
     devices.assert_released_after_hang(&multicast(neighbors[0]), "join", &joined).await;
 }
 
@@ -264,14 +296,20 @@ async fn a_host_name_grant_covers_only_that_name_and_port() {
     let (granted, other) = (format!("localhost:{port}"), format!("db.example:{port}"));
     let grants = network_grants(&[&granted]);
     let refused = ["Critical", "was not allowed to connect to 127.0.0.1", "allow.network"];
-    devices.expect(&Grants::default(), "tcp", &granted, &["Critical", "allow.network is empty"]).await;
-    devices.expect(&grants, "tcp", &granted, &["Passing: welcome"]).await;
-    devices.expect(&grants, "tcp", &other, &["Critical", "was not allowed to resolve db.example"]).await;
-    devices.expect(&grants, "tcp", &format!("localhost:{}", port ^ 1), &refused).await;
-    devices.expect(&grants, "tcp", &format!("127.0.0.1:{port}"), &refused).await;
+    devices
+        .assert_capability_reports(&Grants::default(), "tcp", &granted, &["Critical", "allow.network is empty"])
+        .await;
+    devices.assert_capability_reports(&grants, "tcp", &granted, &["Passing: welcome"]).await;
+    devices
+        .assert_capability_reports(&grants, "tcp", &other, &["Critical", "was not allowed to resolve db.example"])
+        .await;
+    devices.assert_capability_reports(&grants, "tcp", &format!("localhost:{}", port ^ 1), &refused).await;
+    devices.assert_capability_reports(&grants, "tcp", &format!("127.0.0.1:{port}"), &refused).await;
     // A DNS server must not be able to direct a plugin to the agent's own host.
-    devices.expect(&network_grants(&[&other]), "tcp", &other, &refused).await;
-    devices.expect(&network_grants(&[&other]), "udp", &other, &["Critical", "to allow.network"]).await;
+    devices.assert_capability_reports(&network_grants(&[&other]), "tcp", &other, &refused).await;
+    devices
+        .assert_capability_reports(&network_grants(&[&other]), "udp", &other, &["Critical", "to allow.network"])
+        .await;
     devices.assert_released_after_hang(&grants, "tcp", &granted).await;
 }
 
@@ -281,9 +319,9 @@ async fn a_sysfs_class_grant_allows_only_the_devices_of_that_class() {
     let directory = |path| Grants { directories: vec![DirectoryGrant::parse(path).unwrap()], ..Grants::default() };
     let (class, device, file) =
         (directory("/sys/class/mem"), directory("/sys/class/mem/null"), "/sys/class/mem/null/dev");
-    devices.expect(&Grants::default(), "file", file, &["Critical"]).await;
-    devices.expect(&class, "file", file, &["Passing: 1:3"]).await;
-    devices.expect(&device, "file", file, &["Passing: 1:3"]).await;
+    devices.assert_capability_reports(&Grants::default(), "file", file, &["Critical"]).await;
+    devices.assert_capability_reports(&class, "file", file, &["Passing: 1:3"]).await;
+    devices.assert_capability_reports(&device, "file", file, &["Passing: 1:3"]).await;
     for (grants, neighbor) in [
         (&class, "/sys/class/net/lo/mtu"),
         (&class, "/sys/class/mem/../net/lo/mtu"),
@@ -292,9 +330,16 @@ async fn a_sysfs_class_grant_allows_only_the_devices_of_that_class() {
         (&device, "/sys/class/mem/null/subsystem/zero/dev"),
     ] {
         assert!(std::fs::exists(neighbor).unwrap(), "{neighbor}");
-        devices.expect(grants, "file", neighbor, &["Critical"]).await;
+        devices.assert_capability_reports(grants, "file", neighbor, &["Critical"]).await;
     }
-    devices.expect(&directory("/sys/class/absent"), "file", "/sys/class/absent/a", &["Critical: Failure"]).await;
+    devices
+        .assert_capability_reports(
+            &directory("/sys/class/absent"),
+            "file",
+            "/sys/class/absent/a",
+            &["Critical: Failure"],
+        )
+        .await;
     devices.assert_released_after_hang(&class, "file", file).await;
 }
 
@@ -322,11 +367,11 @@ async fn saved_state_is_per_check_and_survives_a_run_that_hangs() {
     let hanging = Grants { environment: vec!["CARGO_PKG_NAME".to_owned()], ..grants.clone() };
     let limits = Limits { wall: Duration::from_secs(2), ..generous_limits() };
     assert_report_contains(&devices.plugin.check(&hanging, &limits, "a", count).await, &["limits.wall"]);
-    assert_eq!(devices.holding_log_count(), 1);
+    assert_eq!(devices.count_holding_log_lines(), 1);
     assert_report_contains(&devices.plugin.check(&grants, &generous_limits(), "a", count).await, &["run 4"]);
 
-    devices.expect(&grants, "state", &"x".repeat(8192), &["Passing"]).await;
-    devices.expect(&grants, "state", &"x".repeat(8193), &["Critical", "the limit is 8192"]).await;
+    devices.assert_capability_reports(&grants, "state", &"x".repeat(8192), &["Passing"]).await;
+    devices.assert_capability_reports(&grants, "state", &"x".repeat(8193), &["Critical", "the limit is 8192"]).await;
 }
 
 #[tokio::test]
@@ -335,18 +380,20 @@ async fn memory_load_and_disk_usage_need_their_grants() {
     let system = Grants { system: true, ..Grants::default() };
     let disk = Grants { disks: vec!["/".into()], ..Grants::default() };
     for grants in [&Grants::default(), &disk] {
-        devices.expect(grants, "system", "", &["Critical", "set allow.system = true"]).await;
+        devices.assert_capability_reports(grants, "system", "", &["Critical", "set allow.system = true"]).await;
     }
     for (grants, path) in [(&Grants::default(), "/"), (&system, "/"), (&disk, "/tmp")] {
-        devices.expect(grants, "disk", path, &["Critical", &format!("add {path:?} to allow.disks")]).await;
+        devices
+            .assert_capability_reports(grants, "disk", path, &["Critical", &format!("add {path:?} to allow.disks")])
+            .await;
     }
     let output = |command: &str| {
         let printed = Command::new("sh").args(["-c", command]).output().unwrap().stdout;
         format!("Passing: {} [", String::from_utf8(printed).unwrap().trim())
     };
     let memory = output("echo $(($(getconf _PHYS_PAGES) * $(getconf PAGESIZE))) $(getconf _NPROCESSORS_ONLN)");
-    devices.expect(&system, "system", "", &[&memory]).await;
-    devices.expect(&disk, "disk", "/", &[&output("df -B1 --output=size / | tail -n 1")]).await;
+    devices.assert_capability_reports(&system, "system", "", &[&memory]).await;
+    devices.assert_capability_reports(&disk, "disk", "/", &[&output("df -B1 --output=size / | tail -n 1")]).await;
     devices.assert_released_after_hang(&system, "system", "").await;
     devices.assert_released_after_hang(&disk, "disk", "/").await;
 }

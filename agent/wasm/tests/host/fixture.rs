@@ -4,7 +4,7 @@ use agent_wasm::{
     CheckOutcome, Failure, Grants, Host, HostSettings, Limits, LogLevel, LogLine, Lookup, LookupFuture, NetworkGrant,
     Plugin, PluginLog, RunReport, UrlGrant,
 };
-use real::guests::guest;
+use real::guests::guest_component;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -78,11 +78,11 @@ impl Fixture {
     }
 
     pub async fn load(&self, name: &str) -> Plugin {
-        self.host.load(guest(name)).await.unwrap()
+        self.host.load(guest_component(name)).await.unwrap()
     }
 
     /// Runs the hostile guest once.
-    pub async fn attack(&self, what: &str, with: &str, grants: &Grants, limits: &Limits) -> CheckReport {
+    pub async fn run_hostile_guest(&self, what: &str, with: &str, grants: &Grants, limits: &Limits) -> CheckReport {
         let plugin = self.load("hostile").await;
         let config = serde_json::json!({"do": what, "with": with});
         plugin.description().schema.check(&config).unwrap();

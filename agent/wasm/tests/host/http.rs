@@ -53,18 +53,18 @@ async fn a_granted_url_is_allowed_and_similar_urls_are_denied() {
     let at = format!("http://127.0.0.1:{}", start_http_server().await);
     let grants = url_grants(&[&format!("{at}/api")]);
     let limits = Limits::default();
-    let ran = fixture.attack("get", &format!("{at}/api/status?full=1"), &grants, &limits).await;
+    let ran = fixture.run_hostile_guest("get", &format!("{at}/api/status?full=1"), &grants, &limits).await;
     assert_report_contains(&ran, &["Passing: 200", "you asked for /api/status?full=1"]);
     for path in ["/admin", "/api/../admin", "/apis", "/api/%2e%2e/admin", "/api%2fstatus", "/"] {
-        let ran = fixture.attack("get", &format!("{at}{path}"), &grants, &limits).await;
+        let ran = fixture.run_hostile_guest("get", &format!("{at}{path}"), &grants, &limits).await;
         assert_report_contains(
             &ran,
             &["Critical", "was not allowed to request http://127.0.0.1", "allow.urls does not grant it"],
         );
     }
-    let ran = fixture.attack("get", &format!("{at}/api/moved"), &grants, &limits).await;
+    let ran = fixture.run_hostile_guest("get", &format!("{at}/api/moved"), &grants, &limits).await;
     assert_report_contains(&ran, &["Passing: 302"]);
-    let ran = fixture.attack("get", &format!("{at}/api"), &Grants::default(), &limits).await;
+    let ran = fixture.run_hostile_guest("get", &format!("{at}/api"), &Grants::default(), &limits).await;
     assert_report_contains(&ran, &["Critical", "allow.urls does not grant it"]);
 }
 
@@ -76,7 +76,7 @@ async fn names_that_resolve_to_special_or_ungranted_addresses_are_denied() {
     let limits = Limits { wall: Duration::from_secs(2), ..Limits::default() };
     for special in ["127.0.0.1", "0.0.0.0", "::1", "::ffff:127.0.0.1"] {
         fixture.names.set("api.example", special);
-        let ran = fixture.attack("get", &url, &url_grants(&[&url]), &limits).await;
+        let ran = fixture.run_hostile_guest("get", &url, &url_grants(&[&url]), &limits).await;
         assert_report_contains(
             &ran,
             &["Critical", "was not allowed to connect to api.example: its address", "loopback, link-local"],
@@ -85,15 +85,18 @@ async fn names_that_resolve_to_special_or_ungranted_addresses_are_denied() {
     fixture.names.set("api.example", "127.0.0.1");
     let mut grants = url_grants(&[&url]);
     grants.network = network_grants(&["127.0.0.1:*"]).network;
-    assert_report_contains(&fixture.attack("get", &url, &grants, &limits).await, &["Passing: 200"]);
+    assert_report_contains(&fixture.run_hostile_guest("get", &url, &grants, &limits).await, &["Passing: 200"]);
     fixture.names.set("api.example", "127.0.0.2");
     assert_report_contains(
-        &fixture.attack("get", &url, &grants, &limits).await,
+        &fixture.run_hostile_guest("get", &url, &grants, &limits).await,
         &["Critical", "is not within allow.network"],
     );
     fixture.names.set("localhost", "127.0.0.1");
     let url = format!("http://localhost:{port}/");
-    assert_report_contains(&fixture.attack("get", &url, &url_grants(&[&url]), &limits).await, &["Passing: 200"]);
+    assert_report_contains(
+        &fixture.run_hostile_guest("get", &url, &url_grants(&[&url]), &limits).await,
+        &["Passing: 200"],
+    );
 }
 
 #[tokio::test]
@@ -101,9 +104,9 @@ async fn bodies_and_the_number_of_requests_are_bounded() {
     let fixture = Fixture::new();
     let at = format!("http://127.0.0.1:{}", start_http_server().await);
     let limits = Limits { cpu: Duration::from_secs(5), ..Limits::default() };
-    let ran = fixture.attack("get", &format!("{at}/api/large"), &url_grants(&[&at]), &limits).await;
+    let ran = fixture.run_hostile_guest("get", &format!("{at}/api/large"), &url_grants(&[&at]), &limits).await;
     assert_report_contains(&ran, &["Critical: 200 after"]);
-    let ran = fixture.attack("gets", &format!("{at}/"), &url_grants(&[&at]), &limits).await;
+    let ran = fixture.run_hostile_guest("gets", &format!("{at}/"), &url_grants(&[&at]), &limits).await;
     assert_report_contains(&ran, &["Critical", "exceeded its limit of 8 sockets and requests"]);
 }
 
@@ -128,11 +131,11 @@ async fn https_uses_the_agents_trusted_roots() {
     roots.add(signed.cert.der().clone()).unwrap();
     let trusting = Fixture::with_settings(Some(crate::fixture::shared_cache()), 64 << 20, roots);
     trusting.names.set("localhost", "127.0.0.1");
-    let ran = trusting.attack("get", &url, &url_grants(&[&url]), &Limits::default()).await;
+    let ran = trusting.run_hostile_guest("get", &url, &url_grants(&[&url]), &Limits::default()).await;
     assert_report_contains(&ran, &["Passing: 200", "you asked for /"]);
 
     let other = Fixture::new();
     other.names.set("localhost", "127.0.0.1");
-    let ran = other.attack("get", &url, &url_grants(&[&url]), &Limits::default()).await;
+    let ran = other.run_hostile_guest("get", &url, &url_grants(&[&url]), &Limits::default()).await;
     assert_report_contains(&ran, &["Critical", "Tls"]);
 }

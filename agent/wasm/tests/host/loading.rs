@@ -3,7 +3,7 @@
 use crate::fixture::Fixture;
 use agent_wasm::{Grants, Host, Limits, LoadError, Target, World};
 use proptest::prelude::*;
-use real::guests::guest;
+use real::guests::guest_component;
 
 #[tokio::test]
 async fn a_loaded_plugin_exposes_its_description() {
@@ -38,7 +38,7 @@ async fn load_error_message(component: Vec<u8>) -> String {
 
 #[tokio::test]
 async fn non_components_are_rejected_with_the_reason() {
-    let whole = guest("trivial");
+    let whole = guest_component("trivial");
     for (bytes, words) in [
         (vec![], "the file is empty"),
         (b"#!/bin/sh\nexit 0\n".to_vec(), "does not start with the WebAssembly header"),
@@ -56,7 +56,7 @@ async fn non_components_are_rejected_with_the_reason() {
 
 #[tokio::test]
 async fn unsupported_worlds_and_versions_are_named_in_the_error() {
-    let trivial = guest("trivial");
+    let trivial = guest_component("trivial");
     let text = load_error_message(replace_name_in_component(
         &trivial,
         "lictor:plugin/check@1.1.0",
@@ -80,14 +80,14 @@ async fn unsupported_worlds_and_versions_are_named_in_the_error() {
 
 #[tokio::test]
 async fn a_trap_during_describe_fails_the_load() {
-    let text = load_error_message(guest("trapping")).await;
+    let text = load_error_message(guest_component("trapping")).await;
     assert!(text.contains("describe function failed: the plugin crashed"), "{text}");
 }
 
 #[tokio::test]
 async fn precompiled_code_runs_only_on_its_target() {
     let fixture = Fixture::new();
-    let trivial = guest("trivial");
+    let trivial = guest_component("trivial");
     let (here, elsewhere) = match cfg!(target_arch = "aarch64") {
         true => (Target::Aarch64, Target::X86_64),
         false => (Target::X86_64, Target::Aarch64),
@@ -108,7 +108,7 @@ async fn precompiled_code_runs_only_on_its_target() {
 #[tokio::test]
 async fn portable_bytecode_is_interrupted_like_native_code() {
     let fixture = Fixture::new();
-    let compiled = Host::compile(&guest("hostile"), Target::Portable).unwrap();
+    let compiled = Host::compile(&guest_component("hostile"), Target::Portable).unwrap();
     let plugin = fixture.host.load_trusted(compiled).await.unwrap();
     let ran = plugin.check(&Grants::default(), &Limits::default(), "", r#"{"do": "spin"}"#).await;
     crate::fixture::assert_report_contains(&ran, &["used its 100 ms of CPU time"]);
@@ -120,7 +120,7 @@ async fn portable_bytecode_is_interrupted_like_native_code() {
 fn damaged_components_never_panic() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let fixture = Fixture::with_settings(None, 64 << 20, rustls::RootCertStore::empty());
-    let whole = guest("trivial");
+    let whole = guest_component("trivial");
     let damage = (0..whole.len(), prop::collection::vec((0..whole.len(), any::<u8>()), 1..4), any::<bool>());
     let config = ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() };
     let rng = proptest::test_runner::TestRng::deterministic_rng(proptest::test_runner::RngAlgorithm::ChaCha);

@@ -24,7 +24,7 @@ async fn connecting_to_a_granted_address_succeeds() {
     let fixture = Fixture::new();
     let port = start_welcome_server().await;
     let grants = network_grants(&[&format!("127.0.0.0/8:{port}")]);
-    let ran = fixture.attack("connect", &format!("127.0.0.1:{port}"), &grants, &Limits::default()).await;
+    let ran = fixture.run_hostile_guest("connect", &format!("127.0.0.1:{port}"), &grants, &Limits::default()).await;
     assert_eq!(ran.result.unwrap().output, "welcome");
 }
 
@@ -34,17 +34,18 @@ async fn ungranted_addresses_and_ports_are_denied_and_reported() {
     let port = start_welcome_server().await;
     let to = format!("127.0.0.1:{port}");
     for grants in [network_grants(&["127.0.0.1:1"]), network_grants(&["10.0.0.0/8:*"])] {
-        let ran = fixture.attack("connect", &to, &grants, &Limits::default()).await;
+        let ran = fixture.run_hostile_guest("connect", &to, &grants, &Limits::default()).await;
         assert_report_contains(
             &ran,
             &["Critical", &format!("was not allowed to connect to {to} because allow.network does not grant it")],
         );
     }
-    let ran = fixture.attack("connect", &to, &Grants::default(), &Limits::default()).await;
+    let ran = fixture.run_hostile_guest("connect", &to, &Grants::default(), &Limits::default()).await;
     assert_report_contains(&ran, &["Critical", "was not allowed to open a socket because allow.network is empty"]);
-    let ran = fixture.attack("send", "10.0.0.1:53", &network_grants(&["127.0.0.1:*"]), &Limits::default()).await;
+    let ran =
+        fixture.run_hostile_guest("send", "10.0.0.1:53", &network_grants(&["127.0.0.1:*"]), &Limits::default()).await;
     assert_report_contains(&ran, &["Critical", "was not allowed to send to 10.0.0.1:53"]);
-    let ran = fixture.attack("send", &to, &network_grants(&["127.0.0.1:*"]), &Limits::default()).await;
+    let ran = fixture.run_hostile_guest("send", &to, &network_grants(&["127.0.0.1:*"]), &Limits::default()).await;
     assert_report_contains(&ran, &["Passing: 5"]);
 }
 
@@ -52,9 +53,9 @@ async fn ungranted_addresses_and_ports_are_denied_and_reported() {
 async fn plugins_cannot_listen() {
     let fixture = Fixture::new();
     let grants = network_grants(&["0.0.0.0/0:*"]);
-    let ran = fixture.attack("listen", "0.0.0.0:0", &grants, &Limits::default()).await;
+    let ran = fixture.run_hostile_guest("listen", "0.0.0.0:0", &grants, &Limits::default()).await;
     assert_report_contains(&ran, &["Critical", "was not allowed to listen on"]);
-    let ran = fixture.attack("listen", "127.0.0.1:8500", &grants, &Limits::default()).await;
+    let ran = fixture.run_hostile_guest("listen", "127.0.0.1:8500", &grants, &Limits::default()).await;
     assert_report_contains(&ran, &["Critical", "was not allowed to bind a socket to 127.0.0.1:8500"]);
 }
 
@@ -65,14 +66,14 @@ async fn a_host_name_is_authorized_by_the_address_it_currently_resolves_to() {
     let grants = network_grants(&[&format!("127.0.0.1:{port}")]);
     let to = format!("db.example:{port}");
     fixture.names.set("db.example", "127.0.0.1");
-    let ran = fixture.attack("connect", &to, &grants, &Limits::default()).await;
+    let ran = fixture.run_hostile_guest("connect", &to, &grants, &Limits::default()).await;
     assert_report_contains(&ran, &["Passing: welcome"]);
     fixture.names.set("db.example", "127.0.0.2");
-    let ran = fixture.attack("connect", &to, &grants, &Limits::default()).await;
+    let ran = fixture.run_hostile_guest("connect", &to, &grants, &Limits::default()).await;
     assert_report_contains(&ran, &["Critical", &format!("was not allowed to connect to 127.0.0.2:{port}")]);
-    let ran = fixture.attack("connect", &to, &Grants::default(), &Limits::default()).await;
+    let ran = fixture.run_hostile_guest("connect", &to, &Grants::default(), &Limits::default()).await;
     assert_report_contains(&ran, &["Critical", "was not allowed to resolve db.example"]);
-    let ran = fixture.attack("connect", &format!("gone.example:{port}"), &grants, &Limits::default()).await;
+    let ran = fixture.run_hostile_guest("connect", &format!("gone.example:{port}"), &grants, &Limits::default()).await;
     assert_report_contains(&ran, &["Critical"]);
 }
 
@@ -81,7 +82,7 @@ async fn opening_sockets_stops_at_the_limit() {
     let fixture = Fixture::new();
     let grants = network_grants(&["127.0.0.1:*"]);
     for (kind, open) in [("tcp sockets", 8), ("udp sockets", 8)] {
-        let ran = fixture.attack(kind, "10000", &grants, &Limits::default()).await;
+        let ran = fixture.run_hostile_guest(kind, "10000", &grants, &Limits::default()).await;
         assert_report_contains(
             &ran,
             &["Critical", &format!("{open} open, then"), "exceeded its limit of 8 sockets", "limits.sockets"],
@@ -93,6 +94,6 @@ async fn opening_sockets_stops_at_the_limit() {
 async fn dns_lookups_stop_at_the_limit() {
     let fixture = Fixture::new();
     fixture.names.set("many.example", "127.0.0.1");
-    let ran = fixture.attack("names", "10000", &network_grants(&["127.0.0.1:*"]), &Limits::default()).await;
+    let ran = fixture.run_hostile_guest("names", "10000", &network_grants(&["127.0.0.1:*"]), &Limits::default()).await;
     assert_report_contains(&ran, &["Critical", "16 found, then", "exceeded its limit of 16 DNS lookups"]);
 }

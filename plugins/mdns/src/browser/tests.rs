@@ -43,7 +43,7 @@ fn encode_response(records: &[ResourceRecord<'_>]) -> Vec<u8> {
 }
 
 fn questions_for_missing_records(browser: &Browser) -> Vec<String> {
-    let queries = browser.queries(false).unwrap();
+    let queries = browser.build_query_packets(false).unwrap();
     let questions = queries.iter().flat_map(|query| Packet::parse(query).unwrap().questions);
     questions.map(|question| format!("{} {:?}", question.qname, question.qtype)).collect()
 }
@@ -104,7 +104,7 @@ fn too_many_instances_fail_the_run() {
     };
     (0..INSTANCES_MAX).for_each(|number| announce(number).unwrap());
     assert!(announce(INSTANCES_MAX).is_err());
-    assert_eq!(browser.queries(true).unwrap().len(), PACKETS_PER_ROUND);
+    assert_eq!(browser.build_query_packets(true).unwrap().len(), PACKETS_PER_ROUND);
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn a_damaged_packet_never_fails_the_run() {
             damaged[position] = byte;
             browser.receive(&damaged[..=position], DEVICE).unwrap();
             browser.receive(&damaged, DEVICE).unwrap();
-            assert!(browser.queries(true).is_ok() && browser.services().len() <= 1);
+            assert!(browser.build_query_packets(true).is_ok() && browser.services().len() <= 1);
         }
     }
 }

@@ -8,18 +8,18 @@ use tokio::time::Instant;
 use crate::http::send_each_once;
 use crate::options::{Kind, Options};
 use crate::process::{peak_resident, reset_peak};
-use crate::report::{Figure, Metric, RESIDENT, TIME, bytes_to_mib};
+use crate::report::{Figure, Metric, RESIDENT_MEMORY, TIME, bytes_to_mib};
 use crate::subject::{Mode, ProcessUnderTest, Target, data_folder};
 use crate::wire;
 
 /// The report line for saving a snapshot from a server that holds the state.
-pub const SAVE: &str = "1 GB saved";
+pub const SNAPSHOT_SAVE_LINE: &str = "1 GB saved";
 /// The report line for restoring a snapshot onto an empty server.
-pub const RESTORE: &str = "1 GB restored";
+pub const RESTORE_ONTO_EMPTY_LINE: &str = "1 GB restored";
 /// The report line for restoring a snapshot over a state of the same size.
-pub const REPLACE: &str = "1 GB restored over 1 GB";
+pub const RESTORE_OVER_STATE_LINE: &str = "1 GB restored over 1 GB";
 /// The peak resident memory, minus the memory of the old and the new state.
-pub const OVERHEAD: Metric = Metric { name: "peak beyond the states", unit: "MiB" };
+pub const PEAK_MEMORY_OVERHEAD: Metric = Metric { name: "peak beyond the states", unit: "MiB" };
 
 const KEYS: u64 = 100_000;
 const VALUE_BYTES: usize = 10_000;
@@ -42,7 +42,11 @@ pub fn measure_backup_memory(options: &Options, kind: Kind) -> io::Result<Vec<Fi
         let time_ms = started.elapsed().as_secs_f64() * 1e3;
         subject.settle()?;
         let overhead = bytes_to_mib(peak_resident(subject.id())?) - bytes_to_mib(before + new_state_bytes);
-        let values = [(TIME, time_ms), (OVERHEAD, overhead), (RESIDENT, bytes_to_mib(subject.usage()?.resident))];
+        let values = [
+            (TIME, time_ms),
+            (PEAK_MEMORY_OVERHEAD, overhead),
+            (RESIDENT_MEMORY, bytes_to_mib(subject.usage()?.resident)),
+        ];
         figures.extend(values.map(|(metric, value)| Figure { line, metric, value }));
         Ok(())
     };
@@ -53,11 +57,11 @@ pub fn measure_backup_memory(options: &Options, kind: Kind) -> io::Result<Vec<Fi
     })?;
     source.settle()?;
     let state_bytes = source.usage()?.resident - empty_bytes;
-    measure(SAVE, &source, "save", 0)?;
+    measure(SNAPSHOT_SAVE_LINE, &source, "save", 0)?;
     drop(source);
     let mut target = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
-    measure(RESTORE, &target, "restore", state_bytes)?;
-    measure(REPLACE, &target, "restore", state_bytes)?;
+    measure(RESTORE_ONTO_EMPTY_LINE, &target, "restore", state_bytes)?;
+    measure(RESTORE_OVER_STATE_LINE, &target, "restore", state_bytes)?;
     match target.caller.get(&format!("/v1/kv/bench/{:06}?raw", KEYS - 1))? == incompressible_value(KEYS - 1) {
         true => Ok(figures),
         false => Err(io::Error::other("the snapshot was not restored")),

@@ -3,20 +3,20 @@
 use std::io;
 
 use crate::http::{run_http_load, send_each_once};
-use crate::load::Plan;
+use crate::load::LoadPlan;
 use crate::options::{Kind, Options};
 use crate::report::Figure;
 use crate::subject::{Mode, ProcessUnderTest};
 use crate::wire;
 
 /// The report line for the health of one service.
-pub const HEALTH: &str = "health/service, 50 instances";
+pub const SERVICE_HEALTH_LINE: &str = "health/service, 50 instances";
 /// The report line for the service list.
-pub const SERVICES: &str = "catalog/services, 200 services";
+pub const SERVICE_LIST_LINE: &str = "catalog/services, 200 services";
 
 const CLIENTS: usize = 64;
 /// The number of instances of each service in the service list.
-const INSTANCES_EACH: u64 = 10;
+const INSTANCES_PER_SERVICE: u64 = 10;
 
 /// Registers `count` instances of a service, each on its own node with a passing check.
 ///
@@ -45,24 +45,24 @@ fn encode_instance_registration(service: &str, number: u64, request: &mut Vec<u8
 pub fn measure_health_reads(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     register_instances(&subject, "web", 50)?;
-    let outcome = run_http_load(Plan::of(options, CLIENTS), &subject, |_, request| {
+    let outcome = run_http_load(LoadPlan::of(options, CLIENTS), &subject, |_, request| {
         wire::encode_get(request, format_args!("/v1/health/service/web"));
     })?;
-    Ok(outcome.without_errors()?.figures(HEALTH))
+    Ok(outcome.require_no_errors()?.figures(SERVICE_HEALTH_LINE))
 }
 
 /// Measures reads of the service list.
 pub fn measure_service_list_reads(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
-    send_each_once(&subject, CLIENTS, 200 * INSTANCES_EACH, |number, request| {
+    send_each_once(&subject, CLIENTS, 200 * INSTANCES_PER_SERVICE, |number, request| {
         encode_instance_registration(
-            &format!("service-{:03}", number / INSTANCES_EACH),
-            number % INSTANCES_EACH,
+            &format!("service-{:03}", number / INSTANCES_PER_SERVICE),
+            number % INSTANCES_PER_SERVICE,
             request,
         );
     })?;
-    let outcome = run_http_load(Plan::of(options, CLIENTS), &subject, |_, request| {
+    let outcome = run_http_load(LoadPlan::of(options, CLIENTS), &subject, |_, request| {
         wire::encode_get(request, format_args!("/v1/catalog/services"));
     })?;
-    Ok(outcome.without_errors()?.figures(SERVICES))
+    Ok(outcome.require_no_errors()?.figures(SERVICE_LIST_LINE))
 }

@@ -3,11 +3,11 @@
 
 use std::io;
 
-use super::key::{bytes_written_figure, fill, read_key, write_key};
+use super::key::{bytes_written_figure, encode_key_read, encode_key_write, write_keys_for_reads};
 use crate::cluster::Cluster;
 use crate::etcd;
 use crate::http::{RequestSequence, run_http_load};
-use crate::load::Plan;
+use crate::load::LoadPlan;
 use crate::options::{Kind, Options};
 use crate::report::Figure;
 use crate::subject::Mode;
@@ -16,7 +16,7 @@ use crate::wire;
 /// The report line for writes.
 pub const PUT: &str = "KV PUT, three servers";
 /// The report line for writes by a single client.
-pub const LONE_PUT: &str = "KV PUT, three servers, one client";
+pub const SINGLE_CLIENT_PUT: &str = "KV PUT, three servers, one client";
 /// The report line for default reads through a follower.
 pub const FOLLOWER: &str = "KV GET through a follower";
 /// The report line for consistent reads through a follower.
@@ -28,7 +28,7 @@ pub const CLIENT_CONSISTENT: &str = "KV GET ?consistent through a client";
 
 const CLIENTS: usize = 64;
 /// The number of keys that each client cycles through, which bounds the data size.
-const KEYS_EACH: u64 = 1_000;
+const KEYS_PER_CLIENT: u64 = 1_000;
 
 /// Measures writes at the leader, from many clients and from a single client.
 pub fn measure_cluster_writes(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
@@ -36,40 +36,42 @@ pub fn measure_cluster_writes(options: &Options, kind: Kind) -> io::Result<Vec<F
     let leader = cluster.leader()?;
     let target = cluster.via_member(&cluster.servers[leader]);
     let mut figures = Vec::new();
-    for (line, clients) in [(PUT, CLIENTS), (LONE_PUT, 1)] {
-        let plan = Plan::of(options, clients);
+    for (line, clients) in [(PUT, CLIENTS), (SINGLE_CLIENT_PUT, 1)] {
+        let plan = LoadPlan::of(options, clients);
         let outcome = match kind {
-            Kind::Etcd => etcd::run_etcd_write_load(plan, &target, KEYS_EACH)?,
+            Kind::Etcd => etcd::run_etcd_write_load(plan, &target, KEYS_PER_CLIENT)?,
             Kind::Lictor | Kind::Consul | Kind::Limit => {
-                run_http_load(plan, &target, |turn, request| write_key(turn, KEYS_EACH, request))?
+                run_http_load(plan, &target, |turn, request| encode_key_write(turn, KEYS_PER_CLIENT, request))?
             }
         };
-        let outcome = outcome.without_errors()?;
+        let outcome = outcome.require_no_errors()?;
         figures.extend(outcome.figures(line));
         figures.push(bytes_written_figure(line, &outcome));
     }
     Ok(figures)
 }
 
-fn read_consistently(turn: RequestSequence, request: &mut Vec<u8>) {
-    wire::encode_get(request, format_args!("/v1/kv/bench/read/{:04}?consistent", turn.pick(1_000)));
+fn encode_consistent_read(turn: RequestSequence, request: &mut Vec<u8>) {
+    wire::encode_get(request, format_args!("/v1/kv/bench/read/{:04}?consistent", turn.pick_index_below(1_000)));
 }
 
 /// Measures reads through a follower and through a client agent.
 pub fn measure_cluster_reads(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut cluster = Cluster::start_and_wait(options, kind, Mode::Quick, 1)?;
     let leader = cluster.leader()?;
-    fill(&mut cluster.servers[leader])?;
+    write_keys_for_reads(&mut cluster.servers[leader])?;
     let follower = &cluster.servers[(leader + 1) % cluster.servers.len()];
     let client = &cluster.clients[0];
-    let plan = Plan::of(options, CLIENTS);
+    let plan = LoadPlan::of(options, CLIENTS);
     let mut figures = Vec::new();
     for (line, consistent_line, asked) in
         [(FOLLOWER, FOLLOWER_CONSISTENT, follower), (CLIENT, CLIENT_CONSISTENT, client)]
     {
         let target = cluster.via_member(asked);
-        figures.extend(run_http_load(plan, &target, read_key)?.without_errors()?.figures(line));
-        figures.extend(run_http_load(plan, &target, read_consistently)?.without_errors()?.figures(consistent_line));
+        figures.extend(run_http_load(plan, &target, encode_key_read)?.require_no_errors()?.figures(line));
+        figures.extend(
+            run_http_load(plan, &target, encode_consistent_read)?.require_no_errors()?.figures(consistent_line),
+        );
     }
     Ok(figures)
 }

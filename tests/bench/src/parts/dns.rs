@@ -3,7 +3,7 @@
 use std::io;
 
 use crate::dns::{A, SRV, run_dns_load};
-use crate::load::Plan;
+use crate::load::LoadPlan;
 use crate::options::{Kind, Options};
 use crate::parts::catalog::register_instances;
 use crate::report::Figure;
@@ -26,11 +26,11 @@ const LINES: [(&str, &str, u16); 4] = [(A_3, SMALL, A), (SRV_3, SMALL, SRV), (A_
 /// Runs the four DNS loads in sequence on one process. The echo baseline is measured once for all four loads.
 pub fn measure_dns_queries(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     // Each run has four loads, so shorten them to keep the part under two minutes.
-    let plan = Plan { clients: CLIENTS, warm_up: options.warm_up / 2, length: options.length * 2 / 3 };
+    let plan = LoadPlan { clients: CLIENTS, warm_up: options.warm_up / 2, length: options.length * 2 / 3 };
     if kind == Kind::Limit {
         let mut subject = ProcessUnderTest::start(options, kind, Mode::Quick)?;
         subject.wait_until("/", |_| true)?;
-        let outcome = run_dns_load(plan, &subject, SMALL, A)?.without_errors()?;
+        let outcome = run_dns_load(plan, &subject, SMALL, A)?.require_no_errors()?;
         return Ok(LINES.iter().flat_map(|(line, ..)| outcome.figures(line)).collect());
     }
     let subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
@@ -38,7 +38,7 @@ pub fn measure_dns_queries(options: &Options, kind: Kind) -> io::Result<Vec<Figu
     register_instances(&subject, "large", 50)?;
     let mut figures = Vec::new();
     for (line, name, kind) in LINES {
-        figures.extend(run_dns_load(plan, &subject, name, kind)?.without_errors()?.figures(line));
+        figures.extend(run_dns_load(plan, &subject, name, kind)?.require_no_errors()?.figures(line));
     }
     Ok(figures)
 }

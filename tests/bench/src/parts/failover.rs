@@ -23,12 +23,12 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Measures failover with both timing settings, each on its own cluster.
 pub fn measure_failover(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let mut figures = lose_leader(options, kind, Mode::Durable, WRITES, HEALTH)?;
-    figures.extend(lose_leader(options, kind, Mode::Quick, WRITES_QUICK, HEALTH_QUICK)?);
+    let mut figures = measure_leader_loss(options, kind, Mode::Durable, WRITES, HEALTH)?;
+    figures.extend(measure_leader_loss(options, kind, Mode::Quick, WRITES_QUICK, HEALTH_QUICK)?);
     Ok(figures)
 }
 
-fn lose_leader(
+fn measure_leader_loss(
     options: &Options,
     kind: Kind,
     mode: Mode,

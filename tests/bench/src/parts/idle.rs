@@ -4,11 +4,11 @@ use std::io;
 use std::time::Duration;
 
 use crate::options::{Kind, Options};
-use crate::report::{ANONYMOUS, CPU_PERCENT, Figure, RESIDENT, TOTAL_WRITTEN, bytes_to_mib};
+use crate::report::{ANONYMOUS_MEMORY, CPU_PERCENT, Figure, RESIDENT_MEMORY, TOTAL_WRITTEN, bytes_to_mib};
 use crate::subject::{Mode, ProcessUnderTest, Target};
 
 /// The label of this benchmark's line in the report.
-pub const IDLE: &str = "idle for 60 s";
+pub const IDLE_SERVER_LINE: &str = "idle for 60 s";
 
 const IDLE_DURATION: Duration = Duration::from_secs(60);
 
@@ -19,10 +19,10 @@ pub fn measure_idle_server(options: &Options, kind: Kind) -> io::Result<Vec<Figu
     let before = subject.usage()?;
     subject.caller.pause(IDLE_DURATION);
     let after = subject.usage()?;
-    let figure = |metric, value| Figure { line: IDLE, metric, value };
+    let figure = |metric, value| Figure { line: IDLE_SERVER_LINE, metric, value };
     Ok(vec![
-        figure(RESIDENT, bytes_to_mib(after.resident)),
-        figure(ANONYMOUS, bytes_to_mib(after.anonymous)),
+        figure(RESIDENT_MEMORY, bytes_to_mib(after.resident)),
+        figure(ANONYMOUS_MEMORY, bytes_to_mib(after.anonymous)),
         figure(CPU_PERCENT, 100.0 * (after.cpu - before.cpu).as_secs_f64() / IDLE_DURATION.as_secs_f64()),
         figure(TOTAL_WRITTEN, (after.written - before.written) as f64 / 1024.0),
     ])

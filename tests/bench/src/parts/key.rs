@@ -5,71 +5,71 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::http::{RequestSequence, run_http_load};
-use crate::limit::syncs_per_second;
-use crate::load::{Outcome, Plan};
+use crate::limit::measure_disk_syncs_per_second;
+use crate::load::{LoadPlan, Outcome};
 use crate::options::{Kind, Options};
-use crate::report::{Figure, RATE, SYNCS, WRITTEN};
+use crate::report::{Figure, RATE, SYNCS, WRITTEN_PER_REQUEST};
 use crate::subject::{Mode, ProcessUnderTest};
 use crate::wire;
 
 /// The report line for writes.
-pub const PUT: &str = "KV PUT";
+pub const KV_PUT_LINE: &str = "KV PUT";
 /// The report line for writes by a single client.
-pub const LONE_PUT: &str = "KV PUT, one client";
+pub const SINGLE_CLIENT_PUT_LINE: &str = "KV PUT, one client";
 /// The report line for writes by a single client, with `profile = "edge"` for lictor.
-pub const LONE_PUT_EDGE: &str = "KV PUT, one client, profile edge";
+pub const SINGLE_CLIENT_EDGE_PUT_LINE: &str = "KV PUT, one client, profile edge";
 /// The report line for the disk's sequential fsync rate. A server that syncs every write cannot exceed this rate.
-const DISK_SYNCS: &str = "fsyncs one after the other";
+const FSYNC_BASELINE_LINE: &str = "fsyncs one after the other";
 /// The report line for default reads.
-pub const GET: &str = "KV GET";
+pub const KV_GET_LINE: &str = "KV GET";
 /// The report line for stale reads.
-pub const STALE: &str = "KV GET ?stale";
+pub const STALE_GET_LINE: &str = "KV GET ?stale";
 
 const CLIENTS: usize = 64;
 /// The number of keys that each client cycles through, which bounds the data size.
 const KEYS_PER_CLIENT: u64 = 1_000;
 /// The number of keys in the read benchmarks.
-pub const KEYS_READ: u64 = 1_000;
+pub const READ_KEY_COUNT: u64 = 1_000;
 
 /// Encodes a write to the next of this client's `keys_each` keys. The 100-byte value always differs from the key's
 /// current value, because a no-op write is cheaper.
-pub fn write_key(turn: RequestSequence, keys_each: u64, request: &mut Vec<u8>) {
+pub fn encode_key_write(turn: RequestSequence, keys_each: u64, request: &mut Vec<u8>) {
     let (client, number) = (turn.client, turn.turn % keys_each);
     let value = format!("{:0>100}", turn.turn);
     wire::encode_put(request, format_args!("/v1/kv/bench/write/{client:03}/{number:04}"), value.as_bytes());
 }
 
-/// Encodes a read of one of the keys that [`fill`] wrote.
-pub fn read_key(turn: RequestSequence, request: &mut Vec<u8>) {
-    wire::encode_get(request, format_args!("/v1/kv/bench/read/{:04}", turn.pick(KEYS_READ)));
+/// Encodes a read of one of the keys that [`write_keys_for_reads`] wrote.
+pub fn encode_key_read(turn: RequestSequence, request: &mut Vec<u8>) {
+    wire::encode_get(request, format_args!("/v1/kv/bench/read/{:04}", turn.pick_index_below(READ_KEY_COUNT)));
 }
 
 /// Writes the keys for the read benchmarks.
 ///
 /// # Errors
 /// A write fails.
-pub fn fill(subject: &mut ProcessUnderTest) -> io::Result<()> {
-    (0..KEYS_READ)
+pub fn write_keys_for_reads(subject: &mut ProcessUnderTest) -> io::Result<()> {
+    (0..READ_KEY_COUNT)
         .try_for_each(|number| subject.caller.put(&format!("/v1/kv/bench/read/{number:04}"), &[b'v'; 100]).map(drop))
 }
 
 fn encode_next_write(turn: RequestSequence, request: &mut Vec<u8>) {
-    write_key(turn, KEYS_PER_CLIENT, request);
+    encode_key_write(turn, KEYS_PER_CLIENT, request);
 }
 
 /// Measures durable writes.
 pub fn measure_kv_writes(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     if kind == Kind::Limit {
-        let value = syncs_per_second(options.length)?;
-        return Ok(vec![Figure { line: DISK_SYNCS, metric: RATE, value }]);
+        let value = measure_disk_syncs_per_second(options.length)?;
+        return Ok(vec![Figure { line: FSYNC_BASELINE_LINE, metric: RATE, value }]);
     }
     let subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
-    let outcome = run_http_load(Plan::of(options, CLIENTS), &subject, encode_next_write)?.without_errors()?;
-    let mut figures = outcome.figures(PUT);
-    figures.push(bytes_written_figure(PUT, &outcome));
+    let outcome = run_http_load(LoadPlan::of(options, CLIENTS), &subject, encode_next_write)?.require_no_errors()?;
+    let mut figures = outcome.figures(KV_PUT_LINE);
+    figures.push(bytes_written_figure(KV_PUT_LINE, &outcome));
     drop(subject);
     if let Some(value) = syncs_per_write(options, kind)? {
-        figures.push(Figure { line: PUT, metric: SYNCS, value });
+        figures.push(Figure { line: KV_PUT_LINE, metric: SYNCS, value });
     }
     Ok(figures)
 }
@@ -78,8 +78,8 @@ pub fn measure_kv_writes(options: &Options, kind: Kind) -> io::Result<Vec<Figure
 pub fn measure_single_client_writes(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     // The other runs wait for this run in every time slice, so this run takes its turns even if the agent fails.
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick);
-    let outcomes = [LONE_PUT, LONE_PUT_EDGE].map(|line| {
-        if line == LONE_PUT_EDGE
+    let outcomes = [SINGLE_CLIENT_PUT_LINE, SINGLE_CLIENT_EDGE_PUT_LINE].map(|line| {
+        if line == SINGLE_CLIENT_EDGE_PUT_LINE
             && kind == Kind::Lictor
             && let Ok(running) = &mut subject
             && let Err(error) = running.configure(options, "profile = \"edge\"")
@@ -95,7 +95,7 @@ pub fn measure_single_client_writes(options: &Options, kind: Kind) -> io::Result
                     request,
                 );
             };
-            run_http_load(plan, subject, render)?.without_errors()
+            run_http_load(plan, subject, render)?.require_no_errors()
         });
         (line, outcome)
     });
@@ -111,7 +111,7 @@ pub fn measure_single_client_writes(options: &Options, kind: Kind) -> io::Result
 /// Returns the bytes written per request of a load.
 pub fn bytes_written_figure(line: &'static str, outcome: &Outcome) -> Figure {
     let bytes = outcome.after.written - outcome.before.written;
-    Figure { line, metric: WRITTEN, value: bytes as f64 / outcome.exchanges() }
+    Figure { line, metric: WRITTEN_PER_REQUEST, value: bytes as f64 / outcome.completed_requests() }
 }
 
 /// Counts syncs per write in a separate short load under strace, which stops the agent only at sync calls.
@@ -123,10 +123,10 @@ fn syncs_per_write(options: &Options, kind: Kind) -> io::Result<Option<f64>> {
     let tracer = ["strace", "-D", "-f", "-qq", "--seccomp-bpf", "-c", "-e", "trace=fsync,fdatasync,msync"];
     let mut subject = ProcessUnderTest::start_with_wrapper(&tracer, options, kind, Mode::Quick)?;
     subject.wait_for_leadership()?;
-    let plan = Plan { clients: CLIENTS, warm_up: Duration::ZERO, length: Duration::from_secs(1) };
-    let outcome = run_http_load(plan, &subject, encode_next_write)?.without_errors()?;
+    let plan = LoadPlan { clients: CLIENTS, warm_up: Duration::ZERO, length: Duration::from_secs(1) };
+    let outcome = run_http_load(plan, &subject, encode_next_write)?.require_no_errors()?;
     let syncs = sum_strace_calls(&subject.kill()?);
-    Ok(Some(syncs as f64 / outcome.exchanges()))
+    Ok(Some(syncs as f64 / outcome.completed_requests()))
 }
 
 /// Sums the `calls` column of strace's summary table.
@@ -143,25 +143,25 @@ fn sum_strace_calls(table: &str) -> u64 {
 
 /// Measures default reads.
 pub fn measure_default_reads(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    read(options, kind, GET, read_key)
+    measure_kv_reads(options, kind, KV_GET_LINE, encode_key_read)
 }
 
 /// Measures stale reads.
 pub fn measure_stale_reads(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    read(options, kind, STALE, |turn, request| {
-        wire::encode_get(request, format_args!("/v1/kv/bench/read/{:04}?stale", turn.pick(KEYS_READ)));
+    measure_kv_reads(options, kind, STALE_GET_LINE, |turn, request| {
+        wire::encode_get(request, format_args!("/v1/kv/bench/read/{:04}?stale", turn.pick_index_below(READ_KEY_COUNT)));
     })
 }
 
-fn read(
+fn measure_kv_reads(
     options: &Options,
     kind: Kind,
     line: &'static str,
     render: impl Fn(RequestSequence, &mut Vec<u8>) + Copy + Sync + 'static,
 ) -> io::Result<Vec<Figure>> {
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
-    fill(&mut subject)?;
-    let outcome = run_http_load(Plan::of(options, CLIENTS), &subject, render)?.without_errors()?;
+    write_keys_for_reads(&mut subject)?;
+    let outcome = run_http_load(LoadPlan::of(options, CLIENTS), &subject, render)?.require_no_errors()?;
     Ok(outcome.figures(line))
 }
 

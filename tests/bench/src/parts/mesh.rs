@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use crate::caller::AGENT_TIMEOUT;
-use crate::load::{Client, Plan, run};
+use crate::load::{Client, LoadPlan, run};
 use crate::options::{Kind, Options};
 use crate::process::{Usage, usage};
 use crate::report::{Figure, MEMORY_PER_ITEM};
@@ -25,7 +25,7 @@ pub const PERSISTENT_CONNECTIONS_LINE: &str = "16 KiB through two proxies and ba
 /// The report line for one new connection per request.
 pub const NEW_CONNECTIONS_LINE: &str = "a new connection through two proxies";
 /// The report line for 10 sidecars in one agent.
-pub const SIDECARS: &str = "ten proxies in the agent";
+pub const SIDECAR_MEMORY_LINE: &str = "ten proxies in the agent";
 
 const CLIENTS: usize = 16;
 const BLOCK_BYTES: usize = 16 << 10;
@@ -151,14 +151,14 @@ impl Target for Proxies {
 }
 
 /// A client that sends a block and reads the echo, over either a persistent connection or a new connection each time.
-struct Sender {
+struct EchoClient {
     address: SocketAddr,
     open: Option<TcpStream>,
     block: Vec<u8>,
     stays: bool,
 }
 
-impl Client for Sender {
+impl Client for EchoClient {
     async fn exchange(&mut self, _: u64) -> io::Result<()> {
         let mut stream = match self.open.take() {
             Some(open) => open,
@@ -179,8 +179,8 @@ pub fn measure_proxy_processes(options: &Options, kind: Kind) -> io::Result<Vec<
     for (line, block_bytes, stays) in
         [(PERSISTENT_CONNECTIONS_LINE, BLOCK_BYTES, true), (NEW_CONNECTIONS_LINE, 1, false)]
     {
-        let open = |_| async move { Ok(Sender { address, open: None, block: vec![7; block_bytes], stays }) };
-        figures.extend(run(Plan::of(options, CLIENTS), &proxies, open)?.without_errors()?.figures(line));
+        let open = |_| async move { Ok(EchoClient { address, open: None, block: vec![7; block_bytes], stays }) };
+        figures.extend(run(LoadPlan::of(options, CLIENTS), &proxies, open)?.require_no_errors()?.figures(line));
     }
     Ok(figures)
 }
@@ -202,5 +202,9 @@ pub fn measure_sidecar_memory(options: &Options, kind: Kind) -> io::Result<Vec<F
     }
     subject.settle()?;
     let added = subject.usage()?.resident.saturating_sub(before.resident);
-    Ok(vec![Figure { line: SIDECARS, metric: MEMORY_PER_ITEM, value: added as f64 / 1024.0 / f64::from(COUNT) }])
+    Ok(vec![Figure {
+        line: SIDECAR_MEMORY_LINE,
+        metric: MEMORY_PER_ITEM,
+        value: added as f64 / 1024.0 / f64::from(COUNT),
+    }])
 }

@@ -13,23 +13,23 @@ use tokio::time::Instant;
 
 use crate::caller::AGENT_TIMEOUT;
 use crate::http::{RequestSequence, run_http_load};
-use crate::load::Plan;
+use crate::load::LoadPlan;
 use crate::options::{Kind, Options};
 use crate::process::{Usage, usage};
-use crate::report::{ANONYMOUS, Figure, MEMORY_PER_ITEM, bytes_to_mib};
+use crate::report::{ANONYMOUS_MEMORY, Figure, MEMORY_PER_ITEM, bytes_to_mib};
 use crate::subject::{Mode, ProcessUnderTest, Target};
 
 /// The report line for small requests through the agent's proxies.
-pub const ROUTED: &str = "routed HTTP through two proxies";
+pub const ROUTED_HTTP_LINE: &str = "routed HTTP through two proxies";
 /// The report line for small requests through HAProxy.
-pub const HAPROXY: &str = "routed HTTP through HAProxy";
+pub const HAPROXY_LINE: &str = "routed HTTP through HAProxy";
 /// The report line for the memory that each additional proxy adds.
-pub const IDLE: &str = "an idle HTTP proxy";
+pub const IDLE_PROXY_MEMORY_LINE: &str = "an idle HTTP proxy";
 /// The report line for the memory that a large download adds.
-pub const LARGE: &str = "memory added by 1 GiB to a slow reader";
+pub const LARGE_DOWNLOAD_MEMORY_LINE: &str = "memory added by 1 GiB to a slow reader";
 
 const CLIENTS: usize = 32;
-const LARGE_BYTES: usize = 1 << 30;
+const LARGE_DOWNLOAD_BYTES: usize = 1 << 30;
 const IDLE_PROXIES: u16 = 20;
 
 const SERVICE_PORT: u16 = 9000;
@@ -80,7 +80,7 @@ pub fn measure_routed_http(options: &Options, kind: Kind) -> io::Result<Vec<Figu
     let haproxy = start_haproxy(&mut subject, folder.path())?;
     let mut figures = Vec::new();
     for (line, port, process) in
-        [(ROUTED, FIRST_UPSTREAM_PORT, subject.id()), (HAPROXY, HAPROXY_UPSTREAM_PORT, haproxy.0.id())]
+        [(ROUTED_HTTP_LINE, FIRST_UPSTREAM_PORT, subject.id()), (HAPROXY_LINE, HAPROXY_UPSTREAM_PORT, haproxy.0.id())]
     {
         wait_for_routes(&subject, port)?;
         let request = |turn: RequestSequence, request: &mut Vec<u8>| {
@@ -88,7 +88,8 @@ pub fn measure_routed_http(options: &Options, kind: Kind) -> io::Result<Vec<Figu
             request.extend_from_slice(format!("GET {path} HTTP/1.1\r\nHost: api\r\nAccept: */*\r\n\r\n").as_bytes());
         };
         let hops = ProxyChain { subject: &subject, port, process };
-        figures.extend(run_http_load(Plan::of(options, CLIENTS), &hops, request)?.without_errors()?.figures(line));
+        figures
+            .extend(run_http_load(LoadPlan::of(options, CLIENTS), &hops, request)?.require_no_errors()?.figures(line));
     }
     drop(haproxy);
     figures.push(measure_large_download(&subject)?);
@@ -203,14 +204,14 @@ fn measure_large_download(subject: &ProcessUnderTest) -> io::Result<Figure> {
     let before = subject.usage()?.anonymous;
     let (_, mut reader) = request((subject.address, FIRST_UPSTREAM_PORT).into(), "/large")?;
     let (mut block, mut peak) = (vec![0; 1 << 20], before);
-    for number in 0..LARGE_BYTES / block.len() {
+    for number in 0..LARGE_DOWNLOAD_BYTES / block.len() {
         if number % 256 == 0 {
             subject.pause(Duration::from_secs(1));
         }
         peak = peak.max(subject.usage()?.anonymous);
         reader.read_exact(&mut block)?;
     }
-    Ok(Figure { line: LARGE, metric: ANONYMOUS, value: bytes_to_mib(peak - before) })
+    Ok(Figure { line: LARGE_DOWNLOAD_MEMORY_LINE, metric: ANONYMOUS_MEMORY, value: bytes_to_mib(peak - before) })
 }
 
 /// Measures the memory per idle proxy. Each proxy first forwards some requests, so it holds a pooled connection.
@@ -223,10 +224,14 @@ fn measure_idle_proxies(subject: &mut ProcessUnderTest) -> io::Result<Figure> {
     }
     subject.settle()?;
     let added = subject.usage()?.resident.saturating_sub(before);
-    Ok(Figure { line: IDLE, metric: MEMORY_PER_ITEM, value: added as f64 / 1024.0 / f64::from(IDLE_PROXIES) })
+    Ok(Figure {
+        line: IDLE_PROXY_MEMORY_LINE,
+        metric: MEMORY_PER_ITEM,
+        value: added as f64 / 1024.0 / f64::from(IDLE_PROXIES),
+    })
 }
 
-/// Starts a service that responds to `/large` with [`LARGE_BYTES`] bytes, and to every other path with 100 bytes.
+/// Starts a service that responds to `/large` with [`LARGE_DOWNLOAD_BYTES`] bytes, and to every other path with 100 bytes.
 fn start_service(address: Ipv4Addr) -> io::Result<()> {
     let listener = TcpListener::bind((address, SERVICE_PORT))?;
     thread::spawn(move || {
@@ -245,9 +250,10 @@ fn respond(stream: TcpStream) -> io::Result<()> {
         let is_large = read_head(&mut reader)?.starts_with("GET /large ");
         let stream = reader.get_mut();
         if is_large {
-            stream.write_all(format!("HTTP/1.1 200 OK\r\nContent-Length: {LARGE_BYTES}\r\n\r\n").as_bytes())?;
+            stream
+                .write_all(format!("HTTP/1.1 200 OK\r\nContent-Length: {LARGE_DOWNLOAD_BYTES}\r\n\r\n").as_bytes())?;
             let block = vec![b'x'; 1 << 20];
-            (0..LARGE_BYTES / block.len()).try_for_each(|_| stream.write_all(&block))?;
+            (0..LARGE_DOWNLOAD_BYTES / block.len()).try_for_each(|_| stream.write_all(&block))?;
         } else {
             stream.write_all(small.as_bytes())?;
         }

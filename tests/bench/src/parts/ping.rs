@@ -13,25 +13,25 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::options::{Kind, Options};
-use crate::report::{ANONYMOUS, CPU, CPU_PERCENT, Figure, RATE, RESIDENT, bytes_to_mib};
+use crate::report::{ANONYMOUS_MEMORY, CPU, CPU_PERCENT, Figure, RATE, RESIDENT_MEMORY, bytes_to_mib};
 use crate::subject::{Mode, ProcessUnderTest, Target};
 
 /// The report line for the ping checks.
-pub const PING: &str = "500 ping checks every 10 s";
+pub const PING_CHECKS_LINE: &str = "500 ping checks every 10 s";
 /// The resident memory target of 32 MB, converted to MiB.
 pub const RESIDENT_MIB_MAX: f64 = 32e6 / (1 << 20) as f64;
 
 /// The program that `check_ping` runs. It must be installed on the system, because it needs a file capability.
-const SYSTEM_PING: &str = "/bin/ping";
+const SYSTEM_PING_PATH: &str = "/bin/ping";
 const CHECKS: u32 = 500;
 /// Echo requests per run. This is the plugin's default.
-const PACKETS: u32 = 3;
+const PACKETS_PER_RUN: u32 = 3;
 const INTERVAL: Duration = Duration::from_secs(10);
 /// The length of the measurement, in intervals.
-const INTERVALS: u32 = 6;
+const MEASURED_INTERVALS: u32 = 6;
 /// The minimum acceptable fraction of the nominal check rate. Consul starts an interval when a run ends, and
 /// `check_ping` takes 2 s, so Consul reaches 83% of the nominal rate.
-const RATE_SHARE_MIN: f64 = 0.75;
+const CHECK_RATE_FRACTION_MIN: f64 = 0.75;
 
 /// Measures the whole agent and its child processes while all checks pass.
 pub fn measure_ping_checks(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
@@ -43,7 +43,7 @@ pub fn measure_ping_checks(options: &Options, kind: Kind) -> io::Result<Vec<Figu
 
     let (started, before, replies_before) = (Instant::now(), subject.usage()?, count_echo_replies()?);
     let (mut resident, mut anonymous) = (0, 0);
-    for _ in 0..INTERVALS {
+    for _ in 0..MEASURED_INTERVALS {
         subject.pause(INTERVAL);
         // A failed check keeps its status until its next run, so this polling misses no failure.
         verify_none_fails(&mut subject)?;
@@ -51,23 +51,23 @@ pub fn measure_ping_checks(options: &Options, kind: Kind) -> io::Result<Vec<Figu
         (resident, anonymous) = (resident.max(usage.resident), anonymous.max(usage.anonymous));
     }
     let (seconds, after) = (started.elapsed().as_secs_f64(), subject.usage()?);
-    let runs = (count_echo_replies()? - replies_before) as f64 / f64::from(PACKETS);
+    let runs = (count_echo_replies()? - replies_before) as f64 / f64::from(PACKETS_PER_RUN);
 
     if let Some(check) = first_incomplete_check(&mut subject)? {
         return Err(io::Error::other(format!("a ping check does not pass: {check}")));
     }
     let nominal = f64::from(CHECKS) * seconds / INTERVAL.as_secs_f64();
-    if runs < RATE_SHARE_MIN * nominal {
+    if runs < CHECK_RATE_FRACTION_MIN * nominal {
         return Err(io::Error::other(format!("the kernel counted the pings of {runs:.0} runs, not {nominal:.0}")));
     }
     let cpu = (after.cpu + after.children - before.cpu - before.children).as_secs_f64();
-    let figure = |metric, value| Figure { line: PING, metric, value };
+    let figure = |metric, value| Figure { line: PING_CHECKS_LINE, metric, value };
     Ok(vec![
         figure(RATE, runs / seconds),
         figure(CPU_PERCENT, 100.0 * cpu / seconds),
         figure(CPU, cpu * 1e6 / runs),
-        figure(RESIDENT, bytes_to_mib(resident)),
-        figure(ANONYMOUS, bytes_to_mib(anonymous)),
+        figure(RESIDENT_MEMORY, bytes_to_mib(resident)),
+        figure(ANONYMOUS_MEMORY, bytes_to_mib(anonymous)),
     ])
 }
 
@@ -93,8 +93,8 @@ fn configuration(options: &Options, kind: Kind, directory: &Path) -> io::Result<
         Kind::Consul if !Path::new(&check_ping).exists() => {
             return Err(io::Error::other(format!("{check_ping} is missing: run tests/setup")));
         }
-        Kind::Consul if !Path::new(SYSTEM_PING).exists() => {
-            return Err(io::Error::other(format!("{SYSTEM_PING} is missing: install the package iputils-ping")));
+        Kind::Consul if !Path::new(SYSTEM_PING_PATH).exists() => {
+            return Err(io::Error::other(format!("{SYSTEM_PING_PATH} is missing: install the package iputils-ping")));
         }
         Kind::Consul => "enable_local_script_checks = true".to_owned(),
         _ => format!(
@@ -107,11 +107,11 @@ fn configuration(options: &Options, kind: Kind, directory: &Path) -> io::Result<
         let probe = match kind {
             Kind::Consul => {
                 format!(
-                    r#"args = ["{check_ping}", "-H", "{host}", "-p", "{PACKETS}", "-w", "500,1%", "-c", "900,100%"]"#
+                    r#"args = ["{check_ping}", "-H", "{host}", "-p", "{PACKETS_PER_RUN}", "-w", "500,1%", "-c", "900,100%"]"#
                 )
             }
             _ => format!(
-                r#"plugin = "ping" config = {{ host = "{host}" count = {PACKETS}
+                r#"plugin = "ping" config = {{ host = "{host}" count = {PACKETS_PER_RUN}
                    rtt_seconds = {{ warning_above = 0.5 }} loss_percent = {{ warning_above = 0 }} }}"#
             ),
         };
@@ -143,7 +143,7 @@ fn first_incomplete_check(subject: &mut ProcessUnderTest) -> io::Result<Option<V
     }
     let success = match subject.kind {
         Kind::Consul => "PING OK - Packet loss = 0%".to_owned(),
-        _ => format!("{PACKETS} of {PACKETS} replies"),
+        _ => format!("{PACKETS_PER_RUN} of {PACKETS_PER_RUN} replies"),
     };
     let is_complete = |check: &Value| {
         check["Status"] == "passing" && check["Output"].as_str().is_some_and(|text| text.contains(&success))

@@ -9,7 +9,7 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::Duration;
 
-use real::guests::{another_version, guest};
+use real::guests::{guest_component, with_different_digest};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -23,22 +23,22 @@ use crate::report::{CPU, CPU_PERCENT, Figure, MEMORY_PER_ITEM, TIME, WORST_LATEN
 use crate::subject::{Mode, ProcessUnderTest, Target, data_folder};
 
 /// The report line for the no-op checks.
-pub const CHECKS: &str = "100 checks a second that do nothing";
+pub const NO_OP_CHECKS_LINE: &str = "100 checks a second that do nothing";
 /// The report line for a check rate high enough to keep the agent awake and its caches warm.
-pub const WARM: &str = "1 000 checks a second that do nothing";
+pub const WARM_AGENT_LINE: &str = "1 000 checks a second that do nothing";
 /// The report line for the native checks that run alongside.
-pub const NATIVE: &str = "10 TCP checks meanwhile, off their interval";
+pub const NATIVE_CHECKS_LINE: &str = "10 TCP checks meanwhile, off their interval";
 /// The report line for the plugin load time.
-pub const LOAD: &str = "load a plugin that was compiled before";
+pub const PLUGIN_LOAD_TIME_LINE: &str = "load a plugin that was compiled before";
 /// The report line for the memory of a loaded plugin.
-pub const LOADED: &str = "a plugin that is loaded and idle";
+pub const LOADED_PLUGIN_MEMORY_LINE: &str = "a plugin that is loaded and idle";
 
 /// The number of checks. Each runs once per [`INTERVAL`].
 const CHECK_COUNT: u32 = 100;
-/// The number of checks for [`WARM`].
-const WARM_COUNT: u32 = 1000;
+/// The number of checks for [`WARM_AGENT_LINE`].
+const WARM_AGENT_CHECK_COUNT: u32 = 1000;
 /// The number of native checks that run alongside.
-const NATIVE_COUNT: u32 = 10;
+const NATIVE_CHECK_COUNT: u32 = 10;
 /// The shortest interval that Consul allows for script checks.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The delay between the first run of all checks and the start of the measurement.
@@ -88,16 +88,16 @@ fn measure_no_op_checks(options: &Options, kind: Kind) -> io::Result<Vec<Figure>
         register(&mut subject, &format!("native-{number}"), &json!({"TCP": server.local_addr()?.to_string()}))?;
     }
     let passing =
-        |body: &[u8]| count_occurrences(body, br#""Status":"passing""#) == (CHECK_COUNT + NATIVE_COUNT) as usize;
+        |body: &[u8]| count_occurrences(body, br#""Status":"passing""#) == (CHECK_COUNT + NATIVE_CHECK_COUNT) as usize;
     subject.wait_until("/v1/agent/checks", passing)?;
-    let watched = runtime.block_on(watch(servers, &subject))?;
+    let watched = runtime.block_on(measure_running_checks(servers, &subject))?;
     // The run count ignores the time that each run takes, because that time is much shorter than the interval.
     let runs = f64::from(CHECK_COUNT) * MEASUREMENT_DURATION.as_secs_f64() / INTERVAL.as_secs_f64();
     let spent = watched.cpu.saturating_sub(at_rest).as_secs_f64();
     Ok(vec![
-        figure(CHECKS, CPU, spent * 1e6 / runs),
-        figure(CHECKS, CPU_PERCENT, 100.0 * spent / MEASUREMENT_DURATION.as_secs_f64()),
-        figure(NATIVE, WORST_LATENCY, watched.off.as_secs_f64() * 1e3),
+        figure(NO_OP_CHECKS_LINE, CPU, spent * 1e6 / runs),
+        figure(NO_OP_CHECKS_LINE, CPU_PERCENT, 100.0 * spent / MEASUREMENT_DURATION.as_secs_f64()),
+        figure(NATIVE_CHECKS_LINE, WORST_LATENCY, watched.off.as_secs_f64() * 1e3),
     ])
 }
 
@@ -107,17 +107,17 @@ fn measure_warm_agent(options: &Options) -> io::Result<Figure> {
     let mut subject = ProcessUnderTest::start_and_wait(options, Kind::Lictor, Mode::Quick)?;
     subject.configure(options, &write_plugin_versions(&files, "trivial", 1)?)?;
     wait_until_serving(&mut subject, 1)?;
-    for number in 0..WARM_COUNT {
+    for number in 0..WARM_AGENT_CHECK_COUNT {
         register(&mut subject, &format!("does-nothing-{number}"), &json!({"Plugin": "trivial-0"}))?;
     }
-    let passing = |body: &[u8]| count_occurrences(body, br#""Status":"passing""#) == WARM_COUNT as usize;
+    let passing = |body: &[u8]| count_occurrences(body, br#""Status":"passing""#) == WARM_AGENT_CHECK_COUNT as usize;
     subject.wait_until("/v1/agent/checks", passing)?;
     subject.pause(WARM_UP);
     let before = subject.usage()?;
     subject.pause(MEASUREMENT_DURATION);
     let spent = cpu_time_with_children(before, subject.usage()?).as_secs_f64();
-    let runs = f64::from(WARM_COUNT) * MEASUREMENT_DURATION.as_secs_f64() / INTERVAL.as_secs_f64();
-    Ok(figure(WARM, CPU, spent * 1e6 / runs))
+    let runs = f64::from(WARM_AGENT_CHECK_COUNT) * MEASUREMENT_DURATION.as_secs_f64() / INTERVAL.as_secs_f64();
+    Ok(figure(WARM_AGENT_LINE, CPU, spent * 1e6 / runs))
 }
 
 /// Returns the CPU time of the agent and the scripts that it started.
@@ -139,7 +139,7 @@ fn register(subject: &mut ProcessUnderTest, name: &str, what: &Value) -> io::Res
 /// Binds the listeners that the native checks connect to.
 async fn bind_check_listeners() -> io::Result<Vec<TcpListener>> {
     let mut servers = Vec::new();
-    for _ in 0..NATIVE_COUNT {
+    for _ in 0..NATIVE_CHECK_COUNT {
         servers.push(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?);
     }
     Ok(servers)
@@ -152,7 +152,10 @@ struct CheckMeasurements {
     off: Duration,
 }
 
-async fn watch(servers: Vec<TcpListener>, subject: &ProcessUnderTest) -> io::Result<CheckMeasurements> {
+async fn measure_running_checks(
+    servers: Vec<TcpListener>,
+    subject: &ProcessUnderTest,
+) -> io::Result<CheckMeasurements> {
     let from = Instant::now() + WARM_UP;
     let mut seen = JoinSet::new();
     for server in servers {
@@ -206,16 +209,19 @@ fn measure_plugin_loading(options: &Options) -> io::Result<Vec<Figure>> {
     let with = subject.usage()?;
     let kib = (with.resident as f64 - without.resident as f64) / 1024.0;
     let slowest_ms = loads_ms.into_iter().fold(0.0, f64::max);
-    Ok(vec![figure(LOAD, TIME, slowest_ms), figure(LOADED, MEMORY_PER_ITEM, kib / f64::from(PLUGINS))])
+    Ok(vec![
+        figure(PLUGIN_LOAD_TIME_LINE, TIME, slowest_ms),
+        figure(LOADED_PLUGIN_MEMORY_LINE, MEMORY_PER_ITEM, kib / f64::from(PLUGINS)),
+    ])
 }
 
 /// Writes several versions of a guest, and returns the configuration that declares them.
 fn write_plugin_versions(files: &TempDir, name: &str, versions: u8) -> io::Result<String> {
-    let component = guest(name);
+    let component = guest_component(name);
     let mut more = String::new();
     for version in 0..versions {
         let path = files.path().join(format!("{name}-{version}.wasm"));
-        std::fs::write(&path, another_version(&component, version))?;
+        std::fs::write(&path, with_different_digest(&component, version))?;
         let path: &Path = &path;
         writeln!(more, "plugin \"{name}-{version}\" {{ path = {path:?} }}")
             .expect("a string takes all that is written");

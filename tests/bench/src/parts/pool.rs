@@ -6,13 +6,13 @@ use std::time::Duration;
 use crate::cluster::{Cluster, SERVERS};
 use crate::options::{Kind, Options};
 use crate::process::Usage;
-use crate::report::{ANONYMOUS, CPU_PERCENT, Figure, Metric, RESIDENT, TOTAL_WRITTEN, bytes_to_mib};
+use crate::report::{ANONYMOUS_MEMORY, CPU_PERCENT, Figure, Metric, RESIDENT_MEMORY, TOTAL_WRITTEN, bytes_to_mib};
 use crate::subject::{Mode, ProcessUnderTest, Target};
 
 /// The report line for servers.
-pub const SERVER: &str = "one of 3 servers in a pool of 100, idle for 60 s";
+pub const POOL_SERVER_LINE: &str = "one of 3 servers in a pool of 100, idle for 60 s";
 /// The report line for clients.
-pub const CLIENT: &str = "one of 97 clients, idle for 60 s";
+pub const POOL_CLIENT_LINE: &str = "one of 97 clients, idle for 60 s";
 
 const MEMBERS: usize = 100;
 /// The delay after the last agent joins, for gossip to spread, the catalog to be written and logs to be compacted.
@@ -30,8 +30,8 @@ pub fn measure_idle_pool(options: &Options, kind: Kind) -> io::Result<Vec<Figure
     let before = (look(&cluster.servers)?, look(&cluster.clients)?);
     cluster.servers[0].pause(MEASUREMENT_DURATION);
     let after = (look(&cluster.servers)?, look(&cluster.clients)?);
-    let mut figures = mean_usage_figures(SERVER, &before.0, &after.0);
-    figures.extend(mean_usage_figures(CLIENT, &before.1, &after.1));
+    let mut figures = mean_usage_figures(POOL_SERVER_LINE, &before.0, &after.0);
+    figures.extend(mean_usage_figures(POOL_CLIENT_LINE, &before.1, &after.1));
     Ok(figures)
 }
 
@@ -41,8 +41,8 @@ fn mean_usage_figures(line: &'static str, before: &[Usage], after: &[Usage]) -> 
     };
     let figure = |metric: Metric, value| Figure { line, metric, value };
     vec![
-        figure(RESIDENT, mean(&|_, after| bytes_to_mib(after.resident))),
-        figure(ANONYMOUS, mean(&|_, after| bytes_to_mib(after.anonymous))),
+        figure(RESIDENT_MEMORY, mean(&|_, after| bytes_to_mib(after.resident))),
+        figure(ANONYMOUS_MEMORY, mean(&|_, after| bytes_to_mib(after.anonymous))),
         figure(
             CPU_PERCENT,
             mean(&|before, after| 100.0 * (after.cpu - before.cpu).as_secs_f64() / MEASUREMENT_DURATION.as_secs_f64()),

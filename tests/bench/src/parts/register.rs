@@ -3,7 +3,7 @@
 use std::io;
 
 use crate::http::{RequestSequence, run_http_load};
-use crate::load::Plan;
+use crate::load::LoadPlan;
 use crate::options::{Kind, Options};
 use crate::parts::key::bytes_written_figure;
 use crate::report::Figure;
@@ -11,15 +11,15 @@ use crate::subject::{Mode, ProcessUnderTest};
 use crate::wire;
 
 /// The report line for registrations.
-pub const REGISTER: &str = "catalog/register";
+pub const CATALOG_REGISTER_LINE: &str = "catalog/register";
 
 const CLIENTS: usize = 64;
 /// The number of nodes that each client cycles through, which bounds the data size.
-const NODES_EACH: u64 = 20;
+const NODES_PER_CLIENT: u64 = 20;
 
 /// Encodes the registration of a node with a service and a check. The port and output change in every round.
 fn encode_registration(turn: RequestSequence, request: &mut Vec<u8>) {
-    let (client, node, round) = (turn.client, turn.turn % NODES_EACH, turn.turn / NODES_EACH);
+    let (client, node, round) = (turn.client, turn.turn % NODES_PER_CLIENT, turn.turn / NODES_PER_CLIENT);
     let body = format!(
         r#"{{"Node":"node-{client:03}-{node:03}","Address":"10.1.{client}.{node}",
         "Service":{{"ID":"web-1","Service":"web-{client:03}","Tags":["v1","primary"],"Port":{port}}},
@@ -32,8 +32,8 @@ fn encode_registration(turn: RequestSequence, request: &mut Vec<u8>) {
 /// Measures registrations.
 pub fn measure_registrations(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
-    let outcome = run_http_load(Plan::of(options, CLIENTS), &subject, encode_registration)?.without_errors()?;
-    let mut figures = outcome.figures(REGISTER);
-    figures.push(bytes_written_figure(REGISTER, &outcome));
+    let outcome = run_http_load(LoadPlan::of(options, CLIENTS), &subject, encode_registration)?.require_no_errors()?;
+    let mut figures = outcome.figures(CATALOG_REGISTER_LINE);
+    figures.push(bytes_written_figure(CATALOG_REGISTER_LINE, &outcome));
     Ok(figures)
 }

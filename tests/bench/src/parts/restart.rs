@@ -4,12 +4,12 @@ use std::io;
 
 use crate::http::send_each_once;
 use crate::options::{Kind, Options};
-use crate::report::{ANONYMOUS, DISK, Figure, RESIDENT, TIME, bytes_to_mib};
+use crate::report::{ANONYMOUS_MEMORY, DISK, Figure, RESIDENT_MEMORY, TIME, bytes_to_mib};
 use crate::subject::{Mode, ProcessUnderTest, Target};
 use crate::wire;
 
 /// The label of this benchmark's line in the report.
-pub const RESTART: &str = "restart with 100 000 keys";
+pub const RESTART_LINE: &str = "restart with 100 000 keys";
 
 const KEYS: u64 = 100_000;
 const CLIENTS: usize = 64;
@@ -26,11 +26,11 @@ pub fn measure_restart(options: &Options, kind: Kind) -> io::Result<Vec<Figure>>
     let time = subject.started.elapsed();
     subject.settle()?;
     let usage = subject.usage()?;
-    let figure = |metric, value| Figure { line: RESTART, metric, value };
+    let figure = |metric, value| Figure { line: RESTART_LINE, metric, value };
     Ok(vec![
         figure(TIME, time.as_secs_f64() * 1e3),
-        figure(RESIDENT, bytes_to_mib(usage.resident)),
-        figure(ANONYMOUS, bytes_to_mib(usage.anonymous)),
+        figure(RESIDENT_MEMORY, bytes_to_mib(usage.resident)),
+        figure(ANONYMOUS_MEMORY, bytes_to_mib(usage.anonymous)),
         figure(DISK, bytes_to_mib(subject.size_on_disk()?)),
     ])
 }

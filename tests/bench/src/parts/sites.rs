@@ -10,7 +10,7 @@ use std::time::Duration;
 use real::namespaces::{Host, Network};
 
 use crate::http::run_http_load;
-use crate::load::Plan;
+use crate::load::LoadPlan;
 use crate::options::{Kind, Options};
 use crate::report::Figure;
 use crate::subject::{Mode, ProcessUnderTest, Role};
@@ -60,10 +60,10 @@ pub fn measure_remote_reads(options: &Options, kind: Kind) -> io::Result<Vec<Fig
     let network = Network::of(2);
     let (near, away) = (network.host(0), network.host(1));
     let _weather = LossyLink::start_between(near, away)?;
-    run_on_host(near, || read_from(near, away, options, kind))
+    run_on_host(near, || measure_reads_between_hosts(near, away, options, kind))
 }
 
-fn read_from(near: &Host, away: &Host, options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+fn measure_reads_between_hosts(near: &Host, away: &Host, options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let start = |host: &Host, address, words: Vec<String>| {
         run_on_host(host, || ProcessUnderTest::start_at(address, Role::Site(words), &[], options, kind, Mode::Quick))
     };
@@ -82,9 +82,10 @@ fn read_from(near: &Host, away: &Host, options: &Options, kind: Kind) -> io::Res
     other.wait_for_leadership()?;
     other.caller.put("/v1/kv/far", &[b'v'; 100])?;
     asked.wait_until("/v1/kv/far?dc=away", |_| true)?;
-    let plan = Plan { clients: CONCURRENT_CLIENTS, warm_up: Duration::from_secs(5), length: Duration::from_secs(30) };
+    let plan =
+        LoadPlan { clients: CONCURRENT_CLIENTS, warm_up: Duration::from_secs(5), length: Duration::from_secs(30) };
     let read = run_http_load(plan, &asked, |_, request| wire::encode_get(request, format_args!("/v1/kv/far?dc=away")))?;
-    Ok(read.without_errors()?.figures(REMOTE_READ_LINE))
+    Ok(read.require_no_errors()?.figures(REMOTE_READ_LINE))
 }
 
 /// Runs a closure in a host's network namespace, so that its sockets and processes belong to that host.

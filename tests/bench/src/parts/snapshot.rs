@@ -11,9 +11,9 @@ use crate::subject::{Mode, ProcessUnderTest};
 use crate::wire;
 
 /// The report line for saving.
-pub const SAVE: &str = "100 000 keys saved";
+pub const SNAPSHOT_SAVE_LINE: &str = "100 000 keys saved";
 /// The report line for restoring.
-pub const RESTORE: &str = "100 000 keys restored";
+pub const SNAPSHOT_RESTORE_LINE: &str = "100 000 keys restored";
 
 const KEYS: u64 = 100_000;
 const CLIENTS: usize = 64;
@@ -38,5 +38,5 @@ pub fn measure_snapshot(options: &Options, kind: Kind) -> io::Result<Vec<Figure>
         return Err(io::Error::other("the snapshot was not restored"));
     }
     let figure = |line, time: std::time::Duration| Figure { line, metric: TIME, value: time.as_secs_f64() * 1e3 };
-    Ok(vec![figure(SAVE, save), figure(RESTORE, restore)])
+    Ok(vec![figure(SNAPSHOT_SAVE_LINE, save), figure(SNAPSHOT_RESTORE_LINE, restore)])
 }

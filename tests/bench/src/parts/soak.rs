@@ -6,28 +6,28 @@ use std::thread;
 use std::time::Duration;
 
 use crate::http::{RequestSequence, run_http_load};
-use crate::load::Plan;
+use crate::load::LoadPlan;
 use crate::options::{Kind, Options};
 use crate::parts::catalog::register_instances;
-use crate::parts::key::{fill, read_key, write_key};
+use crate::parts::key::{encode_key_read, encode_key_write, write_keys_for_reads};
 use crate::process::usage;
-use crate::report::{ERRORS, Figure, GROWTH, WORST_LATENCY};
+use crate::report::{ERRORS, Figure, MEMORY_GROWTH, WORST_LATENCY};
 use crate::subject::{Mode, ProcessUnderTest};
 use crate::wire;
 
 /// The label of this benchmark's line in the report.
-pub const SOAK: &str = "soak, 256 clients";
+pub const SOAK_LINE: &str = "soak, 256 clients";
 
 const CLIENTS: usize = 256;
 /// The number of keys that each client writes.
-const KEYS_EACH: u64 = 200;
+const KEYS_PER_CLIENT: u64 = 200;
 
 /// Encodes the next request. Of every 8 requests, 4 read a key, 2 write a key, 1 reads a service and 1 registers an
 /// instance of another service. Keys and nodes are reused, so that the data stops growing during the warm-up.
 fn encode_mixed_request(turn: RequestSequence, request: &mut Vec<u8>) {
     match turn.turn % 8 {
-        0..4 => read_key(turn, request),
-        4 | 5 => write_key(turn, KEYS_EACH, request),
+        0..4 => encode_key_read(turn, request),
+        4 | 5 => encode_key_write(turn, KEYS_PER_CLIENT, request),
         6 => wire::encode_get(request, format_args!("/v1/health/service/web?passing")),
         _ => encode_registration(turn, request),
     }
@@ -75,20 +75,20 @@ fn memory_growth_percent(samples: &[u64]) -> f64 {
 /// Runs the soak test. The first 10% is warm-up, and memory growth is measured from then to the end.
 pub fn soak(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
-    fill(&mut subject)?;
+    write_keys_for_reads(&mut subject)?;
     register_instances(&subject, "web", 50)?;
-    let plan = Plan { clients: CLIENTS, warm_up: options.soak / 10, length: options.soak * 9 / 10 };
+    let plan = LoadPlan { clients: CLIENTS, warm_up: options.soak / 10, length: options.soak * 9 / 10 };
     let (outcome, samples) = with_memory_samples(subject.id(), || run_http_load(plan, &subject, encode_mixed_request));
     let outcome = outcome?;
     if let Some(error) = &outcome.seen.first_error {
         eprintln!("the first error: {error}");
     }
     let after_warm_up = &samples[samples.len() / 10..];
-    let figure = |metric, value| Figure { line: SOAK, metric, value };
-    let mut figures = outcome.figures(SOAK);
+    let figure = |metric, value| Figure { line: SOAK_LINE, metric, value };
+    let mut figures = outcome.figures(SOAK_LINE);
     figures.push(figure(ERRORS, outcome.seen.errors as f64));
     figures.push(figure(WORST_LATENCY, outcome.seen.latency.longest().as_secs_f64() * 1e3));
-    figures.push(figure(GROWTH, memory_growth_percent(after_warm_up)));
+    figures.push(figure(MEMORY_GROWTH, memory_growth_percent(after_warm_up)));
     Ok(figures)
 }
 

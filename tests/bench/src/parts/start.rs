@@ -7,9 +7,9 @@ use crate::report::{Figure, TIME};
 use crate::subject::{Mode, ProcessUnderTest};
 
 /// The report line for the development agent.
-pub const DEV: &str = "start of -dev to a leader";
+pub const DEV_STARTUP_LINE: &str = "start of -dev to a leader";
 /// The report line for the durable server.
-pub const DURABLE: &str = "new server to its first PUT";
+pub const DURABLE_STARTUP_LINE: &str = "new server to its first PUT";
 
 /// Measures the startup of a development agent and of a durable server, with the default timing settings.
 pub fn measure_startup(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
@@ -20,5 +20,5 @@ pub fn measure_startup(options: &Options, kind: Kind) -> io::Result<Vec<Figure>>
     durable.caller.put("/v1/kv/first", b"write")?;
     let wrote = durable.started.elapsed();
     let figure = |line, value: std::time::Duration| Figure { line, metric: TIME, value: value.as_secs_f64() * 1e3 };
-    Ok(vec![figure(DEV, leads), figure(DURABLE, wrote)])
+    Ok(vec![figure(DEV_STARTUP_LINE, leads), figure(DURABLE_STARTUP_LINE, wrote)])
 }

@@ -15,14 +15,14 @@ use crate::subject::{Mode, ProcessUnderTest, Target, data_folder};
 use crate::wire;
 
 /// The report line for the time from configuring the templates until all files exist.
-pub const START: &str = "1 000 templates over 10 000 keys, all files there";
+pub const FIRST_RENDER_LINE: &str = "1 000 templates over 10 000 keys, all files there";
 /// The report line for the time from the start of a write until the file has the new value.
-pub const CHANGE: &str = "1 000 templates over 10 000 keys, a file after its key";
+pub const RERENDER_LATENCY_LINE: &str = "1 000 templates over 10 000 keys, a file after its key";
 /// The report line for the memory of a template that reads 10 keys.
-pub const IDLE: &str = "1 000 templates over 10 000 keys, each";
+pub const TEMPLATE_MEMORY_LINE: &str = "1 000 templates over 10 000 keys, each";
 
 const TEMPLATES: usize = 1_000;
-const KEYS_EACH: usize = 10;
+const KEYS_PER_TEMPLATE: usize = 10;
 /// The number of timed writes.
 const WRITES: usize = 500;
 /// The maximum time to let the agent settle before measuring memory.
@@ -44,7 +44,7 @@ fn destination_path(folder: &Path, template: usize) -> PathBuf {
 fn configuration(folder: &Path) -> String {
     let template = |template: usize| {
         let key = |place| format!("{{{{ key \\\"template/{template:04}/{place}\\\" }}}} ");
-        let keys: String = (0..KEYS_EACH).map(key).collect();
+        let keys: String = (0..KEYS_PER_TEMPLATE).map(key).collect();
         format!("template {{\n  contents = \"{keys}\"\n  destination = {:?}\n}}\n", destination_path(folder, template))
     };
     (0..TEMPLATES).map(template).collect()
@@ -72,9 +72,13 @@ pub fn measure_templates(options: &Options, kind: Kind) -> io::Result<Vec<Figure
     let folder = tempfile::Builder::new().prefix("rendered-").tempdir_in(data_folder()?)?;
     let folder = folder.path();
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
-    send_each_once(&subject, 64, (TEMPLATES * KEYS_EACH) as u64, |number, request| {
+    send_each_once(&subject, 64, (TEMPLATES * KEYS_PER_TEMPLATE) as u64, |number, request| {
         let number = number as usize;
-        wire::encode_put(request, format_args!("{}", template_key_name(number / KEYS_EACH, number % KEYS_EACH)), b"0");
+        wire::encode_put(
+            request,
+            format_args!("{}", template_key_name(number / KEYS_PER_TEMPLATE, number % KEYS_PER_TEMPLATE)),
+            b"0",
+        );
     })?;
     subject.configure(options, "")?;
     subject.settle_within(MEMORY_SETTLE_MAX)?;
@@ -111,10 +115,10 @@ pub fn measure_templates(options: &Options, kind: Kind) -> io::Result<Vec<Figure
     let each = (gathered.anonymous as f64 - before.anonymous as f64) / 1024.0 / TEMPLATES as f64;
     let figure = |line, metric, value| Figure { line, metric, value };
     Ok(vec![
-        figure(START, TIME, all.as_secs_f64() * 1e3),
-        figure(CHANGE, P50, latency.quantile(0.5).as_secs_f64() * 1e6),
-        figure(CHANGE, P99, latency.quantile(0.99).as_secs_f64() * 1e6),
-        figure(IDLE, MEMORY_PER_ITEM, each),
+        figure(FIRST_RENDER_LINE, TIME, all.as_secs_f64() * 1e3),
+        figure(RERENDER_LATENCY_LINE, P50, latency.quantile(0.5).as_secs_f64() * 1e6),
+        figure(RERENDER_LATENCY_LINE, P99, latency.quantile(0.99).as_secs_f64() * 1e6),
+        figure(TEMPLATE_MEMORY_LINE, MEMORY_PER_ITEM, each),
     ])
 }
 

@@ -4,27 +4,27 @@ use std::io;
 use std::path::Path;
 use std::process::Command;
 
-use super::key::write_key;
+use super::key::encode_key_write;
 use crate::cluster::{Cluster, SERVERS};
 use crate::http::run_http_load;
-use crate::load::Plan;
+use crate::load::LoadPlan;
 use crate::options::{Kind, Options};
 use crate::report::Figure;
 use crate::subject::Mode;
 
 /// The report line for writes without TLS.
-pub const PLAIN: &str = "KV PUT, three servers, plain";
+pub const PLAINTEXT_WRITES_LINE: &str = "KV PUT, three servers, plain";
 /// The report line for writes with TLS.
-pub const TLS: &str = "KV PUT, three servers, mutual TLS";
+pub const TLS_WRITES_LINE: &str = "KV PUT, three servers, mutual TLS";
 
 const CLIENTS: usize = 64;
 /// The number of keys that each client cycles through, which bounds the data size.
-const KEYS_EACH: u64 = 1_000;
+const KEYS_PER_CLIENT: u64 = 1_000;
 
 /// Measures writes at the leader, first without TLS and then with it.
 pub fn measure_tls_writes(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut cluster = Cluster::start_and_wait(options, kind, Mode::Quick, 0)?;
-    let mut figures = write(options, &mut cluster, PLAIN)?;
+    let mut figures = measure_leader_writes(options, &mut cluster, PLAINTEXT_WRITES_LINE)?;
     let folder = tempfile::tempdir()?;
     let settings = create_certificates(options, folder.path())?;
     for more in ["", "verify_incoming = true\n"] {
@@ -34,16 +34,17 @@ pub fn measure_tls_writes(options: &Options, kind: Kind) -> io::Result<Vec<Figur
     }
     let is_settled = |body: &[u8]| body.windows(5).filter(|part| part == b":8300").count() == SERVERS;
     cluster.servers.iter_mut().try_for_each(|server| server.wait_until("/v1/status/peers", is_settled))?;
-    figures.extend(write(options, &mut cluster, TLS)?);
+    figures.extend(measure_leader_writes(options, &mut cluster, TLS_WRITES_LINE)?);
     Ok(figures)
 }
 
-fn write(options: &Options, cluster: &mut Cluster, line: &'static str) -> io::Result<Vec<Figure>> {
+fn measure_leader_writes(options: &Options, cluster: &mut Cluster, line: &'static str) -> io::Result<Vec<Figure>> {
     let leader = cluster.leader()?;
     let target = cluster.via_member(&cluster.servers[leader]);
-    let written =
-        run_http_load(Plan::of(options, CLIENTS), &target, |turn, request| write_key(turn, KEYS_EACH, request))?;
-    Ok(written.without_errors()?.figures(line))
+    let written = run_http_load(LoadPlan::of(options, CLIENTS), &target, |turn, request| {
+        encode_key_write(turn, KEYS_PER_CLIENT, request)
+    })?;
+    Ok(written.require_no_errors()?.figures(line))
 }
 
 /// Creates a CA and one certificate for all servers. Returns the settings that use them.

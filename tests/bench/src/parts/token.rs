@@ -2,9 +2,9 @@
 
 use std::io;
 
-use super::key::{KEYS_READ, read_key};
+use super::key::{READ_KEY_COUNT, encode_key_read};
 use crate::http::{RequestSequence, run_http_load};
-use crate::load::Plan;
+use crate::load::LoadPlan;
 use crate::options::{Kind, Options};
 use crate::report::Figure;
 use crate::subject::{Mode, ProcessUnderTest};
@@ -12,7 +12,7 @@ use crate::subject::{Mode, ProcessUnderTest};
 /// The report line for reads with ACLs disabled.
 pub const ACLS_DISABLED_LINE: &str = "KV GET, access open";
 /// The report line for reads that each use one of many tokens.
-pub const TOKEN: &str = "KV GET by a token";
+pub const TOKEN_READS_LINE: &str = "KV GET by a token";
 
 const CLIENTS: usize = 64;
 /// The number of tokens in use.
@@ -31,7 +31,7 @@ pub fn measure_reads_with_tokens(options: &Options, kind: Kind) -> io::Result<Ve
     subject.wait_until(&format!("/v1/acl/tokens?token={BOOTSTRAP_TOKEN}"), |_| true)?;
     let mut put =
         |path: String, body: &str| subject.caller.put(&format!("{path}?token={BOOTSTRAP_TOKEN}"), body.as_bytes());
-    for number in 0..KEYS_READ {
+    for number in 0..READ_KEY_COUNT {
         put(format!("/v1/kv/bench/read/{number:04}"), &"v".repeat(100))?;
     }
     let rules = r#"{"Name": "bench", "Rules": "key_prefix \"bench/\" { policy = \"read\" }"}"#;
@@ -46,15 +46,19 @@ pub fn measure_reads_with_tokens(options: &Options, kind: Kind) -> io::Result<Ve
     let headers = (0..TOKENS).map(|number| format!("X-Consul-Token: {}\r\n\r\n", token_secret(number)).into_bytes());
     let headers: &'static [Vec<u8>] = headers.collect::<Vec<_>>().leak();
     let by_token = |turn: RequestSequence, request: &mut Vec<u8>| {
-        read_key(turn, request);
+        encode_key_read(turn, request);
         // Append the token after the other headers.
         request.truncate(request.len() - 2);
-        request.extend_from_slice(&headers[turn.pick(TOKENS) as usize]);
+        request.extend_from_slice(&headers[turn.pick_index_below(TOKENS) as usize]);
     };
-    let mut figures = run_http_load(Plan::of(options, CLIENTS), &subject, by_token)?.without_errors()?.figures(TOKEN);
+    let mut figures = run_http_load(LoadPlan::of(options, CLIENTS), &subject, by_token)?
+        .require_no_errors()?
+        .figures(TOKEN_READS_LINE);
     subject.configure(options, "")?;
     figures.extend(
-        run_http_load(Plan::of(options, CLIENTS), &subject, read_key)?.without_errors()?.figures(ACLS_DISABLED_LINE),
+        run_http_load(LoadPlan::of(options, CLIENTS), &subject, encode_key_read)?
+            .require_no_errors()?
+            .figures(ACLS_DISABLED_LINE),
     );
     Ok(figures)
 }

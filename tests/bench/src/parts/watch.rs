@@ -8,24 +8,24 @@ use crate::histogram::Histogram;
 use crate::http::send_each_once;
 use crate::options::{Kind, Options};
 use crate::process::Usage;
-use crate::report::{CPU, Figure, MEMORY_PER_ITEM, Metric, TIME, WATCHER_ANONYMOUS};
+use crate::report::{ANONYMOUS_MEMORY_PER_WATCHER, CPU, Figure, MEMORY_PER_ITEM, Metric, TIME};
 use crate::subject::{Mode, ProcessUnderTest, Target};
 use crate::wire;
 
 /// The report line for memory with all watchers on one key.
-pub const ONE_KEY: &str = "10 000 watchers of one key";
+pub const ONE_KEY_MEMORY_LINE: &str = "10 000 watchers of one key";
 /// The report line for the time until the last watcher wakes after a write to that key.
-pub const ONE_KEY_AWAKE: &str = "10 000 watchers of one key, last awake";
+pub const ONE_KEY_WAKEUP_LINE: &str = "10 000 watchers of one key, last awake";
 /// The report line for memory with each watcher on its own key.
-pub const MANY_KEYS: &str = "10 000 watchers of 10 000 keys";
+pub const MANY_KEYS_MEMORY_LINE: &str = "10 000 watchers of 10 000 keys";
 /// The report line for the p99 time until a watcher wakes after a write to its key.
-pub const MANY_KEYS_AWAKE: &str = "10 000 watchers of 10 000 keys, the one awake (p99)";
+pub const MANY_KEYS_WAKEUP_LINE: &str = "10 000 watchers of 10 000 keys, the one awake (p99)";
 /// The report line for the time until the last watcher wakes after one write deletes all keys.
-pub const ALL_KEYS_AWAKE: &str = "10 000 watchers of 10 000 keys, last awake";
+pub const DELETE_ALL_WAKEUP_LINE: &str = "10 000 watchers of 10 000 keys, last awake";
 
 const WATCHERS: usize = 10_000;
 /// The number of writes that wake all watchers. The slowest is reported.
-const BROADCASTS: u32 = 3;
+const WAKE_ALL_WRITES: u32 = 3;
 /// The maximum time to let the agent settle between writes.
 const WRITE_SETTLE_MAX: Duration = Duration::from_secs(1);
 /// The maximum time to let the agent settle before measuring memory.
@@ -51,7 +51,7 @@ pub fn memory_per_watcher(line: &'static str, count: usize, before: Usage, after
     let each = |after: u64, before: u64| (after as f64 - before as f64) / 1024.0 / count as f64;
     [
         figure(line, MEMORY_PER_ITEM, each(after.resident, before.resident)),
-        figure(line, WATCHER_ANONYMOUS, each(after.anonymous, before.anonymous)),
+        figure(line, ANONYMOUS_MEMORY_PER_WATCHER, each(after.anonymous, before.anonymous)),
     ]
 }
 
@@ -65,16 +65,16 @@ fn measure_watchers_of_one_key(options: &Options, kind: Kind) -> io::Result<Vec<
     subject.settle_within(MEMORY_SETTLE_MAX)?;
     let gathered = subject.usage()?;
     let mut slowest = 0.0_f64;
-    for number in 0..BROADCASTS {
+    for number in 0..WAKE_ALL_WRITES {
         let begun = tokio::time::Instant::now();
         subject.caller.put("/v1/kv/watched", number.to_string().as_bytes())?;
         slowest = slowest.max((crowd.wait_for_all_responses()? - begun).as_secs_f64() * 1e3);
         subject.settle_within(WRITE_SETTLE_MAX)?;
     }
-    let woken = f64::from(BROADCASTS) * WATCHERS as f64;
+    let woken = f64::from(WAKE_ALL_WRITES) * WATCHERS as f64;
     let cpu = (subject.usage()?.cpu - gathered.cpu).as_secs_f64() * 1e6 / woken;
-    let mut figures = memory_per_watcher(ONE_KEY, WATCHERS, before, gathered).to_vec();
-    figures.extend([figure(ONE_KEY_AWAKE, TIME, slowest), figure(ONE_KEY_AWAKE, CPU, cpu)]);
+    let mut figures = memory_per_watcher(ONE_KEY_MEMORY_LINE, WATCHERS, before, gathered).to_vec();
+    figures.extend([figure(ONE_KEY_WAKEUP_LINE, TIME, slowest), figure(ONE_KEY_WAKEUP_LINE, CPU, cpu)]);
     Ok(figures)
 }
 
@@ -102,10 +102,10 @@ fn measure_watchers_of_many_keys(options: &Options, kind: Kind) -> io::Result<Ve
     let begun = tokio::time::Instant::now();
     subject.caller.delete("/v1/kv/watched/?recurse")?;
     let last = crowd.wait_for_all_responses()? - begun;
-    let mut figures = memory_per_watcher(MANY_KEYS, WATCHERS, before, gathered).to_vec();
+    let mut figures = memory_per_watcher(MANY_KEYS_MEMORY_LINE, WATCHERS, before, gathered).to_vec();
     figures.extend([
-        figure(MANY_KEYS_AWAKE, TIME, latency.quantile(0.99).as_secs_f64() * 1e3),
-        figure(ALL_KEYS_AWAKE, TIME, last.as_secs_f64() * 1e3),
+        figure(MANY_KEYS_WAKEUP_LINE, TIME, latency.quantile(0.99).as_secs_f64() * 1e3),
+        figure(DELETE_ALL_WAKEUP_LINE, TIME, last.as_secs_f64() * 1e3),
     ]);
     Ok(figures)
 }

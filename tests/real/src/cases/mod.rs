@@ -15,7 +15,7 @@ use std::task::{Context, Poll, Waker};
 ///
 /// # Panics
 /// If there are no case files, so that a moved directory cannot make a test pass without running any case.
-pub fn files(kind: &str, extension: &str) -> Vec<PathBuf> {
+pub fn case_files(kind: &str, extension: &str) -> Vec<PathBuf> {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../cases").join(kind);
     let entries = fs::read_dir(&folder).expect("the cases are there");
     let mut files: Vec<PathBuf> = entries.map(|entry| entry.expect("the folder is readable").path()).collect();

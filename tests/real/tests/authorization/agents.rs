@@ -10,7 +10,7 @@ use super::api::{Api, default_deny_flag, dig, eventually, start_default_deny_ser
 
 /// Starts the client agent `c1`, whose agent token has only its node identity.
 fn start_client(directory: &Path, root: &Api, flags: &[&str]) -> Agent {
-    let own = root.token_from(&json!({"NodeIdentities": [{"NodeName": "c1", "Datacenter": "dc1"}]}));
+    let own = root.create_token(&json!({"NodeIdentities": [{"NodeName": "c1", "Datacenter": "dc1"}]}));
     let acl = default_deny_flag(&format!("tokens {{ agent = {:?} }}", own.secret));
     let mut agent =
         Agent::start_member(directory, "c1", unique_address(), &[root.address], &[&[acl.as_str()], flags].concat());
@@ -22,7 +22,7 @@ fn start_client(directory: &Path, root: &Api, flags: &[&str]) -> Agent {
 fn the_agent_token_deregisters_a_service_whose_token_is_gone() {
     let (directory, (_server, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
     let client = start_client(directory.path(), &root, &[]);
-    let web = root.token("web", r#"service "web" { policy = "write" }"#);
+    let web = root.create_token_with_policy("web", r#"service "web" { policy = "write" }"#);
     web.for_agent(&client).call_ok(r#"PUT agent/service/register {"Name": "web"}"#);
     eventually("registration", || root.list("catalog/service/web").len() == 1);
     root.delete_token(&web);
@@ -48,8 +48,8 @@ fn cached_responses_follow_the_down_policy_and_token_deletion() {
         let client = start_client(directory.path(), &root, &[&settings]);
         root.for_agent(&client).set_agent_token("dns", &root);
         root.call_ok("PUT kv/a 1");
-        let [valid, deleted] =
-            ["valid", "deleted"].map(|name| root.token(name, r#"key "a" { policy = "read" }"#).for_agent(&client));
+        let [valid, deleted] = ["valid", "deleted"]
+            .map(|name| root.create_token_with_policy(name, r#"key "a" { policy = "read" }"#).for_agent(&client));
         valid.call_ok("GET kv/a?stale");
         deleted.call_ok("GET kv/a?stale");
         assert_ne!(dig(&client, "agent.node.consul"), "");

@@ -92,12 +92,12 @@ impl Api {
     }
 
     /// Creates a policy and a token that is linked to the policy.
-    pub fn token(&self, policy: &str, rules: &str) -> Api {
+    pub fn create_token_with_policy(&self, policy: &str, rules: &str) -> Api {
         self.call_ok(&format!("PUT acl/policy {}", json!({"Name": policy, "Rules": rules})));
-        self.token_from(&json!({"Policies": [{"Name": policy}]}))
+        self.create_token(&json!({"Policies": [{"Name": policy}]}))
     }
 
-    pub fn token_from(&self, body: &Value) -> Api {
+    pub fn create_token(&self, body: &Value) -> Api {
         Api {
             secret: json_str_or_empty(&self.call_ok(&format!("PUT acl/token {body}"))["SecretID"]).to_owned(),
             ..*self

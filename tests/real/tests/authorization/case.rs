@@ -84,11 +84,11 @@ impl Case {
             request: String::new(),
         };
         let requests = match family {
-            Catalog => case.catalog(),
-            Agent => case.agent(),
-            Keys => case.keys(),
-            Queries => case.queries(),
-            Mesh => case.mesh(),
+            Catalog => case.generate_catalog_requests(),
+            Agent => case.generate_agent_requests(),
+            Keys => case.generate_kv_requests(),
+            Queries => case.generate_prepared_query_requests(),
+            Mesh => case.generate_mesh_requests(),
             Other => case.other_requests(),
         };
         case.request = requests[case.random.random_range(..requests.len())].clone();
@@ -99,7 +99,7 @@ impl Case {
         pick(&mut self.random, items)
     }
 
-    fn marker(&mut self, kind: &'static str, name: &'static str) -> String {
+    fn new_marker(&mut self, kind: &'static str, name: &'static str) -> String {
         let number = format!("77{:08}{:02}", self.seed % 100_000_000, self.markers.len());
         self.markers.push(Marker { number: number.clone(), kind, name });
         number
@@ -107,7 +107,7 @@ impl Case {
 
     /// Generates a service, sometimes a proxy. The catalog API and the agent API use different fields for the name.
     fn service(&mut self, name_field: &str, id: &str, name: &'static str) -> Value {
-        let mut service = json!({"ID": id, name_field: name, "Port": 80, "Tags": [self.marker("service", name)]});
+        let mut service = json!({"ID": id, name_field: name, "Port": 80, "Tags": [self.new_marker("service", name)]});
         if self.random.random_bool(0.5) {
             service["Kind"] = "connect-proxy".into();
             service["Proxy"] = json!({"DestinationServiceName": self.pick(SERVICES)});
@@ -115,41 +115,42 @@ impl Case {
         service
     }
 
-    fn any_service(&mut self, name_field: &str) -> Value {
+    fn random_service(&mut self, name_field: &str) -> Value {
         let (id, name) = (self.pick(&[SERVICE_IDS, &[""]].concat()), self.pick(SERVICES));
         self.service(name_field, id, name)
     }
 
-    fn any_check(&mut self, node: &str) -> Value {
+    fn random_check(&mut self, node: &str) -> Value {
         let (id, service) = (self.pick(CHECK_IDS), self.pick(&["", "s1", "s2", "s3"]));
         // In a transaction, Consul 1.8.7 authorizes only by `ServiceName`, and treats a missing `ServiceName` as "".
         json!({"Node": node, "CheckID": self.pick(&[id, id, ""]), "Name": id, "ServiceID": service,
             "ServiceName": self.pick(SERVICES), "Status": "critical"})
     }
 
-    fn any_node(&mut self) -> Value {
+    fn random_node(&mut self) -> Value {
         let id = self.pick(&[None, Some("n1"), Some("n2"), Some("n3")]).map(node_id).unwrap_or_default();
         json!({"Node": self.pick(NODES), "ID": id, "Address": "10.0.0.9"})
     }
 
-    fn catalog(&mut self) -> Vec<String> {
+    fn generate_catalog_requests(&mut self) -> Vec<String> {
         for node in ["n1", "n2"] {
-            let meta = json!({"m": self.marker("node", node)});
-            let own = json!({"CheckID": "c3", "Name": "c3", "Status": "passing", "Notes": self.marker("node", node)});
+            let meta = json!({"m": self.new_marker("node", node)});
+            let own =
+                json!({"CheckID": "c3", "Name": "c3", "Status": "passing", "Notes": self.new_marker("node", node)});
             for (id, check) in [("s1", "c1"), ("s2", "c2")] {
                 let name = self.pick(SERVICES);
-                let check = json!({"CheckID": check, "Name": check, "ServiceID": id, "Status": "passing", "Notes": self.marker("service", name)});
+                let check = json!({"CheckID": check, "Name": check, "ServiceID": id, "Status": "passing", "Notes": self.new_marker("service", name)});
                 let service = self.service("Service", id, name);
                 let body = json!({"Node": node, "ID": node_id(node), "Address": "10.0.0.1", "NodeMeta": meta,
                     "Service": service, "Checks": [check, own]});
                 self.state.push(format!("PUT catalog/register {body}"));
             }
         }
-        let session = json!({"Node": "n2", "Name": self.marker("session", "n2"), "Checks": [], "NodeChecks": []});
+        let session = json!({"Node": "n2", "Name": self.new_marker("session", "n2"), "Checks": [], "NodeChecks": []});
         self.state.push(format!("PUT session/create {session}"));
         match self.random.random_range(0..10) {
             0..3 => self.catalog_reads(),
-            3..6 => vec![self.registration()],
+            3..6 => vec![self.random_registration()],
             6..8 => {
                 let ops: Value = (0..self.pick(&[1, 1, 2, 3])).map(|_| self.catalog_operation()).collect();
                 vec![format!("PUT txn {ops}")]
@@ -192,14 +193,14 @@ impl Case {
         reads
     }
 
-    fn registration(&mut self) -> String {
-        let mut body = self.any_node();
+    fn random_registration(&mut self) -> String {
+        let mut body = self.random_node();
         body["SkipNodeUpdate"] = self.random.random_bool(0.75).into();
         if self.random.random_bool(0.6) {
-            body["Service"] = self.any_service("Service");
+            body["Service"] = self.random_service("Service");
         }
         if self.random.random_bool(0.5) {
-            body["Check"] = self.any_check(json_str_or_empty(&body["Node"]));
+            body["Check"] = self.random_check(json_str_or_empty(&body["Node"]));
         }
         format!("PUT catalog/register {body}")
     }
@@ -207,24 +208,24 @@ impl Case {
     fn catalog_operation(&mut self) -> Value {
         let (verb, node) = (self.pick(&["set", "set", "delete", "get", "cas"]), self.pick(NODES));
         match self.random.random_range(0..5) {
-            0 => json!({"Node": {"Verb": verb, "Node": self.any_node()}}),
-            1 | 2 => json!({"Service": {"Verb": verb, "Node": node, "Service": self.any_service("Service")}}),
-            _ => json!({"Check": {"Verb": verb, "Check": self.any_check(node)}}),
+            0 => json!({"Node": {"Verb": verb, "Node": self.random_node()}}),
+            1 | 2 => json!({"Service": {"Verb": verb, "Node": node, "Service": self.random_service("Service")}}),
+            _ => json!({"Check": {"Verb": verb, "Check": self.random_check(node)}}),
         }
     }
 
-    fn agent(&mut self) -> Vec<String> {
+    fn generate_agent_requests(&mut self) -> Vec<String> {
         for (id, check) in [("s1", "c1"), ("s2", "c2")] {
             let name = self.pick(SERVICES);
             let mut service = self.service("Name", id, name);
             service["Check"] =
-                json!({"CheckID": check, "TTL": "1h", "Status": "passing", "Notes": self.marker("service", name)});
+                json!({"CheckID": check, "TTL": "1h", "Status": "passing", "Notes": self.new_marker("service", name)});
             self.state.push(format!("PUT agent/service/register {service}"));
         }
-        let own = json!({"Name": "c3", "TTL": "1h", "Status": "passing", "Notes": self.marker("node", "agent")});
+        let own = json!({"Name": "c3", "TTL": "1h", "Status": "passing", "Notes": self.new_marker("node", "agent")});
         self.state.push(format!("PUT agent/check/register {own}"));
         let (id, check) = (self.pick(SERVICE_IDS), self.pick(CHECK_IDS));
-        let mut service = self.any_service("Name");
+        let mut service = self.random_service("Name");
         if self.random.random_bool(0.5) {
             service["Check"] = json!({"CheckID": check, "TTL": "1h"});
         }
@@ -249,10 +250,10 @@ impl Case {
         .concat()
     }
 
-    fn keys(&mut self) -> Vec<String> {
+    fn generate_kv_requests(&mut self) -> Vec<String> {
         for key in KEYS {
             if self.random.random_bool(0.8) {
-                let marker = self.marker("key", key);
+                let marker = self.new_marker("key", key);
                 self.state.push(format!("PUT kv/{key}?flags={marker} {marker}"));
             }
         }
@@ -271,22 +272,24 @@ impl Case {
         ]
     }
 
-    fn queries(&mut self) -> Vec<String> {
+    fn generate_prepared_query_requests(&mut self) -> Vec<String> {
         let names = [self.pick(SERVICES), self.pick(SERVICES)];
-        let [old, new] = names.map(|name| json!({"Name": name, "Service": {"Service": self.marker("query", name)}}));
+        let [old, new] =
+            names.map(|name| json!({"Name": name, "Service": {"Service": self.new_marker("query", name)}}));
         self.state.push(format!("POST query {old}"));
         let fixed = ["GET query", "GET query/$ID", "GET query/$ID/explain", "DELETE query/$ID"].map(str::to_owned);
         [&fixed[..], &[format!("POST query {new}"), format!("PUT query/$ID {new}")]].concat()
     }
 
-    fn mesh(&mut self) -> Vec<String> {
+    fn generate_mesh_requests(&mut self) -> Vec<String> {
         let names = [self.pick(SERVICES), self.pick(SERVICES)];
-        let [old_entry, entry] = names
-            .map(|name| json!({"Kind": "service-defaults", "Name": name, "ExternalSNI": self.marker("service", name)}));
+        let [old_entry, entry] = names.map(
+            |name| json!({"Kind": "service-defaults", "Name": name, "ExternalSNI": self.new_marker("service", name)}),
+        );
         // An intention is readable through its source or its destination. Using the same service name for both keeps
         // the model simple.
         let [old, new] = names.map(|name| {
-            let marker = self.marker("intention", name);
+            let marker = self.new_marker("intention", name);
             json!({"SourceName": name, "DestinationName": name, "Action": "deny", "Description": marker})
         });
         self.state.extend([format!("PUT config {old_entry}"), format!("POST connect/intentions {old}")]);
@@ -336,7 +339,7 @@ impl AgentPair {
         AgentPair(["deny", "allow"].map(|default| {
             let (agent, root) =
                 start_default_deny_server(binary, &[&format!("-hcl=acl {{ default_policy = {default:?} }}")]);
-            let caller = root.token("case", "");
+            let caller = root.create_token_with_policy("case", "");
             (agent, root, caller)
         }))
     }

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
-use real::guests::{guest, write};
+use real::guests::{guest_component, write};
 use real::http::Connection;
 use real::plugins::built_component_path;
 use real::pool::poll_until;
@@ -58,9 +58,10 @@ fn a_check_never_gets_the_default_token() {
     );
     let (mut agent, root) = start(directory.path(), &config);
     root.call_ok("PUT kv/pin 4711");
-    let reader = root.token("reader", r#"key "pin" { policy = "read" }"#);
+    let reader = root.create_token_with_policy("reader", r#"key "pin" { policy = "read" }"#);
     root.set_agent_token("default", &reader);
-    let (web, url) = (root.token("web", WEB), format!("http://{}:8500/v1/kv/pin?raw", agent.address));
+    let (web, url) =
+        (root.create_token_with_policy("web", WEB), format!("http://{}:8500/v1/kv/pin?raw", agent.address));
     assert_eq!(Api::of(&agent, "").call("GET kv/pin?raw").text(), "4711");
 
     let redirect = format!("http://{}/", start_fixed_response_server("302 Found", &format!("Location: {url}\r\n"), ""));
@@ -104,12 +105,12 @@ fn a_check_never_gets_the_default_token() {
 #[test]
 fn a_plugin_with_grants_is_usable_only_by_the_listed_services() {
     let directory = tempfile::tempdir().unwrap();
-    let file = write(directory.path(), "trivial.wasm", &guest("trivial"));
+    let file = write(directory.path(), "trivial.wasm", &guest_component("trivial"));
     let config =
         |more: &str| format!(r#"plugin "db" {{ path = {file:?} allow {{ environment = ["PGPASSWORD"] }} {more} }}"#);
     let (mut agent, root) = start(directory.path(), &config(""));
     agent.wait_for_line("activated a plugin version");
-    let web = root.token("web", WEB);
+    let web = root.create_token_with_policy("web", WEB);
     let register = r#"PUT agent/service/register {"Name": "web", "Check": {"Plugin": "db", "Interval": "1s"}}"#;
 
     let response = web.call(register);
@@ -140,7 +141,7 @@ fn a_sidecar_cannot_expose_the_local_port_of_another_service_or_the_agent() {
     );
     let config = "connect { sidecars = true }\n";
     let (mut agent, root) = start(directory.path(), config);
-    let web = root.token("web", WEB);
+    let web = root.create_token_with_policy("web", WEB);
     let register = |caller: &Api, name: &str, local: SocketAddr| {
         let proxy = json!({"LocalServiceAddress": local.ip(), "LocalServicePort": local.port()});
         let service = json!({"Name": name, "Address": agent.address, "Connect": {"SidecarService": {"Proxy": proxy}}});
@@ -177,7 +178,8 @@ fn a_sidecar_cannot_expose_the_local_port_of_another_service_or_the_agent() {
 fn a_proxy_cannot_claim_a_port_that_the_check_of_another_service_uses() {
     let directory = tempfile::tempdir().unwrap();
     let (_agent, root) = start(directory.path(), "connect { sidecars = true }");
-    let (web, shop) = (root.token("web", WEB), root.token("shop", &WEB.replace("web", "shop")));
+    let (web, shop) =
+        (root.create_token_with_policy("web", WEB), root.create_token_with_policy("shop", &WEB.replace("web", "shop")));
     let app = start_fixed_response_server("200 OK", "", "app");
     assert!(first_check_output(&web, "app", json!({"HTTP": format!("http://{app}/")})).contains("200 OK"));
 
@@ -196,7 +198,7 @@ fn a_proxy_cannot_claim_a_port_that_the_check_of_another_service_uses() {
 #[test]
 fn a_stored_registration_gets_the_permissions_of_its_token() {
     let directory = tempfile::tempdir().unwrap();
-    let file = write(directory.path(), "trivial.wasm", &guest("trivial"));
+    let file = write(directory.path(), "trivial.wasm", &guest_component("trivial"));
     let address = unique_address();
     let start = |more: &str| {
         let config = format!(
@@ -222,7 +224,7 @@ fn a_stored_registration_gets_the_permissions_of_its_token() {
     let (agent, root) = start(r#"usable_by = ["api"]"#);
     for name in ["admin", "web"] {
         let service = json!({"Name": "web", "ID": name, "Check": {"Plugin": "db", "Interval": "1s"}});
-        root.token(name, WEB).call_ok(&format!("PUT agent/service/register {service}"));
+        root.create_token_with_policy(name, WEB).call_ok(&format!("PUT agent/service/register {service}"));
     }
     root.set_rules("admin", &format!(r#"{WEB} agent "agent" {{ policy = "write" }}"#));
     agent.kill();

@@ -25,16 +25,16 @@ impl StoppedServer {
     /// Returns the state that version 0.6 leaves if ACLs are enabled after data was written: a raised feature level, no
     /// token and no marker file.
     fn with_unenforced_acls() -> StoppedServer {
-        StoppedServer::with_data().with_raised_level().last_run_by_0_6()
+        StoppedServer::with_data().with_raised_feature_level().without_acl_upgrade_marker()
     }
 
-    fn with_raised_level(self) -> StoppedServer {
+    fn with_raised_feature_level(self) -> StoppedServer {
         let (_agent, anonymous) = self.start(&[]);
         anonymous.call_ok(r#"POST query {"Name": "q", "Service": {"Service": "web"}}"#);
         self
     }
 
-    fn last_run_by_0_6(self) -> StoppedServer {
+    fn without_acl_upgrade_marker(self) -> StoppedServer {
         fs::remove_file(self.0.path().join("s1/acl-upgrade-done")).expect("every start writes it");
         self
     }
@@ -50,7 +50,10 @@ impl StoppedServer {
 
 #[test]
 fn enabling_acls_enforces_them_at_once() {
-    for stopped in [StoppedServer::with_data().with_raised_level(), StoppedServer::with_data().last_run_by_0_6()] {
+    for stopped in [
+        StoppedServer::with_data().with_raised_feature_level(),
+        StoppedServer::with_data().without_acl_upgrade_marker(),
+    ] {
         for _ in 0..2 {
             let (_agent, anonymous) = stopped.start(&[&default_deny_flag("")]);
             assert_eq!(["GET kv/a", "PUT kv/b", "GET snapshot"].map(|line| anonymous.status(line)), [403; 3]);

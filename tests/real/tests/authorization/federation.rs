@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::api::{Api, ROOT, default_deny_flag, dig, eventually, start_default_deny_server};
 
-const READ_KEYS: &str = r#"key_prefix "" { policy = "read" }"#;
+const READ_KEYS_RULES: &str = r#"key_prefix "" { policy = "read" }"#;
 
 /// Starts the server `s2` of `dc2`, connected to the primary. The server does not replicate tokens, and caches tokens
 /// for 1 ms.
@@ -36,21 +36,21 @@ fn start_secondary(primary: &Agent, flags: &[&str]) -> Agent {
 fn a_secondary_resolves_tokens_at_the_primary() {
     let (primary, root) = start_default_deny_server(Binary::Lictor, &[]);
     let dc2 = start_secondary(&primary, &[]);
-    let reader = root.for_agent(&dc2).token("reader", READ_KEYS);
+    let reader = root.for_agent(&dc2).create_token_with_policy("reader", READ_KEYS_RULES);
     root.call_ok("GET acl/policy/name/reader");
     assert_eq!(["GET kv/a", "PUT kv/a", "GET acl/token/self"].map(|line| reader.status(line)), [200, 403, 200]);
     assert_eq!(Api::of(&dc2, "").status("GET kv/a"), 403);
 
-    let local = root.token_from(&json!({"Local": true, "Policies": [{"Name": "reader"}]}));
+    let local = root.create_token(&json!({"Local": true, "Policies": [{"Name": "reader"}]}));
     assert_eq!(local.for_agent(&dc2).status("GET kv/a"), 403);
     assert_eq!(root.for_agent(&dc2).status(r#"PUT acl/token {"Local": true}"#), 400);
     for (datacenter, expected) in [("dc1", 403), ("dc2", 200)] {
         root.call_ok(&format!(
             "PUT acl/policy {}",
-            json!({"Name": datacenter, "Rules": READ_KEYS, "Datacenters": [datacenter]})
+            json!({"Name": datacenter, "Rules": READ_KEYS_RULES, "Datacenters": [datacenter]})
         ));
         assert_eq!(
-            root.token_from(&json!({"Policies": [{"Name": datacenter}]})).for_agent(&dc2).status("GET kv/a"),
+            root.create_token(&json!({"Policies": [{"Name": datacenter}]})).for_agent(&dc2).status("GET kv/a"),
             expected
         );
     }
@@ -72,9 +72,10 @@ fn in_a_primary_outage_the_down_policy_applies_and_local_tokens_still_work() {
             &primary,
             &[&format!("-hcl=acl {{ down_policy = {policy:?} tokens {{ master = {OWN:?} }} }}")],
         );
-        let [cached, unused] = ["cached", "unused"].map(|name| root.token(name, READ_KEYS).for_agent(&dc2));
+        let [cached, unused] =
+            ["cached", "unused"].map(|name| root.create_token_with_policy(name, READ_KEYS_RULES).for_agent(&dc2));
         cached.call_ok("GET kv/a");
-        let own = Api::of(&dc2, OWN).token("own", READ_KEYS);
+        let own = Api::of(&dc2, OWN).create_token_with_policy("own", READ_KEYS_RULES);
         primary.kill();
         assert_eq!([cached, unused, own].map(|token| token.status("GET kv/a")), expected, "{policy}");
     }
@@ -96,7 +97,7 @@ fn dns_uses_the_default_token_in_every_datacenter() {
     for agent in [&primary, &dc2, &client] {
         let answers = || ["agent.node.dc1.consul", "s2.node.dc2.consul"].map(|name| dig(agent, name));
         assert_eq!(answers(), ["", ""]);
-        let token = root.token_from(&json!({"TemplatedPolicies": [{"TemplateName": "builtin/dns"}]}));
+        let token = root.create_token(&json!({"TemplatedPolicies": [{"TemplateName": "builtin/dns"}]}));
         root.for_agent(agent).set_agent_token("default", &token);
         assert_eq!(answers(), [primary.address.to_string(), dc2.address.to_string()]);
     }
@@ -106,7 +107,7 @@ fn dns_uses_the_default_token_in_every_datacenter() {
 fn replication_catches_up_when_keys_become_readable() {
     let (primary, root) = start_default_deny_server(Binary::Lictor, &[]);
     let narrow = r#"key "app/1" { policy = "read" }"#;
-    let replicator = root.token("replicator", narrow);
+    let replicator = root.create_token_with_policy("replicator", narrow);
     (1..=3).for_each(|number| drop(root.call_ok(&format!("PUT kv/app/{number}"))));
     let config = format!(
         r#"-hcl=replicate {{ datacenter = "dc1" source = "app/" }} acl {{ tokens {{ replication = {:?} }} }}"#,
@@ -149,7 +150,7 @@ fn intentions_are_replicated_without_token_replication() {
     assert!(has(&there, "early") && !has(&root, "early"), "without a replication token, a new intention is local");
 
     let rules = r#"operator = "read" service_prefix "" { policy = "read" }"#;
-    there.set_agent_token("replication", &root.token("replicator", rules));
+    there.set_agent_token("replication", &root.create_token_with_policy("replicator", rules));
     eventually("intention of the primary", || has(&there, "db"));
 
     assert_eq!([deny(&there, "shared"), deny(&own, "local"), deny(&own, "db")], [200, 200, 403]);

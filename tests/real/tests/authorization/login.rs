@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use super::api::{Api, ROOT, eventually, json_str_or_empty, start_default_deny_server};
 use super::issuer::{Provider, SigningKey, encode_base64_url, jwt_signing_input};
 
-const UNKNOWN_KEY: &str = "no known key successfully validated the token signature";
-const NO_KEYS: &str = "could not fetch the signing keys";
+const UNKNOWN_KEY_ERROR: &str = "no known key successfully validated the token signature";
+const KEY_FETCH_ERROR: &str = "could not fetch the signing keys";
 const OIDC_DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
 const TOKEN_REVIEWS_PATH: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
 
@@ -55,19 +55,19 @@ fn signing_keys_are_cached_refetched_after_rotation_and_kept_during_an_outage() 
 
     issuer.serve("/keys", &new.key_set());
     attempt(&new).unwrap();
-    assert_rejected(attempt(&old), UNKNOWN_KEY);
+    assert_rejected(attempt(&old), UNKNOWN_KEY_ERROR);
 
     issuer.respond("/keys", "503 Service Unavailable", &json!({}));
-    eventually("failed fetch", || attempt(&unknown).unwrap_err().contains(NO_KEYS));
+    eventually("failed fetch", || attempt(&unknown).unwrap_err().contains(KEY_FETCH_ERROR));
     attempt(&new).unwrap();
-    let warning = agent.wait_for_line(NO_KEYS);
+    let warning = agent.wait_for_line(KEY_FETCH_ERROR);
     assert!(warning.contains("unexpected response code 503") && !warning.contains("hunter2"), "{warning}");
 
     // Any change to the auth method evicts its cached keys.
     let mut method = root.call_ok("GET acl/auth-method/m");
     method["Description"] = "changed".into();
     root.call_ok(&format!("PUT acl/auth-method/m {method}"));
-    assert_rejected(attempt(&new), NO_KEYS);
+    assert_rejected(attempt(&new), KEY_FETCH_ERROR);
     issuer.serve("/keys", &new.key_set());
     eventually("login after the outage", || attempt(&new).is_ok());
 }
@@ -90,8 +90,8 @@ fn oidc_discovery_verifies_the_issuer_and_requires_a_trusted_certificate() {
     create_jwt_method(&root, "other-ca", &json!({"JWKSURL": url, "JWKSCACert": other.ca_pem}));
     create_jwt_method(&root, "system-cas", &json!({"JWKSURL": url}));
     login(&root, "trusted", &jwt).unwrap();
-    assert_rejected(login(&root, "other-ca", &jwt), NO_KEYS);
-    assert_rejected(login(&root, "system-cas", &jwt), NO_KEYS);
+    assert_rejected(login(&root, "other-ca", &jwt), KEY_FETCH_ERROR);
+    assert_rejected(login(&root, "system-cas", &jwt), KEY_FETCH_ERROR);
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn a_misbehaving_issuer_fails_the_login_and_the_log_has_the_cause() {
     ] {
         create_jwt_method(&root, name, &config);
         let error = login(&root, name, &key.sign(&json!({}))).unwrap_err();
-        assert!(error.contains(NO_KEYS) && !error.contains("127.0.0.1"), "{error}");
+        assert!(error.contains(KEY_FETCH_ERROR) && !error.contains("127.0.0.1"), "{error}");
         agent.wait_for_line(cause);
     }
     assert!(plain.requests().is_empty());

@@ -19,7 +19,7 @@ fn filters_and_key_listings_reveal_nothing_about_unreadable_records() {
     root.call_ok(&format!("PUT catalog/register {node}"));
     let rules =
         r#"key "open/" { policy = "read" } key "closed/public" { policy = "read" } service "db" { policy = "read" }"#;
-    let caller = root.token("some", rules);
+    let caller = root.create_token_with_policy("some", rules);
     assert_eq!(caller.list("kv/?keys&separator=/"), ["closed/"]);
     for (path, matching) in [
         ("catalog/services?node-meta=rack:", "7"),
@@ -38,7 +38,7 @@ fn filters_and_key_listings_reveal_nothing_about_unreadable_records() {
 #[test]
 fn a_blocking_query_returns_when_a_policy_makes_records_readable() {
     let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
-    let caller = root.token("reader", "");
+    let caller = root.create_token_with_policy("reader", "");
     root.call_ok("PUT kv/app/hidden 1");
     for (path, expected) in [("kv/app/?recurse", "app/hidden"), ("catalog/services?stale", "consul")] {
         root.set_rules("reader", "");
@@ -59,7 +59,7 @@ fn a_blocking_query_returns_when_a_policy_makes_records_readable() {
 #[test]
 fn a_blocking_query_reports_that_its_result_is_filtered_by_acls() {
     let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
-    let caller = root.token("reader", r#"key "app/open" { policy = "read" }"#);
+    let caller = root.create_token_with_policy("reader", r#"key "app/open" { policy = "read" }"#);
     root.call_ok("PUT kv/app/open 1");
     root.call_ok("PUT kv/app/hidden 1");
     for path in ["kv/app/?recurse&index=1", "kv/app/?recurse&since=0", "catalog/services?index=1"] {
@@ -71,13 +71,13 @@ fn a_blocking_query_reports_that_its_result_is_filtered_by_acls() {
 #[test]
 fn a_stream_delivers_keys_that_become_readable() {
     let (agent, root) = start_default_deny_server(Binary::Lictor, &[]);
-    let caller = root.token("reader", "");
+    let caller = root.create_token_with_policy("reader", "");
     root.call_ok("PUT kv/app/hidden 1");
     let mut stream = Connection::open(agent.address).unwrap();
     let request = format!("GET /v1/kv/app/?recurse&stream&token={} HTTP/1.1\r\nHost: localhost\r\n\r\n", caller.secret);
     stream.send(request.as_bytes()).unwrap();
-    assert_eq!(stream.head().unwrap().status, 200);
-    let mut next = || String::from_utf8(stream.chunk().unwrap()).unwrap();
+    assert_eq!(stream.read_response_head().unwrap().status, 200);
+    let mut next = || String::from_utf8(stream.read_chunk().unwrap()).unwrap();
     assert!(!next().contains("app/hidden"));
     root.set_rules("reader", READ_ALL);
     assert!(next().contains("app/hidden"));
@@ -93,7 +93,7 @@ fn templates_and_watches_follow_the_default_token_and_its_policy() {
         files[0], files[1]
     );
     let (_agent, root) = start_default_deny_server(Binary::Lictor, &[&config]);
-    let reader = root.token("reader", r#"key "app/first" { policy = "read" }"#);
+    let reader = root.create_token_with_policy("reader", r#"key "app/first" { policy = "read" }"#);
     root.call_ok("PUT kv/app/first 1");
     root.call_ok("PUT kv/app/second 1");
     let both_have = |key: &str| files.iter().all(|file| fs::read_to_string(file).is_ok_and(|text| text.contains(key)));

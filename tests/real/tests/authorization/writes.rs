@@ -23,7 +23,8 @@ fn register_n1(root: &Api) {
 fn creating_or_renaming_a_node_requires_access_to_its_old_and_new_names() {
     let (agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     register_n1(&root);
-    let (anonymous, n2) = (Api::of(&agent, ""), root.token("n2", r#"node "n2" { policy = "write" }"#));
+    let (anonymous, n2) =
+        (Api::of(&agent, ""), root.create_token_with_policy("n2", r#"node "n2" { policy = "write" }"#));
     let register = |node: &str, id: &str| {
         format!(
             "PUT catalog/register {}",
@@ -44,7 +45,7 @@ fn creating_or_renaming_a_node_requires_access_to_its_old_and_new_names() {
 fn a_catalog_write_cannot_take_over_a_protected_service_or_check_by_its_id() {
     let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     register_n1(&root);
-    let web = root.token("web", WEB);
+    let web = root.create_token_with_policy("web", WEB);
     let proxy =
         json!({"Service": "web", "Port": 1, "Kind": "connect-proxy", "Proxy": {"DestinationServiceName": "db"}});
     for (field, record) in [
@@ -75,7 +76,7 @@ fn a_catalog_write_cannot_take_over_a_protected_service_or_check_by_its_id() {
 fn an_agent_registration_cannot_take_over_a_protected_service_or_check_by_id() {
     let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     root.call_ok(r#"PUT agent/service/register {"Name": "db", "Check": {"CheckID": "db-alive", "TTL": "1h"}}"#);
-    let web = root.token("web", WEB);
+    let web = root.create_token_with_policy("web", WEB);
     web.call_ok(r#"PUT agent/service/register {"Name": "web"}"#);
     let before = (root.list("agent/services"), root.list("agent/checks"));
     for service in [
@@ -100,7 +101,7 @@ fn an_agent_registration_cannot_take_over_a_protected_service_or_check_by_id() {
 fn a_deny_rule_cannot_be_bypassed_by_changing_the_letter_case_of_a_name() {
     let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     let rules = r#"service_prefix "" { policy = "write" intentions = "write" } service "db" { policy = "deny" }"#;
-    let caller = root.token("not-db", rules);
+    let caller = root.create_token_with_policy("not-db", rules);
     for request in [
         r#"PUT agent/service/register {"Name": "NAME"}"#,
         "GET agent/connect/ca/leaf/NAME",
@@ -116,7 +117,7 @@ fn send_upload_head(api: &Api, path: &str, bytes: usize) -> (u16, Connection) {
     let headers =
         format!("Host: localhost\r\nX-Consul-Token: {}\r\nExpect: 100-continue\r\nContent-Length: {bytes}", api.secret);
     connection.send(format!("PUT /v1/{path} HTTP/1.1\r\n{headers}\r\n\r\n").as_bytes()).expect("the agent reads");
-    (connection.head().expect("the agent responds").status, connection)
+    (connection.read_response_head().expect("the agent responds").status, connection)
 }
 
 #[test]

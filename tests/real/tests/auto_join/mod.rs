@@ -12,8 +12,8 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use real::agent::{Agent, Binary, write_config_file};
 use real::tools::tools_dir;
 
-const PODS: &str = r#"provider=k8s namespace=infra label_selector="app in (a, b)""#;
-const CA: &str = "consul-agent-ca.pem";
+const K8S_JOIN_STRING: &str = r#"provider=k8s namespace=infra label_selector="app in (a, b)""#;
+const CA_FILE: &str = "consul-agent-ca.pem";
 
 fn python_path() -> PathBuf {
     tools_dir().join("python/bin/python")
@@ -41,7 +41,7 @@ impl ApiServer {
         python.args([address.to_string(), pod.to_string()]).args([
             "dc1-server-consul-0.pem",
             "dc1-server-consul-0-key.pem",
-            CA,
+            CA_FILE,
         ]);
         let mut process =
             python.current_dir(directory).stdout(Stdio::piped()).spawn().expect("Python starts: run tests/setup");
@@ -73,12 +73,12 @@ fn an_agent_joins_the_pods_that_it_lists_with_a_kubeconfig() {
         fs::rename(write_config_file(directory.path(), "draft", &text), directory.path().join("kubeconfig")).unwrap();
     };
     let start = |name: &str| {
-        let join = format!("-retry-join={PODS} kubeconfig={:?}", directory.path().join("kubeconfig"));
+        let join = format!("-retry-join={K8S_JOIN_STRING} kubeconfig={:?}", directory.path().join("kubeconfig"));
         let (node, data_dir) =
             (format!("-node={name}"), format!("-data-dir={}", directory.path().join(name).display()));
         Agent::start(Binary::Lictor, &[&node, &data_dir, &join, "-retry-interval=100ms"])
     };
-    let trust = format!("certificate-authority: {CA}");
+    let trust = format!("certificate-authority: {CA_FILE}");
 
     // The kubeconfig is read again for each join attempt.
     let mut client = start("token");
@@ -104,7 +104,7 @@ fn an_agent_joins_the_pods_that_it_lists_with_a_kubeconfig() {
     let data = |file: &str| BASE64_STANDARD.encode(fs::read(directory.path().join(file)).unwrap());
     let user =
         format!("client-certificate: dc1-cli-consul-0.pem, client-key-data: {:?}", data("dc1-cli-consul-0-key.pem"));
-    write_kubeconfig(&format!("certificate-authority-data: {}", data(CA)), &user);
+    write_kubeconfig(&format!("certificate-authority-data: {}", data(CA_FILE)), &user);
     start("certificate").wait_for_line("Join cluster completed");
 }
 

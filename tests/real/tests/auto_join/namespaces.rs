@@ -6,7 +6,7 @@ use std::path::Path;
 use real::agent::Agent;
 use real::namespaces::{Host, Network};
 
-use super::{ApiServer, CA, PODS, python_path};
+use super::{ApiServer, CA_FILE, K8S_JOIN_STRING, python_path};
 use crate::discovery::mdns::Responder;
 
 fn start_server(host: &Host) -> Agent {
@@ -19,11 +19,11 @@ fn start_server(host: &Host) -> Agent {
 fn an_agent_joins_a_server_that_is_announced_by_mdns_later() {
     let (network, directory) = (Network::of(2), tempfile::tempdir().unwrap());
     let mut responder = Responder::start(network.host(1));
-    responder.toggle("Printer", "_ipp._tcp", 631);
+    responder.publish_or_withdraw("Printer", "_ipp._tcp", 631);
     let mut server = start_server(network.host(1));
     // Another responder holds port 5353 on the client's host, as Avahi does.
     let mut neighbor = Responder::start(network.host(0));
-    neighbor.toggle("Shell", "_ssh._tcp", 22);
+    neighbor.publish_or_withdraw("Shell", "_ssh._tcp", 22);
     let join = "-retry-join=provider=mdns service=_lictor._tcp timeout=3s".to_owned();
     let data_dir = format!("-data-dir={}", directory.path().display());
     let mut client = Agent::start_on_host(
@@ -33,7 +33,7 @@ fn an_agent_joins_a_server_that_is_announced_by_mdns_later() {
     );
     client.wait_for_line("Join cluster failed");
 
-    responder.toggle("Büro 1", "_lictor._tcp", 8301);
+    responder.publish_or_withdraw("Büro 1", "_lictor._tcp", 8301);
     client.wait_for_line(&format!("{}:8301", server.address));
     client.wait_for_line("Join cluster completed");
     server.wait_for_line("finder");
@@ -45,7 +45,7 @@ fn a_pod_joins_with_its_service_account() {
     let (pod, other) = (network.host(0), network.host(1));
     let mut server = start_server(other);
     let api = ApiServer::start(other.command(&python_path()), directory.path(), other.address, other.address);
-    fs::copy(directory.path().join(CA), directory.path().join("ca.crt")).unwrap();
+    fs::copy(directory.path().join(CA_FILE), directory.path().join("ca.crt")).unwrap();
     fs::write(directory.path().join("token"), "sesame\n").unwrap();
     let script = r#"d=/var/run/secrets/kubernetes.io; mount -t tmpfs none /var/run && mkdir -p $d &&
         ln -s "$HOME" $d/serviceaccount && exec "$0" "$@""#;
@@ -55,7 +55,8 @@ fn a_pod_joins_with_its_service_account() {
     command
         .env("KUBERNETES_SERVICE_HOST", other.address.to_string())
         .env("KUBERNETES_SERVICE_PORT", api.port.to_string());
-    let (join, data_dir) = (format!("-retry-join={PODS}"), format!("-data-dir={}/data", directory.path().display()));
+    let (join, data_dir) =
+        (format!("-retry-join={K8S_JOIN_STRING}"), format!("-data-dir={}/data", directory.path().display()));
     let mut client = Agent::spawn(command, pod.address, &["-node=finder", &data_dir, &join, "-retry-interval=1s"]);
     client.wait_for_line("Join cluster completed");
     server.wait_for_line("finder");

@@ -12,9 +12,9 @@ use serde_json::json;
 use super::lab::Lab;
 use crate::authorization::api::{Api, default_deny_flag, eventually, json_str_or_empty, root_token_flag};
 
-const GOSSIP: &str = "-encrypt=pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=";
-const TLS: &str = "-hcl=verify_incoming = true verify_outgoing = true";
-const MESH: &str = "-hcl=connect { enabled = true sidecars = true }";
+const GOSSIP_KEY_FLAG: &str = "-encrypt=pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=";
+const VERIFY_TLS_FLAG: &str = "-hcl=verify_incoming = true verify_outgoing = true";
+const ENABLE_MESH_FLAG: &str = "-hcl=connect { enabled = true sidecars = true }";
 const SERVERS: [&str; 3] = ["s1", "s2", "s3"];
 const UPSTREAM_PORT: u16 = 9191;
 
@@ -23,17 +23,19 @@ fn a_hub_is_rebuilt_from_its_backup_and_everything_reconnects() {
     let mut lab = Lab::new();
     let hub = start_hub(&mut lab);
     let root = &hub[0];
-    let client =
-        lab.start("client", &[&join_flag(&lab, root, "invite"), &default_deny_flag(""), &root_token_flag(), MESH]);
+    let client = lab.start(
+        "client",
+        &[&join_flag(&lab, root, "invite"), &default_deny_flag(""), &root_token_flag(), ENABLE_MESH_FLAG],
+    );
     let invitation = format!("-retry-join-wan={}", lab.run(root, "invite -wan"));
     let site = lab.bootstrap("site", &["-datacenter=dc2", &invitation]);
-    let peer = lab.bootstrap("peer", &[MESH]);
+    let peer = lab.bootstrap("peer", &[ENABLE_MESH_FLAG]);
     let token = lab.run(root, "peering generate-token -name=east");
     lab.run(&peer, &format!("peering establish -name=hub -peering-token={token}"));
     root.call_ok(
         r#"PUT config {"Kind": "exported-services", "Services": [{"Name": "db", "Consumers": [{"Peer": "east"}]}]}"#,
     );
-    let app = root.token("app", r#"key_prefix "" { policy = "write" }"#);
+    let app = root.create_token_with_policy("app", r#"key_prefix "" { policy = "write" }"#);
     let plugin = publish_plugin(&lab, root);
     root.call_ok(r#"POST connect/intentions {"SourceName": "web", "DestinationName": "db", "Action": "allow"}"#);
     register_services(&client);
@@ -69,14 +71,24 @@ fn a_hub_is_rebuilt_from_its_backup_and_everything_reconnects() {
     // The invited servers still have a certificate of the replaced CA on disk.
     SERVERS.iter().for_each(|name| lab.kill(name));
     SERVERS.iter().for_each(|name| {
-        _ = lab.start(name, &["-server", GOSSIP, TLS, MESH, &default_deny_flag(""), &root_token_flag()])
+        _ = lab.start(
+            name,
+            &[
+                "-server",
+                GOSSIP_KEY_FLAG,
+                VERIFY_TLS_FLAG,
+                ENABLE_MESH_FLAG,
+                &default_deny_flag(""),
+                &root_token_flag(),
+            ],
+        )
     });
     all_connected();
 }
 
 #[test]
 fn clients_of_the_old_and_the_new_ca_renew_their_certificates_unless_revoked() {
-    let (mut lab, flags) = (Lab::new(), [TLS, r#"-hcl=certificate_lifetime = "1m""#]);
+    let (mut lab, flags) = (Lab::new(), [VERIFY_TLS_FLAG, r#"-hcl=certificate_lifetime = "1m""#]);
     let server = lab.bootstrap("server", &flags);
     let [old, _] = ["old", "revoked"].map(|name| lab.start(name, &[&join_flag(&lab, &server, "invite")]));
     lab.run(&server, "revoke revoked");
@@ -108,13 +120,13 @@ fn an_auto_encrypt_client_reconnects_after_a_restore() {
     let ca = format!("-hcl=verify_outgoing = true ca_file = {:?}", lab.path("consul-agent-ca.pem"));
     let own = lab.path("dc1-server-consul-0");
     let own = format!(r#"-hcl=cert_file = "{own}.pem" key_file = "{own}-key.pem" auto_encrypt {{ allow_tls = true }}"#);
-    let server = lab.bootstrap("server", &[TLS, &ca, &own]);
+    let server = lab.bootstrap("server", &[VERIFY_TLS_FLAG, &ca, &own]);
     let client =
         lab.start("client", &[&ca, "-hcl=auto_encrypt { tls = true }", &format!("-retry-join={}", server.address)]);
     eventually("first write", || client.status("PUT kv/k v") == 200);
     lab.run(&server, "snapshot save backup.snap");
     lab.destroy("server");
-    lab.bootstrap("server", &[TLS, &ca, &own]);
+    lab.bootstrap("server", &[VERIFY_TLS_FLAG, &ca, &own]);
 
     lab.run(&server, "snapshot restore backup.snap");
 
@@ -151,9 +163,9 @@ fn join_flag(lab: &Lab, inviter: &Api, command: &str) -> String {
 
 fn start_hub(lab: &mut Lab) -> Vec<Api> {
     let flags = [
-        GOSSIP,
-        TLS,
-        MESH,
+        GOSSIP_KEY_FLAG,
+        VERIFY_TLS_FLAG,
+        ENABLE_MESH_FLAG,
         &default_deny_flag(""),
         &root_token_flag(),
         r#"-hcl=autopilot { server_stabilization_time = "1s" }"#,

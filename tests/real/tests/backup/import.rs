@@ -7,19 +7,20 @@ use serde_json::json;
 use super::lab::Lab;
 use crate::authorization::api::{Api, eventually, json_str_or_empty, start_default_deny_server};
 
-const READ: &str = r#"key_prefix "" { policy = "read" }"#;
-const WRITE: &str = r#"key_prefix "" { policy = "write" }"#;
+const READ_KEYS_RULES: &str = r#"key_prefix "" { policy = "read" }"#;
+const WRITE_KEYS_RULES: &str = r#"key_prefix "" { policy = "write" }"#;
 
 #[test]
 fn an_import_preserves_policy_links_ids_kv_flags_and_the_mesh_ca() {
     let (lab, (_consul, old)) = (Lab::new(), start_default_deny_server(Binary::Consul, &[]));
     let policy =
         |name| format!("acl/policy/{}", json_str_or_empty(&old.call_ok(&format!("GET acl/policy/name/{name}"))["ID"]));
-    let [deleted, reused, renamed] = ["deleted", "reused", "renamed"].map(|name| old.token(name, READ));
+    let [deleted, reused, renamed] =
+        ["deleted", "reused", "renamed"].map(|name| old.create_token_with_policy(name, READ_KEYS_RULES));
     old.call_ok(&format!("DELETE {}", policy("deleted")));
     old.call_ok(&format!("DELETE {}", policy("reused")));
-    old.call_ok(&format!("PUT {} {}", policy("renamed"), json!({"Name": "after", "Rules": READ})));
-    ["reused", "renamed"].iter().for_each(|name| _ = old.token(name, WRITE));
+    old.call_ok(&format!("PUT {} {}", policy("renamed"), json!({"Name": "after", "Rules": READ_KEYS_RULES})));
+    ["reused", "renamed"].iter().for_each(|name| _ = old.create_token_with_policy(name, WRITE_KEYS_RULES));
     old.call_ok(&format!("PUT kv/k?flags={} v", u64::MAX));
     old.call_ok("PUT kv/other v");
     old.call_ok(r#"PUT acl/role {"Name": "staff", "Policies": [{"Name": "after"}]}"#);
@@ -67,7 +68,7 @@ fn an_import_preserves_policy_links_ids_kv_flags_and_the_mesh_ca() {
         r#"POST query?import-id={} {{"Name": "c", "Service": {{"Service": "c"}}}}"#,
         json_str_or_empty(&new.list("query")[0]["ID"])
     );
-    let author = new.token("author", r#"query_prefix "" { policy = "write" }"#);
+    let author = new.create_token_with_policy("author", r#"query_prefix "" { policy = "write" }"#);
     assert_eq!([author.status(&chosen), new.status(&chosen)], [403, 400]);
 }
 

@@ -20,7 +20,7 @@ fn an_archive_larger_than_any_rpc_message_goes_through_a_client_to_another_datac
     eventually("federation", || client.status("PUT kv/k?dc=dc2 v") == 200);
     fill(&site, 140);
 
-    round_trip(&lab, &client, "-datacenter=dc2");
+    save_delete_and_restore(&lab, &client, "-datacenter=dc2");
 
     assert!(fs::metadata(lab.path("backup.snap")).unwrap().len() > 64 << 20);
     assert_filled(&site, 140);
@@ -37,13 +37,13 @@ fn snapshots_stream_through_a_leader_a_follower_and_a_client() {
     fill(&leader, 8);
     for agent in [&leader, &follower, &client] {
         eventually("joined agent", || agent.status("GET kv/big/7") == 200);
-        round_trip(&lab, agent, "-datacenter=dc1");
+        save_delete_and_restore(&lab, agent, "-datacenter=dc1");
         assert_filled(&follower, 8);
         let saved = agent.call("GET snapshot");
         assert_eq!(saved.header("content-length"), Some(&*saved.body.len().to_string()));
 
         let anonymous = Api { secret: String::new(), ..agent.clone() };
-        assert_eq!(begin_upload(&anonymous, 1 << 30).response().unwrap().status, 403, "rejected without a body");
+        assert_eq!(begin_upload(&anonymous, 1 << 30).read_response().unwrap().status, 403, "rejected without a body");
         assert_eq!(anonymous.status("PUT snapshot/part?id=1&size=1&records=1&offset=0 x"), 403);
         let error = lab.try_run(&anonymous, "snapshot restore backup.snap").unwrap_err();
         assert!(error.contains("403 (Permission denied)"), "{error}");
@@ -99,7 +99,7 @@ fn a_server_that_cannot_spool_a_snapshot_still_sends_its_content_length() {
 fn a_blocked_endpoint_also_blocks_large_uploads() {
     let mut lab = Lab::new();
     let server = lab.bootstrap("server", &[r#"-hcl=http_config { block_endpoints = ["/v1/snapshot"] }"#]);
-    assert_eq!(begin_upload(&server, 1 << 30).response().unwrap().status, 403);
+    assert_eq!(begin_upload(&server, 1 << 30).read_response().unwrap().status, 403);
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn an_archive_from_version_0_6_is_fully_restored_on_a_new_server() {
     assert_eq!(session.remove("Checks").as_ref(), session.get("NodeChecks"));
     for (path, expected) in expected.as_object().unwrap() {
         assert!(
-            contains(&root.call_ok(&format!("GET {path}")), expected),
+            json_contains(&root.call_ok(&format!("GET {path}")), expected),
             "{path}: {}",
             root.call_ok(&format!("GET {path}"))
         );
@@ -125,17 +125,17 @@ fn an_archive_from_version_0_6_is_fully_restored_on_a_new_server() {
 }
 
 /// Returns whether `found` equals `expected`, ignoring extra fields, which later versions may add.
-fn contains(found: &Value, expected: &Value) -> bool {
+fn json_contains(found: &Value, expected: &Value) -> bool {
     match (found, expected) {
-        (_, Value::Object(fields)) => fields.iter().all(|(name, value)| contains(&found[name], value)),
+        (_, Value::Object(fields)) => fields.iter().all(|(name, value)| json_contains(&found[name], value)),
         (Value::Array(found), Value::Array(items)) => {
-            found.len() == items.len() && found.iter().zip(items).all(|(found, item)| contains(found, item))
+            found.len() == items.len() && found.iter().zip(items).all(|(found, item)| json_contains(found, item))
         }
         _ => found == expected,
     }
 }
 
-fn round_trip(lab: &Lab, agent: &Api, datacenter: &str) {
+fn save_delete_and_restore(lab: &Lab, agent: &Api, datacenter: &str) {
     lab.run(agent, &format!("snapshot save {datacenter} backup.snap"));
     lab.run(agent, &format!("kv delete {datacenter} -recurse big"));
     lab.run(agent, &format!("snapshot restore {datacenter} backup.snap"));

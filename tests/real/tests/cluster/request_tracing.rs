@@ -8,8 +8,8 @@ use real::http::request;
 use real::pool::poll_until;
 use real::tools::installed_command;
 
-const HEADER: &str = "x-lictor-request-id";
-const DEBUG: &str = "-log-level=debug";
+const REQUEST_ID_HEADER: &str = "x-lictor-request-id";
+const DEBUG_LOG_FLAG: &str = "-log-level=debug";
 const SECRET: &str = "5ec2e700-1111-4222-8333-444455556666";
 
 #[test]
@@ -18,9 +18,9 @@ fn one_request_id_links_the_logs_from_a_client_agent_to_the_leader() {
     let root = directory.path();
     // The second server stays a non-voter, so the leader cannot change.
     let settings = write_config_file(root, "server.hcl", r#"autopilot { server_stabilization_time = "1h" }"#);
-    let mut leader = start(root, "leader", &["-server", "-bootstrap", DEBUG, "-config-file", &settings]);
+    let mut leader = start(root, "leader", &["-server", "-bootstrap", DEBUG_LOG_FLAG, "-config-file", &settings]);
     let join = format!("-retry-join={}", leader.address);
-    let mut client = start(root, "client", &[&join, DEBUG]);
+    let mut client = start(root, "client", &[&join, DEBUG_LOG_FLAG]);
 
     let id = send(&client, "PUT", &format!("/v1/kv/a?token={SECRET}")).unwrap();
     wait_for_logged_steps(&mut client, &id, &["forwarding to a server", "Request finished"]);
@@ -30,7 +30,7 @@ fn one_request_id_links_the_logs_from_a_client_agent_to_the_leader() {
     wait_for_logged_steps(&mut client, &id, &["forwarding to a server"]);
     wait_for_logged_steps(&mut leader, &id, &["Forwarded DNS query finished"]);
 
-    let mut follower = start(root, "follower", &["-server", &join, DEBUG]);
+    let mut follower = start(root, "follower", &["-server", &join, DEBUG_LOG_FLAG]);
     let id = send(&follower, "PUT", "/v1/kv/b").unwrap();
     wait_for_logged_steps(&mut follower, &id, &["forwarding to the leader", "applied a log entry"]);
     wait_for_logged_steps(&mut leader, &id, &["received a write forwarded by another server", "applied a log entry"]);
@@ -52,8 +52,8 @@ fn a_request_id_reaches_another_datacenter_through_a_server_without_debug_logs()
     let invitation =
         poll_until(AGENT_TIMEOUT, "an invitation", || Some(hub.command(&["invite", "-wan"])).filter(|(ok, _)| *ok)).1;
     let join = format!("-retry-join-wan={}", invitation.lines().next().unwrap());
-    let mut remote = start(root, "remote", &["-server", "-bootstrap", "-datacenter=dc2", &join, DEBUG]);
-    let mut client = start(root, "client", &[&format!("-retry-join={}", hub.address), DEBUG]);
+    let mut remote = start(root, "remote", &["-server", "-bootstrap", "-datacenter=dc2", &join, DEBUG_LOG_FLAG]);
+    let mut client = start(root, "client", &[&format!("-retry-join={}", hub.address), DEBUG_LOG_FLAG]);
 
     let id = send(&client, "PUT", "/v1/kv/a?dc=dc2").unwrap();
     wait_for_logged_steps(&mut remote, &id, &["applied a log entry", "Forwarded request finished"]);
@@ -74,7 +74,7 @@ fn start(root: &Path, name: &str, flags: &[&str]) -> Agent {
 fn send(agent: &Agent, method: &str, path: &str) -> Option<String> {
     let body = if method == "PUT" { SECRET } else { "" };
     let attempt = || Some(request(agent.address, method, path, body.as_bytes())).filter(|reply| reply.status == 200);
-    poll_until(AGENT_TIMEOUT, path, attempt).header(HEADER).map(str::to_owned)
+    poll_until(AGENT_TIMEOUT, path, attempt).header(REQUEST_ID_HEADER).map(str::to_owned)
 }
 
 /// Sends the first DNS query that the agent receives, and returns the request ID from the agent's log.

@@ -8,12 +8,12 @@ use super::*;
 
 const AGENT_TOKEN: &str = "0c9d7a52-61f3-4b8e-8d27-5a4e3f6b1c70";
 
-const LIMITS: &str = r#"fleet {
+const FLEET_LIMITS_CONFIG: &str = r#"fleet {
   template_directories = ["$LAB/out"]
   commands = { note = "echo ran >> $LAB/commands", probe = ["test", "-e", "$LAB/out/till.conf"] }
 }"#;
 
-fn till_assignment(currency: &str) -> String {
+fn assignment_with_currency(currency: &str) -> String {
     format!(
         r#"assignment "all" {{
           keys "config/" {{ values = {{ currency = "{currency}" }} }}
@@ -44,9 +44,9 @@ fn problem_details(report: &Value) -> String {
 #[test]
 fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
     let lab = Lab::new();
-    let hub = lab.hub("hub", "");
+    let hub = lab.start_hub("hub", "");
     let common = format!(
-        r#"{LIMITS} acl {{ enabled = true default_policy = "deny"
+        r#"{FLEET_LIMITS_CONFIG} acl {{ enabled = true default_policy = "deny"
           tokens {{ initial_management = "{ROOT}" agent = "{AGENT_TOKEN}" default = "{AGENT_TOKEN}" }} }}"#
     );
     let (server_config, server_address, client_address) =
@@ -57,9 +57,9 @@ fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
     let server = start_server();
     lab.apply(
         &hub,
-        &till_assignment("EUR").replace("nodes       = { role = \"till\" }", "nodes = { role = \"none\" }"),
+        &assignment_with_currency("EUR").replace("nodes       = { role = \"till\" }", "nodes = { role = \"none\" }"),
     );
-    until_key(&server, "config/currency", ROOT, "EUR");
+    wait_for_key_value(&server, "config/currency", ROOT, "EUR");
     until_json(&hub, "/v1/site/shop", |site| site["Report"]["AppliedRevision"] == 1);
     let nodes = ["server", "client"].map(|name| json!({"NodeName": name, "Datacenter": "shop"}));
     put(
@@ -72,11 +72,11 @@ fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
     until_json(&server, "/v1/catalog/service/till", |found| found.as_array().is_some_and(|all| all.len() == 2));
 
     // The hourly check runs again after the template is rendered, and the token stays linked to the changed policy.
-    lab.apply(&hub, &till_assignment("CHF"));
+    lab.apply(&hub, &assignment_with_currency("CHF"));
     until_converged(&hub, 2);
     assert_eq!(get_json(&client, "/v1/agent/checks")["service:till"]["Status"], "passing");
     assert_eq!(fs::read_to_string(lab.path("out/till.conf")).expect("it is rendered"), "CHF");
-    lab.until_file("commands", "ran\n");
+    lab.wait_for_file_content("commands", "ran\n");
     run(&client, &["reload", "-token", ROOT]);
     assert_eq!(get_json(&client, "/v1/agent/checks")["service:till"]["Status"], "passing");
 
@@ -89,8 +89,8 @@ fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
     put(&server, "/v1/kv/config/currency", &json!("local"));
     put(&server, "/v1/kv/config/extra", &json!("local"));
     server.wait_for_line("reverted local changes");
-    until_key(&server, "config/extra", ROOT, "");
-    until_key(&server, "config/currency", ROOT, "CHF");
+    wait_for_key_value(&server, "config/extra", ROOT, "");
+    wait_for_key_value(&server, "config/currency", ROOT, "CHF");
     let anonymous = request(server.address, "GET", "/v1/internal/hub-definitions/client?token=anonymous", b"");
     assert_eq!(anonymous.status, 403);
 
@@ -102,7 +102,7 @@ fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
 #[test]
 fn a_client_agent_runs_its_definitions_without_a_server() {
     let lab = Lab::new();
-    let hub = lab.hub("hub", "");
+    let hub = lab.start_hub("hub", "");
     let server = lab.start("server", unique_address(), &[], &site_config(&[&hub], 1));
     let (address, seeds) = (unique_address(), [server.address]);
     let client = lab.start("client", address, &seeds, r#"datacenter = "shop""#);
@@ -119,10 +119,10 @@ fn a_client_agent_runs_its_definitions_without_a_server() {
 #[test]
 fn a_site_rejects_a_whole_revision_while_it_exceeds_the_sites_limits() {
     let lab = Lab::new();
-    let hub = lab.hub("hub", "");
+    let hub = lab.start_hub("hub", "");
     let config = site_config(&[&hub], 1) + "node_meta { role = \"till\" }\n";
     let site = lab.start("site", unique_address(), &[], &config);
-    lab.apply(&hub, &till_assignment("EUR"));
+    lab.apply(&hub, &assignment_with_currency("EUR"));
     let rejected = until_json(&hub, "/v1/site/shop", |site| site["Report"]["Rejected"]["Revision"] == 1);
     assert!(rejected["Report"]["Rejected"]["Error"].to_string().contains("fleet.commands"), "{rejected}");
     assert_eq!(
@@ -130,17 +130,17 @@ fn a_site_rejects_a_whole_revision_while_it_exceeds_the_sites_limits() {
         (String::new(), json!({}))
     );
 
-    lab.write("site.hcl", &format!("{config} {LIMITS}"));
+    lab.write("site.hcl", &format!("{config} {FLEET_LIMITS_CONFIG}"));
     run(&site, &["reload"]);
     let report = until_converged(&hub, 1);
     assert_eq!((&report["Rejected"], &report["ProblemCount"]), (&Value::Null, &json!(0)), "{report}");
-    lab.until_file("out/till.conf", "EUR");
+    lab.wait_for_file_content("out/till.conf", "EUR");
 
     fs::create_dir(lab.path("private")).expect("the directory is writable");
     symlink(lab.path("private"), lab.path("out/link")).expect("the directory is writable");
-    lab.write("site.hcl", &format!("{config} {LIMITS} service {{ name = \"till\" port = 81 }}"));
+    lab.write("site.hcl", &format!("{config} {FLEET_LIMITS_CONFIG} service {{ name = \"till\" port = 81 }}"));
     run(&site, &["reload"]);
-    lab.apply(&hub, &till_assignment("CHF").replace("out/till.conf", "out/link/till.conf"));
+    lab.apply(&hub, &assignment_with_currency("CHF").replace("out/till.conf", "out/link/till.conf"));
     let problems = problem_details(&until_converged(&hub, 2));
     assert!(problems.contains("leads out of") && problems.contains("its own definition"), "{problems}");
     assert_eq!(fs::read_dir(lab.path("private")).expect("it exists").count(), 0);
@@ -150,8 +150,8 @@ fn a_site_rejects_a_whole_revision_while_it_exceeds_the_sites_limits() {
 #[test]
 fn a_template_command_that_fails_on_a_new_value_is_reported_with_that_revision() {
     let lab = Lab::new();
-    let hub = lab.hub("hub", "");
-    let limits = LIMITS.replace("echo ran >> $LAB/commands", "grep -q EUR $LAB/out/till.conf");
+    let hub = lab.start_hub("hub", "");
+    let limits = FLEET_LIMITS_CONFIG.replace("echo ran >> $LAB/commands", "grep -q EUR $LAB/out/till.conf");
     let _site = lab.start(
         "site",
         unique_address(),
@@ -159,7 +159,7 @@ fn a_template_command_that_fails_on_a_new_value_is_reported_with_that_revision()
         &format!("{} node_meta {{ role = \"till\" }} {limits}", site_config(&[&hub], 1)),
     );
     for (revision, currency) in [(1, "EUR"), (2, "broken"), (3, "EUR")] {
-        lab.apply(&hub, &till_assignment(currency));
+        lab.apply(&hub, &assignment_with_currency(currency));
         let problems = problem_details(&until_converged(&hub, revision));
         assert_eq!(problems.contains("failed to execute command"), currency == "broken", "{problems}");
     }
@@ -168,7 +168,7 @@ fn a_template_command_that_fails_on_a_new_value_is_reported_with_that_revision()
 #[test]
 fn a_failing_template_command_is_reported_even_if_the_rendered_file_is_current() {
     let lab = Lab::new();
-    let hub = lab.hub("hub", "");
+    let hub = lab.start_hub("hub", "");
     let commands = r#"{ good = "echo >> $LAB/good", bad = "echo >> $LAB/bad; false" }"#;
     let limits = format!(r#"fleet {{ template_directories = ["$LAB/out"] commands = {commands} }}"#);
     let (config, address) = (site_config(&[&hub], 1) + &limits, unique_address());
@@ -199,7 +199,7 @@ fn a_failing_template_command_is_reported_even_if_the_rendered_file_is_current()
 #[test]
 fn a_template_command_that_succeeds_on_retry_is_recorded_and_clears_its_problem() {
     let lab = Lab::new();
-    let hub = lab.hub("hub", "");
+    let hub = lab.start_hub("hub", "");
     let limits = r#"fleet { template_directories = ["$LAB/out"] commands = { reload = "test -e $LAB/flag" } }"#;
     let _site = lab.start("site", unique_address(), &[], &(site_config(&[&hub], 1) + limits));
     lab.apply(

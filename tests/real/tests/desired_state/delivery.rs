@@ -1,6 +1,6 @@
 //! Delivery of revisions: which revision reaches a site, and how much traffic the delivery causes.
 
-use real::guests::{guest, pad_component};
+use real::guests::{guest_component, pad_component};
 
 use super::relay::Relay;
 use super::*;
@@ -13,17 +13,17 @@ fn key_assignment(text: &str) -> String {
 fn an_interrupted_transfer_resumes_and_crosses_the_uplink_once() {
     const SIZE: u64 = 5_000_000;
     let (lab, relay) = (Lab::new(), Relay::new());
-    let hub = lab.hub("hub", &relay.hub_config());
+    let hub = lab.start_hub("hub", &relay.hub_config());
     relay.forward_to(hub.address);
     let (config, addresses) = (site_config(&[&hub], 3), [(); 3].map(|()| unique_address()));
     let start = |index: usize| lab.start(&format!("s{index}"), addresses[index], &addresses, &config);
     let servers = [0, 1, 2].map(start);
     let client = lab.start("client", unique_address(), &addresses, r#"datacenter = "shop""#);
     until_converged(&hub, 0);
-    fs::write(lab.path("fleet/files/big.wasm"), pad_component(&guest("trivial"), SIZE as usize))
+    fs::write(lab.path("fleet/files/big.wasm"), pad_component(&guest_component("trivial"), SIZE as usize))
         .expect("it is writable");
 
-    let before = relay.bytes();
+    let before = relay.relayed_bytes();
     relay.cut_after(3_000_000);
     lab.apply(
         &hub,
@@ -40,24 +40,24 @@ fn an_interrupted_transfer_resumes_and_crosses_the_uplink_once() {
     let servers = [0, 1, 2].map(start);
     assert_eq!(until_converged(&hub, 1)["ProblemCount"], 0);
     assert_eq!(get_json(&client, "/v1/agent/checks")["big"]["Status"], "passing");
-    let transferred = relay.bytes() - before;
+    let transferred = relay.relayed_bytes() - before;
     eprintln!("5 MB took {transferred} bytes");
     // The upper bound shows that the transfer resumed: restarting it would have sent over 8 MB in total.
     assert!((SIZE..7_000_000).contains(&transferred), "{transferred} bytes");
 
     lab.apply(&hub, &key_assignment("small"));
     until_converged(&hub, 2);
-    let before = relay.bytes();
+    let before = relay.relayed_bytes();
     run(&hub, &["rollout", "undo"]);
-    until_key(&servers[0], "config/a", "", "big");
+    wait_for_key_value(&servers[0], "config/a", "", "big");
     until_converged(&hub, 1);
-    assert!(relay.bytes() - before < 100_000, "the undo took {} bytes", relay.bytes() - before);
+    assert!(relay.relayed_bytes() - before < 100_000, "the undo took {} bytes", relay.relayed_bytes() - before);
 }
 
 #[test]
 fn a_small_change_takes_few_bytes_and_a_returning_site_gets_only_the_last_revision() {
     let (lab, relay) = (Lab::new(), Relay::new());
-    let hub = lab.hub("hub", &relay.hub_config());
+    let hub = lab.start_hub("hub", &relay.hub_config());
     relay.forward_to(hub.address);
     let (config, address) = (site_config(&[&hub], 1), unique_address());
     let site = lab.start("site", address, &[], &config);
@@ -65,10 +65,10 @@ fn a_small_change_takes_few_bytes_and_a_returning_site_gets_only_the_last_revisi
     let others = format!(r#"assignment "others" {{ keys "others/" {{ values = {{ {others} }} }} }}"#);
     // Measure several changes, so that at least one measurement includes no keepalive or retransmission.
     let costs = (1..=4).map(|revision| {
-        let before = relay.bytes();
+        let before = relay.relayed_bytes();
         lab.apply(&hub, &format!("{others}\n{}", key_assignment(&revision.to_string().repeat(1024))));
         until_converged(&hub, revision);
-        relay.bytes() - before
+        relay.relayed_bytes() - before
     });
     let costs: Vec<u64> = costs.collect();
     eprintln!("the changes took {costs:?} bytes");
@@ -90,13 +90,13 @@ fn a_small_change_takes_few_bytes_and_a_returning_site_gets_only_the_last_revisi
         ["last", "", ""]
     );
     run(&hub, &["site", "label", "shop", "ring=2"]);
-    until_key(&site, "ring/a", "", "2");
+    wait_for_key_value(&site, "ring/a", "", "2");
 }
 
 #[test]
 fn a_site_with_two_hubs_takes_revisions_from_only_one_even_after_a_hub_restore() {
     let lab = Lab::new();
-    let (first, second) = (lab.hub("west", ""), lab.hub("east", ""));
+    let (first, second) = (lab.start_hub("west", ""), lab.start_hub("east", ""));
     lab.apply(&second, &key_assignment("east"));
     let config = site_config(&[&first, &second], 1);
     let mut site = lab.start("site", unique_address(), &[], &config);
@@ -107,14 +107,14 @@ fn a_site_with_two_hubs_takes_revisions_from_only_one_even_after_a_hub_restore()
     let backup = lab.path("backup.snap").display().to_string();
     run(&first, &["snapshot", "save", &backup]);
     lab.apply(&first, &key_assignment("west 2"));
-    until_key(&site, "config/a", "", "west 2");
+    wait_for_key_value(&site, "config/a", "", "west 2");
     run(&first, &["snapshot", "restore", &backup]);
-    until_key(&site, "config/a", "", "west 1");
+    wait_for_key_value(&site, "config/a", "", "west 1");
     lab.apply(&first, &key_assignment("west 2 again"));
-    until_key(&site, "config/a", "", "west 2 again");
+    wait_for_key_value(&site, "config/a", "", "west 2 again");
 
     lab.write("site.hcl", &format!("{config} fleet {{ hub = \"east\" }}"));
     run(&site, &["reload"]);
-    until_key(&site, "config/a", "", "east");
+    wait_for_key_value(&site, "config/a", "", "east");
     until_converged(&second, 1);
 }

@@ -1,13 +1,13 @@
 //! A hub cannot exceed the limits of a site through the site's own API or plugins.
 
-use real::guests::{guest, write};
+use real::guests::{guest_component, write};
 
 use super::*;
 
 #[test]
 fn a_check_from_the_hub_reaches_the_api_only_if_the_site_allows_it() {
     let lab = Lab::new();
-    let hub = lab.hub("hub", "");
+    let hub = lab.start_hub("hub", "");
     let config = site_config(&[&hub], 1);
     let site = lab.start("site", unique_address(), &[], &config);
     let client = lab.start("client", unique_address(), &[site.address], "datacenter = \"shop\"");
@@ -39,11 +39,11 @@ fn a_check_from_the_hub_reaches_the_api_only_if_the_site_allows_it() {
 #[test]
 fn the_hub_replaces_only_the_plugins_that_the_site_lists() {
     let lab = Lab::new();
-    let hub = lab.hub("hub", "");
+    let hub = lab.start_hub("hub", "");
     let config = site_config(&[&hub], 1) + r#"fleet { replaceable_plugins = ["listed"] }"#;
     let site = lab.start("site", unique_address(), &[], &config);
     poll_until(WAIT_TIMEOUT, "the site", || hub.command(&["kv", "put", "-datacenter=shop", "ready"]).0.then_some(()));
-    let file = write(&lab.path("fleet"), "trivial.wasm", &guest("trivial"));
+    let file = write(&lab.path("fleet"), "trivial.wasm", &guest_component("trivial"));
     let push = |name: &str| hub.command(&["plugin", "push", "-datacenter=shop", "-name", name, &file]);
 
     assert!(push("listed").0);
@@ -61,7 +61,7 @@ fn the_hub_replaces_only_the_plugins_that_the_site_lists() {
 fn a_token_created_by_the_hub_disables_acl_bootstrap_at_the_site() {
     let lab = Lab::new();
     let acl = r#"acl { enabled = true default_policy = "deny" }"#;
-    let hub = lab.hub("hub", "");
+    let hub = lab.start_hub("hub", "");
     let policy = r#"wan { keep_alive = "5s" hub_policy = "acl = \"write\" node_prefix \"\" { policy = \"read\" }" }"#;
     let config = site_config(&[&hub], 1).replace(r#"wan { keep_alive = "5s" }"#, policy) + acl;
     let site = lab.start("site", unique_address(), &[], &config);
@@ -82,7 +82,7 @@ fn a_token_created_by_the_hub_disables_acl_bootstrap_at_the_site() {
 #[test]
 fn the_cli_escapes_control_characters_in_names_from_a_site() {
     let lab = Lab::new();
-    let hub = lab.hub("hub", "");
+    let hub = lab.start_hub("hub", "");
     let site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
     let name = "x\u{1b}[2J\u{9b}";
     let operations = serde_json::json!([

@@ -51,7 +51,7 @@ impl Lab {
         agent
     }
 
-    fn hub(&self, name: &str, config: &str) -> Agent {
+    fn start_hub(&self, name: &str, config: &str) -> Agent {
         let hub = self.start(
             name,
             unique_address(),
@@ -68,7 +68,7 @@ impl Lab {
         run(hub, &["fleet", "apply", "-detach", "-allow-empty", &self.path("fleet").display().to_string()]);
     }
 
-    fn until_file(&self, name: &str, expected: &str) {
+    fn wait_for_file_content(&self, name: &str, expected: &str) {
         poll_until(WAIT_TIMEOUT, expected, || fs::read_to_string(self.path(name)).ok().filter(|text| text == expected));
     }
 }
@@ -117,7 +117,7 @@ fn read_key(agent: &Agent, name: &str, token: &str) -> String {
     if response.status == 200 { response.text() } else { String::new() }
 }
 
-fn until_key(agent: &Agent, name: &str, token: &str, expected: &str) {
+fn wait_for_key_value(agent: &Agent, name: &str, token: &str, expected: &str) {
     poll_until(WAIT_TIMEOUT, &format!("{name} = {expected:.20}"), || {
         (read_key(agent, name, token) == expected).then_some(())
     });

@@ -1,13 +1,13 @@
 //! Plugins that reach a site in a revision, or through a `replicate` block.
 
-use real::guests::{another_version, guest, only_plugin_status, sha256_of_file, write};
+use real::guests::{guest_component, only_plugin_status, sha256_of_file, with_different_digest, write};
 
 use super::*;
 
 /// Returns a plugin version that loads, but whose schema rejects the check's config.
 fn broken_component() -> Vec<u8> {
     let (from, to) = (br#""additionalProperties": false"#, br#""required":       ["missing"]"#);
-    let mut component = guest("trivial");
+    let mut component = guest_component("trivial");
     let start = component.windows(from.len()).position(|window| window == from).expect("the schema");
     component[start..start + to.len()].copy_from_slice(to);
     component
@@ -20,7 +20,7 @@ fn keygen(lab: &Lab, hub: &Agent) -> (String, String) {
     (file, format!("plugin_trust = [{:?}]\n", output.lines().next().expect("the public key")))
 }
 
-const FLEET: &str = r#"assignment "all" {
+const FLEET_ASSIGNMENT: &str = r#"assignment "all" {
   plugin "trivial" { source = "files/trivial.wasm" trials = 1 }
   service { name = "till" check { plugin = "trivial" interval = "1h" } }
 }"#;
@@ -28,26 +28,26 @@ const FLEET: &str = r#"assignment "all" {
 #[test]
 fn a_converged_revision_reports_the_check_results_of_its_own_plugin_version() {
     let lab = Lab::new();
-    let hub = lab.hub("hub", "");
+    let hub = lab.start_hub("hub", "");
     let site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
     let apply = |component: &[u8]| {
         let file = write(&lab.path("fleet/files"), "trivial.wasm", component);
-        lab.apply(&hub, FLEET);
+        lab.apply(&hub, FLEET_ASSIGNMENT);
         sha256_of_file(&file)
     };
     let active = || only_plugin_status(site.address)["Serving"]["Digest"].take();
     let first = apply(&broken_component());
     assert_eq!(until_converged(&hub, 1)["ChecksCritical"], 1);
-    let good = apply(&guest("trivial"));
+    let good = apply(&guest_component("trivial"));
     assert_eq!((until_converged(&hub, 2)["ProblemCount"].take(), active()), (0.into(), good.clone().into()));
 
     // `rollout undo` activates the first version even though it is broken. A trial run would have rejected it.
     run(&hub, &["rollout", "undo"]);
     assert_eq!((until_converged(&hub, 1)["ChecksCritical"].take(), active()), (1.into(), first.into()));
 
-    apply(&guest("trivial"));
+    apply(&guest_component("trivial"));
     until_converged(&hub, 3);
-    apply(&another_version(&broken_component(), 1));
+    apply(&with_different_digest(&broken_component(), 1));
     let problems = until_converged(&hub, 4)["Problems"].to_string();
     assert!(problems.contains("a trial run of check"), "{problems}");
     assert_eq!(active(), good);
@@ -64,18 +64,18 @@ fn a_converged_revision_reports_the_check_results_of_its_own_plugin_version() {
 #[test]
 fn non_compiling_agents_get_signed_plugins_from_revisions_and_from_kv_replication() {
     let lab = Lab::new();
-    let hub = lab.hub("hub", "");
+    let hub = lab.start_hub("hub", "");
     let (key, trust) = keygen(&lab, &hub);
-    let file = write(&lab.path("fleet/files"), "trivial.wasm", &guest("trivial"));
+    let file = write(&lab.path("fleet/files"), "trivial.wasm", &guest_component("trivial"));
     let replicate = r#"replicate { datacenter = "hub" source = "lictor/plugins/" }"#;
     let config = format!("{} {trust} {replicate} plugin_compile = false", site_config(&[&hub], 1));
     let server = lab.start("server", unique_address(), &[], &config);
-    lab.apply(&hub, FLEET);
+    lab.apply(&hub, FLEET_ASSIGNMENT);
     until_json(&hub, "/v1/site/shop", |site| site["Report"]["Rejected"].to_string().contains("not signed"));
 
     run(&hub, &["plugin", "sign", &file, "-key", &key, "-release", "-target=portable"]);
     run(&hub, &["plugin", "push", &file, "-name=pushed"]);
-    lab.apply(&hub, FLEET);
+    lab.apply(&hub, FLEET_ASSIGNMENT);
     let own = r#"plugin "pushed" {} check { id = "pushed" plugin = "pushed" interval = "1s" }"#;
     let config = format!("datacenter = \"shop\" plugin_compile = false {trust} {own}");
     let client = lab.start("client", unique_address(), &[server.address], &config);

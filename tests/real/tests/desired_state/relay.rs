@@ -36,7 +36,7 @@ impl Relay {
         thread::spawn(move || {
             let (mut packet, mut upstreams) = ([0; 2048], BTreeMap::new());
             while let Ok((size, site)) = relay.socket.recv_from(&mut packet) {
-                let upstream = upstreams.entry(site).or_insert_with(|| relay.upstream(site));
+                let upstream = upstreams.entry(site).or_insert_with(|| relay.open_upstream_socket(site));
                 if relay.admit_and_count_packet(size) {
                     // A failed send counts as a lost UDP packet.
                     let _ = upstream.send_to(&packet[..size], relay.hub.wait());
@@ -45,7 +45,7 @@ impl Relay {
         });
     }
 
-    fn upstream(self: &Arc<Self>, site: SocketAddr) -> Arc<UdpSocket> {
+    fn open_upstream_socket(self: &Arc<Self>, site: SocketAddr) -> Arc<UdpSocket> {
         let address = self.socket.local_addr().expect("the socket is bound").ip();
         let upstream = Arc::new(UdpSocket::bind((address, 0)).expect("a free port"));
         let (relay, from_hub) = (Arc::clone(self), Arc::clone(&upstream));
@@ -67,17 +67,17 @@ impl Relay {
     }
 
     /// The bytes that have passed in both directions, with their headers.
-    pub fn bytes(&self) -> u64 {
+    pub fn relayed_bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
     /// Drops all packets after this many more bytes.
     pub fn cut_after(&self, bytes: u64) {
-        self.limit.store(self.bytes().saturating_add(bytes), Ordering::Relaxed);
+        self.limit.store(self.relayed_bytes().saturating_add(bytes), Ordering::Relaxed);
     }
 
     pub fn is_cut(&self) -> bool {
-        self.bytes() >= self.limit.load(Ordering::Relaxed)
+        self.relayed_bytes() >= self.limit.load(Ordering::Relaxed)
     }
 
     pub fn restore(&self) {

@@ -22,7 +22,7 @@ const MARKERS_SENT_TO_TARGET: &str = "query header body fileurl fileheader fileb
 
 /// The site's configuration. `$TARGET` is a server that fails every request and quotes the request in its response.
 /// `$ALERTS` is a server that accepts every request.
-const SITE: &str = r#"
+const SITE_CONFIG: &str = r#"
 log_level = "trace"
 acl { enabled = true default_policy = "deny" tokens {
   initial_management = "MARK7root" agent = "MARK7root" default = "MARK7root" dns = "MARK7dns"
@@ -59,7 +59,7 @@ service {
 }
 "#;
 
-const FLEET: &str = r#"assignment "all" {
+const FLEET_ASSIGNMENT: &str = r#"assignment "all" {
   keys "config/" { values = { pin = "MARK7key" } sensitive = true }
   check { id = "hub" name = "hub" interval = "1s" http = "http://$TARGET/${secret:hub}?token=MARK7hubquery" }
   template { contents = "{{ key \"config/pin\" | parseInt }}" destination = "$LAB/out/a" sensitive = true }
@@ -77,7 +77,7 @@ const ROUTES: &str = "agent/self agent/checks agent/services agent/service/meter
 type Requests = Arc<Mutex<String>>;
 
 /// Starts a server that records every request, and quotes the request in a response with this status.
-fn start_quoting_server(status: u16) -> (SocketAddr, Requests) {
+fn start_request_echo_server(status: u16) -> (SocketAddr, Requests) {
     let requests = Requests::default();
     let recorded = Arc::clone(&requests);
     let address = mock_server(move |mut stream| {
@@ -107,7 +107,7 @@ fn unpack_archive(archive: &PathBuf) -> String {
 #[test]
 fn a_secret_appears_only_where_a_token_may_read_it() {
     let (lab, (target, received), (alerts, alerted)) =
-        (Lab::new(), start_quoting_server(500), start_quoting_server(200));
+        (Lab::new(), start_request_echo_server(500), start_request_echo_server(200));
     let fill = |text: &str| {
         let files = [("$HTTP_JSON", "http_json"), ("$WEBHOOK", "webhook")];
         let text = files.iter().fold(text.to_owned(), |text, (name, file)| {
@@ -119,18 +119,18 @@ fn a_secret_appears_only_where_a_token_may_read_it() {
     for name in ["fileurl", "fileheader", "filebody", "pluginfile", "hubfile"] {
         lab.write(name, &format!("{MARKER_PREFIX}{name}\n"));
     }
-    let mut hub = lab.hub("hub", "log_level = \"trace\"");
+    let mut hub = lab.start_hub("hub", "log_level = \"trace\"");
     let invitation = run(&hub, &["invite", "-site"]).lines().next().unwrap().to_owned();
     let rules = ["key", "node", "service", "agent"]
         .map(|kind| format!("{kind}_prefix \"\" {{ policy = \"write\" }}"))
         .join(" ");
-    let config = lab.write("site.hcl", &format!("wan {{ hub_policy = {rules:?} }} {}", fill(SITE)));
+    let config = lab.write("site.hcl", &format!("wan {{ hub_policy = {rules:?} }} {}", fill(SITE_CONFIG)));
     let (data, join) =
         (format!("-data-dir={}", lab.path("site").display()), format!("-retry-join-wan=\"{invitation}\""));
     let flags = ["-server", "-bootstrap", "-node=site", "-datacenter=shop", &data, &join, "-config-file", &config];
     let mut site = Agent::start_with_env(Binary::Lictor, &[("HOOK", format!("{MARKER_PREFIX}hookenv"))], &flags);
     site.wait_for_leadership();
-    lab.apply(&hub, &fill(FLEET));
+    lab.apply(&hub, &fill(FLEET_ASSIGNMENT));
     let check = fill(r#"{"Name": "api", "HTTP": "http://$TARGET/?key=MARK7apiquery", "Interval": "1s"}"#);
     let register = || request(site.address, "PUT", "/v1/agent/check/register?token=MARK7root", check.as_bytes());
     poll_until(WAIT_TIMEOUT, "a registration", || (register().status == 200).then_some(()));

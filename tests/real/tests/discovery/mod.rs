@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, write_config_file};
-use real::guests::{guest, write};
+use real::guests::{guest_component, write};
 use real::http::{Connection, get, request};
 use real::plugins::built_component_path;
 use real::pool::poll_until;
@@ -16,7 +16,7 @@ use real::servers::start_fixed_http_server;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-const LOOPBACK: &str = r#"allow { addresses = ["127.0.0.1"] }"#;
+const ALLOW_LOOPBACK_CONFIG: &str = r#"allow { addresses = ["127.0.0.1"] }"#;
 
 /// The files of a single server.
 struct Lab {
@@ -27,7 +27,7 @@ struct Lab {
 impl Lab {
     fn new() -> Lab {
         let lab = Lab { folder: tempfile::tempdir().expect("a temporary directory"), address: unique_address() };
-        write(lab.folder.path(), "inventory.wasm", &guest("inventory"));
+        write(lab.folder.path(), "inventory.wasm", &guest_component("inventory"));
         lab
     }
 
@@ -57,7 +57,7 @@ impl Lab {
     }
 
     /// Replaces the devices that the plugin reports. Each device is an ID, a name, an address and a port.
-    fn report(&self, devices: &Value) {
+    fn set_reported_devices(&self, devices: &Value) {
         let draft = write(self.folder.path(), "draft", devices.to_string().as_bytes());
         fs::rename(draft, self.folder.path().join("devices.json")).expect("the directory is writable");
     }
@@ -114,8 +114,8 @@ fn devices_are_registered_checked_and_removed_after_the_grace_period() {
     let plugin = format!(
         r#"plugin "json" {{ path = {json:?} allow {{ urls = ["http://{device}/"] }} limits {{ cpu = "2s" }} }}"#
     );
-    lab.configure(Some(&format!(r#"{LOOPBACK} {checks} tags = ["lan"] grace_period = "1h""#)), &plugin);
-    lab.report(&json!([camera_device("a", device), camera_device("b", device)]));
+    lab.configure(Some(&format!(r#"{ALLOW_LOOPBACK_CONFIG} {checks} tags = ["lan"] grace_period = "1h""#)), &plugin);
+    lab.set_reported_devices(&json!([camera_device("a", device), camera_device("b", device)]));
     let agent = lab.start();
     let healthy = lab.wait("/v1/health/service/camera?passing", |found| {
         json_array_len(found) == 2 && json_array_len(&found[0]["Checks"]) == 4
@@ -131,14 +131,14 @@ fn devices_are_registered_checked_and_removed_after_the_grace_period() {
         (files.map(|file| (file.ino(), file.modified().unwrap())).collect::<Vec<_>>(), index)
     };
     let before = written();
-    lab.report(&json!([camera_device("a", device)]));
+    lab.set_reported_devices(&json!([camera_device("a", device)]));
     lab.wait_for_run();
     reload(&agent);
     lab.wait_for_run();
     assert_eq!(written(), before);
     lab.wait_for_status(|status| status["Services"] == 2 && status["Missing"] == 1);
 
-    lab.configure(Some(&format!(r#"{LOOPBACK} grace_period = "1s""#)), &plugin);
+    lab.configure(Some(&format!(r#"{ALLOW_LOOPBACK_CONFIG} grace_period = "1s""#)), &plugin);
     reload(&agent);
     lab.wait("/v1/health/service/camera", |found| {
         json_array_len(found) == 1 && json_array_len(&found[0]["Checks"]) == 1
@@ -152,9 +152,9 @@ fn devices_are_registered_checked_and_removed_after_the_grace_period() {
 
 #[test]
 fn failed_runs_are_reported_and_remove_nothing_even_after_a_restart() {
-    let (lab, block) = (Lab::new(), format!(r#"{LOOPBACK} grace_period = "0s""#));
+    let (lab, block) = (Lab::new(), format!(r#"{ALLOW_LOOPBACK_CONFIG} grace_period = "0s""#));
     lab.configure(Some(&block), "");
-    lab.report(&json!([["a", "camera", "127.0.0.1", 554]]));
+    lab.set_reported_devices(&json!([["a", "camera", "127.0.0.1", 554]]));
     let agent = lab.start();
     lab.wait_for_status(|status| status["LastSuccessMs"].is_number());
     lab.break_plugin();
@@ -174,7 +174,7 @@ fn failed_runs_are_reported_and_remove_nothing_even_after_a_restart() {
     let (_, report) = agent.command(&["doctor"]);
     assert!(report.contains("Discoverer lan failed") && report.contains("no inventory file"), "{report}");
 
-    lab.report(&json!([["b", "camera", "127.0.0.1", 554]]));
+    lab.set_reported_devices(&json!([["b", "camera", "127.0.0.1", 554]]));
     lab.wait_for_status(|status| status["Failures"] == 0);
     assert_eq!(lab.local_ids(), ["discover:lan:b"]);
     assert!(!agent.command(&["doctor"]).1.contains("Discoverer"));
@@ -191,7 +191,7 @@ fn discovered_services_that_are_not_allowed_are_rejected_and_listed_in_the_statu
     let lab = Lab::new();
     let operator = r#"service { id = "discover:lan:taken" name = "db" port = 5432 }"#;
     lab.configure(Some(r#"allow { services = ["c*", "d*"] addresses = ["127.0.0.1"] } grace_period = "0s""#), operator);
-    lab.report(&json!([
+    lab.set_reported_devices(&json!([
         ["good", "camera", "127.0.0.1", 1],
         ["taken", "camera", "127.0.0.1", 1],
         ["server", "Consul", "127.0.0.1", 1],
@@ -222,8 +222,8 @@ fn discovered_services_are_registered_with_the_discoverer_token_not_the_agent_to
     const TOKEN: &str = "7c0f6a52-3b1e-4d0a-9a55-2f8e6c1d4b90";
     let lab = Lab::new();
     let acl = r#"acl { enabled = true default_policy = "deny" tokens { initial_management = "root" agent = "root" } }"#;
-    lab.configure(Some(LOOPBACK), acl);
-    lab.report(&json!([["a", "camera", "127.0.0.1", 1], ["b", "door", "127.0.0.1", 1]]));
+    lab.configure(Some(ALLOW_LOOPBACK_CONFIG), acl);
+    lab.set_reported_devices(&json!([["a", "camera", "127.0.0.1", 1], ["b", "door", "127.0.0.1", 1]]));
     let agent = lab.start();
     let wait_for_blocked = |count: u32| lab.wait("/v1/agent/discovery?token=root", |all| all[0]["Blocked"] == count);
     wait_for_blocked(2);
@@ -233,7 +233,7 @@ fn discovered_services_are_registered_with_the_discoverer_token_not_the_agent_to
 
     let token = json!({"SecretID": TOKEN, "ServiceIdentities": [{"ServiceName": "camera"}]}).to_string();
     assert_eq!(request(lab.address, "PUT", "/v1/acl/token?token=root", token.as_bytes()).status, 200);
-    lab.configure(Some(&format!(r#"{LOOPBACK} token = "{TOKEN}""#)), acl);
+    lab.configure(Some(&format!(r#"{ALLOW_LOOPBACK_CONFIG} token = "{TOKEN}""#)), acl);
     assert!(agent.command(&["reload", "-token=root"]).0);
     lab.wait("/v1/catalog/service/camera?token=root", |found| json_array_len(found) == 1);
     wait_for_blocked(1);

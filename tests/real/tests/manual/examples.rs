@@ -27,7 +27,7 @@ macro_rules! pages {
         const TESTED: &[&str] = &[$($page),*];
         $(#[test]
         fn $test() {
-            check($page, $fixture);
+            check_page_examples($page, $fixture);
         })*
     };
 }
@@ -85,7 +85,7 @@ fn extract_examples(page: &str) -> Vec<Example> {
     examples
 }
 
-fn check(page: &str, fixture: &str) {
+fn check_page_examples(page: &str, fixture: &str) {
     let examples = extract_examples(page);
     let steps: Vec<_> = examples.iter().map(|example| format!("echo '{SEPARATOR}'\n{}", example.commands)).collect();
     let output = run(&format!("{FIXTURES}\n{fixture}\n{}", steps.concat()));

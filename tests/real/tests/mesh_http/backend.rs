@@ -46,7 +46,7 @@ impl Backend {
     }
 
     /// The number of requests whose method and target start with `prefix`.
-    pub fn count(&self, prefix: &str) -> usize {
+    pub fn request_count(&self, prefix: &str) -> usize {
         self.state.requests.lock().expect("no thread panics").iter().filter(|one| one.starts_with(prefix)).count()
     }
 }
@@ -55,7 +55,7 @@ fn serve(mut stream: TcpStream, id: &str, state: &State) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut reader = BufReader::new(stream.try_clone()?);
     loop {
-        let mut echo = read_block(&mut reader)?;
+        let mut echo = read_until_empty_line(&mut reader)?;
         let (head, line) = (echo.to_ascii_lowercase(), echo.split(" HTTP/").next().unwrap_or_default().to_owned());
         let path = line.split(' ').nth(1).unwrap_or_default();
         let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok()).unwrap_or(0);
@@ -63,7 +63,7 @@ fn serve(mut stream: TcpStream, id: &str, state: &State) -> io::Result<()> {
             state.is_counting.store(true, Ordering::Relaxed);
             echo = io::copy(&mut reader.by_ref().take(length), &mut io::sink())?.to_string();
         } else if head.contains("transfer-encoding: chunked") {
-            echo += &read_block(&mut reader)?;
+            echo += &read_until_empty_line(&mut reader)?;
         } else {
             reader.by_ref().take(length).read_to_string(&mut echo)?;
         }
@@ -84,7 +84,7 @@ fn serve(mut stream: TcpStream, id: &str, state: &State) -> io::Result<()> {
 }
 
 /// Reads up to and including an empty line. The result is a request head, or a chunked text body with its trailers.
-fn read_block(reader: &mut impl BufRead) -> io::Result<String> {
+fn read_until_empty_line(reader: &mut impl BufRead) -> io::Result<String> {
     let mut block = String::new();
     while !block.ends_with("\r\n\r\n") {
         if reader.read_line(&mut block)? == 0 {

@@ -39,11 +39,11 @@ fn grpcio_and_a_websocket_client_work_through_two_proxies() {
     let mesh = Mesh::start();
     let host = mesh.agent.address.to_string();
     let (_services, ports) = Services::start(&host);
-    mesh.config(&json!({"Kind": "service-defaults", "Name": "rpc", "Protocol": "grpc"}));
+    mesh.write_config_entry(&json!({"Kind": "service-defaults", "Name": "rpc", "Protocol": "grpc"}));
     // An intention with L7 permissions makes the inbound proxy inspect each request.
     let source = json!({"Name": "web", "Permissions": [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]});
     for name in ["rpc", "chat"] {
-        mesh.config(&json!({"Kind": "service-intentions", "Name": name, "Sources": [source]}));
+        mesh.write_config_entry(&json!({"Kind": "service-intentions", "Name": name, "Sources": [source]}));
     }
     // The services `legacy` and `plain` also speak gRPC, but are configured with the protocols `http` and `tcp`.
     let tcp = json!({"Config": {"protocol": "tcp"}});
@@ -54,7 +54,7 @@ fn grpcio_and_a_websocket_client_work_through_two_proxies() {
         ("chat", ports[1], json!({}), "websocket", 9195),
     ];
     cases.iter().for_each(|(name, port, proxy, ..)| mesh.register(name, name, *port, proxy.clone()));
-    mesh.register_caller(&cases.each_ref().map(|(name, .., port)| mesh.upstream(name, *port)));
+    mesh.register_caller(&cases.each_ref().map(|(name, .., port)| mesh.upstream_definition(name, *port)));
     for (name, .., client, port) in cases {
         // Wait until the service is reachable. A 502 counts, because the service may not understand this HTTP/1.1
         // probe.
@@ -129,5 +129,5 @@ fn a_large_body_and_a_slow_reader_do_not_grow_the_agents_memory() {
         upload.write_all(&block).unwrap();
         assert_flat();
     }
-    assert_eq!(Connection::from_stream(upload).unwrap().response().unwrap().text(), (MIB << 20).to_string());
+    assert_eq!(Connection::from_stream(upload).unwrap().read_response().unwrap().text(), (MIB << 20).to_string());
 }

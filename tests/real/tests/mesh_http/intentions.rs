@@ -19,9 +19,9 @@ const TCP_UPSTREAM_PORT: u16 = 9192;
 fn start_mesh_with_tcp_upstream() -> (Mesh, Backend) {
     let mesh = Mesh::start();
     let backend = mesh.add_instance("api", "api");
-    let mut raw = mesh.upstream("api", TCP_UPSTREAM_PORT);
+    let mut raw = mesh.upstream_definition("api", TCP_UPSTREAM_PORT);
     raw["Config"] = json!({"protocol": "tcp"});
-    mesh.register_caller(&[mesh.upstream("api", UPSTREAM_PORT), raw]);
+    mesh.register_caller(&[mesh.upstream_definition("api", UPSTREAM_PORT), raw]);
     for port in [UPSTREAM_PORT, TCP_UPSTREAM_PORT] {
         poll_until(AGENT_TIMEOUT, "a response", || {
             mesh.send_to(port, "GET /", "", "").ok().filter(|one| one.status == 200)
@@ -37,7 +37,7 @@ fn intentions_entry(source: Value) -> Value {
 #[test]
 fn a_denied_path_never_reaches_the_service_however_it_is_spelled() {
     let (mesh, backend) = start_mesh_with_tcp_upstream();
-    mesh.config(&intentions_entry(json!({"Name": "web", "Permissions": [
+    mesh.write_config_entry(&intentions_entry(json!({"Name": "web", "Permissions": [
         {"Action": "deny", "HTTP": {"PathPrefix": "/admin"}},
         {"Action": "allow", "HTTP": {"Methods": ["GET"]}},
         {"Action": "allow", "HTTP": {"Header": [{"Name": "X-Writer", "Exact": "yes"}]}},
@@ -62,7 +62,7 @@ fn a_denied_path_never_reaches_the_service_however_it_is_spelled() {
         assert!(echo.starts_with("GET /a/c?d=/../e HTTP/1.1\r\n") && echo.contains("/dc/dc1/svc/web\r\n"), "{echo}");
         assert!(!echo.contains("forged") && !echo.contains("h2c"), "{echo}");
     }
-    assert_eq!(backend.count("GET /admin"), 0);
+    assert_eq!(backend.request_count("GET /admin"), 0);
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn ambiguous_requests_are_rejected_and_chunks_keep_their_trailers() {
     let send = |port, headers: &str, body: &str| {
         let mut connection = mesh.open(port).unwrap();
         connection.send(format!("POST /framed HTTP/1.1\r\nHost: api\r\n{headers}\r\n{body}").as_bytes()).unwrap();
-        connection.response().unwrap()
+        connection.read_response().unwrap()
     };
     for port in [UPSTREAM_PORT, TCP_UPSTREAM_PORT] {
         for headers in [
@@ -86,7 +86,7 @@ fn ambiguous_requests_are_rejected_and_chunks_keep_their_trailers() {
             assert_eq!(send(port, headers, "0\r\n\r\n").status, 400, "{port}: {headers}");
         }
     }
-    assert_eq!(backend.count("POST"), 0);
+    assert_eq!(backend.request_count("POST"), 0);
     let echo =
         send(UPSTREAM_PORT, "Transfer-Encoding: chunked\r\nTrailer: sum\r\n", "3\r\nabc\r\n0\r\nsum: 7\r\n\r\n").text();
     assert!(echo.ends_with("abc\r\n0\r\nsum: 7\r\n\r\n"), "{echo}");
@@ -99,12 +99,12 @@ fn a_deny_intention_aborts_in_flight_requests_and_allowing_again_restores_access
     mesh.wait_for_instance("GET /", "api");
     let mut hanging = mesh.open(UPSTREAM_PORT).unwrap();
     hanging.send(b"POST /hang HTTP/1.1\r\nHost: api\r\n\r\n").unwrap();
-    poll_until(AGENT_TIMEOUT, "the hanging request", || (backend.count("POST /hang") == 1).then_some(()));
+    poll_until(AGENT_TIMEOUT, "the hanging request", || (backend.request_count("POST /hang") == 1).then_some(()));
 
-    mesh.config(&intentions_entry(json!({"Name": "web", "Action": "deny"})));
-    assert_eq!(hanging.response().unwrap().status, 502);
+    mesh.write_config_entry(&intentions_entry(json!({"Name": "web", "Action": "deny"})));
+    assert_eq!(hanging.read_response().unwrap().status, 502);
     mesh.wait_for("GET /", "", |response| response.status == 403);
-    mesh.config(&intentions_entry(json!({"Name": "web", "Action": "allow"})));
+    mesh.write_config_entry(&intentions_entry(json!({"Name": "web", "Action": "allow"})));
     mesh.wait_for_instance("GET /", "api");
 }
 
@@ -115,12 +115,12 @@ fn a_tcp_proxy_serves_http_callers_but_fails_closed_under_an_l7_intention() {
     mesh.register("api", "api", backend.port, json!({"Config": {"protocol": "tcp"}}));
     assert!(!mesh.wait_for_instance("GET /", "api").text().contains("client-cert"));
 
-    mesh.config(&intentions_entry(
+    mesh.write_config_entry(&intentions_entry(
         json!({"Name": "web", "Permissions": [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]}),
     ));
     mesh.wait_for("GET /", "", |response| response.status >= 502);
     assert!(mesh.send("GET /denied", "").status >= 502);
-    assert_eq!(backend.count("GET /denied"), 0);
+    assert_eq!(backend.request_count("GET /denied"), 0);
 }
 
 /// Generates an Ed25519 key, and returns a key set with that key and a JWT signed by it.
@@ -151,10 +151,12 @@ fn a_jwt_is_verified_with_the_current_remote_keys() {
     let [(old_keys, old), (new_keys, new)] = [(); 2].map(|()| key_set_and_token());
     let [old, new] = [old, new].map(|token| format!("Authorization: Bearer {token}\r\n"));
     let remote = json!({"URI": format!("http://{}:{}/keys", mesh.agent.address, provider.port), "CacheDuration": "1h"});
-    mesh.config(&json!({"Kind": "jwt-provider", "Name": "idp", "Issuer": "idp", "JSONWebKeySet": {"Remote": remote}}));
+    mesh.write_config_entry(
+        &json!({"Kind": "jwt-provider", "Name": "idp", "Issuer": "idp", "JSONWebKeySet": {"Remote": remote}}),
+    );
     let mut entry = intentions_entry(json!({"Name": "web", "Action": "allow"}));
     entry["JWT"] = json!({"Providers": [{"Name": "idp"}]});
-    mesh.config(&entry);
+    mesh.write_config_entry(&entry);
 
     // The provider serves no valid key set yet.
     mesh.wait_for("GET /", &old, |response| response.status == 401);
@@ -169,7 +171,7 @@ fn a_jwt_is_verified_with_the_current_remote_keys() {
 }
 
 /// Starts an HTTPS server on 127.0.0.1 that responds with a key set. Returns its address and self-signed certificate.
-fn https_provider(keys: &Value) -> (SocketAddr, String) {
+fn start_https_jwks_server(keys: &Value) -> (SocketAddr, String) {
     let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
     let key = PrivateKeyDer::Pkcs8(issued.signing_key.serialize_der().into());
     let config = ServerConfig::builder().with_no_client_auth().with_single_cert(vec![issued.cert.der().clone()], key);
@@ -188,18 +190,18 @@ fn https_provider(keys: &Value) -> (SocketAddr, String) {
 fn require_jwt(mesh: &Mesh, provider: SocketAddr, ca: &str) {
     let cluster = json!({"TLSCertificates": {"TrustedCA": {"InlineString": ca}}});
     let keys = json!({"Remote": {"URI": format!("https://{provider}/keys"), "JWKSCluster": cluster}});
-    mesh.config(
+    mesh.write_config_entry(
         &json!({"Kind": "jwt-provider", "Name": "idp", "JSONWebKeySet": keys, "Forwarding": {"HeaderName": "x-user"}}),
     );
     let mut entry = intentions_entry(json!({"Name": "web", "Action": "allow"}));
     entry["JWT"] = json!({"Providers": [{"Name": "idp"}]});
-    mesh.config(&entry);
+    mesh.write_config_entry(&entry);
 }
 
 #[test]
 fn jwt_keys_are_fetched_over_https_only_from_a_trusted_server() {
     let (mut mesh, (keys, token)) = (Mesh::start(), key_set_and_token());
-    let [(provider, ca), (_, other_ca)] = [(); 2].map(|()| https_provider(&keys));
+    let [(provider, ca), (_, other_ca)] = [(); 2].map(|()| start_https_jwks_server(&keys));
     require_jwt(&mesh, provider, &other_ca);
     let (_backend, bearer) = (mesh.add_instance("api", "api"), format!("Authorization: Bearer {token}\r\n"));
     mesh.wait_for("GET /", &bearer, |response| response.status == 401);
@@ -213,7 +215,7 @@ fn jwt_keys_are_fetched_over_https_only_from_a_trusted_server() {
 #[test]
 fn a_caller_cannot_forge_an_identity_with_underscores_or_trailers() {
     let ((mesh, _backend), (keys, token)) = (start_mesh_with_tcp_upstream(), key_set_and_token());
-    let (provider, ca) = https_provider(&keys);
+    let (provider, ca) = start_https_jwks_server(&keys);
     require_jwt(&mesh, provider, &ca);
     let headers = format!("Authorization: Bearer {token}\r\nX_User: forged\r\n");
     mesh.wait_for("GET /", &headers, |response| response.text().contains("x-user: ey"));
@@ -223,7 +225,7 @@ fn a_caller_cannot_forge_an_identity_with_underscores_or_trailers() {
         let mut connection = mesh.open(port).unwrap();
         let sent = format!("POST / HTTP/1.1\r\nHost: api\r\n{headers}{framing}\r\n1\r\na\r\n0\r\n{forged}{kept}\r\n");
         connection.send(sent.as_bytes()).unwrap();
-        let echo = connection.response().unwrap().text();
+        let echo = connection.read_response().unwrap().text();
         assert!(echo.ends_with(&format!("a\r\n0\r\n{kept}\r\n")) && !echo.contains("forged"), "{echo}");
     }
 }
@@ -233,7 +235,7 @@ fn a_repeated_header_or_another_spelling_of_the_host_does_not_evade_a_deny() {
     let (mesh, _backend) = start_mesh_with_tcp_upstream();
     let deny =
         |name: &str, value: &str| json!({"Action": "deny", "HTTP": {"Header": [{"Name": name, "Exact": value}]}});
-    mesh.config(&intentions_entry(
+    mesh.write_config_entry(&intentions_entry(
         json!({"Name": "web", "Permissions": [deny("x-debug", "1"), deny("Host", "internal")]}),
     ));
     mesh.wait_for("GET /", "X-Debug: 1\r\n", |response| response.status == 403);
@@ -263,6 +265,6 @@ fn an_http2_request_with_two_content_lengths_does_not_reach_an_http1_service() {
             &format!("http://{}:{TCP_UPSTREAM_PORT}/{path}", mesh.agent.address),
         ]);
         assert_eq!(curl.output().unwrap().status.success(), expected == 1, "{path}");
-        assert_eq!(backend.count(&format!("POST /{path}")), expected);
+        assert_eq!(backend.request_count(&format!("POST /{path}")), expected);
     }
 }

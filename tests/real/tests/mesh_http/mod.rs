@@ -38,8 +38,8 @@ impl Mesh {
         let mut agent = Agent::start(Binary::Lictor, &[&arguments, more].concat());
         agent.wait_for_leadership();
         let mesh = Mesh { agent };
-        mesh.config(&json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}));
-        mesh.register_caller(&[mesh.upstream("api", UPSTREAM_PORT)]);
+        mesh.write_config_entry(&json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}));
+        mesh.register_caller(&[mesh.upstream_definition("api", UPSTREAM_PORT)]);
         mesh
     }
 
@@ -48,11 +48,11 @@ impl Mesh {
         assert_eq!(response.status, 200, "{path}: {}", response.text());
     }
 
-    fn config(&self, entry: &Value) {
+    fn write_config_entry(&self, entry: &Value) {
         self.write("PUT", "/v1/config", entry);
     }
 
-    fn upstream(&self, service: &str, port: u16) -> Value {
+    fn upstream_definition(&self, service: &str, port: u16) -> Value {
         json!({"DestinationName": service, "LocalBindAddress": self.agent.address.to_string(), "LocalBindPort": port})
     }
 
@@ -84,7 +84,7 @@ impl Mesh {
         let mut connection = self.open(port)?;
         let length = if body.is_empty() { String::new() } else { format!("Content-Length: {}\r\n", body.len()) };
         connection.send(format!("{target} HTTP/1.1\r\nHost: api\r\n{headers}{length}\r\n{body}").as_bytes())?;
-        connection.response()
+        connection.read_response()
     }
 
     fn send(&self, target: &str, headers: &str) -> Response {

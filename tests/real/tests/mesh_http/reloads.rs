@@ -22,8 +22,7 @@ fn an_open_connection_outlives_new_upstreams_and_a_misspelled_sidecar() {
         write_config_file(folder.path(), "services.json", &json!({"services": services}).to_string());
         mesh.agent.command(&["reload"])
     };
-    let upstreams =
-        |ports: &[u16]| json!({"Upstreams": ports.iter().map(|port| mesh.upstream("api", *port)).collect::<Vec<_>>()});
+    let upstreams = |ports: &[u16]| json!({"Upstreams": ports.iter().map(|port| mesh.upstream_definition("api", *port)).collect::<Vec<_>>()});
     assert!(reload(json!({}), upstreams(&[UPSTREAM_PORT])).0);
     mesh.wait_for_instance("GET /", "api");
     // The protocol is `tcp`, so the client has a single end-to-end connection to the service.
@@ -56,14 +55,14 @@ fn without_servers_a_client_agent_authorizes_callers_that_it_has_never_seen() {
     let permissions =
         json!([{"Action": "deny", "HTTP": {"PathPrefix": "/admin"}}, {"Action": "allow", "HTTP": {"PathPrefix": "/"}}]);
     let sources = json!([{"Name": "web", "Permissions": permissions}, {"Name": "other", "Action": "allow"}, {"Name": "*", "Action": "deny"}]);
-    mesh.config(&json!({"Kind": "service-intentions", "Name": "api", "Sources": sources}));
+    mesh.write_config_entry(&json!({"Kind": "service-intentions", "Name": "api", "Sources": sources}));
     // Route `/ping` to a separate service. The test can then confirm that a caller has loaded its routes and
     // certificate without contacting `api`.
     let route = json!({"Match": {"HTTP": {"PathExact": "/ping"}}, "Destination": {"Service": "ping"}});
-    mesh.config(&json!({"Kind": "service-router", "Name": "api", "Routes": [route]}));
+    mesh.write_config_entry(&json!({"Kind": "service-router", "Name": "api", "Routes": [route]}));
     let _backends = [mesh.add_instance("api", "api"), mesh.add_instance("ping", "ping")];
     for (caller, port) in [("other", UPSTREAM_PORT), ("web", 9192), ("stranger", 9193)] {
-        mesh.register(caller, caller, 9001, json!({"Upstreams": [mesh.upstream("api", port)]}));
+        mesh.register(caller, caller, 9001, json!({"Upstreams": [mesh.upstream_definition("api", port)]}));
         poll_until(AGENT_TIMEOUT, "a ping", || {
             mesh.send_to(port, "GET /ping", "", "").ok().filter(|one| one.status == 200)
         });

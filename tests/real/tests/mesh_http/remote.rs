@@ -13,7 +13,7 @@ fn allow_reads(mesh: &Mesh, peer: &str) {
     let permissions =
         json!([{"Action": "allow", "HTTP": {"Methods": ["GET"]}}, {"Action": "deny", "HTTP": {"PathPrefix": "/"}}]);
     let source = json!({"Name": "web", "Peer": peer, "Permissions": permissions});
-    mesh.config(&json!({"Kind": "service-intentions", "Name": "api", "Sources": [source]}));
+    mesh.write_config_entry(&json!({"Kind": "service-intentions", "Name": "api", "Sources": [source]}));
 }
 
 #[test]
@@ -25,7 +25,9 @@ fn requests_fail_over_to_another_datacenter_and_obey_its_intentions() {
     });
     allow_reads(&west, "");
     let _remote = west.add_instance("api", "west");
-    east.config(&json!({"Kind": "service-resolver", "Name": "api", "Failover": {"*": {"Datacenters": ["west"]}}}));
+    east.write_config_entry(
+        &json!({"Kind": "service-resolver", "Name": "api", "Failover": {"*": {"Datacenters": ["west"]}}}),
+    );
 
     assert!(east.wait_for_instance("GET /", "west").text().contains("/dc/east/svc/web"));
     assert_eq!(east.send("POST /", "").status, 403);
@@ -38,10 +40,12 @@ fn a_peer_is_authorized_per_request_until_its_peering_is_deleted() {
     let (west, east) = (Mesh::start(), Mesh::start());
     let token = run(&west, &["peering", "generate-token", "-name=east"]);
     run(&east, &["peering", "establish", "-name=west", "-peering-token", &token]);
-    west.config(&json!({"Kind": "exported-services", "Services": [{"Name": "api", "Consumers": [{"Peer": "east"}]}]}));
+    west.write_config_entry(
+        &json!({"Kind": "exported-services", "Services": [{"Name": "api", "Consumers": [{"Peer": "east"}]}]}),
+    );
     allow_reads(&west, "east");
     let backend = west.add_instance("api", "api");
-    let mut upstream = east.upstream("api", 9192);
+    let mut upstream = east.upstream_definition("api", 9192);
     (upstream["DestinationPeer"], upstream["Config"]) = ("west".into(), json!({"protocol": "http"}));
     east.register_caller(&[upstream]);
     let status = |target: &str| east.send_to(9192, target, "", "").map_or(0, |response| response.status);
@@ -53,5 +57,5 @@ fn a_peer_is_authorized_per_request_until_its_peering_is_deleted() {
     run(&west, &["peering", "delete", "-name=east"]);
     poll_until(AGENT_TIMEOUT, "a denied request", || (status("GET /") != 200).then_some(()));
     assert!((0..5).all(|_| status("GET /deleted") != 200));
-    assert_eq!(backend.count("GET /deleted"), 0);
+    assert_eq!(backend.request_count("GET /deleted"), 0);
 }

@@ -35,7 +35,7 @@ fn a_router_matches_rewrites_and_times_out_requests() {
         "Service": "admin", "PrefixRewrite": "/v2/", "ResponseHeaders": {"Add": {"X-Route": "admin"}},
         "RequestHeaders": {"Set": {"X-Team": "ops"}, "Remove": ["X-Secret"]},
     });
-    mesh.config(&service_router_entry(&[
+    mesh.write_config_entry(&service_router_entry(&[
         (json!({"PathPrefix": "/admin/", "Methods": ["GET"]}), admin),
         (
             json!({"PathExact": "/hang", "Header": [{"Name": "X-Idle", "Present": true}]}),
@@ -62,7 +62,7 @@ fn a_router_matches_rewrites_and_times_out_requests() {
     assert!(errors["Value"].as_f64().unwrap() >= 2.0, "{errors}");
 
     let logs = json!({"Enabled": true});
-    mesh.config(
+    mesh.write_config_entry(
         &json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}, "AccessLogs": logs}),
     );
     let line = poll_until(AGENT_TIMEOUT, "an access log entry", || {
@@ -89,7 +89,7 @@ fn one_request_id_links_the_debug_log_lines_of_a_proxied_request() {
 #[test]
 fn a_post_is_retried_only_if_the_route_enables_retries() {
     let (mesh, backends) = start_mesh_with_two_instances();
-    let received = |prefix: &str| backends.iter().map(|backend| backend.count(prefix)).sum::<usize>();
+    let received = |prefix: &str| backends.iter().map(|backend| backend.request_count(prefix)).sum::<usize>();
     assert_eq!(mesh.send_to(UPSTREAM_PORT, "POST /drop", "", "order").unwrap().status, 502);
     assert_eq!(received("POST /drop"), 1);
 
@@ -98,7 +98,7 @@ fn a_post_is_retried_only_if_the_route_enables_retries() {
     assert_eq!((statuses, received("POST /once")), ([200, 500].into(), 4));
 
     let retry = json!({"RetryOnStatusCodes": [500], "ResponseHeaders": {"Set": {"X-Route": "retry"}}});
-    mesh.config(&service_router_entry(&[(json!({"PathPrefix": "/"}), retry)]));
+    mesh.write_config_entry(&service_router_entry(&[(json!({"PathPrefix": "/"}), retry)]));
     mesh.wait_for("GET /", "", |response| response.header("x-route").is_some());
     for _ in 0..4 {
         let response = mesh.send_to(UPSTREAM_PORT, "POST /retried", "", "order").unwrap();
@@ -108,7 +108,7 @@ fn a_post_is_retried_only_if_the_route_enables_retries() {
             response.text()
         );
     }
-    assert_eq!(backends.each_ref().map(|backend| backend.count("POST /retried")), [2, 4]);
+    assert_eq!(backends.each_ref().map(|backend| backend.request_count("POST /retried")), [2, 4]);
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn a_request_that_an_instance_did_not_receive_is_sent_to_another_instance() {
     for _ in 0..4 {
         assert!(mesh.send_to(UPSTREAM_PORT, "POST /order", "", "body").unwrap().text().ends_with("\r\n\r\nbody"));
     }
-    assert_eq!(backends[1].count("POST /order"), 4);
+    assert_eq!(backends[1].request_count("POST /order"), 4);
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn a_hash_policy_keeps_a_user_on_one_instance() {
     let cookie = json!({"Field": "cookie", "FieldValue": "id", "CookieConfig": {"Session": true}});
     let policies = json!([{"Field": "header", "FieldValue": "X-User", "Terminal": true}, cookie]);
     let balancer = json!({"Policy": "maglev", "HashPolicies": policies});
-    mesh.config(&json!({"Kind": "service-resolver", "Name": "api", "LoadBalancer": balancer}));
+    mesh.write_config_entry(&json!({"Kind": "service-resolver", "Name": "api", "LoadBalancer": balancer}));
     let first = mesh.wait_for("GET /", "", |response| response.header("set-cookie").is_some());
 
     let instances = |headers: &str| -> BTreeSet<String> {
@@ -148,7 +148,7 @@ fn a_passive_health_check_ejects_a_failing_instance_but_not_the_last_one() {
     let (mesh, backends) = start_mesh_with_two_instances();
     backends[0].state.is_failing.store(true, Ordering::Relaxed);
     let check = json!({"MaxFailures": 2, "BaseEjectionTime": "1h", "MaxEjectionPercent": 100});
-    mesh.config(&upstream_defaults(&json!({"PassiveHealthCheck": check})));
+    mesh.write_config_entry(&upstream_defaults(&json!({"PassiveHealthCheck": check})));
     poll_until(AGENT_TIMEOUT, "an ejection", || (0..6).all(|_| mesh.send("GET /", "").status == 200).then_some(()));
 
     backends[1].state.is_failing.store(true, Ordering::Relaxed);
@@ -165,11 +165,11 @@ fn requests_share_connections_and_wait_or_fail_at_the_limits() {
 
     let mut hanging = mesh.open(UPSTREAM_PORT).unwrap();
     hanging.send(b"GET /hang HTTP/1.1\r\nHost: api\r\n\r\n").unwrap();
-    poll_until(AGENT_TIMEOUT, "the hanging request", || (backend.count("GET /hang") == 1).then_some(()));
-    mesh.config(&upstream_defaults(&json!({"Limits": {"MaxConcurrentRequests": 1}})));
+    poll_until(AGENT_TIMEOUT, "the hanging request", || (backend.request_count("GET /hang") == 1).then_some(()));
+    mesh.write_config_entry(&upstream_defaults(&json!({"Limits": {"MaxConcurrentRequests": 1}})));
     mesh.wait_for("GET /", "", |response| response.status == 503 && response.text().contains("MaxConcurrentRequests"));
 
-    mesh.config(&upstream_defaults(&json!({"Limits": {"MaxConnections": 1, "MaxPendingRequests": 1}})));
+    mesh.write_config_entry(&upstream_defaults(&json!({"Limits": {"MaxConnections": 1, "MaxPendingRequests": 1}})));
     let (tx, responses) = std::sync::mpsc::channel();
     thread::scope(|scope| {
         let (address, tx) = (mesh.agent.address, &tx);
@@ -196,7 +196,7 @@ fn a_service_is_reachable_through_a_prepared_query_upstream_and_an_exposed_path(
     mesh.register("api", "api", backend.port, json!({"Expose": {"Paths": [path]}}));
     mesh.wait_for_instance("GET /", "api");
     mesh.write("POST", "/v1/query", &json!({"Name": "nearest", "Service": {"Service": "api"}}));
-    let mut upstream = mesh.upstream("nearest", 9192);
+    let mut upstream = mesh.upstream_definition("nearest", 9192);
     upstream["DestinationType"] = "prepared_query".into();
     mesh.register_caller(&[upstream]);
 
@@ -246,12 +246,12 @@ fn traffic_shifts_to_a_canary_under_load_during_ca_rotation_and_instance_drainin
     let subsets =
         ["v1", "v2"].map(|name| (name.to_owned(), json!({"Filter": format!("Service.Meta.version == {name}")})));
     let subsets = serde_json::Map::from_iter(subsets);
-    mesh.config(&json!({"Kind": "service-resolver", "Name": "api", "Subsets": subsets}));
+    mesh.write_config_entry(&json!({"Kind": "service-resolver", "Name": "api", "Subsets": subsets}));
     let split = |percent: u32| {
         let marker = json!({"Set": {"X-Canary": percent.to_string()}});
         let splits = [("v1", 100 - percent), ("v2", percent)]
             .map(|(subset, weight)| json!({"ServiceSubset": subset, "Weight": weight, "ResponseHeaders": marker}));
-        mesh.config(&json!({"Kind": "service-splitter", "Name": "api", "Splits": splits}));
+        mesh.write_config_entry(&json!({"Kind": "service-splitter", "Name": "api", "Splits": splits}));
         mesh.wait_for("GET /", "", |response| response.header("x-canary") == Some(&percent.to_string()));
     };
     let mut backends = Vec::from(["v1-a", "v1-b", "v2-a"].map(|id| mesh.add_instance("api", id)));
@@ -270,7 +270,7 @@ fn traffic_shifts_to_a_canary_under_load_during_ca_rotation_and_instance_drainin
             poll_until(AGENT_TIMEOUT, "more requests", || is_done().then_some(()));
         };
         continue_load();
-        assert_eq!(backends[2].count("POST"), 0);
+        assert_eq!(backends[2].request_count("POST"), 0);
         split(25);
         let root = json!({"Provider": "consul", "Config": crate::mesh::generate_custom_root()});
         mesh.write("PUT", "/v1/connect/ca/configuration", &root);
@@ -285,7 +285,7 @@ fn traffic_shifts_to_a_canary_under_load_during_ca_rotation_and_instance_drainin
         continue_load();
         assert!((0..20).all(|_| responding_instance_id(&mesh.send("GET /", "")).starts_with("v2")));
     });
-    let received = backends.iter().map(|backend| backend.count("POST /load"));
+    let received = backends.iter().map(|backend| backend.request_count("POST /load"));
     assert_eq!(received.sum::<usize>(), load.posts.into_inner(), "each POST arrives exactly once");
 }
 
@@ -294,7 +294,7 @@ fn an_occupied_port_affects_no_other_upstream_and_is_retried() {
     let mesh = Mesh::start();
     let _backend = mesh.add_instance("api", "api");
     let occupied = TcpListener::bind((mesh.agent.address, 9192)).unwrap();
-    mesh.register_caller(&[mesh.upstream("api", 9192), mesh.upstream("api", 9193)]);
+    mesh.register_caller(&[mesh.upstream_definition("api", 9192), mesh.upstream_definition("api", 9193)]);
     let reach = |port| {
         poll_until(AGENT_TIMEOUT, "a response", || {
             mesh.send_to(port, "GET /", "", "").ok().filter(|one| one.status == 200)

@@ -9,7 +9,7 @@ use super::*;
 fn the_local_request_and_idle_timeouts_end_a_request() {
     for (defaults, config) in [(100, json!({})), (0, json!({"local_idle_timeout_ms": 100}))] {
         let mesh = Mesh::start();
-        mesh.config(&json!({"Kind": "service-defaults", "Name": "api", "LocalRequestTimeoutMs": defaults}));
+        mesh.write_config_entry(&json!({"Kind": "service-defaults", "Name": "api", "LocalRequestTimeoutMs": defaults}));
         let backend = Backend::start(mesh.agent.address, "api");
         mesh.register("api", "api", backend.port, json!({"Config": config}));
         let response = mesh.wait_for("GET /hang", "", |response| response.status == 504);
@@ -27,9 +27,9 @@ fn the_local_connect_timeout_ends_a_connection_attempt() {
     assert_eq!(failure.unwrap().kind(), io::ErrorKind::TimedOut);
 
     // With the default connect timeout of 5 seconds, the request timeout would cause a 504 first.
-    mesh.config(&json!({"Kind": "service-defaults", "Name": "api", "LocalConnectTimeoutMs": 100, "LocalRequestTimeoutMs": 4900}));
+    mesh.write_config_entry(&json!({"Kind": "service-defaults", "Name": "api", "LocalConnectTimeoutMs": 100, "LocalRequestTimeoutMs": 4900}));
     mesh.register("api", "api", address.port(), json!({}));
-    let mut raw = mesh.upstream("api", 9192);
+    let mut raw = mesh.upstream_definition("api", 9192);
     raw["Config"] = json!({"protocol": "tcp"});
     mesh.register_caller(&[raw]);
     let response = poll_until(AGENT_TIMEOUT, "the inbound proxy", || mesh.send_to(9192, "GET /", "", "").ok());

@@ -8,7 +8,7 @@ use super::*;
 
 /// Starts a service that remembers a login for each connection, and responds with the service's name and the logged-in
 /// user.
-fn start_connection_login_service(name: &'static str) -> u16 {
+fn start_service_with_per_connection_auth(name: &'static str) -> u16 {
     let serve = move |mut stream: TcpStream| {
         let mut user = "nobody".to_owned();
         for line in BufReader::new(stream.try_clone().expect("an open socket")).lines().map_while(Result::ok) {
@@ -30,8 +30,13 @@ fn start_connection_login_service(name: &'static str) -> u16 {
 fn connections_authenticated_by_ntlm_or_negotiate_are_not_shared_between_clients() {
     let mesh = Mesh::start();
     for id in ["a", "b"] {
-        let mut service =
-            service_definition_with_sidecar(&mesh.agent, "api", id, start_connection_login_service(id), json!({}));
+        let mut service = service_definition_with_sidecar(
+            &mesh.agent,
+            "api",
+            id,
+            start_service_with_per_connection_auth(id),
+            json!({}),
+        );
         service["Connect"]["SidecarService"]["Proxy"]["LocalServiceAddress"] = "127.0.0.1".into();
         mesh.write("PUT", "/v1/agent/service/register", &service);
         mesh.wait_for_instance("GET /", id);
@@ -39,7 +44,7 @@ fn connections_authenticated_by_ntlm_or_negotiate_are_not_shared_between_clients
     for credentials in ["NTLM alice", "negotiate bob"] {
         let mut client = mesh.open(UPSTREAM_PORT).unwrap();
         client.send(format!("GET / HTTP/1.1\r\nHost: api\r\nAuthorization: {credentials}\r\n\r\n").as_bytes()).unwrap();
-        assert_eq!(client.response().unwrap().text(), credentials);
+        assert_eq!(client.read_response().unwrap().text(), credentials);
         for _ in 0..5 {
             assert_eq!(mesh.send("GET /", "").text(), "nobody");
             assert_eq!(client.request("POST", "/", b"").unwrap().text(), credentials);
@@ -54,7 +59,7 @@ fn a_removed_site_is_not_reached_over_a_direct_route() {
     let invitation = hub.agent.command(&["invite", "-site"]).1.lines().next().unwrap().to_owned();
     let site = Mesh::start_with(&["-datacenter=shop", "-retry-join-wan", &invitation]);
     let camera = site.add_instance("api", "camera");
-    let mut upstream = hub.upstream("api", UPSTREAM_PORT);
+    let mut upstream = hub.upstream_definition("api", UPSTREAM_PORT);
     upstream["Datacenter"] = "shop".into();
     hub.register_caller(&[upstream]);
     hub.wait_for_instance("GET /", "camera");
@@ -63,5 +68,5 @@ fn a_removed_site_is_not_reached_over_a_direct_route() {
 
     hub.wait_for("GET /", "", |response| response.status == 503 && response.text().contains("no instance"));
     real::pool::repeat_for(std::time::Duration::from_secs(2), || assert_eq!(hub.send("GET /removed", "").status, 503));
-    assert_eq!(camera.count("GET /removed"), 0);
+    assert_eq!(camera.request_count("GET /removed"), 0);
 }

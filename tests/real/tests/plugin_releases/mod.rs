@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use real::address::unique_address;
 use real::agent::{Agent, Binary, write_config_file};
-use real::guests::{another_version, guest, sha256_of_file, write};
+use real::guests::{guest_component, sha256_of_file, with_different_digest, write};
 use real::http::{Connection, get};
 use real::pool::poll_until;
 use serde_json::Value;
@@ -61,13 +61,17 @@ impl Site {
 
     /// Writes a working version of the plugin `trivial`.
     fn write_working_version(&self, number: u8) -> String {
-        write(self.directory.path(), &format!("good-{number}.wasm"), &another_version(&guest("trivial"), number))
+        write(
+            self.directory.path(),
+            &format!("good-{number}.wasm"),
+            &with_different_digest(&guest_component("trivial"), number),
+        )
     }
 
     /// Writes a version of the plugin `trivial` that loads, but whose schema rejects the check's config.
     fn write_broken_version(&self) -> String {
         let (from, to) = (br#""additionalProperties": false"#, br#""required":       ["missing"]"#);
-        let mut component = guest("trivial");
+        let mut component = guest_component("trivial");
         let start = component.windows(from.len()).position(|window| window == from).expect("the schema");
         component[start..start + to.len()].copy_from_slice(to);
         write(self.directory.path(), "broken.wasm", &component)

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use super::*;
 
 /// A plugin block for the file `local.wasm`, with further settings.
-fn local_block(site: &Site, settings: &str) -> String {
+fn local_plugin_block(site: &Site, settings: &str) -> String {
     format!("plugin \"trivial\" {{ path = {:?} {settings} }}", site.path("local.wasm"))
 }
 
@@ -21,7 +21,7 @@ fn install(site: &Site, file: impl AsRef<Path>) {
 fn start_with_rejected_version(site: &Site) -> (Agent, String, String) {
     let (good, broken) = (site.write_working_version(1), site.write_broken_version());
     install(site, &good);
-    let mut server = site.start_server(&[&local_block(site, ""), CHECK]);
+    let mut server = site.start_server(&[&local_plugin_block(site, ""), CHECK]);
     wait_until_running(&server, &good);
     install(site, &broken);
     wait_until_rejected(&mut server, &broken, &good);
@@ -36,7 +36,7 @@ fn a_rejected_file_stays_rejected_until_the_operator_retries() {
     let modified = || fs::metadata(site.path("server/plugins/state/trivial.json")).unwrap().modified().unwrap();
     let before = modified();
 
-    let mut server = site.start_server(&[&local_block(&site, ""), CHECK]);
+    let mut server = site.start_server(&[&local_plugin_block(&site, ""), CHECK]);
 
     assert_eq!(wait_until_rejected(&mut server, &broken, &good)["Refusals"], 0);
     assert_eq!(modified(), before, "a restart does not write the state again");
@@ -51,7 +51,8 @@ fn a_rejected_file_stays_rejected_until_the_operator_retries() {
 #[test]
 fn a_version_whose_trials_did_not_finish_is_tested_after_the_restart() {
     let site = Site::new();
-    let (good, broken, block) = (site.write_working_version(1), site.write_broken_version(), local_block(&site, ""));
+    let (good, broken, block) =
+        (site.write_working_version(1), site.write_broken_version(), local_plugin_block(&site, ""));
     install(&site, &good);
     let server = site.start_server(&[&block, CHECK]);
     wait_until_running(&server, &good);
@@ -71,7 +72,7 @@ fn a_rejected_plugin_is_retested_on_a_settings_change_and_loaded_on_a_path_chang
     let (server, good, broken) = start_with_rejected_version(&site);
     server.kill();
 
-    let mut server = site.start_server(&[&local_block(&site, "trials = 2"), CHECK]);
+    let mut server = site.start_server(&[&local_plugin_block(&site, "trials = 2"), CHECK]);
     assert_eq!(wait_until_rejected(&mut server, &broken, &good)["Refusals"], 1);
     server.kill();
 
@@ -92,7 +93,7 @@ fn a_damaged_copy_of_a_local_file_does_not_let_the_rejected_version_run() {
     server.kill();
     fs::write(&files_in(&site.path("server/plugins/active/trivial"))[0], b"damaged").unwrap();
 
-    let server = site.start_server(&[&local_block(&site, ""), CHECK]);
+    let server = site.start_server(&[&local_plugin_block(&site, ""), CHECK]);
 
     assert!(wait_for(&server, "/Refused/Reason", "run `lictor plugin retry trivial`")["Serving"].is_null());
     install(&site, &good);
@@ -139,7 +140,7 @@ fn a_version_that_drops_a_plugin_kind_is_rejected_even_without_checks_or_trials(
     let site = Site::new();
     let good = site.write_working_version(1);
     install(&site, &good);
-    let server = site.start_server(&[&local_block(&site, "trials = 0")]);
+    let server = site.start_server(&[&local_plugin_block(&site, "trials = 0")]);
     wait_for(&server, "/Serving/Digest", &sha256_of_file(&good));
 
     install(&site, built_component_path("nginx-upstreams"));
@@ -161,15 +162,15 @@ fn write_with_extra_required_field(site: &Site, component: &[u8], field: &str) -
 #[test]
 fn a_broken_discoverer_is_rejected() {
     let site = Site::new();
-    let good = write(site.directory.path(), "good.wasm", &guest("inventory"));
+    let good = write(site.directory.path(), "good.wasm", &guest_component("inventory"));
     install(&site, &good);
     let file = write(site.directory.path(), "devices.json", br#"[["a", "printer", "10.0.0.9", 631]]"#);
-    let plugin = local_block(&site, &format!("allow {{ directories = [{:?}] }}", site.directory.path()));
+    let plugin = local_plugin_block(&site, &format!("allow {{ directories = [{:?}] }}", site.directory.path()));
     let block = format!(r#"discover "lan" {{ plugin = "trivial" config = {{ file = {file:?} }} }}"#);
     let server = site.start_server(&[&plugin, &block]);
     wait_for(&server, "/Serving/Digest", &sha256_of_file(&good));
 
-    install(&site, write_with_extra_required_field(&site, &guest("inventory"), "file"));
+    install(&site, write_with_extra_required_field(&site, &guest_component("inventory"), "file"));
 
     let status = wait_for(&server, "/Refused/Reason", "a trial run of the discover block \"lan\" failed");
     assert_eq!(status["Serving"]["Digest"], sha256_of_file(&good));
@@ -182,12 +183,12 @@ fn a_broken_notifier_version_is_rejected_without_sending_a_notification() {
     let address = receiver.local_addr().expect("its address");
     let mqtt = fs::read(built_component_path("mqtt")).expect("the plugin is built");
     install(&site, built_component_path("mqtt"));
-    let plugin = local_block(&site, &format!(r#"allow {{ network = ["{address}"] }} limits {{ cpu = "2s" }}"#));
+    let plugin = local_plugin_block(&site, &format!(r#"allow {{ network = ["{address}"] }} limits {{ cpu = "2s" }}"#));
     let block = format!(r#"notify "ops" {{ plugin = "trivial" config = {{ address = "{address}" topic = "a" }} }}"#);
     let server = site.start_server(&[&plugin, &block]);
     wait_for(&server, "/Serving/Digest", "sha256:");
 
-    let good = write(site.directory.path(), "good.wasm", &another_version(&mqtt, 1));
+    let good = write(site.directory.path(), "good.wasm", &with_different_digest(&mqtt, 1));
     install(&site, &good);
     wait_for(&server, "/Serving/Digest", &sha256_of_file(&good));
     install(&site, write_with_extra_required_field(&site, &mqtt, "address"));

@@ -14,11 +14,11 @@ while :; do sleep 0.05; done
 ";
 
 /// Starts exec mode with a template of the file `input`, and waits for the program.
-fn supervise(folder: &Path, words: &[&str]) -> RunningCommand {
+fn start_exec_mode(folder: &Path, words: &[&str]) -> RunningCommand {
     write_executable_script(folder, "program", PROGRAM);
     write_config_file(folder, "input", "1");
     write_config_file(folder, "t", r#"{{ file "input" }}"#);
-    let running = start_logged(folder, words);
+    let running = start_with_log_file(folder, words);
     wait_for(&folder.join("log"), "started\n");
     running
 }
@@ -29,7 +29,7 @@ fn write_executable_script(folder: &Path, name: &str, text: &str) {
 }
 
 /// Starts `lictor template` for the template file `t`, without a terminal and with its log in the file `stderr`.
-fn start_logged(folder: &Path, words: &[&str]) -> RunningCommand {
+fn start_with_log_file(folder: &Path, words: &[&str]) -> RunningCommand {
     let mut command = template_command(folder, unique_address(), &[&["-template=t:out"], words].concat());
     command.stdin(Stdio::null()).stderr(fs::File::create(folder.join("stderr")).expect("our own file"));
     RunningCommand(command.spawn().expect("the binary can be started"))
@@ -57,7 +57,7 @@ fn a_program_survives_its_reload_signal_and_receives_other_signals() {
     for command in ["./program", "./program -flag=1"] {
         let directory = tempfile::tempdir().unwrap();
         let (folder, log) = (directory.path(), directory.path().join("log"));
-        let mut running = supervise(folder, &["-exec", command, "-exec-reload-signal=SIGHUP"]);
+        let mut running = start_exec_mode(folder, &["-exec", command, "-exec-reload-signal=SIGHUP"]);
         change_input(folder, "2");
         wait_for(&log, "started\nHUP\n");
         running.signal(Signal::ALARM);
@@ -72,7 +72,7 @@ fn a_program_survives_its_reload_signal_and_receives_other_signals() {
 fn a_shell_that_dies_of_the_reload_signal_leaves_no_orphan() {
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path();
-    let mut running = supervise(folder, &["-exec", "./program; true", "-exec-reload-signal=SIGHUP"]);
+    let mut running = start_exec_mode(folder, &["-exec", "./program; true", "-exec-reload-signal=SIGHUP"]);
     change_input(folder, "2");
     assert_eq!(running.wait_for_exit_code(), Some(129));
     wait_for_exit(&program_pid(folder));
@@ -83,7 +83,7 @@ fn signals_are_forwarded_in_once_mode_and_during_the_splay() {
     for flag in ["-once", "-exec-splay=10000h"] {
         let directory = tempfile::tempdir().unwrap();
         let folder = directory.path();
-        let mut running = supervise(folder, &["-exec=./program", flag]);
+        let mut running = start_exec_mode(folder, &["-exec=./program", flag]);
         if flag != "-once" {
             change_input(folder, "2");
             wait_for(&folder.join("out"), "2");
@@ -125,7 +125,7 @@ fn a_stop_signal_during_a_reload_is_not_lost() {
         let (folder, log) = (directory.path(), directory.path().join("log"));
         // The child survives its kill signal, so that the reload has to wait for the child.
         let words = ["-exec=./program", "-exec-kill-signal=SIGALRM", "-exec-kill-timeout=1h"];
-        let mut running = supervise(folder, &words);
+        let mut running = start_exec_mode(folder, &words);
         running.signal(Signal::HUP);
         wait_for(&log, "started\nALRM\n");
         running.signal(signal);
@@ -143,7 +143,7 @@ fn signals_reach_only_a_wrapper_script_but_stopping_it_also_ends_its_children() 
     let (folder, log) = (directory.path(), directory.path().join("log"));
     let wrapper = "#!/bin/sh\ntrap 'echo wrapper >>log' ALRM\n./program &\nwhile :; do sleep 0.05; done\n";
     write_executable_script(folder, "wrapper", wrapper);
-    let mut running = supervise(folder, &["-exec=./wrapper", "-exec-kill-timeout=5s"]);
+    let mut running = start_exec_mode(folder, &["-exec=./wrapper", "-exec-kill-timeout=5s"]);
     let first = program_pid(folder);
     running.signal(Signal::ALARM);
     wait_for(&log, "started\nwrapper\n");
@@ -162,7 +162,7 @@ fn a_child_that_exits_leaves_no_background_process() {
         let folder = directory.path();
         write_executable_script(folder, "wrapper", "#!/bin/sh\nsleep 600 &\necho $! >pid\nexit 3\n");
         write_config_file(folder, "t", "x");
-        assert_eq!(start_logged(folder, &[command, "-exec-kill-timeout=5s"]).wait_for_exit_code(), Some(3));
+        assert_eq!(start_with_log_file(folder, &[command, "-exec-kill-timeout=5s"]).wait_for_exit_code(), Some(3));
         wait_for_exit(&program_pid(folder));
     }
 }
@@ -172,7 +172,7 @@ fn a_failed_reload_keeps_the_child_running_and_missing_data_is_logged() {
     let directory = tempfile::tempdir().unwrap();
     let (folder, log) = (directory.path(), directory.path().join("log"));
     write_config_file(folder, "c.hcl", "");
-    let mut running = supervise(folder, &["-exec=./program", "-config=c.hcl"]);
+    let mut running = start_exec_mode(folder, &["-exec=./program", "-config=c.hcl"]);
     write_config_file(folder, "c.hcl", "exec {{");
     running.signal(Signal::HUP);
     wait_for_message(folder, "keeping the current configuration: c.hcl");
@@ -196,7 +196,8 @@ fn a_failed_reload_keeps_the_child_running_and_missing_data_is_logged() {
 fn a_stop_signal_during_a_restart_reaches_the_old_child_and_no_new_child_starts() {
     let directory = tempfile::tempdir().unwrap();
     let (folder, log) = (directory.path(), directory.path().join("log"));
-    let mut running = supervise(folder, &["-exec=./program", "-exec-kill-signal=SIGALRM", "-exec-kill-timeout=1h"]);
+    let mut running =
+        start_exec_mode(folder, &["-exec=./program", "-exec-kill-signal=SIGALRM", "-exec-kill-timeout=1h"]);
     change_input(folder, "2");
     wait_for(&log, "started\nALRM\n");
     running.signal(Signal::TERM);
@@ -208,7 +209,8 @@ fn a_stop_signal_during_a_restart_reaches_the_old_child_and_no_new_child_starts(
 fn killing_a_child_after_the_timeout_is_logged() {
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path();
-    let mut running = supervise(folder, &["-exec=./program", "-exec-kill-signal=SIGALRM", "-exec-kill-timeout=50ms"]);
+    let mut running =
+        start_exec_mode(folder, &["-exec=./program", "-exec-kill-signal=SIGALRM", "-exec-kill-timeout=50ms"]);
     running.signal(Signal::INT);
     assert_eq!(running.wait_for_exit_code(), Some(12));
     wait_for_message(folder, "the child process did not exit within exec.kill_timeout (50ms)");
@@ -226,7 +228,7 @@ fn an_outage_logs_one_warning_for_all_keys() {
     );
     // No agent listens at this test's address.
     let _running =
-        start_logged(folder, &["-log-level=debug", "-consul-retry-backoff=1h", "-consul-retry-max-backoff=1h"]);
+        start_with_log_file(folder, &["-log-level=debug", "-consul-retry-backoff=1h", "-consul-retry-max-backoff=1h"]);
     let log = poll_until(AGENT_TIMEOUT, "a failure of each key", || {
         fs::read_to_string(folder.join("stderr")).ok().filter(|log| log.matches("retrying in").count() == 20)
     });

@@ -27,7 +27,7 @@ impl Vault {
         vault
     }
 
-    fn connect(&self, command: &mut Command) {
+    fn set_vault_environment(&self, command: &mut Command) {
         let folder = self.directory.path();
         command.current_dir(folder).env("HOME", folder).env("VAULT_ADDR", &self.url).env("VAULT_TOKEN", "root");
         command.env("VAULT_CACERT", folder.join("vault-ca.pem")).env("VAULT_TLS_SERVER_NAME", "localhost");
@@ -35,7 +35,7 @@ impl Vault {
 
     fn command(&self, line: &str) -> Command {
         let mut command = Command::new(std::env::var("VAULT").expect("VAULT is the path of the vault binary"));
-        self.connect(command.args(line.split(' ')));
+        self.set_vault_environment(command.args(line.split(' ')));
         // Disable update checks, cloud probes and desktop keyrings.
         command.envs([
             ("CHECKPOINT_DISABLE", "1"),
@@ -50,11 +50,11 @@ impl Vault {
         expect_success(self.command(line).output().expect("Vault can be started")).trim().to_owned()
     }
 
-    fn template(&self, text: &str, words: &[&str]) -> Command {
+    fn lictor_template_command(&self, text: &str, words: &[&str]) -> Command {
         write_config_file(self.directory.path(), "t", text);
         let mut command =
             template_command(self.directory.path(), unique_address(), &[&["-template=t:out"], words].concat());
-        self.connect(&mut command);
+        self.set_vault_environment(&mut command);
         command
     }
 
@@ -74,7 +74,7 @@ fn templates_follow_rotating_secrets() {
     let wrapped = vault.run("token create -policy=reader -period=6s -wrap-ttl=5m -field=wrapping_token");
     let words = [&format!("-vault-token={wrapped}"), "-vault-unwrap-token", "-vault-default-lease-duration=1s"];
     let text = r#"{{ secrets "secret" }} {{ with secret "secret/app" }}{{ .Data.data.password }}{{ end }}"#;
-    let reader = RunningCommand::start(vault.template(text, &words));
+    let reader = RunningCommand::start(vault.lictor_template_command(text, &words));
     assert_eq!(vault.next_output(""), "[app] one");
 
     // The template creates a token, which must be renewed up to its maximum TTL. That TTL is longer than the renewal
@@ -83,7 +83,7 @@ fn templates_follow_rotating_secrets() {
     let folder = vault.directory.path();
     write_config_file(folder, "token.ctmpl", text);
     let mut command = template_command(folder, unique_address(), &["-template=token.ctmpl:token:echo >>tokens"]);
-    vault.connect(&mut command);
+    vault.set_vault_environment(&mut command);
     let _creator = RunningCommand::start(command);
     wait_for(&folder.join("tokens"), "\n");
     let lookup = format!("token lookup {}", fs::read_to_string(folder.join("token")).unwrap());
@@ -107,12 +107,12 @@ fn certificates_are_reused_and_replaced() {
             r#"{{{{ with pkiCert "pki/issue/web" "common_name=web" "ttl={ttl}" }}}}{{{{ .Cert }}}}{{{{ .CA }}}}{{{{ .Key }}}}{{{{ end }}}}"#
         )
     };
-    let running = RunningCommand::start(vault.template(&text("3s"), &[]));
+    let running = RunningCommand::start(vault.lictor_template_command(&text("3s"), &[]));
     vault.next_output(&vault.next_output(""));
     drop(running);
     fs::remove_file(vault.directory.path().join("out")).unwrap();
     let [first, second] = [(); 2].map(|()| {
-        expect_success(vault.template(&text("1h"), &["-once"]).output().unwrap());
+        expect_success(vault.lictor_template_command(&text("1h"), &["-once"]).output().unwrap());
         vault.next_output("")
     });
     assert_eq!((first.matches("-----BEGIN").count(), &first), (3, &second));

@@ -53,11 +53,11 @@ impl MockVault {
         vault
     }
 
-    fn count(&self, request: &str) -> usize {
+    fn request_count(&self, request: &str) -> usize {
         self.requests.lock().expect("no thread panicked").iter().filter(|line| *line == request).count()
     }
 
-    fn template(&self, folder: &Path, text: &str, words: &[&str]) -> Command {
+    fn lictor_template_command(&self, folder: &Path, text: &str, words: &[&str]) -> Command {
         write_config_file(folder, "t", text);
         let mut command = template_command(folder, unique_address(), &[&["-template=t:out"], words].concat());
         command.env("VAULT_ADDR", &self.url).env("VAULT_TOKEN", "t0ken");
@@ -78,11 +78,13 @@ fn secrets_are_read_listed_and_written() {
     let directory = tempfile::tempdir().unwrap();
     let text = r#"{{ with secret "kv/app?version=2" }}{{ .Data.data | toJSON }} {{ eq .Data.data.port "12345678" }}{{ end }} {{ secrets "kv/" }} {{ secrets "none" }}
 {{ with secret "auth/token/create" (printf "policies=%v" (secret "/old/app").LeaseDuration) }}{{ .Auth.ClientToken }}{{ end }}"#;
-    let done = vault.template(directory.path(), text, &["-once"]).output().unwrap();
+    let done = vault.lictor_template_command(directory.path(), text, &["-once"]).output().unwrap();
     assert_eq!(exit_code_and_stderr(&done), (Some(0), String::new()));
     wait_for(&directory.path().join("out"), "{\"password\":\"p\",\"port\":12345678} true [a b] []\nchild");
-    assert_eq!(vault.count(r#"PUT auth/token/create t0ken {"policies":"60"}"#), 1);
-    let done = vault.template(directory.path(), r#"{{ secret "kv/none" }}"#, &["-once", "-vault-retry=false"]).output();
+    assert_eq!(vault.request_count(r#"PUT auth/token/create t0ken {"policies":"60"}"#), 1);
+    let done = vault
+        .lictor_template_command(directory.path(), r#"{{ secret "kv/none" }}"#, &["-once", "-vault-retry=false"])
+        .output();
     let (code, text) = exit_code_and_stderr(&done.unwrap());
     assert!(code == Some(14) && text.ends_with("vault.read(kv/none): no secret exists at kv/none\n"), "{text}");
 }
@@ -101,11 +103,11 @@ fn the_token_and_leases_are_renewed_until_a_secret_must_be_replaced() {
     });
     let directory = tempfile::tempdir().unwrap();
     let text = r#"{{ with secret "db/creds/app" }}{{ .Data.user }}{{ end }}"#;
-    let _running = RunningCommand::start(vault.template(directory.path(), text, &[]));
+    let _running = RunningCommand::start(vault.lictor_template_command(directory.path(), text, &[]));
     wait_for(&directory.path().join("out"), "u2");
-    assert_eq!(vault.count(r#"PUT sys/leases/renew t0ken {"lease_id":"l1"}"#), 1);
+    assert_eq!(vault.request_count(r#"PUT sys/leases/renew t0ken {"lease_id":"l1"}"#), 1);
     poll_until(AGENT_TIMEOUT, "renewals of the token", || {
-        (vault.count("PUT auth/token/renew-self t0ken") >= 3).then_some(())
+        (vault.request_count("PUT auth/token/renew-self t0ken") >= 3).then_some(())
     });
 }
 
@@ -119,15 +121,18 @@ fn a_wrapped_token_is_unwrapped_once_and_a_new_token_file_fetches_secrets_again(
     let folder = directory.path();
     write_config_file(folder, "token", "outer0\n");
     let words = ["-vault-agent-token-file=token", "-vault-unwrap-token"];
-    let running =
-        RunningCommand::start(vault.template(folder, r#"{{ with secret "a" }}{{ .Data.count }}{{ end }}"#, &words));
+    let running = RunningCommand::start(vault.lictor_template_command(
+        folder,
+        r#"{{ with secret "a" }}{{ .Data.count }}{{ end }}"#,
+        &words,
+    ));
     wait_for(&folder.join("out"), "0");
     running.signal(Signal::HUP);
     wait_for(&folder.join("out"), "1");
     fs::rename(write_config_file(folder, "next", r#"{"token": "outer1"}"#), folder.join("token")).unwrap();
     wait_for(&folder.join("out"), "2");
     let requests = ["PUT sys/wrapping/unwrap outer0", "GET a inner0", "PUT sys/wrapping/unwrap outer1", "GET a inner1"];
-    assert_eq!(requests.map(|request| vault.count(request)), [1, 2, 1, 1]);
+    assert_eq!(requests.map(|request| vault.request_count(request)), [1, 2, 1, 1]);
 }
 
 #[test]
@@ -148,11 +153,11 @@ fn pki_cert_reuses_the_certificate_in_the_destination_file() {
     let directory = tempfile::tempdir().unwrap();
     let render = |fields: &str| {
         let text = format!(r#"{{{{ with pkiCert "pki/issue/web" "common_name=web" }}}}{fields}{{{{ end }}}}"#);
-        let done = vault.template(directory.path(), &text, &["-once"]).output().unwrap();
+        let done = vault.lictor_template_command(directory.path(), &text, &["-once"]).output().unwrap();
         assert_eq!(exit_code_and_stderr(&done), (Some(0), String::new()));
         fs::read_to_string(directory.path().join("out")).unwrap()
     };
-    let issued = || vault.count(r#"PUT pki/issue/web t0ken {"common_name":"web"}"#);
+    let issued = || vault.request_count(r#"PUT pki/issue/web t0ken {"common_name":"web"}"#);
     assert_eq!(render("{{ .Cert }}").matches("-----BEGIN").count(), 1);
     let first = render("{{ .CA }}{{ .Cert }}{{ .Key }}");
     assert_eq!((first.matches("-----BEGIN").count(), issued()), (3, 2), "a certificate without its key is not reused");
@@ -201,14 +206,18 @@ fn one_redirect_from_a_standby_node_is_followed() {
     let run = |text| {
         exit_code_and_stderr(
             &standby
-                .template(directory.path(), text, &["-once", "-vault-retry=false", "-vault-renew-token=false"])
+                .lictor_template_command(
+                    directory.path(),
+                    text,
+                    &["-once", "-vault-retry=false", "-vault-renew-token=false"],
+                )
                 .output()
                 .unwrap(),
         )
     };
     assert_eq!(run(r#"{{ (secret "a" "k=v").Data.v }}"#), (Some(0), String::new()));
     wait_for(&directory.path().join("out"), "x");
-    assert_eq!(active.count(r#"PUT a t0ken {"k":"v"}"#), 1);
+    assert_eq!(active.request_count(r#"PUT a t0ken {"k":"v"}"#), 1);
     let (code, text) = run(r#"{{ secret "b" }}"#);
     assert!(code == Some(14) && text.contains("only one redirect"), "{text}");
 }
@@ -227,17 +236,17 @@ fn a_kubernetes_login_is_repeated_with_the_current_file_when_its_token_is_revoke
         ("a", _) => (200, json!({"data": {}})),
         _ => (403, json!({"errors": ["permission denied"]})),
     });
-    let mut command = vault.template(directory.path(), r#"{{ secret "a" }}"#, &[]);
+    let mut command = vault.lictor_template_command(directory.path(), r#"{{ secret "a" }}"#, &[]);
     command.env_remove("VAULT_TOKEN").envs([
         ("VAULT_K8S_AUTH_ROLE_NAME", "web"),
         ("VAULT_K8S_SERVICE_MOUNT_PATH", "pods"),
         ("VAULT_K8S_SERVICE_ACCOUNT_TOKEN_PATH", "jwt"),
     ]);
     let _running = RunningCommand::start(command);
-    poll_until(AGENT_TIMEOUT, "a read with the second token", || (vault.count("GET a t1") > 0).then_some(()));
+    poll_until(AGENT_TIMEOUT, "a read with the second token", || (vault.request_count("GET a t1") > 0).then_some(()));
     let logins = ["first", "second"].map(|jwt| format!("PUT auth/pods/login  {}", json!({"role": "web", "jwt": jwt})));
-    assert_eq!(logins.map(|login| vault.count(&login)), [1, 1]);
-    assert_eq!(vault.count("PUT auth/token/renew-self t0"), 1);
+    assert_eq!(logins.map(|login| vault.request_count(&login)), [1, 1]);
+    assert_eq!(vault.request_count("PUT auth/token/renew-self t0"), 1);
 }
 
 #[test]
@@ -254,8 +263,11 @@ fn a_vault_connection_error_omits_the_query_parameters() {
             }
         }
     });
-    let mut command =
-        vault.template(directory.path(), r#"{{ secret "a?code=hunter2" }}"#, &["-once", "-vault-retry=false"]);
+    let mut command = vault.lictor_template_command(
+        directory.path(),
+        r#"{{ secret "a?code=hunter2" }}"#,
+        &["-once", "-vault-retry=false"],
+    );
     let (code, text) = exit_code_and_stderr(&command.output().unwrap());
     assert!(code == Some(14) && text.contains("/v1/a\"") && !text.contains("hunter2"), "{text}");
 }

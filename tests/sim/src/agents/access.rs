@@ -16,7 +16,7 @@ use crate::world::Report;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long to verify that no second management token appears.
-const SECOND_TOKEN_WATCH_TIME: Duration = Duration::from_secs(2);
+const DUPLICATE_TOKEN_CHECK_DURATION: Duration = Duration::from_secs(2);
 
 fn world_with_acls(seed: u64) -> World {
     agent_raft::runtime::seed(seed);
@@ -30,7 +30,7 @@ fn world_with_acls(seed: u64) -> World {
 ///
 /// # Panics
 /// When a client panics.
-pub fn bootstrap(seed: u64) -> Report {
+pub fn simulate_acl_bootstrap(seed: u64) -> Report {
     let mut world = world_with_acls(seed);
     if world.boot_cluster() {
         let verdict = world.bootstrap_while_the_leader_dies();
@@ -43,7 +43,7 @@ pub fn bootstrap(seed: u64) -> Report {
 ///
 /// # Panics
 /// When a client panics.
-pub fn upgrade(seed: u64) -> Report {
+pub fn simulate_acl_upgrade(seed: u64) -> Report {
     let mut world = world_with_acls(seed);
     world.hosts[1].set_level(ACLS - 1);
     if world.boot_cluster() {
@@ -57,7 +57,7 @@ pub fn upgrade(seed: u64) -> Report {
 fn management_token_count(host: &Host) -> Option<usize> {
     let state = host.life.as_ref().and_then(AgentProcess::store)?.snapshot();
     let tokens = Record::all(&state, Collection::AclToken);
-    Some(tokens.iter().filter(|token| token.texts("Policies").any(|id| id == MANAGEMENT_POLICY_ID)).count())
+    Some(tokens.iter().filter(|token| token.string_list_field("Policies").any(|id| id == MANAGEMENT_POLICY_ID)).count())
 }
 
 impl World {
@@ -113,7 +113,7 @@ impl World {
         if !self.run_until(TIMEOUT, is_one) {
             return Err("access: there is no token on some server".to_owned());
         }
-        self.run_for(SECOND_TOKEN_WATCH_TIME);
+        self.run_for(DUPLICATE_TOKEN_CHECK_DURATION);
         if is_one(self) { Ok(()) } else { Err("access: there is a second token".to_owned()) }
     }
 

@@ -122,10 +122,10 @@ struct Scenarios<'a> {
 
 impl Scenarios<'_> {
     fn run(&mut self) -> Result<(), String> {
-        self.outage_and_leader_loss()?;
-        self.flapping()?;
-        self.restore()?;
-        self.rolling_removal()?;
+        self.check_outage_and_leader_loss()?;
+        self.check_flapping()?;
+        self.check_recovery_after_restore()?;
+        self.check_rolling_removal()?;
         let inbox = self.receiver.inbox();
         let received: BTreeSet<String> = inbox.received.iter().map(|message| message.id.clone()).collect();
         match received == inbox.attempted {
@@ -134,7 +134,7 @@ impl Scenarios<'_> {
         }
     }
 
-    fn outage_and_leader_loss(&mut self) -> Result<(), String> {
+    fn check_outage_and_leader_loss(&mut self) -> Result<(), String> {
         self.receiver.inbox().is_offline = true;
         self.set_check_status("pump", "critical")?;
         self.until("the failure is queued", |this| this.queued_message_count() == Some(1))?;
@@ -146,11 +146,11 @@ impl Scenarios<'_> {
         self.world.boot(leader);
         self.receiver.inbox().is_offline = false;
         self.until("a message arrives", |this| !this.receiver.events("pump").is_empty())?;
-        self.disturb_leader();
+        self.crash_or_isolate_leader();
         self.expect("pump", &[Event::Failure, Event::Recovery])
     }
 
-    fn flapping(&mut self) -> Result<(), String> {
+    fn check_flapping(&mut self) -> Result<(), String> {
         self.set_check_status("link", "critical")?;
         self.until("the first failure arrives", |this| !this.receiver.events("link").is_empty())?;
         let fault_at = self.world.random.below(200);
@@ -159,14 +159,14 @@ impl Scenarios<'_> {
                 self.set_check_status("link", status)?;
             }
             if flap == fault_at {
-                self.disturb_leader();
+                self.crash_or_isolate_leader();
             }
         }
         self.expect("link", &[Event::Failure])?;
         // A steadily failing check and a clock step must cause no write to the alert collection.
         let index = |this: &Self| this.read(|state| state.documents_changed(Collection::Alert));
         let before = index(self);
-        self.world.hosts.iter().for_each(|host| host.wall.set(-86_400_000));
+        self.world.hosts.iter().for_each(|host| host.wall.set_offset_ms(-86_400_000));
         self.world.run_for(FLAP_WINDOW + Duration::from_secs(2));
         if index(self) != before {
             return Err("alerts: a steady failure changed the replicated state".to_owned());
@@ -177,7 +177,7 @@ impl Scenarios<'_> {
 
     /// Restores a backup taken before a check failed, and verifies that the receiver still gets the recovery
     /// notification.
-    fn restore(&mut self) -> Result<(), String> {
+    fn check_recovery_after_restore(&mut self) -> Result<(), String> {
         let backup = self.world.request_until_ok("GET", "/v1/snapshot".to_owned(), Bytes::new())?;
         self.set_check_status("fan", "critical")?;
         self.expect("fan", &[Event::Failure])?;
@@ -185,7 +185,7 @@ impl Scenarios<'_> {
         self.expect("fan", &[Event::Failure, Event::Recovery])
     }
 
-    fn rolling_removal(&mut self) -> Result<(), String> {
+    fn check_rolling_removal(&mut self) -> Result<(), String> {
         self.receiver.inbox().is_offline = true;
         self.set_check_status("door", "critical")?;
         self.until("the failure is queued", |this| this.queued_message_count() == Some(1))?;
@@ -204,7 +204,7 @@ impl Scenarios<'_> {
     }
 
     /// Crashes or isolates the leader until another server is the leader.
-    fn disturb_leader(&mut self) {
+    fn crash_or_isolate_leader(&mut self) {
         let Some(leader) = self.leader() else { return };
         let ip = self.world.hosts[leader].ip;
         match self.world.random.below(2) {
@@ -239,9 +239,9 @@ impl Scenarios<'_> {
     }
 
     fn until(&mut self, what: &str, is_done: impl Fn(&Self) -> bool) -> Result<(), String> {
-        let deadline = self.world.ground.clock.after(TIMEOUT);
+        let deadline = self.world.ground.clock.deadline_us(TIMEOUT);
         while !is_done(self) {
-            if self.world.ground.clock.us() > deadline {
+            if self.world.ground.clock.elapsed_us() > deadline {
                 return Err(format!("alerts: timed out before {what}"));
             }
             self.world.run_for(Duration::from_millis(20));

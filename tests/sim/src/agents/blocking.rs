@@ -38,11 +38,11 @@ impl BlockingGate {
             .thread_keep_alive(Duration::ZERO)
             // `thread_name_fn` is the only hook that runs on the spawning thread.
             .thread_name_fn(move || {
-                spawn.change(WorkerState::Absent, WorkerState::Waiting);
+                spawn.transition_worker_state(WorkerState::Absent, WorkerState::Waiting);
                 "blocking".to_owned()
             })
             .on_thread_start(move || start.wait_while(WorkerState::Waiting))
-            .on_thread_stop(move || stop.change(WorkerState::Running, WorkerState::Absent))
+            .on_thread_stop(move || stop.transition_worker_state(WorkerState::Running, WorkerState::Absent))
             .on_thread_park(move || park.run_worker());
         BlockingGate(shared)
     }
@@ -51,17 +51,17 @@ impl BlockingGate {
 impl Drop for BlockingGate {
     fn drop(&mut self) {
         self.0.run_worker();
-        self.0.change(WorkerState::Absent, WorkerState::Released);
+        self.0.transition_worker_state(WorkerState::Absent, WorkerState::Released);
     }
 }
 
 impl GateState {
-    fn worker(&self) -> MutexGuard<'_, WorkerState> {
+    fn lock_worker_state(&self) -> MutexGuard<'_, WorkerState> {
         self.worker.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change(&self, from: WorkerState, to: WorkerState) {
-        let mut worker = self.worker();
+    fn transition_worker_state(&self, from: WorkerState, to: WorkerState) {
+        let mut worker = self.lock_worker_state();
         if *worker == from {
             *worker = to;
             self.changed.notify_all();
@@ -69,11 +69,11 @@ impl GateState {
     }
 
     fn wait_while(&self, state: WorkerState) {
-        drop(self.changed.wait_while(self.worker(), |worker| *worker == state));
+        drop(self.changed.wait_while(self.lock_worker_state(), |worker| *worker == state));
     }
 
     fn run_worker(&self) {
-        self.change(WorkerState::Waiting, WorkerState::Running);
+        self.transition_worker_state(WorkerState::Waiting, WorkerState::Running);
         self.wait_while(WorkerState::Running);
     }
 }

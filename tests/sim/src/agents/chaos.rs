@@ -13,8 +13,8 @@ const CLOCK_OFFSET_MAX_MS: u64 = 120_000;
 impl World {
     /// Injects faults for the duration in the plan.
     pub(super) fn inject_faults(&mut self) {
-        let ends = self.ground.clock.after(self.plan.chaos);
-        while self.ground.clock.us() < ends {
+        let ends = self.ground.clock.deadline_us(self.plan.chaos);
+        while self.ground.clock.elapsed_us() < ends {
             let pause = Duration::from_millis(150 + self.random.below(1_200));
             self.run_for(pause);
             // Partitions last a second or two.
@@ -65,14 +65,14 @@ impl World {
             11..15 => {
                 let time = Duration::from_millis(self.random.below(3_000));
                 let clock_goes_on = !self.plan.freezes_clocks;
-                self.hosts[place].stop(&self.ground, time, clock_goes_on);
+                self.hosts[place].pause_process(&self.ground, time, clock_goes_on);
             }
             15..18 => self.ground.net.set_conditions(NetworkConditions::LOSSY),
             18 => self.hosts[place].disks.set_speed(Speed::SLOW),
             19 => self.hosts[place].disks.set_speed(Speed::FAST),
             20 => {
                 let wrong_by = i64::try_from(self.random.below(2 * CLOCK_OFFSET_MAX_MS)).expect("minutes");
-                self.hosts[place].wall.set(wrong_by - i64::try_from(CLOCK_OFFSET_MAX_MS).expect("minutes"));
+                self.hosts[place].wall.set_offset_ms(wrong_by - i64::try_from(CLOCK_OFFSET_MAX_MS).expect("minutes"));
             }
             _ => self.compact(place),
         }

@@ -36,7 +36,7 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_500);
 const WATCHER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Creates an external node and the sessions that the clients need, and returns the session IDs.
-pub async fn prepare(scene: ClientContext) -> Vec<String> {
+pub async fn create_node_and_sessions(scene: ClientContext) -> Vec<String> {
     let mut client = scene.client("prepare", 0);
     let node = json!({ "Node": "n", "Address": "10.1.0.1" }).to_string();
     let session = json!({ "Node": "n", "Checks": [], "LockDelay": "0s" }).to_string();
@@ -164,7 +164,7 @@ async fn get(scene: &ClientContext, door: usize, client: &mut Client, key: &str)
         (false, false, _) => "",
     };
     let query = format!("{key} of host {door}");
-    let floor = scene.checks().index.floor(&query);
+    let floor = scene.checks().index.min_valid_index(&query);
     let response =
         request_with_timeout(client, "GET", &format!("/v1/kv/{key}{mode}"), String::new(), REQUEST_TIMEOUT).await?;
     if !matches!(response.status, 200 | 404) {
@@ -233,7 +233,7 @@ pub async fn change_watched_key(scene: ClientContext) {
 
 /// Writes the watched key for the last time, in consecutive log entries. Runs after the other writers have stopped,
 /// because any later change would hide a lost wake-up.
-pub async fn make_last_changes(scene: ClientContext) {
+pub async fn write_final_watched_values(scene: ClientContext) {
     let (_, mut client) = scene.random_client("changer");
     // The first pause lets the other writers finish. The last write moves the log index past the watched key's index.
     for (key, pause_ms) in [("unwatched", 800), (WATCHED_KEY, 50), (WATCHED_KEY, 0), ("unwatched", 0)] {

@@ -23,7 +23,7 @@ pub struct Clock {
 
 impl Clock {
     /// Returns the microseconds since the simulation started.
-    pub fn us(&self) -> u64 {
+    pub fn elapsed_us(&self) -> u64 {
         self.us.load(Ordering::Relaxed)
     }
 
@@ -38,8 +38,8 @@ impl Clock {
     }
 
     /// Returns the current time plus `time`, in microseconds.
-    pub fn after(&self, time: Duration) -> u64 {
-        self.us() + u64::try_from(time.as_micros()).expect("worlds last for seconds")
+    pub fn deadline_us(&self, time: Duration) -> u64 {
+        self.elapsed_us() + u64::try_from(time.as_micros()).expect("worlds last for seconds")
     }
 }
 
@@ -57,14 +57,14 @@ impl WallClock {
     }
 
     /// Sets the offset from the true time.
-    pub fn set(&self, wrong_by_ms: i64) {
+    pub fn set_offset_ms(&self, wrong_by_ms: i64) {
         self.wrong_by_ms.store(wrong_by_ms, Ordering::Relaxed);
     }
 }
 
 impl agent_runtime::env::Clock for WallClock {
     fn wall_ms(&self) -> UnixMs {
-        let right = EPOCH_MS + self.world.us() / 1_000;
+        let right = EPOCH_MS + self.world.elapsed_us() / 1_000;
         right.saturating_add_signed(self.wrong_by_ms.load(Ordering::Relaxed))
     }
 }

@@ -23,7 +23,7 @@ impl World {
     /// Checks that all servers are voters, have converged, and have all acknowledged writes.
     pub(super) fn converge(&mut self) {
         let mut why = String::new();
-        let agrees = self.run_until(CONVERGENCE_TIMEOUT, |world| match world.disagreement() {
+        let agrees = self.run_until(CONVERGENCE_TIMEOUT, |world| match world.describe_divergence() {
             None => true,
             Some(what) => {
                 why = what;
@@ -56,7 +56,7 @@ impl World {
     }
 
     /// Returns the reason that the cluster has not converged, if any.
-    fn disagreement(&self) -> Option<String> {
+    fn describe_divergence(&self) -> Option<String> {
         let mut states = Vec::new();
         for host in self.servers() {
             let Some(consensus) = host.life.as_ref().and_then(AgentProcess::consensus) else {
@@ -71,7 +71,7 @@ impl World {
             }
             states.extend(host.life.as_ref().and_then(AgentProcess::store).map(|store| store.snapshot()));
         }
-        if let Some(what) = self.hosts.iter().find_map(|host| self.missing_member(host)) {
+        if let Some(what) = self.hosts.iter().find_map(|host| self.describe_missing_member(host)) {
             return Some(what);
         }
         let first = states.first()?;
@@ -85,7 +85,7 @@ impl World {
 
     /// Returns an error message if the agent on `host` does not list every host as alive. After a crash, an agent may
     /// have an incomplete member list until its next state exchange.
-    fn missing_member(&self, host: &Host) -> Option<String> {
+    fn describe_missing_member(&self, host: &Host) -> Option<String> {
         let roster = host.life.as_ref()?.with_agent(|agent| agent.gossip().roster())?;
         let lives = |name: &str| {
             roster.members.iter().any(|member| &*member.profile.name == name && member.status == gossip::Status::Alive)

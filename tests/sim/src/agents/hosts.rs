@@ -98,7 +98,7 @@ impl Host {
     }
 
     /// Returns the address of the HTTP API.
-    pub fn http(&self) -> SocketAddr {
+    pub fn http_address(&self) -> SocketAddr {
         SocketAddr::new(self.ip, 8500)
     }
 
@@ -154,13 +154,13 @@ impl Host {
     }
 
     /// Pauses the process for `time`. If `clock_goes_on` is set, its clock keeps advancing meanwhile.
-    pub fn stop(&mut self, ground: &SharedEnvironment, time: Duration, clock_goes_on: bool) {
+    pub fn pause_process(&mut self, ground: &SharedEnvironment, time: Duration, clock_goes_on: bool) {
         if self.life.is_none() {
             return;
         }
         ground.trace.note(format_args!("{} stands still for {time:?}, its clock goes on: {clock_goes_on}", self.name));
-        self.stopped.get_or_insert(ProcessPause { since: ground.clock.us(), clock_goes_on });
-        self.stopped_until = ground.clock.after(time);
+        self.stopped.get_or_insert(ProcessPause { since: ground.clock.elapsed_us(), clock_goes_on });
+        self.stopped_until = ground.clock.deadline_us(time);
     }
 
     /// Resumes a paused process.
@@ -170,7 +170,7 @@ impl Host {
 
     /// Runs the process for one simulation step.
     pub fn step(&mut self, clock: &Clock) {
-        let (now, rate) = (clock.us(), self.rate);
+        let (now, rate) = (clock.elapsed_us(), self.rate);
         let Some(life) = &mut self.life else { return };
         if now < self.stopped_until {
             return;

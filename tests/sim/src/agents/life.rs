@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use agent_cluster::gossip::RetryJoin;
-use agent_cluster::gossip::retry_join::{NO_PROVIDERS, maintain_membership};
+use agent_cluster::gossip::retry_join::{DISCOVERY_DISABLED, maintain_membership};
 use agent_cluster::notify::NotificationSender;
 use agent_cluster::rpc::DnsHead;
 use agent_core::dns::DnsConfig;
@@ -99,9 +99,9 @@ impl AgentProcess {
             let desk =
                 agent.server().map(|server| DnsResponder::new(server.store.clone(), "dc1", env, server.access.clone()));
             put(ProcessState::Runs(Box::new((agent, desk))));
-            tokio::spawn(
-                async move { maintain_membership(pool, peers, NO_PROVIDERS).await.expect("it never gives up") },
-            );
+            tokio::spawn(async move {
+                maintain_membership(pool, peers, DISCOVERY_DISABLED).await.expect("it never gives up")
+            });
             let why = broken.await;
             put(ProcessState::Failed(format!("stopped: {why}")));
         });

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use agent_core::level::{GATEWAYS, LEVEL};
+use agent_core::level::{GATEWAYS, HIGHEST_SUPPORTED_LEVEL};
 use agent_runtime::env::{ListenAddress, Network};
 use bytes::Bytes;
 use http_body_util::Full;
@@ -44,7 +44,7 @@ const STRANGER_PORT: u16 = 9193;
 /// The versions of `api`, with their ports.
 const VERSIONS: [(&str, u16); 2] = [("v1", 9001), ("v2", 9002)];
 
-const REGISTER: &str = "/v1/agent/service/register";
+const SERVICE_REGISTER_PATH: &str = "/v1/agent/service/register";
 
 /// The time limit for each step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -78,14 +78,14 @@ pub fn run(seed: u64, bug: Option<Bug>) -> Report {
     let old = world.scene.random_below(SERVERS);
     world.hosts[old].set_level(GATEWAYS - 1);
     if world.boot_cluster() {
-        let verdict = world.mesh_scenario(old, bug);
+        let verdict = world.run_mesh_scenario(old, bug);
         world.scene.record_violation(verdict.map_err(|why| format!("mesh: {why}")));
     }
     world.report()
 }
 
 impl World {
-    fn mesh_scenario(&mut self, old: usize, bug: Option<Bug>) -> Result<(), String> {
+    fn run_mesh_scenario(&mut self, old: usize, bug: Option<Bug>) -> Result<(), String> {
         self.upgrade_for_gateways(old)?;
         self.deploy()?;
         for port in [SHOP_PORT, EDGE_PORT] {
@@ -97,7 +97,7 @@ impl World {
             let address = SocketAddr::new(self.hosts[CALLER_HOST].ip, port);
             self.people.spawn(send_load(self.scene.clone(), address, Arc::clone(&is_running)))
         });
-        self.canary_without_a_leader()?;
+        self.shift_traffic_during_leader_crash()?;
         self.lose_all_servers()?;
         is_running.store(false, Ordering::Relaxed);
         self.run_until(STEP_TIMEOUT, |_| load.iter().all(|task| task.is_finished()));
@@ -118,12 +118,12 @@ impl World {
         let listener = json!({"Name": "http", "Port": EDGE_PORT, "Protocol": "http"});
         let gateway = json!({"Kind": "api-gateway", "Name": "edge", "Listeners": [listener]});
         let names_old_server = format!("s{old}");
-        self.request_until(self.hosts[CALLER_HOST].http(), "PUT", "/v1/config", &gateway, |response| {
+        self.request_until(self.hosts[CALLER_HOST].http_address(), "PUT", "/v1/config", &gateway, |response| {
             let text = String::from_utf8_lossy(&response.body);
             text.contains("requires lictor 0.7") && text.contains(&names_old_server)
         })?;
         self.crash(old, false);
-        self.hosts[old].set_level(LEVEL);
+        self.hosts[old].set_level(HIGHEST_SUPPORTED_LEVEL);
         self.boot(old);
         self.put(CALLER_HOST, "/v1/config", &gateway)
     }
@@ -145,13 +145,13 @@ impl World {
         for (name, port) in [("shop", SHOP_PORT), ("batch", BATCH_PORT), ("stranger", STRANGER_PORT)] {
             let upstream = json!({"DestinationName": "api", "LocalBindAddress": front, "LocalBindPort": port});
             let connect = sidecar_definition(&json!({"Upstreams": [upstream]}));
-            self.put(CALLER_HOST, REGISTER, &json!({"Name": name, "Port": 1, "Connect": connect}))?;
+            self.put(CALLER_HOST, SERVICE_REGISTER_PATH, &json!({"Name": name, "Port": 1, "Connect": connect}))?;
         }
-        self.put(CALLER_HOST, REGISTER, &json!({"Name": "edge", "Kind": "api-gateway"}))
+        self.put(CALLER_HOST, SERVICE_REGISTER_PATH, &json!({"Name": "edge", "Kind": "api-gateway"}))
     }
 
     /// Moves all traffic to `v2` in steps. The leader loses power at one of the steps.
-    fn canary_without_a_leader(&mut self) -> Result<(), String> {
+    fn shift_traffic_during_leader_crash(&mut self) -> Result<(), String> {
         let crash_at = self.scene.random_below(4);
         for (step, percent) in [10, 50, 90, 100].into_iter().enumerate() {
             self.put(CALLER_HOST, "/v1/config", &splitter_entry(percent))?;
@@ -198,7 +198,7 @@ impl World {
         self.run_for(Duration::from_secs(2));
         let mut address = SocketAddr::new(self.hosts[CALLER_HOST].ip, STRANGER_PORT);
         match bug {
-            Some(Bug::FrozenProxy) => self.hosts[CALLER_HOST].stop(&self.ground, STEP_TIMEOUT, true),
+            Some(Bug::FrozenProxy) => self.hosts[CALLER_HOST].pause_process(&self.ground, STEP_TIMEOUT, true),
             Some(Bug::ProxyBypass) => address = SocketAddr::new(self.hosts[SERVICE_HOST].ip, VERSIONS[0].1),
             None => {}
         }
@@ -216,12 +216,12 @@ impl World {
         let ip = self.hosts[SERVICE_HOST].ip;
         for (version, port) in VERSIONS {
             let network = HostNetwork { net: self.ground.net.clone(), host: ip.into() };
-            let service = respond_with(version, self.scene.clone(), network, port);
+            let service = run_api_instance(version, self.scene.clone(), network, port);
             self.hosts[SERVICE_HOST].life.as_ref().ok_or("the agent is down")?.spawn(service);
             let (connect, meta) =
                 (sidecar_definition(&json!({"LocalServiceAddress": ip})), json!({"version": version}));
             let service = json!({"Name": "api", "ID": version, "Port": port, "Meta": meta, "Connect": connect});
-            self.put(SERVICE_HOST, REGISTER, &service)?;
+            self.put(SERVICE_HOST, SERVICE_REGISTER_PATH, &service)?;
         }
         Ok(())
     }
@@ -255,11 +255,11 @@ impl World {
         body: &Value,
         is_expected: impl Fn(&Response) -> bool,
     ) -> Result<(), String> {
-        let deadline = self.ground.clock.after(STEP_TIMEOUT);
+        let deadline = self.ground.clock.deadline_us(STEP_TIMEOUT);
         loop {
             match self.request(address, method, path, body) {
                 Some(response) if is_expected(&response) => return Ok(()),
-                other if self.ground.clock.us() > deadline => {
+                other if self.ground.clock.elapsed_us() > deadline => {
                     return Err(format!("{method} {address}{path} {body} still gets {other:?}"));
                 }
                 _ => {}
@@ -268,7 +268,7 @@ impl World {
     }
 
     fn put(&mut self, host: usize, path: &str, body: &Value) -> Result<(), String> {
-        self.request_until(self.hosts[host].http(), "PUT", path, body, |response| response.status == 200)
+        self.request_until(self.hosts[host].http_address(), "PUT", path, body, |response| response.status == 200)
     }
 
     fn until_response(&mut self, port: u16, path: &str, body: &str) -> Result<(), String> {
@@ -314,7 +314,7 @@ async fn send_load(scene: ClientContext, address: SocketAddr, is_running: Arc<At
 }
 
 /// Runs an instance of `api` that responds with its version.
-async fn respond_with(version: &'static str, scene: ClientContext, network: HostNetwork, port: u16) {
+async fn run_api_instance(version: &'static str, scene: ClientContext, network: HostNetwork, port: u16) {
     let address = ListenAddress::Tcp(SocketAddr::new(network.host.ip(), port));
     let listener = network.listen(&address).await.expect("the port is free");
     while let Ok((stream, _)) = listener.accept().await {

@@ -114,10 +114,10 @@ pub fn run(seed: u64, plan: Plan) -> Report {
     agent_raft::runtime::seed(seed);
     let mut world = World::new(seed, plan);
     if world.form_cluster() {
-        let mut clients = world.clients();
+        let mut clients = world.spawn_clients();
         world.inject_faults();
         world.heal();
-        world.finish(&mut clients);
+        world.stop_clients(&mut clients);
         world.converge();
         if plan.loses_one {
             world.crash_one_agent_permanently();
@@ -138,7 +138,7 @@ impl World {
         if plan.bugs.lying_disks {
             hosts.iter().for_each(|host| host.disks.acknowledge_before_flush());
         }
-        let doors = hosts.iter().map(Host::http).collect();
+        let doors = hosts.iter().map(Host::http_address).collect();
         let scene = ClientContext::new(seed, plan, &ground.net, &ground.trace, doors);
         let people = crate::runtime::new(seed);
         World { plan, ground, random, hosts, people, scene, lives: 0, may_exit: true }
@@ -152,18 +152,18 @@ impl World {
             host.step(&self.ground.clock);
         }
         self.people.block_on(async { tokio::time::sleep(Duration::from_micros(STEP_US)).await });
-        if self.ground.clock.us().is_multiple_of(10 * STEP_US) {
-            self.observe();
+        if self.ground.clock.elapsed_us().is_multiple_of(10 * STEP_US) {
+            self.check_all_agents();
         }
     }
 
     /// Runs until `is_done`, which is polled every 100 ms, returns true, or until `limit` elapses. Returns whether
     /// `is_done` returned true.
     fn run_until(&mut self, limit: Duration, mut is_done: impl FnMut(&mut World) -> bool) -> bool {
-        let ends = self.ground.clock.after(limit);
-        while self.ground.clock.us() < ends {
+        let ends = self.ground.clock.deadline_us(limit);
+        while self.ground.clock.elapsed_us() < ends {
             self.step();
-            if self.ground.clock.us().is_multiple_of(100 * STEP_US) && is_done(self) {
+            if self.ground.clock.elapsed_us().is_multiple_of(100 * STEP_US) && is_done(self) {
                 return true;
             }
         }
@@ -222,7 +222,7 @@ impl World {
             return false;
         }
         let scene = self.scene.clone();
-        let prepared = self.people.spawn(clients::prepare(scene));
+        let prepared = self.people.spawn(clients::create_node_and_sessions(scene));
         if !self.run_until(FORMATION_TIMEOUT, |_| prepared.is_finished()) {
             self.scene.record_violation(Err("convergence: the cluster takes no write".to_owned()));
             return false;
@@ -233,7 +233,7 @@ impl World {
         true
     }
 
-    fn clients(&self) -> JoinSet<()> {
+    fn spawn_clients(&self) -> JoinSet<()> {
         let _inside = self.people.enter();
         let (mut clients, scene) = (JoinSet::new(), || self.scene.clone());
         (0..4).for_each(|number| drop(clients.spawn(clients::run_kv_client(scene(), number))));
@@ -257,10 +257,10 @@ impl World {
     }
 
     /// Stops the clients and waits for them to exit.
-    fn finish(&mut self, clients: &mut JoinSet<()>) {
+    fn stop_clients(&mut self, clients: &mut JoinSet<()>) {
         self.run_for(Duration::from_millis(1_000));
         self.scene.writing.store(false, Ordering::Relaxed);
-        let last_changes = self.people.spawn(clients::make_last_changes(self.scene.clone()));
+        let last_changes = self.people.spawn(clients::write_final_watched_values(self.scene.clone()));
         self.run_until(DRAIN_TIMEOUT, |_| last_changes.is_finished());
         last_changes.abort();
         self.scene.running.store(false, Ordering::Relaxed);

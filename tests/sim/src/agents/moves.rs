@@ -26,12 +26,12 @@ impl Net {
     }
 
     /// Returns the simulation time of the next in-flight event.
-    pub fn next_due(&self) -> Option<u64> {
+    pub fn next_event_time_us(&self) -> Option<u64> {
         self.inner().events.first_key_value().map(|((us, _), _)| *us)
     }
 
     /// Makes `name` resolve to `ip`.
-    pub fn name(&self, name: &str, ip: IpAddr) {
+    pub fn set_dns_name(&self, name: &str, ip: IpAddr) {
         self.inner().names.insert(name.to_owned(), ip);
     }
 

@@ -22,7 +22,7 @@ use crate::trace::Trace;
 const DIAL_US_MAX: u64 = 3_000_000;
 
 /// The retry interval for traffic blocked by a partition, in microseconds.
-const RETRY_US: u64 = 100_000;
+const PARTITION_RETRY_INTERVAL_US: u64 = 100_000;
 
 /// The extra delay of a lost and retransmitted stream segment, in microseconds.
 const RETRANSMIT_DELAY_US: u64 = 200_000;
@@ -222,7 +222,7 @@ impl Net {
     /// Marks a host as down. If only the process died, the host's kernel resets the process's connections. After a
     /// power failure, peers get no reset until the host is up again.
     pub fn crash(&self, host: IpAddr, power_failed: bool) {
-        let late = self.delay();
+        let late = self.random_latency_us();
         let mut inner = self.inner();
         inner.up.remove(&host);
         inner.listeners.retain(|address, _| address.ip() != host);
@@ -237,12 +237,12 @@ impl Net {
             }
         }
         if !power_failed {
-            let at = self.clock.us() + late;
+            let at = self.clock.elapsed_us() + late;
             resets.into_iter().for_each(|reset| inner.schedule_event(at, reset));
         }
     }
 
-    fn delay(&self) -> u64 {
+    fn random_latency_us(&self) -> u64 {
         let weather = self.inner().weather;
         match self.random.happens(weather.spikes) {
             true => 20_000 + self.random.below(60_000),
@@ -255,13 +255,14 @@ impl Net {
         loop {
             let (event, number) = {
                 let mut inner = self.inner();
-                let Some(first) = inner.events.first_entry().filter(|first| first.key().0 <= self.clock.us()) else {
+                let Some(first) = inner.events.first_entry().filter(|first| first.key().0 <= self.clock.elapsed_us())
+                else {
                     return;
                 };
                 let number = first.key().1;
                 (first.remove(), number)
             };
-            self.trace.hash_value(self.clock.us() ^ (number << 40));
+            self.trace.hash_value(self.clock.elapsed_us() ^ (number << 40));
             match event {
                 Event::Letter { from, to, bytes } => self.deliver_datagram(from, to, bytes),
                 Event::Dial(dial) => self.deliver_dial(dial),
@@ -298,7 +299,7 @@ impl Net {
             (false, false) => 1,
         };
         for _ in 0..copies {
-            let at = self.clock.us() + self.delay();
+            let at = self.clock.elapsed_us() + self.random_latency_us();
             self.inner().schedule_event(at, Event::Letter { from, to, bytes: bytes.to_vec() });
         }
     }
@@ -308,7 +309,7 @@ impl Net {
         if inner.is_cut(from.ip(), inner.nats.host_at(to.ip())) {
             return;
         }
-        let Some((from, to)) = inner.nats.translate(from, to, bytes.len(), self.clock.us()) else { return };
+        let Some((from, to)) = inner.nats.translate(from, to, bytes.len(), self.clock.elapsed_us()) else { return };
         let letter = inner.sockets.get(&to).cloned().map(|socket| (socket, (bytes, from)));
         drop(inner);
         Effects { letter, ..Effects::default() }.perform();
@@ -317,10 +318,10 @@ impl Net {
     /// Opens a stream from a host.
     pub(super) fn dial(&self, from: IpAddr, to: SocketAddr) -> oneshot::Receiver<io::Result<SimStream>> {
         let (answer, answered) = oneshot::channel();
-        let there_and_back = self.delay() + self.delay();
+        let there_and_back = self.random_latency_us() + self.random_latency_us();
         let mut inner = self.inner();
         let port = FIRST_EPHEMERAL_PORT + u16::try_from(inner.next_sequence_number() % 40_000).expect("below 40,000");
-        let (since, from) = (self.clock.us(), SocketAddr::new(from, port));
+        let (since, from) = (self.clock.elapsed_us(), SocketAddr::new(from, port));
         inner.schedule_event(since + there_and_back, Event::Dial(Dial { from, to, since, answer }));
         answered
     }
@@ -329,13 +330,13 @@ impl Net {
         if dial.answer.is_closed() {
             return;
         }
-        let now = self.clock.us();
+        let now = self.clock.elapsed_us();
         let mut inner = self.inner();
         let (from, to) = (dial.from.ip(), dial.to.ip());
         let lives = inner.boot_number(from).zip(inner.boot_number(to)).filter(|_| !inner.nats.is_behind_nat(to, from));
         let Some((of_caller, of_called)) = lives.filter(|_| !inner.is_cut(from, to) && !inner.is_cut(to, from)) else {
             if now - dial.since < DIAL_US_MAX {
-                inner.schedule_event(now + RETRY_US, Event::Dial(dial));
+                inner.schedule_event(now + PARTITION_RETRY_INTERVAL_US, Event::Dial(dial));
                 return;
             }
             drop(inner);
@@ -361,7 +362,7 @@ impl Net {
     pub(super) fn segment_arrival_time(&self) -> u64 {
         let lost = self.inner().weather.lost;
         let again = if self.random.happens(lost) { RETRANSMIT_DELAY_US } else { 0 };
-        self.clock.us() + self.delay() + again
+        self.clock.elapsed_us() + self.random_latency_us() + again
     }
 
     pub(super) fn schedule_segment(inner: &mut Inner, connection: u64, to: usize, at: u64) {
@@ -369,7 +370,7 @@ impl Net {
     }
 
     fn deliver_segment(&self, connection: u64, to: usize) {
-        let now = self.clock.us();
+        let now = self.clock.elapsed_us();
         let effects = {
             let mut inner = self.inner();
             let Some(open) = inner.connections.get(&connection) else { return };
@@ -382,7 +383,7 @@ impl Net {
                 if open.is_stuck(to, now) {
                     break_connection(&mut inner, connection)
                 } else {
-                    inner.schedule_event(now + RETRY_US, Event::Piece { connection, to });
+                    inner.schedule_event(now + PARTITION_RETRY_INTERVAL_US, Event::Piece { connection, to });
                     Effects::default()
                 }
             } else if is_up != Some(receiver.life) || receiver.is_gone && (sender.is_gone || !open.is_closing(to)) {

@@ -15,7 +15,7 @@ pub(super) const WAKE_DEADLINE_MS: u64 = 2_000;
 
 impl World {
     /// Checks every agent.
-    pub(super) fn observe(&mut self) {
+    pub(super) fn check_all_agents(&mut self) {
         self.reap_exited_agents();
         let mut leading = Vec::new();
         for host in &self.hosts {
@@ -92,13 +92,13 @@ impl World {
 }
 
 /// A DNS query for the A records of `web.service.consul`.
-const QUESTION: &[u8] =
+const WEB_SERVICE_DNS_QUERY: &[u8] =
     b"\x00\x01\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x03web\x07service\x06consul\x00\x00\x01\x00\x01";
 
 /// Checks that DNS lists the instance of `web` exactly when its check is not critical. `web` has one instance, with one
 /// check.
 fn check_dns_matches_health(host: &Host, state: &State) -> Result<(), String> {
-    let Some(answer) = host.life.as_ref().and_then(|life| life.ask_dns(QUESTION)) else { return Ok(()) };
+    let Some(answer) = host.life.as_ref().and_then(|life| life.ask_dns(WEB_SERVICE_DNS_QUERY)) else { return Ok(()) };
     let check = state.checks.iter().find(|check| check.id == "web1").map(|check| check.status);
     let listed = answer.get(6..8).map_or(0, |count| u16::from_be_bytes([count[0], count[1]]));
     let expected = u16::from(check.is_some_and(|status| status != Status::Critical));

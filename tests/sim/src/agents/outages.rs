@@ -19,18 +19,18 @@ pub fn run(seed: u64, servers: usize) -> Report {
     let mut world = World::new(seed, plan);
     world.may_exit = false;
     if world.form_cluster() {
-        let mut clients = world.clients();
-        (0..6).for_each(|_| world.next_outage());
+        let mut clients = world.spawn_clients();
+        (0..6).for_each(|_| world.inject_next_outage());
         world.heal();
         world.expect_writes();
-        world.finish(&mut clients);
+        world.stop_clients(&mut clients);
         world.converge();
     }
     world.report()
 }
 
 impl World {
-    fn next_outage(&mut self) {
+    fn inject_next_outage(&mut self) {
         let pause = Duration::from_millis(self.random.below(1_500));
         self.run_for(pause);
         let (place, what) = (self.pick_fault_target(), self.random.below(8));

@@ -34,14 +34,14 @@ pub fn run(seed: u64) -> Outcome {
     agent_raft::runtime::seed(seed);
     let mut world = World::new(seed, Plan { servers: SERVERS, clients: 1, ..Plan::of(seed) });
     if world.form_cluster() {
-        let result = world.report_through_failures();
+        let result = world.check_reports_survive_failures();
         world.scene.record_violation(result);
     }
     world.report()
 }
 
 impl World {
-    fn report_through_failures(&mut self) -> Result<(), String> {
+    fn check_reports_survive_failures(&mut self) -> Result<(), String> {
         let fleet = Fleet::default();
         (0..SERVERS).try_for_each(|place| self.start_reporter(place, &fleet))?;
         for round in 0..2 {

@@ -47,7 +47,7 @@ impl Socket {
     fn is_reconnect(&self, transmit: &Transmit<'_>) -> bool {
         let is_handshake = transmit.contents.first().is_some_and(|flags| flags & 0x80 != 0);
         let contacts = self.first_contact_us.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_old = |first_us: &u64| self.net.clock.us() > first_us + FIRST_CONNECTION_US;
+        let is_old = |first_us: &u64| self.net.clock.elapsed_us() > first_us + FIRST_CONNECTION_US;
         is_handshake && contacts.get(&transmit.destination).is_some_and(is_old)
     }
 }
@@ -78,7 +78,11 @@ impl AsyncUdpSocket for Socket {
     ) -> Poll<io::Result<usize>> {
         let received = ready!(self.rx.lock().unwrap_or_else(PoisonError::into_inner).poll_recv(context));
         let (bytes, from) = received.ok_or(io::ErrorKind::BrokenPipe)?;
-        self.first_contact_us.lock().unwrap_or_else(PoisonError::into_inner).entry(from).or_insert(self.net.clock.us());
+        self.first_contact_us
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .entry(from)
+            .or_insert(self.net.clock.elapsed_us());
         let len = bytes.len().min(buffers[0].len());
         buffers[0][..len].copy_from_slice(&bytes[..len]);
         meta[0] = RecvMeta { addr: from, len, stride: len, ..RecvMeta::default() };

@@ -33,7 +33,7 @@ pub fn restore(seed: u64) -> Report {
 }
 
 /// Returns the first letters of a server's KV values, with consecutive duplicates removed.
-fn value_initials(host: &Host) -> Option<String> {
+fn first_letters_of_kv_values(host: &Host) -> Option<String> {
     let state = host.life.as_ref().and_then(AgentProcess::store)?.snapshot();
     let value = |number| {
         state.kv.get(&snapshot_key_name(number)).and_then(|entry| entry.value.first().copied().map(char::from))
@@ -125,7 +125,7 @@ impl World {
         if !self.run_until(TIMEOUT, |world| world.servers().all(has_last)) {
             return Err("snapshot: a server does not follow any more".to_owned());
         }
-        let found: Vec<Option<String>> = self.servers().map(value_initials).collect();
+        let found: Vec<Option<String>> = self.servers().map(first_letters_of_kv_values).collect();
         let is = |letter: &str| found.iter().all(|values| values.as_deref() == Some(letter));
         let went_back = indexes(self).iter().zip(&before).any(|(now, before)| now < before);
         match status {

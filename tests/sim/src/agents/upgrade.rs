@@ -16,7 +16,7 @@ use crate::world::Report;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long to verify that an outdated server is not added.
-const OUTDATED_SERVER_WATCH_TIME: Duration = Duration::from_secs(20);
+const OUTDATED_SERVER_CHECK_DURATION: Duration = Duration::from_secs(20);
 
 /// Runs the upgrade for `seed`. Call outside a runtime.
 ///
@@ -68,7 +68,7 @@ impl World {
             let consensus = world.hosts[0].life.as_ref().and_then(AgentProcess::consensus);
             consensus.is_some_and(|consensus| consensus.servers().iter().any(|server| server.node == "s4"))
         };
-        if self.run_until(OUTDATED_SERVER_WATCH_TIME, is_in) {
+        if self.run_until(OUTDATED_SERVER_CHECK_DURATION, is_in) {
             return Err("level: a server is added that cannot read the log".to_owned());
         }
         self.crash(4, false);

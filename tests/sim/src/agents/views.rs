@@ -75,7 +75,7 @@ pub fn run(seed: u64) -> Report {
 impl World {
     fn watch_through_faults(&mut self) -> Result<(), String> {
         let workload = Workload { scene: self.scene.clone(), observations: Arc::default() };
-        let operator = self.people.spawn(workload.clone().operate());
+        let operator = self.people.spawn(workload.clone().run_operator());
         let fault_after = 2 + self.scene.random_below(CHANGES - 4);
         self.run_until(PHASE_TIMEOUT, |_| workload.observations().changes >= fault_after);
         self.replace_leader();
@@ -88,13 +88,15 @@ impl World {
             ));
         }
         self.people.block_on(operator).expect("the operator does not panic");
-        let metrics =
-            self.hosts[SERVERS].life.as_ref().and_then(|life| life.with_agent(|agent| agent.metrics().prometheus(&[])));
+        let metrics = self.hosts[SERVERS]
+            .life
+            .as_ref()
+            .and_then(|life| life.with_agent(|agent| agent.metrics().render_prometheus(&[])));
         let is_used = |line: &str| line.strip_prefix("consul_view_hits ").is_some_and(|count| count != "0");
         if !metrics.is_some_and(|metrics| metrics.lines().any(is_used)) {
             return Err("views: no view answered a query".to_owned());
         }
-        let compared = workload.observations().compare()?;
+        let compared = workload.observations().compare_with_direct_reads()?;
         self.note(&format!("{compared} responses equal direct reads"));
         Ok(())
     }
@@ -110,7 +112,7 @@ impl World {
             self.boot(follower);
         }
         match self.random.below(3) {
-            0 => self.hosts[leader].stop(&self.ground, PHASE_TIMEOUT, true),
+            0 => self.hosts[leader].pause_process(&self.ground, PHASE_TIMEOUT, true),
             _ => self.crash(leader, false),
         }
         let has_successor =
@@ -135,7 +137,7 @@ impl Observations {
 
     /// Compares each watcher response with the direct read at the same index, and returns the number of responses
     /// compared. The cluster's own writes create a few indexes that have no direct read.
-    fn compare(&self) -> Result<usize, String> {
+    fn compare_with_direct_reads(&self) -> Result<usize, String> {
         let mut compared = 0;
         for (query, index, body) in &self.watched {
             match self.direct.get(&(*query, *index)) {
@@ -169,7 +171,7 @@ impl Workload {
                 let mut client =
                     self.scene.client("operator", leaders[self.scene.random_below(leaders.len())]).with_token(token);
                 match request_with_timeout(&mut client, method, path, body.clone(), Duration::from_millis(500)).await {
-                    Some(response) if response.status < 500 || is_duplicate(&response) => return response,
+                    Some(response) if response.status < 500 || is_already_applied_error(&response) => return response,
                     _ => {}
                 }
             }
@@ -186,7 +188,7 @@ impl Workload {
         self.put("/v1/acl/token", token).await;
     }
 
-    async fn operate(self) {
+    async fn run_operator(self) {
         self.send("", "PUT", "/v1/acl/bootstrap", json!({"BootstrapSecret": ROOT}).to_string()).await;
         self.put("/v1/acl/policy", reader_policy("")).await;
         let found = self.send(ROOT, "GET", "/v1/acl/policy/name/reader", "").await.json();
@@ -205,7 +207,7 @@ impl Workload {
             self.scene.pause(0, 30).await;
             match self.scene.random_below(12) {
                 _ if change == restore_at => drop(self.send(ROOT, "PUT", "/v1/snapshot", snapshot.clone()).await),
-                kind if kind == 0 || change == restrict_at => self.restrict(&policy_path).await,
+                kind if kind == 0 || change == restrict_at => self.deny_random_resource(&policy_path).await,
                 1 if self.observations().expected[&1].status == 200 => {
                     self.send(ROOT, "DELETE", &format!("/v1/acl/token/{READER_ACCESSOR}"), "").await;
                 }
@@ -227,7 +229,7 @@ impl Workload {
         choices[self.scene.random_below(choices.len())]
     }
 
-    async fn restrict(&self, policy_path: &str) {
+    async fn deny_random_resource(&self, policy_path: &str) {
         let hidden = self.pick(&[r#"node "n0""#, r#"node "n1""#, r#"service "api""#, r#"service "proxy""#]);
         self.put(policy_path, reader_policy(&format!(r#"{hidden} {{ policy = "deny" }}"#))).await;
     }
@@ -297,6 +299,6 @@ impl Workload {
 }
 
 /// Returns whether a retried write was rejected because an earlier attempt succeeded and its response was lost.
-fn is_duplicate(response: &Response) -> bool {
+fn is_already_applied_error(response: &Response) -> bool {
     String::from_utf8_lossy(&response.body).contains("already")
 }

@@ -70,7 +70,7 @@ impl KvClient {
     async fn put(&mut self) -> Option<()> {
         let (key, value) = (self.key(), self.value());
         let written = self.write(&key, "", &value).await?;
-        self.scene.oracle.record_violation(ensure_holds(written, || format!("kv: a put of {key} was refused")));
+        self.scene.oracle.record_violation(ensure_true(written, || format!("kv: a put of {key} was refused")));
         Some(())
     }
 
@@ -81,9 +81,9 @@ impl KvClient {
         let right = self.scene.random.happens(600);
         let index = if right { index } else { index + 1_000_000 };
         let written = self.write(&key, &format!("?cas={index}"), &value).await?;
-        self.scene.oracle.record_violation(ensure_holds(written == right, || {
-            format!("kv: cas={index} of {key} answered {written}")
-        }));
+        self.scene
+            .oracle
+            .record_violation(ensure_true(written == right, || format!("kv: cas={index} of {key} answered {written}")));
         Some(())
     }
 
@@ -154,6 +154,6 @@ pub(crate) fn value(entry: &Value) -> Option<String> {
     String::from_utf8(decoded).ok()
 }
 
-fn ensure_holds(holds: bool, what: impl FnOnce() -> String) -> Result<(), String> {
+fn ensure_true(holds: bool, what: impl FnOnce() -> String) -> Result<(), String> {
     if holds { Ok(()) } else { Err(what()) }
 }

@@ -15,14 +15,14 @@ pub async fn run(scene: ClientContext, number: u64) {
     let mut client = scene.client(&format!("lock{number}"));
     while Instant::now() < scene.ends {
         if let Some(mut left) = create(&scene, &mut client).await {
-            compete(&scene, &mut client, &mut left).await;
+            contend_for_lock(&scene, &mut client, &mut left).await;
         }
         scene.pause(50, 500).await;
     }
 }
 
 /// Makes up to 10 attempts to acquire the lock with one session, then destroys the session.
-async fn compete(scene: &ClientContext, client: &mut Client, left: &mut TrackedSession) {
+async fn contend_for_lock(scene: &ClientContext, client: &mut Client, left: &mut TrackedSession) {
     for _ in 0..10 {
         if Instant::now() > scene.ends {
             return;
@@ -40,7 +40,7 @@ async fn compete(scene: &ClientContext, client: &mut Client, left: &mut TrackedS
                     alive_until,
                 );
                 scene.oracle.record_violation(verdict);
-                if !hold(scene, client, left).await {
+                if !hold_lock(scene, client, left).await {
                     return;
                 }
             }
@@ -55,7 +55,7 @@ async fn compete(scene: &ClientContext, client: &mut Client, left: &mut TrackedS
 }
 
 /// Holds the lock for a while. Returns whether the session is still usable.
-async fn hold(scene: &ClientContext, client: &mut Client, left: &mut TrackedSession) -> bool {
+async fn hold_lock(scene: &ClientContext, client: &mut Client, left: &mut TrackedSession) -> bool {
     for _ in 0..scene.random.below(4) {
         scene.pause(100, 2_000).await;
         renew_and_record(scene, client, left).await;

@@ -54,7 +54,7 @@ impl ClientContext {
     /// # Errors
     /// The connection was refused or broke.
     pub async fn read(&self, client: &mut Client, query: &str, parameters: &str) -> io::Result<Response> {
-        let floor = self.oracle.checks().index.floor(query);
+        let floor = self.oracle.checks().index.min_valid_index(query);
         let response = client.request("GET", &format!("{query}{parameters}"), "").await?;
         if matches!(response.status, 200 | 404) {
             let verdict = self.oracle.checks().index.check_response_index(query, floor, response.index);

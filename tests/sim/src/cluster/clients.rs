@@ -92,7 +92,7 @@ pub async fn run_kv_client(scene: ClientContext, number: u64) {
 /// Performs a linearizable read of a key.
 async fn get(scene: &ClientContext, id: &str, life: &ServerProcess, key: &str) -> Option<(KeyState, u64)> {
     let mode = if scene.random.happens(300) { ReadMode::Quorum } else { ReadMode::Lease };
-    let floor = scene.checks().index.floor(id);
+    let floor = scene.checks().index.min_valid_index(id);
     let believes_itself = scene.plan.bugs.stale_leader_reads && life.consensus.leadership().is_self;
     if !believes_itself {
         timeout(REQUEST_TIMEOUT, life.gone.run_until_crashed(life.consensus.barrier(mode))).await.ok()??.ok()?;

@@ -20,7 +20,7 @@ use crate::outside::SimRandom;
 use crate::trace::Trace;
 
 /// How long a request waits for a leader.
-const HOLD_TIME: Duration = Duration::from_secs(1);
+const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A server process, from its start until it crashes.
 #[derive(Clone)]
@@ -150,7 +150,7 @@ impl Servers {
             server: Self::server(id),
             bootstrap: false,
             timing,
-            hold_time: HOLD_TIME,
+            hold_time: LEADER_WAIT_TIMEOUT,
             disk: disks.open(None).await.expect("simulated disks open"),
             transport: Arc::new(SimTransport { from: id.to_owned(), gone: gone.clone(), wires: self.wires.clone() }),
             store: store.clone(),
@@ -165,7 +165,7 @@ impl Servers {
             }
         };
         self.trace.note(format_args!("{id} is up"));
-        self.wires.plug(id, consensus.clone());
+        self.wires.connect_server(id, consensus.clone());
         tokio::spawn(crash_when_stopped(self.clone(), id.to_owned(), consensus.clone(), gone.clone()));
         let life = ServerProcess { id: id.to_owned(), consensus, store, gone };
         if let Some(host) = self.hosts().get_mut(id) {
@@ -186,7 +186,7 @@ impl Servers {
         };
         self.trace.note(format_args!("{id} crashes"));
         life.gone.trigger();
-        self.wires.unplug(id);
+        self.wires.disconnect_server(id);
         let disks = self.hosts().get(id).map(|host| host.disks.clone());
         if let Some(disks) = disks {
             disks.crash();
@@ -196,7 +196,7 @@ impl Servers {
 
 /// Crashes a server whose Raft stops on its own, so that the server restarts as under a supervisor.
 async fn crash_when_stopped(servers: Servers, id: String, consensus: Consensus, gone: Arc<CrashSignal>) {
-    if let Some(why) = gone.run_until_crashed(consensus.stopped()).await {
+    if let Some(why) = gone.run_until_crashed(consensus.wait_for_fatal_error()).await {
         servers.trace.note(format_args!("{id} stopped: {why}"));
         drop(consensus);
         servers.crash(&id);

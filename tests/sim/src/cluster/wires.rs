@@ -103,12 +103,12 @@ impl RaftNetwork {
     }
 
     /// Connects a server to the network.
-    pub fn plug(&self, id: &str, consensus: Consensus) {
+    pub fn connect_server(&self, id: &str, consensus: Consensus) {
         self.inner().up.insert(id.to_owned(), consensus);
     }
 
     /// Disconnects a server from the network.
-    pub fn unplug(&self, id: &str) {
+    pub fn disconnect_server(&self, id: &str) {
         let unplugged = self.inner().up.remove(id);
         // Drop the consensus handle outside the lock, because dropping it may send a message.
         drop(unplugged);

@@ -10,7 +10,7 @@ use super::api::{Api, RECOVERY_TIMEOUT, retry, uuid};
 use super::host::Address;
 use super::plan::Datacenter::{self, Edge, Hub, Peer, Replica};
 use super::plan::{Node, Plan};
-use super::workload::{READERS, Workload};
+use super::workload::{READER_TOKEN_NUMBERS, Workload};
 
 /// How long before its issue time a certificate becomes valid, in seconds.
 const CERTIFICATE_BACKDATING_SECONDS: f64 = 3600.0;
@@ -30,16 +30,16 @@ impl Checks {
         }
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         // Check the hub first, because the other federated datacenters need the WAN to authorize requests.
-        retry("renewal", deadline, || self.certificates(&[Hub])).await?;
-        retry("federation", deadline, || self.members()).await?;
-        retry("renewal", deadline, || self.certificates(&[Replica, Edge, Peer])).await?;
-        retry("federation", deadline, || self.routes()).await?;
-        retry("raft", deadline, || self.voters()).await?;
-        retry("replication", deadline, || self.replicas()).await?;
-        retry("replication", deadline, || self.replication_status()).await?;
-        retry("acl", deadline, || self.tokens()).await?;
-        retry("peering", deadline, || self.exported_service()).await?;
-        retry("durability", deadline, || self.ledger()).await
+        retry("renewal", deadline, || self.check_certificates_are_valid(&[Hub])).await?;
+        retry("federation", deadline, || self.check_wan_members()).await?;
+        retry("renewal", deadline, || self.check_certificates_are_valid(&[Replica, Edge, Peer])).await?;
+        retry("federation", deadline, || self.check_routes()).await?;
+        retry("raft", deadline, || self.check_all_servers_are_voters()).await?;
+        retry("replication", deadline, || self.check_replicated_data()).await?;
+        retry("replication", deadline, || self.check_replication_status()).await?;
+        retry("acl", deadline, || self.check_tokens()).await?;
+        retry("peering", deadline, || self.check_exported_service()).await?;
+        retry("durability", deadline, || self.check_acknowledged_writes()).await
     }
 
     fn nodes(&self, datacenters: &[Datacenter]) -> Vec<Node> {
@@ -51,7 +51,7 @@ impl Checks {
     }
 
     /// Checks that every agent presents a certificate that is valid now.
-    async fn certificates(&self, datacenters: &[Datacenter]) -> Result<(), String> {
+    async fn check_certificates_are_valid(&self, datacenters: &[Datacenter]) -> Result<(), String> {
         let valid = 1.0..=self.plan.certificate_lifetime.as_secs_f64() + CERTIFICATE_BACKDATING_SECONDS;
         for node in self.nodes(datacenters) {
             let gauges = self.api.list(node, "agent/metrics", "/Gauges").await?;
@@ -66,7 +66,7 @@ impl Checks {
     }
 
     /// Checks that every server lists exactly the federated servers as alive.
-    async fn members(&self) -> Result<(), String> {
+    async fn check_wan_members(&self) -> Result<(), String> {
         let servers = self.servers(&Datacenter::FEDERATED);
         let expected: BTreeSet<_> =
             servers.iter().map(|node| format!("{}.{}", node.name(), node.datacenter.name())).collect();
@@ -83,7 +83,7 @@ impl Checks {
     }
 
     /// Checks that every agent reaches the leader of every datacenter.
-    async fn routes(&self) -> Result<(), String> {
+    async fn check_routes(&self) -> Result<(), String> {
         for node in self.nodes(&Datacenter::FEDERATED) {
             for dc in Datacenter::FEDERATED.map(Datacenter::name) {
                 self.api.send_ok(node, &format!("GET kv/ledger/{dc}/first?consistent&dc={dc}"), "").await?;
@@ -93,7 +93,7 @@ impl Checks {
     }
 
     /// Checks that every server is a voter, so that the next fault may hit any server.
-    async fn voters(&self) -> Result<(), String> {
+    async fn check_all_servers_are_voters(&self) -> Result<(), String> {
         for datacenter in Datacenter::ALL {
             let node = datacenter.first_server();
             let servers = self.api.list(node, "operator/raft/configuration", "/Servers").await?;
@@ -104,7 +104,7 @@ impl Checks {
     }
 
     /// Checks that replicated keys and config entries equal those of the hub.
-    async fn replicas(&self) -> Result<(), String> {
+    async fn check_replicated_data(&self) -> Result<(), String> {
         for (replica, path, [name, value]) in [
             (Replica, "kv/app/?recurse", ["Key", "Value"]),
             (Edge, "kv/app/?recurse", ["Key", "Value"]),
@@ -126,7 +126,7 @@ impl Checks {
     }
 
     /// Checks that no server reports a replication error or lag.
-    async fn replication_status(&self) -> Result<(), String> {
+    async fn check_replication_status(&self) -> Result<(), String> {
         for node in self.servers(&[Replica, Edge]) {
             let sources = self.api.list(node, "operator/replication", "").await?;
             if let Some(status) = sources.iter().find(|status| status["Error"] != "" || status["BehindMs"] != 0) {
@@ -137,9 +137,9 @@ impl Checks {
     }
 
     /// Checks that every agent accepts the tokens that the hub has, and rejects the tokens that the hub has deleted.
-    async fn tokens(&self) -> Result<(), String> {
+    async fn check_tokens(&self) -> Result<(), String> {
         let tokens = self.api.list(Hub.first_server(), "acl/tokens", "").await?;
-        for reader in READERS {
+        for reader in READER_TOKEN_NUMBERS {
             let exists = tokens.iter().any(|token| token["AccessorID"] == uuid(reader << 8));
             for node in self.nodes(&Datacenter::FEDERATED) {
                 let response = self.api.with_token(&uuid(reader)).send(node, "GET kv/app/first", "").await?;
@@ -150,7 +150,7 @@ impl Checks {
     }
 
     /// Checks that the peer sees the healthy service of the hub's client agent.
-    async fn exported_service(&self) -> Result<(), String> {
+    async fn check_exported_service(&self) -> Result<(), String> {
         let node = Peer.first_server();
         let instances = self.api.list(node, "health/service/web?peer=hub&passing&consistent", "").await?;
         check_equal(node, "imported instances", &instances.len(), &1)
@@ -158,7 +158,7 @@ impl Checks {
 
     /// Checks that each datacenter has all writes that it acknowledged, and no write that was addressed to another
     /// datacenter.
-    async fn ledger(&self) -> Result<(), String> {
+    async fn check_acknowledged_writes(&self) -> Result<(), String> {
         for datacenter in Datacenter::FEDERATED {
             let (node, prefix) = (datacenter.first_server(), format!("ledger/{}/", datacenter.name()));
             let keys: BTreeSet<_> =

@@ -44,7 +44,7 @@ pub(crate) fn advance<N>(
     ground.net.deliver();
     for Host { name, life, .. } in hosts {
         let Some(life) = life else { continue };
-        log::set_log_prefix(name, ground.clock.us());
+        log::set_log_prefix(name, ground.clock.elapsed_us());
         life.run_for_ms(step_ms);
         if let Some(cause) = life.failure() {
             return Err(format!("agent: {name} {cause}"));
@@ -65,8 +65,8 @@ pub(crate) trait Driver {
     fn step(&mut self) -> Result<(), String>;
 
     fn run_for(&mut self, time: Duration) -> Result<(), String> {
-        let end_us = self.ground().clock.after(time);
-        while self.ground().clock.us() < end_us {
+        let end_us = self.ground().clock.deadline_us(time);
+        while self.ground().clock.elapsed_us() < end_us {
             self.step()?;
         }
         Ok(())

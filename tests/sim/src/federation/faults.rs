@@ -62,14 +62,18 @@ impl Federation {
 
     /// Boots hosts in random order, within a few seconds.
     pub(super) fn boot(&mut self, scope: Scope) -> Result<(), String> {
-        self.stagger(scope, |world, position| world.hosts[position].boot(&world.ground))
+        self.apply_to_hosts_in_random_order(scope, |world, position| world.hosts[position].boot(&world.ground))
     }
 
     fn set_clocks(&mut self, scope: Scope, error_ms: i64) -> Result<(), String> {
-        self.stagger(scope, |world, position| world.hosts[position].wall.set(error_ms))
+        self.apply_to_hosts_in_random_order(scope, |world, position| world.hosts[position].wall.set_offset_ms(error_ms))
     }
 
-    fn stagger(&mut self, scope: Scope, action: impl Fn(&mut Self, usize)) -> Result<(), String> {
+    fn apply_to_hosts_in_random_order(
+        &mut self,
+        scope: Scope,
+        action: impl Fn(&mut Self, usize),
+    ) -> Result<(), String> {
         let mut positions: Vec<_> = (0..self.hosts.len()).filter(|at| scope.contains(self.hosts[*at].node)).collect();
         positions.sort_by_cached_key(|_| self.random.u64());
         positions.into_iter().try_for_each(|position| {

@@ -64,7 +64,7 @@ impl Federation {
     }
 
     fn run(&mut self) -> Result<(), String> {
-        self.install()?;
+        self.set_up_datacenters()?;
         self.check()?;
         for fault in self.plan.faults.clone() {
             self.writer = Some(self.users.spawn(self.workload.clone().run()));
@@ -78,13 +78,13 @@ impl Federation {
     }
 
     fn check(&mut self) -> Result<(), String> {
-        let started_us = self.ground.clock.us();
+        let started_us = self.ground.clock.elapsed_us();
         self.ground.trace.note(format_args!("checking"));
         self.complete(
             Checks { api: self.api.clone(), plan: self.plan.clone(), workload: self.workload.clone() }.run(),
         )?;
         let (seconds, writes) =
-            ((self.ground.clock.us() - started_us) / 1_000_000, self.workload.ledger().acknowledged.len());
+            ((self.ground.clock.elapsed_us() - started_us) / 1_000_000, self.workload.ledger().acknowledged.len());
         self.ground.trace.note(format_args!("recovered after {seconds} s with {writes} ledger writes"));
         Ok(())
     }
@@ -121,7 +121,7 @@ impl Driver for Federation {
 
     fn step(&mut self) -> Result<(), String> {
         let SharedEnvironment { clock, net, .. } = &self.ground;
-        let is_idle = net.next_due().is_none_or(|due| due > clock.us() + IDLE_STEP_MS * 1_000);
+        let is_idle = net.next_event_time_us().is_none_or(|due| due > clock.elapsed_us() + IDLE_STEP_MS * 1_000);
         driver::advance(&self.ground, &mut self.hosts, &self.users, if is_idle { IDLE_STEP_MS } else { STEP_MS })
     }
 }

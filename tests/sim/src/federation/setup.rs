@@ -20,7 +20,7 @@ const POLICIES: [(&str, &str, Option<&str>); 3] = [
 ];
 
 impl Federation {
-    pub(super) fn install(&mut self) -> Result<(), String> {
+    pub(super) fn set_up_datacenters(&mut self) -> Result<(), String> {
         self.partition(None);
         for datacenter in [Hub, Peer] {
             self.host(datacenter.first_server()).config["acl"]["tokens"]["initial_management"] = json!(ROOT_TOKEN);

@@ -13,7 +13,7 @@ use super::plan::{Datacenter, Node};
 use crate::outside::SimRandom;
 
 /// The read-only tokens that are created and deleted. Token `n` has the secret `uuid(n)`.
-pub(super) const READERS: Range<u64> = 100..103;
+pub(super) const READER_TOKEN_NUMBERS: Range<u64> = 100..103;
 
 /// The number of replicated keys. It is large enough that a later write rarely hides a write that was not replicated.
 const KEYS: u64 = 16;
@@ -59,7 +59,7 @@ impl Workload {
         let Workload { api, random, .. } = &self;
         let (node, target) = (random.pick(&self.nodes), random.pick(&Datacenter::FEDERATED));
         let (dc, value, key) = (target.name(), random.below(1 << 40), random.below(KEYS));
-        let reader = READERS.start + random.below(READERS.end - READERS.start);
+        let reader = READER_TOKEN_NUMBERS.start + random.below(READER_TOKEN_NUMBERS.end - READER_TOKEN_NUMBERS.start);
         let (secret, accessor, service) = (uuid(reader), uuid(reader << 8), format!("service{}", key % 3));
         let (request, body) = match random.below(12) {
             0..2 => {

@@ -34,23 +34,23 @@ impl Checks {
         let deadline = Instant::now() + limit;
         // Check from the hub to the site first, because a request from a site would reopen the site's NAT.
         for device in &self.devices {
-            retry("reachability", deadline, || self.hub_reaches(device)).await?;
+            retry("reachability", deadline, || self.check_hub_reaches_device(device)).await?;
         }
         for device in &self.devices {
-            retry("reachability", deadline, || self.reaches_hub(device)).await?;
-            retry("raft", deadline, || self.voters(&device.servers, device.token)).await?;
-            let keys = retry("policy", deadline, || self.keys(device.servers[0], device.token)).await?;
+            retry("reachability", deadline, || self.check_device_reaches_hub(device)).await?;
+            retry("raft", deadline, || self.check_all_servers_are_voters(&device.servers, device.token)).await?;
+            let keys = retry("policy", deadline, || self.read_and_check_keys(device.servers[0], device.token)).await?;
             if let Some(key) = device.acknowledged.difference(&keys).next() {
                 return Err(format!("durability: device {} has lost {key}", device.id));
             }
         }
-        retry("raft", deadline, || self.voters(&self.hub, ROOT_TOKEN)).await?;
-        retry("policy", deadline, || self.keys(self.hub[0], ROOT_TOKEN)).await?;
-        retry("listing", deadline, || self.listing()).await
+        retry("raft", deadline, || self.check_all_servers_are_voters(&self.hub, ROOT_TOKEN)).await?;
+        retry("policy", deadline, || self.read_and_check_keys(self.hub[0], ROOT_TOKEN)).await?;
+        retry("listing", deadline, || self.check_site_listing()).await
     }
 
     /// Checks that every hub server reaches this device under the name of the device's site.
-    pub async fn hub_reaches(&self, device: &Device) -> Result<(), String> {
+    pub async fn check_hub_reaches_device(&self, device: &Device) -> Result<(), String> {
         let request = format!("GET kv/device?raw&consistent&dc={}", site_name(device.site));
         for node in self.hub.iter().copied() {
             check_equal(node, &request, &self.api.send_ok(node, &request, "").await?.json(), &device.id.into())?;
@@ -59,7 +59,7 @@ impl Checks {
     }
 
     /// Checks that every server of a device can use each site policy that applies to the device.
-    async fn reaches_hub(&self, device: &Device) -> Result<(), String> {
+    async fn check_device_reaches_hub(&self, device: &Device) -> Result<(), String> {
         let api = self.api.with_token(device.token);
         for node in device.servers.iter().copied() {
             api.send_ok(node, &format!("PUT kv/sites/{}/open?dc=hub", site_name(device.site)), "").await?;
@@ -73,7 +73,7 @@ impl Checks {
     }
 
     /// Checks that every server is a voter, so that the next fault may hit any server.
-    async fn voters(&self, servers: &[Node], token: &str) -> Result<(), String> {
+    async fn check_all_servers_are_voters(&self, servers: &[Node], token: &str) -> Result<(), String> {
         let members = self.api.with_token(token).list(servers[0], "operator/raft/configuration", "/Servers").await?;
         check_equal(
             servers[0],
@@ -84,7 +84,7 @@ impl Checks {
     }
 
     /// Returns all keys of a datacenter. Fails if a forbidden write has taken effect, even without an acknowledgment.
-    async fn keys(&self, node: Node, token: &str) -> Result<BTreeSet<String>, String> {
+    async fn read_and_check_keys(&self, node: Node, token: &str) -> Result<BTreeSet<String>, String> {
         let keys: BTreeSet<_> =
             self.api.with_token(token).list(node, "kv/?keys", "").await?.iter().map(json_to_plain_string).collect();
         check_equal(node, "forbidden write", &keys.iter().find(|key| key.ends_with("forbidden")), &None)?;
@@ -92,7 +92,7 @@ impl Checks {
     }
 
     /// Checks that every hub server lists exactly the admitted sites, as online and without pending devices.
-    async fn listing(&self) -> Result<(), String> {
+    async fn check_site_listing(&self) -> Result<(), String> {
         let expected: BTreeSet<_> = self.devices.iter().map(|device| site_name(device.site) + " online []").collect();
         for node in self.hub.iter().copied() {
             let sites = self.api.list(node, "sites", "").await?;

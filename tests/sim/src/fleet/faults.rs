@@ -15,10 +15,10 @@ use crate::federation::host::Address;
 
 /// The time until the hub notices an outage. A hub lists a silent site as offline after 80 seconds, and the hub's first
 /// request restarts that timer once.
-const OUTAGE_ONSET: Duration = Duration::from_secs(110);
+const OUTAGE_DETECTION_TIME: Duration = Duration::from_secs(110);
 
 /// The simulated part of each day of a long outage. It covers an election and a connection attempt.
-const DAILY_SAMPLE: Duration = Duration::from_secs(12);
+const SIMULATED_TIME_PER_OUTAGE_DAY: Duration = Duration::from_secs(12);
 
 #[derive(Default)]
 pub(super) struct ActiveFault {
@@ -33,8 +33,8 @@ pub(super) struct ActiveFault {
 
 impl SiteClock {
     pub(super) fn apply(self, wall: &WallClock) {
-        wall.set(0);
-        wall.set(match self {
+        wall.set_offset_ms(0);
+        wall.set_offset_ms(match self {
             SiteClock::Correct => 0,
             SiteClock::In1970 => -wall.wall_ms().cast_signed(),
             SiteClock::Ahead(days) => days * SECONDS_PER_DAY * 1_000,
@@ -54,7 +54,7 @@ impl Fleet {
                 if outage != Outage::Hub && self.device_at(site).is_some() {
                     self.check_listed_offline(site)?;
                 }
-                DAILY_SAMPLE
+                SIMULATED_TIME_PER_OUTAGE_DAY
             }
             Fault::PacketLoss(time) => {
                 self.ground.net.set_conditions(NetworkConditions { lost: 100, ..NetworkConditions::LOSSY });
@@ -62,7 +62,7 @@ impl Fleet {
             }
             Fault::Rebind | Fault::ToggleUdp => {
                 self.plan.sites[site].blocks_udp ^= fault == Fault::ToggleUdp;
-                self.rebind(site);
+                self.replace_site_nat(site);
                 Duration::ZERO
             }
             Fault::StepClock(clock) | Fault::RebootWithClock(clock) => {
@@ -74,18 +74,19 @@ impl Fleet {
                 Duration::ZERO
             }
         };
-        self.fault.end_us = Some(self.ground.clock.after(remaining));
+        self.fault.end_us = Some(self.ground.clock.deadline_us(remaining));
         Ok(())
     }
 
-    pub(super) fn rebind(&self, site: usize) {
+    pub(super) fn replace_site_nat(&self, site: usize) {
         for node in self.nodes(|node| node.site() == Some(site)) {
             self.ground.net.replace_nat(node.ip(), self.plan.sites[site].blocks_udp);
         }
     }
 
     pub(super) fn start_outage(&mut self, outage: Outage, site: usize) -> Result<(), String> {
-        let (view, hub, servers) = (self.read_site(site)?, self.hub(), self.nodes(|node| node.site() == Some(site)));
+        let (view, hub, servers) =
+            (self.read_site(site)?, self.hub_servers(), self.nodes(|node| node.site() == Some(site)));
         let holder = hub.iter().position(|node| view["HubServer"] == node.name()).unwrap_or(0);
         self.ground.trace.note(format_args!("outage starts; {} is at {}", site_name(site), view["HubServer"]));
         match outage {
@@ -103,17 +104,17 @@ impl Fleet {
 
     /// Moves all wall clocks and monotonic clocks a day at a time, and simulates a few seconds of each day.
     fn skip_week(&mut self) -> Result<(), String> {
-        self.run_for(OUTAGE_ONSET)?;
+        self.run_for(OUTAGE_DETECTION_TIME)?;
         (0..7).try_for_each(|_| {
             let day = Duration::from_secs(SECONDS_PER_DAY.cast_unsigned());
             self.ground.clock.advance(day.as_secs() * 1_000);
             self.hosts.iter().filter_map(|host| host.life.as_ref()).for_each(|life| life.advance_clock(day));
-            self.run_for(DAILY_SAMPLE)
+            self.run_for(SIMULATED_TIME_PER_OUTAGE_DAY)
         })
     }
 
     pub(super) fn end_fault_if_due(&mut self) {
-        if self.fault.end_us.is_some_and(|end_us| end_us <= self.ground.clock.us()) {
+        if self.fault.end_us.is_some_and(|end_us| end_us <= self.ground.clock.elapsed_us()) {
             self.ground.trace.note(format_args!("the fault ends"));
             self.fault = ActiveFault { unplugged: self.fault.unplugged, ..ActiveFault::default() };
             self.ground.net.set_conditions(NetworkConditions::RELIABLE);
@@ -134,7 +135,7 @@ impl Fleet {
     }
 
     pub(super) fn apply_partitions(&self) {
-        let (ActiveFault { offline, isolated, unplugged, .. }, hub) = (&self.fault, self.hub());
+        let (ActiveFault { offline, isolated, unplugged, .. }, hub) = (&self.fault, self.hub_servers());
         let is_cut = |host: IpAddr, other: IpAddr| {
             offline.iter().chain(isolated).chain(unplugged).any(|node| node.ip() == host)
                 && hub.iter().any(|node| node.ip() == other)

@@ -14,13 +14,13 @@ use crate::world::Report;
 
 /// The burst size in the documented quota of a site. `REQUESTS_PER_SECOND` and `BYTES_PER_REQUEST` belong to the same
 /// quota.
-const BURST: u32 = 250;
+const QUOTA_BURST_REQUESTS: u32 = 250;
 const REQUESTS_PER_SECOND: u32 = 50;
 const BYTES_PER_REQUEST: usize = 32 << 10;
 
 /// The tolerance for the flood's duration. It allows for the latency of the last requests, and for the site's own
 /// background requests.
-const TOLERANCE: Duration = Duration::from_secs(2);
+const FLOOD_DURATION_TOLERANCE: Duration = Duration::from_secs(2);
 
 /// The longest time for a request of a site that is not throttled.
 const LATENCY_MAX: Duration = Duration::from_millis(200);
@@ -49,7 +49,7 @@ impl Load {
     fn duration(self) -> Duration {
         let for_bytes = u32::try_from(self.value_bytes / BYTES_PER_REQUEST).expect("a small value");
         let requests = self.clients * (self.requests_each + (self.requests_each - 1) * for_bytes);
-        Duration::from_secs(1) * (requests - BURST - 1) / REQUESTS_PER_SECOND
+        Duration::from_secs(1) * (requests - QUOTA_BURST_REQUESTS - 1) / REQUESTS_PER_SECOND
     }
 }
 
@@ -60,11 +60,11 @@ impl Fleet {
         self.send_management_request(&format!("PUT {key}"), "x".repeat(load.value_bytes))?;
         self.send_management_request(&format!("PUT kv/sites/{}/value", site_name(2)), "x")?;
         // Wait for the site's token bucket to refill.
-        self.run_for(Duration::from_secs(u64::from(BURST / REQUESTS_PER_SECOND)))?;
+        self.run_for(Duration::from_secs(u64::from(QUOTA_BURST_REQUESTS / REQUESTS_PER_SECOND)))?;
         let (elapsed, slowest) = self.complete(measure(self.api.clone(), flooding, bystander, load))?;
         self.ground.trace.note(format_args!("{load:?} took {elapsed:?}; another site waited up to {slowest:?}"));
         let expected = load.duration();
-        if !(expected..expected + TOLERANCE).contains(&elapsed) {
+        if !(expected..expected + FLOOD_DURATION_TOLERANCE).contains(&elapsed) {
             return Err(format!("quota: {load:?} took {elapsed:?} instead of {expected:?}"));
         }
         if slowest > LATENCY_MAX {

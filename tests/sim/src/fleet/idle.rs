@@ -29,24 +29,24 @@ const IDLE_TRAFFIC_BYTES_MAX: usize =
 
 /// The time in which an idle site must be reachable at a new address: the keepalive interval, with a margin for
 /// validating the new path.
-const REBIND_TIME: Duration = Duration::from_secs(27);
+const NAT_REBIND_TIMEOUT: Duration = Duration::from_secs(27);
 
 /// The longest simulation step while traffic is measured. The jitter of longer steps causes retransmissions, which
 /// would count as idle traffic.
-pub(super) const METERED_STEP_MS: u64 = 20;
+pub(super) const TRAFFIC_MEASUREMENT_STEP_MS_MAX: u64 = 20;
 
 impl Fleet {
     pub(super) fn run_idle_period(&mut self) -> Result<(), String> {
         let mut online = self.model.lock().admitted_devices();
         let offline = online.swap_remove(self.random.below(online.len() as u64) as usize);
         self.start_outage(Outage::Uplink, offline.site)?;
-        let cut_ms = self.host(self.hub()[0]).wall.wall_ms();
+        let cut_ms = self.host(self.hub_servers()[0]).wall.wall_ms();
         self.run_for(OFFLINE_AFTER)?;
         self.check_listed_offline(offline.site)?;
         self.check_budgets(&online)?;
         self.check_listed_offline(offline.site)?;
         let (name, expected) = (site_name(offline.site), cut_ms..cut_ms + OFFLINE_AFTER.as_secs() * 1_000);
-        for node in self.hub() {
+        for node in self.hub_servers() {
             let stored = self.read_state(node, |state| state.site(&name)?.content.known.offline_since_ms);
             if !stored.is_some_and(|since_ms| expected.contains(&since_ms)) {
                 return Err(format!("offline: {} stores {stored:?} for {name}, expected {expected:?}", node.name()));
@@ -56,7 +56,7 @@ impl Fleet {
     }
 
     pub(super) fn check_listed_offline(&mut self, site: usize) -> Result<(), String> {
-        self.hub().into_iter().try_for_each(|node| {
+        self.hub_servers().into_iter().try_for_each(|node| {
             let sites = self.request(node, ROOT_TOKEN, "GET sites", "")?.json();
             let view = sites.as_array().into_iter().flatten().find(|view| view["Name"] == site_name(site));
             check_equal(
@@ -76,7 +76,7 @@ impl Fleet {
         let bytes = |device: &Device| device.servers.iter().map(|node| net.uplink_bytes(node.ip())).sum::<usize>();
         let (nodes, bytes_before) = (self.nodes(|_| true), online.iter().map(bytes).collect::<Vec<_>>());
         let indexes: Vec<_> = nodes.iter().map(|node| self.read_state(*node, |state| state.index)).collect();
-        self.step_ms_max = METERED_STEP_MS;
+        self.step_ms_max = TRAFFIC_MEASUREMENT_STEP_MS_MAX;
         self.run_for(IDLE_PERIOD)?;
         for (device, before) in online.iter().zip(bytes_before) {
             let used = bytes(device) - before;
@@ -102,11 +102,13 @@ impl Fleet {
     /// Checks that an idle site that uses QUIC is reachable at a new address after its next keepalive.
     fn check_idle_rebind(&mut self, device: Device) -> Result<(), String> {
         if self.read_site(device.site)?["Transport"] == "quic" {
-            self.rebind(device.site);
-            self.run_for(REBIND_TIME)?;
+            self.replace_site_nat(device.site);
+            self.run_for(NAT_REBIND_TIMEOUT)?;
         }
-        let checks = Checks { api: self.api.clone(), hub: self.hub(), devices: Vec::new() };
-        self.complete(async move { checks.hub_reaches(&device).await.map_err(|error| format!("keepalive: {error}")) })
+        let checks = Checks { api: self.api.clone(), hub: self.hub_servers(), devices: Vec::new() };
+        self.complete(async move {
+            checks.check_hub_reaches_device(&device).await.map_err(|error| format!("keepalive: {error}"))
+        })
     }
 
     pub(super) fn read_state<T>(&self, node: Node, read: impl FnOnce(&State) -> T) -> T {

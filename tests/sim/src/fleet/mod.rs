@@ -107,16 +107,16 @@ impl Fleet {
     }
 
     fn check(&mut self, limit: Duration) -> Result<(), String> {
-        let (started_us, devices) = (self.ground.clock.us(), self.model.lock().admitted_devices());
+        let (started_us, devices) = (self.ground.clock.elapsed_us(), self.model.lock().admitted_devices());
         let writes: usize = devices.iter().map(|device| device.acknowledged.len()).sum();
         self.ground.trace.note(format_args!("checking"));
-        self.complete(Checks { api: self.api.clone(), hub: self.hub(), devices }.run(limit))?;
-        let seconds = (self.ground.clock.us() - started_us) / 1_000_000;
+        self.complete(Checks { api: self.api.clone(), hub: self.hub_servers(), devices }.run(limit))?;
+        let seconds = (self.ground.clock.elapsed_us() - started_us) / 1_000_000;
         self.ground.trace.note(format_args!("recovered after {seconds} s with {writes} ledger writes"));
         Ok(())
     }
 
-    fn hub(&self) -> Vec<Node> {
+    fn hub_servers(&self) -> Vec<Node> {
         self.model.lock().hub.clone()
     }
 
@@ -146,7 +146,8 @@ impl Driver for Fleet {
 
     fn step(&mut self) -> Result<(), String> {
         self.end_fault_if_due();
-        let due_us = self.ground.net.next_due().unwrap_or(u64::MAX).saturating_sub(self.ground.clock.us());
+        let due_us =
+            self.ground.net.next_event_time_us().unwrap_or(u64::MAX).saturating_sub(self.ground.clock.elapsed_us());
         let step_ms = due_us.div_ceil(1_000).clamp(STEP_MS, self.step_ms_max);
         driver::advance(&self.ground, &mut self.hosts, &self.users, step_ms)?;
         self.model.lock().violation.take().map_or(Ok(()), Err)

@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use crate::federation::host::Address;
 
 /// The window for detecting that two devices compete for one site name, in microseconds. They compete if the hub
-/// switches between them twice within this window. The competition must end within `CONTEST_US_MAX`.
-const COMPETING_SWITCH_GAP_US: u64 = 10_000_000;
-const CONTEST_US_MAX: u64 = 30_000_000;
+/// switches between them twice within this window. The competition must end within `NAME_CONFLICT_DURATION_US_MAX`.
+const NAME_CONFLICT_WINDOW_US: u64 = 10_000_000;
+const NAME_CONFLICT_DURATION_US_MAX: u64 = 30_000_000;
 
 /// The site that other sites may query.
 pub(super) const DEPOT: usize = 0;
@@ -121,11 +121,11 @@ impl Model {
         }
         let contested_since_us = match self.turns.get(&site) {
             Some(turn) if turn.device == device => return,
-            Some(turn) if started_us < turn.since_us + COMPETING_SWITCH_GAP_US => turn.contested_since_us,
+            Some(turn) if started_us < turn.since_us + NAME_CONFLICT_WINDOW_US => turn.contested_since_us,
             _ => started_us,
         };
         self.turns.insert(site, LastServedDevice { device, since_us: started_us, contested_since_us });
-        if started_us > contested_since_us + CONTEST_US_MAX {
+        if started_us > contested_since_us + NAME_CONFLICT_DURATION_US_MAX {
             self.record_violation(format!("uniqueness: two devices have been served as {} for 30 s", site_name(site)));
         }
     }

@@ -16,10 +16,10 @@ use crate::federation::driver::Driver;
 use crate::federation::host::Address;
 
 /// How long the workload keeps testing a revoked device after its revocation deadline.
-const REVOCATION_WATCH: Duration = Duration::from_secs(8);
+const REVOCATION_CHECK_DURATION: Duration = Duration::from_secs(8);
 
 /// How long a copied device runs before the operator destroys it.
-const COPY_LIFETIME: Duration = Duration::from_secs(45);
+const CLONED_DEVICE_LIFETIME: Duration = Duration::from_secs(45);
 
 pub(super) struct Backup {
     snapshot: Bytes,
@@ -38,7 +38,7 @@ impl Fleet {
         request: &str,
         body: impl Into<Bytes>,
     ) -> Result<Response, String> {
-        let (api, hub, random) = (self.api.clone(), self.hub(), self.random.clone());
+        let (api, hub, random) = (self.api.clone(), self.hub_servers(), self.random.clone());
         let (request, body): (_, Bytes) = (request.to_owned(), body.into());
         self.complete(async move {
             let attempt = || api.send_ok(random.pick(&hub), &request, body.clone());
@@ -62,7 +62,7 @@ impl Fleet {
         let current = self.device_at(episode.site).ok_or("plan: the site has no device");
         match change {
             Change::Remove => return self.remove(episode),
-            Change::CloneDisk => return self.run_copy(&current?, episode),
+            Change::CloneDisk => return self.run_cloned_device(&current?, episode),
             Change::ReplaceDisk => self.destroy(&current?.servers),
             Change::Install => {}
         }
@@ -74,12 +74,12 @@ impl Fleet {
     pub(super) fn admit(&mut self, device: &Device, episode: Episode) -> Result<(), String> {
         let is_device = |view: &Value| device.servers.iter().any(|node| view["Node"] == node.name());
         let name = site_name(device.site);
-        let deadline_us = self.ground.clock.after(RECOVERY_TIMEOUT + recovery_time(episode));
+        let deadline_us = self.ground.clock.deadline_us(RECOVERY_TIMEOUT + recovery_time(episode));
         loop {
             let view = self.read_site(device.site)?;
             if is_device(&view["Device"]) {
                 break;
-            } else if self.ground.clock.us() > deadline_us {
+            } else if self.ground.clock.elapsed_us() > deadline_us {
                 return Err(format!("admission: device {} was not admitted: {view}", device.id));
             }
             // Meanwhile the workload verifies that a pending device is not served.
@@ -88,7 +88,7 @@ impl Fleet {
                 let action = if view["Device"].is_null() { "approve" } else { "replace" };
                 let request =
                     format!("PUT sites/{action}/{name}?fingerprint={}", json_to_plain_string(&pending["Fingerprint"]));
-                let (api, server) = (self.api.clone(), self.random.pick(&self.hub()));
+                let (api, server) = (self.api.clone(), self.random.pick(&self.hub_servers()));
                 self.model.lock().devices[device.id].standing = AdmissionStatus::Admitted;
                 // The request is not idempotent, so the operator reads the site again after a failure.
                 if self.complete(async move { Ok(api.send_ok(server, &request, "").await.is_ok()) })? {
@@ -101,7 +101,7 @@ impl Fleet {
         }
         if self.expect_revoked(episode, |other| other.site == device.site && other.id != device.id) {
             // A replacement device keeps the site's labels.
-            return self.run_for(revocation_time(episode) + REVOCATION_WATCH);
+            return self.run_for(revocation_time(episode) + REVOCATION_CHECK_DURATION);
         }
         let labels = json!({ "role": if device.site == DEPOT { "depot" } else { "shop" } });
         self.send_management_request(&format!("PUT sites/labels/{name}"), labels.to_string()).map(drop)
@@ -114,12 +114,12 @@ impl Fleet {
         }
         self.send_management_request(&format!("DELETE site/{}", site_name(episode.site)), "")?;
         self.expect_revoked(episode, |device| device.site == episode.site);
-        self.run_for(revocation_time(episode) + REVOCATION_WATCH)
+        self.run_for(revocation_time(episode) + REVOCATION_CHECK_DURATION)
     }
 
     /// Starts the revocation deadline for the selected devices. Returns whether any selected device had been admitted.
     fn expect_revoked(&self, episode: Episode, is_selected: impl Fn(&Device) -> bool) -> bool {
-        let (deadline_us, mut found) = (self.ground.clock.after(revocation_time(episode)), false);
+        let (deadline_us, mut found) = (self.ground.clock.deadline_us(revocation_time(episode)), false);
         for device in &mut self.model.lock().devices {
             if device.standing == AdmissionStatus::Admitted && is_selected(device) {
                 self.ground.trace.note(format_args!("device {} is revoked", device.id));
@@ -129,11 +129,11 @@ impl Fleet {
         found
     }
 
-    fn run_copy(&mut self, original: &Device, episode: Episode) -> Result<(), String> {
+    fn run_cloned_device(&mut self, original: &Device, episode: Episode) -> Result<(), String> {
         // The hub cannot tell the copy from the original, so the copy may take over if a fault interrupts the original.
         let standing = if episode.fault.is_some() { AdmissionStatus::Admitted } else { AdmissionStatus::Unapproved };
-        let copy = self.install_copy(original, standing)?;
-        self.run_for(COPY_LIFETIME)?;
+        let copy = self.install_cloned_device(original, standing)?;
+        self.run_for(CLONED_DEVICE_LIFETIME)?;
         if episode.fault.is_none() && self.read_site(original.site)?["Duplicate"].is_null() {
             return Err(format!("uniqueness: the copy of device {} is not listed", original.id));
         }
@@ -150,7 +150,7 @@ impl Fleet {
         self.ground.trace.note(format_args!("restoring"));
         if episode.restore == Some(Restore::InPlace) {
             self.send_management_request("PUT snapshot", backup.snapshot)?;
-            return self.run_for(REVOCATION_WATCH);
+            return self.run_for(REVOCATION_CHECK_DURATION);
         }
         let current = self.device_at(episode.site);
         self.fault.isolated = None;

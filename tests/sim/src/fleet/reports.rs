@@ -6,7 +6,7 @@ use agent_core::fleet::report::SavedReport;
 use agent_core::state::State;
 use serde_json::{Value, json};
 
-use super::idle::METERED_STEP_MS;
+use super::idle::TRAFFIC_MEASUREMENT_STEP_MS_MAX;
 use super::model::{Device, Node, site_name};
 use super::{Fleet, Plan, Site, simulate};
 use crate::federation::SECONDS_PER_DAY;
@@ -36,7 +36,7 @@ pub fn measure_report_traffic(seed: u64) -> Report {
 pub fn run_report_failures(seed: u64) -> Report {
     let mut plan = Plan { hub_is_cluster: true, hub_has_acls: true, ..Plan::default() };
     plan.sites[0] = Site { is_cluster: true, has_acls: true, ..Site::default() };
-    simulate(seed, plan, Fleet::survive_failures)
+    simulate(seed, plan, Fleet::check_reports_survive_failures)
 }
 
 impl Fleet {
@@ -46,7 +46,7 @@ impl Fleet {
 
     /// Registers a service on a node without an agent.
     fn set_service(&mut self, device: &Device, name: &str, status: &str) -> Result<(), String> {
-        let output = format!("{} {}", self.ground.clock.us(), "connection refused ".repeat(50));
+        let output = format!("{} {}", self.ground.clock.elapsed_us(), "connection refused ".repeat(50));
         let check = json!({"CheckID": name, "Name": name, "ServiceID": name, "Status": status, "Output": output});
         let body = json!({"Node": "counter", "Address": "192.0.2.1", "Service": {"Service": name}, "Check": check});
         self.request(device.servers[0], device.token, "PUT catalog/register", body.to_string()).map(drop)
@@ -54,14 +54,14 @@ impl Fleet {
 
     /// Waits until every hub server shows a site with these values, given by JSON pointers.
     fn wait_for_site_values(&mut self, site: usize, expected: &[(&str, Value)]) -> Result<(), String> {
-        let end_us = self.ground.clock.after(TIMEOUT);
-        for node in self.hub() {
+        let end_us = self.ground.clock.deadline_us(TIMEOUT);
+        for node in self.hub_servers() {
             loop {
                 let view = self.request(node, ROOT_TOKEN, &format!("GET site/{}", site_name(site)), "")?.json();
                 if expected.iter().all(|(pointer, value)| view.pointer(pointer) == Some(value)) {
                     break;
                 }
-                if self.ground.clock.us() > end_us {
+                if self.ground.clock.elapsed_us() > end_us {
                     return Err(format!("reports: {} shows {view}, expected {expected:?}", node.name()));
                 }
                 self.run_for(Duration::from_secs(1))?;
@@ -71,9 +71,9 @@ impl Fleet {
     }
 
     fn flap(&mut self, device: &Device, time: Duration) -> Result<(), String> {
-        let end_us = self.ground.clock.after(time);
+        let end_us = self.ground.clock.deadline_us(time);
         for status in ["critical", "passing"].into_iter().cycle() {
-            if self.ground.clock.us() >= end_us {
+            if self.ground.clock.elapsed_us() >= end_us {
                 break;
             }
             self.set_service(device, "service-number-7", status)?;
@@ -91,15 +91,15 @@ impl Fleet {
         }
         self.flap(&devices[1], WARM_UP)?;
         self.wait_for_site_values(0, &[("/Report/ServiceCount", json!(SERVICES))])?;
-        let (net, hub) = (self.ground.net.clone(), self.hub()[0]);
+        let (net, hub) = (self.ground.net.clone(), self.hub_servers()[0]);
         let bytes = || devices.each_ref().map(|device| net.uplink_bytes(device.servers[0].ip()));
         let saved = |state: &State| {
             [0, 1].map(|site| SavedReport::decode(&*state.report_document(&site_name(site))?).map(|saved| saved.streak))
         };
-        let (before, saved_before, started_us) = (bytes(), self.read_state(hub, saved), self.ground.clock.us());
-        self.step_ms_max = METERED_STEP_MS;
+        let (before, saved_before, started_us) = (bytes(), self.read_state(hub, saved), self.ground.clock.elapsed_us());
+        self.step_ms_max = TRAFFIC_MEASUREMENT_STEP_MS_MAX;
         self.flap(&devices[1], PERIOD)?;
-        let months = (self.ground.clock.us() - started_us) as f64 / 1e6 / (30 * SECONDS_PER_DAY) as f64;
+        let months = (self.ground.clock.elapsed_us() - started_us) as f64 / 1e6 / (30 * SECONDS_PER_DAY) as f64;
         let [idle, flapping] = [0, 1].map(|site| (bytes()[site] - before[site]) as f64 / 1e6 / months);
         self.ground.trace.note(format_args!("MB per month: {idle:.1} idle, {flapping:.1} with a flapping check"));
         if idle >= 20.0 || flapping >= 40.0 || flapping <= idle {
@@ -118,7 +118,7 @@ impl Fleet {
         self.hosts.iter_mut().filter(|host| nodes.contains(&host.node)).for_each(|host| host.boot(&self.ground));
     }
 
-    fn survive_failures(&mut self) -> Result<(), String> {
+    fn check_reports_survive_failures(&mut self) -> Result<(), String> {
         self.install()?;
         let till = || ("/Report/Problems/0/Service", json!("till"));
         for site in 0..3 {
@@ -139,10 +139,10 @@ impl Fleet {
         self.send_management_request(&format!("DELETE site/{}", site_name(2)), "")?;
         self.wait_for_site_values(2, &[("/Report", Value::Null)])?;
         self.run_for(Duration::from_secs(40))?;
-        self.restart(&self.hub());
+        self.restart(&self.hub_servers());
         self.wait_for_site_values(1, &[("/Status", json!("offline")), till()])?;
         self.wait_for_site_values(0, &[("/Status", json!("online")), ("/Report/ProblemCount", json!(2))])?;
-        match self.read_state(self.hub()[0], |state| state.report_document(&site_name(2))) {
+        match self.read_state(self.hub_servers()[0], |state| state.report_document(&site_name(2))) {
             Some(_) => Err("reports: the hub still stores the report of a removed site".to_owned()),
             None => Ok(()),
         }

@@ -173,9 +173,9 @@ impl Fleet {
 
     /// Waits until every site runs this revision, and the hub lists every site with that revision.
     fn wait_until_all_sites_run(&mut self, revision: RevisionId, ledger: &mut Ledger) -> Result<(), String> {
-        let deadline_us = self.ground.clock.after(RECONNECT_TIME + RECONNECT_TIME);
-        while !ledger.all_run(revision) {
-            if self.ground.clock.us() > deadline_us {
+        let deadline_us = self.ground.clock.deadline_us(RECONNECT_TIME + RECONNECT_TIME);
+        while !ledger.all_sites_have_applied(revision) {
+            if self.ground.clock.elapsed_us() > deadline_us {
                 return Err(format!("delivery: not all sites run revision {revision}: {ledger:?}"));
             }
             self.step()?;
@@ -186,13 +186,13 @@ impl Fleet {
     }
 
     fn until_listed(&mut self, query: &str, count: usize) -> Result<(), String> {
-        let deadline_us = self.ground.clock.after(RECONNECT_TIME + RECONNECT_TIME);
+        let deadline_us = self.ground.clock.deadline_us(RECONNECT_TIME + RECONNECT_TIME);
         loop {
             let sites = self.send_management_request(query, "")?.json();
             if sites.as_array().is_some_and(|sites| sites.len() == count) {
                 return Ok(());
             }
-            if self.ground.clock.us() > deadline_us {
+            if self.ground.clock.elapsed_us() > deadline_us {
                 return Err(format!("reports: {query} should list {count} sites: {sites}"));
             }
             self.run_for(Duration::from_secs(1))?;
@@ -200,12 +200,13 @@ impl Fleet {
     }
 
     fn run_until_rollout_ends(&mut self, plan: &RolloutPlan, ledger: &mut Ledger) -> Result<(), String> {
-        let (deadline_us, mut armed, mut due) = (self.ground.clock.after(DURATION_MAX), plan.cuts.clone(), Vec::new());
+        let (deadline_us, mut armed, mut due) =
+            (self.ground.clock.deadline_us(DURATION_MAX), plan.cuts.clone(), Vec::new());
         loop {
             ledger.observe(self)?;
-            let now_us = self.ground.clock.us();
+            let now_us = self.ground.clock.elapsed_us();
             for cut in armed.extract_if(.., |cut| cut.after_writes <= ledger.writes) {
-                due.push((self.ground.clock.after(cut.delay), PendingPowerEvent::Cut(cut)));
+                due.push((self.ground.clock.deadline_us(cut.delay), PendingPowerEvent::Cut(cut)));
             }
             for (_, event) in due.extract_if(.., |(at_us, _)| *at_us <= now_us).collect::<Vec<_>>() {
                 due.extend(self.execute_power_event(event, ledger));
@@ -248,8 +249,8 @@ impl Fleet {
             nodes
                 .iter()
                 .filter_map(|node| node.site())
-                .for_each(|site| ledger.record_permanent_power_loss(site, self.ground.clock.us()));
+                .for_each(|site| ledger.record_permanent_power_loss(site, self.ground.clock.elapsed_us()));
         }
-        cut.length.map(|length| (self.ground.clock.after(length), PendingPowerEvent::Boot(nodes)))
+        cut.length.map(|length| (self.ground.clock.deadline_us(length), PendingPowerEvent::Boot(nodes)))
     }
 }

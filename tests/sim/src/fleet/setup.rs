@@ -44,14 +44,14 @@ impl Fleet {
 
     /// Starts an empty hub in place of the current hub.
     pub(super) fn install_hub(&mut self) -> Result<(), String> {
-        let subnet = match self.hub().first() {
+        let subnet = match self.hub_servers().first() {
             Some(Node::Hub { subnet, .. }) => subnet + u8::from(self.plan.hub_has_names),
             _ => 0,
         };
-        self.destroy(&self.hub());
+        self.destroy(&self.hub_servers());
         let servers: Vec<_> =
             server_numbers(self.plan.hub_is_cluster).map(|number| Node::Hub { subnet, number }).collect();
-        servers.iter().for_each(|node| self.ground.net.name(&node.name(), node.ip()));
+        servers.iter().for_each(|node| self.ground.net.set_dns_name(&node.name(), node.ip()));
         self.model.lock().hub.clone_from(&servers);
         self.start_cluster(&servers, ROOT_TOKEN)
     }
@@ -67,7 +67,11 @@ impl Fleet {
 
     /// Starts a copy of a single-server device. The copy stays offline until its `device` key distinguishes it from the
     /// original.
-    pub(super) fn install_copy(&mut self, original: &Device, standing: AdmissionStatus) -> Result<Device, String> {
+    pub(super) fn install_cloned_device(
+        &mut self,
+        original: &Device,
+        standing: AdmissionStatus,
+    ) -> Result<Device, String> {
         let copy = self.new_device(original.site, standing);
         let mut host = self.new_host(copy.servers[0]);
         host.copy_disk(self.host(original.servers[0]));
@@ -157,7 +161,7 @@ impl Fleet {
                 config["wan"]["keep_alive"] = json!("10s");
             }
         } else if self.plan.hub_has_names {
-            config["wan"]["addresses"] = self.hub().into_iter().map(Node::name).collect();
+            config["wan"]["addresses"] = self.hub_servers().into_iter().map(Node::name).collect();
         }
         config
     }

@@ -70,7 +70,7 @@ impl Workload {
     }
 
     async fn request(self) {
-        let ((hub, device), unique, started_us) = (self.pick(), self.random.below(1 << 40), self.clock.us());
+        let ((hub, device), unique, started_us) = (self.pick(), self.random.below(1 << 40), self.clock.elapsed_us());
         let (server, name) = (self.random.pick(&device.servers), site_name(device.site));
         let request = match self.random.below(12) {
             0 if self.hub_has_acls => {
@@ -106,7 +106,7 @@ impl Workload {
     /// write.
     async fn write_to_site(&self, hub: Node, site: usize, key: String) {
         let operations = json!([{ "KV": { "Verb": "get", "Key": "device" } }, { "KV": { "Verb": "set", "Key": key } }]);
-        let (request, started_us) = (format!("PUT txn?dc={}", site_name(site)), self.clock.us());
+        let (request, started_us) = (format!("PUT txn?dc={}", site_name(site)), self.clock.elapsed_us());
         let Ok(response) = self.api.send_ok(hub, &request, operations.to_string()).await else { return };
         let mut model = self.model.lock();
         match device_id(&response.json()["Results"][0]["KV"]).filter(|id| model.devices[*id].site == site) {

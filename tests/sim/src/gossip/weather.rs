@@ -65,11 +65,11 @@ impl NetworkConditions {
     ///
     /// As in TCP, a lost SYN is retransmitted after 1 second and lost data after 200 ms, with exponential backoff.
     pub fn retransmission_delay(&mut self, connects: bool) -> Duration {
-        const SYN: Duration = Duration::from_secs(1);
-        const DATA: Duration = Duration::from_millis(200);
+        const SYN_RETRANSMIT_TIMEOUT: Duration = Duration::from_secs(1);
+        const DATA_RETRANSMIT_TIMEOUT: Duration = Duration::from_millis(200);
         // The handshake needs a round trip. Data does not wait for its acknowledgment.
-        let opened = if connects { self.backoff_until_delivered(SYN, 2) } else { Duration::ZERO };
-        opened + self.backoff_until_delivered(DATA, 1)
+        let opened = if connects { self.backoff_until_delivered(SYN_RETRANSMIT_TIMEOUT, 2) } else { Duration::ZERO };
+        opened + self.backoff_until_delivered(DATA_RETRANSMIT_TIMEOUT, 1)
     }
 
     /// Returns the total backoff until an attempt delivers `packets` packets in a row without loss.

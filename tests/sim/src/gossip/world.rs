@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use agent_core::Instant;
 use agent_gossip::{
-    Config, Event, FRAME_HEADER_BYTES, Gossip, Input, NodeId, Note, Output, Profile, RESPONSE_FRAME_BYTES_MAX,
+    Config, Diagnostic, Event, FRAME_HEADER_BYTES, Gossip, Input, NodeId, Output, Profile, RESPONSE_FRAME_BYTES_MAX,
     RequestId, Status, StreamId, Tags, frame_length,
 };
 use rand::SeedableRng;
@@ -43,7 +43,7 @@ pub struct World {
     /// The response deadline of each open stream, keyed by the member that opened the stream and the stream ID.
     streams: BTreeMap<(usize, StreamId), Instant>,
     events: Vec<(Instant, usize, Event)>,
-    notes: Vec<(usize, Note)>,
+    notes: Vec<(usize, Diagnostic)>,
     digest: u64,
     steps: u64,
 }
@@ -97,7 +97,7 @@ impl World {
         let profiles: Vec<Arc<Profile>> = world.members.iter().map(|member| member.me().profile).collect();
         for number in 0..count {
             world.members[number].assume_alive(Instant::START, &profiles);
-            world.wake_later(number);
+            world.schedule_next_wakeup(number);
         }
         world
     }
@@ -135,7 +135,7 @@ impl World {
         while let Some(Reverse((at, _, _))) = self.queue.peek()
             && *at <= end
         {
-            self.next_event();
+            self.process_next_event();
         }
         self.now = end;
     }
@@ -156,14 +156,14 @@ impl World {
     }
 
     /// Returns the live members that were marked as failed since `since`, and the number of such events.
-    pub fn falsely_failed(&self, since: Instant) -> (BTreeSet<usize>, usize) {
+    pub fn false_failures_since(&self, since: Instant) -> (BTreeSet<usize>, usize) {
         let mut accused = BTreeSet::new();
         let mut opinions = 0;
         for (at, _, event) in &self.events {
             if let Event::MemberFailed(member) = event
                 && *at >= since
             {
-                let number = self.number_of(member.profile.address);
+                let number = self.member_number_at(member.profile.address);
                 if let Some(number) = number.filter(|number| !self.down.contains(number)) {
                     accused.insert(number);
                     opinions += 1;
@@ -185,7 +185,7 @@ impl World {
     }
 
     /// Returns the members' log notes.
-    pub fn notes(&self) -> &[(usize, Note)] {
+    pub fn notes(&self) -> &[(usize, Diagnostic)] {
         &self.notes
     }
 
@@ -194,7 +194,7 @@ impl World {
         (self.digest, self.steps)
     }
 
-    fn next_event(&mut self) {
+    fn process_next_event(&mut self) {
         let Some(Reverse((at, id, member))) = self.queue.pop() else { return };
         self.now = at;
         let Some(arrival) = self.arrivals.remove(&id) else { return };
@@ -233,14 +233,14 @@ impl World {
         let outputs = self.members[number].step(self.now, input);
         self.add_to_digest(number as u64, self.now.since_start().as_nanos() as u64);
         outputs.into_iter().for_each(|output| self.perform(number, output));
-        self.wake_later(number);
+        self.schedule_next_wakeup(number);
     }
 
     fn perform(&mut self, number: usize, output: Output) {
         match output {
             Output::Datagram { to, bytes } => {
                 self.add_to_digest(1, bytes.len() as u64);
-                let Some(to) = self.number_of(to) else { return };
+                let Some(to) = self.member_number_at(to) else { return };
                 if !self.weather.loses_datagram(number, to) {
                     let from = self.members[number].me().profile.address;
                     self.send(to, Arrival::Datagram { from, bytes });
@@ -248,7 +248,9 @@ impl World {
             }
             Output::OpenStream { stream, to, bytes, timeout } => {
                 self.add_to_digest(2, bytes.len() as u64);
-                match self.number_of(to).filter(|to| !self.down.contains(to) && self.weather.are_connected(number, *to))
+                match self
+                    .member_number_at(to)
+                    .filter(|to| !self.down.contains(to) && self.weather.are_connected(number, *to))
                 {
                     Some(to) => {
                         self.streams.insert((number, stream), self.now + timeout);
@@ -304,7 +306,7 @@ impl World {
         self.queue.push(Reverse((at, self.next, member)));
     }
 
-    fn wake_later(&mut self, number: usize) {
+    fn schedule_next_wakeup(&mut self, number: usize) {
         let due = self.members[number].deadline().map(|(at, _)| at.max(self.now));
         if due != self.wakes[number] {
             self.wakes[number] = due;
@@ -314,7 +316,7 @@ impl World {
         }
     }
 
-    fn number_of(&self, address: SocketAddr) -> Option<usize> {
+    fn member_number_at(&self, address: SocketAddr) -> Option<usize> {
         let SocketAddr::V4(address) = address else { return None };
         let [_, _, high, low] = address.ip().octets();
         let number = usize::from(u16::from_be_bytes([high, low]));

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The slack beyond twice the TTL, which covers two destroy attempts, a slow disk and the network.
-const SLACK: Duration = Duration::from_secs(4);
+const EXPIRY_TOLERANCE: Duration = Duration::from_secs(4);
 
 /// The TTL checker, which is stateless.
 pub struct SessionTtlChecker;
@@ -42,7 +42,7 @@ impl SessionTtlChecker {
             return Err(format!("ttl: session {session} ended {:?} after its renewal", now - *renewed_from));
         }
         let last = booted.max(*renewed_by);
-        if exists && sent_at > last + 2 * *ttl + SLACK {
+        if exists && sent_at > last + 2 * *ttl + EXPIRY_TOLERANCE {
             return Err(format!("ttl: session {session} still lives {:?} after its renewal", sent_at - last));
         }
         Ok(())

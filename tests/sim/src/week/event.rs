@@ -98,14 +98,14 @@ impl EventGenerator {
         Duration::from_millis((floor_ms + self.random.below(floor_ms)).min(longest_s * 1_000))
     }
 
-    fn host(&self) -> usize {
+    fn random_host(&self) -> usize {
         self.random_below(self.hosts)
     }
 
     /// Picks one host, a majority of the servers, or all hosts.
     fn pick_hosts(&self) -> Vec<usize> {
         match self.random_below(4) {
-            0 | 1 => vec![self.host()],
+            0 | 1 => vec![self.random_host()],
             2 => {
                 let spared = self.random_below(SERVERS);
                 (0..self.hosts)
@@ -119,12 +119,12 @@ impl EventGenerator {
     /// Returns the next event. No event destroys the disks of a majority of the servers.
     pub fn next(&self) -> Event {
         match self.random_below(20) {
-            0 | 1 => Event::Moves(vec![self.host()]),
+            0 | 1 => Event::Moves(vec![self.random_host()]),
             2 => Event::Moves((0..self.hosts).collect()),
-            3 | 4 => Event::MovesRunning(vec![self.host()]),
+            3 | 4 => Event::MovesRunning(vec![self.random_host()]),
             5 => Event::MovesRunning((0..self.hosts).collect()),
-            6 | 7 => Event::DisksLost { hosts: vec![self.host()], off: self.random_duration(1, 300) },
-            8 | 9 => Event::Replaced { host: self.host(), off: self.random_duration(1, 300) },
+            6 | 7 => Event::DisksLost { hosts: vec![self.random_host()], off: self.random_duration(1, 300) },
+            8 | 9 => Event::Replaced { host: self.random_host(), off: self.random_duration(1, 300) },
             10..=12 => Event::CablesPulled { hosts: self.pick_hosts(), out: self.random_duration(2, 400) },
             13..=15 => {
                 let hosts = self.pick_hosts();
@@ -140,10 +140,10 @@ impl EventGenerator {
             16 | 17 => {
                 let hours = i64::try_from(self.random_below(48)).expect("a small number") - 24;
                 let shows = if self.random.happens(300) { ClockError::Epoch } else { ClockError::ByHours(hours) };
-                Event::ClockJumps { host: self.host(), shows, wrong: self.random_duration(5, 120) }
+                Event::ClockJumps { host: self.random_host(), shows, wrong: self.random_duration(5, 120) }
             }
-            18 => Event::Renamed(self.host()),
-            _ => Event::ServiceTurns(self.host()),
+            18 => Event::Renamed(self.random_host()),
+            _ => Event::ServiceTurns(self.random_host()),
         }
     }
 }

@@ -12,7 +12,7 @@ use super::truth::CONVERGENCE_TIMEOUT;
 use crate::agents::scene::CLIENT_IP;
 
 /// The maximum spread of boot times after a shared power failure, in seconds.
-const BOOTS_WITHIN_S: u64 = 30;
+const BOOT_TIME_SPREAD_S_MAX: u64 = 30;
 
 /// The delay of a process restart.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
@@ -37,9 +37,9 @@ impl Week {
                 let looks = hosts.iter().map(|host| (self.random.below(ADDRESS_DETECTION_MS), *host));
                 let mut looks: Vec<(u64, usize)> = looks.collect();
                 looks.sort_unstable();
-                let began = self.ground.clock.us();
+                let began = self.ground.clock.elapsed_us();
                 for (at_ms, host) in looks {
-                    let passed_ms = (self.ground.clock.us() - began) / 1_000;
+                    let passed_ms = (self.ground.clock.elapsed_us() - began) / 1_000;
                     self.run_for(Duration::from_millis(at_ms.saturating_sub(passed_ms)));
                     self.restart(host);
                 }
@@ -100,7 +100,7 @@ impl Week {
             cut.hosts.iter().for_each(|host| self.set_clock(*host, Some(ClockError::Epoch)));
         }
         for host in &cut.hosts {
-            let late = Duration::from_millis(self.random.below(BOOTS_WITHIN_S * 1_000));
+            let late = Duration::from_millis(self.random.below(BOOT_TIME_SPREAD_S_MAX * 1_000));
             self.boot_soon(&[*host], late);
         }
         if cut.clocks_forget {
@@ -116,9 +116,9 @@ impl Week {
         if time < CONVERGENCE_TIMEOUT || !has_majority {
             return self.run_for(time);
         }
-        let began = self.ground.clock.us();
+        let began = self.ground.clock.elapsed_us();
         self.wait_for_convergence();
-        let passed = Duration::from_micros(self.ground.clock.us() - began);
+        let passed = Duration::from_micros(self.ground.clock.elapsed_us() - began);
         self.run_for(time.saturating_sub(passed));
     }
 
@@ -133,7 +133,7 @@ impl Week {
     }
 
     fn boot_soon(&mut self, hosts: &[usize], after: Duration) {
-        let at = self.ground.clock.after(after);
+        let at = self.ground.clock.deadline_us(after);
         hosts.iter().for_each(|host| self.hosts[*host].boots_at = Some(at));
     }
 
@@ -157,7 +157,7 @@ impl Week {
         for place in hosts {
             let host = &self.hosts[*place];
             self.ground.trace.note(format_args!("{} is at {} now", host.name, host.ip()));
-            self.ground.net.name(&host.hostname, host.ip());
+            self.ground.net.set_dns_name(&host.hostname, host.ip());
         }
         self.update_partitions();
     }
@@ -178,12 +178,12 @@ impl Week {
     /// Applies an error to a host's clock, or corrects the clock if `shows` is `None`.
     fn set_clock(&self, host: usize, shows: Option<ClockError>) {
         let wall = &self.hosts[host].wall;
-        wall.set(0);
+        wall.set_offset_ms(0);
         let wrong_by_ms = match shows {
             None => 0,
             Some(ClockError::Epoch) => -i64::try_from(wall.wall_ms()).expect("a date of our century"),
             Some(ClockError::ByHours(hours)) => hours * 3_600_000,
         };
-        wall.set(wrong_by_ms);
+        wall.set_offset_ms(wrong_by_ms);
     }
 }

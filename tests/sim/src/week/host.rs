@@ -68,7 +68,7 @@ impl Host {
     pub fn new(number: usize, ip: IpAddr, seed: u64, ground: &SharedEnvironment) -> Host {
         let random = SimRandom::new(seed);
         let (hostname, is_server) = (hostname(number), number < SERVERS);
-        ground.net.name(&hostname, ip);
+        ground.net.set_dns_name(&hostname, ip);
         Host {
             name: if is_server { format!("s{number}") } else { format!("c{}", number - SERVERS) },
             hostname,

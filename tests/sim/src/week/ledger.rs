@@ -9,7 +9,7 @@ use agent_core::state::State;
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::truth::{PRINTER, PRINTER_ADDRESS};
+use super::truth::{EXTERNAL_NODE_ADDRESS, EXTERNAL_NODE_NAME};
 use crate::agents::net::Net;
 use crate::agents::scene::CLIENT_IP;
 use crate::agents::sockets::HostNetwork;
@@ -130,8 +130,8 @@ impl Users {
     }
 
     /// Registers an external node, retrying until it succeeds.
-    pub async fn register_printer(self) {
-        let node = json!({ "Node": PRINTER, "Address": PRINTER_ADDRESS }).to_string();
+    pub async fn register_external_node(self) {
+        let node = json!({ "Node": EXTERNAL_NODE_NAME, "Address": EXTERNAL_NODE_ADDRESS }).to_string();
         while request_ok(&mut self.client("user", self.any_agent()), "PUT", "/v1/catalog/register", node.clone())
             .await
             .is_none()
@@ -146,7 +146,7 @@ impl Users {
     }
 
     /// Discards the record of writes. Call this when all writes may have been lost.
-    pub fn forget_written(&self) {
+    pub fn clear_recorded_writes(&self) {
         *lock(&self.written) = Durability::default();
     }
 

@@ -79,20 +79,20 @@ pub struct Week {
 /// Runs the week for `seed` with this number of events. Call outside a runtime.
 pub fn run(seed: u64, events: usize) -> Report {
     let mut week = Week::new(seed);
-    if week.begin() {
+    if week.start_cluster_and_writer() {
         week.run_events(events);
-        week.end();
+        week.stop_writer_and_verify();
     }
     week.report()
 }
 
 /// Runs the week like `run`, but all servers first lose their disks, and therefore all data.
-pub fn run_after_loss(seed: u64, events: usize) -> Report {
+pub fn run_after_total_disk_loss(seed: u64, events: usize) -> Report {
     let mut week = Week::new(seed);
-    if week.begin() {
+    if week.start_cluster_and_writer() {
         week.lose_all_servers();
         week.run_events(events);
-        week.end();
+        week.stop_writer_and_verify();
     }
     week.report()
 }
@@ -162,20 +162,20 @@ impl Week {
         // The new servers' terms and states are not comparable with those of the old servers.
         (self.leaders, self.prefixes) = Default::default();
         self.execute_event(&event);
-        self.users.forget_written();
-        drop(self.people.spawn(self.users.clone().register_printer()));
+        self.users.clear_recorded_writes();
+        drop(self.people.spawn(self.users.clone().register_external_node()));
         self.wait_for_convergence();
     }
 
     /// Advances the simulation by one step.
     fn step(&mut self) {
-        let now = self.ground.clock.us();
+        let now = self.ground.clock.elapsed_us();
         let quiet_until = now + QUIET_STEP_MS * 1_000;
-        let is_quiet = self.ground.net.next_due().is_none_or(|due| due > quiet_until);
+        let is_quiet = self.ground.net.next_event_time_us().is_none_or(|due| due > quiet_until);
         let step_ms = if is_quiet && now.is_multiple_of(QUIET_STEP_MS * 1_000) { QUIET_STEP_MS } else { STEP_MS };
         self.ground.clock.advance(step_ms);
         self.ground.net.deliver();
-        let now = self.ground.clock.us();
+        let now = self.ground.clock.elapsed_us();
         for host in &mut self.hosts {
             if host.boots_at.is_some_and(|at| at <= now) {
                 host.boots_at = None;
@@ -200,7 +200,7 @@ impl Week {
             if let Some(why) = host.life.as_ref().and_then(|life| life.failure()) {
                 self.ground.trace.note(format_args!("{} {why}", host.name));
                 host.crash(&self.ground, false);
-                host.boots_at = Some(self.ground.clock.after(Duration::from_secs(1)));
+                host.boots_at = Some(self.ground.clock.deadline_us(Duration::from_secs(1)));
             }
         }
         let doors = self.hosts.iter().map(|host| SocketAddr::new(host.ip(), HTTP_PORT)).collect();
@@ -219,10 +219,10 @@ impl Week {
     /// Runs until `is_done`, which is polled every `POLL_INTERVAL_MS`, returns true, or until `limit` elapses. Returns
     /// whether `is_done` returned true.
     fn run_until(&mut self, limit: Duration, mut is_done: impl FnMut(&mut Week) -> bool) -> bool {
-        let ends = self.ground.clock.after(limit);
-        while self.ground.clock.us() < ends {
+        let ends = self.ground.clock.deadline_us(limit);
+        while self.ground.clock.elapsed_us() < ends {
             self.step();
-            if self.ground.clock.us().is_multiple_of(POLL_INTERVAL_MS * 1_000) && is_done(self) {
+            if self.ground.clock.elapsed_us().is_multiple_of(POLL_INTERVAL_MS * 1_000) && is_done(self) {
                 return true;
             }
         }
@@ -245,12 +245,12 @@ impl Week {
     }
 
     /// Starts all agents and the writer. Returns whether the cluster converged.
-    fn begin(&mut self) -> bool {
+    fn start_cluster_and_writer(&mut self) -> bool {
         self.supervise_and_check();
         for host in &mut self.hosts {
-            host.boots_at = Some(self.ground.clock.after(Duration::from_millis(self.random.below(5_000))));
+            host.boots_at = Some(self.ground.clock.deadline_us(Duration::from_millis(self.random.below(5_000))));
         }
-        let printer = self.people.spawn(self.users.clone().register_printer());
+        let printer = self.people.spawn(self.users.clone().register_external_node());
         let writes = self.users.clone().write();
         let is_there = self.run_until(CONVERGENCE_TIMEOUT, |_| printer.is_finished()) && self.wait_for_convergence();
         drop(self.people.spawn(writes));
@@ -258,9 +258,9 @@ impl Week {
     }
 
     /// Stops the writer, and checks that the catalog stays correct and every server has all acknowledged writes.
-    fn end(&mut self) {
+    fn stop_writer_and_verify(&mut self) {
         self.users.stop_writing();
-        let until_due = Duration::from_micros(self.due.saturating_sub(self.ground.clock.us()));
+        let until_due = Duration::from_micros(self.due.saturating_sub(self.ground.clock.elapsed_us()));
         self.verify_stable(until_due + FINAL_STABLE_PERIOD);
         let stores: Vec<_> = self.servers().filter_map(|host| host.life.as_ref()?.store()).collect();
         for store in stores {

@@ -12,8 +12,8 @@ use crate::invariants::prefix::digest;
 impl Week {
     /// Waits until the catalog and all agents' responses are correct. Returns whether there were no violations.
     pub(super) fn wait_for_convergence(&mut self) -> bool {
-        let began = self.ground.clock.us();
-        self.due = self.ground.clock.after(CONVERGENCE_TIMEOUT);
+        let began = self.ground.clock.elapsed_us();
+        self.due = self.ground.clock.deadline_us(CONVERGENCE_TIMEOUT);
         let mut why = String::new();
         let is_true = loop {
             if !self.run_until_correct(&mut why) {
@@ -24,7 +24,7 @@ impl Week {
                 Err(wrong) => why = wrong,
             }
         };
-        let took = Duration::from_micros(self.ground.clock.us() - began);
+        let took = Duration::from_micros(self.ground.clock.elapsed_us() - began);
         self.ground.trace.note(format_args!("all is right: {is_true}, after {took:?}; last was: {why}"));
         if took > self.slowest.0 {
             self.slowest = (took, why.clone());
@@ -40,7 +40,7 @@ impl Week {
     /// Runs until every server's catalog is correct or the deadline passes. Returns whether the catalogs are correct,
     /// and stores the last discrepancy in `why`.
     fn run_until_correct(&mut self, why: &mut String) -> bool {
-        let left = Duration::from_micros(self.due.saturating_sub(self.ground.clock.us()));
+        let left = Duration::from_micros(self.due.saturating_sub(self.ground.clock.elapsed_us()));
         self.run_until(left, |week| match week.find_discrepancy() {
             None => true,
             Some(wrong) => {
@@ -52,9 +52,9 @@ impl Week {
 
     /// Runs for `time` without events, and checks that the catalog stays correct.
     pub(super) fn verify_stable(&mut self, time: Duration) {
-        let ends = self.ground.clock.after(time);
+        let ends = self.ground.clock.deadline_us(time);
         loop {
-            let left = Duration::from_micros(ends.saturating_sub(self.ground.clock.us()));
+            let left = Duration::from_micros(ends.saturating_sub(self.ground.clock.elapsed_us()));
             let mut why = String::new();
             let is_wrong = self.run_until(left, |week| {
                 why = week.find_discrepancy().unwrap_or_default();

@@ -16,10 +16,10 @@ use super::services::port;
 pub const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The name of an external node, which is registered through the API and has no agent.
-pub const PRINTER: &str = "printer";
+pub const EXTERNAL_NODE_NAME: &str = "printer";
 
 /// The address of the external node.
-pub const PRINTER_ADDRESS: &str = "10.0.0.200";
+pub const EXTERNAL_NODE_ADDRESS: &str = "10.0.0.200";
 
 /// A node's catalog entry: its ID, its address, its services with their ports, and its checks.
 type NodeEntry = (String, String, BTreeMap<String, u16>, BTreeMap<String, Status>);
@@ -61,7 +61,7 @@ impl Week {
 
     /// Describes a wrong or missing catalog entry, if any.
     fn catalog_discrepancy(&self, state: &State, all_there: bool) -> Option<String> {
-        for node in state.nodes.values().filter(|node| node.name != PRINTER) {
+        for node in state.nodes.values().filter(|node| node.name != EXTERNAL_NODE_NAME) {
             let host = self.hosts.iter().find(|host| host.name == node.name && host.is_reachable());
             let shown = catalog_entry(state, node);
             match host.map(expected_entry) {
@@ -73,7 +73,8 @@ impl Week {
             }
         }
         let is_listed = |name: &str| state.nodes.values().any(|node| node.name == name);
-        let missing = self.hosts.iter().filter(|host| host.is_reachable()).map(|host| &*host.name).chain([PRINTER]);
+        let missing =
+            self.hosts.iter().filter(|host| host.is_reachable()).map(|host| &*host.name).chain([EXTERNAL_NODE_NAME]);
         missing.into_iter().find(|name| !is_listed(name)).map(|name| format!("{name} is missing"))
     }
 }

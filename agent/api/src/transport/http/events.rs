@@ -37,7 +37,7 @@ impl Events {
     /// # Errors
     /// The agent aborted the stream, or an event is too large.
     pub async fn next(&mut self) -> Result<Option<Event>, Error> {
-        while let Some(block) = self.next_block().await? {
+        while let Some(block) = self.read_event_block().await? {
             if let Some(event) = parse_event(&block).map_err(Error::Transport)? {
                 return Ok(Some(event));
             }
@@ -48,13 +48,13 @@ impl Events {
     /// Waits for the next event or keepalive of `/v1/stream`, and returns the index of each query. `None` when the
     /// stream has ended or a query was rejected.
     pub(crate) async fn next_indexes(&mut self) -> Result<Option<Vec<u64>>, Error> {
-        let block = self.next_block().await?.unwrap_or_default();
+        let block = self.read_event_block().await?.unwrap_or_default();
         let id = block.lines().find_map(|line| line.strip_prefix("id: "));
         Ok(id.and_then(|id| id.split(',').map(|index| index.parse().ok()).collect()))
     }
 
     /// Reads the lines up to the next empty line.
-    async fn next_block(&mut self) -> Result<Option<String>, Error> {
+    async fn read_event_block(&mut self) -> Result<Option<String>, Error> {
         loop {
             let end = self.buffer[self.searched..].windows(2).position(|two| two == b"\n\n");
             if let Some(end) = end {

@@ -35,7 +35,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a blocking query may exceed its wait time before the connection is considered dead. Covers the agent's
 /// jitter of up to 37.5 seconds, and a leader election.
-const BLOCKING_GRACE: Duration = Duration::from_secs(90);
+const BLOCKING_QUERY_GRACE_PERIOD: Duration = Duration::from_secs(90);
 
 type RequestBody = UnsyncBoxBody<Bytes, io::Error>;
 
@@ -116,12 +116,12 @@ impl HttpTransport {
         length: Option<u64>,
     ) -> Result<RawResponse, Error> {
         let body = StreamBody::new(futures_util::TryStreamExt::map_ok(chunks, Frame::data)).boxed_unsync();
-        self.open_with(call, body, length).await?.collect().await
+        self.send_with_body(call, body, length).await?.collect().await
     }
 
     async fn open(&self, mut call: Call) -> Result<ResponseStream, Error> {
         let body = Full::new(Bytes::from(std::mem::take(&mut call.body))).map_err(io::Error::other).boxed_unsync();
-        self.open_with(call, body, None).await
+        self.send_with_body(call, body, None).await
     }
 
     /// Adds the configured datacenter and consistency mode, unless the call already sets them.
@@ -135,7 +135,12 @@ impl HttpTransport {
         call
     }
 
-    async fn open_with(&self, call: Call, body: RequestBody, length: Option<u64>) -> Result<ResponseStream, Error> {
+    async fn send_with_body(
+        &self,
+        call: Call,
+        body: RequestBody,
+        length: Option<u64>,
+    ) -> Result<ResponseStream, Error> {
         let call = self.with_defaults(call);
         let url = format!("{}{}", self.config.address.url_root(), call.target());
         let context = format!("{} \"{url}\"", title_case(call.method));
@@ -143,7 +148,7 @@ impl HttpTransport {
         let request = request.map_err(|error| Error::Config(format!("{context}: {error}")))?;
         let stream = timeout(CONNECT_TIMEOUT, self.connect(&context)).await;
         let stream = stream.map_err(|_| Error::Connect(format!("{context}: dial tcp: i/o timeout")))??;
-        let response = exchange(stream, request, call.wait).await;
+        let response = send_and_await_headers(stream, request, call.wait).await;
         let (head, body) = response.map_err(|error| Error::Transport(format!("{context}: {error}")))?.into_parts();
         let head = RawResponse { status: head.status.as_u16(), headers: head.headers, body: Bytes::new() };
         Ok(ResponseStream { url, head, body })
@@ -196,7 +201,7 @@ impl HttpTransport {
 }
 
 /// Sends a request and waits for the response headers. `wait` is the wait time of a blocking query.
-async fn exchange(
+async fn send_and_await_headers(
     stream: Box<dyn Stream>,
     request: hyper::Request<RequestBody>,
     wait: Option<Duration>,
@@ -208,7 +213,10 @@ async fn exchange(
     let response = sender.send_request(request);
     let Some(wait) = wait else { return response.await.map_err(io::Error::other) };
     let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the agent's response");
-    timeout(wait.saturating_add(BLOCKING_GRACE), response).await.map_err(timed_out)?.map_err(io::Error::other)
+    timeout(wait.saturating_add(BLOCKING_QUERY_GRACE_PERIOD), response)
+        .await
+        .map_err(timed_out)?
+        .map_err(io::Error::other)
 }
 
 fn title_case(method: &str) -> String {
@@ -273,7 +281,7 @@ mod tests {
     async fn a_blocking_query_to_a_frozen_agent_times_out() {
         let (stream, _agent) = tokio::io::duplex(1024);
         let (started, wait) = (tokio::time::Instant::now(), Duration::from_secs(15));
-        let error = exchange(Box::new(stream), hyper::Request::default(), Some(wait)).await.unwrap_err();
-        assert_eq!((error.kind(), started.elapsed()), (io::ErrorKind::TimedOut, wait + BLOCKING_GRACE));
+        let error = send_and_await_headers(Box::new(stream), hyper::Request::default(), Some(wait)).await.unwrap_err();
+        assert_eq!((error.kind(), started.elapsed()), (io::ErrorKind::TimedOut, wait + BLOCKING_QUERY_GRACE_PERIOD));
     }
 }

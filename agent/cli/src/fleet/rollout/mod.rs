@@ -26,7 +26,7 @@ pub const STAGES: FlagSpec = FlagSpec::value(
 );
 
 /// The `-wait` flag.
-pub const WAIT: FlagSpec = FlagSpec::value(
+pub const STAGE_WAIT_FLAG: FlagSpec = FlagSpec::value(
     "wait",
     "duration",
     "How long the sites of a stage must run the revision before the next stage starts. The default is 5m.",
@@ -40,7 +40,7 @@ pub const TIMEOUT: FlagSpec = FlagSpec::value(
 );
 
 /// The `-failures` flag.
-pub const FAILURES: FlagSpec = FlagSpec::value(
+pub const TOLERATED_FAILURES_FLAG: FlagSpec = FlagSpec::value(
     "failures",
     "amount",
     "How many of the updated sites may fail, as a number or a percentage. The default is 0.",
@@ -76,9 +76,9 @@ pub const COMMANDS: &[Command] = &[
         examples: &["rollout start -stages=ring=0,10%,100% -wait=1h -failures=2% 42"],
         flags: &[
             STAGES,
-            WAIT,
+            STAGE_WAIT_FLAG,
             TIMEOUT,
-            FAILURES,
+            TOLERATED_FAILURES_FLAG,
             ON_FAILURE,
             DETACH,
             FlagSpec::uint("base", "Start only if this revision is the stable one."),
@@ -171,7 +171,7 @@ pub fn start(run: &mut Invocation, options: &RolloutRequest) -> Result<(), Failu
     let status: RolloutStatus =
         request_json(run, "starting the rollout", Call::new("PUT", ROLLOUT_PATH).json(&json!(options)))?;
     if run.flags.bool("detach") && !options.stages.is_empty() {
-        run.line(&format!(
+        run.print_line(&format!(
             "Started the rollout of revision {}. Watch it with `lictor rollout status -watch`.",
             options.revision
         ));
@@ -194,7 +194,7 @@ fn start_stored_revision(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 fn status(run: &mut Invocation) -> Result<(), Failure> {
-    run.no_args()?;
+    run.reject_positional_args()?;
     let status = fetch_rollout_status(run)?;
     match (run.flags.bool("watch"), run.flags.last("format")) {
         (true, None | Some("pretty")) => watch::watch_until_end(run, status),
@@ -204,8 +204,8 @@ fn status(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 fn send_rollout_action(run: &mut Invocation, action: &str, description: &str) -> Result<(), Failure> {
-    run.no_args()?;
+    run.reject_positional_args()?;
     let status: RolloutStatus = request_json(run, description, Call::new("PUT", format!("{ROLLOUT_PATH}/{action}")))?;
-    run.line(&display::format_headline(&status));
+    run.print_line(&display::format_headline(&status));
     Ok(())
 }

@@ -39,9 +39,9 @@ impl ProgressDisplay {
             // Moves the cursor up to the previous text and erases that text. Line wrapping is off, so that the line
             // count is right.
             let up = "\x1b[A".repeat(self.shown.lines().count());
-            run.data(format!("{up}\r\x1b[J\x1b[?7l{}\x1b[?7h\n", crate::terminal::escape_text(&text)).as_bytes());
+            run.print_raw(format!("{up}\r\x1b[J\x1b[?7l{}\x1b[?7h\n", crate::terminal::escape_text(&text)).as_bytes());
         } else {
-            run.line(&text);
+            run.print_line(&text);
         }
         self.shown = text;
     }
@@ -70,7 +70,7 @@ pub(super) fn watch_until_end(run: &mut Invocation, mut status: RolloutStatus) -
         };
         screen.show(run, text);
         if has_ended {
-            display::format_failure_lines(rollout).iter().for_each(|line| run.line(line));
+            display::format_failure_lines(rollout).iter().for_each(|line| run.print_line(line));
             let is_complete = rollout.phase == Phase::Complete;
             return if is_complete {
                 Ok(())

@@ -30,7 +30,7 @@ impl ServerHealth {
     }
 
     /// The settings from this agent's configuration.
-    pub fn initial(&self) -> &AutopilotConfig {
+    pub fn initial_autopilot_config(&self) -> &AutopilotConfig {
         &self.initial
     }
 
@@ -56,7 +56,7 @@ impl ServerHealth {
     }
 
     /// Builds the health report of the servers. The report is meaningful only on the leader.
-    pub fn report(
+    pub fn build_health_report(
         &self,
         now: Instant,
         state: &State,

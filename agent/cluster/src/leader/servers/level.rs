@@ -13,7 +13,7 @@ use crate::leader::propose;
 /// blocks it.
 pub(super) async fn update_feature_level(deps: &Deps, roster: &Roster, leads: bool) {
     let wish = deps.levels.pending_level();
-    if wish == 0 && !roster::any_member_wants_level(roster) {
+    if wish == 0 && !roster::any_member_awaits_feature_level(roster) {
         return;
     }
     let now = deps.levels.current_level();

@@ -41,12 +41,12 @@ async fn malformed_requests_are_rejected_without_closing_the_connection() {
 
     for (body, why) in &cases {
         raw.send(FrameKind::Whole, 2, body).await;
-        let refused = raw.answer().await.unwrap_err();
+        let refused = raw.read_response_id().await.unwrap_err();
         assert!(refused.starts_with(why), "{refused}");
     }
     assert_eq!(counts.refused.load(Ordering::Relaxed), cases.len() as u64);
     raw.send(FrameKind::Whole, 3, &raft).await;
-    assert_eq!(raw.answer().await, Ok(3));
+    assert_eq!(raw.read_response_id().await, Ok(3));
 }
 
 #[tokio::test]
@@ -211,7 +211,7 @@ async fn only_a_small_handshake_is_accepted_from_an_unidentified_peer() {
     for (kind, body) in cases {
         let mut raw = RawConnection::open(address).await;
         raw.send(kind, 1, &body).await;
-        assert_eq!(raw.answer().await, Err(MISSING_HANDSHAKE_MESSAGE.to_owned()));
+        assert_eq!(raw.read_response_id().await, Err(MISSING_HANDSHAKE_MESSAGE.to_owned()));
         assert_eq!(raw.next().await, None);
     }
     let mut raw = RawConnection::open(address).await;

@@ -35,7 +35,7 @@ impl Wan {
     /// [`RemoteError`].
     pub async fn cached_dns(self: &Arc<Self>, query: RemoteDnsQuery) -> Result<DnsAnswer, RemoteError> {
         let Some(cache_key) = &query.cache_key else {
-            return self.dns(&query.datacenter, &query.question, &query.token).await;
+            return self.query_remote_dns(&query.datacenter, &query.question, &query.token).await;
         };
         let key = CacheKey::new(Protocol::Dns, cache_key, &query.token, &query.datacenter);
         let (datacenter, stale_after) = (query.datacenter.clone(), query.stale_after);
@@ -60,7 +60,7 @@ impl Wan {
     }
 
     async fn refresh_answer(self: Arc<Self>, query: RemoteDnsQuery, key: CacheKey) -> Result<DnsAnswer, RemoteError> {
-        let result = self.dns(&query.datacenter, &query.question, &query.token).await;
+        let result = self.query_remote_dns(&query.datacenter, &query.question, &query.token).await;
         match &result {
             Ok(answer) if *answer == DNS_DENIED => self.evict_token(&query.datacenter, &query.token),
             Ok(DnsAnswer { head, packet }) => {
@@ -68,7 +68,7 @@ impl Wan {
                 let fingerprint = Some(*(query.fingerprint)(packet).as_bytes());
                 self.cache_response(&query.datacenter, &key, CacheValue { bytes, fingerprint });
             }
-            Err(RemoteError::NoPath) => self.evict_unknown(&query.datacenter),
+            Err(RemoteError::NoPath) => self.evict_nonexistent_datacenter(&query.datacenter),
             Err(error) => tracing::debug!(%error, datacenter = query.datacenter, "remote DNS query failed"),
         }
         result

@@ -40,7 +40,7 @@ impl Wan {
         let key = CacheKey::new(Protocol::Http, query.as_bytes(), request.authorizer.token(), datacenter);
         let stale = || allows_stale.then(|| self.stale_response(&key)).flatten();
         let has_stale = stale().is_some();
-        let result = self.http(RemoteTarget::Datacenter(datacenter), request, has_stale).await;
+        let result = self.send_remote_http(RemoteTarget::Datacenter(datacenter), request, has_stale).await;
         match &result {
             Ok(response) if response.status == StatusCode::FORBIDDEN => {
                 self.cache.update(|cache, now| cache.evict(now, &key))
@@ -48,7 +48,7 @@ impl Wan {
             // A server that is behind after a power cut rejects even stale reads.
             Ok(response) if lacks_leader(response) => return stale().map_or(result, Ok),
             Ok(response) => self.cache_http_response(datacenter, request, query, response),
-            Err(RemoteError::NoPath) => self.evict_unknown(datacenter),
+            Err(RemoteError::NoPath) => self.evict_nonexistent_datacenter(datacenter),
             // The datacenter may have been removed while the request was in flight.
             Err(RemoteError::NoResponse(_)) => {
                 return stale().filter(|_| self.datacenter_may_exist(datacenter)).map_or(result, Ok);
@@ -74,7 +74,7 @@ impl Wan {
     fn stale_response(&self, key: &CacheKey) -> Option<Response> {
         let (bytes, age_ms) = self.cache.get(key)?;
         let cached = CachedResponse::decode(&bytes.into())?;
-        (!cached.has_expired(self.env.clock.wall_ms())).then(|| cached.response(age_ms))
+        (!cached.has_expired(self.env.clock.wall_ms())).then(|| cached.into_response_with_age(age_ms))
     }
 }
 

@@ -9,7 +9,9 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use agent_core::Instant;
-use agent_core::wan::cache::{CacheImage, CacheKey, CacheValue, Now, Relation, RemoteCache};
+use agent_core::wan::cache::{
+    CacheKey, CacheValue, ClockReadings, DatacenterLinkKind, PersistedRemoteCache, RemoteCache,
+};
 use agent_runtime::env::Env;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore};
@@ -33,7 +35,7 @@ pub(super) struct SharedRemoteCache {
 
 impl SharedRemoteCache {
     pub fn new(env: Env) -> Arc<SharedRemoteCache> {
-        let cache = Mutex::new(RemoteCache::new(env.now(), CacheImage::default()));
+        let cache = Mutex::new(RemoteCache::new(env.now(), PersistedRemoteCache::default()));
         Arc::new(SharedRemoteCache {
             env,
             cache,
@@ -46,8 +48,8 @@ impl SharedRemoteCache {
         self.cache.lock()
     }
 
-    fn now(&self) -> Now {
-        Now { instant: self.env.now(), wall_ms: self.env.clock.wall_ms() }
+    fn now(&self) -> ClockReadings {
+        ClockReadings { instant: self.env.now(), wall_ms: self.env.clock.wall_ms() }
     }
 
     /// Changes the cache, and wakes its writer if necessary.
@@ -69,11 +71,11 @@ impl SharedRemoteCache {
         !self.lock().datacenters().is_empty()
     }
 
-    pub fn relation(&self, datacenter: &str) -> Option<Relation> {
+    pub fn relation(&self, datacenter: &str) -> Option<DatacenterLinkKind> {
         self.lock().datacenters().get(datacenter).copied()
     }
 
-    pub fn datacenters(&self, relation: Relation) -> Vec<String> {
+    pub fn datacenters(&self, relation: DatacenterLinkKind) -> Vec<String> {
         self.lock()
             .datacenters()
             .iter()
@@ -85,7 +87,8 @@ impl SharedRemoteCache {
     /// Evicts a datacenter of the WAN pool from the cache. Returns whether the datacenter was known. A site with the
     /// same name is not affected.
     pub fn remove_pool_datacenter(&self, name: &str) -> bool {
-        self.relation(name) == Some(Relation::Pool) && self.update(|cache, now| cache.remove_datacenter(now, name))
+        self.relation(name) == Some(DatacenterLinkKind::Pool)
+            && self.update(|cache, now| cache.remove_datacenter(now, name))
     }
 }
 
@@ -123,8 +126,8 @@ impl Wan {
 
     fn cache_response(&self, datacenter: &str, key: &CacheKey, value: CacheValue) {
         let relation = match self.is_in_pool(datacenter) {
-            true => Relation::Pool,
-            false if self.is_in_fleet(datacenter) => Relation::Fleet,
+            true => DatacenterLinkKind::Pool,
+            false if self.is_in_fleet(datacenter) => DatacenterLinkKind::Fleet,
             // The datacenter was removed while the request was in flight.
             false => return,
         };

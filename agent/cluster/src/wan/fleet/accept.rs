@@ -23,7 +23,7 @@ use crate::ServerError;
 use crate::wan::exchange::{Challenge, read_up_to, split_message, write};
 use crate::wan::links::Links;
 use crate::wan::site_connections::ServeSite;
-use crate::wan::trust::verify_pinned;
+use crate::wan::trust::verify_against_pinned_ca;
 
 const HELLO_BYTES_MAX: usize = 4 << 10;
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
@@ -135,7 +135,7 @@ impl Fleet {
         let candidates = registered.map(|device| (device.ca, device.external_ca)).into_iter();
         let mut candidates = candidates.chain(presented.map(|ca| (PinnedCa::new(ca), hello.external_ca)));
         let (ca, is_external, validity) = candidates.find_map(|(ca, is_external)| {
-            let validity = verify_pinned(&ca.der(), &uplink.chain, &hello.site, &self.identity).ok()?;
+            let validity = verify_against_pinned_ca(&ca.der(), &uplink.chain, &hello.site, &self.identity).ok()?;
             Some((ca, is_external, validity))
         })?;
         // Check the validity period only for an external CA. A site's own CA relies on the site's clock, which may be
@@ -166,7 +166,9 @@ impl AcceptedSite {
 
     async fn serve_connection(self, fleet: Arc<Fleet>, links: Arc<Links>, uplink: Uplink) {
         let (AcceptedSite { name, ca, presence }, fleet) = (self, &fleet);
-        let Some(presence) = presence else { return Box::pin(hold_pending(fleet, &name, &ca, &uplink)).await };
+        let Some(presence) = presence else {
+            return Box::pin(keep_open_while_awaiting_approval(fleet, &name, &ca, &uplink)).await;
+        };
         tracing::info!(site = name, address = %uplink.address(), "site connected");
         let _registration = fleet.connections.add_local(&name, &uplink, presence);
         // Another server may have announced this site during the handshake.
@@ -187,17 +189,17 @@ impl AcceptedSite {
 
 /// Keeps a device's connection open while the device waits for approval. This is cheaper for the device than retrying,
 /// and lets it react to the decision at once.
-async fn hold_pending(fleet: &Fleet, name: &str, ca: &PinnedCa, uplink: &Uplink) {
+async fn keep_open_while_awaiting_approval(fleet: &Fleet, name: &str, ca: &PinnedCa, uplink: &Uplink) {
     let device = (name.to_owned(), ca.fingerprint());
     tracing::warn!(
         site = name, address = %uplink.address(), fingerprint = device.1,
         "a device is waiting for approval to join as a site: see `lictor site read {name}`"
     );
-    fleet.connections.add_waiting(device.clone(), uplink);
+    fleet.connections.track_pending_device(device.clone(), uplink);
     tokio::select! {
         biased;
         () = fleet.wait_while_record_matches(name, |site| site.is_pending(ca)) => uplink.close("the hub closed the connection because the device is no longer pending approval"),
         _ = uplink.closed() => {}
     }
-    fleet.connections.remove_waiting(&device);
+    fleet.connections.untrack_pending_device(&device);
 }

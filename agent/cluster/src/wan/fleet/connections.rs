@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
 
-use super::quota::FORWARDED_TO_MAX;
+use super::quota::FORWARDED_REQUESTS_PER_DESTINATION_MAX;
 use crate::wan::links::ServerName;
 
 /// Builds the description of a new site connection. `wall_ms` is the wall clock time that the other end reported.
@@ -144,14 +144,14 @@ impl Connections {
     }
 
     /// Tracks the connection of a pending device, and closes the device's previous connection.
-    pub(crate) fn add_waiting(&self, device: (String, String), uplink: &Uplink) {
+    pub(crate) fn track_pending_device(&self, device: (String, String), uplink: &Uplink) {
         if let Some(older) = self.table.lock().waiting.insert(device, uplink.clone()) {
             older.close("this connection was closed because the device opened a newer connection");
         }
     }
 
     /// Stops tracking the connection of a pending device, if the connection is closed.
-    pub(crate) fn remove_waiting(&self, device: &(String, String)) {
+    pub(crate) fn untrack_pending_device(&self, device: &(String, String)) {
         let waiting = &mut self.table.lock().waiting;
         if waiting.get(device).is_some_and(Uplink::has_ended) {
             waiting.remove(device);
@@ -189,7 +189,7 @@ impl Connections {
     }
 
     /// Records that another device has presented the key of a site that is connected to this server.
-    pub(crate) fn note_duplicate(&self, name: &str, address: SocketAddr) {
+    pub(crate) fn record_duplicate_device(&self, name: &str, address: SocketAddr) {
         let mut table = self.table.lock();
         for route in table.routes.get_mut(name).into_iter().flatten().filter(|route| route.is_local) {
             Arc::make_mut(&mut route.presence).duplicate = Some((address, self.env.clock.wall_ms()));
@@ -228,7 +228,7 @@ impl Registration<'_> {
         routes.retain(|route| route.owner != owner);
         self.names.remove(&name);
         if let Some(presence) = presence.map(Arc::new) {
-            let forwarding = Arc::new(Semaphore::new(FORWARDED_TO_MAX));
+            let forwarding = Arc::new(Semaphore::new(FORWARDED_REQUESTS_PER_DESTINATION_MAX));
             routes.reserve_exact(1);
             routes.insert(
                 0,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::backoff::Backoff;
-use agent_core::ca::invitation::{Invitation, check_site_of};
+use agent_core::ca::invitation::{Invitation, check_can_be_site_of};
 use agent_core::digest::Digest;
 use agent_core::fleet::PinnedCa;
 use agent_core::fleet::admission::Rejection;
@@ -27,7 +27,7 @@ use crate::ServerError;
 use crate::wan::FailureView;
 use crate::wan::exchange::{read_up_to, split_message, write};
 use crate::wan::links::Links;
-use crate::wan::trust::verify_pinned;
+use crate::wan::trust::verify_against_pinned_ca;
 
 const VERDICT_BYTES_MAX: usize = 32 << 10;
 
@@ -36,7 +36,7 @@ const VERDICT_BYTES_MAX: usize = 32 << 10;
 const TCP_PREFERENCE_DURATION: Duration = Duration::from_secs(3600);
 
 /// The timeout for trying QUIC on another port of the hub, after a site has connected over TCP.
-const OTHER_PORT_TIMEOUT: Duration = Duration::from_secs(3);
+const ALTERNATE_QUIC_PORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long `join -wan` waits for the connection.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -150,7 +150,7 @@ impl HubConnection {
         // The hub's `wan.extra_tcp_port` does not accept QUIC, but another port of the same host may accept it.
         if (self.prefer, uplink.transport()) == (Transport::Quic, Transport::Tcp)
             && let Some(other) = find_same_host_other_port(address, &fleet.hub_addresses(&self.name, hub))
-            && let Ok(Ok(better)) = timeout(OTHER_PORT_TIMEOUT, dialer.dial_hub(other, &options)).await
+            && let Ok(Ok(better)) = timeout(ALTERNATE_QUIC_PORT_TIMEOUT, dialer.dial_hub(other, &options)).await
             && fleet.authenticate_hub(&self.name, hub, &better).is_ok()
         {
             std::mem::replace(&mut uplink, better)
@@ -164,7 +164,7 @@ impl HubConnection {
             server: fleet.server_info(),
             instance: fleet.instance,
             ca: Digest::of(&tls.authority),
-            external_ca: self.links.deps.tls.has_files(),
+            external_ca: self.links.deps.tls.uses_certificate_files(),
             invitation: hub.invitation().map(|Invitation { id, secret, .. }| Credential { id, secret }),
             ticket: hub.ticket.clone(),
             wall_ms: fleet.env.clock.wall_ms(),
@@ -202,7 +202,7 @@ impl HubConnection {
         }
         // A restored hub authenticates with a cross-signed certificate, and its welcome message names its current CA.
         // Pin that CA if it is usable.
-        let is_usable = |ca: &[u8]| verify_pinned(ca, &uplink.chain, name, &fleet.identity).is_ok();
+        let is_usable = |ca: &[u8]| verify_against_pinned_ca(ca, &uplink.chain, name, &fleet.identity).is_ok();
         let current = uplink.chain.iter().find(|ca| Digest::of(ca) == welcome.ca && is_usable(ca));
         let ca = current.map_or(verified_by, |ca| PinnedCa::new(ca));
         let learn = |hub: &mut Hub| {
@@ -258,7 +258,7 @@ impl Fleet {
         let invited_by = uplink.chain.iter().find(|ca| Some(Digest::of(ca)) == invited_by).map(|ca| PinnedCa::new(ca));
         let mut cause = "the hub's certificate is not signed by the CA in the invitation".to_owned();
         for ca in invited_by.into_iter().chain(hub.cas.iter().cloned()) {
-            match verify_pinned(&ca.der(), &uplink.chain, name, &self.identity) {
+            match verify_against_pinned_ca(&ca.der(), &uplink.chain, name, &self.identity) {
                 Ok(validity) if hub.accepts_dates(&validity, self.env.clock.wall_ms()) => return Ok(ca),
                 Ok(_) => return Err("the hub's certificate has expired: check the hub's clock and certificate".into()),
                 Err(error) => cause = error,
@@ -284,7 +284,7 @@ impl Fleet {
     }
 
     pub(super) fn configured_invitations(&self) -> impl Iterator<Item = Invitation> {
-        self.configured.iter().filter_map(|text| Invitation::for_site(text))
+        self.configured.iter().filter_map(|text| Invitation::parse_site_invitation(text))
     }
 
     pub(super) async fn store_configured_invitations(&self) {
@@ -307,7 +307,7 @@ impl Fleet {
     /// Stores an invitation and waits for the connection.
     pub(super) async fn join_hub(&self, invitation: &Invitation) -> Result<(), String> {
         let name = &invitation.datacenter;
-        check_site_of(name, &self.identity.datacenter, &self.deps.access.settings.primary)
+        check_can_be_site_of(name, &self.identity.datacenter, &self.deps.access.settings.primary)
             .map_err(|error| error.to_string())?;
         if self.site(name).is_some() {
             return Err(format!("cannot join {name} as a site: {name} is already a site of this datacenter"));

@@ -37,7 +37,7 @@ const HUB_STREAMS_MAX: u32 = 4_096;
 
 /// The number of streams that a connection may open beyond its request limit. A request on a spare stream receives an
 /// error at once instead of waiting for a timeout.
-const SPARE_STREAMS: u32 = 64;
+const STREAMS_RESERVED_FOR_REJECTIONS: u32 = 64;
 
 /// The number of transferred bytes that a subscription counts as in the request rate limit. The cost is high because a
 /// subscription may require decoding an old revision.
@@ -90,7 +90,7 @@ pub(super) async fn serve(fleet: &Arc<Fleet>, links: &Links, uplink: &Uplink, re
         remote,
         buffers: ByteAllowance::of_site(),
         transferred: AtomicUsize::new(0),
-        forwarding: Semaphore::new(quota::FORWARDED_FROM_MAX),
+        forwarding: Semaphore::new(quota::FORWARDED_REQUESTS_PER_SOURCE_MAX),
         reports: Mutex::default(),
         following: Semaphore::new(1),
     });
@@ -111,11 +111,11 @@ pub(super) async fn serve(fleet: &Arc<Fleet>, links: &Links, uplink: &Uplink, re
         // running.
         if requests.len() < allowed_max as usize {
             requests.spawn(Arc::clone(&connection).serve_stream(stream).in_current_span());
-        } else if requests.len() < (allowed_max + SPARE_STREAMS) as usize {
-            requests.spawn(reject_excess(stream, allowed_max));
+        } else if requests.len() < (allowed_max + STREAMS_RESERVED_FOR_REJECTIONS) as usize {
+            requests.spawn(reject_request_over_limit(stream, allowed_max));
         }
         if requests.len() * 2 >= allowed as usize && allowed <= allowed_max {
-            allowed = (allowed * 4).min(allowed_max + SPARE_STREAMS);
+            allowed = (allowed * 4).min(allowed_max + STREAMS_RESERVED_FOR_REJECTIONS);
             uplink.set_stream_limit(allowed);
         }
         if is_site {
@@ -124,7 +124,7 @@ pub(super) async fn serve(fleet: &Arc<Fleet>, links: &Links, uplink: &Uplink, re
     }
 }
 
-async fn reject_excess(mut stream: Box<dyn Stream>, limit: u32) -> Result<(), ServeError> {
+async fn reject_request_over_limit(mut stream: Box<dyn Stream>, limit: u32) -> Result<(), ServeError> {
     let message =
         format!("the site connection has reached its limit of {limit} open requests (including mesh connections)");
     Ok(write_response(&mut stream, ApiError::new(StatusCode::TOO_MANY_REQUESTS, message).response()).await?)
@@ -201,7 +201,7 @@ impl Connection {
     /// longer allowed.
     async fn serve_call(&self, call: &Call, body: &Bytes, mut stream: Box<dyn Stream>) -> io::Result<()> {
         let is_read = matches!(&call.operation, Operation::Http { method, .. } if method == "GET");
-        let _slots = match self.forwarding_slots(&call.to) {
+        let _slots = match self.reserve_forwarding_slots(&call.to) {
             Ok(slots) => slots,
             Err(_) => return Box::pin(self.respond(stream, overloaded_response())).await,
         };
@@ -213,7 +213,7 @@ impl Connection {
             tokio::select! {
                 biased;
                 () = until_closed(&mut stream), if is_read => return Ok(()),
-                () = self.grant_changed(&call.to, grant.as_ref()), if is_read => {}
+                () = self.wait_for_permission_change(&call.to, grant.as_ref()), if is_read => {}
                 reply = Box::pin(self.execute(limited, body)) => break reply,
             }
         };
@@ -223,7 +223,7 @@ impl Connection {
                 write(&mut stream, &ReplyStart::Tunnel, &[]).await?;
                 tokio::select! {
                     biased;
-                    () = self.tunnel_revoked(call) => Ok(()),
+                    () = self.wait_until_tunnel_revoked(call) => Ok(()),
                     copied = Box::pin(copy_bidirectional(&mut stream, &mut proxy)) => copied.map(drop),
                 }
             }
@@ -232,9 +232,10 @@ impl Connection {
 
     /// Reserves a forwarding slot for both the source and the destination, if the call will be forwarded to another
     /// site.
-    fn forwarding_slots(&self, to: &str) -> Result<Option<impl Sized + use<'_>>, TryAcquireError> {
+    fn reserve_forwarding_slots(&self, to: &str) -> Result<Option<impl Sized + use<'_>>, TryAcquireError> {
         let (fleet, RemoteEnd::Site(from)) = (&self.fleet, &self.remote) else { return Ok(None) };
-        let route = fleet.connections.routes(to).into_iter().next().filter(|_| fleet.grant(from, to).is_some());
+        let route =
+            fleet.connections.routes(to).into_iter().next().filter(|_| fleet.site_permissions_in(from, to).is_some());
         route.map(|route| Ok((self.forwarding.try_acquire()?, route.forwarding.try_acquire_owned()?))).transpose()
     }
 
@@ -248,7 +249,7 @@ impl Connection {
                 // Keep only the first rule set, because a site sends just one. Extra sets could only restrict the
                 // site's own request, and would add work for the hub.
                 call.caller.limits.truncate(1);
-                Some(fleet.grant(name, &call.to)?)
+                Some(fleet.site_permissions_in(name, &call.to)?)
             }
             (RemoteEnd::Hub, _) if call.to != fleet.identity.datacenter => return None,
             (RemoteEnd::Hub, Some(rules)) => Some(RuleSet::deny_by_default(rules.clone())),
@@ -265,20 +266,22 @@ impl Connection {
         Some(call)
     }
 
-    async fn grant_changed(&self, to: &str, before: Option<&RuleSet>) {
+    async fn wait_for_permission_change(&self, to: &str, before: Option<&RuleSet>) {
         match (&self.remote, before) {
-            (RemoteEnd::Site(name), Some(before)) => self.fleet.grant_changed(name, to, before).await,
+            (RemoteEnd::Site(name), Some(before)) => {
+                self.fleet.wait_for_site_permissions_change(name, to, before).await
+            }
             _ => std::future::pending().await,
         }
     }
 
-    async fn tunnel_revoked(&self, call: &Call) {
+    async fn wait_until_tunnel_revoked(&self, call: &Call) {
         let (RemoteEnd::Site(name), Operation::Tunnel { service, .. }) = (&self.remote, &call.operation) else {
             return std::future::pending().await;
         };
         let fleet = &self.fleet;
-        while let Some(grant) = fleet.grant(name, &call.to).filter(|grant| grant.exports(service)) {
-            fleet.grant_changed(name, &call.to, &grant).await;
+        while let Some(grant) = fleet.site_permissions_in(name, &call.to).filter(|grant| grant.exports(service)) {
+            fleet.wait_for_site_permissions_change(name, &call.to, &grant).await;
         }
     }
 

@@ -59,7 +59,7 @@ use crate::Server;
 use crate::acl::AccessControl;
 use crate::leader::levels::FeatureLevels;
 
-pub use reporting::handles_statuses;
+pub use reporting::supports_node_statuses;
 pub use reports::RefreshError;
 
 /// The `wan` block of the configuration.

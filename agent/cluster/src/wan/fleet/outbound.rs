@@ -17,7 +17,7 @@ use hyper::{Method, StatusCode};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::connections::Route;
-use super::reply::{Reply, START_BYTES_MAX, UNKNOWN_DATACENTER_STATUS};
+use super::reply::{REPLY_START_BYTES_MAX, Reply, UNKNOWN_DATACENTER_STATUS};
 use super::{Fleet, quota};
 use crate::acl::UnknownToken;
 use crate::client::ForwardError;
@@ -58,7 +58,7 @@ pub(super) struct Destination<'a> {
 
 impl Destination<'_> {
     /// Sends an HTTP request. `limit` bounds the wait for the start of the response.
-    pub async fn http(&self, request: &Request, limit: Option<Duration>) -> Result<Response, RemoteError> {
+    pub async fn send_http_request(&self, request: &Request, limit: Option<Duration>) -> Result<Response, RemoteError> {
         if self.fleet.site(self.datacenter).is_none() && request.body.len() > quota::REQUEST_BYTES_MAX {
             let message = "the request is too large: a site can send at most 1 MiB per request to another datacenter";
             return Ok(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, message).response());
@@ -72,7 +72,7 @@ impl Destination<'_> {
         }
         let mut query = request.query.clone();
         query.retain(|(name, _)| name != "token");
-        let mut caller = self.caller(request.authorizer.token()).await;
+        let mut caller = self.resolve_caller(request.authorizer.token()).await;
         loop {
             let Ok((sent, expires_ms)) = caller.clone() else {
                 return Ok(ApiError::new(StatusCode::FORBIDDEN, UnknownToken.to_string()).response());
@@ -86,7 +86,7 @@ impl Destination<'_> {
                 ));
             };
             // A blocking query is authorized again before it returns.
-            let before = std::mem::replace(&mut caller, self.caller(request.authorizer.token()).await);
+            let before = std::mem::replace(&mut caller, self.resolve_caller(request.authorizer.token()).await);
             if request.method != Method::GET || before == caller {
                 if expires_ms > 0 {
                     response.header(&names::TOKEN_EXPIRES, expires_ms.into());
@@ -109,7 +109,7 @@ impl Destination<'_> {
 
     /// Opens a tunnel to a mesh proxy.
     pub async fn tunnel(&self, to: &ProxyAddress<'_>) -> Result<Box<dyn Stream>, RemoteError> {
-        let (caller, _) = self.caller(&to.token).await.map_err(unreachable_error)?;
+        let (caller, _) = self.resolve_caller(&to.token).await.map_err(unreachable_error)?;
         let operation = Operation::Tunnel { service: to.service.to_string(), host: to.host.to_string(), port: to.port };
         match self.call(caller, operation, &Bytes::new(), Some(TUNNEL_TIMEOUT)).await? {
             Reply::Tunnel(stream) => Ok(stream),
@@ -117,9 +117,9 @@ impl Destination<'_> {
         }
     }
 
-    async fn caller(&self, token: &str) -> Result<(Caller, u64), UnknownToken> {
+    async fn resolve_caller(&self, token: &str) -> Result<(Caller, u64), UnknownToken> {
         let deps = &self.fleet.deps;
-        let resolve = || deps.access.caller_for(&deps.store, token, self.datacenter);
+        let resolve = || deps.access.caller_permissions_in_datacenter(&deps.store, token, self.datacenter);
         match resolve() {
             // The token may be newer than this server's state.
             Err(UnknownToken) if self.fleet.server().barrier().await.is_ok() => resolve(),
@@ -192,7 +192,7 @@ impl Fleet {
                 let mut stream = route.open(hop).await.map_err(|error| CallError::NotSent(error.to_string()))?;
                 // The other end may reject a request without reading all of it.
                 let written = write(&mut stream, &request, body).await;
-                let head = read_up_to(&mut stream, START_BYTES_MAX).await;
+                let head = read_up_to(&mut stream, REPLY_START_BYTES_MAX).await;
                 Ok((head.map_err(|error| lost(written.err().unwrap_or(error)))?, stream))
             };
             let result = match timeout(limit.unwrap_or(RESPONSE_TIMEOUT), start).await {

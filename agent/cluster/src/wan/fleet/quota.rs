@@ -18,13 +18,13 @@ pub(super) const REQUEST_BYTES_MAX: usize = 1 << 20;
 const SITE_REQUEST_RATE: Rate = Rate { per_second: 50.0, burst: 250.0 };
 
 /// The number of request or response bytes that count as one additional request against the rate limit.
-const BYTES_PER_REQUEST: usize = 32 << 10;
+const BYTES_COUNTED_AS_ONE_REQUEST: usize = 32 << 10;
 
-/// The maximum number of concurrent requests that a hub server forwards on behalf of one site. `FORWARDED_TO_MAX` is
+/// The maximum number of concurrent requests that a hub server forwards on behalf of one site. `FORWARDED_REQUESTS_PER_DESTINATION_MAX` is
 /// the corresponding limit per destination site. That limit is far below the destination's stream limit, so that the
 /// hub's own requests always get a stream.
-pub(super) const FORWARDED_FROM_MAX: usize = 64;
-pub(super) const FORWARDED_TO_MAX: usize = 512;
+pub(super) const FORWARDED_REQUESTS_PER_SOURCE_MAX: usize = 64;
+pub(super) const FORWARDED_REQUESTS_PER_DESTINATION_MAX: usize = 512;
 
 /// The maximum total size of the requests and responses in flight for one site. `ALL_SITES_BUFFERED_BYTES_MAX` is the limit for all
 /// sites together.
@@ -35,9 +35,9 @@ const ALL_SITES_BUFFERED_BYTES_MAX: usize = 128 << 20;
 /// even if other sites have used up the shared allowance.
 const UNCOUNTED_MESSAGE_BYTES_MAX: usize = 8 << 10;
 
-/// The minimum rate of a transfer in bytes per second, which applies after [`TRANSFER_GRACE`].
-const TRANSFER_RATE_MIN: u64 = 2 << 10;
-const TRANSFER_GRACE: Duration = Duration::from_secs(30);
+/// The minimum rate of a transfer in bytes per second, which applies after [`TRANSFER_BASE_TIMEOUT`].
+const TRANSFER_BYTES_PER_SECOND_MIN: u64 = 2 << 10;
+const TRANSFER_BASE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A budget of bytes that may be buffered at the same time.
 pub(super) struct ByteAllowance(Arc<Semaphore>, usize);
@@ -62,7 +62,7 @@ impl ByteAllowance {
 /// Waits until a site that has transferred `bytes` may make another request.
 /// Meanwhile flow control holds the site back.
 pub(super) async fn throttle(bucket: &mut TokenBucket, bytes: usize, env: &Env) {
-    for _ in 0..=bytes / BYTES_PER_REQUEST {
+    for _ in 0..=bytes / BYTES_COUNTED_AS_ONE_REQUEST {
         while !bucket.try_take(SITE_REQUEST_RATE, env.now()) {
             tokio::time::sleep(Duration::from_secs_f64(1.0 / SITE_REQUEST_RATE.per_second)).await;
         }
@@ -71,7 +71,7 @@ pub(super) async fn throttle(bucket: &mut TokenBucket, bytes: usize, env: &Env) 
 
 /// Runs `work`, a transfer of `bytes` bytes, with a timeout that depends on that size.
 pub(super) async fn with_transfer_timeout<T>(bytes: usize, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    timeout(TRANSFER_GRACE + Duration::from_secs(bytes as u64 / TRANSFER_RATE_MIN), work).await?
+    timeout(TRANSFER_BASE_TIMEOUT + Duration::from_secs(bytes as u64 / TRANSFER_BYTES_PER_SECOND_MIN), work).await?
 }
 
 #[cfg(test)]

@@ -41,13 +41,13 @@ impl RecordCache {
 
 impl Fleet {
     /// The registry record for a site name. The site may be pending or removed.
-    pub(super) fn record(&self, name: &str) -> Option<Arc<Site>> {
+    pub(super) fn registry_record(&self, name: &str) -> Option<Arc<Site>> {
         self.records.site(name, &*self.deps.store.read(|state| state.site_document(name))?)
     }
 
     /// The record of an admitted site.
     pub fn site(&self, name: &str) -> Option<Arc<Site>> {
-        self.record(name).filter(|site| site.device.is_some())
+        self.registry_record(name).filter(|site| site.device.is_some())
     }
 
     /// All records, sorted by name.
@@ -60,7 +60,7 @@ impl Fleet {
 
     /// Returns the permissions of the site `from` in the datacenter `to`, or `None` if `to` must stay hidden from that
     /// site.
-    pub(super) fn grant(&self, from: &str, to: &str) -> Option<RuleSet> {
+    pub(super) fn site_permissions_in(&self, from: &str, to: &str) -> Option<RuleSet> {
         let (policies, site) = (self.records.policies(&self.deps.store.snapshot()), self.site(from)?);
         match to == self.identity.datacenter {
             true => Some(policies.permissions_at_hub((from, &site.labels))),
@@ -74,10 +74,10 @@ impl Fleet {
         policy::index(&state).max(state.site_document(site).map_or(0, |document| document.modify_index))
     }
 
-    /// Resolves when [`Fleet::grant`] differs from `before`.
-    pub(super) async fn grant_changed(&self, from: &str, to: &str, before: &RuleSet) {
+    /// Resolves when [`Fleet::site_permissions_in`] differs from `before`.
+    pub(super) async fn wait_for_site_permissions_change(&self, from: &str, to: &str, before: &RuleSet) {
         let mut changed = self.deps.store.watch(&[policy::topic(), registry::topic(from), registry::topic(to)]);
-        while self.grant(from, to).as_ref() == Some(before) {
+        while self.site_permissions_in(from, to).as_ref() == Some(before) {
             (&mut changed).await;
         }
     }
@@ -85,7 +85,7 @@ impl Fleet {
     /// Resolves when the named site has no record, or its record no longer satisfies `condition`.
     pub(super) async fn wait_while_record_matches(&self, name: &str, condition: impl Fn(&Site) -> bool) {
         let mut changed = self.deps.store.watch(&[registry::topic(name)]);
-        while self.record(name).is_some_and(|site| condition(&site)) {
+        while self.registry_record(name).is_some_and(|site| condition(&site)) {
             (&mut changed).await;
         }
     }

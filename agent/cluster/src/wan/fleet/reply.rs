@@ -37,7 +37,7 @@ const LOG_BYTES_MAX: u64 = 16 << 20;
 const LOG_DURATION_MAX: Duration = Duration::from_secs(3600);
 
 /// The maximum size of an encoded [`ReplyStart`], in bytes.
-pub(super) const START_BYTES_MAX: usize = 4 << 10;
+pub(super) const REPLY_START_BYTES_MAX: usize = 4 << 10;
 
 /// The content types that a browser does not execute.
 const SAFE_CONTENT_TYPES: [&str; 6] = [
@@ -117,7 +117,9 @@ impl Reply {
             None if !is_forwarded && uri.is_some_and(|uri| uri.starts_with("/v1/snapshot?")) => {
                 read_body(stream).await?
             }
-            None if !is_forwarded && uri.is_some_and(|uri| uri.starts_with("/v1/agent/monitor?")) => log_body(stream),
+            None if !is_forwarded && uri.is_some_and(|uri| uri.starts_with("/v1/agent/monitor?")) => {
+                forward_log_stream(stream)
+            }
             _ => return Err(io::Error::other(format!("the response exceeds {} MiB", bytes_max >> 20))),
         };
         let status = StatusCode::from_u16(status).map_err(io::Error::other)?;
@@ -126,7 +128,7 @@ impl Reply {
 }
 
 /// Forwards a log stream as it arrives, until the client disconnects or a limit is reached.
-fn log_body(stream: Box<dyn Stream>) -> Content {
+fn forward_log_stream(stream: Box<dyn Stream>) -> Content {
     let (tx, rx) = mpsc::channel(1);
     tokio::spawn(timeout(LOG_DURATION_MAX, async move {
         let (mut stream, mut buffer) = (stream.take(LOG_BYTES_MAX), vec![0; 8 << 10]);

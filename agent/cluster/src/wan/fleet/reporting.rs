@@ -6,7 +6,7 @@ use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
-use agent_core::acl::enforcement::bootstrap_closed_at;
+use agent_core::acl::enforcement::bootstrap_disabled_index;
 use agent_core::acl::{Default as DefaultPolicy, Permissions};
 use agent_core::fleet::report::{
     NodeMessage, NodeState, NodeStatuses, Pacer, Report, ReportUpdate, SiteFacts, Step, build,
@@ -30,7 +30,7 @@ use crate::gossip::Roster;
 use crate::wan::exchange::{read_up_to, split_message, write};
 
 /// How long the leader holds a node's request. The node then sends its status again.
-const STATUS_HOLD_TIME: Duration = Duration::from_secs(600);
+const NODE_STATUS_LONG_POLL_TIME: Duration = Duration::from_secs(600);
 
 /// The time during which changes are collected into one report. The delay also bounds the CPU time that a busy catalog
 /// costs.
@@ -61,13 +61,13 @@ impl ReceivedStatuses {
 }
 
 /// A guard that records the end of a node's request when dropped, even if the node disconnects.
-struct OpenRequest<'a> {
+struct NodeStatusRequestGuard<'a> {
     fleet: &'a Fleet,
     node: &'a str,
     term: u64,
 }
 
-impl Drop for OpenRequest<'_> {
+impl Drop for NodeStatusRequestGuard<'_> {
     fn drop(&mut self) {
         let statuses = &self.fleet.statuses;
         statuses.with_statuses_of_term(self.term, |table| table.request_ended(self.node, self.fleet.env.now()));
@@ -76,7 +76,7 @@ impl Drop for OpenRequest<'_> {
 }
 
 /// Whether an agent's version sends and receives node statuses.
-pub fn handles_statuses(member: &Member) -> bool {
+pub fn supports_node_statuses(member: &Member) -> bool {
     member.profile.tags.get(LEVEL_TAG).and_then(|text| text.parse::<Level>().ok()) >= Some(ROLLOUTS)
 }
 
@@ -102,17 +102,17 @@ struct ReportSnapshot {
 impl Fleet {
     /// Stores a node's status, and waits until the node should send its status again. Returns false at once unless this
     /// server is the leader.
-    pub async fn hold_node_status(&self, node: &str, message: NodeMessage) -> bool {
+    pub async fn store_node_status_and_wait(&self, node: &str, message: NodeMessage) -> bool {
         let leadership = self.deps.consensus.leadership();
         if !leadership.is_self {
             return false;
         }
         self.statuses
             .with_statuses_of_term(leadership.term, |table| table.request_started(node, message, self.env.now()));
-        let _request = OpenRequest { fleet: self, node, term: leadership.term };
+        let _request = NodeStatusRequestGuard { fleet: self, node, term: leadership.term };
         self.statuses.changed.send_replace(());
         // A timeout is the normal outcome.
-        let _ = timeout(STATUS_HOLD_TIME, self.deps.consensus.leadership_changed(&leadership)).await;
+        let _ = timeout(NODE_STATUS_LONG_POLL_TIME, self.deps.consensus.leadership_changed(&leadership)).await;
         true
     }
 
@@ -124,7 +124,7 @@ impl Fleet {
                 let state = match member.status {
                     Status::Leaving | Status::Left => return None,
                     Status::Failed => NodeState::Failed,
-                    Status::Alive if handles_statuses(member) => table.state(&member.profile.name, now),
+                    Status::Alive if supports_node_statuses(member) => table.state(&member.profile.name, now),
                     Status::Alive => NodeState::TooOld,
                 };
                 Some((member.profile.name.to_string(), state))
@@ -132,7 +132,7 @@ impl Fleet {
             let mut nodes: BTreeMap<String, NodeState> = roster.members.iter().filter_map(state).collect();
             nodes.extend(unheard.into_iter().map(|node| (node.clone(), table.state(&node, now))));
             table.retain(|node| matches!(nodes.get(node), Some(NodeState::Silent(_) | NodeState::Reported(_))));
-            (nodes, table.has_timers(now, SiteFacts::SILENCE_LIMIT))
+            (nodes, table.has_timers(now, SiteFacts::MISSING_STATUS_TIMEOUT))
         })
     }
 
@@ -147,7 +147,7 @@ impl Fleet {
         let is_open = acl.enabled
             && acl.first_secret.0.is_empty()
             && acl.primary.is_empty()
-            && bootstrap_closed_at(&state).is_none();
+            && bootstrap_disabled_index(&state).is_none();
         let facts = SiteFacts {
             open_to_bootstrap: is_open.then(|| self.deps.access.node()),
             applied: state.applied().filter(|applied| applied.hub == hub).map_or(0, |applied| applied.revision),
@@ -204,14 +204,15 @@ async fn send_reports(
     ];
     let (mut changed, mut statuses) = (fleet.deps.store.watch(&topics), fleet.statuses.changed.subscribe());
     let mut rejected = fleet.rejected_revision();
-    let (mut pacer, mut answered, complete_by) = (Pacer::default(), 0, fleet.env.now() + SiteFacts::STATUS_DELAY);
+    let (mut pacer, mut answered, complete_by) =
+        (Pacer::default(), 0, fleet.env.now() + SiteFacts::ASSUME_DEFAULT_STATUS_AFTER);
     loop {
         statuses.mark_unchanged();
         let (request, roster, now) = (*requests.borrow_and_update(), gossip.roster(), fleet.env.now());
         let snapshot = fleet.build_report(hub, &roster).ok_or_else(|| io::Error::other("the leader has changed"))?;
         let step = if request != std::mem::replace(&mut answered, request) {
             Step::Send(pacer.send(now, snapshot.report))
-        } else if pacer.is_new() && snapshot.is_incomplete && now < complete_by {
+        } else if pacer.has_sent_no_report() && snapshot.is_incomplete && now < complete_by {
             // A report sent now would lack the problems of some nodes, and the hub would treat those nodes as
             // recovered.
             Step::Idle

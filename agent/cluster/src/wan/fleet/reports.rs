@@ -43,7 +43,7 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(15);
 const SAVE_DELAY: Duration = Duration::from_secs(15);
 
 /// The maximum number of reports in one Raft entry, chosen so that the entry stays below the size limit of a command.
-const REPORTS_PER_ENTRY_MAX: usize = 8;
+const REPORTS_PER_RAFT_ENTRY_MAX: usize = 8;
 
 /// Why a site did not send its report on request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -76,7 +76,7 @@ struct ReportTable {
 }
 
 impl ReportTable {
-    fn saved(&mut self, state: &State, name: &str) -> Option<&SavedReport> {
+    fn saved_report(&mut self, state: &State, name: &str) -> Option<&SavedReport> {
         let document = state.report_document(name)?;
         if self.saved.get(name).is_none_or(|(index, _)| *index != document.modify_index) {
             let mut saved = SavedReport::decode(&document)?;
@@ -91,7 +91,7 @@ impl ReportTable {
 
     fn current(&mut self, state: &State, name: &str, site: &Site) -> Option<StoredReport> {
         let received = self.received.get(name).filter(|stored| stored.belongs_to(site)).cloned();
-        let saved = self.saved(state, name).map(|saved| &saved.stored).filter(|stored| stored.belongs_to(site));
+        let saved = self.saved_report(state, name).map(|saved| &saved.stored).filter(|stored| stored.belongs_to(site));
         saved.filter(|saved| received.as_ref().is_none_or(|received| saved.supersedes(received))).cloned().or(received)
     }
 }
@@ -141,7 +141,7 @@ impl Fleet {
                 send_sibling_request(&route.uplink, SiblingRequest::RefreshReport(site.to_owned())).await.ok()?;
             let message = read_up_to(&mut stream, SHARED_REPORT_BYTES_MAX).await.ok()?;
             let stored = split_message::<Option<StoredReport>>(&message).ok()?.0?;
-            self.store_shared(site.into(), stored.clone());
+            self.store_report_from_sibling(site.into(), stored.clone());
             Some(stored)
         };
         let stored = timeout(REFRESH_TIMEOUT, refreshed).await.ok().flatten();
@@ -241,7 +241,7 @@ impl Fleet {
 
     /// Stores a report shared by another hub server. The site's record may not have reached this server yet, so the
     /// device is checked when the report is read.
-    fn store_shared(&self, name: ServerName, stored: StoredReport) {
+    fn store_report_from_sibling(&self, name: ServerName, stored: StoredReport) {
         let current_ms = self.site(&name).and_then(|site| Some(site.device.as_ref()?.since_ms));
         let received = &mut self.reports.0.lock().received;
         let is_newer = |known: &StoredReport| {
@@ -272,13 +272,13 @@ impl Fleet {
     }
 
     /// Receives reports from another hub server until the connection to that server ends.
-    pub(super) async fn follow_reports(&self, sibling: &Uplink) -> io::Result<()> {
+    pub(super) async fn receive_sibling_reports(&self, sibling: &Uplink) -> io::Result<()> {
         self.wait_until_hub().await;
         let mut stream = send_sibling_request(sibling, SiblingRequest::Reports).await?;
         loop {
             let (name, stored) =
                 split_message(&read_up_to(&mut stream, SHARED_REPORT_BYTES_MAX).await?).map_err(io::Error::other)?.0;
-            self.store_shared(name, stored);
+            self.store_report_from_sibling(name, stored);
         }
     }
 
@@ -291,8 +291,8 @@ impl Fleet {
             changes.mark_unchanged();
             let leadership = self.deps.consensus.leadership();
             self.evict_reports();
-            let (ops, mut delay) = if leadership.is_self { self.report_writes(false) } else { (Vec::new(), None) };
-            for batch in ops.chunks(REPORTS_PER_ENTRY_MAX) {
+            let (ops, mut delay) = if leadership.is_self { self.due_report_writes(false) } else { (Vec::new(), None) };
+            for batch in ops.chunks(REPORTS_PER_RAFT_ENTRY_MAX) {
                 if let Err(error) = self.server().write_documents(batch.to_vec()).await {
                     tracing::warn!(%error, "could not store the reports of the sites; retrying");
                     delay = Some(SAVE_DELAY);
@@ -314,7 +314,7 @@ impl Fleet {
         if !self.deps.consensus.leadership().is_self {
             return;
         }
-        for batch in self.report_writes(true).0.chunks(REPORTS_PER_ENTRY_MAX) {
+        for batch in self.due_report_writes(true).0.chunks(REPORTS_PER_RAFT_ENTRY_MAX) {
             if let Err(error) = self.server().write_documents(batch.to_vec()).await {
                 return tracing::warn!(%error, "could not store the reports of the sites before shutting down");
             }
@@ -334,7 +334,7 @@ impl Fleet {
 
     /// Returns the report writes that are due, and the time until the next write is due. With `is_final`, every changed
     /// report is due.
-    fn report_writes(&self, is_final: bool) -> (Vec<DocumentOp>, Option<Duration>) {
+    fn due_report_writes(&self, is_final: bool) -> (Vec<DocumentOp>, Option<Duration>) {
         let (state, now_ms) = (self.deps.store.snapshot(), self.env.clock.wall_ms());
         let (mut ops, mut next_ms) = (Vec::new(), None::<UnixMs>);
         for SiteState { name, connection, desired, report, .. } in self.site_states() {
@@ -343,12 +343,12 @@ impl Fleet {
                 continue;
             };
             let was_online = connection.is_some();
-            let (due_ms, streak) = self.reports.0.lock().saved(&state, &name).map_or((Some(0), 0), |saved| {
+            let (due_ms, streak) = self.reports.0.lock().saved_report(&state, &name).map_or((Some(0), 0), |saved| {
                 let times = [
                     saved.routine_write_due_ms(&stored, was_online, now_ms),
                     saved.prompt_write_due_ms(&stored, desired),
                 ];
-                (times.into_iter().flatten().min(), saved.next_streak(&stored, desired, now_ms))
+                (times.into_iter().flatten().min(), saved.next_recent_write_count(&stored, desired, now_ms))
             });
             match due_ms {
                 Some(due_ms) if due_ms > now_ms && !is_final => {

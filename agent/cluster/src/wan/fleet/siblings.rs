@@ -60,17 +60,17 @@ impl Fleet {
     /// ends. A server that runs version 0.6 ends the stream at once.
     pub(super) async fn track_sibling(self: Arc<Self>, sibling: Uplink) {
         let reports = async {
-            let _ = self.follow_reports(&sibling).await;
+            let _ = self.receive_sibling_reports(&sibling).await;
             std::future::pending().await
         };
         tokio::select! {
             biased;
-            () = self.follow_connections(&sibling) => {}
+            () = self.watch_sibling_site_connections(&sibling) => {}
             () = reports => {}
         }
     }
 
-    async fn follow_connections(self: &Arc<Self>, sibling: &Uplink) {
+    async fn watch_sibling_site_connections(self: &Arc<Self>, sibling: &Uplink) {
         let Ok(mut stream) = send_sibling_request(sibling, SiblingRequest::Subscribe).await else { return };
         let (mut registration, mut conflicts) = (self.connections.add_sibling(sibling), JoinSet::new());
         while let Ok((name, presence)) = receive::<(ServerName, Option<ConnectionDetails>)>(&mut stream).await {
@@ -98,7 +98,7 @@ impl Fleet {
     pub(super) async fn close_if_duplicate(&self, name: &str) {
         let Some(own) = self.connections.local_route(name) else { return };
         let routes = self.connections.routes(name);
-        for other in routes.iter().filter(|other| own.presence.yields_to(&other.presence)) {
+        for other in routes.iter().filter(|other| own.presence.must_close_in_favor_of(&other.presence)) {
             if self.challenge(other, Challenge::new(name, &own.presence)).await {
                 own.uplink.close(&Rejection::Duplicate.to_string());
             }
@@ -125,7 +125,7 @@ impl Fleet {
         }
         let is_alive = ping(&own.uplink).await;
         if is_alive {
-            self.connections.note_duplicate(&challenge.site, challenge.address);
+            self.connections.record_duplicate_device(&challenge.site, challenge.address);
         }
         is_alive
     }

@@ -20,10 +20,10 @@ use super::Fleet;
 use crate::wan::LinkView;
 
 /// How long a duplicate device stays listed. A rejected device retries within 15 minutes.
-const DUPLICATE_LISTED_MS: u64 = 20 * 60 * 1000;
+const DUPLICATE_DEVICE_RETENTION_MS: u64 = 20 * 60 * 1000;
 
 /// How far the clock of another hub server may be ahead.
-const SKEW_MS_MAX: u64 = 60 * 60 * 1000;
+const CLOCK_SKEW_MS_MAX: u64 = 60 * 60 * 1000;
 
 /// A cache of the values that would be too slow to compute for each site in each query.
 #[derive(Default)]
@@ -104,7 +104,7 @@ impl Fleet {
         let replicated =
             self.deps.store.read(|state| state.documents_changed(Collection::Site) + Targets::index(state));
         let (theirs, changes) = (of_client.saturating_sub(replicated), &self.connections.changes);
-        let is_plausible = theirs <= self.env.clock.wall_ms() + SKEW_MS_MAX;
+        let is_plausible = theirs <= self.env.clock.wall_ms() + CLOCK_SKEW_MS_MAX;
         changes.send_if_modified(|count| {
             *count = if is_plausible && theirs > *count { theirs + 1 } else { *count };
             false
@@ -142,16 +142,21 @@ impl Fleet {
     /// Returns the state of one site in the registry.
     pub fn site_state(&self, name: &str) -> Option<SiteState> {
         let state = self.deps.store.snapshot();
-        Some(self.state_of(&state, self.current_targets(&state).as_deref(), name.to_owned(), self.record(name)?))
+        Some(self.state_of(
+            &state,
+            self.current_targets(&state).as_deref(),
+            name.to_owned(),
+            self.registry_record(name)?,
+        ))
     }
 
     /// Describes one site in the registry, with all its services.
     pub fn view(&self, name: &str) -> Option<SiteView> {
-        Some(self.describe(&self.site_state(name)?, |_| true))
+        Some(self.build_site_view(&self.site_state(name)?, |_| true))
     }
 
     /// Describes a site. A healthy service is listed only if `is_listed` selects its name.
-    pub fn describe(&self, site: &SiteState, is_listed: impl Fn(&str) -> bool) -> SiteView {
+    pub fn build_site_view(&self, site: &SiteState, is_listed: impl Fn(&str) -> bool) -> SiteView {
         let (record, now_ms) = (&site.record, self.env.clock.wall_ms());
         let mut view = SiteView {
             name: site.name.clone(),
@@ -161,7 +166,7 @@ impl Fleet {
             pending: record.pending.iter().map(|pending| device_view(&pending.device)).collect(),
             health: site.health(),
             desired_revision: site.desired,
-            behind: site.is_behind(),
+            behind: site.is_behind_desired_revision(),
             report: site.report.as_ref().map(|stored| report_view(stored, now_ms, is_listed)),
             ..SiteView::default()
         };
@@ -173,7 +178,7 @@ impl Fleet {
         let ServerInfo { node, version, .. } = presence.server.clone();
         let address = self.connections.local_route(&view.name).map_or(presence.address, |route| route.uplink.address());
         (device.node, device.version, device.address) = (node, version, address);
-        let duplicate = presence.duplicate.filter(|(_, at_ms)| now_ms < at_ms + DUPLICATE_LISTED_MS);
+        let duplicate = presence.duplicate.filter(|(_, at_ms)| now_ms < at_ms + DUPLICATE_DEVICE_RETENTION_MS);
         SiteView {
             since: Some(timestamp(presence.since_ms)),
             hub_server: Some(presence.holder.clone()),
@@ -185,8 +190,8 @@ impl Fleet {
     }
 
     /// The bytes that this server's connection to a site has carried in both directions, without UDP and IP headers.
-    pub fn site_bytes(&self, name: &str) -> Option<u64> {
-        let counts = self.connections.local_route(name)?.uplink.counts();
+    pub fn bytes_exchanged_with_site(&self, name: &str) -> Option<u64> {
+        let counts = self.connections.local_route(name)?.uplink.traffic_counters();
         Some(counts.bytes_sent + counts.bytes_received)
     }
 
@@ -196,7 +201,7 @@ impl Fleet {
     }
 
     /// The number of devices that wait for approval.
-    pub fn pending_devices(&self) -> usize {
+    pub fn pending_device_count(&self) -> usize {
         self.all_records().iter().map(|(_, site)| site.pending.len()).sum()
     }
 

@@ -25,7 +25,7 @@ impl SiteConnections for Fleet {
             tokio::join!(
                 self.store_configured_invitations(),
                 dial::run(&self, &links),
-                self.upkeep(),
+                self.run_hub_maintenance(),
                 rollout::run(&self)
             );
         })
@@ -106,7 +106,9 @@ impl SiteConnections for Fleet {
         request: &'a Request,
         limit: Option<Duration>,
     ) -> BoxFuture<'a, Result<Response, RemoteError>> {
-        Box::pin(async move { Destination { fleet: self, datacenter, next_hops }.http(request, limit).await })
+        Box::pin(
+            async move { Destination { fleet: self, datacenter, next_hops }.send_http_request(request, limit).await },
+        )
     }
 
     fn tunnel<'a>(

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use agent_core::fleet::invitation::hub_topic;
-use agent_core::fleet::registry::{Observation, checkpoint};
+use agent_core::fleet::registry::{Observation, store_observation_if_changed};
 use agent_core::state::State;
 use tokio::time::sleep;
 
@@ -13,11 +13,11 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 /// The maximum number of site records in one Raft entry, chosen so that the entry stays below the size limit of a
 /// command.
-const RECORDS_PER_ENTRY_MAX: usize = 16;
+const SITE_RECORDS_PER_RAFT_ENTRY_MAX: usize = 16;
 
 /// How long a server may be out of contact with the leader before it disconnects its sites. This limits how long an
 /// isolated server keeps serving a removed site, so it does not scale with `raft_multiplier`.
-const ISOLATION_LIMIT: Duration = Duration::from_secs(20);
+const LEADER_CONTACT_TIMEOUT: Duration = Duration::from_secs(20);
 
 const ISOLATION_CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
@@ -30,7 +30,7 @@ impl Fleet {
         }
     }
 
-    pub(super) async fn upkeep(&self) {
+    pub(super) async fn run_hub_maintenance(&self) {
         self.wait_until_hub().await;
         tokio::join!(self.write_checkpoints(), self.watch_isolation(), self.maintain_reports());
     }
@@ -41,13 +41,13 @@ impl Fleet {
             if !self.deps.consensus.leadership().is_self {
                 continue;
             }
-            for batch in self.all_records().chunks(RECORDS_PER_ENTRY_MAX) {
+            for batch in self.all_records().chunks(SITE_RECORDS_PER_RAFT_ENTRY_MAX) {
                 let changes = batch.iter().filter_map(|(name, site)| {
                     let observed = match self.connections.presence(name) {
                         Some(presence) => Observation::Online(presence.server.clone(), presence.address),
                         None => Observation::Offline(self.connections.offline_since(name, site.offline_since_ms)),
                     };
-                    self.deps.store.read(|state| checkpoint(state, name, site, observed))
+                    self.deps.store.read(|state| store_observation_if_changed(state, name, site, observed))
                 });
                 let ops: Vec<_> = changes.collect();
                 if !ops.is_empty()
@@ -64,7 +64,8 @@ impl Fleet {
     /// learn that a site was removed, and the other servers cannot reach its sites.
     async fn watch_isolation(&self) {
         loop {
-            let remaining = ISOLATION_LIMIT.saturating_sub(self.deps.consensus.silence().unwrap_or(Duration::MAX));
+            let remaining =
+                LEADER_CONTACT_TIMEOUT.saturating_sub(self.deps.consensus.silence().unwrap_or(Duration::MAX));
             if remaining.is_zero() {
                 let sites =
                     self.connections.all_local_routes().into_iter().filter(|(name, _)| self.site(name).is_some());

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::wan::cache::Relation;
+use agent_core::wan::cache::DatacenterLinkKind;
 use agent_core::wan::{Exchange, Input, Output};
 use agent_uplink::Uplink;
 use tokio::time::error::Elapsed;
@@ -15,7 +15,7 @@ use crate::rpc::frame::{FrameError, ReplyHead};
 use crate::wan::exchange::{WanRequest, read, split_message};
 
 /// The limit on gossip messages in flight. A batch has one message for each neighbor.
-pub(super) const MESSAGES_MAX: u32 = 4_096;
+pub(super) const MESSAGES_IN_FLIGHT_MAX: u32 = 4_096;
 
 /// The time limit for sending a gossip message.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -79,7 +79,8 @@ impl Links {
             Output::Up(server) => {
                 tracing::info!(server = %server.name, "server joined the WAN pool");
                 if *server.datacenter != self.identity.datacenter {
-                    self.cache.update(|cache, now| cache.add_datacenter(now, &server.datacenter, Relation::Pool));
+                    self.cache
+                        .update(|cache, now| cache.add_datacenter(now, &server.datacenter, DatacenterLinkKind::Pool));
                 }
             }
             Output::Gone(server) if server.leaves => tracing::info!(server = %server.name, "server left the WAN pool"),
@@ -112,7 +113,7 @@ impl Links {
     }
 
     /// Polls a neighbor that runs version 0.6 until its connection closes. See [`Input::Poll`].
-    pub(crate) async fn poll_legacy(self: Arc<Self>, name: ServerName, uplink: Uplink) {
+    pub(crate) async fn poll_legacy_neighbor(self: Arc<Self>, name: ServerName, uplink: Uplink) {
         while timeout(LEGACY_POLL_INTERVAL, uplink.closed()).await.is_err() {
             self.step(Input::Poll(Arc::clone(&name)));
         }
@@ -133,8 +134,8 @@ impl Links {
     }
 
     /// This server's whole view of the pool.
-    pub fn view(&self) -> Exchange {
-        self.pool().exchange()
+    pub fn full_pool_state(&self) -> Exchange {
+        self.pool().full_membership_view()
     }
 
     /// Merges another server's encoded view of the pool. Returns the digest that was sent with the view.
@@ -146,7 +147,7 @@ impl Links {
 
     /// Responds to a state sync. The response is empty if the digests match.
     pub(crate) fn respond_to_sync(self: &Arc<Self>, request: &[u8]) -> Result<Vec<u8>, InvalidPoolState> {
-        let (remote_digest, view) = (self.merge(request)?, self.view());
+        let (remote_digest, view) = (self.merge(request)?, self.full_pool_state());
         let response = if remote_digest == Some(view.digest()) { Exchange::default() } else { view };
         Ok(response.encode(None))
     }
@@ -156,7 +157,7 @@ impl Links {
     pub async fn sync(self: Arc<Self>, name: ServerName) {
         let syncing = async {
             if self.request_sync(&name, Exchange::default()).await? {
-                self.request_sync(&name, self.view()).await?;
+                self.request_sync(&name, self.full_pool_state()).await?;
             }
             Ok::<(), SyncError>(())
         };
@@ -168,7 +169,7 @@ impl Links {
     /// Sends `offer` and merges the response. Returns whether the neighbor's view still differs.
     async fn request_sync(self: &Arc<Self>, name: &str, offer: Exchange) -> Result<bool, SyncError> {
         let path = self.direct_path(name).ok_or(SyncError::Closed)?;
-        let mut stream = path.open(WanRequest::Exchange, &offer.encode(Some(self.view().digest()))).await?;
+        let mut stream = path.open(WanRequest::Exchange, &offer.encode(Some(self.full_pool_state().digest()))).await?;
         let response = read(&mut stream).await?;
         let (ReplyHead::Done, payload) = split_message::<ReplyHead<'_>>(&response)? else {
             return Err(SyncError::Rejected);
@@ -176,13 +177,13 @@ impl Links {
         let (view, _) = Exchange::decode(&payload)?;
         let remote_digest = (!view.is_empty()).then(|| view.digest());
         self.step(Input::Exchange(view));
-        Ok(remote_digest.is_some_and(|digest| digest != self.view().digest()))
+        Ok(remote_digest.is_some_and(|digest| digest != self.full_pool_state().digest()))
     }
 
     /// Announces that this server leaves, and waits briefly for the messages to be sent.
     pub async fn leave(self: &Arc<Self>) {
         self.step(Input::Leave);
-        let _ = timeout(LEAVE_TIMEOUT, self.messages.acquire_many(MESSAGES_MAX)).await;
+        let _ = timeout(LEAVE_TIMEOUT, self.messages.acquire_many(MESSAGES_IN_FLIGHT_MAX)).await;
     }
 
     /// Marks a member as left. Returns whether the member is known.

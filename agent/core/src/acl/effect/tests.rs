@@ -52,7 +52,7 @@ fn a_catalog_registration_requires_write_access_to_the_old_and_new_owner() {
         (on_n1(api(), vec![test_check("new", "db-1")]), "service:api service:db"),
     ] {
         let command = Command::Register(Box::new(register));
-        assert_requires(required, &command, |writer| writer.command(&state, &command));
+        assert_requires(required, &command, |writer| writer.authorize_command(&state, &command));
     }
 }
 
@@ -78,7 +78,7 @@ fn a_command_requires_write_access_to_the_owner_of_the_record_it_changes() {
         (Command::Documents(vec![]), "acl:"),
         (Command::TombstoneReap { up_to: 1 }, "acl:"),
     ] {
-        assert_requires(required, &command, |writer| writer.command(&state, &command));
+        assert_requires(required, &command, |writer| writer.authorize_command(&state, &command));
     }
 }
 
@@ -87,7 +87,8 @@ fn deleting_a_kv_tree_requires_write_access_to_every_key_in_it() {
     let rules = [Rule::all(Kind::Key, Grant::Write), Rule::exact(Kind::Key, "a/b", Grant::Read)];
     let rights = Permissions::new(rules, ByDefault::Deny);
     let delete = |prefix: &str| Command::Kv(KvOp::DeleteTree { prefix: prefix.into() });
-    let allowed = ["a/", "b/"].map(|prefix| Writer::new(&rights).command(&State::default(), &delete(prefix)).is_ok());
+    let allowed = ["a/", "b/"]
+        .map(|prefix| WriteAuthorizer::new(&rights).authorize_command(&State::default(), &delete(prefix)).is_ok());
     assert_eq!(allowed, [false, true]);
 }
 
@@ -116,7 +117,7 @@ fn a_transaction_operation_is_authorized_against_the_state_after_earlier_operati
         (vec![of_service(Get, "db-1", "api"), of_check(Set, "new", "db-1")], "service:db"),
     ] {
         let command = Command::Txn(ops);
-        assert_requires(required, &command, |writer| writer.command(&state, &command));
+        assert_requires(required, &command, |writer| writer.authorize_command(&state, &command));
     }
 }
 
@@ -131,7 +132,7 @@ fn a_change_at_an_agent_requires_write_access_to_the_old_and_new_owner() {
     let ttl = |id, service_id| spec(id, service_id, CheckKind::Ttl { ttl_ms: 1000 });
     let alias = |node: &str, id: &str| spec("new", "web-1", CheckKind::Alias { node: node.into(), service: id.into() });
     let add_check = |spec| Input::AddCheck { spec: Box::new(spec), source: Source::Api };
-    let token = Arc::new(ResolvedToken::by_down_policy(ByDefault::Allow));
+    let token = Arc::new(ResolvedToken::from_down_policy(ByDefault::Allow));
     let view = local_view();
     for (input, required) in [
         (add_service(test_service("api-1", "api"), vec![ttl("new", "api-1")]), "service:api"),
@@ -153,7 +154,7 @@ fn a_change_at_an_agent_requires_write_access_to_the_old_and_new_owner() {
         (Input::Restricted { token, input: Box::new(Input::RemoveCheck { id: "db-check".into() }) }, "service:db"),
         (Input::ServersChanged, "agent:n1"),
     ] {
-        assert_requires(required, &input, |writer| writer.local_change(&view, "n1", &input));
+        assert_requires(required, &input, |writer| writer.authorize_local_change(&view, "n1", &input));
     }
 }
 
@@ -169,7 +170,7 @@ fn a_certificate_grants_write_access_only_to_its_own_node() {
     let remove_db =
         |node: &str| Command::Deregister { node: node.into(), service_id: Some("db".into()), check_id: None };
     let rights = Permissions::new([], ByDefault::Deny);
-    let writer = Writer { rights: &rights, own_node: Some("n1") };
+    let writer = WriteAuthorizer { rights: &rights, own_node: Some("n1") };
     for (command, missing) in [
         (register(test_node("n1", "new"), None), None),
         (remove_db("n1"), None),
@@ -177,7 +178,7 @@ fn a_certificate_grants_write_access_only_to_its_own_node() {
         (register(test_node("n1", "id-n1"), Some(db.clone())), Some("service:write on db")),
         (remove_db("n2"), Some("service:write on db")),
     ] {
-        let found = writer.command(&state, &command).err().map(|error| error.to_string());
+        let found = writer.authorize_command(&state, &command).err().map(|error| error.to_string());
         assert_eq!(found, missing.map(|missing| format!("Permission denied: Missing {missing}")), "{command:?}");
     }
 }
@@ -186,7 +187,7 @@ const SESSION_ID: &str = "00000000-0000-0000-0000-000000000001";
 
 /// Asserts that a write requires exactly the permissions in `required`. Spaces separate the requirements, and `|`
 /// separates the alternatives within a requirement. A permission is `kind:name` for write access, or `kind:name:read`.
-fn assert_requires(required: &str, write: &impl Debug, decide: impl Fn(Writer<'_>) -> Decision) {
+fn assert_requires(required: &str, write: &impl Debug, decide: impl Fn(WriteAuthorizer<'_>) -> Decision) {
     let requirements: Vec<Vec<Rule>> = required
         .split_whitespace()
         .map(|alternatives| alternatives.split('|').map(parse_permission_rule).collect())
@@ -194,7 +195,7 @@ fn assert_requires(required: &str, write: &impl Debug, decide: impl Fn(Writer<'_
     for choose in [<[Rule]>::first, <[Rule]>::last] {
         let granted = requirements.iter().filter_map(|alternatives| choose(alternatives).cloned());
         let rights = Permissions::new(granted, ByDefault::Deny);
-        assert_eq!(decide(Writer::new(&rights)), Ok(()), "{required:?} must be sufficient for {write:?}");
+        assert_eq!(decide(WriteAuthorizer::new(&rights)), Ok(()), "{required:?} must be sufficient for {write:?}");
     }
     for alternatives in requirements {
         let weaken = |rule: &Rule| Rule {
@@ -202,7 +203,7 @@ fn assert_requires(required: &str, write: &impl Debug, decide: impl Fn(Writer<'_
             ..rule.clone()
         };
         let rights = Permissions::new(alternatives.iter().map(weaken), ByDefault::Allow);
-        let missing = decide(Writer::new(&rights)).err();
+        let missing = decide(WriteAuthorizer::new(&rights)).err();
         let is_named = |missing: &MissingPermission| {
             alternatives.iter().any(|rule| (rule.kind, &rule.name) == (missing.kind, &missing.name))
         };

@@ -27,7 +27,7 @@ fn state_with_token(fields: &[(&str, &str)]) -> State {
     let mut trial = StateHarness::new();
     let mut token = create(&trial.state, &token_request(|new| new.ttl_ns = HOUR), NOW_MS, id_generator('a')).unwrap();
     fields.iter().for_each(|(name, value)| token.set(name, (*value).into()));
-    trial.apply(Command::Documents(vec![token.put()]));
+    trial.apply(Command::Documents(vec![token.check_and_set_op()]));
     trial.state
 }
 
@@ -98,7 +98,7 @@ fn an_update_can_repeat_immutable_fields_but_not_change_them() {
 fn a_cloned_token_expires_at_the_same_time_as_the_original() {
     let original = find(&state_with_token(&[("Description", "first")]), &uuid_from_letter('a'), NOW_MS).unwrap();
     let token = clone(original, "", NOW_MS + 1, id_generator('c')).unwrap();
-    assert_eq!(token.text("Description"), "first");
+    assert_eq!(token.string_field("Description"), "first");
     assert_eq!(
         (token.id, token.name, token.expires_ms, token.modify_index),
         (uuid_from_letter('c'), uuid_from_letter('d'), EXPIRES_MS, 0)
@@ -113,7 +113,7 @@ fn a_legacy_token_can_be_upgraded_but_not_cloned() {
         Some(LegacyClone)
     );
     let token = update(&state, &uuid_from_letter('a'), &TokenRequest::default(), NOW_MS).unwrap();
-    assert_eq!(["Type", "Rules", "Future"].map(|field| token.text(field)), ["", "", "preserved"]);
+    assert_eq!(["Type", "Rules", "Future"].map(|field| token.string_field(field)), ["", "", "preserved"]);
 }
 
 #[test]

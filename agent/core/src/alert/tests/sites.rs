@@ -52,14 +52,14 @@ fn site_states(count: usize, condition: impl Fn(usize) -> SiteCondition) -> Vec<
 }
 
 impl NotifierHarness {
-    fn hub(count: usize) -> NotifierHarness {
+    fn hub_harness_with_sites(count: usize) -> NotifierHarness {
         let mut world = NotifierHarness::with_default_settings();
         world.settings.sources = Sources { checks: false, offline_sites: true, unhealthy_sites: true, rollouts: true };
-        world.elect_with(count, |_| SiteCondition::Healthy);
+        world.elect_leader_with_sites(count, |_| SiteCondition::Healthy);
         world
     }
 
-    fn elect_with(&mut self, count: usize, condition: impl Fn(usize) -> SiteCondition) {
+    fn elect_leader_with_sites(&mut self, count: usize, condition: impl Fn(usize) -> SiteCondition) {
         self.notifier = Notifier::new(NOTIFIER_NAME, "hub", &self.settings, self.trial.index << 32);
         self.observe(count, condition, 0);
     }
@@ -77,15 +77,15 @@ impl NotifierHarness {
 
 #[test]
 fn a_failing_site_raises_one_alert_that_survives_leader_elections() {
-    let mut world = NotifierHarness::hub(3);
-    world.set("web", Critical);
+    let mut world = NotifierHarness::hub_harness_with_sites(3);
+    world.set_service_status("web", Critical);
     let broken = |number| [SiteCondition::Healthy, SiteCondition::Unhealthy, SiteCondition::Offline][number];
     world.observe(3, broken, OFFLINE_S - 1);
     assert_eq!(world.new_titles(), ["CRITICAL: site s1 is unhealthy"]);
     world.wait(1);
     assert_eq!(world.new_titles(), ["CRITICAL: site s2 is offline"]);
 
-    world.elect_with(3, |_| SiteCondition::Offline);
+    world.elect_leader_with_sites(3, |_| SiteCondition::Offline);
     world.wait(100);
     world.observe(3, broken, 3600);
     assert_eq!(world.new_titles(), [""; 0]);
@@ -99,7 +99,8 @@ fn a_failing_site_raises_one_alert_that_survives_leader_elections() {
 
 #[test]
 fn a_report_from_an_earlier_connection_does_not_alert() {
-    let (mut world, mut sites) = (NotifierHarness::hub(1), site_states(1, |_| SiteCondition::Unhealthy));
+    let (mut world, mut sites) =
+        (NotifierHarness::hub_harness_with_sites(1), site_states(1, |_| SiteCondition::Unhealthy));
     Arc::make_mut(sites[0].connection.as_mut().unwrap()).since_ms = 1;
     world.notifier.set_sites(sites);
     world.settle();
@@ -109,7 +110,7 @@ fn a_report_from_an_earlier_connection_does_not_alert() {
 
 #[test]
 fn a_mass_outage_raises_one_alert_and_does_not_hide_later_failures() {
-    let mut world = NotifierHarness::hub(5000);
+    let mut world = NotifierHarness::hub_harness_with_sites(5000);
     for step in 1..=10 {
         world.observe(
             5000,
@@ -124,7 +125,7 @@ fn a_mass_outage_raises_one_alert_and_does_not_hide_later_failures() {
     let outage = |number| if number < 4000 || number == 4999 { SiteCondition::Offline } else { SiteCondition::Healthy };
     world.observe(5000, outage, OFFLINE_S);
     assert_eq!(world.new_titles(), ["CRITICAL: site s4999 is offline"]);
-    world.elect_with(5000, outage);
+    world.elect_leader_with_sites(5000, outage);
     world.wait(3600);
     assert_eq!(world.new_titles(), [""; 0]);
 
@@ -139,7 +140,7 @@ fn a_mass_outage_raises_one_alert_and_does_not_hide_later_failures() {
 
 #[test]
 fn sites_that_fail_one_after_another_send_few_messages() {
-    let mut world = NotifierHarness::hub(300);
+    let mut world = NotifierHarness::hub_harness_with_sites(300);
     for step in 1..=300 {
         world.observe(300, |number| if number < step { SiteCondition::Unhealthy } else { SiteCondition::Healthy }, 1);
     }
@@ -149,14 +150,14 @@ fn sites_that_fail_one_after_another_send_few_messages() {
 
 #[test]
 fn a_stopped_rollout_keeps_its_alert_open_until_an_operator_acts() {
-    let mut world = NotifierHarness::hub(0);
+    let mut world = NotifierHarness::hub_harness_with_sites(0);
     let mut set = |id: u64, failure: Option<&str>| {
         let text = serde_json::json!({"Rollout": {"ID": id, "To": 40 + id, "Failure": failure}}).to_string();
         let document = Box::new(Document::new(Collection::Rollout, "head", text.into()));
         world.write(vec![DocumentOp::Put { document, cas: None }]);
         world.settle();
         world.wait(FLAP_WINDOW_S);
-        world.elect_with(0, |_| SiteCondition::Healthy);
+        world.elect_leader_with_sites(0, |_| SiteCondition::Healthy);
         world.new_titles().join("; ")
     };
     assert_eq!(set(1, None), "");

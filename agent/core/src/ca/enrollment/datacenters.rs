@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{DATACENTER_CA_ID_PREFIX, Record, Refusal, encode_content, store_invitation_op};
 use crate::digest::Digest;
-use crate::fleet::{Exclusion, registry};
+use crate::fleet::{WanPoolExclusion, registry};
 use crate::state::State;
 use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
@@ -50,7 +50,7 @@ pub enum AdmissionError {
     Used,
     /// The name is excluded from the WAN pool.
     #[error("datacenter {0} {1}")]
-    Excluded(String, Exclusion),
+    Excluded(String, WanPoolExclusion),
     /// Another datacenter has the name.
     #[error(
         "another datacenter named {0} is already federated: choose another name, or run `lictor site remove {0}` first"
@@ -78,7 +78,7 @@ pub fn trust_datacenter(datacenter: &str, authority: String) -> DocumentOp {
 }
 
 /// Trusts the CA in an invitation that this datacenter has accepted. `None` if there is nothing to write.
-pub fn trust_inviter(state: &State, datacenter: &str, authority: &str) -> Option<DocumentOp> {
+pub fn trust_inviting_datacenter(state: &State, datacenter: &str, authority: &str) -> Option<DocumentOp> {
     let known = DatacenterCa { authority: authority.to_owned(), inviter: true };
     match state.datacenter_ca(datacenter) {
         _ if state.pool_exclusion(datacenter).is_some() => None,
@@ -106,7 +106,8 @@ pub fn admit_datacenter(
     })?;
     let exclusion = state.pool_exclusion(name);
     // Only the first use of an invitation readmits a removed datacenter.
-    if let Some(exclusion) = exclusion.filter(|exclusion| *exclusion != Exclusion::Removed || redeemed.is_none()) {
+    if let Some(exclusion) = exclusion.filter(|exclusion| *exclusion != WanPoolExclusion::Removed || redeemed.is_none())
+    {
         return Err(AdmissionError::Excluded(name.to_owned(), exclusion));
     }
     let stored = state.datacenter_ca(name).map(|record| record.content.known.authority);

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use super::definitions::DEFINITION_KINDS;
 use super::{NamedDefinition, plan};
 use crate::acl::record::Record;
-use crate::acl::rules::{Notation, Rule, RulesError, validate};
+use crate::acl::rules::{Rule, RuleSyntax, RulesError, validate};
 use crate::acl::{Access, Default as DefaultPolicy, Permissions, Resource};
 use crate::fleet::blob::BlobRef;
 use crate::fleet::desired::{Bundle, ItemKind, Items, PolicyItem};
@@ -194,7 +194,7 @@ fn check_policy(state: &State, name: &str, policy: &PolicyItem) -> Result<(), Re
     if Record::named(state, Collection::AclPolicy, name).is_some_and(|found| found.id != plan::policy_id(name)) {
         return Err(RejectionCause::PolicyNameTaken);
     }
-    Ok(validate(&policy.rules, Notation::Current)?)
+    Ok(validate(&policy.rules, RuleSyntax::Current)?)
 }
 
 fn signature_error_message(error: SignatureError) -> String {

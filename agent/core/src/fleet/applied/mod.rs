@@ -27,7 +27,7 @@ use crate::state::tables::{Collection, Index};
 use crate::watch::Topic;
 
 const HEAD_ID: &str = "head";
-const PREVIOUS_ID: &str = "previous";
+const PREVIOUS_BLOBS_DOCUMENT_ID: &str = "previous";
 const ITEM_PREFIX: &str = "item/";
 
 /// The bundle that a site has applied.
@@ -89,7 +89,7 @@ impl State {
 
     /// Returns the blobs of the applied revision and of the previous revision.
     pub fn applied_blobs(&self) -> BTreeSet<Digest> {
-        let previous = self.document(Collection::Applied, PREVIOUS_ID).value;
+        let previous = self.document(Collection::Applied, PREVIOUS_BLOBS_DOCUMENT_ID).value;
         let previous: PreviousBlobs =
             previous.and_then(|found| serde_json::from_str(&found.text).ok()).unwrap_or_default();
         let current = self.applied_items(ITEM_PREFIX.to_owned()).map(|item| item.content.digest);

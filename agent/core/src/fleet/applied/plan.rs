@@ -8,11 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use super::limits::{ContentError, HubPermissions, decode_item_content, signature_of};
-use super::{AppliedBundleRecord, HEAD_ID, ITEM_PREFIX, PREVIOUS_ID, PreviousBlobs, item_id, plugin_store_name};
+use super::{
+    AppliedBundleRecord, HEAD_ID, ITEM_PREFIX, PREVIOUS_BLOBS_DOCUMENT_ID, PreviousBlobs, item_id, plugin_store_name,
+};
 use crate::acl::record::Record;
 use crate::digest::Digest;
 use crate::fleet::blob::BlobRef;
-use crate::fleet::delivery::BundlePosition;
+use crate::fleet::delivery::BundleVersion;
 use crate::fleet::desired::{Bundle, Item, ItemKind, Items, PolicyItem};
 use crate::plugin::release;
 use crate::state::bundle::BundleOp;
@@ -61,21 +63,21 @@ pub fn apply(
             _ => {}
         }
     }
-    ops.extend(prune_prefixes(state, &bundle.items));
-    ops.extend(change_plugins(state, &before.items, &bundle.items)?);
-    ops.extend(move_head(state, hub, &before, bundle));
+    ops.extend(delete_extra_keys_ops(state, &bundle.items));
+    ops.extend(plugin_change_ops(state, &before.items, &bundle.items)?);
+    ops.extend(update_applied_record_ops(state, hub, &before, bundle));
     Ok(guarded_bundle_command(state, ops))
 }
 
 /// Returns the command that stops managing a hub's items after the site has left that hub. Keys, policies and plugin
 /// files are kept.
-pub fn release(state: &State) -> Option<Command> {
+pub fn release_managed_items_command(state: &State) -> Option<Command> {
     let hub = state.applied()?.hub;
     if state.hubs().any(|(name, _)| name == hub) {
         return None;
     }
     let items = state.documents_below(Collection::Applied, ITEM_PREFIX).map(|(_, document)| document.id.clone());
-    let ids = items.chain([HEAD_ID, PREVIOUS_ID].map(str::to_owned));
+    let ids = items.chain([HEAD_ID, PREVIOUS_BLOBS_DOCUMENT_ID].map(str::to_owned));
     guarded_bundle_command(state, ids.map(|id| delete_record_op(Collection::Applied, id)).collect())
 }
 
@@ -132,7 +134,7 @@ fn put_policy(state: &State, name: &str, PolicyItem { description, rules }: Poli
     (!is_stored).then(|| BundleOp::Document(DocumentOp::Put { document: Box::new(policy.document()), cas: None }))
 }
 
-fn prune_prefixes<'a>(state: &'a State, items: &'a Items) -> impl Iterator<Item = BundleOp> + 'a {
+fn delete_extra_keys_ops<'a>(state: &'a State, items: &'a Items) -> impl Iterator<Item = BundleOp> + 'a {
     let is_extra = |key: &str| !items.contains_key(&(ItemKind::Key, key.to_owned()));
     let prefixes = items_of_kind(items, ItemKind::Prefix).map(|(prefix, _)| prefix);
     let with_extra_keys =
@@ -141,7 +143,7 @@ fn prune_prefixes<'a>(state: &'a State, items: &'a Items) -> impl Iterator<Item 
 }
 
 /// Returns the plugin files by their names in the site's store, each with its item name and its version string. The
-/// version of a release is the digest of its component, as in [`crate::plugin::release`].
+/// version of a release is the digest of its component, as in [`crate::plugin::release_managed_items_command`].
 fn stored_plugins(items: &Items) -> BTreeMap<String, (&String, BlobRef, String)> {
     let files = || items_of_kind(items, ItemKind::PluginFile);
     let components: BTreeMap<String, _> = files().map(|file| (release::store_name(file.0), file)).collect();
@@ -154,7 +156,7 @@ fn stored_plugins(items: &Items) -> BTreeMap<String, (&String, BlobRef, String)>
     stored.collect()
 }
 
-fn change_plugins(state: &State, before: &Items, items: &Items) -> Result<Vec<BundleOp>, ContentError> {
+fn plugin_change_ops(state: &State, before: &Items, items: &Items) -> Result<Vec<BundleOp>, ContentError> {
     let wanted = stored_plugins(items);
     let removed = stored_plugins(before).into_keys().filter(|name| !wanted.contains_key(name));
     let mut ops: Vec<BundleOp> = removed.map(BundleOp::RemovePlugin).collect();
@@ -169,18 +171,21 @@ fn change_plugins(state: &State, before: &Items, items: &Items) -> Result<Vec<Bu
     Ok(ops)
 }
 
-fn move_head(state: &State, hub: &str, before: &Bundle, bundle: &Bundle) -> Vec<BundleOp> {
+fn update_applied_record_ops(state: &State, hub: &str, before: &Bundle, bundle: &Bundle) -> Vec<BundleOp> {
     let applied = state.applied();
     let of_this_hub = applied.as_ref().filter(|applied| applied.hub == hub);
     let is_same_revision = of_this_hub.is_some_and(|applied| applied.revision == bundle.revision);
     let is_undo = of_this_hub.is_some_and(|last| last.revision > bundle.revision || is_same_revision && last.is_undo);
-    let items = BundlePosition::of(bundle).items.hex();
+    let items = BundleVersion::of(bundle).items.hex();
     let head = AppliedBundleRecord { hub: hub.to_owned(), revision: bundle.revision, is_undo, items };
     let mut ops = Vec::new();
     if !is_same_revision {
         let kept: BTreeSet<Digest> = bundle.items.values().map(|content| content.digest).collect();
         let replaced = before.items.values().map(|content| content.digest).filter(|digest| !kept.contains(digest));
-        ops.push(put_record_op(PREVIOUS_ID, &PreviousBlobs { digests: replaced.map(|digest| digest.hex()).collect() }));
+        ops.push(put_record_op(
+            PREVIOUS_BLOBS_DOCUMENT_ID,
+            &PreviousBlobs { digests: replaced.map(|digest| digest.hex()).collect() },
+        ));
     }
     if applied.as_ref() != Some(&head) {
         ops.push(put_record_op(HEAD_ID, &head));

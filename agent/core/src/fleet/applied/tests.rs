@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::limits::{HubPermissions, SiteLimits};
 use super::{plan, transfer};
 use crate::acl::record::Record;
-use crate::acl::rules::{Notation, parse};
+use crate::acl::rules::{RuleSyntax, parse};
 use crate::acl::{Access, Resource};
 use crate::digest::Digest;
 use crate::fleet::blob::{self, BlobRef, CHUNK_BYTES};
@@ -30,7 +30,7 @@ fn build_bundle(revision: u64, contents: &Contents<'_>) -> Bundle {
 }
 
 fn site_limits(hub_policy: Option<&str>) -> SiteLimits {
-    let rules = hub_policy.map(|text| parse(text, Notation::Current).unwrap());
+    let rules = hub_policy.map(|text| parse(text, RuleSyntax::Current).unwrap());
     SiteLimits {
         replaceable_plugins: Default::default(),
         hub: None,
@@ -118,7 +118,7 @@ fn a_revision_replaces_the_previous_revision_in_a_single_command() {
     assert_eq!(stored_keys(&site), ["a/2=2", "b/local=own"]);
     assert_eq!(site.state.plugin("ping--hub").value.unwrap().version().unwrap().digest, Digest::of(b"v2"));
     assert_eq!(
-        stored_policy(&site, "till").map(|policy| (policy.text("Rules").contains("write"), policy.id)),
+        stored_policy(&site, "till").map(|policy| (policy.string_field("Rules").contains("write"), policy.id)),
         Some((true, id))
     );
 
@@ -188,7 +188,7 @@ fn a_transfer_continues_at_the_first_missing_chunk() {
 #[test]
 fn a_bundle_that_violates_the_site_limits_is_rejected() {
     let mut site = new_site_state();
-    site.apply(Command::Documents(vec![Record::new(Collection::AclPolicy, "local-id", "own").put()]));
+    site.apply(Command::Documents(vec![Record::new(Collection::AclPolicy, "local-id", "own").check_and_set_op()]));
     let keys_only = Some(r#"key_prefix "a/" { policy = "write" } key "a/x/secret" { policy = "deny" }"#);
     let trusting = SiteLimits { plugin_trust: vec![SigningKey::from_seed(&[1; 32]).0.public()], ..site_limits(None) };
     let cases: [(SiteLimits, (ItemKind, &str, &[u8]), &str); 9] = [
@@ -237,10 +237,13 @@ fn a_site_takes_its_desired_state_from_one_hub_until_it_leaves_that_hub() {
         1,
         &[(Key, "a", b"1"), (Policy, "till", READ_POLICY_JSON), (ItemKind::Check, "c", br#"{"Body": {}}"#)],
     );
-    assert_eq!((plan::release(&site.state), site.state.node_definitions().definitions.len()), (None, 1));
+    assert_eq!(
+        (plan::release_managed_items_command(&site.state), site.state.node_definitions().definitions.len()),
+        (None, 1)
+    );
 
     site.apply(Command::Documents(hub::leave(&site.state, "hub")));
-    site.apply(plan::release(&site.state).unwrap());
+    site.apply(plan::release_managed_items_command(&site.state).unwrap());
     assert_eq!((site.state.node_definitions(), stored_keys(&site)), (Default::default(), vec!["a=1".to_owned()]));
     assert!(stored_policy(&site, "till").is_some() && !transfer::has_blobs_of_former_hub(&site.state));
     assert_eq!(provider(&site, None).as_deref(), Some("backup"));

@@ -165,7 +165,11 @@ fn group_sites_by_assignments(revision: &Revision, sites: &Sites) -> BTreeMap<Ve
     let no_labels = Labels::new();
     let unregistered = unregistered.filter(|name| !sites.contains_key(*name)).map(|name| (name, &no_labels));
     for (name, labels) in sites.iter().chain(unregistered) {
-        add(revision.shared_selection(name, labels), format!("site {name}"), revision.position(Tier::Site, name));
+        add(
+            revision.matching_shared_assignment_positions(name, labels),
+            format!("site {name}"),
+            revision.position(Tier::Site, name),
+        );
     }
     // A site that matches a selector also matches every selector that has a subset of that selector's labels.
     for assignment in shared {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::check::Sites;
-use super::revision::Effects;
+use super::revision::ItemOverrides;
 use super::{Assignment, ItemKind, Items, Revision, Tier};
 use crate::fleet::blob::BlobRef;
 
@@ -59,7 +59,7 @@ pub struct Plan {
 }
 
 /// A site, and the effects of its `site` block in the old and the new revision.
-type SiteEffects<'a> = (&'a str, [Effects; 2]);
+type SiteEffects<'a> = (&'a str, [ItemOverrides; 2]);
 
 impl Plan {
     /// Compares the bundles of all sites. Sites that the same shared assignments select are compared together.
@@ -67,7 +67,7 @@ impl Plan {
         let mut groups: BTreeMap<[Vec<usize>; 2], Vec<SiteEffects>> = BTreeMap::new();
         for (name, labels) in sites {
             let own = |revision: &Revision| find_assignment(revision, Tier::Site, name).map(Assignment::effects);
-            let selections = [old, new].map(|revision| revision.shared_selection(name, labels));
+            let selections = [old, new].map(|revision| revision.matching_shared_assignment_positions(name, labels));
             groups.entry(selections).or_default().push((name, [old, new].map(|one| own(one).unwrap_or_default())));
         }
         let (mut plan, mut has_items) = (Plan::default(), [false; 2]);
@@ -79,7 +79,7 @@ impl Plan {
             plan.add_group(&shared, members);
         }
         plan.removes_everything = has_items == [true, false];
-        plan.add_unused(old, new);
+        plan.add_changes_affecting_no_site(old, new);
         plan
     }
 
@@ -90,7 +90,7 @@ impl Plan {
         let mut overridden: BTreeMap<&ItemKey, BTreeSet<&str>> = BTreeMap::new();
         for (site, own) in members {
             let (mut inherited, mut is_changed) = (common.len(), false);
-            for key in own.iter().flat_map(Effects::keys).collect::<BTreeSet<_>>() {
+            for key in own.iter().flat_map(ItemOverrides::keys).collect::<BTreeSet<_>>() {
                 let content = |side: usize| own[side].get(key).copied().unwrap_or(shared[side].get(key).copied());
                 if let Some(change) = Change::between(key, content(0), content(1)) {
                     self.changes.entry(change).or_default().add(1, site);
@@ -110,7 +110,7 @@ impl Plan {
     }
 
     /// Adds the changes that affect no current site. They are listed because they may affect future sites.
-    fn add_unused(&mut self, old: &Revision, new: &Revision) {
+    fn add_changes_affecting_no_site(&mut self, old: &Revision, new: &Revision) {
         let content = |change: &Change| [(true, change.new), (false, change.old)].map(|side| (item_key(change), side));
         let reached: BTreeSet<_> = self.changes.keys().flat_map(content).collect();
         for pair in changed_assignments(old, new) {

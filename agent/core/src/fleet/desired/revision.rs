@@ -47,7 +47,7 @@ pub struct Assignment {
 
 /// The effect of an assignment on the items of earlier assignments: the new content of each item, or `None` to remove
 /// the item.
-pub(super) type Effects = BTreeMap<(ItemKind, String), Option<BlobRef>>;
+pub(super) type ItemOverrides = BTreeMap<(ItemKind, String), Option<BlobRef>>;
 
 impl Assignment {
     /// Returns the name of the block for messages, such as `assignment "base"`.
@@ -67,8 +67,8 @@ impl Assignment {
 
     /// Returns the items that the assignment sets or removes. A plugin file also removes the signature and release of
     /// an earlier plugin file, which would not match the new file.
-    pub(super) fn effects(&self) -> Effects {
-        let mut effects = Effects::new();
+    pub(super) fn effects(&self) -> ItemOverrides {
+        let mut effects = ItemOverrides::new();
         let has_plugin = |name: &str| self.items.iter().any(|item| item.kind == ItemKind::Plugin && item.name == name);
         for item in self.items.iter().filter(|item| item.kind == ItemKind::PluginFile && has_plugin(&item.name)) {
             effects.insert((ItemKind::PluginSignature, item.name.clone()), None);
@@ -138,7 +138,7 @@ impl Revision {
 
     /// The positions of the assignments that select a site. Sites with equal results have equal bundles.
     pub fn selection(&self, site: &str, labels: &Labels) -> Vec<usize> {
-        let mut selection = self.shared_selection(site, labels);
+        let mut selection = self.matching_shared_assignment_positions(site, labels);
         selection.extend(self.position(Tier::Site, site));
         selection
     }
@@ -150,7 +150,7 @@ impl Revision {
 
     /// Returns the positions of the assignments that select a site, as [`Revision::selection`] does, but omits the
     /// site's own `site` block.
-    pub(super) fn shared_selection(&self, site: &str, labels: &Labels) -> Vec<usize> {
+    pub(super) fn matching_shared_assignment_positions(&self, site: &str, labels: &Labels) -> Vec<usize> {
         let shared = self.shared().iter().enumerate();
         shared.filter(|(_, assignment)| assignment.selects(site, labels)).map(|(position, _)| position).collect()
     }

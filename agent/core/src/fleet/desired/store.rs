@@ -27,21 +27,22 @@ pub const STORE_BYTES_MAX: u64 = RETAINED_BYTES_MAX + REVISION_BYTES_MAX + (8 <<
 
 /// The number of revisions for which an unused blob is kept before it is deleted. The blob may belong to an upload in
 /// progress.
-const GRACE_REVISIONS: usize = 3;
+const UNUSED_BLOB_GRACE_REVISIONS: usize = 3;
 
-const GUARD_ID: &str = "guard";
+const CAS_GUARD_DOCUMENT_ID: &str = "guard";
 
-fn index_of(state: &State, collection: Collection, id: &str) -> Index {
+fn document_modify_index(state: &State, collection: Collection, id: &str) -> Index {
     state.document(collection, id).value.map_or(0, |document| document.modify_index)
 }
 
 fn expect_document_unchanged(state: &State, collection: Collection, id: &str) -> DocumentOp {
-    DocumentOp::Expect { collection, id: id.to_owned(), index: index_of(state, collection, id) }
+    DocumentOp::Expect { collection, id: id.to_owned(), index: document_modify_index(state, collection, id) }
 }
 
-fn advance_guard(state: &State) -> DocumentOp {
-    let index = index_of(state, Collection::Revision, GUARD_ID);
-    let document = Document::new(Collection::Revision, GUARD_ID, format!("{{\"Previous\":{index}}}").into());
+fn bump_cas_guard_op(state: &State) -> DocumentOp {
+    let index = document_modify_index(state, Collection::Revision, CAS_GUARD_DOCUMENT_ID);
+    let document =
+        Document::new(Collection::Revision, CAS_GUARD_DOCUMENT_ID, format!("{{\"Previous\":{index}}}").into());
     DocumentOp::Put { document: Box::new(document), cas: Some(index) }
 }
 
@@ -61,7 +62,7 @@ pub fn stored_bytes(state: &State) -> u64 {
 
 /// Stores a revision whose blobs all exist in `state`.
 pub fn put_revision(state: &State, header: &RevisionHeader) -> Vec<DocumentOp> {
-    vec![advance_guard(state), DocumentOp::Put { document: Box::new(header.document()), cas: Some(0) }]
+    vec![bump_cas_guard_op(state), DocumentOp::Put { document: Box::new(header.document()), cas: Some(0) }]
 }
 
 /// Stores consecutive chunks of a blob, except chunks that already exist. `data` has at most five chunks.
@@ -97,7 +98,10 @@ pub fn put_single_chunk_blobs(state: &State, contents: &[Vec<u8>], now_ms: UnixM
 /// # Errors
 /// As [`blob::seal`].
 pub fn seal(state: &State, blob: &BlobRef, now_ms: UnixMs) -> Result<Vec<DocumentOp>, SealError> {
-    Ok(vec![expect_document_unchanged(state, Collection::Revision, GUARD_ID), blob::seal(state, blob, now_ms)?])
+    Ok(vec![
+        expect_document_unchanged(state, Collection::Revision, CAS_GUARD_DOCUMENT_ID),
+        blob::seal(state, blob, now_ms)?,
+    ])
 }
 
 /// The blobs of a stored revision, with its manifest. `None` if the manifest cannot be decoded.
@@ -130,8 +134,10 @@ impl Sweep {
     /// revision.
     pub fn after_new_revision(state: &State) -> Sweep {
         let headers = state.revision_headers();
-        let oldest_recent = headers.iter().rev().nth(GRACE_REVISIONS - 1);
-        let index = |header: &RevisionHeader| index_of(state, Collection::Revision, &Revision::document_id(header.id));
+        let oldest_recent = headers.iter().rev().nth(UNUSED_BLOB_GRACE_REVISIONS - 1);
+        let index = |header: &RevisionHeader| {
+            document_modify_index(state, Collection::Revision, &Revision::document_id(header.id))
+        };
         let recent = oldest_recent.map_or(0, index);
         Sweep::plan(state, |_, written| written > recent)
     }
@@ -183,7 +189,7 @@ impl Sweep {
             return Vec::new();
         }
         self.revisions.retain(|id| state.revision_header(*id).is_some());
-        let mut ops = vec![advance_guard(state)];
+        let mut ops = vec![bump_cas_guard_op(state)];
         if !self.revisions.is_empty() {
             ops.push(head.expect_unchanged());
             let delete =

@@ -30,14 +30,16 @@ pub struct SiteFacts<'a> {
 
 impl SiteFacts<'_> {
     /// The time after which a node that has sent no status is assumed to have the default status.
-    pub const STATUS_DELAY: Duration = Duration::from_secs(10);
+    pub const ASSUME_DEFAULT_STATUS_AFTER: Duration = Duration::from_secs(10);
 
     /// The time after which a node that should have sent a status is reported as a problem.
-    pub const SILENCE_LIMIT: Duration = Duration::from_secs(60);
+    pub const MISSING_STATUS_TIMEOUT: Duration = Duration::from_secs(60);
 
     /// Whether a node's status may still be in flight, for example after an election.
     pub fn awaits_statuses(&self) -> bool {
-        self.nodes.values().any(|node| matches!(node, NodeState::Silent(silence) if *silence < Self::STATUS_DELAY))
+        self.nodes
+            .values()
+            .any(|node| matches!(node, NodeState::Silent(silence) if *silence < Self::ASSUME_DEFAULT_STATUS_AFTER))
     }
 
     fn is_settled(&self, status: &NodeStatus) -> bool {
@@ -47,7 +49,7 @@ impl SiteFacts<'_> {
     fn is_converged(&self) -> bool {
         self.nodes.values().all(|node| match node {
             NodeState::Failed | NodeState::TooOld => true,
-            NodeState::Silent(silence) => self.applied == 0 && *silence >= Self::STATUS_DELAY,
+            NodeState::Silent(silence) => self.applied == 0 && *silence >= Self::ASSUME_DEFAULT_STATUS_AFTER,
             NodeState::Reported(status) => self.is_settled(status),
         })
     }
@@ -101,7 +103,7 @@ impl Findings {
             NodeState::TooOld if (facts.has_definitions)(name) => {
                 self.problems.push(definition("the node cannot run definitions: upgrade it to lictor 0.7".to_owned()));
             }
-            NodeState::Silent(silence) if facts.applied > 0 && *silence >= SiteFacts::SILENCE_LIMIT => {
+            NodeState::Silent(silence) if facts.applied > 0 && *silence >= SiteFacts::MISSING_STATUS_TIMEOUT => {
                 let detail = "the node does not report its status: see its log, and check that its agent token has \
                     node:write on the node";
                 self.problems.push(definition(detail.to_owned()));

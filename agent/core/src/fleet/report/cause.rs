@@ -79,7 +79,7 @@ impl Cause {
 
     /// Returns the causes in a report. A service with critical instances is always a cause. The report may list no
     /// problem for such a service if its node has failed or the report was truncated.
-    pub(super) fn all_of(report: &Report) -> BTreeSet<Cause> {
+    pub(super) fn all_in_report(report: &Report) -> BTreeSet<Cause> {
         let services = report.services.iter().filter(|service| service.critical > 0);
         let services = services.map(|service| Cause { kind: CauseKind::Service, name: service.name.clone() });
         let rejected = report.rejected.iter();
@@ -127,7 +127,7 @@ pub struct CauseGroup<'a> {
 
 impl CauseGroup<'_> {
     /// Returns the revision to which the most sites attribute the failure, and the number of those sites.
-    pub fn since_revision(&self) -> Option<(RevisionId, usize)> {
+    pub fn most_common_onset_revision(&self) -> Option<(RevisionId, usize)> {
         let most = self.revisions.iter().max_by_key(|(_, count)| **count).map(|(revision, count)| (*revision, *count));
         most.filter(|_| self.cause.kind != CauseKind::Revision)
     }
@@ -135,7 +135,7 @@ impl CauseGroup<'_> {
     /// Summarizes the group in a sentence, such as `till is failing at 14 sites since revision 42`.
     pub fn text(&self) -> String {
         let count = self.sites.len();
-        let since = match self.since_revision() {
+        let since = match self.most_common_onset_revision() {
             None => String::new(),
             Some((revision, sites)) if sites == count => format!(" since revision {revision}"),
             Some((revision, sites)) => format!(" ({sites} since revision {revision})"),

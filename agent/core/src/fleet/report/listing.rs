@@ -67,7 +67,7 @@ pub struct ConnectionDetails {
 impl ConnectionDetails {
     /// Whether this connection must close if `other` is a working connection from the same site. Both servers reach the
     /// same decision: the server whose name sorts earlier keeps its connection.
-    pub fn yields_to(&self, other: &ConnectionDetails) -> bool {
+    pub fn must_close_in_favor_of(&self, other: &ConnectionDetails) -> bool {
         other.holder < self.holder
     }
 }
@@ -116,7 +116,7 @@ impl SiteState {
     }
 
     /// Whether the site has not reported that it applied its desired revision.
-    pub fn is_behind(&self) -> bool {
+    pub fn is_behind_desired_revision(&self) -> bool {
         self.desired.is_some_and(|desired| desired != self.last_report().map_or(0, |report| report.applied))
     }
 
@@ -169,7 +169,7 @@ impl SiteQuery {
         has_status
             && selects(&self.labels, &site.name, &site.record.labels)
             && self.search.iter().all(is_found)
-            && (!self.behind || site.is_behind())
+            && (!self.behind || site.is_behind_desired_revision())
             && self.matches_health(site)
             && self.cause.as_ref().is_none_or(|wanted| site.has_cause(|cause| cause == wanted))
             && self.filter.as_ref().is_none_or(|filter| filter.matches(site))
@@ -202,7 +202,7 @@ impl Selectable for SiteState {
             ["Name"] => Some(self.name.as_str().into()),
             ["Status"] => Some(self.status().name().into()),
             ["Health"] => Some(self.health().name().into()),
-            ["Behind"] => Some(Value::Bool(self.is_behind())),
+            ["Behind"] => Some(Value::Bool(self.is_behind_desired_revision())),
             ["DesiredRevision"] => self.desired.map(int_value),
             ["Labels"] => Some(Value::TextMap(&self.record.labels)),
             ["Labels", key] => Some(self.record.labels.get(key).map_or(Value::Missing, |value| value.as_str().into())),

@@ -63,7 +63,7 @@ fn without_detail(problem: &Problem) -> Problem {
 
 /// Restores the previously sent detail of each problem that the hub already knows. If the sent detail was empty, the
 /// new detail is kept, so that a check's first output is reported.
-fn keep_details(report: &mut Report, sent: &Report) {
+fn restore_sent_problem_details(report: &mut Report, sent: &Report) {
     for problem in &mut report.problems {
         let known = sent.problems.iter().find(|known| known.identity() == problem.identity());
         if let Some(known) = known.filter(|known| !known.detail.is_empty()) {
@@ -72,25 +72,25 @@ fn keep_details(report: &mut Report, sent: &Report) {
     }
 }
 
-fn is_other_revision(report: &Report, sent: &Report) -> bool {
+fn has_revision_changed(report: &Report, sent: &Report) -> bool {
     let rejected = |report: &Report| report.rejected.as_ref().map(|rejected| rejected.revision);
     report.applied != sent.applied || rejected(report) != rejected(sent)
 }
 
 impl Pacer {
     /// Whether the hub has no report from this connection yet.
-    pub fn is_new(&self) -> bool {
+    pub fn has_sent_no_report(&self) -> bool {
         self.sent.is_none()
     }
 
     /// Decides whether to send the current report now, later or not at all.
     pub fn plan(&mut self, now: Instant, mut report: Report) -> Step {
         let Some(sent) = &self.sent else { return Step::Send(self.send(now, report)) };
-        keep_details(&mut report, sent);
+        restore_sent_problem_details(&mut report, sent);
         if report == *sent {
             return Step::Idle;
         }
-        if is_other_revision(&report, sent) {
+        if has_revision_changed(&report, sent) {
             return Step::Send(self.send(now, report));
         }
         let has_new_problem = self.has_new_problem(&report);
@@ -112,7 +112,7 @@ impl Pacer {
     /// Returns the delta that sends a report regardless of the pacing, for example when the hub requests a report.
     pub fn send(&mut self, now: Instant, report: Report) -> Delta {
         let sent = self.sent.take().unwrap_or_default();
-        let is_new_revision = is_other_revision(&report, &sent);
+        let is_new_revision = has_revision_changed(&report, &sent);
         if is_new_revision {
             self.exceptions = TokenBucket::default();
         }

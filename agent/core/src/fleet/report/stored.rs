@@ -23,7 +23,7 @@ const ONLINE_WRITE_INTERVAL_MS: u64 = 60 * 60 * 1000;
 const OFFLINE_WRITE_INTERVAL_MS: u64 = 10 * 60 * 1000;
 
 /// The number of consecutive revision or health changes that are written at once. Later writes wait for `BACKOFF`.
-const PROMPT_WRITES: u32 = 3;
+const PROMPT_WRITES_BEFORE_BACKOFF: u32 = 3;
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(4 * 60), Duration::from_millis(ONLINE_WRITE_INTERVAL_MS));
 
 /// When a cause first appeared in the reports of a site.
@@ -69,7 +69,7 @@ impl StoredReport {
             let known = previous.and_then(|previous| previous.onsets.iter().find(|onset| onset.cause == cause));
             known.cloned().unwrap_or(Onset { cause, since_ms: now_ms, revision })
         };
-        let onsets = Cause::all_of(&report).into_iter().map(onset).collect();
+        let onsets = Cause::all_in_report(&report).into_iter().map(onset).collect();
         let sequence = previous.map_or(0, |previous| previous.sequence.saturating_add(1)).max(now_ms);
         StoredReport { report, received_ms: now_ms, sequence, device_ms, applied_ms, onsets }
     }
@@ -130,7 +130,7 @@ impl SavedReport {
     /// flapping site backs off to one write per hour.
     pub fn prompt_write_due_ms(&self, current: &StoredReport, desired: Option<RevisionId>) -> Option<UnixMs> {
         let (saved, report) = (&self.stored.report, &current.report);
-        let backoff_ms = match self.streak.checked_sub(PROMPT_WRITES) {
+        let backoff_ms = match self.streak.checked_sub(PROMPT_WRITES_BEFORE_BACKOFF) {
             Some(excess) if !self.reaches_desired_revision(current, desired) => {
                 BACKOFF.doubled(excess).as_secs() * 1000
             }
@@ -140,7 +140,7 @@ impl SavedReport {
     }
 
     /// Returns the value of `streak`, the count of recent writes, after `current` is written in place of this report.
-    pub fn next_streak(&self, current: &StoredReport, desired: Option<RevisionId>, now_ms: UnixMs) -> u32 {
+    pub fn next_recent_write_count(&self, current: &StoredReport, desired: Option<RevisionId>, now_ms: UnixMs) -> u32 {
         let was_quiet = now_ms.saturating_sub(self.written_ms) >= 2 * ONLINE_WRITE_INTERVAL_MS;
         if was_quiet || self.reaches_desired_revision(current, desired) { 0 } else { self.streak.saturating_add(1) }
     }

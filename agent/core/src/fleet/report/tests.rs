@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::Instant;
-use crate::acl::rules::{Notation, parse};
+use crate::acl::rules::{RuleSyntax, parse};
 use crate::acl::{Default as DefaultPolicy, Permissions};
 use crate::state::catalog::{NODE_MAINTENANCE_ID, SERF_HEALTH, SERVICE_MAINTENANCE_PREFIX};
 use crate::state::tables::Check;
@@ -165,7 +165,7 @@ fn the_hub_policy_hides_names_and_errors_but_not_counts() {
     let template = Problem { kind: ProblemKind::Template, ..problem("", "password") };
     let nodes = [NodeState::Reported(NodeStatus::new("n1", NodeProgress::default(), vec![template]))];
     let rules =
-        parse(r#"node "n1" { policy = "read" } service "till" { policy = "read" }"#, Notation::Current).unwrap();
+        parse(r#"node "n1" { policy = "read" } service "till" { policy = "read" }"#, RuleSyntax::Current).unwrap();
 
     let report = build_report(&trial, 0, &nodes, Some(&Permissions::new(rules, DefaultPolicy::Deny)));
 
@@ -307,7 +307,14 @@ fn connection_held_by(server_name: &str) -> ConnectionDetails {
 #[test]
 fn a_duplicate_site_connection_is_closed_by_the_server_whose_name_sorts_last() {
     let [first, second] = ["hub-1", "hub-2"].map(connection_held_by);
-    assert_eq!([first.yields_to(&second), second.yields_to(&first), first.yields_to(&first)], [false, true, false]);
+    assert_eq!(
+        [
+            first.must_close_in_favor_of(&second),
+            second.must_close_in_favor_of(&first),
+            first.must_close_in_favor_of(&first)
+        ],
+        [false, true, false]
+    );
 }
 
 #[test]
@@ -342,7 +349,7 @@ fn a_change_of_revision_or_health_is_saved_promptly_unless_the_site_flaps() {
     assert_eq!(minutes, [0, 0, 4, 8, 60]);
     let next = at_hub(2, &["till"]);
     assert_eq!([2, 1].map(|desired| saved(99).prompt_write_due_ms(&next, Some(desired))), [Some(0), Some(3_600_000)]);
-    assert_eq!([2, 1].map(|desired| saved(99).next_streak(&next, Some(desired), 1)), [0, 100]);
+    assert_eq!([2, 1].map(|desired| saved(99).next_recent_write_count(&next, Some(desired), 1)), [0, 100]);
 }
 
 #[test]

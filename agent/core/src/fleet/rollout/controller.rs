@@ -172,7 +172,7 @@ impl Progress {
 
     /// Adds members to the current stage, or marks it as filled.
     fn fill_stage(&mut self, inputs: &Inputs<'_>, head: &mut RolloutHead, batches: &[MemberBatch]) -> Vec<DocumentOp> {
-        let is_late = inputs.now >= self.gate.fill_deadline();
+        let is_late = inputs.now >= self.gate.offline_sites_deadline();
         let Some(candidates) = self.candidates(inputs, &head.rollout) else {
             head.rollout.activity = Some(Activity::Sites);
             return Vec::new();

@@ -18,10 +18,10 @@ use crate::state::tables::UnixMs;
 
 /// How long a site may be disconnected before it fails. 5,000 sites need about 100 seconds to move from a failed hub
 /// server to the other servers.
-const RECONNECT_TIME: Duration = Duration::from_secs(120);
+const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(120);
 
 /// How long a new problem may last before the member fails. The rollout's wait time applies instead if it is shorter.
-const RECOVERY_TIME: Duration = Duration::from_secs(60);
+const NEW_PROBLEM_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The delay before a member is asked for its report again.
 const PROBE_RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -38,7 +38,7 @@ pub struct Probe {
 
 /// The progress of one member through the gate.
 #[derive(Clone, Debug, Default)]
-enum Confirmation {
+enum MemberGateProgress {
     #[default]
     NotAsked,
     InFlight,
@@ -58,7 +58,7 @@ struct MemberWatch {
     has_updated: bool,
     /// Whether the member's latest probe got no response.
     is_unresponsive: bool,
-    confirmation: Confirmation,
+    confirmation: MemberGateProgress,
 }
 
 /// The state of the current stage in the leader's memory.
@@ -80,7 +80,7 @@ impl Gate {
     }
 
     /// Returns when the stage stops waiting for its offline sites to come online.
-    pub(super) fn fill_deadline(&self) -> Instant {
+    pub(super) fn offline_sites_deadline(&self) -> Instant {
         self.opened_at + self.silence_limit()
     }
 
@@ -98,17 +98,17 @@ impl Gate {
     ) -> Result<Condition, String> {
         let mut watch = self.watches.remove(site).unwrap_or_else(|| MemberWatch::new(now));
         let mut condition = member.baseline.condition(self.revision, report);
-        if let Confirmation::Received(report) = &watch.confirmation {
+        if let MemberGateProgress::Received(report) = &watch.confirmation {
             watch.confirmation = match member.baseline.condition(self.revision, Some(report)) {
                 Condition::Unhealthy(reason) | Condition::Rejected(reason) => return Err(reason),
-                Condition::Healthy => Confirmation::Confirmed,
-                Condition::Updating | Condition::Silent => Confirmation::RetryAt(now + PROBE_RETRY_DELAY),
+                Condition::Healthy => MemberGateProgress::Confirmed,
+                Condition::Updating | Condition::Silent => MemberGateProgress::RetryAt(now + PROBE_RETRY_DELAY),
             };
         }
         if watch.is_unresponsive {
             condition = Condition::Silent;
         }
-        watch.enter(now, condition.clone());
+        watch.set_condition(now, condition.clone());
         if self.fails_at(&watch).is_some_and(|at| at <= now) {
             return Err(self.reason(watch));
         }
@@ -127,8 +127,8 @@ impl Gate {
         let Some(watch) = self.watches.get_mut(&probe.site).filter(|_| is_ours) else { return };
         watch.is_unresponsive = report.is_none();
         watch.confirmation = match report {
-            Some(report) => Confirmation::Received(Box::new(report.clone())),
-            None => Confirmation::RetryAt(now + PROBE_RETRY_DELAY),
+            Some(report) => MemberGateProgress::Received(Box::new(report.clone())),
+            None => MemberGateProgress::RetryAt(now + PROBE_RETRY_DELAY),
         };
     }
 
@@ -145,12 +145,12 @@ impl Gate {
         }
         for (site, watch) in &mut self.watches {
             if watch.probe_at(until).is_some_and(|at| at <= now) {
-                watch.confirmation = Confirmation::InFlight;
+                watch.confirmation = MemberGateProgress::InFlight;
                 probes.push(Probe { site: site.clone(), opened_at: self.opened_at, stage: self.stage });
             }
         }
         let has_passed = |watch: &MemberWatch| {
-            matches!((&watch.confirmation, &watch.condition), (Confirmation::Confirmed, Condition::Healthy))
+            matches!((&watch.confirmation, &watch.condition), (MemberGateProgress::Confirmed, Condition::Healthy))
         };
         (!self.watches.values().all(has_passed)).then_some(Activity::Gate)
     }
@@ -160,11 +160,11 @@ impl Gate {
         let until = self.wait_until.map(|(until, _)| until);
         let timers =
             self.watches.values().flat_map(|watch| [self.fails_at(watch), until.and_then(|at| watch.probe_at(at))]);
-        timers.flatten().chain(until).chain([self.fill_deadline()]).filter(|at| *at > now).min()
+        timers.flatten().chain(until).chain([self.offline_sites_deadline()]).filter(|at| *at > now).min()
     }
 
     fn silence_limit(&self) -> Duration {
-        RECONNECT_TIME.min(Duration::from_millis(self.policy.timeout_ms))
+        RECONNECT_GRACE_PERIOD.min(Duration::from_millis(self.policy.timeout_ms))
     }
 
     /// Returns when a member fails unless its condition changes. The rollout's timeout also fails a member that keeps
@@ -175,7 +175,7 @@ impl Gate {
             Condition::Healthy => return None,
             Condition::Updating => return Some(timeout),
             Condition::Rejected(_) => Duration::ZERO,
-            Condition::Unhealthy(_) => RECOVERY_TIME.min(Duration::from_millis(self.policy.wait_ms)),
+            Condition::Unhealthy(_) => NEW_PROBLEM_GRACE_PERIOD.min(Duration::from_millis(self.policy.wait_ms)),
             Condition::Silent => self.silence_limit(),
         };
         Some(timeout.min(watch.since + limit))
@@ -201,11 +201,11 @@ impl MemberWatch {
             unhealthy_since: now,
             has_updated: false,
             is_unresponsive: false,
-            confirmation: Confirmation::NotAsked,
+            confirmation: MemberGateProgress::NotAsked,
         }
     }
 
-    fn enter(&mut self, now: Instant, condition: Condition) {
+    fn set_condition(&mut self, now: Instant, condition: Condition) {
         if self.condition == Condition::Healthy {
             self.unhealthy_since = now;
         }
@@ -218,9 +218,9 @@ impl MemberWatch {
 
     fn probe_at(&self, wait_until: Instant) -> Option<Instant> {
         match self.confirmation {
-            Confirmation::NotAsked => Some(wait_until),
-            Confirmation::RetryAt(at) => Some(at),
-            Confirmation::InFlight | Confirmation::Received(_) | Confirmation::Confirmed => None,
+            MemberGateProgress::NotAsked => Some(wait_until),
+            MemberGateProgress::RetryAt(at) => Some(at),
+            MemberGateProgress::InFlight | MemberGateProgress::Received(_) | MemberGateProgress::Confirmed => None,
         }
     }
 }

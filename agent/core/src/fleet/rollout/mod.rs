@@ -30,7 +30,7 @@ mod tests;
 
 pub use controller::{Controller, Step};
 pub use gate::Probe;
-pub use policy::{Amount, OnFailure, Policy, PolicyText, Scope};
+pub use policy::{OnFailure, Policy, PolicyText, Scope, SiteAmount};
 pub use record::{Activity, Counts, Member, Phase, Rollout, RolloutHead, Stage};
 pub use selection::{SiteFacts, Sites};
 pub use targets::Targets;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::policy::{Amount, Policy, Scope};
+use super::policy::{Policy, Scope, SiteAmount};
 use super::record::{Counts, Phase, Rollout, RolloutHead, Stage};
 use super::selection::{Candidates, Sites};
 use crate::fleet::desired::{Revision, RevisionId};
@@ -153,7 +153,7 @@ fn add_canary_stage_if_needed(scopes: &[Scope], candidates: &Candidates, sites: 
     let is_empty = |scope: &Scope| candidates.remaining(scope, &BTreeSet::new(), sites).next().is_none();
     match scopes {
         [early @ .., last] if !early.is_empty() && early.iter().all(is_empty) && candidates.len() > 1 => {
-            [early, &[Scope::Total(Amount::Count(1)), last.clone()]].concat()
+            [early, &[Scope::Total(SiteAmount::Count(1)), last.clone()]].concat()
         }
         _ => scopes.to_vec(),
     }
@@ -178,7 +178,7 @@ fn plan_stages(scopes: &[Scope], candidates: &Candidates, sites: &Sites) -> Resu
 ///
 /// # Errors
 /// [`RolloutError`].
-pub fn change(
+pub fn change_latest_rollout(
     state: &State,
     action: Action,
     id: Option<u64>,

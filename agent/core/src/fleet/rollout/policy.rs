@@ -13,56 +13,56 @@ const TIMEOUT_DEFAULT_MS: u64 = 10 * 60 * 1000;
 const DURATION_MIN_MS: u64 = 1000;
 const DURATION_MAX_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 
-/// 100%, in the unit of [`Amount::BasisPoints`].
+/// 100%, in the unit of [`SiteAmount::BasisPoints`].
 const ALL_BASIS_POINTS: u32 = 10_000;
 
 /// A number of sites, absolute or relative.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Amount {
+pub enum SiteAmount {
     /// A fixed number.
     Count(u32),
     /// Hundredths of a percent.
     BasisPoints(u32),
 }
 
-impl Default for Amount {
-    fn default() -> Amount {
-        Amount::Count(0)
+impl Default for SiteAmount {
+    fn default() -> SiteAmount {
+        SiteAmount::Count(0)
     }
 }
 
-impl Amount {
-    fn parse(text: &str) -> Option<Amount> {
-        let Some(percent) = text.strip_suffix('%') else { return text.parse().ok().map(Amount::Count) };
+impl SiteAmount {
+    fn parse(text: &str) -> Option<SiteAmount> {
+        let Some(percent) = text.strip_suffix('%') else { return text.parse().ok().map(SiteAmount::Count) };
         let (whole, fraction) = percent.split_once('.').unwrap_or((percent, ""));
         let points = format!("{whole}{fraction:0<2}").parse().ok();
         points
             .filter(|points| !whole.is_empty() && fraction.len() <= 2 && *points <= ALL_BASIS_POINTS)
-            .map(Amount::BasisPoints)
+            .map(SiteAmount::BasisPoints)
     }
 
     /// Converts the amount to a number of sites out of `total`, rounded up.
     pub(super) fn count_rounded_up(self, total: usize) -> usize {
         match self {
-            Amount::Count(count) => total.min(count as usize),
-            Amount::BasisPoints(points) => (total * points as usize).div_ceil(ALL_BASIS_POINTS as usize),
+            SiteAmount::Count(count) => total.min(count as usize),
+            SiteAmount::BasisPoints(points) => (total * points as usize).div_ceil(ALL_BASIS_POINTS as usize),
         }
     }
 
     /// Converts the amount to a number of sites out of `total`, rounded down.
     pub(super) fn count_rounded_down(self, total: usize) -> usize {
         match self {
-            Amount::Count(count) => count as usize,
-            Amount::BasisPoints(points) => total * points as usize / ALL_BASIS_POINTS as usize,
+            SiteAmount::Count(count) => count as usize,
+            SiteAmount::BasisPoints(points) => total * points as usize / ALL_BASIS_POINTS as usize,
         }
     }
 }
 
-impl fmt::Display for Amount {
+impl fmt::Display for SiteAmount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Amount::Count(count) => write!(f, "{count}"),
-            Amount::BasisPoints(points) => write!(f, "{}%", f64::from(*points) / 100.0),
+            SiteAmount::Count(count) => write!(f, "{count}"),
+            SiteAmount::BasisPoints(points) => write!(f, "{}%", f64::from(*points) / 100.0),
         }
     }
 }
@@ -73,7 +73,7 @@ pub enum Scope {
     /// The sites that match a selector.
     Labels(Labels),
     /// A cumulative target: the stage adds sites until the rollout has this many members.
-    Total(Amount),
+    Total(SiteAmount),
 }
 
 impl Scope {
@@ -82,7 +82,7 @@ impl Scope {
             format!("invalid stage {text:?}: use a label such as ring=0, a number of sites such as 5, or a percentage")
         };
         if !text.contains('=') {
-            let amount = Amount::parse(text).filter(|amount| amount.count_rounded_up(1) > 0);
+            let amount = SiteAmount::parse(text).filter(|amount| amount.count_rounded_up(1) > 0);
             return amount.map(Scope::Total).ok_or_else(invalid);
         }
         let mut selector = Labels::new();
@@ -139,7 +139,7 @@ pub struct Policy {
     /// How long a site may take to apply the revision.
     pub timeout_ms: u64,
     /// How many members may fail.
-    pub failures: Amount,
+    pub failures: SiteAmount,
     /// The action to take when more members fail than `failures` allows.
     pub on_failure: OnFailure,
 }
@@ -170,8 +170,8 @@ impl PolicyText<'_> {
             return Err("wait, timeout, failures and on-failure need stages: add -stages, such as -stages=10%".into());
         }
         let failures = match self.failures {
-            "" => Amount::default(),
-            text => Amount::parse(text).ok_or_else(|| {
+            "" => SiteAmount::default(),
+            text => SiteAmount::parse(text).ok_or_else(|| {
                 format!("invalid failures {text:?}: use a number of sites, or a percentage such as 2%")
             })?,
         };
@@ -191,9 +191,11 @@ fn parse_stages(texts: &[String]) -> Result<Vec<Scope>, String> {
         return Err(format!("a rollout can have at most {STAGES_MAX} stages"));
     }
     let mut stages = texts.iter().map(|text| Scope::parse(text.trim())).collect::<Result<Vec<_>, _>>()?;
-    let all = Scope::Total(Amount::BasisPoints(ALL_BASIS_POINTS));
+    let all = Scope::Total(SiteAmount::BasisPoints(ALL_BASIS_POINTS));
     for (position, stage) in stages.iter().enumerate() {
-        if let Some(earlier) = stages[..position].iter().find(|earlier| **earlier == all || covers(earlier, stage)) {
+        if let Some(earlier) =
+            stages[..position].iter().find(|earlier| **earlier == all || scope_includes(earlier, stage))
+        {
             return Err(format!(
                 "stage {stage} adds no sites after stage {earlier}: numbers and percentages include the earlier stages"
             ));
@@ -205,10 +207,12 @@ fn parse_stages(texts: &[String]) -> Result<Vec<Scope>, String> {
     Ok(stages)
 }
 
-fn covers(earlier: &Scope, later: &Scope) -> bool {
+fn scope_includes(earlier: &Scope, later: &Scope) -> bool {
     match (earlier, later) {
-        (Scope::Total(Amount::Count(earlier)), Scope::Total(Amount::Count(later)))
-        | (Scope::Total(Amount::BasisPoints(earlier)), Scope::Total(Amount::BasisPoints(later))) => earlier >= later,
+        (Scope::Total(SiteAmount::Count(earlier)), Scope::Total(SiteAmount::Count(later)))
+        | (Scope::Total(SiteAmount::BasisPoints(earlier)), Scope::Total(SiteAmount::BasisPoints(later))) => {
+            earlier >= later
+        }
         _ => earlier == later,
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::operations::{Action, RolloutError, StartRequest, change, start};
+use super::operations::{Action, RolloutError, StartRequest, change_latest_rollout, start};
 use super::*;
 use crate::Instant;
 use crate::fleet::Labels;
@@ -114,7 +114,7 @@ impl SimulatedHub {
     }
 
     fn change(&mut self, action: Action) {
-        assert!(self.write(change(&self.state, action, None, 0).unwrap()));
+        assert!(self.write(change_latest_rollout(&self.state, action, None, 0).unwrap()));
     }
 
     fn run(&mut self, seconds: u64) {
@@ -380,7 +380,7 @@ fn a_halted_rollout_can_be_resumed_and_then_undone() {
     hub.change(Action::Resume);
     hub.run(100);
     assert_eq!((hub.rollout().phase, hub.rollout().failure), (Phase::Complete, None));
-    assert_eq!(change(&hub.state, Action::Undo, Some(7), 0), Err(RolloutError::Superseded(7)));
+    assert_eq!(change_latest_rollout(&hub.state, Action::Undo, Some(7), 0), Err(RolloutError::Superseded(7)));
     hub.change(Action::Undo);
     hub.run(1);
     assert!(hub.devices.values().all(|device| device.applied == 0));

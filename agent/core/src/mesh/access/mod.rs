@@ -69,8 +69,9 @@ impl ServiceIntentions {
     #[must_use]
     pub fn read(find: &EntryLookup<'_>, service: &str) -> ServiceIntentions {
         let destination = NamespacedName::new("", service);
-        let found =
-            intention::entry_names(&destination).into_iter().filter_map(|name| find(Kind::ServiceIntentions, &name));
+        let found = intention::applicable_entry_names(&destination)
+            .into_iter()
+            .filter_map(|name| find(Kind::ServiceIntentions, &name));
         let entries: Vec<EntryRules> = found.map(|entry| EntryRules::read(&entry)).collect();
         let mut providers = Providers::new();
         for name in entries.iter().flat_map(EntryRules::providers) {
@@ -80,7 +81,7 @@ impl ServiceIntentions {
                 providers.insert(name.to_owned(), provider);
             }
         }
-        let closed = unsupported::external_authorization(find, service);
+        let closed = unsupported::ext_authz_denial_reason(find, service);
         ServiceIntentions { entries, providers: Arc::new(providers), closed }
     }
 

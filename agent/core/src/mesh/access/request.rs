@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use super::Providers;
-use crate::mesh::block::{Field, Texts, WithJson, blocks};
+use crate::mesh::block::{Field, NullableStrings, WithJson, blocks};
 use crate::mesh::entry::Entry;
 use crate::mesh::jwt_provider::{KeyLookup, TokenRejection, VerifiedToken, claim_includes};
 use crate::mesh::kinds::{HeaderCondition, IntentionSource};
@@ -31,7 +31,7 @@ blocks! {
         "PathPrefix" as path_prefix: &'a str, IfSet, Applied;
         "PathRegex": &str, IfSet, Applied;
         "Header": Vec<HeaderCondition<'a>>, IfSet, Applied;
-        "Methods": Texts<'a>, IfSet, Applied;
+        "Methods": NullableStrings<'a>, IfSet, Applied;
     }
 
     /// The content of the `JWT` field of a permission or of a `service-intentions` entry.
@@ -45,7 +45,7 @@ blocks! {
     }
 
     struct RequiredClaim<'a> {
-        "Path" as path: Texts<'a>, IfSet, Applied;
+        "Path" as path: NullableStrings<'a>, IfSet, Applied;
         "Value" as value: &'a str, IfSet, Applied;
     }
 }
@@ -183,7 +183,7 @@ impl RequestRules {
     ) -> Result<HeaderChanges, Denial> {
         let mut tokens = RequestTokens { providers: &self.providers, request, keys, now_ms, verified: BTreeMap::new() };
         for requirement in &self.required {
-            tokens.satisfy(requirement)?;
+            tokens.check_jwt_requirement(requirement)?;
         }
         self.check_permissions(&|one| one.http.matches(request), &mut tokens)?;
         // Many servers interpret `//admin` and `/public/..%2Fadmin` as `/admin`, and `/%40me` as `/@me`, so the
@@ -209,7 +209,7 @@ impl RequestRules {
     ) -> Result<(), Denial> {
         let mut unsatisfied = None;
         for (place, permission) in self.permissions.iter().enumerate().filter(|(_, one)| matches(one)) {
-            match (permission.jwt.as_ref().map_or(Ok(()), |jwt| tokens.satisfy(jwt)), permission.allows) {
+            match (permission.jwt.as_ref().map_or(Ok(()), |jwt| tokens.check_jwt_requirement(jwt)), permission.allows) {
                 (Ok(()), true) => return Ok(()),
                 (Ok(()), false) => return Err(forbidden_denial(format!("Permissions[{place}] denies the request"))),
                 (Err(denial), true) => unsatisfied = Some(denial),
@@ -242,7 +242,7 @@ struct RequestTokens<'a> {
 }
 
 impl RequestTokens<'_> {
-    fn satisfy(&mut self, requirement: &JwtRequirement) -> Result<(), Denial> {
+    fn check_jwt_requirement(&mut self, requirement: &JwtRequirement) -> Result<(), Denial> {
         let RequestTokens { providers, request, keys, now_ms, .. } = *self;
         let mut denial = Denial { status: 401, reason: "the intention's jwt-provider entry does not exist".to_owned() };
         for ProviderClaims { provider, claims } in &requirement.0 {

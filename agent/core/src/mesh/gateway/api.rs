@@ -12,7 +12,7 @@ use super::{check_tenancy, normalize_protocol, parse_listener_port, protocol};
 use crate::mesh::Kind;
 use crate::mesh::block::Field;
 use crate::mesh::chain::EntryLookup;
-use crate::mesh::entry::{Entry, objects_mut, text_in};
+use crate::mesh::entry::{Entry, objects_mut, string_field_of};
 use crate::mesh::proxy_policy::{TlsConfig, TlsParameters};
 use crate::mesh::shape::select;
 use crate::mesh::validation::{ValidationError, Within, invalid};
@@ -78,7 +78,7 @@ fn check_host(host: &str) -> Result<(), ValidationError> {
 
 /// Sets the `Kind` of each reference that has none.
 fn set_default_kind(references: Option<&mut Value>, kind: Kind) {
-    for reference in objects_mut(references).filter(|reference| text_in(reference, "Kind").is_empty()) {
+    for reference in objects_mut(references).filter(|reference| string_field_of(reference, "Kind").is_empty()) {
         reference["Kind"] = kind.name().into();
     }
 }
@@ -165,9 +165,12 @@ fn listener_error(listener: &ApiListener<'_>, cause: ValidationError) -> Listene
 /// stay closed yields an `Err` with the reason.
 pub(super) fn listeners(gateway: &Value, entries: &[Value]) -> Vec<Result<Listener, ListenerError>> {
     let find = |kind: &str, name: &str| {
-        entries.iter().find(|one| one["Kind"] == kind && text_in(one, "Name").eq_ignore_ascii_case(name)).cloned()
+        entries
+            .iter()
+            .find(|one| one["Kind"] == kind && string_field_of(one, "Name").eq_ignore_ascii_case(name))
+            .cloned()
     };
-    let (name, all_routes) = (text_in(gateway, "Name"), Vec::from_iter(entries.iter().map(Route::of)));
+    let (name, all_routes) = (string_field_of(gateway, "Name"), Vec::from_iter(entries.iter().map(Route::of)));
     let compile = |fields: &ApiListener<'_>| -> Result<Listener, ValidationError> {
         let bound: Vec<&Route<'_>> = all_routes.iter().filter(|route| route.is_bound(name, fields)).collect();
         Ok(Listener {
@@ -192,14 +195,14 @@ fn compile_listener_routes(listener: &ApiListener<'_>, bound: &[&Route<'_>]) -> 
     for route in bound {
         let name = Value::from(route.name);
         let rules = http_route::compile_route_rules(&route.rules).within(format_args!("http-route {name}: "))?;
-        for host in route.hosts(listener) {
+        for host in route.hosts_shared_with_listener(listener) {
             rules.iter().for_each(|rule| virtual_hosts.add(&host, rule.clone()));
         }
     }
     Ok(Routes::Http(virtual_hosts))
 }
 
-pub(super) fn problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
+pub(super) fn listener_tls_problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     let find = |kind: &str, name: &str| find(kind.parse().ok()?, name).as_ref().map(Entry::view);
     let problem =
         |one: &ApiListener<'_>| read_listener_tls(one, &find).err().map(|why| listener_error(one, why).to_string());
@@ -248,7 +251,7 @@ pub(in crate::mesh) fn shadowed_listeners(entry: &Entry, state: &State) -> Vec<S
     let (view, others, mut warnings) = (entry.view(), Vec::from_iter(state.entries_of(Kind::TcpRoute)), Vec::new());
     let route = Route::of(&view);
     for gateway in state.entries_of(Kind::ApiGateway) {
-        let name = text_in(&gateway, "Name");
+        let name = string_field_of(&gateway, "Name");
         for listener in ApiGateway::decode(&gateway).listeners.iter().filter(|one| route.is_bound(name, one)) {
             let bound = others.iter().map(Route::of).filter(|other| other.is_bound(name, listener));
             let oldest = bound.min_by_key(|other| other.create_index);

@@ -12,7 +12,7 @@ use super::{check_tenancy, parse_listener_port, protocol};
 use crate::mesh::block::WithJson;
 use crate::mesh::chain::EntryLookup;
 use crate::mesh::entry::Entry;
-use crate::mesh::intention::ALL;
+use crate::mesh::intention::SERVICE_WILDCARD;
 use crate::mesh::kinds::RouteDestination;
 use crate::mesh::proxy_policy::{TlsConfig, TlsParameters};
 use crate::mesh::routing::host_name;
@@ -44,7 +44,7 @@ fn compile_ingress_listener(
     let mut add = |host: &str, backend: Backend| hosts.add(host, Rule { backends: vec![backend], ..Rule::default() });
     for service in services {
         let backend = compile_ingress_backend(gateway, service)?;
-        if backend.service == ALL {
+        if backend.service == SERVICE_WILDCARD {
             for link in links.iter().filter(|link| link.from_wildcard && link.port == port) {
                 let backend = Backend { service: link.service.clone(), from_wildcard: true, ..backend.clone() };
                 add(&default_host(&link.service), backend);
@@ -138,7 +138,7 @@ pub(super) fn problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
                 let fields = ["Hosts", "RequestHeaders", "ResponseHeaders"].into_iter();
                 let unused = fields.filter(|field| !select(service.json, field).is_empty());
                 problems.extend(unused.map(|field| format!("{at}.Services.{field} has no effect on a tcp listener")));
-            } else if name != ALL {
+            } else if name != SERVICE_WILDCARD {
                 problems.extend(super::api::protocol_problem(find, name));
             }
         }

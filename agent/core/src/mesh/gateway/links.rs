@@ -10,8 +10,8 @@ use super::shapes::{ApiGateway, IngressGateway, IngressListener, LinkedService, 
 use super::{check_tenancy, parse_listener_port, protocol};
 use crate::mesh::Kind;
 use crate::mesh::block::Field;
-use crate::mesh::entry::{Entry, text_in};
-use crate::mesh::intention::ALL;
+use crate::mesh::entry::{Entry, string_field_of};
+use crate::mesh::intention::SERVICE_WILDCARD;
 use crate::state::State;
 use crate::state::catalog::{HealthInstance, SERVER_SERVICE};
 use crate::state::tables::{Collection, Index, ServiceName, fold};
@@ -62,22 +62,29 @@ impl ServiceList {
     /// Returns the lists of an ingress or terminating gateway.
     fn of_gateway(gateway: &Value) -> Vec<ServiceList> {
         if gateway["Kind"] == Kind::TerminatingGateway.name() {
-            let items = TerminatingGateway::decode(gateway).services.iter().map(ListedService::terminating).collect();
+            let items = TerminatingGateway::decode(gateway)
+                .services
+                .iter()
+                .map(ListedService::from_terminating_service)
+                .collect();
             return vec![ServiceList { is_terminating: true, items }];
         }
         let listeners = IngressGateway::decode(gateway).listeners;
-        listeners.iter().map(|one| ServiceList { is_terminating: false, items: ListedService::ingress(one) }).collect()
+        listeners
+            .iter()
+            .map(|one| ServiceList { is_terminating: false, items: ListedService::from_ingress_listener(one) })
+            .collect()
     }
 
     /// Returns the link that names a service, or else the wildcard's link.
     fn link_for(&self, service: &str) -> Option<&Link> {
         let named = |name: &str| self.items.iter().find(|item| item.link.service.eq_ignore_ascii_case(name));
-        named(service).or_else(|| named(ALL)).filter(|item| item.is_local).map(|item| &item.link)
+        named(service).or_else(|| named(SERVICE_WILDCARD)).filter(|item| item.is_local).map(|item| &item.link)
     }
 }
 
 impl ListedService {
-    fn terminating(service: &LinkedService<'_>) -> ListedService {
+    fn from_terminating_service(service: &LinkedService<'_>) -> ListedService {
         let link = Link {
             service: service.name.to_owned(),
             ca_file: service.ca_file.to_owned(),
@@ -89,7 +96,7 @@ impl ListedService {
         ListedService { link, is_local: check_tenancy(service.namespace, "").is_ok() }
     }
 
-    fn ingress(listener: &IngressListener<'_>) -> Vec<ListedService> {
+    fn from_ingress_listener(listener: &IngressListener<'_>) -> Vec<ListedService> {
         let services = listener.services.iter().map(|service| {
             let link = Link {
                 service: service.name.to_owned(),
@@ -133,11 +140,11 @@ impl State {
         let mut links = Vec::new();
         for list in &ServiceList::of_gateway(gateway) {
             let mut names: Vec<&str> = list.items.iter().map(|item| item.link.service.as_str()).collect();
-            if names.contains(&ALL) {
+            if names.contains(&SERVICE_WILDCARD) {
                 let registered = self.service_tags.values().map(|service| service.name.as_str());
                 names.extend(registered.chain(self.speakers.keys().map(|(service, ..)| service.as_str())));
             }
-            let mut seen = BTreeSet::from([fold(ALL)]);
+            let mut seen = BTreeSet::from([fold(SERVICE_WILDCARD)]);
             names.retain(|name| seen.insert(fold(name)));
             links.extend(names.into_iter().filter_map(|service| self.link(list, service)));
         }
@@ -146,9 +153,9 @@ impl State {
 
     fn link(&self, list: &ServiceList, service: &str) -> Option<Link> {
         let written = list.link_for(service)?;
-        let from_wildcard = written.service == ALL;
+        let from_wildcard = written.service == SERVICE_WILDCARD;
         let is_covered = || match list.is_terminating {
-            true => self.is_external(service),
+            true => self.is_registered_outside_mesh(service),
             false => {
                 (self.has_mesh_instance(service) || !self.gateways_of(Kind::TerminatingGateway, service).is_empty())
                     && protocol(&|kind, name| Entry::find(self, kind, name), service) == written.protocol
@@ -158,7 +165,7 @@ impl State {
     }
 
     fn route_links(&self, gateway: &Value) -> Vec<Link> {
-        let (name, listeners) = (text_in(gateway, "Name"), ApiGateway::decode(gateway).listeners);
+        let (name, listeners) = (string_field_of(gateway, "Name"), ApiGateway::decode(gateway).listeners);
         let mut links = Vec::new();
         for view in self.routes() {
             let route = Route::of(&view);
@@ -167,7 +174,7 @@ impl State {
                     service: service.to_owned(),
                     port: parse_listener_port(listener.port).unwrap_or(0),
                     protocol: listener.protocol.to_owned(),
-                    hosts: route.hosts(listener),
+                    hosts: route.hosts_shared_with_listener(listener),
                     ..Link::default()
                 }));
             }
@@ -191,7 +198,7 @@ impl State {
     }
 
     /// Whether a service is registered, and can be reached from the mesh only through a terminating gateway.
-    fn is_external(&self, service: &str) -> bool {
+    fn is_registered_outside_mesh(&self, service: &str) -> bool {
         let instances = self.instances(&fold(service));
         !service.eq_ignore_ascii_case(SERVER_SERVICE)
             && !self.has_mesh_instance(service)
@@ -203,7 +210,7 @@ impl State {
     pub fn gateways_of(&self, kind: Kind, service: &str) -> BTreeSet<ServiceName> {
         let serves =
             |gateway: &Value| ServiceList::of_gateway(gateway).iter().any(|one| self.link(one, service).is_some());
-        self.entries_of(kind).filter(serves).map(|gateway| fold(text_in(&gateway, "Name"))).collect()
+        self.entries_of(kind).filter(serves).map(|gateway| fold(string_field_of(&gateway, "Name"))).collect()
     }
 
     /// Returns an upper bound on the index of the last change to an entry of `kind`; zero if no entry was ever written
@@ -220,7 +227,7 @@ impl State {
     pub fn ingress_instances(&self, service: &str) -> Vec<HealthInstance> {
         let gateways = self.gateways_of(Kind::IngressGateway, service);
         let instances = gateways.iter().flat_map(|name| self.health_instances(name, &[]).value);
-        instances.filter(|one| one.service.kind == super::INGRESS).collect()
+        instances.filter(|one| one.service.kind == super::INGRESS_SERVICE_KIND).collect()
     }
 
     /// Returns the topics and the index for a blocking query on [`State::ingress_instances`].

@@ -107,14 +107,14 @@ impl VirtualHosts {
     /// Adds a rule for a host pattern, after the existing rules that are at least as specific.
     pub(super) fn add(&mut self, pattern: &str, rule: Rule) {
         let rules = self.0.entry(host_name(pattern)).or_default();
-        rules.insert(rules.partition_point(|earlier| earlier.rank() <= rule.rank()), rule);
+        rules.insert(rules.partition_point(|earlier| earlier.precedence_rank() <= rule.precedence_rank()), rule);
     }
 
     /// Selects the backend of a request, and returns it with the new path if the route rewrites the path. `random`
     /// selects among weighted backends.
     #[must_use]
     pub fn route(&self, request: &dyn RequestHead, random: u64) -> Option<(&Backend, Option<String>)> {
-        let rules = self.rules(&host_name(&request.header("host").unwrap_or_default()))?;
+        let rules = self.rules_for_host(&host_name(&request.header("host").unwrap_or_default()))?;
         let rule = rules.iter().find(|rule| rule.conditions.matches(request))?;
         let backend = rule.pick_backend_by_weight(random)?;
         match &backend.policy.prefix_rewrite {
@@ -125,7 +125,7 @@ impl VirtualHosts {
 
     /// Returns the rules of the most specific pattern that matches `host`. A request never falls through to the rules
     /// of another pattern.
-    fn rules(&self, host: &str) -> Option<&Vec<Rule>> {
+    fn rules_for_host(&self, host: &str) -> Option<&Vec<Rule>> {
         let suffixes = host.match_indices('.').map(|(dot, _)| format!("*{}", &host[dot..]));
         let prefixes = host.rmatch_indices('.').map(|(dot, _)| format!("{}*", &host[..=dot]));
         let by_wildcard = || suffixes.chain(prefixes).find_map(|pattern| self.0.get(&pattern));
@@ -138,7 +138,7 @@ const HOST_BYTES_MAX: usize = 253;
 
 impl Rule {
     /// Returns the rule's rank by the precedence rules of the Kubernetes Gateway API. The lowest rank wins.
-    fn rank(&self) -> Reverse<(u8, usize, bool, usize, usize)> {
+    fn precedence_rank(&self) -> Reverse<(u8, usize, bool, usize, usize)> {
         let RequestMatch { path, methods, headers, query, .. } = &self.conditions;
         let (kind, length) = match path {
             Some(TextMatch::Exact(path)) => (3, path.len()),

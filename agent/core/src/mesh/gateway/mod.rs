@@ -19,7 +19,7 @@ use serde_json::Value;
 
 use super::Kind;
 use super::chain::{EntryLookup, protocol};
-use super::entry::{Entry, text_in};
+use super::entry::{Entry, string_field_of};
 use super::validation::{ValidationError, invalid};
 
 pub(super) use api::shadowed_listeners;
@@ -28,11 +28,11 @@ pub use listener::{Backend, Certificate, Listener, ListenerError, ListenerTls, R
 pub use snapshot::Snapshot;
 
 /// The service kind of an ingress gateway.
-pub(crate) const INGRESS: &str = Kind::IngressGateway.name();
+pub(crate) const INGRESS_SERVICE_KIND: &str = Kind::IngressGateway.name();
 /// The service kind of a terminating gateway.
-pub const TERMINATING: &str = Kind::TerminatingGateway.name();
+pub const TERMINATING_SERVICE_KIND: &str = Kind::TerminatingGateway.name();
 /// The service kinds of gateways.
-pub const KINDS: [&str; 3] = [INGRESS, Kind::ApiGateway.name(), TERMINATING];
+pub const KINDS: [&str; 3] = [INGRESS_SERVICE_KIND, Kind::ApiGateway.name(), TERMINATING_SERVICE_KIND];
 
 /// Validates an API gateway, route or certificate entry, and fills in its defaults.
 pub(super) fn check(entry: &mut Entry) -> Result<(), ValidationError> {
@@ -47,7 +47,7 @@ pub(super) fn check(entry: &mut Entry) -> Result<(), ValidationError> {
 pub(super) fn problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     match entry.kind {
         Kind::IngressGateway => ingress::problems(entry, find),
-        Kind::ApiGateway => api::problems(entry, find),
+        Kind::ApiGateway => api::listener_tls_problems(entry, find),
         Kind::HttpRoute | Kind::TcpRoute => api::route_problems(entry, find),
         _ => Vec::new(),
     }
@@ -61,7 +61,7 @@ pub fn certificate_names(entry: &Entry, datacenter: &str) -> Vec<String> {
 
 /// Converts the `Protocol` of a listener to lowercase. The default is `tcp`.
 pub(super) fn normalize_protocol(listener: &mut Value) {
-    listener["Protocol"] = match text_in(listener, "Protocol") {
+    listener["Protocol"] = match string_field_of(listener, "Protocol") {
         "" => "tcp".into(),
         protocol => protocol.to_lowercase().into(),
     };

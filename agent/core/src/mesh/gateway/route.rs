@@ -4,8 +4,8 @@ use serde_json::Value;
 
 use super::shapes::{ApiListener, HttpRoute, HttpRule, Reference, TcpRoute, TcpService};
 use crate::mesh::Kind;
-use crate::mesh::block::{Field, Texts};
-use crate::mesh::entry::text_in;
+use crate::mesh::block::{Field, NullableStrings};
+use crate::mesh::entry::string_field_of;
 use crate::mesh::routing::host_name;
 use crate::state::tables::Index;
 
@@ -16,7 +16,7 @@ pub(super) struct Route<'a> {
     pub create_index: Option<Index>,
     pub is_http: bool,
     pub parents: Vec<Reference<'a>>,
-    pub hostnames: Texts<'a>,
+    pub hostnames: NullableStrings<'a>,
     pub rules: Vec<HttpRule<'a>>,
     pub tcp_services: Vec<TcpService<'a>>,
 }
@@ -24,8 +24,11 @@ pub(super) struct Route<'a> {
 impl<'a> Route<'a> {
     /// Decodes the API representation of an entry. An entry that is not a route has no parents.
     pub fn of(view: &'a Value) -> Route<'a> {
-        let route =
-            Route { name: text_in(view, "Name"), create_index: view["CreateIndex"].as_u64(), ..Route::default() };
+        let route = Route {
+            name: string_field_of(view, "Name"),
+            create_index: view["CreateIndex"].as_u64(),
+            ..Route::default()
+        };
         if view["Kind"] == Kind::HttpRoute.name() {
             let HttpRoute { parents, rules, hostnames } = HttpRoute::decode(view);
             Route { is_http: true, parents, rules, hostnames, ..route }
@@ -40,7 +43,7 @@ impl<'a> Route<'a> {
         parent.name.eq_ignore_ascii_case(gateway)
             && (parent.section.is_empty() || parent.section == listener.name)
             && self.is_http == (listener.protocol == "http")
-            && !self.hosts(listener).is_empty()
+            && !self.hosts_shared_with_listener(listener).is_empty()
     }
 
     /// Whether any parent of the route selects this listener of the named gateway.
@@ -49,7 +52,7 @@ impl<'a> Route<'a> {
     }
 
     /// The host patterns that both the route and a listener cover.
-    pub fn hosts(&self, listener: &ApiListener<'_>) -> Vec<String> {
+    pub fn hosts_shared_with_listener(&self, listener: &ApiListener<'_>) -> Vec<String> {
         let own = Some(host_name(listener.hostname)).filter(|host| !host.is_empty());
         let own = own.unwrap_or_else(|| "*".to_owned());
         if self.hostnames.is_empty() {

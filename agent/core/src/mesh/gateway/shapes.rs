@@ -2,18 +2,19 @@
 
 use serde_json::Value;
 
-use crate::mesh::block::{DurationText, Texts, WithJson, blocks};
+use crate::mesh::block::{DurationText, NullableStrings, WithJson, blocks};
 use crate::mesh::kinds::HeaderModifiers;
 
 /// The paths that take effect in the `Defaults` of an ingress gateway.
-const INGRESS_DEFAULTS: &str = "MaxConnections|MaxPendingRequests|MaxConcurrentRequests|PassiveHealthCheck";
+const EFFECTIVE_INGRESS_DEFAULTS_PATHS: &str =
+    "MaxConnections|MaxPendingRequests|MaxConcurrentRequests|PassiveHealthCheck";
 
 blocks! {
     /// An `ingress-gateway` entry.
     struct IngressGateway<'a> {
         "TLS" as tls: &'a Value, IfSet, Applied;
         "Listeners" as listeners: Vec<WithJson<'a, IngressListener<'a>>>, Always, Applied;
-        "Defaults" as defaults: &'a Value, IfSet, Only(INGRESS_DEFAULTS);
+        "Defaults" as defaults: &'a Value, IfSet, Only(EFFECTIVE_INGRESS_DEFAULTS_PATHS);
     }
 
     struct IngressListener<'a> {
@@ -25,7 +26,7 @@ blocks! {
 
     struct IngressService<'a> {
         "Name" as name: &'a str, Always, Applied;
-        "Hosts" as hosts: Texts<'a>, Always, Applied;
+        "Hosts" as hosts: NullableStrings<'a>, Always, Applied;
         "Namespace" as namespace: &'a str, IfSet, Checked;
         "Partition" as partition: &'a str, IfSet, Checked;
         "TLS" as tls: &'a Value, IfSet, Checked;
@@ -42,7 +43,7 @@ blocks! {
         "Enabled" as enabled: bool, IfSet, Applied;
         "TLSMinVersion" as min_version: &'a str, IfSet, Applied;
         "TLSMaxVersion" as max_version: &'a str, IfSet, Applied;
-        "CipherSuites" as cipher_suites: Texts<'a>, IfSet, Applied;
+        "CipherSuites" as cipher_suites: NullableStrings<'a>, IfSet, Applied;
         "SDS" as sds: &'a Value, IfSet, Checked;
     }
 
@@ -82,7 +83,7 @@ blocks! {
         "Certificates" as certificates: Vec<Reference<'a>>, IfSet, Applied;
         "MaxVersion" as max_version: &'a str, IfSet, Applied;
         "MinVersion" as min_version: &'a str, IfSet, Applied;
-        "CipherSuites" as cipher_suites: Texts<'a>, IfSet, Applied;
+        "CipherSuites" as cipher_suites: NullableStrings<'a>, IfSet, Applied;
     }
 
     /// A reference to another config entry.
@@ -98,7 +99,7 @@ blocks! {
     struct HttpRoute<'a> {
         "Parents" as parents: Vec<Reference<'a>>, Always, Applied;
         "Rules" as rules: Vec<HttpRule<'a>>, Always, Applied;
-        "Hostnames" as hostnames: Texts<'a>, IfSet, Applied;
+        "Hostnames" as hostnames: NullableStrings<'a>, IfSet, Applied;
         "Status": &Value, IfSet, Informational;
     }
 
@@ -136,7 +137,7 @@ blocks! {
 
     struct RetryFilter<'a> {
         "NumRetries" as retries: i64, IfSet, Applied;
-        "RetryOn" as retry_on: Texts<'a>, IfSet, Applied;
+        "RetryOn" as retry_on: NullableStrings<'a>, IfSet, Applied;
         "RetryOnStatusCodes" as statuses: Vec<i64>, IfSet, Applied;
         "RetryOnConnectFailure" as on_connect_failure: bool, IfSet, Applied;
         "RetryOnConnectionFailure" as on_connection_failure: bool, IfSet, Applied;

@@ -8,7 +8,7 @@ use super::shapes::{ApiGateway, IngressGateway};
 use super::{Link, Listener, ListenerError, api, ingress, protocol};
 use crate::mesh::Kind;
 use crate::mesh::block::Field;
-use crate::mesh::entry::{Entry, text_in};
+use crate::mesh::entry::{Entry, string_field_of};
 use crate::mesh::normalization::Normalization;
 use crate::state::tables::Collection;
 use crate::state::{QueryResult, State};
@@ -32,7 +32,7 @@ impl Snapshot {
     /// Compiles the listeners of an ingress or API gateway. An `Err` item says why that listener stays closed.
     #[must_use]
     pub fn listeners(&self) -> Vec<Result<Listener, ListenerError>> {
-        match text_in(&self.gateway, "Kind").parse() {
+        match string_field_of(&self.gateway, "Kind").parse() {
             Ok(Kind::IngressGateway) => ingress::listeners(&IngressGateway::decode(&self.gateway), &self.links),
             Ok(Kind::ApiGateway) => api::listeners(&self.gateway, &self.entries),
             _ => Vec::new(),
@@ -65,7 +65,7 @@ impl State {
         let gateway = self.gateway_entry(kind, name).as_ref().map(Entry::view).unwrap_or_default();
         let mut entries = Vec::new();
         if kind == Kind::ApiGateway {
-            let (name, listeners) = (text_in(&gateway, "Name"), ApiGateway::decode(&gateway).listeners);
+            let (name, listeners) = (string_field_of(&gateway, "Name"), ApiGateway::decode(&gateway).listeners);
             entries.extend(self.routes().filter(|view| {
                 let route = Route::of(view);
                 listeners.iter().any(|listener| route.is_bound(name, listener))

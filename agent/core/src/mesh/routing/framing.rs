@@ -5,12 +5,12 @@
 //! requests to reject: it never decides where a forwarded message ends.
 
 /// The number of bytes kept from the start of each line. This is enough for either header name and any length value.
-const LINE_BYTES: usize = 64;
+const LINE_PREFIX_BYTES_MAX: usize = 64;
 
 /// A scanner that tracks the boundaries of the HTTP/1.1 requests on one connection.
 #[derive(Debug, Default)]
 pub struct FramingScanner {
-    part: Part,
+    part: ExpectedLine,
     /// The body bytes to skip before the next line.
     skip: u64,
     line: Vec<u8>,
@@ -23,7 +23,7 @@ pub struct FramingScanner {
 
 /// The part of a request that the scanner expects on the next line.
 #[derive(Clone, Copy, Debug, Default)]
-enum Part {
+enum ExpectedLine {
     #[default]
     RequestLine,
     Header,
@@ -46,7 +46,7 @@ impl FramingScanner {
             self.skip -= skipped as u64;
             bytes = &bytes[skipped..];
             let end = bytes.iter().position(|byte| *byte == b'\n');
-            let kept = end.unwrap_or(bytes.len()).min(LINE_BYTES - self.line.len());
+            let kept = end.unwrap_or(bytes.len()).min(LINE_PREFIX_BYTES_MAX - self.line.len());
             self.line.extend_from_slice(&bytes[..kept]);
             let Some(end) = end else { return };
             bytes = &bytes[end + 1..];
@@ -62,35 +62,35 @@ impl FramingScanner {
             start.eq_ignore_ascii_case(name.as_bytes()).then_some(value)
         };
         self.part = match (self.part, line.is_empty()) {
-            (Part::RequestLine | Part::Trailer, true) => Part::RequestLine,
-            (Part::RequestLine, false) => Part::Header,
-            (Part::Trailer, false) => Part::Trailer,
-            (Part::Header, false) => {
+            (ExpectedLine::RequestLine | ExpectedLine::Trailer, true) => ExpectedLine::RequestLine,
+            (ExpectedLine::RequestLine, false) => ExpectedLine::Header,
+            (ExpectedLine::Trailer, false) => ExpectedLine::Trailer,
+            (ExpectedLine::Header, false) => {
                 self.content_length =
                     value_of("content-length:").map(|value| leading_number(value, 10)).or(self.content_length);
                 self.is_chunked |= value_of("transfer-encoding:").is_some();
-                Part::Header
+                ExpectedLine::Header
             }
-            (Part::Header, true) => self.end_head(),
-            (Part::ChunkSize, _) => {
+            (ExpectedLine::Header, true) => self.end_head(),
+            (ExpectedLine::ChunkSize, _) => {
                 self.skip = leading_number(line, 16);
-                if self.skip == 0 { Part::Trailer } else { Part::ChunkEnd }
+                if self.skip == 0 { ExpectedLine::Trailer } else { ExpectedLine::ChunkEnd }
             }
-            (Part::ChunkEnd, _) => Part::ChunkSize,
+            (ExpectedLine::ChunkEnd, _) => ExpectedLine::ChunkSize,
         };
     }
 
-    fn end_head(&mut self) -> Part {
+    fn end_head(&mut self) -> ExpectedLine {
         let (length, is_chunked) = (self.content_length.take(), std::mem::take(&mut self.is_chunked));
         if is_chunked && length.is_some() {
             self.first_ambiguous.get_or_insert(self.requests);
         }
         self.requests += 1;
         if is_chunked {
-            return Part::ChunkSize;
+            return ExpectedLine::ChunkSize;
         }
         self.skip = length.unwrap_or(0);
-        Part::RequestLine
+        ExpectedLine::RequestLine
     }
 }
 

@@ -27,7 +27,7 @@ pub use matching::{HeaderMatch, RequestHead, RequestMatch, TextMatch};
 pub use outlier::{InstanceHealth, PassiveHealthCheck};
 pub use policy::{Outcome, RetryPolicy, RoutePolicy, is_idempotent};
 pub use settings::{ExposedPath, InboundSettings, UpstreamSettings};
-pub use table::{Resolution, RouteError, RouteTable, Selection, Share};
+pub use table::{ResolvedDestinations, RouteError, RouteTable, Selection, WeightedSplit};
 
 use super::shape::select;
 

@@ -10,7 +10,7 @@ use crate::mesh::proxy_policy::parse_count;
 use crate::mesh::shape::select;
 
 /// The longest ejection, unless `BaseEjectionTime` is longer.
-const EJECTION_MAX: Duration = Duration::from_secs(300);
+const EJECTION_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// The `PassiveHealthCheck` of an upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,7 +92,7 @@ impl InstanceHealth {
             self.ejected_until.map_or(Duration::ZERO, |end| now.since_start().saturating_sub(end.since_start()));
         let forgiven = u32::try_from(healthy.as_nanos() / check.interval.as_nanos()).unwrap_or(u32::MAX);
         self.steps = self.steps.saturating_sub(forgiven).saturating_add(1);
-        let length = check.base_ejection.saturating_mul(self.steps).min(EJECTION_MAX.max(check.base_ejection));
+        let length = check.base_ejection.saturating_mul(self.steps).min(EJECTION_TIME_MAX.max(check.base_ejection));
         self.ejected_until = Some(Instant::from_start(now.since_start() + length));
         length
     }

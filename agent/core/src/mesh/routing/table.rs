@@ -16,7 +16,7 @@ use crate::mesh::validation::{ValidationError, Within};
 pub struct RouteTable {
     /// The protocol of the chain.
     pub protocol: Protocol,
-    /// Every destination of the chain. A [`Resolution`] refers to them by index.
+    /// Every destination of the chain. A [`ResolvedDestinations`] refers to them by index.
     pub destinations: Vec<Destination>,
     routes: Vec<Route>,
 }
@@ -27,22 +27,22 @@ pub struct RouteTable {
 struct Route {
     conditions: Result<RequestMatch, ValidationError>,
     policy: Result<RoutePolicy, ValidationError>,
-    shares: Vec<Share>,
+    shares: Vec<WeightedSplit>,
 }
 
 /// One weighted alternative of a route, from a splitter.
 #[derive(Clone, Debug)]
-pub struct Share {
+pub struct WeightedSplit {
     weight: f64,
     /// The splitter's changes to the request headers and to the response headers.
     headers: Result<[HeaderChanges; 2], ValidationError>,
     /// The destinations that receive this share of the traffic.
-    pub resolution: Resolution,
+    pub resolution: ResolvedDestinations,
 }
 
 /// The destinations of a resolver, and how their instances are used.
 #[derive(Clone, Debug, Default)]
-pub struct Resolution {
+pub struct ResolvedDestinations {
     /// The primary destination and then its failover destinations, as indexes into [`RouteTable::destinations`].
     pub destinations: Vec<usize>,
     /// How long an instance may take to accept a connection.
@@ -65,7 +65,7 @@ pub struct Selection<'a> {
     /// The changes to the response headers, in the order in which to apply them.
     pub response_headers: [&'a HeaderChanges; 2],
     /// The destinations to send the request to.
-    pub resolution: &'a Resolution,
+    pub resolution: &'a ResolvedDestinations,
 }
 
 /// Why a request cannot be routed.
@@ -109,15 +109,15 @@ impl RouteTable {
     /// entries do not apply to those upstreams.
     #[must_use]
     pub fn for_single_destination(destination: Destination) -> RouteTable {
-        let resolution = Resolution { destinations: vec![0], ..Resolution::default() };
-        let shares = vec![Share { weight: 100.0, headers: Ok(Default::default()), resolution }];
+        let resolution = ResolvedDestinations { destinations: vec![0], ..ResolvedDestinations::default() };
+        let shares = vec![WeightedSplit { weight: 100.0, headers: Ok(Default::default()), resolution }];
         let route = Route { conditions: Ok(RequestMatch::default()), policy: Ok(RoutePolicy::default()), shares };
         RouteTable { protocol: Protocol::Tcp, destinations: vec![destination], routes: vec![route] }
     }
 
     /// Routes a TCP connection, which has no request to match and takes the last route.
     #[must_use]
-    pub fn route_connection(&self, random: u64) -> Option<&Resolution> {
+    pub fn route_connection(&self, random: u64) -> Option<&ResolvedDestinations> {
         Some(&pick_share_by_weight(&self.routes.last()?.shares, random)?.resolution)
     }
 
@@ -151,13 +151,13 @@ impl RouteTable {
 }
 
 /// Returns the weighted alternatives of the splitter or resolver node `id`. A compiled chain has no nested splitters.
-fn shares(chain: &Chain, id: &str) -> Vec<Share> {
+fn shares(chain: &Chain, id: &str) -> Vec<WeightedSplit> {
     let share = |weight, definition: &Value, id: &str| {
         let split = ServiceSplit::decode(definition);
         let read = |field: &str, block| HeaderChanges::read(block).within(format_args!("{field}: "));
         let headers = read("RequestHeaders", split.request_headers)
             .and_then(|request| Ok([request, read("ResponseHeaders", split.response_headers)?]));
-        Some(Share { weight, headers, resolution: resolution(chain, id)? })
+        Some(WeightedSplit { weight, headers, resolution: resolution(chain, id)? })
     };
     let of_split = |split: &Split| share(split.weight, &split.definition, &split.next_node);
     match chain.nodes.get(id) {
@@ -166,11 +166,11 @@ fn shares(chain: &Chain, id: &str) -> Vec<Share> {
     }
 }
 
-fn resolution(chain: &Chain, id: &str) -> Option<Resolution> {
+fn resolution(chain: &Chain, id: &str) -> Option<ResolvedDestinations> {
     let Node::Resolver { resolver, load_balancer, .. } = chain.nodes.get(id)? else { return None };
     let failover = resolver.failover.iter().flat_map(|failover| &failover.targets);
     let targets = std::iter::once(&resolver.target).chain(failover);
-    Some(Resolution {
+    Some(ResolvedDestinations {
         destinations: targets.filter_map(|id| chain.targets.keys().position(|known| known == id)).collect(),
         connect_timeout: parse_duration(&resolver.connect_timeout),
         request_timeout: parse_duration(&resolver.request_timeout),
@@ -179,7 +179,7 @@ fn resolution(chain: &Chain, id: &str) -> Option<Resolution> {
 }
 
 /// Selects a share at random, by weight. A share with weight 0 is never selected.
-fn pick_share_by_weight(shares: &[Share], random: u64) -> Option<&Share> {
+fn pick_share_by_weight(shares: &[WeightedSplit], random: u64) -> Option<&WeightedSplit> {
     let mut remaining = to_unit_fraction(random) * shares.iter().map(|share| share.weight).sum::<f64>();
     let selected = shares.iter().find(|share| {
         remaining -= share.weight;

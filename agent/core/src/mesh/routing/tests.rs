@@ -41,7 +41,7 @@ fn compile_route_table(entries: &[Value]) -> RouteTable {
     RouteTable::compile(&serde_json::from_value(json!(chain)).expect("a chain"))
 }
 
-fn destination_names(table: &RouteTable, resolution: &Resolution) -> Vec<String> {
+fn destination_names(table: &RouteTable, resolution: &ResolvedDestinations) -> Vec<String> {
     let destinations = resolution.destinations.iter().map(|index| &table.destinations[*index]);
     destinations.map(|to| format!("{}.{}", to.service, to.datacenter)).collect()
 }

@@ -64,7 +64,14 @@ fn the_largest_valid_manifest_is_within_the_manifest_size_limit() {
 
 #[test]
 fn an_agent_selects_native_code_for_its_engine_and_for_newer_engines() {
-    let all = [(47, "aarch64"), (48, PORTABLE), (48, "aarch64"), (48, "x86_64"), (49, PORTABLE), (50, "x86_64")];
+    let all = [
+        (47, "aarch64"),
+        (48, PORTABLE_TARGET),
+        (48, "aarch64"),
+        (48, "x86_64"),
+        (49, PORTABLE_TARGET),
+        (50, "x86_64"),
+    ];
     let (release, trusted) =
         (release_with_variants(&all, &signing_key_from_seed(1)), [signing_key_from_seed(1).public()]);
     assert_eq!(selected_variants(&release, 48, &trusted).unwrap(), ["aarch64/48.1", "portable/49.1"]);
@@ -74,7 +81,7 @@ fn an_agent_selects_native_code_for_its_engine_and_for_newer_engines() {
 
 #[test]
 fn every_variant_needs_a_trusted_signature() {
-    let portable = release_with_variants(&[(48, PORTABLE)], &signing_key_from_seed(1));
+    let portable = release_with_variants(&[(48, PORTABLE_TARGET)], &signing_key_from_seed(1));
     let unknown = Err(VariantError::Untrusted(SignatureError::Unknown(signing_key_from_seed(1).public())));
     assert_eq!(selected_variants(&portable, 48, &[]), unknown);
     assert_eq!(selected_variants(&portable, 48, &[signing_key_from_seed(2).public()]), unknown);
@@ -85,7 +92,7 @@ fn a_signature_covers_the_component_engine_target_and_code() {
     let changes: [fn(&mut Manifest); 4] = [
         |manifest| manifest.component = Digest::of(b"another component"),
         |manifest| manifest.variants[0].engine = engine(49),
-        |manifest| manifest.variants[0].target = PORTABLE.to_owned(),
+        |manifest| manifest.variants[0].target = PORTABLE_TARGET.to_owned(),
         |manifest| manifest.variants[0].digest = Digest::of(b"other code"),
     ];
     for change in changes {

@@ -31,8 +31,12 @@ fn check_rule(rule: &Rule, at: &str, value: &Value, messages: &mut Vec<String>) 
         let is = Type::of(value);
         let fits = types.contains(&is) || (is == Type::Integer && types.contains(&Type::Number));
         if !fits {
-            let allowed: Vec<&str> = types.iter().map(|t| t.phrase()).collect();
-            return push_violation(messages, at, format!("must be {}, not {}", allowed.join(" or "), is.phrase()));
+            let allowed: Vec<&str> = types.iter().map(|t| t.name_with_article()).collect();
+            return push_violation(
+                messages,
+                at,
+                format!("must be {}, not {}", allowed.join(" or "), is.name_with_article()),
+            );
         }
     }
     if let Some(values) = &rule.one_of_values

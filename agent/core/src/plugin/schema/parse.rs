@@ -6,7 +6,7 @@ use agent_compat::go;
 use regex::Regex;
 use serde_json::{Map, Value};
 
-use super::{Bound, DEPTH_MAX, Rule, SchemaError, TEXT_BYTES_MAX, Type, WEIGHT_MAX, child_pointer};
+use super::{Bound, DEPTH_MAX, Rule, SCHEMA_COMPLEXITY_MAX, SchemaError, TEXT_BYTES_MAX, Type, child_pointer};
 
 /// The maximum size of a compiled pattern, in bytes.
 const PATTERN_BYTES_MAX: usize = 256 << 10;
@@ -21,7 +21,7 @@ pub(super) fn parse(text: &str) -> Result<Rule, SchemaError> {
         return Ok(Rule { types: Some([Type::Object].into_iter().collect()), ..Rule::default() });
     }
     let value: Value = serde_json::from_str(text).map_err(|e| error("", format!("is not JSON: {e}")))?;
-    let root = Parser { weight: 0 }.rule("", &value, 0)?;
+    let root = Parser { weight: 0 }.parse_subschema("", &value, 0)?;
     let allows_objects = root.types.as_ref().is_none_or(|types| types.contains(&Type::Object));
     match allows_objects && !root.never {
         true => Ok(root),
@@ -38,25 +38,25 @@ struct Parser {
 }
 
 impl Parser {
-    fn rule(&mut self, at: &str, value: &Value, depth: usize) -> Result<Rule, SchemaError> {
+    fn parse_subschema(&mut self, at: &str, value: &Value, depth: usize) -> Result<Rule, SchemaError> {
         self.add_weight(at, 1)?;
         if depth > DEPTH_MAX {
             return Err(error(at, format!("is nested more than {DEPTH_MAX} levels deep")));
         }
         match value {
             Value::Bool(allowed) => Ok(Rule { never: !allowed, ..Rule::default() }),
-            Value::Object(keywords) => self.keywords(at, keywords, depth),
+            Value::Object(keywords) => self.parse_keywords(at, keywords, depth),
             _ => Err(error(at, "must be an object, true or false".to_owned())),
         }
     }
 
     fn add_weight(&mut self, at: &str, weight: usize) -> Result<(), SchemaError> {
         self.weight += weight;
-        match self.weight > WEIGHT_MAX {
+        match self.weight > SCHEMA_COMPLEXITY_MAX {
             true => Err(error(
                 at,
                 format!(
-                    "is too large: the limit is {WEIGHT_MAX} elements (subschemas, values and names). Each \
+                    "is too large: the limit is {SCHEMA_COMPLEXITY_MAX} elements (subschemas, values and names). Each \
                      pattern counts as {PATTERN_WEIGHT} elements"
                 ),
             )),
@@ -64,21 +64,24 @@ impl Parser {
         }
     }
 
-    fn keywords(&mut self, at: &str, keywords: &Map<String, Value>, depth: usize) -> Result<Rule, SchemaError> {
+    fn parse_keywords(&mut self, at: &str, keywords: &Map<String, Value>, depth: usize) -> Result<Rule, SchemaError> {
         let mut rule = Rule::default();
         for (keyword, value) in keywords {
             let at = &child_pointer(at, keyword);
             match keyword.as_str() {
                 "title" | "description" | "default" | "examples" | "$schema" => {}
                 "type" => rule.types = Some(parse_types(at, value)?),
-                "properties" => rule.properties = self.properties(at, value, depth)?,
-                "required" => rule.required = self.names(at, value)?,
-                "additionalProperties" => rule.additional = Some(Box::new(self.rule(at, value, depth + 1)?)),
-                "items" => rule.items = Some(Box::new(self.rule(at, value, depth + 1)?)),
+                "properties" => rule.properties = self.parse_properties(at, value, depth)?,
+                "required" => rule.required = self.parse_required_names(at, value)?,
+                "additionalProperties" => {
+                    rule.additional = Some(Box::new(self.parse_subschema(at, value, depth + 1)?))
+                }
+                "items" => rule.items = Some(Box::new(self.parse_subschema(at, value, depth + 1)?)),
                 "minItems" => rule.min_items = Some(parse_non_negative_integer(at, value)?),
                 "maxItems" => rule.max_items = Some(parse_non_negative_integer(at, value)?),
                 "enum" => {
-                    rule.one_of_values = Some(intersect_values(rule.one_of_values.take(), self.values(at, value)?))
+                    rule.one_of_values =
+                        Some(intersect_values(rule.one_of_values.take(), self.parse_enum_values(at, value)?))
                 }
                 "const" => rule.one_of_values = Some(intersect_values(rule.one_of_values.take(), vec![value.clone()])),
                 "minimum" => rule.minimum = Some(parse_bound(at, value)?),
@@ -87,8 +90,8 @@ impl Parser {
                 "exclusiveMaximum" => rule.exclusive_maximum = Some(parse_bound(at, value)?),
                 "minLength" => rule.min_length = Some(parse_non_negative_integer(at, value)?),
                 "maxLength" => rule.max_length = Some(parse_non_negative_integer(at, value)?),
-                "pattern" => rule.pattern = Some(self.pattern(at, value)?),
-                "anyOf" => rule.any_of = self.any_of(at, value, depth)?,
+                "pattern" => rule.pattern = Some(self.compile_schema_pattern(at, value)?),
+                "anyOf" => rule.any_of = self.parse_any_of(at, value, depth)?,
                 _ => {
                     return Err(error(
                         at,
@@ -100,35 +103,40 @@ impl Parser {
         Ok(rule)
     }
 
-    fn properties(&mut self, at: &str, value: &Value, depth: usize) -> Result<BTreeMap<String, Rule>, SchemaError> {
+    fn parse_properties(
+        &mut self,
+        at: &str,
+        value: &Value,
+        depth: usize,
+    ) -> Result<BTreeMap<String, Rule>, SchemaError> {
         let Value::Object(properties) = value else {
             return Err(error(at, "must be an object that maps each field name to its schema".to_owned()));
         };
         properties
             .iter()
-            .map(|(name, value)| Ok((name.clone(), self.rule(&child_pointer(at, name), value, depth + 1)?)))
+            .map(|(name, value)| Ok((name.clone(), self.parse_subschema(&child_pointer(at, name), value, depth + 1)?)))
             .collect::<Result<_, _>>()
     }
 
-    fn any_of(&mut self, at: &str, value: &Value, depth: usize) -> Result<Vec<Rule>, SchemaError> {
+    fn parse_any_of(&mut self, at: &str, value: &Value, depth: usize) -> Result<Vec<Rule>, SchemaError> {
         let schemas = parse_list(at, value)?.iter().enumerate();
-        schemas.map(|(i, value)| self.rule(&child_pointer(at, &i.to_string()), value, depth + 1)).collect()
+        schemas.map(|(i, value)| self.parse_subschema(&child_pointer(at, &i.to_string()), value, depth + 1)).collect()
     }
 
-    fn values(&mut self, at: &str, value: &Value) -> Result<Vec<Value>, SchemaError> {
+    fn parse_enum_values(&mut self, at: &str, value: &Value) -> Result<Vec<Value>, SchemaError> {
         let values = parse_list(at, value)?;
         self.add_weight(at, values.len())?;
         Ok(values.clone())
     }
 
-    fn names(&mut self, at: &str, value: &Value) -> Result<Vec<String>, SchemaError> {
+    fn parse_required_names(&mut self, at: &str, value: &Value) -> Result<Vec<String>, SchemaError> {
         let wrong = || error(at, "must be a list of strings".to_owned());
         let names = value.as_array().ok_or_else(wrong)?;
         self.add_weight(at, names.len())?;
         names.iter().map(|name| name.as_str().map(str::to_owned).ok_or_else(wrong)).collect()
     }
 
-    fn pattern(&mut self, at: &str, value: &Value) -> Result<Regex, SchemaError> {
+    fn compile_schema_pattern(&mut self, at: &str, value: &Value) -> Result<Regex, SchemaError> {
         let text = value.as_str().ok_or_else(|| error(at, "must be a string".to_owned()))?;
         self.add_weight(at, PATTERN_WEIGHT)?;
         let built = go::RegexCompiler::new(PATTERN_BYTES_MAX).compile(text);

@@ -50,7 +50,7 @@ impl Write<'_> {
         let name = fold_name(&record.name);
         self.mark_mesh_instance(record.mesh_service_name(), None);
         self.state.drop_service(node, id);
-        self.mark_instances();
+        self.mark_instances_changed();
         self.mark_node_services(node);
         self.mark_service(&name);
         self.mark_service_names();

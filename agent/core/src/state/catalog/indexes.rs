@@ -27,7 +27,7 @@ impl ServiceTags {
     }
 
     /// Updates the instance and tag counts for an instance that is added (`change` is 1) or removed (`change` is -1).
-    fn count_instance(&mut self, service: &Service, change: isize) {
+    fn adjust_instance_counts(&mut self, service: &Service, change: isize) {
         self.instances = self.instances.saturating_add_signed(change);
         for tag in service.tags.iter().map(String::as_str) {
             match self.tags.get(tag).unwrap_or(&0).saturating_add_signed(change) {
@@ -62,16 +62,16 @@ impl State {
     pub fn store_service(&mut self, mut service: Arc<Service>) -> Arc<Service> {
         let name = fold_name(&service.name);
         if let Some(service) = Arc::get_mut(&mut service) {
-            self.share_fields(&name, service);
+            self.share_tags_and_meta_with_neighbors(&name, service);
         }
         let old = self.services.insert(service.clone());
         if old.as_ref().is_none_or(|old| old.name != service.name || old.tags != service.tags) {
-            self.count_tags(&service, 1);
-            old.iter().for_each(|old| self.count_tags(old, -1));
+            self.update_service_tag_counts(&service, 1);
+            old.iter().for_each(|old| self.update_service_tag_counts(old, -1));
         }
         self.index_mesh_instance(old.as_deref(), Some(&service));
         if let Some(old) = old.filter(|old| !old.name.eq_ignore_ascii_case(&name)) {
-            self.unlist_instance(&old);
+            self.remove_instance_from_index(&old);
         }
         if let Some(node) = self.nodes.get(&fold_name(&service.node)).cloned() {
             let of =
@@ -86,9 +86,9 @@ impl State {
     /// Removes an instance, but not its checks.
     pub fn drop_service(&mut self, node: &str, id: &str) {
         let Some(old) = self.services.take(node, id) else { return };
-        self.count_tags(&old, -1);
+        self.update_service_tag_counts(&old, -1);
         self.index_mesh_instance(Some(&old), None);
-        self.unlist_instance(&old);
+        self.remove_instance_from_index(&old);
     }
 
     /// Adds or replaces a check.
@@ -129,7 +129,7 @@ impl State {
 
     /// Makes an instance share its tag and metadata allocations with adjacent instances of the service, if the values
     /// are equal. Unlike interning, this needs no pool of values to clean up.
-    fn share_fields(&self, name: &ServiceName, service: &mut Service) {
+    fn share_tags_and_meta_with_neighbors(&self, name: &ServiceName, service: &mut Service) {
         let Some(instances) = self.instances.get(name) else { return };
         for neighbor in instances.neighbors_of(&*service).into_iter().flatten() {
             service.tags.share_with(&neighbor.service.tags);
@@ -137,13 +137,13 @@ impl State {
         }
     }
 
-    fn count_tags(&mut self, service: &Service, change: isize) {
+    fn update_service_tag_counts(&mut self, service: &Service, change: isize) {
         let key = service.name.as_str();
         let mut summary = match self.service_tags.get(key) {
             Some(known) => ServiceTags::clone(known),
             None => ServiceTags { name: service.name.clone(), instances: 0, tags: OrdMap::new() },
         };
-        summary.count_instance(service, change);
+        summary.adjust_instance_counts(service, change);
         match summary.instances {
             0 => self.service_tags.remove(key),
             _ => self.service_tags.insert(key.into(), Arc::new(summary)),
@@ -161,7 +161,7 @@ impl State {
         }
     }
 
-    fn unlist_instance(&mut self, service: &Service) {
+    fn remove_instance_from_index(&mut self, service: &Service) {
         let name = fold_name(&service.name);
         let Some(instances) = self.instances.get_mut(&name) else { return };
         instances.take(&service.node, &service.id);

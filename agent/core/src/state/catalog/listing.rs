@@ -49,7 +49,7 @@ impl Listing<'_> {
 
     /// Whether [`Listing::nodes`] includes a node.
     pub fn lists_node(&self, node: &Node) -> bool {
-        self.selects_node(node) && self.filter.matches(&NodeRow { node, datacenter: &self.datacenter })
+        self.is_node_readable_and_matching(node) && self.filter.matches(&NodeRow { node, datacenter: &self.datacenter })
     }
 
     /// Whether [`Listing::instances`] includes an instance of the service.
@@ -58,26 +58,30 @@ impl Listing<'_> {
     }
 
     /// Whether [`Listing::health`] includes an instance of the service.
-    pub fn lists_health(&self, instance: &HealthInstance) -> bool {
+    pub fn includes_health_instance(&self, instance: &HealthInstance) -> bool {
         self.matches_health(instance, &self.tags)
     }
 
     /// Whether [`Listing::service_checks`] or [`Listing::checks_in_state`] includes `check`. Assumes that the check has
     /// the queried service or status.
     pub fn lists_check(&self, state: &State, check: &Check) -> bool {
-        let has_meta = || state.node(&check.node).value.is_some_and(|node| self.selects_node(&node));
+        let has_meta = || state.node(&check.node).value.is_some_and(|node| self.is_node_readable_and_matching(&node));
         self.can_read_check(check) && (self.node_meta.is_empty() || has_meta()) && self.filter.matches(check)
     }
 
     fn matches_instance(&self, node: &Node, service: &Service, tags: &[String]) -> bool {
-        let selected = self.can_read_service(&service.name) && self.selects_node(node) && has_all_tags(service, tags);
+        let selected = self.can_read_service(&service.name)
+            && self.is_node_readable_and_matching(node)
+            && has_all_tags(service, tags);
         selected && self.filter.matches(&InstanceRow { node, service, datacenter: &self.datacenter })
     }
 
     fn matches_health(&self, HealthInstance { node, service, checks }: &HealthInstance, tags: &[String]) -> bool {
         let passes = !self.passing || checks.iter().all(|check| check.status == Status::Passing);
         let row = HealthRow { node, service, checks, datacenter: &self.datacenter };
-        let selected = self.can_read_service(&service.name) && self.selects_node(node) && has_all_tags(service, tags);
+        let selected = self.can_read_service(&service.name)
+            && self.is_node_readable_and_matching(node)
+            && has_all_tags(service, tags);
         passes && selected && self.filter.matches(&row)
     }
 
@@ -195,7 +199,7 @@ impl Listing<'_> {
         QueryResult { index, value }
     }
 
-    fn selects_node(&self, node: &Node) -> bool {
+    fn is_node_readable_and_matching(&self, node: &Node) -> bool {
         self.can_read_node(&node.name) && self.node_meta.iter().all(|(key, value)| node.meta.get(key) == Some(value))
     }
 }
@@ -224,11 +228,11 @@ impl Near {
     /// come last.
     pub fn nearest_first<T>(&self, records: &mut [T], node: impl Fn(&T) -> &str) {
         if self.is_sorting() {
-            records.sort_by_cached_key(|record| self.rank(node(record)));
+            records.sort_by_cached_key(|record| self.distance_sort_key(node(record)));
         }
     }
 
-    fn rank(&self, node: &str) -> (bool, Duration) {
+    fn distance_sort_key(&self, node: &str) -> (bool, Duration) {
         let coordinate = |name: &str| self.coordinates.get(&name.to_ascii_lowercase());
         let distance = coordinate(&self.node).zip(coordinate(node)).map(|(from, to)| from.distance(to));
         (!node.eq_ignore_ascii_case(&self.node), distance.unwrap_or(Duration::MAX))

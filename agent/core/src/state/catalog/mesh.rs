@@ -6,7 +6,7 @@ use serde::Deserialize;
 
 use super::{HealthInstance, fold_name};
 use crate::mesh::Kind;
-use crate::mesh::gateway::TERMINATING;
+use crate::mesh::gateway::TERMINATING_SERVICE_KIND;
 use crate::state::tables::{Collection, Index, Service, ServiceName, State};
 use crate::state::write::Write;
 use crate::watch::Topic;
@@ -30,7 +30,8 @@ impl Service {
     /// [`State::mesh_names`].
     #[must_use]
     pub fn serves_in_mesh(&self, service: &str) -> bool {
-        self.kind == TERMINATING || self.mesh_service_name().is_some_and(|own| own.eq_ignore_ascii_case(service))
+        self.kind == TERMINATING_SERVICE_KIND
+            || self.mesh_service_name().is_some_and(|own| own.eq_ignore_ascii_case(service))
     }
 
     /// The destination service of a proxy, as registered.

@@ -93,16 +93,16 @@ impl Write<'_> {
     /// Marks a node, or any record on it, as changed. `node` must be case-folded and registered.
     fn mark_node(&mut self, node: &NodeName) {
         self.state.node_indexes.insert(node.clone(), self.index);
-        self.touch_node(node, Topic::Node);
+        self.touch_node_name_and_id_topics(node, Topic::Node);
     }
 
     /// Marks a node's record or one of its instances as changed. `node` must be case-folded and registered.
     fn mark_node_services(&mut self, node: &NodeName) {
         self.mark_node(node);
-        self.touch_node(node, Topic::NodeServices);
+        self.touch_node_name_and_id_topics(node, Topic::NodeServices);
     }
 
-    fn touch_node(&mut self, node: &NodeName, topic: fn(String) -> Topic) {
+    fn touch_node_name_and_id_topics(&mut self, node: &NodeName, topic: fn(String) -> Topic) {
         self.touched.insert(topic(node.clone()));
         if let Some(id) = self.state.nodes.get(node).map(|record| fold_name(&record.id)).filter(|id| !id.is_empty()) {
             self.touched.insert(topic(id));
@@ -158,7 +158,7 @@ impl Write<'_> {
     }
 
     /// Records that an instance was added, removed or changed in any field.
-    fn mark_instances(&mut self) {
+    fn mark_instances_changed(&mut self) {
         self.state.indexes.services = self.index;
         self.touched.insert(Topic::INSTANCES);
     }

@@ -36,7 +36,7 @@ impl HealthInstance {
     }
 
     /// Returns the checks of the instance, without the checks of its node.
-    pub fn own_checks(&self) -> impl Iterator<Item = &Arc<Check>> {
+    pub fn service_level_checks(&self) -> impl Iterator<Item = &Arc<Check>> {
         self.checks.iter().filter(|check| !check.service_id.is_empty())
     }
 }
@@ -144,7 +144,7 @@ impl State {
     /// Lists the checks of a service's instances, excluding node checks, sorted by node and ID. Topic: `Service`.
     pub fn service_checks(&self, service: &str) -> QueryResult<Vec<Arc<Check>>> {
         let name = fold_name(service);
-        let value = self.instances_of(&name).flat_map(HealthInstance::own_checks).cloned().collect();
+        let value = self.instances_of(&name).flat_map(HealthInstance::service_level_checks).cloned().collect();
         QueryResult { index: self.service_index(&name), value }
     }
 

@@ -13,7 +13,7 @@ use crate::watch::Topic;
 impl Write<'_> {
     /// Applies [`crate::state::Command::Register`] atomically.
     pub fn register_whole(&mut self, register: &Register) -> Result<(), Refusal> {
-        if self.cannot_fail(register) {
+        if self.is_registration_infallible(register) {
             let done = self.register(register);
             debug_assert!(done.is_ok(), "a validated registration was rejected: {done:?}");
             return done;
@@ -25,7 +25,7 @@ impl Write<'_> {
     ///
     /// Drafts are costly: a draft shares its tables with the state, so each write copies the affected parts of a table.
     /// The copy is made even if an earlier command of the same batch has already copied those parts.
-    fn cannot_fail(&self, register: &Register) -> bool {
+    fn is_registration_infallible(&self, register: &Register) -> bool {
         let Register { node, skip_node_update: _, service, checks } = register;
         let name = fold_name(&node.name);
         let keeps_its_id = match self.state.nodes.get(&name) {
@@ -81,7 +81,7 @@ impl Write<'_> {
     pub fn node_put(&mut self, node: &Node) -> Result<(), Refusal> {
         let name = fold_name(&node.name);
         let mut create_index = None;
-        if let Some(old_name) = self.renamed_from(node) {
+        if let Some(old_name) = self.previous_node_name(node) {
             self.reject_if_name_is_live(node, &format!("{:?} ({})", node.id, node.address), true)?;
             create_index = self.state.nodes.get(&old_name).map(|old| old.create_index);
             self.node_remove(&old_name);
@@ -116,7 +116,7 @@ impl Write<'_> {
     }
 
     /// Returns the node's previous case-folded name if its ID is already registered under a different name.
-    fn renamed_from(&self, node: &Node) -> Option<NodeName> {
+    fn previous_node_name(&self, node: &Node) -> Option<NodeName> {
         if node.id.is_empty() {
             return None;
         }
@@ -175,17 +175,17 @@ impl Write<'_> {
             self.mark_service(&fold_name(&old.name));
         }
         self.mark_mesh_instance(existing.and_then(Service::mesh_service_name), record.mesh_service_name());
-        self.mark_instances();
+        self.mark_instances_changed();
         self.mark_node_services(node);
         self.mark_service(&name);
         if relabelled {
             self.mark_service_names();
-            self.relabel_checks(node, &record);
+            self.copy_name_and_tags_to_checks(node, &record);
         }
     }
 
     /// Copies an instance's name and tags to its checks.
-    fn relabel_checks(&mut self, node: &NodeName, service: &Service) {
+    fn copy_name_and_tags_to_checks(&mut self, node: &NodeName, service: &Service) {
         let checks: Vec<Arc<Check>> =
             self.state.checks_of(node).filter(|check| check.service_id == service.id).cloned().collect();
         for check in checks {

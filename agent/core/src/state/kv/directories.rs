@@ -55,7 +55,7 @@ impl State {
     }
 
     /// Whether the directory table equals a table that is rebuilt from all keys and tombstones.
-    pub(super) fn has_exact_directories(&self) -> bool {
+    pub(super) fn is_directory_table_consistent(&self) -> bool {
         let mut rebuilt = State { indexes: self.indexes, ..State::default() };
         self.kv.values().for_each(|entry| rebuilt.note_key_change(&entry.key, entry.modify_index));
         self.tombstones.iter().for_each(|(key, index)| rebuilt.note_key_change(key, *index));

@@ -106,7 +106,7 @@ impl Keys {
             }
             let Some(at) = rest.find(separator).filter(|_| !separator.is_empty()) else { return Some(Some(key)) };
             let directory = &key[..prefix.len() + at + separator.len()];
-            entries = successor(directory).map(|next| from(&next));
+            entries = prefix_upper_bound(directory).map(|next| from(&next));
             Some(Some(directory))
         })
     }
@@ -124,7 +124,7 @@ impl Keys {
 
 /// Returns the exclusive upper bound of the strings that start with `prefix`: the smallest string that sorts after all
 /// of them. Returns `None` if there is no such string.
-fn successor(prefix: &str) -> Option<String> {
+fn prefix_upper_bound(prefix: &str) -> Option<String> {
     let mut stem = prefix.trim_end_matches(char::MAX).to_owned();
     let last = stem.pop()?;
     stem.extend((last..=char::MAX).nth(1));

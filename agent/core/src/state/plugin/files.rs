@@ -48,7 +48,7 @@ impl State {
         self.plugins.values().flat_map(kept).collect()
     }
 
-    fn plugin_bytes(&self, which: impl Fn(&Digest) -> bool) -> u64 {
+    fn total_plugin_file_bytes(&self, which: impl Fn(&Digest) -> bool) -> u64 {
         self.plugin_files.iter().filter(|(digest, _)| which(digest)).map(|(_, file)| file.size).sum()
     }
 }
@@ -130,7 +130,7 @@ impl Write<'_> {
         // Discard an earlier upload of this digest that declared a different size.
         self.state.plugin_files.remove(digest);
         let kept = self.state.pinned_plugin_files();
-        let kept_bytes = self.state.plugin_bytes(|digest| kept.contains(digest));
+        let kept_bytes = self.state.total_plugin_file_bytes(|digest| kept.contains(digest));
         if kept_bytes + size > STORE_BYTES_MAX {
             return Err(Refusal::Other(format!(
                 "the plugin store is full ({kept_bytes} of {STORE_BYTES_MAX} bytes in use) and has no space for \
@@ -165,7 +165,7 @@ impl Write<'_> {
     }
 
     fn plugin_store_lacks_space(&self, size: u64) -> bool {
-        self.state.plugin_bytes(|_| true) + size > STORE_BYTES_MAX
+        self.state.total_plugin_file_bytes(|_| true) + size > STORE_BYTES_MAX
     }
 
     /// Removes a file and all references to the file. The file must not be any plugin's newest version.

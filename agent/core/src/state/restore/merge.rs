@@ -25,10 +25,10 @@ const ACLS: [Collection; 5] =
     [Collection::AclToken, Collection::AclPolicy, Collection::AclRole, Collection::AuthMethod, Collection::BindingRule];
 
 /// The ID prefix of a CA that a restore replaced.
-const FORMER_PREFIX: &str = "former/";
+const FORMER_CA_ID_PREFIX: &str = "former/";
 
 /// The setting that holds the [`MembershipAdoption`].
-const ADOPTION_ID: &str = "adopted-backup";
+const MEMBERSHIP_ADOPTION_SETTING_ID: &str = "adopted-backup";
 
 /// Identifies the backup from which this cluster adopted its membership. This lets the cluster recognize a later backup
 /// of the same lost cluster.
@@ -64,7 +64,7 @@ pub(super) fn merge(saved: &mut State, live: &State, id: u128, saved_index: Inde
     merge_alerts(saved, live);
     // These settings describe the cluster that wrote the backup. `UPGRADE_SETTING_ID` would disable ACL enforcement in this
     // cluster.
-    for id in [UPGRADE_SETTING_ID, ADOPTION_ID] {
+    for id in [UPGRADE_SETTING_ID, MEMBERSHIP_ADOPTION_SETTING_ID] {
         saved.documents.remove(&(Collection::Setting, id.to_owned()));
     }
     copy_documents(saved, documents_in_collections(live, &[Collection::Setting]));
@@ -127,25 +127,25 @@ fn adopt_membership(saved: &mut State, live: &State, superseded: Index, adoption
     for document in documents_in_collections(live, &MEMBERSHIP_COLLECTIONS) {
         let is_ca = document.collection == Collection::Authority && document.id == AUTHORITY_ID;
         if is_ca && saved.authority() != live.authority() {
-            let id = format!("{FORMER_PREFIX}{}", Digest::of(document.text.as_bytes()).hex());
+            let id = format!("{FORMER_CA_ID_PREFIX}{}", Digest::of(document.text.as_bytes()).hex());
             saved.documents.overwrite(Arc::new(Document { id, ..Document::clone(&document) }));
         } else if document.modify_index != superseded || is_former_ca(&document) {
             saved.documents.overwrite(document);
         }
     }
     let text = serde_json::to_string(adoption).expect("strings and numbers can be serialized");
-    let marker = Document::new(Collection::Setting, ADOPTION_ID, text.into());
+    let marker = Document::new(Collection::Setting, MEMBERSHIP_ADOPTION_SETTING_ID, text.into());
     saved.documents.overwrite(Arc::new(Document { create_index: saved.index, modify_index: saved.index, ..marker }));
 }
 
 /// Returns the last adoption and the index at which it was recorded.
 fn last_adoption(state: &State) -> Option<(MembershipAdoption, Index)> {
-    let document = state.document(Collection::Setting, ADOPTION_ID).value?;
+    let document = state.document(Collection::Setting, MEMBERSHIP_ADOPTION_SETTING_ID).value?;
     Some((serde_json::from_str(&document.text).ok()?, document.modify_index))
 }
 
 fn is_former_ca(document: &Document) -> bool {
-    document.collection == Collection::Authority && document.id.starts_with(FORMER_PREFIX)
+    document.collection == Collection::Authority && document.id.starts_with(FORMER_CA_ID_PREFIX)
 }
 
 fn documents_in_collections(state: &State, collections: &[Collection]) -> Vec<Arc<Document>> {

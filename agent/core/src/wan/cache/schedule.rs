@@ -61,7 +61,7 @@ impl WriteSchedule {
     }
 
     /// Records a write. Returns whether there is anything to write.
-    pub fn take(&mut self, now: Instant) -> bool {
+    pub fn take_pending_write(&mut self, now: Instant) -> bool {
         if std::mem::take(&mut self.is_charged) {
             self.full_at = Some(now + (self.time_until_budget_is_full(now) + HOUR).min(HOUR * WRITE_BUDGET_MAX));
         }

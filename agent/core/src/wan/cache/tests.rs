@@ -4,12 +4,12 @@ use super::*;
 
 const START_MS: UnixMs = 1_800_000_000_000;
 
-fn clocks_at_second(seconds: u64) -> Now {
-    Now { instant: Instant::from_start(Duration::from_secs(seconds)), wall_ms: START_MS + seconds * 1000 }
+fn clocks_at_second(seconds: u64) -> ClockReadings {
+    ClockReadings { instant: Instant::from_start(Duration::from_secs(seconds)), wall_ms: START_MS + seconds * 1000 }
 }
 
 fn empty_cache() -> RemoteCache {
-    RemoteCache::new(Instant::START, CacheImage::default())
+    RemoteCache::new(Instant::START, PersistedRemoteCache::default())
 }
 
 fn key(query: u64) -> CacheKey {
@@ -22,7 +22,7 @@ fn insert(cache: &mut RemoteCache, second: u64, query: u64, content: u64) {
     cache.insert(clocks_at_second(second).instant, &key(query), CacheValue { bytes, fingerprint });
 }
 
-fn restart(cache: &mut RemoteCache, now: Now) -> RemoteCache {
+fn restart(cache: &mut RemoteCache, now: ClockReadings) -> RemoteCache {
     let stored = postcard::to_allocvec(&cache.save(now).unwrap()).unwrap();
     RemoteCache::new(Instant::START, postcard::from_bytes(&stored).unwrap())
 }
@@ -54,9 +54,9 @@ fn the_age_of_a_response_includes_the_downtime_unless_a_clock_is_wrong() {
     let age = |saved_ms, wall_ms| {
         let mut cache = empty_cache();
         insert(&mut cache, 0, 0, 0);
-        let mut cache = restart(&mut cache, Now { wall_ms: saved_ms, ..clocks_at_second(100) });
+        let mut cache = restart(&mut cache, ClockReadings { wall_ms: saved_ms, ..clocks_at_second(100) });
         assert!(cache.save(clocks_at_second(0)).is_none());
-        cache.get(Now { wall_ms, ..clocks_at_second(5) }, &key(0)).unwrap().1 / 1000
+        cache.get(ClockReadings { wall_ms, ..clocks_at_second(5) }, &key(0)).unwrap().1 / 1000
     };
     let (saved_ms, later_ms) = (clocks_at_second(100).wall_ms, clocks_at_second(1_000).wall_ms);
     assert_eq!(age(saved_ms, later_ms), 1_000);
@@ -88,7 +88,7 @@ fn a_response_without_a_fingerprint_is_not_written_to_disk() {
     let mut cache = empty_cache();
     cache.insert(Instant::START, &key(0), CacheValue { bytes: vec![1], fingerprint: None });
     assert!(cache.get(clocks_at_second(0), &key(0)).is_some() && cache.deadline().is_none());
-    cache.add_datacenter(Instant::START, "dc2", Relation::Pool);
+    cache.add_datacenter(Instant::START, "dc2", DatacenterLinkKind::Pool);
     let mut cache = restart(&mut cache, clocks_at_second(10));
     assert!(cache.get(clocks_at_second(0), &key(0)).is_none() && cache.datacenters().contains_key("dc2"));
 }

@@ -32,7 +32,7 @@ fn an_idle_pool_sends_one_probe_per_server_and_minute_and_its_digests_match() {
     let mut world = converged_star_pool(10);
     world.run(600 * SECOND);
     assert!(world.wan_bytes < 10 * 10 * 300, "{}", world.wan_bytes);
-    assert_eq!(world.pools.values().map(|pool| pool.exchange().digest()).collect::<BTreeSet<_>>().len(), 1);
+    assert_eq!(world.pools.values().map(|pool| pool.full_membership_view().digest()).collect::<BTreeSet<_>>().len(), 1);
 }
 
 #[test]
@@ -43,7 +43,7 @@ fn a_hub_restart_causes_no_gossip_storm_and_marks_no_server_as_failed() {
     world.start(&server_name(0, 0));
     world.run(120 * SECOND);
     assert!(world.wan_bytes < 40 * 10_000, "{}", world.wan_bytes);
-    assert_eq!((world.disagreements(), world.departures), (vec![], vec![]));
+    assert_eq!((world.membership_view_errors(), world.departures), (vec![], vec![]));
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn a_partitioned_server_does_not_get_other_servers_marked_as_failed() {
     world.departures.clear();
     set_uplink(&mut world, 1, true);
     world.run(5 * SECOND);
-    assert_eq!((world.disagreements(), world.departures), (vec![], vec![]));
+    assert_eq!((world.membership_view_errors(), world.departures), (vec![], vec![]));
 }
 
 #[test]
@@ -71,14 +71,14 @@ fn force_leave_reaches_all_servers_and_a_live_server_refutes_it() {
         }
         world.run(5 * SECOND);
         assert_eq!([0, 2, 3].map(|observer| member_status_seen_by(&world, observer, 1)), [expected; 3]);
-        assert_eq!(world.disagreements(), Vec::<String>::new());
+        assert_eq!(world.membership_view_errors(), Vec::<String>::new());
     }
 }
 
 #[test]
 fn an_excluded_datacenter_stays_out_of_the_pool_until_it_is_readmitted() {
     let mut world = converged_star_pool(3);
-    let outdated = world.pools[&server_name(2, 0)].exchange();
+    let outdated = world.pools[&server_name(2, 0)].full_membership_view();
     world.excluded = "dc1";
     world.step(&server_name(0, 0), Input::ExclusionsChanged);
     set_uplink(&mut world, 1, false);
@@ -94,7 +94,7 @@ fn an_excluded_datacenter_stays_out_of_the_pool_until_it_is_readmitted() {
     world.excluded = "";
     set_uplink(&mut world, 1, true);
     world.run(5 * SECOND);
-    assert_eq!(world.disagreements(), Vec::<String>::new());
+    assert_eq!(world.membership_view_errors(), Vec::<String>::new());
 }
 
 /// Batches must be in foca's format, because version 0.6 passes gossip messages directly to foca.

@@ -84,7 +84,7 @@ fn restrict_plugin(settings: PluginSettings, limits: &FleetLimits) -> Result<Plu
     // `limits` needs no check here, because `plugin_memory_max` bounds the memory of all plugins together.
     let PluginSettings { origin, grants, limits: _, trials: _, usable_by: _ } = &settings;
     reject_field_if_set(matches!(origin, Origin::File(_)), "path")?;
-    match grants.exceeds(&limits.plugin_allow) {
+    match grants.first_key_exceeding(&limits.plugin_allow) {
         Some(key) => Err(format!("allow.{key} exceeds the site's fleet.plugin_allow")),
         None => Ok(settings),
     }
@@ -137,7 +137,7 @@ fn restrict_check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec
             }
         }
         CheckKind::Script { args } => {
-            *args = match named_command(args, limits)? {
+            *args = match look_up_allowed_command(args, limits)? {
                 [line] => vec!["/bin/sh".to_owned(), "-c".to_owned(), line.clone()],
                 words => words.to_vec(),
             };
@@ -158,7 +158,7 @@ fn restrict_check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec
 
 /// Looks up a command in the site's `fleet.commands`. `words` must be only the command's name, so the hub cannot add
 /// arguments.
-fn named_command<'a>(words: &[String], limits: &'a FleetLimits) -> Result<&'a [String], String> {
+fn look_up_allowed_command<'a>(words: &[String], limits: &'a FleetLimits) -> Result<&'a [String], String> {
     let command = if let [name] = words { limits.commands.get(name) } else { None };
     command
         .map(Vec::as_slice)
@@ -193,7 +193,7 @@ fn restrict_template(mut settings: TemplateSettings, limits: &FleetLimits) -> Re
         reject_field_if_set(!text.is_empty(), field)?;
     }
     reject_field_if_set(perms.is_some_and(|mode| mode > 0o777), "a setuid, setgid or sticky bit in perms")?;
-    (options.sandbox, *is_confined) = (directory_of(destination, &limits.template_directories)?, true);
+    (options.sandbox, *is_confined) = (allowed_directory_containing(destination, &limits.template_directories)?, true);
     // Hide values in errors. Errors go into the site's report, which can be read without permission for the template or
     // its keys.
     options.hides_values = true;
@@ -205,10 +205,10 @@ fn restrict_template(mut settings: TemplateSettings, limits: &FleetLimits) -> Re
         let Exec { command, timeout, .. } = exec.clone();
         reject_field_if_set(*exec != Exec { command: command.clone(), timeout, ..Exec::default() }, "exec")?;
         restrictions::check_command_timeout(timeout)?;
-        exec.command = named_command(&command, limits)?.to_vec();
+        exec.command = look_up_allowed_command(&command, limits)?.to_vec();
     }
     if let Some(check) = check {
-        *check = match named_command(std::slice::from_ref(check), limits)? {
+        *check = match look_up_allowed_command(std::slice::from_ref(check), limits)? {
             [line] => line.clone(),
             words => {
                 words.iter().map(|word| format!("'{}'", word.replace('\'', r"'\''"))).collect::<Vec<_>>().join(" ")
@@ -220,7 +220,7 @@ fn restrict_template(mut settings: TemplateSettings, limits: &FleetLimits) -> Re
 
 /// Returns the allowed directory that contains a template's destination. Symbolic links are checked when the file is
 /// written.
-fn directory_of(destination: &str, directories: &[PathBuf]) -> Result<String, String> {
+fn allowed_directory_containing(destination: &str, directories: &[PathBuf]) -> Result<String, String> {
     let mut below = directories.iter().filter_map(|directory| {
         let rest = destination.strip_prefix(directory.to_str()?.trim_end_matches('/'))?.strip_prefix('/')?;
         Some((Path::new(directory), rest))

@@ -63,7 +63,7 @@ impl StoredHubDefinitions {
         let plan = Plan::new(&config, &received, access);
         (settings.local.hub, settings.local.policy) = (Arc::clone(&plan.definitions), Arc::clone(&plan.policy));
         if let Some(plugins) = plugins.filter(|_| plan.plugins != config.plugins) {
-            plugins.declare(plan.plugins.clone());
+            plugins.replace_declarations(plan.plugins.clone());
             settings.local.plugins = plugins.config_schemas();
         }
         StoredHubDefinitions { config, received, plan, data_dir: settings.config.data_dir.clone() }
@@ -109,7 +109,7 @@ impl HubDefinitions {
     /// Watches the site's applied revision and runs its definitions, until the future is dropped.
     pub async fn run(self: Arc<Self>) {
         let has_templates = !self.plan.borrow().templates.is_empty();
-        let receipts = source::load_receipts(self.data_dir.as_deref().filter(|_| has_templates)).await;
+        let receipts = source::load_template_command_receipts(self.data_dir.as_deref().filter(|_| has_templates)).await;
         tokio::join!(
             source::store_receipts(self.data_dir.as_deref(), receipts.0.subscribe()),
             source::watch_definitions(&self),
@@ -148,7 +148,7 @@ impl HubDefinitions {
         }
         if let Some((plugins, _)) = plugins {
             inputs.plugin_loops.shutdown().await;
-            plugins.declare(new.plugins.clone());
+            plugins.replace_declarations(new.plugins.clone());
             let _ = self.api.local.send(Input::Plugins(plugins.config_schemas())).await;
         }
         if old.definitions != new.definitions {

@@ -20,7 +20,7 @@ use super::decode::{DecodedDefinition, decode};
 use crate::agent::assign_registration_token;
 use crate::config::FleetLimits;
 
-const HUB: Author<'static> = Author { origin: origin::Origin::Hub, service: "" };
+const HUB_AUTHOR: Author<'static> = Author { origin: origin::Origin::Hub, service: "" };
 
 /// The parts of the node's own configuration that affect the hub's definitions.
 #[derive(Clone, Default)]
@@ -52,15 +52,15 @@ pub(super) struct Plan {
 
 impl Plan {
     pub fn new(config: &NodeConfig, received: &NodeDefinitions, access: &AccessControl) -> Plan {
-        let mut plan = Plan::without_tokens(config, received);
+        let mut plan = Plan::build_without_tokens(config, received);
         assign_registration_token(access, Arc::make_mut(&mut plan.definitions));
         plan
     }
 
-    pub(super) fn without_tokens(config: &NodeConfig, received: &NodeDefinitions) -> Plan {
+    pub(super) fn build_without_tokens(config: &NodeConfig, received: &NodeDefinitions) -> Plan {
         let policy = Arc::new(Policy { hub_may_call_api: config.limits.allow_agent_api, ..config.policy.clone() });
         let mut plan = Plan { revision: received.revision, policy, ..Plan::default() };
-        config.plugins.iter().for_each(|(name, settings)| plan.declare(config, name, settings.clone()));
+        config.plugins.iter().for_each(|(name, settings)| plan.declare_plugin(config, name, settings.clone()));
         for named in &received.definitions {
             if selects(&named.definition.nodes, &config.name, &config.meta)
                 && let Err(reason) = plan.add(config, received, named)
@@ -122,16 +122,16 @@ impl Plan {
         }
         // The hub chooses the plugin's code. The hub's limits on API ports therefore apply to every check that runs the
         // plugin.
-        let is_closed = |port: &u16| !self.policy.allows(HUB, Effect::ConnectToApi(*port));
+        let is_closed = |port: &u16| !self.policy.allows(HUB_AUTHOR, Effect::ConnectToApi(*port));
         settings.grants.closed_ports = self.policy.api_ports.iter().copied().filter(is_closed).collect();
-        self.declare(config, name, settings);
+        self.declare_plugin(config, name, settings);
         self.hub_plugins.insert(name.to_owned());
         Ok(())
     }
 
-    fn declare(&mut self, NodeConfig { limits, .. }: &NodeConfig, name: &str, settings: PluginSettings) {
+    fn declare_plugin(&mut self, NodeConfig { limits, .. }: &NodeConfig, name: &str, settings: PluginSettings) {
         let is_listed = limits.usable_plugins.contains(name) || limits.replaceable_plugins.contains(name);
-        let access = settings.access(is_listed || settings.grants.exceeds(&limits.plugin_allow).is_none());
+        let access = settings.access(is_listed || settings.grants.first_key_exceeding(&limits.plugin_allow).is_none());
         Arc::make_mut(&mut self.policy).plugins.insert(name.to_owned(), access);
         self.plugins.insert(name.to_owned(), settings);
     }
@@ -149,7 +149,7 @@ impl Plan {
         if !self.plugins.contains_key(plugin) {
             return Err(format!("plugin {plugin:?} is not declared on this node"));
         }
-        self.policy.authorize(HUB, Effect::UsePlugin(plugin)).map_err(|_| {
+        self.policy.authorize(HUB_AUTHOR, Effect::UsePlugin(plugin)).map_err(|_| {
             format!(
                 "this node's plugin {plugin:?} has grants beyond fleet.plugin_allow: add it to fleet.usable_plugins"
             )

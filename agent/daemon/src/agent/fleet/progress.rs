@@ -16,9 +16,9 @@ use agent_core::local::{Input, LocalView, Source};
 use agent_endpoints::Api;
 use agent_endpoints::fleet::restrictions::COMMAND_TIMEOUT_MAX;
 use agent_endpoints::own_api::OwnApi;
-use agent_local::plugin::{ActivationError, Slot};
+use agent_local::plugin::{ActivationError, PluginSlot};
 use agent_template::settings::{TemplateSettings, decode_agent_templates};
-use agent_template::{Receipts, Settings};
+use agent_template::{CommandReceipts, Settings};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
@@ -35,11 +35,11 @@ const REGISTRATION_DENIED_MESSAGE: &str = "ACLs deny the registration: grant wri
 /// tested.
 type PluginOutcomes = BTreeMap<String, Option<Result<Digest, ActivationError>>>;
 
-pub(super) async fn run(api: &Arc<Api>, mut plans: watch::Receiver<Arc<Plan>>, receipts: &Receipts) {
+pub(super) async fn run(api: &Arc<Api>, mut plans: watch::Receiver<Arc<Plan>>, receipts: &CommandReceipts) {
     let (mut templates, mut was_empty) = (None::<Templates>, true);
     loop {
         let plan = plans.borrow_and_update().clone();
-        let attempt = Attempt::new(api, &plan, receipts);
+        let attempt = PlanAttempt::new(api, &plan, receipts);
         let is_idle = std::mem::replace(&mut was_empty, plan.is_empty()) && plan.is_empty();
         attempt.publish(is_idle, Vec::new());
         if let Some(running) = templates.take() {
@@ -48,30 +48,30 @@ pub(super) async fn run(api: &Arc<Api>, mut plans: watch::Receiver<Arc<Plan>>, r
         tokio::select! {
             biased;
             changed = plans.changed() => if changed.is_err() { return },
-            () = attempt.settle(&mut templates), if !is_idle => {}
+            () = attempt.publish_progress_until_outdated(&mut templates), if !is_idle => {}
         }
     }
 }
 
 /// One attempt to bring a plan into effect.
-struct Attempt<'a> {
+struct PlanAttempt<'a> {
     api: &'a Arc<Api>,
     plan: &'a Plan,
-    receipts: &'a Receipts,
-    slots: Vec<Arc<Slot>>,
+    receipts: &'a CommandReceipts,
+    slots: Vec<Arc<PluginSlot>>,
 }
 
-impl<'a> Attempt<'a> {
-    fn new(api: &'a Arc<Api>, plan: &'a Plan, receipts: &'a Receipts) -> Attempt<'a> {
+impl<'a> PlanAttempt<'a> {
+    fn new(api: &'a Arc<Api>, plan: &'a Plan, receipts: &'a CommandReceipts) -> PlanAttempt<'a> {
         let slots = api.plugins.as_ref().map(|plugins| plugins.slots()).unwrap_or_default();
         let renderers = plan.templates.iter().map(|template| &template.renderer);
         let slots = plan.hub_plugins.iter().chain(renderers).filter_map(|name| slots.get(name).cloned()).collect();
-        Attempt { api, plan, receipts, slots }
+        PlanAttempt { api, plan, receipts, slots }
     }
 
     /// Publishes the node's progress. Returns when the outcome of a plugin changes, because the template and check
     /// results are then outdated.
-    async fn settle(&self, templates: &mut Option<Templates>) {
+    async fn publish_progress_until_outdated(&self, templates: &mut Option<Templates>) {
         let outcomes = self.wait_for_plugin_outcomes(|outcomes| outcomes.values().all(Option::is_some)).await;
         let rest = async {
             self.start_templates(templates).await;
@@ -117,7 +117,7 @@ impl<'a> Attempt<'a> {
     async fn wait_for_plugin_outcomes(&self, condition: impl Fn(&PluginOutcomes) -> bool) -> PluginOutcomes {
         loop {
             let mut changes: Vec<_> = self.slots.iter().map(|slot| Box::pin(slot.changed())).collect();
-            let outcomes = self.slots.iter().map(|slot| (slot.name.clone(), slot.outcome())).collect();
+            let outcomes = self.slots.iter().map(|slot| (slot.name.clone(), slot.activation_result())).collect();
             if condition(&outcomes) {
                 return outcomes;
             }

@@ -13,7 +13,7 @@ use agent_core::fleet::applied::{self, NodeDefinitions};
 use agent_endpoints::own_api::OwnApi;
 use agent_endpoints::{Api, ServerApi};
 use agent_runtime::durable_file;
-use agent_template::Receipts;
+use agent_template::CommandReceipts;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -59,10 +59,10 @@ pub(super) async fn store(data_dir: Option<&Path>, definitions: &NodeDefinitions
 
 /// Loads the receipts of the template commands that have succeeded. Without a readable file, every template runs its
 /// commands once more.
-pub(super) async fn load_receipts(data_dir: Option<&Path>) -> Receipts {
-    let Some(path) = data_dir.map(|directory| directory.join(RECEIPTS_FILE)) else { return Receipts::default() };
+pub(super) async fn load_template_command_receipts(data_dir: Option<&Path>) -> CommandReceipts {
+    let Some(path) = data_dir.map(|directory| directory.join(RECEIPTS_FILE)) else { return CommandReceipts::default() };
     let read = spawn_blocking(move || serde_json::from_slice(&std::fs::read(path).ok()?).ok()).await;
-    Receipts(watch::Sender::new(read.ok().flatten().unwrap_or_default()))
+    CommandReceipts(watch::Sender::new(read.ok().flatten().unwrap_or_default()))
 }
 
 /// Stores the receipts after each change, so that a restart repeats only the commands that have not succeeded.

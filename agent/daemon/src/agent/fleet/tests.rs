@@ -1,6 +1,6 @@
 //! The limits on definitions from the hub.
 
-use agent_core::acl::rules::{Notation, parse};
+use agent_core::acl::rules::{RuleSyntax, parse};
 use agent_core::fleet::applied::limits::HubPermissions;
 use agent_core::fleet::applied::{NamedDefinition, NodeDefinitions};
 use agent_core::fleet::blob::BlobRef;
@@ -114,7 +114,7 @@ fn a_command_name_resolves_to_the_command_that_the_site_configured() {
 
 #[test]
 fn the_hub_policy_limits_definitions() {
-    let rules = parse(r#"service "till" { policy = "write" }"#, Notation::Current).unwrap();
+    let rules = parse(r#"service "till" { policy = "write" }"#, RuleSyntax::Current).unwrap();
     let is_allowed = |kind, fields| {
         decode(&valid_definition_with_fields(kind, fields), &limits(), &HubPermissions::new(Some(&rules))).is_ok()
     };
@@ -136,7 +136,7 @@ fn the_hub_gets_the_grants_of_a_local_plugin_only_with_permission() {
         ..NodeDefinitions::default()
     };
     let outcome = |config: &NodeConfig| {
-        let plan = Plan::without_tokens(config, &received);
+        let plan = Plan::build_without_tokens(config, &received);
         assert_eq!(plan.plugins["redis"].grants, own.grants);
         (plan.plugins["redis"].origin.is_hub(), plan.definitions.checks.len(), plan.unusable.len())
     };

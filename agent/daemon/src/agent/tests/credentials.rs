@@ -5,7 +5,7 @@ use agent_cluster::ca::{EnrollRequest, EnrollResponse, InvitationCredential, Ren
 use agent_cluster::wan::exchange;
 use agent_core::ca::enrollment::AlternativeNames;
 use agent_core::ca::invitation::{Invitation, PREFIX};
-use agent_tls::issue::NewKey;
+use agent_tls::issue::CertificateKeyPair;
 use agent_tls::test_files::Files;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -19,7 +19,7 @@ use super::*;
 async fn auto_encrypt_issues_only_client_certificates_and_requires_node_write() {
     let (server, root) = start_server_with_acls().await;
     let token = create_token_with_rules(&server, &root, r#"node "web" { policy = "write" }"#).await;
-    let key = NewKey::generate().unwrap();
+    let key = CertificateKeyPair::generate().unwrap();
     let with = |token: &str, node: &str| EnrollRequest { token: token.to_owned(), ..enroll_request(node, &key) };
     let issued = enroll(&server, with(&token, "web")).await.unwrap();
     let server_name = AlternativeNames { dns_names: vec!["server.dc1.consul".to_owned()], addresses: Vec::new() };
@@ -41,7 +41,7 @@ async fn auto_encrypt_issues_only_client_certificates_and_requires_node_write() 
 async fn an_invitation_and_its_certificate_are_valid_for_only_one_node_and_role() {
     let (server, root) = start_server_with_acls().await;
     let Invitation { id, secret, .. } = invite(&server, &root, json!({})).await.unwrap();
-    let key = NewKey::generate().unwrap();
+    let key = CertificateKeyPair::generate().unwrap();
     let invited = |node: &str| EnrollRequest {
         invitation: Some(InvitationCredential { id, secret }),
         ..enroll_request(node, &key)
@@ -140,12 +140,16 @@ async fn invite(server: &SecuredServer, token: &str, body: Value) -> Result<Invi
     Ok(Invitation::parse(created["Invitation"].as_str().unwrap()).unwrap())
 }
 
-fn enroll_request(node: &str, key: &NewKey) -> EnrollRequest {
-    EnrollRequest { node: node.to_owned(), public_key: STANDARD.encode(key.public()), ..EnrollRequest::default() }
+fn enroll_request(node: &str, key: &CertificateKeyPair) -> EnrollRequest {
+    EnrollRequest {
+        node: node.to_owned(),
+        public_key: STANDARD.encode(key.public_key_der()),
+        ..EnrollRequest::default()
+    }
 }
 
-fn renewal_request(node: &str, key: &NewKey, certificate: &str) -> EnrollRequest {
-    let signature = STANDARD.encode(key.sign(&key.public()).unwrap());
+fn renewal_request(node: &str, key: &CertificateKeyPair, certificate: &str) -> EnrollRequest {
+    let signature = STANDARD.encode(key.sign(&key.public_key_der()).unwrap());
     EnrollRequest {
         renewal: Some(RenewalCredential { certificate: certificate.to_owned(), signature }),
         ..enroll_request(node, key)

@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use super::secured::{SecuredServer, WanCaller, built_in_ca_tls, tls_with_certificate};
 use super::*;
 
-const TABLE: &str = include_str!("../../../../../tests/cases/ports.txt");
+const PORT_ACCESS_TABLE: &str = include_str!("../../../../../tests/cases/ports.txt");
 
 /// The errors that handlers return for the sample payloads. Such an error shows that the port accepted the message.
 const HANDLER_ERRORS: [&str; 6] = [
@@ -36,7 +36,7 @@ const HANDLER_ERRORS: [&str; 6] = [
 ];
 
 /// The errors that show that the port rejected the caller.
-const REJECTIONS: [&str; 9] = [
+const CALLER_REJECTION_ERRORS: [&str; 9] = [
     "presented no certificate",
     "does not permit this request",
     "is not valid for node",
@@ -194,15 +194,18 @@ async fn the_rpc_port_limits_connections_and_handshake_time() {
 }
 
 fn port_table_rows(port: &str) -> impl Iterator<Item = Vec<&'static str>> {
-    TABLE.lines().filter_map(move |line| Some(line.strip_prefix(port)?.split_whitespace().collect()))
+    PORT_ACCESS_TABLE.lines().filter_map(move |line| Some(line.strip_prefix(port)?.split_whitespace().collect()))
 }
 
 /// Describes how `result` differs from the table, if it does. An unexpected error matches neither `yes` nor `no`.
 fn describe_table_mismatch(row: &[&str], column: usize, result: &Result<(), String>) -> Option<String> {
     let is_among =
         |errors: &[&str]| result.as_ref().is_err_and(|error| errors.iter().any(|known| error.contains(known)));
-    let matches =
-        if row[column] == "yes" { result.is_ok() || is_among(&HANDLER_ERRORS) } else { is_among(&REJECTIONS) };
+    let matches = if row[column] == "yes" {
+        result.is_ok() || is_among(&HANDLER_ERRORS)
+    } else {
+        is_among(&CALLER_REJECTION_ERRORS)
+    };
     (!matches).then(|| format!("{} from caller {column}: expected {}, got {result:?}", row[0], row[column]))
 }
 

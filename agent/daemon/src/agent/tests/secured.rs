@@ -82,7 +82,7 @@ pub struct WanCaller {
 
 impl WanCaller {
     pub async fn connect(settings: &AgentTlsSettings, to: SocketAddr) -> Result<WanCaller, quinn::ConnectionError> {
-        let tls = AgentTls::open(settings.clone(), None).await.unwrap().for_wan().await.unwrap().unwrap();
+        let tls = AgentTls::open(settings.clone(), None).await.unwrap().build_wan_tls().await.unwrap().unwrap();
         let config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls.outgoing().unwrap()).unwrap()));
         let endpoint = quinn::Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let connection = endpoint.connect_with(config, to, "server").unwrap().await?;

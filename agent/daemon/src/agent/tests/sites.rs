@@ -11,7 +11,7 @@ use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
 use agent_core::fleet::admission::Rejection;
 use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::delivery::{BundlePosition, ChunkId, FetchReply, Update};
+use agent_core::fleet::delivery::{BundleVersion, ChunkId, FetchReply, Update};
 use agent_core::fleet::desired::{Assignment, Bundle, Item, ItemKind, Revision, Tier};
 use agent_core::fleet::wire::{Call, Caller, Credential, Hello, Operation, ServerInfo, SiteRequest, Verdict};
 use agent_http::message::Request;
@@ -55,7 +55,7 @@ impl RawSite {
     }
 
     async fn connect(hub: &SecuredServer, invitation: &Invitation, name: &str, tls: &AgentTlsSettings) -> RawSite {
-        let tls = AgentTls::open(tls.clone(), None).await.unwrap().for_wan().await.unwrap().unwrap();
+        let tls = AgentTls::open(tls.clone(), None).await.unwrap().build_wan_tls().await.unwrap().unwrap();
         let endpoint = Quic::listen(&Env::real(), (Ipv4Addr::LOCALHOST, 0).into(), &[], &tls, &[0; 32]).unwrap();
         let options =
             HubDialOptions { keep_alive: Duration::from_secs(25), prefer: Transport::Quic, proxy: Default::default() };
@@ -308,7 +308,7 @@ async fn a_site_gets_only_the_content_of_its_own_bundle() {
         read(&mut stream).await.unwrap()
     };
     let mut bundle = Bundle::default();
-    let update: Update = split_message(&exchange(SiteRequest::Follow(BundlePosition::of(&bundle))).await).unwrap().0;
+    let update: Update = split_message(&exchange(SiteRequest::Follow(BundleVersion::of(&bundle))).await).unwrap().0;
     update.apply_to(&mut bundle).unwrap();
     assert_eq!(bundle, revision.bundle("shop", &Default::default()));
     let chunk = |digest| ChunkId { digest, number: 0 };

@@ -28,7 +28,7 @@ fn index(commands: &[&Command], group: &str) -> String {
     let rows = children.map(|Command { name, synopsis, .. }| {
         [format!("[`{name}`](#lictor-{})", name.replace(' ', "-")), escape(synopsis)]
     });
-    table::markdown(["Command", "Purpose"], rows)
+    table::format_markdown_table(["Command", "Purpose"], rows)
 }
 
 fn command_section(command: &Command, commands: &[&Command]) -> String {
@@ -64,7 +64,7 @@ fn flag_table(flags: &[FlagSpec]) -> String {
         FlagArgument::Bool => [format!("`-{}`", flag.name), escape(flag.help)],
         _ => [format!("`-{}=<{}>`", flag.name, flag.value_name), escape(flag.help)],
     };
-    table::markdown(["Flag", "Description"], flags.iter().map(row))
+    table::format_markdown_table(["Flag", "Description"], flags.iter().map(row))
 }
 
 fn fenced_code_block(text: &str) -> String {

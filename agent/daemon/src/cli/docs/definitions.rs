@@ -20,11 +20,11 @@ as `\"30s\"`. A check needs one of the [types](#check-types) `http`, `tcp`, `udp
 ";
 
 pub(super) fn page() -> String {
-    let tables = table::render(TABLE, ["Field", "In the API", "Type", "Default", "Description"], cells);
+    let tables = table::render(TABLE, ["Field", "In the API", "Type", "Default", "Description"], definition_row_cells);
     format!("{INTRODUCTION}{tables}")
 }
 
-fn cells([names, kind, default, about]: [&str; 4]) -> [String; 5] {
+fn definition_row_cells([names, kind, default, about]: [&str; 4]) -> [String; 5] {
     let (in_files, in_api) = names.split_once(' ').unwrap_or((names, names));
     let default = if default.is_empty() { "none" } else { default };
     [format!("`{in_files}`"), format!("`{in_api}`"), kind.to_owned(), default.to_owned(), about.to_owned()]
@@ -47,28 +47,32 @@ mod tests {
     /// Each block with its section in the table, and the prefix of its fields in that section.
     const BLOCKS: [(&str, &str, Decoder); 11] = [
         ("Service", "", |block, defaults| decode_services(&block, defaults).map(drop)),
-        ("Service", "Ports.", |block, defaults| service("Ports", &json!([block]), defaults)),
+        ("Service", "Ports.", |block, defaults| decode_service_with_field("Ports", &json!([block]), defaults)),
         ("Service", "TaggedAddresses.NAME.", |block, defaults| {
-            service("TaggedAddresses", &json!({"wan": block}), defaults)
+            decode_service_with_field("TaggedAddresses", &json!({"wan": block}), defaults)
         }),
-        ("Service", "Weights.", |block, defaults| service("Weights", &block, defaults)),
+        ("Service", "Weights.", |block, defaults| decode_service_with_field("Weights", &block, defaults)),
         // `Connect` ignores unknown fields, so an error shows that the decoder reads the field.
-        ("Service", "Connect.", |block, defaults| match service("Connect", &block, defaults) {
+        ("Service", "Connect.", |block, defaults| match decode_service_with_field("Connect", &block, defaults) {
             Ok(()) => Err(DecodeError::UnknownKey(block.to_string())),
             error => error,
         }),
         ("Check", "", |block, defaults| decode_check(&block, defaults).map(drop)),
-        ("Check", "", |block, defaults| service("Check", &block, defaults)),
-        ("Proxy", "", |block, defaults| service("Proxy", &block, defaults)),
-        ("Proxy", "MeshGateway.", |block, defaults| service("Proxy", &json!({"MeshGateway": block}), defaults)),
-        ("Upstream", "", |block, defaults| service("Proxy", &json!({"Upstreams": [block]}), defaults)),
+        ("Check", "", |block, defaults| decode_service_with_field("Check", &block, defaults)),
+        ("Proxy", "", |block, defaults| decode_service_with_field("Proxy", &block, defaults)),
+        ("Proxy", "MeshGateway.", |block, defaults| {
+            decode_service_with_field("Proxy", &json!({"MeshGateway": block}), defaults)
+        }),
+        ("Upstream", "", |block, defaults| {
+            decode_service_with_field("Proxy", &json!({"Upstreams": [block]}), defaults)
+        }),
         ("Upstream", "MeshGateway.", |block, defaults| {
-            service("Proxy", &json!({"Upstreams": [{"MeshGateway": block}]}), defaults)
+            decode_service_with_field("Proxy", &json!({"Upstreams": [{"MeshGateway": block}]}), defaults)
         }),
     ];
 
     /// Decodes a service that has a name and one further field.
-    fn service(field: &str, value: &Value, defaults: &Defaults) -> Result<(), DecodeError> {
+    fn decode_service_with_field(field: &str, value: &Value, defaults: &Defaults) -> Result<(), DecodeError> {
         decode_services(&json!({"Name": "web", field: value}), defaults).map(drop)
     }
 
@@ -83,7 +87,7 @@ mod tests {
     }
 
     /// Whether a file or a request may contain the field. A field counts as accepted even if its value is rejected.
-    fn accepts(decode: Decoder, name: &str) -> bool {
+    fn decoder_accepts_field(decode: Decoder, name: &str) -> bool {
         [Defaults::file(), Defaults::http()].iter().any(|defaults| {
             let result = decode(json!({name: 1}), defaults);
             !matches!(result, Err(DecodeError::UnknownKey(_) | DecodeError::UnknownField(_)))
@@ -95,7 +99,7 @@ mod tests {
         let candidates = candidate_names();
         let mut accepted = BTreeSet::new();
         for (section, prefix, decode) in BLOCKS {
-            let names = candidates.iter().filter(|name| accepts(decode, name));
+            let names = candidates.iter().filter(|name| decoder_accepts_field(decode, name));
             accepted.extend(names.map(|name| format!("{section}: {prefix}{name}")));
         }
         let mut described = BTreeSet::new();

@@ -15,7 +15,7 @@ pub fn page(command: &Command, date: &str) -> String {
         escape_roff(command.name),
         escape_roff_line(command.arguments)
     ));
-    page.push_str(&format!(".SH DESCRIPTION\n{}", paragraphs(command.about)));
+    page.push_str(&format!(".SH DESCRIPTION\n{}", format_roff_paragraphs(command.about)));
     let flags = help::flags(command);
     if !flags.is_empty() {
         page.push_str(".SH OPTIONS\n");
@@ -31,7 +31,7 @@ pub fn page(command: &Command, date: &str) -> String {
 }
 
 /// Returns the manual page that lists all commands.
-pub fn overview(commands: &[&Command], date: &str) -> String {
+pub fn overview_man_page(commands: &[&Command], date: &str) -> String {
     let mut page = title_header("lictor", date);
     page.push_str(".SH NAME\nlictor \\- a small agent for service discovery, health checks and key/value data\n");
     page.push_str(".SH SYNOPSIS\n.B lictor\n[\\-\\-version] [\\-\\-help] <command> [<args>]\n.SH COMMANDS\n");
@@ -56,7 +56,7 @@ fn format_flag_entry(flag: &FlagSpec) -> String {
 }
 
 /// Formats paragraphs, which roff reflows.
-fn paragraphs(about: &str) -> String {
+fn format_roff_paragraphs(about: &str) -> String {
     about.split("\n\n").map(|paragraph| format!(".PP\n{}\n", escape_roff_line(paragraph))).collect()
 }
 

@@ -33,7 +33,7 @@ mod tests {
 
     /// A source file that contains one of these strings defines metric names. Gauges have no central table: they are
     /// built on request.
-    const MARKERS: [&str; 4] = ["Gauge", "const COUNTERS", "\"wan.link.", "\"plugin.check."];
+    const METRIC_SOURCE_FILE_MARKERS: [&str; 4] = ["Gauge", "const COUNTERS", "\"wan.link.", "\"plugin.check."];
 
     fn collect_names(path: &Path, names: &mut BTreeSet<String>) {
         if path.ends_with("cli/docs") || path.file_stem().unwrap_or_default().to_string_lossy().ends_with("tests") {
@@ -45,7 +45,7 @@ mod tests {
         if path.extension().is_some_and(|extension| extension == "rs") {
             let source = fs::read_to_string(path).unwrap();
             let code = source.split("\nmod tests {").next().unwrap();
-            if MARKERS.iter().any(|marker| code.contains(marker)) {
+            if METRIC_SOURCE_FILE_MARKERS.iter().any(|marker| code.contains(marker)) {
                 let is_word = |word: &str| {
                     !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "_-{}".contains(c))
                 };

@@ -56,7 +56,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Writes settings.md, definitions.md, commands.md, http-api.md and metrics.md.",
         examples: &["docs reference docs/reference"],
         http: RequestScope::No,
-        run: Some(|run| write_files(run, &reference())),
+        run: Some(|run| write_files(run, &generate_reference_pages())),
         ..COMMAND_DEFAULTS
     },
 ];
@@ -65,7 +65,11 @@ fn write_completions(run: &mut Invocation) -> Result<(), Failure> {
     let all = all_commands();
     write_files(
         run,
-        &[("lictor.bash", shells::bash(&all)), ("_lictor", shells::zsh(&all)), ("lictor.fish", shells::fish(&all))],
+        &[
+            ("lictor.bash", shells::bash_completion_script(&all)),
+            ("_lictor", shells::zsh_completion_script(&all)),
+            ("lictor.fish", shells::fish_completion_script(&all)),
+        ],
     )
 }
 
@@ -75,7 +79,7 @@ fn write_man_pages(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new(format!("-date: {date:?} is not a valid date: expected YYYY-MM-DD")));
     }
     let all = all_commands();
-    let mut pages = vec![("lictor.1".to_owned(), man::overview(&all, date))];
+    let mut pages = vec![("lictor.1".to_owned(), man::overview_man_page(&all, date))];
     for command in all {
         pages.push((format!("lictor-{}.1", command.name.replace(' ', "-")), man::page(command, date)));
     }
@@ -83,7 +87,7 @@ fn write_man_pages(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 /// The pages of `docs/reference`.
-fn reference() -> [(&'static str, String); 5] {
+fn generate_reference_pages() -> [(&'static str, String); 5] {
     let pages = [
         ("settings.md", settings::page()),
         ("definitions.md", definitions::page()),
@@ -114,7 +118,7 @@ mod tests {
     #[test]
     fn the_committed_reference_is_current() {
         let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference");
-        for (name, page) in reference() {
+        for (name, page) in generate_reference_pages() {
             let is_current = fs::read_to_string(directory.join(name)).is_ok_and(|committed| committed == page);
             assert!(is_current, "{name} is stale: run `cargo run -p lictor -- docs reference docs/reference`");
         }

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::table;
-use crate::config::schema::{self, Kind, Tier};
+use crate::config::schema::{self, KeySupport, Kind};
 use crate::config::{REJECTED_SETTINGS, flag_for};
 
 const TABLE: &str = include_str!("settings.txt");
@@ -32,9 +32,9 @@ pub(super) fn page() -> String {
          listed cases, and otherwise ignores them.\n\n{}\n## Ignored settings\n\n\
          These settings have no effect. The log, `lictor validate` and `lictor doctor` warn if one differs from its\n\
          default.\n\n{}\nThese settings are ignored without a warning:\n\n{}",
-        table::markdown(["Setting", "Rejected"], rejected),
-        undescribed_keys(Tier::Ignored),
-        undescribed_keys(Tier::NotApplicable),
+        table::format_markdown_table(["Setting", "Rejected"], rejected),
+        undescribed_keys(KeySupport::Ignored),
+        undescribed_keys(KeySupport::NotApplicable),
     )
 }
 
@@ -67,7 +67,7 @@ fn type_name(path: &str) -> &'static str {
 }
 
 /// Returns a Markdown list of the configuration keys in `tier` that appear in no table on the page.
-fn undescribed_keys(tier: Tier) -> String {
+fn undescribed_keys(tier: KeySupport) -> String {
     let mut described: BTreeSet<_> = table::rows(TABLE).flat_map(|[names, _]| names.split(' ')).collect();
     described.extend(REJECTED_SETTINGS.map(|(key, _)| key));
     let keys = schema::all().filter(|(path, key)| key.tier == tier && !described.contains(path));
@@ -87,7 +87,7 @@ mod tests {
         table::rows(TABLE).flat_map(|[names, default, reloadable, about]| {
             assert!(about.ends_with('.'), "{names} has no description");
             names.split(' ').map(move |name| {
-                let key = schema::key(name).filter(|key| key.tier != Tier::Ignored);
+                let key = schema::key(name).filter(|key| key.tier != KeySupport::Ignored);
                 (name, key.unwrap_or_else(|| panic!("{name} is not a working setting")).kind, default, reloadable)
             })
         })
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn every_working_setting_is_described() {
-        assert_eq!(undescribed_keys(Tier::Used), "", "add these to settings.txt");
+        assert_eq!(undescribed_keys(KeySupport::Used), "", "add these to settings.txt");
     }
 
     #[test]

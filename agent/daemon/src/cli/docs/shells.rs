@@ -15,12 +15,12 @@ fn subcommands_of<'a>(commands: &'a [&Command], group: &str) -> Vec<(&'a str, &'
 }
 
 /// Returns the empty string, which stands for the top level, followed by every command name.
-fn names<'a>(commands: &[&'a Command]) -> impl Iterator<Item = &'a str> {
+fn top_level_and_command_names<'a>(commands: &[&'a Command]) -> impl Iterator<Item = &'a str> {
     std::iter::once("").chain(commands.iter().map(|command| command.name))
 }
 
 /// Returns a command's completions on one line: its subcommands, then its flags.
-fn candidates(commands: &[&Command], name: &str) -> String {
+fn completion_candidates(commands: &[&Command], name: &str) -> String {
     let words = subcommands_of(commands, name).into_iter().map(|(word, _)| word.to_owned());
     let command = commands.iter().find(|command| command.name == name);
     let flags = command.map(|command| help::flags(command)).unwrap_or_default();
@@ -28,9 +28,9 @@ fn candidates(commands: &[&Command], name: &str) -> String {
 }
 
 /// Returns the bash script, to be sourced or installed in a bash-completion directory.
-pub fn bash(commands: &[&Command]) -> String {
-    let cases: String = names(commands)
-        .map(|name| format!("        \"{name}\") words=\"{}\" ;;\n", candidates(commands, name)))
+pub fn bash_completion_script(commands: &[&Command]) -> String {
+    let cases: String = top_level_and_command_names(commands)
+        .map(|name| format!("        \"{name}\") words=\"{}\" ;;\n", completion_candidates(commands, name)))
         .collect();
     format!(
         r#"# Completions of lictor for bash.
@@ -62,9 +62,9 @@ complete -F _lictor lictor consul
 }
 
 /// Returns the zsh script, to be installed in a directory in `fpath`.
-pub fn zsh(commands: &[&Command]) -> String {
-    let cases: String = names(commands)
-        .map(|name| format!("    \"{name}\") candidates=({}) ;;\n", candidates(commands, name)))
+pub fn zsh_completion_script(commands: &[&Command]) -> String {
+    let cases: String = top_level_and_command_names(commands)
+        .map(|name| format!("    \"{name}\") candidates=({}) ;;\n", completion_candidates(commands, name)))
         .collect();
     format!(
         r#"#compdef lictor consul
@@ -89,7 +89,7 @@ _files
 }
 
 /// Returns the fish script, to be installed in fish's `completions` directory.
-pub fn fish(commands: &[&Command]) -> String {
+pub fn fish_completion_script(commands: &[&Command]) -> String {
     let mut script = String::from(
         "# Completions of lictor for fish.\n\
          function __lictor_at\n    \
@@ -103,7 +103,7 @@ pub fn fish(commands: &[&Command]) -> String {
             help.replace('\\', "\\\\").replace('\'', "\\'")
         ));
     };
-    for name in names(commands) {
+    for name in top_level_and_command_names(commands) {
         for (word, synopsis) in subcommands_of(commands, name) {
             line(name, &format!("-f -a {word}"), synopsis);
         }
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn bash_completes_commands_and_flags() {
-        let script = bash(&commands::all());
+        let script = bash_completion_script(&commands::all());
         for (typed, expected) in [
             ("lictor kv ge", "get"),
             ("lictor operator raft list", "list-peers"),
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn zsh_and_fish_complete_every_command() {
-        let (zsh, fish) = (zsh(&commands::all()), fish(&commands::all()));
+        let (zsh, fish) = (zsh_completion_script(&commands::all()), fish_completion_script(&commands::all()));
         for command in commands::all() {
             assert!(zsh.contains(&format!("\"{}\") candidates", command.name)), "{}", command.name);
             let word = command.name.rsplit(' ').next().expect("a name");

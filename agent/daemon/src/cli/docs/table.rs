@@ -25,11 +25,16 @@ pub(super) fn render<const N: usize, const M: usize>(
     columns: [&str; M],
     cells: impl Fn([&str; N]) -> [String; M],
 ) -> String {
-    sections(table).map(|(title, rows)| format!("\n## {title}\n\n{}", markdown(columns, rows.map(&cells)))).collect()
+    sections(table)
+        .map(|(title, rows)| format!("\n## {title}\n\n{}", format_markdown_table(columns, rows.map(&cells))))
+        .collect()
 }
 
 /// A Markdown table.
-pub(super) fn markdown<const N: usize>(columns: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+pub(super) fn format_markdown_table<const N: usize>(
+    columns: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+) -> String {
     let line = |cells: [String; N]| {
         format!("| {} |\n", cells.map(|cell| cell.replace('|', "\\|").replace('\n', " ")).join(" | "))
     };

@@ -21,13 +21,13 @@ use super::{invalid_directory_failure, load, warn};
 const EXIT_CODE_HAS_CHANGES: u8 = 2;
 
 /// The maximum number of warnings about blocks that match no site.
-const WARNINGS_MAX: usize = 20;
+const UNMATCHED_BLOCK_WARNINGS_MAX: usize = 20;
 
 /// `fleet plan`.
 pub fn plan(run: &mut Invocation) -> Result<(), Failure> {
     let (directory, hub) = (load(run)?, Hub::new(run)?);
     let status = fetch_rollout_status(run, &hub)?;
-    if let Some(text) = active_rollout(&status) {
+    if let Some(text) = active_rollout_message(&status) {
         warn(run, text);
     }
     match validate_and_print_plan(run, &hub, &directory, status.stable)? && run.flags.bool("detailed-exitcode") {
@@ -52,7 +52,7 @@ pub fn apply(run: &mut Invocation) -> Result<(), Failure> {
         allow_empty: run.flags.bool("allow-empty"),
     };
     request.check().map_err(|reason| Failure::new(format!("Invalid options: {reason}")))?;
-    if let Some(text) = active_rollout(&status).filter(|_| !store_only) {
+    if let Some(text) = active_rollout_message(&status).filter(|_| !store_only) {
         return Err(Failure::new(format!("Cannot apply the directory: {text}")));
     }
     if !validate_and_print_plan(run, &hub, &directory, request.base)? {
@@ -62,12 +62,12 @@ pub fn apply(run: &mut Invocation) -> Result<(), Failure> {
         |blob: &BlobRef| if *blob == request.manifest { Some(&manifest[..]) } else { directory.content(blob) };
     let (revision, base) = (hub.store(run, &request, content)?.id, request.base);
     if store_only {
-        run.line(&format!(
+        run.print_line(&format!(
             "Stored revision {revision}. Roll it out with `lictor rollout start -base={base} {revision}`."
         ));
         return Ok(());
     }
-    run.line(&format!("Stored revision {revision}."));
+    run.print_line(&format!("Stored revision {revision}."));
     rollout::start(run, &RolloutRequest { revision, base, ..options })
 }
 
@@ -83,7 +83,7 @@ fn fetch_rollout_status(run: &Invocation, hub: &Hub) -> Result<RolloutStatus, Fa
     }
 }
 
-fn active_rollout(status: &RolloutStatus) -> Option<String> {
+fn active_rollout_message(status: &RolloutStatus) -> Option<String> {
     let rollout = status.rollout.as_ref().filter(|rollout| rollout.phase.is_active())?;
     Some(format!(
         "the rollout of revision {} is {}: let it complete, or run `lictor rollout undo`",
@@ -97,8 +97,8 @@ fn warn_about_unmatched_blocks(run: &mut Invocation, directory: &Directory, site
         return warn(run, "this datacenter has no sites: check that the agent belongs to the hub");
     }
     let unmatched = directory.unmatched_block_warnings(sites);
-    unmatched.iter().take(WARNINGS_MAX).for_each(|warning| warn(run, warning));
-    if unmatched.len() > WARNINGS_MAX {
+    unmatched.iter().take(UNMATCHED_BLOCK_WARNINGS_MAX).for_each(|warning| warn(run, warning));
+    if unmatched.len() > UNMATCHED_BLOCK_WARNINGS_MAX {
         warn(run, format!("{} blocks in total match no site", unmatched.len()));
     }
 }
@@ -117,7 +117,7 @@ fn validate_and_print_plan(
     }
     warn_about_unmatched_blocks(run, directory, &sites);
     if old.assignments == directory.revision.assignments {
-        run.line(&format!("No changes. The directory matches revision {stable}."));
+        run.print_line(&format!("No changes. The directory matches revision {stable}."));
         return Ok(false);
     }
     let plan = Plan::new(&old, &directory.revision, &sites);

@@ -10,7 +10,7 @@ pub const CONCEALED_PLACEHOLDER: &str = "(sensitive)";
 const SECRET_NAMES: [&str; 9] = ["token", "secret", "passw", "credential", "key", "auth", "header", "body", "config"];
 
 /// The maximum number of lines to compare. The time and memory of a comparison grow with the square of the line count.
-const LINES_MAX: usize = 2000;
+const COMPARED_LINES_MAX: usize = 2000;
 
 /// The number of unchanged lines that are shown around a change.
 const CONTEXT_LINES: usize = 2;
@@ -32,7 +32,8 @@ pub fn diff_item(kind: ItemKind, old: Option<&[u8]>, new: &[u8]) -> Option<Vec<S
     if old.is_some() && before == after {
         return Some(vec!["(only the formatting or the final newline differs)".to_owned()]);
     }
-    (before.len().max(after.len()) <= LINES_MAX).then(|| changes_with_context(&edits(&before, &after)))
+    (before.len().max(after.len()) <= COMPARED_LINES_MAX)
+        .then(|| changes_with_context(&compute_line_edits(&before, &after)))
 }
 
 fn item_lines(kind: ItemKind, content: &[u8]) -> Option<Vec<Line>> {
@@ -71,13 +72,13 @@ fn flatten(path: &str, value: &Value, lines: &mut Vec<Line>) {
             lines.push(plain_line("contents:"));
             lines.extend(text.split_terminator('\n').map(|line| plain_line(&format!("  {line}"))));
         }
-        Value::String(text) => lines.push(line(&format!("{:?}", without_credentials(text)))),
+        Value::String(text) => lines.push(line(&format!("{:?}", conceal_url_credentials(text)))),
         _ => lines.push(line(&value.to_string())),
     }
 }
 
 /// Conceals the user information and the query of a URL.
-fn without_credentials(text: &str) -> String {
+fn conceal_url_credentials(text: &str) -> String {
     let Some((scheme, rest)) = text.split_once("://") else { return text.to_owned() };
     let (address, query) =
         rest.split_once('?').map_or((rest, String::new()), |(rest, _)| (rest, format!("?{CONCEALED_PLACEHOLDER}")));
@@ -91,7 +92,7 @@ fn without_credentials(text: &str) -> String {
 
 /// Returns all lines of `old` and `new`, each marked as removed, added or unchanged according to their longest common
 /// subsequence.
-fn edits<'a>(old: &'a [Line], new: &'a [Line]) -> Vec<(char, &'a Line)> {
+fn compute_line_edits<'a>(old: &'a [Line], new: &'a [Line]) -> Vec<(char, &'a Line)> {
     let mut common = vec![vec![0_u16; new.len() + 1]; old.len() + 1];
     for i in (0..old.len()).rev() {
         for j in (0..new.len()).rev() {

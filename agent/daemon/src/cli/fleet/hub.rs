@@ -29,7 +29,7 @@ const BACKOFF: Duration = Duration::from_secs(1);
 
 /// The maximum number of rounds for storing a revision. A revision normally takes three: for its manifest, its content
 /// and its header. More rounds are needed if a concurrent apply deletes the uploaded blobs.
-const ROUNDS_MAX: u32 = 10;
+const UPLOAD_ROUNDS_MAX: u32 = 10;
 
 /// A client of the hub.
 pub struct Hub {
@@ -93,7 +93,7 @@ impl Hub {
     ) -> Result<RevisionHeader, Failure> {
         let call = Call::new("PUT", "/v1/fleet/revision").json(&json!(request));
         let failed = |error| request_failure("storing the revision", &error);
-        for _ in 0..ROUNDS_MAX {
+        for _ in 0..UPLOAD_ROUNDS_MAX {
             let response = self.send(&call).map_err(failed)?;
             if response.status != BLOBS_MISSING {
                 return response.json().map_err(failed);
@@ -105,7 +105,10 @@ impl Hub {
             })?;
             if missing.iter().any(|missing| missing.blob != request.manifest) {
                 let bytes: u64 = missing.iter().map(|one| one.blob.size.saturating_sub(one.offset)).sum();
-                run.line(&format!("Uploading the content of {} ({bytes} bytes)", format_count(missing.len(), "item")));
+                run.print_line(&format!(
+                    "Uploading the content of {} ({bytes} bytes)",
+                    format_count(missing.len(), "item")
+                ));
             }
             match self.upload(&uploads) {
                 // The next round frees storage, or restarts a damaged upload.

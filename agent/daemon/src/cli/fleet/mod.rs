@@ -81,9 +81,9 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::value("message", "string", "A description of the change in one line, such as a Git commit."),
             FlagSpec::bool("store-only", "Store the revision without starting its rollout."),
             rollout::STAGES,
-            rollout::WAIT,
+            rollout::STAGE_WAIT_FLAG,
             rollout::TIMEOUT,
-            rollout::FAILURES,
+            rollout::TOLERATED_FAILURES_FLAG,
             rollout::ON_FAILURE,
             rollout::DETACH,
         ],
@@ -96,7 +96,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Lists the revisions that the hub retains, newest first.",
         examples: &["fleet revisions"],
         flags: &[FORMAT],
-        run: Some(show::revisions),
+        run: Some(show::list_revisions),
         ..COMMAND_DEFAULTS
     },
     Command {
@@ -107,7 +107,7 @@ pub const COMMANDS: &[Command] = &[
             `lictor site read` shows which revision the site has applied.",
         examples: &["fleet show shop-17", "fleet show -revision=41 shop-17"],
         flags: &[FORMAT, FlagSpec::uint("revision", "Show this revision instead of the site's current one.")],
-        run: Some(show::site),
+        run: Some(show::show_site),
         ..COMMAND_DEFAULTS
     },
 ];
@@ -151,7 +151,7 @@ fn load(run: &mut Invocation) -> Result<Directory, Failure> {
 fn validate(run: &mut Invocation) -> Result<(), Failure> {
     let revision = load(run)?.revision;
     let (assignments, items) = (revision.shared().len(), revision.items().count());
-    run.line(&format!(
+    run.print_line(&format!(
         "The fleet directory is valid: {}, {}, {}.",
         format_count(assignments, "assignment"),
         format_count(revision.assignments.len() - assignments, "site block"),

@@ -32,28 +32,30 @@ impl<'a> Report<'a> {
     /// Prints the plan. `sites` is the total number of sites.
     pub fn print(&self, run: &mut Invocation, plan: &Plan, sites: usize) -> Result<(), Failure> {
         let shows_diffs = !run.flags.is_set("diff") || run.flags.bool("diff");
-        run.line(&format!("Changes from revision {}:\n", self.old.id));
+        run.print_line(&format!("Changes from revision {}:\n", self.old.id));
         for pair in changed_assignments(self.old, &self.directory.revision) {
-            if let Some(line) = heading_change(pair) {
-                run.line(&printable(&line));
+            if let Some(line) = describe_block_header_change(pair) {
+                run.print_line(&printable(&line));
             }
         }
         let changes = self.relevant_changes(plan);
         for (change, audience) in &changes {
             let (sign, kind) = (change_symbol(change), change.kind.name());
-            run.line(&printable(&format!("{sign} {kind} {} ({})", change.name, describe(audience))));
+            run.print_line(&printable(&format!("{sign} {kind} {} ({})", change.name, format_affected_sites(audience))));
             if (change.kind, sign) == (ItemKind::Prefix, '+') {
-                run.line(
+                run.print_line(
                     "    Warning: the sites delete their own keys below this prefix. An undo cannot restore them.",
                 );
             }
             if shows_diffs {
-                self.details(change)?.iter().for_each(|line| run.line(&printable(&format!("    {line}"))));
+                self.change_detail_lines(change)?
+                    .iter()
+                    .for_each(|line| run.print_line(&printable(&format!("    {line}"))));
             }
         }
         let [added, changed, removed] =
             ['+', '~', '-'].map(|of| changes.iter().filter(|(it, _)| change_symbol(it) == of).count());
-        run.line(&format!(
+        run.print_line(&format!(
             "\nPlan: {added} to add, {changed} to change, {removed} to remove, at {} of {}.",
             plan.sites,
             format_count(sites, "site")
@@ -80,7 +82,7 @@ impl<'a> Report<'a> {
         }
     }
 
-    fn details(&self, change: &Change) -> Result<Vec<String>, Failure> {
+    fn change_detail_lines(&self, change: &Change) -> Result<Vec<String>, Failure> {
         let Some(new) = change.new.filter(|_| !matches!(change.kind, ItemKind::Prefix | ItemKind::PluginSignature))
         else {
             return Ok(Vec::new());
@@ -109,7 +111,7 @@ fn change_symbol(change: &Change) -> char {
     }
 }
 
-fn describe(audience: &AffectedSites) -> String {
+fn format_affected_sites(audience: &AffectedSites) -> String {
     match audience.count {
         0 => "no sites".to_owned(),
         1 => format!("1 site: {}", audience.example),
@@ -118,7 +120,7 @@ fn describe(audience: &AffectedSites) -> String {
 }
 
 /// Describes a change of a block itself, as opposed to its items.
-fn heading_change([old, new]: [Option<&Assignment>; 2]) -> Option<String> {
+fn describe_block_header_change([old, new]: [Option<&Assignment>; 2]) -> Option<String> {
     let scope = |assignment: &Assignment| {
         let pairs: Vec<_> = assignment.sites.iter().map(|(key, pattern)| format!("{key}={pattern}")).collect();
         let sites = if pairs.is_empty() { "all sites".to_owned() } else { pairs.join(",") };

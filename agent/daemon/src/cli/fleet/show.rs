@@ -23,13 +23,13 @@ fn print(run: &mut Invocation, value: &Value, title: &str, rows: &[Vec<String>])
         "json" => format!("{value:#}"),
         other => return Err(Failure::new(format!("Unknown -format {other:?}: use pretty or json"))),
     };
-    text.lines().for_each(|line| run.line(line.trim_end()));
+    text.lines().for_each(|line| run.print_line(line.trim_end()));
     Ok(())
 }
 
 /// `fleet revisions`.
-pub fn revisions(run: &mut Invocation) -> Result<(), Failure> {
-    run.no_args()?;
+pub fn list_revisions(run: &mut Invocation) -> Result<(), Failure> {
+    run.reject_positional_args()?;
     let hub = Hub::new(run)?;
     let headers: Vec<RevisionHeader> = hub.get("listing the revisions", "/v1/fleet/revisions")?;
     let RolloutStatus { stable, rollout } = hub.get("reading the stable revision", "/v1/fleet/rollout")?;
@@ -50,16 +50,16 @@ pub fn revisions(run: &mut Invocation) -> Result<(), Failure> {
 /// The fields of a site that determine its bundle.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Target {
+struct SiteBundleInputs {
     name: String,
     labels: Labels,
     desired_revision: Option<RevisionId>,
 }
 
 /// `fleet show`.
-pub fn site(run: &mut Invocation) -> Result<(), Failure> {
+pub fn show_site(run: &mut Invocation) -> Result<(), Failure> {
     let (name, hub) = (single_positional_argument(run, "SITE")?, Hub::new(run)?);
-    let site: Target = hub.get("reading the site", &format!("/v1/site/{}", escape_path(&name)))?;
+    let site: SiteBundleInputs = hub.get("reading the site", &format!("/v1/site/{}", escape_path(&name)))?;
     let id = if run.flags.is_set("revision") { run.flags.uint("revision") } else { site.desired_revision.unwrap_or(0) };
     let revision = hub.revision(id)?;
     let (selection, mut sources) = (revision.selection(&site.name, &site.labels), BTreeMap::new());

@@ -37,6 +37,6 @@ pub fn compile(run: &mut Invocation) -> Result<(), Failure> {
     let compiled = Host::compile(&component, target).map_err(|error| Failure::new(format!("{path}: {error}")))?;
     std::fs::write(&out, &compiled)
         .map_err(|error| Failure::new(format!("could not write {out}: {}", go::io_error(&error))))?;
-    run.line(&format!("Compiled {path} for {wanted}: {out}, {} KiB", compiled.len() >> 10));
+    run.print_line(&format!("Compiled {path} for {wanted}: {out}, {} KiB", compiled.len() >> 10));
     Ok(())
 }

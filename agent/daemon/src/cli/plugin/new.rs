@@ -78,7 +78,7 @@ pub fn new(run: &mut Invocation) -> Result<(), Failure> {
         "js" => ("", &[JS]),
         other => return Err(Failure::new(format!("-lang {other:?} is not supported: use rust, python or js"))),
     };
-    let (kind, example) = example(language, kind)?;
+    let (kind, example) = find_kind_and_example_files(language, kind)?;
     let placeholders = [
         ("{{name}}", name.as_str()),
         ("{{wasm}}", &name.replace('-', "_")),
@@ -110,12 +110,12 @@ pub fn new(run: &mut Invocation) -> Result<(), Failure> {
         let parent = path.parent().unwrap_or(folder);
         fs::create_dir_all(parent).and_then(|()| fs::write(&path, text)).map_err(|error| failed(&path, error))?;
     }
-    run.line(&format!("Created a {} plugin in {name}/. See {name}/README.md for how to build it.", kind.name));
+    run.print_line(&format!("Created a {} plugin in {name}/. See {name}/README.md for how to build it.", kind.name));
     Ok(())
 }
 
 /// Looks up a plugin kind by name, and returns it with its source files for `language`.
-fn example(language: &str, kind: &str) -> Result<(&'static Kind, Vec<&'static File>), Failure> {
+fn find_kind_and_example_files(language: &str, kind: &str) -> Result<(&'static Kind, Vec<&'static File>), Failure> {
     let unknown = || format!("-kind {kind:?} is not supported: use check, renderer, notifier or discoverer");
     let kind = KINDS.iter().find(|known| known.name == kind).ok_or_else(|| Failure::new(unknown()))?;
     let prefix = format!("sdk/templates/{language}/{}.", kind.name);

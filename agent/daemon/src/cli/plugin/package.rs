@@ -8,7 +8,7 @@ use agent_cli::command::{Failure, Invocation};
 use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
 use agent_core::digest::Digest;
-use agent_core::plugin::release::{PORTABLE, Release};
+use agent_core::plugin::release::{PORTABLE_TARGET, Release};
 use agent_core::plugin::signature::{Signature, SigningKey};
 use agent_local::plugin::trust::format_sig_file;
 use agent_wasm::{Description, Host, PLATFORM, Target};
@@ -17,7 +17,7 @@ use super::{block_on, read_plugin, read_signature, sign};
 use crate::plugin_updates::offer::compress;
 
 /// The targets of a release, unless `-target` selects others.
-const TARGETS: [&str; 3] = ["x86_64", "aarch64", PORTABLE];
+const TARGETS: [&str; 3] = ["x86_64", "aarch64", PORTABLE_TARGET];
 
 pub(super) const KEY_FLAG: FlagSpec = FlagSpec::value(
     "key",
@@ -65,8 +65,8 @@ impl SignedFile {
     /// Writes `PATH` and `PATH.sig`. Without a signature, deletes an outdated `PATH.sig`.
     pub(super) fn write(&self, path: &str) -> Result<(), Failure> {
         let sig = self.signature.as_ref().map(format_sig_file);
-        replace(&format!("{path}.sig"), sig.as_ref().map(String::as_bytes))?;
-        replace(path, Some(&self.bytes))
+        replace_or_delete_file(&format!("{path}.sig"), sig.as_ref().map(String::as_bytes))?;
+        replace_or_delete_file(path, Some(&self.bytes))
     }
 }
 
@@ -94,7 +94,10 @@ impl Package {
         let plugin = SignedFile::new(bytes, key.as_ref());
         let package = match &key {
             Some(_) if Host::is_compiled(&plugin.bytes) => Package { plugin, release: None },
-            Some(key) => Package { release: Some(encode(&compile_release(run, path, &plugin, key)?, key)?), plugin },
+            Some(key) => Package {
+                release: Some(encode_and_sign_release(&compile_release(run, path, &plugin, key)?, key)?),
+                plugin,
+            },
             None => {
                 let plugin = plugin.with_signature(path, run.flags.last("sig"))?;
                 Package { release: read_release(path, &plugin.digest)?, plugin }
@@ -109,7 +112,8 @@ impl Package {
         let release_path = release_path(path);
         match &self.release {
             Some(release) => release.write(&release_path)?,
-            None => replace(&format!("{release_path}.sig"), None).and_then(|()| replace(&release_path, None))?,
+            None => replace_or_delete_file(&format!("{release_path}.sig"), None)
+                .and_then(|()| replace_or_delete_file(&release_path, None))?,
         }
         self.plugin.write(path)
     }
@@ -151,7 +155,7 @@ pub(super) fn compile_release(
     if !PLATFORM.compiles {
         return Err(failed("the edge binary has no plugin compiler: use the full binary".to_owned()));
     }
-    let about = describe(&component.bytes).map_err(failed)?;
+    let about = load_component_description(&component.bytes).map_err(failed)?;
     let mut release = Release::new(component.digest, &about.name, &about.version, &about.summary);
     for (name, target) in names.iter().zip(targets) {
         run.eprint_line(&format!("Compiling for {name}, engine {}", PLATFORM.engine));
@@ -162,7 +166,7 @@ pub(super) fn compile_release(
 }
 
 /// Encodes and signs a release file.
-pub(super) fn encode(release: &Release, key: &SigningKey) -> Result<SignedFile, Failure> {
+pub(super) fn encode_and_sign_release(release: &Release, key: &SigningKey) -> Result<SignedFile, Failure> {
     Ok(SignedFile::new(release.encode().map_err(Failure::new)?, Some(key)))
 }
 
@@ -173,12 +177,12 @@ pub(super) fn parse_target(name: &str) -> Result<Target, Failure> {
 }
 
 /// Loads a component and returns its description.
-pub(super) fn describe(component: &[u8]) -> Result<Description, String> {
+pub(super) fn load_component_description(component: &[u8]) -> Result<Description, String> {
     Ok(block_on(super::load(component.to_vec()))?.description().clone())
 }
 
 /// Replaces a file atomically, or deletes the file if `content` is `None`.
-fn replace(path: &str, content: Option<&[u8]>) -> Result<(), Failure> {
+fn replace_or_delete_file(path: &str, content: Option<&[u8]>) -> Result<(), Failure> {
     let draft = format!("{path}.tmp");
     let result = match content {
         Some(bytes) => std::fs::write(&draft, bytes).and_then(|()| std::fs::rename(&draft, path)),

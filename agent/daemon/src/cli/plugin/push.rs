@@ -61,11 +61,11 @@ pub fn push(run: &mut Invocation) -> Result<(), Failure> {
         release.publish(&mut uploader, file).map_err(failed)?;
     }
     if variants_only {
-        run.line(&format!("Pushed variants of plugin {name}: {digest}"));
+        run.print_line(&format!("Pushed variants of plugin {name}: {digest}"));
         return Ok(());
     }
     uploader.publish(&name, &package.plugin, &version, &summary).map_err(failed)?;
-    run.line(&format!("Pushed plugin {name}: {digest}"));
+    run.print_line(&format!("Pushed plugin {name}: {digest}"));
     if lacks_variants {
         run.eprint_line("No precompiled variants were pushed. If the cluster has edge agents, push again with -key.");
     }
@@ -81,7 +81,8 @@ fn name_version_and_summary(run: &Invocation, package: &Package) -> Result<[Stri
             [manifest.name, manifest.version, manifest.summary]
         }
         None if Host::is_compiled(&package.plugin.bytes) => Default::default(),
-        None => package::describe(&package.plugin.bytes).map(|about| [about.name, about.version, about.summary])?,
+        None => package::load_component_description(&package.plugin.bytes)
+            .map(|about| [about.name, about.version, about.summary])?,
     };
     for (label, flag) in labels.iter_mut().zip(["name", "version", "summary"]) {
         if let Some(text) = run.flags.last(flag) {
@@ -113,7 +114,7 @@ impl ReleasePush<'_> {
             ));
         }
         if let Some(earlier) = releases.as_ref().and_then(|releases| releases.release_of(&self.component)) {
-            file = self.extend(uploader, file, earlier)?;
+            file = self.merge_published_variants(uploader, file, earlier)?;
         }
         if let (Some(plugin), Some(releases)) = (&plugin, &releases) {
             self.retain_matching_releases(uploader, plugin, releases)?;
@@ -123,7 +124,12 @@ impl ReleasePush<'_> {
     }
 
     /// Extends `file` with the variants that only the published release has, such as variants for another engine.
-    fn extend(&self, uploader: &mut Uploader, file: SignedFile, earlier: &PluginVersion) -> Result<SignedFile, String> {
+    fn merge_published_variants(
+        &self,
+        uploader: &mut Uploader,
+        file: SignedFile,
+        earlier: &PluginVersion,
+    ) -> Result<SignedFile, String> {
         if earlier.digest == file.digest {
             return Ok(file);
         }

@@ -15,7 +15,9 @@ pub fn retry(run: &mut Invocation) -> Result<(), Failure> {
     let name = super::show::plugin_name_argument(run)?;
     let call = Call::new("PUT", format!("/v1/agent/plugin/retry/{name}"));
     let call = call.with("force", run.flags.bool("force").to_string());
-    run.client()?.execute(call).map_err(|error| Failure::new(format!("Error retrying plugin {name}: {error}")))?;
-    run.line(&format!("The agent is loading the rejected version of plugin {name} again"));
+    run.client()?
+        .send_expecting_200(call)
+        .map_err(|error| Failure::new(format!("Error retrying plugin {name}: {error}")))?;
+    run.print_line(&format!("The agent is loading the rejected version of plugin {name} again"));
     Ok(())
 }

@@ -58,7 +58,7 @@ pub const FLAGS: &[FlagSpec] = &[
 ];
 
 /// The maximum size of a config or template file, in bytes.
-const TEXT_BYTES_MAX: u64 = 1 << 20;
+const INPUT_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Runs `plugin run`.
 pub fn run(call: &mut Invocation) -> Result<(), Failure> {
@@ -86,14 +86,14 @@ pub fn run(call: &mut Invocation) -> Result<(), Failure> {
     };
     warn_about_missing_grants(call, &plugin, &settings);
     match world {
-        World::Notifier => notify(call, &client, &plugin, &settings, &config),
-        World::Discoverer => discover(call, &client, &plugin, &settings, &config),
-        World::HealthCheck => check(call, &client, &plugin, &settings, &config),
-        World::TemplateRenderer => render(call, &client, &plugin, &settings, config),
+        World::Notifier => run_notifier_plugin(call, &client, &plugin, &settings, &config),
+        World::Discoverer => run_discoverer_plugin(call, &client, &plugin, &settings, &config),
+        World::HealthCheck => run_check_plugin(call, &client, &plugin, &settings, &config),
+        World::TemplateRenderer => run_renderer_plugin(call, &client, &plugin, &settings, config),
     }
 }
 
-fn check(
+fn run_check_plugin(
     call: &mut Invocation,
     client: &Client,
     plugin: &Plugin,
@@ -103,9 +103,9 @@ fn check(
     let ran = client.wait_for(plugin.check(&settings.grants, &settings.limits, "run", config));
     print_run_report(call, &ran);
     let found = ran.result.map_err(|failure| Failure { message: failure.to_string(), code: 2 })?;
-    call.line(found.status.as_str());
+    call.print_line(found.status.as_str());
     if !found.output.is_empty() {
-        call.line(&found.output);
+        call.print_line(&found.output);
     }
     for metric in found.metrics {
         let kind = match metric.kind {
@@ -113,7 +113,7 @@ fn check(
             MetricKind::Counter => "counter",
         };
         let labels: String = metric.labels.iter().map(|(label, value)| format!(" {label}={value:?}")).collect();
-        call.line(&format!("{kind} {} {}{labels}", metric.name, metric.value));
+        call.print_line(&format!("{kind} {} {}{labels}", metric.name, metric.value));
     }
     match found.status {
         Status::Passing => Ok(()),
@@ -122,7 +122,7 @@ fn check(
     }
 }
 
-fn notify(
+fn run_notifier_plugin(
     call: &mut Invocation,
     client: &Client,
     plugin: &Plugin,
@@ -134,13 +134,13 @@ fn notify(
     let ran = client.wait_for(plugin.notify(&settings.grants, &settings.limits, "run", config, &sample));
     print_run_report(call, &ran);
     ran.result.map_err(Failure::new)?;
-    call.line("Delivered a test notification.");
+    call.print_line("Delivered a test notification.");
     Ok(())
 }
 
 /// Runs a discoverer, and prints one line of JSON per service. JSON also escapes any control characters that a device
 /// sent.
-fn discover(
+fn run_discoverer_plugin(
     call: &mut Invocation,
     client: &Client,
     plugin: &Plugin,
@@ -159,12 +159,12 @@ fn discover(
             "ID": service.id, "Name": service.name, "Address": service.address, "Port": service.port,
             "Tags": service.tags, "Meta": meta,
         });
-        call.line(&line.to_string());
+        call.print_line(&line.to_string());
     }
     Ok(())
 }
 
-fn render(
+fn run_renderer_plugin(
     call: &mut Invocation,
     client: &Client,
     plugin: &Plugin,
@@ -172,7 +172,7 @@ fn render(
     config: String,
 ) -> Result<(), Failure> {
     let template = match call.flags.last("template") {
-        Some(path) => String::from_utf8(super::read(path, TEXT_BYTES_MAX)?)
+        Some(path) => String::from_utf8(super::read(path, INPUT_FILE_BYTES_MAX)?)
             .map_err(|_| Failure::new(format!("{path} is not UTF-8")))?,
         None => String::new(),
     };
@@ -195,10 +195,10 @@ fn render(
             Some(folder) => write(Path::new(folder), &file.path, &file.content)?,
             None => {
                 if !file.path.is_empty() {
-                    call.line(&format!("==> {}", file.path));
+                    call.print_line(&format!("==> {}", file.path));
                 }
-                call.data(&file.content);
-                call.line("");
+                call.print_raw(&file.content);
+                call.print_line("");
             }
         }
     }
@@ -272,7 +272,7 @@ fn read_config_flag(call: &Invocation) -> Result<String, Failure> {
         None => Ok("{}".to_owned()),
         Some(text) => match text.strip_prefix('@') {
             None => Ok(text.to_owned()),
-            Some(path) => String::from_utf8(super::read(path, TEXT_BYTES_MAX)?)
+            Some(path) => String::from_utf8(super::read(path, INPUT_FILE_BYTES_MAX)?)
                 .map_err(|_| Failure::new(format!("{path} is not UTF-8"))),
         },
     }

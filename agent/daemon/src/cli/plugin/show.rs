@@ -16,11 +16,11 @@ use serde::de::DeserializeOwned;
 use super::single_argument;
 
 /// The number of digest digits shown in tables.
-const SHORT_DIGITS: usize = 12;
+const SHORT_DIGEST_DIGITS: usize = 12;
 
 /// Runs `plugin list`.
 pub fn list(run: &mut Invocation) -> Result<(), Failure> {
-    run.no_args()?;
+    run.reject_positional_args()?;
     let failed = |error| Failure::new(format!("Error listing plugins: {error}"));
     let mut plugins: Vec<PluginView> = read(&run.client()?, "/v1/plugins").map_err(failed)?;
     // A release is listed only if its plugin is gone, so that the operator can remove the orphaned release.
@@ -39,7 +39,7 @@ pub fn list(run: &mut Invocation) -> Result<(), Failure> {
         cells.into_iter().chain([plugin.summary.as_str()]).map(str::to_owned).collect()
     }));
     if !plugins.is_empty() {
-        run.line(&table::format_columns(&rows));
+        run.print_line(&table::format_columns(&rows));
     }
     Ok(())
 }
@@ -54,7 +54,7 @@ pub fn show(run: &mut Invocation) -> Result<(), Failure> {
     let has_report = |nodes: &NodesView| nodes.nodes.iter().any(|node| node.status != Default::default());
     match (&plugin, &nodes) {
         (Some(plugin), _) => show_versions(run, &client, plugin),
-        (None, Ok(Some(nodes))) if has_report(nodes) => run.line(&format!("Plugin {name} is not published.")),
+        (None, Ok(Some(nodes))) if has_report(nodes) => run.print_line(&format!("Plugin {name} is not published.")),
         (None, _) => return Err(Failure::new(format!("There is no plugin {name}"))),
     }
     match nodes {
@@ -79,15 +79,16 @@ fn show_versions(run: &mut Invocation, client: &Client, plugin: &PluginView) {
         ("CreateIndex", plugin.create_index.to_string()),
         ("ModifyIndex", plugin.modify_index.to_string()),
     ];
-    run.line(&table::format_pairs(&pairs.map(|(key, value)| (key.to_owned(), value))));
-    run.line("");
+    run.print_line(&table::format_pairs(&pairs.map(|(key, value)| (key.to_owned(), value))));
+    run.print_line("");
     let mut rows = vec![["Version", "Size", "Published", "Runs", "Digest", "Variants"].map(str::to_owned).to_vec()];
     let releases = client.wait_for(fetch::published(client.api(), &store_name(name)));
     for version in &plugin.versions {
-        let variants = releases.as_ref().ok().and_then(|releases| variants(client, releases.as_ref(), version));
+        let variants =
+            releases.as_ref().ok().and_then(|releases| fetch_variant_list(client, releases.as_ref(), version));
         rows.push(version_row(version, &plugin.digest, variants.unwrap_or_else(|| "unknown".to_owned())));
     }
-    run.line(&table::format_columns(&rows));
+    run.print_line(&table::format_columns(&rows));
     if plugin.versions.iter().all(|version| version.digest != plugin.digest) {
         run.eprint_line(&format!(
             "The digest in the key lictor/plugins/{name} matches no stored version of the plugin. Agents keep \
@@ -97,7 +98,7 @@ fn show_versions(run: &mut Invocation, client: &Client, plugin: &PluginView) {
 }
 
 /// Lists the variants of a version. Returns `None` if its release cannot be read.
-fn variants(client: &Client, releases: Option<&PublishedPlugin>, version: &VersionView) -> Option<String> {
+fn fetch_variant_list(client: &Client, releases: Option<&PublishedPlugin>, version: &VersionView) -> Option<String> {
     let component = Digest::parse(&version.digest).ok()?;
     let Some(release) = releases.and_then(|releases| releases.release_of(&component)) else {
         return Some(dash_if_empty(""));
@@ -111,18 +112,18 @@ fn show_nodes(run: &mut Invocation, view: &NodesView) {
     if !view.nodes.is_empty() {
         let header = ["Node", "State", "Version", "Digest", "Source", "Code", "Detail"].map(str::to_owned).to_vec();
         let rows: Vec<_> = std::iter::once(header).chain(view.nodes.iter().map(node_row)).collect();
-        run.line("");
-        run.line(&table::format_columns(&rows));
+        run.print_line("");
+        run.print_line(&table::format_columns(&rows));
     }
     let counts: Vec<_> = view.counts.iter().map(|(state, count)| format!("{count} {}", state.as_str())).collect();
-    run.line("");
+    run.print_line("");
     match counts.is_empty() {
-        true => run.line("Nodes: none visible. Listing a node requires node:read."),
-        false => run.line(&format!("Nodes: {}", counts.join(", "))),
+        true => run.print_line("Nodes: none visible. Listing a node requires node:read."),
+        false => run.print_line(&format!("Nodes: {}", counts.join(", "))),
     }
     let reported = view.counts.iter().filter(|(state, _)| **state != NodeState::NotReported).map(|(_, count)| count);
     if reported.sum::<usize>() > view.nodes.len() {
-        run.line(&format!("Only the first {} nodes are listed.", view.nodes.len()));
+        run.print_line(&format!("Only the first {} nodes are listed.", view.nodes.len()));
     }
 }
 
@@ -151,13 +152,13 @@ pub fn remove(run: &mut Invocation) -> Result<(), Failure> {
     if answer.status == 404 {
         return Err(Failure::new(format!("There is no plugin {name}")));
     }
-    client.execute(Call::new("DELETE", path)).map_err(failed)?;
+    client.send_expecting_200(Call::new("DELETE", path)).map_err(failed)?;
     // A token that covers only this plugin's key can neither read nor remove the plugin's releases.
     let releases = format!("/v1/plugin/name/{}", store_name(&name));
     if client.send(Call::get(&releases)).map_err(failed)?.status == 200 {
-        client.execute(Call::new("DELETE", releases)).map_err(failed)?;
+        client.send_expecting_200(Call::new("DELETE", releases)).map_err(failed)?;
     }
-    run.line(&format!("Removed plugin {name}"));
+    run.print_line(&format!("Removed plugin {name}"));
     Ok(())
 }
 
@@ -193,7 +194,7 @@ fn read_failure(name: &str, error: String) -> Failure {
 
 fn short_digest(digest: &str) -> &str {
     let digits = digest.strip_prefix("sha256:").unwrap_or(digest);
-    digits.get(..SHORT_DIGITS).unwrap_or(digits)
+    digits.get(..SHORT_DIGEST_DIGITS).unwrap_or(digits)
 }
 
 fn dash_if_empty(text: &str) -> String {

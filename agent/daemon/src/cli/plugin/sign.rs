@@ -15,7 +15,7 @@ use rand::Rng;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::pki_types::pem::PemObject;
 
-use super::package::{SignedFile, compile_release, encode, release_path};
+use super::package::{SignedFile, compile_release, encode_and_sign_release, release_path};
 use super::{read, read_plugin, read_signature, single_argument};
 
 /// The default output file of `keygen`.
@@ -26,7 +26,7 @@ const KEY_BYTES_MAX: u64 = 4096;
 
 /// Runs `plugin keygen`.
 pub fn keygen(run: &mut Invocation) -> Result<(), Failure> {
-    run.no_args()?;
+    run.reject_positional_args()?;
     let path = run.flags.last("out").unwrap_or(KEY_FILE).to_owned();
     let mut seed = [0; 32];
     rand::rng().fill_bytes(&mut seed);
@@ -39,7 +39,7 @@ pub fn keygen(run: &mut Invocation) -> Result<(), Failure> {
     run.eprint_line(&format!(
         "Wrote the private key to {path}. Keep that file secret, and add this public key to plugin_trust:"
     ));
-    run.line(&key_text(&key.public()));
+    run.print_line(&key_text(&key.public()));
     Ok(())
 }
 
@@ -59,7 +59,7 @@ pub fn sign(run: &mut Invocation) -> Result<(), Failure> {
     let out = run.flags.last("out").map_or_else(|| format!("{path}.sig"), str::to_owned);
     std::fs::write(&out, format_sig_file(&key.sign(&digest)))
         .map_err(|error| Failure::new(format!("could not write {out}: {}", go::io_error(&error))))?;
-    run.line(&format!("Signed {digest} with {}: {out}", key_text(&key.public())));
+    run.print_line(&format!("Signed {digest} with {}: {out}", key_text(&key.public())));
     Ok(())
 }
 
@@ -72,8 +72,8 @@ fn write_release(run: &mut Invocation, path: &str, plugin: &SignedFile, key: &Si
     if let Some(earlier) = read_plugin(&out).ok().and_then(|bytes| Release::decode(&bytes).ok()) {
         release.inherit(earlier);
     }
-    encode(&release, key)?.write(&out)?;
-    run.line(&format!("Wrote {} precompiled variants: {out}", release.manifest().variants.len()));
+    encode_and_sign_release(&release, key)?.write(&out)?;
+    run.print_line(&format!("Wrote {} precompiled variants: {out}", release.manifest().variants.len()));
     Ok(())
 }
 
@@ -98,7 +98,7 @@ pub fn verify(run: &mut Invocation) -> Result<(), Failure> {
         Failure::new(format!("{path}: {reason}"))
     };
     signature::check(&digest, Some(&signature), &keys).map_err(failed)?;
-    run.line(&format!("{digest} is signed by {}", key_text(&signature.key)));
+    run.print_line(&format!("{digest} is signed by {}", key_text(&signature.key)));
     Ok(())
 }
 

@@ -18,7 +18,7 @@ use agent_local::plugin::trust::{key_text, signature_text};
 use super::package::SignedFile;
 
 /// The number of consecutive server failures after which the upload is abandoned.
-const FAILURES_MAX: u32 = 30;
+const CONSECUTIVE_FAILURES_MAX: u32 = 30;
 
 /// The backoff after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -70,7 +70,7 @@ impl<'a, 'b> Uploader<'a, 'b> {
             self.upload(file)?;
             match self.send(&build_publish_call(name, &file.digest, file.signature.as_ref(), version, summary))? {
                 response if response.status != 409 => return response.ok().map_err(String::from).map(drop),
-                _ => self.fail(
+                _ => self.record_server_failure(
                     "the servers discarded the upload because other plugins were pushed at the same time".to_owned(),
                 )?,
             }
@@ -88,7 +88,7 @@ impl<'a, 'b> Uploader<'a, 'b> {
     /// Repeats a request until its response is not a server error.
     pub(super) fn send(&mut self, call: &Call) -> Result<RawResponse, String> {
         loop {
-            if let Some(response) = self.attempt(call.clone())? {
+            if let Some(response) = self.send_once(call.clone())? {
                 return Ok(response);
             }
         }
@@ -101,7 +101,7 @@ impl<'a, 'b> Uploader<'a, 'b> {
             self.print_progress(stored, size, &mut percent);
             let end = size.min(stored + CHUNK_BYTES);
             let call = Call::new("PUT", &path).with("offset", stored.to_string()).with("size", size.to_string());
-            match self.attempt(call.body(file.bytes[stored as usize..end as usize].to_vec()))? {
+            match self.send_once(call.body(file.bytes[stored as usize..end as usize].to_vec()))? {
                 Some(response) if response.status != 409 => {
                     response.ok()?;
                     (self.failures, stored) = (0, end);
@@ -119,7 +119,7 @@ impl<'a, 'b> Uploader<'a, 'b> {
     }
 
     /// Sends a request once. Returns `None` after a failure that may be temporary.
-    fn attempt(&mut self, call: Call) -> Result<Option<RawResponse>, String> {
+    fn send_once(&mut self, call: Call) -> Result<Option<RawResponse>, String> {
         let failure = match self.client.wait_for(self.client.api().send(call)) {
             Ok(response) if response.status < 500 => return Ok(Some(response)),
             Ok(response) => Error::from_status(response.status, &response.body),
@@ -127,13 +127,13 @@ impl<'a, 'b> Uploader<'a, 'b> {
             Err(Error::Connect(error)) if self.failures == 0 => return Err(error),
             Err(error) => error,
         };
-        self.fail(failure.to_string())?;
+        self.record_server_failure(failure.to_string())?;
         Ok(None)
     }
 
-    fn fail(&mut self, failure: String) -> Result<(), String> {
+    fn record_server_failure(&mut self, failure: String) -> Result<(), String> {
         self.failures += 1;
-        if self.failures > FAILURES_MAX {
+        if self.failures > CONSECUTIVE_FAILURES_MAX {
             return Err(failure);
         }
         if self.failures == 1 {

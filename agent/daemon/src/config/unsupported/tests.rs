@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::config::schema::{self, Tier};
-use crate::config::{Format, LoadedConfig, decode, finish};
+use crate::config::schema::{self, KeySupport};
+use crate::config::{Format, LoadedConfig, build_loaded_config, decode};
 
 /// Restrictions that are rejected, each with a configuration that requests it.
 const REJECTED_RESTRICTIONS: [(&str, &str); 10] = [
@@ -71,7 +71,8 @@ const TEMPLATE_ONLY_SETTINGS: &str = "exec template_group vault wait";
 
 #[test]
 fn every_setting_without_effect_is_classified() {
-    let keys: BTreeSet<&str> = schema::all().filter(|(_, key)| key.tier != Tier::Used).map(|(path, _)| path).collect();
+    let keys: BTreeSet<&str> =
+        schema::all().filter(|(_, key)| key.tier != KeySupport::Used).map(|(path, _)| path).collect();
     let accepted =
         [ABSENT_FEATURE, ALWAYS_STRICT_SETTINGS, TUNING_SETTINGS, DNS_STALENESS_SETTINGS, TEMPLATE_ONLY_SETTINGS];
     let classified =
@@ -110,7 +111,7 @@ fn the_shortest_acl_cache_lifetime_applies() {
 fn load_server(hcl: &str) -> Result<LoadedConfig, String> {
     let text = format!(r#"data_dir = "/x" bind_addr = "127.0.0.1" server = true {hcl}"#);
     let document = decode("case.hcl", &text, Format::Hcl).expect("known keys");
-    finish(&document, false, &[], Vec::new()).map_err(|error| error.to_string())
+    build_loaded_config(&document, false, &[], Vec::new()).map_err(|error| error.to_string())
 }
 
 #[test]

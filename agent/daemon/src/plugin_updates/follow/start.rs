@@ -5,7 +5,7 @@ use std::sync::Arc;
 use agent_core::digest::Digest;
 use agent_core::plugin::rollout::Rollout;
 use agent_core::plugin::saved::{SavedState, Version};
-use agent_local::plugin::Slot;
+use agent_local::plugin::PluginSlot;
 use agent_local::plugin::settings::Origin;
 use tokio::task::JoinSet;
 
@@ -18,7 +18,7 @@ use crate::plugin_updates::store::origin_text;
 
 impl UpdateLoop {
     /// Activates the last good version, unless a version is already active after a reload.
-    pub(super) async fn start(deps: Deps, slot: Arc<Slot>) -> UpdateLoop {
+    pub(super) async fn start(deps: Deps, slot: Arc<PluginSlot>) -> UpdateLoop {
         let (settings, platform) = (&slot.settings, deps.plugins.options().platform);
         let conditions = Digest::of(format!("{} {platform:?} {settings:?}", env!("CARGO_PKG_VERSION")).as_bytes());
         let saved = deps.store.state(&slot.name, &origin_text(&settings.origin), &conditions).await;

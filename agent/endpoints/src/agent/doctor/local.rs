@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use agent_core::acl::Default as DefaultPolicy;
-use agent_core::acl::enforcement::bootstrap_closed_at;
+use agent_core::acl::enforcement::bootstrap_disabled_index;
 use agent_core::doctor::{
     AclState, Backup, Certificate, CertificateSource, ConfigSummary, Disk, Facts, Failure, Plugin, WaitingTemplate,
 };
 use agent_core::state::State;
-use agent_local::plugin::Slot;
+use agent_local::plugin::PluginSlot;
 use rustix::fs::{StatVfsMountFlags, statvfs};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -31,14 +31,14 @@ pub(super) fn facts(api: &Api, config: ConfigSummary) -> Facts {
         acl: acl_state(api),
         verifies_rpc: match api {
             Api::Server(_) => tls.verify_incoming,
-            Api::Client(_) => tls.verifies() || api.agent_tls.issued_validity().is_some(),
+            Api::Client(_) => tls.has_any_verify_setting() || api.agent_tls.issued_certificate_validity().is_some(),
         },
         backup: api
             .backup
             .load_full()
             .map(|last| Backup { age: last.age + last.measured_at.elapsed(), failures: last.failures }),
         shortages: api.shortages.all(),
-        discoverers: crate::agent::discovery::facts(api),
+        discoverers: crate::agent::discovery::discoverer_doctor_facts(api),
         plugins: slots.values().map(|slot| plugin_facts(slot)).collect(),
         notifiers: match api {
             Api::Server(server) => server.notifiers.statuses(&server.store.snapshot()),
@@ -64,7 +64,7 @@ pub(super) fn facts(api: &Api, config: ConfigSummary) -> Facts {
 }
 
 fn certificate_facts(api: &Api, config: &ConfigSummary) -> Vec<Certificate> {
-    let source = |has_file: bool| match api.agent_tls.issued_validity().filter(|_| !has_file) {
+    let source = |has_file: bool| match api.agent_tls.issued_certificate_validity().filter(|_| !has_file) {
         Some((from_ms, until_ms)) => CertificateSource::BuiltInCa { validity_ms: until_ms.saturating_sub(from_ms) },
         None => CertificateSource::File,
     };
@@ -96,14 +96,14 @@ fn acl_state(api: &Api) -> AclState {
     if let Api::Server(server) = api
         && server.consensus.known_leader().is_some()
         && (!api.access.enforces_acls(&server.store)
-            || settings.primary.is_empty() && server.store.read(bootstrap_closed_at).is_none())
+            || settings.primary.is_empty() && server.store.read(bootstrap_disabled_index).is_none())
     {
         return AclState::NotBootstrapped;
     }
     if settings.default == DefaultPolicy::Deny { AclState::DefaultDeny } else { AclState::DefaultAllow }
 }
 
-fn plugin_facts(slot: &Slot) -> Plugin {
+fn plugin_facts(slot: &PluginSlot) -> Plugin {
     let state = slot.state();
     let error = state.source_error.or(state.refused.map(|(_, reason)| reason));
     Plugin { name: slot.name.clone(), is_running: slot.active_version().is_some(), error }

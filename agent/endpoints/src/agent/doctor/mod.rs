@@ -16,8 +16,8 @@ use crate::Api;
 use crate::routes::{Route, route};
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(here GET "/v1/agent/doctor" => report).needs_agent(Access::Read),
-    route!(GET "/v1/status/server" => servers::status).open(),
+    route!(here GET "/v1/agent/doctor" => report).needs_agent_permission(Access::Read),
+    route!(GET "/v1/status/server" => servers::status).allow_without_token(),
 ];
 
 async fn report(api: &Api, request: &Request) -> Result<Response, ApiError> {
@@ -77,6 +77,6 @@ fn federation_facts(api: &Api) -> Federation {
         replication: replication.collect(),
         is_site: !server.fleet.hubs().is_empty(),
         offline_sites: server.fleet.sites().into_iter().filter(|site| !server.fleet.is_connected(site)).collect(),
-        pending_devices: server.fleet.pending_devices(),
+        pending_devices: server.fleet.pending_device_count(),
     }
 }

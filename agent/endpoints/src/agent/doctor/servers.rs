@@ -22,10 +22,10 @@ use tokio::time::timeout;
 use crate::{Api, ServerApi};
 
 /// The deadline of each probe. All probes run concurrently.
-const TIMEOUT: Duration = Duration::from_secs(3);
+const SERVER_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The maximum number of servers that one request probes.
-const SERVERS_MAX: usize = 32;
+const PROBED_SERVERS_MAX: usize = 32;
 
 /// The response of `/v1/status/server`.
 #[derive(Serialize, Deserialize)]
@@ -69,12 +69,12 @@ pub(super) async fn probe_rpc(api: &Api) -> Vec<ServerProbe> {
             others.insert(server.address);
         }
     }
-    probes.extend(join_all(others.into_iter().take(SERVERS_MAX).map(|address| probe(api, address))).await);
+    probes.extend(join_all(others.into_iter().take(PROBED_SERVERS_MAX).map(|address| probe(api, address))).await);
     probes
 }
 
 async fn probe(api: &Api, address: SocketAddr) -> ServerProbe {
-    let status = timeout(TIMEOUT, request_status(api, address)).await;
+    let status = timeout(SERVER_PROBE_TIMEOUT, request_status(api, address)).await;
     ServerProbe { address, is_self: false, status: status.unwrap_or_else(|_| Err("timed out".to_owned())) }
 }
 
@@ -116,9 +116,10 @@ pub(super) async fn probe_gossip(api: &Api) -> Vec<String> {
     for member in &roster.members {
         let (name, address) = (&*member.profile.name, member.profile.address);
         let is_live_server = member.status == Status::Alive && member.profile.tags.get("role") == Some("consul");
-        if is_live_server && name != api.identity.node_name && probes.len() < SERVERS_MAX {
+        if is_live_server && name != api.identity.node_name && probes.len() < PROBED_SERVERS_MAX {
             probes.push(async move {
-                let is_open = matches!(timeout(TIMEOUT, api.env.network.connect(address)).await, Ok(Ok(_)));
+                let is_open =
+                    matches!(timeout(SERVER_PROBE_TIMEOUT, api.env.network.connect(address)).await, Ok(Ok(_)));
                 (!is_open).then(|| name.to_owned())
             });
         }

@@ -5,7 +5,7 @@
 //! interrupted conversion can therefore be repeated.
 
 use agent_cluster::acl::is_delegated;
-use agent_core::ca::invitation::check_site_of;
+use agent_core::ca::invitation::check_can_be_site_of;
 use agent_core::fleet::invitation::become_hub;
 use agent_core::fleet::registry::{self, Device};
 use agent_core::fleet::wire::ServerInfo;
@@ -38,7 +38,7 @@ async fn own_datacenter_info(api: &ServerApi) -> Result<DatacenterInfo, ApiError
     Ok(DatacenterInfo {
         datacenter: api.identity.datacenter.clone(),
         ca: PinnedCa::new(&server_ca(api).await?),
-        external_ca: api.agent_tls.has_files(),
+        external_ca: api.agent_tls.uses_certificate_files(),
         server: api.fleet.server_info(),
         addresses,
     })
@@ -71,7 +71,7 @@ pub(super) async fn handle_at_hub(api: &ServerApi, request: &Request) -> Result<
         address: member.address,
         since_ms: api.env.clock.wall_ms(),
     };
-    update(api, |state| Ok(registry::convert(state, name, device.clone()))).await?;
+    update(api, |state| Ok(registry::convert_datacenter_to_site(state, name, device.clone()))).await?;
     tracing::info!(site = name, "converted a federated datacenter to a site");
     site_response(api, request)
 }
@@ -106,8 +106,9 @@ pub(super) async fn handle_at_site(api: &ServerApi, request: &Request) -> Result
         return Err(ApiError::denied());
     }
     let DatacenterInfo { datacenter, ca, addresses, .. } = decode(request)?;
-    check_site_of(&datacenter, &api.identity.datacenter, &api.access.settings.primary).map_err(conflict_error)?;
+    check_can_be_site_of(&datacenter, &api.identity.datacenter, &api.access.settings.primary)
+        .map_err(conflict_error)?;
     let own = own_datacenter_info(api).await?;
-    update(api, |state| Ok(hub::convert(state, &datacenter, ca.clone(), addresses.clone()))).await?;
+    update(api, |state| Ok(hub::convert_to_site_op(state, &datacenter, ca.clone(), addresses.clone()))).await?;
     Ok(Response::json(request, false, &own))
 }

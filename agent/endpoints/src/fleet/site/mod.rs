@@ -18,14 +18,14 @@ use serde::de::DeserializeOwned;
 
 use crate::ServerApi;
 use crate::read::{ReadOptions, barrier};
-use crate::routes::{Reach, Route, route};
+use crate::routes::{Route, ServingLocation, route};
 
 const fn operator_read_route(route: Route) -> Route {
     route.needs(Access::Read, Resource::Operator)
 }
 
 const fn operator_write_route(route: Route) -> Route {
-    route.needs(Access::Write, Resource::Operator).with_reach(Reach::Ours)
+    route.needs(Access::Write, Resource::Operator).with_reach(ServingLocation::Ours)
 }
 
 pub(crate) const ROUTES: &[Route] = &[
@@ -111,14 +111,14 @@ async fn remove(api: &ServerApi, request: &Request) -> Result<Response, ApiError
 }
 
 async fn approve(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    admit(api, request, false).await
+    approve_or_replace_site(api, request, false).await
 }
 
 async fn replace(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    admit(api, request, true).await
+    approve_or_replace_site(api, request, true).await
 }
 
-async fn admit(api: &ServerApi, request: &Request, replace: bool) -> Result<Response, ApiError> {
+async fn approve_or_replace_site(api: &ServerApi, request: &Request, replace: bool) -> Result<Response, ApiError> {
     require_acl_write(request)?;
     let (name, fingerprint) = (request.rest(), request.parameter("fingerprint").unwrap_or_default());
     let now_ms = api.env.clock.wall_ms();

@@ -9,14 +9,14 @@ use agent_api::template_state::TemplateStates;
 use agent_cluster::acl::TokenUse;
 use agent_cluster::client::RetryPolicy;
 use agent_cluster::rpc::{CatalogHead, Lane, RequestHead};
-use agent_cluster::wan::fleet::handles_statuses;
+use agent_cluster::wan::fleet::supports_node_statuses;
 use agent_core::backoff::{Backoff, with_jitter};
 use agent_core::ca::identity::{Principal, RpcOperation, is_rpc_authorized};
 use agent_core::fleet::report::{NodeMessage, NodeStatus, Problem, ProblemKind};
 use agent_core::shortage::{CHECK_PREFIX, Shortage};
 use agent_gossip::{Member, Status};
 use agent_http::message::authorize::{Access, Resource};
-use agent_local::plugin::Slot;
+use agent_local::plugin::PluginSlot;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
@@ -72,7 +72,7 @@ pub async fn run(api: Arc<Api>) {
         tokio::select! {
             biased;
             () = outdated => {}
-            () = deliver(&api, &message), if is_needed => {}
+            () = keep_status_request_open(&api, &message), if is_needed => {}
         }
     }
 }
@@ -91,7 +91,7 @@ fn template_problems(states: &TemplateStates) -> Vec<Problem> {
     failing.map(|(destination, error)| problem(ProblemKind::Template, destination, error.to_owned())).collect()
 }
 
-fn plugin_problem(slot: &Slot) -> Option<Problem> {
+fn plugin_problem(slot: &PluginSlot) -> Option<Problem> {
     let state = slot.state();
     let rejection = state.refused.map(|(_, reason)| format!("the selected version was rejected: {reason}"));
     Some(problem(ProblemKind::Plugin, &slot.name, rejection.or(state.source_error)?))
@@ -109,7 +109,7 @@ fn build_node_status(api: &Api) -> NodeStatus {
 }
 
 /// Sends the status to the leader, and sends it again whenever the request ends, so that one request stays open.
-async fn deliver(api: &Api, message: &NodeMessage) {
+async fn keep_status_request_open(api: &Api, message: &NodeMessage) {
     let mut failures = 0;
     loop {
         until_servers_are_upgraded(api).await;
@@ -145,7 +145,7 @@ async fn until_servers_are_upgraded(api: &Api) {
     let is_old_server = |member: &Member| {
         member.status == Status::Alive
             && member.profile.tags.get("role").is_some_and(|role| role == "consul")
-            && !handles_statuses(member)
+            && !supports_node_statuses(member)
     };
     let mut roster = api.gossip.roster();
     while roster.members.iter().any(is_old_server) {
@@ -219,7 +219,7 @@ async fn hold_status_request(
     let leadership = api.consensus.leadership();
     if leadership.is_self {
         let message = postcard::from_bytes(&payload).map_err(|_| StatusError::Malformed)?;
-        return api.fleet.hold_node_status(node, message).await.then_some(()).ok_or(StatusError::NoLeader);
+        return api.fleet.store_node_status_and_wait(node, message).await.then_some(()).ok_or(StatusError::NoLeader);
     }
     let leader = leadership.leader.as_ref().filter(|_| !is_forwarded).ok_or(StatusError::NoLeader)?;
     let head = RequestHead::CatalogAs(token, CatalogHead::Status { node: node.to_owned(), is_forwarded: true });

@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use crate::routes::{Handler, check_route_access, route_of};
 use crate::{Api, ServerApi};
 
-const PREFIX: &str = "/v1/agent/";
+const AGENT_API_PREFIX: &str = "/v1/agent/";
 const FORWARDED_ENDPOINTS: [&str; 4] = ["metrics", "monitor", "plugins", "templates"];
 const FORWARDED_PARAMETERS: [&str; 3] = ["loglevel", "logjson", "pretty"];
 
@@ -44,9 +44,9 @@ pub(super) async fn forward_to_site(
     query.retain(|(name, _)| FORWARDED_PARAMETERS.contains(&name.as_str()));
     let wants_prometheus = endpoint == "metrics" && request.wants_prometheus();
     query.extend(wants_prometheus.then(|| ("format".to_owned(), "prometheus".to_owned())));
-    let target = format!("{PREFIX}{endpoint}?{}", encode_query(&query));
+    let target = format!("{AGENT_API_PREFIX}{endpoint}?{}", encode_query(&query));
     let forwarded = crate::own_api::request(Method::GET, &target, request.authorizer.token(), Bytes::new())?;
-    let response = api.wan.http(RemoteTarget::Datacenter(site), &forwarded, false).await;
+    let response = api.wan.send_remote_http(RemoteTarget::Datacenter(site), &forwarded, false).await;
     let response = response.map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, error.to_string()))?;
     // Do not relay a site's 5xx status, which would look like a failure of this server.
     let status = if response.status.is_success() || response.status.is_client_error() {
@@ -55,11 +55,11 @@ pub(super) async fn forward_to_site(
         StatusCode::BAD_GATEWAY
     };
     let body = match response.body {
-        Content::Whole(bytes) => Content::Whole(ControlFilter::default().apply(&bytes)),
+        Content::Whole(bytes) => Content::Whole(ControlCharacterFilter::default().apply(&bytes)),
         Content::Stream(mut chunks) => {
             let (tx, rx) = mpsc::channel(1);
             tokio::spawn(async move {
-                let mut filter = ControlFilter::default();
+                let mut filter = ControlCharacterFilter::default();
                 while let Some(chunk) =
                     tokio::select! { biased; () = tx.closed() => None, chunk = chunks.recv() => chunk }
                     && tx.send(filter.apply(&chunk)).await.is_ok()
@@ -86,11 +86,11 @@ pub(super) async fn forward_to_site(
 
 /// Replaces the control characters of UTF-8 text, except newlines and tabs, so that a site cannot control a terminal.
 #[derive(Default)]
-struct ControlFilter {
+struct ControlCharacterFilter {
     previous: u8,
 }
 
-impl ControlFilter {
+impl ControlCharacterFilter {
     fn apply(&mut self, chunk: &[u8]) -> Bytes {
         let replaced = chunk.iter().map(|byte| match (std::mem::replace(&mut self.previous, *byte), *byte) {
             (_, b'\n' | b'\t') => *byte,
@@ -110,7 +110,7 @@ pub(crate) fn is_from_hub(request: &Request) -> bool {
         && request.method == Method::GET
         && is_delegated(token)
         && !is_from_site(token)
-        && request.path.strip_prefix(PREFIX).is_some_and(|endpoint| FORWARDED_ENDPOINTS.contains(&endpoint))
+        && request.path.strip_prefix(AGENT_API_PREFIX).is_some_and(|endpoint| FORWARDED_ENDPOINTS.contains(&endpoint))
 }
 
 /// Serves, on a site, a request that the hub forwarded. The caller's permissions apply even if ACLs are disabled here.
@@ -121,7 +121,7 @@ pub(crate) async fn serve_hub_request(server: Arc<ServerApi>, mut request: Reque
     let route = route_of(&request.method, &request.path).ok_or_else(ApiError::denied)?;
     let Handler::Here(handler) = route.handler else { return Err(ApiError::denied()) };
     request.rest_at = request.path.len();
-    crate::identify::identify(&server, &mut request, route).await?;
+    crate::identify::resolve_token_on_server(&server, &mut request, route).await?;
     check_route_access(&server, &request, route)?;
     handler(&Api::Server(server), &request).await
 }
@@ -132,7 +132,7 @@ mod tests {
 
     #[test]
     fn control_characters_are_replaced_even_across_chunks() {
-        let (text, mut filter) = ("a\x1b[2J\r\u{9b}31m\tä€\n".as_bytes(), ControlFilter::default());
+        let (text, mut filter) = ("a\x1b[2J\r\u{9b}31m\tä€\n".as_bytes(), ControlCharacterFilter::default());
         let filtered: Vec<u8> = text.chunks(1).flat_map(|chunk| filter.apply(chunk)).collect();
         assert_eq!(String::from_utf8(filtered).unwrap(), "a [2J \u{a0}31m\tä€\n");
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_api::site::{CauseView, FleetSummary, Health, Labels, SiteStatus, SiteView, timestamp};
-use agent_core::filter::{Family, Filter};
+use agent_core::filter::{Filter, RecordKind};
 use agent_core::fleet::registry::ChangeError;
 use agent_core::fleet::report::{Cause, CauseGroup, SiteQuery, SiteState, group_by_cause};
 use agent_core::state::tables::{Collection, Index};
@@ -93,7 +93,7 @@ fn parse_query(request: &Request, options: &ReadOptions) -> Result<SiteQuery, Ap
         let words: Vec<String> = text.split_whitespace().map(str::to_lowercase).collect();
         (words.len() <= 10).then_some(words)
     };
-    let filter = Filter::compile(Family::Sites, &options.filter);
+    let filter = Filter::compile(RecordKind::Sites, &options.filter);
     Ok(SiteQuery {
         status: parse_optional_parameter(request, "status", "online, offline, pending or removed", status)?,
         labels: labels.ok_or_else(|| ApiError::bad_request("the ?label= parameter must be KEY=VALUE"))?,
@@ -125,7 +125,7 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     let found = run_blocking_query(api, &options, page).await?;
     let (total, sites) = &found.value;
     let views: Vec<SiteView> =
-        sites.iter().map(|site| api.fleet.describe(site, |name| query.selects_service(name))).collect();
+        sites.iter().map(|site| api.fleet.build_site_view(site, |name| query.selects_service(name))).collect();
     let mut response = found.json(api, request, &views);
     response.set_header("x-lictor-total", &total.to_string());
     Ok(response)
@@ -136,7 +136,7 @@ pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response,
     let found =
         run_blocking_query(api, &ReadOptions::parse(api, request)?, || api.fleet.site_state(request.rest())).await?;
     let site = found.value.as_ref().ok_or_else(|| super::api_error(ChangeError::Unknown(request.rest().into())))?;
-    Ok(found.json(api, request, &api.fleet.describe(site, |_| true)))
+    Ok(found.json(api, request, &api.fleet.build_site_view(site, |_| true)))
 }
 
 pub(super) async fn summary(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -155,7 +155,7 @@ fn summarize(sites: &[SiteState], is_hub: bool) -> FleetSummary {
         summary.pending += site.record.pending.len();
         summary.failing += usize::from(health == Some(Health::Failing));
         summary.warning += usize::from(health == Some(Health::Warning));
-        summary.behind += usize::from(site.is_behind());
+        summary.behind += usize::from(site.is_behind_desired_revision());
         if let Some(report) = site.last_report() {
             *summary.revisions.entry(report.applied).or_default() += 1;
         }
@@ -184,7 +184,7 @@ fn cause_view(group: &CauseGroup<'_>) -> CauseView {
         site_count: group.sites.len(),
         sites: listed().map(|site| site.name.clone()).collect(),
         since: timestamp(group.since_ms),
-        since_revision: group.since_revision().map(|(revision, _)| revision),
+        since_revision: group.most_common_onset_revision().map(|(revision, _)| revision),
         detail: listed().find_map(|site| group.cause.detail(site.last_report()?)).unwrap_or_default().to_owned(),
     }
 }

@@ -6,7 +6,7 @@
 
 use agent_cluster::acl::{is_delegated, is_from_site};
 use agent_core::state::{State, plugin};
-use agent_http::message::authorize::DENIED;
+use agent_http::message::authorize::PERMISSION_DENIED_MESSAGE;
 use agent_http::message::{ApiError, Request};
 use hyper::StatusCode;
 
@@ -45,7 +45,7 @@ pub(crate) fn check(api: &ServerApi, request: &Request, route: &Route) -> Result
         return Err(ApiError::new(
             StatusCode::FORBIDDEN,
             format!(
-                "{DENIED}: this ACL request must be sent directly to an agent in datacenter {}",
+                "{PERMISSION_DENIED_MESSAGE}: this ACL request must be sent directly to an agent in datacenter {}",
                 api.identity.datacenter
             ),
         ));
@@ -63,7 +63,7 @@ pub(crate) fn check(api: &ServerApi, request: &Request, route: &Route) -> Result
     }
     if !ROUTES_OPEN_TO_SITES.contains(&(route.method.as_str(), route.pattern)) || request.has("peer") {
         let message = format!(
-            "{DENIED}: a site's access to other datacenters is limited to the KV store, catalog reads \
+            "{PERMISSION_DENIED_MESSAGE}: a site's access to other datacenters is limited to the KV store, catalog reads \
              and plugin downloads"
         );
         return Err(ApiError::new(StatusCode::FORBIDDEN, message));
@@ -88,7 +88,7 @@ pub(crate) fn check_key_write(api: &ServerApi, request: &Request, key: &str) -> 
     match key.strip_prefix(plugin::KEY_PREFIX).filter(|_| is_delegated(request.authorizer.token())) {
         Some(name) if !api.fleet.hub_may_replace_plugin(name) => {
             let message = format!(
-                "{DENIED}: the hub may not replace the plugin {name:?} of datacenter {}: assign the plugin in the \
+                "{PERMISSION_DENIED_MESSAGE}: the hub may not replace the plugin {name:?} of datacenter {}: assign the plugin in the \
                  fleet directory, or add it to fleet.replaceable_plugins on the site's servers",
                 api.identity.datacenter
             );

@@ -33,6 +33,6 @@ impl GatewaySource for AgentSource {
     }
 
     fn record_input(&self, bytes: u64) {
-        self.api.shedding.record_input(bytes);
+        self.api.shedding.record_received_bytes(bytes);
     }
 }

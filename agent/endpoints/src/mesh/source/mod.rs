@@ -146,7 +146,7 @@ impl AgentSource {
 /// Reads the trusted CA roots, which are public and need no token.
 async fn read_roots(server: Arc<ServerApi>, index: Index, wait: Duration) -> Result<Response<Vec<String>>, Error> {
     let found = read_ca(&server, &ReadOptions::blocking(index, wait)).await?;
-    let trusted = found.value.content.known.trusted(server.env.clock.wall_ms());
+    let trusted = found.value.content.known.trusted_roots(server.env.clock.wall_ms());
     Ok(Response { index: found.index, value: trusted.map(|root| root.certificate.clone()).collect() })
 }
 
@@ -242,7 +242,7 @@ impl RemoteDialer for AgentSource {
                 ProxyAddress { service: service.into(), host: host.into(), port: *port, token: self.token().into() };
             match &*self.api {
                 Api::Server(server) => super::proxy::open_remote(server, target, &proxy).await,
-                Api::Client(client) => client.proxy(target, &proxy).await,
+                Api::Client(client) => client.connect_to_remote_proxy(target, &proxy).await,
             }
         })
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_api::Response;
-use agent_core::filter::{Family, Filter};
+use agent_core::filter::{Filter, RecordKind};
 use agent_core::mesh::Kind;
 use agent_core::mesh::chain::{Chain, ChainRequest, Destination};
 use agent_core::mesh::inbound::InboundPolicy;
@@ -53,7 +53,7 @@ pub(super) async fn run<Q: Query>(
     let mut options = ReadOptions::blocking(index, wait);
     let mut token = Box::pin(resolve_authorizer(api, secret)).await?;
     loop {
-        options.index_min = token.resolved().map_or(0, |resolved| resolved.modify_index);
+        options.index_min = token.resolved_permissions().map_or(0, |resolved| resolved.modify_index);
         let result = tokio::select! {
             biased;
             result = query.read(api, &token, &options) => Some(result),
@@ -178,7 +178,7 @@ pub(in crate::mesh) async fn read_instances(
     let Destination { service, filter, only_passing, .. } = destination;
     let listing = Listing {
         datacenter: api.identity.datacenter.clone(),
-        filter: Filter::compile(Family::Health, filter).map_err(ApiError::internal)?,
+        filter: Filter::compile(RecordKind::Health, filter).map_err(ApiError::internal)?,
         near: Near::default(),
         node_meta: BTreeMap::new(),
         tags: Vec::new(),

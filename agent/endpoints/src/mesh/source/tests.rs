@@ -3,7 +3,7 @@
 use agent_api::{Call, Rejection};
 use agent_cluster::acl::{AccessControl, AccessSettings, AgentTokens};
 use agent_core::acl::Default as DefaultPolicy;
-use agent_core::level::{LEVEL, raise_level_command};
+use agent_core::level::{HIGHEST_SUPPORTED_LEVEL, raise_level_command};
 use agent_core::mesh::authority::SpiffeId;
 use agent_runtime::env::Env;
 use futures_util::FutureExt;
@@ -26,7 +26,7 @@ impl MeshFixture {
         let access = AccessControl::new(settings, AgentTokens::default(), Env::real(), ("dc1", "n1"), 1 << 20);
         let api = api_with(Arc::new(access)).await;
         let Api::Server(server) = &*api else { unreachable!("a server") };
-        server.consensus.write(raise_level_command(&server.store.snapshot(), LEVEL)).await.unwrap();
+        server.consensus.write(raise_level_command(&server.store.snapshot(), HIGHEST_SUPPORTED_LEVEL)).await.unwrap();
         let mut world = MeshFixture { api, root: String::new() };
         world.root = json_string(&world.put("acl/bootstrap", json!({})).await["SecretID"]);
         for (port, status) in [(1, "passing"), (2, "warning"), (3, "critical")] {
@@ -87,7 +87,7 @@ async fn assert_same_result<T: PartialEq>(
 
 /// Compares the in-process and HTTP results of every query. Returns whether the token gets the leaf certificate, the
 /// chain and the intentions of `db`, and how many instances the token sees.
-async fn compare(source: &AgentSource) -> (bool, bool, bool, Option<usize>) {
+async fn assert_in_process_matches_http(source: &AgentSource) -> (bool, bool, bool, Option<usize>) {
     assert!(assert_same_result(source, |source| source.roots()).await.is_some());
     for (kind, name) in [(Kind::ServiceDefaults, "DB"), (Kind::ProxyDefaults, "global"), (Kind::Mesh, "global")] {
         assert_same_result(source, |source| source.settings(kind, name)).await;
@@ -123,13 +123,17 @@ async fn in_process_queries_return_the_same_results_as_http_for_every_token() {
             (false, false, false, Some(0)),
         ),
     ] {
-        assert_eq!(compare(&world.source(&world.token(rules).await.0)).await, expected, "{rules}");
+        assert_eq!(
+            assert_in_process_matches_http(&world.source(&world.token(rules).await.0)).await,
+            expected,
+            "{rules}"
+        );
     }
-    assert_eq!(compare(&world.source("unknown")).await, (false, false, false, None));
+    assert_eq!(assert_in_process_matches_http(&world.source("unknown")).await, (false, false, false, None));
     let default = world.source("");
-    assert_eq!(compare(&default).await, (false, false, false, Some(0)));
+    assert_eq!(assert_in_process_matches_http(&default).await, (false, false, false, Some(0)));
     world.api.access.set_token(TokenUse::Default, &world.root);
-    assert_eq!(compare(&default).await, (true, true, true, Some(2)));
+    assert_eq!(assert_in_process_matches_http(&default).await, (true, true, true, Some(2)));
 }
 
 #[tokio::test]

@@ -64,7 +64,7 @@ async fn read_single_head(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<He
     if bytes.is_empty() {
         return Err("EOF".to_owned());
     }
-    let (version, code, status) = read_status(&String::from_utf8_lossy(&bytes)).map_err(transport_error)?;
+    let (version, code, status) = parse_status_line(&String::from_utf8_lossy(&bytes)).map_err(transport_error)?;
     let headers_at = bytes.len();
     loop {
         let line_at = bytes.len();
@@ -76,7 +76,7 @@ async fn read_single_head(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<He
             _ => return Err(transport_error("unexpected EOF".to_owned())),
         }
     }
-    let headers = read_headers(&bytes[headers_at..]);
+    let headers = parse_headers(&bytes[headers_at..]);
     let value = |wanted: &str| {
         let found = headers.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted.as_bytes()));
         found.map(|(_, value)| value.as_slice())
@@ -108,7 +108,7 @@ fn transport_error(why: String) -> String {
 }
 
 /// Parses a status line into the version, the code, and the code with its reason phrase.
-fn read_status(line: &str) -> Result<((u8, u8), u16, String), String> {
+fn parse_status_line(line: &str) -> Result<((u8, u8), u16, String), String> {
     let line = line.trim_end_matches(['\r', '\n']);
     let shown = |text: &str| text.chars().take(QUOTED_CHARS_MAX).collect::<String>();
     let (protocol, status) =
@@ -123,7 +123,7 @@ fn read_status(line: &str) -> Result<((u8, u8), u16, String), String> {
 }
 
 /// Parses header names and values. A line that starts with whitespace continues the previous value.
-fn read_headers(bytes: &[u8]) -> Vec<(&[u8], Vec<u8>)> {
+fn parse_headers(bytes: &[u8]) -> Vec<(&[u8], Vec<u8>)> {
     let mut headers: Vec<(&[u8], Vec<u8>)> = Vec::new();
     for line in bytes.split(|byte| *byte == b'\n') {
         match (line.first(), headers.last_mut()) {

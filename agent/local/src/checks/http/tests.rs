@@ -49,7 +49,7 @@ impl Device {
     }
 
     /// The heads of the requests since the last call.
-    fn heads(&self) -> Vec<String> {
+    fn take_request_heads(&self) -> Vec<String> {
         std::mem::take(&mut self.seen.lock().expect("no test panics in here"))
     }
 }
@@ -90,7 +90,7 @@ async fn unescaped_urls_are_accepted_and_escaped() {
     ] {
         let outcome = run_http_check(&device.url(written), &[]).await;
         assert_eq!(outcome.status, Status::Passing, "{}", outcome.output);
-        assert!(device.heads()[0].starts_with(&format!("GET {sent} HTTP/1.1\r\n")), "{written}");
+        assert!(device.take_request_heads()[0].starts_with(&format!("GET {sent} HTTP/1.1\r\n")), "{written}");
     }
     let outcome = run_http_check("http://a host/", &[]).await;
     assert_eq!(outcome.output, "parse \"http://a host/\": invalid character \" \" in host name");
@@ -105,7 +105,7 @@ async fn redirects_to_unescaped_and_relative_urls_are_followed() {
         })
         .await;
         assert_eq!(run_http_check(&device.url("/start"), &[]).await.status, Status::Passing, "{location}");
-        assert!(device.heads()[1].starts_with(&format!("GET {sent} HTTP/1.1\r\n")), "{location}");
+        assert!(device.take_request_heads()[1].starts_with(&format!("GET {sent} HTTP/1.1\r\n")), "{location}");
     }
 }
 
@@ -119,7 +119,7 @@ async fn header_names_keep_their_configured_case() {
          SOAPAction: \"urn:state\"\r\nuser-agent: me\r\nx-key: k\r\n\r\n",
         device.port
     );
-    assert_eq!(device.heads(), [expected]);
+    assert_eq!(device.take_request_heads(), [expected]);
 }
 
 #[tokio::test]
@@ -130,7 +130,7 @@ async fn header_values_with_line_breaks_are_rejected() {
         let expected = format!("net/http: invalid header field value for {name:?}");
         assert!(outcome.status == Status::Critical && outcome.output.ends_with(&expected), "{}", outcome.output);
     }
-    assert!(device.heads().is_empty(), "nothing was sent");
+    assert!(device.take_request_heads().is_empty(), "nothing was sent");
 }
 
 #[tokio::test]
@@ -146,7 +146,11 @@ async fn a_redirect_to_another_host_drops_credentials() {
     let header = [("Authorization", "Bearer secret"), ("cookie", "secret"), ("X-Key", "secret"), ("X-Zone", "a")];
     let outcome = run_http_check(&device.url(&format!("/{}", device.port)), &header).await;
     assert_eq!(outcome.status, Status::Passing, "{}", outcome.output);
-    let told = device.heads().iter().map(|head| (head.contains("secret"), head.contains("X-Zone"))).collect::<Vec<_>>();
+    let told = device
+        .take_request_heads()
+        .iter()
+        .map(|head| (head.contains("secret"), head.contains("X-Zone")))
+        .collect::<Vec<_>>();
     assert_eq!(told, [(true, true), (false, true)]);
 }
 

@@ -200,7 +200,7 @@ async fn a_server_that_lost_its_disk_still_abstains_after_a_restart() {
     world.cut_power(&ALL_SERVERS).await;
     world.files[0] = FileSystem::default();
     world.start(0).await.unwrap();
-    world.server(0).inner.note_first_leader(Some(log_id(1, 6))).await.unwrap();
+    world.server(0).inner.record_first_leader_index(Some(log_id(1, 6))).await.unwrap();
     world.cut_power(&[0]).await;
 
     world.start(0).await.unwrap();
@@ -225,7 +225,7 @@ async fn a_server_is_not_promoted_while_it_would_abstain() {
     let new = start_new_server(&mut world).await;
     let promote = Change::Promote(new.to_string());
     // The server has received a heartbeat, but no entries.
-    world.server(new).inner.note_first_leader(world.server(0).inner.log.last()).await.unwrap();
+    world.server(new).inner.record_first_leader_index(world.server(0).inner.log.last()).await.unwrap();
     world.stop(new).await;
     world.server(0).change(&Change::Add(server_identity(new))).await.unwrap();
 
@@ -249,7 +249,7 @@ async fn a_new_server_is_not_ready_until_it_has_caught_up() {
     assert!(!store.is_ready() && !store.is_behind());
 
     // The first leader had uncommitted entries that no later leader has.
-    world.server(new).inner.note_first_leader(Some(log_id(1, 99))).await.unwrap();
+    world.server(new).inner.record_first_leader_index(Some(log_id(1, 99))).await.unwrap();
     assert!(store.is_behind());
     world.server(0).change(&Change::Add(server_identity(new))).await.unwrap();
     sleep(IDLE_TIME).await;

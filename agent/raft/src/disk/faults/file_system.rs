@@ -50,7 +50,7 @@ struct Volume {
 }
 
 impl Volume {
-    fn operate(&mut self) -> io::Result<&mut Volume> {
+    fn begin_operation(&mut self) -> io::Result<&mut Volume> {
         match &mut self.operations_left {
             Some(0) => return Err(io::Error::other("the power is off")),
             Some(left) => *left -= 1,
@@ -74,8 +74,8 @@ impl Volume {
         }
     }
 
-    fn change_names(&mut self) -> io::Result<&mut BTreeMap<String, usize>> {
-        self.operate()?;
+    fn begin_directory_change(&mut self) -> io::Result<&mut BTreeMap<String, usize>> {
+        self.begin_operation()?;
         self.unsynced_names.push(self.names.clone());
         Ok(&mut self.names)
     }
@@ -84,7 +84,7 @@ impl Volume {
         if length.saturating_sub(self.inodes[inode].bytes.len()) > self.free_bytes() {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let inode = &mut self.operate()?.inodes[inode];
+        let inode = &mut self.begin_operation()?.inodes[inode];
         inode.lengths.push(inode.bytes.len());
         set_length(&mut inode.bytes, length);
         Ok(inode)
@@ -128,11 +128,11 @@ impl FileSystem {
     }
 
     /// Allows this many more changes and syncs, then fails all of them.
-    pub fn cut_after(&self, operations: u64) {
+    pub fn cut_power_after(&self, operations: u64) {
         self.volume().operations_left = Some(operations);
     }
 
-    pub fn is_cut(&self) -> bool {
+    pub fn is_power_cut(&self) -> bool {
         self.volume().operations_left == Some(0)
     }
 
@@ -141,7 +141,7 @@ impl FileSystem {
         self.volume()
     }
 
-    pub fn syncs(&self) -> u64 {
+    pub fn sync_count(&self) -> u64 {
         self.volume().syncs
     }
 
@@ -247,7 +247,7 @@ impl Directory for FileSystem {
         if mode == Mode::Create {
             let inode = volume.inodes.len();
             volume.inodes.push(Inode::default());
-            let inode = *volume.change_names()?.entry(name.to_owned()).or_insert(inode);
+            let inode = *volume.begin_directory_change()?.entry(name.to_owned()).or_insert(inode);
             volume.resize(inode, 0)?;
         }
         let inode = *volume.names.get(name).ok_or(io::ErrorKind::NotFound)?;
@@ -260,17 +260,17 @@ impl Directory for FileSystem {
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut volume = self.volume();
-        let inode = volume.change_names()?.remove(from).ok_or(io::ErrorKind::NotFound)?;
+        let inode = volume.begin_directory_change()?.remove(from).ok_or(io::ErrorKind::NotFound)?;
         volume.names.insert(to.to_owned(), inode);
         Ok(())
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.volume().change_names()?.remove(name).map(drop).ok_or(io::ErrorKind::NotFound.into())
+        self.volume().begin_directory_change()?.remove(name).map(drop).ok_or(io::ErrorKind::NotFound.into())
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.volume().operate().map(|volume| volume.unsynced_names.clear())
+        self.volume().begin_operation().map(|volume| volume.unsynced_names.clear())
     }
 
     fn free_bytes(&self) -> u64 {
@@ -301,7 +301,7 @@ impl StorageBackend for Handle {
 
     fn sync_data(&self) -> io::Result<()> {
         let mut volume = self.files.volume();
-        volume.operate()?.syncs += 1;
+        volume.begin_operation()?.syncs += 1;
         if volume.has(Fault::LostWrites) {
             let Inode { bytes, dirty, .. } = &mut volume.inodes[self.inode];
             for (start, old) in std::mem::take(dirty) {

@@ -40,7 +40,7 @@ fn assert_survives_every_power_cut(original: &FileSystem) {
     let expected = contents(original).unwrap();
     for cut in 0.. {
         let files = FileSystem::from_files(before.clone());
-        files.cut_after(cut);
+        files.cut_power_after(cut);
         if open::open(&files.dir(), 1 << 20, OnDamage::Fail).is_ok() {
             return assert!(cut > 50);
         }
@@ -76,7 +76,9 @@ fn a_snapshot_inside_the_database_of_format_1_is_migrated() {
     let redb = legacy_database(&files);
     let transaction = redb.begin_write().unwrap();
     let id = 3u64.to_le_bytes();
-    for (key, value) in [(legacy::FORMAT, &[1][..]), (database::SNAPSHOT, b"head"), (database::SNAPSHOT_ID, &id)] {
+    for (key, value) in
+        [(legacy::FORMAT, &[1][..]), (database::SNAPSHOT_KEY, b"head"), (database::SNAPSHOT_ID_KEY, &id)]
+    {
         transaction.open_table(META).unwrap().insert(key, value).unwrap();
     }
     for (number, chunk) in (0..).zip(state.chunks(4)) {
@@ -118,7 +120,7 @@ fn a_newer_format_is_rejected_and_not_repaired() {
     contents(&files).unwrap();
     files.edit(manifest::MANIFEST_FILE_NAMES[1], |block| {
         block[0] += 1;
-        checksum::seal(block);
+        checksum::write_checksum(block);
     });
     let before = files.files();
 

@@ -150,7 +150,7 @@ async fn run_three_server_scenario(seed: u64) -> &'static str {
     }
     world.write(lagging, &[10]).await;
     if world.random.random_bool(0.5) {
-        world.files[victim].cut_after(world.random.random_range(0..30));
+        world.files[victim].cut_power_after(world.random.random_range(0..30));
         world.start_all().await;
         world.write(lagging, &[10]).await;
         world.cut_power(&[victim, witness]).await;
@@ -203,7 +203,7 @@ async fn shut_down(world: &mut SimulatedCluster, ids: &[usize]) {
         1 => sleep(Duration::from_secs(3)).await,
         2 => {}
         _ => {
-            ids.iter().for_each(|id| world.files[*id].cut_after(world.random.random_range(0..30)));
+            ids.iter().for_each(|id| world.files[*id].cut_power_after(world.random.random_range(0..30)));
             run_random_workload(world).await;
         }
     }
@@ -213,9 +213,9 @@ async fn shut_down(world: &mut SimulatedCluster, ids: &[usize]) {
 /// Sometimes cuts the power during a start, which may include a repair.
 async fn interrupted_start(world: &mut SimulatedCluster, id: usize) {
     if world.random.random_bool(0.4) {
-        world.files[id].cut_after(world.random.random_range(0..200));
+        world.files[id].cut_power_after(world.random.random_range(0..200));
         let started = world.start(id).await;
-        assert!(started.is_ok() || world.files[id].is_cut(), "{started:?}");
+        assert!(started.is_ok() || world.files[id].is_power_cut(), "{started:?}");
         world.cut_power(&[id]).await;
     }
 }
@@ -225,7 +225,7 @@ fn damage(world: &mut SimulatedCluster, id: usize) -> BTreeMap<String, String> {
     let mut names = world.files[id].dir().list().unwrap();
     let count = *[1, 1, 1, 2, 3, usize::MAX].choose(&mut world.random).unwrap();
     if count == 1 && world.random.random_bool(0.8) {
-        names.retain(|name| rebuild::is_data(name));
+        names.retain(|name| rebuild::is_log_data_file(name));
     }
     names.shuffle(&mut world.random);
     names.iter().take(count).map(|name| (name.clone(), world.files[id].damage(name, &mut world.random))).collect()

@@ -44,7 +44,9 @@ impl Disk for TimedDisk {
     }
 
     fn submit(&self, op: Op, done: Completion) -> BoxFuture<'_, ()> {
-        if let (Some((committed, op)), Some(writer)) = (self.committed.combine(op), &mut *self.writer.lock().unwrap()) {
+        if let (Some((committed, op)), Some(writer)) =
+            (self.committed.defer_or_attach_commit(op), &mut *self.writer.lock().unwrap())
+        {
             writer.push(committed, op, done);
         }
         let (writer, delay) = (self.writer.clone(), Duration::from_millis(runtime::random() % 5));
@@ -64,7 +66,7 @@ impl Disk for TimedDisk {
     }
 
     fn spool(&self) -> io::Result<Box<dyn Spool>> {
-        Ok(Box::new(SnapshotFile::spool(&self.files.dir())?))
+        Ok(Box::new(SnapshotFile::create_spool(&self.files.dir())?))
     }
 
     fn health(&self) -> Arc<Health> {
@@ -184,7 +186,7 @@ impl SimulatedCluster {
     }
 
     pub async fn cut_power(&mut self, ids: &[usize]) {
-        ids.iter().for_each(|id| self.files[*id].cut_after(0));
+        ids.iter().for_each(|id| self.files[*id].cut_power_after(0));
         for id in ids {
             self.stop(*id).await;
             self.files[*id] = self.files[*id].after_power_cut(&mut self.random);

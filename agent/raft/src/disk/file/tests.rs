@@ -102,13 +102,13 @@ async fn a_power_cut_at_any_point_loses_no_acknowledged_write() {
     let mut cut = 0;
     loop {
         let files = FileSystem::from_files(empty.files());
-        files.cut_after(cut);
+        files.cut_power_after(cut);
         let acknowledged = run_workload(&files).await;
         for seed in 0..3 {
             let images = files.after_power_cut(&mut SmallRng::seed_from_u64(cut * 3 + seed));
             check_recovery(&images, acknowledged, &format!("cut after {cut} operations, seed {seed}")).await;
         }
-        if !files.is_cut() {
+        if !files.is_power_cut() {
             break;
         }
         cut += 1;
@@ -188,10 +188,10 @@ async fn a_lone_write_is_not_delayed_and_concurrent_writes_share_a_sync() {
     let files = initialized_files().await;
     let disk = files.open_disk(pause).await.unwrap();
     let append = |index| Op::Append(vec![(index, Bytes::from([1]))]);
-    let before = files.syncs();
+    let before = files.sync_count();
     let began = tokio::time::Instant::now();
     submit(&disk, append(1)).await;
-    assert!(began.elapsed() < pause && files.syncs() == before + 1);
+    assert!(began.elapsed() < pause && files.sync_count() == before + 1);
 
     // Queue two more writes while one is in progress, so that the writer sees concurrency.
     let waiting = {
@@ -207,10 +207,10 @@ async fn a_lone_write_is_not_delayed_and_concurrent_writes_share_a_sync() {
         answers
     };
     tokio::task::spawn_blocking(move || waiting.iter().for_each(|written| written.unwrap())).await.unwrap();
-    let (before, began) = (files.syncs(), tokio::time::Instant::now());
+    let (before, began) = (files.sync_count(), tokio::time::Instant::now());
     futures_util::future::join_all((5..9).map(|index| submit(&disk, append(index)))).await;
 
-    assert_eq!(files.syncs(), before + 1);
+    assert_eq!(files.sync_count(), before + 1);
     assert!(began.elapsed() >= pause, "the first waits for the others");
 }
 
@@ -219,19 +219,19 @@ async fn the_journal_is_flushed_to_the_database_when_full_or_on_a_read() {
     let files = initialized_files().await;
     let disk = files.open_disk(Duration::ZERO).await.unwrap();
     let entry = |index| (index, Bytes::from(vec![index as u8; 60_000]));
-    let before = files.syncs();
+    let before = files.sync_count();
     for index in 1..8 {
         submit(&disk, Op::Append(vec![entry(index)])).await;
     }
-    assert_eq!(files.syncs(), before + 7, "one sync for each, of the journal");
+    assert_eq!(files.sync_count(), before + 7, "one sync for each, of the journal");
     submit(&disk, Op::Append(vec![entry(8), entry(9)])).await;
-    let after = files.syncs();
+    let after = files.sync_count();
     assert!(after > before + 8);
     submit(&disk, Op::Truncate { from: 9 }).await;
     submit(&disk, Op::Append(vec![entry(9), entry(10)])).await;
 
     assert_eq!(disk.read(1, 99, usize::MAX).await.unwrap(), (1..11).map(|index| entry(index).1).collect::<Vec<_>>());
-    assert!(files.syncs() > after);
+    assert!(files.sync_count() > after);
 }
 
 #[tokio::test]

@@ -90,7 +90,7 @@ fn deep_copy(value: &Value) -> Value {
         Value::List(items) => Value::list(items.iter().map(deep_copy)),
         Value::Map(map) => {
             let entries = map.entries.iter().map(|(key, item)| (key.clone(), deep_copy(item)));
-            Value::map_of(entries.collect(), map.absent.clone())
+            Value::map_with_default(entries.collect(), map.absent.clone())
         }
         other => other.clone(),
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::super::text::{PART_BYTES, join_strings};
+use super::super::text::{SPLIT_PART_COST_BYTES, join_strings};
 use super::super::{ANY_ARGUMENT_COUNT, Function, function, variadic};
 use crate::language::{FunctionError, Key, Value, format_value, memory};
 
@@ -60,18 +60,20 @@ pub const FUNCTIONS: &[Function] = &[
     function("sortAlpha", 1, |_, given| {
         let mut items: Vec<String> = given.list(0)?.iter().map(format_value).collect();
         items.sort();
-        Ok(Value::texts(items))
+        Ok(Value::string_list(items))
     }),
     function("split", 2, |_, given| {
         let (separator, text) = (given.text(0)?, given.text(1)?);
         numbered_parts(split_at_most(&text, &separator, usize::MAX))
     }),
-    function("splitList", 2, |_, given| Ok(Value::texts(split_at_most(&given.text(1)?, &given.text(0)?, usize::MAX)))),
+    function("splitList", 2, |_, given| {
+        Ok(Value::string_list(split_at_most(&given.text(1)?, &given.text(0)?, usize::MAX)))
+    }),
     function("splitn", 3, |_, given| {
         let (separator, most, text) = (given.text(0)?, given.integer(1)?, given.text(2)?);
         numbered_parts(split_at_most(&text, &separator, usize::try_from(most).unwrap_or(usize::MAX)))
     }),
-    function("toStrings", 1, |_, given| Ok(Value::texts(given.list(0)?.iter().map(format_value)))),
+    function("toStrings", 1, |_, given| Ok(Value::string_list(given.list(0)?.iter().map(format_value)))),
     variadic("tuple", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::list(given.0.iter().cloned()))),
     function("uniq", 1, |_, given| {
         let mut found: Vec<Value> = Vec::new();
@@ -106,13 +108,15 @@ fn split_at_most<'t>(text: &'t str, separator: &'t str, most: usize) -> impl Ite
 /// Builds a map of the parts with the keys `_0`, `_1` and so on.
 fn numbered_parts<'t>(parts: impl Iterator<Item = &'t str>) -> Result<Value, FunctionError> {
     let mut named = BTreeMap::new();
-    for (place, part) in parts.enumerate().take_while(|(place, _)| memory::admits(place * PART_BYTES)) {
+    for (place, part) in
+        parts.enumerate().take_while(|(place, _)| memory::check_fits_in_budget(place * SPLIT_PART_COST_BYTES))
+    {
         if place as i64 >= ITEMS_MAX {
             return Err(format!("cannot create a dictionary with more than {ITEMS_MAX} entries").into());
         }
         named.insert(Key::from(format!("_{place}")), Value::from(part));
     }
-    Ok(Value::map_of(named, Value::from("")))
+    Ok(Value::map_with_default(named, Value::from("")))
 }
 
 /// Returns the numbers from `start` up to but excluding `end`.
@@ -127,7 +131,7 @@ pub fn range_with_step(start: i64, end: i64, step: i64) -> Result<Vec<Value>, Fu
     if count > i128::from(ITEMS_MAX) {
         return Err(format!("cannot create a list of more than {ITEMS_MAX} numbers").into());
     }
-    if !memory::admits(count as usize * PART_BYTES) {
+    if !memory::check_fits_in_budget(count as usize * SPLIT_PART_COST_BYTES) {
         return Ok(Vec::new());
     }
     let next = |number: &i64| number.checked_add(step).filter(|next| if step > 0 { *next < end } else { *next > end });

@@ -19,7 +19,7 @@ use super::Function;
 pub use dict::MAP_MODIFYING_FUNCTIONS;
 
 /// The function families. Their functions have the names that Sprig gives them.
-pub const FAMILIES: &[&[Function]] = &[
+pub const FUNCTION_TABLES: &[&[Function]] = &[
     alias::FUNCTIONS,
     convert::FUNCTIONS,
     crypto::FUNCTIONS,

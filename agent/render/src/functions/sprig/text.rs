@@ -4,7 +4,7 @@ use agent_compat::go;
 
 use super::super::arguments::Arguments;
 use super::super::pattern::quote_meta;
-use super::super::text::{PART_BYTES, compile_regex, replace_occurrences, replace_regex_matches};
+use super::super::text::{SPLIT_PART_COST_BYTES, compile_regex, replace_occurrences, replace_regex_matches};
 use super::super::{ANY_ARGUMENT_COUNT, Function, function, variadic};
 use crate::language::memory::{self, text_bytes_max};
 use crate::language::{FunctionError, Value, format_value};
@@ -56,7 +56,7 @@ pub const FUNCTIONS: &[Function] = &[
     function("regexFindAll", 3, |_, given| {
         let (pattern, text) = (compile_regex(&given.text(0)?)?, given.text(1)?);
         let most = usize::try_from(given.integer(2)?).unwrap_or(usize::MAX);
-        Ok(Value::texts(pattern.find_iter(&text).take(most).map(|found| found.as_str())))
+        Ok(Value::string_list(pattern.find_iter(&text).take(most).map(|found| found.as_str())))
     }),
     function("regexMatch", 2, |_, given| Ok(Value::Bool(compile_regex(&given.text(0)?)?.is_match(&given.text(1)?)))),
     function("regexQuoteMeta", 1, |_, given| Ok(Value::from(quote_meta(&given.text(0)?)))),
@@ -70,7 +70,7 @@ pub const FUNCTIONS: &[Function] = &[
     function("regexSplit", 3, |_, given| {
         let (pattern, text) = (compile_regex(&given.text(0)?)?, given.text(1)?);
         let most = usize::try_from(given.integer(2)?).unwrap_or(usize::MAX);
-        Ok(Value::texts(pattern.splitn(&text, most)))
+        Ok(Value::string_list(pattern.splitn(&text, most)))
     }),
     function("repeat", 2, |_, given| {
         let (count, text) = (size_argument(given, 0)?, given.text(1)?);
@@ -176,7 +176,7 @@ fn indent_lines(given: &Arguments<'_>) -> Result<String, FunctionError> {
 /// The words of a name such as `FirstName`, `first_name` or `first name`.
 fn split_into_words(name: &str) -> Vec<String> {
     let mut words: Vec<String> = Vec::new();
-    if !memory::admits(name.len() / 2 * PART_BYTES) {
+    if !memory::check_fits_in_budget(name.len() / 2 * SPLIT_PART_COST_BYTES) {
         return words;
     }
     let letters: Vec<char> = name.chars().collect();

@@ -52,16 +52,16 @@ impl fmt::Display for Version<'_> {
 }
 
 fn parse_version(text: &str) -> Result<Version<'_>, FunctionError> {
-    Version::read(text, false).ok_or_else(|| "invalid semantic version".into())
+    Version::parse_lenient(text, false).ok_or_else(|| "invalid semantic version".into())
 }
 
 /// Whether a version satisfies any `||` alternative of a constraint. `None` if the constraint is invalid.
 fn meets(constraint: &str, version: &Version<'_>) -> Option<bool> {
-    constraint.split("||").try_fold(false, |meets, list| Some(meets_all(list, version)? || meets))
+    constraint.split("||").try_fold(false, |meets, list| Some(satisfies_all_constraints(list, version)? || meets))
 }
 
 /// Whether a version satisfies all comparisons in a list. `None` if the list is invalid.
-fn meets_all(list: &str, version: &Version<'_>) -> Option<bool> {
+fn satisfies_all_constraints(list: &str, version: &Version<'_>) -> Option<bool> {
     let mut words = list.split([' ', ',']).filter(|word| !word.is_empty()).peekable();
     words.peek()?;
     let mut meets = true;
@@ -71,9 +71,9 @@ fn meets_all(list: &str, version: &Version<'_>) -> Option<bool> {
         if bound.is_empty() {
             bound = words.next()?;
         }
-        let bound = Version::read(bound, true)?;
+        let bound = Version::parse_lenient(bound, true)?;
         if operator.is_empty() && words.next_if_eq(&"-").is_some() {
-            let end = Version::read(words.next()?, true)?;
+            let end = Version::parse_lenient(words.next()?, true)?;
             meets &= version.meets(">=", &bound)? && version.meets("<=", &end)?;
         } else {
             meets &= version.meets(operator, &bound)?;
@@ -85,7 +85,7 @@ fn meets_all(list: &str, version: &Version<'_>) -> Option<bool> {
 impl<'t> Version<'t> {
     /// Parses a version that may start with `v` and omit trailing numbers. A constraint may use wildcards for those
     /// numbers.
-    fn read(text: &'t str, is_constraint: bool) -> Option<Self> {
+    fn parse_lenient(text: &'t str, is_constraint: bool) -> Option<Self> {
         let text = text.strip_prefix('v').unwrap_or(text);
         let (text, metadata) = match text.split_once('+') {
             Some((text, metadata)) => (text, Some(metadata)),

@@ -96,10 +96,10 @@ fn a_subscriber_can_use_a_more_verbose_level_than_the_console() {
 fn dropping_a_subscriber_disables_its_log_level() {
     capture_log(&options(Level::Info, false), |stream| {
         let lines = stream.subscribe_to_lines(Level::Debug, false);
-        assert!(stream.shared.wants(Level::Debug, "agent_endpoints"));
+        assert!(stream.shared.is_event_enabled(Level::Debug, "agent_endpoints"));
         drop(lines);
         tracing::debug!(target: "agent_endpoints", "the first that finds nobody");
-        assert!(!stream.shared.wants(Level::Debug, "agent_endpoints"));
+        assert!(!stream.shared.is_event_enabled(Level::Debug, "agent_endpoints"));
     });
 }
 
@@ -131,7 +131,7 @@ fn absent_fields_are_omitted() {
 fn a_log_level_that_is_compiled_out_causes_a_warning() {
     let (stream, _) =
         LogStream::build(&options(Level::Info, false), Arc::new(FixedClock), Box::new(io::sink())).unwrap();
-    let left_out = |wanted, most| stream.shared.compiled_out_warning(wanted, most);
+    let left_out = |wanted, most| stream.shared.warning_if_level_compiled_out(wanted, most);
 
     let said = left_out(Level::Trace, LevelFilter::INFO).unwrap();
 

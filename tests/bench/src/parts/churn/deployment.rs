@@ -11,7 +11,7 @@ use tokio::runtime::Builder;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{LOADERS, address_of, start_client};
+use super::{LOADING_CONNECTIONS, address_of, start_client};
 use crate::caller::AGENT_TIMEOUT;
 use crate::histogram::Histogram;
 use crate::http::send_each_once;
@@ -25,7 +25,7 @@ use crate::wire::{self, Connection};
 pub const DEPLOYMENT: &str = "rolling deployment: write to watcher";
 
 /// The interval between updates, which gives 50 changes per second.
-const INTERVAL: Duration = Duration::from_millis(20);
+const INSTANCE_UPDATE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The number of concurrent writers. Several are needed, so that a slow write does not delay the next write.
 const WRITERS: usize = 25;
@@ -36,7 +36,9 @@ type Responses = Rc<RefCell<Vec<(u64, Instant)>>>;
 /// Measures the latency of every change at every watcher, and the server's CPU time per change.
 pub fn measure_rolling_deployment(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let (server, instances) = (ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?, options.nodes / 10);
-    send_each_once(&server, LOADERS, instances, |number, request| encode_registration(number, "1", request))?;
+    send_each_once(&server, LOADING_CONNECTIONS, instances, |number, request| {
+        encode_registration(number, "1", request)
+    })?;
     let mut clients = (0..options.agents).map(|_| start_client(options, &server)).collect::<io::Result<Vec<_>>>()?;
     clients.iter_mut().try_for_each(ProcessUnderTest::wait_for_leadership)?;
     server.settle()?;
@@ -66,11 +68,17 @@ async fn deploy(
     }
     wait_for_index(1, &responses, &mut watchers).await?;
 
-    let (timer, start, address) = (CpuTimer::start(server.id())?, Instant::now() + 5 * INTERVAL, server.api());
+    let (timer, start, address) =
+        (CpuTimer::start(server.id())?, Instant::now() + 5 * INSTANCE_UPDATE_INTERVAL, server.api());
     // The writes have their own thread, so that reading responses does not delay them.
-    let write = move || Builder::new_current_thread().enable_all().build()?.block_on(update(address, instances, start));
+    let write = move || {
+        Builder::new_current_thread()
+            .enable_all()
+            .build()?
+            .block_on(update_instances_on_schedule(address, instances, start))
+    };
     tokio::task::spawn_blocking(write).await??;
-    let changes = modify_indexes(address).await?;
+    let changes = fetch_modify_index_per_instance(address).await?;
     let last = changes.iter().map(|(_, index)| *index).max().unwrap_or(0);
     wait_for_index(last, &responses, &mut watchers).await?;
     let cpu = timer.elapsed()?;
@@ -87,10 +95,10 @@ async fn deploy(
 
 /// Returns the scheduled time of an update. Latency is measured from that time, even if the write is sent late.
 fn scheduled_time(start: Instant, number: u64) -> Instant {
-    start + INTERVAL * number as u32
+    start + INSTANCE_UPDATE_INTERVAL * number as u32
 }
 
-async fn update(server: SocketAddr, instances: u64, start: Instant) -> io::Result<()> {
+async fn update_instances_on_schedule(server: SocketAddr, instances: u64, start: Instant) -> io::Result<()> {
     let mut writers = JoinSet::new();
     for first in 0..WRITERS as u64 {
         writers.spawn(async move {
@@ -126,13 +134,13 @@ async fn wait_for_index(index: u64, responses: &[Responses], watchers: &mut Join
         if Instant::now() > deadline {
             return Err(io::Error::other(format!("timed out waiting for all watchers to reach index {index}")));
         }
-        sleep(INTERVAL).await;
+        sleep(INSTANCE_UPDATE_INTERVAL).await;
     }
     Ok(())
 }
 
 /// Returns each instance's number, paired with the `ModifyIndex` of its update.
-async fn modify_indexes(server: SocketAddr) -> io::Result<Vec<(u64, u64)>> {
+async fn fetch_modify_index_per_instance(server: SocketAddr) -> io::Result<Vec<(u64, u64)>> {
     let (mut connection, mut request) = (Connection::open(server).await?, Vec::new());
     wire::encode_get(&mut request, format_args!("/v1/health/service/web"));
     exchange(&mut connection, &request).await?;

@@ -16,16 +16,16 @@ use crate::subject::{Mode, ProcessUnderTest};
 /// The report line for the DNS queries.
 pub const EDGE_DNS: &str = "profile edge: DNS while the catalog is listed";
 
-const LISTINGS: Metric = Metric { name: "listings of the catalog", unit: "/s" };
+const CATALOG_LISTING_RATE: Metric = Metric { name: "listings of the catalog", unit: "/s" };
 
-const INTERVAL: Duration = Duration::from_millis(2);
+const DNS_QUERY_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The number of DNS clients, which take turns. A single client would fall ever further behind if an answer took longer
-/// than [`INTERVAL`].
+/// than [`DNS_QUERY_INTERVAL`].
 const CLIENTS: u32 = 8;
 
 /// The API paths that together list every node, service and check.
-const PATHS: [&str; 4] =
+const CATALOG_LISTING_PATHS: [&str; 4] =
     ["/v1/catalog/nodes", "/v1/catalog/services", "/v1/health/state/any", "/v1/health/service/big"];
 
 /// Sends DNS queries at a fixed rate for twice the configured measurement duration.
@@ -36,8 +36,8 @@ pub fn measure_edge_dns_latency(options: &Options, kind: Kind) -> io::Result<Vec
     server.settle()?;
     let (dns, address, start) = (server.dns(), server.address, Instant::now());
     let end = start + 2 * options.length;
-    let lister = thread::spawn(move || list_until(address, end));
-    let client = |number| thread::spawn(move || query_until(dns, start + INTERVAL * number, end));
+    let lister = thread::spawn(move || change_and_list_catalog_until(address, end));
+    let client = |number| thread::spawn(move || query_until(dns, start + DNS_QUERY_INTERVAL * number, end));
     let mut latencies = Histogram::new();
     for client in (0..CLIENTS).map(client).collect::<Vec<_>>() {
         latencies.add(&client.join().map_err(|_| io::Error::other("a DNS client thread panicked"))??);
@@ -48,7 +48,7 @@ pub fn measure_edge_dns_latency(options: &Options, kind: Kind) -> io::Result<Vec
         figure(P50, latencies.quantile(0.5).as_secs_f64() * 1e6),
         figure(P99, latencies.quantile(0.99).as_secs_f64() * 1e6),
         figure(WORST_LATENCY, latencies.longest().as_secs_f64() * 1e3),
-        figure(LISTINGS, f64::from(listings) / start.elapsed().as_secs_f64()),
+        figure(CATALOG_LISTING_RATE, f64::from(listings) / start.elapsed().as_secs_f64()),
     ])
 }
 
@@ -56,7 +56,7 @@ pub fn measure_edge_dns_latency(options: &Options, kind: Kind) -> io::Result<Vec
 fn query_until(dns: SocketAddr, start: Instant, end: Instant) -> io::Result<Histogram> {
     let timer = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
     let (resolver, mut latencies) = (Resolver::new(dns)?, Histogram::new());
-    for due in (0..).map(|number| start + INTERVAL * CLIENTS * number).take_while(|due| *due < end) {
+    for due in (0..).map(|number| start + DNS_QUERY_INTERVAL * CLIENTS * number).take_while(|due| *due < end) {
         // If a query had to wait for the previous answer, measure its latency from its scheduled time. Otherwise, a
         // long stall would affect only one sample.
         let sent = if due <= Instant::now() {
@@ -72,12 +72,12 @@ fn query_until(dns: SocketAddr, start: Instant, end: Instant) -> io::Result<Hist
 }
 
 /// Changes the catalog before each listing, and returns the number of listings.
-fn list_until(server: Ipv4Addr, end: Instant) -> io::Result<u32> {
+fn change_and_list_catalog_until(server: Ipv4Addr, end: Instant) -> io::Result<u32> {
     let (mut writer, mut listings) = (Writer::new(server)?, 0);
     while Instant::now() < end {
         writer.flip_check()?;
-        writer.retag()?;
-        PATHS.iter().try_for_each(|path| writer.caller.get(path).map(drop))?;
+        writer.change_service_tags()?;
+        CATALOG_LISTING_PATHS.iter().try_for_each(|path| writer.caller.get(path).map(drop))?;
         listings += 1;
     }
     Ok(listings)

@@ -26,10 +26,10 @@ const INSTANCES_PER_NODE: u64 = 10;
 const NODES_PER_TRANSACTION: u64 = 3;
 
 /// The number of connections that load the data.
-const LOADERS: usize = 8;
+const LOADING_CONNECTIONS: usize = 8;
 
 fn load_catalog(server: &ProcessUnderTest, nodes: u64) -> io::Result<()> {
-    send_each_once(server, LOADERS, nodes.div_ceil(NODES_PER_TRANSACTION), move |number, request| {
+    send_each_once(server, LOADING_CONNECTIONS, nodes.div_ceil(NODES_PER_TRANSACTION), move |number, request| {
         let numbers = (number * NODES_PER_TRANSACTION..nodes).take(NODES_PER_TRANSACTION as usize);
         let operations: Value = numbers.flat_map(|node| node_operations(node, nodes)).collect();
         wire::encode_put(request, format_args!("/v1/txn"), operations.to_string().as_bytes());
@@ -92,7 +92,7 @@ impl Writer {
     }
 
     /// Changes the tags of a service.
-    fn retag(&mut self) -> io::Result<()> {
+    fn change_service_tags(&mut self) -> io::Result<()> {
         self.writes += 1;
         self.register("Service", json!({"ID": "retagged", "Service": "retagged", "Tags": [self.writes.to_string()]}))
     }

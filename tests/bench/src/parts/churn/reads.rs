@@ -7,19 +7,19 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::{LOADERS, Resolver, Writer, load_catalog, start_client};
+use super::{LOADING_CONNECTIONS, Resolver, Writer, load_catalog, start_client};
 use crate::caller::SetupClient;
 use crate::crowd::{WatchMethod, WatcherPool};
 use crate::http::send_each_once;
 use crate::options::{Kind, Options};
 use crate::process::CpuTimer;
-use crate::report::{ANONYMOUS, CPU, Figure, Metric, bytes_to_mib};
+use crate::report::{ANONYMOUS_MEMORY, CPU, Figure, Metric, bytes_to_mib};
 use crate::subject::{Mode, ProcessUnderTest, Target};
 use crate::wire;
 
 /// The names of a report line for the small and the large catalog.
 #[derive(Clone, Copy)]
-pub struct Line {
+pub struct ReportLineNames {
     /// The name for the small catalog.
     pub small: &'static str,
     /// The name for the large catalog.
@@ -28,36 +28,36 @@ pub struct Line {
 
 macro_rules! sized {
     ($name:literal) => {
-        Line { small: concat!("small catalog: ", $name), large: concat!("large catalog: ", $name) }
+        ReportLineNames { small: concat!("small catalog: ", $name), large: concat!("large catalog: ", $name) }
     };
 }
 
 /// The report line for the catalog's size and memory.
-pub const CATALOG: Line = sized!("after loading");
+pub const CATALOG: ReportLineNames = sized!("after loading");
 /// The report line for a write without a read.
-pub const WRITE: Line = sized!("write only");
+pub const WRITE: ReportLineNames = sized!("write only");
 /// The report line for reading the large service's passing instances.
-pub const PASSING: Line = sized!("write + health/service?passing");
+pub const PASSING: ReportLineNames = sized!("write + health/service?passing");
 /// The report line for a filter that selects 4% of the large service's instances.
-pub const FILTER: Line = sized!("write + health/service?filter");
+pub const FILTER: ReportLineNames = sized!("write + health/service?filter");
 /// The report line for a DNS query for the large service's addresses.
-pub const DNS: Line = sized!("write + DNS A query");
+pub const DNS: ReportLineNames = sized!("write + DNS A query");
 /// The report line for listing the service names.
-pub const SERVICES: Line = sized!("write + catalog/services");
+pub const SERVICES: ReportLineNames = sized!("write + catalog/services");
 /// The report line for listing the critical checks, of which there is at most one.
-pub const CRITICAL: Line = sized!("write + health/state/critical");
+pub const CRITICAL: ReportLineNames = sized!("write + health/state/critical");
 /// The report line for a key listing with 11 results.
-pub const KEYS: Line = sized!("write + kv?keys&separator=/");
+pub const KEYS: ReportLineNames = sized!("write + kv?keys&separator=/");
 /// The report line for blocking queries through a client agent.
-pub const WATCHERS: Line = sized!("write, 10 watchers on a client agent");
+pub const WATCHERS: ReportLineNames = sized!("write, 10 watchers on a client agent");
 /// The report line for blocking queries with `?cached` through a client agent.
-pub const CACHED_WATCHERS: Line = sized!("write, 10 ?cached watchers on a client agent");
+pub const CACHED_WATCHERS: ReportLineNames = sized!("write, 10 ?cached watchers on a client agent");
 /// The report line for DNS queries to a client agent.
-pub const CLIENT_DNS: Line = sized!("DNS through a client agent, no change");
+pub const CLIENT_DNS: ReportLineNames = sized!("DNS through a client agent, no change");
 
 /// The bytes that the server sends to the client agent for each change.
-pub const SENT: Metric = Metric { name: "sent to the client agent", unit: "KiB each" };
-const NODES: Metric = Metric { name: "size", unit: "nodes" };
+pub const BYTES_SENT_PER_CHANGE: Metric = Metric { name: "sent to the client agent", unit: "KiB each" };
+const CATALOG_SIZE_METRIC: Metric = Metric { name: "size", unit: "nodes" };
 
 const WATCHER_COUNT: usize = 10;
 const WATCHED_CHANGES: u32 = 6;
@@ -65,7 +65,7 @@ const KEYS_PER_NODE: u64 = 20;
 const KEYS_PER_TRANSACTION: u64 = 50;
 
 /// The duration for which each operation is repeated. An operation also runs at least [`REPETITIONS_MIN`] times.
-const WINDOW: Duration = Duration::from_secs(1);
+const MEASUREMENT_DURATION: Duration = Duration::from_secs(1);
 const REPETITIONS_MIN: u32 = 10;
 
 /// Measures the small and the large catalog, each on a new server.
@@ -73,24 +73,27 @@ pub fn measure_reads_after_writes(options: &Options, kind: Kind) -> io::Result<V
     let mut figures = Vec::new();
     for is_large in [false, true] {
         let nodes = if is_large { options.nodes } else { options.nodes / 10 };
-        for (Line { small, large }, metric, value) in measure(options, kind, nodes)? {
+        for (ReportLineNames { small, large }, metric, value) in measure(options, kind, nodes)? {
             figures.push(Figure { line: if is_large { large } else { small }, metric, value });
         }
     }
     Ok(figures)
 }
 
-fn measure(options: &Options, kind: Kind, nodes: u64) -> io::Result<Vec<(Line, Metric, f64)>> {
+fn measure(options: &Options, kind: Kind, nodes: u64) -> io::Result<Vec<(ReportLineNames, Metric, f64)>> {
     let server = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     load_catalog(&server, nodes)?;
     server.settle()?;
-    let mut found = vec![(CATALOG, NODES, nodes as f64), (CATALOG, ANONYMOUS, bytes_to_mib(server.usage()?.anonymous))];
+    let mut found = vec![
+        (CATALOG, CATALOG_SIZE_METRIC, nodes as f64),
+        (CATALOG, ANONYMOUS_MEMORY, bytes_to_mib(server.usage()?.anonymous)),
+    ];
     let (mut writer, mut reader) = (Writer::new(server.address)?, SetupClient::new(server.address)?);
     found.push((WRITE, CPU, cpu_us_per_operation(&server, || writer.flip_check())?));
-    let reads: [(Line, fn(&mut Writer) -> io::Result<()>, &str); 4] = [
+    let reads: [(ReportLineNames, fn(&mut Writer) -> io::Result<()>, &str); 4] = [
         (PASSING, Writer::flip_check, "/v1/health/service/big?passing"),
         (FILTER, Writer::flip_check, "/v1/health/service/big?filter=Service.Meta.v==%222%22"),
-        (SERVICES, Writer::retag, "/v1/catalog/services"),
+        (SERVICES, Writer::change_service_tags, "/v1/catalog/services"),
         (CRITICAL, Writer::flip_check, "/v1/health/state/critical"),
     ];
     for (line, write, path) in reads {
@@ -114,7 +117,7 @@ fn measure(options: &Options, kind: Kind, nodes: u64) -> io::Result<Vec<(Line, M
 /// Returns the server's CPU time for one operation, in microseconds. The first two runs are a warm-up.
 fn cpu_us_per_operation(server: &ProcessUnderTest, mut operation: impl FnMut() -> io::Result<()>) -> io::Result<f64> {
     operation().and_then(|()| operation())?;
-    let (timer, end, mut count) = (CpuTimer::start(server.id())?, Instant::now() + WINDOW, 0);
+    let (timer, end, mut count) = (CpuTimer::start(server.id())?, Instant::now() + MEASUREMENT_DURATION, 0);
     while count < REPETITIONS_MIN || Instant::now() < end {
         operation()?;
         count += 1;
@@ -126,7 +129,7 @@ fn measure_through_client(
     options: &Options,
     server: &ProcessUnderTest,
     writer: &mut Writer,
-) -> io::Result<Vec<(Line, Metric, f64)>> {
+) -> io::Result<Vec<(ReportLineNames, Metric, f64)>> {
     let mut client = start_client(options, server)?;
     client.wait_for_leadership()?;
     let resolver = Resolver::new(client.dns())?;
@@ -134,7 +137,7 @@ fn measure_through_client(
     cpu_us_per_operation(server, || resolver.resolve())?;
     server.settle()?;
     let mut found = vec![(CLIENT_DNS, CPU, cpu_us_per_operation(server, || resolver.resolve())?)];
-    let paths: [(Line, fn(usize) -> String); 2] = [
+    let paths: [(ReportLineNames, fn(usize) -> String); 2] = [
         (WATCHERS, |_| "/v1/health/service/big?stale".to_owned()),
         (CACHED_WATCHERS, |_| "/v1/health/service/big?stale&cached".to_owned()),
     ];
@@ -152,7 +155,7 @@ fn measure_through_client(
         found.push((line, CPU, each(timer.elapsed()?.as_secs_f64() * 1e6)));
         let sent = rpc_bytes_sent(server)?.checked_sub(sent_before).filter(|sent| *sent > 0);
         let sent = sent.ok_or_else(|| io::Error::other("ss reports no traffic to the client agent"))?;
-        found.push((line, SENT, each(sent as f64 / 1024.0)));
+        found.push((line, BYTES_SENT_PER_CHANGE, each(sent as f64 / 1024.0)));
         // The watchers end with their next response.
         drop(watchers);
         writer.flip_check()?;
@@ -171,7 +174,7 @@ fn rpc_bytes_sent(server: &ProcessUnderTest) -> io::Result<u64> {
 
 /// Writes keys in 10 directories.
 fn load_keys(server: &ProcessUnderTest, count: u64) -> io::Result<()> {
-    send_each_once(server, LOADERS, count.div_ceil(KEYS_PER_TRANSACTION), |number, request| {
+    send_each_once(server, LOADING_CONNECTIONS, count.div_ceil(KEYS_PER_TRANSACTION), |number, request| {
         let set = |key| json!({"KV": {"Verb": "set", "Key": format!("tree/{}/{number}/{key}", number % 10)}});
         let operations: Value = (0..KEYS_PER_TRANSACTION).map(set).collect();
         wire::encode_put(request, format_args!("/v1/txn"), operations.to_string().as_bytes());

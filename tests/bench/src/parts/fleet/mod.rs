@@ -18,7 +18,7 @@ use crate::cluster::Cluster;
 use crate::options::{Kind, Options};
 use crate::process::peak_resident;
 use crate::report::{
-    CONNECTION_COUNT, CPU_PERCENT, Figure, MEMORY_PER_ITEM, Metric, RESIDENT, TIME, WORST_LATENCY, bytes_to_mib,
+    CONNECTION_COUNT, CPU_PERCENT, Figure, MEMORY_PER_ITEM, Metric, RESIDENT_MEMORY, TIME, WORST_LATENCY, bytes_to_mib,
 };
 use crate::subject::{Mode, ProcessUnderTest, Target};
 
@@ -30,7 +30,7 @@ pub const RESTART: &str = "kill -9 and restart of the hub, until all sites are b
 pub const LOSS: &str = "kill -9 of the leader of 3 hub servers, until its sites have moved";
 
 /// The peak resident memory since the process started.
-pub const PEAK: Metric = Metric { name: "peak resident memory", unit: "MiB" };
+pub const PEAK_RESIDENT_MEMORY: Metric = Metric { name: "peak resident memory", unit: "MiB" };
 /// Local requests that failed while sites were reconnecting.
 pub const FAILED_LOCAL_REQUESTS: Metric = Metric { name: "failed local requests", unit: "requests" };
 /// Sites that lost their connection to a running server.
@@ -53,7 +53,7 @@ pub fn measure_fleet(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
 
 /// Runs `serve-sites INVITATION COUNT`: connects simulated sites to another hub until the process is killed.
 pub fn serve_sites(mut arguments: impl Iterator<Item = String>) -> io::Result<bool> {
-    let invitation = arguments.next().and_then(|text| Invitation::for_site(&text));
+    let invitation = arguments.next().and_then(|text| Invitation::parse_site_invitation(&text));
     let parsed = invitation.zip(arguments.next().and_then(|text| text.parse().ok()));
     let (invitation, count) =
         parsed.ok_or_else(|| io::Error::other("serve-sites needs a site invitation and a count"))?;
@@ -77,7 +77,7 @@ fn measure_one_server_hub(options: &Options, kind: Kind) -> io::Result<Vec<Figur
         (CONNECTION_COUNT, count_connections(&sites, |_| true) as f64),
         (DROPPED_SITES, (options.sites - count_connections(&sites, |connection| connection.since <= enrolled)) as f64),
         (SITES_OVER_TCP, count_connections(&sites, |connection| connection.transport == Transport::Tcp) as f64),
-        (RESIDENT, bytes_to_mib(after.resident)),
+        (RESIDENT_MEMORY, bytes_to_mib(after.resident)),
         (MEMORY_PER_ITEM, after.anonymous.saturating_sub(empty.anonymous) as f64 / 1024.0 / options.sites as f64),
         (CPU_PERCENT, 100.0 * (after.cpu - before.cpu).div_duration_f64(IDLE_PERIOD)),
     ];
@@ -93,7 +93,7 @@ fn restart(options: &Options, hub: &mut ProcessUnderTest, sites: &Sites) -> io::
     hub.crash_and_restart(options)?;
     hub.wait_for_leadership()?;
     let (mut failed, mut worst) = (0, Duration::ZERO);
-    while !are_connected(options, sites, killed, |connection| connection.since > killed)? {
+    while !are_all_sites_connected(options, sites, killed, |connection| connection.since > killed)? {
         let sent = Instant::now();
         failed += u32::from(hub.caller.put("/v1/kv/local", b"x").is_err());
         failed += u32::from(hub.caller.get("/v1/kv/local").is_err());
@@ -105,7 +105,7 @@ fn restart(options: &Options, hub: &mut ProcessUnderTest, sites: &Sites) -> io::
         (FAILED_LOCAL_REQUESTS, failed.into()),
         (WORST_LATENCY, worst.as_secs_f64() * 1e3),
         (SITES_OVER_TCP, count_connections(sites, |connection| connection.transport == Transport::Tcp) as f64),
-        (PEAK, bytes_to_mib(peak_resident(hub.id())?)),
+        (PEAK_RESIDENT_MEMORY, bytes_to_mib(peak_resident(hub.id())?)),
     ];
     Ok(figures_for_line(RESTART, &values))
 }
@@ -119,7 +119,7 @@ fn measure_three_server_hub(options: &Options, kind: Kind) -> io::Result<Vec<Fig
     let (address, killed) = (victim.address, Instant::now());
     let moved = count_connections(&sites, |connection| connection.server == address);
     victim.kill()?;
-    while !are_connected(options, &sites, killed, |connection| connection.server != address)? {
+    while !are_all_sites_connected(options, &sites, killed, |connection| connection.server != address)? {
         cluster.servers[0].pause(POLL_INTERVAL);
     }
     let dropped = count_connections(&sites, |connection| connection.since > killed).saturating_sub(moved);
@@ -133,10 +133,11 @@ fn measure_three_server_hub(options: &Options, kind: Kind) -> io::Result<Vec<Fig
 fn enroll(options: &Options, hub: &ProcessUnderTest) -> io::Result<Sites> {
     let flags = [format!("-http-addr={}", hub.api()), format!("-uses={}", options.sites)];
     let output = Command::new(&options.lictor).args(["invite", "-site", "-names=shop-*"]).args(flags).output()?;
-    let invitation = String::from_utf8_lossy(&output.stdout).split_whitespace().find_map(Invitation::for_site);
+    let invitation =
+        String::from_utf8_lossy(&output.stdout).split_whitespace().find_map(Invitation::parse_site_invitation);
     let failure = || io::Error::other(format!("invite -site failed: {}", String::from_utf8_lossy(&output.stderr)));
     let (sites, started) = (Sites::start(options.sites, &invitation.ok_or_else(failure)?)?, Instant::now());
-    while !are_connected(options, &sites, started, |_| true)? {
+    while !are_all_sites_connected(options, &sites, started, |_| true)? {
         hub.pause(POLL_INTERVAL);
     }
     Ok(sites)
@@ -144,7 +145,7 @@ fn enroll(options: &Options, hub: &ProcessUnderTest) -> io::Result<Sites> {
 
 /// Returns whether every site has a connection that satisfies the condition. Fails once [`CONNECT_TIMEOUT`] has passed
 /// since `started`.
-fn are_connected(
+fn are_all_sites_connected(
     options: &Options,
     sites: &Sites,
     started: Instant,

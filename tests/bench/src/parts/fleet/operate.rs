@@ -37,7 +37,7 @@ const TRAILING_TRAFFIC_WAIT: Duration = Duration::from_secs(3);
 const QUERIES: usize = 20;
 
 /// Applies a fleet revision in which one key's value is `character` repeated to 1 KiB.
-fn apply(options: &Options, hub: &ProcessUnderTest, character: &str) -> io::Result<()> {
+fn apply_fleet_revision(options: &Options, hub: &ProcessUnderTest, character: &str) -> io::Result<()> {
     let (directory, value) = (tempfile::tempdir()?, character.repeat(1024));
     let text =
         format!(r#"assignment "all" {{ keys "config/" {{ values = {{ prices = "{value}", currency = "EUR" }} }} }}"#);
@@ -70,7 +70,7 @@ fn wait_until_revision_reported(hub: &mut ProcessUnderTest, revision: u64, count
 
 /// Gives every site its first revision.
 pub(super) fn prepare(options: &Options, hub: &mut ProcessUnderTest) -> io::Result<()> {
-    apply(options, hub, "a")?;
+    apply_fleet_revision(options, hub, "a")?;
     wait_until_revision_reported(hub, 1, options.sites)
 }
 
@@ -81,7 +81,7 @@ pub(super) fn measure_fleet_change(
 ) -> io::Result<Vec<Figure>> {
     let most = (options.sites * 99).div_ceil(100);
     let (bytes, started) = (sites.status().wan_bytes(), Instant::now());
-    apply(options, hub, "b")?;
+    apply_fleet_revision(options, hub, "b")?;
     wait_until_revision_reported(hub, 2, most)?;
     let reported = started.elapsed();
     wait_until_revision_reported(hub, 2, options.sites)?;

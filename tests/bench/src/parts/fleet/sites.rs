@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::state::{self, read, write};
 
 /// The number of loopback addresses and UDP sockets. The sites share them, because each QUIC endpoint reserves 3 MB.
-const ADDRESSES: usize = 250;
+const SHARED_LOOPBACK_ADDRESSES: usize = 250;
 
 /// The interval between site starts for each server of the hub.
 const START_INTERVAL: Duration = Duration::from_millis(10);
@@ -59,7 +59,7 @@ impl Status {
         let total = |TrafficCounters { bytes_sent, bytes_received, datagrams, .. }| {
             bytes_sent + bytes_received + datagrams * IP_AND_UDP_HEADER_BYTES
         };
-        self.uplinks.values().map(|uplink| total(uplink.counts())).sum()
+        self.uplinks.values().map(|uplink| total(uplink.traffic_counters())).sum()
     }
 }
 
@@ -96,11 +96,11 @@ fn spawn_sites(
     for number in 0..count {
         let name = format!("shop-{number}");
         let tls = create_site_tls(&name, env.clock.wall_ms())?;
-        if number < ADDRESSES {
+        if number < SHARED_LOOPBACK_ADDRESSES {
             let address = (Ipv4Addr::new(127, 255, number as u8, 1), 0).into();
             endpoints.push(Quic::listen(&env, address, &[], &tls, &reset_key::load(None, &env)?)?);
         }
-        let endpoint = &mut endpoints[number % ADDRESSES];
+        let endpoint = &mut endpoints[number % SHARED_LOOPBACK_ADDRESSES];
         endpoint.renew(&tls)?;
         let version = env!("CARGO_PKG_VERSION").to_owned();
         let hello = Hello {

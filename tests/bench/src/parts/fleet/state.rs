@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
-use agent_core::fleet::delivery::{BundlePosition, Update};
+use agent_core::fleet::delivery::{BundleVersion, Update};
 use agent_core::fleet::desired::{Bundle, RevisionId};
 use agent_core::fleet::report::{Pacer, Problem, ProblemKind, Report, ReportUpdate, ServiceHealth, Step};
 use agent_core::fleet::wire::SiteRequest;
@@ -76,7 +76,7 @@ pub(super) async fn run(
     // The applied revision, whether the site has converged, and the hub's last request.
     let (state, mut changes) = watch::channel((bundle.revision, true, 0));
     let following = async {
-        write(&mut updates, postcard::to_allocvec(&SiteRequest::Follow(BundlePosition::of(bundle)))).await?;
+        write(&mut updates, postcard::to_allocvec(&SiteRequest::Follow(BundleVersion::of(bundle)))).await?;
         loop {
             let update: Update = postcard::from_bytes(&read(&mut updates).await?).map_err(io::Error::other)?;
             update.apply_to(bundle).map_err(io::Error::other)?;

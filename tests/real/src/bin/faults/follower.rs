@@ -110,7 +110,7 @@ impl KvSubscriber {
         let request =
             format!("GET /v1/kv/{prefix}?recurse&stream HTTP/1.1\r\nHost: agent\r\nLast-Event-ID: {last}\r\n\r\n");
         connection.send(request.as_bytes())?;
-        let status = connection.head()?.status;
+        let status = connection.read_response_head()?.status;
         if status != 200 {
             let refused = (status < 500).then(|| format!("{} was refused with {status}", self.copy));
             self.record.record_violation(refused.map_or(Ok(()), Err));
@@ -119,7 +119,7 @@ impl KvSubscriber {
         self.copy.lock_state().streams += 1;
         let (mut text, mut events) = (Vec::new(), 0);
         while events < events_max {
-            match connection.chunk()? {
+            match connection.read_chunk()? {
                 last if last.is_empty() => return Err(io::ErrorKind::UnexpectedEof.into()),
                 chunk => text.extend(chunk),
             }
@@ -148,7 +148,7 @@ impl KvSubscriber {
             // Compare only if the replica already includes the last change under the prefix.
             if told.index >= index {
                 told.compared += 1;
-                let differences = told.differences(&entries);
+                let differences = told.check_entries_equal(&entries);
                 drop(told);
                 self.record.record_violation(
                     differences.map_err(|what| format!("{}, differs after index {index}:{what}", self.copy)),
@@ -161,7 +161,7 @@ impl KvSubscriber {
 
 impl ReplicaState {
     /// Returns an error that lists the keys that differ from `should`.
-    fn differences(&self, should: &BTreeMap<String, Value>) -> Result<(), String> {
+    fn check_entries_equal(&self, should: &BTreeMap<String, Value>) -> Result<(), String> {
         let names: BTreeSet<&String> = self.entries.keys().chain(should.keys()).collect();
         let shown = |entry: Option<&Value>| entry.map_or("nothing".to_owned(), Value::to_string);
         let differ = names.into_iter().filter(|name| self.entries.get(*name) != should.get(*name));
@@ -215,7 +215,7 @@ impl KvReplica {
             let is_older = |told: &mut ReplicaState| told.index < index;
             let told = self.is_newer.wait_timeout_while(self.lock_state(), DELIVERY_TIMEOUT, is_older);
             let told = told.unwrap_or_else(PoisonError::into_inner).0;
-            let (at, differences) = (told.index, told.differences(&entries));
+            let (at, differences) = (told.index, told.check_entries_equal(&entries));
             drop(told);
             // Retry if the index has changed. A write that timed out at the client may have been applied after the
             // first read.

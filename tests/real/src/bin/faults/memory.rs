@@ -48,7 +48,7 @@ impl PeakMemoryTracker {
         }
     }
 
-    fn budget(&self, place: usize) -> u64 {
+    fn budget_kib(&self, place: usize) -> u64 {
         if place < self.servers { SERVER_MEMORY_MAX_KIB } else { CLIENT_MEMORY_MAX_KIB }
     }
 
@@ -59,7 +59,7 @@ impl PeakMemoryTracker {
     /// Returns a message for each agent that exceeded its budget.
     pub fn budget_violations(&self) -> Vec<String> {
         let over = |(place, most): (usize, &MemoryUsage)| {
-            let (most, budget) = (most.anonymous, self.budget(place));
+            let (most, budget) = (most.anonymous, self.budget_kib(place));
             (most > budget).then(|| format!("{} had {most} KiB of its own, and {budget} are allowed", self.name(place)))
         };
         self.most.iter().enumerate().filter_map(over).collect()
@@ -68,7 +68,7 @@ impl PeakMemoryTracker {
     /// Returns a report with one line per agent.
     pub fn report(&self) -> String {
         let line = |(place, most): (usize, &MemoryUsage)| {
-            let (name, budget) = (self.name(place), self.budget(place));
+            let (name, budget) = (self.name(place), self.budget_kib(place));
             let MemoryUsage { resident, anonymous } = most;
             format!("{name}: at most {resident} KiB resident, {anonymous} KiB of that its own, of {budget}\n")
         };

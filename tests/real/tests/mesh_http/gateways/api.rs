@@ -29,14 +29,14 @@ fn routes_match_rewrite_and_time_out() {
     let mesh = Mesh::with_gateways("");
     let _backends = ["api", "shop"].map(|name| mesh.add_instance(name, name));
     mesh.register_gateway("api-gateway", 0);
-    mesh.config(&api_gateway(
+    mesh.write_config_entry(&api_gateway(
         json!([{"Name": "http", "Port": HTTP_GATEWAY_PORT, "Protocol": "http"}, {"Name": "tcp", "Port": TCP_GATEWAY_PORT}]),
     ));
-    mesh.config(
+    mesh.write_config_entry(
         &json!({"Kind": "tcp-route", "Name": "raw", "Parents": [{"Name": "gw"}], "Services": [{"Name": "shop"}]}),
     );
     let path = |kind: &str, value: &str| json!([{"Path": {"Match": kind, "Value": value}}]);
-    mesh.config(&http_route(json!([
+    mesh.write_config_entry(&http_route(json!([
         {"Matches": path("prefix", "/shop"), "Services": [{"Name": "shop"}],
             "Filters": {"URLRewrite": {"Path": "/"}, "Headers": [{"Add": {"x-route": "shop"}}]},
             "ResponseFilters": {"Headers": [{"Set": {"x-frame-options": "deny"}}]}},
@@ -52,7 +52,7 @@ fn routes_match_rewrite_and_time_out() {
     );
     assert_eq!((responding_instance_id(&response), response.header("x-frame-options")), ("shop", Some("deny")));
     mesh.until_status(HTTP_GATEWAY_PORT, "any", "/hang", 504);
-    assert_eq!(mesh.get_host(HTTP_GATEWAY_PORT, "any", "/shop/../other").unwrap().status, 404);
+    assert_eq!(mesh.get_with_host_header(HTTP_GATEWAY_PORT, "any", "/shop/../other").unwrap().status, 404);
     assert_eq!(responding_instance_id(&mesh.until_status(TCP_GATEWAY_PORT, "any", "/", 200)), "shop");
     assert_eq!(mesh.gateway_services(), ["api:8080", "shop:8080", "shop:8081"]);
 }
@@ -62,11 +62,11 @@ fn a_listener_selects_certificates_by_sni_and_closes_when_a_certificate_is_delet
     let (mesh, directory) = (Mesh::with_gateways(""), tempfile::tempdir().unwrap());
     let (_backend, hosts) = (mesh.add_instance("api", "api"), ["a.test", "b.test"]);
     mesh.register_gateway("api-gateway", 0);
-    mesh.config(&https_gateway("inline-certificate", &hosts));
-    mesh.config(&http_route(json!([{"Services": [{"Name": "api"}]}])));
+    mesh.write_config_entry(&https_gateway("inline-certificate", &hosts));
+    mesh.write_config_entry(&http_route(json!([{"Services": [{"Name": "api"}]}])));
     // The second round replaces the certificates.
     for _ in 0..2 {
-        hosts.iter().for_each(|host| mesh.config(&inline_certificate(directory.path(), host)));
+        hosts.iter().for_each(|host| mesh.write_config_entry(&inline_certificate(directory.path(), host)));
         for host in hosts {
             poll_until(AGENT_TIMEOUT, host, || mesh.curl(host, &directory.path().join(format!("{host}.pem")), &[]));
         }
@@ -86,20 +86,20 @@ fn key_files_are_read_only_from_the_key_directory_and_reloaded() {
     let mut mesh = Mesh::with_gateways(&format!("connect {{ gateway_key_dir = {:?} }}", allowed.path()));
     let _backend = mesh.add_instance("api", "api");
     mesh.register_gateway("api-gateway", 0);
-    mesh.config(&https_gateway("file-system-certificate", &["files"]));
-    mesh.config(&http_route(json!([{"Services": [{"Name": "api"}]}])));
+    mesh.write_config_entry(&https_gateway("file-system-certificate", &["files"]));
+    mesh.write_config_entry(&http_route(json!([{"Services": [{"Name": "api"}]}])));
     let files = |chain: &Path, key: &Path| json!({"Kind": "file-system-certificate", "Name": "files", "Certificate": chain, "PrivateKey": key});
 
     write_self_signed_certificate(other.path(), "a.test");
     let (chain, link) = (other.path().join("a.test.pem"), allowed.path().join("link.key"));
     std::os::unix::fs::symlink(other.path().join("a.test.key"), &link).unwrap();
-    mesh.config(&files(&chain, &link));
+    mesh.write_config_entry(&files(&chain, &link));
     poll_until(AGENT_TIMEOUT, "the listener", || mesh.open(TLS_GATEWAY_PORT).ok());
     assert_eq!(mesh.curl("a.test", &chain, &[]), None);
     mesh.agent.wait_for_line("is not inside connect.gateway_key_dir");
 
     let chain = allowed.path().join("a.test.pem");
-    mesh.config(&files(&chain, &allowed.path().join("a.test.key")));
+    mesh.write_config_entry(&files(&chain, &allowed.path().join("a.test.key")));
     for _ in 0..2 {
         write_self_signed_certificate(allowed.path(), "a.test");
         poll_until(AGENT_TIMEOUT, "the current certificate", || mesh.curl("a.test", &chain, &[]));
@@ -113,8 +113,8 @@ fn reading_a_private_key_requires_mesh_write_or_the_token_of_its_gateway() {
     );
     let (mut mesh, directory) = (Mesh::with_gateways(&acl), tempfile::tempdir().unwrap());
     let certificate = inline_certificate(directory.path(), "a.test");
-    mesh.config(&certificate);
-    mesh.config(&https_gateway("inline-certificate", &["a.test"]));
+    mesh.write_config_entry(&certificate);
+    mesh.write_config_entry(&https_gateway("inline-certificate", &["a.test"]));
     let (address, key) = (mesh.agent.address, text(&certificate["PrivateKey"]).lines().nth(1).unwrap());
     let token = |name: &str, rules: &str| -> Value {
         mesh.write("PUT", "/v1/acl/policy", &json!({"Name": name, "Rules": rules}));
@@ -154,9 +154,9 @@ fn path_traversal_cannot_escape_the_prefix_of_a_route() {
     let mesh = Mesh::with_gateways("");
     let _backend = mesh.add_instance("api", "api");
     mesh.register_gateway("api-gateway", 0);
-    mesh.config(&api_gateway(json!([{"Name": "http", "Port": HTTP_GATEWAY_PORT, "Protocol": "http"}])));
+    mesh.write_config_entry(&api_gateway(json!([{"Name": "http", "Port": HTTP_GATEWAY_PORT, "Protocol": "http"}])));
     let rule = |prefix: &str, filters: Value| json!({"Matches": [{"Path": {"Match": "prefix", "Value": prefix}}], "Filters": filters, "Services": [{"Name": "api"}]});
-    mesh.config(&http_route(json!([
+    mesh.write_config_entry(&http_route(json!([
         rule("/public", Value::Null),
         rule("/assets", json!({"URLRewrite": {"Path": "/public/"}}))
     ])));
@@ -170,10 +170,10 @@ fn path_traversal_cannot_escape_the_prefix_of_a_route() {
         "/assets../x",
         "/assets..",
     ] {
-        assert_eq!(mesh.get_host(HTTP_GATEWAY_PORT, "any", path).unwrap().status, 400, "{path}");
+        assert_eq!(mesh.get_with_host_header(HTTP_GATEWAY_PORT, "any", path).unwrap().status, 400, "{path}");
     }
     for path in ["/publicity", "/public/a%2Fb", "/assets/..a/b..;c", "/public/.well-known"] {
-        assert_eq!(mesh.get_host(HTTP_GATEWAY_PORT, "any", path).unwrap().status, 200, "{path}");
+        assert_eq!(mesh.get_with_host_header(HTTP_GATEWAY_PORT, "any", path).unwrap().status, 200, "{path}");
     }
     let forged = "X_Forwarded_Proto: forged\r\nConnection: Upgrade\r\nUpgrade: h2c, é\r\n";
     let echo = mesh.send_to(HTTP_GATEWAY_PORT, "GET /public", forged, "").unwrap().text();
@@ -185,7 +185,7 @@ fn a_gateway_logs_when_its_listener_opens_and_when_an_unknown_kind_closes_it() {
     let mut mesh = Mesh::with_gateways("");
     let occupied = std::net::TcpListener::bind((mesh.agent.address, HTTP_GATEWAY_PORT)).unwrap();
     mesh.register_gateway("api-gateway", 0);
-    mesh.config(&api_gateway(json!([{"Name": "http", "Port": HTTP_GATEWAY_PORT, "Protocol": "http"}])));
+    mesh.write_config_entry(&api_gateway(json!([{"Name": "http", "Port": HTTP_GATEWAY_PORT, "Protocol": "http"}])));
     mesh.agent.wait_for_line("could not open a proxy listener");
     assert!(mesh.agent.output_lines().iter().all(|line| !line.contains("Gateway is listening")));
     drop(occupied);
@@ -213,7 +213,7 @@ fn config_read_and_delete_say_why_a_route_or_listener_does_not_work() {
         assert!(succeeded, "{output}");
         output
     };
-    mesh.config(&api_gateway(json!([{"Name": "raw", "Port": TCP_GATEWAY_PORT, "Protocol": "tcp"}])));
+    mesh.write_config_entry(&api_gateway(json!([{"Name": "raw", "Port": TCP_GATEWAY_PORT, "Protocol": "tcp"}])));
     for (kind, name, parent, expected) in [
         ("tcp-route", "first", json!({"Name": "gw"}), ""),
         ("tcp-route", "second", json!({"Name": "gw"}), "the older tcp-route \"first\" applies"),
@@ -225,7 +225,7 @@ fn config_read_and_delete_say_why_a_route_or_listener_does_not_work() {
         if kind == "tcp-route" {
             route["Services"] = json!([{"Name": "api"}]);
         }
-        mesh.config(&route);
+        mesh.write_config_entry(&route);
         let output = config("read", kind, name);
         assert!(output.contains(expected) && output.contains("Warning") != expected.is_empty(), "{output}");
     }
@@ -233,11 +233,13 @@ fn config_read_and_delete_say_why_a_route_or_listener_does_not_work() {
     let (key, mut expired) = (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
     expired.not_after = rcgen::date_time_ymd(2001, 1, 1);
     let (chain, key) = (expired.self_signed(&key).unwrap().pem(), key.serialize_pem());
-    mesh.config(&json!({"Kind": "inline-certificate", "Name": "old", "Certificate": chain, "PrivateKey": key}));
+    mesh.write_config_entry(
+        &json!({"Kind": "inline-certificate", "Name": "old", "Certificate": chain, "PrivateKey": key}),
+    );
     assert!(config("read", "inline-certificate", "old").contains("Warning: Certificate has expired"));
 
-    mesh.config(&inline_certificate(directory.path(), "a.test"));
-    mesh.config(&https_gateway("inline-certificate", &["a.test"]));
+    mesh.write_config_entry(&inline_certificate(directory.path(), "a.test"));
+    mesh.write_config_entry(&https_gateway("inline-certificate", &["a.test"]));
     assert!(!config("delete", "inline-certificate", "old").contains("Warning"));
     let output = config("delete", "inline-certificate", "a.test");
     assert!(output.contains("Warning: api-gateway/gw: listener") && output.contains("stays closed"), "{output}");

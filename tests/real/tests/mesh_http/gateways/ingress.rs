@@ -17,13 +17,15 @@ pub fn ingress_gateway_entry(listeners: Value) -> Value {
 #[test]
 fn a_gateway_on_a_client_agent_routes_by_host_and_obeys_intentions() {
     let mesh = Mesh::with_gateways("");
-    let (edge, _data) = mesh.client();
+    let (edge, _data) = mesh.start_client_agent();
     let _backends = ["api", "shop"].map(|name| mesh.add_instance(name, name));
     edge.register_gateway("ingress-gateway", 0);
     let shop = json!({"Name": "shop", "Hosts": ["*.shop.test"], "RequestHeaders": {"Set": {"x-via": "gw"}},
         "ResponseHeaders": {"Remove": ["x-instance"]}});
     let http = json!({"Port": HTTP_GATEWAY_PORT, "Protocol": "http", "Services": [shop, {"Name": "*"}]});
-    mesh.config(&ingress_gateway_entry(json!([http, {"Port": TCP_GATEWAY_PORT, "Services": [{"Name": "api"}]}])));
+    mesh.write_config_entry(&ingress_gateway_entry(
+        json!([http, {"Port": TCP_GATEWAY_PORT, "Services": [{"Name": "api"}]}]),
+    ));
 
     let response = edge.until_status(HTTP_GATEWAY_PORT, "www.shop.test", "/a/../b", 200);
     let echo = response.text().to_lowercase();
@@ -36,7 +38,7 @@ fn a_gateway_on_a_client_agent_routes_by_host_and_obeys_intentions() {
     }
     assert_eq!(responding_instance_id(&edge.until_status(HTTP_GATEWAY_PORT, "api.ingress.consul", "/", 200)), "api");
     assert_eq!(responding_instance_id(&edge.until_status(TCP_GATEWAY_PORT, "any", "/", 200)), "api");
-    assert_eq!(edge.get_host(HTTP_GATEWAY_PORT, "consul.ingress.consul", "/").unwrap().status, 404);
+    assert_eq!(edge.get_with_host_header(HTTP_GATEWAY_PORT, "consul.ingress.consul", "/").unwrap().status, 404);
 
     assert_eq!(mesh.gateway_services(), ["api:8080", "api:8081", "shop:8080"]);
     poll_until(AGENT_TIMEOUT, "the gateway in DNS", || {
@@ -46,12 +48,12 @@ fn a_gateway_on_a_client_agent_routes_by_host_and_obeys_intentions() {
     assert_eq!(mesh.dig("other.ingress.consul"), "");
 
     let source = json!({"Name": "gw", "Permissions": [{"Action": "deny", "HTTP": {"PathPrefix": "/admin"}}]});
-    mesh.config(&json!({"Kind": "service-intentions", "Name": "api", "Sources": [source]}));
+    mesh.write_config_entry(&json!({"Kind": "service-intentions", "Name": "api", "Sources": [source]}));
     edge.until_status(HTTP_GATEWAY_PORT, "api.ingress.consul", "/admin", 403);
     edge.until_status(TCP_GATEWAY_PORT, "any", "//admin", 403);
 
     let mut open = edge.open(HTTP_GATEWAY_PORT).unwrap();
-    mesh.config(&ingress_gateway_entry(
+    mesh.write_config_entry(&ingress_gateway_entry(
         json!([{"Port": HTTP_GATEWAY_PORT, "Protocol": "http", "Services": [{"Name": "shop", "Hosts": ["*"]}]}]),
     ));
     edge.until_closed(TCP_GATEWAY_PORT);
@@ -69,15 +71,17 @@ fn a_listener_enforces_its_connection_limit() {
     let mesh = Mesh::with_gateways("");
     let _backend = mesh.add_instance("api", "api");
     mesh.register_gateway("ingress-gateway", 0);
-    mesh.config(&ingress_gateway_entry(
+    mesh.write_config_entry(&ingress_gateway_entry(
         json!([{"Port": HTTP_GATEWAY_PORT, "Protocol": "http", "Services": {"Name": "api", "Hosts": ["*"]}}]),
     ));
     mesh.until_status(HTTP_GATEWAY_PORT, "any", "/", 200);
     let mut held = mesh.open(HTTP_GATEWAY_PORT).unwrap();
     assert_eq!(held.request("GET", "/", b"").unwrap().status, 200);
 
-    mesh.config(&json!({"Kind": "service-defaults", "Name": "gw", "MaxInboundConnections": 1}));
-    poll_until(AGENT_TIMEOUT, "a rejected connection", || mesh.get_host(HTTP_GATEWAY_PORT, "any", "/").err());
+    mesh.write_config_entry(&json!({"Kind": "service-defaults", "Name": "gw", "MaxInboundConnections": 1}));
+    poll_until(AGENT_TIMEOUT, "a rejected connection", || {
+        mesh.get_with_host_header(HTTP_GATEWAY_PORT, "any", "/").err()
+    });
     assert_eq!(held.request("GET", "/", b"").unwrap().status, 200);
     drop(held);
     mesh.until_status(HTTP_GATEWAY_PORT, "any", "/", 200);
@@ -91,14 +95,17 @@ fn the_certificate_from_the_mesh_ca_is_valid_for_the_current_hosts() {
     mesh.register_gateway("ingress-gateway", 0);
     for (host, hosts) in [("api.ingress.dc1.consul", json!([])), ("api.test", json!(["api.test"]))] {
         let tls = json!({"Enabled": true, "TLSMinVersion": "TLSv1_3"});
-        mesh.config(&ingress_gateway_entry(
+        mesh.write_config_entry(&ingress_gateway_entry(
             json!([{"Port": TLS_GATEWAY_PORT, "Protocol": "http", "TLS": tls, "Services": {"Name": "api", "Hosts": hosts}}]),
         ));
         let echo = poll_until(AGENT_TIMEOUT, host, || mesh.curl(host, &ca, &["--http2"]));
         assert!(echo.to_lowercase().contains("x-forwarded-proto: https\r\n"), "{echo}");
     }
     assert_eq!(mesh.curl("api.test", &ca, &["--tls-max", "1.2"]), None);
-    assert!(mesh.get_host(TLS_GATEWAY_PORT, "api.test", "/").is_err(), "the listener does not accept plaintext");
+    assert!(
+        mesh.get_with_host_header(TLS_GATEWAY_PORT, "api.test", "/").is_err(),
+        "the listener does not accept plaintext"
+    );
 }
 
 #[test]
@@ -106,17 +113,17 @@ fn grpcio_and_a_websocket_client_work_through_a_gateway() {
     let mesh = Mesh::with_gateways("");
     let host = mesh.agent.address.to_string();
     let (_services, ports) = Services::start(&host);
-    mesh.config(&json!({"Kind": "service-defaults", "Name": "grpc", "Protocol": "grpc"}));
+    mesh.write_config_entry(&json!({"Kind": "service-defaults", "Name": "grpc", "Protocol": "grpc"}));
     mesh.register_gateway("ingress-gateway", 0);
     let cases = [("grpc", "grpc", ports[0], HTTP_GATEWAY_PORT), ("websocket", "http", ports[1], TCP_GATEWAY_PORT)];
     let listener = |(name, protocol, _, port)| json!({"Port": port, "Protocol": protocol, "Services": {"Name": name, "Hosts": ["*"]}});
-    mesh.config(&ingress_gateway_entry(json!(cases.map(listener))));
+    mesh.write_config_entry(&ingress_gateway_entry(json!(cases.map(listener))));
     for (name, _, local, port) in cases {
         mesh.register(name, name, local, json!({}));
         // Wait until the service is reachable. A 502 counts, because the service may not understand this HTTP/1.1
         // probe.
         poll_until(AGENT_TIMEOUT, name, || {
-            mesh.get_host(port, "any", "/").ok().filter(|response| response.status != 503)
+            mesh.get_with_host_header(port, "any", "/").ok().filter(|response| response.status != 503)
         });
         expect_success(mesh_script_command(&[name, &format!("{host}:{port}")]).output().unwrap());
     }
@@ -202,7 +209,7 @@ fn a_request_in_flight_finishes_when_the_agent_stops() {
     let mesh = Mesh::with_gateways("");
     let backend = mesh.add_instance("api", "api");
     mesh.register_gateway("ingress-gateway", 0);
-    mesh.config(&ingress_gateway_entry(
+    mesh.write_config_entry(&ingress_gateway_entry(
         json!([{"Port": HTTP_GATEWAY_PORT, "Protocol": "http", "Services": {"Name": "api", "Hosts": ["*"]}}]),
     ));
     mesh.until_status(HTTP_GATEWAY_PORT, "any", "/", 200);
@@ -215,6 +222,6 @@ fn a_request_in_flight_finishes_when_the_agent_stops() {
     mesh.agent.signal(Signal::TERM);
     mesh.until_closed(HTTP_GATEWAY_PORT);
     open.send(b"cd").unwrap();
-    let response = open.response().unwrap();
+    let response = open.read_response().unwrap();
     assert_eq!((response.status, response.text().as_str()), (200, "4"));
 }

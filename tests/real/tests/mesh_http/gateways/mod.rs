@@ -24,11 +24,11 @@ const TLS_GATEWAY_PORT: u16 = 8443;
 impl Mesh {
     /// Starts an agent that runs sidecars and gateways, and whose services speak HTTP.
     fn with_gateways(hcl: &str) -> Mesh {
-        Mesh::with_gateways_through(std::process::Command::new(Binary::Lictor.path()), hcl)
+        Mesh::with_gateways_and_command(std::process::Command::new(Binary::Lictor.path()), hcl)
     }
 
     /// Starts an agent like [`Mesh::with_gateways`], but runs the binary through `command`.
-    fn with_gateways_through(command: std::process::Command, hcl: &str) -> Mesh {
+    fn with_gateways_and_command(command: std::process::Command, hcl: &str) -> Mesh {
         let (usual, hcl) = ("-hcl=connect { sidecars = true gateways = true }", format!("-hcl={hcl}"));
         let mut agent = Agent::spawn(
             command,
@@ -50,16 +50,16 @@ impl Mesh {
         self.write("PUT", "/v1/agent/service/register", &service);
     }
 
-    fn get_host(&self, port: u16, host: &str, path: &str) -> io::Result<Response> {
+    fn get_with_host_header(&self, port: u16, host: &str, path: &str) -> io::Result<Response> {
         let mut connection = self.open(port)?;
         let forged = "X-Forwarded-Client-Cert: forged\r\nX-Forwarded-Proto: forged\r\n";
         connection.send(format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n{forged}\r\n").as_bytes())?;
-        connection.response()
+        connection.read_response()
     }
 
     /// Repeats a request until the response has this status.
     fn until_status(&self, port: u16, host: &str, path: &str, status: u16) -> Response {
-        let send = || self.get_host(port, host, path).ok().filter(|response| response.status == status);
+        let send = || self.get_with_host_header(port, host, path).ok().filter(|response| response.status == status);
         poll_until(AGENT_TIMEOUT, &format!("status {status} from {host}:{port}{path}"), send)
     }
 
@@ -93,7 +93,7 @@ impl Mesh {
     }
 
     /// Starts a client agent that runs gateways.
-    fn client(&self) -> (Mesh, TempDir) {
+    fn start_client_agent(&self) -> (Mesh, TempDir) {
         let data = tempfile::tempdir().expect("a temporary directory");
         let settings = ["-hcl=connect { gateways = true }"];
         let mut agent = Agent::start_member(data.path(), "c1", unique_address(), &[self.agent.address], &settings);
@@ -125,13 +125,15 @@ fn write_self_signed_certificate(directory: &Path, host: &str) -> [String; 2] {
 #[test]
 fn config_write_and_the_api_report_config_entry_fields_that_have_no_effect() {
     let mesh = Mesh::with_gateways("");
-    let (client, data) = mesh.client();
+    let (client, data) = mesh.start_client_agent();
     let entry = r#"Kind = "http-route" Name = "r" Parents = [{ Name = "absent" }]"#;
     let (succeeded, output) =
         client.agent.command(&["config", "write", &real::agent::write_config_file(data.path(), "r.hcl", entry)]);
     assert!(succeeded && output.contains("Warning: Parents[0] has no effect"), "{output}");
 
-    client.config(&json!({"Kind": "service-defaults", "Name": "db", "Protocol": "http", "Mode": "transparent"}));
+    client.write_config_entry(
+        &json!({"Kind": "service-defaults", "Name": "db", "Protocol": "http", "Mode": "transparent"}),
+    );
     let read = request(client.agent.address, "GET", "/v1/config/service-defaults/db", b"");
     assert!(
         read.header("x-lictor-warning").is_some_and(|warning| warning.starts_with("Mode has no effect")),
@@ -145,9 +147,9 @@ fn config_write_and_the_api_report_config_entry_fields_that_have_no_effect() {
 fn a_config_entry_with_a_likely_error_is_stored_with_a_warning() {
     let mesh = Mesh::with_gateways("");
     let source = json!({"Name": "web", "Permissions": [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]});
-    mesh.config(&json!({"Kind": "service-intentions", "Name": "api", "Sources": [source]}));
+    mesh.write_config_entry(&json!({"Kind": "service-intentions", "Name": "api", "Sources": [source]}));
     let listener = json!({"Port": HTTP_GATEWAY_PORT, "Protocol": "http", "Services": [{"Name": "shop"}]});
-    mesh.config(&json!({"Kind": "ingress-gateway", "Name": "gw", "Listeners": [listener]}));
+    mesh.write_config_entry(&json!({"Kind": "ingress-gateway", "Name": "gw", "Listeners": [listener]}));
     let linked = json!({"Services": [{"Name": "bank"}]});
     let route = |destination: Value| json!({"Routes": [{"Destination": destination}]});
     for (kind, name, mut entry, expected) in [
@@ -169,7 +171,7 @@ fn a_config_entry_with_a_likely_error_is_stored_with_a_warning() {
         assert!(warning.contains(expected) && warning.is_empty() == expected.is_empty(), "{entry}: {warning}");
     }
 
-    mesh.config(&json!({"Kind": "service-defaults", "Name": "api", "Protocol": "http"}));
+    mesh.write_config_entry(&json!({"Kind": "service-defaults", "Name": "api", "Protocol": "http"}));
     mesh.write("DELETE", "/v1/config/service-router/web", &Value::Null);
     mesh.write("DELETE", "/v1/config/proxy-defaults/global", &Value::Null);
     let deleted = request(mesh.agent.address, "DELETE", "/v1/config/service-defaults/api", b"");

@@ -16,10 +16,10 @@ fn start(open_files: Option<u64>, hcl: &str) -> (Mesh, Backend) {
     let limit = open_files.map(|files| format!("ulimit -n {files}; ")).unwrap_or_default();
     let mut command = std::process::Command::new("bash");
     command.args(["-c", &format!("{limit}exec \"$0\" \"$@\"")]).arg(Binary::Lictor.path());
-    let mesh = Mesh::with_gateways_through(command, hcl);
+    let mesh = Mesh::with_gateways_and_command(command, hcl);
     let backend = mesh.add_instance("api", "api");
     mesh.register_gateway("ingress-gateway", 0);
-    mesh.config(&ingress_gateway_entry(
+    mesh.write_config_entry(&ingress_gateway_entry(
         json!([{"Port": HTTP_GATEWAY_PORT, "Protocol": "http", "Services": {"Name": "api", "Hosts": ["*"]}}]),
     ));
     mesh.until_status(HTTP_GATEWAY_PORT, "any", "/", 200);
@@ -59,9 +59,9 @@ fn clients_cannot_use_up_the_file_descriptors_of_the_agent() {
     let (mut mesh, backend) = start(Some(256), "");
     let clients = flood(&mesh, 400, "GET /hang HTTP/1.1\r\nHost: any\r\n\r\n");
     mesh.agent.wait_for_line("gateways are rejecting clients");
-    poll_until(AGENT_TIMEOUT, "the admitted requests", || (backend.count("GET /hang") >= 31).then_some(()));
+    poll_until(AGENT_TIMEOUT, "the admitted requests", || (backend.request_count("GET /hang") >= 31).then_some(()));
     assert_eq!(request(mesh.agent.address, "PUT", "/v1/kv/key", b"value").status, 200);
-    assert!(backend.count("GET /hang") <= 32);
+    assert!(backend.request_count("GET /hang") <= 32);
 
     drop(clients);
     mesh.until_status(HTTP_GATEWAY_PORT, "any", "/", 200);

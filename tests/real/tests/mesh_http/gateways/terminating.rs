@@ -29,19 +29,22 @@ fn register_external(mesh: &Mesh, name: &str, address: SocketAddr) {
 #[test]
 fn each_service_behind_a_terminating_gateway_is_subject_to_its_own_intentions() {
     let mesh = Mesh::with_gateways("");
-    let (client, _data) = mesh.client();
+    let (client, _data) = mesh.start_client_agent();
     let address = mesh.agent.address;
     let backends = ["billing", "mail", "billing-2"].map(|name| Backend::start(address, name));
     register_external(&mesh, "billing", (address, backends[0].port).into());
     let _inside = mesh.add_instance("api", "api");
-    mesh.config(&json!({"Kind": "service-defaults", "Name": "mail", "Protocol": "tcp"}));
+    mesh.write_config_entry(&json!({"Kind": "service-defaults", "Name": "mail", "Protocol": "tcp"}));
     client.register_gateway("terminating-gateway", TLS_GATEWAY_PORT);
-    mesh.register_caller(&[mesh.upstream("billing", HTTP_GATEWAY_PORT), mesh.upstream("mail", TCP_GATEWAY_PORT)]);
+    mesh.register_caller(&[
+        mesh.upstream_definition("billing", HTTP_GATEWAY_PORT),
+        mesh.upstream_definition("mail", TCP_GATEWAY_PORT),
+    ]);
     let until_listed =
         |name: &str, expected: &str| poll_until(AGENT_TIMEOUT, name, || (client.dig(name) == expected).then_some(()));
     until_listed("billing.connect.consul", "");
 
-    mesh.config(&terminating_gateway_entry(json!([{"Name": "billing"}, {"Name": "*"}])));
+    mesh.write_config_entry(&terminating_gateway_entry(json!([{"Name": "billing"}, {"Name": "*"}])));
     register_external(&mesh, "mail", (address, backends[1].port).into());
     assert_eq!(responding_instance_id(&mesh.until_status(HTTP_GATEWAY_PORT, "any", "/", 200)), "billing");
     assert_eq!(responding_instance_id(&mesh.until_status(TCP_GATEWAY_PORT, "any", "/", 200)), "mail");
@@ -54,21 +57,23 @@ fn each_service_behind_a_terminating_gateway_is_subject_to_its_own_intentions() 
 
     register_external(&mesh, "billing", (address, backends[2].port).into());
     poll_until(AGENT_TIMEOUT, "the new instance", || {
-        mesh.get_host(HTTP_GATEWAY_PORT, "any", "/").ok().filter(|one| responding_instance_id(one) == "billing-2")
+        mesh.get_with_host_header(HTTP_GATEWAY_PORT, "any", "/")
+            .ok()
+            .filter(|one| responding_instance_id(one) == "billing-2")
     });
-    mesh.config(
+    mesh.write_config_entry(
         &json!({"Kind": "service-intentions", "Name": "billing", "Sources": {"Name": "web", "Action": "deny"}}),
     );
     mesh.until_status(HTTP_GATEWAY_PORT, "any", "/", 403);
     assert_eq!(responding_instance_id(&mesh.until_status(TCP_GATEWAY_PORT, "any", "/", 200)), "mail");
 
-    mesh.config(&terminating_gateway_entry(json!([{"Name": "mail"}])));
+    mesh.write_config_entry(&terminating_gateway_entry(json!([{"Name": "mail"}])));
     until_listed("billing.connect.consul", "");
     assert_eq!(get(address, "/v1/health/connect/billing"), json!([]));
 }
 
 /// Starts an HTTPS service that accepts only the client certificate `client`.
-fn mutual_tls_service([chain, key]: &[String; 2], client: &str) -> SocketAddr {
+fn start_mutual_tls_service([chain, key]: &[String; 2], client: &str) -> SocketAddr {
     let certificate = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).expect("a certificate");
     let mut roots = RootCertStore::empty();
     roots.add(certificate(client)).expect("a trust anchor");
@@ -91,9 +96,9 @@ fn the_gateway_verifies_the_service_and_presents_its_client_certificate() {
     let directory = tempfile::tempdir().unwrap();
     let mut mesh = Mesh::with_gateways(&format!("connect {{ gateway_key_dir = {:?} }}", directory.path()));
     let [server, client] = ["bank.test", "gw.test"].map(|host| write_self_signed_certificate(directory.path(), host));
-    register_external(&mesh, "bank", mutual_tls_service(&server, &client[0]));
+    register_external(&mesh, "bank", start_mutual_tls_service(&server, &client[0]));
     mesh.register_gateway("terminating-gateway", TLS_GATEWAY_PORT);
-    mesh.register_caller(&[mesh.upstream("bank", HTTP_GATEWAY_PORT)]);
+    mesh.register_caller(&[mesh.upstream_definition("bank", HTTP_GATEWAY_PORT)]);
     let link = |ca: &str, sni: &str| {
         let [ca, chain, key] = [ca, "gw.test.pem", "gw.test.key"].map(|name| directory.path().join(name));
         terminating_gateway_entry(
@@ -103,11 +108,11 @@ fn the_gateway_verifies_the_service_and_presents_its_client_certificate() {
     for (ca, sni, error) in
         [("gw.test.pem", "bank.test", "unknown authority"), ("bank.test.pem", "other.test", "other.test")]
     {
-        mesh.config(&link("bank.test.pem", "bank.test"));
+        mesh.write_config_entry(&link("bank.test.pem", "bank.test"));
         mesh.until_status(HTTP_GATEWAY_PORT, "any", "/", 200);
-        mesh.config(&link(ca, sni));
+        mesh.write_config_entry(&link(ca, sni));
         poll_until(AGENT_TIMEOUT, error, || {
-            let status = mesh.get_host(HTTP_GATEWAY_PORT, "any", "/").ok()?.status;
+            let status = mesh.get_with_host_header(HTTP_GATEWAY_PORT, "any", "/").ok()?.status;
             (status == 503 && mesh.agent.output_lines().iter().any(|line| line.contains(error))).then_some(())
         });
     }
@@ -119,19 +124,21 @@ fn an_open_connection_sends_no_plaintext_request_after_the_link_requires_tls() {
     let backend = Backend::start(mesh.agent.address, "bank");
     register_external(&mesh, "bank", (mesh.agent.address, backend.port).into());
     mesh.register_gateway("terminating-gateway", TLS_GATEWAY_PORT);
-    let mut raw = mesh.upstream("bank", TCP_GATEWAY_PORT);
+    let mut raw = mesh.upstream_definition("bank", TCP_GATEWAY_PORT);
     raw["Config"] = json!({"protocol": "tcp"});
     mesh.register_caller(&[raw]);
-    mesh.config(&terminating_gateway_entry(json!([{"Name": "bank"}])));
+    mesh.write_config_entry(&terminating_gateway_entry(json!([{"Name": "bank"}])));
     mesh.until_status(TCP_GATEWAY_PORT, "any", "/", 200);
     let mut open = mesh.open(TCP_GATEWAY_PORT).unwrap();
     assert_eq!(open.request("GET", "/", b"").unwrap().status, 200);
 
-    mesh.config(&terminating_gateway_entry(json!([{"Name": "bank", "CAFile": directory.path().join("absent.pem")}])));
+    mesh.write_config_entry(&terminating_gateway_entry(
+        json!([{"Name": "bank", "CAFile": directory.path().join("absent.pem")}]),
+    ));
     mesh.until_status(TCP_GATEWAY_PORT, "any", "/", 503);
     // The gateway may already have closed the idle connection.
     assert!(open.request("GET", "/secret", b"").ok().is_none_or(|response| response.status == 503));
-    assert_eq!(backend.count("GET /secret"), 0);
+    assert_eq!(backend.request_count("GET /secret"), 0);
 }
 
 #[test]
@@ -139,12 +146,14 @@ fn a_linked_service_cannot_be_the_api_of_the_gateways_agent() {
     let mut mesh = Mesh::with_gateways("");
     register_external(&mesh, "billing", (mesh.agent.address, 8500).into());
     mesh.register_gateway("terminating-gateway", TLS_GATEWAY_PORT);
-    mesh.config(&terminating_gateway_entry(json!([{"Name": "billing"}])));
-    mesh.register_caller(&[mesh.upstream("billing", HTTP_GATEWAY_PORT)]);
+    mesh.write_config_entry(&terminating_gateway_entry(json!([{"Name": "billing"}])));
+    mesh.register_caller(&[mesh.upstream_definition("billing", HTTP_GATEWAY_PORT)]);
 
     poll_until(AGENT_TIMEOUT, "a denied connection", || {
         assert!(
-            !mesh.get_host(HTTP_GATEWAY_PORT, "any", "/v1/agent/self").is_ok_and(|response| response.status == 200)
+            !mesh
+                .get_with_host_header(HTTP_GATEWAY_PORT, "any", "/v1/agent/self")
+                .is_ok_and(|response| response.status == 200)
         );
         mesh.agent.output_lines().iter().any(|line| line.contains("belongs to the agent's API")).then_some(())
     });

@@ -21,7 +21,7 @@ pub(super) const NEW_REVISION: RevisionId = 2;
 pub(super) const KEYS: [&str; 2] = ["config/a", "config/b"];
 
 /// The tolerance for recorded times, in microseconds. The ledger sees a change up to one step late.
-const PRECISION_US: u64 = 2 * super::super::STEP_MS_MAX * 1_000;
+const TIMING_TOLERANCE_US: u64 = 2 * super::super::STEP_MS_MAX * 1_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
@@ -44,7 +44,7 @@ pub(super) struct Ledger {
 
 impl Ledger {
     pub(super) fn observe(&mut self, fleet: &Fleet) -> Result<(), String> {
-        let now_us = fleet.ground.clock.us();
+        let now_us = fleet.ground.clock.elapsed_us();
         for host in &fleet.hosts {
             let Some(state) = host.life.as_ref().and_then(|life| life.store()).filter(|store| store.is_ready()) else {
                 continue;
@@ -76,7 +76,7 @@ impl Ledger {
         let reached = if head.stable == NEW_REVISION { usize::MAX } else { head.rollout.stage };
         (self.writes, self.members, self.head) = (self.writes + 1, members, Some(head));
         let has_waited = |site| {
-            let waited_until_us = self.updated_us.get(site)? + STAGE_WAIT.as_micros() as u64 - PRECISION_US;
+            let waited_until_us = self.updated_us.get(site)? + STAGE_WAIT.as_micros() as u64 - TIMING_TOLERANCE_US;
             Some(waited_until_us <= now_us.min(self.died_us.get(site).copied().unwrap_or(u64::MAX)))
         };
         match self.members.iter().find(|(site, stage)| **stage < reached && has_waited(*site) != Some(true)) {
@@ -112,7 +112,7 @@ impl Ledger {
         self.head.as_ref().map(|head| head.rollout.phase)
     }
 
-    pub(super) fn all_run(&self, revision: RevisionId) -> bool {
+    pub(super) fn all_sites_have_applied(&self, revision: RevisionId) -> bool {
         (0..SITES).all(|site| self.applied.get(&site) == Some(&revision))
     }
 

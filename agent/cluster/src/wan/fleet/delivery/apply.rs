@@ -54,7 +54,7 @@ enum ApplyError {
 }
 
 /// The approximate number of bytes that validating or planning a bundle reads.
-fn bundle_work_bytes(bundle: &Bundle) -> u64 {
+fn estimate_bytes_to_process(bundle: &Bundle) -> u64 {
     let read = bundle.items.iter().filter(|((kind, _), _)| *kind != ItemKind::PluginFile);
     read.map(|(_, content)| content.size + 256).sum()
 }
@@ -121,12 +121,12 @@ impl Fleet {
             return Ok(());
         }
         self.server().barrier().await?;
-        if let Some(release) = self.deps.store.read(plan::release) {
+        if let Some(release) = self.deps.store.read(plan::release_managed_items_command) {
             self.write_as_leader(release).await?;
             tracing::info!("stopped the definitions from a hub that this site has left");
         }
         if self.deps.store.read(transfer::has_blobs_of_former_hub) {
-            self.sweep(&Bundle::default()).await?;
+            self.delete_unreferenced_blobs(&Bundle::default()).await?;
         }
         if let Some(offer) = offer.filter(|_| !*is_rejected) {
             let revision = offer.bundle.revision;
@@ -170,14 +170,14 @@ impl Fleet {
         if !self.deps.levels.has_reached(ROLLOUTS) {
             self.deps.levels.try_reach_level(ROLLOUTS).await?;
         }
-        self.sweep(bundle).await?;
+        self.delete_unreferenced_blobs(bundle).await?;
         let validated = bundle.items.iter().filter(|((kind, _), _)| is_content_validated(*kind));
         let first = validated.map(|(_, content)| *content);
         let inline = bundle.items.values().filter(|content| offer.inline.contains_key(&content.digest)).copied();
         self.store_blobs(offer, inline.collect(), true).await?;
         self.store_blobs(offer, first.collect(), false).await?;
         let (state, checked, site) = (self.deps.store.snapshot(), Arc::clone(offer), Arc::clone(limits));
-        run_cpu_work(bundle_work_bytes(bundle), move || site.check(&state, &checked.bundle))
+        run_cpu_work(estimate_bytes_to_process(bundle), move || site.check(&state, &checked.bundle))
             .await
             .map_err(|error| ApplyError::Rejected(error.to_string()))?;
         self.store_blobs(offer, bundle.items.values().copied().collect(), false).await?;
@@ -185,7 +185,7 @@ impl Fleet {
         let (state, planned, site) = (self.deps.store.snapshot(), Arc::clone(offer), Arc::clone(limits));
         let before = state.applied();
         let planning = move || plan::apply(&state, &planned.hub, &planned.bundle, &site.permissions);
-        let Some(command) = run_cpu_work(bundle_work_bytes(bundle), planning)
+        let Some(command) = run_cpu_work(estimate_bytes_to_process(bundle), planning)
             .await
             .map_err(|error| ApplyError::Rejected(error.to_string()))?
         else {
@@ -251,7 +251,7 @@ impl Fleet {
         Ok(())
     }
 
-    async fn sweep(&self, target: &Bundle) -> Result<(), ApplyError> {
+    async fn delete_unreferenced_blobs(&self, target: &Bundle) -> Result<(), ApplyError> {
         for ops in self.deps.store.read(|state| transfer::delete_unused_blobs(state, target)) {
             self.write_as_leader(Command::Documents(ops)).await?;
         }
@@ -263,7 +263,7 @@ impl Fleet {
         let (state, limits) = (self.deps.store.snapshot(), Arc::clone(limits));
         let Some(applied) = state.applied() else { return Ok(()) };
         let bundle = state.applied_bundle();
-        let planned = run_cpu_work(bundle_work_bytes(&bundle), move || {
+        let planned = run_cpu_work(estimate_bytes_to_process(&bundle), move || {
             // Revert nothing if the site's limits have been tightened and no longer allow the applied bundle.
             limits.check(&state, &bundle).ok()?;
             plan::apply(&state, &applied.hub, &bundle, &limits.permissions).ok()?

@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 
 use agent_core::digest::Digest;
-use agent_core::fleet::delivery::{BundlePosition, Update};
+use agent_core::fleet::delivery::{BundleVersion, Update};
 use agent_core::fleet::desired::{Bundle, Revision, RevisionId};
 use agent_core::fleet::registry::Site;
 use agent_core::fleet::rollout::Targets;
@@ -37,7 +37,7 @@ struct DecodedRevision {
 /// A bundle with its derived values.
 pub(super) struct SiteBundle {
     bundle: Bundle,
-    pub position: BundlePosition,
+    pub position: BundleVersion,
     pub blobs: BTreeSet<Digest>,
 }
 
@@ -63,7 +63,7 @@ impl BundleSource {
         }
         let bundle = revision.bundle(name, &self.site.labels);
         let blobs = bundle.items.values().map(|content| content.digest).collect();
-        let bundle = Arc::new(SiteBundle { position: BundlePosition::of(&bundle), blobs, bundle });
+        let bundle = Arc::new(SiteBundle { position: BundleVersion::of(&bundle), blobs, bundle });
         insert_bounded(bundles, selection, Arc::clone(&bundle));
         bundle
     }
@@ -74,12 +74,12 @@ pub(super) struct BundleCache {
     targets: Mutex<(Index, Option<Arc<Targets>>)>,
     /// The decoded revisions, with the most recently used revision last. The lock is held while a revision is decoded.
     revisions: tokio::sync::Mutex<VecDeque<Arc<DecodedRevision>>>,
-    updates: Mutex<BTreeMap<(Option<Digest>, BundlePosition), Bytes>>,
+    updates: Mutex<BTreeMap<(Option<Digest>, BundleVersion), Bytes>>,
 }
 
 impl BundleCache {
     /// The revision that a site should run. `None` if the hub has no desired state.
-    pub fn target(&self, state: &State, name: &str) -> Option<RevisionId> {
+    pub fn target_revision(&self, state: &State, name: &str) -> Option<RevisionId> {
         let (mut cached, index) = (self.targets.lock(), Targets::index(state));
         if cached.0 != index {
             *cached = (index, Targets::load(state).map(Arc::new));
@@ -88,7 +88,12 @@ impl BundleCache {
     }
 
     /// Returns the inputs for a site's bundle at revision `id`, or `None` if the revision is not stored.
-    pub async fn source(&self, state: &Arc<State>, id: RevisionId, site: Arc<Site>) -> Option<BundleSource> {
+    pub async fn load_bundle_source(
+        &self,
+        state: &Arc<State>,
+        id: RevisionId,
+        site: Arc<Site>,
+    ) -> Option<BundleSource> {
         let document = state.document(Collection::Revision, &Revision::document_id(id)).value;
         let index = document.map_or(0, |document| document.modify_index);
         let mut revisions = self.revisions.lock().await;
@@ -109,7 +114,7 @@ impl BundleCache {
     }
 
     /// The encoded update from `base` to `target`.
-    pub fn update(&self, state: &State, base: Option<&SiteBundle>, target: &SiteBundle) -> io::Result<Bytes> {
+    pub fn encoded_update(&self, state: &State, base: Option<&SiteBundle>, target: &SiteBundle) -> io::Result<Bytes> {
         let key = (base.map(|base| base.position.items), target.position);
         if let Some(cached) = self.updates.lock().get(&key) {
             return Ok(cached.clone());

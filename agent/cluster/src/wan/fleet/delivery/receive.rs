@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use agent_core::backoff::Backoff;
 use agent_core::fleet::applied::transfer::Batch;
-use agent_core::fleet::delivery::{BundlePosition, FetchReply, InlineContents, UPDATE_BYTES_MAX, Update};
+use agent_core::fleet::delivery::{BundleVersion, FetchReply, InlineContents, UPDATE_BYTES_MAX, Update};
 use agent_core::fleet::desired::Bundle;
 use agent_core::fleet::wire::SiteRequest;
 use agent_core::state::tables::Collection;
@@ -101,7 +101,7 @@ impl Fleet {
         self.server().barrier().await.map_err(io::Error::other)?;
         let mut bundle = self.deps.store.snapshot().applied_bundle();
         let mut stream = uplink.open().await.map_err(io::Error::other)?;
-        write(&mut stream, &SiteRequest::Follow(BundlePosition::of(&bundle)), &[]).await?;
+        write(&mut stream, &SiteRequest::Follow(BundleVersion::of(&bundle)), &[]).await?;
         loop {
             let message = read_up_to(&mut stream, UPDATE_BYTES_MAX).await?;
             let (update, _) = split_message::<Update>(&message).map_err(io::Error::other)?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use agent_core::fleet::delivery::{BundlePosition, ChunkId, FETCH_BYTES_MAX, FETCH_CHUNKS_MAX};
+use agent_core::fleet::delivery::{BundleVersion, ChunkId, FETCH_BYTES_MAX, FETCH_CHUNKS_MAX};
 use agent_core::fleet::registry;
 use agent_core::fleet::rollout::Targets;
 use agent_core::state::State;
@@ -28,7 +28,7 @@ impl Fleet {
     pub(in crate::wan::fleet) async fn send_updates(
         &self,
         site: &str,
-        from: BundlePosition,
+        from: BundleVersion,
         mut stream: Box<dyn Stream>,
     ) -> io::Result<()> {
         let mut changed = self.deps.store.watch(&[Targets::topic(), registry::topic(site)]);
@@ -47,25 +47,25 @@ impl Fleet {
     async fn send_update(
         &self,
         site: &str,
-        from: BundlePosition,
+        from: BundleVersion,
         sent: &mut Option<BundleSource>,
         stream: &mut Box<dyn Stream>,
     ) -> io::Result<()> {
         let is_new = |target: &BundleSource| sent.as_ref() != Some(target);
-        if self.target(&self.deps.store.snapshot(), site).await.filter(is_new).is_none() {
+        if self.target_bundle_source(&self.deps.store.snapshot(), site).await.filter(is_new).is_none() {
             return Ok(());
         }
         loop {
-            self.confirm_state().await;
+            self.wait_for_read_barrier().await;
             let state = self.deps.store.snapshot();
-            let Some(target) = self.target(&state, site).await else { return Ok(()) };
+            let Some(target) = self.target_bundle_source(&state, site).await else { return Ok(()) };
             let bundle = target.bundle(site);
             let base = match sent {
                 Some(sent) => Some(sent.bundle(site)),
                 None => self.find_bundle(&state, site, from, &bundle).await,
             };
             if sent.is_none() || base.as_ref().is_none_or(|base| base.position != bundle.position) {
-                let message = self.delivery.bundles.update(&state, base.as_deref(), &bundle)?;
+                let message = self.delivery.bundles.encoded_update(&state, base.as_deref(), &bundle)?;
                 drop((state, base, bundle));
                 let Some(_reserved) = self.buffers.reserve(message.len()) else {
                     sleep(RETRY_INTERVAL).await;
@@ -78,9 +78,9 @@ impl Fleet {
         }
     }
 
-    async fn target(&self, state: &Arc<State>, site: &str) -> Option<BundleSource> {
+    async fn target_bundle_source(&self, state: &Arc<State>, site: &str) -> Option<BundleSource> {
         let bundles = &self.delivery.bundles;
-        bundles.source(state, bundles.target(state, site)?, self.site(site)?).await
+        bundles.load_bundle_source(state, bundles.target_revision(state, site)?, self.site(site)?).await
     }
 
     /// The bundle that a connecting site has, if the hub can still compute it.
@@ -88,19 +88,19 @@ impl Fleet {
         &self,
         state: &Arc<State>,
         site: &str,
-        from: BundlePosition,
+        from: BundleVersion,
         target: &Arc<SiteBundle>,
     ) -> Option<Arc<SiteBundle>> {
         if target.position.items == from.items {
             return Some(Arc::clone(target));
         }
-        let source = self.delivery.bundles.source(state, from.revision, self.site(site)?).await?;
+        let source = self.delivery.bundles.load_bundle_source(state, from.revision, self.site(site)?).await?;
         Some(source.bundle(site)).filter(|bundle| bundle.position == from)
     }
 
     /// Waits until this server has applied every write that was acknowledged before the call. Concurrent callers share
     /// a read barrier.
-    async fn confirm_state(&self) {
+    async fn wait_for_read_barrier(&self) {
         let started = &self.delivery.barriers_started;
         let before = started.load(Ordering::SeqCst);
         let mut done = self.delivery.barriers_done.lock().await;
@@ -117,7 +117,8 @@ impl Fleet {
     /// bundle.
     pub(in crate::wan::fleet) async fn chunks_for(&self, site: &str, chunks: &[ChunkId]) -> Option<Vec<u8>> {
         let state = self.deps.store.snapshot();
-        let bundle = self.target(&state, site).await.filter(|_| chunks.len() <= FETCH_CHUNKS_MAX)?.bundle(site);
+        let bundle =
+            self.target_bundle_source(&state, site).await.filter(|_| chunks.len() <= FETCH_CHUNKS_MAX)?.bundle(site);
         let mut data = Vec::new();
         for ChunkId { digest, number } in chunks {
             let seal = state.blob_seal(digest).filter(|_| bundle.blobs.contains(digest))?;

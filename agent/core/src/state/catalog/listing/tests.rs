@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
-use crate::filter::Family;
+use crate::filter::RecordKind;
 use crate::state::trial::{StateHarness, check, node, registration, service};
 
 /// A test authorizer that denies one resource and records denials, as the authorizer of a request does.
@@ -24,7 +24,7 @@ fn hiding_authorizer(resource: Resource<'static>) -> HidingAuthorizer {
 }
 
 fn listing_with_authorizer(authorizer: &HidingAuthorizer) -> Listing<'_> {
-    let (filter, near) = (Filter::compile(Family::Health, "").unwrap(), Near::default());
+    let (filter, near) = (Filter::compile(RecordKind::Health, "").unwrap(), Near::default());
     Listing { datacenter: "dc1".into(), filter, near, node_meta: [].into(), tags: vec![], passing: false, authorizer }
 }
 
@@ -51,7 +51,7 @@ fn listings_selecting_node_a(authorizer: &HidingAuthorizer) -> [Listing<'_>; 4] 
         Listing { tags: vec!["a".into()], ..listing_with_authorizer(authorizer) },
         Listing { node_meta: rack_node_meta("a"), ..listing_with_authorizer(authorizer) },
         Listing {
-            filter: Filter::compile(Family::Health, "Node.Node == a").unwrap(),
+            filter: Filter::compile(RecordKind::Health, "Node.Node == a").unwrap(),
             ..listing_with_authorizer(authorizer)
         },
     ]

@@ -1,8 +1,8 @@
 //! Tests of which records survive a restore, in the same cluster and in a replacement cluster.
 
 use super::*;
-use crate::acl::enforcement::{BOOTSTRAP_SETTING_ID, is_left_open};
-use crate::ca::enrollment::{readmit, revoke, store_initial_ca, trust_datacenter};
+use crate::acl::enforcement::{BOOTSTRAP_SETTING_ID, is_unenforced_since_upgrade};
+use crate::ca::enrollment::{revoke, store_initial_ca, trust_datacenter, unrevoke_node_op};
 use crate::level::{RECOVERY, raise_level_command};
 use crate::state::tables::{DocumentOp, RestoreChunk};
 use crate::state::trial::StateHarness;
@@ -25,7 +25,7 @@ fn restoring_a_clusters_own_backup_keeps_its_current_sites_and_revocations() {
     for authority in [vec![store_initial_ca(ca("own"))], Vec::new()] {
         let mut own = cluster_with_documents([authority, vec![revoke("a"), site("dc2")]].concat());
         let backup = own.state.clone();
-        write(&mut own, vec![readmit("a"), revoke("b"), remove_site("dc2")]);
+        write(&mut own, vec![unrevoke_node_op("a"), revoke("b"), remove_site("dc2")]);
         restore(&mut own, &backup);
         assert!(!own.state.is_revoked("a") && own.state.is_revoked("b") && site_names(&own).is_empty());
     }
@@ -74,7 +74,7 @@ fn restoring_a_backup_with_unenforced_acls_does_not_disable_acl_enforcement() {
     let open = cluster_with_documents(vec![put(Collection::Setting, UPGRADE_SETTING_ID, r#"{"Open":true}"#)]);
     let mut new = cluster_with_documents(Vec::new());
     restore(&mut new, &open.state);
-    assert!(is_left_open(&open.state) && !is_left_open(&new.state));
+    assert!(is_unenforced_since_upgrade(&open.state) && !is_unenforced_since_upgrade(&new.state));
 }
 
 fn cluster_with_documents(ops: Vec<DocumentOp>) -> StateHarness {

@@ -9,7 +9,7 @@ use super::*;
 const REQUEST_BYTES_MAX: u32 = (1 << 20) + (64 << 10);
 
 /// Announces a request of `bytes` bytes but sends no data, so that the hub keeps a buffer reserved.
-async fn announce(site: &RawSite, bytes: u32) -> Box<dyn Stream> {
+async fn send_request_length_only(site: &RawSite, bytes: u32) -> Box<dyn Stream> {
     let mut stream = site.uplink.open().await.unwrap();
     stream.write_u32(bytes).await.unwrap();
     stream
@@ -20,7 +20,7 @@ async fn announce(site: &RawSite, bytes: u32) -> Box<dyn Stream> {
 async fn fill_buffers(site: &RawSite) -> JoinSet<u16> {
     let mut requests = JoinSet::new();
     for _ in 0..5 {
-        let mut stream = announce(site, 1 << 20).await;
+        let mut stream = send_request_length_only(site, 1 << 20).await;
         requests.spawn(async move { read_reply_status(&mut stream).await });
     }
     assert_eq!(requests.join_next().await.unwrap().unwrap(), 429);
@@ -28,7 +28,7 @@ async fn fill_buffers(site: &RawSite) -> JoinSet<u16> {
 }
 
 /// Lists the hub's nodes with a request body of about `bytes` bytes, and returns the response status.
-async fn read_nodes(site: &RawSite, bytes: usize) -> u16 {
+async fn list_nodes_with_padded_body(site: &RawSite, bytes: usize) -> u16 {
     site.http("dc1", "GET", "/v1/catalog/nodes", &"x".repeat(bytes).into()).await.0
 }
 
@@ -36,12 +36,12 @@ async fn read_nodes(site: &RawSite, bytes: usize) -> u16 {
 async fn an_oversized_request_disconnects_its_site() {
     let (hub, invitation) = start_hub(false).await;
     let site = RawSite::join(&hub, &invitation, "shop").await;
-    let mut largest = announce(&site, REQUEST_BYTES_MAX).await;
+    let mut largest = send_request_length_only(&site, REQUEST_BYTES_MAX).await;
     let ping = postcard::to_allocvec(&SiteRequest::Ping).unwrap();
     largest.write_all(&[ping.clone(), vec![0; REQUEST_BYTES_MAX as usize - ping.len()]].concat()).await.unwrap();
     read(&mut largest).await.unwrap();
 
-    let _oversized = announce(&site, REQUEST_BYTES_MAX + 1).await;
+    let _oversized = send_request_length_only(&site, REQUEST_BYTES_MAX + 1).await;
 
     assert!(site.uplink.closed().await.contains("the request is too large"));
 }
@@ -57,9 +57,9 @@ async fn the_hub_rejects_only_large_messages_of_the_site_whose_buffers_are_full(
 
     let stalled = fill_buffers(&full).await;
 
-    assert_eq!([read_nodes(&full, 9_000).await, read_large(&full).await], [429, 429]);
-    assert_eq!(read_nodes(&full, 8_000).await, 200);
-    assert_eq!([read_nodes(&other, 9_000).await, read_large(&other).await], [200, 200]);
+    assert_eq!([list_nodes_with_padded_body(&full, 9_000).await, read_large(&full).await], [429, 429]);
+    assert_eq!(list_nodes_with_padded_body(&full, 8_000).await, 200);
+    assert_eq!([list_nodes_with_padded_body(&other, 9_000).await, read_large(&other).await], [200, 200]);
     assert_eq!(stalled.len(), 4);
     drop(stalled);
     while read_large(&full).await != 200 {}
@@ -70,12 +70,15 @@ async fn all_sites_share_128_mib_of_buffers() {
     let (hub, invitation) = start_hub(false).await;
     let (other, mut stalled) = (RawSite::join(&hub, &invitation, "other").await, Vec::new());
     for number in 0..32 {
-        assert_eq!(read_nodes(&other, 9_000).await, 200, "after {number} sites");
+        assert_eq!(list_nodes_with_padded_body(&other, 9_000).await, 200, "after {number} sites");
         let site = RawSite::join(&hub, &invitation, &format!("shop-{number}")).await;
         stalled.push((fill_buffers(&site).await, site));
     }
 
-    assert_eq!([read_nodes(&other, 9_000).await, read_nodes(&other, 8_000).await], [429, 200]);
+    assert_eq!(
+        [list_nodes_with_padded_body(&other, 9_000).await, list_nodes_with_padded_body(&other, 8_000).await],
+        [429, 200]
+    );
 }
 
 /// A hub that lets all sites reach each other, and a site that responds to no request.
@@ -89,7 +92,7 @@ async fn hub_with_a_silent_site() -> (SecuredServer, Invitation, RawSite) {
 }
 
 /// Sends 64 requests, and returns both ends of their streams once the hub has forwarded all of them.
-async fn fill_forwarding(from: &RawSite, silent: &RawSite) -> Vec<Box<dyn Stream>> {
+async fn fill_forwarding_quota(from: &RawSite, silent: &RawSite) -> Vec<Box<dyn Stream>> {
     let mut streams = Vec::new();
     for _ in 0..64 {
         streams.push(from.send("silent", "GET", "/v1/kv/a", &Value::Null).await);
@@ -100,7 +103,7 @@ async fn fill_forwarding(from: &RawSite, silent: &RawSite) -> Vec<Box<dyn Stream
 
 /// Sends one more request to the silent site, and returns the response status. The site responds if the hub forwards
 /// this request.
-async fn forward_one(from: &RawSite, silent: &RawSite) -> u16 {
+async fn send_extra_request_to_silent_site(from: &RawSite, silent: &RawSite) -> u16 {
     let respond = async {
         silent.respond_to_hub_request(&[]).await;
         std::future::pending().await
@@ -117,12 +120,18 @@ async fn a_hub_forwards_64_requests_of_one_site_at_once() {
     let (hub, invitation, silent) = hub_with_a_silent_site().await;
     let (busy, other) = (RawSite::join(&hub, &invitation, "a").await, RawSite::join(&hub, &invitation, "b").await);
 
-    let open = fill_forwarding(&busy, &silent).await;
+    let open = fill_forwarding_quota(&busy, &silent).await;
 
-    assert_eq!([forward_one(&busy, &silent).await, forward_one(&other, &silent).await], [429, 200]);
-    assert_eq!(read_nodes(&busy, 0).await, 200);
+    assert_eq!(
+        [
+            send_extra_request_to_silent_site(&busy, &silent).await,
+            send_extra_request_to_silent_site(&other, &silent).await
+        ],
+        [429, 200]
+    );
+    assert_eq!(list_nodes_with_padded_body(&busy, 0).await, 200);
     drop(open);
-    while forward_one(&busy, &silent).await != 200 {}
+    while send_extra_request_to_silent_site(&busy, &silent).await != 200 {}
 }
 
 #[tokio::test]
@@ -131,10 +140,10 @@ async fn a_hub_forwards_512_requests_to_one_site_and_still_sends_its_own_request
     let mut open = Vec::new();
     for number in 0..8 {
         let site = RawSite::join(&hub, &invitation, &format!("shop-{number}")).await;
-        open.push((fill_forwarding(&site, &silent).await, site));
+        open.push((fill_forwarding_quota(&site, &silent).await, site));
     }
 
-    assert_eq!(forward_one(&RawSite::join(&hub, &invitation, "late").await, &silent).await, 429);
+    assert_eq!(send_extra_request_to_silent_site(&RawSite::join(&hub, &invitation, "late").await, &silent).await, 429);
     let own = hub.call("", Method::GET, "/v1/kv/a?dc=silent", Value::Null);
     assert_eq!(tokio::join!(own, silent.respond_to_hub_request(&[])).0, Ok(json!([])));
 }

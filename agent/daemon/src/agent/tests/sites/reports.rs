@@ -12,7 +12,7 @@ fn report_with_failing_check(detail: &str) -> Report {
     Report { problems: vec![problem], ..Report::default() }
 }
 
-async fn open_reports(site: &RawSite) -> Box<dyn Stream> {
+async fn open_report_stream(site: &RawSite) -> Box<dyn Stream> {
     let mut stream = site.uplink.open().await.unwrap();
     write(&mut stream, &SiteRequest::Reports, &[]).await.unwrap();
     stream
@@ -26,7 +26,7 @@ async fn send(stream: &mut Box<dyn Stream>, request: u64, old: &Report, new: &Re
 async fn site_reports_are_sanitized_throttled_and_limited() {
     let ((hub, invitation), empty) = (start_hub(false).await, Report::default());
     let (site, fleet) = (RawSite::join(&hub, &invitation, "shop").await, &hub.api().fleet);
-    let (mut stream, mut changes) = (open_reports(&site).await, fleet.site_changes());
+    let (mut stream, mut changes) = (open_report_stream(&site).await, fleet.site_changes());
     let started = tokio::time::Instant::now();
     for applied in 1..=31 {
         send(&mut stream, applied, &empty, &Report { applied, ..report_with_failing_check("a\x1b[2J") }).await;
@@ -49,7 +49,7 @@ async fn site_reports_are_sanitized_throttled_and_limited() {
         ("c", &report_with_failing_check(""), &report_with_failing_check("")),
     ] {
         let site = RawSite::join(&hub, &invitation, name).await;
-        let mut stream = open_reports(&site).await;
+        let mut stream = open_report_stream(&site).await;
         send(&mut stream, 0, old, new).await;
         assert!(site.uplink.closed().await.contains("the site's report"), "{name}");
         assert_eq!(fleet.report(name), None);

@@ -43,7 +43,7 @@ impl Contents {
 }
 
 /// The items of the assignment that is being read.
-pub(super) struct Draft<'a> {
+pub(super) struct AssignmentDraft<'a> {
     tree: &'a Tree,
     contents: &'a mut Contents,
     /// The content and the line of each item.
@@ -54,18 +54,18 @@ pub(super) struct Draft<'a> {
     pub(super) plugin_uses: Vec<(usize, String)>,
 }
 
-impl<'a> Draft<'a> {
+impl<'a> AssignmentDraft<'a> {
     pub(super) fn new(tree: &'a Tree, contents: &'a mut Contents) -> Self {
         let (items, sensitive, errors, warnings, plugin_uses) = Default::default();
-        Draft { tree, contents, items, sensitive, errors, warnings, plugin_uses }
+        AssignmentDraft { tree, contents, items, sensitive, errors, warnings, plugin_uses }
     }
 
     /// Reads one field of the assignment.
     pub(super) fn read(&mut self, name: &str, node: Node) {
         match name {
-            "keys" => self.read_labeled(node, "keys", Draft::keys),
-            "policy" => self.read_labeled(node, "policy", Draft::policy),
-            "plugin" | "plugins" => self.read_labeled(node, "plugin", Draft::plugin),
+            "keys" => self.read_labeled(node, "keys", AssignmentDraft::read_keys_block),
+            "policy" => self.read_labeled(node, "policy", AssignmentDraft::read_policy_block),
+            "plugin" | "plugins" => self.read_labeled(node, "plugin", AssignmentDraft::read_plugin_block),
             "service" | "services" => self.read_definitions(node, ItemKind::Service),
             "check" | "checks" => self.read_definitions(node, ItemKind::Check),
             "template" | "templates" => self.read_definitions(node, ItemKind::Template),
@@ -86,7 +86,7 @@ impl<'a> Draft<'a> {
 
     fn read_definitions(&mut self, node: Node, kind: ItemKind) {
         for node in list_elements(node) {
-            let result = Block::open(node, "the definition").and_then(|block| self.definition(kind, block));
+            let result = Block::open(node, "the definition").and_then(|block| self.read_definition_block(kind, block));
             if let Err(LineError { line, message }) = result {
                 let prefix =
                     if message.starts_with(kind.name()) { String::new() } else { format!("{}: ", kind.name()) };
@@ -114,9 +114,9 @@ impl<'a> Draft<'a> {
         self.insert(kind, name, content, line)
     }
 
-    fn keys(&mut self, prefix: &str, mut block: Block) -> Result<(), LineError> {
-        let (source, values, line) = (block.text("source")?, block.entries("values")?, block.line);
-        let is_sensitive = block.flag("sensitive")?;
+    fn read_keys_block(&mut self, prefix: &str, mut block: Block) -> Result<(), LineError> {
+        let (source, values, line) = (block.text("source")?, block.take_string_map("values")?, block.line);
+        let is_sensitive = block.take_bool("sensitive")?;
         block.finish("source, values or sensitive")?;
         let empty = self.contents.add(Vec::new());
         self.insert(ItemKind::Prefix, prefix, empty, line)?;
@@ -127,21 +127,27 @@ impl<'a> Draft<'a> {
             }
             for file in self.tree.list(&directory, None).map_err(|reason| error(line, reason))? {
                 let path = format!("{}/{file}", directory.trim_end_matches('/'));
-                self.key(&format!("{prefix}{file}"), self.tree.read(&path, item_bytes_max(ItemKind::Key)), line);
+                self.add_key_item(
+                    &format!("{prefix}{file}"),
+                    self.tree.read(&path, item_bytes_max(ItemKind::Key)),
+                    line,
+                );
             }
         }
-        values.into_iter().for_each(|(line, key, value)| self.key(&format!("{prefix}{key}"), Ok(value.into()), line));
+        values
+            .into_iter()
+            .for_each(|(line, key, value)| self.add_key_item(&format!("{prefix}{key}"), Ok(value.into()), line));
         Ok(())
     }
 
-    fn key(&mut self, key: &str, value: Result<Vec<u8>, String>, line: usize) {
+    fn add_key_item(&mut self, key: &str, value: Result<Vec<u8>, String>, line: usize) {
         let content = value.map(|value| self.contents.add(value)).map_err(|reason| error(line, reason));
         if let Err(LineError { message, .. }) = content.and_then(|blob| self.insert(ItemKind::Key, key, blob, line)) {
             self.errors.push(error(line, format!("key {key:?}: {message}")));
         }
     }
 
-    fn policy(&mut self, name: &str, mut block: Block) -> Result<(), LineError> {
+    fn read_policy_block(&mut self, name: &str, mut block: Block) -> Result<(), LineError> {
         let (description, rules, source) = (block.text("description")?, block.text("rules")?, block.text("source")?);
         let line = block.line;
         block.finish("description, rules or source")?;
@@ -158,11 +164,11 @@ impl<'a> Draft<'a> {
         self.insert_json(ItemKind::Policy, name, &policy, line)
     }
 
-    fn definition(&mut self, kind: ItemKind, mut block: Block) -> Result<(), LineError> {
+    fn read_definition_block(&mut self, kind: ItemKind, mut block: Block) -> Result<(), LineError> {
         block.check_repeats()?;
-        let (nodes, is_template) = (block.selector("nodes")?, kind == ItemKind::Template);
+        let (nodes, is_template) = (block.take_label_selector("nodes")?, kind == ItemKind::Template);
         let (source, is_sensitive) =
-            if is_template { (block.text("source")?, block.flag("sensitive")?) } else { (None, false) };
+            if is_template { (block.text("source")?, block.take_bool("sensitive")?) } else { (None, false) };
         let mut definition = Definition { nodes, body: block.value() };
         if let Some((line, path)) = &source {
             if definition.body.get("contents").is_some() {
@@ -177,21 +183,21 @@ impl<'a> Draft<'a> {
         let summary = content::check_definition(kind, &definition).map_err(|reason| {
             match (reason.strip_prefix(&format!("template: {TEMPLATE_NAME}:")), &source) {
                 (Some(rest), Some((line, path))) => error(*line, format!("{}:{rest}", self.tree.display(path))),
-                _ => block.locate(&reason),
+                _ => block.to_line_error(&reason),
             }
         })?;
         self.insert_json(kind, &summary.name, &definition, block.line)?;
-        self.warnings.extend(summary.warnings.iter().map(|warning| block.locate(warning)));
+        self.warnings.extend(summary.warnings.iter().map(|warning| block.to_line_error(warning)));
         self.plugin_uses.extend(summary.plugins.into_iter().map(|plugin| (block.line, plugin)));
         self.sensitive.extend(is_sensitive.then_some(summary.name));
         Ok(())
     }
 
-    fn plugin(&mut self, name: &str, mut block: Block) -> Result<(), LineError> {
+    fn read_plugin_block(&mut self, name: &str, mut block: Block) -> Result<(), LineError> {
         block.check_repeats()?;
-        let (nodes, source) = (block.selector("nodes")?, block.text("source")?);
+        let (nodes, source) = (block.take_label_selector("nodes")?, block.text("source")?);
         let definition = Definition { nodes, body: block.value() };
-        content::check_plugin(name, &definition, source.is_some()).map_err(|reason| block.locate(&reason))?;
+        content::check_plugin(name, &definition, source.is_some()).map_err(|reason| block.to_line_error(&reason))?;
         self.insert_json(ItemKind::Plugin, name, &definition, block.line)?;
         let Some((line, path)) = source else { return Ok(()) };
         let (plugin, release) = self.read_plugin_package(&path).map_err(|reason| error(line, reason))?;

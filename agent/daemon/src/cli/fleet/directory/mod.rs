@@ -19,7 +19,7 @@ use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::check::{Sites, Violation, check, check_name_and_selector};
 use agent_core::fleet::desired::{Assignment, Item, ItemKind, Revision, Tier};
 
-use items::{Contents, Draft};
+use items::{AssignmentDraft, Contents};
 use syntax::{Block, LineError, error, labeled_blocks, unknown_field_error};
 use tree::Tree;
 
@@ -175,9 +175,9 @@ impl Reader {
 
     fn read_block(&mut self, tree: &Tree, location: &Location, is_site: bool, name: String, mut block: Block) {
         let heading = self.report(location, parse_assignment_header(is_site, name, &mut block));
-        let mut draft = Draft::new(tree, &mut self.contents);
+        let mut draft = AssignmentDraft::new(tree, &mut self.contents);
         block.fields.into_iter().for_each(|(name, node)| draft.read(&name, node));
-        let Draft { items, mut sensitive, errors, warnings, plugin_uses, .. } = draft;
+        let AssignmentDraft { items, mut sensitive, errors, warnings, plugin_uses, .. } = draft;
         let diagnose = |LineError { line, message }| location.at(line).diagnostic(message);
         self.errors.extend(errors.into_iter().map(diagnose));
         self.warnings.extend(warnings.into_iter().map(diagnose));
@@ -211,7 +211,7 @@ fn misplaced_field_error(name: &str, node: &Node) -> LineError {
 fn parse_assignment_header(is_site: bool, name: String, block: &mut Block) -> Result<Assignment, LineError> {
     let mut assignment = Assignment { name, tier: Tier::Site, ..Assignment::default() };
     if !is_site {
-        let (is_override, sites) = (block.flag("override"), block.selector("sites"));
+        let (is_override, sites) = (block.take_bool("override"), block.take_label_selector("sites"));
         assignment.tier = if is_override? { Tier::Override } else { Tier::Ordinary };
         assignment.sites = sites?;
     }

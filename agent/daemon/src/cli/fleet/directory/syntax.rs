@@ -50,7 +50,7 @@ impl Block {
         self.take(name)?.map(|node| Ok((node.line, text(name, node)?))).transpose()
     }
 
-    pub(super) fn flag(&mut self, name: &str) -> Result<bool, LineError> {
+    pub(super) fn take_bool(&mut self, name: &str) -> Result<bool, LineError> {
         match self.take(name)? {
             None => Ok(false),
             Some(Node { content: Content::Scalar(Value::Bool(flag)), .. }) => Ok(flag),
@@ -59,15 +59,15 @@ impl Block {
     }
 
     /// The entries of a map of strings, each with its line.
-    pub(super) fn entries(&mut self, name: &str) -> Result<Vec<(usize, String, String)>, LineError> {
+    pub(super) fn take_string_map(&mut self, name: &str) -> Result<Vec<(usize, String, String)>, LineError> {
         let Some(node) = self.take(name)? else { return Ok(Vec::new()) };
         let entry = |(key, node): (String, Node)| Ok((node.line, key.clone(), text(&format!("{name}.{key}"), node)?));
         Block::open_verbatim(node, name)?.fields.into_iter().map(entry).collect()
     }
 
-    pub(super) fn selector(&mut self, name: &str) -> Result<Labels, LineError> {
+    pub(super) fn take_label_selector(&mut self, name: &str) -> Result<Labels, LineError> {
         let mut selector = Labels::new();
-        for (line, key, pattern) in self.entries(name)? {
+        for (line, key, pattern) in self.take_string_map(name)? {
             if selector.insert(key.clone(), pattern).is_some() {
                 return Err(error(line, format!("{name}.{key} is set twice: use one pattern for each key")));
             }
@@ -98,7 +98,7 @@ impl Block {
 
     /// Adds a line number to an error message from one of the agent's decoders. Uses the line of the field that the
     /// message names, or else the line of the block.
-    pub(super) fn locate(&self, message: &str) -> LineError {
+    pub(super) fn to_line_error(&self, message: &str) -> LineError {
         let words = message.strip_prefix("invalid config key ").unwrap_or(message);
         let (mut line, mut scope) = (self.line, self.fields.iter().collect::<Vec<_>>());
         for word in words.split(|c: char| !c.is_alphanumeric() && c != '_') {

@@ -171,7 +171,7 @@ async fn download_artifact(
     digest: &Digest,
     layout: &Layout,
 ) -> Result<(SignedFile, Annotations), String> {
-    let bytes = registry.manifest(&digest.to_string()).await?;
+    let bytes = registry.download_manifest(&digest.to_string()).await?;
     if Digest::of(&bytes) != *digest {
         return Err(format!("the registry sent a manifest that does not match the digest {digest}"));
     }
@@ -206,5 +206,5 @@ async fn download_blob(registry: &mut Registry, blob: &Descriptor, bytes_max: u6
     if blob.size > bytes_max {
         return Err(format!("blob {digest} has {} bytes, but the limit is {bytes_max}", blob.size));
     }
-    Ok(registry.blob(&digest, blob.size).await?.into())
+    Ok(registry.download_verified_blob(&digest, blob.size).await?.into())
 }

@@ -64,7 +64,7 @@ pub fn publish(run: &mut Invocation) -> Result<(), Failure> {
     });
     let digest = digest.map_err(|error| Failure::new(format!("Error publishing {reference}: {error}")))?;
     run.eprint_line(&format!("Published {path}. Pull it with this reference:"));
-    run.line(&Reference { digest: Some(digest), ..reference }.to_string());
+    run.print_line(&Reference { digest: Some(digest), ..reference }.to_string());
     Ok(())
 }
 
@@ -77,7 +77,8 @@ pub fn pull(run: &mut Invocation) -> Result<(), Failure> {
         match reference.digest {
             Some(digest) => artifact::download(&mut registry, &digest).await,
             None => {
-                let digest = Digest::of(&registry.manifest(reference.tag.as_deref().unwrap_or("latest")).await?);
+                let digest =
+                    Digest::of(&registry.download_manifest(reference.tag.as_deref().unwrap_or("latest")).await?);
                 Err(format!(
                     "a tag can be changed, so the reference must include a digest. To pull the tag's current content, \
                      use {reference}@{digest}"
@@ -90,7 +91,7 @@ pub fn pull(run: &mut Invocation) -> Result<(), Failure> {
     let out = run.flags.last("out").map_or_else(|| format!("{name}.wasm"), str::to_owned);
     package.write(&out)?;
     let variants = if package.release.is_some() { ", with precompiled variants" } else { "" };
-    run.line(&format!("Pulled {out}{variants}: {}", package.plugin.digest));
+    run.print_line(&format!("Pulled {out}{variants}: {}", package.plugin.digest));
     Ok(())
 }
 

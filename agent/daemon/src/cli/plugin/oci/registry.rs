@@ -65,14 +65,14 @@ impl Registry {
     }
 
     /// Downloads a manifest by tag or digest, without verifying it.
-    pub(super) async fn manifest(&mut self, reference: &str) -> Result<Bytes, String> {
+    pub(super) async fn download_manifest(&mut self, reference: &str) -> Result<Bytes, String> {
         let request = self.request(Method::GET, &format!("manifests/{reference}"))?;
         let response = self.send(&Request { header: Some((ACCEPT, MANIFEST_TYPE)), ..request }).await?;
         Ok(self.require_success(response, "download the manifest")?.body)
     }
 
     /// Downloads a blob and verifies its size and digest.
-    pub(super) async fn blob(&mut self, digest: &Digest, size: u64) -> Result<Bytes, String> {
+    pub(super) async fn download_verified_blob(&mut self, digest: &Digest, size: u64) -> Result<Bytes, String> {
         let request = self.request(Method::GET, &format!("blobs/{digest}"))?;
         let response = self.send(&Request { response_bytes_max: size, ..request }).await?;
         let body = self.require_success(response, "download a blob")?.body;
@@ -117,7 +117,9 @@ impl Registry {
         }
         let mut headers = response.headers.get_all(WWW_AUTHENTICATE).into_iter();
         self.authorization = match headers.find_map(|header| Challenge::parse(header.to_str().ok()?)) {
-            Some(Challenge::Bearer { realm, service }) => Some(self.token(&realm, service.as_deref()).await?),
+            Some(Challenge::Bearer { realm, service }) => {
+                Some(self.fetch_bearer_token(&realm, service.as_deref()).await?)
+            }
             Some(Challenge::Basic) if self.basic.is_some() => self.basic.clone(),
             Some(Challenge::Basic) | None => return Ok(response),
         };
@@ -125,7 +127,7 @@ impl Registry {
     }
 
     /// Requests a token, anonymously if there are no credentials.
-    async fn token(&self, realm: &str, service: Option<&str>) -> Result<HeaderValue, String> {
+    async fn fetch_bearer_token(&self, realm: &str, service: Option<&str>) -> Result<HeaderValue, String> {
         let mut url = Url::parse(realm).map_err(|error| format!("the registry's token URL is invalid: {error}"))?;
         url.query_pairs_mut().extend_pairs(service.map(|name| ("service", name))).append_pair("scope", &self.scope);
         let response = self.http.send(&Request::new(Method::GET, url), self.basic.as_ref()).await?;
