@@ -154,7 +154,7 @@ fn revoke(run: &mut Invocation) -> Result<(), Failure> {
     let revoked = client.send_expecting_200(call);
     revoked.map_err(|error| Failure::new(format!("Error revoking: {error}")))?;
     run.print_line(&format!("Certificate renewal is blocked for {node}"));
-    // Revoke the node even if the catalog does not list it, because a node that was lost long ago has been removed from
+    // An unknown node causes only a warning and stays revoked, because a node that was lost long ago is no longer in
     // the catalog.
     let known = client.fetch_json(Call::new("GET", format!("/v1/catalog/node/{}", escape_path(&node))));
     if known.is_ok_and(|known| known.is_null()) {

@@ -354,8 +354,8 @@ impl Responder {
         self.respond_after_authorization(bytes, transport, None, out)
     }
 
-    /// Whether the primary datacenter has failed to resolve the DNS token. The answer must not be NXDOMAIN in that
-    /// case.
+    /// Whether the DNS token could not be resolved at the primary datacenter, and the down policy grants nothing. The
+    /// answer must not be NXDOMAIN in that case.
     fn lacks_token(&self, store: &Store) -> bool {
         self.access.settings.token_resolution_datacenter().is_some()
             && self.dns_token_permissions(store).is_some_and(|token| token.is_unresolved())

@@ -20,7 +20,8 @@ use crate::disk::Health;
 /// The minimum log growth that justifies a snapshot, in bytes.
 const SNAPSHOT_LOG_GROWTH_THRESHOLD_BYTES: u64 = 4 << 20;
 
-/// The log size above which a replay at startup requests a snapshot, in bytes.
+/// The minimum log size at which a replay at startup may request a snapshot, in bytes. A large snapshot raises the
+/// threshold.
 const STARTUP_SNAPSHOT_THRESHOLD_BYTES: u64 = 256 << 10;
 
 /// How long after a snapshot the log is normally purged.

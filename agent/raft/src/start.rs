@@ -328,7 +328,7 @@ async fn initial_abstention(
     Abstention::new(standing, is_empty && !bootstrap)
 }
 
-/// Whether the last vote was for another server. If so, this server may be the last one left of a larger cluster. A
+/// Whether the last vote was for another server. If so, this server may be the last one left of a larger cluster, and a
 /// removed server may be unaware of its removal.
 async fn voted_for_another(log: &LogStore, id: u64) -> io::Result<bool> {
     let vote = log.clone().read_vote().await?;

@@ -241,7 +241,7 @@ struct DependencyParts {
 }
 
 impl DependencyParts {
-    /// Splits a dependency string into its parts. `signs` contains the separators that apply: `~`, `|`, or both. It
+    /// Splits a dependency string into its parts. `~` and `|` are separators only if `signs` contains them. `signs`
     /// also contains `?` if the query may name a peer.
     fn read(
         what: &str,

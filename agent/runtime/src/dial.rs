@@ -48,8 +48,7 @@ pub fn closed_port_message(port: u16) -> String {
     )
 }
 
-/// Opens a connection as [`connect`] does. If the port is closed according to `is_closed`, this host's own addresses
-/// are skipped.
+/// Opens a connection as [`connect`] does. If `is_closed` is true, this host's own addresses are skipped.
 ///
 /// # Errors
 /// [`connect`] fails, or the port is closed.

@@ -91,7 +91,8 @@ pub fn start_mosquitto() -> Server {
     })
 }
 
-/// Returns directives for nginx's `http` block that move its logs and buffers from the default `/var` to `directory`.
+/// Returns directives for nginx's `http` block that disable the access log and put temporary files in `directory`. By
+/// default, nginx writes both to `/var`.
 pub fn nginx_paths(directory: &Path) -> String {
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|module| format!("{module}_temp_path {}/{module};", directory.display()));

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::{Proxy, Source, check, proxy, service};
 
-/// The fields that are accepted but never read. Each comes with the reason why it is safe to ignore.
+/// The fields that are accepted but never read. Each comes with the reason why ignoring it drops no restriction.
 const IGNORED_FIELDS: [(&str, &str); 10] = [
     ("Locality", "a routing hint"),
     ("Shell", "commands are always given as arguments"),

@@ -1,5 +1,5 @@
-//! The client side of enrollment. An agent requests a certificate with an invitation, with `auto_encrypt`, or with its
-//! previous certificate.
+//! The requesting side of enrollment. An agent requests a certificate with an invitation, with `auto_encrypt`, or with
+//! its previous certificate.
 
 use std::io;
 use std::net::SocketAddr;

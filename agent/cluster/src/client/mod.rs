@@ -1,9 +1,9 @@
 //! A client agent's access to the servers. A client stores only its local services and forwards everything else.
 //!
 //! ```text
-//! gossip's roster ── run ──▶ agent_core::client::server_list ──▶ Servers::ask ── rpc::Pool ──▶ a server
-//!                                                           ▲
-//!                              http::by_server  dns.rs  catalog.rs ─┘
+//! gossip's roster ── run ──▶ agent_core::client::server_list ──▶ Servers::call_with_retries ── rpc::Pool ──▶ a server
+//!                                                                    ▲
+//!                    agent_endpoints::by_server  dns.rs  catalog.rs ─┘
 //! ```
 //!
 //! This module decides how long a request is held while no server responds. A request with an unknown outcome is

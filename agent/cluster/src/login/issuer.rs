@@ -53,7 +53,7 @@ impl Issuer {
     }
 
     /// Returns the keys for verifying `token`. Uses the cached keys if they are fresh and one of them signed the token.
-    /// Otherwise, fetches the issuer's keys.
+    /// Otherwise, fetches the issuer's keys, subject to the backoff.
     pub(super) async fn keys_for(
         self: Arc<Self>,
         env: &Env,

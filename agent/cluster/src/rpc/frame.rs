@@ -99,7 +99,8 @@ impl ProxyAddress<'_> {
 pub enum CatalogHead {
     /// Writes the registration or deregistration in the payload. The response is a `Result<Reply, WriteError>`.
     Write,
-    /// Reads a node's records once their index exceeds `past`. The response is a `Result<(Index, Remote), ReadError>`.
+    /// Reads a node's records once their index exceeds `past`. The response is a
+    /// `Result<(Index, CatalogNodeRecords), ReadError>`.
     Read {
         /// The node.
         node: String,

@@ -1,8 +1,8 @@
 //! RPC from agents to servers: multiplexed frames over TCP on port 8300.
 //!
 //! ```text
-//! transport.rs  Raft's messages ─┐                                        ┌─ Consensus::handle
-//! forward.rs    HTTP and DNS    ─┴─ pool.rs   calls.rs ── link.rs ── serving.rs   server.rs ── Serve ┴─ http, DNS
+//! transport.rs  Raft's messages ─┐                                                                         ┌─ Raft
+//! forward.rs    HTTP and DNS    ─┴─ pool.rs   calls.rs ── link.rs ── serving.rs   server.rs ── RpcHandlers ┴─ HTTP/DNS
 //!                                        wire.rs: frames   frame.rs: message heads
 //! ```
 //!

@@ -424,8 +424,8 @@ impl RequestHandler {
         let asks = match &head {
             RequestHead::Hello(_) | RequestHead::Enroll => None,
             RequestHead::Raft(_) => Some(RpcOperation::Raft),
-            // This check authorizes only queries. The catalog handler later checks whether the caller may write the
-            // node's records.
+            // These requests all count as queries here. For a catalog write, the catalog handler later checks whether
+            // the caller may write the node's records.
             RequestHead::Http(_)
             | RequestHead::Dns(_)
             | RequestHead::DnsAs(..)

@@ -19,7 +19,7 @@ use crate::state::tables::{Index, ServiceName, fold};
 /// The maximum number of shares in one answer.
 const CACHEABLE_INSTANCES_MAX: usize = 128;
 
-/// A marker that a service's answer is not cacheable. The marker is valid until the service changes.
+/// A marker that a service's answer cannot be cached as shares. The marker is valid until the service changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UncacheableAnswer {
     /// The lowercase service name.

@@ -70,7 +70,7 @@ pub struct Site {
     pub offline_since_ms: Option<UnixMs>,
     /// The devices that have requested this name.
     pub pending: Vec<PendingDevice>,
-    /// The devices that were removed or replaced under this name, oldest first.
+    /// The devices that were removed, replaced or rejected under this name, oldest first.
     pub revoked: Vec<RevokedDevice>,
     /// Whether the site was removed. The next device with this name needs approval, because policies may grant that
     /// device access to the old site's data.

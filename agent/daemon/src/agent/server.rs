@@ -265,8 +265,8 @@ fn fleet_deps(RaftCatalog { store, consensus, levels, metrics, access, .. }: &Ra
     FleetDeps { store, consensus: consensus.clone(), levels, metrics, access }
 }
 
-/// Starts the server tasks other than the leader loop. They replicate from other datacenters, and perform the writes
-/// and certificate signing that need a leader.
+/// Starts the tasks that apply a hub's desired state, replicate from other datacenters, send notifications, save the
+/// WAN cache, and create the built-in CA once the WAN port is needed.
 fn spawn_server_tasks(api: &Arc<ServerApi>, access: &Arc<AccessControl>, running: &mut BackgroundTasks) {
     let copying = replication::Deps {
         env: api.env.clone(),

@@ -384,8 +384,8 @@ fn metric_collectors(telemetry: &config::checked::Telemetry) -> Vec<Collector> {
 /// with a multiplier of 1.
 fn raft_timing(multiplier: u32) -> Timing {
     let Timing { heartbeat, election_min, election_max } = Timing::default();
-    // The default multiplier of 5, as in Consul, doubles the base timeouts. That halves the heartbeat rate, and a new
-    // leader is elected after about 2 seconds.
+    // The default multiplier is 5, as in Consul. It doubles the base timeouts, which halves the heartbeat rate. A new
+    // leader is then elected after about 2 seconds.
     let stretch = |time: Duration| time * (2 * multiplier.max(1)) / 5;
     let heartbeat = stretch(heartbeat).max(heartbeat / 2);
     Timing {

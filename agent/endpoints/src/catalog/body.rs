@@ -326,8 +326,8 @@ pub(crate) fn decode_txn_check(value: &Value) -> Result<Check, DecodeError> {
     Ok(Check { status, kind: String::new(), modify_index, ..check })
 }
 
-/// Decodes the definition that an external monitor uses to run the check. Unknown fields are ignored. This is the only
-/// place where Consul ignores them.
+/// Decodes the definition that an external monitor uses to run the check. As in Consul, unknown fields are ignored in
+/// the definition but rejected in the enclosing check.
 fn decode_check_definition(value: &Value) -> Result<CheckDefinition, DecodeError> {
     let fields = Fields::open_any(value, Source::Http, "structs.HealthCheckDefinition")?.of("HealthCheckDefinition");
     Ok(CheckDefinition {

@@ -83,7 +83,7 @@ async fn configuration(api: &ServerApi, request: &Request) -> Result<Response, A
             .into_iter()
             .collect();
     config.extend(stored.content.known.config.clone());
-    // Omit the private key. Earlier versions stored it here if the setting was spelled `read_private_key_file`.
+    // Omit the private key. Earlier versions stored it here if the setting was spelled `private_key`.
     config.retain(|name, _| ca_config::canonical_name(name) != Some(PRIVATE_KEY_SETTING));
     let state = config.get(PROVIDER_STATE_SETTING).cloned();
     let view = json!({

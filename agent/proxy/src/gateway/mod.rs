@@ -42,7 +42,7 @@ pub trait GatewaySource: Send + Sync {
     /// Watches a leaf certificate that is newly signed, so that it has the gateway's current DNS names.
     fn listener_certificate(&self, gateway: &str) -> BlockingQuery<LeafCertificate>;
 
-    /// Whether linked services are forbidden from using this port on the agent's host.
+    /// Whether the linked `service` is forbidden from using this port on the agent's host as its address.
     fn is_port_closed(&self, service: &str, port: u16) -> bool;
 
     /// Watches the agent's load shedding level; `None` if the agent has no memory limit.

@@ -3,7 +3,7 @@
 //! A secret can be encoded or split before it reaches an error, so searching the message for the secret is not enough.
 //! Only messages that are known to quote no value are kept.
 
-/// The prefixes of error messages that are safe to log. These messages contain only type names and names from the
+/// The prefixes of error messages that are safe to log. These messages quote only type names and names from the
 /// template's source.
 const SAFE_MESSAGE_PREFIXES: [&str; 11] = [
     "can't evaluate field ",

@@ -45,7 +45,8 @@ fn grpcio_and_a_websocket_client_work_through_two_proxies() {
     for name in ["rpc", "chat"] {
         mesh.write_config_entry(&json!({"Kind": "service-intentions", "Name": name, "Sources": [source]}));
     }
-    // The services `legacy` and `plain` also speak gRPC, but are configured with the protocols `http` and `tcp`.
+    // The services `legacy` and `plain` also speak gRPC, although `legacy` has the protocol `http` and the proxy of
+    // `plain` forwards TCP.
     let tcp = json!({"Config": {"protocol": "tcp"}});
     let cases = [
         ("rpc", ports[0], json!({}), "grpc", 9192),

@@ -155,7 +155,8 @@ impl Fleet {
         let current = self.device_at(episode.site);
         self.fault.isolated = None;
         self.install_hub()?;
-        // Devices that were admitted at backup time count as admitted again, until the operator repeats the change.
+        // The new servers know only the backup, so devices that were admitted at backup time count as admitted again
+        // until the operator repeats the change.
         backup
             .admitted
             .iter()

@@ -27,8 +27,8 @@ pub(super) const UNKNOWN_DATACENTER_STATUS: StatusCode = StatusCode::MISDIRECTED
 /// The maximum size of a response body, in bytes.
 pub(super) const BODY_BYTES_MAX: usize = 16 << 20;
 
-/// The maximum size of a site's response, in bytes. The hub may parse or forward such a response. Responses to the
-/// hub's own KV reads are limited by `BODY_BYTES_MAX` instead.
+/// The maximum size of a site's response that the hub forwards or may parse, in bytes. Only responses to the hub's own
+/// KV reads are limited by `BODY_BYTES_MAX` instead.
 const SITE_RESPONSE_BYTES_MAX: usize = 2 << 20;
 
 /// The maximum size of a streamed site log, in bytes. Size and duration are limited because a client that is left

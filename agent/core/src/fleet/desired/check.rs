@@ -32,8 +32,8 @@ impl Violation {
     }
 }
 
-/// Validates a revision. Conflicts and bundle limits are checked for `sites`, and for hypothetical sites that have
-/// exactly the labels of a selector.
+/// Validates a revision. Conflicts and bundle limits are checked for `sites`, for unregistered sites that have a `site`
+/// block, and for hypothetical sites that have exactly the labels of a selector.
 pub fn check(revision: &Revision, sites: &Sites) -> Vec<Violation> {
     let mut violations: Vec<_> = check_totals(revision).map(|message| Violation::new(None, message)).collect();
     if !violations.is_empty() {

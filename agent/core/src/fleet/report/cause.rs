@@ -78,7 +78,7 @@ impl Cause {
     }
 
     /// Returns the causes in a report. A service with critical instances is always a cause. The report may list no
-    /// problem for such a service if its node has failed or the report was truncated.
+    /// problem for such a service, for example if its node has failed or the report was truncated.
     pub(super) fn all_in_report(report: &Report) -> BTreeSet<Cause> {
         let services = report.services.iter().filter(|service| service.critical > 0);
         let services = services.map(|service| Cause { kind: CauseKind::Service, name: service.name.clone() });

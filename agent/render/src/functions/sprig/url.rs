@@ -102,8 +102,8 @@ fn join_url(parts: &BTreeMap<Key, Value>) -> Result<String, FunctionError> {
         url.extend([&scheme, ":"]);
     }
     if opaque.is_empty() {
-        // Write `//` even without a host in two cases: for a file URL, and before a path that would otherwise be parsed
-        // as a host.
+        // Write `//` even without a host in two cases: between a scheme and a path, as in a file URL, and before a path
+        // that would otherwise be parsed as a host.
         let is_named = !host.is_empty() || !userinfo.is_empty();
         if is_named || !scheme.is_empty() && !path.is_empty() || path.starts_with("//") {
             url.push_str("//");

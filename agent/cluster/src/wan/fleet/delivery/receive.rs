@@ -63,8 +63,8 @@ impl Drop for OfferGuard<'_> {
 }
 
 impl Fleet {
-    /// Receives the desired state over a connection to `hub`, for as long as that hub is this site's provider of
-    /// desired state.
+    /// Receives the desired state over a connection to `hub`, whenever that hub is this site's provider of desired
+    /// state.
     pub(in crate::wan::fleet) async fn subscribe_to_desired_state(&self, hub: &str, uplink: &Uplink) -> Infallible {
         resubscribe(|| async {
             loop {
