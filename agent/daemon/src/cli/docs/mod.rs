@@ -120,7 +120,10 @@ mod tests {
         let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference");
         for (name, page) in generate_reference_pages() {
             let is_current = fs::read_to_string(directory.join(name)).is_ok_and(|committed| committed == page);
-            assert!(is_current, "{name} is stale: run `cargo run -p lictor -- docs reference docs/reference`");
+            assert!(
+                is_current,
+                "{name} is stale: run `just build` and `target/debug/lictor docs reference docs/reference`"
+            );
         }
     }
 }
