@@ -153,7 +153,7 @@ impl Client {
         Ok(())
     }
 
-    /// Subscribes to a read as server-sent events. See [`HttpTransport::open_event_stream`].
+    /// Subscribes to a read as server-sent events. See [`HttpTransport::events`].
     ///
     /// # Errors
     /// As [`Client::send_expecting_200`].

@@ -17,7 +17,7 @@ use tokio::time::{MissedTickBehavior, interval};
 const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Keeps the agent's memory usage below `limit_bytes`. Runs until the future is dropped.
-pub async fn enforce_limit(limit_bytes: u64, api: &Api, forget_dns: impl Fn()) {
+pub async fn enforce_memory_limit(limit_bytes: u64, api: &Api, forget_dns: impl Fn()) {
     let status = match File::open("/proc/self/status") {
         Ok(status) => status,
         Err(error) => {

@@ -7,7 +7,7 @@
 //! # The path of a request
 //!
 //! 1. [`routes`] finds the endpoint, and applies blocked endpoints, source restrictions and rate limits.
-//! 2. The route's [`routes::Reach`] decides where it is served. A client agent forwards the whole HTTP request to a
+//! 2. The route's [`routes::ServingLocation`] decides where it is served. A client agent forwards the whole HTTP request to a
 //!    server, and a server forwards it to the leader, another datacenter or a peer, so each handler exists once.
 //! 3. The serving agent resolves the token. A peer has no token; the services exported to it set its permissions.
 //! 4. The handler decodes, authorizes, calls an operation and encodes. Rules belong in [`agent_core`], and operations

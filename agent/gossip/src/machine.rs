@@ -205,7 +205,7 @@ impl Gossip {
         peers.take(RECENT_PEERS_MAX).collect()
     }
 
-    /// The latest user events, oldest first; at most [`RECENT_MAX`](super::user_event::RECENT_MAX).
+    /// The latest user events, oldest first; at most [`super::user_event::RECENT_EVENTS_MAX`].
     pub fn user_events(&self) -> impl DoubleEndedIterator<Item = &Arc<UserEvent>> {
         self.events.recent()
     }

@@ -1,6 +1,4 @@
 //! The command-line options and the paths of the binaries under test.
-//!
-//! The behavior of each part is defined elsewhere.
 
 use std::env;
 use std::path::PathBuf;

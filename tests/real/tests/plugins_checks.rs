@@ -115,6 +115,6 @@ fn an_unreachable_server_is_critical() {
 }
 
 #[test]
-fn a_server_that_sends_endless_garbage_is_critical_within_the_limits() {
+fn a_check_turns_critical_if_its_server_sends_endless_garbage() {
     assert_all_checks_critical(servers::random_bytes_server(), "");
 }

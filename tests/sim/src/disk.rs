@@ -177,7 +177,7 @@ impl SimDisk {
         outage
     }
 
-    /// Returns whether the disk accepts writes. If it does not, suspends the writes.
+    /// Returns whether the disk accepts writes. During an outage, also records a fault in the disk's health.
     fn try_write(&self) -> bool {
         if let (Some(outage), None) = (self.update_free_bytes(), self.health.fault()) {
             self.health.set_fault(Some(format!("the simulated disk is {outage:?}")));

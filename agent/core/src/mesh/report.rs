@@ -1,6 +1,6 @@
 //! Reports every part of a stored config entry that does not behave as written.
 //!
-//! The schema of each kind states the [`Effect`] of its fields. A field is reported unless the schema declares it
+//! The schema of each kind states the `Effect` of its fields. A field is reported unless the schema declares it
 //! effective. A new or misspelled field inside a free-form block therefore cannot go unnoticed.
 
 use std::collections::BTreeSet;

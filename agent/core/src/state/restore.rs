@@ -135,7 +135,7 @@ impl State {
         })
     }
 
-    /// Loads a staged chunk of a restore in progress from a snapshot.
+    /// Stages a chunk that a Raft snapshot holds for an unfinished restore.
     pub(super) fn restore_staged_chunk(&mut self, piece: RestoreChunk, until_ms: UnixMs) {
         let RestoreChunk { id, size, bytes, .. } = piece;
         let begun = || Arc::new(PartialSnapshotUpload { id, size, until_ms, pieces: Vec::new() });

@@ -7,7 +7,7 @@
 //!
 //! The subscriber polls, and the server responds once there is a change. The server therefore holds no queue: a slow
 //! subscriber receives one merged delta. [`publisher`] computes updates, [`view`] applies them, and [`status`] decides
-//! which requests a view may answer. [`parse_cache_control`] has the rules for responses that are cached without a
+//! which requests a view may answer. [`cache_control`] has the rules for responses that are cached without a
 //! subscription.
 
 pub mod cache_control;

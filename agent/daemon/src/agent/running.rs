@@ -42,7 +42,7 @@ impl BackgroundTasks {
 
     /// Starts the background tasks that the settings enable.
     pub fn spawn_configured_tasks(&mut self, settings: &Settings, api: &Arc<Api>, dns: &DnsServer) {
-        self.enforce_limit(settings.config.limits.memory_bytes_max, api, dns);
+        self.enforce_memory_limit(settings.config.limits.memory_bytes_max, api, dns);
         self.spawn_until_stopped(shortages::track_shortages(Arc::clone(api)));
         self.spawn_until_stopped(stored_origins::mark_agent_write_registrations_privileged(Arc::clone(api)));
         self.send_metrics(settings.collectors.clone(), api);
@@ -70,9 +70,14 @@ impl BackgroundTasks {
     }
 
     /// Starts the task that keeps memory use below `limit_bytes`, if a limit is set.
-    fn enforce_limit(&mut self, limit_bytes: Option<u64>, api: &Arc<Api>, dns: &DnsServer) {
+    fn enforce_memory_limit(&mut self, limit_bytes: Option<u64>, api: &Arc<Api>, dns: &DnsServer) {
         if let Some(limit_bytes) = limit_bytes {
-            self.tasks.spawn(enforce_limit(limit_bytes, Arc::clone(api), dns.cache_evictor(), self.until_stopped()));
+            self.tasks.spawn(enforce_memory_limit(
+                limit_bytes,
+                Arc::clone(api),
+                dns.cache_evictor(),
+                self.until_stopped(),
+            ));
         }
     }
 
@@ -140,10 +145,15 @@ impl BackgroundTasks {
     }
 }
 
-async fn enforce_limit(limit_bytes: u64, api: Arc<Api>, forget_dns: impl Fn(), stopped: impl Future<Output = ()>) {
+async fn enforce_memory_limit(
+    limit_bytes: u64,
+    api: Arc<Api>,
+    forget_dns: impl Fn(),
+    stopped: impl Future<Output = ()>,
+) {
     tokio::select! {
         biased;
         () = stopped => {}
-        () = memory::enforce_limit(limit_bytes, &api, forget_dns) => {}
+        () = memory::enforce_memory_limit(limit_bytes, &api, forget_dns) => {}
     }
 }

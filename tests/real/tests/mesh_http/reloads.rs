@@ -7,7 +7,7 @@ use real::http::get;
 use super::*;
 
 #[test]
-fn an_open_connection_outlives_new_upstreams_and_a_misspelled_sidecar() {
+fn a_connection_survives_reloads_that_add_upstreams_or_misspell_the_sidecar() {
     let folder = tempfile::tempdir().unwrap();
     let file = write_config_file(folder.path(), "services.json", "{}");
     let arguments = ["-dev", "-hcl=connect { sidecars = true }", &format!("-config-file={file}")];

@@ -149,7 +149,7 @@ pub struct SiteQuery {
     pub service: Option<String>,
     /// A cause that must occur at the site.
     pub cause: Option<Cause>,
-    /// A filter of the family [`crate::filter::Family::Sites`].
+    /// A filter of the family [`crate::filter::RecordKind::Sites`].
     pub filter: Option<Filter>,
 }
 

@@ -181,7 +181,7 @@ fn path_traversal_cannot_escape_the_prefix_of_a_route() {
 }
 
 #[test]
-fn a_gateway_logs_when_its_listener_opens_and_when_an_unknown_kind_closes_it() {
+fn a_gateway_logs_each_listener_that_it_opens_or_closes() {
     let mut mesh = Mesh::with_gateways("");
     let occupied = std::net::TcpListener::bind((mesh.agent.address, HTTP_GATEWAY_PORT)).unwrap();
     mesh.register_gateway("api-gateway", 0);

@@ -203,7 +203,7 @@ fn paths_and_links_stay_inside_the_directory() {
 }
 
 #[test]
-fn the_revision_does_not_depend_on_encoding_syntax_or_order() {
+fn equivalent_fleet_directories_produce_the_same_revision() {
     let text =
         "assignment \"a\" {\nservice { port = 1 name = \"é\" }\nkeys \"c/\" { values = { k = <<EOF\nv\nEOF\n} } }\n";
     let json =
