@@ -154,8 +154,8 @@ fn revoke(run: &mut Invocation) -> Result<(), Failure> {
     let revoked = client.send_expecting_200(call);
     revoked.map_err(|error| Failure::new(format!("Error revoking: {error}")))?;
     run.print_line(&format!("Certificate renewal is blocked for {node}"));
-    // An unknown node causes only a warning and stays revoked, because a node that was lost long ago is no longer in
-    // the catalog.
+    // If the node is not in the catalog, only warn and keep the revocation. The name may still be correct, because a
+    // node that was lost long ago has been removed from the catalog.
     let known = client.fetch_json(Call::new("GET", format!("/v1/catalog/node/{}", escape_path(&node))));
     if known.is_ok_and(|known| known.is_null()) {
         run.eprint_line(&format!(

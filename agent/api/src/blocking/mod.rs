@@ -17,8 +17,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The average interval between requests while the result changes constantly.
 const AVERAGE_REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The burst allowance: how far requests may run ahead of one request per `AVERAGE_REQUEST_INTERVAL`. It keeps occasional changes
-/// from being delayed.
+/// How much earlier a request may be sent than it would be due at one request per `AVERAGE_REQUEST_INTERVAL`. This
+/// allows short bursts, so the rate limit does not delay occasional changes.
 const REQUEST_BURST_ALLOWANCE: Duration = Duration::from_secs(1);
 
 /// The minimum interval between requests when the agent responds before the wait time with an unchanged index.

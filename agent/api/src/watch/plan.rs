@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_keys_are_null_and_events_are_delivered_once() {
+    fn key_and_event_responses_are_converted_to_handler_input() {
         let key = parse_plan(json!({"type": "key", "key": "a"})).expect("a plan");
         assert_eq!(decode_handler_input(&key, 0, 404, b""), Ok(Value::Null));
         assert_eq!(decode_handler_input(&key, 0, 200, br#"[{"Key":"a"}]"#), Ok(json!({"Key": "a", "Session": ""})));

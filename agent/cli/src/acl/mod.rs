@@ -162,8 +162,8 @@ impl RecordKind {
             return Ok(id.to_owned());
         }
         let all = client.fetch_json(Call::new("GET", self.all))?;
-        // Skip the built-in read-only policy, so that a prefix of zeros selects global-management instead of matching
-        // both.
+        // The IDs of both built-in policies start with zeros. Skip the read-only policy, so that a prefix of zeros
+        // still selects global-management.
         let is_candidate = |id: &String| id.starts_with(prefix) && (self.name != "policy" || id != READ_ONLY_POLICY_ID);
         let mut found = json_array_items(&all).iter().map(|one| json_field_text(one, self.id)).filter(is_candidate);
         match (found.next(), found.next()) {

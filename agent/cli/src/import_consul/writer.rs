@@ -287,7 +287,7 @@ impl Writer<'_> {
             Err(error) if reason.is_denial() || reason.is_temporary() => {
                 return Err(format!("Error importing {label}: {error}"));
             }
-            // Both clusters were configured with the same management token.
+            // This happens if the Consul cluster and this cluster were configured with the same management token.
             Err(_) if reason == Rejection::SecretInUse => {
                 self.report.remarks.push(format!("Skipped {label}: an existing token has the same secret"));
             }

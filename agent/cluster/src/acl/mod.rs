@@ -102,7 +102,8 @@ impl AccessSettings {
     }
 
     /// Whether ACLs may stay unenforced after an upgrade from a version that did not enforce them. Returns false if the
-    /// datacenter has a configured or replicated management token, because any caller could read that token.
+    /// datacenter has a configured or replicated management token, because any caller could read that token while ACLs
+    /// are not enforced.
     pub fn may_leave_acls_unenforced(&self) -> bool {
         self.enabled && self.first_secret.0.is_empty() && self.replication_source_datacenter().is_none()
     }
@@ -307,7 +308,7 @@ impl AccessControl {
             return self.resolve_delegated_token(secret);
         }
         if self.settings.enabled && store.is_behind() {
-            // The state is outdated, so the token may have been deleted in the meantime.
+            // This server's state is outdated and may still contain deleted tokens, so reject every token.
             return Err(UnknownToken);
         }
         if !self.enforces_acls(store) {

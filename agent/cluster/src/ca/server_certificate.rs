@@ -77,8 +77,8 @@ pub async fn read_ca_from_raft_log(disk: Arc<dyn Disk>, node_id: &str) -> Option
         .authority()
 }
 
-/// Issues and renews this server's certificate until the future is dropped. `logged` comes from [`read_ca_from_raft_log`], and is
-/// used until the state has a CA.
+/// Issues and renews this server's certificate until the future is dropped. `logged` is the CA from
+/// [`read_ca_from_raft_log`], which is used until the replicated state has a CA.
 pub async fn run(issuer: &Issuer<'_>, logged: Option<AgentCa>) {
     // The logged CA may never have been committed, so it must not override the CA of a later invitation.
     let logged =

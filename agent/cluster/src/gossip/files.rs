@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn the_configured_key_is_saved_and_the_keyring_file_wins_on_later_loads() {
+    fn the_configured_key_is_used_only_until_a_keyring_file_exists() {
         let folder = tempfile::tempdir().expect("a folder");
         let files = GossipFiles::in_data_dir(folder.path());
         assert!(files.load_keys(None).expect("no file is no error").is_empty());

@@ -185,8 +185,8 @@ impl GossipHandle {
         self.requests.send(Request::SetTags { tags }).await.map_err(|_| GossipError::Stopped)
     }
 
-    /// Fires a user event, which must be within the size limit ([`BoundedEvent::check_size_limit`]). This agent also receives the
-    /// event.
+    /// Fires a user event, which must be within the size limit ([`BoundedEvent::check_size_limit`]). This agent also
+    /// receives the event.
     ///
     /// # Errors
     /// [`GossipError::Stopped`].

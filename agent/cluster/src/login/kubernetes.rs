@@ -43,7 +43,7 @@ pub(super) struct TokenReviewer {
 impl TokenReviewer {
     pub(super) fn new(server: ApiServer) -> Result<TokenReviewer, MethodError> {
         Ok(TokenReviewer {
-            // Both requests carry credentials.
+            // Require HTTPS, because the token review and the service account lookup both send credentials.
             url: parse_url(&server.url, true)
                 .map_err(|error| MethodError::InvalidUrl { setting: "Config.Host", error })?,
             client: Client::new(&server.ca_pem)

@@ -62,7 +62,7 @@ async fn a_blocking_query_renews_a_one_hour_leaf_after_thirty_minutes() {
 }
 
 #[tokio::test]
-async fn concurrent_requests_create_one_ca_unless_the_mesh_is_disabled() {
+async fn an_enabled_mesh_creates_exactly_one_ca() {
     let mesh = TestMesh::start().await;
     let unconfigured = MeshCa { initial_config: None, ..mesh.ca() };
     assert_eq!(unconfigured.get_or_create().await.err(), Some(CaError::Disabled));
@@ -72,7 +72,7 @@ async fn concurrent_requests_create_one_ca_unless_the_mesh_is_disabled() {
 }
 
 #[tokio::test]
-async fn a_new_key_rotates_the_root_once_and_replaces_cached_leaves() {
+async fn a_new_key_causes_exactly_one_root_rotation() {
     let mesh = TestMesh::start().await;
     assert_eq!(mesh.leaf(0).await.chain.matches("BEGIN").count(), 1);
     let key = CertificateKeyPair::generate().unwrap().pem();
@@ -95,7 +95,7 @@ async fn signing_renews_a_generated_root_with_the_same_key() {
 }
 
 #[tokio::test]
-async fn a_user_supplied_root_ca_needs_its_private_key_and_stops_signing_when_expired() {
+async fn a_user_supplied_root_signs_only_until_it_expires() {
     let mesh = TestMesh::start().await;
     let until_ms = mesh.test.server().env.clock.wall_ms() + 60_000;
     let root =

@@ -131,7 +131,7 @@ async fn start_three_servers() -> (Vec<Server>, BTreeMap<String, TestServer>) {
 }
 
 #[tokio::test]
-async fn three_servers_elect_a_leader_forward_writes_and_survive_its_failure() {
+async fn three_servers_keep_accepting_writes_after_the_leader_fails() {
     let (_, mut running) = start_three_servers().await;
 
     for (node, started) in &running {

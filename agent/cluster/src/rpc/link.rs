@@ -1,8 +1,8 @@
 //! The send queue and I/O task of one RPC connection, on either side.
 //!
-//! Senders add frames to [`SendQueue`] and wake the task, which yields once so that all ready frames leave in one write. The
-//! task also handles ordering, keep-alives and backpressure. [`FrameHandler`], implemented in `calls.rs` and `serving.rs`,
-//! interprets the frames.
+//! Senders add frames to [`SendQueue`] and wake the task, which yields once so that all ready frames leave in one
+//! write. The task also handles ordering, keep-alives and backpressure. [`FrameHandler`], implemented in `calls.rs` and
+//! `serving.rs`, interprets the frames.
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};

@@ -104,8 +104,8 @@ struct Peer {
     is_told: AtomicBool,
 }
 
-/// The load threshold for the second request connection. That connection is used only when the first has more than this
-/// many additional requests in flight, so a light load needs only one connection.
+/// A request uses the second request connection only if the first connection's in-flight count exceeds the second's by
+/// more than this number. A light load therefore needs only one connection.
 const SECOND_CONNECTION_THRESHOLD: usize = 16;
 
 /// A guard that counts an in-flight request on one of the two request connections until the guard is dropped.

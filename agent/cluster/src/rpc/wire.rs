@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn parse_waits_for_the_body_but_rejects_an_oversized_or_unknown_frame() {
+    fn an_incomplete_frame_is_an_error_only_if_its_header_is_invalid() {
         let bytes = [encode_header(FrameKind::Whole, 1, 3).as_slice(), b"abc"].concat();
         assert!((0..bytes.len()).all(|size| parse(&bytes[..size], 3) == Ok(None)));
         assert_eq!(parse(&bytes[..HEADER_BYTES], 2), Err(FrameError::TooLarge(2)));

@@ -17,7 +17,8 @@ use tokio::time::sleep;
 use super::Wan;
 use super::links::Links;
 
-/// The minimum time between two passes over the exclusions, because a busy site registry changes often.
+/// The minimum time between two checks for datacenters that are excluded from the WAN pool. Each change of the site
+/// registry triggers a check, and a busy registry changes often.
 const EXCLUSION_ENFORCEMENT_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
 impl Wan {
@@ -92,7 +93,8 @@ impl Wan {
         }
     }
 
-    /// Applies the exclusions to the connections, the pool and the cache whenever the site registry changes.
+    /// Whenever the site registry changes, drops the datacenters that are excluded from the WAN pool: closes their
+    /// connections, and removes them from the pool and the cache.
     pub(super) async fn enforce_exclusions(self: Arc<Self>, links: Arc<Links>) {
         loop {
             let changed = links.deps.store.watch(&[Topic::documents(Collection::Site)]);

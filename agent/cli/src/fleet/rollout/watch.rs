@@ -20,7 +20,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// a restart of the hub.
 const RETRIES_MAX: u32 = 120;
 
-/// The wait time of a blocking query. After `QUERY_TIMEOUT`, the agent counts as unresponsive.
+/// The wait time of a blocking query. If no response arrives within `QUERY_TIMEOUT`, the request counts as failed.
 const QUERY_WAIT: &str = "30s";
 const QUERY_TIMEOUT: Duration = Duration::from_secs(45);
 

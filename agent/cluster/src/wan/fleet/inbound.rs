@@ -39,7 +39,7 @@ const HUB_STREAMS_MAX: u32 = 4_096;
 /// error at once instead of waiting for a timeout.
 const STREAMS_RESERVED_FOR_REJECTIONS: u32 = 64;
 
-/// The number of transferred bytes that a subscription counts as in the request rate limit. The cost is high because a
+/// The request rate limit charges a subscription as if it had transferred this many bytes. The cost is high because a
 /// subscription may require decoding an old revision.
 const SUBSCRIPTION_COST_BYTES: usize = 512 << 10;
 
