@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn session_seen_does_not_extend_the_deadline_of_a_known_session() {
+    fn reporting_a_known_session_again_does_not_extend_its_deadline() {
         let mut timer = leader_timer_with_leases(&[lease("a", 10)]);
         timer.step(instant_at(15), Input::SessionSeen(lease("a", 10)));
         assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(20)));

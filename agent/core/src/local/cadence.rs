@@ -167,8 +167,8 @@ impl SyncSchedule {
     pub(super) fn on_catalog_drift(&mut self, now: Instant, random: u64) {
         self.is_different = true;
         if matches!(self.phase, Phase::Writing { .. }) {
-            // No comparison is scheduled, because the write in flight will change the catalog again. Remember this
-            // change, because it may have fixed the cause if that write is rejected.
+            // No comparison is scheduled, because the write in flight will change the catalog again. Record the
+            // external change: if the write is rejected, this change may already have removed the cause.
             self.is_hopeful = true;
         } else if self.recheck_at.is_none() {
             self.recheck_at = Some(now + self.next_recheck_delay(random));
@@ -201,7 +201,7 @@ pub(super) fn random_fraction(span: Duration, random: u64) -> Duration {
     Duration::from_nanos(u64::try_from(share).expect("a fraction of a u64 fits in a u64"))
 }
 
-/// Returns the jitter multiplier: 1 for a small cluster, plus 1 for each doubling beyond `SMALL_CLUSTER_MEMBERS_MAX` members.
+/// Returns the jitter multiplier: 1, plus 1 for each doubling of the cluster beyond `SMALL_CLUSTER_MEMBERS_MAX`.
 fn jitter_multiplier(members: usize) -> u32 {
     members.max(1).div_ceil(SMALL_CLUSTER_MEMBERS_MAX).next_power_of_two().trailing_zeros() + 1
 }

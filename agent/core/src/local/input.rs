@@ -171,8 +171,8 @@ pub enum Input {
     /// Replaces the origin policy. Registered checks that the new policy denies become critical at their next run.
     /// *Replies.*
     Policy(Arc<Policy>),
-    /// Marks the stored registrations that were made with this token as an administrator's registrations. The token has
-    /// `agent:write`. *Replies.*
+    /// Reports that this token has `agent:write`, so the stored registrations that were made with it get the origin
+    /// `Administrator`. *Replies.*
     Promote(Secret),
     /// The number of cluster members, which scales the jitter of full syncs.
     ClusterSize(usize),

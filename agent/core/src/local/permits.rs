@@ -113,7 +113,7 @@ impl LocalView {
             | CheckKind::Udp { address: _ }
             | CheckKind::Grpc { target: _, use_tls: _, tls: _ }
             | CheckKind::H2ping { address: _, use_tls: _, tls: _ }
-            // `mirror` decides whether an alias check copies its target's output.
+            // The `mirror` module decides whether an alias check copies its target's output.
             | CheckKind::Alias { node: _, service: _ }
             | CheckKind::Ttl { ttl_ms: _ }
             | CheckKind::Fixed => {}
@@ -243,7 +243,7 @@ impl LocalView {
     /// Whether a gateway or tunnel for `service` is forbidden to connect to a port of this host. Gateways and tunnels
     /// take their addresses from the catalog, which does not store the author of a record.
     pub fn is_closed_to_catalog(&self, service: &str, port: u16) -> bool {
-        // Use the origin of a container, because catalog records are equally untrusted.
+        // Catalog records are as untrusted as a container's definitions, so apply the same restrictions.
         let author = Author { origin: Origin::Container, service };
         self.api_ports(author).chain(self.proxied_ports(author)).any(|closed| closed == port)
     }

@@ -581,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_unenforceable_restrictions_deny_every_source_they_could_apply_to() {
+    fn an_unenforceable_restriction_denies_every_source_that_it_might_cover() {
         let allow = json!({"Name": "web", "Action": "allow"});
         for entry in [
             json!({"Kind": KIND, "Name": "db", "jwt": [{"providers": [{"name": "idp"}]}], "Sources": allow}),

@@ -158,7 +158,7 @@ fn collapse_whitespace(text: &str) -> String {
 }
 
 /// Returns the paths inside a value that can be set without a warning, in the syntax of [`Effect::Only`]. Returns
-/// `None` if that holds for all of the value's fields.
+/// `None` if every field of the value can be set without a warning.
 fn effective_paths(shape: &Shape) -> Option<Vec<String>> {
     let below = |name: &str, paths: Vec<String>| paths.iter().map(|path| format!("{name}.{path}")).collect::<Vec<_>>();
     let fields = match shape {
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn an_intention_that_denies_because_it_is_invalid_or_unsupported_is_reported() {
+    fn an_invalid_or_unsupported_intention_causes_a_warning() {
         let http = entry("service-defaults", json!({"Protocol": "http"}));
         let with_http = |kind: Kind, _: &str| (kind == http.kind).then(|| http.clone());
         let permitting =

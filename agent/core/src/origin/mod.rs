@@ -19,7 +19,7 @@ use crate::secret::reference::REFERENCES_MAX;
 pub use ports::{InvalidPortRange, PortRanges};
 pub use users::{Users, UsersError};
 
-/// The request header that tells an agent's API that an HTTP check sent the request on behalf of another party.
+/// The request header that tells an agent's API that an HTTP check sent the request. See [`ApiAccess`] for its values.
 pub const ORIGIN_HEADER: &str = "X-Lictor-Origin";
 
 /// The author of a definition.

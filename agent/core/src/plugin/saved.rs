@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn editing_the_plugin_block_clears_the_saved_rejection_or_version_at_restart() {
+    fn a_restart_discards_saved_state_that_a_config_change_made_stale() {
         let (block, edited) = (Digest::of(b"block"), Digest::of(b"edited block"));
         let state = SavedState {
             active: Some(Version { digest: Digest::of(b"good"), artifacts: Vec::new() }),

@@ -1,9 +1,9 @@
 //! The subset of JSON Schema (draft 2020-12) listed in `wit/about.wit`. Parsing is strict, so no constraint is ignored.
 //!
-//! Parsing bounds a schema's size, depth and weight (see `SCHEMA_COMPLEXITY_MAX`). The cost of validating a config is at most the
-//! schema's weight times the number of values in the config. Annotations (`title`, `description`, `default`,
-//! `examples`, `$schema`) are skipped. Any other unknown keyword is an error, reported with its JSON pointer (RFC
-//! 6901).
+//! Parsing bounds a schema's size, depth and weight (see `SCHEMA_COMPLEXITY_MAX`). The cost of validating a config is
+//! at most the schema's weight times the number of values in the config. Annotations (`title`, `description`,
+//! `default`, `examples`, `$schema`) are skipped. Any other unknown keyword is an error, reported with its JSON pointer
+//! (RFC 6901).
 
 mod check;
 mod parse;

@@ -1,7 +1,7 @@
 //! Ed25519 signatures of plugin files.
 //!
-//! The signed message is [`DOMAIN_SEPARATION_PREFIX`] followed by the 32-byte SHA-256 digest, so a signature cannot be reused for another
-//! purpose. The caller supplies random seeds and handles key files.
+//! The signed message is [`DOMAIN_SEPARATION_PREFIX`] followed by the 32-byte SHA-256 digest, so a signature cannot be
+//! reused for another purpose. The caller supplies random seeds and handles key files.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

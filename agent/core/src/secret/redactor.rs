@@ -1,8 +1,8 @@
 //! Finds the secrets in a definition, and removes them from output.
 //!
 //! A check's target or a plugin may quote any part of a request, so the output is searched for the secret values
-//! themselves. Only the name and the shape of a value indicate whether the value is secret. A value from a `secret`
-//! block is always secret.
+//! themselves. A value from a `secret` block is always secret. For any other value, the redactor guesses from the
+//! value's name and shape.
 
 use std::cmp::Reverse;
 

@@ -1,6 +1,6 @@
 //! The replicated autopilot configuration and its write rules.
 //!
-//! [`crate::leader::set_autopilot_config`] interprets the configuration, and the leader writes its initial value.
+//! [`crate::leader::autopilot`] interprets the configuration, and the leader writes its initial value.
 
 use std::sync::Arc;
 

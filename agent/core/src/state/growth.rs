@@ -64,7 +64,8 @@ fn growth_of_register(Register { node, service, checks, .. }: &Register, state: 
     if !service.iter().all(|service| has_service(state, &node.name, service)) {
         return Growth::Data;
     }
-    // Not `Growth::Data`: an agent must be able to join, and the leader must be able to record that a node has failed.
+    // A new node or check counts as `Control`, not `Data`, so that agents can still join and the leader can still
+    // record node failures when a server is short of space.
     let is_known = |check: &Check| has_check(state, &node.name, check);
     if state.nodes.contains_key(&fold(&node.name)) && checks.iter().all(is_known) {
         Growth::Steady

@@ -114,7 +114,7 @@ pub struct Stage {
     pub scope: Scope,
     /// The number of members that the stage was expected to have when the rollout started.
     pub expected: u32,
-    /// The progress, which is only for display.
+    /// The progress of the stage's members. Only for display.
     pub counts: Counts,
 }
 
@@ -204,7 +204,7 @@ impl RolloutHead {
         DocumentOp::Expect { collection: Collection::Rollout, id: HEAD_ID.to_owned(), index: self.index }
     }
 
-    /// Writes the head, unless it has changed since it was read.
+    /// Returns the operation that writes the head, unless the head has changed since it was read.
     pub(super) fn store(&self) -> Vec<DocumentOp> {
         vec![put_document_op(HEAD_ID, self, Some(self.index))]
     }
@@ -216,7 +216,7 @@ impl RolloutHead {
         self.store().into_iter().chain([marker]).collect()
     }
 
-    /// Deletes some members of earlier rollouts.
+    /// Returns the operations that delete member batches of earlier rollouts, as many as fit into one command.
     pub(super) fn delete_old_members(&self, state: &State) -> Vec<DocumentOp> {
         let current = members_prefix(self.rollout.id);
         let ids = state.documents_below(Collection::Rollout, MEMBERS_PREFIX).map(|(_, batch)| &batch.id);

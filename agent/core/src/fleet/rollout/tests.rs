@@ -162,7 +162,7 @@ const DEFAULTS: PolicyText<'static> = PolicyText { stages: &[], wait: "", timeou
 const SHORT_WAIT_POLICY: PolicyText<'static> = PolicyText { wait: "10s", ..DEFAULTS };
 
 #[test]
-fn stages_run_in_order_and_offline_sites_get_the_revision_only_once_it_is_stable() {
+fn a_staged_rollout_reaches_offline_sites_only_once_the_revision_is_stable() {
     let mut hub = SimulatedHub::new(20);
     hub.site("s19").is_offline = true;
     hub.start(1, "ring=0,50%", SHORT_WAIT_POLICY);
@@ -274,7 +274,7 @@ fn the_wait_time_starts_when_the_last_site_has_updated() {
 }
 
 #[test]
-fn the_leader_wakes_for_the_end_of_the_wait_time_and_for_the_retry_of_a_probe() {
+fn the_leader_wakes_when_a_wait_time_or_a_probe_retry_is_due() {
     let mut hub = SimulatedHub::new(3);
     hub.start(1, "ring=0", SHORT_WAIT_POLICY);
     hub.run(2);
@@ -299,7 +299,7 @@ fn a_site_fails_a_rollout_only_for_a_new_and_lasting_problem() {
     hub.site("s1").breaks_on = None;
     hub.run(300);
     assert_eq!(hub.position(), (Phase::Running, 1));
-    // A member of a passed stage still counts, and a solved problem does not hide a new problem.
+    // `s0` replaces its old problem with a new one. That fails the rollout, although the stage of `s0` has passed.
     hub.site("s0").old_problems = vec!["scanner"];
     hub.run(62);
     assert_eq!(hub.position(), (Phase::Undone, 1));
@@ -404,7 +404,7 @@ fn concurrent_rollout_changes_cannot_overwrite_each_other() {
 }
 
 #[test]
-fn records_of_thousands_of_failed_sites_fit_into_raft_commands_and_are_deleted() {
+fn a_rollout_with_thousands_of_failed_sites_stays_within_raft_command_limits() {
     let mut hub = SimulatedHub::new(1500);
     hub.devices.values_mut().for_each(|device| device.breaks_on = Some(1));
     hub.start(1, "100%", PolicyText { wait: "1s", ..DEFAULTS });

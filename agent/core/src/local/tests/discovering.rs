@@ -193,7 +193,7 @@ fn the_policy_restricts_the_names_and_addresses_of_discovered_services() {
 }
 
 #[test]
-fn invalid_tags_and_metadata_are_dropped_and_the_owner_cannot_be_forged() {
+fn invalid_or_forged_tags_and_metadata_are_dropped() {
     let pairs = [("discoverer", "lab"), ("external-source", "docker"), ("a b", "x"), ("consul-x", "x"), ("n", "a\nb")];
     let mut meta: Vec<(String, String)> = pairs.map(|(key, value)| (key.into(), value.into())).into();
     meta.extend((0..100).map(|number| (format!("key{number}"), "x".into())));

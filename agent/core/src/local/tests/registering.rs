@@ -96,7 +96,7 @@ fn omitted_checks_are_removed_only_with_replace_existing_checks() {
 }
 
 #[test]
-fn config_files_override_persisted_definitions_and_ttl_state_is_restored() {
+fn startup_merges_config_files_over_the_persisted_state() {
     let mut world = World::new();
     let spec = |id: &str, tag: &str| ServiceSpec::new(service(id, &[tag]), vec![]);
     let of = |service_id: &str, check: CheckSpec| CheckSpec { service_id: service_id.into(), ..check };

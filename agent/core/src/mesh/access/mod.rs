@@ -115,8 +115,8 @@ impl ServiceIntentions {
             Some(Rule::Permissions(permissions)) => Some(Arc::clone(permissions)),
             Some(Rule::Allow) | None => None,
         };
-        // The service trusts the header that carries the JWT payload, so the proxy must remove that header from every
-        // caller's requests.
+        // The service trusts the header in which the proxy forwards the JWT payload. A caller could forge that header,
+        // so the proxy must process every request to remove it, even if no JWT is required.
         let forwards_payload = self.providers.values().any(|provider| provider.payload_header.is_some());
         if permissions.is_none() && required.is_empty() && !forwards_payload {
             return Access::Allow;

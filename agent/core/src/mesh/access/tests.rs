@@ -89,7 +89,7 @@ fn intentions_requiring_jwt(claims: Value) -> Value {
 }
 
 #[test]
-fn the_first_matching_permission_decides_or_else_the_default_policy() {
+fn the_first_matching_permission_overrides_the_default_policy() {
     let permissions = json!([
         {"action": "deny", "http": [{"path_prefix": "/admin"}]},
         {"Action": "allow", "HTTP": {"PathRegex": "/items/[0-9]+", "Methods": ["GET"]}},
@@ -151,7 +151,7 @@ fn a_deny_permission_with_a_query_in_its_path_denies_the_whole_connection() {
 }
 
 #[test]
-fn percent_encoding_neither_evades_a_jwt_requirement_nor_widens_an_allow_rule() {
+fn percent_encoding_a_path_grants_no_extra_access() {
     let jwt = json!({"Providers": [{"Name": "idp"}]});
     let permissions = json!([
         {"Action": "allow", "HTTP": {"PathPrefix": "/@me"}, "JWT": jwt},

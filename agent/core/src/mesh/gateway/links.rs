@@ -38,7 +38,7 @@ pub struct Link {
     pub key_file: String,
     /// The name for which the service's certificate must be valid.
     pub sni: String,
-    /// Whether the entry matches the service only through the wildcard `*`.
+    /// Whether the gateway's config entry matches the service only through the wildcard `*`.
     pub from_wildcard: bool,
     /// The create index and the modify index of the gateway's entry.
     #[serde(skip)]

@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_content_length_with_transfer_encoding_is_ambiguous_at_any_read_size() {
+    fn a_request_is_ambiguous_only_if_it_has_both_length_headers() {
         let both = "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\ncontent-LENGTH: 5\r\n\r\n";
         let length = both.len();
         let bytes = format!(

@@ -178,7 +178,7 @@ fn resolution(chain: &Chain, id: &str) -> Option<ResolvedDestinations> {
     })
 }
 
-/// Selects a share at random, by weight. A share with weight 0 is never selected.
+/// Selects a split at random, by weight. A split with weight 0 is never selected.
 fn pick_share_by_weight(shares: &[WeightedSplit], random: u64) -> Option<&WeightedSplit> {
     let mut remaining = to_unit_fraction(random) * shares.iter().map(|share| share.weight).sum::<f64>();
     let selected = shares.iter().find(|share| {

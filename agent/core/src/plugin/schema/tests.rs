@@ -61,7 +61,7 @@ fn each_keyword_is_enforced() {
 }
 
 #[test]
-fn annotations_are_skipped_and_invalid_keywords_are_reported_with_a_pointer() {
+fn an_invalid_keyword_is_reported_with_its_json_pointer() {
     parse_schema(
         json!({"$schema": "x", "title": "x", "description": "x", "default": {}, "examples": [], "type": "object"}),
     );

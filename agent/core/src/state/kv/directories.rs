@@ -15,8 +15,8 @@ const DEPTH_MAX: usize = 3;
 /// The maximum length of a tracked directory, in bytes.
 const NAME_BYTES_MAX: usize = 256;
 
-/// The index of the last change to a key or tombstone under each tracked directory. The index of the last reaped
-/// tombstone is the minimum for every prefix, so only directories with a newer change have an entry.
+/// The index of the last change to a key or tombstone under each tracked directory. A prefix query never returns less
+/// than the index of the last reaped tombstone, so only directories with a newer change need an entry.
 pub type Directories = OrdMap<Arc<str>, Index>;
 
 /// The tracked directories that contain a key.

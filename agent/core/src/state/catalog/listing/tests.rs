@@ -102,7 +102,7 @@ fn listing_a_record_requires_read_access_to_its_node_and_its_service() {
 }
 
 #[test]
-fn a_node_metadata_change_advances_the_index_of_checks_filtered_by_node_meta() {
+fn a_check_query_with_node_meta_sees_node_metadata_changes() {
     let (mut trial, authorizer) = (catalog_with_two_web_instances(), hiding_authorizer(Resource::Acl));
     let listing = Listing { node_meta: rack_node_meta("a"), ..listing_with_authorizer(&authorizer) };
     let before = listing.checks_in_state(&trial.state, "warning");
