@@ -94,7 +94,7 @@ impl Store {
         wake(due);
     }
 
-    /// Advances the readiness.
+    /// Raises the readiness to `readiness`. Never lowers it.
     pub fn advance_readiness(&self, readiness: Readiness) {
         // Every request reads this field, so avoid writing it needlessly.
         if !self.is_ready() {

@@ -62,8 +62,8 @@ enum Entry {
 struct CachedAnswer {
     service: ServiceName,
     index: Index,
-    /// The Unix time, in seconds, at which the entry is valid. Set only for an empty answer, which contains the current
-    /// time.
+    /// The only second, in Unix time, during which the entry is valid. Set only for an empty answer, whose SOA record
+    /// contains the current time.
     second: Option<u32>,
     /// The header of the empty answer.
     head: [u8; HEADER_BYTES],

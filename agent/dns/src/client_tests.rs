@@ -295,7 +295,7 @@ async fn shutdown_releases_the_socket_despite_pending_queries() {
 }
 
 #[test]
-fn a_server_rejects_invalid_forwarded_queries_and_applies_limits_to_valid_ones() {
+fn a_server_validates_and_limits_forwarded_queries() {
     let mut world = World::default();
     for number in 0..20 {
         world.register(&format!(

@@ -153,7 +153,7 @@ impl Recursors {
         if !is_truncated(&reply) {
             return Some(reply);
         }
-        // Truncation cuts off the end of a long CNAME chain, which holds the addresses.
+        // Retry over TCP, because truncation cuts off the address records at the end of a long CNAME chain.
         Some(self.ask(config, &question, Transport::Tcp).await.unwrap_or(reply))
     }
 }

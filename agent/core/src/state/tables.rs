@@ -61,7 +61,7 @@ pub struct TableIndexes {
 }
 
 impl TableIndexes {
-    /// Sets every index to `index`.
+    /// Returns table indexes that all equal `index`.
     pub(super) fn all(index: Index) -> TableIndexes {
         TableIndexes {
             nodes: index,

@@ -98,8 +98,8 @@ impl View {
                 return Err(UpdateError::TooLarge);
             }
         }
-        // Caches of encoded responses compare these indexes. A service without an index of its own uses
-        // `service_extinction`.
+        // Advance these indexes, because caches of encoded responses compare them to detect changes. A query for a
+        // service that has no index of its own returns `service_extinction`.
         let state = Arc::make_mut(&mut view.state);
         (state.indexes.service_extinction, state.indexes.services, state.index) = (index, index, index);
         match base {

@@ -145,7 +145,7 @@ impl RemoteCache {
     pub fn add_datacenter(&mut self, now: Instant, name: &str, relation: DatacenterLinkKind) {
         match self.datacenters.get(name) {
             Some(known) if *known == relation => return,
-            // The relation has changed, so the cached responses were authorized by rules that no longer apply.
+            // The link kind has changed, so the cached responses were authorized by rules that no longer apply.
             Some(_) => _ = self.remove_datacenter(now, name),
             None => {}
         }

@@ -131,7 +131,7 @@ impl Directory {
         routes[me as usize] = Some(SlotRoute { rtt_us: 0, hops: 0, through: [0; ROUTE_HOPS_MAX] });
         let mut reached = vec![me];
         for hops in 0..ROUTE_HOPS_MAX {
-            // The routes are copied, so that each round adds exactly one hop.
+            // Extend copies of the previous round's routes, so that each round adds exactly one hop.
             let frontier: Vec<_> = reached.drain(..).filter_map(|from| Some((from, routes[from as usize]?))).collect();
             for (from, route) in frontier {
                 for (to, rtt_us) in self.usable_links(me, from, relays) {

@@ -307,8 +307,8 @@ impl Pool {
         if is_excluded(&header.src.datacenter) {
             return Ok(());
         }
-        // Supersede only the identities that have left. Otherwise two live servers with the same name would supersede
-        // each other endlessly.
+        // Supersede an identity with this server's name only if that identity has left. Otherwise two live servers with
+        // the same name would keep raising their generations to supersede each other.
         self.supersede_own_identities(updates.members.iter().map(Member::id).filter(|server| server.leaves), effects)?;
         updates.members.insert(0, Member::new(header.src.clone(), header.src_incarnation, State::Alive));
         self.merge(updates, &header.src.name, is_excluded, effects)?;
@@ -368,8 +368,8 @@ impl Pool {
             return None;
         }
         if !server.is_pruned() && is_excluded(&server.datacenter) {
-            // An excluded server that is alive is still connected to another datacenter, and would refute every
-            // tombstone.
+            // Prune an excluded server only if it is down. A live one is still connected to another datacenter, and
+            // would refute every tombstone.
             return is_down.then(|| server.tombstone(true));
         }
         let is_known = known.is_some_and(|known| known.id() == server);

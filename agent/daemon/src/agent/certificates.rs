@@ -27,7 +27,7 @@ impl Settings {
         };
         let file = CertificateFile::for_agent(data_dir);
         self.issued = file.load().map_err(|error| error.to_string())?;
-        // Certificate files and `auto_encrypt` do not depend on the stored certificate.
+        // An agent that uses certificate files or `auto_encrypt` does not need the stored certificate.
         let is_needed = self.config.agent_tls.cert_file.is_empty() && !self.config.agent_tls.asks_for_certificate;
         if let Some(joined) = self.issued.as_ref().filter(|_| is_needed).and_then(joining::datacenter_of)
             && !joined.eq_ignore_ascii_case(&self.identity.datacenter)
@@ -72,9 +72,10 @@ impl Settings {
             disks.open(self.config.data_dir.as_deref()).await.map_err(|error| AgentError::Disk(error).to_string())?;
         let examined = SurvivingServer::examine(Arc::clone(&disk), &self.identity.node_id).await;
         disk.close().await;
-        // Raft reports an unreadable log when it starts.
+        // Ignore an unreadable log here, because Raft reports that error when it starts.
         let Ok(SurvivingServer { state, others, .. }) = examined else { return Ok(self.elects_itself) };
-        // A member of the inviter's cluster may have been offline since before the cluster's CA was created.
+        // A member of the inviter's cluster has no CA in its state if it has been offline since before the CA was
+        // created. Recognize such a member by the addresses of the other servers.
         let is_listed = |address: SocketAddr| {
             invitation.servers.iter().any(|server| SocketAddr::new(server.address, server.server_port) == address)
         };

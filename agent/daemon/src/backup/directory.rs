@@ -39,7 +39,7 @@ impl Backup {
     fn has_same_records_as(&self, state: &State) -> bool {
         let Ok(file) = File::open(&self.path) else { return false };
         let mut state = state.clone();
-        // Rejected writes advance the index without changing any record.
+        // Exclude the index from the comparison, because rejected writes advance it without changing any record.
         state.index = self.index;
         let compared = archive::scan(file, |stored, _| {
             let mut comparison = BufWriter::new(ComparingWriter(stored));

@@ -224,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reloadable_settings_apply_and_a_new_node_name_needs_a_restart() {
+    fn a_reload_diff_applies_only_the_reloadable_changes() {
         let old = Config::dev_for_tests("a");
         let mut new = Config::dev_for_tests("b");
         new.log.level = Level::Warn;

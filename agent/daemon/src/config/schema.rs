@@ -46,7 +46,7 @@ pub(crate) struct Key {
     pub default: &'static str,
 }
 
-/// Keys of one group with the same kind and tier. An ignored key may be written as `name=default`.
+/// Keys of one group with the same [`Kind`] and [`KeySupport`]. An ignored key may be written as `name=default`.
 struct Row(&'static str, Kind, KeySupport, &'static [&'static str]);
 
 use KeySupport::{Ignored, NotApplicable, Used};

@@ -59,7 +59,7 @@ async fn run_until_retry(deps: Deps, slot: Arc<PluginSlot>) {
             biased;
             Some(done) = this.work.join_next() => this.handle_task_result(done),
             Ok(()) = retries.changed() => {
-                // A new source offers its current version again.
+                // Recreate the source, so that it offers its current version again.
                 next.set(Source::new(&this.deps, &this.slot).next());
                 Some(Input::Retry { force: *retries.borrow_and_update() })
             }

@@ -44,7 +44,7 @@ async fn await_first_byte(client: TcpStream, speaks: mpsc::Sender<TcpStream>) {
 async fn proxy_connection(mut client: TcpStream, behind: SocketAddr) {
     let Ok(mut server) = TcpStream::connect(behind).await else { return };
     for stream in [&client, &server] {
-        // A failure only adds a little latency.
+        // If `TCP_NODELAY` cannot be set, the connection only has a little more latency.
         let _ = stream.set_nodelay(true);
     }
     // The result is ignored: the client sees the connection close in either case.

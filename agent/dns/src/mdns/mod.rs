@@ -116,8 +116,8 @@ fn open(interface: u32, is_v4: bool, is_member: bool) -> io::Result<Link> {
         }
         (SocketAddrV6::new(GROUP_V6, PORT, 0, interface).into(), Ipv6Addr::UNSPECIFIED.into())
     };
-    // A socket that is bound to the multicast address receives no unicast packets, so a daemon such as Avahi still gets
-    // them.
+    // Bind a group member to the multicast address. The socket then receives no unicast packets, so those packets still
+    // reach a daemon such as Avahi on the same port.
     sockopt::set_socket_reuseaddr(&fd, is_member)?;
     rustix::net::bind(&fd, &if is_member { group } else { SocketAddr::new(any, 0) })?;
     Ok((UdpSocket::from_std(fd.into())?, group))

@@ -136,7 +136,7 @@ fn a_fifth_unpublished_upload_evicts_the_oldest_upload() {
 }
 
 #[test]
-fn eviction_removes_uploads_then_old_versions_but_never_files_in_use() {
+fn a_full_store_evicts_only_unused_files_starting_with_uploads() {
     let mut trial = StateHarness::new();
     let big = |letter: u8| plugin_file_bytes(letter, FILE_BYTES_MAX);
     let old = trial.push("p", &big(b'a'));

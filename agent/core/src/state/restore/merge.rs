@@ -62,8 +62,8 @@ pub(super) fn merge(saved: &mut State, live: &State, id: u128, saved_index: Inde
     let next = MembershipAdoption { id: format!("{id:032x}"), parent, saved_index };
     merge_acls(saved, live);
     merge_alerts(saved, live);
-    // These settings describe the cluster that wrote the backup. `UPGRADE_SETTING_ID` would disable ACL enforcement in this
-    // cluster.
+    // Drop the settings that apply only to the cluster that wrote the backup. In particular, `UPGRADE_SETTING_ID` would
+    // disable ACL enforcement in this cluster.
     for id in [UPGRADE_SETTING_ID, MEMBERSHIP_ADOPTION_SETTING_ID] {
         saved.documents.remove(&(Collection::Setting, id.to_owned()));
     }
@@ -76,7 +76,7 @@ pub(super) fn merge(saved: &mut State, live: &State, id: u128, saved_index: Inde
     if live.plugin_indexes != PluginIndexes::default() {
         saved.plugin_indexes = PluginIndexes { changed: index, extinction: index };
     }
-    // An earlier version may have saved the backup in the middle of another restore.
+    // An earlier agent version may have saved the backup during another restore. Discard that unfinished restore.
     saved.restoring = None;
 }
 

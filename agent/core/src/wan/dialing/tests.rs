@@ -50,7 +50,7 @@ fn assert_delays(schedule: &mut DialSchedule, mut now: Instant, outcome: &Outcom
 }
 
 #[test]
-fn a_rejection_backs_off_longer_than_a_timeout_until_the_certificate_changes() {
+fn the_backoff_is_longer_after_a_rejection_than_after_a_timeout() {
     let (mut schedule, rejection) =
         (schedule_dialing_hub(Origin::Configured, 0), Outcome::Rejected("removed".to_owned()));
     assert_delays(&mut schedule, instant_at(0), &no_response_outcome(), &[1, 2, 4, 8, 16, 30, 30]);

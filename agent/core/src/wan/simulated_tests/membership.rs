@@ -28,7 +28,7 @@ fn set_uplink(world: &mut World, datacenter: usize, is_up: bool) {
 }
 
 #[test]
-fn an_idle_pool_sends_one_probe_per_server_and_minute_and_its_digests_match() {
+fn an_idle_pool_stays_in_sync_with_little_traffic() {
     let mut world = converged_star_pool(10);
     world.run(600 * SECOND);
     assert!(world.wan_bytes < 10 * 10 * 300, "{}", world.wan_bytes);

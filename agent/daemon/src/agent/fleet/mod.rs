@@ -154,7 +154,8 @@ impl HubDefinitions {
         if old.definitions != new.definitions {
             let _ = self.api.local.send(Input::Hub(Arc::clone(&new.definitions))).await;
         }
-        // The trial runs of a new plugin version use the checks of the same revision.
+        // Start the update loops after the definitions are sent, so that a new plugin version is tested with the checks
+        // of the same revision.
         if let Some((_, deps)) = plugins {
             plugin_updates::spawn(deps, &mut inputs.plugin_loops);
         }

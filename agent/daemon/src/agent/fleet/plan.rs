@@ -28,7 +28,7 @@ pub(in crate::agent) struct NodeConfig {
     pub name: String,
     pub meta: BTreeMap<String, String>,
     pub limits: FleetLimits,
-    /// The policy without its plugins and its `fleet` settings.
+    /// The origin policy, before the plugins and the `fleet` settings are added to it.
     pub policy: Policy,
     pub plugins: PluginDeclarations,
     pub template_destinations: Vec<PathBuf>,
@@ -78,7 +78,7 @@ impl Plan {
     }
 
     fn add(&mut self, config: &NodeConfig, received: &NodeDefinitions, named: &NamedDefinition) -> Result<(), String> {
-        // Only the servers have `wan.hub_policy`, and the leader has enforced it.
+        // Pass the default permissions: only the servers know `wan.hub_policy`, and the leader has already enforced it.
         match decode(named, &config.limits, &HubPermissions::default())? {
             DecodedDefinition::Plugin(settings) => self.add_plugin(config, received, &named.name, settings)?,
             DecodedDefinition::Services(services) => {

@@ -230,7 +230,7 @@ async fn a_site_receives_no_secret_and_cannot_inject_headers() {
 }
 
 #[tokio::test]
-async fn a_site_key_is_valid_for_only_one_site_name_and_not_for_the_wan_pool() {
+async fn a_site_key_authenticates_only_its_own_site() {
     let ((hub, invitation), files) = (start_hub(false).await, Files::new());
     let own = tls_with_certificate(&files, "server.shop.consul");
     assert!(matches!(RawSite::connect(&hub, &invitation, "shop", &own).await.verdict, Verdict::Accepted(_)));

@@ -63,7 +63,8 @@ impl<'a> Report<'a> {
         Ok(())
     }
 
-    /// Returns the changes to print. Omits a key prefix that an override repeats with no effect on any site.
+    /// Returns the changes to print. Omits a change to a key prefix if both revisions contain that prefix and the
+    /// change affects no site.
     fn relevant_changes<'p>(&self, plan: &'p Plan) -> Vec<(&'p Change, &'p AffectedSites)> {
         let [before, after]: [BTreeSet<&str>; 2] = [self.old, &self.directory.revision].map(|revision| {
             revision.items().filter(|item| item.kind == ItemKind::Prefix).map(|item| item.name.as_str()).collect()

@@ -75,7 +75,7 @@ pub fn push(run: &mut Invocation) -> Result<(), Failure> {
 /// The name, version and summary to publish: from the flags, or else as the component declares them.
 fn name_version_and_summary(run: &Invocation, package: &Package) -> Result<[String; 3], String> {
     let mut labels = match &package.release {
-        // The release's manifest has the labels, so the push needs no plugin compiler.
+        // The release's manifest has the name, version and summary, so the push needs no plugin compiler.
         Some(file) => {
             let manifest = Release::decode(&file.bytes).map_err(|error| error.to_string())?.manifest().clone();
             [manifest.name, manifest.version, manifest.summary]
@@ -156,8 +156,8 @@ impl ReleasePush<'_> {
 
     /// Ensures that every plugin version stored on the servers keeps its release.
     ///
-    /// After a rollback, the servers retain the selected plugin version longer than newer versions. But they would
-    /// still prune its release, which is the oldest. To prevent that, this function first publishes that release again.
+    /// After a rollback, the selected plugin version may be the oldest one. The servers retain that version, but would
+    /// still prune its release as the oldest. This function prevents that by publishing the release again.
     fn retain_matching_releases(
         &self,
         uploader: &mut Uploader,

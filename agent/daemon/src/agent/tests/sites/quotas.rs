@@ -47,7 +47,7 @@ async fn an_oversized_request_disconnects_its_site() {
 }
 
 #[tokio::test]
-async fn the_hub_rejects_only_large_messages_of_the_site_whose_buffers_are_full() {
+async fn a_site_with_full_buffers_blocks_only_its_own_large_messages() {
     let (hub, invitation) = start_hub(false).await;
     let (full, other) = (RawSite::join(&hub, &invitation, "a").await, RawSite::join(&hub, &invitation, "b").await);
     let policy = json!({"Rules": r#"key "large" { policy = "read" }"#});
@@ -135,7 +135,7 @@ async fn a_hub_forwards_64_requests_of_one_site_at_once() {
 }
 
 #[tokio::test]
-async fn a_hub_forwards_512_requests_to_one_site_and_still_sends_its_own_requests() {
+async fn the_limit_of_512_requests_to_one_site_applies_only_to_forwarded_requests() {
     let (hub, invitation, silent) = hub_with_a_silent_site().await;
     let mut open = Vec::new();
     for number in 0..8 {
