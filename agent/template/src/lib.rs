@@ -16,8 +16,9 @@
 //!
 //! - **One task per dependency, not per template.** Templates share queries, and a change that no template reads costs
 //!   nothing. With 1,000 templates of 10 keys each, a server uses about 30 KiB per template, mostly for these tasks.
-//! - **[`DataSource`] hides where the runner is.** On a server the tasks wait on the state store. On a client agent they
-//!   use blocking queries. In the command, those queries share streams, because the agent limits connections.
+//! - **[`DataSource`] hides where the runner gets its data.** On a server the tasks wait on the state store. On a
+//!   client agent they use blocking queries. In the `template` command, those queries share streams, because the agent
+//!   limits the number of connections.
 //! - **`vault` is the only module that talks to Vault.** Secrets stay in memory until they are rendered.
 //! - **[`PluginRenderer`] hides the plugin host**, so this crate builds without Wasmtime.
 

@@ -233,7 +233,7 @@ impl<'a> Output<'a> {
         let (mut single, runner) = (BTreeMap::new(), self.runner);
         let is_frozen = runner.states.as_ref().is_some_and(|states| states.is_frozen());
         for place in self.rewrites.due() {
-            // A group's write is asynchronous and must not become due again while it runs.
+            // Record the attempt now, so that a group's asynchronous write does not become due again while it runs.
             self.rewrites.record(place, is_frozen);
             match self.unwritten.remove(&place) {
                 _ if is_frozen => {}

@@ -64,7 +64,7 @@ pub fn spawn(
     };
     let shell = || start(&["/bin/sh", "-c", line], true);
     match split_without_shell_syntax(line).filter(|words| words.len() <= words_max) {
-        // The first word may be a shell builtin, or a script without `#!`.
+        // Fall back to the shell, because the first word may be a shell builtin or a script without `#!`.
         Some(words) => start(&words, false).or_else(|error| shell().map_err(|_| error)),
         None => shell(),
     }

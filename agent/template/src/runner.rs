@@ -136,7 +136,8 @@ impl Runner {
         if !program.stop_process_group(controls).await.stop {
             return ended;
         }
-        // The stop request has been consumed, so the caller must not start another session.
+        // A stop request arrived while the process was stopping. Return `Stopped`, or the caller could start another
+        // session without ever seeing that request.
         if let Exit::Failed(reason) = &ended {
             (self.report)(Level::Error, reason);
         }
@@ -311,8 +312,8 @@ impl Runner {
             .collect())
     }
 
-    /// Updates each template's data error. It is the error of the template's first failing dependency, or is cleared if
-    /// no dependency is failing.
+    /// Sets each template's data error to the error of its first failing dependency. Clears the data error if no
+    /// dependency is failing.
     fn publish_data_errors(&self, followed: &mut SessionWatches) {
         let SessionWatches { renderer, places, data_errors, .. } = followed;
         data_errors.retain(|dependency| !renderer.templates_reading(dependency).is_empty());

@@ -175,7 +175,7 @@ fn with_error_location(file: &str, text: &str, reason: &str) -> String {
 /// A key is invalid. The message names the key and the cause.
 pub fn decode_agent_templates(keys: Map<String, Value>) -> Result<Settings, String> {
     let mut settings = validate_and_assign_groups(decode(keys)?)?;
-    // A WAN outage can outlast any number of retries.
+    // Retry forever, because a WAN outage can outlast any fixed number of retries.
     settings.consul.retry.attempts = 0;
     settings.vault.iter_mut().for_each(|vault| vault.retry.attempts = 0);
     for template in &mut settings.templates {
@@ -550,7 +550,7 @@ mod tests {
     }
 
     #[test]
-    fn later_files_and_flags_override_settings_but_template_blocks_accumulate() {
+    fn configuration_files_and_flags_are_merged_in_order() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let write = |name: &str, text: &str| fs::write(folder.path().join(name), text).expect("a new file");
         write("a.hcl", "\u{feff}consul { address = \"a\" token = \"t\" }\r\ntemplate { source = \"1\" }\r\n");

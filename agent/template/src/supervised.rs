@@ -156,7 +156,7 @@ impl SupervisedProcess {
         while self.child.id().is_some() || self.group.is_some_and(process_group_has_members) {
             let is_running = self.child.id().is_some();
             if !is_running && !is_group_signaled {
-                // A shell starts its background jobs with SIGINT ignored.
+                // Send SIGTERM instead of SIGINT, because a shell's background jobs ignore SIGINT.
                 self.signal_all(if self.exec.kill_signal == Signal::INT {
                     Signal::TERM
                 } else {

@@ -184,7 +184,7 @@ async fn watch_with_token(
         if let (Some(changes), Some(_)) = (&mut watcher.changes, watcher.index) {
             changes.await;
         }
-        // Blocking queries take no permit, so that they can't starve other queries.
+        // Blocking queries bypass the concurrency limit. They would hold a permit for long and starve other queries.
         let turn = match watcher.changes {
             Some(_) => turns.turns.acquire().await.ok(),
             None => None,

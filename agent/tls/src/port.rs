@@ -62,7 +62,8 @@ struct ActivePortTls {
 }
 
 impl PortTls {
-    /// Loads the TLS files for new connections. Without a certificate, the port stays closed until [`PortTls::install_issued`].
+    /// Loads the TLS files for new connections. Without a certificate, the port rejects all clients until
+    /// [`PortTls::install_issued`] provides one.
     ///
     /// # Errors
     /// A file is unusable. The old configuration stays in use.

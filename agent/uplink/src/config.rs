@@ -47,9 +47,9 @@ pub(crate) const CONNECTION_WINDOW: u32 = 4 << 20;
 /// counts a few dozen bytes of overhead per datagram, and closes the connection if a single datagram does not fit.
 const DATAGRAM_BUFFER_BYTES: usize = 1 << 10;
 
-/// A site's initial round-trip time estimate. QUIC first retransmits after three times this duration, which is later
-/// than the site's timeout for an unresponsive address. Such an attempt therefore costs only two packets: the initial
-/// packet and the close.
+/// A site's initial round-trip time estimate. QUIC first retransmits after three times this duration. By then, the site
+/// has given up on an unresponsive address, so dialing such an address costs only two packets: the initial packet and
+/// the close.
 const SITE_INITIAL_RTT: Duration = Duration::from_millis(1_100);
 
 /// Everything needed to open or accept a connection with one certificate.
@@ -137,7 +137,7 @@ impl Config {
 
 /// Generates the key for QUIC Retry tokens from the environment's random source, so that simulator runs are
 /// reproducible. By default, quinn takes this key and a client's first connection ID from the system's generator. The
-/// key affects a run because a closing connection reacts to the bytes of a Retry packet.
+/// key determines the bytes of a Retry packet, and those bytes affect how a closing connection behaves.
 fn generate_retry_token_key(env: &Env) -> Arc<hkdf::Prk> {
     Arc::new(hkdf::Salt::new(hkdf::HKDF_SHA256, &[]).extract(&random_bytes::<64>(&*env.random)))
 }

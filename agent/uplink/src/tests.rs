@@ -222,7 +222,7 @@ async fn a_site_whose_handshake_is_postponed_does_not_fall_back_to_tcp() {
 }
 
 #[tokio::test]
-async fn the_proxy_resolves_the_hub_name_and_a_proxy_failure_closes_both_ends() {
+async fn a_proxy_failure_closes_both_ends_of_a_proxied_connection() {
     let (hub, address) = start_hub(&[]).await;
     let (options, task) = start_proxy("HTTP/1.0 200 OK\r\nVia: test\r\n\r\n".to_owned(), address).await;
     let (site, hub) = connect(&hub, "hub.invalid:443", &options).await;

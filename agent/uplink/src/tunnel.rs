@@ -28,8 +28,8 @@ use crate::config::Config;
 use crate::connection::{CLOSE_CODE, Path, Shared, Uplink};
 use crate::{ConnectError, EndpointError, reset_key};
 
-/// The maximum packet size. It is the lowest value that QUIC allows, because each endpoint allocates a buffer for 32
-/// packets.
+/// The maximum packet size. It is the lowest value that QUIC allows, which saves memory: each tunnel's endpoint
+/// allocates a buffer for 32 packets.
 const PACKET_BYTES_MAX: u16 = 1_200;
 
 /// The capacity of the packet queue in each direction. This many packets fill one TLS record.
@@ -132,7 +132,7 @@ async fn supervise(
     match (connection.upgrade(), error.kind()) {
         (Some(connection), io::ErrorKind::UnexpectedEof) => connection.close("the TCP connection was closed"),
         (Some(connection), _) => connection.close(&format!("the TCP connection failed: {error}")),
-        // A handshake or some streams may still be waiting.
+        // Close the whole endpoint, because a handshake or some streams may still be waiting on it.
         (None, _) => endpoint.close(CLOSE_CODE, &[]),
     }
 }

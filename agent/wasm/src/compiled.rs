@@ -172,8 +172,8 @@ impl Cache {
             if !make {
                 return Err(io::Error::other("the key that authenticates cached plugin code is missing or damaged"));
             }
-            // Remove the key only if it was already there and is damaged. A key that has appeared since then belongs to
-            // another process, and both processes use it.
+            // Remove the key file only if it existed when it was read above. A file that has appeared since then holds
+            // another process's new key, which this process uses too.
             if was_there {
                 let _ = fs::remove_file(&path);
             }

@@ -14,7 +14,7 @@ struct Config {
     memory: Option<Memory>,
     load: Option<Load>,
     #[serde(default)]
-    temperatures: Vec<sensors::Rule>,
+    temperatures: Vec<sensors::ThresholdRule>,
 }
 
 #[derive(Deserialize)]

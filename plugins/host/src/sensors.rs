@@ -14,7 +14,7 @@ const ATTRIBUTE_BYTES_MAX: u64 = 4096;
 
 /// Thresholds for the sensors whose names match a pattern.
 #[derive(Deserialize)]
-pub struct Rule {
+pub struct ThresholdRule {
     sensor: String,
     #[serde(flatten)]
     thresholds: Thresholds,
@@ -29,7 +29,7 @@ struct Sensor {
 /// Checks each sensor against the first rule that matches it.
 ///
 /// Some sensors cannot be read while their device is off, so a rule fails only if it matches no readable sensor.
-pub fn check(findings: &mut Findings, rules: &[Rule]) -> Result<()> {
+pub fn check(findings: &mut Findings, rules: &[ThresholdRule]) -> Result<()> {
     let sensors = find_sensors()?;
     let mut readings = Vec::new();
     for sensor in &sensors {
@@ -46,7 +46,7 @@ pub fn check(findings: &mut Findings, rules: &[Rule]) -> Result<()> {
         }
         readings.push((&sensor.name, reading));
     }
-    for Rule { sensor: pattern, .. } in rules {
+    for ThresholdRule { sensor: pattern, .. } in rules {
         let matching = readings.iter().filter(|(name, _)| matches(pattern, name));
         let line = match matching.min_by_key(|(_, reading)| reading.is_err()) {
             Some((_, Ok(_))) => continue,

@@ -25,14 +25,14 @@ lictor_plugin::renderer! {
 }
 
 fn render(config: Config, rendering: Rendering) -> Result<Vec<File>> {
-    let environment = environment();
+    let environment = build_environment();
     let variables = context! { node => rendering.node, datacenter => rendering.datacenter, ..to_value(&config.vars) };
     let text = environment.render_str(&rendering.template, variables)?;
     Ok(vec![File::destination(text)])
 }
 
 /// Builds the Jinja environment. Undefined variables are errors, because an incomplete file is worse than a stale file.
-fn environment() -> Environment<'static> {
+fn build_environment() -> Environment<'static> {
     let mut environment = Environment::new();
     environment.set_undefined_behavior(UndefinedBehavior::Strict);
     let syntax = SyntaxConfig::builder().keep_trailing_newline(true).trim_blocks(true).lstrip_blocks(true).build();
@@ -118,8 +118,9 @@ mod tests {
 
     #[test]
     fn an_undefined_variable_is_an_error() {
-        let found =
-            |template: &str| environment().render_str(template, context! { here => 1 }).map_err(|error| error.kind());
+        let found = |template: &str| {
+            build_environment().render_str(template, context! { here => 1 }).map_err(|error| error.kind())
+        };
         assert_eq!(found("a {{ here }}\n"), Ok("a 1\n".to_owned()));
         assert_eq!(found("{{ missing }}"), Err(ErrorKind::UndefinedError));
     }

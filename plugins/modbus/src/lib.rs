@@ -18,10 +18,10 @@ struct Config {
     #[serde(default = "default_unit_id")]
     unit: u8,
     #[serde(default)]
-    table: Table,
+    table: RegisterTable,
     register: u16,
     #[serde(default)]
-    r#type: Type,
+    r#type: ValueType,
     #[serde(default)]
     words: WordOrder,
     #[serde(default = "default_scale")]
@@ -33,7 +33,7 @@ struct Config {
 
 #[derive(Clone, Copy, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Table {
+enum RegisterTable {
     #[default]
     Holding,
     Input,
@@ -41,7 +41,7 @@ enum Table {
 
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Type {
+enum ValueType {
     #[default]
     U16,
     I16,
@@ -71,8 +71,8 @@ impl Request {
         let (mut codec, mut frame) = (ModbusRequest::new(config.unit, protocol), Vec::new());
         let count = register_count(config.r#type);
         match config.table {
-            Table::Holding => codec.generate_get_holdings(config.register, count, &mut frame)?,
-            Table::Input => codec.generate_get_inputs(config.register, count, &mut frame)?,
+            RegisterTable::Holding => codec.generate_get_holdings(config.register, count, &mut frame)?,
+            RegisterTable::Input => codec.generate_get_inputs(config.register, count, &mut frame)?,
         }
         Ok(Request { codec, frame })
     }
@@ -99,7 +99,7 @@ fn run(config: Config) -> Result<Outcome> {
         (None, Some(line)) => rtu::exchange(line, &Request::new(&config, ModbusProto::Rtu)?)?,
         _ => bail!("set either address for Modbus TCP or serial for Modbus RTU, but not both"),
     };
-    let bytes = read_reply(config.table, register_count(config.r#type), &reply)?;
+    let bytes = extract_registers(config.table, register_count(config.r#type), &reply)?;
     let value = decode(config.r#type, config.words, &bytes) * config.scale;
     let what = config.name.clone().unwrap_or_else(|| format!("register {}", config.register));
     Ok(config.thresholds.outcome(&what, value).gauge("value", value))
@@ -117,23 +117,23 @@ fn exchange_over_tcp(address: &str, request: &Request) -> Result<Vec<u8>> {
     Ok(device.exactly(length - 1)?)
 }
 
-fn register_count(r#type: Type) -> u16 {
+fn register_count(r#type: ValueType) -> u16 {
     match r#type {
-        Type::U16 | Type::I16 => 1,
-        Type::U32 | Type::I32 | Type::F32 => 2,
-        Type::F64 => 4,
+        ValueType::U16 | ValueType::I16 => 1,
+        ValueType::U32 | ValueType::I32 | ValueType::F32 => 2,
+        ValueType::F64 => 4,
     }
 }
 
-fn read_function_code(table: Table) -> u8 {
+fn read_function_code(table: RegisterTable) -> u8 {
     match table {
-        Table::Holding => 3,
-        Table::Input => 4,
+        RegisterTable::Holding => 3,
+        RegisterTable::Input => 4,
     }
 }
 
 /// Extracts the register bytes from a reply whose header has been removed.
-fn read_reply(table: Table, count: u16, reply: &[u8]) -> Result<Vec<u8>> {
+fn extract_registers(table: RegisterTable, count: u16, reply: &[u8]) -> Result<Vec<u8>> {
     match reply {
         [code, exception, ..] if *code == read_function_code(table) | 0x80 => {
             bail!("the device rejected the request: {}", exception_name(*exception))
@@ -161,7 +161,7 @@ fn exception_name(code: u8) -> String {
     }
 }
 
-fn decode(r#type: Type, words: WordOrder, bytes: &[u8]) -> f64 {
+fn decode(r#type: ValueType, words: WordOrder, bytes: &[u8]) -> f64 {
     let ordered: Vec<[u8; 2]> = bytes.chunks_exact(2).map(|word| [word[0], word[1]]).collect();
     let big = |word: u64, next: &[u8; 2]| word << 16 | u64::from(u16::from_be_bytes(*next));
     let bits = match words {
@@ -169,11 +169,11 @@ fn decode(r#type: Type, words: WordOrder, bytes: &[u8]) -> f64 {
         WordOrder::Little => ordered.iter().rev().fold(0, big),
     };
     match r#type {
-        Type::U16 | Type::U32 => bits as f64,
-        Type::I16 => f64::from(bits as u16 as i16),
-        Type::I32 => f64::from(bits as u32 as i32),
-        Type::F32 => f64::from(f32::from_bits(bits as u32)),
-        Type::F64 => f64::from_bits(bits),
+        ValueType::U16 | ValueType::U32 => bits as f64,
+        ValueType::I16 => f64::from(bits as u16 as i16),
+        ValueType::I32 => f64::from(bits as u32 as i32),
+        ValueType::F32 => f64::from(f32::from_bits(bits as u32)),
+        ValueType::F64 => f64::from_bits(bits),
     }
 }
 
@@ -183,13 +183,13 @@ mod tests {
 
     #[test]
     fn decodes_each_type_and_word_order() {
-        let cases: [(Type, WordOrder, &[u8], f64); 6] = [
-            (Type::U16, WordOrder::Big, &[1, 2], 258.0),
-            (Type::I16, WordOrder::Big, &[0xff, 0xfe], -2.0),
-            (Type::U32, WordOrder::Big, &[0, 1, 0, 0], 65536.0),
-            (Type::U32, WordOrder::Little, &[0, 1, 0, 0], 1.0),
-            (Type::F32, WordOrder::Little, &[0, 0, 0x41, 0x48], 12.5),
-            (Type::F64, WordOrder::Big, &[0x40, 0x29, 0, 0, 0, 0, 0, 0], 12.5),
+        let cases: [(ValueType, WordOrder, &[u8], f64); 6] = [
+            (ValueType::U16, WordOrder::Big, &[1, 2], 258.0),
+            (ValueType::I16, WordOrder::Big, &[0xff, 0xfe], -2.0),
+            (ValueType::U32, WordOrder::Big, &[0, 1, 0, 0], 65536.0),
+            (ValueType::U32, WordOrder::Little, &[0, 1, 0, 0], 1.0),
+            (ValueType::F32, WordOrder::Little, &[0, 0, 0x41, 0x48], 12.5),
+            (ValueType::F64, WordOrder::Big, &[0x40, 0x29, 0, 0, 0, 0, 0, 0], 12.5),
         ];
         for (r#type, words, bytes, expected) in cases {
             assert_eq!(decode(r#type, words, bytes), expected, "{type:?} {words:?}");
@@ -198,11 +198,11 @@ mod tests {
 
     #[test]
     fn exception_and_malformed_replies_are_rejected() {
-        assert_eq!(read_reply(Table::Holding, 1, &[3, 2, 0, 7]).expect("registers"), [0, 7]);
-        let refused = read_reply(Table::Holding, 1, &[0x83, 2]).expect_err("an exception").to_string();
+        assert_eq!(extract_registers(RegisterTable::Holding, 1, &[3, 2, 0, 7]).expect("registers"), [0, 7]);
+        let refused = extract_registers(RegisterTable::Holding, 1, &[0x83, 2]).expect_err("an exception").to_string();
         assert_eq!(refused, "the device rejected the request: no such register");
         for reply in [&[][..], &[3], &[3, 4, 0, 7], &[4, 2, 0, 7], &[3, 2, 0]] {
-            assert!(read_reply(Table::Holding, 1, reply).is_err(), "{reply:?}");
+            assert!(extract_registers(RegisterTable::Holding, 1, reply).is_err(), "{reply:?}");
         }
     }
 }

@@ -126,7 +126,7 @@ mod tests {
     /// A reply in which unit 1 returns the value 7.
     const REPLY: [u8; 7] = [1, 3, 2, 0, 7, 0xf9, 0x86];
 
-    fn read(mut bytes: &[u8]) -> Result<Option<Vec<u8>>> {
+    fn read_reply_from(mut bytes: &[u8]) -> Result<Option<Vec<u8>>> {
         let mut codec = ModbusRequest::new(1, ModbusProto::Rtu);
         codec.generate_get_holdings(0, 1, &mut Vec::new()).unwrap();
         read_reply(&mut bytes, &codec)
@@ -135,17 +135,17 @@ mod tests {
     #[test]
     fn a_late_reply_of_another_unit_is_skipped() {
         let late = [2, 3, 2, 0, 0, 0xfc, 0x44];
-        assert_eq!(read(&[late, REPLY].concat()).unwrap(), Some(vec![3, 2, 0, 7]));
+        assert_eq!(read_reply_from(&[late, REPLY].concat()).unwrap(), Some(vec![3, 2, 0, 7]));
     }
 
     #[test]
     fn every_truncated_or_changed_reply_is_rejected() {
         for position in 0..REPLY.len() {
-            assert!(read(&REPLY[..position]).is_err(), "{position} bytes");
+            assert!(read_reply_from(&REPLY[..position]).is_err(), "{position} bytes");
             for change in 1..=u8::MAX {
                 let mut reply = REPLY;
                 reply[position] ^= change;
-                assert!(read(&reply).is_err(), "{reply:?}");
+                assert!(read_reply_from(&reply).is_err(), "{reply:?}");
             }
         }
     }

@@ -49,7 +49,7 @@ fn run(config: Config) -> Result<Outcome> {
     let mut broker = tcp::Bounded::new(tcp::connect(&config.address, Duration::from_secs(5))?, READ_BYTES_MAX);
     connect_to_broker(&mut broker, &config, &stamp)?;
     if let Some(topic) = &config.topic {
-        round_trip(&mut broker, topic, stamp.as_bytes())
+        send_message_to_self(&mut broker, topic, stamp.as_bytes())
             .with_context(|| format!("the test message on topic {topic} was not delivered"))?;
     }
     // It does not matter if the broker has already closed the connection.
@@ -97,7 +97,7 @@ fn connack_error_message(code: u8) -> String {
     }
 }
 
-fn round_trip<S: Read + Write>(broker: &mut tcp::Bounded<S>, topic: &str, message: &[u8]) -> Result<()> {
+fn send_message_to_self<S: Read + Write>(broker: &mut tcp::Bounded<S>, topic: &str, message: &[u8]) -> Result<()> {
     let mut body = vec![0, 1];
     append_mqtt_string(&mut body, topic.as_bytes())?;
     body.push(0);

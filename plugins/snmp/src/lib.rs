@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn thresholds_apply_to_numeric_strings_and_other_strings_are_errors() {
+    fn thresholds_apply_to_a_string_only_if_it_is_numeric() {
         let thresholds = Thresholds { warning_above: Some(30.0), ..Default::default() };
         let object = Object { oid: "t".into(), scale: Some(0.1), thresholds, ..Default::default() };
         let mut findings = Findings::default();

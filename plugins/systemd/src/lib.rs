@@ -75,7 +75,7 @@ fn run(config: Config) -> Result<Outcome> {
         // name.
         let unit = list_units(&mut bus, "ListUnitsByNames", &name)?.pop();
         let (status, state) = match &unit {
-            Some(unit) => evaluate(unit, &config.states),
+            Some(unit) => evaluate_unit(unit, &config.states),
             None => (Status::Critical, "not a valid unit name".into()),
         };
         findings.add(status, format!("{name} is {state}"));
@@ -110,7 +110,7 @@ fn list_units(bus: &mut Bus<Channel>, method: &str, argument: &str) -> Result<Ve
     Ok(rows.into_iter().map(unit).collect())
 }
 
-fn evaluate(unit: &Unit, passing_states: &[String]) -> (Status, String) {
+fn evaluate_unit(unit: &Unit, passing_states: &[String]) -> (Status, String) {
     let Unit { load_state, active_state, sub_state, .. } = unit;
     // systemd reports a misspelled unit as inactive, but such a unit must not pass even if `states` includes
     // "inactive".

@@ -57,7 +57,8 @@ impl Vault {
                     Lease::Renewable(renewal) => self.renew(&renewal, &dependency, &updates).await,
                 }
             };
-            // Vault revokes the leases of a token when that token expires. Certificates outlive the token.
+            // Fetch the secret again when the token is replaced, because Vault revokes a token's leases when the token
+            // expires. Certificates are exempt, because they outlive the token.
             let belongs_to_token = failures > 0 || !matches!(query.operation, Operation::Certificate { .. });
             tokio::select! {
                 biased;

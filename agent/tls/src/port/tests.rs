@@ -66,7 +66,7 @@ async fn echo(address: std::net::SocketAddr, client: &TlsConnector) -> Result<St
 }
 
 #[tokio::test]
-async fn tls_clients_are_served_and_plaintext_clients_get_a_rejection_message() {
+async fn a_tls_port_serves_only_tls_clients() {
     let (files, tls) = (Files::new(), Arc::default());
     let settings = port_settings_for(&files);
     PortTls::load(&tls, &settings).await.expect("good files");

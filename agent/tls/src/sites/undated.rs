@@ -32,8 +32,8 @@ pub fn verify_ignoring_dates(
     let mut roots = TrustedRoots::none();
     roots.add(ca).map_err(VerifyError::InvalidCa)?;
     let names = verified_leaf_names(&roots, chain, at(validity.start)).or_else(|error| {
-        // webpki needs a time at which every certificate in the path is valid. If any such time exists, the latest
-        // start date in the path is one.
+        // webpki needs a time at which every certificate in the path is valid. If such a time exists, all of them are
+        // valid at the latest of their start dates, so try each start date.
         let starts = chain.iter().filter_map(|der| Some(Certificate::read(der)?.from_ms));
         let starts: BTreeSet<_> = starts.filter(|start| validity.contains(start)).collect();
         // A leaf issued in 1970 may expire before a cross-signed CA becomes valid. Trust that CA as a root, because

@@ -139,7 +139,7 @@ fn invalid_url_grants_report_the_cause() {
 }
 
 #[test]
-fn directory_grants_must_be_absolute_and_variable_names_exact() {
+fn malformed_directory_and_environment_grants_are_rejected() {
     let same = DirectoryGrant::parse("/etc/ssl").unwrap();
     assert_eq!((same.host.to_str(), same.guest.as_str()), (Some("/etc/ssl"), "/etc/ssl"));
     let shown = DirectoryGrant::parse("/srv/data=/data").unwrap();

@@ -105,7 +105,7 @@ async fn stack_overflows_panics_and_exits_have_distinct_errors() {
 }
 
 #[tokio::test]
-async fn long_output_is_truncated_and_endless_output_hits_the_cpu_limit() {
+async fn the_output_of_a_plugin_is_bounded() {
     let fixture = Fixture::new();
     let ran = fixture.run_hostile_guest("output", "5000000", &no_grants(), &Limits::default()).await;
     assert_eq!(ran.result.unwrap().output.len(), 4096);

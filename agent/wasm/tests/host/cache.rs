@@ -89,7 +89,7 @@ async fn an_unwritable_cache_logs_a_warning_and_plugins_still_load() {
 }
 
 #[tokio::test]
-async fn unused_cache_entries_are_evicted_except_the_newest() {
+async fn unused_cache_entries_over_the_limit_are_evicted() {
     let folder = tempfile::tempdir().unwrap();
     let cache = folder.path();
     let fixture = fixture_with_cache(cache);

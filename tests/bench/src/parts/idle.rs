@@ -12,7 +12,8 @@ pub const IDLE_SERVER_LINE: &str = "idle for 60 s";
 
 const IDLE_DURATION: Duration = Duration::from_secs(60);
 
-/// Measures a server once it has settled. Idle processes do not affect each other, so all are measured concurrently.
+/// Measures a server once it has settled. The servers of all systems under test are measured concurrently, because idle
+/// processes do not affect each other.
 pub fn measure_idle_server(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Durable)?;
     subject.settle()?;

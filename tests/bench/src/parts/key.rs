@@ -76,7 +76,8 @@ pub fn measure_kv_writes(options: &Options, kind: Kind) -> io::Result<Vec<Figure
 
 /// Measures writes from a single client, each of which waits for its own sync. Also measures the edge profile.
 pub fn measure_single_client_writes(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    // The other runs wait for this run in every time slice, so this run takes its turns even if the agent fails.
+    // Do not return early if the agent fails to start. The concurrent runs wait for this run in every time slice, so
+    // this run must still take part in each slice.
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick);
     let outcomes = [SINGLE_CLIENT_PUT_LINE, SINGLE_CLIENT_EDGE_PUT_LINE].map(|line| {
         if line == SINGLE_CLIENT_EDGE_PUT_LINE

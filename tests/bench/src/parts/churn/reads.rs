@@ -133,7 +133,8 @@ fn measure_through_client(
     let mut client = start_client(options, server)?;
     client.wait_for_leadership()?;
     let resolver = Resolver::new(client.dns())?;
-    // The client agent forwards queries until it has subscribed to the service.
+    // Discard the first measurement, because the client agent forwards queries to the server until it has subscribed to
+    // the service.
     cpu_us_per_operation(server, || resolver.resolve())?;
     server.settle()?;
     let mut found = vec![(CLIENT_DNS, CPU, cpu_us_per_operation(server, || resolver.resolve())?)];

@@ -38,8 +38,8 @@ pub const DROPPED_SITES: Metric = Metric { name: "dropped by a running server", 
 const MOVED_SITES: Metric = Metric { name: "moved", unit: "sites" };
 const SITES_OVER_TCP: Metric = Metric { name: "fell back to TCP", unit: "sites" };
 
-/// The delay before the idle period starts. The idle period lasts two keepalive intervals. The delay and the idle
-/// period add up to a minute, after which a site redials without backoff.
+/// The delay before the idle period, which lasts two keepalive intervals. Together they keep each site connected for a
+/// minute. A site that loses a connection of that age redials without backoff.
 const SETTLE_DELAY: Duration = Duration::from_secs(10);
 const IDLE_PERIOD: Duration = Duration::from_secs(50);
 
