@@ -1,8 +1,8 @@
 //! Decides which plugins and templates are disabled at startup, because they were running when the agent crashed.
 //!
-//! The agent keeps a [`CrashRecord`] in a file, and erases the record on a clean exit. A record of the current boot that is
-//! found at startup therefore means a crash. A record of an earlier boot means a power cut and is ignored. Times are
-//! measured from the boot.
+//! The agent keeps a [`CrashRecord`] in a file, and erases the record on a clean exit. If the agent finds a record from
+//! the current boot at startup, it has therefore crashed. A record from an earlier boot means a power cut and is
+//! ignored. Times are measured from the boot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;
 
-/// The number of crashes that a subject must be involved in before it is quarantined. A single crash can be a
-/// coincidence.
+/// The number of crashes that a subject (a plugin or template) must be involved in before it is quarantined. A single
+/// crash can be a coincidence.
 const CRASHES_BEFORE_QUARANTINE: u32 = 2;
 
 /// The duration of the first quarantine. Each further crash doubles the duration, up to the maximum.

@@ -31,8 +31,8 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Returns the minimum log growth between two snapshots when space is short. This minimum limits write
-    /// amplification to 16.
+    /// Returns the minimum log growth between two snapshots when space is short. The minimum is at least 1/16 of the
+    /// snapshot size, so snapshots write at most 16 bytes for each byte of log.
     fn min_log_bytes_between_snapshots(&self) -> u64 {
         LOG_BYTES_MIN.max(self.snapshot / 16)
     }

@@ -30,7 +30,7 @@ use crate::rpc::frame::{FrameError, ReplyHead};
 /// The time limit for the QUIC handshake.
 pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The size limit of a handshake, in bytes. It is enough for thousands of servers with their connections.
+/// The size limit of a handshake, in bytes. It is enough to list thousands of servers and their connections.
 const HANDSHAKE_BYTES_MAX: usize = 4 << 20;
 
 /// The size limit of a handshake from a server whose certificate is not trusted yet: a server of a newly invited

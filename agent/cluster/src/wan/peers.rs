@@ -347,7 +347,7 @@ pub enum RedeemError {
     /// The WAN port is disabled.
     #[error("{PORT_DISABLED_ERROR}")]
     PortDisabled,
-    /// This port did not open in time.
+    /// The WAN port with this number did not open in time.
     #[error("this server is not listening on WAN port {0} yet: try again")]
     NotListening(u16),
     /// The agent is shutting down.

@@ -96,7 +96,8 @@ async fn serve_request(
                 biased;
                 // The requester has canceled the request.
                 () = until_closed(&mut from) => {}
-                // Box the response, because the task reserves space for this binding even while it waits.
+                // Box the response, because this variable takes space in the task's future even while the request
+                // blocks.
                 response = async { Box::new(responding.await) } => {
                     Box::pin(respond(&mut to, response)).await.map_err(io_error_text)?;
                 }

@@ -49,7 +49,7 @@ pub fn format_float(number: f64, notation: Notation, precision: Option<usize>) -
             let (digits, exponent) = written.split_once('e').unwrap_or((&written, "0"));
             let exponent: i32 = exponent.parse().unwrap_or(0);
             let count = digits.bytes().filter(u8::is_ascii_digit).count();
-            // `limit` is the exponent from which Go uses exponent notation. Without a precision, the limit is 6. With a
+            // Go uses exponent notation for exponents of `limit` or more. Without a precision, the limit is 6. With a
             // precision, the limit is never below the digit count.
             let limit = match precision {
                 None => 6,

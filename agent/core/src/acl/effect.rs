@@ -32,7 +32,7 @@ pub struct MissingPermission {
 
 type Decision = Result<(), MissingPermission>;
 
-/// The sender of a write.
+/// Authorizes the writes of one sender, based on the sender's token and certificate.
 #[derive(Clone, Copy, Debug)]
 pub struct WriteAuthorizer<'a> {
     /// The permissions of the sender's token.
@@ -42,7 +42,7 @@ pub struct WriteAuthorizer<'a> {
 }
 
 impl<'a> WriteAuthorizer<'a> {
-    /// Creates a sender that is identified only by its token.
+    /// Creates an authorizer for a sender that is identified only by its token.
     #[must_use]
     pub fn new(rights: &'a Permissions) -> Self {
         WriteAuthorizer { rights, own_node: None }
@@ -185,8 +185,8 @@ impl<'a> WriteAuthorizer<'a> {
             TxnOp::Check { check, .. } => {
                 let records = NodeRecords::Catalog(state, &check.node);
                 self.require_owner_write(records, &check.service_id)?;
-                // The stored service name comes from the instance, but Consul authorizes the service name in the
-                // request.
+                // The check is stored with its instance's service name. Consul requires write access to the service
+                // name in the request, so that name is authorized too.
                 if !check.service_id.is_empty() && !check.service_name.is_empty() {
                     self.service(records, &check.service_name)?;
                 }

@@ -25,9 +25,8 @@ pub fn is_bootstrapped(state: &State) -> bool {
     state.document(Collection::Setting, BOOTSTRAP_SETTING_ID).value.is_some()
 }
 
-/// Returns the index at which `acl bootstrap` became unavailable, or `None` while any caller can run that command. A
-/// token from a site's hub also makes the command unavailable, because the site then has an administrator without a
-/// bootstrap.
+/// Returns the index at which `acl bootstrap` became unavailable, or `None` while any caller can run that command. At a
+/// site, a token from the hub also makes the command unavailable, because the site then already has an administrator.
 #[must_use]
 pub fn bootstrap_disabled_index(state: &State) -> Option<Index> {
     if let Some(marker) = state.document(Collection::Setting, BOOTSTRAP_SETTING_ID).value {

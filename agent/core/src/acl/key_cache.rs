@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn concurrent_logins_share_a_key_fetch_unless_it_may_predate_their_signing_key() {
+    fn logins_share_a_key_fetch_only_if_its_result_is_recent_enough() {
         let mut cache = KeyCache::new(MAX_AGE);
         cache.record_fetch(instant_at_seconds(10), instant_at_seconds(12), key_set_of_issuer("a"));
         assert_eq!(cache.next_fetch_time(instant_at_seconds(9), instant_at_seconds(12)), None);

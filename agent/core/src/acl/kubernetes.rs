@@ -36,7 +36,7 @@ pub enum ApiServerError {
     /// A required setting is missing or empty.
     #[error("Config.{0} is required")]
     Missing(&'static str),
-    /// The reviewer's token is malformed.
+    /// The `ServiceAccountJWT` setting is not a valid JWT.
     #[error("Config.ServiceAccountJWT is not a valid JWT: {0}")]
     MalformedToken(JwtError),
 }

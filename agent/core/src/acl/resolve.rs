@@ -279,7 +279,8 @@ mod tests {
         let mut state = State::default();
         let built_in = Record::by_id(&state, Collection::AclPolicy, MANAGEMENT_POLICY_ID).expect("it is built in");
         let mut read = parse(built_in.string_field("Rules"), RuleSyntax::Current).expect("they are right");
-        // The `operator` rule implies these rules, unless another policy of the token has a narrower rule.
+        // The policy text has no `mesh` or `peering` rule. Its `operator` rule implies both, unless another policy of
+        // the token has a narrower rule.
         read.extend([Kind::Mesh, Kind::Peering].map(|kind| Rule::exact(kind, "", Grant::Write)));
         assert_eq!(rights, Permissions::new(read, Default::Deny), "what people read is what holds");
         put(&mut state, Collection::AclToken, "a", "old", json!({"Type": "management"}));

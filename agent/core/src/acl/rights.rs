@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn deny_all_and_read_only_detection_consider_the_rules_and_the_default_policy() {
+    fn permissions_that_deny_everything_or_allow_only_reads_are_recognized() {
         for (policy, default, expected) in [
             ("deny", Default::Deny, [true, true]),
             ("list", Default::Deny, [false, true]),

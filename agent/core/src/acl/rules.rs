@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn a_translation_keeps_names_that_look_like_interpolations() {
+    fn translating_legacy_rules_keeps_names_that_look_like_interpolations() {
         for name in ["${a}", "${\u{1}}", r"${a\b}", r#"${"}"#, "${"] {
             let text = serde_json::json!({"key": {name: {"policy": "deny"}}}).to_string();
             let expected = Rule { is_prefix: true, ..Rule::exact(Kind::Key, name, Grant::Deny) };
@@ -459,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn a_translation_keeps_the_rules_for_intentions() {
+    fn translating_legacy_rules_keeps_the_intention_rules() {
         let text = r#"service "a" { policy = "write" intentions = "deny" } service "b" { policy = "read" }"#;
         assert_eq!(
             parse_current_rules(&translate_legacy_rules(text).expect("valid rules")),

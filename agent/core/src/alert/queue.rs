@@ -167,8 +167,8 @@ impl<'a> Batch<'a> {
         self.length
     }
 
-    /// Whether another message fits into the batch. Capacity is also needed for that message's alert, the header and an
-    /// acknowledgment.
+    /// Whether another message fits into the batch. The write must also have capacity for that message's alert, the
+    /// queue header, and the removal of a delivered message.
     pub(super) fn has_capacity(&self) -> bool {
         self.ops.len() + 4 <= OPS_MAX && self.text_bytes < TEXT_BYTES_MAX / 2
     }

@@ -1,8 +1,8 @@
 //! The alert sources of a hub: offline sites, unhealthy sites and stopped rollouts.
 //!
 //! A site gets its own alert while few sites fail. When many sites fail together, one group alert represents all of
-//! them, so an outage cannot fill the queue. The group alert is replaced when the number of sites gains or loses a
-//! digit.
+//! them, so an outage cannot fill the queue. The group alert is replaced when the number of failing sites changes its
+//! order of magnitude, such as from 99 to 100.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -250,7 +250,7 @@ fn an_alert_ends_when_its_check_is_deregistered_or_deselected() {
 }
 
 #[test]
-fn delivery_backs_off_in_an_outage_and_a_new_leader_sends_the_messages_in_order() {
+fn messages_queued_during_an_outage_are_sent_in_order_by_a_new_leader() {
     let mut world = NotifierHarness::new("", 0, 1000);
     world.is_online = false;
     world.set_service_status("web", Critical);
@@ -301,7 +301,7 @@ fn a_full_queue_accepts_recoveries_and_counts_unreported_failures_as_dropped() {
 }
 
 #[test]
-fn a_clock_step_does_not_affect_timers_or_timestamp_a_recovery_before_its_failure() {
+fn a_clock_step_does_not_change_the_timing_or_order_of_messages() {
     let mut world = NotifierHarness::with_default_settings();
     world.set_service_status("web", Critical);
     world.wall_ms += 86_400_000;
@@ -397,7 +397,7 @@ fn notifier_state_is_deleted_only_when_no_server_declares_the_notifier() {
 }
 
 #[test]
-fn a_restore_keeps_a_live_alert_queue_and_gives_a_new_cluster_the_saved_queue() {
+fn a_restore_uses_the_saved_alert_queue_only_if_the_cluster_has_none() {
     let mut world = harness_with_declared_notifier();
     let saved = world.trial.state.clone();
     world.is_online = true;
@@ -432,7 +432,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn flapping_at_any_rate_sends_at_most_3_messages_ending_with_the_final_status(
+    fn a_flapping_check_reports_its_final_status_in_at_most_3_messages(
         delay_s in prop_oneof![Just(0), 0..2 * FLAP_WINDOW_S],
         changes in prop::collection::vec((1..3_usize, 0..FLAP_WINDOW_S, 0..40_u8), 400),
     ) {

@@ -58,8 +58,8 @@ pub fn jittered_half(lifetime: Duration, random: u64) -> Duration {
     lifetime.mul_f64(0.45 + 0.1 * (random >> 32) as f64 / f64::from(u32::MAX))
 }
 
-/// Returns how far the wall clock may step, in either direction, with the certificate staying valid until its renewal.
-/// The result leaves a safety margin. `delay` is the scheduled time until that renewal.
+/// Returns the largest wall clock step, in either direction, after which the certificate is still valid until its
+/// renewal. The result includes a safety margin. `delay` is the scheduled time until that renewal.
 pub fn clock_step_tolerance(delay: Duration) -> Duration {
     (delay / 4).min(Duration::from_millis(BACKDATING_MS / 2))
 }

@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_failed_in_gossip_are_tried_last_and_servers_that_left_are_removed() {
+    fn the_server_list_follows_failures_and_departures_in_gossip() {
         let mut list = ServerList::new(1);
         list.step(Instant::START, Input::Servers(three_servers()));
         let first = order(&list)[0];

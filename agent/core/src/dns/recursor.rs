@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recursor_stays_unreliable_until_it_responds_if_its_address_is_unchanged() {
+    fn resolving_to_the_same_address_does_not_make_a_recursor_reliable_again() {
         let mut place = KnownAddresses::default();
         place.record_lookup(instant_at_second(0), Some(vec![address("10.0.0.1:53")]));
         place.record_no_response();

@@ -216,7 +216,7 @@ pub struct Disk {
 /// The state of scheduled backups.
 #[derive(Clone, Copy, Debug)]
 pub struct Backup {
-    /// The time since a backup last matched the state.
+    /// The time since the newest backup was last known to be up to date.
     pub age: Duration,
     /// The number of consecutive failed runs.
     pub failures: u32,

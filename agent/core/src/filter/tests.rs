@@ -60,7 +60,7 @@ fn length_depth_and_regex_size_are_bounded() {
 }
 
 #[test]
-fn a_long_and_chain_is_parsed_without_recursion() {
+fn a_long_conjunction_is_parsed_without_recursion() {
     let text = vec!["Name == x"; 1_000].join(" and ");
     assert!(Filter::compile(RecordKind::Checks, &text).is_ok());
 }

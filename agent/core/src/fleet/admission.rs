@@ -168,7 +168,8 @@ fn redeem_invitation(
         invitation.used += 1;
     }
     let (labels, needs_approval) = (invitation.labels.clone(), invitation.approve);
-    // The invitation is written even if it is unchanged, so that a concurrent cancellation wins.
+    // The invitation is written even if it is unchanged, so that the check-and-set fails if the invitation is canceled
+    // concurrently.
     Ok(AdmissionTerms { labels, needs_approval, invitation_update: Some(invitation::update(id, &record)) })
 }
 

@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn redialing_tries_other_servers_first_and_then_favors_the_last_working_server() {
+    fn redialing_favors_the_last_working_server_once_all_servers_have_failed() {
         let (mut schedule, addresses) = (HubSchedule::new(7), ["a", "b", "c", "d"].map(String::from));
         let mut attempt = |outcome| {
             let address = schedule.address(&addresses).unwrap();

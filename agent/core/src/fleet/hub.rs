@@ -90,7 +90,8 @@ impl Hub {
             }
         }
         self.announced_addresses.truncate(ADDRESSES_MAX);
-        // One clock that is far ahead must not make every later certificate look expired.
+        // Use the earlier of the hub's time and the site's time. Otherwise, one clock that is far ahead would make
+        // every later certificate look expired.
         let passed_ms = welcome.wall_ms.min(now_ms.max(self.passed_ms));
         if passed_ms.abs_diff(self.passed_ms) > PASSED_TIME_UPDATE_STEP_MS {
             self.passed_ms = passed_ms;

@@ -87,7 +87,7 @@ impl SitePolicy {
         for service in &self.services {
             let names = [service.clone(), format!("{service}-sidecar-proxy")];
             rules.extend(names.map(|name| Rule::exact(Kind::Service, &name, Grant::Read)));
-            // An instance is visible only together with its node.
+            // Reading a service instance also requires read access to its node.
             rules.push(Rule::all(Kind::Node, Grant::Read));
         }
         Ok(rules)

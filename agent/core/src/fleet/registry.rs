@@ -178,8 +178,8 @@ fn load_existing(state: &State, name: &str) -> Result<Record<Site>, ChangeError>
     state.site(name).ok_or_else(|| ChangeError::Unknown(name.to_owned()))
 }
 
-/// Writes a site's record. The CA fingerprint is a unique document name, so one built-in CA cannot be registered for
-/// two sites.
+/// Writes a site's record. The CA fingerprint is stored as the document's name, and document names must be unique, so
+/// one built-in CA cannot be registered for two sites.
 pub(super) fn save(name: &str, record: &Record<Site>) -> DocumentOp {
     let own_ca = record.content.known.device.iter().filter(|device| !device.external_ca);
     let names = own_ca.map(|device| device.ca.fingerprint()).collect();

@@ -20,14 +20,14 @@ const SITE_REQUEST_RATE: Rate = Rate { per_second: 50.0, burst: 250.0 };
 /// The number of request or response bytes that count as one additional request against the rate limit.
 const BYTES_COUNTED_AS_ONE_REQUEST: usize = 32 << 10;
 
-/// The maximum number of concurrent requests that a hub server forwards on behalf of one site. `FORWARDED_REQUESTS_PER_DESTINATION_MAX` is
-/// the corresponding limit per destination site. That limit is far below the destination's stream limit, so that the
-/// hub's own requests always get a stream.
+/// The maximum number of concurrent requests that a hub server forwards on behalf of one site.
+/// `FORWARDED_REQUESTS_PER_DESTINATION_MAX` is the corresponding limit per destination site. The per-destination limit
+/// is far below the destination's stream limit, so that the hub's own requests always get a stream.
 pub(super) const FORWARDED_REQUESTS_PER_SOURCE_MAX: usize = 64;
 pub(super) const FORWARDED_REQUESTS_PER_DESTINATION_MAX: usize = 512;
 
-/// The maximum total size of the requests and responses in flight for one site. `ALL_SITES_BUFFERED_BYTES_MAX` is the limit for all
-/// sites together.
+/// The maximum total size of the requests and responses in flight for one site. `ALL_SITES_BUFFERED_BYTES_MAX` is the
+/// limit for all sites combined.
 const SITE_BUFFERED_BYTES_MAX: usize = 4 << 20;
 const ALL_SITES_BUFFERED_BYTES_MAX: usize = 128 << 20;
 

@@ -29,7 +29,7 @@ use crate::gossip::GossipHandle;
 use crate::gossip::Roster;
 use crate::wan::exchange::{read_up_to, split_message, write};
 
-/// How long the leader holds a node's request. The node then sends its status again.
+/// How long the leader keeps a node's status request open. The node then sends its status again.
 const NODE_STATUS_LONG_POLL_TIME: Duration = Duration::from_secs(600);
 
 /// The time during which changes are collected into one report. The delay also bounds the CPU time that a busy catalog

@@ -15,8 +15,9 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10 * 60);
 /// command.
 const SITE_RECORDS_PER_RAFT_ENTRY_MAX: usize = 16;
 
-/// How long a server may be out of contact with the leader before it disconnects its sites. This limits how long an
-/// isolated server keeps serving a removed site, so it does not scale with `raft_multiplier`.
+/// How long a server may be out of contact with the leader before it disconnects its sites. The timeout bounds how long
+/// an isolated server keeps serving a removed site. To keep that bound fixed, the timeout does not scale with
+/// `raft_multiplier`.
 const LEADER_CONTACT_TIMEOUT: Duration = Duration::from_secs(20);
 
 const ISOLATION_CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);

@@ -14,7 +14,7 @@ use super::{Links, OpenError, Path, ServerName};
 use crate::rpc::frame::{FrameError, ReplyHead};
 use crate::wan::exchange::{WanRequest, read, split_message};
 
-/// The limit on gossip messages in flight. A batch has one message for each neighbor.
+/// The limit on gossip messages in flight. Gossip is sent in batches, with one message for each neighbor.
 pub(super) const MESSAGES_IN_FLIGHT_MAX: u32 = 4_096;
 
 /// The time limit for sending a gossip message.

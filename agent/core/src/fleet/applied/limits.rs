@@ -60,8 +60,8 @@ impl HubPermissions {
         resource: fn(&str) -> Resource<'_>,
         needed: &str,
     ) -> Result<(), MissingPermission> {
-        // Two samples per rule cover every case: the rule's own name, and a longer name that no more specific rule
-        // matches.
+        // Checking two names per rule covers all possible names: the rule's own name, and a longer name that no more
+        // specific rule matches.
         let names = self.0.iter().flat_map(|permissions| permissions.rules()).map(|rule| rule.name);
         let mut samples = names.chain([String::new()]).flat_map(|name| [format!("{name}\0"), name]);
         samples.try_for_each(|name| self.require(access, resource(&name), needed))

@@ -143,7 +143,7 @@ fn delete_extra_keys_ops<'a>(state: &'a State, items: &'a Items) -> impl Iterato
 }
 
 /// Returns the plugin files by their names in the site's store, each with its item name and its version string. The
-/// version of a release is the digest of its component, as in [`crate::plugin::release_managed_items_command`].
+/// version of a release is the digest of its component, as in [`crate::plugin::release`].
 fn stored_plugins(items: &Items) -> BTreeMap<String, (&String, BlobRef, String)> {
     let files = || items_of_kind(items, ItemKind::PluginFile);
     let components: BTreeMap<String, _> = files().map(|file| (release::store_name(file.0), file)).collect();

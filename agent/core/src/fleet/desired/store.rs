@@ -25,8 +25,8 @@ const RETAINED_BYTES_MAX: u64 = 3 * REVISION_BYTES_MAX;
 /// The storage limit for all blobs. The upload of a revision always fits after unused blobs have been deleted.
 pub const STORE_BYTES_MAX: u64 = RETAINED_BYTES_MAX + REVISION_BYTES_MAX + (8 << 20);
 
-/// The number of revisions for which an unused blob is kept before it is deleted. The blob may belong to an upload in
-/// progress.
+/// An unused blob is kept until this many revisions have been stored after it, because the blob may belong to an upload
+/// in progress.
 const UNUSED_BLOB_GRACE_REVISIONS: usize = 3;
 
 const CAS_GUARD_DOCUMENT_ID: &str = "guard";

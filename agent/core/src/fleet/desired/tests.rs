@@ -33,7 +33,7 @@ fn violation_messages(revision: &Revision, sites: &Sites) -> String {
 }
 
 #[test]
-fn the_highest_tier_assignment_wins_and_within_a_tier_the_last_by_name_wins() {
+fn assignments_take_precedence_by_tier_and_then_by_name() {
     let revision = Revision::new(
         1,
         vec![
@@ -60,7 +60,7 @@ fn a_replaced_plugin_file_loses_its_signature_and_release() {
 }
 
 #[test]
-fn assignments_conflict_if_a_site_matches_both_or_one_selector_implies_the_other() {
+fn assignments_conflict_only_if_they_are_known_to_select_the_same_site() {
     let pair = |tier, sites, pairs| {
         Revision::new(
             1,

@@ -50,7 +50,8 @@ pub struct Pacer {
     /// The debt at `sent_at`.
     debt: Duration,
     exceptions: TokenBucket,
-    /// The problems, without details, and the highest problem count that the hub has seen during this backoff.
+    /// The problems sent during this backoff, without their details. `recent_count` is the highest problem count sent
+    /// during this backoff.
     recent: BTreeSet<Problem>,
     recent_count: u32,
     /// Whether no problem has appeared since the site converged on its revision.

@@ -100,7 +100,8 @@ pub struct SavedReport {
     pub written_ms: UnixMs,
     /// Whether the site was online when the report was written.
     pub was_online: bool,
-    /// The number of writes since the site applied a revision or was quiet for 2 hours.
+    /// The number of recent writes of this report. The count is reset when the site applies its desired revision, or
+    /// after 2 hours without a write.
     #[serde(default)]
     pub streak: u32,
 }

@@ -97,7 +97,7 @@ fn a_site_converges_only_when_every_live_node_has_settled() {
 }
 
 #[test]
-fn a_node_status_lasts_while_its_request_is_open_and_older_messages_are_ignored() {
+fn the_newest_node_status_stays_current_while_a_request_is_open() {
     let message = |instance, sequence, revision| NodeMessage {
         instance,
         sequence,
@@ -140,7 +140,7 @@ fn maintenance_mode_is_not_a_problem_and_a_failed_node_counts_as_one_problem() {
 }
 
 #[test]
-fn truncation_keeps_the_counts_and_every_cause() {
+fn a_truncated_report_keeps_its_counts_and_every_failure_cause() {
     let mut trial = StateHarness::new();
     (0..60).for_each(|number| add_service_with_check(&mut trial, &format!("a{number}"), "till", Critical));
     (0..200)
@@ -175,7 +175,7 @@ fn the_hub_policy_hides_names_and_errors_but_not_counts() {
 }
 
 #[test]
-fn the_hub_sanitizes_reports_and_rejects_oversized_reports_and_mismatched_deltas() {
+fn the_hub_sanitizes_or_rejects_invalid_reports() {
     let empty = Report::default();
     let receive = |report: &Report| Delta::between(&empty, report).apply(&empty);
     let received = receive(&Report { problems: vec![problem("a\x1b[2Jb", "c\r\n\u{9b}\u{202e}d")], ..empty.clone() });

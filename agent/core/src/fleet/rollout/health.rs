@@ -13,7 +13,7 @@ const BASELINE_PROBLEMS_MAX: usize = 16;
 /// The maximum length of a failure reason, which is stored with the member.
 const REASON_BYTES_MAX: usize = 300;
 
-/// The problems that a site had when it became a member.
+/// The problems that a site had when it became a member of the rollout.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct Baseline {
