@@ -1,7 +1,7 @@
 //! A process under test: either an agent with its own data directory and loopback address, or a baseline server.
 //!
 //! This module starts the process, waits until it is ready, reads its counters and stops it. Dropping the value kills
-//! the process through its handle. The workloads are defined in the parts.
+//! the process through its handle. Other modules define the workloads.
 
 use std::fs::{self, File};
 use std::io;

@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_of_unknown_outcome_may_happen_late_or_never_but_not_twice() {
+    fn a_write_of_unknown_outcome_takes_effect_at_most_once() {
         let with_unknown = |reads: &[u64]| {
             let mut histories = sequential_history(&[(KeyOperation::Put(1), KeyResponse::Done(true))]);
             histories.record_call("k", KeyOperation::Put(2));

@@ -291,7 +291,8 @@ fn a_client_agent_enforces_acls_like_a_server() {
     let asked = MatrixTarget::single_agent(Binary::Lictor, &client);
     let mut differences = run_matrix("matrix.txt", &asked).0;
     differences.extend(run_matrix("own.txt", &asked).0);
-    // These responses name the servers, depend on whether the agent is a server, or include data from the first matrix.
+    // Ignore responses that name the servers, depend on whether the agent is a server, or include data that
+    // `matrix.txt` created.
     let of_servers = [
         "/v1/coordinate/datacenters",
         "/v1/agent/self",

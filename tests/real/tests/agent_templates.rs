@@ -168,8 +168,8 @@ fn a_group_is_consistent_after_kills_at_any_moment() {
             put(&agent, "/v1/kv/release", format!("{release};").as_bytes());
         }
         agent.kill();
-        // Delete the crash guard to simulate a power failure. Otherwise the agent would blame the template for the
-        // kill.
+        // Delete the crash guard to simulate a power failure. Otherwise the restarted agent would conclude that
+        // the template had crashed the agent.
         let _ = fs::remove_file(folder.join("data/crash-guard"));
     }
     let mut agent =

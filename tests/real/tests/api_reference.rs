@@ -50,7 +50,7 @@ fn responses_match_the_consul_api_reference() {
 }
 
 #[test]
-fn every_parameter_works_or_is_rejected_by_name_or_is_listed_as_ignored() {
+fn no_api_parameter_is_ignored_without_being_documented() {
     let agent = start(&[]);
     let file = &cases::case_files("current", "txt")[0];
     let manual = fs::read_to_string(file.with_file_name("../../../docs/differences.md")).unwrap();

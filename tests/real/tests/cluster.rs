@@ -129,7 +129,7 @@ fn three_servers_form_a_cluster_and_any_of_them_answers() {
     }
     let mut peers = Command::new(Binary::Lictor.path());
     peers.args(["operator", "raft", "list-peers"]).env("CONSUL_HTTP_ADDR", format!("{}:8500", others[1].address));
-    // A server forgets the leader after a second without contact.
+    // Poll, because a server temporarily reports no leader after a second without contact with the leader.
     poll_until(AGENT_TIMEOUT, "list of a leader and two followers", || {
         let printed = String::from_utf8(peers.output().expect("the binary can be started").stdout).expect("text");
         (printed.lines().filter(|line| line.contains("follower")).count() == 2).then_some(())

@@ -301,7 +301,7 @@ fn sites_return_to_a_hub_that_was_restored_on_a_new_machine() {
 }
 
 #[test]
-fn all_servers_share_one_site_connection_that_fails_over_when_either_end_is_lost() {
+fn a_shared_site_connection_fails_over_when_either_end_is_lost() {
     let disks = DataDirectories::new();
     let mut hubs = disks.start_three_servers("hub", &[]);
     let mut shops = disks.start_three_servers("shop", &["-retry-join-wan", &invite(&hubs[0], &[])]);
@@ -322,7 +322,7 @@ fn all_servers_share_one_site_connection_that_fails_over_when_either_end_is_lost
 }
 
 #[test]
-fn a_datacenter_converted_to_a_site_loses_access_to_the_hub_and_can_leave_it() {
+fn a_datacenter_converted_to_a_site_loses_access_to_the_hub() {
     let disks = DataDirectories::new();
     let hub = disks.start("hub", "hub", &[]);
     let invitation = run(&hub, &["invite", "-wan"]);

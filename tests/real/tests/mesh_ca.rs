@@ -23,7 +23,7 @@ fn a_leaf_with_the_minimum_ttl_is_renewed_only_after_half_its_lifetime() {
 }
 
 #[test]
-fn a_generated_root_is_renewed_before_and_after_its_expiry() {
+fn a_generated_root_is_renewed_when_nearly_or_already_expired() {
     let server = Server::start(r#"root_cert_ttl = "2400h""#);
     assert_eq!(server.get(ROOTS_PATH)["Roots"][0]["SerialNumber"], 1);
     for (offset, serial, trusted_roots) in [("+10d", 1, 1), ("+90d", 2, 2), ("+900d", 3, 1)] {

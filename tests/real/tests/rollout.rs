@@ -113,7 +113,7 @@ fn applied_revisions(site: &mut Agent) -> Vec<u64> {
 }
 
 #[test]
-fn a_bad_revision_stops_at_the_first_stage_and_offline_sites_get_only_the_final_one() {
+fn a_bad_revision_reaches_only_the_sites_of_the_first_stage() {
     let count = std::env::var("SITES").map_or(6, |count| count.parse().unwrap());
     let fleet = Fleet::start(count);
     let mut sites: Vec<Agent> = (0..count).map(|number| fleet.start_site(number, unique_address())).collect();

@@ -147,7 +147,7 @@ mod disk {
     }
 
     #[test]
-    fn without_free_inodes_kv_updates_are_rejected_to_leave_space_for_a_snapshot() {
+    fn a_disk_without_free_inodes_rejects_writes_before_it_fills_up() {
         let disk = SmallDisk::of(16);
         let agent = start(&disk, unique_address(), &[]);
         disk.remount("nr_inodes=100");

@@ -158,7 +158,7 @@ fn a_failing_template_command_on_a_client_reaches_the_hub_under_default_deny() {
 }
 
 #[test]
-fn reading_a_sites_agent_api_via_the_hub_needs_agent_read_in_token_and_hub_policy() {
+fn the_hub_proxies_only_authorized_reads_of_a_sites_agent_api() {
     let directory = tempfile::tempdir().unwrap();
     let hub = start_server(directory.path(), "hub", &[&default_deny_acl_flag()]);
     let shop = start_site(

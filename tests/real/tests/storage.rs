@@ -145,7 +145,7 @@ fn an_empty_server_accepts_a_join_request_but_serves_no_reads_until_it_catches_u
 }
 
 #[test]
-fn verify_covers_every_stored_file_and_an_unverifiable_key_stops_the_agent() {
+fn verify_covers_every_stored_file() {
     let directory = tempfile::tempdir().unwrap();
     let (root, data, address) = (directory.path(), directory.path().join("one"), unique_address());
     let settings = r#"encrypt = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="

@@ -109,7 +109,7 @@ pub fn requested_seeds() -> Option<Range<u64>> {
 }
 
 /// Returns the first failure that the seeds find in a simulation with a planted bug. The search starts at
-/// `likely_seed`, which saves time for as long as that seed detects the bug.
+/// `likely_seed`, so the search is short as long as that seed still detects the bug.
 ///
 /// # Panics
 /// No seed detects the bug.

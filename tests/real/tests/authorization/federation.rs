@@ -64,7 +64,7 @@ fn a_secondary_resolves_tokens_at_the_primary() {
 }
 
 #[test]
-fn in_a_primary_outage_the_down_policy_applies_and_tokens_of_the_secondary_work() {
+fn a_secondary_applies_the_down_policy_while_the_primary_is_down() {
     const OWN: &str = "b5b5ee15-5c7b-4b0f-9f6a-3d7e4f6f1a02";
     for (policy, expected) in [("extend-cache", [200, 403, 200]), ("deny", [403, 403, 200])] {
         let (primary, root) = start_default_deny_server(Binary::Lictor, &[]);

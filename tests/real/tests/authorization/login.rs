@@ -39,7 +39,7 @@ fn assert_rejected(result: Result<Value, String>, reason: &str) {
 }
 
 #[test]
-fn signing_keys_are_cached_refetched_after_rotation_and_kept_during_an_outage() {
+fn cached_signing_keys_follow_a_rotation_and_survive_an_outage() {
     let (mut agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     let issuer = Provider::start("http");
     let [old, new, unknown] = ["old", "new", "unknown"].map(SigningKey::new);

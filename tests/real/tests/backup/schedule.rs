@@ -12,7 +12,7 @@ use super::lab::Lab;
 use crate::authorization::api::{Api, eventually, json_str_or_empty};
 
 #[test]
-fn backups_are_saved_on_change_and_rotation_keeps_the_files_of_other_clusters() {
+fn backup_rotation_deletes_only_the_files_of_its_own_cluster() {
     let mut lab = Lab::new();
     let block = format!(r#"-hcl=backup {{ interval = "1s" retain = 2 directory = {:?} }}"#, lab.path("backups"));
     let server = lab.bootstrap("server", &[&block]);
@@ -33,7 +33,7 @@ fn backups_are_saved_on_change_and_rotation_keeps_the_files_of_other_clusters() 
 }
 
 #[test]
-fn a_failed_command_is_retried_and_a_damaged_backup_is_replaced_after_a_restart() {
+fn backups_recover_from_a_failed_command_or_a_damaged_archive() {
     let mut lab = Lab::new();
     let block =
         format!(r#"-hcl=backup {{ interval = "1s" command = "cp $LICTOR_BACKUP_FILE {}/" }}"#, lab.path("remote"));

@@ -77,7 +77,7 @@ fn send(agent: &Agent, method: &str, path: &str) -> Option<String> {
     poll_until(AGENT_TIMEOUT, path, attempt).header(REQUEST_ID_HEADER).map(str::to_owned)
 }
 
-/// Sends the first DNS query that the agent receives, and returns the request ID from the agent's log.
+/// Sends a DNS query, and returns its request ID from the agent's log. This must be the agent's first DNS query.
 fn dig(agent: &mut Agent, name: &str) -> String {
     let output = installed_command("dig").args([&format!("@{}", agent.address), "-p", "8600", name]).output();
     output.expect("tests/setup has installed dig");

@@ -55,7 +55,7 @@ fn an_interrupted_transfer_resumes_and_crosses_the_uplink_once() {
 }
 
 #[test]
-fn a_small_change_takes_few_bytes_and_a_returning_site_gets_only_the_last_revision() {
+fn a_site_downloads_only_the_changes_that_it_needs() {
     let (lab, relay) = (Lab::new(), Relay::new());
     let hub = lab.start_hub("hub", &relay.hub_config());
     relay.forward_to(hub.address);

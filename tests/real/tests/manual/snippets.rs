@@ -10,7 +10,7 @@ use real::tools::expect_success;
 use super::{markdown_files, read, task_pages};
 
 #[test]
-fn code_fences_are_known_and_shell_blocks_that_are_not_run_have_valid_syntax() {
+fn code_blocks_have_a_known_language_and_valid_shell_syntax() {
     for page in task_pages() {
         for block in blocks(&read(&page)) {
             if block.language.starts_with("sh not-run: ") {

@@ -93,7 +93,7 @@ fn ambiguous_requests_are_rejected_and_chunks_keep_their_trailers() {
 }
 
 #[test]
-fn a_deny_intention_aborts_in_flight_requests_and_allowing_again_restores_access() {
+fn a_deny_intention_aborts_in_flight_requests() {
     let mesh = Mesh::start();
     let backend = mesh.add_instance("api", "api");
     mesh.wait_for_instance("GET /", "api");

@@ -20,7 +20,7 @@ fn wait_for_leader_index(servers: &[Agent]) -> usize {
 }
 
 #[test]
-fn notifications_survive_an_outage_and_leader_loss_and_flapping_is_suppressed() {
+fn notifications_stay_correct_through_outages_and_flapping() {
     let (receiver, directory) = (Receiver::start(), tempfile::tempdir().unwrap());
     let url = format!("http://{}/hook", receiver.address);
     let block = |name: &str, filter: &str| {

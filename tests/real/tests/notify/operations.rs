@@ -54,7 +54,7 @@ fn markup_in_check_output_is_escaped_in_every_webhook_format() {
 }
 
 #[test]
-fn failing_notifiers_are_reported_without_secrets_and_block_no_other_notifier() {
+fn a_failing_notifier_is_reported_without_its_secrets() {
     const SECRET: &str = "XXSECRETXX";
     let receiver = Receiver::start();
     let base = format!("http://{}", receiver.address);
@@ -120,7 +120,7 @@ fn maintenance_mode_silences_a_local_check() {
 }
 
 #[test]
-fn alerts_are_sent_with_default_deny_acls_and_listed_only_for_readable_services() {
+fn acls_filter_the_alert_list_without_blocking_delivery() {
     const ROOT: &str = "0c5bd3a4-56f1-4d0a-9d2e-7b1f3a9c8e42";
     let receiver = Receiver::start();
     let url = format!("http://{}/hook", receiver.address);

@@ -53,7 +53,7 @@ fn one_push_reaches_both_agents_and_a_broken_push_changes_nothing() {
 }
 
 #[test]
-fn an_edge_agent_reports_a_missing_or_untrusted_variant_and_loads_one_added_later() {
+fn an_edge_agent_waits_for_a_trusted_precompiled_variant() {
     let site = Site::new();
     let (_server, edge) = (site.start_server(&[]), site.start_edge(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, CHECK]));
     let (good, (foreign_key, _)) = (site.write_working_version(1), site.keygen("foreign.key"));

@@ -67,7 +67,7 @@ fn a_version_whose_trials_did_not_finish_is_tested_after_the_restart() {
 }
 
 #[test]
-fn a_rejected_plugin_is_retested_on_a_settings_change_and_loaded_on_a_path_change() {
+fn changing_a_plugin_block_resets_its_rejected_version() {
     let site = Site::new();
     let (server, good, broken) = start_with_rejected_version(&site);
     server.kill();

@@ -138,7 +138,7 @@ fn a_stop_signal_during_a_reload_is_not_lost() {
 }
 
 #[test]
-fn signals_reach_only_a_wrapper_script_but_stopping_it_also_ends_its_children() {
+fn stopping_a_wrapper_script_also_ends_its_children() {
     let directory = tempfile::tempdir().unwrap();
     let (folder, log) = (directory.path(), directory.path().join("log"));
     let wrapper = "#!/bin/sh\ntrap 'echo wrapper >>log' ALRM\n./program &\nwhile :; do sleep 0.05; done\n";
@@ -168,7 +168,7 @@ fn a_child_that_exits_leaves_no_background_process() {
 }
 
 #[test]
-fn a_failed_reload_keeps_the_child_running_and_missing_data_is_logged() {
+fn a_failed_reload_keeps_the_child_running() {
     let directory = tempfile::tempdir().unwrap();
     let (folder, log) = (directory.path(), directory.path().join("log"));
     write_config_file(folder, "c.hcl", "");

@@ -112,7 +112,7 @@ fn the_token_and_leases_are_renewed_until_a_secret_must_be_replaced() {
 }
 
 #[test]
-fn a_wrapped_token_is_unwrapped_once_and_a_new_token_file_fetches_secrets_again() {
+fn secrets_are_fetched_again_when_the_wrapped_token_file_changes() {
     let vault = MockVault::start(|path, count| match path {
         "sys/wrapping/unwrap" => (200, json!({"auth": {"client_token": format!("inner{count}")}})),
         _ => (200, json!({"data": {"count": count}})),

@@ -1,6 +1,6 @@
 //! The HTTP clients of a simulated cluster. They treat all agents as interchangeable.
 //!
-//! There are KV and lock clients, whose histories must be linearizable; ledger writers, whose acknowledged pages must
+//! There are KV and lock clients, whose histories must be linearizable; ledger writers, whose acknowledged writes must
 //! survive; a registrar for one service; and watchers. Each client reports its requests and responses to the invariant
 //! checkers.
 
@@ -184,7 +184,7 @@ async fn get(scene: &ClientContext, door: usize, client: &mut Client, key: &str)
     Some((KeyState { value, holder }, entry["ModifyIndex"].as_u64().unwrap_or(0)))
 }
 
-/// Runs a ledger writer, which writes each of its pages (KV keys) once and records which writes were acknowledged.
+/// Runs a ledger writer, which writes each of its KV keys once and records which writes were acknowledged.
 pub async fn run_ledger_writer(scene: ClientContext, number: u64) {
     for page in 0u64.. {
         scene.pause(20, 250).await;

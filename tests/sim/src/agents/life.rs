@@ -182,7 +182,7 @@ impl AgentProcess {
     pub fn end(self) {
         let AgentProcess { gate, runtime, seat, .. } = self;
         drop(gate);
-        // Drop the runtime first, because its tasks also hold `seat`.
+        // Drop the runtime before the agent's slot (`seat`), because the runtime's tasks also hold the slot.
         drop(runtime);
         drop(seat);
     }

@@ -111,8 +111,8 @@ impl Federation {
         self.run_for(BACKUP_AGE)?;
         let token = disaster(self)?;
         self.request(server, token, "PUT snapshot", backup)?;
-        // Stop the workload before rolling back the ledger, so that no write from before the restore is added to it
-        // later.
+        // Stop the workload before rolling back the ledger, so that a late acknowledgment cannot add a write
+        // that the restore has undone.
         self.stop_workload();
         self.workload.ledger().acknowledged.retain(|write| write.0 != datacenter || saved.contains(write));
         Ok(())

@@ -151,7 +151,7 @@ fn random_fault(random: &SimRandom, nodes: &[Node]) -> Fault {
     let node = random.pick(nodes);
     let (one, datacenter) = (Scope::Node(node), Scope::Datacenter(node.datacenter));
     let scope = random.pick(&[one, one, datacenter, datacenter, Scope::All]);
-    // The longer range exceeds the QUIC idle timeout and the WAN failure detection time.
+    // Durations from the longer range exceed the QUIC idle timeout and the WAN failure detection time.
     let time = Duration::from_secs(1 + random.below(random.pick(&[15, 90])));
     match random.below(16) {
         0..3 => Fault::PowerCut(scope, time),

@@ -10,8 +10,8 @@ use super::{Episode, Fault};
 use crate::federation::api::{Api, ROOT_TOKEN, retry};
 use crate::federation::checks::{check_equal, json_to_plain_string};
 
-/// The time in which a site must reconnect. It allows for the idle timeout of 80 seconds, restarted once by a
-/// keepalive, and then for a retry that may fall back to TCP.
+/// The time in which a site must reconnect. It covers the 80-second idle timeout, whose timer a keepalive may
+/// restart once, and then a reconnection attempt that may fall back to TCP.
 pub(super) const RECONNECT_TIME: Duration = Duration::from_secs(120);
 
 /// Returns the time limit for all sites to reconnect after an episode. The limit is longer after a week-long outage,
@@ -32,7 +32,8 @@ impl Checks {
     /// check.
     pub async fn run(self, limit: Duration) -> Result<(), String> {
         let deadline = Instant::now() + limit;
-        // Check from the hub to the site first, because a request from a site would reopen the site's NAT.
+        // Check from the hub to the site first, because a request from a site would create a new NAT mapping, which
+        // could hide a failure.
         for device in &self.devices {
             retry("reachability", deadline, || self.check_hub_reaches_device(device)).await?;
         }

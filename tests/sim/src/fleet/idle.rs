@@ -20,7 +20,7 @@ use crate::federation::host::Address;
 /// packets in flight.
 const OFFLINE_AFTER: Duration = Duration::from_secs(85);
 
-/// The length of the idle period. The hub must store within this time that a site is offline.
+/// The length of the idle period. Within this time, the hub must persist the offline status of a site.
 const IDLE_PERIOD: Duration = Duration::from_secs(600);
 
 /// The traffic limit of an idle site for one `IDLE_PERIOD`, which corresponds to 20 MB in 30 days.

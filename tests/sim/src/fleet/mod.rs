@@ -45,7 +45,7 @@ struct Fleet {
     users: Runtime,
     api: Api,
     model: SharedModel,
-    /// The site invitation in the image of all devices.
+    /// The site invitation in the disk image from which all devices are installed.
     invitation: Value,
     fault: ActiveFault,
     /// The longest simulation step, which is also the longest delay that stepping adds to a packet.

@@ -174,7 +174,7 @@ impl Plan {
 
     fn random_fault(&self, random: &SimRandom) -> Fault {
         use Outage::{Holder, HolderLan, Hub, SiblingLan, Site, SiteLeader, Uplink};
-        // The longer range exceeds the idle timeout.
+        // Durations from the longer range exceed the idle timeout of a site's connection.
         let time = Duration::from_secs(5 + random.below(random.pick(&[30, 120])));
         match random.below(if self.hub_is_cluster { 20 } else { 14 }) {
             0..4 => Fault::Down(random.pick(&[Uplink, Uplink, Site, SiteLeader, Hub, Hub]), time),

@@ -48,9 +48,9 @@ pub enum Victim {
 pub struct PowerCut {
     /// The hosts that lose power.
     pub victim: Victim,
-    /// The number of the rollout's writes after which `delay` starts.
+    /// How many Raft writes the rollout makes before `delay` starts.
     pub after_writes: u64,
-    /// The time from that write to the power cut.
+    /// The time from the triggering write to the power cut.
     pub delay: Duration,
     /// How long the power is off. `None` means that the power stays off until the rollout has ended.
     pub length: Option<Duration>,

@@ -56,7 +56,7 @@ impl Fleet {
         self.start_cluster(&servers, ROOT_TOKEN)
     }
 
-    /// Starts a device from the image. Every device except the first with a given site name needs approval.
+    /// Starts a device from the shared disk image. Every device except the first with a given site name needs approval.
     pub(super) fn install_device(&mut self, site: usize) -> Result<Device, String> {
         let is_first = self.model.lock().devices.iter().all(|device| device.site != site);
         let device =

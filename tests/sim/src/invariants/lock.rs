@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_holder_is_detected_unless_the_first_may_have_lost_the_lock() {
+    fn only_a_definite_overlap_of_two_holders_is_a_violation() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let held = || {

@@ -259,7 +259,7 @@ impl WorkloadClient {
             if self.is_running() && self.random_below(5) == 0 {
                 sleep(Duration::from_millis(200));
                 let value = self.record.next_value().to_string();
-                // Only the final write to this key has to succeed.
+                // A failure is harmless. Only the write that the final check makes to this key has to succeed.
                 let _ = self.request("PUT", "/v1/kv/bell", value.as_bytes(), REQUEST_TIMEOUT);
             }
         }

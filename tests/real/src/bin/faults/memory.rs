@@ -40,7 +40,7 @@ impl PeakMemoryTracker {
             }
             // An agent that has just exited has no status file.
             let status = fs::read_to_string(format!("/proc/{}/status", pool.agent(place).id())).unwrap_or_default();
-            // The process is `ip` until it execs lictor.
+            // Agents start through `ip netns exec`, so the process runs `ip` until it execs lictor.
             if status.starts_with("Name:\tlictor") {
                 most.resident = most.resident.max(status_kib(&status, "VmHWM:"));
                 most.anonymous = most.anonymous.max(status_kib(&status, "RssAnon:"));

@@ -58,7 +58,7 @@ fn routes_match_rewrite_and_time_out() {
 }
 
 #[test]
-fn a_listener_selects_certificates_by_sni_and_closes_when_a_certificate_is_deleted() {
+fn a_listener_selects_among_its_current_certificates_by_sni() {
     let (mesh, directory) = (Mesh::with_gateways(""), tempfile::tempdir().unwrap());
     let (_backend, hosts) = (mesh.add_instance("api", "api"), ["a.test", "b.test"]);
     mesh.register_gateway("api-gateway", 0);

@@ -85,7 +85,7 @@ impl Mesh {
         output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// The services of `gw`, as `NAME:PORT`.
+    /// Returns the services of the gateway `gw`, as `NAME:PORT`.
     fn gateway_services(&self) -> Vec<String> {
         let listed = get(self.agent.address, "/v1/catalog/gateway-services/gw");
         let name = |one: &Value| format!("{}:{}", text(&one["Service"]["Name"]), one["Port"].as_u64().unwrap_or(0));

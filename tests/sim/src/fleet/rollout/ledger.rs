@@ -38,7 +38,7 @@ pub(super) struct Ledger {
     updated_us: BTreeMap<usize, u64>,
     /// When a site lost power for the rest of the rollout.
     died_us: BTreeMap<usize, u64>,
-    /// The last Raft index of each host that was checked.
+    /// The Raft index at which each host was last checked.
     checked: BTreeMap<String, Index>,
 }
 
