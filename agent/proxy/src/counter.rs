@@ -21,7 +21,7 @@ impl ConcurrencyCounter {
         self.count.fetch_update(Ordering::AcqRel, Ordering::Acquire, increment).ok().map(|_| Slot(Arc::clone(self)))
     }
 
-    /// Counts a connection or request as [`ConcurrencyCounter::try_acquire_slot`] does, but waits for a free slot if `limit` is reached.
+    /// Counts a connection or request. If `limit` is reached, waits for a free slot first.
     pub async fn acquire_slot(self: &Arc<Self>, limit: Option<usize>) -> Slot {
         loop {
             // The notification is enabled before the check, so that no release between the check and the wait is

@@ -53,8 +53,8 @@ impl Inbound {
         service: &'a str,
         central: &'a [ExposedPath],
     ) -> impl Iterator<Item = (&'a ExposedPath, Result<(), Denial>)> {
-        // Authorize a config entry's paths as if a hub had written them. The entry does not record its author, which
-        // may be a hub or a token limited to this service.
+        // A config entry does not record its author, which may be a hub or a token limited to this service. Its paths
+        // are therefore authorized as if a hub had written them.
         let (paths, origin) =
             if self.exposed.is_empty() { (central, Origin::Hub) } else { (&self.exposed[..], self.origin) };
         let own_port = self.local.rsplit_once(':').and_then(|(_, port)| port.parse().ok());

@@ -83,7 +83,7 @@ async fn setup_without_policy() -> (Agent, Authorizer, MeshClient) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cached_policy_authorizes_callers_in_an_outage_until_the_token_is_rejected() {
+async fn a_cached_policy_applies_until_the_token_is_rejected() {
     let agent = Agent::default();
     let authorizer = Authorizer::start(agent.source(), "db");
     let entry =
@@ -110,7 +110,7 @@ async fn a_connection_is_closed_if_its_caller_is_denied_while_dialing_the_servic
 }
 
 #[tokio::test(start_paused = true)]
-async fn cached_decisions_survive_an_outage_but_not_the_deletion_of_the_token() {
+async fn cached_decisions_apply_until_the_token_is_deleted() {
     let (agent, authorizer, web) = setup_without_policy().await;
     agent.set_decision(200, 1, true).await;
     assert!(allows(&authorizer, &web).await.unwrap());

@@ -89,7 +89,7 @@ pub enum ReadMode {
 /// Why a write was not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum WriteError {
-    /// No leader within the hold time. Nothing was written by this call.
+    /// No leader was found within the hold time (`rpc_hold_timeout`). Nothing was written by this call.
     #[error("No cluster leader")]
     NoLeader,
     /// The outcome is unknown: the entry may or may not be applied later.
@@ -109,7 +109,7 @@ pub enum WriteError {
 /// The reason a read could not be served in the requested mode. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ReadError {
-    /// No leader within the hold time.
+    /// No leader was found within the hold time (`rpc_hold_timeout`).
     #[error("No cluster leader")]
     NoLeader,
     /// Raft has stopped.
@@ -435,7 +435,7 @@ pub(crate) struct LeaderWait {
     backoff: Backoff,
 }
 
-/// The hold time has expired.
+/// No leader was found within the hold time (`rpc_hold_timeout`).
 pub(crate) struct LeaderWaitTimeout;
 
 impl LeaderWait {

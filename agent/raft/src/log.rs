@@ -337,8 +337,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
         let log = self.log();
-        // Ignore a commit that is ahead of the log, which older formats could store. It does not show that the stored
-        // entries are committed.
+        // Older formats could store a committed log ID that is ahead of the log. Ignore such an ID, because it does not
+        // prove that the stored entries are committed.
         Ok(log.committed.filter(|committed| Some(*committed) <= log.last && committed.index < next_index(log.last)))
     }
 

@@ -25,8 +25,8 @@ use crate::types::{
     ApplyResponse, Entry, LogId, Payload, SharedProposal, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };
 
-/// The limit on other entries after the latest entry of an unfinished restore. Beyond it, the restore no longer defers
-/// snapshots.
+/// An unfinished restore stops deferring snapshots once this many unrelated log entries have been applied since the
+/// restore's latest entry.
 const RESTORE_IDLE_ENTRIES_MAX: u64 = 10_000;
 
 /// The state machine, which is the only writer of the replicated state.

@@ -43,7 +43,7 @@ pub enum Change {
 /// Why a membership change failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ChangeError {
-    /// No leader within the hold time. Nothing was changed by this call.
+    /// No leader was found within the hold time (`rpc_hold_timeout`). Nothing was changed by this call.
     #[error("No cluster leader")]
     NoLeader,
     /// The outcome is unknown. Retrying is safe.
@@ -84,7 +84,7 @@ impl Consensus {
     /// this server formed the cluster.
     ///
     /// # Errors
-    /// [`ChangeError::Refused`] when this server is not among `servers`, [`ChangeError::Unknown`] when Raft has stopped.
+    /// [`ChangeError::Refused`] if this server is not among `servers`, [`ChangeError::Unknown`] if Raft has stopped.
     pub async fn bootstrap(&self, servers: &[Server]) -> Result<bool, ChangeError> {
         let lowest = servers.iter().map(|server| raft_id(&server.id)).min();
         if !servers.iter().any(|server| raft_id(&server.id) == self.inner.raft_id) {

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn closing_blocks_new_proposals_and_waits_for_those_in_flight() {
+    async fn draining_waits_for_the_proposals_in_flight() {
         let proposals = Proposals::default();
         let under_way = proposals.begin().expect("it is open");
         let closed = proposals.block_new_proposals();

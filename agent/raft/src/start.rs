@@ -317,8 +317,8 @@ async fn initial_abstention(
     let mut standing = log.initial_standing;
     let is_torn = standing.integrity == Integrity::TornTail;
     if is_torn && membership.voter_ids().all(|voter| voter == id) {
-        // A sole voter has no peer that could have the torn record. The exception is a torn record that held the
-        // membership with the other voters.
+        // A sole voter has no peer from which to recover the torn record, so its log counts as intact. But if the role
+        // state shows other voters, the torn record held the membership that listed them, and the log is damaged.
         let lost_membership = standing.has_other_voters == Some(true);
         standing.integrity = if lost_membership { Integrity::Damaged } else { Integrity::Intact };
         // The disk stores the role state before any later vote or entry.

@@ -40,7 +40,7 @@ pub fn is_local(address: IpAddr) -> bool {
         || !UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
 }
 
-/// The error message for a denied connection to a closed port of this host.
+/// The error message for a connection to a local port that is reserved for the agent's API or another mesh service.
 pub fn closed_port_message(port: u16) -> String {
     format!(
         "port {port} of this host belongs to the agent's API or to another service of the mesh: add it to shared_ports \
@@ -51,7 +51,7 @@ pub fn closed_port_message(port: u16) -> String {
 /// Opens a connection as [`connect`] does. If `is_closed` is true, this host's own addresses are skipped.
 ///
 /// # Errors
-/// [`connect`] fails, or the port is closed.
+/// [`connect`] fails, or `is_closed` is true and `host` resolves only to this host's own addresses.
 pub async fn connect_unless_local_port_closed(
     env: &Env,
     (host, port): (&str, u16),

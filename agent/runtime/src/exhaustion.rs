@@ -28,7 +28,7 @@ tokio::task_local! {
 
 fn signal(shortage: &watch::Sender<()>) {
     shortage.send_replace(());
-    // The error is ignored: most work runs outside `observe`, where this flag does not exist.
+    // Ignore the error: the flag exists only inside `run_detecting_shortage`, and most work runs outside that function.
     let _ = WORK_HIT_SHORTAGE.try_with(|was_affected| was_affected.set(true));
 }
 
@@ -51,7 +51,7 @@ pub fn report_if_spawn_shortage(error: &io::Error) {
 
 /// Waits until `listener` may accept a connection without using the descriptors that are reserved for checks and files.
 ///
-/// The kernel assigns the lowest free descriptor, so the number of a duplicate tells how many are in use.
+/// The kernel assigns the lowest free descriptor, so duplicating `listener` shows how many descriptors are in use.
 pub async fn wait_for_client_descriptor(listener: &impl AsFd) {
     let is_available = || {
         let lowest_free = fcntl_dupfd_cloexec(listener, 0).ok().and_then(|fd| u64::try_from(fd.as_raw_fd()).ok());

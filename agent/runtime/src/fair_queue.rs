@@ -133,7 +133,7 @@ impl Permit {
         self.needed = self.needed.max(units);
         let missing = units.saturating_sub(self.held.num_permits() as u32);
         let Ok(more) = Arc::clone(&self.queue.all).try_acquire_many_owned(missing) else {
-            // Doubling bounds the number of restarts of a job that grows in small steps.
+            // Reserve twice as much for the next run, so that a job that grows in small steps restarts less often.
             self.needed = self.needed.max(units.saturating_mul(2));
             return Err(GrowError::Busy);
         };

@@ -2,8 +2,8 @@
 //!
 //! - [`mod@env`] puts wall time, randomness and the network behind traits, so the simulator can run whole agents from a
 //!   seed. No other code reads the wall clock. Monotonic time is Tokio's, which the simulator pauses.
-//! - [`durable_file`] and [`draft_file`] replace files atomically. [`mirrored`] protects files whose format has no space
-//!   for a checksum.
+//! - [`durable_file`] and [`draft_file`] replace files atomically. [`mirrored`] protects files whose format has no
+//!   space for a checksum.
 //! - [`telemetry`] has the log, request IDs and metrics. It does not use the `metrics` crate, whose recorder is global,
 //!   because the simulator runs many agents in one process. Gauges are computed on request, so nothing ticks.
 //! - [`process_group`], [`reexec`] and [`notify`] handle child processes, re-execution and the service manager.

@@ -56,7 +56,7 @@ struct IntactCopy {
 /// # Errors
 /// The file cannot be written.
 pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    // An outdated copy must never be restored.
+    // Remove the copies first, so that their old content cannot be restored after a crash.
     remove_copies(path)?;
     replace_secret(path, bytes)?;
     write_checksummed_copies(path, bytes);
@@ -215,7 +215,7 @@ fn restore(path: &Path, content: &[u8]) -> io::Result<()> {
 /// Writes the copies. The file is usable without them.
 fn write_checksummed_copies(path: &Path, bytes: &[u8]) {
     let write_copies = || {
-        // A link points to a file that the operator manages.
+        // Keep no copies of a symlink, because the operator manages its target.
         if path.is_symlink() {
             return remove_copies(path);
         }

@@ -12,8 +12,8 @@ use agent_core::state::tables::NodeName;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
-/// The maximum backoff after a failed catalog read. The backoff starts at [`READ_INTERVAL_MIN`] and doubles, because restarted
-/// servers elect a leader within seconds.
+/// The maximum backoff after a failed catalog read. The backoff doubles from only [`READ_INTERVAL_MIN`], because an
+/// outage is often short: restarted servers elect a leader within seconds.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(15);
 
 /// The minimum interval between reads of one node, which bounds the cost of a node that changes constantly.

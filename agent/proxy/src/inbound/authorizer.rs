@@ -21,8 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// The maximum backoff. It also bounds how long a policy change is delayed after an outage.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// The delay between two policy queries, per site of a hub. Building the policy reads all site records, which change
-/// constantly while sites enroll.
+/// On a hub, the delay between two policy queries is this time multiplied by the number of sites. Building the policy
+/// reads all site records, which change constantly while sites enroll.
 const POLICY_QUERY_DELAY_PER_SITE: Duration = Duration::from_micros(200);
 
 /// A caller whose certificate has been verified.

@@ -72,7 +72,7 @@ impl InstanceGroup {
         latest_value(&self.instances).await.unwrap_or_default()
     }
 
-    /// Returns the healthy instances as [`InstanceGroup::instances`] does, but does not wait for the query's first result.
+    /// Returns the healthy instances. Unlike [`InstanceGroup::instances`], does not wait for the query's first result.
     pub fn loaded_instances(&self) -> Instances {
         self.instances.borrow().clone().unwrap_or_default()
     }

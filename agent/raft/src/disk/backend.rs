@@ -2,8 +2,9 @@
 //!
 //! On its own, redb rewrites its only header in place, trusts its pages after a clean shutdown, and falls back to the
 //! previous commit when the newest commit is damaged. [`GuardedFile`] stores the header in the manifest after the pages
-//! are durable, so the newest commit is always complete. [`force_verification_on_open`] then makes redb check every page of that
-//! commit and accept no other commit. Only this module depends on the header layout of redb's file format 3.
+//! are durable, so the newest commit is always complete. [`force_verification_on_open`] then makes redb check every
+//! page of that commit and accept no other commit. Only this module depends on the header layout of redb's file
+//! format 3.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -27,7 +27,7 @@ pub(super) fn write_checksum(block: &mut [u8]) {
     *checksum = crc32fast::hash(content).to_le_bytes();
 }
 
-/// The content of a sealed block, if its checksum matches.
+/// Returns `block` without its trailing checksum, if the checksum matches.
 pub(super) fn verify_and_strip_checksum(block: &[u8]) -> Option<&[u8]> {
     let (content, checksum) = block.split_last_chunk()?;
     (crc32fast::hash(content).to_le_bytes() == *checksum).then_some(content)

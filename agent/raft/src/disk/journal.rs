@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_zeroed_block_is_classified_as_a_torn_tail_damage_or_harmless() {
+    fn zeroed_blocks_are_classified_by_their_position() {
         let (torn, intact) = (Some((2, true)), Some((3, false)));
         let cases =
             [(0..1, None), (1..3, None), (3..4, torn), (2..5, torn), (4..6, None), (2..30, None), (6..99, intact)];

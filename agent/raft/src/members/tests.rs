@@ -195,7 +195,7 @@ async fn moved_servers_elect_a_leader_once_they_learn_the_new_addresses() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_moved_follower_is_reached_at_once_and_its_new_address_is_recorded_later() {
+async fn a_moved_follower_is_reachable_before_its_new_address_is_recorded() {
     let wires = Arc::<TestNetwork>::default();
     let servers = wires.start_three_servers().await;
     let [leader, moved, other] = [0, 1, 2].map(|place| &servers[place].0);

@@ -132,7 +132,7 @@ fn group_by_meta(names: &str, instances: &[Value]) -> Result<Value, FunctionErro
                 (value, true) => {
                     let value = value.unwrap_or_else(|| "0".to_owned());
                     let number = atoi(&value).map_err(|reason| format!("cannot parse {value} as number : {reason}"))?;
-                    // The sign counts as a digit, as in Go.
+                    // A minus sign counts toward the padded width, as in Go.
                     format!("{number:05}")
                 }
                 (Some(value), false) => value,

@@ -81,7 +81,7 @@ impl<'t> Evaluator<'t, '_> {
         });
         let reason = exceeded.as_deref().unwrap_or(reason.as_ref());
         if self.functions.holds_secrets() {
-            // The error also omits the action's source text, because that text may contain the data of a write.
+            // Also omit the action's source text, which may contain secret data that is written to Vault.
             return Err(TemplateError(format!("template: {file}:{line}:{column}: {}", redact(reason))));
         }
         Err(TemplateError(format!("template: {file}:{line}:{column}: executing {running} at <{shown}>: {reason}")))

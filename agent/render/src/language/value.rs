@@ -338,7 +338,7 @@ impl Value {
             Value::List(list) => list.printed_bytes,
             Value::Map(map) => map.printed_bytes,
             Value::Record(record) => record.printed_bytes,
-            // The encoders write at most this many numbers.
+            // The encoders write at most 2^20 numbers of a range.
             Value::Numbers(start, end) => {
                 end.saturating_sub(*start).clamp(1, 1 << 20) as usize * ESTIMATED_SCALAR_PRINTED_BYTES
             }

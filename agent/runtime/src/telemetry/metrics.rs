@@ -55,7 +55,7 @@ impl Drop for BlockingQueryGuard<'_> {
 }
 
 impl Metrics {
-    /// Creates an empty registry. `routes` are the HTTP route names; [`Metrics::record_http_request`] takes an index into them.
+    /// Creates an empty registry. [`Metrics::record_http_request`] takes an index into the route names in `routes`.
     pub fn new(clock: Arc<dyn Clock>, naming: Naming, routes: &'static [&'static str]) -> Self {
         let count = COUNTERS.len() + TIMERS.len() + routes.len() * METHODS.len();
         let places = (0..count).map(|_| OnceLock::new()).collect();

@@ -26,7 +26,7 @@ async fn cluster_with_writes(servers: usize, count: usize) -> SimulatedCluster {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_restarted_without_peers_is_up_to_date_or_reports_that_it_is_behind() {
+async fn a_server_restarted_alone_reports_whether_it_is_behind() {
     for (pause, is_behind) in [(IDLE_TIME, false), (Duration::from_millis(20), true)] {
         let mut world = cluster_with_writes(3, 5).await;
         sleep(pause).await;
@@ -53,7 +53,7 @@ async fn damage_to_the_last_write_of_an_idle_server_is_not_mistaken_for_a_torn_t
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_costs_about_one_block_and_an_idle_cluster_writes_nothing() {
+async fn disk_writes_are_limited_to_about_one_block_per_entry() {
     let mut world = cluster_with_writes(3, 1).await;
     let written = |world: &SimulatedCluster| world.files.iter().map(FileSystem::written_bytes).sum::<usize>();
     let before = written(&world);
@@ -103,7 +103,7 @@ async fn the_cluster_recovers_by_itself_from_a_torn_tail_on_every_server() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_fully_damaged_cluster_does_not_restart_empty_and_can_be_salvaged() {
+async fn a_cluster_with_every_disk_damaged_waits_to_be_salvaged() {
     let mut world = cluster_with_writes(3, 9).await;
     world.cut_power(&ALL_SERVERS).await;
     world.files.iter().for_each(|files| files.flip_bits_in(journal::JOURNAL_FILE_NAME, "value-5."));

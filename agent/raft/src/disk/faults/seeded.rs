@@ -132,7 +132,7 @@ async fn run_three_server_scenario(seed: u64) -> &'static str {
     let [victim, lagging, witness] = ids;
     run_random_workload(&mut world).await;
     if world.random.random_bool(0.7) {
-        // From here on, only two servers store new writes, and the victim is one of them.
+        // From here on, only `victim`, whose disk will be damaged, and `witness` store new writes.
         shut_down(&mut world, &[lagging]).await;
         world.converge().await;
         run_random_workload(&mut world).await;
@@ -144,7 +144,7 @@ async fn run_three_server_scenario(seed: u64) -> &'static str {
     world.start(victim).await.unwrap();
     let found = world.server(victim).inner.log.initial_standing.integrity;
 
-    // If the witness is down, the other two servers must not elect a leader that lacks a write.
+    // If `witness` is down, the other two servers must not elect a leader that lacks a write.
     if !world.running_server_ids().contains(&lagging) {
         world.start(lagging).await.unwrap();
     }
@@ -160,7 +160,7 @@ async fn run_three_server_scenario(seed: u64) -> &'static str {
     world.start_all().await;
     world.converge().await;
 
-    // The victim counts toward the quorum again.
+    // The server whose disk was damaged counts toward the quorum again.
     world.stop(witness).await;
     world.converge().await;
     assert!(world.write(victim, &[10]).await);

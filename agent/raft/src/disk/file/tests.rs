@@ -146,7 +146,7 @@ async fn a_nearly_full_disk_rejects_new_data_but_accepts_deletions() {
 }
 
 #[tokio::test]
-async fn a_failed_write_waits_and_is_readable_until_the_disk_recovers() {
+async fn a_suspended_write_is_readable_while_it_waits_for_the_disk() {
     let files = initialized_files().await;
     let disk = files.open_disk(Duration::ZERO).await.unwrap();
     files.fail_after(Fault::LostWrites, 0);
@@ -183,7 +183,7 @@ async fn writes_do_not_resume_on_files_that_lost_an_acknowledged_entry() {
 }
 
 #[tokio::test]
-async fn a_lone_write_is_not_delayed_and_concurrent_writes_share_a_sync() {
+async fn only_concurrent_writes_are_delayed_to_share_a_sync() {
     let pause = Duration::from_secs(1);
     let files = initialized_files().await;
     let disk = files.open_disk(pause).await.unwrap();

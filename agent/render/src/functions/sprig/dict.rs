@@ -1,6 +1,7 @@
 //! Sprig's dictionary functions.
 //!
-//! Values are immutable here. The [`MAP_MODIFYING_FUNCTIONS`] return a copy, which the evaluator substitutes for the original.
+//! Values are immutable here. The [`MAP_MODIFYING_FUNCTIONS`] return a copy, which the evaluator substitutes for the
+//! original.
 
 use std::collections::BTreeMap;
 
