@@ -43,7 +43,7 @@ impl AgentRequests {
     /// Counts a request against `limits.request_limits`.
     fn admit(&self, budget: RateLimitKind) -> Result<(), String> {
         let api = &self.api;
-        // A client agent tries another server after an error.
+        // Reject the request during a disk fault. The error makes the client agent try another server.
         if api.consensus.leader_during_disk_fault().is_some() {
             return Err("this server's disk accepts no writes".to_owned());
         }

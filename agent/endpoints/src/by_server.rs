@@ -33,7 +33,7 @@ impl ClientApi {
     /// # Errors
     /// 500 with Consul's message if no server responds.
     pub(crate) async fn forward_to_server(&self, request: &Request) -> Result<Response, ApiError> {
-        // Never forward an HTTP client's view poll: the server would accept it as coming from this agent.
+        // Only agents may poll for view updates. A poll forwarded for an HTTP client would look like this agent's own.
         if request.path == agent_cluster::views::wire::PATH {
             return Err(ApiError::denied());
         }
@@ -324,7 +324,7 @@ fn retry_policy(
         (None, _) => now + hold_time,
     };
     let repeatable = matches!(request.method, Method::GET | Method::HEAD);
-    // A server holds a request while it has no leader.
+    // The time limit exceeds `hold_time`, because a server without a leader holds a request before it responds.
     let limit = (repeatable && waits.is_none()).then(|| hold_time + hold_time / 2);
     RetryPolicy { until, repeatable, limit }
 }

@@ -116,7 +116,7 @@ async fn answer_coordinate_query(
 /// Returns the time until the index exceeds `known`.
 fn time_until_next_index(known: u64, now_ms: u64) -> Duration {
     match known.saturating_mul(UPDATE_INTERVAL_MS).saturating_sub(now_ms) {
-        // Another server's clock may be slightly ahead. An index that is further ahead predates a clock change.
+        // `known` may come from a server whose clock is slightly ahead. If it is far ahead, a clock has been set back.
         ms if ms <= 2 * UPDATE_INTERVAL_MS => Duration::from_millis(ms),
         _ => PRE_DATA_LOSS_INDEX_DELAY,
     }
@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_index_advances_every_5_seconds_and_a_far_future_index_blocks_for_1_second() {
+    fn the_wait_for_the_next_coordinate_index_is_bounded() {
         let seconds = [0, 1, 2, 3, 4, 5, 1_000, u64::MAX].map(|known| time_until_next_index(known, 11_000).as_secs());
         assert_eq!(seconds, [0, 0, 0, 4, 9, 1, 1, 1]);
     }

@@ -36,8 +36,8 @@ pub(super) async fn resolve_token_for_local_request(
     apply_token_permissions(request, route, found)
 }
 
-/// Resolves the token of a request as [`resolve_token_on_server`] does, for a handler that does not read the replicated state. Such a
-/// handler works even while the state is outdated.
+/// Resolves the token of a request as [`resolve_token_on_server`] does, for a handler that does not read the replicated
+/// state. Such a handler works even while the state is outdated.
 pub(super) async fn identify_as_member(api: &ServerApi, request: &mut Request, route: &Route) -> Result<(), ApiError> {
     if api.access.settings.enabled
         && api.consensus.leader_during_disk_fault().is_some()
@@ -89,7 +89,8 @@ pub(super) async fn resolve_authorizer(api: &ServerApi, token: &str) -> Result<A
     Ok(authorizer)
 }
 
-/// Resolves a token as [`resolve_token_for_local_request`] does, for an operation that runs in process and needs a valid token.
+/// Resolves a token as [`resolve_token_for_local_request`] does, for an operation that runs in process and needs a
+/// valid token.
 pub(super) async fn local_authorizer(api: &Api, token: &str) -> Result<Authorizer, ApiError> {
     let mut local = Authorizer::new(token.to_owned());
     if api.access.settings.enabled {
@@ -118,7 +119,7 @@ async fn resolve(
         // The token may be newer than this server's state.
         Box::pin(barrier(api, Consistency::Default)).await?;
         if token == api.access.settings.first_secret.0 {
-            // A request right after the first election must not race with the installation of its token.
+            // Right after the first election, the configured bootstrap token may not exist yet, so create it now.
             Box::pin(super::acl::create_configured_token(api)).await?;
         }
         found = api.access.resolve_cached(&api.store, token);

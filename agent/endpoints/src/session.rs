@@ -151,7 +151,8 @@ fn decode_behavior(fields: &Fields<'_>) -> Result<Result<SessionBehavior, String
 /// Returns `NodeChecks`, which defaults to `serfHealth`, plus the IDs in the legacy field `Checks`. An empty `Checks`
 /// disables all node checks, because clients that know only `Checks` have no other way to disable them.
 ///
-/// The stored session has no field for `Checks`, so its IDs are appended a second time for [`SessionView`].
+/// The stored session has no field for `Checks`. The IDs from `Checks` are therefore listed twice in the result, and
+/// [`SessionView`] rebuilds `Checks` from the duplicates.
 fn decode_node_checks(fields: &Fields<'_>) -> Result<Vec<String>, ApiError> {
     let old = decode_check_list(fields, "Checks", "[]types.CheckID")?;
     let node_checks = decode_check_list(fields, "NodeChecks", "[]string")?;

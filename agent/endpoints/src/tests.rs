@@ -131,7 +131,7 @@ async fn a_write_succeeds_if_the_base_url_ends_in_a_slash() {
 }
 
 #[tokio::test]
-async fn json_bodies_accept_a_bom_or_utf16_and_kv_values_are_stored_verbatim() {
+async fn a_byte_order_mark_is_interpreted_only_in_json_bodies() {
     let ApiFixture { api, .. } = unsynced_fixture().await;
     let bodies = [
         ("/v1/agent/service/register", r#"{"Name": "web"}"#),

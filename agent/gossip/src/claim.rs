@@ -238,8 +238,8 @@ impl Gossip {
         self.outputs.extend(waiting.map(|(request, _)| Output::Close { request }));
     }
 
-    /// Retires the old name of a member that returns under a new name. Both names belong to the same member, because a
-    /// node ID belongs to one data directory, and no other member can be at the same address.
+    /// Marks the old name of a renamed member as left. The node ID identifies the member, because each data directory
+    /// has its own ID. If the old name is still alive, the address must match too.
     pub(super) fn retire_former_name(&mut self, now: Instant, profile: &Profile) {
         let Some(former) = self.table.find_by_node_id(profile.id) else { return };
         let (name, incarnation) = (Arc::clone(&former.profile.name), former.incarnation);

@@ -168,7 +168,8 @@ impl Gossip {
         let body = match self.envelope.open(bytes) {
             Ok(body) => body.into_owned(),
             Err(refusal) => {
-                // A response in our own envelope helps a misconfigured peer, and reveals nothing to an attacker.
+                // Respond with this pool's label and encryption. That helps a misconfigured peer, and reveals nothing
+                // to an attacker.
                 let reason = refusal.to_string();
                 self.record_rejected_packet(from, refusal);
                 return Err(Some(StreamResponse::Refused(reason)));
@@ -243,8 +244,8 @@ impl Gossip {
             }
             (Ok(StreamResponse::Exchange(theirs)), StreamPurpose::Join(ticket, _)) => {
                 self.events.ignore_events_up_to(theirs.event_time);
-                // Rebroadcast the merged state only if this member already had peers. The rest of the joined pool
-                // already has that state.
+                // Rebroadcast the merged state only if this member had peers before the join. Only those peers need the
+                // state, because the members of the joined pool already have it.
                 let brings_others = self.table.live_count() > 1;
                 self.merge(now, theirs, brings_others);
                 self.handle_join_success(now, ticket);

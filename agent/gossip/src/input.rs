@@ -199,7 +199,7 @@ pub struct KeyReport {
     pub primary_keys: BTreeMap<Key, usize>,
 }
 
-/// A diagnostic for the operator. Each note is reported once per cause, however often the cause recurs.
+/// A diagnostic for the operator. Each diagnostic is reported once per cause, however often the cause recurs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Diagnostic {
     /// A host is sending packets for another pool.
@@ -291,7 +291,7 @@ pub enum Diagnostic {
 }
 
 impl Diagnostic {
-    /// Whether any host can trigger this note by sending a packet, even with a spoofed source address.
+    /// Whether any host can trigger this diagnostic by sending a packet, even with a spoofed source address.
     pub(super) fn is_spoofable(&self) -> bool {
         match self {
             Diagnostic::OtherPool { .. }

@@ -29,7 +29,7 @@ const QUERY_TIME_WINDOW: u64 = 256;
 /// The maximum number of received queries remembered for deduplication.
 const RECEIVED_QUERIES_MAX: usize = 1024;
 
-/// The query timeout in gossip rounds per digit of the pool size, as in Serf.
+/// The query timeout is this many gossip rounds times the number of digits in the pool size, as in Serf.
 const QUERY_TIMEOUT_ROUNDS: u32 = 16;
 
 /// The keyring queries sent and received.

@@ -33,8 +33,8 @@ use super::wire::{self, Message, Request, StreamResponse};
 use crate::coordinate::{Coordinate, CoordinateTracker};
 use agent_compat::time::Instant;
 
-/// The maximum number of notes remembered for deduplication; further notes are dropped. Notes about packets have a
-/// separate quota, so that outsiders cannot crowd out notes about members.
+/// The maximum number of diagnostics remembered for deduplication; further diagnostics are dropped. Diagnostics about
+/// packets have a separate quota, so that outsiders cannot crowd out diagnostics about members.
 const REPORTED_DIAGNOSTICS_MAX: usize = 1024;
 
 /// The maximum number of open outbound streams.
@@ -524,7 +524,7 @@ impl Gossip {
         self.outputs.push(Output::Note(note));
     }
 
-    /// Reports a note unless it was reported before.
+    /// Reports a diagnostic unless it was reported before.
     pub(super) fn emit_diagnostic_once(&mut self, note: Diagnostic) {
         let noted = if note.is_spoofable() { &mut self.noted_of_packets } else { &mut self.noted };
         if noted.len() < REPORTED_DIAGNOSTICS_MAX && noted.insert(note.clone()) {

@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn new_membership_broadcasts_go_first_and_each_is_sent_up_to_the_limit() {
+    fn broadcasts_are_sent_in_priority_order_up_to_the_retransmit_limit() {
         let mut queue = Queue::default();
         queue.push(BroadcastSubject::Event(1, 1), vec![9; 10], false, 1);
         queue.push(member_subject("a"), vec![1; 10], false, 1);

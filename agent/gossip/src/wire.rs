@@ -1,8 +1,8 @@
 //! Gossip messages and their encoding.
 //!
 //! A packet body is a sequence of length-prefixed messages, so unknown message types can be skipped. A frame body is
-//! one [`Request`] or [`StreamResponse`]. Variants and fields are only appended. Decoding never panics and allocates no more
-//! than the input size.
+//! one [`Request`] or [`StreamResponse`]. Variants and fields are only appended. Decoding never panics and allocates no
+//! more than the input size.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,9 +1,9 @@
 //! Accepts request lines with bytes that are invalid in a URI: `curl '…/v1/agent/services?filter=Service=="web"'`.
 //!
-//! Consul accepts these bytes, but hyper rejects them or parses a fragment. [`RequestLineEncoder`] sits between the socket
-//! and hyper and percent-encodes the bytes. It does not parse HTTP: it rewrites only a connection's first line, and the
-//! line after a request that had no body. After a body or a pipelined request, all bytes pass unchanged, because a
-//! wrong guess would alter stored data.
+//! Consul accepts these bytes, but hyper rejects them or, for `#`, treats the rest as a URL fragment.
+//! [`RequestLineEncoder`] sits between the socket and hyper and percent-encodes the bytes. It does not parse HTTP: it
+//! rewrites only a connection's first line, and the line after a request that had no body. After a body or a pipelined
+//! request, all bytes pass unchanged, because a wrong guess would alter stored data.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

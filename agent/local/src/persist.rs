@@ -186,7 +186,8 @@ impl RecordStore {
         remove_durably(&self.checks_directory().join(file_name(id)))
     }
 
-    /// Returns a server's node ID as [`RecordStore::load_or_create_node_id`] does, but generates a new ID if the Raft log is missing.
+    /// Returns a server's node ID as [`RecordStore::load_or_create_node_id`] does, but generates a new ID if the Raft
+    /// log is missing.
     ///
     /// A server that lost its log has also lost its vote, so it must not vote again under the old ID.
     ///

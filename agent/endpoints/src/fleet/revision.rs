@@ -175,7 +175,7 @@ fn fail_if_any_errors(errors: Vec<impl ToString>) -> Result<(), ApiError> {
 }
 
 fn upload_step(state: &State, blobs: &BTreeSet<BlobRef>) -> SubmissionStep {
-    // The last chunk is sent again if only the seal is missing.
+    // If a blob has all its chunks but is not sealed, request its last chunk again. That upload seals the blob.
     let chunk = |blob: &BlobRef| state.first_missing_chunk(blob).unwrap_or(blob.chunks().saturating_sub(1));
     let missing = blobs.iter().filter(|blob| !state.has_blob(blob));
     let missing: Vec<_> =

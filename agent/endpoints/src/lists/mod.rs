@@ -61,7 +61,7 @@ type SharedEncodingSlot = Arc<tokio::sync::Mutex<Option<Arc<EncodedList>>>>;
 
 #[derive(Debug, Default)]
 struct Entries {
-    /// Each list with its key in `by_age`.
+    /// The lists by cache key. The number is the position of the list in `by_age`.
     lists: BTreeMap<Arc<str>, (u64, Arc<EncodedList>)>,
     by_age: BTreeMap<u64, Arc<str>>,
     bytes: usize,

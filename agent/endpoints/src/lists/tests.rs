@@ -127,7 +127,7 @@ async fn list_body(cache: &ListCache, request: &Request, query: &dyn ListQuery, 
 }
 
 #[tokio::test]
-async fn every_catalog_list_and_its_acl_header_equal_a_direct_encoding() {
+async fn cached_catalog_lists_equal_freshly_encoded_lists() {
     let (web, any, critical) = ("web".to_owned(), "any".to_owned(), "critical".to_owned());
     let of_service =
         [ListSubject::Instances, ListSubject::Health, ListSubject::ServiceChecks].map(|of| of(web.clone()));
@@ -168,7 +168,7 @@ async fn every_catalog_list_and_its_acl_header_equal_a_direct_encoding() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn key_lists_equal_a_direct_encoding() {
+async fn cached_key_lists_equal_freshly_encoded_lists() {
     let ApiFixture { api, .. } = unsynced_fixture().await;
     let crate::Api::Server(server) = &*api else { panic!("expected a server") };
     let mut random = SplitMix64::new(2);
@@ -231,7 +231,7 @@ fn web(instances: usize) -> Arc<State> {
 }
 
 #[tokio::test]
-async fn concurrent_requests_share_one_partial_re_encoding_after_a_change() {
+async fn a_changed_batch_is_encoded_once_for_all_concurrent_requests() {
     let (cache, request, counting, mut state) =
         (ListCache::new(8 << 20), request("/", None), CountingAuthorizer::default(), web(1000));
     let list = counting.web();
@@ -256,7 +256,7 @@ async fn a_list_that_exceeds_the_cache_is_shared_by_concurrent_requests() {
 }
 
 #[tokio::test]
-async fn concurrent_encoding_is_limited_for_large_lists_but_not_for_small_lists() {
+async fn the_encoding_concurrency_limit_applies_only_to_large_lists() {
     let (cache, counting, large, small) = (ListCache::new(8 << 20), CountingAuthorizer::default(), web(1000), web(50));
     let (list, requests) = (counting.web(), ["/0", "/1", "/2", "/small"].map(|path| request(path, None)));
     let mut running: Vec<_> =

@@ -38,7 +38,7 @@ async fn list_config_entry_changes(api: &ServerApi, request: &Request) -> Result
 pub fn forwarding_datacenter(api: &ServerApi, request: &Request) -> Option<String> {
     let primary = api.replication.config_entry_source_datacenter().filter(|_| !request.is_remote_origin)?;
     let changed = affected_entry(api, request);
-    // Private keys are not replicated.
+    // An inline certificate is written locally, because it holds a private key, and such keys are not replicated.
     if changed.as_ref().is_some_and(|(kind, _)| *kind == Kind::InlineCertificate) {
         return None;
     }

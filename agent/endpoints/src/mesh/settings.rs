@@ -48,7 +48,8 @@ pub(super) fn connection_policy(api: &AgentApi) -> ConnectionPolicy {
     }
 }
 
-/// Returns the settings of [`connection_policy`], plus the default deny of the client agent that forwarded the request.
+/// Returns the settings of [`connection_policy`]. The default intention policy becomes `deny` if the client agent that
+/// forwarded the request asked for that.
 pub(super) fn request_policy(api: &AgentApi, request: &Request) -> ConnectionPolicy {
     let mut policy = connection_policy(api);
     if request.has(DEFAULT_DENY_PARAMETER) {

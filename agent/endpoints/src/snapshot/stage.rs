@@ -25,7 +25,7 @@ use crate::routes::DEFAULT_BODY_BYTES_MAX;
 /// bodies.
 pub(super) const PART_BYTES: u64 = 3 * RESTORE_CHUNK_BYTES;
 
-/// A state of up to `limits.memory` divided by this number (25% of the limit) is always accepted.
+/// A state always passes the memory check if its size is at most `limits.memory` divided by this number.
 const ACCEPTED_STATE_MEMORY_DIVISOR: u64 = 4;
 
 /// How long the leader may take to raise the feature level.
@@ -121,8 +121,8 @@ pub(super) async fn propose(api: &ServerApi, position: RestorePartPosition, part
     Ok(())
 }
 
-/// Raises the feature level as far as possible, because a new cluster starts below the level of its backup. Returns the
-/// outdated agents, if any, that keep the cluster from reaching [`RECOVERY`].
+/// Raises the feature level as far as possible, because a backup may need a higher level than a new cluster starts
+/// with. Returns the outdated agents, if any, that keep the cluster from reaching [`RECOVERY`].
 async fn raise_feature_level(api: &ServerApi) -> Result<Option<OutdatedAgents>, ApiError> {
     let raised = async {
         api.levels.try_reach_level(GATEWAYS).await.err()?;

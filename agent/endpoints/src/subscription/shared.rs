@@ -51,7 +51,7 @@ impl InFlightRequests {
     }
 }
 
-/// The handle of the query that sends a shared request. Dropping the handle ends the flight.
+/// The handle of the query that sends a shared request. Dropping the handle ends the request for all waiting queries.
 struct SharedRequestOwner<'a> {
     flights: &'a InFlightRequests,
     key: Option<Digest>,

@@ -65,12 +65,12 @@ const WRITABLE_FLEET_PREFIXES: [&str; 5] = [
 pub(super) fn check(request: &Request, has_page_key: bool) -> Result<(), ApiError> {
     let is_below = |prefixes: &[&str]| prefixes.iter().any(|prefix| request.path.starts_with(prefix));
     let site = request.path.strip_prefix("/v1/site/");
-    // Stream events are shared by token and would bypass `hide_secret`.
+    // A session may not stream ACL data: streams share their encoded events, which bypass `hide_secret`.
     let is_acl = is_below(&ACL_PREFIXES) && request.follows.is_none();
     let is_site_read =
         site.is_some_and(|site| site.split_once('/').is_none_or(|(_, rest)| READABLE_SITE_PATHS.contains(&rest)));
     let is_read = request.method == Method::GET && (is_below(&READABLE_PREFIXES) || is_acl || is_site_read);
-    // Without a fingerprint, this request would remove the whole site.
+    // With `fingerprint`, a `DELETE` rejects one pending device. Without it, the request would remove the whole site.
     let rejects_device = request.method == Method::DELETE && site.is_some() && request.has("fingerprint");
     let needs_page_key =
         is_acl || rejects_device || request.method == Method::PUT && is_below(&WRITABLE_FLEET_PREFIXES);
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fleet_writes_need_the_page_key_or_a_token_not_just_the_session_cookie() {
+    fn a_session_cookie_is_not_enough_for_fleet_writes() {
         let (cookie, page_key, token) = ([true, true], [false, true], [false, false]);
         for (method, path, expected) in [
             (Method::GET, "/v1/sites?limit=50", cookie),

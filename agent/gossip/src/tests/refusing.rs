@@ -30,7 +30,7 @@ fn packets_from_another_datacenter_are_rejected_counted_and_reported_once() {
 }
 
 #[test]
-fn a_member_with_a_duplicate_name_is_rejected_and_the_holder_keeps_the_name() {
+fn a_second_member_with_the_same_name_is_rejected() {
     let mut pool = Pool::with_joined_members(3);
     pool.add(Config { name: "m1".into(), ..member_config(5) });
     pool.join(3, 0);
@@ -118,7 +118,7 @@ fn replayed_packets_change_nothing() {
 }
 
 #[test]
-fn the_number_of_diagnostic_notes_is_bounded() {
+fn the_number_of_diagnostics_is_bounded() {
     let mut pool = Pool::with_joined_members(2);
     for number in 0..5000u16 {
         let [high, low] = number.to_be_bytes();
@@ -126,7 +126,7 @@ fn the_number_of_diagnostic_notes_is_bounded() {
     }
     assert_eq!(pool.members[0].counters().malformed, 5000);
     assert_eq!(pool.notes.len(), 1024);
-    // The quota for packet notes is exhausted, but notes about members are still reported.
+    // The quota for diagnostics about packets is exhausted, but diagnostics about members are still reported.
     pool.add(Config { name: "m1".into(), ..member_config(5) });
     pool.join(2, 0);
     pool.run(1);

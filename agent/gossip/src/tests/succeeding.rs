@@ -145,7 +145,7 @@ fn a_live_member_keeps_its_name_against_a_conflicting_broadcast() {
 }
 
 #[test]
-fn leaving_closes_join_streams_that_await_name_conflict_resolution() {
+fn leaving_aborts_joins_that_are_waiting_on_a_name_conflict() {
     let mut pool = restart_member(Config { address: member_address(9), incarnation: 9, ..member_config(1) });
     pool.run_for(std::time::Duration::from_millis(5));
     pool.step(0, Input::Leave);

@@ -92,7 +92,7 @@ impl Response {
         }
     }
 
-    /// The whole body, for tests; empty for a stream.
+    /// The whole body; empty for a stream.
     pub fn whole(&self) -> &[u8] {
         match &self.body {
             Content::Whole(bytes) => bytes,

@@ -168,7 +168,8 @@ fn serialize_request(request: &Request<'_>, hop: &Hop<'_>) -> Result<Vec<u8>, St
             return Err(format!("net/http: invalid header field value for {name:?}"));
         }
     }
-    // A proxy drops the headers that `Connection` lists, which could include the origin header.
+    // A proxy drops the headers that `Connection` lists. A check with restricted API access may not set `Connection`,
+    // because it could thereby remove the header that restricts its access.
     let is_sent = |(name, _): &(&String, _)| hop.api == ApiAccess::Full || !name.eq_ignore_ascii_case("connection");
     let own = |wanted: &str| request.header.iter().filter(is_sent).find(|(name, _)| name.eq_ignore_ascii_case(wanted));
     let mut lines = vec![format!("{} {} HTTP/1.1", hop.method, hop.url.target)];

@@ -12,8 +12,8 @@ use agent_core::health::script_memory::Memory;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::time::Instant;
 
-/// The growth in memory use, in KiB, that triggers a new measurement of a script while the host is out of memory.
-/// Otherwise, the next measurement follows after `RESCAN_INTERVAL`.
+/// While the host is out of memory, a script is measured again each time the available memory falls by this many KiB,
+/// and otherwise after `RESCAN_INTERVAL`.
 const RESCAN_STEP_KIB: u64 = 4 << 10;
 const RESCAN_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -31,9 +31,9 @@ pub(super) async fn until_group_exhausts_memory(group: u32) -> u64 {
         peak_kib = peak_kib.max(memory.available_kib);
         let is_falling = peak_kib - memory.available_kib >= RESCAN_STEP_KIB;
         if memory.is_exhausted() && (is_falling || scanned_at.elapsed() >= RESCAN_INTERVAL) {
-            // Pause the script while memory is falling: reading the status of every process takes longer than a growing
-            // script needs to use up the remaining memory. Otherwise do not pause it, because `SIGSTOP` interrupts some
-            // system calls.
+            // Pause the script while the available memory is falling: a growing script could use up the rest before the
+            // status of every process is read. Otherwise do not pause it, because `SIGSTOP` interrupts some system
+            // calls.
             if is_falling {
                 signal_process_group(group, Signal::STOP);
             }

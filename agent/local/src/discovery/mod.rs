@@ -1,7 +1,7 @@
 //! Runs the discoverer plugins of `discover` blocks, and registers their results.
 //!
-//! The rules are in [`agent_core::discovery`]. The services are persisted like API registrations, so they survive a restart
-//! even if the plugin fails afterwards.
+//! The rules are in [`agent_core::discovery`]. The services are persisted like API registrations, so they survive a
+//! restart even if the plugin fails afterwards.
 
 pub mod settings;
 mod task;
@@ -84,7 +84,7 @@ impl Discovery {
         env: &Env,
     ) {
         self.tasks.shutdown().await;
-        // Inputs are applied in order, so the view now includes every change that a stopped task had queued.
+        // Inputs are applied in order, so after this tick the view includes every change that the stopped tasks queued.
         let _ = local.send(Input::Tick).await;
         for removal in remove_undeclared(&local.view(), |name| declared.contains_key(name)) {
             if let Err(error) = local.send(removal).await {

@@ -137,7 +137,8 @@ impl Plugins {
         })
     }
 
-    /// Replaces the declarations. A plugin with the same name keeps its active version. Restart the update loops afterwards.
+    /// Replaces the declarations. A plugin with the same name keeps its active version. The caller must then restart
+    /// the loops that update the plugins.
     pub fn replace_declarations(&self, declared: PluginDeclarations) {
         let old = self.slots.load();
         let slot = |(name, settings): (String, settings::PluginSettings)| {

@@ -21,7 +21,7 @@ impl RunSecrets {
         redactor.add_document(config);
         for name in &grants.environment {
             let Ok(value) = std::env::var(name) else { continue };
-            // A config names the variable in a field such as `password_env`.
+            // The value is a secret if the config names the variable in a field such as `password_env`.
             if config.contains(&format!("_env\":\"{name}\"")) {
                 redactor.add(&value);
             }

@@ -34,7 +34,7 @@ const VALIDATION_CACHE_MAX: usize = 256;
 pub struct State {
     /// The source of the active version: `published`, `path` or `bundled`.
     pub source: &'static str,
-    /// The code of the active version: `component`, `precompiled`, or a variant such as `aarch64/48.1`.
+    /// The kind of code in the active version: `component`, `precompiled`, or a variant such as `aarch64/48.1`.
     pub code: String,
     /// The candidate version, and how many trials it has passed.
     pub candidate: Option<(String, u32)>,

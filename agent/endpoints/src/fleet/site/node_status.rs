@@ -97,8 +97,8 @@ fn plugin_problem(slot: &PluginSlot) -> Option<Problem> {
     Some(problem(ProblemKind::Plugin, &slot.name, rejection.or(state.source_error)?))
 }
 
-/// Builds this node's status. The progress is read first, so that a settled status includes the results of the
-/// templates and plugins.
+/// Builds this node's status. Reads the progress of applying the hub's definitions first. If that work is finished, the
+/// template and plugin results that are read next are therefore up to date.
 fn build_node_status(api: &Api) -> NodeStatus {
     let progress = api.hub_progress.borrow().clone();
     let mut problems: Vec<Problem> = api.shortages.all().into_iter().map(shortage_problem).collect();
