@@ -17,7 +17,7 @@ use crate::state::{Command, State};
 pub type Level = u32;
 
 /// The highest level that this version supports.
-pub const HIGHEST_SUPPORTED_LEVEL: Level = GATEWAYS;
+pub const HIGHEST_SUPPORTED_LEVEL: Level = SAFE_ROLLOUTS;
 
 /// The level that adds invitations, and TLS between agents if TLS is configured.
 pub const TLS: Level = 1;
@@ -47,6 +47,10 @@ pub const ROLLOUTS: Level = 8;
 /// agents.
 pub const GATEWAYS: Level = 9;
 
+/// The level that adds the fleet records of version 0.8, which older servers would ignore or misread. Client agents never
+/// see those records.
+pub const SAFE_ROLLOUTS: Level = 10;
+
 /// The gossip tag that holds an agent's level. Consul has no such tag.
 pub const LEVEL_TAG: &str = "level";
 
@@ -64,7 +68,8 @@ pub fn first_release_with_level(level: Level) -> &'static str {
         ACLS => "0.3",
         SNAPSHOTS => "0.4",
         MESH => "0.6",
-        _ => "0.7",
+        RECOVERY..=GATEWAYS => "0.7",
+        _ => "0.8",
     }
 }
 
@@ -97,7 +102,11 @@ impl View {
     /// always count, because they must apply the log when they return. A server that gossip has not discovered yet is
     /// assumed to be old.
     pub fn agents_below_level(&self, level: Level) -> BTreeSet<&str> {
-        let for_clients = if matches!(level, RECOVERY | FLEET | ALERTS | ROLLOUTS) { MESH } else { level };
+        let for_clients = match level {
+            RECOVERY | FLEET | ALERTS | ROLLOUTS => MESH,
+            SAFE_ROLLOUTS => GATEWAYS,
+            _ => level,
+        };
         let heard = self.agents.iter().filter(|agent| agent.is_alive && agent.level < for_clients);
         let is_known = |id: &str| self.agents.iter().any(|agent| agent.id == id && agent.level >= level);
         let servers = self.servers.iter().filter(|(id, _)| !is_known(id));
@@ -197,6 +206,14 @@ mod tests {
         let with = |other| view(&[agent("s1", ALERTS, ALERTS), other]).next_level(MESH);
         assert_eq!(with(agent("c1", MESH, 0)), Some(ALERTS));
         assert_eq!(with(agent("s2", MESH, 0)), None);
+    }
+
+    #[test]
+    fn the_safe_rollouts_level_requires_of_clients_only_the_level_before_it() {
+        let with = |other| view(&[agent("s1", SAFE_ROLLOUTS, SAFE_ROLLOUTS), other]).next_level(ROLLOUTS);
+        assert_eq!(with(agent("c1", GATEWAYS, 0)), Some(SAFE_ROLLOUTS));
+        assert_eq!(with(agent("s2", GATEWAYS, 0)), Some(GATEWAYS));
+        assert_eq!(with(agent("c1", ROLLOUTS, 0)), None);
     }
 
     #[test]

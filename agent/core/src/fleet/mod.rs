@@ -21,6 +21,7 @@ pub mod report;
 pub mod rollout;
 #[cfg(test)]
 mod tests;
+pub mod trailer;
 pub mod wire;
 
 use std::collections::BTreeMap;

@@ -220,7 +220,10 @@ async fn send_reports(
             pacer.plan(now, snapshot.report)
         };
         let due = match step {
-            Step::Send(delta) => write(to_hub, &ReportUpdate { request, delta }, &[]).await.map(|()| None)?,
+            Step::Send(delta) => {
+                let update = ReportUpdate { request, delta };
+                write(to_hub, &update, &update.trailer()).await.map(|()| None)?
+            }
             Step::Wait(due) => Some(due),
             Step::Idle => None,
         };

@@ -140,7 +140,8 @@ impl Fleet {
             let mut stream =
                 send_sibling_request(&route.uplink, SiblingRequest::RefreshReport(site.to_owned())).await.ok()?;
             let message = read_up_to(&mut stream, SHARED_REPORT_BYTES_MAX).await.ok()?;
-            let stored = split_message::<Option<StoredReport>>(&message).ok()?.0?;
+            let (stored, trailer) = split_message::<Option<StoredReport>>(&message).ok()?;
+            let stored = stored?.with_trailer(&trailer).ok()?;
             self.store_report_from_sibling(site.into(), stored.clone());
             Some(stored)
         };
@@ -200,9 +201,9 @@ impl Fleet {
             if length > UPDATE_BYTES_MAX {
                 return Err(StreamEnd::Malformed(format!("the site's report is too large ({length} bytes)")));
             }
-            let update: ReportUpdate = split_message(&read_exactly(from_site, length).await?)
-                .map_err(|error| StreamEnd::Malformed(error.to_string()))?
-                .0;
+            let (update, trailer) = split_message::<ReportUpdate>(&read_exactly(from_site, length).await?)
+                .map_err(|error| StreamEnd::Malformed(error.to_string()))?;
+            let update = update.with_trailer(&trailer).map_err(|error| StreamEnd::Malformed(error.to_string()))?;
             let answered = update.request.min(*requests.sent.borrow());
             while answered <= *requests.answered.borrow() && !bucket.lock().try_take(REPORT_RATE_LIMIT, self.env.now())
             {
@@ -266,7 +267,7 @@ impl Fleet {
             let name = subscription.next().await;
             let stored = self.reports.0.lock().received.get(&name).cloned();
             if let Some(stored) = stored {
-                write(stream, &(name, stored), &[]).await?;
+                write(stream, &(name, &stored), &stored.trailer()).await?;
             }
         }
     }
@@ -276,9 +277,10 @@ impl Fleet {
         self.wait_until_hub().await;
         let mut stream = send_sibling_request(sibling, SiblingRequest::Reports).await?;
         loop {
-            let (name, stored) =
-                split_message(&read_up_to(&mut stream, SHARED_REPORT_BYTES_MAX).await?).map_err(io::Error::other)?.0;
-            self.store_report_from_sibling(name, stored);
+            let message = read_up_to(&mut stream, SHARED_REPORT_BYTES_MAX).await?;
+            let ((name, stored), trailer) =
+                split_message::<(ServerName, StoredReport)>(&message).map_err(io::Error::other)?;
+            self.store_report_from_sibling(name, stored.with_trailer(&trailer).map_err(io::Error::other)?);
         }
     }
 

@@ -154,7 +154,10 @@ impl Fleet {
                 write(&mut stream, &self.answer_challenge(&challenge).await, &[]).await
             }
             SiblingRequest::Reports => self.share_reports(&mut stream).await,
-            SiblingRequest::RefreshReport(site) => write(&mut stream, &self.request_report(&site).await, &[]).await,
+            SiblingRequest::RefreshReport(site) => {
+                let stored = self.request_report(&site).await;
+                write(&mut stream, &stored, &stored.as_ref().map(|stored| stored.trailer()).unwrap_or_default()).await
+            }
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{Cause, NodeState, NodeStatus, Problem, ProblemKind, RejectedRevision, Report, ServiceHealth};
+use super::{Cause, Details, NodeState, NodeStatus, Problem, ProblemKind, RejectedRevision, Report, ServiceHealth};
 use crate::acl::{Access, Permissions, Resource};
 use crate::fleet::desired::RevisionId;
 use crate::state::State;
@@ -214,6 +214,7 @@ pub fn build(state: &State, facts: &SiteFacts<'_>) -> Report {
         problem_count: problem_count.saturating_add(found.omitted),
         service_count,
         checks_critical: found.checks_critical,
+        details: Details::default(),
     };
     report.truncated()
 }

@@ -3,8 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::limits::{PROBLEMS_MAX, SERVICES_MAX};
-use super::{InvalidReport, Problem, RejectedRevision, Report, ServiceHealth};
+use super::{Details, InvalidReport, Problem, RejectedRevision, Report, ServiceHealth};
 use crate::fleet::desired::RevisionId;
+use crate::fleet::trailer::{self, InvalidTrailer};
 
 /// A message from the site on its report stream. The hub sends only request numbers on that stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,6 +14,22 @@ pub struct ReportUpdate {
     pub request: u64,
     /// The difference from the stream's previous report. The first delta is relative to the default report.
     pub delta: Delta,
+}
+
+impl ReportUpdate {
+    /// The bytes to send after this message: the report's [`Details`] if they have changed, and otherwise nothing.
+    pub fn trailer(&self) -> Vec<u8> {
+        self.delta.details.as_ref().map(trailer::encode).unwrap_or_default()
+    }
+
+    /// Completes a received message with the bytes that followed it.
+    ///
+    /// # Errors
+    /// [`InvalidTrailer`].
+    pub fn with_trailer(mut self, bytes: &[u8]) -> Result<ReportUpdate, InvalidTrailer> {
+        self.delta.details = trailer::decode(bytes)?;
+        Ok(self)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +53,9 @@ pub struct Delta {
     rejected: Vec<Edit<RejectedRevision>>,
     services: Vec<Edit<ServiceHealth>>,
     problems: Vec<Edit<Problem>>,
+    /// The new details, if they have changed.
+    #[serde(skip)]
+    details: Option<Details>,
 }
 
 fn compute_edits<T: Clone + PartialEq>(old: &[T], new: &[T]) -> Vec<Edit<T>> {
@@ -81,6 +101,7 @@ impl Delta {
             rejected: compute_edits(old.rejected.as_slice(), new.rejected.as_slice()),
             services: compute_edits(&old.services, &new.services),
             problems: compute_edits(&old.problems, &new.problems),
+            details: (old.details != new.details).then(|| new.details.clone()),
         }
     }
 
@@ -89,12 +110,17 @@ impl Delta {
     /// # Errors
     /// The result is too large, or the delta was not computed from `old`.
     pub fn apply(self, old: &Report) -> Result<Report, InvalidReport> {
-        let Delta { applied, converged, problem_count, service_count, checks_critical, rejected, services, problems } =
-            self;
-        let rejected = apply_edits(old.rejected.as_slice(), rejected, 1)?.pop();
-        let services = apply_edits(&old.services, services, SERVICES_MAX)?;
-        let problems = apply_edits(&old.problems, problems, PROBLEMS_MAX)?;
-        Report { applied, converged, rejected, services, problems, problem_count, service_count, checks_critical }
-            .sanitized()
+        let report = Report {
+            applied: self.applied,
+            converged: self.converged,
+            rejected: apply_edits(old.rejected.as_slice(), self.rejected, 1)?.pop(),
+            services: apply_edits(&old.services, self.services, SERVICES_MAX)?,
+            problems: apply_edits(&old.problems, self.problems, PROBLEMS_MAX)?,
+            problem_count: self.problem_count,
+            service_count: self.service_count,
+            checks_critical: self.checks_critical,
+            details: self.details.unwrap_or_else(|| old.details.clone()),
+        };
+        report.sanitized()
     }
 }

@@ -1,7 +1,9 @@
 //! The limits on the size of a report and on the text that it may contain. The site applies the limits, and the hub
 //! enforces them.
 
+use super::details::DETAILS_BYTES_MAX;
 use super::{Problem, Report, ServiceHealth};
+use crate::fleet::trailer;
 
 /// The maximum size of an encoded report.
 pub const REPORT_BYTES_MAX: usize = 4 << 10;
@@ -99,7 +101,7 @@ impl Report {
 
     /// Makes a received report safe to store and to print. Its entries keep their positions.
     pub(super) fn sanitized(mut self) -> Result<Report, InvalidReport> {
-        if encoded_bytes(&self) > REPORT_BYTES_MAX {
+        if encoded_bytes(&self) > REPORT_BYTES_MAX || trailer::encode(&self.details).len() > DETAILS_BYTES_MAX {
             return Err(InvalidReport::TooLarge);
         }
         self.clean();

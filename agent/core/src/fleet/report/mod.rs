@@ -3,6 +3,7 @@
 //! ```text
 //! nodes.rs    the status that each node sends to the site's leader
 //! build.rs    the leader builds a report from those statuses and the catalog
+//! details.rs  the parts of a report that version 0.7 lacks
 //! limits.rs   the size of a report, and the text that it may contain
 //! pacing.rs   when the leader sends a report
 //! delta.rs    what it sends: the difference from the previous report
@@ -14,6 +15,7 @@
 mod build;
 mod cause;
 mod delta;
+mod details;
 mod limits;
 mod listing;
 mod nodes;
@@ -25,10 +27,12 @@ mod tests;
 use serde::{Deserialize, Serialize};
 
 use super::desired::RevisionId;
+use super::trailer;
 
 pub use build::{SiteFacts, build};
 pub use cause::{Cause, CauseGroup, CauseKind, group_by_cause};
 pub use delta::{Delta, ReportUpdate};
+pub use details::Details;
 pub use limits::{InvalidReport, REPORT_BYTES_MAX};
 pub use listing::{ConnectionDetails, SiteQuery, SiteState, SiteStatus};
 pub use nodes::{NodeMessage, NodeState, NodeStatus, NodeStatuses};
@@ -119,6 +123,9 @@ pub struct Report {
     pub service_count: u32,
     /// The number of critical checks, excluding checks in maintenance mode.
     pub checks_critical: u32,
+    /// The parts that version 0.7 lacks. postcard omits them: see [`ReportUpdate::trailer`].
+    #[serde(default, with = "trailer::json_only", skip_serializing_if = "trailer::is_default")]
+    pub details: Details,
 }
 
 /// The health of a site, according to its last report.

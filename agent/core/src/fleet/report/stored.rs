@@ -10,6 +10,7 @@ use super::{Cause, Report};
 use crate::backoff::Backoff;
 use crate::fleet::desired::RevisionId;
 use crate::fleet::registry::Site;
+use crate::fleet::trailer::{self, InvalidTrailer};
 use crate::state::State;
 use crate::state::tables::{Collection, Document, DocumentOp, UnixMs};
 
@@ -77,6 +78,20 @@ impl StoredReport {
     /// Whether the report is from the site's current device.
     pub fn belongs_to(&self, site: &Site) -> bool {
         site.device.as_ref().is_some_and(|device| device.since_ms == self.device_ms)
+    }
+
+    /// The bytes to send after this report when it is shared with another hub server.
+    pub fn trailer(&self) -> Vec<u8> {
+        trailer::encode(&self.report.details)
+    }
+
+    /// Completes a report from another hub server with the bytes that followed it.
+    ///
+    /// # Errors
+    /// [`InvalidTrailer`].
+    pub fn with_trailer(mut self, bytes: &[u8]) -> Result<StoredReport, InvalidTrailer> {
+        Arc::make_mut(&mut self.report).details = trailer::decode(bytes)?.unwrap_or_default();
+        Ok(self)
     }
 
     /// Whether the report replaces `other`.

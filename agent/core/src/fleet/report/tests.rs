@@ -375,3 +375,25 @@ fn a_report_is_saved_at_long_intervals_and_only_when_it_has_changed() {
     let after_clock_step = stored_report(&[(9, converged_report(1, &[])), (0, converged_report(2, &[]))]).unwrap();
     assert!(after_clock_step.supersedes(&stored_report(&same).unwrap()));
 }
+
+#[test]
+fn details_do_not_change_the_encoding_that_version_0_7_reads() {
+    let old = converged_report(1, &["till"]);
+    let new = Report { details: Details { can_revert: true }, ..old.clone() };
+    let encoded = postcard::to_allocvec(&(&new, 7_u8)).unwrap();
+    assert_eq!(encoded, postcard::to_allocvec(&(&old, 7_u8)).unwrap());
+    assert_eq!(postcard::from_bytes::<(Report, u8)>(&encoded).unwrap(), (old, 7));
+    assert_eq!(serde_json::from_str::<Report>(&serde_json::to_string(&new).unwrap()).unwrap(), new);
+}
+
+#[test]
+fn details_are_sent_only_when_they_change() {
+    let first = Report { details: Details { can_revert: true }, ..converged_report(1, &[]) };
+    let second = Report { applied: 2, ..first.clone() };
+    for (old, new, has_trailer) in [(&Report::default(), &first, true), (&first, &second, false)] {
+        let sent = ReportUpdate { request: 0, delta: Delta::between(old, new) };
+        assert_eq!(!sent.trailer().is_empty(), has_trailer);
+        let received: ReportUpdate = postcard::from_bytes(&postcard::to_allocvec(&sent).unwrap()).unwrap();
+        assert_eq!(received.with_trailer(&sent.trailer()).unwrap().delta.apply(old).as_ref(), Ok(new));
+    }
+}

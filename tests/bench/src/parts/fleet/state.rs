@@ -55,12 +55,12 @@ fn build_site_report(site: usize, applied: RevisionId, converged: bool) -> Repor
     Report {
         applied,
         converged,
-        rejected: None,
         services: FAILING_SERVICES.map(String::from).into_iter().chain(others).map(health).collect(),
         problems: failing.map(problem).into_iter().collect(),
         problem_count: failing.is_some().into(),
         service_count: SERVICES_PER_SITE as u32,
         checks_critical: failing.is_some().into(),
+        ..Report::default()
     }
 }
 

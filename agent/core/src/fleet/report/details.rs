@@ -1,0 +1,18 @@
+//! The parts of a report that version 0.7 lacks. They travel in a [trailer](crate::fleet::trailer).
+
+use serde::{Deserialize, Serialize};
+
+use crate::fleet::trailer::is_default;
+
+/// The maximum size of encoded [`Details`]. A report update with its trailer must fit into the 8 KiB that a hub of
+/// version 0.7 accepts.
+pub(super) const DETAILS_BYTES_MAX: usize = 3 << 10;
+
+/// The parts of a report that version 0.7 lacks. The default describes a site of that version.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Details {
+    /// Whether the site returns to its previous revision by itself if a new revision cuts its uplink.
+    #[serde(skip_serializing_if = "is_default")]
+    pub can_revert: bool,
+}
