@@ -116,7 +116,7 @@ impl Lock {
     /// A request failed, or the existing keys conflict.
     pub async fn acquire(&self) -> Result<(), LockError> {
         if self.limit > 1 {
-            self.put(&self.contender_key(), Vec::new(), Condition::Acquire(&self.session)).await?;
+            self.kv_put_request(&self.contender_key(), Vec::new(), Condition::Acquire(&self.session)).await?;
         }
         let mut query = self.list_prefix_request().watch().wait(BLOCKING_QUERY_WAIT).backoff(|_| ACQUIRE_RETRY_DELAY);
         loop {
@@ -176,7 +176,7 @@ impl Lock {
 
     /// Releases the lock's key. Has no effect unless this session holds the lock.
     async fn release_lock(&self) -> Result<(), LockError> {
-        self.put(&self.key(), Vec::new(), Condition::Release(&self.session)).await?;
+        self.kv_put_request(&self.key(), Vec::new(), Condition::Release(&self.session)).await?;
         Ok(())
     }
 
@@ -188,7 +188,7 @@ impl Lock {
         if let Some(holder) = self.lock_entry(keys)?.and_then(|entry| entry.session.as_ref()) {
             return Ok(if *holder == self.session { AcquireOutcome::Acquired } else { AcquireOutcome::Contended });
         }
-        let is_acquired = self.put(&self.key(), Vec::new(), Condition::Acquire(&self.session)).await?;
+        let is_acquired = self.kv_put_request(&self.key(), Vec::new(), Condition::Acquire(&self.session)).await?;
         Ok(if is_acquired { AcquireOutcome::Acquired } else { AcquireOutcome::Delayed })
     }
 
@@ -223,7 +223,7 @@ impl Lock {
 
     async fn write_semaphore_holders(&self, keys: &[KvEntry], holders: &SemaphoreHolders) -> Result<bool, LockError> {
         let index = find_entry(keys, &self.key()).map_or(0, |entry| entry.modify_index);
-        Ok(self.put(&self.key(), serde_json::to_vec(holders)?, Condition::Cas(index)).await?)
+        Ok(self.kv_put_request(&self.key(), serde_json::to_vec(holders)?, Condition::Cas(index)).await?)
     }
 
     fn is_held_by_this_session(&self, keys: &[KvEntry]) -> bool {
@@ -251,14 +251,14 @@ impl Lock {
     /// Returns the entry of the key that records the holders. Fails if the key is used for another purpose.
     fn lock_entry<'k>(&self, keys: &'k [KvEntry]) -> Result<Option<&'k KvEntry>, LockError> {
         match find_entry(keys, &self.key()) {
-            Some(entry) if entry.flags != self.flags() => {
+            Some(entry) if entry.flags != self.kv_flags() => {
                 Err(LockError::KeyConflict(if self.limit == 1 { "lock" } else { "semaphore" }))
             }
             found => Ok(found),
         }
     }
 
-    fn flags(&self) -> u64 {
+    fn kv_flags(&self) -> u64 {
         if self.limit == 1 { LOCK_FLAGS } else { SEMAPHORE_FLAGS }
     }
 
@@ -266,8 +266,8 @@ impl Lock {
         format!("{}/{}", self.prefix, self.session)
     }
 
-    fn put(&self, key: &str, value: Vec<u8>, condition: Condition<'_>) -> Request<bool> {
-        self.client.kv().put_with(key, value, self.flags(), condition)
+    fn kv_put_request(&self, key: &str, value: Vec<u8>, condition: Condition<'_>) -> Request<bool> {
+        self.client.kv().put_with(key, value, self.kv_flags(), condition)
     }
 
     fn list_prefix_request(&self) -> Request<Vec<KvEntry>> {

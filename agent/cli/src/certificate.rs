@@ -125,7 +125,7 @@ fn ca_create(run: &mut Invocation) -> Result<(), Failure> {
     let uri = given("cluster-id").map(|id| format!("spiffe://{id}.{domain}"));
     let made = issue::create_ca_with_uri(&name, uri.as_deref(), &domains, validity_from_flags(run, 5 * 365)?)
         .map_err(Failure::new)?;
-    save(run, &made, &certificate, &key)
+    save_certificate_and_key(run, &made, &certificate, &key)
 }
 
 fn cert_create(run: &mut Invocation) -> Result<(), Failure> {
@@ -170,7 +170,7 @@ fn cert_create(run: &mut Invocation) -> Result<(), Failure> {
     }
     run.print_line(&format!("==> Using {ca} and {ca_key}"));
     let (certificate, key) = unused_file_names(&format!("{datacenter}-{kind}-{domain}"));
-    save(run, &made, &certificate, &key)
+    save_certificate_and_key(run, &made, &certificate, &key)
 }
 
 /// Returns the first unused pair of certificate and key file names.
@@ -193,7 +193,12 @@ fn validity_from_flags(run: &Invocation, default_days: u64) -> Result<Validity, 
 }
 
 /// Writes the certificate file and the key file, without overwriting existing files. Only the owner can read the key.
-fn save(run: &mut Invocation, made: &CertificateWithKey, certificate: &str, key: &str) -> Result<(), Failure> {
+fn save_certificate_and_key(
+    run: &mut Invocation,
+    made: &CertificateWithKey,
+    certificate: &str,
+    key: &str,
+) -> Result<(), Failure> {
     for (file, text, mode) in [(certificate, &made.certificate, 0o644), (key, &made.key, 0o600)] {
         let opened = OpenOptions::new().write(true).create_new(true).mode(mode).open(file);
         let written = opened.and_then(|mut opened| opened.write_all(text.as_bytes()).and_then(|()| opened.sync_all()));

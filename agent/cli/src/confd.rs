@@ -7,7 +7,7 @@ use agent_runtime::sockaddr::evaluate_for_this_host;
 use agent_runtime::telemetry::{CommandLog, Level, LogOptions};
 use agent_template::SystemHost;
 use agent_template::confd::{Confd, Settings, load, run};
-use agent_template::settings::Consul;
+use agent_template::settings::ConsulSettings;
 use serde_json::{Map, Value, json};
 
 use super::client::Client;
@@ -127,14 +127,14 @@ fn confd(invocation: &mut Invocation) -> Result<(), Failure> {
 }
 
 /// Returns the agent connection settings.
-fn consul_settings(settings: &Settings) -> Consul {
-    Consul {
+fn consul_settings(settings: &Settings) -> ConsulSettings {
+    ConsulSettings {
         address: settings.node.clone(),
         https: Some(settings.scheme == "https").filter(|https| *https),
         auth: settings.auth.clone(),
         ca_cert: settings.ca.clone(),
         cert: settings.cert.clone(),
         key: settings.key.clone(),
-        ..Consul::default()
+        ..ConsulSettings::default()
     }
 }

@@ -215,7 +215,7 @@ async fn run_child(run: &mut Invocation<'_>, keys: &Lock, signals: &mut Signals,
         }
     };
     if let Some(guard) = guard {
-        guard.dismiss();
+        guard.stop_without_killing_child();
     }
     let error = match status {
         Ok(status) => exit_status_error(status),

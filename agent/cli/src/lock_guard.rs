@@ -52,7 +52,7 @@ impl Guard {
     }
 
     /// Makes the guard exit without killing the child.
-    pub(crate) fn dismiss(mut self) {
+    pub(crate) fn stop_without_killing_child(mut self) {
         self.send_line("done\n");
         let _ = self.0.wait();
     }

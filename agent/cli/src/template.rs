@@ -12,7 +12,7 @@ use agent_api::{Address, Config};
 use agent_runtime::notify::ServiceManager;
 use agent_runtime::sockaddr::evaluate_for_this_host;
 use agent_runtime::telemetry::{CommandLog, Level};
-use agent_template::settings::{Consul, load};
+use agent_template::settings::{ConsulSettings, load};
 use agent_template::{Control, Exit, Runner, STOP_SIGNALS, Settings, SystemHost, check_templates};
 use rustix::process::Signal;
 use serde_json::{Map, Value};
@@ -244,7 +244,7 @@ fn signals_to_handle(settings: &Settings) -> Vec<Signal> {
 }
 
 /// Builds the client configuration from the environment, overridden by the `consul` settings.
-pub fn client_settings(consul: &Consul, variable: &dyn Fn(&str) -> Option<String>) -> Result<Config, String> {
+pub fn client_settings(consul: &ConsulSettings, variable: &dyn Fn(&str) -> Option<String>) -> Result<Config, String> {
     // consul-template has its own token variables.
     let variable = |name: &str| match name {
         "CONSUL_HTTP_TOKEN" => variable("CONSUL_TOKEN").or_else(|| variable(name)),

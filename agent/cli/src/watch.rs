@@ -221,7 +221,7 @@ impl<'a> ResultSource<'a> {
 fn error_log_line(kind: &str, error: String, retry: Duration) -> String {
     let retry_ms = u64::try_from(retry.as_millis()).unwrap_or(u64::MAX);
     let pairs = vec![("type", kind.to_owned()), ("error", error), ("retry", duration::format_ms(retry_ms))];
-    log::line(SystemClock.wall_ms(), Level::Error, "watch.watch", "Watch errored", pairs)
+    log::format_log_line(SystemClock.wall_ms(), Level::Error, "watch.watch", "Watch errored", pairs)
 }
 
 fn pretty_json(value: &Value) -> String {

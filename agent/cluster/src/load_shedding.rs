@@ -173,7 +173,7 @@ impl LoadShedding {
             response = answer => response,
             // The channel cannot close, because `self` owns the sender.
             _ = level.wait_for(|level| *level >= Level::BlockingQueries) => {
-                low_memory_error("blocking queries are ended early").last_response()
+                low_memory_error("blocking queries are ended early").response_closing_connection()
             }
         }
     }

@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_core::digest::Digest;
-use agent_core::peering::{Admission, AdmissionError, PEERING_DISABLED, Peer, PeerHandshake, PeerInfo, Token, put};
+use agent_core::peering::{
+    Admission, AdmissionError, PEERING_DISABLED, Peer, PeerHandshake, PeerInfo, Token, put_peering_op,
+};
 use agent_core::state::State;
 use agent_core::state::document::Content;
 use agent_core::state::tables::Index;
@@ -68,7 +70,7 @@ pub async fn create_secret(server: Server<'_>, name: &str, meta: Meta) -> Result
     let secret = server.env.uuid();
     let (mut content, index) = stored_or_new_peering(server, name, meta);
     content.known.secret = Some(Digest::of(secret.as_bytes()));
-    server.update_documents(vec![put(name, &content, index)]).await?;
+    server.update_documents(vec![put_peering_op(name, &content, index)]).await?;
     Ok((content.known.id, secret))
 }
 
@@ -102,7 +104,7 @@ pub async fn establish(
         secret: None,
         ..content.known
     };
-    server.update_documents(vec![put(name, &content, index)]).await?;
+    server.update_documents(vec![put_peering_op(name, &content, index)]).await?;
     wan.until_peer_connected(name, CONNECT_TIMEOUT).await;
     Ok(())
 }
@@ -198,6 +200,6 @@ mod tests {
         assert_eq!(server.read(|state| state.index), index);
 
         store_peer_info(server, "east", peer_info("new")).await.unwrap();
-        assert_eq!(server.read(|state| state.peer_of("new")).unwrap().name, "east");
+        assert_eq!(server.read(|state| state.peer_by_trust_domain("new")).unwrap().name, "east");
     }
 }

@@ -176,14 +176,16 @@ impl ReplicatedData {
             }
             // The commands for plugins depend on downloads: see `plugins`.
             ReplicatedData::Plugins(_) => Ok(Vec::new()),
-            ReplicatedData::Acl(datacenter) => Self::plan_records(news, records::ACL_COLLECTIONS, datacenter, state),
+            ReplicatedData::Acl(datacenter) => {
+                Self::plan_record_updates(news, records::ACL_COLLECTIONS, datacenter, state)
+            }
             ReplicatedData::Entries(datacenter) => {
-                Self::plan_records(news, records::CONFIG_ENTRY_COLLECTIONS, datacenter, state)
+                Self::plan_record_updates(news, records::CONFIG_ENTRY_COLLECTIONS, datacenter, state)
             }
         }
     }
 
-    fn plan_records(
+    fn plan_record_updates(
         news: &[u8],
         collections: &[Collection],
         datacenter: &str,

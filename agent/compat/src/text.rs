@@ -46,12 +46,12 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] | [1..=255, 0, 0, 0, ..] | [0, 0, 0, 1..=255, ..] => {
             return Err(DecodeError::Utf32);
         }
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
-        [1..=255, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
-        [0, 1..=255, ..] => utf16(bytes, u16::from_be_bytes)?,
-        [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest)?,
-        _ => utf8(bytes)?,
+        [0xff, 0xfe, rest @ ..] => decode_utf16_bytes(rest, u16::from_le_bytes)?,
+        [0xfe, 0xff, rest @ ..] => decode_utf16_bytes(rest, u16::from_be_bytes)?,
+        [1..=255, 0, ..] => decode_utf16_bytes(bytes, u16::from_le_bytes)?,
+        [0, 1..=255, ..] => decode_utf16_bytes(bytes, u16::from_be_bytes)?,
+        [0xef, 0xbb, 0xbf, rest @ ..] => decode_utf8(rest)?,
+        _ => decode_utf8(bytes)?,
     };
     Ok(match text.contains('\r') && !text.contains('\n') {
         true => Cow::Owned(text.replace('\r', "\n")),
@@ -59,7 +59,7 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
     })
 }
 
-fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
+fn decode_utf8(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
     std::str::from_utf8(bytes).map(Cow::Borrowed).map_err(|error| {
         let (before, wrong) = bytes.split_at(error.valid_up_to());
         let (line, column) = position_after(&String::from_utf8_lossy(before));
@@ -67,7 +67,7 @@ fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
     })
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, DecodeError> {
+fn decode_utf16_bytes(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, DecodeError> {
     let (pairs, odd) = bytes.as_chunks::<2>();
     let mut text = String::with_capacity(pairs.len());
     for character in char::decode_utf16(pairs.iter().map(|pair| unit(*pair))) {
@@ -98,7 +98,7 @@ mod tests {
 
     const TEXT: &str = "# Küche 🍳\nnode_name = \"attic\"\n";
 
-    fn utf16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
+    fn encode_as_utf16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
         text.encode_utf16().flat_map(bytes).collect()
     }
 
@@ -108,10 +108,10 @@ mod tests {
         for bytes in [
             TEXT.as_bytes().to_vec(),
             marked.as_bytes().to_vec(),
-            utf16(&marked, u16::to_le_bytes),
-            utf16(&marked, u16::to_be_bytes),
-            utf16(TEXT, u16::to_le_bytes),
-            utf16(TEXT, u16::to_be_bytes),
+            encode_as_utf16(&marked, u16::to_le_bytes),
+            encode_as_utf16(&marked, u16::to_be_bytes),
+            encode_as_utf16(TEXT, u16::to_le_bytes),
+            encode_as_utf16(TEXT, u16::to_be_bytes),
         ] {
             assert_eq!(decode(&bytes).as_deref(), Ok(TEXT), "{bytes:x?}");
         }
@@ -132,8 +132,8 @@ mod tests {
 
     #[test]
     fn other_encodings_are_rejected_with_a_position_and_a_remedy() {
-        let half_a_pair = utf16("a\nbc", u16::to_le_bytes).into_iter().chain([0x3c, 0xd8]).collect();
-        let cut_short = utf16("ab", u16::to_le_bytes).into_iter().chain([b'c']).collect();
+        let half_a_pair = encode_as_utf16("a\nbc", u16::to_le_bytes).into_iter().chain([0x3c, 0xd8]).collect();
+        let cut_short = encode_as_utf16("ab", u16::to_le_bytes).into_iter().chain([b'c']).collect();
         let utf32 = |text: &str| text.chars().flat_map(|letter| u32::from(letter).to_le_bytes()).collect();
         let cases: [(Vec<u8>, &str); 7] = [
             (

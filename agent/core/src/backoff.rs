@@ -24,7 +24,7 @@ impl Backoff {
 
     /// The delay that [`Backoff::next_delay`] will return.
     pub fn delay(&self) -> Duration {
-        self.doubled(self.failures)
+        self.delay_after_doublings(self.failures)
     }
 
     /// Counts a failure, and returns the delay before the next attempt.
@@ -36,7 +36,7 @@ impl Backoff {
 
     /// Returns the minimum delay doubled `times` times, capped at the maximum. For callers that count the failures
     /// themselves.
-    pub fn doubled(&self, times: u32) -> Duration {
+    pub fn delay_after_doublings(&self, times: u32) -> Duration {
         self.minimum.saturating_mul(2_u32.saturating_pow(times)).min(self.maximum)
     }
 
@@ -68,7 +68,7 @@ mod tests {
 
     #[test]
     fn extreme_values_do_not_overflow() {
-        assert_eq!(Backoff::new(Duration::MAX, Duration::MAX).doubled(u32::MAX), Duration::MAX);
+        assert_eq!(Backoff::new(Duration::MAX, Duration::MAX).delay_after_doublings(u32::MAX), Duration::MAX);
         assert_eq!(Backoff::new(2 * SECOND, SECOND).delay(), SECOND);
     }
 

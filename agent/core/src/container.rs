@@ -115,8 +115,8 @@ struct Port<'a> {
 
 impl Container {
     /// Returns the short container ID.
-    pub fn mark(&self) -> &str {
-        mark(&self.id)
+    pub fn short_id(&self) -> &str {
+        shorten_container_id(&self.id)
     }
 
     /// Returns the container's service registrations; empty unless it is running.
@@ -179,7 +179,7 @@ impl Container {
         }
         // Metadata is public, and the command or path of a check may contain a password.
         said.retain(|name, _| !name.starts_with("check_"));
-        ExternalSource::CONTAINERS.record_owner(&mut said, self.mark());
+        ExternalSource::CONTAINERS.record_owner(&mut said, self.short_id());
         service["Meta"] = said.into_iter().map(|(key, value)| (key, Value::from(value))).collect::<Map<_, _>>().into();
         Some(service)
     }
@@ -267,7 +267,7 @@ fn is_registration_setting(variable: &str) -> bool {
 }
 
 /// Shortens a container ID for display.
-pub fn mark(id: &str) -> &str {
+pub fn shorten_container_id(id: &str) -> &str {
     id.get(..SHORT_ID_LEN).unwrap_or(id)
 }
 

@@ -46,14 +46,14 @@ pub struct CrashHistory {
 
 impl CrashHistory {
     /// Returns how long after the last crash the subject must not run.
-    pub fn quarantine(&self) -> Duration {
+    pub fn quarantine_duration(&self) -> Duration {
         let doublings = self.crashes.checked_sub(CRASHES_BEFORE_QUARANTINE);
         doublings.map_or(Duration::ZERO, |doublings| (QUARANTINE_MIN * (1 << doublings.min(8))).min(QUARANTINE_MAX))
     }
 
     /// When the subject may run again.
     pub fn quarantine_end(&self) -> Duration {
-        Duration::from_secs(self.last_s).saturating_add(self.quarantine())
+        Duration::from_secs(self.last_s).saturating_add(self.quarantine_duration())
     }
 
     fn expires_at(&self) -> Duration {
@@ -87,7 +87,7 @@ impl CrashRecord {
     }
 
     /// Returns the crash history of a subject that is quarantined at `now`, or `None` if the subject may run.
-    pub fn quarantine(&self, subject: CrashSuspect, now: Duration) -> Option<CrashHistory> {
+    pub fn history_if_quarantined(&self, subject: CrashSuspect, now: Duration) -> Option<CrashHistory> {
         self.suspects.get(&subject).copied().filter(|suspicion| now < suspicion.quarantine_end())
     }
 
@@ -114,7 +114,7 @@ mod tests {
     }
 
     fn is_disabled(record: &CrashRecord, subject: u64, minute: u32) -> bool {
-        record.quarantine(CrashSuspect(subject), minute * MINUTE).is_some()
+        record.history_if_quarantined(CrashSuspect(subject), minute * MINUTE).is_some()
     }
 
     #[test]
@@ -133,7 +133,7 @@ mod tests {
     #[test]
     fn each_further_crash_doubles_the_quarantine_up_to_a_day() {
         let record = |crashes| record_after_crashes(&vec![(0, &[1][..]); crashes]);
-        let minutes = |crashes| record(crashes).suspects[&CrashSuspect(1)].quarantine().as_secs() / 60;
+        let minutes = |crashes| record(crashes).suspects[&CrashSuspect(1)].quarantine_duration().as_secs() / 60;
         assert_eq!([2, 3, 4, 100].map(minutes), [10, 20, 40, 1440]);
         assert_eq!(record(3).suspect_tracking_end(MINUTE), 80 * MINUTE);
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use crate::state::tables::{Check, CheckId, NodeName, Status, UnixMs, fold};
+use crate::state::tables::{Check, CheckId, NodeName, Status, UnixMs, fold_case};
 
 /// The number of most recent changes retained per check.
 const CHANGES_MAX: usize = 16;
@@ -96,7 +96,7 @@ impl History {
     }
 
     fn changes(&self, check: &Check) -> Option<&[Change]> {
-        self.checks.get(&(fold(&check.node), check.id.clone())).map(|changes| &***changes)
+        self.checks.get(&(fold_case(&check.node), check.id.clone())).map(|changes| &***changes)
     }
 }
 

@@ -143,7 +143,7 @@ pub fn raise_level_command(state: &State, level: Level) -> Command {
     let cas = before.as_ref().map_or(0, |before| before.modify_index);
     let mut content = before.as_deref().map(parse_level_setting).unwrap_or_default();
     content.known.level = level;
-    let text = content.text().expect("the setting serializes to a JSON object");
+    let text = content.to_json().expect("the setting serializes to a JSON object");
     let document = Document::new(Collection::Setting, DOCUMENT_ID, text);
     Command::Documents(vec![DocumentOp::Put { document: Box::new(document), cas: Some(cas) }])
 }

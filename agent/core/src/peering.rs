@@ -126,7 +126,7 @@ pub struct Token {
     /// The secret that authorizes the first connection.
     pub establishment_secret: String,
     /// The location of the accepting cluster.
-    pub remote: Remote,
+    pub remote: ClusterLocation,
     /// The peering protocol. Consul's tokens lack this field.
     pub protocol: String,
 }
@@ -145,7 +145,7 @@ impl fmt::Debug for Token {
 /// The location of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Remote {
+pub struct ClusterLocation {
     /// The datacenter.
     pub datacenter: String,
 }
@@ -173,7 +173,7 @@ impl Token {
     /// # Panics
     /// Never: a token always serializes.
     #[must_use]
-    pub fn text(&self) -> String {
+    pub fn to_base64(&self) -> String {
         STANDARD.encode(serde_json::to_vec(self).expect("a peering token is serializable"))
     }
 
@@ -228,15 +228,15 @@ impl StoredPeering {
 /// # Panics
 /// Never: the content serializes to a JSON object.
 #[must_use]
-pub fn put(name: &str, content: &Content<Peer>, index: Index) -> DocumentOp {
-    let text = content.text().expect("a struct serializes to a JSON object");
+pub fn put_peering_op(name: &str, content: &Content<Peer>, index: Index) -> DocumentOp {
+    let text = content.to_json().expect("a struct serializes to a JSON object");
     let document = Document::new(Collection::Authority, &format!("{PEER_PREFIX}{name}"), text);
     DocumentOp::Put { document: Box::new(document), cas: Some(index) }
 }
 
 /// Returns the operation that deletes a peering.
 #[must_use]
-pub fn delete(name: &str) -> DocumentOp {
+pub fn delete_peering_op(name: &str) -> DocumentOp {
     DocumentOp::Delete { collection: Collection::Authority, id: format!("{PEER_PREFIX}{name}"), cas: None }
 }
 
@@ -254,7 +254,7 @@ impl State {
     }
 
     /// The peer whose mesh has this trust domain. The local trust domain never belongs to a peer.
-    pub fn peer_of(&self, trust_domain: &str) -> Option<StoredPeering> {
+    pub fn peer_by_trust_domain(&self, trust_domain: &str) -> Option<StoredPeering> {
         let is_ours = self
             .mesh_ca_record()
             .is_some_and(|ours| ours.content.known.trust_domain.eq_ignore_ascii_case(trust_domain));
@@ -264,14 +264,14 @@ impl State {
     }
 
     /// Returns the index of the last change to the `exported-services` entry.
-    pub fn exports_changed(&self) -> Index {
+    pub fn exports_change_index(&self) -> Index {
         self.document(Collection::ConfigEntry, &Entry::id(EXPORTED_SERVICES_ENTRY.0, EXPORTED_SERVICES_ENTRY.1)).index
     }
 
     /// Returns the service names that the config entry exports to a peer, without expanding `*`.
     fn configured_export_names(&self, peer: &str) -> BTreeSet<String> {
         let entry = Entry::find(self, EXPORTED_SERVICES_ENTRY.0, EXPORTED_SERVICES_ENTRY.1);
-        let services = entry.iter().flat_map(|entry| entry.list_of("Services"));
+        let services = entry.iter().flat_map(|entry| entry.list_field("Services"));
         let services = services.filter(|service| matches!(service["Namespace"].as_str(), None | Some("default" | "*")));
         let is_for = |service: &&serde_json::Value| {
             let consumers = service["Consumers"].as_array().into_iter().flatten();
@@ -281,7 +281,7 @@ impl State {
     }
 
     /// The registered services that are exported to a peer.
-    pub fn exported(&self, peer: &str) -> BTreeSet<String> {
+    pub fn services_exported_to(&self, peer: &str) -> BTreeSet<String> {
         let written = self.configured_export_names(peer);
         let all = self.service_list(&BTreeMap::new()).value;
         let is_exported = |name: &&String| {
@@ -294,14 +294,14 @@ impl State {
     /// The exported service names with the peers that consume them. `*` expands to the registered services.
     pub fn export_consumers(&self) -> BTreeMap<String, BTreeSet<String>> {
         let entry = Entry::find(self, EXPORTED_SERVICES_ENTRY.0, EXPORTED_SERVICES_ENTRY.1);
-        let services = entry.iter().flat_map(|entry| entry.list_of("Services"));
+        let services = entry.iter().flat_map(|entry| entry.list_field("Services"));
         let consumers = services.filter_map(|service| service["Consumers"].as_array()).flatten();
         let peers: BTreeSet<&str> = consumers.filter_map(|consumer| consumer["Peer"].as_str()).collect();
         let mut exports: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for peer in peers {
             let mut names = self.configured_export_names(peer);
             if names.remove("*") {
-                names.extend(self.exported(peer));
+                names.extend(self.services_exported_to(peer));
             }
             for name in names {
                 exports.entry(name).or_default().insert(peer.to_owned());
@@ -311,7 +311,7 @@ impl State {
     }
 
     /// Whether a service is exported to a peer.
-    pub fn exports(&self, peer: &str, service: &str) -> bool {
+    pub fn is_exported_to(&self, peer: &str, service: &str) -> bool {
         let is_it = |written: &String| {
             written == "*" && !service.eq_ignore_ascii_case(SERVER_SERVICE) || written.eq_ignore_ascii_case(service)
         };
@@ -322,7 +322,7 @@ impl State {
     pub fn peer_permissions(&self, peer: &str) -> ResolvedToken {
         let mut rules = vec![Rule::all(Kind::Node, Grant::Read)];
         let mut see = |name: &str| rules.push(Rule::exact(Kind::Service, name, Grant::Read));
-        for name in self.exported(peer) {
+        for name in self.services_exported_to(peer) {
             see(&name);
             self.mesh_instances(&name).iter().for_each(|speaker| see(&speaker.service.name));
         }
@@ -361,13 +361,13 @@ mod tests {
                 Command::Register(Box::new(Register { node, service: Some(service), ..Register::default() })),
             );
         }
-        assert_eq!(state.exported("east"), BTreeSet::new());
+        assert_eq!(state.services_exported_to("east"), BTreeSet::new());
         let to = |peer: &str| json!([{"Peer": peer}]);
         export_services(
             &mut state,
             json!([{"Name": "web", "Consumers": to("east")}, {"Name": "*", "Consumers": to("west")}]),
         );
-        let names = |peer: &str| state.exported(peer).into_iter().collect::<Vec<_>>();
+        let names = |peer: &str| state.services_exported_to(peer).into_iter().collect::<Vec<_>>();
         assert_eq!([names("east"), names("west"), names("north")], [vec!["Web"], vec!["Web", "db"], vec![]]);
         let may = |peer: &str, service: &str| {
             let rights = state.peer_permissions(peer).rights;
@@ -379,23 +379,30 @@ mod tests {
             [[true, false], [false; 2], [false; 2]]
         );
         assert_eq!(
-            [state.exports("west", "new"), state.exports("west", "consul"), state.exports("east", "WEB")],
+            [
+                state.is_exported_to("west", "new"),
+                state.is_exported_to("west", "consul"),
+                state.is_exported_to("east", "WEB")
+            ],
             [true, false, true]
         );
-        assert!(state.exports_changed() > 3);
-        assert!(!state.exports("west", "Consul"));
+        assert!(state.exports_change_index() > 3);
+        assert!(!state.is_exported_to("west", "Consul"));
         export_services(&mut state, json!([{"Name": "db", "Namespace": "team", "Consumers": to("east")}]));
-        assert!(!state.exports("east", "db"), "that is the db of another namespace");
+        assert!(!state.is_exported_to("east", "db"), "that is the db of another namespace");
     }
 
     #[test]
     fn a_peer_is_found_by_its_trust_domain() {
         let mut state = State::default();
         let peer = Peer { trust_domain: "a.consul".to_owned(), ..Peer::default() };
-        write(&mut state, Command::Documents(vec![put("east", &Content::new(peer), 0)]));
-        assert_eq!(state.peer_of("A.consul").map(|peer| peer.name), Some("east".to_owned()));
-        assert_eq!((state.peer_of(""), state.peer("EAST").is_some(), state.datacenter_cas().len()), (None, true, 0));
-        write(&mut state, Command::Documents(vec![delete("east")]));
+        write(&mut state, Command::Documents(vec![put_peering_op("east", &Content::new(peer), 0)]));
+        assert_eq!(state.peer_by_trust_domain("A.consul").map(|peer| peer.name), Some("east".to_owned()));
+        assert_eq!(
+            (state.peer_by_trust_domain(""), state.peer("EAST").is_some(), state.datacenter_cas().len()),
+            (None, true, 0)
+        );
+        write(&mut state, Command::Documents(vec![delete_peering_op("east")]));
         assert_eq!(state.peers(), []);
     }
 
@@ -407,11 +414,11 @@ mod tests {
             protocol: PROTOCOL.to_owned(),
             ..Token::default()
         };
-        let text = token.text();
+        let text = token.to_base64();
         let (first, second) = text.split_at(40);
         assert_eq!(Token::parse(&format!("{first}\r\n  {second}\n")), Ok(token.clone()));
         assert!(Token::parse(first).expect_err("half of it is gone").to_string().contains("cut off"));
-        let of = |protocol: &str| Token::parse(&Token { protocol: protocol.to_owned(), ..token.clone() }.text());
+        let of = |protocol: &str| Token::parse(&Token { protocol: protocol.to_owned(), ..token.clone() }.to_base64());
         assert!(of("").expect_err("it is Consul's").to_string().contains("Consul"));
         assert!(of("lictor/2").expect_err("it is later").to_string().contains("newer"));
     }

@@ -117,7 +117,7 @@ impl Store {
         if changes.contains(&Topic::Everything) {
             return self.replace(state);
         }
-        self.set(state);
+        self.store_state_for_readers(state);
         let due = self.waiting.lock().fire(changes);
         wake(due);
     }
@@ -125,14 +125,14 @@ impl Store {
     /// Publishes `state` and wakes all watchers. Used when the changes are unknown, as after installing a snapshot.
     pub fn replace(&self, state: State) {
         *self.history.lock() = History::default();
-        self.set(state);
+        self.store_state_for_readers(state);
         let due = self.waiting.lock().fire_all();
         wake(due);
     }
 
     /// Stores the state for readers. The chunks of a staged restore are left out, so that the writer can free each
     /// chunk as it is decoded.
-    fn set(&self, state: State) {
+    fn store_state_for_readers(&self, state: State) {
         self.state.store(Arc::new(State { restoring: None, ..state }));
     }
 

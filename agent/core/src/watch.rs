@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use crate::state::tables::fold;
+use crate::state::tables::fold_case;
 
 /// A part of the state that a query can watch, and that `apply` reports as touched.
 ///
@@ -47,22 +47,22 @@ pub enum Topic {
 impl Topic {
     /// Returns the topic of a node, case-folding its name or ID.
     pub fn node(name_or_id: &str) -> Topic {
-        Topic::Node(fold(name_or_id))
+        Topic::Node(fold_case(name_or_id))
     }
 
     /// Returns the topic of a node's services, case-folding the node's name or ID.
     pub fn node_services(name_or_id: &str) -> Topic {
-        Topic::NodeServices(fold(name_or_id))
+        Topic::NodeServices(fold_case(name_or_id))
     }
 
     /// Returns the topic of a service, case-folding its name.
     pub fn service(name: &str) -> Topic {
-        Topic::Service(fold(name))
+        Topic::Service(fold_case(name))
     }
 
     /// Returns the topic of a service's instances, case-folding the service's name.
     pub fn service_instances(name: &str) -> Topic {
-        Topic::ServiceInstances(fold(name))
+        Topic::ServiceInstances(fold_case(name))
     }
 
     /// Whether touching this topic wakes the watchers of `watched`.
@@ -142,12 +142,12 @@ impl Watches {
             match change {
                 Topic::KvKey(key) => {
                     due.extend(self.keys.get(key).into_iter().flatten());
-                    self.add_prefixes_of(key, key.len(), &mut due);
+                    self.add_tickets_watching_prefixes_of(key, key.len(), &mut due);
                 }
                 Topic::KvPrefix(prefix) => {
                     add_tickets_below_prefix(&self.keys, prefix, &mut due);
                     add_tickets_below_prefix(&self.prefixes, prefix, &mut due);
-                    self.add_prefixes_of(prefix, prefix.len(), &mut due);
+                    self.add_tickets_watching_prefixes_of(prefix, prefix.len(), &mut due);
                 }
                 other => due.extend(self.others.get(other).into_iter().flatten()),
             }
@@ -162,7 +162,7 @@ impl Watches {
 
     /// Finds the subscriptions that watch a prefix of `key`, and adds them to `due`. Prefixes longer than `length_max`
     /// bytes are skipped.
-    fn add_prefixes_of(&self, key: &str, length_max: usize, due: &mut Tickets) {
+    fn add_tickets_watching_prefixes_of(&self, key: &str, length_max: usize, due: &mut Tickets) {
         for length in self.prefix_lengths.range(..=length_max).map(|(length, _)| *length) {
             if let Some(prefix) = key.get(..length) {
                 due.extend(self.prefixes.get(prefix).into_iter().flatten());

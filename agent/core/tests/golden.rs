@@ -66,7 +66,7 @@ fn proposal(command: Command) -> Proposal {
 /// Returns every command and operation, with every field set.
 fn commands() -> Vec<(&'static str, Command)> {
     let mut all = vec![
-        ("register", Command::Register(Box::new(register()))),
+        ("register", Command::Register(Box::new(sample_registration()))),
         ("deregister-node", deregister(None, None)),
         ("deregister-service", deregister(Some("web-1"), None)),
         ("deregister-check", deregister(None, Some("c1"))),
@@ -76,8 +76,8 @@ fn commands() -> Vec<(&'static str, Command)> {
         ("txn", Command::Txn(all_txn_ops())),
     ];
     all.extend(kv_ops().into_iter().map(|(name, op)| (name, Command::Kv(op))));
-    all.push(("autopilot", autopilot(None)));
-    all.push(("autopilot-cas", autopilot(Some(7))));
+    all.push(("autopilot", autopilot_command(None)));
+    all.push(("autopilot-cas", autopilot_command(Some(7))));
     all.push(("plugin-chunk", plugin_chunk(b"plugin")));
     all.push(("plugin-set", plugin_set(b"plugin", None, Some(7))));
     all.push(("plugin-set-signed", plugin_set(b"plugin", Some(signature()), None)));
@@ -166,7 +166,7 @@ fn signature() -> Signature {
     Signature { key: PublicKey([1; 32]), halves: [[2; 32], [3; 32]] }
 }
 
-fn autopilot(cas: Option<u64>) -> Command {
+fn autopilot_command(cas: Option<u64>) -> Command {
     let config = AutopilotConfig {
         cleanup_dead_servers: true,
         last_contact_threshold_ns: -5,
@@ -207,7 +207,7 @@ fn kv_ops() -> Vec<(&'static str, KvOp)> {
 
 fn all_txn_ops() -> Vec<TxnOp> {
     let key = || "a/b".to_string();
-    let Register { node, service, mut checks, .. } = register();
+    let Register { node, service, mut checks, .. } = sample_registration();
     let service = service.expect("the registration has a service");
     let check = checks.remove(0);
     vec![
@@ -231,7 +231,7 @@ fn single_entry_map(key: &str, value: &str) -> BTreeMap<String, String> {
     BTreeMap::from([(key.to_string(), value.to_string())])
 }
 
-fn register() -> Register {
+fn sample_registration() -> Register {
     Register {
         node: Node {
             id: "11111111-2222-3333-4444-555555555555".to_string(),
@@ -342,7 +342,7 @@ fn state() -> State {
     let write = |key: &str| KvWrite { key: key.to_string(), value: b"value".as_slice().into(), flags: 42 };
     let lock = |key: &str, session: &str| Command::Kv(KvOp::Lock { write: write(key), session: session.to_string() });
     let commands = [
-        Command::Register(Box::new(Register { skip_node_update: false, ..register() })),
+        Command::Register(Box::new(Register { skip_node_update: false, ..sample_registration() })),
         Command::SessionCreate(Box::new(session("s1", SessionBehavior::Release))),
         Command::SessionCreate(Box::new(session("s2", SessionBehavior::Delete))),
         lock("released", "s1"),
@@ -350,7 +350,7 @@ fn state() -> State {
         Command::Kv(KvOp::Set(write("gone"))),
         Command::Kv(KvOp::Delete { key: "gone".to_string() }),
         Command::SessionDestroy { id: "s1".to_string() },
-        autopilot(None),
+        autopilot_command(None),
         plugin_chunk(b"plugin"),
         plugin_set(b"plugin", Some(signature()), None),
         plugin_chunk(b"upload"),

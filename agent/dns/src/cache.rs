@@ -106,7 +106,7 @@ impl Cache {
         self.key.extend_from_slice(&bytes[2..]);
         self.key[HEADER_BYTES - 2..end - 2].make_ascii_lowercase();
         if let Some(entry) = self.kept.get_mut(&self.key)
-            && entry.holds(view.state, view.unix_s)
+            && entry.is_current(view.state, view.unix_s)
         {
             return entry.write(&bytes[..end], view.seed, out);
         }
@@ -171,9 +171,9 @@ impl Entry {
         })))
     }
 
-    fn holds(&self, state: &State, unix_s: u32) -> bool {
+    fn is_current(&self, state: &State, unix_s: u32) -> bool {
         match self {
-            Entry::Shared(kept) => kept.holds(state, unix_s),
+            Entry::Shared(kept) => kept.is_current(state, unix_s),
             Entry::Unshared(UncacheableAnswer { service, index }) => *index == state.service_index(service),
         }
     }
@@ -194,7 +194,7 @@ impl Entry {
 }
 
 impl CachedAnswer {
-    fn holds(&self, state: &State, unix_s: u32) -> bool {
+    fn is_current(&self, state: &State, unix_s: u32) -> bool {
         self.second.is_none_or(|second| second == unix_s) && self.index == state.service_index(&self.service)
     }
 

@@ -9,13 +9,13 @@ use agent_core::state::State;
 use agent_runtime::env::BoxFuture;
 use bytes::Bytes;
 use real::cases;
-use real::cases::dns::{describe, encode_question};
+use real::cases::dns::{encode_question, format_reply};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
 use super::respond::{NextStep, Transport, respond_or_defer_to_servers};
-use super::tests::{World, load_dns_config, query_udp, start_mock_recursor};
+use super::tests::{TestCatalog, load_dns_config, query_udp, start_mock_recursor};
 use super::*;
 
 /// Mock servers that answer from a catalog.
@@ -47,7 +47,7 @@ impl ServerResolver for UnresponsiveServers {
     }
 }
 
-fn responder_for(world: &World) -> DnsResponder {
+fn responder_for(world: &TestCatalog) -> DnsResponder {
     DnsResponder::new(
         Arc::new(Store::new(world.state.clone())),
         "dc1",
@@ -59,7 +59,7 @@ fn responder_for(world: &World) -> DnsResponder {
 /// Starts a client agent's DNS server with these servers and this policy.
 async fn start_client_dns(servers: impl ServerResolver + 'static, config: DnsConfig) -> (DnsServer, SocketAddr) {
     let source = Source::Servers(Arc::new(servers));
-    let server = start(DnsOptions { source, config, ..World::default().options() }).await.expect("a free port");
+    let server = start(DnsOptions { source, config, ..TestCatalog::default().options() }).await.expect("a free port");
     let address = server.addresses()[0];
     (server, address)
 }
@@ -69,7 +69,7 @@ async fn ask(address: SocketAddr, question: &str) -> Vec<String> {
     let reply =
         if question.contains(" tcp") { query_tcp(address, &packet).await } else { query_udp(address, &packet).await };
     assert_eq!(reply[..2], packet[..2], "{question}");
-    describe(&reply, question.ends_with(" count"))
+    format_reply(&reply, question.ends_with(" count"))
 }
 
 async fn query_tcp(address: SocketAddr, question: &[u8]) -> Vec<u8> {
@@ -83,7 +83,7 @@ async fn query_tcp(address: SocketAddr, question: &[u8]) -> Vec<u8> {
 
 /// A catalog that is queried through a client agent.
 #[derive(Default)]
-struct CatalogViaClient(World);
+struct CatalogViaClient(TestCatalog);
 
 impl cases::dns::DnsTarget for CatalogViaClient {
     fn register(&mut self, json: &str) {
@@ -110,9 +110,11 @@ impl cases::dns::DnsTarget for CatalogViaClient {
 fn a_client_answers_recorded_questions_as_consul_does() {
     for file in cases::case_files("dns", "txt") {
         let case = std::fs::read_to_string(&file).expect("the case is readable");
-        let config = cases::dns::config(&case).map(load_dns_config).unwrap_or_default();
-        let answered =
-            cases::dns::with_actual_answers(&case, &mut CatalogViaClient(World { config, ..World::default() }));
+        let config = cases::dns::required_dns_config(&case).map(load_dns_config).unwrap_or_default();
+        let answered = cases::dns::with_actual_answers(
+            &case,
+            &mut CatalogViaClient(TestCatalog { config, ..TestCatalog::default() }),
+        );
         let differences = cases::dns::differences(&case, &answered);
         assert!(differences.is_empty(), "{}:\n{differences}", file.display());
     }
@@ -120,7 +122,7 @@ fn a_client_answers_recorded_questions_as_consul_does() {
 
 #[tokio::test]
 async fn a_client_applies_its_own_dns_policy_to_catalog_answers() {
-    let mut world = World::default();
+    let mut world = TestCatalog::default();
     world.config.node_ttl_s = 99;
     world.register(
         r#"{"Node":"n1","Address":"10.1.0.1","NodeMeta":{"k":"v"},"Service":{"Service":"web","Port":80},
@@ -162,7 +164,7 @@ async fn a_client_applies_its_own_dns_policy_to_catalog_answers() {
 
 #[tokio::test]
 async fn answer_size_depends_on_the_transport_of_the_original_query() {
-    let mut world = World::default();
+    let mut world = TestCatalog::default();
     for node in 1..=50 {
         world.register(&format!(
             r#"{{"Node":"n{node}","Address":"10.1.0.{node}","Service":{{"Service":"web","Port":80}}}}"#
@@ -182,7 +184,7 @@ async fn answer_size_depends_on_the_transport_of_the_original_query() {
 
 #[tokio::test]
 async fn external_names_are_resolved_by_the_clients_recursors() {
-    let mut world = World::default();
+    let mut world = TestCatalog::default();
     world.register(
         r#"{"Node":"n1","Address":"10.1.0.1","Service":{"Service":"db","Port":1,"Address":"db.example.com"}}"#,
     );
@@ -296,7 +298,7 @@ async fn shutdown_releases_the_socket_despite_pending_queries() {
 
 #[test]
 fn a_server_validates_and_limits_forwarded_queries() {
-    let mut world = World::default();
+    let mut world = TestCatalog::default();
     for number in 0..20 {
         world.register(&format!(
             r#"{{"Node":"n{number}","Address":"10.1.0.1",
@@ -326,5 +328,5 @@ fn a_server_validates_and_limits_forwarded_queries() {
         replies: (0..99).map(|at| (format!("db{at}.example.com"), vec![at; 99])).collect(),
     };
     let answer = desk.answer("", &DnsHead { resolved: Some(junk), ..head }, &question, false).expect("it makes sense");
-    assert_eq!((answer.head, describe(&answer.packet, true)[1].as_str()), (DnsReply::Whole, "20 answer SRV"));
+    assert_eq!((answer.head, format_reply(&answer.packet, true)[1].as_str()), (DnsReply::Whole, "20 answer SRV"));
 }

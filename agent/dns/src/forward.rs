@@ -161,7 +161,7 @@ async fn resolve(
 ) -> Vec<(String, Vec<u8>)> {
     let mut replies = Vec::new();
     let mut room = RECURSOR_RESPONSES_BYTES_MAX;
-    let Some(_permit) = recursors.permit() else { return replies };
+    let Some(_permit) = recursors.try_acquire_recursion_permit() else { return replies };
     for name in names.into_iter().take(RESOLVED_NAMES_PER_ANSWER_MAX) {
         let reply = recursors.resolve(config, request, &name).await.unwrap_or_default();
         let size = name.len() + reply.len();

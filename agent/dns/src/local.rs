@@ -85,7 +85,9 @@ impl ServerResolver for ClientCatalogResolver {
         let this = self.clone();
         Box::pin(async move {
             this.servers
-                .dns(&question, &cache_key(&question), |age| this.answer_from_outdated_view(&question, age))
+                .forward_dns_or_use_cache(&question, &cache_key(&question), |age| {
+                    this.answer_from_outdated_view(&question, age)
+                })
                 .await
         })
     }

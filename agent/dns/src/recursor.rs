@@ -54,7 +54,7 @@ impl Recursors {
     }
 
     /// Acquires a permit for one recursion, or returns `None` at the concurrency limit.
-    pub(super) fn permit(&self) -> Option<OwnedSemaphorePermit> {
+    pub(super) fn try_acquire_recursion_permit(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.places).try_acquire_owned().ok()
     }
 
@@ -138,7 +138,7 @@ impl Recursors {
     /// Returns the first usable reply from the recursors, like `ask`. If the concurrency limit is reached, sends no
     /// query and returns `None`.
     pub(super) async fn try_ask(&self, config: &DnsConfig, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
-        let _permit = self.permit()?;
+        let _permit = self.try_acquire_recursion_permit()?;
         self.ask(config, request, transport).await
     }
 
@@ -167,10 +167,14 @@ fn address_type(request: &[u8]) -> RecordType {
 }
 
 /// Acquires a permit for the step `next`, or returns `None` at the concurrency limit.
-pub(super) fn permit(recursors: &Recursors, responder: &Responder, next: &NextStep) -> Option<OwnedSemaphorePermit> {
+pub(super) fn try_acquire_permit_for_step(
+    recursors: &Recursors,
+    responder: &Responder,
+    next: &NextStep,
+) -> Option<OwnedSemaphorePermit> {
     match next {
         NextStep::QueryServers { .. } => responder.catalog_forwarder()?.try_acquire_permit(),
-        _ => recursors.permit(),
+        _ => recursors.try_acquire_recursion_permit(),
     }
 }
 
@@ -211,7 +215,7 @@ async fn run_step(
             }
         }
         NextStep::Remote { datacenter } => {
-            if let Some(remote) = responder.remote() {
+            if let Some(remote) = responder.remote_resolver() {
                 let servers = remote.servers(datacenter, reply.clone().into());
                 // Fall back to SERVFAIL, because resolvers would cache NXDOMAIN for a datacenter that is only
                 // unreachable.

@@ -88,7 +88,7 @@ impl RecursorAddresses {
 
     /// Starts a background lookup of a recursor, if a lookup is due and no other lookup of that recursor is in flight.
     fn refresh(&self, recursor: &Recursor, place: &Arc<RecursorEntry>) {
-        if !place.known.lock().is_due(self.env.now()) {
+        if !place.known.lock().is_lookup_due(self.env.now()) {
             return;
         }
         let Ok(turn) = Arc::clone(&place.lookup).try_acquire_owned() else { return };

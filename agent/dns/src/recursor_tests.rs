@@ -10,13 +10,13 @@ use agent_runtime::env::{BoxFuture, Datagrams, ListenAddress, Listener, Network,
 use hickory_proto::op::{Message, MessageType};
 use hickory_proto::rr::rdata::{A, AAAA, CNAME};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
-use real::cases::dns::{describe, encode_question};
+use real::cases::dns::{encode_question, format_reply};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
 
 use super::recursor_addresses::RecursorAddresses;
-use super::tests::{World, query_udp};
+use super::tests::{TestCatalog, query_udp};
 use super::*;
 
 /// A CDN-style CNAME chain, longer than the 3 answers allowed without EDNS.
@@ -100,7 +100,7 @@ fn build_zone_reply(zone: &[String], request: &[u8]) -> Vec<u8> {
 }
 
 /// The real network, with host names resolved from a table.
-struct Hosts {
+struct HostTableNetwork {
     network: Arc<dyn Network>,
     table: Mutex<BTreeMap<String, Vec<SocketAddr>>>,
     /// The DNS server to query for names that are not in the table. The lookup fails regardless of that server's
@@ -108,11 +108,12 @@ struct Hosts {
     name_server: OnceLock<SocketAddr>,
 }
 
-impl Hosts {
+impl HostTableNetwork {
     /// Returns an environment that resolves names from an initially empty table.
-    fn env() -> (Env, Arc<Hosts>) {
+    fn env() -> (Env, Arc<HostTableNetwork>) {
         let real = Env::real();
-        let hosts = Arc::new(Hosts { network: real.network, table: Mutex::default(), name_server: OnceLock::new() });
+        let hosts =
+            Arc::new(HostTableNetwork { network: real.network, table: Mutex::default(), name_server: OnceLock::new() });
         (Env::new(real.clock, real.random, Arc::clone(&hosts) as Arc<dyn Network>), hosts)
     }
 
@@ -121,7 +122,7 @@ impl Hosts {
     }
 }
 
-impl Network for Hosts {
+impl Network for HostTableNetwork {
     fn listen<'a>(&'a self, address: &'a ListenAddress) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
         self.network.listen(address)
     }
@@ -150,7 +151,7 @@ fn recursor_by_name(host: &str) -> Recursor {
 }
 
 /// Starts a DNS server with these recursors, and returns it with its address.
-async fn start_dns_with_recursors(world: &World, env: Env, recursors: Vec<Recursor>) -> (DnsServer, SocketAddr) {
+async fn start_dns_with_recursors(world: &TestCatalog, env: Env, recursors: Vec<Recursor>) -> (DnsServer, SocketAddr) {
     // The timeout is long, so that it does not expire on a busy machine.
     let config = DnsConfig { recursors, recursor_timeout_ms: 600_000, ..world.config.clone() };
     let server = start(DnsOptions { config, env, ..world.options() }).await.expect("a free port");
@@ -159,7 +160,7 @@ async fn start_dns_with_recursors(world: &World, env: Env, recursors: Vec<Recurs
 }
 
 async fn ask(address: SocketAddr, question: &str) -> Vec<String> {
-    describe(&query_udp(address, &encode_question(question)).await, false)
+    format_reply(&query_udp(address, &encode_question(question)).await, false)
 }
 
 /// Advances tokio's clock.
@@ -176,7 +177,7 @@ const SERVFAIL_ANSWER: [&str; 1] = ["SERVFAIL ra"];
 #[tokio::test]
 async fn a_service_with_an_external_name_resolves_through_its_cname_chain() {
     let outside = MockZoneServer::serve(&CNAME_CHAIN_ZONE).await;
-    let mut world = World::default();
+    let mut world = TestCatalog::default();
     world.register(r#"{"Node":"news","Address":"www.news.test","Service":{"Service":"paper","Port":80}}"#);
     let (_server, address) = start_dns_with_recursors(&world, Env::real(), vec![outside.address.into()]).await;
 
@@ -204,7 +205,7 @@ async fn a_chain_that_does_not_fit_a_datagram_is_fetched_over_tcp() {
         format!("{third} A 198.51.100.9"),
     ];
     let outside = MockZoneServer::serve(&zone.each_ref().map(String::as_str)).await;
-    let mut world = World::default();
+    let mut world = TestCatalog::default();
     world.register(r#"{"Node":"n","Address":"db.test","Service":{"Service":"db","Port":80}}"#);
     let (_server, address) = start_dns_with_recursors(&world, Env::real(), vec![outside.address.into()]).await;
 
@@ -216,10 +217,11 @@ async fn a_chain_that_does_not_fit_a_datagram_is_fetched_over_tcp() {
 
 #[tokio::test]
 async fn a_recursor_name_is_resolved_again_after_its_address_changes() {
-    let (env, hosts) = Hosts::env();
+    let (env, hosts) = HostTableNetwork::env();
     let first = MockZoneServer::serve(&CNAME_CHAIN_ZONE).await;
     hosts.set("dns.test", &[first.address]);
-    let (_server, address) = start_dns_with_recursors(&World::default(), env, vec![recursor_by_name("dns.test")]).await;
+    let (_server, address) =
+        start_dns_with_recursors(&TestCatalog::default(), env, vec![recursor_by_name("dns.test")]).await;
     assert_eq!(ask(address, QUESTION).await, RESOLVED_ANSWER);
 
     drop(first);
@@ -232,9 +234,10 @@ async fn a_recursor_name_is_resolved_again_after_its_address_changes() {
 
 #[tokio::test]
 async fn an_unresolvable_recursor_does_not_block_startup_and_resolves_later() {
-    let (env, hosts) = Hosts::env();
+    let (env, hosts) = HostTableNetwork::env();
     let outside = MockZoneServer::serve(&CNAME_CHAIN_ZONE).await;
-    let (_server, address) = start_dns_with_recursors(&World::default(), env, vec![recursor_by_name("dns.test")]).await;
+    let (_server, address) =
+        start_dns_with_recursors(&TestCatalog::default(), env, vec![recursor_by_name("dns.test")]).await;
     assert_eq!(ask(address, QUESTION).await, SERVFAIL_ANSWER);
 
     hosts.set("dns.test", &[outside.address]);
@@ -245,11 +248,14 @@ async fn an_unresolvable_recursor_does_not_block_startup_and_resolves_later() {
 
 #[tokio::test]
 async fn recursor_lookup_does_not_deadlock_when_the_agent_is_the_host_resolver() {
-    let (env, hosts) = Hosts::env();
+    let (env, hosts) = HostTableNetwork::env();
     let outside = MockZoneServer::serve(&CNAME_CHAIN_ZONE).await;
-    let (_server, address) =
-        start_dns_with_recursors(&World::default(), env, vec![recursor_by_name("dns.test"), outside.address.into()])
-            .await;
+    let (_server, address) = start_dns_with_recursors(
+        &TestCatalog::default(),
+        env,
+        vec![recursor_by_name("dns.test"), outside.address.into()],
+    )
+    .await;
     hosts.name_server.set(address).expect("it is set once");
     advance_clock(Duration::from_secs(1)).await;
 
@@ -260,7 +266,7 @@ async fn recursor_lookup_does_not_deadlock_when_the_agent_is_the_host_resolver()
 
 #[tokio::test]
 async fn a_recursor_that_points_to_this_agent_is_ignored() {
-    let (env, hosts) = Hosts::env();
+    let (env, hosts) = HostTableNetwork::env();
     let own: SocketAddr = ([0, 0, 0, 0], 53).into();
     let other: SocketAddr = ([192, 0, 2, 1], 53).into();
     hosts.set("both.test", &[([127, 0, 0, 1], 53).into(), other]);

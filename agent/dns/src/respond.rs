@@ -280,14 +280,14 @@ pub(super) fn write_servfail(bytes: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-enum Catalog {
+enum CatalogLocation {
     Here(Arc<Store>),
     AtServers(Box<Forwarder>),
 }
 
 /// Answers requests using the running agent's state and policy.
 pub(super) struct Responder {
-    catalog: Catalog,
+    catalog: CatalogLocation,
     remote: Option<Arc<dyn RemoteResolver>>,
     leader: Option<(Arc<LeaderDns>, Forwarder)>,
     config: Arc<ArcSwap<DnsConfig>>,
@@ -308,8 +308,8 @@ impl Responder {
         access: Arc<AccessControl>,
     ) -> Self {
         let (catalog, remote, leader) = match source {
-            Source::Here { store, remote, leader } => (Catalog::Here(store), remote, leader),
-            Source::Servers(servers) => (Catalog::AtServers(Box::new(Forwarder::new(servers))), None, None),
+            Source::Here { store, remote, leader } => (CatalogLocation::Here(store), remote, leader),
+            Source::Servers(servers) => (CatalogLocation::AtServers(Box::new(Forwarder::new(servers))), None, None),
         };
         let leader = leader.map(|leader| (Arc::clone(&leader), Forwarder::new(leader)));
         let nothing_resolved = BTreeMap::new();
@@ -331,7 +331,7 @@ impl Responder {
     ) -> NextStep {
         let needs_catalog =
             |request: Request| parse(&request.name, request.kind, &self.config.load()) != Question::Foreign;
-        if let Catalog::Here(store) = &self.catalog
+        if let CatalogLocation::Here(store) = &self.catalog
             && self.access.settings.enabled
             && self.access.dns_tokens_need_resolving(store, &self.access.token(TokenUse::Dns))
             && packet::decode(bytes).is_ok_and(needs_catalog)
@@ -348,7 +348,7 @@ impl Responder {
 
     /// Performs the [`NextStep::Authorize`] step.
     pub(super) async fn authorize(&self, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) -> NextStep {
-        if let Catalog::Here(store) = &self.catalog {
+        if let CatalogLocation::Here(store) = &self.catalog {
             self.access.resolve_dns_tokens(store, &self.access.token(TokenUse::Dns)).await;
         }
         self.respond_after_authorization(bytes, transport, None, out)
@@ -356,7 +356,7 @@ impl Responder {
 
     /// Whether the DNS token could not be resolved at the primary datacenter, and the down policy grants nothing. The
     /// answer must not be NXDOMAIN in that case.
-    fn lacks_token(&self, store: &Store) -> bool {
+    fn is_dns_token_unresolved(&self, store: &Store) -> bool {
         self.access.settings.token_resolution_datacenter().is_some()
             && self.dns_token_permissions(store).is_some_and(|token| token.is_unresolved())
     }
@@ -371,14 +371,14 @@ impl Responder {
         let started = tokio::time::Instant::now();
         let seed = self.env.random.u64();
         let responded = match &self.catalog {
-            Catalog::Here(store) if !store.is_ready() || self.lacks_token(store) => {
+            CatalogLocation::Here(store) if !store.is_ready() || self.is_dns_token_unresolved(store) => {
                 let has_substitute = self.leader.as_ref().is_some_and(|(leader, _)| (leader.substitute)().is_some());
                 let respond = if has_substitute { respond_or_defer_to_servers } else { respond_without_catalog };
                 self.with_view(&State::default(), None, seed, &self.nothing_resolved, |view, _| {
                     respond(view, bytes, transport, out)
                 })
             }
-            Catalog::Here(store) => {
+            CatalogLocation::Here(store) => {
                 let rights = self.dns_token_permissions(store);
                 let rights = rights.as_deref();
                 self.with_view(&store.snapshot(), rights, seed, &self.nothing_resolved, |view, config| {
@@ -389,7 +389,7 @@ impl Responder {
                     }
                 })
             }
-            Catalog::AtServers(asking) => {
+            CatalogLocation::AtServers(asking) => {
                 let contents = asking.servers.current_view(bytes, &self.config.load());
                 let local = contents.as_ref().and_then(|contents| contents.instances());
                 let state = local.map_or(&asking.nothing, |local| &local.state);
@@ -407,7 +407,9 @@ impl Responder {
             self.record_query_duration(responded.asked, started);
         }
         match responded.next {
-            NextStep::Remote { datacenter } if !self.remote().is_some_and(|remote| remote.knows(&datacenter)) => {
+            NextStep::Remote { datacenter }
+                if !self.remote_resolver().is_some_and(|remote| remote.knows(&datacenter)) =>
+            {
                 NextStep::Send
             }
             NextStep::Failover(_) if self.remote.is_none() => NextStep::Send,
@@ -416,13 +418,13 @@ impl Responder {
     }
 
     /// The resolver for other datacenters, which only servers have.
-    pub(super) fn remote(&self) -> Option<&dyn RemoteResolver> {
+    pub(super) fn remote_resolver(&self) -> Option<&dyn RemoteResolver> {
         self.remote.as_deref()
     }
 
     /// Runs a prepared query in its failover datacenters, and responds with their results, if any.
     pub(super) async fn fail_over(&self, query: Box<Query>, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) {
-        let (Catalog::Here(store), Some(remote)) = (&self.catalog, &self.remote) else { return };
+        let (CatalogLocation::Here(store), Some(remote)) = (&self.catalog, &self.remote) else { return };
         let token = self.access.token(TokenUse::Dns);
         let Some(found) = remote.execute(Query::clone(&query), token.to_string()).await else { return };
         let seed = self.env.random.u64();
@@ -445,8 +447,8 @@ impl Responder {
     /// Returns the forwarder for catalog questions that cannot be answered locally.
     pub(super) fn catalog_forwarder(&self) -> Option<&Forwarder> {
         match &self.catalog {
-            Catalog::Here(_) => self.leader.as_ref().map(|(_, forwarder)| forwarder),
-            Catalog::AtServers(asking) => Some(asking),
+            CatalogLocation::Here(_) => self.leader.as_ref().map(|(_, forwarder)| forwarder),
+            CatalogLocation::AtServers(asking) => Some(asking),
         }
     }
 
@@ -460,7 +462,7 @@ impl Responder {
         out: &mut Vec<u8>,
     ) {
         // Recursion runs only once per request, so any remaining names stay unresolved.
-        if let Catalog::Here(store) = &self.catalog {
+        if let CatalogLocation::Here(store) = &self.catalog {
             let rights = self.dns_token_permissions(store);
             self.with_view(&store.snapshot(), rights.as_deref(), seed, resolved, |view, _| {
                 respond(view, bytes, transport, out)

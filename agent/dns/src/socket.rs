@@ -73,20 +73,20 @@ impl Socket {
     /// Sends a reply. Send errors are ignored, since any datagram may be lost.
     pub(super) async fn send(&self, reply: &[u8], to: ReplyAddress) {
         let Some(asked) = to.asked else {
-            if is_busy(&self.udp.try_send_to(reply, to.client)) {
+            if would_block(&self.udp.try_send_to(reply, to.client)) {
                 let _ = self.udp.send_to(reply, to.client).await;
             }
             return;
         };
-        let from = asked.source();
+        let from = asked.to_reply_source();
         let send = || send(&self.udp, reply, to.client, &from);
-        if is_busy(&self.udp.try_io(Interest::WRITABLE, send)) {
+        if would_block(&self.udp.try_io(Interest::WRITABLE, send)) {
             let _ = self.udp.async_io(Interest::WRITABLE, send).await;
         }
     }
 }
 
-fn is_busy(sent: &io::Result<usize>) -> bool {
+fn would_block(sent: &io::Result<usize>) -> bool {
     sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
 }
 
@@ -127,7 +127,7 @@ fn to_socket_addr(found: &SockaddrStorage) -> Option<SocketAddr> {
 impl QueriedAddress {
     /// Returns the packet info for the reply. The interface index is cleared so that routing selects the outgoing
     /// interface, except for link-local addresses, which require their interface index.
-    fn source(self) -> QueriedAddress {
+    fn to_reply_source(self) -> QueriedAddress {
         match self {
             // For a broadcast query, the source is the interface's own address.
             QueriedAddress::V4(info) => QueriedAddress::V4(in_pktinfo { ipi_ifindex: 0, ..info }),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use agent_core::dns::MESSAGE_BYTES_MAX;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::recursor::{Recursors, complete_response, permit};
+use super::recursor::{Recursors, complete_response, try_acquire_permit_for_step};
 use super::respond::{NextStep, Responder, Transport};
 
 /// The timeout for an idle connection, and for reading or writing one message.
@@ -30,7 +30,7 @@ impl StreamHandler {
             NextStep::Drop => return false,
             NextStep::Send => {}
             _ => {
-                if let Some(_permit) = permit(recursors, responder, &next) {
+                if let Some(_permit) = try_acquire_permit_for_step(recursors, responder, &next) {
                     complete_response(recursors, responder, request, Transport::Tcp, next, reply).await;
                 }
             }

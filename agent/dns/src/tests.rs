@@ -9,7 +9,7 @@ use agent_core::state::{Proposal, State, apply};
 use agent_endpoints::catalog::body::decode_register;
 use agent_runtime::telemetry::Naming;
 use real::cases;
-use real::cases::dns::{describe, encode_question};
+use real::cases::dns::{encode_question, format_reply};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 
@@ -21,8 +21,8 @@ use super::*;
 fn answers_to_recorded_questions_match_consul() {
     for file in cases::case_files("dns", "txt") {
         let case = std::fs::read_to_string(&file).expect("the case is readable");
-        let config = cases::dns::config(&case).map(load_dns_config).unwrap_or_default();
-        let answered = cases::dns::with_actual_answers(&case, &mut World { config, ..World::default() });
+        let config = cases::dns::required_dns_config(&case).map(load_dns_config).unwrap_or_default();
+        let answered = cases::dns::with_actual_answers(&case, &mut TestCatalog { config, ..TestCatalog::default() });
         let differences = cases::dns::differences(&case, &answered);
         assert!(differences.is_empty(), "{}:\n{differences}", file.display());
     }
@@ -30,7 +30,7 @@ fn answers_to_recorded_questions_match_consul() {
 
 #[test]
 fn ns_and_soa_answers_list_the_servers() {
-    let mut world = World::default();
+    let mut world = TestCatalog::default();
     world.register(r#"{"Node":"foo","Address":"127.0.0.1","Service":{"ID":"consul","Service":"consul","Port":8300}}"#);
     let servers = ["additional foo.node.dc1.consul. 0 A 127.0.0.1", "answer consul. 0 NS foo.node.dc1.consul."];
     assert_eq!(world.ask("consul NS"), [&["NOERROR aa"], &servers[..]].concat());
@@ -47,7 +47,7 @@ fn ns_and_soa_answers_list_the_servers() {
 
 #[test]
 fn alt_domain_srv_targets_use_the_primary_domain() {
-    let mut world = World::default();
+    let mut world = TestCatalog::default();
     world.config.alt_domain = "alt.example".to_owned();
     world.register(r#"{"Node":"n1","Address":"10.1.0.1","Service":{"Service":"web","Port":80}}"#);
     assert_eq!(
@@ -62,7 +62,7 @@ fn alt_domain_srv_targets_use_the_primary_domain() {
 
 #[test]
 fn alt_domain_negative_answers_have_an_alt_domain_soa() {
-    let mut world = World::default();
+    let mut world = TestCatalog::default();
     world.config.alt_domain = "alt.example".to_owned();
     world.register(r#"{"Node":"n1","Address":"10.1.0.1","Service":{"Service":"web","Port":80}}"#);
     let soa = "SOA ns.consul. hostmaster.consul. * 3600 600 86400 0";
@@ -71,13 +71,13 @@ fn alt_domain_negative_answers_have_an_alt_domain_soa() {
         assert_eq!(world.ask(question), expected, "{question}");
         let mut out = Vec::new();
         if Cache::new().answer(
-            &world.context(&BTreeMap::new()),
+            &world.dns_view(&BTreeMap::new()),
             &Arc::default(),
             None,
             &encode_question(question),
             &mut out,
         ) {
-            assert_eq!(describe(&out, false), expected, "{question}");
+            assert_eq!(format_reply(&out, false), expected, "{question}");
         }
     }
     assert_eq!(world.ask("alt.example SOA"), ["NOERROR aa".to_owned(), format!("answer alt.example. 0 {soa}")]);
@@ -105,8 +105,8 @@ fn invalid_queries_are_rejected_or_dropped() {
         ([header(0x1900, one), question.to_vec()].concat(), Some("12349904")),
     ] {
         let mut reply = Vec::new();
-        let world = World::default();
-        let next = respond(world.context(&BTreeMap::new()), &packet, Transport::Udp, &mut reply).next;
+        let world = TestCatalog::default();
+        let next = respond(world.dns_view(&BTreeMap::new()), &packet, Transport::Udp, &mut reply).next;
         let head: String = reply.iter().take(4).map(|byte| format!("{byte:02x}")).collect();
         match expected {
             None => assert!(matches!(next, NextStep::Drop), "{packet:?}"),
@@ -117,7 +117,7 @@ fn invalid_queries_are_rejected_or_dropped() {
 
 #[test]
 fn damaged_packets_are_answered_or_dropped() {
-    let mut world = World::default();
+    let mut world = TestCatalog::default();
     world.config.recursors = vec![([127, 0, 0, 1], 53).into()];
     world.register(r#"{"Node":"n1","Address":"10.1.0.1","NodeMeta":{"k":"v"},"Service":{"Service":"web","Port":80}}"#);
     let (nothing, empty) = (BTreeMap::new(), State::default());
@@ -133,7 +133,7 @@ fn damaged_packets_are_answered_or_dropped() {
                 damaged[at] = (random >> 56) as u8;
                 damaged.truncate(damaged.len() - usize::from(random >> 60 == 0));
             }
-            let view = world.context(&nothing);
+            let view = world.dns_view(&nothing);
             let (mut reply, mut relayed) = (Vec::new(), Vec::new());
             let next = respond(view, &damaged, Transport::Udp, &mut reply).next;
             let relayed_next =
@@ -150,7 +150,7 @@ fn damaged_packets_are_answered_or_dropped() {
 
 #[test]
 fn oversized_node_metadata_is_omitted_from_udp_answers() {
-    let mut world = World::default();
+    let mut world = TestCatalog::default();
     let meta: Vec<String> = (0..20).map(|at| format!(r#""key-{at}":"{}""#, "x".repeat(100))).collect();
     world.register(&format!(r#"{{"Node":"n1","Address":"10.1.0.1","NodeMeta":{{{}}}}}"#, meta.join(",")));
     assert_eq!(world.ask("n1.node.consul A"), ["NOERROR aa", "answer n1.node.consul. 0 A 10.1.0.1"]);
@@ -160,13 +160,13 @@ fn oversized_node_metadata_is_omitted_from_udp_answers() {
 
 #[tokio::test]
 async fn udp_and_tcp_are_served_on_the_same_port() {
-    let mut world = World::default();
+    let mut world = TestCatalog::default();
     world.register(r#"{"Node":"n1","Address":"10.1.0.1"}"#);
     let server = world.start().await;
     let address = server.addresses()[0];
     let question = encode_question("n1.node.consul A");
     assert_eq!(
-        describe(&query_udp(address, &question).await, false),
+        format_reply(&query_udp(address, &question).await, false),
         ["NOERROR aa", "answer n1.node.consul. 0 A 10.1.0.1"]
     );
 
@@ -177,7 +177,7 @@ async fn udp_and_tcp_are_served_on_the_same_port() {
         let length = stream.read_u16().await.expect("a reply");
         let mut reply = vec![0; usize::from(length)];
         stream.read_exact(&mut reply).await.expect("a whole reply");
-        assert_eq!(describe(&reply, false).len(), 2);
+        assert_eq!(format_reply(&reply, false).len(), 2);
     }
     server.shutdown().await;
     assert!(TcpStream::connect(address).await.is_err());
@@ -185,7 +185,7 @@ async fn udp_and_tcp_are_served_on_the_same_port() {
 
 #[tokio::test]
 async fn a_reply_is_sent_from_the_queried_address() {
-    let mut world = World::default();
+    let mut world = TestCatalog::default();
     world.register(r#"{"Node":"n1","Address":"10.1.0.1"}"#);
     for (listening, client, asked) in [
         ("0.0.0.0:0", "127.0.0.1:0", "127.0.0.2"),
@@ -205,13 +205,13 @@ async fn a_reply_is_sent_from_the_queried_address() {
         let mut reply = [0; 512];
         let received = tokio::time::timeout(Duration::from_secs(10), socket.recv(&mut reply)).await;
         let length = received.unwrap_or_else(|_| panic!("no answer from {asked} at {listening}")).expect("a reply");
-        assert_eq!(describe(&reply[..length], false)[1], "answer n1.node.consul. 0 A 10.1.0.1");
+        assert_eq!(format_reply(&reply[..length], false)[1], "answer n1.node.consul. 0 A 10.1.0.1");
     }
 }
 
 #[tokio::test]
 async fn a_second_dns_server_cannot_bind_the_same_address() {
-    let world = World::default();
+    let world = TestCatalog::default();
     let first = world.start().await;
     let options = DnsOptions { addresses: first.addresses().to_vec(), ..world.options() };
     let error = start(options).await.err().expect("the address is taken");
@@ -222,7 +222,7 @@ async fn a_second_dns_server_cannot_bind_the_same_address() {
 async fn external_names_and_cnames_resolve_via_the_first_working_recursor() {
     let refusing = start_mock_recursor(5).await;
     let knowing = start_mock_recursor(0).await;
-    let mut world = World::default();
+    let mut world = TestCatalog::default();
     world.config.recursors = vec![refusing, knowing];
     world.register(
         r#"{"Node":"n1","Address":"10.1.0.1","Service":{"Service":"db","Port":1,"Address":"db.example.com"}}"#,
@@ -230,32 +230,32 @@ async fn external_names_and_cnames_resolve_via_the_first_working_recursor() {
     let server = world.start().await;
     let address = server.addresses()[0];
     assert_eq!(
-        describe(&query_udp(address, &encode_question("example.org A")).await, false),
+        format_reply(&query_udp(address, &encode_question("example.org A")).await, false),
         ["NOERROR ra", "answer example.org. 60 A 5.6.7.8"]
     );
     assert_eq!(
-        describe(&query_udp(address, &encode_question("db.service.consul A")).await, false),
+        format_reply(&query_udp(address, &encode_question("db.service.consul A")).await, false),
         ["NOERROR aa ra", "answer db.example.com. 0 A 5.6.7.8", "answer db.service.consul. 0 CNAME db.example.com.",]
     );
 }
 
 #[tokio::test]
 async fn a_query_returns_servfail_if_all_recursors_fail() {
-    let mut world = World::default();
+    let mut world = TestCatalog::default();
     world.config.recursors = vec![start_mock_recursor(2).await];
     let server = world.start().await;
     let reply = query_udp(server.addresses()[0], &encode_question("example.org A")).await;
-    assert_eq!(describe(&reply, false), ["SERVFAIL ra"]);
+    assert_eq!(format_reply(&reply, false), ["SERVFAIL ra"]);
 }
 
 #[tokio::test]
 async fn a_policy_change_applies_immediately() {
-    let mut world = World::default();
+    let mut world = TestCatalog::default();
     world.register(r#"{"Node":"n1","Address":"10.1.0.1"}"#);
     let server = world.start().await;
     server.reconfigure(DnsConfig { node_ttl_s: 30, ..DnsConfig::default() });
     let reply = query_udp(server.addresses()[0], &encode_question("n1.node.consul A")).await;
-    assert_eq!(describe(&reply, false), ["NOERROR aa", "answer n1.node.consul. 30 A 10.1.0.1"]);
+    assert_eq!(format_reply(&reply, false), ["NOERROR aa", "answer n1.node.consul. 30 A 10.1.0.1"]);
 }
 
 #[test]
@@ -300,12 +300,12 @@ pub(super) async fn query_udp(address: SocketAddr, question: &[u8]) -> Vec<u8> {
 
 /// A catalog and a policy.
 #[derive(Default)]
-pub(super) struct World {
+pub(super) struct TestCatalog {
     pub(super) state: State,
     pub(super) config: DnsConfig,
 }
 
-impl World {
+impl TestCatalog {
     pub(super) fn register(&mut self, json: &str) {
         let body = serde_json::from_str(json).expect("the case is JSON");
         let command = decode_register(&body).expect("the case registers").command;
@@ -313,7 +313,7 @@ impl World {
         apply(&mut self.state, index, &Proposal { id: u128::from(index), now_ms: 0, command });
     }
 
-    pub(super) fn context<'a>(&'a self, resolved: &'a BTreeMap<String, Vec<Record>>) -> View<'a> {
+    pub(super) fn dns_view<'a>(&'a self, resolved: &'a BTreeMap<String, Vec<Record>>) -> View<'a> {
         View { state: &self.state, config: &self.config, datacenter: "dc1", unix_s: 7, seed: 1, resolved, rights: None }
     }
 
@@ -340,15 +340,15 @@ impl World {
     }
 }
 
-impl cases::dns::DnsTarget for World {
+impl cases::dns::DnsTarget for TestCatalog {
     fn register(&mut self, json: &str) {
-        World::register(self, json);
+        TestCatalog::register(self, json);
     }
 
     fn ask(&mut self, packet: &[u8], tcp: bool) -> Vec<u8> {
         let transport = if tcp { Transport::Tcp } else { Transport::Udp };
         let mut reply = Vec::new();
-        respond(self.context(&BTreeMap::new()), packet, transport, &mut reply);
+        respond(self.dns_view(&BTreeMap::new()), packet, transport, &mut reply);
         reply
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 
 use super::cache::Cache;
-use super::recursor::{Recursors, complete_response, permit};
+use super::recursor::{Recursors, complete_response, try_acquire_permit_for_step};
 use super::respond::{NextStep, Responder, Transport};
 use super::socket::Socket;
 use agent_core::dns::MESSAGE_BYTES_MAX;
@@ -36,7 +36,7 @@ pub(super) async fn serve(socket: Socket, responder: Arc<Responder>, recursors: 
                 NextStep::Drop => {}
                 NextStep::Send => socket.send(&reply, asker).await,
                 next => {
-                    match permit(&recursors, &responder, &next) {
+                    match try_acquire_permit_for_step(&recursors, &responder, &next) {
                         Some(permit) => {
                             while waiting.try_join_next().is_some() {}
                             let (socket, responder, recursors) = (socket.clone(), responder.clone(), recursors.clone());

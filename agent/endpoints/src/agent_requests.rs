@@ -41,7 +41,7 @@ pub struct AgentRequests {
 
 impl AgentRequests {
     /// Counts a request against `limits.request_limits`.
-    fn admit(&self, budget: RateLimitKind) -> Result<(), String> {
+    fn admit_request(&self, budget: RateLimitKind) -> Result<(), String> {
         let api = &self.api;
         // Reject the request during a disk fault. The error makes the client agent try another server.
         if api.consensus.leader_during_disk_fault().is_some() {
@@ -92,9 +92,11 @@ impl RpcHandlers for AgentRequests {
         head: CatalogHead,
         payload: Bytes,
     ) -> BoxFuture<'static, Result<Vec<u8>, String>> {
-        if let Err(error) =
-            self.admit(if matches!(head, CatalogHead::Write) { RateLimitKind::Write } else { RateLimitKind::Read })
-        {
+        if let Err(error) = self.admit_request(if matches!(head, CatalogHead::Write) {
+            RateLimitKind::Write
+        } else {
+            RateLimitKind::Read
+        }) {
             return Box::pin(std::future::ready(Err(error)));
         }
         let (catalog, who, token) = (Arc::clone(&self.catalog), who.cloned(), token.to_owned());
@@ -104,7 +106,9 @@ impl RpcHandlers for AgentRequests {
 
     fn enroll(&self, request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
         let api = Arc::clone(&self.api);
-        Box::pin(async move { enrollment::answer(&api, &request).await.map_err(|error| error.to_string()) })
+        Box::pin(
+            async move { enrollment::handle_enroll_request(&api, &request).await.map_err(|error| error.to_string()) },
+        )
     }
 
     fn dns_remote(
@@ -149,7 +153,7 @@ impl RpcHandlers for AgentRequests {
         to: ProxyAddress<'_>,
     ) -> BoxFuture<'static, Result<Box<dyn Stream>, String>> {
         let (api, to) = (Arc::clone(&self.api), to.into_owned());
-        Box::pin(async move { crate::mesh::proxy::open(api, peer, &to).await })
+        Box::pin(async move { crate::mesh::proxy::open_inbound_tunnel(api, peer, &to).await })
     }
 
     fn tunnel(&self, place: TunnelTarget, to: ProxyAddress<'_>) -> BoxFuture<'static, Result<Box<dyn Stream>, String>> {
@@ -159,7 +163,7 @@ impl RpcHandlers for AgentRequests {
                 TunnelTarget::Datacenter(name) => RemoteTarget::Datacenter(name),
                 TunnelTarget::Peer(name) => RemoteTarget::Peer(name),
             };
-            crate::mesh::proxy::open_remote(&api, far, &to).await
+            crate::mesh::proxy::open_outbound_tunnel(&api, far, &to).await
         })
     }
 
@@ -180,7 +184,7 @@ impl RpcHandlers for AgentRequests {
     }
 
     fn dns(&self, token: &str, head: &DnsHead, packet: &[u8]) -> Result<DnsAnswer, String> {
-        self.admit(RateLimitKind::Read)?;
+        self.admit_request(RateLimitKind::Read)?;
         self.dns.answer(token, head, packet, false)
     }
 

@@ -36,7 +36,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use tokio::sync::{mpsc, watch};
 
 use super::snapshot::status::BackupStatus;
-use super::stream::shared::NextEvents;
+use super::stream::shared::PendingEvents;
 use super::subscription::Subscriptions;
 use super::ui::sessions::Sessions;
 use super::{BodyCache, Limits, ListCache};
@@ -124,7 +124,7 @@ pub struct AgentApi {
     /// The login sessions of the web UI.
     pub sessions: Sessions,
     /// The pending events that streams share.
-    pub next_events: NextEvents,
+    pub next_events: PendingEvents,
     /// The views of remote data, and the subscriptions of other agents.
     pub subscriptions: Subscriptions,
     /// The outcome of scheduled backups, if they are configured.

@@ -142,7 +142,7 @@ impl ServerApi {
         if response.status != StatusCode::OK {
             return is_unknown_token(&response).then_some(Err(UnknownToken));
         }
-        let token = postcard::from_bytes::<Option<ResolvedToken>>(response.whole()).ok()?;
+        let token = postcard::from_bytes::<Option<ResolvedToken>>(response.body_bytes()).ok()?;
         Some(Ok(token.map(Arc::new)))
     }
 }
@@ -170,7 +170,7 @@ impl ClientApi {
             .await;
         let lookup = match answered {
             Ok(response) if response.status == StatusCode::OK => {
-                match postcard::from_bytes::<Option<ResolvedToken>>(response.whole()) {
+                match postcard::from_bytes::<Option<ResolvedToken>>(response.body_bytes()) {
                     Ok(None) => return Ok(None),
                     Ok(Some(token)) if token.is_from_down_policy() => Lookup::Unreachable,
                     Ok(Some(token)) => Lookup::Found(Arc::new(token)),
@@ -291,7 +291,7 @@ fn forward_error_to_api_error(failure: &ForwardError) -> ApiError {
 /// Whether the response to a request may be cached. Requests with `since` are not cached, because they are never
 /// repeated.
 fn is_cacheable(request: &Request) -> bool {
-    !request.has("since")
+    !request.has_parameter("since")
 }
 
 fn accepts_stale(options: Option<&ReadOptions>) -> bool {
@@ -304,7 +304,7 @@ fn server_specific_rejection(response: &Response) -> Option<Rejection> {
 }
 
 fn classify_rejection(response: &Response) -> Option<Rejection> {
-    (!response.status.is_success()).then(|| Rejection::classify(response.status.as_u16(), response.whole()))
+    (!response.status.is_success()).then(|| Rejection::classify(response.status.as_u16(), response.body_bytes()))
 }
 
 /// Returns the retry policy of a request. A query that accepts a cached response does not wait for unreachable servers,
@@ -373,7 +373,7 @@ mod tests {
 
     fn response_with_index(index: u64) -> Response {
         let mut response = Response::text(StatusCode::OK, "value");
-        response.header(&names::INDEX, index.into());
+        response.set_static_header(&names::INDEX, index.into());
         response
     }
 
@@ -389,7 +389,7 @@ mod tests {
         let response = seen.into_response_with_age(age_ms);
 
         let header = |name: &str| response.headers[name].to_str().expect("text").to_owned();
-        assert_eq!(response.whole(), b"value");
+        assert_eq!(response.body_bytes(), b"value");
         assert_eq!((header("x-consul-lastcontact"), header("age")), ("2500".into(), "2".into()));
         assert_eq!((header("x-consul-knownleader"), header("x-consul-index")), ("false".into(), "5".into()));
         assert!(servers.seen.cached_response(&question_of(&request("/v1/kv/b?stale"))).is_none());
@@ -400,7 +400,7 @@ mod tests {
         let servers = no_servers();
         for (expires_ms, is_served) in [(1, false), (u64::MAX, true)] {
             let mut response = response_with_index(5);
-            response.header(&names::TOKEN_EXPIRES, expires_ms.into());
+            response.set_static_header(&names::TOKEN_EXPIRES, expires_ms.into());
             servers.seen.cache_response("question", &response);
             assert_eq!(servers.seen.cached_response("question").is_some(), is_served);
         }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_api::definition::{Fields, Source};
-use agent_core::state::tables::fold;
+use agent_core::state::tables::fold_case;
 use agent_gossip::Gossip;
 use agent_gossip::coordinate::{Coordinate, DIMENSIONS};
 use agent_http::message::authorize::{Access, Resource};
@@ -25,9 +25,11 @@ use super::routes::{Route, ServingLocation, route};
 use super::view::CoordinateView;
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(GET "/v1/coordinate/datacenters" => datacenters).with_reach(ServingLocation::Here).allow_without_token(),
-    route!(GET "/v1/coordinate/nodes" => nodes),
-    route!(GET "/v1/coordinate/node/" => node),
+    route!(GET "/v1/coordinate/datacenters" => list_datacenter_coordinates)
+        .with_serving_location(ServingLocation::Here)
+        .allow_without_token(),
+    route!(GET "/v1/coordinate/nodes" => list_node_coordinates),
+    route!(GET "/v1/coordinate/node/" => show_node_coordinate),
     route!(PUT "/v1/coordinate/update" => update),
 ];
 
@@ -80,12 +82,12 @@ fn coordinate_views<'a>(places: impl IntoIterator<Item = (&'a String, &'a Coordi
     places.into_iter().map(view).collect()
 }
 
-async fn nodes(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn list_node_coordinates(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     answer_coordinate_query(api, request, |_| true).await
 }
 
-async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let wanted = request.rest();
+async fn show_node_coordinate(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let wanted = request.path_after_pattern();
     request.require(Access::Read, Resource::Node(wanted))?;
     answer_coordinate_query(api, request, |name| name.eq_ignore_ascii_case(wanted)).await
 }
@@ -102,14 +104,17 @@ async fn answer_coordinate_query(
     let in_segment = matches!(request.parameter("segment"), None | Some(""));
     let mut found = node_coordinates(api).await?;
     found.retain(|name, _| in_segment && wanted(name) && request.authorizer.allows(Access::Read, Resource::Node(name)));
-    let is_one = !request.rest().is_empty() || request.path.ends_with("/node/");
+    let is_one = !request.path_after_pattern().is_empty() || request.path.ends_with("/node/");
     let mut response = match found.is_empty() && is_one {
         true => Response::empty(StatusCode::NOT_FOUND),
         false => Response::json(request, api.limits.pretty, &coordinate_views(&found)),
     };
-    response.header(&names::INDEX, index().into());
-    response.header(&names::KNOWN_LEADER, if api.consensus.has_leader() { TRUE } else { FALSE });
-    response.header(&names::LAST_CONTACT, 0.into());
+    response.set_static_header(&names::INDEX, index().into());
+    response.set_static_header(
+        &names::KNOWN_LEADER,
+        if api.consensus.has_leader() { TRUE_HEADER_VALUE } else { FALSE_HEADER_VALUE },
+    );
+    response.set_static_header(&names::LAST_CONTACT, 0.into());
     Ok(response)
 }
 
@@ -122,11 +127,11 @@ fn time_until_next_index(known: u64, now_ms: u64) -> Duration {
     }
 }
 
-const TRUE: hyper::header::HeaderValue = hyper::header::HeaderValue::from_static("true");
-const FALSE: hyper::header::HeaderValue = hyper::header::HeaderValue::from_static("false");
+const TRUE_HEADER_VALUE: hyper::header::HeaderValue = hyper::header::HeaderValue::from_static("true");
+const FALSE_HEADER_VALUE: hyper::header::HeaderValue = hyper::header::HeaderValue::from_static("false");
 
 /// Lists the servers of each datacenter. A remote server's coordinate is derived from its round-trip time.
-async fn datacenters(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn list_datacenter_coordinates(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let is_server = |name: &str, pool: &Gossip| {
         pool.member(name).is_some_and(|member| member.profile.tags.get("role") == Some("consul"))
     };
@@ -175,7 +180,7 @@ async fn update(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     }
     let coordinate = decode_coordinate(fields.get("Coord").unwrap_or(&Value::Null))?;
     barrier(api, Consistency::Default).await?;
-    if let Some(node) = api.store.read(|state| state.nodes.get(&fold(&name)).cloned()) {
+    if let Some(node) = api.store.read(|state| state.nodes.get(&fold_case(&name)).cloned()) {
         let name = node.name.clone();
         // Skip gossip members, because a member's next measurement would replace the stored coordinate.
         if !api.gossip.inspect(move |pool| pool.member(&name).is_some()).await? {

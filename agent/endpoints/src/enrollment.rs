@@ -66,7 +66,7 @@ enum Credential {
 }
 
 /// Answers an [`EnrollRequest`] with an [`EnrollResponse`].
-pub(crate) async fn answer(api: &ServerApi, request: &[u8]) -> Result<Vec<u8>, EnrollError> {
+pub(crate) async fn handle_enroll_request(api: &ServerApi, request: &[u8]) -> Result<Vec<u8>, EnrollError> {
     let request: EnrollRequest =
         serde_json::from_slice(request).map_err(|error| malformed_error("certificate request", error))?;
     let public_key = STANDARD
@@ -117,7 +117,7 @@ pub(crate) async fn answer(api: &ServerApi, request: &[u8]) -> Result<Vec<u8>, E
 fn select_signing_ca(state: &State, request: &EnrollRequest) -> Option<agent_core::ca::enrollment::AgentCa> {
     let chain = request.renewal.as_ref().map_or("", |renewed| &renewed.certificate);
     let former = state.former_cas().into_iter().find(|former| chain.ends_with(&former.certificate));
-    former.or_else(|| state.authority())
+    former.or_else(|| state.agent_ca())
 }
 
 fn issuing_policy(api: &ServerApi) -> IssuingPolicy<'_> {
@@ -215,7 +215,7 @@ async fn sign_for_https(
     let (now_ms, lifetime) = (api.env.clock.wall_ms(), api.limits.certificate_lifetime);
     if api.mesh_authority.is_some() {
         let mesh = api.mesh_ca().get_or_create().await.map_err(unavailable_error)?.content.known;
-        let root = mesh.active().ok_or(EnrollError::NoMeshRoot)?;
+        let root = mesh.active_root().ok_or(EnrollError::NoMeshRoot)?;
         // A replaced root stays trusted for one leaf TTL.
         let lifetime = lifetime.min(std::time::Duration::from_millis(mesh.leaf_ttl_ms()));
         let signer = SigningCa::read(root.certificate.as_bytes(), root.private_key.as_bytes())?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use agent_cluster::gossip::ReceivedEvents;
 use agent_compat::go::{self, error_list};
 use agent_gossip::config::EVENT_BYTES_DEFAULT;
-use agent_gossip::user_event::index_of;
+use agent_gossip::user_event::blocking_index_for_event_id;
 use agent_gossip::{BoundedEvent, UserEvent};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::response::names;
@@ -57,7 +57,7 @@ impl<'a> EventView<'a> {
 
 /// Fires an event from this agent. Any member can do so.
 async fn fire(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
-    let name = request.rest();
+    let name = request.path_after_pattern();
     if name.is_empty() {
         return Err(ApiError::bad_request("Missing name"));
     }
@@ -103,7 +103,7 @@ async fn list(api: &Api, request: &Request) -> Result<Response, ApiError> {
         events.retain(|event| request.authorizer.allows(Access::Read, Resource::Event(&event.fired.name)));
         events
     };
-    let index = |events: &[Arc<UserEvent>]| events.last().map_or(1, |last| index_of(last.fired.id));
+    let index = |events: &[Arc<UserEvent>]| events.last().map_or(1, |last| blocking_index_for_event_id(last.fired.id));
     let mut heard = api.gossip.received_events();
     let mut events = visible(&heard);
     let deadline = tokio::time::Instant::now() + wait;
@@ -118,6 +118,6 @@ async fn list(api: &Api, request: &Request) -> Result<Response, ApiError> {
     }
     let views: Vec<EventView<'_>> = events.iter().map(|event| EventView::new(&event.fired, event.time.0)).collect();
     let mut response = Response::json(request, api.limits.pretty, &views);
-    response.header(&names::INDEX, index(&events).into());
+    response.set_static_header(&names::INDEX, index(&events).into());
     Ok(response)
 }

@@ -153,9 +153,10 @@ pub(crate) fn certificate_gauges(api: &Api) -> Vec<Gauge> {
     let gauge = |name, until_ms: UnixMs| unlabeled_gauge(name, ((until_ms as f64 - now_ms as f64) / 1000.0).floor());
     let (agent, https) = (api.agent_tls.expiry(), api.https_tls.expiry());
     let mesh_root_ms = match api {
-        Api::Server(server) => {
-            server.store.read(State::mesh_ca_record).and_then(|stored| Some(stored.content.known.active()?.until_ms))
-        }
+        Api::Server(server) => server
+            .store
+            .read(State::mesh_ca_record)
+            .and_then(|stored| Some(stored.content.known.active_root()?.until_ms)),
         _ => None,
     };
     let expiries = [
@@ -213,7 +214,7 @@ pub(crate) fn process_gauges(status: &str) -> Vec<Gauge> {
 
 /// Gauges for the metrics that plugins report, and for each plugin's status.
 pub(crate) fn plugin_gauges(plugins: &Plugins, current: impl Fn(&str) -> bool) -> Vec<Gauge> {
-    let measured = plugins.check_metrics(current).into_iter().map(|PluginMetric { name, labels, value }| {
+    let measured = plugins.latest_metrics_of_checks(current).into_iter().map(|PluginMetric { name, labels, value }| {
         let labels = labels.into_iter().map(|(label, value)| (label.into(), value)).collect();
         Gauge { name: name.into(), labels, value }
     });

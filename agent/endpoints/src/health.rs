@@ -1,59 +1,60 @@
 //! `/v1/health`: health checks and the health of service instances.
 
 use agent_core::filter::RecordKind;
-use agent_core::state::tables::fold;
+use agent_core::state::tables::fold_case;
 use agent_core::watch::Topic;
 use agent_http::message::{ApiError, Request, Response};
 
 use super::ServerApi;
 use super::catalog::list::ListSubject;
-use super::catalog::{catalog_response, list, listing, mark_cached, required_path_name};
+use super::catalog::{add_cache_miss_headers, catalog_response, list, listing, required_path_name};
 use super::read::{ReadOptions, read};
 use super::routes::{Route, ServingLocation, route};
 use super::view::CheckView;
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(GET "/v1/health/node/" => node),
-    route!(GET "/v1/health/checks/" => checks),
-    route!(GET "/v1/health/state/" => state),
-    route!(GET "/v1/health/service/" => service).with_reach(ServingLocation::Peers),
-    route!(GET "/v1/health/connect/" => connect).with_reach(ServingLocation::Peers),
+    route!(GET "/v1/health/node/" => list_node_checks),
+    route!(GET "/v1/health/checks/" => list_service_checks),
+    route!(GET "/v1/health/state/" => list_checks_in_state),
+    route!(GET "/v1/health/service/" => list_instance_health).with_serving_location(ServingLocation::Peers),
+    route!(GET "/v1/health/connect/" => list_mesh_instance_health).with_serving_location(ServingLocation::Peers),
 ];
 
 /// Lists the checks of a node and its services.
-async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn list_node_checks(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let name = required_path_name(request, "node name")?;
     let listing = listing::parse(api, request, &options, RecordKind::Checks).await?;
-    let found = read(api, &options, || vec![Topic::Node(fold(name))], |state| listing.node_checks(state, name)).await?;
+    let found =
+        read(api, &options, || vec![Topic::Node(fold_case(name))], |state| listing.node_checks(state, name)).await?;
     let views: Vec<_> = found.value.iter().map(|check| CheckView::new(check)).collect();
     Ok(catalog_response(api, request, &found, &views))
 }
 
 /// Lists the checks of a service's instances.
-async fn checks(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn list_service_checks(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let subject = ListSubject::ServiceChecks(fold(required_path_name(request, "service name")?));
+    let subject = ListSubject::ServiceChecks(fold_case(required_path_name(request, "service name")?));
     list(api, request, &options, RecordKind::Checks, subject).await
 }
 
 /// Lists the checks in a state, which may be `any`.
-async fn state(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn list_checks_in_state(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let subject = ListSubject::ChecksInState(required_path_name(request, "check state")?.to_owned());
     list(api, request, &options, RecordKind::Checks, subject).await
 }
 
 /// Lists a service's instances with the checks that determine their health.
-async fn service(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn list_instance_health(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let subject = ListSubject::Health(fold(required_path_name(request, "service name")?));
-    Ok(mark_cached(request, list(api, request, &options, RecordKind::Health, subject).await?))
+    let subject = ListSubject::Health(fold_case(required_path_name(request, "service name")?));
+    Ok(add_cache_miss_headers(request, list(api, request, &options, RecordKind::Health, subject).await?))
 }
 
 /// Lists a service's mesh-capable instances.
-async fn connect(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn list_mesh_instance_health(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let subject = ListSubject::MeshHealth(required_path_name(request, "service name")?.to_owned());
-    Ok(mark_cached(request, list(api, request, &options, RecordKind::Health, subject).await?))
+    Ok(add_cache_miss_headers(request, list(api, request, &options, RecordKind::Health, subject).await?))
 }

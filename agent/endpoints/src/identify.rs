@@ -30,7 +30,7 @@ pub(super) async fn resolve_token_for_local_request(
     }
     let found = match (api.access.recovery_permissions(request.authorizer.token()), api) {
         (Some(recovery), _) => Ok(Some(recovery)),
-        (None, Api::Server(server)) => return identify_as_member(server, request, route).await,
+        (None, Api::Server(server)) => return resolve_token_for_member_handler(server, request, route).await,
         (None, Api::Client(client)) => Box::pin(client.permissions(request.authorizer.token())).await,
     };
     apply_token_permissions(request, route, found)
@@ -38,7 +38,11 @@ pub(super) async fn resolve_token_for_local_request(
 
 /// Resolves the token of a request as [`resolve_token_on_server`] does, for a handler that does not read the replicated
 /// state. Such a handler works even while the state is outdated.
-pub(super) async fn identify_as_member(api: &ServerApi, request: &mut Request, route: &Route) -> Result<(), ApiError> {
+pub(super) async fn resolve_token_for_member_handler(
+    api: &ServerApi,
+    request: &mut Request,
+    route: &Route,
+) -> Result<(), ApiError> {
     if api.access.settings.enabled
         && api.consensus.leader_during_disk_fault().is_some()
         && let Some(found) = Box::pin(api.permissions_at_leader(request.authorizer.token())).await
@@ -56,7 +60,8 @@ pub(super) async fn resolve_token_on_server(
 ) -> Result<(), ApiError> {
     if api.store.is_behind() && depends_on_replicated_state(api, request, route) {
         // Catch up first: after a power cut, the outdated state could accept a deleted token or serve an empty catalog.
-        Box::pin(barrier(api, if request.has("stale") { Consistency::Stale } else { Consistency::Default })).await?;
+        Box::pin(barrier(api, if request.has_parameter("stale") { Consistency::Stale } else { Consistency::Default }))
+            .await?;
     }
     if !api.access.requires_authorization(request.authorizer.token())
         || route.reach != ServingLocation::Here && remote_datacenter(api, request).is_some()
@@ -155,13 +160,14 @@ fn apply_token_permissions(
 ) -> Result<(), ApiError> {
     let is_accepted = found.is_ok() || route.right == RoutePermission::Nothing;
     request.authorizer.restrict_to_permissions(found);
-    if is_accepted { Ok(()) } else { Err(request.refusal()) }
+    if is_accepted { Ok(()) } else { Err(request.permission_error()) }
 }
 
 /// Whether a read must be authorized again before it returns: true for a blocking read, and for a read with `since`. A
 /// response with old permissions and a newer index would hide newly readable records from all later requests.
 pub(super) fn needs_reauthorization(request: &Request) -> bool {
-    request.method == Method::GET && (request.has("since") || BLOCKING_PARAMETERS.iter().any(|name| request.has(name)))
+    request.method == Method::GET
+        && (request.has_parameter("since") || BLOCKING_PARAMETERS.iter().any(|name| request.has_parameter(name)))
 }
 
 /// Runs a blocking query of the replicated state. The query returns as soon as its token's permissions change.

@@ -8,7 +8,7 @@ use agent_cluster::ca::creation::get_or_create_agent_ca;
 use agent_cluster::gossip::roster;
 use agent_cluster::wan::PORT_DISABLED_ERROR;
 use agent_compat::duration;
-use agent_core::ca::enrollment::{StoredInvitation, revoke, store_invitation_op};
+use agent_core::ca::enrollment::{StoredInvitation, revoke_node_op, store_invitation_op};
 use agent_core::ca::invitation::{Invitation, SERVERS_MAX, ServerEndpoint};
 use agent_core::ca::invitation_options::InvitationOptions;
 use agent_core::digest::Digest;
@@ -31,21 +31,21 @@ use crate::fleet::site::update;
 pub(super) const ROUTES: &[Route] = &[
     route!(PUT "/v1/operator/invitation" => create)
         .needs(Access::Write, Resource::Operator)
-        .with_reach(ServingLocation::Ours),
+        .with_serving_location(ServingLocation::Ours),
     route!(GET "/v1/operator/invitations" => list)
         .needs(Access::Read, Resource::Operator)
-        .with_reach(ServingLocation::Ours),
+        .with_serving_location(ServingLocation::Ours),
     route!(DELETE "/v1/operator/invitation/" => cancel_invitation)
         .needs(Access::Write, Resource::Operator)
-        .with_reach(ServingLocation::Ours),
+        .with_serving_location(ServingLocation::Ours),
     route!(PUT "/v1/operator/revocation/" => revoke_node)
         .needs(Access::Write, Resource::Operator)
-        .with_reach(ServingLocation::Ours),
+        .with_serving_location(ServingLocation::Ours),
 ];
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct View {
+struct CreatedInvitationView {
     invitation: String,
     #[serde(rename = "ID")]
     id: String,
@@ -104,7 +104,12 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     }
     let invitation = Invitation { datacenter, servers, authority, id, secret, is_site: wanted.site, addresses };
     let ttl = duration::format(i64::try_from(ttl.as_nanos()).unwrap_or(i64::MAX));
-    let view = View { invitation: invitation.to_string(), id: format!("{id:016x}"), server: wanted.server, ttl };
+    let view = CreatedInvitationView {
+        invitation: invitation.to_string(),
+        id: format!("{id:016x}"),
+        server: wanted.server,
+        ttl,
+    };
     Ok(Response::json(request, api.limits.pretty, &view))
 }
 
@@ -160,7 +165,7 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 
 async fn cancel_invitation(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let unknown = || ApiError::not_found("there is no invitation with this ID: run `lictor invite list`");
-    let id = u64::from_str_radix(request.rest(), 16).map_err(|_| unknown())?;
+    let id = u64::from_str_radix(request.path_after_pattern(), 16).map_err(|_| unknown())?;
     update(api, |state| Ok([cancel(state, id).ok_or_else(unknown)?])).await?;
     Ok(Response::json(request, api.limits.pretty, &true))
 }
@@ -203,10 +208,10 @@ pub(crate) async fn server_ca(api: &ServerApi) -> Result<CertificateDer<'static>
 }
 
 async fn revoke_node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let node = request.rest();
+    let node = request.path_after_pattern();
     if node.is_empty() {
         return Err(ApiError::bad_request("Bad request: missing node name"));
     }
-    api.write(Command::Documents(vec![revoke(node)])).await?;
+    api.write(Command::Documents(vec![revoke_node_op(node)])).await?;
     Ok(Response::json(request, api.limits.pretty, &true))
 }

@@ -162,16 +162,16 @@ impl<'a> KeyLookupNames<'a> {
 async fn get(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     // Boxed, so that the futures of the many single-key blocking queries stay small.
-    if request.has("keys") {
+    if request.has_parameter("keys") {
         return Box::pin(list_keys_under_prefix(api, request, &options)).await;
     }
-    if request.has("recurse") {
+    if request.has_parameter("recurse") {
         return Box::pin(list_entries_under_prefix(api, request, &options)).await;
     }
     // A single key is not filtered by ACLs, and clients use its index for check-and-set.
     let options = ReadOptions { index_min: 0, ..options };
     let names = KeyLookupNames::new(required_key(request)?, |key| request.require(Access::Read, Resource::Key(key)))?;
-    let (is_raw, pretty) = (request.has("raw"), api.limits.pretty || request.has("pretty"));
+    let (is_raw, pretty) = (request.has_parameter("raw"), api.limits.pretty || request.has_parameter("pretty"));
     let ask = |state: &State| {
         let QueryResult { index, value } = names.look_up(|key| state.kv_get_ref(key), Option::is_none);
         let body = |entry: &Arc<KvEntry>| {
@@ -208,13 +208,13 @@ async fn list_changes_since_index(
     options: &ReadOptions,
     since: u64,
 ) -> Result<Response, ApiError> {
-    let prefix = request.rest();
+    let prefix = request.path_after_pattern();
     require_list_permission(api, request, prefix)?;
     // After a permission change, unchanged keys may have become readable or hidden.
     let permissions_changed = since < options.index_min;
     let key = format!("{permissions_changed}{}", local_response_cache_key(request));
     let encode = |state: &State| {
-        let found = state.kv_since(prefix, since);
+        let found = state.kv_changes_since(prefix, since);
         let is_reset = found.is_none() || permissions_changed;
         let (mut changed, mut deleted) = found.unwrap_or_default();
         if is_reset {
@@ -248,7 +248,8 @@ async fn list_entries_under_prefix(
     if let Some(since) = parse_uint_parameter(request, "since")? {
         return Box::pin(list_changes_since_index(api, request, options, since)).await;
     }
-    let names = KeyLookupNames::new(request.rest(), |prefix| require_list_permission(api, request, prefix))?;
+    let names =
+        KeyLookupNames::new(request.path_after_pattern(), |prefix| require_list_permission(api, request, prefix))?;
     let list = KeyList { names: &names, separator: None, authorizer: &request.authorizer };
     let found = read_list(api, request, options, || names.topics(Topic::KvPrefix), &list).await?;
     Ok(if lists::is_empty(&found.value) { found.not_found() } else { found.into_response() })
@@ -259,7 +260,8 @@ async fn list_keys_under_prefix(
     request: &Request,
     options: &ReadOptions,
 ) -> Result<Response, ApiError> {
-    let names = KeyLookupNames::new(request.rest(), |prefix| require_list_permission(api, request, prefix))?;
+    let names =
+        KeyLookupNames::new(request.path_after_pattern(), |prefix| require_list_permission(api, request, prefix))?;
     let separator = Some(request.parameter("separator").unwrap_or_default());
     let list = KeyList { names: &names, separator, authorizer: &request.authorizer };
     let found = read_list(api, request, options, || names.topics(Topic::KvPrefix), &list).await?;
@@ -298,8 +300,8 @@ async fn put(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
 async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     ReadOptions::parse(api, request)?;
     reject_conflicting_parameters(request, &["recurse", "cas"])?;
-    let path = request.rest();
-    let op = if request.has("recurse") {
+    let path = request.path_after_pattern();
+    let op = if request.has_parameter("recurse") {
         KvOp::DeleteTree { prefix: path.to_owned() }
     } else {
         let key = required_key(request)?.to_owned();
@@ -321,7 +323,7 @@ async fn apply(api: &ServerApi, request: &Request, op: KvOp) -> Result<Response,
 }
 
 fn required_key(request: &Request) -> Result<&str, ApiError> {
-    match request.rest() {
+    match request.path_after_pattern() {
         "" => Err(ApiError::bad_request("Missing key name")),
         key => Ok(key),
     }
@@ -329,7 +331,7 @@ fn required_key(request: &Request) -> Result<&str, ApiError> {
 
 /// Rejects a request that has more than one of the parameters in `names`.
 fn reject_conflicting_parameters(request: &Request, names: &[&str]) -> Result<(), ApiError> {
-    if names.iter().filter(|name| request.has(name)).count() < 2 {
+    if names.iter().filter(|name| request.has_parameter(name)).count() < 2 {
         return Ok(());
     }
     Err(ApiError::bad_request(format!("Conflicting flags: {}", encode_query(&request.query))))

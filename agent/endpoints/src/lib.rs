@@ -86,7 +86,7 @@ pub use encoded::{BodyCache, forwarded_cache_key as question_of};
 pub use fleet::site::node_status::run as report_node_status;
 pub use limits::{Limits, MeshSwitches};
 pub use lists::ListCache;
-pub use stream::shared::NextEvents;
+pub use stream::shared::PendingEvents;
 pub use subscription::Subscriptions;
 pub use ui::Ui;
 pub use ui::sessions::Sessions;
@@ -106,7 +106,7 @@ pub async fn respond(api: &Api, request: &mut Request) -> Response {
 
 /// Adds this client agent's settings to a request, so that a server can answer on the agent's behalf.
 pub(crate) fn prepare_for_server<'a>(api: &ClientApi, request: &'a mut Request) -> &'a Request {
-    mesh::settings::forward_default_policy(api, request);
+    mesh::settings::add_default_deny_parameter(api, request);
     request
 }
 
@@ -130,7 +130,7 @@ async fn dispatch_and_finalize(api: &Api, request: &mut Request) -> Response {
 /// Thousands of queries may block here, so each case has a separate future, which keeps the futures small.
 pub fn respond_to_agent(api: Arc<ServerApi>, mut request: Request) -> BoxFuture<'static, Response> {
     if let Err(error) = api.shedding.admit(&request) {
-        return Box::pin(std::future::ready(error.last_response()));
+        return Box::pin(std::future::ready(error.response_closing_connection()));
     }
     api.shedding.record_received_bytes(request.body.len() as u64);
     if fleet::site::pass_through::is_from_hub(&request) {

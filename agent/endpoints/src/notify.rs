@@ -15,13 +15,13 @@ use super::ServerApi;
 use super::routes::{Route, ServingLocation, route};
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(GET "/v1/notify/status" => status)
+    route!(GET "/v1/notify/status" => show_notifier_status)
         .needs(Access::Read, Resource::Operator)
-        .with_reach(ServingLocation::Leader),
+        .with_serving_location(ServingLocation::Leader),
     route!(PUT "/v1/notify/test" => send_test_notification).needs(Access::Write, Resource::Operator),
 ];
 
-async fn status(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn show_notifier_status(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     api.server().barrier().await?;
     let may_read = |alert: &OpenAlert| {
         let allows = |resource| request.authorizer.allows(Access::Read, resource);

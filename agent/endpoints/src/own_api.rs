@@ -79,10 +79,10 @@ impl OwnApi {
     }
 
     /// Resolves when the catalog has the first results of this agent's checks, or after a timeout.
-    pub async fn until_started(&self) {
+    pub async fn wait_for_first_check_results(&self) {
         let mut view = self.api.local.view();
         while view.is_starting {
-            view = self.api.local.changed(view.version).await;
+            view = self.api.local.wait_for_view_change(view.version).await;
         }
     }
 

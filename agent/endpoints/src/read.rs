@@ -91,7 +91,7 @@ impl ReadOptions {
     /// # Errors
     /// 400 for an invalid `index` or `wait`, or for conflicting consistency modes.
     pub fn parse(api: &AgentApi, request: &Request) -> Result<Self, ApiError> {
-        let consistency = match (request.has("stale"), request.has("consistent")) {
+        let consistency = match (request.has_parameter("stale"), request.has_parameter("consistent")) {
             (true, true) => {
                 return Err(ApiError::bad_request("Cannot specify ?stale with ?consistent, conflicting semantics."));
             }
@@ -99,7 +99,7 @@ impl ReadOptions {
             (false, true) => Consistency::Consistent,
             (false, false) => Consistency::Default,
         };
-        if consistency == Consistency::Consistent && request.has("cached") {
+        if consistency == Consistency::Consistent && request.has_parameter("cached") {
             return Err(ApiError::bad_request("Cannot specify ?cached with ?consistent, conflicting semantics."));
         }
         let (index, wait) = parse_wait(api, request)?;
@@ -107,7 +107,8 @@ impl ReadOptions {
         let node_meta = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
         let filter = request.parameter("filter").unwrap_or_default().to_owned();
         let index_min = request.authorizer.resolved_permissions().map_or(0, |token| token.modify_index);
-        let needs_leader = index > 0 && consistency != Consistency::Stale && request.has(NEEDS_LEADER_PARAMETER);
+        let needs_leader =
+            index > 0 && consistency != Consistency::Stale && request.has_parameter(NEEDS_LEADER_PARAMETER);
         Ok(ReadOptions { consistency, index, index_min, wait, node_meta, filter, needs_leader })
     }
 }
@@ -213,8 +214,8 @@ pub async fn read_list(
     topics: impl FnOnce() -> Vec<Topic>,
     query: &dyn ListQuery,
 ) -> Result<ReadResult<Bytes>, ApiError> {
-    let found = read_index(api, options, topics, |state| query.index(state)).await?;
-    let pretty = api.limits.pretty || request.has("pretty");
+    let found = wait_for_result_index(api, options, topics, |state| query.index(state)).await?;
+    let pretty = api.limits.pretty || request.has_parameter("pretty");
     let body = api.lists.body(request, query, pretty, found.value, &|| api.store.snapshot()).await;
     Ok(found.with_result(body))
 }
@@ -224,7 +225,7 @@ pub async fn read_list(
 ///
 /// # Errors
 /// The same as for [`read`].
-pub fn read_index<'a>(
+pub fn wait_for_result_index<'a>(
     api: &'a ServerApi,
     options: &'a ReadOptions,
     topics: impl FnOnce() -> Vec<Topic>,
@@ -347,7 +348,7 @@ impl ReadResult<Bytes> {
     pub fn into_catalog_response(self) -> Response {
         let consistency = self.effective_consistency();
         let mut response = self.into_response();
-        response.header(&names::CONSISTENCY, consistency);
+        response.set_static_header(&names::CONSISTENCY, consistency);
         response
     }
 }
@@ -386,13 +387,13 @@ impl<T> ReadResult<T> {
     /// Adds the read headers: index, known leader and last contact.
     pub fn with_headers(&self, mut response: Response) -> Response {
         let known_leader = if self.known_leader { "true" } else { "false" };
-        response.header(&names::INDEX, self.index.into());
-        response.header(&names::KNOWN_LEADER, HeaderValue::from_static(known_leader));
+        response.set_static_header(&names::INDEX, self.index.into());
+        response.set_static_header(&names::KNOWN_LEADER, HeaderValue::from_static(known_leader));
         let last_contact = match self.last_contact_ms {
             0 => HeaderValue::from_static("0"),
             ms => ms.into(),
         };
-        response.header(&names::LAST_CONTACT, last_contact);
+        response.set_static_header(&names::LAST_CONTACT, last_contact);
         response
     }
 

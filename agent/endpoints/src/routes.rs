@@ -132,7 +132,7 @@ impl Route {
     }
 
     /// Sets where the request is served.
-    pub(crate) const fn with_reach(mut self, reach: ServingLocation) -> Route {
+    pub(crate) const fn with_serving_location(mut self, reach: ServingLocation) -> Route {
         self.reach = reach;
         self
     }
@@ -269,7 +269,7 @@ pub fn route_metric_names() -> &'static [&'static str] {
 }
 
 /// Returns all routes.
-pub fn all() -> impl Iterator<Item = &'static Route> {
+pub fn all_routes() -> impl Iterator<Item = &'static Route> {
     ROUTE_TABLES.iter().chain(MESH_ROUTE_TABLES).copied().flatten()
 }
 
@@ -322,7 +322,7 @@ pub async fn dispatch(api: &Api, request: &mut Request) -> (Response, usize) {
             if let Api::Client(client) = api {
                 super::prepare_for_server(client, request);
             }
-            let answered = answer(api, request, route).await;
+            let answered = serve_or_forward(api, request, route).await;
             finalize_response(request, answered)
         }
         None => options_or_method_not_allowed(&request.method, endpoint),
@@ -346,7 +346,7 @@ pub(crate) async fn dispatch_for_agent(api: &ServerApi, request: &mut Request) -
     let Some(route) = endpoint.routes.iter().find(|route| route.method == request.method) else {
         return options_or_method_not_allowed(&request.method, endpoint);
     };
-    if let Err(error) = crate::fleet::site::scope::check(api, request, route) {
+    if let Err(error) = crate::fleet::site::scope::require_route_open_to_site(api, request, route) {
         return error.response();
     }
     if let Err(error) = super::admission::admit_forwarded(api, request, route) {
@@ -365,7 +365,7 @@ pub(crate) async fn dispatch_for_agent(api: &ServerApi, request: &mut Request) -
             finalize_response(request, answered)
         }
         Handler::Member(handler) => {
-            let answered = answer_as_member(api, request, route, handler).await;
+            let answered = run_member_handler(api, request, route, handler).await;
             finalize_response(request, answered)
         }
         Handler::Here(_) => ApiError::bad_request(
@@ -387,7 +387,7 @@ async fn answer_peer(api: &ServerApi, request: &mut Request, route: &Route, peer
 }
 
 /// Serves a request locally, or forwards it to a server or the leader.
-async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Response, ApiError> {
+async fn serve_or_forward(api: &Api, request: &mut Request, route: &Route) -> Result<Response, ApiError> {
     request.authorizer.set_token_if_missing(|| api.access.token(TokenUse::Default));
     if let Some(body) = request.upload.take() {
         return Box::pin(snapshot::restore_upload(api, request, *body)).await;
@@ -403,7 +403,7 @@ async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Respo
                 Some(_) => Err(no_path_to_datacenter()),
             }
         }
-        (Handler::Member(handler), Api::Server(server)) => answer_as_member(server, request, route, handler).await,
+        (Handler::Member(handler), Api::Server(server)) => run_member_handler(server, request, route, handler).await,
         (Handler::Member(handler), Api::Client(client)) => {
             resolve_token_for_local_request(api, request, route).await?;
             match check_route_access(api, request, route)? {
@@ -456,7 +456,7 @@ async fn postprocess_response(
 ) -> Result<Response, ApiError> {
     match answered {
         Ok(response) if request.path == snapshot::PATH => {
-            Box::pin(snapshot::verify_relayed(api, request, response)).await
+            Box::pin(snapshot::verify_relayed_archive(api, request, response)).await
         }
         Ok(response)
             if api.limits.wan_addresses
@@ -468,13 +468,13 @@ async fn postprocess_response(
     }
 }
 
-async fn answer_as_member(
+async fn run_member_handler(
     api: &ServerApi,
     request: &mut Request,
     route: &Route,
     handler: MemberHandler,
 ) -> Result<Response, ApiError> {
-    identify::identify_as_member(api, request, route).await?;
+    identify::resolve_token_for_member_handler(api, request, route).await?;
     match check_route_access(api, request, route)? {
         None => handler(api, request).await,
         Some(datacenter) => Box::pin(api.forward_to_datacenter(datacenter, request)).await,
@@ -576,12 +576,12 @@ pub(crate) fn no_path_to_datacenter() -> ApiError {
 fn finalize_response(request: &Request, answered: Result<Response, ApiError>) -> Response {
     match answered {
         Ok(response) => {
-            let mut response = subscription::mark_cached(request, response);
+            let mut response = subscription::add_cache_status_header(request, response);
             if request.method == Method::GET && request.authorizer.has_denied_access() && response.status.is_success() {
-                response.header(&names::RESULTS_FILTERED_BY_ACLS, HeaderValue::from_static("true"));
+                response.set_static_header(&names::RESULTS_FILTERED_BY_ACLS, HeaderValue::from_static("true"));
             }
             if let Some(token) = request.authorizer.resolved_permissions().filter(|token| token.expires_ms > 0) {
-                response.header(&names::TOKEN_EXPIRES, token.expires_ms.into());
+                response.set_static_header(&names::TOKEN_EXPIRES, token.expires_ms.into());
             }
             response
         }

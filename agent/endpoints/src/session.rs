@@ -25,9 +25,9 @@ use super::routes::{Route, ServingLocation, route};
 pub(super) const ROUTES: &[Route] = &[
     route!(PUT "/v1/session/create" => create),
     route!(PUT "/v1/session/destroy/" => destroy),
-    route!(PUT "/v1/session/renew/" => renew).with_reach(ServingLocation::Leader),
-    route!(GET "/v1/session/info/" => info),
-    route!(GET "/v1/session/node/" => node),
+    route!(PUT "/v1/session/renew/" => renew).with_serving_location(ServingLocation::Leader),
+    route!(GET "/v1/session/info/" => show_session),
+    route!(GET "/v1/session/node/" => list_node_sessions),
     route!(GET "/v1/session/list" => list),
 ];
 
@@ -253,7 +253,7 @@ async fn renew(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
     Ok(Response::json(request, api.limits.pretty, &[SessionView::new(&session)]))
 }
 
-async fn info(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn show_session(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let id = session_id(request)?;
     let found = read(api, &options, || vec![Topic::session(id)], |state| state.session(id)).await?;
@@ -263,9 +263,9 @@ async fn info(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     Ok(found.json(api, request, &views))
 }
 
-async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn list_node_sessions(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let node = match request.rest() {
+    let node = match request.path_after_pattern() {
         "" => return Err(ApiError::bad_request("Missing node name")),
         node => node,
     };
@@ -286,7 +286,7 @@ fn readable_session_views<'a>(request: &Request, sessions: &'a [Arc<Session>]) -
 }
 
 fn session_id(request: &Request) -> Result<&str, ApiError> {
-    match request.rest() {
+    match request.path_after_pattern() {
         "" => Err(ApiError::bad_request("Missing session")),
         id if id.len() == UUID_TEXT_BYTES => Ok(id),
         _ => Err(ApiError::internal("failed session lookup: index error: UUID must be 36 characters")),

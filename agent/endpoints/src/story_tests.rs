@@ -45,7 +45,7 @@ async fn a_hash_based_query_blocks_until_the_service_changes() {
         send(&api, "PUT /v1/agent/service/register", register(2)).await
     });
 
-    let body: Value = serde_json::from_slice(second.whole()).expect("JSON");
+    let body: Value = serde_json::from_slice(second.body_bytes()).expect("JSON");
     assert_eq!(body["Port"], 2);
 }
 
@@ -69,7 +69,7 @@ async fn a_blocking_query_wakes_only_for_its_own_service() {
     });
 
     assert!(started.elapsed() < Duration::from_secs(3), "woken by the change, not by the end of the wait");
-    let body: Value = serde_json::from_slice(second.whole()).expect("JSON");
+    let body: Value = serde_json::from_slice(second.body_bytes()).expect("JSON");
     assert_eq!(body[0]["Node"]["Address"], "2.2.2.2");
 }
 
@@ -77,7 +77,7 @@ async fn a_blocking_query_wakes_only_for_its_own_service() {
 async fn agent_self_has_the_fields_that_clients_rely_on() {
     let api = synced_api().await;
     let response = send(&api, "GET /v1/agent/self", Bytes::new()).await;
-    let body: Value = serde_json::from_slice(response.whole()).expect("JSON");
+    let body: Value = serde_json::from_slice(response.body_bytes()).expect("JSON");
     assert_eq!(body["Config"]["Version"], "1.8.7");
     assert_eq!(body["Config"]["Datacenter"], "dc1");
     assert_eq!(body["Member"]["Tags"]["role"], "consul");
@@ -90,7 +90,7 @@ async fn metrics_are_served_as_json_and_for_prometheus() {
     let api = synced_api().await;
     send(&api, "PUT /v1/kv/a", Bytes::from_static(b"1")).await;
     let json = send(&api, "GET /v1/agent/metrics", Bytes::new()).await;
-    let body: Value = serde_json::from_slice(json.whole()).expect("JSON");
+    let body: Value = serde_json::from_slice(json.body_bytes()).expect("JSON");
     assert!(body["Samples"].is_array());
     let gauge = |name: &str| {
         let gauges = body["Gauges"].as_array().expect("a list");
@@ -99,7 +99,7 @@ async fn metrics_are_served_as_json_and_for_prometheus() {
     assert_eq!(gauge("consul.state.kv_entries"), Some(1.into()));
     assert_eq!(gauge("consul.server.isLeader"), Some(1.into()));
     let text = send(&api, "GET /v1/agent/metrics?format=prometheus", Bytes::new()).await;
-    let shown = String::from_utf8_lossy(text.whole());
+    let shown = String::from_utf8_lossy(text.body_bytes());
     assert!(shown.contains("\nconsul_kvs_apply_count 1\n"), "{shown}");
     assert!(shown.contains("\nconsul_api_http_count{method=\"PUT\",path=\"/v1/kv/\"} 1\n"), "{shown}");
     assert_eq!(text.headers["content-type"], "text/plain; version=0.0.4; charset=utf-8");
@@ -114,7 +114,7 @@ async fn replay_request(api: &Api, request: cases::http::Request) -> real::http:
     };
     let text = |value: &HeaderValue| value.to_str().expect("headers are text").to_owned();
     let headers = response.headers.iter().map(|(name, value)| (name.to_string(), text(value))).collect();
-    real::http::Response { status: response.status.as_u16(), headers, body: response.whole().to_vec() }
+    real::http::Response { status: response.status.as_u16(), headers, body: response.body_bytes().to_vec() }
 }
 
 async fn send(api: &Api, what: &str, body: Bytes) -> Response {

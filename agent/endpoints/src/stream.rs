@@ -2,7 +2,7 @@
 //!
 //! Any blocking query can be streamed with `Accept: text/event-stream` or `?stream`. Each event has the new response
 //! and its position as `id`. A client resumes at any server with `Last-Event-ID`. Intermediate values may be skipped,
-//! but never the latest. `/v1/kv/PREFIX?recurse` sends only the changes (see `kv_since`). `/v1/stream?q=PATH&q=…`
+//! but never the latest. `/v1/kv/PREFIX?recurse` sends only the changes (see `kv_changes_since`). `/v1/stream?q=PATH&q=…`
 //! multiplexes queries and names each event after its query.
 //!
 //! The stream calls the agent's own API, so tokens, filters and datacenters behave as in any other request.
@@ -51,7 +51,9 @@ static LAST_EVENT_ID_HEADER: HeaderName = HeaderName::from_static("last-event-id
 pub(super) fn requested_stream_position(request: &Request, headers: &HeaderMap) -> Option<String> {
     let is_events = |value: &hyper::header::HeaderValue| value.as_bytes().starts_with(b"text/event-stream");
     let is_wanted = request.method == Method::GET
-        && (headers.get(ACCEPT).is_some_and(is_events) || request.path == "/v1/stream" || request.has("stream"));
+        && (headers.get(ACCEPT).is_some_and(is_events)
+            || request.path == "/v1/stream"
+            || request.has_parameter("stream"));
     let last =
         || headers.get(&LAST_EVENT_ID_HEADER).and_then(|value| value.to_str().ok()).unwrap_or_default().to_owned();
     is_wanted.then(last)
@@ -284,7 +286,7 @@ fn result_to_event(places: &[u64], name: &str, answered: Result<Option<Bytes>, R
         Err(response) if response.status.is_server_error() => (encode_event(places, name, None), true),
         Err(response) => {
             let refused =
-                [&b"event: error\n"[..], &encode_data_lines(response.whole().trim_ascii_end()), b"\n"].concat();
+                [&b"event: error\n"[..], &encode_data_lines(response.body_bytes().trim_ascii_end()), b"\n"].concat();
             (Bytes::from(refused), false)
         }
     }

@@ -62,7 +62,7 @@ async fn every_new_result_is_sent_as_an_event() {
     put(&api, "a", "1\r\n2\r3\n").await;
     late.read_until("data: 1\ndata: 2\ndata: 3\ndata: \n\n").await;
     let bytes = send(&api, Method::PUT, "/v1/kv/a", &[], b"\xff").await;
-    assert_eq!(bytes.whole(), b"true");
+    assert_eq!(bytes.body_bytes(), b"true");
     late.read_until("event: error\ndata: this response cannot be streamed: it is not UTF-8 text\n\n").await;
 }
 

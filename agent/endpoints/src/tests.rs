@@ -94,7 +94,7 @@ async fn request_lines_with_unescaped_characters_are_accepted() {
 async fn renewing_a_session_with_a_ttl_notifies_the_timers() {
     let ApiFixture { api, mut renewals } = unsynced_fixture().await;
     let created = send(&api, Method::PUT, "/v1/session/create", &[], br#"{"TTL":"10s"}"#).await;
-    let created: Value = serde_json::from_slice(created.whole()).unwrap();
+    let created: Value = serde_json::from_slice(created.body_bytes()).unwrap();
     let id = created["ID"].as_str().unwrap();
 
     let renewed = send(&api, Method::PUT, &format!("/v1/session/renew/{id}"), &[], b"").await;
@@ -109,7 +109,7 @@ async fn a_read_falls_back_to_the_normalized_key() {
     put(&api, "config/app/data", "clean").await;
     let get = async |path: &str| {
         let response = get(Arc::clone(&api), format!("/v1/kv/{path}")).await;
-        String::from_utf8_lossy(response.whole()).into_owned()
+        String::from_utf8_lossy(response.body_bytes()).into_owned()
     };
     for path in ["/config/app/data?raw", "config//app/data?raw", "config/./app/x/../data?raw"] {
         assert_eq!(get(path).await, "clean", "{path}");
@@ -126,8 +126,8 @@ async fn a_read_falls_back_to_the_normalized_key() {
 async fn a_write_succeeds_if_the_base_url_ends_in_a_slash() {
     let ApiFixture { api, .. } = unsynced_fixture().await;
     let written = send(&api, Method::PUT, "//v1/kv/a//b", &[], b"1").await;
-    assert_eq!(written.whole(), b"true");
-    assert_eq!(get(api, "/v1/kv/a//b?raw".to_owned()).await.whole(), b"1");
+    assert_eq!(written.body_bytes(), b"true");
+    assert_eq!(get(api, "/v1/kv/a//b?raw".to_owned()).await.body_bytes(), b"1");
 }
 
 #[tokio::test]
@@ -145,11 +145,11 @@ async fn a_byte_order_mark_is_interpreted_only_in_json_bodies() {
         let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for body in [marked.as_bytes(), &utf16] {
             let answer = send(&api, Method::PUT, path, &[], body).await;
-            assert_eq!(answer.status.as_u16(), 200, "{path}: {}", String::from_utf8_lossy(answer.whole()));
+            assert_eq!(answer.status.as_u16(), 200, "{path}: {}", String::from_utf8_lossy(answer.body_bytes()));
         }
     }
     put(&api, "a", "\u{feff}{}").await;
-    assert_eq!(get(api, "/v1/kv/a?raw".to_owned()).await.whole(), "\u{feff}{}".as_bytes());
+    assert_eq!(get(api, "/v1/kv/a?raw".to_owned()).await.body_bytes(), "\u{feff}{}".as_bytes());
 }
 
 #[tokio::test]
@@ -158,7 +158,7 @@ async fn the_root_path_serves_as_a_liveness_check() {
     for method in [Method::GET, Method::HEAD, Method::OPTIONS] {
         assert_eq!(send(&api, method.clone(), "/", &[], b"").await.status.as_u16(), 200, "{method}");
     }
-    assert_eq!(get(Arc::clone(&api), "/?x".to_owned()).await.whole(), b"Consul Agent");
+    assert_eq!(get(Arc::clone(&api), "/?x".to_owned()).await.body_bytes(), b"Consul Agent");
     assert_eq!(get(api, "/x".to_owned()).await.status.as_u16(), 404);
 }
 
@@ -189,7 +189,7 @@ pub(super) async fn get(api: Arc<Api>, path: String) -> Response {
 /// Writes a key and returns its index.
 pub(super) async fn put(api: &Arc<Api>, key: &str, value: &str) -> u64 {
     let written = send(api, Method::PUT, &format!("/v1/kv/{key}"), &[], value.as_bytes()).await;
-    assert_eq!(written.whole(), b"true");
+    assert_eq!(written.body_bytes(), b"true");
     index_of(&get(Arc::clone(api), format!("/v1/kv/{key}")).await)
 }
 
@@ -205,16 +205,19 @@ pub(super) struct ApiFixture {
 
 /// Returns an API whose local state is never synced to the catalog, so that only requests change its indexes.
 pub(super) async fn unsynced_fixture() -> ApiFixture {
-    fixture_with(&AccessControl::with_acls_disabled(Env::real()), |_, _, _| Arc::new(NoCatalog)).await
+    fixture_with_acls_and_catalog(&AccessControl::with_acls_disabled(Env::real()), |_, _, _| {
+        Arc::new(NeverSyncingCatalog)
+    })
+    .await
 }
 
 /// Returns an API that syncs its local state to the catalog, like a full agent.
 pub(super) async fn synced_api() -> Arc<Api> {
-    api_with(AccessControl::with_acls_disabled(Env::real())).await
+    api_with_acls(AccessControl::with_acls_disabled(Env::real())).await
 }
 
 /// Returns an API that syncs its local state to the catalog and has the given ACL configuration.
-pub(super) async fn api_with(access: Arc<AccessControl>) -> Arc<Api> {
+pub(super) async fn api_with_acls(access: Arc<AccessControl>) -> Arc<Api> {
     let catalog = |consensus: &Consensus, store: &Arc<Store>, metrics: &Arc<Metrics>| -> Arc<dyn Catalog> {
         let levels = Arc::new(FeatureLevels::new(store.clone()));
         let (consensus, store, metrics) = (consensus.clone(), store.clone(), metrics.clone());
@@ -222,12 +225,12 @@ pub(super) async fn api_with(access: Arc<AccessControl>) -> Arc<Api> {
         let pool = agent_cluster::rpc::Pool::new(Env::real(), test_peer_identity());
         Arc::new(RaftCatalog { consensus, levels, store, metrics, access, node, pool })
     };
-    let ApiFixture { api, mut renewals } = fixture_with(&access, catalog).await;
+    let ApiFixture { api, mut renewals } = fixture_with_acls_and_catalog(&access, catalog).await;
     tokio::spawn(async move { while renewals.recv().await.is_some() {} });
     api
 }
 
-async fn fixture_with(
+async fn fixture_with_acls_and_catalog(
     access: &Arc<AccessControl>,
     catalog: impl FnOnce(&Consensus, &Arc<Store>, &Arc<Metrics>) -> Arc<dyn Catalog>,
 ) -> ApiFixture {
@@ -242,7 +245,9 @@ async fn fixture_with(
 /// Returns the API of a server that is waiting for peers and has no leader.
 pub(super) async fn leaderless_api() -> Arc<Api> {
     Arc::new(Api::Server(
-        start_server(false, &AccessControl::with_acls_disabled(Env::real()), |_, _, _| Arc::new(NoCatalog)).await.0,
+        start_server(false, &AccessControl::with_acls_disabled(Env::real()), |_, _, _| Arc::new(NeverSyncingCatalog))
+            .await
+            .0,
     ))
 }
 
@@ -262,7 +267,7 @@ async fn start_server(
     let (local, _) = sync::start(sync::Deps {
         env: env.clone(),
         catalog: catalog(&consensus, &store, &metrics),
-        prober: Arc::new(NoProber),
+        prober: Arc::new(NeverFinishingProber),
         persist: None,
         settings: Settings::new(test_node(), 1),
         config: Definitions::default(),
@@ -294,7 +299,7 @@ async fn start_server(
         access: Arc::clone(access),
         shedding: LoadShedding::default(),
         sessions: Sessions::new(Env::real(), NODE_ID),
-        next_events: NextEvents::default(),
+        next_events: PendingEvents::default(),
         backup: arc_swap::ArcSwapOption::empty(),
         leaves: Default::default(),
         proxies: Arc::default(),
@@ -402,18 +407,18 @@ async fn start_consensus(store: &Arc<Store>, leads: bool) -> Consensus {
 }
 
 /// A prober that never completes. The tests use only TTL checks and checks that have not run yet.
-struct NoProber;
+struct NeverFinishingProber;
 
-impl Prober for NoProber {
+impl Prober for NeverFinishingProber {
     fn probe<'a>(&'a self, _: &'a CheckSpec) -> BoxFuture<'a, Outcome> {
         Box::pin(std::future::pending())
     }
 }
 
 /// A catalog that never syncs local state, so that only requests change the indexes.
-struct NoCatalog;
+struct NeverSyncingCatalog;
 
-impl Catalog for NoCatalog {
+impl Catalog for NeverSyncingCatalog {
     fn write<'a>(&'a self, _: Command, _: &'a str) -> BoxFuture<'a, SyncResult> {
         Box::pin(std::future::pending())
     }

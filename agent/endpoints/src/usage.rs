@@ -17,7 +17,7 @@ use super::read::{ReadOptions, read};
 use super::routes::{Route, route};
 
 pub(super) const ROUTES: &[Route] =
-    &[route!(GET "/v1/operator/usage" => usage).needs(Access::Read, Resource::Operator)];
+    &[route!(GET "/v1/operator/usage" => show_usage).needs(Access::Read, Resource::Operator)];
 
 /// The maximum size of a response from another datacenter.
 const REMOTE_RESPONSE_BYTES_MAX: usize = 64 << 10;
@@ -43,7 +43,7 @@ struct Usage {
 }
 
 /// Returns this datacenter's usage and, with `?global`, also the usage of the federated datacenters.
-async fn usage(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn show_usage(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let ask = |state: &State| {
         let index = state.node_list_index().max(state.service_list_index(&BTreeMap::new()));
@@ -64,7 +64,11 @@ async fn usage(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
 
 /// Reads the usage of another datacenter, which authorizes the request's token itself.
 async fn remote_usage(api: &ServerApi, request: &Request, datacenter: &str) -> Result<Value, ApiError> {
-    let uri = Uri::from_static(if request.has("stale") { "/v1/operator/usage?stale" } else { "/v1/operator/usage" });
+    let uri = Uri::from_static(if request.has_parameter("stale") {
+        "/v1/operator/usage?stale"
+    } else {
+        "/v1/operator/usage"
+    });
     let mut query = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), request.peer)?;
     query.authorizer = Authorizer::new(request.authorizer.token().to_owned());
     let Response { status, body, .. } = api.forward_to_datacenter(datacenter, &query).await?;

@@ -55,7 +55,7 @@ async fn a_catalog_query_is_not_woken_by_check_changes() {
     let ApiFixture { api, .. } = unsynced_fixture().await;
     let register = async |with: &str| {
         let body = format!(r#"{{"Node":"n1","SkipNodeUpdate":true,{with}}}"#);
-        assert_eq!(send(&api, Method::PUT, "/v1/catalog/register", &[], body.as_bytes()).await.whole(), b"true");
+        assert_eq!(send(&api, Method::PUT, "/v1/catalog/register", &[], body.as_bytes()).await.body_bytes(), b"true");
     };
     for path in ["/v1/catalog/node/n1", "/v1/catalog/node-services/N1", "/v1/catalog/service/S"] {
         let index = index_of(&get(Arc::clone(&api), path.to_owned()).await);

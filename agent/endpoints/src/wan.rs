@@ -15,13 +15,13 @@ use super::routes::{Route, ServingLocation, route};
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/operator/links" => list_wan_connections)
         .needs(Access::Read, Resource::Operator)
-        .with_reach(ServingLocation::Here),
+        .with_serving_location(ServingLocation::Here),
     route!(GET "/v1/operator/replication" => replication_status)
         .needs(Access::Read, Resource::Operator)
-        .with_reach(ServingLocation::Leader),
+        .with_serving_location(ServingLocation::Leader),
     route!(GET "/v1/internal/dns" => answer_forwarded_dns_query)
         .allow_without_token()
-        .with_reach(ServingLocation::Here),
+        .with_serving_location(ServingLocation::Here),
 ];
 
 /// An open or failed WAN connection to another server.
@@ -39,8 +39,12 @@ async fn replication_status(api: &ServerApi, request: &Request) -> Result<Respon
 
 /// Lists this server's WAN connections, followed by the addresses that it could not connect to.
 async fn list_wan_connections(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let open =
-        api.wan.links().into_iter().chain(api.fleet.links(!request.has("no-sites"))).map(WanConnectionView::Open);
+    let open = api
+        .wan
+        .links()
+        .into_iter()
+        .chain(api.fleet.links(!request.has_parameter("no-sites")))
+        .map(WanConnectionView::Open);
     let views: Vec<WanConnectionView> =
         open.chain(api.wan.failures().into_iter().map(WanConnectionView::Failed)).collect();
     Ok(Response::json(request, api.limits.pretty, &views))

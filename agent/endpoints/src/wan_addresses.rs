@@ -90,7 +90,7 @@ mod tests {
         let uri = path.parse().expect("a path");
         let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None).expect("a good request");
         let translated = translate_response(&request, false, Response::json(&request, false, answer)).await;
-        serde_json::from_slice(translated.expect("it is whole").whole()).expect("JSON")
+        serde_json::from_slice(translated.expect("it is whole").body_bytes()).expect("JSON")
     }
 
     #[tokio::test]

@@ -13,7 +13,7 @@ impl ServerApi {
     /// # Errors
     /// 403 if the token is not authorized, or the errors of [`ServerApi::write`].
     pub async fn write_as(&self, request: &Request, command: Command) -> Result<ApplyResult, ApiError> {
-        if let Some(token) = request.limits()? {
+        if let Some(token) = request.restricting_permissions()? {
             // A follower that lags behind does not know the current owner of a record. Keys have no owner.
             if !matches!(command, Command::Kv(_)) {
                 Box::pin(barrier(self, Consistency::Default)).await?;

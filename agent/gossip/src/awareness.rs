@@ -6,15 +6,15 @@ use std::time::Duration;
 
 /// The local member's health score, which multiplies its timeouts. A score of 0 is healthy.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Awareness {
+pub(super) struct LocalHealthScore {
     score: u32,
     worst: u32,
 }
 
-impl Awareness {
+impl LocalHealthScore {
     /// Creates a score of 0 (healthy), with an upper limit of `max - 1`.
-    pub(super) fn new(max: u32) -> Awareness {
-        Awareness { score: 0, worst: max.saturating_sub(1) }
+    pub(super) fn new(max: u32) -> LocalHealthScore {
+        LocalHealthScore { score: 0, worst: max.saturating_sub(1) }
     }
 
     pub(super) fn score(self) -> u32 {
@@ -41,7 +41,7 @@ mod tests {
 
     #[test]
     fn the_health_score_is_bounded_and_recovers() {
-        let mut awareness = Awareness::new(8);
+        let mut awareness = LocalHealthScore::new(8);
         awareness.worsen(20);
         assert_eq!(awareness.scale_by_health_score(Duration::from_secs(1)), Duration::from_secs(8));
         (0..10).for_each(|_| awareness.improve());

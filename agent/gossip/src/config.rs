@@ -187,7 +187,7 @@ impl Timing {
     }
 
     /// The time between two full state syncs in a pool of size `members`. The interval is longer in large pools.
-    pub fn scaled_exchange_interval(&self, members: usize) -> Duration {
+    pub fn scaled_state_sync_interval(&self, members: usize) -> Duration {
         const UNSCALED_MEMBERS_MAX: f64 = 32.0;
         let doublings = ((members.max(1) as f64) / UNSCALED_MEMBERS_MAX).log2().ceil().max(0.0);
         self.exchange_interval.mul_f64(doublings + 1.0)
@@ -213,7 +213,7 @@ mod tests {
     fn scaled_counts_and_intervals_match_the_published_values() {
         assert_eq!([5, 8, 9, 99, 100, 1000].map(|members| Timing::LAN.retransmit_limit(members)), [4, 4, 4, 8, 12, 16]);
         assert_eq!([1, 3, 4, 100].map(|members| Timing::LAN.expected_confirmations(members)), [0, 0, 2, 2]);
-        let every = [32, 33, 64, 65, 1000].map(|members| Timing::LAN.scaled_exchange_interval(members).as_secs());
+        let every = [32, 33, 64, 65, 1000].map(|members| Timing::LAN.scaled_state_sync_interval(members).as_secs());
         assert_eq!(every, [30, 60, 60, 90, 180]);
     }
 

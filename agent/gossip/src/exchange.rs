@@ -97,7 +97,7 @@ impl Gossip {
         let living = self.table.choose_random_members(1, &mut self.rng, |_, entry| entry.is_living());
         let Some(to) = living.first().and_then(|slot| self.address_of(*slot)) else { return };
         self.start_state_sync_with(now, to);
-        let wait = self.config.timing.scaled_exchange_interval(self.table.live_count());
+        let wait = self.config.timing.scaled_state_sync_interval(self.table.live_count());
         self.timers.set(Timer::Exchange, now + wait);
     }
 

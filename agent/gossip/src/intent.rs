@@ -66,7 +66,7 @@ impl Intents {
         false
     }
 
-    fn prune(&mut self, now: Instant, name: Arc<str>, time: LamportTime) {
+    fn record_pruned_member(&mut self, now: Instant, name: Arc<str>, time: LamportTime) {
         self.pruned.retain(|_, (_, at)| now.saturating_since(*at) < PRUNED_RETENTION);
         if self.pruned.len() < INTENTS_MAX {
             self.pruned.insert(name, (time, now));
@@ -160,7 +160,7 @@ impl Gossip {
         self.broadcast(now, BroadcastSubject::Intent(Arc::clone(name)), &message);
         let is_gone = self.table.get(slot).is_some_and(|entry| entry.state == State::Left);
         if leaves && prune && is_gone {
-            self.intents.prune(now, Arc::clone(name), time);
+            self.intents.record_pruned_member(now, Arc::clone(name), time);
             self.remove_member(slot);
         }
     }
@@ -261,7 +261,7 @@ impl Gossip {
             self.timers.cancel(Timer::ProbeTimeout);
         }
         if let Some(entry) = self.table.remove(slot) {
-            self.emit(Event::MemberReaped(entry.member()));
+            self.emit(Event::MemberReaped(entry.to_member()));
         }
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use super::awareness::Awareness;
+use super::awareness::LocalHealthScore;
 use super::claim::{Claims, HOLDER_PINGS_MAX};
 use super::config::{Config, DATAGRAM_BYTES_MAX, Timing};
 use super::counters::Counters;
@@ -56,7 +56,7 @@ pub struct Gossip {
     pub(super) table: Table,
     pub(super) queue: Queue,
     pub(super) timers: Timers,
-    pub(super) awareness: Awareness,
+    pub(super) awareness: LocalHealthScore,
     pub(super) probe: Option<Probe>,
     pub(super) relays: BTreeMap<u32, RelayedProbe>,
     pub(super) next_seq: u32,
@@ -121,7 +121,7 @@ impl Gossip {
         let envelope = Envelope::new(&config.label, ring, config.verify_incoming, config.verify_outgoing);
         let me = Entry::new(Arc::new(profile), config.incarnation, State::Alive, now);
         Gossip {
-            awareness: Awareness::new(config.timing.awareness_max),
+            awareness: LocalHealthScore::new(config.timing.awareness_max),
             envelope,
             table: Table::new(me),
             queue: Queue::default(),
@@ -171,7 +171,7 @@ impl Gossip {
             Input::Keys { ticket, operation } => self.start_key_query(now, ticket, operation),
             Input::Tick => {}
         }
-        while let Some(timer) = self.timers.pop(now) {
+        while let Some(timer) = self.timers.pop_expired(now) {
             self.run_timer(now, timer);
         }
         self.finish_key_queries();
@@ -185,17 +185,17 @@ impl Gossip {
 
     /// Returns all members, including the local one, sorted by name.
     pub fn members(&self) -> impl Iterator<Item = Member> {
-        self.table.sorted().into_iter().map(Entry::member)
+        self.table.sorted().into_iter().map(Entry::to_member)
     }
 
     /// Looks up a member by name.
     pub fn member(&self, name: &str) -> Option<Member> {
-        self.table.find(name).and_then(|slot| self.table.get(slot)).map(Entry::member)
+        self.table.find(name).and_then(|slot| self.table.get(slot)).map(Entry::to_member)
     }
 
     /// Returns the local member.
     pub fn me(&self) -> Member {
-        self.table.me().member()
+        self.table.me().to_member()
     }
 
     /// Returns the live members to try at the next start with `-rejoin`; only a subset in a large pool.
@@ -295,7 +295,7 @@ impl Gossip {
             self.timers.set(Timer::Probe, now + delay);
         }
         if !self.timers.is_set(Timer::Exchange) {
-            let delay = self.jitter(self.config.timing.scaled_exchange_interval(self.table.live_count()));
+            let delay = self.jitter(self.config.timing.scaled_state_sync_interval(self.table.live_count()));
             self.timers.set(Timer::Exchange, now + delay);
         }
     }

@@ -56,7 +56,11 @@ impl Tags {
     /// The keys and values, with one length byte each, exceed [`TAGS_BYTES_MAX`].
     pub fn new(tags: BTreeMap<String, String>) -> Result<Tags, TagsTooLarge> {
         let tags = Tags(tags);
-        if tags.bytes() > TAGS_BYTES_MAX { Err(TagsTooLarge { bytes: tags.bytes() }) } else { Ok(tags) }
+        if tags.encoded_size_bytes() > TAGS_BYTES_MAX {
+            Err(TagsTooLarge { bytes: tags.encoded_size_bytes() })
+        } else {
+            Ok(tags)
+        }
     }
 
     /// The value of a tag.
@@ -70,10 +74,10 @@ impl Tags {
     }
 
     pub(super) fn is_within_limits(&self) -> bool {
-        self.bytes() <= TAGS_BYTES_MAX
+        self.encoded_size_bytes() <= TAGS_BYTES_MAX
     }
 
-    fn bytes(&self) -> usize {
+    fn encoded_size_bytes(&self) -> usize {
         self.0.iter().map(|(name, value)| name.len() + value.len() + 2).sum()
     }
 }

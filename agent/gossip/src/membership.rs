@@ -359,7 +359,7 @@ impl Gossip {
     }
 
     pub(super) fn emit_member_event(&mut self, slot: Slot, event: fn(super::member::Member) -> Event) {
-        if let Some(member) = self.table.get(slot).map(Entry::member) {
+        if let Some(member) = self.table.get(slot).map(Entry::to_member) {
             self.emit(event(member));
         }
     }

@@ -76,7 +76,7 @@ impl Entry {
         }
     }
 
-    pub(super) fn member(&self) -> Member {
+    pub(super) fn to_member(&self) -> Member {
         Member { profile: Arc::clone(&self.profile), status: self.status(), incarnation: self.incarnation }
     }
 }

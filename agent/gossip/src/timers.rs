@@ -86,7 +86,7 @@ impl Timers {
     }
 
     /// Removes and returns the earliest expired timer.
-    pub(super) fn pop(&mut self, now: Instant) -> Option<Timer> {
+    pub(super) fn pop_expired(&mut self, now: Instant) -> Option<Timer> {
         let (at, timer) = *self.due.first()?;
         if at > now {
             return None;

@@ -12,7 +12,7 @@ use super::lamport::{LamportClock, LamportTime};
 
 /// Returns the blocking query index of an event list that ends with the event `id`. As in Consul, the two halves of the
 /// ID are folded into one number.
-pub fn index_of(id: u128) -> u64 {
+pub fn blocking_index_for_event_id(id: u128) -> u64 {
     ((id >> 64) as u64) ^ (id as u64)
 }
 
@@ -52,10 +52,10 @@ impl BoundedEvent {
     }
 
     pub(super) fn is_within(&self, bytes_max: usize) -> bool {
-        self.bytes() <= bytes_max
+        self.size_bytes() <= bytes_max
     }
 
-    fn bytes(&self) -> usize {
+    fn size_bytes(&self) -> usize {
         let filters = self.node_filter.len() + self.service_filter.len() + self.tag_filter.len();
         self.name.len() + self.payload.len() + filters
     }

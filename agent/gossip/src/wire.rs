@@ -138,10 +138,10 @@ impl Message {
 
     /// Decodes a message; `None` if it is malformed or exceeds a limit.
     pub(super) fn decode(bytes: &[u8]) -> Option<Message> {
-        from_bytes::<Message>(bytes).filter(Message::is_bounded)
+        from_bytes::<Message>(bytes).filter(Message::is_within_size_limits)
     }
 
-    fn is_bounded(&self) -> bool {
+    fn is_within_size_limits(&self) -> bool {
         match self {
             Message::Ping { target, source, .. } => is_name_within_limit(target) && is_name_within_limit(source),
             Message::Ack { coordinate, .. } => coordinate.as_ref().is_none_or(Coordinate::is_valid),
@@ -173,7 +173,7 @@ impl Request {
     /// Decodes a request; `None` if it is malformed or exceeds a limit.
     pub(super) fn decode(bytes: &[u8]) -> Option<Request> {
         from_bytes::<Request>(bytes).filter(|request| match request {
-            Request::Exchange(snapshot) => snapshot.is_bounded(),
+            Request::Exchange(snapshot) => snapshot.is_within_size_limits(),
             Request::Ping { target, source, messages } => {
                 is_name_within_limit(target) && is_name_within_limit(source) && messages.len() <= MESSAGES_MAX
             }
@@ -190,7 +190,7 @@ impl StreamResponse {
     /// Decodes a response; `None` if it is malformed or exceeds a limit.
     pub(super) fn decode(bytes: &[u8]) -> Option<StreamResponse> {
         from_bytes::<StreamResponse>(bytes).filter(|answer| match answer {
-            StreamResponse::Exchange(snapshot) => snapshot.is_bounded(),
+            StreamResponse::Exchange(snapshot) => snapshot.is_within_size_limits(),
             StreamResponse::Ack { messages } => messages.len() <= MESSAGES_MAX,
             StreamResponse::Refused(reason) => reason.len() <= 1024,
         })
@@ -198,7 +198,7 @@ impl StreamResponse {
 }
 
 impl Snapshot {
-    fn is_bounded(&self) -> bool {
+    fn is_within_size_limits(&self) -> bool {
         is_name_within_limit(&self.sender)
             && self.members.len() <= MEMBERS_MAX
             && self.members.iter().all(|known| is_profile_within_limits(&known.profile))

@@ -11,7 +11,7 @@ use std::time::Duration;
 use agent_api::definition::{Defaults, decode_meta, decode_service};
 use agent_cluster::acl::Secret;
 use agent_core::backoff::Backoff;
-use agent_core::container::{RegistrationRules, mark};
+use agent_core::container::{RegistrationRules, shorten_container_id};
 use agent_core::health::spec::{CheckKind, CheckSpec, ServiceSpec};
 use agent_core::local::{self, ExternalSource, Input, Refusal};
 use agent_core::origin::Origin;
@@ -73,7 +73,7 @@ impl ContainerWatcher {
 
     /// Removes the services of containers that stopped while the engine was not being watched.
     async fn remove_stopped_containers(&self, running: &[String]) {
-        let running: BTreeSet<&str> = running.iter().map(|id| mark(id)).collect();
+        let running: BTreeSet<&str> = running.iter().map(|id| shorten_container_id(id)).collect();
         for (id, of) in self.registered_container_services() {
             if !running.contains(of.as_str()) {
                 self.remove(id).await;
@@ -87,7 +87,7 @@ impl ContainerWatcher {
             Ok(container) => container,
             // Continue with the other containers.
             Err(error) => {
-                tracing::warn!(container = mark(id), %error, "could not inspect a container: its services were not updated");
+                tracing::warn!(container = shorten_container_id(id), %error, "could not inspect a container: its services were not updated");
                 return;
             }
         };
@@ -97,11 +97,13 @@ impl ContainerWatcher {
         for service in &found {
             match decode_service(service, &Defaults::http()) {
                 Ok(spec) => specs.push(ServiceSpec { token: self.token.0.clone(), origin: Origin::Container, ..spec }),
-                Err(error) => tracing::warn!(container = mark(id), %error, "could not register a container's service"),
+                Err(error) => {
+                    tracing::warn!(container = shorten_container_id(id), %error, "could not register a container's service")
+                }
             }
         }
         for (service, of) in self.registered_container_services() {
-            if of == mark(id) && !specs.iter().any(|spec| spec.service.id == service) {
+            if of == shorten_container_id(id) && !specs.iter().any(|spec| spec.service.id == service) {
                 self.remove(service).await;
             }
         }

@@ -119,7 +119,7 @@ impl LocalHandle {
 
     /// Waits until the snapshot's version differs from `seen`, and returns the snapshot. Stays pending if the loop has
     /// stopped.
-    pub async fn changed(&self, seen: u64) -> Arc<LocalView> {
+    pub async fn wait_for_view_change(&self, seen: u64) -> Arc<LocalView> {
         let mut version = self.version.clone();
         if version.wait_for(|v| *v != seen).await.is_err() {
             std::future::pending::<()>().await;
@@ -201,7 +201,7 @@ impl SyncLoop {
         let mut this = SyncLoop { env, local, catalog, runs, mirrors, writer, reports, view, published };
         this.step(Input::Load { config, persisted }, Some(loaded)).await;
         loop {
-            match this.next(&mut incoming, &mut reported).await {
+            match this.next_event(&mut incoming, &mut reported).await {
                 Event::Request(input, answer) => this.step(input, Some(answer)).await,
                 Event::Report(input) => this.step(input, None).await,
                 Event::Tick => this.step(Input::Tick, None).await,
@@ -213,7 +213,7 @@ impl SyncLoop {
     }
 
     /// Waits for the next event. Task results have priority over timers, and timers over new requests.
-    async fn next(
+    async fn next_event(
         &self,
         incoming: &mut mpsc::Receiver<(Input, ReplySender)>,
         reported: &mut mpsc::Receiver<Input>,
@@ -239,7 +239,7 @@ impl SyncLoop {
         let outputs = self.local.step(self.env.now(), input);
         let mut changes = Vec::new();
         let mut result = Ok(());
-        self.publish();
+        self.publish_view();
         for output in outputs {
             match output {
                 Output::Run { spec, run } => self.runs.start(spec, run),
@@ -261,7 +261,7 @@ impl SyncLoop {
         self.writer.write(changes, answer, result).await;
     }
 
-    fn publish(&self) {
+    fn publish_view(&self) {
         let view = self.local.view();
         if *self.published.borrow() != view.version {
             self.view.store(Arc::new(view.clone()));

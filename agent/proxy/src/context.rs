@@ -20,7 +20,7 @@ use crate::{ProxyMetrics, Upstream};
 
 /// The dependencies that a process provides to its proxies and gateways. Cheap to clone.
 #[derive(Clone)]
-pub struct Host {
+pub struct HostDependencies {
     /// The clock, network and source of randomness.
     pub env: Env,
     /// The source of certificates, config entries and the catalog.
@@ -33,7 +33,7 @@ pub struct Host {
 
 /// The state of one service's proxy. Dropping it stops its queries.
 pub(crate) struct Context {
-    pub host: Host,
+    pub host: HostDependencies,
     pub service: String,
     pub identity: Identity,
     pub settings: watch::Receiver<Option<Arc<Settings>>>,
@@ -51,7 +51,7 @@ pub(crate) struct Settings {
 }
 
 impl Context {
-    pub fn start(host: &Host, service: &str) -> Arc<Context> {
+    pub fn start(host: &HostDependencies, service: &str) -> Arc<Context> {
         let mut tasks = JoinSet::new();
         let identity = Identity::watch(&mut tasks, Arc::clone(&host.source), Arc::clone(&host.env.clock), service);
         let ((tx, settings), (revoked_tx, revoked)) = (watch::channel(None), watch::channel(false));

@@ -66,7 +66,7 @@ impl Identity {
     /// Verifies a certificate against the local CA roots, or against the roots of the remote mesh that the certificate
     /// names.
     pub async fn verify(&self, tls: &MeshTls, chain: &[CertificateDer<'_>]) -> Result<VerifiedIdentity, String> {
-        let local_error = match tls.names(chain, &*self.clock) {
+        let local_error = match tls.verify_chain_and_get_names(chain, &*self.clock) {
             Ok(names) => {
                 return Ok(VerifiedIdentity { services: parse_service_spiffe_ids(&names), peer: String::new() });
             }
@@ -76,8 +76,9 @@ impl Identity {
             return Err(local_error);
         };
         let mesh = self.remote.mesh_of(&claimed).await.map_err(|error| format!("{local_error}; {error}"))?;
-        let mut services =
-            parse_service_spiffe_ids(&mesh.roots.names(chain, &*self.clock).map_err(|error| error.to_string())?);
+        let mut services = parse_service_spiffe_ids(
+            &mesh.roots.verify_chain_and_get_names(chain, &*self.clock).map_err(|error| error.to_string())?,
+        );
         // A remote CA authenticates only its own services.
         services.retain(|name| match mesh.peer.as_str() {
             "" => name.datacenter == claimed.datacenter,

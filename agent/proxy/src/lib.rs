@@ -45,7 +45,7 @@ use hyper::header::HeaderName;
 use tokio::io::copy_bidirectional_with_sizes;
 
 use context::Context;
-pub use context::Host;
+pub use context::HostDependencies;
 pub use definition::{Inbound, ProxySpec, Upstream};
 pub use gateway::{Gateway, GatewayCapacity, GatewaySource, GatewaySpec};
 pub use http_source::HttpSource;
@@ -68,7 +68,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const NOT_DELIVERED_HEADER: HeaderName = HeaderName::from_static("x-lictor-not-delivered");
 
 /// Copies data in both directions until both sides have closed.
-async fn forward(mut one: impl Stream, mut other: impl Stream) {
+async fn copy_both_ways(mut one: impl Stream, mut other: impl Stream) {
     // A reset is an ordinary way for a connection to end.
     let _ = copy_bidirectional_with_sizes(&mut one, &mut other, BUFFER_BYTES, BUFFER_BYTES).await;
 }

@@ -17,7 +17,7 @@ pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The first backoff after a failure to listen. It is short because a previous listener may be about to release the
 /// port.
-const BACKOFF: Duration = Duration::from_millis(10);
+const INITIAL_BIND_BACKOFF: Duration = Duration::from_millis(10);
 
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
@@ -110,7 +110,7 @@ pub(crate) async fn serve<F: Future<Output = ()> + Send + 'static>(
 }
 
 async fn bind_when_free(env: &Env, service: &str, address: &str) -> Box<dyn Listener> {
-    let (mut backoff, mut has_warned) = (Backoff::new(BACKOFF, BACKOFF_MAX), false);
+    let (mut backoff, mut has_warned) = (Backoff::new(INITIAL_BIND_BACKOFF, BACKOFF_MAX), false);
     loop {
         match bind(env, address).await {
             Ok(listener) => return listener,

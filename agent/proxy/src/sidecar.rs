@@ -14,13 +14,13 @@ use crate::http::{self, Body, Handler, text_response, with_connection_close};
 use crate::inbound::{InboundProxy, PlainAddress};
 use crate::listener::{self, Caller, ListenError, Shutdown, ShutdownGuard};
 use crate::upstream::UpstreamClient;
-use crate::{Context, Host, Inbound, ProxySpec, Upstream};
+use crate::{Context, HostDependencies, Inbound, ProxySpec, Upstream};
 
 /// Runs a proxy with a fixed configuration until `stop` resolves.
 ///
 /// # Errors
 /// A listener could not be opened.
-pub async fn run(host: &Host, spec: &ProxySpec, stop: impl Future<Output = ()>) -> Result<(), ListenError> {
+pub async fn run(host: &HostDependencies, spec: &ProxySpec, stop: impl Future<Output = ()>) -> Result<(), ListenError> {
     let mut sidecar = Sidecar::new(host, &spec.service);
     let inbound = spec.inbound.iter().map(|inbound| &inbound.listen);
     for address in inbound.chain(spec.upstreams.iter().map(|upstream| &upstream.listen)) {
@@ -37,7 +37,7 @@ pub async fn run(host: &Host, spec: &ProxySpec, stop: impl Future<Output = ()>) 
 
 /// Runs a proxy and applies each new configuration, which must be for the same service. An occupied port is retried and
 /// affects no other listener. When the sender is dropped, the proxy closes its listeners and drains its connections.
-pub async fn run_sidecar(host: Host, spec: watch::Receiver<ProxySpec>) {
+pub async fn run_sidecar(host: HostDependencies, spec: watch::Receiver<ProxySpec>) {
     let service = spec.borrow().service.clone();
     Sidecar::new(&host, &service).apply_spec_changes(spec).await;
 }
@@ -64,7 +64,7 @@ struct Sidecar {
 }
 
 impl Sidecar {
-    fn new(host: &Host, service: &str) -> Sidecar {
+    fn new(host: &HostDependencies, service: &str) -> Sidecar {
         let context = Context::start(host, service);
         Sidecar { context, inbound: None, listeners: BTreeMap::new(), bound: BTreeMap::new(), tasks: JoinSet::new() }
     }

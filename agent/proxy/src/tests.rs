@@ -26,9 +26,9 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 /// A scripted agent with one response for each path. A blocking query waits until the response's index differs.
 #[derive(Clone, Default)]
-struct Agent(watch::Sender<BTreeMap<String, RawResponse>>);
+struct ScriptedAgent(watch::Sender<BTreeMap<String, RawResponse>>);
 
-impl Transport for Agent {
+impl Transport for ScriptedAgent {
     fn send(&self, call: Call) -> BoxFuture<'_, Result<RawResponse, Error>> {
         Box::pin(async move {
             let is_new = |raw: &RawResponse| !call.query.contains(&("index".to_owned(), raw.index().to_string()));
@@ -39,9 +39,9 @@ impl Transport for Agent {
     }
 }
 
-impl Agent {
+impl ScriptedAgent {
     /// Changes a response, and lets every backoff and cache lifetime pass.
-    async fn set(&self, path: &str, status: u16, index: u64, body: Value) {
+    async fn set_response_and_wait(&self, path: &str, status: u16, index: u64, body: Value) {
         let mut raw = RawResponse { status, body: body.to_string().into(), ..RawResponse::default() };
         raw.headers.insert("x-consul-index", index.into());
         self.0.send_modify(|responses| drop(responses.insert(path.to_owned(), raw)));
@@ -49,8 +49,8 @@ impl Agent {
     }
 
     async fn set_decision(&self, status: u16, index: u64, allowed: bool) {
-        self.set(AUTHORIZE_PATH, status, 0, json!({"Authorized": allowed, "Reason": ""})).await;
-        self.set(INTENTIONS_PATH, status, index, json!({})).await;
+        self.set_response_and_wait(AUTHORIZE_PATH, status, 0, json!({"Authorized": allowed, "Reason": ""})).await;
+        self.set_response_and_wait(INTENTIONS_PATH, status, index, json!({})).await;
     }
 
     fn source(&self) -> Arc<dyn ProxySource> {
@@ -71,32 +71,32 @@ fn is_denied(access: &Access, _revision: u64) -> bool {
 }
 
 async fn allows(authorizer: &Authorizer, client: &MeshClient) -> Result<bool, String> {
-    authorizer.access(client).await.map(|(access, revision)| !is_denied(&access, revision))
+    authorizer.access_for_client(client).await.map(|(access, revision)| !is_denied(&access, revision))
 }
 
 /// Returns an agent that provides no inbound policy, the authorizer of `db` on that agent, and the client `web`.
-async fn setup_without_policy() -> (Agent, Authorizer, MeshClient) {
-    let agent = Agent::default();
+async fn setup_without_policy() -> (ScriptedAgent, Authorizer, MeshClient) {
+    let agent = ScriptedAgent::default();
     let authorizer = Authorizer::start(agent.source(), "db");
-    agent.set(POLICY_PATH, 404, 0, Value::Null).await;
+    agent.set_response_and_wait(POLICY_PATH, 404, 0, Value::Null).await;
     (agent, authorizer, client("web", ""))
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_cached_policy_applies_until_the_token_is_rejected() {
-    let agent = Agent::default();
+    let agent = ScriptedAgent::default();
     let authorizer = Authorizer::start(agent.source(), "db");
     let entry =
         json!({"Kind": "service-intentions", "Name": "db", "Fields": {"Sources": [{"Name": "api", "Action": "deny"}]}});
-    agent.set(POLICY_PATH, 200, 1, json!({"DefaultAllow": true, "Entries": [entry]})).await;
+    agent.set_response_and_wait(POLICY_PATH, 200, 1, json!({"DefaultAllow": true, "Entries": [entry]})).await;
     agent.set_decision(500, 0, false).await;
-    agent.set(POLICY_PATH, 500, 0, Value::Null).await;
+    agent.set_response_and_wait(POLICY_PATH, 500, 0, Value::Null).await;
     for (name, peer, expected) in [("web", "", true), ("api", "", false), ("web", "deleted", false)] {
         assert_eq!(allows(&authorizer, &client(name, peer)).await, Ok(expected), "{name} {peer}");
     }
 
     agent.set_decision(403, 0, true).await;
-    agent.set(POLICY_PATH, 403, 0, Value::Null).await;
+    agent.set_response_and_wait(POLICY_PATH, 403, 0, Value::Null).await;
     assert_eq!(allows(&authorizer, &client("web", "")).await, Ok(false));
 }
 
@@ -138,13 +138,16 @@ async fn a_replaced_ca_root_is_dropped_even_if_the_query_index_is_unchanged() {
         (json!({"RootCert": root.certificate}), signer.issue(&names, validity).unwrap())
     });
     let old_chain = [CertificateDer::from_pem_slice(old_leaf.certificate.as_bytes()).unwrap()];
-    let (agent, mut tasks) = (Agent::default(), JoinSet::new());
+    let (agent, mut tasks) = (ScriptedAgent::default(), JoinSet::new());
     let identity = Identity::watch(&mut tasks, agent.source(), Arc::new(SystemClock), "web");
-    agent.set("/v1/config/mesh/global", 404, 1, Value::Null).await;
+    agent.set_response_and_wait("/v1/config/mesh/global", 404, 1, Value::Null).await;
     for (leaf_index, roots, is_trusted) in [(1, json!([new_root, old_root]), true), (2, json!([new_root]), false)] {
-        agent.set("/v1/agent/connect/ca/roots", 200, 1, json!({"Roots": roots})).await;
+        agent.set_response_and_wait("/v1/agent/connect/ca/roots", 200, 1, json!({"Roots": roots})).await;
         let leaf = json!({"CertPEM": new_leaf.certificate, "PrivateKeyPEM": new_leaf.key});
-        agent.set("/v1/agent/connect/ca/leaf/web", 200, leaf_index, leaf).await;
-        assert_eq!(identity.current_tls_config().await.unwrap().names(&old_chain, &SystemClock).is_ok(), is_trusted);
+        agent.set_response_and_wait("/v1/agent/connect/ca/leaf/web", 200, leaf_index, leaf).await;
+        assert_eq!(
+            identity.current_tls_config().await.unwrap().verify_chain_and_get_names(&old_chain, &SystemClock).is_ok(),
+            is_trusted
+        );
     }
 }

@@ -157,7 +157,7 @@ impl Inner {
         // If snapshots fail for a reason other than space, such as a lack of inodes, updates must leave enough free
         // space for a later snapshot to succeed.
         let usage = admission.meter.usage();
-        let is_stalled = admission.meter.has_failed() && usage.free > usage.snapshot;
+        let is_stalled = admission.meter.has_last_snapshot_failed() && usage.free > usage.snapshot;
         let growth = if growth == Growth::Steady && is_stalled { Growth::Control } else { growth };
         let mut hold = LeaderWait::new(self.hold_time);
         loop {

@@ -103,7 +103,7 @@ impl Inner {
     }
 
     pub(crate) fn may_campaign(&self) -> bool {
-        let own = self.log.last();
+        let own = self.log.newest_log_id();
         self.disk_fault().is_none() && Abstention { awaits_leader: false, ..*self.abstention() }.may_vote(own, own)
     }
 
@@ -114,7 +114,7 @@ impl Inner {
     async fn advance_catch_up(&self) -> io::Result<()> {
         let Abstention { standing, is_matched, .. } = *self.abstention();
         let is_leader = self.raft.server_metrics().borrow_watched().current_leader == Some(self.raft_id);
-        if standing.integrity == Integrity::Intact && !self.abstention().is_incomplete(self.log.last()) {
+        if standing.integrity == Integrity::Intact && !self.abstention().is_incomplete(self.log.newest_log_id()) {
             if !self.store.is_ready() {
                 self.catch_up(ReadMode::Lease).await;
             }
@@ -139,7 +139,7 @@ impl Inner {
     async fn record_membership(&self) -> io::Result<()> {
         self.update_role_state(|standing| {
             let stored = self.membership();
-            if stored.nodes().next().is_some() && !self.abstention().is_incomplete(self.log.last()) {
+            if stored.nodes().next().is_some() && !self.abstention().is_incomplete(self.log.newest_log_id()) {
                 standing.required_index = 0;
                 standing.cluster = cluster_id_of(stored.membership());
                 standing.has_other_voters = Some(stored.voter_ids().any(|id| id != self.raft_id));

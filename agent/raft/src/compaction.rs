@@ -90,7 +90,7 @@ impl CompactionMeter {
         if self.is_due() {
             self.due.notify_one();
         }
-        self.is_due() && !self.has_failed() || self.purge_deadline().is_some_and(|at| Instant::now() < at)
+        self.is_due() && !self.has_last_snapshot_failed() || self.purge_deadline().is_some_and(|at| Instant::now() < at)
     }
 
     fn purge_deadline(&self) -> MutexGuard<'_, Option<Instant>> {
@@ -103,7 +103,7 @@ impl CompactionMeter {
         !self.has_failed.swap(true, Ordering::Relaxed)
     }
 
-    pub fn has_failed(&self) -> bool {
+    pub fn has_last_snapshot_failed(&self) -> bool {
         self.has_failed.load(Ordering::Relaxed)
     }
 
@@ -151,12 +151,12 @@ impl CompactionMeter {
     }
 
     /// Records the start of a snapshot. Pass the result to [`CompactionMeter::record_snapshot_stored`].
-    pub fn snapshot_started(&self) -> u64 {
+    pub fn record_snapshot_start(&self) -> u64 {
         self.has_shrunk.store(false, Ordering::Relaxed);
         self.grown_bytes.load(Ordering::Relaxed)
     }
 
-    /// Records that a snapshot is stored. `begun` is the value that `snapshot_started` returned.
+    /// Records that a snapshot is stored. `begun` is the value that `record_snapshot_start` returned.
     pub fn record_snapshot_stored(&self, begun: u64, snapshot_bytes: u64) {
         *self.purge_deadline() = Some(Instant::now() + PURGE_DELAY);
         self.has_failed.store(false, Ordering::Relaxed);
@@ -192,7 +192,7 @@ mod tests {
         meter.wait_until_due().await;
         assert!(meter.is_due());
 
-        let begun = meter.snapshot_started();
+        let begun = meter.record_snapshot_start();
         meter.record_growth(10);
         meter.record_snapshot_stored(begun, 2 * SNAPSHOT_LOG_GROWTH_THRESHOLD_BYTES);
         meter.record_growth(2 * SNAPSHOT_LOG_GROWTH_THRESHOLD_BYTES - 10);
@@ -210,7 +210,7 @@ mod tests {
             meter.record_initial_log(log);
 
             assert_eq!(meter.is_due(), asks, "a log of {log} bytes after a snapshot of {snapshot}");
-            meter.record_snapshot_stored(meter.snapshot_started(), snapshot);
+            meter.record_snapshot_stored(meter.record_snapshot_start(), snapshot);
             assert!(!meter.is_due());
         }
     }

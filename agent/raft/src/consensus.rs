@@ -211,12 +211,12 @@ impl Consensus {
             return Some(Duration::ZERO);
         }
         let leads = self.inner.raft.server_metrics().borrow_watched().current_leader == Some(self.inner.raft_id);
-        if leads && self.inner.has_recent_contact() { Some(Duration::ZERO) } else { self.inner.silence() }
+        if leads && self.inner.has_recent_contact() { Some(Duration::ZERO) } else { self.inner.time_without_contact() }
     }
 
     /// The cluster ID, chosen at random when the cluster was formed. `None` until this server is a member.
-    pub fn cluster(&self) -> Option<u128> {
-        Some(self.inner.cluster()).filter(|cluster| *cluster != 0)
+    pub fn cluster_id(&self) -> Option<u128> {
+        Some(self.inner.cluster_id()).filter(|cluster| *cluster != 0)
     }
 
     /// Whether this server is in contact with a leader, or is a leader in contact with a quorum. Raft itself keeps
@@ -231,8 +231,8 @@ impl Consensus {
 
     /// The time since this server's last contact with a leader or, as the leader, with a quorum. `None` if there was no
     /// contact.
-    pub fn silence(&self) -> Option<Duration> {
-        self.inner.silence()
+    pub fn time_without_contact(&self) -> Option<Duration> {
+        self.inner.time_without_contact()
     }
 
     /// The leader to report to operators; `None` unless [`Consensus::has_leader`] is true.
@@ -341,7 +341,7 @@ impl Consensus {
 }
 
 /// The location of the leader.
-pub(crate) enum Leader {
+pub(crate) enum LeaderLocation {
     Local,
     Remote(u64, Server),
     Unknown,
@@ -357,7 +357,7 @@ impl Inner {
         membership.get_node(&id).map(|node| with_current_address(&*self.transport, node.to_server(voter)))
     }
 
-    pub(crate) fn cluster(&self) -> u128 {
+    pub(crate) fn cluster_id(&self) -> u128 {
         let in_log = cluster_id_of(self.raft.server_metrics().borrow_watched().membership_config.membership());
         // A server under repair has no log, but must neither join nor form another cluster.
         if in_log == 0 { self.abstention().standing.cluster } else { in_log }
@@ -373,16 +373,16 @@ impl Inner {
         hint.map(|hint| hint.leader_id.voted_for).or(metrics.current_leader)
     }
 
-    pub(crate) fn leader(&self) -> Leader {
+    pub(crate) fn leader(&self) -> LeaderLocation {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         match self.current_leader(&metrics) {
-            Some(id) if id == self.raft_id => Leader::Local,
+            Some(id) if id == self.raft_id => LeaderLocation::Local,
             Some(id) => match self.server(metrics.membership_config.membership(), id) {
-                Some(server) => Leader::Remote(id, server),
-                None => Leader::Unknown,
+                Some(server) => LeaderLocation::Remote(id, server),
+                None => LeaderLocation::Unknown,
             },
-            None => Leader::Unknown,
+            None => LeaderLocation::Unknown,
         }
     }
 
@@ -394,14 +394,14 @@ impl Inner {
         message: &impl Serialize,
         limit: Duration,
     ) -> Result<A, CallError> {
-        let envelope = Envelope { cluster: self.cluster(), from: self.raft_id, to };
+        let envelope = Envelope { cluster: self.cluster_id(), from: self.raft_id, to };
         let answer = call(&*self.transport, envelope, server, rpc, message);
         tokio::time::timeout(limit, answer).await.unwrap_or(Err(CallError::Timeout))
     }
 
     /// The time since the last contact with the leader or, on the leader, since a quorum's last acknowledgment. `None`
     /// if there was no contact since startup.
-    pub(crate) fn silence(&self) -> Option<Duration> {
+    pub(crate) fn time_without_contact(&self) -> Option<Duration> {
         if is_sole_voter(self.raft.server_metrics().borrow_watched().membership_config.membership(), self.raft_id) {
             return Some(Duration::ZERO);
         }
@@ -412,15 +412,15 @@ impl Inner {
         if self.disk_fault().is_some() { acked.into_iter().chain(heard()).min() } else { acked.or_else(heard) }
     }
 
-    /// The time without contact ([`Inner::silence`]) after which the leader counts as lost. The timeout is longer than
+    /// The time without contact ([`Inner::time_without_contact`]) after which the leader counts as lost. The timeout is longer than
     /// two elections, which allows for a split vote.
     pub(crate) fn contact_timeout(&self) -> Duration {
         4 * self.timing.election_max
     }
 
-    /// Whether the time without contact ([`Inner::silence`]) is within the contact timeout.
+    /// Whether the time without contact ([`Inner::time_without_contact`]) is within the contact timeout.
     fn has_recent_contact(&self) -> bool {
-        self.silence().is_some_and(|silence| silence < self.contact_timeout())
+        self.time_without_contact().is_some_and(|silence| silence < self.contact_timeout())
     }
 
     /// Records contact with the leader.

@@ -101,7 +101,7 @@ impl LogStore {
         self.log().vote.is_some()
     }
 
-    pub(crate) fn last(&self) -> Option<LogId> {
+    pub(crate) fn newest_log_id(&self) -> Option<LogId> {
         self.log().last
     }
 

@@ -63,21 +63,21 @@ impl Machine {
         self.reached.clone()
     }
 
-    fn lock(&self) -> MutexGuard<'_, SnapshotMeta> {
+    fn lock_applied_meta(&self) -> MutexGuard<'_, SnapshotMeta> {
         self.reached.lock()
     }
 
-    fn defer_snapshots(&self) {
-        let idle = self.lock().last_log_id.map_or(0, |id| id.index.saturating_sub(self.restore_index));
+    fn update_snapshot_deferral(&self) {
+        let idle = self.lock_applied_meta().last_log_id.map_or(0, |id| id.index.saturating_sub(self.restore_index));
         self.snapshots.meter.set_snapshots_paused(self.state.restoring.is_some() && idle < RESTORE_IDLE_ENTRIES_MAX);
     }
 
     async fn apply_entry(&mut self, entry: Entry, touched: &mut BTreeSet<Topic>) -> io::Result<ApplyResponse> {
-        self.lock().last_log_id = Some(entry.log_id);
+        self.lock_applied_meta().last_log_id = Some(entry.log_id);
         match entry.payload {
             Payload::Blank => Ok(ApplyResponse(None)),
             Payload::Membership(membership) => {
-                self.lock().last_membership = StoredMembership::new(Some(entry.log_id), membership);
+                self.lock_applied_meta().last_membership = StoredMembership::new(Some(entry.log_id), membership);
                 Ok(ApplyResponse(None))
             }
             Payload::Normal(SharedProposal(proposal)) => {
@@ -124,7 +124,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        let SnapshotMeta { last_log_id, last_membership } = self.lock().clone();
+        let SnapshotMeta { last_log_id, last_membership } = self.lock_applied_meta().clone();
         Ok((last_log_id, last_membership))
     }
 
@@ -141,7 +141,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         }
         // A restore restarts the check history.
         self.has_noted &= !touched.contains(&Topic::Everything);
-        self.defer_snapshots();
+        self.update_snapshot_deferral();
         self.store.publish(self.state.clone(), &Vec::from_iter(touched));
         if std::mem::take(&mut self.has_shrunk) {
             self.snapshots.meter.record_deletion();
@@ -157,7 +157,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        let meta = self.lock().clone();
+        let meta = self.lock_applied_meta().clone();
         self.snapshots.builder(meta, self.state.clone())
     }
 
@@ -170,8 +170,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
         // Store the snapshot only after it has been decoded successfully.
         self.snapshots.store_received_snapshot(meta, &data).await?;
         self.state = state;
-        *self.lock() = meta.clone();
-        self.defer_snapshots();
+        *self.lock_applied_meta() = meta.clone();
+        self.update_snapshot_deferral();
         self.store.replace(self.state.clone());
         self.has_noted = false;
         Ok(())

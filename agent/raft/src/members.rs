@@ -14,7 +14,9 @@ use openraft::{ChangeMembers, Instant as _};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::consensus::{Consensus, Inner, Leader, LeaderWait, LeaderWaitTimeout, Raft, Server, describe_fatal_error};
+use crate::consensus::{
+    Consensus, Inner, LeaderLocation, LeaderWait, LeaderWaitTimeout, Raft, Server, describe_fatal_error,
+};
 use crate::network::CallError;
 use crate::types::{LogId, ServerNode, StoredMembership, cluster_id_of, is_voter, raft_id};
 use crate::wire::Rpc;
@@ -92,7 +94,7 @@ impl Consensus {
                 "cannot bootstrap the cluster because this server is not one of the initial servers".to_owned(),
             ));
         }
-        if lowest != Some(self.inner.raft_id) || self.inner.cluster() != 0 || !self.inner.may_campaign() {
+        if lowest != Some(self.inner.raft_id) || self.inner.cluster_id() != 0 || !self.inner.may_campaign() {
             return Ok(false);
         }
         initialize(&self.inner.raft, servers, (self.inner.stamp)().0).await?;
@@ -107,15 +109,15 @@ impl Consensus {
         let mut hold = LeaderWait::new(self.inner.hold_time);
         loop {
             let changed = match self.inner.leader() {
-                Leader::Local => self.inner.change_as_leader(change).await,
-                Leader::Remote(id, server) => {
+                LeaderLocation::Local => self.inner.change_as_leader(change).await,
+                LeaderLocation::Remote(id, server) => {
                     match self.inner.call((id, &server), Rpc::Change, change, CHANGE_TIMEOUT).await {
                         Ok(changed) => changed,
                         Err(CallError::NotSent(_) | CallError::Refused(_)) => ChangeResponse::NotLeader,
                         Err(CallError::Lost(_) | CallError::Timeout) => ChangeResponse::Failed(ChangeError::Unknown),
                     }
                 }
-                Leader::Unknown => ChangeResponse::NotLeader,
+                LeaderLocation::Unknown => ChangeResponse::NotLeader,
             };
             match changed {
                 ChangeResponse::Done => return Ok(()),
@@ -280,7 +282,7 @@ impl Inner {
     /// raise the quorum without adding a vote. Autopilot's `max_trailing_logs` does not prevent that: while the log is
     /// short, it accepts even an empty server.
     async fn wait_for_replication(&self, id: u64, name: &str) -> ChangeStepResult {
-        let (target, mut hold) = (self.log.last(), LeaderWait::new(4 * self.timing.election_max));
+        let (target, mut hold) = (self.log.newest_log_id(), LeaderWait::new(4 * self.timing.election_max));
         loop {
             let metrics = self.raft.metrics();
             let matched = metrics.borrow_watched().replication.as_ref().map(|all| all.get(&id).copied().flatten());

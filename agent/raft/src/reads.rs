@@ -10,7 +10,7 @@ use openraft::errors::RaftError;
 use openraft::raft::linearizable_read::LinearizerOption;
 use tokio::time::Instant;
 
-use crate::consensus::{Inner, Leader, ReadError, ReadMode, describe_fatal_error};
+use crate::consensus::{Inner, LeaderLocation, ReadError, ReadMode, describe_fatal_error};
 use crate::types::LogId;
 use crate::wire::{ReadIndexResponse, Rpc};
 
@@ -22,7 +22,7 @@ impl Inner {
             ReadMode::Quorum => &self.quorum_reads,
         };
         let inner = Arc::downgrade(self);
-        let round = rounds.join(move || {
+        let round = rounds.join_next_round(move || {
             let inner = inner.upgrade();
             async move {
                 match inner {
@@ -50,8 +50,8 @@ impl Inner {
         }
         let patience = 2 * self.timing.election_max;
         let entry = match self.leader() {
-            Leader::Local => self.read_index(mode).await,
-            Leader::Remote(id, server) => {
+            LeaderLocation::Local => self.read_index(mode).await,
+            LeaderLocation::Remote(id, server) => {
                 let is_quorum = mode == ReadMode::Quorum;
                 match self.call((id, &server), Rpc::ReadIndex, &is_quorum, patience).await {
                     Ok(ReadIndexResponse::Entry(entry)) => {
@@ -61,7 +61,7 @@ impl Inner {
                     Ok(ReadIndexResponse::NotLeader) | Err(_) => Ok(None),
                 }
             }
-            Leader::Unknown => self.check_running().map(|()| None),
+            LeaderLocation::Unknown => self.check_running().map(|()| None),
         };
         let entry = match entry {
             Ok(entry) => entry?,

@@ -129,7 +129,7 @@ impl SurvivingServer {
     }
 
     /// The cluster ID; zero if unknown.
-    pub fn cluster(&self) -> u128 {
+    pub fn cluster_id(&self) -> u128 {
         self.cluster
     }
 

@@ -35,35 +35,35 @@ impl<T: Clone + Send + 'static> RequestBatcher<T> {
     /// retried.
     ///
     /// Retries stop once no caller is waiting. Returns `None` if the task that runs the rounds has died.
-    pub(crate) async fn join<A>(self: &Arc<Self>, ask: impl Fn() -> A + Send + 'static) -> Option<T>
+    pub(crate) async fn join_next_round<A>(self: &Arc<Self>, ask: impl Fn() -> A + Send + 'static) -> Option<T>
     where
         A: Future<Output = Option<T>> + Send + 'static,
     {
         let (sender, answer) = oneshot::channel();
         let must_run = {
-            let mut waiting = self.waiting();
+            let mut waiting = self.lock_waiting_callers();
             waiting.next.push(sender);
             !std::mem::replace(&mut waiting.running, true)
         };
         if must_run {
-            tokio::spawn(run(Runner { rounds: self.clone(), done: false }, ask));
+            tokio::spawn(run(RoundTaskGuard { rounds: self.clone(), done: false }, ask));
         }
         answer.await.ok()
     }
 
-    fn waiting(&self) -> MutexGuard<'_, WaitingCallers<T>> {
+    fn lock_waiting_callers(&self) -> MutexGuard<'_, WaitingCallers<T>> {
         self.waiting.lock()
     }
 }
 
 /// A guard for the task that runs the rounds. It lets the next caller start a new task, no matter how this task ends.
-struct Runner<T> {
+struct RoundTaskGuard<T> {
     rounds: Arc<RequestBatcher<T>>,
     /// Whether the task finished normally.
     done: bool,
 }
 
-impl<T> Drop for Runner<T> {
+impl<T> Drop for RoundTaskGuard<T> {
     fn drop(&mut self) {
         if self.done {
             return;
@@ -74,7 +74,7 @@ impl<T> Drop for Runner<T> {
     }
 }
 
-async fn run<T, A>(mut runner: Runner<T>, ask: impl Fn() -> A)
+async fn run<T, A>(mut runner: RoundTaskGuard<T>, ask: impl Fn() -> A)
 where
     T: Clone + Send + 'static,
     A: Future<Output = Option<T>>,
@@ -83,7 +83,7 @@ where
     let mut backoff = BACKOFF;
     loop {
         {
-            let mut waiting = runner.rounds.waiting();
+            let mut waiting = runner.rounds.lock_waiting_callers();
             asking.append(&mut waiting.next);
             asking.retain(|sender: &oneshot::Sender<T>| !sender.is_closed());
             if asking.is_empty() {
@@ -132,7 +132,7 @@ mod tests {
         let join = || {
             tokio::spawn({
                 let (rounds, ask) = (rounds.clone(), ask.clone());
-                async move { rounds.join(ask).await }
+                async move { rounds.join_next_round(ask).await }
             })
         };
         let first = join();
@@ -155,23 +155,23 @@ mod tests {
             async { None }
         };
 
-        let answer = tokio::time::timeout(Duration::from_secs(1), rounds.join(never)).await;
+        let answer = tokio::time::timeout(Duration::from_secs(1), rounds.join_next_round(never)).await;
 
         assert!(answer.is_err());
         tokio::time::sleep(Duration::from_secs(1)).await;
         let before = asked.load(Ordering::Relaxed);
         tokio::time::sleep(Duration::from_secs(60)).await;
         assert_eq!(asked.load(Ordering::Relaxed), before);
-        assert_eq!(rounds.join(|| async { Some(7) }).await, Some(7));
+        assert_eq!(rounds.join_next_round(|| async { Some(7) }).await, Some(7));
     }
 
     #[tokio::test]
     async fn a_panicking_round_does_not_block_later_rounds() {
         let rounds = Arc::new(RequestBatcher::<u32>::default());
 
-        let broken = rounds.join(|| async { panic!("a broken round") }).await;
+        let broken = rounds.join_next_round(|| async { panic!("a broken round") }).await;
 
         assert_eq!(broken, None);
-        assert_eq!(rounds.join(|| async { Some(7) }).await, Some(7));
+        assert_eq!(rounds.join_next_round(|| async { Some(7) }).await, Some(7));
     }
 }

@@ -42,9 +42,9 @@ pub(crate) fn random() -> u64 {
 
 /// The Tokio runtime, with a seedable random generator and a FIFO watch channel.
 #[derive(Debug)]
-pub struct Rt(TokioRuntime);
+pub struct DeterministicRuntime(TokioRuntime);
 
-impl AsyncRuntime for Rt {
+impl AsyncRuntime for DeterministicRuntime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
@@ -90,7 +90,7 @@ impl AsyncRuntime for Rt {
     }
 
     fn new(threads: usize) -> Self {
-        Rt(TokioRuntime::new(threads))
+        DeterministicRuntime(TokioRuntime::new(threads))
     }
 
     fn block_on<F, T>(&mut self, future: F) -> T
@@ -111,7 +111,7 @@ mod tests {
     fn the_same_seed_gives_the_same_random_numbers() {
         let draw = || {
             seed(7);
-            [Rt::thread_rng().next_u64(), Rt::thread_rng().next_u64()]
+            [DeterministicRuntime::thread_rng().next_u64(), DeterministicRuntime::thread_rng().next_u64()]
         };
 
         let first = draw();

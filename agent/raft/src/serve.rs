@@ -23,7 +23,7 @@ use crate::wire::{
     Chunk, ChunkResponse, Envelope, ForwardResponse, ReadIndexResponse, Rpc, RpcRejection, SNAPSHOT_BYTES_MAX,
     decode_message, encode_response, split_envelope,
 };
-use crate::writes::Outcome;
+use crate::writes::ProposalOutcome;
 
 /// How long a partial snapshot is kept after its latest chunk.
 const PARTIAL_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -68,7 +68,7 @@ impl Consensus {
 
 impl Inner {
     fn check_envelope(&self, Envelope { cluster, from: _, to }: Envelope) -> Result<(), RpcRejection> {
-        let mine = self.cluster();
+        let mine = self.cluster_id();
         if to != self.raft_id {
             return Err(RpcRejection::OtherServer);
         }
@@ -145,7 +145,7 @@ impl Inner {
             Rpc::PreVote if is_probe(&decode_message(body)?) => {
                 // Report no last entry if the log is incomplete. This server then cannot win an election, so the sender
                 // must not wait for it.
-                let last = self.log.last().filter(|last| !self.abstention().is_incomplete(Some(*last)));
+                let last = self.log.newest_log_id().filter(|last| !self.abstention().is_incomplete(Some(*last)));
                 let vote = raft.server_metrics().borrow_watched().vote;
                 Ok(encode_response(&VoteResponse::<TypeConfig>::new(vote, last, false)))
             }
@@ -185,7 +185,7 @@ impl Inner {
     /// Decodes a vote request, and rejects it if this server abstains.
     fn accept_vote_request(&self, body: &[u8]) -> Result<VoteRequest<TypeConfig>, RpcRejection> {
         let request: VoteRequest<TypeConfig> = decode_message(body)?;
-        let own = self.log.last();
+        let own = self.log.newest_log_id();
         if self.abstention().may_vote(own, request.last_log_id) { Ok(request) } else { Err(RpcRejection::Abstains) }
     }
 
@@ -203,8 +203,8 @@ impl Inner {
             "received a write forwarded by another server"
         );
         match self.propose_to_quorum(&SharedProposal(Arc::new(proposal))).await {
-            Ok(Outcome::Applied(index, reply)) => ForwardResponse::Applied { index, reply },
-            Ok(Outcome::NotProposed) | Err(WriteError::NoLeader) => ForwardResponse::NotLeader,
+            Ok(ProposalOutcome::Applied(index, reply)) => ForwardResponse::Applied { index, reply },
+            Ok(ProposalOutcome::NotProposed) | Err(WriteError::NoLeader) => ForwardResponse::NotLeader,
             Err(WriteError::Rejected(why)) => ForwardResponse::Rejected(why),
             Err(WriteError::Unknown | WriteError::Stopped(_) | WriteError::Suspended(_)) => ForwardResponse::Unknown,
         }

@@ -159,7 +159,7 @@ impl SnapshotStore {
     }
 
     pub(crate) fn builder(&self, meta: SnapshotMeta, state: State) -> SnapshotBuilder {
-        SnapshotBuilder { store: self.clone(), meta, state, begun: self.meter.snapshot_started() }
+        SnapshotBuilder { store: self.clone(), meta, state, begun: self.meter.record_snapshot_start() }
     }
 }
 

@@ -154,7 +154,7 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     let membership = tail.membership.unwrap_or_else(|| reached.last_membership.membership().clone());
     let abstention = initial_abstention(&*disk, &log, &membership, id, bootstrap).await;
     // Bootstrap only with a complete log. An incomplete log may end before the other servers joined.
-    let is_complete = !abstention.is_incomplete(log.last());
+    let is_complete = !abstention.is_incomplete(log.newest_log_id());
     let bootstrap = bootstrap && is_complete;
     if bootstrap {
         reject_other_servers_log(&membership, id, &server)?;
@@ -264,7 +264,7 @@ async fn elect_after_disk_recovers(inner: Arc<Inner>) {
 async fn is_only_member(snapshots: &SnapshotStore, log: &LogStore, id: u64) -> io::Result<bool> {
     let (stored, standing) = (snapshots.meta(), log.initial_standing);
     let in_log = log.summarize_unapplied(stored.last_log_id).await?.membership;
-    let is_complete = !Abstention::new(standing, false).is_incomplete(log.last())
+    let is_complete = !Abstention::new(standing, false).is_incomplete(log.newest_log_id())
         && (standing.integrity == Integrity::Intact || standing.has_other_voters != Some(true));
     Ok(is_complete && is_sole_member_and_voter(in_log.as_ref().unwrap_or(stored.last_membership.membership()), id))
 }
@@ -419,7 +419,7 @@ async fn request_snapshots(inner: &Weak<Inner>, meter: &CompactionMeter) {
                 return;
             }
             drop(inner);
-            let is_failing = meter.has_failed() || meter.health.fault().is_some();
+            let is_failing = meter.has_last_snapshot_failed() || meter.health.fault().is_some();
             tokio::time::sleep(if is_failing { SNAPSHOT_WRITE_RETRY_DELAY } else { SNAPSHOT_REQUEST_INTERVAL }).await;
         }
     }

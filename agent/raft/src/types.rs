@@ -12,7 +12,7 @@ use openraft::impls::leader_id_std::LeaderId;
 use serde::{Deserialize, Serialize};
 
 use crate::Server;
-use crate::runtime::Rt;
+use crate::runtime::DeterministicRuntime;
 
 openraft::declare_raft_types!(
     /// Standard Raft: one leader per term, and 64-bit node IDs.
@@ -22,7 +22,7 @@ openraft::declare_raft_types!(
         NodeId = u64,
         Node = ServerNode,
         LeaderId = LeaderId<u64, u64>,
-        AsyncRuntime = Rt,
+        AsyncRuntime = DeterministicRuntime,
 );
 
 pub(crate) type Entry = openraft::alias::EntryOf<TypeConfig>;

@@ -11,7 +11,9 @@ use agent_core::store::Readiness;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 
-use crate::consensus::{Consensus, Inner, Leader, LeaderWait, LeaderWaitTimeout, WriteError, describe_fatal_error};
+use crate::consensus::{
+    Consensus, Inner, LeaderLocation, LeaderWait, LeaderWaitTimeout, WriteError, describe_fatal_error,
+};
 use crate::network::CallError;
 use crate::trace::{self, TraceId};
 use crate::types::{ApplyResponse, SharedProposal};
@@ -23,7 +25,7 @@ use crate::wire::{ForwardResponse, Rpc};
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The result of one attempt to propose.
-pub(crate) enum Outcome {
+pub(crate) enum ProposalOutcome {
     Applied(u64, Reply),
     /// The proposal was rejected before it reached the log, so a retry cannot write it twice.
     NotProposed,
@@ -44,7 +46,7 @@ impl Consensus {
         trace::log_write_start(&proposed.0);
         let mut hold = LeaderWait::new(self.inner.hold_time);
         loop {
-            if let Outcome::Applied(index, reply) = self.inner.propose(&proposed).await? {
+            if let ProposalOutcome::Applied(index, reply) = self.inner.propose(&proposed).await? {
                 return Ok(ApplyResult { index, reply, changes: Vec::new(), turns: Vec::new() });
             }
             let timed_out =
@@ -56,9 +58,11 @@ impl Consensus {
 
 impl Inner {
     /// Makes one attempt to propose, locally or through the leader.
-    async fn propose(&self, proposed: &SharedProposal) -> Result<Outcome, WriteError> {
+    async fn propose(&self, proposed: &SharedProposal) -> Result<ProposalOutcome, WriteError> {
         if self.alone.load(Ordering::Acquire) {
-            let Some(_reserved) = self.admit(&proposed.0.command).await? else { return Ok(Outcome::NotProposed) };
+            let Some(_reserved) = self.admit(&proposed.0.command).await? else {
+                return Ok(ProposalOutcome::NotProposed);
+            };
             return tokio::select! {
                 biased;
                 outcome = self.propose_locally(proposed) => outcome,
@@ -66,14 +70,14 @@ impl Inner {
             };
         }
         match self.leader() {
-            Leader::Local => {
+            LeaderLocation::Local => {
                 let answer = tokio::time::timeout(WRITE_TIMEOUT, self.propose_to_quorum(proposed)).await;
                 answer.unwrap_or(Err(WriteError::Unknown))
             }
             // Reject the write instead of forwarding it. With a disk fault, this server may have authorized it against
             // outdated state.
-            Leader::Remote(..) if let Some(fault) = self.disk_fault() => Err(WriteError::Rejected(fault)),
-            Leader::Remote(id, server) => {
+            LeaderLocation::Remote(..) if let Some(fault) = self.disk_fault() => Err(WriteError::Rejected(fault)),
+            LeaderLocation::Remote(id, server) => {
                 tracing::debug!(trace_id = %TraceId(proposed.0.id), leader = %server.node, "forwarding to the leader");
                 let answer = tokio::select! {
                     biased;
@@ -84,10 +88,10 @@ impl Inner {
                 match answer {
                     Ok(ForwardResponse::Applied { index, reply }) => {
                         self.record_leader_contact();
-                        Ok(Outcome::Applied(index, reply))
+                        Ok(ProposalOutcome::Applied(index, reply))
                     }
                     Ok(ForwardResponse::NotLeader) | Err(CallError::NotSent(_) | CallError::Refused(_)) => {
-                        Ok(Outcome::NotProposed)
+                        Ok(ProposalOutcome::NotProposed)
                     }
                     Ok(ForwardResponse::Rejected(why)) => Err(WriteError::Rejected(why)),
                     Ok(ForwardResponse::Unknown) | Err(CallError::Lost(_) | CallError::Timeout) => {
@@ -95,9 +99,9 @@ impl Inner {
                     }
                 }
             }
-            Leader::Unknown => match &self.raft.metrics().borrow_watched().running_state {
+            LeaderLocation::Unknown => match &self.raft.metrics().borrow_watched().running_state {
                 Err(fatal) => Err(WriteError::Stopped(describe_fatal_error(fatal))),
-                Ok(()) => Ok(Outcome::NotProposed),
+                Ok(()) => Ok(ProposalOutcome::NotProposed),
             },
         }
     }
@@ -123,16 +127,16 @@ impl Inner {
         let mut left = patience;
         while !left.is_zero() {
             tokio::time::sleep(left).await;
-            left = patience.saturating_sub(self.silence().unwrap_or_default());
+            left = patience.saturating_sub(self.time_without_contact().unwrap_or_default());
         }
     }
 
     /// Makes one attempt to propose as the leader, and gives up if the quorum is lost.
-    pub(crate) async fn propose_to_quorum(&self, proposed: &SharedProposal) -> Result<Outcome, WriteError> {
-        if !matches!(self.leader(), Leader::Local) {
-            return Ok(Outcome::NotProposed);
+    pub(crate) async fn propose_to_quorum(&self, proposed: &SharedProposal) -> Result<ProposalOutcome, WriteError> {
+        if !matches!(self.leader(), LeaderLocation::Local) {
+            return Ok(ProposalOutcome::NotProposed);
         }
-        let Some(_reserved) = self.admit(&proposed.0.command).await? else { return Ok(Outcome::NotProposed) };
+        let Some(_reserved) = self.admit(&proposed.0.command).await? else { return Ok(ProposalOutcome::NotProposed) };
         tokio::select! {
             biased;
             answer = self.propose_locally(proposed) => answer,
@@ -141,19 +145,19 @@ impl Inner {
     }
 
     /// Makes one attempt to append a proposal to this server's log.
-    async fn propose_locally(&self, proposed: &SharedProposal) -> Result<Outcome, WriteError> {
-        let Some(_under_way) = self.proposals.begin() else { return Ok(Outcome::NotProposed) };
+    async fn propose_locally(&self, proposed: &SharedProposal) -> Result<ProposalOutcome, WriteError> {
+        let Some(_under_way) = self.proposals.begin() else { return Ok(ProposalOutcome::NotProposed) };
         match self.raft.client_write(proposed.clone()).await {
             Ok(response) => match response.data {
                 ApplyResponse(Some((index, reply))) => {
                     self.store.advance_readiness(Readiness::Ready);
-                    Ok(Outcome::Applied(index, reply))
+                    Ok(ProposalOutcome::Applied(index, reply))
                 }
                 ApplyResponse(None) => Err(WriteError::Unknown),
             },
             Err(RaftError::Fatal(fatal)) => Err(WriteError::Stopped(describe_fatal_error(&fatal))),
             Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => Err(WriteError::Unknown),
-            Err(RaftError::APIError(_)) => Ok(Outcome::NotProposed),
+            Err(RaftError::APIError(_)) => Ok(ProposalOutcome::NotProposed),
         }
     }
 }

@@ -108,7 +108,7 @@ impl Dependency {
     /// # Errors
     /// The syntax is invalid. The messages match consul-template's.
     pub fn key(written: &str) -> Result<Dependency, FunctionError> {
-        let parts = DependencyParts::read("kv.get", written, "", is_key_character)?;
+        let parts = DependencyParts::split_dependency_string("kv.get", written, "", is_key_character)?;
         Ok(Dependency::Key { path: parts.name, datacenter: parts.datacenter })
     }
 
@@ -117,7 +117,7 @@ impl Dependency {
     /// # Errors
     /// The syntax is invalid.
     pub fn keys(written: &str) -> Result<Dependency, FunctionError> {
-        let parts = DependencyParts::read("kv.list", written, "", is_key_character)?;
+        let parts = DependencyParts::split_dependency_string("kv.list", written, "", is_key_character)?;
         Ok(Dependency::Keys { prefix: parts.name, datacenter: parts.datacenter })
     }
 
@@ -127,7 +127,7 @@ impl Dependency {
     /// The syntax is invalid, or a status is unknown.
     pub fn service(written: &str, is_mesh: bool) -> Result<Dependency, FunctionError> {
         let what = "health.service";
-        let parts = DependencyParts::read(what, written, "~|?", |letter| {
+        let parts = DependencyParts::split_dependency_string(what, written, "~|?", |letter| {
             is_word_character(letter) || matches!(letter, '.' | '=' | ':')
         })?;
         let (tag, name) = parts.name.rsplit_once('.').unwrap_or(("", &parts.name));
@@ -160,7 +160,7 @@ impl Dependency {
     /// # Errors
     /// The syntax is invalid.
     pub fn services(written: &str) -> Result<Dependency, FunctionError> {
-        let parts = DependencyParts::read("catalog.services", written, "", |_| false)?;
+        let parts = DependencyParts::split_dependency_string("catalog.services", written, "", |_| false)?;
         Ok(Dependency::Services { datacenter: parts.datacenter })
     }
 
@@ -169,7 +169,7 @@ impl Dependency {
     /// # Errors
     /// The syntax is invalid.
     pub fn nodes(written: &str) -> Result<Dependency, FunctionError> {
-        let parts = DependencyParts::read("catalog.nodes", written, "~", |_| false)?;
+        let parts = DependencyParts::split_dependency_string("catalog.nodes", written, "~", |_| false)?;
         Ok(Dependency::Nodes { datacenter: parts.datacenter, near: parts.near })
     }
 
@@ -178,7 +178,7 @@ impl Dependency {
     /// # Errors
     /// The syntax is invalid.
     pub fn peerings(written: &str) -> Result<Dependency, FunctionError> {
-        let parts = DependencyParts::read("list.peerings", written, "", |_| false)?;
+        let parts = DependencyParts::split_dependency_string("list.peerings", written, "", |_| false)?;
         if parts.datacenter.is_empty() {
             Ok(Dependency::Peerings)
         } else {
@@ -191,8 +191,9 @@ impl Dependency {
     /// # Errors
     /// The syntax is invalid.
     pub fn node(written: &str) -> Result<Dependency, FunctionError> {
-        let parts =
-            DependencyParts::read("catalog.node", written, "", |letter| is_word_character(letter) || letter == '.')?;
+        let parts = DependencyParts::split_dependency_string("catalog.node", written, "", |letter| {
+            is_word_character(letter) || letter == '.'
+        })?;
         Ok(Dependency::Node { name: parts.name, datacenter: parts.datacenter })
     }
 }
@@ -243,7 +244,7 @@ struct DependencyParts {
 impl DependencyParts {
     /// Splits a dependency string into its parts. `~` and `|` are separators only if `signs` contains them. `signs`
     /// also contains `?` if the query may name a peer.
-    fn read(
+    fn split_dependency_string(
         what: &str,
         written: &str,
         signs: &str,

@@ -50,7 +50,7 @@ pub struct Step {
     pub forget: Vec<Arc<Dependency>>,
 }
 
-struct Entry {
+struct TemplateState {
     source: Source,
     used: BTreeSet<Arc<Dependency>>,
     /// Whether a dependency has changed since the last run.
@@ -65,7 +65,7 @@ struct Entry {
 
 /// The templates of a process and the current values of their dependencies.
 pub struct Renderer {
-    entries: Vec<Entry>,
+    entries: Vec<TemplateState>,
     facts: DependencyValues,
     /// The templates that read each dependency. There may be thousands of dependencies, so each dependency is stored
     /// once and shared.
@@ -76,7 +76,7 @@ impl Renderer {
     /// Creates a renderer. No template runs until the first step.
     #[must_use]
     pub fn new(sources: Vec<Source>) -> Renderer {
-        let entry = |source| Entry {
+        let entry = |source| TemplateState {
             source,
             used: BTreeSet::new(),
             is_outdated: true,

@@ -9,7 +9,7 @@ const CONTROL_QUEUE_MAX: usize = 16;
 
 /// A request to the main loop.
 #[derive(Debug)]
-pub enum Control {
+pub enum ControlRequest {
     /// Reloads the configuration and applies the settings that can change at runtime.
     Reload {
         /// The result. An error describes the invalid configuration, and means that nothing was changed.
@@ -25,7 +25,7 @@ pub enum Control {
 /// Sends requests to the main loop. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct ControlHandle {
-    requests: mpsc::Sender<Control>,
+    requests: mpsc::Sender<ControlRequest>,
 }
 
 /// The reason that a request failed.
@@ -40,7 +40,7 @@ pub enum ControlError {
 }
 
 /// Creates a handle and its receiver.
-pub fn channel() -> (ControlHandle, mpsc::Receiver<Control>) {
+pub fn channel() -> (ControlHandle, mpsc::Receiver<ControlRequest>) {
     let (requests, receiver) = mpsc::channel(CONTROL_QUEUE_MAX);
     (ControlHandle { requests }, receiver)
 }
@@ -51,7 +51,7 @@ impl ControlHandle {
     /// # Errors
     /// [`ControlError::Failed`] describes the invalid configuration. The agent keeps the old configuration.
     pub async fn reload(&self) -> Result<(), ControlError> {
-        self.request(|reply| Control::Reload { reply }).await
+        self.request(|reply| ControlRequest::Reload { reply }).await
     }
 
     /// Leaves the datacenter and makes the agent exit.
@@ -59,12 +59,12 @@ impl ControlHandle {
     /// # Errors
     /// [`ControlError::Stopped`] if the agent is already shutting down.
     pub async fn leave(&self) -> Result<(), ControlError> {
-        self.request(|reply| Control::Leave { reply }).await
+        self.request(|reply| ControlRequest::Leave { reply }).await
     }
 
     async fn request(
         &self,
-        control: impl FnOnce(oneshot::Sender<Result<(), String>>) -> Control,
+        control: impl FnOnce(oneshot::Sender<Result<(), String>>) -> ControlRequest,
     ) -> Result<(), ControlError> {
         let (reply, answer) = oneshot::channel();
         self.requests.send(control(reply)).await.map_err(|_| ControlError::Stopped)?;

@@ -104,10 +104,11 @@ pub struct Quarantine {
 /// [`Quarantine`].
 pub fn check_not_quarantined(digest: Digest) -> Result<(), Quarantine> {
     let now = uptime();
-    let Some(suspicion) = lock_guard().and_then(|guard| guard.record.quarantine(digest.into(), now)) else {
+    let Some(suspicion) = lock_guard().and_then(|guard| guard.record.history_if_quarantined(digest.into(), now)) else {
         return Ok(());
     };
-    let (minutes, until) = (suspicion.quarantine().as_secs() / 60, Instant::now() + (suspicion.quarantine_end() - now));
+    let (minutes, until) =
+        (suspicion.quarantine_duration().as_secs() / 60, Instant::now() + (suspicion.quarantine_end() - now));
     Err(Quarantine { crashes: suspicion.crashes, minutes, until })
 }
 
@@ -117,7 +118,7 @@ pub fn check_not_quarantined(digest: Digest) -> Result<(), Quarantine> {
 pub struct CrashAttributionGuard(Option<CrashSuspect>);
 
 /// Records that this thread begins to load or run the plugin file or template with this digest.
-pub fn enter(digest: Digest) -> CrashAttributionGuard {
+pub fn attribute_crashes_to(digest: Digest) -> CrashAttributionGuard {
     let Some(mut guard) = lock_guard() else { return CrashAttributionGuard(None) };
     let Some(end) = guard.probation_end else { return CrashAttributionGuard(None) };
     let subject = (uptime() < end).then(|| CrashSuspect::from(digest));

@@ -74,7 +74,7 @@ impl FileWatch {
         let Some(events) = &self.events else { return std::future::pending().await };
         loop {
             let mut ready = events.readable().await?;
-            if let Ok(ours) = ready.try_io(|events| self.read(events.get_ref())) {
+            if let Ok(ours) = ready.try_io(|events| self.read_events_for_change(events.get_ref())) {
                 match ours? {
                     true => return Ok(()),
                     false => continue,
@@ -84,7 +84,7 @@ impl FileWatch {
     }
 
     /// Reads the pending events, and returns whether any concerns the watched file.
-    fn read(&self, events: &OwnedFd) -> io::Result<bool> {
+    fn read_events_for_change(&self, events: &OwnedFd) -> io::Result<bool> {
         let mut buffer = [MaybeUninit::uninit(); BUFFER_BYTES];
         let mut reader = inotify::Reader::new(events, &mut buffer);
         let mut ours = false;

@@ -42,7 +42,7 @@ impl Shortages {
     }
 
     /// Returns a receiver that is notified of each later start or end of a shortage.
-    pub fn changes(&self) -> watch::Receiver<BTreeMap<Resource, String>> {
+    pub fn subscribe_to_changes(&self) -> watch::Receiver<BTreeMap<Resource, String>> {
         self.0.subscribe()
     }
 }

@@ -175,7 +175,7 @@ fn evaluate_later_stage<'a>(words: &[&str], mut found: Vec<&'a Interface>) -> Re
             sort(&mut found, &orders);
         }
         ["limit", count] => found.truncate(parse_number(count)?),
-        ["offset", count] => skip(&mut found, parse_number(count)?)?,
+        ["offset", count] => apply_offset(&mut found, parse_number(count)?)?,
         ["unique", "address"] => found.dedup_by(|one, before| one.to_cidr_string() == before.to_cidr_string()),
         ["unique", "name"] => found.dedup_by(|one, before| one.name == before.name),
         ["attr", key] => return Ok(Value::Text(format_first_address(&found, attribute_formatter(key)?))),
@@ -191,7 +191,7 @@ fn evaluate_later_stage<'a>(words: &[&str], mut found: Vec<&'a Interface>) -> Re
 }
 
 /// Drops the first `count` items. A negative count keeps that many at the end.
-fn skip(found: &mut Vec<&Interface>, count: isize) -> Result<(), String> {
+fn apply_offset(found: &mut Vec<&Interface>, count: isize) -> Result<(), String> {
     let places = count.unsigned_abs();
     let front = if count < 0 { found.len().checked_sub(places) } else { Some(places) };
     let front = front.filter(|front| *front <= found.len());

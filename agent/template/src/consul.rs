@@ -7,7 +7,7 @@ use agent_core::backoff::Backoff;
 
 /// The connection settings for the Consul API. Unset fields fall back to environment variables.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Consul {
+pub struct ConsulSettings {
     /// The agent's address.
     pub address: Option<String>,
     /// The ACL token.
@@ -58,7 +58,7 @@ impl Retry {
             return None;
         }
         let maximum = if self.max_backoff.is_zero() { Duration::MAX } else { self.max_backoff };
-        Some(Backoff::new(self.backoff, maximum).doubled(failures.saturating_sub(1).min(20) as u32))
+        Some(Backoff::new(self.backoff, maximum).delay_after_doublings(failures.saturating_sub(1).min(20) as u32))
     }
 }
 
@@ -83,7 +83,7 @@ pub fn parse_retry_block(block: &mut Block) -> Result<Retry, String> {
 ///
 /// # Errors
 /// A key is invalid. The message names the key and the cause.
-pub fn parse_consul_block(mut block: Block) -> Result<Consul, String> {
+pub fn parse_consul_block(mut block: Block) -> Result<ConsulSettings, String> {
     let auth = match block.take_block("auth")? {
         Some(mut auth) => {
             let enabled = auth.take_bool("enabled")?.unwrap_or(true);
@@ -99,7 +99,7 @@ pub fn parse_consul_block(mut block: Block) -> Result<Consul, String> {
     let retry = parse_retry_block(&mut block)?;
     // Ignored: these settings tune large connection pools, and our connections are few and short-lived.
     drop(block.take_block("transport")?);
-    let mut consul = Consul { auth, retry, ..Consul::default() };
+    let mut consul = ConsulSettings { auth, retry, ..ConsulSettings::default() };
     if let Some(mut ssl) = block.take_block("ssl")? {
         let enabled = ssl.take_bool("enabled")?;
         consul.verify = ssl.take_bool("verify")?;

@@ -51,7 +51,7 @@ struct GroupState {
 }
 
 /// The result of replacing a group's files.
-pub struct Replacement {
+pub struct ReplacementResult {
     /// The group name.
     pub name: String,
     /// The indexes of the group's templates.
@@ -100,7 +100,7 @@ impl Groups {
             latest.products.insert(place, product);
             latest.is_new = true;
         }
-        self.resume(runner, name);
+        self.start_replacement_if_ready(runner, name);
     }
 
     /// Retries replacing the files of a group.
@@ -108,11 +108,11 @@ impl Groups {
         if let Some(running) = self.groups.get(name).filter(|running| !running.is_busy) {
             running.latest.lock().is_new = true;
         }
-        self.resume(runner, name);
+        self.start_replacement_if_ready(runner, name);
     }
 
     /// Starts replacing a group's files if there is new output and no replacement is in progress.
-    pub fn resume(&mut self, runner: &Runner, name: &str) {
+    pub fn start_replacement_if_ready(&mut self, runner: &Runner, name: &str) {
         let Some(running) = self.groups.get_mut(name).filter(|running| !running.is_busy) else { return };
         {
             let latest = running.latest.lock();
@@ -142,8 +142,8 @@ impl Groups {
         });
     }
 
-    /// Waits for a replacement to succeed or fail. The caller must then call [`Groups::resume`].
-    pub async fn next(&mut self) -> Replacement {
+    /// Waits for a replacement to succeed or fail. The caller must then call [`Groups::start_replacement_if_ready`].
+    pub async fn next(&mut self) -> ReplacementResult {
         // If a task panicked, the panic has already been reported.
         let Some(Ok((name, outcome))) = self.tasks.join_next().await else { return pending().await };
         let mut places = Vec::new();
@@ -152,7 +152,7 @@ impl Groups {
             running.owes_reload &= outcome.is_err();
             places.clone_from(&running.places);
         }
-        Replacement { name, places, outcome }
+        ReplacementResult { name, places, outcome }
     }
 
     /// Stops all tasks. Tasks waiting for the reload lock stop immediately, and the others finish first.
@@ -318,13 +318,13 @@ impl ReplacementTask {
             done.map_err(|reason| format!("reload {}: {reason}", quote(reload)))?;
         }
         let Some(check) = &self.group.health_check else { return Ok(()) };
-        let mut status = self.status_of(check).await?;
+        let mut status = self.fetch_check_status(check).await?;
         let mut left = self.group.health_timeout;
         while !left.is_zero() {
             let pause = left.min(HEALTH_POLL_INTERVAL);
             tokio::time::sleep(pause).await;
             left -= pause;
-            status = self.status_of(check).await?;
+            status = self.fetch_check_status(check).await?;
         }
         match status {
             CheckStatus::Critical => Err(format!("health check {} is critical after the reload", quote(check))),
@@ -332,7 +332,7 @@ impl ReplacementTask {
         }
     }
 
-    async fn status_of(&self, check: &str) -> Result<CheckStatus, String> {
+    async fn fetch_check_status(&self, check: &str) -> Result<CheckStatus, String> {
         let status = self.client.agent().checks().await?.get(check).map(|check| check.status);
         status.ok_or_else(|| format!("the group's health_check {} is not registered on the agent", quote(check)))
     }

@@ -9,7 +9,7 @@ use agent_runtime::telemetry::Level;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::Instant;
 
-use super::group::{Groups, Replacement, group_display_name};
+use super::group::{Groups, ReplacementResult, group_display_name};
 use super::program;
 use super::receipts;
 use super::retries::{Retries, is_temporary_write_error};
@@ -217,12 +217,15 @@ impl<'a> Output<'a> {
     /// Runs the commands of templates whose files have changed.
     async fn run_commands(&mut self, changed: &[usize]) -> Result<(), String> {
         changed.iter().for_each(|place| self.record_file_changed(*place));
-        self.execute(changed, |output, place, result| output.record_file_up_to_date(place, Some(result))).await
+        self.run_and_record_commands(changed, |output, place, result| {
+            output.record_file_up_to_date(place, Some(result))
+        })
+        .await
     }
 
     /// Returns when to call [`Output::retry`] next.
     pub(crate) fn next_retry(&self) -> Option<Instant> {
-        self.retries.next().into_iter().chain(self.rewrites.next()).min()
+        self.retries.next_retry_time().into_iter().chain(self.rewrites.next_retry_time()).min()
     }
 
     /// Retries the failed writes and commands whose backoff has elapsed. Returns whether any file changed.
@@ -232,7 +235,7 @@ impl<'a> Output<'a> {
     pub async fn retry(&mut self) -> Result<bool, String> {
         let (mut single, runner) = (BTreeMap::new(), self.runner);
         let is_frozen = runner.states.as_ref().is_some_and(|states| states.is_frozen());
-        for place in self.rewrites.due() {
+        for place in self.rewrites.due_templates() {
             // Record the attempt now, so that a group's asynchronous write does not become due again while it runs.
             self.rewrites.record(place, is_frozen);
             match self.unwritten.remove(&place) {
@@ -242,12 +245,16 @@ impl<'a> Output<'a> {
             }
         }
         let is_changed = self.write(single).await?;
-        self.execute(&self.retries.due(), Self::record_retry_result).await?;
+        self.run_and_record_commands(&self.retries.due_templates(), Self::record_retry_result).await?;
         Ok(is_changed)
     }
 
     /// Runs the commands of these templates. A failure does not prevent the remaining commands.
-    async fn execute(&mut self, places: &[usize], note: fn(&Self, usize, &Result<(), String>)) -> Result<(), String> {
+    async fn run_and_record_commands(
+        &mut self,
+        places: &[usize],
+        note: fn(&Self, usize, &Result<(), String>),
+    ) -> Result<(), String> {
         let runner = self.runner;
         // Run a command only once if several templates share it.
         let mut ran: BTreeMap<&[String], Result<(), String>> = BTreeMap::new();
@@ -279,7 +286,7 @@ impl<'a> Output<'a> {
     }
 
     /// Waits for a group's replacement to succeed or fail. This is cancel-safe.
-    pub(crate) async fn next_group_replacement(&mut self) -> Replacement {
+    pub(crate) async fn next_group_replacement(&mut self) -> ReplacementResult {
         self.groups.next().await
     }
 
@@ -287,8 +294,8 @@ impl<'a> Output<'a> {
     ///
     /// # Errors
     /// As [`Output::write_and_run_commands`].
-    pub(crate) async fn finish_group_replacement(&mut self, replacement: Replacement) -> Result<bool, String> {
-        let Replacement { name, places, outcome } = replacement;
+    pub(crate) async fn finish_group_replacement(&mut self, replacement: ReplacementResult) -> Result<bool, String> {
+        let ReplacementResult { name, places, outcome } = replacement;
         self.rewrites.record(places[0], !outcome.as_ref().is_err_and(|reason| is_temporary_write_error(reason)));
         let is_changed = match outcome {
             Ok(is_changed) => {
@@ -305,7 +312,7 @@ impl<'a> Output<'a> {
             }
         };
         // Resume only now, because the commands read the group's files.
-        self.groups.resume(self.runner, &name);
+        self.groups.start_replacement_if_ready(self.runner, &name);
         Ok(is_changed)
     }
 

@@ -6,7 +6,7 @@ use std::future::pending;
 use std::sync::Arc;
 
 use agent_api::template_state::TemplateStates;
-use agent_core::plugin::render::{File, Read, RenderRequest};
+use agent_core::plugin::render::{DataDependency, File, RenderRequest};
 use agent_render::Dependency;
 use agent_render::dependency::InstanceSelector;
 use agent_runtime::env::BoxFuture;
@@ -39,7 +39,7 @@ pub trait PluginRenderer: Send + Sync {
     fn version_changes(&self, plugin: &str) -> Option<watch::Receiver<()>>;
 
     /// Runs the plugin once. Returns its result and the data that it read.
-    fn render<'a>(&'a self, template: &'a PluginTemplate) -> BoxFuture<'a, (PluginResult, Vec<Read>)>;
+    fn render<'a>(&'a self, template: &'a PluginTemplate) -> BoxFuture<'a, (PluginResult, Vec<DataDependency>)>;
 }
 
 /// Renders the template on every change and sends each result, until the receiver closes.
@@ -116,9 +116,9 @@ pub async fn render(
 }
 
 /// Converts a query that a plugin made to a template dependency.
-fn dependency_for_read(read: &Read) -> Dependency {
+fn dependency_for_read(read: &DataDependency) -> Dependency {
     match read.clone() {
-        Read::Instances { service: name, tag, passing, datacenter } => {
+        DataDependency::Instances { service: name, tag, passing, datacenter } => {
             let statuses = vec![if passing { "passing" } else { "any" }.to_owned()];
             let (near, peer) = (String::new(), String::new());
             Dependency::Service(Box::new(InstanceSelector {
@@ -131,9 +131,9 @@ fn dependency_for_read(read: &Read) -> Dependency {
                 is_mesh: false,
             }))
         }
-        Read::Services { datacenter } => Dependency::Services { datacenter },
-        Read::Nodes { datacenter } => Dependency::Nodes { datacenter, near: String::new() },
-        Read::Key { path, datacenter } => Dependency::Key { path, datacenter },
-        Read::Tree { prefix, datacenter } => Dependency::Keys { prefix, datacenter },
+        DataDependency::Services { datacenter } => Dependency::Services { datacenter },
+        DataDependency::Nodes { datacenter } => Dependency::Nodes { datacenter, near: String::new() },
+        DataDependency::Key { path, datacenter } => Dependency::Key { path, datacenter },
+        DataDependency::Tree { prefix, datacenter } => Dependency::Keys { prefix, datacenter },
     }
 }

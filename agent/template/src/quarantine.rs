@@ -20,10 +20,10 @@ impl Quarantines {
     }
 
     /// Marks the start of a template's render for the crash guard. Returns `None` if the template is in quarantine.
-    pub(crate) fn enter(&mut self, position: usize) -> Option<CrashAttributionGuard> {
+    pub(crate) fn begin_guarded_render(&mut self, position: usize) -> Option<CrashAttributionGuard> {
         let (digest, quarantine) = &mut self.templates[position];
         quarantine.take_if(|quarantine| quarantine.until <= Instant::now());
-        quarantine.is_none().then(|| crash_guard::enter(*digest))
+        quarantine.is_none().then(|| crash_guard::attribute_crashes_to(*digest))
     }
 
     /// Returns when the next quarantine ends.

@@ -38,12 +38,12 @@ impl Retries {
     }
 
     /// The time of the next retry.
-    pub fn next(&self) -> Option<Instant> {
+    pub fn next_retry_time(&self) -> Option<Instant> {
         self.0.values().map(|failure| failure.retry_at).min()
     }
 
     /// Returns the positions of the templates whose command or write must be retried now.
-    pub fn due(&self) -> Vec<usize> {
+    pub fn due_templates(&self) -> Vec<usize> {
         let now = Instant::now();
         self.0.iter().filter(|(_, failure)| failure.retry_at <= now).map(|(place, _)| *place).collect()
     }

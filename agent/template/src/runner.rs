@@ -178,7 +178,7 @@ impl Runner {
         let (mut is_changed, mut untold) = (false, self.manager.as_ref());
         let mut notices = SessionLogState::new(&self.report);
         loop {
-            let mut products = self.step(&mut followed, output, &mut notices).await?;
+            let mut products = self.render_due_templates(&mut followed, output, &mut notices).await?;
             while let Ok((place, made)) = made.try_recv() {
                 self.add_plugin_result(place, made, &mut products, output)?;
             }
@@ -262,7 +262,7 @@ impl Runner {
     }
 
     /// Renders the templates that are due and updates their watches. Returns the output.
-    async fn step(
+    async fn render_due_templates(
         &self,
         followed: &mut SessionWatches,
         output: &Output<'_>,
@@ -273,7 +273,7 @@ impl Runner {
         let mut quarantines = std::mem::take(&mut followed.quarantines);
         // Rendering blocks, because templates may run commands.
         let stepped = spawn_blocking(move || {
-            let step = renderer.step_guarded(now, &host, |position| quarantines.enter(position));
+            let step = renderer.step_guarded(now, &host, |position| quarantines.begin_guarded_render(position));
             (renderer, quarantines, step)
         });
         let step;

@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use serde_json::{Map, Value, json};
 
 use super::block::{Block, merge};
-pub use super::consul::Consul;
+pub use super::consul::ConsulSettings;
 use super::consul::parse_consul_block;
 use super::directory::files_below;
 pub use super::exec::Exec;
@@ -27,7 +27,7 @@ const DEFAULT_LOG_NAME: &str = "consul-template";
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
     /// The connection settings for the Consul API.
-    pub consul: Consul,
+    pub consul: ConsulSettings,
     /// The connection settings for Vault. If unset, the Vault functions fail.
     pub vault: Option<VaultSettings>,
     /// The templates.
@@ -458,7 +458,7 @@ pub fn parse_template_flag(written: &str) -> Result<Value, String> {
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Result<Settings, String> {
+    fn settings_from_text(text: &str) -> Result<Settings, String> {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let file = folder.path().join("config.hcl");
         fs::write(&file, text).expect("a new file");
@@ -492,7 +492,7 @@ mod tests {
             }
             exec { command = ["/usr/bin/app"] reload_signal = "SIGUSR1" env { custom = ["A=b"] } }
         "#;
-        let settings = read(text).expect("it is right");
+        let settings = settings_from_text(text).expect("it is right");
         assert_eq!(settings.consul.auth.as_deref(), Some("test:secret"));
         let [first, second] = &settings.templates[..] else { panic!("{settings:?}") };
         assert_eq!((first.perms, first.wait.map(|wait| wait.max)), (Some(0o600), Some(Duration::from_secs(20))));
@@ -537,7 +537,7 @@ mod tests {
             ("max_stale = \"5\"", "config.hcl:1: max_stale: time: missing unit in duration \"5\""),
             ("template {", "config.hcl: At 1:11: expected a key, got: EOF"),
         ] {
-            assert_eq!(read(text).map(drop), Err(expected.to_owned()), "{text}");
+            assert_eq!(settings_from_text(text).map(drop), Err(expected.to_owned()), "{text}");
         }
     }
 

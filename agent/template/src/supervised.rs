@@ -93,11 +93,11 @@ impl SupervisedProcess {
         match pid_of(&self.child) {
             // The process may have exited just now.
             Some(process) if !self.signals_group => _ = kill_process(process, signal),
-            _ => self.signal_all(signal),
+            _ => self.signal_group_or_process(signal),
         }
     }
 
-    fn signal_all(&self, signal: Signal) {
+    fn signal_group_or_process(&self, signal: Signal) {
         // The processes may have exited just now.
         let _ = match (self.group, pid_of(&self.child)) {
             (Some(group), _) => kill_process_group(group, signal),
@@ -157,7 +157,7 @@ impl SupervisedProcess {
             let is_running = self.child.id().is_some();
             if !is_running && !is_group_signaled {
                 // Send SIGTERM instead of SIGINT, because a shell's background jobs ignore SIGINT.
-                self.signal_all(if self.exec.kill_signal == Signal::INT {
+                self.signal_group_or_process(if self.exec.kill_signal == Signal::INT {
                     Signal::TERM
                 } else {
                     self.exec.kill_signal
@@ -191,7 +191,7 @@ impl SupervisedProcess {
             Level::Warn,
             &format!("{what} did not exit within exec.kill_timeout ({limit:?}): sending SIGKILL"),
         );
-        self.signal_all(Signal::KILL);
+        self.signal_group_or_process(Signal::KILL);
         // The process itself may have moved to another group.
         let _ = self.child.kill().await;
         // Bound the wait, because a zombie stays in the group if its new parent never reaps it.
@@ -206,7 +206,7 @@ impl SupervisedProcess {
 
 impl Drop for SupervisedProcess {
     fn drop(&mut self) {
-        self.signal_all(Signal::KILL);
+        self.signal_group_or_process(Signal::KILL);
     }
 }
 

@@ -24,7 +24,7 @@ use super::connector::handshake;
 use super::explain::HandshakeError;
 use super::{ConfigError, ConnectError, Defect, Expiry, TlsConnector, WanTls};
 pub use settings::{AgentTlsSettings, RpcLimits};
-use sources::{ActiveTls, OutgoingTlsMode, Sources};
+use sources::{ActiveTls, CertificateSources, OutgoingTlsMode};
 
 /// The authentication required of incoming connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -98,7 +98,7 @@ impl AgentTls {
         issued: Option<IssuedCertificate>,
         clock: Arc<dyn Clock>,
     ) -> Result<AgentTls, ConfigError> {
-        let in_use = build(Sources { settings, issued, clock: TlsClock(clock) }).await?;
+        let in_use = build(CertificateSources { settings, issued, clock: TlsClock(clock) }).await?;
         if let Some(defect) = &in_use.defect {
             tracing::warn!("this agent's TLS certificate failed validation: {defect}");
         }
@@ -111,7 +111,7 @@ impl AgentTls {
     /// As [`AgentTls::open`], or other agents would reject the new certificate. The old configuration stays in use.
     pub async fn load(&self, settings: &AgentTlsSettings) -> Result<(), ConfigError> {
         let _changing = self.changing.lock().await;
-        self.publish(self.rebuild(settings).await?);
+        self.activate_config(self.build_and_check_config(settings).await?);
         Ok(())
     }
 
@@ -120,7 +120,7 @@ impl AgentTls {
     /// # Errors
     /// As [`AgentTls::load`].
     pub async fn check(&self, settings: &AgentTlsSettings) -> Result<(), ConfigError> {
-        self.rebuild(settings).await.map(drop)
+        self.build_and_check_config(settings).await.map(drop)
     }
 
     /// Installs an issued certificate and trusts its CA. A certificate from a file takes precedence.
@@ -129,13 +129,15 @@ impl AgentTls {
     /// The certificate is unusable. The old configuration stays in use.
     pub async fn install_issued(&self, issued: IssuedCertificate) -> Result<(), ConfigError> {
         let _changing = self.changing.lock().await;
-        self.publish(build(Sources { issued: Some(issued), ..self.current().sources.clone() }).await?);
+        self.activate_config(
+            build(CertificateSources { issued: Some(issued), ..self.current().sources.clone() }).await?,
+        );
         Ok(())
     }
 
-    async fn rebuild(&self, settings: &AgentTlsSettings) -> Result<ActiveTls, ConfigError> {
+    async fn build_and_check_config(&self, settings: &AgentTlsSettings) -> Result<ActiveTls, ConfigError> {
         let old = self.current();
-        let new = build(Sources { settings: settings.clone(), ..old.sources.clone() }).await?;
+        let new = build(CertificateSources { settings: settings.clone(), ..old.sources.clone() }).await?;
         match &new.defect {
             // Reject the certificate only if it is outside its validity period or has a new defect. A defect that was
             // present at startup may be intentional, such as separate CAs for clients and servers.
@@ -146,7 +148,7 @@ impl AgentTls {
         }
     }
 
-    fn publish(&self, new: ActiveTls) {
+    fn activate_config(&self, new: ActiveTls) {
         self.in_use.send_if_modified(|in_use| {
             let is_changed = in_use.digest != new.digest
                 || in_use.sources.settings != new.sources.settings
@@ -273,10 +275,10 @@ impl AgentTls {
 
 /// Reads the TLS files and returns the reason, if any, why other agents would reject the certificate. Blocks.
 pub(super) fn find_certificate_defect(settings: &AgentTlsSettings) -> Result<Option<Defect>, ConfigError> {
-    Sources { settings: settings.clone(), ..Sources::default() }.build().map(|built| built.defect)
+    CertificateSources { settings: settings.clone(), ..CertificateSources::default() }.build().map(|built| built.defect)
 }
 
-async fn build(sources: Sources) -> Result<ActiveTls, ConfigError> {
+async fn build(sources: CertificateSources) -> Result<ActiveTls, ConfigError> {
     if sources.issued.is_none() && !sources.settings.uses_tls_files() {
         // There are no files to read, so no blocking thread is needed.
         return sources.build();

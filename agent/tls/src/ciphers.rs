@@ -11,7 +11,7 @@ pub(super) fn provider() -> CryptoProvider {
 }
 
 /// Makes the server ignore the client's cipher suite order if this CPU has no AES instructions.
-pub(super) fn apply_preference(mut config: ServerConfig) -> ServerConfig {
+pub(super) fn apply_cipher_suite_preference(mut config: ServerConfig) -> ServerConfig {
     config.ignore_client_order = !has_aes_instructions();
     config
 }

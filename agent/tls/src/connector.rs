@@ -15,16 +15,16 @@ use tokio_rustls::client::TlsStream;
 
 use super::any_server::AcceptAnyServerVerifier;
 use super::config_error::{ConfigError, MISSING_SERVER_CA_MESSAGE};
-use super::explain::{HandshakeError, explain};
+use super::explain::{HandshakeError, explain_handshake_error};
 use super::files::OwnCertificate;
-use super::first_bytes::FirstBytes;
+use super::first_bytes::FirstBytesRecorder;
 use super::protocols::Protocols;
 use super::roots::TrustedRoots;
 use super::system_roots::SystemRoots;
 use super::trusted_server::TrustedServerVerifier;
 
 /// A client TLS connection.
-pub type Session = TlsStream<FirstBytes<TcpStream>>;
+pub type Session = TlsStream<FirstBytesRecorder<TcpStream>>;
 
 /// Why a connection to a server could not be opened.
 #[derive(Debug, thiserror::Error)]
@@ -113,7 +113,7 @@ impl TlsConnector {
     /// The client key is unusable or does not match the client certificate.
     pub async fn config(&self, options: &TlsOptions) -> Result<ClientConfig, ConfigError> {
         let algorithms = ring::default_provider().signature_verification_algorithms;
-        let builder = self.protocols.client()?.dangerous();
+        let builder = self.protocols.client_config_builder()?.dangerous();
         let builder = if options.skip_verify {
             builder.with_custom_certificate_verifier(Arc::new(AcceptAnyServerVerifier))
         } else if let Some(roots) = self.roots.clone() {
@@ -145,10 +145,10 @@ pub async fn handshake<S: Stream>(
     stream: S,
     host: &str,
     options: &TlsOptions,
-) -> Result<TlsStream<FirstBytes<S>>, HandshakeError> {
+) -> Result<TlsStream<FirstBytesRecorder<S>>, HandshakeError> {
     let name = server_name(host, options)?;
-    let connecting = tokio_rustls::TlsConnector::from(config).connect(name.clone(), FirstBytes::of(stream));
-    connecting.into_fallible().await.map_err(|(error, stream)| explain(error, stream.bytes(), &name))
+    let connecting = tokio_rustls::TlsConnector::from(config).connect(name.clone(), FirstBytesRecorder::of(stream));
+    connecting.into_fallible().await.map_err(|(error, stream)| explain_handshake_error(error, stream.bytes(), &name))
 }
 
 fn server_name(host: &str, options: &TlsOptions) -> Result<ServerName<'static>, HandshakeError> {

@@ -40,7 +40,7 @@ const EXPIRED_CERTIFICATE_MESSAGE: &str = "x509: certificate has expired or is n
 const SERVER_VERSION_OFFSET: usize = 9;
 
 /// Describes a failed handshake with the server `name`. `first` holds the first bytes of the server's response.
-pub fn explain(error: io::Error, first: &[u8], name: &ServerName<'_>) -> HandshakeError {
+pub fn explain_handshake_error(error: io::Error, first: &[u8], name: &ServerName<'_>) -> HandshakeError {
     match error.downcast::<Error>() {
         Err(error) => HandshakeError::ConnectionLost(error),
         Ok(Error::InvalidCertificate(cause)) => {

@@ -12,15 +12,15 @@ const RECORDED_BYTES_MAX: usize = 11;
 
 /// A transparent stream wrapper that records the first bytes read.
 #[derive(Debug)]
-pub struct FirstBytes<S> {
+pub struct FirstBytesRecorder<S> {
     stream: S,
     bytes: [u8; RECORDED_BYTES_MAX],
     count: usize,
 }
 
-impl<S> FirstBytes<S> {
+impl<S> FirstBytesRecorder<S> {
     pub fn of(stream: S) -> Self {
-        FirstBytes { stream, bytes: [0; RECORDED_BYTES_MAX], count: 0 }
+        FirstBytesRecorder { stream, bytes: [0; RECORDED_BYTES_MAX], count: 0 }
     }
 
     /// Returns the bytes recorded so far.
@@ -29,7 +29,7 @@ impl<S> FirstBytes<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for FirstBytes<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for FirstBytesRecorder<S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = into.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, into))?;
@@ -41,7 +41,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for FirstBytes<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for FirstBytes<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for FirstBytesRecorder<S> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }

@@ -58,8 +58,9 @@ pub fn server_config(
     }
     let builder = ServerConfig::builder_with_provider(provider(allowed)).with_protocol_versions(&versions(allowed));
     let builder = builder?.with_no_client_auth();
-    let mut config =
-        crate::ciphers::apply_preference(builder.with_cert_resolver(Arc::new(SniCertificateResolver(choices))));
+    let mut config = crate::ciphers::apply_cipher_suite_preference(
+        builder.with_cert_resolver(Arc::new(SniCertificateResolver(choices))),
+    );
     config.alpn_protocols = alpn.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
     Ok(Arc::new(config))
 }

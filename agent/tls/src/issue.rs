@@ -183,7 +183,7 @@ impl SigningCa {
         wanted.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         wanted.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         wanted.use_authority_key_identifier_extension = true;
-        Ok(pem(&self.sign_with_subject(&wanted, other.issuer.key(), Some(&other.subject))?))
+        Ok(certificate_to_pem(&self.sign_with_subject(&wanted, other.issuer.key(), Some(&other.subject))?))
     }
 
     fn sign_leaf_certificate(
@@ -195,8 +195,8 @@ impl SigningCa {
         let mut wanted = leaf_params(names, validity)?;
         wanted.use_authority_key_identifier_extension = true;
         let certificate = self.sign_with_subject(&wanted, key, None)?;
-        self.check(&certificate, names, validity)?;
-        Ok(pem(&certificate))
+        self.verify_issued_certificate(&certificate, names, validity)?;
+        Ok(certificate_to_pem(&certificate))
     }
 
     /// Signs a certificate. `subject` is a DER-encoded name that replaces the subject name in `wanted`.
@@ -212,7 +212,12 @@ impl SigningCa {
     }
 
     /// Verifies a newly issued certificate as a peer that trusts this CA would.
-    fn check(&self, certificate: &CertificateDer<'_>, names: &Names, validity: Validity) -> Result<(), IssueError> {
+    fn verify_issued_certificate(
+        &self,
+        certificate: &CertificateDer<'_>,
+        names: &Names,
+        validity: Validity,
+    ) -> Result<(), IssueError> {
         let mut roots = RootCertStore::empty();
         roots.add(self.certificate.clone()).map_err(IssueError::InvalidCa)?;
         let provider = Arc::new(ring::default_provider());
@@ -284,6 +289,6 @@ fn re_sign_with_names(draft: &[u8], issuer: &[u8], subject: Option<&[u8]>, key: 
 }
 
 /// Encodes a certificate as PEM.
-fn pem(certificate: &[u8]) -> String {
+fn certificate_to_pem(certificate: &[u8]) -> String {
     crate::pem::encode("CERTIFICATE", certificate)
 }

@@ -48,7 +48,11 @@ impl MeshRoots {
     ///
     /// # Errors
     /// No unexpired root has signed the certificate, or the certificate has expired.
-    pub fn names(&self, chain: &[CertificateDer<'_>], clock: &dyn Clock) -> Result<Vec<String>, VerifyError> {
+    pub fn verify_chain_and_get_names(
+        &self,
+        chain: &[CertificateDer<'_>],
+        clock: &dyn Clock,
+    ) -> Result<Vec<String>, VerifyError> {
         let now_ms = clock.wall_ms();
         let current = self.0.iter().filter(|(_, until_ms)| now_ms < *until_ms);
         let mut verified = Err(VerifyError::RootsExpired);
@@ -80,9 +84,13 @@ impl MeshTls {
     /// Verifies a chain and returns the leaf's names.
     ///
     /// # Errors
-    /// As [`MeshRoots::names`].
-    pub fn names(&self, chain: &[CertificateDer<'_>], clock: &dyn Clock) -> Result<Vec<String>, VerifyError> {
-        self.roots.names(chain, clock)
+    /// As [`MeshRoots::verify_chain_and_get_names`].
+    pub fn verify_chain_and_get_names(
+        &self,
+        chain: &[CertificateDer<'_>],
+        clock: &dyn Clock,
+    ) -> Result<Vec<String>, VerifyError> {
+        self.roots.verify_chain_and_get_names(chain, clock)
     }
 }
 
@@ -96,7 +104,7 @@ fn build_inbound_config(own: &OwnCertificate, allowed: &TlsParameters) -> Result
     let verifier = Arc::new(AnyCertificateVerifier(provider.signature_verification_algorithms));
     let builder = ServerConfig::builder_with_provider(provider).with_protocol_versions(&versions(allowed))?;
     let config = builder.with_client_cert_verifier(verifier).with_single_cert(own.chain.clone(), own.key.clone_key());
-    config.map(super::ciphers::apply_preference)
+    config.map(super::ciphers::apply_cipher_suite_preference)
 }
 
 fn build_outbound_config(own: &OwnCertificate, allowed: &TlsParameters) -> Result<ClientConfig, rustls::Error> {
@@ -140,7 +148,10 @@ mod tests {
             let leaf = signer.issue(&names, current).unwrap();
             let chain = [CertificateDer::from_pem_slice(leaf.certificate.as_bytes()).unwrap()];
             assert_eq!(
-                MeshRoots::new([root.certificate.as_str()]).unwrap().names(&chain, &SystemClock).is_ok(),
+                MeshRoots::new([root.certificate.as_str()])
+                    .unwrap()
+                    .verify_chain_and_get_names(&chain, &SystemClock)
+                    .is_ok(),
                 is_accepted
             );
         }

@@ -44,12 +44,12 @@ pub struct PortTls {
     /// The sources of the certificate. The lock is held during a change, so that a reload and a renewal cannot undo
     /// each other. The value is `None` until the settings are loaded, which keeps an issued certificate from opening
     /// the port before `verify_incoming` is known.
-    sources: Mutex<Option<Sources>>,
+    sources: Mutex<Option<CertificateSources>>,
 }
 
 /// The sources of the certificate. Files take precedence.
 #[derive(Clone, Debug)]
-struct Sources {
+struct CertificateSources {
     settings: PortTlsSettings,
     issued: Option<IssuedCertificate>,
 }
@@ -70,7 +70,7 @@ impl PortTls {
     pub async fn load(&self, settings: &PortTlsSettings) -> Result<(), ConfigError> {
         let mut sources = self.sources.lock().await;
         let issued = sources.as_ref().and_then(|sources| sources.issued.clone());
-        self.replace(&mut sources, Sources { settings: settings.clone(), issued }).await
+        self.replace_sources(&mut sources, CertificateSources { settings: settings.clone(), issued }).await
     }
 
     /// Checks that [`PortTls::load`] would succeed, without changing anything.
@@ -79,7 +79,7 @@ impl PortTls {
     /// As [`PortTls::load`].
     pub async fn check(&self, settings: &PortTlsSettings) -> Result<(), ConfigError> {
         let issued = self.sources.lock().await.as_ref().and_then(|sources| sources.issued.clone());
-        self.build(Sources { settings: settings.clone(), issued }).await.map(drop)
+        self.build(CertificateSources { settings: settings.clone(), issued }).await.map(drop)
     }
 
     /// Installs a certificate from `auto_encrypt`. A certificate from a file takes precedence.
@@ -89,7 +89,7 @@ impl PortTls {
     pub async fn install_issued(&self, issued: IssuedCertificate) -> Result<(), ConfigError> {
         let mut sources = self.sources.lock().await;
         let settings = sources.as_ref().ok_or(ConfigError::PortNotLoaded)?.settings.clone();
-        self.replace(&mut sources, Sources { settings, issued: Some(issued) }).await
+        self.replace_sources(&mut sources, CertificateSources { settings, issued: Some(issued) }).await
     }
 
     /// Returns the expiry times of the certificates in use.
@@ -97,13 +97,17 @@ impl PortTls {
         self.in_use.load().as_ref().map(|in_use| in_use.expiry).unwrap_or_default()
     }
 
-    async fn replace(&self, sources: &mut Option<Sources>, changed: Sources) -> Result<(), ConfigError> {
+    async fn replace_sources(
+        &self,
+        sources: &mut Option<CertificateSources>,
+        changed: CertificateSources,
+    ) -> Result<(), ConfigError> {
         self.in_use.store(self.build(changed.clone()).await?.map(Arc::new));
         *sources = Some(changed);
         Ok(())
     }
 
-    async fn build(&self, sources: Sources) -> Result<Option<ActivePortTls>, ConfigError> {
+    async fn build(&self, sources: CertificateSources) -> Result<Option<ActivePortTls>, ConfigError> {
         let built = tokio::task::spawn_blocking(move || sources.build()).await;
         match (built??, self.in_use.load().is_some()) {
             (None, true) => Err(MissingSetting::PortCertificate.into()),
@@ -132,9 +136,9 @@ impl PortTls {
         protocol: &[u8],
         protocols: &Protocols,
     ) -> Result<Arc<ServerConfig>, Error> {
-        let builder = protocols.server()?.with_no_client_auth();
+        let builder = protocols.server_config_builder()?.with_no_client_auth();
         let certificate: Arc<dyn ResolvesServerCert> = Arc::<PortTls>::clone(self);
-        let mut config = crate::ciphers::apply_preference(builder.with_cert_resolver(certificate));
+        let mut config = crate::ciphers::apply_cipher_suite_preference(builder.with_cert_resolver(certificate));
         config.alpn_protocols = vec![protocol.to_vec()];
         Ok(Arc::new(config))
     }
@@ -171,11 +175,11 @@ impl Listener for TlsListener {
 
 /// Checks that the TLS files are usable and that the certificate is within its validity period. Blocks.
 pub(super) fn check_port_certificate(settings: &PortTlsSettings) -> Result<(), ConfigError> {
-    let built = Sources { settings: settings.clone(), issued: None }.build()?;
+    let built = CertificateSources { settings: settings.clone(), issued: None }.build()?;
     built.and_then(|built| built.defect).map_or(Ok(()), |defect| Err(ConfigError::Defect(defect)))
 }
 
-impl Sources {
+impl CertificateSources {
     /// Builds the port's TLS configuration from the files that the settings name. Returns `None` if there is no
     /// certificate.
     fn build(&self) -> Result<Option<ActivePortTls>, ConfigError> {
@@ -187,7 +191,7 @@ impl Sources {
             _ => return Err(MissingSetting::PortCertificate.into()),
         };
         let mut expiry = Expiry { certificate_ms: own.expiry_ms(), ca_ms: None };
-        let builder = protocols.server()?;
+        let builder = protocols.server_config_builder()?;
         let builder = if *verify_incoming {
             let roots = TrustedRoots::read_cas(ca_file, ca_path)?;
             let roots = roots.ok_or(MissingSetting::ClientCa)?;
@@ -197,7 +201,7 @@ impl Sources {
             builder.with_no_client_auth()
         };
         let resolver = own.resolver().map_err(|error| KeyError::new(error, cert_file, key_file))?;
-        let mut config = crate::ciphers::apply_preference(builder.with_cert_resolver(resolver));
+        let mut config = crate::ciphers::apply_cipher_suite_preference(builder.with_cert_resolver(resolver));
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         let defect = Defect::check_validity_period(&own, cert_file).filter(|_| !cert_file.is_empty());
         Ok(Some(ActivePortTls { config: Arc::new(config), expiry, defect }))

@@ -66,11 +66,11 @@ impl Protocols {
         Arc::new(provider)
     }
 
-    pub(super) fn server(&self) -> Result<ConfigBuilder<ServerConfig, WantsVerifier>, Error> {
+    pub(super) fn server_config_builder(&self) -> Result<ConfigBuilder<ServerConfig, WantsVerifier>, Error> {
         ServerConfig::builder_with_provider(self.provider()).with_protocol_versions(self.versions())
     }
 
-    pub(super) fn client(&self) -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, Error> {
+    pub(super) fn client_config_builder(&self) -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, Error> {
         ClientConfig::builder_with_provider(self.provider()).with_protocol_versions(self.versions())
     }
 }

@@ -63,7 +63,7 @@ impl TrustedRoots {
     }
 
     /// Loads the system roots, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. Blocks on file I/O.
-    pub fn of_system() -> TrustedRoots {
+    pub fn load_system_roots() -> TrustedRoots {
         let mut roots = TrustedRoots::none();
         for certificate in rustls_native_certs::load_native_certs().certs {
             // Skip unusable certificates, since no server's chain could be verified against them.

@@ -83,8 +83,8 @@ impl WanTls {
     ///
     /// # Errors
     /// The certificate can't be used.
-    pub fn incoming(&self) -> Result<ServerConfig, Error> {
-        let mut config = incoming(&self.own, &[&TLS13])?;
+    pub fn inbound_server_config(&self) -> Result<ServerConfig, Error> {
+        let mut config = server_config_accepting_any_client(&self.own, &[&TLS13])?;
         config.alpn_protocols = vec![SITE_PROTOCOL.to_vec(), POOL_PROTOCOL.to_vec()];
         Ok(config)
     }
@@ -93,8 +93,8 @@ impl WanTls {
     ///
     /// # Errors
     /// The certificate can't be used.
-    pub fn outgoing(&self) -> Result<ClientConfig, Error> {
-        let mut config = outgoing(&self.own, &[&TLS13])?;
+    pub fn client_config_for_pool(&self) -> Result<ClientConfig, Error> {
+        let mut config = client_config_accepting_any_server(&self.own, &[&TLS13])?;
         config.alpn_protocols = vec![POOL_PROTOCOL.to_vec()];
         Ok(config)
     }
@@ -104,7 +104,7 @@ impl WanTls {
     /// # Errors
     /// The certificate can't be used.
     pub fn client_config_for_hub(&self) -> Result<ClientConfig, Error> {
-        let mut config = outgoing(&self.own, &[&TLS13])?;
+        let mut config = client_config_accepting_any_server(&self.own, &[&TLS13])?;
         config.alpn_protocols = vec![SITE_PROTOCOL.to_vec()];
         config.resumption = Resumption::disabled();
         Ok(config)
@@ -157,7 +157,7 @@ impl WanTls {
 ///
 /// # Errors
 /// The certificate can't be used.
-pub(super) fn incoming(
+pub(super) fn server_config_accepting_any_client(
     own: &OwnCertificate,
     versions: &[&'static SupportedProtocolVersion],
 ) -> Result<ServerConfig, Error> {
@@ -165,14 +165,14 @@ pub(super) fn incoming(
     let anyone = Arc::new(AnyCertificateVerifier(provider.signature_verification_algorithms));
     let builder = ServerConfig::builder_with_provider(provider).with_protocol_versions(versions)?;
     let config = builder.with_client_cert_verifier(anyone).with_single_cert(own.chain.clone(), own.key.clone_key());
-    config.map(super::ciphers::apply_preference)
+    config.map(super::ciphers::apply_cipher_suite_preference)
 }
 
 /// A client configuration that accepts any server certificate.
 ///
 /// # Errors
 /// The certificate can't be used.
-pub(super) fn outgoing(
+pub(super) fn client_config_accepting_any_server(
     own: &OwnCertificate,
     versions: &[&'static SupportedProtocolVersion],
 ) -> Result<ClientConfig, Error> {

@@ -32,7 +32,8 @@ pub(super) struct SystemRoots {
 
 impl SystemRoots {
     pub async fn read(algorithms: WebPkiSupportedAlgorithms) -> Arc<SystemRoots> {
-        let roots = tokio::task::spawn_blocking(TrustedRoots::of_system).await.unwrap_or_else(|_| TrustedRoots::none());
+        let roots =
+            tokio::task::spawn_blocking(TrustedRoots::load_system_roots).await.unwrap_or_else(|_| TrustedRoots::none());
         Arc::new(SystemRoots {
             roots: Arc::new(ArcSwap::from_pointee(roots)),
             last_reread: Mutex::default(),
@@ -50,7 +51,7 @@ impl SystemRoots {
             runtime.spawn_blocking(move || {
                 // Keep the old roots if the bundle reads as empty. That happens while the bundle is being replaced, or
                 // when the process cannot open any file.
-                let read = TrustedRoots::of_system();
+                let read = TrustedRoots::load_system_roots();
                 if !read.authorities().is_empty() {
                     roots.store(Arc::new(read));
                 }

@@ -14,7 +14,7 @@ use crate::issue::der::{self, Tag};
 
 /// Verifies that a version 1 certificate is within its validity period, and signed by one of the CAs.
 pub(super) fn verify(der: &[u8], authorities: &RootCertStore, now: UnixTime) -> Result<(), Error> {
-    read(der).ok_or(CertificateError::BadEncoding)?.check_dates(now)?;
+    parse_if_version1(der).ok_or(CertificateError::BadEncoding)?.check_dates(now)?;
     verify_issuer(der, authorities)
 }
 
@@ -41,7 +41,7 @@ pub(super) fn verify_issuer(der: &[u8], authorities: &RootCertStore) -> Result<(
 
 /// Returns the public key of a version 1 certificate, or `None` for any other certificate.
 pub(super) fn public_key(der: &[u8]) -> Option<SubjectPublicKeyInfoDer<'static>> {
-    read(der).map(|certificate| certificate.public_key.into())
+    parse_if_version1(der).map(|certificate| certificate.public_key.into())
 }
 
 /// Verifies a TLS 1.2 handshake signature with a raw public key. rustls supports raw keys only for TLS 1.3.
@@ -58,7 +58,7 @@ pub(super) fn verify_tls12_signature(
     }
 }
 
-fn read(der: &[u8]) -> Option<Certificate> {
+fn parse_if_version1(der: &[u8]) -> Option<Certificate> {
     Certificate::read(der).filter(|certificate| certificate.version == 1)
 }
 

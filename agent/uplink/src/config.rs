@@ -66,8 +66,10 @@ pub(crate) struct Config {
 
 impl Config {
     pub fn new(env: &Env, allowed: AllowList, path_mtu: Option<u16>, tls: &WanTls) -> Result<Config, EndpointError> {
-        let mut server =
-            ServerConfig::new(Arc::new(QuicServerConfig::try_from(tls.incoming()?)?), generate_retry_token_key(env));
+        let mut server = ServerConfig::new(
+            Arc::new(QuicServerConfig::try_from(tls.inbound_server_config()?)?),
+            generate_retry_token_key(env),
+        );
         server
             .transport_config(Arc::new(build_transport_config(path_mtu, idle_timeout(*KEEP_ALIVE_RANGE.end()))))
             .max_incoming(PENDING_CONNECTIONS_MAX)
@@ -75,7 +77,7 @@ impl Config {
             .time_source(Arc::new(SteadyClock(env.clone())));
         let mut pool = build_transport_config(path_mtu, POOL_IDLE_TIMEOUT);
         pool.keep_alive_interval(Some(POOL_KEEP_ALIVE)).max_concurrent_bidi_streams(POOL_INITIAL_STREAM_LIMIT.into());
-        let mut pool_client = build_quic_client_config(env, QuicClientConfig::try_from(tls.outgoing()?)?);
+        let mut pool_client = build_quic_client_config(env, QuicClientConfig::try_from(tls.client_config_for_pool()?)?);
         pool_client.transport_config(Arc::new(pool));
         Ok(Config {
             env: env.clone(),

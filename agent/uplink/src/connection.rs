@@ -53,7 +53,7 @@ pub struct TrafficCounters {
     pub datagrams: u64,
 }
 
-pub(crate) enum Path {
+pub(crate) enum NetworkPath {
     /// A UDP path. The other side may migrate to any address on the allow list.
     Udp(AllowList),
     Tcp,
@@ -65,14 +65,14 @@ pub(crate) enum Path {
 /// unfinished streams fail.
 #[derive(Clone)]
 pub struct Uplink {
-    shared: Arc<Shared>,
+    shared: Arc<ConnectionState>,
     /// The unverified certificate chain of the other side, leaf first.
     pub chain: Arc<[CertificateDer<'static>]>,
 }
 
-pub(crate) struct Shared {
+pub(crate) struct ConnectionState {
     connection: Connection,
-    path: Path,
+    path: NetworkPath,
     is_site: bool,
     /// The signal that a request was sent or received on the connection.
     used: Notify,
@@ -80,7 +80,7 @@ pub(crate) struct Shared {
     local_reason: OnceLock<String>,
 }
 
-impl Shared {
+impl ConnectionState {
     pub fn close(&self, reason: &str) {
         // A second close would replace the first reason.
         if self.connection.close_reason().is_none() && self.local_reason.set(reason.to_owned()).is_ok() {
@@ -90,25 +90,31 @@ impl Shared {
 }
 
 impl Uplink {
-    pub(crate) fn new(connection: Connection, path: Path) -> Uplink {
+    pub(crate) fn new(connection: Connection, path: NetworkPath) -> Uplink {
         let chain = connection.peer_identity().and_then(|chain| chain.downcast::<Vec<CertificateDer<'static>>>().ok());
         let handshake = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
         let is_site = handshake.is_some_and(|data| data.protocol.as_deref() == Some(SITE_PROTOCOL));
         Uplink {
-            shared: Arc::new(Shared { connection, path, is_site, used: Notify::new(), local_reason: OnceLock::new() }),
+            shared: Arc::new(ConnectionState {
+                connection,
+                path,
+                is_site,
+                used: Notify::new(),
+                local_reason: OnceLock::new(),
+            }),
             chain: chain.map(|chain| *chain).unwrap_or_default().into(),
         }
     }
 
-    pub(crate) fn downgrade(&self) -> Weak<Shared> {
+    pub(crate) fn downgrade(&self) -> Weak<ConnectionState> {
         Arc::downgrade(&self.shared)
     }
 
     /// Returns the protocol that carries the connection.
     pub fn transport(&self) -> Transport {
         match self.shared.path {
-            Path::Udp(_) => Transport::Quic,
-            Path::Tcp => Transport::Tcp,
+            NetworkPath::Udp(_) => Transport::Quic,
+            NetworkPath::Tcp => Transport::Tcp,
         }
     }
 
@@ -126,7 +132,7 @@ impl Uplink {
     /// packets until it sees an outbound packet. Does nothing over TCP, because a TCP connection cannot survive the
     /// address change.
     pub async fn keep_nat_open(&self) -> Infallible {
-        let Shared { connection, used, .. } = &*self.shared;
+        let ConnectionState { connection, used, .. } = &*self.shared;
         loop {
             used.notified().await;
             let mut until = Instant::now() + NAT_REFRESH_DURATION_AFTER_REQUEST;
@@ -142,7 +148,7 @@ impl Uplink {
     }
 
     /// Sends a packet every `interval`. Use this when the connection's keepalive interval is too long.
-    pub async fn heartbeat(&self, interval: Duration) -> Infallible {
+    pub async fn send_heartbeats(&self, interval: Duration) -> Infallible {
         loop {
             tokio::time::sleep(interval).await;
             // Ignore the error: the task that serves the connection notices when the connection closes.
@@ -183,7 +189,7 @@ impl Uplink {
     /// # Errors
     /// The connection is closed.
     pub async fn open(&self) -> Result<Box<dyn Stream>, StreamError> {
-        self.stream(self.shared.connection.open_bi().await)
+        self.join_stream_halves(self.shared.connection.open_bi().await)
     }
 
     /// Accepts the next stream.
@@ -191,10 +197,10 @@ impl Uplink {
     /// # Errors
     /// The connection is closed.
     pub async fn accept_stream(&self) -> Result<Box<dyn Stream>, StreamError> {
-        self.stream(self.shared.connection.accept_bi().await)
+        self.join_stream_halves(self.shared.connection.accept_bi().await)
     }
 
-    fn stream(
+    fn join_stream_halves(
         &self,
         halves: Result<(SendStream, RecvStream), ConnectionError>,
     ) -> Result<Box<dyn Stream>, StreamError> {
@@ -205,7 +211,7 @@ impl Uplink {
                 _ => StreamError::Disconnected { reason },
             }
         })?;
-        if let Path::Udp(allowed) = &self.shared.path {
+        if let NetworkPath::Udp(allowed) = &self.shared.path {
             allowed.check(self.address()).inspect_err(|cause| self.close(&cause.to_string()))?;
         }
         Ok(Box::new(tokio::io::join(rx, tx)))

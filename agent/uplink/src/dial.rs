@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use crate::address::HostPort;
 use crate::config::{Config, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE};
 use crate::congestion::ResponseFlag;
-use crate::connection::{Path, Transport, Uplink};
+use crate::connection::{NetworkPath, Transport, Uplink};
 use crate::proxy::{Proxy, ProxySettings};
 use crate::{ConnectError, tunnel};
 
@@ -86,7 +86,7 @@ impl Dialer {
         // The server name is a placeholder: the caller verifies the certificate.
         let connecting = self.endpoint.connect_with(self.config.pool_client.clone(), to, "server");
         let connection = connecting?.await?;
-        Ok(Uplink::new(connection, Path::Udp(self.config.allowed.clone())))
+        Ok(Uplink::new(connection, NetworkPath::Udp(self.config.allowed.clone())))
     }
 
     /// Connects a site to its hub within 30 seconds. `address` is a host name or an IP address, with an optional port.
@@ -141,7 +141,7 @@ struct HubAttempt<'a> {
 }
 
 impl HubAttempt<'_> {
-    fn record<T>(&mut self, result: Result<T, impl fmt::Display>) -> Option<T> {
+    fn ok_or_record_error<T>(&mut self, result: Result<T, impl fmt::Display>) -> Option<T> {
         result.map_err(|cause| self.causes.push(cause.to_string())).ok()
     }
 
@@ -157,10 +157,10 @@ impl HubAttempt<'_> {
         }
         let Config { env, allowed, .. } = &*self.dialer.config;
         let found = self.hub.resolve(env).await;
-        let mut addresses = self.record(found).unwrap_or_default();
+        let mut addresses = self.ok_or_record_error(found).unwrap_or_default();
         addresses.truncate(ADDRESSES_MAX);
         addresses.retain(|address| {
-            let is_allowed = self.record(allowed.check(*address)).is_some();
+            let is_allowed = self.ok_or_record_error(allowed.check(*address)).is_some();
             self.is_rejected |= !is_allowed;
             is_allowed
         });
@@ -192,7 +192,7 @@ impl HubAttempt<'_> {
         };
         let unknown_protocol = TransportErrorCode::crypto(AlertDescription::NoApplicationProtocol.into());
         match result {
-            Ok(connection) => Ok(Uplink::new(connection, Path::Udp(config.allowed.clone()))),
+            Ok(connection) => Ok(Uplink::new(connection, NetworkPath::Udp(config.allowed.clone()))),
             Err(ConnectionError::ConnectionClosed(close)) if close.error_code == unknown_protocol => {
                 Err(ConnectError::SitesUnsupported)
             }
@@ -201,7 +201,7 @@ impl HubAttempt<'_> {
     }
 
     async fn dial_over_tcp(&mut self, settings: &ProxySettings) -> Option<Uplink> {
-        if let Some(proxy) = self.record(settings.proxy_for(&self.hub))? {
+        if let Some(proxy) = self.ok_or_record_error(settings.proxy_for(&self.hub))? {
             return self.dial_through_proxy(proxy).await;
         }
         for to in self.addresses().await {
@@ -233,7 +233,7 @@ impl HubAttempt<'_> {
             false => HostPort::from(*self.addresses().await.first()?),
         };
         let found = proxy.address.resolve(&self.dialer.config.env).await;
-        for to in self.record(found)?.into_iter().take(ADDRESSES_MAX) {
+        for to in self.ok_or_record_error(found)?.into_iter().take(ADDRESSES_MAX) {
             let connecting = async {
                 let mut stream = self.connect(to).await?;
                 proxy.request_tunnel(&mut stream, &target).await?;

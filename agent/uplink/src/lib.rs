@@ -39,4 +39,4 @@ pub use connection::{TrafficCounters, Transport, Uplink};
 pub use dial::{DialError, Dialer, HubDialOptions};
 pub use error::{AddressNotAllowed, ConnectError, EndpointError, StreamError};
 pub use proxy::{ProxyError, ProxySettings};
-pub use quic::{IncomingConnection, Quic};
+pub use quic::{IncomingConnection, QuicEndpoint};

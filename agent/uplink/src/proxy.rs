@@ -70,14 +70,14 @@ impl ProxySettings {
     }
 
     pub(crate) fn proxy_for(&self, hub: &HostPort) -> Result<Option<&Proxy>, ProxyUrlError> {
-        let is_exempt = self.no_proxy.split(',').any(|entry| matches(entry.trim(), hub));
+        let is_exempt = self.no_proxy.split(',').any(|entry| no_proxy_entry_matches(entry.trim(), hub));
         let proxy = self.proxy.as_ref().filter(|_| !is_exempt).map(Result::as_ref).transpose();
         proxy.map_err(|error| *error)
     }
 }
 
 /// Whether an entry of `NO_PROXY` matches the hub.
-fn matches(entry: &str, hub: &HostPort) -> bool {
+fn no_proxy_entry_matches(entry: &str, hub: &HostPort) -> bool {
     if let Some(range) = Cidr::parse(entry) {
         return hub.ip().is_some_and(|ip| range.contains(ip));
     }

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use crate::address::AllowList;
 use crate::config::{Config, PENDING_CONNECTIONS_MAX};
-use crate::connection::{Path, Uplink};
+use crate::connection::{NetworkPath, Uplink};
 use crate::dial::Dialer;
 use crate::reset_key::ResetKey;
 use crate::{ConnectError, EndpointError, tunnel};
@@ -27,23 +27,23 @@ use crate::{ConnectError, EndpointError, tunnel};
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Accepts and opens WAN connections.
-pub struct Quic {
+pub struct QuicEndpoint {
     endpoint: Endpoint,
     config: Arc<Config>,
     tcp_listeners: JoinSet<()>,
-    tcp_tx: mpsc::Sender<(Attempt, SocketAddr)>,
-    tcp_rx: Mutex<mpsc::Receiver<(Attempt, SocketAddr)>>,
+    tcp_tx: mpsc::Sender<(TransportAttempt, SocketAddr)>,
+    tcp_rx: Mutex<mpsc::Receiver<(TransportAttempt, SocketAddr)>>,
     /// Whether TCP is polled before UDP. The value alternates, so that a flood on one transport does not starve the
     /// other.
     is_tcp_first: AtomicBool,
 }
 
-enum Attempt {
+enum TransportAttempt {
     Udp(Box<Incoming>),
     Tcp(Box<dyn Stream>),
 }
 
-impl Quic {
+impl QuicEndpoint {
     /// Listens on a UDP address. If `reset_key` is the key of an earlier run, the endpoint answers packets for that
     /// run's connections with a stateless reset.
     ///
@@ -55,13 +55,13 @@ impl Quic {
         allowed: &[Cidr],
         tls: &WanTls,
         reset_key: &ResetKey,
-    ) -> Result<Quic, EndpointError> {
+    ) -> Result<QuicEndpoint, EndpointError> {
         let QuicSocket { socket, path_mtu } = env.network.quic_socket(address)?;
         let config = Config::new(env, AllowList(allowed.into()), path_mtu, tls)?;
         let (settings, server) = (config.build_endpoint_config(reset_key, path_mtu)?, Some(config.server.clone()));
         let endpoint = Endpoint::new_with_abstract_socket(settings, server, socket, Arc::new(TokioRuntime));
         let (tcp_tx, tcp_rx) = mpsc::channel(PENDING_CONNECTIONS_MAX);
-        Ok(Quic {
+        Ok(QuicEndpoint {
             endpoint: endpoint?,
             config: Arc::new(config),
             tcp_listeners: JoinSet::new(),
@@ -82,7 +82,7 @@ impl Quic {
             let Some(from) = from else { return };
             match allowed.check(from) {
                 // If the queue is full, the connection is closed and the site retries later.
-                Ok(()) => _ = tx.try_send((Attempt::Tcp(stream), from)),
+                Ok(()) => _ = tx.try_send((TransportAttempt::Tcp(stream), from)),
                 Err(cause) => tracing::debug!("rejected a WAN connection: {cause}"),
             }
         };
@@ -128,11 +128,11 @@ impl Quic {
             true => tokio::select! { biased; next = tcp => next?, next = udp => next? },
             false => tokio::select! { biased; next = udp => next?, next = tcp => next? },
         };
-        self.is_tcp_first.store(matches!(attempt, Attempt::Udp(_)), Ordering::Relaxed);
+        self.is_tcp_first.store(matches!(attempt, TransportAttempt::Udp(_)), Ordering::Relaxed);
         Some(IncomingConnection { attempt, address, config: Arc::clone(&self.config) })
     }
 
-    async fn next_udp(&self) -> Option<(Attempt, SocketAddr)> {
+    async fn next_udp(&self) -> Option<(TransportAttempt, SocketAddr)> {
         loop {
             tokio::task::coop::consume_budget().await;
             let incoming = self.endpoint.accept().await?;
@@ -141,7 +141,7 @@ impl Quic {
                 tracing::debug!("rejected a WAN connection: {cause}");
                 incoming.refuse();
             } else if incoming.remote_address_validated() {
-                return Some((Attempt::Udp(Box::new(incoming)), from));
+                return Some((TransportAttempt::Udp(Box::new(incoming)), from));
             } else {
                 // Sending a Retry packet keeps no state, so a spoofed address costs no handshake. `retry` fails only if
                 // the address is already validated.
@@ -153,7 +153,7 @@ impl Quic {
 
 /// A connection attempt before the TLS handshake.
 pub struct IncomingConnection {
-    attempt: Attempt,
+    attempt: TransportAttempt,
     address: SocketAddr,
     config: Arc<Config>,
 }
@@ -166,7 +166,7 @@ impl IncomingConnection {
 
     /// Ignores the attempt, so that the other side retransmits its first packet. A TCP connection is closed instead.
     pub fn postpone(self) {
-        if let Attempt::Udp(incoming) = self.attempt {
+        if let TransportAttempt::Udp(incoming) = self.attempt {
             incoming.ignore();
         }
     }
@@ -179,11 +179,11 @@ impl IncomingConnection {
         let IncomingConnection { attempt, address, config } = self;
         let handshake = async {
             match attempt {
-                Attempt::Udp(incoming) => {
+                TransportAttempt::Udp(incoming) => {
                     let connection = incoming.accept()?.await?;
-                    Ok(Uplink::new(connection, Path::Udp(config.allowed.clone())))
+                    Ok(Uplink::new(connection, NetworkPath::Udp(config.allowed.clone())))
                 }
-                Attempt::Tcp(stream) => tunnel::accept(&config, stream, address).await,
+                TransportAttempt::Tcp(stream) => tunnel::accept(&config, stream, address).await,
             }
         };
         // Box the handshake, so that its memory is freed while the calling task continues to serve the connection.

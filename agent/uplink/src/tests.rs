@@ -27,12 +27,12 @@ fn new_wan_tls() -> WanTls {
     WanTls::from_pem(&leaf.certificate, &leaf.key, &files.ca.certificate).unwrap()
 }
 
-fn start_endpoint(allowed: &[Cidr]) -> Quic {
-    Quic::listen(&Env::real(), ANY_PORT.parse().unwrap(), allowed, &new_wan_tls(), &[7; 32]).unwrap()
+fn start_endpoint(allowed: &[Cidr]) -> QuicEndpoint {
+    QuicEndpoint::listen(&Env::real(), ANY_PORT.parse().unwrap(), allowed, &new_wan_tls(), &[7; 32]).unwrap()
 }
 
 /// Starts a hub endpoint that listens on the same port number for UDP and TCP.
-async fn start_hub(allowed: &[Cidr]) -> (Quic, SocketAddr) {
+async fn start_hub(allowed: &[Cidr]) -> (QuicEndpoint, SocketAddr) {
     loop {
         let mut hub = start_endpoint(allowed);
         let address = hub.local_address().unwrap();
@@ -46,7 +46,7 @@ fn dial_options_preferring(prefer: Transport) -> HubDialOptions {
     HubDialOptions { prefer, ..HubDialOptions::default() }
 }
 
-async fn accept(hub: &Quic) -> Uplink {
+async fn accept(hub: &QuicEndpoint) -> Uplink {
     loop {
         if let Ok(uplink) = hub.next().await.unwrap().accept().await {
             return uplink;
@@ -55,7 +55,7 @@ async fn accept(hub: &Quic) -> Uplink {
 }
 
 /// Opens a connection, and returns the site's end and the hub's end.
-async fn connect(hub: &Quic, address: impl ToString, options: &HubDialOptions) -> (Uplink, Uplink) {
+async fn connect(hub: &QuicEndpoint, address: impl ToString, options: &HubDialOptions) -> (Uplink, Uplink) {
     let dialer = start_endpoint(&[]).dialer();
     tokio::join!(async { dialer.dial_hub(&address.to_string(), options).await.unwrap() }, accept(hub))
 }

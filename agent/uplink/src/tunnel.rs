@@ -25,7 +25,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
 use crate::config::Config;
-use crate::connection::{CLOSE_CODE, Path, Shared, Uplink};
+use crate::connection::{CLOSE_CODE, ConnectionState, NetworkPath, Uplink};
 use crate::{ConnectError, EndpointError, reset_key};
 
 /// The maximum packet size. It is the lowest value that QUIC allows, which saves memory: each tunnel's endpoint
@@ -67,7 +67,7 @@ pub(crate) async fn accept(config: &Config, stream: Box<dyn Stream>, from: Socke
 /// A tunnel during the QUIC handshake. Dropping the tunnel closes the TCP connection.
 struct Tunnel {
     endpoint: Endpoint,
-    established_tx: oneshot::Sender<Weak<Shared>>,
+    established_tx: oneshot::Sender<Weak<ConnectionState>>,
 }
 
 impl Tunnel {
@@ -101,7 +101,7 @@ impl Tunnel {
 
     async fn establish(self, connecting: Connecting) -> Result<Uplink, ConnectError> {
         let uplink = match connecting.await {
-            Ok(connection) => Uplink::new(connection, Path::Tcp),
+            Ok(connection) => Uplink::new(connection, NetworkPath::Tcp),
             Err(ConnectionError::LocallyClosed) => return Err(ConnectError::TunnelClosed),
             Err(error) => return Err(error.into()),
         };
@@ -114,7 +114,7 @@ impl Tunnel {
 async fn supervise(
     endpoint: Endpoint,
     copying: impl Future<Output = io::Error>,
-    established_rx: oneshot::Receiver<Weak<Shared>>,
+    established_rx: oneshot::Receiver<Weak<ConnectionState>>,
 ) {
     let (mut copying, mut connection) = (pin!(copying), Weak::new());
     let quic_ended = async {

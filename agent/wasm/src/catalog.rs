@@ -6,7 +6,7 @@ use std::pin::Pin;
 
 pub use crate::bindings::catalog::{Entry, Failure as CatalogFailure, Health, Instance, Node};
 
-pub use agent_core::plugin::render::Read;
+pub use agent_core::plugin::render::DataDependency;
 
 /// The pending result of a catalog query.
 pub type CatalogFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, CatalogFailure>> + Send + 'a>>;

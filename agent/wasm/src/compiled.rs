@@ -62,7 +62,7 @@ pub(crate) struct Cache {
 
 impl Cache {
     pub(crate) fn new(folder: PathBuf, engine: &Engine) -> Cache {
-        Cache { folder, engine: engine_name(engine), used: Mutex::default() }
+        Cache { folder, engine: engine_fingerprint(engine), used: Mutex::default() }
     }
 
     /// Loads a component's cached code, if it is present and intact. A corrupt entry is removed.
@@ -141,7 +141,7 @@ impl Cache {
         mac.update(name.as_bytes());
         mac.update(code);
         let temporary = self.folder.join(format!("{name}.{}.new", std::process::id()));
-        let written = write_new(&temporary, &[code, mac.sign().as_ref()]);
+        let written = write_private_file(&temporary, &[code, mac.sign().as_ref()]);
         let renamed = written.and_then(|()| fs::rename(&temporary, self.folder.join(name)));
         match renamed {
             Ok(()) => File::open(&self.folder)?.sync_all(),
@@ -213,7 +213,7 @@ impl Cache {
 
 /// Returns a fingerprint of the engine's version and configuration. Code with another fingerprint is incompatible.
 #[cfg(feature = "compiler")]
-fn engine_name(engine: &Engine) -> String {
+fn engine_fingerprint(engine: &Engine) -> String {
     let mut hash = Sha256(digest::Context::new(&digest::SHA256));
     engine.precompile_compatibility_hash().hash(&mut hash);
     let hash = hash.0.finish();
@@ -222,7 +222,7 @@ fn engine_name(engine: &Engine) -> String {
 
 /// Returns a placeholder, because nothing is cached without a compiler.
 #[cfg(not(feature = "compiler"))]
-fn engine_name(_: &Engine) -> String {
+fn engine_fingerprint(_: &Engine) -> String {
     "none".to_owned()
 }
 
@@ -268,7 +268,7 @@ fn open_private_file(path: &Path) -> io::Result<File> {
     }
 }
 
-fn write_new(path: &Path, parts: &[&[u8]]) -> io::Result<()> {
+fn write_private_file(path: &Path, parts: &[&[u8]]) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
     for part in parts {
         file.write_all(part)?;
@@ -283,7 +283,7 @@ fn new_key(path: &Path) -> io::Result<Vec<u8>> {
     ring::rand::SecureRandom::fill(&random, &mut bytes)
         .map_err(|_| io::Error::other("could not get random bytes from the system"))?;
     let temporary = path.with_extension(format!("{}.new", std::process::id()));
-    write_new(&temporary, &[&bytes])?;
+    write_private_file(&temporary, &[&bytes])?;
     let linked = fs::hard_link(&temporary, path);
     fs::remove_file(&temporary)?;
     match linked {

@@ -110,7 +110,7 @@ impl Ticker {
     pub(crate) fn enter(&self) -> ActiveGuest<'_> {
         let mut running = self.0.running.lock();
         if *running == 0 {
-            self.0.set(Some(TICK));
+            self.0.set_timer_interval(Some(TICK));
         }
         *running += 1;
         ActiveGuest(&self.0)
@@ -120,7 +120,7 @@ impl Ticker {
 impl Drop for Ticker {
     fn drop(&mut self) {
         self.0.ended.store(true, Ordering::SeqCst);
-        self.0.set(Some(Duration::from_nanos(1)));
+        self.0.set_timer_interval(Some(Duration::from_nanos(1)));
     }
 }
 
@@ -132,14 +132,14 @@ impl Drop for ActiveGuest<'_> {
         let mut running = self.0.running.lock();
         *running -= 1;
         if *running == 0 {
-            self.0.set(None);
+            self.0.set_timer_interval(None);
         }
     }
 }
 
 impl TickerState {
     /// Arms the timer with this interval, or disarms it for `None`. Pending expirations are discarded.
-    fn set(&self, every: Option<Duration>) {
+    fn set_timer_interval(&self, every: Option<Duration>) {
         let every = every.unwrap_or_default();
         let every = Timespec { tv_sec: every.as_secs() as i64, tv_nsec: every.subsec_nanos().into() };
         let times = Itimerspec { it_interval: every, it_value: every };

@@ -40,10 +40,10 @@ pub struct HostSettings {
 /// Loads plugins and bounds their total resource usage. Clones share one host.
 #[derive(Clone)]
 pub struct Host {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<HostState>,
 }
 
-pub(crate) struct Shared {
+pub(crate) struct HostState {
     pub(crate) settings: HostSettings,
     pub(crate) budget: Arc<Budget>,
     pub(crate) ticker: Ticker,
@@ -103,7 +103,7 @@ impl Host {
         ticker.add(&native.engine);
         let mut tls = (*settings.http_tls).clone();
         tls.alpn_protocols.clear();
-        let shared = Shared {
+        let shared = HostState {
             budget: Budget::new(settings.memory_bytes_max),
             ticker,
             tls: Arc::new(tls),
@@ -121,7 +121,7 @@ impl Host {
     /// unknown.
     pub async fn load(&self, component: Vec<u8>) -> Result<Plugin, LoadError> {
         load::check_component_header(&component)?;
-        let (begun, (digest, template)) = self.load_code(component, Shared::load_component).await?;
+        let (begun, (digest, template)) = self.load_code(component, HostState::load_component).await?;
         self.build_plugin(digest, self.shared.native.engine.clone(), template, begun).await
     }
 
@@ -142,7 +142,7 @@ impl Host {
         if compiled.len() as u64 > load::COMPILED_BYTES_MAX {
             return Err(LoadError::TooLarge(load::COMPILED_BYTES_MAX));
         }
-        let (begun, (digest, (engine, template))) = self.load_code(compiled, Shared::load_precompiled).await?;
+        let (begun, (digest, (engine, template))) = self.load_code(compiled, HostState::load_precompiled).await?;
         self.build_plugin(digest, engine, template, begun).await
     }
 
@@ -150,7 +150,7 @@ impl Host {
     async fn load_code<T: Send + 'static>(
         &self,
         file: Vec<u8>,
-        load: fn(&Shared, Digest, &[u8]) -> Result<T, LoadError>,
+        load: fn(&HostState, Digest, &[u8]) -> Result<T, LoadError>,
     ) -> Result<(Instant, (Digest, T)), LoadError> {
         let file = Arc::new(file);
         loop {
@@ -161,7 +161,7 @@ impl Host {
                 let _one = one;
                 let digest = Digest::of(&file);
                 crash_guard::check_not_quarantined(digest)?;
-                let _running = crash_guard::enter(digest);
+                let _running = crash_guard::attribute_crashes_to(digest);
                 Ok((digest, load(&shared, digest, &file)?))
             });
             match loaded.await {
@@ -196,7 +196,7 @@ impl Host {
     /// Without the `compiler` feature, returns an error that explains how to compile.
     pub fn compile(component: &[u8], target: Target) -> Result<Vec<u8>, LoadError> {
         load::check_component_header(component)?;
-        ahead(component, target).map(checksum::append)
+        compile_ahead_of_time(component, target).map(checksum::append)
     }
 
     async fn build_plugin(
@@ -221,14 +221,18 @@ impl Host {
     }
 }
 
-impl Shared {
+impl HostState {
     /// Waits for the compilation permit. Precompiled files do not need it.
     async fn acquire_compile_permit(&self, file: &[u8]) -> Option<OwnedSemaphorePermit> {
         if Host::is_compiled(file) { None } else { self.compiling.clone().acquire_owned().await.ok() }
     }
 
     fn load_component(&self, digest: Digest, component: &[u8]) -> Result<LinkedComponent, LoadError> {
-        load::link_component(&self.native.engine, &self.native.linker, &self.cached_or_compiled(digest, component)?)
+        load::link_component(
+            &self.native.engine,
+            &self.native.linker,
+            &self.load_from_cache_or_compile(digest, component)?,
+        )
     }
 
     fn load_precompiled(&self, _: Digest, file: &[u8]) -> Result<(Engine, LinkedComponent), LoadError> {
@@ -247,7 +251,7 @@ impl Shared {
         Ok((machine.engine.clone(), load::link_component(&machine.engine, &machine.linker, &code)?))
     }
 
-    fn cached_or_compiled(&self, digest: Digest, component: &[u8]) -> Result<Component, LoadError> {
+    fn load_from_cache_or_compile(&self, digest: Digest, component: &[u8]) -> Result<Component, LoadError> {
         let log = |level, message: &str| {
             self.settings.log.line(&LogLine { plugin: "-", subject: "", level, message });
         };
@@ -307,7 +311,7 @@ fn compile(_: &Engine, _: &[u8], _: impl FnOnce(&[u8]) -> Option<Component>) -> 
 }
 
 #[cfg(feature = "compiler")]
-fn ahead(component: &[u8], target: Target) -> Result<Vec<u8>, LoadError> {
+fn compile_ahead_of_time(component: &[u8], target: Target) -> Result<Vec<u8>, LoadError> {
     let failed = |error: wasmtime::Error| LoadError::DoesNotCompile(format!("{error:#}"));
     let config = engine::config(Some(engine::target_triple(target))).map_err(failed)?;
     let engine = Engine::new(&config).map_err(failed)?;
@@ -315,7 +319,7 @@ fn ahead(component: &[u8], target: Target) -> Result<Vec<u8>, LoadError> {
 }
 
 #[cfg(not(feature = "compiler"))]
-fn ahead(_: &[u8], _: Target) -> Result<Vec<u8>, LoadError> {
+fn compile_ahead_of_time(_: &[u8], _: Target) -> Result<Vec<u8>, LoadError> {
     Err(LoadError::NeedsCompiler)
 }
 

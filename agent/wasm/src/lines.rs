@@ -55,7 +55,7 @@ impl RunLog {
         self.log.line(&LogLine { plugin: &self.plugin, subject: &self.subject, level, message: &message });
     }
 
-    fn print(&self, line: &[u8]) {
+    fn log_output_line(&self, line: &[u8]) {
         let line = String::from_utf8_lossy(line);
         let line = line.trim_end();
         if line.is_empty() {
@@ -119,7 +119,7 @@ impl GuestOutput {
             let room = LINE_BYTES_MAX.saturating_sub(partial.len()).min(piece.len());
             partial.extend_from_slice(&piece[..room]);
             if piece.ends_with(b"\n") {
-                self.lines.print(&partial);
+                self.lines.log_output_line(&partial);
                 partial.clear();
             }
         }
@@ -131,7 +131,7 @@ impl Drop for GuestOutput {
     fn drop(&mut self) {
         if let Some(partial) = Arc::get_mut(&mut self.partial) {
             let partial = std::mem::take(partial.get_mut());
-            self.lines.print(&partial);
+            self.lines.log_output_line(&partial);
         }
     }
 }

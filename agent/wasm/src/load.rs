@@ -4,7 +4,7 @@
 use crate::bindings::exports::lictor::plugin::{about, check, discoverer, notifier, renderer};
 use crate::description::{self, Description};
 use crate::error::LoadError;
-use crate::host::{Host, Shared};
+use crate::host::{Host, HostState};
 use crate::run::{Run, RunParams, retry_until_memory_is_available, start_failure_report};
 use crate::state::RunState;
 use crate::{Failure, Grants, Limits, RunReport};
@@ -141,7 +141,7 @@ fn classify_link_error(error: &wasmtime::Error, otherwise: impl Fn(wasmtime::Err
 
 /// Calls a plugin's `describe` function without any grants. Also returns the instance's peak memory use.
 pub(crate) async fn describe(
-    shared: &Arc<Shared>,
+    shared: &Arc<HostState>,
     digest: Digest,
     engine: &Engine,
     template: &LinkedComponent,
@@ -154,7 +154,7 @@ pub(crate) async fn describe(
 }
 
 async fn run_describe(
-    shared: &Arc<Shared>,
+    shared: &Arc<HostState>,
     digest: Digest,
     engine: &Engine,
     template: &LinkedComponent,

@@ -4,7 +4,7 @@ use crate::bindings::exports::lictor::plugin::renderer;
 use crate::capability::saved_state::{SavedStates, StateKey};
 use crate::catalog::Catalog;
 use crate::description::Description;
-use crate::host::Shared;
+use crate::host::HostState;
 use crate::load::LinkedComponent;
 use crate::run::{Interruption, Run, RunParams, retry_until_memory_is_available, start_failure_report};
 use crate::{
@@ -53,7 +53,7 @@ pub struct Plugin {
 }
 
 struct Inner {
-    shared: Arc<Shared>,
+    shared: Arc<HostState>,
     engine: Engine,
     template: LinkedComponent,
     name: Arc<str>,
@@ -72,7 +72,7 @@ impl Drop for Inner {
 
 impl Plugin {
     pub(crate) fn new(
-        shared: Arc<Shared>,
+        shared: Arc<HostState>,
         digest: Digest,
         engine: Engine,
         template: LinkedComponent,
@@ -267,7 +267,7 @@ impl Plugin {
         let LinkedComponent { pre, renderer: Some(export), .. } = &self.inner.template else {
             return start_failure_report(self.wrong_world_failure(World::TemplateRenderer));
         };
-        let mut run = match Run::prepare(self.start(grants, limits, subject, Some(catalog))).await {
+        let mut run = match Run::prepare(self.run_params(grants, limits, subject, Some(catalog))).await {
             Ok(run) => run,
             Err(failure) => return start_failure_report(failure),
         };
@@ -292,7 +292,7 @@ impl Plugin {
         subject: &str,
         config: &str,
     ) -> Result<(Run, Option<StateKey>), Failure> {
-        let mut run = Run::prepare(self.start(grants, limits, subject, None)).await?;
+        let mut run = Run::prepare(self.run_params(grants, limits, subject, None)).await?;
         let key = grants.state.then(|| StateKey::new(world, subject, config));
         if let Some(key) = &key {
             run.store.data_mut().capabilities.state = self.inner.states.get(key);
@@ -313,7 +313,7 @@ impl Plugin {
         run.finish(ended)
     }
 
-    fn start<'a>(
+    fn run_params<'a>(
         &'a self,
         grants: &'a Grants,
         limits: &'a Limits,

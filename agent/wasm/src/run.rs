@@ -8,7 +8,7 @@ use crate::catalog::Catalog;
 use crate::engine::Ticker;
 use crate::error::is_out_of_memory;
 use crate::failure::{Denials, Failure, FailureKind};
-use crate::host::Shared;
+use crate::host::HostState;
 use crate::http::Http;
 use crate::limits::MemoryMeter;
 use crate::lines::{GuestOutput, RunLog};
@@ -41,7 +41,7 @@ pub(crate) const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duratio
 
 /// The parameters of a run.
 pub(crate) struct RunParams<'a> {
-    pub(crate) shared: &'a Arc<Shared>,
+    pub(crate) shared: &'a Arc<HostState>,
     pub(crate) engine: &'a Engine,
     pub(crate) digest: Digest,
     pub(crate) plugin: Arc<str>,
@@ -154,7 +154,7 @@ impl Run {
 /// Retries a run until it gets the memory that it needs. Each retry doubles the share of the memory budget that the run
 /// waits for. If the operating system denied the memory, each retry doubles the delay instead.
 pub(crate) async fn retry_until_memory_is_available<T, F>(
-    shared: &Shared,
+    shared: &HostState,
     run: impl Fn() -> F,
 ) -> RunReport<Result<T, Failure>>
 where
@@ -318,7 +318,7 @@ impl<F: Future> Future for MeteredFuture<'_, F> {
     type Output = Result<F::Output, Interruption>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let _blamed = crash_guard::enter(self.clock.digest);
+        let _blamed = crash_guard::attribute_crashes_to(self.clock.digest);
         let begin = thread_cpu_ns();
         self.clock.since.store(begin, Ordering::Relaxed);
         let running = self.ticker.enter();

@@ -2,7 +2,7 @@
 
 use crate::bindings::{catalog, logging};
 use crate::capability::{self, Capabilities};
-use crate::catalog::{Catalog, Read};
+use crate::catalog::{Catalog, DataDependency};
 use crate::failure::Denials;
 use crate::http::Http;
 use crate::limits::MemoryMeter;
@@ -41,7 +41,7 @@ pub(crate) struct RunState {
     pub(crate) capabilities: Capabilities,
     pub(crate) lines: Arc<RunLog>,
     pub(crate) catalog: Option<Arc<dyn Catalog>>,
-    pub(crate) reads: BTreeSet<Read>,
+    pub(crate) reads: BTreeSet<DataDependency>,
 }
 
 /// Links the WASI 0.2 command interfaces, outgoing HTTP and lictor's interfaces. Each run's store holds its
@@ -89,7 +89,7 @@ impl RunState {
     }
 
     /// Records a read and returns the catalog. Fails if the run has reached its read limit.
-    fn record_catalog_read(&mut self, read: Read) -> Result<Arc<dyn Catalog>, catalog::Failure> {
+    fn record_catalog_read(&mut self, read: DataDependency) -> Result<Arc<dyn Catalog>, catalog::Failure> {
         if self.reads.len() >= READS_MAX && !self.reads.contains(&read) {
             return Err(catalog::Failure::Invalid(format!(
                 "a renderer can make at most {READS_MAX} distinct catalog reads per run"
@@ -137,8 +137,12 @@ impl catalog::Host for RunState {
         passing: bool,
         datacenter: String,
     ) -> CatalogResult<Vec<catalog::Instance>> {
-        let read =
-            Read::Instances { service: service.clone(), tag: tag.clone(), passing, datacenter: datacenter.clone() };
+        let read = DataDependency::Instances {
+            service: service.clone(),
+            tag: tag.clone(),
+            passing,
+            datacenter: datacenter.clone(),
+        };
         match self.record_catalog_read(read) {
             Ok(from) => Ok(from.instances(&service, &tag, passing, &datacenter).await),
             Err(failure) => Ok(Err(failure)),
@@ -146,28 +150,29 @@ impl catalog::Host for RunState {
     }
 
     async fn services(&mut self, datacenter: String) -> CatalogResult<Vec<(String, Vec<String>)>> {
-        match self.record_catalog_read(Read::Services { datacenter: datacenter.clone() }) {
+        match self.record_catalog_read(DataDependency::Services { datacenter: datacenter.clone() }) {
             Ok(from) => Ok(from.services(&datacenter).await),
             Err(failure) => Ok(Err(failure)),
         }
     }
 
     async fn nodes(&mut self, datacenter: String) -> CatalogResult<Vec<catalog::Node>> {
-        match self.record_catalog_read(Read::Nodes { datacenter: datacenter.clone() }) {
+        match self.record_catalog_read(DataDependency::Nodes { datacenter: datacenter.clone() }) {
             Ok(from) => Ok(from.nodes(&datacenter).await),
             Err(failure) => Ok(Err(failure)),
         }
     }
 
     async fn key(&mut self, path: String, datacenter: String) -> CatalogResult<Option<catalog::Entry>> {
-        match self.record_catalog_read(Read::Key { path: path.clone(), datacenter: datacenter.clone() }) {
+        match self.record_catalog_read(DataDependency::Key { path: path.clone(), datacenter: datacenter.clone() }) {
             Ok(from) => Ok(from.key(&path, &datacenter).await),
             Err(failure) => Ok(Err(failure)),
         }
     }
 
     async fn tree(&mut self, prefix: String, datacenter: String) -> CatalogResult<Vec<catalog::Entry>> {
-        match self.record_catalog_read(Read::Tree { prefix: prefix.clone(), datacenter: datacenter.clone() }) {
+        match self.record_catalog_read(DataDependency::Tree { prefix: prefix.clone(), datacenter: datacenter.clone() })
+        {
             Ok(from) => Ok(from.tree(&prefix, &datacenter).await),
             Err(failure) => Ok(Err(failure)),
         }

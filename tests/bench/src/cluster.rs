@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use real::address::unique_address;
 
-use crate::options::{Kind, Options};
+use crate::options::{Options, SystemKind};
 use crate::process::Usage;
 use crate::subject::{Mode, ProcessUnderTest, Role, Target};
 
@@ -26,14 +26,14 @@ impl Cluster {
     ///
     /// # Errors
     /// A process cannot be started, or the wait times out.
-    pub fn start_and_wait(options: &Options, kind: Kind, mode: Mode, clients: usize) -> io::Result<Cluster> {
+    pub fn start_and_wait(options: &Options, kind: SystemKind, mode: Mode, clients: usize) -> io::Result<Cluster> {
         let addresses: Vec<Ipv4Addr> = (0..SERVERS).map(|_| unique_address()).collect();
         let server = |address: &Ipv4Addr| {
             ProcessUnderTest::start_at(*address, Role::Server(addresses.clone()), &[], options, kind, mode)
         };
         let servers = addresses.iter().map(server).collect::<io::Result<Vec<_>>>()?;
         let mut cluster = Cluster { servers, clients: Vec::new() };
-        if kind == Kind::Etcd {
+        if kind == SystemKind::Etcd {
             for server in &mut cluster.servers {
                 server.wait_until("/health", |body| body.windows(6).any(|part| part == b"\"true\""))?;
             }
@@ -57,7 +57,7 @@ impl Cluster {
     /// # Errors
     /// There is no leader.
     pub fn leader(&mut self) -> io::Result<usize> {
-        if self.servers[0].kind == Kind::Etcd {
+        if self.servers[0].kind == SystemKind::Etcd {
             let leads = |server: &mut ProcessUnderTest| {
                 let said = server.caller.get("/metrics");
                 said.is_ok_and(|said| String::from_utf8_lossy(&said).contains("\netcd_server_is_leader 1"))

@@ -13,7 +13,7 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
 use crate::load::{Client, LoadPlan, Outcome, run};
-use crate::options::Kind;
+use crate::options::SystemKind;
 use crate::subject::ProcessUnderTest;
 
 /// The A record type (RFC 1035).
@@ -97,7 +97,7 @@ pub fn encode_query(name: &str, kind: u16) -> Vec<u8> {
 /// A socket cannot be created, or the agent has exited. Query errors are reported in the outcome.
 pub fn run_dns_load(plan: LoadPlan, subject: &ProcessUnderTest, name: &'static str, kind: u16) -> io::Result<Outcome> {
     let address = subject.dns();
-    let echoed = subject.kind == Kind::Limit;
+    let echoed = subject.kind == SystemKind::Limit;
     run(plan, subject, |_| async move {
         let socket = UdpSocket::bind(SocketAddr::from(([127, 0, 0, 1], 0))).await?;
         socket.connect(address).await?;

@@ -18,7 +18,9 @@ use tokio::time::{Instant, timeout_at};
 use crate::histogram::Histogram;
 use crate::options::Options;
 use crate::process::{Usage, own_usage};
-use crate::report::{ANONYMOUS_MEMORY, CPU, Figure, GENERATOR_CPU, P50, P99, RATE, RESIDENT_MEMORY, bytes_to_mib};
+use crate::report::{
+    ANONYMOUS_MEMORY, CPU_PER_REQUEST, Figure, GENERATOR_CPU, P50, P99, RATE, RESIDENT_MEMORY, bytes_to_mib,
+};
 use crate::subject::Target;
 
 /// How long after the measurement window a response may still arrive. A later response counts as an error.
@@ -89,7 +91,7 @@ impl Outcome {
             figure(RATE, self.completed_requests() / self.length.as_secs_f64()),
             figure(P50, micros(self.seen.latency.quantile(0.5))),
             figure(P99, micros(self.seen.latency.quantile(0.99))),
-            figure(CPU, micros(self.after.cpu - self.before.cpu) / self.completed_requests()),
+            figure(CPU_PER_REQUEST, micros(self.after.cpu - self.before.cpu) / self.completed_requests()),
             figure(GENERATOR_CPU, micros(self.own_cpu) / self.completed_requests()),
             figure(RESIDENT_MEMORY, bytes_to_mib(self.after.resident)),
             figure(ANONYMOUS_MEMORY, bytes_to_mib(self.after.anonymous)),

@@ -32,7 +32,7 @@ use std::thread;
 
 use tokio::time::Instant;
 
-use crate::options::{Kind, Options, USAGE};
+use crate::options::{Options, SystemKind, USAGE};
 use crate::parts::{PARTS, Part};
 use crate::relay::LoadInterleaver;
 use crate::report::{Figure, Report};
@@ -45,7 +45,7 @@ fn main() -> ExitCode {
         parts::fleet::serve_sites(arguments)
     } else {
         match Options::parse(arguments).and_then(select_parts) {
-            Ok((options, parts)) => measure(&options, &parts),
+            Ok((options, parts)) => run_parts_and_report(&options, &parts),
             Err(error) => {
                 eprintln!("{error}\n{USAGE}");
                 PARTS.iter().for_each(|part| eprintln!("  {:12} {}", part.name, part.about));
@@ -89,14 +89,14 @@ fn select_parts(options: Options) -> Result<(Options, Vec<&'static Part>), Strin
     Ok((options, parts))
 }
 
-fn measure(options: &Options, parts: &[&Part]) -> io::Result<bool> {
+fn run_parts_and_report(options: &Options, parts: &[&Part]) -> io::Result<bool> {
     process::raise_open_file_limit()?;
     let mut report = Report::default();
     let mut printed = 0;
     for part in parts {
         println!("\n## {}: {}", part.name, part.about);
         let begun = Instant::now();
-        run(options, part, &mut report)?;
+        run_part_rounds(options, part, &mut report)?;
         printed = report.print_from(printed);
         println!("\n({} s)", begun.elapsed().as_secs());
     }
@@ -104,10 +104,10 @@ fn measure(options: &Options, parts: &[&Part]) -> io::Result<bool> {
 }
 
 /// Runs all rounds of one part. Any failure aborts the benchmark, because a partial comparison is useless.
-fn run(options: &Options, part: &Part, report: &mut Report) -> io::Result<()> {
+fn run_part_rounds(options: &Options, part: &Part, report: &mut Report) -> io::Result<()> {
     let rounds = if part.long { 1 } else { options.rounds };
-    let wanted = |kind: &&Kind| options.only.is_none_or(|only| only == **kind);
-    let mut turns: Vec<Kind> = Vec::new();
+    let wanted = |kind: &&SystemKind| options.only.is_none_or(|only| only == **kind);
+    let mut turns: Vec<SystemKind> = Vec::new();
     for _ in 0..rounds {
         turns.extend(part.kinds.iter().filter(wanted));
     }
@@ -119,11 +119,11 @@ fn run(options: &Options, part: &Part, report: &mut Report) -> io::Result<()> {
         let figures = (part.turn)(&options, kind);
         figures.map_err(|error| io::Error::other(format!("{}, {kind:?}: {error}", part.name)))
     };
-    let done: Vec<(Kind, io::Result<Vec<Figure>>)> = if part.together {
+    let done: Vec<(SystemKind, io::Result<Vec<Figure>>)> = if part.together {
         thread::scope(|scope| {
             let turn = &turn;
             let running: Vec<_> = turns.into_iter().map(|kind| (kind, scope.spawn(move || turn(kind)))).collect();
-            let join = |(kind, thread): (Kind, thread::ScopedJoinHandle<'_, _>)| {
+            let join = |(kind, thread): (SystemKind, thread::ScopedJoinHandle<'_, _>)| {
                 (kind, thread.join().unwrap_or_else(|_| Err(io::Error::other("a turn panicked"))))
             };
             running.into_iter().map(join).collect()

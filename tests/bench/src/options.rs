@@ -20,7 +20,7 @@ const NODES_MIN: u64 = 100;
 
 /// The system under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum SystemKind {
     /// The agent built from this tree.
     Lictor,
     /// The real Consul 1.8.7.
@@ -57,7 +57,7 @@ pub struct Options {
     /// The number of client agents that watch a deployment.
     pub agents: usize,
     /// Restricts the run to this agent, without baselines.
-    pub only: Option<Kind>,
+    pub only: Option<SystemKind>,
     /// The names of the parts to run. If empty, all parts that are not long-running are run.
     pub parts: Vec<String>,
     /// The coordinator of interleaved loads.
@@ -120,10 +120,10 @@ fn parse_positive_integer(text: &str) -> Result<u64, String> {
     text.parse().ok().filter(|number| *number > 0).ok_or(format!("{text:?} is not a whole number above zero"))
 }
 
-fn parse_system_kind(text: &str) -> Result<Kind, String> {
+fn parse_system_kind(text: &str) -> Result<SystemKind, String> {
     match text {
-        "lictor" => Ok(Kind::Lictor),
-        "consul" => Ok(Kind::Consul),
+        "lictor" => Ok(SystemKind::Lictor),
+        "consul" => Ok(SystemKind::Consul),
         _ => Err(format!("{text:?} is neither lictor nor consul")),
     }
 }

@@ -93,11 +93,11 @@ fn thread_times(id: u32) -> io::Result<BTreeMap<OsString, u64>> {
 ///
 /// # Errors
 /// The process has exited.
-pub fn peak_resident(id: u32) -> io::Result<u64> {
+pub fn peak_resident_bytes(id: u32) -> io::Result<u64> {
     Ok(number_after(&fs::read_to_string(format!("/proc/{id}/status"))?, "VmHWM:") * 1024)
 }
 
-/// Resets [`peak_resident`] to the current resident memory.
+/// Resets [`peak_resident_bytes`] to the current resident memory.
 ///
 /// # Errors
 /// The process has exited.

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::options::Kind;
+use crate::options::SystemKind;
 
 /// A measured quantity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub const P50: Metric = metric("p50", "µs");
 /// The 99th percentile latency.
 pub const P99: Metric = metric("p99", "µs");
 /// The agent's CPU time per request.
-pub const CPU: Metric = metric("agent's CPU", "µs each");
+pub const CPU_PER_REQUEST: Metric = metric("agent's CPU", "µs each");
 /// The load generator's CPU time per request.
 pub const GENERATOR_CPU: Metric = metric("generator's CPU", "µs each");
 /// The resident memory at the end of the measurement.
@@ -36,11 +36,11 @@ pub const ANONYMOUS_MEMORY: Metric = metric("anonymous memory", "MiB");
 /// The bytes that the agent wrote to disk per request.
 pub const WRITTEN_PER_REQUEST: Metric = metric("written", "bytes each");
 /// The `fsync` and `fdatasync` calls per request.
-pub const SYNCS: Metric = metric("fsyncs", "each");
+pub const SYNCS_PER_REQUEST: Metric = metric("fsyncs", "each");
 /// The time from the start of the process, or of a write, to the event that the line names.
 pub const TIME: Metric = metric("time", "ms");
 /// The disk usage of the data directory.
-pub const DISK: Metric = metric("on disk", "MiB");
+pub const DISK_USAGE: Metric = metric("on disk", "MiB");
 /// The CPU utilization over a period.
 pub const CPU_PERCENT: Metric = metric("CPU", "% of a core");
 /// The total bytes written to disk over a period.
@@ -78,7 +78,7 @@ pub fn bytes_to_mib(size_bytes: u64) -> f64 {
 struct Row {
     line: &'static str,
     metric: Metric,
-    values: BTreeMap<Kind, Vec<f64>>,
+    values: BTreeMap<SystemKind, Vec<f64>>,
 }
 
 /// All measurements so far, in insertion order.
@@ -89,7 +89,7 @@ pub struct Report {
 
 impl Report {
     /// Adds a measurement from one round.
-    pub fn add(&mut self, kind: Kind, figure: Figure) {
+    pub fn add(&mut self, kind: SystemKind, figure: Figure) {
         let Figure { line, metric, value } = figure;
         let known = self.rows.iter().position(|row| row.line == line && row.metric == metric);
         let at = known.unwrap_or_else(|| {
@@ -100,7 +100,7 @@ impl Report {
     }
 
     /// Returns the median across rounds, or `None` if there are no measurements.
-    pub fn median(&self, line: &str, metric: Metric, kind: Kind) -> Option<f64> {
+    pub fn median(&self, line: &str, metric: Metric, kind: SystemKind) -> Option<f64> {
         let row = self.rows.iter().find(|row| row.line == line && row.metric == metric)?;
         row.values.get(&kind).map(|values| median(values))
     }
@@ -112,13 +112,13 @@ impl Report {
         for row in &self.rows[from..] {
             let cell = |kind| row.values.get(&kind).map_or("–".to_owned(), |values| format_median_and_range(values));
             let median_of = |kind| row.values.get(&kind).map(|values| median(values));
-            let ratio = match (median_of(Kind::Lictor), median_of(Kind::Consul)) {
+            let ratio = match (median_of(SystemKind::Lictor), median_of(SystemKind::Consul)) {
                 (Some(ours), Some(theirs)) if ours < theirs / 10.0 => format!("{:.3}", ours / theirs),
                 (Some(ours), Some(theirs)) if theirs > 0.0 => format!("{:.2}", ours / theirs),
                 _ => "–".to_owned(),
             };
-            let other = if row.values.contains_key(&Kind::Etcd) { Kind::Etcd } else { Kind::Limit };
-            let [lictor, consul, limit] = [Kind::Lictor, Kind::Consul, other].map(cell);
+            let other = if row.values.contains_key(&SystemKind::Etcd) { SystemKind::Etcd } else { SystemKind::Limit };
+            let [lictor, consul, limit] = [SystemKind::Lictor, SystemKind::Consul, other].map(cell);
             let Metric { name, unit } = row.metric;
             println!("| {} | {name}, {unit} | {lictor} | {consul} | {ratio} | {limit} |", row.line);
         }
@@ -181,9 +181,9 @@ mod tests {
     fn the_median_ignores_one_bad_round() {
         let mut report = Report::default();
         for value in [10.0, 11.0, 900.0] {
-            report.add(Kind::Lictor, Figure { line: "put", metric: RATE, value });
+            report.add(SystemKind::Lictor, Figure { line: "put", metric: RATE, value });
         }
-        assert_eq!(report.median("put", RATE, Kind::Lictor), Some(11.0));
-        assert_eq!(report.median("put", RATE, Kind::Consul), None);
+        assert_eq!(report.median("put", RATE, SystemKind::Lictor), Some(11.0));
+        assert_eq!(report.median("put", RATE, SystemKind::Consul), None);
     }
 }

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::caller::SetupClient;
 use crate::etcd;
-use crate::options::{Kind, Options};
+use crate::options::{Options, SystemKind};
 use crate::process::{Usage, size_on_disk, usage};
 use crate::wire;
 
@@ -91,7 +91,7 @@ const EXTRA_CONFIG_FILE: &str = "more.hcl";
 /// A running process. Dropping it kills the process and removes its directory.
 pub struct ProcessUnderTest {
     /// The system under test.
-    pub kind: Kind,
+    pub kind: SystemKind,
     /// The time at which the process was started.
     pub started: Instant,
     /// The address that the process listens on.
@@ -109,7 +109,7 @@ impl ProcessUnderTest {
     ///
     /// # Errors
     /// The binary cannot be started, or its directory cannot be created.
-    pub fn start(options: &Options, kind: Kind, mode: Mode) -> io::Result<ProcessUnderTest> {
+    pub fn start(options: &Options, kind: SystemKind, mode: Mode) -> io::Result<ProcessUnderTest> {
         ProcessUnderTest::start_with_wrapper(&[], options, kind, mode)
     }
 
@@ -121,7 +121,7 @@ impl ProcessUnderTest {
     pub fn start_with_wrapper(
         prefix: &[&str],
         options: &Options,
-        kind: Kind,
+        kind: SystemKind,
         mode: Mode,
     ) -> io::Result<ProcessUnderTest> {
         ProcessUnderTest::start_at(unique_address(), Role::Alone, prefix, options, kind, mode)
@@ -136,11 +136,11 @@ impl ProcessUnderTest {
         role: Role,
         prefix: &[&str],
         options: &Options,
-        kind: Kind,
+        kind: SystemKind,
         mode: Mode,
     ) -> io::Result<ProcessUnderTest> {
         let folder = tempfile::Builder::new().prefix("bench-").tempdir_in(data_folder()?)?;
-        let mut command = command(prefix, options, kind, mode, &role, address, folder.path())?;
+        let mut command = build_launch_command(prefix, options, kind, mode, &role, address, folder.path())?;
         let caller = SetupClient::new(address)?;
         let started = Instant::now();
         let process = spawn(&mut command, folder.path(), !prefix.is_empty())?;
@@ -151,7 +151,7 @@ impl ProcessUnderTest {
     ///
     /// # Errors
     /// The process cannot be started, or does not become the leader in time.
-    pub fn start_and_wait(options: &Options, kind: Kind, mode: Mode) -> io::Result<ProcessUnderTest> {
+    pub fn start_and_wait(options: &Options, kind: SystemKind, mode: Mode) -> io::Result<ProcessUnderTest> {
         let mut subject = ProcessUnderTest::start(options, kind, mode)?;
         subject.wait_for_leadership()?;
         Ok(subject)
@@ -196,7 +196,7 @@ impl ProcessUnderTest {
     /// # Errors
     /// The process cannot be stopped or started.
     pub fn restart(&mut self, options: &Options) -> io::Result<()> {
-        self.restart_after(Signal::TERM, options)
+        self.stop_with_signal_and_restart(Signal::TERM, options)
     }
 
     /// Kills the process and restarts it on the same data, without waiting for it to be ready.
@@ -204,14 +204,15 @@ impl ProcessUnderTest {
     /// # Errors
     /// As [`ProcessUnderTest::restart`].
     pub fn crash_and_restart(&mut self, options: &Options) -> io::Result<()> {
-        self.restart_after(Signal::KILL, options)
+        self.stop_with_signal_and_restart(Signal::KILL, options)
     }
 
-    fn restart_after(&mut self, signal: Signal, options: &Options) -> io::Result<()> {
+    fn stop_with_signal_and_restart(&mut self, signal: Signal, options: &Options) -> io::Result<()> {
         kill_process(Pid::from_child(&self.process), signal)?;
         self.process.wait()?;
         self.caller = SetupClient::new(self.address)?;
-        let mut command = command(&[], options, self.kind, self.mode, &self.role, self.address, self.folder.path())?;
+        let mut command =
+            build_launch_command(&[], options, self.kind, self.mode, &self.role, self.address, self.folder.path())?;
         self.started = Instant::now();
         self.process = spawn(&mut command, self.folder.path(), false)?;
         Ok(())
@@ -221,16 +222,16 @@ impl ProcessUnderTest {
     ///
     /// # Errors
     /// The process has exited.
-    pub fn settle(&self) -> io::Result<()> {
-        self.settle_within(Duration::from_secs(10))
+    pub fn wait_until_idle(&self) -> io::Result<()> {
+        self.wait_until_idle_within(Duration::from_secs(10))
     }
 
-    /// Waits up to `limit` for the process to use almost no CPU time. Use this instead of `settle` when only the next
+    /// Waits up to `limit` for the process to use almost no CPU time. Use this instead of `wait_until_idle` when only the next
     /// step depends on the process having settled.
     ///
     /// # Errors
     /// The process has exited.
-    pub fn settle_within(&self, limit: Duration) -> io::Result<()> {
+    pub fn wait_until_idle_within(&self, limit: Duration) -> io::Result<()> {
         const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(250);
         let deadline = Instant::now() + limit;
         let mut calm = 0;
@@ -303,10 +304,10 @@ fn spawn(command: &mut Command, folder: &Path, keep_errors: bool) -> io::Result<
     command.spawn().map_err(|error| io::Error::other(format!("could not start {command:?}: {error}")))
 }
 
-fn command(
+fn build_launch_command(
     prefix: &[&str],
     options: &Options,
-    kind: Kind,
+    kind: SystemKind,
     mode: Mode,
     role: &Role,
     address: Ipv4Addr,
@@ -314,10 +315,10 @@ fn command(
 ) -> io::Result<Command> {
     let own;
     let binary = match kind {
-        Kind::Lictor => &options.lictor,
-        Kind::Consul => &options.consul,
-        Kind::Etcd => &options.etcd,
-        Kind::Limit => {
+        SystemKind::Lictor => &options.lictor,
+        SystemKind::Consul => &options.consul,
+        SystemKind::Etcd => &options.etcd,
+        SystemKind::Limit => {
             own = std::env::current_exe()?;
             &own
         }
@@ -326,14 +327,14 @@ fn command(
     let mut command = Command::new(words.next().expect("the binary is a word"));
     command.args(words);
     match kind {
-        Kind::Limit => command.args(["serve-limit", &address.to_string()]),
-        Kind::Lictor | Kind::Consul => command.args(arguments(mode, role, address, folder)?),
-        Kind::Etcd => command.args(etcd::arguments(role, address, folder)),
+        SystemKind::Limit => command.args(["serve-limit", &address.to_string()]),
+        SystemKind::Lictor | SystemKind::Consul => command.args(agent_arguments(mode, role, address, folder)?),
+        SystemKind::Etcd => command.args(etcd::arguments(role, address, folder)),
     };
     Ok(command)
 }
 
-fn arguments(mode: Mode, role: &Role, address: Ipv4Addr, folder: &Path) -> io::Result<Vec<String>> {
+fn agent_arguments(mode: Mode, role: &Role, address: Ipv4Addr, folder: &Path) -> io::Result<Vec<String>> {
     let file = folder.join("agent.hcl");
     let performance = if mode == Mode::Quick { "performance { raft_multiplier = 1 }\n" } else { "" };
     fs::write(&file, format!("{CONFIGURATION}{performance}"))?;

@@ -162,13 +162,13 @@ fn invalid_response_error(what: &str) -> io::Error {
 /// Parses a response head. Returns `None` if more bytes are needed.
 fn parse_head(received: &[u8]) -> io::Result<Option<Head>> {
     let status = received.get(9..12).and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok());
-    let Some(first_end) = find(received, b"\r\n") else { return Ok(None) };
+    let Some(first_end) = find_byte_pair(received, b"\r\n") else { return Ok(None) };
     let status = status.filter(|_| received.starts_with(b"HTTP/1.1 "));
     let status = status.ok_or_else(|| invalid_response_error("not an HTTP/1.1 status line"))?;
     let mut head = Head { status, index: None, framing: Framing::Length(0), length: 0 };
     let mut at = first_end + 2;
     loop {
-        let Some(end) = find(&received[at..], b"\r\n") else {
+        let Some(end) = find_byte_pair(&received[at..], b"\r\n") else {
             return if at > HEAD_BYTES_MAX { Err(invalid_response_error("the head is too long")) } else { Ok(None) };
         };
         let line = &received[at..at + end];
@@ -201,7 +201,7 @@ fn header_value<'a>(line: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     start.eq_ignore_ascii_case(name).then_some(value)
 }
 
-fn find(bytes: &[u8], wanted: &[u8; 2]) -> Option<usize> {
+fn find_byte_pair(bytes: &[u8], wanted: &[u8; 2]) -> Option<usize> {
     bytes.windows(2).position(|pair| pair == wanted)
 }
 
@@ -232,7 +232,7 @@ fn unchunk(mut framed: &[u8], body: &mut Vec<u8>) -> io::Result<bool> {
 
 /// Returns the first chunk and the remaining bytes, or `None` if the chunk is incomplete.
 fn first_chunk(framed: &[u8]) -> io::Result<Option<(&[u8], &[u8])>> {
-    let Some(end) = find(framed, b"\r\n") else { return Ok(None) };
+    let Some(end) = find_byte_pair(framed, b"\r\n") else { return Ok(None) };
     let size = std::str::from_utf8(&framed[..end]).ok().and_then(|digits| usize::from_str_radix(digits, 16).ok());
     let size = size
         .filter(|size| *size <= RESPONSE_BYTES_MAX)
@@ -249,7 +249,7 @@ fn take_change_event(received: &mut Vec<u8>, text: &mut Vec<u8>) -> io::Result<b
         let taken = received.len() - rest.len();
         received.drain(..taken);
     }
-    while let Some(end) = find(text, b"\n\n") {
+    while let Some(end) = find_byte_pair(text, b"\n\n") {
         let first = text.drain(..end + 2).next();
         match first {
             Some(b'i') => return Ok(true),
@@ -271,7 +271,7 @@ mod tests {
     use super::*;
 
     /// Parses the head and body of `text`. Returns `None` if it is incomplete.
-    fn read(text: &str) -> Option<(Head, String)> {
+    fn parse_whole_response(text: &str) -> Option<(Head, String)> {
         let head = parse_head(text.as_bytes()).unwrap()?;
         let mut body = Vec::new();
         let whole = take_body(&head, text.as_bytes(), &mut body).unwrap();
@@ -291,10 +291,10 @@ mod tests {
             ),
         ];
         for (text, status, index, expected) in cases {
-            let (head, body) = read(text).unwrap();
+            let (head, body) = parse_whole_response(text).unwrap();
             assert_eq!((head.status, head.index, body.as_str()), (status, index, expected));
             for end in 0..text.len() {
-                assert_eq!(read(&text[..end]), None, "{:?} is not whole", &text[..end]);
+                assert_eq!(parse_whole_response(&text[..end]), None, "{:?} is not whole", &text[..end]);
             }
         }
     }

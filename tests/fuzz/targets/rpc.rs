@@ -11,7 +11,7 @@ use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use serde::Deserialize;
 
-const KINDS: [Rpc; 9] = [
+const RAFT_RPC_KINDS: [Rpc; 9] = [
     Rpc::Append,
     Rpc::Heartbeat,
     Rpc::Vote,
@@ -64,7 +64,7 @@ fn fuzz_connection_frames(bytes: &[u8]) {
     }
 }
 
-fn open_frame_checked<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
+fn decode_frame_and_check_error<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
     match frame::split_head_and_payload(bytes) {
         Ok((head, payload)) => {
             assert!(bytes.ends_with(payload));
@@ -79,10 +79,10 @@ fn open_frame_checked<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
 
 /// Processes a message from a site, up to the permission check.
 fn fuzz_site_message(bytes: &[u8]) {
-    if let Some(hello) = open_frame_checked::<Hello>(bytes) {
+    if let Some(hello) = decode_frame_and_check_error::<Hello>(bytes) {
         hello.server.is_valid();
     }
-    if let Some(SiteRequest::Call(mut call)) = open_frame_checked(bytes) {
+    if let Some(SiteRequest::Call(mut call)) = decode_frame_and_check_error(bytes) {
         call.caller.limits.push(RuleSet::deny_by_default(Vec::new()));
         assert!(!call.caller.resolve(0).rights.allows(Access::Read, Resource::Service(&call.to)));
     }
@@ -93,15 +93,15 @@ fuzz_target!(|bytes: &[u8]| {
     match usize::from(*kind) {
         0 => {
             // A head that parses may still fail to convert into a request, which is acceptable.
-            if let Some(RequestHead::Http(head)) = open_frame_checked(bytes) {
+            if let Some(RequestHead::Http(head)) = decode_frame_and_check_error(bytes) {
                 drop(head.into_http_request(Bytes::new()));
             }
         }
-        1 => drop(open_frame_checked::<ReplyHead<'_>>(bytes)),
+        1 => drop(decode_frame_and_check_error::<ReplyHead<'_>>(bytes)),
         2 => fuzz_connection_frames(bytes),
         255 => fuzz_site_message(bytes),
         kind => {
-            if let Err(refused) = raft::check_decodable(KINDS[kind % KINDS.len()], bytes) {
+            if let Err(refused) = raft::check_decodable(RAFT_RPC_KINDS[kind % RAFT_RPC_KINDS.len()], bytes) {
                 assert!(!refused.to_string().is_empty());
             }
         }

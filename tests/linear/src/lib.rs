@@ -115,7 +115,7 @@ impl Histories {
     }
 
     /// Returns the number of operations that have a response.
-    pub fn count(&self) -> usize {
+    pub fn completed_operation_count(&self) -> usize {
         self.keys.values().flatten().filter(|operation| operation.answered.is_some()).count()
     }
 
@@ -211,7 +211,7 @@ mod tests {
 
     const ABSENT_KEY: KeyState = KeyState { value: None, holder: None };
 
-    fn read(value: u64) -> KeyResponse {
+    fn read_response_with_value(value: u64) -> KeyResponse {
         KeyResponse::Read(KeyState { value: Some(value), holder: None })
     }
 
@@ -237,7 +237,7 @@ mod tests {
             (KeyOperation::Lock(8, 5), done(false)),
             (KeyOperation::Unlock(8, 6), done(false)),
             (KeyOperation::Unlock(7, 7), done(true)),
-            (KeyOperation::Get, read(7)),
+            (KeyOperation::Get, read_response_with_value(7)),
             (KeyOperation::Delete, done(true)),
             (KeyOperation::Get, KeyResponse::Read(ABSENT_KEY)),
         ]);
@@ -250,7 +250,7 @@ mod tests {
         let stale = sequential_history(&[
             (KeyOperation::Put(1), KeyResponse::Done(true)),
             (KeyOperation::Put(2), KeyResponse::Done(true)),
-            (KeyOperation::Get, read(1)),
+            (KeyOperation::Get, read_response_with_value(1)),
         ]);
 
         assert!(stale.check().is_err());
@@ -273,7 +273,7 @@ mod tests {
             histories.record_call("k", KeyOperation::Put(2));
             for value in reads {
                 let call = histories.record_call("k", KeyOperation::Get);
-                histories.record_response(&call, read(*value));
+                histories.record_response(&call, read_response_with_value(*value));
             }
             histories.check()
         };
@@ -299,7 +299,7 @@ mod tests {
         let refused = histories.record_call("k", KeyOperation::Put(2));
         histories.record_no_effect(&refused);
         let get = histories.record_call("k", KeyOperation::Get);
-        histories.record_response(&get, read(2));
+        histories.record_response(&get, read_response_with_value(2));
 
         assert!(histories.check().is_err());
     }

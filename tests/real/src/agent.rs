@@ -202,7 +202,7 @@ impl Agent {
     }
 
     /// Runs a `lictor` command against this agent. Returns whether it succeeded, and its output.
-    pub fn command(&self, words: &[&str]) -> (bool, String) {
+    pub fn run_cli(&self, words: &[&str]) -> (bool, String) {
         let address = format!("http://{}:8500", self.address);
         let ran = Command::new(Binary::Lictor.path()).args(words).env("CONSUL_HTTP_ADDR", address).output();
         let ran = ran.expect("the binary can be started");

@@ -68,7 +68,7 @@ impl CheckAgent {
     }
 
     /// Registers one check for each case, waits until each check has its expected result, and removes the checks.
-    pub fn expect(&self, cases: &[Case]) {
+    pub fn assert_check_results(&self, cases: &[Case]) {
         let id = |index| format!("case-{index}");
         cases.iter().enumerate().for_each(|(index, (config, ..))| self.register(&id(index), config));
         for (index, (_, status, part)) in cases.iter().enumerate() {

@@ -19,11 +19,11 @@ enum Step {
     Remark(String),
     File { name: String, text: Vec<String> },
     Request { line: String },
-    Run(Run),
+    Run(CommandStep),
 }
 
 /// A command line and its expected output.
-struct Run {
+struct CommandStep {
     line: String,
     /// Whether the command is skipped for Consul.
     ours_alone: bool,
@@ -76,15 +76,15 @@ impl CliHarness {
                     let text: String = text.iter().map(|line| format!("{line}\n")).collect();
                     fs::write(self.folder.join(name), text).expect("the folder is writable");
                 }
-                Step::Request { line } => self.request(line),
-                Step::Run(run) => differences.extend(self.check(run)),
+                Step::Request { line } => self.send_http_step(line),
+                Step::Run(run) => differences.extend(self.run_and_compare(run)),
             }
             step.write(&mut recorded);
         }
         (differences, recorded)
     }
 
-    fn request(&mut self, line: &str) {
+    fn send_http_step(&mut self, line: &str) {
         let (line, variable) = match line.split_once(" -> ") {
             Some((line, variable)) => (line, Some(variable)),
             None => (line, None),
@@ -103,7 +103,7 @@ impl CliHarness {
     }
 
     /// Runs a command line. On a mismatch, returns the difference and updates `run` with the actual output.
-    fn check(&self, run: &mut Run) -> Option<String> {
+    fn run_and_compare(&self, run: &mut CommandStep) -> Option<String> {
         if run.ours_alone && self.binary == Binary::Consul {
             return None;
         }
@@ -204,7 +204,7 @@ fn parse_steps(text: &str) -> Vec<Step> {
         match (marker, steps.last_mut()) {
             ("$ " | "% ", _) => {
                 let (line, ours_alone) = (rest.to_owned(), marker == "% ");
-                steps.push(Step::Run(Run { line, ours_alone, expected: Vec::new(), ours: None }));
+                steps.push(Step::Run(CommandStep { line, ours_alone, expected: Vec::new(), ours: None }));
             }
             ("~ ", Some(Step::Run(run))) => run.ours = Some((rest.to_owned(), Vec::new())),
             ("> ", _) => steps.push(Step::Request { line: rest.to_owned() }),
@@ -229,7 +229,7 @@ impl Step {
                 text.push_str(&format!("@ {name}\n"));
                 lines.iter().for_each(|line| text.push_str(&format!("< {line}\n")));
             }
-            Step::Run(Run { line, ours_alone, expected, ours }) => {
+            Step::Run(CommandStep { line, ours_alone, expected, ours }) => {
                 text.push_str(&format!("{} {line}\n", if *ours_alone { '%' } else { '$' }));
                 expected.iter().for_each(|line| text.push_str(&mark_trailing_whitespace(line)));
                 if let Some((reason, lines)) = ours {

@@ -41,7 +41,7 @@ pub fn pad_component(component: &[u8], bytes: usize) -> Vec<u8> {
 ///
 /// # Panics
 /// If the directory is not writable.
-pub fn write(folder: &Path, name: &str, bytes: &[u8]) -> String {
+pub fn write_file(folder: &Path, name: &str, bytes: &[u8]) -> String {
     let path = folder.join(name);
     fs::write(&path, bytes).expect("the folder can be written");
     path.display().to_string()

@@ -60,7 +60,7 @@ impl Network {
     ///
     /// # Panics
     /// If the namespaces cannot be created.
-    pub fn of(count: usize) -> Network {
+    pub fn with_hosts(count: usize) -> Network {
         assert!(count <= HOSTS_MAX, "at most {HOSTS_MAX} hosts, not {count}");
         remove_orphans();
         static NEXT: AtomicU32 = AtomicU32::new(0);
@@ -229,9 +229,9 @@ fn nft(namespace: &str, rules: &str) {
 impl Drop for Network {
     fn drop(&mut self) {
         for host in &self.hosts {
-            remove(&host.namespace);
+            remove_namespace(&host.namespace);
         }
-        remove(&self.switch_namespace());
+        remove_namespace(&self.switch_namespace());
     }
 }
 
@@ -301,7 +301,7 @@ impl SmallDisk {
     ///
     /// # Panics
     /// If `mount` fails.
-    pub fn of(mib: u32) -> SmallDisk {
+    pub fn mount_with_mib(mib: u32) -> SmallDisk {
         remove_orphans();
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let name = format!("{PREFIX}{}-disk{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
@@ -353,7 +353,7 @@ fn unmount(path: &Path) {
 }
 
 /// Kills the processes in a namespace and removes the namespace.
-fn remove(namespace: &str) {
+fn remove_namespace(namespace: &str) {
     let listed = installed_command("ip").args(["netns", "pids", namespace]).output();
     for process in listed.iter().flat_map(|output| output.stdout.split(|byte| *byte == b'\n')) {
         let number = std::str::from_utf8(process).ok().and_then(|text| text.trim().parse().ok());
@@ -375,7 +375,7 @@ fn remove_orphans() {
         let entries = fs::read_dir(folder).into_iter().flatten().flatten();
         entries.filter_map(|entry| entry.file_name().into_string().ok()).filter(|name| is_orphan(name)).collect()
     };
-    orphans(Path::new(NETNS_DIR)).iter().for_each(|name| remove(name));
+    orphans(Path::new(NETNS_DIR)).iter().for_each(|name| remove_namespace(name));
     let temporary = std::env::temp_dir();
     orphans(&temporary).iter().for_each(|name| unmount(&temporary.join(name)));
 }

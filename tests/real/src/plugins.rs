@@ -31,9 +31,9 @@ pub type Case = (Value, &'static str, &'static str);
 ///
 /// # Panics
 /// If a case has an unexpected result.
-pub fn expect(plugin: &str, allow: &str, cases: &[Case]) {
+pub fn assert_plugin_results(plugin: &str, allow: &str, cases: &[Case]) {
     let cases: Vec<_> = cases.iter().map(|case| (plugin, case.clone())).collect();
-    PluginAgent::start(&[(plugin, &built_component_path(plugin), allow)]).expect(&cases);
+    PluginAgent::start(&[(plugin, &built_component_path(plugin), allow)]).assert_check_results(&cases);
 }
 
 /// A development agent with plugins.
@@ -65,7 +65,7 @@ impl PluginAgent {
     ///
     /// # Panics
     /// If a case has an unexpected result.
-    pub fn expect(&self, cases: &[(&str, Case)]) {
+    pub fn assert_check_results(&self, cases: &[(&str, Case)]) {
         let name = |number: usize| format!("case-{number}");
         for (number, (plugin, (config, ..))) in cases.iter().enumerate() {
             self.register(&name(number), plugin, config);

@@ -26,7 +26,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 pub struct Pool {
     // Drop order matters: the processes go first, then their network and directories.
     agents: Vec<Option<Agent>>,
-    members: Vec<Member>,
+    members: Vec<AgentLaunchSettings>,
     network: Network,
     /// The directory that holds the configuration and the data directories, `s1` and so on.
     _folder: TempDir,
@@ -55,7 +55,7 @@ const CONFIG: &str = "all.hcl";
 const CLOCK_FILE_VARIABLE: &str = "FAKETIME_TIMESTAMP_FILE";
 
 /// An agent's launch settings, reused on every restart.
-struct Member {
+struct AgentLaunchSettings {
     name: String,
     arguments: Vec<String>,
     variables: Vec<(&'static str, String)>,
@@ -68,7 +68,7 @@ impl Pool {
     /// know each other and every agent knows the leader.
     pub fn start(plan: &Plan) -> Pool {
         let Plan { servers, clients, .. } = *plan;
-        let network = Network::of(servers + clients);
+        let network = Network::with_hosts(servers + clients);
         let folder = tempfile::tempdir().expect("a temporary folder");
         write_config_file(folder.path(), CONFIG, plan.config);
         let members =
@@ -129,7 +129,7 @@ impl Pool {
     /// Starts a stopped agent.
     pub fn start_agent(&mut self, place: usize) {
         assert!(self.agents[place].is_none(), "{} runs already", self.members[place].name);
-        let Member { arguments, variables, .. } = &self.members[place];
+        let AgentLaunchSettings { arguments, variables, .. } = &self.members[place];
         self.agents[place] = Some(Agent::start_on_host(self.network.host(place), variables, arguments));
     }
 
@@ -230,7 +230,7 @@ impl Pool {
     }
 
     /// Waits until all running servers agree on the leader, and returns the leader's index.
-    pub fn leader(&self) -> usize {
+    pub fn wait_for_agreed_leader(&self) -> usize {
         poll_until(AGENT_TIMEOUT, "servers that agree on a leader", || {
             let mut running = self.servers().filter(|place| self.agents[*place].is_some());
             let leader = self.leader_seen_by(running.next()?)?;
@@ -249,7 +249,7 @@ impl Pool {
     }
 }
 
-fn member_launch_settings(plan: &Plan, place: usize, network: &Network, folder: &Path) -> Member {
+fn member_launch_settings(plan: &Plan, place: usize, network: &Network, folder: &Path) -> AgentLaunchSettings {
     let is_server = place < plan.servers;
     let name = if is_server { format!("s{}", place + 1) } else { format!("c{}", place - plan.servers + 1) };
     let data = match plan.disk {
@@ -275,7 +275,7 @@ fn member_launch_settings(plan: &Plan, place: usize, network: &Network, folder: 
             at_once,
         ]);
     }
-    Member { name, arguments, variables, said: Vec::new() }
+    AgentLaunchSettings { name, arguments, variables, said: Vec::new() }
 }
 
 /// Polls `look` until it returns a value.

@@ -23,7 +23,7 @@ impl NatDatacenters {
     /// # Panics
     /// If an agent fails to start.
     pub fn start() -> NatDatacenters {
-        let network = Network::of(Self::NAMES.len());
+        let network = Network::with_hosts(Self::NAMES.len());
         for place in [1, 2] {
             network.block_inbound(place);
             network.set_nat_address(place, 200 + u8::try_from(place).expect("a small number"));

@@ -93,7 +93,7 @@ pub fn start_mosquitto() -> Server {
 
 /// Returns directives for nginx's `http` block that disable the access log and put temporary files in `directory`. By
 /// default, nginx writes both to `/var`.
-pub fn nginx_paths(directory: &Path) -> String {
+pub fn nginx_path_directives(directory: &Path) -> String {
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|module| format!("{module}_temp_path {}/{module};", directory.display()));
     format!("access_log off; {}", temporary.join(" "))

@@ -339,7 +339,7 @@ fn a_client_agent_uses_cached_tokens_while_servers_are_down() {
 #[test]
 fn anonymous_requests_to_a_remote_datacenter_are_subject_to_acls() {
     let hub = start(Binary::Lictor, &[]);
-    let (invited, line) = hub.command(&["invite", "-wan", &format!("-token={BOOTSTRAP_SECRET}")]);
+    let (invited, line) = hub.run_cli(&["invite", "-wan", &format!("-token={BOOTSTRAP_SECRET}")]);
     assert!(invited, "{line}");
     let line = line.lines().next().expect("it prints the invitation");
     let far = start(Binary::Lictor, &["-datacenter=far", "-retry-join-wan", line]);

@@ -12,7 +12,7 @@ use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::{get, request};
 use real::plugins::built_component_path;
 use real::pool::poll_until;
-use real::servers::nginx_paths;
+use real::servers::nginx_path_directives;
 use real::tools::{installed_command, installed_tool_path};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
@@ -385,7 +385,7 @@ fn renderer_plugins_keep_nginx_and_haproxy_configured() {
             fs::read_to_string(folder.join(file)).is_ok_and(|text| text.contains("9001")).then_some(())
         });
     }
-    let paths = nginx_paths(folder);
+    let paths = nginx_path_directives(folder);
     let nginx = format!(
         "daemon off;\npid {shown}/nginx.pid;\nerror_log {shown}/error.log;\nevents {{}}\nhttp {{ {paths} include {shown}/upstreams.conf; server {{ listen {address}:8080; location / {{ proxy_pass http://web; }} }} }}\n"
     );

@@ -123,7 +123,7 @@ fn ports_and_sockets_from_definition_files_reach_the_catalog_and_dns() {
     let api = r#"service { name = "api" ports { name = "a" port = 1 } }"#;
     let api = write_config_file(folder.path(), "api.hcl", api);
     let agent = start(&[&format!("-config-file={web}")]);
-    let (is_registered, output) = agent.command(&["services", "register", &db, &api]);
+    let (is_registered, output) = agent.run_cli(&["services", "register", &db, &api]);
     assert!(is_registered, "{output}");
     let instance = |name: &str| {
         poll_until(AGENT_TIMEOUT, name, || get(agent.address, &format!("/v1/catalog/service/{name}")).get(0).cloned())

@@ -80,7 +80,7 @@ fn wait_until_writable(device: &Device, address: impl Into<SocketAddr> + Copy) {
 
 /// Boots without a network, writes a key, connects the network, and verifies the new address and the key.
 fn assert_boots_without_network(arguments: &[&str]) {
-    let network = Network::of(1);
+    let network = Network::with_hosts(1);
     let host = network.host(0);
     unplug(host);
     let mut device = Device::boot(host, &[&["-server", "-bootstrap"], arguments].concat());
@@ -112,7 +112,7 @@ fn a_device_starts_before_its_static_address_is_assigned() {
 
 #[test]
 fn a_device_with_a_link_local_address_joins_once_it_gets_a_routable_address() {
-    let network = Network::of(2);
+    let network = Network::with_hosts(2);
     let (host, other) = (network.host(0), network.host(1));
     run_ip_command(host, "address flush dev eth0");
     run_ip_command(host, "address add 169.254.7.7/16 dev eth0");
@@ -145,7 +145,7 @@ fn resolves_consul_service(host: &Host, address: impl Into<SocketAddr>) -> io::R
 
 #[test]
 fn localhost_is_served_over_ipv4_and_ipv6() {
-    let network = Network::of(1);
+    let network = Network::with_hosts(1);
     let device = Device::boot(network.host(0), &["-server", "-bootstrap"]);
     wait_until_writable(&device, (Ipv4Addr::LOCALHOST, 8500));
     wait_until_writable(&device, (Ipv6Addr::LOCALHOST, 8500));
@@ -158,7 +158,7 @@ fn localhost_is_served_over_ipv4_and_ipv6() {
 
 #[test]
 fn a_host_without_ipv6_is_served_over_ipv4() {
-    let network = Network::of(1);
+    let network = Network::with_hosts(1);
     let host = network.host(0);
     let off = host.command(Path::new("sysctl")).args(["-qw", "net.ipv6.conf.all.disable_ipv6=1"]).status();
     assert!(off.expect("sysctl can be started").success());

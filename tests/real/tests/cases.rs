@@ -76,7 +76,7 @@ fn wait_until_registered(agent: &mut Agent) {
 fn replay_dns(binary: Binary, file: &Path) -> String {
     let case = fs::read_to_string(file).expect("the case is readable");
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let dns = cases::dns::config(&case).unwrap_or("{}");
+    let dns = cases::dns::required_dns_config(&case).unwrap_or("{}");
     let config =
         write_config_file(folder.path(), "dns.json", &format!(r#"{{"dns_config": {dns}, "ports": {{"grpc": -1}}}}"#));
     let mut agent = Agent::start(binary, &["-dev", "-node=agent", &format!("-config-file={config}")]);

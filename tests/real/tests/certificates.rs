@@ -65,7 +65,7 @@ fn an_x509_v1_client_certificate_is_accepted_only_if_a_ca_signed_it() {
     for issuer in ["ca", "impostor", "leaf"] {
         site.issue("v1", issuer, "");
         for version in ["--tls-max 1.2", "--tlsv1.3"] {
-            let is_served = site.curl(&server, &format!("-k {version} --cert v1.pem --key v1.key"));
+            let is_served = site.curl_succeeds(&server, &format!("-k {version} --cert v1.pem --key v1.key"));
             assert_eq!(is_served, issuer == "ca", "{issuer} {version}");
         }
     }
@@ -102,7 +102,7 @@ fn validate_and_reload_name_the_remedy_for_an_unusable_certificate() {
         ("weak", false, "RSA with 2048"),
         ("foreign", true, "add its CA to ca_file"),
     ] {
-        site.configure(
+        site.write_agent_config(
             "server",
             &[
                 SINGLE_SERVER_CONFIG,
@@ -113,7 +113,7 @@ fn validate_and_reload_name_the_remedy_for_an_unusable_certificate() {
         );
         let (succeeded, said) = site.run(&Binary::Lictor.path(), "validate server.hcl");
         assert!(succeeded == is_valid && said.contains(remedy), "{name}: {said}");
-        let (succeeded, said) = server.command(&["reload"]);
+        let (succeeded, said) = server.run_cli(&["reload"]);
         assert!(!succeeded && said.contains(remedy), "{name}: {said}");
     }
 }
@@ -150,11 +150,11 @@ fn checks_use_the_agents_certificates_only_with_enable_agent_tls_for_checks() {
         });
     };
     wait_for_output("unknown authority");
-    site.configure(
+    site.write_agent_config(
         "agent",
         &[&files, &check, r#"enable_agent_tls_for_checks = true server_name = "server.dc1.consul""#],
     );
-    assert!(agent.command(&["reload"]).0);
+    assert!(agent.run_cli(&["reload"]).0);
     wait_for_output("200 OK");
 }
 
@@ -196,7 +196,9 @@ fn an_auto_encrypt_client_renews_with_its_token_and_serves_https() {
         let client = start();
         server.wait_for_line("issued a certificate");
         site.write("roots.pem", &request(server.address, "GET", "/v1/connect/ca/roots?pem=true", b"").text());
-        poll_until(AGENT_TIMEOUT, "HTTPS by ip_san", || site.curl(&client, "--cacert roots.pem").then_some(()));
+        poll_until(AGENT_TIMEOUT, "HTTPS by ip_san", || {
+            site.curl_succeeds(&client, "--cacert roots.pem").then_some(())
+        });
     }
 
     server.kill();
@@ -263,8 +265,8 @@ fn a_cluster_that_adopts_the_built_in_ca_elects_a_leader_after_a_power_cut() {
     let servers = start("");
     servers.iter().for_each(wait_for_write);
     for (name, server) in names.iter().zip(&servers) {
-        site.configure(name, &[role, VERIFY_HOSTNAME_CONFIG]);
-        let (succeeded, said) = server.command(&["reload"]);
+        site.write_agent_config(name, &[role, VERIFY_HOSTNAME_CONFIG]);
+        let (succeeded, said) = server.run_cli(&["reload"]);
         assert!(succeeded, "{said}");
     }
     drop(servers);
@@ -314,7 +316,7 @@ impl CertificateDirectory {
         assert!(succeeded, "openssl {words}: {said}");
     }
 
-    fn curl(&self, agent: &Agent, options: &str) -> bool {
+    fn curl_succeeds(&self, agent: &Agent, options: &str) -> bool {
         self.run(Path::new("curl"), &format!("--noproxy * {options} https://{}:8501/", agent.address)).0
     }
 
@@ -337,7 +339,7 @@ impl CertificateDirectory {
         format!(r#"ca_file = "{path}/{ca}.pem" cert_file = "{path}/{name}.pem" key_file = "{path}/{name}.key""#)
     }
 
-    fn configure(&self, name: &str, settings: &[&str]) -> String {
+    fn write_agent_config(&self, name: &str, settings: &[&str]) -> String {
         self.write(&format!("{name}.hcl"), &settings.join("\n"))
     }
 
@@ -346,7 +348,7 @@ impl CertificateDirectory {
     }
 
     fn start_at(&self, address: Ipv4Addr, name: &str, seeds: &[Ipv4Addr], settings: &[&str]) -> Agent {
-        let config = format!("-config-file={}", self.configure(name, settings));
+        let config = format!("-config-file={}", self.write_agent_config(name, settings));
         let mut agent = Agent::start_member(self.0.path(), name, address, seeds, &[&config]);
         agent.wait_for_line("agent running!");
         agent

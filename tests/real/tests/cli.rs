@@ -83,7 +83,7 @@ fn debug_captures_contain_no_secrets() {
     agent.wait_for_leadership();
     let output = folder.path().join("found");
     let words = ["debug", "-duration=1s", "-archive=false", &format!("-output={}", output.display())];
-    let (worked, said) = agent.command(&[&words[..], &[&format!("-token={SECRET}")]].concat());
+    let (worked, said) = agent.run_cli(&[&words[..], &[&format!("-token={SECRET}")]].concat());
     assert!(worked, "{said}");
     for name in ["agent.json", "host.json", "cluster.json", "index.json", "consul.log"] {
         let text = fs::read_to_string(output.join(name)).expect(name);

@@ -52,7 +52,7 @@ impl Engine {
         self.state.lock().expect("nobody panicked")
     }
 
-    fn run(&self, id: &str, name: &str, env: &[&str], port: u16) {
+    fn start_container(&self, id: &str, name: &str, env: &[&str], port: u16) {
         let container = json!({
             "Id": id, "Name": format!("/{name}"), "State": {"Running": true},
             "Config": {"Image": "nginx:1", "Env": env, "Labels": {}, "ExposedPorts": {"80/tcp": {}}},
@@ -151,7 +151,12 @@ fn services_follow_containers_across_restarts_of_agent_and_engine() {
         agent
     };
     let web = "/v1/catalog/service/web";
-    engine.run("aaaaaaaaaaaaaaaa", "one", &["SERVICE_NAME=web", "SERVICE_TAGS=v1", "SERVICE_ODD LABEL=x"], 8001);
+    engine.start_container(
+        "aaaaaaaaaaaaaaaa",
+        "one",
+        &["SERVICE_NAME=web", "SERVICE_TAGS=v1", "SERVICE_ODD LABEL=x"],
+        8001,
+    );
     let agent = start();
     let found = get_until(address, web, |found| instance_ids(found).len() == 1);
     assert_eq!((&found[0]["ServicePort"], &found[0]["ServiceTags"]), (&json!(8001), &json!(["v1"])));
@@ -161,7 +166,7 @@ fn services_follow_containers_across_restarts_of_agent_and_engine() {
             (instance_ids(&get(address, web)).len() == wanted).then_some(())
         })
     };
-    engine.run("bbbbbbbbbbbbbbbb", "two", &["SERVICE_NAME=web"], 8002);
+    engine.start_container("bbbbbbbbbbbbbbbb", "two", &["SERVICE_NAME=web"], 8002);
     count(2);
     engine.stop_container("bbbbbbbbbbbbbbbb");
     count(1);
@@ -169,7 +174,7 @@ fn services_follow_containers_across_restarts_of_agent_and_engine() {
     // Services registered through the API are not affected by the engine.
     request(address, "PUT", "/v1/agent/service/register", br#"{"Name": "web", "ID": "by-hand"}"#);
     agent.kill();
-    engine.run("cccccccccccccccc", "three", &["SERVICE_NAME=web"], 8003);
+    engine.start_container("cccccccccccccccc", "three", &["SERVICE_NAME=web"], 8003);
     let _agent = start();
     let found = get_until(address, web, |found| instance_ids(found).len() == 3);
     assert!(instance_ids(&found).contains(&"by-hand"), "{found}");
@@ -187,7 +192,7 @@ fn a_check_runs_in_its_container() {
     let config = write_config_file(folder.path(), "containers.hcl", &text);
     let allowed = write_config_file(folder.path(), "scripts.hcl", "enable_script_checks = true");
     let env = ["SERVICE_NAME=db", "SERVICE_CHECK_CMD=pg_isready", "SERVICE_CHECK_INTERVAL=1s"];
-    engine.run("aaaaaaaaaaaaaaaa", "db", &env, 5432);
+    engine.start_container("aaaaaaaaaaaaaaaa", "db", &env, 5432);
     let checks = "/v1/health/checks/db";
     let files = [format!("-config-file={config}"), format!("-config-file={allowed}")];
     let mut agent = Agent::start(Binary::Lictor, &["-dev", &files[0], &files[1]]);
@@ -219,7 +224,7 @@ fn containers_are_registered_with_the_configured_token() {
     let catalog = || request(agent.address, "GET", "/v1/catalog/service/web?token=root", b"");
     poll_until(AGENT_TIMEOUT, "the management token", || (catalog().status == 200).then_some(()));
 
-    engine.run("aaaaaaaaaaaaaaaa", "one", &["SERVICE_NAME=web"], 8001);
+    engine.start_container("aaaaaaaaaaaaaaaa", "one", &["SERVICE_NAME=web"], 8001);
 
     poll_until(AGENT_TIMEOUT, "the service in the catalog", || catalog().text().contains("ServiceID").then_some(()));
 }

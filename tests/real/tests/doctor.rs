@@ -39,7 +39,7 @@ fn has_problem(problems: &[Value], check: &str, text: &str) -> bool {
 #[test]
 fn a_healthy_secured_cluster_has_no_problems() {
     // A dedicated disk makes the result independent of the free space on this machine.
-    let (network, disk) = (Network::of(4), SmallDisk::of(512));
+    let (network, disk) = (Network::with_hosts(4), SmallDisk::mount_with_mib(512));
     let start = |index: usize, flags: &[&str]| {
         let data = disk.path().join(index.to_string()).display().to_string();
         let config = format!(
@@ -84,7 +84,7 @@ fn a_healthy_secured_cluster_has_no_problems() {
 
 #[test]
 fn each_planted_problem_is_reported_by_doctor() {
-    let (directory, disk) = (tempfile::tempdir().unwrap(), SmallDisk::of(128));
+    let (directory, disk) = (tempfile::tempdir().unwrap(), SmallDisk::mount_with_mib(128));
     for line in ["tls ca create", "tls cert create -server -days=3"] {
         expect_success(
             Command::new(Binary::Lictor.path()).args(line.split(' ')).current_dir(&directory).output().unwrap(),
@@ -163,7 +163,7 @@ fn the_doctor_exit_code_reflects_reloaded_settings_and_skipped_checks() {
         ("", 0, "No problems found on n1."),
     ] {
         fs::write(&file, config).unwrap();
-        assert!(agent.command(&["reload"]).0);
+        assert!(agent.run_cli(&["reload"]).0);
         expect("-skip=failure-tolerance", code, text);
     }
     agent.kill();

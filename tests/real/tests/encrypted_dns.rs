@@ -37,7 +37,7 @@ fn start_agent_with_certificate() -> (Agent, TempDir) {
 }
 
 /// Resolves `web` with `program` on this port, and returns the output.
-fn ask(program: &str, folder: &Path, server: Ipv4Addr, port: u16, options: &[&str]) -> String {
+fn resolve_web(program: &str, folder: &Path, server: Ipv4Addr, port: u16, options: &[&str]) -> String {
     let (server, port) = (format!("@{server}"), port.to_string());
     let mut command = installed_command(program);
     command.args([&server, "-p", &port, "+short", "web.service.consul"]).args(options).current_dir(folder);
@@ -45,11 +45,17 @@ fn ask(program: &str, folder: &Path, server: Ipv4Addr, port: u16, options: &[&st
     String::from_utf8_lossy(&[answered.stdout, answered.stderr].concat()).into_owned()
 }
 
-fn ask_by_each_protocol(agent: &Agent, folder: &Path) -> [String; 3] {
+fn resolve_web_over_each_protocol(agent: &Agent, folder: &Path) -> [String; 3] {
     [
-        ask("dig", folder, agent.address, 8853, &["+tls", VERIFY_SERVER_OPTIONS[0], VERIFY_SERVER_OPTIONS[1]]),
-        ask("dig", folder, agent.address, 8443, &["+https", VERIFY_SERVER_OPTIONS[0], VERIFY_SERVER_OPTIONS[1]]),
-        ask("kdig", folder, agent.address, 8853, &["+quic"]),
+        resolve_web("dig", folder, agent.address, 8853, &["+tls", VERIFY_SERVER_OPTIONS[0], VERIFY_SERVER_OPTIONS[1]]),
+        resolve_web(
+            "dig",
+            folder,
+            agent.address,
+            8443,
+            &["+https", VERIFY_SERVER_OPTIONS[0], VERIFY_SERVER_OPTIONS[1]],
+        ),
+        resolve_web("kdig", folder, agent.address, 8853, &["+quic"]),
     ]
 }
 
@@ -57,7 +63,7 @@ fn ask_by_each_protocol(agent: &Agent, folder: &Path) -> [String; 3] {
 fn dig_and_kdig_get_answers_during_a_flood_of_10000_connections() {
     let (agent, folder) = start_agent_with_certificate();
     let answer = ["10.1.2.3\n"; 3];
-    assert_eq!(ask_by_each_protocol(&agent, folder.path()), answer);
+    assert_eq!(resolve_web_over_each_protocol(&agent, folder.path()), answer);
 
     let address = agent.address;
     let crowd = thread::spawn(move || {
@@ -74,7 +80,7 @@ fn dig_and_kdig_get_answers_during_a_flood_of_10000_connections() {
     });
     let mut rounds = 0;
     while !crowd.is_finished() || rounds == 0 {
-        assert_eq!(ask_by_each_protocol(&agent, folder.path()), answer, "round {rounds}");
+        assert_eq!(resolve_web_over_each_protocol(&agent, folder.path()), answer, "round {rounds}");
         rounds += 1;
     }
     crowd.join().expect("every connection was accepted");
@@ -100,5 +106,8 @@ fn a_stalled_handshake_does_not_block_other_clients() {
     let (answered, from) = silent.recv_from(&mut first).expect("it goes on with the handshake");
     assert!(answered > 0 && from.port() == 8853);
     // This query would hit its 1-second timeout if the stalled handshake blocked other handshakes.
-    assert_eq!(ask("kdig", folder.path(), agent.address, 8853, &["+quic", "+retry=0", "+time=1"]), "10.1.2.3\n");
+    assert_eq!(
+        resolve_web("kdig", folder.path(), agent.address, 8853, &["+quic", "+retry=0", "+time=1"]),
+        "10.1.2.3\n"
+    );
 }

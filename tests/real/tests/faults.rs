@@ -41,7 +41,7 @@ fn other_servers(pool: &Pool, one: usize) -> Vec<usize> {
 #[test]
 fn writes_resume_within_3_seconds_of_killing_the_leader() {
     let mut pool = start_three_servers();
-    let lost = pool.leader();
+    let lost = pool.wait_for_agreed_leader();
     let others = other_servers(&pool, lost);
     assert!(pool.put(others[0], "before", "1"));
     let term = |pool: &Pool| -> u32 {
@@ -70,7 +70,7 @@ fn writes_resume_within_3_seconds_of_killing_the_leader() {
 #[test]
 fn a_paused_leader_serves_no_stale_default_reads_when_it_resumes() {
     let mut pool = start_three_servers();
-    let sleeper = pool.leader();
+    let sleeper = pool.wait_for_agreed_leader();
     let others = other_servers(&pool, sleeper);
     assert!(pool.put(sleeper, "key", "old"));
     let connect = || pool.host(sleeper).connect().expect("the agent accepts connections");
@@ -103,7 +103,7 @@ fn a_paused_leader_serves_no_stale_default_reads_when_it_resumes() {
 #[test]
 fn a_partitioned_follower_is_marked_failed_and_catches_up_after_healing() {
     let pool = Pool::start(&Plan { servers: 3, config: QUICK_GOSSIP, ..Plan::default() });
-    let leader = pool.leader();
+    let leader = pool.wait_for_agreed_leader();
     let others = other_servers(&pool, leader);
     let (lost, other) = (others[0], others[1]);
 
@@ -118,13 +118,13 @@ fn a_partitioned_follower_is_marked_failed_and_catches_up_after_healing() {
     poll_until(TIMEOUT, "member that is alive", || pool.status_of(lost, leader).filter(|status| *status == "alive"));
     poll_until(TIMEOUT, "follower that caught up", || pool.read_kv_value(lost, "meanwhile/99", "&stale"));
     assert_eq!(pool.read_kv_value(lost, "meanwhile/50", "").as_deref(), Some("1"), "and it answers default reads");
-    assert_eq!(pool.leader(), leader, "who comes back disturbs nobody");
+    assert_eq!(pool.wait_for_agreed_leader(), leader, "who comes back disturbs nobody");
 }
 
 #[test]
 fn a_partitioned_leader_rejects_writes_and_default_reads() {
     let pool = start_three_servers();
-    let lost = pool.leader();
+    let lost = pool.wait_for_agreed_leader();
     let others = other_servers(&pool, lost);
     assert!(pool.put(lost, "key", "old"));
 
@@ -163,7 +163,7 @@ fn a_partitioned_leader_rejects_writes_and_default_reads() {
 #[test]
 fn a_leader_that_receives_no_packets_is_replaced() {
     let pool = start_three_servers();
-    let deaf = pool.leader();
+    let deaf = pool.wait_for_agreed_leader();
     let others = other_servers(&pool, deaf);
 
     pool.network().drop_inbound(&[deaf]);
@@ -214,7 +214,7 @@ fn writes_succeed_with_20_percent_packet_loss() {
 #[test]
 fn wall_clock_jumps_do_not_disrupt_the_cluster() {
     let pool = Pool::start(&Plan { servers: 3, clocks: true, ..Plan::default() });
-    let leader = pool.leader();
+    let leader = pool.wait_for_agreed_leader();
     let other = other_servers(&pool, leader)[0];
     let term = || pool.get(other, "/v1/agent/self").map(|about| about["Stats"]["raft"]["term"].clone());
     let before = term();
@@ -303,7 +303,7 @@ fn send_requests_until(is_over: &AtomicBool, connection: &mut Connection) -> (us
 
 #[test]
 fn a_server_with_a_full_disk_catches_up_without_a_restart() {
-    let disk = SmallDisk::of(32);
+    let disk = SmallDisk::mount_with_mib(32);
     let full = 0;
     let mut pool = Pool::start(&Plan { servers: 3, disk: Some((full, &disk)), ..Plan::default() });
     let other = 1;

@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-const ROOT: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
+const ROOT_TOKEN: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
 
 /// The data directories of one test.
 struct DataDirectories(TempDir);
@@ -50,7 +50,7 @@ impl DataDirectories {
         };
         let servers: Vec<Agent> = addresses.iter().enumerate().map(start).collect();
         poll_until(AGENT_TIMEOUT, "three voters", || {
-            let (_, peers) = servers[0].command(&["operator", "raft", "list-peers"]);
+            let (_, peers) = servers[0].run_cli(&["operator", "raft", "list-peers"]);
             (peers.matches("true").count() == 3).then_some(())
         });
         servers
@@ -59,7 +59,7 @@ impl DataDirectories {
 
 /// Runs a command with the management token, and returns its output.
 fn run(agent: &Agent, words: &[&str]) -> String {
-    let (succeeded, output) = agent.command(&[words, &["-token", ROOT]].concat());
+    let (succeeded, output) = agent.run_cli(&[words, &["-token", ROOT_TOKEN]].concat());
     assert!(succeeded, "{words:?}: {output}");
     output
 }
@@ -98,7 +98,7 @@ fn dig(agent: &Agent, name: &str) -> String {
 
 fn register(agent: &Agent, service: &str) {
     let body = json!({"Node": "external", "Address": "192.0.2.7", "Service": {"Service": service}});
-    assert_eq!(put(agent, &format!("/v1/catalog/register?token={ROOT}"), body), 200);
+    assert_eq!(put(agent, &format!("/v1/catalog/register?token={ROOT_TOKEN}"), body), 200);
 }
 
 fn default_deny_acl_flag(token: &str) -> String {
@@ -171,7 +171,7 @@ fn a_site_can_access_other_datacenters_only_as_a_site_policy_allows() {
 #[test]
 fn the_hub_forwards_the_permissions_of_a_token_to_a_site_but_not_the_token() {
     let disks = DataDirectories::new();
-    let hub = disks.start("hub", "hub", &[&default_deny_acl_flag(ROOT)]);
+    let hub = disks.start("hub", "hub", &[&default_deny_acl_flag(ROOT_TOKEN)]);
     let mut open = disks.start_site(&hub, "open", &["-log-level=debug"]);
     let narrow = r#"-hcl=wan { hub_policy = "key_prefix \"app/\" { policy = \"write\" }" }"#;
     let strict = disks.start_site(&hub, "strict", &[&default_deny_acl_flag("own-root"), narrow]);
@@ -180,27 +180,27 @@ fn the_hub_forwards_the_permissions_of_a_token_to_a_site_but_not_the_token() {
     let app = "0d5c2a1e-3f4b-4c6d-8e7f-9a0b1c2d3e4f";
     run(&hub, &["acl", "token", "create", "-policy-name=app", "-secret", app]);
     for (site, key, token, status) in [
-        ("open", "other", ROOT, 200),
+        ("open", "other", ROOT_TOKEN, 200),
         ("open", "app/stored-key", app, 200),
         ("open", "other", app, 403),
         ("open", "app/a", "", 403),
         ("open", "app/a", "unknown", 403),
         ("strict", "app/a", app, 403),
-        ("strict", "app/a", ROOT, 200),
-        ("strict", "other", ROOT, 403),
+        ("strict", "app/a", ROOT_TOKEN, 200),
+        ("strict", "other", ROOT_TOKEN, 403),
     ] {
         assert_eq!(put(&hub, &format!("/v1/kv/{key}?dc={site}&token={token}"), 1), status, "{site} {key} {token}");
     }
     assert_eq!(get(&hub, &format!("/v1/snapshot?dc=open&token={app}")).status, 403);
-    assert_eq!(get(&hub, &format!("/v1/acl/tokens?dc=strict&token={ROOT}")).status, 403);
+    assert_eq!(get(&hub, &format!("/v1/acl/tokens?dc=strict&token={ROOT_TOKEN}")).status, 403);
     let disk = disks.0.path().join("open");
     assert!(any_file_contains(&disk, "stored-key"));
-    for secret in [ROOT, app] {
+    for secret in [ROOT_TOKEN, app] {
         assert!(!any_file_contains(&disk, secret) && !open.output_lines().concat().contains(secret));
     }
 
     run(&hub, &["site", "policy", "write", "app", rules]);
-    assert_eq!(put(&open, &format!("/v1/kv/other?dc=hub&token={ROOT}"), 1), 403);
+    assert_eq!(put(&open, &format!("/v1/kv/other?dc=hub&token={ROOT_TOKEN}"), 1), 403);
     assert_eq!(
         ["own-root", ""].map(|token| put(&strict, &format!("/v1/kv/app/a?dc=hub&token={token}"), 1)),
         [200, 403]
@@ -235,7 +235,7 @@ fn the_removal_and_the_offline_status_of_a_site_survive_restarts() {
     assert_eq!(run(&hub, &["catalog", "datacenters"]), "hub\nclosed\n");
     assert!(run(&hub, &["site", "list", "-status=offline"]).contains("closed"));
     assert!(get(&hub, "/v1/agent/metrics?format=prometheus").text().contains(r#"site_up{site="closed"} 0"#));
-    assert!(hub.command(&["doctor"]).1.contains("These sites are offline: closed"));
+    assert!(hub.run_cli(&["doctor"]).1.contains("These sites are offline: closed"));
     assert!(dig(&hub, "till.service.closed.consul").contains("SERVFAIL"));
 
     assert!(run(&hub, &["invite", "list"]).contains("2/3"));
@@ -268,7 +268,7 @@ fn a_new_device_waits_for_approval_and_a_clone_is_rejected() {
 
     let mut new = disks.start("new", "shop", &image);
     new.wait_for_line("waiting for approval");
-    assert!(hub.command(&["site", "approve", "shop"]).1.contains("lictor site replace shop"));
+    assert!(hub.run_cli(&["site", "approve", "shop"]).1.contains("lictor site replace shop"));
     run(&hub, &["site", "replace", "shop"]);
     let site = wait_for_site(&hub, "shop", |site| site["Status"] == "online" && site["Device"]["Node"] == "new");
     assert_eq!(site["Labels"], json!({"ring": "2"}));
@@ -349,7 +349,7 @@ fn a_site_replicates_from_one_hub_and_relays_nothing_to_another_hub() {
     let [first, second] = ["first", "second"].map(|name| disks.start(name, name, &[]));
     run(&first, &["site", "policy", "write", "config", r#"-rules=key_prefix "config/" { policy = "list" }"#]);
     let shop = disks.start_site(&first, "shop", &[r#"-hcl=replicate { datacenter = "first" source = "config/" }"#]);
-    assert!(shop.command(&["join", "-wan", &invite(&second, &[])]).0);
+    assert!(shop.run_cli(&["join", "-wan", &invite(&second, &[])]).0);
     put(&first, "/v1/kv/config/a", "value");
     poll_until(AGENT_TIMEOUT, "replication", || {
         (get(&second, "/v1/kv/config/a?dc=shop&raw").text() == "value").then_some(())
@@ -368,7 +368,7 @@ fn invalid_site_settings_and_invitations_are_rejected() {
         ("-address=0.0.0.0", "reachable"),
         ("-wan", "combined"),
     ] {
-        assert!(hub.command(&["invite", "-site", flag]).1.contains(error), "{flag}");
+        assert!(hub.run_cli(&["invite", "-site", flag]).1.contains(error), "{flag}");
     }
     let (file, invitation) = (disks.0.path().join("site.hcl"), invite(&hub, &[]));
     for (setting, error) in [
@@ -382,7 +382,7 @@ fn invalid_site_settings_and_invitations_are_rejected() {
         let common =
             format!(r#"server = true bind_addr = "127.0.0.1" data_dir = "data" retry_join_wan = ["{invitation}"]"#);
         std::fs::write(&file, format!("{common} {setting}")).unwrap();
-        let (succeeded, output) = hub.command(&["validate", file.to_str().unwrap()]);
+        let (succeeded, output) = hub.run_cli(&["validate", file.to_str().unwrap()]);
         assert!(!succeeded && output.contains(error), "{setting}: {output}");
     }
 }

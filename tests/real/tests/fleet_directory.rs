@@ -11,7 +11,7 @@ use real::http::get;
 use real::pool::poll_until;
 use serde_json::Value;
 
-const ROOT: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
+const ROOT_TOKEN: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
 
 /// Runs a command with a token. Returns the exit code, and the output of both streams.
 fn run_lictor(address: Ipv4Addr, token: &str, words: &[&str]) -> (i32, String) {
@@ -44,10 +44,11 @@ fn a_directory_is_planned_and_applied_for_a_site() {
         agent.wait_for_leadership();
         agent
     };
-    let acls =
-        format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{ROOT}" }} }}"#);
+    let acls = format!(
+        r#"-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{ROOT_TOKEN}" }} }}"#
+    );
     let mut hub = start("hub", &acls);
-    let run = |words: &[&str]| run_lictor(hub.address, ROOT, words);
+    let run = |words: &[&str]| run_lictor(hub.address, ROOT_TOKEN, words);
     let invitation = poll_until(AGENT_TIMEOUT, "an invitation", || {
         let (code, output) = run(&["invite", "-site", "-label=ring=1"]);
         output.lines().next().filter(|_| code == 0).map(str::to_owned)
@@ -92,7 +93,7 @@ fn a_directory_is_planned_and_applied_for_a_site() {
     assert_exit_code_and_output(fleet(&["apply", "-base=0"]), 1, &["The stable revision is 1, not 0"]);
     let list: Value = serde_json::from_str(&run(&["fleet", "revisions", "-format=json"]).1).unwrap();
     assert_eq!([&list[0]["Status"], &list[1]["Status"], &list[1]["Author"]], ["stored", "stable", "ann"]);
-    assert_eq!(list[1]["AccessorID"].as_str().map(str::len), Some(ROOT.len()));
+    assert_eq!(list[1]["AccessorID"].as_str().map(str::len), Some(ROOT_TOKEN.len()));
 
     assert_exit_code_and_output(
         run(&["acl", "policy", "create", "-name=review", "-rules=operator = \"read\" acl = \"read\""]),

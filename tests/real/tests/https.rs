@@ -116,12 +116,12 @@ fn reload_replaces_certificates_and_rejects_bad_files() {
     let later = create_certificates(Binary::Lictor, &address.to_string());
     let copy = |name: &str| std::fs::copy(later.path().join(name), files.path().join(name)).expect("both are there");
     copy("dc1-server-consul-0.pem");
-    let (succeeded, said) = agent.command(&["reload"]);
+    let (succeeded, said) = agent.run_cli(&["reload"]);
     assert!(!succeeded && said.contains("does not belong to the certificate"), "{said}");
     assert!(curl(&agent, files.path(), false, "/v1/status/leader").0, "what it had goes on");
 
     copy("dc1-server-consul-0-key.pem");
-    assert!(agent.command(&["reload"]).0);
+    assert!(agent.run_cli(&["reload"]).0);
     assert!(curl(&agent, later.path(), false, "/v1/status/leader").0, "the new authority's");
     assert!(!curl(&agent, files.path(), false, "/v1/status/leader").0, "the old one's is no longer shown");
 }

@@ -7,11 +7,11 @@ use real::http::{Connection, Response};
 use real::pool::poll_until;
 use serde_json::{Value, json};
 
-const ROOT: &str = "11111111-2222-3333-4444-555555555555";
-const READER: &str = "66666666-7777-8888-9999-aaaaaaaaaaaa";
+const ROOT_TOKEN: &str = "11111111-2222-3333-4444-555555555555";
+const READER_TOKEN: &str = "66666666-7777-8888-9999-aaaaaaaaaaaa";
 const KEYS: usize = 10_000;
 
-fn ask(agent: &Agent, token: &str, method: &str, path: &str, body: &str) -> Response {
+fn request_with_token(agent: &Agent, token: &str, method: &str, path: &str, body: &str) -> Response {
     let mut connection = Connection::open(agent.address).expect("the agent accepts connections");
     let length = body.len();
     let head =
@@ -24,10 +24,10 @@ fn ask(agent: &Agent, token: &str, method: &str, path: &str, body: &str) -> Resp
 fn populate_consul(agent: &Agent) {
     // The leader creates the bootstrap token shortly after its election.
     poll_until(AGENT_TIMEOUT, "the first token", || {
-        (ask(agent, ROOT, "GET", "/v1/acl/token/self", "").status == 200).then_some(())
+        (request_with_token(agent, ROOT_TOKEN, "GET", "/v1/acl/token/self", "").status == 200).then_some(())
     });
     let put = |path: &str, body: &Value| {
-        let answer = ask(agent, ROOT, "PUT", path, &body.to_string());
+        let answer = request_with_token(agent, ROOT_TOKEN, "PUT", path, &body.to_string());
         assert_eq!(answer.status, 200, "{path}: {}", answer.text());
     };
     let keys: Vec<usize> = (0..KEYS).collect();
@@ -41,7 +41,7 @@ fn populate_consul(agent: &Agent) {
     put("/v1/acl/role", &json!({"Name": "staff", "Policies": [{"Name": "readers"}]}));
     put(
         "/v1/acl/token",
-        &json!({"SecretID": READER, "Roles": [{"Name": "staff"}], "ServiceIdentities": [{"ServiceName": "web"}]}),
+        &json!({"SecretID": READER_TOKEN, "Roles": [{"Name": "staff"}], "ServiceIdentities": [{"ServiceName": "web"}]}),
     );
     put(
         "/v1/catalog/register",
@@ -64,10 +64,13 @@ fn populate_consul(agent: &Agent) {
     }
     for (source, action) in [("web", "allow"), ("*", "deny")] {
         let intention = json!({"SourceName": source, "DestinationName": "db", "Action": action, "Meta": {"by": "us"}});
-        assert_eq!(ask(agent, ROOT, "POST", "/v1/connect/intentions", &intention.to_string()).status, 200);
+        assert_eq!(
+            request_with_token(agent, ROOT_TOKEN, "POST", "/v1/connect/intentions", &intention.to_string()).status,
+            200
+        );
     }
     let query = json!({"Name": "database", "Service": {"Service": "db", "Tags": ["primary"]}, "DNS": {"TTL": "7s"}});
-    assert_eq!(ask(agent, ROOT, "POST", "/v1/query", &query.to_string()).status, 200);
+    assert_eq!(request_with_token(agent, ROOT_TOKEN, "POST", "/v1/query", &query.to_string()).status, 200);
 }
 
 /// Removes the fields of a response that differ between clusters.
@@ -105,13 +108,13 @@ fn without_varying_fields(mut answer: Value) -> Value {
 #[test]
 fn imported_data_yields_the_same_responses_as_consul() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let text = format!("acl {{ enabled = true\n default_policy = \"deny\"\n tokens {{ master = \"{ROOT}\" }} }}");
+    let text = format!("acl {{ enabled = true\n default_policy = \"deny\"\n tokens {{ master = \"{ROOT_TOKEN}\" }} }}");
     let file = write_config_file(folder.path(), "acl.hcl", &text);
     let arguments = ["-dev", &format!("-config-file={file}")];
     let mut consul = Agent::start(Binary::Consul, &[arguments[0], arguments[1], "-node=old"]);
     consul.wait_for_leadership();
     populate_consul(&consul);
-    let snapshot = ask(&consul, ROOT, "GET", "/v1/snapshot", "");
+    let snapshot = request_with_token(&consul, ROOT_TOKEN, "GET", "/v1/snapshot", "");
     let saved = folder.path().join("backup.snap");
     std::fs::write(&saved, &snapshot.body).expect("a temporary folder is writable");
 
@@ -121,37 +124,38 @@ fn imported_data_yields_the_same_responses_as_consul() {
         let address = format!("http://{}:8500", lictor.address);
         let mut command = Command::new(Binary::Lictor.path());
         command.arg("import-consul").args(more).arg(&saved);
-        let ran = command.env("CONSUL_HTTP_ADDR", address).env("CONSUL_HTTP_TOKEN", ROOT).output().expect("it starts");
+        let ran =
+            command.env("CONSUL_HTTP_ADDR", address).env("CONSUL_HTTP_TOKEN", ROOT_TOKEN).output().expect("it starts");
         let said = String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned();
         assert!(ran.status.success(), "{said}");
         said
     };
     let dry = import(&["-dry-run"]);
     assert!(dry.contains("Nothing was written.") && dry.contains(&format!("{}", KEYS + 1)), "{dry}");
-    assert_eq!(ask(&lictor, ROOT, "GET", "/v1/kv/app/large", "").status, 404);
+    assert_eq!(request_with_token(&lictor, ROOT_TOKEN, "GET", "/v1/kv/app/large", "").status, 404);
     // The import is idempotent.
     for _ in 0..2 {
         import(&[]);
     }
 
     let same = [
-        (ROOT, "/v1/kv/?recurse"),
-        (READER, "/v1/kv/?recurse"),
-        (READER, "/v1/catalog/service/web"),
-        (READER, "/v1/acl/token/self"),
-        (ROOT, "/v1/catalog/service/db"),
-        (ROOT, "/v1/health/service/db"),
-        (ROOT, "/v1/acl/policies"),
-        (ROOT, "/v1/acl/roles"),
-        (ROOT, "/v1/query"),
-        (ROOT, "/v1/query/database/execute"),
-        (ROOT, "/v1/config/service-resolver/db"),
-        (ROOT, "/v1/config/service-splitter/db"),
-        (ROOT, "/v1/connect/intentions"),
+        (ROOT_TOKEN, "/v1/kv/?recurse"),
+        (READER_TOKEN, "/v1/kv/?recurse"),
+        (READER_TOKEN, "/v1/catalog/service/web"),
+        (READER_TOKEN, "/v1/acl/token/self"),
+        (ROOT_TOKEN, "/v1/catalog/service/db"),
+        (ROOT_TOKEN, "/v1/health/service/db"),
+        (ROOT_TOKEN, "/v1/acl/policies"),
+        (ROOT_TOKEN, "/v1/acl/roles"),
+        (ROOT_TOKEN, "/v1/query"),
+        (ROOT_TOKEN, "/v1/query/database/execute"),
+        (ROOT_TOKEN, "/v1/config/service-resolver/db"),
+        (ROOT_TOKEN, "/v1/config/service-splitter/db"),
+        (ROOT_TOKEN, "/v1/connect/intentions"),
     ];
     for (token, path) in same {
         let [was, is] = [&consul, &lictor].map(|agent| {
-            let answer = ask(agent, token, "GET", path, "");
+            let answer = request_with_token(agent, token, "GET", path, "");
             assert_eq!(answer.status, 200, "{path}: {}", answer.text());
             without_varying_fields(serde_json::from_str(&answer.text()).expect("JSON"))
         });

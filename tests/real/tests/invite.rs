@@ -8,12 +8,12 @@ use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::{get, request};
 use real::pool::poll_until;
 
-const KEY: &str = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=";
+const GOSSIP_KEY: &str = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=";
 
 /// Starts a server that requires every agent to present a certificate from the datacenter's built-in CA.
 fn start_server(folder: &Path) -> Agent {
     let settings = format!(
-        r#"encrypt = "{KEY}"
+        r#"encrypt = "{GOSSIP_KEY}"
         datacenter = "plant-7"
         verify_incoming = true
         verify_outgoing = true
@@ -27,7 +27,7 @@ fn start_server(folder: &Path) -> Agent {
 }
 
 fn invite(server: &Agent, words: &[&str]) -> String {
-    let (succeeded, said) = server.command(&[&["invite"], words].concat());
+    let (succeeded, said) = server.run_cli(&[&["invite"], words].concat());
     assert!(succeeded, "{said}");
     // The output has a note after the invitation, because these servers listen on loopback.
     said.lines().next().expect("it says something").to_owned()
@@ -104,7 +104,7 @@ fn invalid_invitations_are_rejected_with_the_reason() {
     let refused = Command::new(Binary::Lictor.path()).args(["agent", "-data-dir=/nowhere", &cut_off]).output();
     let refused = String::from_utf8_lossy(&refused.expect("the binary can be started").stderr).into_owned();
     assert!(refused.contains("the invitation is truncated or corrupted: copy the whole line"), "{refused}");
-    let (succeeded, said) = server.command(&["invite", "-ttl=x"]);
+    let (succeeded, said) = server.run_cli(&["invite", "-ttl=x"]);
     assert!(!succeeded && said.contains("TTL \"x\" must be a duration from 1s to 720h"), "{said}");
 }
 

@@ -66,7 +66,7 @@ fn acknowledged_writes_survive_a_hundred_kills() {
     let mut acknowledged_total = 0;
     for round in 0..KILLS {
         let agent = start();
-        verify(address, &newest);
+        assert_no_write_was_lost(address, &newest);
         let (report, acknowledged) = mpsc::channel();
         let writers: Vec<_> = (0..WRITERS)
             .map(|writer| {
@@ -90,13 +90,13 @@ fn acknowledged_writes_survive_a_hundred_kills() {
         writers.into_iter().for_each(|writer| writer.join().expect("a writer does not panic"));
     }
     let agent = start();
-    verify(address, &newest);
+    assert_no_write_was_lost(address, &newest);
     agent.kill();
     println!("{KILLS} kills, {acknowledged_total} acknowledged writes, none lost");
 }
 
 /// Asserts that every key has its newest acknowledged value, or a later unacknowledged value.
-fn verify(address: std::net::Ipv4Addr, newest: &std::collections::BTreeMap<String, String>) {
+fn assert_no_write_was_lost(address: std::net::Ipv4Addr, newest: &std::collections::BTreeMap<String, String>) {
     let mut connection = Connection::open(address).expect("a leading agent accepts connections");
     for (key, value) in newest {
         let found = connection.request("GET", &format!("/v1/kv/{key}?raw"), b"").expect("a leading agent answers");

@@ -50,7 +50,7 @@ impl LockHolder {
     }
 
     /// Lets the child exit, and returns its remaining output.
-    fn end(mut self) -> String {
+    fn release_and_read_output(mut self) -> String {
         self.0.stdin.take().expect("it is piped").write_all(b"go\n").expect("the program reads");
         let ended = self.0.wait_with_output().expect("our own child can be waited for");
         assert!(ended.status.success(), "{}", ended.status);
@@ -66,7 +66,7 @@ fn a_lock_is_exclusive_and_leaves_no_session_or_key_behind() {
     assert_eq!(late.status.code(), Some(1));
     assert_eq!(String::from_utf8_lossy(&late.stderr), "Shutdown triggered or timeout during lock acquisition\n");
 
-    assert_eq!(holder.end(), "done\n");
+    assert_eq!(holder.release_and_read_output(), "done\n");
     assert_eq!(request(agent.address, "GET", "/v1/session/list").trim(), "[]");
     let next = run_lock_command(agent.address, &["-n=2", "jobs/backup", "echo $CONSUL_LOCK_HELD"]);
     assert_eq!(String::from_utf8_lossy(&next.stdout), "true\n");
@@ -99,7 +99,7 @@ fn a_lock_and_a_semaphore_cannot_share_a_prefix() {
         let expected = format!("Lock acquisition failed: Existing key does not match {ours} use\n");
         assert_eq!(String::from_utf8_lossy(&refused.stderr), expected);
         assert_eq!((refused.status.code(), &*refused.stdout), (Some(1), &b""[..]));
-        assert_eq!(holder.end(), "done\n", "it held on");
+        assert_eq!(holder.release_and_read_output(), "done\n", "it held on");
     }
 }
 

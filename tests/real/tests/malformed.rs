@@ -15,7 +15,7 @@ fn start_leader(binary: Binary) -> Agent {
     agent
 }
 
-fn ask(address: Ipv4Addr, method: &str, path: &str, body: &[u8]) -> Response {
+fn send_request(address: Ipv4Addr, method: &str, path: &str, body: &[u8]) -> Response {
     let mut connection = Connection::open(address).expect("the agent accepts connections");
     connection.request(method, path, body).expect("the agent answers")
 }
@@ -73,7 +73,7 @@ fn invalid_requests_are_rejected_with_consuls_messages() {
     let tell = |binary| {
         let agent = start_leader(binary);
         let answers = odd.iter().map(|(method, path, body)| {
-            let response = ask(agent.address, method, path, body);
+            let response = send_request(agent.address, method, path, body);
             let shown = String::from_utf8_lossy(body);
             format!("{method} {path} {shown}: {} {:?}", response.status, response.text().trim_end())
         });
@@ -108,7 +108,7 @@ fn malformed_http_is_rejected_and_stores_nothing() {
         let shown: String = bytes.chars().take(80).collect();
         assert!(answer.is_empty() || answer.starts_with("HTTP/1.1 4"), "{shown:?} was answered with {answer}");
     }
-    let missing = ask(agent.address, "GET", "/v1/kv/a", b"");
+    let missing = send_request(agent.address, "GET", "/v1/kv/a", b"");
     assert_eq!(missing.status, 404, "nothing of it was stored: {}", missing.text());
 }
 
@@ -168,7 +168,7 @@ fn disconnecting_mid_request_leaks_no_file_descriptors() {
 
 /// Returns the value of the Prometheus series whose line starts with `series`.
 fn metric_value(address: Ipv4Addr, series: &str) -> u64 {
-    let metrics = ask(address, "GET", "/v1/agent/metrics?format=prometheus", b"").text();
+    let metrics = send_request(address, "GET", "/v1/agent/metrics?format=prometheus", b"").text();
     let value = |line: &str| line.strip_prefix(series)?.trim().parse::<f64>().ok();
     metrics.lines().find_map(value).unwrap_or(0.0) as u64
 }

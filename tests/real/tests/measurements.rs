@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 const NODES: [&str; 3] = ["s1", "s2", "c1"];
 
 /// A token that may read all nodes but no services.
-const NODE_READER: &str = "1f0c7b9e-52d4-4a3b-8c6f-0e9d2a7b5c41";
+const NODE_READER_TOKEN: &str = "1f0c7b9e-52d4-4a3b-8c6f-0e9d2a7b5c41";
 
 fn call(agent: Ipv4Addr, method: &str, path: &str, body: &Value) -> (u16, Value) {
     poll_until(AGENT_TIMEOUT, "HTTP listener", || Connection::open(agent).ok());
@@ -70,9 +70,11 @@ fn any_agent_serves_the_measurements_of_servers_to_authorized_tokens() {
 
     let policy = json!({"Name": "nodes", "Rules": r#"node_prefix "" { policy = "read" }"#});
     assert_eq!(call(s1, "PUT", "/v1/acl/policy?token=root", &policy).0, 200);
-    let token = json!({"SecretID": NODE_READER, "Policies": [{"Name": "nodes"}]});
+    let token = json!({"SecretID": NODE_READER_TOKEN, "Policies": [{"Name": "nodes"}]});
     assert_eq!(call(s1, "PUT", "/v1/acl/token?token=root", &token).0, 200);
-    for (agent, path) in [(c1, own(NODE_READER)), (c1, of("s1", NODE_READER)), (s1, of("s2", NODE_READER))] {
+    for (agent, path) in
+        [(c1, own(NODE_READER_TOKEN)), (c1, of("s1", NODE_READER_TOKEN)), (s1, of("s2", NODE_READER_TOKEN))]
+    {
         // A follower returns 403 until it has the new token.
         let response = poll_until(AGENT_TIMEOUT, "replicated token", || {
             Some(call(agent, "GET", &path, &Value::Null)).filter(|found| found.0 != 403)

@@ -40,7 +40,7 @@ fn serve_uppercase_echo(listener: TcpListener) {
 }
 
 /// Connects from `web` to `db` and verifies a round trip.
-fn connect(address: Ipv4Addr) -> Option<TcpStream> {
+fn connect_web_to_db(address: Ipv4Addr) -> Option<TcpStream> {
     let to = SocketAddr::from((address, WEB_UPSTREAM_PORT));
     verify_round_trip(TcpStream::connect_timeout(&to, AGENT_TIMEOUT).ok()?)
 }
@@ -72,7 +72,7 @@ fn db_and_web_definitions(address: Ipv4Addr, datacenter_of_db: &str) -> [Value; 
     })
 }
 
-fn register(address: Ipv4Addr) {
+fn register_db_and_web(address: Ipv4Addr) {
     for service in db_and_web_definitions(address, "") {
         write(address, "PUT", "/v1/agent/service/register", &service);
     }
@@ -101,9 +101,9 @@ fn assert_proxies_interoperate(db: Binary, web: Binary) {
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=n1"]);
     agent.wait_for_leadership();
     serve_uppercase_echo(TcpListener::bind((agent.address, DB_PORT)).expect("the address is the test's own"));
-    register(agent.address);
+    register_db_and_web(agent.address);
     let _proxies = [Proxy::start(db, &agent, "db"), Proxy::start(web, &agent, "web")];
-    poll_until(AGENT_TIMEOUT, "a connection through both proxies", || connect(agent.address));
+    poll_until(AGENT_TIMEOUT, "a connection through both proxies", || connect_web_to_db(agent.address));
 }
 
 #[test]
@@ -131,8 +131,8 @@ fn sidecars_survive_root_rotation_and_close_denied_connections() {
     agent.wait_for_leadership();
     let address = agent.address;
     serve_uppercase_echo(TcpListener::bind((address, DB_PORT)).expect("the address is the test's own"));
-    register(address);
-    let mut open = poll_until(AGENT_TIMEOUT, "a connection through the agent's proxies", || connect(address));
+    register_db_and_web(address);
+    let mut open = poll_until(AGENT_TIMEOUT, "a connection through the agent's proxies", || connect_web_to_db(address));
 
     let root = generate_custom_root();
     let (ends, made) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
@@ -140,7 +140,7 @@ fn sidecars_survive_root_rotation_and_close_denied_connections() {
         let (ends, made) = (Arc::clone(&ends), Arc::clone(&made));
         move || {
             while !ends.load(Ordering::Relaxed) {
-                connect(address).expect("no connection fails while the root changes");
+                connect_web_to_db(address).expect("no connection fails while the root changes");
                 made.fetch_add(1, Ordering::Relaxed);
             }
         }
@@ -164,7 +164,7 @@ fn sidecars_survive_root_rotation_and_close_denied_connections() {
     write(address, "POST", "/v1/connect/intentions", &intention);
     let ended = open.read(&mut [0; 1]);
     assert!(matches!(ended, Ok(0) | Err(_)), "{ended:?}");
-    assert!(connect(address).is_none(), "nobody new comes in either");
+    assert!(connect_web_to_db(address).is_none(), "nobody new comes in either");
 }
 
 /// Starts an agent that runs the proxies of `db` and `web`, and opens one connection between the two services.
@@ -172,8 +172,9 @@ fn agent_with_proxies() -> (Agent, TcpStream) {
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=n1", "-hcl=connect { sidecars = true }"]);
     agent.wait_for_leadership();
     serve_uppercase_echo(TcpListener::bind((agent.address, DB_PORT)).expect("the address is the test's own"));
-    register(agent.address);
-    let open = poll_until(AGENT_TIMEOUT, "a connection through the agent's proxies", || connect(agent.address));
+    register_db_and_web(agent.address);
+    let open =
+        poll_until(AGENT_TIMEOUT, "a connection through the agent's proxies", || connect_web_to_db(agent.address));
     (agent, open)
 }
 
@@ -181,7 +182,7 @@ fn agent_with_proxies() -> (Agent, TcpStream) {
 fn write_entry_and_await_effect(agent: &Agent, entry: &Value, connects: bool) {
     write(agent.address, "PUT", "/v1/config", entry);
     poll_until(AGENT_TIMEOUT, &format!("effect of {entry}"), || {
-        (connect(agent.address).is_some() == connects).then_some(())
+        (connect_web_to_db(agent.address).is_some() == connects).then_some(())
     });
 }
 
@@ -225,10 +226,10 @@ fn a_jwt_intention_denies_tcp_connections_and_config_write_warns_about_it() {
     let entry = r#"Kind = "service-intentions" Name = "DB" JWT { Providers = [{ Name = "idp" }] }
         Sources = [{ Name = "web" Action = "allow" }]"#;
 
-    let (succeeded, output) = agent.command(&["config", "write", &write_config_file(folder.path(), "db.hcl", entry)]);
+    let (succeeded, output) = agent.run_cli(&["config", "write", &write_config_file(folder.path(), "db.hcl", entry)]);
 
     assert!(succeeded && output.contains("JWT applies to HTTP requests, so this entry denies"), "{output}");
-    poll_until(AGENT_TIMEOUT, "a denied connection", || connect(agent.address).is_none().then_some(()));
+    poll_until(AGENT_TIMEOUT, "a denied connection", || connect_web_to_db(agent.address).is_none().then_some(()));
 }
 
 /// Returns whether a process's memory contains `wanted`.
@@ -311,7 +312,7 @@ fn a_site_reaches_a_service_of_its_hub_only_while_a_site_policy_grants_it() {
         agent
     };
     let hub = start(&["-datacenter=hub"]);
-    let invitation = hub.command(&["invite", "-site"]).1;
+    let invitation = hub.run_cli(&["invite", "-site"]).1;
     let mut shop = start(&["-datacenter=shop", "-retry-join-wan", invitation.lines().next().unwrap()]);
     shop.wait_for_line("site connection established");
     serve_uppercase_echo(TcpListener::bind((hub.address, DB_PORT)).unwrap());
@@ -321,19 +322,19 @@ fn a_site_reaches_a_service_of_its_hub_only_while_a_site_policy_grants_it() {
     let decision = request(hub.address, "POST", "/v1/agent/connect/authorize", direct.as_bytes()).text();
     assert!(decision.contains("no site policy grants datacenter shop"), "{decision}");
 
-    assert!(hub.command(&["site", "policy", "write", "db", "-service=db"]).0);
-    let open = poll_until(AGENT_TIMEOUT, "a connection to the hub's service", || connect(shop.address));
+    assert!(hub.run_cli(&["site", "policy", "write", "db", "-service=db"]).0);
+    let open = poll_until(AGENT_TIMEOUT, "a connection to the hub's service", || connect_web_to_db(shop.address));
 
-    let mut stalled = connect(shop.address).unwrap();
+    let mut stalled = connect_web_to_db(shop.address).unwrap();
     stalled.set_write_timeout(Some(std::time::Duration::from_secs(1))).unwrap();
     while stalled.write_all(&[b'a'; 1 << 16]).is_ok() {}
-    assert!(connect(shop.address).is_some(), "a client that does not read blocks no other");
+    assert!(connect_web_to_db(shop.address).is_some(), "a client that does not read blocks no other");
 
-    assert!(hub.command(&["site", "policy", "delete", "db"]).0);
+    assert!(hub.run_cli(&["site", "policy", "delete", "db"]).0);
     poll_until(AGENT_TIMEOUT, "closed connection", || {
         verify_round_trip(open.try_clone().unwrap()).is_none().then_some(())
     });
-    poll_until(AGENT_TIMEOUT, "rejected connection", || connect(shop.address).is_none().then_some(()));
+    poll_until(AGENT_TIMEOUT, "rejected connection", || connect_web_to_db(shop.address).is_none().then_some(()));
 }
 
 #[test]
@@ -359,10 +360,10 @@ fn assert_token_deletion_stops_traffic(place: usize) {
     for (service, token) in db_and_web_definitions(agent.address, "").iter().zip(tokens) {
         write(agent.address, "PUT", &format!("/v1/agent/service/register?token={token}"), service);
     }
-    let open = poll_until(AGENT_TIMEOUT, "a connection through both proxies", || connect(agent.address));
+    let open = poll_until(AGENT_TIMEOUT, "a connection through both proxies", || connect_web_to_db(agent.address));
     write(agent.address, "DELETE", &format!("/v1/acl/token/{accessor}?token=root"), &Value::Null);
     poll_until(AGENT_TIMEOUT, "closed connection", || {
         verify_round_trip(open.try_clone().expect("a socket")).is_none().then_some(())
     });
-    assert!(connect(agent.address).is_none());
+    assert!(connect_web_to_db(agent.address).is_none());
 }

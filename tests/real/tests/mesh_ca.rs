@@ -39,13 +39,13 @@ fn a_generated_root_is_renewed_when_nearly_or_already_expired() {
 fn a_supplied_root_is_reported_before_it_expires_and_rejected_afterwards() {
     let mut server = Server::start("");
     let root = server.create_root(&["ecparam", "-genkey", "-name", "prime256v1", "-noout"], "/CN=own");
-    assert_eq!(server.configure(&root).status, 200);
+    assert_eq!(server.set_ca_config(&root).status, 200);
     server.agent.wait_for_line("the mesh root certificate expires soon");
     assert!(!server.get("/v1/connect/ca/configuration").to_string().contains("PRIVATE KEY"));
 
     server.set_clock("+11d");
 
-    for response in [request(server.agent.address, "GET", LEAF_PATH, b""), server.configure(&root)] {
+    for response in [request(server.agent.address, "GET", LEAF_PATH, b""), server.set_ca_config(&root)] {
         assert!(response.status == 500 && response.text().contains("expired at"), "{}", response.text());
     }
 }
@@ -57,11 +57,11 @@ fn roots_with_non_pkcs8_keys_and_repeated_subject_attributes_sign_and_cross_sign
         (&["genrsa", "-traditional", "2048"][..], "/DC=com/DC=example/OU=a/OU=b/CN=rsa"),
         (&["ecparam", "-genkey", "-name", "secp384r1"], "/DC=com/DC=example/CN=ec"),
     ] {
-        server.save("previous.pem", &server.get(ROOTS_PATH)["Roots"][0]["RootCert"]);
-        let response = server.configure(&server.create_root(key, subject));
+        server.write_pem_file("previous.pem", &server.get(ROOTS_PATH)["Roots"][0]["RootCert"]);
+        let response = server.set_ca_config(&server.create_root(key, subject));
         assert_eq!(response.status, 200, "{}", response.text());
-        server.save("current.pem", &server.get(ROOTS_PATH)["Roots"][0]["RootCert"]);
-        server.save("leaf.pem", &server.get(LEAF_PATH)["CertPEM"]);
+        server.write_pem_file("current.pem", &server.get(ROOTS_PATH)["Roots"][0]["RootCert"]);
+        server.write_pem_file("leaf.pem", &server.get(LEAF_PATH)["CertPEM"]);
         for root in ["current.pem", "previous.pem"] {
             server.openssl(&["verify", "-CAfile", root, "-untrusted", "leaf.pem", "leaf.pem"]);
         }
@@ -100,7 +100,7 @@ impl Server {
         get(self.agent.address, path)
     }
 
-    fn configure(&self, config: &Value) -> Response {
+    fn set_ca_config(&self, config: &Value) -> Response {
         let body = json!({"Config": config}).to_string();
         request(self.agent.address, "PUT", "/v1/connect/ca/configuration", body.as_bytes())
     }
@@ -108,12 +108,12 @@ impl Server {
     /// Generates a root that is valid for 10 days, and returns a CA configuration with that root.
     fn create_root(&self, key_command: &[&str], subject: &str) -> Value {
         let key = self.openssl(key_command);
-        self.save("key.pem", &key);
+        self.write_pem_file("key.pem", &key);
         let certificate = self.openssl(&["req", "-x509", "-key", "key.pem", "-days", "10", "-subj", subject]);
         json!({"root_cert": certificate, "private_key": key})
     }
 
-    fn save(&self, name: &str, pem: &Value) {
+    fn write_pem_file(&self, name: &str, pem: &Value) {
         fs::write(self.directory.path().join(name), pem.as_str().expect("PEM")).expect("the directory is writable");
     }
 

@@ -90,7 +90,7 @@ fn create_ca() -> tempfile::TempDir {
 }
 
 /// Writes keys sequentially through the agent at `address` until `stop` is set. Returns the number written.
-fn write(address: Ipv4Addr, writer: usize, stop: &AtomicBool) -> usize {
+fn write_keys_until_stopped(address: Ipv4Addr, writer: usize, stop: &AtomicBool) -> usize {
     let mut connection = Connection::open(address).expect("the agent accepts connections");
     let mut written = 0;
     while !stop.load(Ordering::Relaxed) {
@@ -113,7 +113,7 @@ fn wait_until_healthy(address: Ipv4Addr) {
 /// Reloads all agents, which rereads their certificates and the client's changed TLS settings.
 fn reload(agents: &[Option<Agent>]) {
     for agent in agents.iter().flatten() {
-        let (succeeded, said) = agent.command(&["reload"]);
+        let (succeeded, said) = agent.run_cli(&["reload"]);
         assert!(succeeded, "{said}");
     }
 }
@@ -133,7 +133,8 @@ fn enabling_mtls_and_rotating_the_ca_fails_no_request_and_loses_no_write() {
     let stop = AtomicBool::new(false);
     let written: usize = thread::scope(|scope| {
         let stop = &stop;
-        let writers: Vec<_> = (0..WRITERS).map(|writer| scope.spawn(move || write(client, writer, stop))).collect();
+        let writers: Vec<_> =
+            (0..WRITERS).map(|writer| scope.spawn(move || write_keys_until_stopped(client, writer, stop))).collect();
         for settings in ["verify_outgoing = true", "verify_outgoing = true\nverify_incoming = true"] {
             for (place, agent) in agents.iter_mut().enumerate().take(3) {
                 let running = agent.take().expect("it runs");

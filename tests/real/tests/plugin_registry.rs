@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use real::agent::{Agent, Binary};
-use real::guests::{guest_component, sha256_of_file, write};
+use real::guests::{guest_component, sha256_of_file, write_file};
 use real::plugins::lictor_command;
 use real::servers::{Server, mock_server};
 use real::tools::{expect_success, installed_command};
@@ -30,9 +30,9 @@ struct Workspace(TempDir);
 impl Workspace {
     fn new() -> Workspace {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        write(directory.path(), "trivial.wasm", &guest_component("trivial"));
-        write(directory.path(), "password", format!("{PASSWORD}\n").as_bytes());
-        write(directory.path(), "htpasswd", HTPASSWD.as_bytes());
+        write_file(directory.path(), "trivial.wasm", &guest_component("trivial"));
+        write_file(directory.path(), "password", format!("{PASSWORD}\n").as_bytes());
+        write_file(directory.path(), "htpasswd", HTPASSWD.as_bytes());
         Workspace(directory)
     }
 
@@ -47,7 +47,7 @@ impl Workspace {
             let mut config = json!({"version": "0.1", "storage": storage, "http": {"addr": address.to_string()}});
             configure(&mut config, address);
             let mut command = installed_command("docker-registry");
-            command.arg("serve").arg(write(directory, "config.yml", config.to_string().as_bytes()));
+            command.arg("serve").arg(write_file(directory, "config.yml", config.to_string().as_bytes()));
             command
         })
     }
@@ -143,7 +143,7 @@ fn a_signed_release_travels_through_a_registry_in_the_wasm_layout() {
     let settings = format!("plugin_trust = [{public_key:?}] plugin_compile = false plugin \"trivial\" {{}}");
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-hcl", &settings]);
     agent.wait_for_leadership();
-    let (is_pushed, output) = agent.command(&["plugin", "push", &work.path("pulled.wasm").display().to_string()]);
+    let (is_pushed, output) = agent.run_cli(&["plugin", "push", &work.path("pulled.wasm").display().to_string()]);
     assert!(is_pushed, "{output}");
     agent.wait_for_line("activated a plugin version");
 

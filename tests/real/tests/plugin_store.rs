@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
-use real::guests::{guest_component, pad_component, sha256_of_file, with_different_digest, write};
+use real::guests::{guest_component, pad_component, sha256_of_file, with_different_digest, write_file};
 use real::http::{get, request};
 use real::pool::poll_until;
 use serde_json::Value;
@@ -78,7 +78,7 @@ fn download(address: Ipv4Addr, digest: &str) -> Vec<u8> {
 fn a_push_through_a_client_survives_leader_loss_and_is_replicated() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (mut servers, client) = start_cluster(folder.path());
-    let file = write(folder.path(), "large.wasm", &large_plugin());
+    let file = write_file(folder.path(), "large.wasm", &large_plugin());
     // The leader may change after the first election.
     let place = poll_until(AGENT_TIMEOUT, "leader", || {
         let leader = get(client.address, "/v1/status/leader");
@@ -101,7 +101,7 @@ fn a_push_through_a_client_survives_leader_loss_and_is_replicated() {
         assert!(download(server.address, &digest) == large_plugin(), "every server has every byte");
     }
     assert!(download(client.address, &digest) == large_plugin(), "also through a client");
-    let small_file = write(folder.path(), "small.wasm", &small_plugin());
+    let small_file = write_file(folder.path(), "small.wasm", &small_plugin());
     run_successfully(plugin_command(client.address, &["push", &small_file, "-name=large"]));
     let rolled_back = request(servers[0].address, "PUT", "/v1/kv/lictor/plugins/large", digest.as_bytes());
     assert_eq!(rolled_back.text().trim_end(), "true");
@@ -116,10 +116,10 @@ fn plugins_survive_a_restart_and_an_interrupted_push_resumes() {
     let start = || Agent::start_member(folder.path(), "one", address, &[], &["-server", "-bootstrap"]);
     let mut server = start();
     server.wait_for_leadership();
-    let small_file = write(folder.path(), "small.wasm", &small_plugin());
+    let small_file = write_file(folder.path(), "small.wasm", &small_plugin());
     let pushed = run_successfully(plugin_command(address, &["push", &small_file, "-name=small", "-version=1.2.3"])).0;
     let small_digest = pushed.trim_end().rsplit(' ').next().expect("a digest").to_owned();
-    let file = write(folder.path(), "large.wasm", &large_plugin());
+    let file = write_file(folder.path(), "large.wasm", &large_plugin());
     let digest = sha256_of_file(&file);
     for (at, piece) in large_plugin().chunks(CHUNK_BYTES).take(5).enumerate() {
         let path = format!("/v1/plugin/chunk/{digest}?offset={}&size={}", at * CHUNK_BYTES, 3 << 20);

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use real::address::unique_address;
 use real::agent::{Agent, Binary, write_config_file};
 use real::guests::{
-    guest_component, only_plugin_status, sha256_of_file, wait_for_status, with_different_digest, write,
+    guest_component, only_plugin_status, sha256_of_file, wait_for_status, with_different_digest, write_file,
 };
 use real::http::{get, get_until, request};
 use rustix::process::Signal;
@@ -85,7 +85,7 @@ fn the_last_of_many_rapid_changes_is_activated() {
     let trivial = guest_component("trivial");
     let (mut agent, file) = agent_with_file(folder.path(), &trivial, "");
     wait_for_status(agent.address, "web", "passing");
-    let last = write(folder.path(), "last.wasm", &with_different_digest(&trivial, 60));
+    let last = write_file(folder.path(), "last.wasm", &with_different_digest(&trivial, 60));
 
     // Replace the file rapidly, so that trial runs of earlier versions overlap with the reading of later versions.
     for version in 1..=60 {
@@ -180,24 +180,24 @@ fn a_client_tracks_the_published_version_and_rolls_back_on_a_kv_write() {
         Agent::start_member(folder.path(), "c1", unique_address(), &addresses, &[&format!("-config-file={config}")]);
     let trivial = guest_component("trivial");
     let push = |agent: &Agent, file: &str| {
-        let (ok, said) = agent.command(&["plugin", "push", "-name=published", file]);
+        let (ok, said) = agent.run_cli(&["plugin", "push", "-name=published", file]);
         assert!(ok, "{said}");
     };
     client.wait_for_line("Adding server");
-    push(&client, &write(folder.path(), "one.wasm", &trivial));
+    push(&client, &write_file(folder.path(), "one.wasm", &trivial));
     wait_for_status(client.address, "web", "passing");
     let first = only_plugin_status(client.address)["Serving"]["Digest"].as_str().expect("it serves").to_owned();
 
-    push(&servers[1], &write(folder.path(), "two.wasm", &with_different_digest(&trivial, 2)));
+    push(&servers[1], &write_file(folder.path(), "two.wasm", &with_different_digest(&trivial, 2)));
     client.wait_for_line("activated a plugin version");
     client.wait_for_line("activated a plugin version");
     assert_ne!(only_plugin_status(client.address)["Serving"]["Digest"], first.as_str());
 
-    push(&client, &write(folder.path(), "worse.wasm", &guest_component("hostile")));
+    push(&client, &write_file(folder.path(), "worse.wasm", &guest_component("hostile")));
     client.wait_for_line("refused a new version of a plugin");
     assert_eq!(get(client.address, "/v1/health/checks/web")[0]["Status"], "passing");
 
-    let (ok, said) = client.command(&["kv", "put", "lictor/plugins/published", &first]);
+    let (ok, said) = client.run_cli(&["kv", "put", "lictor/plugins/published", &first]);
     assert!(ok, "{said}");
     client.wait_for_line("activated a plugin version");
     assert_eq!(only_plugin_status(client.address)["Serving"]["Digest"], first.as_str());

@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use real::plugins::{PluginAgent, built_component_path, expect};
+use real::plugins::{PluginAgent, assert_plugin_results, built_component_path};
 use real::servers::{self, free_address};
 use serde_json::{Value, json};
 
@@ -34,7 +34,7 @@ fn assert_all_checks_critical(address: SocketAddr, part: &'static str) {
     let plugins: Vec<_> =
         connecting.iter().zip(&files).map(|((name, _), file)| (*name, file.as_path(), allow.as_str())).collect();
     let cases = connecting.map(|(name, more)| (name, (config_for(address, more), "critical", part)));
-    PluginAgent::start(&plugins).expect(&cases);
+    PluginAgent::start(&plugins).assert_check_results(&cases);
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn the_redis_check_pings_and_evaluates_an_info_field() {
         (ask(json!({"password": "wrong"})), "critical", "could not log in"),
         (ask(json!({})), "critical", "NOAUTH"),
     ];
-    expect("redis", &network_grant(server.address), &cases);
+    assert_plugin_results("redis", &network_grant(server.address), &cases);
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn the_mqtt_check_round_trips_a_message() {
         ),
         (ask(json!({"username": "edge", "password": "wrong"})), "critical", "not authorized"),
     ];
-    expect("mqtt", &network_grant(broker.address), &cases);
+    assert_plugin_results("mqtt", &network_grant(broker.address), &cases);
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn the_modbus_check_decodes_several_register_types() {
         (ask(json!({"register": 9, "table": "input", "scale": 0.5})), "passing", "is 3.5"),
         (ask(json!({"register": 9})), "critical", "no such register"),
     ];
-    expect("modbus", &network_grant(device), &cases);
+    assert_plugin_results("modbus", &network_grant(device), &cases);
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn the_tls_expiry_check_works_with_tls_1_2_and_1_3() {
     let cases = servers.each_ref().map(|(server, status)| {
         (config_for(server.address, json!({"server_name": "localhost"})), *status, "more days")
     });
-    expect("tls-expiry", "network = [\"127.0.0.0/8:*\"]", &cases);
+    assert_plugin_results("tls-expiry", "network = [\"127.0.0.0/8:*\"]", &cases);
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn the_http_json_check_evaluates_status_and_json_fields() {
         (json!({"url": url, "status": 204}), "critical", "answered 200, not 204"),
         (json!({"url": format!("http://{server}/other")}), "critical", "grant"),
     ];
-    expect("http-json", &format!("urls = [\"{url}\"]"), &cases);
+    assert_plugin_results("http-json", &format!("urls = [\"{url}\"]"), &cases);
 }
 
 #[test]

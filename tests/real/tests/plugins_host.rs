@@ -42,7 +42,7 @@ fn temperatures_are_read_from_thermal_zones_and_hwmon() {
         "cpu-thermal is 48.5 °C\nnvme/Composite is 40.0 °C\nlm75/temp1 is -5.5 °C\nnvme/Composite#2 is 41.0 °C";
     assert_eq!(agent.wait_for("temperatures", "passing", "cpu"), expected);
     assert_eq!(agent.gauge("temperatures", "temperature_celsius", &[("sensor", "lm75/temp1")]), Some(-5.5));
-    agent.expect(&[
+    agent.assert_check_results(&[
         (json!({"temperatures": [{"sensor": "lm75/*", "critical_below": 0}]}), "critical", "-5.5 °C, below 0 °C"),
         (json!({"temperatures": [{"sensor": "wifi"}]}), "critical", "wifi: could not read"),
         (
@@ -58,7 +58,7 @@ fn temperatures_are_read_from_thermal_zones_and_hwmon() {
 
 #[test]
 fn disks_memory_and_load_are_compared_with_thresholds() {
-    let disk = SmallDisk::of(4);
+    let disk = SmallDisk::mount_with_mib(4);
     let path = disk.path().to_str().unwrap();
     expect_success(Command::new("mount").args(["-o", "remount,nr_inodes=20", path]).output().unwrap());
     let agent = CheckAgent::start(
@@ -73,7 +73,7 @@ fn disks_memory_and_load_are_compared_with_thresholds() {
     assert!(agent.gauge("host", "memory_used_percent", &[]).is_some_and(|used| used > 0.0 && used < 100.0));
     assert!(agent.gauge("host", "load_per_cpu", &[]).is_some());
 
-    agent.expect(&[
+    agent.assert_check_results(&[
         (json!({"memory": {"used_percent": {"warning_above": 0}}}), "warning", "% used, above 0%"),
         (json!({"memory": {"used_percent": {"critical_above": 100}}}), "passing", "memory ("),
         (json!({"load": {"minutes": 1, "per_cpu": {"critical_above": -1}}}), "critical", "1-minute load average"),

@@ -18,7 +18,7 @@ fn registers_of_several_units_are_read_over_a_serial_port() {
     assert_eq!(agent.gauge("service:meter", "value", &[]), Some(230.5));
 
     let serial = json!({"port": port});
-    agent.expect(&[
+    agent.assert_check_results(&[
         (json!({"serial": serial, "register": 0}), "passing", "register 0 is 258"),
         (json!({"serial": serial, "register": 0, "unit": 2}), "passing", "register 0 is 3338"),
         (json!({"serial": serial, "register": 1, "type": "i16", "critical_below": 0}), "critical", "is -2, below 0"),

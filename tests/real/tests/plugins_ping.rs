@@ -18,8 +18,8 @@ fn start(network: &Network) -> CheckAgent {
 
 #[test]
 fn addresses_and_host_names_are_pinged() {
-    let network = Network::of(2);
-    start(&network).expect(&[
+    let network = Network::with_hosts(2);
+    start(&network).assert_check_results(&[
         (json!({"host": "127.0.0.1"}), "passing", "127.0.0.1: 3 of 3 replies, 0% packet loss"),
         (json!({"host": "::1", "count": 1}), "passing", "::1: 1 of 1 replies"),
         (json!({"host": "localhost", "count": 5, "interval_seconds": 0}), "passing", "): 5 of 5 replies"),
@@ -33,7 +33,7 @@ fn addresses_and_host_names_are_pinged() {
 
 #[test]
 fn packet_loss_is_measured_and_a_silent_host_is_critical() {
-    let network = Network::of(2);
+    let network = Network::with_hosts(2);
     let agent = start(&network);
     agent.wait_for("gateway", "passing", "5 of 5 replies");
     assert!(agent.gauge("gateway", "rtt_seconds", &[]).is_some_and(|rtt| rtt > 0.0 && rtt < 1.0));
@@ -59,7 +59,7 @@ fn packet_loss_is_measured_and_a_silent_host_is_critical() {
 
 #[test]
 fn a_hundred_silent_hosts_fit_into_the_default_memory_budget() {
-    let network = Network::of(2);
+    let network = Network::with_hosts(2);
     let agent = start(&network);
     network.cut_off(&[1]);
     let ids: Vec<String> = (0..100).map(|number| format!("silent-{number}")).collect();

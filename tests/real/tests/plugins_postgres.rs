@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use real::agent::AGENT_TIMEOUT;
-use real::plugins::expect;
+use real::plugins::assert_plugin_results;
 use real::pool::poll_until;
 use real::servers::Server;
 use real::tools::{expect_success, installed_command};
@@ -36,7 +36,7 @@ fn assert_authenticates_with(method: &str) {
     if method != "trust" {
         cases.push((ask("wrong", None), "critical", "password authentication failed"));
     }
-    expect("postgres", &format!("network = [\"{}\"]", server.address), &cases);
+    assert_plugin_results("postgres", &format!("network = [\"{}\"]", server.address), &cases);
 }
 
 #[test]

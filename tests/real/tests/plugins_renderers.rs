@@ -5,7 +5,7 @@ use std::process::Command;
 
 use real::http::get_until;
 use real::plugins::PluginAgent;
-use real::servers::nginx_paths;
+use real::servers::nginx_path_directives;
 use real::tools::installed_command;
 use serde_json::{Value, json};
 
@@ -42,7 +42,7 @@ fn nginx_accepts_the_rendered_upstreams() {
     let folder = tempfile::tempdir().expect("a folder");
     let (file, main) = (folder.path().join("upstreams.conf"), folder.path().join("nginx.conf"));
     fs::write(&file, &text).expect("a file");
-    let (pid, paths) = (folder.path().join("pid"), nginx_paths(folder.path()));
+    let (pid, paths) = (folder.path().join("pid"), nginx_path_directives(folder.path()));
     let config = format!("pid {};\nevents {{}}\nhttp {{ {paths} include {}; }}\n", pid.display(), file.display());
     fs::write(&main, config).expect("a file");
     assert_config_is_accepted(installed_command("nginx").args(["-t", "-q", "-e", "stderr", "-c"]).arg(&main), &text);

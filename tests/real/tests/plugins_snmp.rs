@@ -103,7 +103,7 @@ fn versions_1_and_2c_check_values_and_rates() {
     let test = |number| format!("{EXPERIMENTAL_OID}.{number}.0");
     let some_missing = json!([{"oid": test(9), "name": "a"}, {"oid": SYS_LOCATION_OID, "name": "b"}]);
     let only_a_is_missing = "a does not exist on the device, or is not readable\nb is \"Pump room 4\"";
-    agent.expect(&[
+    agent.assert_check_results(&[
         (with(json!({"version": "1"})), "passing", "is \"Pump room 4\""),
         (with(json!({"version": "1", "oids": some_missing})), "critical", only_a_is_missing),
         (with(json!({"oids": some_missing})), "critical", only_a_is_missing),
@@ -148,9 +148,9 @@ fn version_3_authenticates_and_encrypts() {
     };
     let case =
         |(auth, _, privacy, _)| -> Case { (encrypted(&format!("{auth}-{privacy}"), auth, privacy), "passing", "Pump") };
-    agent.expect(&PROTOCOLS.map(case));
+    agent.assert_check_results(&PROTOCOLS.map(case));
     let monitor = |more| merge_config(encrypted("monitor", "sha256", "aes"), more);
-    agent.expect(&[
+    agent.assert_check_results(&[
         (open.clone(), "passing", "Pump room 4"),
         (signed.clone(), "passing", "Pump room 4"),
         (monitor(json!({"username": "stranger"})), "critical", "unknown username"),

@@ -33,7 +33,7 @@ fn unit_states_and_failed_units_are_reported() {
         config["socket"] = bus.as_str().into();
         config
     };
-    agent.expect(&[
+    agent.assert_check_results(&[
         (config(json!({})), "critical", "1 failed unit (fwupd-refresh.service), above 0"),
         (config(json!({"failed_units": {"critical_above": 1}})), "passing", "1 failed unit"),
         (config(json!({"ignore": ["fwupd-refresh"]})), "passing", "no failed units"),

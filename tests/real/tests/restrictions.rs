@@ -7,7 +7,7 @@ use real::pool::poll_until;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-const ROOT: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
+const ROOT_TOKEN: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
 const INTENTION_CHECK_PATH: &str = "/v1/connect/intentions/check?source=web&destination=db";
 const NO_BODY: &Value = &Value::Null;
 
@@ -17,7 +17,7 @@ fn the_default_intention_policy_overrides_the_acl_default() {
     assert_eq!(get(denying.address, INTENTION_CHECK_PATH)["Allowed"], false);
     let allowing = start_secured_server(r#"default_intention_policy = "allow""#);
     assert_eq!(
-        expect_json_body(&send(&allowing, &token_header(ROOT), "GET", INTENTION_CHECK_PATH, NO_BODY))["Allowed"],
+        expect_json_body(&send(&allowing, &token_header(ROOT_TOKEN), "GET", INTENTION_CHECK_PATH, NO_BODY))["Allowed"],
         true
     );
 }
@@ -64,7 +64,7 @@ fn mesh_and_peering_rules_override_the_operator_rule() {
 fn a_token_learns_nothing_about_a_service_that_it_cannot_read() {
     let agent = start_secured_server("");
     let exact = |source: &str| format!("/v1/connect/intentions/exact?source={source}&destination=db");
-    expect_json_body(&send(&agent, &token_header(ROOT), "PUT", &exact("api"), &json!({"Action": "deny"})));
+    expect_json_body(&send(&agent, &token_header(ROOT_TOKEN), "PUT", &exact("api"), &json!({"Action": "deny"})));
     let web = new_token_header(&agent, "web", r#"operator = "read" service "web" { policy = "write" }"#);
 
     for path in [exact("api"), exact("absent"), "/v1/internal/config/records".to_owned()] {
@@ -134,7 +134,7 @@ fn a_web_ui_session_cookie_cannot_be_used_to_read_secrets() {
     let server = start_secured_server("");
     let (client, _data) = start_client(&server, r#"acl { enabled = true default_policy = "deny" }"#);
     for agent in [&server, &client] {
-        let login = send(agent, "", "POST", "/v1/internal/ui/login", &json!({"Token": ROOT}));
+        let login = send(agent, "", "POST", "/v1/internal/ui/login", &json!({"Token": ROOT_TOKEN}));
         let cookie = login.header("set-cookie").and_then(|cookie| cookie.split(';').next()).expect("a cookie");
         let session = format!("Cookie: {cookie}\r\nX-Lictor-UI: signed-in\r\n");
         let own = expect_json_body(&send(agent, &session, "GET", "/v1/acl/token/self", NO_BODY));
@@ -142,7 +142,7 @@ fn a_web_ui_session_cookie_cannot_be_used_to_read_secrets() {
 
         for path in ["/v1/acl/token/self", by_accessor, "/v1/acl/tokens", "/v1/agent/self"] {
             assert!(
-                !expect_json_body(&send(agent, &session, "GET", path, NO_BODY)).to_string().contains(ROOT),
+                !expect_json_body(&send(agent, &session, "GET", path, NO_BODY)).to_string().contains(ROOT_TOKEN),
                 "{path}"
             );
         }
@@ -166,7 +166,7 @@ fn a_web_ui_session_cookie_cannot_be_used_to_read_secrets() {
         let page =
             format!("{session}X-Lictor-UI-Key: {}\r\n", expect_json_body(&login)["PageKey"].as_str().expect("a key"));
         assert!(expect_json_body(&send(agent, &page, "PUT", "/v1/acl/token", &json!({})))["SecretID"].is_string());
-        assert!(!expect_json_body(&send(agent, &page, "PUT", by_accessor, &own)).to_string().contains(ROOT));
+        assert!(!expect_json_body(&send(agent, &page, "PUT", by_accessor, &own)).to_string().contains(ROOT_TOKEN));
     }
 }
 
@@ -175,15 +175,21 @@ fn secrets_in_urls_reach_neither_the_log_nor_the_metrics() {
     let mut agent = start_secured_server("");
     for (method, path) in [("GET", "acl/info/"), ("PUT", "acl/clone/"), ("PUT", "acl/destroy/"), ("PUT", "acl/token/")]
     {
-        send(&agent, &token_header(ROOT), method, &format!("/v1/{path}{ROOT}"), &json!({}));
+        send(&agent, &token_header(ROOT_TOKEN), method, &format!("/v1/{path}{ROOT_TOKEN}"), &json!({}));
     }
     for query in ["", "?wan=1"] {
-        send(&agent, &token_header(ROOT), "PUT", &format!("/v1/agent/join/lictor-invitation:{ROOT}{query}"), NO_BODY);
+        send(
+            &agent,
+            &token_header(ROOT_TOKEN),
+            "PUT",
+            &format!("/v1/agent/join/lictor-invitation:{ROOT_TOKEN}{query}"),
+            NO_BODY,
+        );
     }
-    let metrics = send(&agent, &token_header(ROOT), "GET", "/v1/agent/metrics?format=prometheus", NO_BODY).text();
+    let metrics = send(&agent, &token_header(ROOT_TOKEN), "GET", "/v1/agent/metrics?format=prometheus", NO_BODY).text();
     agent.wait_for_line("/v1/agent/metrics");
-    assert!(!metrics.contains(ROOT));
-    assert_eq!(agent.output_lines().iter().find(|line| line.contains(ROOT)), None);
+    assert!(!metrics.contains(ROOT_TOKEN));
+    assert_eq!(agent.output_lines().iter().find(|line| line.contains(ROOT_TOKEN)), None);
 }
 
 fn start_server(hcl: &str) -> Agent {
@@ -194,9 +200,9 @@ fn start_server(hcl: &str) -> Agent {
 
 fn start_secured_server(hcl: &str) -> Agent {
     let agent = start_server(&format!(
-        r#"acl {{ enabled = true default_policy = "deny" tokens {{ master = "{ROOT}" }} }} {hcl}"#
+        r#"acl {{ enabled = true default_policy = "deny" tokens {{ master = "{ROOT_TOKEN}" }} }} {hcl}"#
     ));
-    let has_token = || send(&agent, &token_header(ROOT), "GET", "/v1/acl/token/self", NO_BODY).status == 200;
+    let has_token = || send(&agent, &token_header(ROOT_TOKEN), "GET", "/v1/acl/token/self", NO_BODY).status == 200;
     poll_until(AGENT_TIMEOUT, "the management token", || has_token().then_some(()));
     agent
 }
@@ -218,14 +224,14 @@ fn token_header(secret: &str) -> String {
 fn new_token_header(agent: &Agent, name: &str, rules: &str) -> String {
     expect_json_body(&send(
         agent,
-        &token_header(ROOT),
+        &token_header(ROOT_TOKEN),
         "PUT",
         "/v1/acl/policy",
         &json!({"Name": name, "Rules": rules}),
     ));
     let created = expect_json_body(&send(
         agent,
-        &token_header(ROOT),
+        &token_header(ROOT_TOKEN),
         "PUT",
         "/v1/acl/token",
         &json!({"Policies": [{"Name": name}]}),

@@ -34,7 +34,7 @@ impl Fleet {
         let root = tempfile::tempdir().expect("a temporary directory");
         let mut hub = start_server(root.path(), "hub", unique_address(), &[]);
         hub.wait_for_leadership();
-        let (_, invitation) = hub.command(&["invite", "-site", &format!("-uses={sites}")]);
+        let (_, invitation) = hub.run_cli(&["invite", "-site", &format!("-uses={sites}")]);
         Fleet { root, hub, invitation: invitation.lines().next().expect("an invitation").to_owned() }
     }
 
@@ -118,7 +118,7 @@ fn a_bad_revision_reaches_only_the_sites_of_the_first_stage() {
     let fleet = Fleet::start(count);
     let mut sites: Vec<Agent> = (0..count).map(|number| fleet.start_site(number, unique_address())).collect();
     fleet.wait_until_sites_run_revision(count, 0);
-    assert!(fleet.hub.command(&["site", "label", "shop-0", "ring=0"]).0);
+    assert!(fleet.hub.run_cli(&["site", "label", "shop-0", "ring=0"]).0);
     let online = count - count.div_ceil(10);
     let stopped: Vec<Ipv4Addr> = sites.drain(online..).map(|site| site.address).collect();
     fleet.wait_for_matching_sites(stopped.len(), "offline sites", |site| site["Status"] == "offline");
@@ -161,7 +161,7 @@ fn an_operator_pauses_resumes_and_undoes_a_rollout() {
     fs::create_dir(&directory).unwrap();
     fs::write(directory.join("fleet.hcl"), r#"assignment "all" { keys "config/" { values = { a = "1" } } }"#).unwrap();
     let expect = |words: &[&str], succeeds: bool, text: &str| {
-        let (succeeded, output) = fleet.hub.command(words);
+        let (succeeded, output) = fleet.hub.run_cli(words);
         assert!(succeeded == succeeds && output.contains(text), "{words:?}: {output}");
     };
     expect(&["rollout", "status"], true, "No revision has been rolled out");

@@ -95,8 +95,8 @@ fn examples_in_rust_python_and_javascript_run_on_one_agent() {
         PluginAgent::start(&[("rust", &rust, network), ("python", &python, ""), ("javascript", &javascript, "")]);
     let value = |value: u32| json!({"value": value});
     let address = |address: std::net::SocketAddr| json!({"address": address.to_string()});
-    type Turn<'a> = (&'a str, Value, &'a str);
-    let turns: [(&str, [Turn; 3]); 2] = [
+    type PluginCheckCase<'a> = (&'a str, Value, &'a str);
+    let turns: [(&str, [PluginCheckCase; 3]); 2] = [
         (
             "passing",
             [("rust", address(server), "connected to"), ("python", value(1), "is 1"), ("javascript", value(1), "is 1")],

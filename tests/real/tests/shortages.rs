@@ -59,7 +59,7 @@ mod disk {
         assert_eq!(get(agent.address, SHORTAGES_PATH)[0]["Resource"], "disk");
         let metrics = request(agent.address, "GET", "/v1/agent/metrics?format=prometheus", b"").text();
         assert!(metrics.contains("agent_shortage{resource=\"disk\"} 1"), "{metrics}");
-        assert!(agent.command(&["doctor"]).1.contains("Resource shortage (disk)"));
+        assert!(agent.run_cli(&["doctor"]).1.contains("Resource shortage (disk)"));
     }
 
     fn assert_writes_resume(agent: &Agent) {
@@ -69,7 +69,7 @@ mod disk {
 
     #[test]
     fn a_server_serves_reads_while_another_program_fills_its_disk() {
-        let (disk, address) = (SmallDisk::of(32), unique_address());
+        let (disk, address) = (SmallDisk::mount_with_mib(32), unique_address());
         let mut agent = start(&disk, address, &[]);
         assert_eq!(put(&agent, "price", 5).status, 200);
         assert_eq!(put(&agent, "large", 400_000).status, 200);
@@ -93,7 +93,7 @@ mod disk {
 
     #[test]
     fn a_server_starts_on_a_read_only_disk_with_every_acknowledged_write() {
-        let (disk, address) = (SmallDisk::of(32), unique_address());
+        let (disk, address) = (SmallDisk::mount_with_mib(32), unique_address());
         let agent = start(&disk, address, &[]);
         assert_eq!(put(&agent, "price", 5).status, 200);
         agent.kill();
@@ -107,7 +107,7 @@ mod disk {
 
     #[test]
     fn a_server_with_a_4_mib_disk_compacts_its_log_and_accepts_deletions() {
-        let disk = SmallDisk::of(4);
+        let disk = SmallDisk::mount_with_mib(4);
         let agent = start(&disk, unique_address(), &[]);
         let mut connection = Connection::open(agent.address).expect("the agent accepts connections");
         let mut write = |key: String, size| connection.request("PUT", &key, &vec![b'x'; size]).expect("a response");
@@ -128,7 +128,7 @@ mod disk {
 
     #[test]
     fn a_service_sync_rejected_for_a_full_disk_does_not_delay_check_results() {
-        let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), SmallDisk::of(32));
+        let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), SmallDisk::mount_with_mib(32));
         write_config_file(directory.path(), "door.hcl", r#"check { name = "door" ttl = "1h" status = "passing" }"#);
         let mut agent = start(&disk, unique_address(), &[&format!("-config-dir={}", directory.path().display())]);
         poll(agent.address, "/v1/health/state/passing", |checks| checks.to_string().contains("door"));
@@ -136,7 +136,7 @@ mod disk {
         // The server measures the free space after each write.
         assert!((0..3).any(|number| put(&agent, &number.to_string(), 10).status == 503));
         write_config_file(directory.path(), "new.hcl", r#"service { name = "new" }"#);
-        assert!(agent.command(&["reload"]).0);
+        assert!(agent.run_cli(&["reload"]).0);
         agent.wait_for_line("failed to sync changes");
 
         request(agent.address, "PUT", "/v1/agent/check/warn/door", b"");
@@ -148,7 +148,7 @@ mod disk {
 
     #[test]
     fn a_disk_without_free_inodes_rejects_writes_before_it_fills_up() {
-        let disk = SmallDisk::of(16);
+        let disk = SmallDisk::mount_with_mib(16);
         let agent = start(&disk, unique_address(), &[]);
         disk.remount("nr_inodes=100");
         let filler = disk.path().join("files");
@@ -164,7 +164,7 @@ mod disk {
 
     #[test]
     fn a_client_agent_reports_a_full_disk_and_saves_its_services_later() {
-        let (disk, address) = (SmallDisk::of(4), unique_address());
+        let (disk, address) = (SmallDisk::mount_with_mib(4), unique_address());
         let data = format!("-data-dir={}", disk.path().display());
         let start = |more: &[&str]| {
             let mut agent = Agent::start_at(address, Binary::Lictor, &[&[&data[..]], more].concat());
@@ -194,7 +194,7 @@ mod disk {
 
     #[test]
     fn templates_are_written_when_their_disk_has_space_again() {
-        let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), SmallDisk::of(4));
+        let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), SmallDisk::mount_with_mib(4));
         let path = |name: &str| disk.path().join(name);
         let config = format!(
             r#"template {{ contents = "a" destination = {:?} }}
@@ -218,7 +218,7 @@ mod disk {
 
     #[test]
     fn a_ttl_check_accepts_results_on_a_full_disk() {
-        let disk = SmallDisk::of(32);
+        let disk = SmallDisk::mount_with_mib(32);
         let agent = start(&disk, unique_address(), &[r#"-hcl=check { name = "door" ttl = "1h" status = "passing" }"#]);
         disk.fill();
 
@@ -229,7 +229,7 @@ mod disk {
 
     #[test]
     fn a_follower_that_cannot_write_forwards_requests_and_rejects_deleted_tokens() {
-        let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), SmallDisk::of(32));
+        let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), SmallDisk::mount_with_mib(32));
         let acl = r#"-hcl=acl { enabled = true default_policy = "deny" tokens { initial_management = "root" agent = "root" default = "root" } }"#;
         let rendered = directory.path().join("rendered");
         let template = format!(r#"-hcl=template {{ contents = "{{{{ key \"a\" }}}}" destination = {rendered:?} }}"#);
@@ -290,10 +290,10 @@ mod disk {
 
     #[test]
     fn the_hub_learns_that_the_disk_of_a_site_is_full() {
-        let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), SmallDisk::of(32));
+        let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), SmallDisk::mount_with_mib(32));
         let mut hub = Agent::start_member(directory.path(), "hub", unique_address(), &[], &["-server", "-bootstrap"]);
         hub.wait_for_leadership();
-        let (_, invitation) = hub.command(&["invite", "-site"]);
+        let (_, invitation) = hub.run_cli(&["invite", "-site"]);
         let join = ["-datacenter=shop", "-retry-join-wan", invitation.lines().next().expect("an invitation")];
         let site = start(&disk, unique_address(), &join);
         let report = |has: &dyn Fn(&Value) -> bool| {
@@ -317,7 +317,7 @@ mod host {
 
     #[test]
     fn a_lack_of_threads_neither_ends_the_agent_nor_fails_its_checks() {
-        let disk = SmallDisk::of(32);
+        let disk = SmallDisk::mount_with_mib(32);
         // The thread limit does not apply to root, so run as another user. That user may need a capability to reach the
         // build directory.
         let as_user = |program: &str| {

@@ -9,13 +9,13 @@ use real::http::{Connection, Response, request};
 use real::pool::poll_until;
 use serde_json::{Value, json};
 
-const ROOT: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
+const ROOT_TOKEN: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
 
 /// The timeout for each wait. It allows for the delays between a few paced reports.
 const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(120);
 
 fn default_deny_acl_flag() -> String {
-    format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{ROOT}" }} }}"#)
+    format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{ROOT_TOKEN}" }} }}"#)
 }
 
 fn start_server(directory: &Path, name: &str, more: &[&str]) -> Agent {
@@ -33,7 +33,7 @@ fn start_site(directory: &Path, hub: &Agent, name: &str, more: &[&str]) -> Agent
 }
 
 fn run(agent: &Agent, words: &[&str]) -> String {
-    let (succeeded, output) = agent.command(&[words, &["-token", ROOT]].concat());
+    let (succeeded, output) = agent.run_cli(&[words, &["-token", ROOT_TOKEN]].concat());
     assert!(succeeded, "{words:?}: {output}");
     output
 }
@@ -54,7 +54,7 @@ fn set_check_status(agent: &Agent, service: &str, status: &str, output: &str) {
     let check = json!({"CheckID": service, "Name": service, "ServiceID": service, "Status": status, "Output": output});
     let body = json!({"Node": "counter", "Address": "192.0.2.1", "Service": {"Service": service}, "Check": check});
     assert_eq!(
-        request(agent.address, "PUT", &format!("/v1/catalog/register?token={ROOT}"), body.to_string().as_bytes())
+        request(agent.address, "PUT", &format!("/v1/catalog/register?token={ROOT_TOKEN}"), body.to_string().as_bytes())
             .status,
         200
     );
@@ -62,7 +62,7 @@ fn set_check_status(agent: &Agent, service: &str, status: &str, output: &str) {
 
 fn wait_for_report(hub: &Agent, site: &str, condition: impl Fn(&Value) -> bool) -> Value {
     poll_until(TIMEOUT, "expected report", || {
-        Some(json_of(&get(hub, &format!("/v1/site/{site}?token={ROOT}")))["Report"].take()).filter(&condition)
+        Some(json_of(&get(hub, &format!("/v1/site/{site}?token={ROOT_TOKEN}")))["Report"].take()).filter(&condition)
     })
 }
 
@@ -183,10 +183,10 @@ fn the_hub_proxies_only_authorized_reads_of_a_sites_agent_api() {
         ("shop/agent/metrics", operator, 403),
         ("shop/agent/monitor", "", 403),
         ("shop/agent/metrics", "unknown", 403),
-        ("shop/agent/plugins", ROOT, 403),
-        ("shop/agent/self", ROOT, 404),
-        ("strict/agent/metrics", ROOT, 403),
-        ("nowhere/agent/metrics", ROOT, 404),
+        ("shop/agent/plugins", ROOT_TOKEN, 403),
+        ("shop/agent/self", ROOT_TOKEN, 404),
+        ("strict/agent/metrics", ROOT_TOKEN, 403),
+        ("nowhere/agent/metrics", ROOT_TOKEN, 404),
     ] {
         assert_eq!(get(&hub, &format!("/v1/site/{path}?token={token}")).status, status, "{path} {token}");
     }

@@ -27,7 +27,7 @@ fn start_datacenter(datacenter: &str, more: &[&str]) -> Agent {
 
 /// Creates a WAN invitation.
 fn invite(agent: &Agent) -> String {
-    let (succeeded, line) = agent.command(&["invite", "-wan"]);
+    let (succeeded, line) = agent.run_cli(&["invite", "-wan"]);
     assert!(succeeded, "{line}");
     line.lines().next().expect("it prints the invitation").to_owned()
 }
@@ -67,7 +67,7 @@ fn a_hub_and_its_spokes_query_each_other_by_datacenter_name() {
     for (from, agent) in all {
         for (to, _) in all {
             let asked = format!("{from} asks {to}");
-            let said = agent.command(&["kv", "get", &format!("-datacenter={to}"), "where"]);
+            let said = agent.run_cli(&["kv", "get", &format!("-datacenter={to}"), "where"]);
             assert_eq!(said, (true, format!("{to}\n")), "{asked}");
             assert_eq!(dig(agent, &format!("in-{to}.service.{to}.consul")), "10.0.0.7\n", "{asked}");
         }
@@ -76,11 +76,11 @@ fn a_hub_and_its_spokes_query_each_other_by_datacenter_name() {
         let invitation = request(agent.address, "PUT", "/v1/operator/invitation?dc=hub", b"{}");
         assert_eq!(invitation.status == 200, from == "hub", "nobody invites into another datacenter");
     }
-    let (succeeded, said) = spokes[0].command(&["rtt", "-wan", "n-west.west"]);
+    let (succeeded, said) = spokes[0].run_cli(&["rtt", "-wan", "n-west.west"]);
     assert!(succeeded && said.contains("n-west.west <-> n-east.east rtt:"), "{said}");
     let usage = real::http::get(hub.address, "/v1/operator/usage?global");
     assert!(all.iter().all(|(name, _)| usage["Usage"][name]["Services"].as_u64() >= Some(1)), "{usage}");
-    let (_, members) = spokes[0].command(&["members", "-wan"]);
+    let (_, members) = spokes[0].run_cli(&["members", "-wan"]);
     assert!(["n-hub.hub", "n-east.east", "n-west.west"].iter().all(|name| members.contains(name)), "{members}");
 }
 
@@ -264,11 +264,11 @@ fn a_spoke_reconnects_quickly_after_the_hub_restarts() {
 fn join_wan_reports_whether_it_connected() {
     let (one, other) = (start_datacenter("one", &[]), start_datacenter("other", &[]));
     let nobody = format!("{}:9", unique_address());
-    let (succeeded, said) = one.command(&["join", "-wan", &nobody]);
+    let (succeeded, said) = one.run_cli(&["join", "-wan", &nobody]);
     assert!(!succeeded && said.contains("Failed to join any nodes"), "{said}");
     let line = invite(&other);
     assert_eq!(
-        one.command(&["join", "-wan", &line]),
+        one.run_cli(&["join", "-wan", &line]),
         (true, "Successfully joined cluster by contacting 1 nodes.\n".to_owned())
     );
     assert_eq!(request(one.address, "GET", "/v1/kv/where?dc=other&raw", b"").text(), "other");
@@ -290,7 +290,7 @@ fn an_event_fires_only_in_the_target_datacenter() {
     let hub = start_datacenter("hub", &[]);
     let spoke = start_datacenter("spoke", &["-retry-join-wan", &invite(&hub)]);
     wait_for_datacenters(&hub, &["hub", "spoke"]);
-    let (succeeded, said) = hub.command(&["event", "-name=deploy", "-datacenter=spoke", "now"]);
+    let (succeeded, said) = hub.run_cli(&["event", "-name=deploy", "-datacenter=spoke", "now"]);
     assert!(succeeded, "{said}");
     let heard = |agent: &Agent| request(agent.address, "GET", "/v1/event/list?name=deploy", b"").text();
     poll_until(AGENT_TIMEOUT, "event", || heard(&spoke).contains("\"Name\": \"deploy\"").then_some(()));
@@ -380,7 +380,7 @@ fn tokens_of_the_primary_datacenter_are_valid_in_secondaries() {
     let reader = format!(r#"{{"SecretID": "{READER_TOKEN}", "Policies": [{{"Name": "read"}}]}}"#);
     let (_, reader) = ask(&hub, "PUT", "acl/token", MANAGEMENT_TOKEN, &reader);
     let reader: Value = serde_json::from_str(&reader).expect("the new token");
-    let (succeeded, line) = hub.command(&["invite", "-wan", &format!("-token={MANAGEMENT_TOKEN}")]);
+    let (succeeded, line) = hub.run_cli(&["invite", "-wan", &format!("-token={MANAGEMENT_TOKEN}")]);
     assert!(succeeded, "{line}");
     let line = line.lines().next().expect("it prints the invitation");
     let spoke = acl("spoke.hcl", r#"primary_datacenter = "hub""#, "replication");

@@ -55,7 +55,7 @@ fn the_first_server_of_a_cluster_with_the_built_in_ca_repairs_itself() {
     let mut first = start_first();
     first.wait_for_leadership();
     let [second, _third] = [1, 2].map(|id| {
-        let (_, invitation) = first.command(&["invite", "-server"]);
+        let (_, invitation) = first.run_cli(&["invite", "-server"]);
         let join = format!("-join={}", invitation.lines().next().unwrap());
         Agent::start_member(root, &id.to_string(), addresses[id], &[], &[&join, &settings])
     });

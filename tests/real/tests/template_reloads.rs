@@ -9,7 +9,7 @@ use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::Connection;
 use real::pool::poll_until;
-use real::servers::nginx_paths;
+use real::servers::nginx_path_directives;
 use real::tools::{expect_success, installed_command, installed_tool_path};
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -32,7 +32,7 @@ impl Nginx {
     /// Starts nginx once `sites.conf` exists.
     fn start(folder: &Path, renders: Child) -> Nginx {
         let main = folder.join("nginx.conf");
-        let (shown, paths) = (folder.display(), nginx_paths(folder));
+        let (shown, paths) = (folder.display(), nginx_path_directives(folder));
         let text = format!(
             "daemon off;\npid {shown}/pid;\nerror_log {shown}/error.log;\nevents {{}}\nhttp {{ {paths} include {shown}/sites.conf; }}\n"
         );

@@ -10,15 +10,15 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::authorization::api::{
-    Api, ROOT, default_deny_flag, dig, eventually, root_token_flag, start_default_deny_server,
+    Api, ROOT_TOKEN, default_deny_flag, dig, eventually, root_token_flag, start_default_deny_server,
 };
 
-const READ_ALL: &str = r#"node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
+const READ_ALL_RULES: &str = r#"node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
 
 /// Starts a server and a client agent with ACLs. Also returns their APIs with the management token.
 fn start_server_and_client(directory: &Path) -> ([Agent; 2], [Api; 2]) {
     let (server, root) = start_default_deny_server(Binary::Lictor, &[]);
-    let acl = default_deny_flag(&format!("tokens {{ agent = {ROOT:?} }}"));
+    let acl = default_deny_flag(&format!("tokens {{ agent = {ROOT_TOKEN:?} }}"));
     let flags = [&acl, r#"-hcl=performance { rpc_hold_timeout = "1s" }"#];
     let mut client = Agent::start_member(directory, "c1", unique_address(), &[root.address], &flags);
     client.wait_for_line("Synced node info");
@@ -26,7 +26,7 @@ fn start_server_and_client(directory: &Path) -> ([Agent; 2], [Api; 2]) {
     ([server, client], [root, local])
 }
 
-fn register(root: &Api, number: usize, status: &str) {
+fn register_web_instance(root: &Api, number: usize, status: &str) {
     let service = json!({"Service": "web", "Tags": [format!("v{}", number % 2)], "Connect": {"Native": true}});
     let check = json!({"Name": "alive", "ServiceID": "web", "Status": status});
     let body = json!({"Node": format!("n{number}"), "Address": format!("10.0.0.{number}"), "Service": service, "Check": check});
@@ -62,7 +62,7 @@ fn assert_same(actual: &Response, expected: &Response) {
     }
 }
 
-fn with_cache_control(api: &Api, path: &str, directives: &str) -> Response {
+fn get_with_cache_control(api: &Api, path: &str, directives: &str) -> Response {
     let mut connection = Connection::open(api.address).expect("the agent listens");
     let headers = format!("Host: agent\r\nX-Consul-Token: {}\r\nCache-Control: {directives}", api.secret);
     connection.send(format!("GET /v1/{path} HTTP/1.1\r\n{headers}\r\n\r\n").as_bytes()).expect("an open connection");
@@ -73,7 +73,7 @@ fn with_cache_control(api: &Api, path: &str, directives: &str) -> Response {
 fn watchers_on_a_client_agent_share_one_incremental_update_from_the_server() {
     let directory = tempfile::tempdir().unwrap();
     let (_agents, [root, local]) = start_server_and_client(directory.path());
-    (0..100).for_each(|number| register(&root, number, "passing"));
+    (0..100).for_each(|number| register_web_instance(&root, number, "passing"));
     let before = consul_index(&local.call("GET health/service/web?cached"));
     eventually("subscription", || read_metric(&local, LIVE_VIEWS_METRIC) == 1);
     let [received, forwarded, hits] =
@@ -82,7 +82,7 @@ fn watchers_on_a_client_agent_share_one_incremental_update_from_the_server() {
     let queries = queries.map(|query| format!("health/service/web?{query}"));
     let watchers: Vec<_> = queries.iter().cycle().take(10).map(|query| (query, watch(&local, query, before))).collect();
 
-    register(&root, 7, "critical");
+    register_web_instance(&root, 7, "critical");
 
     for (query, watcher) in watchers {
         assert_same(&watcher.join().unwrap(), &root.call(&format!("GET {query}")));
@@ -106,11 +106,11 @@ fn watchers_on_a_client_agent_share_one_incremental_update_from_the_server() {
 fn a_view_follows_the_permissions_of_its_token() {
     let directory = tempfile::tempdir().unwrap();
     let ([server, client], [root, _]) = start_server_and_client(directory.path());
-    (0..3).for_each(|number| register(&root, number, "passing"));
-    let reader = root.create_token_with_policy("reader", READ_ALL).for_agent(&client);
+    (0..3).for_each(|number| register_web_instance(&root, number, "passing"));
+    let reader = root.create_token_with_policy("reader", READ_ALL_RULES).for_agent(&client);
     let watcher = watch(&reader, "health/service/web?", consul_index(&reader.call("GET health/service/web?cached")));
 
-    root.set_rules("reader", &format!(r#"{READ_ALL} node "n1" {{ policy = "deny" }}"#));
+    root.set_rules("reader", &format!(r#"{READ_ALL_RULES} node "n1" {{ policy = "deny" }}"#));
     let filtered = watcher.join().unwrap();
     assert_eq!(filtered.header("x-consul-results-filtered-by-acls"), Some("true"));
     assert_same(&filtered, &reader.for_agent(&server).call("GET health/service/web"));
@@ -130,11 +130,11 @@ fn dns_is_answered_from_a_view_and_keeps_its_latest_answer_in_an_outage() {
     let directory = tempfile::tempdir().unwrap();
     let ([server, client], [root, local]) = start_server_and_client(directory.path());
     local.set_agent_token("dns", &root);
-    register(&root, 1, "passing");
+    register_web_instance(&root, 1, "passing");
     assert_eq!(dig(&client, "web.service.consul"), "10.0.0.1");
     eventually("subscription", || read_metric(&local, LIVE_VIEWS_METRIC) == 1);
-    register(&root, 2, "passing");
-    register(&root, 1, "critical");
+    register_web_instance(&root, 2, "passing");
+    register_web_instance(&root, 1, "critical");
     eventually("new answer", || dig(&client, "web.service.consul") == "10.0.0.2");
 
     let hits = read_metric(&local, "view_hits");
@@ -155,7 +155,7 @@ fn cached_responses_are_refreshed_and_report_their_age_while_the_server_is_froze
     assert_eq!(lines.map(|line| status(local.call(line))), [["MISS", "0"]; 2]);
     eventually("subscriptions", || read_metric(&local, LIVE_VIEWS_METRIC) == 2);
     assert_eq!(lines.map(|line| status(local.call(line))), [["HIT", "0"]; 2]);
-    register(&root, 1, "passing");
+    register_web_instance(&root, 1, "passing");
     eventually("refresh", || lines.iter().all(|line| local.call(line).text().contains("10.0.0.1")));
 
     server.signal(Signal::STOP);
@@ -177,11 +177,11 @@ fn cache_control_applies_to_prepared_queries() {
     let ([server, _client], [root, local]) = start_server_and_client(directory.path());
     root.call_ok(r#"POST query {"Name": "q", "Service": {"Service": "web"}}"#);
     let execute = |directives| {
-        let response = with_cache_control(&local, "query/q/execute?cached", directives);
+        let response = get_with_cache_control(&local, "query/q/execute?cached", directives);
         (response.status, response.header("x-cache").unwrap_or("").to_owned(), response.text().contains("10.0.0.1"))
     };
     assert_eq!(execute(""), (200, "MISS".into(), false));
-    register(&root, 1, "passing");
+    register_web_instance(&root, 1, "passing");
     assert_eq!(execute("max-age=600"), (200, "HIT".into(), false));
     assert_eq!(execute("must-revalidate"), (200, "MISS".into(), true));
     assert_eq!(execute("max-age=soon").0, 400);
@@ -196,7 +196,7 @@ fn cache_control_applies_to_prepared_queries() {
 fn identical_blocking_queries_share_a_request_but_keep_their_own_wait_times() {
     let directory = tempfile::tempdir().unwrap();
     let (_agents, [root, local]) = start_server_and_client(directory.path());
-    let denied = Api { address: local.address, ..root.create_token_with_policy("denied", READ_ALL) };
+    let denied = Api { address: local.address, ..root.create_token_with_policy("denied", READ_ALL_RULES) };
     // Only watchers that arrive before the change can share a request. Retry until enough watchers arrive in time.
     eventually("a shared response", || {
         root.call_ok("PUT kv/a old");
@@ -212,12 +212,12 @@ fn identical_blocking_queries_share_a_request_but_keep_their_own_wait_times() {
 
 /// Starts the only server of `dc2`, which joins `dc1` with an invitation of this kind.
 fn start_remote_datacenter(directory: &Path, hub: &Agent, kind: &str) -> (Agent, Api) {
-    let (invited, output) = hub.command(&["invite", kind, &format!("-token={ROOT}")]);
+    let (invited, output) = hub.run_cli(&["invite", kind, &format!("-token={ROOT_TOKEN}")]);
     assert!(invited, "{output}");
     let join = format!("-retry-join-wan={}", output.lines().next().expect("the invitation"));
     let flags = ["-server", "-bootstrap", "-datacenter=dc2", &join, &default_deny_flag(""), &root_token_flag()];
     let agent = Agent::start_member(directory, "s2", unique_address(), &[], &flags);
-    let root = Api::of(&agent, ROOT);
+    let root = Api::of(&agent, ROOT_TOKEN);
     eventually("HTTP API", || Connection::open(agent.address).is_ok());
     eventually("WAN connection", || root.status("GET catalog/nodes?dc=dc1") == 200);
     (agent, root)
@@ -226,13 +226,13 @@ fn start_remote_datacenter(directory: &Path, hub: &Agent, kind: &str) -> (Agent,
 /// Registers 100 instances in `dc1`, watches one change to them from the remote datacenter, and returns the index after
 /// the change.
 fn watch_remote_change(root: &Api, remote: &Api) -> u64 {
-    (0..100).for_each(|number| register(root, number, "passing"));
+    (0..100).for_each(|number| register_web_instance(root, number, "passing"));
     let snapshot = remote.call("GET health/service/web?dc=dc1&cached");
     eventually("subscription", || read_metric(remote, LIVE_VIEWS_METRIC) == 1);
     let received = read_metric(remote, "view_received_bytes");
     assert!(received > 0 && received * 20 < snapshot.body.len() as u64, "{received}");
     let watcher = watch(remote, "health/service/web?dc=dc1&passing", consul_index(&snapshot));
-    register(root, 7, "critical");
+    register_web_instance(root, 7, "critical");
     let changed = watcher.join().expect("the watcher gets a response");
     assert_same(&changed, &remote.call("GET health/service/web?dc=dc1&passing"));
     assert!(read_metric(remote, "view_received_bytes") - received < 512);
@@ -258,10 +258,10 @@ fn a_sites_subscription_is_limited_by_the_site_policy_and_the_local_token() {
     let (directory, (hub, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
     let (_site, remote) = start_remote_datacenter(directory.path(), &hub, "-site");
     let allow = |rules: &str| root.call_ok(&format!("PUT sites/policy/all {}", json!({"Rules": rules})));
-    allow(READ_ALL);
+    allow(READ_ALL_RULES);
     let latest = watch_remote_change(&root, &remote);
 
-    let reader = remote.create_token_with_policy("reader", READ_ALL);
+    let reader = remote.create_token_with_policy("reader", READ_ALL_RULES);
     let watcher = watch(&reader, "health/service/web?dc=dc1", latest);
     eventually("second subscription", || read_metric(&remote, LIVE_VIEWS_METRIC) == 2);
     remote.delete_token(&reader);

@@ -50,13 +50,13 @@ impl Host {
 }
 
 fn run(agent: &Agent, words: &[&str]) -> String {
-    let (succeeded, output) = agent.command(words);
+    let (succeeded, output) = agent.run_cli(words);
     assert!(succeeded, "{words:?}: {output}");
     output
 }
 
 fn assert_fails(agent: &Agent, words: &[&str], expected: &str) {
-    let (succeeded, output) = agent.command(words);
+    let (succeeded, output) = agent.run_cli(words);
     assert!(!succeeded && output.contains(expected), "{words:?}: {output}");
 }
 
@@ -159,7 +159,7 @@ fn sharing_a_ca_does_not_let_a_duplicate_or_removed_datacenter_join() {
     wait_until_reachable(&hub, "east");
     let second = hosts[2].start(&[&tls("east"), "-node=other"]);
     poll_until(AGENT_TIMEOUT, "the rejection of the second cluster", || {
-        let (succeeded, output) = second.command(&["join", "-wan", &hub.address.to_string()]);
+        let (succeeded, output) = second.run_cli(&["join", "-wan", &hub.address.to_string()]);
         assert!(!succeeded, "{output}");
         output.contains("two different clusters").then_some(())
     });
@@ -208,7 +208,7 @@ fn force_leave_marks_and_prunes_a_server_in_all_datacenters() {
     east.kill();
     assert_fails(&hub, &["force-leave", "-wan", "box"], "No node found");
     run(&hub, &["force-leave", "-wan", "box.east"]);
-    let has_left = || west.command(&["members", "-wan", "-status=left"]).1.contains("box.east");
+    let has_left = || west.run_cli(&["members", "-wan", "-status=left"]).1.contains("box.east");
     poll_until(AGENT_TIMEOUT, "the status left", || has_left().then_some(()));
     run(&hub, &["force-leave", "-wan", "-prune", "box.east"]);
     wait_until_unlisted(&west, "east");
@@ -352,20 +352,21 @@ fn an_invited_agent_does_not_start_in_another_datacenter() {
 
 #[test]
 fn cached_dns_answers_are_not_served_after_the_dns_token_is_deleted() {
-    const ROOT: &str = "7c2d8e10-3b4a-4c6f-8a21-9e5d0f7b1c01";
+    const ROOT_TOKEN: &str = "7c2d8e10-3b4a-4c6f-8a21-9e5d0f7b1c01";
     const DNS_TOKEN: &str = "7c2d8e10-3b4a-4c6f-8a21-9e5d0f7b1c02";
     const ACCESSOR: &str = "7c2d8e10-3b4a-4c6f-8a21-9e5d0f7b1c03";
     let hosts = ["hub", "east"].map(Host::new);
-    let acl =
-        format!(r#"-hcl=acl {{ enabled = true tokens {{ initial_management = "{ROOT}" dns = "{DNS_TOKEN}" }} }}"#);
+    let acl = format!(
+        r#"-hcl=acl {{ enabled = true tokens {{ initial_management = "{ROOT_TOKEN}" dns = "{DNS_TOKEN}" }} }}"#
+    );
     let hub = hosts[0].start(&[&acl]);
     let token = format!(r#"{{"AccessorID": "{ACCESSOR}", "SecretID": "{DNS_TOKEN}"}}"#);
-    let create = || request(hub.address, "PUT", &format!("/v1/acl/token?token={ROOT}"), token.as_bytes());
+    let create = || request(hub.address, "PUT", &format!("/v1/acl/token?token={ROOT_TOKEN}"), token.as_bytes());
     poll_until(AGENT_TIMEOUT, "the DNS token", || (create().status == 200).then_some(()));
-    let _east = hosts[1].start(&["-retry-join-wan", &invite(&hub, &["-site", "-token", ROOT])]);
+    let _east = hosts[1].start(&["-retry-join-wan", &invite(&hub, &["-site", "-token", ROOT_TOKEN])]);
     poll_until(AGENT_TIMEOUT, "an answer", || {
         (dns_response_code(&hub, "box.node.east.consul") == "NOERROR").then_some(())
     });
-    run(&hub, &["acl", "token", "delete", "-token", ROOT, "-id", ACCESSOR]);
+    run(&hub, &["acl", "token", "delete", "-token", ROOT_TOKEN, "-id", ACCESSOR]);
     assert_eq!(dns_response_code(&hub, "box.node.east.consul"), "SERVFAIL");
 }

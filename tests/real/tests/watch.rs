@@ -112,7 +112,7 @@ fn agent_service_watches_work_in_the_watch_command_and_in_the_agent_config() {
 fn watches_filter_records_and_read_mesh_certificates() {
     let agent = start_agent();
     let current = |words: &[&str]| -> Option<Value> {
-        let (succeeded, output) = agent.command(&[&["watch"], words].concat());
+        let (succeeded, output) = agent.run_cli(&[&["watch"], words].concat());
         serde_json::from_str(&output).ok().filter(|_| succeeded)
     };
     for port in [80, 81] {
@@ -186,7 +186,7 @@ fn the_handler_runs_again_after_the_agent_restarts() {
     assert_eq!(next_line(&mut output), "null");
 }
 
-fn index_of(connection: &mut Connection, path: &str) -> u64 {
+fn read_consul_index(connection: &mut Connection, path: &str) -> u64 {
     let answer = connection.request("GET", path, b"").expect("the agent answers while its client waits");
     answer.header("x-consul-index").expect("a read has an index").parse().expect("an index is a number")
 }
@@ -199,18 +199,21 @@ fn a_blocking_query_with_an_index_from_before_data_loss_returns_at_once() {
     for number in 0..100 {
         connection.request("PUT", "/v1/kv/colour", number.to_string().as_bytes()).expect("the agent answers");
     }
-    let key = index_of(&mut connection, "/v1/kv/colour");
-    let places = index_of(&mut connection, "/v1/coordinate/nodes");
-    let places = index_of(&mut connection, &format!("/v1/coordinate/nodes?index={places}"));
+    let key = read_consul_index(&mut connection, "/v1/kv/colour");
+    let places = read_consul_index(&mut connection, "/v1/coordinate/nodes");
+    let places = read_consul_index(&mut connection, &format!("/v1/coordinate/nodes?index={places}"));
     agent.kill();
 
     let mut agent = Agent::start_at(address, Binary::Lictor, &["-dev"]);
     agent.wait_for_leadership();
 
     let mut connection = Connection::open(address).expect("the agent accepts connections");
-    let now = index_of(&mut connection, &format!("/v1/kv/colour?wait=10m&index={key}"));
+    let now = read_consul_index(&mut connection, &format!("/v1/kv/colour?wait=10m&index={key}"));
     assert!(now < key, "{now} is no news for who knows {key}");
-    assert!(index_of(&mut connection, "/v1/coordinate/nodes") >= places, "places are measured anew, and that is news");
+    assert!(
+        read_consul_index(&mut connection, "/v1/coordinate/nodes") >= places,
+        "places are measured anew, and that is news"
+    );
 }
 
 #[test]

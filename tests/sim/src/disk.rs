@@ -20,18 +20,18 @@ use crate::outside::SimRandom;
 
 /// The range of a disk's flush latency.
 #[derive(Clone, Copy, Debug)]
-pub struct Speed {
+pub struct FlushLatency {
     /// The shortest flush, in microseconds.
     pub flush_us_min: u64,
     /// The longest flush, in microseconds.
     pub flush_us_max: u64,
 }
 
-impl Speed {
+impl FlushLatency {
     /// A solid-state disk.
-    pub const FAST: Speed = Speed { flush_us_min: 200, flush_us_max: 4_000 };
+    pub const FAST: FlushLatency = FlushLatency { flush_us_min: 200, flush_us_max: 4_000 };
     /// A worn memory card.
-    pub const SLOW: Speed = Speed { flush_us_min: 10_000, flush_us_max: 100_000 };
+    pub const SLOW: FlushLatency = FlushLatency { flush_us_min: 10_000, flush_us_max: 100_000 };
 }
 
 /// The reason that a disk accepts no writes.
@@ -52,7 +52,7 @@ pub struct SimDisks {
 
 struct Inner {
     durable: Records,
-    speed: Speed,
+    speed: FlushLatency,
     /// Whether writes are acknowledged before they are flushed. The durability check must detect this injected bug.
     lies: bool,
     outage: Option<Outage>,
@@ -62,7 +62,8 @@ struct Inner {
 impl SimDisks {
     /// Creates an empty disk.
     pub fn new(random: SimRandom) -> Self {
-        let inner = Inner { durable: Records::default(), speed: Speed::FAST, lies: false, outage: None, open: None };
+        let inner =
+            Inner { durable: Records::default(), speed: FlushLatency::FAST, lies: false, outage: None, open: None };
         SimDisks { random, inner: Arc::new(Mutex::new(inner)) }
     }
 
@@ -73,7 +74,7 @@ impl SimDisks {
     }
 
     /// Changes how long flushes take from now on.
-    pub fn set_speed(&self, speed: Speed) {
+    pub fn set_speed(&self, speed: FlushLatency) {
         self.inner().speed = speed;
     }
 
@@ -111,7 +112,7 @@ impl SimDisks {
     fn flush_time(&self) -> Duration {
         let inner = self.inner();
         // A disk that acknowledges early also flushes slowly.
-        let Speed { flush_us_min, flush_us_max } = if inner.lies { Speed::SLOW } else { inner.speed };
+        let FlushLatency { flush_us_min, flush_us_max } = if inner.lies { FlushLatency::SLOW } else { inner.speed };
         drop(inner);
         Duration::from_micros(flush_us_min + self.random.below(flush_us_max - flush_us_min + 1))
     }
@@ -124,7 +125,7 @@ impl Disks for SimDisks {
             let queue = Queue { live, waiting: VecDeque::new(), dead: false };
             let (queue, filled, health) = (Mutex::new(queue), Notify::new(), Arc::default());
             let disk = Arc::new(SimDisk { disks: self.clone(), queue, filled, health });
-            disk.try_write();
+            disk.check_writable();
             self.inner().open = Some(disk.clone());
             tokio::spawn(disk.clone().flush());
             Ok(disk as Arc<dyn Disk>)
@@ -178,7 +179,7 @@ impl SimDisk {
     }
 
     /// Returns whether the disk accepts writes. During an outage, also records a fault in the disk's health.
-    fn try_write(&self) -> bool {
+    fn check_writable(&self) -> bool {
         if let (Some(outage), None) = (self.update_free_bytes(), self.health.fault()) {
             self.health.set_fault(Some(format!("the simulated disk is {outage:?}")));
         }
@@ -186,7 +187,7 @@ impl SimDisk {
     }
 
     fn complete_flush(&self, group: usize) {
-        if !self.try_write() {
+        if !self.check_writable() {
             return;
         }
         let group: Vec<_> = {
@@ -213,7 +214,7 @@ impl Disk for SimDisk {
 
     fn submit(&self, op: Op, done: Completion) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            if matches!(op, Op::SnapshotChunk { .. } | Op::Snapshot { .. }) && !self.try_write() {
+            if matches!(op, Op::SnapshotChunk { .. } | Op::Snapshot { .. }) && !self.check_writable() {
                 return done.complete(Err(io::ErrorKind::StorageFull.into()));
             }
             let lies = self.disks.inner().lies;

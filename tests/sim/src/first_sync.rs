@@ -9,7 +9,7 @@ use agent_core::acl::enforcement::is_bootstrapped;
 use agent_core::state::State;
 use serde_json::{Value, json};
 
-use crate::disk::Speed;
+use crate::disk::FlushLatency;
 use crate::federation::api::{AGENT_TOKEN, ROOT_TOKEN};
 use crate::federation::host::{Address, Host};
 use crate::federation::{Datacenter, Node, driver};
@@ -17,7 +17,7 @@ use crate::world::Report;
 
 const SERVER: Node = Node { datacenter: Datacenter::Hub, number: 0, is_server: true };
 
-const SLOW_DISK: Speed = Speed { flush_us_min: 200_000, flush_us_max: 400_000 };
+const SLOW_DISK: FlushLatency = FlushLatency { flush_us_min: 200_000, flush_us_max: 400_000 };
 
 /// The time limit for the service to reach the catalog. It is shorter than the retry delay of a failed sync.
 const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(10);

@@ -147,7 +147,7 @@ impl SimNetwork {
     async fn relay(self, mut from: ReadHalf<DuplexStream>, mut to: WriteHalf<DuplexStream>) {
         let mut chunk = vec![0; 4096];
         while let Ok(size) = from.read(&mut chunk).await {
-            tokio::time::sleep(self.delay()).await;
+            tokio::time::sleep(self.random_delay()).await;
             if size == 0 || to.write_all(&chunk[..size]).await.is_err() {
                 break;
             }
@@ -156,9 +156,9 @@ impl SimNetwork {
         let _ = to.shutdown().await;
     }
 
-    fn delay(&self) -> Duration {
+    fn random_delay(&self) -> Duration {
         let weather = self.inner().weather;
-        let us = match self.random.happens(weather.spike_per_mille) {
+        let us = match self.random.chance_per_mille(weather.spike_per_mille) {
             true => weather.spike_us,
             false => weather.delay_us_min + self.random.below(weather.delay_us_max - weather.delay_us_min + 1),
         };
@@ -221,7 +221,7 @@ impl Datagrams for SimDatagrams {
         Box::pin(async move {
             let (network, from, bytes) = (self.network.clone(), self.address, bytes.to_vec());
             tokio::spawn(async move {
-                tokio::time::sleep(network.delay()).await;
+                tokio::time::sleep(network.random_delay()).await;
                 let socket = network.inner().sockets.get(&to).cloned();
                 if let Some(socket) = socket {
                     // A full socket drops the datagram, as a kernel does.

@@ -49,7 +49,7 @@ impl SimRandom {
     }
 
     /// Returns true with a probability of `per_mille` in 1,000.
-    pub fn happens(&self, per_mille: u64) -> bool {
+    pub fn chance_per_mille(&self, per_mille: u64) -> bool {
         self.below(1000) < per_mille
     }
 }

@@ -19,7 +19,7 @@ pub(crate) fn new(seed: u64) -> Runtime {
 }
 
 /// Runs a simulation that needs only one runtime.
-pub fn on_virtual_time<T>(seed: u64, world: impl Future<Output = T>) -> T {
+pub fn run_on_virtual_time<T>(seed: u64, world: impl Future<Output = T>) -> T {
     new(seed).block_on(world)
 }
 

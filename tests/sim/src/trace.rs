@@ -11,13 +11,13 @@ const TAIL_LINES: usize = 200;
 /// The trace of one simulation. Cheap to clone.
 #[derive(Clone)]
 pub struct Trace {
-    time: Time,
+    time: TimeSource,
     inner: Arc<Mutex<Inner>>,
 }
 
 /// The source of a trace's timestamps.
 #[derive(Clone)]
-enum Time {
+enum TimeSource {
     Runtime(tokio::time::Instant),
     World(Clock),
 }
@@ -32,15 +32,15 @@ struct Inner {
 impl Trace {
     /// Creates an empty trace whose timestamps start now.
     pub fn new() -> Self {
-        Self::with_time_source(Time::Runtime(tokio::time::Instant::now()))
+        Self::with_time_source(TimeSource::Runtime(tokio::time::Instant::now()))
     }
 
     /// Creates an empty trace that takes its timestamps from `clock`.
     pub fn with_clock(clock: &Clock) -> Self {
-        Self::with_time_source(Time::World(clock.clone()))
+        Self::with_time_source(TimeSource::World(clock.clone()))
     }
 
-    fn with_time_source(time: Time) -> Self {
+    fn with_time_source(time: TimeSource) -> Self {
         let inner = Inner { hash: 0xcbf2_9ce4_8422_2325, ..Inner::default() };
         Trace { time, inner: Arc::new(Mutex::new(inner)) }
     }
@@ -48,12 +48,12 @@ impl Trace {
     /// Appends an event with its virtual time.
     pub fn note(&self, what: fmt::Arguments<'_>) {
         let us = match &self.time {
-            Time::Runtime(started) => started.elapsed().as_micros(),
-            Time::World(clock) => u128::from(clock.elapsed_us()),
+            TimeSource::Runtime(started) => started.elapsed().as_micros(),
+            TimeSource::World(clock) => u128::from(clock.elapsed_us()),
         };
         let line = format!("{us:>12} µs  {what}");
         let mut inner = self.inner();
-        inner.add(line.bytes().chain([b'\n']));
+        inner.hash_bytes(line.bytes().chain([b'\n']));
         inner.lines += 1;
         if inner.tail.len() == TAIL_LINES {
             inner.tail.pop_front();
@@ -63,7 +63,7 @@ impl Trace {
 
     /// Hashes a value without adding a line, for high-frequency events.
     pub fn hash_value(&self, what: u64) {
-        self.inner().add(what.to_le_bytes());
+        self.inner().hash_bytes(what.to_le_bytes());
     }
 
     /// Returns the hash of the trace and its number of lines.
@@ -84,7 +84,7 @@ impl Trace {
 
 impl Inner {
     /// Hashes with FNV-1a, which is simple and platform-independent.
-    fn add(&mut self, bytes: impl IntoIterator<Item = u8>) {
+    fn hash_bytes(&mut self, bytes: impl IntoIterator<Item = u8>) {
         for byte in bytes {
             self.hash = (self.hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use agent_core::health::spec::{CheckSpec, Outcome};
 use agent_core::state::tables::Status;
-use agent_daemon::agent::{Agent, Parts, Settings};
+use agent_daemon::agent::{Agent, AgentDependencies, Settings};
 use agent_local::checks::Prober;
 use agent_runtime::env::{BoxFuture, Env};
 use tokio::task::JoinSet;
@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::clients::watcher::{self, KEY, PREFIX, SERVICE, UNCHANGING_TARGETS};
 use crate::clients::{ClientContext, catalog, kv, lock, session};
-use crate::disk::{SimDisks, Speed};
+use crate::disk::{FlushLatency, SimDisks};
 use crate::invariants::Oracle;
 use crate::network::{NetworkConditions, SimNetwork};
 use crate::outside::{self, SimRandom};
@@ -85,7 +85,7 @@ pub async fn run(seed: u64, plan: Plan) -> Report {
     agent_raft::runtime::seed(seed);
     let world = World::new(seed, plan);
     let agent = world.boot().await;
-    world.prepare().await;
+    world.create_unchanging_records().await;
     let mut clients = world.spawn_clients();
     let agent = world.inject_faults(agent, plan).await;
     world.heal();
@@ -130,7 +130,7 @@ impl World {
     }
 
     /// Creates the key and service that never change.
-    async fn prepare(&self) {
+    async fn create_unchanging_records(&self) {
         let mut client = self.scene.client("prepare");
         let service = r#"{"Node":"still","Address":"10.1.0.2","Service":{"Service":"quiet"}}"#;
         for (path, body) in [("/v1/kv/quiet/key", "quiet"), ("/v1/catalog/register", service)] {
@@ -161,7 +161,7 @@ impl World {
     async fn boot(&self) -> Agent {
         let env = outside::env(self.started, &self.scene.random, &self.scene.network);
         let settings = Settings::single_server("one", NODE_ID, self.scene.agent, self.seed);
-        let parts = Parts {
+        let parts = AgentDependencies {
             disks: Arc::new(self.disks.clone()),
             prober: Arc::new(AlwaysPassing),
             plugins: None,
@@ -199,8 +199,8 @@ impl World {
                 }
                 4 => network.cut_all_connections(),
                 5 => network.cut_random_connection(),
-                6 => self.disks.set_speed(Speed::SLOW),
-                7 => self.disks.set_speed(Speed::FAST),
+                6 => self.disks.set_speed(FlushLatency::SLOW),
+                7 => self.disks.set_speed(FlushLatency::FAST),
                 8 => network.set_conditions(NetworkConditions::HIGH_LATENCY),
                 9 | 10 => agent.server().expect("it is one").consensus.compact().await,
                 _ => network.set_conditions(NetworkConditions::RELIABLE),
@@ -212,7 +212,7 @@ impl World {
     fn heal(&self) {
         self.scene.trace.note(format_args!("world: healed"));
         self.scene.network.set_conditions(NetworkConditions::RELIABLE);
-        self.disks.set_speed(Speed::FAST);
+        self.disks.set_speed(FlushLatency::FAST);
     }
 
     /// Checks that the agent accepts a write, has a consistent state, and has every acknowledged record.
@@ -226,7 +226,7 @@ impl World {
         let records = oracle.checks().durability.records_with_prefix("kv/");
         for key in records {
             let found = match client.request("GET", &format!("/v1/kv/{key}"), "").await {
-                Ok(response) => kv::value(&response.json()[0]),
+                Ok(response) => kv::decode_entry_value(&response.json()[0]),
                 Err(error) => {
                     return oracle.record_violation(Err(format!("convergence: {key} cannot be read: {error}")));
                 }
@@ -240,7 +240,7 @@ impl World {
     }
 }
 
-async fn start(settings: Settings, env: Env, parts: Parts) -> Agent {
+async fn start(settings: Settings, env: Env, parts: AgentDependencies) -> Agent {
     match Agent::start(settings, env, parts).await {
         Ok(agent) => agent,
         Err(error) => panic!("the agent did not start on what a crash left: {error}"),

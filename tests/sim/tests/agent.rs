@@ -1,11 +1,11 @@
 //! One agent with its HTTP API, under crashes.
 
-use sim::runtime::on_virtual_time;
+use sim::runtime::run_on_virtual_time;
 use sim::seeds::Seeds;
 use sim::world::{Plan, Report, run};
 
 fn simulate_agent(seed: u64, plan: Plan) -> Report {
-    on_virtual_time(seed, run(seed, plan))
+    run_on_virtual_time(seed, run(seed, plan))
 }
 
 #[test]

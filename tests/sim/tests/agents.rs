@@ -51,7 +51,7 @@ fn a_rejected_first_sync_is_detected() {
 
 #[test]
 fn a_snapshot_restore_is_atomic() {
-    Seeds { ci: 2, all: 5 }.check(snapshot::restore);
+    Seeds { ci: 2, all: 5 }.check(snapshot::simulate_snapshot_restore);
 }
 
 #[test]

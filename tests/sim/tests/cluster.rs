@@ -1,12 +1,12 @@
 //! Raft clusters of three to seven servers: seeded faults and injected bugs.
 
 use sim::cluster::{Bugs, Plan, run};
-use sim::runtime::on_virtual_time;
+use sim::runtime::run_on_virtual_time;
 use sim::seeds::{Seeds, first_failure};
 use sim::world::Report;
 
 fn simulate_cluster(seed: u64, bugs: Bugs) -> Report {
-    on_virtual_time(seed, run(seed, Plan { bugs, ..Plan::of(seed) }))
+    run_on_virtual_time(seed, run(seed, Plan { bugs, ..Plan::of(seed) }))
 }
 
 #[test]

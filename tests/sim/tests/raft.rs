@@ -13,9 +13,9 @@ use agent_daemon::agent::disks::Disks;
 use agent_raft::network::NoPeers;
 use agent_raft::{Config, Consensus, Server, Timing};
 use agent_runtime::env::Random;
-use sim::disk::{SimDisks, Speed};
+use sim::disk::{FlushLatency, SimDisks};
 use sim::outside::SimRandom;
-use sim::runtime::on_virtual_time;
+use sim::runtime::run_on_virtual_time;
 use sim::seeds::Seeds;
 use sim::trace::Trace;
 
@@ -70,15 +70,15 @@ async fn write(writer: u64, up: RunningServer, trace: Trace) -> Vec<String> {
 }
 
 /// Crashes and restarts the server for the duration of `FAULT_PHASE_DURATION`. The server is up when this returns.
-async fn crash(up: RunningServer, disks: SimDisks, random: SimRandom, trace: Trace) {
+async fn crash_and_restart_repeatedly(up: RunningServer, disks: SimDisks, random: SimRandom, trace: Trace) {
     let ends = tokio::time::Instant::now() + FAULT_PHASE_DURATION;
     while tokio::time::Instant::now() < ends {
-        disks.set_speed(if random.happens(300) { Speed::SLOW } else { Speed::FAST });
+        disks.set_speed(if random.chance_per_mille(300) { FlushLatency::SLOW } else { FlushLatency::FAST });
         *up.lock().unwrap() = Some(start(&disks, &random).await);
         trace.note(format_args!("up"));
         tokio::time::sleep(Duration::from_millis(50 + random.below(500))).await;
         let consensus = up.lock().unwrap().as_ref().map(|(consensus, _)| consensus.clone());
-        if let Some(consensus) = consensus.filter(|_| random.happens(600)) {
+        if let Some(consensus) = consensus.filter(|_| random.chance_per_mille(600)) {
             consensus.compact().await;
             trace.note(format_args!("compact"));
         }
@@ -102,7 +102,7 @@ async fn run(seed: u64, lies: bool) -> (u64, Vec<String>) {
         disks.acknowledge_before_flush();
     }
     let up = RunningServer::default();
-    let chaos = tokio::spawn(crash(up.clone(), disks, random, trace.clone()));
+    let chaos = tokio::spawn(crash_and_restart_repeatedly(up.clone(), disks, random, trace.clone()));
     let writers: Vec<_> = (0..WRITERS).map(|writer| tokio::spawn(write(writer, up.clone(), trace.clone()))).collect();
     let mut acknowledged = Vec::new();
     for writer in writers {
@@ -120,7 +120,7 @@ async fn run(seed: u64, lies: bool) -> (u64, Vec<String>) {
 }
 
 fn run_seed(seed: u64, lies: bool) -> (u64, Vec<String>) {
-    on_virtual_time(seed, run(seed, lies))
+    run_on_virtual_time(seed, run(seed, lies))
 }
 
 #[test]

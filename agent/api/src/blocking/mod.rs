@@ -56,7 +56,9 @@ impl<T> BlockingQuery<T> {
             fetch: Box::new(fetch),
             wait: DEFAULT_WAIT,
             poll_interval: POLL_INTERVAL,
-            backoff: |failures| Backoff::new(Duration::from_millis(125), Duration::from_secs(30)).doubled(failures),
+            backoff: |failures| {
+                Backoff::new(Duration::from_millis(125), Duration::from_secs(30)).delay_after_doublings(failures)
+            },
             index: 0,
             failures: 0,
             delay: (now, Duration::ZERO),

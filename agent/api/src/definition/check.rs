@@ -63,7 +63,7 @@ pub fn decode_check(value: &Value, defaults: &Defaults) -> Result<CheckSpec, Dec
         known.push("CheckID");
     }
     let fields = Fields::open(value, &known, defaults.source, "structs.CheckDefinition")?;
-    let raw = RawCheck::read(&fields)?;
+    let raw = RawCheck::from_fields(&fields)?;
     let is_named_enough = match defaults.source {
         Source::Http => !raw.name.is_empty(),
         Source::File => !raw.name.is_empty() || !raw.id.is_empty(),
@@ -86,7 +86,7 @@ pub(super) fn read_nested(value: &Value, source: Source) -> Result<RawCheck, Dec
     if source == Source::File {
         known.extend(["ID", "Token"]);
     }
-    RawCheck::read(&Fields::open(value, &known, source, "structs.CheckType")?)
+    RawCheck::from_fields(&Fields::open(value, &known, source, "structs.CheckType")?)
 }
 
 /// A parsed check whose values are not yet validated. Durations are in nanoseconds.
@@ -130,7 +130,7 @@ pub(super) struct RawCheck {
 }
 
 impl RawCheck {
-    fn read(fields: &Fields<'_>) -> Result<RawCheck, DecodeError> {
+    fn from_fields(fields: &Fields<'_>) -> Result<RawCheck, DecodeError> {
         let flag = |name| Ok(fields.flag(name)?.unwrap_or(false));
         let either = |first, second| {
             let text = fields.string(first)?;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use agent_core::Instant;
 use agent_core::health::spec::ServiceSpec;
 use agent_core::local::{Definitions, Input, Local, LocalView, Settings, Source as Storage};
-use agent_core::origin::{ApiAccess, Origin, Permit, PluginAccess, Policy, SecretFile, Users};
+use agent_core::origin::{ApiAccess, Origin, Permit, PluginAccess, Policy, SecretFile, UsableBy};
 use agent_core::state::tables::{Node, Status};
 use serde_json::{Value, json};
 
@@ -26,7 +26,7 @@ const UNPRIVILEGED_FIELDS: &str = "
 type EffectCase = (&'static str, Value, fn(&LocalView) -> bool, &'static str);
 
 fn web_check_permit(view: &LocalView) -> Option<Permit> {
-    Some(view.runnable(view.checks.get("service:web")?).ok()?.permit.clone())
+    Some(view.authorized_check_spec(view.checks.get("service:web")?).ok()?.permit.clone())
 }
 
 fn web_check_runs(view: &LocalView) -> bool {
@@ -94,14 +94,15 @@ fn proxy_effect_cases() -> Vec<EffectCase> {
             "FA----",
         ),
         ("upstream of another service", of(json!({"LocalServicePort": 9191})), has_proxy, "FA----"),
-        ("catalog address after a decoy", of(decoy), |view| !view.is_closed_to_catalog("web", 5432), "------"),
+        ("catalog address after a decoy", of(decoy), |view| !view.is_port_closed_to_gateways("web", 5432), "------"),
         ("another host", of(json!({"LocalServicePort": 5432, "LocalServiceAddress": "10.0.0.1"})), has_proxy, "FATHDC"),
         ("exposed port", of(json!({"Expose": {"Paths": [exposed]}})), has_proxy, "FA----"),
     ]
 }
 
-fn policy() -> Policy {
-    let users = |entries: &[&str]| Users::of_secret(entries.iter().map(|entry| (*entry).to_owned()).collect()).unwrap();
+fn policy_with_plugins_and_secrets() -> Policy {
+    let users =
+        |entries: &[&str]| UsableBy::of_secret(entries.iter().map(|entry| (*entry).to_owned()).collect()).unwrap();
     let plugin = |has_grants, usable_by| PluginAccess { has_grants, usable_by, is_usable_by_hub: false };
     let secret = |usable_by| SecretFile { path: "/secret".into(), usable_by };
     let plugins = [
@@ -120,7 +121,7 @@ fn policy() -> Policy {
 
 /// Returns the local state of an agent with the mesh service `db`, after `origin` has defined the service `web`.
 fn state_after_definition(origin: Origin, mut definition: Value) -> Local {
-    let policy = Arc::new(policy());
+    let policy = Arc::new(policy_with_plugins_and_secrets());
     let plugins = policy.plugins.keys().map(|name| (name.clone(), None)).collect();
     let mut local = Local::new(Settings { policy, plugins, ..Settings::new(Node::default(), 1) });
     let add = |local: &mut Local, spec: ServiceSpec, source| {

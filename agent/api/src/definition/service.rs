@@ -45,7 +45,7 @@ const GO_TYPE: &str = "struct { EnableTagOverrideSnake bool \"json:\\\"enable_ta
 pub fn decode_service(value: &Value, defaults: &Defaults) -> Result<ServiceSpec, DecodeError> {
     let source = defaults.source;
     let fields = Fields::open(value, FIELDS, source, GO_TYPE)?;
-    let raw = RawService::read(&fields, source)?;
+    let raw = RawService::from_fields(&fields, source)?;
     let token = fields.string("Token")?;
     raw.validate()?;
     let (service, checks) = raw.into_records()?;
@@ -64,11 +64,11 @@ pub(super) struct RawService {
 }
 
 impl RawService {
-    pub(super) fn open(value: &Value, source: Source) -> Result<RawService, DecodeError> {
-        RawService::read(&Fields::open(value, FIELDS, source, GO_TYPE)?, source)
+    pub(super) fn parse(value: &Value, source: Source) -> Result<RawService, DecodeError> {
+        RawService::from_fields(&Fields::open(value, FIELDS, source, GO_TYPE)?, source)
     }
 
-    fn read(fields: &Fields<'_>, source: Source) -> Result<RawService, DecodeError> {
+    fn from_fields(fields: &Fields<'_>, source: Source) -> Result<RawService, DecodeError> {
         let name = fields.string("Name")?;
         let id = fields.string("ID")?;
         let proxy = fields.get("Proxy").map_or(Ok(Proxy::default()), |value| Proxy::decode(value, source))?;

@@ -1,7 +1,7 @@
 //! The `sidecar_service` block. Fields that it omits are derived from the parent service.
 
 use agent_core::health::spec::{CheckKind, CheckSpec, ServiceSpec};
-use agent_core::local::sidecar::{PROXY, SUFFIX};
+use agent_core::local::sidecar::{PROXY_SERVICE_KIND, SIDECAR_ID_SUFFIX};
 use serde_json::Value;
 
 use super::service::{RawService, assign_default_check_names};
@@ -43,7 +43,7 @@ fn decode_sidecar(
         fields.get("Connect").map(|connect| Fields::open_any(connect, source, "structs.ServiceConnect")).transpose()
     };
     let Some(written) = connect(value)?.and_then(|connect| connect.get("SidecarService")) else { return Ok(None) };
-    let raw = RawService::open(written, source)?;
+    let raw = RawService::parse(written, source)?;
     let one_mistake = |why: &str| validation_error(agent_compat::go::error_list(&[why]));
     if Fields::open_any(written, source, "")?.get("ID").is_some_and(|id| *id != "") {
         return Err(one_mistake("A SidecarService cannot specify an ID as this is managed by the agent"));
@@ -57,11 +57,11 @@ fn decode_sidecar(
     let mut raw = raw;
     let parent = &service.service;
     let own = &mut raw.service;
-    own.id = format!("{}{SUFFIX}", parent.id);
+    own.id = format!("{}{SIDECAR_ID_SUFFIX}", parent.id);
     if own.name.is_empty() {
-        own.name = format!("{}{SUFFIX}", parent.name);
+        own.name = format!("{}{SIDECAR_ID_SUFFIX}", parent.name);
     }
-    PROXY.clone_into(&mut own.kind);
+    PROXY_SERVICE_KIND.clone_into(&mut own.kind);
     own.connect_native = false;
     if own.tags.is_empty() {
         own.tags.clone_from(&parent.tags);

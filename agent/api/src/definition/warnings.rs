@@ -11,7 +11,7 @@ pub fn warnings_of(services: &[Value], checks: &[Value], source: Source) -> Vec<
     let durations = services.iter().chain(checks).flat_map(|written| definition_check_warnings(written, source));
     let kinds = services.iter().filter_map(|service| unknown_kind_warning(service, source));
     let proxies = services.iter().flat_map(|service| {
-        report::of_registration(service)
+        report::registration_warnings(service)
             .into_iter()
             .map(move |warning| format!("{}: {warning}", quoted_id_or_name(service, source)))
     });

@@ -6,7 +6,7 @@
 use std::io::{self, BufReader, ErrorKind, Read, Take, Write};
 
 use agent_core::digest::Digest;
-use agent_core::state::restore::SIZE_BYTES_MAX;
+use agent_core::state::restore::SAVED_STATE_BYTES_MAX;
 use agent_core::state::{State, snapshot};
 use flate2::bufread::MultiGzDecoder;
 use ring::digest::{Context, SHA256};
@@ -78,9 +78,9 @@ impl<W: Write> Write for DigestStream<W> {
 /// `out` failed, or the state is too large.
 pub fn pack(state: &State, term: u64, now_ms: u64, out: &mut dyn Write) -> io::Result<()> {
     let size = snapshot::size(state);
-    if size > SIZE_BYTES_MAX {
+    if size > SAVED_STATE_BYTES_MAX {
         return Err(io::Error::other(format!(
-            "the server state is too large for a snapshot ({size} bytes; the limit is {SIZE_BYTES_MAX})"
+            "the server state is too large for a snapshot ({size} bytes; the limit is {SAVED_STATE_BYTES_MAX})"
         )));
     }
     let meta = json!({
@@ -256,7 +256,7 @@ fn archive_entries<R: Read>(
     Ok(tar.entries().map_err(describe_read_error)?.raw(true).enumerate().map(|(position, file)| {
         let file = file.map_err(describe_read_error)?;
         let name = String::from_utf8_lossy(&file.path_bytes()).trim_start_matches("./").to_owned();
-        let size_max = if name == STATE_FILE { SIZE_BYTES_MAX } else { SMALL_FILE_BYTES_MAX };
+        let size_max = if name == STATE_FILE { SAVED_STATE_BYTES_MAX } else { SMALL_FILE_BYTES_MAX };
         if position >= FILES_MAX || file.size() > size_max {
             return Err(format!("not a snapshot: unexpected file {name:?} of {} bytes in the archive", file.size()));
         }
@@ -359,7 +359,7 @@ mod tests {
             let mut header = Header::new_gnu();
             header.set_path(name).unwrap();
             header.set_entry_type(kind);
-            header.set_size(SIZE_BYTES_MAX + 1);
+            header.set_size(SAVED_STATE_BYTES_MAX + 1);
             header.set_cksum();
             assert!(unpack(&gzip(header.as_bytes())).unwrap_err().contains("unexpected file"));
         }
@@ -368,8 +368,8 @@ mod tests {
     #[test]
     fn a_tar_header_can_encode_the_maximum_state_size() {
         let mut header = Vec::new();
-        write_header(&mut header, STATE_FILE, SIZE_BYTES_MAX).unwrap();
-        assert_eq!(StateReader::open(&gzip(&header)[..]).unwrap().remaining(), SIZE_BYTES_MAX);
+        write_header(&mut header, STATE_FILE, SAVED_STATE_BYTES_MAX).unwrap();
+        assert_eq!(StateReader::open(&gzip(&header)[..]).unwrap().remaining(), SAVED_STATE_BYTES_MAX);
     }
 
     #[test]

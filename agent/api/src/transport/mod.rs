@@ -79,7 +79,7 @@ impl Call {
         format!("{}{}{query}", self.path, if query.is_empty() { "" } else { "?" })
     }
 
-    fn has(&self, key: &str) -> bool {
+    fn has_query_parameter(&self, key: &str) -> bool {
         self.query.iter().any(|(name, _)| name == key)
     }
 }
@@ -116,7 +116,7 @@ impl RawResponse {
     /// # Errors
     /// [`Error::Status`] for any other status.
     pub fn ok(self) -> Result<RawResponse, Error> {
-        self.check().map(|()| self)
+        self.require_status_200().map(|()| self)
     }
 
     /// Requires status 200 and decodes the body.
@@ -124,7 +124,7 @@ impl RawResponse {
     /// # Errors
     /// [`Error::Status`] or [`Error::Decode`].
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
-        self.check()?;
+        self.require_status_200()?;
         serde_json::from_slice(&self.body)
             .map_err(|error| Error::Decode(format!("could not decode the agent's response: {error}")))
     }
@@ -137,7 +137,7 @@ impl RawResponse {
         if self.status == 404 { Ok(None) } else { self.json() }
     }
 
-    fn check(&self) -> Result<(), Error> {
+    fn require_status_200(&self) -> Result<(), Error> {
         if self.status == 200 { Ok(()) } else { Err(Error::from_status(self.status, &self.body)) }
     }
 }

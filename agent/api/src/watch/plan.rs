@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use agent_compat::go::escape_path;
-use agent_gossip::user_event::index_of;
+use agent_gossip::user_event::blocking_index_for_event_id;
 use serde_json::Value;
 
 use super::Fields;
@@ -251,7 +251,7 @@ fn add_empty_session_field(mut entry: Value) -> Value {
 fn events_after_index(seen: u64, events: Vec<Value>) -> Value {
     let index = |event: &Value| {
         let id = event.get("ID").and_then(Value::as_str).and_then(|id| uuid::Uuid::parse_str(id).ok());
-        id.map(|id| index_of(id.as_u128()))
+        id.map(|id| blocking_index_for_event_id(id.as_u128()))
     };
     let known = events.iter().rposition(|event| index(event) == Some(seen));
     events.into_iter().skip(known.map_or(0, |known| known + 1)).collect()

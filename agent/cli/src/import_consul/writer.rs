@@ -61,7 +61,7 @@ impl RecordKind {
         key.iter().any(|part| !part.is_empty()).then_some(key)
     }
 
-    fn label(&self, record: &Value) -> String {
+    fn describe_record(&self, record: &Value) -> String {
         let name = record.get("Name").unwrap_or(&record[self.id]);
         format!("{} {name}", self.path.rsplit('/').next().unwrap_or_default())
     }
@@ -151,7 +151,7 @@ impl Writer<'_> {
                 self.report.remarks.push(format!(
                     "The {} has a different ID in this cluster than in the snapshot. Its ID in this cluster is \
                     {other}",
-                    kind.label(record)
+                    kind.describe_record(record)
                 ));
             }
             self.ids.insert((kind.path, id(record)), local_id);
@@ -167,7 +167,7 @@ impl Writer<'_> {
         mut record: Value,
         target: Option<&String>,
     ) -> Result<Option<String>, String> {
-        let label = kind.label(&record);
+        let label = kind.describe_record(&record);
         if let Err(missing) = self.resolve_links(&mut record, &label) {
             // Reject this record too. The linked record may contain a deny rule, so dropping the link could grant extra
             // permissions.
@@ -192,7 +192,7 @@ impl Writer<'_> {
         for (field, kind) in [("Policies", POLICY), ("Roles", ROLE)] {
             let Some(links) = record.get_mut(field).and_then(Value::as_array_mut) else { continue };
             for link in std::mem::take(links) {
-                let linked = kind.label(&link);
+                let linked = kind.describe_record(&link);
                 match self.ids.get(&(kind.path, json_field_text(&link, "ID"))) {
                     Some(Some(id)) => links.push(json!({"ID": id})),
                     Some(None) => return Err(linked),

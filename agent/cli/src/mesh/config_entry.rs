@@ -120,7 +120,7 @@ fn read_entry_file(file: &str) -> Result<(Value, Entry), Failure> {
     Ok((written, entry))
 }
 
-fn warnings_in(response: &RawResponse) -> Vec<String> {
+fn response_warnings(response: &RawResponse) -> Vec<String> {
     let sent = response.headers.get_all(&WARNING).into_iter().filter_map(|warning| warning.to_str().ok());
     sent.map(str::to_owned).collect()
 }
@@ -146,7 +146,7 @@ fn write(run: &mut Invocation) -> Result<(), Failure> {
         ))),
         _ => {
             run.print_line(&format!("Config entry written: {id}"));
-            let sent = warnings_in(&response);
+            let sent = response_warnings(&response);
             // Compute the warnings locally if the server sent none, because version 0.6 never sends any.
             warn(run, &if sent.is_empty() { report::standalone_entry_warnings(&entry) } else { sent });
             Ok(())
@@ -161,7 +161,7 @@ fn read(run: &mut Invocation) -> Result<(), Failure> {
         run.client()?.send_expecting_200(Call::new("GET", config_entry_path(&kind, &name))).map_err(failed)?;
     let found: Value = response.json().map_err(|error| failed(error.to_string()))?;
     run.print_escaped(&json::encode(&OrderedJson(&found, &field_order(kind.parse().ok())), true));
-    warn(run, &warnings_in(&response));
+    warn(run, &response_warnings(&response));
     Ok(())
 }
 
@@ -194,7 +194,7 @@ fn delete(run: &mut Invocation) -> Result<(), Failure> {
         Value::Bool(false) => Err(failed("the entry's index does not match -modify-index".to_owned())),
         _ => {
             run.print_line(&format!("Config entry deleted: {kind}/{name}"));
-            warn(run, &warnings_in(&response));
+            warn(run, &response_warnings(&response));
             Ok(())
         }
     }

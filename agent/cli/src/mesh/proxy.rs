@@ -6,7 +6,7 @@ use agent_api::RawResponse;
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
 use agent_core::origin::{Policy, PortRanges};
-use agent_proxy::{Host, HttpSource, Inbound, ProxySpec, Upstream};
+use agent_proxy::{HostDependencies, HttpSource, Inbound, ProxySpec, Upstream};
 use agent_runtime::env::{Env, SystemClock};
 use agent_runtime::telemetry::{Level, LogOptions, LogStream};
 use serde_json::{Value, json};
@@ -185,7 +185,7 @@ fn proxy(run: &mut Invocation) -> Result<(), Failure> {
         }
         let stop = async { _ = signals.next().await };
         let source = Arc::new(HttpSource(api.clone()));
-        let host = Host { env: Env::real(), source, dialer: None, metrics: Arc::default() };
+        let host = HostDependencies { env: Env::real(), source, dialer: None, metrics: Arc::default() };
         let ended = agent_proxy::run(&host, &what, stop).await;
         if let Some(service) = &registration {
             let path = format!("/v1/agent/service/deregister/{}", escape_path(&json_field_text(service, "ID")));

@@ -97,7 +97,7 @@ const FIELDS: [&str; 8] = [
 ];
 
 /// Each flag with the field that it sets and its argument type.
-const FLAGS: [(&str, &str, FlagArgument); 8] = [
+const FLAG_TO_FIELD_MAPPINGS: [(&str, &str, FlagArgument); 8] = [
     ("cleanup-dead-servers", "CleanupDeadServers", FlagArgument::Bool),
     ("disable-upgrade-migration", "DisableUpgradeMigration", FlagArgument::Bool),
     ("last-contact-threshold", "LastContactThreshold", FlagArgument::Value),
@@ -124,7 +124,7 @@ fn set_config(run: &mut Invocation) -> Result<(), Failure> {
     check_durations(run)?;
     let client = run.client()?;
     let mut config = fetch_config(&client)?;
-    for (flag, field, takes) in FLAGS {
+    for (flag, field, takes) in FLAG_TO_FIELD_MAPPINGS {
         if !run.flags.is_set(flag) {
             continue;
         }

@@ -73,17 +73,17 @@ fn fetch_usage(client: &Client, all_datacenters: bool) -> Result<Map<String, Val
     Ok(usage)
 }
 
-fn mesh_counts(usage: &Value) -> impl Iterator<Item = (&String, u64)> {
+fn mesh_instance_counts_by_kind(usage: &Value) -> impl Iterator<Item = (&String, u64)> {
     let kinds = usage["ConnectServiceInstances"].as_object().into_iter().flatten();
     kinds.map(|(kind, count)| (kind, count.as_u64().unwrap_or(0)))
 }
 
 fn mesh_rows(usage: &Value) -> Vec<Vec<String>> {
-    mesh_counts(usage).map(|(kind, count)| vec![kind.clone(), count.to_string()]).collect()
+    mesh_instance_counts_by_kind(usage).map(|(kind, count)| vec![kind.clone(), count.to_string()]).collect()
 }
 
 fn summary_rows(usage: &Value) -> Vec<Vec<String>> {
-    let mesh: u64 = mesh_counts(usage).map(|(_, count)| count).sum();
+    let mesh: u64 = mesh_instance_counts_by_kind(usage).map(|(_, count)| count).sum();
     vec![vec![
         json_field_text(usage, "Nodes"),
         json_field_text(usage, "Services"),

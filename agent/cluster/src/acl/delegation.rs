@@ -91,7 +91,7 @@ impl AccessControl {
             return Ok((Caller::default(), 0));
         }
         let state = store.snapshot();
-        if Record::named(&state, Collection::AclToken, secret).is_some_and(|token| is_local(&token)) {
+        if Record::by_name(&state, Collection::AclToken, secret).is_some_and(|token| is_local(&token)) {
             return Err(UnknownToken);
         }
         let scope = TokenScope { datacenter: datacenter.to_owned(), default: self.settings.default };

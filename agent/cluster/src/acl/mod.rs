@@ -366,7 +366,7 @@ mod tests {
         AccessControl::new(settings, set, Env::real(), ("dc1", "n1"), 64 << 10)
     }
 
-    fn put(store: &Store, record: &Record) {
+    fn store_record(store: &Store, record: &Record) {
         let mut state = State::clone(&store.snapshot());
         let index = state.index + 1;
         let command = Command::Documents(vec![record.check_and_set_op()]);
@@ -380,10 +380,10 @@ mod tests {
         let settings = AccessSettings { default: ByDefault::Deny, ..AccessSettings::default() };
         let control = access_control(settings, AgentTokens::default());
         let mut policy = Record::new(Collection::AclPolicy, "p", "p");
-        put(&store, &policy);
+        store_record(&store, &policy);
         let mut token = Record::new(Collection::AclToken, "t", "secret");
         token.set("Policies", serde_json::json!(["p"]));
-        put(&store, &token);
+        store_record(&store, &token);
         let may = || {
             let rights = control.resolve_cached(&store, "secret").expect("it is there").expect("there are limits");
             rights.rights.allows(Access::Read, Resource::Key("a"))
@@ -391,7 +391,7 @@ mod tests {
         assert!(!may());
         policy.modify_index = 1;
         policy.set("Rules", "key \"a\" { policy = \"read\" }".into());
-        put(&store, &policy);
+        store_record(&store, &policy);
         assert!(may());
         assert_eq!(control.resolve_cached(&store, "other"), Err(UnknownToken));
     }

@@ -61,7 +61,7 @@ impl CertificateFile {
     }
 
     /// Runs [`CertificateFile::store`] on a blocking thread. Logs a failure.
-    pub async fn save(&self, issued: IssuedCertificate) {
+    pub async fn store_or_log_error(&self, issued: IssuedCertificate) {
         let file = self.clone();
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || file.store(&issued)).await {
             tracing::error!(

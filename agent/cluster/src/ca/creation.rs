@@ -31,7 +31,7 @@ pub enum CreationError {
 /// # Errors
 /// See [`CreationError`].
 pub async fn get_or_create_agent_ca(server: Server<'_>) -> Result<AgentCa, CreationError> {
-    if let Some(ca) = server.read(State::authority) {
+    if let Some(ca) = server.read(State::agent_ca) {
         return Ok(ca);
     }
     let now_ms = server.env.clock.wall_ms();
@@ -44,7 +44,7 @@ pub async fn get_or_create_agent_ca(server: Server<'_>) -> Result<AgentCa, Creat
     server
         .write_documents(vec![store_initial_ca(AgentCa { certificate: issued.certificate, private_key: issued.key })])
         .await?;
-    Ok(server.read(State::authority).ok_or(ServerError::Conflict)?)
+    Ok(server.read(State::agent_ca).ok_or(ServerError::Conflict)?)
 }
 
 #[cfg(test)]

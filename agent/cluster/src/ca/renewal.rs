@@ -53,8 +53,11 @@ pub struct Deps {
 pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
     let env = &deps.env;
     let mut timer = RenewalTimer::start(env);
-    let mut wait =
-        held.as_ref().map(validity_period).unwrap_or_default().delay_at_startup(env.clock.wall_ms(), env.random.u64());
+    let mut wait = held
+        .as_ref()
+        .map(validity_period)
+        .unwrap_or_default()
+        .renewal_delay_at_startup(env.clock.wall_ms(), env.random.u64());
     if let Some(https) = &deps.https {
         // Use the stored certificate until a server responds. The configured names may have changed since it was
         // issued.
@@ -107,7 +110,7 @@ enum RenewalError {
 /// is accepted.
 async fn request_certificate(deps: &Deps, held: Option<&IssuedCertificate>) -> Result<Credentials, RenewalError> {
     let Deps { env, applicant, tls, .. } = deps;
-    let servers = alive_servers(deps).await;
+    let servers = wait_for_live_servers(deps).await;
     let (settings, mut errors) = (tls.settings(), Vec::new());
     if settings.asks_for_certificate {
         let https = deps.https.is_some().then_some(settings.alternative_names);
@@ -133,7 +136,7 @@ async fn request_certificate(deps: &Deps, held: Option<&IssuedCertificate>) -> R
 }
 
 /// Waits until the gossip pool has a live server, and returns the addresses of the live servers.
-async fn alive_servers(deps: &Deps) -> Vec<SocketAddr> {
+async fn wait_for_live_servers(deps: &Deps) -> Vec<SocketAddr> {
     loop {
         let known = deps.gossip.roster();
         let servers = roster::servers_in_datacenter(&known, &deps.datacenter).into_iter().map(|found| found.server);
@@ -164,9 +167,9 @@ fn check_dates(issued: Credentials, env: &Env) -> Result<Credentials, RenewalErr
 /// Stores the certificates, and presents them from now on.
 async fn install(deps: &Deps, issued: &Credentials) {
     if let Some(data_dir) = &deps.data_dir {
-        CertificateFile::for_agent(data_dir).save(issued.agent.clone()).await;
+        CertificateFile::for_agent(data_dir).store_or_log_error(issued.agent.clone()).await;
         if let Some(https) = &issued.https {
-            CertificateFile::for_https(data_dir).save(https.clone()).await;
+            CertificateFile::for_https(data_dir).store_or_log_error(https.clone()).await;
         }
     }
     log_install_error(deps.tls.install_issued(issued.agent.clone()).await);

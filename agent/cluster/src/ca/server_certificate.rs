@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::certificate_file::CertificateFile;
 use super::creation::{CreationError, get_or_create_agent_ca};
 use super::{RenewalTimer, agent_certificate_names, validity_from_now};
-use agent_core::ca::enrollment::{AUTHORITY_ID, AgentCa};
+use agent_core::ca::enrollment::{AgentCa, SIGNING_CA_DOCUMENT_ID};
 use agent_core::ca::renewal::jittered_half;
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
@@ -70,11 +70,7 @@ pub enum OwnCertificateError {
 /// Returns the CA from this server's Raft log. The CA's log entry may be uncommitted.
 pub async fn read_ca_from_raft_log(disk: Arc<dyn Disk>, node_id: &str) -> Option<AgentCa> {
     let examined = SurvivingServer::examine(disk, node_id).await;
-    examined
-        .inspect_err(|error| tracing::debug!(%error, "found no built-in CA in the Raft log"))
-        .ok()?
-        .state
-        .authority()
+    examined.inspect_err(|error| tracing::debug!(%error, "found no built-in CA in the Raft log")).ok()?.state.agent_ca()
 }
 
 /// Issues and renews this server's certificate until the future is dropped. `logged` is the CA from
@@ -84,7 +80,7 @@ pub async fn run(issuer: &Issuer<'_>, logged: Option<AgentCa>) {
     let logged =
         logged.filter(|logged| issuer.tls.built_in_ca().is_none_or(|invited_by| invited_by == logged.certificate));
     if issuer.server.store.is_behind()
-        && issuer.server.store.read(State::authority).is_none()
+        && issuer.server.store.read(State::agent_ca).is_none()
         && let Some(file) = issuer.data_dir.map(CertificateFile::for_server)
         && let Some(stored) = file.load_or_warn().await
         && let Err(error) =
@@ -93,9 +89,9 @@ pub async fn run(issuer: &Issuer<'_>, logged: Option<AgentCa>) {
         tracing::error!(%error, "could not use this server's stored certificate");
     }
     loop {
-        let changed = issuer.server.store.watch(&[Topic::document(Collection::Authority, AUTHORITY_ID)]);
+        let changed = issuer.server.store.watch(&[Topic::document(Collection::Authority, SIGNING_CA_DOCUMENT_ID)]);
         let timer = RenewalTimer::start(issuer.server.env);
-        let replicated = issuer.server.store.read(State::authority);
+        let replicated = issuer.server.store.read(State::agent_ca);
         let known = replicated.as_ref().or(logged.as_ref());
         if let Some(authority) = known
             && let Err(error) = issue_own_certificate(issuer, authority).await
@@ -138,7 +134,7 @@ async fn create_ca_when_needed(issuer: &Issuer<'_>) {
             }
         }
         if Instant::now() >= report_at
-            && issuer.tls.settings().relies_on_built_in_ca()
+            && issuer.tls.settings().verifies_without_tls_files()
             && issuer.tls.built_in_ca().is_none()
         {
             report_at = Instant::now() + MISSING_CERTIFICATE_LOG_INTERVAL;
@@ -173,7 +169,7 @@ async fn issue_own_certificate(issuer: &Issuer<'_>, authority: &AgentCa) -> Resu
         if !issued.chain.ends_with(current_ca) {
             issued.chain.push_str(current_ca);
         }
-        file.save(issued).await;
+        file.store_or_log_error(issued).await;
     }
     Ok(())
 }

@@ -16,8 +16,8 @@ pub async fn open_when_needed(server: Server<'_>, wan: &Wan, gossip: &GossipHand
     }
     tokio::select! {
         biased;
-        () = wan.until_open_requested() => {}
-        () = until_invited(server) => wan.request_port_opening(),
+        () = wan.wait_for_port_open_request() => {}
+        () = wait_for_remote_clusters(server) => wan.request_port_opening(),
         () = until_any_server_is_federated(gossip, server.datacenter) => wan.request_port_opening(),
     }
     while !tls.uses_certificate_files() && get_or_create_agent_ca(server).await.is_err() {
@@ -36,7 +36,7 @@ async fn until_any_server_is_federated(gossip: &GossipHandle, datacenter: &str) 
     }
 }
 
-async fn until_invited(server: Server<'_>) {
+async fn wait_for_remote_clusters(server: Server<'_>) {
     loop {
         let changed = server
             .store

@@ -64,7 +64,7 @@ impl StaleResponses {
         if response.status == StatusCode::FORBIDDEN {
             return self.entries().evict(question.as_bytes());
         }
-        let Some(cached) = CachedResponse::of(response) else { return };
+        let Some(cached) = CachedResponse::from_cacheable_response(response) else { return };
         let size = cached.bytes();
         let keep = if cached.is_negative() { StaleCache::insert_negative } else { StaleCache::insert };
         keep(&mut self.entries(), self.env.now(), question.as_bytes(), cached, size);
@@ -120,7 +120,7 @@ impl StaleDnsAnswers {
 
 impl CachedResponse {
     /// Copies a response, if it is cacheable.
-    pub(crate) fn of(response: &Response) -> Option<CachedResponse> {
+    pub(crate) fn from_cacheable_response(response: &Response) -> Option<CachedResponse> {
         let is_cacheable = !response.status.is_server_error() && response.headers.contains_key(&names::INDEX);
         is_cacheable.then(|| CachedResponse::from_complete_response(response))?
     }
@@ -178,10 +178,10 @@ impl CachedResponse {
 
 /// Sets the headers that mark a response as stale by `age_ms` milliseconds.
 pub fn set_staleness_headers(response: &mut Response, age_ms: u64) {
-    response.header(&names::LAST_CONTACT, age_ms.max(1).into());
-    response.header(&names::KNOWN_LEADER, HeaderValue::from_static("false"));
-    response.header(&AGE, (age_ms / 1000).into());
+    response.set_static_header(&names::LAST_CONTACT, age_ms.max(1).into());
+    response.set_static_header(&names::KNOWN_LEADER, HeaderValue::from_static("false"));
+    response.set_static_header(&AGE, (age_ms / 1000).into());
     if response.headers.contains_key(&names::CONSISTENCY) {
-        response.header(&names::CONSISTENCY, HeaderValue::from_static("stale"));
+        response.set_static_header(&names::CONSISTENCY, HeaderValue::from_static("stale"));
     }
 }

@@ -28,7 +28,7 @@ const CATALOG_CALL_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct CatalogViaServers(pub Arc<Servers>);
 
 impl CatalogViaServers {
-    async fn ask<T: DeserializeOwned>(
+    async fn send_catalog_request<T: DeserializeOwned>(
         &self,
         token: &str,
         head: CatalogHead,
@@ -67,7 +67,10 @@ impl Catalog for CatalogViaServers {
             let token = self.0.token_if_servers_support_it(|_| token.to_owned());
             let payload = postcard::to_allocvec(&command).expect("commands are serializable");
             sync_result_from_reply(
-                match self.ask(&token, CatalogHead::Write, payload.into(), Some(CATALOG_CALL_TIMEOUT)).await {
+                match self
+                    .send_catalog_request(&token, CatalogHead::Write, payload.into(), Some(CATALOG_CALL_TIMEOUT))
+                    .await
+                {
                     Ok(answer) => answer,
                     Err(ForwardError::NoServers | ForwardError::Unreachable(_)) => Err(WriteError::NoLeader),
                     Err(ForwardError::Unknown(_)) => Err(WriteError::Unknown),
@@ -91,7 +94,7 @@ impl Catalog for CatalogViaServers {
                 return Ok(answer);
             }
             // Do not block: the next server to respond may be new, with indexes that restart from zero.
-            self.ask(&token, head(0), Bytes::new(), Some(CATALOG_CALL_TIMEOUT))
+            self.send_catalog_request(&token, head(0), Bytes::new(), Some(CATALOG_CALL_TIMEOUT))
                 .await
                 .unwrap_or(Err(ReadError::NoLeader))
         })
@@ -119,7 +122,12 @@ pub struct RemoteCatalog<'a> {
 }
 
 impl RemoteCatalog<'_> {
-    async fn ask<T: DeserializeOwned>(&self, token: &str, head: CatalogHead, payload: Bytes) -> Option<T> {
+    async fn send_catalog_request<T: DeserializeOwned>(
+        &self,
+        token: &str,
+        head: CatalogHead,
+        payload: Bytes,
+    ) -> Option<T> {
         let response = self.pool.call_unary(self.address, Lane::Requests, &head_with_token(token, head), payload).await;
         postcard::from_bytes(&response.ok()?).ok()
     }
@@ -127,8 +135,11 @@ impl RemoteCatalog<'_> {
     /// Writes `command` through the remote server. See [`Catalog::write`].
     pub async fn write(&self, command: &Command, token: &str) -> SyncResult {
         let payload = postcard::to_allocvec(command).expect("commands are serializable");
-        let reply =
-            tokio::time::timeout(CATALOG_CALL_TIMEOUT, self.ask(token, CatalogHead::Write, payload.into())).await;
+        let reply = tokio::time::timeout(
+            CATALOG_CALL_TIMEOUT,
+            self.send_catalog_request(token, CatalogHead::Write, payload.into()),
+        )
+        .await;
         sync_result_from_reply(reply.ok().flatten().unwrap_or(Err(WriteError::Unknown)))
     }
 
@@ -138,7 +149,7 @@ impl RemoteCatalog<'_> {
     /// The server did not respond, or has no leader.
     pub async fn read(&self, node: &str, past: Index, token: &str) -> Result<(Index, CatalogNodeRecords), ReadError> {
         let head = CatalogHead::Read { node: node.to_owned(), past };
-        self.ask(token, head, Bytes::new()).await.unwrap_or(Err(ReadError::NoLeader))
+        self.send_catalog_request(token, head, Bytes::new()).await.unwrap_or(Err(ReadError::NoLeader))
     }
 }
 

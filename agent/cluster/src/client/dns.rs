@@ -23,7 +23,7 @@ impl Servers {
 
     /// Forwards a DNS query to a server. If no server responds, returns the answer cached under `cache_key`. The
     /// callback `newer` receives the age of the cached answer, and may return a more recent answer to use instead.
-    pub async fn dns(
+    pub async fn forward_dns_or_use_cache(
         &self,
         question: &DnsQuestion,
         cache_key: &[u8],

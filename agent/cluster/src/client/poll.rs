@@ -18,7 +18,7 @@ impl Servers {
         let head = RequestHead::Http(HttpHead::of(request, ""));
         let call = self.pool.forward_http(address, &head, request.body.clone());
         let failure = match self.call_server(address, Some(limit), call).await {
-            Ok(response) if request.has("dc") || !is_unavailable(&response) => return Ok(response),
+            Ok(response) if request.has_parameter("dc") || !is_unavailable(&response) => return Ok(response),
             Ok(_) => ForwardError::Unreachable("the server has no leader".to_owned()),
             Err(error) => ForwardError::of(error, true),
         };
@@ -28,6 +28,6 @@ impl Servers {
 }
 
 fn is_unavailable(response: &Response) -> bool {
-    let rejection = || Rejection::classify(response.status.as_u16(), response.whole());
+    let rejection = || Rejection::classify(response.status.as_u16(), response.body_bytes());
     response.status.is_server_error() && matches!(rejection(), Rejection::NoLeader | Rejection::ServerStopped)
 }

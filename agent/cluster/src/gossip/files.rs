@@ -90,7 +90,7 @@ impl GossipFiles {
     /// # Errors
     /// The file cannot be read or written, or is invalid. The message includes its path.
     pub(super) fn load_keys(&self, configured: Option<Key>) -> Result<KeyRing, KeyringError> {
-        let text = match read(&self.keys, |text| parse_keys(text).is_ok()) {
+        let text = match read_validated_text(&self.keys, |text| parse_keys(text).is_ok()) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let ring = KeyRing::new(configured);
@@ -126,7 +126,7 @@ impl GossipFiles {
     /// Loads the peers of the previous run. Returns no peers if the agent left gracefully. If the file is unreadable,
     /// only logs a warning.
     pub(super) fn load_peers(&self) -> Vec<SocketAddr> {
-        let text = match read(&self.peers, |_| true) {
+        let text = match read_validated_text(&self.peers, |_| true) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Vec::new(),
             Err(error) => {
@@ -215,7 +215,7 @@ fn parse_keys(text: &str) -> Result<KeyRing, KeyringParseError> {
     if ring.is_empty() { Err(KeyringParseError::Empty) } else { Ok(ring) }
 }
 
-fn read(path: &Path, is_valid: fn(&str) -> bool) -> io::Result<String> {
+fn read_validated_text(path: &Path, is_valid: fn(&str) -> bool) -> io::Result<String> {
     let bytes =
         mirrored::read_validated(path, |bytes| agent_compat::text::decode(bytes).is_ok_and(|text| is_valid(&text)))?;
     // Operators may edit the keyring by hand, so the encoding varies.

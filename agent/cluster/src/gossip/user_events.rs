@@ -53,7 +53,7 @@ impl UserEventFilter {
     /// Whether an event applies to this agent. An invalid filter matches no agent.
     pub fn applies_to_this_agent(&self, fired: &BoundedEvent) -> bool {
         let BoundedEvent { node_filter, service_filter, tag_filter, id: _, name: _, payload: _ } = fired;
-        if !node_filter.is_empty() && !matches(node_filter, &self.node) {
+        if !node_filter.is_empty() && !matches_go_regex(node_filter, &self.node) {
             return false;
         }
         if service_filter.is_empty() {
@@ -68,7 +68,7 @@ impl UserEventFilter {
     }
 }
 
-fn matches(pattern: &str, text: &str) -> bool {
+fn matches_go_regex(pattern: &str, text: &str) -> bool {
     go::regex(pattern).is_ok_and(|pattern| pattern.is_match(text))
 }
 
@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn the_event_index_is_computed_as_in_consul() {
         let id = uuid::Uuid::parse_str("20df50c3-4fcd-471d-5fe5-55ea84af4abb").expect("a UUID");
-        assert_eq!(agent_gossip::user_event::index_of(id.as_u128()), 9_167_645_668_530_064_806);
+        assert_eq!(agent_gossip::user_event::blocking_index_for_event_id(id.as_u128()), 9_167_645_668_530_064_806);
     }
 
     #[test]

@@ -106,7 +106,7 @@ impl FeatureLevels {
     }
 
     /// The Raft index of this server's state.
-    pub(crate) fn index(&self) -> Index {
+    pub(crate) fn applied_raft_index(&self) -> Index {
         self.store.read(|state| state.index)
     }
 

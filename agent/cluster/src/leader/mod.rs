@@ -31,7 +31,7 @@ use crate::gossip::{GossipHandle, roster};
 use crate::leader::levels::FeatureLevels;
 
 /// How often the leader reconciles the catalog with the members and checks for deleted keys.
-const RECONCILE_INTERVAL: Duration = tombstone_timer::GRANULARITY;
+const RECONCILE_INTERVAL: Duration = tombstone_timer::REAP_SCHEDULING_INTERVAL;
 
 /// The delay between a change to a catalog node and the next reconciliation. If the node of a live agent was removed,
 /// that reconciliation restores the node and its health.

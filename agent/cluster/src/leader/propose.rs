@@ -38,7 +38,12 @@ pub async fn propose(
         let reached = tokio::time::timeout(LEVEL_RAISE_TIMEOUT, levels.try_reach_level(level)).await;
         if let Err(older) = reached.map_err(|_| WriteError::NoLeader)? {
             let reply = Reply::Refused(Refusal::Other(older.to_string()));
-            return Ok(ApplyResult { index: levels.index(), reply, changes: Vec::new(), turns: Vec::new() });
+            return Ok(ApplyResult {
+                index: levels.applied_raft_index(),
+                reply,
+                changes: Vec::new(),
+                turns: Vec::new(),
+            });
         }
     }
     write(consensus, metrics, command).await

@@ -11,7 +11,7 @@ use std::future::Future;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use agent_core::leader::autopilot::{self, Autopilot, GossipServer, Step, View};
+use agent_core::leader::autopilot::{self, Autopilot, GossipServer, MembershipChange, View};
 use agent_core::state::Command;
 use agent_core::store::Store;
 use agent_gossip::Tags;
@@ -79,7 +79,8 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
         level::update_feature_level(&deps, &known, leadership.is_self).await;
         let candidates = roster::servers_in_datacenter(&known, &deps.identity.datacenter);
         if leadership.is_self {
-            let ours = autopilot::managed_servers(deps.consensus.cluster(), deps.levels.current_level(), &candidates);
+            let ours =
+                autopilot::managed_servers(deps.consensus.cluster_id(), deps.levels.current_level(), &candidates);
             level::warn_about_outdated_servers(&deps, &candidates, &mut warned_of_old);
             init_autopilot_config(&deps).await;
             apply_autopilot_steps(&deps, &mut autopilot, &ours).await;
@@ -121,7 +122,7 @@ fn record_metrics(deps: &Deps, counted_term: &mut u64) {
 /// Publishes this server's cluster ID, requested feature level and WAN port in its gossip tags. `told` holds the values
 /// last published.
 async fn publish_gossip_tags(deps: &Deps, told: &mut gossip::MemberIdentity) {
-    if let Some(cluster) = deps.consensus.cluster() {
+    if let Some(cluster) = deps.consensus.cluster_id() {
         // The cluster ID never changes.
         let _ = deps.cluster.set(cluster);
     }
@@ -194,9 +195,9 @@ async fn apply_autopilot_steps(deps: &Deps, autopilot: &mut Autopilot, known: &[
             return;
         }
         let (what, change) = match &step {
-            Step::Add(known) => ("Adding server", Change::Add(raft_server_from_gossip(known, false))),
-            Step::Promote(id) => ("Promoting server", Change::Promote(id.clone())),
-            Step::Remove(id) => ("Removing server", Change::Remove(id.clone())),
+            MembershipChange::Add(known) => ("Adding server", Change::Add(raft_server_from_gossip(known, false))),
+            MembershipChange::Promote(id) => ("Promoting server", Change::Promote(id.clone())),
+            MembershipChange::Remove(id) => ("Removing server", Change::Remove(id.clone())),
         };
         tracing::info!(change = ?change, "{what}");
         if let Err(error) = deps.consensus.change(&change).await {

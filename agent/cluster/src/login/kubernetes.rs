@@ -56,7 +56,7 @@ impl TokenReviewer {
 
     /// The service account that `token` belongs to.
     pub(super) async fn review(&self, env: &Env, method: &str, token: &str) -> Result<ServiceAccount, LoginError> {
-        let error = match tokio::time::timeout(REVIEW_TIMEOUT, self.look_up(env, token)).await {
+        let error = match tokio::time::timeout(REVIEW_TIMEOUT, self.look_up_service_account(env, token)).await {
             Ok(Ok(account)) => return Ok(account),
             Ok(Err(Failure::Rejected(reason))) => return Err(LoginError::ReviewRejected(reason)),
             Ok(Err(Failure::Unavailable(error))) => error,
@@ -70,7 +70,7 @@ impl TokenReviewer {
         Err(LoginError::ApiServerUnavailable(method.to_owned()))
     }
 
-    async fn look_up(&self, env: &Env, token: &str) -> Result<ServiceAccount, Failure> {
+    async fn look_up_service_account(&self, env: &Env, token: &str) -> Result<ServiceAccount, Failure> {
         let _slot = self.slots.acquire().await;
         let review = self.call(env, TOKEN_REVIEW_PATH, Some(token_review_request_body(token))).await?;
         let account = ServiceAccount::from_review(&review).map_err(Failure::Rejected)?;

@@ -84,7 +84,7 @@ impl Authenticator {
         let settings = method.members.get("Config").and_then(Value::as_object).unwrap_or(&none);
         // Parse first, so that a malformed token never causes a request to the issuer.
         let parsed = Jwt::parse(token)?;
-        match self.verifier(store, method, settings)? {
+        match self.get_or_create_verifier(store, method, settings)? {
             Verifier::StaticKeys => Ok(jwt::verify(token, settings, env.clock.wall_ms())?),
             Verifier::Issuer(issuer) => {
                 let keys = issuer.keys_for(env, &method.id, &parsed).await?;
@@ -97,7 +97,12 @@ impl Authenticator {
         }
     }
 
-    fn verifier(&self, store: &Store, method: &Record, settings: &Map<String, Value>) -> Result<Verifier, MethodError> {
+    fn get_or_create_verifier(
+        &self,
+        store: &Store,
+        method: &Record,
+        settings: &Map<String, Value>,
+    ) -> Result<Verifier, MethodError> {
         let mut methods = self.methods.lock();
         let is_current = |entry: &&CacheEntry| entry.modify_index == method.modify_index && entry.settings == *settings;
         if let Some(entry) = methods.get(&method.id).filter(is_current) {

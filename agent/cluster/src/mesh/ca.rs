@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use agent_core::mesh::authority::{MeshCaRecord, StoredCa, put};
+use agent_core::mesh::authority::{MeshCaRecord, StoredCa, put_mesh_ca_op};
 use agent_core::mesh::ca_config;
 use agent_core::mesh::leaf::{LeafTemplate, SignedLeaf};
 use agent_core::mesh::rotation::{REPLACE_ROOT_HINT, RootError, RootSource, timestamp};
@@ -85,13 +85,14 @@ impl MeshCa<'_> {
         if let Some(stored) = self.server.read(State::mesh_ca_record) {
             return Ok(stored);
         }
-        let ca = self.create(self.initial_config.ok_or(CaError::Disabled)?).map_err(CaError::InitialConfig)?;
+        let ca =
+            self.generate_ca_record(self.initial_config.ok_or(CaError::Disabled)?).map_err(CaError::InitialConfig)?;
         // If several servers try at once, the first write wins.
-        self.server.write_documents(vec![put(&Content::new(ca), 0)]).await?;
+        self.server.write_documents(vec![put_mesh_ca_op(&Content::new(ca), 0)]).await?;
         self.read_stored_ca()
     }
 
-    fn create(&self, config: &str) -> Result<MeshCaRecord, RootError> {
+    fn generate_ca_record(&self, config: &str) -> Result<MeshCaRecord, RootError> {
         let mut config: Map<String, Value> = serde_json::from_str(config).unwrap_or_default();
         let cluster_id = config.remove("ClusterID").and_then(|id| Some(id.as_str()?.to_ascii_lowercase()));
         let trust_domain = format!("{}.consul", cluster_id.unwrap_or_else(|| self.server.env.uuid()));
@@ -119,7 +120,7 @@ impl MeshCa<'_> {
             ca.rotate(next, source, self.now_ms());
         }
         ca.set_config(config);
-        Ok(self.server.update_documents(vec![put(&content, modify_index)]).await?)
+        Ok(self.server.update_documents(vec![put_mesh_ca_op(&content, modify_index)]).await?)
     }
 
     /// Signs the public key of a service. The caller must have checked `service:write`.
@@ -170,7 +171,7 @@ impl MeshCa<'_> {
         let next = new_root(ca, source, &ca.config, now_ms)?;
         ca.activate(next, now_ms);
         // If several servers try at once, the check-and-set lets only one of them succeed.
-        if self.server.write_documents(vec![put(&stored.content, stored.modify_index)]).await? {
+        if self.server.write_documents(vec![put_mesh_ca_op(&stored.content, stored.modify_index)]).await? {
             tracing::info!("renewed the mesh root certificate");
         }
         self.read_stored_ca()
@@ -187,7 +188,7 @@ impl MeshCa<'_> {
 }
 
 fn warn_of_expiry(ca: &MeshCaRecord, now_ms: UnixMs) {
-    let Some(root) = ca.active().filter(|_| ca.root_needs_renewal(now_ms)) else { return };
+    let Some(root) = ca.active_root().filter(|_| ca.root_needs_renewal(now_ms)) else { return };
     let expiry = timestamp(root.until_ms);
     match now_ms < root.until_ms {
         true => tracing::warn!(expiry, "the mesh root certificate expires soon: {REPLACE_ROOT_HINT}"),

@@ -62,17 +62,22 @@ pub async fn put(server: Server<'_>, mut entry: Entry, cas: Option<Index>) -> Re
 /// Rejects a config entry that an older agent would ignore. Replicated entries skip this feature level check, because
 /// holding one back would also delay every later intention.
 async fn require_entry_feature_level(server: Server<'_>, entry: &Entry) -> Result<(), ServerError> {
-    if entry.level() <= level::MESH || server.levels.has_reached(entry.level()) {
+    if entry.required_feature_level() <= level::MESH || server.levels.has_reached(entry.required_feature_level()) {
         return Ok(());
     }
-    let reached = tokio::time::timeout(FEATURE_LEVEL_RAISE_TIMEOUT, server.levels.try_reach_level(entry.level())).await;
+    let reached = tokio::time::timeout(
+        FEATURE_LEVEL_RAISE_TIMEOUT,
+        server.levels.try_reach_level(entry.required_feature_level()),
+    )
+    .await;
     reached.map_err(|_| WriteError::NoLeader)?.map_err(|older| ServerError::Refused(Refusal::Other(older.to_string())))
 }
 
 /// Returns a warning for each part of a config entry that will not have its configured effect.
 pub fn entry_warnings(server: Server<'_>, entry: &Entry) -> Vec<String> {
     let mut warnings = server.read(|state| report::warnings_in_state(entry, state));
-    let validity = (entry.kind == Kind::InlineCertificate).then(|| agent_tls::validity_of(entry.text("Certificate")));
+    let validity =
+        (entry.kind == Kind::InlineCertificate).then(|| agent_tls::validity_of(entry.string_field("Certificate")));
     if validity.flatten().is_some_and(|(from_ms, until_ms)| !(from_ms..until_ms).contains(&server.env.clock.wall_ms()))
     {
         warnings.push("Certificate has expired or is not valid yet, so clients reject it".to_owned());
@@ -101,11 +106,15 @@ pub async fn bootstrap(server: Server<'_>, configured: &[Value]) {
     // All other entries depend on the protocol that the defaults set, and routers and splitters depend on resolvers.
     let rank = |entry: &Entry| chain::CHAIN_ENTRY_KINDS.iter().position(|kind| *kind == entry.kind);
     entries.sort_by_key(|entry| {
-        (entry.level(), !matches!(entry.kind, Kind::ProxyDefaults | Kind::ServiceDefaults), rank(entry))
+        (
+            entry.required_feature_level(),
+            !matches!(entry.kind, Kind::ProxyDefaults | Kind::ServiceDefaults),
+            rank(entry),
+        )
     });
     for entry in entries {
-        server.levels.wait_for_level(entry.level()).await;
-        while let Err(error) = create(server, &entry).await {
+        server.levels.wait_for_level(entry.required_feature_level()).await;
+        while let Err(error) = create_if_missing(server, &entry).await {
             if server.consensus.has_leader() {
                 tracing::warn!(kind = entry.kind.name(), name = entry.name, %error, "could not write a config entry from config_entries.bootstrap");
                 break;
@@ -115,7 +124,7 @@ pub async fn bootstrap(server: Server<'_>, configured: &[Value]) {
     }
 }
 
-async fn create(server: Server<'_>, entry: &Entry) -> Result<(), EntryError> {
+async fn create_if_missing(server: Server<'_>, entry: &Entry) -> Result<(), EntryError> {
     server.barrier().await?;
     if server.read(|state| Entry::find(state, entry.kind, &entry.name)).is_none() {
         put(server, entry.clone(), Some(0)).await?;

@@ -87,7 +87,7 @@ pub async fn run(deps: Deps) {
                 sleep(RETRY_AFTER).await;
             }
             let has_state =
-                !declared.is_empty() || deps.store.read(|state| state.documents_changed(Collection::Alert) > 0);
+                !declared.is_empty() || deps.store.read(|state| state.documents_change_index(Collection::Alert) > 0);
             tokio::select! {
                 biased;
                 () = &mut recorded => {}
@@ -113,7 +113,7 @@ impl LeadershipTerm {
             }
             wait_for_level(deps).await;
         }
-        if declared.is_empty() && deps.store.read(|state| state.documents_changed(Collection::Alert) == 0) {
+        if declared.is_empty() && deps.store.read(|state| state.documents_change_index(Collection::Alert) == 0) {
             return Ok(());
         }
         deps.server().barrier().await?;

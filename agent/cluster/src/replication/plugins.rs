@@ -130,8 +130,9 @@ async fn replicate_plugin_version(
 /// read, so the source must confirm each removal.
 async fn remove_plugins_deleted_at_source(deps: &Deps, rule: &Rule, listed: BTreeSet<&str>) -> Result<(), String> {
     let state = deps.store.snapshot();
-    let marked =
-        state.documents_below(Collection::Applied, REPLICATED_PLUGIN_MARKER_PREFIX).map(|(name, _)| name.to_owned());
+    let marked = state
+        .documents_with_id_prefix(Collection::Applied, REPLICATED_PLUGIN_MARKER_PREFIX)
+        .map(|(name, _)| name.to_owned());
     let unlisted: Vec<_> =
         marked.filter(|name| rule.replicates_version_key_of(name) && !listed.contains(name.as_str())).collect();
     for name in unlisted {

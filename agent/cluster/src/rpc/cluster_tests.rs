@@ -69,11 +69,11 @@ fn raft_server(id: usize, address: SocketAddr) -> Server {
     Server { id: format!("server-{id}"), node: format!("n{id}"), address, voter: true }
 }
 
-async fn start(id: usize, listener: Box<dyn agent_runtime::env::Listener>) -> (Server, TestServer) {
+async fn start_test_server(id: usize, listener: Box<dyn agent_runtime::env::Listener>) -> (Server, TestServer) {
     let ListenAddress::Tcp(address) = listener.local_address() else { panic!("it listens on TCP") };
     let handle = Arc::<OnceLock<Consensus>>::default();
     let knows = handle.clone();
-    let cluster = move || knows.get().and_then(Consensus::cluster);
+    let cluster = move || knows.get().and_then(Consensus::cluster_id);
     let identity = PeerIdentity {
         datacenter: "dc1".into(),
         node: format!("n{id}"),
@@ -120,7 +120,7 @@ async fn start_three_servers() -> (Vec<Server>, BTreeMap<String, TestServer>) {
     let (mut servers, mut running) = (Vec::new(), BTreeMap::new());
     for id in 0..3 {
         let any = ListenAddress::Tcp("127.0.0.1:0".parse().unwrap());
-        let (server, started) = start(id, Env::real().network.listen(&any).await.unwrap()).await;
+        let (server, started) = start_test_server(id, Env::real().network.listen(&any).await.unwrap()).await;
         running.insert(server.node.clone(), started);
         servers.push(server);
     }
@@ -155,7 +155,7 @@ async fn three_servers_keep_accepting_writes_after_the_leader_fails() {
 async fn a_fourth_server_is_added_promoted_and_made_leader() {
     let (_, running) = start_three_servers().await;
     let any = ListenAddress::Tcp("127.0.0.1:0".parse().unwrap());
-    let (fourth, started) = start(3, Env::real().network.listen(&any).await.unwrap()).await;
+    let (fourth, started) = start_test_server(3, Env::real().network.listen(&any).await.unwrap()).await;
     let asked = &running["n1"].consensus;
 
     asked.change(&Change::Add(fourth.clone())).await.unwrap();
@@ -164,5 +164,5 @@ async fn a_fourth_server_is_added_promoted_and_made_leader() {
 
     started.consensus.write(kv_put_command("k")).await.unwrap();
     assert!(started.consensus.leadership().is_self);
-    assert_eq!(started.consensus.cluster(), asked.cluster());
+    assert_eq!(started.consensus.cluster_id(), asked.cluster_id());
 }

@@ -192,7 +192,7 @@ impl Pool {
         if payload.len() > PAYLOAD_BYTES_MAX {
             return Err(CallError::NotSent(format!("the request exceeds the limit of {PAYLOAD_BYTES_MAX} bytes")));
         }
-        let peer = self.peer(to);
+        let peer = self.get_or_insert_peer(to);
         let (line, _waiting) = peer.choose_connection(lane);
         let open = self.get_or_connect(&peer, to, line).await.map_err(CallError::NotSent)?;
         let mut answer = open.call(head, payload.clone()).await;
@@ -237,7 +237,7 @@ impl Pool {
         drop(forgotten);
     }
 
-    fn peer(&self, address: SocketAddr) -> Arc<Peer> {
+    fn get_or_insert_peer(&self, address: SocketAddr) -> Arc<Peer> {
         let mut peers = self.peers.lock();
         if peers.len() >= PEERS_MAX && !peers.contains_key(&address) {
             // Evict idle peers; they can be reconnected later.
@@ -274,7 +274,10 @@ impl Pool {
         if opening.not_before.is_some_and(|at| Instant::now() < at) {
             return Err(opening.why.clone());
         }
-        match timeout(CONNECT_TIMEOUT, self.open(to)).await.unwrap_or_else(|_| Err("timed out".to_owned())) {
+        match timeout(CONNECT_TIMEOUT, self.connect_and_handshake(to))
+            .await
+            .unwrap_or_else(|_| Err("timed out".to_owned()))
+        {
             Ok(open) => {
                 *opening = ConnectBackoff::default();
                 let calling = Arc::clone(&open.calling);
@@ -282,7 +285,7 @@ impl Pool {
                 Ok(calling)
             }
             Err(why) => {
-                let pause = BACKOFF.doubled(opening.failures);
+                let pause = BACKOFF.delay_after_doublings(opening.failures);
                 opening.failures += 1;
                 opening.not_before = Some(Instant::now() + pause);
                 opening.why.clone_from(&why);
@@ -304,7 +307,7 @@ impl Pool {
     }
 
     /// Opens a connection and performs the RPC handshake.
-    async fn open(&self, to: SocketAddr) -> Result<OpenConnection, String> {
+    async fn connect_and_handshake(&self, to: SocketAddr) -> Result<OpenConnection, String> {
         let changes = self.identity.tls.changes();
         let calling = ClientConnection::start(self.dial(to).await?);
         let answer =

@@ -30,7 +30,7 @@ use super::frame::{
     CatalogHead, DnsAnswer, DnsHead, FrameError, Hello, HttpHead, ProxyAddress, ReplyHead, RequestHead,
 };
 use super::link::Link;
-use super::serving::{READ_TIMEOUT, ServerConnection, SharedTasks};
+use super::serving::{READ_TIMEOUT, RunningRequests, ServerConnection};
 
 /// The maximum number of concurrent connections. Each client agent or other server opens up to 4.
 const CONNECTIONS_MAX: usize = 8_192;
@@ -186,7 +186,7 @@ pub(super) struct Caller {
 }
 
 impl Caller {
-    pub(super) fn is_known(&self) -> bool {
+    pub(super) fn has_completed_handshake(&self) -> bool {
         self.is_known.load(Ordering::Acquire)
     }
 }
@@ -328,7 +328,7 @@ async fn serve_connection(
     let _counted = slot;
     let caller =
         Arc::new(Caller { peer, is_known: false.into(), is_enrolling: false.into(), proof, who: OnceLock::new() });
-    let link = Arc::new(Link::new(SharedTasks::default()));
+    let link = Arc::new(Link::new(RunningRequests::default()));
     let mut serving = ServerConnection::new(handler.clone(), caller.clone(), link.clone());
     let mut served = std::pin::pin!(link.run(stream, &mut serving));
     let mut is_closing = false;
@@ -337,7 +337,7 @@ async fn serve_connection(
         if caller.is_enrolling.load(Ordering::Relaxed) {
             tokio::time::sleep(READ_TIMEOUT).await;
         }
-        if caller.is_known() {
+        if caller.has_completed_handshake() {
             std::future::pending::<()>().await;
         }
     };
@@ -358,7 +358,7 @@ async fn serve_connection(
             ended = &mut served => {
                 return match ended {
                     Ok(()) => {}
-                    Err(FrameError::Silent) if !caller.is_known() => handler.record_rejection(peer, "the remote agent did not identify itself after connecting"),
+                    Err(FrameError::Silent) if !caller.has_completed_handshake() => handler.record_rejection(peer, "the remote agent did not identify itself after connecting"),
                     Err(error @ (FrameError::Broken(_) | FrameError::Silent)) => {
                         tracing::debug!(%error, "rpc connection ended");
                     }
@@ -380,7 +380,13 @@ async fn serve_connection(
 }
 
 impl RequestHandler {
-    fn catalog(&self, caller: &Caller, token: &str, head: CatalogHead, payload: Bytes) -> PendingResponse {
+    fn dispatch_catalog_request(
+        &self,
+        caller: &Caller,
+        token: &str,
+        head: CatalogHead,
+        payload: Bytes,
+    ) -> PendingResponse {
         let writes = matches!(head, CatalogHead::Write);
         PendingResponse::Catalog { writes, answer: self.serve.catalog(caller.who.get(), token, head, payload) }
     }
@@ -404,7 +410,7 @@ impl RequestHandler {
     /// Starts processing a request.
     pub(super) fn dispatch_request(&self, caller: &Caller, head: RequestHead<'_>, payload: Bytes) -> PendingResponse {
         let refused = |why| PendingResponse::Ready(Some(Reply::Refused(why)));
-        match (&head, caller.is_known()) {
+        match (&head, caller.has_completed_handshake()) {
             (RequestHead::Hello(_), true) => {
                 return refused("the calling agent sent a second handshake on the same RPC connection".to_owned());
             }
@@ -454,15 +460,15 @@ impl RequestHandler {
                 let writes = !matches!(head.method, "GET" | "HEAD");
                 PendingResponse::Http { writes, response: self.serve.http(head, payload) }
             }
-            RequestHead::Catalog(head) => self.catalog(caller, "", head, payload),
-            RequestHead::CatalogAs(token, head) => self.catalog(caller, token, head, payload),
+            RequestHead::Catalog(head) => self.dispatch_catalog_request(caller, "", head, payload),
+            RequestHead::CatalogAs(token, head) => self.dispatch_catalog_request(caller, token, head, payload),
             RequestHead::Enroll => PendingResponse::Enroll(self.serve.enroll(payload)),
-            RequestHead::Dns(head) => self.dns("", &head, &payload),
-            RequestHead::DnsAs(token, head) => self.dns(token, &head, &payload),
+            RequestHead::Dns(head) => self.dispatch_dns_question("", &head, &payload),
+            RequestHead::DnsAs(token, head) => self.dispatch_dns_question(token, &head, &payload),
         }
     }
 
-    fn dns(&self, token: &str, head: &DnsHead, payload: &Bytes) -> PendingResponse {
+    fn dispatch_dns_question(&self, token: &str, head: &DnsHead, payload: &Bytes) -> PendingResponse {
         if let Some(asking) = self.serve.dns_remote(token, head, payload) {
             return PendingResponse::Dns(asking);
         }

@@ -43,7 +43,7 @@ const HELLO_BYTES_MAX: usize = 4 << 10;
 
 /// The state that request tasks share with the connection.
 #[derive(Default)]
-pub(super) struct SharedTasks {
+pub(super) struct RunningRequests {
     running: BTreeMap<u64, RunningRequest>,
     /// The number of running requests that may change state.
     writes: watch::Sender<usize>,
@@ -61,7 +61,7 @@ struct RunningRequest {
     credit: Option<Arc<Semaphore>>,
 }
 
-impl SharedTasks {
+impl RunningRequests {
     /// Watches the number of in-flight requests that may change state.
     pub fn watch_in_flight_write_count(&self) -> watch::Receiver<usize> {
         self.writes.subscribe()
@@ -81,7 +81,7 @@ impl SharedTasks {
     }
 }
 
-impl State<SharedTasks> {
+impl State<RunningRequests> {
     /// Closes the connection once the queued responses are sent.
     pub fn close_after_queued_responses(&mut self) {
         self.out.close_when_drained();
@@ -122,7 +122,7 @@ fn wire_headers(response: &Response) -> Vec<(&str, &[u8])> {
 pub(super) struct ServerConnection {
     handler: Arc<RequestHandler>,
     caller: Arc<Caller>,
-    link: Arc<Link<SharedTasks>>,
+    link: Arc<Link<RunningRequests>>,
     /// Partially received requests, with their start times and memory reservations.
     partial: BTreeMap<u64, (PartialMessage, Instant, OwnedSemaphorePermit)>,
     /// The time of the last check for slow requests.
@@ -137,10 +137,10 @@ impl Drop for ServerConnection {
 }
 
 impl FrameHandler for ServerConnection {
-    type Shared = SharedTasks;
+    type Shared = RunningRequests;
 
     fn body_max(&self) -> usize {
-        if self.caller.is_known() { BODY_BYTES_MAX } else { HELLO_BYTES_MAX }
+        if self.caller.has_completed_handshake() { BODY_BYTES_MAX } else { HELLO_BYTES_MAX }
     }
 
     fn pauses(&self) -> bool {
@@ -157,7 +157,7 @@ impl FrameHandler for ServerConnection {
                 let permit = self.reserve_memory(body.len()).await?;
                 self.handle_request(id, body, None, permit).await?;
             }
-            FrameKind::Begin | FrameKind::More if !self.caller.is_known() => {
+            FrameKind::Begin | FrameKind::More if !self.caller.has_completed_handshake() => {
                 self.refuse(id, NO_HANDSHAKE_ERROR.to_owned())
             }
             FrameKind::Begin => {
@@ -200,7 +200,7 @@ impl FrameHandler for ServerConnection {
 }
 
 impl ServerConnection {
-    pub fn new(handler: Arc<RequestHandler>, caller: Arc<Caller>, link: Arc<Link<SharedTasks>>) -> Self {
+    pub fn new(handler: Arc<RequestHandler>, caller: Arc<Caller>, link: Arc<Link<RunningRequests>>) -> Self {
         ServerConnection { handler, caller, link, partial: BTreeMap::new(), looked_at: Instant::now() }
     }
 
@@ -234,7 +234,7 @@ impl ServerConnection {
     fn refuse(&self, id: u64, why: String) {
         self.handler.record_rejection(self.caller.peer, &why);
         self.link.with_state(|state| queue_response(&mut state.out, id, Err(why)));
-        if !self.caller.is_known() {
+        if !self.caller.has_completed_handshake() {
             self.link.with_state(|state| state.out.close_when_drained());
         }
     }
@@ -249,12 +249,12 @@ impl ServerConnection {
         permit: OwnedSemaphorePermit,
     ) -> Result<(), FrameError> {
         let is_full = self.link.with_state(|State { out, side }| match side {
-            SharedTasks { is_closing: true, .. } => {
+            RunningRequests { is_closing: true, .. } => {
                 out.queue_frame(FrameKind::Unprocessed, id, &[]);
                 Ok(None)
             }
-            SharedTasks { running, .. } if running.contains_key(&id) => Err(duplicate_id_error(id)),
-            SharedTasks { running, .. } => Ok(Some(running.len() >= REQUESTS_PER_CONNECTION_MAX)),
+            RunningRequests { running, .. } if running.contains_key(&id) => Err(duplicate_id_error(id)),
+            RunningRequests { running, .. } => Ok(Some(running.len() >= REQUESTS_PER_CONNECTION_MAX)),
         })?;
         match is_full {
             Some(false) => self.decode_and_dispatch_request(id, message, whole, permit).await,
@@ -273,7 +273,7 @@ impl ServerConnection {
     ) {
         let (head, payload) = match frame::split_head_and_payload::<RequestHead<'_>>(message) {
             Ok(opened) => opened,
-            Err(error) if self.caller.is_known() => return self.refuse(id, error.to_string()),
+            Err(error) if self.caller.has_completed_handshake() => return self.refuse(id, error.to_string()),
             Err(_) => return self.refuse(id, NO_HANDSHAKE_ERROR.to_owned()),
         };
         let payload = whole.map_or_else(|| Bytes::copy_from_slice(payload), |whole| whole.slice_ref(payload));
@@ -370,7 +370,7 @@ async fn send_response_when_ready(
     work: PendingResponse,
     handler: &RequestHandler,
     caller: &Caller,
-    link: &Link<SharedTasks>,
+    link: &Link<RunningRequests>,
     credit: Option<Arc<Semaphore>>,
 ) {
     let done = |reply: Result<(ReplyHead<'_>, Bytes), String>| {
@@ -403,7 +403,7 @@ async fn send_response_when_ready(
 /// Streams a response body, subject to the caller's flow control.
 async fn stream_response_body(
     id: u64,
-    link: &Link<SharedTasks>,
+    link: &Link<RunningRequests>,
     response: &Response,
     mut pieces: Chunks,
     credit: &Semaphore,

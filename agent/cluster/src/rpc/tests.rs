@@ -112,7 +112,7 @@ fn peer_identity(datacenter: &str, cluster: Option<u128>) -> PeerIdentity {
 }
 
 /// Starts a server in datacenter `dc1` and cluster 7.
-async fn start(echo: EchoHandlers) -> (std::net::SocketAddr, Arc<RpcCounters>) {
+async fn start_echo_server(echo: EchoHandlers) -> (std::net::SocketAddr, Arc<RpcCounters>) {
     start_server_with_stop_signal(echo, std::future::pending()).await
 }
 
@@ -156,7 +156,7 @@ fn http_get_head(uri: &str) -> RequestHead<'_> {
 
 #[tokio::test]
 async fn raft_messages_round_trip() {
-    let (address, counts) = start(EchoHandlers::default()).await;
+    let (address, counts) = start_echo_server(EchoHandlers::default()).await;
     let transport = RpcTransport::new(client_pool(), Arc::default());
     let target = Server { id: "a".into(), node: "a".into(), address, voter: true };
     let large = vec![7; 5 << 20];
@@ -173,7 +173,7 @@ async fn raft_messages_round_trip() {
 
 #[tokio::test]
 async fn messages_of_every_size_round_trip() {
-    let (address, _) = start(EchoHandlers::default()).await;
+    let (address, _) = start_echo_server(EchoHandlers::default()).await;
     let (pool, frame) = (client_pool(), wire::BODY_BYTES_MAX);
     let around = |size: usize| [size - 3, size - 2, size - 1, size, size + 1];
     for size in [0, 1].into_iter().chain(around(16 << 10)).chain(around(frame)).chain(around(3 * frame)) {
@@ -185,7 +185,7 @@ async fn messages_of_every_size_round_trip() {
 
 #[tokio::test]
 async fn forwarded_http_requests_are_handled_like_local_ones() {
-    let (address, _) = start(EchoHandlers::default()).await;
+    let (address, _) = start_echo_server(EchoHandlers::default()).await;
     let head = RequestHead::Http(HttpHead {
         method: "PUT",
         uri: "/v1/kv/a%2Fb?cas=3".into(),
@@ -196,7 +196,7 @@ async fn forwarded_http_requests_are_handled_like_local_ones() {
 
     let response = client_pool().forward_http(address, &head, Bytes::from_static(b"value")).await.unwrap();
 
-    assert_eq!((response.status, response.whole()), (StatusCode::NOT_FOUND, b"value".as_slice()));
+    assert_eq!((response.status, response.body_bytes()), (StatusCode::NOT_FOUND, b"value".as_slice()));
     let saw = response.headers["x-saw"].to_str().unwrap();
     assert!(
         saw.starts_with("PUT /v1/kv/a%2Fb?cas=3 (\"secret\", \"client-1\")") && saw.contains("10.0.0.9:5000"),
@@ -207,7 +207,8 @@ async fn forwarded_http_requests_are_handled_like_local_ones() {
 #[tokio::test]
 async fn a_streamed_response_arrives_in_chunks() {
     let (sender, pieces) = mpsc::channel(1);
-    let (address, _) = start(EchoHandlers { pieces: Mutex::new(Some(pieces)), ..EchoHandlers::default() }).await;
+    let (address, _) =
+        start_echo_server(EchoHandlers { pieces: Mutex::new(Some(pieces)), ..EchoHandlers::default() }).await;
 
     let response = client_pool().forward_http(address, &http_get_head("/"), Bytes::new()).await.unwrap();
     let Content::Stream(mut stream) = response.body else { panic!("it is streamed") };
@@ -223,7 +224,8 @@ async fn a_streamed_response_arrives_in_chunks() {
 #[tokio::test]
 async fn a_canceled_query_is_dropped_at_the_server() {
     let (sender, dropped) = oneshot::channel();
-    let (address, counts) = start(EchoHandlers { dropped: Mutex::new(Some(sender)), ..EchoHandlers::default() }).await;
+    let (address, counts) =
+        start_echo_server(EchoHandlers { dropped: Mutex::new(Some(sender)), ..EchoHandlers::default() }).await;
     let pool = client_pool();
     let query = tokio::spawn(async move { pool.forward_http(address, &http_get_head("/blocks"), Bytes::new()).await });
     while counts.served.load(Ordering::Relaxed) == 0 {
@@ -237,7 +239,7 @@ async fn a_canceled_query_is_dropped_at_the_server() {
 
 #[tokio::test]
 async fn a_thousand_blocking_queries_share_a_connection_with_other_requests() {
-    let (address, counts) = start(EchoHandlers::default()).await;
+    let (address, counts) = start_echo_server(EchoHandlers::default()).await;
     let pool = client_pool();
     let mut blocked = tokio::task::JoinSet::new();
     for _ in 0..1000 {
@@ -257,7 +259,7 @@ async fn a_thousand_blocking_queries_share_a_connection_with_other_requests() {
 
 #[tokio::test]
 async fn an_invalid_dns_question_is_rejected() {
-    let (address, counts) = start(EchoHandlers::default()).await;
+    let (address, counts) = start_echo_server(EchoHandlers::default()).await;
     let head = DnsHead { tcp: false, policy: [].into(), resolved: None };
 
     let refused = client_pool().forward_dns(address, DnsQuestion { head, packet: Bytes::new() }, "").await;
@@ -351,7 +353,7 @@ const MISSING_HANDSHAKE_MESSAGE: &str =
 
 #[tokio::test]
 async fn frames_of_a_request_canceled_in_transit_are_ignored() {
-    let (address, counts) = start(EchoHandlers::default()).await;
+    let (address, counts) = start_echo_server(EchoHandlers::default()).await;
     let mut raw = RawConnection::open_with_handshake(address).await;
     raw.send(FrameKind::Begin, 2, &[0, 1, 0, 1, 1]).await;
     raw.send(FrameKind::Cancel, 2, &[]).await;
@@ -403,7 +405,8 @@ async fn a_blocking_query_does_not_delay_server_shutdown() {
 #[tokio::test]
 async fn an_unread_stream_does_not_block_other_requests() {
     let (sender, pieces) = mpsc::channel(1);
-    let (address, _) = start(EchoHandlers { pieces: Mutex::new(Some(pieces)), ..EchoHandlers::default() }).await;
+    let (address, _) =
+        start_echo_server(EchoHandlers { pieces: Mutex::new(Some(pieces)), ..EchoHandlers::default() }).await;
     let mut raw = RawConnection::open_with_handshake(address).await;
     raw.send(FrameKind::Whole, 2, &encode(&http_get_head("/"))).await;
     let sent = tokio::spawn(async move {
@@ -429,7 +432,7 @@ async fn an_unread_stream_does_not_block_other_requests() {
 
 #[tokio::test]
 async fn canceling_many_queries_does_not_affect_the_remaining_queries() {
-    let (address, counts) = start(EchoHandlers::default()).await;
+    let (address, counts) = start_echo_server(EchoHandlers::default()).await;
     let pool = client_pool();
     let ask = |uri: &'static str| {
         let pool = pool.clone();
@@ -459,7 +462,7 @@ fn start_stalling_server() -> (std::net::SocketAddr, std::sync::mpsc::Sender<()>
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let echo = EchoHandlers { stall: Mutex::new(Some((stalled, stall))), ..EchoHandlers::default() };
-            tell.send(start(echo).await.0).unwrap();
+            tell.send(start_echo_server(echo).await.0).unwrap();
             std::future::pending::<()>().await;
         });
     });

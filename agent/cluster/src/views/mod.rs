@@ -95,7 +95,7 @@ impl ViewContents {
         self.instances()?.cursor.permissions
     }
 
-    fn is_negative(&self) -> bool {
+    fn is_empty_or_not_found(&self) -> bool {
         match &self.data {
             ViewData::Instances(view) => view.is_empty(),
             ViewData::Response(response) => response.is_negative(),
@@ -133,7 +133,7 @@ impl ViewSlot {
     }
 
     fn has_data(&self) -> bool {
-        self.contents.as_ref().is_some_and(|contents| !contents.is_negative())
+        self.contents.as_ref().is_some_and(|contents| !contents.is_empty_or_not_found())
     }
 
     fn is_polling(&self) -> bool {
@@ -258,10 +258,10 @@ impl Views {
 
     /// Returns the contents of a view, even if they are stale. Does not mark the view as used.
     pub fn peek(&self, key: &ViewKey) -> Option<ViewSnapshot> {
-        self.read(self.table().slots.get(key)?)
+        self.snapshot_of_slot(self.table().slots.get(key)?)
     }
 
-    fn read(&self, slot: &ViewSlot) -> Option<ViewSnapshot> {
+    fn snapshot_of_slot(&self, slot: &ViewSlot) -> Option<ViewSnapshot> {
         let is_valid =
             |contents: &Arc<ViewContents>| contents.expires_ms.is_none_or(|ms| self.env.clock.wall_ms() < ms);
         let outdated = (slot.status.link != SubscriptionState::Live).then(|| slot.status.age(self.env.now()));
@@ -316,7 +316,7 @@ impl Subscription {
 
     /// The contents, if they are current.
     pub fn current_contents(&self) -> Option<Arc<ViewContents>> {
-        let reading = self.with_view_slot(|slot| self.views.read(slot))??;
+        let reading = self.with_view_slot(|slot| self.views.snapshot_of_slot(slot))??;
         reading.outdated.is_none().then_some(reading.contents)
     }
 
@@ -342,7 +342,7 @@ impl Subscription {
         loop {
             let mut changed = pin!(self.changed.notified());
             changed.as_mut().enable();
-            let (status, reading) = self.with_view_slot(|slot| (slot.status, self.views.read(slot)))?;
+            let (status, reading) = self.with_view_slot(|slot| (slot.status, self.views.snapshot_of_slot(slot)))?;
             let now = tokio::time::Instant::now();
             grace_ends =
                 (status.link == SubscriptionState::Connecting).then(|| grace_ends.unwrap_or(now + self.connect_grace));

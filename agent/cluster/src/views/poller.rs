@@ -109,18 +109,20 @@ impl Poller {
                 Err(PollError::Failed(error)) => {
                     tracing::debug!(%error, "could not update a view; retrying");
                     self.update_slot(|slot, now| {
-                        slot.status.fail(now);
+                        slot.status.record_failed_poll(now);
                         slot.changed.notify_waiters();
                     });
                     // The first retry is immediate. The jitter spreads out the subscribers' retries when a server
                     // becomes available again.
-                    let delay = failures.checked_sub(1).map_or(Duration::ZERO, |retries| backoff.doubled(retries));
+                    let delay = failures
+                        .checked_sub(1)
+                        .map_or(Duration::ZERO, |retries| backoff.delay_after_doublings(retries));
                     sleep(with_jitter(delay, self.views.env.random.u64())).await;
                     failures = failures.saturating_add(1);
                 }
                 Err(PollError::Rejected(error, retry_after)) => {
                     tracing::debug!(%error, "could not subscribe; forwarding requests instead");
-                    self.discard();
+                    self.discard_view_contents();
                     return retry_after;
                 }
             }
@@ -141,13 +143,13 @@ impl Poller {
         table.bytes = table.bytes - old_bytes + bytes;
         if let Some(slot) = self.slot(&mut table) {
             slot.contents = Some(Arc::new(contents));
-            slot.status.confirm(self.views.env.now());
+            slot.status.record_update(self.views.env.now());
             slot.changed.notify_waiters();
         }
         Ok(index)
     }
 
-    fn discard(&self) {
+    fn discard_view_contents(&self) {
         let mut table = self.views.table();
         let Some(slot) = self.slot(&mut table) else { return };
         let bytes = slot.bytes();
@@ -167,7 +169,8 @@ impl Poller {
             ViewSource::Response(target) => {
                 let (status, headers, body) = self.fetch(target, Bytes::new(), index, old.is_some()).await?;
                 let response = Response { status, headers, body: Content::Whole(body) };
-                let cached = CachedResponse::of(&response).ok_or_else(|| PollError::temporary_rejection(status))?;
+                let cached = CachedResponse::from_cacheable_response(&response)
+                    .ok_or_else(|| PollError::temporary_rejection(status))?;
                 self.views.metrics.count(Counter::ViewSnapshot);
                 (ViewData::Response(cached), response.headers)
             }
@@ -199,7 +202,7 @@ impl Poller {
             }
             let (is_small, has_base) = (wire::is_small_and_uncompressed(&message), old.is_some());
             let (views, subject, base) = (Arc::clone(&self.views), subject.clone(), old.take());
-            let apply = move || apply(&views, &subject, base.as_deref(), &message);
+            let apply = move || decode_and_apply_update(&views, &subject, base.as_deref(), &message);
             let applied = match is_small {
                 true => apply(),
                 false => tokio::task::spawn_blocking(apply).await.map_err(PollError::lasting_rejection)?,
@@ -256,7 +259,7 @@ impl Poller {
 }
 
 /// Decodes and applies an update. Returns `None` if the view needs a snapshot.
-fn apply(
+fn decode_and_apply_update(
     views: &Views,
     subject: &Subject,
     old: Option<&ViewContents>,

@@ -14,7 +14,7 @@ use base64::engine::general_purpose::STANDARD;
 use super::Deps;
 use super::exchange::{Handshake, WanInvitation};
 use super::links::Links;
-use super::trust::{VerifiedServer, identify_by_digest};
+use super::trust::{VerifiedServer, identify_server_by_ca_digest};
 
 /// The delay before the inviter's CA is written again.
 const CA_WRITE_RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -28,7 +28,8 @@ pub(super) async fn admit(
 ) -> Result<VerifiedServer, String> {
     let Some(invitation) = &handshake.invitation else { return trusted };
     let is_trusted = trusted.is_ok();
-    let verified = trusted.or_else(|_| identify_by_digest(&uplink.chain, Digest::of(&invitation.authority), links))?;
+    let verified =
+        trusted.or_else(|_| identify_server_by_ca_digest(&uplink.chain, Digest::of(&invitation.authority), links))?;
     let is_member = is_trusted && links.exclusion(&verified.datacenter).is_none();
     let stored = links.deps.store.read(|state| state.invitation(invitation.id)).map(|record| record.content.known);
     let is_unused =

@@ -9,11 +9,11 @@ use std::time::Duration;
 use agent_core::ca::invitation::{Invitation, InvitationError};
 use agent_core::fleet::handshake_limit::HandshakeLimit;
 use agent_core::wan::pool::Status;
-use agent_core::wan::{DialSchedule, Origin, Outcome, Server, Target};
+use agent_core::wan::{DialReason, DialSchedule, Outcome, Server, Target};
 use agent_runtime::accept::{ConnectionSlot, ConnectionsPerAddress};
 use agent_tls::{ConfigError, WanTls};
 use agent_uplink::reset_key::ResetKeyError;
-use agent_uplink::{Dialer, EndpointError, IncomingConnection, Quic, Uplink, reset_key};
+use agent_uplink::{Dialer, EndpointError, IncomingConnection, QuicEndpoint, Uplink, reset_key};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -61,7 +61,7 @@ type DialResult = (String, Result<(OutboundPeer, Uplink), ConnectError>);
 /// The state of the loop that maintains the WAN connections.
 struct Connector {
     links: Arc<Links>,
-    quic: Quic,
+    quic: QuicEndpoint,
     tls: Arc<WanTls>,
     schedule: DialSchedule,
     joining: Vec<PendingJoin>,
@@ -128,7 +128,7 @@ pub(super) async fn run(
             Some(peer) = connector.inbound.join_next() => if let Ok(Some((peer, uplink))) = peer {
                 connector.serve_inbound(peer, uplink);
             },
-            Some(incoming) = connector.quic.next() => connector.receive(incoming),
+            Some(incoming) = connector.quic.next() => connector.start_inbound_handshake(incoming),
             Some(join) = joins.recv() => connector.join(join),
             // `changed` cannot fail, because `links` owns the sender.
             _ = changed.changed() => {}
@@ -157,13 +157,13 @@ impl Connector {
         let (data_dir, env) = (settings.data_dir.clone(), wan.env.clone());
         let key = tokio::task::spawn_blocking(move || reset_key::load(data_dir.as_deref(), &env));
         let key = key.await??;
-        let quic = Quic::listen(&wan.env, settings.bind, &settings.allowed, &tls, &key)
+        let quic = QuicEndpoint::listen(&wan.env, settings.bind, &settings.allowed, &tls, &key)
             .map_err(|error| StartError::Listen { address: settings.bind, error })?;
         tracing::info!(address = %settings.bind, "Started WAN server");
         let links = Links::new(wan, deps, fleet);
         let mut schedule = DialSchedule::new(settings.retry_interval, wan.env.random.u64());
         for text in settings.join.iter().filter(|text| Invitation::parse_site_invitation(text).is_none()) {
-            schedule.add(text, Origin::Configured)?;
+            schedule.add(text, DialReason::Configured)?;
         }
         links.peers.set_dialer(quic.dialer(), Arc::clone(&tls));
         links.fleet.set_dialer(quic.dialer(), Arc::clone(&tls));
@@ -291,7 +291,7 @@ impl Connector {
                     biased;
                     cause = serving => cause,
                     never = uplink.keep_nat_open() => match never {},
-                    never = uplink.heartbeat(HEARTBEAT_INTERVAL) => match never {},
+                    never = uplink.send_heartbeats(HEARTBEAT_INTERVAL) => match never {},
                 },
                 Direction::Inbound(_) => serving.await,
             };
@@ -300,7 +300,7 @@ impl Connector {
     }
 
     /// Starts an inbound handshake if the limits allow it.
-    fn receive(&mut self, incoming: IncomingConnection) {
+    fn start_inbound_handshake(&mut self, incoming: IncomingConnection) {
         let has_capacity = self.inbound.len() < HANDSHAKES_MAX
             && self.handshake_rate.admit(self.links.env.now(), incoming.address().ip());
         match self
@@ -309,14 +309,19 @@ impl Connector {
             .filter(|_| has_capacity)
         {
             Some(slot) => {
-                _ = self.inbound.spawn(receive(Arc::clone(&self.links), Arc::clone(&self.tls), incoming, slot))
+                _ = self.inbound.spawn(accept_and_authenticate(
+                    Arc::clone(&self.links),
+                    Arc::clone(&self.tls),
+                    incoming,
+                    slot,
+                ))
             }
             None => incoming.postpone(),
         }
     }
 
     fn join(&mut self, JoinRequest { address, reply }: JoinRequest) {
-        match self.schedule.add(&address, Origin::Operator).map_err(|error| error.to_string()) {
+        match self.schedule.add(&address, DialReason::Operator).map_err(|error| error.to_string()) {
             Ok(addresses) if addresses.iter().any(|address| self.schedule.is_connected(address)) => {
                 _ = reply.send(Ok(()))
             }
@@ -359,7 +364,7 @@ impl Connector {
     }
 }
 
-async fn receive(
+async fn accept_and_authenticate(
     links: Arc<Links>,
     tls: Arc<WanTls>,
     incoming: IncomingConnection,

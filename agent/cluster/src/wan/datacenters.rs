@@ -44,7 +44,7 @@ impl Wan {
     /// Whether `datacenter` is a federated datacenter of the WAN pool, even if it has been unreachable since this
     /// server started.
     pub(super) fn is_in_pool(&self, datacenter: &str) -> bool {
-        let is_known = self.cache.relation(datacenter) == Some(DatacenterLinkKind::Pool)
+        let is_known = self.cache.datacenter_link_kind(datacenter) == Some(DatacenterLinkKind::Pool)
             || self.links_if_running().is_some_and(|links| links.has_members_in(datacenter))
             || self.read_state(|state| state.datacenter_ca(datacenter)).is_some();
         is_known && self.exclusion(datacenter).is_none()

@@ -23,7 +23,7 @@ use super::exchange::{
 };
 use super::links::{InvalidPoolState, Links};
 use super::site_connections::ServeSite;
-use super::trust::{VerifiedServer, identify_by_digest, identify_server_by_certificate};
+use super::trust::{VerifiedServer, identify_server_by_ca_digest, identify_server_by_certificate};
 use crate::gossip::resolve;
 use crate::rpc::frame::{FrameError, ReplyHead};
 
@@ -186,7 +186,7 @@ fn verify_inviter(
     invitation: &Invitation,
     is_trusted: bool,
 ) -> Result<VerifiedServer, ConnectError> {
-    let verified = identify_by_digest(&uplink.chain, invitation.authority, links)?;
+    let verified = identify_server_by_ca_digest(&uplink.chain, invitation.authority, links)?;
     let (inviter, name) = (&invitation.datacenter, &verified.datacenter);
     if !inviter.eq_ignore_ascii_case(name) {
         return Err(format!(

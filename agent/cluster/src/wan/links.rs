@@ -75,7 +75,7 @@ struct Link {
     datacenter: Arc<str>,
     since: Instant,
     direction: Direction,
-    /// The value of [`Links::registry_index`] at the time the connection was opened.
+    /// The value of [`Links::site_record_modify_index`] at the time the connection was opened.
     registry_index: Option<Index>,
 }
 
@@ -122,7 +122,7 @@ impl Links {
         self.pool.lock()
     }
 
-    fn open(&self) -> MutexGuard<'_, BTreeMap<ServerName, Vec<Link>>> {
+    fn lock_open_links(&self) -> MutexGuard<'_, BTreeMap<ServerName, Vec<Link>>> {
         self.open.lock()
     }
 
@@ -172,7 +172,7 @@ impl Links {
 
     /// Whether `datacenter` belongs to the WAN pool, even if it has been unreachable since this server started.
     pub(crate) fn is_pool_datacenter(&self, datacenter: &str) -> bool {
-        self.cache.relation(datacenter) == Some(DatacenterLinkKind::Pool) || self.has_members_in(datacenter)
+        self.cache.datacenter_link_kind(datacenter) == Some(DatacenterLinkKind::Pool) || self.has_members_in(datacenter)
     }
 
     /// The members in other datacenters, each with its round-trip time if there is a route.
@@ -193,7 +193,7 @@ impl Links {
         let view = |name: &ServerName, Link { uplink, datacenter, since, direction, .. }: &Link| {
             LinkView::new(name.clone(), datacenter.clone(), uplink, *since, *direction == Direction::Outbound)
         };
-        self.open().iter().flat_map(|(name, links)| links.iter().map(move |link| view(name, link))).collect()
+        self.lock_open_links().iter().flat_map(|(name, links)| links.iter().map(move |link| view(name, link))).collect()
     }
 
     /// The addresses whose last connection attempt failed.
@@ -205,7 +205,13 @@ impl Links {
 
     /// The newest connection to a server.
     pub fn link(&self, name: &str) -> Option<Uplink> {
-        self.open().get(name)?.iter().rev().map(|link| &link.uplink).find(|uplink| !uplink.has_ended()).cloned()
+        self.lock_open_links()
+            .get(name)?
+            .iter()
+            .rev()
+            .map(|link| &link.uplink)
+            .find(|uplink| !uplink.has_ended())
+            .cloned()
     }
 
     /// Whether a request may be relayed through these servers. Returns false if any of them is in an excluded
@@ -222,7 +228,7 @@ impl Links {
         let matches = |link: &Link| {
             *link.datacenter == self.identity.datacenter && Arc::ptr_eq(&link.uplink.chain, &uplink.chain)
         };
-        self.open().values().flatten().any(matches)
+        self.lock_open_links().values().flatten().any(matches)
     }
 
     /// Whether another server of `server`'s datacenter is connected with a different cluster ID.
@@ -231,18 +237,18 @@ impl Links {
             link.datacenter == server.datacenter
                 && matches!(link.direction, Direction::Inbound(Some(id)) if id != cluster)
         };
-        self.open().iter().any(|(name, links)| *name != server.name && links.iter().any(conflicts))
+        self.lock_open_links().iter().any(|(name, links)| *name != server.name && links.iter().any(conflicts))
     }
 
     /// The connected servers.
     pub fn neighbors(&self) -> BTreeSet<ServerName> {
-        self.open().keys().cloned().collect()
+        self.lock_open_links().keys().cloned().collect()
     }
 
     /// Adds a connection to an authenticated server.
     pub fn add(self: &Arc<Self>, server: &Server, uplink: Uplink, direction: Direction) {
         tracing::info!(server = %server.name, address = %uplink.address(), "WAN connection established");
-        let registry_index = self.registry_index(&server.datacenter);
+        let registry_index = self.site_record_modify_index(&server.datacenter);
         let link = Link {
             uplink,
             datacenter: Arc::clone(&server.datacenter),
@@ -250,24 +256,24 @@ impl Links {
             direction,
             registry_index,
         };
-        self.open().entry(Arc::clone(&server.name)).or_default().push(link);
+        self.lock_open_links().entry(Arc::clone(&server.name)).or_default().push(link);
         // The datacenter may have been excluded since the handshake.
         self.close_excluded();
         self.announce_connections_to_pool();
     }
 
     /// Returns the Raft index at which a datacenter name was last removed or readmitted.
-    fn registry_index(&self, datacenter: &str) -> Option<Index> {
+    fn site_record_modify_index(&self, datacenter: &str) -> Option<Index> {
         let document = self.deps.store.read(|state| state.site_document(&datacenter.to_ascii_lowercase()));
         document.map(|document| document.modify_index)
     }
 
     /// Closes the connections to excluded datacenters.
     pub(crate) fn close_excluded(&self) {
-        for link in self.open().values().flatten() {
+        for link in self.lock_open_links().values().flatten() {
             if let Some(exclusion) = self.exclusion(&link.datacenter) {
                 link.uplink.close(&format!("datacenter {} {exclusion}", link.datacenter));
-            } else if link.registry_index != self.registry_index(&link.datacenter) {
+            } else if link.registry_index != self.site_record_modify_index(&link.datacenter) {
                 // The datacenter may have been removed since the last call, and its name reused by another datacenter.
                 link.uplink.close(
                     "the WAN connection was closed because the datacenter was removed from the federation (it may \
@@ -279,7 +285,7 @@ impl Links {
 
     /// Removes the closed connections to a server.
     pub(crate) fn remove_closed(self: &Arc<Self>, name: &str, cause: &str) {
-        let mut open = self.open();
+        let mut open = self.lock_open_links();
         if let Some(links) = open.get_mut(name) {
             links.retain(|link| !link.uplink.has_ended());
             if links.is_empty() {
@@ -296,7 +302,7 @@ impl Links {
         let rtt_us = |links: &Vec<Link>| links.last().map_or(0, |link| link.uplink.rtt_us());
         // Read the connections under the pool's lock, so that an older list cannot overtake a newer list.
         self.step_with(|| {
-            Input::Links(self.open().iter().map(|(name, links)| (name.clone(), rtt_us(links))).collect())
+            Input::Links(self.lock_open_links().iter().map(|(name, links)| (name.clone(), rtt_us(links))).collect())
         });
         self.notify();
     }

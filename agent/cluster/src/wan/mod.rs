@@ -309,7 +309,7 @@ impl Wan {
     }
 
     /// Resolves when the port is needed.
-    pub(crate) async fn until_open_requested(&self) {
+    pub(crate) async fn wait_for_port_open_request(&self) {
         // An error means that the server is shutting down.
         if self.port() == 0 || self.is_wanted.subscribe().wait_for(|is_wanted| *is_wanted).await.is_err() {
             std::future::pending::<()>().await;
@@ -340,7 +340,7 @@ impl Wan {
     /// # Errors
     /// The listener cannot start.
     pub async fn run(self: Arc<Self>, deps: Deps) -> Result<(), StartError> {
-        self.until_open_requested().await;
+        self.wait_for_port_open_request().await;
         let joins = self.to_join.lock().take();
         let joins = joins.ok_or(StartError::AlreadyRunning)?;
         let fleet = self.fleet.get().cloned().expect("a server attaches its fleet before it starts its tasks");

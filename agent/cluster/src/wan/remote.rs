@@ -164,7 +164,11 @@ impl Wan {
     ///
     /// # Errors
     /// [`RemoteError`].
-    pub async fn proxy(&self, target: RemoteTarget<'_>, to: &ProxyAddress<'_>) -> Result<Box<dyn Stream>, RemoteError> {
+    pub async fn open_proxy_tunnel(
+        &self,
+        target: RemoteTarget<'_>,
+        to: &ProxyAddress<'_>,
+    ) -> Result<Box<dyn Stream>, RemoteError> {
         if let Some((fleet, route)) = self.fleet_route_to(target) {
             return fleet.tunnel(route, to).await;
         }
@@ -269,10 +273,10 @@ fn decode_dns_answer(response: &Response) -> Result<DnsAnswer, CallError> {
         return Err(CallError::Refused(format!("the DNS query failed with status {}", response.status)));
     }
     // The response holds a packet and the names that remain to be resolved.
-    if response.whole().len() > 2 * MESSAGE_BYTES_MAX {
+    if response.body_bytes().len() > 2 * MESSAGE_BYTES_MAX {
         return Err(connection_lost_error("the DNS response is too large"));
     }
-    match postcard::from_bytes::<(_, Vec<u8>)>(response.whole()).map_err(connection_lost_error)? {
+    match postcard::from_bytes::<(_, Vec<u8>)>(response.body_bytes()).map_err(connection_lost_error)? {
         (head, packet) if packet.len() <= MESSAGE_BYTES_MAX => Ok(DnsAnswer { head, packet: packet.into() }),
         _ => Err(connection_lost_error("the DNS response is too large")),
     }

@@ -83,7 +83,7 @@ pub(super) fn verify_peer_server(
 }
 
 /// Identifies a server by its certificate, using the CA in its chain that matches an invitation's digest.
-pub(super) fn identify_by_digest(
+pub(super) fn identify_server_by_ca_digest(
     chain: &[CertificateDer<'_>],
     authority: Digest,
     links: &Links,

@@ -10,24 +10,24 @@ use serde_json::{Map, Value};
 use super::parser::insert_or_merge_field;
 
 pub(super) fn from_json(text: &str) -> serde_json::Result<Value> {
-    serde_json::from_str::<Tree>(text).map(Value::from)
+    serde_json::from_str::<JsonWithRepeatedKeys>(text).map(Value::from)
 }
 
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Tree {
+enum JsonWithRepeatedKeys {
     #[serde(deserialize_with = "object")]
     Object(Map<String, Value>),
-    Array(Vec<Tree>),
+    Array(Vec<JsonWithRepeatedKeys>),
     Scalar(Value),
 }
 
-impl From<Tree> for Value {
-    fn from(tree: Tree) -> Value {
+impl From<JsonWithRepeatedKeys> for Value {
+    fn from(tree: JsonWithRepeatedKeys) -> Value {
         match tree {
-            Tree::Object(fields) => Value::Object(fields),
-            Tree::Array(items) => items.into_iter().map(Value::from).collect(),
-            Tree::Scalar(value) => value,
+            JsonWithRepeatedKeys::Object(fields) => Value::Object(fields),
+            JsonWithRepeatedKeys::Array(items) => items.into_iter().map(Value::from).collect(),
+            JsonWithRepeatedKeys::Scalar(value) => value,
         }
     }
 }
@@ -47,7 +47,7 @@ impl<'de> Visitor<'de> for ObjectVisitor {
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Self::Value, A::Error> {
         let mut fields = Map::new();
-        while let Some((name, value)) = entries.next_entry::<String, Tree>()? {
+        while let Some((name, value)) = entries.next_entry::<String, JsonWithRepeatedKeys>()? {
             insert_or_merge_field(&mut fields, name, value.into());
         }
         Ok(fields)

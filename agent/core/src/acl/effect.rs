@@ -14,14 +14,14 @@ use crate::health::spec::{CheckKind, CheckSpec};
 use crate::local::{Input, LocalView};
 use crate::state::catalog::{NODE_MAINTENANCE_ID, SERF_HEALTH, SERVER_SERVICE, SERVICE_MAINTENANCE_PREFIX};
 use crate::state::command::{CatalogVerb, KvOp, Register, TxnOp};
-use crate::state::tables::{Check, Node, Service, fold};
+use crate::state::tables::{Check, Node, Service, fold_case};
 use crate::state::{Command, Proposal, State, apply};
 
 /// The permission that a request lacks.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "Permission denied: Missing {}:{} on {name}",
-    .kind.word(),
+    .kind.resource_keyword(),
     if *.access == Access::Write { "write" } else { "read" }
 )]
 pub struct MissingPermission {
@@ -55,7 +55,7 @@ impl<'a> WriteAuthorizer<'a> {
     pub fn authorize_command(&self, state: &State, command: &Command) -> Decision {
         match command {
             Command::Register(register) => self.authorize_registration(state, register),
-            Command::Deregister { node, service_id, check_id } => self.node(node).or_else(|missing| {
+            Command::Deregister { node, service_id, check_id } => self.require_node_write(node).or_else(|missing| {
                 let records = NodeRecords::Catalog(state, node);
                 match (service_id, check_id) {
                     (Some(id), _) => self.require_owner_write(records, id),
@@ -117,14 +117,15 @@ impl<'a> WriteAuthorizer<'a> {
                 // The sidecar is removed too. Write access to the sidecar's destination service is sufficient for that.
                 let Some(sidecar) = view.sidecar_of(id) else { return Ok(()) };
                 let destination = sidecar.proxy_destination().unwrap_or_default();
-                self.service(records, &destination).or_else(|_| self.service(records, &sidecar.name))
+                self.require_service_name_write(records, &destination)
+                    .or_else(|_| self.require_service_name_write(records, &sidecar.name))
             }
             Input::ServiceMaintenance { id, .. } => {
                 self.authorize_existing_service(records, id)?;
                 self.authorize_existing_check(records, &format!("{SERVICE_MAINTENANCE_PREFIX}{id}"))
             }
             Input::RemoveCheck { id } | Input::TtlUpdate { id, .. } => self.authorize_existing_check(records, id),
-            Input::NodeMaintenance { .. } => self.node(node),
+            Input::NodeMaintenance { .. } => self.require_node_write(node),
             Input::Restricted { input, .. } => self.authorize_local_change(view, node, input),
             Input::Load { .. }
             | Input::Discovered { .. }
@@ -148,12 +149,12 @@ impl<'a> WriteAuthorizer<'a> {
 
     fn authorize_registration(&self, state: &State, register: &Register) -> Decision {
         let Register { node, skip_node_update, service, checks } = register;
-        let known = state.nodes.get(&fold(&node.name));
+        let known = state.nodes.get(&fold_case(&node.name));
         if known.is_none_or(|known| !skip_node_update && !is_same_node(known, node)) {
             self.authorize_node_write(state, node)?;
         } else if service.is_none() && checks.is_empty() {
             // Nothing changes, but the command would still be written to the log.
-            self.node(&node.name)?;
+            self.require_node_write(&node.name)?;
         }
         let records = NodeRecords::Catalog(state, &node.name);
         service.iter().try_for_each(|service| self.authorize_service_write(records, service))?;
@@ -188,7 +189,7 @@ impl<'a> WriteAuthorizer<'a> {
                 // The check is stored with its instance's service name. Consul requires write access to the service
                 // name in the request, so that name is authorized too.
                 if !check.service_id.is_empty() && !check.service_name.is_empty() {
-                    self.service(records, &check.service_name)?;
+                    self.require_service_name_write(records, &check.service_name)?;
                 }
                 self.authorize_check_id(records, id_or_name(&check.id, &check.name), None)
             }
@@ -199,19 +200,19 @@ impl<'a> WriteAuthorizer<'a> {
     /// Authorizes a node write. Registering a known node ID under a new name removes the old node, so the old node must
     /// be writable too.
     fn authorize_node_write(&self, state: &State, node: &Node) -> Decision {
-        self.node(&node.name)?;
-        let renamed = state.node_ids.get(&fold(&node.id)).filter(|name| **name != fold(&node.name));
-        renamed.and_then(|name| state.nodes.get(name)).map_or(Ok(()), |old| self.node(&old.name))
+        self.require_node_write(&node.name)?;
+        let renamed = state.node_ids.get(&fold_case(&node.id)).filter(|name| **name != fold_case(&node.name));
+        renamed.and_then(|name| state.nodes.get(name)).map_or(Ok(()), |old| self.require_node_write(&old.name))
     }
 
     /// Authorizes a service write. A proxy receives the traffic of its destination service, so registering a proxy also
     /// requires write access to the destination.
     fn authorize_service_write(&self, records: NodeRecords<'_>, service: &Service) -> Decision {
-        self.service(records, &service.name)?;
+        self.require_service_name_write(records, &service.name)?;
         let id = id_or_name(&service.id, &service.name);
         self.authorize_existing_service(records, id)?;
         if id == SERVER_SERVICE {
-            self.service(records, SERVER_SERVICE)?;
+            self.require_service_name_write(records, SERVER_SERVICE)?;
         }
         service.proxy_destination().map_or(Ok(()), |name| self.require(Access::Write, Resource::Service(&name)))
     }
@@ -234,7 +235,7 @@ impl<'a> WriteAuthorizer<'a> {
         self.authorize_existing_check(records, id)?;
         match id.strip_prefix(SERVICE_MAINTENANCE_PREFIX) {
             Some(service_id) if included != Some(service_id) => self.require_owner_write(records, service_id),
-            None if id == SERF_HEALTH || id == NODE_MAINTENANCE_ID => self.node(records.node()),
+            None if id == SERF_HEALTH || id == NODE_MAINTENANCE_ID => self.require_node_write(records.node()),
             Some(_) | None => Ok(()),
         }
     }
@@ -244,22 +245,22 @@ impl<'a> WriteAuthorizer<'a> {
     }
 
     fn authorize_existing_service(&self, records: NodeRecords<'_>, id: &str) -> Decision {
-        records.service(id).map_or(Ok(()), |service| self.service(records, &service.name))
+        records.service(id).map_or(Ok(()), |service| self.require_service_name_write(records, &service.name))
     }
 
     /// Requires write access to the service of the instance `service_id`, or to the node if there is no such instance.
     fn require_owner_write(&self, records: NodeRecords<'_>, service_id: &str) -> Decision {
-        self.service(records, records.service(service_id).map_or("", |service| &service.name))
+        self.require_service_name_write(records, records.service(service_id).map_or("", |service| &service.name))
     }
 
-    fn service(&self, records: NodeRecords<'_>, name: &str) -> Decision {
+    fn require_service_name_write(&self, records: NodeRecords<'_>, name: &str) -> Decision {
         match name {
-            "" => self.node(records.node()),
+            "" => self.require_node_write(records.node()),
             name => self.require(Access::Write, Resource::Service(name)),
         }
     }
 
-    fn node(&self, name: &str) -> Decision {
+    fn require_node_write(&self, name: &str) -> Decision {
         match self.own_node {
             Some(own) if own.eq_ignore_ascii_case(name) => Ok(()),
             _ => self.require(Access::Write, Resource::Node(name)),
@@ -285,7 +286,7 @@ impl<'a> WriteAuthorizer<'a> {
         if self.rights.allows(access, resource) {
             return Ok(());
         }
-        let (kind, name) = resource.parts();
+        let (kind, name) = resource.rule_kind_and_name();
         Err(MissingPermission { access, kind, name: name.to_owned() })
     }
 }
@@ -305,14 +306,18 @@ impl<'a> NodeRecords<'a> {
 
     fn service(self, id: &str) -> Option<&'a Service> {
         match self {
-            NodeRecords::Catalog(state, node) => state.services.get(&(fold(node), id.to_owned())).map(|found| &**found),
+            NodeRecords::Catalog(state, node) => {
+                state.services.get(&(fold_case(node), id.to_owned())).map(|found| &**found)
+            }
             NodeRecords::Agent(view, _) => view.services.get(id).map(|local| &local.service),
         }
     }
 
     fn check(self, id: &str) -> Option<&'a Check> {
         match self {
-            NodeRecords::Catalog(state, node) => state.checks.get(&(fold(node), id.to_owned())).map(|found| &**found),
+            NodeRecords::Catalog(state, node) => {
+                state.checks.get(&(fold_case(node), id.to_owned())).map(|found| &**found)
+            }
             NodeRecords::Agent(view, _) => view.checks.get(id).map(|local| &local.check),
         }
     }

@@ -109,11 +109,11 @@ pub fn granted_token_fields(state: &State, method: &str, identity: &Identity, da
             }
             "service" => ("ServiceIdentities", json!({"ServiceName": name})),
             "node" => ("NodeIdentities", json!({"NodeName": name, "Datacenter": datacenter})),
-            "policy" => match Record::named(state, Collection::AclPolicy, &name) {
+            "policy" => match Record::by_name(state, Collection::AclPolicy, &name) {
                 Some(policy) => ("Policies", policy.id.into()),
                 None => continue,
             },
-            "role" => match Record::named(state, Collection::AclRole, &name) {
+            "role" => match Record::by_name(state, Collection::AclRole, &name) {
                 Some(role) => ("Roles", role.id.into()),
                 None => continue,
             },

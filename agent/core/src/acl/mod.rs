@@ -77,7 +77,7 @@ pub enum Resource<'a> {
 
 impl<'a> Resource<'a> {
     /// Returns the applicable rule kind and the resource name, which is empty for a kind without names.
-    fn parts(self) -> (Kind, &'a str) {
+    fn rule_kind_and_name(self) -> (Kind, &'a str) {
         match self {
             Resource::Acl => (Kind::Acl, ""),
             Resource::Keyring => (Kind::Keyring, ""),

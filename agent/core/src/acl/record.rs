@@ -93,7 +93,7 @@ const BUILT_IN_RECORDS: &[BuiltIn] = &[
 ];
 
 impl BuiltIn {
-    fn of(collection: Collection) -> impl Iterator<Item = &'static BuiltIn> {
+    fn in_collection(collection: Collection) -> impl Iterator<Item = &'static BuiltIn> {
         BUILT_IN_RECORDS.iter().filter(move |built_in| built_in.collection == collection)
     }
 
@@ -106,13 +106,13 @@ impl BuiltIn {
 /// The original name of the built-in policy with this ID.
 #[must_use]
 pub fn built_in_policy_name(id: &str) -> Option<&'static str> {
-    BuiltIn::of(Collection::AclPolicy).find(|policy| policy.id == id).map(|policy| policy.name)
+    BuiltIn::in_collection(Collection::AclPolicy).find(|policy| policy.id == id).map(|policy| policy.name)
 }
 
 /// The ID of the built-in policy with this original name.
 #[must_use]
 pub fn built_in_policy_id(name: &str) -> Option<&'static str> {
-    BuiltIn::of(Collection::AclPolicy).find(|policy| policy.name == name).map(|policy| policy.id)
+    BuiltIn::in_collection(Collection::AclPolicy).find(|policy| policy.name == name).map(|policy| policy.id)
 }
 
 /// Returns the fields of a record in Consul's API, in Consul's order.
@@ -219,7 +219,7 @@ impl Record {
 
     /// Decodes a document. Unparsable content is treated as empty, so it grants nothing.
     #[must_use]
-    pub fn of(document: &Document) -> Record {
+    pub fn from_document(document: &Document) -> Record {
         let Document { collection, id, names, text, expires_ms, create_index, modify_index } = document;
         Record {
             members: serde_json::from_str(text).unwrap_or_default(),
@@ -248,28 +248,28 @@ impl Record {
     #[must_use]
     pub fn by_id(state: &State, collection: Collection, id: &str) -> Option<Record> {
         let document = state.document(collection, id).value;
-        let built_in = || BuiltIn::of(collection).find(|built_in| built_in.id == id).map(BuiltIn::record);
-        document.as_deref().map(Record::of).or_else(built_in)
+        let built_in = || BuiltIn::in_collection(collection).find(|built_in| built_in.id == id).map(BuiltIn::record);
+        document.as_deref().map(Record::from_document).or_else(built_in)
     }
 
     /// Looks up a record by name, or a token by secret.
     #[must_use]
-    pub fn named(state: &State, collection: Collection, name: &str) -> Option<Record> {
+    pub fn by_name(state: &State, collection: Collection, name: &str) -> Option<Record> {
         let document = state.document_named(collection, name).value;
         // A modified built-in record may have been renamed.
         let built_in = || {
-            let record = BuiltIn::of(collection).find(|built_in| built_in.name == name)?.record();
+            let record = BuiltIn::in_collection(collection).find(|built_in| built_in.name == name)?.record();
             state.document(collection, &record.id).value.is_none().then_some(record)
         };
-        document.as_deref().map(Record::of).or_else(built_in)
+        document.as_deref().map(Record::from_document).or_else(built_in)
     }
 
     /// Returns all records of a collection, sorted by ID.
     #[must_use]
     pub fn all(state: &State, collection: Collection) -> Vec<Record> {
         let mut all: Vec<Record> =
-            state.document_list(collection).value.iter().map(|document| Record::of(document)).collect();
-        for built_in in BuiltIn::of(collection) {
+            state.document_list(collection).value.iter().map(|document| Record::from_document(document)).collect();
+        for built_in in BuiltIn::in_collection(collection) {
             if let Err(place) = all.binary_search_by(|record| record.id.as_str().cmp(built_in.id)) {
                 all.insert(place, built_in.record());
             }
@@ -326,7 +326,7 @@ mod tests {
         record.members = json!({"Since": "2031", "Description": "d"}).as_object().expect("an object").clone();
         record.set("Policies", json!(["p"]));
         record.set("Roles", json!([]));
-        let read = Record::of(&record.document());
+        let read = Record::from_document(&record.document());
         assert!(read == record, "{:?}", read.members);
         assert_eq!(
             (read.string_field("Since"), read.string_list_field("Policies").collect::<Vec<_>>()),

@@ -93,7 +93,7 @@ pub fn permission_change_topics(accessor: Option<&str>) -> [Topic; 3] {
 #[must_use]
 pub fn resolve(state: &State, secret: &str, now_ms: UnixMs, place: &TokenScope) -> Option<ResolvedToken> {
     let secret = if secret.is_empty() { ANONYMOUS_SECRET } else { secret };
-    let token = Record::named(state, Collection::AclToken, secret).filter(|token| token.is_live(now_ms))?;
+    let token = Record::by_name(state, Collection::AclToken, secret).filter(|token| token.is_live(now_ms))?;
     let mut modify_index = token.modify_index;
     let resolved = match token_rules(state, &token, &place.datacenter, &mut modify_index) {
         Some(rules) => ResolvedToken::new(rules, place.default, &token.id),
@@ -184,7 +184,7 @@ mod tests {
         assert!(!matches!(reply, Reply::Refused(_) | Reply::Bool(false)), "{reply:?}");
     }
 
-    fn put(state: &mut State, collection: Collection, id: &str, name: &str, members: Value) {
+    fn store_acl_record(state: &mut State, collection: Collection, id: &str, name: &str, members: Value) {
         let mut record = Record::by_id(state, collection, id).unwrap_or(Record::new(collection, id, name));
         record.members = members.as_object().expect("an object").clone();
         record.expires_ms = if id == "t1" { 100 } else { 0 };
@@ -198,21 +198,27 @@ mod tests {
     #[test]
     fn a_token_has_the_rules_of_its_policies_roles_and_identities() {
         let mut state = State::default();
-        put(&mut state, Collection::AclPolicy, "p1", "p1", json!({"Rules": "key \"a\" { policy = \"read\" }"}));
-        put(
+        store_acl_record(
+            &mut state,
+            Collection::AclPolicy,
+            "p1",
+            "p1",
+            json!({"Rules": "key \"a\" { policy = \"read\" }"}),
+        );
+        store_acl_record(
             &mut state,
             Collection::AclPolicy,
             "p2",
             "p2",
             json!({"Rules": "operator = \"write\"", "Datacenters": ["dc9"]}),
         );
-        put(&mut state, Collection::AclRole, "r1", "r1", json!({"Policies": ["p1", "p2", "gone"]}));
+        store_acl_record(&mut state, Collection::AclRole, "r1", "r1", json!({"Policies": ["p1", "p2", "gone"]}));
         let token = json!({
             "Roles": ["r1", "gone"],
             "ServiceIdentities": [{"ServiceName": "web"}, {"ServiceName": "far", "Datacenters": ["dc9"]}],
             "NodeIdentities": [{"NodeName": "n1", "Datacenter": "dc1"}, {"NodeName": "n2", "Datacenter": "dc2"}],
         });
-        put(&mut state, Collection::AclToken, "t1", "secret", token);
+        store_acl_record(&mut state, Collection::AclToken, "t1", "secret", token);
         let resolved = resolve(&state, "secret", 99, &token_scope(Default::Deny)).expect("it is there");
         for (access, resource, expected) in [
             (Access::Read, Resource::Key("a"), true),
@@ -251,7 +257,7 @@ mod tests {
                 "ServiceIdentities": [{"ServiceName": "web", field: value}],
                 "TemplatedPolicies": [{"TemplateName": SERVICE_TEMPLATE_NAME, "TemplateVariables": {"Name": "db"}, field: value}],
             });
-            put(&mut state, Collection::AclToken, "t", "secret", token);
+            store_acl_record(&mut state, Collection::AclToken, "t", "secret", token);
             let rights = resolve(&state, "secret", 1, &token_scope(Default::Deny)).unwrap().rights;
             let allowed = ["web", "db"].map(|name| rights.allows(Access::Write, Resource::Service(name)));
             assert_eq!(allowed, [expected; 2], "{field}: {value}");
@@ -265,8 +271,14 @@ mod tests {
             let resolved = resolve(&state, "", 1, &token_scope(default)).expect("it is built in");
             assert_eq!(resolved.rights.allows(Access::Write, Resource::Key("a")), expected);
         }
-        put(&mut state, Collection::AclPolicy, "p1", "p1", json!({"Rules": "key \"a\" { policy = \"write\" }"}));
-        put(&mut state, Collection::AclToken, ANONYMOUS_ID, "", json!({"Policies": ["p1"]}));
+        store_acl_record(
+            &mut state,
+            Collection::AclPolicy,
+            "p1",
+            "p1",
+            json!({"Rules": "key \"a\" { policy = \"write\" }"}),
+        );
+        store_acl_record(&mut state, Collection::AclToken, ANONYMOUS_ID, "", json!({"Policies": ["p1"]}));
         for secret in ["", ANONYMOUS_SECRET] {
             let resolved = resolve(&state, secret, 1, &token_scope(Default::Deny)).expect("it is there");
             assert!(resolved.rights.allows(Access::Write, Resource::Key("a")));
@@ -283,9 +295,9 @@ mod tests {
         // the token has a narrower rule.
         read.extend([Kind::Mesh, Kind::Peering].map(|kind| Rule::exact(kind, "", Grant::Write)));
         assert_eq!(rights, Permissions::new(read, Default::Deny), "what people read is what holds");
-        put(&mut state, Collection::AclToken, "a", "old", json!({"Type": "management"}));
+        store_acl_record(&mut state, Collection::AclToken, "a", "old", json!({"Type": "management"}));
         let rules = json!({"Type": "client", "Rules": "key \"a\" { policy = \"read\" }"});
-        put(&mut state, Collection::AclToken, "b", "older", rules);
+        store_acl_record(&mut state, Collection::AclToken, "b", "older", rules);
         let may_read = |secret: &str, key: &str| {
             let resolved = resolve(&state, secret, 1, &token_scope(Default::Deny)).expect("it is there");
             resolved.rights.allows(Access::Read, Resource::Key(key))
@@ -296,9 +308,21 @@ mod tests {
     #[test]
     fn an_unparsable_policy_overrides_the_other_policies_of_its_token() {
         let mut state = State::default();
-        put(&mut state, Collection::AclPolicy, "p1", "p1", json!({"Rules": "key \"a\" { policy = \"read\" }"}));
-        put(&mut state, Collection::AclPolicy, "p2", "p2", json!({"Rules": "key \"a\" { policy = \"never\" }"}));
-        put(&mut state, Collection::AclToken, "t", "secret", json!({"Policies": ["p1", "p2"]}));
+        store_acl_record(
+            &mut state,
+            Collection::AclPolicy,
+            "p1",
+            "p1",
+            json!({"Rules": "key \"a\" { policy = \"read\" }"}),
+        );
+        store_acl_record(
+            &mut state,
+            Collection::AclPolicy,
+            "p2",
+            "p2",
+            json!({"Rules": "key \"a\" { policy = \"never\" }"}),
+        );
+        store_acl_record(&mut state, Collection::AclToken, "t", "secret", json!({"Policies": ["p1", "p2"]}));
         assert!(resolve(&state, "secret", 1, &token_scope(Default::Allow)).unwrap().rights.denies_everything());
     }
 
@@ -306,10 +330,10 @@ mod tests {
     fn a_token_index_tracks_only_its_own_roles_and_policies() {
         let mut state = State::default();
         let index = |state: &State| resolve(state, "secret", 1, &token_scope(Default::Deny)).unwrap().modify_index;
-        put(&mut state, Collection::AclToken, "t", "secret", json!({"Roles": ["r"]}));
-        put(&mut state, Collection::AclRole, "r", "r", json!({"Policies": ["p"]}));
-        put(&mut state, Collection::AclPolicy, "p", "p", json!({}));
-        put(&mut state, Collection::AclPolicy, "other", "other", json!({}));
+        store_acl_record(&mut state, Collection::AclToken, "t", "secret", json!({"Roles": ["r"]}));
+        store_acl_record(&mut state, Collection::AclRole, "r", "r", json!({"Policies": ["p"]}));
+        store_acl_record(&mut state, Collection::AclPolicy, "p", "p", json!({}));
+        store_acl_record(&mut state, Collection::AclPolicy, "other", "other", json!({}));
         assert_eq!(index(&state), 3);
         let delete = DocumentOp::Delete { collection: Collection::AclPolicy, id: "p".into(), cas: None };
         write(&mut state, Command::Documents(vec![delete]));

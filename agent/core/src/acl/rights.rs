@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::rule_table::RuleTable;
 use super::rules::{Grant, Kind, Rule};
 use super::{Access, Resource};
-use crate::state::tables::fold;
+use crate::state::tables::fold_case;
 
 /// The default policy, which applies when no rule matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,7 +38,7 @@ impl From<RuleTable> for Permissions {
         let differs = written.entries().any(|(kind, name, _)| kind.ignores_case() && has_upper_case(name));
         let folded = differs.then(|| {
             let rules = written.rules().filter(|rule| rule.kind.ignores_case());
-            let rules = rules.map(|rule| Rule { name: fold(&rule.name), ..rule });
+            let rules = rules.map(|rule| Rule { name: fold_case(&rule.name), ..rule });
             Box::new(RuleTable::new(rules, written.default, Grant::stricter))
         });
         Permissions { written, folded, all_of: None }
@@ -75,10 +75,10 @@ impl Permissions {
         if let (Access::Write, Resource::KeyPrefix(prefix)) = (access, resource) {
             return self.written.allows_key_prefix_write(prefix);
         }
-        let (kind, name) = resource.parts();
+        let (kind, name) = resource.rule_kind_and_name();
         let case_matters = kind.ignores_case() && (self.folded.is_some() || has_upper_case(name));
         self.written.allows(access, kind, name)
-            && (!case_matters || self.folded.as_deref().unwrap_or(&self.written).allows(access, kind, &fold(name)))
+            && (!case_matters || self.folded.as_deref().unwrap_or(&self.written).allows(access, kind, &fold_case(name)))
     }
 
     /// Returns a copy without the rule kinds that older agents cannot decode.

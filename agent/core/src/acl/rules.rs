@@ -87,7 +87,7 @@ impl Kind {
 
     /// Returns the resource keyword.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn resource_keyword(self) -> &'static str {
         KINDS_BY_KEYWORD.iter().find(|(_, known)| *known == self).map_or("", |(word, _)| word)
     }
 }
@@ -130,7 +130,7 @@ impl Grant {
 
     /// Returns the policy keyword.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn policy_keyword(self) -> &'static str {
         match self {
             Grant::Read => "read",
             Grant::List => "list",
@@ -197,7 +197,7 @@ pub fn validate(text: &str, notation: RuleSyntax) -> Result<(), RulesError> {
             None if contains_deny(value) => return unenforced(word),
             Some((kind, _)) if kind.has_names() => {
                 let mut settings = named_blocks(word, value)?.into_iter().flat_map(|(_, settings)| settings);
-                if let Some((name, _)) = settings.find(|(name, value)| is_unenforced(kind, name, value)) {
+                if let Some((name, _)) = settings.find(|(name, value)| is_unenforced_restriction(kind, name, value)) {
                     return unenforced(name);
                 }
             }
@@ -208,7 +208,7 @@ pub fn validate(text: &str, notation: RuleSyntax) -> Result<(), RulesError> {
 }
 
 /// Whether a field of a rule contains a restriction that [`parse`] ignores.
-fn is_unenforced(kind: Kind, field: &str, value: &Value) -> bool {
+fn is_unenforced_restriction(kind: Kind, field: &str, value: &Value) -> bool {
     match field.to_ascii_lowercase().as_str() {
         "policy" => false,
         "intentions" if kind == Kind::Service => false,
@@ -336,10 +336,11 @@ fn parse_grant(said: &str, kind: Kind) -> Option<Grant> {
 pub(crate) fn format_rules(rules: &[Rule]) -> String {
     let (mut rules, mut written) = (rules.iter().peekable(), Vec::new());
     while let Some(Rule { kind, name, is_prefix, grant }) = rules.next() {
-        let (word, grant) = (kind.word(), grant.word());
+        let (word, grant) = (kind.resource_keyword(), grant.policy_keyword());
         // An intention rule follows the service rule in whose block it belongs.
         let intentions = rules.next_if(|next| next.kind == Kind::Intention);
-        let intentions = intentions.map(|rule| format!("  intentions = {:?}\n", rule.grant.word())).unwrap_or_default();
+        let intentions =
+            intentions.map(|rule| format!("  intentions = {:?}\n", rule.grant.policy_keyword())).unwrap_or_default();
         let (suffix, name) = (if *is_prefix { "_prefix" } else { "" }, hcl::quote(name));
         written.push(match kind.has_names() {
             false => format!("{word} = {grant:?}"),

@@ -200,7 +200,7 @@ fn validate_requested_id(state: &State, id: &str, field: &'static str) -> Result
     if id.starts_with(RESERVED_PREFIX) {
         return Err(TokenError::ReservedId);
     }
-    match Record::by_id(state, Collection::AclToken, id).or_else(|| Record::named(state, Collection::AclToken, id)) {
+    match Record::by_id(state, Collection::AclToken, id).or_else(|| Record::by_name(state, Collection::AclToken, id)) {
         Some(_) => Err(TokenError::IdInUse(field)),
         None => Ok(Some(id.to_owned())),
     }

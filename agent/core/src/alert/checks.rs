@@ -12,7 +12,7 @@ use crate::digest::Digest;
 use crate::plugin::notification::{AffectedCheck, Severity};
 use crate::state::State;
 use crate::state::catalog::{NODE_MAINTENANCE_ID, NodeTable, SERF_HEALTH, SERVICE_MAINTENANCE_PREFIX};
-use crate::state::tables::{Check, CheckId, NodeName, Status, fold};
+use crate::state::tables::{Check, CheckId, NodeName, Status, fold_case};
 
 /// The maximum length of a name or ID in a message, in bytes.
 const NAME_BYTES_MAX: usize = 256;
@@ -55,7 +55,7 @@ impl CheckSource {
     /// changes.
     pub fn observe(&mut self, state: &State, mut report: impl FnMut(String, Observation)) {
         let before = std::mem::replace(&mut self.known, state.checks.clone());
-        let key_of = |check: &Check| (fold(&check.node), check.id.clone());
+        let key_of = |check: &Check| (fold_case(&check.node), check.id.clone());
         let changed = before.diff(&state.checks).filter_map(|(old, new)| new.or(old));
         let mut affected: BTreeSet<CheckKey> = changed.map(|check| key_of(check)).collect();
         let affects_node =

@@ -65,7 +65,7 @@ impl Delivery {
             Err(error) => {
                 let backoff = match self.failed_attempts {
                     LONG_OUTAGE_ATTEMPTS.. => LONG_OUTAGE_BACKOFF,
-                    attempts => Backoff::new(Duration::from_secs(1), BACKOFF_MAX).doubled(attempts),
+                    attempts => Backoff::new(Duration::from_secs(1), BACKOFF_MAX).delay_after_doublings(attempts),
                 };
                 self.phase = Phase::Backoff(now + backoff);
                 self.failed_attempts = self.failed_attempts.saturating_add(1);

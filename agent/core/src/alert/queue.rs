@@ -71,7 +71,7 @@ impl<'a> Queue<'a> {
 
     /// The names of the notifiers that have state.
     pub fn notifier_names(state: &State) -> BTreeSet<&str> {
-        state.documents_below(Collection::Alert, HEADER_PREFIX).map(|(name, _)| name).collect()
+        state.documents_with_id_prefix(Collection::Alert, HEADER_PREFIX).map(|(name, _)| name).collect()
     }
 
     /// The number of queued messages.
@@ -128,11 +128,11 @@ impl<'a> Queue<'a> {
     }
 
     fn alert_documents(&self) -> impl Iterator<Item = (&'a str, &'a Arc<Document>)> + use<'a> {
-        self.state.documents_below(Collection::Alert, self.alert_id(""))
+        self.state.documents_with_id_prefix(Collection::Alert, self.alert_id(""))
     }
 
     fn messages(&self) -> impl Iterator<Item = (&'a str, &'a Arc<Document>)> + use<'a> {
-        self.state.documents_below(Collection::Alert, format!("message/{}/", self.name))
+        self.state.documents_with_id_prefix(Collection::Alert, format!("message/{}/", self.name))
     }
 
     fn header_id(&self) -> String {

@@ -154,7 +154,7 @@ impl SecretConfig {
     }
 
     /// The config as JSON, for the plugin.
-    pub fn expose(&self) -> String {
+    pub fn to_unredacted_json(&self) -> String {
         Value::Object(self.0.clone()).to_string()
     }
 
@@ -162,7 +162,7 @@ impl SecretConfig {
     /// environment variables, and reduces each URL to its scheme and host.
     pub fn redact(&self, error: &str, environment: &[(String, String)]) -> String {
         let mut secrets = Vec::new();
-        self.0.iter().for_each(|(key, value)| collect_values(key, value, &mut secrets));
+        self.0.iter().for_each(|(key, value)| collect_secrets_from_json(key, value, &mut secrets));
         environment.iter().for_each(|(name, value)| collect_secrets(name, value, &mut secrets));
         // Replace the longest secrets first, because a secret may contain a shorter secret.
         secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
@@ -172,13 +172,13 @@ impl SecretConfig {
     }
 }
 
-fn collect_values<'a>(key: &str, value: &'a Value, secrets: &mut Vec<&'a str>) {
+fn collect_secrets_from_json<'a>(key: &str, value: &'a Value, secrets: &mut Vec<&'a str>) {
     match value {
         // An operator needs these values to understand an error.
         Value::String(_) if matches!(key, "address" | "format") || key.ends_with("_env") => {}
         Value::String(text) => collect_secrets(key, text, secrets),
-        Value::Array(items) => items.iter().for_each(|item| collect_values(key, item, secrets)),
-        Value::Object(fields) => fields.iter().for_each(|(key, value)| collect_values(key, value, secrets)),
+        Value::Array(items) => items.iter().for_each(|item| collect_secrets_from_json(key, item, secrets)),
+        Value::Object(fields) => fields.iter().for_each(|(key, value)| collect_secrets_from_json(key, value, secrets)),
         Value::Null | Value::Bool(_) | Value::Number(_) => {}
     }
 }

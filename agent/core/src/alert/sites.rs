@@ -40,12 +40,12 @@ enum SiteAlertKind {
 }
 
 impl SiteAlertKind {
-    fn word(self) -> &'static str {
+    fn condition_name(self) -> &'static str {
         if self == SiteAlertKind::Offline { "offline" } else { "unhealthy" }
     }
 
     fn key(self, site: &str) -> String {
-        format!("{}-site/{site}", self.word())
+        format!("{}-site/{site}", self.condition_name())
     }
 }
 
@@ -92,7 +92,7 @@ impl SiteAlerts {
     }
 
     fn site_observation(&self, site: &SiteState, condition: Condition) -> Observation {
-        let (word, source) = (self.kind.word(), format!("{}-sites", self.kind.word()));
+        let (word, source) = (self.kind.condition_name(), format!("{}-sites", self.kind.condition_name()));
         let labels = [("datacenter", &*self.datacenter), ("source", &source), ("site", &site.name)];
         let checks = if self.kind == SiteAlertKind::Unhealthy && condition == FAILING {
             problems_as_checks(site)
@@ -158,7 +158,7 @@ impl SiteAlerts {
     /// Reports the group alert for `sites`. While `is_starting` is true, the group may still be incomplete, so an open
     /// alert stays open.
     fn observe_group(&self, sites: &[&str], is_starting: bool, report: &mut impl FnMut(String, Observation)) {
-        let (word, count) = (self.kind.word(), sites.len());
+        let (word, count) = (self.kind.condition_name(), sites.len());
         let current = count.checked_ilog10().map_or(0, |log| (log as usize + 1).min(GROUP_SIZE_DIGITS_MAX));
         let subject = if count == 1 { format!("1 site is {word}") } else { format!("{count} sites are {word}") };
         let mut listed = sites[..count.min(SITES_LISTED_MAX)].join(", ");
@@ -274,7 +274,7 @@ impl FleetSource {
     }
 
     fn observe_rollout(&mut self, state: &State, report: &mut impl FnMut(String, Observation)) {
-        let index = state.documents_changed(Collection::Rollout);
+        let index = state.documents_change_index(Collection::Rollout);
         if self.rollout.as_ref().is_some_and(|(known, _)| *known == index) {
             return;
         }

@@ -74,23 +74,27 @@ impl NotifierHarness {
 
     /// Registers the service `name` on `n1`, with a check of the same name that has `status`.
     fn set_service_status(&mut self, name: &str, status: Status) {
-        self.trial.add(registration(node("n1"), Some(service(name, name)), vec![check(name, name, status)]));
-        self.settle();
+        self.trial.register_successfully(registration(
+            node("n1"),
+            Some(service(name, name)),
+            vec![check(name, name, status)],
+        ));
+        self.run_until_idle();
     }
 
     fn set_check(&mut self, id: &str, service: &str, status: Status) {
-        self.trial.add(registration(node("n1"), None, vec![check(id, service, status)]));
-        self.settle();
+        self.trial.register_successfully(registration(node("n1"), None, vec![check(id, service, status)]));
+        self.run_until_idle();
     }
 
-    fn remove(&mut self, id: &str) {
+    fn deregister_check(&mut self, id: &str) {
         self.trial.deregister("n1", None, Some(id));
-        self.settle();
+        self.run_until_idle();
     }
 
     fn elect_new_leader(&mut self) {
         self.notifier = Notifier::new(NOTIFIER_NAME, "dc1", &self.settings, self.trial.index << 32);
-        self.settle();
+        self.run_until_idle();
     }
 
     fn write(&mut self, ops: Vec<DocumentOp>) {
@@ -98,7 +102,7 @@ impl NotifierHarness {
         assert_eq!(self.trial.apply(Command::Documents(ops)), Reply::Bool(true));
     }
 
-    fn settle(&mut self) {
+    fn run_until_idle(&mut self) {
         loop {
             let ops = self.notifier.plan(self.now, self.wall_ms, &self.trial.state);
             if !ops.is_empty() {
@@ -121,7 +125,7 @@ impl NotifierHarness {
             self.wall_ms += next.saturating_since(self.now).as_millis() as u64;
             self.now = next;
             if self.notifier.deadline() == Some(next) {
-                self.settle();
+                self.run_until_idle();
             }
         }
     }
@@ -168,7 +172,7 @@ fn brief_failures_and_unchanged_failures_cause_no_raft_writes() {
     world.wait(DELAY_S);
     let writes = world.writes;
     let changed = Check { output: "another error".into(), ..check("web", "web", Critical) };
-    world.trial.add(registration(node("n1"), None, vec![changed]));
+    world.trial.register_successfully(registration(node("n1"), None, vec![changed]));
     world.elect_new_leader();
     world.wait(86_400);
     assert_eq!((world.writes, world.received.len(), world.notifier.deadline()), (writes, 1, None));
@@ -216,7 +220,7 @@ fn maintenance_mode_postpones_failure_and_recovery_messages() {
             world.elect_new_leader();
             world.wait(3600);
             assert_eq!(world.received.len(), count, "{id}");
-            world.remove(&id);
+            world.deregister_check(&id);
             world.wait(FLAP_WINDOW_S);
         }
         assert_eq!(world.titles(), ["CRITICAL: web", "RESOLVED: web"], "{id}");
@@ -237,13 +241,13 @@ fn service_maintenance_does_not_silence_other_services() {
 fn an_alert_ends_when_its_check_is_deregistered_or_deselected() {
     let mut world = NotifierHarness::new("", 0, 1000);
     world.set_service_status("web", Critical);
-    world.remove("web");
+    world.deregister_check("web");
     world.elect_new_leader();
     world.wait(FLAP_WINDOW_S);
     world.set_service_status("web", Critical);
     world.settings.filter = CheckFilter::compile("ServiceName == db").unwrap();
     world.notifier.configure(&world.settings);
-    world.settle();
+    world.run_until_idle();
     world.wait(FLAP_WINDOW_S);
     let recoveries: Vec<_> = world.titles().into_iter().skip(1).step_by(2).collect();
     assert_eq!(recoveries, ["RESOLVED: web (deregistered)", "RESOLVED: web (no longer matches the filter)"]);
@@ -268,7 +272,7 @@ fn messages_queued_during_an_outage_are_sent_in_order_by_a_new_leader() {
 #[test]
 fn a_repeated_write_does_not_queue_a_message_twice() {
     let mut world = NotifierHarness::new("", 0, 1000);
-    world.trial.add(registration(node("n1"), None, vec![check("disk", "", Critical)]));
+    world.trial.register_successfully(registration(node("n1"), None, vec![check("disk", "", Critical)]));
     let late = world.notifier.plan(world.now, world.wall_ms, &world.trial.state);
     world.elect_new_leader();
     assert_eq!(world.trial.apply(Command::Documents(late)), Reply::Bool(false));
@@ -305,7 +309,7 @@ fn a_clock_step_does_not_change_the_timing_or_order_of_messages() {
     let mut world = NotifierHarness::with_default_settings();
     world.set_service_status("web", Critical);
     world.wall_ms += 86_400_000;
-    world.settle();
+    world.run_until_idle();
     assert_eq!(world.received.len(), 0);
     world.wait(DELAY_S);
     world.set_service_status("web", Passing);
@@ -320,15 +324,23 @@ fn many_failures_with_huge_fields_are_split_into_several_writes() {
     let huge = "\u{1}".repeat(5000);
     let large = |number| Check { output: huge.clone(), ..check(&format!("{number}{huge}"), "", Critical) };
     let small = |number: u32| check(&number.to_string(), "", Critical);
-    world.trial.add(registration(node("n1"), None, (0..40).map(large).chain((0..100).map(small)).collect()));
-    world.settle();
+    world.trial.register_successfully(registration(
+        node("n1"),
+        None,
+        (0..40).map(large).chain((0..100).map(small)).collect(),
+    ));
+    world.run_until_idle();
     assert_eq!((world.received.len(), world.queue().alert_count()), (140, 140));
 }
 
 #[test]
 fn changing_one_of_many_checks_produces_one_observation() {
     let mut trial = StateHarness::new();
-    trial.add(registration(node("n1"), None, (0..500).map(|id| check(&id.to_string(), "", Passing)).collect()));
+    trial.register_successfully(registration(
+        node("n1"),
+        None,
+        (0..500).map(|id| check(&id.to_string(), "", Passing)).collect(),
+    ));
     let mut source = CheckSource::new("dc1", CheckFilter::compile("").unwrap());
     let mut count = |state: &State| {
         let mut count = 0;
@@ -336,7 +348,7 @@ fn changing_one_of_many_checks_produces_one_observation() {
         count
     };
     assert_eq!((count(&trial.state), count(&trial.state)), (500, 0));
-    trial.add(registration(node("n1"), None, vec![check("7", "", Critical)]));
+    trial.register_successfully(registration(node("n1"), None, vec![check("7", "", Critical)]));
     assert_eq!(count(&trial.state), 1);
 }
 
@@ -352,7 +364,7 @@ fn no_change_is_missed_while_a_large_catalog_grows_and_shrinks() {
             let status = [Passing, Critical][random.next_u64() as usize % 2];
             match random.next_u64() % 600 < round {
                 true => trial.deregister("n1", None, Some(&id)),
-                false => trial.add(registration(node("n1"), None, vec![check(&id, "", status)])),
+                false => trial.register_successfully(registration(node("n1"), None, vec![check(&id, "", status)])),
             }
         }
         source.observe(&trial.state, |key, observation| match observation.condition {
@@ -462,7 +474,7 @@ proptest! {
             match fault {
                 0 => world.elect_new_leader(),
                 1 => world.is_online = !world.is_online,
-                2 => world.remove(&name.to_string()),
+                2 => world.deregister_check(&name.to_string()),
                 _ => {}
             }
             world.wait(seconds);

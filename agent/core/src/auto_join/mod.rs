@@ -125,7 +125,7 @@ fn parse_mdns_provider(arguments: &mut Arguments) -> Result<Provider, ArgumentEr
         return Err(ArgumentError::Invalid { rule: "service is required, such as service=_lictor._tcp" });
     }
     let name = format!("{}.{}", service.trim_matches('.'), domain.trim_matches('.'));
-    if name.len() > 253 || !name.split('.').all(|label| is_label(label, "-_")) {
+    if name.len() > 253 || !name.split('.').all(|label| is_dns_label(label, "-_")) {
         return Err(ArgumentError::Invalid {
             rule: "service and domain must form a DNS name of letters, digits, dashes and underscores",
         });
@@ -146,7 +146,7 @@ fn parse_mdns_provider(arguments: &mut Arguments) -> Result<Provider, ArgumentEr
 
 fn parse_kubernetes_provider(arguments: &mut Arguments) -> Result<Provider, ArgumentError> {
     let namespace = arguments.take_or("namespace", "default");
-    if !is_label(&namespace, "-") {
+    if !is_dns_label(&namespace, "-") {
         return Err(ArgumentError::Invalid { rule: "namespace must have at most 63 letters, digits and dashes" });
     }
     Ok(Provider::Kubernetes(PodQuery {
@@ -158,7 +158,7 @@ fn parse_kubernetes_provider(arguments: &mut Arguments) -> Result<Provider, Argu
     }))
 }
 
-fn is_label(text: &str, punctuation: &str) -> bool {
+fn is_dns_label(text: &str, punctuation: &str) -> bool {
     (1..=63).contains(&text.len()) && text.chars().all(|c| c.is_ascii_alphanumeric() || punctuation.contains(c))
 }
 
@@ -171,7 +171,7 @@ impl Arguments {
         let mut rest = entry.trim();
         while !rest.is_empty() {
             let pair = rest.split_once('=').map(|(key, after)| (key.trim_end(), after.trim_start()));
-            let (key, after) = pair.filter(|(key, _)| is_label(key, "-_")).ok_or(ArgumentError::Syntax)?;
+            let (key, after) = pair.filter(|(key, _)| is_dns_label(key, "-_")).ok_or(ArgumentError::Syntax)?;
             let (value, after) = split_value(after).ok_or_else(|| ArgumentError::Quoting { key: key.to_owned() })?;
             if pairs.insert(key.to_owned(), value).is_some() {
                 return Err(ArgumentError::Duplicate { key: key.to_owned() });

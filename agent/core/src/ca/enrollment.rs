@@ -25,7 +25,7 @@ use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
 
 /// The document ID of the signing CA. There is only one signing CA. A CA document with any other ID would belong to a
 /// previous CA.
-pub const AUTHORITY_ID: &str = "current";
+pub const SIGNING_CA_DOCUMENT_ID: &str = "current";
 
 /// The ID prefix of other datacenters' CAs.
 const DATACENTER_CA_ID_PREFIX: &str = "site/";
@@ -182,8 +182,8 @@ pub struct Record<T> {
 
 impl State {
     /// Returns this datacenter's CA, if it has been created.
-    pub fn authority(&self) -> Option<AgentCa> {
-        let document = self.document(Collection::Authority, AUTHORITY_ID).value?;
+    pub fn agent_ca(&self) -> Option<AgentCa> {
+        let document = self.document(Collection::Authority, SIGNING_CA_DOCUMENT_ID).value?;
         Content::parse(&document.text).ok().map(|content| content.known)
     }
 
@@ -195,7 +195,7 @@ impl State {
 
     /// Returns the invitations for agents and for WAN-federated datacenters, with their IDs in hexadecimal.
     pub fn invitations(&self) -> impl Iterator<Item = (&str, StoredInvitation)> {
-        let documents = self.documents_below(Collection::Invitation, "");
+        let documents = self.documents_with_id_prefix(Collection::Invitation, "");
         documents.filter_map(|(id, document)| Some((id, Content::parse(&document.text).ok()?.known)))
     }
 
@@ -235,12 +235,13 @@ fn invitation_id(id: u64) -> String {
 }
 
 fn encode_content<T: Serialize>(content: &Content<T>) -> Arc<str> {
-    content.text().expect("a struct is an object")
+    content.to_json().expect("a struct is an object")
 }
 
 /// Returns the operation that stores the CA, unless a CA already exists.
 pub fn store_initial_ca(authority: AgentCa) -> DocumentOp {
-    let document = Document::new(Collection::Authority, AUTHORITY_ID, encode_content(&Content::new(authority)));
+    let document =
+        Document::new(Collection::Authority, SIGNING_CA_DOCUMENT_ID, encode_content(&Content::new(authority)));
     DocumentOp::Put { document: Box::new(document), cas: Some(0) }
 }
 
@@ -262,7 +263,7 @@ pub fn store_invitation_op(id: u64, invited: &Content<StoredInvitation>, index: 
 }
 
 /// Blocks certificate renewal for a node.
-pub fn revoke(node: &str) -> DocumentOp {
+pub fn revoke_node_op(node: &str) -> DocumentOp {
     let document = Document::new(Collection::Revocation, &node.to_lowercase(), "{}".into());
     DocumentOp::Put { document: Box::new(document), cas: None }
 }

@@ -30,7 +30,7 @@ impl ValidityPeriod {
 
     /// Returns the time until a stored certificate has reached half its lifetime, or zero if the certificate is not
     /// valid.
-    pub fn delay_at_startup(self, now_ms: UnixMs, random: u64) -> Duration {
+    pub fn renewal_delay_at_startup(self, now_ms: UnixMs, random: u64) -> Duration {
         let age = self.lifetime().saturating_sub(self.remaining(now_ms));
         jittered_half(self.lifetime(), random).saturating_sub(age)
     }
@@ -79,7 +79,8 @@ mod tests {
 
     #[test]
     fn a_stored_certificate_is_renewed_at_half_its_lifetime_or_at_once_if_invalid() {
-        let delays = [0, 999, 1000, 1040, 1060, 2000].map(|hour| as_hours(PERIOD.delay_at_startup(hour * HOUR_MS, 0)));
+        let delays =
+            [0, 999, 1000, 1040, 1060, 2000].map(|hour| as_hours(PERIOD.renewal_delay_at_startup(hour * HOUR_MS, 0)));
         assert_eq!(delays, [0.0, 45.0, 45.0, 5.0, 0.0, 0.0]);
     }
 

@@ -129,7 +129,7 @@ pub fn read(state: &[u8]) -> Result<ConsulState, ReadError> {
         number += 1;
     }
     saved.import_mesh_ca(&ca_records);
-    saved.skip_orphaned_rules();
+    saved.skip_orphaned_binding_rules();
     Ok(saved)
 }
 
@@ -186,7 +186,7 @@ impl ConsulState {
         }
     }
 
-    fn skip_orphaned_rules(&mut self) {
+    fn skip_orphaned_binding_rules(&mut self) {
         for rule in std::mem::take(&mut self.binding_rules) {
             match self.auth_methods.iter().any(|method| method["Name"] == rule["AuthMethod"]) {
                 true => self.binding_rules.push(rule),

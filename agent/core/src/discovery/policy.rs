@@ -114,7 +114,7 @@ impl Policy {
     ///
     /// # Errors
     /// The ID, name or address is invalid or not allowed.
-    pub fn admit(&self, found: &DiscoveredService) -> Result<Service, Rejection> {
+    pub fn validate_and_convert(&self, found: &DiscoveredService) -> Result<Service, Rejection> {
         if found.id.is_empty() || found.id.len() > ID_BYTES_MAX {
             return Err(Rejection::Id);
         }
@@ -131,14 +131,14 @@ impl Policy {
             meta: filter_valid_metadata(&found.meta).into(),
             ..Service::default()
         };
-        self.verify(&service)?;
+        self.check_name_and_address(&service)?;
         ExternalSource::DISCOVERERS.record_owner(&mut service.meta, &self.name);
         tag_own_address(&mut service);
         Ok(service)
     }
 
     /// Checks the restrictions on a service's name and address.
-    pub(super) fn verify(&self, Service { name, address, .. }: &Service) -> Result<(), Rejection> {
+    pub(super) fn check_name_and_address(&self, Service { name, address, .. }: &Service) -> Result<(), Rejection> {
         if !is_label(name) {
             return Err(Rejection::InvalidName(truncate(name)));
         }

@@ -9,7 +9,7 @@ use crate::health::spec::ServiceSpec;
 use crate::local::{Input, LocalView, Source};
 use crate::origin::Origin;
 use crate::plugin::discovery::DiscoveredService;
-use crate::state::tables::{Service, ServiceId, fold};
+use crate::state::tables::{Service, ServiceId, fold_case};
 
 /// The state of one discoverer between runs. It is not persisted, so a restart begins each grace period again.
 #[derive(Clone, Debug, Default)]
@@ -35,7 +35,8 @@ impl Reconciler {
 
     /// Applies a new policy and token to the registered services, without waiting for a successful run.
     pub fn configure(&mut self, policy: &Policy, token: &str, view: &LocalView) -> Plan {
-        let allowed = services_of_discoverer(view, &policy.name).filter(|local| policy.verify(&local.service).is_ok());
+        let allowed = services_of_discoverer(view, &policy.name)
+            .filter(|local| policy.check_name_and_address(&local.service).is_ok());
         let wanted = allowed.take(policy.services_max).map(|local| (local.service.id.clone(), local.service.clone()));
         let wanted: BTreeMap<_, _> = wanted.collect();
         self.missing_since.retain(|id, _| wanted.contains_key(id));
@@ -86,12 +87,12 @@ fn admit_results(
 ) -> (AdmittedServices, Vec<(String, Rejection)>) {
     // A discovered instance with the same name as an operator's service would receive part of that service's traffic.
     let undiscovered = view.services.values().filter(|local| owning_discoverer(local).is_none());
-    let mut in_use: BTreeSet<String> = undiscovered.map(|local| fold(&local.service.name)).collect();
+    let mut in_use: BTreeSet<String> = undiscovered.map(|local| fold_case(&local.service.name)).collect();
     in_use.retain(|name| !policy.services.iter().flatten().any(|listed| listed == name));
     let (mut admitted, mut rejected) = (AdmittedServices::new(), Vec::new());
     for found in results {
         let id = truncate(&found.id);
-        match policy.admit(found) {
+        match policy.validate_and_convert(found) {
             Ok(service) if in_use.contains(&service.name) => rejected.push((id, Rejection::NameInUse(service.name))),
             Ok(service) if admitted.contains_key(&service.id) => rejected.push((id, Rejection::Duplicate)),
             Ok(service) => _ = admitted.insert(service.id.clone(), (id, service)),

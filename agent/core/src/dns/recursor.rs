@@ -72,7 +72,7 @@ impl KnownAddresses {
     }
 
     /// Whether the name should be resolved again.
-    pub fn is_due(&self, now: Instant) -> bool {
+    pub fn is_lookup_due(&self, now: Instant) -> bool {
         let lasts = if self.is_reliable() { REFRESH_INTERVAL } else { RETRY_INTERVAL };
         self.looked_up.is_none_or(|at| now >= at + lasts)
     }
@@ -151,17 +151,27 @@ mod tests {
     #[test]
     fn a_recursor_is_resolved_periodically_and_sooner_when_unresponsive() {
         let mut place = KnownAddresses::default();
-        assert!(place.is_due(instant_at_second(0)));
+        assert!(place.is_lookup_due(instant_at_second(0)));
 
         place.record_lookup(instant_at_second(0), Some(vec![address("10.0.0.1:53")]));
-        assert_eq!((place.is_due(instant_at_second(29)), place.is_due(instant_at_second(30))), (false, true));
+        assert_eq!(
+            (place.is_lookup_due(instant_at_second(29)), place.is_lookup_due(instant_at_second(30))),
+            (false, true)
+        );
 
         place.record_no_response();
-        assert_eq!((place.is_due(instant_at_second(0)), place.is_due(instant_at_second(1))), (false, true));
+        assert_eq!(
+            (place.is_lookup_due(instant_at_second(0)), place.is_lookup_due(instant_at_second(1))),
+            (false, true)
+        );
 
         place.record_lookup(instant_at_second(1), Some(vec![address("10.0.0.2:53")]));
         assert_eq!(
-            (place.is_reliable(), place.is_due(instant_at_second(30)), place.is_due(instant_at_second(31))),
+            (
+                place.is_reliable(),
+                place.is_lookup_due(instant_at_second(30)),
+                place.is_lookup_due(instant_at_second(31))
+            ),
             (true, false, true)
         );
     }
@@ -196,7 +206,7 @@ mod tests {
         let mut place = KnownAddresses::default();
         place.record_lookup(instant_at_second(0), None);
         assert_eq!(
-            (place.addresses(), place.is_due(instant_at_second(0)), place.is_due(instant_at_second(1))),
+            (place.addresses(), place.is_lookup_due(instant_at_second(0)), place.is_lookup_due(instant_at_second(1))),
             (&[][..], false, true)
         );
 

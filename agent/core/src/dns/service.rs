@@ -16,7 +16,7 @@ use crate::acl::{Permissions, Resource};
 use crate::query::{Failover, Query, ServiceQuery};
 use crate::split_mix::shuffle;
 use crate::state::catalog::{HealthInstance, has_all_tags};
-use crate::state::tables::{Status, fold};
+use crate::state::tables::{Status, fold_case};
 
 /// Builds the answer for a service, with at most `answers_max` records.
 pub(super) fn answer(view: &View<'_>, name: &str, tag: Option<&str>, scope: LookupScope) -> Answer {
@@ -153,7 +153,7 @@ pub(super) fn healthy_instances<'a>(
     tag: Option<&str>,
 ) -> impl Iterator<Item = Cow<'a, HealthInstance>> {
     let tags: Vec<String> = tag.map(str::to_owned).into_iter().collect();
-    let instances = view.state.instances(&fold(name)).map(|instances| instances.iter().collect::<Vec<_>>());
+    let instances = view.state.instances(&fold_case(name)).map(|instances| instances.iter().collect::<Vec<_>>());
     let shuffled = in_random_order(instances.unwrap_or_default(), view.seed);
     let selected = shuffled.filter(move |instance| is_eligible(view, instance, &tags));
     selected.map(|instance| with_wan_addresses_if_required(view, instance))

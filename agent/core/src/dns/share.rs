@@ -14,7 +14,7 @@ use super::name::{Question, parse};
 use super::record::{Answer, Kind, Record, RecordData, ResponseCode};
 use super::service::{is_eligible, matches_address_type, srv_records, with_wan_addresses_if_required};
 use crate::state::catalog::HealthInstance;
-use crate::state::tables::{Index, ServiceName, fold};
+use crate::state::tables::{Index, ServiceName, fold_case};
 
 /// The maximum number of shares in one answer.
 const CACHEABLE_INSTANCES_MAX: usize = 128;
@@ -67,7 +67,7 @@ pub fn cacheable_answer(
     if !is_local_datacenter(view, datacenter) || !matches!(kind, Kind::A | Kind::Aaaa | Kind::Srv) {
         return None;
     }
-    let service = fold(name);
+    let service = fold_case(name);
     let index = view.state.service_index(&service);
     let tags: Vec<String> = tag.map(str::to_owned).into_iter().collect();
     let instances = view.state.instances(&service)?.iter().filter(|instance| is_eligible(view, instance, &tags));

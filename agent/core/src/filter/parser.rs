@@ -256,11 +256,11 @@ impl Parser<'_> {
     }
 
     fn parse_selector(&mut self, at: usize) -> ParseResult<Vec<String>> {
-        let (first, mut at) = self.name(at)?;
+        let (first, mut at) = self.parse_name(at)?;
         let mut path = vec![first];
         loop {
             let next = match self.match_literal(at, r#"".""#) {
-                Some(after) => self.name(after),
+                Some(after) => self.parse_name(after),
                 None => self.parse_index(at),
             };
             let Some((part, after)) = next else { return Some((path, at)) };
@@ -269,7 +269,7 @@ impl Parser<'_> {
         }
     }
 
-    fn name(&mut self, at: usize) -> ParseResult<String> {
+    fn parse_name(&mut self, at: usize) -> ParseResult<String> {
         let mut end = self.match_character_class(at, "[a-zA-Z]", |c| c.is_ascii_alphabetic())?;
         while let Some(after) =
             self.match_character_class(end, "[a-zA-Z0-9_]", |c| c.is_ascii_alphanumeric() || c == '_')

@@ -19,7 +19,7 @@ fn results_match_those_recorded_from_consul() {
             "[health]" => family = RecordKind::Health,
             text => {
                 let expected = lines.next().expect("an expression is followed by its answer").trim_start();
-                let got = world.answer(family, text);
+                let got = world.run_filter(family, text);
                 if got != expected {
                     wrong.push(format!("{text}\n  consul {expected}\n  lictor {got}"));
                 }
@@ -123,7 +123,7 @@ fn node_service_and_check_fields_are_selectable() {
 proptest! {
     #[test]
     fn arbitrary_input_never_panics(text in "\\PC{0,60}") {
-        let _ = RecordedCatalog::new().answer(RecordKind::Health, &text);
+        let _ = RecordedCatalog::new().run_filter(RecordKind::Health, &text);
     }
 
     #[test]
@@ -132,7 +132,7 @@ proptest! {
             " ", "(", ")", "not", "and", "or", "in", "is", "empty", "contains", "matches", "==", "!=", ".", "[", "]", "\"", "`",
             "\\", "\n", "0", "5", "-", "x", "é", "Node", "Service", "Checks", "Status", "Tags", "Meta", "Port", "ServiceTags",
         ]), 0..24)) {
-        let _ = RecordedCatalog::new().answer(RecordKind::Health, &words.concat());
+        let _ = RecordedCatalog::new().run_filter(RecordKind::Health, &words.concat());
     }
 }
 
@@ -192,7 +192,7 @@ impl RecordedCatalog {
     }
 
     /// Returns the result in the format of `recorded.txt`.
-    fn answer(&self, family: RecordKind, text: &str) -> String {
+    fn run_filter(&self, family: RecordKind, text: &str) -> String {
         let filter = match Filter::compile(family, text) {
             Ok(filter) => filter,
             Err(FilterError::Malformed(refused) | FilterError::SchemaMismatch(refused)) => {

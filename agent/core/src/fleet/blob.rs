@@ -62,7 +62,7 @@ impl BlobRef {
     }
 
     /// Returns the number of chunks. An empty blob has no chunks.
-    pub fn chunks(&self) -> u32 {
+    pub fn chunk_count(&self) -> u32 {
         u32::try_from(self.size.div_ceil(CHUNK_BYTES as u64)).unwrap_or(u32::MAX)
     }
 }
@@ -132,7 +132,7 @@ pub fn seal(state: &State, blob: &BlobRef, now_ms: UnixMs) -> Result<DocumentOp,
 /// Returns the operations that delete a blob, starting with its seal. Write the operations in order, in as many
 /// commands as necessary.
 pub fn delete(state: &State, digest: &Digest) -> Vec<DocumentOp> {
-    let documents = state.documents_below(Collection::Blob, digest.hex());
+    let documents = state.documents_with_id_prefix(Collection::Blob, digest.hex());
     documents
         .map(|(_, document)| DocumentOp::Delete {
             collection: Collection::Blob,
@@ -166,19 +166,19 @@ impl State {
 
     /// Returns the number of a blob's first missing chunk.
     pub fn first_missing_chunk(&self, blob: &BlobRef) -> Option<u32> {
-        (0..blob.chunks())
+        (0..blob.chunk_count())
             .find(|number| self.document(Collection::Blob, &chunk_id(&blob.digest, *number)).value.is_none())
     }
 
     /// The digests of all complete and incomplete blobs.
     pub fn blob_digests(&self) -> std::collections::BTreeSet<Digest> {
-        let ids = self.documents_below(Collection::Blob, "").map(|(id, _)| id.split('/').next().unwrap_or(id));
+        let ids = self.documents_with_id_prefix(Collection::Blob, "").map(|(id, _)| id.split('/').next().unwrap_or(id));
         ids.filter_map(|id| Digest::parse(id).ok()).collect()
     }
 
     fn joined_chunks(&self, blob: &BlobRef) -> Result<Vec<u8>, SealError> {
         let mut content = Vec::new();
-        for number in 0..blob.chunks() {
+        for number in 0..blob.chunk_count() {
             content.extend(self.blob_chunk(&blob.digest, number).ok_or(SealError::Missing(number))?);
         }
         Ok(content)

@@ -104,7 +104,9 @@ impl HubSchedule {
         let limit =
             UNREACHABLE_DELAY_LIMITS.iter().find(|(until, _)| outage < *until).map_or(MINUTE, |(_, limit)| *limit);
         let up_to = |maximum: Duration| Backoff::new(Duration::from_secs(1), maximum);
-        let delay = up_to(limit).doubled(self.failures).max(up_to(REJECTED_DELAY_MAX).doubled(self.rejections));
+        let delay = up_to(limit)
+            .delay_after_doublings(self.failures)
+            .max(up_to(REJECTED_DELAY_MAX).delay_after_doublings(self.rejections));
         self.failures = self.failures.saturating_add(1);
         with_jitter(delay, random)
     }

@@ -68,12 +68,12 @@ impl Hub {
 
     /// Whether to accept a hub certificate that is valid during `validity`. The site's clock may be wrong, so a
     /// certificate is rejected only if it is known to have expired.
-    pub fn accepts_dates(&self, validity: &Range<UnixMs>, now_ms: UnixMs) -> bool {
+    pub fn accepts_certificate_validity(&self, validity: &Range<UnixMs>, now_ms: UnixMs) -> bool {
         validity.contains(&now_ms) || validity.end >= self.passed_ms
     }
 
     /// Updates the record from the hub's handshake, which arrived from `address` with the CA `ca`.
-    pub fn welcomed(&mut self, welcome: &Welcome, ca: PinnedCa, address: SocketAddr, now_ms: UnixMs) {
+    pub fn update_from_handshake(&mut self, welcome: &Welcome, ca: PinnedCa, address: SocketAddr, now_ms: UnixMs) {
         (self.stage, self.invitation) = (Stage::Joined, None);
         self.ticket.clone_from(&welcome.ticket);
         // During a rolling change of the CA, the servers that have switched announce the old CA as `next_ca`.
@@ -112,12 +112,12 @@ impl State {
 
     /// Whether this datacenter was a site, and no longer is.
     pub(super) fn has_left_all_hubs(&self) -> bool {
-        self.documents_below(Collection::Site, PREFIX).next().is_some() && self.hubs().next().is_none()
+        self.documents_with_id_prefix(Collection::Site, PREFIX).next().is_some() && self.hubs().next().is_none()
     }
 
     /// The hubs that this datacenter connects to.
     pub fn hubs(&self) -> impl Iterator<Item = (&str, Hub)> {
-        let documents = self.documents_below(Collection::Site, PREFIX);
+        let documents = self.documents_with_id_prefix(Collection::Site, PREFIX);
         let hubs = documents.filter_map(|(name, document)| Some((name, decode::<Hub>(document)?.content.known)));
         hubs.filter(|(_, hub)| hub.stage != Stage::Left)
     }

@@ -122,7 +122,7 @@ impl State {
 
     /// All site invitations with their IDs in hexadecimal.
     pub fn site_invitations(&self) -> impl Iterator<Item = (&str, SiteInvitation)> {
-        let documents = self.documents_below(Collection::Site, PREFIX);
+        let documents = self.documents_with_id_prefix(Collection::Site, PREFIX);
         documents.filter_map(|(id, document)| Some((id, decode(document)?.content.known)))
     }
 

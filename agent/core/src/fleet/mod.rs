@@ -172,7 +172,7 @@ fn new_record<T>(known: T) -> Record<T> {
 }
 
 fn encode<T: Serialize>(id: &str, record: &Record<T>) -> Document {
-    Document::new(Collection::Site, id, record.content.text().expect("a struct serializes to a JSON object"))
+    Document::new(Collection::Site, id, record.content.to_json().expect("a struct serializes to a JSON object"))
 }
 
 /// Writes a record unless it has changed since it was read.

@@ -67,7 +67,7 @@ pub enum PolicyError {
     /// A rule grants a permission that sites cannot have.
     #[error(
         "{}:{} is not supported in Rules. A site policy can grant only key access, node:read and service:read",
-         .kind.word(), .grant.word()
+         .kind.resource_keyword(), .grant.policy_keyword()
     )]
     UnsupportedRule { kind: Kind, grant: Grant },
     /// The name in a rule has an unknown variable.

@@ -151,7 +151,7 @@ impl State {
 
     /// All undecoded records, sorted by name.
     pub fn site_documents(&self) -> impl Iterator<Item = (&str, &Arc<Document>)> {
-        self.documents_below(Collection::Site, PREFIX)
+        self.documents_with_id_prefix(Collection::Site, PREFIX)
     }
 
     /// The site whose device has this built-in CA.

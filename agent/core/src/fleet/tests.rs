@@ -206,14 +206,17 @@ fn a_site_rejects_only_certificates_that_are_known_to_have_expired() {
             next_ca: None,
             ticket,
         };
-        hub.welcomed(&welcome, pinned_ca_for_key(0), ([192, 0, 2, 1], 1).into(), site_day * DAY_MS);
+        hub.update_from_handshake(&welcome, pinned_ca_for_key(0), ([192, 0, 2, 1], 1).into(), site_day * DAY_MS);
         hub
     };
     let (current, expired) = (100 * DAY_MS..103 * DAY_MS, 90 * DAY_MS..93 * DAY_MS);
     for hub in [after(100, 100), after(9_000, 100), after(100, 9_000)] {
         for now_ms in [0, 101 * DAY_MS, 9_000 * DAY_MS] {
-            assert!(hub.accepts_dates(&current, now_ms) && !hub.accepts_dates(&expired, now_ms));
+            assert!(
+                hub.accepts_certificate_validity(&current, now_ms)
+                    && !hub.accepts_certificate_validity(&expired, now_ms)
+            );
         }
     }
-    assert!(after(9_000, 9_000).accepts_dates(&current, 101 * DAY_MS));
+    assert!(after(9_000, 9_000).accepts_certificate_validity(&current, 101 * DAY_MS));
 }

@@ -91,7 +91,7 @@ pub struct Peer {
 
 /// A change to the Raft membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum MembershipChange {
     /// Add the server as a non-voter, or update its name and address.
     Add(GossipServer),
     /// Promote the server to voter.
@@ -129,7 +129,7 @@ pub struct Autopilot {
 impl Autopilot {
     /// Evaluates the servers and returns the next membership change, if a change is due. Call this method again after
     /// the change is applied or rejected.
-    pub fn evaluate(&mut self, now: Instant, settings: &Settings, view: View<'_>) -> Option<Step> {
+    pub fn evaluate(&mut self, now: Instant, settings: &Settings, view: View<'_>) -> Option<MembershipChange> {
         self.update_health(now, settings, view);
         remove_replaced_server(view)
             .or_else(|| add_missing_server(view))
@@ -155,30 +155,30 @@ impl Autopilot {
     }
 
     /// Promotes a non-voter that has been healthy for long enough.
-    fn promote_stable_server(&self, now: Instant, settings: &Settings, view: View<'_>) -> Option<Step> {
+    fn promote_stable_server(&self, now: Instant, settings: &Settings, view: View<'_>) -> Option<MembershipChange> {
         let is_stable = |peer: &&Peer| {
             let health = self.health.get(&peer.id).filter(|health| health.healthy);
             health.is_some_and(|health| now.saturating_since(health.since) >= settings.stabilization)
         };
         let followers = view.peers.iter().filter(|peer| !peer.voter);
-        followers.filter(is_stable).map(|peer| Step::Promote(peer.id.clone())).next()
+        followers.filter(is_stable).map(|peer| MembershipChange::Promote(peer.id.clone())).next()
     }
 
     /// Removes a dead server. A voter is removed only if fewer than half of the voters (rounded down) are dead and at
     /// least `quorum_min` voters remain.
-    fn remove_dead_server(&self, now: Instant, settings: &Settings, view: View<'_>) -> Option<Step> {
+    fn remove_dead_server(&self, now: Instant, settings: &Settings, view: View<'_>) -> Option<MembershipChange> {
         if !settings.cleanup_dead_servers {
             return None;
         }
         let is_dead = |peer: &&Peer| peer.id != view.own_id && self.is_dead(now, settings, peer, view);
         if let Some(follower) = view.peers.iter().filter(|peer| !peer.voter).find(is_dead) {
-            return Some(Step::Remove(follower.id.clone()));
+            return Some(MembershipChange::Remove(follower.id.clone()));
         }
         let voters = view.peers.iter().filter(|peer| peer.voter);
         let all = voters.clone().count();
         let dead = voters.clone().filter(is_dead).count();
         let can_be_spared = dead < all / 2 && all - dead >= settings.quorum_min;
-        voters.clone().find(is_dead).filter(|_| can_be_spared).map(|peer| Step::Remove(peer.id.clone()))
+        voters.clone().find(is_dead).filter(|_| can_be_spared).map(|peer| MembershipChange::Remove(peer.id.clone()))
     }
 
     /// Whether a server has failed, or has long been silent in Raft and unknown to gossip (which may have reaped the
@@ -213,34 +213,34 @@ fn presence(id: &str, view: View<'_>) -> Presence {
 
 /// Removes a server whose name now belongs to another server. The old server lost its disk or its host, and will not
 /// return.
-fn remove_replaced_server(view: View<'_>) -> Option<Step> {
+fn remove_replaced_server(view: View<'_>) -> Option<MembershipChange> {
     let has_heir = |peer: &&Peer| {
         let is_heir =
             |known: &GossipServer| known.presence == Presence::Alive && known.name == peer.name && known.id != peer.id;
         peer.id != view.own_id && presence(&peer.id, view) != Presence::Alive && view.known.iter().any(is_heir)
     };
-    view.peers.iter().find(has_heir).map(|peer| Step::Remove(peer.id.clone()))
+    view.peers.iter().find(has_heir).map(|peer| MembershipChange::Remove(peer.id.clone()))
 }
 
 /// Adds a live server that is not in the Raft membership, or whose name or address has changed. A lone leader does not
 /// update its own entry, since no other server needs that entry.
-fn add_missing_server(view: View<'_>) -> Option<Step> {
+fn add_missing_server(view: View<'_>) -> Option<MembershipChange> {
     let is_as_known = |peer: &Peer, known: &GossipServer| {
         peer.id == known.id && peer.address == known.address && peer.name == known.name
     };
     let is_alone = view.peers.len() == 1;
     let living = view.known.iter().filter(|known| known.presence == Presence::Alive);
     let mut missing = living.filter(|known| !view.peers.iter().any(|peer| is_as_known(peer, known)));
-    missing.find(|known| known.id != view.own_id || !is_alone).map(|known| Step::Add(known.clone()))
+    missing.find(|known| known.id != view.own_id || !is_alone).map(|known| MembershipChange::Add(known.clone()))
 }
 
 /// Removes a server that left. A server that is unknown to gossip is kept, because a restarted leader may not have
 /// discovered the other servers yet.
-fn remove_left_server(view: View<'_>) -> Option<Step> {
+fn remove_left_server(view: View<'_>) -> Option<MembershipChange> {
     let left = |peer: &&Peer| {
         view.known.iter().any(|known| known.id == peer.id && known.presence == Presence::Gone) && peer.id != view.own_id
     };
-    view.peers.iter().find(left).map(|peer| Step::Remove(peer.id.clone()))
+    view.peers.iter().find(left).map(|peer| MembershipChange::Remove(peer.id.clone()))
 }
 
 /// Returns how many more voters can fail without losing quorum, if `healthy` of `voters` are healthy.

@@ -92,7 +92,7 @@ mod tests {
         state
     }
 
-    fn expire(ids: &[&str]) -> Option<Output> {
+    fn expire_output(ids: &[&str]) -> Option<Output> {
         let removal =
             |id: &&str| DocumentOp::Delete { collection: Collection::Invitation, id: (*id).to_string(), cas: Some(1) };
         Some(Output::Expire(Command::Documents(ids.iter().map(removal).collect())))
@@ -106,7 +106,7 @@ mod tests {
         );
         assert_eq!(timer.step(instant_at(10), Input::BecameLeader(&state, 1_000)), None);
         assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(12)));
-        assert_eq!(timer.step(instant_at(12), Input::BecameLeader(&state, 3_000)), expire(&["soon"]));
+        assert_eq!(timer.step(instant_at(12), Input::BecameLeader(&state, 3_000)), expire_output(&["soon"]));
     }
 
     #[test]
@@ -122,9 +122,9 @@ mod tests {
     #[test]
     fn deletion_is_retried_while_expired_documents_remain() {
         let (mut timer, state) = (DocumentTimer::default(), state_with_expiring_documents(&[("b", 2), ("a", 1)]));
-        assert_eq!(timer.step(instant_at(1), Input::BecameLeader(&state, 5)), expire(&["a", "b"]));
+        assert_eq!(timer.step(instant_at(1), Input::BecameLeader(&state, 5)), expire_output(&["a", "b"]));
         assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(1) + DELETE_RETRY_DELAY));
-        assert_eq!(timer.step(instant_at(2), Input::BecameLeader(&state, 5)), expire(&["a", "b"]));
+        assert_eq!(timer.step(instant_at(2), Input::BecameLeader(&state, 5)), expire_output(&["a", "b"]));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::state::catalog::{SERF_HEALTH, SERVER_SERVICE};
 use crate::state::command::{Command, Register};
-use crate::state::tables::{Check, Node, Service, State, Status, fold};
+use crate::state::tables::{Check, Node, Service, State, Status, fold_case};
 use agent_gossip as gossip;
 
 /// The output of [`SERF_HEALTH`] while the agent is alive. Clients depend on this exact text.
@@ -67,7 +67,7 @@ pub struct ServerTags {
 /// The leader, named by `own_name`, never removes itself. With `forget_unknown`, agent nodes that match no member's
 /// name are removed. Set that flag only after the leader has had time to discover all members.
 pub fn plan(members: &[Member], own_name: &str, forget_unknown: bool, state: &State) -> Vec<Command> {
-    let own = fold(own_name);
+    let own = fold_case(own_name);
     let living = members.iter().filter(|member| member.presence == Presence::Alive);
     let living: BTreeSet<&str> = living.map(|member| member.id.as_str()).collect();
     let one_by_one = |member: &Member| {
@@ -78,10 +78,10 @@ pub fn plan(members: &[Member], own_name: &str, forget_unknown: bool, state: &St
     };
     let mut commands: Vec<Command> = members.iter().flat_map(one_by_one).collect();
     if forget_unknown {
-        let known: BTreeSet<String> = members.iter().map(|member| fold(&member.name)).chain([own]).collect();
-        let agents = state.checks.values().filter(|check| check.id == SERF_HEALTH).map(|check| fold(&check.node));
+        let known: BTreeSet<String> = members.iter().map(|member| fold_case(&member.name)).chain([own]).collect();
+        let agents = state.checks.values().filter(|check| check.id == SERF_HEALTH).map(|check| fold_case(&check.node));
         let unknown = agents.filter(|node| !known.contains(node)).filter_map(|node| state.nodes.get(&node));
-        commands.extend(unknown.map(|node| deregister(&node.name)));
+        commands.extend(unknown.map(|node| deregister_node_command(&node.name)));
     }
     commands
 }
@@ -92,9 +92,9 @@ pub fn plan(members: &[Member], own_name: &str, forget_unknown: bool, state: &St
 /// deregistered, along with its sessions and its services, which are no longer at that address. A host that only
 /// changed its address keeps its sessions and services.
 fn update_existing_node(member: &Member, state: &State) -> Option<Command> {
-    let known = state.nodes.get(&fold(&member.name)).filter(|_| member.presence == Presence::Alive)?;
+    let known = state.nodes.get(&fold_case(&member.name)).filter(|_| member.presence == Presence::Alive)?;
     if !belongs_to_member(known, member) {
-        return Some(deregister(&known.name));
+        return Some(deregister_node_command(&known.name));
     }
     if known.address == member.address {
         return None;
@@ -107,48 +107,48 @@ fn update_existing_node(member: &Member, state: &State) -> Option<Command> {
 
 /// Whether the node belongs to this member, and not to another agent with the same name. Dashes in a UUID are ignored.
 fn belongs_to_member(node: &Node, member: &Member) -> bool {
-    let digits = |id: &str| fold(&id.replace('-', ""));
+    let digits = |id: &str| fold_case(&id.replace('-', ""));
     node.id.is_empty() || digits(&node.id) == digits(&member.id)
 }
 
 /// Returns the command that brings the catalog up to date for one member, if any.
 fn reconcile_member(member: &Member, presence: Presence, own: &str, state: &State) -> Option<Command> {
-    let folded = fold(&member.name);
+    let folded = fold_case(&member.name);
     let node = state.nodes.get(&folded);
     match presence {
         Presence::Alive if !is_registered(member, state) => Some(register_member_command(member, Status::Passing)),
         // Do not report a failure for a node that is not in the catalog, or whose name now belongs to another agent.
         Presence::Failed
             if node.is_some_and(|node| belongs_to_member(node, member))
-                && !has_health(member, Status::Critical, state) =>
+                && !has_serf_health_status(member, Status::Critical, state) =>
         {
             Some(register_member_command(member, Status::Critical))
         }
         Presence::Gone if folded != own && node.is_some_and(|node| belongs_to_member(node, member)) => {
-            Some(deregister(&member.name))
+            Some(deregister_node_command(&member.name))
         }
         Presence::Alive | Presence::Failed | Presence::Gone => None,
     }
 }
 
-fn deregister(node: &str) -> Command {
+fn deregister_node_command(node: &str) -> Command {
     Command::Deregister { node: node.to_owned(), service_id: None, check_id: None }
 }
 
-fn has_health(member: &Member, status: Status, state: &State) -> bool {
-    let health = state.checks.get(&(fold(&member.name), SERF_HEALTH.to_owned()));
+fn has_serf_health_status(member: &Member, status: Status, state: &State) -> bool {
+    let health = state.checks.get(&(fold_case(&member.name), SERF_HEALTH.to_owned()));
     health.is_some_and(|check| check.status == status)
 }
 
 fn is_registered(member: &Member, state: &State) -> bool {
-    let folded = fold(&member.name);
+    let folded = fold_case(&member.name);
     let node = state.nodes.get(&folded);
     let is_known = node.is_some_and(|node| belongs_to_member(node, member));
     let is_served = member.server.as_ref().is_none_or(|tags| {
         let service = state.services.get(&(folded, SERVER_SERVICE.to_owned()));
         service.is_some_and(|service| service.port == tags.port && *service.meta == tags.meta)
     });
-    is_known && is_served && has_health(member, Status::Passing, state)
+    is_known && is_served && has_serf_health_status(member, Status::Passing, state)
 }
 
 fn register_member_command(member: &Member, status: Status) -> Command {
@@ -338,6 +338,6 @@ mod tests {
         assert_eq!(leader_plan(&[server_member()], &state), Vec::new());
 
         let steps = plan(&[server_member()], "alpha", true, &state);
-        assert_eq!(steps, [deregister("beta")]);
+        assert_eq!(steps, [deregister_node_command("beta")]);
     }
 }

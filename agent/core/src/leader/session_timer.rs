@@ -95,7 +95,7 @@ impl SessionTimer {
             Input::Gone(id) => self.disarm(&id),
             Input::Tick => {}
         }
-        self.expire(now)
+        self.expire_due_sessions(now)
     }
 
     /// Returns the latest time at which to call [`SessionTimer::step`] again, and the reason for that deadline.
@@ -121,7 +121,7 @@ impl SessionTimer {
         }
     }
 
-    fn expire(&mut self, now: Instant) -> Vec<Output> {
+    fn expire_due_sessions(&mut self, now: Instant) -> Vec<Output> {
         let mut outputs = Vec::new();
         while let Some((at, id)) = self.due.first().cloned().filter(|(at, _)| *at <= now) {
             self.due.remove(&(at, id.clone()));
@@ -165,7 +165,7 @@ mod tests {
         timer
     }
 
-    fn expire(id: &str) -> Vec<Output> {
+    fn expire_outputs(id: &str) -> Vec<Output> {
         vec![Output::Expire(id.to_string())]
     }
 
@@ -174,7 +174,7 @@ mod tests {
         let mut timer = leader_timer_with_leases(&[lease("a", 10)]);
         assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(20)));
         assert_eq!(timer.step(instant_at(19), Input::Tick), []);
-        assert_eq!(timer.step(instant_at(20), Input::Tick), expire("a"));
+        assert_eq!(timer.step(instant_at(20), Input::Tick), expire_outputs("a"));
     }
 
     #[test]
@@ -182,7 +182,7 @@ mod tests {
         let mut timer = leader_timer_with_leases(&[lease("a", 10)]);
         timer.step(instant_at(15), Input::Renewed("a".to_string()));
         assert_eq!(timer.step(instant_at(34), Input::Tick), []);
-        assert_eq!(timer.step(instant_at(35), Input::Tick), expire("a"));
+        assert_eq!(timer.step(instant_at(35), Input::Tick), expire_outputs("a"));
     }
 
     #[test]
@@ -196,7 +196,7 @@ mod tests {
     fn expiration_is_retried_until_the_session_is_destroyed() {
         let mut timer = leader_timer_with_leases(&[lease("a", 10)]);
         timer.step(instant_at(20), Input::Tick);
-        assert_eq!(timer.step(instant_at(21), Input::Tick), expire("a"));
+        assert_eq!(timer.step(instant_at(21), Input::Tick), expire_outputs("a"));
         timer.step(instant_at(21), Input::Gone("a".to_string()));
         assert_eq!(timer.deadline(), None);
     }
@@ -205,7 +205,7 @@ mod tests {
     fn a_full_session_list_adds_new_sessions_and_drops_missing_ones() {
         let mut timer = leader_timer_with_leases(&[lease("a", 10), lease("b", 20)]);
         timer.step(instant_at(5), Input::Sessions(vec![lease("b", 20), lease("c", 10)]));
-        assert_eq!(timer.step(instant_at(40), Input::Tick), [expire("c"), expire("b")].concat());
+        assert_eq!(timer.step(instant_at(40), Input::Tick), [expire_outputs("c"), expire_outputs("b")].concat());
     }
 
     #[test]

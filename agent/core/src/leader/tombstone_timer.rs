@@ -1,7 +1,7 @@
 //! The leader's timer for reaping KV tombstones.
 //!
 //! A tombstone preserves the index of a deletion for blocking queries and can be reaped after [`TTL`]. The timer fires
-//! every [`GRANULARITY`], and only while tombstones exist, so it never wakes an idle leader. Both durations are
+//! every [`REAP_SCHEDULING_INTERVAL`], and only while tombstones exist, so it never wakes an idle leader. Both durations are
 //! Consul's defaults.
 
 use std::collections::VecDeque;
@@ -14,7 +14,7 @@ use crate::state::tables::Index;
 pub const TTL: Duration = Duration::from_secs(15 * 60);
 
 /// The interval at which the newest deletion is scheduled for reaping.
-pub const GRANULARITY: Duration = Duration::from_secs(30);
+pub const REAP_SCHEDULING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The leader's schedule for reaping tombstones.
 #[derive(Debug, Default)]
@@ -49,9 +49,9 @@ impl TombstoneTimer {
     /// Handles one input and returns the actions that are due.
     pub fn step(&mut self, now: Instant, input: Input) -> Vec<Output> {
         match input {
-            Input::Deleted(index) if self.last_known() < Some(index) => {
+            Input::Deleted(index) if self.newest_deletion_index() < Some(index) => {
                 self.newest = Some(index);
-                self.note_at.get_or_insert(now + GRANULARITY);
+                self.note_at.get_or_insert(now + REAP_SCHEDULING_INTERVAL);
             }
             Input::Deleted(_) | Input::Tick => {}
             Input::LostLeadership => *self = TombstoneTimer::default(),
@@ -77,7 +77,7 @@ impl TombstoneTimer {
         note.into_iter().chain(reap).min()
     }
 
-    fn last_known(&self) -> Option<Index> {
+    fn newest_deletion_index(&self) -> Option<Index> {
         self.newest.or(self.noted.back().map(|(_, index)| *index))
     }
 }

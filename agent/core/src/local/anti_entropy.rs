@@ -148,9 +148,9 @@ pub fn plan(node: &Node, view: &LocalView, pending: &UnsyncedRecords) -> Vec<(Co
     }
     for service in pending.services.iter().filter_map(|id| view.services.get(id)) {
         let own = checks.remove(service.service.id.as_str()).unwrap_or_default();
-        commands.push(register(node, Some(service.clone()), own));
+        commands.push(register_command(node, Some(service.clone()), own));
     }
-    commands.extend(checks.into_values().map(|own| register(node, None, own)));
+    commands.extend(checks.into_values().map(|own| register_command(node, None, own)));
     commands
 }
 
@@ -162,18 +162,18 @@ fn deregister_removed_records(node: &Node, pending: &UnsyncedRecords) -> Vec<(Co
         if pending.gone_services.contains(service_id) {
             of_gone_services.entry(service_id).or_default().push(SyncedRecords::GoneCheck(id.clone()));
         } else {
-            commands.push((deregister(node, None, Some(id)), vec![SyncedRecords::GoneCheck(id.clone())]));
+            commands.push((deregister_command(node, None, Some(id)), vec![SyncedRecords::GoneCheck(id.clone())]));
         }
     }
     for id in &pending.gone_services {
         let mut covered = of_gone_services.remove(id.as_str()).unwrap_or_default();
         covered.push(SyncedRecords::GoneService(id.clone()));
-        commands.push((deregister(node, Some(id), None), covered));
+        commands.push((deregister_command(node, Some(id), None), covered));
     }
     commands
 }
 
-fn deregister(node: &Node, service_id: Option<&str>, check_id: Option<&str>) -> Command {
+fn deregister_command(node: &Node, service_id: Option<&str>, check_id: Option<&str>) -> Command {
     Command::Deregister {
         node: node.name.clone(),
         service_id: service_id.map(str::to_owned),
@@ -181,7 +181,7 @@ fn deregister(node: &Node, service_id: Option<&str>, check_id: Option<&str>) -> 
     }
 }
 
-fn register(
+fn register_command(
     node: &Node,
     service: Option<Arc<LocalService>>,
     checks: Vec<Arc<LocalCheck>>,

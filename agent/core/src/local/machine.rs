@@ -244,10 +244,10 @@ impl Local {
                 self.reply(Ok(()));
             }
             Input::ClusterSize(members) => self.cadence.set_cluster_size(members),
-            Input::ServersChanged => self.servers_changed(now),
+            Input::ServersChanged => self.handle_servers_changed(now),
             Input::RemoteView(remote) => self.handle_remote_view(now, remote),
             Input::RemoteChanged(remote) => self.on_catalog_records_changed(now, &remote),
-            Input::SyncDone { id, results } => self.sync_done(now, id, results),
+            Input::SyncDone { id, results } => self.handle_sync_done(now, id, results),
             Input::Tick => {}
         }
         if changes_definitions {

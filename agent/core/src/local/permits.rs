@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::sidecar::PROXY;
+use super::sidecar::PROXY_SERVICE_KIND;
 use super::view::{LocalCheck, LocalView};
 use crate::health::spec::{CheckKind, CheckSpec};
 use crate::mesh::routing::ExposedPath;
@@ -62,7 +62,8 @@ pub struct ProxyAddresses {
 impl ProxyAddresses {
     /// Returns the addresses of a proxy service; `None` if the service is not a proxy.
     pub(super) fn of(service: &Service, origin: Origin) -> Option<ProxyAddresses> {
-        let read = (service.kind == PROXY).then(|| serde_json::from_str(&service.proxy_json).unwrap_or_default())?;
+        let read = (service.kind == PROXY_SERVICE_KIND)
+            .then(|| serde_json::from_str(&service.proxy_json).unwrap_or_default())?;
         Some(ProxyAddresses { origin, ..read })
     }
 
@@ -97,12 +98,12 @@ impl LocalView {
                 if spec.origin != Origin::Hub {
                     let proxied = service.and_then(|service| self.proxies.get(&service.id));
                     let service = proxied.map_or(name, |target| &target.service);
-                    permit.closed_ports = self.proxied_ports(Author { service, ..author }).collect();
+                    permit.closed_ports = self.forbidden_proxy_ports(Author { service, ..author }).collect();
                 }
             }
             CheckKind::Plugin { plugin, config: _ } => {
                 policy.authorize(author, Effect::UsePlugin(plugin))?;
-                permit.closed_ports = self.api_ports(author).collect();
+                permit.closed_ports = self.forbidden_api_ports(author).collect();
             }
             CheckKind::Script { args: _ } | CheckKind::Docker { container: _, args: _ } => {
                 policy.authorize(author, Effect::RunCommand)?;
@@ -133,7 +134,7 @@ impl LocalView {
     ///
     /// # Errors
     /// The policy does not permit the check to run.
-    pub fn runnable(&self, LocalCheck { spec, .. }: &LocalCheck) -> Result<Arc<CheckSpec>, Denial> {
+    pub fn authorized_check_spec(&self, LocalCheck { spec, .. }: &LocalCheck) -> Result<Arc<CheckSpec>, Denial> {
         let permit = self.authorize_check(spec, self.services.get(&spec.service_id).map(|local| &local.service))?;
         Ok(if permit == spec.permit {
             Arc::clone(spec)
@@ -217,7 +218,7 @@ impl LocalView {
     ///
     /// # Errors
     /// The address is the address of the agent's API, or belongs to a proxy that the operator has defined.
-    pub fn authorize_target(&self, id: &str) -> Result<(), Denial> {
+    pub fn authorize_proxy_target(&self, id: &str) -> Result<(), Denial> {
         self.proxies.get(id).map_or(Ok(()), |proxy| self.authorize_proxy(id, proxy, false))
     }
 
@@ -242,13 +243,13 @@ impl LocalView {
 
     /// Whether a gateway or tunnel for `service` is forbidden to connect to a port of this host. Gateways and tunnels
     /// take their addresses from the catalog, which does not store the author of a record.
-    pub fn is_closed_to_catalog(&self, service: &str, port: u16) -> bool {
+    pub fn is_port_closed_to_gateways(&self, service: &str, port: u16) -> bool {
         // Catalog records are as untrusted as a container's definitions, so apply the same restrictions.
         let author = Author { origin: Origin::Container, service };
-        self.api_ports(author).chain(self.proxied_ports(author)).any(|closed| closed == port)
+        self.forbidden_api_ports(author).chain(self.forbidden_proxy_ports(author)).any(|closed| closed == port)
     }
 
-    fn api_ports(&self, author: Author<'_>) -> impl Iterator<Item = u16> {
+    fn forbidden_api_ports(&self, author: Author<'_>) -> impl Iterator<Item = u16> {
         self.policy
             .api_ports
             .iter()
@@ -257,10 +258,10 @@ impl LocalView {
     }
 
     /// Returns the loopback ports of other services' proxies that `author` must not connect to.
-    fn proxied_ports(&self, author: Author<'_>) -> impl Iterator<Item = u16> {
+    fn forbidden_proxy_ports(&self, author: Author<'_>) -> impl Iterator<Item = u16> {
         let local_port = |address: &Address| address.port().filter(|_| address.non_loopback_ip().is_none());
         let is_own = move |proxy: &ProxyAddresses| proxy.service.eq_ignore_ascii_case(author.service);
-        let own = self.proxies.iter().filter(|(id, proxy)| is_own(proxy) && self.authorize_target(id).is_ok());
+        let own = self.proxies.iter().filter(|(id, proxy)| is_own(proxy) && self.authorize_proxy_target(id).is_ok());
         let own: Vec<u16> = own.filter_map(|(_, proxy)| local_port(&proxy.target)).collect();
         let others = self.proxies.values().filter(move |proxy| !is_own(proxy)).flat_map(ProxyAddresses::all);
         others

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::input::{Definitions, LogLine, LogSeverity, Output, PersistedState, Record, Refusal};
 use super::machine::{CheckTracker, Local};
 use super::permits::ProxyAddresses;
-use super::sidecar::PROXY;
+use super::sidecar::PROXY_SERVICE_KIND;
 use super::timers::Alarm;
 use super::view::{LocalCheck, LocalService, Source};
 use super::{CHECKS_MAX, ExternalSource, SERVICES_MAX};
@@ -30,7 +30,8 @@ impl Local {
     /// Loads the configured and persisted definitions at startup.
     pub(super) fn load(&mut self, now: Instant, config: Definitions, persisted: PersistedState) -> Result<(), Refusal> {
         self.restored = persisted.ttl;
-        let kept = persisted.services.iter().map(|spec| &spec.service).filter(|service| service.kind == PROXY);
+        let kept =
+            persisted.services.iter().map(|spec| &spec.service).filter(|service| service.kind == PROXY_SERVICE_KIND);
         self.kept_ports = kept.map(|service| (service.id.clone(), service.port)).collect();
         let result = self.register_definitions(now, config);
         for spec in persisted.services {
@@ -70,7 +71,7 @@ impl Local {
     }
 
     /// Registers a persisted service. A proxy that is no longer permitted stays registered, and
-    /// [`super::LocalView::authorize_target`] decides whether the proxy runs.
+    /// [`super::LocalView::authorize_proxy_target`] decides whether the proxy runs.
     fn restore_service(&mut self, now: Instant, spec: ServiceSpec) -> Result<(), Refusal> {
         match self.add_service(now, spec.clone(), Source::Api, false) {
             Err(Refusal::NotPermitted(_)) => self.put_service(spec, Source::Api),

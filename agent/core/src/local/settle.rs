@@ -26,7 +26,7 @@ impl Local {
         }
         while let Some((id, run)) = self.schedule.next_due(now) {
             let check = self.view.checks.get(&id).expect("only registered checks are on the schedule");
-            match self.view.runnable(check) {
+            match self.view.authorized_check_spec(check) {
                 Ok(spec) => self.emit(Output::Run { spec, run }),
                 Err(denial) => self.apply_probe_result(
                     now,
@@ -83,7 +83,7 @@ impl Local {
         if check.spec.token.is_empty() { of_service() } else { &check.spec.token }
     }
 
-    pub(super) fn servers_changed(&mut self, now: Instant) {
+    pub(super) fn handle_servers_changed(&mut self, now: Instant) {
         let random = self.random.next_u64();
         self.cadence.on_servers_changed(now, random);
     }
@@ -94,9 +94,9 @@ impl Local {
             Ok(remote) => {
                 self.track_node_presence(&remote);
                 if !std::mem::replace(&mut self.has_compared, true) {
-                    self.restore_catalog_statuses(now, &remote, &self.drift(&remote));
+                    self.restore_catalog_statuses(now, &remote, &self.compare_with_catalog(&remote));
                 }
-                let drift = self.drift(&remote);
+                let drift = self.compare_with_catalog(&remote);
                 self.cadence.finish_comparison(now, random, drift.is_empty());
                 self.apply_drift(drift);
             }
@@ -110,7 +110,7 @@ impl Local {
     /// Handles a change to this node's catalog records, usually caused by this agent's own write.
     pub(super) fn on_catalog_records_changed(&mut self, now: Instant, remote: &CatalogNodeRecords) {
         self.track_node_presence(remote);
-        if !self.drift(remote).is_empty() {
+        if !self.compare_with_catalog(remote).is_empty() {
             let random = self.random.next_u64();
             self.cadence.on_catalog_drift(now, random);
         }
@@ -123,7 +123,7 @@ impl Local {
         }
     }
 
-    fn drift(&self, remote: &CatalogNodeRecords) -> Drift {
+    fn compare_with_catalog(&self, remote: &CatalogNodeRecords) -> Drift {
         let is_deferred = |id: &str| self.timers.is_set(&Alarm::Flush(id.to_owned()));
         anti_entropy::compare(&self.settings.node, &self.view, is_deferred, remote)
     }
@@ -150,7 +150,7 @@ impl Local {
         }
     }
 
-    pub(super) fn sync_done(&mut self, now: Instant, id: SyncId, results: Vec<SyncResult>) {
+    pub(super) fn handle_sync_done(&mut self, now: Instant, id: SyncId, results: Vec<SyncResult>) {
         let Some(covered) = self.cadence.finish_write(id) else { return };
         let mut failure = None;
         let missing = std::iter::repeat(SyncResult::Failed("no result".to_owned()));

@@ -12,10 +12,10 @@ use crate::health::spec::{CheckKind, ServiceSpec};
 use crate::state::tables::Service;
 
 /// The service kind of a sidecar proxy.
-pub const PROXY: &str = "connect-proxy";
+pub const PROXY_SERVICE_KIND: &str = "connect-proxy";
 
 /// The suffix appended to a service's ID to form its proxy's ID.
-pub const SUFFIX: &str = "-sidecar-proxy";
+pub const SIDECAR_ID_SUFFIX: &str = "-sidecar-proxy";
 
 /// The placeholder for the proxy's port in a check's address.
 const PROXY_PORT_PLACEHOLDER: &str = ":0";
@@ -31,7 +31,7 @@ impl Local {
     /// Assigns a port to a proxy that has no port: the proxy's previous port, or else the first free port.
     pub(super) fn assign_sidecar_port(&self, spec: &mut ServiceSpec) -> Result<(), Refusal> {
         let service = &mut spec.service;
-        if service.kind != PROXY || service.port != 0 {
+        if service.kind != PROXY_SERVICE_KIND || service.port != 0 {
             return Ok(());
         }
         let before = self.view.services.get(&service.id).map(|known| known.service.port).filter(|port| *port != 0);
@@ -59,8 +59,8 @@ impl Local {
 impl LocalView {
     /// Returns a service's sidecar proxy.
     pub(crate) fn sidecar_of(&self, id: &str) -> Option<&Service> {
-        let sidecar = &self.services.get(&format!("{id}{SUFFIX}"))?.service;
+        let sidecar = &self.services.get(&format!("{id}{SIDECAR_ID_SUFFIX}"))?.service;
         let proxy: Proxy = serde_json::from_str(&sidecar.proxy_json).unwrap_or_default();
-        (sidecar.kind == PROXY && proxy.destination_service_id == id).then_some(sidecar)
+        (sidecar.kind == PROXY_SERVICE_KIND && proxy.destination_service_id == id).then_some(sidecar)
     }
 }

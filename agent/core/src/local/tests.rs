@@ -136,11 +136,11 @@ impl World {
         self.step(Input::AddCheck { spec: Box::new(spec), source: Source::Api })
     }
 
-    fn ttl(&mut self, id: &str, status: Status, output: &str) -> Option<Result<(), Refusal>> {
+    fn update_ttl_check(&mut self, id: &str, status: Status, output: &str) -> Option<Result<(), Refusal>> {
         self.step(Input::TtlUpdate { id: id.into(), status, output: output.into() })
     }
 
-    fn check(&self, id: &str) -> (Status, String) {
+    fn check_status_and_output(&self, id: &str) -> (Status, String) {
         let check = &self.local.view().checks[id].check;
         (check.status, check.output.clone())
     }
@@ -185,7 +185,7 @@ fn add_service_input(id: &str, tags: &[&str], checks: Vec<CheckSpec>) -> Input {
     Input::AddService { spec, source: Source::Api, replace_existing_checks: false }
 }
 
-fn ttl(id: &str, seconds: u64) -> CheckSpec {
+fn ttl_check_spec(id: &str, seconds: u64) -> CheckSpec {
     CheckSpec::new(id, CheckKind::Ttl { ttl_ms: seconds * 1000 })
 }
 

@@ -86,7 +86,7 @@ impl State {
 impl MeshCaRecord {
     /// Returns the active signing root.
     #[must_use]
-    pub fn active(&self) -> Option<&Root> {
+    pub fn active_root(&self) -> Option<&Root> {
         self.roots.first()
     }
 
@@ -111,7 +111,7 @@ impl MeshCaRecord {
     pub fn root_needs_renewal(&self, now_ms: UnixMs) -> bool {
         let half_life_ms = root_ttl_ms(&self.config).unwrap_or(ROOT_TTL_MS) / 2;
         let window_ms = (self.leaf_ttl_ms() + ROOT_RENEWAL_MARGIN_MS).min(half_life_ms);
-        self.active().is_some_and(|root| root.until_ms.saturating_sub(now_ms) <= window_ms)
+        self.active_root().is_some_and(|root| root.until_ms.saturating_sub(now_ms) <= window_ms)
     }
 
     /// Activates a root. The previous root stays trusted for one leaf certificate lifetime, so call this method before
@@ -152,8 +152,8 @@ pub fn leaf_ttl_ms(config: &Map<String, Value>) -> Result<u64, CaConfigError> {
 /// # Panics
 /// Never: the content serializes to a JSON object.
 #[must_use]
-pub fn put(content: &Content<MeshCaRecord>, cas: Index) -> DocumentOp {
-    let text = content.text().expect("a struct serializes to a JSON object");
+pub fn put_mesh_ca_op(content: &Content<MeshCaRecord>, cas: Index) -> DocumentOp {
+    let text = content.to_json().expect("a struct serializes to a JSON object");
     DocumentOp::Put {
         document: Box::new(Document::new(Collection::MeshAuthority, MESH_CA_DOCUMENT_ID, text)),
         cas: Some(cas),

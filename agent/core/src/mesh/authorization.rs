@@ -1,7 +1,7 @@
 //! Authorizes an inbound mesh connection by peering, exports, intentions and the default policy, in that order.
 
 use super::authority::SpiffeId;
-use super::intention::{Decision, decide};
+use super::intention::{Decision, authorize_whole_connection};
 use super::namespaced::NamespacedName;
 use crate::acl::Default as DefaultPolicy;
 use crate::peering::PEERING_DISABLED;
@@ -44,7 +44,7 @@ impl ConnectionPolicy {
     pub fn authorize(&self, state: &State, connection: Connection<'_>) -> Decision {
         let Connection { target, client, peer: verified_peer } = connection;
         let denied = |reason| Decision { allowed: false, reason };
-        let peer = state.peer_of(&client.trust_domain).map(|peer| peer.name).unwrap_or_default();
+        let peer = state.peer_by_trust_domain(&client.trust_domain).map(|peer| peer.name).unwrap_or_default();
         // Without this check, the services of a deleted peer would count as local services with the same names.
         if !verified_peer.is_empty() && peer != verified_peer {
             return denied(format!("the peering with {verified_peer} was deleted"));
@@ -52,7 +52,7 @@ impl ConnectionPolicy {
         if !peer.is_empty() && self.peering_disabled {
             return denied(PEERING_DISABLED.to_owned());
         }
-        if !peer.is_empty() && !state.exports(&peer, target) {
+        if !peer.is_empty() && !state.is_exported_to(&peer, target) {
             return denied(format!("{target} is not exported to peer {peer}"));
         }
         if peer.is_empty() && crate::fleet::policy::forbids_connection(state, &client.datacenter, target) {
@@ -61,8 +61,13 @@ impl ConnectionPolicy {
                 client.datacenter
             ));
         }
-        let matched =
-            decide(state, &NamespacedName::new("", &client.service), &peer, &NamespacedName::new("", target), false);
+        let matched = authorize_whole_connection(
+            state,
+            &NamespacedName::new("", &client.service),
+            &peer,
+            &NamespacedName::new("", target),
+            false,
+        );
         if matched.reason.is_empty() { self.default_decision() } else { matched }
     }
 }
@@ -73,7 +78,7 @@ mod tests {
 
     use super::*;
     use crate::mesh::Entry;
-    use crate::peering::{Peer, put};
+    use crate::peering::{Peer, put_peering_op};
     use crate::state::document::Content;
     use crate::state::{Command, Proposal, apply};
 
@@ -83,7 +88,7 @@ mod tests {
         let east = Peer { trust_domain: "east.consul".to_owned(), ..Peer::default() };
         let exports = json!({"Kind": "exported-services", "Services": {"Name": "db", "Consumers": {"Peer": "east"}}});
         let allow = json!({"Kind": "service-intentions", "Name": "db", "Sources": {"Name": "web", "Action": "allow"}});
-        let mut ops = vec![put("east", &Content::new(east), 0)];
+        let mut ops = vec![put_peering_op("east", &Content::new(east), 0)];
         ops.extend([exports, allow].map(|entry| Entry::read(&entry).unwrap().put(None)));
         let mut state = State::default();
         apply(&mut state, 1, &Proposal { id: 1, now_ms: 1, command: Command::Documents(ops) });

@@ -137,7 +137,7 @@ impl State {
     /// collection.
     pub fn discovery_chain(&self, question: &ChainRequest<'_>) -> QueryResult<Result<Chain, ChainError>> {
         let value = compile(&|kind, name| Entry::find(self, kind, name), question);
-        QueryResult { index: self.documents_changed(Collection::ConfigEntry).max(1), value }
+        QueryResult { index: self.documents_change_index(Collection::ConfigEntry).max(1), value }
     }
 }
 
@@ -203,10 +203,10 @@ impl Compiler<'_> {
         });
         let next = self.add_splitter_node(service, &mut Vec::new())?;
         routes.push(Route { definition: rest, next_node: next });
-        Ok(self.add(Node::Router { name: format!("{service}.default"), routes }))
+        Ok(self.add_node(Node::Router { name: format!("{service}.default"), routes }))
     }
 
-    fn add(&mut self, node: Node) -> String {
+    fn add_node(&mut self, node: Node) -> String {
         let id = node.id();
         self.nodes.insert(id.clone(), node);
         id
@@ -217,7 +217,7 @@ impl Compiler<'_> {
             return self.add_resolver_node(self.local_target_key(service, ""));
         }
         let splits = self.flatten_splits(service, above)?;
-        Ok(self.add(Node::Splitter { name: format!("{service}.default"), splits }))
+        Ok(self.add_node(Node::Splitter { name: format!("{service}.default"), splits }))
     }
 
     /// Returns a splitter's splits, with nested splitters flattened.
@@ -314,7 +314,7 @@ impl Compiler<'_> {
             target: id.clone(),
             failover: (!targets.is_empty()).then_some(Failover { targets }),
         };
-        Ok(self.add(Node::Resolver { name: id, resolver, load_balancer }))
+        Ok(self.add_node(Node::Resolver { name: id, resolver, load_balancer }))
     }
 
     /// Returns the failover targets, which are tried when `target` has no instance.
@@ -419,7 +419,7 @@ fn merge_split_headers(inner: &ServiceSplit<'_>, outer: &ServiceSplit<'_>) -> Va
     ];
     let combined = blocks.into_iter().filter_map(|(field, inner, outer)| {
         let changes = match (HeaderChanges::read(inner), HeaderChanges::read(outer)) {
-            (Ok(inner), Ok(outer)) => inner.merge_with_outer(&outer).view(),
+            (Ok(inner), Ok(outer)) => inner.merge_with_outer(&outer).to_api_json(),
             // An earlier version stored an invalid header block. The block stays in the chain, so that proxies reject
             // the requests.
             (Err(_), _) => inner.clone(),

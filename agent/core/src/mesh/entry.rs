@@ -126,7 +126,7 @@ impl Entry {
 
     /// Decodes a stored entry; `None` if this version does not know its kind.
     #[must_use]
-    pub fn of(document: &Document) -> Option<Entry> {
+    pub fn from_document(document: &Document) -> Option<Entry> {
         let (kind, _) = document.id.split_once('/')?;
         let mut members: Map<String, Value> = serde_json::from_str(&document.text).ok()?;
         let Some(Value::String(name)) = members.remove("Name") else { return None };
@@ -166,21 +166,21 @@ impl Entry {
     /// Looks up an entry by kind and name.
     #[must_use]
     pub fn find(state: &State, kind: Kind, name: &str) -> Option<Entry> {
-        state.document(Collection::ConfigEntry, &Entry::id(kind, name)).value.as_deref().and_then(Entry::of)
+        state.document(Collection::ConfigEntry, &Entry::id(kind, name)).value.as_deref().and_then(Entry::from_document)
     }
 
     /// Lists the entries of one kind, or of all kinds, sorted by kind and name.
     #[must_use]
     pub fn list(state: &State, kind: Option<Kind>) -> Vec<Entry> {
         let all = state.document_list(Collection::ConfigEntry).value;
-        let entries = all.iter().filter_map(|document| Entry::of(document));
+        let entries = all.iter().filter_map(|document| Entry::from_document(document));
         entries.filter(|entry| kind.is_none_or(|kind| entry.kind == kind)).collect()
     }
 
     /// The feature level at which every agent understands the entry and enforces its restrictions.
     #[must_use]
-    pub fn level(&self) -> Level {
-        let restricts = |http: &Value| Normalization::parse(http).is_ok_and(Normalization::restricts);
+    pub fn required_feature_level(&self) -> Level {
+        let restricts = |http: &Value| Normalization::parse(http).is_ok_and(Normalization::has_restrictions);
         match self.kind {
             Kind::ApiGateway | Kind::HttpRoute | Kind::TcpRoute | Kind::JwtProvider => level::GATEWAYS,
             Kind::InlineCertificate | Kind::FileSystemCertificate => level::GATEWAYS,
@@ -189,10 +189,10 @@ impl Entry {
         }
     }
 
-    /// Like [`Entry::view`], but replaces the private key with a placeholder.
+    /// Like [`Entry::to_api_json`], but replaces the private key with a placeholder.
     #[must_use]
-    pub fn redacted_view(&self) -> Value {
-        let mut view = self.view();
+    pub fn to_redacted_api_json(&self) -> Value {
+        let mut view = self.to_api_json();
         if self.kind == Kind::InlineCertificate {
             view["PrivateKey"] = "hidden".into();
         }
@@ -201,7 +201,7 @@ impl Entry {
 
     /// Returns the entry's API representation.
     #[must_use]
-    pub fn view(&self) -> Value {
+    pub fn to_api_json(&self) -> Value {
         let mut view = self.members.clone();
         view.insert("Kind".to_owned(), self.kind.name().into());
         let NamespacedName { namespace, name } = NamespacedName::of_entry(&self.name);
@@ -216,18 +216,18 @@ impl Entry {
 
     /// Returns a string field, or an empty string if it is missing.
     #[must_use]
-    pub fn text(&self, member: &str) -> &str {
+    pub fn string_field(&self, member: &str) -> &str {
         self.members.get(member).and_then(Value::as_str).unwrap_or_default()
     }
 
     /// The non-empty values at a dotted path, including paths inside free-form fields.
     pub(super) fn select(&self, path: &str) -> Vec<&Value> {
-        shape::select_in(&self.members, path)
+        shape::values_at_path_in_object(&self.members, path)
     }
 
     /// Returns a list field, or an empty list if it is missing.
     #[must_use]
-    pub fn list_of(&self, member: &str) -> &[Value] {
+    pub fn list_field(&self, member: &str) -> &[Value] {
         items(self.members.get(member))
     }
 }
@@ -262,12 +262,12 @@ mod tests {
         let entry = Entry::read(&written).expect("it is one");
         let DocumentOp::Put { document, cas: Some(3) } = entry.put(Some(3)) else { panic!("it is written") };
         assert_eq!(document.id, "service-defaults/web");
-        assert_eq!(Entry::of(&document), Some(entry.clone()));
+        assert_eq!(Entry::from_document(&document), Some(entry.clone()));
         let expected = json!({
             "Kind": "service-defaults", "Name": "Web", "Protocol": "http", "MeshGateway": {}, "Expose": {},
             "ExternalSNI": "a.b", "Meta": {"a": "b"}, "CreateIndex": 0, "ModifyIndex": 0,
         });
-        assert_eq!(entry.view(), expected);
+        assert_eq!(entry.to_api_json(), expected);
     }
 
     #[test]

@@ -82,8 +82,8 @@ impl InboundPolicy {
         let _ = ServiceIntentions::read(&find, service);
         let peers = state.peers().into_iter().filter_map(|peer| {
             let trust_domain = peer.content.known.trust_domain.to_ascii_lowercase();
-            let name = state.peer_of(&trust_domain)?.name;
-            Some((trust_domain, PeerAccess { exported: state.exports(&name, service), name }))
+            let name = state.peer_by_trust_domain(&trust_domain)?.name;
+            Some((trust_domain, PeerAccess { exported: state.is_exported_to(&name, service), name }))
         });
         let Decision { allowed, reason } = settings.default_decision();
         InboundPolicy {
@@ -102,7 +102,7 @@ impl InboundPolicy {
     pub fn index(state: &State) -> Index {
         INBOUND_POLICY_COLLECTIONS
             .iter()
-            .map(|collection| state.documents_changed(*collection))
+            .map(|collection| state.documents_change_index(*collection))
             .max()
             .unwrap_or(0)
             .max(1)
@@ -151,7 +151,7 @@ impl InboundRules {
     /// Authorizes a caller's connection. `verified_peer` is the peer whose roots verified the caller's certificate, or
     /// empty.
     #[must_use]
-    pub fn access(&self, client: &SpiffeId, verified_peer: &str) -> Access {
+    pub fn authorize_connection(&self, client: &SpiffeId, verified_peer: &str) -> Access {
         let (service, datacenter) = (&self.service, &client.datacenter);
         let peer = self.peers.get(&client.trust_domain.to_ascii_lowercase());
         let name = peer.map_or("", |peer| &peer.name);
@@ -165,7 +165,7 @@ impl InboundRules {
             None if self.forbidden_sites.contains(&datacenter.to_ascii_lowercase()) => {
                 Access::Deny(format!("no site policy grants datacenter {datacenter} access to service {service}"))
             }
-            _ => self.intentions.access(&client.service, name, &self.default),
+            _ => self.intentions.authorize_connection(&client.service, name, &self.default),
         }
     }
 }
@@ -177,7 +177,7 @@ mod tests {
     use super::*;
     use crate::acl::Default as DefaultPolicy;
     use crate::mesh::authorization::Connection;
-    use crate::peering::{Peer, put};
+    use crate::peering::{Peer, put_peering_op};
     use crate::state::document::Content;
     use crate::state::{Command, Proposal, apply};
 
@@ -190,7 +190,7 @@ mod tests {
             json!({"Kind": "service-intentions", "Name": "DB", "Sources": sources}),
             json!({"Kind": "service-intentions", "Name": "*", "Sources": {"Name": "api", "Action": "deny"}}),
         ];
-        let mut ops = vec![put("east", &Content::new(east), 0)];
+        let mut ops = vec![put_peering_op("east", &Content::new(east), 0)];
         ops.extend(entries.map(|entry| Entry::read(&entry).unwrap().put(None)));
         let mut state = State::default();
         apply(&mut state, 1, &Proposal { id: 1, now_ms: 1, command: Command::Documents(ops) });
@@ -204,7 +204,8 @@ mod tests {
                 for (domain, peer) in callers {
                     let client =
                         &SpiffeId::parse(&format!("spiffe://{domain}.consul/ns/default/dc/dc1/svc/{source}")).unwrap();
-                    let is_allowed = matches!(InboundRules::new(&policy, target).access(client, peer), Access::Allow);
+                    let is_allowed =
+                        matches!(InboundRules::new(&policy, target).authorize_connection(client, peer), Access::Allow);
                     let expected = settings.authorize(&state, Connection { target, client, peer });
                     assert_eq!(is_allowed, expected.allowed, "{client:?} to {target}: {}", expected.reason);
                 }

@@ -13,7 +13,7 @@ use super::access::canonical_permissions;
 use super::entry::{Entry, string_field_of};
 use super::kinds::{IntentionSource, IntentionsEntry};
 use super::namespaced::{DEFAULT_NAMESPACE, NamespacedName};
-use super::shape::select;
+use super::shape::values_at_path;
 use super::unsupported;
 use super::validation::{ValidationError, invalid};
 use crate::filter;
@@ -78,8 +78,10 @@ fn is_same_ignoring_case(one: &str, other: &str) -> bool {
 impl Intention {
     pub(super) fn of(entry: &Entry, source: &IntentionSource<'_>) -> Intention {
         let foreign = unsupported::unsupported_source_field(source);
-        let http =
-            [("JWT", unsupported::requires_jwt(entry)), ("Permissions", !select(source.permissions, "").is_empty())];
+        let http = [
+            ("JWT", unsupported::requires_jwt(entry)),
+            ("Permissions", !values_at_path(source.permissions, "").is_empty()),
+        ];
         let condition = foreign.or(http.into_iter().find_map(|(field, is_set)| is_set.then_some(field)));
         // Native applications evaluate the action themselves, so the API must not report a conditional `allow`.
         let action = match source.action {
@@ -104,7 +106,7 @@ impl Intention {
         }
     }
 
-    fn source(&self) -> Value {
+    fn to_source_json(&self) -> Value {
         let mut source = json!({
             "Name": self.source.name, "Action": self.action, "Type": "consul", "LegacyID": self.id,
             "Precedence": precedence(&self.source, &self.destination),
@@ -236,9 +238,9 @@ impl Intention {
         let entry = Entry::find(state, Kind::ServiceIntentions, &name);
         let cas = entry.as_ref().map_or(0, |entry| entry.modify_index);
         let mut entry = entry.unwrap_or_else(|| Entry::new(Kind::ServiceIntentions, &name));
-        let mut sources = entry.list_of("Sources").to_vec();
+        let mut sources = entry.list_field("Sources").to_vec();
         sources.retain(|source| string_field_of(source, "LegacyID") != self.id);
-        sources.push(self.source());
+        sources.push(self.to_source_json());
         entry.members.insert("Sources".to_owned(), sort_sources(sources).into());
         ops.push(entry.put(Some(cas)));
         Ok(ops)
@@ -250,7 +252,7 @@ impl Intention {
         let Some(mut entry) = Entry::find(state, Kind::ServiceIntentions, &self.destination.config_entry_name()) else {
             return Vec::new();
         };
-        let mut sources = entry.list_of("Sources").to_vec();
+        let mut sources = entry.list_field("Sources").to_vec();
         sources.retain(|source| string_field_of(source, "LegacyID") != self.id);
         let cas = Some(entry.modify_index);
         vec![match sources.is_empty() {
@@ -315,7 +317,7 @@ pub(super) fn applicable_entry_names(destination: &NamespacedName) -> [String; 3
 /// individual HTTP requests, so an intention with HTTP conditions denies the connection. `otherwise` applies if no
 /// intention matches.
 #[must_use]
-pub fn decide(
+pub fn authorize_whole_connection(
     state: &State,
     source: &NamespacedName,
     peer: &str,
@@ -370,7 +372,7 @@ pub(super) fn check_entry(entry: &mut Entry) -> Result<(), ValidationError> {
         if !matches!(source.source_type, "" | "consul") {
             return Err(invalid!("Sources[{place}].Type must be set to 'consul'"));
         }
-        let permissions = select(source.permissions, "");
+        let permissions = values_at_path(source.permissions, "");
         let action = source.action;
         if !permissions.is_empty() && !action.is_empty() {
             return Err(invalid!("Sources[{place}].Action must be omitted if Permissions are specified"));
@@ -394,7 +396,7 @@ pub(super) fn check_entry(entry: &mut Entry) -> Result<(), ValidationError> {
 /// Assigns each source the ID and timestamps that the intentions API shows. Existing sources keep their ID and creation
 /// time.
 pub fn assign_source_ids(entry: &mut Entry, before: Option<&Entry>, now: &str, uuid: impl Fn() -> String) {
-    let known = before.map_or(&[][..], |before| before.list_of("Sources"));
+    let known = before.map_or(&[][..], |before| before.list_field("Sources"));
     for source in entry.members.get_mut("Sources").and_then(Value::as_array_mut).into_iter().flatten() {
         let is_it = |other: &&Value| {
             ["Namespace", "Name", "Peer"]
@@ -469,18 +471,29 @@ mod tests {
                 ("api", "log", false),
                 ("api", "other", false),
             ] {
-                let verdict = decide(&state, &parse_name(source), "", &parse_name(destination), true);
+                let verdict =
+                    authorize_whole_connection(&state, &parse_name(source), "", &parse_name(destination), true);
                 assert_eq!(verdict.allowed, allowed, "{source} {destination}: {}", verdict.reason);
             }
             let order: Vec<u8> = Intention::all(&state).iter().map(Intention::precedence).collect();
             assert_eq!(order, [9, 9, 8, 6, 5]);
         }
         for otherwise in [true, false] {
-            assert_eq!(decide(&State::default(), &parse_name("a"), "", &parse_name("b"), otherwise).allowed, otherwise);
+            assert_eq!(
+                authorize_whole_connection(&State::default(), &parse_name("a"), "", &parse_name("b"), otherwise)
+                    .allowed,
+                otherwise
+            );
         }
         assert!(
-            decide(&state_with_intentions(&[("*", "db", "deny")]), &parse_name("web"), "shop", &parse_name("db"), true)
-                .allowed,
+            authorize_whole_connection(
+                &state_with_intentions(&[("*", "db", "deny")]),
+                &parse_name("web"),
+                "shop",
+                &parse_name("db"),
+                true
+            )
+            .allowed,
             "that is about our own services"
         );
     }
@@ -499,7 +512,7 @@ mod tests {
             ("x", "log", false),
         ] {
             assert_eq!(
-                decide(&state, &parse_name(source), "", &parse_name(destination), true).allowed,
+                authorize_whole_connection(&state, &parse_name(source), "", &parse_name(destination), true).allowed,
                 allowed,
                 "{source} {destination}"
             );
@@ -550,7 +563,7 @@ mod tests {
         assign_source_ids(&mut first, None, "then", || "new".to_owned());
         let mut second = written("deny").expect("it is right");
         assign_source_ids(&mut second, Some(&first), "now", || "other".to_owned());
-        let source = &second.list_of("Sources")[0];
+        let source = &second.list_field("Sources")[0];
         let found =
             ["Name", "LegacyID", "LegacyCreateTime", "LegacyUpdateTime"].map(|member| string_field_of(source, member));
         assert_eq!((found, source["Precedence"].as_u64()), (["web", "new", "then", "now"], Some(9)));
@@ -575,7 +588,11 @@ mod tests {
             let state = state_with_entry(
                 &json!({"Kind": KIND, "Name": "db", "Sources": {"Name": "web", "Action": "allow", field: value}}),
             );
-            assert_eq!(decide(&state, &parse_name("WEB"), "", &parse_name("DB"), true).allowed, allowed, "{field}");
+            assert_eq!(
+                authorize_whole_connection(&state, &parse_name("WEB"), "", &parse_name("DB"), true).allowed,
+                allowed,
+                "{field}"
+            );
             assert_eq!(Intention::all(&state)[0].action == "allow", allowed, "{field}");
         }
     }
@@ -591,11 +608,11 @@ mod tests {
             let state = state_with_entry(&entry);
             for (source, peer) in [("web", ""), ("api", ""), ("web", "east")] {
                 assert!(
-                    !decide(&state, &parse_name(source), peer, &parse_name("db"), true).allowed,
+                    !authorize_whole_connection(&state, &parse_name(source), peer, &parse_name("db"), true).allowed,
                     "{source} {peer} {entry}"
                 );
             }
-            assert!(decide(&state, &parse_name("web"), "", &parse_name("log"), true).allowed);
+            assert!(authorize_whole_connection(&state, &parse_name("web"), "", &parse_name("log"), true).allowed);
         }
     }
 
@@ -604,6 +621,6 @@ mod tests {
         let sources =
             json!([{"Name": "web", "Action": "deny"}, {"Name": "Web", "Namespace": "default", "Action": "allow"}]);
         let state = state_with_entry(&json!({"Kind": KIND, "Name": "db", "Sources": sources}));
-        assert!(!decide(&state, &parse_name("Web"), "", &parse_name("db"), true).allowed);
+        assert!(!authorize_whole_connection(&state, &parse_name("Web"), "", &parse_name("db"), true).allowed);
     }
 }

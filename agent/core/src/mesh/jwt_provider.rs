@@ -129,7 +129,7 @@ impl Provider {
         })
     }
 
-    pub fn remote(&self) -> Option<&RemoteJwks> {
+    pub fn remote_jwks(&self) -> Option<&RemoteJwks> {
         if let JwksSource::Remote(remote) = &self.keys { Some(remote) } else { None }
     }
 
@@ -252,13 +252,13 @@ impl TokenLocation {
 impl JwksSource {
     fn read(provider: &str, fields: &JsonWebKeySet<'_>) -> Result<JwksSource, ValidationError> {
         match (&fields.local, &fields.remote) {
-            (Some(local), None) => JwksSource::local(local).within("JSONWebKeySet.Local"),
-            (None, Some(remote)) => JwksSource::remote(provider, remote).within("JSONWebKeySet.Remote"),
+            (Some(local), None) => JwksSource::read_local(local).within("JSONWebKeySet.Local"),
+            (None, Some(remote)) => JwksSource::read_remote(provider, remote).within("JSONWebKeySet.Remote"),
             _ => Err(invalid!("JSONWebKeySet must set exactly one of Local and Remote")),
         }
     }
 
-    fn local(fields: &LocalKeySet<'_>) -> Result<JwksSource, ValidationError> {
+    fn read_local(fields: &LocalKeySet<'_>) -> Result<JwksSource, ValidationError> {
         match (fields.jwks, fields.filename) {
             ("", "") => Err(invalid!(" must set JWKS")),
             ("", _) => Ok(JwksSource::Unsupported("JSONWebKeySet.Local.Filename")),
@@ -274,7 +274,7 @@ impl JwksSource {
         }
     }
 
-    fn remote(provider: &str, fields: &RemoteKeySet<'_>) -> Result<JwksSource, ValidationError> {
+    fn read_remote(provider: &str, fields: &RemoteKeySet<'_>) -> Result<JwksSource, ValidationError> {
         let uri = fields.uri;
         if !uri.starts_with("https://") && !uri.starts_with("http://") {
             return Err(invalid!(".URI must be an https or http URL"));
@@ -287,7 +287,7 @@ impl JwksSource {
         };
         let ca_pem = ca_pem.unwrap_or_default();
         // Falling back to the system's CAs would trust more CAs than the entry specifies.
-        if ca_pem.is_empty() && !super::shape::select(certificates.json, "*.*").is_empty() {
+        if ca_pem.is_empty() && !super::shape::values_at_path(certificates.json, "*.*").is_empty() {
             return Ok(JwksSource::Unsupported("JSONWebKeySet.Remote.JWKSCluster.TLSCertificates without inline CAs"));
         }
         if !ca_pem.is_empty() && !ca_pem.contains("-----BEGIN CERTIFICATE-----") {

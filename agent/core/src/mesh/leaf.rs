@@ -45,7 +45,7 @@ impl MeshCaRecord {
         service: &str,
         now_ms: UnixMs,
     ) -> Result<LeafTemplate<'_>, RootError> {
-        let root = self.active().ok_or(RootError::Missing)?;
+        let root = self.active_root().ok_or(RootError::Missing)?;
         if root.until_ms <= now_ms {
             return Err(RootError::Expired(root.until_ms));
         }
@@ -153,7 +153,7 @@ mod tests {
     const HOUR: UnixMs = 3_600_000;
     const NOW: UnixMs = 1000 * HOUR;
 
-    fn sign(root_until_ms: UnixMs, now_ms: UnixMs) -> Result<SignedLeaf, RootError> {
+    fn sign_leaf(root_until_ms: UnixMs, now_ms: UnixMs) -> Result<SignedLeaf, RootError> {
         let mut ca = MeshCaRecord {
             roots: vec![Root { until_ms: root_until_ms, ..Root::default() }],
             ..MeshCaRecord::default()
@@ -163,14 +163,14 @@ mod tests {
         Ok(SignedLeaf { from_ms: valid_ms.start, until_ms: valid_ms.end, signed_ms: now_ms, ..SignedLeaf::default() })
     }
 
-    fn insert(cache: &mut LeafCache, service: &str, signed_ms: UnixMs) -> Arc<Leaf> {
-        cache.insert(service, sign(UnixMs::MAX, signed_ms).unwrap(), String::new(), 7, NOW)
+    fn cache_new_leaf(cache: &mut LeafCache, service: &str, signed_ms: UnixMs) -> Arc<Leaf> {
+        cache.insert(service, sign_leaf(UnixMs::MAX, signed_ms).unwrap(), String::new(), 7, NOW)
     }
 
     #[test]
     fn a_one_hour_leaf_is_cached_for_thirty_minutes_despite_its_backdating() {
         let mut cache = LeafCache::default();
-        let leaf = insert(&mut cache, "web", NOW);
+        let leaf = cache_new_leaf(&mut cache, "web", NOW);
         assert_eq!((leaf.signed.from_ms, leaf.signed.until_ms), (NOW - HOUR, NOW + HOUR));
         let is_fresh = |now_ms| cache.get_fresh("web", 7, now_ms).is_some();
         assert_eq!([NOW - 1, NOW, NOW + HOUR / 2 - 1, NOW + HOUR / 2].map(is_fresh), [false, true, true, false]);
@@ -179,22 +179,22 @@ mod tests {
 
     #[test]
     fn a_leaf_never_outlives_its_root() {
-        assert_eq!(sign(NOW + 5_500, NOW).unwrap().until_ms, NOW + 5_000);
-        assert_eq!(sign(NOW, NOW), Err(RootError::Expired(NOW)));
-        assert_eq!(sign(NOW, 5).unwrap().from_ms, 0);
+        assert_eq!(sign_leaf(NOW + 5_500, NOW).unwrap().until_ms, NOW + 5_000);
+        assert_eq!(sign_leaf(NOW, NOW), Err(RootError::Expired(NOW)));
+        assert_eq!(sign_leaf(NOW, 5).unwrap().from_ms, 0);
     }
 
     #[test]
     fn the_leaf_index_increases_even_if_the_signing_server_has_a_slow_clock() {
         let mut cache = LeafCache::default();
-        assert_eq!([NOW, NOW - 9].map(|signed_ms| insert(&mut cache, "web", signed_ms).index), [NOW, NOW + 1]);
+        assert_eq!([NOW, NOW - 9].map(|signed_ms| cache_new_leaf(&mut cache, "web", signed_ms).index), [NOW, NOW + 1]);
     }
 
     #[test]
     fn the_cache_is_bounded() {
         let mut cache = LeafCache::default();
         for service in 0..=CACHED_LEAVES_MAX {
-            insert(&mut cache, &service.to_string(), NOW);
+            cache_new_leaf(&mut cache, &service.to_string(), NOW);
         }
         assert!(cache.expiries().len() <= CACHED_LEAVES_MAX);
     }

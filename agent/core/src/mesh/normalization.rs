@@ -125,7 +125,7 @@ impl Normalization {
     }
 
     /// Whether the settings restrict requests in a way that a proxy of version 0.6 would ignore.
-    pub(super) fn restricts(self) -> bool {
+    pub(super) fn has_restrictions(self) -> bool {
         self.sanitize_client_cert
             || self.escaped_slashes != EscapedSlashes::Keep
             || self.underscores != HeaderAction::Keep

@@ -5,7 +5,7 @@ use super::entry::Entry;
 use super::namespaced::NamespacedName;
 use crate::acl::{Access, Resource};
 use crate::state::State;
-use crate::state::tables::fold;
+use crate::state::tables::fold_case;
 
 /// Decides whether a token has one permission.
 pub type PermissionCheck<'a> = dyn Fn(Access, Resource<'_>) -> bool + 'a;
@@ -52,7 +52,7 @@ fn may_access(allows: &PermissionCheck<'_>, access: Access, kind: Kind, name: &s
     // Entry IDs fold Unicode case, while service names fold only ASCII case. For example, a name written with the
     // Kelvin sign (U+212A) addresses the entry named "k".
     let stored_as = name.to_lowercase();
-    allows_name(name) && (stored_as == fold(name) || allows_name(&stored_as))
+    allows_name(name) && (stored_as == fold_case(name) || allows_name(&stored_as))
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::block::{NullableStrings, blocks};
 use super::normalization::Normalization;
 use super::routing::{ExposedPath, InboundSettings, UpstreamSettings, flag_at, text_at};
-use super::shape::{self, select};
+use super::shape::{self, values_at_path};
 use super::validation::{ValidationError, Within, invalid};
 
 blocks! {
@@ -139,7 +139,7 @@ impl ProxySettings {
             peer: text_at(block, "Peer").to_owned(),
             settings: UpstreamSettings::read(block),
         };
-        let defaults = select(entry, "UpstreamConfig.Defaults").into_iter().map(UpstreamSettings::read);
+        let defaults = values_at_path(entry, "UpstreamConfig.Defaults").into_iter().map(UpstreamSettings::read);
         ProxySettings {
             tls: TlsPolicy::read(&entry["TLS"]),
             normalization: Normalization::read(entry),
@@ -147,7 +147,7 @@ impl ProxySettings {
             exposed: ExposedPath::read_all(&entry["Expose"]),
             access_logs: flag_at(entry, "AccessLogs.Enabled"),
             upstream_defaults: defaults.fold(UpstreamSettings::default(), UpstreamSettings::or),
-            upstream_overrides: select(entry, "UpstreamConfig.Overrides").into_iter().map(upstream).collect(),
+            upstream_overrides: values_at_path(entry, "UpstreamConfig.Overrides").into_iter().map(upstream).collect(),
         }
     }
 
@@ -164,7 +164,7 @@ impl ProxySettings {
 /// Reads the limit at `path`. Returns `None` (unlimited) if the field is absent or zero. Returns `Some(0)`, which
 /// allows no connections, if the field is malformed.
 pub(super) fn read_limit_field(settings: &Value, path: &str) -> Option<usize> {
-    select(settings, path)
+    values_at_path(settings, path)
         .into_iter()
         .map(parse_count)
         .filter(|limit| *limit != Some(0))

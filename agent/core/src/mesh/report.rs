@@ -15,7 +15,7 @@ use super::gateway::shapes::TerminatingGateway;
 use super::intention::SERVICE_WILDCARD;
 use super::jwt_provider::Provider;
 use super::kinds::IntentionsEntry;
-use super::shape::{Effect, Shape, is_same_field_name, select};
+use super::shape::{Effect, Shape, is_same_field_name, values_at_path};
 use super::{gateway, rules, unlikely_values, unsupported};
 use crate::state::State;
 
@@ -124,18 +124,18 @@ pub fn deletion_warnings(kind: Kind, name: &str, state: &State) -> Vec<(Entry, S
 /// Returns the warnings about the proxy in a service definition. The service may itself be the proxy, or have a sidecar
 /// proxy.
 #[must_use]
-pub fn of_registration(service: &Value) -> Vec<String> {
+pub fn registration_warnings(service: &Value) -> Vec<String> {
     let (mut ineffective, mut warnings) = (BTreeSet::new(), Vec::new());
-    for proxy in ["Proxy", "Connect.SidecarService.Proxy"].iter().flat_map(|path| select(service, path)) {
+    for proxy in ["Proxy", "Connect.SidecarService.Proxy"].iter().flat_map(|path| values_at_path(service, path)) {
         for (path, listed) in
             [("Config", EFFECTIVE_REGISTERED_PROXY_PATHS), ("Upstreams.Config", EFFECTIVE_REGISTERED_UPSTREAM_PATHS)]
         {
             let patterns: Vec<&str> = listed.split_whitespace().collect();
-            for (name, value) in select(proxy, path).into_iter().filter_map(Value::as_object).flatten() {
+            for (name, value) in values_at_path(proxy, path).into_iter().filter_map(Value::as_object).flatten() {
                 collect_ineffective_fields(name, value, path, &patterns, &mut ineffective);
             }
         }
-        let upstreams = json!({"UpstreamConfig": {"Defaults": select(proxy, "Upstreams.Config")}});
+        let upstreams = json!({"UpstreamConfig": {"Defaults": values_at_path(proxy, "Upstreams.Config")}});
         let of_upstreams = unlikely_values::unlikely_value_warnings(&upstreams);
         warnings.extend(unlikely_values::unlikely_value_warnings(proxy));
         warnings.extend(of_upstreams.iter().map(|warning| warning.replace("UpstreamConfig.*", "Upstreams.Config")));
@@ -148,7 +148,7 @@ fn reference_warnings(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     let found = if entry.kind == Kind::ServiceIntentions {
         missing_prerequisites(entry, find)
     } else {
-        gateway::problems(entry, find)
+        gateway::gateway_entry_warnings(entry, find)
     };
     found.iter().map(|warning| collapse_whitespace(warning)).collect()
 }
@@ -213,7 +213,7 @@ fn collect_ineffective_fields(
         return;
     }
     let path = if parent.is_empty() { name.to_owned() } else { format!("{parent}.{name}") };
-    for item in select(value, "") {
+    for item in values_at_path(value, "") {
         match item.as_object().filter(|_| !below.is_empty()) {
             Some(fields) => {
                 fields.iter().for_each(|(name, value)| collect_ineffective_fields(name, value, &path, &below, found))
@@ -224,7 +224,7 @@ fn collect_ineffective_fields(
 }
 
 fn is_set(value: &Value) -> bool {
-    select(value, "").into_iter().any(|item| item.as_object().is_none_or(|fields| fields.values().any(is_set)))
+    values_at_path(value, "").into_iter().any(|item| item.as_object().is_none_or(|fields| fields.values().any(is_set)))
 }
 
 /// Returns a warning for each header value with a `%NAME%` variable. Envoy replaces such variables, but lictor's proxy
@@ -337,7 +337,7 @@ mod tests {
         let upstream = json!({"config": {"protocol": "htpp", "limits": [{"max_connections": 1, "max_conections": 1}]}});
         let config = json!({"bind_address": "::1", "max_inbound_conections": 1, "local_idle_timeout_ms": "1s"});
         let service = json!({"connect": {"sidecar_service": {"proxy": {"config": config, "upstreams": [upstream]}}}});
-        let warnings = of_registration(&service);
+        let warnings = registration_warnings(&service);
         let fields: Vec<&str> = warnings.iter().filter_map(|warning| warning.split(' ').next()).collect();
         let expected = [
             "Proxy.Config.LocalIdleTimeoutMs",

@@ -102,7 +102,7 @@ impl MeshCaRecord {
             serial,
             common_name: self.generated_name(serial),
             valid_ms: now_ms.saturating_sub(BACKDATE_MS)..now_ms.saturating_add(ttl_ms),
-            cross_signer: self.active().filter(|root| !root.private_key.is_empty() && now_ms < root.until_ms),
+            cross_signer: self.active_root().filter(|root| !root.private_key.is_empty() && now_ms < root.until_ms),
         }
     }
 
@@ -113,7 +113,7 @@ impl MeshCaRecord {
         now_ms: UnixMs,
         common_name: impl FnOnce(&str) -> Option<String>,
     ) -> Option<RootSource<'_>> {
-        let root = self.active().filter(|_| self.root_needs_renewal(now_ms))?;
+        let root = self.active_root().filter(|_| self.root_needs_renewal(now_ms))?;
         let is_generated = common_name(&root.certificate)? == self.generated_name(root.serial);
         is_generated.then_some(RootSource::Key(&root.private_key))
     }
@@ -121,7 +121,7 @@ impl MeshCaRecord {
     /// Activates a configured root, unless that root is already active. A supplied certificate counts as a new root
     /// even if it has the current key.
     pub fn rotate(&mut self, next: Root, source: RootSource<'_>, now_ms: UnixMs) {
-        let is_active = self.active().is_some_and(|active| match source {
+        let is_active = self.active_root().is_some_and(|active| match source {
             RootSource::Supplied { .. } => active.certificate.trim() == next.certificate.trim(),
             RootSource::Generated | RootSource::Key(_) => active.private_key.trim() == next.private_key.trim(),
         });

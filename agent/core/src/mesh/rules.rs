@@ -69,7 +69,7 @@ pub(super) fn check_routing(entry: &Entry) -> Result<(), ValidationError> {
     Ok(())
 }
 
-fn count_set(values: &[&str]) -> usize {
+fn count_non_empty(values: &[&str]) -> usize {
     values.iter().filter(|value| !value.is_empty()).count()
 }
 
@@ -87,7 +87,7 @@ fn check_router(entry: &mut Entry) -> Result<(), ValidationError> {
 
 fn check_route(route: &ServiceRoute<'_>) -> Result<(), ValidationError> {
     let http = &route.conditions.http;
-    if count_set(&[http.path_exact, http.path_prefix, http.path_regex]) > 1 {
+    if count_non_empty(&[http.path_exact, http.path_prefix, http.path_regex]) > 1 {
         return Err(invalid!("should only contain at most one of PathExact, PathPrefix, or PathRegex"));
     }
     for (field, path) in [("PathExact", http.path_exact), ("PathPrefix", http.path_prefix)] {
@@ -105,7 +105,7 @@ fn check_route(route: &ServiceRoute<'_>) -> Result<(), ValidationError> {
             if name.is_empty() {
                 return Err(invalid!("{list}[{at}] missing required Name field"));
             }
-            if usize::from(present) + count_set(&[exact, prefix, suffix, contains, regex]) != 1 {
+            if usize::from(present) + count_non_empty(&[exact, prefix, suffix, contains, regex]) != 1 {
                 return Err(invalid!("{list}[{at}] should only contain one of {choices}"));
             }
         }
@@ -114,7 +114,7 @@ fn check_route(route: &ServiceRoute<'_>) -> Result<(), ValidationError> {
     if let Some(method) = http.methods.iter().flatten().find(|method| !seen.insert(**method)) {
         return Err(invalid!("Methods contains {method:?} more than once"));
     }
-    if !route.destination.prefix_rewrite.is_empty() && count_set(&[http.path_exact, http.path_prefix]) == 0 {
+    if !route.destination.prefix_rewrite.is_empty() && count_non_empty(&[http.path_exact, http.path_prefix]) == 0 {
         return Err(invalid!("cannot make use of PrefixRewrite without configuring either PathExact or PathPrefix"));
     }
     Ok(())
@@ -146,7 +146,7 @@ fn check_splitter(entry: &Entry) -> Result<(), ValidationError> {
 }
 
 /// Whether a subset name is a valid DNS label.
-fn is_label(name: &str) -> bool {
+fn is_dns_label(name: &str) -> bool {
     let is_letter = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let bytes = name.as_bytes();
     bytes.len() <= 63
@@ -160,7 +160,7 @@ fn check_resolver(entry: &Entry) -> Result<(), ValidationError> {
         if name.is_empty() {
             return Err(invalid!("Subset defined with empty name"));
         }
-        if !is_label(name) {
+        if !is_dns_label(name) {
             return Err(invalid!(
                 "Subset {name:?} is invalid: must be 63 characters or fewer, begin or end with lower case alphanumeric characters, and contain lower case alphanumeric characters or '-' in between"
             ));
@@ -194,7 +194,7 @@ fn check_resolver(entry: &Entry) -> Result<(), ValidationError> {
             return Err(invalid!("Bad Failover[{subset:?}]: not a valid subset"));
         }
         let has_list = !to.datacenters.is_empty() || !to.targets.is_empty();
-        if !has_list && count_set(&[to.service, to.subset, to.namespace, to.sameness_group]) == 0 {
+        if !has_list && count_non_empty(&[to.service, to.subset, to.namespace, to.sameness_group]) == 0 {
             return Err(invalid!(
                 "Bad Failover[{subset:?}] one of Service, ServiceSubset, Namespace, or Datacenters is required"
             ));
@@ -276,7 +276,7 @@ fn check_terminating_gateway(entry: &Entry) -> Result<(), ValidationError> {
             return Err(invalid!("Service {name:?} was specified more than once"));
         }
         // `CAFile` alone is valid: the gateway then presents no client certificate.
-        if count_set(&[cert_file, key_file]) > 0 && count_set(&[ca_file, cert_file, key_file]) < 3 {
+        if count_non_empty(&[cert_file, key_file]) > 0 && count_non_empty(&[ca_file, cert_file, key_file]) < 3 {
             return Err(invalid!(
                 "Service {name:?} must have a CertFile, CAFile, and KeyFile specified for TLS origination"
             ));
@@ -294,7 +294,7 @@ fn check_exported_services(entry: &Entry) -> Result<(), ValidationError> {
         if consumers.is_empty() {
             return Err(invalid!("Services[{place}]: must have at least one consumer"));
         }
-        if consumers.iter().any(|one| count_set(&[one.peer, one.partition, one.sameness_group]) != 1) {
+        if consumers.iter().any(|one| count_non_empty(&[one.peer, one.partition, one.sameness_group]) != 1) {
             return Err(invalid!("Services[{place}]: each consumer must name one peer in its Peer field"));
         }
     }

@@ -105,21 +105,21 @@ pub(super) fn is_same_field_name(written: &str, name: &str) -> bool {
 
 /// The non-empty values at a dotted path inside a free-form value, however its field names are spelled.
 /// Lists are flattened, and `*` matches every field.
-pub(super) fn select<'a>(value: &'a Value, path: &str) -> Vec<&'a Value> {
+pub(super) fn values_at_path<'a>(value: &'a Value, path: &str) -> Vec<&'a Value> {
     match value {
-        Value::Array(items) => items.iter().flat_map(|item| select(item, path)).collect(),
+        Value::Array(items) => items.iter().flat_map(|item| values_at_path(item, path)).collect(),
         _ if is_unset(value) => Vec::new(),
         _ if path.is_empty() => vec![value],
-        Value::Object(fields) => select_in(fields, path),
+        Value::Object(fields) => values_at_path_in_object(fields, path),
         _ => Vec::new(),
     }
 }
 
-/// Like [`select`], but starts from the fields of an object.
-pub(super) fn select_in<'a>(fields: &'a Map<String, Value>, path: &str) -> Vec<&'a Value> {
+/// Like [`values_at_path`], but starts from the fields of an object.
+pub(super) fn values_at_path_in_object<'a>(fields: &'a Map<String, Value>, path: &str) -> Vec<&'a Value> {
     let (name, rest) = path.split_once('.').unwrap_or((path, ""));
     let matching = fields.iter().filter(|(written, _)| name == "*" || is_same_field_name(written, name));
-    matching.flat_map(|(_, value)| select(value, rest)).collect()
+    matching.flat_map(|(_, value)| values_at_path(value, rest)).collect()
 }
 
 fn child_path(path: &str, name: &str) -> String {
@@ -164,7 +164,7 @@ impl Reader {
             }
             Value::Null => return found,
             other => {
-                self.mistakes.push(format!("'{path}' expected a map, got '{}'", go_kind(other)));
+                self.mistakes.push(format!("'{path}' expected a map, got '{}'", go_type_name(other)));
                 return found;
             }
         };
@@ -225,7 +225,7 @@ impl Reader {
                 all.into()
             }
             other => {
-                self.mistakes.push(format!("'{path}' expected a map, got '{}'", go_kind(other)));
+                self.mistakes.push(format!("'{path}' expected a map, got '{}'", go_type_name(other)));
                 Value::Null
             }
         }
@@ -233,7 +233,7 @@ impl Reader {
 }
 
 /// Returns Go's name for the type of a decoded JSON value.
-fn go_kind(value: &Value) -> &'static str {
+fn go_type_name(value: &Value) -> &'static str {
     match value {
         Value::Number(_) => "float64",
         Value::Array(_) => "slice",
@@ -242,7 +242,7 @@ fn go_kind(value: &Value) -> &'static str {
 }
 
 fn type_mismatch_message(value: &Value, wanted: &str) -> String {
-    format!("'PATH' expected type '{wanted}', got unconvertible type '{}'", go_kind(value))
+    format!("'PATH' expected type '{wanted}', got unconvertible type '{}'", go_type_name(value))
 }
 
 fn decode_text(value: &Value) -> Result<Value, String> {

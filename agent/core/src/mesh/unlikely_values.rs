@@ -13,7 +13,7 @@ use super::gateway;
 use super::normalization::escape_as_request_path;
 use super::proxy_policy::parse_count;
 use super::routing::{ExposedPath, Protocol, RetryPolicy, duration_at};
-use super::shape::select;
+use super::shape::values_at_path;
 use super::unsupported;
 use crate::state::State;
 
@@ -74,12 +74,12 @@ const DURATION_FIELDS: [&str; 10] = [
 /// Returns warnings about the fields of an entry, or of a registration that has the layout of an entry.
 pub(super) fn unlikely_value_warnings(fields: &Value) -> Vec<String> {
     let checks: [fn(&Value) -> Vec<String>; 5] =
-        [unknown_value_warnings, numeric_field_warnings, retry_warnings, url_path_warnings, incomplete_blocks];
+        [unknown_value_warnings, numeric_field_warnings, retry_warnings, url_path_warnings, incomplete_block_warnings];
     checks.iter().flat_map(|check| check(fields)).collect()
 }
 
 fn strings_at_path<'a>(fields: &'a Value, path: &str) -> impl Iterator<Item = &'a str> + use<'a> {
-    select(fields, path).into_iter().filter_map(Value::as_str)
+    values_at_path(fields, path).into_iter().filter_map(Value::as_str)
 }
 
 fn unknown_names(fields: &Value, path: &str, known: &[&str]) -> Vec<String> {
@@ -101,7 +101,7 @@ fn unknown_value_warnings(fields: &Value) -> Vec<String> {
 fn numeric_field_warnings(fields: &Value) -> Vec<String> {
     let mut warnings = Vec::new();
     for path in DURATION_FIELDS {
-        let durations = select(fields, path).into_iter().filter_map(|value| duration_at(value, ""));
+        let durations = values_at_path(fields, path).into_iter().filter_map(|value| duration_at(value, ""));
         warnings.extend(durations.filter(|duration| *duration < Duration::from_millis(1)).map(|duration| {
             format!("{path} is only {} nanoseconds: write a duration with a unit, such as \"5s\"", duration.as_nanos())
         }));
@@ -112,18 +112,19 @@ fn numeric_field_warnings(fields: &Value) -> Vec<String> {
         }
     }
     for path in LIMIT_FIELDS {
-        for value in select(fields, path).into_iter().filter(|value| parse_count(value).is_none()) {
+        for value in values_at_path(fields, path).into_iter().filter(|value| parse_count(value).is_none()) {
             warnings.push(format!("{path} {value} allows no traffic: write a non-negative number"));
         }
     }
     for path in MILLISECOND_FIELDS {
-        for value in select(fields, path).into_iter().filter(|value| parse_count(value).is_none()) {
+        for value in values_at_path(fields, path).into_iter().filter(|value| parse_count(value).is_none()) {
             warnings.push(format!("{path} {value} has no effect: write a number of milliseconds without a unit"));
         }
     }
     for path in PERCENTAGE_FIELDS {
-        for value in
-            select(fields, path).into_iter().filter(|value| parse_count(value).is_none_or(|percent| percent > 100))
+        for value in values_at_path(fields, path)
+            .into_iter()
+            .filter(|value| parse_count(value).is_none_or(|percent| percent > 100))
         {
             warnings.push(format!("{path} {value} is not a percentage: write a number from 0 to 100"));
         }
@@ -135,8 +136,8 @@ fn retry_warnings(fields: &Value) -> Vec<String> {
     let (known, mut warnings) = (Vec::from_iter(RetryPolicy::known_conditions()), Vec::new());
     for path in RETRY_BLOCK_PATHS {
         warnings.extend(unknown_names(fields, &format!("{path}.RetryOn"), &known));
-        for block in select(fields, path) {
-            let is_set = |name: &str| !select(block, name).is_empty();
+        for block in values_at_path(fields, path) {
+            let is_set = |name: &str| !values_at_path(block, name).is_empty();
             let conditions = ["RetryOn", "RetryOnStatusCodes", "RetryOnConnectFailure", "RetryOnConnectionFailure"];
             if is_set("NumRetries") && !conditions.into_iter().any(is_set) {
                 warnings.push(format!(
@@ -144,7 +145,7 @@ fn retry_warnings(fields: &Value) -> Vec<String> {
                 ));
             }
             let is_status = |value: &Value| parse_count(value).is_some_and(|status| (100..600).contains(&status));
-            for value in select(block, "RetryOnStatusCodes").into_iter().filter(|value| !is_status(value)) {
+            for value in values_at_path(block, "RetryOnStatusCodes").into_iter().filter(|value| !is_status(value)) {
                 warnings.push(format!("{path}.RetryOnStatusCodes {value} has no effect: it is not an HTTP status"));
             }
         }
@@ -153,7 +154,7 @@ fn retry_warnings(fields: &Value) -> Vec<String> {
 }
 
 fn url_path_warnings(fields: &Value) -> Vec<String> {
-    let literal = select(fields, "Rules.Matches.Path").into_iter();
+    let literal = values_at_path(fields, "Rules.Matches.Path").into_iter();
     let literal = literal.filter(|path| !string_field_of(path, "Match").eq_ignore_ascii_case("regex"));
     let of_rules = literal.map(|path| ("Rules.Matches.Path.Value", string_field_of(path, "Value")));
     let all = URL_PATH_FIELDS
@@ -168,7 +169,7 @@ fn url_path_warnings(fields: &Value) -> Vec<String> {
         _ => None,
     };
     let mut warnings: Vec<String> = all.filter_map(warning).collect();
-    for permission in select(fields, "Sources.Permissions") {
+    for permission in values_at_path(fields, "Sources.Permissions") {
         let is_deny = strings_at_path(permission, "Action").any(|action| action == "deny");
         let advice = |pattern: &str| match is_deny {
             true => pattern.contains('%').then_some("misses other spellings of the path: write it without escapes"),
@@ -180,18 +181,18 @@ fn url_path_warnings(fields: &Value) -> Vec<String> {
     warnings
 }
 
-fn incomplete_blocks(fields: &Value) -> Vec<String> {
+fn incomplete_block_warnings(fields: &Value) -> Vec<String> {
     let mut warnings = Vec::new();
-    for (place, path) in select(fields, "Expose.Paths").into_iter().enumerate() {
+    for (place, path) in values_at_path(fields, "Expose.Paths").into_iter().enumerate() {
         if ExposedPath::read(path).is_none() {
             warnings.push(format!(
                 "Expose.Paths[{place}] has no effect: set ListenerPort, LocalPathPort and a Path that starts with a slash"
             ));
         }
     }
-    for (place, rule) in select(fields, "Rules").into_iter().enumerate() {
-        let services = select(rule, "Services");
-        let weighted = services.iter().filter(|service| !select(service, "Weight").is_empty()).count();
+    for (place, rule) in values_at_path(fields, "Rules").into_iter().enumerate() {
+        let services = values_at_path(rule, "Services");
+        let weighted = services.iter().filter(|service| !values_at_path(service, "Weight").is_empty()).count();
         if services.is_empty() {
             warnings.push(format!("Rules[{place}] has no Services, so matching requests get status 404"));
         } else if (1..services.len()).contains(&weighted) {
@@ -202,7 +203,7 @@ fn incomplete_blocks(fields: &Value) -> Vec<String> {
         }
     }
     for path in ["JWT", "Sources.Permissions.JWT"] {
-        if select(fields, path).into_iter().any(|jwt| select(jwt, "*").is_empty()) {
+        if values_at_path(fields, path).into_iter().any(|jwt| values_at_path(jwt, "*").is_empty()) {
             warnings.push(format!("{path} has no Providers, so it requires no JWT"));
         }
     }
@@ -214,7 +215,7 @@ pub(super) fn conflict_warnings(entry: &Entry, state: &State) -> Vec<String> {
     let find = |kind: Kind, name: &str| Entry::find(state, kind, name);
     let has_subsets = |resolver: &Entry| !resolver.select("Subsets.*").is_empty();
     match entry.kind {
-        Kind::ServiceDefaults if is_tcp(&protocol(&find, &entry.name)) => http_dependents(&entry.name, state),
+        Kind::ServiceDefaults if is_tcp(&protocol(&find, &entry.name)) => http_dependent_warnings(&entry.name, state),
         Kind::ServiceResolver
             if has_subsets(entry) && !state.gateways_of(Kind::TerminatingGateway, &entry.name).is_empty() =>
         {
@@ -234,7 +235,7 @@ pub(super) fn conflict_warnings(entry: &Entry, state: &State) -> Vec<String> {
 /// as they are after the deletion.
 pub(super) fn defaults_deletion_warnings(service: &str, state: &State, after: &EntryLookup<'_>) -> Vec<String> {
     let was_tcp = is_tcp(&protocol(&|kind, name| Entry::find(state, kind, name), service));
-    if !was_tcp && is_tcp(&protocol(after, service)) { http_dependents(service, state) } else { Vec::new() }
+    if !was_tcp && is_tcp(&protocol(after, service)) { http_dependent_warnings(service, state) } else { Vec::new() }
 }
 
 fn is_tcp(protocol: &str) -> bool {
@@ -246,7 +247,7 @@ fn unused_subsets_warning(service: &str) -> String {
 }
 
 /// Returns warnings about the entries that expect a service to speak HTTP, although its protocol is TCP.
-fn http_dependents(service: &str, state: &State) -> Vec<String> {
+fn http_dependent_warnings(service: &str, state: &State) -> Vec<String> {
     let checks_requests =
         |entry: Entry| unsupported::requires_jwt(&entry) || !entry.select("Sources.Permissions").is_empty();
     let mut effects = Vec::new();
@@ -254,12 +255,12 @@ fn http_dependents(service: &str, state: &State) -> Vec<String> {
         effects.push("its intentions with Permissions or JWT deny all matching connections".to_owned());
     }
     let lists_service = |parent: &Value| {
-        let mut names = select(parent, "Services.Name").into_iter().filter_map(Value::as_str);
+        let mut names = values_at_path(parent, "Services.Name").into_iter().filter_map(Value::as_str);
         names.any(|name| name.eq_ignore_ascii_case(service))
     };
     for (kind, field) in [(Kind::IngressGateway, "Listeners"), (Kind::HttpRoute, "Rules")] {
         for other in state.entries_of(kind) {
-            if select(&other, field)
+            if values_at_path(&other, field)
                 .into_iter()
                 .any(|one| !is_tcp(string_field_of(one, "Protocol")) && lists_service(one))
             {

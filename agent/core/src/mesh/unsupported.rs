@@ -12,7 +12,7 @@ use super::entry::Entry;
 use super::kinds::{IntentionSource, Mesh};
 use super::normalization::Normalization;
 use super::proxy_policy::{TlsPolicy, parse_count};
-use super::shape::select;
+use super::shape::values_at_path;
 use super::validation::{ValidationError, invalid};
 
 const EXT_AUTHZ_EXTENSION: &str = "builtin/ext-authz";
@@ -79,9 +79,9 @@ pub fn check(entry: &Entry) -> Result<(), ValidationError> {
 /// # Errors
 /// Names the extension and the remedy.
 pub fn check_extensions(extensions: &Value) -> Result<(), ValidationError> {
-    for extension in select(extensions, "") {
-        let name = select(extension, "Name").into_iter().find_map(Value::as_str).unwrap_or_default();
-        if REJECTING_EXTENSIONS.contains(&name) || !select(extension, "Required").is_empty() {
+    for extension in values_at_path(extensions, "") {
+        let name = values_at_path(extension, "Name").into_iter().find_map(Value::as_str).unwrap_or_default();
+        if REJECTING_EXTENSIONS.contains(&name) || !values_at_path(extension, "Required").is_empty() {
             return Err(ValidationError::Unsupported {
                 field: format!("EnvoyExtensions entry {name:?}"),
                 remedy: "remove the extension and implement its behavior in the service",
@@ -103,7 +103,7 @@ pub(super) fn unsupported_source_field(source: &IntentionSource<'_>) -> Option<&
 
 /// Whether an intentions entry has a `JWT` field other than an empty block.
 pub(super) fn requires_jwt(entry: &Entry) -> bool {
-    entry.select("JWT").into_iter().any(|jwt| !jwt.is_object() || !select(jwt, "*").is_empty())
+    entry.select("JWT").into_iter().any(|jwt| !jwt.is_object() || !values_at_path(jwt, "*").is_empty())
 }
 
 /// Returns a reason to deny all connections to a service if an Envoy extension is configured to authorize them. Only an

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::secret::reference::REFERENCES_MAX;
 
 pub use ports::{InvalidPortRange, PortRanges};
-pub use users::{Users, UsersError};
+pub use users::{UsableBy, UsableByError};
 
 /// The request header that tells an agent's API that an HTTP check sent the request. See [`ApiAccess`] for its values.
 pub const ORIGIN_HEADER: &str = "X-Lictor-Origin";
@@ -101,7 +101,7 @@ pub struct PluginAccess {
     pub has_grants: bool,
     /// The API callers that may use the plugin. The default is the administrators, or every caller if the plugin has no
     /// grants.
-    pub usable_by: Option<Users>,
+    pub usable_by: Option<UsableBy>,
     /// Whether the `fleet` block lets the hub use the plugin's grants.
     pub is_usable_by_hub: bool,
 }
@@ -112,7 +112,7 @@ pub struct SecretFile {
     /// The file that contains the value.
     pub path: PathBuf,
     /// The authors that may refer to the secret, in addition to configuration files.
-    pub usable_by: Users,
+    pub usable_by: UsableBy,
 }
 
 /// The settings of a node that limit what definitions may do. The default is the most restrictive policy.
@@ -247,13 +247,16 @@ impl Policy {
             Effect::UsePlugin(name) => {
                 let remedy = match author.origin {
                     Origin::Hub => "the plugin to fleet.usable_plugins".to_owned(),
-                    _ => format!("{:?} to usable_by in the plugin block", Users::entry_for(author).unwrap_or_default()),
+                    _ => format!(
+                        "{:?} to usable_by in the plugin block",
+                        UsableBy::entry_for(author).unwrap_or_default()
+                    ),
                 };
                 Denial::Plugin { plugin: name.to_owned(), remedy }
             }
             Effect::ReadSecret(name) if !self.secrets.contains_key(name) => Denial::UnknownSecret(name.to_owned()),
             Effect::ReadSecret(name) => {
-                let remedy = match Users::entry_for(author) {
+                let remedy = match UsableBy::entry_for(author) {
                     Some(entry) => format!("add {entry:?} to usable_by in the secret block"),
                     None => "define the check in a configuration file".to_owned(),
                 };

@@ -18,12 +18,12 @@ const USABLE_BY_DISCOVER: &str = "discover";
 
 /// The authors that may use a plugin or a secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Users(BTreeSet<String>);
+pub struct UsableBy(BTreeSet<String>);
 
 /// Why a `usable_by` setting is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the message documents the fields")]
-pub enum UsersError {
+pub enum UsableByError {
     /// The setting of a plugin lists the hub.
     #[error("usable_by cannot list the hub for a plugin: use fleet.usable_plugins")]
     HubForPlugin,
@@ -32,31 +32,31 @@ pub enum UsersError {
     InvalidEntry { entry: String, words: &'static [&'static str] },
 }
 
-impl Users {
+impl UsableBy {
     /// Parses the `usable_by` setting of a `plugin` block.
     ///
     /// # Errors
     /// Names the first invalid entry.
-    pub fn of_plugin(entries: Vec<String>) -> Result<Users, UsersError> {
-        Users::parse(entries, &[USABLE_BY_API])
+    pub fn of_plugin(entries: Vec<String>) -> Result<UsableBy, UsableByError> {
+        UsableBy::parse(entries, &[USABLE_BY_API])
     }
 
     /// Parses the `usable_by` setting of a `secret` block.
     ///
     /// # Errors
     /// Names the first invalid entry.
-    pub fn of_secret(entries: Vec<String>) -> Result<Users, UsersError> {
-        Users::parse(entries, &[USABLE_BY_API, USABLE_BY_HUB, USABLE_BY_DISCOVER])
+    pub fn of_secret(entries: Vec<String>) -> Result<UsableBy, UsableByError> {
+        UsableBy::parse(entries, &[USABLE_BY_API, USABLE_BY_HUB, USABLE_BY_DISCOVER])
     }
 
-    fn parse(entries: Vec<String>, words: &'static [&'static str]) -> Result<Users, UsersError> {
+    fn parse(entries: Vec<String>, words: &'static [&'static str]) -> Result<UsableBy, UsableByError> {
         let is_service = |entry: &str| {
             entry.strip_prefix(SERVICE_ENTRY_PREFIX).is_some_and(|name| !name.is_empty() && !name.contains('*'))
         };
         match entries.iter().find(|entry| !words.contains(&entry.as_str()) && !is_service(entry)) {
-            None => Ok(Users(entries.into_iter().collect())),
-            Some(entry) if entry == USABLE_BY_HUB => Err(UsersError::HubForPlugin),
-            Some(entry) => Err(UsersError::InvalidEntry { entry: entry.clone(), words }),
+            None => Ok(UsableBy(entries.into_iter().collect())),
+            Some(entry) if entry == USABLE_BY_HUB => Err(UsableByError::HubForPlugin),
+            Some(entry) => Err(UsableByError::InvalidEntry { entry: entry.clone(), words }),
         }
     }
 
@@ -74,6 +74,6 @@ impl Users {
 
     pub(super) fn includes_author(&self, author: Author<'_>) -> bool {
         matches!(author.origin, Origin::Administrator | Origin::Token) && self.0.contains(USABLE_BY_API)
-            || Users::entry_for(author).is_some_and(|entry| self.0.contains(&entry))
+            || UsableBy::entry_for(author).is_some_and(|entry| self.0.contains(&entry))
     }
 }

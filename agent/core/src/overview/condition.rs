@@ -24,7 +24,7 @@ pub enum Condition {
 }
 
 /// All conditions and their names, in order.
-const ALL: [(Condition, &str); 6] = [
+const CONDITION_NAMES: [(Condition, &str); 6] = [
     (Condition::Failing, "failing"),
     (Condition::Warning, "warning"),
     (Condition::Maintenance, "maintenance"),
@@ -66,7 +66,7 @@ impl Condition {
 
 /// The number of items in each condition. Worse health compares as greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Counts([u32; ALL.len()]);
+pub struct Counts([u32; CONDITION_NAMES.len()]);
 
 impl Counts {
     pub(super) fn of(conditions: &[Condition]) -> Counts {
@@ -80,7 +80,7 @@ impl Counts {
     pub(super) fn of_service(&self) -> Condition {
         let Counts([failing, ..]) = self;
         let all: u32 = self.0.iter().sum();
-        let worst = ALL.iter().find(|(condition, _)| self.0[*condition as usize] > 0);
+        let worst = CONDITION_NAMES.iter().find(|(condition, _)| self.0[*condition as usize] > 0);
         match worst.map_or(Condition::Unchecked, |(condition, _)| *condition) {
             Condition::Failing if failing * 2 < all => Condition::Warning,
             condition => condition,
@@ -90,7 +90,7 @@ impl Counts {
 
 impl Serialize for Counts {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let counts = ALL.iter().map(|(condition, word)| (word, self.0[*condition as usize]));
+        let counts = CONDITION_NAMES.iter().map(|(condition, word)| (word, self.0[*condition as usize]));
         serializer.collect_map(counts.filter(|(_, count)| *count > 0))
     }
 }

@@ -11,11 +11,11 @@ use Status::{Critical, Passing, Warning};
 
 /// Registers a node with the given services, each with one check.
 fn register_node(trial: &mut StateHarness, name: &str, services: &[(&str, Status, &str)]) {
-    trial.add(registration(node(name), None, vec![check(SERF_HEALTH, "", Passing)]));
+    trial.register_successfully(registration(node(name), None, vec![check(SERF_HEALTH, "", Passing)]));
     for (service_name, status, output) in services {
         let check =
             Check { output: (*output).to_owned(), ..check(&format!("of {service_name}"), service_name, *status) };
-        trial.add(registration(node(name), Some(service(service_name, service_name)), vec![check]));
+        trial.register_successfully(registration(node(name), Some(service(service_name, service_name)), vec![check]));
     }
 }
 
@@ -35,7 +35,7 @@ fn an_unreachable_node_is_one_cause_for_all_its_services() {
     register_node(&mut trial, "till-1", &[("printer", Passing, ""), ("till", Passing, "")]);
     register_node(&mut trial, "till-2", &[("till", Passing, "")]);
     trial.now_ms += 5_000;
-    trial.add(registration(node("till-1"), None, vec![check(SERF_HEALTH, "", Critical)]));
+    trial.register_successfully(registration(node("till-1"), None, vec![check(SERF_HEALTH, "", Critical)]));
 
     let seen = overview(&trial);
     let causes = select_row_fields(&seen["Causes"], &["Nodes", "Service", "Services", "IsAway", "Since"]);
@@ -71,7 +71,7 @@ fn maintenance_is_not_a_failure() {
     let mut trial = StateHarness::new();
     register_node(&mut trial, "n1", &[("web", Critical, "stopped")]);
     let sign = check("_service_maintenance:web", "web", Critical);
-    trial.add(registration(node("n1"), None, vec![sign]));
+    trial.register_successfully(registration(node("n1"), None, vec![sign]));
     let seen = overview(&trial);
     assert_eq!(seen["CauseCount"], 0);
     assert_eq!(select_row_fields(&seen["Services"], &["Condition"]), json!([["maintenance"]]));
@@ -97,7 +97,7 @@ fn service_details_count_the_discoverable_instances() {
     register_node(&mut trial, "n2", &[("web", Passing, "")]);
     trial.now_ms += 1_000;
     let failed = Check { output: "refused".to_owned(), ..check("of web", "web", Critical) };
-    trial.add(registration(node("n2"), None, vec![failed]));
+    trial.register_successfully(registration(node("n2"), None, vec![failed]));
 
     let detail = ServiceDetail::of(&trial.state, &trial.history, "WEB", &|_| true);
     let detail = serde_json::to_value(detail).expect("it is plain data");

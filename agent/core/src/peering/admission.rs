@@ -3,7 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use super::{Disconnect, Peer, PeerHandshake, PeerInfo, StoredPeering, put};
+use super::{Disconnect, Peer, PeerHandshake, PeerInfo, StoredPeering, put_peering_op};
 use crate::digest::Digest;
 use crate::state::State;
 use crate::state::document::Content;
@@ -37,7 +37,7 @@ impl StoredPeering {
     fn update_op(&self, now: Peer) -> Option<DocumentOp> {
         let is_news = now != self.content.known;
         let content = Content { known: now, others: self.content.others.clone() };
-        is_news.then(|| put(&self.name, &content, self.modify_index))
+        is_news.then(|| put_peering_op(&self.name, &content, self.modify_index))
     }
 }
 
@@ -116,7 +116,7 @@ mod tests {
 
     fn store_peering(state: &mut State, name: &str, known: Peer) {
         let index = state.peer(name).map_or(0, |peer| peer.modify_index);
-        write(state, put(name, &Content::new(known), index));
+        write(state, put_peering_op(name, &Content::new(known), index));
     }
 
     fn peer_info(trust_domain: &str) -> PeerInfo {
@@ -158,7 +158,7 @@ mod tests {
         assert!(refused(&state, handshake_with("secret", b"b")).contains("used already"));
         let again = Admission { name: "east".to_owned(), change: None };
         assert_eq!(state.admit_peer(&handshake_with("", b"a")), Ok(again), "nothing is new");
-        write(&mut state, super::super::delete("east"));
+        write(&mut state, super::super::delete_peering_op("east"));
         assert_eq!(refused(&state, handshake_with("", b"a")), Disconnect::Deleted.to_wire());
     }
 

@@ -44,11 +44,11 @@ pub const PORTABLE_TARGET: &str = "portable";
 
 /// The name under which the releases of `plugin` are stored.
 pub fn store_name(plugin: &str) -> String {
-    with_suffix(plugin, NAME_SUFFIX)
+    plugin_name_with_suffix(plugin, NAME_SUFFIX)
 }
 
 /// Returns a valid plugin name that consists of `plugin`, shortened if necessary, and `suffix`.
-pub(crate) fn with_suffix(plugin: &str, suffix: &str) -> String {
+pub(crate) fn plugin_name_with_suffix(plugin: &str, suffix: &str) -> String {
     if plugin.len() + suffix.len() <= NAME_BYTES_MAX {
         return format!("{plugin}{suffix}");
     }
@@ -291,7 +291,7 @@ impl Release {
 
     /// Copies the variants of an earlier release of the same component, unless this release replaces them. To stay
     /// within the limit on engine versions, skips the variants for the oldest versions.
-    pub fn inherit(&mut self, earlier: Release) {
+    pub fn inherit_variants(&mut self, earlier: Release) {
         if earlier.manifest.component != self.manifest.component {
             return;
         }
@@ -300,13 +300,13 @@ impl Release {
         for (variant, code) in variants {
             let engines = self.manifest.engines();
             let has_capacity = engines.len() < ENGINES_MAX || engines.contains(&variant.engine);
-            if has_capacity && self.position(&variant).is_err() {
+            if has_capacity && self.search_variant(&variant).is_err() {
                 self.insert(variant, code);
             }
         }
     }
 
-    fn position(&self, variant: &Variant) -> Result<usize, usize> {
+    fn search_variant(&self, variant: &Variant) -> Result<usize, usize> {
         let variants = &self.manifest.variants;
         let key = (variant.engine, &variant.target);
         let found = variants.iter().position(|other| (other.engine, &other.target) == key);
@@ -315,7 +315,7 @@ impl Release {
 
     /// Inserts or replaces a variant. The variants stay sorted, so that the same variants always give the same file.
     fn insert(&mut self, variant: Variant, code: Vec<u8>) {
-        match self.position(&variant) {
+        match self.search_variant(&variant) {
             Ok(position) => (self.manifest.variants[position], self.code[position]) = (variant, code),
             Err(position) => {
                 self.manifest.variants.insert(position, variant);

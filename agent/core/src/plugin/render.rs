@@ -25,7 +25,7 @@ pub struct File {
 
 /// Data that a renderer depends on. A change to that data triggers a new render.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Read {
+pub enum DataDependency {
     /// The instances of a service.
     Instances {
         /// The service.

@@ -86,7 +86,7 @@ impl<V: Clone + PartialEq> Rollout<V> {
 
     /// Sets the version that skips its trials.
     #[must_use]
-    pub fn with_forced(self, forced: Option<V>) -> Self {
+    pub fn with_forced_version(self, forced: Option<V>) -> Self {
         Rollout { forced, ..self }
     }
 
@@ -96,7 +96,7 @@ impl<V: Clone + PartialEq> Rollout<V> {
     }
 
     /// The active version.
-    pub fn serving(&self) -> Option<&V> {
+    pub fn active_version(&self) -> Option<&V> {
         self.serving.as_ref()
     }
 
@@ -125,8 +125,8 @@ impl<V: Clone + PartialEq> Rollout<V> {
                 self.forced = self.refused.take().map(|(version, _)| version).filter(|_| force);
                 None
             }
-            Input::Refused { version, reason } => self.refuse(&version, reason),
-            Input::Tried { version, fault: Some(fault) } => self.refuse(&version, fault),
+            Input::Refused { version, reason } => self.reject_version(&version, reason),
+            Input::Tried { version, fault: Some(fault) } => self.reject_version(&version, fault),
             Input::Tried { version, fault: None } => {
                 let candidate = self.candidate.as_mut().filter(|candidate| candidate.version == version)?;
                 candidate.trials_passed += 1;
@@ -164,7 +164,7 @@ impl<V: Clone + PartialEq> Rollout<V> {
         Some(Output::Serve(version))
     }
 
-    fn refuse(&mut self, version: &V, reason: String) -> Option<Output<V>> {
+    fn reject_version(&mut self, version: &V, reason: String) -> Option<Output<V>> {
         self.candidate.take_if(|candidate| candidate.version == *version)?;
         self.refused = Some((version.clone(), reason.clone()));
         Some(Output::Refuse { version: version.clone(), reason })
@@ -248,7 +248,7 @@ mod tests {
         assert!(notifier_rejection_reason("ops", Ok(()), crashed_result()).is_some());
     }
 
-    fn serving(version: u32, trials: u32) -> Rollout<u32> {
+    fn rollout_with_active_version(version: u32, trials: u32) -> Rollout<u32> {
         let mut rollout = Rollout::new(None, trials);
         assert_eq!(rollout.step(Input::Wanted(version)), Some(Output::Load(version)));
         assert_eq!(rollout.step(Input::Loaded(version)), Some(Output::Serve(version)));
@@ -261,24 +261,24 @@ mod tests {
 
     #[test]
     fn the_first_version_is_activated_as_soon_as_it_loads() {
-        assert_eq!(serving(1, 3).serving(), Some(&1));
+        assert_eq!(rollout_with_active_version(1, 3).active_version(), Some(&1));
     }
 
     #[test]
     fn a_new_version_is_activated_after_its_trials() {
-        let mut rollout = serving(1, 2);
+        let mut rollout = rollout_with_active_version(1, 2);
         assert_eq!(rollout.step(Input::Wanted(2)), Some(Output::Load(2)));
         assert_eq!(rollout.step(Input::Loaded(2)), Some(Output::Try(2)));
         assert_eq!(rollout.step(tried_input(2, None)), Some(Output::Try(2)));
-        assert_eq!(rollout.serving(), Some(&1), "still the old one");
+        assert_eq!(rollout.active_version(), Some(&1), "still the old one");
         assert_eq!(rollout.candidate(), Some((&2, 1)));
         assert_eq!(rollout.step(tried_input(2, None)), Some(Output::Serve(2)));
-        assert_eq!((rollout.serving(), rollout.candidate()), (Some(&2), None));
+        assert_eq!((rollout.active_version(), rollout.candidate()), (Some(&2), None));
     }
 
     #[test]
     fn without_trials_a_new_version_is_activated_immediately() {
-        let mut rollout = serving(1, 0);
+        let mut rollout = rollout_with_active_version(1, 0);
         rollout.step(Input::Wanted(2));
         assert_eq!(rollout.step(Input::Loaded(2)), Some(Output::Serve(2)));
     }
@@ -286,10 +286,10 @@ mod tests {
     #[test]
     fn a_failing_version_is_rejected_once_and_the_old_one_stays_active() {
         for failure in [Input::Refused { version: 2, reason: "torn".to_owned() }, tried_input(2, Some("torn"))] {
-            let mut rollout = serving(1, 2);
+            let mut rollout = rollout_with_active_version(1, 2);
             rollout.step(Input::Wanted(2));
             assert_eq!(rollout.step(failure), Some(Output::Refuse { version: 2, reason: "torn".to_owned() }));
-            assert_eq!((rollout.serving(), rollout.last_rejection()), (Some(&1), Some((&2, "torn"))));
+            assert_eq!((rollout.active_version(), rollout.last_rejection()), (Some(&1), Some((&2, "torn"))));
             assert_eq!(rollout.step(Input::Wanted(2)), None, "the same version would fail again");
             assert_eq!(rollout.step(Input::Wanted(3)), Some(Output::Load(3)));
             assert_eq!(rollout.last_rejection(), None);
@@ -311,7 +311,7 @@ mod tests {
 
     #[test]
     fn a_newly_wanted_version_replaces_the_candidate() {
-        let mut rollout = serving(1, 1);
+        let mut rollout = rollout_with_active_version(1, 1);
         rollout.step(Input::Wanted(2));
         assert_eq!(rollout.step(Input::Wanted(3)), Some(Output::Load(3)));
         assert_eq!(rollout.step(Input::Loaded(2)), None);
@@ -321,7 +321,7 @@ mod tests {
 
     #[test]
     fn reverting_to_the_active_version_cancels_the_candidate() {
-        let mut rollout = serving(1, 1);
+        let mut rollout = rollout_with_active_version(1, 1);
         rollout.step(Input::Wanted(2));
         assert_eq!(rollout.step(Input::Wanted(1)), None);
         assert_eq!(rollout.candidate(), None);

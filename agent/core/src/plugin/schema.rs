@@ -125,7 +125,7 @@ impl Type {
         match value {
             Value::Null => Type::Null,
             Value::Bool(_) => Type::Boolean,
-            Value::Number(n) if is_whole(n) => Type::Integer,
+            Value::Number(n) if is_whole_number(n) => Type::Integer,
             Value::Number(_) => Type::Number,
             Value::String(_) => Type::String,
             Value::Array(_) => Type::Array,
@@ -134,7 +134,7 @@ impl Type {
     }
 }
 
-fn is_whole(number: &serde_json::Number) -> bool {
+fn is_whole_number(number: &serde_json::Number) -> bool {
     number.is_i64() || number.is_u64() || number.as_f64().is_some_and(|f| f.fract() == 0.0)
 }
 

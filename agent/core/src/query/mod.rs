@@ -101,7 +101,7 @@ pub struct Dns {
 }
 
 /// The placeholder for a redacted token.
-pub const HIDDEN: &str = "<hidden>";
+pub const REDACTED_TOKEN: &str = "<hidden>";
 
 /// The index key of the catch-all template. User-defined names cannot contain NUL.
 const CATCH_ALL_NAME: &str = "\0";
@@ -118,9 +118,9 @@ pub enum QueryError {
     /// The query has neither a name nor a session.
     #[error("Invalid prepared query: Must be bound to a session")]
     MissingSession,
-    /// The token is the placeholder [`HIDDEN`].
+    /// The token is the placeholder [`REDACTED_TOKEN`].
     #[error(
-        "Invalid prepared query: Bad Token '{HIDDEN}', it looks like a query definition with a redacted token was \
+        "Invalid prepared query: Bad Token '{REDACTED_TOKEN}', it looks like a query definition with a redacted token was \
          submitted"
     )]
     RedactedToken,
@@ -149,7 +149,7 @@ impl Query {
 
     /// Decodes a document and sets the query's indexes. Returns `None` if the document cannot be parsed or the query's
     /// session has ended.
-    fn of(state: &State, document: &Document) -> Option<Query> {
+    fn from_document_if_live(state: &State, document: &Document) -> Option<Query> {
         let query = Query::read(document)?;
         let lives = query.session.is_empty() || state.sessions.contains_key(&query.session);
         let (create_index, modify_index) = (document.create_index, document.modify_index);
@@ -160,13 +160,13 @@ impl Query {
     #[must_use]
     pub fn all(state: &State) -> Vec<Query> {
         let found = state.document_list(Collection::Query).value;
-        found.iter().filter_map(|document| Query::of(state, document)).collect()
+        found.iter().filter_map(|document| Query::from_document_if_live(state, document)).collect()
     }
 
     /// Looks up a query by ID.
     #[must_use]
     pub fn by_id(state: &State, id: &str) -> Option<Query> {
-        Query::of(state, &*state.document(Collection::Query, id).value?)
+        Query::from_document_if_live(state, &*state.document(Collection::Query, id).value?)
     }
 
     /// Encodes the query as a document.
@@ -192,7 +192,9 @@ impl Query {
             };
         }
         let named = state.document_named(Collection::Query, &asked.to_ascii_lowercase()).value;
-        let named = named.and_then(|document| Query::of(state, &document)).filter(|query| !query.is_template());
+        let named = named
+            .and_then(|document| Query::from_document_if_live(state, &document))
+            .filter(|query| !query.is_template());
         if named.is_some() {
             return Ok(named);
         }
@@ -220,7 +222,7 @@ impl Query {
         if self.name.is_empty() && self.session.is_empty() && !self.is_template() {
             return Err(QueryError::MissingSession);
         }
-        if self.token == HIDDEN {
+        if self.token == REDACTED_TOKEN {
             return Err(QueryError::RedactedToken);
         }
         if service.service.is_empty() {
@@ -324,7 +326,7 @@ mod tests {
         let tags = tags.iter().map(|tag| (*tag).to_owned()).collect();
         let web = Service { tags, ..service(id, "web") };
         let check = Check { name: "c".to_owned(), ..check(&format!("c-{id}"), id, status) };
-        trial.add(registration(node("n1"), Some(web), vec![check]));
+        trial.register_successfully(registration(node("n1"), Some(web), vec![check]));
     }
 
     fn find_instance_ids(trial: &StateHarness, asked: &str) -> Option<Vec<String>> {
@@ -344,7 +346,7 @@ mod tests {
             proxy_json: r#"{"DestinationServiceName": "web"}"#.to_owned(),
             ..service("p1", "web-proxy")
         };
-        trial.add(registration(node("n1"), Some(proxy), vec![]));
+        trial.register_successfully(registration(node("n1"), Some(proxy), vec![]));
         for (wanted, expected) in [
             (json!({"Service": "web", "Connect": true}), &["p1"][..]),
             (json!({"Service": "web"}), &["w1", "w2"]),
@@ -384,11 +386,11 @@ mod tests {
     #[test]
     fn a_query_is_deleted_with_its_session() {
         let mut trial = StateHarness::new();
-        trial.add(registration(node("n1"), None, vec![]));
-        trial.session(session("s1", "n1", &[]));
+        trial.register_successfully(registration(node("n1"), None, vec![]));
+        trial.create_session(session("s1", "n1", &[]));
         put(&mut trial, &query_from_json(json!({"ID": "q", "Session": "s1", "Service": {"Service": "web"}})));
         assert!(Query::by_id(&trial.state, "q").is_some());
-        trial.destroy("s1");
+        trial.destroy_session("s1");
         assert_eq!(trial.state.document(Collection::Query, "q").value, None);
     }
 

@@ -54,7 +54,7 @@ pub fn record_changes_since(state: &State, collections: &[Collection], since: In
 fn is_replicated(document: &Document) -> bool {
     let has_key = document.collection == Collection::ConfigEntry
         && document.id.split('/').next() == Some(Kind::InlineCertificate.name());
-    !has_key && !is_local(&Record::of(document))
+    !has_key && !is_local(&Record::from_document(document))
 }
 
 /// Whether a token is local to its datacenter.
@@ -78,7 +78,7 @@ pub fn plan(
     datacenter: &str,
     state: &State,
 ) -> (Vec<Command>, Vec<String>) {
-    let is_copy = |document: &Document| source_datacenter_of(&Record::of(document)) == Some(datacenter);
+    let is_copy = |document: &Document| source_datacenter_of(&Record::from_document(document)) == Some(datacenter);
     let (mut gone, mut written, mut in_the_way) = (BTreeSet::new(), Vec::new(), Vec::new());
     if let Some(all) = news.all {
         let all: BTreeSet<(Collection, String)> = all.into_iter().collect();
@@ -87,7 +87,7 @@ pub fn plan(
         gone.extend(ours.filter(|key| !all.contains(key)));
     }
     for document in news.changed.into_iter().filter(|document| collections.contains(&document.collection)) {
-        let mut record = Record::of(&document);
+        let mut record = Record::from_document(&document);
         record.set(SOURCE_DATACENTER_FIELD, datacenter.into());
         let copy = record.document();
         let known = state.document(document.collection, &document.id).value;
@@ -227,7 +227,7 @@ mod tests {
 
         assert_eq!(replicate_acls(&primary, &mut other, 0).1, ["policy read"]);
 
-        let ours = Record::named(&other.state, Collection::AclPolicy, "read").expect("it is there");
+        let ours = Record::by_name(&other.state, Collection::AclPolicy, "read").expect("it is there");
         assert_eq!((ours.string_field("Rules"), source_datacenter_of(&ours)), ("ours", None));
         assert_eq!(document_names(&other, Collection::AclRole), ["other"]);
     }
@@ -239,7 +239,8 @@ mod tests {
         };
         let protocols = |trial: &StateHarness| {
             let all = Entry::list(&trial.state, None).into_iter();
-            all.map(|entry| format!("{} {} {}", entry.name, entry.text("Protocol"), entry.source)).collect::<Vec<_>>()
+            all.map(|entry| format!("{} {} {}", entry.name, entry.string_field("Protocol"), entry.source))
+                .collect::<Vec<_>>()
         };
         let (mut primary, mut other) = (StateHarness::new(), StateHarness::new());
         write(&mut primary, "web", "http");

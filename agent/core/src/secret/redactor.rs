@@ -150,7 +150,7 @@ impl Redactor {
     }
 
     /// Adds a value that is known to be secret.
-    pub fn add(&mut self, value: &str) {
+    pub fn add_secret(&mut self, value: &str) {
         if value.len() >= SECRET_BYTES_MIN {
             self.add_replacement(value, HIDDEN);
         }
@@ -159,7 +159,7 @@ impl Redactor {
     /// Adds the value of a `secret` block, regardless of its length. The value may be a whole URL or header.
     pub fn add_secret_block_value(&mut self, Secret(value): &Secret) {
         self.add_replacement(value, HIDDEN);
-        self.add(&STANDARD.encode(value));
+        self.add_secret(&STANDARD.encode(value));
         self.add_named_value("secret", value);
     }
 
@@ -170,8 +170,8 @@ impl Redactor {
             self.add_replacement(&format!("{user}@"), &format!("{HIDDEN}@"));
             // A user name without a password is a token.
             let password = user.split_once(':').map_or(user, |(_, password)| password);
-            password.split(['/', '?', '#']).chain([password]).for_each(|part| self.add(part));
-            self.add(&STANDARD.encode(unescape_path(user).as_deref().unwrap_or(user)));
+            password.split(['/', '?', '#']).chain([password]).for_each(|part| self.add_secret(part));
+            self.add_secret(&STANDARD.encode(unescape_path(user).as_deref().unwrap_or(user)));
         }
         self.add_parameters(url.parameters());
     }
@@ -179,7 +179,7 @@ impl Redactor {
     /// Like [`Redactor::add_url`], but for a URL whose path is also secret, such as the URL of a webhook.
     pub fn add_url_with_secret_path(&mut self, url: &str) {
         self.add_url(url);
-        self.add(Url::parse(url).path.trim_start_matches('/'));
+        self.add_secret(Url::parse(url).path.trim_start_matches('/'));
     }
 
     fn add_parameters<'a>(&mut self, parameters: impl Iterator<Item = (&'a str, &'a str)>) {
@@ -192,7 +192,7 @@ impl Redactor {
             // Do not redact the values of `auth=true` and `key=default` everywhere: those words are too common.
             let is_common = is_word && ["auth", "key"].contains(&name) && !looks_like_generated_key(value);
             if is_secret && !is_common {
-                self.add(value);
+                self.add_secret(value);
             }
         }
     }
@@ -205,9 +205,9 @@ impl Redactor {
             // The value may follow a scheme such as `Bearer`, or be one of several cookies.
             let last_word = value.rsplit(' ').next().unwrap_or_default();
             let cookies = value.split(';').filter_map(|pair| Some(pair.split_once('=')?.1));
-            cookies.chain([value, last_word]).for_each(|part| self.add(part));
+            cookies.chain([value, last_word]).for_each(|part| self.add_secret(part));
         } else if looks_like_generated_key(value) && !PUBLIC_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
-            self.add(value);
+            self.add_secret(value);
         }
     }
 
@@ -229,9 +229,9 @@ impl Redactor {
             Value::String(text) if text.contains("://") || has_credentials(text) => {
                 self.add_url(text);
                 let pairs = text.split([' ', ';']).filter_map(|pair| pair.split_once('='));
-                pairs.filter(|(name, _)| is_credential_name(name)).for_each(|(_, value)| self.add(value));
+                pairs.filter(|(name, _)| is_credential_name(name)).for_each(|(_, value)| self.add_secret(value));
             }
-            Value::Number(number) if is_credential_name(name) => self.add(&number.to_string()),
+            Value::Number(number) if is_credential_name(name) => self.add_secret(&number.to_string()),
             Value::Array(items) => items.iter().for_each(|item| self.add_field(name, item, is_header)),
             Value::Object(fields) => {
                 let is_header = name.to_ascii_lowercase().starts_with("header");
@@ -321,7 +321,7 @@ mod tests {
     #[test]
     fn a_truncated_secret_is_hidden() {
         let mut redactor = Redactor::default();
-        redactor.add("hunter22hunter");
+        redactor.add_secret("hunter22hunter");
         assert_eq!(redactor.hide_truncated_secrets("r22hunter, hunter2".into(), 18), "<hidden>, <hidden>");
         assert_eq!(redactor.hide_truncated_secrets("hunt".into(), 4096), "hunt");
     }

@@ -42,9 +42,9 @@ impl Write<'_> {
             BundleOp::Document(op) => return self.apply_document_op(op),
             BundleOp::PutKey(key, content) => {
                 let value = self.state.blob(content).ok_or(Reply::Bool(false))?.into();
-                self.kv(&KvOp::Set(KvWrite { key: key.clone(), value, flags: 0 })).map(drop)
+                self.apply_kv_op(&KvOp::Set(KvWrite { key: key.clone(), value, flags: 0 })).map(drop)
             }
-            BundleOp::DeleteKey(key) => self.kv(&KvOp::Delete { key: key.clone() }).map(drop),
+            BundleOp::DeleteKey(key) => self.apply_kv_op(&KvOp::Delete { key: key.clone() }).map(drop),
             BundleOp::PrunePrefix(prefix) => self.prune_prefix(prefix),
             BundleOp::PutPlugin(name, version) => {
                 let content = self.state.blob(&BlobRef { digest: version.digest, size: version.size });
@@ -63,7 +63,7 @@ impl Write<'_> {
             |key: &String| self.state.document(Collection::Applied, &item_id(ItemKind::Key, key)).value.is_none();
         let extra: Vec<String> =
             self.state.kv.entries_with_prefix(prefix).map(|entry| entry.key.clone()).filter(is_extra).collect();
-        extra.into_iter().try_for_each(|key| self.kv(&KvOp::Delete { key }).map(drop))
+        extra.into_iter().try_for_each(|key| self.apply_kv_op(&KvOp::Delete { key }).map(drop))
     }
 
     fn put_plugin(&mut self, name: &str, version: &PluginVersion, content: &[u8]) -> Result<(), Refusal> {

@@ -136,12 +136,12 @@ impl Command {
     /// Dispatches the command to its handler.
     pub(super) fn run(&self, write: &mut Write<'_>) -> Reply {
         match self {
-            Command::Register(register) => write.register_whole(register).into(),
+            Command::Register(register) => write.register_atomically(register).into(),
             Command::Deregister { node, service_id, check_id } => {
                 write.deregister(node, service_id.as_deref(), check_id.as_deref());
                 Reply::Done
             }
-            Command::Kv(op) => write.kv_single(op),
+            Command::Kv(op) => write.apply_standalone_kv_op(op),
             Command::SessionCreate(session) => write.session_create(session).into(),
             Command::SessionDestroy { id } => {
                 write.session_end(id);
@@ -149,7 +149,7 @@ impl Command {
             }
             Command::Txn(ops) => txn::run(write, ops),
             Command::TombstoneReap { up_to } => {
-                write.reap(*up_to);
+                write.reap_tombstones(*up_to);
                 Reply::Done
             }
             Command::Autopilot { config, cas } => write.set_autopilot_config(config, *cas),
@@ -164,7 +164,7 @@ impl Command {
                 write.plugin_remove(name);
                 Reply::Done
             }
-            Command::Documents(ops) => write.documents(ops),
+            Command::Documents(ops) => write.apply_document_ops(ops),
             Command::Restore(piece) => write.restore(piece, RestoreRules::Original).into(),
             Command::Recover(piece) => write.restore(piece, RestoreRules::Recovery).into(),
             Command::ApplyBundle(ops) => write.apply_bundle(ops),

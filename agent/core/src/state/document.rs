@@ -377,7 +377,7 @@ impl State {
     }
 
     /// The documents whose IDs start with `prefix`, each with the rest of its ID. Topic: `documents`.
-    pub fn documents_below(
+    pub fn documents_with_id_prefix(
         &self,
         collection: Collection,
         prefix: impl AsRef<str>,
@@ -388,7 +388,7 @@ impl State {
     }
 
     /// Returns the index of a collection's last change, or zero.
-    pub fn documents_changed(&self, collection: Collection) -> Index {
+    pub fn documents_change_index(&self, collection: Collection) -> Index {
         self.document_indexes(collection).changed
     }
 
@@ -409,7 +409,7 @@ impl State {
 
 impl Write<'_> {
     /// Applies the operations atomically, and replies whether all their conditions were met.
-    pub(super) fn documents(&mut self, ops: &[DocumentOp]) -> Reply {
+    pub(super) fn apply_document_ops(&mut self, ops: &[DocumentOp]) -> Reply {
         if let Err(refusal) = check_sizes(ops) {
             return Reply::Refused(refusal);
         }
@@ -460,7 +460,7 @@ impl Write<'_> {
             }
         }
         let lost_names = before.is_some_and(|before| before.names.iter().any(|name| !written.names.contains(name)));
-        self.mark_document(written.collection, &written.id, lost_names);
+        self.mark_document_changed(written.collection, &written.id, lost_names);
         if written.expires_ms > 0 {
             self.touched.insert(Topic::EXPIRIES);
         }
@@ -470,13 +470,13 @@ impl Write<'_> {
 
     pub(super) fn document_delete(&mut self, key: &Key) {
         if self.state.documents.remove(key).is_some() {
-            self.mark_document(key.0, &key.1, true);
+            self.mark_document_changed(key.0, &key.1, true);
         }
     }
 
     /// Marks a document as changed. `is_gone` means that the document can no longer be found by its ID or by one of its
     /// names.
-    fn mark_document(&mut self, collection: Collection, id: &str, is_gone: bool) {
+    fn mark_document_changed(&mut self, collection: Collection, id: &str, is_gone: bool) {
         let before = self.state.document_indexes(collection);
         let extinction = if is_gone { self.index } else { before.extinction };
         self.state.documents.set_indexes(collection, DocumentIndexes { changed: self.index, extinction });

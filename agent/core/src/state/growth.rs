@@ -4,7 +4,7 @@
 use super::bundle::BundleOp;
 use super::command::{CatalogVerb, DocumentOp, KvOp, Register, TxnOp};
 use super::stored::size_of_postcard;
-use super::tables::{Check, Service, fold};
+use super::tables::{Check, Service, fold_case};
 use super::{Command, State};
 
 /// The effect of a command on the size of the state, from harmless to expensive.
@@ -53,11 +53,11 @@ fn growth_of_put(exists: bool) -> Growth {
 }
 
 fn has_service(state: &State, node: &str, service: &Service) -> bool {
-    state.services.find(&fold(node), &service.id).is_some()
+    state.services.find(&fold_case(node), &service.id).is_some()
 }
 
 fn has_check(state: &State, node: &str, check: &Check) -> bool {
-    state.checks.find(&fold(node), &check.id).is_some()
+    state.checks.find(&fold_case(node), &check.id).is_some()
 }
 
 fn growth_of_register(Register { node, service, checks, .. }: &Register, state: &State) -> Growth {
@@ -67,7 +67,7 @@ fn growth_of_register(Register { node, service, checks, .. }: &Register, state: 
     // A new node or check counts as `Control`, not `Data`, so that agents can still join and the leader can still
     // record node failures when a server is short of space.
     let is_known = |check: &Check| has_check(state, &node.name, check);
-    if state.nodes.contains_key(&fold(&node.name)) && checks.iter().all(is_known) {
+    if state.nodes.contains_key(&fold_case(&node.name)) && checks.iter().all(is_known) {
         Growth::Steady
     } else {
         Growth::Control
@@ -90,7 +90,7 @@ fn growth_of_txn(op: &TxnOp, state: &State) -> Growth {
     };
     match op {
         TxnOp::Kv(op) => growth_of_kv(op, state),
-        TxnOp::Node { verb, node } => of_verb(verb, state.nodes.contains_key(&fold(&node.name))),
+        TxnOp::Node { verb, node } => of_verb(verb, state.nodes.contains_key(&fold_case(&node.name))),
         TxnOp::Service { verb, service } => of_verb(verb, has_service(state, &service.node, service)),
         TxnOp::Check { verb, check } => of_verb(verb, has_check(state, &check.node, check)),
         TxnOp::KvGet { .. }
@@ -134,11 +134,11 @@ mod tests {
         state
     }
 
-    fn set(key: &str, size: usize) -> KvOp {
+    fn kv_set_op(key: &str, size: usize) -> KvOp {
         KvOp::Set(KvWrite { key: key.to_owned(), value: vec![1; size].into(), flags: 0 })
     }
 
-    fn register(service: &str, check: &str) -> Command {
+    fn register_command(service: &str, check: &str) -> Command {
         let node = Node { name: "Till".into(), address: "10.0.0.1".into(), ..Node::default() };
         let service = Service { id: service.into(), name: "web".into(), ..Service::default() };
         let checks = vec![Check { node: "Till".into(), id: check.into(), ..Check::default() }];
@@ -147,12 +147,12 @@ mod tests {
 
     #[test]
     fn a_key_grows_the_state_if_it_is_new_or_longer() {
-        let state = state_after(Command::Kv(set("a", 10)));
+        let state = state_after(Command::Kv(kv_set_op("a", 10)));
         let delete = KvOp::DeleteTree { prefix: String::new() };
         for (op, growth) in [
-            (set("a", 10), Growth::Steady),
-            (set("a", 11), Growth::Data),
-            (set("b", 0), Growth::Data),
+            (kv_set_op("a", 10), Growth::Steady),
+            (kv_set_op("a", 11), Growth::Data),
+            (kv_set_op("b", 0), Growth::Data),
             (delete.clone(), Growth::Shrinks),
         ] {
             assert_eq!(Command::Txn(vec![TxnOp::Kv(delete.clone()), TxnOp::Kv(op.clone())]).growth(&state), growth);
@@ -162,9 +162,9 @@ mod tests {
 
     #[test]
     fn a_check_result_does_not_grow_the_state() {
-        let state = state_after(register("web-1", "alive"));
-        assert_eq!(register("web-1", "alive").growth(&state), Growth::Steady);
-        assert_eq!(register("web-1", "other").growth(&state), Growth::Control);
-        assert_eq!(register("web-2", "alive").growth(&state), Growth::Data);
+        let state = state_after(register_command("web-1", "alive"));
+        assert_eq!(register_command("web-1", "alive").growth(&state), Growth::Steady);
+        assert_eq!(register_command("web-1", "other").growth(&state), Growth::Control);
+        assert_eq!(register_command("web-2", "alive").growth(&state), Growth::Data);
     }
 }

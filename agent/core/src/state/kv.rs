@@ -67,7 +67,7 @@ impl State {
 
     /// Returns the entries written and the keys deleted under `prefix` since an index. Returns `None` if the index is
     /// too old to compute the changes. Topic: `KvPrefix`.
-    pub fn kv_since(&self, prefix: &str, since: Index) -> Option<(Vec<Arc<KvEntry>>, Vec<String>)> {
+    pub fn kv_changes_since(&self, prefix: &str, since: Index) -> Option<(Vec<Arc<KvEntry>>, Vec<String>)> {
         if since < self.indexes.tombstones_reaped.max(1) || since > self.index {
             return None;
         }
@@ -143,8 +143,8 @@ struct KeyLockState {
 
 impl Write<'_> {
     /// Runs one operation outside a transaction.
-    pub fn kv_single(&mut self, op: &KvOp) -> Reply {
-        let outcome = match self.kv(op) {
+    pub fn apply_standalone_kv_op(&mut self, op: &KvOp) -> Reply {
+        let outcome = match self.apply_kv_op(op) {
             Ok(outcome) => outcome,
             Err(refusal) => return Reply::Refused(refusal),
         };
@@ -158,7 +158,7 @@ impl Write<'_> {
     }
 
     /// Runs one operation.
-    pub fn kv(&mut self, op: &KvOp) -> Result<KvOutcome, Refusal> {
+    pub fn apply_kv_op(&mut self, op: &KvOp) -> Result<KvOutcome, Refusal> {
         match op {
             KvOp::Set(write) => self.kv_set(write),
             KvOp::Cas { write, index } => {
@@ -252,14 +252,14 @@ impl Write<'_> {
             self.state.session_keys.insert((entry.session.clone(), entry.key.clone()), ());
         }
         self.state.tombstones.remove(&write.key);
-        self.mark_key(&write.key);
+        self.mark_key_changed(&write.key);
         self.state.kv.insert(Arc::new(entry));
     }
 
     /// Removes a key and leaves a tombstone.
     fn kv_delete(&mut self, key: &str) {
         if self.kv_remove(key) {
-            self.mark_key(key);
+            self.mark_key_changed(key);
         }
     }
 
@@ -289,21 +289,21 @@ impl Write<'_> {
         }
     }
 
-    fn mark_key(&mut self, key: &str) {
+    fn mark_key_changed(&mut self, key: &str) {
         self.state.indexes.kv = self.index;
         self.state.note_key_change(key, self.index);
         self.touched.insert(Topic::KvKey(key.to_string()));
     }
 
     /// Revokes an invalidated session's lock: releases or deletes the key, and starts its lock delay.
-    pub fn kv_invalidate(&mut self, key: &str, delete: bool, lock_delay_ms: u64) {
+    pub fn revoke_key_lock(&mut self, key: &str, delete: bool, lock_delay_ms: u64) {
         if delete {
             self.kv_delete(key);
         } else if let Some(entry) = self.state.kv.get(key).cloned() {
             self.remove_session_key_entry(&entry);
             let released = KvEntry { session: SessionId::new(), modify_index: self.index, ..(*entry).clone() };
             self.state.kv.insert(Arc::new(released));
-            self.mark_key(key);
+            self.mark_key_changed(key);
         }
         if lock_delay_ms > 0 {
             let until_ms = self.now_ms.saturating_add(lock_delay_ms.min(LOCK_DELAY_MS_MAX));
@@ -312,7 +312,7 @@ impl Write<'_> {
     }
 
     /// Removes tombstones up to an index, and expired lock delays.
-    pub fn reap(&mut self, up_to: Index) {
+    pub fn reap_tombstones(&mut self, up_to: Index) {
         let old = self.state.tombstones.iter().filter(|(_, at)| **at <= up_to);
         let dead: Vec<(String, Index)> =
             old.take(TOMBSTONES_PER_REAP_MAX).map(|(key, at)| (key.clone(), *at)).collect();

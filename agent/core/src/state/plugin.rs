@@ -219,7 +219,7 @@ impl Write<'_> {
         self.plugin_publish(name, version, kept, before.as_ref());
         let value = self.newest_plugin_digest(name).to_string();
         let flags = self.state.kv.get(&plugin_version_key(name)).map_or(0, |entry| entry.flags);
-        self.kv(&KvOp::Set(KvWrite { key: plugin_version_key(name), value: value.as_bytes().into(), flags }))?;
+        self.apply_kv_op(&KvOp::Set(KvWrite { key: plugin_version_key(name), value: value.as_bytes().into(), flags }))?;
         Ok(true)
     }
 
@@ -257,20 +257,20 @@ impl Write<'_> {
         let create_index = before.map_or(self.index, |before| before.create_index);
         let plugin = Plugin { name: name.to_string(), versions, create_index, modify_index: self.index };
         self.state.plugins.insert(name.to_string(), Arc::new(plugin));
-        self.mark_plugin(name);
+        self.mark_plugin_changed(name);
         self.remove_unreferenced_plugin_files(&dropped);
     }
 
     /// Removes a plugin and its KV key.
     pub(super) fn plugin_remove(&mut self, name: &str) {
         let Some(plugin) = self.state.plugins.remove(name) else { return };
-        self.mark_plugin(name);
+        self.mark_plugin_changed(name);
         self.state.plugin_indexes.extinction = self.index;
         self.remove_unreferenced_plugin_files(&plugin.versions);
-        self.kv(&KvOp::Delete { key: plugin_version_key(name) }).expect("deleting a key is never refused");
+        self.apply_kv_op(&KvOp::Delete { key: plugin_version_key(name) }).expect("deleting a key is never refused");
     }
 
-    fn mark_plugin(&mut self, name: &str) {
+    fn mark_plugin_changed(&mut self, name: &str) {
         self.state.plugin_indexes.changed = self.index;
         self.touched.insert(Topic::PLUGINS);
         self.touched.insert(Topic::plugin(name));

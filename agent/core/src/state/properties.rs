@@ -81,7 +81,7 @@ fn check() -> impl Strategy<Value = Check> {
         .prop_map(|(node, id, service_id, status)| Check { node, id, service_id, status, ..Check::default() })
 }
 
-fn register() -> impl Strategy<Value = Register> {
+fn any_registration() -> impl Strategy<Value = Register> {
     (node(), any::<bool>(), prop::option::of(service()), prop::collection::vec(check(), 0..3)).prop_map(
         |(node, skip_node_update, service, checks)| Register {
             checks: checks.into_iter().map(|check| Check { node: String::new(), ..check }).collect(),
@@ -125,7 +125,7 @@ fn txn_op() -> impl Strategy<Value = TxnOp> {
 pub fn command() -> impl Strategy<Value = Command> {
     let gone = (prop::option::of(one_of(&["i1", "i2"])), prop::option::of(one_of(&CHECKS)));
     prop_oneof![
-        6 => register().prop_map(|register| Command::Register(Box::new(register))),
+        6 => any_registration().prop_map(|register| Command::Register(Box::new(register))),
         3 => (one_of(&NODES), gone).prop_map(|(node, (service_id, check_id))| Command::Deregister { node, service_id, check_id }),
         8 => kv_op().prop_map(Command::Kv),
         4 => session().prop_map(|session| Command::SessionCreate(Box::new(session))),
@@ -217,7 +217,10 @@ pub fn check_no_change_is_missed(
             prop_assert!(new.index <= trial.index, "{what}: {} is in the future", new.index);
             if old.value != new.value {
                 prop_assert!(new.index > old.index, "{what}: changed at {} by {told}", new.index);
-                prop_assert!(topics.iter().any(|topic| trial.touched(topic)), "{what}: nobody is woken by {told}");
+                prop_assert!(
+                    topics.iter().any(|topic| trial.last_command_touched(topic)),
+                    "{what}: nobody is woken by {told}"
+                );
             }
         }
         if matches!(reply, Reply::Refused(_) | Reply::TxnRefused(_)) {
@@ -267,7 +270,7 @@ proptest! {
         let mut trial = StateHarness::new();
         let mut model: BTreeMap<String, (KvWrite, Index)> = BTreeMap::new();
         for op in ops {
-            let reply = trial.kv(op.clone());
+            let reply = trial.apply_kv_op(op.clone());
             let expected = model_apply(&mut model, trial.index, op);
             prop_assert_eq!(reply, expected);
             let entries = trial.state.kv.values().map(|entry| (

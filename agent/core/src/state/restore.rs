@@ -25,7 +25,7 @@ use crate::watch::Topic;
 pub const RESTORE_CHUNK_BYTES: u64 = 256 << 10;
 
 /// The maximum snapshot size, in bytes: the largest value that the size field of a tar header can hold.
-pub const SIZE_BYTES_MAX: u64 = (1 << 36) - 1;
+pub const SAVED_STATE_BYTES_MAX: u64 = (1 << 36) - 1;
 
 /// The maximum snapshot size that [`super::Command::Restore`] accepts, in bytes.
 pub const RESTORE_COMMAND_BYTES_MAX: u64 = 1 << 30;
@@ -158,7 +158,7 @@ impl Write<'_> {
             RestoreRules::Original => (self.state.restoring.take(), RESTORE_COMMAND_BYTES_MAX),
             // A late chunk of a superseded restore must not cancel the newer restore.
             RestoreRules::Recovery => {
-                (self.state.restoring.take_if(|draft| draft.id == *id || *offset == 0), SIZE_BYTES_MAX)
+                (self.state.restoring.take_if(|draft| draft.id == *id || *offset == 0), SAVED_STATE_BYTES_MAX)
             }
         };
         let mut draft = match staged.filter(|draft| draft.id == *id) {
@@ -230,7 +230,7 @@ fn with_indexes_at(record: Record, index: Index) -> Record {
         }};
     }
     match record {
-        Record::Start { .. } => Record::Start { index, indexes: TableIndexes::all(index) },
+        Record::Start { .. } => Record::Start { index, indexes: TableIndexes::all_set_to(index) },
         Record::Node(node) => Record::Node(at!(node)),
         Record::Service(service) => Record::Service(at!(service)),
         Record::Check(check) => Record::Check(at!(check)),
@@ -285,14 +285,14 @@ mod tests {
     fn populated_state() -> StateHarness {
         let mut trial = StateHarness::new();
         let checks = vec![check("c1", "web", Status::Passing)];
-        trial.add(registration(node("n1"), Some(service("web", "web")), checks));
-        trial.session(session("s1", "n1", &[]));
+        trial.register_successfully(registration(node("n1"), Some(service("web", "web")), checks));
+        trial.create_session(session("s1", "n1", &[]));
         for number in 0..100 {
             trial.set(&format!("k/{number}"), &"x".repeat(9_000));
         }
         trial.lock("locked", "s1");
         trial.set("gone", "1");
-        trial.kv(crate::state::command::KvOp::Delete { key: "gone".to_owned() });
+        trial.apply_kv_op(crate::state::command::KvOp::Delete { key: "gone".to_owned() });
         put(&mut trial, Collection::AclToken, "t1", r#"{"Description":"old"}"#);
         put(&mut trial, Collection::Authority, "a1", r#"{"of":"old"}"#);
         trial
@@ -321,7 +321,7 @@ mod tests {
         }
         assert_eq!(records_without_indexes(&trial.state), records_without_indexes(&saved.state));
         assert_eq!(trial.changes, [Topic::Everything]);
-        assert!(trial.touched(&Topic::KvKey("new".to_owned())));
+        assert!(trial.last_command_touched(&Topic::KvKey("new".to_owned())));
         assert_eq!(trial.state.kv_get_ref("new").index, trial.index, "whoever waits for a key that is gone is told");
         let again = snapshot::decode(&snapshot::encode(&trial.state)).unwrap();
         assert_eq!(again, trial.state);

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::QueryResult;
 use super::command::Refusal;
 use super::invariants::{InvariantViolation, check_index_order, ensure};
-use super::tables::{CheckId, Collection, Index, NodeName, State, Status, fold};
+use super::tables::{CheckId, Collection, Index, NodeName, State, Status, fold_case};
 use super::write::Write;
 use crate::query::query_ids_for_session;
 use crate::watch::Topic;
@@ -82,7 +82,7 @@ impl State {
 
     /// Lists a node's sessions, sorted by ID. Topic: `SESSIONS`.
     pub fn node_sessions(&self, node: &str) -> QueryResult<Vec<Arc<Session>>> {
-        let value = self.sessions_of(&fold(node)).filter_map(|id| self.sessions.get(id).cloned()).collect();
+        let value = self.sessions_of(&fold_case(node)).filter_map(|id| self.sessions.get(id).cloned()).collect();
         QueryResult { index: self.indexes.sessions.max(1), value }
     }
 
@@ -100,7 +100,7 @@ impl State {
 impl State {
     /// Inserts a session from a snapshot.
     pub(super) fn restore_session(&mut self, session: Arc<Session>) {
-        self.node_sessions.insert((fold(&session.node), session.id.clone()), ());
+        self.node_sessions.insert((fold_case(&session.node), session.id.clone()), ());
         self.sessions.insert(session.id.clone(), session);
     }
 }
@@ -111,7 +111,7 @@ impl Write<'_> {
         if self.state.sessions.contains_key(&session.id) {
             return Ok(());
         }
-        let node = fold(&session.node);
+        let node = fold_case(&session.node);
         if !self.state.nodes.contains_key(&node) {
             return Err(Refusal::MissingNode);
         }
@@ -123,7 +123,7 @@ impl Write<'_> {
             }
         }
         let session = Session { create_index: self.index, modify_index: self.index, ..session.clone() };
-        self.mark_session(&session.id);
+        self.mark_session_changed(&session.id);
         self.state.node_sessions.insert((node, session.id.clone()), ());
         self.state.sessions.insert(session.id.clone(), Arc::new(session));
         Ok(())
@@ -132,15 +132,15 @@ impl Write<'_> {
     /// Invalidates a session and revokes its locks. Does nothing if the session does not exist.
     pub fn session_end(&mut self, id: &str) {
         let Some(session) = self.state.sessions.remove(id) else { return };
-        self.state.node_sessions.remove(&(fold(&session.node), session.id.clone()));
+        self.state.node_sessions.remove(&(fold_case(&session.node), session.id.clone()));
         self.state.indexes.session_extinction = self.index;
-        self.mark_session(id);
+        self.mark_session_changed(id);
         let delete = match session.behavior {
             SessionBehavior::Release => false,
             SessionBehavior::Delete => true,
         };
         for key in self.keys_locked_by_session(&session.id) {
-            self.kv_invalidate(&key, delete, session.lock_delay_ms);
+            self.revoke_key_lock(&key, delete, session.lock_delay_ms);
         }
         for query in query_ids_for_session(self.state, id) {
             self.document_delete(&(Collection::Query, query));
@@ -181,7 +181,7 @@ impl Write<'_> {
             .collect()
     }
 
-    fn mark_session(&mut self, id: &str) {
+    fn mark_session_changed(&mut self, id: &str) {
         self.state.indexes.sessions = self.index;
         self.touched.insert(Topic::SESSIONS);
         self.touched.insert(Topic::session(id));
@@ -191,7 +191,7 @@ impl Write<'_> {
 /// Checks the invariants of the session tables.
 pub(super) fn check_session_invariants(state: &State) -> Result<(), InvariantViolation> {
     for (id, session) in &state.sessions {
-        let node = fold(&session.node);
+        let node = fold_case(&session.node);
         ensure(*id == session.id, || format!("session {:?} is stored under the wrong ID {id:?}", session.id))?;
         ensure(state.nodes.contains_key(&node), || format!("the node of session {id:?} does not exist"))?;
         let known = state.node_sessions.contains_key(&(node.clone(), id.clone()));

@@ -31,7 +31,7 @@ pub type Index = u64;
 pub type UnixMs = u64;
 
 /// Case-folds a name for use as a table key.
-pub fn fold(name: &str) -> String {
+pub fn fold_case(name: &str) -> String {
     name.to_ascii_lowercase()
 }
 
@@ -62,7 +62,7 @@ pub struct TableIndexes {
 
 impl TableIndexes {
     /// Returns table indexes that all equal `index`.
-    pub(super) fn all(index: Index) -> TableIndexes {
+    pub(super) fn all_set_to(index: Index) -> TableIndexes {
         TableIndexes {
             nodes: index,
             services: index,

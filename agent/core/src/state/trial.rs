@@ -41,20 +41,20 @@ impl StateHarness {
         applied.reply
     }
 
-    pub fn kv(&mut self, op: KvOp) -> Reply {
+    pub fn apply_kv_op(&mut self, op: KvOp) -> Reply {
         self.apply(Command::Kv(op))
     }
 
     pub fn set(&mut self, key: &str, value: &str) {
-        assert_eq!(self.kv(KvOp::Set(kv_write(key, value))), Reply::Done);
+        assert_eq!(self.apply_kv_op(KvOp::Set(kv_write(key, value))), Reply::Done);
     }
 
     pub fn lock(&mut self, key: &str, session: &str) -> Reply {
-        self.kv(KvOp::Lock { write: kv_write(key, "locked"), session: session.to_string() })
+        self.apply_kv_op(KvOp::Lock { write: kv_write(key, "locked"), session: session.to_string() })
     }
 
     pub fn unlock(&mut self, key: &str, session: &str) -> Reply {
-        self.kv(KvOp::Unlock { write: kv_write(key, "free"), session: session.to_string() })
+        self.apply_kv_op(KvOp::Unlock { write: kv_write(key, "free"), session: session.to_string() })
     }
 
     pub fn register(&mut self, register: Register) -> Reply {
@@ -62,7 +62,7 @@ impl StateHarness {
     }
 
     /// Applies a catalog registration, and asserts that it succeeds.
-    pub fn add(&mut self, register: Register) {
+    pub fn register_successfully(&mut self, register: Register) {
         assert_eq!(self.register(register), Reply::Done);
     }
 
@@ -72,20 +72,20 @@ impl StateHarness {
         assert_eq!(self.apply(Command::Deregister { node: node.to_string(), service_id, check_id }), Reply::Done);
     }
 
-    pub fn session(&mut self, session: Session) -> Reply {
+    pub fn create_session(&mut self, session: Session) -> Reply {
         self.apply(Command::SessionCreate(Box::new(session)))
     }
 
-    pub fn destroy(&mut self, id: &str) {
+    pub fn destroy_session(&mut self, id: &str) {
         assert_eq!(self.apply(Command::SessionDestroy { id: id.to_string() }), Reply::Done);
     }
 
-    pub fn txn(&mut self, ops: Vec<TxnOp>) -> Reply {
+    pub fn apply_txn(&mut self, ops: Vec<TxnOp>) -> Reply {
         self.apply(Command::Txn(ops))
     }
 
     /// Whether the latest command wakes the watchers of `topic`.
-    pub fn touched(&self, topic: &Topic) -> bool {
+    pub fn last_command_touched(&self, topic: &Topic) -> bool {
         self.changes.iter().any(|change| change.wakes(topic))
     }
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::command::{Refusal, Reply, UUID_TEXT_BYTES};
 use super::kv::{KvOp, KvOutcome};
-use super::tables::{Check, Index, KvEntry, Node, Service, SessionId, fold};
+use super::tables::{Check, Index, KvEntry, Node, Service, SessionId, fold_case};
 use super::write::Write;
 
 /// One operation of a transaction.
@@ -215,7 +215,7 @@ impl Write<'_> {
     /// Runs a KV operation. A write returns the resulting entry without its value, and a deletion returns `None`.
     fn apply_txn_kv_op(&mut self, op: &KvOp) -> Result<Option<Arc<KvEntry>>, String> {
         let key = key_of(op);
-        let outcome = self.kv(op).map_err(refusal_message)?;
+        let outcome = self.apply_kv_op(op).map_err(refusal_message)?;
         let verb = match op {
             KvOp::Set(_) | KvOp::Cas { .. } => "set",
             KvOp::Lock { .. } => "lock",
@@ -256,7 +256,7 @@ impl Write<'_> {
     }
 
     fn apply_txn_node_op(&mut self, verb: CatalogVerb, node: &Node) -> Result<Option<Arc<Node>>, String> {
-        let name = fold(&node.name);
+        let name = fold_case(&node.name);
         let what = format!("node {:?}", node.name);
         let at = self.state.nodes.get(&name).map(|existing| existing.modify_index);
         if !check_verb_index(verb, &what, at, node.modify_index)? {
@@ -265,7 +265,7 @@ impl Write<'_> {
         }
         if verb == CatalogVerb::Get {
             let wanted =
-                if node.id.is_empty() { Some(name) } else { self.state.node_ids.get(&fold(&node.id)).cloned() };
+                if node.id.is_empty() { Some(name) } else { self.state.node_ids.get(&fold_case(&node.id)).cloned() };
             let found = wanted.and_then(|name| self.state.nodes.get(&name).cloned());
             return found.map(Some).ok_or_else(|| format!("{what} doesn't exist"));
         }
@@ -275,7 +275,7 @@ impl Write<'_> {
 
     fn apply_txn_service_op(&mut self, verb: CatalogVerb, service: &Service) -> Result<Option<Arc<Service>>, String> {
         let id = if service.id.is_empty() { &service.name } else { &service.id };
-        let key = (fold(&service.node), id.clone());
+        let key = (fold_case(&service.node), id.clone());
         let what = format!("service {id:?} on node {:?}", service.node);
         let at = self.state.services.get(&key).map(|existing| existing.modify_index);
         if !check_verb_index(verb, &what, at, service.modify_index)? {
@@ -290,7 +290,7 @@ impl Write<'_> {
 
     fn apply_txn_health_check_op(&mut self, verb: CatalogVerb, check: &Check) -> Result<Option<Arc<Check>>, String> {
         let id = if check.id.is_empty() { &check.name } else { &check.id };
-        let key = (fold(&check.node), id.clone());
+        let key = (fold_case(&check.node), id.clone());
         let what = format!("check {id:?} on node {:?}", check.node);
         let at = self.state.checks.get(&key).map(|existing| existing.modify_index);
         if !check_verb_index(verb, &what, at, check.modify_index)? {

@@ -6,12 +6,12 @@ use std::task::Wake;
 use super::*;
 
 /// A waker that appends its `number` to `woken` when it is woken.
-struct Recorder {
+struct RecordingWaker {
     number: usize,
     woken: Arc<Mutex<Vec<usize>>>,
 }
 
-impl Wake for Recorder {
+impl Wake for RecordingWaker {
     fn wake(self: Arc<Self>) {
         self.woken.lock().push(self.number);
     }
@@ -32,7 +32,7 @@ fn watchers_wake_in_registration_order() {
     let mut watches: Vec<Watch> =
         (0..4).map(|_| store.watch(&[kv_key_topic("a"), Topic::KvPrefix(String::new())])).collect();
     for number in [2, 0, 3, 1] {
-        let waker = Waker::from(Arc::new(Recorder { number, woken: woken.clone() }));
+        let waker = Waker::from(Arc::new(RecordingWaker { number, woken: woken.clone() }));
         assert!(!poll(&mut watches[number], &waker));
     }
     store.publish(State::default(), &[kv_key_topic("a"), kv_key_topic("b")]);

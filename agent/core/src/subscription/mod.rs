@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;
 use crate::state::catalog::HealthInstance;
-use crate::state::tables::{Check, Index, Node, NodeName, Service, ServiceId, ServiceName, fold};
+use crate::state::tables::{Check, Index, Node, NodeName, Service, ServiceId, ServiceName, fold_case};
 
 /// The maximum length of a subscribed service name, in bytes.
 pub const NAME_BYTES_MAX: usize = 256;
@@ -40,7 +40,7 @@ pub enum Subject {
 impl Subject {
     /// Creates a subject from a client-supplied name. Returns `None` if the name is empty or too long.
     pub fn new(name: &str, connect: bool) -> Option<Subject> {
-        let subject = || if connect { Subject::Connect(name.to_owned()) } else { Subject::Service(fold(name)) };
+        let subject = || if connect { Subject::Connect(name.to_owned()) } else { Subject::Service(fold_case(name)) };
         (1..=NAME_BYTES_MAX).contains(&name.len()).then(subject)
     }
 
@@ -62,7 +62,7 @@ impl Subject {
 pub type InstanceKey = (NodeName, ServiceId);
 
 fn key_of(service: &Service) -> InstanceKey {
-    (fold(&service.node), service.id.clone())
+    (fold_case(&service.node), service.id.clone())
 }
 
 /// Identifies the contents of a view.

@@ -46,7 +46,9 @@ impl Version {
             Subject::Service(name) => {
                 (state.service_index(name), vec![Topic::Service(name.clone())], [name.clone()].into())
             }
-            Subject::Connect(name) => (state.mesh_index(name), state.mesh_topics(name), state.mesh_names(name)),
+            Subject::Connect(name) => {
+                (state.mesh_index(name), state.mesh_topics(name), state.mesh_instance_service_names(name))
+            }
         };
         let instances = |name: ServiceName| state.instances(&name).cloned().map(|table| (name, table));
         Version { index, topics, instances: names.into_iter().filter_map(instances).collect() }
@@ -96,7 +98,7 @@ impl Publisher {
 
     /// Returns the version of a subject in `state`. `state` must not be older than the state passed to an earlier call.
     pub fn latest_subject_version(&mut self, now: Instant, state: &State, subject: &Subject) -> Arc<Version> {
-        let entries = state.documents_changed(Collection::ConfigEntry);
+        let entries = state.documents_change_index(Collection::ConfigEntry);
         let checked = [state.indexes.nodes, state.indexes.services, state.indexes.checks, entries];
         let Some(history) = self.subjects.get_mut(subject) else {
             self.evict_subjects_if_full();
@@ -131,7 +133,13 @@ impl Publisher {
     }
 
     /// Collects the inputs of an update, so that the update can be computed without access to the publisher.
-    pub fn plan(&mut self, now: Instant, state: Arc<State>, poll: Poll, token: Option<Arc<ResolvedToken>>) -> Plan {
+    pub fn plan_update(
+        &mut self,
+        now: Instant,
+        state: Arc<State>,
+        poll: Poll,
+        token: Option<Arc<ResolvedToken>>,
+    ) -> Plan {
         let latest = self.latest_subject_version(now, &state, &poll.subject);
         let continued = poll.cursor.as_ref().filter(|_| self.is_continued_subscription(&poll, token.as_deref()));
         let known = continued.and_then(|cursor| self.subjects.get(&poll.subject)?.find(cursor.version));
@@ -187,10 +195,10 @@ impl Plan {
     }
 
     /// Computes the update.
-    pub fn update(&self, pretty: bool) -> Update {
+    pub fn compute_update(&self, pretty: bool) -> Update {
         let Changes { base, instances, is_filtered } = match (&self.cursor, &self.known) {
             (Some(cursor), Some(known)) => self.delta(cursor, known),
-            (Some(cursor), None) => self.resume(cursor),
+            (Some(cursor), None) => self.changes_by_node_index(cursor),
             (None, _) => self.snapshot(),
         };
         let (version, token) = (self.latest.index, self.token.as_deref());
@@ -256,7 +264,7 @@ impl Plan {
     /// Computes the changes since a cursor by comparing node indexes. This is the fallback when the publisher does not
     /// have the cursor's version. Every change to an instance or its checks, including a removal, advances the index of
     /// its node.
-    fn resume(&self, cursor: &Cursor) -> Changes {
+    fn changes_by_node_index(&self, cursor: &Cursor) -> Changes {
         let (unchanged, instances) = if self.latest.index == cursor.version {
             (None, Vec::new())
         } else {

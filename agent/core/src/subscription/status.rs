@@ -67,12 +67,12 @@ impl Status {
     }
 
     /// Records an update.
-    pub fn confirm(&mut self, now: Instant) {
+    pub fn record_update(&mut self, now: Instant) {
         *self = Status { link: SubscriptionState::Live, confirmed: now };
     }
 
     /// Records a failed poll. The first failure is usually just a change of server.
-    pub fn fail(&mut self, now: Instant) {
+    pub fn record_failed_poll(&mut self, now: Instant) {
         if self.link == SubscriptionState::Live {
             let undetected = Instant::from_start(now.since_start().saturating_sub(FROZEN_SERVER_DETECTION_TIME));
             *self = Status { link: SubscriptionState::Connecting, confirmed: self.confirmed.max(undetected) };

@@ -42,7 +42,7 @@ impl Authorize for Caller {
 
 /// Reads a subject directly from the state. Returns the index, the instances, and whether ACLs filtered out any
 /// instance.
-fn read(state: &State, subject: &Subject, token: &Token) -> (Index, Vec<InstanceRecords>, bool) {
+fn read_directly_from_state(state: &State, subject: &Subject, token: &Token) -> (Index, Vec<InstanceRecords>, bool) {
     let caller = Caller(token.clone(), AtomicBool::new(false));
     let listing = Listing {
         datacenter: "dc1".to_owned(),
@@ -72,7 +72,7 @@ impl Subscriber {
 
     fn fetch(&self, publisher: &mut Publisher, state: &State, token: &Token) -> Update {
         let poll = Poll { subject: self.subject.clone(), cursor: self.view.as_ref().map(|view| view.cursor.clone()) };
-        publisher.plan(Instant::START, Arc::new(state.clone()), poll, token.clone()).update(false)
+        publisher.plan_update(Instant::START, Arc::new(state.clone()), poll, token.clone()).compute_update(false)
     }
 
     /// Polls once, and compares the resulting view with a direct read.
@@ -94,8 +94,8 @@ impl Subscriber {
             }
             view => view.unwrap(),
         };
-        let (index, instances, _) = read(&view.state, &self.subject, &None);
-        assert_eq!((index, instances, view.cursor.is_filtered), read(state, &self.subject, token));
+        let (index, instances, _) = read_directly_from_state(&view.state, &self.subject, &None);
+        assert_eq!((index, instances, view.cursor.is_filtered), read_directly_from_state(state, &self.subject, token));
         assert_eq!(view.state.nodes.is_empty(), view.bytes() == 0);
         self.view = Some(view);
         update
@@ -159,7 +159,11 @@ proptest! {
 }
 
 fn register_web_with_status(trial: &mut StateHarness, name: &str, status: Status) {
-    trial.add(registration(node(name), Some(service("web", "web")), vec![check("alive", "web", status)]));
+    trial.register_successfully(registration(
+        node(name),
+        Some(service("web", "web")),
+        vec![check("alive", "web", status)],
+    ));
 }
 
 fn state_with_instances(count: usize) -> StateHarness {
@@ -247,15 +251,15 @@ fn only_cached_queries_accept_a_view_without_a_working_subscription() {
     assert_eq!(status.decide(None, cached), Decision::Wait);
     assert_eq!(status.decide(None, Query { is_impatient: true, ..cached }), Decision::Forward);
 
-    status.confirm(at(1));
+    status.record_update(at(1));
     let decisions = [4, 5, 6].map(|index| status.decide(Some(index), blocking));
     assert_eq!(decisions, [Decision::Forward, Decision::Wait, Decision::Serve]);
     assert_eq!(status.decide(Some(5), Query { is_due: true, ..blocking }), Decision::Serve);
     assert_eq!(status.age(at(100)), Duration::ZERO);
 
-    status.fail(at(100));
+    status.record_failed_poll(at(100));
     assert_eq!(status.decide(Some(6), blocking), Decision::Wait);
-    status.fail(at(101));
+    status.record_failed_poll(at(101));
     assert_eq!([blocking, cached].map(|query| status.decide(Some(6), query)), [Decision::Forward, Decision::Serve]);
     assert_eq!((status.link, status.age(at(110))), (SubscriptionState::Down, Duration::from_secs(25)));
 }

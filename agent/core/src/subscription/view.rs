@@ -13,7 +13,7 @@ use super::publisher::Version;
 use super::{Base, Cursor, InstanceKey, InstanceRecords, Subject, Update, digest, key_of};
 use crate::mesh::gateway::TERMINATING_SERVICE_KIND;
 use crate::state::State;
-use crate::state::tables::{Check, Index, fold};
+use crate::state::tables::{Check, Index, fold_case};
 
 /// The estimated memory overhead of one record, in bytes. It includes the record's entries in the state's indexes, but
 /// not its strings.
@@ -146,7 +146,7 @@ impl View {
 
     fn remove(&mut self, subject: &Subject, key: &InstanceKey) {
         let (node, id) = key;
-        Arc::make_mut(&mut self.state).speakers.remove(&(fold(subject.name()), node.clone(), id.clone()));
+        Arc::make_mut(&mut self.state).speakers.remove(&(fold_case(subject.name()), node.clone(), id.clone()));
         self.remove_entry_from_totals(key);
         self.drop_checks(node, |check| check.service_id == *id);
         Arc::make_mut(&mut self.state).drop_service(node, id);
@@ -165,7 +165,7 @@ impl View {
         self.bytes += entry.bytes;
         self.host_names += usize::from(entry.has_host_name);
         let current: BTreeSet<&str> = checks.iter().map(|check| check.id.as_str()).collect();
-        self.drop_checks(&key.0, |old| applies_to(old, &key.1) && !current.contains(old.id.as_str()));
+        self.drop_checks(&key.0, |old| check_applies_to_service(old, &key.1) && !current.contains(old.id.as_str()));
         // An equal record is not stored again, so that its encoded form stays reusable.
         if self.state.nodes.get(&key.0) != Some(&node) {
             Arc::make_mut(&mut self.state).store_node(node);
@@ -175,7 +175,7 @@ impl View {
             // A view has no config entries from which to derive a gateway's services. The server has already linked
             // this gateway to the service, so record that link in the `speakers` index.
             if state.store_service(service).kind == TERMINATING_SERVICE_KIND && matches!(subject, Subject::Connect(_)) {
-                state.speakers.insert((fold(subject.name()), key.0.clone(), key.1.clone()), ());
+                state.speakers.insert((fold_case(subject.name()), key.0.clone(), key.1.clone()), ());
             }
         }
         for check in checks {
@@ -187,12 +187,14 @@ impl View {
     }
 }
 
-fn applies_to(check: &Check, service_id: &str) -> bool {
+fn check_applies_to_service(check: &Check, service_id: &str) -> bool {
     check.service_id.is_empty() || check.service_id == service_id
 }
 
 fn is_valid(subject: &Subject, InstanceRecords { node, service, checks }: &InstanceRecords) -> bool {
-    let is_own = |check: &Arc<Check>| check.node.eq_ignore_ascii_case(&node.name) && applies_to(check, &service.id);
+    let is_own = |check: &Arc<Check>| {
+        check.node.eq_ignore_ascii_case(&node.name) && check_applies_to_service(check, &service.id)
+    };
     subject.includes(service)
         && !service.id.is_empty()
         && service.node.eq_ignore_ascii_case(&node.name)

@@ -222,13 +222,13 @@ impl RemoteCache {
         Some((entry.value.bytes, age_ms))
     }
 
-    /// When to call [`RemoteCache::save`], other than at shutdown.
+    /// When to call [`RemoteCache::take_image_to_save`], other than at shutdown.
     pub fn deadline(&self) -> Option<Instant> {
         self.schedule.deadline()
     }
 
     /// Returns the image to write to disk; `None` if the image on disk is current.
-    pub fn save(&mut self, now: ClockReadings) -> Option<PersistedRemoteCache> {
+    pub fn take_image_to_save(&mut self, now: ClockReadings) -> Option<PersistedRemoteCache> {
         let stored = |(key, entry, since): (&[u8], &Entry, Instant)| {
             let saved_age_ms = entry.age_ms(since, now);
             let by_wall = now.wall_ms.checked_sub(saved_age_ms).filter(|ms| *ms >= EARLIEST_PLAUSIBLE_TIME_MS);
@@ -242,7 +242,7 @@ impl RemoteCache {
     }
 
     /// Schedules another attempt after a failed write.
-    pub fn save_failed(&mut self, now: Instant) {
+    pub fn reschedule_failed_save(&mut self, now: Instant) {
         self.schedule.request(now, Urgency::Soon);
     }
 }

@@ -29,7 +29,7 @@ pub struct Target {
 
 /// The reason why a target is dialed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Origin {
+pub enum DialReason {
     /// `retry_join_wan`: retried for as long as the agent runs.
     Configured,
     /// `join -wan`: retried only if the first attempt succeeds.
@@ -65,7 +65,7 @@ enum Phase {
 #[derive(Clone, Debug)]
 struct Entry {
     target: Target,
-    origin: Origin,
+    origin: DialReason,
     phase: Phase,
     /// The server that last accepted a connection at this address.
     server: Option<Arc<str>>,
@@ -95,7 +95,7 @@ impl DialSchedule {
     ///
     /// # Errors
     /// The invitation is malformed.
-    pub fn add(&mut self, text: &str, origin: Origin) -> Result<Vec<String>, InvitationError> {
+    pub fn add(&mut self, text: &str, origin: DialReason) -> Result<Vec<String>, InvitationError> {
         let is_invitation = invitation::looks_like_invitation(text);
         let invitation = is_invitation.then(|| Invitation::parse(text)).transpose()?;
         let addresses = invitation.as_ref().map_or_else(|| vec![text.to_owned()], Invitation::wan_addresses);
@@ -105,20 +105,20 @@ impl DialSchedule {
         Ok(addresses)
     }
 
-    fn insert(&mut self, target: Target, origin: Origin) {
+    fn insert(&mut self, target: Target, origin: DialReason) {
         let phase = Phase::Waiting(Instant::START);
         // An operator waits for the result of `join -wan`, so such an attempt is never suspended.
-        let inviter = target.invitation.as_ref().filter(|_| origin != Origin::Operator);
+        let inviter = target.invitation.as_ref().filter(|_| origin != DialReason::Operator);
         let datacenter = inviter.map(|invitation| invitation.datacenter.clone());
         match self.entries.iter_mut().find(|entry| entry.target.address == target.address) {
-            Some(_) if origin == Origin::Members => {}
+            Some(_) if origin == DialReason::Members => {}
             Some(entry) => {
                 entry.target.invitation = target.invitation.or(entry.target.invitation.take());
                 (entry.datacenter, entry.backoff) = (datacenter, RedialBackoff::default());
                 if matches!(entry.phase, Phase::Waiting(_) | Phase::Suspended) {
                     entry.phase = phase;
                 }
-                if entry.origin == Origin::Members {
+                if entry.origin == DialReason::Members {
                     entry.origin = origin;
                 }
             }
@@ -140,11 +140,11 @@ impl DialSchedule {
     pub fn set_members(&mut self, local: &BTreeSet<String>, remote: &BTreeMap<String, Server>) {
         self.entries.retain(|entry| {
             let address = &entry.target.address;
-            entry.origin != Origin::Members || local.contains(address) || remote.contains_key(address)
+            entry.origin != DialReason::Members || local.contains(address) || remote.contains_key(address)
         });
         let local = local.iter().map(|address| Target { address: address.clone(), invitation: None });
         for target in local.chain(self.standby_targets(remote)) {
-            self.insert(target, Origin::Members);
+            self.insert(target, DialReason::Members);
         }
     }
 
@@ -228,7 +228,7 @@ impl DialSchedule {
     pub fn record_outcome(&mut self, now: Instant, address: &str, outcome: Outcome) -> bool {
         let Some(position) = self.entries.iter().position(|entry| entry.target.address == address) else { return true };
         let entry = &mut self.entries[position];
-        let is_single_attempt = entry.origin == Origin::Operator && entry.server.is_none();
+        let is_single_attempt = entry.origin == DialReason::Operator && entry.server.is_none();
         let (delay, error) = match outcome {
             Outcome::Connected(server) => {
                 (entry.phase, entry.server, entry.last_error) = (Phase::Connected, Some(server), None);

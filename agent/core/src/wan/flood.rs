@@ -47,7 +47,7 @@ impl<V: Ord> Updates<V> {
 
     /// Compares the current items with the last batch. Returns the items that are new, or that were first sent within
     /// `REPLAY_WINDOW`. Each item comes with its source and a flag that marks it as new.
-    fn advance<'a, T>(
+    fn record_batch_and_list_recent<'a, T>(
         &mut self,
         now: Instant,
         items: &'a [T],
@@ -96,9 +96,11 @@ impl Flood {
         view: &Exchange,
         neighbors: Vec<Server>,
     ) -> Vec<(Server, Exchange)> {
-        let members =
-            self.members.advance(now, &view.members, |member| (member.id().name.clone(), Revision::of(member)));
-        let notices = self.notices.advance(now, &view.notices, |notice| (notice.of.clone(), notice.version));
+        let members = self.members.record_batch_and_list_recent(now, &view.members, |member| {
+            (member.id().name.clone(), Revision::of(member))
+        });
+        let notices =
+            self.notices.record_batch_and_list_recent(now, &view.notices, |notice| (notice.of.clone(), notice.version));
         let current = neighbors.iter().map(|server| (Arc::clone(&server.name), server.life)).collect();
         let previous = std::mem::replace(&mut self.neighbors, current);
         let updates_for = |server: Server| {

@@ -26,7 +26,7 @@ mod redial;
 mod simulated_tests;
 pub mod target;
 
-pub use dialing::{DialSchedule, Origin, Outcome, Target};
+pub use dialing::{DialReason, DialSchedule, Outcome, Target};
 pub use directory::{ConnectionListNotice, Directory, WanRoute};
 pub use member::Server;
 pub use message::Exchange;

@@ -43,7 +43,7 @@ impl RedialBackoff {
 }
 
 fn next_delay(count: &mut u32, maximum: Duration) -> Duration {
-    let delay = Backoff::new(DELAY_MIN, maximum).doubled(*count);
+    let delay = Backoff::new(DELAY_MIN, maximum).delay_after_doublings(*count);
     *count = count.saturating_add(1);
     delay
 }

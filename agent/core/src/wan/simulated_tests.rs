@@ -135,14 +135,14 @@ impl World {
     fn start(&mut self, name: &Name) {
         let pool = Pool::new(server(name, self.now), self.random.next_u64());
         self.pools.insert(Arc::clone(name), pool);
-        self.links_changed(name);
+        self.schedule_link_observations(name);
     }
 
     fn stop(&mut self, name: &Name) {
         self.pools.remove(name);
         self.noticed.remove(name);
         self.noticed.values_mut().for_each(|links| _ = links.remove(name));
-        self.links_changed(name);
+        self.schedule_link_observations(name);
     }
 
     fn has_link(&self, one: &Name, other: &Name) -> bool {
@@ -166,7 +166,7 @@ impl World {
     }
 
     /// Makes the server and its neighbors observe their current connections within 2 seconds.
-    fn links_changed(&mut self, name: &Name) {
+    fn schedule_link_observations(&mut self, name: &Name) {
         self.quiet_since = self.now;
         let ends = self.cables.iter().filter(|(one, other)| one == name || other == name);
         let ends: BTreeSet<Name> = ends.flat_map(|(one, other)| [one.clone(), other.clone()]).collect();
@@ -381,10 +381,10 @@ fn run_with_faults(seed: u64) -> Vec<String> {
         match world.random.next_below(3) {
             0 => {
                 world.cut.insert(cable.clone());
-                world.links_changed(&cable.0);
+                world.schedule_link_observations(&cable.0);
                 world.run(pause);
                 world.cut.remove(&cable);
-                world.links_changed(&cable.0);
+                world.schedule_link_observations(&cable.0);
             }
             1 => {
                 world.stop(&victim);
@@ -426,7 +426,7 @@ fn a_server_that_leaves_does_not_refute_its_departure() {
     let (gone, other) = (server_name(1, 0), server_name(0, 0));
     world.step(&gone, Input::Leave);
     world.run(Duration::from_secs(5));
-    world.links_changed(&gone);
+    world.schedule_link_observations(&gone);
     world.run(Duration::from_secs(60));
     let status = world.pools[&other].members().find(|(server, _)| server.name == gone).map(|(_, status)| status);
     assert_eq!(status, Some(Status::Left));

@@ -10,7 +10,7 @@ use std::time::Duration;
 use agent_compat::goflag::ParsedFlags;
 use tokio::time::interval;
 
-use super::host_addresses::HostAddresses;
+use super::host_addresses::HostAddressWatcher;
 use crate::config;
 use crate::config::checked::NetworkConfig;
 
@@ -40,7 +40,7 @@ async fn wait_for_first_address(given: &ParsedFlags) -> IpAddr {
 /// Waits until the host loses `current`, and returns the replacement. Never resolves if the advertise address is set
 /// explicitly.
 async fn wait_for_replacement_address(given: &ParsedFlags, current: IpAddr) -> IpAddr {
-    let mut addresses = HostAddresses::listen();
+    let mut addresses = HostAddressWatcher::listen();
     loop {
         // Keep the advertised address while the host has it, even if the host gains another address.
         let is_gone = tokio::task::spawn_blocking(move || is_address_unassigned(current)).await.unwrap_or(false);

@@ -79,7 +79,7 @@ impl Settings {
         let is_listed = |address: SocketAddr| {
             invitation.servers.iter().any(|server| SocketAddr::new(server.address, server.server_port) == address)
         };
-        let Some(current) = state.authority() else { return Ok(!others.iter().any(|other| is_listed(other.address))) };
+        let Some(current) = state.agent_ca() else { return Ok(!others.iter().any(|other| is_listed(other.address))) };
         let mut cas = state.former_cas().into_iter().chain([current]);
         Ok(!cas
             .any(|ca| joining::certificate_digest(&ca.certificate).is_ok_and(|digest| digest == invitation.authority)))
@@ -158,8 +158,8 @@ impl Agent {
     ) -> Result<(), String> {
         let tls = &self.api.agent_tls;
         if let Some(server) = self.server()
-            && agents.relies_on_built_in_ca()
-            && !tls.settings().relies_on_built_in_ca()
+            && agents.verifies_without_tls_files()
+            && !tls.settings().verifies_without_tls_files()
         {
             server_certificate::ensure_ca_and_issue_certificate(&server.certificate_issuer())
                 .await

@@ -14,7 +14,7 @@ use crate::config::Config;
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(500);
 
 /// A watch on the configuration files and on the certificate files that the configuration names.
-pub struct ChangedFiles {
+pub struct ConfigFileWatcher {
     changed: mpsc::Receiver<()>,
     /// Whether a change is waiting to be reported.
     is_due: bool,
@@ -22,10 +22,10 @@ pub struct ChangedFiles {
     _watches: JoinSet<()>,
 }
 
-impl ChangedFiles {
+impl ConfigFileWatcher {
     /// Watches the files of an agent started with the flags `given`. Watches nothing unless `auto_reload_config` is
     /// set.
-    pub fn of(given: &ParsedFlags, config: &Config) -> ChangedFiles {
+    pub fn of(given: &ParsedFlags, config: &Config) -> ConfigFileWatcher {
         let (sender, changed) = mpsc::channel(1);
         let mut watches = JoinSet::new();
         for path in if config.auto_reload { watched_paths(given, config) } else { Vec::new() } {
@@ -43,7 +43,7 @@ impl ChangedFiles {
                 }
             }
         }
-        ChangedFiles { changed, is_due: false, _watches: watches }
+        ConfigFileWatcher { changed, is_due: false, _watches: watches }
     }
 
     /// Resolves after a change, once the debounce delay has passed. Cancel safe.

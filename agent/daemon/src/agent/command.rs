@@ -15,7 +15,7 @@ use agent_local::checks::SystemProber;
 use agent_local::persist::RecordStore;
 use agent_local::plugin::Plugins;
 use agent_raft::disk::open::OnDamage;
-use agent_runtime::control::Control;
+use agent_runtime::control::ControlRequest;
 use agent_runtime::durable_file::is_disk_shortage;
 use agent_runtime::env::{Env, ListenAddress, SystemClock};
 use agent_runtime::notify::{ServiceManager, State};
@@ -25,9 +25,9 @@ use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Interval;
 
-use super::changed_files::ChangedFiles;
+use super::changed_files::ConfigFileWatcher;
 use super::settings::{self, Settings};
-use super::{Agent, Parts, address, banner};
+use super::{Agent, AgentDependencies, address, banner};
 use crate::agent::disks::SystemDisks;
 use crate::config::{self, Config, LoadedConfig, Reloadable};
 
@@ -113,7 +113,7 @@ enum Event {
     Hangup,
     Interrupt,
     Terminate,
-    Control(Control),
+    Control(ControlRequest),
     /// A configuration file changed and must be reloaded.
     FilesChanged,
     /// A watchdog notification to the service manager is due.
@@ -177,8 +177,13 @@ async fn run_agent(
     let prober = SystemProber::default().with_plugins(Arc::clone(&plugins));
     let prober = prober.with_engine(settings.config.containers.socket.clone());
     let notification_sender = Some(Arc::clone(&plugins) as _);
-    let parts =
-        Parts { disks, prober: Arc::new(prober), plugins: Some(plugins), notification_sender, log: Some(log.clone()) };
+    let parts = AgentDependencies {
+        disks,
+        prober: Arc::new(prober),
+        plugins: Some(plugins),
+        notification_sender,
+        log: Some(log.clone()),
+    };
     let mut agent = Agent::start(settings, env, parts).await.map_err(|error| error.to_string())?;
     agent.replace_discoverers(config.discover.clone()).await;
     let pid_file = PidFile::write(config.pid_file.as_deref())?;
@@ -203,7 +208,7 @@ async fn run_agent(
     let mut joining = std::pin::pin!(retry_join_until_failure(agent.gossip().clone(), retry_join, network.is_fallback));
     let mut other_address = std::pin::pin!(address::wait_for_new_address(&arguments, &network));
     let mut broken = agent.raft_failure();
-    let files = ChangedFiles::of(&given, &config);
+    let files = ConfigFileWatcher::of(&given, &config);
     let mut running = MainLoop { given, config, files, manager, beats, signals };
     let end = loop {
         let event = tokio::select! {
@@ -274,7 +279,7 @@ fn log_listeners(agent: &Agent) {
 struct MainLoop {
     given: ParsedFlags,
     config: Config,
-    files: ChangedFiles,
+    files: ConfigFileWatcher,
     manager: ServiceManager,
     beats: Option<Interval>,
     signals: Signals,
@@ -294,12 +299,12 @@ impl MainLoop {
                 }
                 None
             }
-            Event::Control(Control::Reload { reply }) => {
+            Event::Control(ControlRequest::Reload { reply }) => {
                 // The requester may have disconnected. The reload takes effect regardless.
                 let _ = reply.send(self.reload(agent).await);
                 None
             }
-            Event::Control(Control::Leave { reply }) => {
+            Event::Control(ControlRequest::Leave { reply }) => {
                 self.leave(agent).await;
                 // The requester may have disconnected. The agent leaves regardless.
                 let _ = reply.send(Ok(()));
@@ -355,7 +360,7 @@ impl MainLoop {
         agent.replace_watches(watches);
         agent.replace_templates(templates).await;
         self.config = diff.config;
-        self.files = ChangedFiles::of(&self.given, &self.config);
+        self.files = ConfigFileWatcher::of(&self.given, &self.config);
         tracing::info!("Configuration reload complete");
         Ok(())
     }

@@ -25,7 +25,7 @@ pub enum AgentError {
     #[error("could not set up TLS between agents: {0}")]
     Tls(String),
     /// DNS could not listen. The message names the address.
-    #[error("{0}{remedy}", remedy = if is_in_use(.0) { ADDRESS_IN_USE_HINT } else { "" })]
+    #[error("{0}{remedy}", remedy = if is_address_in_use(.0) { ADDRESS_IN_USE_HINT } else { "" })]
     Dns(io::Error),
     /// The Raft log could not be opened. The message names the file.
     #[error(transparent)]
@@ -43,10 +43,10 @@ pub enum AgentError {
 
 const ADDRESS_IN_USE_HINT: &str = ": address already in use: stop the process that uses it or choose another port";
 
-fn is_in_use(error: &io::Error) -> bool {
+fn is_address_in_use(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::AddrInUse
 }
 
 fn describe_listen_error(error: &io::Error) -> String {
-    if is_in_use(error) { format!("bind{ADDRESS_IN_USE_HINT}") } else { error.to_string() }
+    if is_address_in_use(error) { format!("bind{ADDRESS_IN_USE_HINT}") } else { error.to_string() }
 }

@@ -44,6 +44,6 @@ pub async fn supervise(api: &Arc<Api>, settings: GatewaySettings, tasks: &mut Jo
         }
         drop(before);
         while tasks.try_join_next().is_some() {}
-        view = api.local.changed(view.version).await;
+        view = api.local.wait_for_view_change(view.version).await;
     }
 }

@@ -19,15 +19,15 @@ const ADDRESS_MULTICAST_GROUPS: u32 = 0x10 | 0x100;
 const DEBOUNCE_DELAY: Duration = Duration::from_secs(1);
 
 /// A subscription to changes of this host's addresses.
-pub(super) struct HostAddresses(Option<UnixDatagram>);
+pub(super) struct HostAddressWatcher(Option<UnixDatagram>);
 
-impl HostAddresses {
+impl HostAddressWatcher {
     /// Starts listening. Without netlink, as in some sandboxes, no change is ever reported.
-    pub(super) fn listen() -> HostAddresses {
+    pub(super) fn listen() -> HostAddressWatcher {
         let socket = open().inspect_err(
             |error| tracing::debug!(%error, "could not watch this host's addresses; the agent will not detect IP address changes"),
         );
-        HostAddresses(socket.ok())
+        HostAddressWatcher(socket.ok())
     }
 
     /// Resolves after an address change, once the debounce delay has passed.

@@ -44,13 +44,13 @@ use agent_cluster::views::Views;
 use agent_core::local::Definitions;
 use agent_dns::{ClientCatalogResolver, DnsOptions, DnsServer, EncryptedDns};
 use agent_endpoints::own_api::OwnApi;
-use agent_endpoints::{AgentApi, Api, NextEvents, ServerApi, Sessions, Subscriptions};
+use agent_endpoints::{AgentApi, Api, PendingEvents, ServerApi, Sessions, Subscriptions};
 use agent_local::checks::Prober;
 use agent_local::discovery::{DiscoverDeclarations, Discovery};
 use agent_local::persist::RecordStore;
 use agent_local::plugin::Plugins;
 use agent_local::sync::{self, LocalHandle};
-use agent_runtime::control::{self, Control};
+use agent_runtime::control::{self, ControlRequest};
 use agent_runtime::env::{BoxFuture, Env, ListenAddress, Listener};
 use agent_runtime::telemetry::{LogStream, Metrics};
 use agent_tls::{AgentTls, PortTls};
@@ -71,7 +71,7 @@ use server::ServerParts;
 use templates::Templates;
 
 /// The external dependencies that are not in [`Env`], because only the top-level agent uses them.
-pub struct Parts {
+pub struct AgentDependencies {
     /// Stores the Raft log.
     pub disks: Arc<dyn Disks>,
     /// Runs health checks.
@@ -87,7 +87,7 @@ pub struct Parts {
 /// A running agent. Dropping it aborts every task immediately, as a crash would.
 pub struct Agent {
     /// Reload and leave requests from the API.
-    pub control: mpsc::Receiver<Control>,
+    pub control: mpsc::Receiver<ControlRequest>,
     http: Vec<ListenAddress>,
     https: Vec<ListenAddress>,
     dns: DnsServer,
@@ -165,7 +165,7 @@ fn listener_addresses(listeners: &[Box<dyn Listener>]) -> Vec<ListenAddress> {
 }
 
 /// Creates the ACL state, including the agent tokens that were set through the API before the restart.
-async fn access_control(settings: &Settings, env: &Env) -> Arc<AccessControl> {
+async fn load_access_control(settings: &Settings, env: &Env) -> Arc<AccessControl> {
     let kept = match settings.access.tokens_directory() {
         Some(folder) => spawn_blocking(move || AgentTokens::load_from(&folder)).await.unwrap_or_default(),
         None => AgentTokens::default(),
@@ -190,7 +190,7 @@ impl Agent {
     ///
     /// # Errors
     /// [`AgentError`].
-    pub async fn start(mut settings: Settings, env: Env, parts: Parts) -> Result<Agent, AgentError> {
+    pub async fn start(mut settings: Settings, env: Env, parts: AgentDependencies) -> Result<Agent, AgentError> {
         let listeners = listen(&settings, &env).await?;
         let https_tls = certificates::load_https_tls(&settings).await;
         let https_listeners = listen_with_tls(&settings, &env, &https_tls).await?;
@@ -199,7 +199,7 @@ impl Agent {
         let metrics =
             Arc::new(Metrics::new(Arc::clone(&env.clock), naming, agent_endpoints::routes::route_metric_names()));
         let agent_tls = certificates::load_agent_tls(&settings, &env).await?;
-        let access = access_control(&settings, &env).await;
+        let access = load_access_control(&settings, &env).await;
         assign_registration_token(&access, &mut settings.definitions);
         let restored = fleet::StoredHubDefinitions::load(&mut settings, parts.plugins.as_deref(), &access).await;
         let prepared = RoleResources::open(&settings, &env, &metrics, Arc::clone(&agent_tls), &access).await?;
@@ -219,7 +219,7 @@ impl Agent {
         let (door, control) = control::channel();
         let agent = AgentApi {
             sessions: Sessions::new(env.clone(), &settings.identity.node_id),
-            next_events: NextEvents::default(),
+            next_events: PendingEvents::default(),
             subscriptions: Subscriptions::new(&env, views),
             backup: arc_swap::ArcSwapOption::empty(),
             leaves: Default::default(),

@@ -149,12 +149,13 @@ impl ServerResources {
         };
         let consensus = Consensus::start(config).await.map_err(AgentError::Raft)?;
         self.started.get_or_init(|| consensus.clone());
-        let logged_ca =
-            match settings.config.agent_tls.relies_on_built_in_ca() && self.store.read(State::authority).is_none() {
-                true => server_certificate::read_ca_from_raft_log(disk, &identity.node_id).await,
-                false => None,
-            };
-        if let Some(known) = consensus.cluster() {
+        let logged_ca = match settings.config.agent_tls.verifies_without_tls_files()
+            && self.store.read(State::agent_ca).is_none()
+        {
+            true => server_certificate::read_ca_from_raft_log(disk, &identity.node_id).await,
+            false => None,
+        };
+        if let Some(known) = consensus.cluster_id() {
             // Cannot fail: the cell has not been set yet.
             let _ = self.cluster.set(known);
         }
@@ -163,7 +164,7 @@ impl ServerResources {
         let catalog =
             RaftCatalog { consensus: consensus.clone(), levels, store, metrics, access, node, pool: self.pool.clone() };
         let catalog = Arc::new(catalog);
-        let acl = AclStartup::prepare(&self.access, consensus.cluster().is_some()).await;
+        let acl = AclStartup::prepare(&self.access, consensus.cluster_id().is_some()).await;
         Ok(ServerParts { prepared: self, consensus, catalog, logged_ca, acl })
     }
 }
@@ -175,7 +176,7 @@ impl ServerParts {
 
     /// The ID of the cluster that this server belonged to before it stopped.
     pub(super) fn stored_cluster_id(&self) -> Option<u128> {
-        self.consensus.cluster()
+        self.consensus.cluster_id()
     }
 
     /// Starts the server's background tasks and its RPC service.

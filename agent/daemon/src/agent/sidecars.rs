@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::local::sidecar::{PROXY, SUFFIX};
+use agent_core::local::sidecar::{PROXY_SERVICE_KIND, SIDECAR_ID_SUFFIX};
 use agent_core::local::{LocalService, LocalView};
 use agent_endpoints::Api;
 use agent_endpoints::mesh::AgentSource;
@@ -22,7 +22,7 @@ pub(super) async fn supervise(api: &Arc<Api>, tasks: &mut JoinSet<()>) {
     let mut view = api.local.view();
     loop {
         let mut before = std::mem::take(&mut running);
-        for known in view.services.values().filter(|known| known.service.kind == PROXY) {
+        for known in view.services.values().filter(|known| known.service.kind == PROXY_SERVICE_KIND) {
             let spec = restricted_proxy_spec(&view, known);
             let key = (known.service.id.clone(), spec.service.clone(), known.token.clone());
             let tx = before.remove(&key).unwrap_or_else(|| {
@@ -37,7 +37,7 @@ pub(super) async fn supervise(api: &Arc<Api>, tasks: &mut JoinSet<()>) {
         }
         drop(before);
         while tasks.try_join_next().is_some() {}
-        view = api.local.changed(view.version).await;
+        view = api.local.wait_for_view_change(view.version).await;
     }
 }
 
@@ -46,7 +46,7 @@ fn restricted_proxy_spec(view: &LocalView, LocalService { service, origin, .. }:
     let mut spec = ProxySpec::new(&service.address, service.port, &service.proxy_json);
     if let Some(inbound) = &mut spec.inbound {
         (inbound.origin, inbound.policy) = (*origin, Arc::clone(&view.policy));
-        inbound.denial = view.authorize_target(&service.id).err();
+        inbound.denial = view.authorize_proxy_target(&service.id).err();
     }
     spec
 }
@@ -56,7 +56,7 @@ fn restricted_proxy_spec(view: &LocalView, LocalService { service, origin, .. }:
 /// # Errors
 /// Names the service and the error in its definition.
 pub(crate) fn reject_invalid_registered_sidecars(view: &LocalView, invalid: &[(String, String)]) -> Result<(), String> {
-    match invalid.iter().find(|(id, _)| view.services.contains_key(&format!("{id}{SUFFIX}"))) {
+    match invalid.iter().find(|(id, _)| view.services.contains_key(&format!("{id}{SIDECAR_ID_SUFFIX}"))) {
         Some((id, error)) => Err(format!("the sidecar_service of service {id:?} is invalid: {error}")),
         None => Ok(()),
     }

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use agent_api::Client;
-use agent_core::plugin::render::Read;
+use agent_core::plugin::render::DataDependency;
 use agent_core::store::Watch;
 use agent_core::watch::Topic;
 use agent_endpoints::own_api::OwnApi;
@@ -65,7 +65,7 @@ impl PluginRenderer for AgentRenderer {
         self.plugins.slots().get(plugin).map(|slot| slot.version_changes())
     }
 
-    fn render<'a>(&'a self, template: &'a PluginTemplate) -> BoxFuture<'a, (PluginResult, Vec<Read>)> {
+    fn render<'a>(&'a self, template: &'a PluginTemplate) -> BoxFuture<'a, (PluginResult, Vec<DataDependency>)> {
         Box::pin(async move {
             let catalog = Arc::new(AgentCatalog::new(self.api.client()));
             match self.plugins.active_version(&template.plugin) {

@@ -36,7 +36,7 @@ impl Templates {
         let sources = template_source_digests(&settings).await;
         let settings = Arc::new(settings);
         let (controls, ordered) = mpsc::channel(1);
-        let task = tokio::spawn(render(Arc::clone(&settings), api, states, ordered));
+        let task = tokio::spawn(run_template_runner_loop(Arc::clone(&settings), api, states, ordered));
         Templates { settings, sources, controls, task }
     }
 
@@ -78,7 +78,7 @@ async fn template_source_digests(settings: &Settings) -> Vec<Option<Digest>> {
     spawn_blocking(move || paths.into_iter().map(digested).collect()).await.unwrap_or_default()
 }
 
-async fn render(
+async fn run_template_runner_loop(
     settings: Arc<Settings>,
     api: OwnApi,
     states: Arc<TemplateStates>,
@@ -87,7 +87,7 @@ async fn render(
     // Wait until the API has started. Before that, the agent's own services may be missing from the catalog.
     tokio::select! {
         biased;
-        () = api.until_started() => {}
+        () = api.wait_for_first_check_results() => {}
         _ = controls.recv() => return,
     }
     loop {

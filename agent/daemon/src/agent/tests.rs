@@ -19,7 +19,7 @@ const NODE_ID: &str = "7a1a6d5e-0000-4000-8000-000000000001";
 
 async fn start_agent() -> Agent {
     let settings = Settings::single_server("one", NODE_ID, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), 1);
-    let parts = Parts {
+    let parts = AgentDependencies {
         disks: Arc::new(SystemDisks::default()),
         prober: Arc::new(SystemProber::default()),
         plugins: None,
@@ -71,7 +71,7 @@ async fn the_agent_starts_even_if_the_extra_loopback_address_is_in_use() {
         let mut settings = Settings::single_server("one", NODE_ID, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), 1);
         let network = &mut settings.config.network;
         (network.http_extra_loopback, network.dns_extra_loopback) = (besides, besides);
-        let parts = Parts {
+        let parts = AgentDependencies {
             disks: Arc::new(SystemDisks::default()),
             prober: Arc::new(SystemProber::default()),
             plugins: None,
@@ -89,7 +89,7 @@ async fn the_error_for_a_port_in_use_names_the_address() {
     let first = start_agent().await;
     let [ListenAddress::Tcp(address)] = *first.http_addresses() else { panic!("one TCP listener was asked for") };
     let settings = Settings::single_server("two", NODE_ID, address, 1);
-    let parts = Parts {
+    let parts = AgentDependencies {
         disks: Arc::new(SystemDisks::default()),
         prober: Arc::new(SystemProber::default()),
         plugins: None,

@@ -85,7 +85,7 @@ impl Directory {
             fs::rename(&newest.path, newest.path.with_added_extension("damaged"))?;
             return Ok(None);
         }
-        Ok(Some(Backup { is_pending: self.pending_marker().exists(), ..newest }))
+        Ok(Some(Backup { is_pending: self.pending_command_marker_path().exists(), ..newest }))
     }
 
     /// Renames the archives with a Raft index above `index`, which can exist after a log salvage. Such an archive may
@@ -114,7 +114,7 @@ impl Directory {
         archive::verify(draft.sync_and_rewind()?)
             .map_err(|why| io::Error::other(format!("the new backup file failed verification: {why}")))?;
         if is_pending {
-            File::create(self.pending_marker())?;
+            File::create(self.pending_command_marker_path())?;
         }
         draft.commit()?;
         tracing::info!(file = %path.display(), index = state.index, "saved a backup");
@@ -122,8 +122,8 @@ impl Directory {
     }
 
     /// Records that the backup command has succeeded.
-    pub(crate) fn clear_pending(&self) -> io::Result<()> {
-        match fs::remove_file(self.pending_marker()) {
+    pub(crate) fn remove_pending_command_marker(&self) -> io::Result<()> {
+        match fs::remove_file(self.pending_command_marker_path()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed,
         }
@@ -137,7 +137,7 @@ impl Directory {
         older.skip(others).try_for_each(|backup| fs::remove_file(backup.path))
     }
 
-    fn pending_marker(&self) -> PathBuf {
+    fn pending_command_marker_path(&self) -> PathBuf {
         self.path.join(format!(".{}command-pending", self.prefix))
     }
 

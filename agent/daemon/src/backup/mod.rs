@@ -65,7 +65,7 @@ pub async fn run(api: Arc<ServerApi>, settings: BackupSettings) {
             }
             Err(error) => {
                 tracing::error!(%error, directory = %settings.directory.display(), "scheduled backup failed");
-                wait = Backoff::new(FIRST_RETRY_DELAY, settings.interval).doubled(status.failures);
+                wait = Backoff::new(FIRST_RETRY_DELAY, settings.interval).delay_after_doublings(status.failures);
                 status.failures = status.failures.saturating_add(1);
             }
         }
@@ -75,7 +75,7 @@ pub async fn run(api: Arc<ServerApi>, settings: BackupSettings) {
 /// Waits until this server belongs to a cluster, and returns the cluster ID.
 async fn wait_for_cluster_id(api: &ServerApi) -> u128 {
     loop {
-        match api.consensus.cluster() {
+        match api.consensus.cluster_id() {
             Some(cluster) => return cluster,
             None => sleep(Duration::from_secs(1)).await,
         }
@@ -122,7 +122,7 @@ async fn back_up(
             let ran = run_shell_line(command, settings.interval.max(COMMAND_TIMEOUT_MIN), &variables).await;
             ran.map_err(|why| io::Error::other(format!("backup.command failed: {why}")))?;
         }
-        run_on_directory(directory, Directory::clear_pending).await?;
+        run_on_directory(directory, Directory::remove_pending_command_marker).await?;
         backup.is_pending = false;
     }
     Ok(backup.index)

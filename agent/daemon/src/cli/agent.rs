@@ -73,7 +73,7 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
         config::validate(&paths, format).map_err(|error| invalid(error.with_hints()))?;
     warnings.extend(missing_certificate_warnings(&config));
     warnings.extend(templates.iter().flat_map(agent_template::validate::collect_template_warnings));
-    warnings.extend(crate::plugin_updates::validate::warnings(&config));
+    warnings.extend(crate::plugin_updates::validate::unloadable_plugin_warnings(&config));
     warnings.extend(crate::plugin_updates::validate::undeclared_plugin_warnings(&config, &definitions));
     warnings.extend(
         agent_tls::validate(&config.agent_tls, config.has_tls_port().then_some(&config.https_tls))

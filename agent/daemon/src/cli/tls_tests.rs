@@ -39,7 +39,7 @@ impl Pki {
         self.folder.path().join(name)
     }
 
-    fn server(&self) -> ServerConfig {
+    fn tls_server_config(&self) -> ServerConfig {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(self.file("authorities/ca.pem")).unwrap()).unwrap();
@@ -106,7 +106,7 @@ fn a_command_sends_a_client_certificate_and_verifies_the_agent() {
         (vec![format_path_flag("ca-path", &pki.file("authorities")), name], true),
         (vec![], false),
     ] {
-        let (address, server) = serve_once(pki.server());
+        let (address, server) = serve_once(pki.tls_server_config());
         let done = run_catalog_datacenters(address, &[&identity[..], &trust].concat(), verify);
         assert_eq!(done, (0, "dc1\n".to_owned(), String::new()), "{trust:?}");
         assert_eq!(server.join().unwrap().unwrap(), "GET /v1/catalog/datacenters HTTP/1.1");
@@ -123,7 +123,7 @@ fn a_command_rejects_an_untrusted_agent_certificate() {
         (vec![], "x509: certificate signed by unknown authority"),
         (vec![authority], "x509: certificate is not valid for 127.0.0.1"),
     ] {
-        let (address, server) = serve_once(pki.server());
+        let (address, server) = serve_once(pki.tls_server_config());
         let (code, out, err) = run_catalog_datacenters(address, &[&identity[..], &trust].concat(), true);
         assert_eq!((code, out.as_str(), err.contains(reason)), (1, "", true), "{err}");
         assert_eq!(server.join().unwrap(), None);
@@ -133,7 +133,7 @@ fn a_command_rejects_an_untrusted_agent_certificate() {
 #[test]
 fn an_agent_rejects_a_command_without_a_client_certificate() {
     let pki = Pki::new();
-    let (address, server) = serve_once(pki.server());
+    let (address, server) = serve_once(pki.tls_server_config());
     let (code, _, err) = run_catalog_datacenters(address, &[], false);
     assert_eq!(code, 1, "{err}");
     assert_eq!(server.join().unwrap(), None);

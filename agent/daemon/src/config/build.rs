@@ -481,12 +481,12 @@ fn read_node_identity(document: &Document, warnings: &mut Vec<String>) -> Result
     }
     let node_meta = definition::decode_meta(document.map("node_meta"))
         .map_err(|error| ConfigError::new(format!("node_meta invalid: {error}")))?;
-    warnings.extend(name_warning(&node_name));
+    warnings.extend(node_name_warning(&node_name));
     let tagged_addresses = document.map("tagged_addresses");
     Ok(NodeIdentity { node_name, node_id: node_id(document)?, datacenter, node_meta, tagged_addresses })
 }
 
-fn name_warning(name: &str) -> Option<String> {
+fn node_name_warning(name: &str) -> Option<String> {
     if !name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-') {
         let valid = "Valid characters include all alpha-numerics and dashes.";
         Some(format!("Node name {name:?} will not be discoverable via DNS due to invalid characters. {valid}"))

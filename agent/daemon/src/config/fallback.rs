@@ -20,7 +20,7 @@ pub(super) struct Fallbacks<'a> {
 }
 
 impl<'a> Fallbacks<'a> {
-    pub(super) fn on(host: &'a [Interface]) -> Fallbacks<'a> {
+    pub(super) fn for_host(host: &'a [Interface]) -> Fallbacks<'a> {
         // An empty interface list means that the host's network state is unknown, not that the host is offline.
         let is_offline = !host.is_empty() && host_address::is_offline(&interfaces::advertise_candidates(host));
         Fallbacks { host, is_offline, missing: Vec::new() }
@@ -29,8 +29,9 @@ impl<'a> Fallbacks<'a> {
     /// Whether `text` is an expression that matches no address on an offline host. The setting is then treated as
     /// unset.
     pub(super) fn is_unresolved_expression(&mut self, key: &str, text: &str) -> bool {
-        let is_missing =
-            self.is_offline && text.contains("{{") && self.read(key, text).is_some_and(|found| found.is_empty());
+        let is_missing = self.is_offline
+            && text.contains("{{")
+            && self.parse_addresses(key, text).is_some_and(|found| found.is_empty());
         if is_missing {
             self.record_missing(key, text);
         }
@@ -42,8 +43,8 @@ impl<'a> Fallbacks<'a> {
         if self.is_unresolved_expression(key, text) {
             return Some(LOOPBACK);
         }
-        let is_missing =
-            self.is_offline && matches!(self.read(key, text)?.as_slice(), [one] if !self.host_has_address(one));
+        let is_missing = self.is_offline
+            && matches!(self.parse_addresses(key, text)?.as_slice(), [one] if !self.host_has_address(one));
         is_missing.then(|| {
             self.record_missing(key, text);
             LOOPBACK
@@ -85,7 +86,7 @@ impl<'a> Fallbacks<'a> {
         }
     }
 
-    fn read(&self, key: &str, text: &str) -> Option<Vec<Address>> {
+    fn parse_addresses(&self, key: &str, text: &str) -> Option<Vec<Address>> {
         address::parse_address_list(key, text, self.host).ok()
     }
 

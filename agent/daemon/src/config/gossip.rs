@@ -39,7 +39,7 @@ pub(super) fn read_gossip_settings(reader: &mut Reader<'_>, host: &[Interface]) 
     let bool = |path: &str, default: bool| document.bool(path).unwrap_or(default);
     let invitation = find_join_invitation(document)?;
     let addresses = |key: &str| {
-        let written = join_list(document, key, host).into_iter();
+        let written = expanded_join_addresses(document, key, host).into_iter();
         written.filter(|address| !invitation::looks_like_invitation(address)).collect::<Vec<String>>()
     };
     let invited_by = invitation.iter().flat_map(|invitation| &invitation.servers);
@@ -67,7 +67,7 @@ pub(super) fn read_gossip_settings(reader: &mut Reader<'_>, host: &[Interface]) 
 
 /// Returns the entries of a join list, with go-sockaddr expressions expanded. An expression that matches no address is
 /// left unexpanded, so that each join attempt reports it.
-pub(super) fn join_list(document: &Document, key: &str, host: &[Interface]) -> Vec<String> {
+pub(super) fn expanded_join_addresses(document: &Document, key: &str, host: &[Interface]) -> Vec<String> {
     let expand = |entry: String| {
         let is_expression = entry.contains("{{") && provider_name(&entry).is_none();
         let expanded = if is_expression { sockaddr::expand(&entry, host).unwrap_or_default() } else { String::new() };
@@ -110,7 +110,7 @@ fn is_join_entry(entry: &str) -> bool {
 /// Reads the single local address in the setting `key`. Falls back to loopback while the host has no network.
 pub(super) fn read_single_local_address(reader: &mut Reader<'_>, host: &[Interface], key: &str) -> Option<IpAddr> {
     let text = reader.document.text(key).filter(|text| !text.is_empty())?;
-    Fallbacks::on(host).loopback_fallback(key, text).or_else(|| {
+    Fallbacks::for_host(host).loopback_fallback(key, text).or_else(|| {
         let found = address::parse_single_ip(key, text, host);
         found.map_err(|error| reader.mistakes.push(error.to_string().trim_end().to_owned())).ok()
     })

@@ -239,7 +239,7 @@ fn build_loaded_config(
     mut warnings: Vec<String>,
 ) -> Result<LoadedConfig, ConfigError> {
     let config = build::build_config(document, dev, host, &mut warnings)?;
-    unsupported::check(document, &config)?;
+    unsupported::reject_unenforced_restrictions(document, &config)?;
     let services =
         decode_definitions_under(document, "services", definition::decode_services)?.into_iter().flatten().collect();
     let checks = decode_definitions_under(document, "checks", definition::decode_check)?;

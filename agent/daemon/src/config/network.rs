@@ -24,7 +24,7 @@ pub(super) fn read_network_settings(
 ) -> Result<NetworkConfig, ConfigError> {
     let document = reader.document;
     let ports = read_ports(reader);
-    let mut fallbacks = Fallbacks::on(host);
+    let mut fallbacks = Fallbacks::for_host(host);
     let bind = read_bind_address(reader, &mut fallbacks)?;
     // The gossip settings read `serf_lan` and apply the fallback themselves. This call only records the address as
     // missing if the host does not have it.

@@ -120,7 +120,7 @@ mod tests {
         )
         .unwrap();
         let (a, b) = (&loaded.config.notifiers["a"], &loaded.config.notifiers["b"]);
-        assert_eq!((a.policy, a.config.expose().as_str()), (Policy::default(), "{}"));
+        assert_eq!((a.policy, a.config.to_unredacted_json().as_str()), (Policy::default(), "{}"));
         assert_eq!(
             b.policy,
             Policy {
@@ -132,7 +132,7 @@ mod tests {
         );
         assert_eq!(a.sources, Sources::default());
         assert_eq!(b.sources, Sources { checks: false, offline_sites: true, unhealthy_sites: false, rollouts: true });
-        let config: Value = serde_json::from_str(&b.config.expose()).unwrap();
+        let config: Value = serde_json::from_str(&b.config.to_unredacted_json()).unwrap();
         assert_eq!(config, serde_json::json!({"url": "https://example.com/secret", "labels": {"team": "ops"}}));
         assert!(!format!("{loaded:?}").contains("example.com"));
     }

@@ -265,8 +265,8 @@ fn type_check(path: &str, kind: Kind, value: Value, mistakes: &mut DecodeErrors)
             Value::String(_) => Some(value.clone()),
             number => truncate_to_int(number).map(Value::from),
         }),
-        Kind::List => list(path, value, mistakes),
-        Kind::Map => map(path, value, mistakes),
+        Kind::List => type_check_string_list(path, value, mistakes),
+        Kind::Map => type_check_string_map(path, value, mistakes),
         Kind::Any => match value {
             // Wrap `fleet` objects in a list, because merging two of them would combine their commands and grants.
             Value::Object(_) if path.starts_with("fleet.") => Some(Value::Array(vec![value])),
@@ -302,7 +302,7 @@ fn truncate_to_int(value: &Value) -> Option<i64> {
     number.as_i64().or_else(|| number.as_f64().map(|fraction| fraction as i64))
 }
 
-fn list(path: &str, value: Value, mistakes: &mut DecodeErrors) -> Option<Value> {
+fn type_check_string_list(path: &str, value: Value, mistakes: &mut DecodeErrors) -> Option<Value> {
     let Value::Array(mut items) = value else {
         let kind = if value.is_object() { "map" } else { go_type(&value) };
         mistakes.kinds.push(format!("'{path}': source data must be an array or slice, got {kind}"));
@@ -317,7 +317,7 @@ fn list(path: &str, value: Value, mistakes: &mut DecodeErrors) -> Option<Value> 
     Some(Value::Array(items))
 }
 
-fn map(path: &str, value: Value, mistakes: &mut DecodeErrors) -> Option<Value> {
+fn type_check_string_map(path: &str, value: Value, mistakes: &mut DecodeErrors) -> Option<Value> {
     let members = unwrap_object(path, value, mistakes)?;
     for (name, value) in members.iter().filter(|(_, value)| !value.is_string()) {
         mistakes.record_type_error(&format!("{path}[{name}]"), "string", value);

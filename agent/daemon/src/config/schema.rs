@@ -247,21 +247,21 @@ static ROWS: &[Row] = &[
     Row("", Bool, NotApplicable, &["acl_enforce_version_8"]),
     // TLS.
     Row("", Text, Used, &["certificate_lifetime"]),
-    Row("", Text, Used, TLS_FILES),
+    Row("", Text, Used, TLS_FILE_AND_VERSION_KEYS),
     Row("", Text, Used, &["server_name", "tls_cipher_suites"]),
     Row("", Bool, Used, &["verify_incoming", "verify_incoming_https", "verify_incoming_rpc"]),
     Row("", Bool, Used, &["verify_outgoing", "verify_server_hostname"]),
     Row("", Bool, NotApplicable, &["tls_prefer_server_cipher_suites"]),
     Row("tls", Bool, Used, &["enable_agent_tls_for_checks"]),
-    Row("tls.defaults", Text, Used, TLS_FILES),
+    Row("tls.defaults", Text, Used, TLS_FILE_AND_VERSION_KEYS),
     Row("tls.defaults", Text, Used, &["tls_cipher_suites"]),
     Row("tls.defaults", Bool, Used, TLS_VERIFY_KEYS),
     Row("tls.defaults", Bool, NotApplicable, &["use_auto_cert"]),
-    Row("tls.internal_rpc", Text, Used, TLS_FILES),
+    Row("tls.internal_rpc", Text, Used, TLS_FILE_AND_VERSION_KEYS),
     Row("tls.internal_rpc", Text, Used, &["tls_cipher_suites"]),
     Row("tls.internal_rpc", Bool, Used, TLS_VERIFY_KEYS),
     Row("tls.internal_rpc", Bool, NotApplicable, &["use_auto_cert"]),
-    Row("tls.https", Text, Used, TLS_FILES),
+    Row("tls.https", Text, Used, TLS_FILE_AND_VERSION_KEYS),
     Row("tls.https", Text, Used, &["tls_cipher_suites"]),
     Row("tls.https", Bool, Used, &["verify_incoming"]),
     Row("tls.https", Bool, NotApplicable, &["verify_outgoing", "verify_server_hostname", "use_auto_cert"]),
@@ -288,7 +288,7 @@ static ROWS: &[Row] = &[
     Row("", Any, Ignored, &["segments", "audit", "snapshot_agent", "cloud", "reporting"]),
 ];
 
-const TLS_FILES: &[&str] = &["ca_file", "ca_path", "cert_file", "key_file", "tls_min_version"];
+const TLS_FILE_AND_VERSION_KEYS: &[&str] = &["ca_file", "ca_path", "cert_file", "key_file", "tls_min_version"];
 const TLS_STRING_KEYS: &[&str] =
     &["ca_file", "ca_path", "cert_file", "key_file", "tls_min_version", "tls_cipher_suites"];
 const TLS_VERIFY_KEYS: &[&str] = &["verify_incoming", "verify_outgoing", "verify_server_hostname"];

@@ -8,7 +8,7 @@ use agent_api::definition::{Fields, Source};
 use agent_core::fleet::is_valid_name;
 use agent_core::health::spec::CheckSpec;
 use agent_core::local::{Definitions, LocalView};
-use agent_core::origin::{Denial, Origin, Policy, PortRanges, SecretFile, Users};
+use agent_core::origin::{Denial, Origin, Policy, PortRanges, SecretFile, UsableBy};
 use serde_json::Value;
 
 use super::build::Reader;
@@ -88,5 +88,5 @@ fn parse_secret_block(name: &str, block: &Value) -> Result<SecretFile, String> {
     if !path.is_absolute() {
         return Err("file must be the absolute path of the file that contains the secret".to_owned());
     }
-    Ok(SecretFile { path, usable_by: Users::of_secret(usable_by).map_err(|error| error.to_string())? })
+    Ok(SecretFile { path, usable_by: UsableBy::of_secret(usable_by).map_err(|error| error.to_string())? })
 }

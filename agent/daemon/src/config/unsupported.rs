@@ -28,7 +28,7 @@ pub(crate) const REJECTED_SETTINGS: [(&str, &str); 10] = [
 ];
 
 /// Fails if the configuration requests a restriction that this agent would not enforce.
-pub(super) fn check(document: &Document, config: &Config) -> Result<(), ConfigError> {
+pub(super) fn reject_unenforced_restrictions(document: &Document, config: &Config) -> Result<(), ConfigError> {
     let text = |key: &str| document.text(key).unwrap_or_default();
     let is_on = |key: &str| document.bool(key) == Some(true);
     let block_sets = |key: &str, field: &str| {

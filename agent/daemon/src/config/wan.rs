@@ -15,11 +15,12 @@ use super::address;
 use super::build::Reader;
 use super::checked::Wan;
 use super::fallback::Fallbacks;
-use super::gossip::{allowed_cidrs, join_list, read_single_local_address};
+use super::gossip::{allowed_cidrs, expanded_join_addresses, read_single_local_address};
 
 /// Reads the WAN settings. Errors are collected in `reader`.
 pub(super) fn read_wan_settings(reader: &mut Reader<'_>, host: &[Interface]) -> Wan {
-    let mut join = ["start_join_wan", "retry_join_wan"].map(|key| join_list(reader.document, key, host)).concat();
+    let mut join =
+        ["start_join_wan", "retry_join_wan"].map(|key| expanded_join_addresses(reader.document, key, host)).concat();
     // Drop auto-join entries; a warning is issued for them instead. Such entries may contain credentials, which a
     // failed join would write to the log.
     join.retain(|entry| provider_name(entry).is_none());
@@ -108,7 +109,7 @@ fn read_replication_rules(reader: &mut Reader<'_>) -> Vec<Rule> {
 fn read_wan_advertise_address(reader: &mut Reader<'_>, host: &[Interface]) -> Option<IpAddr> {
     let keys = ["advertise_addr_wan", "advertise_addr_wan_ipv4", "advertise_addr_wan_ipv6"];
     let written = keys.iter().find_map(|key| Some((*key, reader.document.text(key).filter(|text| !text.is_empty())?)));
-    let (key, text) = written.filter(|(key, text)| !Fallbacks::on(host).is_unresolved_expression(key, text))?;
+    let (key, text) = written.filter(|(key, text)| !Fallbacks::for_host(host).is_unresolved_expression(key, text))?;
     let found = address::parse_single_ip(key, text, host);
     found.map_err(|error| reader.mistakes.push(error.to_string().trim_end().to_owned())).ok()
 }

@@ -113,7 +113,7 @@ impl UpdateLoop {
         let offer = found.ok()?;
         let digest = offer.version.digest;
         (self.is_restored, self.saved.is_removed) = (false, false);
-        if self.rollout.serving() == Some(&digest) {
+        if self.rollout.active_version() == Some(&digest) {
             // The same version may have a new signature, or variants for another engine.
             self.saved.active = Some(offer.version.clone());
             self.save(Some(&offer)).await;
@@ -223,7 +223,8 @@ impl UpdateLoop {
         let candidate = self.rollout.candidate().map(|(version, passed)| (version.to_string(), passed));
         let mut refused =
             self.rollout.last_rejection().map(|(version, reason)| (version.to_string(), reason.to_owned()));
-        if let (Some((_, reason)), Some(_), None) = (&mut refused, &self.saved.rejection, self.rollout.serving()) {
+        if let (Some((_, reason)), Some(_), None) = (&mut refused, &self.saved.rejection, self.rollout.active_version())
+        {
             *reason = format!(
                 "the agent rejected the current version and can no longer use the last good one: provide another \
                  version, or run `lictor plugin retry {}` on this agent. Reason for the rejection: {reason}",

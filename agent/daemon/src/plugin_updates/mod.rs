@@ -52,7 +52,7 @@ impl Deps {
 }
 
 /// Starts an update loop for each declared plugin, and deletes the saved state of all other plugins.
-pub fn spawn(deps: &Deps, tasks: &mut JoinSet<()>) {
+pub fn spawn_update_loops(deps: &Deps, tasks: &mut JoinSet<()>) {
     let slots = deps.plugins.slots();
     tasks.spawn(deps.store.clone().retain(slots.keys().cloned().collect()));
     for slot in slots.values() {

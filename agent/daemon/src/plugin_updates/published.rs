@@ -50,7 +50,9 @@ impl StoreSource {
     /// Otherwise it is the version that the plugin's KV key selects.
     pub(super) fn new(deps: &Deps, name: &str, pinned: Option<Digest>) -> StoreSource {
         let (fetcher, platform) = (Arc::clone(&deps.fetcher), deps.plugins.options().platform);
-        let watch = |name: &str| fetcher.published(name).watch().backoff(|failures| BACKOFF.doubled(failures));
+        let watch = |name: &str| {
+            fetcher.published_plugin_request(name).watch().backoff(|failures| BACKOFF.delay_after_doublings(failures))
+        };
         let (query, releases) = (watch(name), (!platform.compiles).then(|| watch(&release::store_name(name))));
         let name = name.to_owned();
         let (is_first_query, has_record, processed) = (true, false, None);
@@ -75,14 +77,16 @@ impl StoreSource {
             let releases = self.releases.as_mut().filter(|_| matches!(self.processed, Some(Some(_))));
             let response = tokio::select! {
                 biased;
-                response = self.fetcher.next(&self.name, &mut self.query) => response,
+                response = self.fetcher.next_published_plugin(&self.name, &mut self.query) => response,
                 () = wait_for_release_change(releases) => return Ok(self.processed.take().flatten()),
             };
             let is_first = std::mem::take(&mut self.is_first_query);
             let record = match response {
                 Ok(record) => record,
                 // An agent that starts without servers uses the cached record.
-                Err(_) if is_first && let Some(cached) = self.fetcher.last_published(&self.name).await => Some(cached),
+                Err(_) if is_first && let Some(cached) = self.fetcher.cached_plugin_record(&self.name).await => {
+                    Some(cached)
+                }
                 Err(error) if self.has_record => return Err(ErrorKind::Temporary.error(error)),
                 Err(error) => return Err(ErrorKind::NoRecord.error(error)),
             };
@@ -124,7 +128,7 @@ impl StoreSource {
     }
 
     async fn is_precompiled(&self, version: &PluginVersion) -> Result<bool, FetchError> {
-        match self.fetcher.cached(version.digest).await {
+        match self.fetcher.cached_file(version.digest).await {
             Some(file) => Ok(Host::is_compiled(&file)),
             None => Ok(self.fetcher.download_prefix(version, COMPONENT_MAGIC.len() as u64).await? != COMPONENT_MAGIC),
         }
@@ -133,7 +137,8 @@ impl StoreSource {
     /// Downloads this agent's variants of a component.
     async fn download_variants(&self, component: Digest) -> Result<Offer, SourceError> {
         let unusable = |error| ErrorKind::Permanent.error(variant_error_message(error, &component, &self.platform));
-        let releases = self.fetcher.published(&release::store_name(&self.name)).await.map_err(FetchError::from)?;
+        let releases =
+            self.fetcher.published_plugin_request(&release::store_name(&self.name)).await.map_err(FetchError::from)?;
         let release = releases.as_ref().and_then(|releases| releases.release_of(&component));
         let release = release.ok_or_else(|| unusable(VariantError::Missing))?;
         let start = self.fetcher.download_prefix(release, MANIFEST_BYTES_MAX).await?;

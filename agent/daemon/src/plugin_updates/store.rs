@@ -88,10 +88,10 @@ impl Store {
     }
 
     /// Reads a saved file and verifies its digest.
-    pub(super) async fn file(&self, name: &str, digest: Digest) -> io::Result<Bytes> {
+    pub(super) async fn read_verified_file(&self, name: &str, digest: Digest) -> io::Result<Bytes> {
         let directory = self.directory.clone().ok_or_else(|| io::Error::other("the agent has no data directory"))?;
         let name = name.to_owned();
-        run_blocking_io(move || directory.file(&name, &digest)).await
+        run_blocking_io(move || directory.read_verified_file(&name, &digest)).await
     }
 
     /// Deletes the state and files of all plugins that are not in `names`.
@@ -126,7 +126,7 @@ impl Directory {
     }
 
     /// Reads a saved file and verifies its digest.
-    pub(super) fn file(&self, name: &str, digest: &Digest) -> io::Result<Bytes> {
+    pub(super) fn read_verified_file(&self, name: &str, digest: &Digest) -> io::Result<Bytes> {
         let path = self.files_path(name).join(digest.hex());
         let bytes = File::open(&path).and_then(read_bounded).map_err(|error| add_file_name_to_error(&path, &error))?;
         match Digest::of(&bytes) == *digest {
@@ -138,7 +138,7 @@ impl Directory {
     fn write(&self, name: &str, state: &SavedState, offer: Option<&Offer>) -> io::Result<()> {
         let copies = offer.filter(|offer| !offer.version.is_bundled());
         for (artifact, file) in copies.iter().flat_map(|offer| offer.version.artifacts.iter().zip(&offer.files)) {
-            if self.file(name, &artifact.digest).is_err() {
+            if self.read_verified_file(name, &artifact.digest).is_err() {
                 let path = self.files_path(name).join(artifact.digest.hex());
                 replace_secret(&path, file).map_err(|error| add_file_name_to_error(&path, &error))?;
                 // The plugin's directory may be new.

@@ -9,7 +9,7 @@ use agent_core::plugin::notification::Notification;
 use agent_core::plugin::rollout;
 use agent_endpoints::Api;
 use agent_local::discovery::Discoverer;
-use agent_local::plugin::{LoadedVersion, PluginSlot, Run};
+use agent_local::plugin::{CheckRunParameters, LoadedVersion, PluginSlot};
 use agent_wasm::World;
 
 use super::Deps;
@@ -30,7 +30,8 @@ impl Trial {
         let uses = |spec: &CheckSpec| matches!(&spec.kind, CheckKind::Plugin { plugin: name, .. } if name == plugin);
         let view = api.local.view();
         let checks = view.checks.values().filter(|check| uses(&check.spec));
-        let checks = checks.filter_map(|check| view.runnable(check).ok()).take(CHECKS_PER_TRIAL_MAX).collect();
+        let checks =
+            checks.filter_map(|check| view.authorized_check_spec(check).ok()).take(CHECKS_PER_TRIAL_MAX).collect();
         let discoverers =
             plugins.discoverers.load().values().filter(|one| one.settings.plugin == plugin).cloned().collect();
         let mut notifiers = Vec::new();
@@ -51,7 +52,7 @@ impl Trial {
         candidate: &LoadedVersion,
     ) -> Option<String> {
         for spec in &self.checks {
-            let Some(run) = Run::of(spec) else { continue };
+            let Some(run) = CheckRunParameters::of(spec) else { continue };
             let before = serving.run(slot, &run).await.0.map(|outcome| outcome.status);
             let after = candidate.run(slot, &run).await.0.map(|outcome| outcome.status);
             if let Some(fault) = rollout::check_rejection_reason(run.check, before, after) {

@@ -12,7 +12,7 @@ use agent_core::plugin::release::Platform;
 use agent_core::plugin::saved::{Provenance, Trust, Version};
 use agent_endpoints::plugin::fetch::PublishedPlugin;
 use agent_endpoints::plugin::files::PluginDiskCache;
-use agent_local::plugin::Run;
+use agent_local::plugin::CheckRunParameters;
 use agent_local::plugin::settings::Origin;
 use agent_local::plugin::trust::signature_error_message;
 
@@ -23,7 +23,7 @@ use super::store::{Directory, origin_text};
 use crate::config::Config;
 
 /// One warning for each plugin that this binary could not start from local files.
-pub fn warnings(config: &Config) -> Vec<String> {
+pub fn unloadable_plugin_warnings(config: &Config) -> Vec<String> {
     let platform = super::platform(config.plugins.compile);
     let trust = Trust { keys: &config.plugins.trusted, has_path: false };
     let host =
@@ -35,8 +35,9 @@ pub fn warnings(config: &Config) -> Vec<String> {
 /// One warning for each check whose plugin has no `plugin` block. An agent refuses to start with such a check.
 pub fn undeclared_plugin_warnings(config: &Config, definitions: &Definitions) -> Vec<String> {
     let checks = definitions.services.iter().flat_map(|service| &service.checks).chain(&definitions.checks);
-    let runs = checks.filter_map(Run::of).filter(|run| !config.plugins.declared.contains_key(run.plugin));
-    runs.map(|Run { check, plugin, .. }| {
+    let runs =
+        checks.filter_map(CheckRunParameters::of).filter(|run| !config.plugins.declared.contains_key(run.plugin));
+    runs.map(|CheckRunParameters { check, plugin, .. }| {
         format!("check {check:?} uses the plugin {plugin:?}, which has no plugin block: the agent will not start without one")
     })
     .collect()
@@ -82,7 +83,7 @@ impl Installation<'_> {
             .read_state_without_repair(name)?
             .filter(|state| state.origin == origin_text(origin) && !state.is_removed);
         if let Some(version) = state.and_then(|state| state.active).filter(Version::is_published) {
-            return self.check_version(&version, |digest| directory.file(name, digest)).map(|()| true);
+            return self.check_version(&version, |digest| directory.read_verified_file(name, digest)).map(|()| true);
         }
         // An agent of version 0.6, or an agent that could not load any plugin version, has only its download cache.
         let cache = PluginDiskCache::new(data_dir);

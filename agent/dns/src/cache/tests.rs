@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 
 use agent_core::dns::Record;
 use real::cases;
-use real::cases::dns::{describe, encode_question};
+use real::cases::dns::{encode_question, format_reply};
 
 use super::super::respond::{Transport, respond};
-use super::super::tests::{World, load_dns_config};
+use super::super::tests::{TestCatalog, load_dns_config};
 use super::*;
 
 /// A test catalog that answers UDP queries from the cache whenever possible.
 #[derive(Default)]
-struct CachedWorld {
-    world: World,
+struct CatalogWithCache {
+    world: TestCatalog,
     cache: Option<Cache>,
     config: Arc<DnsConfig>,
     seed: u64,
@@ -22,18 +22,18 @@ struct CachedWorld {
     hits: usize,
 }
 
-impl CachedWorld {
-    fn with(config: DnsConfig) -> Self {
-        CachedWorld {
-            world: World { config: config.clone(), ..World::default() },
+impl CatalogWithCache {
+    fn with_config(config: DnsConfig) -> Self {
+        CatalogWithCache {
+            world: TestCatalog { config: config.clone(), ..TestCatalog::default() },
             config: config.into(),
-            ..CachedWorld::default()
+            ..CatalogWithCache::default()
         }
     }
 
     /// Registers `count` instances of `web`, each on its own node with metadata and a check.
     fn with_instances(count: usize) -> Self {
-        let mut cached = CachedWorld::default();
+        let mut cached = CatalogWithCache::default();
         (0..count).for_each(|number| cached.register_web_instance(number, "passing"));
         cached
     }
@@ -48,7 +48,7 @@ impl CachedWorld {
     fn reply(&mut self, packet: &[u8]) -> Vec<u8> {
         let (nothing, mut reply) = (BTreeMap::<String, Vec<Record>>::new(), Vec::new());
         self.seed += 1;
-        let view = View { seed: self.seed, unix_s: self.unix_s, ..self.world.context(&nothing) };
+        let view = View { seed: self.seed, unix_s: self.unix_s, ..self.world.dns_view(&nothing) };
         let cache = self.cache.get_or_insert_with(Cache::new);
         if cache.answer(&view, &self.config, None, packet, &mut reply) {
             self.hits += 1;
@@ -59,11 +59,11 @@ impl CachedWorld {
     }
 
     fn ask(&mut self, question: &str) -> Vec<String> {
-        describe(&self.reply(&encode_question(question)), false)
+        format_reply(&self.reply(&encode_question(question)), false)
     }
 }
 
-impl cases::dns::DnsTarget for CachedWorld {
+impl cases::dns::DnsTarget for CatalogWithCache {
     fn register(&mut self, json: &str) {
         self.world.register(json);
     }
@@ -82,7 +82,9 @@ fn cached_answers_to_recorded_questions_match_consul() {
     let mut hits = 0;
     for file in cases::case_files("dns", "txt") {
         let case = std::fs::read_to_string(&file).expect("the case is readable");
-        let mut cached = CachedWorld::with(cases::dns::config(&case).map(load_dns_config).unwrap_or_default());
+        let mut cached = CatalogWithCache::with_config(
+            cases::dns::required_dns_config(&case).map(load_dns_config).unwrap_or_default(),
+        );
         let answered = cases::dns::with_actual_answers(&case, &mut cached);
         let differences = cases::dns::differences(&case, &answered);
         assert!(differences.is_empty(), "{}:\n{differences}", file.display());
@@ -93,7 +95,7 @@ fn cached_answers_to_recorded_questions_match_consul() {
 
 #[test]
 fn an_instance_that_turns_critical_is_dropped_from_answers() {
-    let mut cached = CachedWorld::with_instances(2);
+    let mut cached = CatalogWithCache::with_instances(2);
     assert_eq!(cached.ask("web.service.consul A").len(), 3);
     cached.register_web_instance(0, "critical");
     assert_eq!(cached.ask("web.service.consul A"), ["NOERROR aa", "answer web.service.consul. 0 A 10.1.0.1"]);
@@ -103,7 +105,7 @@ fn an_instance_that_turns_critical_is_dropped_from_answers() {
 
 #[test]
 fn a_policy_change_clears_the_cache() {
-    let mut cached = CachedWorld::with_instances(1);
+    let mut cached = CatalogWithCache::with_instances(1);
     cached.ask("web.service.consul A");
     cached.world.config.service_ttl_s = [("*".to_owned(), 30)].into();
     cached.config = Arc::new(cached.world.config.clone());
@@ -112,7 +114,7 @@ fn a_policy_change_clears_the_cache() {
 
 #[test]
 fn the_soa_serial_of_an_empty_answer_tracks_the_time() {
-    let mut cached = CachedWorld::with_instances(1);
+    let mut cached = CatalogWithCache::with_instances(1);
     let question = encode_question("web.service.consul AAAA");
     let replies = [7, 7, 8].map(|unix_s| {
         cached.unix_s = unix_s;
@@ -124,7 +126,7 @@ fn the_soa_serial_of_an_empty_answer_tracks_the_time() {
 
 #[test]
 fn a_cached_answer_echoes_the_request_id_and_letter_case() {
-    let mut cached = CachedWorld::with_instances(1);
+    let mut cached = CatalogWithCache::with_instances(1);
     cached.reply(&encode_question("web.service.consul A"));
     let mut question = encode_question("wEB.service.consul A");
     question[..2].copy_from_slice(&[0xab, 0xcd]);
@@ -135,7 +137,7 @@ fn a_cached_answer_echoes_the_request_id_and_letter_case() {
 
 #[test]
 fn cached_and_uncached_answers_have_the_same_size_limits() {
-    let mut cached = CachedWorld::with_instances(50);
+    let mut cached = CatalogWithCache::with_instances(50);
     cached.world.config.enable_truncate = true;
     cached.config = Arc::new(cached.world.config.clone());
     let shape = |reply: &[u8]| (reply[2..12].to_vec(), reply.len());
@@ -143,11 +145,11 @@ fn cached_and_uncached_answers_have_the_same_size_limits() {
         for edns in ["", " edns=512", " edns=700", " edns=1232", " edns=4096"] {
             let question = encode_question(&format!("web.service.consul {kind}{edns}"));
             let mut anew = Vec::new();
-            respond(cached.world.context(&BTreeMap::new()), &question, Transport::Udp, &mut anew);
+            respond(cached.world.dns_view(&BTreeMap::new()), &question, Transport::Udp, &mut anew);
             for _ in 0..3 {
                 let kept = cached.reply(&question);
                 assert_eq!(shape(&kept), shape(&anew), "{kind}{edns}");
-                describe(&kept, false);
+                format_reply(&kept, false);
             }
         }
     }
@@ -156,14 +158,14 @@ fn cached_and_uncached_answers_have_the_same_size_limits() {
 
 #[test]
 fn shuffling_eventually_returns_every_instance() {
-    let mut cached = CachedWorld::with_instances(20);
+    let mut cached = CatalogWithCache::with_instances(20);
     let seen: BTreeSet<String> = (0..100).flat_map(|_| cached.ask("web.service.consul SRV")).collect();
     assert_eq!(seen.len(), 1 + 20 + 20, "the header, an answer and an address for each");
 }
 
 #[test]
 fn answers_for_a_large_service_are_samples_that_fit_each_clients_size_limit() {
-    let mut cached = CachedWorld::with_instances(200);
+    let mut cached = CatalogWithCache::with_instances(200);
     cached.world.config.enable_truncate = true;
     cached.config = Arc::new(cached.world.config.clone());
     cached.register_web_instance(7, "critical");
@@ -189,7 +191,7 @@ fn answers_for_a_large_service_are_samples_that_fit_each_clients_size_limit() {
 
 #[test]
 fn the_cache_stays_within_its_size_limit() {
-    let mut cached = CachedWorld::default();
+    let mut cached = CatalogWithCache::default();
     for number in 0..20 {
         let tags: Vec<String> = (0..500).map(|tag| format!("\"t{tag}\"")).collect();
         cached.world.register(&format!(

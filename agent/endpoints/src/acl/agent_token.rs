@@ -13,7 +13,7 @@ use crate::Api;
 pub(super) async fn set(api: &Api, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
     let body = parse_json_body(&request.body)?;
-    let word = request.rest();
+    let word = request.path_after_pattern();
     let unknown = || ApiError::not_found(format!("Token {word:?} is unknown"));
     let tokens =
         api.access.set_token(TokenUse::parse(word).ok_or_else(unknown)?, string_field_or_empty(&body, "Token"));

@@ -38,7 +38,7 @@ fn find(state: &State, id: &str) -> Option<Value> {
 
 pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let method = request.parameter("authmethod").unwrap_or_default();
-    super::show(api, request, MissingRecordResponse::NotFound, &|state| {
+    super::serve_acl_read(api, request, MissingRecordResponse::NotFound, &|state| {
         let mut rules = Record::all(state, Collection::BindingRule);
         rules.retain(|rule| method.is_empty() || rule.string_field("AuthMethod") == method);
         Some(rules.iter().map(view).collect())
@@ -48,8 +48,11 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
 
 pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    RULE.check_id(request.rest())?;
-    super::show(api, request, MissingRecordResponse::NotFound, &|state| find(state, request.rest())).await
+    RULE.check_id(request.path_after_pattern())?;
+    super::serve_acl_read(api, request, MissingRecordResponse::NotFound, &|state| {
+        find(state, request.path_after_pattern())
+    })
+    .await
 }
 
 /// Returns `BindVars` in its stored form, with the variable `Name` in exactly this spelling. Requests may use any

@@ -41,7 +41,7 @@ async fn create_bootstrap_token(
     }
     let secret = if secret.is_empty() { api.env.uuid() } else { secret.to_owned() };
     // A token with this secret may have been created while the datacenter did not enforce ACLs.
-    let existing = api.store.read(|state| Record::named(state, Collection::AclToken, &secret));
+    let existing = api.store.read(|state| Record::by_name(state, Collection::AclToken, &secret));
     let (id, modify_index) = existing.map_or_else(|| (api.env.uuid(), 0), |token| (token.id, token.modify_index));
     let mut first = Record { modify_index, ..Record::new(Collection::AclToken, &id, &secret) };
     let now = format_consul_time(api.env.clock.wall_ms());

@@ -10,11 +10,11 @@ use hyper::StatusCode;
 use serde_json::{Value, json};
 
 use super::token::TOKEN;
-use super::{MissingRecordResponse, bad_request, delete_document_op, require_acls_enabled, show, write};
+use super::{MissingRecordResponse, bad_request, delete_document_op, require_acls_enabled, serve_acl_read, write};
 use crate::ServerApi;
 
 fn find(api: &ServerApi, secret: &str) -> Option<Record> {
-    api.store.read(|state| Record::named(state, Collection::AclToken, secret))
+    api.store.read(|state| Record::by_name(state, Collection::AclToken, secret))
 }
 
 fn is_management(token: &Record) -> bool {
@@ -76,7 +76,7 @@ pub(super) async fn update(api: &ServerApi, request: &Request) -> Result<Respons
 }
 
 fn secret_in_path(request: &Request) -> Result<&str, ApiError> {
-    Some(request.rest()).filter(|id| !id.is_empty()).ok_or_else(|| ApiError::bad_request("Missing ACL"))
+    Some(request.path_after_pattern()).filter(|id| !id.is_empty()).ok_or_else(|| ApiError::bad_request("Missing ACL"))
 }
 
 pub(super) async fn destroy(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -94,15 +94,15 @@ pub(super) async fn clone(api: &ServerApi, request: &Request) -> Result<Response
 }
 
 /// Returns the token with the given secret. Knowing the secret is sufficient authorization.
-pub(super) async fn info(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    show(api, request, MissingRecordResponse::NotFound, &|state| {
-        Some(Record::named(state, Collection::AclToken, request.rest()).iter().map(view).collect())
+pub(super) async fn show_token_by_secret(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    serve_acl_read(api, request, MissingRecordResponse::NotFound, &|state| {
+        Some(Record::by_name(state, Collection::AclToken, request.path_after_pattern()).iter().map(view).collect())
     })
     .await
 }
 
 pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    show(api, request, MissingRecordResponse::NotFound, &|state| {
+    serve_acl_read(api, request, MissingRecordResponse::NotFound, &|state| {
         let mut tokens = Record::all(state, Collection::AclToken);
         tokens.retain(|token| token.members.contains_key("Type") || is_management(token));
         tokens.sort_by(|one, other| one.name.cmp(&other.name));
@@ -123,8 +123,8 @@ pub(super) async fn translate(api: &ServerApi, request: &Request) -> Result<Resp
 
 pub(super) async fn translate_token(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    TOKEN.check_id(request.rest())?;
-    let token = api.store.read(|state| Record::by_id(state, Collection::AclToken, request.rest()));
+    TOKEN.check_id(request.path_after_pattern())?;
+    let token = api.store.read(|state| Record::by_id(state, Collection::AclToken, request.path_after_pattern()));
     let token = token.ok_or(UnknownToken)?;
     if !token.members.contains_key("Type") {
         return Err(ApiError::internal("No rules to translate: this is not a legacy token"));

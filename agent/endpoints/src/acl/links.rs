@@ -98,7 +98,7 @@ impl LinkOwner {
     ) -> Result<Value, String> {
         let (id, name) = (string_field_or_empty(link, "ID"), string_field_or_empty(link, "Name"));
         let found = api.store.read(|state| match id {
-            "" => Record::named(state, collection, name),
+            "" => Record::by_name(state, collection, name),
             id => Record::by_id(state, collection, id),
         });
         found.map(|found| found.id.into()).ok_or_else(|| match id {

@@ -57,7 +57,7 @@ pub(super) async fn login(api: &ServerApi, request: &Request) -> Result<Response
 pub(super) async fn logout(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
     let token = request.authorizer.token();
-    let found = api.store.read(|state| Record::named(state, Collection::AclToken, token));
+    let found = api.store.read(|state| Record::by_name(state, Collection::AclToken, token));
     let found = found.filter(|_| !token.is_empty()).ok_or(UnknownToken)?;
     if found.string_field("AuthMethod").is_empty() {
         return Err(ApiError::denied());

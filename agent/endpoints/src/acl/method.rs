@@ -43,27 +43,30 @@ fn find(state: &State, name: &str) -> Option<Value> {
 }
 
 pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    super::show(api, request, MissingRecordResponse::NotFound, &|state| {
+    super::serve_acl_read(api, request, MissingRecordResponse::NotFound, &|state| {
         Some(Record::all(state, Collection::AuthMethod).iter().map(|method| view(method, false)).collect())
     })
     .await
 }
 
 pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    super::show(api, request, MissingRecordResponse::NotFound, &|state| find(state, request.rest())).await
+    super::serve_acl_read(api, request, MissingRecordResponse::NotFound, &|state| {
+        find(state, request.path_after_pattern())
+    })
+    .await
 }
 
 pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
     let mut body = METHOD.parse_request_body(request)?;
-    if !request.rest().is_empty() {
+    if !request.path_after_pattern().is_empty() {
         let name = string_field_or_empty(&body, "Name");
-        if !name.is_empty() && name != request.rest() {
+        if !name.is_empty() && name != request.path_after_pattern() {
             return Err(bad_request("AuthMethod Name in URL and payload do not match"));
         }
         if let Some(body) = body.as_object_mut() {
             body.retain(|field, _| !field.eq_ignore_ascii_case("Name"));
-            set_view_field(body, "Name", request.rest());
+            set_view_field(body, "Name", request.path_after_pattern());
         }
     }
     let fields = METHOD.open_body_fields(&body)?;
@@ -97,7 +100,9 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
         return Err(METHOD.invalid_record_error("TokenLocality should be one of 'local' or 'global'"));
     }
     let settings = fields.get("Config").cloned().unwrap_or_else(|| Map::new().into());
-    let Value::Object(settings) = settings else { return Err(METHOD.decoding_failed("Config should be an object")) };
+    let Value::Object(settings) = settings else {
+        return Err(METHOD.decoding_error_with_reason("Config should be an object"));
+    };
     let settings = canonical_settings(settings).map_err(|why| METHOD.invalid_record_error(why))?;
     validate(&kind, &settings).map_err(|why| METHOD.invalid_record_error(why))?;
     method.set("Type", kind.into());
@@ -119,7 +124,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
 /// Deletes an auth method, its binding rules and the tokens that were created through the method.
 pub(super) async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    let name = request.rest();
+    let name = request.path_after_pattern();
     let mut gone = api.store.read(|state| {
         let of = |collection| {
             Record::all(state, collection).into_iter().filter(|record| record.string_field("AuthMethod") == name)

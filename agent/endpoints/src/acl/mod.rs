@@ -50,7 +50,7 @@ use agent_http::message::{ApiError, Request, Response};
 /// Defines routes that require ACL read or write permission.
 macro_rules! routes {
     ($($access:ident $method:ident $pattern:literal => $handler:path $([$reach:ident])?),* $(,)?) => {
-        &[$(route!($method $pattern => $handler).needs(Access::$access, Resource::Acl)$(.with_reach(ServingLocation::$reach))?),*]
+        &[$(route!($method $pattern => $handler).needs(Access::$access, Resource::Acl)$(.with_serving_location(ServingLocation::$reach))?),*]
     };
 }
 
@@ -65,13 +65,13 @@ pub(super) const MANAGEMENT_ROUTES: &[Route] = routes![
     Read GET "/v1/acl/policy/" => policy::show,
     Write PUT "/v1/acl/policy/" => policy::write [Primary],
     Write DELETE "/v1/acl/policy/" => policy::delete [Primary],
-    Read GET "/v1/acl/policy/name/" => policy::show_named,
+    Read GET "/v1/acl/policy/name/" => policy::show_by_name,
     Read GET "/v1/acl/roles" => role::list,
     Write PUT "/v1/acl/role" => role::write [Primary],
     Read GET "/v1/acl/role/" => role::show,
     Write PUT "/v1/acl/role/" => role::write [Primary],
     Write DELETE "/v1/acl/role/" => role::delete [Primary],
-    Read GET "/v1/acl/role/name/" => role::show_named,
+    Read GET "/v1/acl/role/name/" => role::show_by_name,
     Read GET "/v1/acl/auth-methods" => method::list,
     Write PUT "/v1/acl/auth-method" => method::write,
     Read GET "/v1/acl/auth-method/" => method::show,
@@ -99,12 +99,12 @@ pub(super) const ROUTES: &[Route] = &[
     route!(PUT "/v1/acl/bootstrap" => bootstrap::bootstrap).allow_without_token(),
     route!(GET "/v1/acl/replication" => replication::acl_replication_status)
         .allow_without_token()
-        .with_reach(ServingLocation::Leader),
+        .with_serving_location(ServingLocation::Leader),
     route!(GET "/v1/internal/acl/records" => replication::list_acl_changes).needs(Access::Write, Resource::Acl),
     route!(POST "/v1/acl/login" => login::login).allow_without_token(),
     route!(POST "/v1/acl/logout" => login::logout),
     route!(GET "/v1/acl/token/self" => token::show_own_token),
-    route!(GET "/v1/acl/info/" => legacy::info).allow_without_token(),
+    route!(GET "/v1/acl/info/" => legacy::show_token_by_secret).allow_without_token(),
     route!(POST "/v1/internal/acl/authorize" => authorize::authorize),
     route!(GET "/v1/internal/acl/rights" => authorize::show_token_permissions),
     route!(GET "/v1/internal/acl/resolve" => secondary::resolve_for_secondary),
@@ -144,17 +144,17 @@ fn bad_request(why: impl std::fmt::Display) -> ApiError {
 }
 
 impl AclRecordKind {
-    fn decoding_failed(&self, reason: impl std::fmt::Display) -> ApiError {
+    fn decoding_error_with_reason(&self, reason: impl std::fmt::Display) -> ApiError {
         bad_request(format!("{} decoding failed: {reason}", self.title.replace(' ', "")))
     }
 
     fn decode_error(&self, error: DecodeError) -> ApiError {
-        self.decoding_failed(error)
+        self.decoding_error_with_reason(error)
     }
 
     /// Parses the request body.
     fn parse_request_body(&self, request: &Request) -> Result<Value, ApiError> {
-        parse_first_json_value(&request.body).map_err(|reason| self.decoding_failed(reason))
+        parse_first_json_value(&request.body).map_err(|reason| self.decoding_error_with_reason(reason))
     }
 
     fn open_body_fields<'a>(&self, body: &'a Value) -> Result<Fields<'a>, ApiError> {
@@ -185,7 +185,7 @@ impl AclRecordKind {
         request: &Request,
         fields: &Fields<'_>,
     ) -> Result<Record, ApiError> {
-        let (id, given) = (request.rest(), self.read_string_field(fields, "ID")?);
+        let (id, given) = (request.path_after_pattern(), self.read_string_field(fields, "ID")?);
         if id.is_empty() {
             let exists = |id: &str| api.store.read(|state| Record::by_id(state, self.collection, id).is_some());
             return match given.is_empty() {
@@ -211,7 +211,7 @@ impl AclRecordKind {
         if !(is_valid_bind_name(&name) || self.collection == Collection::AclPolicy && name == record.name) {
             return invalid("invalid Name. Only alphanumeric characters, '-' and '_' are allowed");
         }
-        let taken = api.store.read(|state| Record::named(state, self.collection, &name));
+        let taken = api.store.read(|state| Record::by_name(state, self.collection, &name));
         if taken.is_some_and(|other| other.id != record.id) {
             return invalid(&format!("A {} with Name {name:?} already exists", self.title));
         }
@@ -226,7 +226,7 @@ impl AclRecordKind {
     /// Deletes the record named in the path. Deleting a missing record succeeds.
     async fn delete(&self, api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
         require_acls_enabled(api)?;
-        let id = request.rest();
+        let id = request.path_after_pattern();
         self.check_id(id)?;
         let forbidden = match id {
             MANAGEMENT_POLICY_ID if self.collection == Collection::AclPolicy => "builtin global-management policy",
@@ -260,7 +260,7 @@ const COLLECTIONS: [Collection; 5] =
     [Collection::AclToken, Collection::AclPolicy, Collection::AclRole, Collection::AuthMethod, Collection::BindingRule];
 
 fn last_acl_change(state: &State) -> Index {
-    COLLECTIONS.map(|collection| state.documents_changed(collection)).into_iter().max().unwrap_or(0).max(1)
+    COLLECTIONS.map(|collection| state.documents_change_index(collection)).into_iter().max().unwrap_or(0).max(1)
 }
 
 /// The response for a missing record.
@@ -273,7 +273,7 @@ enum MissingRecordResponse {
 }
 
 /// Serves a read of ACL records, with blocking query support.
-async fn show(
+async fn serve_acl_read(
     api: &ServerApi,
     request: &Request,
     missing: MissingRecordResponse,

@@ -30,7 +30,7 @@ pub(super) fn view(record: &Record, with_rules: bool) -> Value {
 }
 
 pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    super::show(api, request, MissingRecordResponse::NotFound, &|state| {
+    super::serve_acl_read(api, request, MissingRecordResponse::NotFound, &|state| {
         Some(Record::all(state, Collection::AclPolicy).iter().map(|policy| view(policy, false)).collect())
     })
     .await
@@ -38,16 +38,16 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
 
 pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    POLICY.check_id(request.rest())?;
-    super::show(api, request, MissingRecordResponse::Unknown, &|state| {
-        Record::by_id(state, Collection::AclPolicy, request.rest()).map(|policy| view(&policy, true))
+    POLICY.check_id(request.path_after_pattern())?;
+    super::serve_acl_read(api, request, MissingRecordResponse::Unknown, &|state| {
+        Record::by_id(state, Collection::AclPolicy, request.path_after_pattern()).map(|policy| view(&policy, true))
     })
     .await
 }
 
-pub(super) async fn show_named(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    super::show(api, request, MissingRecordResponse::Unknown, &|state| {
-        Record::named(state, Collection::AclPolicy, request.rest()).map(|policy| view(&policy, true))
+pub(super) async fn show_by_name(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    super::serve_acl_read(api, request, MissingRecordResponse::Unknown, &|state| {
+        Record::by_name(state, Collection::AclPolicy, request.path_after_pattern()).map(|policy| view(&policy, true))
     })
     .await
 }

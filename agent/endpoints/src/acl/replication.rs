@@ -33,7 +33,7 @@ pub async fn changes_since(
     // `since` may be the modify index of the caller's token instead of an index of these collections. If so, cap it at
     // the collections' last change.
     let ask = |state: &State| {
-        let changed = collections.iter().map(|collection| state.documents_changed(*collection)).max().unwrap_or(0);
+        let changed = collections.iter().map(|collection| state.documents_change_index(*collection)).max().unwrap_or(0);
         record_changes_since(state, collections, if since == options.index_min { since.min(changed) } else { since })
     };
     let found = read(api, &options, topics, ask).await?;
@@ -71,7 +71,7 @@ pub fn owning_datacenter(api: &ServerApi, request: &Request) -> Option<String> {
         "role" => Collection::AclRole,
         _ => Collection::AclPolicy,
     };
-    let id = request.rest().split('/').next().unwrap_or_default();
+    let id = request.path_after_pattern().split('/').next().unwrap_or_default();
     if !id.is_empty() {
         let known = api.store.read(|state| Record::by_id(state, collection, id));
         return match known {

@@ -26,7 +26,7 @@ pub(super) fn view(state: &State, record: &Record) -> Value {
 
 pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let policy = request.parameter("policy").unwrap_or_default();
-    super::show(api, request, MissingRecordResponse::NotFound, &|state| {
+    super::serve_acl_read(api, request, MissingRecordResponse::NotFound, &|state| {
         let mut roles = Record::all(state, Collection::AclRole);
         roles.retain(|role| policy.is_empty() || role.string_list_field("Policies").any(|id| id == policy));
         Some(roles.iter().map(|role| view(state, role)).collect())
@@ -36,16 +36,16 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
 
 pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    ROLE.check_id(request.rest())?;
-    super::show(api, request, MissingRecordResponse::NotFound, &|state| {
-        Record::by_id(state, Collection::AclRole, request.rest()).map(|role| view(state, &role))
+    ROLE.check_id(request.path_after_pattern())?;
+    super::serve_acl_read(api, request, MissingRecordResponse::NotFound, &|state| {
+        Record::by_id(state, Collection::AclRole, request.path_after_pattern()).map(|role| view(state, &role))
     })
     .await
 }
 
-pub(super) async fn show_named(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    super::show(api, request, MissingRecordResponse::NotFound, &|state| {
-        Record::named(state, Collection::AclRole, request.rest()).map(|role| view(state, &role))
+pub(super) async fn show_by_name(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    super::serve_acl_read(api, request, MissingRecordResponse::NotFound, &|state| {
+        Record::by_name(state, Collection::AclRole, request.path_after_pattern()).map(|role| view(state, &role))
     })
     .await
 }

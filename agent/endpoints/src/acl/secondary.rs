@@ -75,7 +75,7 @@ pub(super) async fn resolve_for_secondary(api: &ServerApi, request: &Request) ->
         .ok_or_else(|| bad_request("Missing datacenter name: set the `for` query parameter"))?;
     let place = TokenScope { datacenter: datacenter.to_owned(), default: api.access.settings.default };
     let (state, secret) = (api.store.snapshot(), request.authorizer.token());
-    let is_local = Record::named(&state, Collection::AclToken, secret).is_some_and(|token| is_local(&token));
+    let is_local = Record::by_name(&state, Collection::AclToken, secret).is_some_and(|token| is_local(&token));
     // No token is valid while this datacenter does not enforce ACLs, because any caller can then create a token.
     let is_valid = !is_local && api.access.enforces_acls(&api.store);
     let token = resolve(&state, secret, api.env.clock.wall_ms(), &place).filter(|_| is_valid).ok_or(UnknownToken)?;
@@ -95,15 +95,15 @@ pub fn delegation_target<'a>(api: &'a ServerApi, request: &Request) -> Result<Op
         "token/self" | "logout" => {
             return Ok(api.access.is_resolved_by_primary(&api.store, request.authorizer.token()).then_some(primary));
         }
-        path if path.starts_with("token") => (Collection::AclToken, request.rest()),
-        path if path.starts_with("polic") => (Collection::AclPolicy, request.rest()),
-        path if path.starts_with("role") => (Collection::AclRole, request.rest()),
-        path if path.starts_with("/v1/internal/ui/rights/") => (Collection::AclToken, request.rest()),
+        path if path.starts_with("token") => (Collection::AclToken, request.path_after_pattern()),
+        path if path.starts_with("polic") => (Collection::AclPolicy, request.path_after_pattern()),
+        path if path.starts_with("role") => (Collection::AclRole, request.path_after_pattern()),
+        path if path.starts_with("/v1/internal/ui/rights/") => (Collection::AclToken, request.path_after_pattern()),
         _ => return Ok(None),
     };
     // Tokens from a login are always stored in this datacenter.
     let is_own = api.store.read(|state| is_bootstrapped(state) || state.document(collection, id).value.is_some());
-    if is_own || request.has("authmethod") || !api.access.enforces_acls(&api.store) {
+    if is_own || request.has_parameter("authmethod") || !api.access.enforces_acls(&api.store) {
         return Ok(None);
     }
     if collection == Collection::AclToken && wants_local_token(request) {

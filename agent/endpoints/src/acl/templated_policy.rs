@@ -39,7 +39,7 @@ pub(super) fn validation_error(template: &str, name: &str) -> Option<String> {
 
 /// Returns the template named in the path.
 fn requested_template(request: &Request) -> Result<&'static Template, ApiError> {
-    let name = request.rest();
+    let name = request.path_after_pattern();
     Template::named(name).ok_or_else(|| bad_request(format!("Invalid templated policy Name: {name}")))
 }
 

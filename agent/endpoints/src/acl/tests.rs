@@ -16,11 +16,11 @@ use hyper::header::HeaderMap;
 use serde_json::{Value, json};
 
 use crate::routes::{self, RoutePermission};
-use crate::tests::api_with;
+use crate::tests::api_with_acls;
 use crate::{Api, handle};
 
 /// An agent with ACLs enabled, and the secret of its bootstrap token.
-struct World {
+struct AclTestAgent {
     api: Arc<Api>,
     first: String,
 }
@@ -28,7 +28,7 @@ struct World {
 async fn start_agent_with_acls(data_dir: Option<PathBuf>) -> Arc<Api> {
     let settings = AccessSettings { enabled: true, default: ByDefault::Deny, data_dir, ..AccessSettings::default() };
     let access = AccessControl::new(settings, AgentTokens::default(), Env::real(), ("dc1", "n1"), 1 << 20);
-    let api = api_with(Arc::new(access)).await;
+    let api = api_with_acls(Arc::new(access)).await;
     let Api::Server(server) = &*api else { unreachable!("it is a server") };
     let level = raise_level_command(&server.store.snapshot(), HIGHEST_SUPPORTED_LEVEL);
     server.consensus.write(level).await.expect("it leads");
@@ -42,18 +42,18 @@ async fn send(api: &Api, token: &str, method: Method, target: &str, body: &str) 
     handle(api, Request { authorizer, ..request.expect("a good request") }).await
 }
 
-impl World {
-    async fn new() -> World {
+impl AclTestAgent {
+    async fn new() -> AclTestAgent {
         let api = start_agent_with_acls(None).await;
         let made = send(&api, "", Method::PUT, "/v1/acl/bootstrap", "").await;
-        let made: Value = serde_json::from_slice(made.whole()).expect("a token");
-        World { api, first: made["SecretID"].as_str().expect("a secret").to_owned() }
+        let made: Value = serde_json::from_slice(made.body_bytes()).expect("a token");
+        AclTestAgent { api, first: made["SecretID"].as_str().expect("a secret").to_owned() }
     }
 
     /// Sends a request with `token`, or with the bootstrap token for `None`. Returns the status and body.
     async fn ask(&self, token: Option<&str>, method: Method, target: &str, body: &str) -> (u16, String) {
         let response = send(&self.api, token.unwrap_or(&self.first), method, target, body).await;
-        (response.status.as_u16(), String::from_utf8_lossy(response.whole()).trim_end().to_owned())
+        (response.status.as_u16(), String::from_utf8_lossy(response.body_bytes()).trim_end().to_owned())
     }
 
     async fn put(&self, target: &str, body: &Value) -> Value {
@@ -63,15 +63,15 @@ impl World {
     }
 
     /// Creates a policy with these rules and a token that links to it. Returns the token's secret.
-    async fn token(&self, policy: &str, rules: &str) -> String {
+    async fn create_token_with_rules(&self, policy: &str, rules: &str) -> String {
         self.put("/v1/acl/policy", &json!({"Name": policy, "Rules": rules})).await;
         let token = self.put("/v1/acl/token", &json!({"Policies": [{"Name": policy}]})).await;
         token["SecretID"].as_str().expect("a secret").to_owned()
     }
 
     /// Creates an agent with sample services, checks and keys.
-    async fn with_sample_data() -> World {
-        let world = World::new().await;
+    async fn with_sample_data() -> AclTestAgent {
+        let world = AclTestAgent::new().await;
         let service = r#"{"Name": "web", "ID": "web1", "Port": 80, "Check": {"CheckID": "c1", "TTL": "1h"}}"#;
         let record = r#"{"Node": "n2", "Address": "10.0.0.2", "Service": {"Service": "db", "ID": "db1"},
             "Check": {"CheckID": "c2", "Name": "c2", "ServiceID": "db1", "Status": "passing"}}"#;
@@ -98,14 +98,14 @@ fn has_only_empty_lists(body: &str) -> bool {
 
 #[tokio::test]
 async fn without_permissions_every_route_denies_or_returns_nothing() {
-    let world = World::with_sample_data().await;
-    let nothing = world.token("nothing", "").await;
+    let world = AclTestAgent::with_sample_data().await;
+    let nothing = world.create_token_with_rules("nothing", "").await;
     let Api::Server(server) = &*world.api else { unreachable!("it is a server") };
     let index = server.store.snapshot().index;
     let mut wrong = Vec::new();
     // Open routes are marked in the route table. In addition, every token may read itself and its permissions.
     let own = ["/v1/acl/token/self", "/v1/internal/acl/rights"];
-    for route in routes::all() {
+    for route in routes::all_routes() {
         let is_register = route.pattern.starts_with("/v1/catalog/") && route.method == Method::PUT;
         let is_open = route.right == RoutePermission::Nothing && !is_register;
         for rest in ["", "web", "web1", "n1", "n2", "a/b", "c1", "?recurse", "?keys"] {
@@ -128,10 +128,10 @@ async fn without_permissions_every_route_denies_or_returns_nothing() {
 
 #[tokio::test]
 async fn lists_are_filtered_by_acls_and_set_the_filtered_header() {
-    let world = World::with_sample_data().await;
+    let world = AclTestAgent::with_sample_data().await;
     let rules =
         "key \"a/b\" { policy = \"read\" }\nservice \"db\" { policy = \"read\" }\nnode \"n2\" { policy = \"read\" }";
-    let some = world.token("some", rules).await;
+    let some = world.create_token_with_rules("some", rules).await;
     for (target, expected) in [
         ("/v1/kv/?keys", r#"["a/b"]"#),
         ("/v1/kv/a/c", "Permission denied"),
@@ -157,9 +157,9 @@ async fn lists_are_filtered_by_acls_and_set_the_filtered_header() {
 
 #[tokio::test]
 async fn a_transaction_reports_denied_operations_and_filters_its_results() {
-    let world = World::with_sample_data().await;
+    let world = AclTestAgent::with_sample_data().await;
     let rules = "key_prefix \"a/\" { policy = \"write\" }\nkey \"a/b\" { policy = \"deny\" }";
-    let some = world.token("some", rules).await;
+    let some = world.create_token_with_rules("some", rules).await;
     let operation =
         |verb: &str, key: &str| format!(r#"{{"KV": {{"Verb": "{verb}", "Key": "{key}", "Value": "eA=="}}}}"#);
     let body = format!("[{},{},{}]", operation("set", "a/c"), operation("set", "b"), operation("get", "a/b"));
@@ -173,8 +173,8 @@ async fn a_transaction_reports_denied_operations_and_filters_its_results() {
 
 #[tokio::test]
 async fn service_write_permits_catalog_changes_to_that_service_only() {
-    let world = World::with_sample_data().await;
-    let service = world.token("db", "service \"db\" { policy = \"write\" }").await;
+    let world = AclTestAgent::with_sample_data().await;
+    let service = world.create_token_with_rules("db", "service \"db\" { policy = \"write\" }").await;
     for (target, body, expected) in [
         // The node is unchanged, so no node permission is needed.
         (
@@ -220,7 +220,7 @@ async fn acls_are_enforced_before_bootstrap_and_the_bootstrap_can_be_reset() {
 
     let bootstrap = async || {
         let response = send(&api, "", Method::PUT, "/v1/acl/bootstrap", "").await;
-        (response.status.as_u16(), String::from_utf8_lossy(response.whole()).into_owned())
+        (response.status.as_u16(), String::from_utf8_lossy(response.body_bytes()).into_owned())
     };
     let (made, first) = bootstrap().await;
     let first: Value = serde_json::from_str(&first).expect("a token");
@@ -237,8 +237,8 @@ async fn acls_are_enforced_before_bootstrap_and_the_bootstrap_can_be_reset() {
 
 #[tokio::test(start_paused = true)]
 async fn a_blocking_query_is_authorized_again_before_it_returns() {
-    let world = World::with_sample_data().await;
-    let some = world.token("some", "key_prefix \"a/\" { policy = \"read\" }").await;
+    let world = AclTestAgent::with_sample_data().await;
+    let some = world.create_token_with_rules("some", "key_prefix \"a/\" { policy = \"read\" }").await;
     let list = send(&world.api, &some, Method::GET, "/v1/kv/a/?recurse", "").await;
     let index = list.headers["x-consul-index"].to_str().expect("an index").to_owned();
     let target = format!("/v1/kv/a/?recurse&index={index}&wait=60s");
@@ -267,17 +267,20 @@ async fn a_blocking_query_is_authorized_again_before_it_returns() {
 
 #[tokio::test]
 async fn connecting_to_a_peers_proxy_requires_service_read() {
-    use crate::mesh::proxy::open_remote;
+    use crate::mesh::proxy::open_outbound_tunnel;
     use agent_cluster::rpc::frame::ProxyAddress;
     use agent_core::wan::target::RemoteTarget;
     use agent_http::message::authorize::PERMISSION_DENIED_MESSAGE;
 
-    let world = World::new().await;
-    let reader = world.token("db", r#"service "db" { policy = "read" }"#).await;
+    let world = AclTestAgent::new().await;
+    let reader = world.create_token_with_rules("db", r#"service "db" { policy = "read" }"#).await;
     let Api::Server(server) = &*world.api else { unreachable!("it is a server") };
     let open = async |service: &str, token: &str| {
         let proxy = ProxyAddress { service: service.into(), host: "10.0.0.1".into(), port: 1, token: token.into() };
-        open_remote(server, RemoteTarget::Peer("west"), &proxy).await.map(|_| ()).expect_err("there is no peer")
+        open_outbound_tunnel(server, RemoteTarget::Peer("west"), &proxy)
+            .await
+            .map(|_| ())
+            .expect_err("there is no peer")
     };
     assert_eq!(open("db", &reader).await, "No path to datacenter", "it may, and has nobody to ask");
     for (service, token) in [("web", reader.as_str()), ("db", "")] {
@@ -290,7 +293,7 @@ async fn connecting_to_a_peers_proxy_requires_service_read() {
 fn every_route_is_covered_by_the_acl_test_matrix() {
     let asked = include_str!("../../../../tests/cases/acl/matrix.txt").lines();
     let asked: Vec<&str> = asked.chain(include_str!("../../../../tests/cases/acl/own.txt").lines()).collect();
-    let missing = routes::all().filter(|route| {
+    let missing = routes::all_routes().filter(|route| {
         let start = format!("{} {}", route.method, route.pattern);
         let is_it = |rest: &str| rest.is_empty() || rest.starts_with([' ', '?']) || route.pattern.ends_with('/');
         // `HEAD` is `GET` without a body.
@@ -302,7 +305,7 @@ fn every_route_is_covered_by_the_acl_test_matrix() {
 
 #[tokio::test]
 async fn templated_policies_grant_the_rules_in_their_preview() {
-    let world = World::with_sample_data().await;
+    let world = AclTestAgent::with_sample_data().await;
     let (status, shown) =
         world.ask(None, Method::POST, "/v1/acl/templated-policy/preview/builtin/service", r#"{"Name": "db"}"#).await;
     assert!(status == 200 && shown.contains(r#"service \"db-sidecar-proxy\""#), "{shown}");
@@ -327,7 +330,7 @@ async fn templated_policies_grant_the_rules_in_their_preview() {
 
 #[tokio::test]
 async fn an_invalid_expiration_time_does_not_create_a_permanent_token() {
-    let world = World::new().await;
+    let world = AclTestAgent::new().await;
     for (time, expected) in [("tomorrow", 400), ("2030-01-02T15:04:05", 400), ("1970-01-01T00:00:00Z", 500)] {
         let body = json!({"ExpirationTime": time}).to_string();
         let (status, message) = world.ask(None, Method::PUT, "/v1/acl/token", &body).await;

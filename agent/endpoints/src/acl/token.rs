@@ -51,7 +51,7 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     let wanted = |name: &str| request.parameter(name).unwrap_or_default();
     let (policy, role, method) = (wanted("policy"), wanted("role"), wanted("authmethod"));
     let service = wanted("servicename");
-    super::show(api, request, MissingRecordResponse::NotFound, &|state| {
+    super::serve_acl_read(api, request, MissingRecordResponse::NotFound, &|state| {
         let mut tokens = Record::all(state, Collection::AclToken);
         tokens.retain(|token| {
             token.is_live(now_ms)
@@ -96,12 +96,12 @@ fn add_expanded_fields(api: &ServerApi, state: &State, token: &Record, view: &mu
 
 pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    let id = request.rest();
+    let id = request.path_after_pattern();
     TOKEN.check_id(id)?;
     let now_ms = api.env.clock.wall_ms();
     let sees_secret = request.authorizer.allows(Access::Write, Resource::Acl);
     let is_expanded = request.is_enabled("expanded");
-    super::show(api, request, MissingRecordResponse::Unknown, &|state| {
+    super::serve_acl_read(api, request, MissingRecordResponse::Unknown, &|state| {
         let token = token::find(state, id, now_ms)?;
         let mut view = view(state, &token, Some(if sees_secret { &token.name } else { "<hidden>" }));
         if is_expanded {
@@ -115,8 +115,8 @@ pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response,
 /// Reads the request's own token, which requires no permission.
 pub(super) async fn show_own_token(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let secret = request.authorizer.token();
-    super::show(api, request, MissingRecordResponse::Unknown, &|state| {
-        let token = Record::named(state, Collection::AclToken, secret)?;
+    super::serve_acl_read(api, request, MissingRecordResponse::Unknown, &|state| {
+        let token = Record::by_name(state, Collection::AclToken, secret)?;
         Some(view(state, &token, Some(secret)))
     })
     .await
@@ -125,12 +125,12 @@ pub(super) async fn show_own_token(api: &ServerApi, request: &Request) -> Result
 fn decode(fields: &Fields<'_>) -> Result<TokenRequest, ApiError> {
     let ttl_ns = match fields.get("ExpirationTTL") {
         Some(Value::String(text)) if text.is_empty() => 0,
-        Some(Value::String(text)) => duration::parse(text).map_err(|error| TOKEN.decoding_failed(error))?,
-        Some(_) => fields.integer("ExpirationTTL").map_err(|error| TOKEN.decoding_failed(error))?,
+        Some(Value::String(text)) => duration::parse(text).map_err(|error| TOKEN.decoding_error_with_reason(error))?,
+        Some(_) => fields.integer("ExpirationTTL").map_err(|error| TOKEN.decoding_error_with_reason(error))?,
         None => 0,
     };
     let invalid_time =
-        || TOKEN.decoding_failed("ExpirationTime must be an RFC 3339 time such as \"2030-01-02T15:04:05Z\"");
+        || TOKEN.decoding_error_with_reason("ExpirationTime must be an RFC 3339 time such as \"2030-01-02T15:04:05Z\"");
     let expires_ms = match TOKEN.read_string_field(fields, "ExpirationTime")?.as_str() {
         "" => None,
         text => Some(try_parse_time(text).ok_or_else(invalid_time)?),
@@ -139,7 +139,7 @@ fn decode(fields: &Fields<'_>) -> Result<TokenRequest, ApiError> {
         accessor: TOKEN.read_string_field(fields, "AccessorID")?,
         secret: TOKEN.read_string_field(fields, "SecretID")?,
         description: TOKEN.read_string_field(fields, "Description")?,
-        local: fields.flag("Local").map_err(|error| TOKEN.decoding_failed(error))?.unwrap_or(false),
+        local: fields.flag("Local").map_err(|error| TOKEN.decoding_error_with_reason(error))?.unwrap_or(false),
         auth_method: TOKEN.read_string_field(fields, "AuthMethod")?,
         rules: TOKEN.read_string_field(fields, "Rules")?,
         ttl_ns,
@@ -181,13 +181,13 @@ pub(super) async fn update(api: &ServerApi, request: &Request) -> Result<Respons
     require_acls_enabled(api)?;
     let body = TOKEN.parse_request_body(request)?;
     let fields = TOKEN.open_body_fields(&body)?;
-    if let Some((id, what)) = request.rest().split_once('/') {
+    if let Some((id, what)) = request.path_after_pattern().split_once('/') {
         return match what {
             "clone" => clone(api, request, id, &fields).await,
             _ => Err(ApiError::not_found(format!("unknown token operation {what:?}: only \"clone\" is supported"))),
         };
     }
-    let (id, decoded) = (request.rest(), decode(&fields)?);
+    let (id, decoded) = (request.path_after_pattern(), decode(&fields)?);
     if !decoded.accessor.is_empty() && decoded.accessor != id {
         return Err(bad_request("Token Accessor ID in URL and payload do not match"));
     }
@@ -209,6 +209,7 @@ async fn clone(api: &ServerApi, request: &Request, id: &str, fields: &Fields<'_>
 pub(super) async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
     let (secret, now_ms) = (request.authorizer.token(), api.env.clock.wall_ms());
-    token::check_deletion(&api.store.snapshot(), request.rest(), secret, now_ms).map_err(token_api_error)?;
+    token::check_deletion(&api.store.snapshot(), request.path_after_pattern(), secret, now_ms)
+        .map_err(token_api_error)?;
     TOKEN.delete(api, request).await
 }

@@ -16,12 +16,12 @@ use crate::view::{LocalCheckView, ViewsById};
 use crate::{AgentApi, Api};
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(here GET "/v1/agent/checks" => checks),
+    route!(here GET "/v1/agent/checks" => list_local_checks),
     route!(here PUT "/v1/agent/check/register" => register),
     route!(here PUT "/v1/agent/check/deregister/" => deregister),
-    route!(here PUT "/v1/agent/check/pass/" => pass),
-    route!(here PUT "/v1/agent/check/warn/" => warn),
-    route!(here PUT "/v1/agent/check/fail/" => fail),
+    route!(here PUT "/v1/agent/check/pass/" => set_ttl_check_passing),
+    route!(here PUT "/v1/agent/check/warn/" => set_ttl_check_warning),
+    route!(here PUT "/v1/agent/check/fail/" => set_ttl_check_critical),
     route!(here PUT "/v1/agent/check/update/" => update),
 ];
 
@@ -33,7 +33,7 @@ pub(super) fn acl_resource_of_check<'a>(api: &'a AgentApi, check: &'a Check) -> 
     }
 }
 
-async fn checks(api: &Api, request: &Request) -> Result<Response, ApiError> {
+async fn list_local_checks(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let view = api.local.view();
     let mut listed: Vec<_> = view.checks.values().collect();
@@ -65,22 +65,24 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
 /// Deregisters a check. An unknown check is not an error.
 async fn deregister(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    if request.rest().is_empty() {
+    if request.path_after_pattern().is_empty() {
         return Err(ApiError::internal("CheckID missing"));
     }
-    api.local.send(with_request_permissions(request, Input::RemoveCheck { id: request.rest().to_owned() })?).await?;
+    api.local
+        .send(with_request_permissions(request, Input::RemoveCheck { id: request.path_after_pattern().to_owned() })?)
+        .await?;
     Ok(Response::empty(hyper::StatusCode::OK))
 }
 
-async fn pass(api: &Api, request: &Request) -> Result<Response, ApiError> {
+async fn set_ttl_check_passing(api: &Api, request: &Request) -> Result<Response, ApiError> {
     update_ttl_check(api, request, Status::Passing, note_parameter(request)).await
 }
 
-async fn warn(api: &Api, request: &Request) -> Result<Response, ApiError> {
+async fn set_ttl_check_warning(api: &Api, request: &Request) -> Result<Response, ApiError> {
     update_ttl_check(api, request, Status::Warning, note_parameter(request)).await
 }
 
-async fn fail(api: &Api, request: &Request) -> Result<Response, ApiError> {
+async fn set_ttl_check_critical(api: &Api, request: &Request) -> Result<Response, ApiError> {
     update_ttl_check(api, request, Status::Critical, note_parameter(request)).await
 }
 
@@ -100,7 +102,7 @@ async fn update(api: &Api, request: &Request) -> Result<Response, ApiError> {
 /// Updates a TTL check. Clients react to a 404 by registering the check again.
 async fn update_ttl_check(api: &Api, request: &Request, status: Status, output: String) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let update = Input::TtlUpdate { id: request.rest().to_owned(), status, output };
+    let update = Input::TtlUpdate { id: request.path_after_pattern().to_owned(), status, output };
     match api.local.send(with_request_permissions(request, update)?).await {
         Ok(()) => Ok(Response::empty(hyper::StatusCode::OK)),
         Err(LocalError::Refused(Refusal::NoTtl(id))) if !api.local.view().checks.contains_key(&id) => {

@@ -67,7 +67,7 @@ fn build_health_response(api: &Api, request: &Request, code: u16, reason: &str, 
 
 async fn service_health_by_id(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let id = request.rest();
+    let id = request.path_after_pattern();
     if id.is_empty() {
         return Err(ApiError::internal("Bad request: Missing serviceID"));
     }
@@ -92,7 +92,7 @@ async fn service_health_by_id(api: &Api, request: &Request) -> Result<Response, 
 /// Reports all instances of a service. The worst status determines the status code.
 async fn service_health_by_name(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let name = request.rest();
+    let name = request.path_after_pattern();
     if name.is_empty() {
         return Err(ApiError::internal("Bad request: Missing service Name"));
     }

@@ -20,7 +20,7 @@ use crate::{AgentIdentity, Api, ReloadableSettings};
 const LICTOR_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(here GET "/v1/agent/self" => self_).needs_agent_permission(Access::Read),
+    route!(here GET "/v1/agent/self" => show_agent_self).needs_agent_permission(Access::Read),
     route!(here GET "/v1/agent/version" => version).allow_without_token(),
 ];
 
@@ -49,7 +49,7 @@ struct SelfView<'a> {
     meta: &'a BTreeMap<String, String>,
 }
 
-async fn self_(api: &Api, request: &Request) -> Result<Response, ApiError> {
+async fn show_agent_self(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let (identity, adjustable) = (&api.identity, api.adjustable.load_full());
     let (me, place, pool) = api.gossip.inspect(|pool| (pool.me(), pool.coordinate().clone(), pool.stats())).await?;
     let view = SelfView {

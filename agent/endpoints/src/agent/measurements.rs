@@ -11,7 +11,7 @@ use agent_compat::go::escape_query;
 use agent_core::leader::reconcile::Presence;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
-use agent_local::plugin::Run;
+use agent_local::plugin::CheckRunParameters;
 use bytes::Bytes;
 use hyper::StatusCode;
 use tokio::time::timeout;
@@ -52,8 +52,9 @@ fn local_measurements(api: &AgentApi, request: &Request) -> Result<Response, Api
         .get(id)
         .filter(|local| request.authorizer.allows(Access::Read, acl_resource_of_check(api, &local.check)));
     let check = check.ok_or_else(|| ApiError::not_found(format!("Unknown check ID {id:?}")))?;
-    let measured =
-        Run::of(&check.spec).zip(api.plugins.as_ref()).map(|(run, plugins)| plugins.histories.measurements_for(&run));
+    let measured = CheckRunParameters::of(&check.spec)
+        .zip(api.plugins.as_ref())
+        .map(|(run, plugins)| plugins.histories.measurements_for(&run));
     Ok(Response::json(request, api.limits.pretty, &measured.unwrap_or_default()))
 }
 
@@ -68,7 +69,7 @@ async fn server_measurements(api: &ServerApi, request: &Request) -> Result<Respo
         .map(|found| found.server);
     let mut reachable = servers.filter(|server| server.name == node && server.presence == Presence::Alive);
     // A request is forwarded at most once, even if another server has taken over the address.
-    let Some(server) = reachable.next().filter(|_| !request.has("forwarded")) else {
+    let Some(server) = reachable.next().filter(|_| !request.has_parameter("forwarded")) else {
         let reason = format!("node {node:?} is not a reachable server: request /v1/agent/measurements from its agent");
         return Err(ApiError::not_found(reason));
     };

@@ -12,7 +12,7 @@ use crate::read::check_namespace;
 use crate::routes::{Route, route};
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(here GET "/v1/agent/plugins" => plugins).needs_agent_permission(Access::Read),
+    route!(here GET "/v1/agent/plugins" => list_local_plugins).needs_agent_permission(Access::Read),
     route!(here PUT "/v1/agent/plugin/retry/" => retry).needs_agent_permission(Access::Write),
 ];
 
@@ -76,7 +76,7 @@ struct RejectedVersionView {
     reason: String,
 }
 
-async fn plugins(api: &Api, request: &Request) -> Result<Response, ApiError> {
+async fn list_local_plugins(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let slots = api.plugins.as_ref().map(|plugins| plugins.slots()).unwrap_or_default();
     let views: Vec<PluginView> = slots.values().map(|slot| view(slot)).collect();
@@ -86,7 +86,7 @@ async fn plugins(api: &Api, request: &Request) -> Result<Response, ApiError> {
 /// Clears the rejection of a version, so that the agent loads and tests the version again.
 async fn retry(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let name = request.rest();
+    let name = request.path_after_pattern();
     let slot = api.plugins.as_ref().and_then(|plugins| plugins.slots().get(name).cloned());
     let slot = slot.ok_or_else(|| ApiError::not_found(format!("plugin {name:?} is not declared on this agent")))?;
     let force = match request.parameter("force") {

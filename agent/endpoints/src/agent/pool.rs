@@ -40,7 +40,7 @@ async fn members(api: &Api, request: &Request) -> Result<Response, ApiError> {
 }
 
 async fn join(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    let is_invitation = agent_core::ca::invitation::looks_like_invitation(request.rest());
+    let is_invitation = agent_core::ca::invitation::looks_like_invitation(request.path_after_pattern());
     if is_wan(request) {
         let Api::Server(server) = api else {
             return Err(ApiError::internal("only servers can join other datacenters: send this request to a server"));
@@ -49,7 +49,7 @@ async fn join(api: &Api, request: &Request) -> Result<Response, ApiError> {
             // Accepting an invitation, like creating an invitation, trusts the CA of another datacenter.
             request.require(Access::Write, Resource::Acl)?;
         }
-        server.wan.join(request.rest()).await.map_err(ApiError::internal)?;
+        server.wan.join(request.path_after_pattern()).await.map_err(ApiError::internal)?;
         return Ok(Response::empty(StatusCode::OK));
     }
     if is_invitation {
@@ -58,13 +58,14 @@ async fn join(api: &Api, request: &Request) -> Result<Response, ApiError> {
              -retry-join=INVITATION. For a WAN invitation, use `lictor join -wan`",
         ));
     }
-    let joined = api.gossip.join(&[request.rest().to_owned()]).await;
+    let joined = api.gossip.join(&[request.path_after_pattern().to_owned()]).await;
     joined.map_err(ApiError::internal)?;
     Ok(Response::empty(StatusCode::OK))
 }
 
 async fn force_leave(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    let (name, prune, is_wan_only) = (request.rest(), request.has("prune"), request.has("wan"));
+    let (name, prune, is_wan_only) =
+        (request.path_after_pattern(), request.has_parameter("prune"), request.has_parameter("wan"));
     let is_wan_member = match api {
         Api::Server(server) => server.wan.force_leave(name, prune),
         Api::Client(_) if is_wan_only => {

@@ -18,15 +18,15 @@ use crate::{Api, autopilot, gauges};
 const MONITOR_BUFFERED_LINES_MAX: usize = 64;
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(here PUT "/v1/agent/maintenance" => maintenance),
+    route!(here PUT "/v1/agent/maintenance" => set_node_maintenance),
     route!(here PUT "/v1/agent/reload" => reload).needs_agent_permission(Access::Write),
     route!(here PUT "/v1/agent/leave" => leave).needs_agent_permission(Access::Write),
     route!(here GET "/v1/agent/metrics" => metrics).needs_agent_permission(Access::Read),
-    route!(here GET "/v1/agent/monitor" => monitor).needs_agent_permission(Access::Read),
+    route!(here GET "/v1/agent/monitor" => stream_log).needs_agent_permission(Access::Read),
     route!(here GET "/v1/agent/shortages" => list_resource_shortages).needs_agent_permission(Access::Read),
 ];
 
-async fn maintenance(api: &Api, request: &Request) -> Result<Response, ApiError> {
+async fn set_node_maintenance(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let (enable, reason) = maintenance_parameters(request)?;
     request.require(Access::Write, Resource::Node(&api.identity.node_name))?;
@@ -64,7 +64,7 @@ async fn list_resource_shortages(api: &Api, request: &Request) -> Result<Respons
 
 /// Returns the current value of every gauge.
 pub async fn collect_current_gauges(api: &Api) -> Vec<Gauge> {
-    let mut found = vec![gauges::unlabeled_gauge("rpc.queries_blocking", api.metrics.queries_blocking() as f64)];
+    let mut found = vec![gauges::unlabeled_gauge("rpc.queries_blocking", api.metrics.blocking_query_count() as f64)];
     match api {
         Api::Server(server) => {
             let (state, consensus) = (server.store.snapshot(), &server.consensus);
@@ -99,12 +99,12 @@ pub async fn collect_current_gauges(api: &Api) -> Vec<Gauge> {
 }
 
 /// Streams the log until the client disconnects.
-async fn monitor(api: &Api, request: &Request) -> Result<Response, ApiError> {
+async fn stream_log(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let word = request.parameter("loglevel").filter(|word| !word.is_empty()).unwrap_or("info");
     let level =
         Level::parse(word).ok_or_else(|| ApiError::bad_request(format!("Bad request: Unknown log level: {word}")))?;
     let log = api.log.as_ref().ok_or_else(|| ApiError::internal("log streaming is not available on this agent"))?;
-    let lines = log.subscribe_to_lines(level, request.has("logjson"));
+    let lines = log.subscribe_to_lines(level, request.has_parameter("logjson"));
     let (sender, chunks) = mpsc::channel(MONITOR_BUFFERED_LINES_MAX);
     tokio::spawn(forward_log_lines(lines, sender));
     let mut response = Response::stream(chunks);

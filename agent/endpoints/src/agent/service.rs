@@ -21,16 +21,16 @@ use crate::routes::{Route, ServingLocation, route};
 use crate::view::{AgentServiceView, ViewsById};
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(here GET "/v1/agent/services" => services),
-    route!(here GET "/v1/agent/service/" => service).with_reach(ServingLocation::Datacenter),
+    route!(here GET "/v1/agent/services" => list_local_services),
+    route!(here GET "/v1/agent/service/" => show_local_service).with_serving_location(ServingLocation::Datacenter),
     route!(here PUT "/v1/agent/service/register" => register),
     route!(here PUT "/v1/agent/service/deregister/" => deregister),
-    route!(here PUT "/v1/agent/service/maintenance/" => maintenance),
+    route!(here PUT "/v1/agent/service/maintenance/" => set_service_maintenance),
 ];
 
 /// Wraps an input with the request's permissions, which the local state checks before it applies the input.
 pub(super) fn with_request_permissions(request: &Request, input: Input) -> Result<Input, ApiError> {
-    Ok(match request.limits()? {
+    Ok(match request.restricting_permissions()? {
         Some(token) => Input::Restricted { token: Arc::clone(token), input: Box::new(input) },
         None => input,
     })
@@ -55,7 +55,7 @@ pub(crate) fn compile_filter_parameter(request: &Request, family: RecordKind) ->
     Filter::compile(family, text).map_err(ApiError::internal)
 }
 
-async fn services(api: &Api, request: &Request) -> Result<Response, ApiError> {
+async fn list_local_services(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let filter = compile_filter_parameter(request, RecordKind::Services)?;
     let view = api.local.view();
@@ -69,13 +69,13 @@ async fn services(api: &Api, request: &Request) -> Result<Response, ApiError> {
 }
 
 /// Returns one service, with a hash of its definition for hash-based blocking queries.
-async fn service(api: &Api, request: &Request) -> Result<Response, ApiError> {
+async fn show_local_service(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let seen = request.parameter("hash").unwrap_or_default();
     let deadline = tokio::time::Instant::now() + options.wait;
     let mut view = api.local.view();
     loop {
-        let local = find(&view, request.rest())?;
+        let local = find(&view, request.path_after_pattern())?;
         request.require(Access::Read, Resource::Service(&local.service.name))?;
         let hash = content_hash(&local.service);
         if hash != seen || tokio::time::Instant::now() >= deadline {
@@ -86,7 +86,7 @@ async fn service(api: &Api, request: &Request) -> Result<Response, ApiError> {
         }
         tokio::select! {
             biased;
-            newer = api.local.changed(view.version) => view = newer,
+            newer = api.local.wait_for_view_change(view.version) => view = newer,
             () = tokio::time::sleep_until(deadline) => {}
         }
     }
@@ -114,7 +114,7 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
         Input::AddService { spec, source: Source::Api, replace_existing_checks }
     };
     let inputs: Vec<Input> = specs.into_iter().map(input).collect();
-    if let Some(token) = request.limits()? {
+    if let Some(token) = request.restricting_permissions()? {
         // A service is not registered if ACLs deny the registration of its sidecar.
         let writer = WriteAuthorizer::new(&token.rights);
         let decision =
@@ -135,10 +135,12 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
 /// Deregisters a service. An unknown service is not an error.
 async fn deregister(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    if request.rest().is_empty() {
+    if request.path_after_pattern().is_empty() {
         return Err(ApiError::internal("ServiceID missing"));
     }
-    api.local.send(with_request_permissions(request, Input::RemoveService { id: request.rest().to_owned() })?).await?;
+    api.local
+        .send(with_request_permissions(request, Input::RemoveService { id: request.path_after_pattern().to_owned() })?)
+        .await?;
     Ok(Response::empty(hyper::StatusCode::OK))
 }
 
@@ -150,9 +152,9 @@ pub(super) fn maintenance_parameters(request: &Request) -> Result<(bool, String)
     Ok((enable, request.parameter("reason").unwrap_or_default().to_owned()))
 }
 
-async fn maintenance(api: &Api, request: &Request) -> Result<Response, ApiError> {
+async fn set_service_maintenance(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let id = request.rest().to_owned();
+    let id = request.path_after_pattern().to_owned();
     if id.is_empty() {
         return Err(ApiError::bad_request("Missing service ID"));
     }

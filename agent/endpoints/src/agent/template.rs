@@ -8,9 +8,9 @@ use crate::read::check_namespace;
 use crate::routes::{Route, route};
 
 pub(crate) const ROUTES: &[Route] =
-    &[route!(here GET "/v1/agent/templates" => templates).needs_agent_permission(Access::Read)];
+    &[route!(here GET "/v1/agent/templates" => list_template_statuses).needs_agent_permission(Access::Read)];
 
-async fn templates(api: &Api, request: &Request) -> Result<Response, ApiError> {
+async fn list_template_statuses(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let mut states = api.templates.all().clone();
     states.extend(api.hub_templates.all().iter().cloned());

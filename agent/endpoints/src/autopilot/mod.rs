@@ -22,15 +22,16 @@ use super::read::{Consistency, ReadOptions, barrier};
 use super::routes::{Route, ServingLocation, route};
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(GET "/v1/operator/autopilot/configuration" => configuration).needs(Access::Read, Resource::Operator),
+    route!(GET "/v1/operator/autopilot/configuration" => get_autopilot_configuration)
+        .needs(Access::Read, Resource::Operator),
     route!(PUT "/v1/operator/autopilot/configuration" => set_autopilot_configuration)
         .needs(Access::Write, Resource::Operator),
-    route!(GET "/v1/operator/autopilot/health" => health)
+    route!(GET "/v1/operator/autopilot/health" => get_server_health)
         .needs(Access::Read, Resource::Operator)
-        .with_reach(ServingLocation::Leader),
-    route!(GET "/v1/operator/autopilot/state" => state)
+        .with_serving_location(ServingLocation::Leader),
+    route!(GET "/v1/operator/autopilot/state" => get_autopilot_state)
         .needs(Access::Read, Resource::Operator)
-        .with_reach(ServingLocation::Leader),
+        .with_serving_location(ServingLocation::Leader),
 ];
 
 /// The autopilot configuration in Consul's format.
@@ -66,7 +67,7 @@ impl<'a> ConfigView<'a> {
     }
 }
 
-async fn configuration(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn get_autopilot_configuration(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     barrier(api, options.consistency).await?;
     let state = api.store.snapshot();
@@ -113,7 +114,7 @@ struct ServerView {
 
 /// Returns server health, with status 429 unless all servers are healthy. Served by the leader, because only the leader
 /// is in contact with every server.
-async fn health(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn get_server_health(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     barrier(api, Consistency::Default).await?;
     let view = health_view(api);
     let mut response = Response::json(request, api.limits.pretty, &view);
@@ -124,7 +125,7 @@ async fn health(api: &ServerApi, request: &Request) -> Result<Response, ApiError
 }
 
 /// Returns server health in the format that newer clients use, keyed by server ID.
-async fn state(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn get_autopilot_state(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     barrier(api, Consistency::Default).await?;
     let HealthView { healthy, failure_tolerance, servers } = health_view(api);
     let ids = |wanted: fn(&ServerView) -> bool| -> Vec<&str> {
@@ -166,7 +167,7 @@ async fn state(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
 pub(super) fn local_health_report(api: &ServerApi) -> Report {
     let roster = api.gossip.roster();
     let candidates = roster::servers_in_datacenter(&roster, &api.identity.datacenter);
-    let known = managed_servers(api.consensus.cluster(), api.levels.current_level(), &candidates);
+    let known = managed_servers(api.consensus.cluster_id(), api.levels.current_level(), &candidates);
     api.server_health.build_health_report(
         api.env.now(),
         &api.store.snapshot(),
@@ -263,7 +264,7 @@ mod tests {
     #[tokio::test]
     async fn the_state_lists_the_leader_as_a_voter() {
         let response = get_from_single_server("/v1/operator/autopilot/state").await;
-        let state: serde_json::Value = serde_json::from_slice(response.whole()).unwrap();
+        let state: serde_json::Value = serde_json::from_slice(response.body_bytes()).unwrap();
         let id = "40e4a748-2192-161a-0510-9bf59fe950b5";
         assert_eq!((&state["Leader"], &state["Voters"]), (&json!(id), &json!([id])));
         let server = &state["Servers"][id];
@@ -276,7 +277,7 @@ mod tests {
     async fn a_single_server_is_healthy_with_zero_failure_tolerance() {
         let response = get_from_single_server("/v1/operator/autopilot/health").await;
 
-        let body = String::from_utf8(response.whole().to_vec()).unwrap();
+        let body = String::from_utf8(response.body_bytes().to_vec()).unwrap();
         let (body, since) = body.split_once(r#","StableSince":""#).unwrap();
         let expected = concat!(
             r#"{"Healthy":true,"FailureTolerance":0,"Servers":[{"ID":"40e4a748-2192-161a-0510-9bf59fe950b5","Name":"n1","#,

@@ -66,7 +66,7 @@ pub(crate) async fn parse_near(api: &ServerApi, request: &Request, near: &str) -
         "" => return Ok(Near::default()),
         "_agent" => request.agent_name(&api.identity.node_name),
         // Sorting by distance would reveal the location of a node that the token may not read.
-        node if !request.authorizer.allows(Access::Read, Resource::Node(node)) && request.has("near") => {
+        node if !request.authorizer.allows(Access::Read, Resource::Node(node)) && request.has_parameter("near") => {
             return Ok(Near::default());
         }
         node => node,

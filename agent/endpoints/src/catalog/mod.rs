@@ -8,7 +8,7 @@ pub(super) mod write;
 
 use agent_core::filter::RecordKind;
 use agent_core::state::catalog::Listing;
-use agent_core::state::tables::fold;
+use agent_core::state::tables::fold_case;
 use agent_core::watch::Topic;
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};
@@ -21,13 +21,15 @@ use super::routes::{Route, ServingLocation, route};
 use super::view::{NodeView, ServiceView, ViewsById};
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(GET "/v1/catalog/datacenters" => datacenters).with_reach(ServingLocation::Here).allow_without_token(),
-    route!(GET "/v1/catalog/nodes" => nodes),
-    route!(GET "/v1/catalog/services" => services).with_reach(ServingLocation::Peers),
-    route!(GET "/v1/catalog/service/" => service).with_reach(ServingLocation::Peers),
-    route!(GET "/v1/catalog/connect/" => list_mesh_instances).with_reach(ServingLocation::Peers),
-    route!(GET "/v1/catalog/node/" => node),
-    route!(GET "/v1/catalog/node-services/" => node_services),
+    route!(GET "/v1/catalog/datacenters" => list_datacenters)
+        .with_serving_location(ServingLocation::Here)
+        .allow_without_token(),
+    route!(GET "/v1/catalog/nodes" => list_nodes),
+    route!(GET "/v1/catalog/services" => list_service_names).with_serving_location(ServingLocation::Peers),
+    route!(GET "/v1/catalog/service/" => list_service_instances).with_serving_location(ServingLocation::Peers),
+    route!(GET "/v1/catalog/connect/" => list_mesh_instances).with_serving_location(ServingLocation::Peers),
+    route!(GET "/v1/catalog/node/" => show_node),
+    route!(GET "/v1/catalog/node-services/" => list_node_services),
 ];
 
 /// Returns the name at the end of the path.
@@ -35,7 +37,7 @@ pub(super) const ROUTES: &[Route] = &[
 /// # Errors
 /// 400 if the name is empty.
 pub(super) fn required_path_name<'a>(request: &'a Request, what: &str) -> Result<&'a str, ApiError> {
-    match request.rest() {
+    match request.path_after_pattern() {
         "" => Err(ApiError::bad_request(format!("Missing {what}"))),
         name => Ok(name),
     }
@@ -49,7 +51,7 @@ pub(super) fn catalog_response<T, V: Serialize>(
     view: &V,
 ) -> Response {
     let mut response = found.json(api, request, view);
-    response.header(&names::CONSISTENCY, found.effective_consistency());
+    response.set_static_header(&names::CONSISTENCY, found.effective_consistency());
     response
 }
 
@@ -80,8 +82,8 @@ async fn answer_list(
 
 /// Adds the cache headers to the response to a `?cached` read. The response does not come from an agent cache, so the
 /// headers always report a miss.
-pub(super) fn mark_cached(request: &Request, mut response: Response) -> Response {
-    if request.has("cached") {
+pub(super) fn add_cache_miss_headers(request: &Request, mut response: Response) -> Response {
+    if request.has_parameter("cached") {
         response.set_header("x-cache", "MISS");
         response.set_header("age", "0");
     }
@@ -89,35 +91,35 @@ pub(super) fn mark_cached(request: &Request, mut response: Response) -> Response
 }
 
 /// Lists this datacenter, the other datacenters by distance, and then the sites by name.
-async fn datacenters(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn list_datacenters(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let sites = if request.has("no-sites") { Vec::new() } else { api.fleet.sites() };
+    let sites = if request.has_parameter("no-sites") { Vec::new() } else { api.fleet.sites() };
     let names = [vec![api.identity.datacenter.clone()], api.wan.trusted_datacenters(), sites].concat();
-    Ok(mark_cached(request, Response::json(request, api.limits.pretty, &names)))
+    Ok(add_cache_miss_headers(request, Response::json(request, api.limits.pretty, &names)))
 }
 
-async fn nodes(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn list_nodes(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     list(api, request, &ReadOptions::parse(api, request)?, RecordKind::Nodes, ListSubject::Nodes).await
 }
 
 /// Lists the service names with their tags. `filter` selects the instances whose names and tags are listed.
-async fn services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn list_service_names(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let listing = listing::parse_ignoring_near(api, request, &options, RecordKind::Instances)?;
     let list = CatalogList { subject: ListSubject::Services, listing: Listing { tags: Vec::new(), ..listing } };
-    Ok(mark_cached(request, answer_list(api, request, &options, &list).await?))
+    Ok(add_cache_miss_headers(request, answer_list(api, request, &options, &list).await?))
 }
 
-async fn service(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn list_service_instances(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let subject = ListSubject::Instances(fold(required_path_name(request, "service name")?));
-    Ok(mark_cached(request, list(api, request, &options, RecordKind::Instances, subject).await?))
+    let subject = ListSubject::Instances(fold_case(required_path_name(request, "service name")?));
+    Ok(add_cache_miss_headers(request, list(api, request, &options, RecordKind::Instances, subject).await?))
 }
 
 async fn list_mesh_instances(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let subject = ListSubject::MeshInstances(required_path_name(request, "service name")?.to_owned());
-    Ok(mark_cached(request, list(api, request, &options, RecordKind::Instances, subject).await?))
+    Ok(add_cache_miss_headers(request, list(api, request, &options, RecordKind::Instances, subject).await?))
 }
 
 #[derive(Serialize)]
@@ -128,7 +130,7 @@ struct NodeWithServices<'a, S> {
 }
 
 /// Returns a node with its instances by ID, or `null` for an unregistered node.
-async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn show_node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let name = required_path_name(request, "node name")?;
     let listing = listing::parse(api, request, &options, RecordKind::Services).await?;
@@ -145,7 +147,7 @@ async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 
 /// Returns a node with a list of its instances; an empty list is `null`. For an unregistered node, both the node and
 /// the list are `null`.
-async fn node_services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn list_node_services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let name = required_path_name(request, "node name")?;
     let listing = listing::parse(api, request, &options, RecordKind::Services).await?;

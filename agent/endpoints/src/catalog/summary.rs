@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use agent_core::filter::RecordKind;
 use agent_core::state::catalog::{HealthInstance, Listing};
-use agent_core::state::tables::{Check, Index, Node, Status, fold};
+use agent_core::state::tables::{Check, Index, Node, Status, fold_case};
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
@@ -22,9 +22,9 @@ use crate::routes::{Route, route};
 use crate::view::{CheckView, NodeView, ServiceView};
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(GET "/v1/internal/ui/nodes" => nodes),
-    route!(GET "/v1/internal/ui/node/" => node),
-    route!(GET "/v1/internal/ui/services" => services),
+    route!(GET "/v1/internal/ui/nodes" => list_node_summaries),
+    route!(GET "/v1/internal/ui/node/" => show_node_summary),
+    route!(GET "/v1/internal/ui/services" => list_service_summaries),
 ];
 
 /// The service metadata key that names the tool that registered an instance.
@@ -38,13 +38,13 @@ fn catalog_index(state: &State) -> Index {
     state.node_list_index().max(state.indexes.services).max(state.indexes.checks)
 }
 
-async fn nodes(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn list_node_summaries(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let list = NodeList(listing::parse_ignoring_near(api, request, &options, RecordKind::Nodes)?);
     Ok(read_list(api, request, &options, catalog_topics, &list).await?.into_response())
 }
 
-async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn show_node_summary(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let (name, listing) =
         (required_path_name(request, "node name")?, listing::listing_by_node_meta(api, request, &options));
@@ -55,7 +55,7 @@ async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
             Response::json_body(
                 request,
                 api.limits.pretty,
-                &NodeSummary::new(state, &node, &fold(&node.name), &listing),
+                &NodeSummary::new(state, &node, &fold_case(&node.name), &listing),
             )
         };
         QueryResult { index, value: node.map(encode) }
@@ -67,7 +67,7 @@ async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     })
 }
 
-async fn services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn list_service_summaries(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let list = ServiceList(listing::parse_ignoring_near(api, request, &options, RecordKind::Health)?);
     Ok(read_list(api, request, &options, catalog_topics, &list).await?.into_response())

@@ -11,8 +11,10 @@ use crate::routes::{Route, ServingLocation, no_path_to_datacenter, route};
 /// The routes for catalog writes. The body names the target datacenter, which has its own tokens. The routes therefore
 /// accept any token, and the handler authorizes only local writes.
 pub(crate) const ROUTES: &[Route] = &[
-    route!(PUT "/v1/catalog/register" => register).with_reach(ServingLocation::Here).allow_without_token(),
-    route!(PUT "/v1/catalog/deregister" => deregister).with_reach(ServingLocation::Here).allow_without_token(),
+    route!(PUT "/v1/catalog/register" => register).with_serving_location(ServingLocation::Here).allow_without_token(),
+    route!(PUT "/v1/catalog/deregister" => deregister)
+        .with_serving_location(ServingLocation::Here)
+        .allow_without_token(),
 ];
 
 impl From<BodyError> for ApiError {

@@ -17,11 +17,15 @@ use crate::fleet::site::update;
 use crate::routes::{Route, ServingLocation, route};
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(GET "/v1/fleet/blob/" => download).needs(Access::Read, Resource::Operator).with_reach(ServingLocation::Ours),
-    route!(PUT "/v1/fleet/blob/" => upload).needs(Access::Write, Resource::Operator).with_reach(ServingLocation::Ours),
+    route!(GET "/v1/fleet/blob/" => download)
+        .needs(Access::Read, Resource::Operator)
+        .with_serving_location(ServingLocation::Ours),
+    route!(PUT "/v1/fleet/blob/" => upload)
+        .needs(Access::Write, Resource::Operator)
+        .with_serving_location(ServingLocation::Ours),
     route!(PUT "/v1/fleet/blobs" => upload_small_blobs)
         .needs(Access::Write, Resource::Operator)
-        .with_reach(ServingLocation::Ours),
+        .with_serving_location(ServingLocation::Ours),
 ];
 
 /// Runs `work` on the current state. `bytes` is the amount that `work` reads. If that exceeds one chunk, `work` runs on
@@ -57,7 +61,7 @@ pub(super) async fn authorize_write_and_catch_up(api: &ServerApi, request: &Requ
 /// Applies the steps of a sweep, which deletes old revisions and unused blobs, until the sweep ends.
 pub(super) async fn run_blob_sweep(api: &ServerApi, mut sweep: Sweep) -> Result<(), ApiError> {
     loop {
-        let ops = api.store.read(|state| sweep.next(state));
+        let ops = api.store.read(|state| sweep.next_command_ops(state));
         if ops.is_empty() {
             return Ok(());
         }
@@ -80,7 +84,7 @@ fn check_capacity(api: &ServerApi, bytes: u64) -> Result<(), ApiError> {
 /// that reveals token secrets.
 async fn download(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     request.require(Access::Write, Resource::Acl)?;
-    let digest = Digest::parse(request.rest()).map_err(ApiError::bad_request)?;
+    let digest = Digest::parse(request.path_after_pattern()).map_err(ApiError::bad_request)?;
     api.server().barrier().await?;
     let unknown = || ApiError::not_found(format!("there is no blob with the digest {digest}"));
     let size = api.store.read(|state| state.blob_seal(&digest)).ok_or_else(unknown)?.size;
@@ -98,7 +102,10 @@ async fn upload(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         let number = request.parameter(name).and_then(|text| text.parse().ok()).filter(|n| *n <= BLOB_BYTES_MAX);
         number.ok_or_else(|| ApiError::bad_request(format!("the ?{name}= parameter must be 0 to {BLOB_BYTES_MAX}")))
     };
-    let blob = BlobRef { digest: Digest::parse(request.rest()).map_err(ApiError::bad_request)?, size: number("size")? };
+    let blob = BlobRef {
+        digest: Digest::parse(request.path_after_pattern()).map_err(ApiError::bad_request)?,
+        size: number("size")?,
+    };
     let (offset, data, chunk_bytes) = (number("offset")?, &request.body[..], CHUNK_BYTES as u64);
     let end = offset + data.len() as u64;
     let is_aligned = offset.is_multiple_of(chunk_bytes) && (end.is_multiple_of(chunk_bytes) || end == blob.size);

@@ -9,7 +9,7 @@ use agent_api::definition::{self, Defaults, Source};
 use agent_core::acl::rules::{self, RuleSyntax};
 use agent_core::digest::Digest;
 use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::check::check_nodes;
+use agent_core::fleet::desired::check::check_node_selector;
 use agent_core::fleet::desired::{Assignment, Definition, Item, ItemKind, PolicyItem, Revision};
 use agent_core::fleet::is_valid_name;
 use agent_core::health::spec::{CheckKind, CheckSpec};
@@ -45,7 +45,7 @@ pub struct DefinitionSummary {
 /// # Errors
 /// The first invalid field.
 pub fn check_definition(kind: ItemKind, definition: &Definition) -> Result<DefinitionSummary, String> {
-    check_nodes(&definition.nodes).map_err(|error| error.to_string())?;
+    check_node_selector(&definition.nodes).map_err(|error| error.to_string())?;
     let body = std::slice::from_ref(&definition.body);
     let (name, checks, warnings) = match kind {
         ItemKind::Template => return check_template(&definition.body),
@@ -147,7 +147,7 @@ fn check_destination(destination: &str) -> Result<(), String> {
 /// # Errors
 /// The first invalid field.
 pub fn check_plugin(name: &str, definition: &Definition, has_file: bool) -> Result<(), String> {
-    check_nodes(&definition.nodes).map_err(|error| error.to_string())?;
+    check_node_selector(&definition.nodes).map_err(|error| error.to_string())?;
     if name.contains("--") {
         return Err("the name must not contain \"--\", which the names of releases use".to_owned());
     }

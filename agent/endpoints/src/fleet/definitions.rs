@@ -13,7 +13,7 @@ use crate::read::{ReadOptions, read};
 use crate::routes::{Route, ServingLocation, route};
 
 pub(crate) const ROUTES: &[Route] =
-    &[route!(GET "/v1/internal/hub-definitions/" => show).with_reach(ServingLocation::Ours)];
+    &[route!(GET "/v1/internal/hub-definitions/" => show).with_serving_location(ServingLocation::Ours)];
 
 /// The maximum number of blob documents for which definitions are decoded inline. Decoding more documents may take too
 /// long for a runtime thread.
@@ -21,7 +21,7 @@ const INLINE_DECODE_DOCUMENTS_MAX: usize = 16;
 
 /// Decodes the definitions of the applied bundle.
 pub async fn decode(state: Arc<State>) -> NodeDefinitions {
-    if state.documents_below(Collection::Blob, "").nth(INLINE_DECODE_DOCUMENTS_MAX).is_none() {
+    if state.documents_with_id_prefix(Collection::Blob, "").nth(INLINE_DECODE_DOCUMENTS_MAX).is_none() {
         return state.node_definitions();
     }
     match tokio::task::spawn_blocking(move || state.node_definitions()).await {
@@ -35,9 +35,11 @@ pub async fn decode(state: Arc<State>) -> NodeDefinitions {
 /// Returns the definitions that may apply to a node. Every client agent sends this query, so it requires a permission
 /// only once a bundle has been applied.
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let (node, options) = (request.rest(), ReadOptions::parse(api, request)?);
-    let snapshot =
-        |state: &State| QueryResult { index: state.applied_index(), value: state.applied().map(|_| state.clone()) };
+    let (node, options) = (request.path_after_pattern(), ReadOptions::parse(api, request)?);
+    let snapshot = |state: &State| QueryResult {
+        index: state.applied_index(),
+        value: state.applied_bundle_record().map(|_| state.clone()),
+    };
     let mut found = read(api, &options, || vec![applied::topic()], snapshot).await?;
     let Some(state) = found.value.take() else { return Ok(found.json(api, request, &serde_json::Map::new())) };
     request.require(Access::Write, Resource::Node(node))?;

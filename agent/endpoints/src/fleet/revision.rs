@@ -29,10 +29,12 @@ use crate::routes::{Route, ServingLocation, route};
 
 pub(crate) const ROUTES: &[Route] = &[
     route!(GET "/v1/fleet/revisions" => list).needs(Access::Read, Resource::Operator),
-    route!(GET "/v1/fleet/revision/" => show).needs(Access::Read, Resource::Operator).with_reach(ServingLocation::Ours),
+    route!(GET "/v1/fleet/revision/" => show)
+        .needs(Access::Read, Resource::Operator)
+        .with_serving_location(ServingLocation::Ours),
     route!(PUT "/v1/fleet/revision" => create)
         .needs(Access::Write, Resource::Operator)
-        .with_reach(ServingLocation::Ours),
+        .with_serving_location(ServingLocation::Ours),
 ];
 
 /// The maximum number of errors in one response.
@@ -44,7 +46,7 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         return Err(ApiError::bad_request("?filter= is not supported for revisions"));
     }
     let query = |state: &State| QueryResult {
-        index: state.documents_changed(Collection::Revision),
+        index: state.documents_change_index(Collection::Revision),
         value: state.revision_headers().into_iter().rev().collect::<Vec<_>>(),
     };
     let found = read(api, &options, || vec![Topic::documents(Collection::Revision)], query).await?;
@@ -55,7 +57,10 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 /// from its digest.
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     request.require(Access::Read, Resource::Acl)?;
-    let id = request.rest().parse().map_err(|_| ApiError::bad_request("the path must end with a revision number"))?;
+    let id = request
+        .path_after_pattern()
+        .parse()
+        .map_err(|_| ApiError::bad_request("the path must end with a revision number"))?;
     api.server().barrier().await?;
     let bytes = api.store.read(|state| state.revision_header(id)).map_or(0, |header| header.manifest.size);
     let encode = move |state: &State| serde_json::to_vec(&state.revision(id)?).ok();
@@ -176,7 +181,7 @@ fn fail_if_any_errors(errors: Vec<impl ToString>) -> Result<(), ApiError> {
 
 fn upload_step(state: &State, blobs: &BTreeSet<BlobRef>) -> SubmissionStep {
     // If a blob has all its chunks but is not sealed, request its last chunk again. That upload seals the blob.
-    let chunk = |blob: &BlobRef| state.first_missing_chunk(blob).unwrap_or(blob.chunks().saturating_sub(1));
+    let chunk = |blob: &BlobRef| state.first_missing_chunk(blob).unwrap_or(blob.chunk_count().saturating_sub(1));
     let missing = blobs.iter().filter(|blob| !state.has_blob(blob));
     let missing: Vec<_> =
         missing.map(|blob| MissingBlob { blob: *blob, offset: u64::from(chunk(blob)) * CHUNK_BYTES as u64 }).collect();

@@ -26,7 +26,7 @@ async fn start_hub() -> Arc<Api> {
 
 async fn send_fleet_request(api: &Api, method: Method, path: &str, body: &[u8]) -> (u16, String) {
     let response = send(api, method, &format!("/v1/fleet/{path}"), &[], body).await;
-    (response.status.as_u16(), String::from_utf8_lossy(response.whole()).into_owned())
+    (response.status.as_u16(), String::from_utf8_lossy(response.body_bytes()).into_owned())
 }
 
 /// Uploads the manifest and the small items, and asks to store the revision.
@@ -98,7 +98,7 @@ async fn an_interrupted_upload_resumes_and_a_corrupt_upload_restarts() {
     let stored = submit_value(&api, &value).await;
     assert_eq!(stored.0, 200);
     assert_eq!(submit_value(&api, &value).await, stored, "a repeated request stores nothing");
-    assert_eq!(send(&api, Method::GET, &format!("/v1/fleet/blob/{}", blob.digest), &[], b"").await.whole(), value);
+    assert_eq!(send(&api, Method::GET, &format!("/v1/fleet/blob/{}", blob.digest), &[], b"").await.body_bytes(), value);
 }
 
 #[tokio::test]

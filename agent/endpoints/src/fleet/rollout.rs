@@ -22,7 +22,7 @@ use crate::routes::{Route, ServingLocation, route};
 const FAILED_SITES_MAX: usize = 100;
 
 const fn operator_write_route(route: Route) -> Route {
-    route.needs(Access::Write, Resource::Operator).with_reach(ServingLocation::Ours)
+    route.needs(Access::Write, Resource::Operator).with_serving_location(ServingLocation::Ours)
 }
 
 pub(crate) const ROUTES: &[Route] = &[
@@ -48,7 +48,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         return Err(ApiError::bad_request("?filter= is not supported for rollouts"));
     }
     let query = |state: &State| QueryResult {
-        index: state.documents_changed(Collection::Rollout),
+        index: state.documents_change_index(Collection::Rollout),
         value: rollout_status(state),
     };
     let found = read(api, &options, || vec![Topic::documents(Collection::Rollout)], query).await?;

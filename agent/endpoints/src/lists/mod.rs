@@ -49,7 +49,7 @@ pub type LatestStateFn<'a> = &'a (dyn Fn() -> Arc<State> + Sync);
 #[derive(Debug)]
 pub struct ListCache {
     bytes_max: usize,
-    entries: Mutex<Entries>,
+    entries: Mutex<ListCacheEntries>,
     large_lists: Semaphore,
     /// Limits encoding to one blocking thread, because the `edge` profile has only 2 blocking threads.
     blocking_thread: Arc<Semaphore>,
@@ -60,7 +60,7 @@ pub struct ListCache {
 type SharedEncodingSlot = Arc<tokio::sync::Mutex<Option<Arc<EncodedList>>>>;
 
 #[derive(Debug, Default)]
-struct Entries {
+struct ListCacheEntries {
     /// The lists by cache key. The number is the position of the list in `by_age`.
     lists: BTreeMap<Arc<str>, (u64, Arc<EncodedList>)>,
     by_age: BTreeMap<u64, Arc<str>>,
@@ -87,7 +87,7 @@ impl ListCache {
         latest: LatestStateFn<'_>,
     ) -> QueryResult<Bytes> {
         // A list sorted by `near` is not shared, because distances change while the index stays the same.
-        let key = (!request.has("near")).then(|| local_response_cache_key(request));
+        let key = (!request.has_parameter("near")).then(|| local_response_cache_key(request));
         self.body_with_cache_key(key, &request.authorizer, query, pretty, wanted, latest).await
     }
 
@@ -102,7 +102,7 @@ impl ListCache {
         wanted: Index,
         latest: LatestStateFn<'_>,
     ) -> QueryResult<Bytes> {
-        if let Some(list) = key.as_ref().and_then(|key| self.cached(key)).filter(|list| list.index == wanted) {
+        if let Some(list) = key.as_ref().and_then(|key| self.cached_list(key)).filter(|list| list.index == wanted) {
             return list.result(authorizer);
         }
         let encode = async |previous: Option<Arc<EncodedList>>| {
@@ -114,7 +114,7 @@ impl ListCache {
         let list = Box::pin(async {
             let Some(key) = &key else { return Arc::new(encode(None).await) };
             let mut turn = self.wait_for_encoding_turn(key).await;
-            match turn.previous() {
+            match turn.previous_list() {
                 Some(list) if list.index >= wanted => list,
                 previous => turn.publish(encode(previous).await),
             }
@@ -136,7 +136,7 @@ impl ListCache {
     ) -> Result<QueryResult<Bytes>, ApiError> {
         let key = local_response_cache_key(request);
         let mut turn = self.wait_for_encoding_turn(&key).await;
-        if let Some(list) = turn.previous().filter(|list| list.index >= wanted) {
+        if let Some(list) = turn.previous_list().filter(|list| list.index >= wanted) {
             return Ok(list.result(&request.authorizer));
         }
         let authorizer = request.authorizer.clone_without_token();
@@ -154,10 +154,10 @@ impl ListCache {
     /// Evicts all lists.
     pub fn clear(&self) {
         let mut entries = self.lock();
-        *entries = Entries { flights: std::mem::take(&mut entries.flights), ..Entries::default() };
+        *entries = ListCacheEntries { flights: std::mem::take(&mut entries.flights), ..ListCacheEntries::default() };
     }
 
-    fn cached(&self, key: &str) -> Option<Arc<EncodedList>> {
+    fn cached_list(&self, key: &str) -> Option<Arc<EncodedList>> {
         self.lock().lists.get(key).map(|(_, list)| Arc::clone(list))
     }
 
@@ -169,11 +169,11 @@ impl ListCache {
             *requests += 1;
             Arc::clone(flight)
         };
-        let membership = FlightMembership { cache: self, key };
+        let membership = EncodingSlotUserGuard { cache: self, key };
         EncodingTurn { result: flight.lock_owned().await, membership }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Entries> {
+    fn lock(&self) -> MutexGuard<'_, ListCacheEntries> {
         self.entries.lock()
     }
 }
@@ -182,30 +182,30 @@ impl ListCache {
 /// over.
 struct EncodingTurn<'a> {
     result: OwnedMutexGuard<Option<Arc<EncodedList>>>,
-    membership: FlightMembership<'a>,
+    membership: EncodingSlotUserGuard<'a>,
 }
 
 /// A guard that counts a request as a member of its [`SharedEncodingSlot`] until the guard is dropped.
-struct FlightMembership<'a> {
+struct EncodingSlotUserGuard<'a> {
     cache: &'a ListCache,
     key: &'a str,
 }
 
 impl EncodingTurn<'_> {
-    fn previous(&self) -> Option<Arc<EncodedList>> {
-        self.result.clone().or_else(|| self.membership.cache.cached(self.membership.key))
+    fn previous_list(&self) -> Option<Arc<EncodedList>> {
+        self.result.clone().or_else(|| self.membership.cache.cached_list(self.membership.key))
     }
 
     /// Shares a list with the waiting requests, even if it is too large for the cache.
     fn publish(&mut self, list: EncodedList) -> Arc<EncodedList> {
-        let FlightMembership { cache, key } = self.membership;
+        let EncodingSlotUserGuard { cache, key } = self.membership;
         let list = Arc::new(list);
-        cache.lock().replace(key, &list, cache.bytes_max);
+        cache.lock().insert_and_evict(key, &list, cache.bytes_max);
         Arc::clone(self.result.insert(list))
     }
 }
 
-impl Drop for FlightMembership<'_> {
+impl Drop for EncodingSlotUserGuard<'_> {
     fn drop(&mut self) {
         let mut entries = self.cache.lock();
         match entries.flights.get_mut(self.key) {
@@ -215,9 +215,9 @@ impl Drop for FlightMembership<'_> {
     }
 }
 
-impl Entries {
+impl ListCacheEntries {
     /// Stores a list, and evicts the least recently encoded lists while the cache is over its limit.
-    fn replace(&mut self, key: &str, list: &Arc<EncodedList>, bytes_max: usize) {
+    fn insert_and_evict(&mut self, key: &str, list: &Arc<EncodedList>, bytes_max: usize) {
         self.remove(key);
         let bytes = entry_bytes(key, list);
         if bytes > bytes_max || list.is_too_small_to_cache() {

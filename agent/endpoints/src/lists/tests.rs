@@ -121,7 +121,8 @@ fn catalog_list<'a>(request: &'a Request, subject: &ListSubject, variant: usize)
 }
 
 async fn list_body(cache: &ListCache, request: &Request, query: &dyn ListQuery, state: &Arc<State>) -> Bytes {
-    let found = cache.body(request, query, request.has("pretty"), query.index(state), &|| Arc::clone(state)).await;
+    let found =
+        cache.body(request, query, request.has_parameter("pretty"), query.index(state), &|| Arc::clone(state)).await;
     assert_eq!(found.index, query.index(state));
     found.value
 }
@@ -185,7 +186,10 @@ async fn cached_key_lists_equal_freshly_encoded_lists() {
         for (query, expected) in [("recurse", entries), ("keys&separator=/", json::encode(&names, pretty))] {
             let found =
                 get(Arc::clone(&api), format!("/v1/kv/b/?{query}{}", if pretty { "&pretty" } else { "" })).await;
-            assert!(if names.is_empty() { found.status == 404 } else { found.whole() == expected }, "{query} {round}");
+            assert!(
+                if names.is_empty() { found.status == 404 } else { found.body_bytes() == expected },
+                "{query} {round}"
+            );
         }
     }
 }
@@ -199,7 +203,7 @@ async fn the_summary_of_a_large_catalog_reflects_catalog_changes() {
     for name in ["first-service", "second-service"] {
         server.write(register_command(1, "other", name, 0)).await.unwrap();
         let overview = send(&api, Method::GET, "/v1/internal/ui/overview", &[], b"").await;
-        assert!(String::from_utf8_lossy(overview.whole()).contains(name));
+        assert!(String::from_utf8_lossy(overview.body_bytes()).contains(name));
     }
 }
 
@@ -215,16 +219,16 @@ impl Authorize for CountingAuthorizer {
 }
 
 impl CountingAuthorizer {
-    fn take(&self) -> usize {
+    fn take_count(&self) -> usize {
         self.0.swap(0, Ordering::Relaxed)
     }
 
-    fn web(&self) -> CatalogList<'_> {
+    fn web_health_list(&self) -> CatalogList<'_> {
         CatalogList { subject: ListSubject::Health("web".into()), listing: unfiltered_listing(self) }
     }
 }
 
-fn web(instances: usize) -> Arc<State> {
+fn state_with_web_instances(instances: usize) -> Arc<State> {
     let mut state = Arc::default();
     (0..instances).for_each(|node| apply_command(&mut state, register_command(node, "web", "web", 0)));
     state
@@ -233,14 +237,14 @@ fn web(instances: usize) -> Arc<State> {
 #[tokio::test]
 async fn a_changed_batch_is_encoded_once_for_all_concurrent_requests() {
     let (cache, request, counting, mut state) =
-        (ListCache::new(8 << 20), request("/", None), CountingAuthorizer::default(), web(1000));
-    let list = counting.web();
+        (ListCache::new(8 << 20), request("/", None), CountingAuthorizer::default(), state_with_web_instances(1000));
+    let list = counting.web_health_list();
     join_all((0..10).map(|_| list_body(&cache, &request, &list, &state))).await;
-    assert_eq!(counting.take(), 1000);
+    assert_eq!(counting.take_count(), 1000);
     for node in [0, 500, 999, 1000] {
         apply_command(&mut state, register_command(node, "web", "web", 1));
         let bodies = join_all((0..10).map(|_| list_body(&cache, &request, &list, &state))).await;
-        assert!((1..=100).contains(&counting.take()));
+        assert!((1..=100).contains(&counting.take_count()));
         assert!(bodies.iter().all(|body| body.as_ptr() == bodies[0].as_ptr()));
     }
     assert!(cache.lock().flights.is_empty());
@@ -249,22 +253,27 @@ async fn a_changed_batch_is_encoded_once_for_all_concurrent_requests() {
 #[tokio::test]
 async fn a_list_that_exceeds_the_cache_is_shared_by_concurrent_requests() {
     let (cache, request, counting, state) =
-        (ListCache::new(1000), request("/", None), CountingAuthorizer::default(), web(1000));
-    let list = counting.web();
+        (ListCache::new(1000), request("/", None), CountingAuthorizer::default(), state_with_web_instances(1000));
+    let list = counting.web_health_list();
     join_all((0..10).map(|_| list_body(&cache, &request, &list, &state))).await;
-    assert_eq!((counting.take(), cache.lock().bytes), (1000, 0));
+    assert_eq!((counting.take_count(), cache.lock().bytes), (1000, 0));
 }
 
 #[tokio::test]
 async fn the_encoding_concurrency_limit_applies_only_to_large_lists() {
-    let (cache, counting, large, small) = (ListCache::new(8 << 20), CountingAuthorizer::default(), web(1000), web(50));
-    let (list, requests) = (counting.web(), ["/0", "/1", "/2", "/small"].map(|path| request(path, None)));
+    let (cache, counting, large, small) = (
+        ListCache::new(8 << 20),
+        CountingAuthorizer::default(),
+        state_with_web_instances(1000),
+        state_with_web_instances(50),
+    );
+    let (list, requests) = (counting.web_health_list(), ["/0", "/1", "/2", "/small"].map(|path| request(path, None)));
     let mut running: Vec<_> =
         requests[..3].iter().map(|request| Box::pin(list_body(&cache, request, &list, &large))).collect();
     for (round, number) in (0..2).flat_map(|round| (0..3).map(move |number| (round, number))) {
         assert!((&mut running[number]).now_or_never().is_none());
         let is_queued = round > 0 && number >= CONCURRENT_LARGE_ENCODINGS_MAX;
-        assert!(if is_queued { 0..1 } else { 1..300 }.contains(&counting.take()), "{round} {number}");
+        assert!(if is_queued { 0..1 } else { 1..300 }.contains(&counting.take_count()), "{round} {number}");
     }
     assert!(list_body(&cache, &requests[3], &list, &small).now_or_never().is_some());
 
@@ -276,11 +285,12 @@ async fn the_encoding_concurrency_limit_applies_only_to_large_lists() {
 
 #[tokio::test]
 async fn the_cache_is_bounded_and_evicts_the_oldest_list() {
-    let (cache, counting, state) = (ListCache::new(100_000), CountingAuthorizer::default(), web(20));
+    let (cache, counting, state) =
+        (ListCache::new(100_000), CountingAuthorizer::default(), state_with_web_instances(20));
     for number in 0..50 {
-        list_body(&cache, &request(&format!("/{number}"), None), &counting.web(), &state).await;
+        list_body(&cache, &request(&format!("/{number}"), None), &counting.web_health_list(), &state).await;
     }
-    let is_cached = |path| cache.cached(&local_response_cache_key(&request(path, None))).is_some();
+    let is_cached = |path| cache.cached_list(&local_response_cache_key(&request(path, None))).is_some();
     assert_eq!(["/0", "/48", "/49"].map(is_cached), [false, true, true]);
     let entries = cache.lock();
     assert_eq!(entries.bytes, entries.lists.iter().map(|(key, (_, list))| entry_bytes(key, list)).sum::<usize>());

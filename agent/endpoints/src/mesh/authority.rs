@@ -20,9 +20,13 @@ use crate::read::{ReadOptions, ReadResult, read};
 use crate::routes::{Route, ServingLocation, route};
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(GET "/v1/connect/ca/roots" => roots).allow_without_token().with_reach(ServingLocation::Peers),
-    route!(GET "/v1/agent/connect/ca/roots" => roots).allow_without_token().with_reach(ServingLocation::Here),
-    route!(GET "/v1/connect/ca/configuration" => configuration).needs(Access::Write, Resource::Operator),
+    route!(GET "/v1/connect/ca/roots" => list_ca_roots)
+        .allow_without_token()
+        .with_serving_location(ServingLocation::Peers),
+    route!(GET "/v1/agent/connect/ca/roots" => list_ca_roots)
+        .allow_without_token()
+        .with_serving_location(ServingLocation::Here),
+    route!(GET "/v1/connect/ca/configuration" => get_ca_configuration).needs(Access::Write, Resource::Operator),
     route!(PUT "/v1/connect/ca/configuration" => set_ca_configuration).needs(Access::Write, Resource::Operator),
 ];
 
@@ -51,13 +55,13 @@ pub(super) async fn read_ca(api: &ServerApi, options: &ReadOptions) -> Result<Re
     Box::pin(api.mesh_ca().get_or_create()).await?;
     let topics = || vec![Topic::documents(Collection::MeshAuthority)];
     let query = |state: &State| QueryResult {
-        index: state.documents_changed(Collection::MeshAuthority).max(1),
+        index: state.documents_change_index(Collection::MeshAuthority).max(1),
         value: state.mesh_ca_record(),
     };
     read(api, options, topics, query).await?.try_map(|stored| stored.ok_or_else(|| ServerError::Conflict.into()))
 }
 
-async fn roots(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn list_ca_roots(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let found = read_ca(api, &ReadOptions::parse(api, request)?).await?;
     let stored = &found.value;
     let known = &stored.content.known;
@@ -74,7 +78,7 @@ async fn roots(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
     Ok(found.json(api, request, &view))
 }
 
-async fn configuration(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn get_ca_configuration(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let found = read_ca(api, &ReadOptions::parse(api, request)?).await?;
     let stored = &found.value;
     let mut config: Map<String, Value> =

@@ -27,7 +27,7 @@ fn duration_of(body: &Value, name: &str) -> String {
 
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let service = request.rest();
+    let service = request.path_after_pattern();
     if service.is_empty() {
         return Err(ApiError::bad_request("Bad request: Missing chain name"));
     }

@@ -23,10 +23,10 @@ use crate::read::{ReadOptions, ReadResult, check_namespace, read};
 use crate::routes::{Route, ServingLocation, route};
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(PUT "/v1/config" => put).with_reach(ServingLocation::Primary),
+    route!(PUT "/v1/config" => put).with_serving_location(ServingLocation::Primary),
     route!(GET "/v1/config/" => show),
-    route!(DELETE "/v1/config/" => delete).with_reach(ServingLocation::Primary),
-    route!(GET "/v1/internal/ui/config-warnings" => all_warnings),
+    route!(DELETE "/v1/config/" => delete).with_serving_location(ServingLocation::Primary),
+    route!(GET "/v1/internal/ui/config-warnings" => list_entries_with_warnings),
 ];
 
 /// The limits on the number of warning headers in a response and on each header's length. Clients limit the size of
@@ -43,8 +43,11 @@ async fn put(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let cas = parse_uint_parameter(request, "cas")?;
     check(&mut entry).map_err(ApiError::internal)?;
     if entry.kind == Kind::InlineCertificate {
-        agent_tls::gateway::parse_certificate_and_key(entry.text("Certificate"), entry.text("PrivateKey"))
-            .map_err(ApiError::internal)?;
+        agent_tls::gateway::parse_certificate_and_key(
+            entry.string_field("Certificate"),
+            entry.string_field("PrivateKey"),
+        )
+        .map_err(ApiError::internal)?;
     }
     let done = config_entry::put(api.server(), entry.clone(), cas).await?;
     Ok(with_warnings(
@@ -72,7 +75,11 @@ fn with_warnings(mut warnings: Vec<String>, mut response: Response) -> Response 
 /// Returns an entry as JSON. A private key is redacted unless the token is authorized to replace that key.
 fn entry_view(token: &Authorizer, entry: &Entry) -> Value {
     let has_key = entry.kind == Kind::InlineCertificate;
-    if has_key && !token.allows(Access::Write, Resource::Mesh) { entry.redacted_view() } else { entry.view() }
+    if has_key && !token.allows(Access::Write, Resource::Mesh) {
+        entry.to_redacted_api_json()
+    } else {
+        entry.to_api_json()
+    }
 }
 
 async fn read_all(
@@ -82,14 +89,14 @@ async fn read_all(
 ) -> Result<ReadResult<Vec<Entry>>, ApiError> {
     let topics = || vec![Topic::documents(Collection::ConfigEntry)];
     let query = |state: &State| QueryResult {
-        index: state.documents_changed(Collection::ConfigEntry).max(1),
+        index: state.documents_change_index(Collection::ConfigEntry).max(1),
         value: Entry::list(state, kind),
     };
     read(api, options, topics, query).await
 }
 
 /// Lists the config entries that have warnings and that the token may read.
-async fn all_warnings(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn list_entries_with_warnings(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let found = read_all(api, &ReadOptions::parse(api, request)?, None).await?;
     let mut views = Vec::new();
     for entry in found.value.iter().filter(|entry| may_read(&request.authorizer, entry.kind, &entry.name)) {
@@ -106,7 +113,7 @@ async fn all_warnings(api: &ServerApi, request: &Request) -> Result<Response, Ap
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let options = ReadOptions::parse(api, request)?;
-    let (wanted, name) = request.rest().split_once('/').unwrap_or((request.rest(), ""));
+    let (wanted, name) = request.path_after_pattern().split_once('/').unwrap_or((request.path_after_pattern(), ""));
     let kind = (!wanted.is_empty()).then(|| wanted.parse::<Kind>()).transpose();
     let kind = kind.map_err(ApiError::internal)?;
     let Some(kind) = kind.filter(|_| !name.is_empty()) else {
@@ -157,7 +164,7 @@ pub(super) async fn read_entry(
     let topics = || vec![Topic::document(Collection::ConfigEntry, &id)];
     let ask = |state: &State| {
         let QueryResult { index, value } = state.document(Collection::ConfigEntry, &id);
-        QueryResult { index, value: value.as_deref().and_then(Entry::of) }
+        QueryResult { index, value: value.as_deref().and_then(Entry::from_document) }
     };
     let found = read(api, options, topics, ask).await?;
     match &found.value {
@@ -168,7 +175,7 @@ pub(super) async fn read_entry(
 
 async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let Some((wanted, name)) = request.rest().split_once('/').filter(|(_, name)| !name.is_empty()) else {
+    let Some((wanted, name)) = request.path_after_pattern().split_once('/').filter(|(_, name)| !name.is_empty()) else {
         return Err(ApiError::not_found("Must provide both a kind and name to delete"));
     };
     let kind = wanted.parse::<Kind>().map_err(ApiError::bad_request)?;

@@ -31,7 +31,7 @@ fn exports_topic() -> Topic {
 async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let query = |state: &State| QueryResult {
-        index: state.exports_changed().max(state.indexes.service_names),
+        index: state.exports_change_index().max(state.indexes.service_names),
         value: state.export_consumers(),
     };
     let found = read(api, &options, || vec![exports_topic(), Topic::Services], query).await?;
@@ -87,7 +87,7 @@ pub async fn forward_to_peer(
     let authorize = |request: &Request| match route.pattern {
         "/v1/connect/ca/roots" => Ok(()),
         "/v1/catalog/services" => request.require(Access::Read, Resource::Peering),
-        _ => request.require(Access::Read, Resource::Service(request.rest())),
+        _ => request.require(Access::Read, Resource::Service(request.path_after_pattern())),
     };
     authorize(request)?;
     if !api.store.read(|state| is_established(state, peer)) {
@@ -101,7 +101,7 @@ pub async fn forward_to_peer(
     resolve_token_on_server(api, request, route).await?;
     authorize(request)?;
     if route.pattern == "/v1/catalog/services" && response.status.is_success() {
-        let mut services: Map<String, Value> = serde_json::from_slice(response.whole())
+        let mut services: Map<String, Value> = serde_json::from_slice(response.body_bytes())
             .map_err(|error| ApiError::internal(format!("could not decode the services of peer {peer:?}: {error}")))?;
         services.retain(|name, _| request.authorizer.allows(Access::Read, Resource::Service(name)));
         response.body = Content::Whole(Response::json_body(request, api.limits.pretty, &services).into());
@@ -129,7 +129,7 @@ pub async fn answer_peer_query(
     let topics = [exports_topic()];
     loop {
         let changed = api.store.watch(&topics);
-        let (exports, rights) = api.store.read(|state| (state.exports_changed(), state.peer_permissions(peer)));
+        let (exports, rights) = api.store.read(|state| (state.exports_change_index(), state.peer_permissions(peer)));
         let mark = rights.mark;
         request.authorizer.restrict_to_permissions(Ok(Some(Arc::new(rights))));
         if exports > seen {
@@ -145,7 +145,7 @@ pub async fn answer_peer_query(
             Some(mut response) if is_same => {
                 let index = index_of(&response).max(exports);
                 response.headers.remove(&names::INDEX);
-                response.header(&names::INDEX, index.into());
+                response.set_static_header(&names::INDEX, index.into());
                 return Ok(response);
             }
             // The exports changed during the query, so repeat it without blocking. A proxy may have been registered

@@ -10,19 +10,19 @@ use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Value, json};
 
 use crate::ServerApi;
-use crate::catalog::{catalog_response, listing, mark_cached, required_path_name};
+use crate::catalog::{add_cache_miss_headers, catalog_response, listing, required_path_name};
 use crate::read::{ReadOptions, read};
 use crate::routes::{Route, ServingLocation, route};
 use crate::view::HealthView;
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(GET "/v1/catalog/gateway-services/" => services),
-    route!(GET "/v1/health/ingress/" => ingress),
-    route!(GET "/v1/internal/connect/gateway/" => show_gateway_config).with_reach(ServingLocation::Ours),
+    route!(GET "/v1/catalog/gateway-services/" => list_gateway_services),
+    route!(GET "/v1/health/ingress/" => list_ingress_gateways),
+    route!(GET "/v1/internal/connect/gateway/" => show_gateway_config).with_serving_location(ServingLocation::Ours),
 ];
 
 /// Lists the services of the named gateway.
-async fn services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn list_gateway_services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let name = required_path_name(request, "gateway name")?;
     if !request.authorizer.allows(Access::Read, Resource::Service(name)) {
@@ -67,24 +67,24 @@ fn gateway_service_view(gateway: &str, kind: Kind, link: &Link) -> Value {
 }
 
 /// Lists the instances of a service's ingress gateways.
-async fn ingress(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn list_ingress_gateways(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let service = required_path_name(request, "service name")?;
     let listing = listing::parse(api, request, &options, RecordKind::Health).await?;
-    let topics = || api.store.read(|state| state.ingress_changes(service).0);
+    let topics = || api.store.read(|state| state.ingress_topics_and_index(service).0);
     let query = |state: &State| QueryResult {
-        index: state.ingress_changes(service).1,
+        index: state.ingress_topics_and_index(service).1,
         value: listing.ingress_health(state, service),
     };
     let found = read(api, &options, topics, query).await?;
     let views: Vec<_> = found.value.iter().map(|one| HealthView::new(one, &listing.datacenter)).collect();
-    Ok(mark_cached(request, catalog_response(api, request, &found, &views)))
+    Ok(add_cache_miss_headers(request, catalog_response(api, request, &found, &views)))
 }
 
 /// Returns the configuration that an agent needs to run a gateway, including the private keys of its listeners.
 async fn show_gateway_config(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let (kind, name) = request.rest().split_once('/').unwrap_or_default();
+    let (kind, name) = request.path_after_pattern().split_once('/').unwrap_or_default();
     let Some(kind) = kind.parse().ok().filter(|kind| Kind::GATEWAYS.contains(kind) && !name.is_empty()) else {
         return Err(ApiError::bad_request("the path must end with the kind and the name of a gateway"));
     };

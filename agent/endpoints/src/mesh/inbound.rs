@@ -9,15 +9,15 @@ use agent_http::message::{ApiError, Request, Response};
 use super::require;
 use super::settings::request_policy;
 use crate::ServerApi;
-use crate::read::{ReadOptions, ReadResult, read_index};
+use crate::read::{ReadOptions, ReadResult, wait_for_result_index};
 use crate::routes::{Route, ServingLocation, route};
 
 pub(super) const ROUTES: &[Route] =
-    &[route!(GET "/v1/internal/connect/policy/" => show).with_reach(ServingLocation::Ours)];
+    &[route!(GET "/v1/internal/connect/policy/" => show).with_serving_location(ServingLocation::Ours)];
 
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (options, settings) = (ReadOptions::parse(api, request)?, request_policy(api, request));
-    let found = read_policy(api, &request.authorizer, &options, settings, request.rest()).await?;
+    let found = read_policy(api, &request.authorizer, &options, settings, request.path_after_pattern()).await?;
     Ok(found.json(api, request, &found.value))
 }
 
@@ -33,6 +33,6 @@ pub(super) async fn read_policy(
     if !super::may_read(token, Kind::ServiceIntentions, service) {
         return Err(ApiError::denied());
     }
-    let found = read_index(api, options, InboundPolicy::topics, InboundPolicy::index).await?;
+    let found = wait_for_result_index(api, options, InboundPolicy::topics, InboundPolicy::index).await?;
     Ok(found.map(|_| InboundPolicy::of(&api.store.snapshot(), &settings, service)))
 }

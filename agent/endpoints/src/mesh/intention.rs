@@ -3,7 +3,7 @@
 use agent_api::definition::{Fields, Source};
 use agent_core::digest::Digest;
 use agent_core::filter::{Filter, RecordKind};
-use agent_core::mesh::intention::{Intention, decide};
+use agent_core::mesh::intention::{Intention, authorize_whole_connection};
 use agent_core::mesh::namespaced::NamespacedName;
 use agent_core::mesh::{Entry, Kind};
 use agent_core::state::tables::Collection;
@@ -27,15 +27,15 @@ use crate::view::format_consul_time;
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/connect/intentions" => list),
-    route!(POST "/v1/connect/intentions" => create).with_reach(ServingLocation::Primary),
+    route!(POST "/v1/connect/intentions" => create).with_serving_location(ServingLocation::Primary),
     route!(GET "/v1/connect/intentions/match" => list_matching_intentions),
-    route!(GET "/v1/connect/intentions/check" => check),
+    route!(GET "/v1/connect/intentions/check" => check_connection_allowed),
     route!(GET "/v1/connect/intentions/exact" => show_exact),
-    route!(PUT "/v1/connect/intentions/exact" => put_exact).with_reach(ServingLocation::Primary),
-    route!(DELETE "/v1/connect/intentions/exact" => delete_exact).with_reach(ServingLocation::Primary),
+    route!(PUT "/v1/connect/intentions/exact" => put_exact).with_serving_location(ServingLocation::Primary),
+    route!(DELETE "/v1/connect/intentions/exact" => delete_exact).with_serving_location(ServingLocation::Primary),
     route!(GET "/v1/connect/intentions/" => show),
-    route!(PUT "/v1/connect/intentions/" => update).with_reach(ServingLocation::Primary),
-    route!(DELETE "/v1/connect/intentions/" => delete).with_reach(ServingLocation::Primary),
+    route!(PUT "/v1/connect/intentions/" => update).with_serving_location(ServingLocation::Primary),
+    route!(DELETE "/v1/connect/intentions/" => delete).with_serving_location(ServingLocation::Primary),
 ];
 
 const INTENTION_FIELDS: &[&str] = &[
@@ -98,7 +98,7 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let options = ReadOptions::parse(api, request)?;
     let filter = Filter::compile(RecordKind::Intentions, &options.filter).map_err(ApiError::internal)?;
     let ask = |state: &State| QueryResult {
-        index: state.documents_changed(Collection::ConfigEntry).max(1),
+        index: state.documents_change_index(Collection::ConfigEntry).max(1),
         value: Intention::all(state),
     };
     let found = read(api, &options, intention_topics, ask).await?;
@@ -176,23 +176,23 @@ fn check_id(id: &str) -> Result<(), String> {
 }
 
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let id = request.rest();
+    let id = request.path_after_pattern();
     check_id(id).map_err(|why| ApiError::bad_request(format!("Bad request: {why}")))?;
     let options = ReadOptions::parse(api, request)?;
     let ask = |state: &State| QueryResult {
-        index: state.documents_changed(Collection::ConfigEntry).max(1),
+        index: state.documents_change_index(Collection::ConfigEntry).max(1),
         value: Intention::by_id(state, id),
     };
     let found = read(api, &options, intention_topics, ask).await?;
     match &found.value {
         None => Ok(found.with_headers(Response::text(StatusCode::NOT_FOUND, "Intention not found"))),
-        Some(one) if !may_read_intention(request, one) => Err(request.refusal()),
+        Some(one) if !may_read_intention(request, one) => Err(request.permission_error()),
         Some(one) => Ok(found.json(api, request, &intention_view(one))),
     }
 }
 
 async fn update(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let id = request.rest();
+    let id = request.path_after_pattern();
     let one = intention_from_body(request)?;
     require_intention_write(api, request, &one.destination)?;
     let before = api.store.read(|state| Intention::by_id(state, id));
@@ -203,7 +203,7 @@ async fn update(api: &ServerApi, request: &Request) -> Result<Response, ApiError
 }
 
 async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let id = request.rest();
+    let id = request.path_after_pattern();
     check_id(id).map_err(|why| ApiError::internal(format!("Intention lookup failed: {why}")))?;
     let before = api.store.read(|state| Intention::by_id(state, id));
     let before = before.ok_or_else(|| ApiError::internal(format!("Cannot delete non-existent intention: '{id}'")))?;
@@ -248,11 +248,11 @@ async fn show_exact(api: &ServerApi, request: &Request) -> Result<Response, ApiE
     let (source, destination, found) = find_exact_intention(api, request)?;
     // Authorize before returning 404, so that the status does not reveal whether the intention exists.
     if !may_read_intention(request, &Intention { source, destination, ..Intention::default() }) {
-        return Err(request.refusal());
+        return Err(request.permission_error());
     }
     match found {
         None => Err(ApiError::not_found("Intention not found")),
-        Some(one) if !may_read_intention(request, &one) => Err(request.refusal()),
+        Some(one) if !may_read_intention(request, &one) => Err(request.permission_error()),
         Some(one) => Ok(Response::json(request, api.limits.pretty, &intention_view(&one))),
     }
 }
@@ -306,13 +306,13 @@ async fn list_matching_intentions(api: &ServerApi, request: &Request) -> Result<
             ((*name).to_owned(), found.iter().map(intention_view).collect())
         };
         let value: Map<String, Value> = names.iter().map(of).collect();
-        QueryResult { index: state.documents_changed(Collection::ConfigEntry).max(1), value }
+        QueryResult { index: state.documents_change_index(Collection::ConfigEntry).max(1), value }
     };
     let found = read(api, &options, intention_topics, ask).await?;
     Ok(found.json(api, request, &found.value))
 }
 
-async fn check(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn check_connection_allowed(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (source, destination) =
         (namespaced_parameter(request, "source")?, namespaced_parameter(request, "destination")?);
     if let Some(kind) = request.parameter("source-type").filter(|kind| !matches!(*kind, "" | "consul")) {
@@ -321,6 +321,6 @@ async fn check(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
     request.require(Access::Read, Resource::Service(&destination.name))?;
     barrier(api, Consistency::Default).await?;
     let by_default = request_policy(api, request).default_decision().allowed;
-    let verdict = api.store.read(|state| decide(state, &source, "", &destination, by_default));
+    let verdict = api.store.read(|state| authorize_whole_connection(state, &source, "", &destination, by_default));
     Ok(Response::json(request, api.limits.pretty, &json!({"Allowed": verdict.allowed})))
 }

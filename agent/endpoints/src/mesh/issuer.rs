@@ -84,7 +84,7 @@ impl RpcIssuer<'_> {
         };
         match response.status {
             StatusCode::OK => Ok(response),
-            status => Err(ApiError::new(status, String::from_utf8_lossy(response.whole()))),
+            status => Err(ApiError::new(status, String::from_utf8_lossy(response.body_bytes()))),
         }
     }
 }
@@ -99,7 +99,7 @@ impl LeafIssuer for RpcIssuer<'_> {
     async fn sign(&self, service: &str, public_key: &[u8]) -> Result<SignedLeaf, ApiError> {
         let body = json!({"Service": service, "PublicKey": STANDARD.encode(public_key)}).to_string();
         let response = self.send(Method::POST, "/v1/internal/connect/sign", self.token, body).await?;
-        serde_json::from_slice(response.whole())
+        serde_json::from_slice(response.body_bytes())
             .map_err(|error| ApiError::internal(format!("could not decode the signed leaf certificate: {error}")))
     }
 }

@@ -24,12 +24,12 @@ use crate::{Api, ServerApi};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(here GET "/v1/agent/connect/ca/leaf/" => show),
-    route!(POST "/v1/agent/connect/authorize" => authorize).with_reach(ServingLocation::Here),
-    route!(POST "/v1/internal/connect/sign" => sign).with_reach(ServingLocation::Ours),
+    route!(POST "/v1/agent/connect/authorize" => authorize).with_serving_location(ServingLocation::Here),
+    route!(POST "/v1/internal/connect/sign" => sign).with_serving_location(ServingLocation::Ours),
 ];
 
 async fn show(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    let service = request.rest();
+    let service = request.path_after_pattern();
     if service.is_empty() {
         return Err(ApiError::internal("URI must be either service or agent"));
     }
@@ -45,9 +45,9 @@ async fn show(api: &Api, request: &Request) -> Result<Response, ApiError> {
         "CreateIndex": leaf.index, "ModifyIndex": leaf.index,
     });
     let mut response = Response::json(request, api.limits.pretty, &view);
-    response.header(&names::INDEX, leaf.index.into());
-    response.header(&names::KNOWN_LEADER, HeaderValue::from_static("true"));
-    response.header(&names::LAST_CONTACT, HeaderValue::from_static("0"));
+    response.set_static_header(&names::INDEX, leaf.index.into());
+    response.set_static_header(&names::KNOWN_LEADER, HeaderValue::from_static("true"));
+    response.set_static_header(&names::LAST_CONTACT, HeaderValue::from_static("0"));
     Ok(response)
 }
 

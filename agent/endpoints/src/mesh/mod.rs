@@ -58,7 +58,11 @@ fn may_read(token: &Authorizer, kind: Kind, name: &str) -> bool {
 /// Fails unless the request's token may write or delete a config entry.
 fn require_write(api: &ServerApi, request: &Request, entry: &Entry) -> Result<(), ApiError> {
     let allows: &permission::PermissionCheck<'_> = &|access, resource| request.authorizer.allows(access, resource);
-    if api.store.read(|state| permission::may_write(allows, state, entry)) { Ok(()) } else { Err(request.refusal()) }
+    if api.store.read(|state| permission::may_write(allows, state, entry)) {
+        Ok(())
+    } else {
+        Err(request.permission_error())
+    }
 }
 
 /// Fails unless a resolved token has a permission.

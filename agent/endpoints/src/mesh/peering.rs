@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use agent_cluster::peering;
 use agent_cluster::wan::PORT_DISABLED_ERROR;
-use agent_core::peering::{Disconnect, PROTOCOL, Remote, StoredPeering, Token, check_name, delete};
+use agent_core::peering::{ClusterLocation, Disconnect, PROTOCOL, StoredPeering, Token, check_name, delete_peering_op};
 use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
 use agent_core::wan::target::RemoteTarget;
@@ -25,16 +25,18 @@ use crate::routes::{Route, ServingLocation, route};
 pub(super) const ROUTES: &[Route] = &[
     route!(POST "/v1/peering/token" => generate_peering_token)
         .needs(Access::Write, Resource::Peering)
-        .with_reach(ServingLocation::Ours),
+        .with_serving_location(ServingLocation::Ours),
     route!(POST "/v1/peering/establish" => establish)
         .needs(Access::Write, Resource::Peering)
-        .with_reach(ServingLocation::Ours),
+        .with_serving_location(ServingLocation::Ours),
     route!(GET "/v1/peering/" => show).needs(Access::Read, Resource::Peering),
-    route!(DELETE "/v1/peering/" => remove).needs(Access::Write, Resource::Peering).with_reach(ServingLocation::Ours),
+    route!(DELETE "/v1/peering/" => remove)
+        .needs(Access::Write, Resource::Peering)
+        .with_serving_location(ServingLocation::Ours),
     route!(GET "/v1/peerings" => list).needs(Access::Read, Resource::Peering),
     route!(GET "/v1/internal/connect/peer" => peer_by_trust_domain)
         .allow_without_token()
-        .with_reach(ServingLocation::Ours),
+        .with_serving_location(ServingLocation::Ours),
 ];
 
 /// How long a peer may take to list its exported services.
@@ -100,10 +102,10 @@ async fn generate_peering_token(api: &ServerApi, request: &Request) -> Result<Re
         server_name: api.wan.server_name(),
         peer_id,
         establishment_secret: secret,
-        remote: Remote { datacenter: api.identity.datacenter.clone() },
+        remote: ClusterLocation { datacenter: api.identity.datacenter.clone() },
         protocol: PROTOCOL.to_owned(),
     };
-    Ok(Response::json(request, api.limits.pretty, &json!({"PeeringToken": token.text()})))
+    Ok(Response::json(request, api.limits.pretty, &json!({"PeeringToken": token.to_base64()})))
 }
 
 /// Redeems another cluster's peering token.
@@ -136,7 +138,7 @@ fn state_of(api: &ServerApi, peer: &StoredPeering) -> &'static str {
 
 fn peering_view(api: &ServerApi, peer: &StoredPeering, imported: &[String]) -> Value {
     let known = &peer.content.known;
-    let exported = api.store.read(|state| state.exported(&peer.name));
+    let exported = api.store.read(|state| state.services_exported_to(&peer.name));
     let mut view = json!({
         "ID": known.id, "Name": peer.name, "State": state_of(api, peer), "Meta": known.meta, "PeerID": known.peer_id,
         "PeerServerName": known.server_name, "PeerServerAddresses": known.addresses,
@@ -157,7 +159,7 @@ async fn imported_services(api: &ServerApi, name: &str) -> Vec<String> {
         let uri = hyper::Uri::from_static("/v1/catalog/services?stale");
         let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Default::default(), None).ok()?;
         let response = api.wan.send_remote_http(RemoteTarget::Peer(name), &request, false).await.ok()?;
-        let names: BTreeMap<String, Value> = serde_json::from_slice(response.whole()).ok()?;
+        let names: BTreeMap<String, Value> = serde_json::from_slice(response.body_bytes()).ok()?;
         Some(names.into_keys().collect())
     };
     match api.wan.peer_connection_status(name).open {
@@ -168,11 +170,11 @@ async fn imported_services(api: &ServerApi, name: &str) -> Vec<String> {
 
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let name = request.rest();
+    let name = request.path_after_pattern();
     let options = ReadOptions::parse(api, request)?;
     let topics = || vec![Topic::documents(Collection::Authority)];
     let ask = |state: &State| QueryResult {
-        index: state.documents_changed(Collection::Authority).max(1),
+        index: state.documents_change_index(Collection::Authority).max(1),
         value: state.peer(name),
     };
     let found = read(api, &options, topics, ask).await?;
@@ -189,7 +191,7 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let options = ReadOptions::parse(api, request)?;
     let topics = || vec![Topic::documents(Collection::Authority)];
     let ask = |state: &State| QueryResult {
-        index: state.documents_changed(Collection::Authority).max(1),
+        index: state.documents_change_index(Collection::Authority).max(1),
         value: state.peers(),
     };
     let found = read(api, &options, topics, ask).await?;
@@ -203,12 +205,12 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 /// Finds the peer that owns a trust domain. Proxies use this endpoint because they may lack `peering = "read"`.
 async fn peer_by_trust_domain(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let wanted = request.parameter("trust-domain").unwrap_or_default();
-    let peer = api.store.read(|state| state.peer_of(wanted));
+    let peer = api.store.read(|state| state.peer_by_trust_domain(wanted));
     let peer = peer.ok_or_else(|| ApiError::not_found("no cluster peer has the requested trust domain"))?;
     Ok(Response::json(request, api.limits.pretty, &json!({"Peer": peer.name})))
 }
 
 async fn remove(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    api.server().write_documents(vec![delete(&request.rest().to_lowercase())]).await?;
+    api.server().write_documents(vec![delete_peering_op(&request.path_after_pattern().to_lowercase())]).await?;
     Ok(Response::empty(StatusCode::OK))
 }

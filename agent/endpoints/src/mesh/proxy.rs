@@ -26,13 +26,13 @@ const PROXY_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 ///
 /// # Errors
 /// No instance that the caller may read is registered at that address, or the connection fails.
-pub async fn open(
+pub async fn open_inbound_tunnel(
     api: Arc<ServerApi>,
     peer: Option<Arc<str>>,
     to: &ProxyAddress<'_>,
 ) -> Result<Box<dyn Stream>, String> {
     authorize(&api, peer.as_deref(), to).await.map_err(|error| error.to_string())?;
-    let is_closed = api.local.view().is_closed_to_catalog(&to.service, to.port);
+    let is_closed = api.local.view().is_port_closed_to_gateways(&to.service, to.port);
     connect_unless_local_port_closed(&api.env, (&to.host, to.port), is_closed, PROXY_CONNECT_TIMEOUT).await
 }
 
@@ -68,7 +68,7 @@ pub(super) async fn authorize(api: &ServerApi, peer: Option<&str>, to: &ProxyAdd
 ///
 /// # Errors
 /// The token is rejected, or the instance is unreachable.
-pub async fn open_remote(
+pub async fn open_outbound_tunnel(
     api: &ServerApi,
     to: RemoteTarget<'_>,
     proxy: &ProxyAddress<'_>,
@@ -85,5 +85,5 @@ pub async fn open_remote(
         }
         proxy.token = Cow::Borrowed("");
     }
-    api.wan.proxy(to, &proxy).await.map_err(|error| error.to_string())
+    api.wan.open_proxy_tunnel(to, &proxy).await.map_err(|error| error.to_string())
 }

@@ -30,7 +30,7 @@ async fn list_config_entry_changes(api: &ServerApi, request: &Request) -> Result
     if request.authorizer.allows(Access::Write, Resource::Acl) || reads_all() {
         Ok(response)
     } else {
-        Err(request.refusal())
+        Err(request.permission_error())
     }
 }
 
@@ -63,7 +63,7 @@ fn should_create_entry_in_primary(api: &ServerApi, token: &str) -> bool {
 fn affected_entry(api: &ServerApi, request: &Request) -> Option<(Kind, String)> {
     let body = || parse_first_json_value(&request.body).unwrap_or_default();
     let Some(intention) = request.path.strip_prefix("/v1/connect/intentions") else {
-        return match request.rest().split_once('/') {
+        return match request.path_after_pattern().split_once('/') {
             Some((wanted, name)) => Some((wanted.parse().ok()?, name.to_owned())),
             None => Entry::read(&body()).ok().map(|entry| (entry.kind, entry.name)),
         };

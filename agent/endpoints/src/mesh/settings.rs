@@ -28,7 +28,7 @@ pub fn reject_if_peering_disabled(api: &AgentApi, request: &Request) -> Result<(
 
 /// Adds the default-deny parameter to an authorization request that this client agent forwards, if its
 /// `default_intention_policy` is `deny`.
-pub fn forward_default_policy(api: &AgentApi, request: &mut Request) {
+pub fn add_default_deny_parameter(api: &AgentApi, request: &mut Request) {
     if api.limits.mesh.default_intention_policy == Some(DefaultPolicy::Deny)
         && (matches!(request.path.as_str(), "/v1/agent/connect/authorize" | "/v1/connect/intentions/check")
             || request.path.starts_with("/v1/internal/connect/policy/"))
@@ -52,7 +52,7 @@ pub(super) fn connection_policy(api: &AgentApi) -> ConnectionPolicy {
 /// forwarded the request asked for that.
 pub(super) fn request_policy(api: &AgentApi, request: &Request) -> ConnectionPolicy {
     let mut policy = connection_policy(api);
-    if request.has(DEFAULT_DENY_PARAMETER) {
+    if request.has_parameter(DEFAULT_DENY_PARAMETER) {
         policy.intention_default = Some(DefaultPolicy::Deny);
     }
     policy

@@ -62,7 +62,8 @@ impl PublishedPlugin {
     /// The body is not a plugin record.
     pub fn read(body: Bytes) -> Result<PublishedPlugin, String> {
         let view: PluginView = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
-        let versions = view.versions.iter().map(|version| version.record()).collect::<Result<Vec<_>, _>>()?;
+        let versions =
+            view.versions.iter().map(|version| version.to_plugin_version()).collect::<Result<Vec<_>, _>>()?;
         let digest = Digest::parse(&view.digest).ok();
         let wanted = digest.and_then(|digest| versions.iter().find(|version| version.digest == digest).cloned());
         Ok(PublishedPlugin { wanted_text: view.digest.clone(), wanted, versions, body })
@@ -106,25 +107,25 @@ impl Fetcher {
     }
 
     /// Reads a plugin's record. `None` if it is not published.
-    pub fn published(&self, name: &str) -> Request<Option<PublishedPlugin>> {
-        published(&self.client, name)
+    pub fn published_plugin_request(&self, name: &str) -> Request<Option<PublishedPlugin>> {
+        plugin_record_request(&self.client, name)
     }
 
-    /// Waits for the next response to a query from [`Fetcher::published`], and caches it on disk.
+    /// Waits for the next response to a query from [`Fetcher::published_plugin_request`], and caches it on disk.
     ///
     /// # Errors
     /// [`FetchError::Unavailable`].
-    pub async fn next(
+    pub async fn next_published_plugin(
         &self,
         name: &str,
         query: &mut BlockingQuery<Option<PublishedPlugin>>,
     ) -> Result<Option<PublishedPlugin>, FetchError> {
         let published = query.next_response().await?.value;
-        self.cache(name, published.as_ref()).await;
+        self.cache_plugin_record(name, published.as_ref()).await;
         Ok(published)
     }
 
-    async fn cache(&self, name: &str, published: Option<&PublishedPlugin>) {
+    async fn cache_plugin_record(&self, name: &str, published: Option<&PublishedPlugin>) {
         let Some(files) = &self.files else { return };
         let result = match published {
             Some(published) => files.store_record(name, published.body.clone()).await,
@@ -136,7 +137,7 @@ impl Fetcher {
     }
 
     /// Returns a plugin's last known record from the disk cache.
-    pub async fn last_published(&self, name: &str) -> Option<PublishedPlugin> {
+    pub async fn cached_plugin_record(&self, name: &str) -> Option<PublishedPlugin> {
         let bytes = self.files.as_ref()?.record(name).await?;
         PublishedPlugin::read(bytes.into()).ok()
     }
@@ -153,7 +154,7 @@ impl Fetcher {
     }
 
     /// Returns the file with this digest, if the disk cache has it.
-    pub async fn cached(&self, digest: Digest) -> Option<Bytes> {
+    pub async fn cached_file(&self, digest: Digest) -> Option<Bytes> {
         self.files.as_ref()?.file(digest, self.env.clock.wall_ms()).await
     }
 
@@ -168,7 +169,7 @@ impl Fetcher {
         file: Digest,
         range: Range<u64>,
     ) -> Result<Bytes, FetchError> {
-        if let Some(bytes) = self.cached(digest).await {
+        if let Some(bytes) = self.cached_file(digest).await {
             return Ok(bytes);
         }
         let bytes = download(&self.client, file, range).await?;
@@ -198,7 +199,7 @@ impl Fetcher {
 }
 
 /// Reads a plugin's record. The result is `None` if the plugin is not published.
-pub fn published(client: &Client, name: &str) -> Request<Option<PublishedPlugin>> {
+pub fn plugin_record_request(client: &Client, name: &str) -> Request<Option<PublishedPlugin>> {
     client.request(Call::get(format!("/v1/plugin/name/{name}")), |raw| match raw.status {
         // A 404 without an index means that the endpoint does not exist.
         404 if raw.number("x-consul-index").is_some() => Ok(None),

@@ -36,9 +36,10 @@ pub(super) const ROUTES: &[Route] = &[
     route!(DELETE "/v1/plugin/name/" => remove),
     route!(GET "/v1/plugin/chunk/" => get_chunk_or_upload_progress),
     route!(PUT "/v1/plugin/chunk/" => upload),
-    route!(GET "/v1/plugin/nodes/" => nodes::list).with_reach(ServingLocation::Leader),
-    route!(PUT "/v1/internal/plugin-report/" => nodes::receive_plugin_report).with_reach(ServingLocation::Leader),
-    route!(GET "/v1/internal/plugin-report/" => nodes::watch).with_reach(ServingLocation::Leader),
+    route!(GET "/v1/plugin/nodes/" => nodes::list).with_serving_location(ServingLocation::Leader),
+    route!(PUT "/v1/internal/plugin-report/" => nodes::receive_plugin_report)
+        .with_serving_location(ServingLocation::Leader),
+    route!(GET "/v1/internal/plugin-report/" => nodes::watch).with_serving_location(ServingLocation::Leader),
 ];
 
 /// The header with the total file size, in bytes.
@@ -75,7 +76,7 @@ async fn publish(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
     let bad = |reason: String| ApiError::bad_request(format!("Request decode failed: {reason}"));
     let body = parse_first_json_value(&request.body).map_err(bad)?;
     let publication: Publication = serde_json::from_value(body).map_err(|error| bad(error.to_string()))?;
-    let version = publication.record().map_err(bad)?;
+    let version = publication.into_plugin_version().map_err(bad)?;
     let trusted = &api.limits.plugin_trust;
     signature::check(&version.digest, version.signature.as_ref(), trusted)
         .map_err(|distrust| ApiError::new(StatusCode::FORBIDDEN, signature_error_message(&distrust)))?;
@@ -113,7 +114,7 @@ async fn upload(api: &ServerApi, request: &Request) -> Result<Response, ApiError
 async fn get_chunk_or_upload_progress(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let digest = requested_digest(request)?;
     request.require(Access::Read, Resource::KeyPrefix(plugin::KEY_PREFIX))?;
-    if request.has("have") {
+    if request.has_parameter("have") {
         barrier(api, Consistency::Default).await?;
         let view = api.store.read(|state| upload_progress(state, &digest));
         return Ok(Response::json(request, api.limits.pretty, &view));
@@ -170,13 +171,13 @@ async fn write(api: &ServerApi, command: Command) -> Result<Reply, ApiError> {
 
 /// Returns the plugin's name, and the KV key that selects the version to run.
 fn plugin_name_and_key(request: &Request) -> Result<(&str, String), ApiError> {
-    let name = request.rest();
+    let name = request.path_after_pattern();
     plugin::check_name(name).map_err(ApiError::bad_request)?;
     Ok((name, plugin::plugin_version_key(name)))
 }
 
 fn requested_digest(request: &Request) -> Result<Digest, ApiError> {
-    Digest::parse(request.rest()).map_err(ApiError::bad_request)
+    Digest::parse(request.path_after_pattern()).map_err(ApiError::bad_request)
 }
 
 fn parse_uint_parameter(request: &Request, name: &str) -> Result<Option<u64>, ApiError> {

@@ -81,7 +81,7 @@ fn member_to_node(member: &Member) -> Option<Node<'_>> {
 
 /// Stores an agent's report, and returns the report's index.
 pub(super) async fn receive_plugin_report(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let node = request.rest();
+    let node = request.path_after_pattern();
     request.require(Access::Write, Resource::Node(node))?;
     let report: Report = serde_json::from_slice(&request.body)
         .map_err(|error| ApiError::bad_request(format!("Request decode failed: {error}")))?;
@@ -101,7 +101,7 @@ pub(super) async fn receive_plugin_report(api: &ServerApi, request: &Request) ->
 
 /// Returns the index of an agent's report. If that index equals `?index`, first blocks until the leadership changes.
 pub(super) async fn watch(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let node = request.rest();
+    let node = request.path_after_pattern();
     request.require(Access::Write, Resource::Node(node))?;
     let options = ReadOptions::parse(api, request)?;
     let leadership = api.consensus.leadership();
@@ -129,6 +129,6 @@ impl Drop for BlockingQueryGuard<'_> {
 
 fn index_response(index: u64) -> Response {
     let mut response = Response::empty(StatusCode::OK);
-    response.header(&names::INDEX, index.into());
+    response.set_static_header(&names::INDEX, index.into());
     response
 }

@@ -54,7 +54,7 @@ pub async fn run(api: Arc<Api>, report: impl Fn() -> Report, changed: Arc<Notify
 /// Returns a random delay before a report. The delay batches rapid changes, and spreads the reports of many agents
 /// after an election or an outage.
 fn random_report_delay(env: &Env, failures: u32) -> Duration {
-    let limit_ms = BACKOFF.doubled(failures).as_millis() as u64;
+    let limit_ms = BACKOFF.delay_after_doublings(failures).as_millis() as u64;
     Duration::from_millis(limit_ms / 4 + env.random.u64() % (limit_ms * 3 / 4))
 }
 

@@ -25,7 +25,7 @@ async fn send(api: &Api, what: &str, body: impl Into<Bytes>) -> Response {
 /// Sends a request, and returns the status and body.
 async fn status_and_body(api: &Api, what: &str, body: impl Into<Bytes>) -> (u16, String) {
     let response = send(api, what, body).await;
-    (response.status.as_u16(), String::from_utf8_lossy(response.whole()).into_owned())
+    (response.status.as_u16(), String::from_utf8_lossy(response.body_bytes()).into_owned())
 }
 
 async fn json_of(api: &Api, path: &str) -> Value {
@@ -79,7 +79,7 @@ async fn a_plugin_is_pushed_shown_rolled_back_and_removed() {
     assert_eq!(status_and_body(&api, "PUT /v1/kv/lictor/plugins/redis", key).await, (200, "true".to_owned()));
     assert_eq!(json_of(&api, "/v1/plugin/name/redis").await["Digest"], one.to_string());
     let tail = send(&api, &format!("GET /v1/plugin/chunk/{one}?offset={CHUNK_BYTES}"), "").await;
-    assert_eq!((tail.whole(), tail.headers[SIZE_HEADER].to_str().unwrap()), (&[7, 7, 7][..], "262147"));
+    assert_eq!((tail.body_bytes(), tail.headers[SIZE_HEADER].to_str().unwrap()), (&[7, 7, 7][..], "262147"));
 
     assert_eq!(status_and_body(&api, "DELETE /v1/plugin/name/redis", "").await, (200, "true".to_owned()));
     assert_eq!(status_and_body(&api, "GET /v1/plugin/name/redis", "").await.0, 404);
@@ -159,7 +159,7 @@ async fn a_blocking_query_wakes_only_for_its_plugin_and_key() {
     let one = push(&api, "redis", b"one").await;
     push(&api, "redis", b"two").await;
     let fetcher = Fetcher::new(Arc::clone(&api), None, Vec::new());
-    let mut query = fetcher.published("redis").watch();
+    let mut query = fetcher.published_plugin_request("redis").watch();
     let index = query.next().await.unwrap().index;
     let started = tokio::time::Instant::now();
 
@@ -183,8 +183,8 @@ async fn a_plugin_file_is_downloaded_once_and_verified_on_every_read() {
     let bytes = vec![9; CHUNK_BYTES as usize * 2 + 1];
     let digest = push(&api, "redis", &bytes).await;
     let fetcher = Fetcher::new(Arc::clone(&api), Some(folder.path()), Vec::new());
-    let mut query = fetcher.published("redis").watch();
-    let published = fetcher.next("redis", &mut query).await.unwrap();
+    let mut query = fetcher.published_plugin_request("redis").watch();
+    let published = fetcher.next_published_plugin("redis", &mut query).await.unwrap();
     let version = published.clone().unwrap().wanted.unwrap();
     assert_eq!(fetcher.fetch(&version).await.unwrap(), bytes);
     let copy = folder.path().join(format!("plugins/files/{}.wasm", digest.hex()));
@@ -194,9 +194,9 @@ async fn a_plugin_file_is_downloaded_once_and_verified_on_every_read() {
     send(&api, "DELETE /v1/plugin/name/redis", "").await;
 
     assert_eq!(fetcher.fetch(&version).await.unwrap(), bytes, "from the disk");
-    assert_eq!(fetcher.last_published("redis").await, published);
-    assert_eq!(fetcher.next("redis", &mut query).await.unwrap(), None);
-    assert_eq!(fetcher.last_published("redis").await, None);
+    assert_eq!(fetcher.cached_plugin_record("redis").await, published);
+    assert_eq!(fetcher.next_published_plugin("redis", &mut query).await.unwrap(), None);
+    assert_eq!(fetcher.cached_plugin_record("redis").await, None);
     std::fs::remove_file(&copy).unwrap();
     assert_eq!(fetcher.fetch(&version).await, Err(FetchError::Missing(digest)));
     let strict = Fetcher::new(api, None, vec![SigningKey::from_seed(&[1; 32]).0.public()]);
@@ -227,5 +227,5 @@ async fn byte_range_downloads_work_with_both_current_and_older_servers() {
         assert!(fetch::download(&client, digest, size - 1..size + 1).await.is_err());
     }
     let part = send(&api, &format!("GET /v1/plugin/chunk/{digest}?start=5&length=2"), "").await;
-    assert_eq!(part.whole(), [5, 6]);
+    assert_eq!(part.body_bytes(), [5, 6]);
 }

@@ -149,7 +149,7 @@ impl VersionView {
     ///
     /// # Errors
     /// The digest or signature is invalid.
-    pub fn record(&self) -> Result<PluginVersion, String> {
+    pub fn to_plugin_version(&self) -> Result<PluginVersion, String> {
         Ok(PluginVersion {
             digest: Digest::parse(&self.digest).map_err(|error| error.to_string())?,
             version: self.version.clone(),
@@ -166,7 +166,7 @@ impl Publication {
     ///
     /// # Errors
     /// The digest or signature is invalid.
-    pub fn record(self) -> Result<PluginVersion, String> {
+    pub fn into_plugin_version(self) -> Result<PluginVersion, String> {
         let digest = Digest::parse(&self.digest).map_err(|error| error.to_string())?;
         let signature = parse_optional_signature(&self.key, &self.signature)?;
         let Publication { version, summary, .. } = self;

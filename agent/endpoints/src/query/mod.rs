@@ -3,7 +3,7 @@
 mod body;
 
 use agent_compat::go::{StrconvError, strconv_error, uuid_error};
-use agent_core::query::{Dns, HIDDEN, Query};
+use agent_core::query::{Dns, Query, REDACTED_TOKEN};
 use agent_core::split_mix::shuffle;
 use agent_core::state::tables::{Collection, DocumentOp};
 use agent_core::state::{Command, QueryResult, Reply, State};
@@ -62,14 +62,14 @@ fn allows(request: &Request, access: Access, query: &Query) -> bool {
 /// Returns the query with its token redacted, unless the request has `acl = "write"`.
 fn redacted_query(request: &Request, query: &Query) -> Query {
     let hides = !query.token.is_empty() && !request.authorizer.allows(Access::Write, Resource::Acl);
-    Query { token: if hides { HIDDEN.to_owned() } else { query.token.clone() }, ..query.clone() }
+    Query { token: if hides { REDACTED_TOKEN.to_owned() } else { query.token.clone() }, ..query.clone() }
 }
 
 async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let topics = || vec![Topic::documents(Collection::Query)];
     let ask = |state: &State| QueryResult {
-        index: state.documents_changed(Collection::Query).max(1),
+        index: state.documents_change_index(Collection::Query).max(1),
         value: Query::all(state),
     };
     let found = read(api, &options, topics, ask).await?;
@@ -82,10 +82,10 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 }
 
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    if let Some(asked) = request.rest().strip_suffix("/execute") {
+    if let Some(asked) = request.path_after_pattern().strip_suffix("/execute") {
         return execute(api, request, asked).await;
     }
-    if let Some(asked) = request.rest().strip_suffix("/explain") {
+    if let Some(asked) = request.path_after_pattern().strip_suffix("/explain") {
         let query = find_query(api, asked)?;
         request.require(Access::Read, Resource::Query(&query.name))?;
         let view = json!({
@@ -94,7 +94,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         });
         return Ok(Response::json(request, api.limits.pretty, &view));
     }
-    let id = request.rest();
+    let id = request.path_after_pattern();
     check_id(id).map_err(ApiError::internal)?;
     let options = ReadOptions::parse(api, request)?;
     let topics = || vec![Topic::document(Collection::Query, id)];
@@ -153,7 +153,7 @@ fn find_query(api: &ServerApi, asked: &str) -> Result<Query, ApiError> {
 
 /// Returns the query named in the path, after checking write permission.
 fn writable_query(api: &ServerApi, request: &Request) -> Result<Query, ApiError> {
-    let id = request.rest();
+    let id = request.path_after_pattern();
     check_id(id).map_err(|why| ApiError::internal(format!("Prepared Query lookup failed: {why}")))?;
     let query = api.store.read(|state| Query::by_id(state, id));
     let query =
@@ -258,7 +258,7 @@ async fn execute_locally(api: &ServerApi, request: &Request, query: &Query) -> R
     });
     shuffle(&mut instances, api.env.random.u64());
     let near = listing::parse_near(api, request, &query.service.near).await?;
-    near.nearest_first(&mut instances, |one| &one.node.name);
+    near.sort_nearest_first(&mut instances, |one| &one.node.name);
     let views: Vec<_> = instances.iter().map(|one| HealthView::new(one, &api.identity.datacenter)).collect();
     Ok(Response::json_body(request, false, &views))
 }

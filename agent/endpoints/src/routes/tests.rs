@@ -25,7 +25,7 @@ async fn a_request_for_an_unknown_datacenter_reaches_no_handler() {
         let uri = format!("{pattern}?dc=elsewhere").parse().expect("patterns are paths");
         let request = Request::new(method.clone(), &uri, &HeaderMap::new(), Bytes::new(), None);
         let response = handle(&api, request.expect("a good request")).await;
-        let said = String::from_utf8_lossy(response.whole()).into_owned();
+        let said = String::from_utf8_lossy(response.body_bytes()).into_owned();
         assert_eq!((response.status.as_u16(), said.as_str()), (500, "No path to datacenter"), "{method} {pattern}");
     }
 }
@@ -34,7 +34,7 @@ async fn a_request_for_an_unknown_datacenter_reaches_no_handler() {
 async fn a_peer_may_call_only_the_routes_for_exported_services() {
     let Api::Server(server) = &*synced_api().await else { panic!("it is a server's") };
     let mut open = Vec::new();
-    for Route { method, pattern, reach, .. } in all() {
+    for Route { method, pattern, reach, .. } in all_routes() {
         let uri = format!("{pattern}?dc=dc1&peer=other&token=x").parse().expect("patterns are paths");
         let request = Request::new(method.clone(), &uri, &HeaderMap::new(), Bytes::new(), None);
         let of_peer = Some("east".into());
@@ -60,11 +60,11 @@ async fn a_peer_may_call_only_the_routes_for_exported_services() {
 #[tokio::test]
 async fn routes_without_peering_support_reject_the_peer_parameter() {
     let api = synced_api().await;
-    for Route { method, pattern, .. } in all().filter(|route| route.reach != ServingLocation::Peers) {
+    for Route { method, pattern, .. } in all_routes().filter(|route| route.reach != ServingLocation::Peers) {
         let uri = format!("{pattern}?peer=east").parse().expect("patterns are paths");
         let request = Request::new(method.clone(), &uri, &HeaderMap::new(), Bytes::new(), None);
         let response = handle(&api, request.expect("a good request")).await;
-        let said = String::from_utf8_lossy(response.whole()).into_owned();
+        let said = String::from_utf8_lossy(response.body_bytes()).into_owned();
         assert!(response.status == StatusCode::BAD_REQUEST && said.contains("peer"), "{method} {pattern}: {said}");
     }
 }

@@ -53,7 +53,7 @@ pub async fn serve(listener: Box<dyn Listener>, api: Arc<Api>, stop: impl Future
     let turned_away = Arc::new(Semaphore::new(LINGERING_REJECTIONS_MAX));
     let admit = |open: &mut JoinSet<()>, stream, peer| {
         let max = api.adjustable.load().connections_per_client_max;
-        match peers.admit(peer, max) {
+        match peers.reserve_slot(peer, max) {
             Some(place) => {
                 drop(open.spawn(serve_connection(stream, peer, Arc::clone(&api), Arc::clone(&compressor), place)))
             }
@@ -74,7 +74,7 @@ async fn serve_connection(
         let api = &api;
         let (head, body) = message.into_parts();
         let coding = ContentCoding::of(&head, peer);
-        let request = origin::check(&head.method, &head.headers, &api.limits).and_then(|()| {
+        let request = origin::reject_cross_origin_write(&head.method, &head.headers, &api.limits).and_then(|()| {
             let mut request = Request::new(head.method, &head.uri, &head.headers, Bytes::new(), peer)?;
             request.follows = stream::requested_stream_position(&request, &head.headers).map(Box::new);
             api.sessions.attach_session_token(&mut request, &head.headers)?;
@@ -122,12 +122,12 @@ async fn answer_request(
                     Some(last) => Box::pin(stream::serve_stream(Arc::clone(api), &request, &last)).await,
                     None => respond_with_load_shedding(api, &mut request).await,
                 },
-                Err(error) => error.last_response(),
+                Err(error) => error.response_closing_connection(),
             },
-            Err(error) => error.last_response(),
+            Err(error) => error.response_closing_connection(),
         },
         Err(error) if body.is_end_stream() => error.response(),
-        Err(error) => error.last_response(),
+        Err(error) => error.response_closing_connection(),
     };
     compressor.prepare(&mut response, coding).await;
     let Response { status, headers, body } = response;
@@ -222,7 +222,7 @@ struct ConnectionSlot {
 impl ConnectionCounts {
     /// Reserves a slot, or returns `None` if the address already has `max` connections. Unix sockets need no slot.
     #[expect(clippy::option_option, reason = "outer: admitted, inner: counted")]
-    fn admit(&self, peer: Option<SocketAddr>, max: usize) -> Option<Option<ConnectionSlot>> {
+    fn reserve_slot(&self, peer: Option<SocketAddr>, max: usize) -> Option<Option<ConnectionSlot>> {
         let Some(peer) = peer else { return Some(None) };
         let mut open = self.open.lock();
         let count = open.entry(peer.ip()).or_default();

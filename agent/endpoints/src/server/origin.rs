@@ -20,7 +20,7 @@ const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 ///
 /// # Errors
 /// 403 for a rejected request.
-pub(super) fn check(method: &Method, headers: &HeaderMap, limits: &Limits) -> Result<(), ApiError> {
+pub(super) fn reject_cross_origin_write(method: &Method, headers: &HeaderMap, limits: &Limits) -> Result<(), ApiError> {
     let text = |name: &HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
     let Some(origin) = headers.get(ORIGIN).filter(|_| !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS))
     else {
@@ -76,7 +76,7 @@ mod tests {
             for (name, value) in &sent {
                 headers.insert(*name, value.parse().expect("a header value"));
             }
-            assert_eq!(check(&method, &headers, &limits).is_ok(), expected, "{method} {sent:?}");
+            assert_eq!(reject_cross_origin_write(&method, &headers, &limits).is_ok(), expected, "{method} {sent:?}");
         }
     }
 }

@@ -87,7 +87,7 @@ impl Compressor {
 
     /// Prepares a response. Streams and small responses are unchanged.
     pub(super) async fn prepare(&self, response: &mut Response, coding: ContentCoding) {
-        if response.whole().len() < COMPRESSION_THRESHOLD_BYTES {
+        if response.body_bytes().len() < COMPRESSION_THRESHOLD_BYTES {
             return;
         }
         let is_negotiated = coding != ContentCoding::Fixed && is_compressible(response);
@@ -108,14 +108,14 @@ impl Compressor {
     }
 
     async fn compress(&self, body: &Bytes) -> Bytes {
-        let compressed = self.cell_for(body).get_or_init(|| self.gzip(body)).await.clone();
+        let compressed = self.compressed_body_cell(body).get_or_init(|| self.gzip(body)).await.clone();
         if body.len() > SHARED_BYTES_MAX {
             self.lock().retain(|(other, _)| !is_same_buffer(other, body));
         }
         compressed
     }
 
-    fn cell_for(&self, body: &Bytes) -> Arc<OnceCell<Bytes>> {
+    fn compressed_body_cell(&self, body: &Bytes) -> Arc<OnceCell<Bytes>> {
         if body.is_unique() {
             return Arc::default();
         }
@@ -222,11 +222,11 @@ mod tests {
             |body: &Bytes| prepare_response(&compressor, Response::encoded_json(body.clone()), ContentCoding::Gzip);
         assert!(respond(&body).now_or_never().is_none(), "it yields, and a canceled request blocks no other");
         let (first, second) = tokio::join!(respond(&body), respond(&body));
-        assert_eq!(first.whole().as_ptr(), second.whole().as_ptr());
+        assert_eq!(first.body_bytes().as_ptr(), second.body_bytes().as_ptr());
         assert!(first.headers[CONTENT_ENCODING] == "gzip" && first.headers[VARY] == "Accept-Encoding");
         let mut decoded = Vec::new();
-        GzDecoder::new(first.whole()).read_to_end(&mut decoded).unwrap();
-        assert!(decoded == body && first.whole().len() < body.len() / 2);
+        GzDecoder::new(first.body_bytes()).read_to_end(&mut decoded).unwrap();
+        assert!(decoded == body && first.body_bytes().len() < body.len() / 2);
 
         drop(body);
         respond(&json_of_size(10_000)).await;
@@ -250,9 +250,9 @@ mod tests {
             (Response::stream(Chunks::new(stream::iter([json_of_size(10_000)]))), ContentCoding::Gzip, false),
         ];
         for (response, coding, varies) in cases {
-            let (body, encoding) = (response.whole().to_vec(), response.headers.get(CONTENT_ENCODING).cloned());
+            let (body, encoding) = (response.body_bytes().to_vec(), response.headers.get(CONTENT_ENCODING).cloned());
             let response = prepare_response(&compressor, response, coding).await;
-            assert!(response.whole() == body && response.headers.get(CONTENT_ENCODING) == encoding.as_ref());
+            assert!(response.body_bytes() == body && response.headers.get(CONTENT_ENCODING) == encoding.as_ref());
             assert_eq!(response.headers.contains_key(VARY), varies);
         }
     }
@@ -281,7 +281,7 @@ mod tests {
             if accepted == "gzip" {
                 GzDecoder::new(&std::mem::take(&mut body)[..]).read_to_end(&mut body).unwrap();
             }
-            assert!(body == expected.whole());
+            assert!(body == expected.body_bytes());
         }
     }
 

@@ -47,7 +47,7 @@ async fn may_write(api: &Api, request: &mut Request, route: &Route) -> Result<bo
             request.require(Access::Write, Resource::Key(&request.path[route.pattern.len()..]))?;
         }
     }
-    Ok(request.limits().is_ok_and(|token| token.is_none_or(|token| !token.rights.are_read_only())))
+    Ok(request.restricting_permissions().is_ok_and(|token| token.is_none_or(|token| !token.rights.are_read_only())))
 }
 
 /// Checks `acl:write` with the servers that would restore the snapshot, which may be in another datacenter.
@@ -61,12 +61,13 @@ async fn may_restore(api: &Api, request: &Request) -> Result<(), ApiError> {
         Api::Server(server) => respond_to_agent(server.clone(), probe).await,
         Api::Client(client) => client.forward_to_server(&probe).await?,
     };
-    let is_allowed = || serde_json::from_slice::<Value>(response.whole()).is_ok_and(|list| list[0]["Allow"] == true);
+    let is_allowed =
+        || serde_json::from_slice::<Value>(response.body_bytes()).is_ok_and(|list| list[0]["Allow"] == true);
     match response.status {
         StatusCode::OK if is_allowed() => Ok(()),
         StatusCode::OK => Err(ApiError::denied()),
         // ACLs are disabled.
         StatusCode::UNAUTHORIZED => Ok(()),
-        status => Err(ApiError::new(status, String::from_utf8_lossy(response.whole()).into_owned())),
+        status => Err(ApiError::new(status, String::from_utf8_lossy(response.body_bytes()).into_owned())),
     }
 }

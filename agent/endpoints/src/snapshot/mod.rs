@@ -14,7 +14,7 @@ mod stage;
 pub mod status;
 
 pub(super) use restore::{BUFFERED_BYTES_MAX, restore_upload};
-pub(super) use save::verify_relayed;
+pub(super) use save::verify_relayed_archive;
 
 use agent_http::message::ApiError;
 use agent_http::message::authorize::{Access, Resource};

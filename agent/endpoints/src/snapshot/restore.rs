@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use agent_api::snapshot::archive::{self, StateReader};
 use agent_api::snapshot::compress::compress;
-use agent_core::state::restore::SIZE_BYTES_MAX;
+use agent_core::state::restore::SAVED_STATE_BYTES_MAX;
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::{ApiError, Request, Response};
 use bytes::Bytes;
@@ -88,7 +88,7 @@ async fn spool_upload(api: &AgentApi, mut body: Incoming) -> Result<Spool, ApiEr
         if let Some(bytes) = frame.map_err(|error| failed(&error.to_string()))?.data_ref() {
             spool = spool.append(bytes).await?;
         }
-        if spool.size() > SIZE_BYTES_MAX {
+        if spool.size() > SAVED_STATE_BYTES_MAX {
             return Err(ApiError::new(
                 StatusCode::PAYLOAD_TOO_LARGE,
                 "the snapshot is larger than the limit of 64 GiB",

@@ -55,7 +55,11 @@ pub(super) async fn save(api: &ServerApi, request: &Request) -> Result<Response,
 }
 
 /// Verifies an archive that another agent streams, before any of it reaches the caller.
-pub async fn verify_relayed(api: &AgentApi, request: &Request, mut response: Response) -> Result<Response, ApiError> {
+pub async fn verify_relayed_archive(
+    api: &AgentApi,
+    request: &Request,
+    mut response: Response,
+) -> Result<Response, ApiError> {
     let is_relayed = !api.identity.server || remote_datacenter(api, request).is_some();
     if !is_relayed || request.method != Method::GET || response.status != StatusCode::OK {
         return Ok(response);
@@ -117,7 +121,7 @@ fn measure_output_bytes(write: impl FnOnce(&mut dyn Write) -> io::Result<()>) ->
 /// The writer has its own thread. The blocking pool can have as few as 2 threads, which slow receivers must not hold.
 fn body_from_writer(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static) -> Content {
     let (tx, rx) = mpsc::channel(16);
-    let mut pipe = Pipe { tx, runtime: Handle::current() };
+    let mut pipe = ChannelWriter { tx, runtime: Handle::current() };
     let warn = |error: io::Error| tracing::warn!(%error, "could not send the snapshot");
     tokio::spawn(async move {
         let permit = tokio::select! {
@@ -134,12 +138,12 @@ fn body_from_writer(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send 
     Content::Stream(rx.into())
 }
 
-struct Pipe {
+struct ChannelWriter {
     tx: mpsc::Sender<Bytes>,
     runtime: Handle,
 }
 
-impl Write for Pipe {
+impl Write for ChannelWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let bytes = &bytes[..bytes.len().min(RESPONSE_FRAME_BYTES)];
         // A spawned task owns the send timeout, because polling a timer from this thread would panic while the runtime

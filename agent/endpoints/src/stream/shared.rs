@@ -30,40 +30,40 @@ pub type EventKey = (u64, Arc<(String, String)>);
 
 /// The events that streams wait for.
 #[derive(Clone, Default)]
-pub struct NextEvents {
-    awaited: Arc<Mutex<BTreeMap<EventKey, WeakShared<NextEvent>>>>,
+pub struct PendingEvents {
+    awaited: Arc<Mutex<BTreeMap<EventKey, WeakShared<PendingEvent>>>>,
 }
 
-impl NextEvents {
+impl PendingEvents {
     /// Returns the pending event for the key `asked`. If there is no such event, calls `ask` to start a task that
     /// fetches it. The future yields `None` if the task fails.
     pub(crate) fn get_or_fetch(
         &self,
         asked: EventKey,
         ask: impl FnOnce() -> JoinHandle<StreamEvent>,
-    ) -> Shared<NextEvent> {
+    ) -> Shared<PendingEvent> {
         let mut awaited = self.lock();
         if let Some(event) = awaited.get(&asked).and_then(WeakShared::upgrade) {
             return event;
         }
-        let event = NextEvent { task: ask(), asked: asked.clone(), all: self.clone() }.shared();
+        let event = PendingEvent { task: ask(), asked: asked.clone(), all: self.clone() }.shared();
         awaited.extend(event.downgrade().map(|event| (asked, event)));
         event
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<EventKey, WeakShared<NextEvent>>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<EventKey, WeakShared<PendingEvent>>> {
         self.awaited.lock()
     }
 }
 
 /// A pending event.
-pub struct NextEvent {
+pub struct PendingEvent {
     task: JoinHandle<StreamEvent>,
     asked: EventKey,
-    all: NextEvents,
+    all: PendingEvents,
 }
 
-impl Future for NextEvent {
+impl Future for PendingEvent {
     type Output = Option<StreamEvent>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<StreamEvent>> {
@@ -71,7 +71,7 @@ impl Future for NextEvent {
     }
 }
 
-impl Drop for NextEvent {
+impl Drop for PendingEvent {
     fn drop(&mut self) {
         self.task.abort();
         self.all.lock().remove(&self.asked);
@@ -88,7 +88,7 @@ mod tests {
 
     #[tokio::test]
     async fn subscribers_share_one_task_that_stops_when_the_last_subscriber_leaves() {
-        let events = NextEvents::default();
+        let events = PendingEvents::default();
         let asked = |place| (place, Arc::new(("/v1/kv/a".to_owned(), String::new())));
         let (tell, news) = tokio::sync::oneshot::channel();
         let first = events.get_or_fetch(asked(1), || tokio::spawn(async { news.await.expect("it is told") }));

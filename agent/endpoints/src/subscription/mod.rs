@@ -62,7 +62,7 @@ pub struct Subscriptions {
     publications: publish::Publications,
     lists: ListCache,
     flights: shared::InFlightRequests,
-    simple: simple::SimpleCache,
+    simple: simple::NonBlockingResponseCache,
 }
 
 impl Subscriptions {
@@ -72,7 +72,7 @@ impl Subscriptions {
             publications: publish::Publications::new(env),
             lists: ListCache::new(views.bytes_max() / 4),
             flights: shared::InFlightRequests::default(),
-            simple: simple::SimpleCache::new(env.clone(), views.bytes_max() / 64),
+            simple: simple::NonBlockingResponseCache::new(env.clone(), views.bytes_max() / 64),
             views,
         }
     }
@@ -118,9 +118,9 @@ impl Subscriptions {
 
 /// Whether [`read`] may answer a request from a view, a cache or a shared request, instead of simply forwarding it.
 pub(crate) fn applies_to(request: &Request) -> bool {
-    let is_stale_health = || request.has("stale") && request.path.starts_with("/v1/health/");
+    let is_stale_health = || request.has_parameter("stale") && request.path.starts_with("/v1/health/");
     request.method == Method::GET
-        && (request.has("index") || request.has("cached") || is_stale_health())
+        && (request.has_parameter("index") || request.has_parameter("cached") || is_stale_health())
         && !request.path.starts_with("/v1/internal/")
 }
 
@@ -135,12 +135,12 @@ pub(crate) async fn read(via: ForwardTarget<'_>, request: &Request) -> Result<Re
     if options.consistency == Consistency::Consistent {
         return Box::pin(via.forward(request)).await;
     }
-    let is_cached = request.has("cached");
+    let is_cached = request.has_parameter("cached");
     if let (ForwardTarget::Servers(client), true) = (via, is_cached && simple::applies_to(request)) {
         return Box::pin(simple::read(client, request)).await;
     }
     let mut deadline = Instant::now() + if options.index > 0 { options.wait } else { Duration::ZERO };
-    let key = source_of(via, request, &options).and_then(|source| via.key(source, request));
+    let key = source_of(via, request, &options).and_then(|source| via.view_key(source, request));
     if let Some(key) = key.as_ref().filter(|_| is_cached || options.index > 0) {
         tokio::select! {
             biased;
@@ -161,8 +161,9 @@ pub(crate) async fn read(via: ForwardTarget<'_>, request: &Request) -> Result<Re
 }
 
 /// Adds the `X-Cache` header to the response to a `?cached` request, unless a view has already set the header.
-pub(crate) fn mark_cached(request: &Request, mut response: Response) -> Response {
-    let is_cached = request.has("cached") && (is_refreshed_in_background(request) || simple::applies_to(request));
+pub(crate) fn add_cache_status_header(request: &Request, mut response: Response) -> Response {
+    let is_cached =
+        request.has_parameter("cached") && (is_refreshed_in_background(request) || simple::applies_to(request));
     if is_cached && response.status.is_success() && !response.headers.contains_key(&X_CACHE) {
         let is_hit = response.headers.contains_key(AGE);
         set_cache_status(&mut response, is_hit);
@@ -171,7 +172,7 @@ pub(crate) fn mark_cached(request: &Request, mut response: Response) -> Response
 }
 
 fn set_cache_status(response: &mut Response, is_hit: bool) {
-    response.header(&X_CACHE, HeaderValue::from_static(if is_hit { "HIT" } else { "MISS" }));
+    response.set_static_header(&X_CACHE, HeaderValue::from_static(if is_hit { "HIT" } else { "MISS" }));
     response.headers.entry(AGE).or_insert(HeaderValue::from_static("0"));
 }
 
@@ -186,7 +187,7 @@ fn source_of(via: ForwardTarget<'_>, request: &Request, options: &ReadOptions) -
     // not once per client.
     let is_relayed = named_peer(request).is_some() || is_client && remote_datacenter(via.api(), request).is_some();
     // The `?near` sort order depends on coordinates, and on the agent that received the request.
-    let is_sorted = request.has("near");
+    let is_sorted = request.has_parameter("near");
     let subject = |route: &str, connect| Subject::new(request.path.strip_prefix(route)?, connect);
     if let Some(subject) = subject("/v1/health/service/", false).or_else(|| subject("/v1/health/connect/", true))
         && !is_relayed
@@ -194,7 +195,7 @@ fn source_of(via: ForwardTarget<'_>, request: &Request, options: &ReadOptions) -
     {
         return render::parse_health_listing(via, request, options).map(|_| ViewSource::Instances(subject));
     }
-    if !request.has("cached") || !is_refreshed_in_background(request) || is_sorted && !is_client {
+    if !request.has_parameter("cached") || !is_refreshed_in_background(request) || is_sorted && !is_client {
         return None;
     }
     let mut query = request.query.clone();
@@ -209,7 +210,7 @@ async fn answer_from_view(
     options: &ReadOptions,
     deadline: Instant,
 ) -> Option<Response> {
-    let (api, is_cached) = (via.api(), request.has("cached"));
+    let (api, is_cached) = (via.api(), request.has_parameter("cached"));
     let subscription = api.subscriptions.views.subscribe(key.clone(), &via.upstream())?;
     let is_hit = subscription.has_contents();
     let reading = subscription
@@ -234,7 +235,7 @@ async fn respond(
     options: &ReadOptions,
     reading: &ViewSnapshot,
 ) -> Option<Response> {
-    via.key(key.source.clone(), request).filter(|current| current == key)?;
+    via.view_key(key.source.clone(), request).filter(|current| current == key)?;
     let mut response = render::render_response(via, &key.source, request, options, &reading.contents).await?;
     if let Some(age) = reading.outdated {
         set_staleness_headers(&mut response, u64::try_from(age.as_millis()).unwrap_or(u64::MAX));

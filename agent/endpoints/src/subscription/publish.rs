@@ -17,7 +17,8 @@ use crate::ServerApi;
 use crate::read::{Consistency, ReadOptions, barrier, wait_for_leader_loss};
 use crate::routes::{Route, ServingLocation, route};
 
-pub(crate) const ROUTES: &[Route] = &[route!(GET "/v1/internal/view" => poll).with_reach(ServingLocation::Here)];
+pub(crate) const ROUTES: &[Route] =
+    &[route!(GET "/v1/internal/view" => poll).with_serving_location(ServingLocation::Here)];
 
 /// How often old versions are evicted while there are subscribers.
 const VERSION_EVICTION_INTERVAL: Duration = Duration::from_secs(60);
@@ -83,7 +84,7 @@ async fn poll(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let poll = poll.filter(|poll| poll.subject.name().len() <= NAME_BYTES_MAX);
     let poll = poll.ok_or_else(|| ApiError::bad_request("the request body is not a valid subscription"))?;
     let (mut options, token, secret) =
-        (ReadOptions::parse(api, request)?, request.limits()?, request.authorizer.token());
+        (ReadOptions::parse(api, request)?, request.restricting_permissions()?, request.authorizer.token());
     let publications = &api.subscriptions.publications;
     api.metrics.count_read();
     if api.access.is_resolved_by_primary(&api.store, secret) {
@@ -102,14 +103,14 @@ async fn poll(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         let mut publisher = publications.publisher();
         // The permissions must be no older than the state, which may have caught up since the token was resolved.
         let state = api.store.snapshot();
-        publisher.plan(api.env.now(), state, poll, api.access.resolve_cached(&api.store, secret)?)
+        publisher.plan_update(api.env.now(), state, poll, api.access.resolve_cached(&api.store, secret)?)
     };
     publications.polled.notify_one();
     let (pretty, is_remote) = (api.limits.pretty, request.is_remote_origin);
-    let body = match plan.is_delta().then(|| plan.update(pretty)) {
+    let body = match plan.is_delta().then(|| plan.compute_update(pretty)) {
         Some(update) if update.instances.len() <= INLINE_DELTA_INSTANCES_MAX => wire::encode(&update, is_remote),
         delta => {
-            let encode = move || wire::encode(&delta.unwrap_or_else(|| plan.update(pretty)), is_remote);
+            let encode = move || wire::encode(&delta.unwrap_or_else(|| plan.compute_update(pretty)), is_remote);
             Box::pin(publications.compute_large_update(encode)).await?
         }
     };

@@ -43,10 +43,10 @@ pub(super) async fn render_response(
         (ViewSource::Response(_), ViewData::Instances(_)) => return None,
     };
     if options.consistency == Consistency::Stale && response.headers.contains_key(&names::CONSISTENCY) {
-        response.header(&names::CONSISTENCY, HeaderValue::from_static("stale"));
+        response.set_static_header(&names::CONSISTENCY, HeaderValue::from_static("stale"));
     }
     if let Some(expires_ms) = contents.expires_ms {
-        response.header(&names::TOKEN_EXPIRES, expires_ms.into());
+        response.set_static_header(&names::TOKEN_EXPIRES, expires_ms.into());
     }
     Some(response)
 }
@@ -67,16 +67,16 @@ async fn render_instances(
     // An index identifies a result only within one server's history and for the same permissions.
     let permissions = cursor.permissions.map(|permissions| permissions.hex()).unwrap_or_default();
     let key = format!("{} {permissions} {} {}", cursor.publisher, cursor.is_filtered, question_of(request));
-    let (lists, pretty) = (&via.api().subscriptions.lists, view.pretty || request.has("pretty"));
+    let (lists, pretty) = (&via.api().subscriptions.lists, view.pretty || request.has_parameter("pretty"));
     let state = || Arc::clone(&view.state);
     let body = lists.body_with_cache_key(Some(key), &request.authorizer, &query, pretty, view.index, &state).await;
     let mut response = Response::encoded_json(body.value);
-    response.header(&names::INDEX, body.index.into());
-    response.header(&names::KNOWN_LEADER, HeaderValue::from_static("true"));
-    response.header(&names::LAST_CONTACT, HeaderValue::from_static("0"));
-    response.header(&names::CONSISTENCY, HeaderValue::from_static("leader"));
+    response.set_static_header(&names::INDEX, body.index.into());
+    response.set_static_header(&names::KNOWN_LEADER, HeaderValue::from_static("true"));
+    response.set_static_header(&names::LAST_CONTACT, HeaderValue::from_static("0"));
+    response.set_static_header(&names::CONSISTENCY, HeaderValue::from_static("leader"));
     if cursor.is_filtered {
-        response.header(&names::RESULTS_FILTERED_BY_ACLS, HeaderValue::from_static("true"));
+        response.set_static_header(&names::RESULTS_FILTERED_BY_ACLS, HeaderValue::from_static("true"));
     }
     Some(response)
 }

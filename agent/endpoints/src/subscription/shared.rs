@@ -60,12 +60,12 @@ struct SharedRequestOwner<'a> {
 
 impl SharedRequestOwner<'_> {
     /// Stops further queries from joining this request.
-    fn close(&mut self) {
+    fn stop_accepting_queries(&mut self) {
         self.key.take().and_then(|key| self.flights.lock().remove(&key));
     }
 
     async fn share(mut self, index: Index, result: Result<Response, ApiError>) -> Result<Response, ApiError> {
-        self.close();
+        self.stop_accepting_queries();
         let is_private = |response: &Response| match index_of(response) {
             Some(sent) => sent == index,
             // A response without an index comes from a non-blocking route. Its stream may never end, so it is not
@@ -90,7 +90,7 @@ impl SharedRequestOwner<'_> {
 
 impl Drop for SharedRequestOwner<'_> {
     fn drop(&mut self) {
-        self.close();
+        self.stop_accepting_queries();
         self.flight.outcome.get_or_init(|| None);
         self.flight.ended.notify_waiters();
     }
@@ -139,9 +139,9 @@ pub(super) async fn forward(
 }
 
 fn key_of(request: &Request, index: Index) -> Digest {
-    let modes = ["stale", "cached"].map(|name| u8::from(request.has(name)));
+    let modes = ["stale", "cached"].map(|name| u8::from(request.has_parameter(name)));
     // `?near=_agent` depends on the agent that received the request.
-    let agent = request.agent.as_deref().filter(|_| request.has("near")).unwrap_or_default();
+    let agent = request.agent.as_deref().filter(|_| request.has_parameter("near")).unwrap_or_default();
     let (question, agent) = (question_of(request), Digest::of(agent.as_bytes()));
     Digest::of_chunks([&index.to_be_bytes()[..], &modes, agent.as_bytes(), question.as_bytes()])
 }

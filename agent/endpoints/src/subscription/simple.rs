@@ -18,14 +18,14 @@ use crate::{ClientApi, question_of};
 const DATACENTERS_PATH: &str = "/v1/catalog/datacenters";
 
 /// The cached responses, bounded in bytes.
-pub(super) struct SimpleCache {
+pub(super) struct NonBlockingResponseCache {
     env: Env,
     entries: Mutex<StaleCache<CachedResponse>>,
 }
 
-impl SimpleCache {
-    pub fn new(env: Env, bytes_max: usize) -> SimpleCache {
-        SimpleCache { env, entries: Mutex::new(StaleCache::new(bytes_max)) }
+impl NonBlockingResponseCache {
+    pub fn new(env: Env, bytes_max: usize) -> NonBlockingResponseCache {
+        NonBlockingResponseCache { env, entries: Mutex::new(StaleCache::new(bytes_max)) }
     }
 
     fn entries(&self) -> MutexGuard<'_, StaleCache<CachedResponse>> {
@@ -46,13 +46,13 @@ impl SimpleCache {
         let age = self.env.now().saturating_since(since);
         (accepts(age) && !cached.has_expired(self.env.clock.wall_ms())).then(|| {
             let mut response = cached.original_response();
-            response.header(&AGE, age.as_secs().into());
+            response.set_static_header(&AGE, age.as_secs().into());
             set_cache_status(&mut response, true);
             response
         })
     }
 
-    fn record(&self, key: &str, response: &Response) {
+    fn store_or_evict(&self, key: &str, response: &Response) {
         match CachedResponse::from_complete_response(response).filter(|_| response.status == StatusCode::OK) {
             Some(cached) => self.entries().insert(self.env.now(), key.as_bytes(), cached.clone(), cached.bytes()),
             None => self.entries().evict(key.as_bytes()),
@@ -76,7 +76,7 @@ pub(super) async fn read(api: &ClientApi, request: &Request) -> Result<Response,
         Ok(response) if !response.status.is_server_error() => {
             // With `?stale`, the response may itself come from a cache.
             if response.headers.get(AGE).is_none_or(|age| age == "0") {
-                cache.record(&key, response);
+                cache.store_or_evict(&key, response);
             }
             result
         }

@@ -50,7 +50,7 @@ impl<'a> ForwardTarget<'a> {
     }
 
     /// Returns the key of the request's view; `None` if the request may not use a view.
-    pub(super) fn key(self, source: ViewSource, request: &Request) -> Option<ViewKey> {
+    pub(super) fn view_key(self, source: ViewSource, request: &Request) -> Option<ViewKey> {
         let token = request.authorizer.token().to_owned();
         let ForwardTarget::Datacenter(server, datacenter) = self else {
             return Some(ViewKey { datacenter: String::new(), source, token, local_permissions: None });

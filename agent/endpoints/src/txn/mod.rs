@@ -21,7 +21,7 @@ use super::view::{NodeView, ServiceView, TxnCheckView};
 use crate::fleet::site::scope;
 use body::{Body, decode_ops};
 
-pub(super) const ROUTES: &[Route] = &[route!(PUT "/v1/txn" => txn, Txn)];
+pub(super) const ROUTES: &[Route] = &[route!(PUT "/v1/txn" => handle_transaction, Txn)];
 
 /// The maximum number of operations in a transaction.
 const OPS_MAX: usize = 128;
@@ -32,7 +32,7 @@ struct Outcome {
     failures: Vec<TxnFailure>,
 }
 
-async fn txn(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn handle_transaction(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let parse_failed = |reason: String| ApiError::bad_request(format!("Failed to parse body: {reason}"));
     let value = decode::parse_first_json_value(&request.body).map_err(parse_failed)?;
     let Body { ops, failures, writes } = decode_ops(&value).map_err(|error| parse_failed(error.to_string()))?;
@@ -97,7 +97,7 @@ async fn denied_operations(
     ops: &[TxnOp],
     writes: bool,
 ) -> Result<Vec<TxnFailure>, ApiError> {
-    let Some(token) = request.limits()? else { return Ok(Vec::new()) };
+    let Some(token) = request.restricting_permissions()? else { return Ok(Vec::new()) };
     if writes {
         // A follower that lags behind does not know the current owner of a record.
         barrier(api, Consistency::Default).await?;

@@ -132,7 +132,7 @@ mod tests {
     async fn get(ui: &Ui, path: &str) -> (u16, String, String) {
         let response = serve_ui_path(ui, path, "dc1").await.expect("it is about the UI");
         let location = response.headers.get("location").map_or("", |value| value.to_str().expect("text"));
-        (response.status.as_u16(), location.to_owned(), String::from_utf8_lossy(response.whole()).into_owned())
+        (response.status.as_u16(), location.to_owned(), String::from_utf8_lossy(response.body_bytes()).into_owned())
     }
 
     #[tokio::test]

@@ -13,7 +13,7 @@ use agent_cluster::acl::UnknownToken;
 use agent_core::acl::record::Record;
 use agent_core::history::History;
 use agent_core::overview::{Overview, ServiceDetail, TOPICS, index};
-use agent_core::state::tables::{Collection, Index, fold};
+use agent_core::state::tables::{Collection, Index, fold_case};
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Authorizer, Resource};
@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 
 use super::ServerApi;
 use super::catalog::required_path_name;
-use super::read::{ReadOptions, read_index};
+use super::read::{ReadOptions, wait_for_result_index};
 use super::routes::{Route, route};
 
 pub(super) use files::{answer, redirect_response};
@@ -43,15 +43,15 @@ pub(super) const ROUTES: &[Route] = &[
     route!(here GET "/v1/internal/ui/login" => login::sign_in_status).allow_without_token(),
     route!(here POST "/v1/internal/ui/login" => login::sign_in).allow_without_token(),
     route!(here DELETE "/v1/internal/ui/login" => login::sign_out).allow_without_token(),
-    route!(GET "/v1/internal/ui/overview" => overview),
-    route!(GET "/v1/internal/ui/service/" => service),
+    route!(GET "/v1/internal/ui/overview" => show_catalog_overview),
+    route!(GET "/v1/internal/ui/service/" => show_service_details),
     route!(GET "/v1/internal/ui/rights/" => token_rules).needs(Access::Read, Resource::Acl),
 ];
 
 /// Returns a summary of all services and nodes. Supports blocking queries.
-async fn overview(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn show_catalog_overview(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let pretty = request.has("pretty");
+    let pretty = request.has_parameter("pretty");
     let encode = move |state: &State, history: &History, sees: ReadPredicate<'_>| {
         json::encode(&Overview::of(state, history, sees), pretty)
     };
@@ -59,10 +59,10 @@ async fn overview(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
 }
 
 /// Returns one service with the details of its checks.
-async fn service(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn show_service_details(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let name = required_path_name(request, "service name")?;
-    let (name, folded, pretty) = (name.to_owned(), fold(name), request.has("pretty"));
+    let (name, folded, pretty) = (name.to_owned(), fold_case(name), request.has_parameter("pretty"));
     let encode = move |state: &State, history: &History, sees: ReadPredicate<'_>| {
         json::encode(&ServiceDetail::of(state, history, &name, sees), pretty)
     };
@@ -83,7 +83,7 @@ async fn respond_with_catalog_summary(
     index: impl Fn(&State) -> Index + Send + Sync + 'static,
     encode: impl FnOnce(&State, &History, ReadPredicate<'_>) -> Vec<u8> + Send + 'static,
 ) -> Result<Response, ApiError> {
-    let found = read_index(api, options, || topics, &index).await?;
+    let found = wait_for_result_index(api, options, || topics, &index).await?;
     let is_large = api.store.read(|state| state.services.len() + state.checks.len() > INLINE_SUMMARY_RECORDS_MAX);
     let store = Arc::clone(&api.store);
     let encode = move |authorizer: &Authorizer| {
@@ -103,7 +103,7 @@ async fn token_rules(api: &ServerApi, request: &Request) -> Result<Response, Api
     let rights = api.access.resolve(&api.store, &token.name).await?;
     let rules = rights.iter().flat_map(|resolved| resolved.rights.rules());
     let shown = rules.map(|rule| {
-        json!({"Resource": rule.kind.word(), "Name": rule.name, "IsPrefix": rule.is_prefix, "Access": rule.grant.word()})
+        json!({"Resource": rule.kind.resource_keyword(), "Name": rule.name, "IsPrefix": rule.is_prefix, "Access": rule.grant.policy_keyword()})
     });
     Ok(Response::json(request, false, &shown.collect::<Vec<Value>>()))
 }

@@ -62,7 +62,7 @@ const WRITABLE_FLEET_PREFIXES: [&str; 5] = [
 ];
 
 /// Rejects a request that a session may not make.
-pub(super) fn check(request: &Request, has_page_key: bool) -> Result<(), ApiError> {
+pub(super) fn require_allowed_for_session(request: &Request, has_page_key: bool) -> Result<(), ApiError> {
     let is_below = |prefixes: &[&str]| prefixes.iter().any(|prefix| request.path.starts_with(prefix));
     let site = request.path.strip_prefix("/v1/site/");
     // A session may not stream ACL data: streams share their encoded events, which bypass `hide_secret`.
@@ -71,7 +71,7 @@ pub(super) fn check(request: &Request, has_page_key: bool) -> Result<(), ApiErro
         site.is_some_and(|site| site.split_once('/').is_none_or(|(_, rest)| READABLE_SITE_PATHS.contains(&rest)));
     let is_read = request.method == Method::GET && (is_below(&READABLE_PREFIXES) || is_acl || is_site_read);
     // With `fingerprint`, a `DELETE` rejects one pending device. Without it, the request would remove the whole site.
-    let rejects_device = request.method == Method::DELETE && site.is_some() && request.has("fingerprint");
+    let rejects_device = request.method == Method::DELETE && site.is_some() && request.has_parameter("fingerprint");
     let needs_page_key =
         is_acl || rejects_device || request.method == Method::PUT && is_below(&WRITABLE_FLEET_PREFIXES);
     if is_below(&WRITABLE_PREFIXES) || is_read || needs_page_key && has_page_key {
@@ -90,7 +90,7 @@ pub(super) fn check(request: &Request, has_page_key: bool) -> Result<(), ApiErro
 pub fn hide_secret(request: &Request, response: &mut Response) {
     if request.session.is_some()
         && request.path.starts_with("/v1/acl/token/")
-        && let Ok(mut token) = serde_json::from_slice::<Map<String, Value>>(response.whole())
+        && let Ok(mut token) = serde_json::from_slice::<Map<String, Value>>(response.body_bytes())
     {
         token.remove("SecretID");
         response.body = Content::Whole(Response::json_body(request, false, &token).into());
@@ -125,7 +125,11 @@ mod tests {
         ] {
             let uri = path.parse().expect("a URI");
             let request = Request::new(method.clone(), &uri, &HeaderMap::new(), Bytes::new(), None).expect("a request");
-            assert_eq!([false, true].map(|has_key| check(&request, has_key).is_ok()), expected, "{method} {path}");
+            assert_eq!(
+                [false, true].map(|has_key| require_allowed_for_session(&request, has_key).is_ok()),
+                expected,
+                "{method} {path}"
+            );
         }
     }
 }

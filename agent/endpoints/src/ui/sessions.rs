@@ -112,7 +112,10 @@ impl Sessions {
         let open = self.lock_unexpired();
         let session = open.iter().find(|session| Some(session.name.as_str()) == name);
         if let Some(session) = session {
-            scope::check(request, headers.get(&PAGE_KEY_HEADER).is_some_and(|key| *key == session.page_key.0))?;
+            scope::require_allowed_for_session(
+                request,
+                headers.get(&PAGE_KEY_HEADER).is_some_and(|key| *key == session.page_key.0),
+            )?;
         }
         request.session = session.map(|session| Box::new(session.name.clone()));
         request

@@ -24,7 +24,7 @@ fn every_member_discovers_all_others() {
 fn a_join_reports_contacted_and_failed_addresses() {
     let mut pool = Pool::default();
     (0..2).for_each(|number| pool.add(member_config(number)));
-    pool.join_at(1, &[member_address(1), member_address(0), member_address(9)]);
+    pool.join_via_addresses(1, &[member_address(1), member_address(0), member_address(9)]);
     pool.run(1);
     let joined = Event::Joined {
         ticket: Ticket(1),
@@ -39,7 +39,7 @@ fn a_member_joining_itself_via_a_second_address_is_not_a_name_conflict() {
     let mut pool = Pool::default();
     pool.add(member_config(0));
     pool.also_at.insert(member_address(7), 0);
-    pool.join_at(0, &[member_address(7)]);
+    pool.join_via_addresses(0, &[member_address(7)]);
     pool.run(1);
     let joined = Event::Joined { ticket: Ticket(1), contacted: 1, failures: Vec::new() };
     assert_eq!(pool.count_events(0, |event| *event == joined), 1);

@@ -68,10 +68,10 @@ impl Pool {
     }
 
     pub(super) fn join(&mut self, number: usize, through: usize) {
-        self.join_at(number, &[member_address(through)]);
+        self.join_via_addresses(number, &[member_address(through)]);
     }
 
-    pub(super) fn join_at(&mut self, number: usize, addresses: &[SocketAddr]) {
+    pub(super) fn join_via_addresses(&mut self, number: usize, addresses: &[SocketAddr]) {
         self.step(number, Input::Join { ticket: Ticket(1), addresses: addresses.to_vec() });
     }
 

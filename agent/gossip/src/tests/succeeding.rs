@@ -4,7 +4,7 @@ use super::super::*;
 use super::pool::{Pool, member_address, member_config};
 
 /// Creates a pool of 3 whose second member dies, immediately restarts with `config`, and joins the first member.
-fn restart_member(config: Config) -> Pool {
+fn pool_with_restarted_member(config: Config) -> Pool {
     let mut pool = Pool::with_joined_members(3);
     pool.dead.insert(1);
     pool.add(config);
@@ -39,7 +39,7 @@ fn assert_rejoined_cleanly(mut pool: Pool) -> Pool {
 
 #[test]
 fn a_member_that_lost_its_disk_regains_its_name_immediately() {
-    let mut pool = restart_member(Config { id: NodeId(7), incarnation: 9, ..member_config(1) });
+    let mut pool = pool_with_restarted_member(Config { id: NodeId(7), incarnation: 9, ..member_config(1) });
     assert!(pool.run_until(1, |pool| is_listed_as_alive(pool, 3)).is_some());
     assert_rejoined_cleanly(pool);
 }
@@ -60,14 +60,15 @@ fn a_member_that_lost_its_disk_regains_its_name_despite_an_earlier_clock() {
 
 #[test]
 fn a_moved_member_is_known_at_its_new_address() {
-    let mut pool = restart_member(Config { address: member_address(9), incarnation: 9, ..member_config(1) });
+    let mut pool =
+        pool_with_restarted_member(Config { address: member_address(9), incarnation: 9, ..member_config(1) });
     assert!(pool.run_until(3, |pool| is_listed_as_alive(pool, 3)).is_some());
     assert_rejoined_cleanly(pool);
 }
 
 #[test]
 fn a_new_host_takes_over_a_name_if_the_old_host_does_not_respond() {
-    let mut pool = restart_member(Config { name: "m1".into(), incarnation: 9, ..member_config(9) });
+    let mut pool = pool_with_restarted_member(Config { name: "m1".into(), incarnation: 9, ..member_config(9) });
     assert!(pool.run_until(3, |pool| is_listed_as_alive(pool, 3)).is_some());
     assert_rejoined_cleanly(pool);
 }
@@ -122,7 +123,8 @@ fn a_member_can_move_while_still_reachable_at_its_old_address() {
 #[test]
 fn the_old_name_of_a_renamed_member_is_marked_as_left() {
     for address in [member_address(1), member_address(9)] {
-        let mut pool = restart_member(Config { name: "new".into(), address, incarnation: 9, ..member_config(1) });
+        let mut pool =
+            pool_with_restarted_member(Config { name: "new".into(), address, incarnation: 9, ..member_config(1) });
         assert!(pool.run_until(3, |pool| is_listed_as_alive(pool, 3)).is_some());
         let pool = assert_rejoined_cleanly(pool);
         assert_eq!([0, 2].map(|at| pool.status_seen_by(1, at)), [Some(Status::Left); 2]);
@@ -146,7 +148,8 @@ fn a_live_member_keeps_its_name_against_a_conflicting_broadcast() {
 
 #[test]
 fn leaving_aborts_joins_that_are_waiting_on_a_name_conflict() {
-    let mut pool = restart_member(Config { address: member_address(9), incarnation: 9, ..member_config(1) });
+    let mut pool =
+        pool_with_restarted_member(Config { address: member_address(9), incarnation: 9, ..member_config(1) });
     pool.run_for(std::time::Duration::from_millis(5));
     pool.step(0, Input::Leave);
     pool.run(20);

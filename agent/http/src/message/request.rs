@@ -113,7 +113,7 @@ impl Request {
     }
 
     /// Returns the path after the route's pattern, such as a key, service name or ID.
-    pub fn rest(&self) -> &str {
+    pub fn path_after_pattern(&self) -> &str {
         self.path.get(self.rest_at..).unwrap_or_default()
     }
 
@@ -128,7 +128,7 @@ impl Request {
     }
 
     /// Whether a query parameter is present, with any value.
-    pub fn has(&self, name: &str) -> bool {
+    pub fn has_parameter(&self, name: &str) -> bool {
         self.parameter(name).is_some()
     }
 
@@ -142,23 +142,23 @@ impl Request {
     /// # Errors
     /// 403 if the permission is denied or the token is unknown.
     pub fn require(&self, access: Access, resource: Resource<'_>) -> Result<(), ApiError> {
-        if self.authorizer.allows(access, resource) { Ok(()) } else { Err(self.refusal()) }
+        if self.authorizer.allows(access, resource) { Ok(()) } else { Err(self.permission_error()) }
     }
 
     /// Returns the permissions that restrict this request; `None` if it is unrestricted.
     ///
     /// # Errors
     /// 403 for an unknown token.
-    pub fn limits(&self) -> Result<Option<&Arc<ResolvedToken>>, ApiError> {
+    pub fn restricting_permissions(&self) -> Result<Option<&Arc<ResolvedToken>>, ApiError> {
         if self.authorizer.is_token_unknown() {
-            Err(self.refusal())
+            Err(self.permission_error())
         } else {
             Ok(self.authorizer.resolved_permissions())
         }
     }
 
     /// The error for a failed permission check.
-    pub fn refusal(&self) -> ApiError {
+    pub fn permission_error(&self) -> ApiError {
         if self.authorizer.is_token_unknown() { UnknownToken.into() } else { ApiError::denied() }
     }
 

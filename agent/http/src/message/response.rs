@@ -65,7 +65,7 @@ impl Response {
 
     /// Encodes the body of [`Response::json`].
     pub fn json_body<T: Serialize + ?Sized>(request: &Request, pretty: bool, value: &T) -> Vec<u8> {
-        json::encode(value, pretty || request.has("pretty"))
+        json::encode(value, pretty || request.has_parameter("pretty"))
     }
 
     /// Creates a response from already encoded JSON.
@@ -81,7 +81,7 @@ impl Response {
     }
 
     /// Sets a header with a static name, which needs no validation.
-    pub fn header(&mut self, name: &'static HeaderName, value: HeaderValue) {
+    pub fn set_static_header(&mut self, name: &'static HeaderName, value: HeaderValue) {
         self.headers.insert(name, value);
     }
 
@@ -93,7 +93,7 @@ impl Response {
     }
 
     /// The whole body; empty for a stream.
-    pub fn whole(&self) -> &[u8] {
+    pub fn body_bytes(&self) -> &[u8] {
         match &self.body {
             Content::Whole(bytes) => bytes,
             Content::Stream(_) => &[],

@@ -30,7 +30,7 @@ use agent_core::secret::reference;
 use agent_core::state::tables::Status;
 use agent_runtime::env::BoxFuture;
 
-use crate::plugin::{Plugins, Run};
+use crate::plugin::{CheckRunParameters, Plugins};
 
 /// Runs checks.
 pub trait Prober: Send + Sync {
@@ -104,7 +104,7 @@ impl Prober for SystemProber {
                 CheckKind::Docker { container, args } => {
                     docker::probe(self.engine.clone(), (container, args), timeout, output_bytes_max).await
                 }
-                CheckKind::Plugin { .. } => match (&self.plugins, Run::of(spec)) {
+                CheckKind::Plugin { .. } => match (&self.plugins, CheckRunParameters::of(spec)) {
                     (Some(plugins), Some(run)) => plugins.probe(&run).await,
                     _ => critical_outcome(
                         "cannot run the plugin check: plugins are not available on this agent".to_owned(),

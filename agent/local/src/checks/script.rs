@@ -112,7 +112,7 @@ pub(super) fn status_of(code: Option<i32>) -> Status {
 }
 
 fn captured_output(tail: &Tail, output_bytes_max: usize) -> String {
-    text::format_captured_output(&tail.text(), output_bytes_max, tail.total())
+    text::format_captured_output(&tail.text(), output_bytes_max, tail.total_bytes_pushed())
 }
 
 fn exec_error_message(program: &str, error: &io::Error) -> String {

@@ -23,7 +23,7 @@ impl Tail {
     }
 
     /// The total number of bytes pushed.
-    pub(super) fn total(&self) -> u64 {
+    pub(super) fn total_bytes_pushed(&self) -> u64 {
         self.total
     }
 
@@ -44,8 +44,8 @@ mod tests {
         for chunk in ["ab", "", "cde", "f"] {
             tail.push(chunk.as_bytes());
         }
-        assert_eq!((tail.text().as_str(), tail.total()), ("cdef", 6));
+        assert_eq!((tail.text().as_str(), tail.total_bytes_pushed()), ("cdef", 6));
         tail.push(b"0123456789");
-        assert_eq!((tail.text().as_str(), tail.total()), ("6789", 16));
+        assert_eq!((tail.text().as_str(), tail.total_bytes_pushed()), ("6789", 16));
     }
 }

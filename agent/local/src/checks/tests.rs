@@ -18,10 +18,10 @@ use tokio::task::JoinHandle;
 use super::*;
 
 async fn run(kind: CheckKind) -> Outcome {
-    run_with(kind, TlsConnector::default()).await
+    run_check_with_tls(kind, TlsConnector::default()).await
 }
 
-async fn run_with(kind: CheckKind, tls: TlsConnector) -> Outcome {
+async fn run_check_with_tls(kind: CheckKind, tls: TlsConnector) -> Outcome {
     SystemProber::new(tls).probe(&CheckSpec { timeout_ms: 5_000, ..CheckSpec::new("c", kind) }).await
 }
 
@@ -279,7 +279,7 @@ async fn certificates_are_verified_unless_skip_verify_is_set() {
         let mut kind = http_check(format!("https://{address}/"));
         let CheckKind::Http { tls, .. } = &mut kind else { unreachable!() };
         *tls = options;
-        let outcome = run_with(kind, connector).await;
+        let outcome = run_check_with_tls(kind, connector).await;
         let expected = match error {
             None => passing_outcome(format!("HTTP GET https://{address}/: 200 OK Output: tls")),
             Some(error) => critical_outcome(format!("Get \"https://{address}/\": {error}")),
@@ -310,9 +310,9 @@ async fn tcp_with_tls_passes_only_if_the_handshake_succeeds() {
     let (address, roots) = serve_tls().await;
     let tls = TlsOptions { server_name: "foo.example".into(), skip_verify: false };
     let kind = CheckKind::Tcp { address: address.to_string(), use_tls: true, tls };
-    let outcome = run_with(kind.clone(), TlsConnector::trusting(roots)).await;
+    let outcome = run_check_with_tls(kind.clone(), TlsConnector::trusting(roots)).await;
     assert_eq!(outcome, passing_outcome(format!("TCP connect {address}: Success")));
-    let outcome = run_with(kind, TlsConnector::trusting(TrustedRoots::none())).await;
+    let outcome = run_check_with_tls(kind, TlsConnector::trusting(TrustedRoots::none())).await;
     assert_eq!(outcome, critical_outcome("x509: certificate signed by unknown authority".into()));
 }
 

@@ -12,7 +12,7 @@ pub(super) type ConsulFileParser = fn(&[u8]) -> Option<Result<Record, String>>;
 /// Parses a service file.
 pub(super) fn parse_service_file(file: &[u8]) -> Option<Result<Record, String>> {
     let (mut written, token) = record_and_token(file, "Service")?;
-    rename(&mut written, "Service", "Name");
+    rename_field(&mut written, "Service", "Name");
     // Consul writes empty `Proxy` and `Connect` fields even if the service is not a proxy.
     let is_proxy = written.get("Kind").is_some();
     written.retain(|name, _| {
@@ -70,7 +70,7 @@ fn record_and_token(file: &[u8], record: &str) -> Option<(Map<String, Value>, Va
     Some((found, members.remove("Token").unwrap_or_default()))
 }
 
-fn rename(members: &mut Map<String, Value>, from: &str, to: &str) {
+fn rename_field(members: &mut Map<String, Value>, from: &str, to: &str) {
     if let Some(value) = members.remove(from) {
         members.insert(to.to_owned(), value);
     }

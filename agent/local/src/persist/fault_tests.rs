@@ -37,7 +37,7 @@ fn reading_a_damaged_file_never_returns_wrong_content() {
     let variable = |name, default| std::env::var(name).map_or(default, |value| value.parse::<u64>().unwrap());
     let directory = tempfile::tempdir().unwrap();
     let persist = RecordStore::new(directory.path());
-    populate(&persist);
+    write_sample_files(&persist);
     let (intact, records) = (capture_directory_image(&persist), persist.load(0));
     assert_eq!(
         persist.verify().iter().filter(|(_, finding)| *finding == Finding::Intact).count(),
@@ -51,7 +51,7 @@ fn reading_a_damaged_file_never_returns_wrong_content() {
         assert!(capture_directory_image(&persist) == before, "seed {seed}: verification wrote to a file");
         for name in MIRRORED_FILE_NAMES {
             let path = persist.data_dir.join(name);
-            *outcomes.entry(check_mirrored(seed, &path, &damaged, &findings[&path])).or_default() += 1;
+            *outcomes.entry(assert_mirrored_read_outcome(seed, &path, &damaged, &findings[&path])).or_default() += 1;
         }
         let is_intact = |directory: PathBuf, id: &str| {
             let path = directory.join(file_name(id));
@@ -72,14 +72,19 @@ fn reading_a_damaged_file_never_returns_wrong_content() {
 fn a_ttl_state_in_a_check_file_is_not_loaded_as_a_check() {
     let directory = tempfile::tempdir().unwrap();
     let persist = RecordStore::new(directory.path());
-    populate(&persist);
+    write_sample_files(&persist);
     fs::copy(persist.ttl_states_directory().join(file_name("a")), persist.checks_directory().join(file_name("a")))
         .unwrap();
 
     assert_eq!(persist.load(0).checks.len(), 1);
 }
 
-fn check_mirrored(seed: u64, path: &Path, damaged: &BTreeSet<PathBuf>, finding: &Finding) -> &'static str {
+fn assert_mirrored_read_outcome(
+    seed: u64,
+    path: &Path,
+    damaged: &BTreeSet<PathBuf>,
+    finding: &Finding,
+) -> &'static str {
     let copies = COPY_EXTENSIONS.map(|extension| damaged.contains(&path.with_added_extension(extension)));
     let context = format!("seed {seed}: {path:?}: {finding:?}");
     let result = mirrored::read(path);
@@ -96,7 +101,7 @@ fn expected_content(path: &Path) -> Vec<u8> {
     path.file_name().unwrap().as_encoded_bytes().repeat(5)
 }
 
-fn populate(persist: &RecordStore) {
+fn write_sample_files(persist: &RecordStore) {
     for path in MIRRORED_FILE_NAMES.map(|name| persist.data_dir.join(name)) {
         mirrored::write(&path, &expected_content(&path)).unwrap();
     }

@@ -28,7 +28,7 @@ impl RecordStore {
             let in_use = paths.into_iter().filter(|path| !has_extension(path, &["tmp", "consul"]));
             findings.extend(in_use.map(|path| (path.clone(), verify(&path))));
         };
-        check(self.mirrored_files(), verify_mirrored);
+        check(self.mirrored_files(), verify_mirrored_file);
         check(list_files(&self.services_directory()), verify_record::<ServiceSpec>);
         check(list_files(&self.checks_directory()), verify_record::<CheckSpec>);
         check(list_files(&self.ttl_states_directory()), |path| match verify_record::<StoredTtl>(path) {
@@ -61,7 +61,7 @@ fn warning(text: &str) -> Finding {
     Finding::Warning(text.to_owned())
 }
 
-fn verify_mirrored(path: &Path) -> Finding {
+fn verify_mirrored_file(path: &Path) -> Finding {
     match mirrored::inspect(path).map(|(condition, _)| condition) {
         Ok(FileIntegrity::Intact) => Finding::Intact,
         Ok(FileIntegrity::CopyOutdated) => {

@@ -9,7 +9,7 @@ use agent_core::plugin::history::{History, Measurements, Sample};
 use agent_wasm::{Metric, MetricKind};
 use parking_lot::Mutex;
 
-use super::Run;
+use super::CheckRunParameters;
 use crate::sync::LocalHandle;
 
 /// The minimum time between two passes that prune the histories. Without it, every check result could trigger a pass.
@@ -46,7 +46,7 @@ impl Default for Histories {
 
 impl Histories {
     /// Adds the values of one run.
-    pub(super) fn record(&self, run: &Run<'_>, metrics: &[Metric]) {
+    pub(super) fn record(&self, run: &CheckRunParameters<'_>, metrics: &[Metric]) {
         let Store { checks, series } = &mut *self.store.lock();
         let definition = definition_digest(run);
         let previous = checks.remove(run.check);
@@ -67,7 +67,7 @@ impl Histories {
     }
 
     /// The values that a check has measured with its current plugin and config.
-    pub fn measurements_for(&self, run: &Run<'_>) -> Measurements {
+    pub fn measurements_for(&self, run: &CheckRunParameters<'_>) -> Measurements {
         let store = self.store.lock();
         let entry = store.checks.get(run.check).filter(|entry| entry.definition == definition_digest(run));
         entry.map(|entry| entry.history.measurements(self.now())).unwrap_or_default()
@@ -77,7 +77,7 @@ impl Histories {
     pub async fn prune(&self, local: &LocalHandle) {
         let mut version = 0;
         loop {
-            let view = local.changed(version).await;
+            let view = local.wait_for_view_change(version).await;
             version = view.version;
             self.retain(|check| view.checks.contains_key(check));
             drop(view);
@@ -96,7 +96,7 @@ impl Histories {
     }
 }
 
-fn definition_digest(run: &Run<'_>) -> Digest {
+fn definition_digest(run: &CheckRunParameters<'_>) -> Digest {
     Digest::of_chunks([run.plugin.as_bytes(), b"\0", run.config.as_bytes()])
 }
 
@@ -104,8 +104,15 @@ fn definition_digest(run: &Run<'_>) -> Digest {
 mod tests {
     use super::*;
 
-    fn sample_run<'a>(check: &'a str, config: &'a str) -> Run<'a> {
-        Run { plugin: "ping", check, config, timeout: None, output_bytes_max: None, permit: Box::leak(Box::default()) }
+    fn sample_run<'a>(check: &'a str, config: &'a str) -> CheckRunParameters<'a> {
+        CheckRunParameters {
+            plugin: "ping",
+            check,
+            config,
+            timeout: None,
+            output_bytes_max: None,
+            permit: Box::leak(Box::default()),
+        }
     }
 
     fn metrics() -> [Metric; 2] {

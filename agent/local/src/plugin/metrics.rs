@@ -21,7 +21,7 @@ type Series = (String, Vec<(String, String)>);
 
 /// The reported metrics, by check.
 #[derive(Default)]
-pub(super) struct Measurements(Mutex<MetricStore>);
+pub(super) struct ReportedMetrics(Mutex<MetricStore>);
 
 #[derive(Default)]
 struct MetricStore {
@@ -45,7 +45,7 @@ const SERIES_MAX: usize = 256;
 /// them if metrics are never scraped.
 const CHECKS_MAX: usize = 1024;
 
-impl Measurements {
+impl ReportedMetrics {
     /// Records the values of one run. A gauge that the run did not report is removed, because its value is outdated.
     pub(super) fn record_run(&self, plugin: &str, check: &str, metrics: Vec<Metric>) {
         let mut kept = self.0.lock();
@@ -109,7 +109,7 @@ mod tests {
 
     #[test]
     fn gauges_show_the_latest_value_and_counters_the_sum() {
-        let kept = Measurements::default();
+        let kept = ReportedMetrics::default();
         for value in [2.0, 5.0] {
             let metrics = vec![metric("depth", MetricKind::Gauge, value), metric("seen", MetricKind::Counter, value)];
             kept.record_run("redis", "cache", metrics);
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn a_gauge_disappears_when_a_run_does_not_report_it() {
-        let kept = Measurements::default();
+        let kept = ReportedMetrics::default();
         let metrics = vec![metric("rtt", MetricKind::Gauge, 2.0), metric("sent", MetricKind::Counter, 3.0)];
         kept.record_run("ping", "router", metrics);
         kept.record_run("ping", "router", Vec::new());
@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     fn the_number_of_checks_with_metrics_is_bounded() {
-        let kept = Measurements::default();
+        let kept = ReportedMetrics::default();
         for number in 0..CHECKS_MAX + 5 {
             kept.record_run("redis", "stays", vec![metric("depth", MetricKind::Gauge, 1.0)]);
             kept.record_run("redis", &format!("job-{number}"), vec![metric("depth", MetricKind::Gauge, 2.0)]);
@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn metrics_of_a_removed_check_are_dropped() {
-        let kept = Measurements::default();
+        let kept = ReportedMetrics::default();
         kept.record_run("redis", "cache", vec![metric("depth", MetricKind::Gauge, 1.0)]);
         assert_eq!(kept.current_series(|check| check != "cache"), []);
         assert_eq!(kept.current_series(|_| true), []);

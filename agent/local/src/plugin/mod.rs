@@ -34,11 +34,11 @@ pub use error::{ActivationError, RunError, UnavailableError};
 pub use history::Histories;
 pub use metrics::PluginMetric;
 pub use settings::PluginDeclarations;
-pub use slot::{LoadedVersion, PluginSlot, State};
+pub use slot::{LoadedVersion, PluginRolloutState, PluginSlot};
 
 use crate::discovery::Discoverers;
 use agent_tls::TlsConnector;
-use metrics::Measurements;
+use metrics::ReportedMetrics;
 use tracing_log::TracingPluginLog;
 
 /// Options for the plugin host.
@@ -82,7 +82,7 @@ pub struct Plugins {
     host: OnceCell<Host>,
     slots: ArcSwap<BTreeMap<String, Arc<PluginSlot>>>,
     changes: watch::Sender<()>,
-    measured: Measurements,
+    measured: ReportedMetrics,
     /// The recent values of each check.
     pub histories: Histories,
     /// The `discover` blocks that use these plugins. [`crate::discovery::Discovery`] replaces the blocks on a reload.
@@ -90,7 +90,7 @@ pub struct Plugins {
 }
 
 /// The parameters of a plugin check run.
-pub struct Run<'a> {
+pub struct CheckRunParameters<'a> {
     /// The plugin name.
     pub plugin: &'a str,
     /// The check ID.
@@ -105,11 +105,11 @@ pub struct Run<'a> {
     pub permit: &'a Permit,
 }
 
-impl<'a> Run<'a> {
+impl<'a> CheckRunParameters<'a> {
     /// Extracts the parameters from a check. Returns `None` if it is not a plugin check.
-    pub fn of(spec: &'a CheckSpec) -> Option<Run<'a>> {
+    pub fn of(spec: &'a CheckSpec) -> Option<CheckRunParameters<'a>> {
         let CheckKind::Plugin { plugin, config } = &spec.kind else { return None };
-        Some(Run {
+        Some(CheckRunParameters {
             plugin,
             check: &spec.id,
             config,
@@ -131,7 +131,7 @@ impl Plugins {
             host: OnceCell::new(),
             slots,
             changes,
-            measured: Measurements::default(),
+            measured: ReportedMetrics::default(),
             histories: Histories::default(),
             discoverers: ArcSwap::default(),
         })
@@ -174,7 +174,7 @@ impl Plugins {
     }
 
     /// Runs a check once. A failure is reported as a critical outcome.
-    pub async fn probe(&self, run: &Run<'_>) -> Outcome {
+    pub async fn probe(&self, run: &CheckRunParameters<'_>) -> Outcome {
         let critical = |output| Outcome { status: Status::Critical, output };
         if let Some(slot) = self.slots().get(run.plugin) {
             slot.wait_until_started(run.timeout.unwrap_or(slot.settings.limits.wall)).await;
@@ -207,7 +207,7 @@ impl Plugins {
     }
 
     /// Returns the latest metrics of the checks for which `current` is true, and drops those of other checks.
-    pub fn check_metrics(&self, current: impl Fn(&str) -> bool) -> Vec<PluginMetric> {
+    pub fn latest_metrics_of_checks(&self, current: impl Fn(&str) -> bool) -> Vec<PluginMetric> {
         self.measured.current_series(current)
     }
 

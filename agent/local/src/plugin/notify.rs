@@ -42,7 +42,7 @@ impl LoadedVersion {
         settings: &NotifierSettings,
         sample: &Notification,
     ) -> Result<(), RunError> {
-        let config = settings.config.expose();
+        let config = settings.config.to_unredacted_json();
         self.check_kind_and_config(slot, World::Notifier, &config)
             .map_err(|error| error.redacted(|message| redact(slot, settings, message)))?;
         let grants = Grants { environment: slot.settings.grants.environment.clone(), ..Grants::default() };
@@ -64,7 +64,7 @@ impl NotificationSender for Plugins {
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
             let (slot, version) = self.active_version(&settings.plugin).map_err(|error| error.to_string())?;
-            let sent = version.notify(&slot, name, &settings.config.expose(), notification).await;
+            let sent = version.notify(&slot, name, &settings.config.to_unredacted_json(), notification).await;
             sent.map_err(|error| redact(&slot, settings, &error.to_string()))
         })
     }
@@ -74,7 +74,8 @@ impl NotificationSender for Plugins {
             Ok(active) => active,
             Err(error) => return Some(error.to_string()),
         };
-        let error = version.check_kind_and_config(&slot, World::Notifier, &settings.config.expose()).err()?;
+        let error =
+            version.check_kind_and_config(&slot, World::Notifier, &settings.config.to_unredacted_json()).err()?;
         Some(redact(&slot, settings, &error.to_string()))
     }
 }

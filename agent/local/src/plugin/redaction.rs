@@ -23,7 +23,7 @@ impl RunSecrets {
             let Ok(value) = std::env::var(name) else { continue };
             // The value is a secret if the config names the variable in a field such as `password_env`.
             if config.contains(&format!("_env\":\"{name}\"")) {
-                redactor.add(&value);
+                redactor.add_secret(&value);
             }
             redactor.add_named_value(name, &value);
         }

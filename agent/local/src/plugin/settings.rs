@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use agent_api::definition::{DecodeError, Fields, Source, lacks_unit};
 use agent_core::digest::{Digest, InvalidDigest};
-use agent_core::origin::{PluginAccess, Users, UsersError};
+use agent_core::origin::{PluginAccess, UsableBy, UsableByError};
 use agent_core::state::plugin::{InvalidPluginName, check_name};
 pub use agent_wasm::Grants;
 use agent_wasm::{
@@ -80,12 +80,12 @@ pub struct PluginSettings {
     /// The number of trial runs of a new version alongside the active version, before the new version takes over.
     pub trials: u32,
     /// The API callers that may use the plugin; `None` for the default.
-    pub usable_by: Option<Users>,
+    pub usable_by: Option<UsableBy>,
 }
 
 impl PluginSettings {
     /// Returns the rules for which callers may use the plugin.
-    pub fn access(&self, is_usable_by_hub: bool) -> PluginAccess {
+    pub fn access_rules(&self, is_usable_by_hub: bool) -> PluginAccess {
         // Ignore the `state` grant, because each check has its own saved state.
         let has_grants = self.grants.first_key_exceeding(&Grants { state: true, ..Grants::default() }).is_some();
         PluginAccess { has_grants, usable_by: self.usable_by.clone(), is_usable_by_hub }
@@ -140,7 +140,7 @@ pub enum SettingsError {
     TooManyTrials(u32),
     /// `usable_by` is invalid.
     #[error(transparent)]
-    Users(#[from] UsersError),
+    Users(#[from] UsableByError),
     /// A grant is invalid.
     #[error(transparent)]
     Grant(#[from] GrantError),
@@ -211,7 +211,7 @@ pub fn parse_plugin_settings(block: &Value) -> Result<PluginSettings, SettingsEr
     let limits = parse_limits(fields.get("limits").unwrap_or(&none))?;
     let usable_by = match fields.get("usable_by") {
         None => None,
-        Some(_) => Some(Users::of_plugin(fields.strings("usable_by")?)?),
+        Some(_) => Some(UsableBy::of_plugin(fields.strings("usable_by")?)?),
     };
     Ok(PluginSettings { origin, grants, limits, trials, usable_by })
 }

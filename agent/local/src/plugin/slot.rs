@@ -14,7 +14,7 @@ use agent_core::plugin::report::PluginStatus;
 use agent_core::secret::Redactor;
 use agent_core::secret::reference::resolve_config;
 use agent_core::state::tables::Status;
-use agent_wasm::catalog::{Catalog, Read};
+use agent_wasm::catalog::{Catalog, DataDependency};
 use agent_wasm::{Failure, FailureKind, File, Limits, Metric, Plugin, RenderRequest, World};
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
@@ -22,7 +22,7 @@ use tokio::sync::watch;
 
 use super::redaction::RunSecrets;
 use super::settings::{Origin, PluginSettings};
-use super::{ActivationError, Run, RunError};
+use super::{ActivationError, CheckRunParameters, RunError};
 use crate::checks::secrets;
 
 /// The maximum number of config validation results cached per version. An agent with more distinct configs repeats some
@@ -31,7 +31,7 @@ const VALIDATION_CACHE_MAX: usize = 256;
 
 /// The rollout status of a plugin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct State {
+pub struct PluginRolloutState {
     /// The source of the active version: `published`, `path` or `bundled`.
     pub source: &'static str,
     /// The kind of code in the active version: `component`, `precompiled`, or a variant such as `aarch64/48.1`.
@@ -59,7 +59,7 @@ pub struct PluginSlot {
     serving: Arc<ArcSwapOption<LoadedVersion>>,
     /// Signals a change of the active version.
     swaps: Arc<watch::Sender<()>>,
-    state: watch::Sender<State>,
+    state: watch::Sender<PluginRolloutState>,
     /// Carries the operator's requests to retry a rejected version, with the flag `force`.
     retries: watch::Sender<bool>,
     /// Signals a change of the state of any plugin.
@@ -89,7 +89,7 @@ impl PluginSlot {
     }
 
     /// The rollout status.
-    pub fn state(&self) -> State {
+    pub fn state(&self) -> PluginRolloutState {
         self.state.borrow().clone()
     }
 
@@ -105,7 +105,7 @@ impl PluginSlot {
     }
 
     /// Updates the reported state.
-    pub fn update_state(&self, change: impl FnOnce(&mut State)) {
+    pub fn update_state(&self, change: impl FnOnce(&mut PluginRolloutState)) {
         self.state.send_modify(change);
         self.changes.send_replace(());
     }
@@ -132,7 +132,7 @@ impl PluginSlot {
             return;
         }
         let (mut states, mut swaps) = (self.state.subscribe(), self.version_changes());
-        let has_failed = |state: &State| state.source_error.is_some() || state.refused.is_some();
+        let has_failed = |state: &PluginRolloutState| state.source_error.is_some() || state.refused.is_some();
         tokio::select! {
             biased;
             _ = swaps.wait_for(|()| self.serving.load().is_some()) => {}
@@ -195,7 +195,7 @@ impl PluginSlot {
     }
 
     pub(super) fn why_not_loaded(&self) -> String {
-        let State { refused, source_error, candidate, .. } = self.state();
+        let PluginRolloutState { refused, source_error, candidate, .. } = self.state();
         match (source_error, refused, candidate) {
             (Some(reason), _, _) | (None, Some((_, reason)), _) => reason,
             (None, None, Some(_)) => "still loading".to_owned(),
@@ -214,7 +214,7 @@ pub struct LoadedVersion {
 }
 
 /// The result of a check run: its outcome or an error, and its metrics.
-pub type CheckRun = (Result<Outcome, RunError>, Vec<Metric>);
+pub type CheckRunResult = (Result<Outcome, RunError>, Vec<Metric>);
 
 impl LoadedVersion {
     /// Creates a version with an empty validation cache.
@@ -229,7 +229,7 @@ impl LoadedVersion {
     }
 
     /// Runs a check with the grants of `slot`.
-    pub async fn run(&self, slot: &PluginSlot, run: &Run<'_>) -> CheckRun {
+    pub async fn run(&self, slot: &PluginSlot, run: &CheckRunParameters<'_>) -> CheckRunResult {
         let (values, redactor) = match secrets::read(run.permit).await {
             Ok(secrets) => secrets,
             Err(reason) => return (Err(RunError::NotStarted(reason)), Vec::new()),
@@ -273,7 +273,7 @@ impl LoadedVersion {
         request: RenderRequest,
         catalog: Arc<dyn Catalog>,
         hides_values: bool,
-    ) -> (Result<Vec<File>, RunError>, Vec<Read>) {
+    ) -> (Result<Vec<File>, RunError>, Vec<DataDependency>) {
         if let Err(error) = self.check_kind_and_config(slot, World::TemplateRenderer, &request.config) {
             return (Err(error), Vec::new());
         }
@@ -322,7 +322,7 @@ impl LoadedVersion {
 }
 
 /// Returns the plugin's limits, tightened by the check's own limits.
-fn effective_limits(declared: &Limits, run: &Run<'_>) -> Limits {
+fn effective_limits(declared: &Limits, run: &CheckRunParameters<'_>) -> Limits {
     let mut limits = declared.clone();
     if let Some(timeout) = run.timeout {
         limits.wall = limits.wall.min(timeout);

@@ -14,7 +14,7 @@ use agent_core::acl::enforcement::is_bootstrapped;
 use agent_core::acl::{Access, Resource};
 use agent_core::local::anti_entropy::CatalogNodeRecords;
 use agent_core::local::{Input, SyncId, SyncResult};
-use agent_core::state::tables::{Collection, Index, fold};
+use agent_core::state::tables::{Collection, Index, fold_case};
 use agent_core::state::{Command, Refusal, Reply};
 use agent_core::store::Store;
 use agent_core::watch::Topic;
@@ -174,7 +174,7 @@ impl Catalog for RaftCatalog {
                 };
             }
             loop {
-                let changed = self.store.watch(&[Topic::Node(fold(name))]);
+                let changed = self.store.watch(&[Topic::Node(fold_case(name))]);
                 self.consensus.barrier(ReadMode::Lease).await?;
                 let state = self.store.snapshot();
                 let index = state.node(name).index.max(1);

@@ -85,7 +85,7 @@ fn deps(catalog: &Arc<MemoryCatalog>, persist: Option<RecordStore>, config: Defi
     Deps { env: Env::real(), catalog, prober, persist, settings: Settings::new(node, 1), config }
 }
 
-async fn launch(persist: Option<RecordStore>) -> (LocalHandle, JoinHandle<()>, Arc<MemoryCatalog>) {
+async fn start_with_empty_catalog(persist: Option<RecordStore>) -> (LocalHandle, JoinHandle<()>, Arc<MemoryCatalog>) {
     let catalog = Arc::new(MemoryCatalog::default());
     let started = start(deps(&catalog, persist, Definitions::default())).await;
     let (handle, task) = started.expect("no file defines anything");
@@ -100,20 +100,20 @@ fn add_web_service_input() -> Input {
     Input::AddService { spec, source: Source::Api, replace_existing_checks: false }
 }
 
-async fn wait_for(handle: &LocalHandle, wanted: (Status, &str)) {
+async fn wait_for_check_result(handle: &LocalHandle, wanted: (Status, &str)) {
     let mut view = handle.view();
     while view.checks.get("c").is_none_or(|c| (c.check.status, c.check.output.as_str()) != wanted) {
-        view = handle.changed(view.version).await;
+        view = handle.wait_for_view_change(view.version).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_panicking_probe_is_critical_and_the_check_runs_again() {
-    let (handle, _task, catalog) = launch(None).await;
+    let (handle, _task, catalog) = start_with_empty_catalog(None).await;
     assert_eq!(handle.send(add_web_service_input()).await, Ok(()));
     let defect = "could not run the check because of a bug in the agent; the service's health is unknown";
-    wait_for(&handle, (Status::Critical, defect)).await;
-    wait_for(&handle, (Status::Passing, "fine")).await;
+    wait_for_check_result(&handle, (Status::Critical, defect)).await;
+    wait_for_check_result(&handle, (Status::Passing, "fine")).await;
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     let check = catalog.state.borrow().checks.find("n1", "c").unwrap().clone();
     assert_eq!((check.status, check.service_name.as_str()), (Status::Passing, "web"));
@@ -121,9 +121,9 @@ async fn a_panicking_probe_is_critical_and_the_check_runs_again() {
 
 #[tokio::test(start_paused = true)]
 async fn lost_catalog_records_are_restored_within_seconds() {
-    let (handle, _task, catalog) = launch(None).await;
+    let (handle, _task, catalog) = start_with_empty_catalog(None).await;
     assert_eq!(handle.send(add_web_service_input()).await, Ok(()));
-    wait_for(&handle, (Status::Passing, "fine")).await;
+    wait_for_check_result(&handle, (Status::Passing, "fine")).await;
     let node = || Command::Deregister { node: "n1".into(), service_id: None, check_id: None };
     let losses: [&dyn Fn(); 2] = [&|| drop(catalog.write(node(), "")), &|| catalog.replace_servers()];
     for lose in losses {
@@ -140,13 +140,13 @@ async fn lost_catalog_records_are_restored_within_seconds() {
 async fn api_registrations_survive_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     let persist = || Some(RecordStore::new(folder.path()));
-    let (handle, task, _catalog) = launch(persist()).await;
+    let (handle, task, _catalog) = start_with_empty_catalog(persist()).await;
     handle.send(add_web_service_input()).await.unwrap();
     drop(handle);
     task.await.unwrap();
 
-    let (handle, _task, _catalog) = launch(persist()).await;
-    let view = handle.changed(0).await;
+    let (handle, _task, _catalog) = start_with_empty_catalog(persist()).await;
+    let view = handle.wait_for_view_change(0).await;
 
     assert_eq!(view.services["web"].source, Source::Api);
     assert_eq!(view.checks["c"].check.service_id, "web");
@@ -156,7 +156,7 @@ async fn api_registrations_survive_a_restart() {
 async fn a_registration_that_cannot_be_persisted_returns_an_error() {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("services"), "in the way").unwrap();
-    let (handle, _task, _catalog) = launch(Some(RecordStore::new(folder.path()))).await;
+    let (handle, _task, _catalog) = start_with_empty_catalog(Some(RecordStore::new(folder.path()))).await;
     let error = handle.send(add_web_service_input()).await.unwrap_err();
     assert!(matches!(error, LocalError::NotPersisted(_)), "{error}");
     assert!(handle.view().services.contains_key("web"));

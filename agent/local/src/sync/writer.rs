@@ -31,7 +31,7 @@ pub(super) enum Change {
 
 impl Change {
     /// Identifies the file that the change replaces or removes.
-    fn target(&self) -> (&'static str, String) {
+    fn target_file_key(&self) -> (&'static str, String) {
         match self {
             Change::Store(Record::Service(spec)) => ("service", spec.service.id.clone()),
             Change::ForgetService(id) => ("service", id.clone()),
@@ -139,8 +139,8 @@ async fn run_writer(
         let mut written = applied.as_ref().map(drop).map_err(ToString::to_string);
         for (result, change) in applied.unwrap_or_default() {
             match result {
-                Ok(()) => unsaved.remove(&change.target()),
-                Err(_) => unsaved.insert(change.target(), change),
+                Ok(()) => unsaved.remove(&change.target_file_key()),
+                Err(_) => unsaved.insert(change.target_file_key(), change),
             };
             written = written.and(result);
         }

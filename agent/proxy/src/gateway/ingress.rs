@@ -23,7 +23,7 @@ use super::overload::OverloadGuard;
 use super::{Gateway, Snapshots};
 use crate::counter::ConcurrencyCounter;
 use crate::http::{
-    self, Body, FORWARDING_HEADERS, Handler, Head, apply, apply_to_request, normalize, remove_header,
+    self, Body, FORWARDING_HEADERS, Handler, Head, apply_header_changes, apply_to_request, normalize, remove_header,
     remove_identity_headers, rewrite_path, text_response, with_connection_close,
 };
 use crate::listener::{self, Caller, Shutdown, ShutdownGuard};
@@ -170,28 +170,29 @@ impl Upstreams {
         let before = std::mem::take(&mut *clients);
         for backend in backends {
             let kept = clients.entry(backend.service.clone()).or_default();
-            if Upstreams::find(kept, backend).is_none() {
-                let known = before.get(&backend.service).and_then(|known| Upstreams::find(known, backend));
-                kept.extend(known.or_else(|| (!backend.from_wildcard).then(|| self.start(backend))));
+            if Upstreams::find_client_for_backend(kept, backend).is_none() {
+                let known =
+                    before.get(&backend.service).and_then(|known| Upstreams::find_client_for_backend(known, backend));
+                kept.extend(known.or_else(|| (!backend.from_wildcard).then(|| self.start_client(backend))));
             }
         }
     }
 
     fn get_or_start_client(&self, backend: &Backend) -> Arc<UpstreamClient> {
         let mut clients = self.clients.lock();
-        let known = clients.get(&backend.service).and_then(|known| Upstreams::find(known, backend));
+        let known = clients.get(&backend.service).and_then(|known| Upstreams::find_client_for_backend(known, backend));
         known.unwrap_or_else(|| {
-            let client = self.start(backend);
+            let client = self.start_client(backend);
             clients.entry(backend.service.clone()).or_default().push(Arc::clone(&client));
             client
         })
     }
 
-    fn find(clients: &[Arc<UpstreamClient>], backend: &Backend) -> Option<Arc<UpstreamClient>> {
+    fn find_client_for_backend(clients: &[Arc<UpstreamClient>], backend: &Backend) -> Option<Arc<UpstreamClient>> {
         clients.iter().find(|client| client.upstream.config == backend.settings).cloned()
     }
 
-    fn start(&self, backend: &Backend) -> Arc<UpstreamClient> {
+    fn start_client(&self, backend: &Backend) -> Arc<UpstreamClient> {
         let upstream = Upstream { service: backend.service.clone(), config: backend.settings, ..Upstream::default() };
         UpstreamClient::start(&self.context, upstream)
     }
@@ -285,7 +286,7 @@ impl ListenerState {
         apply_to_request(&backend.policy.request_headers, &mut head, &mut body);
         let client = self.upstreams.get_or_start_client(backend);
         let mut response = client.send_with_overrides(Request::from_parts(head, body), &caller, &backend.policy).await;
-        apply(&backend.policy.response_headers, response.headers_mut());
+        apply_header_changes(&backend.policy.response_headers, response.headers_mut());
         response
     }
 

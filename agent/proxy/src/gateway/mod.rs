@@ -32,7 +32,7 @@ use tokio::task::JoinSet;
 pub use self::overload::GatewayCapacity;
 use crate::http_source::decode_instances;
 use crate::source::{log_failure, next_value};
-use crate::{Endpoint, Host, HttpSource, LeafCertificate};
+use crate::{Endpoint, HostDependencies, HttpSource, LeafCertificate};
 
 /// The data that a gateway reads from its agent, in addition to the data that a proxy reads.
 pub trait GatewaySource: Send + Sync {
@@ -105,7 +105,7 @@ pub struct Gateway {
     /// The registration.
     pub spec: GatewaySpec,
     /// The proxy dependencies, which use the gateway's ACL token.
-    pub host: Host,
+    pub host: HostDependencies,
     /// The source of gateway-specific data.
     pub source: Arc<dyn GatewaySource>,
     /// The limits that this gateway shares with the agent's other gateways.

@@ -9,7 +9,7 @@ use tokio_util::io::InspectReader;
 
 use super::GatewaySource;
 use crate::counter::{ConcurrencyCounter, Slot};
-use crate::http::FailureLog;
+use crate::http::WarningRateLimiter;
 
 /// The estimated buffer space that a connection or request can fill with no input from its client. An unread response
 /// is one example.
@@ -20,19 +20,24 @@ pub struct GatewayCapacity {
     limit: usize,
     connections: Arc<ConcurrencyCounter>,
     requests: Arc<ConcurrencyCounter>,
-    log: FailureLog,
+    log: WarningRateLimiter,
 }
 
 impl GatewayCapacity {
     /// Creates the capacity for a process that may open `open_files_max` files; `None` is unlimited.
     pub fn new(open_files_max: Option<u64>) -> GatewayCapacity {
         let limit = gateway_clients_max(open_files_max);
-        GatewayCapacity { limit, connections: Arc::default(), requests: Arc::default(), log: FailureLog::default() }
+        GatewayCapacity {
+            limit,
+            connections: Arc::default(),
+            requests: Arc::default(),
+            log: WarningRateLimiter::default(),
+        }
     }
 
     fn admit(&self, counter: &Arc<ConcurrencyCounter>) -> Option<Slot> {
         let slot = counter.try_acquire_slot(Some(self.limit));
-        if slot.is_none() && self.log.is_due() {
+        if slot.is_none() && self.log.try_acquire() {
             tracing::warn!(
                 limit = self.limit,
                 "gateways are rejecting clients at their limit of connections or requests, which depends on the \

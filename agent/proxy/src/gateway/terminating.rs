@@ -144,7 +144,7 @@ impl Services {
         };
         tokio::select! {
             biased;
-            () = proxy.accept(start, caller, unlinked.clone()) => {}
+            () = proxy.serve_after_client_hello(start, caller, unlinked.clone()) => {}
             () = drained => {}
         }
     }

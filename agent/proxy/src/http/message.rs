@@ -86,7 +86,7 @@ pub(crate) fn remove_identity_headers(headers: &mut HeaderMap) {
 /// Applies header changes to a request. Also filters the trailers, so that the caller cannot send a removed or replaced
 /// header there.
 pub(crate) fn apply_to_request(changes: &HeaderChanges, head: &mut Parts, body: &mut Body) {
-    apply(changes, &mut head.headers);
+    apply_header_changes(changes, &mut head.headers);
     body.remove_trailers(replaced_header_names(changes));
 }
 
@@ -95,7 +95,7 @@ fn replaced_header_names(changes: &HeaderChanges) -> impl Iterator<Item = &Strin
 }
 
 /// Applies header changes. A header whose new value is invalid is removed.
-pub(crate) fn apply(changes: &HeaderChanges, headers: &mut HeaderMap) {
+pub(crate) fn apply_header_changes(changes: &HeaderChanges, headers: &mut HeaderMap) {
     for name in replaced_header_names(changes) {
         remove_header(headers, name);
     }

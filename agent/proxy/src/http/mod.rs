@@ -14,10 +14,10 @@ mod server;
 pub(crate) use body::Body;
 pub(crate) use deadline::{Deadline, run_until_deadline};
 pub(crate) use message::{
-    FORWARDING_HEADERS, Head, apply, apply_to_request, host, is_upgrade, normalize, remove_header,
+    FORWARDING_HEADERS, Head, apply_header_changes, apply_to_request, host, is_upgrade, normalize, remove_header,
     remove_identity_headers, rewrite_path, text_response, with_connection_close,
 };
-pub(crate) use pool::{Connect, Failure, FailureLog, OutgoingRequest, Pool, STREAMS_PER_CONNECTION};
+pub(crate) use pool::{Connect, Failure, OutgoingRequest, Pool, STREAMS_PER_CONNECTION, WarningRateLimiter};
 pub(crate) use private::PrivatePools;
 pub(crate) use server::{Handler, serve};
 

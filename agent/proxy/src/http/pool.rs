@@ -114,10 +114,10 @@ impl OutgoingRequest {
 
 /// Rate-limits the warnings about one service, because an outage fails every request.
 #[derive(Default)]
-pub(crate) struct FailureLog(Mutex<Option<Instant>>);
+pub(crate) struct WarningRateLimiter(Mutex<Option<Instant>>);
 
-impl FailureLog {
-    pub fn is_due(&self) -> bool {
+impl WarningRateLimiter {
+    pub fn try_acquire(&self) -> bool {
         let mut last = self.0.lock();
         let is_due = last.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL);
         if is_due {
@@ -140,14 +140,14 @@ impl Failure {
 
     /// Logs the failure and converts it to a response. The response omits the details, because a gateway's clients must
     /// not learn addresses.
-    pub fn into_response(self, service: &str, outgoing: &OutgoingRequest, log: &FailureLog) -> Response<Body> {
+    pub fn into_response(self, service: &str, outgoing: &OutgoingRequest, log: &WarningRateLimiter) -> Response<Body> {
         if outgoing.is_aborted() {
             return with_connection_close(text_response(
                 StatusCode::BAD_REQUEST,
                 "the request body is incomplete or malformed",
             ));
         }
-        if log.is_due() {
+        if log.try_acquire() {
             tracing::warn!(service, error = self.error, "could not forward a request");
         }
         match self.outcome {
@@ -230,7 +230,7 @@ impl Pool {
         Pool { reuse_limit: Some(Duration::from_secs(1)), ..Pool::default() }
     }
 
-    pub(super) fn private() -> Pool {
+    pub(super) fn new_private() -> Pool {
         Pool { is_private: true, ..Pool::default() }
     }
 

@@ -73,7 +73,7 @@ impl Replay {
             return Poll::Ready(Some(Err("the request was retried on another connection".into())));
         }
         let frame = match state.frames.as_ref().and_then(|frames| frames.get(self.position)) {
-            Some(recorded) => Some(Ok(copy(recorded))),
+            Some(recorded) => Some(Ok(clone_frame(recorded))),
             None => ready!(state.poll_source(cx)),
         };
         self.position += 1;
@@ -104,7 +104,7 @@ impl State {
                 self.bytes = self.bytes.saturating_add(frame.data_ref().map_or(0, Bytes::len));
                 match &mut self.frames {
                     Some(frames) if self.bytes <= RECORDED_BYTES_MAX && frames.len() < RECORDED_FRAMES_MAX => {
-                        frames.push(copy(frame));
+                        frames.push(clone_frame(frame));
                     }
                     _ => self.frames = None,
                 }
@@ -114,7 +114,7 @@ impl State {
     }
 }
 
-fn copy(frame: &Frame<Bytes>) -> Frame<Bytes> {
+fn clone_frame(frame: &Frame<Bytes>) -> Frame<Bytes> {
     match frame.trailers_ref() {
         Some(trailers) => Frame::trailers(trailers.clone()),
         None => Frame::data(frame.data_ref().cloned().unwrap_or_default()),

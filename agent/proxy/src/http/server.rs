@@ -29,8 +29,8 @@ use super::{
     Body, CONNECTION_WINDOW_BYTES, HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, is_upgrade, text_response,
     with_connection_close,
 };
+use crate::copy_both_ways;
 use crate::counter::ConcurrencyCounter;
-use crate::forward;
 use crate::listener::{Caller, Shutdown};
 
 /// How long a connection may wait for its next request. Requests in flight are not affected. Pools close their idle
@@ -140,7 +140,7 @@ impl Connection {
             }
         }
         let Some((client, upstream, _held)) = self.tunnel.lock().take() else { return Ok(()) };
-        forward(TokioIo::new(client.await?), TokioIo::new(upstream.await?)).await;
+        copy_both_ways(TokioIo::new(client.await?), TokioIo::new(upstream.await?)).await;
         Ok(())
     }
 

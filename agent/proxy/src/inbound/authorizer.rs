@@ -53,9 +53,11 @@ impl Authorizer {
     }
 
     /// Returns a caller's current authorization, and the revision of the intentions.
-    pub async fn access(&self, client: &MeshClient) -> Result<(Access, u64), String> {
+    pub async fn access_for_client(&self, client: &MeshClient) -> Result<(Access, u64), String> {
         match latest_value(&self.mode).await.ok_or("timed out waiting for the intentions")? {
-            AuthorizationMode::Local(rules, revision) => Ok((rules.access(&client.id, &client.peer), revision)),
+            AuthorizationMode::Local(rules, revision) => {
+                Ok((rules.authorize_connection(&client.id, &client.peer), revision))
+            }
             AuthorizationMode::Remote(remote) => match Box::pin(remote.allows(&client.id, &client.peer)).await? {
                 true => Ok((Access::Allow, 0)),
                 false => Ok((Access::Deny("the servers denied the connection".to_owned()), 0)),
@@ -71,7 +73,7 @@ impl Authorizer {
         }
     }
 
-    /// Resolves once the result of [`Authorizer::access`] satisfies a condition. An outage changes no result.
+    /// Resolves once the result of [`Authorizer::access_for_client`] satisfies a condition. An outage changes no result.
     pub(crate) async fn wait_for_access(&self, client: &MeshClient, mut condition: impl FnMut(&Access, u64) -> bool) {
         let mut mode = self.mode.clone();
         loop {
@@ -81,7 +83,7 @@ impl Authorizer {
                 _ => None,
             };
             generation.iter_mut().for_each(watch::Receiver::mark_unchanged);
-            if self.access(client).await.is_ok_and(|(access, revision)| condition(&access, revision)) {
+            if self.access_for_client(client).await.is_ok_and(|(access, revision)| condition(&access, revision)) {
                 return;
             }
             tokio::select! {
@@ -98,7 +100,7 @@ async fn publish_authorization_mode(
     service: String,
     tx: watch::Sender<Option<AuthorizationMode>>,
 ) {
-    let backoff = |failures: u32| Backoff::new(Duration::from_millis(125), BACKOFF_MAX).doubled(failures);
+    let backoff = |failures: u32| Backoff::new(Duration::from_millis(125), BACKOFF_MAX).delay_after_doublings(failures);
     let mut query = source.inbound_policy(&service).poll_interval(POLL_INTERVAL).backoff(backoff);
     let (mut current, mut revision): (Option<InboundPolicy>, u64) = (None, 0);
     loop {

@@ -45,7 +45,7 @@ impl RemoteKeys {
         let (result, consulted) = {
             let consulted = RefCell::new(BTreeMap::new());
             let lookup = |name: &str| {
-                let provider = self.provider(sources, name)?;
+                let provider = self.key_cache_for_provider(sources, name)?;
                 let keys = provider.cached_keys(env, arrived);
                 consulted.borrow_mut().insert(name.to_owned(), (provider, keys.is_some()));
                 keys
@@ -65,14 +65,15 @@ impl RemoteKeys {
                 let _ = fetch.await;
             }
         }
-        let lookup =
-            |name: &str| self.provider(sources, name).and_then(|provider| provider.cache.lock().usable_keys(env.now()));
+        let lookup = |name: &str| {
+            self.key_cache_for_provider(sources, name).and_then(|provider| provider.cache.lock().usable_keys(env.now()))
+        };
         rules.authorize(&Head(head), &lookup, env.clock.wall_ms())
     }
 
     /// Returns the key cache of the named provider. A provider whose config entry has changed starts with an empty
     /// cache.
-    fn provider(&self, sources: &[RemoteJwks], name: &str) -> Option<Arc<ProviderKeyCache>> {
+    fn key_cache_for_provider(&self, sources: &[RemoteJwks], name: &str) -> Option<Arc<ProviderKeyCache>> {
         let source = sources.iter().find(|source| source.provider == name)?;
         let mut known = self.0.lock();
         known.retain(|_, provider| sources.contains(&provider.source));

@@ -10,11 +10,13 @@ use hyper::header::{HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 
-use crate::http::{Body, Connect, Deadline, FailureLog, OutgoingRequest, Pool, run_until_deadline, text_response};
+use crate::http::{
+    Body, Connect, Deadline, OutgoingRequest, Pool, WarningRateLimiter, run_until_deadline, text_response,
+};
 use crate::{CONNECT_TIMEOUT, NOT_DELIVERED_HEADER};
 
 /// The header that identifies the authenticated caller to the service.
-pub(super) const CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
+pub(super) const CLIENT_CERT_HEADER: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
 
 /// A plaintext TCP address, as `HOST:PORT`.
 pub(crate) struct PlainAddress(pub Env, pub String);
@@ -31,12 +33,12 @@ pub(crate) struct LocalService {
     /// The settings in the registration.
     pub config: InboundSettings,
     pool: Pool,
-    log: FailureLog,
+    log: WarningRateLimiter,
 }
 
 impl LocalService {
     pub fn new(address: Arc<dyn Connect>, config: InboundSettings) -> LocalService {
-        LocalService { address, config, pool: Pool::for_application(), log: FailureLog::default() }
+        LocalService { address, config, pool: Pool::for_application(), log: WarningRateLimiter::default() }
     }
 
     pub async fn connect(&self, settings: &InboundSettings) -> Result<Box<dyn Stream>, String> {

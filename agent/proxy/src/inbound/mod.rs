@@ -23,7 +23,7 @@ use self::request::InboundRequests;
 use crate::counter::ConcurrencyCounter;
 use crate::http::{self, Connect};
 use crate::listener::{Caller, DRAIN_TIMEOUT, Shutdown};
-use crate::{Context, HANDSHAKE_TIMEOUT, forward};
+use crate::{Context, HANDSHAKE_TIMEOUT, copy_both_ways};
 
 /// Forwards traffic from other services to one service. Dropping it stops its queries.
 pub(crate) struct InboundProxy {
@@ -50,23 +50,30 @@ impl InboundProxy {
         *self.local.lock() = Arc::new(LocalService::new(service, config));
     }
 
-    fn local(&self) -> Arc<LocalService> {
+    fn local_service(&self) -> Arc<LocalService> {
         Arc::clone(&self.local.lock())
     }
 
     /// Serves a new connection.
     pub async fn serve(self: Arc<Self>, stream: Box<dyn Stream>, caller: Caller, shutdown: Shutdown) {
         let Ok(settings) = self.context.settings().await else { return };
-        let limit =
-            settings.effective_inbound_settings(self.local().config).handshake_timeout.unwrap_or(HANDSHAKE_TIMEOUT);
+        let limit = settings
+            .effective_inbound_settings(self.local_service().config)
+            .handshake_timeout
+            .unwrap_or(HANDSHAKE_TIMEOUT);
         // Health checks connect without sending anything, so a failure here is not logged.
         if let Ok(Ok(start)) = timeout(limit, LazyConfigAcceptor::new(Acceptor::default(), stream)).await {
-            self.accept(start, caller, shutdown).await;
+            self.serve_after_client_hello(start, caller, shutdown).await;
         }
     }
 
     /// Serves a connection whose `ClientHello` has been read.
-    pub async fn accept(self: Arc<Self>, start: StartHandshake<Box<dyn Stream>>, caller: Caller, shutdown: Shutdown) {
+    pub async fn serve_after_client_hello(
+        self: Arc<Self>,
+        start: StartHandshake<Box<dyn Stream>>,
+        caller: Caller,
+        shutdown: Shutdown,
+    ) {
         if let Err(error) = Box::pin(self.serve_connection(start, caller, shutdown)).await {
             tracing::debug!(service = self.context.service, error, "inbound proxy connection failed");
         }
@@ -78,8 +85,10 @@ impl InboundProxy {
         caller: Caller,
         shutdown: Shutdown,
     ) -> Result<(), String> {
-        let (service, settings) =
-            (&self.context.service, self.context.settings().await?.effective_inbound_settings(self.local().config));
+        let (service, settings) = (
+            &self.context.service,
+            self.context.settings().await?.effective_inbound_settings(self.local_service().config),
+        );
         // Rejecting before the handshake lets the caller try another instance.
         let Some(_slot) = self.connections.try_acquire_slot(settings.max_connections) else {
             let limit = settings.max_connections;
@@ -88,7 +97,7 @@ impl InboundProxy {
         };
         let handshake = timeout(settings.handshake_timeout.unwrap_or(HANDSHAKE_TIMEOUT), self.authenticate(start));
         let (stream, client) = Box::pin(handshake).await.map_err(|_| "the TLS handshake timed out")??;
-        let (access, revision) = self.authorizer.access(&client).await?;
+        let (access, revision) = self.authorizer.access_for_client(&client).await?;
         let is_http = settings.protocol.unwrap_or_default() != Protocol::Tcp;
         let denial = match &access {
             Access::Deny(reason) => Some(reason.as_str()),
@@ -104,11 +113,11 @@ impl InboundProxy {
             let requests = Arc::new(InboundRequests::new(Arc::clone(self), client));
             self.serve_http(stream, requests, denial.is_none().then_some(revision), caller, shutdown).await;
         } else if denial.is_none() {
-            let local = self.local().connect(&settings).await?;
+            let local = self.local_service().connect(&settings).await?;
             tokio::select! {
                 biased;
                 () = self.authorizer.wait_for_access(&client, |access, _| !matches!(access, Access::Allow)) => {}
-                () = forward(stream, local) => {}
+                () = copy_both_ways(stream, local) => {}
             }
         }
         Ok(())

@@ -10,7 +10,7 @@ use hyper::{Request, Response, StatusCode};
 
 use super::InboundProxy;
 use super::authorizer::MeshClient;
-use super::local::{CLIENT_CERT, mark_not_delivered};
+use super::local::{CLIENT_CERT_HEADER, mark_not_delivered};
 use crate::context::Settings;
 use crate::http::{
     Body, Handler, apply_to_request, normalize, remove_identity_headers, text_response, with_connection_close,
@@ -41,7 +41,7 @@ impl Handler for InboundRequests {
                 Some(rejection) => rejection,
                 None => {
                     let (local, in_flight) =
-                        (self.proxy.local(), context.host.metrics.in_flight.try_acquire_slot(None));
+                        (self.proxy.local_service(), context.host.metrics.in_flight.try_acquire_slot(None));
                     let mut response = local
                         .send(&context.service, &settings.effective_inbound_settings(local.config), head, body)
                         .await;
@@ -79,9 +79,9 @@ impl InboundRequests {
         }
         remove_identity_headers(&mut head.headers);
         if let Some(value) = self.client_cert.clone().filter(|_| !normalization.sanitize_client_cert) {
-            head.headers.insert(CLIENT_CERT, value);
+            head.headers.insert(CLIENT_CERT_HEADER, value);
         }
-        match self.proxy.authorizer.access(&self.client).await {
+        match self.proxy.authorizer.access_for_client(&self.client).await {
             Ok((Access::Allow, _)) => None,
             Ok((Access::PerRequest(rules), _)) => Box::pin(self.enforce_request_rules(&rules, head, body)).await,
             Ok((Access::Deny(reason), _)) => Some(with_connection_close(self.deny(StatusCode::FORBIDDEN, &reason))),

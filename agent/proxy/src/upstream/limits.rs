@@ -7,7 +7,7 @@ use agent_core::mesh::routing::UpstreamSettings;
 use crate::counter::{ConcurrencyCounter, Slot};
 
 /// The default of `MaxPendingRequests`.
-const PENDING_MAX: usize = 1024;
+const DEFAULT_PENDING_REQUESTS_MAX: usize = 1024;
 
 /// The requests and TCP connections of one upstream.
 #[derive(Default)]
@@ -28,7 +28,8 @@ impl Limiter {
         if requests <= connections {
             return Err("the upstream has reached MaxConcurrentRequests");
         }
-        let pending = self.pending.try_acquire_slot(settings.max_pending_requests.or(Some(PENDING_MAX)));
+        let pending =
+            self.pending.try_acquire_slot(settings.max_pending_requests.or(Some(DEFAULT_PENDING_REQUESTS_MAX)));
         let _pending = pending.filter(|_| connections > 0).ok_or("the upstream has reached MaxPendingRequests")?;
         Ok(self.active.acquire_slot(limit).await)
     }

@@ -20,13 +20,13 @@ use self::destinations::Routing;
 use self::limits::Limiter;
 use crate::context::Settings;
 use crate::counter::Slot;
-use crate::http::{Connect, FailureLog};
+use crate::http::{Connect, WarningRateLimiter};
 use crate::listener::Caller;
 use crate::metrics::Meter;
 use crate::source::latest_value;
-use crate::{Context, Upstream, forward};
+use crate::{Context, Upstream, copy_both_ways};
 
-const NO_INSTANCE: &str = "the service has no healthy instance in the mesh, or ACLs hide its instances";
+const NO_INSTANCE_MESSAGE: &str = "the service has no healthy instance in the mesh, or ACLs hide its instances";
 
 /// The client for one upstream of a proxy or gateway. Dropping it stops its queries and closes its idle connections.
 pub(crate) struct UpstreamClient {
@@ -35,7 +35,7 @@ pub(crate) struct UpstreamClient {
     routing: watch::Receiver<Option<Arc<Routing>>>,
     limiter: Limiter,
     meter: Arc<Meter>,
-    log: FailureLog,
+    log: WarningRateLimiter,
     _task: JoinSet<()>,
 }
 
@@ -46,7 +46,15 @@ impl UpstreamClient {
         task.spawn(destinations::publish_routing(Arc::clone(&context.host.source), upstream.clone(), tx));
         let meter = context.host.metrics.meter(&context.service, &upstream.label());
         let (context, limiter) = (Arc::clone(context), Limiter::default());
-        Arc::new(UpstreamClient { upstream, context, routing, limiter, meter, log: FailureLog::default(), _task: task })
+        Arc::new(UpstreamClient {
+            upstream,
+            context,
+            routing,
+            limiter,
+            meter,
+            log: WarningRateLimiter::default(),
+            _task: task,
+        })
     }
 
     /// The protocol of the upstream.
@@ -61,7 +69,7 @@ impl UpstreamClient {
         let opened = Box::pin(self.open(caller)).await;
         self.meter.record(started.elapsed(), opened.is_err());
         match opened {
-            Ok((remote, _active, _slot)) => forward(stream, remote).await,
+            Ok((remote, _active, _slot)) => copy_both_ways(stream, remote).await,
             Err(error) => {
                 tracing::warn!(upstream = self.upstream.service, error, "could not connect to the upstream service");
             }
@@ -74,10 +82,11 @@ impl UpstreamClient {
         let settings = settings.effective_upstream_settings(&self.upstream);
         let slot = self.limiter.active.try_acquire_slot(settings.max_connections);
         let slot = slot.ok_or("the upstream has reached its connection limit")?;
-        let resolution = routing.table.route_connection(self.context.host.env.random.u64()).ok_or(NO_INSTANCE)?;
+        let resolution =
+            routing.table.route_connection(self.context.host.env.random.u64()).ok_or(NO_INSTANCE_MESSAGE)?;
         let hash = resolution.balancer.affinity(None, caller.address.map(|address| address.ip()), 0).hash;
         let mut attempts = Attempts::new(&self.context, &routing, resolution, &settings, hash);
-        let mut failure = NO_INSTANCE.to_owned();
+        let mut failure = NO_INSTANCE_MESSAGE.to_owned();
         while let Some(attempt) = attempts.next().await {
             let connected = attempts.dialer(&attempt).connect(attempts.connect_timeout()).await;
             attempts.record_for_passive_health_check(&attempt, connected.is_err());

@@ -8,12 +8,12 @@ use tokio::time::{Instant, sleep};
 
 use super::attempts::{Attempt, Attempts};
 use super::destinations::Routing;
-use super::{NO_INSTANCE, UpstreamClient};
+use super::{NO_INSTANCE_MESSAGE, UpstreamClient};
 use crate::NOT_DELIVERED_HEADER;
 use crate::context::Settings;
 use crate::http::{
-    Body, Deadline, Failure, Head, OutgoingRequest, STREAMS_PER_CONNECTION, apply, apply_to_request, normalize,
-    rewrite_path, run_until_deadline, text_response,
+    Body, Deadline, Failure, Head, OutgoingRequest, STREAMS_PER_CONNECTION, apply_header_changes, apply_to_request,
+    normalize, rewrite_path, run_until_deadline, text_response,
 };
 use crate::listener::Caller;
 
@@ -43,7 +43,7 @@ impl UpstreamClient {
         let logged = settings.start_access_log_entry(&head);
         let response = match normalize(&mut head, settings.mesh.normalization) {
             Some(rejection) => rejection,
-            None => self.route(&settings, &routing, (head, body), caller, overrides).await,
+            None => self.route_and_send(&settings, &routing, (head, body), caller, overrides).await,
         };
         self.meter.record(started.elapsed(), outcome_of(&response).is_failure());
         if let Some(entry) = logged {
@@ -52,7 +52,7 @@ impl UpstreamClient {
         response
     }
 
-    async fn route(
+    async fn route_and_send(
         &self,
         settings: &Settings,
         routing: &Routing,
@@ -98,7 +98,7 @@ impl UpstreamClient {
         };
         response.body_mut().set_deadline(deadline);
         let headers = response.headers_mut();
-        selection.response_headers.iter().for_each(|changes| apply(changes, headers));
+        selection.response_headers.iter().for_each(|changes| apply_header_changes(changes, headers));
         for cookie in affinity.cookies.into_iter().filter_map(|cookie| HeaderValue::try_from(cookie).ok()) {
             headers.append(SET_COOKIE, cookie);
         }
@@ -117,8 +117,10 @@ impl UpstreamClient {
         loop {
             let attempt = attempts.next().await;
             let result = match &attempt {
-                Some(attempt) => self.attempt(&attempts, attempt, outgoing).await,
-                None => Err(last_failure.take().unwrap_or_else(|| Failure::unreachable(NO_INSTANCE.to_owned()))),
+                Some(attempt) => self.send_to_instance(&attempts, attempt, outgoing).await,
+                None => {
+                    Err(last_failure.take().unwrap_or_else(|| Failure::unreachable(NO_INSTANCE_MESSAGE.to_owned())))
+                }
             };
             let outcome = result.as_ref().map_or_else(|failure| failure.outcome, outcome_of);
             if let Some(attempt) = attempt.as_ref().filter(|_| !outgoing.is_aborted()) {
@@ -140,7 +142,7 @@ impl UpstreamClient {
         }
     }
 
-    async fn attempt(
+    async fn send_to_instance(
         &self,
         attempts: &Attempts<'_>,
         attempt: &Attempt<'_>,

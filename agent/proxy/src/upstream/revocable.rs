@@ -18,7 +18,7 @@ impl RevocableStream {
         RevocableStream { stream, revoked: Some(Box::pin(revoked)) }
     }
 
-    fn stream(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut Box<dyn Stream>>> {
+    fn stream_unless_revoked(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut Box<dyn Stream>>> {
         self.revoked.take_if(|revoked| revoked.as_mut().poll(context).is_ready());
         match self.revoked {
             Some(_) => Ok(Pin::new(&mut self.stream)),
@@ -33,20 +33,20 @@ impl AsyncRead for RevocableStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.stream(context)?.poll_read(context, buffer)
+        self.stream_unless_revoked(context)?.poll_read(context, buffer)
     }
 }
 
 impl AsyncWrite for RevocableStream {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.stream(context)?.poll_write(context, bytes)
+        self.stream_unless_revoked(context)?.poll_write(context, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.stream(context)?.poll_flush(context)
+        self.stream_unless_revoked(context)?.poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.stream(context)?.poll_shutdown(context)
+        self.stream_unless_revoked(context)?.poll_shutdown(context)
     }
 }

@@ -117,7 +117,7 @@ pub(super) fn lock(path: &Path) -> Result<Dir, OpenError> {
         }
     };
     let handle = locked(path)?;
-    let old = path.join(legacy::DATABASE);
+    let old = path.join(legacy::LEGACY_DATABASE_FILE_NAME);
     let _legacy_lock = old.try_exists().at(old.clone())?.then(|| locked(&old)).transpose()?;
     Ok(Arc::new(SystemDirectory { path: path.into(), handle, _legacy_lock }))
 }

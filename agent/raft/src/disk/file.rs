@@ -225,7 +225,7 @@ fn run(mut writer: Writer, mut queue: mpsc::Receiver<Request>, commit_pause: Dur
                 }
             }
             let (writes, bytes) = writer.batch_size();
-            if writes == 1 && writer.is_busy() {
+            if writes == 1 && writer.expects_concurrent_writes() {
                 #[expect(clippy::disallowed_methods, reason = "no runtime here; new requests wait in the queue")]
                 thread::sleep(commit_pause);
             }

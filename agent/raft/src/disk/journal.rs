@@ -31,11 +31,11 @@ const PAYLOAD_BYTES: usize = BLOCK_BYTES - HEAD_BYTES - CHECKSUM_BYTES;
 const UNUSED_ROUND: u64 = 0;
 
 /// Operation codes.
-const ENTRY: u8 = 1;
-const TRUNCATE: u8 = 2;
+const ENTRY_OPCODE: u8 = 1;
+const TRUNCATE_OPCODE: u8 = 2;
 /// The operation code of a vote, which only format 3 journals contain.
-const VOTE: u8 = 3;
-const COMMITTED: u8 = 4;
+const VOTE_OPCODE: u8 = 3;
+const COMMITTED_OPCODE: u8 = 4;
 
 /// The writing side of a journal.
 pub(super) struct Journal {
@@ -109,7 +109,7 @@ fn record_block_range(first: usize, record_bytes: usize) -> Range<usize> {
 
 /// The header of an intact block.
 #[derive(Clone, Copy)]
-struct Head {
+struct BlockHeader {
     log_id: u64,
     round: u64,
     first: usize,
@@ -117,12 +117,12 @@ struct Head {
 }
 
 /// Reads a block. Returns its header, if the block is intact, and its payload.
-fn read_block(file: &File, position: usize) -> io::Result<(Option<Head>, Vec<u8>)> {
+fn read_block(file: &File, position: usize) -> io::Result<(Option<BlockHeader>, Vec<u8>)> {
     let block = none_if_damaged(read_at(file, (position * BLOCK_BYTES) as u64, BLOCK_BYTES))?;
     let block = block.unwrap_or_else(|| vec![0; BLOCK_BYTES]);
     let head = verify_and_strip_checksum(&block).and_then(|content| {
         let [log_id, round, at, first, record_bytes] = content.as_chunks().0.first_chunk()?.map(u64::from_le_bytes);
-        let head = Head { log_id, round, first: first as usize, record_bytes: record_bytes as usize };
+        let head = BlockHeader { log_id, round, first: first as usize, record_bytes: record_bytes as usize };
         (at == position as u64).then_some(head)
     });
     Ok((head, block[HEAD_BYTES..][..PAYLOAD_BYTES].to_vec()))
@@ -211,9 +211,9 @@ fn encode(ops: &[Op]) -> Option<Vec<u8>> {
     };
     for op in ops {
         match op {
-            Op::Append(entries) => entries.iter().for_each(|(index, bytes)| push(ENTRY, *index, bytes)),
-            Op::Truncate { from } => push(TRUNCATE, *from, &[]),
-            Op::Committed(id) => push(COMMITTED, 0, id),
+            Op::Append(entries) => entries.iter().for_each(|(index, bytes)| push(ENTRY_OPCODE, *index, bytes)),
+            Op::Truncate { from } => push(TRUNCATE_OPCODE, *from, &[]),
+            Op::Committed(id) => push(COMMITTED_OPCODE, 0, id),
             Op::Purge { .. } | Op::Snapshot { .. } => return None,
             Op::Vote(_) | Op::Standing(_) | Op::SnapshotChunk { .. } | Op::Sync => return None,
         }
@@ -229,10 +229,10 @@ pub(super) fn decode(mut record: &[u8]) -> Option<Vec<Op>> {
         let (bytes, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
         let (number, bytes) = (u64::from_le_bytes(*number), Bytes::from(bytes));
         ops.push(match *code {
-            ENTRY => Op::Append(vec![(number, bytes)]),
-            TRUNCATE => Op::Truncate { from: number },
-            VOTE => Op::Vote(bytes),
-            COMMITTED => Op::Committed(bytes),
+            ENTRY_OPCODE => Op::Append(vec![(number, bytes)]),
+            TRUNCATE_OPCODE => Op::Truncate { from: number },
+            VOTE_OPCODE => Op::Vote(bytes),
+            COMMITTED_OPCODE => Op::Committed(bytes),
             _ => return None,
         });
         record = rest;

@@ -18,10 +18,10 @@ use super::storage::OFFLINE_CACHE_BYTES;
 use super::{Bytes, Op, StoredSnapshot, journal, manifest, snapshot_file};
 use crate::record::decode_log_id;
 
-pub(super) const DATABASE: &str = "raft.redb";
-pub(super) const FORMAT: &str = "format";
-pub(super) const CHUNKS: TableDefinition<'_, (u64, u32), &[u8]> = TableDefinition::new("snapshot");
-const VOTE: &str = "vote";
+pub(super) const LEGACY_DATABASE_FILE_NAME: &str = "raft.redb";
+pub(super) const FORMAT_KEY: &str = "format";
+pub(super) const SNAPSHOT_CHUNKS_TABLE: TableDefinition<'_, (u64, u32), &[u8]> = TableDefinition::new("snapshot");
+const VOTE_KEY: &str = "vote";
 const JOURNAL_BYTES: usize = 512 << 10;
 
 /// A verified directory of an older format.
@@ -37,9 +37,9 @@ pub(super) struct LegacyDirectory {
 
 impl LegacyDirectory {
     pub fn open(dir: &Dir) -> Result<LegacyDirectory, OpenError> {
-        let path = || dir.path(DATABASE);
+        let path = || dir.path(LEGACY_DATABASE_FILE_NAME);
         let redb = open_without_modifying(dir).at(path())?;
-        match read_meta(&redb, FORMAT).at(path())?.as_deref() {
+        match read_meta(&redb, FORMAT_KEY).at(path())?.as_deref() {
             Some([1..FORMAT_VERSION]) => {}
             Some([FORMAT_VERSION]) => return Err(manifest::missing_manifest_error(dir)),
             Some([found, ..]) if *found > FORMAT_VERSION => {
@@ -65,7 +65,9 @@ impl LegacyDirectory {
                 Some(file) => Arc::new(PlainSnapshot { size_bytes: file.len()?, file }),
                 None => Arc::new(map_redb_error(|| {
                     let mut whole = Vec::new();
-                    for chunk in self.redb.begin_read()?.open_table(CHUNKS)?.range((id, 0)..=(id, u32::MAX))? {
+                    for chunk in
+                        self.redb.begin_read()?.open_table(SNAPSHOT_CHUNKS_TABLE)?.range((id, 0)..=(id, u32::MAX))?
+                    {
                         whole.extend_from_slice(chunk?.1.value());
                     }
                     Ok(whole)
@@ -121,7 +123,7 @@ impl LegacyDirectory {
             rebuild.storage.write([Op::Purge { up_to: decode_log_id("purged log id", &record)?.index, record }])?;
         }
         rebuild.copy_entries(self.entries()?)?;
-        let vote = read_meta(&self.redb, VOTE)?.map(Op::Vote);
+        let vote = read_meta(&self.redb, VOTE_KEY)?.map(Op::Vote);
         let committed = read_meta(&self.redb, database::COMMITTED_KEY)?.map(Op::Committed);
         let later_votes = self.gap.into_iter().flat_map(|(_, ops)| ops).filter(|op| matches!(op, Op::Vote(_)));
         rebuild.storage.write(vote.into_iter().chain(committed).chain(self.journaled).chain(later_votes))
@@ -129,7 +131,7 @@ impl LegacyDirectory {
 }
 
 fn open_without_modifying(dir: &Dir) -> io::Result<redb::Database> {
-    let file = Overlay::new(dir.open(DATABASE, Mode::Read)?)?;
+    let file = Overlay::new(dir.open(LEGACY_DATABASE_FILE_NAME, Mode::Read)?)?;
     let mut header = [0; HEADER_BYTES];
     file.read(0, &mut header)?;
     // Without a two-phase commit, the last commit may be incomplete, and redb verifies it by itself.
@@ -174,10 +176,10 @@ impl SnapshotSource for PlainSnapshot {
 
 /// Writes a marker `raft.redb`. Older agents then refuse the directory instead of starting with an empty log.
 pub(super) fn write_downgrade_guard(dir: &Dir) -> io::Result<()> {
-    let redb = open_redb(PassthroughFile(dir.open(DATABASE, Mode::Create)?), OFFLINE_CACHE_BYTES)?;
+    let redb = open_redb(PassthroughFile(dir.open(LEGACY_DATABASE_FILE_NAME, Mode::Create)?), OFFLINE_CACHE_BYTES)?;
     map_redb_error(|| {
         let transaction = redb.begin_write()?;
-        transaction.open_table(META)?.insert(FORMAT, [FORMAT_VERSION].as_slice())?;
+        transaction.open_table(META)?.insert(FORMAT_KEY, [FORMAT_VERSION].as_slice())?;
         Ok(transaction.commit()?)
     })
 }

@@ -55,7 +55,7 @@ impl Lineage {
         Lineage { log_id, ..Lineage::default() }
     }
 
-    pub fn truncate(&mut self, from: u64) {
+    pub fn record_truncation(&mut self, from: u64) {
         self.epoch += 1;
         self.truncations.retain(|(earlier, _)| *earlier < from);
         if self.truncations.len() == TRUNCATIONS_MAX {

@@ -18,17 +18,17 @@ use super::{database, journal, repair};
 pub(crate) const FORMAT_VERSION: u8 = 4;
 
 /// The name of the Raft directory inside a data directory.
-pub(super) const DIRECTORY: &str = "raft";
+pub(super) const RAFT_DIRECTORY_NAME: &str = "raft";
 
 /// Whether a data directory holds all or part of a server's Raft log.
 ///
 /// # Errors
 /// The directory cannot be read.
 pub fn has_log(data_dir: &Path) -> io::Result<bool> {
-    let mut names = [legacy::DATABASE, database::DATABASE_FILE_NAME, journal::JOURNAL_FILE_NAME]
+    let mut names = [legacy::LEGACY_DATABASE_FILE_NAME, database::DATABASE_FILE_NAME, journal::JOURNAL_FILE_NAME]
         .into_iter()
         .chain(manifest::MANIFEST_FILE_NAMES);
-    names.try_fold(false, |found, name| Ok(found || data_dir.join(DIRECTORY).join(name).try_exists()?))
+    names.try_fold(false, |found, name| Ok(found || data_dir.join(RAFT_DIRECTORY_NAME).join(name).try_exists()?))
 }
 
 /// How to handle a damaged log when opening it.
@@ -144,7 +144,7 @@ pub(super) fn detect_layout(dir: &Dir) -> Result<Layout, OpenError> {
     let is_current = has(database::DATABASE_FILE_NAME) || manifest::MANIFEST_FILE_NAMES.into_iter().any(has);
     Ok(if is_current && !rebuild::is_uncommitted(dir).at(dir.path(""))? {
         Layout::Current(manifest::read(dir)?.map(Box::new))
-    } else if has(legacy::DATABASE) || names.iter().any(|name| rebuild::is_log_data_file(name)) {
+    } else if has(legacy::LEGACY_DATABASE_FILE_NAME) || names.iter().any(|name| rebuild::is_log_data_file(name)) {
         Layout::Legacy
     } else {
         Layout::Empty
@@ -153,7 +153,7 @@ pub(super) fn detect_layout(dir: &Dir) -> Result<Layout, OpenError> {
 
 /// Locks the Raft directory under `data_dir`, creating both directories if necessary.
 pub(super) fn create_directory(data_dir: &Path) -> Result<Dir, OpenError> {
-    let path = data_dir.join(DIRECTORY);
+    let path = data_dir.join(RAFT_DIRECTORY_NAME);
     if !path.is_dir() {
         let created = fs::create_dir_all(&path).and_then(|()| File::open(data_dir)?.sync_all());
         created.map_err(|source| OpenError::Io { file: path.clone(), source })?;

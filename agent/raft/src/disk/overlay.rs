@@ -44,7 +44,7 @@ impl Directory for OverlayDirectory {
         if mode == Mode::Create {
             files.insert(name.to_owned(), Arc::new(Overlay::new(Box::new(InMemoryBackend::new()))?));
         }
-        Ok(Box::new(Handle(Arc::clone(files.get(name).ok_or(io::ErrorKind::NotFound)?))))
+        Ok(Box::new(OverlayFileHandle(Arc::clone(files.get(name).ok_or(io::ErrorKind::NotFound)?))))
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
@@ -68,9 +68,9 @@ impl Directory for OverlayDirectory {
 }
 
 #[derive(Debug)]
-struct Handle(Arc<Overlay>);
+struct OverlayFileHandle(Arc<Overlay>);
 
-impl StorageBackend for Handle {
+impl StorageBackend for OverlayFileHandle {
     fn len(&self) -> io::Result<u64> {
         self.0.len()
     }

@@ -41,7 +41,7 @@ pub(super) struct Rebuild {
 
 impl Rebuild {
     pub fn begin(dir: &Dir) -> Result<Rebuild, OpenError> {
-        let storage = clean_up(dir).and_then(|()| Storage::create(prefixed_directory(dir, NEW_FILE_PREFIX)));
+        let storage = remove_new_files(dir).and_then(|()| Storage::create(prefixed_directory(dir, NEW_FILE_PREFIX)));
         Ok(Rebuild { storage: storage.at(dir.path(""))?, dir: dir.clone() })
     }
 
@@ -95,7 +95,7 @@ impl Rebuild {
 
 /// Whether a migration stopped before its commit. The manifest of such a migration must be ignored.
 pub(super) fn is_uncommitted(dir: &Dir) -> io::Result<bool> {
-    prefixed_directory(dir, NEW_FILE_PREFIX).has(legacy::DATABASE)
+    prefixed_directory(dir, NEW_FILE_PREFIX).has(legacy::LEGACY_DATABASE_FILE_NAME)
 }
 
 /// Opens the manifest, if there is one, after finishing or undoing an interrupted rebuild.
@@ -117,11 +117,11 @@ pub(super) fn resume(dir: &Dir) -> Result<Option<Manifest>, OpenError> {
         );
     }
     let manifest = Manifest::store(dir, contents)?;
-    finish(dir, &manifest).and_then(|()| clean_up(dir)).at(dir.path(""))?;
+    finish(dir, &manifest).and_then(|()| remove_new_files(dir)).at(dir.path(""))?;
     Ok(Some(manifest))
 }
 
-fn clean_up(dir: &Dir) -> io::Result<()> {
+fn remove_new_files(dir: &Dir) -> io::Result<()> {
     dir.remove_where(&|name| name.starts_with(NEW_FILE_PREFIX))
 }
 
@@ -129,13 +129,13 @@ fn clean_up(dir: &Dir) -> io::Result<()> {
 pub(super) fn is_log_data_file(name: &str) -> bool {
     name == database::DATABASE_FILE_NAME
         || name == journal::JOURNAL_FILE_NAME
-        || name.starts_with(snapshot_file::PREFIX)
+        || name.starts_with(snapshot_file::SNAPSHOT_FILE_PREFIX)
 }
 
 fn finish(dir: &Dir, manifest: &Manifest) -> io::Result<()> {
     let install = |name: &str| dir.rename(&format!("{NEW_FILE_PREFIX}{name}"), name);
     if is_uncommitted(dir)? {
-        install(legacy::DATABASE)?;
+        install(legacy::LEGACY_DATABASE_FILE_NAME)?;
         dir.sync()?;
     }
     while let Some(phase) = manifest.get(|contents| contents.phase) {

@@ -48,7 +48,9 @@ impl SalvageableLog {
             (0..remains.files.len()).try_for_each(|file| remains.search_file(file, &lineage))?;
         }
         remains.newest_index = remains.entries.keys().next_back().copied();
-        for id in dir.list()?.iter().filter_map(|name| name.strip_prefix(snapshot_file::PREFIX)?.parse().ok()) {
+        for id in
+            dir.list()?.iter().filter_map(|name| name.strip_prefix(snapshot_file::SNAPSHOT_FILE_PREFIX)?.parse().ok())
+        {
             remains.newest_index = remains.newest_index.max(Some(id));
             if remains.snapshot.as_ref().is_none_or(|(other, _)| *other < id)
                 && let Some(file) = none_if_damaged(SnapshotFile::open(dir, id).and_then(SnapshotFile::verify))?

@@ -57,7 +57,7 @@ impl SalvageReport {
         Ok(())
     }
 
-    fn ending_at(self, newest_index: Option<u64>) -> SalvageReport {
+    fn with_entries_lost_up_to(self, newest_index: Option<u64>) -> SalvageReport {
         let first = self.next_index();
         SalvageReport { lost: newest_index.filter(|last| *last >= first).map(|last| (first, last)), ..self }
     }
@@ -110,7 +110,7 @@ fn find_longest_intact_prefix(
             (plan, remains) = (earlier_plan, earlier);
         }
     }
-    Ok((plan.ending_at(newest_index), remains))
+    Ok((plan.with_entries_lost_up_to(newest_index), remains))
 }
 
 fn copy_salvaged_log(remains: &SalvageableLog, end: u64, rebuild: &mut Rebuild) -> io::Result<()> {
@@ -184,5 +184,5 @@ fn find_legacy_intact_prefix(legacy: &LegacyDirectory) -> io::Result<SalvageRepo
     let mut whole = plan.clone();
     lost().try_for_each(|(_, bytes)| whole.add(bytes))?;
     plan.has_other_voters = whole.has_other_voters;
-    Ok(plan.ending_at(lost().map(|(index, _)| *index).max()))
+    Ok(plan.with_entries_lost_up_to(lost().map(|(index, _)| *index).max()))
 }

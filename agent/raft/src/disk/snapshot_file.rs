@@ -19,7 +19,7 @@ use super::directory::{Dir, File, Mode, damage_error, read_at};
 use super::open::WithFileContext;
 use super::snapshot_data::{CHUNK_BYTES, SnapshotData, SnapshotSource, Spool};
 
-pub(super) const PREFIX: &str = "snapshot-";
+pub(super) const SNAPSHOT_FILE_PREFIX: &str = "snapshot-";
 
 /// The name of a snapshot that is being written.
 const DRAFT_FILE_NAME: &str = "snapshot-draft";
@@ -31,7 +31,7 @@ const SPOOL_FILE_NAME: &str = "incoming";
 const TRAILER_BYTES_MAX: u64 = 4 << 20;
 
 pub(super) fn snapshot_file_name(id: u64) -> String {
-    format!("{PREFIX}{id}")
+    format!("{SNAPSHOT_FILE_PREFIX}{id}")
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -154,7 +154,9 @@ impl Spool for SnapshotFile {
 /// Removes every snapshot file except `current`. A file that cannot be removed only wastes space.
 pub(super) fn remove_old_snapshots(dir: &Dir, current: Option<u64>) {
     let current = current.map(snapshot_file_name);
-    if let Err(error) = dir.remove_where(&|name| name.starts_with(PREFIX) && Some(name) != current.as_deref()) {
+    if let Err(error) =
+        dir.remove_where(&|name| name.starts_with(SNAPSHOT_FILE_PREFIX) && Some(name) != current.as_deref())
+    {
         tracing::warn!(%error, "could not remove an old snapshot");
     }
 }

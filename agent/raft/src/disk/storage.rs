@@ -19,7 +19,7 @@ use crate::record::decode_log_id;
 
 /// The size above which the database is compacted after a purge. A smaller database would soon be filled again by the
 /// same load.
-const SHRINK_BYTES_MIN: u64 = 64 << 20;
+const COMPACTION_THRESHOLD_BYTES: u64 = 64 << 20;
 
 /// The page cache size for migration, verification and salvage, in bytes.
 pub(super) const OFFLINE_CACHE_BYTES: usize = 512 << 10;
@@ -99,7 +99,7 @@ impl Storage {
     fn abandon_partial_writes(&mut self) -> io::Result<()> {
         self.checkpoint(&[])?;
         let next = self.database.last_index()?.map_or(0, |last| last + 1);
-        self.manifest.update(|contents| contents.lineage.truncate(next))
+        self.manifest.update(|contents| contents.lineage.record_truncation(next))
     }
 
     /// Makes a batch durable.
@@ -116,7 +116,7 @@ impl Storage {
                     pending.push(Op::Append(entries));
                 }
                 Op::Truncate { from } => {
-                    self.manifest.update(|contents| contents.lineage.truncate(from))?;
+                    self.manifest.update(|contents| contents.lineage.record_truncation(from))?;
                     pending.push(op);
                 }
                 Op::Purge { .. } | Op::Committed(_) => pending.push(op),
@@ -211,7 +211,7 @@ impl Storage {
     /// large, or disk space is short.
     pub fn shrink(&mut self) -> io::Result<()> {
         let size = self.dir.open(database::DATABASE_FILE_NAME, Mode::Read).and_then(|file| file.len());
-        let size_max = SHRINK_BYTES_MIN.min(self.dir.free_bytes() / 16);
+        let size_max = COMPACTION_THRESHOLD_BYTES.min(self.dir.free_bytes() / 16);
         if std::mem::take(&mut self.is_fresh) || size.is_ok_and(|size| size > size_max) {
             self.database.compact()?;
         }

@@ -7,7 +7,7 @@ use super::database::{self, Database};
 use super::directory::{self, Dir, Mode};
 use super::legacy::{self, LegacyDirectory};
 use super::manifest::{self, Manifest, ManifestContents};
-use super::open::{DIRECTORY, Layout, OpenError, WithFileContext, detect_layout};
+use super::open::{Layout, OpenError, RAFT_DIRECTORY_NAME, WithFileContext, detect_layout};
 pub use super::repair::SalvageReport;
 use super::snapshot_file::{self, SnapshotFile};
 use super::storage::OFFLINE_CACHE_BYTES;
@@ -35,7 +35,7 @@ impl Inspection {
     /// # Errors
     /// The directory is missing or in use.
     pub fn open(data_dir: &Path) -> Result<Inspection, OpenError> {
-        Ok(Inspection { dir: directory::lock(&data_dir.join(DIRECTORY))? })
+        Ok(Inspection { dir: directory::lock(&data_dir.join(RAFT_DIRECTORY_NAME))? })
     }
 
     /// Checks every file. Writes nothing.
@@ -96,7 +96,7 @@ fn verify_legacy(dir: &Dir) -> FileResult {
     match LegacyDirectory::open(dir)?.gap {
         Some((error, _)) => Err(error),
         None => Ok((
-            dir.path(legacy::DATABASE),
+            dir.path(legacy::LEGACY_DATABASE_FILE_NAME),
             warning("the file has an older format; the server migrates it at the next start"),
         )),
     }

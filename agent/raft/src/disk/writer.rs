@@ -21,7 +21,7 @@ const TRANSACTION_BYTES: u64 = 128 << 10;
 /// enough free space for the batch, and the second otherwise.
 const RESUME_BACKOFF_REFRESHES_MAX: (u32, u32) = (8, 64);
 
-enum Files {
+enum StorageState {
     Writable(Storage),
     /// Writes are suspended. Holds the storage on the overlay, once a read has needed it.
     Suspended(Option<Storage>),
@@ -29,7 +29,7 @@ enum Files {
 }
 
 pub(super) struct Writer {
-    files: Files,
+    files: StorageState,
     batch: Vec<Op>,
     batch_bytes: usize,
     waiting: Vec<Completion>,
@@ -51,11 +51,11 @@ impl Writer {
         snapshot_file::remove_draft(&dir);
         let health = Arc::new(Health::default());
         let (durable_end, files) = match open::open(&dir, cache_bytes, on_damage) {
-            Ok(storage) => (storage.end_index(), Files::Writable(storage)),
+            Ok(storage) => (storage.end_index(), StorageState::Writable(storage)),
             Err(error) if error.is_transient() && matches!(open::detect_layout(&dir), Ok(Layout::Current(Some(_)))) => {
                 let Ok(view) = open_overlay_storage(&dir, cache_bytes) else { return Err(error) };
                 health.set_fault(Some(error.to_string()));
-                (view.end_index(), Files::Suspended(Some(view)))
+                (view.end_index(), StorageState::Suspended(Some(view)))
             }
             Err(error) => return Err(error),
         };
@@ -86,7 +86,7 @@ impl Writer {
     }
 
     /// Whether recent batches had several writes.
-    pub fn is_busy(&self) -> bool {
+    pub fn expects_concurrent_writes(&self) -> bool {
         self.busy_batches > 0
     }
 
@@ -101,7 +101,7 @@ impl Writer {
         self.batch_bytes += op.size_bytes();
         self.batch.extend(committed.into_iter().chain([op]));
         self.waiting.push(done);
-        if let Files::Suspended(view) = &mut self.files {
+        if let StorageState::Suspended(view) = &mut self.files {
             view.take_if(|view| view.write(self.batch[start..].iter().cloned()).is_err());
         }
     }
@@ -111,7 +111,7 @@ impl Writer {
     fn write_snapshot(&mut self, op: Op) -> io::Result<()> {
         self.flush();
         let is_chunk = matches!(op, Op::SnapshotChunk { .. });
-        let Files::Writable(storage) = &mut self.files else { return Err(self.unavailable_error()) };
+        let StorageState::Writable(storage) = &mut self.files else { return Err(self.unavailable_error()) };
         let written = storage.write([op]);
         if let Err(error) = &written {
             storage.discard_draft();
@@ -132,7 +132,7 @@ impl Writer {
         if let Err(error) = self.write_batch() {
             self.suspend("write to", &error);
         }
-        if let Files::Suspended(_) = self.files {
+        if let StorageState::Suspended(_) = self.files {
             return;
         }
         self.batch.clear();
@@ -140,9 +140,13 @@ impl Writer {
         self.busy_batches = if self.waiting.len() > 1 { 2 } else { self.busy_batches.saturating_sub(1) };
         self.health.set_free_bytes(self.dir.free_bytes());
         for done in std::mem::take(&mut self.waiting) {
-            done.complete(if let Files::Writable(_) = self.files { Ok(()) } else { Err(self.unavailable_error()) });
+            done.complete(if let StorageState::Writable(_) = self.files {
+                Ok(())
+            } else {
+                Err(self.unavailable_error())
+            });
         }
-        if purges && let Files::Writable(storage) = &mut self.files {
+        if purges && let StorageState::Writable(storage) = &mut self.files {
             if let Err(error) = storage.shrink() {
                 self.suspend("compact", &error);
             }
@@ -153,7 +157,7 @@ impl Writer {
     /// Writes the batch. Removes each part from the batch once it is durable, so that only the part that failed is ever
     /// written again.
     fn write_batch(&mut self) -> io::Result<()> {
-        let Files::Writable(storage) = &mut self.files else { return Ok(()) };
+        let StorageState::Writable(storage) = &mut self.files else { return Ok(()) };
         while !self.batch.is_empty() {
             let in_manifest = self.batch.iter().position(|op| matches!(op, Op::Vote(_) | Op::Standing(_)));
             let count = in_manifest.map_or(self.batch.len(), |position| position + 1);
@@ -166,19 +170,19 @@ impl Writer {
     /// Runs `read` on the storage after all earlier writes.
     pub(crate) fn read_storage<T>(&mut self, read: impl Fn(&mut Storage) -> io::Result<T>) -> io::Result<T> {
         self.flush();
-        if let Files::Writable(storage) = &mut self.files {
+        if let StorageState::Writable(storage) = &mut self.files {
             match read(storage) {
                 Ok(value) => return Ok(value),
                 Err(error) => self.suspend("read", &error),
             }
         }
-        if let Files::Suspended(view @ None) = &mut self.files {
+        if let StorageState::Suspended(view @ None) = &mut self.files {
             let mut opened = open_overlay_storage(&self.dir, self.cache_bytes)?;
             opened.write(self.batch.iter().cloned())?;
             *view = Some(opened);
         }
         match &mut self.files {
-            Files::Suspended(Some(view)) => read(view),
+            StorageState::Suspended(Some(view)) => read(view),
             _ => Err(self.unavailable_error()),
         }
     }
@@ -188,7 +192,7 @@ impl Writer {
         self.flush();
         let free_bytes = self.dir.free_bytes();
         self.health.set_free_bytes(free_bytes);
-        let Files::Suspended(view) = &mut self.files else { return };
+        let StorageState::Suspended(view) = &mut self.files else { return };
         // Retry rarely while the disk lacks free space, because each attempt reads all files and writes to them.
         let has_space = free_bytes >= 2 * self.batch_bytes as u64 + TRANSACTION_BYTES;
         let (refreshes, wanted) = (self.backoff.0 + 1, self.backoff.1);
@@ -198,11 +202,11 @@ impl Writer {
         }
         (self.backoff, *view) = ((0, (2 * wanted).min(RESUME_BACKOFF_REFRESHES_MAX.0)), None);
         match self.reopen() {
-            Ok(storage) => self.files = Files::Writable(storage),
+            Ok(storage) => self.files = StorageState::Writable(storage),
             Err(error) => self.suspend("reopen", &error),
         }
         self.flush();
-        if let Files::Writable(_) = self.files {
+        if let StorageState::Writable(_) = self.files {
             self.backoff = (0, 1);
             self.health.set_fault(None);
         }
@@ -233,27 +237,29 @@ impl Writer {
         let next = if is_damage(error) {
             tracing::error!(%error, "could not {action} the raft log");
             self.health.set_fault(None);
-            Files::Failed(error.kind(), why)
+            StorageState::Failed(error.kind(), why)
         } else {
             self.health.set_fault(Some(why));
-            Files::Suspended(None)
+            StorageState::Suspended(None)
         };
-        if let Files::Writable(storage) = std::mem::replace(&mut self.files, next) {
+        if let StorageState::Writable(storage) = std::mem::replace(&mut self.files, next) {
             storage.abandon();
         }
     }
 
     fn unavailable_error(&self) -> io::Error {
         match &self.files {
-            Files::Failed(kind, why) => io::Error::new(*kind, why.clone()),
-            Files::Writable(_) | Files::Suspended(_) => io::Error::other(self.health.fault().unwrap_or_default()),
+            StorageState::Failed(kind, why) => io::Error::new(*kind, why.clone()),
+            StorageState::Writable(_) | StorageState::Suspended(_) => {
+                io::Error::other(self.health.fault().unwrap_or_default())
+            }
         }
     }
 
     /// Flushes the batch and closes the files. Writes that are still held back fail.
     pub fn close(mut self) {
         self.flush();
-        if let Files::Writable(storage) = self.files {
+        if let StorageState::Writable(storage) = self.files {
             // If closing fails, the journal still has every acknowledged write.
             drop(storage.close());
         }

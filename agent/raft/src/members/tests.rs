@@ -137,7 +137,7 @@ async fn three_servers_form_a_cluster_and_a_follower_forwards_writes() {
     assert_eq!(wires.sent_count(Rpc::Forward), 1);
     servers[2].0.barrier(ReadMode::Lease).await.unwrap();
     assert!(servers[2].1.snapshot().kv.contains_key("k"));
-    assert!(servers.iter().all(|(server, _)| server.cluster() == servers[0].0.cluster()));
+    assert!(servers.iter().all(|(server, _)| server.cluster_id() == servers[0].0.cluster_id()));
     assert_eq!(servers[1].0.servers().iter().filter(|server| server.voter).count(), 3);
 }
 
@@ -329,7 +329,7 @@ async fn a_heartbeat_from_a_deposed_leader_does_not_count_as_contact() {
     let heartbeat = async |vote| {
         let request =
             AppendEntriesRequest::<TypeConfig> { vote, prev_log_id: None, entries: vec![], leader_commit: None };
-        let envelope = Envelope { cluster: servers[1].0.cluster().unwrap(), from, to };
+        let envelope = Envelope { cluster: servers[1].0.cluster_id().unwrap(), from, to };
         servers[1].0.handle(Rpc::Heartbeat, &encode_with_envelope(envelope, &request)).await.unwrap();
         servers[1].0.last_contact().unwrap().as_secs()
     };
@@ -464,7 +464,7 @@ async fn misaddressed_and_malformed_messages_are_rejected() {
     let wires = Arc::<TestNetwork>::default();
     let (a, _) = wires.start("a", true).await;
     let to = raft_id("a");
-    let ours = Envelope { cluster: a.cluster().unwrap(), from: 1, to };
+    let ours = Envelope { cluster: a.cluster_id().unwrap(), from: 1, to };
     let heartbeat = |envelope| encode_with_envelope(envelope, &false);
     let mut newer = heartbeat(ours);
     newer[0] = WIRE_VERSION + 1;
@@ -506,7 +506,7 @@ async fn a_follower_read_after_a_write_waits_only_for_network_latency() {
 async fn an_interrupted_snapshot_transfer_resumes_until_it_expires() {
     let wires = Arc::<TestNetwork>::default();
     let (a, _) = wires.start("a", true).await;
-    let envelope = Envelope { cluster: a.cluster().unwrap(), from: 9, to: raft_id("a") };
+    let envelope = Envelope { cluster: a.cluster_id().unwrap(), from: 9, to: raft_id("a") };
     let chunk = |offset: u64, size: usize| crate::wire::Chunk {
         vote: crate::types::Vote::new(1, 9),
         meta: crate::types::SnapshotMeta::default(),

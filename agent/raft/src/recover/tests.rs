@@ -84,7 +84,7 @@ async fn examine_reports_the_state_without_changing_the_disk() {
     let survivor = SurvivingServer::examine(disk.clone(), "A").await.unwrap();
 
     assert_eq!((survivor.server.id.as_str(), survivor.others.len()), ("a", 2));
-    assert_eq!((survivor.last_entry(), survivor.cluster()), ((3, 3), OLD_CLUSTER_ID));
+    assert_eq!((survivor.last_entry(), survivor.cluster_id()), ((3, 3), OLD_CLUSTER_ID));
     assert_eq!(keys(&survivor.state), ["committed", "perhaps"]);
     assert_eq!(disk.load().await.unwrap(), before);
 }
@@ -99,7 +99,7 @@ async fn a_recovered_server_is_the_only_member_and_keeps_all_data() {
     let (consensus, store) = start(FileDisk::open(dir.path()).await.unwrap()).await;
 
     assert!(consensus.leadership().is_self);
-    assert_eq!((consensus.cluster(), consensus.servers()), (Some(NEW_CLUSTER_ID), vec![server("a")]));
+    assert_eq!((consensus.cluster_id(), consensus.servers()), (Some(NEW_CLUSTER_ID), vec![server("a")]));
     assert_eq!(keys(&store.snapshot()), ["committed", "perhaps"]);
     let command = Command::Kv(KvOp::Set(KvWrite { key: "after".into(), ..KvWrite::default() }));
     assert!(consensus.write(command).await.unwrap().index > 4);
@@ -120,7 +120,7 @@ async fn recovering_twice_or_after_a_snapshot_loses_no_data() {
     disk.close().await;
 
     let (consensus, store) = start(FileDisk::open(dir.path()).await.unwrap()).await;
-    assert_eq!(consensus.cluster(), Some(NEW_CLUSTER_ID + 1));
+    assert_eq!(consensus.cluster_id(), Some(NEW_CLUSTER_ID + 1));
     assert_eq!(keys(&store.snapshot()), ["committed", "perhaps"]);
 }
 
@@ -138,7 +138,7 @@ async fn a_crash_during_recovery_before_the_log_is_purged_is_harmless() {
 
     let (consensus, store) = start(FileDisk::open(dir.path()).await.unwrap()).await;
 
-    assert_eq!((consensus.cluster(), consensus.leadership().is_self), (Some(NEW_CLUSTER_ID), true));
+    assert_eq!((consensus.cluster_id(), consensus.leadership().is_self), (Some(NEW_CLUSTER_ID), true));
     assert_eq!(keys(&store.snapshot()), ["committed", "perhaps"]);
 }
 

@@ -18,7 +18,7 @@ pub type Keys = BTreeMap<String, Text>;
 
 static KV_PAIR_SHAPE: Shape = Shape { name: "memkv.KVPair", fields: &["Key", "Value"] };
 
-static SERVICE: Shape = Shape { name: "*net.SRV", fields: &["Target", "Port", "Priority", "Weight"] };
+static SRV_RECORD_SHAPE: Shape = Shape { name: "*net.SRV", fields: &["Target", "Port", "Priority", "Weight"] };
 
 pub const FUNCTIONS: &[Function] = &[
     function("add", 2, |_, given| calculate(given, i64::wrapping_add)),
@@ -88,7 +88,7 @@ pub const FUNCTIONS: &[Function] = &[
         let name = format!("_{}._{}.{}", given.text(0)?, given.text(1)?, given.text(2)?);
         let found = scope.host.resolve_service(&name).into_iter().map(|(target, [port, priority, weight])| {
             let numbers = [port, priority, weight].map(|number| Value::Int(i64::from(number)));
-            Value::record(&SERVICE, [Value::from(target)].into_iter().chain(numbers).collect())
+            Value::record(&SRV_RECORD_SHAPE, [Value::from(target)].into_iter().chain(numbers).collect())
         });
         Ok(Value::list(found))
     }),

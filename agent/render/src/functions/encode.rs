@@ -61,17 +61,19 @@ pub const FUNCTIONS: &[Function] = &[
     function("sha256Hex", 1, |_, given| {
         Ok(encode_hex(digest::digest(&digest::SHA256, given.bytes(0)?.bytes()).as_ref()))
     }),
-    function("toJSON", 1, |_, given| encoded_value(json::write(given.value(0), json::Style::COMPACT), "toJSON")),
-    function("toJSONPretty", 1, |_, given| {
-        encoded_value(json::write(given.value(0), json::Style::PRETTY), "toJSONPretty")
+    function("toJSON", 1, |_, given| {
+        encoding_result_to_value(json::write(given.value(0), json::Style::COMPACT), "toJSON")
     }),
-    function("toTOML", 1, |_, given| encoded_value(toml::write(given.value(0)), "toTOML")),
+    function("toJSONPretty", 1, |_, given| {
+        encoding_result_to_value(json::write(given.value(0), json::Style::PRETTY), "toJSONPretty")
+    }),
+    function("toTOML", 1, |_, given| encoding_result_to_value(toml::write(given.value(0)), "toTOML")),
     function("toUnescapedJSON", 1, |_, given| {
-        encoded_value(json::write(given.value(0), json::Style::default()), "toUnescapedJSON")
+        encoding_result_to_value(json::write(given.value(0), json::Style::default()), "toUnescapedJSON")
     }),
     function("toUnescapedJSONPretty", 1, |_, given| {
         let style = json::Style { escapes_html: false, ..json::Style::PRETTY };
-        encoded_value(json::write(given.value(0), style), "toUnescapedJSONPretty")
+        encoding_result_to_value(json::write(given.value(0), style), "toUnescapedJSONPretty")
     }),
     function("toYAML", 1, |_, given| Ok(Value::from(yaml::write(given.value(0)).trim()))),
 ];
@@ -99,6 +101,6 @@ pub fn parse_signed_integer(text: &str) -> Result<Value, String> {
     go::atoi(text).map(Value::Int).map_err(|reason| reason.replacen("Atoi", "ParseInt", 1))
 }
 
-fn encoded_value(text: Result<String, String>, name: &str) -> Result<Value, FunctionError> {
+fn encoding_result_to_value(text: Result<String, String>, name: &str) -> Result<Value, FunctionError> {
     text.map(Value::from).map_err(|reason| format!("{name}: {reason}").into())
 }

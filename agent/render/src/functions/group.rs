@@ -192,9 +192,9 @@ const KEY_SEGMENTS_MAX: usize = 100;
 
 /// Values nested by the path segments of their keys.
 #[derive(Default)]
-struct KeyTree(BTreeMap<String, Branch>);
+struct KeyTree(BTreeMap<String, KeyTreeNode>);
 
-enum Branch {
+enum KeyTreeNode {
     Value(Value),
     Tree(KeyTree),
 }
@@ -210,9 +210,9 @@ impl KeyTree {
         let mut tree = self;
         let (mut rest, mut before) = (key, key);
         while let Some((top, below)) = rest.split_once('/') {
-            match tree.0.entry(top.to_owned()).or_insert_with(|| Branch::Tree(KeyTree::default())) {
-                Branch::Tree(inner) => tree = inner,
-                Branch::Value(taken) => {
+            match tree.0.entry(top.to_owned()).or_insert_with(|| KeyTreeNode::Tree(KeyTree::default())) {
+                KeyTreeNode::Tree(inner) => tree = inner,
+                KeyTreeNode::Value(taken) => {
                     let (path, top, taken) = (go::quote(before), go::quote(top), go::quote(&format_value(taken)));
                     return Err(format!("{function}: not a map: {path}: {top} already has value {taken}").into());
                 }
@@ -220,15 +220,15 @@ impl KeyTree {
             (before, rest) = (rest, below);
         }
         if !rest.is_empty() {
-            tree.0.insert(rest.to_owned(), Branch::Value(value));
+            tree.0.insert(rest.to_owned(), KeyTreeNode::Value(value));
         }
         Ok(())
     }
 
     fn into_value(self) -> Value {
         let value = |branch| match branch {
-            Branch::Value(value) => value,
-            Branch::Tree(tree) => tree.into_value(),
+            KeyTreeNode::Value(value) => value,
+            KeyTreeNode::Tree(tree) => tree.into_value(),
         };
         Value::map(self.0.into_iter().map(|(name, branch)| (Key::from(name), value(branch))).collect())
     }

@@ -10,19 +10,26 @@ use crate::dependency::Dependency;
 use crate::language::{FunctionError, Value};
 use crate::vault::{Operation, VaultQuery};
 
-pub const FUNCTIONS: &[Function] = &[
-    variadic("pkiCert", 0, ANY_ARGUMENT_COUNT, |scope, given| {
-        let operation = Operation::Certificate { destination: scope.options.destination.clone() };
-        Ok(read(scope, given, operation)?.unwrap_or(Value::Nil))
-    }),
-    variadic("secret", 0, ANY_ARGUMENT_COUNT, |scope, given| {
-        let operation = if given.count() > 1 { Operation::Write } else { Operation::Read };
-        Ok(read(scope, given, operation)?.unwrap_or(Value::Nil))
-    }),
-    variadic("secrets", 1, 1, |scope, given| Ok(read(scope, given, Operation::List)?.unwrap_or(Value::list([])))),
-];
+pub const FUNCTIONS: &[Function] =
+    &[
+        variadic("pkiCert", 0, ANY_ARGUMENT_COUNT, |scope, given| {
+            let operation = Operation::Certificate { destination: scope.options.destination.clone() };
+            Ok(query_vault(scope, given, operation)?.unwrap_or(Value::Nil))
+        }),
+        variadic("secret", 0, ANY_ARGUMENT_COUNT, |scope, given| {
+            let operation = if given.count() > 1 { Operation::Write } else { Operation::Read };
+            Ok(query_vault(scope, given, operation)?.unwrap_or(Value::Nil))
+        }),
+        variadic("secrets", 1, 1, |scope, given| {
+            Ok(query_vault(scope, given, Operation::List)?.unwrap_or(Value::list([])))
+        }),
+    ];
 
-fn read(scope: &mut Scope<'_>, given: &Arguments<'_>, operation: Operation) -> Result<Option<Value>, FunctionError> {
+fn query_vault(
+    scope: &mut Scope<'_>,
+    given: &Arguments<'_>,
+    operation: Operation,
+) -> Result<Option<Value>, FunctionError> {
     if !scope.options.has_vault {
         return Err("Vault is not configured: add a vault block with an address".into());
     }

@@ -26,8 +26,8 @@ thread_local! {
 
 /// Runs `render` under a memory limit. If calls are nested, the outermost limit applies.
 pub fn with_memory_limit<T>(bytes_max: Option<usize>, render: impl FnOnce() -> T) -> T {
-    struct Reset;
-    impl Drop for Reset {
+    struct BudgetResetGuard;
+    impl Drop for BudgetResetGuard {
         fn drop(&mut self) {
             BUDGET.set(None);
         }
@@ -35,12 +35,12 @@ pub fn with_memory_limit<T>(bytes_max: Option<usize>, render: impl FnOnce() -> T
     let _reset = BUDGET.get().is_none().then(|| {
         let max = bytes_max.unwrap_or(usize::MAX).min(DEFAULT_BYTES_MAX);
         BUDGET.set(Some(Budget { max, used: 0, is_exceeded: false }));
-        Reset
+        BudgetResetGuard
     });
     render()
 }
 
-fn update(change: impl FnOnce(&mut Budget)) {
+fn update_budget(change: impl FnOnce(&mut Budget)) {
     if let Some(mut budget) = BUDGET.get() {
         change(&mut budget);
         BUDGET.set(Some(budget));
@@ -64,17 +64,17 @@ pub fn is_exceeded() -> bool {
 
 /// Whether `bytes` more bytes fit within the limit. If not, the render fails, and the caller may return any value.
 pub fn check_fits_in_budget(bytes: usize) -> bool {
-    update(|budget| budget.is_exceeded |= budget.used.saturating_add(bytes) > budget.max);
+    update_budget(|budget| budget.is_exceeded |= budget.used.saturating_add(bytes) > budget.max);
     !is_exceeded()
 }
 
 pub(super) fn record_allocation(bytes: usize) {
     check_fits_in_budget(bytes);
-    update(|budget| budget.used += bytes);
+    update_budget(|budget| budget.used += bytes);
 }
 
 pub(super) fn record_deallocation(bytes: usize) {
-    update(|budget| budget.used = budget.used.saturating_sub(bytes));
+    update_budget(|budget| budget.used = budget.used.saturating_sub(bytes));
 }
 
 /// An amount of memory that counts toward the limit until the charge is dropped. Comparisons ignore the amount.

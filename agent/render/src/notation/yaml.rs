@@ -343,7 +343,7 @@ fn write_double_quoted(text: &str, indent: usize, column: usize, may_break: bool
 /// # Errors
 /// The YAML is invalid. The message includes the line.
 pub fn read(text: &str) -> Result<Value, String> {
-    let mut builder = Builder::default();
+    let mut builder = DocumentBuilder::default();
     for event in Parser::new_from_str(text) {
         let (event, at) = event.map_err(|error| {
             let line = error.marker().line();
@@ -365,14 +365,14 @@ enum OpenCollection {
 }
 
 #[derive(Default)]
-struct Builder {
+struct DocumentBuilder {
     open: Vec<(OpenCollection, usize)>,
     anchors: BTreeMap<usize, (Value, usize)>,
     values: usize,
     document: Option<Value>,
 }
 
-impl Builder {
+impl DocumentBuilder {
     fn handle_event(&mut self, event: Event<'_>) -> Result<(), String> {
         match event {
             Event::Scalar(text, style, anchor, tag) => {

@@ -7,18 +7,18 @@ use proptest::prelude::*;
 use super::choose::{ADDRESS_BLOCKS_BY_RFC, BROADCAST, LOOPBACK, MULTICAST, NON_FORWARDABLE_BLOCKS};
 use super::*;
 
-const UP_AND_BROADCAST: u32 = UP | BROADCAST | MULTICAST;
+const UP_BROADCAST_MULTICAST_FLAGS: u32 = UP | BROADCAST | MULTICAST;
 
 fn sample_interfaces() -> Vec<Interface> {
     let addresses = [
         ("lo", "127.0.0.1", 8, UP | LOOPBACK),
         ("lo", "::1", 128, UP | LOOPBACK),
-        ("eth1", "10.1.2.3", 16, UP_AND_BROADCAST),
-        ("eth1", "fd00::2", 64, UP_AND_BROADCAST),
-        ("eth1", "fe80::1", 64, UP_AND_BROADCAST),
-        ("eth0", "8.8.4.4", 24, UP_AND_BROADCAST),
-        ("eth0", "10.9.9.9", 8, UP_AND_BROADCAST),
-        ("eth0", "fe80::9", 64, UP_AND_BROADCAST),
+        ("eth1", "10.1.2.3", 16, UP_BROADCAST_MULTICAST_FLAGS),
+        ("eth1", "fd00::2", 64, UP_BROADCAST_MULTICAST_FLAGS),
+        ("eth1", "fe80::1", 64, UP_BROADCAST_MULTICAST_FLAGS),
+        ("eth0", "8.8.4.4", 24, UP_BROADCAST_MULTICAST_FLAGS),
+        ("eth0", "10.9.9.9", 8, UP_BROADCAST_MULTICAST_FLAGS),
+        ("eth0", "fe80::9", 64, UP_BROADCAST_MULTICAST_FLAGS),
     ];
     let interface = |(name, address, prefix, flags): (&str, &str, u8, u32)| Interface {
         name: name.to_owned(),
@@ -51,7 +51,7 @@ fn sources_match_go_sockaddr() {
         ("GetInterfaceIPs \"lo\"", "127.0.0.1 ::1"),
         ("GetInterfaceIPs \"eth\"", "10.9.9.9 10.1.2.3 8.8.4.4 fd00::2 fe80::1 fe80::9"),
     ] {
-        check(expression, expected);
+        assert_expands_to(expression, expected);
     }
 }
 
@@ -84,9 +84,9 @@ fn filter_and_sort_stages_match_go_sockaddr() {
             "127.0.0.1 ::1 10.1.2.3 fe80::1 fd00::2 8.8.4.4 10.9.9.9 fe80::9",
         ),
     ] {
-        check(&format!("GetAllInterfaces | {stages}"), expected);
+        assert_expands_to(&format!("GetAllInterfaces | {stages}"), expected);
     }
-    check("GetPrivateInterfaces | sort \"default,-size\" | limit 1 | attr \"address\"", "10.9.9.9");
+    assert_expands_to("GetPrivateInterfaces | sort \"default,-size\" | limit 1 | attr \"address\"", "10.9.9.9");
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn every_address_block_is_valid_cidr() {
 }
 
 #[track_caller]
-fn check(expression: &str, expected: &str) {
+fn assert_expands_to(expression: &str, expected: &str) {
     assert_eq!(
         expand(&format!("{{{{ {expression} }}}}"), &sample_interfaces()),
         Ok(expected.to_owned()),

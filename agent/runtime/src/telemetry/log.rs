@@ -191,11 +191,11 @@ impl LogStream {
             followers: Mutex::new(Vec::new()),
         });
         if let Some(record) = shared.warning_if_level_compiled_out(options.level, STATIC_MAX_LEVEL) {
-            shared.write(Line::Text(record.level, record.line(options.json, "    ")));
+            shared.write(Line::Text(record.level, record.to_line(options.json, "    ")));
         }
         if let Some(text) = outputs.startup_warning() {
             let record = shared.warning(text);
-            shared.write(Line::Text(record.level, record.line(options.json, "    ")));
+            shared.write(Line::Text(record.level, record.to_line(options.json, "    ")));
         }
         let writer = Writer { console, outputs, clock };
         thread::Builder::new().name("log".to_owned()).stack_size(128 * 1024).spawn(move || writer.run(&lines))?;
@@ -213,7 +213,7 @@ impl LogStream {
         let (lines, receiver) = tokio::sync::mpsc::channel(SUBSCRIBER_QUEUE_LINES_MAX);
         if let Some(record) = self.shared.warning_if_level_compiled_out(level, STATIC_MAX_LEVEL) {
             // A new channel has spare capacity.
-            lines.try_send(record.line(json, "")).ok();
+            lines.try_send(record.to_line(json, "")).ok();
         }
         let mut followers = self.shared.subscribers();
         followers.push(LogSubscriber { level, json, lines });
@@ -276,7 +276,7 @@ impl Shared {
         let mut gone = false;
         for follower in followers.iter().filter(|follower| record.level <= follower.level) {
             // A slow subscriber misses lines.
-            gone |= matches!(follower.lines.try_send(record.line(follower.json, "")), Err(TrySendError::Closed(_)));
+            gone |= matches!(follower.lines.try_send(record.to_line(follower.json, "")), Err(TrySendError::Closed(_)));
         }
         if gone {
             self.update_max_level(&mut followers);
@@ -288,7 +288,7 @@ impl Shared {
         if dropped > 0 {
             let notice =
                 self.warning(format!("{dropped} log lines were dropped because the log output could not keep up"));
-            if self.writer.try_send(Line::Text(notice.level, notice.line(self.json, "    "))).is_err() {
+            if self.writer.try_send(Line::Text(notice.level, notice.to_line(self.json, "    "))).is_err() {
                 self.dropped.fetch_add(dropped, Ordering::Relaxed);
             }
         }
@@ -356,7 +356,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogLayer {
             fields,
         };
         if level as u8 <= self.shared.level.load(Ordering::Relaxed) {
-            self.shared.write(Line::Text(level, record.line(self.shared.json, "    ")));
+            self.shared.write(Line::Text(level, record.to_line(self.shared.json, "    ")));
         }
         self.shared.send_to_subscribers(&record);
     }
@@ -432,7 +432,7 @@ struct Record {
 }
 
 impl Record {
-    fn line(&self, json: bool, indent: &str) -> String {
+    fn to_line(&self, json: bool, indent: &str) -> String {
         if json { self.json() } else { self.text(indent) }
     }
 
@@ -471,7 +471,13 @@ impl Record {
 }
 
 /// Formats a line in the agent's log format, for commands that do not install a logger.
-pub fn line(at_ms: u64, level: Level, module: &str, message: &str, pairs: Vec<(&'static str, String)>) -> String {
+pub fn format_log_line(
+    at_ms: u64,
+    level: Level,
+    module: &str,
+    message: &str,
+    pairs: Vec<(&'static str, String)>,
+) -> String {
     let fields = Fields { message: message.to_owned(), pairs };
     Record { at_ms, level, module: module.to_owned(), fields }.text("")
 }

@@ -104,7 +104,7 @@ impl Metrics {
     }
 
     /// Returns the number of blocking queries in flight.
-    pub fn queries_blocking(&self) -> u64 {
+    pub fn blocking_query_count(&self) -> u64 {
         self.blocking.load(Ordering::Relaxed)
     }
 
@@ -119,7 +119,7 @@ impl Metrics {
         };
         exposition::build_interval(
             interval * AGGREGATION_INTERVAL_MS,
-            self.gauges(gauges),
+            self.reported_gauges(gauges),
             shown(0..COUNTERS.len()),
             shown(COUNTERS.len()..self.places.len()),
         )
@@ -141,7 +141,7 @@ impl Metrics {
         };
         let shown = |range: std::ops::Range<usize>| range.filter_map(total).collect();
         exposition::encode_prometheus(
-            self.gauges(gauges),
+            self.reported_gauges(gauges),
             shown(0..COUNTERS.len()),
             shown(COUNTERS.len()..self.places.len()),
         )
@@ -195,7 +195,7 @@ impl Metrics {
         self.places[place].get_or_init(|| Box::new(Series::new(timed)))
     }
 
-    fn gauges(&self, gauges: &[Gauge]) -> Vec<(SeriesName, f64)> {
+    fn reported_gauges(&self, gauges: &[Gauge]) -> Vec<(SeriesName, f64)> {
         let naming = self.naming.load();
         let named = |gauge: &Gauge| {
             Some((SeriesName { name: naming.gauge_name(&gauge.name)?, labels: gauge.labels.clone() }, gauge.value))
@@ -337,8 +337,8 @@ mod tests {
     fn a_blocking_query_is_counted_until_its_guard_drops() {
         let (_, metrics) = metrics_at(1_000_000);
         let waiting = metrics.track_blocking_query();
-        assert_eq!(metrics.queries_blocking(), 1);
+        assert_eq!(metrics.blocking_query_count(), 1);
         drop(waiting);
-        assert_eq!(metrics.queries_blocking(), 0);
+        assert_eq!(metrics.blocking_query_count(), 0);
     }
 }

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use parking_lot::Mutex;
 
-use super::log::{Level, LogOptions, line};
+use super::log::{Level, LogOptions, format_log_line};
 use super::log_file::LogFile;
 use super::syslog::Syslog;
 use crate::env::{Clock, SystemClock};
@@ -77,7 +77,7 @@ impl CommandLog {
         if level > self.level {
             return;
         }
-        let text = line(SystemClock.wall_ms(), level, module, message, Vec::new());
+        let text = format_log_line(SystemClock.wall_ms(), level, module, message, Vec::new());
         write_stderr(&text);
         let mut outputs = self.outputs.lock();
         if let Err(reason) = outputs.write(level, &text, &SystemClock) {

@@ -37,12 +37,12 @@ impl RequestId {
     pub fn generate() -> Option<RequestId> {
         // The random number does not come from `Env`: enabling the log must not change the random sequence of a
         // simulation.
-        is_enabled().then(|| RequestId::current().unwrap_or_else(|| RequestId(rand::random())))
+        is_debug_logging_enabled().then(|| RequestId::current().unwrap_or_else(|| RequestId(rand::random())))
     }
 
     /// Derives the ID of a DNS query from its packet, including the transaction ID, if debug logging is enabled.
     pub fn of_packet(packet: &[u8]) -> Option<RequestId> {
-        let digest = is_enabled().then(|| Digest::of(packet))?;
+        let digest = is_debug_logging_enabled().then(|| Digest::of(packet))?;
         digest.as_bytes().first_chunk().map(|bytes| RequestId(u64::from_be_bytes(*bytes)))
     }
 
@@ -67,7 +67,7 @@ impl fmt::Display for RequestId {
     }
 }
 
-fn is_enabled() -> bool {
+fn is_debug_logging_enabled() -> bool {
     tracing::enabled!(Level::DEBUG)
 }
 

@@ -17,7 +17,7 @@ use agent_runtime::telemetry::Level;
 use tokio::sync::mpsc;
 
 use super::keys::{from_environment, from_files};
-use super::resource::{Resource, read};
+use super::resource::{Resource, read_resources};
 use super::settings::{Backend, Settings};
 use crate::consul::Retry;
 use crate::files::{Target, stage};
@@ -45,7 +45,7 @@ pub struct Confd {
 pub async fn run(confd: &Confd) -> bool {
     let settings = &confd.settings;
     loop {
-        let (resources, wrong) = read(&settings.folder, &settings.prefix);
+        let (resources, wrong) = read_resources(&settings.folder, &settings.prefix);
         for reason in &wrong {
             (confd.report)(Level::Error, reason);
         }
@@ -62,7 +62,7 @@ pub async fn run(confd: &Confd) -> bool {
             confd.watch_resources(&resources).await;
             return true;
         }
-        let went_well = confd.process_all(&resources).await && wrong.is_empty();
+        let went_well = confd.render_all_resources(&resources).await && wrong.is_empty();
         if settings.one_time {
             return went_well;
         }
@@ -80,13 +80,13 @@ impl Confd {
             Backend::Consul => self.watch_kv_store(resources).await,
             // The environment of a process does not change.
             Backend::Env => {
-                self.process_all(resources).await;
+                self.render_all_resources(resources).await;
                 pending().await
             }
             Backend::File { paths, .. } => loop {
                 // Start watching before reading, so that no change is missed.
-                let watches: Vec<FileWatch> = paths.iter().filter_map(|path| watch(path)).collect();
-                self.process_all(resources).await;
+                let watches: Vec<FileWatch> = paths.iter().filter_map(|path| watch_path(path)).collect();
+                self.render_all_resources(resources).await;
                 match watches.is_empty() {
                     true => tokio::time::sleep(self.settings.interval).await,
                     false => any_changed(&watches).await,
@@ -128,23 +128,23 @@ impl Confd {
                 let needed = prefix_dependencies(&resource.full_keys());
                 let is_ready = needed.iter().all(|dependency| known.contains_key(dependency));
                 if is_ready && needed.iter().any(|dependency| changed.contains(dependency)) {
-                    self.process(resource, Some(&known)).await;
+                    self.render_and_log_error(resource, Some(&known)).await;
                 }
             }
         }
     }
 
     /// Renders all resources with the current data. Returns whether all succeeded.
-    async fn process_all(&self, resources: &[Resource]) -> bool {
+    async fn render_all_resources(&self, resources: &[Resource]) -> bool {
         let mut went_well = true;
         for resource in resources {
-            went_well &= self.process(resource, None).await;
+            went_well &= self.render_and_log_error(resource, None).await;
         }
         went_well
     }
 
     /// Renders a resource and logs any error. Returns whether it succeeded.
-    async fn process(&self, resource: &Resource, known: Option<&DependencyValues>) -> bool {
+    async fn render_and_log_error(&self, resource: &Resource, known: Option<&DependencyValues>) -> bool {
         match self.render(resource, known).await {
             Ok(()) => true,
             Err(reason) => {
@@ -238,7 +238,7 @@ impl Confd {
 }
 
 /// Watches a file or directory for changes. Returns `None` if the watch can't be set up.
-fn watch(path: &Path) -> Option<FileWatch> {
+fn watch_path(path: &Path) -> Option<FileWatch> {
     if path.is_dir() { FileWatch::for_directory(path).ok() } else { FileWatch::new(path).ok() }
 }
 

@@ -73,7 +73,7 @@ pub fn read_toml(path: &Path) -> Result<Map<String, Value>, String> {
 ///
 /// # Errors
 /// Returns one message for each unreadable resource, alongside the valid resources.
-pub fn read(folder: &Path, prefix: &str) -> (Vec<Resource>, Vec<String>) {
+pub fn read_resources(folder: &Path, prefix: &str) -> (Vec<Resource>, Vec<String>) {
     let (files, mut wrong) = files_below(&folder.join("conf.d"), true);
     let mut found = Vec::new();
     for file in files.into_iter().filter(|file| file.to_string_lossy().ends_with("toml")) {
@@ -156,7 +156,7 @@ mod tests {
         write("more/b.toml", "[template]\nsrc = \"b.tmpl\"\ndest = \"b\"\nreload = \"x\"\n");
         write("c.toml", "[template]\nsrc = \n");
         write("d.txt", "no resource");
-        let (found, wrong) = read(folder.path(), "");
+        let (found, wrong) = read_resources(folder.path(), "");
         let [first, second] = &found[..] else { panic!("{found:?}") };
         assert_eq!(
             (first.full_keys(), first.mode, first.user.as_str()),
@@ -165,7 +165,7 @@ mod tests {
         assert_eq!(wrong.len(), 1, "{wrong:?}");
         assert!(wrong[0].ends_with("c.toml:2: string values must be quoted, expected literal string"), "{wrong:?}");
         assert_eq!(second.ignored, ["template.reload"]);
-        let (replaced, _) = read(folder.path(), "/test");
+        let (replaced, _) = read_resources(folder.path(), "/test");
         assert_eq!(replaced[0].full_keys(), ["/test/nginx"]);
     }
 }

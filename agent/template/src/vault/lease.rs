@@ -47,7 +47,7 @@ enum RenewalTarget {
 
 impl Lease {
     /// Derives the lease from Vault's response to a read or a write.
-    pub fn of(response: &Json, is_write: bool, settings: &VaultSettings) -> Lease {
+    pub fn from_response(response: &Json, is_write: bool, settings: &VaultSettings) -> Lease {
         let text = |json: &Json| json.as_str().filter(|text| !text.is_empty()).map(str::to_owned);
         let (subject, lease) = match text(&response["auth"]["client_token"]) {
             Some(token) => (Some(RenewalTarget::Token(token)), &response["auth"]),
@@ -87,12 +87,18 @@ pub fn refresh_delay(lifetime: Duration, settings: &VaultSettings) -> Duration {
 
 impl Vault {
     /// Renews a lease each time half of its lifetime has passed. Completes when the lease's secret must be replaced.
-    pub(super) async fn renew(&self, renewal: &Renewal, dependency: &Arc<Dependency>, updates: &mpsc::Sender<Update>) {
+    pub(super) async fn keep_renewing_lease(
+        &self,
+        renewal: &Renewal,
+        dependency: &Arc<Dependency>,
+        updates: &mpsc::Sender<Update>,
+    ) {
         let mut lifetime = renewal.lifetime;
         loop {
             let replace_at = Instant::now() + lifetime.mul_f64(0.9).max(INTERVAL_MIN);
             sleep(lifetime / 2).await;
-            let Ok(Some(granted)) = timeout_at(replace_at, self.extend(renewal, dependency, updates)).await else {
+            let Ok(Some(granted)) = timeout_at(replace_at, self.renew_lease_once(renewal, dependency, updates)).await
+            else {
                 return;
             };
             // If the renewal barely extended the lease, the lease has reached its maximum TTL.
@@ -104,7 +110,7 @@ impl Vault {
     }
 
     /// Renews a lease once, retrying until Vault responds. Returns the new lifetime, if there is one.
-    async fn extend(
+    async fn renew_lease_once(
         &self,
         renewal: &Renewal,
         dependency: &Arc<Dependency>,

@@ -54,7 +54,7 @@ impl Vault {
             let expiring = async {
                 match lease {
                     Lease::Fixed(wait) => sleep(wait).await,
-                    Lease::Renewable(renewal) => self.renew(&renewal, &dependency, &updates).await,
+                    Lease::Renewable(renewal) => self.keep_renewing_lease(&renewal, &dependency, &updates).await,
                 }
             };
             // Fetch the secret again when the token is replaced, because Vault revokes a token's leases when the token
@@ -73,7 +73,7 @@ impl Vault {
         match &query.operation {
             Operation::Read | Operation::Write => {
                 let response = self.query(query).await?.ok_or_else(missing)?;
-                let lease = Lease::of(&response, query.operation == Operation::Write, &self.settings);
+                let lease = Lease::from_response(&response, query.operation == Operation::Write, &self.settings);
                 Ok((vault::secret_value(&response), lease))
             }
             Operation::List => {

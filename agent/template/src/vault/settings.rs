@@ -154,5 +154,5 @@ fn non_empty_env_variable(name: &str) -> Option<String> {
 
 /// Reads the token that `vault login` saves in the home directory.
 fn read_vault_cli_token() -> Option<String> {
-    super::token::read_file(&format!("{}/.vault-token", non_empty_env_variable("HOME")?)).ok()
+    super::token::read_token_file(&format!("{}/.vault-token", non_empty_env_variable("HOME")?)).ok()
 }

@@ -60,7 +60,7 @@ impl Vault {
         match self.settings.token.clone() {
             TokenSource::Fixed(token) => Ok(token),
             TokenSource::File(path) => {
-                spawn_blocking(move || read_file(&path)).await.map_err(|error| error.to_string())?
+                spawn_blocking(move || read_token_file(&path)).await.map_err(|error| error.to_string())?
             }
         }
     }
@@ -81,14 +81,14 @@ impl Vault {
             tokio::select! {
                 biased;
                 token = self.wait_for_new_token(known.as_deref()) => known = Some(token),
-                () = self.keep_renewing(&report) => {}
+                () = self.keep_renewing_token(&report) => {}
             }
             self.new_tokens.send_replace(());
         }
     }
 
     /// Renews the token each time half of its lifetime has passed, for as long as Vault allows renewal. Never returns.
-    async fn keep_renewing(&self, report: &LogCallback) {
+    async fn keep_renewing_token(&self, report: &LogCallback) {
         if !self.settings.renew_token {
             return pending().await;
         }
@@ -131,7 +131,7 @@ impl Vault {
 }
 
 /// Reads the token from a file. Blocks.
-pub fn read_file(path: &str) -> Result<String, String> {
+pub fn read_token_file(path: &str) -> Result<String, String> {
     let failed = |cause: &str| format!("could not read the token for Vault from {path}: {cause}");
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));

@@ -60,11 +60,11 @@ impl AgentTlsSettings {
 
     /// Whether a server with these settings cannot work without the built-in CA.
     pub fn needs_built_in_ca(&self) -> bool {
-        self.gives_certificates || self.relies_on_built_in_ca()
+        self.gives_certificates || self.verifies_without_tls_files()
     }
 
     /// Whether connections are verified, and only the built-in CA can supply the certificate.
-    pub fn relies_on_built_in_ca(&self) -> bool {
+    pub fn verifies_without_tls_files(&self) -> bool {
         self.has_any_verify_setting() && !self.uses_tls_files()
     }
 

@@ -23,7 +23,7 @@ use crate::{
 
 /// The sources of certificates. Files take precedence.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Sources {
+pub(super) struct CertificateSources {
     pub settings: AgentTlsSettings,
     pub issued: Option<IssuedCertificate>,
     pub clock: TlsClock,
@@ -46,7 +46,7 @@ pub(super) enum OutgoingTlsMode {
 /// The TLS state that new connections use.
 #[derive(Debug, Default)]
 pub(super) struct ActiveTls {
-    pub sources: Sources,
+    pub sources: CertificateSources,
     /// The configuration for incoming connections, or `None` if the agent has no certificate.
     pub incoming: Option<Arc<ServerConfig>>,
     pub outgoing: OutgoingTlsMode,
@@ -61,7 +61,7 @@ pub(super) struct ActiveTls {
     pub digest: Option<Digest>,
 }
 
-impl Sources {
+impl CertificateSources {
     pub fn ca_from_file(&self) -> Result<Option<CertificateDer<'static>>, ConfigError> {
         let AgentTlsSettings { cert_file, ca_file, .. } = &self.settings;
         if cert_file.is_empty() || ca_file.is_empty() {
@@ -188,14 +188,14 @@ impl Sources {
         own: &OwnCertificate,
         roots: Option<&Arc<TrustedRoots>>,
     ) -> Result<Arc<ServerConfig>, Error> {
-        let builder = self.settings.protocols.server()?;
+        let builder = self.settings.protocols.server_config_builder()?;
         let builder = match roots {
             Some(roots) => {
                 builder.with_client_cert_verifier(Arc::new(TrustedClientVerifier::optional(Arc::clone(roots))))
             }
             None => builder.with_no_client_auth(),
         };
-        let mut config = crate::ciphers::apply_preference(builder.with_cert_resolver(own.resolver()?));
+        let mut config = crate::ciphers::apply_cipher_suite_preference(builder.with_cert_resolver(own.resolver()?));
         config.time_provider = Arc::new(self.clock.clone());
         Ok(Arc::new(config))
     }
@@ -208,7 +208,12 @@ impl Sources {
         let algorithms = ring::default_provider().signature_verification_algorithms;
         let trusted =
             TrustedServerVerifier { roots: Arc::clone(roots), verifies_name: self.verifies_names(), algorithms };
-        let builder = self.settings.protocols.client()?.dangerous().with_custom_certificate_verifier(Arc::new(trusted));
+        let builder = self
+            .settings
+            .protocols
+            .client_config_builder()?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(trusted));
         let mut config = match own {
             Some(own) => builder.with_client_cert_resolver(own.resolver()?),
             None => builder.with_no_client_auth(),

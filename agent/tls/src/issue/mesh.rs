@@ -64,7 +64,7 @@ pub fn cross_sign_root(
     wanted.use_authority_key_identifier_extension = true;
     let signer = SigningCa::read(before.certificate.as_bytes(), before.key.as_bytes())?;
     let made = signer.sign_with_subject(&wanted, &read_key(&next.key)?, Some(&known.subject))?;
-    Ok(super::pem(&made))
+    Ok(super::certificate_to_pem(&made))
 }
 
 /// Checks that a user-supplied root and key can sign certificates.

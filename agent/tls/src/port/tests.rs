@@ -34,7 +34,7 @@ fn client_trusting_test_ca(files: &Files, with_certificate: bool) -> TlsConnecto
 }
 
 /// Starts an echo server that handles one connection at a time.
-async fn serve(tls: &Arc<PortTls>, settings: &PortTlsSettings) -> std::net::SocketAddr {
+async fn start_echo_server(tls: &Arc<PortTls>, settings: &PortTlsSettings) -> std::net::SocketAddr {
     let env = Env::real();
     let listener = env.network.listen(&ListenAddress::Tcp((Ipv4Addr::LOCALHOST, 0).into())).await.expect("a free port");
     let ListenAddress::Tcp(address) = listener.local_address() else { panic!("it listens on TCP") };
@@ -70,7 +70,7 @@ async fn a_tls_port_serves_only_tls_clients() {
     let (files, tls) = (Files::new(), Arc::default());
     let settings = port_settings_for(&files);
     PortTls::load(&tls, &settings).await.expect("good files");
-    let address = serve(&tls, &settings).await;
+    let address = start_echo_server(&tls, &settings).await;
     assert_eq!(echo(address, &client_trusting_test_ca(&files, false)).await.as_deref(), Ok("hello"));
 
     let mut plain = TcpStream::connect(address).await.expect("it listens");
@@ -85,7 +85,7 @@ async fn verify_incoming_requires_a_trusted_client_certificate() {
     let (files, tls) = (Files::new(), Arc::default());
     let settings = PortTlsSettings { verify_incoming: true, ..port_settings_for(&files) };
     PortTls::load(&tls, &settings).await.expect("good files");
-    let address = serve(&tls, &settings).await;
+    let address = start_echo_server(&tls, &settings).await;
     assert_eq!(echo(address, &client_trusting_test_ca(&files, true)).await.as_deref(), Ok("hello"));
     let refused = echo(address, &client_trusting_test_ca(&files, false)).await.expect_err("it has no certificate");
     assert!(refused.contains("CertificateRequired"), "{refused}");
@@ -99,7 +99,7 @@ async fn an_idle_client_is_closed_after_the_handshake_timeout() {
     let (files, tls) = (Files::new(), Arc::default());
     let settings = PortTlsSettings { handshake_timeout: Duration::from_millis(20), ..port_settings_for(&files) };
     PortTls::load(&tls, &settings).await.expect("good files");
-    let mut silent = TcpStream::connect(serve(&tls, &settings).await).await.expect("it listens");
+    let mut silent = TcpStream::connect(start_echo_server(&tls, &settings).await).await.expect("it listens");
     assert_eq!(silent.read(&mut [0]).await.expect("it ends in order"), 0);
 }
 
@@ -108,7 +108,7 @@ async fn a_failed_reload_names_the_file_and_keeps_the_old_configuration() {
     let (files, tls) = (Files::new(), Arc::default());
     let settings = port_settings_for(&files);
     PortTls::load(&tls, &settings).await.expect("good files");
-    let address = serve(&tls, &settings).await;
+    let address = start_echo_server(&tls, &settings).await;
     files.write("other.key", &files.issue("localhost").key);
     files.write("empty.pem", "# nothing yet\n");
     let (cert, key) = (files.path("leaf.pem"), files.path("leaf.key"));

@@ -115,7 +115,7 @@ impl Target {
     /// Sends an echo request and waits for the reply. Returns the round-trip time in nanoseconds.
     async fn echo(&mut self, payload_bytes: u16) -> io::Result<u64> {
         self.sequence += 1;
-        let request = self.request(payload_bytes);
+        let request = self.build_echo_request(payload_bytes);
         // The buffer holds the longest IPv4 header, the ICMP header and the token. The kernel discards the rest of the
         // packet.
         let mut reply = [0; 60 + HEADER_BYTES + TOKEN_BYTES];
@@ -131,7 +131,7 @@ impl Target {
     }
 
     /// Builds an echo request as in RFC 792 or RFC 4443. For ICMPv6, the kernel replaces the checksum.
-    fn request(&self, payload_bytes: u16) -> Vec<u8> {
+    fn build_echo_request(&self, payload_bytes: u16) -> Vec<u8> {
         let kind = if self.ip.is_ipv4() { 8 } else { 128 };
         let mut packet = [&[kind, 0, 0, 0], &self.token[..2], &self.sequence.to_be_bytes(), &self.token].concat();
         // The zero padding that is added below does not change the checksum.

@@ -16,11 +16,11 @@ static DISK_LOCKS: Locks<PathBuf> = Locks::new();
 
 impl system::Host for RunState {
     async fn memory(&mut self) -> Reply<MemoryUsage> {
-        Ok(read_proc(self, "/proc/meminfo", memory))
+        Ok(read_proc(self, "/proc/meminfo", parse_meminfo))
     }
 
     async fn load(&mut self) -> Reply<LoadAverage> {
-        Ok(read_proc(self, "/proc/loadavg", load))
+        Ok(read_proc(self, "/proc/loadavg", parse_loadavg))
     }
 
     async fn disk(&mut self, path: String) -> Reply<DiskUsage> {
@@ -55,7 +55,7 @@ fn read_proc<T>(run: &RunState, path: &str, parse: fn(&str) -> Option<T>) -> Res
     parse(&text).ok_or_else(|| Failure::Failed(format!("{path} has an unknown format")))
 }
 
-fn memory(meminfo: &str) -> Option<MemoryUsage> {
+fn parse_meminfo(meminfo: &str) -> Option<MemoryUsage> {
     let bytes = |field: &str| {
         let value = meminfo.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
         value.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
@@ -68,7 +68,7 @@ fn memory(meminfo: &str) -> Option<MemoryUsage> {
     })
 }
 
-fn load(loadavg: &str) -> Option<LoadAverage> {
+fn parse_loadavg(loadavg: &str) -> Option<LoadAverage> {
     let mut averages = loadavg.split_whitespace().map(|average| average.parse().ok());
     // The load covers the whole host, so the agent's own CPU affinity and quota do not matter.
     let stat = std::fs::read_to_string("/proc/stat").ok()?;

@@ -39,7 +39,7 @@ impl udp::Host for RunState {
             }
             Some(group) => self.consume_socket_quota().and_then(|()| {
                 let on = if interface.is_empty() { String::new() } else { format!(" on the interface {interface:?}") };
-                multicast(group, &interface, join)
+                open_multicast_socket(group, &interface, join)
                     .map_err(os_failure(format!("could not use multicast group {group}{on}")))
             }),
         };
@@ -79,7 +79,7 @@ fn open_unicast_socket(destination: SocketAddr) -> io::Result<Socket> {
 }
 
 /// Opens a socket for a multicast group. The default hop limit of 1 keeps the datagrams on the local link.
-fn multicast(group: SocketAddr, interface: &str, join: bool) -> io::Result<Socket> {
+fn open_multicast_socket(group: SocketAddr, interface: &str, join: bool) -> io::Result<Socket> {
     let fd = create_udp_socket_for(group)?;
     let index = if interface.is_empty() { 0 } else { netdevice::name_to_index(&fd, interface)? };
     let (destination, any) = match group.ip() {

@@ -6,8 +6,8 @@ use std::process::Command;
 use tokio::time::Instant;
 
 use crate::http::send_each_once;
-use crate::options::{Kind, Options};
-use crate::process::{peak_resident, reset_peak};
+use crate::options::{Options, SystemKind};
+use crate::process::{peak_resident_bytes, reset_peak};
 use crate::report::{Figure, Metric, RESIDENT_MEMORY, TIME, bytes_to_mib};
 use crate::subject::{Mode, ProcessUnderTest, Target, data_folder};
 use crate::wire;
@@ -26,11 +26,11 @@ const VALUE_BYTES: usize = 10_000;
 const CLIENTS: usize = 16;
 
 /// Measures the memory that a server needs for `snapshot save` and `snapshot restore`.
-pub fn measure_backup_memory(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_backup_memory(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let directory = tempfile::tempdir_in(data_folder()?)?;
     let mut figures = Vec::new();
     let mut measure = |line, subject: &ProcessUnderTest, verb, new_state_bytes| {
-        subject.settle()?;
+        subject.wait_until_idle()?;
         reset_peak(subject.id())?;
         let (before, started) = (subject.usage()?.resident, Instant::now());
         let mut command = Command::new(&options.lictor);
@@ -40,8 +40,8 @@ pub fn measure_backup_memory(options: &Options, kind: Kind) -> io::Result<Vec<Fi
             return Err(io::Error::other(String::from_utf8_lossy(&output.stderr).into_owned()));
         }
         let time_ms = started.elapsed().as_secs_f64() * 1e3;
-        subject.settle()?;
-        let overhead = bytes_to_mib(peak_resident(subject.id())?) - bytes_to_mib(before + new_state_bytes);
+        subject.wait_until_idle()?;
+        let overhead = bytes_to_mib(peak_resident_bytes(subject.id())?) - bytes_to_mib(before + new_state_bytes);
         let values = [
             (TIME, time_ms),
             (PEAK_MEMORY_OVERHEAD, overhead),
@@ -55,7 +55,7 @@ pub fn measure_backup_memory(options: &Options, kind: Kind) -> io::Result<Vec<Fi
     send_each_once(&source, CLIENTS, KEYS, |key, request| {
         wire::encode_put(request, format_args!("/v1/kv/bench/{key:06}"), &incompressible_value(key))
     })?;
-    source.settle()?;
+    source.wait_until_idle()?;
     let state_bytes = source.usage()?.resident - empty_bytes;
     measure(SNAPSHOT_SAVE_LINE, &source, "save", 0)?;
     drop(source);

@@ -4,7 +4,7 @@ use std::io;
 
 use crate::http::{run_http_load, send_each_once};
 use crate::load::LoadPlan;
-use crate::options::{Kind, Options};
+use crate::options::{Options, SystemKind};
 use crate::report::Figure;
 use crate::subject::{Mode, ProcessUnderTest};
 use crate::wire;
@@ -42,7 +42,7 @@ fn encode_instance_registration(service: &str, number: u64, request: &mut Vec<u8
 }
 
 /// Measures reads of one service's health.
-pub fn measure_health_reads(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_health_reads(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     register_instances(&subject, "web", 50)?;
     let outcome = run_http_load(LoadPlan::of(options, CLIENTS), &subject, |_, request| {
@@ -52,7 +52,7 @@ pub fn measure_health_reads(options: &Options, kind: Kind) -> io::Result<Vec<Fig
 }
 
 /// Measures reads of the service list.
-pub fn measure_service_list_reads(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_service_list_reads(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     send_each_once(&subject, CLIENTS, 200 * INSTANCES_PER_SERVICE, |number, request| {
         encode_instance_registration(

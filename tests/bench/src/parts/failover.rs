@@ -6,31 +6,38 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::cluster::Cluster;
-use crate::options::{Kind, Options};
+use crate::options::{Options, SystemKind};
 use crate::report::{Figure, TIME};
 use crate::subject::{Mode, ProcessUnderTest, Target};
 
 /// The report line for the time until writes succeed again, with the default timing.
-pub const WRITES: &str = "kill -9 of the leader to the next write, default timing";
+pub const WRITE_RECOVERY_LINE: &str = "kill -9 of the leader to the next write, default timing";
 /// The report line for the time until writes succeed again, with `raft_multiplier = 1`.
-pub const WRITES_QUICK: &str = "kill -9 of the leader to the next write, raft_multiplier 1";
+pub const FAST_RAFT_WRITE_RECOVERY_LINE: &str = "kill -9 of the leader to the next write, raft_multiplier 1";
 /// The report line for the time until the dead node is critical, with the default timing.
-pub const HEALTH: &str = "kill -9 of the leader to its serfHealth critical, default timing";
+pub const FAILURE_DETECTION_LINE: &str = "kill -9 of the leader to its serfHealth critical, default timing";
 /// The report line for the time until the dead node is critical, with `raft_multiplier = 1`.
-pub const HEALTH_QUICK: &str = "kill -9 of the leader to its serfHealth critical, raft_multiplier 1";
+pub const FAST_RAFT_FAILURE_DETECTION_LINE: &str =
+    "kill -9 of the leader to its serfHealth critical, raft_multiplier 1";
 
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Measures failover with both timing settings, each on its own cluster.
-pub fn measure_failover(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let mut figures = measure_leader_loss(options, kind, Mode::Durable, WRITES, HEALTH)?;
-    figures.extend(measure_leader_loss(options, kind, Mode::Quick, WRITES_QUICK, HEALTH_QUICK)?);
+pub fn measure_failover(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
+    let mut figures = measure_leader_loss(options, kind, Mode::Durable, WRITE_RECOVERY_LINE, FAILURE_DETECTION_LINE)?;
+    figures.extend(measure_leader_loss(
+        options,
+        kind,
+        Mode::Quick,
+        FAST_RAFT_WRITE_RECOVERY_LINE,
+        FAST_RAFT_FAILURE_DETECTION_LINE,
+    )?);
     Ok(figures)
 }
 
 fn measure_leader_loss(
     options: &Options,
-    kind: Kind,
+    kind: SystemKind,
     mode: Mode,
     writes: &'static str,
     health: &'static str,

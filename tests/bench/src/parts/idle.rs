@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use crate::options::{Kind, Options};
+use crate::options::{Options, SystemKind};
 use crate::report::{ANONYMOUS_MEMORY, CPU_PERCENT, Figure, RESIDENT_MEMORY, TOTAL_WRITTEN, bytes_to_mib};
 use crate::subject::{Mode, ProcessUnderTest, Target};
 
@@ -14,9 +14,9 @@ const IDLE_DURATION: Duration = Duration::from_secs(60);
 
 /// Measures a server once it has settled. The servers of all systems under test are measured concurrently, because idle
 /// processes do not affect each other.
-pub fn measure_idle_server(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_idle_server(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Durable)?;
-    subject.settle()?;
+    subject.wait_until_idle()?;
     let before = subject.usage()?;
     subject.caller.pause(IDLE_DURATION);
     let after = subject.usage()?;

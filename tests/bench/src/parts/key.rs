@@ -7,8 +7,8 @@ use std::time::Duration;
 use crate::http::{RequestSequence, run_http_load};
 use crate::limit::measure_disk_syncs_per_second;
 use crate::load::{LoadPlan, Outcome};
-use crate::options::{Kind, Options};
-use crate::report::{Figure, RATE, SYNCS, WRITTEN_PER_REQUEST};
+use crate::options::{Options, SystemKind};
+use crate::report::{Figure, RATE, SYNCS_PER_REQUEST, WRITTEN_PER_REQUEST};
 use crate::subject::{Mode, ProcessUnderTest};
 use crate::wire;
 
@@ -58,8 +58,8 @@ fn encode_next_write(turn: RequestSequence, request: &mut Vec<u8>) {
 }
 
 /// Measures durable writes.
-pub fn measure_kv_writes(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    if kind == Kind::Limit {
+pub fn measure_kv_writes(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
+    if kind == SystemKind::Limit {
         let value = measure_disk_syncs_per_second(options.length)?;
         return Ok(vec![Figure { line: FSYNC_BASELINE_LINE, metric: RATE, value }]);
     }
@@ -69,19 +69,19 @@ pub fn measure_kv_writes(options: &Options, kind: Kind) -> io::Result<Vec<Figure
     figures.push(bytes_written_figure(KV_PUT_LINE, &outcome));
     drop(subject);
     if let Some(value) = syncs_per_write(options, kind)? {
-        figures.push(Figure { line: KV_PUT_LINE, metric: SYNCS, value });
+        figures.push(Figure { line: KV_PUT_LINE, metric: SYNCS_PER_REQUEST, value });
     }
     Ok(figures)
 }
 
 /// Measures writes from a single client, each of which waits for its own sync. Also measures the edge profile.
-pub fn measure_single_client_writes(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_single_client_writes(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     // Do not return early if the agent fails to start. The concurrent runs wait for this run in every time slice, so
     // this run must still take part in each slice.
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick);
     let outcomes = [SINGLE_CLIENT_PUT_LINE, SINGLE_CLIENT_EDGE_PUT_LINE].map(|line| {
         if line == SINGLE_CLIENT_EDGE_PUT_LINE
-            && kind == Kind::Lictor
+            && kind == SystemKind::Lictor
             && let Ok(running) = &mut subject
             && let Err(error) = running.configure(options, "profile = \"edge\"")
         {
@@ -116,7 +116,7 @@ pub fn bytes_written_figure(line: &'static str, outcome: &Outcome) -> Figure {
 }
 
 /// Counts syncs per write in a separate short load under strace, which stops the agent only at sync calls.
-fn syncs_per_write(options: &Options, kind: Kind) -> io::Result<Option<f64>> {
+fn syncs_per_write(options: &Options, kind: SystemKind) -> io::Result<Option<f64>> {
     if Command::new("strace").arg("-V").output().is_err() {
         return Ok(None);
     }
@@ -143,12 +143,12 @@ fn sum_strace_calls(table: &str) -> u64 {
 }
 
 /// Measures default reads.
-pub fn measure_default_reads(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_default_reads(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     measure_kv_reads(options, kind, KV_GET_LINE, encode_key_read)
 }
 
 /// Measures stale reads.
-pub fn measure_stale_reads(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_stale_reads(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     measure_kv_reads(options, kind, STALE_GET_LINE, |turn, request| {
         wire::encode_get(request, format_args!("/v1/kv/bench/read/{:04}?stale", turn.pick_index_below(READ_KEY_COUNT)));
     })
@@ -156,7 +156,7 @@ pub fn measure_stale_reads(options: &Options, kind: Kind) -> io::Result<Vec<Figu
 
 fn measure_kv_reads(
     options: &Options,
-    kind: Kind,
+    kind: SystemKind,
     line: &'static str,
     render: impl Fn(RequestSequence, &mut Vec<u8>) + Copy + Sync + 'static,
 ) -> io::Result<Vec<Figure>> {

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::caller::AGENT_TIMEOUT;
 use crate::load::{Client, LoadPlan, run};
-use crate::options::{Kind, Options};
+use crate::options::{Options, SystemKind};
 use crate::process::{Usage, usage};
 use crate::report::{Figure, MEMORY_PER_ITEM};
 use crate::subject::{Mode, ProcessUnderTest, Target};
@@ -55,7 +55,12 @@ fn start_echo_server() -> io::Result<Ipv4Addr> {
 }
 
 /// Registers a service with a sidecar. If `upstream` is set, the sidecar has a `db` upstream at that port offset.
-fn register(subject: &mut ProcessUnderTest, name: &str, service: Ipv4Addr, upstream: Option<u16>) -> io::Result<()> {
+fn register_service_with_sidecar(
+    subject: &mut ProcessUnderTest,
+    name: &str,
+    service: Ipv4Addr,
+    upstream: Option<u16>,
+) -> io::Result<()> {
     let own = subject.address.to_string();
     let upstreams: Vec<Value> = upstream
         .iter()
@@ -94,12 +99,12 @@ struct Proxies {
 }
 
 impl Proxies {
-    fn start(options: &Options, kind: Kind) -> io::Result<Proxies> {
+    fn start(options: &Options, kind: SystemKind) -> io::Result<Proxies> {
         let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Dev)?;
         let service = start_echo_server()?;
-        register(&mut subject, "db", service, None)?;
-        register(&mut subject, "web", service, Some(0))?;
-        let binary = if kind == Kind::Consul { &options.consul } else { &options.lictor };
+        register_service_with_sidecar(&mut subject, "db", service, None)?;
+        register_service_with_sidecar(&mut subject, "web", service, Some(0))?;
+        let binary = if kind == SystemKind::Consul { &options.consul } else { &options.lictor };
         let api = subject.api().to_string();
         let mut proxies = Proxies { subject, processes: Vec::new() };
         for name in ["db", "web"] {
@@ -172,7 +177,7 @@ impl Client for EchoClient {
 }
 
 /// Measures proxies that run as separate processes, as Consul's do.
-pub fn measure_proxy_processes(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_proxy_processes(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let proxies = Proxies::start(options, kind)?;
     let address = proxies.upstream();
     let mut figures = Vec::new();
@@ -186,21 +191,21 @@ pub fn measure_proxy_processes(options: &Options, kind: Kind) -> io::Result<Vec<
 }
 
 /// Measures the memory of 10 sidecars that run inside the agent, after each has proxied traffic.
-pub fn measure_sidecar_memory(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_sidecar_memory(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     const COUNT: u16 = 10;
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Durable)?;
     subject.configure(options, "connect { sidecars = true }\n")?;
     let service = start_echo_server()?;
-    subject.settle()?;
+    subject.wait_until_idle()?;
     let before = subject.usage()?;
-    register(&mut subject, "db", service, None)?;
+    register_service_with_sidecar(&mut subject, "db", service, None)?;
     for number in 1..COUNT {
-        register(&mut subject, &format!("web-{number}"), service, Some(number))?;
+        register_service_with_sidecar(&mut subject, &format!("web-{number}"), service, Some(number))?;
     }
     for number in 1..COUNT {
         wait_for_upstream(&subject, number)?;
     }
-    subject.settle()?;
+    subject.wait_until_idle()?;
     let added = subject.usage()?.resident.saturating_sub(before.resident);
     Ok(vec![Figure {
         line: SIDECAR_MEMORY_LINE,

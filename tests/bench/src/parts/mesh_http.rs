@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use crate::caller::AGENT_TIMEOUT;
 use crate::http::{RequestSequence, run_http_load};
 use crate::load::LoadPlan;
-use crate::options::{Kind, Options};
+use crate::options::{Options, SystemKind};
 use crate::process::{Usage, usage};
 use crate::report::{ANONYMOUS_MEMORY, Figure, MEMORY_PER_ITEM, bytes_to_mib};
 use crate::subject::{Mode, ProcessUnderTest, Target};
@@ -71,11 +71,11 @@ impl Drop for Haproxy {
 }
 
 /// Measures the agent's proxies and HAProxy in sequence, and then the agent's memory.
-pub fn measure_routed_http(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_routed_http(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Durable)?;
     subject.configure(options, "connect { sidecars = true }\n")?;
     start_service(subject.address)?;
-    configure(&mut subject)?;
+    configure_http_mesh(&mut subject)?;
     let folder = tempfile::tempdir()?;
     let haproxy = start_haproxy(&mut subject, folder.path())?;
     let mut figures = Vec::new();
@@ -97,7 +97,7 @@ pub fn measure_routed_http(options: &Options, kind: Kind) -> io::Result<Vec<Figu
     Ok(figures)
 }
 
-fn configure(subject: &mut ProcessUnderTest) -> io::Result<()> {
+fn configure_http_mesh(subject: &mut ProcessUnderTest) -> io::Result<()> {
     let permissions = json!([
         {"Action": "deny", "HTTP": {"PathPrefix": "/admin"}},
         {"Action": "allow", "HTTP": {"Methods": ["GET"]}},
@@ -111,11 +111,11 @@ fn configure(subject: &mut ProcessUnderTest) -> io::Result<()> {
     ] {
         subject.caller.put("/v1/config", entry.to_string().as_bytes())?;
     }
-    register(subject, "api", None)?;
-    register(subject, "web", Some(FIRST_UPSTREAM_PORT))
+    register_service_with_sidecar(subject, "api", None)?;
+    register_service_with_sidecar(subject, "web", Some(FIRST_UPSTREAM_PORT))
 }
 
-fn register(subject: &mut ProcessUnderTest, name: &str, upstream: Option<u16>) -> io::Result<()> {
+fn register_service_with_sidecar(subject: &mut ProcessUnderTest, name: &str, upstream: Option<u16>) -> io::Result<()> {
     let own = subject.address.to_string();
     let upstream =
         upstream.map(|port| json!({"DestinationName": "api", "LocalBindAddress": own, "LocalBindPort": port}));
@@ -216,13 +216,13 @@ fn measure_large_download(subject: &ProcessUnderTest) -> io::Result<Figure> {
 
 /// Measures the memory per idle proxy. Each proxy first forwards some requests, so it holds a pooled connection.
 fn measure_idle_proxies(subject: &mut ProcessUnderTest) -> io::Result<Figure> {
-    subject.settle()?;
+    subject.wait_until_idle()?;
     let before = subject.usage()?.resident;
     for number in 1..=IDLE_PROXIES {
-        register(subject, &format!("web-{number}"), Some(FIRST_UPSTREAM_PORT + number))?;
+        register_service_with_sidecar(subject, &format!("web-{number}"), Some(FIRST_UPSTREAM_PORT + number))?;
         wait_for_routes(subject, FIRST_UPSTREAM_PORT + number)?;
     }
-    subject.settle()?;
+    subject.wait_until_idle()?;
     let added = subject.usage()?.resident.saturating_sub(before);
     Ok(Figure {
         line: IDLE_PROXY_MEMORY_LINE,

@@ -28,7 +28,7 @@ pub mod watch;
 
 use std::io;
 
-use crate::options::{Kind, Options};
+use crate::options::{Options, SystemKind};
 use crate::report::Figure;
 
 /// A benchmark.
@@ -38,25 +38,25 @@ pub struct Part {
     /// A one-line description.
     pub about: &'static str,
     /// The systems to measure.
-    pub kinds: &'static [Kind],
+    pub kinds: &'static [SystemKind],
     /// Whether all turns run concurrently. Used for idle processes and interleaved loads.
     pub together: bool,
     /// Whether the part is long-running. Such a part runs only if named, and for only one round.
     pub long: bool,
     /// Measures one system once.
-    pub turn: fn(&Options, Kind) -> io::Result<Vec<Figure>>,
+    pub turn: fn(&Options, SystemKind) -> io::Result<Vec<Figure>>,
 }
 
-const LICTOR_AND_CONSUL: &[Kind] = &[Kind::Lictor, Kind::Consul];
-const AGENTS_AND_BASELINE: &[Kind] = &[Kind::Lictor, Kind::Consul, Kind::Limit];
+const LICTOR_AND_CONSUL: &[SystemKind] = &[SystemKind::Lictor, SystemKind::Consul];
+const AGENTS_AND_BASELINE: &[SystemKind] = &[SystemKind::Lictor, SystemKind::Consul, SystemKind::Limit];
 
-const AGENTS_AND_ETCD: &[Kind] = &[Kind::Lictor, Kind::Consul, Kind::Etcd];
+const AGENTS_AND_ETCD: &[SystemKind] = &[SystemKind::Lictor, SystemKind::Consul, SystemKind::Etcd];
 
 const fn part(
     name: &'static str,
     about: &'static str,
-    kinds: &'static [Kind],
-    turn: fn(&Options, Kind) -> io::Result<Vec<Figure>>,
+    kinds: &'static [SystemKind],
+    turn: fn(&Options, SystemKind) -> io::Result<Vec<Figure>>,
 ) -> Part {
     Part { name, about, kinds, together: false, long: false, turn }
 }
@@ -150,17 +150,17 @@ pub const PARTS: &[Part] = &[
         LICTOR_AND_CONSUL,
         mesh::measure_proxy_processes,
     ),
-    part("sidecars", "ten proxies that the agent runs itself", &[Kind::Lictor], mesh::measure_sidecar_memory),
+    part("sidecars", "ten proxies that the agent runs itself", &[SystemKind::Lictor], mesh::measure_sidecar_memory),
     part(
         "mesh-http",
         "routed HTTP with mTLS, 32 clients, beside HAProxy",
-        &[Kind::Lictor],
+        &[SystemKind::Lictor],
         mesh_http::measure_routed_http,
     ),
     part(
         "template",
         "1 000 templates over 10 000 keys, rendered by the agent",
-        &[Kind::Lictor],
+        &[SystemKind::Lictor],
         template::measure_templates,
     ),
     part("failover", "kill -9 of the leader of three servers", LICTOR_AND_CONSUL, failover::measure_failover),
@@ -187,7 +187,7 @@ pub const PARTS: &[Part] = &[
         ..part(
             "churn-edge",
             "DNS on one thread while the catalog is listed",
-            &[Kind::Lictor],
+            &[SystemKind::Lictor],
             churn::edge::measure_edge_dns_latency,
         )
     },
@@ -204,10 +204,13 @@ pub const PARTS: &[Part] = &[
             sites::measure_remote_reads,
         )
     },
-    Part { long: true, ..part("fleet", "a hub with 5,000 sites, or --sites N", &[Kind::Lictor], fleet::measure_fleet) },
     Part {
         long: true,
-        ..part("backup", "the memory to save and restore 1 GB", &[Kind::Lictor], backup::measure_backup_memory)
+        ..part("fleet", "a hub with 5,000 sites, or --sites N", &[SystemKind::Lictor], fleet::measure_fleet)
     },
-    Part { long: true, ..part("soak", "full load from 256 connections", &[Kind::Lictor], soak::soak) },
+    Part {
+        long: true,
+        ..part("backup", "the memory to save and restore 1 GB", &[SystemKind::Lictor], backup::measure_backup_memory)
+    },
+    Part { long: true, ..part("soak", "full load from 256 connections", &[SystemKind::Lictor], soak::soak) },
 ];

@@ -12,8 +12,8 @@ use real::tools::installed_tool_path;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::options::{Kind, Options};
-use crate::report::{ANONYMOUS_MEMORY, CPU, CPU_PERCENT, Figure, RATE, RESIDENT_MEMORY, bytes_to_mib};
+use crate::options::{Options, SystemKind};
+use crate::report::{ANONYMOUS_MEMORY, CPU_PER_REQUEST, CPU_PERCENT, Figure, RATE, RESIDENT_MEMORY, bytes_to_mib};
 use crate::subject::{Mode, ProcessUnderTest, Target};
 
 /// The report line for the ping checks.
@@ -34,7 +34,7 @@ const MEASURED_INTERVALS: u32 = 6;
 const CHECK_RATE_FRACTION_MIN: f64 = 0.75;
 
 /// Measures the whole agent and its child processes while all checks pass.
-pub fn measure_ping_checks(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_ping_checks(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     let directory = tempfile::tempdir()?;
     subject.configure(options, &configuration(options, kind, directory.path())?)?;
@@ -65,7 +65,7 @@ pub fn measure_ping_checks(options: &Options, kind: Kind) -> io::Result<Vec<Figu
     Ok(vec![
         figure(RATE, runs / seconds),
         figure(CPU_PERCENT, 100.0 * cpu / seconds),
-        figure(CPU, cpu * 1e6 / runs),
+        figure(CPU_PER_REQUEST, cpu * 1e6 / runs),
         figure(RESIDENT_MEMORY, bytes_to_mib(resident)),
         figure(ANONYMOUS_MEMORY, bytes_to_mib(anonymous)),
     ])
@@ -87,16 +87,16 @@ fn precompile(options: &Options, directory: &Path) -> io::Result<PathBuf> {
 }
 
 /// Returns the agent configuration. Both lictor and Consul warn at a round-trip time of 500 ms and at any packet loss.
-fn configuration(options: &Options, kind: Kind, directory: &Path) -> io::Result<String> {
+fn configuration(options: &Options, kind: SystemKind, directory: &Path) -> io::Result<String> {
     let check_ping = installed_tool_path("check_ping").display().to_string();
     let head = match kind {
-        Kind::Consul if !Path::new(&check_ping).exists() => {
+        SystemKind::Consul if !Path::new(&check_ping).exists() => {
             return Err(io::Error::other(format!("{check_ping} is missing: run tests/setup")));
         }
-        Kind::Consul if !Path::new(SYSTEM_PING_PATH).exists() => {
+        SystemKind::Consul if !Path::new(SYSTEM_PING_PATH).exists() => {
             return Err(io::Error::other(format!("{SYSTEM_PING_PATH} is missing: install the package iputils-ping")));
         }
-        Kind::Consul => "enable_local_script_checks = true".to_owned(),
+        SystemKind::Consul => "enable_local_script_checks = true".to_owned(),
         _ => format!(
             r#"plugin "ping" {{ path = {:?} allow {{ icmp = ["127.0.0.0/8"] }} }}"#,
             precompile(options, directory)?
@@ -105,7 +105,7 @@ fn configuration(options: &Options, kind: Kind, directory: &Path) -> io::Result<
     let check = |number: u32| {
         let host = Ipv4Addr::from_bits(Ipv4Addr::new(127, 1, 0, 1).to_bits() + number);
         let probe = match kind {
-            Kind::Consul => {
+            SystemKind::Consul => {
                 format!(
                     r#"args = ["{check_ping}", "-H", "{host}", "-p", "{PACKETS_PER_RUN}", "-w", "500,1%", "-c", "900,100%"]"#
                 )
@@ -142,7 +142,7 @@ fn first_incomplete_check(subject: &mut ProcessUnderTest) -> io::Result<Option<V
         return Err(io::Error::other(format!("the agent has {} checks, not {CHECKS}", checks.len())));
     }
     let success = match subject.kind {
-        Kind::Consul => "PING OK - Packet loss = 0%".to_owned(),
+        SystemKind::Consul => "PING OK - Packet loss = 0%".to_owned(),
         _ => format!("{PACKETS_PER_RUN} of {PACKETS_PER_RUN} replies"),
     };
     let is_complete = |check: &Value| {

@@ -17,9 +17,9 @@ use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
-use crate::options::{Kind, Options};
+use crate::options::{Options, SystemKind};
 use crate::process::Usage;
-use crate::report::{CPU, CPU_PERCENT, Figure, MEMORY_PER_ITEM, TIME, WORST_LATENCY};
+use crate::report::{CPU_PER_REQUEST, CPU_PERCENT, Figure, MEMORY_PER_ITEM, TIME, WORST_LATENCY};
 use crate::subject::{Mode, ProcessUnderTest, Target, data_folder};
 
 /// The report line for the no-op checks.
@@ -54,9 +54,9 @@ fn figure(line: &'static str, metric: crate::report::Metric, value: f64) -> Figu
 }
 
 /// Measures checks on both agents. The 1,000-check load and plugin loading are measured only on lictor.
-pub fn measure_plugins(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_plugins(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut figures = measure_no_op_checks(options, kind)?;
-    if kind == Kind::Lictor {
+    if kind == SystemKind::Lictor {
         figures.push(measure_warm_agent(options)?);
         figures.extend(measure_plugin_loading(options)?);
     }
@@ -64,28 +64,28 @@ pub fn measure_plugins(options: &Options, kind: Kind) -> io::Result<Vec<Figure>>
 }
 
 /// Measures an idle agent, and then the same agent with the checks running.
-fn measure_no_op_checks(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+fn measure_no_op_checks(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let files = tempfile::Builder::new().prefix("plugins-").tempdir_in(data_folder()?)?;
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     let (more, check) = match kind {
-        Kind::Consul => ("enable_script_checks = true".to_owned(), json!({"Args": ["/bin/true"]})),
+        SystemKind::Consul => ("enable_script_checks = true".to_owned(), json!({"Args": ["/bin/true"]})),
         _ => (write_plugin_versions(&files, "trivial", 1)?, json!({"Plugin": "trivial-0"})),
     };
     subject.configure(options, &more)?;
-    if kind == Kind::Lictor {
+    if kind == SystemKind::Lictor {
         wait_until_serving(&mut subject, 1)?;
     }
-    subject.settle()?;
+    subject.wait_until_idle()?;
     let before = subject.usage()?;
     subject.pause(MEASUREMENT_DURATION);
     let at_rest = cpu_time_with_children(before, subject.usage()?);
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let servers = runtime.block_on(bind_check_listeners())?;
     for number in 0..CHECK_COUNT {
-        register(&mut subject, &format!("does-nothing-{number}"), &check)?;
+        register_check(&mut subject, &format!("does-nothing-{number}"), &check)?;
     }
     for (number, server) in servers.iter().enumerate() {
-        register(&mut subject, &format!("native-{number}"), &json!({"TCP": server.local_addr()?.to_string()}))?;
+        register_check(&mut subject, &format!("native-{number}"), &json!({"TCP": server.local_addr()?.to_string()}))?;
     }
     let passing =
         |body: &[u8]| count_occurrences(body, br#""Status":"passing""#) == (CHECK_COUNT + NATIVE_CHECK_COUNT) as usize;
@@ -95,7 +95,7 @@ fn measure_no_op_checks(options: &Options, kind: Kind) -> io::Result<Vec<Figure>
     let runs = f64::from(CHECK_COUNT) * MEASUREMENT_DURATION.as_secs_f64() / INTERVAL.as_secs_f64();
     let spent = watched.cpu.saturating_sub(at_rest).as_secs_f64();
     Ok(vec![
-        figure(NO_OP_CHECKS_LINE, CPU, spent * 1e6 / runs),
+        figure(NO_OP_CHECKS_LINE, CPU_PER_REQUEST, spent * 1e6 / runs),
         figure(NO_OP_CHECKS_LINE, CPU_PERCENT, 100.0 * spent / MEASUREMENT_DURATION.as_secs_f64()),
         figure(NATIVE_CHECKS_LINE, WORST_LATENCY, watched.off.as_secs_f64() * 1e3),
     ])
@@ -104,11 +104,11 @@ fn measure_no_op_checks(options: &Options, kind: Kind) -> io::Result<Vec<Figure>
 /// Measures an agent with so many checks that they run back to back.
 fn measure_warm_agent(options: &Options) -> io::Result<Figure> {
     let files = tempfile::Builder::new().prefix("plugins-").tempdir_in(data_folder()?)?;
-    let mut subject = ProcessUnderTest::start_and_wait(options, Kind::Lictor, Mode::Quick)?;
+    let mut subject = ProcessUnderTest::start_and_wait(options, SystemKind::Lictor, Mode::Quick)?;
     subject.configure(options, &write_plugin_versions(&files, "trivial", 1)?)?;
     wait_until_serving(&mut subject, 1)?;
     for number in 0..WARM_AGENT_CHECK_COUNT {
-        register(&mut subject, &format!("does-nothing-{number}"), &json!({"Plugin": "trivial-0"}))?;
+        register_check(&mut subject, &format!("does-nothing-{number}"), &json!({"Plugin": "trivial-0"}))?;
     }
     let passing = |body: &[u8]| count_occurrences(body, br#""Status":"passing""#) == WARM_AGENT_CHECK_COUNT as usize;
     subject.wait_until("/v1/agent/checks", passing)?;
@@ -117,7 +117,7 @@ fn measure_warm_agent(options: &Options) -> io::Result<Figure> {
     subject.pause(MEASUREMENT_DURATION);
     let spent = cpu_time_with_children(before, subject.usage()?).as_secs_f64();
     let runs = f64::from(WARM_AGENT_CHECK_COUNT) * MEASUREMENT_DURATION.as_secs_f64() / INTERVAL.as_secs_f64();
-    Ok(figure(WARM_AGENT_LINE, CPU, spent * 1e6 / runs))
+    Ok(figure(WARM_AGENT_LINE, CPU_PER_REQUEST, spent * 1e6 / runs))
 }
 
 /// Returns the CPU time of the agent and the scripts that it started.
@@ -129,7 +129,7 @@ fn count_occurrences(body: &[u8], part: &[u8]) -> usize {
     body.windows(part.len()).filter(|window| *window == part).count()
 }
 
-fn register(subject: &mut ProcessUnderTest, name: &str, what: &Value) -> io::Result<()> {
+fn register_check(subject: &mut ProcessUnderTest, name: &str, what: &Value) -> io::Result<()> {
     let mut check = what.clone();
     check["Name"] = name.into();
     check["Interval"] = format!("{}s", INTERVAL.as_secs()).into();
@@ -195,9 +195,9 @@ async fn max_interval_deviation(server: TcpListener, from: Instant, until: Insta
 /// because the agent loaded them before a restart.
 fn measure_plugin_loading(options: &Options) -> io::Result<Vec<Figure>> {
     let files = tempfile::Builder::new().prefix("plugins-").tempdir_in(data_folder()?)?;
-    let mut subject = ProcessUnderTest::start_and_wait(options, Kind::Lictor, Mode::Quick)?;
+    let mut subject = ProcessUnderTest::start_and_wait(options, SystemKind::Lictor, Mode::Quick)?;
     subject.configure(options, "")?;
-    subject.settle()?;
+    subject.wait_until_idle()?;
     let without = subject.usage()?;
     // This is the largest guest in tests/guests, with more code than a typical check.
     let more = write_plugin_versions(&files, "hostile", PLUGINS)?;
@@ -205,7 +205,7 @@ fn measure_plugin_loading(options: &Options) -> io::Result<Vec<Figure>> {
     wait_until_serving(&mut subject, PLUGINS)?;
     subject.configure(options, &more)?;
     let loads_ms = wait_until_serving(&mut subject, PLUGINS)?;
-    subject.settle()?;
+    subject.wait_until_idle()?;
     let with = subject.usage()?;
     let kib = (with.resident as f64 - without.resident as f64) / 1024.0;
     let slowest_ms = loads_ms.into_iter().fold(0.0, f64::max);

@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use crate::cluster::{Cluster, SERVERS};
-use crate::options::{Kind, Options};
+use crate::options::{Options, SystemKind};
 use crate::process::Usage;
 use crate::report::{ANONYMOUS_MEMORY, CPU_PERCENT, Figure, Metric, RESIDENT_MEMORY, TOTAL_WRITTEN, bytes_to_mib};
 use crate::subject::{Mode, ProcessUnderTest, Target};
@@ -20,7 +20,7 @@ const SETTLE_DELAY: Duration = Duration::from_secs(45);
 const MEASUREMENT_DURATION: Duration = Duration::from_secs(60);
 
 /// Measures the mean resource usage of the servers and of the clients.
-pub fn measure_idle_pool(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_idle_pool(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut cluster = Cluster::start_and_wait(options, kind, Mode::Durable, MEMBERS - SERVERS)?;
     let all_passing = |body: &[u8]| body.windows(12).filter(|part| part == b"\"serfHealth\"").count() == MEMBERS;
     cluster.servers[0].wait_until("/v1/health/state/passing", all_passing)?;

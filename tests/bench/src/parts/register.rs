@@ -4,7 +4,7 @@ use std::io;
 
 use crate::http::{RequestSequence, run_http_load};
 use crate::load::LoadPlan;
-use crate::options::{Kind, Options};
+use crate::options::{Options, SystemKind};
 use crate::parts::key::bytes_written_figure;
 use crate::report::Figure;
 use crate::subject::{Mode, ProcessUnderTest};
@@ -30,7 +30,7 @@ fn encode_registration(turn: RequestSequence, request: &mut Vec<u8>) {
 }
 
 /// Measures registrations.
-pub fn measure_registrations(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_registrations(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     let outcome = run_http_load(LoadPlan::of(options, CLIENTS), &subject, encode_registration)?.require_no_errors()?;
     let mut figures = outcome.figures(CATALOG_REGISTER_LINE);

@@ -3,8 +3,8 @@
 use std::io;
 
 use crate::http::send_each_once;
-use crate::options::{Kind, Options};
-use crate::report::{ANONYMOUS_MEMORY, DISK, Figure, RESIDENT_MEMORY, TIME, bytes_to_mib};
+use crate::options::{Options, SystemKind};
+use crate::report::{ANONYMOUS_MEMORY, DISK_USAGE, Figure, RESIDENT_MEMORY, TIME, bytes_to_mib};
 use crate::subject::{Mode, ProcessUnderTest, Target};
 use crate::wire;
 
@@ -15,22 +15,22 @@ const KEYS: u64 = 100_000;
 const CLIENTS: usize = 64;
 
 /// Stops the server with a signal, restarts it, and polls until it serves the last key.
-pub fn measure_restart(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_restart(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     send_each_once(&subject, CLIENTS, KEYS, |number, request| {
         wire::encode_put(request, format_args!("/v1/kv/bench/{number:06}"), &[b'v'; 100]);
     })?;
-    subject.settle()?;
+    subject.wait_until_idle()?;
     subject.restart(options)?;
     subject.wait_until(&format!("/v1/kv/bench/{:06}", KEYS - 1), |body| !body.is_empty())?;
     let time = subject.started.elapsed();
-    subject.settle()?;
+    subject.wait_until_idle()?;
     let usage = subject.usage()?;
     let figure = |metric, value| Figure { line: RESTART_LINE, metric, value };
     Ok(vec![
         figure(TIME, time.as_secs_f64() * 1e3),
         figure(RESIDENT_MEMORY, bytes_to_mib(usage.resident)),
         figure(ANONYMOUS_MEMORY, bytes_to_mib(usage.anonymous)),
-        figure(DISK, bytes_to_mib(subject.size_on_disk()?)),
+        figure(DISK_USAGE, bytes_to_mib(subject.size_on_disk()?)),
     ])
 }

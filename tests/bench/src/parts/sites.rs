@@ -11,7 +11,7 @@ use real::namespaces::{Host, Network};
 
 use crate::http::run_http_load;
 use crate::load::LoadPlan;
-use crate::options::{Kind, Options};
+use crate::options::{Options, SystemKind};
 use crate::report::Figure;
 use crate::subject::{Mode, ProcessUnderTest, Role};
 use crate::wire;
@@ -56,26 +56,31 @@ impl Drop for LossyLink {
 }
 
 /// Measures reads of a key in the remote datacenter.
-pub fn measure_remote_reads(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let network = Network::of(2);
+pub fn measure_remote_reads(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
+    let network = Network::with_hosts(2);
     let (near, away) = (network.host(0), network.host(1));
     let _weather = LossyLink::start_between(near, away)?;
     run_on_host(near, || measure_reads_between_hosts(near, away, options, kind))
 }
 
-fn measure_reads_between_hosts(near: &Host, away: &Host, options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+fn measure_reads_between_hosts(
+    near: &Host,
+    away: &Host,
+    options: &Options,
+    kind: SystemKind,
+) -> io::Result<Vec<Figure>> {
     let start = |host: &Host, address, words: Vec<String>| {
         run_on_host(host, || ProcessUnderTest::start_at(address, Role::Site(words), &[], options, kind, Mode::Quick))
     };
     let mut asked = start(near, LOCAL_SERVER_IP, vec!["-datacenter=near".to_owned()])?;
     asked.wait_for_leadership()?;
     let entrance = match kind {
-        Kind::Lictor => {
+        SystemKind::Lictor => {
             let made = asked.caller.put("/v1/operator/invitation", br#"{"Wan":true}"#)?;
             let made: serde_json::Value = serde_json::from_slice(&made)?;
             made["Invitation"].as_str().unwrap_or_default().to_owned()
         }
-        Kind::Consul | Kind::Etcd | Kind::Limit => LOCAL_SERVER_IP.to_string(),
+        SystemKind::Consul | SystemKind::Etcd | SystemKind::Limit => LOCAL_SERVER_IP.to_string(),
     };
     let mut other =
         start(away, REMOTE_SERVER_IP, vec!["-datacenter=away".to_owned(), format!("-retry-join-wan={entrance}")])?;

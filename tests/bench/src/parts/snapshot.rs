@@ -5,7 +5,7 @@ use std::io;
 use tokio::time::Instant;
 
 use crate::http::send_each_once;
-use crate::options::{Kind, Options};
+use crate::options::{Options, SystemKind};
 use crate::report::{Figure, TIME};
 use crate::subject::{Mode, ProcessUnderTest};
 use crate::wire;
@@ -19,13 +19,13 @@ const KEYS: u64 = 100_000;
 const CLIENTS: usize = 64;
 
 /// Measures saving and restoring a snapshot of keys with 100-byte values.
-pub fn measure_snapshot(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_snapshot(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     send_each_once(&subject, CLIENTS, KEYS, |number, request| {
         let value = format!("{:0>100}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         wire::encode_put(request, format_args!("/v1/kv/bench/{number:06}"), value.as_bytes());
     })?;
-    subject.settle()?;
+    subject.wait_until_idle()?;
     let begun = Instant::now();
     let saved = subject.caller.get("/v1/snapshot")?;
     let save = begun.elapsed();

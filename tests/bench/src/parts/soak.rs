@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::http::{RequestSequence, run_http_load};
 use crate::load::LoadPlan;
-use crate::options::{Kind, Options};
+use crate::options::{Options, SystemKind};
 use crate::parts::catalog::register_instances;
 use crate::parts::key::{encode_key_read, encode_key_write, write_keys_for_reads};
 use crate::process::usage;
@@ -73,7 +73,7 @@ fn memory_growth_percent(samples: &[u64]) -> f64 {
 }
 
 /// Runs the soak test. The first 10% is warm-up, and memory growth is measured from then to the end.
-pub fn soak(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn soak(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     write_keys_for_reads(&mut subject)?;
     register_instances(&subject, "web", 50)?;

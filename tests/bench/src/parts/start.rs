@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::options::{Kind, Options};
+use crate::options::{Options, SystemKind};
 use crate::report::{Figure, TIME};
 use crate::subject::{Mode, ProcessUnderTest};
 
@@ -12,7 +12,7 @@ pub const DEV_STARTUP_LINE: &str = "start of -dev to a leader";
 pub const DURABLE_STARTUP_LINE: &str = "new server to its first PUT";
 
 /// Measures the startup of a development agent and of a durable server, with the default timing settings.
-pub fn measure_startup(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_startup(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let dev = ProcessUnderTest::start_and_wait(options, kind, Mode::Dev)?;
     let leads = dev.started.elapsed();
     drop(dev);

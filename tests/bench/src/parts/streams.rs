@@ -11,8 +11,8 @@ use tokio::time::Instant;
 
 use super::watch::memory_per_watcher;
 use crate::crowd::{WatchMethod, WatcherPool};
-use crate::options::{Kind, Options};
-use crate::report::{CONNECTION_COUNT, CPU, Figure, TIME, median};
+use crate::options::{Options, SystemKind};
+use crate::report::{CONNECTION_COUNT, CPU_PER_REQUEST, Figure, TIME, median};
 use crate::subject::{Mode, ProcessUnderTest, Target};
 
 /// The report line for memory with all subscribers connected.
@@ -30,43 +30,43 @@ const WRITE_SETTLE_MAX: Duration = Duration::from_secs(1);
 const MEMORY_SETTLE_MAX: Duration = Duration::from_secs(3);
 
 /// Measures one set of subscribers on a fresh process.
-pub fn measure_subscribers(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_subscribers(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let count = options.followers;
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     for key in 0..KEYS {
-        write(&mut subject, key, 0)?;
+        write_watched_key(&mut subject, key, 0)?;
     }
-    subject.settle_within(WRITE_SETTLE_MAX)?;
+    subject.wait_until_idle_within(WRITE_SETTLE_MAX)?;
     let before = subject.usage()?;
     let mut crowd = match kind {
-        Kind::Lictor => WatcherPool::start_watchers(subject.api(), WatchMethod::Events, count, |_| {
+        SystemKind::Lictor => WatcherPool::start_watchers(subject.api(), WatchMethod::Events, count, |_| {
             "/v1/kv/app/?recurse&stream".to_owned()
         })?,
         _ => WatcherPool::start_watchers(subject.api(), WatchMethod::Queries, count, |_| {
             "/v1/kv/app/?recurse".to_owned()
         })?,
     };
-    subject.settle_within(MEMORY_SETTLE_MAX)?;
+    subject.wait_until_idle_within(MEMORY_SETTLE_MAX)?;
     let gathered = subject.usage()?;
     let mut times_ms = Vec::new();
     for number in 1..=WRITES {
         let begun = Instant::now();
-        write(&mut subject, number % KEYS, number)?;
+        write_watched_key(&mut subject, number % KEYS, number)?;
         times_ms.push((crowd.wait_for_all_responses()? - begun).as_secs_f64() * 1e3);
-        subject.settle_within(WRITE_SETTLE_MAX)?;
+        subject.wait_until_idle_within(WRITE_SETTLE_MAX)?;
     }
     let cpu = (subject.usage()?.cpu - gathered.cpu).as_secs_f64() * 1e6 / (WRITES * count) as f64;
     let mut figures = memory_per_watcher(SUBSCRIBER_MEMORY_LINE, count, before, gathered).to_vec();
     figures.extend([
         Figure { line: SUBSCRIBER_MEMORY_LINE, metric: CONNECTION_COUNT, value: count as f64 },
         Figure { line: LAST_NOTIFIED_LINE, metric: TIME, value: median(&times_ms) },
-        Figure { line: LAST_NOTIFIED_LINE, metric: CPU, value: cpu },
+        Figure { line: LAST_NOTIFIED_LINE, metric: CPU_PER_REQUEST, value: cpu },
     ]);
     Ok(figures)
 }
 
 /// Writes a key under the prefix.
-fn write(subject: &mut ProcessUnderTest, key: usize, number: usize) -> io::Result<()> {
+fn write_watched_key(subject: &mut ProcessUnderTest, key: usize, number: usize) -> io::Result<()> {
     let value = format!("{number:0100}");
     subject.caller.put(&format!("/v1/kv/app/{key}"), value.as_bytes())?;
     Ok(())

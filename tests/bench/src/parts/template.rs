@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::histogram::Histogram;
 use crate::http::send_each_once;
-use crate::options::{Kind, Options};
+use crate::options::{Options, SystemKind};
 use crate::report::{Figure, MEMORY_PER_ITEM, P50, P99, TIME};
 use crate::subject::{Mode, ProcessUnderTest, Target, data_folder};
 use crate::wire;
@@ -68,7 +68,7 @@ fn wait_until(subject: &ProcessUnderTest, what: &str, is_there: impl Fn() -> boo
 }
 
 /// Configures the templates, then changes keys one at a time.
-pub fn measure_templates(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_templates(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let folder = tempfile::Builder::new().prefix("rendered-").tempdir_in(data_folder()?)?;
     let folder = folder.path();
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
@@ -81,7 +81,7 @@ pub fn measure_templates(options: &Options, kind: Kind) -> io::Result<Vec<Figure
         );
     })?;
     subject.configure(options, "")?;
-    subject.settle_within(MEMORY_SETTLE_MAX)?;
+    subject.wait_until_idle_within(MEMORY_SETTLE_MAX)?;
     let before = subject.usage()?;
 
     subject.configure(options, &configuration(folder))?;
@@ -90,7 +90,7 @@ pub fn measure_templates(options: &Options, kind: Kind) -> io::Result<Vec<Figure
         fs::read_dir(folder).is_ok_and(|files| files.flatten().filter(is_installed_file).count() == TEMPLATES)
     })?;
     let all = begun.elapsed();
-    subject.settle_within(MEMORY_SETTLE_MAX)?;
+    subject.wait_until_idle_within(MEMORY_SETTLE_MAX)?;
     let gathered = subject.usage()?;
 
     let mut latency = Histogram::new();

@@ -8,7 +8,7 @@ use super::key::encode_key_write;
 use crate::cluster::{Cluster, SERVERS};
 use crate::http::run_http_load;
 use crate::load::LoadPlan;
-use crate::options::{Kind, Options};
+use crate::options::{Options, SystemKind};
 use crate::report::Figure;
 use crate::subject::Mode;
 
@@ -22,7 +22,7 @@ const CLIENTS: usize = 64;
 const KEYS_PER_CLIENT: u64 = 1_000;
 
 /// Measures writes at the leader, first without TLS and then with it.
-pub fn measure_tls_writes(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_tls_writes(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut cluster = Cluster::start_and_wait(options, kind, Mode::Quick, 0)?;
     let mut figures = measure_leader_writes(options, &mut cluster, PLAINTEXT_WRITES_LINE)?;
     let folder = tempfile::tempdir()?;

@@ -5,7 +5,7 @@ use std::io;
 use super::key::{READ_KEY_COUNT, encode_key_read};
 use crate::http::{RequestSequence, run_http_load};
 use crate::load::LoadPlan;
-use crate::options::{Kind, Options};
+use crate::options::{Options, SystemKind};
 use crate::report::Figure;
 use crate::subject::{Mode, ProcessUnderTest};
 
@@ -22,7 +22,7 @@ const TOKENS: u64 = 1_000;
 const BOOTSTRAP_TOKEN: &str = "5d1f6f60-0000-4000-8000-000000000000";
 
 /// Reads keys with authorized tokens, then restarts the agent with ACLs disabled and reads the same keys.
-pub fn measure_reads_with_tokens(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_reads_with_tokens(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     let settings = format!(
         "primary_datacenter = \"dc1\"\nacl {{\n enabled = true\n default_policy = \"deny\"\n tokens {{\n  master = \"{BOOTSTRAP_TOKEN}\"\n  agent = \"{BOOTSTRAP_TOKEN}\"\n }}\n}}\n"

@@ -6,9 +6,9 @@ use std::time::Duration;
 use crate::crowd::{WatchMethod, WatcherPool};
 use crate::histogram::Histogram;
 use crate::http::send_each_once;
-use crate::options::{Kind, Options};
+use crate::options::{Options, SystemKind};
 use crate::process::Usage;
-use crate::report::{ANONYMOUS_MEMORY_PER_WATCHER, CPU, Figure, MEMORY_PER_ITEM, Metric, TIME};
+use crate::report::{ANONYMOUS_MEMORY_PER_WATCHER, CPU_PER_REQUEST, Figure, MEMORY_PER_ITEM, Metric, TIME};
 use crate::subject::{Mode, ProcessUnderTest, Target};
 use crate::wire;
 
@@ -38,9 +38,9 @@ fn figure(line: &'static str, metric: Metric, value: f64) -> Figure {
 }
 
 /// Runs both scenarios, each on a fresh process. The baseline runs only the single-key scenario.
-pub fn measure_watchers(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_watchers(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut figures = measure_watchers_of_one_key(options, kind)?;
-    if kind != Kind::Limit {
+    if kind != SystemKind::Limit {
         figures.extend(measure_watchers_of_many_keys(options, kind)?);
     }
     Ok(figures)
@@ -55,26 +55,26 @@ pub fn memory_per_watcher(line: &'static str, count: usize, before: Usage, after
     ]
 }
 
-fn measure_watchers_of_one_key(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+fn measure_watchers_of_one_key(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     subject.caller.put("/v1/kv/watched", b"before")?;
-    subject.settle_within(WRITE_SETTLE_MAX)?;
+    subject.wait_until_idle_within(WRITE_SETTLE_MAX)?;
     let before = subject.usage()?;
     let mut crowd =
         WatcherPool::start_watchers(subject.api(), WatchMethod::Queries, WATCHERS, |_| "/v1/kv/watched".to_owned())?;
-    subject.settle_within(MEMORY_SETTLE_MAX)?;
+    subject.wait_until_idle_within(MEMORY_SETTLE_MAX)?;
     let gathered = subject.usage()?;
     let mut slowest = 0.0_f64;
     for number in 0..WAKE_ALL_WRITES {
         let begun = tokio::time::Instant::now();
         subject.caller.put("/v1/kv/watched", number.to_string().as_bytes())?;
         slowest = slowest.max((crowd.wait_for_all_responses()? - begun).as_secs_f64() * 1e3);
-        subject.settle_within(WRITE_SETTLE_MAX)?;
+        subject.wait_until_idle_within(WRITE_SETTLE_MAX)?;
     }
     let woken = f64::from(WAKE_ALL_WRITES) * WATCHERS as f64;
     let cpu = (subject.usage()?.cpu - gathered.cpu).as_secs_f64() * 1e6 / woken;
     let mut figures = memory_per_watcher(ONE_KEY_MEMORY_LINE, WATCHERS, before, gathered).to_vec();
-    figures.extend([figure(ONE_KEY_WAKEUP_LINE, TIME, slowest), figure(ONE_KEY_WAKEUP_LINE, CPU, cpu)]);
+    figures.extend([figure(ONE_KEY_WAKEUP_LINE, TIME, slowest), figure(ONE_KEY_WAKEUP_LINE, CPU_PER_REQUEST, cpu)]);
     Ok(figures)
 }
 
@@ -82,15 +82,15 @@ fn watched_key_path(number: usize) -> String {
     format!("/v1/kv/watched/{number:05}")
 }
 
-fn measure_watchers_of_many_keys(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+fn measure_watchers_of_many_keys(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     send_each_once(&subject, 64, WATCHERS as u64, |number, request| {
         wire::encode_put(request, format_args!("{}", watched_key_path(number as usize)), b"0");
     })?;
-    subject.settle_within(WRITE_SETTLE_MAX)?;
+    subject.wait_until_idle_within(WRITE_SETTLE_MAX)?;
     let before = subject.usage()?;
     let mut crowd = WatcherPool::start_watchers(subject.api(), WatchMethod::Queries, WATCHERS, watched_key_path)?;
-    subject.settle_within(MEMORY_SETTLE_MAX)?;
+    subject.wait_until_idle_within(MEMORY_SETTLE_MAX)?;
     let gathered = subject.usage()?;
     let mut latency = Histogram::new();
     for number in (0..WATCHERS).step_by(WATCHERS / SINGLE_KEY_WRITES) {
@@ -98,7 +98,7 @@ fn measure_watchers_of_many_keys(options: &Options, kind: Kind) -> io::Result<Ve
         subject.caller.put(&watched_key_path(number), b"1")?;
         latency.record(crowd.wait_for_responses(1)? - begun);
     }
-    subject.settle_within(WRITE_SETTLE_MAX)?;
+    subject.wait_until_idle_within(WRITE_SETTLE_MAX)?;
     let begun = tokio::time::Instant::now();
     subject.caller.delete("/v1/kv/watched/?recurse")?;
     let last = crowd.wait_for_all_responses()? - begun;

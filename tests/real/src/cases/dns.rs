@@ -16,7 +16,7 @@ pub trait DnsTarget {
 }
 
 /// Returns the `dns_config` that a case requires, as JSON.
-pub fn config(case: &str) -> Option<&str> {
+pub fn required_dns_config(case: &str) -> Option<&str> {
     case.lines().find_map(|line| line.strip_prefix("config "))
 }
 
@@ -39,7 +39,7 @@ pub fn with_actual_answers(case: &str, world: &mut impl DnsTarget) -> String {
 /// Returns the answer to one question. The question and the answer use the case file notation.
 pub fn ask(question: &str, world: &mut impl DnsTarget) -> Vec<String> {
     let reply = world.ask(&encode_question(question), question.contains(" tcp"));
-    describe(&reply, question.ends_with(" count"))
+    format_reply(&reply, question.ends_with(" count"))
 }
 
 /// Lists the questions whose recorded and actual answers differ, with both answers. The result is empty if the two
@@ -75,7 +75,7 @@ pub fn encode_question(question: &str) -> Vec<u8> {
 ///
 /// # Panics
 /// If the reply is not a valid DNS message.
-pub fn describe(reply: &[u8], count: bool) -> Vec<String> {
+pub fn format_reply(reply: &[u8], count: bool) -> Vec<String> {
     let message = Message::from_vec(reply).expect("the reply is a DNS message");
     let sections =
         [("answer", &message.answers), ("authority", &message.authorities), ("additional", &message.additionals)];

@@ -9,16 +9,16 @@ use real::tools::installed_command;
 use serde_json::{Value, json};
 
 /// The secret of the configured management token.
-pub const ROOT: &str = "b5b5ee15-5c7b-4b0f-9f6a-3d7e4f6f1a01";
+pub const ROOT_TOKEN: &str = "b5b5ee15-5c7b-4b0f-9f6a-3d7e4f6f1a01";
 
 /// The flag that enables ACLs with default deny and these further settings.
 pub fn default_deny_flag(settings: &str) -> String {
     format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" {settings} }}"#)
 }
 
-/// The flag that makes [`ROOT`] the management and agent token.
+/// The flag that makes [`ROOT_TOKEN`] the management and agent token.
 pub fn root_token_flag() -> String {
-    format!(r#"-hcl=acl {{ tokens {{ master = "{ROOT}" agent = "{ROOT}" }} }}"#)
+    format!(r#"-hcl=acl {{ tokens {{ master = "{ROOT_TOKEN}" agent = "{ROOT_TOKEN}" }} }}"#)
 }
 
 /// Starts a development server named `agent` with default deny. Also returns its API with the management token.
@@ -26,7 +26,7 @@ pub fn start_default_deny_server(binary: Binary, flags: &[&str]) -> (Agent, Api)
     let base = ["-dev", "-node=agent", "-log-level=info", r#"-hcl=primary_datacenter = "dc1" ports { grpc = -1 }"#];
     let mut agent = Agent::start(binary, &[&base[..], &[&default_deny_flag(""), &root_token_flag()], flags].concat());
     agent.wait_for_leadership();
-    let root = Api::of(&agent, ROOT);
+    let root = Api::of(&agent, ROOT_TOKEN);
     eventually("management token", || root.status("PUT acl/token {}") == 200);
     eventually("registered node", || root.call("GET catalog/node/agent").text().contains("consul-network-segment"));
     (agent, root)

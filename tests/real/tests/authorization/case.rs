@@ -89,7 +89,7 @@ impl Case {
             Keys => case.generate_kv_requests(),
             Queries => case.generate_prepared_query_requests(),
             Mesh => case.generate_mesh_requests(),
-            Other => case.other_requests(),
+            Other => case.generate_other_requests(),
         };
         case.request = requests[case.random.random_range(..requests.len())].clone();
         case
@@ -106,7 +106,7 @@ impl Case {
     }
 
     /// Generates a service, sometimes a proxy. The catalog API and the agent API use different fields for the name.
-    fn service(&mut self, name_field: &str, id: &str, name: &'static str) -> Value {
+    fn generate_service(&mut self, name_field: &str, id: &str, name: &'static str) -> Value {
         let mut service = json!({"ID": id, name_field: name, "Port": 80, "Tags": [self.new_marker("service", name)]});
         if self.random.random_bool(0.5) {
             service["Kind"] = "connect-proxy".into();
@@ -117,7 +117,7 @@ impl Case {
 
     fn random_service(&mut self, name_field: &str) -> Value {
         let (id, name) = (self.pick(&[SERVICE_IDS, &[""]].concat()), self.pick(SERVICES));
-        self.service(name_field, id, name)
+        self.generate_service(name_field, id, name)
     }
 
     fn random_check(&mut self, node: &str) -> Value {
@@ -140,7 +140,7 @@ impl Case {
             for (id, check) in [("s1", "c1"), ("s2", "c2")] {
                 let name = self.pick(SERVICES);
                 let check = json!({"CheckID": check, "Name": check, "ServiceID": id, "Status": "passing", "Notes": self.new_marker("service", name)});
-                let service = self.service("Service", id, name);
+                let service = self.generate_service("Service", id, name);
                 let body = json!({"Node": node, "ID": node_id(node), "Address": "10.0.0.1", "NodeMeta": meta,
                     "Service": service, "Checks": [check, own]});
                 self.state.push(format!("PUT catalog/register {body}"));
@@ -149,10 +149,10 @@ impl Case {
         let session = json!({"Node": "n2", "Name": self.new_marker("session", "n2"), "Checks": [], "NodeChecks": []});
         self.state.push(format!("PUT session/create {session}"));
         match self.random.random_range(0..10) {
-            0..3 => self.catalog_reads(),
+            0..3 => self.generate_catalog_reads(),
             3..6 => vec![self.random_registration()],
             6..8 => {
-                let ops: Value = (0..self.pick(&[1, 1, 2, 3])).map(|_| self.catalog_operation()).collect();
+                let ops: Value = (0..self.pick(&[1, 1, 2, 3])).map(|_| self.random_catalog_txn_operation()).collect();
                 vec![format!("PUT txn {ops}")]
             }
             _ => {
@@ -167,7 +167,7 @@ impl Case {
         }
     }
 
-    fn catalog_reads(&mut self) -> Vec<String> {
+    fn generate_catalog_reads(&mut self) -> Vec<String> {
         let (node, service) = (self.pick(NODES), self.pick(SERVICES));
         let lists = [
             "catalog/nodes",
@@ -205,7 +205,7 @@ impl Case {
         format!("PUT catalog/register {body}")
     }
 
-    fn catalog_operation(&mut self) -> Value {
+    fn random_catalog_txn_operation(&mut self) -> Value {
         let (verb, node) = (self.pick(&["set", "set", "delete", "get", "cas"]), self.pick(NODES));
         match self.random.random_range(0..5) {
             0 => json!({"Node": {"Verb": verb, "Node": self.random_node()}}),
@@ -217,7 +217,7 @@ impl Case {
     fn generate_agent_requests(&mut self) -> Vec<String> {
         for (id, check) in [("s1", "c1"), ("s2", "c2")] {
             let name = self.pick(SERVICES);
-            let mut service = self.service("Name", id, name);
+            let mut service = self.generate_service("Name", id, name);
             service["Check"] =
                 json!({"CheckID": check, "TTL": "1h", "Status": "passing", "Notes": self.new_marker("service", name)});
             self.state.push(format!("PUT agent/service/register {service}"));
@@ -308,7 +308,7 @@ impl Case {
         ]
     }
 
-    fn other_requests(&mut self) -> Vec<String> {
+    fn generate_other_requests(&mut self) -> Vec<String> {
         let reads = [
             "agent/self",
             "agent/metrics",
@@ -348,14 +348,14 @@ impl AgentPair {
     pub fn prepare(&self, case: &Case) -> (&Api, &Api, String) {
         let (_, root, caller) = &self.0[usize::from(case.default_allow)];
         root.set_rules("case", &case.policy.text);
-        clear(root, case.family);
+        delete_family_records(root, case.family);
         let ids: Vec<Value> = case.state.iter().map(|line| root.call_ok(line)["ID"].clone()).collect();
         (root, caller, case.request.replace("$ID", ids.last().map_or("", json_str_or_empty)))
     }
 }
 
 /// Removes the records that earlier cases left in one part of the API.
-fn clear(root: &Api, family: ApiFamily) {
+fn delete_family_records(root: &Api, family: ApiFamily) {
     let remove = |list: &str, field: &str, request: &str| {
         root.list(list)
             .iter()

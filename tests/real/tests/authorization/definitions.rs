@@ -6,7 +6,7 @@ use std::process::Command;
 
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
-use real::guests::{guest_component, write};
+use real::guests::{guest_component, write_file};
 use real::http::Connection;
 use real::plugins::built_component_path;
 use real::pool::poll_until;
@@ -14,10 +14,10 @@ use real::servers::mock_server;
 use serde_json::{Value, json};
 
 use super::api::{
-    Api, ROOT, default_deny_flag, eventually, json_str_or_empty, root_token_flag, start_default_deny_server,
+    Api, ROOT_TOKEN, default_deny_flag, eventually, json_str_or_empty, root_token_flag, start_default_deny_server,
 };
 
-const WEB: &str = r#"service "web" { policy = "write" } service "web-sidecar-proxy" { policy = "write" }"#;
+const WRITE_WEB_RULES: &str = r#"service "web" { policy = "write" } service "web-sidecar-proxy" { policy = "write" }"#;
 
 /// Starts a server that sends this response to every request.
 fn start_fixed_response_server(status: &str, headers: &str, body: &str) -> SocketAddr {
@@ -61,7 +61,7 @@ fn a_check_never_gets_the_default_token() {
     let reader = root.create_token_with_policy("reader", r#"key "pin" { policy = "read" }"#);
     root.set_agent_token("default", &reader);
     let (web, url) =
-        (root.create_token_with_policy("web", WEB), format!("http://{}:8500/v1/kv/pin?raw", agent.address));
+        (root.create_token_with_policy("web", WRITE_WEB_RULES), format!("http://{}:8500/v1/kv/pin?raw", agent.address));
     assert_eq!(Api::of(&agent, "").call("GET kv/pin?raw").text(), "4711");
 
     let redirect = format!("http://{}/", start_fixed_response_server("302 Found", &format!("Location: {url}\r\n"), ""));
@@ -105,12 +105,12 @@ fn a_check_never_gets_the_default_token() {
 #[test]
 fn a_plugin_with_grants_is_usable_only_by_the_listed_services() {
     let directory = tempfile::tempdir().unwrap();
-    let file = write(directory.path(), "trivial.wasm", &guest_component("trivial"));
+    let file = write_file(directory.path(), "trivial.wasm", &guest_component("trivial"));
     let config =
         |more: &str| format!(r#"plugin "db" {{ path = {file:?} allow {{ environment = ["PGPASSWORD"] }} {more} }}"#);
     let (mut agent, root) = start(directory.path(), &config(""));
     agent.wait_for_line("activated a plugin version");
-    let web = root.create_token_with_policy("web", WEB);
+    let web = root.create_token_with_policy("web", WRITE_WEB_RULES);
     let register = r#"PUT agent/service/register {"Name": "web", "Check": {"Plugin": "db", "Interval": "1s"}}"#;
 
     let response = web.call(register);
@@ -141,7 +141,7 @@ fn a_sidecar_cannot_expose_the_local_port_of_another_service_or_the_agent() {
     );
     let config = "connect { sidecars = true }\n";
     let (mut agent, root) = start(directory.path(), config);
-    let web = root.create_token_with_policy("web", WEB);
+    let web = root.create_token_with_policy("web", WRITE_WEB_RULES);
     let register = |caller: &Api, name: &str, local: SocketAddr| {
         let proxy = json!({"LocalServiceAddress": local.ip(), "LocalServicePort": local.port()});
         let service = json!({"Name": name, "Address": agent.address, "Connect": {"SidecarService": {"Proxy": proxy}}});
@@ -178,8 +178,10 @@ fn a_sidecar_cannot_expose_the_local_port_of_another_service_or_the_agent() {
 fn a_proxy_cannot_claim_a_port_that_the_check_of_another_service_uses() {
     let directory = tempfile::tempdir().unwrap();
     let (_agent, root) = start(directory.path(), "connect { sidecars = true }");
-    let (web, shop) =
-        (root.create_token_with_policy("web", WEB), root.create_token_with_policy("shop", &WEB.replace("web", "shop")));
+    let (web, shop) = (
+        root.create_token_with_policy("web", WRITE_WEB_RULES),
+        root.create_token_with_policy("shop", &WRITE_WEB_RULES.replace("web", "shop")),
+    );
     let app = start_fixed_response_server("200 OK", "", "app");
     assert!(first_check_output(&web, "app", json!({"HTTP": format!("http://{app}/")})).contains("200 OK"));
 
@@ -198,7 +200,7 @@ fn a_proxy_cannot_claim_a_port_that_the_check_of_another_service_uses() {
 #[test]
 fn a_stored_registration_gets_the_permissions_of_its_token() {
     let directory = tempfile::tempdir().unwrap();
-    let file = write(directory.path(), "trivial.wasm", &guest_component("trivial"));
+    let file = write_file(directory.path(), "trivial.wasm", &guest_component("trivial"));
     let address = unique_address();
     let start = |more: &str| {
         let config = format!(
@@ -217,16 +219,16 @@ fn a_stored_registration_gets_the_permissions_of_its_token() {
         ];
         let mut agent = Agent::start_at(address, Binary::Lictor, &flags);
         agent.wait_for_line("activated a plugin version");
-        let root = Api::of(&agent, ROOT);
+        let root = Api::of(&agent, ROOT_TOKEN);
         eventually("management token", || root.status("PUT acl/token {}") == 200);
         (agent, root)
     };
     let (agent, root) = start(r#"usable_by = ["api"]"#);
     for name in ["admin", "web"] {
         let service = json!({"Name": "web", "ID": name, "Check": {"Plugin": "db", "Interval": "1s"}});
-        root.create_token_with_policy(name, WEB).call_ok(&format!("PUT agent/service/register {service}"));
+        root.create_token_with_policy(name, WRITE_WEB_RULES).call_ok(&format!("PUT agent/service/register {service}"));
     }
-    root.set_rules("admin", &format!(r#"{WEB} agent "agent" {{ policy = "write" }}"#));
+    root.set_rules("admin", &format!(r#"{WRITE_WEB_RULES} agent "agent" {{ policy = "write" }}"#));
     agent.kill();
 
     let (_agent, root) = start("");

@@ -9,7 +9,7 @@ use real::agent::Agent;
 use real::http::request;
 use tempfile::TempDir;
 
-use super::api::{Api, ROOT, default_deny_flag, eventually, json_str_or_empty, root_token_flag};
+use super::api::{Api, ROOT_TOKEN, default_deny_flag, eventually, json_str_or_empty, root_token_flag};
 
 /// The data directory and address of a stopped server that has the key `a`.
 struct StoppedServer(TempDir, Ipv4Addr);
@@ -67,8 +67,8 @@ fn the_configured_management_token_is_installed_and_not_returned_by_bootstrap() 
     let (agent, anonymous) = stopped.start(&[&default_deny_flag(""), &root_token_flag()]);
     assert_eq!(anonymous.status("GET kv/a"), 403);
     let response = anonymous.call("PUT acl/bootstrap");
-    assert!(response.status == 403 && !response.text().contains(ROOT), "{}", response.text());
-    Api::of(&agent, ROOT).call_ok("GET kv/a");
+    assert!(response.status == 403 && !response.text().contains(ROOT_TOKEN), "{}", response.text());
+    Api::of(&agent, ROOT_TOKEN).call_ok("GET kv/a");
 }
 
 #[test]
@@ -91,9 +91,9 @@ fn restoring_a_snapshot_without_tokens_keeps_acls_enforced() {
     let stopped = StoppedServer::with_data();
     let snapshot = stopped.start(&[]).1.call("GET snapshot").body;
     let (agent, anonymous) = stopped.start(&[&default_deny_flag(""), &root_token_flag()]);
-    let root = Api::of(&agent, ROOT);
+    let root = Api::of(&agent, ROOT_TOKEN);
     eventually("management token", || root.status("GET kv/a") == 200);
-    assert_eq!(request(agent.address, "PUT", &format!("/v1/snapshot?token={ROOT}"), &snapshot).status, 200);
+    assert_eq!(request(agent.address, "PUT", &format!("/v1/snapshot?token={ROOT_TOKEN}"), &snapshot).status, 200);
     assert_eq!(anonymous.status("GET kv/a"), 403);
     eventually("reinstalled token", || root.status("GET kv/a") == 200);
 }

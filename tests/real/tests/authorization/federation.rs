@@ -5,14 +5,14 @@ use real::agent::{Agent, Binary};
 use real::tools::installed_command;
 use serde_json::json;
 
-use super::api::{Api, ROOT, default_deny_flag, dig, eventually, start_default_deny_server};
+use super::api::{Api, ROOT_TOKEN, default_deny_flag, dig, eventually, start_default_deny_server};
 
 const READ_KEYS_RULES: &str = r#"key_prefix "" { policy = "read" }"#;
 
 /// Starts the server `s2` of `dc2`, connected to the primary. The server does not replicate tokens, and caches tokens
 /// for 1 ms.
 fn start_secondary(primary: &Agent, flags: &[&str]) -> Agent {
-    let (invited, output) = primary.command(&["invite", "-wan", &format!("-token={ROOT}")]);
+    let (invited, output) = primary.run_cli(&["invite", "-wan", &format!("-token={ROOT_TOKEN}")]);
     assert!(invited, "{output}");
     let invitation = output.lines().next().expect("the invitation");
     let acl = default_deny_flag(r#"token_ttl = "1ms""#);
@@ -28,7 +28,7 @@ fn start_secondary(primary: &Agent, flags: &[&str]) -> Agent {
     let mut agent = Agent::start(Binary::Lictor, &[&base, flags].concat());
     agent.wait_for_leadership();
     assert_eq!(Api::of(&agent, "").status("PUT acl/bootstrap"), 403);
-    eventually("WAN connection", || Api::of(primary, ROOT).status("PUT kv/a?dc=dc2 1") == 200);
+    eventually("WAN connection", || Api::of(primary, ROOT_TOKEN).status("PUT kv/a?dc=dc2 1") == 200);
     agent
 }
 
@@ -65,17 +65,17 @@ fn a_secondary_resolves_tokens_at_the_primary() {
 
 #[test]
 fn a_secondary_applies_the_down_policy_while_the_primary_is_down() {
-    const OWN: &str = "b5b5ee15-5c7b-4b0f-9f6a-3d7e4f6f1a02";
+    const SECONDARY_TOKEN: &str = "b5b5ee15-5c7b-4b0f-9f6a-3d7e4f6f1a02";
     for (policy, expected) in [("extend-cache", [200, 403, 200]), ("deny", [403, 403, 200])] {
         let (primary, root) = start_default_deny_server(Binary::Lictor, &[]);
         let dc2 = start_secondary(
             &primary,
-            &[&format!("-hcl=acl {{ down_policy = {policy:?} tokens {{ master = {OWN:?} }} }}")],
+            &[&format!("-hcl=acl {{ down_policy = {policy:?} tokens {{ master = {SECONDARY_TOKEN:?} }} }}")],
         );
         let [cached, unused] =
             ["cached", "unused"].map(|name| root.create_token_with_policy(name, READ_KEYS_RULES).for_agent(&dc2));
         cached.call_ok("GET kv/a");
-        let own = Api::of(&dc2, OWN).create_token_with_policy("own", READ_KEYS_RULES);
+        let own = Api::of(&dc2, SECONDARY_TOKEN).create_token_with_policy("own", READ_KEYS_RULES);
         primary.kill();
         assert_eq!([cached, unused, own].map(|token| token.status("GET kv/a")), expected, "{policy}");
     }
@@ -138,13 +138,13 @@ fn dns_fails_while_its_token_cannot_be_resolved() {
 
 #[test]
 fn intentions_are_replicated_without_token_replication() {
-    const OWN: &str = "b5b5ee15-5c7b-4b0f-9f6a-3d7e4f6f1a02";
+    const SECONDARY_TOKEN: &str = "b5b5ee15-5c7b-4b0f-9f6a-3d7e4f6f1a02";
     let exact = |service: &str| format!("connect/intentions/exact?source=web&destination={service}");
     let deny = |api: &Api, service| api.status(&format!(r#"PUT {} {{"Action": "deny"}}"#, exact(service)));
     let has = |api: &Api, service| api.status(&format!("GET {}", exact(service))) == 200;
     let (primary, root) = start_default_deny_server(Binary::Lictor, &[]);
-    let dc2 = start_secondary(&primary, &[&format!("-hcl=acl {{ tokens {{ master = {OWN:?} }} }}")]);
-    let (there, own) = (root.for_agent(&dc2), Api::of(&dc2, OWN));
+    let dc2 = start_secondary(&primary, &[&format!("-hcl=acl {{ tokens {{ master = {SECONDARY_TOKEN:?} }} }}")]);
+    let (there, own) = (root.for_agent(&dc2), Api::of(&dc2, SECONDARY_TOKEN));
 
     assert_eq!([deny(&root, "db"), deny(&there, "early")], [200, 200]);
     assert!(has(&there, "early") && !has(&root, "early"), "without a replication token, a new intention is local");

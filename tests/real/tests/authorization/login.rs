@@ -6,7 +6,7 @@ use real::agent::Binary;
 use real::tools::{expect_success, installed_command};
 use serde_json::{Value, json};
 
-use super::api::{Api, ROOT, eventually, json_str_or_empty, start_default_deny_server};
+use super::api::{Api, ROOT_TOKEN, eventually, json_str_or_empty, start_default_deny_server};
 use super::issuer::{Provider, SigningKey, encode_base64_url, jwt_signing_input};
 
 const UNKNOWN_KEY_ERROR: &str = "no known key successfully validated the token signature";
@@ -187,7 +187,7 @@ fn kubernetes_reviews_every_login_and_binding_rules_see_the_service_account() {
     let (cluster, key) = (Provider::start("https"), SigningKey::new("a"));
     let [expired, reviewer, pod] = ["expired", "reviewer", "pod"].map(|subject| key.sign(&json!({"sub": subject})));
     let acl = |words: &[&str]| {
-        let (succeeded, output) = agent.command(&[&["acl"], words, &["-token", ROOT]].concat());
+        let (succeeded, output) = agent.run_cli(&[&["acl"], words, &["-token", ROOT_TOKEN]].concat());
         assert!(succeeded, "{output}");
     };
     let host = format!("-kubernetes-host={}", cluster.url.trim_start_matches("https://"));

@@ -50,7 +50,7 @@ fn read_all_records(root: &Api) -> BTreeMap<String, Record> {
     records
 }
 
-fn forbidden_change(case: &Case, old: Option<&Record>, new: Option<&Record>) -> Option<String> {
+fn describe_forbidden_change(case: &Case, old: Option<&Record>, new: Option<&Record>) -> Option<String> {
     let may_write = |kind: &str, name: &str| case.policy.allows(case.default_allow, "write", kind, name);
     let owns = |record: &Record| may_write(record.owner.0, &record.owner.1);
     if let Some(old) = old.filter(|old| !owns(old) && !old.node.as_ref().is_some_and(|node| may_write("node", node))) {
@@ -65,7 +65,7 @@ fn forbidden_change(case: &Case, old: Option<&Record>, new: Option<&Record>) -> 
         .then(|| "wrote a proxy for another service".to_owned())
 }
 
-fn forbidden_read(case: &Case, response: &Response) -> Option<String> {
+fn describe_forbidden_read(case: &Case, response: &Response) -> Option<String> {
     let (readable, hidden): (Vec<_>, Vec<_>) = case
         .markers
         .iter()
@@ -92,8 +92,9 @@ fn requests_change_and_return_only_what_the_token_allows() {
         let after = read_all_records(root);
         let identities: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
         let changes = identities.into_iter().map(|id| (before.get(id), after.get(id))).filter(|(old, new)| old != new);
-        for violation in
-            changes.filter_map(|(old, new)| forbidden_change(&case, old, new)).chain(forbidden_read(&case, &response))
+        for violation in changes
+            .filter_map(|(old, new)| describe_forbidden_change(&case, old, new))
+            .chain(describe_forbidden_read(&case, &response))
         {
             violations.entry(format!("{:?}: {violation}", case.family)).or_insert_with(|| case.to_string());
         }

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::api::{eventually, start_default_deny_server};
 
-const READ_ALL: &str = r#"key_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
+const READ_ALL_RULES: &str = r#"key_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
 
 #[test]
 fn filters_and_key_listings_reveal_nothing_about_unreadable_records() {
@@ -46,7 +46,7 @@ fn a_blocking_query_returns_when_a_policy_makes_records_readable() {
         let blocking = || caller.call(&format!("GET {path}&index={index}&wait=10m"));
         let during = thread::scope(|scope| {
             let query = scope.spawn(blocking);
-            root.set_rules("reader", READ_ALL);
+            root.set_rules("reader", READ_ALL_RULES);
             query.join().unwrap()
         });
         for response in [during, blocking()] {
@@ -79,7 +79,7 @@ fn a_stream_delivers_keys_that_become_readable() {
     assert_eq!(stream.read_response_head().unwrap().status, 200);
     let mut next = || String::from_utf8(stream.read_chunk().unwrap()).unwrap();
     assert!(!next().contains("app/hidden"));
-    root.set_rules("reader", READ_ALL);
+    root.set_rules("reader", READ_ALL_RULES);
     assert!(next().contains("app/hidden"));
 }
 
@@ -100,6 +100,6 @@ fn templates_and_watches_follow_the_default_token_and_its_policy() {
     eventually("first output", || both_have(""));
     root.set_agent_token("default", &reader);
     eventually("key of the new token", || both_have("first"));
-    root.set_rules("reader", READ_ALL);
+    root.set_rules("reader", READ_ALL_RULES);
     eventually("key of the new policy", || both_have("second"));
 }

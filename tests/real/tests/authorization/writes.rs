@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::api::{Api, start_default_deny_server};
 
-const WEB: &str = r#"service "web" { policy = "write" }"#;
+const WRITE_WEB_RULES: &str = r#"service "web" { policy = "write" }"#;
 const NODE_ID: &str = "11111111-2222-3333-4444-555555555555";
 
 /// Registers node `n1` with the services `db` and `web`, a node check, and a check for each service.
@@ -45,7 +45,7 @@ fn creating_or_renaming_a_node_requires_access_to_its_old_and_new_names() {
 fn a_catalog_write_cannot_take_over_a_protected_service_or_check_by_its_id() {
     let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     register_n1(&root);
-    let web = root.create_token_with_policy("web", WEB);
+    let web = root.create_token_with_policy("web", WRITE_WEB_RULES);
     let proxy =
         json!({"Service": "web", "Port": 1, "Kind": "connect-proxy", "Proxy": {"DestinationServiceName": "db"}});
     for (field, record) in [
@@ -76,7 +76,7 @@ fn a_catalog_write_cannot_take_over_a_protected_service_or_check_by_its_id() {
 fn an_agent_registration_cannot_take_over_a_protected_service_or_check_by_id() {
     let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     root.call_ok(r#"PUT agent/service/register {"Name": "db", "Check": {"CheckID": "db-alive", "TTL": "1h"}}"#);
-    let web = root.create_token_with_policy("web", WEB);
+    let web = root.create_token_with_policy("web", WRITE_WEB_RULES);
     web.call_ok(r#"PUT agent/service/register {"Name": "web"}"#);
     let before = (root.list("agent/services"), root.list("agent/checks"));
     for service in [

@@ -92,7 +92,7 @@ fn an_agent_joins_the_pods_that_it_lists_with_a_kubeconfig() {
         write_kubeconfig(cluster, user);
         client.wait_for_line(expected);
     }
-    assert!(client.command(&["members"]).1.contains("server "));
+    assert!(client.run_cli(&["members"]).1.contains("server "));
     assert!(
         client
             .output_lines()

@@ -17,7 +17,7 @@ fn start_server(host: &Host) -> Agent {
 
 #[test]
 fn an_agent_joins_a_server_that_is_announced_by_mdns_later() {
-    let (network, directory) = (Network::of(2), tempfile::tempdir().unwrap());
+    let (network, directory) = (Network::with_hosts(2), tempfile::tempdir().unwrap());
     let mut responder = Responder::start(network.host(1));
     responder.publish_or_withdraw("Printer", "_ipp._tcp", 631);
     let mut server = start_server(network.host(1));
@@ -41,7 +41,7 @@ fn an_agent_joins_a_server_that_is_announced_by_mdns_later() {
 
 #[test]
 fn a_pod_joins_with_its_service_account() {
-    let (network, directory) = (Network::of(2), tempfile::tempdir().unwrap());
+    let (network, directory) = (Network::with_hosts(2), tempfile::tempdir().unwrap());
     let (pod, other) = (network.host(0), network.host(1));
     let mut server = start_server(other);
     let api = ApiServer::start(other.command(&python_path()), directory.path(), other.address, other.address);
@@ -64,7 +64,7 @@ fn a_pod_joins_with_its_service_account() {
 
 #[test]
 fn an_agent_starts_although_its_join_address_is_its_own() {
-    let network = Network::of(1);
+    let network = Network::with_hosts(1);
     let host = network.host(0);
     let own = r#"{{ GetAllInterfaces | include "network" "127.0.0.0/8" | attr "address" }}"#;
     let flags = ["-dev", "-bind=0.0.0.0", &format!("-advertise={}", host.address), &format!("-join={own}")];

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use real::agent::AGENT_TIMEOUT;
-use real::guests::{sha256_of_file, write};
+use real::guests::{sha256_of_file, write_file};
 use real::pool::poll_until;
 use serde_json::json;
 
@@ -25,7 +25,7 @@ fn a_hub_is_rebuilt_from_its_backup_and_everything_reconnects() {
     let root = &hub[0];
     let client = lab.start(
         "client",
-        &[&join_flag(&lab, root, "invite"), &default_deny_flag(""), &root_token_flag(), ENABLE_MESH_FLAG],
+        &[&create_invitation_flag(&lab, root, "invite"), &default_deny_flag(""), &root_token_flag(), ENABLE_MESH_FLAG],
     );
     let invitation = format!("-retry-join-wan={}", lab.run(root, "invite -wan"));
     let site = lab.bootstrap("site", &["-datacenter=dc2", &invitation]);
@@ -90,19 +90,19 @@ fn a_hub_is_rebuilt_from_its_backup_and_everything_reconnects() {
 fn unrevoked_clients_of_either_ca_renew_their_certificates() {
     let (mut lab, flags) = (Lab::new(), [VERIFY_TLS_FLAG, r#"-hcl=certificate_lifetime = "1m""#]);
     let server = lab.bootstrap("server", &flags);
-    let [old, _] = ["old", "revoked"].map(|name| lab.start(name, &[&join_flag(&lab, &server, "invite")]));
+    let [old, _] = ["old", "revoked"].map(|name| lab.start(name, &[&create_invitation_flag(&lab, &server, "invite")]));
     lab.run(&server, "revoke revoked");
     lab.run(&server, "snapshot save backup.snap");
     lab.destroy("server");
     lab.bootstrap("server", &flags);
-    let early = lab.start("early", &[&join_flag(&lab, &server, "invite")]);
+    let early = lab.start("early", &[&create_invitation_flag(&lab, &server, "invite")]);
 
     lab.run(&server, "snapshot restore backup.snap");
 
     let certificates = || ["old", "early"].map(|name| fs::read(lab.path(&format!("{name}/tls/agent.pem"))).unwrap());
     let before = certificates();
     wait_for_reconnection("renewals", || certificates().iter().all(|certificate| !before.contains(certificate)));
-    let late = lab.start("late", &[&join_flag(&lab, &server, "invite")]);
+    let late = lab.start("late", &[&create_invitation_flag(&lab, &server, "invite")]);
     for client in [old, early, late] {
         wait_for_reconnection("write", || client.status("PUT kv/k v") == 200);
     }
@@ -157,7 +157,7 @@ fn wait_for_reconnection(what: &str, mut holds: impl FnMut() -> bool) {
     poll_until(3 * AGENT_TIMEOUT, what, || holds().then_some(()));
 }
 
-fn join_flag(lab: &Lab, inviter: &Api, command: &str) -> String {
+fn create_invitation_flag(lab: &Lab, inviter: &Api, command: &str) -> String {
     format!("-join={}", lab.run(inviter, command))
 }
 
@@ -172,7 +172,7 @@ fn start_hub(lab: &mut Lab) -> Vec<Api> {
     ];
     let mut hub = vec![lab.bootstrap(SERVERS[0], &flags)];
     for name in &SERVERS[1..] {
-        let invitation = join_flag(lab, &hub[0], "invite -server");
+        let invitation = create_invitation_flag(lab, &hub[0], "invite -server");
         hub.push(lab.start(name, &[&flags[..], &["-server", &invitation]].concat()));
     }
     let voters = || hub[0].call("GET operator/raft/configuration").text().matches(r#""Voter":true"#).count();
@@ -182,7 +182,7 @@ fn start_hub(lab: &mut Lab) -> Vec<Api> {
 
 /// Publishes a plugin and returns its digest. Servers store a plugin without running it.
 fn publish_plugin(lab: &Lab, root: &Api) -> String {
-    let digest = sha256_of_file(&write(lab.path("").as_ref(), "plugin.wasm", b"component"));
+    let digest = sha256_of_file(&write_file(lab.path("").as_ref(), "plugin.wasm", b"component"));
     root.call_ok(&format!("PUT plugin/chunk/{digest}?offset=0&size=9 component"));
     root.call_ok(&format!("PUT plugin/name/probe {}", json!({"Digest": digest})));
     digest

@@ -39,7 +39,7 @@ fn an_import_preserves_policy_links_ids_kv_flags_and_the_mesh_ca() {
     let (lictor, new) = start_default_deny_server(Binary::Lictor, &[]);
 
     for _ in 0..2 {
-        let (succeeded, said) = lictor.command(&["import-consul", "-token", &new.secret, &lab.path("consul.snap")]);
+        let (succeeded, said) = lictor.run_cli(&["import-consul", "-token", &new.secret, &lab.path("consul.snap")]);
         assert!(succeeded && said.contains(r#"without policy "deleted""#), "{said}");
     }
 
@@ -114,7 +114,7 @@ fn every_kind_of_config_entry_is_imported_and_an_unusable_secret_is_skipped() {
     lab.run(&old, "snapshot save consul.snap");
     let (lictor, new) = start_default_deny_server(Binary::Lictor, &[]);
 
-    let (succeeded, output) = lictor.command(&["import-consul", "-token", &new.secret, &lab.path("consul.snap")]);
+    let (succeeded, output) = lictor.run_cli(&["import-consul", "-token", &new.secret, &lab.path("consul.snap")]);
 
     assert!(succeeded && output.contains("secret is not a UUID") && !output.contains("not-a-uuid"), "{output}");
     for entry in entries.as_array().unwrap() {

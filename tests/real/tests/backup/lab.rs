@@ -8,7 +8,7 @@ use real::address::unique_address;
 use real::agent::{Agent, Binary};
 use tempfile::TempDir;
 
-use crate::authorization::api::{Api, ROOT, eventually};
+use crate::authorization::api::{Api, ROOT_TOKEN, eventually};
 
 pub struct Lab {
     agents: BTreeMap<&'static str, Agent>,
@@ -38,7 +38,7 @@ impl Lab {
         let base = [&node, &data_dir, "-retry-interval=1s", "-retry-interval-wan=1s"];
         self.agents.insert(name, Agent::start_at(address, Binary::Lictor, &[&base, flags].concat()));
         self.agent(name).wait_for_line("agent running!");
-        Api { address, secret: ROOT.to_owned() }
+        Api { address, secret: ROOT_TOKEN.to_owned() }
     }
 
     /// Starts the first server of a cluster, and waits until it answers.

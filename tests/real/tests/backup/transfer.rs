@@ -6,7 +6,7 @@ use real::http::{Connection, request};
 use serde_json::Value;
 
 use super::lab::Lab;
-use crate::authorization::api::{Api, ROOT, default_deny_flag, eventually, root_token_flag};
+use crate::authorization::api::{Api, ROOT_TOKEN, default_deny_flag, eventually, root_token_flag};
 
 const VALUE_BYTES: usize = 500_000;
 
@@ -18,12 +18,12 @@ fn an_archive_larger_than_any_rpc_message_goes_through_a_client_to_another_datac
         lab.bootstrap("site", &["-datacenter=dc2", &format!("-retry-join-wan={}", lab.run(&hub, "invite -wan"))]);
     let client = lab.start("client", &[&format!("-retry-join={}", hub.address)]);
     eventually("federation", || client.status("PUT kv/k?dc=dc2 v") == 200);
-    fill(&site, 140);
+    write_large_keys(&site, 140);
 
     save_delete_and_restore(&lab, &client, "-datacenter=dc2");
 
     assert!(fs::metadata(lab.path("backup.snap")).unwrap().len() > 64 << 20);
-    assert_filled(&site, 140);
+    assert_large_keys_exist(&site, 140);
     assert_eq!(hub.status("GET kv/big/0"), 404);
 }
 
@@ -34,11 +34,11 @@ fn snapshots_stream_through_a_leader_a_follower_and_a_client() {
     let join = format!("-retry-join={}", leader.address);
     let follower = lab.start("follower", &["-server", &join, &acl, &token]);
     let client = lab.start("client", &[&join, &acl, &token]);
-    fill(&leader, 8);
+    write_large_keys(&leader, 8);
     for agent in [&leader, &follower, &client] {
         eventually("joined agent", || agent.status("GET kv/big/7") == 200);
         save_delete_and_restore(&lab, agent, "-datacenter=dc1");
-        assert_filled(&follower, 8);
+        assert_large_keys_exist(&follower, 8);
         let saved = agent.call("GET snapshot");
         assert_eq!(saved.header("content-length"), Some(&*saved.body.len().to_string()));
 
@@ -54,7 +54,7 @@ fn snapshots_stream_through_a_leader_a_follower_and_a_client() {
 fn an_interrupted_or_damaged_restore_changes_nothing() {
     let mut lab = Lab::new();
     let server = lab.bootstrap("server", &[]);
-    fill(&server, 60);
+    write_large_keys(&server, 60);
     let archive = server.call("GET snapshot").body;
     server.call_ok("DELETE kv/big?recurse");
     server.call_ok("PUT kv/newer v");
@@ -75,17 +75,17 @@ fn an_interrupted_or_damaged_restore_changes_nothing() {
     lab.bootstrap("server", &[]);
     // On a fast machine the restore may finish before the kill.
     if !is_unchanged() {
-        assert_filled(&server, 60);
+        assert_large_keys_exist(&server, 60);
     }
     assert_eq!(request(server.address, "PUT", "/v1/snapshot", &archive).status, 200);
-    assert_filled(&server, 60);
+    assert_large_keys_exist(&server, 60);
 }
 
 #[test]
 fn a_server_that_cannot_spool_a_snapshot_still_sends_its_content_length() {
     let mut lab = Lab::new();
     let server = lab.bootstrap("server", &[]);
-    fill(&server, 4);
+    write_large_keys(&server, 4);
     // The server's open files keep working after the rename, but the spool file cannot be created.
     fs::rename(lab.path("server"), lab.path("moved")).unwrap();
     let saved = server.call("GET snapshot");
@@ -108,7 +108,7 @@ fn an_archive_from_version_0_6_is_fully_restored_on_a_new_server() {
     let root = lab.bootstrap("server", &[&default_deny_flag(""), &root_token_flag()]);
     let archive = include_bytes!("../../../cases/data/backup-0.6.snap");
 
-    let restored = request(root.address, "PUT", &format!("/v1/snapshot?token={ROOT}"), archive);
+    let restored = request(root.address, "PUT", &format!("/v1/snapshot?token={ROOT_TOKEN}"), archive);
 
     assert_eq!(restored.status, 200, "{}", restored.text());
     let mut expected: Value = serde_json::from_str(include_str!("../../../cases/data/backup-0.6.json")).unwrap();
@@ -155,16 +155,17 @@ fn incompressible_value(seed: u64) -> Vec<u8> {
     states.take(VALUE_BYTES / 10).map(|state| state.to_be_bytes()[0]).collect::<Vec<u8>>().repeat(10)
 }
 
-fn fill(api: &Api, keys: u64) {
+fn write_large_keys(api: &Api, keys: u64) {
     for key in 0..keys {
         assert_eq!(
-            request(api.address, "PUT", &format!("/v1/kv/big/{key}?token={ROOT}"), &incompressible_value(key)).status,
+            request(api.address, "PUT", &format!("/v1/kv/big/{key}?token={ROOT_TOKEN}"), &incompressible_value(key))
+                .status,
             200
         );
     }
 }
 
-fn assert_filled(api: &Api, keys: u64) {
+fn assert_large_keys_exist(api: &Api, keys: u64) {
     (0..keys).for_each(|key| {
         assert!(api.call(&format!("GET kv/big/{key}?raw")).body == incompressible_value(key), "key {key}")
     });

@@ -22,21 +22,21 @@ fn one_request_id_links_the_logs_from_a_client_agent_to_the_leader() {
     let join = format!("-retry-join={}", leader.address);
     let mut client = start(root, "client", &[&join, DEBUG_LOG_FLAG]);
 
-    let id = send(&client, "PUT", &format!("/v1/kv/a?token={SECRET}")).unwrap();
+    let id = send_and_get_request_id(&client, "PUT", &format!("/v1/kv/a?token={SECRET}")).unwrap();
     wait_for_logged_steps(&mut client, &id, &["forwarding to a server", "Request finished"]);
     wait_for_logged_steps(&mut leader, &id, &["applied a log entry", "Forwarded request finished"]);
 
-    let id = dig(&mut client, &format!("{SECRET}.query.consul"));
+    let id = dig_and_get_request_id(&mut client, &format!("{SECRET}.query.consul"));
     wait_for_logged_steps(&mut client, &id, &["forwarding to a server"]);
     wait_for_logged_steps(&mut leader, &id, &["Forwarded DNS query finished"]);
 
     let mut follower = start(root, "follower", &["-server", &join, DEBUG_LOG_FLAG]);
-    let id = send(&follower, "PUT", "/v1/kv/b").unwrap();
+    let id = send_and_get_request_id(&follower, "PUT", "/v1/kv/b").unwrap();
     wait_for_logged_steps(&mut follower, &id, &["forwarding to the leader", "applied a log entry"]);
     wait_for_logged_steps(&mut leader, &id, &["received a write forwarded by another server", "applied a log entry"]);
-    let id = send(&follower, "GET", "/v1/kv/b").unwrap();
+    let id = send_and_get_request_id(&follower, "GET", "/v1/kv/b").unwrap();
     wait_for_logged_steps(&mut follower, &id, &["finished the Raft consistency check for a read"]);
-    let id = send(&follower, "GET", "/v1/operator/replication").unwrap();
+    let id = send_and_get_request_id(&follower, "GET", "/v1/operator/replication").unwrap();
     wait_for_logged_steps(&mut leader, &id, &["Forwarded request finished"]);
 
     for agent in [&mut client, &mut leader, &mut follower] {
@@ -50,17 +50,17 @@ fn a_request_id_reaches_another_datacenter_through_a_server_without_debug_logs()
     let root = directory.path();
     let mut hub = start(root, "hub", &["-server", "-bootstrap"]);
     let invitation =
-        poll_until(AGENT_TIMEOUT, "an invitation", || Some(hub.command(&["invite", "-wan"])).filter(|(ok, _)| *ok)).1;
+        poll_until(AGENT_TIMEOUT, "an invitation", || Some(hub.run_cli(&["invite", "-wan"])).filter(|(ok, _)| *ok)).1;
     let join = format!("-retry-join-wan={}", invitation.lines().next().unwrap());
     let mut remote = start(root, "remote", &["-server", "-bootstrap", "-datacenter=dc2", &join, DEBUG_LOG_FLAG]);
     let mut client = start(root, "client", &[&format!("-retry-join={}", hub.address), DEBUG_LOG_FLAG]);
 
-    let id = send(&client, "PUT", "/v1/kv/a?dc=dc2").unwrap();
+    let id = send_and_get_request_id(&client, "PUT", "/v1/kv/a?dc=dc2").unwrap();
     wait_for_logged_steps(&mut remote, &id, &["applied a log entry", "Forwarded request finished"]);
-    let id = dig(&mut client, "consul.service.dc2.consul");
+    let id = dig_and_get_request_id(&mut client, "consul.service.dc2.consul");
     wait_for_logged_steps(&mut remote, &id, &["Forwarded DNS query finished"]);
 
-    assert_eq!(send(&hub, "GET", "/v1/kv/a?dc=dc2"), None);
+    assert_eq!(send_and_get_request_id(&hub, "GET", "/v1/kv/a?dc=dc2"), None);
     assert_eq!(hub.output_lines().iter().find(|line| line.contains("request_id")), None);
 }
 
@@ -71,14 +71,14 @@ fn start(root: &Path, name: &str, flags: &[&str]) -> Agent {
 }
 
 /// Repeats a request until it succeeds, and returns the request ID.
-fn send(agent: &Agent, method: &str, path: &str) -> Option<String> {
+fn send_and_get_request_id(agent: &Agent, method: &str, path: &str) -> Option<String> {
     let body = if method == "PUT" { SECRET } else { "" };
     let attempt = || Some(request(agent.address, method, path, body.as_bytes())).filter(|reply| reply.status == 200);
     poll_until(AGENT_TIMEOUT, path, attempt).header(REQUEST_ID_HEADER).map(str::to_owned)
 }
 
 /// Sends a DNS query, and returns its request ID from the agent's log. This must be the agent's first DNS query.
-fn dig(agent: &mut Agent, name: &str) -> String {
+fn dig_and_get_request_id(agent: &mut Agent, name: &str) -> String {
     let output = installed_command("dig").args([&format!("@{}", agent.address), "-p", "8600", name]).output();
     output.expect("tests/setup has installed dig");
     let line = agent.wait_for_line("DNS query finished");

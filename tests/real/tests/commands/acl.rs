@@ -28,18 +28,18 @@ fn sorted_link_names(links: &Value) -> Vec<&str> {
 fn appending_to_a_token_keeps_its_other_links() {
     let shell = shell_with_bootstrapped_acls();
     shell.write("rules", r#"key "a" { policy = "read" }"#);
-    shell.ok("acl policy create -name=p -rules=@rules");
-    shell.ok("acl policy create -name=q -rules=@rules");
-    shell.ok("acl role create -name=r -policy-name=p");
-    let token = shell.json("acl token create -policy-name=p -role-name=r -format=json");
+    shell.run_ok("acl policy create -name=p -rules=@rules");
+    shell.run_ok("acl policy create -name=q -rules=@rules");
+    shell.run_ok("acl role create -name=r -policy-name=p");
+    let token = shell.run_and_parse_json("acl token create -policy-name=p -role-name=r -format=json");
     let id = token["AccessorID"].as_str().unwrap();
 
-    let token = shell.json(&format!("acl token update -id={id} -append-policy-name=q -format=json"));
+    let token = shell.run_and_parse_json(&format!("acl token update -id={id} -append-policy-name=q -format=json"));
     assert_eq!(
         (sorted_link_names(&token["Policies"]), sorted_link_names(&token["Roles"])),
         (vec!["p", "q"], vec!["r"])
     );
-    let token = shell.json(&format!("acl token update -accessor-id={id} -policy-name=q -format=json"));
+    let token = shell.run_and_parse_json(&format!("acl token update -accessor-id={id} -policy-name=q -format=json"));
     assert_eq!((sorted_link_names(&token["Policies"]), sorted_link_names(&token["Roles"])), (vec!["q"], vec!["r"]));
     shell.assert_fails(
         &format!("acl token update -id={id} -policy-name=p -append-policy-name=q"),
@@ -58,20 +58,20 @@ fn appending_to_a_token_keeps_its_other_links() {
 #[test]
 fn the_read_only_policy_reads_everything_and_cannot_be_changed() {
     let shell = shell_with_bootstrapped_acls();
-    shell.ok("kv put a b");
+    shell.run_ok("kv put a b");
     shell.assert_prints("acl policy read -id=0000", "global-management");
     shell.assert_prints("acl policy read -id=builtin/global-read-only", r#"operator = "read""#);
     shell.write("rules", r#"acl = "write""#);
     shell.assert_fails("acl policy update -name=builtin/global-read-only -rules=@rules", "not permitted");
     shell.assert_fails("acl policy delete -name=builtin/global-read-only", "not permitted");
     shell.assert_prints("acl policy update -name=builtin/global-read-only -description=audit", "audit");
-    let token = shell.json("acl token create -policy-name=builtin/global-read-only -format=json");
+    let token = shell.run_and_parse_json("acl token create -policy-name=builtin/global-read-only -format=json");
 
     let shell = Shell { token: token["SecretID"].as_str().unwrap().to_owned(), ..shell };
-    assert_eq!(shell.ok("kv get a"), "b\n");
+    assert_eq!(shell.run_ok("kv get a"), "b\n");
     shell.assert_prints("members", "n1");
     shell.assert_prints("operator raft list-peers", "n1");
-    assert!(!shell.ok("acl token list -format=json").contains(SECRET));
+    assert!(!shell.run_ok("acl token list -format=json").contains(SECRET));
     for write in ["kv put a c", "services register -name=web", "acl policy create -name=p", "snapshot save s"] {
         shell.assert_fails(write, "403");
     }

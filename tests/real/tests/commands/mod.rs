@@ -44,18 +44,18 @@ impl Shell {
     }
 
     #[track_caller]
-    fn ok(&self, line: &str) -> String {
+    fn run_ok(&self, line: &str) -> String {
         self.run(line).expect(line)
     }
 
     #[track_caller]
-    fn json(&self, line: &str) -> Value {
-        serde_json::from_str(&self.ok(line)).expect(line)
+    fn run_and_parse_json(&self, line: &str) -> Value {
+        serde_json::from_str(&self.run_ok(line)).expect(line)
     }
 
     #[track_caller]
     fn assert_prints(&self, line: &str, expected: &str) {
-        let output = self.ok(line);
+        let output = self.run_ok(line);
         assert!(output.contains(expected), "{line}: {output}");
     }
 

@@ -17,7 +17,7 @@ fn every_command_and_flag_is_known_or_rejected_by_name() {
             shell.assert_fails(command, &format!("`{command}` is not supported"));
             continue;
         }
-        let help = shell.ok(&format!("{command} -h"));
+        let help = shell.run_ok(&format!("{command} -h"));
         assert!(help.starts_with(&format!("Usage: lictor {command}")), "{help}");
         let known: Vec<&str> = help.lines().filter_map(|line| line.strip_prefix("  -")?.split('=').next()).collect();
         for flag in flags.split_whitespace() {
@@ -39,7 +39,7 @@ fn every_setting_in_consuls_reference_is_recognized() {
     let shell = Shell::without_agent();
     shell.write("all.json", &config.to_string());
     shell.write("base.hcl", r#"data_dir = "data" bind_addr = "127.0.0.1" raft_boltdb { NoFreelistSync = true }"#);
-    shell.ok("validate all.json base.hcl");
+    shell.run_ok("validate all.json base.hcl");
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn validate_checks_the_config_of_a_plugin_check() {
         shell.write("agent.hcl", &config);
     };
     write("username");
-    shell.ok("validate agent.hcl");
+    shell.run_ok("validate agent.hcl");
     write("usrname");
     shell.assert_fails("validate agent.hcl", "usrname");
 }

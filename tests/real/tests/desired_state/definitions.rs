@@ -33,7 +33,7 @@ fn assignment_with_currency(currency: &str) -> String {
 }
 
 fn put(agent: &Agent, path: &str, body: &Value) {
-    let send = || request(agent.address, "PUT", &format!("{path}?token={ROOT}"), body.to_string().as_bytes());
+    let send = || request(agent.address, "PUT", &format!("{path}?token={ROOT_TOKEN}"), body.to_string().as_bytes());
     poll_until(WAIT_TIMEOUT, path, || (send().status == 200).then_some(()));
 }
 
@@ -47,7 +47,7 @@ fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
     let hub = lab.start_hub("hub", "");
     let common = format!(
         r#"{FLEET_LIMITS_CONFIG} acl {{ enabled = true default_policy = "deny"
-          tokens {{ initial_management = "{ROOT}" agent = "{AGENT_TOKEN}" default = "{AGENT_TOKEN}" }} }}"#
+          tokens {{ initial_management = "{ROOT_TOKEN}" agent = "{AGENT_TOKEN}" default = "{AGENT_TOKEN}" }} }}"#
     );
     let (server_config, server_address, client_address) =
         (site_config(&[&hub], 1) + &common, unique_address(), unique_address());
@@ -59,8 +59,8 @@ fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
         &hub,
         &assignment_with_currency("EUR").replace("nodes       = { role = \"till\" }", "nodes = { role = \"none\" }"),
     );
-    wait_for_key_value(&server, "config/currency", ROOT, "EUR");
-    until_json(&hub, "/v1/site/shop", |site| site["Report"]["AppliedRevision"] == 1);
+    wait_for_key_value(&server, "config/currency", ROOT_TOKEN, "EUR");
+    wait_for_json(&hub, "/v1/site/shop", |site| site["Report"]["AppliedRevision"] == 1);
     let nodes = ["server", "client"].map(|name| json!({"NodeName": name, "Datacenter": "shop"}));
     put(
         &server,
@@ -69,15 +69,15 @@ fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
     );
     server.kill();
     let (server, client) = (start_server(), start_client());
-    until_json(&server, "/v1/catalog/service/till", |found| found.as_array().is_some_and(|all| all.len() == 2));
+    wait_for_json(&server, "/v1/catalog/service/till", |found| found.as_array().is_some_and(|all| all.len() == 2));
 
     // The hourly check runs again after the template is rendered, and the token stays linked to the changed policy.
     lab.apply(&hub, &assignment_with_currency("CHF"));
-    until_converged(&hub, 2);
+    wait_until_converged(&hub, 2);
     assert_eq!(get_json(&client, "/v1/agent/checks")["service:till"]["Status"], "passing");
     assert_eq!(fs::read_to_string(lab.path("out/till.conf")).expect("it is rendered"), "CHF");
     lab.wait_for_file_content("commands", "ran\n");
-    run(&client, &["reload", "-token", ROOT]);
+    run(&client, &["reload", "-token", ROOT_TOKEN]);
     assert_eq!(get_json(&client, "/v1/agent/checks")["service:till"]["Status"], "passing");
 
     [hub, server, client].into_iter().for_each(Agent::kill);
@@ -85,17 +85,17 @@ fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
     let stored = fs::read_to_string(lab.path("client/hub-definitions.json")).expect("the definitions are stored");
     assert!(stored.contains("till.conf"), "{stored}");
     let mut server = start_server();
-    until_json(&client, "/v1/agent/checks", |checks| checks["service:till"]["Status"] == "passing");
+    wait_for_json(&client, "/v1/agent/checks", |checks| checks["service:till"]["Status"] == "passing");
     put(&server, "/v1/kv/config/currency", &json!("local"));
     put(&server, "/v1/kv/config/extra", &json!("local"));
     server.wait_for_line("reverted local changes");
-    wait_for_key_value(&server, "config/extra", ROOT, "");
-    wait_for_key_value(&server, "config/currency", ROOT, "CHF");
+    wait_for_key_value(&server, "config/extra", ROOT_TOKEN, "");
+    wait_for_key_value(&server, "config/currency", ROOT_TOKEN, "CHF");
     let anonymous = request(server.address, "GET", "/v1/internal/hub-definitions/client?token=anonymous", b"");
     assert_eq!(anonymous.status, 403);
 
-    run(&server, &["site", "remove", "-token", ROOT, "hub"]);
-    until_json(&client, "/v1/agent/services", |services| *services == json!({}));
+    run(&server, &["site", "remove", "-token", ROOT_TOKEN, "hub"]);
+    wait_for_json(&client, "/v1/agent/services", |services| *services == json!({}));
     assert_eq!(read_key(&server, "config/currency", AGENT_TOKEN), "CHF");
 }
 
@@ -107,7 +107,7 @@ fn a_client_agent_runs_its_definitions_without_a_server() {
     let (address, seeds) = (unique_address(), [server.address]);
     let client = lab.start("client", address, &seeds, r#"datacenter = "shop""#);
     lab.apply(&hub, r#"assignment "all" { service { name = "till" check { ttl = "1h" } } }"#);
-    until_json(&client, "/v1/agent/services", |services| services["till"].is_object());
+    wait_for_json(&client, "/v1/agent/services", |services| services["till"].is_object());
     run(&client, &["maint", "-enable", "-service=till"]);
 
     [hub, server, client].into_iter().for_each(Agent::kill);
@@ -123,7 +123,7 @@ fn a_site_rejects_a_whole_revision_while_it_exceeds_the_sites_limits() {
     let config = site_config(&[&hub], 1) + "node_meta { role = \"till\" }\n";
     let site = lab.start("site", unique_address(), &[], &config);
     lab.apply(&hub, &assignment_with_currency("EUR"));
-    let rejected = until_json(&hub, "/v1/site/shop", |site| site["Report"]["Rejected"]["Revision"] == 1);
+    let rejected = wait_for_json(&hub, "/v1/site/shop", |site| site["Report"]["Rejected"]["Revision"] == 1);
     assert!(rejected["Report"]["Rejected"]["Error"].to_string().contains("fleet.commands"), "{rejected}");
     assert_eq!(
         (read_key(&site, "config/currency", ""), get_json(&site, "/v1/agent/services")),
@@ -132,7 +132,7 @@ fn a_site_rejects_a_whole_revision_while_it_exceeds_the_sites_limits() {
 
     lab.write("site.hcl", &format!("{config} {FLEET_LIMITS_CONFIG}"));
     run(&site, &["reload"]);
-    let report = until_converged(&hub, 1);
+    let report = wait_until_converged(&hub, 1);
     assert_eq!((&report["Rejected"], &report["ProblemCount"]), (&Value::Null, &json!(0)), "{report}");
     lab.wait_for_file_content("out/till.conf", "EUR");
 
@@ -141,7 +141,7 @@ fn a_site_rejects_a_whole_revision_while_it_exceeds_the_sites_limits() {
     lab.write("site.hcl", &format!("{config} {FLEET_LIMITS_CONFIG} service {{ name = \"till\" port = 81 }}"));
     run(&site, &["reload"]);
     lab.apply(&hub, &assignment_with_currency("CHF").replace("out/till.conf", "out/link/till.conf"));
-    let problems = problem_details(&until_converged(&hub, 2));
+    let problems = problem_details(&wait_until_converged(&hub, 2));
     assert!(problems.contains("leads out of") && problems.contains("its own definition"), "{problems}");
     assert_eq!(fs::read_dir(lab.path("private")).expect("it exists").count(), 0);
     assert_eq!(get_json(&site, "/v1/agent/services")["till"]["Port"], 81);
@@ -160,7 +160,7 @@ fn a_template_command_that_fails_on_a_new_value_is_reported_with_that_revision()
     );
     for (revision, currency) in [(1, "EUR"), (2, "broken"), (3, "EUR")] {
         lab.apply(&hub, &assignment_with_currency(currency));
-        let problems = problem_details(&until_converged(&hub, revision));
+        let problems = problem_details(&wait_until_converged(&hub, revision));
         assert_eq!(problems.contains("failed to execute command"), currency == "broken", "{problems}");
     }
 }
@@ -181,18 +181,18 @@ fn a_failing_template_command_is_reported_even_if_the_rendered_file_is_current()
     for (revision, step) in (1..).zip(steps) {
         let changing = step.map(|more| template("changing", more)).unwrap_or_default();
         lab.apply(&hub, &format!(r#"assignment "all" {{ {} {changing} }}"#, template("steady", good)));
-        let report = until_converged(&hub, revision);
+        let report = wait_until_converged(&hub, revision);
         assert_eq!(report["ProblemCount"], u32::from(step.is_some_and(|more| more.contains("bad"))), "{report}");
     }
     lab.apply(&hub, &format!(r#"assignment "all" {{ {} {} }}"#, template("steady", good), template("changing", bad)));
-    assert_eq!(until_converged(&hub, 7)["ProblemCount"], 1);
+    assert_eq!(wait_until_converged(&hub, 7)["ProblemCount"], 1);
 
     let receipts = || fs::read_to_string(lab.path("site/hub-template-receipts.json")).ok();
     poll_until(WAIT_TIMEOUT, "stored receipt", || receipts().filter(|text| text.contains("steady")));
     site.kill();
     let mut site = lab.start("site", address, &[], &config);
     site.wait_for_line("failed to execute command");
-    until_json(&site, "/v1/agent/templates", |all| all[1]["Rendered"].as_str().is_some_and(|time| !time.is_empty()));
+    wait_for_json(&site, "/v1/agent/templates", |all| all[1]["Rendered"].as_str().is_some_and(|time| !time.is_empty()));
     assert_eq!(fs::read_to_string(lab.path("good")).expect("it ran"), "\n", "a successful command is not repeated");
 }
 
@@ -206,11 +206,11 @@ fn a_template_command_that_succeeds_on_retry_is_recorded_and_clears_its_problem(
         &hub,
         r#"assignment "all" { template { contents = "a" destination = "$LAB/out/late" command = "reload" } }"#,
     );
-    assert_eq!(until_converged(&hub, 1)["ProblemCount"], 1);
+    assert_eq!(wait_until_converged(&hub, 1)["ProblemCount"], 1);
     let has_receipt =
         || fs::read_to_string(lab.path("site/hub-template-receipts.json")).is_ok_and(|text| text.contains("late"));
     assert!(!has_receipt());
     lab.write("flag", "");
     poll_until(WAIT_TIMEOUT * 3, "the receipt", || has_receipt().then_some(()));
-    until_json(&hub, "/v1/site/shop", |site| site["Report"]["ProblemCount"] == 0);
+    wait_for_json(&hub, "/v1/site/shop", |site| site["Report"]["ProblemCount"] == 0);
 }

@@ -19,7 +19,7 @@ fn an_interrupted_transfer_resumes_and_crosses_the_uplink_once() {
     let start = |index: usize| lab.start(&format!("s{index}"), addresses[index], &addresses, &config);
     let servers = [0, 1, 2].map(start);
     let client = lab.start("client", unique_address(), &addresses, r#"datacenter = "shop""#);
-    until_converged(&hub, 0);
+    wait_until_converged(&hub, 0);
     fs::write(lab.path("fleet/files/big.wasm"), pad_component(&guest_component("trivial"), SIZE as usize))
         .expect("it is writable");
 
@@ -38,7 +38,7 @@ fn an_interrupted_transfer_resumes_and_crosses_the_uplink_once() {
     servers.into_iter().for_each(Agent::kill);
     relay.restore();
     let servers = [0, 1, 2].map(start);
-    assert_eq!(until_converged(&hub, 1)["ProblemCount"], 0);
+    assert_eq!(wait_until_converged(&hub, 1)["ProblemCount"], 0);
     assert_eq!(get_json(&client, "/v1/agent/checks")["big"]["Status"], "passing");
     let transferred = relay.relayed_bytes() - before;
     eprintln!("5 MB took {transferred} bytes");
@@ -46,11 +46,11 @@ fn an_interrupted_transfer_resumes_and_crosses_the_uplink_once() {
     assert!((SIZE..7_000_000).contains(&transferred), "{transferred} bytes");
 
     lab.apply(&hub, &key_assignment("small"));
-    until_converged(&hub, 2);
+    wait_until_converged(&hub, 2);
     let before = relay.relayed_bytes();
     run(&hub, &["rollout", "undo"]);
     wait_for_key_value(&servers[0], "config/a", "", "big");
-    until_converged(&hub, 1);
+    wait_until_converged(&hub, 1);
     assert!(relay.relayed_bytes() - before < 100_000, "the undo took {} bytes", relay.relayed_bytes() - before);
 }
 
@@ -67,7 +67,7 @@ fn a_site_downloads_only_the_changes_that_it_needs() {
     let costs = (1..=4).map(|revision| {
         let before = relay.relayed_bytes();
         lab.apply(&hub, &format!("{others}\n{}", key_assignment(&revision.to_string().repeat(1024))));
-        until_converged(&hub, revision);
+        wait_until_converged(&hub, revision);
         relay.relayed_bytes() - before
     });
     let costs: Vec<u64> = costs.collect();
@@ -100,7 +100,7 @@ fn a_site_with_two_hubs_takes_revisions_from_only_one_even_after_a_hub_restore()
     lab.apply(&second, &key_assignment("east"));
     let config = site_config(&[&first, &second], 1);
     let mut site = lab.start("site", unique_address(), &[], &config);
-    until_converged(&second, 0);
+    wait_until_converged(&second, 0);
     lab.apply(&first, &key_assignment("west 1"));
     assert!(site.wait_for_line("applied the desired state").contains("west"));
 
@@ -116,5 +116,5 @@ fn a_site_with_two_hubs_takes_revisions_from_only_one_even_after_a_hub_restore()
     lab.write("site.hcl", &format!("{config} fleet {{ hub = \"east\" }}"));
     run(&site, &["reload"]);
     wait_for_key_value(&site, "config/a", "", "east");
-    until_converged(&second, 1);
+    wait_until_converged(&second, 1);
 }

@@ -1,6 +1,6 @@
 //! A hub cannot exceed the limits of a site through the site's own API or plugins.
 
-use real::guests::{guest_component, write};
+use real::guests::{guest_component, write_file};
 
 use super::*;
 
@@ -11,7 +11,7 @@ fn a_check_from_the_hub_reaches_the_api_only_if_the_site_allows_it() {
     let config = site_config(&[&hub], 1);
     let site = lab.start("site", unique_address(), &[], &config);
     let client = lab.start("client", unique_address(), &[site.address], "datacenter = \"shop\"");
-    poll_until(WAIT_TIMEOUT, "a leader", || site.command(&["kv", "put", "pin", "4711"]).0.then_some(()));
+    poll_until(WAIT_TIMEOUT, "a leader", || site.run_cli(&["kv", "put", "pin", "4711"]).0.then_some(()));
     let check = |id: &str, agent: &Agent, path: &str| {
         let url = format!("http://{}:8500/v1/{path}", agent.address);
         format!(
@@ -25,7 +25,7 @@ fn a_check_from_the_hub_reaches_the_api_only_if_the_site_allows_it() {
     ];
     lab.apply(&hub, &format!("assignment \"all\" {{\n{}\n}}", checks.join("\n")));
     let until_output = |id: &str, part: &str| {
-        until_json(&site, "/v1/agent/checks", |checks| checks[id]["Output"].to_string().contains(part));
+        wait_for_json(&site, "/v1/agent/checks", |checks| checks[id]["Output"].to_string().contains(part));
     };
     until_output("own", "403 Forbidden");
     until_output("other", "403 Forbidden");
@@ -42,9 +42,9 @@ fn the_hub_replaces_only_the_plugins_that_the_site_lists() {
     let hub = lab.start_hub("hub", "");
     let config = site_config(&[&hub], 1) + r#"fleet { replaceable_plugins = ["listed"] }"#;
     let site = lab.start("site", unique_address(), &[], &config);
-    poll_until(WAIT_TIMEOUT, "the site", || hub.command(&["kv", "put", "-datacenter=shop", "ready"]).0.then_some(()));
-    let file = write(&lab.path("fleet"), "trivial.wasm", &guest_component("trivial"));
-    let push = |name: &str| hub.command(&["plugin", "push", "-datacenter=shop", "-name", name, &file]);
+    poll_until(WAIT_TIMEOUT, "the site", || hub.run_cli(&["kv", "put", "-datacenter=shop", "ready"]).0.then_some(()));
+    let file = write_file(&lab.path("fleet"), "trivial.wasm", &guest_component("trivial"));
+    let push = |name: &str| hub.run_cli(&["plugin", "push", "-datacenter=shop", "-name", name, &file]);
 
     assert!(push("listed").0);
     let (succeeded, output) = push("own");
@@ -66,17 +66,17 @@ fn a_token_created_by_the_hub_disables_acl_bootstrap_at_the_site() {
     let config = site_config(&[&hub], 1).replace(r#"wan { keep_alive = "5s" }"#, policy) + acl;
     let site = lab.start("site", unique_address(), &[], &config);
     let is_reported = |site: &Value| site["Report"]["Problems"].to_string().contains("acl:bootstrap");
-    until_json(&hub, "/v1/site/shop", is_reported);
+    wait_for_json(&hub, "/v1/site/shop", is_reported);
 
     assert_eq!(request(hub.address, "PUT", "/v1/acl/token?dc=shop", b"{}").status, 200);
 
-    let (succeeded, output) = site.command(&["acl", "bootstrap"]);
+    let (succeeded, output) = site.run_cli(&["acl", "bootstrap"]);
     assert!(!succeeded && output.contains("ACL bootstrap no longer allowed"), "{output}");
-    until_json(&hub, "/v1/site/shop", |site| site["Report"].is_object() && !is_reported(site));
+    wait_for_json(&hub, "/v1/site/shop", |site| site["Report"].is_object() && !is_reported(site));
     let index = output.split("reset index: ").nth(1).and_then(|rest| rest.split(')').next()).expect("an index");
     lab.write("site/acl-bootstrap-reset", index);
     run(&site, &["acl", "bootstrap"]);
-    assert!(!site.command(&["acl", "bootstrap"]).0);
+    assert!(!site.run_cli(&["acl", "bootstrap"]).0);
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn the_cli_escapes_control_characters_in_names_from_a_site() {
     ]);
     let write = || request(site.address, "PUT", "/v1/txn", operations.to_string().as_bytes());
     poll_until(WAIT_TIMEOUT, "the records", || (write().status == 200).then_some(()));
-    poll_until(WAIT_TIMEOUT, "the site", || hub.command(&["kv", "put", "-datacenter=shop", "ready"]).0.then_some(()));
+    poll_until(WAIT_TIMEOUT, "the site", || hub.run_cli(&["kv", "put", "-datacenter=shop", "ready"]).0.then_some(()));
 
     for command in ["catalog services", "catalog services -tags", "catalog nodes", "kv get -keys"] {
         let output = run(&hub, &[&command.split(' ').collect::<Vec<_>>()[..], &["-datacenter=shop"]].concat());

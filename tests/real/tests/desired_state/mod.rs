@@ -23,7 +23,7 @@ use tempfile::TempDir;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The management token of a site with ACLs.
-const ROOT: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
+const ROOT_TOKEN: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
 
 /// The files of one test: data directories, configuration files, and the fleet directory `fleet`.
 struct Lab(TempDir);
@@ -58,7 +58,7 @@ impl Lab {
             &[],
             &format!("server = true bootstrap = true datacenter = {name:?} {config}"),
         );
-        poll_until(WAIT_TIMEOUT, "hub leader", || hub.command(&["kv", "put", "ready"]).0.then_some(()));
+        poll_until(WAIT_TIMEOUT, "hub leader", || hub.run_cli(&["kv", "put", "ready"]).0.then_some(()));
         hub
     }
 
@@ -74,7 +74,7 @@ impl Lab {
 }
 
 fn run(agent: &Agent, words: &[&str]) -> String {
-    let (succeeded, output) = agent.command(words);
+    let (succeeded, output) = agent.run_cli(words);
     assert!(succeeded, "{words:?}: {output}");
     output
 }
@@ -93,7 +93,7 @@ fn get_json(agent: &Agent, path: &str) -> Value {
     serde_json::from_slice(&request(agent.address, "GET", path, b"").body).unwrap_or_default()
 }
 
-fn until_json(agent: &Agent, path: &str, condition: impl Fn(&Value) -> bool) -> Value {
+fn wait_for_json(agent: &Agent, path: &str, condition: impl Fn(&Value) -> bool) -> Value {
     let mut last = Value::Null;
     poll_until(WAIT_TIMEOUT, &format!("expected response of {path}"), || {
         let response = get_json(agent, path);
@@ -105,10 +105,10 @@ fn until_json(agent: &Agent, path: &str, condition: impl Fn(&Value) -> bool) -> 
 }
 
 /// Waits until every node of `shop` runs this revision, and returns the site's report.
-fn until_converged(hub: &Agent, revision: u64) -> Value {
+fn wait_until_converged(hub: &Agent, revision: u64) -> Value {
     let is_converged =
         |site: &Value| site["Report"]["AppliedRevision"] == revision && site["Report"]["Converged"] == true;
-    until_json(hub, "/v1/site/shop", is_converged)["Report"].take()
+    wait_for_json(hub, "/v1/site/shop", is_converged)["Report"].take()
 }
 
 /// Returns the value of a key, or the empty string if the key cannot be read.

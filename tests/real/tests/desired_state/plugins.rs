@@ -1,6 +1,6 @@
 //! Plugins that reach a site in a revision, or through a `replicate` block.
 
-use real::guests::{guest_component, only_plugin_status, sha256_of_file, with_different_digest, write};
+use real::guests::{guest_component, only_plugin_status, sha256_of_file, with_different_digest, write_file};
 
 use super::*;
 
@@ -31,24 +31,24 @@ fn a_converged_revision_reports_the_check_results_of_its_own_plugin_version() {
     let hub = lab.start_hub("hub", "");
     let site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
     let apply = |component: &[u8]| {
-        let file = write(&lab.path("fleet/files"), "trivial.wasm", component);
+        let file = write_file(&lab.path("fleet/files"), "trivial.wasm", component);
         lab.apply(&hub, FLEET_ASSIGNMENT);
         sha256_of_file(&file)
     };
     let active = || only_plugin_status(site.address)["Serving"]["Digest"].take();
     let first = apply(&broken_component());
-    assert_eq!(until_converged(&hub, 1)["ChecksCritical"], 1);
+    assert_eq!(wait_until_converged(&hub, 1)["ChecksCritical"], 1);
     let good = apply(&guest_component("trivial"));
-    assert_eq!((until_converged(&hub, 2)["ProblemCount"].take(), active()), (0.into(), good.clone().into()));
+    assert_eq!((wait_until_converged(&hub, 2)["ProblemCount"].take(), active()), (0.into(), good.clone().into()));
 
     // `rollout undo` activates the first version even though it is broken. A trial run would have rejected it.
     run(&hub, &["rollout", "undo"]);
-    assert_eq!((until_converged(&hub, 1)["ChecksCritical"].take(), active()), (1.into(), first.into()));
+    assert_eq!((wait_until_converged(&hub, 1)["ChecksCritical"].take(), active()), (1.into(), first.into()));
 
     apply(&guest_component("trivial"));
-    until_converged(&hub, 3);
+    wait_until_converged(&hub, 3);
     apply(&with_different_digest(&broken_component(), 1));
-    let problems = until_converged(&hub, 4)["Problems"].to_string();
+    let problems = wait_until_converged(&hub, 4)["Problems"].to_string();
     assert!(problems.contains("a trial run of check"), "{problems}");
     assert_eq!(active(), good);
 
@@ -58,7 +58,9 @@ fn a_converged_revision_reports_the_check_results_of_its_own_plugin_version() {
     lab.write("site.hcl", &(config + own));
     run(&site, &["reload"]);
     assert_eq!(active(), Value::Null);
-    until_json(&hub, "/v1/site/shop", |site| site["Report"]["Problems"].to_string().contains("fleet.usable_plugins"));
+    wait_for_json(&hub, "/v1/site/shop", |site| {
+        site["Report"]["Problems"].to_string().contains("fleet.usable_plugins")
+    });
 }
 
 #[test]
@@ -66,12 +68,12 @@ fn non_compiling_agents_get_signed_plugins_from_revisions_and_from_kv_replicatio
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let (key, trust) = keygen(&lab, &hub);
-    let file = write(&lab.path("fleet/files"), "trivial.wasm", &guest_component("trivial"));
+    let file = write_file(&lab.path("fleet/files"), "trivial.wasm", &guest_component("trivial"));
     let replicate = r#"replicate { datacenter = "hub" source = "lictor/plugins/" }"#;
     let config = format!("{} {trust} {replicate} plugin_compile = false", site_config(&[&hub], 1));
     let server = lab.start("server", unique_address(), &[], &config);
     lab.apply(&hub, FLEET_ASSIGNMENT);
-    until_json(&hub, "/v1/site/shop", |site| site["Report"]["Rejected"].to_string().contains("not signed"));
+    wait_for_json(&hub, "/v1/site/shop", |site| site["Report"]["Rejected"].to_string().contains("not signed"));
 
     run(&hub, &["plugin", "sign", &file, "-key", &key, "-release", "-target=portable"]);
     run(&hub, &["plugin", "push", &file, "-name=pushed"]);
@@ -80,9 +82,9 @@ fn non_compiling_agents_get_signed_plugins_from_revisions_and_from_kv_replicatio
     let config = format!("datacenter = \"shop\" plugin_compile = false {trust} {own}");
     let client = lab.start("client", unique_address(), &[server.address], &config);
     let is_passing = |checks: &Value| ["pushed", "service:till"].iter().all(|id| checks[id]["Status"] == "passing");
-    until_json(&client, "/v1/agent/checks", is_passing);
+    wait_for_json(&client, "/v1/agent/checks", is_passing);
 
     run(&hub, &["plugin", "remove", "pushed"]);
     let names = |all: &Value| all.as_array().into_iter().flatten().map(|one| one["Name"].clone()).collect::<Vec<_>>();
-    until_json(&server, "/v1/plugins", |all| names(all) == ["trivial--hub", "trivial--hub--release"]);
+    wait_for_json(&server, "/v1/plugins", |all| names(all) == ["trivial--hub", "trivial--hub--release"]);
 }

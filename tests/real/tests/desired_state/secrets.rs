@@ -141,9 +141,9 @@ fn a_secret_appears_only_where_a_token_may_read_it() {
         sent.is_subset(&find_markers(&received.lock().unwrap())).then_some(())
     });
     poll_until(WAIT_TIMEOUT, "an alert", || alerted.lock().unwrap().contains("<hidden>").then_some(()));
-    until_json(&site, "/v1/agent/checks", |checks| CHECKS.iter().all(|id| checks[id]["Output"].as_str() > Some("")));
-    until_json(&site, "/v1/notify/status", |status| status.to_string().contains("500"));
-    until_json(&hub, "/v1/site/shop", |site| site.to_string().matches("error calling parseInt").count() == 2);
+    wait_for_json(&site, "/v1/agent/checks", |checks| CHECKS.iter().all(|id| checks[id]["Output"].as_str() > Some("")));
+    wait_for_json(&site, "/v1/notify/status", |status| status.to_string().contains("500"));
+    wait_for_json(&hub, "/v1/site/shop", |site| site.to_string().matches("error calling parseInt").count() == 2);
 
     let mut places = BTreeMap::from([("alerts".to_owned(), alerted.lock().unwrap().clone())]);
     for route in ROUTES.split_whitespace() {
@@ -158,7 +158,7 @@ fn a_secret_appears_only_where_a_token_may_read_it() {
     let (debug, snapshot) = (lab.path("debug"), lab.path("site.snap"));
     run(&site, &["debug", "-duration=2s", "-interval=1s", "-output", debug.to_str().unwrap()]);
     places.insert("debug archive".to_owned(), unpack_archive(&debug.with_extension("tar.gz")));
-    places.insert("doctor".to_owned(), site.command(&["doctor"]).1);
+    places.insert("doctor".to_owned(), site.run_cli(&["doctor"]).1);
     places.insert("site read".to_owned(), run(&hub, &["site", "read", "shop"]));
     places.insert("logs".to_owned(), site.output_lines().join("\n") + &hub.output_lines().join("\n"));
     for (place, text) in &places {

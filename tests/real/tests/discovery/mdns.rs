@@ -44,7 +44,7 @@ impl Drop for Responder {
 
 #[test]
 fn devices_that_announce_themselves_become_services_until_they_leave() {
-    let (network, folder) = (Network::of(2), tempfile::tempdir().unwrap());
+    let (network, folder) = (Network::with_hosts(2), tempfile::tempdir().unwrap());
     let (host, device) = (network.host(0), network.host(1));
     let _printer_port = device.listen(631).unwrap();
     let mut responder = Responder::start(device);
@@ -94,7 +94,7 @@ fn devices_that_announce_themselves_become_services_until_they_leave() {
 
 #[test]
 fn a_missing_grant_or_interface_is_named_in_the_error() {
-    let network = Network::of(1);
+    let network = Network::with_hosts(1);
     for (flags, expected) in [
         (&[][..], r#"add "224.0.0.251:5353" to allow.multicast"#),
         (&["-allow-multicast=224.0.0.251:5353"][..], "without a default route, set config.interface"),

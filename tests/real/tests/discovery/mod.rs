@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, write_config_file};
-use real::guests::{guest_component, write};
+use real::guests::{guest_component, write_file};
 use real::http::{Connection, get, request};
 use real::plugins::built_component_path;
 use real::pool::poll_until;
@@ -27,7 +27,7 @@ struct Lab {
 impl Lab {
     fn new() -> Lab {
         let lab = Lab { folder: tempfile::tempdir().expect("a temporary directory"), address: unique_address() };
-        write(lab.folder.path(), "inventory.wasm", &guest_component("inventory"));
+        write_file(lab.folder.path(), "inventory.wasm", &guest_component("inventory"));
         lab
     }
 
@@ -58,7 +58,7 @@ impl Lab {
 
     /// Replaces the devices that the plugin reports. Each device is an ID, a name, an address and a port.
     fn set_reported_devices(&self, devices: &Value) {
-        let draft = write(self.folder.path(), "draft", devices.to_string().as_bytes());
+        let draft = write_file(self.folder.path(), "draft", devices.to_string().as_bytes());
         fs::rename(draft, self.folder.path().join("devices.json")).expect("the directory is writable");
     }
 
@@ -91,7 +91,7 @@ impl Lab {
 }
 
 fn reload(agent: &Agent) {
-    let (succeeded, output) = agent.command(&["reload"]);
+    let (succeeded, output) = agent.run_cli(&["reload"]);
     assert!(succeeded, "{output}");
 }
 
@@ -171,13 +171,13 @@ fn failed_runs_are_reported_and_remove_nothing_even_after_a_restart() {
     let metrics = request(lab.address, "GET", "/v1/agent/metrics?format=prometheus", b"").text();
     let failures = metrics.lines().find_map(|line| line.split_once(r#"discovery_failures{discoverer="lan"} "#));
     assert!(failures.is_some_and(|(_, value)| value.parse::<f64>().unwrap() >= 2.0), "{metrics}");
-    let (_, report) = agent.command(&["doctor"]);
+    let (_, report) = agent.run_cli(&["doctor"]);
     assert!(report.contains("Discoverer lan failed") && report.contains("no inventory file"), "{report}");
 
     lab.set_reported_devices(&json!([["b", "camera", "127.0.0.1", 554]]));
     lab.wait_for_status(|status| status["Failures"] == 0);
     assert_eq!(lab.local_ids(), ["discover:lan:b"]);
-    assert!(!agent.command(&["doctor"]).1.contains("Discoverer"));
+    assert!(!agent.run_cli(&["doctor"]).1.contains("Discoverer"));
 
     // The block is removed while the agent is down.
     agent.kill();
@@ -207,7 +207,7 @@ fn discovered_services_that_are_not_allowed_are_rejected_and_listed_in_the_statu
         assert!(rejection["Reason"].as_str().unwrap().contains(reason), "{rejection}");
     }
     assert_eq!(lab.local_ids(), ["discover:lan:good", "discover:lan:taken"]);
-    assert!(agent.command(&["doctor"]).1.contains("Discoverer lan did not register 5 of its results"));
+    assert!(agent.run_cli(&["doctor"]).1.contains("Discoverer lan did not register 5 of its results"));
 
     // A narrower `allow` rule applies even while the plugin fails.
     lab.break_plugin();
@@ -227,14 +227,14 @@ fn discovered_services_are_registered_with_the_discoverer_token_not_the_agent_to
     let agent = lab.start();
     let wait_for_blocked = |count: u32| lab.wait("/v1/agent/discovery?token=root", |all| all[0]["Blocked"] == count);
     wait_for_blocked(2);
-    assert!(agent.command(&["doctor", "-token=root"]).1.contains("ACLs prevent discoverer lan from writing 2"));
+    assert!(agent.run_cli(&["doctor", "-token=root"]).1.contains("ACLs prevent discoverer lan from writing 2"));
     let services = || lab.wait("/v1/catalog/services?token=root", |found| found["consul"].is_array());
     assert_eq!(services(), json!({"consul": []}));
 
     let token = json!({"SecretID": TOKEN, "ServiceIdentities": [{"ServiceName": "camera"}]}).to_string();
     assert_eq!(request(lab.address, "PUT", "/v1/acl/token?token=root", token.as_bytes()).status, 200);
     lab.configure(Some(&format!(r#"{ALLOW_LOOPBACK_CONFIG} token = "{TOKEN}""#)), acl);
-    assert!(agent.command(&["reload", "-token=root"]).0);
+    assert!(agent.run_cli(&["reload", "-token=root"]).0);
     lab.wait("/v1/catalog/service/camera?token=root", |found| json_array_len(found) == 1);
     wait_for_blocked(1);
     assert_eq!(services(), json!({"camera": [], "consul": []}));

@@ -15,19 +15,19 @@ pub(super) fn mesh_script_command(arguments: &[&str]) -> Command {
 }
 
 /// The gRPC and WebSocket services.
-pub(super) struct Services(Child);
+pub(super) struct GrpcAndWebSocketServices(Child);
 
-impl Services {
+impl GrpcAndWebSocketServices {
     /// Starts the services, and also returns the gRPC port and the WebSocket port.
-    pub(super) fn start(host: &str) -> (Services, Vec<u16>) {
+    pub(super) fn start(host: &str) -> (GrpcAndWebSocketServices, Vec<u16>) {
         let child = mesh_script_command(&["serve", host]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-        let (mut services, mut ports) = (Services(child.expect("Python is installed")), String::new());
+        let (mut services, mut ports) = (GrpcAndWebSocketServices(child.expect("Python is installed")), String::new());
         BufReader::new(services.0.stdout.take().expect("a pipe")).read_line(&mut ports).expect("the services start");
         (services, ports.split_whitespace().map(|port| port.parse().expect("a port")).collect())
     }
 }
 
-impl Drop for Services {
+impl Drop for GrpcAndWebSocketServices {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -38,7 +38,7 @@ impl Drop for Services {
 fn grpcio_and_a_websocket_client_work_through_two_proxies() {
     let mesh = Mesh::start();
     let host = mesh.agent.address.to_string();
-    let (_services, ports) = Services::start(&host);
+    let (_services, ports) = GrpcAndWebSocketServices::start(&host);
     mesh.write_config_entry(&json!({"Kind": "service-defaults", "Name": "rpc", "Protocol": "grpc"}));
     // An intention with L7 permissions makes the inbound proxy inspect each request.
     let source = json!({"Name": "web", "Permissions": [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]});

@@ -20,7 +20,7 @@ fn a_connection_survives_reloads_that_add_upstreams_or_misspell_the_sidecar() {
             service_definition_with_sidecar(&mesh.agent, "web", "web", 9001, web),
         ];
         write_config_file(folder.path(), "services.json", &json!({"services": services}).to_string());
-        mesh.agent.command(&["reload"])
+        mesh.agent.run_cli(&["reload"])
     };
     let upstreams = |ports: &[u16]| json!({"Upstreams": ports.iter().map(|port| mesh.upstream_definition("api", *port)).collect::<Vec<_>>()});
     assert!(reload(json!({}), upstreams(&[UPSTREAM_PORT])).0);

@@ -3,7 +3,7 @@
 use super::*;
 
 fn run(mesh: &Mesh, words: &[&str]) -> String {
-    let (succeeded, output) = mesh.agent.command(words);
+    let (succeeded, output) = mesh.agent.run_cli(words);
     assert!(succeeded, "{words:?}: {output}");
     output.lines().next().unwrap_or_default().to_owned()
 }

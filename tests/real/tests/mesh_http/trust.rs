@@ -56,7 +56,7 @@ fn connections_authenticated_by_ntlm_or_negotiate_are_not_shared_between_clients
 #[test]
 fn a_removed_site_is_not_reached_over_a_direct_route() {
     let hub = Mesh::start_with(&["-datacenter=hub"]);
-    let invitation = hub.agent.command(&["invite", "-site"]).1.lines().next().unwrap().to_owned();
+    let invitation = hub.agent.run_cli(&["invite", "-site"]).1.lines().next().unwrap().to_owned();
     let site = Mesh::start_with(&["-datacenter=shop", "-retry-join-wan", &invitation]);
     let camera = site.add_instance("api", "camera");
     let mut upstream = hub.upstream_definition("api", UPSTREAM_PORT);
@@ -64,7 +64,7 @@ fn a_removed_site_is_not_reached_over_a_direct_route() {
     hub.register_caller(&[upstream]);
     hub.wait_for_instance("GET /", "camera");
 
-    assert!(hub.agent.command(&["site", "remove", "shop"]).0);
+    assert!(hub.agent.run_cli(&["site", "remove", "shop"]).0);
 
     hub.wait_for("GET /", "", |response| response.status == 503 && response.text().contains("no instance"));
     real::pool::repeat_for(std::time::Duration::from_secs(2), || assert_eq!(hub.send("GET /removed", "").status, 503));

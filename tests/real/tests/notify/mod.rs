@@ -73,7 +73,7 @@ impl Server {
 
     fn reload(&self, config: &str) {
         write_config_file(self.directory.path(), "notify.hcl", config);
-        let (is_ok, output) = self.agent.command(&["reload"]);
+        let (is_ok, output) = self.agent.run_cli(&["reload"]);
         assert!(is_ok, "{output}");
     }
 }

@@ -72,17 +72,17 @@ fn a_failing_notifier_is_reported_without_its_secrets() {
     };
     assert!(error("rejected").contains("status 404") && error("denied").contains("allow.urls"));
 
-    let (is_ok, tested) = agent.command(&["notify", "test"]);
+    let (is_ok, tested) = agent.run_cli(&["notify", "test"]);
     assert!(!is_ok && tested.contains("could not deliver the test message") && tested.lines().count() == 3, "{tested}");
-    assert!(agent.command(&["notify", "test", "ok"]).0);
+    assert!(agent.run_cli(&["notify", "test", "ok"]).0);
     assert_eq!(receiver.wait_for("/ok", 2)[1].json()["event"], "test");
-    assert!(agent.command(&["notify", "test", "other"]).1.contains("no notify block named \"other\""));
-    let (_, shown) = agent.command(&["notify", "status"]);
+    assert!(agent.run_cli(&["notify", "test", "other"]).1.contains("no notify block named \"other\""));
+    let (_, shown) = agent.run_cli(&["notify", "status"]);
     assert!(
         shown.contains("check \"pressure\" of service pump on node device") && shown.contains("status 404"),
         "{shown}"
     );
-    let (_, diagnosis) = agent.command(&["doctor"]);
+    let (_, diagnosis) = agent.run_cli(&["doctor"]);
     assert!(diagnosis.contains("Notifier rejected cannot deliver messages (1 queued)"), "{diagnosis}");
     let metrics = request(agent.address, "GET", "/v1/agent/metrics?format=prometheus", b"").text();
     assert!(metrics.contains("notify_queued{notifier=\"rejected\"} 1"), "{metrics}");
@@ -121,11 +121,13 @@ fn maintenance_mode_silences_a_local_check() {
 
 #[test]
 fn acls_filter_the_alert_list_without_blocking_delivery() {
-    const ROOT: &str = "0c5bd3a4-56f1-4d0a-9d2e-7b1f3a9c8e42";
+    const ROOT_TOKEN: &str = "0c5bd3a4-56f1-4d0a-9d2e-7b1f3a9c8e42";
     let receiver = Receiver::start();
     let url = format!("http://{}/hook", receiver.address);
     let config = [
-        format!("acl {{ enabled = true default_policy = \"deny\" tokens {{ initial_management = {ROOT:?} }} }}\n"),
+        format!(
+            "acl {{ enabled = true default_policy = \"deny\" tokens {{ initial_management = {ROOT_TOKEN:?} }} }}\n"
+        ),
         plugin_block("webhook", &format!("urls = [{url:?}]")),
         notify_block("ops", "webhook", format!("url = {url:?}")),
     ];
@@ -139,13 +141,13 @@ fn acls_filter_the_alert_list_without_blocking_delivery() {
     };
     let check = json!({"Name": "pressure", "ServiceID": "pump", "Status": "critical"});
     let node = json!({"Node": "device", "Address": "192.0.2.1", "Service": {"Service": "pump"}, "Check": check});
-    call("PUT", "/v1/catalog/register", ROOT, node);
+    call("PUT", "/v1/catalog/register", ROOT_TOKEN, node);
     receiver.wait_for("/hook", 1);
     let (node, service) = (r#"node "device" { policy = "read" }"#, r#"service "pump" { policy = "read" }"#);
     for (name, rules, listed) in [("node", &[node][..], 0), ("service", &[service], 0), ("both", &[node, service], 1)] {
         let rules = format!("operator = \"read\"\n{}", rules.join("\n"));
-        call("PUT", "/v1/acl/policy", ROOT, json!({"Name": name, "Rules": rules}));
-        let token = call("PUT", "/v1/acl/token", ROOT, json!({"Policies": [{"Name": name}]}));
+        call("PUT", "/v1/acl/policy", ROOT_TOKEN, json!({"Name": name, "Rules": rules}));
+        let token = call("PUT", "/v1/acl/token", ROOT_TOKEN, json!({"Policies": [{"Name": name}]}));
         let status = &call("GET", "/v1/notify/status", token["SecretID"].as_str().unwrap(), Value::Null)[0];
         assert_eq!((&status["OpenAlerts"], status["Alerts"].as_array().unwrap().len()), (&json!(1), listed), "{name}");
     }
@@ -161,6 +163,6 @@ fn a_notifier_that_cannot_work_is_reported_before_any_check_fails() {
             .filter(|error| error.contains("not a notifier"))
             .map(String::from)
     });
-    let (_, output) = server.agent.command(&["doctor"]);
+    let (_, output) = server.agent.run_cli(&["doctor"]);
     assert!(output.contains("Notifier ops cannot deliver messages"), "{error}: {output}");
 }

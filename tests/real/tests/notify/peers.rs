@@ -56,7 +56,7 @@ fn an_alertmanager_alert_fires_until_its_recovery() {
     // `notify test` sends a sample alert after the real alert. When the sample expires, the real alert must therefore
     // be older than `resolve_timeout`.
     poll_until(TIMEOUT, "empty queue", || (notifier_status(&server.agent, "am")["Queued"] == 0).then_some(()));
-    let (is_ok, output) = server.agent.command(&["notify", "test"]);
+    let (is_ok, output) = server.agent.run_cli(&["notify", "test"]);
     assert!(is_ok, "{output}");
     let later = wait_for_firing(peer.address, &[["LictorAlert", "critical"]]).remove(0);
     assert!(later["endsAt"].as_str().unwrap().starts_with("2200-"), "{later}");
@@ -113,6 +113,6 @@ fn mqtt_publishes_a_failure_and_its_recovery_with_qos_1() {
         received.lines().map(|line| serde_json::from_str(line.strip_prefix("1 ").unwrap()).unwrap()).collect();
     assert_eq!([&messages[0]["event"], &messages[1]["event"]], ["failure", "recovery"]);
     assert_eq!(messages[0]["checks"][0]["output"], MARKUP);
-    assert!(server.agent.command(&["notify", "test", "wrong"]).1.contains("not authorized"));
-    assert!(server.agent.command(&["notify", "test", "incomplete"]).1.contains("a notifier needs a topic"));
+    assert!(server.agent.run_cli(&["notify", "test", "wrong"]).1.contains("not authorized"));
+    assert!(server.agent.run_cli(&["notify", "test", "incomplete"]).1.contains("a notifier needs a topic"));
 }

@@ -17,7 +17,7 @@ fn a_hub_reports_an_unhealthy_and_an_offline_site() {
         }}"#
     );
     let hub = Server::start(&format!("{}{notify}", plugin_block("webhook", &format!("urls = [{url:?}]"))), &[]);
-    let (_, invitation) = hub.agent.command(&["invite", "-site"]);
+    let (_, invitation) = hub.agent.run_cli(&["invite", "-site"]);
     let invitation = invitation.lines().next().expect("an invitation");
     let arguments = ["-dev", "-datacenter=shop", "-retry-join-wan", invitation, r#"-hcl=wan { keep_alive = "5s" }"#];
     let mut shop = Agent::start(Binary::Lictor, &arguments);

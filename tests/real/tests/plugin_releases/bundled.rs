@@ -36,7 +36,7 @@ fn a_bundled_plugin_runs_until_a_published_version_passes_its_trials() {
     assert_eq!(wait_until_running(&server, &published)["Swapped"], 0, "the bundled plugin did not start first");
 
     site.run(&["plugin", "remove", "trivial"]);
-    wait_for(&server, "/SourceError", "no plugin is published");
+    wait_for_plugin_status(&server, "/SourceError", "no plugin is published");
     server.kill();
     wait_until_running(&site.start_server(&config), &bundled);
 }
@@ -53,10 +53,10 @@ fn a_first_start_without_servers_uses_the_bundled_plugin_until_the_servers_respo
 
     let edge = site.start_edge(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, CHECK]);
     wait_until_running(&edge, &bundled);
-    wait_for(&edge, "/SourceError", "set `bundled = true`");
+    wait_for_plugin_status(&edge, "/SourceError", "set `bundled = true`");
 
     let _server = site.start_server(&[]);
-    wait_for(&edge, "/Serving/Digest", &sha256_of_file(&published));
+    wait_for_plugin_status(&edge, "/Serving/Digest", &sha256_of_file(&published));
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn a_plugin_block_can_require_the_bundled_plugin() {
     let (bundled, block) = (install(&site), r#"plugin "trivial" { bundled = true }"#);
     let server = site.start_server(&[PUBLISHED_PLUGIN_BLOCK]);
     site.run(&["plugin", "push", &site.write_working_version(2)]);
-    wait_for(&server, "/Serving/Source", "published");
+    wait_for_plugin_status(&server, "/Serving/Source", "published");
     server.kill();
 
     assert_eq!(wait_until_running(&site.start_server(&[block, CHECK]), &bundled)["Origin"], "bundled");

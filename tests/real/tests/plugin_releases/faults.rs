@@ -17,7 +17,7 @@ fn write_crashing_plugin(site: &Site) -> String {
     let code = (word(40)..file.len()).step_by(64).find(|section| word(section + 8) & 4 != 0).expect("a code section");
     let (start, length) = (word(code + 24), word(code + 32));
     file[start..start + length].fill(0);
-    write(site.directory.path(), "crashing.cwasm", &file)
+    write_file(site.directory.path(), "crashing.cwasm", &file)
 }
 
 fn plugin_block(file: &str) -> String {
@@ -37,7 +37,11 @@ fn the_agent_starts_without_a_plugin_that_crashes_it() {
 
     let server = site.start_server(&[&crashing, CHECK]);
 
-    wait_for(&server, "/Refused/Reason", "disabled for 10 minutes because it was running during 2 crashes");
+    wait_for_plugin_status(
+        &server,
+        "/Refused/Reason",
+        "disabled for 10 minutes because it was running during 2 crashes",
+    );
     let corrected = site.write_working_version(2);
     server.kill();
     wait_until_running(&site.start_server(&[&plugin_block(&corrected), CHECK]), &corrected);

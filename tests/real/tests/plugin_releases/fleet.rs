@@ -19,7 +19,7 @@ fn one_push_reaches_both_agents_and_a_broken_push_changes_nothing() {
     site.run(&["plugin", "push", &good, "-key", &site.key]);
 
     assert_eq!(wait_until_running(&server, &good)["Serving"]["Code"], "component");
-    wait_for(&edge, "/Serving/Code", &format!("{ARCH}/"));
+    wait_for_plugin_status(&edge, "/Serving/Code", &format!("{ARCH}/"));
     wait_until_running(&edge, &good);
     for agent in ["server", "edge"] {
         assert_eq!(files_in(&site.path(agent).join("plugins/files")).len(), 1, "{agent} downloads one file");
@@ -59,14 +59,14 @@ fn an_edge_agent_waits_for_a_trusted_precompiled_variant() {
     let (good, (foreign_key, _)) = (site.write_working_version(1), site.keygen("foreign.key"));
 
     assert!(site.run(&["plugin", "push", &good]).contains("If the cluster has edge agents, push again with -key"));
-    wait_for(&edge, "/SourceError", &format!("has no precompiled variant for {ARCH}"));
+    wait_for_plugin_status(&edge, "/SourceError", &format!("has no precompiled variant for {ARCH}"));
     site.run(&["plugin", "push", &good, "-variants-only", "-target=portable", "-key", &foreign_key]);
-    wait_for(&edge, "/SourceError", "must be signed by a key in plugin_trust: add the signing key");
+    wait_for_plugin_status(&edge, "/SourceError", "must be signed by a key in plugin_trust: add the signing key");
     assert!(files_in(&site.path("edge/plugins/files")).is_empty());
 
     site.run(&["plugin", "push", &good, "-variants-only", "-target=portable", "-key", &site.key]);
     wait_until_running(&edge, &good);
-    wait_for(&edge, "/Serving/Code", "portable/");
+    wait_for_plugin_status(&edge, "/Serving/Code", "portable/");
     let unknown = site.try_run(&[
         "plugin",
         "push",
@@ -98,7 +98,9 @@ fn a_cached_precompiled_plugin_does_not_run_once_its_signing_key_is_untrusted() 
     let is_distrust = |line: &String| line.contains("which is not one of the keys of plugin_trust");
     poll_until(WAIT_TIMEOUT, "warning about the key", || edge.output_lines().iter().any(is_distrust).then_some(()));
     let _server = site.start_server(&[]);
-    assert!(wait_for(&edge, "/SourceError", "must be signed by a key in plugin_trust")["Serving"].is_null());
+    assert!(
+        wait_for_plugin_status(&edge, "/SourceError", "must be signed by a key in plugin_trust")["Serving"].is_null()
+    );
 
     site.run(&["plugin", "push", &good, "-target", ARCH, "-key", &new_key]);
     wait_until_running(&edge, &good);
@@ -188,10 +190,10 @@ fn validate_reports_code_that_this_binary_cannot_load() {
     let site = Site::new();
     let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, CHECK];
     let (_server, edge, good) = (site.start_server(&config), site.start_edge(&config), site.write_working_version(1));
-    let validate = |lines: &[&str]| edge.command(&["validate", &site.config("edge", lines)]).1;
+    let validate = |lines: &[&str]| edge.run_cli(&["validate", &site.config("edge", lines)]).1;
     write_release_of_another_engine(&site, &good, -1);
     site.run(&["plugin", "push", &good]);
-    wait_for(&edge, "/SourceError", "has no precompiled variant");
+    wait_for_plugin_status(&edge, "/SourceError", "has no precompiled variant");
 
     let warnings = validate(&config);
     let expected =

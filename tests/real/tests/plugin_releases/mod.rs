@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use real::address::unique_address;
 use real::agent::{Agent, Binary, write_config_file};
-use real::guests::{guest_component, sha256_of_file, with_different_digest, write};
+use real::guests::{guest_component, sha256_of_file, with_different_digest, write_file};
 use real::http::{Connection, get};
 use real::pool::poll_until;
 use serde_json::Value;
@@ -61,7 +61,7 @@ impl Site {
 
     /// Writes a working version of the plugin `trivial`.
     fn write_working_version(&self, number: u8) -> String {
-        write(
+        write_file(
             self.directory.path(),
             &format!("good-{number}.wasm"),
             &with_different_digest(&guest_component("trivial"), number),
@@ -74,7 +74,7 @@ impl Site {
         let mut component = guest_component("trivial");
         let start = component.windows(from.len()).position(|window| window == from).expect("the schema");
         component[start..start + to.len()].copy_from_slice(to);
-        write(self.directory.path(), "broken.wasm", &component)
+        write_file(self.directory.path(), "broken.wasm", &component)
     }
 
     /// Writes the configuration of the agent `name`, and returns its path.
@@ -136,7 +136,7 @@ impl Site {
 }
 
 /// Waits until the field at `pointer` in the status of the agent's only plugin contains `part`. Returns the status.
-fn wait_for(agent: &Agent, pointer: &str, part: &str) -> Value {
+fn wait_for_plugin_status(agent: &Agent, pointer: &str, part: &str) -> Value {
     poll_until(WAIT_TIMEOUT, &format!("plugin status with {part:?} in {pointer}"), || {
         let response = Connection::open(agent.address).ok()?.request("GET", "/v1/agent/plugins", b"").ok()?;
         let status = serde_json::from_slice::<Value>(&response.body).ok()?[0].take();
@@ -146,7 +146,7 @@ fn wait_for(agent: &Agent, pointer: &str, part: &str) -> Value {
 
 /// Waits until the agent runs the plugin in `file` and the plugin's check passes.
 fn wait_until_running(agent: &Agent, file: &str) -> Value {
-    let status = wait_for(agent, "/Serving/Digest", &sha256_of_file(file));
+    let status = wait_for_plugin_status(agent, "/Serving/Digest", &sha256_of_file(file));
     poll_until(WAIT_TIMEOUT, "passing check", || {
         (get(agent.address, "/v1/agent/checks")["service:web"]["Status"] == "passing").then_some(())
     });
@@ -156,7 +156,7 @@ fn wait_until_running(agent: &Agent, file: &str) -> Value {
 /// Waits until the agent has rejected `broken` and runs `good`. Asserts that `broken` was never active.
 fn wait_until_rejected(agent: &mut Agent, broken: &str, good: &str) -> Value {
     let broken = sha256_of_file(broken);
-    wait_for(agent, "/Refused/Digest", &broken);
+    wait_for_plugin_status(agent, "/Refused/Digest", &broken);
     let status = wait_until_running(agent, good);
     let is_activation = |line: &&String| line.contains("activated a plugin version") && line.contains(&broken);
     assert_eq!(agent.output_lines().iter().find(is_activation), None);

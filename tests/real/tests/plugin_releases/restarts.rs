@@ -44,7 +44,7 @@ fn a_rejected_file_stays_rejected_until_the_operator_retries() {
     server.wait_for_line("refused a new version of a plugin");
     wait_until_rejected(&mut server, &broken, &good);
     site.run(&["plugin", "retry", "trivial", "-force"]);
-    wait_for(&server, "/Serving/Digest", &sha256_of_file(&broken));
+    wait_for_plugin_status(&server, "/Serving/Digest", &sha256_of_file(&broken));
     assert!(site.try_run(&["plugin", "retry", "trivial"]).unwrap_err().contains("has no rejected version"));
 }
 
@@ -77,7 +77,7 @@ fn changing_a_plugin_block_resets_its_rejected_version() {
     server.kill();
 
     let server = site.start_server(&[&format!("plugin \"trivial\" {{ path = {broken:?} }}"), CHECK]);
-    assert_eq!(wait_for(&server, "/Serving/Digest", &sha256_of_file(&broken))["Swapped"], 0);
+    assert_eq!(wait_for_plugin_status(&server, "/Serving/Digest", &sha256_of_file(&broken))["Swapped"], 0);
 
     site.config("server", &[]);
     server.signal(Signal::HUP);
@@ -95,7 +95,9 @@ fn a_damaged_copy_of_a_local_file_does_not_let_the_rejected_version_run() {
 
     let server = site.start_server(&[&local_plugin_block(&site, ""), CHECK]);
 
-    assert!(wait_for(&server, "/Refused/Reason", "run `lictor plugin retry trivial`")["Serving"].is_null());
+    assert!(
+        wait_for_plugin_status(&server, "/Refused/Reason", "run `lictor plugin retry trivial`")["Serving"].is_null()
+    );
     install(&site, &good);
     wait_until_running(&server, &good);
 }
@@ -132,7 +134,7 @@ fn a_plugin_that_was_removed_while_the_agent_was_stopped_stops_running() {
 
     let edge = site.start_edge(&config);
 
-    assert!(wait_for(&edge, "/SourceError", "no plugin is published")["Serving"].is_null());
+    assert!(wait_for_plugin_status(&edge, "/SourceError", "no plugin is published")["Serving"].is_null());
 }
 
 #[test]
@@ -141,12 +143,15 @@ fn a_version_that_drops_a_plugin_kind_is_rejected_even_without_checks_or_trials(
     let good = site.write_working_version(1);
     install(&site, &good);
     let server = site.start_server(&[&local_plugin_block(&site, "trials = 0")]);
-    wait_for(&server, "/Serving/Digest", &sha256_of_file(&good));
+    wait_for_plugin_status(&server, "/Serving/Digest", &sha256_of_file(&good));
 
     install(&site, built_component_path("nginx-upstreams"));
 
-    let status =
-        wait_for(&server, "/Refused/Reason", "the active version is a health check, but the new version is not");
+    let status = wait_for_plugin_status(
+        &server,
+        "/Refused/Reason",
+        "the active version is a health check, but the new version is not",
+    );
     assert_eq!(status["Serving"]["Digest"], sha256_of_file(&good));
 }
 
@@ -156,23 +161,23 @@ fn write_with_extra_required_field(site: &Site, component: &[u8], field: &str) -
     let start = component.windows(required.len()).position(|window| window == required.as_bytes());
     let mut changed = component.to_vec();
     changed[start.expect("the schema") + required.len() - 2] = b'X';
-    write(site.directory.path(), "broken.wasm", &changed)
+    write_file(site.directory.path(), "broken.wasm", &changed)
 }
 
 #[test]
 fn a_broken_discoverer_is_rejected() {
     let site = Site::new();
-    let good = write(site.directory.path(), "good.wasm", &guest_component("inventory"));
+    let good = write_file(site.directory.path(), "good.wasm", &guest_component("inventory"));
     install(&site, &good);
-    let file = write(site.directory.path(), "devices.json", br#"[["a", "printer", "10.0.0.9", 631]]"#);
+    let file = write_file(site.directory.path(), "devices.json", br#"[["a", "printer", "10.0.0.9", 631]]"#);
     let plugin = local_plugin_block(&site, &format!("allow {{ directories = [{:?}] }}", site.directory.path()));
     let block = format!(r#"discover "lan" {{ plugin = "trivial" config = {{ file = {file:?} }} }}"#);
     let server = site.start_server(&[&plugin, &block]);
-    wait_for(&server, "/Serving/Digest", &sha256_of_file(&good));
+    wait_for_plugin_status(&server, "/Serving/Digest", &sha256_of_file(&good));
 
     install(&site, write_with_extra_required_field(&site, &guest_component("inventory"), "file"));
 
-    let status = wait_for(&server, "/Refused/Reason", "a trial run of the discover block \"lan\" failed");
+    let status = wait_for_plugin_status(&server, "/Refused/Reason", "a trial run of the discover block \"lan\" failed");
     assert_eq!(status["Serving"]["Digest"], sha256_of_file(&good));
 }
 
@@ -186,14 +191,14 @@ fn a_broken_notifier_version_is_rejected_without_sending_a_notification() {
     let plugin = local_plugin_block(&site, &format!(r#"allow {{ network = ["{address}"] }} limits {{ cpu = "2s" }}"#));
     let block = format!(r#"notify "ops" {{ plugin = "trivial" config = {{ address = "{address}" topic = "a" }} }}"#);
     let server = site.start_server(&[&plugin, &block]);
-    wait_for(&server, "/Serving/Digest", "sha256:");
+    wait_for_plugin_status(&server, "/Serving/Digest", "sha256:");
 
-    let good = write(site.directory.path(), "good.wasm", &with_different_digest(&mqtt, 1));
+    let good = write_file(site.directory.path(), "good.wasm", &with_different_digest(&mqtt, 1));
     install(&site, &good);
-    wait_for(&server, "/Serving/Digest", &sha256_of_file(&good));
+    wait_for_plugin_status(&server, "/Serving/Digest", &sha256_of_file(&good));
     install(&site, write_with_extra_required_field(&site, &mqtt, "address"));
 
-    let status = wait_for(&server, "/Refused/Reason", "a trial run of the notify block \"ops\" failed");
+    let status = wait_for_plugin_status(&server, "/Refused/Reason", "a trial run of the notify block \"ops\" failed");
     assert_eq!(status["Serving"]["Digest"], sha256_of_file(&good));
     receiver.set_nonblocking(true).expect("a valid socket");
     assert!(receiver.accept().is_err(), "a trial run connected to the receiver");

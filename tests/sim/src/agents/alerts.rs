@@ -137,22 +137,22 @@ impl Scenarios<'_> {
     fn check_outage_and_leader_loss(&mut self) -> Result<(), String> {
         self.receiver.inbox().is_offline = true;
         self.set_check_status("pump", "critical")?;
-        self.until("the failure is queued", |this| this.queued_message_count() == Some(1))?;
+        self.wait_until("the failure is queued", |this| this.queued_message_count() == Some(1))?;
         let leader = self.leader().ok_or("alerts: there is no leader")?;
         let power_failed = self.world.random.below(2) == 0;
         self.world.crash(leader, power_failed);
         self.set_check_status("pump", "passing")?;
-        self.until("the recovery is queued", |this| this.queued_message_count() == Some(2))?;
+        self.wait_until("the recovery is queued", |this| this.queued_message_count() == Some(2))?;
         self.world.boot(leader);
         self.receiver.inbox().is_offline = false;
-        self.until("a message arrives", |this| !this.receiver.events("pump").is_empty())?;
+        self.wait_until("a message arrives", |this| !this.receiver.events("pump").is_empty())?;
         self.crash_or_isolate_leader();
-        self.expect("pump", &[Event::Failure, Event::Recovery])
+        self.wait_for_events("pump", &[Event::Failure, Event::Recovery])
     }
 
     fn check_flapping(&mut self) -> Result<(), String> {
         self.set_check_status("link", "critical")?;
-        self.until("the first failure arrives", |this| !this.receiver.events("link").is_empty())?;
+        self.wait_until("the first failure arrives", |this| !this.receiver.events("link").is_empty())?;
         let fault_at = self.world.random.below(200);
         for flap in 0..200 {
             for status in ["passing", "critical"] {
@@ -162,9 +162,9 @@ impl Scenarios<'_> {
                 self.crash_or_isolate_leader();
             }
         }
-        self.expect("link", &[Event::Failure])?;
+        self.wait_for_events("link", &[Event::Failure])?;
         // A steadily failing check and a clock step must cause no write to the alert collection.
-        let index = |this: &Self| this.read(|state| state.documents_changed(Collection::Alert));
+        let index = |this: &Self| this.read_leader_state(|state| state.documents_change_index(Collection::Alert));
         let before = index(self);
         self.world.hosts.iter().for_each(|host| host.wall.set_offset_ms(-86_400_000));
         self.world.run_for(FLAP_WINDOW + Duration::from_secs(2));
@@ -172,7 +172,7 @@ impl Scenarios<'_> {
             return Err("alerts: a steady failure changed the replicated state".to_owned());
         }
         self.set_check_status("link", "passing")?;
-        self.expect("link", &[Event::Failure, Event::Recovery])
+        self.wait_for_events("link", &[Event::Failure, Event::Recovery])
     }
 
     /// Restores a backup taken before a check failed, and verifies that the receiver still gets the recovery
@@ -180,27 +180,29 @@ impl Scenarios<'_> {
     fn check_recovery_after_restore(&mut self) -> Result<(), String> {
         let backup = self.world.request_until_ok("GET", "/v1/snapshot".to_owned(), Bytes::new())?;
         self.set_check_status("fan", "critical")?;
-        self.expect("fan", &[Event::Failure])?;
+        self.wait_for_events("fan", &[Event::Failure])?;
         self.world.request_until_ok("PUT", "/v1/snapshot".to_owned(), backup)?;
-        self.expect("fan", &[Event::Failure, Event::Recovery])
+        self.wait_for_events("fan", &[Event::Failure, Event::Recovery])
     }
 
     fn check_rolling_removal(&mut self) -> Result<(), String> {
         self.receiver.inbox().is_offline = true;
         self.set_check_status("door", "critical")?;
-        self.until("the failure is queued", |this| this.queued_message_count() == Some(1))?;
+        self.wait_until("the failure is queued", |this| this.queued_message_count() == Some(1))?;
         let leader = self.leader().ok_or("alerts: there is no leader")?;
         self.world.hosts[leader].set_notifiers(NotifierDeclarations::new(), self.receiver.clone());
         self.world.run_for(Duration::from_secs(3));
         self.receiver.inbox().is_offline = false;
         self.world.crash(leader, false);
-        self.expect("door", &[Event::Failure])?;
+        self.wait_for_events("door", &[Event::Failure])?;
         self.world.boot(leader);
         for host in &mut self.world.hosts {
             host.set_notifiers(NotifierDeclarations::new(), self.receiver.clone());
         }
         let is_empty = |state: &State| state.document_list(Collection::Alert).value.is_empty();
-        self.until("the state of the removed notifiers is deleted", |this| this.read(is_empty) == Some(true))
+        self.wait_until("the state of the removed notifiers is deleted", |this| {
+            this.read_leader_state(is_empty) == Some(true)
+        })
     }
 
     /// Crashes or isolates the leader until another server is the leader.
@@ -209,7 +211,7 @@ impl Scenarios<'_> {
         let ip = self.world.hosts[leader].ip;
         match self.world.random.below(2) {
             0 => self.world.crash(leader, true),
-            _ => self.world.ground.net.cut(&self.world.ips(), |from, to| from == ip || to == ip),
+            _ => self.world.ground.net.set_partitions(&self.world.ips(), |from, to| from == ip || to == ip),
         }
         self.world.run_until(TIMEOUT, |world| {
             (0..SERVERS).any(|other| other != leader && world.scene.believes_is_leader(other))
@@ -230,15 +232,15 @@ impl Scenarios<'_> {
         terms.max().map(|(_, place)| place)
     }
 
-    fn read<T>(&self, query: impl FnOnce(&State) -> T) -> Option<T> {
+    fn read_leader_state<T>(&self, query: impl FnOnce(&State) -> T) -> Option<T> {
         Some(self.world.hosts[self.leader()?].life.as_ref().and_then(AgentProcess::store)?.read(query))
     }
 
     fn queued_message_count(&self) -> Option<u64> {
-        self.read(|state| Queue::new(state, OPS_NOTIFIER).length())
+        self.read_leader_state(|state| Queue::new(state, OPS_NOTIFIER).length())
     }
 
-    fn until(&mut self, what: &str, is_done: impl Fn(&Self) -> bool) -> Result<(), String> {
+    fn wait_until(&mut self, what: &str, is_done: impl Fn(&Self) -> bool) -> Result<(), String> {
         let deadline = self.world.ground.clock.deadline_us(TIMEOUT);
         while !is_done(self) {
             if self.world.ground.clock.elapsed_us() > deadline {
@@ -250,8 +252,8 @@ impl Scenarios<'_> {
     }
 
     /// Waits until the queue is empty and the receiver has exactly these events of `check`.
-    fn expect(&mut self, check: &str, expected: &[Event]) -> Result<(), String> {
-        let waited = self.until(&format!("{check} has the events {expected:?}"), |this| {
+    fn wait_for_events(&mut self, check: &str, expected: &[Event]) -> Result<(), String> {
+        let waited = self.wait_until(&format!("{check} has the events {expected:?}"), |this| {
             this.queued_message_count() == Some(0) && this.receiver.events(check) == expected
         });
         waited.map_err(|error| format!("{error}; it has {:?}", self.receiver.events(check)))

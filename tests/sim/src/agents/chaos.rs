@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::World;
 use super::net::NetworkConditions;
-use crate::disk::Speed;
+use crate::disk::FlushLatency;
 
 /// The maximum wall clock offset, in milliseconds.
 const CLOCK_OFFSET_MAX_MS: u64 = 120_000;
@@ -18,12 +18,12 @@ impl World {
             let pause = Duration::from_millis(150 + self.random.below(1_200));
             self.run_for(pause);
             // Partitions last a second or two.
-            if self.random.happens(450) {
+            if self.random.chance_per_mille(450) {
                 self.ground.net.heal();
             }
             self.inject_fault();
             for place in 0..self.hosts.len() {
-                if self.random.happens(750) {
+                if self.random.chance_per_mille(750) {
                     self.boot(place);
                 }
             }
@@ -38,29 +38,29 @@ impl World {
     pub(super) fn pick_fault_target(&self) -> usize {
         let other = self.random_below(self.hosts.len());
         let leader = (0..self.hosts.len()).find(|place| self.scene.believes_is_leader(*place));
-        leader.filter(|_| self.random.happens(500)).unwrap_or(other)
+        leader.filter(|_| self.random.chance_per_mille(500)).unwrap_or(other)
     }
 
     fn inject_fault(&mut self) {
         let (place, what) = (self.pick_fault_target(), self.random.below(24));
         let (ip, ips) = (self.hosts[place].ip, self.ips());
         self.ground.trace.note(format_args!("chaos {what} {}", self.hosts[place].name));
-        let power_fails = self.random.happens(400);
+        let power_fails = self.random.chance_per_mille(400);
         match what {
             0..5 => self.crash(place, power_fails),
             5 => {
                 for other in 0..ips.len() {
-                    if self.random.happens(600) {
+                    if self.random.chance_per_mille(600) {
                         self.crash(other, power_fails);
                     }
                 }
             }
-            6..8 => self.ground.net.cut(&ips, |from, to| from == ip || to == ip),
-            8 => self.ground.net.cut(&ips, |from, _| from == ip),
-            9 => self.ground.net.cut(&ips, |_, to| to == ip),
+            6..8 => self.ground.net.set_partitions(&ips, |from, to| from == ip || to == ip),
+            8 => self.ground.net.set_partitions(&ips, |from, _| from == ip),
+            9 => self.ground.net.set_partitions(&ips, |_, to| to == ip),
             10 => {
-                let side: Vec<IpAddr> = ips.iter().copied().filter(|_| self.random.happens(500)).collect();
-                self.ground.net.cut(&ips, |from, to| side.contains(&from) != side.contains(&to));
+                let side: Vec<IpAddr> = ips.iter().copied().filter(|_| self.random.chance_per_mille(500)).collect();
+                self.ground.net.set_partitions(&ips, |from, to| side.contains(&from) != side.contains(&to));
             }
             11..15 => {
                 let time = Duration::from_millis(self.random.below(3_000));
@@ -68,18 +68,18 @@ impl World {
                 self.hosts[place].pause_process(&self.ground, time, clock_goes_on);
             }
             15..18 => self.ground.net.set_conditions(NetworkConditions::LOSSY),
-            18 => self.hosts[place].disks.set_speed(Speed::SLOW),
-            19 => self.hosts[place].disks.set_speed(Speed::FAST),
+            18 => self.hosts[place].disks.set_speed(FlushLatency::SLOW),
+            19 => self.hosts[place].disks.set_speed(FlushLatency::FAST),
             20 => {
                 let wrong_by = i64::try_from(self.random.below(2 * CLOCK_OFFSET_MAX_MS)).expect("minutes");
                 self.hosts[place].wall.set_offset_ms(wrong_by - i64::try_from(CLOCK_OFFSET_MAX_MS).expect("minutes"));
             }
-            _ => self.compact(place),
+            _ => self.spawn_raft_snapshot(place),
         }
     }
 
     /// Spawns a Raft snapshot on the agent's runtime.
-    pub(super) fn compact(&mut self, place: usize) {
+    pub(super) fn spawn_raft_snapshot(&mut self, place: usize) {
         let life = self.hosts[place].life.as_ref();
         if let Some((life, consensus)) = life.and_then(|life| Some((life, life.consensus()?))) {
             life.spawn(async move { consensus.compact().await });

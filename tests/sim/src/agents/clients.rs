@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use super::observe::WAKE_DEADLINE_MS;
 use super::scene::ClientContext;
 use crate::client::{Client, Response};
-use crate::clients::kv::value;
+use crate::clients::kv::decode_entry_value;
 use linear::{Call, KeyOperation, KeyResponse, KeyState};
 
 /// The keys shared by all KV clients.
@@ -180,7 +180,7 @@ async fn get(scene: &ClientContext, door: usize, client: &mut Client, key: &str)
         let place = scene.sessions().iter().position(|session| session == id);
         u8::try_from(place.expect("only our sessions lock")).expect("few sessions")
     });
-    let value = value(entry).and_then(|value| value.parse().ok());
+    let value = decode_entry_value(entry).and_then(|value| value.parse().ok());
     Some((KeyState { value, holder }, entry["ModifyIndex"].as_u64().unwrap_or(0)))
 }
 

@@ -97,7 +97,7 @@ impl World {
     /// Permanently crashes one agent, and checks that the catalog marks only that agent as failed.
     pub(super) fn crash_one_agent_permanently(&mut self) {
         let place = usize::try_from(self.random.below(self.hosts.len() as u64)).expect("a small number");
-        let power_failed = self.random.happens(500);
+        let power_failed = self.random.chance_per_mille(500);
         self.crash(place, power_failed);
         let name = self.hosts[place].name.clone();
         let is_noticed = self.run_until(DETECTION_TIMEOUT, |world| {

@@ -21,7 +21,7 @@ use agent_local::checks::Prober;
 use agent_runtime::env::{BoxFuture, ListenAddress};
 
 use super::clock::{Clock, STEP_US, WallClock};
-use super::life::{AgentDependencies, AgentProcess};
+use super::life::{AgentProcess, HostDependencies};
 use super::net::Net;
 use super::sockets::HostNetwork;
 use crate::disk::SimDisks;
@@ -131,7 +131,7 @@ impl Host {
     pub fn boot(&mut self, ground: &SharedEnvironment, number: u64) {
         ground.trace.note(format_args!("{} boots", self.name));
         ground.net.boot(self.ip);
-        let outside = AgentDependencies {
+        let outside = HostDependencies {
             wall: self.wall.clone(),
             random: self.random.clone(),
             network: HostNetwork { net: ground.net.clone(), host: self.ip.into() },
@@ -150,7 +150,7 @@ impl Host {
         ground.trace.note(format_args!("{} crashes, power failed: {power_failed}", self.name));
         ground.net.crash(self.ip, power_failed);
         self.disks.crash();
-        life.end();
+        life.kill_process();
     }
 
     /// Pauses the process for `time`. If `clock_goes_on` is set, its clock keeps advancing meanwhile.

@@ -13,7 +13,7 @@ use agent_cluster::notify::NotificationSender;
 use agent_cluster::rpc::DnsHead;
 use agent_core::dns::DnsConfig;
 use agent_core::store::Store;
-use agent_daemon::agent::{Agent, Parts, Settings};
+use agent_daemon::agent::{Agent, AgentDependencies, Settings};
 use agent_dns::{DnsResponder, policy};
 use agent_local::checks::Prober;
 use agent_raft::Consensus;
@@ -28,7 +28,7 @@ use crate::outside::SimRandom;
 use crate::runtime;
 
 /// An agent's external dependencies.
-pub struct AgentDependencies {
+pub struct HostDependencies {
     /// The host's wall clock.
     pub wall: WallClock,
     /// The random number generator.
@@ -75,16 +75,17 @@ impl AgentProcess {
     ///
     /// # Panics
     /// When the runtime cannot be built.
-    pub fn start(number: u64, mut settings: Settings, outside: AgentDependencies, peers: RetryJoin) -> AgentProcess {
+    pub fn start(number: u64, mut settings: Settings, outside: HostDependencies, peers: RetryJoin) -> AgentProcess {
         let mut builder = runtime::builder(number);
         let gate = BlockingGate::install(&mut builder);
         let runtime = builder.build().expect("a runtime without I/O asks nothing of the system");
         let seat = AgentSlot::default();
         let taken = seat.clone();
         runtime.spawn(async move {
-            let AgentDependencies { wall, random, network, disks, prober, notification_sender } = outside;
+            let HostDependencies { wall, random, network, disks, prober, notification_sender } = outside;
             let env = Env::new(Arc::new(wall), Arc::new(random), Arc::new(network));
-            let parts = Parts { disks: Arc::new(disks), prober, plugins: None, notification_sender, log: None };
+            let parts =
+                AgentDependencies { disks: Arc::new(disks), prober, plugins: None, notification_sender, log: None };
             let put = |started| *taken.lock().unwrap_or_else(PoisonError::into_inner) = started;
             if let Err(error) = settings.enroll(&env, &*parts.disks).await {
                 return put(ProcessState::Failed(format!("does not start: {error}")));
@@ -179,7 +180,7 @@ impl AgentProcess {
     }
 
     /// Kills the process and all its tasks.
-    pub fn end(self) {
+    pub fn kill_process(self) {
         let AgentProcess { gate, runtime, seat, .. } = self;
         drop(gate);
         // Drop the runtime before the agent's slot (`seat`), because the runtime's tasks also hold the slot.

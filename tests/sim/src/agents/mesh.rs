@@ -89,7 +89,7 @@ impl World {
         self.upgrade_for_gateways(old)?;
         self.deploy()?;
         for port in [SHOP_PORT, EDGE_PORT] {
-            self.until_response(port, "/", "v1")?;
+            self.wait_for_response_body(port, "/", "v1")?;
         }
 
         let is_running = Arc::new(AtomicBool::new(true));
@@ -106,7 +106,7 @@ impl World {
         }
 
         self.put(CALLER_HOST, "/v1/config", &intentions_entry("deny"))?;
-        self.until_response(SHOP_PORT, "/", "RBAC: access denied\n")?;
+        self.wait_for_response_body(SHOP_PORT, "/", "RBAC: access denied\n")?;
         self.restart_without_servers(bug)
     }
 
@@ -163,7 +163,7 @@ impl World {
             self.run_for(pause);
         }
         self.heal();
-        self.until_response(EDGE_PORT, "/", "v2")?;
+        self.wait_for_response_body(EDGE_PORT, "/", "v2")?;
         self.run_for(Duration::from_secs(10));
         Ok(())
     }
@@ -207,8 +207,8 @@ impl World {
             return Err(format!("after a restart without servers, a caller gets {response:?} instead of a rejection"));
         }
         self.heal();
-        self.until_response(EDGE_PORT, "/", "v2")?;
-        self.until_response(STRANGER_PORT, DENIED_PATH, "RBAC: access denied\n")
+        self.wait_for_response_body(EDGE_PORT, "/", "v2")?;
+        self.wait_for_response_body(STRANGER_PORT, DENIED_PATH, "RBAC: access denied\n")
     }
 
     /// Starts and registers the instances of `api`. A simulated agent does not store its registrations.
@@ -271,7 +271,7 @@ impl World {
         self.request_until(self.hosts[host].http_address(), "PUT", path, body, |response| response.status == 200)
     }
 
-    fn until_response(&mut self, port: u16, path: &str, body: &str) -> Result<(), String> {
+    fn wait_for_response_body(&mut self, port: u16, path: &str, body: &str) -> Result<(), String> {
         let address = SocketAddr::new(self.hosts[CALLER_HOST].ip, port);
         self.request_until(address, "GET", path, &Value::Null, |response| response.body == body)
     }

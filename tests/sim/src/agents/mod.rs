@@ -250,7 +250,7 @@ impl World {
         self.ground.net.heal();
         for place in 0..self.hosts.len() {
             self.hosts[place].resume();
-            self.hosts[place].disks.set_speed(crate::disk::Speed::FAST);
+            self.hosts[place].disks.set_speed(crate::disk::FlushLatency::FAST);
             self.hosts[place].disks.set_outage(None);
             self.boot(place);
         }
@@ -282,7 +282,7 @@ impl World {
         }
         let (operations, leaders) = {
             let checks = self.scene.checks();
-            (checks.histories.count(), checks.leaders.count())
+            (checks.histories.completed_operation_count(), checks.leaders.term_count())
         };
         let summary = format!("{operations} operations were answered, {leaders} terms had a leader");
         self.note(&summary);

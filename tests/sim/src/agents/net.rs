@@ -93,7 +93,7 @@ pub(super) struct Dial {
 /// Actions deferred until the network's lock is released, because each action may wake or drop something that reenters
 /// the network.
 #[derive(Default)]
-pub(super) struct Effects {
+pub(super) struct DeferredActions {
     pub wake: Vec<Waker>,
     accept: Option<(mpsc::Sender<IncomingConnection>, IncomingConnection)>,
     answer: Option<(oneshot::Sender<io::Result<SimStream>>, io::Result<SimStream>)>,
@@ -101,9 +101,9 @@ pub(super) struct Effects {
     over: Option<Connection>,
 }
 
-impl Effects {
+impl DeferredActions {
     pub(super) fn perform(self) {
-        let Effects { wake, accept, answer, letter, over } = self;
+        let DeferredActions { wake, accept, answer, letter, over } = self;
         if let Some((listener, stream)) = accept {
             // A listener with a full backlog drops the connection, as a kernel does.
             let _ = listener.try_send(stream);
@@ -200,7 +200,7 @@ impl Net {
     }
 
     /// Blocks exactly those directions for which `is_cut` returns true.
-    pub fn cut(&self, hosts: &[IpAddr], is_cut: impl Fn(IpAddr, IpAddr) -> bool) {
+    pub fn set_partitions(&self, hosts: &[IpAddr], is_cut: impl Fn(IpAddr, IpAddr) -> bool) {
         let pairs = hosts.iter().flat_map(|from| hosts.iter().map(move |to| (*from, *to)));
         self.inner().cut = pairs.filter(|(from, to)| from != to && is_cut(*from, *to)).collect();
     }
@@ -244,7 +244,7 @@ impl Net {
 
     fn random_latency_us(&self) -> u64 {
         let weather = self.inner().weather;
-        match self.random.happens(weather.spikes) {
+        match self.random.chance_per_mille(weather.spikes) {
             true => 20_000 + self.random.below(60_000),
             false => weather.delay_us_min + self.random.below(weather.delay_us_max - weather.delay_us_min + 1),
         }
@@ -274,7 +274,7 @@ impl Net {
                             inner.connections.get(&connection).map(|open| (open.ends[1 - to].host, open.ends[to].host));
                         match way.filter(|(from, to)| !inner.is_cut(*from, *to)) {
                             Some(_) => break_connection(&mut inner, connection),
-                            None => Effects::default(),
+                            None => DeferredActions::default(),
                         }
                     };
                     effects.perform();
@@ -293,7 +293,7 @@ impl Net {
     /// seed.
     pub(super) fn send_datagram_untraced(&self, from: SocketAddr, to: SocketAddr, bytes: &[u8]) {
         let weather = self.inner().weather;
-        let copies = match (self.random.happens(weather.lost), self.random.happens(weather.twice)) {
+        let copies = match (self.random.chance_per_mille(weather.lost), self.random.chance_per_mille(weather.twice)) {
             (true, _) => 0,
             (false, true) => 2,
             (false, false) => 1,
@@ -312,7 +312,7 @@ impl Net {
         let Some((from, to)) = inner.nats.translate(from, to, bytes.len(), self.clock.elapsed_us()) else { return };
         let letter = inner.sockets.get(&to).cloned().map(|socket| (socket, (bytes, from)));
         drop(inner);
-        Effects { letter, ..Effects::default() }.perform();
+        DeferredActions { letter, ..DeferredActions::default() }.perform();
     }
 
     /// Opens a stream from a host.
@@ -341,12 +341,12 @@ impl Net {
             }
             drop(inner);
             let answer = Some((dial.answer, Err(io::ErrorKind::TimedOut.into())));
-            return Effects { answer, ..Effects::default() }.perform();
+            return DeferredActions { answer, ..DeferredActions::default() }.perform();
         };
         let Some(listener) = inner.listeners.get(&dial.to).filter(|listener| !listener.is_closed()).cloned() else {
             drop(inner);
             let answer = Some((dial.answer, Err(io::ErrorKind::ConnectionRefused.into())));
-            return Effects { answer, ..Effects::default() }.perform();
+            return DeferredActions { answer, ..DeferredActions::default() }.perform();
         };
         let number = inner.next_sequence_number();
         let (least, most) = inner.patience_us;
@@ -355,13 +355,13 @@ impl Net {
         drop(inner);
         let stream = |side| SimStream::new(self.clone(), number, side);
         let accept = Some((listener, (stream(1), dial.from)));
-        Effects { accept, answer: Some((dial.answer, Ok(stream(0)))), ..Effects::default() }.perform();
+        DeferredActions { accept, answer: Some((dial.answer, Ok(stream(0)))), ..DeferredActions::default() }.perform();
     }
 
     /// Returns the earliest arrival time of a segment sent now. An earlier segment may delay it further.
     pub(super) fn segment_arrival_time(&self) -> u64 {
         let lost = self.inner().weather.lost;
-        let again = if self.random.happens(lost) { RETRANSMIT_DELAY_US } else { 0 };
+        let again = if self.random.chance_per_mille(lost) { RETRANSMIT_DELAY_US } else { 0 };
         self.clock.elapsed_us() + self.random_latency_us() + again
     }
 
@@ -384,7 +384,7 @@ impl Net {
                     break_connection(&mut inner, connection)
                 } else {
                     inner.schedule_event(now + PARTITION_RETRY_INTERVAL_US, Event::Piece { connection, to });
-                    Effects::default()
+                    DeferredActions::default()
                 }
             } else if is_up != Some(receiver.life) || receiver.is_gone && (sender.is_gone || !open.is_closing(to)) {
                 break_connection(&mut inner, connection)
@@ -394,7 +394,7 @@ impl Net {
                 if let Some(at) = next {
                     inner.schedule_event(at.max(now), Event::Piece { connection, to });
                 }
-                Effects { wake: wake.into_iter().collect(), ..Effects::default() }
+                DeferredActions { wake: wake.into_iter().collect(), ..DeferredActions::default() }
             }
         };
         effects.perform();
@@ -402,10 +402,10 @@ impl Net {
 }
 
 /// Breaks a connection and wakes both ends. The connection is removed once both ends are gone.
-pub(super) fn break_connection(inner: &mut Inner, connection: u64) -> Effects {
-    let Some(open) = inner.connections.get_mut(&connection) else { return Effects::default() };
+pub(super) fn break_connection(inner: &mut Inner, connection: u64) -> DeferredActions {
+    let Some(open) = inner.connections.get_mut(&connection) else { return DeferredActions::default() };
     let wake = open.abort();
     let is_over = open.ends.iter().all(|end| end.is_gone);
     let over = if is_over { inner.connections.remove(&connection) } else { None };
-    Effects { wake, over, ..Effects::default() }
+    DeferredActions { wake, over, ..DeferredActions::default() }
 }

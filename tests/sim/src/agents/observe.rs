@@ -27,7 +27,7 @@ impl World {
                 let verdict = self.scene.checks().leaders.record_leader(leadership.term, &host.name);
                 self.scene.record_violation(verdict);
             }
-            if self.random.happens(20) {
+            if self.random.chance_per_mille(20) {
                 self.check_host_state(host);
             }
         }

@@ -22,7 +22,7 @@ pub fn run(seed: u64, servers: usize) -> Report {
         let mut clients = world.spawn_clients();
         (0..6).for_each(|_| world.inject_next_outage());
         world.heal();
-        world.expect_writes();
+        world.check_writes_resume();
         world.stop_clients(&mut clients);
         world.converge();
     }
@@ -40,7 +40,7 @@ impl World {
             0..2 => disks.set_outage(Some(Outage::Full)),
             2..4 => disks.set_outage(Some(Outage::ReadOnly)),
             4 => self.hosts.iter().for_each(|host| host.disks.set_outage(None)),
-            5 => self.compact(place),
+            5 => self.spawn_raft_snapshot(place),
             _ => {
                 self.crash(place, what == 6);
                 self.boot(place);
@@ -48,7 +48,7 @@ impl World {
         }
     }
 
-    fn expect_writes(&mut self) {
+    fn check_writes_resume(&mut self) {
         let scene = self.scene.clone();
         let doors = self.hosts.len();
         let written = self.people.spawn(async move {

@@ -94,7 +94,7 @@ impl World {
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 let response = OwnApi::new(Arc::clone(&api)).get_as_agent("/v1/plugin/nodes/ping").await;
                 let view =
-                    response.ok().and_then(|response| serde_json::from_slice::<NodesView>(response.whole()).ok());
+                    response.ok().and_then(|response| serde_json::from_slice::<NodesView>(response.body_bytes()).ok());
                 let nodes = view.into_iter().flat_map(|view| view.nodes);
                 let active =
                     nodes.map(|node| (node.node, (node.state == NodeState::Active).then_some(node.status.version)));

@@ -22,7 +22,7 @@ const VALUE_BYTES: usize = 20_000;
 ///
 /// # Panics
 /// When a client panics.
-pub fn restore(seed: u64) -> Report {
+pub fn simulate_snapshot_restore(seed: u64) -> Report {
     agent_raft::runtime::seed(seed);
     let mut world = World::new(seed, Plan { servers: 3, clients: 0, ..Plan::of(seed) });
     if world.boot_cluster() {
@@ -73,7 +73,7 @@ impl World {
         }
     }
 
-    fn fill(&mut self, letter: &str) -> Result<(), String> {
+    fn fill_keys_with_letter(&mut self, letter: &str) -> Result<(), String> {
         for number in 0..KEYS {
             let value = letter.repeat(VALUE_BYTES).into();
             self.request_until_ok("PUT", format!("/v1/kv/{}", snapshot_key_name(number)), value)?;
@@ -82,9 +82,9 @@ impl World {
     }
 
     fn restore_while_the_leader_dies(&mut self) -> Result<(), String> {
-        self.fill("a")?;
+        self.fill_keys_with_letter("a")?;
         let saved = self.request_until_ok("GET", "/v1/snapshot".to_owned(), Bytes::new())?;
-        self.fill("b")?;
+        self.fill_keys_with_letter("b")?;
         let indexes = |world: &mut World| -> Vec<u64> {
             let index = |host: &Host| {
                 host.life

@@ -11,7 +11,7 @@ use std::task::{Context, Poll, Waker};
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::net::{Effects, Net, break_connection};
+use super::net::{DeferredActions, Net, break_connection};
 
 /// The number of in-flight or unread bytes at which the writer blocks.
 const WINDOW_BYTES: usize = 64 << 10;
@@ -198,7 +198,8 @@ impl Drop for SimStream {
             let was_gone = std::mem::replace(&mut open.ends[self.side].is_gone, true);
             let is_open = !was_gone && !open.is_broken && !open.ways[1 - self.side].is_closed;
             let is_over = open.is_broken || open.ways.iter().all(|way| way.has_ended);
-            let effects = if is_over { break_connection(&mut inner, self.connection) } else { Effects::default() };
+            let effects =
+                if is_over { break_connection(&mut inner, self.connection) } else { DeferredActions::default() };
             (is_open && !is_over, effects)
         };
         effects.perform();

@@ -24,15 +24,15 @@ const CHANGES: usize = 14;
 /// The time limit for each phase.
 const PHASE_TIMEOUT: Duration = Duration::from_secs(90);
 
-const ROOT: &str = "00000000-0000-4000-8000-00000000000a";
-const READER: &str = "00000000-0000-4000-8000-00000000000b";
+const ROOT_TOKEN: &str = "00000000-0000-4000-8000-00000000000a";
+const READER_TOKEN: &str = "00000000-0000-4000-8000-00000000000b";
 const READER_ACCESSOR: &str = "00000000-0000-4000-8000-00000000000c";
 
 /// The token and the path of each query.
 const QUERIES: [(&str, &str); 3] = [
-    (ROOT, "/v1/health/service/api?passing"),
-    (READER, "/v1/health/service/api?tag=v1"),
-    (READER, "/v1/health/connect/api?"),
+    (ROOT_TOKEN, "/v1/health/service/api?passing"),
+    (READER_TOKEN, "/v1/health/service/api?tag=v1"),
+    (READER_TOKEN, "/v1/health/connect/api?"),
 ];
 
 /// The query and the additional parameter of each watcher.
@@ -180,24 +180,24 @@ impl Workload {
     }
 
     async fn put(&self, path: &str, body: Value) -> Response {
-        self.send(ROOT, "PUT", path, body.to_string()).await
+        self.send(ROOT_TOKEN, "PUT", path, body.to_string()).await
     }
 
     async fn create_reader(&self) {
-        let token = json!({"AccessorID": READER_ACCESSOR, "SecretID": READER, "Policies": [{"Name": "reader"}]});
+        let token = json!({"AccessorID": READER_ACCESSOR, "SecretID": READER_TOKEN, "Policies": [{"Name": "reader"}]});
         self.put("/v1/acl/token", token).await;
     }
 
     async fn run_operator(self) {
-        self.send("", "PUT", "/v1/acl/bootstrap", json!({"BootstrapSecret": ROOT}).to_string()).await;
+        self.send("", "PUT", "/v1/acl/bootstrap", json!({"BootstrapSecret": ROOT_TOKEN}).to_string()).await;
         self.put("/v1/acl/policy", reader_policy("")).await;
-        let found = self.send(ROOT, "GET", "/v1/acl/policy/name/reader", "").await.json();
+        let found = self.send(ROOT_TOKEN, "GET", "/v1/acl/policy/name/reader", "").await.json();
         let policy_path = format!("/v1/acl/policy/{}", found["ID"].as_str().unwrap_or_default());
         self.create_reader().await;
         for _ in 0..4 {
-            self.register().await;
+            self.register_random_instance().await;
         }
-        let snapshot = self.send(ROOT, "GET", "/v1/snapshot", "").await.body;
+        let snapshot = self.send(ROOT_TOKEN, "GET", "/v1/snapshot", "").await.body;
         self.read_directly().await;
         (0..WATCHERS.len()).for_each(|watcher| drop(tokio::spawn(self.clone().watch(watcher))));
         // Every seed has a restore and a change of permissions.
@@ -206,14 +206,14 @@ impl Workload {
         for change in 0..CHANGES {
             self.scene.pause(0, 30).await;
             match self.scene.random_below(12) {
-                _ if change == restore_at => drop(self.send(ROOT, "PUT", "/v1/snapshot", snapshot.clone()).await),
+                _ if change == restore_at => drop(self.send(ROOT_TOKEN, "PUT", "/v1/snapshot", snapshot.clone()).await),
                 kind if kind == 0 || change == restrict_at => self.deny_random_resource(&policy_path).await,
                 1 if self.observations().expected[&1].status == 200 => {
-                    self.send(ROOT, "DELETE", &format!("/v1/acl/token/{READER_ACCESSOR}"), "").await;
+                    self.send(ROOT_TOKEN, "DELETE", &format!("/v1/acl/token/{READER_ACCESSOR}"), "").await;
                 }
                 1..=6 if self.observations().expected[&1].status == 403 => self.create_reader().await,
-                2..=4 => self.deregister().await,
-                _ => self.register().await,
+                2..=4 => self.deregister_random_entry().await,
+                _ => self.register_random_instance().await,
             }
             self.read_directly().await;
             self.observations().changes += 1;
@@ -234,7 +234,7 @@ impl Workload {
         self.put(policy_path, reader_policy(&format!(r#"{hidden} {{ policy = "deny" }}"#))).await;
     }
 
-    async fn register(&self) {
+    async fn register_random_instance(&self) {
         let (node, id) = (self.pick(&["n0", "n1", "n2"]), self.pick(&["a", "b"]));
         let service = match self.scene.random_below(3) {
             0 => {
@@ -249,7 +249,7 @@ impl Workload {
             .await;
     }
 
-    async fn deregister(&self) {
+    async fn deregister_random_entry(&self) {
         let (field, id) = [("ServiceID", "a"), ("CheckID", "c0"), ("CheckID", "")][self.scene.random_below(3)];
         self.put("/v1/catalog/deregister", json!({"Node": self.pick(&["n0", "n1", "n2"]), field: id})).await;
     }

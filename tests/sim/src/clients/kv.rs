@@ -45,11 +45,11 @@ impl KvClient {
         format!("kv/{}/{}/", self.number, self.generation)
     }
 
-    fn key(&self) -> String {
+    fn random_key(&self) -> String {
         format!("{}{}", self.prefix(), self.scene.random.below(KEYS))
     }
 
-    fn value(&mut self) -> String {
+    fn next_value(&mut self) -> String {
         self.values += 1;
         format!("{}-{}", self.number, self.values)
     }
@@ -68,7 +68,7 @@ impl KvClient {
     }
 
     async fn put(&mut self) -> Option<()> {
-        let (key, value) = (self.key(), self.value());
+        let (key, value) = (self.random_key(), self.next_value());
         let written = self.write(&key, "", &value).await?;
         self.scene.oracle.record_violation(ensure_true(written, || format!("kv: a put of {key} was refused")));
         Some(())
@@ -76,9 +76,9 @@ impl KvClient {
 
     /// Performs a check-and-set with either the current index or a deliberately wrong index.
     async fn cas(&mut self) -> Option<()> {
-        let (key, value) = (self.key(), self.value());
+        let (key, value) = (self.random_key(), self.next_value());
         let Some(index) = self.modify_index(&key).await else { return Some(()) };
-        let right = self.scene.random.happens(600);
+        let right = self.scene.random.chance_per_mille(600);
         let index = if right { index } else { index + 1_000_000 };
         let written = self.write(&key, &format!("?cas={index}"), &value).await?;
         self.scene
@@ -93,7 +93,7 @@ impl KvClient {
     }
 
     async fn delete(&mut self) -> Option<()> {
-        let key = self.key();
+        let key = self.random_key();
         self.scene.oracle.checks().durability.record_write_started(&key, None);
         let response = self.client.request("DELETE", &format!("/v1/kv/{key}"), "").await.ok()?;
         if response.status != 200 {
@@ -116,10 +116,10 @@ impl KvClient {
     }
 
     async fn get(&mut self) -> Option<()> {
-        let key = self.key();
+        let key = self.random_key();
         let mode = ["", "?consistent", "?stale"][usize::try_from(self.scene.random.below(3)).expect("below three")];
         if let Some(response) = self.read(&format!("/v1/kv/{key}"), mode).await {
-            let found = value(&response.json()[0]);
+            let found = decode_entry_value(&response.json()[0]);
             let verdict = self.scene.oracle.checks().durability.check_read(&key, found.as_deref());
             self.scene.oracle.record_violation(verdict);
         }
@@ -135,7 +135,12 @@ impl KvClient {
             let keys = self.scene.oracle.checks().durability.records_with_prefix(&prefix);
             for key in keys {
                 let entry = listed.iter().find(|entry| entry["Key"] == *key);
-                let verdict = self.scene.oracle.checks().durability.check_read(&key, entry.and_then(value).as_deref());
+                let verdict = self
+                    .scene
+                    .oracle
+                    .checks()
+                    .durability
+                    .check_read(&key, entry.and_then(decode_entry_value).as_deref());
                 self.scene.oracle.record_violation(verdict);
             }
         }
@@ -149,7 +154,7 @@ impl KvClient {
 }
 
 /// Returns the decoded value of an entry, or `None` if there is no entry.
-pub(crate) fn value(entry: &Value) -> Option<String> {
+pub(crate) fn decode_entry_value(entry: &Value) -> Option<String> {
     let decoded = STANDARD.decode(entry["Value"].as_str()?).ok()?;
     String::from_utf8(decoded).ok()
 }

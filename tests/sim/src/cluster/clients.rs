@@ -91,7 +91,7 @@ pub async fn run_kv_client(scene: ClientContext, number: u64) {
 
 /// Performs a linearizable read of a key.
 async fn get(scene: &ClientContext, id: &str, life: &ServerProcess, key: &str) -> Option<(KeyState, u64)> {
-    let mode = if scene.random.happens(300) { ReadMode::Quorum } else { ReadMode::Lease };
+    let mode = if scene.random.chance_per_mille(300) { ReadMode::Quorum } else { ReadMode::Lease };
     let floor = scene.checks().index.min_valid_index(id);
     let believes_itself = scene.plan.bugs.stale_leader_reads && life.consensus.leadership().is_self;
     if !believes_itself {
@@ -211,7 +211,7 @@ pub async fn run_operator(scene: ClientContext) {
         let Some((at, life)) = scene.servers.random_running_server() else { continue };
         let id = ids[usize::try_from(scene.random.below(ids.len() as u64)).expect("a small number")].clone();
         let change = match scene.random.below(20) {
-            0..7 => Change::Transfer(scene.random.happens(500).then_some(id)),
+            0..7 => Change::Transfer(scene.random.chance_per_mille(500).then_some(id)),
             7..10 => Change::Demote(id),
             10..15 => Change::Promote(id),
             15..17 if ids.len() > 3 => Change::Remove(id),

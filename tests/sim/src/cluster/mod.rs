@@ -23,7 +23,7 @@ use self::clients::{KEYS, PendingQuery, SESSIONS};
 use self::servers::ServerProcess;
 pub use self::servers::Servers;
 use self::wires::{NetworkConditions, RaftNetwork};
-use crate::disk::Speed;
+use crate::disk::FlushLatency;
 use crate::invariants::durability::Durability;
 use crate::invariants::index::IndexOrder;
 use crate::invariants::leader::Leaders;
@@ -183,7 +183,7 @@ pub async fn run(seed: u64, plan: Plan) -> Report {
     scene.servers.ids().iter().for_each(|id| scene.servers.crash(id));
     let (operations, leaders) = {
         let checks = scene.checks();
-        (checks.histories.count(), checks.leaders.count())
+        (checks.histories.completed_operation_count(), checks.leaders.term_count())
     };
     scene.trace.note(format_args!("{operations} operations were answered, {leaders} terms had a leader"));
     let mut broken = scene.checks().broken.clone();
@@ -226,7 +226,7 @@ async fn inject_faults(scene: &ClientContext) {
     while Instant::now() < scene.writes_end {
         scene.pause(200, 1_700).await;
         // Partitions last a second or two.
-        if random.happens(450) {
+        if random.chance_per_mille(450) {
             wires.heal();
         }
         let id = pick_leader_or(scene, any());
@@ -234,19 +234,19 @@ async fn inject_faults(scene: &ClientContext) {
         scene.trace.note(format_args!("chaos {what} {id}"));
         match what {
             0..5 => servers.crash(&id),
-            5 => ids.iter().filter(|_| random.happens(600)).for_each(|id| servers.crash(id)),
-            6 => wires.cut(&ids, |from, to| from == id || to == id),
-            7 => wires.cut(&ids, |from, _| from == id),
-            8 => wires.cut(&ids, |_, to| to == id),
+            5 => ids.iter().filter(|_| random.chance_per_mille(600)).for_each(|id| servers.crash(id)),
+            6 => wires.set_partitions(&ids, |from, to| from == id || to == id),
+            7 => wires.set_partitions(&ids, |from, _| from == id),
+            8 => wires.set_partitions(&ids, |_, to| to == id),
             9 => {
-                let side: Vec<_> = ids.iter().filter(|_| random.happens(500)).cloned().collect();
+                let side: Vec<_> = ids.iter().filter(|_| random.chance_per_mille(500)).cloned().collect();
                 let side_of = |id: &str| side.iter().any(|other| other == id);
-                wires.cut(&ids, |from, to| side_of(from) != side_of(to));
+                wires.set_partitions(&ids, |from, to| side_of(from) != side_of(to));
             }
             10..14 => wires.pause(&id, Duration::from_millis(random.below(3_000))),
             14 => wires.set_conditions(NetworkConditions::LOSSY),
-            15 => servers.set_speed(&id, Speed::SLOW),
-            16 => servers.set_speed(&id, Speed::FAST),
+            15 => servers.set_speed(&id, FlushLatency::SLOW),
+            16 => servers.set_speed(&id, FlushLatency::FAST),
             _ => {
                 for (_, life) in servers.running_servers() {
                     life.consensus.compact().await;
@@ -254,7 +254,7 @@ async fn inject_faults(scene: &ClientContext) {
             }
         }
         for id in servers.stopped_server_ids() {
-            if random.happens(750) {
+            if random.chance_per_mille(750) {
                 let servers = servers.clone();
                 tokio::spawn(async move { servers.boot(&id).await });
             }
@@ -266,7 +266,7 @@ async fn inject_faults(scene: &ClientContext) {
 fn pick_leader_or(scene: &ClientContext, other: String) -> String {
     let up = scene.servers.running_servers();
     let leader = up.into_iter().find(|(_, life)| life.consensus.leadership().is_self);
-    leader.filter(|_| scene.random.happens(500)).map_or(other, |(id, _)| id)
+    leader.filter(|_| scene.random.chance_per_mille(500)).map_or(other, |(id, _)| id)
 }
 
 /// Removes all faults and starts all stopped servers.
@@ -274,7 +274,7 @@ async fn heal(scene: &ClientContext) {
     scene.trace.note(format_args!("healed"));
     scene.wires.heal();
     for id in scene.servers.ids() {
-        scene.servers.set_speed(&id, Speed::FAST);
+        scene.servers.set_speed(&id, FlushLatency::FAST);
         scene.servers.boot(&id).await;
     }
 }
@@ -289,7 +289,7 @@ async fn observe(scene: ClientContext) {
                 let verdict = scene.checks().leaders.record_leader(leadership.term, &id);
                 scene.record_violation(verdict);
             }
-            if scene.random.happens(100) {
+            if scene.random.chance_per_mille(100) {
                 check_state_digest(&scene, &id, &life.store.snapshot());
             }
         }

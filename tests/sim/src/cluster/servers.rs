@@ -15,7 +15,7 @@ use agent_runtime::env::Random;
 
 use super::crash_signal::CrashSignal;
 use super::wires::{RaftNetwork, SimTransport};
-use crate::disk::{SimDisks, Speed};
+use crate::disk::{FlushLatency, SimDisks};
 use crate::outside::SimRandom;
 use crate::trace::Trace;
 
@@ -125,7 +125,7 @@ impl Servers {
     }
 
     /// Changes how long a server's flushes take.
-    pub fn set_speed(&self, id: &str, speed: Speed) {
+    pub fn set_speed(&self, id: &str, speed: FlushLatency) {
         if let Some(host) = self.hosts().get(id) {
             host.disks.set_speed(speed);
         }

@@ -80,10 +80,10 @@ impl RaftNetwork {
     }
 
     /// Blocks exactly those directions for which `is_cut` returns true.
-    pub fn cut(&self, ids: &[String], is_cut: impl Fn(&str, &str) -> bool) {
+    pub fn set_partitions(&self, ids: &[String], is_cut: impl Fn(&str, &str) -> bool) {
         let pairs = ids.iter().flat_map(|from| ids.iter().map(move |to| (from.clone(), to.clone())));
         let cut = pairs.filter(|(from, to)| from != to && is_cut(from, to)).collect();
-        let refuses = self.random.happens(500);
+        let refuses = self.random.chance_per_mille(500);
         let mut inner = self.inner();
         inner.cut = cut;
         inner.refuses = refuses;
@@ -122,10 +122,10 @@ impl RaftNetwork {
             let until = inner.paused.get(from).max(inner.paused.get(to)).copied();
             (inner.weather, is_cut, until)
         };
-        if is_cut || self.random.happens(weather.lost) {
+        if is_cut || self.random.chance_per_mille(weather.lost) {
             return None;
         }
-        let us = match self.random.happens(weather.spikes) {
+        let us = match self.random.chance_per_mille(weather.spikes) {
             true => 20_000 + self.random.below(60_000),
             false => weather.delay_us_min + self.random.below(weather.delay_us_max - weather.delay_us_min + 1),
         };
@@ -148,7 +148,7 @@ impl RaftNetwork {
         let is_raft = !matches!(rpc, Rpc::Forward | Rpc::Change);
         let weather = self.inner().weather;
         // Forwarded writes and membership changes use TCP, which delivers once. Raft's own messages may be duplicated.
-        if is_raft && self.random.happens(weather.twice) {
+        if is_raft && self.random.chance_per_mille(weather.twice) {
             let late = after + Duration::from_micros(self.random.below(50_000));
             tokio::spawn(self.clone().deliver(to.to_owned(), late, rpc, body.clone()));
         }

@@ -96,7 +96,7 @@ impl Federation {
             _ => from.datacenter != to.datacenter && ![from.datacenter, to.datacenter].contains(&Datacenter::Hub),
         };
         let addresses: Vec<_> = nodes.iter().map(|node| node.ip()).collect();
-        self.ground.net.cut(&addresses, |from, to| is_cut(node(from), node(to)));
+        self.ground.net.set_partitions(&addresses, |from, to| is_cut(node(from), node(to)));
     }
 
     /// Saves a backup, calls `disaster`, and restores the backup with the token that `disaster` returns.

@@ -15,7 +15,7 @@ use super::api::{AGENT_TOKEN, REPLICATION_TOKEN, uuid};
 use super::plan::{Bug, Datacenter, Node, Plan};
 use crate::agents::clock::WallClock;
 use crate::agents::hosts::{AlwaysPassing, SharedEnvironment};
-use crate::agents::life::{AgentDependencies, AgentProcess};
+use crate::agents::life::{AgentProcess, HostDependencies};
 use crate::agents::sockets::HostNetwork;
 use crate::disk::SimDisks;
 use crate::outside::SimRandom;
@@ -82,7 +82,7 @@ impl<N: Address> Host<N> {
     pub fn boot(&mut self, ground: &SharedEnvironment) {
         ground.trace.note(format_args!("{} boots", self.name));
         ground.net.boot(self.node.ip());
-        let outside = AgentDependencies {
+        let outside = HostDependencies {
             notification_sender: None,
             wall: self.wall.clone(),
             random: self.random.clone(),
@@ -99,7 +99,7 @@ impl<N: Address> Host<N> {
         let Some(life) = self.life.take() else { return };
         ground.net.crash(self.node.ip(), true);
         self.disks.crash();
-        life.end();
+        life.kill_process();
     }
 
     fn settings(&self) -> Settings {

@@ -141,6 +141,6 @@ impl Fleet {
                 && hub.iter().any(|node| node.ip() == other)
         };
         let addresses: Vec<_> = self.hosts.iter().map(|host| host.node.ip()).collect();
-        self.ground.net.cut(&addresses, |from, to| is_cut(from, to) || is_cut(to, from));
+        self.ground.net.set_partitions(&addresses, |from, to| is_cut(from, to) || is_cut(to, from));
     }
 }

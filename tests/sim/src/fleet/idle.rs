@@ -18,7 +18,7 @@ use crate::federation::host::Address;
 
 /// The time after which the hub must list a silent site as offline: the idle timeout of 80 seconds, with a margin for
 /// packets in flight.
-const OFFLINE_AFTER: Duration = Duration::from_secs(85);
+const OFFLINE_DETECTION_TIMEOUT: Duration = Duration::from_secs(85);
 
 /// The length of the idle period. Within this time, the hub must persist the offline status of a site.
 const IDLE_PERIOD: Duration = Duration::from_secs(600);
@@ -41,11 +41,11 @@ impl Fleet {
         let offline = online.swap_remove(self.random.below(online.len() as u64) as usize);
         self.start_outage(Outage::Uplink, offline.site)?;
         let cut_ms = self.host(self.hub_servers()[0]).wall.wall_ms();
-        self.run_for(OFFLINE_AFTER)?;
+        self.run_for(OFFLINE_DETECTION_TIMEOUT)?;
         self.check_listed_offline(offline.site)?;
         self.check_budgets(&online)?;
         self.check_listed_offline(offline.site)?;
-        let (name, expected) = (site_name(offline.site), cut_ms..cut_ms + OFFLINE_AFTER.as_secs() * 1_000);
+        let (name, expected) = (site_name(offline.site), cut_ms..cut_ms + OFFLINE_DETECTION_TIMEOUT.as_secs() * 1_000);
         for node in self.hub_servers() {
             let stored = self.read_state(node, |state| state.site(&name)?.content.known.offline_since_ms);
             if !stored.is_some_and(|since_ms| expected.contains(&since_ms)) {

@@ -141,24 +141,25 @@ impl Plan {
     pub fn of(seed: u64) -> Plan {
         let random = SimRandom::new(!seed);
         let sites = std::array::from_fn(|_| Site {
-            is_cluster: random.happens(30),
-            has_acls: random.happens(300),
-            blocks_udp: random.happens(200),
+            is_cluster: random.chance_per_mille(30),
+            has_acls: random.chance_per_mille(300),
+            blocks_udp: random.chance_per_mille(200),
             clock: random.pick(&[SiteClock::Correct, random_clock(&random)]),
         });
-        let (hub_is_cluster, hub_has_acls, hub_has_names) = (seed % 3 == 1, seed % 2 == 1, random.happens(500));
+        let (hub_is_cluster, hub_has_acls, hub_has_names) =
+            (seed % 3 == 1, seed % 2 == 1, random.chance_per_mille(500));
         let mut plan = Plan { hub_is_cluster, hub_has_acls, hub_has_names, sites, ..Plan::default() };
         let mut vacant = BTreeSet::from([sites.len() - 1]);
         plan.episodes = (0..EPISODES).map(|_| plan.random_episode(&random, &mut vacant)).collect();
         // Most plans with a cluster skip the idle period, because simulating its heartbeats costs more than all
         // episodes.
-        plan.ends_idle = !(hub_is_cluster || sites.iter().any(|site| site.is_cluster)) || random.happens(200);
+        plan.ends_idle = !(hub_is_cluster || sites.iter().any(|site| site.is_cluster)) || random.chance_per_mille(200);
         plan
     }
 
     fn random_episode(&self, random: &SimRandom, vacant: &mut BTreeSet<usize>) -> Episode {
         let site = random.below(self.sites.len() as u64) as usize;
-        let fault = random.happens(900).then(|| self.random_fault(random));
+        let fault = random.chance_per_mille(900).then(|| self.random_fault(random));
         let change = match random.below(9) {
             _ if vacant.remove(&site) => Some(Change::Install),
             0 => Some(Change::Install),
@@ -168,7 +169,7 @@ impl Plan {
             4..7 if vacant.len() < 2 && vacant.insert(site) => Some(Change::Remove),
             _ => None,
         };
-        let restore = random.happens(250).then(|| random.pick(&[Restore::InPlace, Restore::NewServers]));
+        let restore = random.chance_per_mille(250).then(|| random.pick(&[Restore::InPlace, Restore::NewServers]));
         Episode { site, fault, change, restore }
     }
 

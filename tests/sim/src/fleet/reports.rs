@@ -20,9 +20,9 @@ const SERVICES: usize = 40;
 /// How long the flapping check keeps each status. This interval is not a divisor of the longest report interval.
 const FLAP_INTERVAL: Duration = Duration::from_secs(7);
 
-/// The time in which the report interval reaches its maximum. Traffic is then counted for `PERIOD`.
+/// The time in which the report interval reaches its maximum. Traffic is then counted for `MEASUREMENT_PERIOD`.
 const WARM_UP: Duration = Duration::from_secs(600);
-const PERIOD: Duration = Duration::from_secs(1200);
+const MEASUREMENT_PERIOD: Duration = Duration::from_secs(1200);
 
 /// The timeout for each wait. It allows for an election, a reconnection and the longest backoff of a report.
 const TIMEOUT: Duration = Duration::from_secs(400);
@@ -98,7 +98,7 @@ impl Fleet {
         };
         let (before, saved_before, started_us) = (bytes(), self.read_state(hub, saved), self.ground.clock.elapsed_us());
         self.step_ms_max = TRAFFIC_MEASUREMENT_STEP_MS_MAX;
-        self.flap(&devices[1], PERIOD)?;
+        self.flap(&devices[1], MEASUREMENT_PERIOD)?;
         let months = (self.ground.clock.elapsed_us() - started_us) as f64 / 1e6 / (30 * SECONDS_PER_DAY) as f64;
         let [idle, flapping] = [0, 1].map(|site| (bytes()[site] - before[site]) as f64 / 1e6 / months);
         self.ground.trace.note(format_args!("MB per month: {idle:.1} idle, {flapping:.1} with a flapping check"));

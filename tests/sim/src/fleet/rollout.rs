@@ -82,23 +82,23 @@ impl RolloutPlan {
             victim,
             after_writes,
             delay: Duration::from_millis(random.below(random.pick(&[30, 300, 3_000]))),
-            length: (victim == Victim::HubLeader || random.happens(850))
+            length: (victim == Victim::HubLeader || random.chance_per_mille(850))
                 .then(|| Duration::from_millis(500 + random.below(random.pick(&[3_000, 15_000])))),
         };
         let first =
             if (seed / ROLLOUT_RAFT_WRITES).is_multiple_of(2) { Victim::HubLeader } else { Victim::Site(site()) };
         let mut cuts = vec![cut(first, 1 + seed % ROLLOUT_RAFT_WRITES)];
-        if random.happens(300) {
+        if random.chance_per_mille(300) {
             cuts.push(cut(
                 random.pick(&[Victim::HubLeader, Victim::Site(site())]),
                 1 + random.below(ROLLOUT_RAFT_WRITES),
             ));
         }
         RolloutPlan {
-            hub_is_cluster: random.happens(500),
-            has_acls: random.happens(300),
-            broken_site: random.happens(350).then(site),
-            has_offline_site: random.happens(500),
+            hub_is_cluster: random.chance_per_mille(500),
+            has_acls: random.chance_per_mille(300),
+            broken_site: random.chance_per_mille(350).then(site),
+            has_offline_site: random.chance_per_mille(500),
             cuts,
             waits_too_little: false,
         }
@@ -133,7 +133,7 @@ impl Fleet {
         if plan.has_offline_site {
             self.cut_power(&last.servers);
             ledger.offline = Some(SITES - 1);
-            self.until_listed("GET sites?status=offline", 1)?;
+            self.wait_for_listed_site_count("GET sites?status=offline", 1)?;
         }
         let wait = if plan.waits_too_little { 1 } else { STAGE_WAIT.as_secs() };
         let stages = [format!("name={}", site_name(0)), "2".to_owned()];
@@ -182,10 +182,10 @@ impl Fleet {
             ledger.observe(self)?;
         }
         let filter = format!("Report.AppliedRevision=={revision}%20and%20Report.Converged==true");
-        self.until_listed(&format!("GET sites?status=online&filter={filter}"), SITES)
+        self.wait_for_listed_site_count(&format!("GET sites?status=online&filter={filter}"), SITES)
     }
 
-    fn until_listed(&mut self, query: &str, count: usize) -> Result<(), String> {
+    fn wait_for_listed_site_count(&mut self, query: &str, count: usize) -> Result<(), String> {
         let deadline_us = self.ground.clock.deadline_us(RECONNECT_TIME + RECONNECT_TIME);
         loop {
             let sites = self.send_management_request(query, "")?.json();

@@ -52,7 +52,7 @@ impl Workload {
     pub async fn run(self) {
         let mut in_flight = JoinSet::new();
         loop {
-            in_flight.spawn(self.clone().request());
+            in_flight.spawn(self.clone().send_random_request());
             tokio::time::sleep(Duration::from_millis(self.random.below(1_500))).await;
             while let Some(finished) = in_flight.try_join_next() {
                 if let Err(panic) = finished {
@@ -62,15 +62,16 @@ impl Workload {
         }
     }
 
-    fn pick(&self) -> (Node, Device) {
+    fn pick_hub_server_and_device(&self) -> (Node, Device) {
         let model = self.model.lock();
         let working = model.devices.iter().filter(|device| !device.is_destroyed);
         let weighted = working.flat_map(|device| vec![device; if device.site == self.focus { 6 } else { 1 }]);
         (self.random.pick(&model.hub), self.random.pick(&weighted.collect::<Vec<_>>()).clone())
     }
 
-    async fn request(self) {
-        let ((hub, device), unique, started_us) = (self.pick(), self.random.below(1 << 40), self.clock.elapsed_us());
+    async fn send_random_request(self) {
+        let ((hub, device), unique, started_us) =
+            (self.pick_hub_server_and_device(), self.random.below(1 << 40), self.clock.elapsed_us());
         let (server, name) = (self.random.pick(&device.servers), site_name(device.site));
         let request = match self.random.below(12) {
             0 if self.hub_has_acls => {

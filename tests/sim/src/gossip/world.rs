@@ -207,7 +207,7 @@ impl World {
             if matches!(arrival, Arrival::Wake) {
                 self.wakes[member] = Some(awake);
             }
-            return self.push(awake, member, arrival);
+            return self.schedule_arrival(awake, member, arrival);
         }
         match arrival {
             Arrival::Wake => {
@@ -232,11 +232,11 @@ impl World {
         self.steps += 1;
         let outputs = self.members[number].step(self.now, input);
         self.add_to_digest(number as u64, self.now.since_start().as_nanos() as u64);
-        outputs.into_iter().for_each(|output| self.perform(number, output));
+        outputs.into_iter().for_each(|output| self.handle_output(number, output));
         self.schedule_next_wakeup(number);
     }
 
-    fn perform(&mut self, number: usize, output: Output) {
+    fn handle_output(&mut self, number: usize, output: Output) {
         match output {
             Output::Datagram { to, bytes } => {
                 self.add_to_digest(1, bytes.len() as u64);
@@ -282,7 +282,7 @@ impl World {
 
     fn send(&mut self, to: usize, arrival: Arrival) {
         let at = self.now + self.weather.latency(to);
-        self.push(at, to, arrival);
+        self.schedule_arrival(at, to, arrival);
     }
 
     /// Sends a stream message, unless the stream would time out before the message arrives.
@@ -295,12 +295,12 @@ impl World {
         }
         if is_late {
             let (opener, stream) = opened;
-            return self.push(deadline, opener, Arrival::Failed { stream });
+            return self.schedule_arrival(deadline, opener, Arrival::Failed { stream });
         }
-        self.push(at, to, arrival);
+        self.schedule_arrival(at, to, arrival);
     }
 
-    fn push(&mut self, at: Instant, member: usize, arrival: Arrival) {
+    fn schedule_arrival(&mut self, at: Instant, member: usize, arrival: Arrival) {
         self.next += 1;
         self.arrivals.insert(self.next, arrival);
         self.queue.push(Reverse((at, self.next, member)));
@@ -311,7 +311,7 @@ impl World {
         if due != self.wakes[number] {
             self.wakes[number] = due;
             if let Some(at) = due {
-                self.push(at, number, Arrival::Wake);
+                self.schedule_arrival(at, number, Arrival::Wake);
             }
         }
     }

@@ -19,7 +19,7 @@ impl Leaders {
     }
 
     /// Returns the number of terms that had a leader.
-    pub fn count(&self) -> usize {
+    pub fn term_count(&self) -> usize {
         self.terms.len()
     }
 }

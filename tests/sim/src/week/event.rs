@@ -109,7 +109,7 @@ impl EventGenerator {
             2 => {
                 let spared = self.random_below(SERVERS);
                 (0..self.hosts)
-                    .filter(|host| *host != spared && (*host < SERVERS || self.random.happens(500)))
+                    .filter(|host| *host != spared && (*host < SERVERS || self.random.chance_per_mille(500)))
                     .collect()
             }
             _ => (0..self.hosts).collect(),
@@ -132,14 +132,15 @@ impl EventGenerator {
                 Event::PowerCut(PowerCut {
                     hosts,
                     off: self.random_duration(1, 300),
-                    clocks_forget: self.random.happens(400),
-                    addresses_change: self.random.happens(300),
-                    disk_lost: self.random.happens(200).then_some(disk_lost),
+                    clocks_forget: self.random.chance_per_mille(400),
+                    addresses_change: self.random.chance_per_mille(300),
+                    disk_lost: self.random.chance_per_mille(200).then_some(disk_lost),
                 })
             }
             16 | 17 => {
                 let hours = i64::try_from(self.random_below(48)).expect("a small number") - 24;
-                let shows = if self.random.happens(300) { ClockError::Epoch } else { ClockError::ByHours(hours) };
+                let shows =
+                    if self.random.chance_per_mille(300) { ClockError::Epoch } else { ClockError::ByHours(hours) };
                 Event::ClockJumps { host: self.random_host(), shows, wrong: self.random_duration(5, 120) }
             }
             18 => Event::Renamed(self.random_host()),

@@ -172,7 +172,7 @@ impl Week {
         let mut ips: Vec<IpAddr> = self.hosts.iter().map(|host| host.ip()).collect();
         let unplugged: Vec<IpAddr> = self.hosts.iter().filter(|host| !host.is_plugged).map(|host| host.ip()).collect();
         ips.push(CLIENT_IP);
-        self.ground.net.cut(&ips, |from, to| unplugged.contains(&from) || unplugged.contains(&to));
+        self.ground.net.set_partitions(&ips, |from, to| unplugged.contains(&from) || unplugged.contains(&to));
     }
 
     /// Applies an error to a host's clock, or corrects the clock if `shows` is `None`.

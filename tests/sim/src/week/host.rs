@@ -16,7 +16,7 @@ use agent_runtime::env::{ListenAddress, Random};
 use super::services::{Services, definitions};
 use crate::agents::clock::WallClock;
 use crate::agents::hosts::SharedEnvironment;
-use crate::agents::life::{AgentDependencies, AgentProcess};
+use crate::agents::life::{AgentProcess, HostDependencies};
 use crate::agents::sockets::{HostAddress, HostNetwork, WILDCARD_IP};
 use crate::disk::SimDisks;
 use crate::outside::SimRandom;
@@ -108,7 +108,7 @@ impl Host {
         self.name = self.next_name.take().unwrap_or_else(|| std::mem::take(&mut self.name));
         ground.trace.note(format_args!("{} boots at {}", self.name, self.ip()));
         ground.net.boot(self.ip());
-        let outside = AgentDependencies {
+        let outside = HostDependencies {
             notification_sender: None,
             wall: self.wall.clone(),
             random: self.random.clone(),
@@ -130,7 +130,7 @@ impl Host {
         ground.trace.note(format_args!("{} {how}", self.name));
         ground.net.crash(self.ip(), power_failed);
         self.disks.crash();
-        life.end();
+        life.kill_process();
     }
 
     /// Replaces the disk with an empty disk. The agent must not be running.

@@ -79,7 +79,7 @@ impl Users {
         &them[usize::try_from(self.random.below(them.len() as u64)).expect("few of them")]
     }
 
-    fn any_agent(&self) -> SocketAddr {
+    fn random_agent_address(&self) -> SocketAddr {
         *self.pick_random(&lock(&self.doors))
     }
 
@@ -93,7 +93,7 @@ impl Users {
             let key = format!("ledger/{page}");
             // Delete only after an acknowledgment, because a write still in flight could apply after the deletion.
             let is_written = self.write_or_delete(&key, Some("written")).await;
-            if is_written && self.random.happens(DELETE_PER_MILLE) {
+            if is_written && self.random.chance_per_mille(DELETE_PER_MILLE) {
                 self.write_or_delete(&key, None).await;
             }
         }
@@ -120,7 +120,7 @@ impl Users {
         lock(&self.written).record_write_started(key, value);
         let method = if value.is_some() { "PUT" } else { "DELETE" };
         let path = format!("/v1/kv/{key}");
-        let mut client = self.client("user", self.any_agent());
+        let mut client = self.client("user", self.random_agent_address());
         let answer = request_ok(&mut client, method, &path, value.unwrap_or_default().to_owned()).await;
         let is_done = answer.is_some_and(|body| body.trim_ascii() == b"true");
         if is_done {
@@ -132,9 +132,14 @@ impl Users {
     /// Registers an external node, retrying until it succeeds.
     pub async fn register_external_node(self) {
         let node = json!({ "Node": EXTERNAL_NODE_NAME, "Address": EXTERNAL_NODE_ADDRESS }).to_string();
-        while request_ok(&mut self.client("user", self.any_agent()), "PUT", "/v1/catalog/register", node.clone())
-            .await
-            .is_none()
+        while request_ok(
+            &mut self.client("user", self.random_agent_address()),
+            "PUT",
+            "/v1/catalog/register",
+            node.clone(),
+        )
+        .await
+        .is_none()
         {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }

@@ -49,7 +49,7 @@ pub struct HttpTransport {
 
 impl Transport for HttpTransport {
     fn send(&self, call: Call) -> BoxFuture<'_, Result<RawResponse, Error>> {
-        Box::pin(async { self.open(call).await?.collect().await })
+        Box::pin(async { self.send_with_buffered_body(call).await?.read_whole_body().await })
     }
 }
 
@@ -88,7 +88,7 @@ impl HttpTransport {
     /// # Errors
     /// The request failed, or the status is not 200.
     pub async fn stream(&self, call: Call) -> Result<ResponseStream, Error> {
-        self.open(call).await?.require_status_200().await
+        self.send_with_buffered_body(call).await?.require_status_200().await
     }
 
     /// Subscribes to a read as server-sent events. Returns `None` if the agent does not support server-sent events, as
@@ -97,7 +97,7 @@ impl HttpTransport {
     /// # Errors
     /// As [`HttpTransport::stream`].
     pub async fn events(&self, call: Call) -> Result<Option<Events>, Error> {
-        let response = self.open(call.with("stream", "")).await?;
+        let response = self.send_with_buffered_body(call.with("stream", "")).await?;
         match response.head.headers.get(CONTENT_TYPE) {
             Some(kind) if kind.as_bytes().starts_with(b"text/event-stream") => Ok(Some(Events::new(response.body))),
             _ if response.head.status == 404 => Ok(None),
@@ -116,20 +116,20 @@ impl HttpTransport {
         length: Option<u64>,
     ) -> Result<RawResponse, Error> {
         let body = StreamBody::new(futures_util::TryStreamExt::map_ok(chunks, Frame::data)).boxed_unsync();
-        self.send_with_body(call, body, length).await?.collect().await
+        self.send_with_body(call, body, length).await?.read_whole_body().await
     }
 
-    async fn open(&self, mut call: Call) -> Result<ResponseStream, Error> {
+    async fn send_with_buffered_body(&self, mut call: Call) -> Result<ResponseStream, Error> {
         let body = Full::new(Bytes::from(std::mem::take(&mut call.body))).map_err(io::Error::other).boxed_unsync();
         self.send_with_body(call, body, None).await
     }
 
     /// Adds the configured datacenter and consistency mode, unless the call already sets them.
     pub(crate) fn with_defaults(&self, mut call: Call) -> Call {
-        if !self.config.datacenter.is_empty() && !call.has("dc") {
+        if !self.config.datacenter.is_empty() && !call.has_query_parameter("dc") {
             call = call.with("dc", &self.config.datacenter);
         }
-        if self.config.stale && !call.has("stale") && !call.has("consistent") {
+        if self.config.stale && !call.has_query_parameter("stale") && !call.has_query_parameter("consistent") {
             call = call.with("stale", "");
         }
         call
@@ -256,7 +256,7 @@ impl ResponseStream {
         Ok(None)
     }
 
-    async fn collect(self) -> Result<RawResponse, Error> {
+    async fn read_whole_body(self) -> Result<RawResponse, Error> {
         let body = Limited::new(self.body, RESPONSE_BYTES_MAX).collect().await;
         Ok(RawResponse { body: body.map_err(|error| read_error(&self.url, &error))?.to_bytes(), ..self.head })
     }
@@ -264,7 +264,7 @@ impl ResponseStream {
     async fn require_status_200(self) -> Result<Self, Error> {
         match self.head.status {
             200 => Ok(self),
-            status => Err(Error::from_status(status, &self.collect().await?.body)),
+            status => Err(Error::from_status(status, &self.read_whole_body().await?.body)),
         }
     }
 }

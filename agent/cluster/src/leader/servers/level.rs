@@ -39,7 +39,7 @@ pub(super) async fn update_feature_level(deps: &Deps, roster: &Roster, leads: bo
 /// Logs one warning for each server whose version is too old to be added to the cluster.
 pub(super) fn warn_about_outdated_servers(deps: &Deps, candidates: &[Candidate], warned: &mut BTreeSet<String>) {
     let level = deps.levels.current_level();
-    for server in outdated_servers(deps.consensus.cluster(), level, candidates) {
+    for server in outdated_servers(deps.consensus.cluster_id(), level, candidates) {
         if warned.insert(server.id.clone()) {
             tracing::warn!(
                 node = %server.name,

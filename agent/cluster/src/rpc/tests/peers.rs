@@ -4,7 +4,7 @@ use super::*;
 
 #[tokio::test]
 async fn other_datacenters_and_clusters_are_rejected_at_the_handshake() {
-    let (address, counts) = start(EchoHandlers::default()).await;
+    let (address, counts) = start_echo_server(EchoHandlers::default()).await;
     let cases = [
         (peer_identity("dc2", None), "agent n belongs to datacenter dc2, but this server belongs to dc1"),
         (
@@ -26,7 +26,7 @@ async fn other_datacenters_and_clusters_are_rejected_at_the_handshake() {
 
 #[tokio::test]
 async fn malformed_requests_are_rejected_without_closing_the_connection() {
-    let (address, counts) = start(EchoHandlers::default()).await;
+    let (address, counts) = start_echo_server(EchoHandlers::default()).await;
     let raft = encode(&RequestHead::Raft(Rpc::Append));
     let cases = [
         (Vec::new(), "RPC message cannot be decoded: "),
@@ -51,7 +51,7 @@ async fn malformed_requests_are_rejected_without_closing_the_connection() {
 
 #[tokio::test]
 async fn invalid_frames_close_the_connection() {
-    let (address, counts) = start(EchoHandlers::default()).await;
+    let (address, counts) = start_echo_server(EchoHandlers::default()).await;
     let long = u32::try_from(HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX + 1).unwrap().to_be_bytes();
     let blocks = encode(&http_get_head("/blocks"));
     let cases: [&[(FrameKind, &[u8])]; 9] = [
@@ -78,7 +78,7 @@ async fn invalid_frames_close_the_connection() {
 
 #[tokio::test]
 async fn a_peer_with_another_protocol_version_receives_the_preamble() {
-    let (address, counts) = start(EchoHandlers::default()).await;
+    let (address, counts) = start_echo_server(EchoHandlers::default()).await;
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
     stream.write_all(b"lictor\n\x03").await.unwrap();
     let mut answer = Vec::new();
@@ -107,7 +107,7 @@ async fn no_request_is_sent_to_a_server_with_another_protocol_version() {
 
 #[tokio::test]
 async fn bytes_of_another_protocol_close_the_connection() {
-    let (address, counts) = start(EchoHandlers::default()).await;
+    let (address, counts) = start_echo_server(EchoHandlers::default()).await;
     // A port probe does not count as a rejection.
     drop(tokio::net::TcpStream::connect(address).await.unwrap());
     for garbage in [b"GET / HTTP/1.1\r\n\r\n".as_slice(), &[0xff; 4096]] {
@@ -126,7 +126,7 @@ async fn bytes_of_another_protocol_close_the_connection() {
 
 #[tokio::test]
 async fn a_request_that_is_too_large_is_not_sent() {
-    let (address, counts) = start(EchoHandlers::default()).await;
+    let (address, counts) = start_echo_server(EchoHandlers::default()).await;
     let large = Bytes::from(vec![0; PAYLOAD_BYTES_MAX + 1]);
 
     let refused = client_pool().call_unary(address, Lane::Bulk, &RequestHead::Raft(Rpc::Append), large).await;
@@ -171,7 +171,7 @@ async fn a_peer_that_accepts_but_never_responds_times_out() {
 
 #[tokio::test]
 async fn a_peer_that_goes_silent_after_the_handshake_times_out() {
-    let (address, _) = start(EchoHandlers::default()).await;
+    let (address, _) = start_echo_server(EchoHandlers::default()).await;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let between = listener.local_addr().unwrap();
     let (silence, mut silenced) = tokio::sync::watch::channel(false);
@@ -201,7 +201,7 @@ async fn a_peer_that_goes_silent_after_the_handshake_times_out() {
 /// Before the handshake, a peer may send only one small request.
 #[tokio::test]
 async fn only_a_small_handshake_is_accepted_from_an_unidentified_peer() {
-    let (address, counts) = start(EchoHandlers::default()).await;
+    let (address, counts) = start_echo_server(EchoHandlers::default()).await;
     let cases = [
         (FrameKind::Whole, vec![9; 100]),
         (FrameKind::Whole, encode(&RequestHead::Raft(Rpc::Append))),
@@ -222,7 +222,7 @@ async fn only_a_small_handshake_is_accepted_from_an_unidentified_peer() {
 
 #[tokio::test]
 async fn a_peer_that_sends_no_handshake_is_disconnected() {
-    let (address, counts) = start(EchoHandlers::default()).await;
+    let (address, counts) = start_echo_server(EchoHandlers::default()).await;
     let mut silent = tokio::net::TcpStream::connect(address).await.unwrap();
     silent.write_all(&PREAMBLE[..7]).await.unwrap();
     tokio::time::pause();

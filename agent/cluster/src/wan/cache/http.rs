@@ -59,7 +59,7 @@ impl Wan {
 
     /// Caches a response under `query`, if it is cacheable.
     pub fn cache_http_response(&self, datacenter: &str, request: &Request, query: &str, response: &Response) {
-        if let Some(cached) = CachedResponse::of(response) {
+        if let Some(cached) = CachedResponse::from_cacheable_response(response) {
             let key = CacheKey::new(Protocol::Http, query.as_bytes(), request.authorizer.token(), datacenter);
             let value = CacheValue { bytes: cached.encode(), fingerprint: fingerprint(request, response) };
             self.cache_response(datacenter, &key, value);
@@ -80,12 +80,12 @@ impl Wan {
 
 fn lacks_leader(response: &Response) -> bool {
     response.status.is_server_error()
-        && Rejection::classify(response.status.as_u16(), response.whole()) == Rejection::NoLeader
+        && Rejection::classify(response.status.as_u16(), response.body_bytes()) == Rejection::NoLeader
 }
 
 /// Returns the fingerprint of a response, or `None` if the response must not be written to disk.
 fn fingerprint(request: &Request, response: &Response) -> Option<[u8; 32]> {
-    let (path, token, body) = (&request.path, request.authorizer.token(), response.whole());
+    let (path, token, body) = (&request.path, request.authorizer.token(), response.body_bytes());
     let is_query_result = path.starts_with("/v1/query/") && path.ends_with("/execute");
     let is_storable = (is_query_result || PERSISTED_ROUTES.iter().any(|prefix| path.starts_with(prefix)))
         // Do not persist responses for tokens that expire, because the clock may be too inaccurate after a reboot to

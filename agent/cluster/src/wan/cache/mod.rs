@@ -71,7 +71,7 @@ impl SharedRemoteCache {
         !self.lock().datacenters().is_empty()
     }
 
-    pub fn relation(&self, datacenter: &str) -> Option<DatacenterLinkKind> {
+    pub fn datacenter_link_kind(&self, datacenter: &str) -> Option<DatacenterLinkKind> {
         self.lock().datacenters().get(datacenter).copied()
     }
 
@@ -87,7 +87,7 @@ impl SharedRemoteCache {
     /// Evicts a datacenter of the WAN pool from the cache. Returns whether the datacenter was known. A site with the
     /// same name is not affected.
     pub fn remove_pool_datacenter(&self, name: &str) -> bool {
-        self.relation(name) == Some(DatacenterLinkKind::Pool)
+        self.datacenter_link_kind(name) == Some(DatacenterLinkKind::Pool)
             && self.update(|cache, now| cache.remove_datacenter(now, name))
     }
 }
@@ -116,10 +116,10 @@ impl Wan {
                 () = self.cache.rescheduled.notified() => continue,
                 () = sleep_until(self.env.deadline(deadline.unwrap_or(Instant::START))), if deadline.is_some() => {}
             }
-            let Some(image) = self.cache.lock().save(self.cache.now()) else { continue };
+            let Some(image) = self.cache.lock().take_image_to_save(self.cache.now()) else { continue };
             if let Err(error) = file::store(data_dir, image).await {
                 tracing::warn!(%error, "could not save the cached responses of remote datacenters to disk");
-                self.cache.update(RemoteCache::save_failed);
+                self.cache.update(RemoteCache::reschedule_failed_save);
             }
         }
     }

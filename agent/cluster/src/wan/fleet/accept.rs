@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use tracing::{Instrument, info_span};
 
 use super::Fleet;
-use super::connections::presence;
+use super::connections::new_connection_details;
 use super::inbound::{self, RemoteEnd};
 use crate::ServerError;
 use crate::wan::exchange::{Challenge, read_up_to, split_message, write};
@@ -101,10 +101,12 @@ async fn admit(fleet: &Fleet, links: &Links, uplink: &Uplink, hello: &Hello) -> 
     if !fleet.register(Applicant { hello, ca: &ca, address: uplink.address(), is_name_reserved }).await? {
         return Ok(AcceptedSite { name: name.clone(), ca, presence: None });
     }
-    let presence =
-        ConnectionDetails { instance: hello.instance, ..presence(fleet, uplink, hello.server.clone(), hello.wall_ms) };
+    let presence = ConnectionDetails {
+        instance: hello.instance,
+        ..new_connection_details(fleet, uplink, hello.server.clone(), hello.wall_ms)
+    };
     for route in fleet.connections.routes(name) {
-        if fleet.challenge(&route, Challenge::new(name, &presence)).await {
+        if fleet.is_connected_from_other_process(&route, Challenge::new(name, &presence)).await {
             return Err(Rejection::Duplicate.into());
         }
     }

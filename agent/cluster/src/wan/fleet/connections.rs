@@ -17,7 +17,7 @@ use super::quota::FORWARDED_REQUESTS_PER_DESTINATION_MAX;
 use crate::wan::links::ServerName;
 
 /// Builds the description of a new site connection. `wall_ms` is the wall clock time that the other end reported.
-pub(super) fn presence(
+pub(super) fn new_connection_details(
     fleet: &super::Fleet,
     uplink: &Uplink,
     server: ServerInfo,
@@ -111,7 +111,7 @@ impl Connections {
     }
 
     /// Signals a change of a connection or a report.
-    pub(crate) fn note_change(&self) {
+    pub(crate) fn signal_change(&self) {
         self.changes.send_modify(|count| *count = self.env.clock.wall_ms().max(*count + 1));
     }
 
@@ -176,7 +176,7 @@ impl Connections {
     }
 
     /// The newest connection to the named site or hub, on any server of this datacenter.
-    pub fn presence(&self, name: &str) -> Option<Arc<ConnectionDetails>> {
+    pub fn newest_connection_details(&self, name: &str) -> Option<Arc<ConnectionDetails>> {
         Some(Arc::clone(&self.table.lock().routes.get(name)?.first()?.presence))
     }
 
@@ -195,7 +195,7 @@ impl Connections {
             Arc::make_mut(&mut route.presence).duplicate = Some((address, self.env.clock.wall_ms()));
         }
         table.notify_subscribers(&name.into());
-        self.note_change();
+        self.signal_change();
     }
 
     /// Subscribes to this server's connections, starting with all that are open.
@@ -244,7 +244,7 @@ impl Registration<'_> {
         } else {
             table.routes.insert(name, routes);
         }
-        self.connections.note_change();
+        self.connections.signal_change();
     }
 }
 

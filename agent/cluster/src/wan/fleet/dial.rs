@@ -21,7 +21,7 @@ use tracing::{Instrument, info_span};
 
 use super::Fleet;
 use super::accept::DECISION_TIMEOUT;
-use super::connections::presence;
+use super::connections::new_connection_details;
 use super::inbound::{self, RemoteEnd};
 use crate::ServerError;
 use crate::wan::FailureView;
@@ -108,7 +108,7 @@ impl HubConnection {
             let hub = fleet.deps.store.read(|state| state.hub(&self.name)).map(|record| record.content.known);
             let hub = hub.unwrap_or_default();
             let address = schedule.address(&fleet.hub_addresses(&self.name, &hub)).cloned().unwrap_or_default();
-            let outcome = match self.attempt(&hub, &address).await {
+            let outcome = match self.connect_and_serve(&hub, &address).await {
                 Ok(lasted) => Outcome::Closed(lasted),
                 Err(error) => {
                     self.record_connection_failure(&address, error.to_string());
@@ -137,7 +137,7 @@ impl HubConnection {
     }
 
     /// Connects, and returns how long the connection lasted.
-    async fn attempt(&mut self, hub: &Hub, address: &str) -> Result<Duration, AttemptError> {
+    async fn connect_and_serve(&mut self, hub: &Hub, address: &str) -> Result<Duration, AttemptError> {
         let fleet = &self.fleet;
         let (dialer, tls) = fleet
             .endpoint
@@ -207,14 +207,14 @@ impl HubConnection {
         let ca = current.map_or(verified_by, |ca| PinnedCa::new(ca));
         let learn = |hub: &mut Hub| {
             if hub.stage != Stage::Left {
-                hub.welcomed(&welcome, ca, uplink.address(), fleet.env.clock.wall_ms());
+                hub.update_from_handshake(&welcome, ca, uplink.address(), fleet.env.clock.wall_ms());
             }
         };
         if let Some(op) = fleet.deps.store.read(|state| hub::update(state, name, learn)) {
             let written = fleet.server().update_documents(vec![op]).await;
             written.map_err(|error| attempt_error(format!("could not store the hub's CA and addresses: {error}")))?;
         }
-        let presence = presence(fleet, uplink, welcome.server, welcome.wall_ms);
+        let presence = new_connection_details(fleet, uplink, welcome.server, welcome.wall_ms);
         let _registration = fleet.connections.add_local(name, uplink, presence);
         fleet.attempts.send_modify(|attempts| _ = attempts.failures.remove(name));
         tracing::info!(hub = name, address = %uplink.address(), transport = ?uplink.transport(), "site connection established");
@@ -259,7 +259,7 @@ impl Fleet {
         let mut cause = "the hub's certificate is not signed by the CA in the invitation".to_owned();
         for ca in invited_by.into_iter().chain(hub.cas.iter().cloned()) {
             match verify_against_pinned_ca(&ca.der(), &uplink.chain, name, &self.identity) {
-                Ok(validity) if hub.accepts_dates(&validity, self.env.clock.wall_ms()) => return Ok(ca),
+                Ok(validity) if hub.accepts_certificate_validity(&validity, self.env.clock.wall_ms()) => return Ok(ca),
                 Ok(_) => return Err("the hub's certificate has expired: check the hub's clock and certificate".into()),
                 Err(error) => cause = error,
             }

@@ -143,7 +143,7 @@ fn overloaded_response() -> Response {
 }
 
 impl Connection {
-    fn reserve(&self, bytes: usize) -> Option<[OwnedSemaphorePermit; 2]> {
+    fn reserve_buffer_bytes(&self, bytes: usize) -> Option<[OwnedSemaphorePermit; 2]> {
         let bytes = if matches!(self.remote, RemoteEnd::Site(_)) { bytes } else { 0 };
         self.transferred.fetch_add(bytes, Ordering::Relaxed);
         Some([self.buffers.reserve(bytes)?, self.fleet.buffers.reserve(bytes)?])
@@ -156,7 +156,7 @@ impl Connection {
         if length > HEAD_BYTES_MAX + bytes_max {
             return Err(ServeError::Malformed(format!("the request is too large ({length} bytes)")));
         }
-        let Some(_reserved) = self.reserve(length) else {
+        let Some(_reserved) = self.reserve_buffer_bytes(length) else {
             return Ok(self.respond(stream, overloaded_response()).await?);
         };
         let message = with_transfer_timeout(length, read_exactly(&mut stream, length)).await?;
@@ -189,7 +189,7 @@ impl Connection {
     async fn serve_chunks(&self, chunks: &[ChunkId], mut stream: Box<dyn Stream>) -> io::Result<()> {
         let RemoteEnd::Site(name) = &self.remote else { return Ok(()) };
         let data = self.fleet.chunks_for(name, chunks).await;
-        let (reply, data, _reserved) = match data.map(|data| (self.reserve(data.len()), data)) {
+        let (reply, data, _reserved) = match data.map(|data| (self.reserve_buffer_bytes(data.len()), data)) {
             Some((Some(reserved), data)) => (FetchReply::Chunks, data, Some(reserved)),
             Some((None, _)) => (FetchReply::Busy, Vec::new(), None),
             None => (FetchReply::Denied, Vec::new(), None),
@@ -309,8 +309,8 @@ impl Connection {
     }
 
     async fn respond(&self, mut stream: Box<dyn Stream>, mut response: Response) -> io::Result<()> {
-        let mut reserved = self.reserve(response.whole().len());
-        if response.whole().len() > BODY_BYTES_MAX {
+        let mut reserved = self.reserve_buffer_bytes(response.body_bytes().len());
+        if response.body_bytes().len() > BODY_BYTES_MAX {
             response =
                 ApiError::internal("the response exceeds 16 MiB: request a narrower prefix or add a filter").response();
             reserved.take();

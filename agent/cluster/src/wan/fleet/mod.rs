@@ -185,7 +185,7 @@ impl Fleet {
 
     /// The description of this server that is sent to the other end of a connection.
     pub fn server_info(&self) -> ServerInfo {
-        let cluster = format!("{:x}", self.deps.consensus.cluster().unwrap_or(0));
+        let cluster = format!("{:x}", self.deps.consensus.cluster_id().unwrap_or(0));
         ServerInfo { cluster, node: self.identity.node.clone(), version: env!("CARGO_PKG_VERSION").to_owned() }
     }
 }

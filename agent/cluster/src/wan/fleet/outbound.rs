@@ -42,7 +42,7 @@ fn unreachable_error(cause: impl ToString) -> RemoteError {
 
 /// The start of an error response, made safe to log.
 fn error_body_excerpt(response: &Response) -> String {
-    response.whole()[..response.whole().len().min(200)].escape_ascii().to_string()
+    response.body_bytes()[..response.body_bytes().len().min(200)].escape_ascii().to_string()
 }
 
 fn is_read(call: &Call) -> bool {
@@ -89,7 +89,7 @@ impl Destination<'_> {
             let before = std::mem::replace(&mut caller, self.resolve_caller(request.authorizer.token()).await);
             if request.method != Method::GET || before == caller {
                 if expires_ms > 0 {
-                    response.header(&names::TOKEN_EXPIRES, expires_ms.into());
+                    response.set_static_header(&names::TOKEN_EXPIRES, expires_ms.into());
                 }
                 return Ok(response);
             }
@@ -104,7 +104,8 @@ impl Destination<'_> {
         let is_secret =
             |text: &str| text != ANONYMOUS_SECRET && state.document_named(Collection::AclToken, text).value.is_some();
         ["/v1/acl/", "/v1/query"].iter().any(|prefix| request.path.starts_with(prefix))
-            && (is_secret(request.rest()) || String::from_utf8_lossy(&request.body).split('"').any(is_secret))
+            && (is_secret(request.path_after_pattern())
+                || String::from_utf8_lossy(&request.body).split('"').any(is_secret))
     }
 
     /// Opens a tunnel to a mesh proxy.
@@ -162,7 +163,7 @@ impl Fleet {
     /// Returns the routes to a site or a hub as soon as a route exists, or an empty list after `wait`.
     pub(super) async fn wait_for_routes(&self, name: &str, wait: Duration) -> Vec<Route> {
         let deadline = Instant::now() + wait;
-        while self.connections.presence(name).is_none() && Instant::now() < deadline {
+        while self.connections.newest_connection_details(name).is_none() && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
         }
         self.connections.routes(name)

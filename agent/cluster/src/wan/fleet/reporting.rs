@@ -15,7 +15,7 @@ use agent_core::fleet::wire::SiteRequest;
 use agent_core::level::{LEVEL_TAG, Level, ROLLOUTS};
 use agent_core::state::State;
 use agent_core::state::catalog::SERF_HEALTH;
-use agent_core::state::tables::{Collection, Status as CheckStatus, fold};
+use agent_core::state::tables::{Collection, Status as CheckStatus, fold_case};
 use agent_core::watch::Topic;
 use agent_gossip::{Member, Status};
 use agent_uplink::Uplink;
@@ -39,7 +39,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(200);
 /// How often the report is rebuilt while the status of a node is overdue.
 const OVERDUE_REBUILD_INTERVAL: Duration = Duration::from_secs(1);
 
-const RETRY_AFTER: Duration = Duration::from_secs(10);
+const REPORT_STREAM_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The statuses that this server has received as the leader.
 #[derive(Default)]
@@ -83,7 +83,7 @@ pub fn supports_node_statuses(member: &Member) -> bool {
 /// Returns the agents that the catalog lists as alive but that are missing from gossip. This can happen after this
 /// server restarts.
 fn agents_unknown_to_gossip(state: &State, roster: &Roster) -> Vec<String> {
-    let members: BTreeSet<String> = roster.members.iter().map(|member| fold(&member.profile.name)).collect();
+    let members: BTreeSet<String> = roster.members.iter().map(|member| fold_case(&member.profile.name)).collect();
     let is_alive =
         |node: &str| state.checks.find(node, SERF_HEALTH).is_some_and(|check| check.status == CheckStatus::Passing);
     let unheard = state.nodes.iter().filter(|(folded, _)| !members.contains(*folded) && is_alive(folded));
@@ -150,7 +150,10 @@ impl Fleet {
             && bootstrap_disabled_index(&state).is_none();
         let facts = SiteFacts {
             open_to_bootstrap: is_open.then(|| self.deps.access.node()),
-            applied: state.applied().filter(|applied| applied.hub == hub).map_or(0, |applied| applied.revision),
+            applied: state
+                .applied_bundle_record()
+                .filter(|applied| applied.hub == hub)
+                .map_or(0, |applied| applied.revision),
             rejected: self.rejected_revision().borrow().clone().filter(|_| is_provider),
             nodes: &nodes,
             has_definitions: &|node| definitions.iter().any(|named| named.may_select(node)),
@@ -165,7 +168,7 @@ pub(super) async fn run(fleet: &Fleet, gossip: &GossipHandle, hub: &str, uplink:
     loop {
         let Err(error) = Box::pin(stream_reports(fleet, gossip, hub, uplink)).await;
         tracing::debug!(hub, %error, "could not send this site's report to the hub; retrying");
-        sleep(RETRY_AFTER).await;
+        sleep(REPORT_STREAM_RETRY_DELAY).await;
     }
 }
 

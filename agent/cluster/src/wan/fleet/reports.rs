@@ -181,7 +181,7 @@ impl Fleet {
         let Err(end) = tokio::select! {
             biased;
             end = self.read_updates(site, bucket, &mut from_site, &requests) => end,
-            end = write_requests(&mut to_site, requests.sent.subscribe()) => end,
+            end = send_report_requests(&mut to_site, requests.sent.subscribe()) => end,
         };
         end
     }
@@ -213,13 +213,13 @@ impl Fleet {
             if next != *report {
                 report = Arc::new(next);
             }
-            self.store_received(site, &report, device_ms, requests).ok_or_else(revoked)?;
+            self.store_report_from_site(site, &report, device_ms, requests).ok_or_else(revoked)?;
             requests.answered.send_modify(|known| *known = answered.max(*known));
         }
     }
 
     /// Stores a report received from a site. Returns `None` if the stream or the site's device has been replaced.
-    fn store_received(
+    fn store_report_from_site(
         &self,
         name: &str,
         report: &Arc<Report>,
@@ -236,7 +236,7 @@ impl Fleet {
         let name = ServerName::from(name);
         table.subscriptions.retain(|subscription| subscription.upgrade().inspect(|open| open.add(&name)).is_some());
         table.received.insert(name, stored);
-        self.connections.note_change();
+        self.connections.signal_change();
         Some(())
     }
 
@@ -250,7 +250,7 @@ impl Fleet {
         };
         if received.get(&name).is_none_or(is_newer) {
             received.insert(name, stored);
-            self.connections.note_change();
+            self.connections.signal_change();
         }
     }
 
@@ -348,7 +348,7 @@ impl Fleet {
             let (due_ms, streak) = self.reports.0.lock().saved_report(&state, &name).map_or((Some(0), 0), |saved| {
                 let times = [
                     saved.routine_write_due_ms(&stored, was_online, now_ms),
-                    saved.prompt_write_due_ms(&stored, desired),
+                    saved.urgent_write_due_ms(&stored, desired),
                 ];
                 (times.into_iter().flatten().min(), saved.next_recent_write_count(&stored, desired, now_ms))
             });
@@ -364,7 +364,7 @@ impl Fleet {
     }
 }
 
-async fn write_requests(
+async fn send_report_requests(
     to_site: &mut (impl AsyncWrite + Unpin),
     mut sent: watch::Receiver<u64>,
 ) -> Result<std::convert::Infallible, StreamEnd> {

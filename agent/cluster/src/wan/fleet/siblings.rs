@@ -99,7 +99,7 @@ impl Fleet {
         let Some(own) = self.connections.local_route(name) else { return };
         let routes = self.connections.routes(name);
         for other in routes.iter().filter(|other| own.presence.must_close_in_favor_of(&other.presence)) {
-            if self.challenge(other, Challenge::new(name, &own.presence)).await {
+            if self.is_connected_from_other_process(other, Challenge::new(name, &own.presence)).await {
                 own.uplink.close(&Rejection::Duplicate.to_string());
             }
         }
@@ -107,7 +107,7 @@ impl Fleet {
 
     /// Checks for a duplicate site connection. Returns true if the existing connection on `route` still works, and was
     /// opened by a process other than the one in `challenge`.
-    pub(super) async fn challenge(&self, route: &Route, challenge: Challenge) -> bool {
+    pub(super) async fn is_connected_from_other_process(&self, route: &Route, challenge: Challenge) -> bool {
         if route.is_local {
             return self.answer_challenge(&challenge).await;
         }

@@ -102,7 +102,7 @@ impl Fleet {
     /// server and be higher. In that case, this server's index advances past it, unless it is implausibly high.
     pub fn query_index(&self, of_client: Index) -> Index {
         let replicated =
-            self.deps.store.read(|state| state.documents_changed(Collection::Site) + Targets::index(state));
+            self.deps.store.read(|state| state.documents_change_index(Collection::Site) + Targets::index(state));
         let (theirs, changes) = (of_client.saturating_sub(replicated), &self.connections.changes);
         let is_plausible = theirs <= self.env.clock.wall_ms() + CLOCK_SKEW_MS_MAX;
         changes.send_if_modified(|count| {
@@ -123,7 +123,7 @@ impl Fleet {
     fn state_of(&self, state: &State, targets: Option<&Targets>, name: String, record: Arc<Site>) -> SiteState {
         let is_admitted = record.device.is_some();
         SiteState {
-            connection: self.connections.presence(&name).filter(|_| is_admitted),
+            connection: self.connections.newest_connection_details(&name).filter(|_| is_admitted),
             desired: targets.filter(|_| is_admitted).map(|targets| targets.revision(&name)),
             report: self.reports.current(state, &name, &record),
             name,
@@ -151,7 +151,7 @@ impl Fleet {
     }
 
     /// Describes one site in the registry, with all its services.
-    pub fn view(&self, name: &str) -> Option<SiteView> {
+    pub fn site_view(&self, name: &str) -> Option<SiteView> {
         Some(self.build_site_view(&self.site_state(name)?, |_| true))
     }
 
@@ -207,12 +207,12 @@ impl Fleet {
 
     /// Whether any local server is connected to this site or hub.
     pub fn is_connected(&self, name: &str) -> bool {
-        self.connections.presence(name).is_some()
+        self.connections.newest_connection_details(name).is_some()
     }
 
     /// One server of each site and of each connected hub, in the form of a WAN pool member.
     pub fn members(&self) -> Vec<(Server, Status)> {
-        let listed = |name: String| match self.connections.presence(&name) {
+        let listed = |name: String| match self.connections.newest_connection_details(&name) {
             Some(presence) => Some((wan_pool_member(&name, &presence.server, presence.address), Status::Alive)),
             None => self
                 .site(&name)?

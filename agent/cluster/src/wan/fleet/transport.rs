@@ -83,7 +83,7 @@ impl SiteConnections for Fleet {
     }
 
     fn cluster_of(&self, name: &str) -> Option<Arc<str>> {
-        Some(self.connections.presence(name)?.server.cluster.as_str().into())
+        Some(self.connections.newest_connection_details(name)?.server.cluster.as_str().into())
     }
 
     fn failures(&self) -> Vec<FailureView> {

@@ -33,10 +33,14 @@ impl Fleet {
 
     pub(super) async fn run_hub_maintenance(&self) {
         self.wait_until_hub().await;
-        tokio::join!(self.write_checkpoints(), self.watch_isolation(), self.maintain_reports());
+        tokio::join!(
+            self.store_site_statuses_periodically(),
+            self.disconnect_sites_when_isolated(),
+            self.maintain_reports()
+        );
     }
 
-    async fn write_checkpoints(&self) {
+    async fn store_site_statuses_periodically(&self) {
         loop {
             sleep(CHECKPOINT_INTERVAL).await;
             if !self.deps.consensus.leadership().is_self {
@@ -44,7 +48,7 @@ impl Fleet {
             }
             for batch in self.all_records().chunks(SITE_RECORDS_PER_RAFT_ENTRY_MAX) {
                 let changes = batch.iter().filter_map(|(name, site)| {
-                    let observed = match self.connections.presence(name) {
+                    let observed = match self.connections.newest_connection_details(name) {
                         Some(presence) => Observation::Online(presence.server.clone(), presence.address),
                         None => Observation::Offline(self.connections.offline_since(name, site.offline_since_ms)),
                     };
@@ -63,10 +67,10 @@ impl Fleet {
 
     /// Disconnects this server's sites when the server has lost contact with the leader. An isolated server does not
     /// learn that a site was removed, and the other servers cannot reach its sites.
-    async fn watch_isolation(&self) {
+    async fn disconnect_sites_when_isolated(&self) {
         loop {
-            let remaining =
-                LEADER_CONTACT_TIMEOUT.saturating_sub(self.deps.consensus.silence().unwrap_or(Duration::MAX));
+            let remaining = LEADER_CONTACT_TIMEOUT
+                .saturating_sub(self.deps.consensus.time_without_contact().unwrap_or(Duration::MAX));
             if remaining.is_zero() {
                 let sites =
                     self.connections.all_local_routes().into_iter().filter(|(name, _)| self.site(name).is_some());

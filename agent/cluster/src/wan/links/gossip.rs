@@ -70,10 +70,10 @@ impl Links {
         if outputs.iter().any(|output| matches!(output, Output::Up(_) | Output::Gone(_))) {
             self.notify();
         }
-        outputs.into_iter().for_each(|output| self.perform(output));
+        outputs.into_iter().for_each(|output| self.perform_pool_action(output));
     }
 
-    fn perform(self: &Arc<Self>, output: Output) {
+    fn perform_pool_action(self: &Arc<Self>, output: Output) {
         match output {
             Output::Send { to, bytes } => self.send(&to.name, bytes),
             Output::Up(server) => {

@@ -214,7 +214,7 @@ fn assert_requires(required: &str, write: &impl Debug, decide: impl Fn(WriteAuth
 fn parse_permission_rule(permission: &str) -> Rule {
     let (word, name) = permission.split_once(':').unwrap();
     let kinds = [Kind::Acl, Kind::Agent, Kind::Key, Kind::Node, Kind::Service, Kind::Session];
-    let kind = kinds.into_iter().find(|kind| kind.word() == word).unwrap();
+    let kind = kinds.into_iter().find(|kind| kind.resource_keyword() == word).unwrap();
     match name.strip_suffix(":read") {
         Some(name) => Rule::exact(kind, name, Grant::Read),
         None => Rule::exact(kind, name, Grant::Write),

@@ -61,12 +61,12 @@ impl NotifierHarness {
 
     fn elect_leader_with_sites(&mut self, count: usize, condition: impl Fn(usize) -> SiteCondition) {
         self.notifier = Notifier::new(NOTIFIER_NAME, "hub", &self.settings, self.trial.index << 32);
-        self.observe(count, condition, 0);
+        self.set_sites_and_wait(count, condition, 0);
     }
 
-    fn observe(&mut self, count: usize, condition: impl Fn(usize) -> SiteCondition, seconds: u64) {
+    fn set_sites_and_wait(&mut self, count: usize, condition: impl Fn(usize) -> SiteCondition, seconds: u64) {
         self.notifier.set_sites(site_states(count, condition));
-        self.settle();
+        self.run_until_idle();
         self.wait(seconds);
     }
 
@@ -80,17 +80,17 @@ fn a_failing_site_raises_one_alert_that_survives_leader_elections() {
     let mut world = NotifierHarness::hub_harness_with_sites(3);
     world.set_service_status("web", Critical);
     let broken = |number| [SiteCondition::Healthy, SiteCondition::Unhealthy, SiteCondition::Offline][number];
-    world.observe(3, broken, OFFLINE_S - 1);
+    world.set_sites_and_wait(3, broken, OFFLINE_S - 1);
     assert_eq!(world.new_titles(), ["CRITICAL: site s1 is unhealthy"]);
     world.wait(1);
     assert_eq!(world.new_titles(), ["CRITICAL: site s2 is offline"]);
 
     world.elect_leader_with_sites(3, |_| SiteCondition::Offline);
     world.wait(100);
-    world.observe(3, broken, 3600);
+    world.set_sites_and_wait(3, broken, 3600);
     assert_eq!(world.new_titles(), [""; 0]);
 
-    world.observe(2, |_| SiteCondition::Healthy, FLAP_WINDOW_S);
+    world.set_sites_and_wait(2, |_| SiteCondition::Healthy, FLAP_WINDOW_S);
     assert_eq!(
         world.new_titles(),
         ["RESOLVED: site s2 is offline (no longer monitored)", "RESOLVED: site s1 is unhealthy"]
@@ -103,7 +103,7 @@ fn a_report_from_an_earlier_connection_does_not_alert() {
         (NotifierHarness::hub_harness_with_sites(1), site_states(1, |_| SiteCondition::Unhealthy));
     Arc::make_mut(sites[0].connection.as_mut().unwrap()).since_ms = 1;
     world.notifier.set_sites(sites);
-    world.settle();
+    world.run_until_idle();
     world.wait(3600);
     assert_eq!(world.new_titles(), [""; 0]);
 }
@@ -112,7 +112,7 @@ fn a_report_from_an_earlier_connection_does_not_alert() {
 fn a_mass_outage_raises_one_alert_and_does_not_hide_later_failures() {
     let mut world = NotifierHarness::hub_harness_with_sites(5000);
     for step in 1..=10 {
-        world.observe(
+        world.set_sites_and_wait(
             5000,
             |number| if number < step * 400 { SiteCondition::Offline } else { SiteCondition::Healthy },
             2,
@@ -123,13 +123,13 @@ fn a_mass_outage_raises_one_alert_and_does_not_hide_later_failures() {
     assert_eq!(world.new_titles(), ["CRITICAL: 4000 sites are offline"]);
 
     let outage = |number| if number < 4000 || number == 4999 { SiteCondition::Offline } else { SiteCondition::Healthy };
-    world.observe(5000, outage, OFFLINE_S);
+    world.set_sites_and_wait(5000, outage, OFFLINE_S);
     assert_eq!(world.new_titles(), ["CRITICAL: site s4999 is offline"]);
     world.elect_leader_with_sites(5000, outage);
     world.wait(3600);
     assert_eq!(world.new_titles(), [""; 0]);
 
-    world.observe(
+    world.set_sites_and_wait(
         5000,
         |number| if number == 7 || number == 4999 { SiteCondition::Offline } else { SiteCondition::Healthy },
         3600,
@@ -142,7 +142,11 @@ fn a_mass_outage_raises_one_alert_and_does_not_hide_later_failures() {
 fn sites_that_fail_one_after_another_send_few_messages() {
     let mut world = NotifierHarness::hub_harness_with_sites(300);
     for step in 1..=300 {
-        world.observe(300, |number| if number < step { SiteCondition::Unhealthy } else { SiteCondition::Healthy }, 1);
+        world.set_sites_and_wait(
+            300,
+            |number| if number < step { SiteCondition::Unhealthy } else { SiteCondition::Healthy },
+            1,
+        );
     }
     world.wait(3600);
     assert!(world.received.len() <= 35, "{:?}", world.titles());
@@ -155,7 +159,7 @@ fn a_stopped_rollout_keeps_its_alert_open_until_an_operator_acts() {
         let text = serde_json::json!({"Rollout": {"ID": id, "To": 40 + id, "Failure": failure}}).to_string();
         let document = Box::new(Document::new(Collection::Rollout, "head", text.into()));
         world.write(vec![DocumentOp::Put { document, cas: None }]);
-        world.settle();
+        world.run_until_idle();
         world.wait(FLAP_WINDOW_S);
         world.elect_leader_with_sites(0, |_| SiteCondition::Healthy);
         world.new_titles().join("; ")

@@ -50,7 +50,7 @@ pub struct NodeDefinitions {
 impl State {
     /// The definitions of the applied bundle. Topic: [`super::topic`].
     pub fn node_definitions(&self) -> NodeDefinitions {
-        let applied = self.applied().unwrap_or_default();
+        let applied = self.applied_bundle_record().unwrap_or_default();
         let items = |kind| self.applied_items(item_id(kind, ""));
         // The leader has decoded every definition. A definition that this node cannot decode gets an empty body, so
         // that the node reports it.

@@ -191,7 +191,7 @@ impl SiteLimits {
 }
 
 fn check_policy(state: &State, name: &str, policy: &PolicyItem) -> Result<(), RejectionCause> {
-    if Record::named(state, Collection::AclPolicy, name).is_some_and(|found| found.id != plan::policy_id(name)) {
+    if Record::by_name(state, Collection::AclPolicy, name).is_some_and(|found| found.id != plan::policy_id(name)) {
         return Err(RejectionCause::PolicyNameTaken);
     }
     Ok(validate(&policy.rules, RuleSyntax::Current)?)

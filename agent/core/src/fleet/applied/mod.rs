@@ -52,7 +52,7 @@ pub fn topic() -> Topic {
 /// Returns the name under which a site's plugin store holds a plugin file from the hub. The name differs from the
 /// plugin's name, so the file neither replaces a local file nor runs with the grants of a local `plugin` block.
 pub fn plugin_store_name(plugin: &str) -> String {
-    release::with_suffix(plugin, "--hub")
+    release::plugin_name_with_suffix(plugin, "--hub")
 }
 
 /// The ID of the document that records an item.
@@ -62,13 +62,13 @@ pub(crate) fn item_id(kind: ItemKind, name: &str) -> String {
 
 impl State {
     /// Returns the record of the applied bundle, or `None` if no hub has provided a desired state. Topic: [`topic`].
-    pub fn applied(&self) -> Option<AppliedBundleRecord> {
+    pub fn applied_bundle_record(&self) -> Option<AppliedBundleRecord> {
         serde_json::from_str(&self.document(Collection::Applied, HEAD_ID).value?.text).ok()
     }
 
     /// The revision that this site has applied, or zero. Topic: [`topic`].
     pub fn applied_revision(&self) -> RevisionId {
-        self.applied().map_or(0, |applied| applied.revision)
+        self.applied_bundle_record().map_or(0, |applied| applied.revision)
     }
 
     /// The last index at which the applied bundle changed.
@@ -83,7 +83,7 @@ impl State {
     }
 
     fn applied_items(&self, prefix: String) -> impl Iterator<Item = Item> {
-        let documents = self.documents_below(Collection::Applied, prefix);
+        let documents = self.documents_with_id_prefix(Collection::Applied, prefix);
         documents.filter_map(|(_, document)| serde_json::from_str(&document.text).ok())
     }
 
@@ -103,7 +103,8 @@ impl State {
         if let Some(configured) = configured {
             return hubs.contains(&configured).then(|| configured.to_owned());
         }
-        let current = self.applied().map(|applied| applied.hub).filter(|hub| hubs.contains(&hub.as_str()));
+        let current =
+            self.applied_bundle_record().map(|applied| applied.hub).filter(|hub| hubs.contains(&hub.as_str()));
         current.or_else(|| hubs.into_iter().min_by_key(|name| self.hub_create_index(name)).map(str::to_owned))
     }
 }

@@ -33,7 +33,7 @@ pub(crate) fn policy_id(name: &str) -> String {
 ///
 /// # Errors
 /// The content of an item is missing or invalid.
-pub fn apply(
+pub fn apply_bundle_command(
     state: &State,
     hub: &str,
     bundle: &Bundle,
@@ -58,7 +58,9 @@ pub fn apply(
             ));
         }
         match kind {
-            ItemKind::Key if !has_key(state, name, content) => ops.push(BundleOp::PutKey(name.clone(), *content)),
+            ItemKind::Key if !has_key_with_content(state, name, content) => {
+                ops.push(BundleOp::PutKey(name.clone(), *content))
+            }
             ItemKind::Policy => ops.extend(put_policy(state, name, decode_item_content(state, content)?)),
             _ => {}
         }
@@ -72,11 +74,12 @@ pub fn apply(
 /// Returns the command that stops managing a hub's items after the site has left that hub. Keys, policies and plugin
 /// files are kept.
 pub fn release_managed_items_command(state: &State) -> Option<Command> {
-    let hub = state.applied()?.hub;
+    let hub = state.applied_bundle_record()?.hub;
     if state.hubs().any(|(name, _)| name == hub) {
         return None;
     }
-    let items = state.documents_below(Collection::Applied, ITEM_PREFIX).map(|(_, document)| document.id.clone());
+    let items =
+        state.documents_with_id_prefix(Collection::Applied, ITEM_PREFIX).map(|(_, document)| document.id.clone());
     let ids = items.chain([HEAD_ID, PREVIOUS_BLOBS_DOCUMENT_ID].map(str::to_owned));
     guarded_bundle_command(state, ids.map(|id| delete_record_op(Collection::Applied, id)).collect())
 }
@@ -121,7 +124,7 @@ fn delete_record_op(collection: Collection, id: String) -> BundleOp {
     BundleOp::Document(DocumentOp::Delete { collection, id, cas: None })
 }
 
-fn has_key(state: &State, key: &str, content: &BlobRef) -> bool {
+fn has_key_with_content(state: &State, key: &str, content: &BlobRef) -> bool {
     state.kv_get_ref(key).value.is_some_and(|entry| entry.flags == 0 && BlobRef::of(&entry.value) == *content)
 }
 
@@ -172,7 +175,7 @@ fn plugin_change_ops(state: &State, before: &Items, items: &Items) -> Result<Vec
 }
 
 fn update_applied_record_ops(state: &State, hub: &str, before: &Bundle, bundle: &Bundle) -> Vec<BundleOp> {
-    let applied = state.applied();
+    let applied = state.applied_bundle_record();
     let of_this_hub = applied.as_ref().filter(|applied| applied.hub == hub);
     let is_same_revision = of_this_hub.is_some_and(|applied| applied.revision == bundle.revision);
     let is_undo = of_this_hub.is_some_and(|last| last.revision > bundle.revision || is_same_revision && last.is_undo);

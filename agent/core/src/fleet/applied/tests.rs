@@ -43,16 +43,16 @@ fn site_limits(hub_policy: Option<&str>) -> SiteLimits {
 
 fn new_site_state() -> StateHarness {
     let mut site = StateHarness::new();
-    join(&mut site, "hub");
+    join_hub(&mut site, "hub");
     site
 }
 
-fn join(site: &mut StateHarness, name: &str) {
+fn join_hub(site: &mut StateHarness, name: &str) {
     let joined = hub::update(&site.state, name, |hub| hub.ticket = "ticket".to_owned());
     site.apply(Command::Documents(joined.into_iter().collect()));
 }
 
-fn store(site: &mut StateHarness, revision: u64, contents: &Contents<'_>) -> Bundle {
+fn store_bundle_blobs(site: &mut StateHarness, revision: u64, contents: &Contents<'_>) -> Bundle {
     for (_, _, content) in contents {
         site.apply(Command::Documents(blob::put_single_chunk_blob(content, 1)));
     }
@@ -60,11 +60,11 @@ fn store(site: &mut StateHarness, revision: u64, contents: &Contents<'_>) -> Bun
 }
 
 fn plan_apply_command(site: &StateHarness, bundle: &Bundle) -> Option<Command> {
-    plan::apply(&site.state, "hub", bundle, &HubPermissions::default()).unwrap()
+    plan::apply_bundle_command(&site.state, "hub", bundle, &HubPermissions::default()).unwrap()
 }
 
 fn apply(site: &mut StateHarness, revision: u64, contents: &Contents<'_>) -> Bundle {
-    let bundle = store(site, revision, contents);
+    let bundle = store_bundle_blobs(site, revision, contents);
     site_limits(None).check(&site.state, &bundle).unwrap();
     assert_eq!(site.apply(plan_apply_command(site, &bundle).unwrap()), Reply::Bool(true));
     assert_eq!((site.state.applied_bundle(), plan_apply_command(site, &bundle)), (bundle.clone(), None));
@@ -80,7 +80,7 @@ fn stored_keys(site: &StateHarness) -> Vec<String> {
 }
 
 fn stored_policy(site: &StateHarness, name: &str) -> Option<Record> {
-    Record::named(&site.state, Collection::AclPolicy, name)
+    Record::by_name(&site.state, Collection::AclPolicy, name)
 }
 
 #[test]
@@ -130,11 +130,11 @@ fn a_revision_replaces_the_previous_revision_in_a_single_command() {
 #[test]
 fn a_command_that_fails_or_is_outdated_changes_nothing() {
     let mut site = new_site_state();
-    let stored = store(&mut site, 1, &[(Key, "a", b"1")]);
+    let stored = store_bundle_blobs(&mut site, 1, &[(Key, "a", b"1")]);
     let outdated = plan_apply_command(&site, &stored).unwrap();
     let incomplete = build_bundle(1, &[(Key, "a", b"1"), (PluginFile, "ping", b"missing")]);
     assert_eq!(site.apply(plan_apply_command(&site, &incomplete).unwrap()), Reply::Bool(false));
-    assert_eq!((stored_keys(&site).len(), site.state.applied()), (0, None));
+    assert_eq!((stored_keys(&site).len(), site.state.applied_bundle_record()), (0, None));
     apply(&mut site, 2, &[(Key, "a", b"2")]);
     assert_eq!((site.apply(outdated), stored_keys(&site)), (Reply::Bool(false), vec!["a=2".to_owned()]));
 }
@@ -146,7 +146,11 @@ fn local_changes_to_managed_items_are_detected_and_reverted() {
     let index = site.state.applied_index();
     for (key, is_managed) in [("a/1", true), ("a/new", true), ("b", true), ("c", false)] {
         site.set(key, "local");
-        assert_eq!(plan::managed_topics(&applied).iter().any(|topic| site.touched(topic)), is_managed, "{key}");
+        assert_eq!(
+            plan::managed_topics(&applied).iter().any(|topic| site.last_command_touched(topic)),
+            is_managed,
+            "{key}"
+        );
     }
     site.apply(plan_apply_command(&site, &applied).unwrap());
     assert_eq!(stored_keys(&site), ["a/1=1", "b=1", "c=local"]);
@@ -160,7 +164,7 @@ fn the_blobs_of_the_previous_revision_are_kept_for_an_undo() {
         apply(&mut site, revision, &[(Key, "a", value)]);
     }
     assert_eq!(site.state.blob_digests(), [Digest::of(b"2"), Digest::of(b"3")].into());
-    assert!(!site.state.applied().unwrap().is_undo);
+    assert!(!site.state.applied_bundle_record().unwrap().is_undo);
     assert_eq!(
         site.apply(plan_apply_command(&site, &build_bundle(2, &[(Key, "a", b"2")])).unwrap()),
         Reply::Bool(true)
@@ -203,11 +207,11 @@ fn a_bundle_that_violates_the_site_limits_is_rejected() {
         (trusting, (PluginFile, "ping", b"v1"), "not signed"),
     ];
     for (limits, item, expected) in cases {
-        let bundle = store(&mut site, 1, &[(Key, "a/1", b"1"), item]);
+        let bundle = store_bundle_blobs(&mut site, 1, &[(Key, "a/1", b"1"), item]);
         let error = limits.check(&site.state, &bundle).unwrap_err();
         assert!(error.to_string().contains(expected), "{error}");
     }
-    let allowed = store(&mut site, 1, &[(Prefix, "a/y/", b""), (Key, "a/1", b"1")]);
+    let allowed = store_bundle_blobs(&mut site, 1, &[(Prefix, "a/y/", b""), (Key, "a/1", b"1")]);
     site_limits(keys_only).check(&site.state, &allowed).unwrap();
 }
 
@@ -228,7 +232,7 @@ fn requiring_a_permission_for_all_names_fails_if_a_rule_excludes_a_name() {
 #[test]
 fn a_site_takes_its_desired_state_from_one_hub_until_it_leaves_that_hub() {
     let mut site = new_site_state();
-    join(&mut site, "backup");
+    join_hub(&mut site, "backup");
     let provider = |site: &StateHarness, configured| site.state.desired_state_hub(configured);
     assert_eq!(provider(&site, None).as_deref(), Some("hub"));
     assert_eq!((provider(&site, Some("backup")).as_deref(), provider(&site, Some("other"))), (Some("backup"), None));

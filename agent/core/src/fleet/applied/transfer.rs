@@ -25,7 +25,7 @@ fn chunk_size(blob: &BlobRef, number: u32) -> usize {
 pub fn missing_chunk_batches<'a>(state: &State, blobs: impl IntoIterator<Item = &'a BlobRef>) -> Vec<Batch> {
     let mut batches = Vec::<Batch>::new();
     for blob in blobs.into_iter().filter(|blob| !state.has_blob(blob)) {
-        let missing = match blob.chunks() {
+        let missing = match blob.chunk_count() {
             0 | 1 => 0..1,
             count => state.first_missing_chunk(blob).unwrap_or(count)..count,
         };
@@ -58,7 +58,7 @@ impl Batch {
         let mut ops = Vec::new();
         for (blob, number) in &self.0 {
             let chunk = data.split_off(..chunk_size(blob, *number))?;
-            match blob.chunks() {
+            match blob.chunk_count() {
                 0 | 1 if BlobRef::of(chunk) != *blob => return None,
                 0 | 1 => ops.extend(blob::put_single_chunk_blob(chunk, now_ms)),
                 _ => ops.extend(blob::put_chunk(&blob.digest, *number, chunk)),
@@ -70,7 +70,7 @@ impl Batch {
 
 /// Whether blobs remain from a hub that this site has left.
 pub fn has_blobs_of_former_hub(state: &State) -> bool {
-    let has_blobs = state.documents_below(Collection::Blob, "").next().is_some();
+    let has_blobs = state.documents_with_id_prefix(Collection::Blob, "").next().is_some();
     has_blobs && state.has_left_all_hubs() && !state.is_hub()
 }
 

@@ -46,7 +46,7 @@ pub fn check(revision: &Revision, sites: &Sites) -> Vec<Violation> {
         let mut reported = BTreeSet::new();
         for (selection, group) in group_sites_by_assignments(revision, sites) {
             let found = find_conflicts(revision, &selection, &group.example).into_iter();
-            let found = found.chain(check_usage(revision, &selection, &group));
+            let found = found.chain(check_bundle_limits(revision, &selection, &group));
             violations.extend(found.filter(|one| reported.insert((one.assignment, one.other, one.item.clone()))));
         }
     }
@@ -65,12 +65,16 @@ fn check_totals(revision: &Revision) -> impl Iterator<Item = String> {
         .map(blob_storage_bytes)
         .fold(blob_storage_bytes(&manifest), u64::saturating_add);
     let totals = [
-        (revision.shared().len() as u64, ASSIGNMENTS_MAX as u64, "assignment blocks: use site blocks for single sites"),
+        (
+            revision.shared_assignments().len() as u64,
+            ASSIGNMENTS_MAX as u64,
+            "assignment blocks: use site blocks for single sites",
+        ),
         (manifest.size, MANIFEST_BYTES_MAX, "bytes for the list of its items: remove some items"),
         (bytes, REVISION_BYTES_MAX, "bytes of storage: remove some plugins or keys"),
     ];
     let exceeded = totals.into_iter().filter(|(used, max, _)| used > max);
-    let unsorted = !revision.assignments.is_sorted_by(|one, next| one.order() < next.order());
+    let unsorted = !revision.assignments.is_sorted_by(|one, next| one.sort_key() < next.sort_key());
     exceeded
         .map(|(used, max, unit)| format!("the revision needs {used} of at most {max} {unit}"))
         .chain(unsorted.then(|| "the assignments must be unique, and sorted by tier and name".to_owned()))
@@ -111,7 +115,7 @@ pub fn check_name_and_selector(assignment: &Assignment) -> Result<(), Assignment
 ///
 /// # Errors
 /// A key or pattern is invalid.
-pub fn check_nodes(nodes: &Labels) -> Result<(), AssignmentError> {
+pub fn check_node_selector(nodes: &Labels) -> Result<(), AssignmentError> {
     let lowercase = nodes.iter().map(|(key, pattern)| (key.to_ascii_lowercase(), pattern.clone())).collect();
     check_selector(&lowercase).map_err(AssignmentError::Nodes)
 }
@@ -160,7 +164,7 @@ fn group_sites_by_assignments(revision: &Revision, sites: &Sites) -> BTreeMap<Ve
         let group = groups.entry(selection).or_insert(SiteGroup { example, site_blocks: Vec::new() });
         group.site_blocks.extend(site_block);
     };
-    let shared = revision.shared();
+    let shared = revision.shared_assignments();
     let unregistered = (shared.len()..revision.assignments.len()).map(|position| &revision.assignments[position].name);
     let no_labels = Labels::new();
     let unregistered = unregistered.filter(|name| !sites.contains_key(*name)).map(|name| (name, &no_labels));
@@ -186,7 +190,7 @@ pub fn find_conflicts(revision: &Revision, selection: &[usize], sites: &str) -> 
     let (mut earlier, mut violations) = (BTreeMap::new(), Vec::new());
     for &position in selection {
         let assignment = &revision.assignments[position];
-        for (item, content) in assignment.effects() {
+        for (item, content) in assignment.item_overrides() {
             let Some((other, its_content)) = earlier.insert((assignment.tier, item.clone()), (position, content))
             else {
                 continue;
@@ -213,7 +217,7 @@ pub fn find_conflicts(revision: &Revision, selection: &[usize], sites: &str) -> 
 
 /// Checks the bundle limits for a group of sites. Merges the shared assignments once, so the cost of checking a `site`
 /// block depends only on the block's own items.
-fn check_usage(revision: &Revision, selection: &[usize], group: &SiteGroup) -> Vec<Violation> {
+fn check_bundle_limits(revision: &Revision, selection: &[usize], group: &SiteGroup) -> Vec<Violation> {
     let items = revision.merge(selection);
     let shared = BundleUsage::of(&items);
     if let Err(reason) = shared.check() {
@@ -221,7 +225,7 @@ fn check_usage(revision: &Revision, selection: &[usize], group: &SiteGroup) -> V
     }
     let check_site = |&position: &usize| {
         let (assignment, mut usage) = (&revision.assignments[position], shared);
-        for (key, content) in assignment.effects() {
+        for (key, content) in assignment.item_overrides() {
             usage.replace(key.0, items.get(&key), content.as_ref());
         }
         usage.check().err().map(|reason| Violation::new(Some(position), format!("{}: {reason}", assignment.title())))

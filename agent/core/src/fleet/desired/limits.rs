@@ -42,7 +42,7 @@ pub(super) const DOCUMENT_OVERHEAD_BYTES: u64 = 256;
 
 /// The storage that a blob takes: its content, and the overhead of its chunks and its seal.
 pub fn blob_storage_bytes(blob: &BlobRef) -> u64 {
-    blob.size.saturating_add((u64::from(blob.chunks()) + 1) * DOCUMENT_OVERHEAD_BYTES)
+    blob.size.saturating_add((u64::from(blob.chunk_count()) + 1) * DOCUMENT_OVERHEAD_BYTES)
 }
 
 /// The size limit of an item's content.

@@ -66,7 +66,7 @@ impl Plan {
     pub fn new(old: &Revision, new: &Revision, sites: &Sites) -> Plan {
         let mut groups: BTreeMap<[Vec<usize>; 2], Vec<SiteEffects>> = BTreeMap::new();
         for (name, labels) in sites {
-            let own = |revision: &Revision| find_assignment(revision, Tier::Site, name).map(Assignment::effects);
+            let own = |revision: &Revision| find_assignment(revision, Tier::Site, name).map(Assignment::item_overrides);
             let selections = [old, new].map(|revision| revision.matching_shared_assignment_positions(name, labels));
             groups.entry(selections).or_default().push((name, [old, new].map(|one| own(one).unwrap_or_default())));
         }
@@ -114,7 +114,7 @@ impl Plan {
         let content = |change: &Change| [(true, change.new), (false, change.old)].map(|side| (item_key(change), side));
         let reached: BTreeSet<_> = self.changes.keys().flat_map(content).collect();
         for pair in changed_assignments(old, new) {
-            let [before, after] = pair.map(|assignment| assignment.map(Assignment::effects).unwrap_or_default());
+            let [before, after] = pair.map(|assignment| assignment.map(Assignment::item_overrides).unwrap_or_default());
             for item in before.keys().chain(after.keys()) {
                 let [old, new] = [&before, &after].map(|effects| effects.get(item).copied().flatten());
                 let is_reached = reached.contains(&(item.clone(), (new.is_some(), new.or(old))));

@@ -56,7 +56,7 @@ impl Assignment {
     }
 
     /// The key by which the assignments of a revision are sorted.
-    pub fn order(&self) -> (Tier, &str) {
+    pub fn sort_key(&self) -> (Tier, &str) {
         (self.tier, &self.name)
     }
 
@@ -67,7 +67,7 @@ impl Assignment {
 
     /// Returns the items that the assignment sets or removes. A plugin file also removes the signature and release of
     /// an earlier plugin file, which would not match the new file.
-    pub(super) fn effects(&self) -> ItemOverrides {
+    pub(super) fn item_overrides(&self) -> ItemOverrides {
         let mut effects = ItemOverrides::new();
         let has_plugin = |name: &str| self.items.iter().any(|item| item.kind == ItemKind::Plugin && item.name == name);
         for item in self.items.iter().filter(|item| item.kind == ItemKind::PluginFile && has_plugin(&item.name)) {
@@ -89,7 +89,7 @@ pub struct Revision {
     pub id: RevisionId,
     /// When the revision was stored.
     pub created_ms: UnixMs,
-    /// The assignments, sorted by [`Assignment::order`]. An item of a later assignment replaces an earlier item of the
+    /// The assignments, sorted by [`Assignment::sort_key`]. An item of a later assignment replaces an earlier item of the
     /// same type and name.
     pub assignments: Vec<Assignment>,
 }
@@ -127,42 +127,42 @@ impl RevisionHeader {
 impl Revision {
     /// A revision with these assignments, in order of precedence.
     pub fn new(id: RevisionId, mut assignments: Vec<Assignment>) -> Revision {
-        assignments.sort_by(|one, other| one.order().cmp(&other.order()));
+        assignments.sort_by(|one, other| one.sort_key().cmp(&other.sort_key()));
         Revision { id, created_ms: 0, assignments }
     }
 
     /// The desired state of one site.
     pub fn bundle(&self, site: &str, labels: &Labels) -> Bundle {
-        Bundle { revision: self.id, items: self.merge(&self.selection(site, labels)) }
+        Bundle { revision: self.id, items: self.merge(&self.matching_assignment_positions(site, labels)) }
     }
 
     /// The positions of the assignments that select a site. Sites with equal results have equal bundles.
-    pub fn selection(&self, site: &str, labels: &Labels) -> Vec<usize> {
+    pub fn matching_assignment_positions(&self, site: &str, labels: &Labels) -> Vec<usize> {
         let mut selection = self.matching_shared_assignment_positions(site, labels);
         selection.extend(self.position(Tier::Site, site));
         selection
     }
 
     /// The assignments that are not `site` blocks.
-    pub fn shared(&self) -> &[Assignment] {
+    pub fn shared_assignments(&self) -> &[Assignment] {
         &self.assignments[..self.assignments.partition_point(|assignment| assignment.tier < Tier::Site)]
     }
 
-    /// Returns the positions of the assignments that select a site, as [`Revision::selection`] does, but omits the
+    /// Returns the positions of the assignments that select a site, as [`Revision::matching_assignment_positions`] does, but omits the
     /// site's own `site` block.
     pub(super) fn matching_shared_assignment_positions(&self, site: &str, labels: &Labels) -> Vec<usize> {
-        let shared = self.shared().iter().enumerate();
+        let shared = self.shared_assignments().iter().enumerate();
         shared.filter(|(_, assignment)| assignment.selects(site, labels)).map(|(position, _)| position).collect()
     }
 
     pub(super) fn position(&self, tier: Tier, name: &str) -> Option<usize> {
-        self.assignments.binary_search_by(|assignment| assignment.order().cmp(&(tier, name))).ok()
+        self.assignments.binary_search_by(|assignment| assignment.sort_key().cmp(&(tier, name))).ok()
     }
 
     /// The items that the assignments at these positions yield together.
     pub(super) fn merge(&self, selection: &[usize]) -> Items {
         let mut items = Items::new();
-        for (key, content) in selection.iter().flat_map(|position| self.assignments[*position].effects()) {
+        for (key, content) in selection.iter().flat_map(|position| self.assignments[*position].item_overrides()) {
             match content {
                 Some(content) => items.insert(key, content),
                 None => items.remove(&key),
@@ -204,7 +204,7 @@ impl State {
 
     /// The headers of all stored revisions, oldest first.
     pub fn revision_headers(&self) -> Vec<RevisionHeader> {
-        let documents = self.documents_below(Collection::Revision, "0");
+        let documents = self.documents_with_id_prefix(Collection::Revision, "0");
         documents.filter_map(|(_, document)| serde_json::from_str(&document.text).ok()).collect()
     }
 }

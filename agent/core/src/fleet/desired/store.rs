@@ -55,7 +55,7 @@ pub fn newest_revision_id(state: &State) -> RevisionId {
 pub fn stored_bytes(state: &State) -> u64 {
     let content = |text: &str| text.len().saturating_sub(64) as u64 * 3 / 4;
     state
-        .documents_below(Collection::Blob, "")
+        .documents_with_id_prefix(Collection::Blob, "")
         .map(|(_, document)| content(&document.text) + DOCUMENT_OVERHEAD_BYTES)
         .sum()
 }
@@ -181,7 +181,7 @@ impl Sweep {
 
     /// Returns the next command, which is empty when the sweep is done. Call this method with the new state after each
     /// attempt to write a command.
-    pub fn next(&mut self, state: &State) -> Vec<DocumentOp> {
+    pub fn next_command_ops(&mut self, state: &State) -> Vec<DocumentOp> {
         let head = state.rollout_head().unwrap_or_default();
         if newest_revision_id(state) != self.newest
             || self.revisions.iter().any(|id| head.pinned_revisions().contains(id))
@@ -216,7 +216,7 @@ impl Sweep {
 /// The index of the last write to each complete or incomplete blob.
 fn last_write_index_by_blob(state: &State) -> BTreeMap<Digest, Index> {
     let mut writes = BTreeMap::new();
-    for (id, document) in state.documents_below(Collection::Blob, "") {
+    for (id, document) in state.documents_with_id_prefix(Collection::Blob, "") {
         if let Ok(digest) = Digest::parse(id.split('/').next().unwrap_or(id)) {
             let last = writes.entry(digest).or_default();
             *last = document.modify_index.max(*last);

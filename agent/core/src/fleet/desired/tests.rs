@@ -196,7 +196,7 @@ fn make_stable(state: &mut State, stable: RevisionId) {
 
 fn run_sweep_to_completion(state: &mut State, mut sweep: Sweep) {
     loop {
-        match sweep.next(state) {
+        match sweep.next_command_ops(state) {
             ops if ops.is_empty() => return,
             ops => assert!(write(state, ops)),
         }
@@ -230,10 +230,10 @@ fn old_revisions_and_their_blobs_are_deleted_unless_they_are_pinned() {
 fn a_sweep_does_not_delete_a_revision_that_a_concurrent_rollout_pins() {
     let mut state = hub_with_revisions(REVISIONS_MAX + 1);
     let mut sweep = Sweep::after_new_revision(&state);
-    let ops = sweep.next(&state);
+    let ops = sweep.next_command_ops(&state);
     make_stable(&mut state, 1);
     assert!(!write(&mut state, ops));
-    assert_eq!(sweep.next(&state), []);
+    assert_eq!(sweep.next_command_ops(&state), []);
     assert!(state.revision(1).is_some() && has_blob_with_content(&state, "1"));
 }
 
@@ -242,13 +242,13 @@ fn storing_a_revision_conflicts_with_a_concurrent_sweep_of_its_blobs() {
     let mut state = hub_with_revisions(1);
     let revision = upload(&mut state, "new");
     let mut sweep = Sweep::for_full_store(&state, &BTreeSet::new());
-    let deletion = sweep.next(&state);
+    let deletion = sweep.next_command_ops(&state);
 
     let mut swept = state.clone();
     assert!(write(&mut swept, deletion.clone()) && !write(&mut swept, revision.clone()));
 
     assert!(write(&mut state, revision) && !write(&mut state, deletion));
-    assert_eq!(sweep.next(&state), []);
+    assert_eq!(sweep.next_command_ops(&state), []);
     assert!(has_blob_with_content(&state, "new"));
 }
 

@@ -8,7 +8,7 @@ use crate::acl::{Access, Permissions, Resource};
 use crate::fleet::desired::RevisionId;
 use crate::state::State;
 use crate::state::catalog::{NODE_MAINTENANCE_ID, SERF_HEALTH, SERVER_SERVICE, SERVICE_MAINTENANCE_PREFIX};
-use crate::state::tables::{Check, Status, fold};
+use crate::state::tables::{Check, Status, fold_case};
 
 /// The inputs of a report that the site's leader has in addition to the catalog.
 pub struct SiteFacts<'a> {
@@ -92,7 +92,7 @@ fn failed_node_problem(node: &str) -> Problem {
 }
 
 fn is_in_maintenance(state: &State, node: &str) -> bool {
-    state.checks.get(&(fold(node), NODE_MAINTENANCE_ID.to_owned())).is_some()
+    state.checks.get(&(fold_case(node), NODE_MAINTENANCE_ID.to_owned())).is_some()
 }
 
 impl Findings {

@@ -35,7 +35,7 @@ pub enum InvalidReport {
 }
 
 /// Whether a character can move the cursor, or reorder the text around it.
-fn is_unsafe(character: char) -> bool {
+fn is_unsafe_to_print(character: char) -> bool {
     character.is_control() || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
@@ -44,8 +44,8 @@ fn clean(text: &mut String, bytes_max: usize) {
     if text.len() > bytes_max {
         *text = format!("{}...", &text[..text.floor_char_boundary(bytes_max - 3)]);
     }
-    if text.contains(is_unsafe) {
-        *text = text.replace(is_unsafe, " ").trim_end().to_owned();
+    if text.contains(is_unsafe_to_print) {
+        *text = text.replace(is_unsafe_to_print, " ").trim_end().to_owned();
     }
 }
 

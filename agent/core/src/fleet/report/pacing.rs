@@ -142,6 +142,7 @@ impl Pacer {
 
     fn interval(&self) -> Duration {
         let reports = (self.debt.as_secs() / DEBT_PER_REPORT.as_secs()) as u32;
-        Backoff::new(INTERVAL_MIN, INTERVAL_MAX).doubled(reports.saturating_sub(DEBT_REPORTS_BEFORE_BACKOFF))
+        Backoff::new(INTERVAL_MIN, INTERVAL_MAX)
+            .delay_after_doublings(reports.saturating_sub(DEBT_REPORTS_BEFORE_BACKOFF))
     }
 }

@@ -24,7 +24,7 @@ const ONLINE_WRITE_INTERVAL_MS: u64 = 60 * 60 * 1000;
 const OFFLINE_WRITE_INTERVAL_MS: u64 = 10 * 60 * 1000;
 
 /// The number of consecutive revision or health changes that are written at once. Later writes wait for `BACKOFF`.
-const PROMPT_WRITES_BEFORE_BACKOFF: u32 = 3;
+const URGENT_WRITES_BEFORE_BACKOFF: u32 = 3;
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(4 * 60), Duration::from_millis(ONLINE_WRITE_INTERVAL_MS));
 
 /// When a cause first appeared in the reports of a site.
@@ -144,11 +144,11 @@ impl SavedReport {
 
     /// Returns when to write `current` if its revision or health differs from this report, and otherwise `None`. A
     /// flapping site backs off to one write per hour.
-    pub fn prompt_write_due_ms(&self, current: &StoredReport, desired: Option<RevisionId>) -> Option<UnixMs> {
+    pub fn urgent_write_due_ms(&self, current: &StoredReport, desired: Option<RevisionId>) -> Option<UnixMs> {
         let (saved, report) = (&self.stored.report, &current.report);
-        let backoff_ms = match self.streak.checked_sub(PROMPT_WRITES_BEFORE_BACKOFF) {
+        let backoff_ms = match self.streak.checked_sub(URGENT_WRITES_BEFORE_BACKOFF) {
             Some(excess) if !self.reaches_desired_revision(current, desired) => {
-                BACKOFF.doubled(excess).as_secs() * 1000
+                BACKOFF.delay_after_doublings(excess).as_secs() * 1000
             }
             _ => 0,
         };
@@ -188,6 +188,6 @@ impl State {
 
     /// The undecoded reports, by site name.
     pub fn report_documents(&self) -> impl Iterator<Item = (&str, &Arc<Document>)> {
-        self.documents_below(Collection::Site, PREFIX)
+        self.documents_with_id_prefix(Collection::Site, PREFIX)
     }
 }

@@ -21,11 +21,11 @@ fn instant_at_seconds(seconds: u64) -> Instant {
 
 fn add_service_with_check(trial: &mut StateHarness, on: &str, name: &str, status: Status) {
     let result = Check { output: "x".repeat(4000), ..check(name, name, status) };
-    trial.add(registration(node(on), Some(service(name, name)), vec![result]));
+    trial.register_successfully(registration(node(on), Some(service(name, name)), vec![result]));
 }
 
 fn add_check(trial: &mut StateHarness, on: &str, id: &str, service: &str) {
-    trial.add(registration(node(on), None, vec![check(id, service, Critical)]));
+    trial.register_successfully(registration(node(on), None, vec![check(id, service, Critical)]));
 }
 
 fn reported_node(revision: u64, settled: bool) -> NodeState {
@@ -343,12 +343,12 @@ fn problems_are_grouped_by_cause_with_the_revision_that_preceded_them() {
 fn a_change_of_revision_or_health_is_saved_promptly_unless_the_site_flaps() {
     let at_hub = |applied, failing: &[&str]| stored_report(&[(0, converged_report(applied, failing))]).unwrap();
     let saved = |streak| SavedReport { stored: at_hub(1, &["till"]), written_ms: 0, was_online: true, streak };
-    assert_eq!(saved(0).prompt_write_due_ms(&at_hub(1, &["scale"]), Some(1)), None);
+    assert_eq!(saved(0).urgent_write_due_ms(&at_hub(1, &["scale"]), Some(1)), None);
     let minutes =
-        [0, 2, 3, 4, 99].map(|streak| saved(streak).prompt_write_due_ms(&at_hub(1, &[]), Some(1)).unwrap() / 60_000);
+        [0, 2, 3, 4, 99].map(|streak| saved(streak).urgent_write_due_ms(&at_hub(1, &[]), Some(1)).unwrap() / 60_000);
     assert_eq!(minutes, [0, 0, 4, 8, 60]);
     let next = at_hub(2, &["till"]);
-    assert_eq!([2, 1].map(|desired| saved(99).prompt_write_due_ms(&next, Some(desired))), [Some(0), Some(3_600_000)]);
+    assert_eq!([2, 1].map(|desired| saved(99).urgent_write_due_ms(&next, Some(desired))), [Some(0), Some(3_600_000)]);
     assert_eq!([2, 1].map(|desired| saved(99).next_recent_write_count(&next, Some(desired), 1)), [0, 100]);
 }
 

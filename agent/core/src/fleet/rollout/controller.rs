@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::gate::{Gate, Probe};
 use super::health::{Baseline, Condition};
 use super::policy::{OnFailure, Scope};
-use super::record::{Activity, Counts, Member, MemberBatch, Phase, Rollout, RolloutHead, put_batch};
+use super::record::{Activity, Counts, Member, MemberBatch, Phase, Rollout, RolloutHead, put_member_batch_op};
 use super::selection::{Candidates, Sites};
 use crate::Instant;
 use crate::fleet::report::Report;
@@ -70,7 +70,7 @@ impl Controller {
         let stored = state.rollout_head().unwrap_or_default();
         if stored.rollout.phase != Phase::Running {
             self.progress = None;
-            return Step { ops: stored.delete_old_members(state), ..Step::default() };
+            return Step { ops: stored.delete_old_members_ops(state), ..Step::default() };
         }
         let key = (stored.rollout.id, stored.rollout.stage, stored.rollout.attempt);
         self.progress.take_if(|progress| progress.key != key);
@@ -87,7 +87,7 @@ impl Controller {
             if now < self.next_progress_write {
                 step.deadline = step.deadline.into_iter().chain([self.next_progress_write]).min();
             } else {
-                (step.ops, self.next_progress_write) = (head.store(), now + PROGRESS_INTERVAL);
+                (step.ops, self.next_progress_write) = (head.store_ops(), now + PROGRESS_INTERVAL);
             }
         }
         step
@@ -105,16 +105,16 @@ impl Progress {
     /// Returns the write operations that the rollout needs. If the result is empty, this method has changed only the
     /// displayed progress in `head`.
     fn decide(&mut self, inputs: &Inputs<'_>, head: &mut RolloutHead, probes: &mut Vec<Probe>) -> Vec<DocumentOp> {
-        let mut batches = inputs.state.rollout_batches(head.rollout.id);
+        let mut batches = inputs.state.rollout_member_batches(head.rollout.id);
         self.observe(inputs, &mut head.rollout, &batches);
         if !self.unsaved.is_empty() {
-            return [head.store(), self.save_failures(&head.rollout, &mut batches)].concat();
+            return [head.store_ops(), self.save_failures(&head.rollout, &mut batches)].concat();
         }
         if let Some(failure) = reason_to_stop(&head.rollout, &batches) {
             let undo = head.rollout.policy.on_failure == OnFailure::Undo;
-            head.rollout.enter(if undo { Phase::Undone } else { Phase::Halted }, inputs.wall_ms);
+            head.rollout.enter_phase(if undo { Phase::Undone } else { Phase::Halted }, inputs.wall_ms);
             head.rollout.failure = Some(failure);
-            return if undo { head.store_targets() } else { head.store() };
+            return if undo { head.store_ops_with_target_change() } else { head.store_ops() };
         }
         if !head.rollout.is_filled {
             return self.fill_stage(inputs, head, &batches);
@@ -165,7 +165,7 @@ impl Progress {
             for (member, reason) in failed {
                 (member.failure, member.attempt, is_changed) = (Some(reason.clone()), rollout.attempt, true);
             }
-            is_changed.then(|| put_batch(rollout.id, position, batch))
+            is_changed.then(|| put_member_batch_op(rollout.id, position, batch))
         });
         changed.take(BATCHES_PER_WRITE).collect()
     }
@@ -180,13 +180,13 @@ impl Progress {
         let members: BTreeSet<&str> = batches.iter().flat_map(MemberBatch::keys).map(String::as_str).collect();
         let (position, id) = (head.rollout.stage, head.rollout.id);
         let stage = &mut head.rollout.stages[position];
-        let mut taken = candidates.take(&stage.scope, &members, inputs.sites);
+        let mut taken = candidates.select_new_members(&stage.scope, &members, inputs.sites);
         taken.truncate(MEMBERS_PER_BATCH * BATCHES_PER_WRITE);
         if !taken.is_empty() {
             let member =
                 |report: &Report| Member { stage: position, baseline: Baseline::of(report), ..Member::default() };
             let added = taken.chunks(MEMBERS_PER_BATCH).zip(batches.len()..).map(|(sites, number)| {
-                put_batch(
+                put_member_batch_op(
                     id,
                     number,
                     &sites.iter().map(|(site, report)| ((*site).to_owned(), member(report))).collect(),
@@ -194,7 +194,7 @@ impl Progress {
             });
             stage.counts.updating += u32::try_from(taken.len()).unwrap_or(u32::MAX);
             head.rollout.activity = Some(Activity::Updates);
-            return head.store_targets().into_iter().chain(added).collect();
+            return head.store_ops_with_target_change().into_iter().chain(added).collect();
         }
         // At least one site must test the revision, so the stage waits without a timeout for a site to come online.
         let is_untested = match stage.scope {
@@ -205,18 +205,19 @@ impl Progress {
             Scope::Labels(_) => true,
             Scope::Total(amount) => members.len() < amount.count_rounded_up(candidates.len()),
         };
-        let could_grow = has_capacity && candidates.remaining(&stage.scope, &members, inputs.sites).next().is_some();
+        let could_grow =
+            has_capacity && candidates.non_members_in_scope(&stage.scope, &members, inputs.sites).next().is_some();
         if could_grow && (is_untested || stage.counts.total() < stage.expected && !is_late) {
             head.rollout.activity = Some(Activity::Sites);
             return Vec::new();
         }
         head.rollout.is_filled = true;
-        head.store()
+        head.store_ops()
     }
 
     /// Returns the affected sites, or `None` if a revision cannot be read.
     fn candidates(&mut self, inputs: &Inputs<'_>, rollout: &Rollout) -> Option<&Candidates> {
-        let registry = inputs.state.documents_changed(Collection::Site);
+        let registry = inputs.state.documents_change_index(Collection::Site);
         if self.candidates.as_ref().is_none_or(|(index, _)| *index != registry) {
             let (from, to) = (inputs.state.revision(rollout.from)?, inputs.state.revision(rollout.to)?);
             self.candidates = Some((registry, Candidates::new(&from, &to, inputs.sites)));
@@ -245,10 +246,10 @@ fn pass_gate(head: &mut RolloutHead, wall_ms: UnixMs) -> Vec<DocumentOp> {
     let rollout = &mut head.rollout;
     if rollout.stage + 1 < rollout.stages.len() {
         (rollout.stage, rollout.is_filled) = (rollout.stage + 1, false);
-        rollout.enter(Phase::Running, wall_ms);
-        return head.store();
+        rollout.enter_phase(Phase::Running, wall_ms);
+        return head.store_ops();
     }
-    rollout.enter(Phase::Complete, wall_ms);
+    rollout.enter_phase(Phase::Complete, wall_ms);
     head.stable = rollout.to;
-    head.store_targets()
+    head.store_ops_with_target_change()
 }

@@ -81,7 +81,7 @@ impl Gate {
 
     /// Returns when the stage stops waiting for its offline sites to come online.
     pub(super) fn offline_sites_deadline(&self) -> Instant {
-        self.opened_at + self.silence_limit()
+        self.opened_at + self.unresponsive_site_timeout()
     }
 
     pub(super) fn wait_until_ms(&self) -> Option<UnixMs> {
@@ -110,7 +110,7 @@ impl Gate {
         }
         watch.set_condition(now, condition.clone());
         if self.fails_at(&watch).is_some_and(|at| at <= now) {
-            return Err(self.reason(watch));
+            return Err(self.failure_reason(watch));
         }
         self.watches.insert(site.to_owned(), watch);
         Ok(condition)
@@ -163,7 +163,7 @@ impl Gate {
         timers.flatten().chain(until).chain([self.offline_sites_deadline()]).filter(|at| *at > now).min()
     }
 
-    fn silence_limit(&self) -> Duration {
+    fn unresponsive_site_timeout(&self) -> Duration {
         RECONNECT_GRACE_PERIOD.min(Duration::from_millis(self.policy.timeout_ms))
     }
 
@@ -176,12 +176,12 @@ impl Gate {
             Condition::Updating => return Some(timeout),
             Condition::Rejected(_) => Duration::ZERO,
             Condition::Unhealthy(_) => NEW_PROBLEM_GRACE_PERIOD.min(Duration::from_millis(self.policy.wait_ms)),
-            Condition::Silent => self.silence_limit(),
+            Condition::Silent => self.unresponsive_site_timeout(),
         };
         Some(timeout.min(watch.since + limit))
     }
 
-    fn reason(&self, watch: MemberWatch) -> String {
+    fn failure_reason(&self, watch: MemberWatch) -> String {
         match watch.condition {
             Condition::Unhealthy(reason) | Condition::Rejected(reason) => reason,
             Condition::Silent if watch.has_updated => "stopped responding after it applied the revision".to_owned(),

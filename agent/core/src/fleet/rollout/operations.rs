@@ -140,7 +140,7 @@ pub fn start(
     };
     let head = RolloutHead { stable: if is_staged { stable } else { request.revision }, rollout, index };
     let is_retained = DocumentOp::Expect { collection: Collection::Revision, id, index: stored.modify_index };
-    Ok(head.store_targets().into_iter().chain([is_retained]).collect())
+    Ok(head.store_ops_with_target_change().into_iter().chain([is_retained]).collect())
 }
 
 fn saturating_site_count(sites: usize) -> u32 {
@@ -150,7 +150,7 @@ fn saturating_site_count(sites: usize) -> u32 {
 /// Adds a canary stage of one site before the last stage if all earlier stages are empty. The revision would otherwise
 /// reach all affected sites untested.
 fn add_canary_stage_if_needed(scopes: &[Scope], candidates: &Candidates, sites: &Sites) -> Vec<Scope> {
-    let is_empty = |scope: &Scope| candidates.remaining(scope, &BTreeSet::new(), sites).next().is_none();
+    let is_empty = |scope: &Scope| candidates.non_members_in_scope(scope, &BTreeSet::new(), sites).next().is_none();
     match scopes {
         [early @ .., last] if !early.is_empty() && early.iter().all(is_empty) && candidates.len() > 1 => {
             [early, &[Scope::Total(SiteAmount::Count(1)), last.clone()]].concat()
@@ -167,7 +167,7 @@ fn plan_stages(scopes: &[Scope], candidates: &Candidates, sites: &Sites) -> Resu
         {
             return Err(RolloutError::EmptyStage(scope.clone()));
         }
-        let taken = candidates.take(scope, &members, sites);
+        let taken = candidates.select_new_members(scope, &members, sites);
         members.extend(taken.iter().map(|(name, _)| *name));
         Ok(Stage { scope: scope.clone(), expected: saturating_site_count(taken.len()), counts: Counts::default() })
     };
@@ -198,9 +198,9 @@ pub fn change_latest_rollout(
     };
     rollout.attempt += u32::from((action, rollout.phase) == (Action::Resume, Phase::Halted));
     if rollout.phase != phase {
-        rollout.enter(phase, wall_ms);
+        rollout.enter_phase(phase, wall_ms);
     }
     rollout.failure = None;
     head.stable = rollout.from;
-    Ok(if action == Action::Undo { head.store_targets() } else { head.store() })
+    Ok(if action == Action::Undo { head.store_ops_with_target_change() } else { head.store_ops() })
 }

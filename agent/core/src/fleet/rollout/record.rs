@@ -156,7 +156,7 @@ pub struct Rollout {
 }
 
 impl Rollout {
-    pub(super) fn enter(&mut self, phase: Phase, wall_ms: UnixMs) {
+    pub(super) fn enter_phase(&mut self, phase: Phase, wall_ms: UnixMs) {
         (self.phase, self.changed_ms, self.activity, self.wait_until_ms) = (phase, wall_ms, None, None);
     }
 }
@@ -189,7 +189,7 @@ fn members_prefix(rollout: u64) -> String {
     format!("{MEMBERS_PREFIX}{rollout}/")
 }
 
-pub(super) fn put_batch(rollout: u64, position: usize, batch: &MemberBatch) -> DocumentOp {
+pub(super) fn put_member_batch_op(rollout: u64, position: usize, batch: &MemberBatch) -> DocumentOp {
     put_document_op(&format!("{}{position:06}", members_prefix(rollout)), batch, None)
 }
 
@@ -205,21 +205,21 @@ impl RolloutHead {
     }
 
     /// Returns the operation that writes the head, unless the head has changed since it was read.
-    pub(super) fn store(&self) -> Vec<DocumentOp> {
+    pub(super) fn store_ops(&self) -> Vec<DocumentOp> {
         vec![put_document_op(HEAD_ID, self, Some(self.index))]
     }
 
-    /// Writes the head as [`RolloutHead::store`] does, and also signals that at least one site has a different target
+    /// Writes the head as [`RolloutHead::store_ops`] does, and also signals that at least one site has a different target
     /// revision.
-    pub(super) fn store_targets(&self) -> Vec<DocumentOp> {
+    pub(super) fn store_ops_with_target_change(&self) -> Vec<DocumentOp> {
         let marker = put_document_op(TARGETS_ID, &BTreeMap::from([("After", self.index)]), None);
-        self.store().into_iter().chain([marker]).collect()
+        self.store_ops().into_iter().chain([marker]).collect()
     }
 
     /// Returns the operations that delete member batches of earlier rollouts, as many as fit into one command.
-    pub(super) fn delete_old_members(&self, state: &State) -> Vec<DocumentOp> {
+    pub(super) fn delete_old_members_ops(&self, state: &State) -> Vec<DocumentOp> {
         let current = members_prefix(self.rollout.id);
-        let ids = state.documents_below(Collection::Rollout, MEMBERS_PREFIX).map(|(_, batch)| &batch.id);
+        let ids = state.documents_with_id_prefix(Collection::Rollout, MEMBERS_PREFIX).map(|(_, batch)| &batch.id);
         let old = ids.filter(|id| !id.starts_with(&current)).take(OPS_MAX - 1);
         let mut ops: Vec<DocumentOp> =
             old.map(|id| DocumentOp::Delete { collection: Collection::Rollout, id: id.clone(), cas: None }).collect();
@@ -240,11 +240,11 @@ impl State {
 
     /// The members of a rollout, by site name.
     pub fn rollout_members(&self, rollout: u64) -> BTreeMap<String, Member> {
-        self.rollout_batches(rollout).into_iter().flatten().collect()
+        self.rollout_member_batches(rollout).into_iter().flatten().collect()
     }
 
-    pub(super) fn rollout_batches(&self, rollout: u64) -> Vec<MemberBatch> {
-        let batches = self.documents_below(Collection::Rollout, members_prefix(rollout));
+    pub(super) fn rollout_member_batches(&self, rollout: u64) -> Vec<MemberBatch> {
+        let batches = self.documents_with_id_prefix(Collection::Rollout, members_prefix(rollout));
         batches.map(|(_, batch)| serde_json::from_str(&batch.text).unwrap_or_default()).collect()
     }
 }

@@ -40,7 +40,10 @@ impl Candidates {
         let affected = sites.iter().filter(|(name, site)| {
             let labels = &site.record.labels;
             *differs
-                .entry((from.selection(name, labels), to.selection(name, labels)))
+                .entry((
+                    from.matching_assignment_positions(name, labels),
+                    to.matching_assignment_positions(name, labels),
+                ))
                 .or_insert_with(|| from.bundle(name, labels).items != to.bundle(name, labels).items)
         });
         let mut names: Vec<String> = affected.map(|(name, _)| name.clone()).collect();
@@ -53,7 +56,7 @@ impl Candidates {
     }
 
     /// The sites in a stage's scope that are not members yet, whether or not they are online.
-    pub(super) fn remaining<'a>(
+    pub(super) fn non_members_in_scope<'a>(
         &'a self,
         scope: &Scope,
         members: &BTreeSet<&str>,
@@ -68,7 +71,7 @@ impl Candidates {
 
     /// Returns the sites that a stage can add now, with the reports that become their baselines. A site must be online
     /// and run the previous revision. Otherwise, its report would not show the effect of the change.
-    pub(super) fn take<'a>(
+    pub(super) fn select_new_members<'a>(
         &'a self,
         scope: &Scope,
         members: &BTreeSet<&str>,
@@ -78,8 +81,9 @@ impl Candidates {
             Scope::Labels(_) => usize::MAX,
             Scope::Total(amount) => amount.count_rounded_up(self.len()).saturating_sub(members.len()),
         };
-        let online =
-            self.remaining(scope, members, sites).filter_map(|(name, site)| Some((name, site.report.as_deref()?)));
+        let online = self
+            .non_members_in_scope(scope, members, sites)
+            .filter_map(|(name, site)| Some((name, site.report.as_deref()?)));
         online.filter(|(_, report)| report.applied == self.from && report.converged).take(capacity).collect()
     }
 }

@@ -77,7 +77,7 @@ impl SimulatedHub {
             let put = |document| DocumentOp::Put { document: Box::new(document), cas: None };
             assert!(hub.write(documents.into_iter().map(put).collect()));
         }
-        hub.run(1);
+        hub.run_for_seconds(1);
         hub
     }
 
@@ -113,11 +113,11 @@ impl SimulatedHub {
         assert!(self.write(self.plan(revision, stages, text).unwrap()));
     }
 
-    fn change(&mut self, action: Action) {
+    fn apply_operator_action(&mut self, action: Action) {
         assert!(self.write(change_latest_rollout(&self.state, action, None, 0).unwrap()));
     }
 
-    fn run(&mut self, seconds: u64) {
+    fn run_for_seconds(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.now = self.now + Duration::from_secs(1);
             let targets = Targets::load(&self.state);
@@ -148,7 +148,7 @@ impl SimulatedHub {
         self.state.rollout_head().unwrap().rollout
     }
 
-    fn position(&self) -> (Phase, usize) {
+    fn phase_and_stage(&self) -> (Phase, usize) {
         (self.rollout().phase, self.rollout().stage)
     }
 
@@ -158,8 +158,9 @@ impl SimulatedHub {
     }
 }
 
-const DEFAULTS: PolicyText<'static> = PolicyText { stages: &[], wait: "", timeout: "", failures: "", on_failure: "" };
-const SHORT_WAIT_POLICY: PolicyText<'static> = PolicyText { wait: "10s", ..DEFAULTS };
+const DEFAULT_POLICY: PolicyText<'static> =
+    PolicyText { stages: &[], wait: "", timeout: "", failures: "", on_failure: "" };
+const SHORT_WAIT_POLICY: PolicyText<'static> = PolicyText { wait: "10s", ..DEFAULT_POLICY };
 
 #[test]
 fn a_staged_rollout_reaches_offline_sites_only_once_the_revision_is_stable() {
@@ -167,18 +168,18 @@ fn a_staged_rollout_reaches_offline_sites_only_once_the_revision_is_stable() {
     hub.site("s19").is_offline = true;
     hub.start(1, "ring=0,50%", SHORT_WAIT_POLICY);
     for (seconds, reached) in [(11, 2), (11, 10), (11, 19)] {
-        hub.run(seconds);
+        hub.run_for_seconds(seconds);
         assert_eq!((hub.rollout().phase, hub.sites_that_ran(1)), (Phase::Running, reached));
     }
-    hub.run(5);
+    hub.run_for_seconds(5);
     hub.site("s19").is_offline = false;
-    hub.run(1);
+    hub.run_for_seconds(1);
     assert_eq!(
         (hub.rollout().phase, hub.state.rollout_head().unwrap().stable, hub.sites_that_ran(1)),
         (Phase::Complete, 1, 20)
     );
     let index = hub.state.index;
-    hub.run(100);
+    hub.run_for_seconds(100);
     assert_eq!(hub.state.index, index, "an idle hub writes nothing");
 }
 
@@ -195,13 +196,13 @@ fn every_kind_of_failure_undoes_the_rollout_in_its_first_stage() {
     for (fault, reason) in faults {
         let mut hub = SimulatedHub::new(10);
         hub.start(1, "ring=0", SHORT_WAIT_POLICY);
-        hub.run(3);
+        hub.run_for_seconds(3);
         fault(hub.site("s1"));
-        hub.run(700);
+        hub.run_for_seconds(700);
         let failure = hub.rollout().failure.unwrap();
         assert!(failure.contains(reason), "{failure}");
-        assert_eq!((hub.position(), hub.sites_that_ran(1), hub.site("s0").applied), ((Phase::Undone, 0), 2, 0));
-        hub.change(Action::Undo);
+        assert_eq!((hub.phase_and_stage(), hub.sites_that_ran(1), hub.site("s0").applied), ((Phase::Undone, 0), 2, 0));
+        hub.apply_operator_action(Action::Undo);
         assert_eq!((hub.rollout().phase, hub.rollout().failure), (Phase::Undone, None));
     }
 }
@@ -218,13 +219,13 @@ fn a_site_fails_exactly_when_the_timeout_for_its_fault_expires() {
     ];
     for (fault, timeout, limit_seconds) in faults {
         let mut hub = SimulatedHub::new(3);
-        hub.start(1, "ring=0", PolicyText { wait: "1h", timeout, ..DEFAULTS });
-        hub.run(40);
+        hub.start(1, "ring=0", PolicyText { wait: "1h", timeout, ..DEFAULT_POLICY });
+        hub.run_for_seconds(40);
         fault(hub.site("s1"));
         // The hub sees the fault in the first second of this run.
-        hub.run(limit_seconds);
+        hub.run_for_seconds(limit_seconds);
         assert_eq!(hub.rollout().phase, Phase::Running, "{limit_seconds}");
-        hub.run(1);
+        hub.run_for_seconds(1);
         assert_eq!(hub.rollout().phase, Phase::Undone, "{limit_seconds}");
     }
 }
@@ -233,9 +234,9 @@ fn a_site_fails_exactly_when_the_timeout_for_its_fault_expires() {
 fn a_site_that_goes_offline_before_it_updates_is_not_reported_as_updated() {
     let mut hub = SimulatedHub::new(3);
     hub.start(1, "ring=0", SHORT_WAIT_POLICY);
-    hub.run(1);
+    hub.run_for_seconds(1);
     hub.site("s1").is_offline = true;
-    hub.run(121);
+    hub.run_for_seconds(121);
     let failure = hub.rollout().failure.unwrap();
     assert!(failure.ends_with("s1: stopped responding after it was sent the revision"), "{failure}");
 }
@@ -254,7 +255,7 @@ fn a_rollout_stops_only_when_the_failures_exceed_the_limit() {
         let mut hub = SimulatedHub::new(20);
         hub.devices.values_mut().take(broken).for_each(|device| device.breaks_on = Some(1));
         hub.start(1, "100%", PolicyText { failures, ..SHORT_WAIT_POLICY });
-        hub.run(20);
+        hub.run_for_seconds(20);
         assert_eq!(hub.rollout().phase, expected, "{broken} of 20 sites failed with the limit {failures:?}");
     }
 }
@@ -264,24 +265,24 @@ fn the_wait_time_starts_when_the_last_site_has_updated() {
     let mut hub = SimulatedHub::new(3);
     hub.site("s1").never_converges = true;
     hub.start(1, "ring=0", SHORT_WAIT_POLICY);
-    hub.run(30);
+    hub.run_for_seconds(30);
     assert_eq!(hub.rollout().activity, Some(Activity::Updates));
     hub.site("s1").never_converges = false;
-    hub.run(10);
+    hub.run_for_seconds(10);
     assert_eq!((hub.rollout().activity, hub.rollout().wait_until_ms), (Some(Activity::Wait), Some(10_000)));
-    hub.run(1);
-    assert_eq!(hub.position(), (Phase::Running, 1));
+    hub.run_for_seconds(1);
+    assert_eq!(hub.phase_and_stage(), (Phase::Running, 1));
 }
 
 #[test]
 fn the_leader_wakes_when_a_wait_time_or_a_probe_retry_is_due() {
     let mut hub = SimulatedHub::new(3);
     hub.start(1, "ring=0", SHORT_WAIT_POLICY);
-    hub.run(2);
+    hub.run_for_seconds(2);
     hub.site("s1").is_frozen = true;
     let updated = hub.now;
     for (seconds, deadline_seconds) in [(1, 10), (10, 15)] {
-        hub.run(seconds);
+        hub.run_for_seconds(seconds);
         let sites = hub.sites();
         let deadline = hub.controller.step(hub.now, 0, &hub.state, || sites).deadline;
         assert_eq!(deadline, Some(updated + Duration::from_secs(deadline_seconds)));
@@ -293,48 +294,48 @@ fn a_site_fails_a_rollout_only_for_a_new_and_lasting_problem() {
     let mut hub = SimulatedHub::new(4);
     hub.site("s0").old_problems = vec!["printer"];
     hub.site("s1").breaks_on = Some(1);
-    hub.run(1);
-    hub.start(1, "ring=0", DEFAULTS);
-    hub.run(50);
+    hub.run_for_seconds(1);
+    hub.start(1, "ring=0", DEFAULT_POLICY);
+    hub.run_for_seconds(50);
     hub.site("s1").breaks_on = None;
-    hub.run(300);
-    assert_eq!(hub.position(), (Phase::Running, 1));
+    hub.run_for_seconds(300);
+    assert_eq!(hub.phase_and_stage(), (Phase::Running, 1));
     // `s0` replaces its old problem with a new one. That fails the rollout, although the stage of `s0` has passed.
     hub.site("s0").old_problems = vec!["scanner"];
-    hub.run(62);
-    assert_eq!(hub.position(), (Phase::Undone, 1));
+    hub.run_for_seconds(62);
+    assert_eq!(hub.phase_and_stage(), (Phase::Undone, 1));
 }
 
 #[test]
 fn a_new_leader_or_a_pause_restarts_the_wait_time() {
     let mut hub = SimulatedHub::new(4);
     hub.start(1, "1", SHORT_WAIT_POLICY);
-    hub.run(9);
+    hub.run_for_seconds(9);
     hub.controller = Controller::default();
-    hub.run(9);
-    hub.change(Action::Pause);
-    hub.run(100);
-    hub.change(Action::Resume);
-    hub.run(9);
-    assert_eq!((hub.position(), hub.sites_that_ran(1)), ((Phase::Running, 0), 1));
-    hub.run(5);
-    assert_eq!(hub.position(), (Phase::Running, 1));
+    hub.run_for_seconds(9);
+    hub.apply_operator_action(Action::Pause);
+    hub.run_for_seconds(100);
+    hub.apply_operator_action(Action::Resume);
+    hub.run_for_seconds(9);
+    assert_eq!((hub.phase_and_stage(), hub.sites_that_ran(1)), ((Phase::Running, 0), 1));
+    hub.run_for_seconds(5);
+    assert_eq!(hub.phase_and_stage(), (Phase::Running, 1));
 }
 
 #[test]
 fn a_failure_that_the_previous_leader_stored_does_not_block_the_gate() {
     let mut hub = SimulatedHub::new(3);
     hub.start(1, "ring=0", PolicyText { failures: "1", ..SHORT_WAIT_POLICY });
-    hub.run(1);
+    hub.run_for_seconds(1);
     hub.site("s1").is_offline = true;
-    hub.run(120);
+    hub.run_for_seconds(120);
     let (mut previous, sites) = (std::mem::take(&mut hub.controller), hub.sites());
-    hub.run(1);
+    hub.run_for_seconds(1);
     // The previous leader's write is applied when the new leader is already waiting for the site.
     let failure = previous.step(hub.now, 0, &hub.state, || sites).ops;
     assert!(hub.write(failure));
-    hub.run(12);
-    assert_eq!(hub.position(), (Phase::Running, 1));
+    hub.run_for_seconds(12);
+    assert_eq!(hub.phase_and_stage(), (Phase::Running, 1));
 }
 
 #[test]
@@ -344,10 +345,10 @@ fn a_stage_waits_for_sites_that_are_reconnecting() {
     let others =
         |hub: &mut SimulatedHub, is_offline| (2..6).for_each(|at| hub.site(&format!("s{at}")).is_offline = is_offline);
     others(&mut hub, true);
-    hub.run(100);
-    assert_eq!((hub.position(), hub.rollout().activity), ((Phase::Running, 1), Some(Activity::Sites)));
+    hub.run_for_seconds(100);
+    assert_eq!((hub.phase_and_stage(), hub.rollout().activity), ((Phase::Running, 1), Some(Activity::Sites)));
     others(&mut hub, false);
-    hub.run(5);
+    hub.run_for_seconds(5);
     assert_eq!(hub.sites_that_ran(1), 3);
 }
 
@@ -356,16 +357,16 @@ fn a_stage_passes_its_gate_only_if_a_site_has_tested_the_revision() {
     let mut hub = SimulatedHub::new(4);
     ["s0", "s1"].into_iter().for_each(|name| hub.site(name).is_offline = true);
     hub.start(1, "ring=0", SHORT_WAIT_POLICY);
-    hub.run(1000);
-    assert_eq!((hub.position(), hub.sites_that_ran(1)), ((Phase::Running, 0), 0));
+    hub.run_for_seconds(1000);
+    assert_eq!((hub.phase_and_stage(), hub.sites_that_ran(1)), ((Phase::Running, 0), 0));
 
     let mut hub = SimulatedHub::new(4);
     hub.devices.values_mut().for_each(|device| device.breaks_on = Some(2));
     hub.start(2, "ring=0", PolicyText { failures: "5", ..SHORT_WAIT_POLICY });
-    hub.run(100);
+    hub.run_for_seconds(100);
     // The revision affects no site of ring 0, so one other site tested it.
     let updated = ["s2", "s3"].into_iter().filter(|name| hub.devices[*name].history.contains(&2)).count();
-    assert_eq!((hub.position(), updated), ((Phase::Undone, 1), 1));
+    assert_eq!((hub.phase_and_stage(), updated), ((Phase::Undone, 1), 1));
 }
 
 #[test]
@@ -374,32 +375,32 @@ fn a_halted_rollout_can_be_resumed_and_then_undone() {
     hub.site("s0").breaks_on = Some(1);
     hub.site("s5").breaks_on = Some(1);
     hub.start(1, "ring=0", PolicyText { failures: "10%", on_failure: "halt", ..SHORT_WAIT_POLICY });
-    hub.run(100);
-    assert_eq!((hub.position(), hub.site("s0").applied), ((Phase::Halted, 0), 1));
-    assert_eq!(hub.plan(2, "", DEFAULTS), Err(RolloutError::Active { to: 1, phase: Phase::Halted }));
-    hub.change(Action::Resume);
-    hub.run(100);
+    hub.run_for_seconds(100);
+    assert_eq!((hub.phase_and_stage(), hub.site("s0").applied), ((Phase::Halted, 0), 1));
+    assert_eq!(hub.plan(2, "", DEFAULT_POLICY), Err(RolloutError::Active { to: 1, phase: Phase::Halted }));
+    hub.apply_operator_action(Action::Resume);
+    hub.run_for_seconds(100);
     assert_eq!((hub.rollout().phase, hub.rollout().failure), (Phase::Complete, None));
     assert_eq!(change_latest_rollout(&hub.state, Action::Undo, Some(7), 0), Err(RolloutError::Superseded(7)));
-    hub.change(Action::Undo);
-    hub.run(1);
+    hub.apply_operator_action(Action::Undo);
+    hub.run_for_seconds(1);
     assert!(hub.devices.values().all(|device| device.applied == 0));
 }
 
 #[test]
 fn concurrent_rollout_changes_cannot_overwrite_each_other() {
     let mut hub = SimulatedHub::new(4);
-    let (first, second) = (hub.plan(1, "", DEFAULTS).unwrap(), hub.plan(2, "", DEFAULTS).unwrap());
+    let (first, second) = (hub.plan(1, "", DEFAULT_POLICY).unwrap(), hub.plan(2, "", DEFAULT_POLICY).unwrap());
     assert_eq!((hub.write(first), hub.write(second)), (true, false));
-    assert_eq!(hub.plan(2, "", DEFAULTS), Err(RolloutError::BaseChanged { base: 0, stable: 1 }));
-    hub.change(Action::Undo);
-    assert_eq!(hub.plan(3, "", DEFAULTS), Err(RolloutError::UnknownRevision(3)));
+    assert_eq!(hub.plan(2, "", DEFAULT_POLICY), Err(RolloutError::BaseChanged { base: 0, stable: 1 }));
+    hub.apply_operator_action(Action::Undo);
+    assert_eq!(hub.plan(3, "", DEFAULT_POLICY), Err(RolloutError::UnknownRevision(3)));
     assert!(matches!(hub.plan(1, "rnig=0", SHORT_WAIT_POLICY), Err(RolloutError::EmptyStage(_))));
 
     hub.start(1, "1", SHORT_WAIT_POLICY);
     let sites = hub.sites();
     let admission = hub.controller.step(hub.now, 0, &hub.state, || sites).ops;
-    hub.change(Action::Pause);
+    hub.apply_operator_action(Action::Pause);
     assert!(!hub.write(admission));
 }
 
@@ -407,12 +408,12 @@ fn concurrent_rollout_changes_cannot_overwrite_each_other() {
 fn a_rollout_with_thousands_of_failed_sites_stays_within_raft_command_limits() {
     let mut hub = SimulatedHub::new(1500);
     hub.devices.values_mut().for_each(|device| device.breaks_on = Some(1));
-    hub.start(1, "100%", PolicyText { wait: "1s", ..DEFAULTS });
-    hub.run(4);
+    hub.start(1, "100%", PolicyText { wait: "1s", ..DEFAULT_POLICY });
+    hub.run_for_seconds(4);
     let failed = hub.state.rollout_members(1).values().filter(|member| member.failure.is_some()).count();
     assert_eq!((hub.rollout().phase, failed), (Phase::Undone, 1500));
-    hub.start(2, "", DEFAULTS);
-    hub.run(1);
+    hub.start(2, "", DEFAULT_POLICY);
+    hub.run_for_seconds(1);
     assert!(hub.state.rollout_members(1).is_empty());
 }
 
@@ -423,16 +424,16 @@ fn rollout_stages_and_gate_options_are_validated() {
         let (stages, _) = PolicyText { stages: &stages, ..text }.parse()?;
         Ok::<_, String>(stages.iter().map(Scope::to_string).collect::<Vec<_>>().join(","))
     };
-    assert_eq!(parse("ring=0+eu=y*, 3,0.5%", DEFAULTS).unwrap(), "eu=y*+ring=0,3,0.5%,100%");
+    assert_eq!(parse("ring=0+eu=y*, 3,0.5%", DEFAULT_POLICY).unwrap(), "eu=y*+ring=0,3,0.5%,100%");
     for stages in ["", "0", "0%", "101%", "-1", "%", "1.234%", "ring", "ring=", "a=1+a=2", "10%,5%", "100%,a=1", "5,5"]
     {
-        assert!(parse(stages, DEFAULTS).is_err(), "{stages}");
+        assert!(parse(stages, DEFAULT_POLICY).is_err(), "{stages}");
     }
     let invalid = [
-        PolicyText { wait: "0s", ..DEFAULTS },
-        PolicyText { timeout: "10", ..DEFAULTS },
-        PolicyText { failures: "some", ..DEFAULTS },
-        PolicyText { on_failure: "retry", ..DEFAULTS },
+        PolicyText { wait: "0s", ..DEFAULT_POLICY },
+        PolicyText { timeout: "10", ..DEFAULT_POLICY },
+        PolicyText { failures: "some", ..DEFAULT_POLICY },
+        PolicyText { on_failure: "retry", ..DEFAULT_POLICY },
     ];
     assert!(invalid.into_iter().all(|text| parse("1", text).is_err()));
     assert!(SHORT_WAIT_POLICY.parse().unwrap_err().contains("need stages"));

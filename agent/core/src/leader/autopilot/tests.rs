@@ -24,7 +24,12 @@ fn instant_at(seconds: u64) -> Instant {
 }
 
 /// Runs one evaluation with server 1 as the leader.
-fn evaluate_as_leader(autopilot: &mut Autopilot, now: Instant, known: &[GossipServer], peers: &[Peer]) -> Option<Step> {
+fn evaluate_as_leader(
+    autopilot: &mut Autopilot,
+    now: Instant,
+    known: &[GossipServer],
+    peers: &[Peer],
+) -> Option<MembershipChange> {
     autopilot.evaluate(now, &Settings::default(), View { own_id: "id-1", known, peers })
 }
 
@@ -33,12 +38,15 @@ fn a_new_server_is_added_as_a_non_voter_and_promoted_once_stable() {
     let mut autopilot = Autopilot::default();
     let pool = [gossip_server(1, Presence::Alive), gossip_server(2, Presence::Alive)];
     let step = evaluate_as_leader(&mut autopilot, instant_at(0), &pool, &[peer(1, true)]);
-    assert_eq!(step, Some(Step::Add(pool[1].clone())));
+    assert_eq!(step, Some(MembershipChange::Add(pool[1].clone())));
 
     let peers = [peer(1, true), peer(2, false)];
     assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(1), &pool, &peers), None);
     assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(10), &pool, &peers), None);
-    assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(11), &pool, &peers), Some(Step::Promote(server_id(2))));
+    assert_eq!(
+        evaluate_as_leader(&mut autopilot, instant_at(11), &pool, &peers),
+        Some(MembershipChange::Promote(server_id(2)))
+    );
 }
 
 #[test]
@@ -55,7 +63,7 @@ fn lag_or_lost_contact_restarts_the_stabilization_period() {
     assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(16), &pool, &[peer(1, true), peer(2, false)]), None);
     assert_eq!(
         evaluate_as_leader(&mut autopilot, instant_at(17), &pool, &[peer(1, true), peer(2, false)]),
-        Some(Step::Promote(server_id(2)))
+        Some(MembershipChange::Promote(server_id(2)))
     );
 }
 
@@ -64,7 +72,7 @@ fn a_server_with_a_new_address_is_added_to_raft_again() {
     let moved = GossipServer { address: server_address(9), ..gossip_server(2, Presence::Alive) };
     let pool = [gossip_server(1, Presence::Alive), moved.clone()];
     let step = evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool, &[peer(1, true), peer(2, true)]);
-    assert_eq!(step, Some(Step::Add(moved)));
+    assert_eq!(step, Some(MembershipChange::Add(moved)));
 }
 
 #[test]
@@ -72,7 +80,7 @@ fn a_renamed_server_is_added_to_raft_again() {
     let renamed = GossipServer { name: "other".to_owned(), ..gossip_server(2, Presence::Alive) };
     let pool = [gossip_server(1, Presence::Alive), renamed.clone()];
     let step = evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool, &[peer(1, true), peer(2, true)]);
-    assert_eq!(step, Some(Step::Add(renamed)));
+    assert_eq!(step, Some(MembershipChange::Add(renamed)));
 }
 
 #[test]
@@ -81,7 +89,7 @@ fn a_leader_updates_its_raft_address_unless_it_is_the_only_server() {
     let pool = [elsewhere.clone(), gossip_server(2, Presence::Alive)];
     assert_eq!(evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool[..1], &[peer(1, true)]), None);
     let step = evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool, &[peer(1, true), peer(2, true)]);
-    assert_eq!(step, Some(Step::Add(elsewhere)));
+    assert_eq!(step, Some(MembershipChange::Add(elsewhere)));
 }
 
 /// The second of 3 servers lost its disk and returns with the same name and a new ID.
@@ -91,10 +99,13 @@ fn a_server_that_lost_its_disk_replaces_its_old_entry() {
     let pool = [gossip_server(1, Presence::Alive), back.clone(), gossip_server(3, Presence::Alive)];
     let mut autopilot = Autopilot::default();
     let peers = [peer(1, true), peer(2, true), peer(3, true)];
-    assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(0), &pool, &peers), Some(Step::Remove(server_id(2))));
+    assert_eq!(
+        evaluate_as_leader(&mut autopilot, instant_at(0), &pool, &peers),
+        Some(MembershipChange::Remove(server_id(2)))
+    );
     assert_eq!(
         evaluate_as_leader(&mut autopilot, instant_at(0), &pool, &[peer(1, true), peer(3, true)]),
-        Some(Step::Add(back))
+        Some(MembershipChange::Add(back))
     );
 }
 
@@ -109,7 +120,7 @@ fn two_servers_that_swap_names_are_not_removed() {
         &pool,
         &[peer(1, true), peer(2, true), peer(3, true)],
     );
-    assert_eq!(step, Some(Step::Add(named(2, "s3"))));
+    assert_eq!(step, Some(MembershipChange::Add(named(2, "s3"))));
 }
 
 #[test]
@@ -120,7 +131,10 @@ fn a_server_long_missing_from_gossip_and_raft_counts_as_dead() {
     let mut autopilot = Autopilot::default();
     assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(0), &pool, &silent), None);
     assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(119), &pool, &silent), None);
-    assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(120), &pool, &silent), Some(Step::Remove(server_id(4))));
+    assert_eq!(
+        evaluate_as_leader(&mut autopilot, instant_at(120), &pool, &silent),
+        Some(MembershipChange::Remove(server_id(4)))
+    );
     // The server is reachable over Raft, and only its gossip is cut off.
     assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(120), &pool, &peers), None);
 }
@@ -131,7 +145,7 @@ fn a_server_that_left_is_removed_but_a_server_unknown_to_gossip_is_kept() {
     let peers = [peer(1, true), peer(2, true), peer(3, true)];
     assert_eq!(
         evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool, &peers),
-        Some(Step::Remove(server_id(2)))
+        Some(MembershipChange::Remove(server_id(2)))
     );
     assert_eq!(evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool[..1], &peers), None);
 }
@@ -163,7 +177,7 @@ fn dead_voters_are_removed_only_if_a_majority_remains() {
 fn a_dead_non_voter_is_removed_regardless_of_quorum() {
     let pool = [gossip_server(1, Presence::Alive), gossip_server(2, Presence::Failed)];
     let step = evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool, &[peer(1, true), peer(2, false)]);
-    assert_eq!(step, Some(Step::Remove(server_id(2))));
+    assert_eq!(step, Some(MembershipChange::Remove(server_id(2))));
 }
 
 #[test]

@@ -120,7 +120,7 @@ fn a_discoverer_cannot_change_records_of_the_operator_or_of_other_discoverers() 
     let (mut world, mut lan, mut lab) = (started_world(), Discoverer::new("lan"), Discoverer::new("lab"));
     lab.run(&mut world, &[discovered_printer("a")]);
     world.add_service("discover:lan:A", Vec::new());
-    world.add_service("web", vec![ttl("discover:lan:b:check:1", 9)]);
+    world.add_service("web", vec![ttl_check_spec("discover:lan:b:check:1", 9)]);
     let web = DiscoveredService { name: "WEB".into(), ..discovered_printer("c") };
     let reasons = lan.run(&mut world, &[discovered_printer("a"), discovered_printer("b"), web.clone()]);
     assert_eq!(service_ids(&world), ["discover:lab:a", "discover:lan:A", "web"]);
@@ -143,7 +143,7 @@ fn a_new_discovery_policy_applies_at_once_and_keeps_the_operators_checks() {
         &mut world,
         &[discovered_printer("a"), DiscoveredService { address: "10.1.0.7".into(), ..discovered_printer("b") }],
     );
-    world.add_check(CheckSpec { service_id: "discover:lan:a".into(), ..ttl("toner", 9) });
+    world.add_check(CheckSpec { service_id: "discover:lan:a".into(), ..ttl_check_spec("toner", 9) });
     lan.policy.addresses = Some(vec![AddressRule::parse("10.0.0.0/24").unwrap()]);
     lan.policy.checks.clear();
     lan.configure(&mut world);
@@ -172,7 +172,11 @@ fn the_policy_restricts_the_names_and_addresses_of_discovered_services() {
     let mut policy = Discoverer::new("lan").policy;
     let admits = |policy: &Policy, name: &str, address: &str| {
         policy
-            .admit(&DiscoveredService { name: name.into(), address: address.into(), ..discovered_printer("a") })
+            .validate_and_convert(&DiscoveredService {
+                name: name.into(),
+                address: address.into(),
+                ..discovered_printer("a")
+            })
             .is_ok()
     };
     for name in ["", "consul", "Consul", "a.b", "a b", "-a", &"a".repeat(64)] {
@@ -198,8 +202,10 @@ fn invalid_or_forged_tags_and_metadata_are_dropped() {
     let mut meta: Vec<(String, String)> = pairs.map(|(key, value)| (key.into(), value.into())).into();
     meta.extend((0..100).map(|number| (format!("key{number}"), "x".into())));
     let tags = vec!["ok".into(), "a\nb".into(), "x".repeat(257)];
-    let service =
-        Discoverer::new("lan").policy.admit(&DiscoveredService { meta, tags, ..discovered_printer("Büro 1") }).unwrap();
+    let service = Discoverer::new("lan")
+        .policy
+        .validate_and_convert(&DiscoveredService { meta, tags, ..discovered_printer("Büro 1") })
+        .unwrap();
     assert_eq!(ExternalSource::DISCOVERERS.owner(&service), Some("lan"));
     assert_eq!((service.tags.to_vec(), service.meta.len()), (vec!["ok".to_owned()], 62));
     assert!(["a b", "consul-x", "n"].iter().all(|key| !service.meta.contains_key(*key)));
@@ -215,7 +221,7 @@ proptest! {
         ),
     ) {
         let (mut world, mut lan) = (started_world(), Discoverer::new("lan"));
-        world.add_service("web", vec![ttl("web", 900)]);
+        world.add_service("web", vec![ttl_check_spec("web", 900)]);
         let web = world.local.view().services["web"].clone();
         for (results, seconds) in runs {
             let result = |(id, name, address)| DiscoveredService { id, name, address, ..Default::default() };

@@ -35,9 +35,9 @@ fn a_hub_revision_is_settled_only_when_the_catalog_has_a_new_check_result() {
     world.step(Input::Hub(hub_definitions(vec![check])));
     recheck(&mut world);
     world.step(Input::ProbeDone { id, run, outcome: Outcome { status: Status::Passing, output: "old".into() } });
-    assert_eq!((world.check("port"), is_settled(&world)), ((Status::Passing, "open".into()), false));
+    assert_eq!((world.check_status_and_output("port"), is_settled(&world)), ((Status::Passing, "open".into()), false));
     world.finish_run(Status::Critical, "closed");
-    assert_eq!((world.check("port").0, is_settled(&world)), (Status::Warning, false));
+    assert_eq!((world.check_status_and_output("port").0, is_settled(&world)), (Status::Warning, false));
     world.advance_time(Duration::from_secs(11));
     world.is_reachable = false;
     world.finish_run(Status::Critical, "closed");
@@ -51,27 +51,27 @@ fn a_hub_revision_is_settled_only_when_the_catalog_has_a_new_check_result() {
 fn a_hub_revision_with_a_changed_ttl_check_waits_for_the_next_ttl_update() {
     let mut world = World::new();
     for seconds in [100, 200] {
-        world.step(Input::Hub(hub_definitions(vec![ttl("beat", seconds)])));
+        world.step(Input::Hub(hub_definitions(vec![ttl_check_spec("beat", seconds)])));
         recheck(&mut world);
         assert!(!is_settled(&world));
-        world.ttl("beat", Status::Passing, "");
+        world.update_ttl_check("beat", Status::Passing, "");
         assert!(is_settled(&world));
     }
-    world.step(Input::Hub(hub_definitions(vec![ttl("beat", 200)])));
+    world.step(Input::Hub(hub_definitions(vec![ttl_check_spec("beat", 200)])));
     recheck(&mut world);
     assert!(is_settled(&world));
 }
 
 #[test]
 fn a_local_definition_overrides_the_hub_definition_until_it_is_removed() {
-    let mut world = World::with_settings(|settings| settings.hub = hub_definitions(vec![ttl("beat", 100)]));
+    let mut world = World::with_settings(|settings| settings.hub = hub_definitions(vec![ttl_check_spec("beat", 100)]));
     world.step(Input::Load { config: Definitions::default(), persisted: Default::default() });
     world.step(Input::Reload(Definitions::default()));
     let source = |world: &World| world.local.view().services["till"].source;
     assert_eq!((source(&world), world.local.view().checks.len(), world.persisted.len()), (Source::Hub, 1, 0));
 
     world.add_service("till", Vec::new());
-    world.step(Input::Hub(hub_definitions(vec![ttl("beat", 100)])));
+    world.step(Input::Hub(hub_definitions(vec![ttl_check_spec("beat", 100)])));
     assert_eq!((source(&world), world.local.view().checks.len()), (Source::Api, 0));
     assert_eq!(world.local.view().hub.refused, [("till".to_owned(), Refusal::DefinedLocally)]);
 

@@ -8,9 +8,9 @@ fn each_synced_change_is_logged_once() {
     world.step(Input::ServersChanged);
     world.advance_time(120 * SECOND);
     assert_eq!(world.take_log(), ["Info Synced node info"]);
-    world.add_service("web", vec![ttl("service:web", 10)]);
+    world.add_service("web", vec![ttl_check_spec("service:web", 10)]);
     assert_eq!(world.take_log(), ["Info Synced service: service=web"]);
-    world.ttl("service:web", Passing, "fine");
+    world.update_ttl_check("service:web", Passing, "fine");
     assert_eq!(world.take_log(), ["Info Synced check: check=service:web"]);
     world.step(Input::ServiceMaintenance { id: "web".into(), enable: true, reason: String::new() });
     let expected =
@@ -38,7 +38,7 @@ fn a_probe_is_logged_only_when_its_status_changes() {
 #[test]
 fn an_expired_ttl_check_is_logged() {
     let mut world = World::new();
-    world.add_check(ttl("beat", 10));
+    world.add_check(ttl_check_spec("beat", 10));
     world.take_log();
     world.advance_time(11 * SECOND);
     assert_eq!(world.take_log()[0], "Warn Check missed TTL, is now critical: check=beat");

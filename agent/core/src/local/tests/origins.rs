@@ -24,7 +24,7 @@ fn policy_with_db_plugin(is_api_open: bool) -> Arc<Policy> {
 
 fn assert_fails_without_running(world: &mut World) {
     world.advance_time(Duration::from_secs(2));
-    let (status, output) = world.check("query");
+    let (status, output) = world.check_status_and_output("query");
     assert!(world.runs.is_empty() && status == Critical && output.contains("usable_by"), "{output}");
 }
 

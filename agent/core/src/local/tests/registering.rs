@@ -9,7 +9,7 @@ use crate::plugin::Schema;
 #[test]
 fn registration_and_deregistration_are_synced_immediately() {
     let mut world = World::new();
-    world.add_service("web", vec![ttl("service:web", 10)]);
+    world.add_service("web", vec![ttl_check_spec("service:web", 10)]);
     assert_eq!(world.catalog_services(), ["web"]);
     assert_eq!(world.catalog_check("service:web"), Some((Critical, String::new())));
     assert_eq!(world.writes.len(), 2, "one write for the node, one for the service with its check");
@@ -25,7 +25,7 @@ fn registration_and_deregistration_are_synced_immediately() {
 #[test]
 fn error_messages_match_consul() {
     let script = CheckSpec::new("s", CheckKind::Script { args: vec!["true".into()] });
-    let orphan = CheckSpec { service_id: "nope".into(), ..ttl("c", 1) };
+    let orphan = CheckSpec { service_id: "nope".into(), ..ttl_check_spec("c", 1) };
     let add_check = |spec: &CheckSpec, source| Input::AddCheck { spec: Box::new(spec.clone()), source };
     let cases = [
         (
@@ -72,11 +72,11 @@ fn enable_local_script_checks_allows_scripts_only_from_config_files() {
 #[test]
 fn a_check_that_is_registered_again_keeps_its_status() {
     let mut world = World::new();
-    world.add_service("web", vec![ttl("service:web", 10)]);
-    world.ttl("service:web", Passing, "abc");
-    let again = CheckSpec { initial_status: Some(Critical), name: "other".into(), ..ttl("service:web", 20) };
+    world.add_service("web", vec![ttl_check_spec("service:web", 10)]);
+    world.update_ttl_check("service:web", Passing, "abc");
+    let again = CheckSpec { initial_status: Some(Critical), name: "other".into(), ..ttl_check_spec("service:web", 20) };
     world.step(add_service_input("web", &["new"], vec![again]));
-    assert_eq!(world.check("service:web"), (Passing, "abc".into()));
+    assert_eq!(world.check_status_and_output("service:web"), (Passing, "abc".into()));
     let check = &world.local.view().checks["service:web"].check;
     assert_eq!((check.name.as_str(), check.service_tags.as_slice()), ("other", ["new".to_owned()].as_slice()));
 }
@@ -84,11 +84,11 @@ fn a_check_that_is_registered_again_keeps_its_status() {
 #[test]
 fn omitted_checks_are_removed_only_with_replace_existing_checks() {
     let mut world = World::new();
-    world.add_service("web", vec![ttl("a", 10), ttl("b", 10)]);
+    world.add_service("web", vec![ttl_check_spec("a", 10), ttl_check_spec("b", 10)]);
     world.step(Input::ServiceMaintenance { id: "web".into(), enable: true, reason: String::new() });
-    world.add_service("web", vec![ttl("b", 10)]);
+    world.add_service("web", vec![ttl_check_spec("b", 10)]);
     assert!(world.local.view().checks.contains_key("a"));
-    let spec = Box::new(ServiceSpec::new(service("web", &[]), vec![ttl("b", 10)]));
+    let spec = Box::new(ServiceSpec::new(service("web", &[]), vec![ttl_check_spec("b", 10)]));
     world.step(Input::AddService { spec, source: Source::Api, replace_existing_checks: true });
     let left: Vec<_> = world.local.view().checks.keys().cloned().collect();
     assert_eq!(left, ["_service_maintenance:web", "b"]);
@@ -100,7 +100,7 @@ fn startup_merges_config_files_over_the_persisted_state() {
     let mut world = World::new();
     let spec = |id: &str, tag: &str| ServiceSpec::new(service(id, &[tag]), vec![]);
     let of = |service_id: &str, check: CheckSpec| CheckSpec { service_id: service_id.into(), ..check };
-    let config = Definitions { services: vec![spec("web", "file")], checks: vec![of("web", ttl("w", 100))] };
+    let config = Definitions { services: vec![spec("web", "file")], checks: vec![of("web", ttl_check_spec("w", 100))] };
     let state = TtlState { status: Passing, output: "kept".into() };
     let persisted = PersistedState {
         services: vec![spec("db", "api"), spec("web", "api")],
@@ -115,15 +115,19 @@ fn startup_merges_config_files_over_the_persisted_state() {
     let view = world.local.view();
     assert_eq!(*view.services["web"].service.tags, ["file"]);
     assert_eq!((view.services["web"].source, view.services["db"].source), (Source::Config, Source::Api));
-    assert_eq!(world.check("w"), (Passing, "kept".into()));
-    assert_eq!(world.check("d"), (Critical, String::new()), "what was healthy before may not be so now");
+    assert_eq!(world.check_status_and_output("w"), (Passing, "kept".into()));
+    assert_eq!(
+        world.check_status_and_output("d"),
+        (Critical, String::new()),
+        "what was healthy before may not be so now"
+    );
     let forgotten: Vec<_> = world.persisted.iter().filter(|p| p.starts_with('-')).collect();
     assert_eq!(forgotten, ["-service web", "-check w", "-check orphan"]);
 }
 
 #[test]
 fn load_fails_on_a_rejected_config_definition_but_not_on_a_persisted_one() {
-    let orphan = || CheckSpec { service_id: "nope".into(), name: "orphan".into(), ..ttl("o", 100) };
+    let orphan = || CheckSpec { service_id: "nope".into(), name: "orphan".into(), ..ttl_check_spec("o", 100) };
     let script = CheckSpec::new("s", CheckKind::Script { args: vec!["true".into()] });
     let service = ServiceSpec::new(service("web", &[]), vec![script.clone()]);
     let from_files = |services, checks| Input::Load {
@@ -144,18 +148,21 @@ fn a_reload_replaces_only_definitions_from_config_files() {
     let mut world = World::new();
     let spec = |id: &str, checks| ServiceSpec::new(service(id, &[]), checks);
     let before = Definitions {
-        services: vec![spec("old", vec![ttl("o", 100)]), spec("web", vec![ttl("w1", 100), ttl("w2", 100)])],
-        checks: vec![ttl("node", 100)],
+        services: vec![
+            spec("old", vec![ttl_check_spec("o", 100)]),
+            spec("web", vec![ttl_check_spec("w1", 100), ttl_check_spec("w2", 100)]),
+        ],
+        checks: vec![ttl_check_spec("node", 100)],
     };
     world.step(Input::Load { config: before, persisted: PersistedState::default() });
     world.add_service("api", vec![]);
-    world.ttl("w1", Passing, "fine");
-    let after = Definitions { services: vec![spec("web", vec![ttl("w1", 100)])], checks: vec![] };
+    world.update_ttl_check("w1", Passing, "fine");
+    let after = Definitions { services: vec![spec("web", vec![ttl_check_spec("w1", 100)])], checks: vec![] };
     assert_eq!(world.step(Input::Reload(after)), Some(Ok(())));
     assert_eq!(world.catalog_services(), ["api", "web"]);
     let checks: Vec<_> = world.local.view().checks.keys().cloned().collect();
     assert_eq!(checks, ["w1"]);
-    assert_eq!(world.check("w1"), (Passing, "fine".into()));
+    assert_eq!(world.check_status_and_output("w1"), (Passing, "fine".into()));
 }
 
 #[test]
@@ -181,7 +188,7 @@ fn a_plugin_check_requires_a_declared_plugin_and_a_valid_config() {
 #[test]
 fn port_assignment_skips_the_ports_of_persisted_proxies() {
     let proxy = |id: &str, port: u16| {
-        let kind = crate::local::sidecar::PROXY.to_owned();
+        let kind = crate::local::sidecar::PROXY_SERVICE_KIND.to_owned();
         let service = Service { id: id.to_owned(), name: id.to_owned(), port, kind, ..Service::default() };
         ServiceSpec::new(service, Vec::new())
     };

@@ -7,11 +7,11 @@ use crate::state::catalog::NODE_MAINTENANCE_ID;
 #[test]
 fn a_ttl_check_keeps_its_status_until_the_ttl_expires() {
     let mut world = World::new();
-    world.add_check(ttl("c", 10));
-    assert_eq!(world.ttl("c", Passing, "hello"), Some(Ok(())));
+    world.add_check(ttl_check_spec("c", 10));
+    assert_eq!(world.update_ttl_check("c", Passing, "hello"), Some(Ok(())));
     world.advance_time(9 * SECOND);
     assert_eq!(world.catalog_check("c"), Some((Passing, "hello".into())));
-    world.ttl("c", Warning, "hm");
+    world.update_ttl_check("c", Warning, "hm");
     world.advance_time(10 * SECOND);
     let expired = (Critical, "TTL expired (last output before timeout follows): hm".to_owned());
     assert_eq!(world.catalog_check("c"), Some(expired));
@@ -20,17 +20,17 @@ fn a_ttl_check_keeps_its_status_until_the_ttl_expires() {
 #[test]
 fn a_ttl_check_that_was_never_updated_expires_without_a_note() {
     let mut world = World::new();
-    world.add_check(CheckSpec { initial_status: Some(Passing), ..ttl("c", 2) });
+    world.add_check(CheckSpec { initial_status: Some(Passing), ..ttl_check_spec("c", 2) });
     world.advance_time(2 * SECOND);
-    assert_eq!(world.check("c"), (Critical, "TTL expired".into()));
+    assert_eq!(world.check_status_and_output("c"), (Critical, "TTL expired".into()));
 }
 
 #[test]
 fn a_long_note_in_a_ttl_update_is_truncated() {
     let mut world = World::new();
-    world.add_check(ttl("c", 10));
-    world.ttl("c", Passing, &"x".repeat(5000));
-    let (_, output) = world.check("c");
+    world.add_check(ttl_check_spec("c", 10));
+    world.update_ttl_check("c", Passing, &"x".repeat(5000));
+    let (_, output) = world.check_status_and_output("c");
     assert_eq!(output.len(), 4130);
     assert!(output.ends_with("x ... (captured 4096 of 5000 bytes)"));
 }
@@ -72,7 +72,7 @@ fn redefining_a_check_cancels_its_running_probe() {
     world.add_check(CheckSpec { notes: "changed".into(), ..tcp_check_spec("c") });
     assert_eq!(world.cancelled, [run]);
     world.finish_run(Passing, "late");
-    assert_eq!(world.check("c"), (Critical, String::new()));
+    assert_eq!(world.check_status_and_output("c"), (Critical, String::new()));
 }
 
 #[test]
@@ -88,17 +88,17 @@ fn reregistering_an_unchanged_check_keeps_its_schedule() {
 #[test]
 fn output_only_changes_are_deferred_but_status_changes_are_not() {
     let mut world = World::new();
-    world.add_check(ttl("c", 10_000));
-    world.ttl("c", Passing, "one");
+    world.add_check(ttl_check_spec("c", 10_000));
+    world.update_ttl_check("c", Passing, "one");
     let writes = world.writes.len();
-    world.ttl("c", Passing, "two");
+    world.update_ttl_check("c", Passing, "two");
     world.advance_time(149 * SECOND);
     assert_eq!(world.writes.len(), writes, "full comparisons leave a deferred output alone");
-    assert_eq!(world.check("c"), (Passing, "two".into()));
+    assert_eq!(world.check_status_and_output("c"), (Passing, "two".into()));
     world.advance_time(301 * SECOND);
     assert_eq!(world.catalog_check("c"), Some((Passing, "two".into())));
-    world.ttl("c", Passing, "three");
-    world.ttl("c", Critical, "four");
+    world.update_ttl_check("c", Passing, "three");
+    world.update_ttl_check("c", Critical, "four");
     assert_eq!(world.catalog_check("c"), Some((Critical, "four".into())));
     assert_eq!(world.writes.len(), writes + 2);
 }
@@ -106,33 +106,33 @@ fn output_only_changes_are_deferred_but_status_changes_are_not() {
 #[test]
 fn discard_check_output_discards_the_output_of_checks() {
     let mut world = World::with_settings(|s| s.discard_check_output = true);
-    world.add_check(ttl("c", 10));
-    world.ttl("c", Passing, "secret");
+    world.add_check(ttl_check_spec("c", 10));
+    world.update_ttl_check("c", Passing, "secret");
     assert_eq!(world.catalog_check("c"), Some((Passing, String::new())));
 }
 
 #[test]
 fn discard_check_output_can_be_enabled_at_runtime() {
     let mut world = World::new();
-    world.add_check(ttl("c", 10));
-    world.ttl("c", Passing, "kept");
+    world.add_check(ttl_check_spec("c", 10));
+    world.update_ttl_check("c", Passing, "kept");
     world.step(Input::Adjust { node_meta: BTreeMap::new(), discard_check_output: true });
-    assert_eq!(world.check("c"), (Passing, "kept".into()));
-    world.ttl("c", Warning, "secret");
-    assert_eq!(world.check("c"), (Warning, String::new()));
+    assert_eq!(world.check_status_and_output("c"), (Passing, "kept".into()));
+    world.update_ttl_check("c", Warning, "secret");
+    assert_eq!(world.check_status_and_output("c"), (Warning, String::new()));
 }
 
 #[test]
 fn a_service_that_is_critical_for_too_long_is_removed() {
     let mut world = World::new();
-    let check = CheckSpec { deregister_critical_service_after_ms: 90_000, ..ttl("c", 10_000) };
+    let check = CheckSpec { deregister_critical_service_after_ms: 90_000, ..ttl_check_spec("c", 10_000) };
     world.add_service("web", vec![check]);
     world.advance_time(200 * SECOND);
     assert!(world.local.view().services.contains_key("web"), "never having run is not being critical");
-    world.ttl("c", Critical, "down");
+    world.update_ttl_check("c", Critical, "down");
     world.advance_time(80 * SECOND);
-    world.ttl("c", Passing, "up");
-    world.ttl("c", Critical, "down again");
+    world.update_ttl_check("c", Passing, "up");
+    world.update_ttl_check("c", Critical, "down again");
     world.advance_time(89 * SECOND);
     assert_eq!(world.catalog_services(), ["web"]);
     world.advance_time(31 * SECOND);
@@ -167,15 +167,15 @@ fn world_without_acls() -> World {
 #[test]
 fn an_alias_tracks_its_target_through_another_alias() {
     let mut world = world_without_acls();
-    world.add_service("web", vec![ttl("w", 1000)]);
+    world.add_service("web", vec![ttl_check_spec("w", 1000)]);
     world.add_service("side", vec![alias_check_spec("s", "", "web")]);
     world.add_service("car", vec![alias_check_spec("a", "", "side")]);
-    assert_eq!(world.check("s"), (Critical, "Aliased check \"w\" failing: ".into()));
-    world.ttl("w", Passing, "");
-    assert_eq!(world.check("s"), (Passing, "All checks passing.".into()));
+    assert_eq!(world.check_status_and_output("s"), (Critical, "Aliased check \"w\" failing: ".into()));
+    world.update_ttl_check("w", Passing, "");
+    assert_eq!(world.check_status_and_output("s"), (Passing, "All checks passing.".into()));
     assert_eq!(world.catalog_check("a"), Some((Passing, "All checks passing.".into())));
     world.step(Input::RemoveService { id: "web".into() });
-    assert_eq!(world.check("s"), (Critical, "Service web could not be found on node ".into()));
+    assert_eq!(world.check_status_and_output("s"), (Critical, "Service web could not be found on node ".into()));
 }
 
 #[test]
@@ -188,7 +188,7 @@ fn an_alias_cycle_terminates_with_bounded_output() {
     for round in 0..200 {
         world.step(Input::NodeMaintenance { enable: round % 2 == 0, reason: String::new() });
     }
-    assert!(world.check("ca").1.len() < 4200);
+    assert!(world.check_status_and_output("ca").1.len() < 4200);
 }
 
 #[test]
@@ -196,7 +196,7 @@ fn an_alias_of_another_node_is_evaluated_once_its_catalog_records_arrive() {
     let mut world = world_without_acls();
     world.add_check(alias_check_spec("a", "n2", "db"));
     assert_eq!(world.watched, ["n2"]);
-    assert_eq!(world.check("a"), (Critical, String::new()));
+    assert_eq!(world.check_status_and_output("a"), (Critical, String::new()));
     let db = Check { id: "d".into(), name: "d".into(), service_id: "db".into(), status: Warning, ..Check::default() };
     let remote = CatalogNodeRecords {
         node: None,
@@ -204,9 +204,9 @@ fn an_alias_of_another_node_is_evaluated_once_its_catalog_records_arrive() {
         checks: BTreeMap::from([("d".into(), db.into())]),
     };
     world.step(Input::AliasNode { node: "n2".into(), remote: Box::new(remote) });
-    assert_eq!(world.check("a"), (Warning, "Aliased check \"d\" failing: ".into()));
+    assert_eq!(world.check_status_and_output("a"), (Warning, "Aliased check \"d\" failing: ".into()));
     world.step(Input::AliasNode { node: "n2".into(), remote: Box::default() });
-    assert_eq!(world.check("a").1, "Service db could not be found on node n2");
+    assert_eq!(world.check_status_and_output("a").1, "Service db could not be found on node n2");
     world.step(Input::RemoveCheck { id: "a".into() });
     assert_eq!(world.watched, [""; 0]);
 }

@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn external_catalog_changes_are_reverted_within_two_minutes() {
     let mut world = World::new();
-    world.add_service("web", vec![ttl("w", 10_000)]);
+    world.add_service("web", vec![ttl_check_spec("w", 10_000)]);
     let node = Node { name: "n1".into(), ..Node::default() };
     let strange = Check { id: "strange".into(), name: "strange".into(), ..Check::default() };
     let foreign = Register {
@@ -35,7 +35,7 @@ fn external_catalog_changes_are_reverted_within_two_minutes() {
 #[test]
 fn a_deregistered_node_is_restored_with_its_services() {
     let mut world = World::new();
-    world.add_service("web", vec![ttl("w", 10_000)]);
+    world.add_service("web", vec![ttl_check_spec("w", 10_000)]);
     world.apply(Command::Deregister { node: "n1".into(), service_id: None, check_id: None });
     assert_eq!(world.catalog.nodes.len(), 0);
     world.advance_time(120 * SECOND);
@@ -46,7 +46,7 @@ fn a_deregistered_node_is_restored_with_its_services() {
 #[test]
 fn a_check_is_synced_with_the_token_of_its_service() {
     let mut world = World::new();
-    let spec = |id: &str, token: &str| CheckSpec { token: token.into(), ..ttl(id, 10_000) };
+    let spec = |id: &str, token: &str| CheckSpec { token: token.into(), ..ttl_check_spec(id, 10_000) };
     let checks = vec![spec("plain", ""), spec("own", "of the check")];
     let service = ServiceSpec {
         service: service("web", &[]),
@@ -161,7 +161,7 @@ fn a_failed_read_is_retried_immediately_if_a_leader_appeared_meanwhile() {
 #[test]
 fn a_local_change_during_a_catalog_write_is_synced_afterward() {
     let mut world = World::new();
-    world.add_service("web", vec![ttl("w", 1000)]);
+    world.add_service("web", vec![ttl_check_spec("w", 1000)]);
     let now = world.now;
     let update = |status| Input::TtlUpdate { id: "w".into(), status, output: String::new() };
     let outputs = world.local.step(now, update(Passing));
@@ -188,7 +188,7 @@ fn deregister_node_command() -> Command {
 #[test]
 fn records_deleted_from_the_catalog_are_restored_within_three_seconds() {
     let mut world = World::new();
-    world.add_service("web", vec![ttl("w", 10_000)]);
+    world.add_service("web", vec![ttl_check_spec("w", 10_000)]);
     assert_eq!(world.introductions, 0);
     world.change_externally(deregister_node_command());
     world.advance_time(3 * SECOND);
@@ -212,7 +212,7 @@ fn sync_is_retried_quickly_while_new_servers_have_no_leader() {
 #[test]
 fn a_catalog_update_that_matches_the_local_state_triggers_no_full_sync() {
     let mut world = World::new();
-    world.add_service("web", vec![ttl("w", 10_000)]);
+    world.add_service("web", vec![ttl_check_spec("w", 10_000)]);
     let before = world.local.deadline();
     let remote = Box::new(CatalogNodeRecords::of(&world.catalog, "n1"));
     world.step(Input::RemoteChanged(remote));
@@ -292,7 +292,7 @@ fn a_restart_keeps_a_passing_check_in_the_catalog_until_its_first_probe() {
     for result in [Passing, Critical] {
         let mut restarted = start(first.catalog.clone());
         restarted.advance_time(3 * SECOND);
-        assert_eq!((restarted.check("c"), restarted.writes.len()), ((Passing, "up".into()), 0));
+        assert_eq!((restarted.check_status_and_output("c"), restarted.writes.len()), ((Passing, "up".into()), 0));
         assert!(!restarted.local.view().is_starting);
         restarted.finish_run(result, "up");
         assert_eq!(restarted.catalog_check("c"), Some((result, "up".into())), "no threshold delays the first probe");

@@ -1,6 +1,6 @@
 //! The intentions of one destination, compiled so that its proxy authorizes connections and requests without a server.
 //!
-//! [`ServiceIntentions::access`] authorizes a connection. If the decision depends on the request, the proxy calls
+//! [`ServiceIntentions::authorize_connection`] authorizes a connection. If the decision depends on the request, the proxy calls
 //! [`RequestRules::authorize`] for every request. A rule that cannot be parsed denies access.
 
 mod request;
@@ -88,13 +88,13 @@ impl ServiceIntentions {
     /// Returns the remote JWT key sets that the proxy must fetch.
     #[must_use]
     pub fn remote_jwks(&self) -> Vec<RemoteJwks> {
-        self.providers.values().filter_map(Provider::remote).cloned().collect()
+        self.providers.values().filter_map(Provider::remote_jwks).cloned().collect()
     }
 
     /// Authorizes a connection from the service `source`. `peer` is empty for this cluster. `default` applies if no
     /// intention matches.
     #[must_use]
-    pub fn access(&self, source: &str, peer: &str, default: &Decision) -> Access {
+    pub fn authorize_connection(&self, source: &str, peer: &str, default: &Decision) -> Access {
         if let Some(reason) = &self.closed {
             return Access::Deny(reason.clone());
         }

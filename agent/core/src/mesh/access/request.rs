@@ -95,7 +95,7 @@ pub(in crate::mesh) fn canonical_permissions(source: &IntentionSource<'_>) -> Re
             .map(Value::Object)
             .within(format_args!("Permissions[{place}]: "))
     };
-    shape::select(source.permissions, "").into_iter().enumerate().map(read).collect()
+    shape::values_at_path(source.permissions, "").into_iter().enumerate().map(read).collect()
 }
 
 impl Permission {

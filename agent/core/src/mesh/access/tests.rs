@@ -45,7 +45,7 @@ fn state_with_entries(entries: &[Value]) -> State {
 
 fn connection_access(state: &State, source: &str, default: bool) -> Access {
     let intentions = ServiceIntentions::read(&|kind, name| Entry::find(state, kind, name), "db");
-    intentions.access(source, "", &Decision { allowed: default, reason: String::new() })
+    intentions.authorize_connection(source, "", &Decision { allowed: default, reason: String::new() })
 }
 
 fn authorize(state: &State, source: &str, default: bool, request: &Request<'_>) -> Result<HeaderChanges, u16> {
@@ -192,8 +192,13 @@ fn a_connection_is_allowed_only_if_the_authorize_endpoint_would_allow_it() {
             intentions_entry("*", json!([named(wildcard, "*"), named(exact, "api")])),
         ]);
         for (source, rule) in [("WEB", exact), ("api", exact), ("other", wildcard)] {
-            let decision =
-                intention::decide(&state, &NamespacedName::new("", source), "", &NamespacedName::new("", "db"), true);
+            let decision = intention::authorize_whole_connection(
+                &state,
+                &NamespacedName::new("", source),
+                "",
+                &NamespacedName::new("", "db"),
+                true,
+            );
             let access = connection_access(&state, source, true);
             assert_eq!(matches!(access, Access::Allow), decision.allowed, "{source}: {rule}");
             assert_eq!(matches!(access, Access::PerRequest(_)), *rule == rules[2], "{source}: {rule}");

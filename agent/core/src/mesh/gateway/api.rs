@@ -14,7 +14,7 @@ use crate::mesh::block::Field;
 use crate::mesh::chain::EntryLookup;
 use crate::mesh::entry::{Entry, objects_mut, string_field_of};
 use crate::mesh::proxy_policy::{TlsConfig, TlsParameters};
-use crate::mesh::shape::select;
+use crate::mesh::shape::values_at_path;
 use crate::mesh::validation::{ValidationError, Within, invalid};
 use crate::state::State;
 
@@ -54,13 +54,13 @@ fn check_listener(listener: &ApiListener<'_>) -> Result<(), ValidationError> {
         host => check_host(host).within("Hostname ")?,
     }
     for (field, policy) in [("Default", listener.default_policy), ("Override", listener.override_policy)] {
-        if !select(policy, "*.*").is_empty() {
+        if !values_at_path(policy, "*.*").is_empty() {
             return Err(invalid!("{field}.{JWT_UNSUPPORTED_MESSAGE}"));
         }
     }
     check_references(&listener.tls.certificates, &[Kind::InlineCertificate, Kind::FileSystemCertificate])
         .within("TLS.Certificates")?;
-    if listener.tls.certificates.is_empty() && !select(listener.tls.json, "*").is_empty() {
+    if listener.tls.certificates.is_empty() && !values_at_path(listener.tls.json, "*").is_empty() {
         return Err(invalid!("TLS.Certificates is required if TLS has other fields"));
     }
     tls_parameters(&listener.tls).map(drop)
@@ -101,7 +101,7 @@ fn check_references(references: &[Reference<'_>], kinds: &[Kind]) -> Result<(), 
 pub(super) fn check_route(entry: &mut Entry) -> Result<(), ValidationError> {
     entry.members.remove("Status");
     set_default_kind(entry.members.get_mut("Parents"), Kind::ApiGateway);
-    let view = entry.view();
+    let view = entry.to_api_json();
     let route = Route::of(&view);
     check_references(&route.parents, &[Kind::ApiGateway]).within("Parents")?;
     route.hostnames.into_iter().flatten().try_for_each(check_host).within("Hostnames: ")?;
@@ -163,7 +163,7 @@ fn listener_error(listener: &ApiListener<'_>, cause: ValidationError) -> Listene
 
 /// Compiles the listeners of an API gateway from `entries`, the gateway's routes and certificates. A listener that must
 /// stay closed yields an `Err` with the reason.
-pub(super) fn listeners(gateway: &Value, entries: &[Value]) -> Vec<Result<Listener, ListenerError>> {
+pub(super) fn compile_api_listeners(gateway: &Value, entries: &[Value]) -> Vec<Result<Listener, ListenerError>> {
     let find = |kind: &str, name: &str| {
         entries
             .iter()
@@ -203,14 +203,14 @@ fn compile_listener_routes(listener: &ApiListener<'_>, bound: &[&Route<'_>]) -> 
 }
 
 pub(super) fn listener_tls_problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
-    let find = |kind: &str, name: &str| find(kind.parse().ok()?, name).as_ref().map(Entry::view);
+    let find = |kind: &str, name: &str| find(kind.parse().ok()?, name).as_ref().map(Entry::to_api_json);
     let problem =
         |one: &ApiListener<'_>| read_listener_tls(one, &find).err().map(|why| listener_error(one, why).to_string());
     ApiGateway::of(&entry.members).listeners.iter().filter_map(problem).collect()
 }
 
 pub(super) fn route_problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
-    let (view, mut problems) = (entry.view(), Vec::new());
+    let (view, mut problems) = (entry.to_api_json(), Vec::new());
     let route = Route::of(&view);
     if route.parents.is_empty() {
         problems.push("the route has no effect: name an api-gateway in Parents".to_owned());
@@ -248,7 +248,8 @@ fn why_unbound(parent: &Reference<'_>, route: &Route<'_>, gateway: Option<&Entry
 
 /// Reports the listeners on which an older `tcp-route` takes precedence over `entry`.
 pub(in crate::mesh) fn shadowed_listeners(entry: &Entry, state: &State) -> Vec<String> {
-    let (view, others, mut warnings) = (entry.view(), Vec::from_iter(state.entries_of(Kind::TcpRoute)), Vec::new());
+    let (view, others, mut warnings) =
+        (entry.to_api_json(), Vec::from_iter(state.entries_of(Kind::TcpRoute)), Vec::new());
     let route = Route::of(&view);
     for gateway in state.entries_of(Kind::ApiGateway) {
         let name = string_field_of(&gateway, "Name");

@@ -6,7 +6,7 @@ use super::{Backend, check_tenancy};
 use crate::mesh::block::WithJson;
 use crate::mesh::kinds::{HeaderModifiers, RouteDestination};
 use crate::mesh::routing::{HeaderChanges, HeaderMatch, RequestMatch, RoutePolicy, TextMatch};
-use crate::mesh::shape::select;
+use crate::mesh::shape::values_at_path;
 use crate::mesh::validation::{ValidationError, Within, invalid};
 
 const METHODS: [&str; 9] = ["CONNECT", "DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PUT", "TRACE"];
@@ -55,7 +55,7 @@ fn backend(rule: &HttpRule<'_>, service: &HttpService<'_>) -> Result<Backend, Va
 /// Builds the route policy for one service of a rule. The service's filters override the rule's filters.
 fn build_route_policy(rule: &HttpRule<'_>, service: &HttpService<'_>) -> Result<RoutePolicy, ValidationError> {
     let (inner, outer) = (&service.filters, &rule.filters);
-    if [outer, inner].iter().any(|filters| !select(filters.jwt, "*").is_empty()) {
+    if [outer, inner].iter().any(|filters| !values_at_path(filters.jwt, "*").is_empty()) {
         return Err(invalid!("Filters.{JWT_UNSUPPORTED_MESSAGE}"));
     }
     let (no_retry, no_timeout) = (RetryFilter::default(), TimeoutFilter::default());

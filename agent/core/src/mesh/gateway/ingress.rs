@@ -17,14 +17,17 @@ use crate::mesh::kinds::RouteDestination;
 use crate::mesh::proxy_policy::{TlsConfig, TlsParameters};
 use crate::mesh::routing::host_name;
 use crate::mesh::routing::{RoutePolicy, UpstreamSettings};
-use crate::mesh::shape::{self, select};
+use crate::mesh::shape::{self, values_at_path};
 use crate::mesh::validation::{ValidationError, Within, invalid};
 
 const SDS_REMEDY: &str = "use an api-gateway entry with your own certificate";
 
 /// Compiles the listeners of an ingress gateway. Wildcards expand to the services in `links`. A listener that must stay
 /// closed yields an `Err` with the reason.
-pub(super) fn listeners(gateway: &IngressGateway<'_>, links: &[Link]) -> Vec<Result<Listener, ListenerError>> {
+pub(super) fn compile_ingress_listeners(
+    gateway: &IngressGateway<'_>,
+    links: &[Link],
+) -> Vec<Result<Listener, ListenerError>> {
     let compiled = gateway.listeners.iter().map(|fields| compile_ingress_listener(gateway, fields, links)).enumerate();
     compiled.map(|(index, one)| one.map_err(|cause| ListenerError::Ingress { index, cause })).collect()
 }
@@ -67,13 +70,15 @@ fn compile_ingress_backend(
     service: &WithJson<'_, IngressService<'_>>,
 ) -> Result<Backend, ValidationError> {
     check_tenancy(service.namespace, service.partition)?;
-    if !select(service.tls, "SDS.*").is_empty() {
+    if !values_at_path(service.tls, "SDS.*").is_empty() {
         return Err(ValidationError::unsupported("TLS.SDS", SDS_REMEDY));
     }
     // An ingress entry has the limits next to `PassiveHealthCheck`, but `UpstreamSettings` expects them in a `Limits`
     // block.
     let settings = |fields: &Value| {
-        UpstreamSettings::read(&json!({"Limits": fields, "PassiveHealthCheck": select(fields, "PassiveHealthCheck")}))
+        UpstreamSettings::read(
+            &json!({"Limits": fields, "PassiveHealthCheck": values_at_path(fields, "PassiveHealthCheck")}),
+        )
     };
     let IngressService { request_headers, response_headers, .. } = **service;
     Ok(Backend {
@@ -97,7 +102,7 @@ fn read_ingress_tls(
     let mut fields = read(gateway.tls)?;
     fields.extend(read(listener.tls)?);
     let IngressTls { enabled, min_version, max_version, cipher_suites, sds } = IngressTls::of(&fields);
-    if !select(sds, "*").is_empty() {
+    if !values_at_path(sds, "*").is_empty() {
         return Err(ValidationError::unsupported("TLS.SDS", SDS_REMEDY));
     }
     if !enabled {
@@ -122,13 +127,13 @@ pub(super) fn certificate_names(gateway: &IngressGateway<'_>, datacenter: &str) 
     names.into_iter().filter(|name| name.strip_prefix("*.").unwrap_or(name).split('.').all(is_label)).collect()
 }
 
-pub(super) fn problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
+pub(super) fn ingress_warnings(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     let gateway = IngressGateway::of(&entry.members);
-    let closed = listeners(&gateway, &[]).into_iter().filter_map(Result::err);
+    let closed = compile_ingress_listeners(&gateway, &[]).into_iter().filter_map(Result::err);
     let mut problems: Vec<String> = closed.map(|error| error.to_string()).collect();
     for (place, listener) in gateway.listeners.iter().enumerate() {
         let (at, wanted) = (format!("Listeners[{place}]"), listener.protocol);
-        let has_tls_settings = [gateway.tls, listener.tls].iter().any(|tls| !select(tls, "*").is_empty());
+        let has_tls_settings = [gateway.tls, listener.tls].iter().any(|tls| !values_at_path(tls, "*").is_empty());
         if has_tls_settings && matches!(read_ingress_tls(&gateway, listener), Ok(None)) {
             problems.push(format!("TLS has no effect on {at}: set TLS.Enabled"));
         }
@@ -136,7 +141,7 @@ pub(super) fn problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
             let name = service.name;
             if wanted == "tcp" {
                 let fields = ["Hosts", "RequestHeaders", "ResponseHeaders"].into_iter();
-                let unused = fields.filter(|field| !select(service.json, field).is_empty());
+                let unused = fields.filter(|field| !values_at_path(service.json, field).is_empty());
                 problems.extend(unused.map(|field| format!("{at}.Services.{field} has no effect on a tcp listener")));
             } else if name != SERVICE_WILDCARD {
                 problems.extend(super::api::protocol_problem(find, name));

@@ -14,7 +14,7 @@ use crate::mesh::entry::{Entry, string_field_of};
 use crate::mesh::intention::SERVICE_WILDCARD;
 use crate::state::State;
 use crate::state::catalog::{HealthInstance, SERVER_SERVICE};
-use crate::state::tables::{Collection, Index, ServiceName, fold};
+use crate::state::tables::{Collection, Index, ServiceName, fold_case};
 use crate::watch::Topic;
 
 /// A link from a gateway to one of its services.
@@ -116,8 +116,12 @@ impl State {
     #[must_use]
     pub fn gateway_links(&self, kind: Kind, name: &str) -> Vec<Link> {
         let Some(entry) = self.gateway_entry(kind, name) else { return Vec::new() };
-        let gateway = entry.view();
-        let mut links = if kind == Kind::ApiGateway { self.route_links(&gateway) } else { self.listed_links(&gateway) };
+        let gateway = entry.to_api_json();
+        let mut links = if kind == Kind::ApiGateway {
+            self.links_from_routes(&gateway)
+        } else {
+            self.links_from_service_lists(&gateway)
+        };
         links.iter_mut().for_each(|link| link.indexes = [entry.create_index, entry.modify_index]);
         links.sort_by(|one, other| (&one.service, one.port).cmp(&(&other.service, other.port)));
         links.dedup();
@@ -133,10 +137,10 @@ impl State {
     /// Returns an upper bound on the index of the last change to any gateway's links.
     #[must_use]
     pub fn gateway_links_index(&self) -> Index {
-        self.documents_changed(Collection::ConfigEntry).max(self.indexes.services).max(1)
+        self.documents_change_index(Collection::ConfigEntry).max(self.indexes.services).max(1)
     }
 
-    fn listed_links(&self, gateway: &Value) -> Vec<Link> {
+    fn links_from_service_lists(&self, gateway: &Value) -> Vec<Link> {
         let mut links = Vec::new();
         for list in &ServiceList::of_gateway(gateway) {
             let mut names: Vec<&str> = list.items.iter().map(|item| item.link.service.as_str()).collect();
@@ -144,14 +148,14 @@ impl State {
                 let registered = self.service_tags.values().map(|service| service.name.as_str());
                 names.extend(registered.chain(self.speakers.keys().map(|(service, ..)| service.as_str())));
             }
-            let mut seen = BTreeSet::from([fold(SERVICE_WILDCARD)]);
-            names.retain(|name| seen.insert(fold(name)));
-            links.extend(names.into_iter().filter_map(|service| self.link(list, service)));
+            let mut seen = BTreeSet::from([fold_case(SERVICE_WILDCARD)]);
+            names.retain(|name| seen.insert(fold_case(name)));
+            links.extend(names.into_iter().filter_map(|service| self.resolve_link(list, service)));
         }
         links
     }
 
-    fn link(&self, list: &ServiceList, service: &str) -> Option<Link> {
+    fn resolve_link(&self, list: &ServiceList, service: &str) -> Option<Link> {
         let written = list.link_for(service)?;
         let from_wildcard = written.service == SERVICE_WILDCARD;
         let is_covered = || match list.is_terminating {
@@ -164,10 +168,10 @@ impl State {
         (!from_wildcard || is_covered()).then(|| Link { service: service.to_owned(), from_wildcard, ..written.clone() })
     }
 
-    fn route_links(&self, gateway: &Value) -> Vec<Link> {
+    fn links_from_routes(&self, gateway: &Value) -> Vec<Link> {
         let (name, listeners) = (string_field_of(gateway, "Name"), ApiGateway::decode(gateway).listeners);
         let mut links = Vec::new();
-        for view in self.routes() {
+        for view in self.gateway_route_entries() {
             let route = Route::of(&view);
             for listener in listeners.iter().filter(|listener| route.is_bound(name, listener)) {
                 links.extend(route.services().map(|service| Link {
@@ -182,24 +186,24 @@ impl State {
         links
     }
 
-    pub(super) fn routes(&self) -> impl Iterator<Item = Value> {
+    pub(super) fn gateway_route_entries(&self) -> impl Iterator<Item = Value> {
         [Kind::HttpRoute, Kind::TcpRoute].into_iter().flat_map(|kind| self.entries_of(kind))
     }
 
     pub(in crate::mesh) fn entries_of(&self, kind: Kind) -> impl Iterator<Item = Value> {
-        let documents = self.documents_below(Collection::ConfigEntry, format!("{kind}/"));
-        documents.filter_map(|(_, document)| Entry::of(document)).map(|entry| entry.view())
+        let documents = self.documents_with_id_prefix(Collection::ConfigEntry, format!("{kind}/"));
+        documents.filter_map(|(_, document)| Entry::from_document(document)).map(|entry| entry.to_api_json())
     }
 
     fn has_mesh_instance(&self, service: &str) -> bool {
-        let service = fold(service);
+        let service = fold_case(service);
         let first = self.speakers.range((service.clone(), String::new(), String::new())..).next();
         first.is_some_and(|((of, ..), ())| *of == service)
     }
 
     /// Whether a service is registered, and can be reached from the mesh only through a terminating gateway.
     fn is_registered_outside_mesh(&self, service: &str) -> bool {
-        let instances = self.instances(&fold(service));
+        let instances = self.instances(&fold_case(service));
         !service.eq_ignore_ascii_case(SERVER_SERVICE)
             && !self.has_mesh_instance(service)
             && instances.is_some_and(|instances| instances.iter().any(|one| one.service.kind.is_empty()))
@@ -208,16 +212,17 @@ impl State {
     /// Returns the lowercase names of the ingress or terminating gateways of a service.
     #[must_use]
     pub fn gateways_of(&self, kind: Kind, service: &str) -> BTreeSet<ServiceName> {
-        let serves =
-            |gateway: &Value| ServiceList::of_gateway(gateway).iter().any(|one| self.link(one, service).is_some());
-        self.entries_of(kind).filter(serves).map(|gateway| fold(string_field_of(&gateway, "Name"))).collect()
+        let serves = |gateway: &Value| {
+            ServiceList::of_gateway(gateway).iter().any(|one| self.resolve_link(one, service).is_some())
+        };
+        self.entries_of(kind).filter(serves).map(|gateway| fold_case(string_field_of(&gateway, "Name"))).collect()
     }
 
     /// Returns an upper bound on the index of the last change to an entry of `kind`; zero if no entry was ever written
     /// or deleted.
     #[must_use]
     pub fn entries_index(&self, kind: Kind) -> Index {
-        let documents = self.documents_below(Collection::ConfigEntry, format!("{kind}/"));
+        let documents = self.documents_with_id_prefix(Collection::ConfigEntry, format!("{kind}/"));
         let removed = self.documents_removed_index(Collection::ConfigEntry);
         documents.map(|(_, document)| document.modify_index).fold(removed, Index::max)
     }
@@ -232,7 +237,7 @@ impl State {
 
     /// Returns the topics and the index for a blocking query on [`State::ingress_instances`].
     #[must_use]
-    pub fn ingress_changes(&self, service: &str) -> (Vec<Topic>, Index) {
+    pub fn ingress_topics_and_index(&self, service: &str) -> (Vec<Topic>, Index) {
         let gateways = self.gateways_of(Kind::IngressGateway, service);
         let index = gateways.iter().map(|name| self.service_index(name)).fold(self.gateway_links_index(), Index::max);
         (gateways.into_iter().map(Topic::Service).chain(Topic::gateway_links()).collect(), index)

@@ -39,14 +39,14 @@ pub(super) fn check(entry: &mut Entry) -> Result<(), ValidationError> {
     match entry.kind {
         Kind::ApiGateway => api::check(entry),
         Kind::HttpRoute | Kind::TcpRoute => api::check_route(entry),
-        _ => api::read_certificate_entry(&entry.view()).map(drop),
+        _ => api::read_certificate_entry(&entry.to_api_json()).map(drop),
     }
 }
 
 /// Returns a warning for each part of an entry that a gateway does not serve, given the other entries.
-pub(super) fn problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
+pub(super) fn gateway_entry_warnings(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     match entry.kind {
-        Kind::IngressGateway => ingress::problems(entry, find),
+        Kind::IngressGateway => ingress::ingress_warnings(entry, find),
         Kind::ApiGateway => api::listener_tls_problems(entry, find),
         Kind::HttpRoute | Kind::TcpRoute => api::route_problems(entry, find),
         _ => Vec::new(),

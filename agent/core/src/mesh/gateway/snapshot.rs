@@ -33,8 +33,10 @@ impl Snapshot {
     #[must_use]
     pub fn listeners(&self) -> Vec<Result<Listener, ListenerError>> {
         match string_field_of(&self.gateway, "Kind").parse() {
-            Ok(Kind::IngressGateway) => ingress::listeners(&IngressGateway::decode(&self.gateway), &self.links),
-            Ok(Kind::ApiGateway) => api::listeners(&self.gateway, &self.entries),
+            Ok(Kind::IngressGateway) => {
+                ingress::compile_ingress_listeners(&IngressGateway::decode(&self.gateway), &self.links)
+            }
+            Ok(Kind::ApiGateway) => api::compile_api_listeners(&self.gateway, &self.entries),
             _ => Vec::new(),
         }
     }
@@ -61,12 +63,12 @@ impl State {
     /// Returns the configuration of a gateway. A blocking query watches [`State::gateway_topics`].
     #[must_use]
     pub fn gateway_snapshot(&self, kind: Kind, name: &str) -> QueryResult<Snapshot> {
-        let view = |kind: Kind, name: &str| Entry::find(self, kind, name).as_ref().map(Entry::view);
-        let gateway = self.gateway_entry(kind, name).as_ref().map(Entry::view).unwrap_or_default();
+        let view = |kind: Kind, name: &str| Entry::find(self, kind, name).as_ref().map(Entry::to_api_json);
+        let gateway = self.gateway_entry(kind, name).as_ref().map(Entry::to_api_json).unwrap_or_default();
         let mut entries = Vec::new();
         if kind == Kind::ApiGateway {
             let (name, listeners) = (string_field_of(&gateway, "Name"), ApiGateway::decode(&gateway).listeners);
-            entries.extend(self.routes().filter(|view| {
+            entries.extend(self.gateway_route_entries().filter(|view| {
                 let route = Route::of(view);
                 listeners.iter().any(|listener| route.is_bound(name, listener))
             }));
@@ -75,7 +77,7 @@ impl State {
         }
         let index = match self.has_wildcard(kind, name) {
             true => self.gateway_links_index(),
-            false => self.documents_changed(Collection::ConfigEntry),
+            false => self.documents_change_index(Collection::ConfigEntry),
         };
         let (mesh, mut links) = (view(Kind::Mesh, "global").unwrap_or_default(), self.gateway_links(kind, name));
         for link in links.iter_mut().filter(|_| kind == Kind::TerminatingGateway) {

@@ -181,7 +181,7 @@ fn a_private_key_is_sent_only_to_the_gateway_that_references_its_certificate() {
     let state = state_with_gateway_entries(&[certificate.clone(), secured]);
     let has_key = |name| json!(state.gateway_snapshot(Kind::ApiGateway, name).value).to_string().contains(KEY);
     assert_eq!([has_key("gw"), has_key("other")], [true, false]);
-    assert!(!validated_entry(&certificate).unwrap().redacted_view().to_string().contains(KEY));
+    assert!(!validated_entry(&certificate).unwrap().to_redacted_api_json().to_string().contains(KEY));
 
     let mut secondary = StateHarness::new();
     for command in plan(
@@ -209,6 +209,6 @@ fn entries_that_an_older_agent_would_ignore_need_a_feature_level() {
         (mesh(json!({"SanitizeXForwardedClientCert": true})), crate::level::GATEWAYS),
         (http_route("r", &[], Value::Null), crate::level::GATEWAYS),
     ] {
-        assert_eq!(validated_entry(&entry).unwrap().level(), level, "{entry}");
+        assert_eq!(validated_entry(&entry).unwrap().required_feature_level(), level, "{entry}");
     }
 }

@@ -76,7 +76,7 @@ impl AttemptHistory {
                 self.exclude(instance);
                 return AfterAttempt::OtherInstance;
             }
-            _ if !policy.allows(outcome, self.retries) => return AfterAttempt::Finish,
+            _ if !policy.allows_retry(outcome, self.retries) => return AfterAttempt::Finish,
             Some(instance) => self.avoided.push(instance.id),
             None => self.unreachable.clear(),
         }

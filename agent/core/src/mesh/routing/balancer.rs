@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::{RequestHead, duration_at, flag_at, positive_number_at, text_at};
-use crate::mesh::shape::select;
+use crate::mesh::shape::values_at_path;
 
 /// 2^64 divided by the golden ratio. Its multiples spread evenly over all `u64` values.
 const GOLDEN_RATIO_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -86,7 +86,7 @@ impl LoadBalancer {
                 positive_number_at(block, "LeastRequestConfig.ChoiceCount").unwrap_or(2).clamp(2, 64),
             ),
             "ring_hash" | "maglev" => {
-                Policy::Hash(select(block, "HashPolicies").into_iter().filter_map(HashPolicy::read).collect())
+                Policy::Hash(values_at_path(block, "HashPolicies").into_iter().filter_map(HashPolicy::read).collect())
             }
             _ => Policy::RoundRobin,
         };
@@ -112,7 +112,7 @@ impl LoadBalancer {
                 }
             };
             let Some(value) = value else { continue };
-            affinity.hash = Some(mix(affinity.hash.unwrap_or(0)) ^ stable_hash(&value));
+            affinity.hash = Some(mix_bits(affinity.hash.unwrap_or(0)) ^ stable_hash(&value));
             if policy.terminal {
                 break;
             }
@@ -133,7 +133,7 @@ impl LoadBalancer {
                 let start = pick_candidate_by_weight(candidates, draw.random)?;
                 // Each step selects a different candidate, so that an instance is never compared with itself.
                 let others = candidates.len() - 1;
-                let offset = mix(draw.random) as usize % others.max(1);
+                let offset = mix_bits(draw.random) as usize % others.max(1);
                 let rest = (0..others.min(choices - 1)).map(|step| start + 1 + (offset + step) % others);
                 let drawn = std::iter::once(start).chain(rest).map(|index| index % candidates.len());
                 drawn.min_by_key(|index| {
@@ -141,7 +141,8 @@ impl LoadBalancer {
                 })
             }
             (Policy::Hash(_), Some(hash)) => {
-                let score = |one: &Candidate| effective_weight(one) as f64 / -to_unit_fraction(mix(hash ^ one.id)).ln();
+                let score =
+                    |one: &Candidate| effective_weight(one) as f64 / -to_unit_fraction(mix_bits(hash ^ one.id)).ln();
                 let scores = candidates.iter().map(score).enumerate();
                 scores.max_by(|one, other| one.1.total_cmp(&other.1)).map(|(index, _)| index)
             }
@@ -202,7 +203,7 @@ pub(super) fn to_unit_fraction(number: u64) -> f64 {
 }
 
 /// The finalizer of SplitMix64.
-fn mix(number: u64) -> u64 {
+fn mix_bits(number: u64) -> u64 {
     let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     number ^ (number >> 31)
@@ -211,5 +212,5 @@ fn mix(number: u64) -> u64 {
 /// A hash that is the same on every host and in every version, so that all proxies select the same instance.
 #[must_use]
 pub fn stable_hash(text: &str) -> u64 {
-    mix(crate::fnv::hash(text.bytes()))
+    mix_bits(crate::fnv::hash(text.bytes()))
 }

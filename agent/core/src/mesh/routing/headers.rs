@@ -58,7 +58,7 @@ impl HeaderChanges {
 
     /// Returns the changes in the API's format; null if there are no changes.
     #[must_use]
-    pub fn view(&self) -> Value {
+    pub fn to_api_json(&self) -> Value {
         let object = |pairs: &[(String, String)]| -> Map<String, Value> {
             pairs.iter().map(|(name, value)| (name.clone(), value.as_str().into())).collect()
         };

@@ -29,7 +29,7 @@ pub use policy::{Outcome, RetryPolicy, RoutePolicy, is_idempotent};
 pub use settings::{ExposedPath, InboundSettings, UpstreamSettings};
 pub use table::{ResolvedDestinations, RouteError, RouteTable, Selection, WeightedSplit};
 
-use super::shape::select;
+use super::shape::values_at_path;
 
 /// The application protocol of a service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -58,24 +58,24 @@ impl Protocol {
 
 /// Returns the string at a dotted field path; empty if there is no string.
 pub(super) fn text_at<'a>(value: &'a Value, path: &str) -> &'a str {
-    select(value, path).into_iter().find_map(Value::as_str).unwrap_or_default()
+    values_at_path(value, path).into_iter().find_map(Value::as_str).unwrap_or_default()
 }
 
 /// Whether the flag at a dotted field path is set.
 pub(super) fn flag_at(value: &Value, path: &str) -> bool {
-    select(value, path).into_iter().any(|flag| *flag == true || *flag == "true")
+    values_at_path(value, path).into_iter().any(|flag| *flag == true || *flag == "true")
 }
 
 /// Returns the positive number at a dotted field path.
 pub(super) fn positive_number_at(value: &Value, path: &str) -> Option<usize> {
-    select(value, path).into_iter().find_map(super::proxy_policy::parse_count).filter(|number| *number > 0)
+    values_at_path(value, path).into_iter().find_map(super::proxy_policy::parse_count).filter(|number| *number > 0)
 }
 
 /// Returns the positive duration at a dotted field path, written as a string or in nanoseconds. The duration is capped
 /// so that no deadline overflows.
 pub(super) fn duration_at(value: &Value, path: &str) -> Option<Duration> {
     let nanoseconds = |value: &Value| value.as_i64().or_else(|| duration::parse(value.as_str()?).ok());
-    let found = select(value, path).into_iter().find_map(nanoseconds)?;
+    let found = values_at_path(value, path).into_iter().find_map(nanoseconds)?;
     u64::try_from(found).ok().filter(|found| *found > 0).map(|found| Duration::from_nanos(found).min(DURATION_MAX))
 }
 

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::{duration_at, positive_number_at};
 use crate::Instant;
 use crate::mesh::proxy_policy::parse_count;
-use crate::mesh::shape::select;
+use crate::mesh::shape::values_at_path;
 
 /// The longest ejection, unless `BaseEjectionTime` is longer.
 const EJECTION_TIME_MAX: Duration = Duration::from_secs(300);
@@ -47,7 +47,7 @@ impl PassiveHealthCheck {
     /// Reads the `PassiveHealthCheck` field of an upstream's settings, if it is set.
     #[must_use]
     pub fn of(settings: &Value) -> Option<PassiveHealthCheck> {
-        select(settings, "PassiveHealthCheck").into_iter().next().map(PassiveHealthCheck::read)
+        values_at_path(settings, "PassiveHealthCheck").into_iter().next().map(PassiveHealthCheck::read)
     }
 
     /// Whether another instance may be ejected, given that `ejected` of `total` already are. The first ejection is

@@ -128,7 +128,7 @@ impl RetryPolicy {
 
     /// Whether a request that has been retried `retried` times is sent again.
     #[must_use]
-    pub fn allows(&self, outcome: Outcome, retried: usize) -> bool {
+    pub fn allows_retry(&self, outcome: Outcome, retried: usize) -> bool {
         let is_listed = matches!(outcome, Outcome::Response { status, .. } if self.statuses.contains(&status));
         retried < self.retries.min(RETRIES_MAX)
             && (is_listed || self.conditions.iter().any(|condition| matches_retry_condition(condition, outcome)))
@@ -139,7 +139,7 @@ impl RetryPolicy {
     #[must_use]
     pub fn backoff(retried: usize, random: u64) -> Duration {
         let backoff = Backoff::new(Duration::from_millis(25), Duration::from_millis(250));
-        let limit = backoff.doubled(u32::try_from(retried).unwrap_or(u32::MAX));
+        let limit = backoff.delay_after_doublings(u32::try_from(retried).unwrap_or(u32::MAX));
         Duration::from_millis(random % limit.as_millis() as u64)
     }
 }

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{PassiveHealthCheck, Protocol, duration_from_millis_at, positive_number_at, text_at};
 use crate::mesh::proxy_policy::read_limit_field;
-use crate::mesh::shape::select;
+use crate::mesh::shape::values_at_path;
 
 /// The settings for traffic to one upstream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -116,7 +116,7 @@ impl ExposedPath {
     /// Reads the `Paths` of an `Expose` block. An incomplete path is not exposed.
     #[must_use]
     pub fn read_all(expose: &Value) -> Vec<ExposedPath> {
-        select(expose, "Paths").into_iter().filter_map(ExposedPath::read).collect()
+        values_at_path(expose, "Paths").into_iter().filter_map(ExposedPath::read).collect()
     }
 
     pub(in crate::mesh) fn read(block: &Value) -> Option<ExposedPath> {

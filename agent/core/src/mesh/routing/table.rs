@@ -92,7 +92,7 @@ impl RouteTable {
             Route {
                 conditions: RequestMatch::read(conditions.http.json),
                 policy: RoutePolicy::new(&destination),
-                shares: shares(chain, next),
+                shares: weighted_splits_of_node(chain, next),
             }
         };
         let routes = match chain.nodes.get(&chain.start_node) {
@@ -118,7 +118,7 @@ impl RouteTable {
     /// Routes a TCP connection, which has no request to match and takes the last route.
     #[must_use]
     pub fn route_connection(&self, random: u64) -> Option<&ResolvedDestinations> {
-        Some(&pick_share_by_weight(&self.routes.last()?.shares, random)?.resolution)
+        Some(&pick_split_by_weight(&self.routes.last()?.shares, random)?.resolution)
     }
 
     /// Routes a request. `random` selects the split.
@@ -135,7 +135,7 @@ impl RouteTable {
                 continue;
             }
             let policy = route.policy.as_ref().map_err(invalid)?;
-            let Some(share) = pick_share_by_weight(&route.shares, random) else { break };
+            let Some(share) = pick_split_by_weight(&route.shares, random) else { break };
             let [request_headers, response_headers] =
                 share.headers.as_ref().map_err(|cause| RouteError::InvalidSplit(cause.clone()))?;
             return Ok(Selection {
@@ -151,13 +151,13 @@ impl RouteTable {
 }
 
 /// Returns the weighted alternatives of the splitter or resolver node `id`. A compiled chain has no nested splitters.
-fn shares(chain: &Chain, id: &str) -> Vec<WeightedSplit> {
+fn weighted_splits_of_node(chain: &Chain, id: &str) -> Vec<WeightedSplit> {
     let share = |weight, definition: &Value, id: &str| {
         let split = ServiceSplit::decode(definition);
         let read = |field: &str, block| HeaderChanges::read(block).within(format_args!("{field}: "));
         let headers = read("RequestHeaders", split.request_headers)
             .and_then(|request| Ok([request, read("ResponseHeaders", split.response_headers)?]));
-        Some(WeightedSplit { weight, headers, resolution: resolution(chain, id)? })
+        Some(WeightedSplit { weight, headers, resolution: destinations_of_resolver(chain, id)? })
     };
     let of_split = |split: &Split| share(split.weight, &split.definition, &split.next_node);
     match chain.nodes.get(id) {
@@ -166,7 +166,7 @@ fn shares(chain: &Chain, id: &str) -> Vec<WeightedSplit> {
     }
 }
 
-fn resolution(chain: &Chain, id: &str) -> Option<ResolvedDestinations> {
+fn destinations_of_resolver(chain: &Chain, id: &str) -> Option<ResolvedDestinations> {
     let Node::Resolver { resolver, load_balancer, .. } = chain.nodes.get(id)? else { return None };
     let failover = resolver.failover.iter().flat_map(|failover| &failover.targets);
     let targets = std::iter::once(&resolver.target).chain(failover);
@@ -179,7 +179,7 @@ fn resolution(chain: &Chain, id: &str) -> Option<ResolvedDestinations> {
 }
 
 /// Selects a split at random, by weight. A split with weight 0 is never selected.
-fn pick_share_by_weight(shares: &[WeightedSplit], random: u64) -> Option<&WeightedSplit> {
+fn pick_split_by_weight(shares: &[WeightedSplit], random: u64) -> Option<&WeightedSplit> {
     let mut remaining = to_unit_fraction(random) * shares.iter().map(|share| share.weight).sum::<f64>();
     let selected = shares.iter().find(|share| {
         remaining -= share.weight;

@@ -96,7 +96,7 @@ fn a_request_is_routed_through_the_router_the_splitters_and_the_resolver() {
 
     let canary = table.route_request(&Request("GET", "/", &[]), 0).unwrap();
     assert_eq!(destination_names(&table, canary.resolution), ["new.dc1"]);
-    assert_eq!(canary.request_headers[0].view()["Set"], json!({"x-inner": "1", "x-outer": "1"}));
+    assert_eq!(canary.request_headers[0].to_api_json()["Set"], json!({"x-inner": "1", "x-outer": "1"}));
 
     let stable = table.route_connection(u64::MAX).unwrap();
     assert_eq!(destination_names(&table, stable), ["web.dc1", "web.dc2"]);
@@ -125,8 +125,8 @@ fn a_request_is_retried_only_on_the_configured_conditions() {
         (json!({"RetryOn": ["unavailable"], "RetryOnStatusCodes": [500]}), [false, false, true, false, true]),
     ] {
         let policy = RetryPolicy::new(&Field::decode(&fields));
-        assert_eq!(outcomes.map(|outcome| policy.allows(outcome, 0)), expected, "{fields}");
-        assert!(outcomes.iter().all(|outcome| !policy.allows(*outcome, 1)));
+        assert_eq!(outcomes.map(|outcome| policy.allows_retry(outcome, 0)), expected, "{fields}");
+        assert!(outcomes.iter().all(|outcome| !policy.allows_retry(*outcome, 1)));
     }
 }
 

@@ -106,7 +106,7 @@ fn a_signature_covers_the_component_engine_target_and_code() {
 #[test]
 fn inherited_variants_keep_their_own_signatures() {
     let mut next = release_with_variants(&[(49, "aarch64")], &signing_key_from_seed(2));
-    next.inherit(release_with_variants(
+    next.inherit_variants(release_with_variants(
         &[(45, "aarch64"), (46, "aarch64"), (47, "aarch64"), (48, "aarch64")],
         &signing_key_from_seed(1),
     ));
@@ -122,7 +122,7 @@ fn inherited_variants_keep_their_own_signatures() {
     );
 
     let mut resigned = release_with_variants(&[(48, "aarch64")], &signing_key_from_seed(2));
-    resigned.inherit(next);
+    resigned.inherit_variants(next);
     assert_eq!(
         selected_variants(&resigned, 48, &[signing_key_from_seed(2).public()]).unwrap(),
         ["aarch64/48.1", "aarch64/49.1"]

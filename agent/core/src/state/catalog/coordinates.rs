@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Node;
-use crate::state::tables::{Collection, Document, DocumentOp, Index, State, UnixMs, fold};
+use crate::state::tables::{Collection, Document, DocumentOp, Index, State, UnixMs, fold_case};
 use agent_gossip::coordinate::Coordinate;
 
 /// The prefix of the document IDs, which end in the folded node name.
@@ -27,8 +27,11 @@ impl Node {
     /// The operation that stores a coordinate for this node.
     pub fn put_coordinate(&self, coordinate: Coordinate, now_ms: UnixMs) -> DocumentOp {
         let text = serde_json::json!(StoredCoordinate { node_create_index: self.create_index, coordinate }).to_string();
-        let mut document =
-            Document::new(Collection::Setting, &format!("{COORDINATE_ID_PREFIX}{}", fold(&self.name)), text.into());
+        let mut document = Document::new(
+            Collection::Setting,
+            &format!("{COORDINATE_ID_PREFIX}{}", fold_case(&self.name)),
+            text.into(),
+        );
         document.expires_ms = now_ms.saturating_add(LIFETIME_MS);
         DocumentOp::Put { document: Box::new(document), cas: None }
     }
@@ -37,7 +40,7 @@ impl Node {
 impl State {
     /// The stored coordinates of registered nodes, with the nodes' names.
     pub fn stored_coordinates(&self, now_ms: UnixMs) -> Vec<(String, Coordinate)> {
-        let documents = self.documents_below(Collection::Setting, COORDINATE_ID_PREFIX);
+        let documents = self.documents_with_id_prefix(Collection::Setting, COORDINATE_ID_PREFIX);
         let live = documents.filter(|(_, document)| now_ms < document.expires_ms);
         live.filter_map(|(name, document)| {
             let (node, stored) =

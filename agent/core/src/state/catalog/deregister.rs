@@ -48,18 +48,18 @@ impl Write<'_> {
             self.check_remove(node, &check);
         }
         let name = fold_name(&record.name);
-        self.mark_mesh_instance(record.mesh_service_name(), None);
+        self.mark_mesh_service_changed(record.mesh_service_name(), None);
         self.state.drop_service(node, id);
         self.mark_instances_changed();
-        self.mark_node_services(node);
-        self.mark_service(&name);
-        self.mark_service_names();
+        self.mark_node_services_changed(node);
+        self.mark_service_changed(&name);
+        self.mark_service_names_changed();
     }
 
     /// Removes a check and invalidates the sessions bound to it. `node` must be case-folded.
     pub fn check_remove(&mut self, node: &NodeName, id: &str) {
         let Some(record) = self.state.drop_check(node, id) else { return };
-        self.mark_check(node, &record);
+        self.mark_check_changed(node, &record);
         self.record_transition(node, id, Some(record.status), None);
         self.end_sessions_of_check(node, &record.id);
     }

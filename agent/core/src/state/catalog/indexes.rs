@@ -103,7 +103,7 @@ impl State {
                 self.checks_by_status[old.status as usize].take(&old.node, &old.id);
             }
             if old.service_id != check.service_id {
-                self.unlist_check(&old);
+                self.remove_check_from_instances(&old);
             }
         }
         self.checks_by_status[check.status as usize].insert(check.clone());
@@ -123,7 +123,7 @@ impl State {
     pub fn drop_check(&mut self, node: &str, id: &str) -> Option<Arc<Check>> {
         let old = self.checks.take(node, id)?;
         self.checks_by_status[old.status as usize].take(node, id);
-        self.unlist_check(&old);
+        self.remove_check_from_instances(&old);
         Some(old)
     }
 
@@ -170,7 +170,7 @@ impl State {
         }
     }
 
-    fn unlist_check(&mut self, check: &Check) {
+    fn remove_check_from_instances(&mut self, check: &Check) {
         self.update_instances(&check.node, &check.service_id, |instance| {
             instance.checks.retain(|other| other.id != check.id);
         });

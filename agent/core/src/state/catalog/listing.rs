@@ -89,7 +89,7 @@ impl Listing<'_> {
     pub fn nodes(&self, state: &State) -> QueryResult<Vec<Arc<Node>>> {
         let QueryResult { index, mut value } = state.node_list(&BTreeMap::new());
         value.retain(|node| self.lists_node(node));
-        self.near.nearest_first(&mut value, |node| &node.name);
+        self.near.sort_nearest_first(&mut value, |node| &node.name);
         QueryResult { index, value }
     }
 
@@ -109,7 +109,7 @@ impl Listing<'_> {
 
     fn select_instances(&self, mut found: Vec<Instance>, tags: &[String]) -> Vec<Instance> {
         found.retain(|Instance { node, service }| self.matches_instance(node, service, tags));
-        self.near.nearest_first(&mut found, |instance| &instance.node.name);
+        self.near.sort_nearest_first(&mut found, |instance| &instance.node.name);
         found
     }
 
@@ -126,7 +126,7 @@ impl Listing<'_> {
         QueryResult { index: state.mesh_index(service), value }
     }
 
-    /// The ingress gateways of a service, with their health. Topics and index: [`State::ingress_changes`].
+    /// The ingress gateways of a service, with their health. Topics and index: [`State::ingress_topics_and_index`].
     pub fn ingress_health(&self, state: &State, service: &str) -> Vec<HealthInstance> {
         let found = if self.can_read_service(service) { state.ingress_instances(service) } else { Vec::new() };
         self.select_health(found, &[])
@@ -140,7 +140,7 @@ impl Listing<'_> {
 
     fn select_health(&self, mut found: Vec<HealthInstance>, tags: &[String]) -> Vec<HealthInstance> {
         found.retain(|instance| self.matches_health(instance, tags));
-        self.near.nearest_first(&mut found, |instance| &instance.node.name);
+        self.near.sort_nearest_first(&mut found, |instance| &instance.node.name);
         found
     }
 
@@ -173,13 +173,13 @@ impl Listing<'_> {
 
     fn select_checks(&self, state: &State, mut found: Vec<Arc<Check>>) -> Vec<Arc<Check>> {
         found.retain(|check| self.lists_check(state, check));
-        self.near.nearest_first(&mut found, |check| &check.node);
+        self.near.sort_nearest_first(&mut found, |check| &check.node);
         found
     }
 
     fn visible_checks(&self, mut found: Vec<Arc<Check>>) -> Vec<Arc<Check>> {
         found.retain(|check| self.can_read_check(check) && self.filter.matches(&**check));
-        self.near.nearest_first(&mut found, |check| &check.node);
+        self.near.sort_nearest_first(&mut found, |check| &check.node);
         found
     }
 
@@ -226,7 +226,7 @@ impl Near {
 
     /// Sorts records by distance. Records on the reference node come first, and records on nodes without a coordinate
     /// come last.
-    pub fn nearest_first<T>(&self, records: &mut [T], node: impl Fn(&T) -> &str) {
+    pub fn sort_nearest_first<T>(&self, records: &mut [T], node: impl Fn(&T) -> &str) {
         if self.is_sorting() {
             records.sort_by_cached_key(|record| self.distance_sort_key(node(record)));
         }

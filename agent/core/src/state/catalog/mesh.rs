@@ -27,7 +27,7 @@ impl Service {
     }
 
     /// Whether this instance accepts mesh connections for `service`. The instance must be registered under one of
-    /// [`State::mesh_names`].
+    /// [`State::mesh_instance_service_names`].
     #[must_use]
     pub fn serves_in_mesh(&self, service: &str) -> bool {
         self.kind == TERMINATING_SERVICE_KIND
@@ -49,7 +49,7 @@ impl Topic {
 
 impl Write<'_> {
     /// Records that an instance's mesh service changed from `before` to `now`.
-    pub(super) fn mark_mesh_instance(&mut self, before: Option<ServiceName>, now: Option<ServiceName>) {
+    pub(super) fn mark_mesh_service_changed(&mut self, before: Option<ServiceName>, now: Option<ServiceName>) {
         if before != now {
             self.touched.insert(Topic::MESH_INSTANCES);
         }
@@ -62,21 +62,26 @@ impl State {
     pub fn mesh_topics(&self, service: &str) -> Vec<Topic> {
         // The wildcard of a terminating gateway covers a service only while that service is registered.
         let links = [Topic::documents(Collection::ConfigEntry), Topic::ServiceInstances(fold_name(service))];
-        self.mesh_names(service).into_iter().map(Topic::Service).chain([Topic::MESH_INSTANCES]).chain(links).collect()
+        self.mesh_instance_service_names(service)
+            .into_iter()
+            .map(Topic::Service)
+            .chain([Topic::MESH_INSTANCES])
+            .chain(links)
+            .collect()
     }
 
     /// Returns an upper bound for the index of the last change to a service's mesh-capable instances. The index is not
     /// exact, because any instance may start or stop serving the service.
     #[must_use]
     pub fn mesh_index(&self, service: &str) -> Index {
-        let names = self.mesh_names(service);
+        let names = self.mesh_instance_service_names(service);
         let links = self.indexes.services.max(self.entries_index(Kind::TerminatingGateway)).max(1);
         names.iter().map(|name| self.service_index(name)).fold(links, Index::max)
     }
 
     /// Returns the case-folded names under which a service's mesh-capable instances are registered.
     #[must_use]
-    pub fn mesh_names(&self, service: &str) -> BTreeSet<ServiceName> {
+    pub fn mesh_instance_service_names(&self, service: &str) -> BTreeSet<ServiceName> {
         let service = fold_name(service);
         let from = (service.clone(), String::new(), String::new());
         let speakers = self.speakers.range(from..).map(|(key, ())| key).take_while(|(of, ..)| *of == service);
@@ -90,7 +95,7 @@ impl State {
     /// Returns a service's mesh-capable instances with their health, sorted by node and ID.
     #[must_use]
     pub fn mesh_instances(&self, service: &str) -> Vec<HealthInstance> {
-        let (names, service) = (self.mesh_names(service), fold_name(service));
+        let (names, service) = (self.mesh_instance_service_names(service), fold_name(service));
         let found = names.iter().flat_map(|name| self.health_instances(name, &[]).value);
         let mut found: Vec<HealthInstance> = found.filter(|one| one.service.serves_in_mesh(&service)).collect();
         found.sort_by(|a, b| (&a.node.name, &a.service.id).cmp(&(&b.node.name, &b.service.id)));

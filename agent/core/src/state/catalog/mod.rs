@@ -86,19 +86,19 @@ impl State {
 }
 
 fn fold_name(name: &str) -> String {
-    super::tables::fold(name)
+    super::tables::fold_case(name)
 }
 
 impl Write<'_> {
     /// Marks a node, or any record on it, as changed. `node` must be case-folded and registered.
-    fn mark_node(&mut self, node: &NodeName) {
+    fn mark_node_changed(&mut self, node: &NodeName) {
         self.state.node_indexes.insert(node.clone(), self.index);
         self.touch_node_name_and_id_topics(node, Topic::Node);
     }
 
     /// Marks a node's record or one of its instances as changed. `node` must be case-folded and registered.
-    fn mark_node_services(&mut self, node: &NodeName) {
-        self.mark_node(node);
+    fn mark_node_services_changed(&mut self, node: &NodeName) {
+        self.mark_node_changed(node);
         self.touch_node_name_and_id_topics(node, Topic::NodeServices);
     }
 
@@ -110,11 +110,11 @@ impl Write<'_> {
     }
 
     /// Marks a node's record as changed, along with every query result that includes the record.
-    fn mark_node_record(&mut self, node: &NodeName) {
+    fn mark_node_record_changed(&mut self, node: &NodeName) {
         self.state.indexes.nodes = self.index;
         self.touched.insert(Topic::Nodes);
-        self.mark_node_services(node);
-        self.mark_services_of(node, Self::mark_service);
+        self.mark_node_services_changed(node);
+        self.mark_services_of(node, Self::mark_service_changed);
     }
 
     /// Marks a node, or its former name or ID, as removed.
@@ -141,13 +141,13 @@ impl Write<'_> {
 
     /// Marks a service as changed after one of its instances, or an instance's node, was changed or removed. `name`
     /// must be case-folded.
-    fn mark_service(&mut self, name: &ServiceName) {
-        self.mark_service_health(name);
+    fn mark_service_changed(&mut self, name: &ServiceName) {
+        self.mark_service_health_changed(name);
         self.touched.insert(Topic::ServiceInstances(name.clone()));
     }
 
     /// Marks a service's health results as changed, which includes changes to checks. `name` must be case-folded.
-    fn mark_service_health(&mut self, name: &ServiceName) {
+    fn mark_service_health_changed(&mut self, name: &ServiceName) {
         if self.state.instances.contains_key(name) {
             self.state.service_indexes.insert(name.clone(), self.index);
         } else {
@@ -164,7 +164,7 @@ impl Write<'_> {
     }
 
     /// Records that an instance was added, removed, renamed or retagged.
-    fn mark_service_names(&mut self) {
+    fn mark_service_names_changed(&mut self) {
         self.state.indexes.service_names = self.index;
         self.touched.insert(Topic::Services);
     }
@@ -177,14 +177,14 @@ impl Write<'_> {
     }
 
     /// Records that a check was added, removed or changed.
-    fn mark_check(&mut self, node: &NodeName, check: &Check) {
+    fn mark_check_changed(&mut self, node: &NodeName, check: &Check) {
         self.state.indexes.checks = self.index;
         self.touched.insert(Topic::Checks);
-        self.mark_node(node);
+        self.mark_node_changed(node);
         if check.service_id.is_empty() {
-            self.mark_services_of(node, Self::mark_service_health);
+            self.mark_services_of(node, Self::mark_service_health_changed);
         } else {
-            self.mark_service_health(&fold_name(&check.service_name));
+            self.mark_service_health_changed(&fold_name(&check.service_name));
         }
     }
 }

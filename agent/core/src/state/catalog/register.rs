@@ -12,7 +12,7 @@ use crate::watch::Topic;
 
 impl Write<'_> {
     /// Applies [`crate::state::Command::Register`] atomically.
-    pub fn register_whole(&mut self, register: &Register) -> Result<(), Refusal> {
+    pub fn register_atomically(&mut self, register: &Register) -> Result<(), Refusal> {
         if self.is_registration_infallible(register) {
             let done = self.register(register);
             debug_assert!(done.is_ok(), "a validated registration was rejected: {done:?}");
@@ -112,7 +112,7 @@ impl Write<'_> {
             }
         }
         self.state.store_node(Arc::new(record));
-        self.mark_node_record(&name);
+        self.mark_node_record_changed(&name);
     }
 
     /// Returns the node's previous case-folded name if its ID is already registered under a different name.
@@ -172,14 +172,14 @@ impl Write<'_> {
         let record = self.state.store_service(Arc::new(record));
         let relabelled = existing.is_none_or(|old| old.name != record.name || old.tags != record.tags);
         if let Some(old) = existing.filter(|old| fold_name(&old.name) != name) {
-            self.mark_service(&fold_name(&old.name));
+            self.mark_service_changed(&fold_name(&old.name));
         }
-        self.mark_mesh_instance(existing.and_then(Service::mesh_service_name), record.mesh_service_name());
+        self.mark_mesh_service_changed(existing.and_then(Service::mesh_service_name), record.mesh_service_name());
         self.mark_instances_changed();
-        self.mark_node_services(node);
-        self.mark_service(&name);
+        self.mark_node_services_changed(node);
+        self.mark_service_changed(&name);
         if relabelled {
-            self.mark_service_names();
+            self.mark_service_names_changed();
             self.copy_name_and_tags_to_checks(node, &record);
         }
     }
@@ -195,7 +195,7 @@ impl Write<'_> {
                 modify_index: self.index,
                 ..(*check).clone()
             };
-            self.mark_check(node, &record);
+            self.mark_check_changed(node, &record);
             self.state.store_check(Arc::new(record));
         }
     }
@@ -222,12 +222,12 @@ impl Write<'_> {
                 return Ok(());
             }
             if existing.service_id != record.service_id {
-                self.mark_check(&node, existing);
+                self.mark_check_changed(&node, existing);
             }
         }
         record.modify_index = self.index;
         let (id, status) = (record.id.clone(), record.status);
-        self.mark_check(&node, &record);
+        self.mark_check_changed(&node, &record);
         self.record_transition(&node, &id, existing.map(|existing| existing.status), Some(status));
         self.state.store_check(Arc::new(record));
         if status == Status::Critical {

@@ -22,8 +22,8 @@ fn service_with_tags(id: &str, name: &str, tags: &[&str]) -> Service {
 fn two_node_catalog() -> StateHarness {
     let mut trial = StateHarness::new();
     let checks = vec![check("wc", "w1", Passing), check("serfHealth", "", Passing)];
-    trial.add(registration(node("n1"), Some(service_with_tags("w1", "web", &["A", "b"])), checks));
-    trial.add(registration(node("n2"), Some(service("d1", "db")), vec![]));
+    trial.register_successfully(registration(node("n1"), Some(service_with_tags("w1", "web", &["A", "b"])), checks));
+    trial.register_successfully(registration(node("n2"), Some(service("d1", "db")), vec![]));
     trial
 }
 
@@ -36,7 +36,7 @@ fn refusal_text(reply: Reply) -> String {
 fn repeating_a_registration_changes_nothing() {
     let mut trial = two_node_catalog();
     let before = trial.state.clone();
-    trial.add(registration(
+    trial.register_successfully(registration(
         node("n1"),
         Some(service_with_tags("w1", "web", &["A", "b"])),
         vec![check("wc", "w1", Passing)],
@@ -48,7 +48,7 @@ fn repeating_a_registration_changes_nothing() {
 #[test]
 fn an_update_keeps_the_nodes_create_index() {
     let mut trial = two_node_catalog();
-    trial.add(registration(Node { address: "10.0.0.9".into(), ..node("N1") }, None, vec![]));
+    trial.register_successfully(registration(Node { address: "10.0.0.9".into(), ..node("N1") }, None, vec![]));
     let found = trial.state.node("n1").value.unwrap();
     assert_eq!((found.name.as_str(), found.create_index, found.modify_index), ("N1", 10, 12));
 }
@@ -57,7 +57,7 @@ fn an_update_keeps_the_nodes_create_index() {
 fn skip_node_update_keeps_an_existing_node_but_adds_a_missing_one() {
     let mut trial = two_node_catalog();
     for name in ["n1", "n3"] {
-        trial.add(Register {
+        trial.register_successfully(Register {
             skip_node_update: true,
             ..registration(Node { address: "9.9.9.9".into(), ..node(name) }, None, vec![])
         });
@@ -84,13 +84,13 @@ fn a_rejected_registration_changes_nothing() {
 /// Returns a state with a live node (ID `a`), a failed node (ID `b`), and a live node without an ID.
 fn nodes_with_ids() -> StateHarness {
     let mut trial = StateHarness::new();
-    trial.add(registration(
+    trial.register_successfully(registration(
         node_with_id("alive", 'a'),
         Some(service("w", "web")),
         vec![check("serfHealth", "", Passing)],
     ));
-    trial.add(registration(node_with_id("dead", 'b'), None, vec![check("serfHealth", "", Critical)]));
-    trial.add(registration(node("plain"), None, vec![check("serfHealth", "", Passing)]));
+    trial.register_successfully(registration(node_with_id("dead", 'b'), None, vec![check("serfHealth", "", Critical)]));
+    trial.register_successfully(registration(node("plain"), None, vec![check("serfHealth", "", Passing)]));
     trial
 }
 
@@ -119,7 +119,7 @@ fn a_node_with_another_id_cannot_take_the_name_of_a_live_node() {
 fn the_name_of_a_dead_node_or_of_a_node_without_an_id_can_be_taken_over() {
     for (name, letter) in [("dead", 'c'), ("plain", 'c'), ("ALIVE", 'a')] {
         let mut trial = nodes_with_ids();
-        trial.add(registration(node_with_id(name, letter), None, vec![]));
+        trial.register_successfully(registration(node_with_id(name, letter), None, vec![]));
         assert_eq!(trial.state.node(&uuid_from_letter(letter)).value.unwrap().name, name);
     }
 }
@@ -127,11 +127,14 @@ fn the_name_of_a_dead_node_or_of_a_node_without_an_id_can_be_taken_over() {
 #[test]
 fn a_rename_removes_the_records_of_the_old_name() {
     let mut trial = nodes_with_ids();
-    trial.add(registration(node_with_id("renamed", 'a'), None, vec![]));
+    trial.register_successfully(registration(node_with_id("renamed", 'a'), None, vec![]));
     assert_eq!(trial.state.node("alive").value, None);
     assert_eq!(trial.state.service_instances("web", &[]).value, []);
     assert_eq!(trial.state.node("renamed").value.unwrap().create_index, 10);
-    assert!(trial.touched(&Topic::node("alive")) && trial.touched(&Topic::node(&uuid_from_letter('a'))));
+    assert!(
+        trial.last_command_touched(&Topic::node("alive"))
+            && trial.last_command_touched(&Topic::node(&uuid_from_letter('a')))
+    );
 }
 
 #[test]
@@ -142,7 +145,7 @@ fn a_service_check_carries_its_services_name_and_tags() {
         (wc(&trial).service_name.as_str(), &wc(&trial).service_tags[..]),
         ("web", &["A".into(), "b".into()][..])
     );
-    trial.add(registration(node("n1"), Some(service_with_tags("w1", "web2", &[])), vec![]));
+    trial.register_successfully(registration(node("n1"), Some(service_with_tags("w1", "web2", &[])), vec![]));
     assert_eq!((wc(&trial).service_name.as_str(), wc(&trial).service_tags.len()), ("web2", 0));
 }
 
@@ -172,7 +175,11 @@ fn deregistration_cascades_to_dependent_records() {
 #[test]
 fn health_lists_node_checks_before_service_checks() {
     let mut trial = two_node_catalog();
-    trial.add(registration(node("n1"), Some(service("other", "other")), vec![check("aa", "other", Passing)]));
+    trial.register_successfully(registration(
+        node("n1"),
+        Some(service("other", "other")),
+        vec![check("aa", "other", Passing)],
+    ));
     let found = trial.state.health_instances("WEB", &["a".into(), "B".into()]).value;
     let checks: Vec<&str> = found[0].checks.iter().map(|check| check.id.as_str()).collect();
     assert_eq!((found.len(), checks), (1, vec!["serfHealth", "wc"]));
@@ -189,17 +196,20 @@ fn a_query_index_advances_only_when_its_result_may_change() {
     let nodes: QueryIndexFn = |t| t.state.node_list(&no_node_meta()).index;
     let n1: QueryIndexFn = |t| t.state.node_checks("n1").index;
     let absent: QueryIndexFn = |t| t.state.service_instances("absent", &[]).index;
-    let node_check: StateChange = |t| t.add(registration(node("n1"), None, vec![check("serfHealth", "", Critical)]));
-    let service_check: StateChange = |t| t.add(registration(node("n1"), None, vec![check("wc", "w1", Critical)]));
+    let node_check: StateChange =
+        |t| t.register_successfully(registration(node("n1"), None, vec![check("serfHealth", "", Critical)]));
+    let service_check: StateChange =
+        |t| t.register_successfully(registration(node("n1"), None, vec![check("wc", "w1", Critical)]));
     let port: StateChange = |t| {
-        t.add(registration(
+        t.register_successfully(registration(
             node("n1"),
             Some(Service { port: 1, ..service_with_tags("w1", "web", &["A", "b"]) }),
             vec![],
         ))
     };
-    let tags: StateChange = |t| t.add(registration(node("n1"), Some(service("w1", "web")), vec![]));
-    let address: StateChange = |t| t.add(registration(Node { address: "1.1.1.1".into(), ..node("n1") }, None, vec![]));
+    let tags: StateChange = |t| t.register_successfully(registration(node("n1"), Some(service("w1", "web")), vec![]));
+    let address: StateChange =
+        |t| t.register_successfully(registration(Node { address: "1.1.1.1".into(), ..node("n1") }, None, vec![]));
     let gone: StateChange = |t| t.deregister("n1", Some("w1"), None);
     let cases: [(&str, StateChange, [bool; 6]); 6] = [
         ("a node's check", node_check, [true, false, false, false, true, false]),
@@ -223,21 +233,23 @@ fn a_query_index_advances_only_when_its_result_may_change() {
 fn check_changes_do_not_wake_a_node_services_query() {
     let mut trial = two_node_catalog();
     let checked = |status| registration(node("n1"), None, vec![check("serfHealth", "", status)]);
-    trial.add(checked(Critical));
+    trial.register_successfully(checked(Critical));
     let before = trial.state.node_services("n1").index;
-    trial.add(checked(Passing));
-    assert!(trial.touched(&Topic::node("n1")) && !trial.touched(&Topic::node_services("n1")));
+    trial.register_successfully(checked(Passing));
+    assert!(trial.last_command_touched(&Topic::node("n1")) && !trial.last_command_touched(&Topic::node_services("n1")));
     assert_eq!(trial.state.node_services("n1").index, before);
 
     let acts: [fn(&mut StateHarness); 4] = [
-        |trial| trial.add(registration(node("n1"), Some(service("new", "new")), vec![])),
+        |trial| trial.register_successfully(registration(node("n1"), Some(service("new", "new")), vec![])),
         |trial| trial.deregister("n1", Some("new"), None),
-        |trial| trial.add(registration(Node { address: "1.1.1.1".into(), ..node("n1") }, None, vec![])),
+        |trial| {
+            trial.register_successfully(registration(Node { address: "1.1.1.1".into(), ..node("n1") }, None, vec![]))
+        },
         |trial| trial.deregister("n1", None, None),
     ];
     for act in acts {
         act(&mut trial);
-        assert!(trial.touched(&Topic::node_services("N1")));
+        assert!(trial.last_command_touched(&Topic::node_services("N1")));
         assert_eq!(trial.state.node_services("n1").index, trial.index);
     }
 }
@@ -246,7 +258,11 @@ fn check_changes_do_not_wake_a_node_services_query() {
 fn catalog_lists_are_filtered_by_node_meta_and_by_check_status() {
     let mut trial = two_node_catalog();
     let rack = BTreeMap::from([("rack".to_string(), "7".to_string())]);
-    trial.add(registration(Node { meta: rack.clone(), ..node("n2") }, None, vec![check("bad", "", Critical)]));
+    trial.register_successfully(registration(
+        Node { meta: rack.clone(), ..node("n2") },
+        None,
+        vec![check("bad", "", Critical)],
+    ));
     assert_eq!(trial.state.node_list(&rack).value.len(), 1);
     assert_eq!(trial.state.service_list(&rack).value.keys().collect::<Vec<_>>(), ["db"]);
     assert_eq!(trial.state.service_list(&no_node_meta()).value["web"].len(), 2);
@@ -258,7 +274,7 @@ fn catalog_lists_are_filtered_by_node_meta_and_by_check_status() {
 fn nodes_and_instances_are_found_by_address() {
     let mut trial = two_node_catalog();
     let own = Service { address: "192.0.2.7".into(), ..service("d1", "db") };
-    trial.add(registration(Node { address: "fd00::1".into(), ..node("n2") }, Some(own), vec![]));
+    trial.register_successfully(registration(Node { address: "fd00::1".into(), ..node("n2") }, Some(own), vec![]));
     let nodes = |text: &str| trial.state.nodes_by_address(text.parse().unwrap()).len();
     let services = |text: &str| trial.state.services_by_address(text.parse().unwrap()).len();
     assert_eq!((nodes("10.0.0.1"), nodes("fd00:0::1"), nodes("192.0.2.7")), (1, 1, 0));
@@ -289,7 +305,7 @@ fn equal_tags_and_metadata_are_shared_even_after_a_restart() {
     for name in ["n2", "n1", "n3"] {
         let (tags, meta) = (vec!["v1".to_owned()].into(), [("a".to_owned(), "b".to_owned())].into_iter().collect());
         let web = Service { tags, meta, ..service("web", "web") };
-        trial.add(registration(node(name), Some(web), vec![check("c", "web", Critical)]));
+        trial.register_successfully(registration(node(name), Some(web), vec![check("c", "web", Critical)]));
     }
     let restarted = crate::state::snapshot::decode(&crate::state::snapshot::encode(&trial.state)).unwrap();
     for state in [trial.state, restarted] {

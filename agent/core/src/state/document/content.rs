@@ -41,7 +41,7 @@ impl<T: Serialize> Content<T> {
     ///
     /// # Errors
     /// `T` does not serialize to a JSON object.
-    pub fn text(&self) -> serde_json::Result<Arc<str>> {
+    pub fn to_json(&self) -> serde_json::Result<Arc<str>> {
         Ok(serde_json::to_string(self)?.into())
     }
 }
@@ -62,7 +62,7 @@ mod tests {
         let text = r#"{"name":"a","port":80,"since":"2031","more":{"deep":[1]}}"#;
         let mut content = Content::<Rule>::parse(text).unwrap();
         (content.known.name, content.known.port) = ("b".to_string(), None);
-        assert_eq!(&*content.text().unwrap(), r#"{"name":"b","more":{"deep":[1]},"since":"2031"}"#);
+        assert_eq!(&*content.to_json().unwrap(), r#"{"name":"b","more":{"deep":[1]},"since":"2031"}"#);
     }
 
     #[test]
@@ -70,6 +70,6 @@ mod tests {
         for text in ["", "[]", r#"{"port":80}"#, r#"{"name":"a","port":"http"}"#] {
             assert!(Content::<Rule>::parse(text).is_err(), "{text}");
         }
-        assert!(Content::new(7).text().is_err());
+        assert!(Content::new(7).to_json().is_err());
     }
 }

@@ -25,17 +25,17 @@ fn delete(id: &str, cas: Option<Index>) -> DocumentOp {
     DocumentOp::Delete { collection: SETTING, id: id.to_string(), cas }
 }
 
-fn expect(id: &str, index: Index) -> DocumentOp {
+fn expect_index_op(id: &str, index: Index) -> DocumentOp {
     DocumentOp::Expect { collection: SETTING, id: id.to_string(), index }
 }
 
 impl StateHarness {
-    fn documents(&mut self, ops: &[DocumentOp]) -> Reply {
+    fn run_document_ops(&mut self, ops: &[DocumentOp]) -> Reply {
         self.apply(Command::Documents(ops.to_vec()))
     }
 
     /// Returns a document's body, create index and modify index.
-    fn text(&self, id: &str) -> Option<(String, Index, Index)> {
+    fn body_and_indexes(&self, id: &str) -> Option<(String, Index, Index)> {
         let document = self.state.document(SETTING, id).value?;
         Some((document.text.to_string(), document.create_index, document.modify_index))
     }
@@ -44,31 +44,34 @@ impl StateHarness {
 #[test]
 fn an_update_keeps_the_create_index() {
     let mut trial = StateHarness::new();
-    assert_eq!(trial.documents(&[put(document("a", &[], "1"), None)]), Reply::Bool(true));
-    assert_eq!(trial.documents(&[put(document("a", &[], "2"), None)]), Reply::Bool(true));
-    assert_eq!(trial.text("a"), Some(("2".to_string(), 10, 11)));
+    assert_eq!(trial.run_document_ops(&[put(document("a", &[], "1"), None)]), Reply::Bool(true));
+    assert_eq!(trial.run_document_ops(&[put(document("a", &[], "2"), None)]), Reply::Bool(true));
+    assert_eq!(trial.body_and_indexes("a"), Some(("2".to_string(), 10, 11)));
 }
 
 #[test]
 fn an_identical_write_changes_nothing() {
     let mut trial = StateHarness::new();
-    trial.documents(&[put(document("a", &["x"], "1"), None)]);
-    assert_eq!(trial.documents(&[put(document("a", &["x"], "1"), None)]), Reply::Bool(true));
-    assert_eq!((trial.text("a"), trial.changes.len()), (Some(("1".to_string(), 10, 10)), 0));
+    trial.run_document_ops(&[put(document("a", &["x"], "1"), None)]);
+    assert_eq!(trial.run_document_ops(&[put(document("a", &["x"], "1"), None)]), Reply::Bool(true));
+    assert_eq!((trial.body_and_indexes("a"), trial.changes.len()), (Some(("1".to_string(), 10, 10)), 0));
 }
 
 #[test]
 fn operations_are_applied_atomically() {
     let mut trial = StateHarness::new();
-    let first = [expect("a", 0), put(document("a", &[], "1"), Some(0)), put(document("b", &[], "1"), None)];
-    assert_eq!(trial.documents(&first), Reply::Bool(true));
-    assert_eq!(trial.documents(&first), Reply::Bool(false));
-    for condition in [expect("b", 9), delete("b", Some(9)), put(document("b", &[], "3"), Some(9))] {
-        assert_eq!(trial.documents(&[put(document("a", &[], "2"), None), condition]), Reply::Bool(false));
-        assert_eq!(trial.text("a"), Some(("1".to_string(), 10, 10)));
+    let first = [expect_index_op("a", 0), put(document("a", &[], "1"), Some(0)), put(document("b", &[], "1"), None)];
+    assert_eq!(trial.run_document_ops(&first), Reply::Bool(true));
+    assert_eq!(trial.run_document_ops(&first), Reply::Bool(false));
+    for condition in [expect_index_op("b", 9), delete("b", Some(9)), put(document("b", &[], "3"), Some(9))] {
+        assert_eq!(trial.run_document_ops(&[put(document("a", &[], "2"), None), condition]), Reply::Bool(false));
+        assert_eq!(trial.body_and_indexes("a"), Some(("1".to_string(), 10, 10)));
     }
-    assert_eq!(trial.documents(&[delete("a", Some(10)), delete("c", None), expect("a", 0)]), Reply::Bool(true));
-    assert_eq!(trial.text("a"), None);
+    assert_eq!(
+        trial.run_document_ops(&[delete("a", Some(10)), delete("c", None), expect_index_op("a", 0)]),
+        Reply::Bool(true)
+    );
+    assert_eq!(trial.body_and_indexes("a"), None);
 }
 
 #[test]
@@ -76,20 +79,20 @@ fn a_name_belongs_to_one_document() {
     let mut trial = StateHarness::new();
     let found =
         |trial: &StateHarness, name: &str| trial.state.document_named(SETTING, name).value.map(|one| one.id.clone());
-    trial.documents(&[put(document("a", &["x", "y"], "1"), None)]);
-    let taken = trial.documents(&[put(document("b", &["x"], "1"), None)]);
+    trial.run_document_ops(&[put(document("a", &["x", "y"], "1"), None)]);
+    let taken = trial.run_document_ops(&[put(document("b", &["x"], "1"), None)]);
     assert_eq!(
         taken,
         Reply::Refused(Refusal::Other(
             r#"could not store record "b" because its name is already in use: choose another name"#.to_string()
         ))
     );
-    assert!(matches!(trial.documents(&[put(document("b", &["z", "z"], "1"), None)]), Reply::Refused(_)));
+    assert!(matches!(trial.run_document_ops(&[put(document("b", &["z", "z"], "1"), None)]), Reply::Refused(_)));
 
     // A name can move to another document, and is freed when its document is deleted.
-    trial.documents(&[put(document("a", &["y"], "1"), None), put(document("b", &["x"], "1"), None)]);
+    trial.run_document_ops(&[put(document("a", &["y"], "1"), None), put(document("b", &["x"], "1"), None)]);
     assert_eq!((found(&trial, "x"), found(&trial, "y")), (Some("b".to_string()), Some("a".to_string())));
-    trial.documents(&[delete("b", None), put(document("c", &["x"], "1"), None)]);
+    trial.run_document_ops(&[delete("b", None), put(document("c", &["x"], "1"), None)]);
     assert_eq!(found(&trial, "x"), Some("c".to_string()));
 }
 
@@ -104,12 +107,12 @@ fn commands_that_exceed_a_limit_are_rejected() {
         vec![put(document("a", &many, "1"), None)],
         vec![put(document("a", &[], &half), None), put(document("b", &[], &half), None)],
         vec![delete("a", None); OPS_MAX + 1],
-        vec![expect(&long, 0)],
+        vec![expect_index_op(&long, 0)],
     ];
     for ops in too_large {
-        assert!(matches!(trial.documents(&ops), Reply::Refused(_)), "{} operations", ops.len());
+        assert!(matches!(trial.run_document_ops(&ops), Reply::Refused(_)), "{} operations", ops.len());
     }
-    assert_eq!(trial.documents(&[put(document("a", &[], &half), None)]), Reply::Bool(true));
+    assert_eq!(trial.run_document_ops(&[put(document("a", &[], &half), None)]), Reply::Bool(true));
 }
 
 #[test]
@@ -139,7 +142,7 @@ fn any_document_op() -> impl Strategy<Value = DocumentOp> {
     ]
 }
 
-fn command() -> impl Strategy<Value = Command> {
+fn any_document_command() -> impl Strategy<Value = Command> {
     prop::collection::vec(any_document_op(), 1..4).prop_map(Command::Documents)
 }
 
@@ -161,18 +164,18 @@ fn run_document_queries(state: &State) -> Vec<Query> {
 proptest! {
     #[test]
     fn blocking_queries_miss_no_change_of_a_document(
-        commands in prop::collection::vec(prop_oneof![6 => command(), 1 => properties::command()], 1..40),
+        commands in prop::collection::vec(prop_oneof![6 => any_document_command(), 1 => properties::command()], 1..40),
     ) {
         check_no_change_is_missed(commands, run_document_queries)?;
     }
 
     #[test]
-    fn corrupt_document_commands_never_panic(command in command(), damage in any_byte_corruption()) {
+    fn corrupt_document_commands_never_panic(command in any_document_command(), damage in any_byte_corruption()) {
         decode_corrupted(command, &damage);
     }
 
     #[test]
-    fn corrupt_document_snapshots_never_panic(commands in prop::collection::vec(command(), 1..8), damage in any_byte_corruption()) {
+    fn corrupt_document_snapshots_never_panic(commands in prop::collection::vec(any_document_command(), 1..8), damage in any_byte_corruption()) {
         let mut trial = StateHarness::new();
         commands.into_iter().for_each(|command| drop(trial.apply(command)));
         let mut bytes = snapshot::encode(&trial.state);

@@ -16,9 +16,9 @@ fn stored_kv_entry(trial: &StateHarness, key: &str) -> Arc<KvEntry> {
 /// Returns a state with one node and its sessions `s1` and `s2`. The next command has index 13.
 fn state_with_sessions() -> StateHarness {
     let mut trial = StateHarness::new();
-    trial.add(registration(node("n1"), None, vec![]));
+    trial.register_successfully(registration(node("n1"), None, vec![]));
     for id in ["s1", "s2"] {
-        assert_eq!(trial.session(session(id, "n1", &[])), Reply::Done);
+        assert_eq!(trial.create_session(session(id, "n1", &[])), Reply::Done);
     }
     trial
 }
@@ -43,7 +43,7 @@ fn an_unchanged_write_keeps_the_index_and_wakes_no_blocking_query() {
 fn changing_only_the_flags_advances_the_modify_index() {
     let mut trial = StateHarness::new();
     trial.set("a", "1");
-    trial.kv(KvOp::Set(KvWrite { flags: 3, ..kv_write("a", "1") }));
+    trial.apply_kv_op(KvOp::Set(KvWrite { flags: 3, ..kv_write("a", "1") }));
     assert_eq!((stored_kv_entry(&trial, "a").create_index, stored_kv_entry(&trial, "a").modify_index), (10, 11));
 }
 
@@ -59,7 +59,7 @@ fn cas_writes_only_if_the_index_matches() {
     for (key, index, expected) in cases {
         let mut trial = StateHarness::new();
         trial.set("present", "1");
-        let reply = trial.kv(KvOp::Cas { write: kv_write(key, "2"), index });
+        let reply = trial.apply_kv_op(KvOp::Cas { write: kv_write(key, "2"), index });
         assert_eq!(reply, Reply::Bool(expected), "{key} {index}");
         let written = trial.state.kv.get(key).is_some_and(|entry| &*entry.value == b"2");
         assert_eq!(written, expected, "{key} {index}");
@@ -71,7 +71,7 @@ fn delete_cas_deletes_only_if_the_index_matches() {
     for (key, index, expected) in [("absent", 5, true), ("present", 5, false), ("present", 10, true)] {
         let mut trial = StateHarness::new();
         trial.set("present", "1");
-        let reply = trial.kv(KvOp::DeleteCas { key: key.to_string(), index });
+        let reply = trial.apply_kv_op(KvOp::DeleteCas { key: key.to_string(), index });
         assert_eq!(reply, Reply::Bool(expected), "{key} {index}");
     }
 }
@@ -81,7 +81,7 @@ fn a_query_for_a_deleted_key_returns_the_index_of_the_deletion() {
     let mut trial = StateHarness::new();
     assert_eq!(trial.state.kv_get("a").index, 1);
     trial.set("a", "1");
-    trial.kv(KvOp::Delete { key: "a".to_string() });
+    trial.apply_kv_op(KvOp::Delete { key: "a".to_string() });
     trial.set("b", "1");
     assert_eq!((trial.state.kv_get("a").index, trial.state.kv_get("b").index), (11, 12));
 }
@@ -89,7 +89,7 @@ fn a_query_for_a_deleted_key_returns_the_index_of_the_deletion() {
 #[test]
 fn deleting_a_missing_key_changes_nothing() {
     let mut trial = StateHarness::new();
-    assert_eq!(trial.kv(KvOp::Delete { key: "a".to_string() }), Reply::Done);
+    assert_eq!(trial.apply_kv_op(KvOp::Delete { key: "a".to_string() }), Reply::Done);
     assert_eq!((trial.changes.len(), trial.state.kv_get("a").index), (0, 1));
 }
 
@@ -100,7 +100,7 @@ fn a_prefix_index_advances_only_with_keys_under_the_prefix() {
     trial.set("p/2", "1");
     trial.set("q", "1");
     assert_eq!(trial.state.kv_list("p/").index, 11);
-    trial.kv(KvOp::Delete { key: "p/1".to_string() });
+    trial.apply_kv_op(KvOp::Delete { key: "p/1".to_string() });
     assert_eq!(trial.state.kv_list("p/").index, 13);
     assert_eq!((trial.state.kv_list("").index, trial.state.kv_list("r").index), (13, 1));
 }
@@ -111,7 +111,7 @@ fn deleting_a_subtree_notifies_only_the_topic_of_its_prefix() {
     trial.set("p/1", "1");
     trial.set("p/2", "1");
     trial.set("q", "1");
-    trial.kv(KvOp::DeleteTree { prefix: "p/".to_string() });
+    trial.apply_kv_op(KvOp::DeleteTree { prefix: "p/".to_string() });
     assert_eq!(trial.changes, [Topic::KvPrefix("p/".to_string())]);
     assert_eq!(trial.state.kv_keys("", "").value, ["q"]);
     assert_eq!((trial.state.kv_get("p/1").index, trial.state.kv_list("p/").index), (13, 13));
@@ -141,7 +141,7 @@ fn a_query_index_does_not_decrease_when_tombstones_are_reaped() {
     let mut trial = StateHarness::new();
     trial.set("p/1", "1");
     trial.set("p/2", "1");
-    trial.kv(KvOp::Delete { key: "p/2".to_string() });
+    trial.apply_kv_op(KvOp::Delete { key: "p/2".to_string() });
     trial.apply(crate::state::Command::TombstoneReap { up_to: 99 });
     assert!(trial.state.tombstones.is_empty());
     assert_eq!((trial.state.kv_get("p/2").index, trial.state.kv_list("p/").index), (12, 12));
@@ -151,7 +151,7 @@ fn a_query_index_does_not_decrease_when_tombstones_are_reaped() {
 fn the_lock_index_counts_acquisitions_but_not_writes_by_the_holder() {
     let mut trial = state_with_sessions();
     assert_eq!(trial.lock("l", "s1"), Reply::Bool(true));
-    trial.kv(KvOp::Lock { write: kv_write("l", "new value"), session: "s1".to_string() });
+    trial.apply_kv_op(KvOp::Lock { write: kv_write("l", "new value"), session: "s1".to_string() });
     let found = stored_kv_entry(&trial, "l");
     assert_eq!((found.lock_index, found.modify_index, &*found.value), (1, 14, &b"new value"[..]));
     trial.unlock("l", "s1");
@@ -208,7 +208,7 @@ fn the_lock_delay_applies_after_invalidation_but_not_after_release() {
     trial.lock("l", "s1");
     trial.unlock("l", "s1");
     assert_eq!(trial.lock("l", "s1"), Reply::Bool(true));
-    trial.destroy("s1");
+    trial.destroy_session("s1");
     assert_eq!(trial.lock("l", "s2"), Reply::Bool(false));
     trial.now_ms += 15_000;
     assert_eq!(trial.lock("l", "s2"), Reply::Bool(true));
@@ -219,7 +219,7 @@ fn the_lock_delay_applies_after_invalidation_but_not_after_release() {
 fn setting_the_clock_back_does_not_extend_a_lock_delay() {
     let mut trial = state_with_sessions();
     trial.lock("l", "s1");
-    trial.destroy("s1");
+    trial.destroy_session("s1");
     trial.now_ms -= 100_000;
     assert_eq!(trial.lock("l", "s2"), Reply::Bool(true));
 }
@@ -228,7 +228,7 @@ fn setting_the_clock_back_does_not_extend_a_lock_delay() {
 fn reaping_removes_expired_lock_delays() {
     let mut trial = state_with_sessions();
     trial.lock("l", "s1");
-    trial.destroy("s1");
+    trial.destroy_session("s1");
     trial.now_ms += 15_000;
     trial.apply(crate::state::Command::TombstoneReap { up_to: 0 });
     assert!(trial.state.lock_delays.is_empty());
@@ -238,7 +238,7 @@ fn reaping_removes_expired_lock_delays() {
 fn deleting_a_locked_key_releases_its_lock() {
     let mut trial = state_with_sessions();
     trial.lock("l", "s1");
-    trial.kv(KvOp::Delete { key: "l".to_string() });
+    trial.apply_kv_op(KvOp::Delete { key: "l".to_string() });
     assert_eq!(trial.lock("l", "s2"), Reply::Bool(true));
 }
 
@@ -246,9 +246,9 @@ fn deleting_a_locked_key_releases_its_lock() {
 fn the_session_behavior_decides_whether_keys_are_released_or_deleted() {
     for (behavior, stays) in [(SessionBehavior::Release, true), (SessionBehavior::Delete, false)] {
         let mut trial = state_with_sessions();
-        trial.session(crate::state::tables::Session { behavior, ..session("s3", "n1", &[]) });
+        trial.create_session(crate::state::tables::Session { behavior, ..session("s3", "n1", &[]) });
         trial.lock("l", "s3");
-        trial.destroy("s3");
+        trial.destroy_session("s3");
         let found = trial.state.kv_get("l");
         assert_eq!((found.value.is_some(), found.index), (stays, 15), "{behavior:?}");
         assert_eq!(trial.lock("l", "s1"), Reply::Bool(false), "{behavior:?}");
@@ -267,7 +267,7 @@ proptest! {
             let key = ["a", "a/b", "a/c", "ab", "b"][place];
             match value {
                 Some(value) => trial.set(key, &value.to_string()),
-                None => drop(trial.kv(KvOp::Delete { key: key.to_string() })),
+                None => drop(trial.apply_kv_op(KvOp::Delete { key: key.to_string() })),
             }
             if reaps == 0 {
                 let up_to = trial.index - 1;
@@ -276,7 +276,7 @@ proptest! {
             if !looks {
                 continue;
             }
-            let (changed, gone) = trial.state.kv_since("a", since).unwrap_or_else(|| {
+            let (changed, gone) = trial.state.kv_changes_since("a", since).unwrap_or_else(|| {
                 known.clear();
                 (trial.state.kv_list("a").value, Vec::new())
             });

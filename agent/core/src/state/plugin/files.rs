@@ -177,7 +177,7 @@ impl Write<'_> {
             let mut plugin = Plugin::clone(&plugin);
             plugin.versions.retain(|version| version.digest != *digest);
             plugin.modify_index = self.index;
-            self.mark_plugin(&plugin.name);
+            self.mark_plugin_changed(&plugin.name);
             self.state.plugins.insert(plugin.name.clone(), Arc::new(plugin));
         }
     }

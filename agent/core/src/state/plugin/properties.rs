@@ -43,7 +43,7 @@ fn plugin_command() -> impl Strategy<Value = Command> {
     ]
 }
 
-fn queries(state: &State) -> Vec<Query> {
+fn run_plugin_queries(state: &State) -> Vec<Query> {
     let one = |name: &str| Query {
         what: format!("plugin {name}"),
         topics: vec![Topic::plugin(name), Topic::KvKey(plugin::plugin_version_key(name))],
@@ -59,7 +59,7 @@ proptest! {
     fn blocking_queries_miss_no_change_of_a_plugin(
         commands in prop::collection::vec(prop_oneof![4 => plugin_command(), 1 => properties::command()], 1..40),
     ) {
-        check_no_change_is_missed(commands, queries)?;
+        check_no_change_is_missed(commands, run_plugin_queries)?;
     }
 
     #[test]

@@ -53,7 +53,7 @@ impl StateHarness {
         self.state.plugin_files.contains_key(&digest)
     }
 
-    fn digests(&self, name: &str) -> Vec<Digest> {
+    fn retained_version_digests(&self, name: &str) -> Vec<Digest> {
         self.state.plugins[name].versions.iter().map(|version| version.digest).collect()
     }
 
@@ -149,7 +149,7 @@ fn a_full_store_evicts_only_unused_files_starting_with_uploads() {
     let third = trial.push("r", &big(b'e'));
     assert_eq!(trial.upload(&big(b'f')), Reply::Done);
     assert!(!trial.has_plugin_file(old), "then the file that is not in use");
-    assert_eq!(trial.digests("p"), [new]);
+    assert_eq!(trial.retained_version_digests("p"), [new]);
     let fourth = trial.push("s", &big(b'f'));
 
     let reason = refusal_message(trial.upload(b"x"));
@@ -169,13 +169,13 @@ fn publishing_writes_the_kv_key_and_changing_the_key_rolls_back() {
     let one = trial.push("p", b"one");
     let two = trial.push("p", b"two");
     assert_eq!(*trial.state.kv.get("lictor/plugins/p").unwrap().value, *two.to_string().as_bytes());
-    assert_eq!((trial.digests("p"), trial.selected_digest("p")), (vec![two, one], Some(two)));
+    assert_eq!((trial.retained_version_digests("p"), trial.selected_digest("p")), (vec![two, one], Some(two)));
 
     trial.set("lictor/plugins/p", &format!("{one}\n"));
     assert_eq!(trial.selected_digest("p"), Some(one));
     trial.set("lictor/plugins/p", "latest");
     assert_eq!(trial.state.plugin("p").value.unwrap().wanted, VersionSelector::Unknown("latest".to_string()));
-    trial.kv(KvOp::Delete { key: "lictor/plugins/p".to_string() });
+    trial.apply_kv_op(KvOp::Delete { key: "lictor/plugins/p".to_string() });
     assert_eq!(trial.selected_digest("p"), Some(two));
 }
 
@@ -189,7 +189,7 @@ fn three_versions_are_retained_including_the_selected_one() {
 
     let next = trial.push("p", b"next");
 
-    assert_eq!(trial.digests("p"), [next, good, worse]);
+    assert_eq!(trial.retained_version_digests("p"), [next, good, worse]);
     assert!(!trial.has_plugin_file(bad));
 }
 
@@ -202,7 +202,7 @@ fn republishing_a_version_changes_only_the_kv_key() {
     assert_eq!(trial.state.plugin("p"), before);
     trial.set("lictor/plugins/p", "other");
     trial.push("p", b"one");
-    assert_eq!((trial.selected_digest("p"), trial.digests("p")), (Some(one), vec![one]));
+    assert_eq!((trial.selected_digest("p"), trial.retained_version_digests("p")), (Some(one), vec![one]));
 }
 
 #[test]
@@ -227,7 +227,7 @@ fn removing_a_plugin_deletes_only_unshared_files() {
 
     trial.apply(Command::PluginRemove { name: "p".to_string() });
 
-    assert!(trial.touched(&Topic::plugin("p")) && !trial.touched(&Topic::plugin("q")));
+    assert!(trial.last_command_touched(&Topic::plugin("p")) && !trial.last_command_touched(&Topic::plugin("q")));
     assert!(!trial.has_plugin_file(alone) && trial.has_plugin_file(shared));
     assert!(!trial.state.kv.contains_key("lictor/plugins/p"));
     assert_eq!(trial.state.plugin("p"), QueryResult { index: trial.index, value: None });

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::acl::enforcement::{UPGRADE_SETTING_ID, is_bootstrapped};
 use crate::acl::record::ANONYMOUS_ID;
 use crate::alert::declarations::alert_documents_after_restore;
-use crate::ca::enrollment::{AUTHORITY_ID, AgentCa};
+use crate::ca::enrollment::{AgentCa, SIGNING_CA_DOCUMENT_ID};
 use crate::digest::Digest;
 use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, Index, PluginIndexes, State};
@@ -104,13 +104,13 @@ fn merge_alerts(saved: &mut State, live: &State) {
 /// Decides whether the cluster adopts the backup's membership. Returns `None` if the running membership stays.
 /// Otherwise returns the index of the earlier adoption that `next` supersedes, or zero if there is none.
 fn superseded_adoption(saved: &State, live: &State, next: &MembershipAdoption) -> Option<Index> {
-    let is_known = |ca: &AgentCa| live.authority().as_ref() == Some(ca) || live.former_cas().contains(ca);
-    let is_new = [Collection::Authority, Collection::Site].iter().all(|of| live.documents_changed(*of) == 0);
-    if is_new || saved.authority().is_some_and(|ca| !is_known(&ca)) {
+    let is_known = |ca: &AgentCa| live.agent_ca().as_ref() == Some(ca) || live.former_cas().contains(ca);
+    let is_new = [Collection::Authority, Collection::Site].iter().all(|of| live.documents_change_index(*of) == 0);
+    if is_new || saved.agent_ca().is_some_and(|ca| !is_known(&ca)) {
         return Some(0);
     }
     let (last, adopted_at) = last_adoption(live)?;
-    let is_same_source = last.parent == next.parent && saved.authority() == live.authority();
+    let is_same_source = last.parent == next.parent && saved.agent_ca() == live.agent_ca();
     (is_same_source && last.saved_index < next.saved_index).then_some(adopted_at)
 }
 
@@ -125,8 +125,8 @@ fn keep_membership(saved: &mut State, live: &State) {
 /// `superseded` came from an earlier backup that this one replaces. Those records are dropped, except for CAs.
 fn adopt_membership(saved: &mut State, live: &State, superseded: Index, adoption: &MembershipAdoption) {
     for document in documents_in_collections(live, &MEMBERSHIP_COLLECTIONS) {
-        let is_ca = document.collection == Collection::Authority && document.id == AUTHORITY_ID;
-        if is_ca && saved.authority() != live.authority() {
+        let is_ca = document.collection == Collection::Authority && document.id == SIGNING_CA_DOCUMENT_ID;
+        if is_ca && saved.agent_ca() != live.agent_ca() {
             let id = format!("{FORMER_CA_ID_PREFIX}{}", Digest::of(document.text.as_bytes()).hex());
             saved.documents.overwrite(Arc::new(Document { id, ..Document::clone(&document) }));
         } else if document.modify_index != superseded || is_former_ca(&document) {

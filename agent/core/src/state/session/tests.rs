@@ -9,7 +9,7 @@ use crate::watch::Topic;
 fn state_with_node_and_checks() -> StateHarness {
     let mut trial = StateHarness::new();
     let checks = vec![check("alive", "", Passing), check("web", "w", Warning), check("bad", "", Critical)];
-    trial.add(registration(node("N1"), Some(service("w", "web")), checks));
+    trial.register_successfully(registration(node("N1"), Some(service("w", "web")), checks));
     trial
 }
 
@@ -23,7 +23,7 @@ fn a_session_requires_a_registered_node_and_non_critical_checks() {
     ];
     for (node, checks, expected, text) in cases {
         let mut trial = state_with_node_and_checks();
-        let reply = trial.session(session("s", node, &checks));
+        let reply = trial.create_session(session("s", node, &checks));
         assert_eq!(reply, expected);
         if let Reply::Refused(refusal) = reply {
             assert_eq!(refusal.to_string(), text);
@@ -34,7 +34,7 @@ fn a_session_requires_a_registered_node_and_non_critical_checks() {
 #[test]
 fn a_session_is_found_by_id_and_by_node() {
     let mut trial = state_with_node_and_checks();
-    trial.session(session("s", "n1", &[]));
+    trial.create_session(session("s", "n1", &[]));
     let found = trial.state.session("s");
     assert_eq!((found.index, found.value.unwrap().create_index), (11, 11));
     assert_eq!((trial.state.node_sessions("N1").value.len(), trial.state.node_sessions("n2").value.len()), (1, 0));
@@ -43,8 +43,8 @@ fn a_session_is_found_by_id_and_by_node() {
 #[test]
 fn creating_a_session_twice_changes_nothing() {
     let mut trial = state_with_node_and_checks();
-    trial.session(session("s", "n1", &[]));
-    assert_eq!(trial.session(session("s", "n1", &["alive"])), Reply::Done);
+    trial.create_session(session("s", "n1", &[]));
+    assert_eq!(trial.create_session(session("s", "n1", &["alive"])), Reply::Done);
     assert!(trial.changes.is_empty());
 }
 
@@ -55,50 +55,50 @@ fn a_session_is_invalidated_when_its_node_or_check_is_removed_or_fails() {
         (
             "its check turns critical",
             "alive",
-            |t| t.add(registration(node("n1"), None, vec![check("alive", "", Critical)])),
+            |t| t.register_successfully(registration(node("n1"), None, vec![check("alive", "", Critical)])),
             false,
         ),
         (
             "its check warns",
             "alive",
-            |t| t.add(registration(node("n1"), None, vec![check("alive", "", Warning)])),
+            |t| t.register_successfully(registration(node("n1"), None, vec![check("alive", "", Warning)])),
             true,
         ),
         (
             "another check turns critical",
             "alive",
-            |t| t.add(registration(node("n1"), None, vec![check("web", "w", Critical)])),
+            |t| t.register_successfully(registration(node("n1"), None, vec![check("web", "w", Critical)])),
             true,
         ),
         ("its check is removed", "alive", |t| t.deregister("n1", None, Some("alive")), false),
         ("another check is removed", "alive", |t| t.deregister("n1", None, Some("web")), true),
         ("its service goes with its check", "web", |t| t.deregister("n1", Some("w"), None), false),
         ("its node goes", "alive", |t| t.deregister("n1", None, None), false),
-        ("it is destroyed", "alive", |t| t.destroy("s"), false),
+        ("it is destroyed", "alive", |t| t.destroy_session("s"), false),
     ];
     for (what, tied_to, act, lives) in cases {
         let mut trial = state_with_node_and_checks();
-        trial.session(session("s", "n1", &[tied_to]));
+        trial.create_session(session("s", "n1", &[tied_to]));
         trial.lock("l", "s");
         act(&mut trial);
         assert_eq!(trial.state.session("s").value.is_some(), lives, "{what}");
-        assert_eq!(trial.touched(&Topic::session("s")), !lives, "{what}");
-        assert_eq!(trial.touched(&Topic::KvKey("l".to_string())), !lives, "{what}");
+        assert_eq!(trial.last_command_touched(&Topic::session("s")), !lives, "{what}");
+        assert_eq!(trial.last_command_touched(&Topic::KvKey("l".to_string())), !lives, "{what}");
     }
 }
 
 #[test]
 fn a_query_for_a_destroyed_session_returns_the_index_of_the_destruction() {
     let mut trial = state_with_node_and_checks();
-    trial.session(session("s", "n1", &[]));
-    trial.destroy("s");
-    trial.session(session("t", "n1", &[]));
+    trial.create_session(session("s", "n1", &[]));
+    trial.destroy_session("s");
+    trial.create_session(session("t", "n1", &[]));
     assert_eq!((trial.state.session("s").index, trial.state.session_list().index), (12, 13));
 }
 
 #[test]
 fn destroying_a_missing_session_changes_nothing() {
     let mut trial = state_with_node_and_checks();
-    trial.destroy("s");
+    trial.destroy_session("s");
     assert!(trial.changes.is_empty());
 }

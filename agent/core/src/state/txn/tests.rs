@@ -15,8 +15,8 @@ const UNKNOWN_UUID: &str = "11111111-1111-1111-1111-111111111111";
 fn populated_state() -> StateHarness {
     let mut trial = StateHarness::new();
     let checks = vec![check("c1", "web1", Passing), check("serfHealth", "", Passing)];
-    trial.add(registration(node_with_id("tn", 'a'), Some(service("web1", "web")), checks));
-    trial.session(session("s", "tn", &[]));
+    trial.register_successfully(registration(node_with_id("tn", 'a'), Some(service("web1", "web")), checks));
+    trial.create_session(session("s", "tn", &[]));
     trial.set("b", "2");
     trial.lock("held", "s");
     trial
@@ -30,11 +30,11 @@ fn set(name: &str, value: &str) -> TxnOp {
     TxnOp::Kv(KvOp::Set(kv_write(name, value)))
 }
 
-fn service_on(node: &str, record: Service) -> Service {
+fn service_on_node(node: &str, record: Service) -> Service {
     Service { node: node.to_string(), ..record }
 }
 
-fn check_on(node: &str, record: Check) -> Check {
+fn check_on_node(node: &str, record: Check) -> Check {
     Check { node: node.to_string(), ..record }
 }
 
@@ -53,7 +53,7 @@ fn result_summaries(reply: Reply) -> Vec<String> {
 #[test]
 fn writes_return_entries_without_values_and_deletions_return_nothing() {
     let mut trial = populated_state();
-    let reply = trial.txn(vec![
+    let reply = trial.apply_txn(vec![
         set("a", "1"),
         TxnOp::KvGet { key: owned_key("a") },
         TxnOp::KvGetTree { prefix: owned_key("a") },
@@ -73,7 +73,7 @@ fn writes_return_entries_without_values_and_deletions_return_nothing() {
 fn one_failure_rolls_back_the_transaction() {
     let mut trial = populated_state();
     let before = trial.state.clone();
-    let reply = trial.txn(vec![set("a", "1"), TxnOp::KvGet { key: owned_key("none") }]);
+    let reply = trial.apply_txn(vec![set("a", "1"), TxnOp::KvGet { key: owned_key("none") }]);
     let failure = TxnFailure { op_index: 1, what: "key \"none\" doesn't exist".to_string() };
     assert_eq!(reply, Reply::TxnRefused(vec![failure]));
     assert_eq!((&trial.state.kv, trial.changes.len()), (&before.kv, 0));
@@ -118,7 +118,7 @@ fn every_kv_failure_is_reported_with_consuls_message() {
         ),
     ];
     let (ops, expected): (Vec<TxnOp>, Vec<&str>) = cases.into_iter().unzip();
-    let Reply::TxnRefused(failures) = populated_state().txn(ops) else { panic!("must be refused") };
+    let Reply::TxnRefused(failures) = populated_state().apply_txn(ops) else { panic!("must be refused") };
     let told: Vec<&str> = failures.iter().map(|failure| failure.what.as_str()).collect();
     assert_eq!(told, expected);
     assert!(failures.iter().zip(0..).all(|(failure, op_index)| failure.op_index == op_index));
@@ -127,21 +127,22 @@ fn every_kv_failure_is_reported_with_consuls_message() {
 #[test]
 fn locking_fails_on_a_held_lock_or_during_a_lock_delay() {
     let mut trial = populated_state();
-    trial.session(session("t", "tn", &[]));
+    trial.create_session(session("t", "tn", &[]));
     let lock = || vec![TxnOp::Kv(KvOp::Lock { write: kv_write("held", "x"), session: owned_key("t") })];
     let refused = |what: &str| Reply::TxnRefused(vec![TxnFailure { op_index: 0, what: what.to_string() }]);
-    assert_eq!(trial.txn(lock()), refused("failed to lock key \"held\", lock is already held"));
-    trial.destroy("s");
-    assert_eq!(trial.txn(lock()), refused("failed to lock key \"held\" due to lock delay"));
+    assert_eq!(trial.apply_txn(lock()), refused("failed to lock key \"held\", lock is already held"));
+    trial.destroy_session("s");
+    assert_eq!(trial.apply_txn(lock()), refused("failed to lock key \"held\" due to lock delay"));
 }
 
 #[test]
 fn catalog_failures_are_reported_with_consuls_messages() {
     let at = 3;
     let named = |name: &str| Node { modify_index: at, ..node(name) };
-    let web = |node: &str, id: &str| service_on(node, Service { modify_index: at, ..service(id, "web") });
-    let on =
-        |node: &str, id: &str, service: &str| check_on(node, Check { modify_index: at, ..check(id, service, Passing) });
+    let web = |node: &str, id: &str| service_on_node(node, Service { modify_index: at, ..service(id, "web") });
+    let on = |node: &str, id: &str, service: &str| {
+        check_on_node(node, Check { modify_index: at, ..check(id, service, Passing) })
+    };
     let n = |verb, node| TxnOp::Node { verb, node };
     let s = |verb, service| TxnOp::Service { verb, service };
     let c = |verb, check| TxnOp::Check { verb, check };
@@ -173,7 +174,7 @@ fn catalog_failures_are_reported_with_consuls_messages() {
         (c(DeleteCas, on("tn", "nope", "")), "failed to delete check \"nope\" on node \"tn\", index is stale"),
     ];
     let (ops, expected): (Vec<TxnOp>, Vec<&str>) = cases.into_iter().unzip();
-    let Reply::TxnRefused(failures) = populated_state().txn(ops) else { panic!("must be refused") };
+    let Reply::TxnRefused(failures) = populated_state().apply_txn(ops) else { panic!("must be refused") };
     let told: Vec<&str> = failures.iter().map(|failure| failure.what.as_str()).collect();
     assert_eq!(told, expected);
 }
@@ -192,30 +193,33 @@ fn malformed_operations_are_rejected_before_any_operation_runs() {
             Some("Bad node ID: uuid string is wrong length"),
         ),
         (
-            TxnOp::Service { verb: Delete, service: service_on("tn", service("web1", "")) },
+            TxnOp::Service { verb: Delete, service: service_on_node("tn", service("web1", "")) },
             Some("Must provide service name with ID"),
         ),
-        (TxnOp::Service { verb: Get, service: service_on("tn", service("web1", "")) }, None),
+        (TxnOp::Service { verb: Get, service: service_on_node("tn", service("web1", "")) }, None),
     ];
     let (ops, faults): (Vec<TxnOp>, Vec<Option<&str>>) = cases.into_iter().unzip();
     let expected =
         (0..).zip(faults).filter_map(|(op_index, fault)| Some(TxnFailure { op_index, what: fault?.to_string() }));
-    assert_eq!(populated_state().txn(ops), Reply::TxnRefused(expected.collect()));
+    assert_eq!(populated_state().apply_txn(ops), Reply::TxnRefused(expected.collect()));
 }
 
 #[test]
 fn catalog_records_are_read_written_and_removed() {
     let mut trial = populated_state();
-    let reply = trial.txn(vec![
+    let reply = trial.apply_txn(vec![
         TxnOp::Node { verb: Get, node: Node { id: uuid_from_letter('a'), ..Node::default() } },
         TxnOp::Node { verb: Cas, node: Node { modify_index: 0, ..node("new") } },
-        TxnOp::Service { verb: Set, service: service_on("new", service("", "wobble")) },
-        TxnOp::Check { verb: Set, check: check_on("new", Check { name: owned_key("wobble"), ..Check::default() }) },
-        TxnOp::Service { verb: Get, service: service_on("tn", service("web1", "")) },
-        TxnOp::Check { verb: Delete, check: check_on("tn", check("c1", "", Passing)) },
+        TxnOp::Service { verb: Set, service: service_on_node("new", service("", "wobble")) },
+        TxnOp::Check {
+            verb: Set,
+            check: check_on_node("new", Check { name: owned_key("wobble"), ..Check::default() }),
+        },
+        TxnOp::Service { verb: Get, service: service_on_node("tn", service("web1", "")) },
+        TxnOp::Check { verb: Delete, check: check_on_node("tn", check("c1", "", Passing)) },
         TxnOp::Service {
             verb: DeleteCas,
-            service: service_on("tn", Service { modify_index: 10, ..service("web1", "web") }),
+            service: service_on_node("tn", Service { modify_index: 10, ..service("web1", "web") }),
         },
         TxnOp::SessionDelete { id: owned_key("s") },
         TxnOp::Node { verb: Delete, node: node("TN") },

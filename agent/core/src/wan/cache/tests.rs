@@ -23,7 +23,7 @@ fn insert(cache: &mut RemoteCache, second: u64, query: u64, content: u64) {
 }
 
 fn restart(cache: &mut RemoteCache, now: ClockReadings) -> RemoteCache {
-    let stored = postcard::to_allocvec(&cache.save(now).unwrap()).unwrap();
+    let stored = postcard::to_allocvec(&cache.take_image_to_save(now).unwrap()).unwrap();
     RemoteCache::new(Instant::START, postcard::from_bytes(&stored).unwrap())
 }
 
@@ -33,14 +33,14 @@ fn writes_per_day(cache: &mut RemoteCache, response: impl Fn(u64) -> (u64, u64))
         let (query, content) = response(*second);
         insert(cache, *second, query, content);
         let later = clocks_at_second(second + 30);
-        cache.deadline().is_some_and(|due| due <= later.instant) && cache.save(later).is_some()
+        cache.deadline().is_some_and(|due| due <= later.instant) && cache.take_image_to_save(later).is_some()
     };
     (0..86_400).step_by(60).filter(writes).count()
 }
 
 #[test]
 fn disk_writes_happen_only_after_changes_and_are_rate_limited() {
-    assert!(empty_cache().save(clocks_at_second(0)).is_none());
+    assert!(empty_cache().take_image_to_save(clocks_at_second(0)).is_none());
     assert_eq!(writes_per_day(&mut empty_cache(), |_| (0, 0)), 1);
     assert_eq!(writes_per_day(&mut empty_cache(), |second| (second, 0)), 10 + 23);
     let mut flapping = empty_cache();
@@ -55,7 +55,7 @@ fn the_age_of_a_response_includes_the_downtime_unless_a_clock_is_wrong() {
         let mut cache = empty_cache();
         insert(&mut cache, 0, 0, 0);
         let mut cache = restart(&mut cache, ClockReadings { wall_ms: saved_ms, ..clocks_at_second(100) });
-        assert!(cache.save(clocks_at_second(0)).is_none());
+        assert!(cache.take_image_to_save(clocks_at_second(0)).is_none());
         cache.get(ClockReadings { wall_ms, ..clocks_at_second(5) }, &key(0)).unwrap().1 / 1000
     };
     let (saved_ms, later_ms) = (clocks_at_second(100).wall_ms, clocks_at_second(1_000).wall_ms);
@@ -73,7 +73,7 @@ fn an_evicted_response_is_also_removed_from_the_cache_file() {
     for evict in evictions {
         let mut cache = empty_cache();
         insert(&mut cache, 0, 0, 0);
-        cache.save(clocks_at_second(0));
+        cache.take_image_to_save(clocks_at_second(0));
         cache.remove_datacenter(Instant::START, "dc3");
         cache.evict_token(Instant::START, "another token", "dc2");
         assert_eq!(cache.deadline(), None);

@@ -21,7 +21,7 @@ fn server_with_address(number: u8, datacenter: &str) -> (String, Server) {
 }
 
 /// A schedule whose first attempt at `hub` is in flight.
-fn schedule_dialing_hub(origin: Origin, seed: u64) -> DialSchedule {
+fn schedule_dialing_hub(origin: DialReason, seed: u64) -> DialSchedule {
     let mut schedule = DialSchedule::new(Duration::from_secs(30), seed);
     schedule.add("hub", origin).unwrap();
     assert_eq!(due_addresses(&mut schedule, instant_at(0), &[]), ["hub"]);
@@ -52,7 +52,7 @@ fn assert_delays(schedule: &mut DialSchedule, mut now: Instant, outcome: &Outcom
 #[test]
 fn the_backoff_is_longer_after_a_rejection_than_after_a_timeout() {
     let (mut schedule, rejection) =
-        (schedule_dialing_hub(Origin::Configured, 0), Outcome::Rejected("removed".to_owned()));
+        (schedule_dialing_hub(DialReason::Configured, 0), Outcome::Rejected("removed".to_owned()));
     assert_delays(&mut schedule, instant_at(0), &no_response_outcome(), &[1, 2, 4, 8, 16, 30, 30]);
     assert_delays(&mut schedule, instant_at(100), &rejection, &[1, 2, 4, 8, 16, 32, 64, 128, 256, 512]);
     assert_delays(&mut schedule, instant_at(2_000), &rejection, &[900; 40]);
@@ -65,7 +65,7 @@ fn the_backoff_is_longer_after_a_rejection_than_after_a_timeout() {
 #[test]
 fn servers_that_fail_together_retry_at_different_times() {
     let retry_at = |seed| {
-        let mut schedule = schedule_dialing_hub(Origin::Configured, seed);
+        let mut schedule = schedule_dialing_hub(DialReason::Configured, seed);
         schedule.record_outcome(instant_at(0), "hub", no_response_outcome());
         schedule.deadline()
     };
@@ -74,7 +74,7 @@ fn servers_that_fail_together_retry_at_different_times() {
 
 #[test]
 fn a_lost_connection_is_retried_often_for_15_minutes() {
-    let mut schedule = schedule_dialing_hub(Origin::Configured, 0);
+    let mut schedule = schedule_dialing_hub(DialReason::Configured, 0);
     schedule.record_outcome(instant_at(0), "hub", Outcome::Connected("s1.hub".into()));
     assert!(due_addresses(&mut schedule, instant_at(9), &["s1.hub"]).is_empty() && schedule.is_connected("hub"));
     due_addresses(&mut schedule, instant_at(5_000), &[]);
@@ -89,7 +89,7 @@ fn a_lost_connection_is_retried_often_for_15_minutes() {
 
 #[test]
 fn an_excluded_datacenter_is_not_dialed_until_it_is_readmitted() {
-    let mut schedule = schedule_dialing_hub(Origin::Configured, 0);
+    let mut schedule = schedule_dialing_hub(DialReason::Configured, 0);
     schedule.record_outcome(instant_at(0), "hub", Outcome::Excluded("dc2".to_owned()));
     assert!(schedule.take_due_targets(instant_at(9), &BTreeSet::new(), &|name| name == "dc2").is_empty());
     assert_eq!(schedule.deadline(), None);
@@ -98,7 +98,7 @@ fn an_excluded_datacenter_is_not_dialed_until_it_is_readmitted() {
 
 #[test]
 fn a_second_remote_server_is_dialed_only_while_it_is_a_pool_member() {
-    let mut schedule = schedule_dialing_hub(Origin::Configured, 0);
+    let mut schedule = schedule_dialing_hub(DialReason::Configured, 0);
     schedule.record_outcome(instant_at(0), "hub", Outcome::Connected("s1.hub".into()));
     let remote = [
         server_with_address(1, "hub"),
@@ -117,7 +117,9 @@ fn a_second_remote_server_is_dialed_only_while_it_is_a_pool_member() {
 
 #[test]
 fn a_failed_operator_join_and_the_servers_own_address_are_not_retried() {
-    for (origin, outcome) in [(Origin::Operator, no_response_outcome()), (Origin::Configured, Outcome::OwnAddress)] {
+    for (origin, outcome) in
+        [(DialReason::Operator, no_response_outcome()), (DialReason::Configured, Outcome::OwnAddress)]
+    {
         let mut schedule = schedule_dialing_hub(origin, 0);
         schedule.record_outcome(instant_at(0), "hub", outcome);
         assert!(schedule.entries.is_empty());

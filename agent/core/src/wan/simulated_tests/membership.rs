@@ -24,7 +24,7 @@ fn member_status_seen_by(world: &World, observer: usize, of: usize) -> Option<St
 
 fn set_uplink(world: &mut World, datacenter: usize, is_up: bool) {
     world.cut = if is_up { BTreeSet::new() } else { [(server_name(0, 0), server_name(datacenter, 0))].into() };
-    world.links_changed(&server_name(datacenter, 0));
+    world.schedule_link_observations(&server_name(datacenter, 0));
 }
 
 #[test]

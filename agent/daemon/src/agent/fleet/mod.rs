@@ -74,7 +74,7 @@ impl StoredHubDefinitions {
         let StoredHubDefinitions { config, received, plan, data_dir } = self;
         let plugin_updates = plugin_updates::Deps::new(api, data_dir.as_deref());
         let mut plugin_loops = JoinSet::new();
-        plugin_updates.iter().for_each(|deps| plugin_updates::spawn(deps, &mut plugin_loops));
+        plugin_updates.iter().for_each(|deps| plugin_updates::spawn_update_loops(deps, &mut plugin_loops));
         set_site_limits(api, &config);
         Arc::new(HubDefinitions {
             api: Arc::clone(api),
@@ -157,7 +157,7 @@ impl HubDefinitions {
         // Start the update loops after the definitions are sent, so that a new plugin version is tested with the checks
         // of the same revision.
         if let Some((_, deps)) = plugins {
-            plugin_updates::spawn(deps, &mut inputs.plugin_loops);
+            plugin_updates::spawn_update_loops(deps, &mut inputs.plugin_loops);
         }
         self.plan.send_replace(Arc::new(new));
     }

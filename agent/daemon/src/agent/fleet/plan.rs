@@ -131,7 +131,8 @@ impl Plan {
 
     fn declare_plugin(&mut self, NodeConfig { limits, .. }: &NodeConfig, name: &str, settings: PluginSettings) {
         let is_listed = limits.usable_plugins.contains(name) || limits.replaceable_plugins.contains(name);
-        let access = settings.access(is_listed || settings.grants.first_key_exceeding(&limits.plugin_allow).is_none());
+        let access =
+            settings.access_rules(is_listed || settings.grants.first_key_exceeding(&limits.plugin_allow).is_none());
         Arc::make_mut(&mut self.policy).plugins.insert(name.to_owned(), access);
         self.plugins.insert(name.to_owned(), settings);
     }

@@ -108,7 +108,7 @@ impl<'a> PlanAttempt<'a> {
             }
             tokio::select! {
                 biased;
-                _ = self.api.local.changed(view.version) => {}
+                _ = self.api.local.wait_for_view_change(view.version) => {}
                 Ok(()) = template_changes.changed() => {}
             }
         }

@@ -91,7 +91,7 @@ async fn watch_local_store(hub: &HubDefinitions, server: &ServerApi) {
     let mut changed = server.store.watch(&[applied::topic()]);
     loop {
         let has_received = hub.inputs.lock().await.received != NodeDefinitions::default();
-        if has_received || server.store.read(|state| state.applied().is_some()) {
+        if has_received || server.store.read(|state| state.applied_bundle_record().is_some()) {
             // A server that is catching up must not run the old revisions that it replays.
             while server.server().barrier().await.is_err() {
                 sleep(RETRY_INTERVAL).await;

@@ -31,7 +31,7 @@ impl SecuredServer {
         (settings.wan.bind, settings.wan.advertise, settings.wan.is_open) = (wan, wan, true);
         settings.config.agent_tls = AgentTlsSettings { is_server: true, verify_incoming: true, ..agent_tls };
         adjust(&mut settings);
-        let parts = Parts {
+        let parts = AgentDependencies {
             disks: Arc::new(SystemDisks::default()),
             prober: Arc::new(SystemProber::default()),
             plugins: None,
@@ -54,7 +54,7 @@ impl SecuredServer {
         let request = Request { authorizer: Authorizer::new(token.to_owned()), ..request };
         let response = agent_endpoints::respond_to_agent(Arc::clone(self.api()), request).await;
         match response.status.as_u16() {
-            200 => Ok(serde_json::from_slice(response.whole()).unwrap()),
+            200 => Ok(serde_json::from_slice(response.body_bytes()).unwrap()),
             status => Err(status),
         }
     }
@@ -83,7 +83,9 @@ pub struct WanCaller {
 impl WanCaller {
     pub async fn connect(settings: &AgentTlsSettings, to: SocketAddr) -> Result<WanCaller, quinn::ConnectionError> {
         let tls = AgentTls::open(settings.clone(), None).await.unwrap().build_wan_tls().await.unwrap().unwrap();
-        let config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls.outgoing().unwrap()).unwrap()));
+        let config = quinn::ClientConfig::new(Arc::new(
+            QuicClientConfig::try_from(tls.client_config_for_pool().unwrap()).unwrap(),
+        ));
         let endpoint = quinn::Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let connection = endpoint.connect_with(config, to, "server").unwrap().await?;
         Ok(WanCaller { connection, authority: tls.authority.to_vec() })

@@ -17,7 +17,7 @@ use agent_core::fleet::wire::{Call, Caller, Credential, Hello, Operation, Server
 use agent_http::message::Request;
 use agent_tls::AgentTlsSettings;
 use agent_tls::test_files::Files;
-use agent_uplink::{HubDialOptions, Quic, Transport, Uplink};
+use agent_uplink::{HubDialOptions, QuicEndpoint, Transport, Uplink};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::{HeaderMap, Method};
@@ -45,7 +45,7 @@ async fn start_hub(acls: bool) -> (SecuredServer, Invitation) {
 struct RawSite {
     uplink: Uplink,
     verdict: Verdict,
-    _endpoint: Quic,
+    _endpoint: QuicEndpoint,
 }
 
 impl RawSite {
@@ -56,7 +56,8 @@ impl RawSite {
 
     async fn connect(hub: &SecuredServer, invitation: &Invitation, name: &str, tls: &AgentTlsSettings) -> RawSite {
         let tls = AgentTls::open(tls.clone(), None).await.unwrap().build_wan_tls().await.unwrap().unwrap();
-        let endpoint = Quic::listen(&Env::real(), (Ipv4Addr::LOCALHOST, 0).into(), &[], &tls, &[0; 32]).unwrap();
+        let endpoint =
+            QuicEndpoint::listen(&Env::real(), (Ipv4Addr::LOCALHOST, 0).into(), &[], &tls, &[0; 32]).unwrap();
         let options =
             HubDialOptions { keep_alive: Duration::from_secs(25), prefer: Transport::Quic, proxy: Default::default() };
         let uplink = endpoint.dialer().dial_hub(&hub.wan.to_string(), &options).await.unwrap();
@@ -127,7 +128,7 @@ async fn read_classified_records(server: &SecuredServer) -> [Value; 2] {
 /// Calls every route, and returns the routes that are not rejected outright.
 async fn try_every_route(site: &RawSite, to: &str) -> BTreeSet<String> {
     let mut reached = BTreeSet::new();
-    for route in agent_endpoints::routes::all() {
+    for route in agent_endpoints::routes::all_routes() {
         let (rest, body) = match route.pattern {
             "/v1/health/state/" => ("any", Value::Null),
             "/v1/txn" => ("", json!([{"KV": {"Verb": "delete-tree", "Key": ""}}])),
@@ -214,7 +215,7 @@ async fn a_site_receives_no_secret_and_cannot_inject_headers() {
         port: 1,
         token: ROOT_TOKEN.into(),
     };
-    let tunnel = hub.api().wan.proxy(agent_core::wan::target::RemoteTarget::Datacenter("shop"), &proxy);
+    let tunnel = hub.api().wan.open_proxy_tunnel(agent_core::wan::target::RemoteTarget::Datacenter("shop"), &proxy);
     assert!(!tokio::join!(tunnel, site.respond_to_hub_request(&[])).1.contains(ROOT_TOKEN));
 
     let stored = json!({"Name": "db", "Token": ROOT_TOKEN, "Service": {"Service": "db"}});

@@ -77,7 +77,7 @@ mod tests {
     }
 
     /// Every quoted word in the decoder's source code that could be a field name. The decoder's lists are private.
-    fn candidate_names() -> BTreeSet<String> {
+    fn candidate_field_names() -> BTreeSet<String> {
         let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../api/src/definition");
         let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
         let sources = paths.filter(|path| !path.to_string_lossy().ends_with("tests.rs"));
@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn the_table_describes_exactly_the_fields_that_the_decoder_accepts() {
-        let candidates = candidate_names();
+        let candidates = candidate_field_names();
         let mut accepted = BTreeSet::new();
         for (section, prefix, decode) in BLOCKS {
             let names = candidates.iter().filter(|name| decoder_accepts_field(decode, name));

@@ -35,12 +35,12 @@ mod tests {
     /// built on request.
     const METRIC_SOURCE_FILE_MARKERS: [&str; 4] = ["Gauge", "const COUNTERS", "\"wan.link.", "\"plugin.check."];
 
-    fn collect_names(path: &Path, names: &mut BTreeSet<String>) {
+    fn collect_metric_names(path: &Path, names: &mut BTreeSet<String>) {
         if path.ends_with("cli/docs") || path.file_stem().unwrap_or_default().to_string_lossy().ends_with("tests") {
             return;
         }
         for entry in fs::read_dir(path).into_iter().flatten() {
-            collect_names(&entry.unwrap().path(), names);
+            collect_metric_names(&entry.unwrap().path(), names);
         }
         if path.extension().is_some_and(|extension| extension == "rs") {
             let source = fs::read_to_string(path).unwrap();
@@ -60,7 +60,7 @@ mod tests {
     #[test]
     fn the_table_describes_exactly_the_metrics_in_the_code() {
         let mut emitted = BTreeSet::new();
-        collect_names(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), &mut emitted);
+        collect_metric_names(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), &mut emitted);
         let described = table::rows(TABLE).map(|[name, _]| name.to_owned()).collect();
         let differing: Vec<_> = emitted.symmetric_difference(&described).collect();
         assert!(differing.is_empty(), "update metrics.txt: {differing:?}");

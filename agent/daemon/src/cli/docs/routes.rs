@@ -36,7 +36,7 @@ pub(super) fn page() -> String {
 /// The route for a name such as `GET /v1/kv/:key`.
 fn find(name: &str) -> Option<&'static Route> {
     let (method, pattern) = name.split(':').next()?.split_once(' ')?;
-    routes::all().find(|route| route.method == method && route.pattern == pattern)
+    routes::all_routes().find(|route| route.method == method && route.pattern == pattern)
 }
 
 fn fixed_permission(route: &Route) -> Option<String> {
@@ -54,7 +54,7 @@ mod tests {
 
     #[test]
     fn every_route_is_described_once_with_its_permission() {
-        let mut missing: Vec<_> = routes::all().map(|route| (&route.method, route.pattern)).collect();
+        let mut missing: Vec<_> = routes::all_routes().map(|route| (&route.method, route.pattern)).collect();
         for [name, by_handler, about] in table::rows(TABLE) {
             let route = find(name).unwrap_or_else(|| panic!("{name} is not a route"));
             assert!(

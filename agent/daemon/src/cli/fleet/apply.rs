@@ -13,7 +13,7 @@ use agent_core::fleet::desired::check::Sites;
 use agent_core::fleet::desired::plan::Plan;
 
 use super::directory::Directory;
-use super::hub::Hub;
+use super::hub::HubClient;
 use super::plan::Report;
 use super::{invalid_directory_failure, load, warn};
 
@@ -25,7 +25,7 @@ const UNMATCHED_BLOCK_WARNINGS_MAX: usize = 20;
 
 /// `fleet plan`.
 pub fn plan(run: &mut Invocation) -> Result<(), Failure> {
-    let (directory, hub) = (load(run)?, Hub::new(run)?);
+    let (directory, hub) = (load(run)?, HubClient::new(run)?);
     let status = fetch_rollout_status(run, &hub)?;
     if let Some(text) = active_rollout_message(&status) {
         warn(run, text);
@@ -42,7 +42,7 @@ pub fn apply(run: &mut Invocation) -> Result<(), Failure> {
     if store_only && options != RolloutRequest::default() {
         return Err(Failure::new("-store-only starts no rollout: pass the rollout's flags to `lictor rollout start`"));
     }
-    let (directory, hub) = (load(run)?, Hub::new(run)?);
+    let (directory, hub) = (load(run)?, HubClient::new(run)?);
     let (status, manifest) = (fetch_rollout_status(run, &hub)?, directory.revision.manifest());
     let request = RevisionRequest {
         manifest: BlobRef::of(&manifest),
@@ -60,7 +60,7 @@ pub fn apply(run: &mut Invocation) -> Result<(), Failure> {
     }
     let content =
         |blob: &BlobRef| if *blob == request.manifest { Some(&manifest[..]) } else { directory.content(blob) };
-    let (revision, base) = (hub.store(run, &request, content)?.id, request.base);
+    let (revision, base) = (hub.upload_and_store_revision(run, &request, content)?.id, request.base);
     if store_only {
         run.print_line(&format!(
             "Stored revision {revision}. Roll it out with `lictor rollout start -base={base} {revision}`."
@@ -72,7 +72,7 @@ pub fn apply(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 /// Reads the stable revision, and compares it with `-base`.
-fn fetch_rollout_status(run: &Invocation, hub: &Hub) -> Result<RolloutStatus, Failure> {
+fn fetch_rollout_status(run: &Invocation, hub: &HubClient) -> Result<RolloutStatus, Failure> {
     let status: RolloutStatus = hub.get("reading the stable revision", "/v1/fleet/rollout")?;
     match run.flags.uint("base") {
         base if run.flags.is_set("base") && base != status.stable => Err(Failure::new(format!(
@@ -106,7 +106,7 @@ fn warn_about_unmatched_blocks(run: &mut Invocation, directory: &Directory, site
 /// Validates the directory against the hub's sites and prints the plan. Returns whether there are changes.
 fn validate_and_print_plan(
     run: &mut Invocation,
-    hub: &Hub,
+    hub: &HubClient,
     directory: &Directory,
     stable: RevisionId,
 ) -> Result<bool, Failure> {

@@ -32,15 +32,15 @@ const BACKOFF: Duration = Duration::from_secs(1);
 const UPLOAD_ROUNDS_MAX: u32 = 10;
 
 /// A client of the hub.
-pub struct Hub {
+pub struct HubClient {
     client: Client,
     /// Whether a request has succeeded. Until then, an error probably means a wrong address or setting.
     has_responded: Cell<bool>,
 }
 
-impl Hub {
-    pub fn new(run: &Invocation) -> Result<Hub, Failure> {
-        Ok(Hub { client: run.client()?, has_responded: Cell::new(false) })
+impl HubClient {
+    pub fn new(run: &Invocation) -> Result<HubClient, Failure> {
+        Ok(HubClient { client: run.client()?, has_responded: Cell::new(false) })
     }
 
     /// Repeats a request until its response is not a server error.
@@ -85,7 +85,7 @@ impl Hub {
     }
 
     /// Uploads the blobs that the hub lacks, and stores the revision.
-    pub fn store<'a>(
+    pub fn upload_and_store_revision<'a>(
         &self,
         run: &mut Invocation,
         request: &RevisionRequest,

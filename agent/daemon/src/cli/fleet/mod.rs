@@ -29,7 +29,7 @@ const DIFF: FlagSpec = FlagSpec::bool("diff", "Show the changed lines of small t
 
 const FORMAT: FlagSpec = FlagSpec::value("format", "string", "The output format: pretty (the default) or json.");
 
-const BASE_WITH_DIRECTORY: Command = Command { arguments: "[options] DIRECTORY", ..COMMAND_DEFAULTS };
+const DIRECTORY_COMMAND_DEFAULTS: Command = Command { arguments: "[options] DIRECTORY", ..COMMAND_DEFAULTS };
 
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[
@@ -49,7 +49,7 @@ pub const COMMANDS: &[Command] = &[
         http: RequestScope::No,
         flags: &[ALLOW_EMPTY],
         run: Some(validate),
-        ..BASE_WITH_DIRECTORY
+        ..DIRECTORY_COMMAND_DEFAULTS
     },
     Command {
         name: "fleet plan",
@@ -64,7 +64,7 @@ pub const COMMANDS: &[Command] = &[
             DIFF,
         ],
         run: Some(apply::plan),
-        ..BASE_WITH_DIRECTORY
+        ..DIRECTORY_COMMAND_DEFAULTS
     },
     Command {
         name: "fleet apply",
@@ -88,7 +88,7 @@ pub const COMMANDS: &[Command] = &[
             rollout::DETACH,
         ],
         run: Some(apply::apply),
-        ..BASE_WITH_DIRECTORY
+        ..DIRECTORY_COMMAND_DEFAULTS
     },
     Command {
         name: "fleet revisions",
@@ -150,7 +150,7 @@ fn load(run: &mut Invocation) -> Result<Directory, Failure> {
 
 fn validate(run: &mut Invocation) -> Result<(), Failure> {
     let revision = load(run)?.revision;
-    let (assignments, items) = (revision.shared().len(), revision.items().count());
+    let (assignments, items) = (revision.shared_assignments().len(), revision.items().count());
     run.print_line(&format!(
         "The fleet directory is valid: {}, {}, {}.",
         format_count(assignments, "assignment"),

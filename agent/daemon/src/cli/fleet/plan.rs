@@ -7,7 +7,7 @@ use agent_core::fleet::desired::plan::{AffectedSites, Change, Plan, changed_assi
 use agent_core::fleet::desired::{Assignment, ItemKind, Revision, Tier};
 
 use super::directory::Directory;
-use super::hub::Hub;
+use super::hub::HubClient;
 use super::{diff, format_count, printable};
 
 /// The size limit for showing a diff, in bytes. Larger content is shown only by its size and digest.
@@ -15,7 +15,7 @@ const DIFF_BYTES_MAX: u64 = 32 << 10;
 
 /// The two sides of a plan: the old revision on the hub, and the local directory.
 pub struct Report<'a> {
-    hub: &'a Hub,
+    hub: &'a HubClient,
     old: &'a Revision,
     directory: &'a Directory,
     /// The key prefixes and templates that the old revision or the directory marks as sensitive, for any site.
@@ -23,7 +23,7 @@ pub struct Report<'a> {
 }
 
 impl<'a> Report<'a> {
-    pub fn new(hub: &'a Hub, old: &'a Revision, directory: &'a Directory) -> Self {
+    pub fn new(hub: &'a HubClient, old: &'a Revision, directory: &'a Directory) -> Self {
         let assignments = old.assignments.iter().chain(&directory.revision.assignments);
         let sensitive = assignments.flat_map(|assignment| &assignment.sensitive).map(String::as_str).collect();
         Report { hub, old, directory, sensitive }

@@ -12,7 +12,7 @@ use agent_core::fleet::desired::{RevisionHeader, RevisionId};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::hub::Hub;
+use super::hub::HubClient;
 use super::{printable, single_positional_argument, warn};
 
 /// Prints `value` or the table, as `-format` selects.
@@ -30,7 +30,7 @@ fn print(run: &mut Invocation, value: &Value, title: &str, rows: &[Vec<String>])
 /// `fleet revisions`.
 pub fn list_revisions(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
-    let hub = Hub::new(run)?;
+    let hub = HubClient::new(run)?;
     let headers: Vec<RevisionHeader> = hub.get("listing the revisions", "/v1/fleet/revisions")?;
     let RolloutStatus { stable, rollout } = hub.get("reading the stable revision", "/v1/fleet/rollout")?;
     let mut rows = vec![["Revision", "Status", "Created", "Author", "Message"].map(String::from).to_vec()];
@@ -58,11 +58,11 @@ struct SiteBundleInputs {
 
 /// `fleet show`.
 pub fn show_site(run: &mut Invocation) -> Result<(), Failure> {
-    let (name, hub) = (single_positional_argument(run, "SITE")?, Hub::new(run)?);
+    let (name, hub) = (single_positional_argument(run, "SITE")?, HubClient::new(run)?);
     let site: SiteBundleInputs = hub.get("reading the site", &format!("/v1/site/{}", escape_path(&name)))?;
     let id = if run.flags.is_set("revision") { run.flags.uint("revision") } else { site.desired_revision.unwrap_or(0) };
     let revision = hub.revision(id)?;
-    let (selection, mut sources) = (revision.selection(&site.name, &site.labels), BTreeMap::new());
+    let (selection, mut sources) = (revision.matching_assignment_positions(&site.name, &site.labels), BTreeMap::new());
     for conflict in find_conflicts(&revision, &selection, "this site") {
         warn(run, conflict);
     }

@@ -6,7 +6,7 @@
 
 use agent_core::local::Definitions;
 use agent_core::plugin::Schema;
-use agent_local::plugin::Run;
+use agent_local::plugin::CheckRunParameters;
 use agent_local::plugin::settings::Origin;
 use agent_wasm::Host;
 
@@ -18,7 +18,7 @@ const FILE_BYTES_MAX: u64 = 64 << 20;
 /// Validates the config of each plugin check. Returns the errors, and adds the warnings to `warnings`.
 pub fn plugin_config_errors(config: &Config, definitions: &Definitions, warnings: &mut Vec<String>) -> Vec<String> {
     let checks = definitions.services.iter().flat_map(|service| &service.checks).chain(&definitions.checks);
-    let runs: Vec<Run> = checks.filter_map(Run::of).collect();
+    let runs: Vec<CheckRunParameters> = checks.filter_map(CheckRunParameters::of).collect();
     let mut errors = Vec::new();
     for (name, settings) in
         config.plugins.declared.iter().filter(|(name, _)| runs.iter().any(|run| run.plugin == *name))

@@ -68,7 +68,7 @@ const KINDS: [Kind; 4] = [
 const TEMPLATE_ARCHIVE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/plugin.deflate"));
 
 /// Runs `plugin new`.
-pub fn new(run: &mut Invocation) -> Result<(), Failure> {
+pub fn create_plugin_project(run: &mut Invocation) -> Result<(), Failure> {
     let name = single_argument(run, "NAME")?;
     check_name(&name).map_err(Failure::new)?;
     let (language, kind) = (run.flags.last("lang").unwrap_or("rust"), run.flags.last("kind").unwrap_or("check"));

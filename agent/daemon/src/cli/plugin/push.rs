@@ -143,7 +143,7 @@ impl ReleasePush<'_> {
         };
         let mut release = Release::decode(&file.bytes).map_err(|error| error.to_string())?;
         let count = release.manifest().variants.len();
-        release.inherit(earlier);
+        release.inherit_variants(earlier);
         match self.key {
             Some(key) => Ok(SignedFile::new(release.encode().map_err(|error| error.to_string())?, Some(key))),
             None if release.manifest().variants.len() == count => Ok(file),

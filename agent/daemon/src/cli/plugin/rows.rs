@@ -72,7 +72,7 @@ const NEW: Command = Command {
     examples: &["plugin new doorbell", "plugin new doorbell -lang python", "plugin new pager -kind notifier"],
     http: RequestScope::No,
     flags: new::FLAGS,
-    run: Some(new::new),
+    run: Some(new::create_plugin_project),
     ..COMMAND_DEFAULTS
 };
 

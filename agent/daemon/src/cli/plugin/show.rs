@@ -49,7 +49,7 @@ pub fn show(run: &mut Invocation) -> Result<(), Failure> {
     let name = plugin_name_argument(run)?;
     let client = run.client()?;
     let plugin: Option<PluginView> =
-        read_optional(&client, &format!("/v1/plugin/name/{name}")).map_err(|error| read_failure(&name, error))?;
+        read_optional(&client, &format!("/v1/plugin/name/{name}")).map_err(|error| plugin_read_error(&name, error))?;
     let nodes: Result<Option<NodesView>, String> = read_optional(&client, &format!("/v1/plugin/nodes/{name}"));
     let has_report = |nodes: &NodesView| nodes.nodes.iter().any(|node| node.status != Default::default());
     match (&plugin, &nodes) {
@@ -82,7 +82,7 @@ fn show_versions(run: &mut Invocation, client: &Client, plugin: &PluginView) {
     run.print_line(&table::format_pairs(&pairs.map(|(key, value)| (key.to_owned(), value))));
     run.print_line("");
     let mut rows = vec![["Version", "Size", "Published", "Runs", "Digest", "Variants"].map(str::to_owned).to_vec()];
-    let releases = client.wait_for(fetch::published(client.api(), &store_name(name)));
+    let releases = client.wait_for(fetch::plugin_record_request(client.api(), &store_name(name)));
     for version in &plugin.versions {
         let variants =
             releases.as_ref().ok().and_then(|releases| fetch_variant_list(client, releases.as_ref(), version));
@@ -188,7 +188,7 @@ fn read_optional<T: DeserializeOwned>(client: &Client, path: &str) -> Result<Opt
     Ok(client.send(Call::get(path))?.optional()?)
 }
 
-fn read_failure(name: &str, error: String) -> Failure {
+fn plugin_read_error(name: &str, error: String) -> Failure {
     Failure::new(format!("Error reading plugin {name}: {error}"))
 }
 

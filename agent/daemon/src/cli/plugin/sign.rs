@@ -70,7 +70,7 @@ fn write_release(run: &mut Invocation, path: &str, plugin: &SignedFile, key: &Si
     }
     let (mut release, out) = (compile_release(run, path, plugin, key)?, release_path(path));
     if let Some(earlier) = read_plugin(&out).ok().and_then(|bytes| Release::decode(&bytes).ok()) {
-        release.inherit(earlier);
+        release.inherit_variants(earlier);
     }
     encode_and_sign_release(&release, key)?.write(&out)?;
     run.print_line(&format!("Wrote {} precompiled variants: {out}", release.manifest().variants.len()));

@@ -21,7 +21,7 @@ const REJECTED_RESTRICTIONS: [(&str, &str); 10] = [
 ];
 
 /// Settings of a listener or subsystem that lictor does not have.
-const ABSENT_FEATURE: &str = "
+const ABSENT_FEATURE_SETTINGS: &str = "
     addresses.grpc addresses.grpc_tls ports.grpc ports.grpc_tls ports.expose_min_port ports.expose_max_port
     ports.proxy_min_port ports.proxy_max_port tls.grpc.ca_file tls.grpc.ca_path tls.grpc.cert_file
     tls.grpc.key_file tls.grpc.tls_min_version tls.grpc.tls_cipher_suites tls.grpc.verify_incoming
@@ -73,8 +73,13 @@ const TEMPLATE_ONLY_SETTINGS: &str = "exec template_group vault wait";
 fn every_setting_without_effect_is_classified() {
     let keys: BTreeSet<&str> =
         schema::all().filter(|(_, key)| key.tier != KeySupport::Used).map(|(path, _)| path).collect();
-    let accepted =
-        [ABSENT_FEATURE, ALWAYS_STRICT_SETTINGS, TUNING_SETTINGS, DNS_STALENESS_SETTINGS, TEMPLATE_ONLY_SETTINGS];
+    let accepted = [
+        ABSENT_FEATURE_SETTINGS,
+        ALWAYS_STRICT_SETTINGS,
+        TUNING_SETTINGS,
+        DNS_STALENESS_SETTINGS,
+        TEMPLATE_ONLY_SETTINGS,
+    ];
     let classified =
         accepted.into_iter().flat_map(str::split_whitespace).chain(REJECTED_RESTRICTIONS.map(|(key, _)| key)).collect();
     assert_eq!(keys.symmetric_difference(&classified).collect::<Vec<_>>(), Vec::<&&str>::new());

@@ -37,7 +37,8 @@ impl UpdateLoop {
         // rollback if the current version reports better results.
         let is_undo_to = |digest: &Digest| this.slot.settings.origin == Origin::Hub { digest: *digest, is_undo: true };
         let forced = this.saved.previous.filter(is_undo_to);
-        this.rollout = Rollout::new(active, this.slot.settings.trials).with_rejection(rejection).with_forced(forced);
+        this.rollout =
+            Rollout::new(active, this.slot.settings.trials).with_rejection(rejection).with_forced_version(forced);
         this.step(None).await;
         this
     }
@@ -45,15 +46,15 @@ impl UpdateLoop {
     /// Loads the last good version from the disk, or else from the servers. Returns whether that version is now active.
     async fn restore(&mut self, version: &Version) -> bool {
         let mut restored = match self.read_saved(version).await {
-            Ok(offer) => self.resume(offer, version.is_bundled()).await,
+            Ok(offer) => self.activate_without_trials(offer, version.is_bundled()).await,
             Err(error) => Err(error),
         };
         let is_from_store = matches!(self.slot.settings.origin, Origin::Published | Origin::Digest(_));
         if let (Err(error), true) = (&restored, is_from_store && version.is_published()) {
             tracing::warn!(plugin = %self.slot.name, %error, "could not load the saved version of a plugin: fetching \
                 that version again");
-            restored = match self.fetch_again(version.digest).await {
-                Ok(offer) => self.resume(offer, true).await,
+            restored = match self.download_with_retries(version.digest).await {
+                Ok(offer) => self.activate_without_trials(offer, true).await,
                 Err(error) => Err(error.message),
             };
         }
@@ -76,12 +77,13 @@ impl UpdateLoop {
         let artifact = artifact.ok_or_else(|| {
             format!("the saved version is not precompiled for this agent's WebAssembly engine {}", platform.engine)
         })?;
-        let file = self.deps.store.file(name, artifact.digest).await.map_err(|error| error.to_string())?;
+        let file =
+            self.deps.store.read_verified_file(name, artifact.digest).await.map_err(|error| error.to_string())?;
         Ok(Offer { version: Version { digest: version.digest, artifacts: vec![artifact.clone()] }, files: vec![file] })
     }
 
     /// Downloads a version, and retries until the servers either send it or respond that they cannot provide it.
-    async fn fetch_again(&self, digest: Digest) -> Result<Offer, SourceError> {
+    async fn download_with_retries(&self, digest: Digest) -> Result<Offer, SourceError> {
         let mut source = StoreSource::new(&self.deps, &self.slot.name, Some(digest));
         loop {
             match source.next().await {
@@ -94,7 +96,7 @@ impl UpdateLoop {
     }
 
     /// Activates a version without trials. With `replaces_saved`, the offer also becomes the saved version.
-    async fn resume(&mut self, offer: Offer, replaces_saved: bool) -> Result<(), String> {
+    async fn activate_without_trials(&mut self, offer: Offer, replaces_saved: bool) -> Result<(), String> {
         let loaded =
             offer::load(&self.deps, &self.slot, &offer).await.map_err(|failure| self.record_load_failure(failure))?;
         if replaces_saved {
@@ -130,7 +132,7 @@ impl UpdateLoop {
         let is_first_start = self.slot.active_version().is_none() && self.saved.active.is_none();
         if is_first_start && self.slot.settings.origin == Origin::Published && self.rollout.candidate().is_none() {
             let started = match find_bundled(&self.deps, &self.slot.name).await {
-                Ok(Some(offer)) => self.resume(offer, false).await,
+                Ok(Some(offer)) => self.activate_without_trials(offer, false).await,
                 Ok(None) => Ok(()),
                 Err(cause) => Err(cause.message),
             };

@@ -69,9 +69,10 @@ fn certificate_facts(api: &Api, config: &ConfigSummary) -> Vec<Certificate> {
         None => CertificateSource::File,
     };
     let mesh_root_ms = match api {
-        Api::Server(server) => {
-            server.store.read(State::mesh_ca_record).and_then(|stored| Some(stored.content.known.active()?.until_ms))
-        }
+        Api::Server(server) => server
+            .store
+            .read(State::mesh_ca_record)
+            .and_then(|stored| Some(stored.content.known.active_root()?.until_ms)),
         Api::Client(_) => None,
     };
     let (rpc, https) = (api.agent_tls.expiry(), api.https_tls.expiry());

@@ -102,7 +102,7 @@ async fn get<T: DeserializeOwned>(api: &Api, address: SocketAddr, path: &str) ->
         pool.forward_http(address, &RequestHead::Http(head), Bytes::new()).await.map_err(|error| error.to_string())?;
     match response.status {
         StatusCode::OK => {
-            serde_json::from_slice(response.whole()).map_err(|error| format!("invalid response: {error}"))
+            serde_json::from_slice(response.body_bytes()).map_err(|error| format!("invalid response: {error}"))
         }
         StatusCode::NOT_FOUND => Ok(None),
         status => Err(format!("unexpected response code {status}")),

@@ -48,9 +48,9 @@ fn conflict_error(message: impl std::fmt::Display) -> ApiError {
     ApiError::new(StatusCode::CONFLICT, message)
 }
 
-pub(super) async fn handle_at_hub(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+pub(super) async fn handle_conversion_at_hub(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acl_write(request)?;
-    let name = request.rest();
+    let name = request.path_after_pattern();
     if api.fleet.site(name).is_some() {
         return site_response(api, request);
     }
@@ -84,8 +84,9 @@ async fn prepare_site(api: &ServerApi, request: &Request, name: &str) -> Result<
     let response = api.forward_to_datacenter(name, &call).await?;
     match response.status {
         StatusCode::OK => {
-            let party =
-                serde_json::from_slice::<DatacenterInfo>(response.whole()).ok().filter(|party| party.server.is_valid());
+            let party = serde_json::from_slice::<DatacenterInfo>(response.body_bytes())
+                .ok()
+                .filter(|party| party.server.is_valid());
             party.ok_or_else(|| {
                 ApiError::internal(format!("datacenter {name} sent an invalid response to the site conversion request"))
             })
@@ -95,12 +96,12 @@ async fn prepare_site(api: &ServerApi, request: &Request, name: &str) -> Result<
         ))),
         _ => Err(conflict_error(format!(
             "datacenter {name} rejected the conversion to a site: {}",
-            String::from_utf8_lossy(response.whole())
+            String::from_utf8_lossy(response.body_bytes())
         ))),
     }
 }
 
-pub(super) async fn handle_at_site(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+pub(super) async fn handle_conversion_at_site(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acl_write(request)?;
     if !request.is_remote_origin || is_delegated(request.authorizer.token()) {
         return Err(ApiError::denied());

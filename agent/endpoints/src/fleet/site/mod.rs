@@ -25,19 +25,20 @@ const fn operator_read_route(route: Route) -> Route {
 }
 
 const fn operator_write_route(route: Route) -> Route {
-    route.needs(Access::Write, Resource::Operator).with_reach(ServingLocation::Ours)
+    route.needs(Access::Write, Resource::Operator).with_serving_location(ServingLocation::Ours)
 }
 
 pub(crate) const ROUTES: &[Route] = &[
     operator_read_route(route!(GET "/v1/sites" => query::list)),
-    operator_read_route(route!(GET "/v1/sites/summary" => query::summary)),
+    operator_read_route(route!(GET "/v1/sites/summary" => query::show_fleet_summary)),
     route!(GET "/v1/site/" => show),
     operator_write_route(route!(DELETE "/v1/site/" => remove)),
     operator_write_route(route!(PUT "/v1/sites/approve/" => approve)),
     operator_write_route(route!(PUT "/v1/sites/replace/" => replace)),
     operator_write_route(route!(PUT "/v1/sites/labels/" => relabel)),
-    operator_write_route(route!(PUT "/v1/sites/convert/" => convert::handle_at_hub)),
-    route!(PUT "/v1/internal/site/convert" => convert::handle_at_site).needs(Access::Write, Resource::Operator),
+    operator_write_route(route!(PUT "/v1/sites/convert/" => convert::handle_conversion_at_hub)),
+    route!(PUT "/v1/internal/site/convert" => convert::handle_conversion_at_site)
+        .needs(Access::Write, Resource::Operator),
     operator_read_route(route!(GET "/v1/sites/policies" => list_policies)),
     operator_write_route(route!(PUT "/v1/sites/policy/" => write_policy)),
     operator_write_route(route!(DELETE "/v1/sites/policy/" => delete_policy)),
@@ -78,20 +79,23 @@ fn require_acl_write(request: &Request) -> Result<(), ApiError> {
 }
 
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    match request.rest().split_once("/agent/") {
+    match request.path_after_pattern().split_once("/agent/") {
         Some((site, endpoint)) => pass_through::forward_to_site(api, request, site, endpoint).await,
         None => query::show(api, request).await,
     }
 }
 
 fn site_response(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let site = api.fleet.view(request.rest()).ok_or_else(|| api_error(ChangeError::Unknown(request.rest().into())))?;
+    let site = api
+        .fleet
+        .site_view(request.path_after_pattern())
+        .ok_or_else(|| api_error(ChangeError::Unknown(request.path_after_pattern().into())))?;
     Ok(Response::json(request, api.limits.pretty, &site))
 }
 
 /// Removes a site, one pending device, a WAN-federated datacenter, or this site's hub.
 async fn remove(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let name = request.rest();
+    let name = request.path_after_pattern();
     let is_in_pool = api.wan.datacenters().iter().any(|(known, _)| known == name);
     update(api, |state| match request.parameter("fingerprint") {
         Some("") => Err(ApiError::bad_request(
@@ -120,7 +124,7 @@ async fn replace(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
 
 async fn approve_or_replace_site(api: &ServerApi, request: &Request, replace: bool) -> Result<Response, ApiError> {
     require_acl_write(request)?;
-    let (name, fingerprint) = (request.rest(), request.parameter("fingerprint").unwrap_or_default());
+    let (name, fingerprint) = (request.path_after_pattern(), request.parameter("fingerprint").unwrap_or_default());
     let now_ms = api.env.clock.wall_ms();
     update(api, |state| Ok([registry::approve(state, name, fingerprint, replace, now_ms).map_err(api_error)?])).await?;
     tracing::info!(site = name, replace, "approved a pending device for a site");
@@ -130,7 +134,8 @@ async fn approve_or_replace_site(api: &ServerApi, request: &Request, replace: bo
 async fn relabel(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acl_write(request)?;
     let changes: Labels = decode(request)?;
-    update(api, |state| Ok([registry::relabel(state, request.rest(), &changes).map_err(api_error)?])).await?;
+    update(api, |state| Ok([registry::relabel(state, request.path_after_pattern(), &changes).map_err(api_error)?]))
+        .await?;
     site_response(api, request)
 }
 
@@ -141,14 +146,16 @@ async fn list_policies(api: &ServerApi, request: &Request) -> Result<Response, A
 
 async fn write_policy(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acl_write(request)?;
-    update(api, |state| Ok([policy::write(state, request.rest(), decode(request)?).map_err(ApiError::bad_request)?]))
-        .await?;
+    update(api, |state| {
+        Ok([policy::write(state, request.path_after_pattern(), decode(request)?).map_err(ApiError::bad_request)?])
+    })
+    .await?;
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 
 async fn delete_policy(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acl_write(request)?;
-    let name = request.rest();
+    let name = request.path_after_pattern();
     let unknown =
         || ApiError::not_found(format!("there is no site policy named {name:?}: run `lictor site policy list`"));
     update(api, |state| Ok([policy::delete(state, name).ok_or_else(unknown)?])).await?;

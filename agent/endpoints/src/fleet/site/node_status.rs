@@ -49,7 +49,7 @@ pub(crate) enum StatusError {
 pub async fn run(api: Arc<Api>) {
     let (mut templates, mut progress) = (api.templates.changes(), api.hub_progress.subscribe());
     let mut plugins = api.plugins.as_ref().map(|plugins| plugins.changes());
-    let mut shortages = api.shortages.changes();
+    let mut shortages = api.shortages.subscribe_to_changes();
     let mut message = NodeMessage { instance: api.env.random.u64(), ..NodeMessage::default() };
     // A server sends its status even if it is the default. In most sites the server is the only node, and the site's
     // report would otherwise keep waiting for a status.
@@ -77,24 +77,24 @@ pub async fn run(api: Arc<Api>) {
     }
 }
 
-fn problem(kind: ProblemKind, name: &str, detail: String) -> Problem {
+fn new_problem(kind: ProblemKind, name: &str, detail: String) -> Problem {
     Problem { kind, node: String::new(), service: String::new(), name: name.to_owned(), detail }
 }
 
 fn shortage_problem(Shortage { resource, detail }: Shortage) -> Problem {
-    problem(ProblemKind::Check, &format!("{CHECK_PREFIX}{}", resource.name()), detail)
+    new_problem(ProblemKind::Check, &format!("{CHECK_PREFIX}{}", resource.name()), detail)
 }
 
 fn template_problems(states: &TemplateStates) -> Vec<Problem> {
     let states = states.all();
     let failing = states.iter().filter_map(|state| Some((&state.destination, state.site_problem()?)));
-    failing.map(|(destination, error)| problem(ProblemKind::Template, destination, error.to_owned())).collect()
+    failing.map(|(destination, error)| new_problem(ProblemKind::Template, destination, error.to_owned())).collect()
 }
 
 fn plugin_problem(slot: &PluginSlot) -> Option<Problem> {
     let state = slot.state();
     let rejection = state.refused.map(|(_, reason)| format!("the selected version was rejected: {reason}"));
-    Some(problem(ProblemKind::Plugin, &slot.name, rejection.or(state.source_error)?))
+    Some(new_problem(ProblemKind::Plugin, &slot.name, rejection.or(state.source_error)?))
 }
 
 /// Builds this node's status. Reads the progress of applying the hub's definitions first. If that work is finished, the
@@ -125,7 +125,7 @@ async fn keep_status_request_open(api: &Api, message: &NodeMessage) {
             }
         }
         // The delay spreads the requests of many nodes after an election.
-        let delay = sleep(with_jitter(BACKOFF.doubled(failures), api.env.random.u64()));
+        let delay = sleep(with_jitter(BACKOFF.delay_after_doublings(failures), api.env.random.u64()));
         match api {
             Api::Server(server) => {
                 let leadership = server.consensus.leadership();

@@ -133,13 +133,18 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
 
 pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     request.require(Access::Read, Resource::Operator)?;
-    let found =
-        run_blocking_query(api, &ReadOptions::parse(api, request)?, || api.fleet.site_state(request.rest())).await?;
-    let site = found.value.as_ref().ok_or_else(|| super::api_error(ChangeError::Unknown(request.rest().into())))?;
+    let found = run_blocking_query(api, &ReadOptions::parse(api, request)?, || {
+        api.fleet.site_state(request.path_after_pattern())
+    })
+    .await?;
+    let site = found
+        .value
+        .as_ref()
+        .ok_or_else(|| super::api_error(ChangeError::Unknown(request.path_after_pattern().into())))?;
     Ok(found.json(api, request, &api.fleet.build_site_view(site, |_| true)))
 }
 
-pub(super) async fn summary(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+pub(super) async fn show_fleet_summary(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let current = || summarize(&api.fleet.site_states(), api.store.read(State::is_hub));
     let found = run_blocking_query(api, &ReadOptions::parse(api, request)?, current).await?;
     Ok(found.json(api, request, &found.value))

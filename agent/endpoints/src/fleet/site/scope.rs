@@ -38,7 +38,7 @@ const ROUTES_OPEN_TO_SITES: &[(&str, &str)] = &[
 ];
 
 /// Rejects a request that came over a site connection unless its route is open to that caller.
-pub(crate) fn check(api: &ServerApi, request: &Request, route: &Route) -> Result<(), ApiError> {
+pub(crate) fn require_route_open_to_site(api: &ServerApi, request: &Request, route: &Route) -> Result<(), ApiError> {
     let token = request.authorizer.token();
     // Bootstrap and login yield tokens without requiring any permission, which would bypass `wan.hub_policy`.
     if is_delegated(token) && route.right == RoutePermission::Nothing && route.pattern.starts_with("/v1/acl/") {
@@ -53,15 +53,17 @@ pub(crate) fn check(api: &ServerApi, request: &Request, route: &Route) -> Result
     if !is_from_site(token) {
         match (route.method.as_str(), route.pattern) {
             ("PUT" | "DELETE", "/v1/plugin/name/") => {
-                check_key_write(api, request, &plugin::plugin_version_key(request.rest()))?
+                check_key_write(api, request, &plugin::plugin_version_key(request.path_after_pattern()))?
             }
-            ("DELETE", "/v1/kv/") if request.has("recurse") => check_tree_deletion(api, request, request.rest())?,
-            ("PUT" | "DELETE", "/v1/kv/") => check_key_write(api, request, request.rest())?,
+            ("DELETE", "/v1/kv/") if request.has_parameter("recurse") => {
+                check_tree_deletion(api, request, request.path_after_pattern())?
+            }
+            ("PUT" | "DELETE", "/v1/kv/") => check_key_write(api, request, request.path_after_pattern())?,
             _ => {}
         }
         return Ok(());
     }
-    if !ROUTES_OPEN_TO_SITES.contains(&(route.method.as_str(), route.pattern)) || request.has("peer") {
+    if !ROUTES_OPEN_TO_SITES.contains(&(route.method.as_str(), route.pattern)) || request.has_parameter("peer") {
         let message = format!(
             "{PERMISSION_DENIED_MESSAGE}: a site's access to other datacenters is limited to the KV store, catalog reads \
              and plugin downloads"

@@ -25,7 +25,7 @@ impl GatewaySource for AgentSource {
     }
 
     fn is_port_closed(&self, service: &str, port: u16) -> bool {
-        self.api.local.view().is_closed_to_catalog(service, port)
+        self.api.local.view().is_port_closed_to_gateways(service, port)
     }
 
     fn shedding_level(&self) -> Option<watch::Receiver<Level>> {

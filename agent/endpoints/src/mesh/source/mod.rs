@@ -24,7 +24,7 @@ use agent_core::state::tables::Index;
 use agent_core::wan::target::RemoteTarget;
 use agent_http::message::ApiError;
 use agent_http::message::authorize::{Access, Resource};
-use agent_proxy::{Endpoint, Host, HttpSource, LeafCertificate, ProxySource, RemoteDialer};
+use agent_proxy::{Endpoint, HostDependencies, HttpSource, LeafCertificate, ProxySource, RemoteDialer};
 use agent_runtime::env::{BoxFuture, Stream};
 use tokio::sync::Mutex;
 
@@ -55,9 +55,9 @@ impl AgentSource {
     }
 
     /// Everything that a proxy or gateway with this token needs from the agent.
-    pub fn into_host(self) -> Host {
+    pub fn into_host(self) -> HostDependencies {
         let (env, metrics, source) = (self.api.env.clone(), Arc::clone(&self.api.proxies), Arc::new(self));
-        Host { env, source: source.clone(), dialer: Some(source), metrics }
+        HostDependencies { env, source: source.clone(), dialer: Some(source), metrics }
     }
 
     fn token(&self) -> String {
@@ -206,7 +206,7 @@ impl ProxySource for AgentSource {
         let Some(server) = self.server() else { return self.forwarded.peer_of(trust_domain) };
         Box::pin(async move {
             barrier(server, Consistency::Stale).await?;
-            Ok(server.store.read(|state| state.peer_of(trust_domain)).map(|peer| peer.name))
+            Ok(server.store.read(|state| state.peer_by_trust_domain(trust_domain)).map(|peer| peer.name))
         })
     }
 
@@ -241,7 +241,7 @@ impl RemoteDialer for AgentSource {
             let proxy =
                 ProxyAddress { service: service.into(), host: host.into(), port: *port, token: self.token().into() };
             match &*self.api {
-                Api::Server(server) => super::proxy::open_remote(server, target, &proxy).await,
+                Api::Server(server) => super::proxy::open_outbound_tunnel(server, target, &proxy).await,
                 Api::Client(client) => client.connect_to_remote_proxy(target, &proxy).await,
             }
         })

@@ -145,7 +145,8 @@ impl Query for IntentionsQuery {
     ) -> Result<ReadResult<()>, ApiError> {
         let service = NamespacedName::parse(&self.0).map_err(ApiError::bad_request)?;
         require(token, Access::Read, Resource::Intention(&service.name))?;
-        let query = |state: &State| QueryResult { index: state.documents_changed(Collection::ConfigEntry), value: () };
+        let query =
+            |state: &State| QueryResult { index: state.documents_change_index(Collection::ConfigEntry), value: () };
         read(api, options, config_entry_topics, query).await
     }
 }

@@ -10,7 +10,7 @@ use futures_util::FutureExt;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::tests::api_with;
+use crate::tests::api_with_acls;
 
 const ALL_SERVICES_RULES: &str = r#"service_prefix "" { policy = "write" } node_prefix "" { policy = "read" }"#;
 
@@ -24,7 +24,7 @@ impl MeshFixture {
     async fn new() -> MeshFixture {
         let settings = AccessSettings { enabled: true, default: DefaultPolicy::Deny, ..AccessSettings::default() };
         let access = AccessControl::new(settings, AgentTokens::default(), Env::real(), ("dc1", "n1"), 1 << 20);
-        let api = api_with(Arc::new(access)).await;
+        let api = api_with_acls(Arc::new(access)).await;
         let Api::Server(server) = &*api else { unreachable!("a server") };
         server.consensus.write(raise_level_command(&server.store.snapshot(), HIGHEST_SUPPORTED_LEVEL)).await.unwrap();
         let mut world = MeshFixture { api, root: String::new() };

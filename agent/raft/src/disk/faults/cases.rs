@@ -114,7 +114,7 @@ async fn a_cluster_with_every_disk_damaged_waits_to_be_salvaged() {
         assert!(
             ALL_SERVERS
                 .iter()
-                .all(|id| world.server(*id).inner.store.is_behind() && world.server(*id).cluster().is_some())
+                .all(|id| world.server(*id).inner.store.is_behind() && world.server(*id).cluster_id().is_some())
         );
         world.cut_power(&ALL_SERVERS).await;
         // A second repair must not replace the files that the first repair set aside.
@@ -225,7 +225,7 @@ async fn a_server_is_not_promoted_while_it_would_abstain() {
     let new = start_new_server(&mut world).await;
     let promote = Change::Promote(new.to_string());
     // The server has received a heartbeat, but no entries.
-    world.server(new).inner.record_first_leader_index(world.server(0).inner.log.last()).await.unwrap();
+    world.server(new).inner.record_first_leader_index(world.server(0).inner.log.newest_log_id()).await.unwrap();
     world.stop(new).await;
     world.server(0).change(&Change::Add(server_identity(new))).await.unwrap();
 

@@ -59,16 +59,16 @@ impl Volume {
         if let Some((_, left)) = &mut self.fault {
             *left = left.saturating_sub(1);
         }
-        if self.has(Fault::ReadOnly) { Err(io::ErrorKind::ReadOnlyFilesystem.into()) } else { Ok(self) }
+        if self.has_fault(Fault::ReadOnly) { Err(io::ErrorKind::ReadOnlyFilesystem.into()) } else { Ok(self) }
     }
 
-    fn has(&self, fault: Fault) -> bool {
+    fn has_fault(&self, fault: Fault) -> bool {
         self.fault == Some((fault, 0))
     }
 
     fn free_bytes(&self) -> usize {
         let used = || self.names.values().map(|inode| self.inodes[*inode].bytes.len()).sum();
-        match self.has(Fault::Full) {
+        match self.has_fault(Fault::Full) {
             true => 0,
             false => self.capacity_bytes.map_or(usize::MAX, |capacity| capacity.saturating_sub(used())),
         }
@@ -251,7 +251,7 @@ impl Directory for FileSystem {
             volume.resize(inode, 0)?;
         }
         let inode = *volume.names.get(name).ok_or(io::ErrorKind::NotFound)?;
-        Ok(Box::new(Handle { files: self.clone(), inode }))
+        Ok(Box::new(FileHandle { files: self.clone(), inode }))
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
@@ -279,12 +279,12 @@ impl Directory for FileSystem {
 }
 
 #[derive(Debug)]
-struct Handle {
+struct FileHandle {
     files: FileSystem,
     inode: usize,
 }
 
-impl StorageBackend for Handle {
+impl StorageBackend for FileHandle {
     fn len(&self) -> io::Result<u64> {
         Ok(self.files.volume().inodes[self.inode].bytes.len() as u64)
     }
@@ -302,7 +302,7 @@ impl StorageBackend for Handle {
     fn sync_data(&self) -> io::Result<()> {
         let mut volume = self.files.volume();
         volume.begin_operation()?.syncs += 1;
-        if volume.has(Fault::LostWrites) {
+        if volume.has_fault(Fault::LostWrites) {
             let Inode { bytes, dirty, .. } = &mut volume.inodes[self.inode];
             for (start, old) in std::mem::take(dirty) {
                 bytes.iter_mut().skip(start).zip(old).for_each(|(byte, old)| *byte = old);

@@ -32,7 +32,8 @@ fn contents(files: &FileSystem) -> Result<(DiskState, Vec<Bytes>, Option<Vec<u8>
 }
 
 fn legacy_database(files: &FileSystem) -> redb::Database {
-    open_redb(PassthroughFile(files.dir().open(legacy::DATABASE, Mode::Write).unwrap()), 1 << 20).unwrap()
+    open_redb(PassthroughFile(files.dir().open(legacy::LEGACY_DATABASE_FILE_NAME, Mode::Write).unwrap()), 1 << 20)
+        .unwrap()
 }
 
 fn assert_survives_every_power_cut(original: &FileSystem) {
@@ -48,7 +49,7 @@ fn assert_survives_every_power_cut(original: &FileSystem) {
         // The previous lictor version must find either its own files, unchanged, or a format that it rejects.
         let after = files.files();
         if !before.iter().all(|(name, bytes)| after.get(name) == Some(bytes)) {
-            assert_eq!(*read_meta(&legacy_database(&files), legacy::FORMAT).unwrap().unwrap(), [FORMAT_VERSION]);
+            assert_eq!(*read_meta(&legacy_database(&files), legacy::FORMAT_KEY).unwrap().unwrap(), [FORMAT_VERSION]);
         }
         assert!(contents(&files).unwrap() == expected, "cut after {cut} operations");
         assert!(files.files().keys().eq(original.files().keys()), "cut after {cut} operations");
@@ -77,12 +78,12 @@ fn a_snapshot_inside_the_database_of_format_1_is_migrated() {
     let transaction = redb.begin_write().unwrap();
     let id = 3u64.to_le_bytes();
     for (key, value) in
-        [(legacy::FORMAT, &[1][..]), (database::SNAPSHOT_KEY, b"head"), (database::SNAPSHOT_ID_KEY, &id)]
+        [(legacy::FORMAT_KEY, &[1][..]), (database::SNAPSHOT_KEY, b"head"), (database::SNAPSHOT_ID_KEY, &id)]
     {
         transaction.open_table(META).unwrap().insert(key, value).unwrap();
     }
     for (number, chunk) in (0..).zip(state.chunks(4)) {
-        transaction.open_table(legacy::CHUNKS).unwrap().insert((3, number), chunk).unwrap();
+        transaction.open_table(legacy::SNAPSHOT_CHUNKS_TABLE).unwrap().insert((3, number), chunk).unwrap();
     }
     transaction.commit().unwrap();
     drop(redb);
@@ -92,7 +93,7 @@ fn a_snapshot_inside_the_database_of_format_1_is_migrated() {
 
 #[test]
 fn damage_in_an_older_format_is_not_migrated() {
-    for (name, file) in [("format-2", legacy::DATABASE), ("format-3", journal::JOURNAL_FILE_NAME)] {
+    for (name, file) in [("format-2", legacy::LEGACY_DATABASE_FILE_NAME), ("format-3", journal::JOURNAL_FILE_NAME)] {
         let files = golden_directory(name);
         files.flip_bits_in(file, "value 110");
 

@@ -94,7 +94,7 @@ async fn run_single_server_scenario(seed: u64) -> &'static str {
     // Power cuts without damage lose no data.
     run_random_workload(&mut world).await;
     shut_down(&mut world, &[0]).await;
-    interrupted_start(&mut world, 0).await;
+    maybe_cut_power_during_start(&mut world, 0).await;
     world.start_all().await;
     world.converge().await;
 
@@ -113,14 +113,14 @@ async fn run_single_server_scenario(seed: u64) -> &'static str {
         let is_reported =
             findings.iter().any(|(_, finding)| matches!(finding, Finding::Warning(why) if why.contains("last record")));
         assert!(is_reported && faults.contains_key(journal::JOURNAL_FILE_NAME), "{faults:?} lost writes: {findings:?}");
-        assert_eq!(world.missing_writes(0), acknowledged_from(&world, first));
+        assert_eq!(world.missing_writes(0), acknowledged_indexes_from(&world, first));
         return "end of the journal lost, with a warning";
     };
     assert!(faults.keys().any(|name| error.starts_with(&format!("raft/{name} is damaged"))), "{faults:?}: {error}");
     let Some((_, kept)) = world.inspect(0).salvage(true).unwrap().kept else { return "error, nothing to salvage" };
     world.start_all().await;
     let missing = world.missing_writes(0);
-    assert_eq!(missing, acknowledged_from(&world, kept + 1), "{faults:?}");
+    assert_eq!(missing, acknowledged_indexes_from(&world, kept + 1), "{faults:?}");
     assert!(world.write(0, &[1]).await);
     if missing.is_empty() { "error, all data salvaged" } else { "error, prefix salvaged" }
 }
@@ -140,7 +140,7 @@ async fn run_three_server_scenario(seed: u64) -> &'static str {
     let stopping = if world.random.random_bool(0.7) { world.running_server_ids() } else { vec![victim] };
     shut_down(&mut world, &stopping).await;
     damage(&mut world, victim);
-    interrupted_start(&mut world, victim).await;
+    maybe_cut_power_during_start(&mut world, victim).await;
     world.start(victim).await.unwrap();
     let found = world.server(victim).inner.log.initial_standing.integrity;
 
@@ -171,7 +171,7 @@ async fn run_three_server_scenario(seed: u64) -> &'static str {
     }
 }
 
-fn acknowledged_from(world: &SimulatedCluster, first: u64) -> Vec<u64> {
+fn acknowledged_indexes_from(world: &SimulatedCluster, first: u64) -> Vec<u64> {
     world.writes.iter().filter_map(|(_, index)| *index).filter(|index| *index >= first).collect()
 }
 
@@ -211,7 +211,7 @@ async fn shut_down(world: &mut SimulatedCluster, ids: &[usize]) {
 }
 
 /// Sometimes cuts the power during a start, which may include a repair.
-async fn interrupted_start(world: &mut SimulatedCluster, id: usize) {
+async fn maybe_cut_power_during_start(world: &mut SimulatedCluster, id: usize) {
     if world.random.random_bool(0.4) {
         world.files[id].cut_power_after(world.random.random_range(0..200));
         let started = world.start(id).await;

@@ -22,7 +22,7 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("semverCompare", 2, |_, given| {
         let (constraint, text) = (given.text(0)?, given.text(1)?);
-        let meets = meets(&constraint, &parse_version(&text)?);
+        let meets = satisfies_constraint(&constraint, &parse_version(&text)?);
         Ok(Value::Bool(meets.ok_or_else(|| format!("improper constraint: {constraint}"))?))
     }),
 ];
@@ -56,7 +56,7 @@ fn parse_version(text: &str) -> Result<Version<'_>, FunctionError> {
 }
 
 /// Whether a version satisfies any `||` alternative of a constraint. `None` if the constraint is invalid.
-fn meets(constraint: &str, version: &Version<'_>) -> Option<bool> {
+fn satisfies_constraint(constraint: &str, version: &Version<'_>) -> Option<bool> {
     constraint.split("||").try_fold(false, |meets, list| Some(satisfies_all_constraints(list, version)? || meets))
 }
 
@@ -74,9 +74,9 @@ fn satisfies_all_constraints(list: &str, version: &Version<'_>) -> Option<bool> 
         let bound = Version::parse_lenient(bound, true)?;
         if operator.is_empty() && words.next_if_eq(&"-").is_some() {
             let end = Version::parse_lenient(words.next()?, true)?;
-            meets &= version.meets(">=", &bound)? && version.meets("<=", &end)?;
+            meets &= version.satisfies_comparison(">=", &bound)? && version.satisfies_comparison("<=", &end)?;
         } else {
-            meets &= version.meets(operator, &bound)?;
+            meets &= version.satisfies_comparison(operator, &bound)?;
         }
     }
     Some(meets)
@@ -120,7 +120,7 @@ impl<'t> Version<'t> {
     }
 
     /// Compares two versions, ignoring metadata.
-    fn order(&self, other: &Version<'_>) -> Ordering {
+    fn compare_precedence(&self, other: &Version<'_>) -> Ordering {
         self.numbers.cmp(&other.numbers).then_with(|| match (self.prerelease, other.prerelease) {
             ("", "") => Ordering::Equal,
             ("", _) => Ordering::Greater,
@@ -130,10 +130,10 @@ impl<'t> Version<'t> {
     }
 
     /// Whether this version satisfies a comparison. `None` if the operator is unknown.
-    fn meets(&self, operator: &str, bound: &Version<'_>) -> Option<bool> {
+    fn satisfies_comparison(&self, operator: &str, bound: &Version<'_>) -> Option<bool> {
         let given = bound.given;
         let begins_with = |count: usize| self.numbers[..count] == bound.numbers[..count];
-        let order = self.order(bound);
+        let order = self.compare_precedence(bound);
         // `1.2` matches all versions with that prefix, so 1.2.3 is neither newer nor older.
         let order_to_all = if given == 3 { order } else { self.numbers[..given].cmp(&bound.numbers[..given]) };
         let meets = match operator {
@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     fn check_constraint(constraint: &str, text: &str) -> Option<bool> {
-        meets(constraint, &parse_version(text).ok()?)
+        satisfies_constraint(constraint, &parse_version(text).ok()?)
     }
 
     /// Tests the boundaries of the ranges in the README of Masterminds/semver.

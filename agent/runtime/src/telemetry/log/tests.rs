@@ -49,7 +49,7 @@ fn text_lines_match_consuls_format() {
 #[test]
 fn lines_formatted_without_a_logger_match_the_agent_log_format() {
     let pairs = vec![("type", "key".to_owned()), ("error", "no agent".to_owned())];
-    let written = line(1_000, Level::Error, "watch.watch", "Watch errored", pairs);
+    let written = format_log_line(1_000, Level::Error, "watch.watch", "Watch errored", pairs);
     assert_eq!(written, "1970-01-01T00:00:01.000Z [ERROR] watch.watch: Watch errored: type=key error=\"no agent\"\n");
 }
 
@@ -137,8 +137,8 @@ fn a_log_level_that_is_compiled_out_causes_a_warning() {
 
     let text = "log_level is trace, but this lictor binary logs nothing more detailed than info: use the full build \
          for more detailed logs";
-    assert_eq!(said.line(false, ""), format!("2026-01-02T15:04:05.007Z [WARN]  agent: {text}\n"));
-    let json: Value = serde_json::from_str(&said.line(true, "")).unwrap();
+    assert_eq!(said.to_line(false, ""), format!("2026-01-02T15:04:05.007Z [WARN]  agent: {text}\n"));
+    let json: Value = serde_json::from_str(&said.to_line(true, "")).unwrap();
     assert_eq!((&json["@level"], &json["@message"]), (&"warn".into(), &text.into()));
     assert!(left_out(Level::Info, LevelFilter::INFO).is_none());
     assert!(left_out(Level::Trace, LevelFilter::TRACE).is_none());

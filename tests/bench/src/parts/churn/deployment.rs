@@ -15,14 +15,14 @@ use super::{LOADING_CONNECTIONS, address_of, start_client};
 use crate::caller::AGENT_TIMEOUT;
 use crate::histogram::Histogram;
 use crate::http::send_each_once;
-use crate::options::{Kind, Options};
+use crate::options::{Options, SystemKind};
 use crate::process::CpuTimer;
-use crate::report::{CPU, Figure, P50, P99};
+use crate::report::{CPU_PER_REQUEST, Figure, P50, P99};
 use crate::subject::{Mode, ProcessUnderTest, Target};
 use crate::wire::{self, Connection};
 
 /// The report line for the rolling deployment.
-pub const DEPLOYMENT: &str = "rolling deployment: write to watcher";
+pub const DEPLOYMENT_LINE: &str = "rolling deployment: write to watcher";
 
 /// The interval between updates, which gives 50 changes per second.
 const INSTANCE_UPDATE_INTERVAL: Duration = Duration::from_millis(20);
@@ -34,19 +34,19 @@ const WRITERS: usize = 25;
 type Responses = Rc<RefCell<Vec<(u64, Instant)>>>;
 
 /// Measures the latency of every change at every watcher, and the server's CPU time per change.
-pub fn measure_rolling_deployment(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_rolling_deployment(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let (server, instances) = (ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?, options.nodes / 10);
     send_each_once(&server, LOADING_CONNECTIONS, instances, |number, request| {
         encode_registration(number, "1", request)
     })?;
     let mut clients = (0..options.agents).map(|_| start_client(options, &server)).collect::<io::Result<Vec<_>>>()?;
     clients.iter_mut().try_for_each(ProcessUnderTest::wait_for_leadership)?;
-    server.settle()?;
+    server.wait_until_idle()?;
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let (latencies, cpu) = LocalSet::new().block_on(&runtime, deploy(&server, &clients, instances))?;
-    let figure = |metric, time: Duration| Figure { line: DEPLOYMENT, metric, value: time.as_secs_f64() * 1e6 };
+    let figure = |metric, time: Duration| Figure { line: DEPLOYMENT_LINE, metric, value: time.as_secs_f64() * 1e6 };
     let cpu = cpu.div_f64(instances as f64);
-    Ok(vec![figure(P50, latencies.quantile(0.5)), figure(P99, latencies.quantile(0.99)), figure(CPU, cpu)])
+    Ok(vec![figure(P50, latencies.quantile(0.5)), figure(P99, latencies.quantile(0.99)), figure(CPU_PER_REQUEST, cpu)])
 }
 
 fn encode_registration(number: u64, version: &str, request: &mut Vec<u8>) {

@@ -9,12 +9,12 @@ use tokio::time::Instant;
 
 use super::{Resolver, Writer, load_catalog};
 use crate::histogram::Histogram;
-use crate::options::{Kind, Options};
+use crate::options::{Options, SystemKind};
 use crate::report::{Figure, Metric, P50, P99, WORST_LATENCY};
 use crate::subject::{Mode, ProcessUnderTest};
 
 /// The report line for the DNS queries.
-pub const EDGE_DNS: &str = "profile edge: DNS while the catalog is listed";
+pub const EDGE_DNS_LINE: &str = "profile edge: DNS while the catalog is listed";
 
 const CATALOG_LISTING_RATE: Metric = Metric { name: "listings of the catalog", unit: "/s" };
 
@@ -29,11 +29,11 @@ const CATALOG_LISTING_PATHS: [&str; 4] =
     ["/v1/catalog/nodes", "/v1/catalog/services", "/v1/health/state/any", "/v1/health/service/big"];
 
 /// Sends DNS queries at a fixed rate for twice the configured measurement duration.
-pub fn measure_edge_dns_latency(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_edge_dns_latency(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut server = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     server.configure(options, "profile = \"edge\"")?;
     load_catalog(&server, options.nodes)?;
-    server.settle()?;
+    server.wait_until_idle()?;
     let (dns, address, start) = (server.dns(), server.address, Instant::now());
     let end = start + 2 * options.length;
     let lister = thread::spawn(move || change_and_list_catalog_until(address, end));
@@ -43,7 +43,7 @@ pub fn measure_edge_dns_latency(options: &Options, kind: Kind) -> io::Result<Vec
         latencies.add(&client.join().map_err(|_| io::Error::other("a DNS client thread panicked"))??);
     }
     let listings = lister.join().map_err(|_| io::Error::other("the listing thread panicked"))??;
-    let figure = |metric, value| Figure { line: EDGE_DNS, metric, value };
+    let figure = |metric, value| Figure { line: EDGE_DNS_LINE, metric, value };
     Ok(vec![
         figure(P50, latencies.quantile(0.5).as_secs_f64() * 1e6),
         figure(P99, latencies.quantile(0.99).as_secs_f64() * 1e6),

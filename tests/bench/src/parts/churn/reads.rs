@@ -11,9 +11,9 @@ use super::{LOADING_CONNECTIONS, Resolver, Writer, load_catalog, start_client};
 use crate::caller::SetupClient;
 use crate::crowd::{WatchMethod, WatcherPool};
 use crate::http::send_each_once;
-use crate::options::{Kind, Options};
+use crate::options::{Options, SystemKind};
 use crate::process::CpuTimer;
-use crate::report::{ANONYMOUS_MEMORY, CPU, Figure, Metric, bytes_to_mib};
+use crate::report::{ANONYMOUS_MEMORY, CPU_PER_REQUEST, Figure, Metric, bytes_to_mib};
 use crate::subject::{Mode, ProcessUnderTest, Target};
 use crate::wire;
 
@@ -33,27 +33,27 @@ macro_rules! sized {
 }
 
 /// The report line for the catalog's size and memory.
-pub const CATALOG: ReportLineNames = sized!("after loading");
+pub const LOADED_CATALOG_LINES: ReportLineNames = sized!("after loading");
 /// The report line for a write without a read.
-pub const WRITE: ReportLineNames = sized!("write only");
+pub const WRITE_ONLY_LINES: ReportLineNames = sized!("write only");
 /// The report line for reading the large service's passing instances.
-pub const PASSING: ReportLineNames = sized!("write + health/service?passing");
+pub const PASSING_INSTANCES_LINES: ReportLineNames = sized!("write + health/service?passing");
 /// The report line for a filter that selects 4% of the large service's instances.
-pub const FILTER: ReportLineNames = sized!("write + health/service?filter");
+pub const FILTERED_INSTANCES_LINES: ReportLineNames = sized!("write + health/service?filter");
 /// The report line for a DNS query for the large service's addresses.
-pub const DNS: ReportLineNames = sized!("write + DNS A query");
+pub const DNS_QUERY_LINES: ReportLineNames = sized!("write + DNS A query");
 /// The report line for listing the service names.
-pub const SERVICES: ReportLineNames = sized!("write + catalog/services");
+pub const SERVICE_LIST_LINES: ReportLineNames = sized!("write + catalog/services");
 /// The report line for listing the critical checks, of which there is at most one.
-pub const CRITICAL: ReportLineNames = sized!("write + health/state/critical");
+pub const CRITICAL_CHECKS_LINES: ReportLineNames = sized!("write + health/state/critical");
 /// The report line for a key listing with 11 results.
-pub const KEYS: ReportLineNames = sized!("write + kv?keys&separator=/");
+pub const KEY_LIST_LINES: ReportLineNames = sized!("write + kv?keys&separator=/");
 /// The report line for blocking queries through a client agent.
-pub const WATCHERS: ReportLineNames = sized!("write, 10 watchers on a client agent");
+pub const WATCHER_LINES: ReportLineNames = sized!("write, 10 watchers on a client agent");
 /// The report line for blocking queries with `?cached` through a client agent.
-pub const CACHED_WATCHERS: ReportLineNames = sized!("write, 10 ?cached watchers on a client agent");
+pub const CACHED_WATCHER_LINES: ReportLineNames = sized!("write, 10 ?cached watchers on a client agent");
 /// The report line for DNS queries to a client agent.
-pub const CLIENT_DNS: ReportLineNames = sized!("DNS through a client agent, no change");
+pub const CLIENT_DNS_LINES: ReportLineNames = sized!("DNS through a client agent, no change");
 
 /// The bytes that the server sends to the client agent for each change.
 pub const BYTES_SENT_PER_CHANGE: Metric = Metric { name: "sent to the client agent", unit: "KiB each" };
@@ -69,7 +69,7 @@ const MEASUREMENT_DURATION: Duration = Duration::from_secs(1);
 const REPETITIONS_MIN: u32 = 10;
 
 /// Measures the small and the large catalog, each on a new server.
-pub fn measure_reads_after_writes(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_reads_after_writes(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut figures = Vec::new();
     for is_large in [false, true] {
         let nodes = if is_large { options.nodes } else { options.nodes / 10 };
@@ -80,37 +80,41 @@ pub fn measure_reads_after_writes(options: &Options, kind: Kind) -> io::Result<V
     Ok(figures)
 }
 
-fn measure(options: &Options, kind: Kind, nodes: u64) -> io::Result<Vec<(ReportLineNames, Metric, f64)>> {
+fn measure(options: &Options, kind: SystemKind, nodes: u64) -> io::Result<Vec<(ReportLineNames, Metric, f64)>> {
     let server = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     load_catalog(&server, nodes)?;
-    server.settle()?;
+    server.wait_until_idle()?;
     let mut found = vec![
-        (CATALOG, CATALOG_SIZE_METRIC, nodes as f64),
-        (CATALOG, ANONYMOUS_MEMORY, bytes_to_mib(server.usage()?.anonymous)),
+        (LOADED_CATALOG_LINES, CATALOG_SIZE_METRIC, nodes as f64),
+        (LOADED_CATALOG_LINES, ANONYMOUS_MEMORY, bytes_to_mib(server.usage()?.anonymous)),
     ];
     let (mut writer, mut reader) = (Writer::new(server.address)?, SetupClient::new(server.address)?);
-    found.push((WRITE, CPU, cpu_us_per_operation(&server, || writer.flip_check())?));
+    found.push((WRITE_ONLY_LINES, CPU_PER_REQUEST, cpu_us_per_operation(&server, || writer.flip_check())?));
     let reads: [(ReportLineNames, fn(&mut Writer) -> io::Result<()>, &str); 4] = [
-        (PASSING, Writer::flip_check, "/v1/health/service/big?passing"),
-        (FILTER, Writer::flip_check, "/v1/health/service/big?filter=Service.Meta.v==%222%22"),
-        (SERVICES, Writer::change_service_tags, "/v1/catalog/services"),
-        (CRITICAL, Writer::flip_check, "/v1/health/state/critical"),
+        (PASSING_INSTANCES_LINES, Writer::flip_check, "/v1/health/service/big?passing"),
+        (FILTERED_INSTANCES_LINES, Writer::flip_check, "/v1/health/service/big?filter=Service.Meta.v==%222%22"),
+        (SERVICE_LIST_LINES, Writer::change_service_tags, "/v1/catalog/services"),
+        (CRITICAL_CHECKS_LINES, Writer::flip_check, "/v1/health/state/critical"),
     ];
     for (line, write, path) in reads {
         found.push((
             line,
-            CPU,
+            CPU_PER_REQUEST,
             cpu_us_per_operation(&server, || write(&mut writer).and_then(|()| reader.get(path).map(drop)))?,
         ));
     }
     let resolver = Resolver::new(server.dns())?;
-    found.push((DNS, CPU, cpu_us_per_operation(&server, || writer.flip_check().and_then(|()| resolver.resolve()))?));
+    found.push((
+        DNS_QUERY_LINES,
+        CPU_PER_REQUEST,
+        cpu_us_per_operation(&server, || writer.flip_check().and_then(|()| resolver.resolve()))?,
+    ));
     found.extend(measure_through_client(options, &server, &mut writer)?);
 
     load_keys(&server, nodes * KEYS_PER_NODE)?;
-    server.settle()?;
+    server.wait_until_idle()?;
     let list = || writer.put_key().and_then(|()| reader.get("/v1/kv/tree/?keys&separator=/").map(drop));
-    found.push((KEYS, CPU, cpu_us_per_operation(&server, list)?));
+    found.push((KEY_LIST_LINES, CPU_PER_REQUEST, cpu_us_per_operation(&server, list)?));
     Ok(found)
 }
 
@@ -136,15 +140,15 @@ fn measure_through_client(
     // Discard the first measurement, because the client agent forwards queries to the server until it has subscribed to
     // the service.
     cpu_us_per_operation(server, || resolver.resolve())?;
-    server.settle()?;
-    let mut found = vec![(CLIENT_DNS, CPU, cpu_us_per_operation(server, || resolver.resolve())?)];
+    server.wait_until_idle()?;
+    let mut found = vec![(CLIENT_DNS_LINES, CPU_PER_REQUEST, cpu_us_per_operation(server, || resolver.resolve())?)];
     let paths: [(ReportLineNames, fn(usize) -> String); 2] = [
-        (WATCHERS, |_| "/v1/health/service/big?stale".to_owned()),
-        (CACHED_WATCHERS, |_| "/v1/health/service/big?stale&cached".to_owned()),
+        (WATCHER_LINES, |_| "/v1/health/service/big?stale".to_owned()),
+        (CACHED_WATCHER_LINES, |_| "/v1/health/service/big?stale&cached".to_owned()),
     ];
     for (line, path) in paths {
         let mut watchers = WatcherPool::start_watchers(client.api(), WatchMethod::Queries, WATCHER_COUNT, path)?;
-        server.settle()?;
+        server.wait_until_idle()?;
         let (timer, sent_before) = (CpuTimer::start(server.id())?, rpc_bytes_sent(server)?);
         for _ in 0..WATCHED_CHANGES {
             writer.flip_check()?;
@@ -153,14 +157,14 @@ fn measure_through_client(
             server.pause(Duration::from_millis(100));
         }
         let each = |total: f64| total / f64::from(WATCHED_CHANGES);
-        found.push((line, CPU, each(timer.elapsed()?.as_secs_f64() * 1e6)));
+        found.push((line, CPU_PER_REQUEST, each(timer.elapsed()?.as_secs_f64() * 1e6)));
         let sent = rpc_bytes_sent(server)?.checked_sub(sent_before).filter(|sent| *sent > 0);
         let sent = sent.ok_or_else(|| io::Error::other("ss reports no traffic to the client agent"))?;
         found.push((line, BYTES_SENT_PER_CHANGE, each(sent as f64 / 1024.0)));
         // The watchers end with their next response.
         drop(watchers);
         writer.flip_check()?;
-        server.settle()?;
+        server.wait_until_idle()?;
     }
     Ok(found)
 }

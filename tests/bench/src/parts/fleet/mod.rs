@@ -15,19 +15,19 @@ use tokio::time::Instant;
 
 use self::sites::{Connection, Sites};
 use crate::cluster::Cluster;
-use crate::options::{Kind, Options};
-use crate::process::peak_resident;
+use crate::options::{Options, SystemKind};
+use crate::process::peak_resident_bytes;
 use crate::report::{
     CONNECTION_COUNT, CPU_PERCENT, Figure, MEMORY_PER_ITEM, Metric, RESIDENT_MEMORY, TIME, WORST_LATENCY, bytes_to_mib,
 };
 use crate::subject::{Mode, ProcessUnderTest, Target};
 
 /// The report line for one idle hub server with all sites connected.
-pub const IDLE: &str = "hub with idle sites";
+pub const IDLE_HUB_LINE: &str = "hub with idle sites";
 /// The report line for the time from killing the hub until the last site has reconnected.
-pub const RESTART: &str = "kill -9 and restart of the hub, until all sites are back";
+pub const HUB_RESTART_LINE: &str = "kill -9 and restart of the hub, until all sites are back";
 /// The report line for the time from killing a hub server until its last site has moved to another server.
-pub const LOSS: &str = "kill -9 of the leader of 3 hub servers, until its sites have moved";
+pub const HUB_SERVER_LOSS_LINE: &str = "kill -9 of the leader of 3 hub servers, until its sites have moved";
 
 /// The peak resident memory since the process started.
 pub const PEAK_RESIDENT_MEMORY: Metric = Metric { name: "peak resident memory", unit: "MiB" };
@@ -47,7 +47,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Measures a hub of one server, and then a hub of three.
-pub fn measure_fleet(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_fleet(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     Ok([measure_one_server_hub(options, kind)?, measure_three_server_hub(options, kind)?].concat())
 }
 
@@ -63,12 +63,12 @@ pub fn serve_sites(mut arguments: impl Iterator<Item = String>) -> io::Result<bo
     }
 }
 
-fn measure_one_server_hub(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+fn measure_one_server_hub(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut hub = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     let empty = hub.usage()?;
-    let sites = enroll(options, &hub)?;
+    let sites = enroll_sites(options, &hub)?;
     let enrolled = Instant::now();
-    operate::prepare(options, &mut hub)?;
+    operate::apply_first_revision(options, &mut hub)?;
     hub.pause(SETTLE_DELAY);
     let before = hub.usage()?;
     hub.pause(IDLE_PERIOD);
@@ -85,10 +85,11 @@ fn measure_one_server_hub(options: &Options, kind: Kind) -> io::Result<Vec<Figur
         operate::measure_fleet_change(options, &mut hub, &sites)?,
         operate::measure_fleet_queries(options, &mut hub, &sites)?,
     );
-    Ok([figures_for_line(IDLE, &idle), change, queries, restart(options, &mut hub, &sites)?].concat())
+    Ok([figures_for_line(IDLE_HUB_LINE, &idle), change, queries, measure_hub_restart(options, &mut hub, &sites)?]
+        .concat())
 }
 
-fn restart(options: &Options, hub: &mut ProcessUnderTest, sites: &Sites) -> io::Result<Vec<Figure>> {
+fn measure_hub_restart(options: &Options, hub: &mut ProcessUnderTest, sites: &Sites) -> io::Result<Vec<Figure>> {
     let killed = Instant::now();
     hub.crash_and_restart(options)?;
     hub.wait_for_leadership()?;
@@ -105,14 +106,14 @@ fn restart(options: &Options, hub: &mut ProcessUnderTest, sites: &Sites) -> io::
         (FAILED_LOCAL_REQUESTS, failed.into()),
         (WORST_LATENCY, worst.as_secs_f64() * 1e3),
         (SITES_OVER_TCP, count_connections(sites, |connection| connection.transport == Transport::Tcp) as f64),
-        (PEAK_RESIDENT_MEMORY, bytes_to_mib(peak_resident(hub.id())?)),
+        (PEAK_RESIDENT_MEMORY, bytes_to_mib(peak_resident_bytes(hub.id())?)),
     ];
-    Ok(figures_for_line(RESTART, &values))
+    Ok(figures_for_line(HUB_RESTART_LINE, &values))
 }
 
-fn measure_three_server_hub(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+fn measure_three_server_hub(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut cluster = Cluster::start_and_wait(options, kind, Mode::Quick, 0)?;
-    let sites = enroll(options, &cluster.servers[0])?;
+    let sites = enroll_sites(options, &cluster.servers[0])?;
     cluster.servers[0].pause(SETTLE_DELAY);
     let leader = cluster.leader()?;
     let victim = cluster.servers.remove(leader);
@@ -124,13 +125,13 @@ fn measure_three_server_hub(options: &Options, kind: Kind) -> io::Result<Vec<Fig
     }
     let dropped = count_connections(&sites, |connection| connection.since > killed).saturating_sub(moved);
     Ok(figures_for_line(
-        LOSS,
+        HUB_SERVER_LOSS_LINE,
         &[(TIME, killed.elapsed().as_secs_f64() * 1e3), (MOVED_SITES, moved as f64), (DROPPED_SITES, dropped as f64)],
     ))
 }
 
 /// Connects all sites with one invitation.
-fn enroll(options: &Options, hub: &ProcessUnderTest) -> io::Result<Sites> {
+fn enroll_sites(options: &Options, hub: &ProcessUnderTest) -> io::Result<Sites> {
     let flags = [format!("-http-addr={}", hub.api()), format!("-uses={}", options.sites)];
     let output = Command::new(&options.lictor).args(["invite", "-site", "-names=shop-*"]).args(flags).output()?;
     let invitation =

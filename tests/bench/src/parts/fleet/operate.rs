@@ -14,19 +14,19 @@ use crate::report::{Figure, Metric, TIME, WORST_LATENCY, median};
 use crate::subject::{ProcessUnderTest, Target};
 
 /// The report line for the time from the start of `fleet apply` until 99% of the sites have the new value.
-pub const CHANGE: &str = "a 1 KiB change, until 99% of the sites have it";
+pub const FLEET_CHANGE_LINE: &str = "a 1 KiB change, until 99% of the sites have it";
 /// The report line for `/v1/sites?failing&service=till`, which selects every 30th site.
-pub const QUERY: &str = "fleet query for one failing service";
+pub const FAILING_SITES_QUERY_LINE: &str = "fleet query for one failing service";
 /// The report line for `/v1/sites/summary`.
-pub const SUMMARY: &str = "fleet summary";
+pub const FLEET_SUMMARY_LINE: &str = "fleet summary";
 /// The report line for `/v1/sites`.
-pub const LIST: &str = "list of all sites";
+pub const SITE_LIST_LINE: &str = "list of all sites";
 
 /// The WAN traffic per site in both directions, including IPv4 and UDP headers and the keepalives during the
 /// measurement.
 pub const WAN_BYTES: Metric = Metric { name: "WAN traffic", unit: "bytes per site" };
 /// The requests and updates that sites received.
-pub const MESSAGES: Metric = Metric { name: "messages to sites", unit: "in all" };
+pub const MESSAGES_TO_SITES: Metric = Metric { name: "messages to sites", unit: "in all" };
 const TIME_UNTIL_REPORTED: Metric = Metric { name: "until the hub shows 99%", unit: "ms" };
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -69,7 +69,7 @@ fn wait_until_revision_reported(hub: &mut ProcessUnderTest, revision: u64, count
 }
 
 /// Gives every site its first revision.
-pub(super) fn prepare(options: &Options, hub: &mut ProcessUnderTest) -> io::Result<()> {
+pub(super) fn apply_first_revision(options: &Options, hub: &mut ProcessUnderTest) -> io::Result<()> {
     apply_fleet_revision(options, hub, "a")?;
     wait_until_revision_reported(hub, 1, options.sites)
 }
@@ -94,7 +94,7 @@ pub(super) fn measure_fleet_change(
         (TIME_UNTIL_REPORTED, reported.as_secs_f64() * 1e3),
         (WAN_BYTES, status.wan_bytes().saturating_sub(bytes) as f64 / options.sites as f64),
     ];
-    Ok(figures_for_line(CHANGE, &values))
+    Ok(figures_for_line(FLEET_CHANGE_LINE, &values))
 }
 
 pub(super) fn measure_fleet_queries(
@@ -103,8 +103,11 @@ pub(super) fn measure_fleet_queries(
     sites: &Sites,
 ) -> io::Result<Vec<Figure>> {
     let mut found = Vec::new();
-    for (line, path) in [(QUERY, "/v1/sites?failing&service=till"), (SUMMARY, "/v1/sites/summary"), (LIST, "/v1/sites")]
-    {
+    for (line, path) in [
+        (FAILING_SITES_QUERY_LINE, "/v1/sites?failing&service=till"),
+        (FLEET_SUMMARY_LINE, "/v1/sites/summary"),
+        (SITE_LIST_LINE, "/v1/sites"),
+    ] {
         let bytes = sites.status().wan_bytes();
         let (messages, mut times) = (sites.status().messages, Vec::new());
         for _ in 0..QUERIES {
@@ -119,7 +122,7 @@ pub(super) fn measure_fleet_queries(
         let values = [
             (TIME, median(&times)),
             (WORST_LATENCY, times.iter().copied().fold(0.0, f64::max)),
-            (MESSAGES, (status.messages - messages) as f64),
+            (MESSAGES_TO_SITES, (status.messages - messages) as f64),
             (WAN_BYTES, status.wan_bytes().saturating_sub(bytes) as f64 / options.sites as f64),
         ];
         found.extend(figures_for_line(line, &values));

@@ -16,11 +16,11 @@ use agent_core::fleet::wire::{Credential, Hello, ServerInfo, Verdict};
 use agent_runtime::env::Env;
 use agent_tls::WanTls;
 use agent_tls::issue::{Names, SigningCa, Validity, create_ca};
-use agent_uplink::{Dialer, HubDialOptions, Quic, TrafficCounters, Transport, Uplink, reset_key};
+use agent_uplink::{Dialer, HubDialOptions, QuicEndpoint, TrafficCounters, Transport, Uplink, reset_key};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::state::{self, read, write};
+use super::state::{self, read_wan_message, write_wan_message};
 
 /// The number of loopback addresses and UDP sockets. The sites share them, because each QUIC endpoint reserves 3 MB.
 const SHARED_LOOPBACK_ADDRESSES: usize = 250;
@@ -30,7 +30,7 @@ const START_INTERVAL: Duration = Duration::from_millis(10);
 
 const IP_AND_UDP_HEADER_BYTES: u64 = 28;
 
-const VERDICT_TIMEOUT: Duration = Duration::from_secs(20);
+const HUB_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A connection that the hub has accepted.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -98,7 +98,7 @@ fn spawn_sites(
         let tls = create_site_tls(&name, env.clock.wall_ms())?;
         if number < SHARED_LOOPBACK_ADDRESSES {
             let address = (Ipv4Addr::new(127, 255, number as u8, 1), 0).into();
-            endpoints.push(Quic::listen(&env, address, &[], &tls, &reset_key::load(None, &env)?)?);
+            endpoints.push(QuicEndpoint::listen(&env, address, &[], &tls, &reset_key::load(None, &env)?)?);
         }
         let endpoint = &mut endpoints[number % SHARED_LOOPBACK_ADDRESSES];
         endpoint.renew(&tls)?;
@@ -164,10 +164,10 @@ impl Site {
         let hello = postcard::to_allocvec(&Hello { wall_ms: self.env.clock.wall_ms(), ..self.hello.clone() });
         let exchange = async {
             let mut stream = uplink.open().await?;
-            write(&mut stream, hello).await?;
-            Ok((uplink, postcard::from_bytes(&read(&mut stream).await?)?))
+            write_wan_message(&mut stream, hello).await?;
+            Ok((uplink, postcard::from_bytes(&read_wan_message(&mut stream).await?)?))
         };
-        timeout(VERDICT_TIMEOUT, exchange).await?
+        timeout(HUB_HANDSHAKE_TIMEOUT, exchange).await?
     }
 
     /// Keeps a connection to the hub open until it ends, and returns how long it lasted.
@@ -185,13 +185,13 @@ impl Site {
             while let Ok(mut stream) = uplink.accept_stream().await {
                 received(None);
                 // The hub sends only pings, whose response is empty. A lost connection ends the loop.
-                let _ = write(&mut stream, Ok(Vec::new())).await;
+                let _ = write_wan_message(&mut stream, Ok(Vec::new())).await;
             }
         };
         tokio::select! {
             biased;
             () = serving => {}
-            Err(error) = state::run((self.number, &self.env, uplink), bundle, received) => uplink.close(&error.to_string()),
+            Err(error) = state::watch_revisions_and_report((self.number, &self.env, uplink), bundle, received) => uplink.close(&error.to_string()),
             _ = uplink.close_when_silent(agent_uplink::KEEP_ALIVE_DEFAULT), if has_alternative => {}
         }
         lock(&self.status).connections.remove(&self.number);

@@ -24,7 +24,7 @@ const FAILING_SERVICES: [&str; 3] = ["till", "scale", "printer"];
 const CONVERGENCE_TIME: Duration = Duration::from_millis(500);
 
 /// Writes a WAN message. The framing is duplicated here so that the benchmark builds without Raft.
-pub(super) async fn write(
+pub(super) async fn write_wan_message(
     stream: &mut (impl AsyncWrite + Unpin),
     message: postcard::Result<Vec<u8>>,
 ) -> io::Result<()> {
@@ -32,7 +32,7 @@ pub(super) async fn write(
     stream.write_all(&[&(message.len() as u32).to_be_bytes(), &message[..]].concat()).await
 }
 
-pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+pub(super) async fn read_wan_message(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let mut message = vec![0; stream.read_u32().await? as usize];
     stream.read_exact(&mut message).await?;
     Ok(message)
@@ -66,7 +66,7 @@ fn build_site_report(site: usize, applied: RevisionId, converged: bool) -> Repor
 
 /// Watches the hub's revisions and sends reports, until the connection fails. `received` is called for each message
 /// from the hub, with the message's revision if it has one.
-pub(super) async fn run(
+pub(super) async fn watch_revisions_and_report(
     (site, env, uplink): (usize, &Env, &Uplink),
     bundle: &mut Bundle,
     received: impl Fn(Option<RevisionId>),
@@ -76,9 +76,10 @@ pub(super) async fn run(
     // The applied revision, whether the site has converged, and the hub's last request.
     let (state, mut changes) = watch::channel((bundle.revision, true, 0));
     let following = async {
-        write(&mut updates, postcard::to_allocvec(&SiteRequest::Follow(BundleVersion::of(bundle)))).await?;
+        write_wan_message(&mut updates, postcard::to_allocvec(&SiteRequest::Follow(BundleVersion::of(bundle)))).await?;
         loop {
-            let update: Update = postcard::from_bytes(&read(&mut updates).await?).map_err(io::Error::other)?;
+            let update: Update =
+                postcard::from_bytes(&read_wan_message(&mut updates).await?).map_err(io::Error::other)?;
             update.apply_to(bundle).map_err(io::Error::other)?;
             received(Some(bundle.revision));
             state.send_modify(|state| (state.0, state.1) = (bundle.revision, false));
@@ -88,13 +89,13 @@ pub(super) async fn run(
     };
     let listening = async {
         loop {
-            let request = postcard::from_bytes(&read(&mut requests).await?).map_err(io::Error::other)?;
+            let request = postcard::from_bytes(&read_wan_message(&mut requests).await?).map_err(io::Error::other)?;
             received(None);
             state.send_modify(|state| state.2 = request);
         }
     };
     let reporting = async {
-        write(&mut reports, postcard::to_allocvec(&SiteRequest::Reports)).await?;
+        write_wan_message(&mut reports, postcard::to_allocvec(&SiteRequest::Reports)).await?;
         let (mut pacer, mut answered) = (Pacer::default(), 0);
         loop {
             let (applied, converged, request) = *changes.borrow_and_update();
@@ -103,7 +104,7 @@ pub(super) async fn run(
             if let Step::Send(delta) =
                 if is_requested { Step::Send(pacer.send(now, report)) } else { pacer.plan(now, report) }
             {
-                write(&mut reports, postcard::to_allocvec(&ReportUpdate { request, delta })).await?;
+                write_wan_message(&mut reports, postcard::to_allocvec(&ReportUpdate { request, delta })).await?;
             }
             changes.changed().await.map_err(io::Error::other)?;
         }

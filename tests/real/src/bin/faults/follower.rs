@@ -211,7 +211,7 @@ impl KvReplica {
     /// Some keys differ. The message lists them.
     pub fn check(&self, pool: &Pool) -> Result<(), String> {
         loop {
-            let (index, entries) = read(pool, self.prefix);
+            let (index, entries) = read_index_and_entries(pool, self.prefix);
             let is_older = |told: &mut ReplicaState| told.index < index;
             let told = self.is_newer.wait_timeout_while(self.lock_state(), DELIVERY_TIMEOUT, is_older);
             let told = told.unwrap_or_else(PoisonError::into_inner).0;
@@ -219,7 +219,7 @@ impl KvReplica {
             drop(told);
             // Retry if the index has changed. A write that timed out at the client may have been applied after the
             // first read.
-            if differences.is_err() && read(pool, self.prefix).0 != index {
+            if differences.is_err() && read_index_and_entries(pool, self.prefix).0 != index {
                 continue;
             }
             if at < index {
@@ -242,7 +242,7 @@ impl fmt::Display for KvReplica {
 }
 
 /// Returns the index and the keys under a prefix, using the default consistency mode.
-fn read(pool: &Pool, prefix: &str) -> (u64, BTreeMap<String, Value>) {
+fn read_index_and_entries(pool: &Pool, prefix: &str) -> (u64, BTreeMap<String, Value>) {
     poll_until(DELIVERY_TIMEOUT, "answer to a default read", || {
         parse_index_and_entries(&pool.request(0, "GET", &format!("/v1/kv/{prefix}?recurse"), b"").ok()?)
     })

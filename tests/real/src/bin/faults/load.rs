@@ -60,14 +60,14 @@ pub fn start(record: &Arc<WorkloadRecorder>, place: usize, host: &Host) -> Vec<J
     drop(thread::spawn(move || watcher.watch()));
     vec![
         thread::spawn(move || keys.exercise_shared_keys()),
-        thread::spawn(move || keys_of_own.write_records(Kind::Key)),
-        thread::spawn(move || services.write_records(Kind::Service)),
+        thread::spawn(move || keys_of_own.write_records(RecordKind::Key)),
+        thread::spawn(move || services.write_records(RecordKind::Service)),
     ]
 }
 
 /// The kind of record that a writer maintains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum RecordKind {
     Key,
     Service,
 }
@@ -191,7 +191,7 @@ impl WorkloadClient {
     }
 
     /// Puts and removes this client's own records.
-    fn write_records(mut self, kind: Kind) {
+    fn write_records(mut self, kind: RecordKind) {
         self.host.enter();
         let mut names: Vec<u64> = (0..RECORDS).collect();
         let mut next_name = RECORDS;
@@ -207,17 +207,17 @@ impl WorkloadClient {
     }
 
     /// Writes or removes a record. Returns `None` if the outcome is unknown.
-    fn write_or_remove_record(&mut self, kind: Kind, name: u64, value: Option<u64>) -> Option<()> {
+    fn write_or_remove_record(&mut self, kind: RecordKind, name: u64, value: Option<u64>) -> Option<()> {
         let (place, record) = (self.place, record_name(kind, self.place, name));
         let (method, path, body) = match (kind, value) {
-            (Kind::Key, Some(value)) => ("PUT", format!("/v1/kv/{record}"), value.to_string()),
-            (Kind::Key, None) => ("DELETE", format!("/v1/kv/{record}"), String::new()),
-            (Kind::Service, Some(value)) => {
+            (RecordKind::Key, Some(value)) => ("PUT", format!("/v1/kv/{record}"), value.to_string()),
+            (RecordKind::Key, None) => ("DELETE", format!("/v1/kv/{record}"), String::new()),
+            (RecordKind::Service, Some(value)) => {
                 let service = json!({"Service": format!("own-{place}"), "ID": record, "Port": value});
                 let body = json!({"Node": "records", "Address": "10.88.0.1", "Service": service});
                 ("PUT", "/v1/catalog/register".to_owned(), body.to_string())
             }
-            (Kind::Service, None) => {
+            (RecordKind::Service, None) => {
                 let body = json!({"Node": "records", "ServiceID": record});
                 ("PUT", "/v1/catalog/deregister".to_owned(), body.to_string())
             }
@@ -266,10 +266,10 @@ impl WorkloadClient {
     }
 }
 
-fn record_name(kind: Kind, place: usize, name: u64) -> String {
+fn record_name(kind: RecordKind, place: usize, name: u64) -> String {
     match kind {
-        Kind::Key => format!("record/{place}/{name}"),
-        Kind::Service => format!("service-{place}-{name}"),
+        RecordKind::Key => format!("record/{place}/{name}"),
+        RecordKind::Service => format!("service-{place}-{name}"),
     }
 }
 

@@ -95,15 +95,15 @@ impl WorkloadRecorder {
             epoch.checked_sub(2).and_then(|old| inner.histories.remove(&old).map(|histories| (old, histories)))
         };
         if let Some((old, histories)) = old {
-            self.check(&histories);
+            self.check_linearizability(&histories);
             // A failed deletion only leaves a few keys behind.
             let _ = pool.request(0, "DELETE", &format!("/v1/kv/linear/{old}/?recurse"), b"");
         }
     }
 
-    fn check(&self, histories: &Histories) {
+    fn check_linearizability(&self, histories: &Histories) {
         self.record_violation(histories.check());
-        self.inner().checked += histories.count();
+        self.inner().checked += histories.completed_operation_count();
     }
 
     /// Records the start of an operation on a key of this epoch.
@@ -190,7 +190,7 @@ impl WorkloadRecorder {
     /// are healed.
     pub fn check_final_state(&self, pool: &Pool) {
         let histories = std::mem::take(&mut self.inner().histories);
-        histories.values().for_each(|histories| self.check(histories));
+        histories.values().for_each(|histories| self.check_linearizability(histories));
         for place in pool.servers().chain(pool.clients()) {
             self.check_ledger(pool, place);
         }

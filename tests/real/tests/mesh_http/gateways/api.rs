@@ -2,7 +2,7 @@
 
 use super::*;
 
-const ROOT: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
+const ROOT_TOKEN: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
 
 fn api_gateway(listeners: Value) -> Value {
     json!({"Kind": "api-gateway", "Name": "gw", "Listeners": listeners})
@@ -44,16 +44,16 @@ fn routes_match_rewrite_and_time_out() {
             "Filters": {"TimeoutFilter": {"RequestTimeout": "100ms"}}},
     ])));
 
-    let response = mesh.until_status(HTTP_GATEWAY_PORT, "any", "/shop/cart?item=1", 200);
+    let response = mesh.wait_for_status(HTTP_GATEWAY_PORT, "any", "/shop/cart?item=1", 200);
     assert!(
         response.text().starts_with("GET /cart?item=1 ") && response.text().contains("x-route: shop\r\n"),
         "{}",
         response.text()
     );
     assert_eq!((responding_instance_id(&response), response.header("x-frame-options")), ("shop", Some("deny")));
-    mesh.until_status(HTTP_GATEWAY_PORT, "any", "/hang", 504);
+    mesh.wait_for_status(HTTP_GATEWAY_PORT, "any", "/hang", 504);
     assert_eq!(mesh.get_with_host_header(HTTP_GATEWAY_PORT, "any", "/shop/../other").unwrap().status, 404);
-    assert_eq!(responding_instance_id(&mesh.until_status(TCP_GATEWAY_PORT, "any", "/", 200)), "shop");
+    assert_eq!(responding_instance_id(&mesh.wait_for_status(TCP_GATEWAY_PORT, "any", "/", 200)), "shop");
     assert_eq!(mesh.gateway_services(), ["api:8080", "shop:8080", "shop:8081"]);
 }
 
@@ -77,7 +77,7 @@ fn a_listener_selects_among_its_current_certificates_by_sni() {
     assert!(rejected.status == 500 && rejected.text().contains("does not belong"), "{}", rejected.text());
 
     mesh.write("DELETE", "/v1/config/inline-certificate/b.test", &Value::Null);
-    mesh.until_closed(TLS_GATEWAY_PORT);
+    mesh.wait_until_port_closed(TLS_GATEWAY_PORT);
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn key_files_are_read_only_from_the_key_directory_and_reloaded() {
 #[test]
 fn reading_a_private_key_requires_mesh_write_or_the_token_of_its_gateway() {
     let acl = format!(
-        r#"acl {{ enabled = true default_policy = "deny" tokens {{ master = "{ROOT}" default = "{ROOT}" }} }}"#
+        r#"acl {{ enabled = true default_policy = "deny" tokens {{ master = "{ROOT_TOKEN}" default = "{ROOT_TOKEN}" }} }}"#
     );
     let (mut mesh, directory) = (Mesh::with_gateways(&acl), tempfile::tempdir().unwrap());
     let certificate = inline_certificate(directory.path(), "a.test");
@@ -145,7 +145,7 @@ fn reading_a_private_key_requires_mesh_write_or_the_token_of_its_gateway() {
     mesh.write("PUT", &format!("/v1/agent/service/register?token={}", text(&gateway["SecretID"])), &service);
     poll_until(AGENT_TIMEOUT, "the listener", || mesh.open(TLS_GATEWAY_PORT).ok());
     mesh.write("DELETE", &format!("/v1/acl/token/{}", text(&gateway["AccessorID"])), &Value::Null);
-    mesh.until_closed(TLS_GATEWAY_PORT);
+    mesh.wait_until_port_closed(TLS_GATEWAY_PORT);
     assert!(mesh.agent.output_lines().iter().all(|line| !line.contains(key)));
 }
 
@@ -160,7 +160,7 @@ fn path_traversal_cannot_escape_the_prefix_of_a_route() {
         rule("/public", Value::Null),
         rule("/assets", json!({"URLRewrite": {"Path": "/public/"}}))
     ])));
-    mesh.until_status(HTTP_GATEWAY_PORT, "any", "/public/a", 200);
+    mesh.wait_for_status(HTTP_GATEWAY_PORT, "any", "/public/a", 200);
     for path in [
         "/public/..%2fx",
         "/public/%2e%2e%5Cx",
@@ -200,7 +200,7 @@ fn a_gateway_logs_each_listener_that_it_opens_or_closes() {
     let folder = tempfile::tempdir().unwrap();
     let config = r#"data_dir = "data" bind_addr = "127.0.0.1" service { name = "gw" kind = "api-gatway" }"#;
     let (_, output) =
-        mesh.agent.command(&["validate", &real::agent::write_config_file(folder.path(), "gw.hcl", config)]);
+        mesh.agent.run_cli(&["validate", &real::agent::write_config_file(folder.path(), "gw.hcl", config)]);
     assert!(output.contains("is unknown, so no proxy or gateway runs"), "{output}");
 }
 
@@ -209,7 +209,7 @@ fn config_read_and_delete_say_why_a_route_or_listener_does_not_work() {
     let (mesh, directory) = (Mesh::with_gateways(""), tempfile::tempdir().unwrap());
     let config = |verb: &str, kind: &str, name: &str| {
         let (succeeded, output) =
-            mesh.agent.command(&["config", verb, &format!("-kind={kind}"), &format!("-name={name}")]);
+            mesh.agent.run_cli(&["config", verb, &format!("-kind={kind}"), &format!("-name={name}")]);
         assert!(succeeded, "{output}");
         output
     };

@@ -7,7 +7,7 @@ use real::routed::request_on_host;
 use real::tools::expect_success;
 use rustix::process::Signal;
 
-use super::super::clients::{Services, mesh_script_command};
+use super::super::clients::{GrpcAndWebSocketServices, mesh_script_command};
 use super::*;
 
 pub fn ingress_gateway_entry(listeners: Value) -> Value {
@@ -27,7 +27,7 @@ fn a_gateway_on_a_client_agent_routes_by_host_and_obeys_intentions() {
         json!([http, {"Port": TCP_GATEWAY_PORT, "Services": [{"Name": "api"}]}]),
     ));
 
-    let response = edge.until_status(HTTP_GATEWAY_PORT, "www.shop.test", "/a/../b", 200);
+    let response = edge.wait_for_status(HTTP_GATEWAY_PORT, "www.shop.test", "/a/../b", 200);
     let echo = response.text().to_lowercase();
     assert!(
         echo.starts_with("get /b ") && !echo.contains("forged") && responding_instance_id(&response).is_empty(),
@@ -36,8 +36,8 @@ fn a_gateway_on_a_client_agent_routes_by_host_and_obeys_intentions() {
     for header in ["x-via: gw\r\n", "x-forwarded-proto: http\r\n", "x-forwarded-for: 127.", "/svc/gw\r\n"] {
         assert!(echo.contains(header), "{header}: {echo}");
     }
-    assert_eq!(responding_instance_id(&edge.until_status(HTTP_GATEWAY_PORT, "api.ingress.consul", "/", 200)), "api");
-    assert_eq!(responding_instance_id(&edge.until_status(TCP_GATEWAY_PORT, "any", "/", 200)), "api");
+    assert_eq!(responding_instance_id(&edge.wait_for_status(HTTP_GATEWAY_PORT, "api.ingress.consul", "/", 200)), "api");
+    assert_eq!(responding_instance_id(&edge.wait_for_status(TCP_GATEWAY_PORT, "any", "/", 200)), "api");
     assert_eq!(edge.get_with_host_header(HTTP_GATEWAY_PORT, "consul.ingress.consul", "/").unwrap().status, 404);
 
     assert_eq!(mesh.gateway_services(), ["api:8080", "api:8081", "shop:8080"]);
@@ -49,21 +49,21 @@ fn a_gateway_on_a_client_agent_routes_by_host_and_obeys_intentions() {
 
     let source = json!({"Name": "gw", "Permissions": [{"Action": "deny", "HTTP": {"PathPrefix": "/admin"}}]});
     mesh.write_config_entry(&json!({"Kind": "service-intentions", "Name": "api", "Sources": [source]}));
-    edge.until_status(HTTP_GATEWAY_PORT, "api.ingress.consul", "/admin", 403);
-    edge.until_status(TCP_GATEWAY_PORT, "any", "//admin", 403);
+    edge.wait_for_status(HTTP_GATEWAY_PORT, "api.ingress.consul", "/admin", 403);
+    edge.wait_for_status(TCP_GATEWAY_PORT, "any", "//admin", 403);
 
     let mut open = edge.open(HTTP_GATEWAY_PORT).unwrap();
     mesh.write_config_entry(&ingress_gateway_entry(
         json!([{"Port": HTTP_GATEWAY_PORT, "Protocol": "http", "Services": [{"Name": "shop", "Hosts": ["*"]}]}]),
     ));
-    edge.until_closed(TCP_GATEWAY_PORT);
+    edge.wait_until_port_closed(TCP_GATEWAY_PORT);
     assert_eq!(
         responding_instance_id(&open.request("GET", "/", b"").unwrap()),
         "shop",
         "an open connection follows the new routes"
     );
     edge.write("PUT", "/v1/agent/service/deregister/gw", &Value::Null);
-    edge.until_closed(HTTP_GATEWAY_PORT);
+    edge.wait_until_port_closed(HTTP_GATEWAY_PORT);
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn a_listener_enforces_its_connection_limit() {
     mesh.write_config_entry(&ingress_gateway_entry(
         json!([{"Port": HTTP_GATEWAY_PORT, "Protocol": "http", "Services": {"Name": "api", "Hosts": ["*"]}}]),
     ));
-    mesh.until_status(HTTP_GATEWAY_PORT, "any", "/", 200);
+    mesh.wait_for_status(HTTP_GATEWAY_PORT, "any", "/", 200);
     let mut held = mesh.open(HTTP_GATEWAY_PORT).unwrap();
     assert_eq!(held.request("GET", "/", b"").unwrap().status, 200);
 
@@ -84,7 +84,7 @@ fn a_listener_enforces_its_connection_limit() {
     });
     assert_eq!(held.request("GET", "/", b"").unwrap().status, 200);
     drop(held);
-    mesh.until_status(HTTP_GATEWAY_PORT, "any", "/", 200);
+    mesh.wait_for_status(HTTP_GATEWAY_PORT, "any", "/", 200);
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn the_certificate_from_the_mesh_ca_is_valid_for_the_current_hosts() {
 fn grpcio_and_a_websocket_client_work_through_a_gateway() {
     let mesh = Mesh::with_gateways("");
     let host = mesh.agent.address.to_string();
-    let (_services, ports) = Services::start(&host);
+    let (_services, ports) = GrpcAndWebSocketServices::start(&host);
     mesh.write_config_entry(&json!({"Kind": "service-defaults", "Name": "grpc", "Protocol": "grpc"}));
     mesh.register_gateway("ingress-gateway", 0);
     let cases = [("grpc", "grpc", ports[0], HTTP_GATEWAY_PORT), ("websocket", "http", ports[1], TCP_GATEWAY_PORT)];
@@ -131,7 +131,7 @@ fn grpcio_and_a_websocket_client_work_through_a_gateway() {
 
 #[test]
 fn a_gateway_at_the_hub_reaches_a_service_at_a_site_behind_nat() {
-    let network = Network::of(2);
+    let network = Network::with_hosts(2);
     network.block_inbound(1);
     network.set_nat_address(1, 201);
     let start = |place: usize, more: &[String]| {
@@ -212,7 +212,7 @@ fn a_request_in_flight_finishes_when_the_agent_stops() {
     mesh.write_config_entry(&ingress_gateway_entry(
         json!([{"Port": HTTP_GATEWAY_PORT, "Protocol": "http", "Services": {"Name": "api", "Hosts": ["*"]}}]),
     ));
-    mesh.until_status(HTTP_GATEWAY_PORT, "any", "/", 200);
+    mesh.wait_for_status(HTTP_GATEWAY_PORT, "any", "/", 200);
     let mut open = mesh.open(HTTP_GATEWAY_PORT).unwrap();
     open.send(b"POST /count HTTP/1.1\r\nHost: any\r\nContent-Length: 4\r\n\r\nab").unwrap();
     poll_until(AGENT_TIMEOUT, "the start of the request", || {
@@ -220,7 +220,7 @@ fn a_request_in_flight_finishes_when_the_agent_stops() {
     });
 
     mesh.agent.signal(Signal::TERM);
-    mesh.until_closed(HTTP_GATEWAY_PORT);
+    mesh.wait_until_port_closed(HTTP_GATEWAY_PORT);
     open.send(b"cd").unwrap();
     let response = open.read_response().unwrap();
     assert_eq!((response.status, response.text().as_str()), (200, "4"));

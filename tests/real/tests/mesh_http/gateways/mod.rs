@@ -58,12 +58,12 @@ impl Mesh {
     }
 
     /// Repeats a request until the response has this status.
-    fn until_status(&self, port: u16, host: &str, path: &str, status: u16) -> Response {
+    fn wait_for_status(&self, port: u16, host: &str, path: &str, status: u16) -> Response {
         let send = || self.get_with_host_header(port, host, path).ok().filter(|response| response.status == status);
         poll_until(AGENT_TIMEOUT, &format!("status {status} from {host}:{port}{path}"), send)
     }
 
-    fn until_closed(&self, port: u16) {
+    fn wait_until_port_closed(&self, port: u16) {
         poll_until(AGENT_TIMEOUT, "a closed port", || self.open(port).is_err().then_some(()));
     }
 
@@ -128,7 +128,7 @@ fn config_write_and_the_api_report_config_entry_fields_that_have_no_effect() {
     let (client, data) = mesh.start_client_agent();
     let entry = r#"Kind = "http-route" Name = "r" Parents = [{ Name = "absent" }]"#;
     let (succeeded, output) =
-        client.agent.command(&["config", "write", &real::agent::write_config_file(data.path(), "r.hcl", entry)]);
+        client.agent.run_cli(&["config", "write", &real::agent::write_config_file(data.path(), "r.hcl", entry)]);
     assert!(succeeded && output.contains("Warning: Parents[0] has no effect"), "{output}");
 
     client.write_config_entry(

@@ -22,7 +22,7 @@ fn start(open_files: Option<u64>, hcl: &str) -> (Mesh, Backend) {
     mesh.write_config_entry(&ingress_gateway_entry(
         json!([{"Port": HTTP_GATEWAY_PORT, "Protocol": "http", "Services": {"Name": "api", "Hosts": ["*"]}}]),
     ));
-    mesh.until_status(HTTP_GATEWAY_PORT, "any", "/", 200);
+    mesh.wait_for_status(HTTP_GATEWAY_PORT, "any", "/", 200);
     (mesh, backend)
 }
 
@@ -51,7 +51,7 @@ fn clients_cannot_push_the_agent_far_past_its_memory_limit() {
     assert!(status_kib(&mesh, "VmHWM:") < limit_kib * 5 / 4);
 
     drop(clients);
-    mesh.until_status(HTTP_GATEWAY_PORT, "any", "/", 200);
+    mesh.wait_for_status(HTTP_GATEWAY_PORT, "any", "/", 200);
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn clients_cannot_use_up_the_file_descriptors_of_the_agent() {
     assert!(backend.request_count("GET /hang") <= 32);
 
     drop(clients);
-    mesh.until_status(HTTP_GATEWAY_PORT, "any", "/", 200);
+    mesh.wait_for_status(HTTP_GATEWAY_PORT, "any", "/", 200);
 }
 
 #[test]

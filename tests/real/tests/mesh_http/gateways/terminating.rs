@@ -46,8 +46,8 @@ fn each_service_behind_a_terminating_gateway_is_subject_to_its_own_intentions() 
 
     mesh.write_config_entry(&terminating_gateway_entry(json!([{"Name": "billing"}, {"Name": "*"}])));
     register_external(&mesh, "mail", (address, backends[1].port).into());
-    assert_eq!(responding_instance_id(&mesh.until_status(HTTP_GATEWAY_PORT, "any", "/", 200)), "billing");
-    assert_eq!(responding_instance_id(&mesh.until_status(TCP_GATEWAY_PORT, "any", "/", 200)), "mail");
+    assert_eq!(responding_instance_id(&mesh.wait_for_status(HTTP_GATEWAY_PORT, "any", "/", 200)), "billing");
+    assert_eq!(responding_instance_id(&mesh.wait_for_status(TCP_GATEWAY_PORT, "any", "/", 200)), "mail");
     // Poll, because the gateway's wildcard also matches `api` until the sidecar of `api` reaches the catalog.
     poll_until(AGENT_TIMEOUT, "the linked services", || {
         (mesh.gateway_services() == ["billing:0", "mail:0"]).then_some(())
@@ -64,8 +64,8 @@ fn each_service_behind_a_terminating_gateway_is_subject_to_its_own_intentions() 
     mesh.write_config_entry(
         &json!({"Kind": "service-intentions", "Name": "billing", "Sources": {"Name": "web", "Action": "deny"}}),
     );
-    mesh.until_status(HTTP_GATEWAY_PORT, "any", "/", 403);
-    assert_eq!(responding_instance_id(&mesh.until_status(TCP_GATEWAY_PORT, "any", "/", 200)), "mail");
+    mesh.wait_for_status(HTTP_GATEWAY_PORT, "any", "/", 403);
+    assert_eq!(responding_instance_id(&mesh.wait_for_status(TCP_GATEWAY_PORT, "any", "/", 200)), "mail");
 
     mesh.write_config_entry(&terminating_gateway_entry(json!([{"Name": "mail"}])));
     until_listed("billing.connect.consul", "");
@@ -109,7 +109,7 @@ fn the_gateway_verifies_the_service_and_presents_its_client_certificate() {
         [("gw.test.pem", "bank.test", "unknown authority"), ("bank.test.pem", "other.test", "other.test")]
     {
         mesh.write_config_entry(&link("bank.test.pem", "bank.test"));
-        mesh.until_status(HTTP_GATEWAY_PORT, "any", "/", 200);
+        mesh.wait_for_status(HTTP_GATEWAY_PORT, "any", "/", 200);
         mesh.write_config_entry(&link(ca, sni));
         poll_until(AGENT_TIMEOUT, error, || {
             let status = mesh.get_with_host_header(HTTP_GATEWAY_PORT, "any", "/").ok()?.status;
@@ -128,14 +128,14 @@ fn an_open_connection_sends_no_plaintext_request_after_the_link_requires_tls() {
     raw["Config"] = json!({"protocol": "tcp"});
     mesh.register_caller(&[raw]);
     mesh.write_config_entry(&terminating_gateway_entry(json!([{"Name": "bank"}])));
-    mesh.until_status(TCP_GATEWAY_PORT, "any", "/", 200);
+    mesh.wait_for_status(TCP_GATEWAY_PORT, "any", "/", 200);
     let mut open = mesh.open(TCP_GATEWAY_PORT).unwrap();
     assert_eq!(open.request("GET", "/", b"").unwrap().status, 200);
 
     mesh.write_config_entry(&terminating_gateway_entry(
         json!([{"Name": "bank", "CAFile": directory.path().join("absent.pem")}]),
     ));
-    mesh.until_status(TCP_GATEWAY_PORT, "any", "/", 503);
+    mesh.wait_for_status(TCP_GATEWAY_PORT, "any", "/", 503);
     // The gateway may already have closed the idle connection.
     assert!(open.request("GET", "/secret", b"").ok().is_none_or(|response| response.status == 503));
     assert_eq!(backend.request_count("GET /secret"), 0);

@@ -116,7 +116,8 @@ impl Fleet {
         if provider.is_none() {
             self.set_rejected(None);
         }
-        let has_data = |state: &State| state.applied().is_some() || transfer::has_blobs_of_former_hub(state);
+        let has_data =
+            |state: &State| state.applied_bundle_record().is_some() || transfer::has_blobs_of_former_hub(state);
         if offer.is_none() && !self.deps.store.read(has_data) {
             return Ok(());
         }
@@ -183,8 +184,8 @@ impl Fleet {
         self.store_blobs(offer, bundle.items.values().copied().collect(), false).await?;
 
         let (state, planned, site) = (self.deps.store.snapshot(), Arc::clone(offer), Arc::clone(limits));
-        let before = state.applied();
-        let planning = move || plan::apply(&state, &planned.hub, &planned.bundle, &site.permissions);
+        let before = state.applied_bundle_record();
+        let planning = move || plan::apply_bundle_command(&state, &planned.hub, &planned.bundle, &site.permissions);
         let Some(command) = run_cpu_work(estimate_bytes_to_process(bundle), planning)
             .await
             .map_err(|error| ApplyError::Rejected(error.to_string()))?
@@ -198,7 +199,7 @@ impl Fleet {
             ApplyError::Server(ServerError::Refused(Refusal::Other(reason))) => ApplyError::Rejected(reason),
             other => other,
         })?;
-        match before == self.deps.store.read(State::applied) {
+        match before == self.deps.store.read(State::applied_bundle_record) {
             true => tracing::warn!("reverted local changes to the keys, policies or plugins that the hub manages"),
             false => tracing::info!(hub = offer.hub, revision = bundle.revision, "applied the desired state"),
         }
@@ -261,12 +262,12 @@ impl Fleet {
     /// Restores the items of the applied bundle. Needs no connection to the hub.
     async fn revert_local_changes(&self, limits: &Arc<SiteLimits>) -> Result<(), ApplyError> {
         let (state, limits) = (self.deps.store.snapshot(), Arc::clone(limits));
-        let Some(applied) = state.applied() else { return Ok(()) };
+        let Some(applied) = state.applied_bundle_record() else { return Ok(()) };
         let bundle = state.applied_bundle();
         let planned = run_cpu_work(estimate_bytes_to_process(&bundle), move || {
             // Revert nothing if the site's limits have been tightened and no longer allow the applied bundle.
             limits.check(&state, &bundle).ok()?;
-            plan::apply(&state, &applied.hub, &bundle, &limits.permissions).ok()?
+            plan::apply_bundle_command(&state, &applied.hub, &bundle, &limits.permissions).ok()?
         });
         if let Some(command) = planned.await {
             self.write_as_leader(command).await?;

@@ -57,7 +57,7 @@ impl PartialEq for BundleSource {
 impl BundleSource {
     pub fn bundle(&self, name: &str) -> Arc<SiteBundle> {
         let DecodedRevision { revision, bundles, .. } = &*self.decoded;
-        let selection = revision.selection(name, &self.site.labels);
+        let selection = revision.matching_assignment_positions(name, &self.site.labels);
         if let Some(cached) = bundles.lock().get(&selection) {
             return Arc::clone(cached);
         }

@@ -39,7 +39,7 @@ fn catalog_with_two_web_instances() -> StateHarness {
     for (name, status) in [("a", Status::Passing), ("b", Status::Warning)] {
         let web = Service { tags: vec![name.to_owned()].into(), ..service("web", "web") };
         let checks = vec![check("disk", "", Status::Passing), check("http", "web", status)];
-        trial.add(registration(Node { meta: rack_node_meta(name), ..node(name) }, Some(web), checks));
+        trial.register_successfully(registration(Node { meta: rack_node_meta(name), ..node(name) }, Some(web), checks));
     }
     trial
 }
@@ -106,7 +106,7 @@ fn a_check_query_with_node_meta_sees_node_metadata_changes() {
     let (mut trial, authorizer) = (catalog_with_two_web_instances(), hiding_authorizer(Resource::Acl));
     let listing = Listing { node_meta: rack_node_meta("a"), ..listing_with_authorizer(&authorizer) };
     let before = listing.checks_in_state(&trial.state, "warning");
-    trial.add(registration(Node { meta: rack_node_meta("a"), ..node("b") }, None, vec![]));
+    trial.register_successfully(registration(Node { meta: rack_node_meta("a"), ..node("b") }, None, vec![]));
     let after = listing.checks_in_state(&trial.state, "warning");
     assert_eq!((before.value.len(), after.value.len()), (0, 1));
     assert!(after.index > before.index);
@@ -117,6 +117,6 @@ fn a_check_query_with_node_meta_sees_node_metadata_changes() {
 fn near_sorts_the_named_node_first_and_nodes_without_a_coordinate_last() {
     let at = |x: f64| Coordinate { vector: [x, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0], ..Coordinate::default() };
     let mut nodes = ["unknown", "a", "b", "C"];
-    Near::new("B", [("A", at(0.0)), ("b", at(0.3)), ("c", at(0.1))]).nearest_first(&mut nodes, |node| node);
+    Near::new("B", [("A", at(0.0)), ("b", at(0.3)), ("c", at(0.1))]).sort_nearest_first(&mut nodes, |node| node);
     assert_eq!(nodes, ["b", "C", "a", "unknown"]);
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::acl::enforcement::{BOOTSTRAP_SETTING_ID, is_unenforced_since_upgrade};
-use crate::ca::enrollment::{revoke, store_initial_ca, trust_datacenter, unrevoke_node_op};
+use crate::ca::enrollment::{revoke_node_op, store_initial_ca, trust_datacenter, unrevoke_node_op};
 use crate::level::{RECOVERY, raise_level_command};
 use crate::state::tables::{DocumentOp, RestoreChunk};
 use crate::state::trial::StateHarness;
@@ -10,11 +10,11 @@ use crate::state::{Command, Reply, snapshot};
 
 #[test]
 fn a_replacement_cluster_adopts_the_ca_of_the_backup_and_keeps_all_revocations() {
-    let lost = cluster_with_documents(vec![store_initial_ca(ca("lost")), revoke("a"), site("dc2")]);
-    let mut new = cluster_with_documents(vec![store_initial_ca(ca("new")), revoke("b"), site("dc3")]);
+    let lost = cluster_with_documents(vec![store_initial_ca(ca("lost")), revoke_node_op("a"), site("dc2")]);
+    let mut new = cluster_with_documents(vec![store_initial_ca(ca("new")), revoke_node_op("b"), site("dc3")]);
     for _ in 0..2 {
         restore(&mut new, &lost.state);
-        assert!(new.state.authority() == Some(ca("lost")) && new.state.former_cas() == [ca("new")]);
+        assert!(new.state.agent_ca() == Some(ca("lost")) && new.state.former_cas() == [ca("new")]);
         assert!(new.state.is_revoked("a") && new.state.is_revoked("b"));
         assert_eq!(site_names(&new), ["dc2", "dc3"]);
     }
@@ -23,9 +23,9 @@ fn a_replacement_cluster_adopts_the_ca_of_the_backup_and_keeps_all_revocations()
 #[test]
 fn restoring_a_clusters_own_backup_keeps_its_current_sites_and_revocations() {
     for authority in [vec![store_initial_ca(ca("own"))], Vec::new()] {
-        let mut own = cluster_with_documents([authority, vec![revoke("a"), site("dc2")]].concat());
+        let mut own = cluster_with_documents([authority, vec![revoke_node_op("a"), site("dc2")]].concat());
         let backup = own.state.clone();
-        write(&mut own, vec![unrevoke_node_op("a"), revoke("b"), remove_site("dc2")]);
+        write(&mut own, vec![unrevoke_node_op("a"), revoke_node_op("b"), remove_site("dc2")]);
         restore(&mut own, &backup);
         assert!(!own.state.is_revoked("a") && own.state.is_revoked("b") && site_names(&own).is_empty());
     }
@@ -35,9 +35,9 @@ fn restoring_a_clusters_own_backup_keeps_its_current_sites_and_revocations() {
 fn a_replacement_cluster_gets_the_sites_of_the_newest_backup_in_any_restore_order() {
     let mut lost = cluster_with_documents(vec![store_initial_ca(ca("lost")), site("dc2")]);
     let older = lost.state.clone();
-    write(&mut lost, vec![revoke("a"), remove_site("dc2"), site("dc3")]);
+    write(&mut lost, vec![revoke_node_op("a"), remove_site("dc2"), site("dc3")]);
     for backups in [[&older, &lost.state], [&lost.state, &older]] {
-        let mut new = cluster_with_documents(vec![store_initial_ca(ca("new")), revoke("b")]);
+        let mut new = cluster_with_documents(vec![store_initial_ca(ca("new")), revoke_node_op("b")]);
         backups.into_iter().for_each(|backup| restore(&mut new, backup));
         assert!(new.state.is_revoked("a") && new.state.is_revoked("b"));
         assert_eq!(site_names(&new), ["dc3"]);

@@ -115,9 +115,9 @@ impl<'a> AssignmentDraft<'a> {
     }
 
     fn read_keys_block(&mut self, prefix: &str, mut block: Block) -> Result<(), LineError> {
-        let (source, values, line) = (block.text("source")?, block.take_string_map("values")?, block.line);
+        let (source, values, line) = (block.take_string("source")?, block.take_string_map("values")?, block.line);
         let is_sensitive = block.take_bool("sensitive")?;
-        block.finish("source, values or sensitive")?;
+        block.reject_remaining_fields("source, values or sensitive")?;
         let empty = self.contents.add(Vec::new());
         self.insert(ItemKind::Prefix, prefix, empty, line)?;
         self.sensitive.extend(is_sensitive.then(|| prefix.to_owned()));
@@ -148,9 +148,10 @@ impl<'a> AssignmentDraft<'a> {
     }
 
     fn read_policy_block(&mut self, name: &str, mut block: Block) -> Result<(), LineError> {
-        let (description, rules, source) = (block.text("description")?, block.text("rules")?, block.text("source")?);
+        let (description, rules, source) =
+            (block.take_string("description")?, block.take_string("rules")?, block.take_string("source")?);
         let line = block.line;
-        block.finish("description, rules or source")?;
+        block.reject_remaining_fields("description, rules or source")?;
         let (rules_line, origin, rules) = match (rules, source) {
             (Some((line, rules)), None) => (line, "rules".to_owned(), rules),
             (None, Some((line, path))) => {
@@ -165,11 +166,11 @@ impl<'a> AssignmentDraft<'a> {
     }
 
     fn read_definition_block(&mut self, kind: ItemKind, mut block: Block) -> Result<(), LineError> {
-        block.check_repeats()?;
+        block.reject_repeated_attributes()?;
         let (nodes, is_template) = (block.take_label_selector("nodes")?, kind == ItemKind::Template);
         let (source, is_sensitive) =
-            if is_template { (block.text("source")?, block.take_bool("sensitive")?) } else { (None, false) };
-        let mut definition = Definition { nodes, body: block.value() };
+            if is_template { (block.take_string("source")?, block.take_bool("sensitive")?) } else { (None, false) };
+        let mut definition = Definition { nodes, body: block.remaining_fields_as_value() };
         if let Some((line, path)) = &source {
             if definition.body.get("contents").is_some() {
                 return Err(error(*line, "source and contents are mutually exclusive: set only one of them"));
@@ -194,9 +195,9 @@ impl<'a> AssignmentDraft<'a> {
     }
 
     fn read_plugin_block(&mut self, name: &str, mut block: Block) -> Result<(), LineError> {
-        block.check_repeats()?;
-        let (nodes, source) = (block.take_label_selector("nodes")?, block.text("source")?);
-        let definition = Definition { nodes, body: block.value() };
+        block.reject_repeated_attributes()?;
+        let (nodes, source) = (block.take_label_selector("nodes")?, block.take_string("source")?);
+        let definition = Definition { nodes, body: block.remaining_fields_as_value() };
         content::check_plugin(name, &definition, source.is_some()).map_err(|reason| block.to_line_error(&reason))?;
         self.insert_json(ItemKind::Plugin, name, &definition, block.line)?;
         let Some((line, path)) = source else { return Ok(()) };

@@ -58,7 +58,7 @@ pub struct Diagnostic {
 }
 
 /// The source locations of an assignment and its items.
-struct Origin {
+struct AssignmentLocations {
     location: Location,
     lines: BTreeMap<(ItemKind, String), usize>,
 }
@@ -71,7 +71,7 @@ pub struct Directory {
     pub warnings: Vec<Diagnostic>,
     root: Location,
     /// The source location of each assignment, in the order of the assignments.
-    origins: Vec<Origin>,
+    origins: Vec<AssignmentLocations>,
     contents: Contents,
 }
 
@@ -112,7 +112,7 @@ impl Directory {
     pub fn check(&self, sites: &Sites) -> Vec<Diagnostic> {
         let diagnose = |Violation { assignment, item, other, message }| {
             let locate = |position: usize| {
-                let Origin { location, lines } = &self.origins[position];
+                let AssignmentLocations { location, lines } = &self.origins[position];
                 location.at(item.as_ref().and_then(|item| lines.get(item)).copied().unwrap_or(location.line))
             };
             let other = other.map(|other| format!(" (see {})", locate(other))).unwrap_or_default();
@@ -136,7 +136,7 @@ impl Directory {
 #[derive(Default)]
 struct Reader {
     /// The assignments and their source locations, in the order that they have in a revision.
-    blocks: BTreeMap<(Tier, String), (Assignment, Origin)>,
+    blocks: BTreeMap<(Tier, String), (Assignment, AssignmentLocations)>,
     errors: Vec<Diagnostic>,
     warnings: Vec<Diagnostic>,
     /// The plugins that checks and templates name.
@@ -157,24 +157,24 @@ impl Reader {
         let parsed = text.and_then(|text| {
             parse(&text.replace("\r\n", "\n")).map_err(|ParseError { line, message, .. }| error(line, message))
         });
-        let document = self.report(&file, parsed.and_then(|node| Block::open(node, "the file")));
+        let document = self.record_if_error(&file, parsed.and_then(|node| Block::open(node, "the file")));
         for (name, node) in document.into_iter().flat_map(|document| document.fields) {
             let blocks = match name.as_str() {
                 "assignment" | "site" => labeled_blocks(node, &name),
                 _ => Err(misplaced_field_error(&name, &node)),
             };
-            for (label, block) in self.report(&file, blocks).unwrap_or_default() {
+            for (label, block) in self.record_if_error(&file, blocks).unwrap_or_default() {
                 self.read_block(tree, &file.at(block.line), name == "site", label, block);
             }
         }
     }
 
-    fn report<T>(&mut self, file: &Location, result: Result<T, LineError>) -> Option<T> {
+    fn record_if_error<T>(&mut self, file: &Location, result: Result<T, LineError>) -> Option<T> {
         result.map_err(|LineError { line, message }| self.errors.push(file.at(line).diagnostic(message))).ok()
     }
 
     fn read_block(&mut self, tree: &Tree, location: &Location, is_site: bool, name: String, mut block: Block) {
-        let heading = self.report(location, parse_assignment_header(is_site, name, &mut block));
+        let heading = self.record_if_error(location, parse_assignment_header(is_site, name, &mut block));
         let mut draft = AssignmentDraft::new(tree, &mut self.contents);
         block.fields.into_iter().for_each(|(name, node)| draft.read(&name, node));
         let AssignmentDraft { items, mut sensitive, errors, warnings, plugin_uses, .. } = draft;
@@ -194,7 +194,8 @@ impl Reader {
         let lines = items.iter().map(|(item, (_, line))| (item.clone(), *line)).collect();
         let items = items.into_iter().map(|((kind, name), (content, _))| Item { kind, name, content }).collect();
         sensitive.sort();
-        let (key, origin) = ((heading.tier, heading.name.clone()), Origin { location: location.clone(), lines });
+        let (key, origin) =
+            ((heading.tier, heading.name.clone()), AssignmentLocations { location: location.clone(), lines });
         self.blocks.insert(key, (Assignment { items, sensitive, ..heading }, origin));
     }
 }

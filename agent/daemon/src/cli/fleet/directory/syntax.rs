@@ -46,7 +46,7 @@ impl Block {
     }
 
     /// Takes the string field `name`, and returns its line number and value.
-    pub(super) fn text(&mut self, name: &str) -> Result<Option<(usize, String)>, LineError> {
+    pub(super) fn take_string(&mut self, name: &str) -> Result<Option<(usize, String)>, LineError> {
         self.take(name)?.map(|node| Ok((node.line, text(name, node)?))).transpose()
     }
 
@@ -76,12 +76,12 @@ impl Block {
     }
 
     /// Rejects the fields that have not been taken.
-    pub(super) fn finish(self, known: &str) -> Result<(), LineError> {
+    pub(super) fn reject_remaining_fields(self, known: &str) -> Result<(), LineError> {
         self.fields.first().map_or(Ok(()), |(name, node)| Err(unknown_field_error(name, node, known)))
     }
 
     /// Rejects an attribute that is set twice. The agent's parser would silently use the last value.
-    pub(super) fn check_repeats(&self) -> Result<(), LineError> {
+    pub(super) fn reject_repeated_attributes(&self) -> Result<(), LineError> {
         let mut seen = std::collections::BTreeMap::new();
         for (name, node) in self.fields.iter().filter(|(_, node)| matches!(node.content, Content::Scalar(_))) {
             if let Some(first) = seen.insert(name, node) {
@@ -92,7 +92,7 @@ impl Block {
     }
 
     /// The remaining fields, as the agent's parser would return them.
-    pub(super) fn value(&self) -> Value {
+    pub(super) fn remaining_fields_as_value(&self) -> Value {
         Node { line: self.line, content: Content::Object(self.fields.clone()) }.into()
     }
 

@@ -75,7 +75,8 @@ fn every_type_of_block_becomes_items_that_the_hub_accepts() {
         ("README.md", b"{"),
     ]);
     let directory = load(&root);
-    let items: Vec<_> = directory.revision.shared()[0].items.iter().map(|item| item.name.as_str()).collect();
+    let items: Vec<_> =
+        directory.revision.shared_assignments()[0].items.iter().map(|item| item.name.as_str()).collect();
     let plugin = ["p", "p--release", "p", "p--release", "p"];
     assert_eq!(
         items,

@@ -62,18 +62,21 @@ pub(super) fn origin(url: &Url) -> String {
     url.origin().ascii_serialization()
 }
 
-pub(super) struct Http {
+pub(super) struct RegistryHttpClient {
     tls: Arc<ClientConfig>,
     allows_plain_http: bool,
 }
 
-impl Http {
+impl RegistryHttpClient {
     /// Creates a client that trusts the CAs in `ca_file`, or the system's CAs if `ca_file` is empty.
-    pub(super) async fn new(ca_file: &str, allows_plain_http: bool) -> Result<Http, String> {
+    pub(super) async fn new(ca_file: &str, allows_plain_http: bool) -> Result<RegistryHttpClient, String> {
         let connector = TrustedRoots::read(ca_file, "")
             .map_err(|error| error.to_string())?
             .map_or_else(TlsConnector::default, TlsConnector::trusting);
-        Ok(Http { tls: connector.client_config().await.map_err(|error| error.to_string())?, allows_plain_http })
+        Ok(RegistryHttpClient {
+            tls: connector.client_config().await.map_err(|error| error.to_string())?,
+            allows_plain_http,
+        })
     }
 
     /// Sends a request and follows redirects. `authorization` is dropped at the first redirect to another origin.

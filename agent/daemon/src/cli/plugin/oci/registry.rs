@@ -12,7 +12,7 @@ use hyper::{Method, StatusCode};
 use serde_json::Value;
 use url::Url;
 
-use super::http::{Http, Request, Response, origin};
+use super::http::{RegistryHttpClient, Request, Response, origin};
 
 /// The media type of an OCI image manifest.
 pub(super) const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
@@ -35,7 +35,7 @@ pub(super) struct Options {
 }
 
 pub(super) struct Registry {
-    http: Http,
+    http: RegistryHttpClient,
     /// The URL of the repository, ending in `/`.
     base: Url,
     scope: String,
@@ -56,7 +56,7 @@ impl Registry {
             authorization_header("Basic", &STANDARD.encode(format!("{username}:{password}")))
         };
         Ok(Registry {
-            http: Http::new(&options.ca_file, options.plain_http).await?,
+            http: RegistryHttpClient::new(&options.ca_file, options.plain_http).await?,
             base: base.map_err(|error| format!("the registry address is invalid: {error}"))?,
             scope: format!("repository:{}:{}", reference.repository, options.actions),
             basic: options.credentials.map(basic).transpose()?,
