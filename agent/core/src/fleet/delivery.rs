@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::blob::BlobRef;
 use super::desired::{Bundle, ItemKind, Items, RevisionId};
+use super::trailer::is_default;
 use crate::digest::Digest;
 
 /// The maximum size of an encoded [`Update`].
@@ -111,6 +112,21 @@ impl Update {
         bundle.revision = self.target.revision;
         if BundleVersion::of(bundle) == self.target { Ok(inline) } else { Err(UpdateMismatch) }
     }
+}
+
+/// The terms on which a site applies an [`Update`]. They travel in the update's [trailer](super::trailer). The default
+/// describes a hub of version 0.7.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Terms {
+    /// Identifies the rollout that assigns the bundle, or zero. A site that has given up on a bundle tries it again for
+    /// another rollout.
+    #[serde(skip_serializing_if = "is_default")]
+    pub rollout: u64,
+    /// The rollout's timeout in seconds, from which the site derives when it reverts the bundle. Zero selects the
+    /// site's default.
+    #[serde(skip_serializing_if = "is_default")]
+    pub timeout_seconds: u64,
 }
 
 /// One chunk of a blob.

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::fleet::desired::RevisionId;
 use crate::fleet::trailer::is_default;
 
 /// The maximum size of encoded [`Details`]. A report update with its trailer must fit into the 8 KiB that a hub of
@@ -15,4 +16,18 @@ pub struct Details {
     /// Whether the site returns to its previous revision by itself if a new revision cuts its uplink.
     #[serde(skip_serializing_if = "is_default")]
     pub can_revert: bool,
+    /// The site's current target revision, if the site has reverted that revision. The report's `rejected` field then
+    /// names the revision too, for a hub of version 0.7.
+    #[serde(skip_serializing_if = "is_default")]
+    pub reverted: Option<RevertedRevision>,
+}
+
+/// A revision that a site applied and then reverted by itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RevertedRevision {
+    /// The revision.
+    pub revision: RevisionId,
+    /// Why the site reverted the revision.
+    pub reason: String,
 }

@@ -32,7 +32,7 @@ use super::trailer;
 pub use build::{SiteFacts, build};
 pub use cause::{Cause, CauseGroup, CauseKind, group_by_cause};
 pub use delta::{Delta, ReportUpdate};
-pub use details::Details;
+pub use details::{Details, RevertedRevision};
 pub use limits::{InvalidReport, REPORT_BYTES_MAX};
 pub use listing::{ConnectionDetails, SiteQuery, SiteState, SiteStatus};
 pub use nodes::{NodeMessage, NodeState, NodeStatus, NodeStatuses};

@@ -379,7 +379,7 @@ fn a_report_is_saved_at_long_intervals_and_only_when_it_has_changed() {
 #[test]
 fn details_do_not_change_the_encoding_that_version_0_7_reads() {
     let old = converged_report(1, &["till"]);
-    let new = Report { details: Details { can_revert: true }, ..old.clone() };
+    let new = Report { details: Details { can_revert: true, ..Details::default() }, ..old.clone() };
     let encoded = postcard::to_allocvec(&(&new, 7_u8)).unwrap();
     assert_eq!(encoded, postcard::to_allocvec(&(&old, 7_u8)).unwrap());
     assert_eq!(postcard::from_bytes::<(Report, u8)>(&encoded).unwrap(), (old, 7));
@@ -388,7 +388,7 @@ fn details_do_not_change_the_encoding_that_version_0_7_reads() {
 
 #[test]
 fn details_are_sent_only_when_they_change() {
-    let first = Report { details: Details { can_revert: true }, ..converged_report(1, &[]) };
+    let first = Report { details: Details { can_revert: true, ..Details::default() }, ..converged_report(1, &[]) };
     let second = Report { applied: 2, ..first.clone() };
     for (old, new, has_trailer) in [(&Report::default(), &first, true), (&first, &second, false)] {
         let sent = ReportUpdate { request: 0, delta: Delta::between(old, new) };
