@@ -20,6 +20,9 @@ pub struct SiteFacts {
     pub record: Arc<Site>,
     /// The site's latest report. `None` while the site is offline.
     pub report: Option<Arc<Report>>,
+    /// Whether the site may not be changed now, because it is outside its maintenance window. Such a site does not
+    /// become a member, and a stage that needs it waits without a timeout.
+    pub is_outside_window: bool,
 }
 
 /// All admitted sites, by name.
@@ -83,6 +86,7 @@ impl Candidates {
         };
         let online = self
             .non_members_in_scope(scope, members, sites)
+            .filter(|(_, site)| !site.is_outside_window)
             .filter_map(|(name, site)| Some((name, site.report.as_deref()?)));
         online.filter(|(_, report)| report.applied == self.from && report.converged).take(capacity).collect()
     }

@@ -98,7 +98,8 @@ impl SimulatedHub {
     fn sites(&self) -> Sites {
         let facts = |(name, device): (&String, &SimulatedSite)| {
             let record = Arc::new(Site { labels: device.labels.clone(), ..Site::default() });
-            (name.clone(), SiteFacts { record, report: self.reports.get(name).filter(|_| !device.is_offline).cloned() })
+            let report = self.reports.get(name).filter(|_| !device.is_offline).cloned();
+            (name.clone(), SiteFacts { record, report, ..SiteFacts::default() })
         };
         self.devices.iter().map(facts).collect()
     }
