@@ -85,6 +85,11 @@ pub struct RolloutView {
     pub on_failure: String,
     /// The first 100 sites that failed.
     pub failed_sites: Vec<FailedSite>,
+    /// The first 100 sites that have failed with the revision since the rollout was completed. They come from the
+    /// sites' reports, so they do not wake a blocking query.
+    pub late_failures: Vec<FailedSite>,
+    /// The number of those sites, including the ones that are not listed.
+    pub late_failure_count: usize,
 }
 
 /// One stage of a rollout.
@@ -100,7 +105,7 @@ pub struct StageView {
     pub counts: Counts,
 }
 
-/// A site that failed a rollout's gate.
+/// A site that failed a rollout's gate, or failed after the rollout.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct FailedSite {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use agent_core::alert::Notifier;
 use agent_core::alert::settings::NotifierSettings;
-use agent_core::fleet::rollout::Targets;
+use agent_core::level::{self, SAFE_ROLLOUTS};
 use agent_core::plugin::notification::Notification;
 use agent_core::state::tables::Collection;
 use agent_core::store::Watch;
@@ -39,12 +39,20 @@ pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSetting
     // A reload may have happened since this task was spawned.
     let settings = reloaded.borrow_and_update().get(&name).cloned().unwrap_or(settings);
     let mut machine = Notifier::new(&name, &deps.datacenter, &settings, deps.env.random.u64());
-    let mut changed = deps.store.watch(&[Topic::Checks, Topic::documents(Collection::Alert), Targets::topic()]);
+    let mut changed = deps.store.watch(&[
+        Topic::Checks,
+        Topic::documents(Collection::Alert),
+        Topic::documents(Collection::Rollout),
+        Topic::document(Collection::Setting, level::DOCUMENT_ID),
+    ]);
     let (mut sites, mut records) = (deps.fleet.site_changes(), deps.store.watch(&[Topic::documents(Collection::Site)]));
     let (mut has_sites, mut sites_read_at) = (settings.sources.watches_sites(), None);
     let mut delivery = JoinSet::new();
     loop {
         let next_sites = *sites_read_at.get_or_insert_with(|| {
+            if has_sites {
+                deps.levels.request_level(SAFE_ROLLOUTS);
+            }
             machine.set_sites(if has_sites { deps.fleet.site_states() } else { Vec::new() });
             Instant::now()
         }) + SITE_SCAN_INTERVAL_MIN;

@@ -105,6 +105,17 @@ impl<'a> Queue<'a> {
         self.messages().next().map(|(_, document)| document)
     }
 
+    /// The keys of the open alerts that start with `prefix`.
+    pub(super) fn alert_keys(&self, prefix: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+        let start = self.alert_id("").len();
+        let documents = self.state.documents_with_id_prefix(Collection::Alert, self.alert_id(prefix));
+        documents.map(move |(_, document)| &document.id[start..])
+    }
+
+    pub(super) fn has_alert(&self, key: &str) -> bool {
+        self.state.document(Collection::Alert, &self.alert_id(key)).value.is_some()
+    }
+
     pub(super) fn alert(&self, key: &str) -> Option<Content<OpenAlert>> {
         parse(&*self.state.document(Collection::Alert, &self.alert_id(key)).value?)
     }

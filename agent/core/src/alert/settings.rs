@@ -83,7 +83,7 @@ impl Sources {
 
     /// Whether the notifier needs the state of the sites.
     pub fn watches_sites(self) -> bool {
-        self.offline_sites || self.unhealthy_sites
+        self.offline_sites || self.unhealthy_sites || self.rollouts
     }
 }
 

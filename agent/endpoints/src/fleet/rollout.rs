@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use agent_api::rollout::{FailedSite, RolloutRequest, RolloutStatus, RolloutView, StageView};
 use agent_api::site::timestamp;
 use agent_compat::duration::format_ms;
+use agent_core::fleet::report::late_failures;
 use agent_core::fleet::rollout::operations::{self, Action, RolloutError, StartRequest};
 use agent_core::fleet::rollout::{PolicyText, Rollout, Stage};
 use agent_core::state::tables::Collection;
@@ -51,8 +52,22 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         index: state.documents_change_index(Collection::Rollout),
         value: rollout_status(state),
     };
-    let found = read(api, &options, || vec![Topic::documents(Collection::Rollout)], query).await?;
+    let mut found = read(api, &options, || vec![Topic::documents(Collection::Rollout)], query).await?;
+    add_late_failures(api, &mut found.value);
     Ok(found.json(api, request, &found.value))
+}
+
+/// Adds the sites that have failed since the rollout was completed.
+fn add_late_failures(api: &ServerApi, status: &mut RolloutStatus) {
+    let Some(view) = status.rollout.as_mut().filter(|view| view.phase == agent_api::rollout::Phase::Complete) else {
+        return;
+    };
+    let Some(head) = api.store.read(State::rollout_head).filter(|head| head.rollout.id == view.id) else { return };
+    let sites = api.fleet.site_states();
+    let failures = late_failures(&head.rollout, &sites);
+    view.late_failure_count = failures.len();
+    let listed = failures.into_iter().take(FAILED_SITES_MAX);
+    view.late_failures = listed.map(|late| FailedSite { site: late.site.to_owned(), reason: late.reason }).collect();
 }
 
 /// Starts a rollout. This needs `acl:write`, because a revision can contain ACL policies.
@@ -122,6 +137,8 @@ fn rollout_view(state: &State, rollout: Rollout) -> RolloutView {
         failures: rollout.policy.failures.to_string(),
         on_failure: rollout.policy.on_failure.name().to_owned(),
         failed_sites: failed.take(FAILED_SITES_MAX).collect(),
+        late_failures: Vec::new(),
+        late_failure_count: 0,
         failure: rollout.failure,
     }
 }

@@ -1,5 +1,6 @@
 //! Notifiers on real agents: the bundled plugins against their receivers, and delivery through failures.
 
+mod causes;
 mod failover;
 mod operations;
 mod peers;

@@ -26,7 +26,7 @@ fn a_hub_reports_an_unhealthy_and_an_offline_site() {
     set_check_status(&hub.agent, "critical", "not selected");
     set_check_status(&shop, "critical", "too high");
     let unhealthy = receiver.wait_for("/fleet", 1)[0].json();
-    assert_eq!(unhealthy["title"], "CRITICAL: site shop is unhealthy");
+    assert_eq!(unhealthy["title"], "CRITICAL: site shop is unhealthy: pump is failing");
     assert_eq!((&unhealthy["labels"]["site"], &unhealthy["checks"][0]["output"]), (&"shop".into(), &"too high".into()));
 
     shop.signal(Signal::TERM);

@@ -70,6 +70,17 @@ pub(super) fn format_failure_lines(rollout: &RolloutView) -> Vec<String> {
     lines
 }
 
+/// Lists the sites that have failed since the rollout was completed, if there are any.
+fn format_late_failures(rollout: &RolloutView) -> Option<String> {
+    let shown = rollout.late_failures.iter().take(FAILED_SITES_SHOWN_MAX);
+    let mut lines = vec!["Sites that failed after the rollout was complete:".to_owned()];
+    lines.extend(shown.map(|site| format!("  {}: {}", site.site, site.reason)));
+    let more = rollout.late_failure_count.saturating_sub(FAILED_SITES_SHOWN_MAX);
+    lines.extend((more > 0).then(|| format!("  and {more} more")));
+    lines.push("Run `lictor rollout undo` to return all sites to the previous revision.".to_owned());
+    (rollout.late_failure_count > 0).then(|| lines.join("\n"))
+}
+
 /// The output of `rollout status`.
 pub(super) fn format_status_details(status: &RolloutStatus) -> String {
     let Some(rollout) = &status.rollout else { return format_headline(status) };
@@ -89,6 +100,7 @@ pub(super) fn format_status_details(status: &RolloutStatus) -> String {
         ));
         sections.extend([format_stage_table(rollout), self::format_failure_lines(rollout).join("\n")]);
     }
+    sections.extend(format_late_failures(rollout));
     let summary = format_pairs(&rows.into_iter().map(|(key, value)| (key.to_owned(), value)).collect::<Vec<_>>());
     let sections = [format_headline(status), summary].into_iter().chain(sections);
     sections.map(|section| section.trim_end().to_owned()).collect::<Vec<_>>().join("\n\n")

@@ -159,7 +159,13 @@ impl Fleet {
             has_definitions: &|node| definitions.iter().any(|named| named.may_select(node)),
             hub_policy: policy.as_ref(),
         };
-        Some(ReportSnapshot { report: build(&state, &facts), is_incomplete: facts.awaits_statuses(), has_timers })
+        let mut report = build(&state, &facts);
+        report.details.bundle = state
+            .applied_bundle_record()
+            .filter(|applied| applied.hub == hub)
+            .map(|applied| applied.short_items_digest())
+            .unwrap_or_default();
+        Some(ReportSnapshot { report, is_incomplete: facts.awaits_statuses(), has_timers })
     }
 }
 

@@ -43,7 +43,7 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(15);
 const SAVE_DELAY: Duration = Duration::from_secs(15);
 
 /// The maximum number of reports in one Raft entry, chosen so that the entry stays below the size limit of a command.
-const REPORTS_PER_RAFT_ENTRY_MAX: usize = 8;
+const REPORTS_PER_RAFT_ENTRY_MAX: usize = 6;
 
 /// Why a site did not send its report on request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -182,8 +182,25 @@ impl Fleet {
             biased;
             end = self.read_updates(site, bucket, &mut from_site, &requests) => end,
             end = send_report_requests(&mut to_site, requests.sent.subscribe()) => end,
+            never = self.request_reports_after_relabeling(site, &requests) => match never {},
         };
         end
+    }
+
+    /// Asks a site of version 0.7 for a report whenever its labels change. Such a site reports nothing when it gets
+    /// other items of the same revision, so only its response shows that it was connected to receive them.
+    async fn request_reports_after_relabeling(
+        &self,
+        site: &str,
+        requests: &ReportRequestCounters,
+    ) -> std::convert::Infallible {
+        while let Some(known) = self.site(site) {
+            self.wait_while_record_matches(site, |record| record.labels == known.labels).await;
+            if self.report(site).is_some_and(|stored| stored.report.details.bundle.is_empty()) {
+                requests.sent.send_modify(|number| *number += 1);
+            }
+        }
+        std::future::pending().await
     }
 
     async fn read_updates(
@@ -229,7 +246,8 @@ impl Fleet {
         let (site, state) = (self.site(name)?, self.deps.store.snapshot());
         let mut table = self.reports.0.lock();
         let previous = table.current(&state, name, &site);
-        let stored = StoredReport::new(previous.as_ref(), Arc::clone(report), device_ms, self.env.clock.wall_ms());
+        let stored = StoredReport::new(previous.as_ref(), Arc::clone(report), device_ms, self.env.clock.wall_ms())
+            .or_labels(&site.labels);
         if !stored.belongs_to(&site) || !table.streams.get(name)?.ptr_eq(&Arc::downgrade(stream)) {
             return None;
         }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 
 use agent_api::site::{DeviceView, ReportView, ServiceHealth, SiteView, timestamp};
 use agent_core::fleet::registry::{Device, Site};
-use agent_core::fleet::report::{SiteState, StoredReport};
+use agent_core::fleet::report::{RelabeledSites, SiteState, StoredReport};
 use agent_core::fleet::rollout::Targets;
 use agent_core::fleet::wire::ServerInfo;
 use agent_core::state::State;
@@ -31,6 +31,7 @@ pub(super) struct ViewCache {
     targets: Mutex<(Index, Option<Arc<Targets>>)>,
     /// The device views by site name, each with the site record that the view was computed from.
     devices: Mutex<BTreeMap<String, (Weak<Site>, DeviceView)>>,
+    relabeled: Mutex<RelabeledSites>,
 }
 
 impl ViewCache {
@@ -122,13 +123,15 @@ impl Fleet {
 
     fn state_of(&self, state: &State, targets: Option<&Targets>, name: String, record: Arc<Site>) -> SiteState {
         let is_admitted = record.device.is_some();
-        SiteState {
+        let site = SiteState {
+            has_outdated_items: false,
             connection: self.connections.newest_connection_details(&name).filter(|_| is_admitted),
             desired: targets.filter(|_| is_admitted).map(|targets| targets.revision(&name)),
             report: self.reports.current(state, &name, &record),
             name,
             record,
-        }
+        };
+        SiteState { has_outdated_items: self.views.relabeled.lock().has_outdated_items(state, &site), ..site }
     }
 
     /// Returns the state of every site in the registry, sorted by name.

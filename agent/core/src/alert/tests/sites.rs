@@ -1,5 +1,7 @@
 //! The alerts of a hub, on virtual time.
 
+mod causes;
+
 use super::*;
 use crate::fleet::PinnedCa;
 use crate::fleet::registry::{Device, Site};
@@ -44,8 +46,8 @@ fn site_states(count: usize, condition: impl Fn(usize) -> SiteCondition) -> Vec<
             name: format!("s{number}"),
             record: Arc::clone(&record),
             connection: (condition(number) != SiteCondition::Offline).then(|| Arc::new(presence.clone())),
-            desired: None,
             report: Some(StoredReport { report: Arc::new(report), ..StoredReport::default() }),
+            ..SiteState::default()
         }
     };
     (0..count).map(site).collect()

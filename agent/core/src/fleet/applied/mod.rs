@@ -44,6 +44,13 @@ pub struct AppliedBundleRecord {
     items: String,
 }
 
+impl AppliedBundleRecord {
+    /// The start of the digest of the list of items.
+    pub fn short_items_digest(&self) -> String {
+        self.items.chars().take(12).collect()
+    }
+}
+
 /// Returns the topic that signals a change of the applied bundle.
 pub fn topic() -> Topic {
     Topic::document(Collection::Applied, HEAD_ID)

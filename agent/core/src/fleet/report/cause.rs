@@ -94,7 +94,8 @@ impl Cause {
         match self.kind {
             CauseKind::Service => format!("{name} is failing"),
             CauseKind::Check => format!("check {name} is failing"),
-            CauseKind::Node => "a node has failed".to_owned(),
+            CauseKind::Node if name.is_empty() => "a node has failed".to_owned(),
+            CauseKind::Node => format!("node {name} has failed"),
             CauseKind::Template => format!("template {name} is failing"),
             CauseKind::Plugin => format!("plugin {name} is failing"),
             CauseKind::Definition if name.is_empty() => "a node does not run its definitions".to_owned(),

@@ -85,6 +85,8 @@ pub struct SiteState {
     pub desired: Option<RevisionId>,
     /// The last report of the current device.
     pub report: Option<StoredReport>,
+    /// Whether the site still has the items of its former labels. See [`super::RelabeledSites`].
+    pub has_outdated_items: bool,
 }
 
 impl SiteState {
@@ -115,9 +117,11 @@ impl SiteState {
         if is_live { self.health() } else { Health::Unknown }
     }
 
-    /// Whether the site has not reported that it applied its desired revision.
+    /// Whether the site has not reported that it applied its desired revision, with the items that its labels select.
     pub fn is_behind_desired_revision(&self) -> bool {
-        self.desired.is_some_and(|desired| desired != self.last_report().map_or(0, |report| report.applied))
+        let applied = self.last_report().map_or(0, |report| report.applied);
+        let rejected = self.last_report().and_then(|report| Some(report.rejected.as_ref()?.revision));
+        self.has_outdated_items || self.desired.is_some_and(|desired| desired != applied || Some(desired) == rejected)
     }
 
     /// The server that is connected, or that was connected last.

@@ -8,18 +8,24 @@
 //! pacing.rs   when the leader sends a report
 //! delta.rs    what it sends: the difference from the previous report
 //! stored.rs   a report at the hub, and when the hub writes it to Raft
+//! attribution.rs  which problems started with the applied revision
+//! late.rs     the sites that fail after a rollout is complete
+//! relabeling.rs   the sites that still have the items of their former labels
 //! cause.rs    groups the problems of all sites by cause
 //! listing.rs  selects sites for a fleet query
 //! ```
 
+mod attribution;
 mod build;
 mod cause;
 mod delta;
 mod details;
+mod late;
 mod limits;
 mod listing;
 mod nodes;
 mod pacing;
+mod relabeling;
 mod stored;
 #[cfg(test)]
 mod tests;
@@ -29,14 +35,17 @@ use serde::{Deserialize, Serialize};
 use super::desired::RevisionId;
 use super::trailer;
 
+pub use attribution::Attribution;
 pub use build::{SiteFacts, build};
 pub use cause::{Cause, CauseGroup, CauseKind, group_by_cause};
 pub use delta::{Delta, ReportUpdate};
 pub use details::{Details, RevertedRevision};
+pub use late::{LateFailure, late_failures};
 pub use limits::{InvalidReport, REPORT_BYTES_MAX};
 pub use listing::{ConnectionDetails, SiteQuery, SiteState, SiteStatus};
 pub use nodes::{NodeMessage, NodeState, NodeStatus, NodeStatuses};
 pub use pacing::{Pacer, Step};
+pub use relabeling::RelabeledSites;
 pub use stored::{Onset, SavedReport, StoredReport};
 
 /// The part of a site that has a problem. New variants must be appended at the end.

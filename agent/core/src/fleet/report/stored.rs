@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Cause, Report};
+use super::attribution::{ATTRIBUTION_WINDOW_MS, Attribution};
+use super::{Cause, Details, Problem, Report};
 use crate::backoff::Backoff;
+use crate::fleet::Labels;
 use crate::fleet::desired::RevisionId;
 use crate::fleet::registry::Site;
 use crate::fleet::trailer::{self, InvalidTrailer};
@@ -16,8 +18,8 @@ use crate::state::tables::{Collection, Document, DocumentOp, UnixMs};
 
 const PREFIX: &str = "report/";
 
-/// The time after a revision is applied during which a new failure is attributed to that revision.
-const REVISION_ATTRIBUTION_WINDOW_MS: u64 = 10 * 60 * 1000;
+/// The maximum size of a stored report's trailer. A hub server of version 0.7 accepts 32 KiB for both together.
+const TRAILER_BYTES_MAX: usize = 16 << 10;
 
 /// The minimum times between two writes of one site's report: while the site is online, and while it is offline.
 const ONLINE_WRITE_INTERVAL_MS: u64 = 60 * 60 * 1000;
@@ -55,6 +57,21 @@ pub struct StoredReport {
     pub applied_ms: Option<UnixMs>,
     /// The causes of the report's problems, sorted.
     pub onsets: Arc<[Onset]>,
+    /// The problems that started with the applied revision. postcard omits them: see [`StoredReport::trailer`].
+    #[serde(default, with = "trailer::json_only", skip_serializing_if = "trailer::is_default")]
+    pub attribution: Arc<Attribution>,
+    /// The labels that the site had when it got its items, if the hub knows them. postcard omits them too.
+    #[serde(default, with = "trailer::json_only", skip_serializing_if = "trailer::is_default")]
+    pub labels: Option<Arc<Labels>>,
+}
+
+/// The parts of a [`StoredReport`] that version 0.7 lacks.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct SharedTrailer {
+    details: Details,
+    attribution: Arc<Attribution>,
+    labels: Option<Arc<Labels>>,
 }
 
 impl StoredReport {
@@ -63,16 +80,31 @@ impl StoredReport {
         let applied_ms = previous.and_then(|previous| {
             if previous.report.applied == report.applied { previous.applied_ms } else { Some(now_ms) }
         });
-        let is_recent =
-            applied_ms.is_some_and(|applied_ms| now_ms.saturating_sub(applied_ms) < REVISION_ATTRIBUTION_WINDOW_MS);
-        let revision = (is_recent && report.applied > 0).then_some(report.applied);
+        let attribution = previous.map(|previous| previous.attribution.next(&previous.report, &report, now_ms));
+        let attribution = Arc::new(attribution.unwrap_or_default());
+        let is_recent = applied_ms.is_some_and(|applied_ms| now_ms.saturating_sub(applied_ms) < ATTRIBUTION_WINDOW_MS);
         let onset = |cause: Cause| {
             let known = previous.and_then(|previous| previous.onsets.iter().find(|onset| onset.cause == cause));
+            let is_attributed = |it: &Problem| attribution.attributed_since_ms(it).is_some() && Cause::of(it) == cause;
+            let has_followed_revision = report.applied > 0 && (is_recent || report.problems.iter().any(is_attributed));
+            let revision = has_followed_revision.then_some(report.applied);
             known.cloned().unwrap_or(Onset { cause, since_ms: now_ms, revision })
         };
         let onsets = Cause::all_in_report(&report).into_iter().map(onset).collect();
         let sequence = previous.map_or(0, |previous| previous.sequence.saturating_add(1)).max(now_ms);
-        StoredReport { report, received_ms: now_ms, sequence, device_ms, applied_ms, onsets }
+        // A site of version 0.7 does not identify its items. It gets them whenever it is connected, as it is now.
+        let has_same_items = |previous: &&StoredReport| {
+            let (before, bundle) = (&previous.report, &report.details.bundle);
+            !bundle.is_empty() && (before.applied, &before.details.bundle) == (report.applied, bundle)
+        };
+        let labels = previous.filter(has_same_items).and_then(|previous| previous.labels.clone());
+        StoredReport { report, received_ms: now_ms, sequence, device_ms, applied_ms, onsets, attribution, labels }
+    }
+
+    /// Completes a new report with the site's current labels, unless the site still has the items of earlier labels.
+    pub fn or_labels(mut self, labels: &Labels) -> StoredReport {
+        self.labels.get_or_insert_with(|| Arc::new(labels.clone()));
+        self
     }
 
     /// Whether the report is from the site's current device.
@@ -82,7 +114,13 @@ impl StoredReport {
 
     /// The bytes to send after this report when it is shared with another hub server.
     pub fn trailer(&self) -> Vec<u8> {
-        trailer::encode(&self.report.details)
+        let (details, labels) = (self.report.details.clone(), self.labels.clone());
+        let shared = SharedTrailer { details, attribution: Arc::clone(&self.attribution), labels };
+        let bytes = trailer::encode(&shared);
+        if bytes.len() <= TRAILER_BYTES_MAX {
+            return bytes;
+        }
+        trailer::encode(&SharedTrailer { details: shared.details, ..SharedTrailer::default() })
     }
 
     /// Completes a report from another hub server with the bytes that followed it.
@@ -90,8 +128,9 @@ impl StoredReport {
     /// # Errors
     /// [`InvalidTrailer`].
     pub fn with_trailer(mut self, bytes: &[u8]) -> Result<StoredReport, InvalidTrailer> {
-        Arc::make_mut(&mut self.report).details = trailer::decode(bytes)?.unwrap_or_default();
-        Ok(self)
+        let SharedTrailer { details, attribution, labels } = trailer::decode(bytes)?.unwrap_or_default();
+        Arc::make_mut(&mut self.report).details = details;
+        Ok(StoredReport { attribution, labels, ..self })
     }
 
     /// Whether the report replaces `other`.
@@ -139,7 +178,7 @@ impl SavedReport {
         };
         // If `written_ms` is in the future, the clock was wrong at the time of that write.
         let due_ms = if self.written_ms > now_ms { 0 } else { self.written_ms + interval_ms };
-        (self.stored.report != current.report).then_some(due_ms)
+        (self.stored.report != current.report || self.stored.labels != current.labels).then_some(due_ms)
     }
 
     /// Returns when to write `current` if its revision or health differs from this report, and otherwise `None`. A

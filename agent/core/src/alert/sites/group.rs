@@ -1,0 +1,46 @@
+//! One alert that stands for many sites, so that an outage cannot fill the queue.
+//!
+//! A group has one subject for each order of magnitude. Another message therefore follows when the number of sites
+//! gains or loses a digit, such as from 99 to 100.
+
+use super::{Observation, Pass};
+
+/// The maximum number of sites that one message lists.
+pub(super) const SITES_LISTED_MAX: usize = 20;
+
+/// Lists the first `count_max` names, and counts the others.
+pub(super) fn list_names(names: &[&str], count_max: usize) -> String {
+    let listed = names[..names.len().min(count_max)].join(", ");
+    if names.len() > count_max { format!("{listed} and {} more", names.len() - count_max) } else { listed }
+}
+
+/// Describes a group, such as `3 sites are offline`.
+pub(super) fn describe_sites(count: usize, condition: &str) -> String {
+    if count == 1 { format!("1 site is {condition}") } else { format!("{count} sites are {condition}") }
+}
+
+impl Pass<'_> {
+    /// Reports the group `name`, which has `count` sites. The alerts from when it was smaller stay open.
+    pub(super) fn report_group(&mut self, name: &str, count: usize, mut failure: Observation) {
+        let Some(exponent) = count.checked_ilog10() else { return };
+        let smallest = 10_u64.pow(exponent);
+        failure.labels.insert("group_size".to_owned(), format!("{smallest}-{}", smallest * 10 - 1));
+        (1..=exponent).for_each(|digits| self.silence(&format!("{name}/{digits}")));
+        self.found.insert(format!("{name}/{}", exponent + 1), failure);
+    }
+
+    /// Ends the open alerts below `prefix` that [`Pass::report_group`] has not reported. `remark` applies to the groups
+    /// that have no sites left.
+    pub(super) fn resolve_other_groups(&mut self, prefix: &'static str, remark: Option<&'static str>) {
+        let keys: Vec<&str> = self.open_keys(prefix).collect();
+        let has_sites = |key: &str| {
+            let name = key.rsplit_once('/').map_or(key, |(name, _)| name);
+            self.found.contains_key(&format!("{name}/1"))
+        };
+        let remarks: Vec<_> =
+            keys.iter().map(|key| if has_sites(key) { Some("fewer sites are affected now") } else { remark }).collect();
+        for (key, remark) in keys.into_iter().zip(remarks) {
+            if self.is_starting { self.silence(key) } else { self.resolve(key, remark) }
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! Decides which problems of a site started with its applied revision.
+//!
+//! A new problem is attributed to the revision for 10 minutes after the revision has started somewhere at the site:
+//! after the site has applied it, after the live nodes have converged, and after each return of a node that has been
+//! absent since then. A failed node is never attributed, because a report cannot tell a crash from a power switch.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Problem, ProblemKind, Report};
+use crate::digest::Digest;
+use crate::fleet::trailer::is_default;
+use crate::state::tables::UnixMs;
+
+/// The time after a revision has started during which a new failure is attributed to that revision.
+pub(super) const ATTRIBUTION_WINDOW_MS: u64 = 10 * 60 * 1000;
+
+/// The maximum number of suspended problems of one site.
+const SUSPENDED_MAX: usize = 8;
+
+/// How long a problem stays suspended after its node has left the site.
+const SUSPENSION_MS_MAX: u64 = 7 * 24 * 60 * 60 * 1000;
+
+/// What the hub has concluded from the successive reports of a site.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Attribution {
+    /// The end of the time in which new problems are attributed to the revision.
+    #[serde(skip_serializing_if = "is_default")]
+    window_end_ms: UnixMs,
+    /// Whether the site has not converged since it applied the revision.
+    #[serde(skip_serializing_if = "is_default")]
+    is_starting: bool,
+    /// The nodes that have been listed as failed ever since the site applied the revision.
+    #[serde(skip_serializing_if = "is_default")]
+    awaited_nodes: BTreeSet<String>,
+    /// The attributed problems: the fingerprint of each, and when it started.
+    #[serde(skip_serializing_if = "is_default")]
+    attributed: Vec<(u32, UnixMs)>,
+    #[serde(skip_serializing_if = "is_default")]
+    suspended: Vec<SuspendedProblem>,
+}
+
+/// A problem that left the report together with its node. If it returns with the node, it is not a new problem.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct SuspendedProblem {
+    problem: Problem,
+    since_ms: UnixMs,
+}
+
+fn fingerprint(problem: &Problem) -> u32 {
+    let identity = postcard::to_allocvec(&problem.identity()).expect("strings and numbers can be serialized");
+    let [a, b, c, d, ..] = *Digest::of(&identity).as_bytes();
+    u32::from_be_bytes([a, b, c, d])
+}
+
+impl Report {
+    fn failed_nodes(&self) -> impl Iterator<Item = &String> {
+        self.problems.iter().filter(|problem| problem.kind == ProblemKind::Node).map(|problem| &problem.node)
+    }
+
+    fn has_failed_node(&self, name: &str) -> bool {
+        self.failed_nodes().any(|node| node == name)
+    }
+
+    fn lists(&self, problem: &Problem) -> bool {
+        self.problems.iter().any(|listed| listed.identity() == problem.identity())
+    }
+
+    fn instance_count(&self) -> u64 {
+        self.services.iter().flat_map(|it| [it.passing, it.warning, it.critical]).map(u64::from).sum()
+    }
+}
+
+impl Attribution {
+    /// Returns the conclusions after `report` has replaced `before`.
+    pub(super) fn next(&self, before: &Report, report: &Report, now_ms: UnixMs) -> Attribution {
+        let mut next = self.clone();
+        if before.applied != report.applied {
+            // A revision that leaves the site's items as they were cannot break the site.
+            let has_same_items = !report.details.bundle.is_empty() && report.details.bundle == before.details.bundle;
+            next = Attribution { suspended: next.suspended, ..Attribution::default() };
+            if report.applied > 0 && !has_same_items {
+                (next.is_starting, next.window_end_ms) = (true, now_ms + ATTRIBUTION_WINDOW_MS);
+            }
+        }
+        if next.observe_starts(report) {
+            next.window_end_ms = now_ms + ATTRIBUTION_WINDOW_MS;
+        }
+        if now_ms < next.window_end_ms {
+            next.attribute_new_problems(before, report, now_ms);
+        }
+        next.update_suspended(before, report, now_ms);
+        let suspended = next.suspended.iter().map(|suspended| &suspended.problem);
+        let known: BTreeSet<u32> = report.problems.iter().chain(suspended).map(fingerprint).collect();
+        next.attributed.retain(|(id, _)| known.contains(id));
+        next
+    }
+
+    /// Updates the nodes that have yet to run the revision. Returns whether any node has just started it.
+    fn observe_starts(&mut self, report: &Report) -> bool {
+        if self.is_starting {
+            self.awaited_nodes = report.failed_nodes().cloned().collect();
+            self.is_starting = !report.converged;
+            return report.converged;
+        }
+        let awaited = self.awaited_nodes.len();
+        self.awaited_nodes.retain(|node| report.has_failed_node(node));
+        self.awaited_nodes.len() < awaited
+    }
+
+    fn attribute_new_problems(&mut self, before: &Report, report: &Report, now_ms: UnixMs) {
+        let was_truncated = before.problem_count as usize > before.problems.len();
+        if was_truncated && report.problem_count <= before.problem_count {
+            return;
+        }
+        let is_suspended =
+            |problem: &Problem| self.suspended.iter().any(|it| it.problem.identity() == problem.identity());
+        let is_new = |it: &&Problem| it.kind != ProblemKind::Node && !before.lists(it) && !is_suspended(it);
+        self.attributed.extend(report.problems.iter().filter(is_new).map(|problem| (fingerprint(problem), now_ms)));
+    }
+
+    fn update_suspended(&mut self, before: &Report, report: &Report, now_ms: UnixMs) {
+        self.suspended.retain(|SuspendedProblem { problem, since_ms }| {
+            let is_recent = now_ms.saturating_sub(*since_ms) < SUSPENSION_MS_MAX;
+            !report.lists(problem) && (is_recent || report.has_failed_node(&problem.node))
+        });
+        // A node that shuts down gracefully is not listed as failed, but its services leave the catalog.
+        let has_lost_instances = report.instance_count() < before.instance_count();
+        let ended = before.problems.iter().filter(|it| it.kind != ProblemKind::Node && !report.lists(it));
+        let suspended = ended.filter(|problem| has_lost_instances || report.has_failed_node(&problem.node));
+        self.suspended.extend(suspended.map(|problem| SuspendedProblem { problem: problem.clone(), since_ms: now_ms }));
+        self.suspended.drain(..self.suspended.len().saturating_sub(SUSPENDED_MAX));
+    }
+
+    /// The problems that `report` omits only because their nodes have failed.
+    pub fn problems_of_failed_nodes<'a>(&'a self, report: &'a Report) -> impl Iterator<Item = &'a Problem> {
+        let problems = self.suspended.iter().map(|suspended| &suspended.problem);
+        problems.filter(|problem| report.has_failed_node(&problem.node))
+    }
+
+    /// Returns when a problem started, if it is attributed to the applied revision.
+    pub fn attributed_since_ms(&self, problem: &Problem) -> Option<UnixMs> {
+        let id = (!self.attributed.is_empty()).then(|| fingerprint(problem))?;
+        self.attributed.iter().find(|(known, _)| *known == id).map(|(_, since_ms)| *since_ms)
+    }
+}

@@ -1,0 +1,134 @@
+//! Which sequences of reports count as a failure of revision 2, whose rollout was completed in minute 100.
+
+use std::sync::Arc;
+
+use super::*;
+use crate::fleet::registry::Site;
+use crate::fleet::report::{Problem, ProblemKind, RejectedRevision, Report, RevertedRevision, ServiceHealth};
+use crate::fleet::rollout::{Counts, Scope, SiteAmount, Stage};
+
+const MINUTE_MS: u64 = 60_000;
+const PRINTER_FAILURE: &str = "printer is failing on node till: no paper";
+
+fn failed_till() -> Problem {
+    Problem { kind: ProblemKind::Node, service: String::new(), name: String::new(), ..broken_printer() }
+}
+
+fn broken_printer() -> Problem {
+    let [node, service, name, detail] = ["till", "printer", "paper", "no paper"].map(str::to_owned);
+    Problem { kind: ProblemKind::Check, node, service, name, detail }
+}
+
+fn report(applied: RevisionId, problems: &[Problem]) -> Report {
+    let (problems, problem_count) = (problems.to_vec(), problems.len() as u32);
+    Report { applied, converged: true, problems, problem_count, ..Report::default() }
+}
+
+fn site(reports: &[(u64, Report)]) -> SiteState {
+    let report = reports.iter().fold(None, |previous: Option<StoredReport>, (minute, report)| {
+        Some(StoredReport::new(previous.as_ref(), Arc::new(report.clone()), 1, minute * MINUTE_MS))
+    });
+    SiteState { report, ..SiteState::default() }
+}
+
+fn reason_for(site: SiteState) -> Option<String> {
+    let stages = vec![Stage { scope: Scope::Total(SiteAmount::Count(1)), expected: 1, counts: Counts::default() }];
+    let rollout = Rollout { to: 2, stages, changed_ms: 100 * MINUTE_MS, ..Rollout::default() };
+    late_failures(&rollout, &[site]).pop().map(|failure| failure.reason)
+}
+
+fn reason(reports: &[(u64, Report)]) -> Option<String> {
+    reason_for(site(reports))
+}
+
+#[test]
+fn a_problem_counts_only_if_it_starts_soon_after_the_revision_and_after_the_rollout() {
+    for (applied, failed, is_late_failure) in [(200, 205, true), (200, 215, false), (90, 95, false)] {
+        let reports = [(0, report(1, &[])), (applied, report(2, &[])), (failed, report(2, &[broken_printer()]))];
+        assert_eq!(reason(&reports).as_deref(), is_late_failure.then_some(PRINTER_FAILURE), "minute {failed}");
+    }
+}
+
+#[test]
+fn a_problem_from_before_the_revision_does_not_count() {
+    assert_eq!(reason(&[(0, report(1, &[broken_printer()])), (200, report(2, &[broken_printer()]))]), None);
+}
+
+#[test]
+fn a_slow_start_extends_the_time_in_which_problems_count() {
+    let starting = Report { converged: false, ..report(2, &[]) };
+    let reports = [(0, report(1, &[])), (200, starting), (230, report(2, &[broken_printer()]))];
+    assert_eq!(reason(&reports).as_deref(), Some(PRINTER_FAILURE));
+}
+
+#[test]
+fn a_node_that_first_runs_the_revision_hours_later_is_watched_then() {
+    let night = [(0, report(1, &[failed_till()])), (90, report(2, &[failed_till()])), (700, report(2, &[]))];
+    let morning = [&night[..], &[(701, report(2, &[broken_printer()]))]].concat();
+    assert_eq!(reason(&morning).as_deref(), Some(PRINTER_FAILURE));
+    let evening = [&morning[..], &[(1400, report(2, &[failed_till()]))]].concat();
+    assert_eq!(reason(&evening).as_deref(), Some(PRINTER_FAILURE), "switching the node off repairs nothing");
+    assert_eq!(reason(&[&evening[..], &[(2100, report(2, &[]))]].concat()), None);
+
+    let next_day = [(1400, report(2, &[failed_till()])), (2100, report(2, &[broken_printer()]))];
+    assert_eq!(reason(&[&night[..], &next_day].concat()), None, "the node has already run the revision");
+}
+
+#[test]
+fn an_old_problem_that_returns_with_its_node_does_not_count() {
+    let with_printer =
+        |report| Report { services: vec![ServiceHealth { critical: 1, ..ServiceHealth::default() }], ..report };
+    for night in [&[failed_till()][..], &[]] {
+        let reports = [
+            (0, with_printer(report(1, &[broken_printer()]))),
+            (50, report(1, night)),
+            (200, report(2, night)),
+            (205, with_printer(report(2, &[broken_printer()]))),
+        ];
+        assert_eq!(reason(&reports), None);
+    }
+}
+
+#[test]
+fn a_node_that_is_switched_off_after_the_revision_does_not_count() {
+    assert_eq!(reason(&[(0, report(1, &[])), (200, report(2, &[failed_till()]))]), None);
+}
+
+#[test]
+fn a_site_whose_items_did_not_change_does_not_count() {
+    let mut reports = [(0, report(1, &[])), (200, report(2, &[broken_printer()]))];
+    reports.iter_mut().for_each(|(_, report)| report.details.bundle = "same".to_owned());
+    assert_eq!(reason(&reports), None);
+}
+
+#[test]
+fn a_rejection_or_a_revert_after_the_rollout_counts() {
+    let mut refused = report(1, &[]);
+    refused.rejected = Some(RejectedRevision { revision: 2, error: "no command".into() });
+    assert_eq!(reason(&[(90, refused.clone())]), None);
+    assert_eq!(reason(&[(200, refused.clone())]).as_deref(), Some("rejected the revision: no command"));
+    refused.details.reverted = Some(RevertedRevision { revision: 2, reason: "no uplink".into() });
+    assert_eq!(reason(&[(200, refused)]).as_deref(), Some("reverted the revision: no uplink"));
+}
+
+#[test]
+fn silence_right_after_the_revision_counts_if_the_site_cannot_revert() {
+    for (can_revert, offline_minute, is_late_failure) in [(false, 202, true), (false, 300, false), (true, 202, false)] {
+        let mut updated = report(2, &[]);
+        updated.details.can_revert = can_revert;
+        let record = Arc::new(Site { offline_since_ms: Some(offline_minute * MINUTE_MS), ..Site::default() });
+        let site = SiteState { record, ..site(&[(0, report(1, &[])), (200, updated)]) };
+        assert_eq!(reason_for(site).is_some(), is_late_failure);
+    }
+}
+
+#[test]
+fn another_hub_server_receives_the_attribution_with_the_report() {
+    let mut failing = report(2, &[broken_printer()]);
+    failing.details.can_revert = true;
+    let stored =
+        site(&[(0, report(1, &[])), (200, failing)]).report.unwrap().or_labels(&[("a".into(), "b".into())].into());
+    let received: StoredReport = postcard::from_bytes(&postcard::to_allocvec(&stored).unwrap()).unwrap();
+    assert_ne!(received, stored);
+    assert_eq!(received.with_trailer(&stored.trailer()).unwrap(), stored);
+}
