@@ -89,6 +89,7 @@ const MODULE_COMMANDS: &[&[Command]] = &[
     operator::usage::COMMANDS,
     reload::COMMANDS,
     fleet::rollout::COMMANDS,
+    fleet::hold::COMMANDS,
     rtt::COMMANDS,
     fleet::site::COMMANDS,
     fleet::site_status::COMMANDS,

@@ -189,6 +189,7 @@ const ROUTE_TABLES: &[&[Route]] = &[
     coordinate::ROUTES,
     event::ROUTES,
     super::fleet::blob::ROUTES,
+    super::fleet::hold::ROUTES,
     super::fleet::revision::ROUTES,
     super::fleet::rollout::ROUTES,
     health::ROUTES,

@@ -1,5 +1,6 @@
 //! The commands that manage a hub's sites and rollouts. `lictor fleet` needs wasmtime, so it is in the daemon.
 
+pub mod hold;
 pub mod rollout;
 pub(crate) mod site;
 pub(crate) mod site_status;

@@ -50,7 +50,8 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] FILE",
         about: "Replaces the state of the servers with the snapshot. A damaged snapshot is rejected.\n\
             A restore is atomic: if it is interrupted, you can safely run it again.\n\
-            A restore on new servers also restores the built-in CA, so existing agents can reconnect.",
+            A restore on new servers also restores the built-in CA, so existing agents can reconnect.\n\
+            A restored hub changes no site until you run `lictor fleet apply` or `lictor rollout confirm`.",
         examples: &["snapshot restore backup.snap"],
         http: RequestScope::Servers,
         run: Some(restore),
@@ -159,8 +160,9 @@ fn restore(run: &mut Invocation) -> Result<(), Failure> {
     let archive = open(&file_argument(run)?)?;
     let (progress, line) = Progress::start_drawing();
     let answer = run.client()?.upload(Call::new("PUT", "/v1/snapshot"), archive, progress);
-    answer.map_err(|error| Failure::new(format!("Error restoring snapshot: {error}")))?;
+    let answer = answer.map_err(|error| Failure::new(format!("Error restoring snapshot: {error}")))?;
     drop(line);
     run.print_line("Restored snapshot");
+    String::from_utf8_lossy(&answer.body).lines().for_each(|line| run.print_line(line));
     Ok(())
 }

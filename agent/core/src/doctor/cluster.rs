@@ -127,6 +127,13 @@ pub(super) fn check_wan(facts: &Facts, findings: &mut Findings<'_>) {
             "Run `lictor doctor` at each offline site. Remove a retired site with `lictor site remove`.",
         );
     }
+    if federation.is_delivery_on_hold {
+        findings.add(
+            Warning,
+            "Delivery of the desired state to the sites is on hold, because the hub was restored.",
+            "Run `lictor rollout status`, and then `lictor fleet apply` or `lictor rollout confirm`.",
+        );
+    }
     if federation.pending_devices > 0 {
         findings.add(
             Warning,

@@ -126,6 +126,8 @@ pub struct Federation {
     pub offline_sites: Vec<String>,
     /// The number of devices that wait for approval at this hub.
     pub pending_devices: usize,
+    /// Whether this hub was restored, and sends its sites no desired state until an operator acts.
+    pub is_delivery_on_hold: bool,
 }
 
 /// A failed component and the cause.

@@ -96,7 +96,8 @@ pub enum Decision {
 
 /// The terms on which an invitation or a ticket admits a device.
 struct AdmissionTerms {
-    labels: Labels,
+    /// The site's labels. `None` if the site had labels that are now unknown.
+    labels: Option<Labels>,
     needs_approval: bool,
     invitation_update: Option<DocumentOp>,
 }
@@ -132,10 +133,15 @@ pub fn decide(state: &State, applicant: Applicant<'_>, now_ms: UnixMs) -> Result
     }
     let (server, external_ca) = (hello.server.clone(), hello.external_ca);
     let device = Device { ca: ca.clone(), external_ca, invitation, server, address, since_ms: now_ms };
+    let (needs_labels, labels) = (labels.is_none(), labels.unwrap_or_default());
+    if record.index == 0 {
+        // The operator sees these labels before approving the device.
+        site.labels.clone_from(&labels);
+    }
     if record.index == 0 && !needs_approval {
-        (site.device, site.labels) = (Some(device), labels);
+        site.device = Some(device);
     } else if site.pending.len() < PENDING_DEVICES_MAX {
-        site.pending.push(PendingDevice { device, labels });
+        site.pending.push(PendingDevice { device, labels, needs_labels });
     } else {
         return Err(Rejection::TooManyPending);
     }
@@ -167,7 +173,7 @@ fn redeem_invitation(
         }
         invitation.used += 1;
     }
-    let (labels, needs_approval) = (invitation.labels.clone(), invitation.approve);
+    let (labels, needs_approval) = (Some(invitation.labels.clone()), invitation.approve);
     // The invitation is written even if it is unchanged, so that the check-and-set fails if the invitation is canceled
     // concurrently.
     Ok(AdmissionTerms { labels, needs_approval, invitation_update: Some(invitation::update(id, &record)) })
@@ -176,10 +182,6 @@ fn redeem_invitation(
 /// Validates an admission ticket. A site needs its ticket if the hub was restored from a backup that predates the
 /// site's admission. The site may also have been removed after that backup, so it needs approval.
 fn redeem_ticket(state: &State, hello: &Hello, ca: &PinnedCa) -> Result<AdmissionTerms, Rejection> {
-    let expected = state.site_ticket(&hello.site, ca).ok_or(Rejection::NotInvited)?;
-    // Comparing digests reveals nothing about the ticket through timing.
-    match Digest::of(expected.as_bytes()) == Digest::of(hello.ticket.as_bytes()) {
-        true => Ok(AdmissionTerms { labels: Labels::new(), needs_approval: true, invitation_update: None }),
-        false => Err(Rejection::NotInvited),
-    }
+    let ticket = state.verify_site_ticket(&hello.site, ca, &hello.ticket).ok_or(Rejection::NotInvited)?;
+    Ok(AdmissionTerms { labels: ticket.labels, needs_approval: true, invitation_update: None })
 }

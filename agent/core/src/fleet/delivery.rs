@@ -29,7 +29,8 @@ pub const FETCH_BYTES_MAX: usize = 256 << 10;
 /// The item contents that were inlined in an update, by digest.
 pub type InlineContents = BTreeMap<Digest, Vec<u8>>;
 
-/// Identifies a bundle. A revision number is not enough: labels change, and a restored hub reuses numbers.
+/// Identifies a bundle. A revision number is not enough: labels change, and a restored hub of version 0.7 reuses
+/// numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BundleVersion {
     /// The revision.

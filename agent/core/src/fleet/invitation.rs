@@ -1,11 +1,9 @@
 //! The hub's records of site invitations, and the key that signs admission tickets.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
-use super::{LabelError, Labels, PinnedCa, check_labels, decode, encode, is_name_byte, load, new_record, store};
+use super::{LabelError, Labels, check_labels, decode, encode, is_name_byte, load, new_record, store};
 use crate::ca::enrollment::{INVITATION_RETENTION_MS, Record};
 use crate::digest::Digest;
 use crate::state::State;
@@ -126,10 +124,9 @@ impl State {
         documents.filter_map(|(id, document)| Some((id, decode(document)?.content.known)))
     }
 
-    /// The proof that `site` was admitted with this CA. `None` unless this datacenter is a hub.
-    pub fn site_ticket(&self, site: &str, ca: &PinnedCa) -> Option<String> {
+    /// The key that signs admission tickets. `None` unless this datacenter is a hub.
+    pub(super) fn ticket_key(&self) -> Option<hmac::Key> {
         let key = load::<TicketKey>(self, TICKET_KEY_DOCUMENT_ID)?.content.known.key.map(u64::to_be_bytes).concat();
-        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), format!("{site} {}", ca.0).as_bytes());
-        Some(STANDARD.encode(tag))
+        Some(hmac::Key::new(hmac::HMAC_SHA256, &key))
     }
 }

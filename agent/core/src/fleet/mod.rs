@@ -15,12 +15,14 @@ pub mod dial;
 pub mod handshake_limit;
 pub mod hub;
 pub mod invitation;
+pub mod numbering;
 pub mod policy;
 pub mod registry;
 pub mod report;
 pub mod rollout;
 #[cfg(test)]
 mod tests;
+pub mod ticket;
 pub mod trailer;
 pub mod wire;
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::trailer::is_default;
 use super::wire::ServerInfo;
 use super::{LabelError, Labels, PinnedCa, check_labels, decode, encode, load, new_record};
 use crate::ca::enrollment::{Record, distrust_datacenter};
@@ -44,8 +45,11 @@ pub struct Device {
 pub struct PendingDevice {
     /// The device.
     pub device: Device,
-    /// The labels from the device's invitation.
+    /// The labels from the device's invitation or ticket.
     pub labels: Labels,
+    /// Whether the device presented a ticket without labels, so that the hub does not know which bundle it has.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub needs_labels: bool,
 }
 
 /// A device that was removed or replaced.
@@ -98,6 +102,12 @@ pub enum ChangeError {
     /// The device has since been admitted under another name.
     #[error("this device's key is already registered as site {0}: remove that site first")]
     KeyInUse(String),
+    /// Approval would replace the site's state with that of a site without labels.
+    #[error(
+        "the labels of site {0} were lost in a restore, and they select its desired state: first run `lictor site \
+         label {0} KEY=VALUE...`, with an empty value if the site has no labels"
+    )]
+    LabelsLost(String),
     /// The labels are invalid.
     #[error(transparent)]
     InvalidLabels(LabelError),
@@ -201,7 +211,7 @@ pub fn approve(
 ) -> Result<DocumentOp, ChangeError> {
     let mut record = load_existing(state, name)?;
     let site = &mut record.content.known;
-    let PendingDevice { device, labels } = site.take_pending(name, fingerprint)?;
+    let PendingDevice { device, labels, needs_labels } = site.take_pending(name, fingerprint)?;
     if let Some(other) = state.site_with_ca(&device.ca) {
         return Err(ChangeError::KeyInUse(other));
     }
@@ -212,6 +222,9 @@ pub fn approve(
     }
     match (site.device.take(), replace) {
         (Some(old), true) => site.revoke(&old),
+        (None, false) if needs_labels && state.rollout_head().is_some() => {
+            return Err(ChangeError::LabelsLost(name.to_owned()));
+        }
         (None, false) => site.labels = labels,
         (Some(_), false) => return Err(ChangeError::Occupied(name.to_owned())),
         (None, true) => return Err(ChangeError::Vacant(name.to_owned())),
@@ -262,19 +275,23 @@ pub fn convert_datacenter_to_site(state: &State, name: &str, device: Device) -> 
     vec![save(name, &record), distrust_datacenter(name)]
 }
 
-/// Sets labels. An empty value deletes its label.
+/// Sets labels. An empty value deletes its label. If the site has only pending devices, the one that is approved gets
+/// the resulting labels.
 ///
 /// # Errors
-/// The site is not admitted, or a label is invalid.
+/// The site has no device, or a label is invalid.
 pub fn relabel(state: &State, name: &str, changes: &Labels) -> Result<DocumentOp, ChangeError> {
     let mut record = load_existing(state, name)?;
     let site = &mut record.content.known;
-    if site.device.is_none() {
+    if site.device.is_none() && site.pending.is_empty() {
         return Err(ChangeError::Vacant(name.to_owned()));
     }
     site.labels.extend(changes.clone());
     site.labels.retain(|_, value| !value.is_empty());
     check_labels(&site.labels).map_err(ChangeError::InvalidLabels)?;
+    for pending in site.pending.iter_mut().filter(|_| site.device.is_none()) {
+        (pending.labels, pending.needs_labels) = (site.labels.clone(), false);
+    }
     Ok(save(name, &record))
 }
 

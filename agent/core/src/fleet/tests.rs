@@ -111,7 +111,7 @@ fn a_replacement_device_waits_for_approval_and_keeps_the_site_labels() {
 fn a_removed_device_cannot_regain_its_site_name_with_its_stored_credentials() {
     let state = &mut hub_state_with_invitation(100);
     connect(state, "shop1", 1, Some(1)).unwrap();
-    let ticket = state.site_ticket("shop1", &pinned_ca_for_key(1)).unwrap();
+    let ticket = state.site_ticket("shop1", &pinned_ca_for_key(1), &Labels::new()).unwrap();
     apply_document_ops(state, |state| remove(state, "shop1", false).unwrap());
     assert_eq!(connect(state, "shop1", 1, Some(1)), Err(Rejection::Revoked));
     assert_eq!(present_hello(state, &Hello { ticket, ..hello("shop1", 1, None) }), Err(Rejection::Revoked));
@@ -129,10 +129,37 @@ fn a_removed_device_cannot_regain_its_site_name_with_its_stored_credentials() {
 #[test]
 fn a_ticket_lets_only_its_own_device_request_approval_from_a_restored_hub() {
     let restored = &mut hub_state_with_invitation(1);
-    let ticket = restored.site_ticket("shop1", &pinned_ca_for_key(1)).unwrap();
+    let ticket = restored.site_ticket("shop1", &pinned_ca_for_key(1), &Labels::new()).unwrap();
     let results = [("shop2", 1), ("shop1", 2), ("shop1", 1)]
         .map(|(site, key)| present_hello(restored, &Hello { ticket: ticket.clone(), ..hello(site, key, None) }));
     assert_eq!(results, [Err(Rejection::NotInvited), Err(Rejection::NotInvited), Ok(Decision::Wait)]);
+}
+
+#[test]
+fn a_site_that_is_approved_again_gets_the_signed_labels_of_its_ticket() {
+    let (restored, labels) = (&mut hub_state_with_invitation(1), parse_label_pairs("ring=0 country=ch"));
+    let ticket = restored.site_ticket("shop1", &pinned_ca_for_key(1), &labels).unwrap();
+    let signature = ticket.split(' ').next().unwrap().to_owned();
+    let results = [ticket.replace("\"ch\"", "\"de\""), signature, ticket]
+        .map(|ticket| present_hello(restored, &Hello { ticket, ..hello("shop1", 1, None) }));
+    assert_eq!(results, [Err(Rejection::NotInvited), Err(Rejection::NotInvited), Ok(Decision::Wait)]);
+    apply_document_ops(restored, |state| vec![approve(state, "shop1", "", false, 0).unwrap()]);
+    assert_eq!(restored.site("shop1").unwrap().content.known.labels, labels);
+}
+
+#[test]
+fn a_site_whose_ticket_has_no_labels_must_be_labeled_before_its_approval() {
+    let restored = &mut hub_state_with_invitation(1);
+    let head = Box::new(Document::new(Collection::Rollout, "head", "{}".into()));
+    apply_document_ops(restored, |_| vec![DocumentOp::Put { document: head, cas: None }]);
+    let too_large = (0..LABELS_MAX).map(|key| (key.to_string(), "x".repeat(LABEL_VALUE_BYTES_MAX))).collect();
+    let ticket = restored.site_ticket("shop1", &pinned_ca_for_key(1), &too_large).unwrap();
+    assert_eq!(present_hello(restored, &Hello { ticket, ..hello("shop1", 1, None) }), Ok(Decision::Wait));
+    assert_eq!(approve(restored, "shop1", "", false, 0), Err(ChangeError::LabelsLost("shop1".into())));
+
+    apply_document_ops(restored, |state| vec![relabel(state, "shop1", &parse_label_pairs("ring=1")).unwrap()]);
+    apply_document_ops(restored, |state| vec![approve(state, "shop1", "", false, 0).unwrap()]);
+    assert_eq!(restored.site("shop1").unwrap().content.known.labels, parse_label_pairs("ring=1"));
 }
 
 #[test]

@@ -107,7 +107,7 @@ pub struct Welcome {
 /// The start of a stream. The payload is the body of an HTTP request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SiteRequest {
-    /// Tests whether the other end is alive.
+    /// Tests whether the other end is alive. A hub may append a [`super::ticket::TicketRenewal`].
     Ping,
     /// A request of a client.
     Call(Call),

@@ -206,7 +206,7 @@ impl Write<'_> {
         }
         match rules {
             RestoreRules::Original => saved.documents.copy_membership_documents_from(&self.state.documents),
-            RestoreRules::Recovery => merge::merge(&mut saved, self.state, id, saved_index),
+            RestoreRules::Recovery => merge::merge(&mut saved, self.state, id, saved_index, self.now_ms),
         }
         *self.state = saved;
         self.touched = [Topic::Everything].into();

@@ -3,6 +3,7 @@
 pub(crate) mod blob;
 pub mod content;
 pub mod definitions;
+pub(crate) mod hold;
 pub mod restrictions;
 pub(crate) mod revision;
 #[cfg(test)]

@@ -12,6 +12,7 @@ use agent_core::fleet::desired::check::{self, Sites};
 use agent_core::fleet::desired::limits::{MANIFEST_BYTES_MAX, blob_storage_bytes};
 use agent_core::fleet::desired::store::{self, STORE_BYTES_MAX, Sweep};
 use agent_core::fleet::desired::{Revision, RevisionHeader};
+use agent_core::fleet::numbering::next_revision_id;
 use agent_core::fleet::registry::Site;
 use agent_core::plugin::signature::PublicKey;
 use agent_core::state::tables::{Collection, DocumentOp};
@@ -140,12 +141,12 @@ impl Submission {
             return Ok(upload_step(state, &blobs));
         }
         fail_if_any_errors(content::check_revision(&revision, |blob| state.blob(blob), &self.trusted))?;
-        let (id, accessor) = (store::newest_revision_id(state) + 1, self.accessor.clone());
+        let (id, accessor) = (next_revision_id(state), self.accessor.clone());
         let header = RevisionHeader { id, created_ms: self.now_ms, base, author, accessor, message, manifest };
         let stable = state.revision_header(base).filter(|stable| stable.manifest == manifest);
         // A repeated request reuses the revision that it created. A revision that has been rolled out is not reused,
         // because sites may have rejected it under that number.
-        let repeated = state.revision_header(id - 1).filter(|newest| {
+        let repeated = state.revision_header(store::newest_revision_id(state)).filter(|newest| {
             newest.id != head.rollout.to
                 && *newest == RevisionHeader { id: newest.id, created_ms: newest.created_ms, ..header.clone() }
         });

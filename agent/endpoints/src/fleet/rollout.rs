@@ -34,7 +34,7 @@ pub(crate) const ROUTES: &[Route] = &[
     operator_write_route(route!(PUT "/v1/fleet/rollout/undo" => undo)),
 ];
 
-fn api_error(error: RolloutError) -> ApiError {
+pub(super) fn api_error(error: RolloutError) -> ApiError {
     let status = match error {
         RolloutError::UnknownRevision(_) | RolloutError::NoRollout => StatusCode::NOT_FOUND,
         RolloutError::EmptyStage(_) => StatusCode::BAD_REQUEST,

@@ -37,13 +37,14 @@ pub(super) async fn restore(api: &ServerApi, request: &Request) -> Result<Respon
     let opened = run_blocking(move || Ok((archive::verify(&body[..])?, StateReader::open(Cursor::new(body))?)));
     let (records, mut state) = opened.await?;
     let mut position = first_part_position(api, &state, records);
+    let mut response = Response::empty(StatusCode::OK);
     while position.offset < position.size {
         let part;
         (part, state) = run_blocking(move || Ok((state.next_part(PART_BYTES)?, state))).await?;
-        stage::propose(api, position, &part).await?;
+        response = stage::propose(api, position, &part).await?;
         position.offset += PART_BYTES;
     }
-    Ok(Response::empty(StatusCode::OK))
+    Ok(response)
 }
 
 /// Restores an archive that is still arriving, on any agent. The caller's token has been checked.
@@ -59,13 +60,14 @@ pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Res
     let cancellation =
         request_for_same_caller(request, Method::DELETE, &position.to_request_target(query), Vec::new())?;
     let mut guard = CancelOnDrop { api, request: Some(cancellation) };
+    let mut response = Response::empty(StatusCode::OK);
     while position.offset < position.size {
         let mut part = stage::part_buffer();
         (part, state) = run_blocking(move || {
             Ok((compress(&state.next_part(PART_BYTES)?, part).map_err(|error| error.to_string())?, state))
         })
         .await?;
-        let response =
+        response =
             send(api, request_for_same_caller(request, Method::PUT, &position.to_request_target(query), part)?).await?;
         match response.status {
             StatusCode::OK => position.offset += PART_BYTES,
@@ -74,7 +76,7 @@ pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Res
         }
     }
     guard.request = None;
-    Ok(Response::empty(StatusCode::OK))
+    Ok(response)
 }
 
 fn first_part_position(api: &AgentApi, state: &StateReader<impl Read>, records: u64) -> RestorePartPosition {

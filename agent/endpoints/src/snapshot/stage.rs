@@ -6,7 +6,7 @@ use std::io::Read;
 use std::time::Duration;
 
 use agent_cluster::leader::levels::OutdatedAgents;
-use agent_core::level::{FLEET, GATEWAYS, MESH, RECOVERY, ROLLOUTS};
+use agent_core::level::{FLEET, GATEWAYS, MESH, RECOVERY, ROLLOUTS, SAFE_ROLLOUTS};
 use agent_core::state::restore::{
     RESTORE_CHUNK_BYTES, RESTORE_CHUNK_BYTES_USIZE, RESTORE_COMMAND_BYTES_MAX, RestoreChunk,
 };
@@ -19,6 +19,7 @@ use tokio::time::timeout;
 
 use super::run_blocking;
 use crate::ServerApi;
+use crate::fleet::hold::restore_notice;
 use crate::routes::DEFAULT_BODY_BYTES_MAX;
 
 /// The uncompressed size of a part, in bytes. Even an incompressible part stays below the limit for ordinary request
@@ -80,8 +81,7 @@ pub(super) async fn receive(api: &ServerApi, request: &Request) -> Result<Respon
         Ok(_) => Err(format!("each uploaded part of a snapshot must contain 1 to {PART_BYTES} bytes")),
         Err(error) => Err(format!("could not decompress a snapshot part: {error}")),
     });
-    propose(api, position, &part.await?).await?;
-    Ok(Response::empty(StatusCode::OK))
+    propose(api, position, &part.await?).await
 }
 
 /// Frees the staged chunks of an interrupted restore, which would otherwise stay until they expire.
@@ -93,8 +93,9 @@ pub(super) async fn cancel(api: &ServerApi, request: &Request) -> Result<Respons
     Ok(Response::empty(StatusCode::OK))
 }
 
-/// Proposes a part to Raft. The last part replaces the state.
-pub(super) async fn propose(api: &ServerApi, position: RestorePartPosition, part: &[u8]) -> Result<(), ApiError> {
+/// Proposes a part to Raft. The last part replaces the state. At a hub, the response to that part tells the operator
+/// what happens to the sites, because the operator's token may not exist in the restored state.
+pub(super) async fn propose(api: &ServerApi, position: RestorePartPosition, part: &[u8]) -> Result<Response, ApiError> {
     let RestorePartPosition { id, size, mut offset, .. } = position;
     if offset == 0 {
         check_capacity(api, position).await?;
@@ -117,14 +118,22 @@ pub(super) async fn propose(api: &ServerApi, position: RestorePartPosition, part
                  cluster kept its current CA, and the snapshot's ACL tokens replaced all existing tokens"
             );
         }
+        // The restore has succeeded even if this server cannot read its result yet.
+        if api.server().barrier().await.is_ok()
+            && let Some(notice) = api.store.read(restore_notice)
+        {
+            tracing::warn!("{}", notice.replace('\n', " "));
+            return Ok(Response::text(StatusCode::OK, notice));
+        }
     }
-    Ok(())
+    Ok(Response::empty(StatusCode::OK))
 }
 
 /// Raises the feature level as far as possible, because a backup may need a higher level than a new cluster starts
 /// with. Returns the outdated agents, if any, that keep the cluster from reaching [`RECOVERY`].
 async fn raise_feature_level(api: &ServerApi) -> Result<Option<OutdatedAgents>, ApiError> {
     let raised = async {
+        api.levels.try_reach_level(SAFE_ROLLOUTS).await.err()?;
         api.levels.try_reach_level(GATEWAYS).await.err()?;
         api.levels.try_reach_level(ROLLOUTS).await.err()?;
         api.levels.try_reach_level(FLEET).await.err()?;

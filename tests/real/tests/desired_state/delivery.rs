@@ -109,6 +109,7 @@ fn a_site_with_two_hubs_takes_revisions_from_only_one_even_after_a_hub_restore()
     lab.apply(&first, &key_assignment("west 2"));
     wait_for_key_value(&site, "config/a", "", "west 2");
     run(&first, &["snapshot", "restore", &backup]);
+    run(&first, &["rollout", "confirm", "1"]);
     wait_for_key_value(&site, "config/a", "", "west 1");
     lab.apply(&first, &key_assignment("west 2 again"));
     wait_for_key_value(&site, "config/a", "", "west 2 again");

@@ -5,6 +5,7 @@ mod delivery;
 mod limits;
 mod plugins;
 mod relay;
+mod restore;
 mod secrets;
 
 use std::fs;

@@ -12,6 +12,7 @@ use serde_json::json;
 
 use crate::client::Call;
 use crate::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation};
+use crate::fleet::hold::{fetch_hold, format_hold};
 use crate::fleet::site::{FORMAT, only_positional_argument, print, request_json};
 
 const ROLLOUT_PATH: &str = "/v1/fleet/rollout";
@@ -196,6 +197,12 @@ fn start_stored_revision(run: &mut Invocation) -> Result<(), Failure> {
 fn status(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
     let status = fetch_rollout_status(run)?;
+    match (fetch_hold(run)?, run.flags.last("format")) {
+        (Some(hold), _) if run.flags.bool("watch") => return Err(Failure::new(format_hold(&hold))),
+        (Some(hold), None | Some("pretty")) => return print(run, &hold, format_hold),
+        (Some(hold), Some(_)) => run.eprint_line(&format_hold(&hold)),
+        (None, _) => {}
+    }
     match (run.flags.bool("watch"), run.flags.last("format")) {
         (true, None | Some("pretty")) => watch::watch_until_end(run, status),
         (true, Some(_)) => Err(Failure::new("-watch cannot be combined with -format")),

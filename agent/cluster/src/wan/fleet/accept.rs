@@ -8,7 +8,7 @@ use agent_core::digest::Digest;
 use agent_core::fleet::admission::{Applicant, Decision, Rejection, decide};
 use agent_core::fleet::report::ConnectionDetails;
 use agent_core::fleet::wire::{Hello, Verdict, Welcome};
-use agent_core::fleet::{PinnedCa, is_valid_name};
+use agent_core::fleet::{Labels, PinnedCa, is_valid_name};
 use agent_core::wan::pool::Status;
 use agent_tls::WanTls;
 use agent_uplink::Uplink;
@@ -39,6 +39,8 @@ const REJECTION_READ_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) struct AcceptedSite {
     name: String,
     ca: PinnedCa,
+    /// The labels in the ticket that the handshake gives to the site.
+    labels: Labels,
     /// The details of the connection; `None` while the device waits for approval.
     presence: Option<ConnectionDetails>,
 }
@@ -99,7 +101,7 @@ async fn admit(fleet: &Fleet, links: &Links, uplink: &Uplink, hello: &Hello) -> 
     let reserved = [&fleet.identity.datacenter, &fleet.deps.access.settings.primary];
     let is_name_reserved = reserved.contains(&name) || links.is_pool_datacenter(name);
     if !fleet.register(Applicant { hello, ca: &ca, address: uplink.address(), is_name_reserved }).await? {
-        return Ok(AcceptedSite { name: name.clone(), ca, presence: None });
+        return Ok(AcceptedSite { name: name.clone(), ca, labels: Labels::new(), presence: None });
     }
     let presence = ConnectionDetails {
         instance: hello.instance,
@@ -110,7 +112,8 @@ async fn admit(fleet: &Fleet, links: &Links, uplink: &Uplink, hello: &Hello) -> 
             return Err(Rejection::Duplicate.into());
         }
     }
-    Ok(AcceptedSite { name: name.clone(), ca, presence: Some(presence) })
+    let labels = fleet.site(name).map(|site| site.labels.clone()).unwrap_or_default();
+    Ok(AcceptedSite { name: name.clone(), ca, labels, presence: Some(presence) })
 }
 
 fn build_welcome(fleet: &Fleet, links: &Links, tls: &WanTls, site: &AcceptedSite) -> Welcome {
@@ -124,7 +127,11 @@ fn build_welcome(fleet: &Fleet, links: &Links, tls: &WanTls, site: &AcceptedSite
         server_addresses: servers.map(|(server, _)| server.address.to_string()).collect(),
         ca: Digest::of(&tls.authority),
         next_ca: fleet.settings.next_ca.clone(),
-        ticket: fleet.deps.store.read(|state| state.site_ticket(&site.name, &site.ca)).unwrap_or_default(),
+        ticket: fleet
+            .deps
+            .store
+            .read(|state| state.site_ticket(&site.name, &site.ca, &site.labels))
+            .unwrap_or_default(),
     }
 }
 
@@ -167,7 +174,7 @@ impl AcceptedSite {
     }
 
     async fn serve_connection(self, fleet: Arc<Fleet>, links: Arc<Links>, uplink: Uplink) {
-        let (AcceptedSite { name, ca, presence }, fleet) = (self, &fleet);
+        let (AcceptedSite { name, ca, labels, presence }, fleet) = (self, &fleet);
         let Some(presence) = presence else {
             return Box::pin(keep_open_while_awaiting_approval(fleet, &name, &ca, &uplink)).await;
         };
@@ -182,6 +189,7 @@ impl AcceptedSite {
             biased;
             () = fleet.wait_while_record_matches(&name, |site| site.admits(&ca)) => Rejection::Revoked.to_string(),
             reason = inbound::serve(fleet, &links, &uplink, RemoteEnd::Site(name.clone())) => reason,
+            reason = fleet.renew_tickets(&name, &ca, labels, &uplink) => reason,
             never = check_duplicate => never,
         };
         uplink.close(&reason);

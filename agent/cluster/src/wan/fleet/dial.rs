@@ -224,7 +224,7 @@ impl HubConnection {
         let has_alternative = welcome.server_addresses.len() > 1 || uplink.transport() == Transport::Tcp;
         let reason = tokio::select! {
             biased;
-            reason = inbound::serve(fleet, &self.links, uplink, RemoteEnd::Hub) => reason,
+            reason = inbound::serve(fleet, &self.links, uplink, RemoteEnd::Hub(name.clone())) => reason,
             never = super::reporting::run(fleet, &self.links.deps.gossip, name, uplink) => match never {},
             reason = uplink.close_when_silent(fleet.settings.keep_alive), if has_alternative => reason,
             never = fleet.subscribe_to_desired_state(name, uplink) => match never {},

@@ -48,7 +48,7 @@ pub(super) enum RemoteEnd {
     /// A site of this hub.
     Site(String),
     /// A hub of this site.
-    Hub,
+    Hub(String),
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -161,7 +161,7 @@ impl Connection {
         };
         let message = with_transfer_timeout(length, read_exactly(&mut stream, length)).await?;
         match split_message(&message).map_err(|error| ServeError::Malformed(error.to_string()))? {
-            (SiteRequest::Ping, _) => write(&mut stream, &(), &[]).await?,
+            (SiteRequest::Ping, trailer) => Box::pin(self.serve_ping(&trailer, stream)).await?,
             (SiteRequest::Call(call), body) => self.serve_call(&call, &body, stream).await?,
             (SiteRequest::Reports, body) if body.is_empty() => Box::pin(self.serve_reports(stream)).await?,
             (SiteRequest::Reports, _) => return Err(ServeError::Malformed("a report stream has no payload".into())),
@@ -176,6 +176,14 @@ impl Connection {
             (SiteRequest::Fetch(chunks), _) => Box::pin(self.serve_chunks(&chunks, stream)).await?,
         }
         Ok(())
+    }
+
+    async fn serve_ping(&self, trailer: &[u8], mut stream: Box<dyn Stream>) -> io::Result<()> {
+        let response = match &self.remote {
+            RemoteEnd::Hub(name) => self.fleet.store_renewed_ticket(name, trailer).await?,
+            RemoteEnd::Site(_) => Vec::new(),
+        };
+        write(&mut stream, &(), &response).await
     }
 
     async fn serve_reports(&self, stream: Box<dyn Stream>) -> Result<(), ServeError> {
@@ -251,16 +259,16 @@ impl Connection {
                 call.caller.limits.truncate(1);
                 Some(fleet.site_permissions_in(name, &call.to)?)
             }
-            (RemoteEnd::Hub, _) if call.to != fleet.identity.datacenter => return None,
-            (RemoteEnd::Hub, Some(rules)) => Some(RuleSet::deny_by_default(rules.clone())),
+            (RemoteEnd::Hub(_), _) if call.to != fleet.identity.datacenter => return None,
+            (RemoteEnd::Hub(_), Some(rules)) => Some(RuleSet::deny_by_default(rules.clone())),
             // A hub without ACLs has not authenticated its client, so this site's ACLs treat the client as anonymous.
-            (RemoteEnd::Hub, None) if call.caller.limits.is_empty() => {
+            (RemoteEnd::Hub(_), None) if call.caller.limits.is_empty() => {
                 match fleet.deps.access.resolve(&fleet.deps.store, "").await {
                     Ok(anonymous) => anonymous.map(|token| RuleSet::from(&token.rights)),
                     Err(_) => Some(RuleSet::deny_by_default(Vec::new())),
                 }
             }
-            (RemoteEnd::Hub, None) => None,
+            (RemoteEnd::Hub(_), None) => None,
         };
         call.caller.limits.extend(limit);
         Some(call)

@@ -16,6 +16,7 @@
 //! reports.rs      the hub receives, shares and saves reports
 //! rollout.rs      the hub's leader drives staged rollouts
 //! status.rs       the sites as operators see them
+//! tickets.rs      renews a site's ticket when its labels change
 //! transport.rs    the interface that the rest of `wan` calls
 //! upkeep.rs       the hub's periodic work
 //! ```
@@ -36,6 +37,7 @@ mod reports;
 mod rollout;
 mod siblings;
 mod status;
+mod tickets;
 mod transport;
 mod upkeep;
 

@@ -46,7 +46,7 @@ fn bump_cas_guard_op(state: &State) -> DocumentOp {
     DocumentOp::Put { document: Box::new(document), cas: Some(index) }
 }
 
-/// The number of the newest revision. That revision is never deleted, so numbers are not reused.
+/// The number of the newest stored revision. A sweep never deletes that revision, so its number is not reused.
 pub fn newest_revision_id(state: &State) -> RevisionId {
     state.revision_headers().last().map_or(0, |header| header.id)
 }

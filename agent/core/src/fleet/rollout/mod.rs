@@ -11,6 +11,7 @@
 //! record.rs      the replicated records
 //! targets.rs     the revision of each site
 //! operations.rs  start, pause, resume and undo
+//! hold.rs        no delivery after a restore, until an operator acts
 //! selection.rs   the sites of each stage
 //! health.rs      compares a member's report with its health before the rollout
 //! gate.rs        the timers of one stage
@@ -20,6 +21,7 @@
 mod controller;
 mod gate;
 mod health;
+pub(crate) mod hold;
 pub mod operations;
 mod policy;
 mod record;
@@ -30,6 +32,7 @@ mod tests;
 
 pub use controller::{Controller, Step};
 pub use gate::Probe;
+pub use hold::{ConfirmEffect, Hold};
 pub use policy::{OnFailure, Policy, PolicyText, Scope, SiteAmount};
 pub use record::{Activity, Counts, Member, Phase, Rollout, RolloutHead, Stage};
 pub use selection::{SiteFacts, Sites};

@@ -3,10 +3,12 @@
 
 use std::collections::BTreeSet;
 
+use super::hold::end_hold_op;
 use super::policy::{Policy, Scope, SiteAmount};
 use super::record::{Counts, Phase, Rollout, RolloutHead, Stage};
 use super::selection::{Candidates, Sites};
 use crate::fleet::desired::{Revision, RevisionId};
+use crate::fleet::numbering::next_rollout_id;
 use crate::fleet::selects;
 use crate::state::State;
 use crate::state::tables::{Collection, DocumentOp, UnixMs};
@@ -61,6 +63,18 @@ pub enum RolloutError {
     /// The caller named a rollout that is not the latest rollout.
     #[error("rollout {0} is not the latest rollout: run `lictor rollout status`")]
     Superseded(u64),
+    /// After a restore, sites may run any revision. Stages and undos would send some of them the backup's revision.
+    #[error(
+        "delivery is on hold, because the hub was restored: run `lictor rollout status`, and then `lictor fleet apply` \
+        without -stages, or `lictor rollout confirm`"
+    )]
+    OnHold,
+    /// There is nothing to confirm.
+    #[error("delivery is not on hold, so there is nothing to confirm")]
+    NotOnHold,
+    /// The operator confirmed a revision that is not the stable revision.
+    #[error("the backup's stable revision is {0}: run `lictor rollout status`, and review its effect")]
+    OtherRevisionOnHold(RevisionId),
 }
 
 /// A validated request to start a rollout.
@@ -99,7 +113,7 @@ impl Action {
     }
 }
 
-/// Starts a rollout.
+/// Starts a rollout. A rollout without stages also ends the hold that follows a restore.
 ///
 /// # Errors
 /// [`RolloutError`].
@@ -110,6 +124,10 @@ pub fn start(
     wall_ms: UnixMs,
 ) -> Result<Vec<DocumentOp>, RolloutError> {
     let RolloutHead { stable, rollout: latest, index } = state.rollout_head().unwrap_or_default();
+    let hold = state.delivery_hold();
+    if hold.is_some() && (!request.stages.is_empty() || request.revision == stable) {
+        return Err(RolloutError::OnHold);
+    }
     if latest.phase.is_active() {
         return Err(RolloutError::Active { to: latest.to, phase: latest.phase });
     }
@@ -127,7 +145,7 @@ pub fn start(
     let candidates = Candidates::new(&from, &to, sites);
     let is_staged = !request.stages.is_empty();
     let rollout = Rollout {
-        id: latest.id + 1,
+        id: next_rollout_id(state),
         from: stable,
         to: request.revision,
         phase: if is_staged { Phase::Running } else { Phase::Complete },
@@ -140,7 +158,24 @@ pub fn start(
     };
     let head = RolloutHead { stable: if is_staged { stable } else { request.revision }, rollout, index };
     let is_retained = DocumentOp::Expect { collection: Collection::Revision, id, index: stored.modify_index };
-    Ok(head.store_ops_with_target_change().into_iter().chain([is_retained]).collect())
+    Ok(head
+        .store_ops_with_target_change()
+        .into_iter()
+        .chain([is_retained])
+        .chain(hold.map(|_| end_hold_op()))
+        .collect())
+}
+
+/// Ends the hold that follows a restore, so that all sites get the stable revision, which must be `revision`.
+///
+/// # Errors
+/// [`RolloutError`].
+pub fn confirm_after_restore(state: &State, revision: RevisionId) -> Result<Vec<DocumentOp>, RolloutError> {
+    let head = state.delivery_hold().and(state.rollout_head()).ok_or(RolloutError::NotOnHold)?;
+    if revision != head.stable {
+        return Err(RolloutError::OtherRevisionOnHold(head.stable));
+    }
+    Ok(head.store_ops_with_target_change().into_iter().chain([end_hold_op()]).collect())
 }
 
 fn saturating_site_count(sites: usize) -> u32 {
@@ -185,6 +220,9 @@ pub fn change_latest_rollout(
     wall_ms: UnixMs,
 ) -> Result<Vec<DocumentOp>, RolloutError> {
     let mut head = state.rollout_head().ok_or(RolloutError::NoRollout)?;
+    if state.delivery_hold().is_some() {
+        return Err(RolloutError::OnHold);
+    }
     let rollout = &mut head.rollout;
     if let Some(id) = id.filter(|id| *id != rollout.id) {
         return Err(RolloutError::Superseded(id));

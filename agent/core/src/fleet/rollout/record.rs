@@ -14,7 +14,7 @@ use crate::state::State;
 use crate::state::document::OPS_MAX;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
 
-const HEAD_ID: &str = "head";
+pub(super) const HEAD_ID: &str = "head";
 const MEMBERS_PREFIX: &str = "members/";
 
 /// The document that is written whenever the target of any site changes.

@@ -18,10 +18,10 @@ pub struct Targets {
 }
 
 impl Targets {
-    /// Loads the targets. Returns `None` if the hub has never had a desired state, in which case sites keep their
-    /// current state.
+    /// Loads the targets. Returns `None` if the hub has never had a desired state, or if delivery is on hold. Sites then
+    /// keep their current state.
     pub fn load(state: &State) -> Option<Targets> {
-        let head = state.rollout_head()?;
+        let head = state.rollout_head().filter(|_| state.delivery_hold().is_none())?;
         let members = head.rollout.phase.is_active().then(|| state.rollout_members(head.rollout.id));
         let members = members.unwrap_or_default().into_keys().collect();
         Some(Targets { stable: head.stable, candidate: head.rollout.to, members })

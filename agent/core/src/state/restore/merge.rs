@@ -1,5 +1,5 @@
 //! Decides which records of the running state survive a restore. This code is part of `apply`, so changing its behavior
-//! requires a new command.
+//! requires a new command or a new feature level.
 //!
 //! A cluster's membership consists of the built-in CA, federated datacenters, sites with their policies, peers,
 //! invitations and revocations. A cluster that restores its own backup keeps its running membership, which is newer. A
@@ -15,8 +15,11 @@ use crate::acl::record::ANONYMOUS_ID;
 use crate::alert::declarations::alert_documents_after_restore;
 use crate::ca::enrollment::{AgentCa, SIGNING_CA_DOCUMENT_ID};
 use crate::digest::Digest;
+use crate::fleet::numbering::{RestoreFacts, reservation_document};
+use crate::fleet::rollout::hold::hold_documents;
+use crate::level::SAFE_ROLLOUTS;
 use crate::state::document::Content;
-use crate::state::tables::{Collection, Document, Index, PluginIndexes, State};
+use crate::state::tables::{Collection, Document, Index, PluginIndexes, State, UnixMs};
 
 const MEMBERSHIP_COLLECTIONS: [Collection; 4] =
     [Collection::Authority, Collection::Invitation, Collection::Revocation, Collection::Site];
@@ -56,7 +59,7 @@ impl State {
 
 /// Merges the surviving records of the running state `live` into the backup `saved`. The records of `saved` already
 /// carry the Raft index of the restore; `saved_index` is the backup's original index.
-pub(super) fn merge(saved: &mut State, live: &State, id: u128, saved_index: Index) {
+pub(super) fn merge(saved: &mut State, live: &State, id: u128, saved_index: Index, now_ms: UnixMs) {
     let index = saved.index;
     let parent = last_adoption(saved).map(|(adoption, _)| adoption.id).unwrap_or_default();
     let next = MembershipAdoption { id: format!("{id:032x}"), parent, saved_index };
@@ -67,8 +70,12 @@ pub(super) fn merge(saved: &mut State, live: &State, id: u128, saved_index: Inde
     for id in [UPGRADE_SETTING_ID, MEMBERSHIP_ADOPTION_SETTING_ID] {
         saved.documents.remove(&(Collection::Setting, id.to_owned()));
     }
+    let superseded = superseded_adoption(saved, live, &next);
+    let fleet =
+        fleet_documents(saved, live, RestoreFacts { is_foreign: superseded.is_some(), now_ms, random: id as u64 });
     copy_documents(saved, documents_in_collections(live, &[Collection::Setting]));
-    match superseded_adoption(saved, live, &next) {
+    copy_documents(saved, fleet);
+    match superseded {
         Some(superseded) => adopt_membership(saved, live, superseded, &next),
         None => keep_membership(saved, live),
     }
@@ -78,6 +85,18 @@ pub(super) fn merge(saved: &mut State, live: &State, id: u128, saved_index: Inde
     }
     // An earlier agent version may have saved the backup during another restore. Discard that unfinished restore.
     saved.restoring = None;
+}
+
+/// Returns the documents that keep a restored hub from changing its sites, and from reusing numbers. Below
+/// [`SAFE_ROLLOUTS`] there are none, because a server of version 0.7 may apply the same command.
+fn fleet_documents(saved: &State, live: &State, facts: RestoreFacts) -> Vec<Arc<Document>> {
+    if live.level() < SAFE_ROLLOUTS {
+        return Vec::new();
+    }
+    let documents = hold_documents(saved, facts.now_ms).into_iter().chain(reservation_document(saved, live, facts));
+    documents
+        .map(|document| Arc::new(Document { create_index: saved.index, modify_index: saved.index, ..document }))
+        .collect()
 }
 
 /// Keeps the running ACL records if the backup is from before the ACL bootstrap, because such a backup has no
@@ -156,5 +175,7 @@ fn copy_documents(to: &mut State, documents: Vec<Arc<Document>>) {
     documents.into_iter().for_each(|document| to.documents.overwrite(document));
 }
 
+#[cfg(test)]
+mod fleet_tests;
 #[cfg(test)]
 mod tests;

@@ -6,11 +6,12 @@
 use agent_api::revision::RevisionRequest;
 use agent_api::rollout::{RolloutRequest, RolloutStatus};
 use agent_cli::command::{Failure, Invocation};
-use agent_cli::fleet::rollout;
+use agent_cli::fleet::{hold, rollout};
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::RevisionId;
 use agent_core::fleet::desired::check::Sites;
 use agent_core::fleet::desired::plan::Plan;
+use agent_core::fleet::rollout::operations::RolloutError;
 
 use super::directory::Directory;
 use super::hub::HubClient;
@@ -30,7 +31,9 @@ pub fn plan(run: &mut Invocation) -> Result<(), Failure> {
     if let Some(text) = active_rollout_message(&status) {
         warn(run, text);
     }
-    match validate_and_print_plan(run, &hub, &directory, status.stable)? && run.flags.bool("detailed-exitcode") {
+    let is_on_hold = warn_if_on_hold(run)?;
+    let has_changes = validate_and_print_plan(run, &hub, &directory, status.stable)? || is_on_hold;
+    match has_changes && run.flags.bool("detailed-exitcode") {
         true => Err(Failure { message: String::new(), code: EXIT_CODE_HAS_CHANGES }),
         false => Ok(()),
     }
@@ -55,8 +58,12 @@ pub fn apply(run: &mut Invocation) -> Result<(), Failure> {
     if let Some(text) = active_rollout_message(&status).filter(|_| !store_only) {
         return Err(Failure::new(format!("Cannot apply the directory: {text}")));
     }
+    let ends_hold = warn_if_on_hold(run)? && !store_only;
+    if ends_hold && !options.stages.is_empty() {
+        return Err(Failure::new(format!("Cannot apply the directory in stages: {}", RolloutError::OnHold)));
+    }
     if !validate_and_print_plan(run, &hub, &directory, request.base)? {
-        return Ok(());
+        return if ends_hold { hold::confirm(run, request.base) } else { Ok(()) };
     }
     let content =
         |blob: &BlobRef| if *blob == request.manifest { Some(&manifest[..]) } else { directory.content(blob) };
@@ -81,6 +88,18 @@ fn fetch_rollout_status(run: &Invocation, hub: &HubClient) -> Result<RolloutStat
         ))),
         _ => Ok(status),
     }
+}
+
+/// Returns whether delivery is on hold after a restore.
+fn warn_if_on_hold(run: &mut Invocation) -> Result<bool, Failure> {
+    let is_on_hold = hold::fetch_hold(run)?.is_some();
+    if is_on_hold {
+        warn(
+            run,
+            "the hub was restored, so sites may not run the revision that this plan starts from: see `lictor rollout status`",
+        );
+    }
+    Ok(is_on_hold)
 }
 
 fn active_rollout_message(status: &RolloutStatus) -> Option<String> {

@@ -78,5 +78,6 @@ fn federation_facts(api: &Api) -> Federation {
         is_site: !server.fleet.hubs().is_empty(),
         offline_sites: server.fleet.sites().into_iter().filter(|site| !server.fleet.is_connected(site)).collect(),
         pending_devices: server.fleet.pending_device_count(),
+        is_delivery_on_hold: server.store.read(|state| state.delivery_hold().is_some()),
     }
 }

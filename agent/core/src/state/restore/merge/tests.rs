@@ -77,18 +77,18 @@ fn restoring_a_backup_with_unenforced_acls_does_not_disable_acl_enforcement() {
     assert!(is_unenforced_since_upgrade(&open.state) && !is_unenforced_since_upgrade(&new.state));
 }
 
-fn cluster_with_documents(ops: Vec<DocumentOp>) -> StateHarness {
+pub(super) fn cluster_with_documents(ops: Vec<DocumentOp>) -> StateHarness {
     let mut trial = StateHarness::new();
     trial.apply(raise_level_command(&trial.state, RECOVERY));
     write(&mut trial, ops);
     trial
 }
 
-fn write(trial: &mut StateHarness, ops: Vec<DocumentOp>) {
+pub(super) fn write(trial: &mut StateHarness, ops: Vec<DocumentOp>) {
     assert_eq!(trial.apply(Command::Documents(ops)), Reply::Bool(true));
 }
 
-fn restore(trial: &mut StateHarness, backup: &State) {
+pub(super) fn restore(trial: &mut StateHarness, backup: &State) {
     let bytes = snapshot::encode(backup);
     let chunk = RestoreChunk { id: trial.index.into(), size: bytes.len() as u64, offset: 0, bytes: bytes.into() };
     assert_eq!(trial.apply(Command::Recover(chunk)), Reply::Done);
@@ -98,7 +98,7 @@ fn put(collection: Collection, id: &str, text: &str) -> DocumentOp {
     DocumentOp::Put { document: Box::new(Document::new(collection, id, text.into())), cas: None }
 }
 
-fn ca(name: &str) -> AgentCa {
+pub(super) fn ca(name: &str) -> AgentCa {
     AgentCa { certificate: name.to_owned(), private_key: name.to_owned() }
 }
 

@@ -1,0 +1,90 @@
+//! The hold on delivery that follows a restore: its plan, and `rollout confirm`.
+
+use std::collections::BTreeMap;
+
+use agent_api::hold::{ConfirmEffect, HeldSite, HoldView};
+use agent_api::rollout::RevisionId;
+
+use super::site::{only_positional_argument, request_json};
+use crate::client::Call;
+use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
+use crate::table::format_columns;
+
+/// The maximum number of site names in one row of the plan.
+const NAMES_PER_ROW_MAX: usize = 5;
+
+/// This module's entries in the command table.
+pub const COMMANDS: &[Command] = &[Command {
+    name: "rollout confirm",
+    synopsis: "Send the sites the revision of a restored hub",
+    arguments: "[options] revision",
+    about: "After a restore, a hub changes no site until you confirm the backup's stable revision or apply a\n\
+        directory. Run `lictor rollout status` first: it shows the revision, and the sites that would change.",
+    examples: &["rollout confirm 41"],
+    run: Some(confirm_named_revision),
+    ..COMMAND_DEFAULTS
+}];
+
+/// Fetches the hold. Returns `None` if there is none.
+///
+/// # Errors
+/// The request failed.
+pub fn fetch_hold(run: &Invocation) -> Result<Option<HoldView>, Failure> {
+    let response = run.client()?.send(Call::get("/v1/fleet/rollout/hold"));
+    // A hub of version 0.7 lacks the route, and responds with status 404.
+    let hold = response.and_then(|response| Ok(response.optional()?));
+    hold.map_err(|error| Failure::new(format!("Error reading the hold on delivery: {error}")))
+}
+
+/// Ends the hold, and makes `revision` the target of all sites.
+///
+/// # Errors
+/// There is no hold, or `revision` is not the stable revision.
+pub fn confirm(run: &mut Invocation, revision: RevisionId) -> Result<(), Failure> {
+    let call = Call::new("PUT", "/v1/fleet/rollout/confirm").with("revision", revision.to_string());
+    request_json::<bool>(run, "confirming the revision", call)?;
+    run.print_line(&format!("Delivery continues. All sites get revision {revision}."));
+    Ok(())
+}
+
+fn confirm_named_revision(run: &mut Invocation) -> Result<(), Failure> {
+    let text = only_positional_argument(run, "revision")?;
+    let invalid =
+        |_| Failure::new(format!("Invalid revision {text:?}: use the one that `lictor rollout status` shows"));
+    confirm(run, text.parse().map_err(invalid)?)
+}
+
+/// Formats a hold with its plan and the commands that end it.
+pub(super) fn format_hold(hold: &HoldView) -> String {
+    let HoldView { since, stable, canceled, sites } = hold;
+    let canceled = canceled.map(|revision| format!(" The restore canceled the rollout of revision {revision}."));
+    format!(
+        "Delivery is on hold, because the hub was restored at {since}. The sites keep what they run.\n\
+         The backup's stable revision is {stable}.{} Confirming it has this effect:\n\n\
+         {}\n\n\
+         Apply the current directory with `lictor fleet apply`, or run `lictor rollout confirm {stable}`.",
+        canceled.unwrap_or_default(),
+        format_plan(sites).trim_end()
+    )
+}
+
+/// Formats one row for each group of sites with the same effect, status and revision.
+fn format_plan(sites: &[HeldSite]) -> String {
+    let mut groups: BTreeMap<_, Vec<&str>> = BTreeMap::new();
+    for site in sites {
+        groups.entry((site.effect, site.status.name(), site.applied_revision)).or_default().push(&site.name);
+    }
+    let mut rows = vec![["Effect", "Status", "Reported revision", "Count", "Sites"].map(String::from).to_vec()];
+    for ((effect, status, revision), names) in groups {
+        let effect = match effect {
+            ConfirmEffect::Changes => "changes",
+            ConfirmEffect::Unknown => "may change",
+            ConfirmEffect::Unchanged => "unchanged",
+        };
+        let revision = revision.map_or_else(|| "none".to_owned(), |revision| revision.to_string());
+        let more = (names.len() > NAMES_PER_ROW_MAX).then_some("...");
+        let listed: Vec<&str> = names.iter().copied().take(NAMES_PER_ROW_MAX).chain(more).collect();
+        rows.push(vec![effect.to_owned(), status.to_owned(), revision, names.len().to_string(), listed.join(", ")]);
+    }
+    format_columns(&rows)
+}

@@ -1,0 +1,122 @@
+//! Tests of what a restore does to a hub's delivery and to its numbers.
+
+use super::tests::{ca, cluster_with_documents, restore, write};
+use crate::ca::enrollment::store_initial_ca;
+use crate::fleet::desired::{Revision, RevisionId};
+use crate::fleet::invitation::become_hub;
+use crate::fleet::numbering::{next_revision_id, next_rollout_id};
+use crate::fleet::rollout::operations::{
+    Action, RolloutError, StartRequest, change_latest_rollout, confirm_after_restore, start,
+};
+use crate::fleet::rollout::{Phase, PolicyText, Sites, Targets};
+use crate::level::{Level, ROLLOUTS, SAFE_ROLLOUTS, raise_level_command};
+use crate::state::State;
+use crate::state::tables::DocumentOp;
+use crate::state::trial::StateHarness;
+
+const NOW_SECONDS: u64 = 1_800_000_000;
+
+fn cluster(name: &str, level: Level) -> StateHarness {
+    let mut cluster = cluster_with_documents(vec![store_initial_ca(ca(name))]);
+    cluster.apply(raise_level_command(&cluster.state, level));
+    cluster.now_ms = NOW_SECONDS * 1000;
+    cluster
+}
+
+/// Returns a hub whose stable revision is 1.
+fn hub(level: Level) -> StateHarness {
+    let mut hub = cluster("hub", level);
+    write(&mut hub, vec![become_hub(&State::default(), [1; 4]).unwrap()]);
+    roll_out_new_revision(&mut hub, &[]).unwrap();
+    hub
+}
+
+fn roll_out_new_revision(hub: &mut StateHarness, stages: &[String]) -> Result<RevisionId, RolloutError> {
+    let revision = next_revision_id(&hub.state);
+    let put = |document| DocumentOp::Put { document: Box::new(document), cas: None };
+    write(hub, Revision::new(revision, Vec::new()).documents().into_iter().map(put).collect());
+    let (stages, policy) = PolicyText { stages, ..PolicyText::default() }.parse().unwrap();
+    let base = hub.state.rollout_head().unwrap_or_default().stable;
+    let ops = start(&hub.state, &StartRequest { revision, base, stages, policy }, &Sites::new(), 0)?;
+    write(hub, ops);
+    Ok(revision)
+}
+
+fn target(hub: &StateHarness) -> Option<RevisionId> {
+    Targets::load(&hub.state).map(|targets| targets.revision("shop"))
+}
+
+#[test]
+fn a_restored_hub_has_no_targets_until_its_stable_revision_is_confirmed() {
+    let mut original = hub(SAFE_ROLLOUTS);
+    roll_out_new_revision(&mut original, &["1".into()]).unwrap();
+    for mut hub in [original.clone(), cluster("new", SAFE_ROLLOUTS)] {
+        restore(&mut hub, &original.state);
+        assert_eq!((target(&hub), Targets::index(&hub.state)), (None, hub.index));
+        assert_eq!(hub.state.delivery_hold().unwrap().canceled, Some(2));
+        assert_eq!(hub.state.rollout_head().unwrap().rollout.phase, Phase::Undone);
+        assert_eq!(confirm_after_restore(&hub.state, 2), Err(RolloutError::OtherRevisionOnHold(1)));
+        let ops = confirm_after_restore(&hub.state, 1).unwrap();
+        write(&mut hub, ops);
+        assert_eq!((target(&hub), Targets::index(&hub.state)), (Some(1), hub.index));
+        assert_eq!(confirm_after_restore(&hub.state, 1), Err(RolloutError::NotOnHold));
+    }
+}
+
+#[test]
+fn only_a_rollout_without_stages_ends_a_hold() {
+    let mut hub = hub(SAFE_ROLLOUTS);
+    let backup = hub.state.clone();
+    restore(&mut hub, &backup);
+    for action in [Action::Pause, Action::Resume, Action::Undo] {
+        assert_eq!(change_latest_rollout(&hub.state, action, None, 0), Err(RolloutError::OnHold));
+    }
+    assert_eq!(roll_out_new_revision(&mut hub, &["1".into()]), Err(RolloutError::OnHold));
+    assert_eq!((roll_out_new_revision(&mut hub, &[]), target(&hub)), (Ok(3), Some(3)));
+}
+
+#[test]
+fn a_cluster_that_may_have_older_servers_restores_as_version_0_7_does() {
+    let mut hub = hub(ROLLOUTS);
+    let backup = hub.state.clone();
+    roll_out_new_revision(&mut hub, &[]).unwrap();
+    restore(&mut hub, &backup);
+    assert_eq!((target(&hub), next_revision_id(&hub.state)), (Some(1), 2));
+}
+
+#[test]
+fn the_original_cluster_continues_after_its_highest_numbers() {
+    let mut hub = hub(SAFE_ROLLOUTS);
+    let backup = hub.state.clone();
+    roll_out_new_revision(&mut hub, &[]).unwrap();
+    for _ in 0..2 {
+        restore(&mut hub, &backup);
+        assert_eq!((next_revision_id(&hub.state), next_rollout_id(&hub.state)), (3, 3));
+    }
+}
+
+#[test]
+fn each_replacement_cluster_continues_from_the_time_of_its_restore() {
+    let backup = hub(SAFE_ROLLOUTS).state;
+    for seconds in [NOW_SECONDS, NOW_SECONDS + 600] {
+        let mut new = cluster("new", SAFE_ROLLOUTS);
+        new.now_ms = seconds * 1000;
+        restore(&mut new, &backup);
+        assert_eq!((next_revision_id(&new.state), next_rollout_id(&new.state)), (seconds + 1, seconds + 1));
+    }
+}
+
+#[test]
+fn a_replacement_cluster_whose_clock_is_not_set_still_skips_numbers() {
+    let mut new = cluster("new", SAFE_ROLLOUTS);
+    new.now_ms = 60_000;
+    restore(&mut new, &hub(SAFE_ROLLOUTS).state);
+    assert!(next_revision_id(&new.state) > 100_000);
+}
+
+#[test]
+fn a_cluster_that_is_not_a_hub_gets_no_hold_and_no_reserved_numbers() {
+    let mut new = cluster("new", SAFE_ROLLOUTS);
+    restore(&mut new, &cluster("lost", SAFE_ROLLOUTS).state);
+    assert_eq!((new.state.delivery_hold(), next_revision_id(&new.state)), (None, 1));
+}

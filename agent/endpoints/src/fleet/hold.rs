@@ -1,0 +1,68 @@
+//! Shows and ends the hold on delivery that follows a restore.
+
+use agent_api::hold::{ConfirmEffect, HeldSite, HoldView};
+use agent_api::site::timestamp;
+use agent_core::fleet::report::SiteState;
+use agent_core::fleet::rollout::operations;
+use agent_core::state::State;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
+
+use super::rollout::api_error;
+use super::site::update;
+use crate::ServerApi;
+use crate::read::{ReadOptions, barrier};
+use crate::routes::{Route, ServingLocation, route};
+
+pub(crate) const ROUTES: &[Route] = &[
+    route!(GET "/v1/fleet/rollout/hold" => show).needs(Access::Read, Resource::Operator),
+    route!(PUT "/v1/fleet/rollout/confirm" => confirm)
+        .needs(Access::Write, Resource::Operator)
+        .with_serving_location(ServingLocation::Ours),
+];
+
+async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    barrier(api, ReadOptions::parse(api, request)?.consistency).await?;
+    let held = api.store.read(|state| Some((state.delivery_hold()?, state.rollout_head()?.stable)));
+    let view = held.map(|(hold, stable)| {
+        let describe = |site: SiteState| {
+            Some(HeldSite {
+                effect: ConfirmEffect::of(&site, stable)?,
+                status: site.status(),
+                applied_revision: site.last_report().map(|report| report.applied),
+                name: site.name,
+            })
+        };
+        let sites = api.fleet.site_states().into_iter().filter_map(describe).collect();
+        HoldView { since: timestamp(hold.since_ms), stable, canceled: hold.canceled, sites }
+    });
+    Ok(Response::json(request, api.limits.pretty, &view))
+}
+
+/// Ends the hold. This needs `acl:write`, because the backup's revision can bring back an older ACL policy.
+async fn confirm(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    request.require(Access::Write, Resource::Acl)?;
+    let revision = request.parameter("revision").and_then(|text| text.parse().ok());
+    let revision =
+        revision.ok_or_else(|| ApiError::bad_request("the ?revision= parameter must be the stable revision"))?;
+    update(api, |state| operations::confirm_after_restore(state, revision).map_err(api_error)).await?;
+    tracing::info!(revision, "an operator confirmed the restored revision; delivery continues");
+    Ok(Response::json(request, api.limits.pretty, &true))
+}
+
+/// Describes what a restore that has just finished means for the sites. Returns `None` without a desired state.
+pub(crate) fn restore_notice(state: &State) -> Option<String> {
+    let stable = state.rollout_head()?.stable;
+    Some(match state.delivery_hold() {
+        Some(_) => format!(
+            "Delivery to the sites is on hold, so they keep what they run. The backup's stable revision is {stable}.\n\
+             Run `lictor rollout status` to see which sites that revision would change. Then apply the current\n\
+             directory with `lictor fleet apply`, or run `lictor rollout confirm {stable}`."
+        ),
+        None => format!(
+            "Warning: the sites now return to the backup's revision {stable}, and a rollout in the backup continues.\n\
+             Delivery could not be put on hold, because some agents of the hub run a version before 0.8.\n\
+             Run `lictor rollout status`, and apply the current directory with `lictor fleet apply`."
+        ),
+    })
+}

@@ -1,0 +1,94 @@
+//! A restored hub changes no site until an operator acts.
+
+use rustix::process::Signal;
+
+use super::*;
+
+fn prices(standard: &str) -> String {
+    format!(
+        r#"assignment "all" {{ keys "config/" {{ values = {{ price = "{standard}" }} }} }}
+        assignment "swiss" {{ sites = {{ country = "ch" }} keys "swiss/" {{ values = {{ currency = "CHF" }} }} }}"#
+    )
+}
+
+fn save_backup(lab: &Lab, hub: &Agent) -> String {
+    let backup = lab.path("backup.snap").display().to_string();
+    run(hub, &["snapshot", "save", &backup]);
+    backup
+}
+
+fn wait_for_effect(hub: &Agent, effect: &str) {
+    wait_for_json(hub, "/v1/fleet/rollout/hold", |hold| hold["Sites"][0]["Effect"] == effect);
+}
+
+fn applied_revisions(site: &mut Agent) -> Vec<u64> {
+    let applied = site.output_lines().iter().filter(|line| line.contains("applied the desired state"));
+    applied.filter_map(|line| line.split("revision=").nth(1)?.split(' ').next()?.parse().ok()).collect()
+}
+
+#[test]
+fn a_restore_sends_no_withdrawn_revision_and_reuses_no_number() {
+    let lab = Lab::new();
+    let hub = lab.start_hub("hub", "");
+    let mut site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
+    lab.apply(&hub, &prices("10.00"));
+    wait_until_converged(&hub, 1);
+    lab.write("fleet/fleet.hcl", &prices("0.10"));
+    let directory = lab.path("fleet").display().to_string();
+    run(&hub, &["fleet", "apply", "-stages=1", "-wait=1h", "-detach", &directory]);
+    wait_until_converged(&hub, 2);
+    let backup = save_backup(&lab, &hub);
+    run(&hub, &["rollout", "undo"]);
+    wait_until_converged(&hub, 1);
+    lab.apply(&hub, &prices("11.00"));
+    wait_until_converged(&hub, 3);
+
+    let said = run(&hub, &["snapshot", "restore", &backup]);
+    assert!(said.contains("on hold") && said.contains("lictor rollout confirm 1"), "{said}");
+    wait_for_effect(&hub, "changes");
+    let status = run(&hub, &["rollout", "status"]);
+    assert!(status.contains("canceled the rollout of revision 2") && status.contains("shop"), "{status}");
+    assert!(hub.run_cli(&["doctor"]).1.contains("on hold"));
+    for words in [&["rollout", "resume"][..], &["fleet", "apply", "-stages=1", &directory]] {
+        let (succeeded, output) = hub.run_cli(words);
+        assert!(!succeeded && output.contains("on hold"), "{words:?}: {output}");
+    }
+
+    lab.apply(&hub, &prices("11.00"));
+    wait_until_converged(&hub, 4);
+    poll_until(WAIT_TIMEOUT, "log line", || applied_revisions(&mut site).contains(&4).then_some(()));
+    assert_eq!(applied_revisions(&mut site), [1, 2, 1, 3, 4]);
+}
+
+#[test]
+fn a_site_that_joined_after_the_backup_keeps_its_labels_and_state_at_a_new_hub() {
+    let lab = Lab::new();
+    let hub = lab.start_hub("hub", "");
+    let config = site_config(&[&hub], 1);
+    lab.apply(&hub, &prices("10.00"));
+    let backup = save_backup(&lab, &hub);
+    let mut site = lab.start("site", unique_address(), &[], &config);
+    wait_until_converged(&hub, 1);
+    run(&hub, &["site", "label", "shop", "country=ch"]);
+    site.wait_for_line("stored the hub's record of this site's labels");
+    lab.apply(&hub, &prices("11.00"));
+    wait_until_converged(&hub, 2);
+    let address = hub.address;
+    hub.signal(Signal::TERM);
+    hub.wait();
+
+    let mut hub = lab.start("replacement", address, &[], r#"server = true bootstrap = true datacenter = "hub""#);
+    poll_until(WAIT_TIMEOUT, "hub leader", || hub.run_cli(&["kv", "put", "ready"]).0.then_some(()));
+    assert!(run(&hub, &["snapshot", "restore", &backup]).contains("on hold"));
+    hub.wait_for_line("waiting for approval");
+    assert_eq!(get_json(&hub, "/v1/site/shop")["Labels"]["country"], "ch");
+    run(&hub, &["site", "approve", "shop"]);
+    wait_for_effect(&hub, "changes");
+    assert_eq!(read_key(&site, "config/price", ""), "11.00");
+
+    run(&hub, &["rollout", "confirm", "1"]);
+    wait_for_key_value(&site, "config/price", "", "10.00");
+    assert_eq!(read_key(&site, "swiss/currency", ""), "CHF");
+    lab.apply(&hub, &prices("12.00"));
+    assert!(get_json(&hub, "/v1/fleet/rollout")["Stable"].as_u64().unwrap() > 2);
+}
