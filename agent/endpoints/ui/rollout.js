@@ -129,16 +129,16 @@ function StageRow({ stage, place, rollout }) {
 
 /** @param {{ rollout: RolloutView }} props */
 function Actions({ rollout: { ID: id, Phase: phase, From: from, Failure: gateFailure } }) {
-  const [mayOperate, mayWriteAcls] = useAllowed(['operator', 'write'], ['acl', 'write']);
+  const [mayStop, mayResume] = useAllowed(['rollout', 'write'], ['fleet', 'write']);
   const [failure, onFailure] = useState();
-  if (!mayOperate || !mayWriteAcls) return null;
+  if (!mayStop) return null;
   // With the ID, an outdated page cannot change a later rollout.
   const send = (/** @type {string} */ action) => ({ onFailure, done: () => ask(`${ROLLOUT}/${action}`, { method: 'PUT', query: { id } }).then(retry) });
   return html`<${Refused} what="Not changed" failure=${failure} />
     <div class="buttons">
       ${phase === 'running' && html`<${Work} label="Pause" busy="Pausing" ...${send('pause')} />`}
-      ${phase === 'paused' && html`<${Work} class="main" label="Resume" busy="Resuming" ...${send('resume')} />`}
-      ${phase === 'halted' && html`<${Sure} label="Resume" busy="Resuming" question="Ignore the failed sites and update more sites?" style="" ...${send('resume')} />`}
+      ${phase === 'paused' && mayResume && html`<${Work} class="main" label="Resume" busy="Resuming" ...${send('resume')} />`}
+      ${phase === 'halted' && mayResume && html`<${Sure} label="Resume" busy="Resuming" question="Ignore the failed sites and update more sites?" style="" ...${send('resume')} />`}
       ${phase !== 'undone' && html`<${Sure} label="Undo" busy="Undoing" question=${`Return all sites to ${revisionName(from)}?`} ...${send('undo')} />`}
       ${phase === 'undone' && gateFailure && html`<${Work} label="Dismiss" busy="Dismissing" ...${send('undo')} />`}
     </div>`;

@@ -51,6 +51,8 @@ pub enum Resource<'a> {
     Agent(&'a str),
     /// The user events with this name.
     Event(&'a str),
+    /// A hub's revisions. Without a `fleet` rule, both the `operator` rule and the `acl` rule must allow the access.
+    Fleet,
     /// A key.
     Key(&'a str),
     /// Every key under a prefix.
@@ -69,6 +71,8 @@ pub enum Resource<'a> {
     Peering,
     /// A prepared query.
     Query(&'a str),
+    /// A hub's latest rollout. Without a `rollout` rule, the `operator` rule applies.
+    Rollout,
     /// A service.
     Service(&'a str),
     /// The sessions of a node.
@@ -80,6 +84,8 @@ impl<'a> Resource<'a> {
     fn rule_kind_and_name(self) -> (Kind, &'a str) {
         match self {
             Resource::Acl => (Kind::Acl, ""),
+            Resource::Fleet => (Kind::Fleet, ""),
+            Resource::Rollout => (Kind::Rollout, ""),
             Resource::Keyring => (Kind::Keyring, ""),
             Resource::Mesh => (Kind::Mesh, ""),
             Resource::Operator => (Kind::Operator, ""),

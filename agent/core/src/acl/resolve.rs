@@ -161,7 +161,7 @@ fn applies_in_datacenter(named: &[Value], datacenter: &str) -> bool {
 
 /// Returns the rules that allow everything.
 fn management_rules() -> Vec<Rule> {
-    let whole = [Kind::Acl, Kind::Keyring, Kind::Operator, Kind::Mesh, Kind::Peering]
+    let whole = [Kind::Acl, Kind::Keyring, Kind::Operator, Kind::Mesh, Kind::Peering, Kind::Fleet, Kind::Rollout]
         .map(|kind| Rule::exact(kind, "", Grant::Write));
     let named =
         [Kind::Agent, Kind::Event, Kind::Key, Kind::Node, Kind::Query, Kind::Service, Kind::Intention, Kind::Session];
@@ -291,9 +291,11 @@ mod tests {
         let mut state = State::default();
         let built_in = Record::by_id(&state, Collection::AclPolicy, MANAGEMENT_POLICY_ID).expect("it is built in");
         let mut read = parse(built_in.string_field("Rules"), RuleSyntax::Current).expect("they are right");
-        // The policy text has no `mesh` or `peering` rule. Its `operator` rule implies both, unless another policy of
-        // the token has a narrower rule.
-        read.extend([Kind::Mesh, Kind::Peering].map(|kind| Rule::exact(kind, "", Grant::Write)));
+        // The policy text has no rule of these kinds. Its other rules imply them, unless another policy of the token
+        // has a narrower rule.
+        read.extend(
+            [Kind::Mesh, Kind::Peering, Kind::Fleet, Kind::Rollout].map(|kind| Rule::exact(kind, "", Grant::Write)),
+        );
         assert_eq!(rights, Permissions::new(read, Default::Deny), "what people read is what holds");
         store_acl_record(&mut state, Collection::AclToken, "a", "old", json!({"Type": "management"}));
         let rules = json!({"Type": "client", "Rules": "key \"a\" { policy = \"read\" }"});

@@ -81,6 +81,24 @@ impl Permissions {
             && (!case_matters || self.folded.as_deref().unwrap_or(&self.written).allows(access, kind, &fold_case(name)))
     }
 
+    /// Whether `access` is allowed for every name of a resource type.
+    #[must_use]
+    pub fn allows_all(&self, access: Access, resource: fn(&str) -> Resource<'_>) -> bool {
+        if let Some(limits) = &self.all_of {
+            return limits.iter().all(|limit| limit.allows_all(access, resource));
+        }
+        // Checking two names per rule covers all possible names: the rule's own name, and a longer name that no more
+        // specific rule matches.
+        let names = self.rules().map(|rule| rule.name).chain([String::new()]);
+        names.flat_map(|name| [format!("{name}\0"), name]).all(|name| self.allows(access, resource(&name)))
+    }
+
+    /// Whether there is a rule of this kind, so that no fallback applies.
+    #[must_use]
+    pub fn has_rule(&self, kind: Kind) -> bool {
+        self.written.entries().any(|(known, ..)| *known == kind)
+    }
+
     /// Returns a copy without the rule kinds that older agents cannot decode.
     #[must_use]
     pub fn without_newer_rule_kinds(&self) -> Permissions {
@@ -256,6 +274,34 @@ mod tests {
                 "{text}"
             );
         }
+    }
+
+    #[test]
+    fn without_a_fleet_rule_revisions_need_the_operator_and_acl_rules() {
+        for (text, default, expected) in [
+            ("", Default::Allow, [false, false]),
+            (r#"acl = "write""#, Default::Deny, [false, false]),
+            (r#"operator = "write" acl = "read""#, Default::Deny, [true, false]),
+            (r#"operator = "write" acl = "write""#, Default::Deny, [true, true]),
+            (r#"operator = "write" acl = "write" fleet = "deny""#, Default::Deny, [false, false]),
+            (r#"fleet = "write""#, Default::Deny, [true, true]),
+        ] {
+            let rights = parse_permissions(text, default);
+            assert_eq!(
+                [Access::Read, Access::Write].map(|access| rights.allows(access, Resource::Fleet)),
+                expected,
+                "{text}"
+            );
+        }
+    }
+
+    #[test]
+    fn fleet_and_rollout_rules_are_not_sent_to_other_agents() {
+        use crate::fleet::wire::RuleSet;
+        let rights = parse_permissions(r#"fleet = "write" rollout = "write""#, Default::Deny);
+        assert_eq!(rights.without_newer_rule_kinds().rules().count(), 0);
+        assert!(RuleSet::from(&rights).rules.is_empty());
+        assert!(RuleSet::deny_by_default(rights.rules().collect()).rules.is_empty());
     }
 
     #[test]

@@ -50,7 +50,12 @@ impl RuleTable {
         }
         match self.exact_match_grant(kind, name).or_else(|| self.longest_prefix_grant(kind, name)) {
             Some(grant) => grant_allows(grant, access),
-            None if matches!(kind, Kind::Mesh | Kind::Peering) => self.allows(access, Kind::Operator, ""),
+            None if matches!(kind, Kind::Mesh | Kind::Peering | Kind::Rollout) => {
+                self.allows(access, Kind::Operator, "")
+            }
+            None if kind == Kind::Fleet => {
+                self.allows(access, Kind::Operator, "") && self.allows(access, Kind::Acl, "")
+            }
             None => self.default == Default::Allow && kind != Kind::Acl,
         }
     }

@@ -36,6 +36,10 @@ pub enum Kind {
     Mesh,
     /// Cluster peerings.
     Peering,
+    /// A hub's revisions. Version 0.7 cannot decode this kind and the following ones: see `Kind::can_be_sent`.
+    Fleet,
+    /// Pausing and undoing a hub's rollouts.
+    Rollout,
 }
 
 /// Why ACL rules are invalid.
@@ -71,7 +75,15 @@ impl Kind {
     /// Whether rules of this kind apply to names or prefixes, rather than to the resource as a whole.
     #[must_use]
     pub fn has_names(self) -> bool {
-        !matches!(self, Kind::Acl | Kind::Keyring | Kind::Operator | Kind::Mesh | Kind::Peering)
+        !matches!(
+            self,
+            Kind::Acl | Kind::Keyring | Kind::Operator | Kind::Mesh | Kind::Peering | Kind::Fleet | Kind::Rollout
+        )
+    }
+
+    /// Whether rules of this kind may be sent over a site connection, whose other end may run version 0.7.
+    pub(crate) fn can_be_sent(self) -> bool {
+        self <= Kind::Peering
     }
 
     /// Whether names that differ only in case identify the same record.
@@ -93,7 +105,7 @@ impl Kind {
 }
 
 /// The keyword of each kind.
-const KINDS_BY_KEYWORD: [(&str, Kind); 13] = [
+const KINDS_BY_KEYWORD: [(&str, Kind); 15] = [
     ("acl", Kind::Acl),
     ("keyring", Kind::Keyring),
     ("operator", Kind::Operator),
@@ -107,6 +119,8 @@ const KINDS_BY_KEYWORD: [(&str, Kind); 13] = [
     ("intention", Kind::Intention),
     ("mesh", Kind::Mesh),
     ("peering", Kind::Peering),
+    ("fleet", Kind::Fleet),
+    ("rollout", Kind::Rollout),
 ];
 
 /// The policy of a rule. Among rules for the same resource, the greatest value wins.

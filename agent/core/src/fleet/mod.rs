@@ -6,6 +6,7 @@
 //! The registry and the site policies are documents of [`Collection::Site`]. The WAN pool never reads CAs from that
 //! collection, so a site cannot authenticate as a member of the pool.
 
+pub mod access;
 pub mod admission;
 pub mod applied;
 pub mod blob;

@@ -173,7 +173,8 @@ pub struct RuleSet {
 
 impl RuleSet {
     /// Creates a rule set that denies everything that `rules` do not grant.
-    pub fn deny_by_default(rules: Vec<Rule>) -> RuleSet {
+    pub fn deny_by_default(mut rules: Vec<Rule>) -> RuleSet {
+        rules.retain(|rule| rule.kind.can_be_sent());
         RuleSet { rules, default: DefaultPolicy::Deny }
     }
 
@@ -185,6 +186,9 @@ impl RuleSet {
 
 impl From<&Permissions> for RuleSet {
     fn from(permissions: &Permissions) -> RuleSet {
-        RuleSet { rules: permissions.rules().collect(), default: permissions.default() }
+        RuleSet {
+            rules: permissions.rules().filter(|rule| rule.kind.can_be_sent()).collect(),
+            default: permissions.default(),
+        }
     }
 }

@@ -49,6 +49,7 @@ fn parse_acl_resource<'a>(kind: &str, name: &'a str) -> Option<Resource<'a>> {
         Kind::Acl => Resource::Acl,
         Kind::Agent => Resource::Agent(name),
         Kind::Event => Resource::Event(name),
+        Kind::Fleet => Resource::Fleet,
         Kind::Intention => Resource::Intention(name),
         Kind::Key => Resource::Key(name),
         Kind::Keyring => Resource::Keyring,
@@ -57,6 +58,7 @@ fn parse_acl_resource<'a>(kind: &str, name: &'a str) -> Option<Resource<'a>> {
         Kind::Operator => Resource::Operator,
         Kind::Peering => Resource::Peering,
         Kind::Query => Resource::Query(name),
+        Kind::Rollout => Resource::Rollout,
         Kind::Service => Resource::Service(name),
         Kind::Session => Resource::Session(name),
     })

@@ -1,6 +1,7 @@
 //! Uploads and downloads the content of revisions. The rules are in [`agent_core::fleet::desired::store`].
 
 use agent_api::revision::{UPLOAD_BLOBS_MAX, UPLOAD_BYTES_MAX};
+use agent_core::acl::rules::Kind;
 use agent_core::digest::Digest;
 use agent_core::fleet::blob::{BLOB_BYTES_MAX, BlobRef, CHUNK_BYTES, SealError};
 use agent_core::fleet::desired::limits::blob_storage_bytes;
@@ -12,19 +13,20 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
 
+use super::access::LimitedCaller;
 use crate::ServerApi;
 use crate::fleet::site::update;
 use crate::routes::{Route, ServingLocation, route};
 
 pub(crate) const ROUTES: &[Route] = &[
     route!(GET "/v1/fleet/blob/" => download)
-        .needs(Access::Read, Resource::Operator)
+        .needs(Access::Read, Resource::Fleet)
         .with_serving_location(ServingLocation::Ours),
     route!(PUT "/v1/fleet/blob/" => upload)
-        .needs(Access::Write, Resource::Operator)
+        .needs(Access::Write, Resource::Fleet)
         .with_serving_location(ServingLocation::Ours),
     route!(PUT "/v1/fleet/blobs" => upload_small_blobs)
-        .needs(Access::Write, Resource::Operator)
+        .needs(Access::Write, Resource::Fleet)
         .with_serving_location(ServingLocation::Ours),
 ];
 
@@ -42,12 +44,9 @@ pub(super) async fn run_on_state<T: Send + 'static>(
     tokio::task::spawn_blocking(move || work(&state)).await.map_err(ApiError::internal)
 }
 
-/// Authorizes a write, and waits until this server's state is current.
-///
-/// A revision can contain ACL policies, so writing a revision needs `acl:write`. A site rejects the write: it stores
-/// its hub's blobs in the same collection, and a sweep would delete them.
-pub(super) async fn authorize_write_and_catch_up(api: &ServerApi, request: &Request) -> Result<(), ApiError> {
-    request.require(Access::Write, Resource::Acl)?;
+/// Waits until this server's state is current, and rejects a write at a site. A site stores its hub's blobs in the same
+/// collection, and a sweep would delete them.
+pub(super) async fn catch_up_and_require_hub(api: &ServerApi) -> Result<(), ApiError> {
     api.server().barrier().await?;
     match api.store.read(|state| state.hubs().next().map(|(hub, _)| hub.to_owned())) {
         None => Ok(()),
@@ -80,12 +79,15 @@ fn check_capacity(api: &ServerApi, bytes: u64) -> Result<(), ApiError> {
     Err(ApiError::new(StatusCode::CONFLICT, message))
 }
 
-/// Returns the content of a blob. The content may hold secrets, so reading it needs `acl:write`, the same permission
-/// that reveals token secrets.
+/// Returns the content of a blob. The content may hold secrets, so reading it needs access to an item with that
+/// content, or else `acl:write`, the permission that reveals token secrets.
 async fn download(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    request.require(Access::Write, Resource::Acl)?;
+    let caller = LimitedCaller::of(request, Kind::Fleet)?;
     let digest = Digest::parse(request.path_after_pattern()).map_err(ApiError::bad_request)?;
     api.server().barrier().await?;
+    if let Some(caller) = caller {
+        caller.require_readable(api, digest).await?;
+    }
     let unknown = || ApiError::not_found(format!("there is no blob with the digest {digest}"));
     let size = api.store.read(|state| state.blob_seal(&digest)).ok_or_else(unknown)?.size;
     let content =
@@ -97,7 +99,7 @@ async fn download(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
 
 /// Stores whole chunks of a blob, and seals the blob if it is complete. Repeating a request has no effect.
 async fn upload(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    authorize_write_and_catch_up(api, request).await?;
+    catch_up_and_require_hub(api).await?;
     let number = |name: &str| {
         let number = request.parameter(name).and_then(|text| text.parse().ok()).filter(|n| *n <= BLOB_BYTES_MAX);
         number.ok_or_else(|| ApiError::bad_request(format!("the ?{name}= parameter must be 0 to {BLOB_BYTES_MAX}")))
@@ -145,7 +147,7 @@ async fn seal(api: &ServerApi, blob: BlobRef) -> Result<(), ApiError> {
 
 /// Stores several small blobs, each of which fits in one chunk.
 async fn upload_small_blobs(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    authorize_write_and_catch_up(api, request).await?;
+    catch_up_and_require_hub(api).await?;
     // The decoder's error would quote the body.
     let texts = serde_json::from_slice::<Vec<String>>(&request.body).ok().filter(|all| all.len() <= UPLOAD_BLOBS_MAX);
     let decode = |text: &String| STANDARD.decode(text).ok().filter(|content| content.len() <= CHUNK_BYTES);

@@ -15,9 +15,9 @@ use crate::read::{ReadOptions, barrier};
 use crate::routes::{Route, ServingLocation, route};
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(GET "/v1/fleet/rollout/hold" => show).needs(Access::Read, Resource::Operator),
+    route!(GET "/v1/fleet/rollout/hold" => show).needs(Access::Read, Resource::Rollout),
     route!(PUT "/v1/fleet/rollout/confirm" => confirm)
-        .needs(Access::Write, Resource::Operator)
+        .needs(Access::Write, Resource::Fleet)
         .with_serving_location(ServingLocation::Ours),
 ];
 

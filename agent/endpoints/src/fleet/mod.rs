@@ -1,5 +1,6 @@
 //! Fleet management: a hub's sites, their desired state and its rollout.
 
+mod access;
 pub(crate) mod blob;
 pub mod content;
 pub mod definitions;

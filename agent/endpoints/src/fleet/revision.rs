@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use agent_api::revision::{MissingBlob, RevisionRequest};
+use agent_core::acl::rules::Kind;
 use agent_core::fleet::blob::{BlobRef, CHUNK_BYTES};
 use agent_core::fleet::desired::check::{self, Sites};
 use agent_core::fleet::desired::limits::{MANIFEST_BYTES_MAX, blob_storage_bytes};
@@ -22,7 +23,8 @@ use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 
-use super::blob::{authorize_write_and_catch_up, run_blob_sweep, run_on_state};
+use super::access::LimitedCaller;
+use super::blob::{catch_up_and_require_hub, run_blob_sweep, run_on_state};
 use super::content;
 use crate::ServerApi;
 use crate::read::{ReadOptions, read};
@@ -31,10 +33,10 @@ use crate::routes::{Route, ServingLocation, route};
 pub(crate) const ROUTES: &[Route] = &[
     route!(GET "/v1/fleet/revisions" => list).needs(Access::Read, Resource::Operator),
     route!(GET "/v1/fleet/revision/" => show)
-        .needs(Access::Read, Resource::Operator)
+        .needs(Access::Read, Resource::Fleet)
         .with_serving_location(ServingLocation::Ours),
     route!(PUT "/v1/fleet/revision" => create)
-        .needs(Access::Write, Resource::Operator)
+        .needs(Access::Write, Resource::Fleet)
         .with_serving_location(ServingLocation::Ours),
 ];
 
@@ -54,10 +56,9 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     Ok(found.json(api, request, &found.value))
 }
 
-/// Returns a revision. This also needs `acl:read`, because a revision lists digests, and a short value can be guessed
-/// from its digest.
+/// Returns a revision. `operator:read` is not enough for this, because a revision lists digests, and a short value can
+/// be guessed from its digest.
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    request.require(Access::Read, Resource::Acl)?;
     let id = request
         .path_after_pattern()
         .parse()
@@ -73,6 +74,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 struct Submission {
     request: RevisionRequest,
     accessor: String,
+    caller: Option<LimitedCaller>,
     trusted: Vec<PublicKey>,
     now_ms: u64,
 }
@@ -86,7 +88,7 @@ enum SubmissionStep {
 }
 
 async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    authorize_write_and_catch_up(api, request).await?;
+    catch_up_and_require_hub(api).await?;
     let body: RevisionRequest = serde_json::from_slice(&request.body)
         .map_err(|error| ApiError::bad_request(format!("Request decode failed: {error}")))?;
     body.check().map_err(ApiError::bad_request)?;
@@ -95,7 +97,8 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     }
     let accessor = request.authorizer.resolved_permissions().map(|token| token.accessor.clone()).unwrap_or_default();
     let (trusted, now_ms) = (api.limits.plugin_trust.clone(), api.env.clock.wall_ms());
-    let submission = Arc::new(Submission { request: body, accessor, trusted, now_ms });
+    let caller = LimitedCaller::of(request, Kind::Fleet)?;
+    let submission = Arc::new(Submission { request: body, accessor, caller, trusted, now_ms });
     let bytes = api.store.read(store::stored_bytes);
     let header = loop {
         let submission = Arc::clone(&submission);
@@ -140,6 +143,9 @@ impl Submission {
         if !blobs.iter().all(|blob| state.has_blob(blob)) {
             return Ok(upload_step(state, &blobs));
         }
+        if let Some(caller) = &self.caller {
+            caller.require_storable(state, base, &revision)?;
+        }
         fail_if_any_errors(content::check_revision(&revision, |blob| state.blob(blob), &self.trusted))?;
         let (id, accessor) = (next_revision_id(state), self.accessor.clone());
         let header = RevisionHeader { id, created_ms: self.now_ms, base, author, accessor, message, manifest };
@@ -156,8 +162,11 @@ impl Submission {
 
     /// Decodes the manifest and validates its structure.
     fn decode(&self, state: &State, text: &[u8]) -> Result<Revision, ApiError> {
-        let assignments = serde_json::from_slice(text)
-            .map_err(|error| ApiError::bad_request(format!("the manifest is not a list of assignments: {error}")))?;
+        let assignments = serde_json::from_slice(text).map_err(|error| {
+            // The error can quote the blob, which may be the content of an item that the caller may not read.
+            let detail = if self.caller.is_some() { String::new() } else { format!(": {error}") };
+            ApiError::bad_request(format!("the manifest is not a list of assignments{detail}"))
+        })?;
         let revision = Revision { assignments, ..Revision::default() };
         if revision.items().next().is_none() && !self.request.allow_empty {
             return Err(ApiError::bad_request("the revision has no items: set AllowEmpty to store it anyway"));

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use agent_api::rollout::{FailedSite, RolloutRequest, RolloutStatus, RolloutView, StageView};
 use agent_api::site::timestamp;
 use agent_compat::duration::format_ms;
+use agent_core::acl::rules::Kind;
 use agent_core::fleet::report::late_failures;
 use agent_core::fleet::rollout::operations::{self, Action, RolloutError, StartRequest};
-use agent_core::fleet::rollout::{PolicyText, Rollout, Stage};
+use agent_core::fleet::rollout::{Phase, PolicyText, Rollout, Stage};
 use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
@@ -15,6 +16,7 @@ use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 
+use super::access::{LimitedCaller, denied, policies_differ};
 use crate::ServerApi;
 use crate::fleet::site::update;
 use crate::read::{ReadOptions, read};
@@ -22,16 +24,16 @@ use crate::routes::{Route, ServingLocation, route};
 
 const FAILED_SITES_MAX: usize = 100;
 
-const fn operator_write_route(route: Route) -> Route {
-    route.needs(Access::Write, Resource::Operator).with_serving_location(ServingLocation::Ours)
+const fn write_route(resource: Resource<'static>, route: Route) -> Route {
+    route.needs(Access::Write, resource).with_serving_location(ServingLocation::Ours)
 }
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(GET "/v1/fleet/rollout" => show).needs(Access::Read, Resource::Operator),
-    operator_write_route(route!(PUT "/v1/fleet/rollout" => start)),
-    operator_write_route(route!(PUT "/v1/fleet/rollout/pause" => pause)),
-    operator_write_route(route!(PUT "/v1/fleet/rollout/resume" => resume)),
-    operator_write_route(route!(PUT "/v1/fleet/rollout/undo" => undo)),
+    route!(GET "/v1/fleet/rollout" => show).needs(Access::Read, Resource::Rollout),
+    write_route(Resource::Fleet, route!(PUT "/v1/fleet/rollout" => start)),
+    write_route(Resource::Rollout, route!(PUT "/v1/fleet/rollout/pause" => pause)),
+    write_route(Resource::Fleet, route!(PUT "/v1/fleet/rollout/resume" => resume)),
+    write_route(Resource::Rollout, route!(PUT "/v1/fleet/rollout/undo" => undo)),
 ];
 
 pub(super) fn api_error(error: RolloutError) -> ApiError {
@@ -59,7 +61,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 
 /// Adds the sites that have failed since the rollout was completed.
 fn add_late_failures(api: &ServerApi, status: &mut RolloutStatus) {
-    let Some(view) = status.rollout.as_mut().filter(|view| view.phase == agent_api::rollout::Phase::Complete) else {
+    let Some(view) = status.rollout.as_mut().filter(|view| view.phase == Phase::Complete) else {
         return;
     };
     let Some(head) = api.store.read(State::rollout_head).filter(|head| head.rollout.id == view.id) else { return };
@@ -70,38 +72,79 @@ fn add_late_failures(api: &ServerApi, status: &mut RolloutStatus) {
     view.late_failures = listed.map(|late| FailedSite { site: late.site.to_owned(), reason: late.reason }).collect();
 }
 
-/// Starts a rollout. This needs `acl:write`, because a revision can contain ACL policies.
 async fn start(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    request.require(Access::Write, Resource::Acl)?;
     let body: RolloutRequest = serde_json::from_slice(&request.body)
         .map_err(|error| ApiError::bad_request(format!("Request decode failed: {error}")))?;
     let (stages, policy) = PolicyText::from(&body).parse().map_err(ApiError::bad_request)?;
     let start = StartRequest { revision: body.revision, base: body.base, stages, policy };
+    let caller = LimitedCaller::of(request, Kind::Fleet)?;
+    if let Some(caller) = &caller {
+        api.server().barrier().await?;
+        caller.require_change(api, start.base, start.revision).await?;
+    }
     let (sites, now_ms) = (api.fleet.rollout_sites(), api.env.clock.wall_ms());
-    update(api, |state| operations::start(state, &start, &sites, now_ms).map_err(api_error)).await?;
+    update(api, |state| match state.delivery_hold() {
+        // The sites may not run the stable revision, so the changed items are unknown.
+        Some(_) if caller.is_some() => Err(denied("the first rollout after a restore needs acl = \"write\"")),
+        _ => operations::start(state, &start, &sites, now_ms).map_err(api_error),
+    })
+    .await?;
     tracing::info!(revision = start.revision, previous = start.base, stages = start.stages.len(), "started a rollout");
     Ok(Response::json(request, api.limits.pretty, &api.store.read(rollout_status)))
 }
 
 async fn pause(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    apply_rollout_action(api, request, Action::Pause).await
+    apply_rollout_action(api, request, Action::Pause, |_| Ok(())).await
 }
 
 async fn resume(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    request.require(Access::Write, Resource::Acl)?;
-    apply_rollout_action(api, request, Action::Resume).await
+    let Some(caller) = LimitedCaller::of(request, Kind::Fleet)? else {
+        return apply_rollout_action(api, request, Action::Resume, |_| Ok(())).await;
+    };
+    let authorized = latest_rollout(api).await?;
+    caller.require_change(api, authorized.from, authorized.to).await?;
+    apply_rollout_action(api, request, Action::Resume, |latest| require_same_rollout(&authorized, latest)).await
 }
 
+/// Undoes the latest rollout. The caller chooses no content, and so needs no permissions for items. But undoing a
+/// complete rollout could bring back permissions that the rollout has revoked.
 async fn undo(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    request.require(Access::Write, Resource::Acl)?;
-    apply_rollout_action(api, request, Action::Undo).await
+    if LimitedCaller::of(request, Kind::Rollout)?.is_none() {
+        return apply_rollout_action(api, request, Action::Undo, |_| Ok(())).await;
+    }
+    let authorized = latest_rollout(api).await?;
+    let changes_policies = policies_differ(api, authorized.from, authorized.to).await?;
+    let authorize = |latest: &Rollout| match changes_policies && latest.phase == Phase::Complete {
+        true => Err(denied("undoing a complete rollout that changed an ACL policy needs acl = \"write\"")),
+        false => require_same_rollout(&authorized, latest),
+    };
+    apply_rollout_action(api, request, Action::Undo, authorize).await
 }
 
-async fn apply_rollout_action(api: &ServerApi, request: &Request, action: Action) -> Result<Response, ApiError> {
+async fn latest_rollout(api: &ServerApi) -> Result<Rollout, ApiError> {
+    api.server().barrier().await?;
+    Ok(api.store.read(State::rollout_head).ok_or_else(|| api_error(RolloutError::NoRollout))?.rollout)
+}
+
+fn require_same_rollout(authorized: &Rollout, latest: &Rollout) -> Result<(), ApiError> {
+    if authorized.id == latest.id { Ok(()) } else { Err(api_error(RolloutError::Superseded(authorized.id))) }
+}
+
+/// Changes the latest rollout, if `authorize` accepts that rollout as it is at the time of the write.
+async fn apply_rollout_action(
+    api: &ServerApi,
+    request: &Request,
+    action: Action,
+    authorize: impl Fn(&Rollout) -> Result<(), ApiError>,
+) -> Result<Response, ApiError> {
     let id = request.parameter("id").map(str::parse).transpose();
     let id = id.map_err(|_| ApiError::bad_request("the ?id= parameter must be the number of a rollout"))?;
     let now_ms = api.env.clock.wall_ms();
-    update(api, |state| operations::change_latest_rollout(state, action, id, now_ms).map_err(api_error)).await?;
+    update(api, |state| {
+        let ops = operations::change_latest_rollout(state, action, id, now_ms).map_err(api_error)?;
+        authorize(&state.rollout_head().unwrap_or_default().rollout).map(|()| ops)
+    })
+    .await?;
     tracing::info!(action = action.name(), "an operator changed the rollout");
     Ok(Response::json(request, api.limits.pretty, &api.store.read(rollout_status)))
 }

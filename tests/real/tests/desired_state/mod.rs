@@ -6,6 +6,7 @@ mod limits;
 mod plugins;
 mod relay;
 mod restore;
+mod roles;
 mod secrets;
 
 use std::fs;

@@ -60,11 +60,10 @@ impl HubPermissions {
         resource: fn(&str) -> Resource<'_>,
         needed: &str,
     ) -> Result<(), MissingPermission> {
-        // Checking two names per rule covers all possible names: the rule's own name, and a longer name that no more
-        // specific rule matches.
-        let names = self.0.iter().flat_map(|permissions| permissions.rules()).map(|rule| rule.name);
-        let mut samples = names.chain([String::new()]).flat_map(|name| [format!("{name}\0"), name]);
-        samples.try_for_each(|name| self.require(access, resource(&name), needed))
+        match self.0.as_ref().is_none_or(|permissions| permissions.allows_all(access, resource)) {
+            true => Ok(()),
+            false => Err(MissingPermission { needed: needed.to_owned() }),
+        }
     }
 
     /// Requires the permission to write or delete an item. [`DefinitionValidator`] covers services, checks and templates.

@@ -144,6 +144,7 @@ impl HubClient {
 }
 
 fn request_failure(action: &str, error: &Error) -> Failure {
-    let permissions = "\nA plan needs operator = \"read\" and acl = \"read\". An apply needs \"write\" on both.";
+    let permissions = "\nA plan needs operator = \"read\" and fleet = \"read\". An apply needs fleet = \"write\", and \
+        permissions for the changed items.";
     Failure::new(format!("Error {action}: {error}{}", if error.status() == Some(403) { permissions } else { "" }))
 }

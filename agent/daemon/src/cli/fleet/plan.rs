@@ -96,7 +96,7 @@ impl<'a> Report<'a> {
             return Ok(summary);
         }
         let old = match change.old.map(|old| self.hub.content(&old)).transpose()? {
-            Some(None) => return Ok(vec!["(showing the changed lines needs acl = \"write\")".to_owned()]),
+            Some(None) => return Ok(vec!["(the token may not read the previous content)".to_owned()]),
             old => old.flatten(),
         };
         let lines = self.directory.content(&new).and_then(|new| diff::diff_item(change.kind, old.as_deref(), new));

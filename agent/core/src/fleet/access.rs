@@ -1,0 +1,271 @@
+//! What a token without `acl:write` may do with the items of revisions.
+//!
+//! A site applies a revision with its own authority. The `fleet` rule therefore admits a change only if the token holds
+//! the permissions that the changed items need. The comparison ignores which sites exist, because more can join later.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::desired::plan::changed_assignments;
+use super::desired::{Assignment, Item, ItemKind, Revision};
+use crate::acl::{Access, Permissions, Resource};
+use crate::digest::Digest;
+use crate::state::State;
+use crate::state::plugin::plugin_version_key;
+
+/// A permission that an item needs.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum Need {
+    #[error("read on the key {0:?}")]
+    ReadKey(String),
+    #[error("write on the key {0:?}")]
+    WriteKey(String),
+    #[error("write on all keys below {0:?}")]
+    WriteKeyPrefix(String),
+    #[error("write on the service {0:?}")]
+    WriteService(String),
+    #[error("read on all keys")]
+    ReadAllKeys,
+    #[error("read on all services")]
+    ReadAllServices,
+    #[error("write on all services")]
+    WriteAllServices,
+    #[error("write on all nodes")]
+    WriteAllNodes,
+    #[error("acl = \"read\"")]
+    ReadAcls,
+    #[error("acl = \"write\"")]
+    WriteAcls,
+}
+
+impl Need {
+    fn is_met_by(&self, token: &Permissions) -> bool {
+        match self {
+            Need::ReadKey(key) => token.allows(Access::Read, Resource::Key(key)),
+            Need::WriteKey(key) => token.allows(Access::Write, Resource::Key(key)),
+            Need::WriteKeyPrefix(prefix) => token.allows(Access::Write, Resource::KeyPrefix(prefix)),
+            Need::WriteService(name) => token.allows(Access::Write, Resource::Service(name)),
+            Need::ReadAllKeys => token.allows_all(Access::Read, |name| Resource::Key(name)),
+            Need::ReadAllServices => token.allows_all(Access::Read, |name| Resource::Service(name)),
+            Need::WriteAllServices => token.allows_all(Access::Write, |name| Resource::Service(name)),
+            Need::WriteAllNodes => token.allows_all(Access::Write, |name| Resource::Node(name)),
+            Need::ReadAcls => token.allows(Access::Read, Resource::Acl),
+            Need::WriteAcls => token.allows(Access::Write, Resource::Acl),
+        }
+    }
+}
+
+/// Why a token may not store or roll out a revision.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum ItemDenied {
+    #[error("changing the {} {name:?} needs {need}", .kind.name())]
+    Change { kind: ItemKind, name: String, need: Need },
+    #[error(
+        "the {} {name:?} has the same content as a stored item that the token may not read: grant read access to that \
+        item, or change the content",
+        .kind.name()
+    )]
+    CopiedContent { kind: ItemKind, name: String },
+}
+
+/// Authorizes one token's access to items.
+pub struct ItemAuthorizer<'a> {
+    /// The hub's state, which has the content of the items.
+    pub state: &'a State,
+    /// The token's permissions.
+    pub token: &'a Permissions,
+    /// Returns the permissions that a service or a check with this content needs. This crate cannot decode definitions.
+    pub definition_needs: fn(ItemKind, &[u8]) -> Vec<Need>,
+}
+
+impl ItemAuthorizer<'_> {
+    /// Authorizes the replacement of one revision with another.
+    ///
+    /// # Errors
+    /// The first changed item for which the token lacks a permission.
+    pub fn require_change(&self, old: &Revision, new: &Revision) -> Result<(), ItemDenied> {
+        changed_items(old, new).try_for_each(|item| match self.unmet_need(item, Access::Write) {
+            Some(need) => Err(ItemDenied::Change { kind: item.kind, name: item.name.clone(), need }),
+            None => Ok(()),
+        })
+    }
+
+    /// Authorizes the content that a new revision refers to. Content is shared by digest, so a token could otherwise
+    /// copy a secret into an item that it may read.
+    ///
+    /// # Errors
+    /// The first new item whose content belongs only to items that the token may not read.
+    pub fn require_own_content(&self, new: &Revision) -> Result<(), ItemDenied> {
+        let mut new_items: BTreeSet<_> =
+            new.items().map(|item| (item.content.digest, item.kind, item.name.clone())).collect();
+        let wanted: BTreeSet<Digest> = new.items().map(|item| item.content.digest).collect();
+        let mut is_readable = BTreeMap::new();
+        for revision in self.stored_revisions() {
+            for item in revision.items().filter(|item| wanted.contains(&item.content.digest)) {
+                new_items.remove(&(item.content.digest, item.kind, item.name.clone()));
+                let known = is_readable.entry(item.content.digest).or_insert(false);
+                *known = *known || self.may_read(item);
+            }
+        }
+        match new_items.into_iter().find(|(digest, ..)| is_readable.get(digest) == Some(&false)) {
+            Some((_, kind, name)) => Err(ItemDenied::CopiedContent { kind, name }),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether a stored revision has an item with this content that the token may read.
+    pub fn may_read_content(&self, digest: &Digest) -> bool {
+        let is_readable_copy = |item: &Item| item.content.digest == *digest && self.may_read(item);
+        self.stored_revisions().any(|revision| revision.items().any(is_readable_copy))
+    }
+
+    /// Decodes the stored revisions, newest first.
+    fn stored_revisions(&self) -> impl Iterator<Item = Revision> {
+        self.state.revision_headers().into_iter().rev().filter_map(|header| self.state.revision(header.id))
+    }
+
+    fn may_read(&self, item: &Item) -> bool {
+        item.content.size == 0 || self.unmet_need(item, Access::Read).is_none()
+    }
+
+    /// Returns a permission that the token lacks. Definitions can contain credentials, so reading a definition needs the
+    /// same permissions as changing it.
+    fn unmet_need(&self, Item { kind, name, content }: &Item, access: Access) -> Option<Need> {
+        let needs = match (kind, access) {
+            (ItemKind::Prefix, _) => vec![Need::WriteKeyPrefix(name.clone())],
+            (ItemKind::Key, Access::Write) => vec![Need::WriteKey(name.clone())],
+            (ItemKind::Key, _) => vec![Need::ReadKey(name.clone())],
+            (ItemKind::Policy, Access::Write) => vec![Need::WriteAcls],
+            (ItemKind::Policy, _) => vec![Need::ReadAcls],
+            (ItemKind::Plugin | ItemKind::PluginFile | ItemKind::PluginSignature, _) => {
+                vec![Need::WriteKey(plugin_version_key(name))]
+            }
+            // A template reads with the node's token, and passes the data to a file and a command on the node.
+            (ItemKind::Template, _) => vec![Need::ReadAllKeys, Need::ReadAllServices, Need::WriteAllNodes],
+            (ItemKind::Service | ItemKind::Check, _) => match self.state.blob(content) {
+                Some(bytes) => (self.definition_needs)(*kind, &bytes),
+                None => vec![Need::WriteAcls],
+            },
+        };
+        needs.into_iter().find(|need| !need.is_met_by(self.token))
+    }
+}
+
+/// Whether replacing one revision with another can change an ACL policy at some site.
+pub fn changes_policies(old: &Revision, new: &Revision) -> bool {
+    changed_items(old, new).any(|item| item.kind == ItemKind::Policy)
+}
+
+/// Returns every version of each item that can differ between two revisions at some site. This includes the versions in
+/// unchanged assignments, because a changed override can hide or reveal them.
+fn changed_items<'a>(old: &'a Revision, new: &'a Revision) -> impl Iterator<Item = &'a Item> {
+    let mut changed = BTreeSet::new();
+    for pair in changed_assignments(old, new) {
+        let [before, after] = pair.map(item_versions);
+        let differing: Vec<_> = match pair {
+            [Some(old), Some(new)] if (old.tier, &old.sites) == (new.tier, &new.sites) => {
+                before.symmetric_difference(&after).collect()
+            }
+            _ => before.union(&after).collect(),
+        };
+        changed.extend(differing.into_iter().map(|(kind, name, ..)| (*kind, *name)));
+    }
+    old.items().chain(new.items()).filter(move |item| changed.contains(&(item.kind, item.name.as_str())))
+}
+
+fn item_versions(assignment: Option<&Assignment>) -> BTreeSet<(ItemKind, &str, Digest)> {
+    let items = assignment.into_iter().flat_map(|assignment| &assignment.items);
+    items.map(|item| (item.kind, item.name.as_str(), item.content.digest)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::acl::Default as DefaultPolicy;
+    use crate::acl::rules::{RuleSyntax, parse};
+    use crate::fleet::Labels;
+    use crate::fleet::blob::BlobRef;
+    use crate::fleet::desired::Tier;
+    use crate::state::Command;
+    use crate::state::tables::DocumentOp;
+    use crate::state::trial::StateHarness;
+
+    const APP_KEYS: &str = r#"key_prefix "app/" { policy = "write" }"#;
+
+    fn assignment(name: &str, items: &[(ItemKind, &str, &str)]) -> Assignment {
+        let item = |(kind, name, content): &(ItemKind, &str, &str)| Item {
+            kind: *kind,
+            name: (*name).to_owned(),
+            content: BlobRef::of(content.as_bytes()),
+        };
+        Assignment { name: name.to_owned(), items: items.iter().map(item).collect(), ..Assignment::default() }
+    }
+
+    /// Runs `work` for a token with these rules, at a hub that has stored `stored`.
+    fn with_authorizer<T>(rules: &str, stored: &Revision, work: impl FnOnce(ItemAuthorizer<'_>) -> T) -> T {
+        let mut hub = StateHarness::new();
+        let put = |document| DocumentOp::Put { document: Box::new(document), cas: None };
+        hub.apply(Command::Documents(stored.documents().into_iter().map(put).collect()));
+        let token = Permissions::new(parse(rules, RuleSyntax::Current).unwrap(), DefaultPolicy::Deny);
+        work(ItemAuthorizer { state: &hub.state, token: &token, definition_needs: |_, _| Vec::new() })
+    }
+
+    fn unmet_need(rules: &str, old: Vec<Assignment>, new: Vec<Assignment>) -> Option<Need> {
+        let (old, new) = (Revision::new(1, old), Revision::new(2, new));
+        match with_authorizer(rules, &old, |authorizer| authorizer.require_change(&old, &new)) {
+            Err(ItemDenied::Change { need, .. }) => Some(need),
+            _ => None,
+        }
+    }
+
+    #[test]
+    fn only_changed_items_need_permissions() {
+        let with =
+            |value, rules| vec![assignment("all", &[(ItemKind::Key, "app/a", value), (ItemKind::Policy, "p", rules)])];
+        assert_eq!(unmet_need(APP_KEYS, with("1", "old"), with("2", "old")), None);
+        assert_eq!(unmet_need("", with("1", "old"), with("2", "old")), Some(Need::WriteKey("app/a".into())));
+        assert_eq!(unmet_need(APP_KEYS, with("1", "old"), with("1", "new")), Some(Need::WriteAcls));
+    }
+
+    #[test]
+    fn moving_or_removing_an_assignment_changes_all_its_items() {
+        let old = assignment("all", &[(ItemKind::Policy, "p", "rules")]);
+        for new in [
+            vec![Assignment { sites: Labels::from([("ring".into(), "0".into())]), ..old.clone() }],
+            vec![Assignment { tier: Tier::Override, ..old.clone() }],
+            vec![Assignment { name: "renamed".into(), ..old.clone() }],
+            Vec::new(),
+        ] {
+            assert_eq!(unmet_need(APP_KEYS, vec![old.clone()], new), Some(Need::WriteAcls));
+        }
+    }
+
+    #[test]
+    fn a_template_needs_read_access_to_every_key() {
+        let all = r#"key_prefix "" { policy = "read" } service_prefix "" { policy = "read" } node_prefix "" { policy = "write" }"#;
+        let new = || vec![assignment("all", &[(ItemKind::Template, "/etc/a", "text")])];
+        assert_eq!(unmet_need(all, Vec::new(), new()), None);
+        let with_exception = format!(r#"{all} key "secret" {{ policy = "deny" }}"#);
+        assert_eq!(unmet_need(&with_exception, Vec::new(), new()), Some(Need::ReadAllKeys));
+    }
+
+    #[test]
+    fn the_content_of_an_unreadable_item_can_be_kept_but_not_read_or_copied() {
+        let with = |value| {
+            Revision::new(
+                1,
+                vec![assignment("all", &[(ItemKind::Key, "app/a", value), (ItemKind::Key, "db/password", "secret")])],
+            )
+        };
+        with_authorizer(APP_KEYS, &with("1"), |authorizer| {
+            assert_eq!(
+                ["1", "secret"].map(|text| authorizer.may_read_content(&Digest::of(text.as_bytes()))),
+                [true, false]
+            );
+            assert_eq!(authorizer.require_own_content(&with("2")), Ok(()));
+            let denied = ItemDenied::CopiedContent { kind: ItemKind::Key, name: "app/a".into() };
+            assert_eq!(authorizer.require_own_content(&with("secret")), Err(denied));
+        });
+    }
+}

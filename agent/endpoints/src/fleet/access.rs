@@ -1,0 +1,111 @@
+//! Authorizes a caller that holds a `fleet` or `rollout` rule in place of `acl:write`. The rules are in
+//! [`agent_core::fleet::access`].
+
+use std::sync::Arc;
+
+use agent_api::definition::{self, Defaults};
+use agent_core::acl::ResolvedToken;
+use agent_core::acl::rules::Kind;
+use agent_core::digest::Digest;
+use agent_core::fleet::access::{ItemAuthorizer, Need, changes_policies};
+use agent_core::fleet::desired::{Definition, ItemKind, Revision, RevisionId, store};
+use agent_core::fleet::rollout::operations::RolloutError;
+use agent_core::state::State;
+use agent_http::message::authorize::{Access, PERMISSION_DENIED_MESSAGE, Resource};
+use agent_http::message::{ApiError, Request};
+use hyper::StatusCode;
+
+use super::blob::run_on_state;
+use super::rollout::api_error;
+use crate::ServerApi;
+
+/// A caller without `acl:write`.
+#[derive(Clone)]
+pub(super) struct LimitedCaller(Arc<ResolvedToken>);
+
+/// Returns a 403 error that says what is missing.
+pub(super) fn denied(reason: impl std::fmt::Display) -> ApiError {
+    ApiError::new(StatusCode::FORBIDDEN, format!("{PERMISSION_DENIED_MESSAGE}: {reason}"))
+}
+
+impl LimitedCaller {
+    /// Returns `None` for a caller with full control. Any other caller must have a rule of the kind `role`.
+    pub fn of(request: &Request, role: Kind) -> Result<Option<LimitedCaller>, ApiError> {
+        match request.restricting_permissions()?.filter(|token| !token.rights.allows(Access::Write, Resource::Acl)) {
+            Some(token) if !token.rights.has_rule(role) => Err(ApiError::denied()),
+            token => Ok(token.cloned().map(LimitedCaller)),
+        }
+    }
+
+    fn authorizer<'a>(&'a self, state: &'a State) -> ItemAuthorizer<'a> {
+        ItemAuthorizer { state, token: &self.0.rights, definition_needs }
+    }
+
+    /// Authorizes storing a revision whose content has been uploaded.
+    pub fn require_storable(&self, state: &State, base: RevisionId, new: &Revision) -> Result<(), ApiError> {
+        // This check comes first, because the errors of the next one can quote the content.
+        self.authorizer(state).require_own_content(new).map_err(denied)?;
+        self.authorizer(state).require_change(&stored_revision(state, base)?, new).map_err(denied)
+    }
+
+    /// Authorizes rolling out one stored revision in place of another.
+    pub async fn require_change(&self, api: &ServerApi, from: RevisionId, to: RevisionId) -> Result<(), ApiError> {
+        let caller = self.clone();
+        let authorize = move |state: &State| {
+            let (old, new) = (stored_revision(state, from)?, stored_revision(state, to)?);
+            caller.authorizer(state).require_change(&old, &new).map_err(denied)
+        };
+        run_on_revisions(api, authorize).await?
+    }
+
+    /// Authorizes reading stored content.
+    pub async fn require_readable(self, api: &ServerApi, digest: Digest) -> Result<(), ApiError> {
+        let is_readable = run_on_revisions(api, move |state| self.authorizer(state).may_read_content(&digest)).await?;
+        if is_readable { Ok(()) } else { Err(denied("the token may not read any item with this content")) }
+    }
+}
+
+/// Whether two stored revisions differ in their ACL policies.
+pub(super) async fn policies_differ(api: &ServerApi, one: RevisionId, other: RevisionId) -> Result<bool, ApiError> {
+    let compare = move |state: &State| -> Result<bool, ApiError> {
+        Ok(changes_policies(&stored_revision(state, one)?, &stored_revision(state, other)?))
+    };
+    run_on_revisions(api, compare).await?
+}
+
+async fn run_on_revisions<T: Send + 'static>(
+    api: &ServerApi,
+    work: impl FnOnce(&State) -> T + Send + 'static,
+) -> Result<T, ApiError> {
+    run_on_state(api, api.store.read(store::stored_bytes), work).await
+}
+
+fn stored_revision(state: &State, id: RevisionId) -> Result<Revision, ApiError> {
+    state.revision(id).ok_or_else(|| api_error(RolloutError::UnknownRevision(id)))
+}
+
+/// Returns the permissions that a service or a check needs.
+fn definition_needs(kind: ItemKind, content: &[u8]) -> Vec<Need> {
+    let Ok(Definition { body, .. }) = serde_json::from_slice(content) else { return vec![Need::WriteAcls] };
+    // A check can send a node's secret to any address, and no ACL rule covers such secrets. With the escape `$${`,
+    // placeholders could complete a reference to a secret.
+    let text = body.to_string();
+    if text.contains("${secret:") || text.contains("$${") {
+        return vec![Need::WriteAcls];
+    }
+    if kind == ItemKind::Check {
+        // Only the node knows which service a `service_id` belongs to.
+        return match definition::decode_check(&body, &Defaults::file()) {
+            Ok(check) if check.service_id.is_empty() => vec![Need::WriteAllNodes],
+            Ok(_) => vec![Need::WriteAllServices],
+            Err(_) => vec![Need::WriteAllNodes, Need::WriteAllServices],
+        };
+    }
+    let Ok(services) = definition::decode_services(&body, &Defaults::file()) else {
+        return vec![Need::WriteAllServices];
+    };
+    let names = services.iter().flat_map(|spec| [Some(spec.service.name.clone()), spec.service.proxy_destination()]);
+    // A placeholder can stand for any name.
+    let need = |name: String| if name.contains("${") { Need::WriteAllServices } else { Need::WriteService(name) };
+    names.flatten().map(need).collect()
+}
