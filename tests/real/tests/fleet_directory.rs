@@ -103,7 +103,7 @@ fn a_directory_is_planned_and_applied_for_a_site() {
     let token: Value =
         serde_json::from_str(&run(&["acl", "token", "create", "-policy-name=review", "-format=json"]).1).unwrap();
     let review = |verb| run_lictor(hub.address, token["SecretID"].as_str().unwrap(), &["fleet", verb, &path]);
-    assert_exit_code_and_output(review("plan"), 0, &["~ key c/price", "needs acl = \"write\""]);
+    assert_exit_code_and_output(review("plan"), 0, &["~ key c/price", "may not read the previous content"]);
     assert_exit_code_and_output(review("apply"), 1, &["Permission denied"]);
 
     assert_exit_code_and_output(run(&["site", "label", "shop", "country=ch"]), 0, &[]);

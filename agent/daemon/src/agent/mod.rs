@@ -63,6 +63,7 @@ use crate::agent::watches::run_watch;
 use disks::Disks;
 
 pub use error::AgentError;
+pub(crate) use fleet::limits_from_summary;
 pub use settings::Settings;
 
 use client::ClientParts;

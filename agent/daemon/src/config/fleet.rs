@@ -6,7 +6,7 @@ use std::path::{Component, PathBuf};
 use agent_core::fleet::is_valid_name;
 use agent_core::state::plugin::check_name;
 use agent_local::plugin::settings::{Grants, parse_grants};
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::build::Reader;
 
@@ -21,6 +21,8 @@ pub struct FleetLimits {
     pub commands: BTreeMap<String, Vec<String>>,
     /// The widest grants that a plugin from the hub may have.
     pub plugin_allow: Grants,
+    /// The `plugin_allow` block as it is written.
+    pub plugin_allow_block: Map<String, Value>,
     /// The locally declared plugins that the hub's checks and templates may use, regardless of the plugins' grants.
     pub usable_plugins: BTreeSet<String>,
     /// The locally declared plugins whose file the hub may replace.
@@ -54,7 +56,8 @@ pub(super) fn read_fleet_limits(reader: &mut Reader<'_>) -> FleetLimits {
         names.into_iter().collect()
     };
     let (usable_plugins, replaceable_plugins) = (plugins("usable_plugins"), plugins("replaceable_plugins"));
-    let plugin_allow = match &document.definitions("fleet.plugin_allow")[..] {
+    let plugin_allow_blocks = document.definitions("fleet.plugin_allow");
+    let plugin_allow = match &plugin_allow_blocks[..] {
         [] => Ok(Grants::default()),
         [block] => parse_grants(block).map_err(|error| error.to_string()),
         _ => Err("only one block is allowed: merge them".to_owned()),
@@ -66,6 +69,7 @@ pub(super) fn read_fleet_limits(reader: &mut Reader<'_>) -> FleetLimits {
             .inspect_err(|error| report("commands", error))
             .unwrap_or_default(),
         plugin_allow: plugin_allow.inspect_err(|error| report("plugin_allow", error)).unwrap_or_default(),
+        plugin_allow_block: plugin_allow_blocks.first().and_then(Value::as_object).cloned().unwrap_or_default(),
         usable_plugins,
         replaceable_plugins,
         http_methods: document.list("fleet.http_methods").iter().map(|method| method.to_ascii_uppercase()).collect(),

@@ -10,6 +10,7 @@ use agent_core::acl::rules::{self, RuleSyntax};
 use agent_core::digest::Digest;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::check::check_node_selector;
+use agent_core::fleet::desired::placeholder::Pattern;
 use agent_core::fleet::desired::{Assignment, Definition, Item, ItemKind, PolicyItem, Revision};
 use agent_core::fleet::is_valid_name;
 use agent_core::health::spec::{CheckKind, CheckSpec};
@@ -207,9 +208,12 @@ pub fn check_revision(
     let (mut errors, mut checked) = (Vec::new(), BTreeSet::new());
     for assignment in &revision.assignments {
         let plugins = PluginItems::of(assignment);
-        for item in assignment.items.iter().filter(|item| !matches!(item.kind, ItemKind::Prefix | ItemKind::Key)) {
+        let is_opaque =
+            |item: &Item| matches!(item.kind, ItemKind::Prefix | ItemKind::Key) && !assignment.expands(item);
+        for item in assignment.items.iter().filter(|item| !is_opaque(item)) {
             let result = plugins.dependencies_of(item).and_then(|role| {
-                match checked.insert((item.kind, &item.name, item.content, role)) {
+                match checked.insert((item.kind, &item.name, item.content, role, assignment.expands(item))) {
+                    true if assignment.expands(item) => check_content_with_placeholders(item, role, &content),
                     true => check_content(item, role, &content, trusted),
                     false => Ok(()),
                 }
@@ -259,6 +263,16 @@ impl<'a> PluginItems<'a> {
             _ => Ok(ItemDependencies::default()),
         }
     }
+}
+
+fn check_content_with_placeholders(
+    item: &Item,
+    role: ItemDependencies,
+    content: impl Fn(&BlobRef) -> Option<Vec<u8>>,
+) -> Result<(), String> {
+    let bytes = content(&item.content).ok_or_else(|| format!("the blob {} is missing", item.content.digest))?;
+    let pattern = Pattern::parse(item.kind, &bytes).map_err(|error| error.to_string())?;
+    pattern.validate_with_samples(|sample| check_content(item, role, |_| Some(sample.to_vec()), &[]))
 }
 
 fn check_content(

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use agent_api::revision::{MissingBlob, RevisionRequest};
 use agent_core::acl::rules::Kind;
@@ -15,6 +16,7 @@ use agent_core::fleet::desired::store::{self, STORE_BYTES_MAX, Sweep};
 use agent_core::fleet::desired::{Revision, RevisionHeader};
 use agent_core::fleet::numbering::next_revision_id;
 use agent_core::fleet::registry::Site;
+use agent_core::level::SAFE_ROLLOUTS;
 use agent_core::plugin::signature::PublicKey;
 use agent_core::state::tables::{Collection, DocumentOp};
 use agent_core::state::{QueryResult, State};
@@ -22,6 +24,7 @@ use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
+use tokio::time::timeout;
 
 use super::access::LimitedCaller;
 use super::blob::{catch_up_and_require_hub, run_blob_sweep, run_on_state};
@@ -42,6 +45,9 @@ pub(crate) const ROUTES: &[Route] = &[
 
 /// The maximum number of errors in one response.
 const ERRORS_PER_RESPONSE_MAX: usize = 20;
+
+/// How long a request waits for the leader to raise the feature level.
+const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
@@ -85,6 +91,8 @@ enum SubmissionStep {
     Upload(Vec<MissingBlob>, Option<Sweep>),
     Store(RevisionHeader, Vec<DocumentOp>),
     Exists(RevisionHeader),
+    /// The revision has placeholders, which older servers cannot expand.
+    RaiseLevel,
 }
 
 async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -109,6 +117,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
                     break header;
                 }
             }
+            SubmissionStep::RaiseLevel => raise_level_for_placeholders(api).await?,
             SubmissionStep::Upload(missing, urgent) => {
                 if let Some(urgent) = urgent {
                     run_blob_sweep(api, urgent).await?;
@@ -128,6 +137,12 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     Ok(Response::json(request, api.limits.pretty, &header))
 }
 
+async fn raise_level_for_placeholders(api: &ServerApi) -> Result<(), ApiError> {
+    let raised = timeout(FEATURE_LEVEL_TIMEOUT, api.levels.try_reach_level(SAFE_ROLLOUTS)).await;
+    let raised = raised.map_err(|_| ApiError::internal("No cluster leader"))?;
+    raised.map_err(|outdated| ApiError::bad_request(format!("the revision has placeholders: {outdated}")))
+}
+
 impl Submission {
     fn step(&self, state: &State) -> Result<SubmissionStep, ApiError> {
         let RevisionRequest { manifest, base, author, message, .. } = self.request.clone();
@@ -138,6 +153,9 @@ impl Submission {
         }
         let Some(text) = state.blob(&manifest) else { return Ok(upload_step(state, &[manifest].into())) };
         let revision = self.decode(state, &text)?;
+        if revision.has_placeholders() && state.level() < SAFE_ROLLOUTS {
+            return Ok(SubmissionStep::RaiseLevel);
+        }
         let mut blobs = check::distinct_blobs(&revision);
         blobs.insert(manifest);
         if !blobs.iter().all(|blob| state.has_blob(blob)) {

@@ -8,6 +8,7 @@ mod relay;
 mod restore;
 mod roles;
 mod secrets;
+mod site_values;
 
 use std::fs;
 use std::net::Ipv4Addr;

@@ -165,6 +165,8 @@ impl Fleet {
             .filter(|applied| applied.hub == hub)
             .map(|applied| applied.short_items_digest())
             .unwrap_or_default();
+        report.details.limits =
+            self.site_limits().borrow().as_ref().filter(|_| is_provider).map(|limits| limits.summary.clone());
         Some(ReportSnapshot { report, is_incomplete: facts.awaits_statuses(), has_timers })
     }
 }
@@ -213,6 +215,7 @@ async fn send_reports(
     ];
     let (mut changed, mut statuses) = (fleet.deps.store.watch(&topics), fleet.statuses.changed.subscribe());
     let mut rejected = fleet.rejected_revision();
+    let mut limits = fleet.site_limits();
     let (mut pacer, mut answered, complete_by) =
         (Pacer::default(), 0, fleet.env.now() + SiteFacts::ASSUME_DEFAULT_STATUS_AFTER);
     loop {
@@ -243,6 +246,7 @@ async fn send_reports(
             () = &mut changed => {}
             _ = statuses.changed() => {}
             _ = rejected.changed() => {}
+            _ = limits.changed() => {}
             _ = gossip.roster_changed(roster.version) => {}
             () = sleep_until(fleet.env.deadline(due.unwrap_or(now))), if due.is_some() => {}
         }

@@ -7,7 +7,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use agent_core::fleet::registry::Site;
-use agent_core::fleet::report::{REPORT_BYTES_MAX, Report, ReportUpdate, SavedReport, SiteState, StoredReport};
+use agent_core::fleet::report::{
+    REPORT_BYTES_MAX, Report, ReportUpdate, SavedReport, SiteState, StoredReport, SummaryPool,
+};
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, DocumentOp, Index, UnixMs};
 use agent_core::token_bucket::{Rate, TokenBucket};
@@ -73,6 +75,7 @@ struct ReportTable {
     /// The report streams that this server holds.
     streams: BTreeMap<ServerName, Weak<ReportRequestCounters>>,
     subscriptions: Vec<Weak<Subscription>>,
+    summaries: SummaryPool,
 }
 
 impl ReportTable {
@@ -84,6 +87,7 @@ impl ReportTable {
             if let Some(received) = self.received.get(name).filter(|received| **received == saved.stored) {
                 saved.stored = received.clone();
             }
+            self.summaries.share(&mut saved.stored.report);
             self.saved.insert(name.into(), (document.modify_index, saved));
         }
         self.saved.get(name).map(|(_, saved)| saved)
@@ -229,6 +233,7 @@ impl Fleet {
             let next = update.delta.apply(&report).map_err(|error| StreamEnd::Malformed(error.to_string()))?;
             if next != *report {
                 report = Arc::new(next);
+                self.reports.0.lock().summaries.share(&mut report);
             }
             self.store_report_from_site(site, &report, device_ms, requests).ok_or_else(revoked)?;
             requests.answered.send_modify(|known| *known = answered.max(*known));
@@ -260,7 +265,8 @@ impl Fleet {
 
     /// Stores a report shared by another hub server. The site's record may not have reached this server yet, so the
     /// device is checked when the report is read.
-    fn store_report_from_sibling(&self, name: ServerName, stored: StoredReport) {
+    fn store_report_from_sibling(&self, name: ServerName, mut stored: StoredReport) {
+        self.reports.0.lock().summaries.share(&mut stored.report);
         let current_ms = self.site(&name).and_then(|site| Some(site.device.as_ref()?.since_ms));
         let received = &mut self.reports.0.lock().received;
         let is_newer = |known: &StoredReport| {
@@ -350,6 +356,7 @@ impl Fleet {
         let is_current =
             |name: &str, stored: &StoredReport| self.site(name).is_some_and(|site| stored.belongs_to(&site));
         table.received.retain(|name, stored| is_current(name, stored) || self.is_connected(name));
+        table.summaries.evict_unused();
     }
 
     /// Returns the report writes that are due, and the time until the next write is due. With `is_final`, every changed
@@ -357,8 +364,9 @@ impl Fleet {
     fn due_report_writes(&self, is_final: bool) -> (Vec<DocumentOp>, Option<Duration>) {
         let (state, now_ms) = (self.deps.store.snapshot(), self.env.clock.wall_ms());
         let (mut ops, mut next_ms) = (Vec::new(), None::<UnixMs>);
-        for SiteState { name, connection, desired, report, .. } in self.site_states() {
-            let Some(stored) = report else {
+        for SiteState { name, connection, desired, record, .. } in self.site_states() {
+            // The listed report may name a revision that the hub withholds. Only what the site has sent is saved.
+            let Some(stored) = self.reports.current(&state, &name, &record) else {
                 ops.extend(state.report_document(&name).map(|_| SavedReport::delete(&name)));
                 continue;
             };

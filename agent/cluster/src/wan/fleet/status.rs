@@ -131,7 +131,9 @@ impl Fleet {
             name,
             record,
         };
-        SiteState { has_outdated_items: self.views.relabeled.lock().has_outdated_items(state, &site), ..site }
+        let site =
+            SiteState { has_outdated_items: self.views.relabeled.lock().has_outdated_items(state, &site), ..site };
+        self.with_withheld_revision(state, site)
     }
 
     /// Returns the state of every site in the registry, sorted by name.

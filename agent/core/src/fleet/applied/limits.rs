@@ -12,6 +12,7 @@ use crate::acl::rules::{Rule, RuleSyntax, RulesError, validate};
 use crate::acl::{Access, Default as DefaultPolicy, Permissions, Resource};
 use crate::fleet::blob::BlobRef;
 use crate::fleet::desired::{Bundle, ItemKind, Items, PolicyItem};
+use crate::fleet::report::LimitSummary;
 use crate::plugin::release;
 use crate::plugin::signature::{self, PublicKey, Signature, SignatureError};
 use crate::state::State;
@@ -135,6 +136,26 @@ pub struct SiteLimits {
     pub replaceable_plugins: BTreeSet<String>,
     /// The validator that applies the other settings of the `fleet` block.
     pub definitions: DefinitionValidator,
+    /// What the site tells its hub about these settings.
+    pub summary: Arc<LimitSummary>,
+}
+
+/// Provides the content of items: a site's blob store, or the directory that a plan validates.
+pub trait ContentSource {
+    /// The content of an item, if it is available.
+    fn content(&self, blob: &BlobRef) -> Option<Vec<u8>>;
+}
+
+impl ContentSource for State {
+    fn content(&self, blob: &BlobRef) -> Option<Vec<u8>> {
+        self.blob(blob)
+    }
+}
+
+impl<F: Fn(&BlobRef) -> Option<Vec<u8>>> ContentSource for F {
+    fn content(&self, blob: &BlobRef) -> Option<Vec<u8>> {
+        self(blob)
+    }
 }
 
 /// Whether [`SiteLimits::check`] reads the content of items of this kind. The content of other items can be transferred
@@ -157,13 +178,18 @@ impl SiteLimits {
     pub fn check(&self, state: &State, bundle: &Bundle) -> Result<(), RejectedItem> {
         bundle.items.iter().try_for_each(|((kind, name), content)| {
             let checked = self.check_item(state, &bundle.items, (*kind, name), content);
+            let checked = checked.and_then(|()| check_policy_name(state, *kind, name));
             checked.map_err(|cause| RejectedItem { kind: *kind, name: name.clone(), cause })
         })
     }
 
-    fn check_item(
+    /// Validates one item against the settings. `items` must have the signature of a plugin file, if there is one.
+    ///
+    /// # Errors
+    /// Why the site does not accept the item.
+    pub fn check_item(
         &self,
-        state: &State,
+        source: &impl ContentSource,
         items: &Items,
         (kind, name): (ItemKind, &str),
         content: &BlobRef,
@@ -174,26 +200,27 @@ impl SiteLimits {
                 Err(RejectionCause::ValueTooLarge { max: self.kv_value_bytes_max })
             }
             ItemKind::Prefix | ItemKind::Key | ItemKind::PluginSignature => Ok(()),
-            ItemKind::Policy => check_policy(state, name, &decode_item_content(state, content)?),
+            ItemKind::Policy => {
+                Ok(validate(&decode_item_content::<PolicyItem>(source, content)?.rules, RuleSyntax::Current)?)
+            }
             ItemKind::PluginFile => {
-                let signature = signature_of(state, items, name)?;
+                let signature = signature_of(source, items, name)?;
                 signature::check(&content.digest, signature.as_ref(), &self.plugin_trust)
                     .map_err(RejectionCause::UntrustedPlugin)
             }
             ItemKind::Plugin | ItemKind::Service | ItemKind::Check | ItemKind::Template => {
                 let named =
-                    NamedDefinition { kind, name: name.to_owned(), definition: decode_item_content(state, content)? };
+                    NamedDefinition { kind, name: name.to_owned(), definition: decode_item_content(source, content)? };
                 (self.definitions)(&named, &self.permissions).map_err(RejectionCause::Definition)
             }
         }
     }
 }
 
-fn check_policy(state: &State, name: &str, policy: &PolicyItem) -> Result<(), RejectionCause> {
-    if Record::by_name(state, Collection::AclPolicy, name).is_some_and(|found| found.id != plan::policy_id(name)) {
-        return Err(RejectionCause::PolicyNameTaken);
-    }
-    Ok(validate(&policy.rules, RuleSyntax::Current)?)
+fn check_policy_name(state: &State, kind: ItemKind, name: &str) -> Result<(), RejectionCause> {
+    let is_taken = kind == ItemKind::Policy
+        && Record::by_name(state, Collection::AclPolicy, name).is_some_and(|found| found.id != plan::policy_id(name));
+    if is_taken { Err(RejectionCause::PolicyNameTaken) } else { Ok(()) }
 }
 
 fn signature_error_message(error: SignatureError) -> String {
@@ -220,14 +247,21 @@ pub enum ContentError {
 }
 
 /// Decodes the content of an item.
-pub(super) fn decode_item_content<T: DeserializeOwned>(state: &State, content: &BlobRef) -> Result<T, ContentError> {
-    let bytes = state.blob(content).ok_or(ContentError::Missing)?;
+pub(super) fn decode_item_content<T: DeserializeOwned>(
+    source: &impl ContentSource,
+    content: &BlobRef,
+) -> Result<T, ContentError> {
+    let bytes = source.content(content).ok_or(ContentError::Missing)?;
     serde_json::from_slice(&bytes).map_err(ContentError::Malformed)
 }
 
 /// The signature of a plugin file, if the bundle has one.
-pub(super) fn signature_of(state: &State, items: &Items, name: &str) -> Result<Option<Signature>, ContentError> {
+pub(super) fn signature_of(
+    source: &impl ContentSource,
+    items: &Items,
+    name: &str,
+) -> Result<Option<Signature>, ContentError> {
     let Some(content) = items.get(&(ItemKind::PluginSignature, name.to_owned())) else { return Ok(None) };
-    let signature = state.blob(content).and_then(|bytes| Signature::from_file(str::from_utf8(&bytes).ok()?));
+    let signature = source.content(content).and_then(|bytes| Signature::from_file(str::from_utf8(&bytes).ok()?));
     signature.map(Some).ok_or(ContentError::InvalidSignature)
 }

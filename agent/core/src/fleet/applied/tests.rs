@@ -38,6 +38,7 @@ fn site_limits(hub_policy: Option<&str>) -> SiteLimits {
         plugin_trust: Vec::new(),
         kv_value_bytes_max: 16,
         definitions: Arc::new(|_, _| Ok(())),
+        summary: Arc::default(),
     }
 }
 

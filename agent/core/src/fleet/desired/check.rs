@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::limits::{
-    ASSIGNMENTS_MAX, BundleUsage, MANIFEST_BYTES_MAX, PLUGINS_MAX, REVISION_BYTES_MAX, blob_storage_bytes, check_item,
+    ASSIGNMENTS_MAX, BundleUsage, MANIFEST_BYTES_MAX, PATTERN_BYTES_MAX, PLUGINS_MAX, REVISION_BYTES_MAX,
+    blob_storage_bytes, check_item,
 };
 use super::{Assignment, ItemKind, Revision, Tier};
 use crate::fleet::blob::BlobRef;
@@ -64,6 +65,8 @@ fn check_totals(revision: &Revision) -> impl Iterator<Item = String> {
         .iter()
         .map(blob_storage_bytes)
         .fold(blob_storage_bytes(&manifest), u64::saturating_add);
+    let patterns: BTreeSet<_> = revision.items_with_placeholders().map(|item| (item.kind, item.content)).collect();
+    let pattern_bytes = patterns.iter().map(|(_, content)| content.size).fold(0, u64::saturating_add);
     let totals = [
         (
             revision.shared_assignments().len() as u64,
@@ -72,6 +75,7 @@ fn check_totals(revision: &Revision) -> impl Iterator<Item = String> {
         ),
         (manifest.size, MANIFEST_BYTES_MAX, "bytes for the list of its items: remove some items"),
         (bytes, REVISION_BYTES_MAX, "bytes of storage: remove some plugins or keys"),
+        (pattern_bytes, PATTERN_BYTES_MAX, "bytes of content with placeholders: move shared text to other items"),
     ];
     let exceeded = totals.into_iter().filter(|(used, max, _)| used > max);
     let unsorted = !revision.assignments.is_sorted_by(|one, next| one.sort_key() < next.sort_key());
@@ -132,6 +136,9 @@ fn check_assignment(position: usize, assignment: &Assignment) -> Vec<Violation> 
     let concealable: BTreeSet<&str> = named(ItemKind::Prefix).chain(named(ItemKind::Template)).collect();
     if !assignment.sensitive.iter().all(|name| concealable.contains(name.as_str())) {
         violations.push(violation("a sensitive name is not one of its prefixes or templates".to_owned()));
+    }
+    if assignment.items.iter().filter(|item| assignment.expands(item)).count() != assignment.expanded.len() {
+        violations.push(violation("the expanded names must be its own items, sorted by type and name".to_owned()));
     }
     let has_prefix = |key: &str| key.match_indices('/').any(|(slash, _)| prefixes.contains(&key[..=slash]));
     let mut seen = BTreeSet::new();
@@ -219,7 +226,10 @@ pub fn find_conflicts(revision: &Revision, selection: &[usize], sites: &str) -> 
 /// block depends only on the block's own items.
 fn check_bundle_limits(revision: &Revision, selection: &[usize], group: &SiteGroup) -> Vec<Violation> {
     let items = revision.merge(selection);
-    let shared = BundleUsage::of(&items);
+    let mut shared = BundleUsage::of(&items);
+    if revision.has_placeholders() {
+        shared.reserve_for_values();
+    }
     if let Err(reason) = shared.check() {
         return vec![Violation::new(selection.last().copied(), format!("{}: {reason}", group.example))];
     }

@@ -24,6 +24,16 @@ pub(crate) const BUNDLE_BYTES_MAX: u64 = 8 << 20;
 /// The maximum total size of one site's plugin files.
 pub(crate) const BUNDLE_PLUGIN_BYTES_MAX: u64 = 24 << 20;
 
+/// The maximum total size of one site's items with placeholders, after expansion. The hub builds and hashes this content
+/// for each site.
+pub(super) const EXPANDED_BYTES_MAX: u64 = 512 << 10;
+
+/// The maximum number of placeholders in one site's items.
+pub(super) const PLACEHOLDERS_MAX: usize = 1000;
+
+/// The maximum total size of a revision's distinct content with placeholders, which the hub keeps parsed in memory.
+pub(super) const PATTERN_BYTES_MAX: u64 = 2 << 20;
+
 /// The maximum number of assignments in a revision, except `site` blocks. Each assignment is matched against every
 /// site.
 pub(crate) const ASSIGNMENTS_MAX: usize = 500;
@@ -170,6 +180,11 @@ impl BundleUsage {
         let bytes = if kind == ItemKind::PluginFile { &mut self.plugin_bytes } else { &mut self.bytes };
         *bytes = *bytes + size(new) - size(old);
         self.items = self.items + u64::from(new.is_some()) - u64::from(old.is_some());
+    }
+
+    /// Accounts for the most that a site's values can add to its items.
+    pub(super) fn reserve_for_values(&mut self) {
+        self.bytes += EXPANDED_BYTES_MAX;
     }
 
     pub(super) fn check(&self) -> Result<(), BundleError> {

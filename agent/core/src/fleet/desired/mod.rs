@@ -6,7 +6,12 @@
 
 mod bundle;
 pub mod check;
+mod comparison;
+mod expansion;
+#[cfg(test)]
+mod expansion_tests;
 pub mod limits;
+pub mod placeholder;
 pub mod plan;
 mod revision;
 pub mod store;
@@ -14,6 +19,8 @@ pub mod store;
 mod tests;
 
 pub use bundle::{Bundle, Definition, Item, ItemKind, Items, PolicyItem};
+pub use comparison::Comparison;
+pub use expansion::{ExpandedContents, ExpandedItem, ExpansionCause, ExpansionError};
 pub use limits::{BundleError, ItemError, check_bundle, check_item};
 pub use revision::{Assignment, Revision, RevisionHeader, Tier};
 

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::check::Sites;
+use super::comparison::{ExpandedItems, expanded_items_by_key, is_same_at_site};
+use super::placeholder::SiteValues;
 use super::revision::ItemOverrides;
 use super::{Assignment, ItemKind, Items, Revision, Tier};
 use crate::fleet::blob::BlobRef;
@@ -10,6 +12,7 @@ use crate::fleet::blob::BlobRef;
 type ItemKey = (ItemKind, String);
 
 /// A change of one item. An item without old content is added, and an item without new content is removed.
+/// Content with placeholders is identified by its stored form, so one change can cover many sites.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Change {
     /// The type of the item.
@@ -58,8 +61,14 @@ pub struct Plan {
     pub removes_everything: bool,
 }
 
-/// A site, and the effects of its `site` block in the old and the new revision.
-type SiteEffects<'a> = (&'a str, [ItemOverrides; 2]);
+/// What sets a site apart from its group, in the old and the new revision.
+struct SiteEffects<'a> {
+    site: SiteValues<'a>,
+    /// The effects of its `site` block.
+    own: [ItemOverrides; 2],
+    /// The revisions, each with the positions of the assignments that select the site.
+    selections: [(&'a Revision, Vec<usize>); 2],
+}
 
 impl Plan {
     /// Compares the bundles of all sites. Sites that the same shared assignments select are compared together.
@@ -68,13 +77,17 @@ impl Plan {
         for (name, labels) in sites {
             let own = |revision: &Revision| find_assignment(revision, Tier::Site, name).map(Assignment::item_overrides);
             let selections = [old, new].map(|revision| revision.matching_shared_assignment_positions(name, labels));
-            groups.entry(selections).or_default().push((name, [old, new].map(|one| own(one).unwrap_or_default())));
+            groups.entry(selections).or_default().push(SiteEffects {
+                site: SiteValues { name, labels },
+                own: [old, new].map(|one| own(one).unwrap_or_default()),
+                selections: [old, new].map(|one| (one, one.matching_assignment_positions(name, labels))),
+            });
         }
         let (mut plan, mut has_items) = (Plan::default(), [false; 2]);
         for ([before, after], members) in &groups {
             let shared = [old.merge(before), new.merge(after)];
             for (side, has_items) in has_items.iter_mut().enumerate() {
-                *has_items |= !shared[side].is_empty() || members.iter().any(|(_, own)| !own[side].is_empty());
+                *has_items |= !shared[side].is_empty() || members.iter().any(|member| !member.own[side].is_empty());
             }
             plan.add_group(&shared, members);
         }
@@ -88,22 +101,28 @@ impl Plan {
         let keys = shared.iter().flat_map(Items::keys);
         let common: BTreeMap<&ItemKey, Change> = keys.filter_map(|key| Some((key, shared_change(key)?))).collect();
         let mut overridden: BTreeMap<&ItemKey, BTreeSet<&str>> = BTreeMap::new();
-        for (site, own) in members {
+        for SiteEffects { site, own, selections } in members {
+            let expanded =
+                selections.each_ref().map(|(revision, selection)| expanded_items_by_key(revision, selection));
+            let keys = own.iter().flat_map(ItemOverrides::keys).chain(expanded.iter().flat_map(ExpandedItems::keys));
             let (mut inherited, mut is_changed) = (common.len(), false);
-            for key in own.iter().flat_map(ItemOverrides::keys).collect::<BTreeSet<_>>() {
+            for key in keys.collect::<BTreeSet<_>>() {
                 let content = |side: usize| own[side].get(key).copied().unwrap_or(shared[side].get(key).copied());
-                if let Some(change) = Change::between(key, content(0), content(1)) {
-                    self.changes.entry(change).or_default().add(1, site);
+                if !is_same_at_site([0, 1].map(|side| (content(side), expanded[side].get(key).copied())), *site) {
+                    let change = Change { kind: key.0, name: key.1.clone(), old: content(0), new: content(1) };
+                    self.changes.entry(change).or_default().add(1, site.name);
                     is_changed = true;
                 }
-                inherited -= usize::from(common.contains_key(key));
-                overridden.entry(key).or_default().insert(site);
+                if let Some((&key, _)) = common.get_key_value(key) {
+                    inherited -= 1;
+                    overridden.entry(key).or_default().insert(site.name);
+                }
             }
             self.sites += usize::from(is_changed || inherited > 0);
         }
         for (key, change) in common {
             let exempt = overridden.remove(key).unwrap_or_default();
-            if let Some((site, _)) = members.iter().find(|(site, _)| !exempt.contains(site)) {
+            if let Some(site) = members.iter().map(|member| member.site.name).find(|site| !exempt.contains(site)) {
                 self.changes.entry(change).or_default().add(members.len() - exempt.len(), site);
             }
         }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Bundle, Item, ItemKind, Items, RevisionId};
+use super::{Bundle, ExpandedItem, Item, ItemKind, Items, RevisionId};
 use crate::fleet::blob::BlobRef;
 use crate::fleet::{Labels, selects};
 use crate::plugin::release::store_name;
@@ -43,6 +43,10 @@ pub struct Assignment {
     pub sensitive: Vec<String>,
     /// The items.
     pub items: Vec<Item>,
+    /// The items whose content has placeholders, sorted by type and name. Version 0.7 cannot decode an assignment with
+    /// this field, and so never delivers such content unexpanded.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub expanded: Vec<ExpandedItem>,
 }
 
 /// The effect of an assignment on the items of earlier assignments: the new content of each item, or `None` to remove
@@ -131,7 +135,7 @@ impl Revision {
         Revision { id, created_ms: 0, assignments }
     }
 
-    /// The desired state of one site.
+    /// The desired state of one site, with its placeholders unexpanded. See [`Revision::expanded_bundle`].
     pub fn bundle(&self, site: &str, labels: &Labels) -> Bundle {
         Bundle { revision: self.id, items: self.merge(&self.matching_assignment_positions(site, labels)) }
     }
@@ -194,7 +198,10 @@ impl State {
             return Some(Revision::default());
         }
         let RevisionHeader { created_ms, manifest, .. } = self.revision_header(id)?;
-        Some(Revision { id, created_ms, assignments: serde_json::from_slice(&self.blob(&manifest)?).ok()? })
+        let mut revision =
+            Revision { id, created_ms, assignments: serde_json::from_slice(&self.blob(&manifest)?).ok()? };
+        revision.load_patterns(|blob| self.blob(blob));
+        Some(revision)
     }
 
     /// The header of a stored revision.

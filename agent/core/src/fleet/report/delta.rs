@@ -101,7 +101,7 @@ impl Delta {
             rejected: compute_edits(old.rejected.as_slice(), new.rejected.as_slice()),
             services: compute_edits(&old.services, &new.services),
             problems: compute_edits(&old.problems, &new.problems),
-            details: (old.details != new.details).then(|| new.details.clone()),
+            details: (old.details != new.details).then(|| new.details.without_known_limits(&old.details)),
         }
     }
 
@@ -119,7 +119,9 @@ impl Delta {
             problem_count: self.problem_count,
             service_count: self.service_count,
             checks_critical: self.checks_critical,
-            details: self.details.unwrap_or_else(|| old.details.clone()),
+            details: self
+                .details
+                .map_or_else(|| old.details.clone(), |details| details.with_known_limits(&old.details)),
         };
         report.sanitized()
     }

@@ -1,7 +1,10 @@
 //! The parts of a report that version 0.7 lacks. They travel in a [trailer](crate::fleet::trailer).
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
+use super::LimitSummary;
 use crate::fleet::desired::RevisionId;
 use crate::fleet::trailer::is_default;
 
@@ -24,6 +27,21 @@ pub struct Details {
     /// names the revision too, for a hub of version 0.7.
     #[serde(skip_serializing_if = "is_default")]
     pub reverted: Option<RevertedRevision>,
+    /// The limits that the site applies to a revision. An update omits them unless they have changed.
+    #[serde(skip_serializing_if = "is_default")]
+    pub limits: Option<Arc<LimitSummary>>,
+}
+
+impl Details {
+    /// Returns the details to send after `previous`. The limits are large and rarely change, so they are sent only once.
+    pub(super) fn without_known_limits(&self, previous: &Details) -> Details {
+        Details { limits: self.limits.clone().filter(|_| self.limits != previous.limits), ..self.clone() }
+    }
+
+    /// Reverses [`Details::without_known_limits`].
+    pub(super) fn with_known_limits(self, previous: &Details) -> Details {
+        Details { limits: self.limits.or_else(|| previous.limits.clone()), ..self }
+    }
 }
 
 /// A revision that a site applied and then reverted by itself.

@@ -21,6 +21,7 @@ mod cause;
 mod delta;
 mod details;
 mod late;
+mod limit_summary;
 mod limits;
 mod listing;
 mod nodes;
@@ -29,6 +30,7 @@ mod relabeling;
 mod stored;
 #[cfg(test)]
 mod tests;
+mod withheld;
 
 use serde::{Deserialize, Serialize};
 
@@ -41,6 +43,7 @@ pub use cause::{Cause, CauseGroup, CauseKind, group_by_cause};
 pub use delta::{Delta, ReportUpdate};
 pub use details::{Details, RevertedRevision};
 pub use late::{LateFailure, late_failures};
+pub use limit_summary::{LimitGroup, LimitSummary, SummaryPool};
 pub use limits::{InvalidReport, REPORT_BYTES_MAX};
 pub use listing::{ConnectionDetails, SiteQuery, SiteState, SiteStatus};
 pub use nodes::{NodeMessage, NodeState, NodeStatus, NodeStatuses};

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use super::SiteState;
 use crate::fleet::Labels;
+use crate::fleet::desired::placeholder::SiteValues;
 use crate::fleet::desired::{Revision, RevisionId};
 use crate::state::State;
 
@@ -47,7 +48,9 @@ impl RelabeledSites {
         if self.decoded.as_ref().is_none_or(|decoded| decoded.id != revision) {
             self.decoded = state.revision(revision);
         }
-        let differs = self.decoded.as_ref().is_some_and(|it| it.bundle(name, before) != it.bundle(name, after));
+        let bundle =
+            |labels: &Labels| Some(self.decoded.as_ref()?.expanded_bundle(SiteValues { name, labels }).ok()?.0);
+        let differs = bundle(before) != bundle(after);
         let comparison = Comparison { revision, before: Arc::clone(before), after: after.clone(), differs };
         self.comparisons.insert(name.clone(), comparison);
         differs

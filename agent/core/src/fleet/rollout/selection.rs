@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::policy::Scope;
 use crate::digest::Digest;
-use crate::fleet::desired::{Revision, RevisionId};
+use crate::fleet::desired::{Comparison, Revision, RevisionId};
 use crate::fleet::registry::Site;
 use crate::fleet::report::Report;
 use crate::fleet::selects;
@@ -39,16 +39,8 @@ impl Candidates {
     /// repeated attempt reaches the same sites first. The order is not alphabetical, because similar names often mean
     /// similar sites.
     pub(super) fn new(from: &Revision, to: &Revision, sites: &Sites) -> Candidates {
-        let mut differs = BTreeMap::new();
-        let affected = sites.iter().filter(|(name, site)| {
-            let labels = &site.record.labels;
-            *differs
-                .entry((
-                    from.matching_assignment_positions(name, labels),
-                    to.matching_assignment_positions(name, labels),
-                ))
-                .or_insert_with(|| from.bundle(name, labels).items != to.bundle(name, labels).items)
-        });
+        let mut comparison = Comparison::new(from, to);
+        let affected = sites.iter().filter(|(name, site)| comparison.affects(name, &site.record.labels));
         let mut names: Vec<String> = affected.map(|(name, _)| name.clone()).collect();
         names.sort_by_cached_key(|name| Digest::of(name.as_bytes()));
         Candidates { from: from.id, names }

@@ -9,6 +9,7 @@
 //! ```
 
 mod decode;
+mod limit_summary;
 mod plan;
 mod progress;
 mod source;
@@ -21,13 +22,16 @@ use std::sync::Arc;
 use agent_cluster::acl::AccessControl;
 use agent_core::fleet::applied::NodeDefinitions;
 use agent_core::fleet::applied::limits::{HubPermissions, SiteLimits};
+use agent_core::fleet::report::LimitSummary;
 use agent_core::local::Input;
 use agent_core::origin::Policy;
+use agent_core::state::kv::VALUE_BYTES_MAX;
 use agent_endpoints::Api;
 use agent_local::plugin::Plugins;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 
+pub(crate) use limit_summary::limits_from_summary;
 pub(super) use plan::NodeConfig;
 use plan::Plan;
 
@@ -167,7 +171,14 @@ impl HubDefinitions {
 fn set_site_limits(api: &Api, config: &NodeConfig) {
     let Api::Server(server) = api else { return };
     let limits = config.limits.clone();
+    let summary = LimitSummary {
+        hub_policy: server.fleet.settings().hub_policy.clone(),
+        plugin_trust: api.limits.plugin_trust.clone(),
+        value_bytes_max: Some(api.limits.kv_value_bytes_max as u64).filter(|max| *max < VALUE_BYTES_MAX as u64),
+        ..limit_summary::summarize_fleet_block(&limits)
+    };
     server.fleet.set_site_limits(SiteLimits {
+        summary: Arc::new(summary.for_hub(&config.name)),
         hub: limits.hub.clone(),
         permissions: HubPermissions::new(server.fleet.settings().hub_policy.as_deref()),
         plugin_trust: api.limits.plugin_trust.clone(),

@@ -14,15 +14,17 @@ use agent_core::fleet::desired::plan::Plan;
 use agent_core::fleet::rollout::operations::RolloutError;
 
 use super::directory::Directory;
+use super::encoding::encoding_warnings;
 use super::hub::HubClient;
 use super::plan::Report;
+use super::rejections::rejection_warnings;
 use super::{invalid_directory_failure, load, warn};
 
 /// The exit code of `-detailed-exitcode` if there are changes.
 const EXIT_CODE_HAS_CHANGES: u8 = 2;
 
-/// The maximum number of warnings about blocks that match no site.
-const UNMATCHED_BLOCK_WARNINGS_MAX: usize = 20;
+/// The maximum number of warnings of one kind.
+const WARNINGS_MAX: usize = 20;
 
 /// `fleet plan`.
 pub fn plan(run: &mut Invocation) -> Result<(), Failure> {
@@ -115,10 +117,14 @@ fn warn_about_unmatched_blocks(run: &mut Invocation, directory: &Directory, site
     if sites.is_empty() {
         return warn(run, "this datacenter has no sites: check that the agent belongs to the hub");
     }
-    let unmatched = directory.unmatched_block_warnings(sites);
-    unmatched.iter().take(UNMATCHED_BLOCK_WARNINGS_MAX).for_each(|warning| warn(run, warning));
-    if unmatched.len() > UNMATCHED_BLOCK_WARNINGS_MAX {
-        warn(run, format!("{} blocks in total match no site", unmatched.len()));
+    print_first_warnings(run, &directory.unmatched_block_warnings(sites), "blocks in total match no site");
+}
+
+/// Prints warnings up to the limit. If there are more, their number follows, and then `total`.
+fn print_first_warnings(run: &mut Invocation, warnings: &[impl ToString], total: &str) {
+    warnings.iter().take(WARNINGS_MAX).for_each(|warning| warn(run, warning.to_string()));
+    if warnings.len() > WARNINGS_MAX {
+        warn(run, format!("{} {total}", warnings.len()));
     }
 }
 
@@ -129,18 +135,25 @@ fn validate_and_print_plan(
     directory: &Directory,
     stable: RevisionId,
 ) -> Result<bool, Failure> {
-    let (old, sites) = (hub.revision(stable)?, hub.sites()?);
+    let (mut old, sites) = (hub.revision(stable)?, hub.sites()?);
     let errors = directory.check(&sites);
     if !errors.is_empty() {
         return Err(invalid_directory_failure(&errors));
     }
     warn_about_unmatched_blocks(run, directory, &sites);
+    let rejections = rejection_warnings(directory, &sites, &hub.site_limits()?);
+    let warn_about_rejections =
+        |run: &mut Invocation| print_first_warnings(run, &rejections, "reasons in total would cause a rejection");
     if old.assignments == directory.revision.assignments {
+        warn_about_rejections(run);
         run.print_line(&format!("No changes. The directory matches revision {stable}."));
         return Ok(false);
     }
+    hub.load_patterns(&mut old, |blob| directory.content(blob))?;
     let plan = Plan::new(&old, &directory.revision, &sites);
-    Report::new(hub, &old, directory).print(run, &plan, sites.len())?;
+    Report::new(hub, &old, directory, &sites).print(run, &plan)?;
+    encoding_warnings(hub, directory, &plan)?.iter().for_each(|warning| warn(run, warning));
+    warn_about_rejections(run);
     if plan.removes_everything && !run.flags.bool("allow-empty") {
         return Err(Failure::new("This plan removes every item from all sites. To accept it, pass -allow-empty."));
     }

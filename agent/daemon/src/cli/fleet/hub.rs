@@ -3,7 +3,8 @@
 //! Every request here is idempotent, so a request with an unknown outcome is retried. The hub reports which blobs it
 //! lacks, so an upload resumes even in a later run of the command.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_api::revision::{BLOBS_MISSING, MissingBlob, RevisionRequest, UPLOAD_BLOBS_MAX, UPLOAD_BYTES_MAX};
@@ -14,6 +15,7 @@ use agent_cli::command::{Failure, Invocation};
 use agent_core::fleet::blob::{BlobRef, CHUNK_BYTES};
 use agent_core::fleet::desired::check::Sites;
 use agent_core::fleet::desired::{Revision, RevisionHeader, RevisionId};
+use agent_core::fleet::report::LimitGroup;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::de::DeserializeOwned;
@@ -36,11 +38,13 @@ pub struct HubClient {
     client: Client,
     /// Whether a request has succeeded. Until then, an error probably means a wrong address or setting.
     has_responded: Cell<bool>,
+    /// The content that has been requested; `None` if the token may not read it.
+    contents: RefCell<BTreeMap<BlobRef, Option<Vec<u8>>>>,
 }
 
 impl HubClient {
     pub fn new(run: &Invocation) -> Result<HubClient, Failure> {
-        Ok(HubClient { client: run.client()?, has_responded: Cell::new(false) })
+        Ok(HubClient { client: run.client()?, has_responded: Cell::new(false), contents: RefCell::default() })
     }
 
     /// Repeats a request until its response is not a server error.
@@ -68,6 +72,29 @@ impl HubClient {
         self.get(&format!("reading revision {id}"), &format!("/v1/fleet/revision/{id}"))
     }
 
+    /// Parses the placeholders of a stored revision, as far as the token may read them. `local` returns content that
+    /// need not be downloaded.
+    pub fn load_patterns<'a>(
+        &self,
+        revision: &mut Revision,
+        local: impl Fn(&BlobRef) -> Option<&'a [u8]>,
+    ) -> Result<(), Failure> {
+        for item in revision.items_with_placeholders().filter(|item| local(&item.content).is_none()) {
+            self.content(&item.content)?;
+        }
+        let downloaded = self.contents.borrow();
+        revision.load_patterns(|blob| local(blob).map(<[u8]>::to_vec).or_else(|| downloaded.get(blob)?.clone()));
+        Ok(())
+    }
+
+    /// The limits that the sites have reported. A hub of version 0.7 has none.
+    pub fn site_limits(&self) -> Result<Vec<LimitGroup>, Failure> {
+        match self.send(&Call::get("/v1/sites/limits")).and_then(|response| response.json()) {
+            Err(error) if error.status() == Some(404) => Ok(Vec::new()),
+            result => result.map_err(|error| request_failure("reading the limits of the sites", &error)),
+        }
+    }
+
     /// The admitted sites.
     pub fn sites(&self) -> Result<Sites, Failure> {
         let all: Vec<SiteView> = self.get("listing the sites", "/v1/sites")?;
@@ -77,11 +104,16 @@ impl HubClient {
 
     /// Downloads the content of an item. `None` if the token may not read the content.
     pub fn content(&self, blob: &BlobRef) -> Result<Option<Vec<u8>>, Failure> {
-        match self.send(&Call::get(format!("/v1/fleet/blob/{}", blob.digest))).and_then(RawResponse::ok) {
-            Ok(response) => Ok(Some(response.body.to_vec())),
-            Err(error) if error.status() == Some(403) => Ok(None),
-            Err(error) => Err(request_failure("reading the content of the stable revision", &error)),
+        if let Some(known) = self.contents.borrow().get(blob) {
+            return Ok(known.clone());
         }
+        let content = match self.send(&Call::get(format!("/v1/fleet/blob/{}", blob.digest))).and_then(RawResponse::ok) {
+            Ok(response) => Some(response.body.to_vec()),
+            Err(error) if error.status() == Some(403) => None,
+            Err(error) => return Err(request_failure("reading the content of the stable revision", &error)),
+        };
+        self.contents.borrow_mut().insert(*blob, content.clone());
+        Ok(content)
     }
 
     /// Uploads the blobs that the hub lacks, and stores the revision.

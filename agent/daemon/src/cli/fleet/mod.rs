@@ -5,9 +5,13 @@
 mod apply;
 mod diff;
 mod directory;
+mod encoding;
 mod hub;
 mod plan;
+mod rejections;
 mod show;
+
+use std::collections::BTreeSet;
 
 use agent_cli::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation, too_many_arguments_error};
 use agent_cli::fleet::rollout;
@@ -16,6 +20,9 @@ use agent_cli::terminal::escape_list_item as printable;
 use agent_compat::goflag::FlagSpec;
 
 use directory::{Diagnostic, Directory};
+
+/// The maximum number of sites or items that one message names.
+const LISTED_NAMES_MAX: usize = 10;
 
 const ALLOW_EMPTY: FlagSpec = FlagSpec::bool(
     "allow-empty",
@@ -123,6 +130,20 @@ fn single_positional_argument(run: &Invocation, what: &str) -> Result<String, Fa
 
 fn format_count(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+/// Lists the first names, as in `a, b and 7 more`.
+fn format_name_list(names: &BTreeSet<&str>) -> String {
+    let listed = names.iter().copied().take(LISTED_NAMES_MAX).collect::<Vec<_>>().join(", ");
+    match names.len().saturating_sub(LISTED_NAMES_MAX) {
+        0 => listed,
+        more => format!("{listed} and {more} more"),
+    }
+}
+
+/// Counts and lists sites, as in `2 sites (a, b)`.
+fn format_site_list(sites: &BTreeSet<&str>) -> String {
+    format!("{} ({})", format_count(sites.len(), "site"), format_name_list(sites))
 }
 
 fn warn(run: &mut Invocation, warning: impl ToString) {

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 
 use agent_cli::command::{Failure, Invocation};
+use agent_core::fleet::desired::check::Sites;
+use agent_core::fleet::desired::placeholder::SiteValues;
 use agent_core::fleet::desired::plan::{AffectedSites, Change, Plan, changed_assignments};
 use agent_core::fleet::desired::{Assignment, ItemKind, Revision, Tier};
 
@@ -18,19 +20,20 @@ pub struct Report<'a> {
     hub: &'a HubClient,
     old: &'a Revision,
     directory: &'a Directory,
+    sites: &'a Sites,
     /// The key prefixes and templates that the old revision or the directory marks as sensitive, for any site.
     sensitive: BTreeSet<&'a str>,
 }
 
 impl<'a> Report<'a> {
-    pub fn new(hub: &'a HubClient, old: &'a Revision, directory: &'a Directory) -> Self {
+    pub fn new(hub: &'a HubClient, old: &'a Revision, directory: &'a Directory, sites: &'a Sites) -> Self {
         let assignments = old.assignments.iter().chain(&directory.revision.assignments);
         let sensitive = assignments.flat_map(|assignment| &assignment.sensitive).map(String::as_str).collect();
-        Report { hub, old, directory, sensitive }
+        Report { hub, old, directory, sites, sensitive }
     }
 
-    /// Prints the plan. `sites` is the total number of sites.
-    pub fn print(&self, run: &mut Invocation, plan: &Plan, sites: usize) -> Result<(), Failure> {
+    /// Prints the plan.
+    pub fn print(&self, run: &mut Invocation, plan: &Plan) -> Result<(), Failure> {
         let shows_diffs = !run.flags.is_set("diff") || run.flags.bool("diff");
         run.print_line(&format!("Changes from revision {}:\n", self.old.id));
         for pair in changed_assignments(self.old, &self.directory.revision) {
@@ -48,7 +51,7 @@ impl<'a> Report<'a> {
                 );
             }
             if shows_diffs {
-                self.change_detail_lines(change)?
+                self.change_detail_lines(change, &audience.example)?
                     .iter()
                     .for_each(|line| run.print_line(&printable(&format!("    {line}"))));
             }
@@ -58,7 +61,7 @@ impl<'a> Report<'a> {
         run.print_line(&format!(
             "\nPlan: {added} to add, {changed} to change, {removed} to remove, at {} of {}.",
             plan.sites,
-            format_count(sites, "site")
+            format_count(self.sites.len(), "site")
         ));
         Ok(())
     }
@@ -83,7 +86,16 @@ impl<'a> Report<'a> {
         }
     }
 
-    fn change_detail_lines(&self, change: &Change) -> Result<Vec<String>, Failure> {
+    /// The content of the changed item at a site, if `revision` gives it placeholders there.
+    fn expanded_content(&self, revision: &Revision, change: &Change, site: &str) -> Option<Vec<u8>> {
+        let labels = self.sites.get(site)?;
+        let items = revision.expanded_items(&revision.matching_assignment_positions(site, labels));
+        let (_, item) = items.into_iter().find(|(_, item)| (item.kind, &item.name) == (change.kind, &change.name))?;
+        item.expand(SiteValues { name: site, labels }).ok()
+    }
+
+    /// Describes the new content. Placeholders are expanded for the site `example`.
+    fn change_detail_lines(&self, change: &Change, example: &str) -> Result<Vec<String>, Failure> {
         let Some(new) = change.new.filter(|_| !matches!(change.kind, ItemKind::Prefix | ItemKind::PluginSignature))
         else {
             return Ok(Vec::new());
@@ -95,12 +107,15 @@ impl<'a> Report<'a> {
         if change.kind == ItemKind::PluginFile || change.old.iter().chain([&new]).any(|it| it.size > DIFF_BYTES_MAX) {
             return Ok(summary);
         }
-        let old = match change.old.map(|old| self.hub.content(&old)).transpose()? {
+        let [before, after] = [self.old, &self.directory.revision].map(|it| self.expanded_content(it, change, example));
+        let heading = (before.is_some() || after.is_some()).then(|| format!("With the values of {example}:"));
+        let old = match change.old.filter(|_| before.is_none()).map(|old| self.hub.content(&old)).transpose()? {
             Some(None) => return Ok(vec!["(the token may not read the previous content)".to_owned()]),
-            old => old.flatten(),
+            stored => before.or(stored.flatten()),
         };
-        let lines = self.directory.content(&new).and_then(|new| diff::diff_item(change.kind, old.as_deref(), new));
-        Ok(lines.unwrap_or(summary))
+        let new = after.as_deref().or(self.directory.content(&new));
+        let lines = new.and_then(|new| diff::diff_item(change.kind, old.as_deref(), new));
+        Ok(lines.map_or(summary, |lines| heading.into_iter().chain(lines).collect()))
     }
 }
 

@@ -8,7 +8,8 @@ use agent_cli::command::{Failure, Invocation};
 use agent_cli::table::format_columns;
 use agent_compat::go::escape_path;
 use agent_core::fleet::desired::check::find_conflicts;
-use agent_core::fleet::desired::{RevisionHeader, RevisionId};
+use agent_core::fleet::desired::placeholder::SiteValues;
+use agent_core::fleet::desired::{Bundle, ExpansionCause, Revision, RevisionHeader, RevisionId};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -56,12 +57,29 @@ struct SiteBundleInputs {
     desired_revision: Option<RevisionId>,
 }
 
+/// Returns a site's bundle with its placeholders expanded, unless the token may not read them.
+fn expanded_bundle(run: &mut Invocation, revision: &Revision, site: SiteValues<'_>) -> Result<Bundle, Failure> {
+    match revision.expanded_bundle(site) {
+        Ok((bundle, _)) => Ok(bundle),
+        Err(error) if error.cause == ExpansionCause::Unreadable => {
+            warn(run, "the token may not read stored content, so items are listed with their placeholders unexpanded");
+            Ok(revision.bundle(site.name, site.labels))
+        }
+        Err(error) => {
+            let (id, name) = (revision.id, site.name);
+            Err(Failure::new(printable(&format!("The hub withholds revision {id} from site {name}: {error}"))))
+        }
+    }
+}
+
 /// `fleet show`.
 pub fn show_site(run: &mut Invocation) -> Result<(), Failure> {
     let (name, hub) = (single_positional_argument(run, "SITE")?, HubClient::new(run)?);
     let site: SiteBundleInputs = hub.get("reading the site", &format!("/v1/site/{}", escape_path(&name)))?;
     let id = if run.flags.is_set("revision") { run.flags.uint("revision") } else { site.desired_revision.unwrap_or(0) };
-    let revision = hub.revision(id)?;
+    let mut revision = hub.revision(id)?;
+    hub.load_patterns(&mut revision, |_| None)?;
+    let bundle = expanded_bundle(run, &revision, SiteValues { name: &site.name, labels: &site.labels })?;
     let (selection, mut sources) = (revision.matching_assignment_positions(&site.name, &site.labels), BTreeMap::new());
     for conflict in find_conflicts(&revision, &selection, "this site") {
         warn(run, conflict);
@@ -71,7 +89,7 @@ pub fn show_site(run: &mut Invocation) -> Result<(), Failure> {
     }
     let mut rows = vec![["Type", "Name", "Bytes", "From"].map(String::from).to_vec()];
     let mut items = Vec::new();
-    for (item, content) in revision.bundle(&site.name, &site.labels).items {
+    for (item, content) in bundle.items {
         let (source, (kind, name)) = (sources.remove(&item).unwrap_or_default(), item);
         items.push(json!({"Kind": kind, "Name": name, "Content": content, "From": source}));
         rows.push(vec![kind.name().to_owned(), name, content.size.to_string(), source]);

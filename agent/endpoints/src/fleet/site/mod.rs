@@ -31,6 +31,7 @@ const fn operator_write_route(route: Route) -> Route {
 pub(crate) const ROUTES: &[Route] = &[
     operator_read_route(route!(GET "/v1/sites" => query::list)),
     operator_read_route(route!(GET "/v1/sites/summary" => query::show_fleet_summary)),
+    operator_read_route(route!(GET "/v1/sites/limits" => query::list_limits)),
     route!(GET "/v1/site/" => show),
     operator_write_route(route!(DELETE "/v1/site/" => remove)),
     operator_write_route(route!(PUT "/v1/sites/approve/" => approve)),

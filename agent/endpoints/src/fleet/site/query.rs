@@ -10,7 +10,7 @@ use std::time::Duration;
 use agent_api::site::{CauseView, FleetSummary, Health, Labels, SiteStatus, SiteView, timestamp};
 use agent_core::filter::{Filter, RecordKind};
 use agent_core::fleet::registry::ChangeError;
-use agent_core::fleet::report::{Cause, CauseGroup, SiteQuery, SiteState, group_by_cause};
+use agent_core::fleet::report::{Cause, CauseGroup, LimitGroup, SiteQuery, SiteState, group_by_cause};
 use agent_core::state::tables::{Collection, Index};
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
@@ -146,6 +146,12 @@ pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response,
 
 pub(super) async fn show_fleet_summary(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let current = || summarize(&api.fleet.site_states(), api.store.read(State::is_hub));
+    let found = run_blocking_query(api, &ReadOptions::parse(api, request)?, current).await?;
+    Ok(found.json(api, request, &found.value))
+}
+
+pub(super) async fn list_limits(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let current = || LimitGroup::of_sites(&api.fleet.site_states());
     let found = run_blocking_query(api, &ReadOptions::parse(api, request)?, current).await?;
     Ok(found.json(api, request, &found.value))
 }

@@ -1,14 +1,18 @@
 //! The hub's cache of decoded targets, revisions, bundles and updates. Sites with equal bundles share the cached
-//! values.
+//! values. Content with placeholders is expanded here, and exists only while its bundle is cached.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use agent_core::digest::Digest;
-use agent_core::fleet::delivery::{BundleVersion, Update};
-use agent_core::fleet::desired::{Bundle, Revision, RevisionId};
+use agent_core::fleet::Labels;
+use agent_core::fleet::blob::{BlobRef, CHUNK_BYTES};
+use agent_core::fleet::delivery::{BundleVersion, ChunkId, Update};
+use agent_core::fleet::desired::placeholder::SiteValues;
+use agent_core::fleet::desired::{Bundle, ExpandedContents, ExpansionError, Revision, RevisionId};
 use agent_core::fleet::registry::Site;
+use agent_core::fleet::report::SiteState;
 use agent_core::fleet::rollout::Targets;
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, Index};
@@ -17,6 +21,7 @@ use parking_lot::Mutex;
 
 use super::run_cpu_work;
 use crate::wan::exchange::encode_message_head;
+use crate::wan::fleet::Fleet;
 
 /// The maximum number of cached revisions: enough for the stable revision, the candidate, and a few older revisions
 /// that reconnecting sites still run.
@@ -32,6 +37,33 @@ struct DecodedRevision {
     revision: Revision,
     /// The cached bundles, keyed by the assignments that each bundle consists of.
     bundles: Mutex<BTreeMap<Vec<usize>, Arc<SiteBundle>>>,
+    has_placeholders: bool,
+    /// The cached bundles that have a site's values, keyed by the site's name and labels.
+    expanded_bundles: Mutex<BTreeMap<(String, Labels), Arc<SiteBundle>>>,
+    /// The result of [`Revision::check_values`] by site name, each with the site record that was checked.
+    value_checks: Mutex<BTreeMap<String, (Weak<Site>, Option<Arc<ExpansionError>>)>>,
+}
+
+impl DecodedRevision {
+    fn new(index: Index, revision: Revision) -> DecodedRevision {
+        let (has_placeholders, (bundles, expanded_bundles, value_checks)) =
+            (revision.has_placeholders(), Default::default());
+        DecodedRevision { index, revision, bundles, has_placeholders, expanded_bundles, value_checks }
+    }
+
+    /// Why the revision cannot be expanded for a site.
+    fn expansion_error(&self, name: &str, site: &Arc<Site>) -> Option<Arc<ExpansionError>> {
+        if !self.has_placeholders {
+            return None;
+        }
+        let (mut checks, record) = (self.value_checks.lock(), Arc::downgrade(site));
+        if let Some((_, error)) = checks.get(name).filter(|(checked, _)| checked.ptr_eq(&record)) {
+            return error.clone();
+        }
+        let error = self.revision.check_values(SiteValues { name, labels: &site.labels }).err().map(Arc::new);
+        checks.insert(name.to_owned(), (record, error.clone()));
+        error
+    }
 }
 
 /// A bundle with its derived values.
@@ -39,9 +71,32 @@ pub(super) struct SiteBundle {
     bundle: Bundle,
     pub position: BundleVersion,
     pub blobs: BTreeSet<Digest>,
+    /// The content that has the site's values. The blob store has all other content.
+    expanded: ExpandedContents,
 }
 
-/// The inputs from which a site's bundle is computed. A connection stores these inputs instead of the bundle.
+impl SiteBundle {
+    fn new(bundle: Bundle, expanded: ExpandedContents) -> Arc<SiteBundle> {
+        let blobs = bundle.items.values().map(|content| content.digest).collect();
+        Arc::new(SiteBundle { position: BundleVersion::of(&bundle), blobs, bundle, expanded })
+    }
+
+    fn content(&self, state: &State, blob: &BlobRef) -> Option<Vec<u8>> {
+        self.expanded.get(&blob.digest).cloned().or_else(|| state.blob(blob))
+    }
+
+    /// Returns a chunk, or `None` unless it belongs to the content of this bundle.
+    pub fn chunk(&self, state: &State, ChunkId { digest, number }: &ChunkId) -> Option<Vec<u8>> {
+        if let Some(content) = self.expanded.get(digest) {
+            return content.chunks(CHUNK_BYTES).nth(*number as usize).map(<[u8]>::to_vec);
+        }
+        let seal = state.blob_seal(digest).filter(|_| self.blobs.contains(digest))?;
+        if seal.size > 0 { state.blob_chunk(digest, *number) } else { Some(Vec::new()) }
+    }
+}
+
+/// The inputs from which a site's bundle is computed. A connection stores these inputs instead of the bundle. They
+/// exist only for a site that has all the values that the revision needs.
 pub(super) struct BundleSource {
     decoded: Arc<DecodedRevision>,
     site: Arc<Site>,
@@ -56,24 +111,28 @@ impl PartialEq for BundleSource {
 
 impl BundleSource {
     pub fn bundle(&self, name: &str) -> Arc<SiteBundle> {
-        let DecodedRevision { revision, bundles, .. } = &*self.decoded;
-        let selection = revision.matching_assignment_positions(name, &self.site.labels);
-        if let Some(cached) = bundles.lock().get(&selection) {
-            return Arc::clone(cached);
+        let DecodedRevision { revision, bundles, expanded_bundles, .. } = &*self.decoded;
+        let labels = &self.site.labels;
+        let selection = revision.matching_assignment_positions(name, labels);
+        if revision.expanded_items(&selection).is_empty() {
+            let build = || SiteBundle::new(revision.bundle(name, labels), ExpandedContents::new());
+            return cached_bundle(bundles, selection, build);
         }
-        let bundle = revision.bundle(name, &self.site.labels);
-        let blobs = bundle.items.values().map(|content| content.digest).collect();
-        let bundle = Arc::new(SiteBundle { position: BundleVersion::of(&bundle), blobs, bundle });
-        insert_bounded(bundles, selection, Arc::clone(&bundle));
-        bundle
+        cached_bundle(expanded_bundles, (name.to_owned(), labels.clone()), || {
+            let expanded = revision.expanded_bundle(SiteValues { name, labels });
+            let (bundle, contents) = expanded.expect("the site's values were checked when this source was loaded");
+            SiteBundle::new(bundle, contents)
+        })
     }
 }
 
 #[derive(Default)]
 pub(super) struct BundleCache {
     targets: Mutex<(Index, Option<Arc<Targets>>)>,
-    /// The decoded revisions, with the most recently used revision last. The lock is held while a revision is decoded.
-    revisions: tokio::sync::Mutex<VecDeque<Arc<DecodedRevision>>>,
+    /// The decoded revisions, with the most recently used revision last.
+    revisions: Mutex<VecDeque<Arc<DecodedRevision>>>,
+    /// The lock that connections hold while they decode a revision, so that only one of them does.
+    decoding: tokio::sync::Mutex<()>,
     updates: Mutex<BTreeMap<(Option<Digest>, BundleVersion), Bytes>>,
 }
 
@@ -87,30 +146,42 @@ impl BundleCache {
         cached.1.as_ref().map(|targets| targets.revision(name))
     }
 
-    /// Returns the inputs for a site's bundle at revision `id`, or `None` if the revision is not stored.
+    /// Returns the inputs for a site's bundle at revision `id`, or `None` if the revision is not stored or cannot
+    /// be expanded for the site.
     pub async fn load_bundle_source(
         &self,
         state: &Arc<State>,
         id: RevisionId,
+        name: &str,
         site: Arc<Site>,
     ) -> Option<BundleSource> {
-        let document = state.document(Collection::Revision, &Revision::document_id(id)).value;
-        let index = document.map_or(0, |document| document.modify_index);
-        let mut revisions = self.revisions.lock().await;
-        let cached = revisions.iter().position(|cached| (cached.revision.id, cached.index) == (id, index));
-        let decoded = match cached.and_then(|position| revisions.remove(position)) {
+        let (index, _decoding) = (revision_index(state, id), self.decoding.lock().await);
+        let decoded = match self.cached_revision(id, index) {
             Some(decoded) => decoded,
             None => {
                 let (size, state) = (state.revision_header(id).map_or(0, |header| header.manifest.size), state.clone());
-                let revision = run_cpu_work(size, move || state.revision(id)).await?;
-                Arc::new(DecodedRevision { index, revision, bundles: Mutex::default() })
+                self.cache_revision(index, run_cpu_work(size, move || state.revision(id)).await?)
             }
         };
+        decoded.expansion_error(name, &site).is_none().then_some(BundleSource { decoded, site })
+    }
+
+    fn cached_revision(&self, id: RevisionId, index: Index) -> Option<Arc<DecodedRevision>> {
+        let mut revisions = self.revisions.lock();
+        let position = revisions.iter().position(|cached| (cached.revision.id, cached.index) == (id, index))?;
+        let decoded = revisions.remove(position)?;
+        revisions.push_back(Arc::clone(&decoded));
+        Some(decoded)
+    }
+
+    fn cache_revision(&self, index: Index, revision: Revision) -> Arc<DecodedRevision> {
+        let (decoded, mut revisions) = (Arc::new(DecodedRevision::new(index, revision)), self.revisions.lock());
+        revisions.retain(|cached| (cached.revision.id, cached.index) != (decoded.revision.id, index));
         revisions.push_back(Arc::clone(&decoded));
         if revisions.len() > REVISIONS_MAX {
             revisions.pop_front();
         }
-        Some(BundleSource { decoded, site })
+        decoded
     }
 
     /// The encoded update from `base` to `target`.
@@ -119,11 +190,44 @@ impl BundleCache {
         if let Some(cached) = self.updates.lock().get(&key) {
             return Ok(cached.clone());
         }
-        let update = Update::between(base.map(|base| &base.bundle.items), &target.bundle, |blob| state.blob(blob));
+        let update =
+            Update::between(base.map(|base| &base.bundle.items), &target.bundle, |blob| target.content(state, blob));
         let message = Bytes::from(encode_message_head(&update, 0)?);
         insert_bounded(&self.updates, key, message.clone());
         Ok(message)
     }
+}
+
+impl Fleet {
+    /// Adds the reason to a site's report if the hub withholds the site's desired revision.
+    pub(in crate::wan::fleet) fn with_withheld_revision(&self, state: &State, mut site: SiteState) -> SiteState {
+        let Some(id) = site.desired else { return site };
+        let (cache, index) = (&self.delivery.bundles, revision_index(state, id));
+        let decoded =
+            cache.cached_revision(id, index).or_else(|| Some(cache.cache_revision(index, state.revision(id)?)));
+        if let Some(error) = decoded.and_then(|decoded| decoded.expansion_error(&site.name, &site.record)) {
+            site.report = site.report.map(|stored| stored.with_withheld_revision(id, &error));
+        }
+        site
+    }
+}
+
+/// The modify index of a revision's document.
+fn revision_index(state: &State, id: RevisionId) -> Index {
+    state.document(Collection::Revision, &Revision::document_id(id)).value.map_or(0, |document| document.modify_index)
+}
+
+fn cached_bundle<K: Ord>(
+    cache: &Mutex<BTreeMap<K, Arc<SiteBundle>>>,
+    key: K,
+    build: impl FnOnce() -> Arc<SiteBundle>,
+) -> Arc<SiteBundle> {
+    if let Some(cached) = cache.lock().get(&key) {
+        return Arc::clone(cached);
+    }
+    let bundle = build();
+    insert_bounded(cache, key, Arc::clone(&bundle));
+    bundle
 }
 
 fn insert_bounded<K: Ord, V>(cache: &Mutex<BTreeMap<K, V>>, key: K, value: V) {

@@ -49,6 +49,11 @@ impl Fleet {
         self.delivery.limits.send_replace(Some(Arc::new(limits)));
     }
 
+    /// Watches the limits on what this site accepts from its hub.
+    pub(super) fn site_limits(&self) -> watch::Receiver<Option<Arc<SiteLimits>>> {
+        self.delivery.limits.subscribe()
+    }
+
     /// Whether the site's limits allow the hub to replace the plugin `name`. See [`SiteLimits::may_replace_plugin`].
     pub fn hub_may_replace_plugin(&self, name: &str) -> bool {
         self.delivery.limits.borrow().as_ref().is_some_and(|limits| limits.may_replace_plugin(name))

@@ -80,7 +80,7 @@ impl Fleet {
 
     async fn target_bundle_source(&self, state: &Arc<State>, site: &str) -> Option<BundleSource> {
         let bundles = &self.delivery.bundles;
-        bundles.load_bundle_source(state, bundles.target_revision(state, site)?, self.site(site)?).await
+        bundles.load_bundle_source(state, bundles.target_revision(state, site)?, site, self.site(site)?).await
     }
 
     /// The bundle that a connecting site has, if the hub can still compute it.
@@ -94,7 +94,7 @@ impl Fleet {
         if target.position.items == from.items {
             return Some(Arc::clone(target));
         }
-        let source = self.delivery.bundles.load_bundle_source(state, from.revision, self.site(site)?).await?;
+        let source = self.delivery.bundles.load_bundle_source(state, from.revision, site, self.site(site)?).await?;
         Some(source.bundle(site)).filter(|bundle| bundle.position == from)
     }
 
@@ -120,11 +120,8 @@ impl Fleet {
         let bundle =
             self.target_bundle_source(&state, site).await.filter(|_| chunks.len() <= FETCH_CHUNKS_MAX)?.bundle(site);
         let mut data = Vec::new();
-        for ChunkId { digest, number } in chunks {
-            let seal = state.blob_seal(digest).filter(|_| bundle.blobs.contains(digest))?;
-            if seal.size > 0 {
-                data.extend(state.blob_chunk(digest, *number)?);
-            }
+        for chunk in chunks {
+            data.extend(bundle.chunk(&state, chunk)?);
             if data.len() > FETCH_BYTES_MAX {
                 return None;
             }

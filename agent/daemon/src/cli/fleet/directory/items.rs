@@ -1,10 +1,11 @@
 //! Turns the blocks inside an assignment into items.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use agent_compat::hcl::outline::Node;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::limits::{REVISION_BYTES_MAX, item_bytes_max};
+use agent_core::fleet::desired::placeholder::{Pattern, PatternError, mentions_placeholder};
 use agent_core::fleet::desired::{Definition, ItemKind, PolicyItem, check_item};
 use agent_core::plugin::release::store_name;
 use agent_endpoints::fleet::content::{self, TEMPLATE_NAME};
@@ -42,22 +43,45 @@ impl Contents {
     }
 }
 
+fn to_json(value: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).expect("JSON values can be serialized")
+}
+
+/// The content of one item.
+struct ItemContent {
+    bytes: Vec<u8>,
+    /// The parsed content, if it has placeholders.
+    pattern: Option<Pattern>,
+}
+
+impl ItemContent {
+    /// Validates the content as a definition, with sample values for its placeholders.
+    fn validate<T>(&self, check: impl Fn(&Definition) -> Result<T, String>) -> Result<T, String> {
+        let validate = |json: &[u8]| check(&serde_json::from_slice(json).map_err(|error| error.to_string())?);
+        self.pattern.as_ref().map_or_else(|| validate(&self.bytes), |pattern| pattern.validate_with_samples(validate))
+    }
+}
+
 /// The items of the assignment that is being read.
 pub(super) struct AssignmentDraft<'a> {
     tree: &'a Tree,
     contents: &'a mut Contents,
+    /// Whether the assignment has `expand = true`.
+    expands: bool,
     /// The content and the line of each item.
     pub(super) items: BTreeMap<(ItemKind, String), (BlobRef, usize)>,
     pub(super) sensitive: Vec<String>,
+    /// The items whose content has placeholders.
+    pub(super) expanded: BTreeSet<(ItemKind, String)>,
     pub(super) errors: Vec<LineError>,
     pub(super) warnings: Vec<LineError>,
     pub(super) plugin_uses: Vec<(usize, String)>,
 }
 
 impl<'a> AssignmentDraft<'a> {
-    pub(super) fn new(tree: &'a Tree, contents: &'a mut Contents) -> Self {
-        let (items, sensitive, errors, warnings, plugin_uses) = Default::default();
-        AssignmentDraft { tree, contents, items, sensitive, errors, warnings, plugin_uses }
+    pub(super) fn new(tree: &'a Tree, contents: &'a mut Contents, expands: bool) -> Self {
+        let (items, sensitive, expanded, errors, warnings, plugin_uses) = Default::default();
+        AssignmentDraft { tree, contents, expands, items, sensitive, expanded, errors, warnings, plugin_uses }
     }
 
     /// Reads one field of the assignment.
@@ -70,7 +94,8 @@ impl<'a> AssignmentDraft<'a> {
             "check" | "checks" => self.read_definitions(node, ItemKind::Check),
             "template" | "templates" => self.read_definitions(node, ItemKind::Template),
             _ => {
-                let known = "keys, plugin, policy, service, check or template, or in an assignment sites or override";
+                let known =
+                    "keys, plugin, policy, service, check, template or expand, or in an assignment sites or override";
                 self.errors.push(unknown_field_error(name, &node, known));
             }
         }
@@ -96,6 +121,9 @@ impl<'a> AssignmentDraft<'a> {
     }
 
     fn insert(&mut self, kind: ItemKind, name: &str, content: BlobRef, line: usize) -> Result<(), LineError> {
+        if self.expands && mentions_placeholder(name.as_bytes()) {
+            return Err(error(line, "the name cannot contain a placeholder"));
+        }
         check_item(kind, name, content.size).map_err(|reason| error(line, reason.to_string()))?;
         match self.items.insert((kind, name.to_owned()), (content, line)) {
             Some((_, first)) => Err(error(line, format!("{name:?} is already defined in line {first}"))),
@@ -103,15 +131,37 @@ impl<'a> AssignmentDraft<'a> {
         }
     }
 
-    fn insert_json(
+    /// Finds the placeholders in the content of a key or definition, if the assignment expands them.
+    fn parse_content(&self, kind: ItemKind, bytes: Vec<u8>) -> Result<ItemContent, PatternError> {
+        let is_text = || !bytes.contains(&0) && str::from_utf8(&bytes).is_ok();
+        if self.expands && is_text() {
+            let pattern = Pattern::parse(kind, &bytes)?;
+            return Ok(match pattern.as_literal() {
+                Some(text) => ItemContent { bytes: text.into(), pattern: None },
+                None => ItemContent { bytes, pattern: Some(pattern) },
+            });
+        }
+        match self.expands && mentions_placeholder(&bytes) {
+            true => Err(PatternError::NotText),
+            false => Ok(ItemContent { bytes, pattern: None }),
+        }
+    }
+
+    fn parse_definition(&self, kind: ItemKind, definition: &Definition, line: usize) -> Result<ItemContent, LineError> {
+        self.parse_content(kind, to_json(definition)).map_err(|reason| error(line, reason.to_string()))
+    }
+
+    fn insert_content(
         &mut self,
         kind: ItemKind,
         name: &str,
-        value: &impl Serialize,
+        content: ItemContent,
         line: usize,
     ) -> Result<(), LineError> {
-        let content = self.contents.add(serde_json::to_vec(value).expect("JSON values can be serialized"));
-        self.insert(kind, name, content, line)
+        let blob = self.contents.add(content.bytes);
+        self.insert(kind, name, blob, line)?;
+        self.expanded.extend(content.pattern.map(|_| (kind, name.to_owned())));
+        Ok(())
     }
 
     fn read_keys_block(&mut self, prefix: &str, mut block: Block) -> Result<(), LineError> {
@@ -141,8 +191,10 @@ impl<'a> AssignmentDraft<'a> {
     }
 
     fn add_key_item(&mut self, key: &str, value: Result<Vec<u8>, String>, line: usize) {
-        let content = value.map(|value| self.contents.add(value)).map_err(|reason| error(line, reason));
-        if let Err(LineError { message, .. }) = content.and_then(|blob| self.insert(ItemKind::Key, key, blob, line)) {
+        let content = value.and_then(|value| self.parse_content(ItemKind::Key, value).map_err(|it| it.to_string()));
+        let content = content.map_err(|reason| error(line, reason));
+        if let Err(LineError { message, .. }) = content.and_then(|it| self.insert_content(ItemKind::Key, key, it, line))
+        {
             self.errors.push(error(line, format!("key {key:?}: {message}")));
         }
     }
@@ -162,7 +214,10 @@ impl<'a> AssignmentDraft<'a> {
         };
         let policy = PolicyItem { description: description.unwrap_or_default().1, rules };
         content::check_policy(&policy).map_err(|reason| error(rules_line, format!("{origin}: {reason}")))?;
-        self.insert_json(ItemKind::Policy, name, &policy, line)
+        if self.expands && mentions_placeholder(policy.rules.as_bytes()) {
+            return Err(error(rules_line, format!("{origin}: ACL rules cannot contain a placeholder")));
+        }
+        self.insert_content(ItemKind::Policy, name, ItemContent { bytes: to_json(&policy), pattern: None }, line)
     }
 
     fn read_definition_block(&mut self, kind: ItemKind, mut block: Block) -> Result<(), LineError> {
@@ -181,13 +236,15 @@ impl<'a> AssignmentDraft<'a> {
             }
             definition.body["contents"] = text.into();
         }
-        let summary = content::check_definition(kind, &definition).map_err(|reason| {
-            match (reason.strip_prefix(&format!("template: {TEMPLATE_NAME}:")), &source) {
-                (Some(rest), Some((line, path))) => error(*line, format!("{}:{rest}", self.tree.display(path))),
-                _ => block.to_line_error(&reason),
-            }
-        })?;
-        self.insert_json(kind, &summary.name, &definition, block.line)?;
+        let parsed = self.parse_definition(kind, &definition, block.line)?;
+        let summary =
+            parsed.validate(|definition| content::check_definition(kind, definition)).map_err(|reason| {
+                match (reason.strip_prefix(&format!("template: {TEMPLATE_NAME}:")), &source) {
+                    (Some(rest), Some((line, path))) => error(*line, format!("{}:{rest}", self.tree.display(path))),
+                    _ => block.to_line_error(&reason),
+                }
+            })?;
+        self.insert_content(kind, &summary.name, parsed, block.line)?;
         self.warnings.extend(summary.warnings.iter().map(|warning| block.to_line_error(warning)));
         self.plugin_uses.extend(summary.plugins.into_iter().map(|plugin| (block.line, plugin)));
         self.sensitive.extend(is_sensitive.then_some(summary.name));
@@ -198,8 +255,10 @@ impl<'a> AssignmentDraft<'a> {
         block.reject_repeated_attributes()?;
         let (nodes, source) = (block.take_label_selector("nodes")?, block.take_string("source")?);
         let definition = Definition { nodes, body: block.remaining_fields_as_value() };
-        content::check_plugin(name, &definition, source.is_some()).map_err(|reason| block.to_line_error(&reason))?;
-        self.insert_json(ItemKind::Plugin, name, &definition, block.line)?;
+        let parsed = self.parse_definition(ItemKind::Plugin, &definition, block.line)?;
+        let checked = parsed.validate(|definition| content::check_plugin(name, definition, source.is_some()));
+        checked.map_err(|reason| block.to_line_error(&reason))?;
+        self.insert_content(ItemKind::Plugin, name, parsed, block.line)?;
         let Some((line, path)) = source else { return Ok(()) };
         let (plugin, release) = self.read_plugin_package(&path).map_err(|reason| error(line, reason))?;
         for (name, (file, signature)) in

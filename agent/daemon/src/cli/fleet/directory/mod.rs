@@ -17,8 +17,10 @@ use agent_compat::hcl::outline::{self, Node};
 use agent_compat::hcl::{ParseError, SIZE_BYTES_MAX};
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::check::{Sites, Violation, check, check_name_and_selector};
-use agent_core::fleet::desired::{Assignment, Item, ItemKind, Revision, Tier};
+use agent_core::fleet::desired::placeholder::SiteValues;
+use agent_core::fleet::desired::{Assignment, ExpandedItem, Item, ItemKind, Revision, Tier};
 
+use super::format_site_list;
 use items::{AssignmentDraft, Contents};
 use syntax::{Block, LineError, error, labeled_blocks, unknown_field_error};
 use tree::Tree;
@@ -88,7 +90,8 @@ impl Directory {
         files.iter().for_each(|file| reader.read_file(&tree, file));
         let Reader { blocks, mut errors, mut warnings, plugin_uses, contents } = reader;
         let (assignments, origins) = blocks.into_values().unzip();
-        let revision = Revision { assignments, ..Revision::default() };
+        let mut revision = Revision { assignments, ..Revision::default() };
+        revision.load_patterns(|blob| contents.get(blob).map(<[u8]>::to_vec));
         let plugins = revision.items().filter(|item| item.kind == ItemKind::Plugin);
         let plugins: BTreeSet<&String> = plugins.map(|item| &item.name).collect();
         warnings.extend(plugin_uses.iter().filter(|(_, name)| !plugins.contains(name)).map(|(location, name)| {
@@ -108,7 +111,7 @@ impl Directory {
         self.contents.get(blob)
     }
 
-    /// Returns an error for each conflict or exceeded limit that the revision would cause at `sites`.
+    /// Returns an error for each conflict, exceeded limit or missing value that the revision would cause at `sites`.
     pub fn check(&self, sites: &Sites) -> Vec<Diagnostic> {
         let diagnose = |Violation { assignment, item, other, message }| {
             let locate = |position: usize| {
@@ -118,7 +121,24 @@ impl Directory {
             let other = other.map(|other| format!(" (see {})", locate(other))).unwrap_or_default();
             assignment.map_or_else(|| self.root.clone(), locate).diagnostic(format!("{message}{other}"))
         };
-        check(&self.revision, sites).into_iter().map(diagnose).collect()
+        check(&self.revision, sites).into_iter().chain(self.value_violations(sites)).map(diagnose).collect()
+    }
+
+    /// Returns one violation for each reason why an item cannot be expanded, and names the sites.
+    fn value_violations(&self, sites: &Sites) -> Vec<Violation> {
+        let mut groups = BTreeMap::<_, BTreeSet<&str>>::new();
+        for (name, labels) in sites {
+            if let Err(error) = self.revision.check_values(SiteValues { name, labels }) {
+                groups.entry((error.assignment, error.to_string(), error.kind, error.name)).or_default().insert(name);
+            }
+        }
+        let violations = groups.into_iter().map(|((position, reason, kind, name), sites)| Violation {
+            assignment: Some(position),
+            item: Some((kind, name)),
+            other: None,
+            message: format!("{} cannot get {reason}", format_site_list(&sites)),
+        });
+        violations.collect()
     }
 
     /// A warning for each block that selects none of these sites.
@@ -175,9 +195,10 @@ impl Reader {
 
     fn read_block(&mut self, tree: &Tree, location: &Location, is_site: bool, name: String, mut block: Block) {
         let heading = self.record_if_error(location, parse_assignment_header(is_site, name, &mut block));
-        let mut draft = AssignmentDraft::new(tree, &mut self.contents);
+        let expands = self.record_if_error(location, block.take_bool("expand")).unwrap_or_default();
+        let mut draft = AssignmentDraft::new(tree, &mut self.contents, expands);
         block.fields.into_iter().for_each(|(name, node)| draft.read(&name, node));
-        let AssignmentDraft { items, mut sensitive, errors, warnings, plugin_uses, .. } = draft;
+        let AssignmentDraft { items, mut sensitive, expanded, errors, warnings, plugin_uses, .. } = draft;
         let diagnose = |LineError { line, message }| location.at(line).diagnostic(message);
         self.errors.extend(errors.into_iter().map(diagnose));
         self.warnings.extend(warnings.into_iter().map(diagnose));
@@ -194,9 +215,10 @@ impl Reader {
         let lines = items.iter().map(|(item, (_, line))| (item.clone(), *line)).collect();
         let items = items.into_iter().map(|((kind, name), (content, _))| Item { kind, name, content }).collect();
         sensitive.sort();
+        let expanded = expanded.into_iter().map(|(kind, name)| ExpandedItem::new(kind, name)).collect();
         let (key, origin) =
             ((heading.tier, heading.name.clone()), AssignmentLocations { location: location.clone(), lines });
-        self.blocks.insert(key, (Assignment { items, sensitive, ..heading }, origin));
+        self.blocks.insert(key, (Assignment { items, sensitive, expanded, ..heading }, origin));
     }
 }
 

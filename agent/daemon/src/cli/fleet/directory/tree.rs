@@ -16,6 +16,9 @@ const ENTRIES_MAX: usize = 100_000;
 /// The maximum depth of subdirectories. The limit also ends a loop of symbolic links.
 const DEPTH_MAX: usize = 24;
 
+/// The files that Windows creates in directories by itself. It hides them with an attribute instead of a leading dot.
+const WINDOWS_METADATA_FILES: [&str; 2] = ["Thumbs.db", "desktop.ini"];
+
 /// The root of a fleet directory. All other paths are relative to it.
 pub(super) struct Tree {
     /// The path as the user wrote it.
@@ -25,6 +28,10 @@ pub(super) struct Tree {
 
 fn is_hidden(name: &std::ffi::OsStr) -> bool {
     name.as_encoded_bytes().starts_with(b".")
+}
+
+fn is_windows_metadata(name: &std::ffi::OsStr) -> bool {
+    WINDOWS_METADATA_FILES.iter().any(|known| name.eq_ignore_ascii_case(known))
 }
 
 impl Tree {
@@ -80,8 +87,8 @@ impl Tree {
         Ok(text::decode(&self.read(path, bytes_max)?).map_err(|error| format!("{path}: {error}"))?.into_owned())
     }
 
-    /// Returns the sorted paths of the files below `directory`, relative to `directory`. Omits hidden names, and the
-    /// subdirectory `except`.
+    /// Returns the sorted paths of the files below `directory`, relative to `directory`. Omits hidden names,
+    /// Windows metadata files, and the subdirectory `except`.
     pub(super) fn list(&self, directory: &str, except: Option<&str>) -> Result<Vec<String>, String> {
         let (mut files, mut pending, mut visited) = (Vec::new(), vec![(String::new(), 0)], 0);
         while let Some((below, depth)) = pending.pop() {
@@ -96,7 +103,7 @@ impl Tree {
                          for a loop of symbolic links"
                     ));
                 }
-                if is_hidden(&entry.file_name()) {
+                if is_hidden(&entry.file_name()) || is_windows_metadata(&entry.file_name()) {
                     continue;
                 }
                 let name = entry.file_name().into_string();

@@ -1,0 +1,110 @@
+//! Bundles, plans and affected sites of revisions that have placeholders.
+
+use std::collections::BTreeMap;
+
+use super::check::{Sites, check};
+use super::placeholder::SiteValues;
+use super::plan::Plan;
+use super::*;
+use crate::fleet::Labels;
+use crate::fleet::blob::BlobRef;
+
+/// A block's tier and name, the value of its key `c/k`, and whether it expands that value.
+type Block<'a> = (Tier, &'a str, &'a str, bool);
+
+fn revision(blocks: &[Block<'_>]) -> Revision {
+    let assignment = |&(tier, name, value, expands): &Block<'_>| {
+        let item =
+            |kind, name: &str, text: &str| Item { kind, name: name.into(), content: BlobRef::of(text.as_bytes()) };
+        Assignment {
+            name: name.to_owned(),
+            tier,
+            items: vec![item(ItemKind::Prefix, "c/", ""), item(ItemKind::Key, "c/k", value)],
+            expanded: expands.then(|| ExpandedItem::new(ItemKind::Key, "c/k".into())).into_iter().collect(),
+            ..Assignment::default()
+        }
+    };
+    let contents: BTreeMap<_, _> = blocks.iter().map(|block| (BlobRef::of(block.2.as_bytes()), block.2)).collect();
+    let mut revision = Revision::new(1, blocks.iter().map(assignment).collect());
+    revision.load_patterns(|blob| Some(contents.get(blob)?.as_bytes().to_vec()));
+    revision
+}
+
+fn expanding(value: &str) -> Revision {
+    revision(&[(Tier::Ordinary, "all", value, true)])
+}
+
+fn city(name: &str) -> Labels {
+    Labels::from([("city".to_owned(), name.to_owned())])
+}
+
+fn key_at(revision: &Revision, name: &str, labels: &Labels) -> Result<BlobRef, ExpansionCause> {
+    let (bundle, _) = revision.expanded_bundle(SiteValues { name, labels }).map_err(|error| error.cause)?;
+    Ok(bundle.items[&(ItemKind::Key, "c/k".to_owned())])
+}
+
+#[test]
+fn only_the_assignment_that_provides_an_item_decides_whether_it_is_expanded() {
+    let revision = revision(&[(Tier::Ordinary, "all", "${label.city}", true), (Tier::Site, "b", "${site}", false)]);
+    assert_eq!(key_at(&revision, "a", &city("Bern")), Ok(BlobRef::of(b"Bern")));
+    assert_eq!(key_at(&revision, "b", &Labels::new()), Ok(BlobRef::of(b"${site}")));
+    assert!(matches!(key_at(&revision, "c", &Labels::new()), Err(ExpansionCause::Value(_))));
+}
+
+#[test]
+fn a_revision_whose_patterns_are_not_loaded_cannot_be_expanded() {
+    let assignments = serde_json::from_slice(&expanding("${site}").manifest()).unwrap();
+    assert_eq!(key_at(&Revision::new(1, assignments), "a", &Labels::new()), Err(ExpansionCause::Unreadable));
+}
+
+#[test]
+fn a_manifest_without_placeholders_has_only_the_fields_of_version_0_7() {
+    let manifest = revision(&[(Tier::Ordinary, "all", "${site}", false)]).manifest();
+    assert!(!String::from_utf8(manifest).unwrap().contains("Expanded"));
+}
+
+#[test]
+fn size_limits_apply_after_expansion() {
+    let max = limits::item_bytes_max(ItemKind::Key);
+    let nearly_full = expanding(&("x".repeat(max as usize - 20) + "${label.city}"));
+    assert_eq!(key_at(&nearly_full, "a", &city(&"x".repeat(20))).map(|blob| blob.size), Ok(max));
+    assert_eq!(key_at(&nearly_full, "a", &city(&"x".repeat(21))), Err(ExpansionCause::ItemTooLarge { max }));
+    assert_eq!(key_at(&expanding(&"${site}".repeat(1001)), "a", &Labels::new()), Err(ExpansionCause::TotalTooLarge));
+}
+
+#[test]
+fn an_expanded_name_must_be_an_item_of_its_assignment() {
+    let mut revision = expanding("${site}");
+    assert_eq!(check(&revision, &Sites::new()), []);
+    revision.assignments[0].expanded[0].name = "c/other".to_owned();
+    assert!(check(&revision, &Sites::new())[0].message.contains("must be its own items"));
+}
+
+#[test]
+fn replacing_site_blocks_with_a_placeholder_affects_only_sites_whose_content_changes() {
+    let mut sites: Sites = (0..5000).map(|number| (format!("shop-{number}"), city(&number.to_string()))).collect();
+    let blocks: Vec<Block> =
+        sites.iter().map(|(name, labels)| (Tier::Site, &**name, &*labels["city"], false)).collect();
+    let (old, new) = (revision(&blocks), expanding("${label.city}"));
+    sites.insert("shop-7".to_owned(), city("8"));
+    let mut comparison = Comparison::new(&old, &new);
+    let affected: Vec<_> = sites.keys().filter(|name| comparison.affects(name, &sites[*name])).collect();
+    assert_eq!(affected, ["shop-7"]);
+    assert_eq!(Plan::new(&old, &new, &sites).sites, 1);
+}
+
+#[test]
+fn a_plan_lists_a_change_with_placeholders_once_for_all_sites() {
+    let sites = Sites::from(["a", "b", "c"].map(|name| (name.to_owned(), city("a"))));
+    let plan = Plan::new(&expanding("${site}"), &expanding("${label.city}"), &sites);
+    assert_eq!(plan.changes.values().map(|sites| (sites.count, &*sites.example)).collect::<Vec<_>>(), [(2, "b")]);
+    let literal = revision(&[(Tier::Ordinary, "all", "${site}", false)]);
+    assert_eq!(Plan::new(&literal, &expanding("${site}"), &sites).sites, 3);
+}
+
+#[test]
+fn a_site_without_the_label_is_affected_only_by_the_revision_that_stops_needing_it() {
+    let (plain, labeled) = (expanding("${site}"), expanding("${label.city}"));
+    assert!(!Comparison::new(&plain, &labeled).affects("a", &Labels::new()));
+    assert!(Comparison::new(&labeled, &plain).affects("a", &Labels::new()));
+}

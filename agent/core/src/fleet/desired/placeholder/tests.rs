@@ -1,0 +1,135 @@
+//! The syntax of placeholders, and how values are written in keys, definitions and templates.
+
+use serde_json::{Value, json};
+
+use super::*;
+
+fn expand(kind: ItemKind, content: &str, value: &str) -> Result<String, String> {
+    let labels = Labels::from([("x".to_owned(), value.to_owned())]);
+    let site = SiteValues { name: "shop-1", labels: &labels };
+    let pattern = Pattern::parse(kind, content.as_bytes()).map_err(|error| error.to_string())?;
+    let expanded = pattern.expand(site).map_err(|error| error.to_string())?;
+    assert_eq!(pattern.size(site), Ok(expanded.len() as u64));
+    Ok(String::from_utf8(expanded).unwrap())
+}
+
+fn expand_body(kind: ItemKind, body: &Value, value: &str) -> Result<Value, String> {
+    let expanded = expand(kind, &json!({"Body": body}).to_string(), value)?;
+    Ok(serde_json::from_str::<Value>(&expanded).unwrap()["Body"].take())
+}
+
+#[track_caller]
+fn assert_fails<T: std::fmt::Debug>(result: Result<T, String>, expected: &str) {
+    assert!(result.as_ref().is_err_and(|error| error.contains(expected)), "{expected}: {result:?}");
+}
+
+#[test]
+fn placeholders_and_escapes_are_replaced_once() {
+    for (content, expected) in [
+        ("${site} in ${label.x}", "shop-1 in ${site}"),
+        ("$${site} $$${site} $$ $site {}", "${site} $shop-1 $$ $site {}"),
+        ("${secret:meter}", "${secret:meter}"),
+    ] {
+        assert_eq!(expand(ItemKind::Key, content, "${site}").as_deref(), Ok(expected));
+    }
+}
+
+#[test]
+fn an_unknown_placeholder_is_rejected_with_its_line() {
+    for content in ["\n${HOME}", "\n${lable.x}", "\n${label.X}", "\n${label.name}", "\n${site"] {
+        assert_fails(expand(ItemKind::Key, content, "a"), "unknown placeholder in line 2");
+    }
+}
+
+#[test]
+fn a_missing_label_is_named() {
+    assert_fails(expand(ItemKind::Key, "${label.city}", "a"), "the label \"city\" is not set");
+}
+
+#[test]
+fn a_label_cannot_change_the_structure_of_a_json_key() {
+    let content = r#"{"a": "\"${label.x}", "b": 1}"#;
+    let expanded: Value = serde_json::from_str(&expand(ItemKind::Key, content, r#"\"}"#).unwrap()).unwrap();
+    assert_eq!(expanded, json!({"a": "\"\\\"}", "b": 1}));
+    assert_eq!(expand(ItemKind::Key, "[${label.x}]", "80").as_deref(), Ok("[80]"));
+    assert_fails(expand(ItemKind::Key, "[${label.x}]", "{}"), "must consist of letters");
+}
+
+#[test]
+fn a_label_cannot_end_a_quoted_string_in_text_of_unknown_format() {
+    assert_fails(expand(ItemKind::Key, "a = \"${label.x}\"", "\" b = \""), "must not contain \"");
+    assert_eq!(expand(ItemKind::Key, "\"\n\"a\" ${label.x}", "\"").as_deref(), Ok("\"\n\"a\" \""));
+}
+
+#[test]
+fn only_descriptive_fields_of_a_definition_accept_any_text() {
+    let service = |text: &str| json!({"name": "a", "tags": [text], "meta": {"city": text}, "check": {"notes": text}});
+    assert_eq!(expand_body(ItemKind::Service, &service("${label.x}"), "\"} \\"), Ok(service("\"} \\")));
+    let check = |host: &str| json!({"id": "a", "http": format!("http://{host}/health")});
+    assert_eq!(expand_body(ItemKind::Check, &check("${label.x}"), "10.0.0.1"), Ok(check("10.0.0.1")));
+    for value in ["a/b", "a@b", "..", "a:1", "a?b", "a b"] {
+        assert_fails(expand_body(ItemKind::Check, &check("${label.x}"), value), "must consist of letters");
+    }
+}
+
+#[test]
+fn a_label_cannot_refer_to_a_secret_of_the_node() {
+    let text = "${label.x}";
+    for body in [json!({"config": {"tags": text}}), json!({"header": {"Tags": [text]}}), json!({"body": text})] {
+        assert_fails(expand_body(ItemKind::Check, &body, "${secret:meter}"), "is used in a place where it must");
+    }
+}
+
+#[test]
+fn names_and_acl_rules_cannot_contain_placeholders() {
+    for (kind, body) in [
+        (ItemKind::Service, json!({"name": "${site}"})),
+        (ItemKind::Service, json!({"name": "a", "meta": {"${site}": "a"}})),
+        (ItemKind::Check, json!({"name": "a", "ID": "${site}"})),
+        (ItemKind::Template, json!({"destination": "/etc/${site}"})),
+        (ItemKind::Policy, json!({})),
+    ] {
+        assert_fails(expand_body(kind, &body, "a"), "cannot contain a placeholder");
+    }
+}
+
+#[test]
+fn a_label_is_quoted_according_to_its_place_in_a_template() {
+    for (contents, value, expected) in [
+        ("a ${label.x}", "New York", "a New York"),
+        ("a ${label.x}", "{{ 1 }}", r#"a {{ "{{ 1 }}" }}"#),
+        ("{${label.x}", "{", r#"{ {{- "{" }}"#),
+        ("${label.x}{{- 1 }}", "a ", r#" {{- "a " }}{{- 1 }}"#),
+        ("{{ eq ${label.x} 1 }}", "\" }}", r#"{{ eq "\" }}" 1 }}"#),
+        (r#"{{ "}}\"${label.x}" }}"#, "\"\\", r#"{{ "}}\"\"\\" }}"#),
+        ("{{ `\\${label.x}` }}", "\"", "{{ `\\\"` }}"),
+        ("{{- /* \" */ -}} ${label.x}", "\"", "{{- /* \" */ -}} \""),
+        ("{{ '\"' }}${label.x}", "\"", "{{ '\"' }}\""),
+    ] {
+        let expanded = expand_body(ItemKind::Template, &json!({"contents": contents}), value);
+        assert_eq!(expanded, Ok(json!({"contents": expected})), "{contents}");
+    }
+}
+
+#[test]
+fn a_label_that_a_template_cannot_quote_is_refused() {
+    for (contents, value, expected) in [
+        ("{{ `${label.x}` }}", "`", "must not contain `"),
+        ("{{/* ${label.x} */}}", "*/", "must not contain *"),
+        ("a = \"{{ 1 }}${label.x}\"", "\"", "must not contain \""),
+        ("{{ \"\\${label.x}\" }}", "n", "an escape sequence cannot"),
+        ("{{ '${label.x}' }}", "a", "a character constant cannot"),
+    ] {
+        assert_fails(expand_body(ItemKind::Template, &json!({"contents": contents}), value), expected);
+    }
+}
+
+#[test]
+fn custom_delimiters_decide_what_is_template_syntax() {
+    let template = |contents, right| json!({"contents": contents, "left_delimiter": "[[", "right_delimiter": right});
+    let expanded = expand_body(ItemKind::Template, &template("{{ ${label.x} [[ ${label.x} ]]", "]]"), "[[1]]");
+    assert_eq!(expanded, Ok(template(r#"{{ [[ "[[1]]" ]] [[ "[[1]]" ]]"#, "]]")));
+    assert_fails(expand_body(ItemKind::Template, &template("${site}", "="), "a"), "these delimiters");
+    let for_plugin = json!({"contents": "${label.x}", "renderer": "jinja"});
+    assert_fails(expand_body(ItemKind::Template, &for_plugin, "{% x %}"), "must consist of letters");
+}

@@ -1,0 +1,117 @@
+//! Warns about changes to content that editors and Git make unasked, and that a diff does not show: byte order marks,
+//! UTF-16 and line endings.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use agent_cli::command::Failure;
+use agent_compat::text;
+use agent_core::fleet::blob::BlobRef;
+use agent_core::fleet::desired::plan::{Change, Plan};
+use agent_core::fleet::desired::{Definition, ItemKind};
+
+use super::directory::Directory;
+use super::format_name_list;
+use super::hub::HubClient;
+
+const UTF8_BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+
+/// Returns one warning for each kind of finding in the keys and templates that a plan adds or changes.
+pub fn encoding_warnings(hub: &HubClient, directory: &Directory, plan: &Plan) -> Result<Vec<String>, Failure> {
+    let mut findings: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
+    for change in plan.changes.keys() {
+        let Some(new) = change.new.and_then(|blob| text_of(change.kind, directory.content(&blob)?)) else { continue };
+        let old_endings = old_line_endings(hub, change, &new)?;
+        let endings = old_endings.zip(line_endings(&new)).filter(|(old, new)| old != new).map(|(old, new)| {
+            format!("the line endings change from {old} to {new}, so check the editor and Git's core.autocrlf")
+        });
+        for finding in unusual_encoding(&new).map(str::to_owned).into_iter().chain(endings) {
+            findings.entry(finding).or_default().insert(&change.name);
+        }
+    }
+    Ok(findings.iter().map(|(finding, names)| format!("{}: {finding}", format_name_list(names))).collect())
+}
+
+/// The bytes of a key or the text of a template. `None` for other items.
+fn text_of(kind: ItemKind, content: &[u8]) -> Option<Vec<u8>> {
+    match kind {
+        ItemKind::Key => Some(content.to_vec()),
+        ItemKind::Template => {
+            Some(serde_json::from_slice::<Definition>(content).ok()?.body["contents"].as_str()?.into())
+        }
+        _ => None,
+    }
+}
+
+/// The line endings of an item before a change. `new` is the item's new text.
+fn old_line_endings(hub: &HubClient, change: &Change, new: &[u8]) -> Result<Option<&'static str>, Failure> {
+    let Some(old) = change.old.filter(|_| line_endings(new).is_some()) else { return Ok(None) };
+    // If nothing else has changed, the digest is enough, even for a token that may not read the old content.
+    let unix = String::from_utf8_lossy(new).replace("\r\n", "\n");
+    let converted = [unix.replace('\n', "\r\n"), unix].into_iter().find(|text| BlobRef::of(text.as_bytes()) == old);
+    let text = match converted {
+        Some(text) => Some(text.into_bytes()),
+        None => hub.content(&old)?.and_then(|content| text_of(change.kind, &content)),
+    };
+    Ok(text.and_then(|text| line_endings(&text)))
+}
+
+fn is_binary_control(character: char) -> bool {
+    character.is_control() && !character.is_ascii_whitespace()
+}
+
+/// Names the line endings of text in UTF-8 or a single-byte encoding. `None` for one line, and for binary content.
+fn line_endings(content: &[u8]) -> Option<&'static str> {
+    let text = String::from_utf8_lossy(content);
+    let pairs = text.matches("\r\n").count();
+    match [text.matches('\n').count() > pairs, pairs > 0, text.matches('\r').count() > pairs] {
+        _ if text.contains('\0') => None,
+        [false, false, false] => None,
+        [true, false, false] => Some("LF"),
+        [false, true, false] => Some("CRLF"),
+        [false, false, true] => Some("CR"),
+        _ => Some("a mixture"),
+    }
+}
+
+fn unusual_encoding(content: &[u8]) -> Option<&'static str> {
+    if content.starts_with(UTF8_BYTE_ORDER_MARK) {
+        return Some(
+            "the value starts with a byte order mark, which the sites receive too: save the file as UTF-8 without one",
+        );
+    }
+    is_utf16(content).then_some("the value is UTF-16 text, which the sites receive unconverted: save the file as UTF-8")
+}
+
+/// Whether content is UTF-16 text. Without a byte order mark, only mostly ASCII text can be told from binary data.
+fn is_utf16(content: &[u8]) -> bool {
+    let has_mark = matches!(content, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
+    let is_mostly_ascii = content.iter().filter(|byte| **byte == 0).count() * 3 > content.len();
+    (has_mark || is_mostly_ascii) && text::decode(content).is_ok_and(|text| !text.contains(is_binary_control))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn utf16_is_recognized_with_or_without_a_byte_order_mark() {
+        for text in ["\u{feff}Zürich\r\n", "price = 1\n", "\u{feff}東京"] {
+            for unit in [u16::to_le_bytes, u16::to_be_bytes] {
+                assert!(is_utf16(&text.encode_utf16().flat_map(unit).collect::<Vec<_>>()), "{text}");
+            }
+        }
+    }
+
+    #[test]
+    fn binary_content_and_plain_text_have_no_unusual_encoding() {
+        for content in [&b""[..], b"a\r\n", b"\0\x01\0\0\0\x0c", b"\x89PNG\r\n\x1a\n\0\0\0\r", b"\0\0", b"K\xfcche"] {
+            assert_eq!(unusual_encoding(content), None, "{content:?}");
+        }
+    }
+
+    #[test]
+    fn line_endings_are_named_only_for_text_with_several_lines() {
+        let found = ["a", "a\n", "a\r\n", "a\r", "a\r\nb\n", "\0\n"].map(|text| line_endings(text.as_bytes()));
+        assert_eq!(found, [None, Some("LF"), Some("CRLF"), Some("CR"), Some("a mixture"), None]);
+    }
+}
