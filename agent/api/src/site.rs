@@ -8,7 +8,7 @@ pub use agent_core::fleet::Labels;
 use agent_core::fleet::desired::RevisionId;
 pub use agent_core::fleet::policy::SitePolicy;
 pub use agent_core::fleet::report::{
-    CauseKind, Health, Problem, ProblemKind, RejectedRevision, ServiceHealth, SiteStatus,
+    CauseKind, Health, Problem, ProblemKind, RejectedRevision, RevertedRevision, ServiceHealth, SiteStatus,
 };
 use serde::{Deserialize, Serialize};
 
@@ -85,6 +85,11 @@ pub struct ReportView {
     pub converged: bool,
     /// The desired revision, if the site has rejected it.
     pub rejected: Option<RejectedRevision>,
+    /// Whether the site reverts by itself if a revision cuts its uplink. Sites of version 0.7 do not.
+    pub can_revert: bool,
+    /// The revision that the site has reverted by itself, until the site applies another change. While the site holds
+    /// that revision back, `rejected` names it too.
+    pub reverted: Option<RevertedRevision>,
     /// The number of critical checks, without those in maintenance mode.
     pub checks_critical: u32,
     /// The number of services, including those that are not listed.

@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_runtime::env::Stream;
-use quinn::{ConnectionError, Endpoint, TransportErrorCode};
+use agent_runtime::env::{QuicSocket, Stream};
+use quinn::{ConnectionError, Endpoint, TokioRuntime, TransportErrorCode};
 use rustls::AlertDescription;
 use tokio::time::timeout;
 
@@ -16,7 +16,7 @@ use crate::config::{Config, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE};
 use crate::congestion::ResponseFlag;
 use crate::connection::{NetworkPath, Transport, Uplink};
 use crate::proxy::{Proxy, ProxySettings};
-use crate::{ConnectError, tunnel};
+use crate::{ConnectError, EndpointError, reset_key, tunnel};
 
 const DEFAULT_PORT: u16 = 8302;
 
@@ -77,6 +77,18 @@ pub struct Dialer {
 }
 
 impl Dialer {
+    /// Returns a dialer with a UDP port of its own. Firewalls and NATs treat its packets as a new flow.
+    ///
+    /// # Errors
+    /// No port can be bound.
+    pub fn with_new_port(&self) -> Result<Dialer, EndpointError> {
+        let (config, address) = (Arc::clone(&self.config), SocketAddr::new(self.endpoint.local_addr()?.ip(), 0));
+        let QuicSocket { socket, path_mtu } = config.env.network.quic_socket(address)?;
+        let settings = config.build_endpoint_config(&reset_key::generate(&config.env), path_mtu)?;
+        let endpoint = Endpoint::new_with_abstract_socket(settings, None, socket, Arc::new(TokioRuntime))?;
+        Ok(Dialer { endpoint, config })
+    }
+
     /// Connects to a pool member or a cluster peer.
     ///
     /// # Errors

@@ -1,5 +1,6 @@
 //! Staged rollouts with power cuts.
 
+use sim::fleet::rollout::revert::{self, Cause};
 use sim::fleet::rollout::{RolloutPlan, run};
 use sim::seeds::Seeds;
 
@@ -14,4 +15,14 @@ fn a_rollout_loses_no_progress_and_skips_no_stage_gate_during_power_cuts() {
 fn a_rollout_stage_that_waits_too_briefly_is_detected() {
     let failure = run(0, &RolloutPlan { waits_too_little: true, ..RolloutPlan::default() }).broken.pop();
     assert!(failure.as_ref().is_some_and(|failure| failure.starts_with("gate: ")), "{failure:?}");
+}
+
+#[test]
+fn a_site_reverts_a_revision_that_cuts_its_uplink_and_gives_up_after_three_attempts() {
+    Seeds { ci: 2, all: 50 }.check(|seed| revert::run(seed, Cause::Revision));
+}
+
+#[test]
+fn a_site_applies_a_reverted_revision_again_after_an_unrelated_outage() {
+    Seeds { ci: 2, all: 50 }.check(|seed| revert::run(seed, Cause::Unrelated));
 }

@@ -1,6 +1,6 @@
 //! The `site` commands that show what sites report: `list`, `read`, `summary`, and the pass-through to one site.
 
-use agent_api::site::{DeviceView, FleetSummary, Problem, ReportView, SiteView};
+use agent_api::site::{DeviceView, FleetSummary, Problem, RejectedRevision, ReportView, SiteView};
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
 
@@ -12,6 +12,8 @@ use crate::fleet::site::{
 };
 use crate::monitor;
 use crate::table::{format_columns, format_pairs};
+
+const CANNOT_REVERT_NOTE: &str = "no: the site cannot revert by itself until its servers run lictor 0.8 or later";
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
@@ -139,6 +141,19 @@ fn describe_problem(Problem { kind, node, service, name, .. }: &Problem) -> Stri
     }
 }
 
+/// The revision that the site has rejected without having applied it.
+fn rejection(report: &ReportView) -> Option<&RejectedRevision> {
+    let reverted = report.reverted.as_ref().map(|reverted| reverted.revision);
+    report.rejected.as_ref().filter(|rejected| Some(rejected.revision) != reverted)
+}
+
+/// Describes a revert. While the site holds the revision back, the rejection also tells whether it will try again.
+fn describe_revert(report: &ReportView) -> Option<String> {
+    let reverted = report.reverted.as_ref()?;
+    let held = report.rejected.as_ref().filter(|rejected| rejected.revision == reverted.revision);
+    Some(format!("revision {}: {}", reverted.revision, held.map_or(&reverted.reason, |held| &held.error)))
+}
+
 fn site_table_row(site: &SiteView) -> Vec<String> {
     let device = site.device.as_ref().or(site.pending.first());
     let others = site.pending.iter().filter(|pending| Some(*pending) != device);
@@ -146,7 +161,8 @@ fn site_table_row(site: &SiteView) -> Vec<String> {
         others.map(|pending| format!("new device at {} awaits approval", pending.address)).collect();
     notes.extend(site.duplicate.map(|address| format!("duplicate device at {address} uses this site's key")));
     if let Some(report) = &site.report {
-        notes.extend(report.rejected.iter().map(|rejected| format!("rejected revision {}", rejected.revision)));
+        notes.extend(report.reverted.iter().map(|reverted| format!("reverted revision {}", reverted.revision)));
+        notes.extend(rejection(report).map(|rejected| format!("rejected revision {}", rejected.revision)));
         notes.extend(report.problems.first().map(describe_problem));
         let unlisted = report.problem_count.saturating_sub(report.problems.len().min(1) as u32);
         notes.extend((unlisted > 0).then(|| format!("{unlisted} more")));
@@ -197,12 +213,9 @@ fn format_site_details(site: &SiteView) -> String {
         ("Reported", report.map(|report| format!("{} ({})", report.received, format_report_age(report)))),
         ("Health", site.device.as_ref().map(|_| site.health.name().to_owned())),
         ("Revision", site.desired_revision.map(|_| format!("{}{starting}", format_site_revision(site)))),
-        (
-            "Rejected",
-            report
-                .and_then(|report| report.rejected.as_ref())
-                .map(|it| format!("revision {}: {}", it.revision, it.error)),
-        ),
+        ("Rejected", report.and_then(rejection).map(|it| format!("revision {}: {}", it.revision, it.error))),
+        ("Reverted", report.and_then(describe_revert)),
+        ("Can revert", report.filter(|report| !report.can_revert).map(|_| CANNOT_REVERT_NOTE.to_owned())),
     ];
     let rows = rows.into_iter().chain(site.pending.iter().map(|device| ("Pending device", Some(describe(device)))));
     format_pairs(&rows.filter_map(|(key, value)| Some((format!("{key}:"), value?))).collect::<Vec<_>>())

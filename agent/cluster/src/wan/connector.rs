@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use agent_core::ca::invitation::{Invitation, InvitationError};
 use agent_core::fleet::handshake_limit::HandshakeLimit;
+use agent_core::fleet::wire::UPLINK_TEST_CLOSE_REASON;
 use agent_core::wan::pool::Status;
 use agent_core::wan::{DialReason, DialSchedule, Outcome, Server, Target};
 use agent_runtime::accept::{ConnectionSlot, ConnectionsPerAddress};
@@ -377,7 +378,8 @@ async fn accept_and_authenticate(
     match handshake::accept(&links, &uplink, &tls).await {
         Ok(peer) => Some((peer, uplink)),
         Err(cause) => {
-            if !matches!(cause, ConnectError::OwnAddress) {
+            let was_test = uplink.has_ended() && uplink.closed().await == UPLINK_TEST_CLOSE_REASON;
+            if !was_test && !matches!(cause, ConnectError::OwnAddress) {
                 tracing::warn!(address = %uplink.address(), "rejected a WAN connection: {cause}");
             }
             uplink.close(&cause.to_string());

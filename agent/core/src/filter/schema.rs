@@ -260,6 +260,8 @@ const SITE_REPORT: Shape = Shape::Record(&[
     ("AppliedRevision", INT),
     ("Converged", BOOL),
     ("Rejected", &Shape::Record(&[("Revision", INT), ("Error", TEXT)])),
+    ("CanRevert", BOOL),
+    ("Reverted", &Shape::Record(&[("Revision", INT)])),
     ("ChecksCritical", INT),
     ("ServiceCount", INT),
     ("ProblemCount", INT),

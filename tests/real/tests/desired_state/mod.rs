@@ -6,6 +6,7 @@ mod limits;
 mod plugins;
 mod relay;
 mod restore;
+mod revert;
 mod roles;
 mod secrets;
 mod site_values;

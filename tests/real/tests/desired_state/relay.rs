@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread;
 
@@ -17,12 +17,19 @@ pub struct Relay {
     hub: OnceLock<SocketAddr>,
     bytes: AtomicU64,
     limit: AtomicU64,
+    blocks_new_flows: AtomicBool,
 }
 
 impl Relay {
     pub fn new() -> Arc<Relay> {
         let socket = UdpSocket::bind((unique_address(), 0)).expect("a free port");
-        Arc::new(Relay { socket, hub: OnceLock::new(), bytes: AtomicU64::new(0), limit: AtomicU64::new(u64::MAX) })
+        Arc::new(Relay {
+            socket,
+            hub: OnceLock::new(),
+            bytes: AtomicU64::new(0),
+            limit: AtomicU64::new(u64::MAX),
+            blocks_new_flows: AtomicBool::new(false),
+        })
     }
 
     /// The setting that makes a hub's sites use the relay.
@@ -36,6 +43,9 @@ impl Relay {
         thread::spawn(move || {
             let (mut packet, mut upstreams) = ([0; 2048], BTreeMap::new());
             while let Ok((size, site)) = relay.socket.recv_from(&mut packet) {
+                if relay.blocks_new_flows.load(Ordering::Relaxed) && !upstreams.contains_key(&site) {
+                    continue;
+                }
                 let upstream = upstreams.entry(site).or_insert_with(|| relay.open_upstream_socket(site));
                 if relay.admit_and_count_packet(size) {
                     // A failed send counts as a lost UDP packet.
@@ -76,11 +86,17 @@ impl Relay {
         self.limit.store(self.relayed_bytes().saturating_add(bytes), Ordering::Relaxed);
     }
 
+    /// Drops the packets of source ports that the relay has not seen yet, as a stateful firewall does.
+    pub fn block_new_flows(&self) {
+        self.blocks_new_flows.store(true, Ordering::Relaxed);
+    }
+
     pub fn is_cut(&self) -> bool {
         self.relayed_bytes() >= self.limit.load(Ordering::Relaxed)
     }
 
     pub fn restore(&self) {
         self.cut_after(u64::MAX);
+        self.blocks_new_flows.store(false, Ordering::Relaxed);
     }
 }

@@ -24,7 +24,7 @@ const SIMULATED_TIME_PER_OUTAGE_DAY: Duration = Duration::from_secs(12);
 pub(super) struct ActiveFault {
     end_us: Option<u64>,
     /// The servers whose uplink is down.
-    offline: Vec<Node>,
+    pub offline: Vec<Node>,
     /// The hub server that cannot reach the other hub servers.
     pub isolated: Option<Node>,
     /// A server that is being installed. It stays disconnected even when a fault ends.

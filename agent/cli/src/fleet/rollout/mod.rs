@@ -37,7 +37,8 @@ pub const STAGE_WAIT_FLAG: FlagSpec = FlagSpec::value(
 pub const TIMEOUT: FlagSpec = FlagSpec::value(
     "timeout",
     "duration",
-    "How long a site may take to download and start the revision before it counts as failed. The default is 10m.",
+    "How long a site may take to download and start the revision before it counts as failed. A site \
+    that the revision cuts off reverts it after this time. The default is 10m.",
 );
 
 /// The `-failures` flag.

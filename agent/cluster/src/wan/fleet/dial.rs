@@ -253,7 +253,7 @@ async fn send_hello(uplink: &Uplink, hello: &Hello) -> Result<Verdict, AttemptEr
 
 impl Fleet {
     /// The pinned or invited CA that authenticates the other end as a server of the hub `name`.
-    fn authenticate_hub(&self, name: &str, hub: &Hub, uplink: &Uplink) -> Result<PinnedCa, String> {
+    pub(super) fn authenticate_hub(&self, name: &str, hub: &Hub, uplink: &Uplink) -> Result<PinnedCa, String> {
         let invited_by = hub.invitation().map(|invitation| invitation.authority);
         let invited_by = uplink.chain.iter().find(|ca| Some(Digest::of(ca)) == invited_by).map(|ca| PinnedCa::new(ca));
         let mut cause = "the hub's certificate is not signed by the CA in the invitation".to_owned();
@@ -268,7 +268,7 @@ impl Fleet {
     }
 
     /// The stored addresses of a hub, and the addresses in `retry_join_wan` that may belong to that hub.
-    fn hub_addresses(&self, name: &str, hub: &Hub) -> Vec<String> {
+    pub(super) fn hub_addresses(&self, name: &str, hub: &Hub) -> Vec<String> {
         let configured = self.configured.iter().flat_map(|text| match Invitation::parse(text) {
             Ok(invitation) if invitation.datacenter == name => invitation.wan_addresses(),
             Ok(_) => Vec::new(),

@@ -4,6 +4,7 @@
 //! ```text
 //! accept.rs       the hub's side of the handshake
 //! dial.rs         the site's side: its leader keeps one connection to each hub
+//! reachability.rs the site tests whether it could connect again
 //! connections.rs  the connections of this server and of the other local servers
 //! delivery/       sends the desired state to sites, and applies it there
 //! siblings.rs     shares connections between the local servers
@@ -30,6 +31,7 @@ mod dial;
 mod inbound;
 mod outbound;
 mod quota;
+mod reachability;
 mod records;
 mod reply;
 mod reporting;

@@ -117,7 +117,7 @@ impl Fleet {
     }
 
     /// Returns the state of each member that has not left. Also returns whether any of those states depends on a timer.
-    fn node_states(&self, roster: &Roster) -> Option<(BTreeMap<String, NodeState>, bool)> {
+    pub(super) fn node_states(&self, roster: &Roster) -> Option<(BTreeMap<String, NodeState>, bool)> {
         let (now, unheard) = (self.env.now(), self.deps.store.read(|state| agents_unknown_to_gossip(state, roster)));
         self.statuses.with_statuses_of_term(self.deps.consensus.leadership().term, |table| {
             let state = |member: &Member| {
@@ -167,6 +167,9 @@ impl Fleet {
             .unwrap_or_default();
         report.details.limits =
             self.site_limits().borrow().as_ref().filter(|_| is_provider).map(|limits| limits.summary.clone());
+        let revert = state.bundle_confirmation().revert.filter(|revert| revert.hub == hub);
+        let blocked_leader = (is_provider && *self.new_connections_blocked().borrow()).then_some(&*self.identity.node);
+        let report = report.with_revert_status(revert.as_ref(), blocked_leader);
         Some(ReportSnapshot { report, is_incomplete: facts.awaits_statuses(), has_timers })
     }
 }
@@ -214,8 +217,8 @@ async fn send_reports(
         Topic::documents(Collection::AclToken),
     ];
     let (mut changed, mut statuses) = (fleet.deps.store.watch(&topics), fleet.statuses.changed.subscribe());
-    let mut rejected = fleet.rejected_revision();
     let mut limits = fleet.site_limits();
+    let (mut rejected, mut blocked) = (fleet.rejected_revision(), fleet.new_connections_blocked());
     let (mut pacer, mut answered, complete_by) =
         (Pacer::default(), 0, fleet.env.now() + SiteFacts::ASSUME_DEFAULT_STATUS_AFTER);
     loop {
@@ -247,6 +250,7 @@ async fn send_reports(
             _ = statuses.changed() => {}
             _ = rejected.changed() => {}
             _ = limits.changed() => {}
+            _ = blocked.changed() => {}
             _ = gossip.roster_changed(roster.version) => {}
             () = sleep_until(fleet.env.deadline(due.unwrap_or(now))), if due.is_some() => {}
         }

@@ -55,6 +55,8 @@ fn report_view(stored: &StoredReport, now_ms: UnixMs, is_listed: impl Fn(&str) -
         applied_revision: report.applied,
         converged: report.converged,
         rejected: report.rejected.clone(),
+        can_revert: report.details.can_revert,
+        reverted: report.details.latest_revert().cloned(),
         checks_critical: report.checks_critical,
         service_count: report.service_count,
         services: report.services.iter().filter(is_shown).cloned().collect(),

@@ -25,6 +25,7 @@ impl SiteConnections for Fleet {
             tokio::join!(
                 self.store_configured_invitations(),
                 dial::run(&self, &links),
+                self.confirm_bundles(&links.deps.gossip),
                 self.run_hub_maintenance(),
                 rollout::run(&self)
             );

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::confirmation::Timeout;
 use super::item_id;
 use crate::fleet::NAME_LABEL;
 use crate::fleet::blob::BlobRef;
@@ -41,6 +42,10 @@ pub struct NodeDefinitions {
     pub revision: RevisionId,
     /// Whether the revision replaced a newer revision. See [`super::AppliedBundleRecord::is_undo`].
     pub is_undo: bool,
+    /// The digest of the bundle's list of items. Empty if the definitions come from a server of version 0.7.
+    pub items: String,
+    /// The bundle's timeout, until the site has confirmed the bundle. [`super::topic`] does not signal the confirmation.
+    pub unconfirmed: Option<Timeout>,
     /// Plugins, services, checks and templates, in this order.
     pub definitions: Vec<NamedDefinition>,
     /// The plugin files, by plugin name.
@@ -61,6 +66,8 @@ impl State {
         NodeDefinitions {
             revision: applied.revision,
             is_undo: applied.is_undo,
+            items: applied.items,
+            unconfirmed: self.bundle_confirmation().unconfirmed.map(|attempt| attempt.timeout),
             definitions: DEFINITION_KINDS.into_iter().flat_map(items).map(decode).collect(),
             plugin_files: items(ItemKind::PluginFile).map(|item| (item.name, item.content)).collect(),
         }

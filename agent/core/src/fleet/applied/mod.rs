@@ -2,10 +2,12 @@
 //!
 //! The site's leader stores the blobs of a bundle ([`transfer`]), validates the bundle ([`limits`]), and proposes one
 //! command that applies all of it ([`plan`]). Each node then runs the definitions that select it ([`NodeDefinitions`]).
+//! A bundle that cuts the uplink or crashes an agent is reverted ([`confirmation`]).
 //!
-//! [`Collection::Applied`] has a `head` document, one document for each item, and the list of blobs that an undo would
-//! need.
+//! [`Collection::Applied`] has a `head` document, one document for each item, the list of blobs that an undo would
+//! need, and the documents of [`confirmation`].
 
+pub mod confirmation;
 mod definitions;
 pub mod limits;
 pub mod plan;
@@ -94,13 +96,14 @@ impl State {
         documents.filter_map(|(_, document)| serde_json::from_str(&document.text).ok())
     }
 
-    /// Returns the blobs of the applied revision and of the previous revision.
+    /// Returns the blobs of the applied revision, of the previous revision, and of the last confirmed bundle.
     pub fn applied_blobs(&self) -> BTreeSet<Digest> {
         let previous = self.document(Collection::Applied, PREVIOUS_BLOBS_DOCUMENT_ID).value;
         let previous: PreviousBlobs =
             previous.and_then(|found| serde_json::from_str(&found.text).ok()).unwrap_or_default();
         let current = self.applied_items(ITEM_PREFIX.to_owned()).map(|item| item.content.digest);
-        previous.digests.iter().filter_map(|text| Digest::parse(text).ok()).chain(current).collect()
+        let previous = previous.digests.iter().filter_map(|text| Digest::parse(text).ok());
+        previous.chain(current).chain(confirmation::fallback_blobs(self)).collect()
     }
 
     /// Returns the hub that provides the desired state: the `configured` hub, or else the hub that has provided the

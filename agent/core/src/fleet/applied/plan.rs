@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
+use super::confirmation;
 use super::limits::{ContentError, HubPermissions, decode_item_content, signature_of};
 use super::{
     AppliedBundleRecord, HEAD_ID, ITEM_PREFIX, PREVIOUS_BLOBS_DOCUMENT_ID, PreviousBlobs, item_id, plugin_store_name,
@@ -29,7 +30,8 @@ pub(crate) fn policy_id(name: &str) -> String {
     format!("{}-{}-8{}-8{}-{}", &hex[..8], &hex[8..12], &hex[13..16], &hex[17..20], &hex[20..32])
 }
 
-/// The command that applies a validated bundle whose blobs are stored. `None` if the state already matches.
+/// The command that applies a validated bundle whose blobs are stored. `None` if the state already matches. For a hub's
+/// offer, use [`confirmation::apply_offer_command`], which also allows the site to revert the bundle.
 ///
 /// # Errors
 /// The content of an item is missing or invalid.
@@ -39,6 +41,15 @@ pub fn apply_bundle_command(
     bundle: &Bundle,
     allowed: &HubPermissions,
 ) -> Result<Option<Command>, ContentError> {
+    Ok(guarded_bundle_command(state, bundle_ops(state, hub, bundle, allowed)?))
+}
+
+pub(super) fn bundle_ops(
+    state: &State,
+    hub: &str,
+    bundle: &Bundle,
+    allowed: &HubPermissions,
+) -> Result<Vec<BundleOp>, ContentError> {
     let before = state.applied_bundle();
     let mut ops = Vec::new();
     for (kind, name) in before.items.keys().filter(|key| !bundle.items.contains_key(key)) {
@@ -68,7 +79,7 @@ pub fn apply_bundle_command(
     ops.extend(delete_extra_keys_ops(state, &bundle.items));
     ops.extend(plugin_change_ops(state, &before.items, &bundle.items)?);
     ops.extend(update_applied_record_ops(state, hub, &before, bundle));
-    Ok(guarded_bundle_command(state, ops))
+    Ok(ops)
 }
 
 /// Returns the command that stops managing a hub's items after the site has left that hub. Keys, policies and plugin
@@ -80,6 +91,7 @@ pub fn release_managed_items_command(state: &State) -> Option<Command> {
     }
     let items =
         state.documents_with_id_prefix(Collection::Applied, ITEM_PREFIX).map(|(_, document)| document.id.clone());
+    let items = items.chain(confirmation::DOCUMENT_IDS.map(str::to_owned));
     let ids = items.chain([HEAD_ID, PREVIOUS_BLOBS_DOCUMENT_ID].map(str::to_owned));
     guarded_bundle_command(state, ids.map(|id| delete_record_op(Collection::Applied, id)).collect())
 }
@@ -104,7 +116,7 @@ pub(super) fn expect_current_bundle_op(state: &State) -> DocumentOp {
     DocumentOp::Expect { collection: Collection::Applied, id: HEAD_ID.to_owned(), index }
 }
 
-fn guarded_bundle_command(state: &State, ops: Vec<BundleOp>) -> Option<Command> {
+pub(super) fn guarded_bundle_command(state: &State, ops: Vec<BundleOp>) -> Option<Command> {
     let condition = BundleOp::Document(expect_current_bundle_op(state));
     (!ops.is_empty()).then(|| Command::ApplyBundle([condition].into_iter().chain(ops).collect()))
 }
@@ -114,13 +126,13 @@ fn items_of_kind(items: &Items, kind: ItemKind) -> impl Iterator<Item = (&String
     from.map_while(move |((of, name), content)| (*of == kind).then_some((name, content)))
 }
 
-fn put_record_op(id: &str, value: &impl Serialize) -> BundleOp {
+pub(super) fn put_record_op(id: &str, value: &impl Serialize) -> BundleOp {
     let text = serde_json::to_string(value).expect("strings and numbers can be serialized");
     let document = Box::new(Document::new(Collection::Applied, id, text.into()));
     BundleOp::Document(DocumentOp::Put { document, cas: None })
 }
 
-fn delete_record_op(collection: Collection, id: String) -> BundleOp {
+pub(super) fn delete_record_op(collection: Collection, id: String) -> BundleOp {
     BundleOp::Document(DocumentOp::Delete { collection, id, cas: None })
 }
 

@@ -29,7 +29,7 @@ fn build_bundle(revision: u64, contents: &Contents<'_>) -> Bundle {
     Bundle { revision, items: items.collect() }
 }
 
-fn site_limits(hub_policy: Option<&str>) -> SiteLimits {
+pub(super) fn site_limits(hub_policy: Option<&str>) -> SiteLimits {
     let rules = hub_policy.map(|text| parse(text, RuleSyntax::Current).unwrap());
     SiteLimits {
         replaceable_plugins: Default::default(),
@@ -42,7 +42,7 @@ fn site_limits(hub_policy: Option<&str>) -> SiteLimits {
     }
 }
 
-fn new_site_state() -> StateHarness {
+pub(super) fn new_site_state() -> StateHarness {
     let mut site = StateHarness::new();
     join_hub(&mut site, "hub");
     site
@@ -53,7 +53,7 @@ fn join_hub(site: &mut StateHarness, name: &str) {
     site.apply(Command::Documents(joined.into_iter().collect()));
 }
 
-fn store_bundle_blobs(site: &mut StateHarness, revision: u64, contents: &Contents<'_>) -> Bundle {
+pub(super) fn store_bundle_blobs(site: &mut StateHarness, revision: u64, contents: &Contents<'_>) -> Bundle {
     for (_, _, content) in contents {
         site.apply(Command::Documents(blob::put_single_chunk_blob(content, 1)));
     }
@@ -75,7 +75,7 @@ fn apply(site: &mut StateHarness, revision: u64, contents: &Contents<'_>) -> Bun
     bundle
 }
 
-fn stored_keys(site: &StateHarness) -> Vec<String> {
+pub(super) fn stored_keys(site: &StateHarness) -> Vec<String> {
     let entries = site.state.kv_list("").value.into_iter().filter(|entry| !entry.key.starts_with("lictor/"));
     entries.map(|entry| format!("{}={}", entry.key, String::from_utf8_lossy(&entry.value))).collect()
 }

@@ -27,6 +27,9 @@ pub struct Details {
     /// names the revision too, for a hub of version 0.7.
     #[serde(skip_serializing_if = "is_default")]
     pub reverted: Option<RevertedRevision>,
+    /// A revert that no longer keeps the site from its target, for example because the hub has undone the revision.
+    #[serde(skip_serializing_if = "is_default")]
+    pub earlier_revert: Option<RevertedRevision>,
     /// The limits that the site applies to a revision. An update omits them unless they have changed.
     #[serde(skip_serializing_if = "is_default")]
     pub limits: Option<Arc<LimitSummary>>,

@@ -82,7 +82,8 @@ impl Report {
         self.problems.iter_mut().for_each(Problem::clean);
         self.services.iter_mut().for_each(|service| clean(&mut service.name, NAME_BYTES_MAX));
         self.rejected.iter_mut().for_each(|rejected| clean(&mut rejected.error, REJECTION_BYTES_MAX));
-        self.details.reverted.iter_mut().for_each(|reverted| clean(&mut reverted.reason, DETAIL_BYTES_MAX));
+        let reverts = self.details.reverted.iter_mut().chain(&mut self.details.earlier_revert);
+        reverts.for_each(|reverted| clean(&mut reverted.reason, DETAIL_BYTES_MAX));
     }
 
     /// Drops the last problems and services until the report is within its size limit. The problem and service counts

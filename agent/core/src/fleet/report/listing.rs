@@ -228,6 +228,8 @@ fn select_report<'a>(report: &'a Report, path: &[&str]) -> Option<Value<'a>> {
         ["Converged"] => Value::Bool(report.converged),
         ["Rejected", "Revision"] => int_value(report.rejected.as_ref()?.revision),
         ["Rejected", "Error"] => report.rejected.as_ref()?.error.as_str().into(),
+        ["CanRevert"] => Value::Bool(report.details.can_revert),
+        ["Reverted", "Revision"] => int_value(report.details.latest_revert()?.revision),
         ["ChecksCritical"] => int_value(report.checks_critical.into()),
         ["ServiceCount"] => int_value(report.service_count.into()),
         ["ProblemCount"] => int_value(report.problem_count.into()),

@@ -4,6 +4,7 @@
 //! nodes.rs    the status that each node sends to the site's leader
 //! build.rs    the leader builds a report from those statuses and the catalog
 //! details.rs  the parts of a report that version 0.7 lacks
+//! revert.rs   the parts of a report about a reverted or unconfirmed bundle
 //! limits.rs   the size of a report, and the text that it may contain
 //! pacing.rs   when the leader sends a report
 //! delta.rs    what it sends: the difference from the previous report
@@ -27,6 +28,7 @@ mod listing;
 mod nodes;
 mod pacing;
 mod relabeling;
+mod revert;
 mod stored;
 #[cfg(test)]
 mod tests;

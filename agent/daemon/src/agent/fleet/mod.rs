@@ -5,10 +5,12 @@
 //! source.rs    gets the definitions from the servers, and stores them in the data directory
 //! decode.rs    decodes one definition within the limits of the `fleet` block
 //! plan.rs      combines the definitions with the node's own configuration
+//! guard.rs     returns to the previous definitions if new ones crash or isolate the agent
 //! progress.rs  runs the templates, and publishes when a revision has settled
 //! ```
 
 mod decode;
+mod guard;
 mod limit_summary;
 mod plan;
 mod progress;
@@ -21,6 +23,7 @@ use std::sync::Arc;
 
 use agent_cluster::acl::AccessControl;
 use agent_core::fleet::applied::NodeDefinitions;
+use agent_core::fleet::applied::confirmation::NodeGuard;
 use agent_core::fleet::applied::limits::{HubPermissions, SiteLimits};
 use agent_core::fleet::report::LimitSummary;
 use agent_core::local::Input;
@@ -28,7 +31,7 @@ use agent_core::origin::Policy;
 use agent_core::state::kv::VALUE_BYTES_MAX;
 use agent_endpoints::Api;
 use agent_local::plugin::Plugins;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, Notify, watch};
 use tokio::task::JoinSet;
 
 pub(crate) use limit_summary::limits_from_summary;
@@ -42,6 +45,7 @@ use crate::plugin_updates;
 pub(super) struct StoredHubDefinitions {
     config: NodeConfig,
     received: NodeDefinitions,
+    guard: Option<NodeGuard>,
     plan: Plan,
     data_dir: Option<PathBuf>,
 }
@@ -64,18 +68,19 @@ impl StoredHubDefinitions {
             template_destinations: settings.template_destinations.clone(),
         };
         let received = source::load(settings.config.data_dir.as_deref()).await;
-        let plan = Plan::new(&config, &received, access);
+        let guard = guard::count_start(settings.config.data_dir.as_deref(), &received).await;
+        let plan = guard::plan(&config, &received, guard.as_ref(), access);
         (settings.local.hub, settings.local.policy) = (Arc::clone(&plan.definitions), Arc::clone(&plan.policy));
         if let Some(plugins) = plugins.filter(|_| plan.plugins != config.plugins) {
             plugins.replace_declarations(plan.plugins.clone());
             settings.local.plugins = plugins.config_schemas();
         }
-        StoredHubDefinitions { config, received, plan, data_dir: settings.config.data_dir.clone() }
+        StoredHubDefinitions { config, received, guard, plan, data_dir: settings.config.data_dir.clone() }
     }
 
     /// Starts the update loops of all plugins.
     pub fn start(self, api: &Arc<Api>) -> Arc<HubDefinitions> {
-        let StoredHubDefinitions { config, received, plan, data_dir } = self;
+        let StoredHubDefinitions { config, received, guard, plan, data_dir } = self;
         let plugin_updates = plugin_updates::Deps::new(api, data_dir.as_deref());
         let mut plugin_loops = JoinSet::new();
         plugin_updates.iter().for_each(|deps| plugin_updates::spawn_update_loops(deps, &mut plugin_loops));
@@ -84,8 +89,9 @@ impl StoredHubDefinitions {
             api: Arc::clone(api),
             data_dir,
             plugin_updates,
-            inputs: Mutex::new(Inputs { config, received, plugin_loops }),
+            inputs: Mutex::new(Inputs { config, received, guard, plugin_loops }),
             plan: watch::Sender::new(Arc::new(plan)),
+            guard_changed: Notify::new(),
         })
     }
 }
@@ -93,6 +99,7 @@ impl StoredHubDefinitions {
 struct Inputs {
     config: NodeConfig,
     received: NodeDefinitions,
+    guard: Option<NodeGuard>,
     /// The update loops of the hub's plugins and of the node's own plugins.
     plugin_loops: JoinSet<()>,
 }
@@ -107,6 +114,7 @@ pub(super) struct HubDefinitions {
     /// The inputs of the plan. They stay locked while a change takes effect.
     inputs: Mutex<Inputs>,
     plan: watch::Sender<Arc<Plan>>,
+    guard_changed: Notify,
 }
 
 impl HubDefinitions {
@@ -117,6 +125,7 @@ impl HubDefinitions {
         tokio::join!(
             source::store_receipts(self.data_dir.as_deref(), receipts.0.subscribe()),
             source::watch_definitions(&self),
+            guard::run(&self),
             progress::run(&self.api, self.plan.subscribe(), &receipts)
         );
     }
@@ -132,6 +141,8 @@ impl HubDefinitions {
     async fn receive(&self, received: NodeDefinitions) {
         let mut inputs = self.inputs.lock().await;
         if inputs.received != received {
+            let Inputs { guard, received: old, .. } = &mut *inputs;
+            guard::update(self, guard, old, &received).await;
             source::store(self.data_dir.as_deref(), &received).await;
             inputs.received = received;
             self.replan(&mut inputs).await;
@@ -139,7 +150,8 @@ impl HubDefinitions {
     }
 
     async fn replan(&self, inputs: &mut Inputs) {
-        let (old, new) = (self.plan.borrow().clone(), Plan::new(&inputs.config, &inputs.received, &self.api.access));
+        let old = self.plan.borrow().clone();
+        let new = guard::plan(&inputs.config, &inputs.received, inputs.guard.as_ref(), &self.api.access);
         if *old == new {
             return;
         }

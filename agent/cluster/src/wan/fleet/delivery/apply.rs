@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::backoff::Backoff;
+use agent_core::fleet::applied::confirmation::{self, Revert, apply_offer_command, track_offer_command};
 use agent_core::fleet::applied::limits::{SiteLimits, is_content_validated};
-use agent_core::fleet::applied::{self, plan, transfer};
+use agent_core::fleet::applied::{plan, transfer};
 use agent_core::fleet::blob::{self, BlobRef};
 use agent_core::fleet::delivery::ChunkId;
 use agent_core::fleet::desired::{Bundle, ItemKind, check_bundle};
@@ -38,7 +39,7 @@ const REVERT_DELAY: Duration = Duration::from_secs(1);
 const REASON_CHARS_MAX: usize = 500;
 
 #[derive(Debug, thiserror::Error)]
-enum ApplyError {
+pub(super) enum ApplyError {
     /// The site rejected the bundle. The error lasts until the bundle or the site's configuration changes.
     #[error("{0}")]
     Rejected(String),
@@ -54,7 +55,7 @@ enum ApplyError {
 }
 
 /// The approximate number of bytes that validating or planning a bundle reads.
-fn estimate_bytes_to_process(bundle: &Bundle) -> u64 {
+pub(super) fn estimate_bytes_to_process(bundle: &Bundle) -> u64 {
     let read = bundle.items.iter().filter(|((kind, _), _)| *kind != ItemKind::PluginFile);
     read.map(|(_, content)| content.size + 256).sum()
 }
@@ -77,7 +78,8 @@ impl Fleet {
         let (mut offers, mut settings) = (self.delivery.offer.subscribe(), self.delivery.limits.subscribe());
         let (mut backoff, mut is_rejected) = (BACKOFF, false);
         loop {
-            let changed = self.deps.store.watch(&[Topic::documents(Collection::Site), applied::topic()]);
+            let topics = [&[Topic::documents(Collection::Site)][..], &confirmation::topics()].concat();
+            let changed = self.deps.store.watch(&topics);
             let edited = self.deps.store.watch(&plan::managed_topics(&self.deps.store.snapshot().applied_bundle()));
             if [offers.has_changed(), settings.has_changed()].iter().any(|changed| matches!(changed, Ok(true))) {
                 (backoff, is_rejected) = (BACKOFF, false);
@@ -132,6 +134,9 @@ impl Fleet {
         if let Some(offer) = offer.filter(|_| !*is_rejected) {
             let revision = offer.bundle.revision;
             self.delivery.rejected.send_if_modified(|last| last.take_if(|last| last.revision != revision).is_some());
+            if self.is_held_back_after_revert(&offer).await? {
+                return self.revert_local_changes(limits).await;
+            }
             match self.apply_offer(&offer, limits).await {
                 Ok(()) => self.set_rejected(None),
                 Err(ApplyError::Superseded) => {}
@@ -150,6 +155,19 @@ impl Fleet {
             return Ok(());
         }
         self.revert_local_changes(limits).await
+    }
+
+    /// Records whether the hub still offers a reverted bundle, and returns whether the site must not apply the offer.
+    async fn is_held_back_after_revert(&self, offer: &Offer) -> Result<bool, ApplyError> {
+        if let Some(command) = self.deps.store.read(|state| track_offer_command(state, offer.as_offered())) {
+            self.write_as_leader(command).await?;
+        }
+        Ok(self
+            .deps
+            .store
+            .read(State::bundle_confirmation)
+            .revert_of(offer.as_offered())
+            .is_some_and(Revert::is_holding))
     }
 
     fn set_rejected(&self, rejected: Option<RejectedRevision>) {
@@ -182,10 +200,12 @@ impl Fleet {
             .await
             .map_err(|error| ApplyError::Rejected(error.to_string()))?;
         self.store_blobs(offer, bundle.items.values().copied().collect(), false).await?;
+        let trusts_open_connection = self.must_trust_open_connection(offer).await?;
 
         let (state, planned, site) = (self.deps.store.snapshot(), Arc::clone(offer), Arc::clone(limits));
         let before = state.applied_bundle_record();
-        let planning = move || plan::apply_bundle_command(&state, &planned.hub, &planned.bundle, &site.permissions);
+        let planning =
+            move || apply_offer_command(&state, planned.as_offered(), &site.permissions, trusts_open_connection);
         let Some(command) = run_cpu_work(estimate_bytes_to_process(bundle), planning)
             .await
             .map_err(|error| ApplyError::Rejected(error.to_string()))?
@@ -278,7 +298,7 @@ impl Fleet {
 
     /// Writes a command only if this server is the leader. A former leader must not forward a command that is based on
     /// an old offer.
-    async fn write_as_leader(&self, command: Command) -> Result<(), ApplyError> {
+    pub(super) async fn write_as_leader(&self, command: Command) -> Result<(), ApplyError> {
         if !self.deps.consensus.leadership().is_self {
             return Err(ApplyError::Superseded);
         }

@@ -6,6 +6,7 @@
 //! send.rs     at the hub: sends updates and chunks to one site
 //! receive.rs  at the site: subscribes, and keeps the hub's latest offer
 //! apply.rs    at the site: the leader transfers, validates and applies the offer, and reverts local changes
+//! confirm.rs  at the site: the leader confirms a new bundle, or returns to the last confirmed one
 //! ```
 //!
 //! Before it sends an update, a hub server confirms with its leader that its state is current. A site therefore never
@@ -13,12 +14,14 @@
 
 mod apply;
 mod bundles;
+mod confirm;
 mod receive;
 mod send;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use agent_core::fleet::applied::confirmation::Reachability;
 use agent_core::fleet::applied::limits::SiteLimits;
 use agent_core::fleet::report::RejectedRevision;
 use tokio::sync::{Mutex, watch};
@@ -41,6 +44,9 @@ pub(super) struct Delivery {
     limits: watch::Sender<Option<Arc<SiteLimits>>>,
     offer: watch::Sender<Option<Arc<receive::Offer>>>,
     rejected: watch::Sender<Option<RejectedRevision>>,
+    /// The result of this server's latest test of the uplink.
+    last_uplink_test: parking_lot::Mutex<Option<Reachability>>,
+    new_connections_blocked: watch::Sender<bool>,
 }
 
 impl Fleet {

@@ -6,9 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::backoff::Backoff;
+use agent_core::fleet::applied::confirmation::OfferedBundle;
 use agent_core::fleet::applied::transfer::Batch;
-use agent_core::fleet::delivery::{BundleVersion, FetchReply, InlineContents, UPDATE_BYTES_MAX, Update};
+use agent_core::fleet::delivery::{BundleVersion, FetchReply, InlineContents, Terms, UPDATE_BYTES_MAX, Update};
 use agent_core::fleet::desired::Bundle;
+use agent_core::fleet::trailer;
 use agent_core::fleet::wire::SiteRequest;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
@@ -33,10 +35,15 @@ pub(super) struct Offer {
     pub hub: String,
     pub bundle: Bundle,
     pub inline: InlineContents,
+    pub terms: Terms,
     uplink: Uplink,
 }
 
 impl Offer {
+    pub fn as_offered(&self) -> OfferedBundle<'_> {
+        OfferedBundle { hub: &self.hub, bundle: &self.bundle, terms: &self.terms }
+    }
+
     /// Requests the chunks of a batch.
     pub async fn fetch(&self, batch: &Batch) -> io::Result<Bytes> {
         let exchange = async {
@@ -104,9 +111,10 @@ impl Fleet {
         write(&mut stream, &SiteRequest::Follow(BundleVersion::of(&bundle)), &[]).await?;
         loop {
             let message = read_up_to(&mut stream, UPDATE_BYTES_MAX).await?;
-            let (update, _) = split_message::<Update>(&message).map_err(io::Error::other)?;
+            let (update, terms) = split_message::<Update>(&message).map_err(io::Error::other)?;
+            let terms = trailer::decode(&terms).map_err(io::Error::other)?.unwrap_or_default();
             let inline = update.apply_to(&mut bundle).map_err(io::Error::other)?;
-            let offer = Offer { hub: hub.to_owned(), bundle: bundle.clone(), inline, uplink: uplink.clone() };
+            let offer = Offer { hub: hub.to_owned(), bundle: bundle.clone(), inline, terms, uplink: uplink.clone() };
             self.delivery.offer.send_replace(Some(Arc::new(offer)));
         }
     }

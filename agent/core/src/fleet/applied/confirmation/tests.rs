@@ -1,0 +1,341 @@
+//! Confirming, reverting and retrying bundles, without a network.
+
+use std::collections::BTreeMap;
+
+use super::*;
+use crate::digest::Digest;
+use crate::fleet::applied::limits::HubPermissions;
+use crate::fleet::applied::tests::{new_site_state, site_limits, store_bundle_blobs, stored_keys};
+use crate::fleet::applied::{NodeDefinitions, plan, transfer};
+use crate::fleet::desired::ItemKind;
+use crate::fleet::report::{NodeState, NodeStatus, Problem, ProblemKind, Report};
+use crate::state::trial::StateHarness;
+use crate::state::{Command, Reply};
+
+use Reachability::{NewConnection, OpenConnectionOnly, Unreachable};
+
+fn at(seconds: u64) -> Instant {
+    Instant::from_start(Duration::from_secs(seconds))
+}
+
+fn one_node(revision: RevisionId, settled: bool, problems: Vec<Problem>) -> BTreeMap<String, NodeState> {
+    [("box".to_owned(), NodeState::Reported(NodeStatus { revision, settled, problems, ..NodeStatus::default() }))]
+        .into()
+}
+
+struct Site {
+    harness: StateHarness,
+    terms: Terms,
+    trusts_open_connection: bool,
+}
+
+impl Site {
+    /// A site that has confirmed revision 1, which has the key `a`.
+    fn new() -> Site {
+        let terms = Terms { rollout: 1, ..Terms::default() };
+        let mut site = Site { harness: new_site_state(), terms, trusts_open_connection: false };
+        assert!(site.offer(1, &[("a", "1")]));
+        site.conclude(|_| NewConnection);
+        site
+    }
+
+    /// Offers a bundle of keys, and deletes the unused blobs. Returns whether the site applied the bundle.
+    fn offer(&mut self, revision: RevisionId, keys: &[(&str, &str)]) -> bool {
+        let contents: Vec<_> = keys.iter().map(|(key, value)| (ItemKind::Key, *key, value.as_bytes())).collect();
+        let bundle = store_bundle_blobs(&mut self.harness, revision, &contents);
+        let offer = OfferedBundle { hub: "hub", bundle: &bundle, terms: &self.terms };
+        if let Some(command) = track_offer_command(&self.harness.state, offer) {
+            assert_eq!(self.harness.apply(command), Reply::Bool(true));
+        }
+        let allowed = HubPermissions::default();
+        let command = apply_offer_command(&self.harness.state, offer, &allowed, self.trusts_open_connection).unwrap();
+        let has_written = command.is_some_and(|command| self.harness.apply(command) == Reply::Bool(true));
+        for ops in transfer::delete_unused_blobs(&self.harness.state, &bundle) {
+            self.harness.apply(Command::Documents(ops));
+        }
+        has_written
+    }
+
+    fn confirmation(&self) -> Confirmation {
+        self.harness.state.bundle_confirmation()
+    }
+
+    fn revision(&self) -> RevisionId {
+        self.harness.state.applied_revision()
+    }
+
+    fn watch(&self) -> Option<Watch> {
+        Watch::new(&self.confirmation(), self.revision(), at(0), 0)
+    }
+
+    /// Runs a watch with settled nodes, and records its outcome. `uplink` gives the result of a test at each second.
+    /// Returns the outcome with its second.
+    fn conclude(&mut self, uplink: impl Fn(u64) -> Reachability) -> (Outcome, u64) {
+        let (mut watch, mut now) = (self.watch().unwrap(), at(0));
+        let nodes = one_node(self.revision(), true, Vec::new());
+        let outcome = loop {
+            match watch.step(now, &nodes) {
+                Step::Wait(until) => now = until,
+                Step::Conclude(outcome) => break outcome,
+                Step::TestUplink => match watch.record_test(now, uplink(now.since_start().as_secs())) {
+                    Some(outcome) => break outcome,
+                    None => continue,
+                },
+            }
+        };
+        let command = conclude_command(&self.harness.state, &outcome, &site_limits(None)).unwrap().unwrap();
+        assert_eq!(self.harness.apply(command), Reply::Bool(true));
+        (outcome, now.since_start().as_secs())
+    }
+
+    /// Applies revision 2 and reverts it. `afterward` is the state of the uplink after the revert.
+    fn lose_uplink(&mut self, afterward: Reachability) {
+        assert!(self.offer_revision_2());
+        assert!(matches!(self.conclude(|_| Unreachable).0, Outcome::Reverted { .. }));
+        self.conclude(|_| afterward);
+    }
+
+    fn offer_revision_2(&mut self) -> bool {
+        self.offer(2, &[("a", "2")])
+    }
+
+    fn report(&self) -> Report {
+        Report::default().with_revert_status(self.confirmation().revert.as_ref(), None)
+    }
+}
+
+#[test]
+fn a_new_connection_confirms_a_bundle_only_after_the_wait_for_late_effects() {
+    let mut site = Site::new();
+    site.offer_revision_2();
+    assert_eq!(site.conclude(|_| NewConnection), (Outcome::Confirmed, 75));
+    assert!(site.watch().is_none() && !site.offer_revision_2());
+}
+
+#[test]
+fn a_command_that_cuts_the_uplink_late_is_reverted() {
+    let mut site = Site::new();
+    site.offer_revision_2();
+    let (_, second) = site.conclude(|second| if second < 50 { NewConnection } else { Unreachable });
+    assert_eq!((stored_keys(&site.harness), second), (vec!["a=1".to_owned()], 615));
+}
+
+#[test]
+fn a_revert_skips_all_unconfirmed_bundles() {
+    let mut site = Site::new();
+    site.offer(2, &[("a", "2"), ("b", "2")]);
+    site.offer(3, &[("b", "3")]);
+    site.offer(4, &[("c", "4")]);
+    site.conclude(|_| Unreachable);
+    assert_eq!((site.revision(), stored_keys(&site.harness)), (1, vec!["a=1".to_owned()]));
+    assert!(site.harness.state.node_definitions().is_undo);
+}
+
+#[test]
+fn the_blobs_of_the_fallback_are_deleted_after_the_confirmation() {
+    let mut site = Site::new();
+    site.offer_revision_2();
+    site.offer(3, &[("a", "3")]);
+    site.conclude(|_| NewConnection);
+    site.offer(3, &[("a", "3")]);
+    assert_eq!(site.harness.state.blob_digests(), [Digest::of(b"2"), Digest::of(b"3")].into());
+}
+
+#[test]
+fn the_items_of_the_confirmed_bundle_need_no_second_confirmation() {
+    let mut site = Site::new();
+    assert!(site.offer(2, &[("a", "1")]) && site.watch().is_none());
+    assert!(site.offer(3, &[("a", "3")]) && site.watch().is_some());
+    assert!(site.offer(2, &[("a", "1")]) && site.watch().is_none());
+}
+
+#[test]
+fn the_uplink_is_tested_after_the_nodes_have_settled_or_the_wait_for_them_has_ended() {
+    let mut site = Site::new();
+    site.offer_revision_2();
+    let first_test = |settled_at: u64| {
+        let mut watch = site.watch().unwrap();
+        (0..).find(|second| watch.step(at(*second), &one_node(2, *second >= settled_at, vec![])) == Step::TestUplink)
+    };
+    assert_eq!([200, u64::MAX].map(first_test), [Some(275), Some(675)]);
+}
+
+#[test]
+fn the_timeout_of_the_hub_is_limited() {
+    let seconds = [0, 1, 20, u64::MAX].map(|seconds| Timeout { seconds }.duration().as_secs());
+    assert_eq!(seconds, [600, 10, 20, 3600]);
+}
+
+#[test]
+fn the_open_connection_confirms_a_bundle_only_if_new_connections_already_failed_before() {
+    for (trusts_open_connection, revision) in [(false, 1), (true, 2)] {
+        let mut site = Site { trusts_open_connection, ..Site::new() };
+        site.offer_revision_2();
+        site.conclude(|_| OpenConnectionOnly);
+        assert_eq!(site.revision(), revision);
+    }
+}
+
+#[test]
+fn blocked_new_connections_are_reported_after_two_tests() {
+    let mut site = Site::new();
+    site.offer_revision_2();
+    let mut watch = site.watch().unwrap();
+    let blocked = [OpenConnectionOnly, OpenConnectionOnly, Unreachable].map(|result| {
+        watch.record_test(at(100), result);
+        Report::default().with_revert_status(None, watch.are_new_connections_blocked().then_some("box")).problem_count
+    });
+    assert_eq!(blocked, [0, 1, 0]);
+}
+
+#[test]
+fn a_bundle_that_cuts_the_uplink_gets_three_attempts_with_growing_delays() {
+    let mut site = Site::new();
+    for minutes in [20, 80] {
+        site.lose_uplink(NewConnection);
+        assert!(!site.offer_revision_2());
+        assert_eq!(site.conclude(|_| NewConnection), (Outcome::RetryDue, minutes * 60));
+    }
+    site.lose_uplink(NewConnection);
+    assert!(site.watch().is_none() && !site.offer_revision_2());
+    assert!(site.report().rejected.unwrap().error.contains("until the next rollout"));
+}
+
+#[test]
+fn unrelated_outages_never_make_a_site_give_up() {
+    let mut site = Site::new();
+    for _ in 0..PROMPT_RETRIES_MAX {
+        site.lose_uplink(Unreachable);
+        assert_eq!(site.report().rejected, None);
+    }
+    for _ in 0..10 {
+        site.lose_uplink(Unreachable);
+        assert!(!site.offer_revision_2());
+        assert_eq!(site.conclude(|_| Unreachable), (Outcome::RetryDue, RETRY_DELAY_MAX.as_secs()));
+    }
+}
+
+#[test]
+fn a_fix_a_changed_bundle_or_a_new_rollout_is_applied_at_once() {
+    for (rollout, revision, value) in [(2, 3, "3"), (1, 2, "relabeled"), (2, 2, "2")] {
+        let mut site = Site::new();
+        site.lose_uplink(NewConnection);
+        site.terms.rollout = rollout;
+        assert!(site.offer(revision, &[("a", value)]));
+        assert_eq!((site.confirmation().revert, site.confirmation().unconfirmed.unwrap().reverts), (None, 0));
+    }
+}
+
+#[test]
+fn a_revert_is_reported_as_a_rejection_until_the_hub_withdraws_the_bundle() {
+    let mut site = Site::new();
+    site.lose_uplink(NewConnection);
+    let Report { rejected, details, .. } = site.report();
+    assert_eq!((rejected.unwrap().revision, details.reverted.unwrap().revision), (2, 2));
+    site.offer(1, &[("a", "1")]);
+    let Report { rejected, details, .. } = site.report();
+    assert_eq!((rejected, details.reverted, details.earlier_revert.unwrap().revision), (None, None, 2));
+}
+
+#[test]
+fn offering_the_previous_bundle_in_between_resets_the_attempts_only_if_the_hub_names_no_rollout() {
+    for (rollout, is_applied) in [(1, false), (0, true)] {
+        let mut site = Site::new();
+        site.terms.rollout = rollout;
+        site.lose_uplink(NewConnection);
+        site.offer(1, &[("a", "1")]);
+        assert_eq!((site.offer_revision_2(), site.report().rejected.is_none()), (is_applied, is_applied));
+    }
+}
+
+#[test]
+fn a_confirmation_does_not_make_nodes_reload_their_definitions() {
+    let mut site = Site::new();
+    site.offer_revision_2();
+    let index = site.harness.state.applied_index();
+    site.conclude(|_| NewConnection);
+    assert_eq!(site.harness.state.applied_index(), index);
+}
+
+#[test]
+fn a_bundle_that_a_leader_of_version_0_7_applied_counts_as_confirmed() {
+    let mut site = Site::new();
+    site.offer_revision_2();
+    let bundle = store_bundle_blobs(&mut site.harness, 3, &[(ItemKind::Key, "a", b"3")]);
+    let command = plan::apply_bundle_command(&site.harness.state, "hub", &bundle, &HubPermissions::default());
+    site.harness.apply(command.unwrap().unwrap());
+    assert!(site.watch().is_none());
+}
+
+#[test]
+fn a_site_does_not_revert_to_a_bundle_that_its_configuration_no_longer_permits() {
+    let mut site = Site::new();
+    site.offer(2, &[("b", "2")]);
+    let outcome = Outcome::Reverted { reason: String::new(), is_fault: false };
+    let result = conclude_command(&site.harness.state, &outcome, &site_limits(Some(r#"key "b" { policy = "write" }"#)));
+    assert!(matches!(result, Err(RevertError::NotPermitted(_))), "{result:?}");
+}
+
+/// The definitions of revision 1 and of the unconfirmed revision 2, and the guard of a node that has received both.
+fn guarded_node() -> (NodeDefinitions, NodeDefinitions, NodeGuard) {
+    let mut site = Site::new();
+    let old = site.harness.state.node_definitions();
+    site.offer_revision_2();
+    let new = site.harness.state.node_definitions();
+    let guard = NodeGuard::after_change(None, &old, &new, at(0)).unwrap();
+    (old, new, guard)
+}
+
+fn restart(guard: NodeGuard, stored: &NodeDefinitions) -> NodeGuard {
+    let loaded: NodeGuard = serde_json::from_slice(&serde_json::to_vec(&guard).unwrap()).unwrap();
+    loaded.after_restart(stored, at(0)).unwrap()
+}
+
+#[test]
+fn a_node_suspends_new_definitions_at_its_fourth_restart() {
+    let (_, new, mut guard) = guarded_node();
+    let mut running = Vec::new();
+    for _ in 0..5 {
+        guard = restart(guard, &new);
+        running.push(guard.suspension(&new).map_or(2, |(fallback, _)| fallback.revision));
+    }
+    assert_eq!(running, [2, 2, 2, 1, 1]);
+}
+
+#[test]
+fn the_leader_reverts_only_the_revision_that_a_node_has_suspended() {
+    let (_, new, guard) = guarded_node();
+    let guard = (0..4).fold(guard, |guard, _| restart(guard, &new));
+    let (_, (name, detail)) = guard.suspension(&new).unwrap();
+    let problem = Problem { kind: ProblemKind::Definition, node: "box".into(), service: String::new(), name, detail };
+    for (revision, is_reverted) in [(2, true), (3, false)] {
+        let mut site = Site::new();
+        site.offer(revision, &[("a", "new")]);
+        let step = site.watch().unwrap().step(at(0), &one_node(1, true, vec![problem.clone()]));
+        assert_eq!(matches!(step, Step::Conclude(Outcome::Reverted { is_fault: true, .. })), is_reverted);
+    }
+}
+
+#[test]
+fn a_node_without_a_leader_suspends_new_definitions_and_resumes_them_later() {
+    let (_, new, mut guard) = guarded_node();
+    let changes: Vec<u64> = (0..3000).filter(|second| guard.record_test(at(*second), *second >= 700, true)).collect();
+    assert_eq!((changes, guard.suspension(&new)), (vec![600, 1900], None));
+}
+
+#[test]
+fn a_node_is_guarded_until_it_reaches_a_leader_after_the_wait_for_late_effects() {
+    let (_, _, mut guard) = guarded_node();
+    let satisfied = [(0, true), (59, true), (60, false), (61, true)].map(|(second, has_leader)| {
+        guard.record_test(at(second), has_leader, true);
+        guard.is_satisfied(at(second))
+    });
+    assert_eq!(satisfied, [false, false, false, true]);
+}
+
+#[test]
+fn a_node_needs_no_guard_after_it_has_returned_to_its_previous_definitions() {
+    let (old, new, guard) = guarded_node();
+    assert_eq!(guard.clone().after_restart(&old, at(0)), None);
+    assert_eq!(NodeGuard::after_change(Some(guard), &new, &old, at(0)), None);
+}

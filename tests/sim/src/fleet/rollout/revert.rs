@@ -1,0 +1,132 @@
+//! A site loses its uplink at the moment at which it applies a revision. The hub never undoes the revision.
+
+use std::time::Duration;
+
+use agent_core::fleet::applied::confirmation::Confirmation;
+use agent_core::fleet::desired::RevisionId;
+use serde_json::json;
+
+use super::super::model::{Node, site_name};
+use super::super::{Fleet, Plan, Site, SiteClock, simulate};
+use super::ledger::{NEW_REVISION, OLD_REVISION};
+use crate::federation::driver::Driver;
+use crate::outside::SimRandom;
+use crate::world::Report;
+
+/// The site that gets the new revision.
+const SITE: usize = 0;
+
+/// The time limit for the first revision, which has the default timeout.
+const CONFIRMATION_TIME_MAX: Duration = Duration::from_secs(300);
+
+/// How long the site is observed. The time covers three attempts, and the delay after which a fourth would begin.
+const OBSERVATION_TIME: Duration = Duration::from_secs(1200);
+
+const UNRELATED_OUTAGE_TIME: Duration = Duration::from_secs(240);
+
+/// Why the uplink fails.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// The uplink is down whenever the site has the new revision.
+    Revision,
+    /// The uplink is down for some minutes, whichever revision the site has.
+    Unrelated,
+}
+
+/// Runs one history. `seed` selects the site's clock and transport, and the time of a power cut. Call outside a
+/// runtime.
+pub fn run(seed: u64, cause: Cause) -> Report {
+    let random = SimRandom::new(!seed);
+    let mut plan = Plan::default();
+    plan.sites[SITE] = Site {
+        blocks_udp: random.chance_per_mille(300),
+        clock: random.pick(&[SiteClock::Correct, SiteClock::In1970, SiteClock::Ahead(400)]),
+        ..Site::default()
+    };
+    let power_cut_delay = Duration::from_millis(random.below(60_000));
+    simulate(seed, plan, |fleet| {
+        fleet.start_uplink_rollout()?;
+        let attempts = fleet.observe_attempts(cause, power_cut_delay)?;
+        fleet.check_attempts(cause, attempts)
+    })
+}
+
+impl Fleet {
+    fn servers_of_updated_site(&self) -> Vec<Node> {
+        self.nodes(|node| node.site() == Some(SITE))
+    }
+
+    /// Returns the applied revision and its confirmation, or `None` while the site starts.
+    fn record_of_updated_site(&self) -> Option<(RevisionId, Confirmation)> {
+        let store = self.host(self.servers_of_updated_site()[0]).life.as_ref()?.store()?;
+        store.is_ready().then(|| store.read(|state| (state.applied_revision(), state.bundle_confirmation())))
+    }
+
+    fn has_site_confirmed(&self, revision: RevisionId) -> bool {
+        self.record_of_updated_site().is_some_and(|(applied, it)| applied == revision && it.unconfirmed.is_none())
+    }
+
+    fn start_uplink_rollout(&mut self) -> Result<(), String> {
+        self.install()?;
+        self.store_revision(OLD_REVISION, None)?;
+        self.send_management_request("PUT fleet/rollout", json!({ "Revision": OLD_REVISION, "Base": 0 }).to_string())?;
+        self.store_revision(NEW_REVISION, None)?;
+        let deadline_us = self.ground.clock.deadline_us(CONFIRMATION_TIME_MAX);
+        while !self.has_site_confirmed(OLD_REVISION) {
+            if self.ground.clock.elapsed_us() > deadline_us {
+                return Err(format!("confirmation: the site has {:?}", self.record_of_updated_site()));
+            }
+            self.step()?;
+        }
+        let request = json!({
+            "Revision": NEW_REVISION,
+            "Base": OLD_REVISION,
+            "Stages": [format!("name={}", site_name(SITE))],
+            "Wait": "24h",
+            "Timeout": "20s",
+            "OnFailure": "halt",
+        });
+        self.send_management_request("PUT fleet/rollout", request.to_string()).map(drop)
+    }
+
+    /// Plays the outages and one power cut. Returns how often the site has applied the new revision.
+    fn observe_attempts(&mut self, cause: Cause, power_cut_delay: Duration) -> Result<u32, String> {
+        let (end_us, servers) = (self.ground.clock.deadline_us(OBSERVATION_TIME), self.servers_of_updated_site());
+        let (mut attempts, mut revision, mut outage_end_us, mut power_cut_us) = (0, OLD_REVISION, 0, None);
+        while self.ground.clock.elapsed_us() < end_us {
+            let current = self.record_of_updated_site().map_or(revision, |(applied, _)| applied);
+            if std::mem::replace(&mut revision, current) != current && current == NEW_REVISION {
+                attempts += 1;
+                if attempts == 1 {
+                    outage_end_us = self.ground.clock.deadline_us(UNRELATED_OUTAGE_TIME);
+                    power_cut_us = Some(self.ground.clock.deadline_us(power_cut_delay));
+                }
+            }
+            let now_us = self.ground.clock.elapsed_us();
+            let is_cut = if cause == Cause::Revision { revision == NEW_REVISION } else { now_us < outage_end_us };
+            if is_cut == self.fault.offline.is_empty() {
+                self.fault.offline = if is_cut { servers.clone() } else { Vec::new() };
+                self.apply_partitions();
+            }
+            if power_cut_us.take_if(|at_us| *at_us <= now_us).is_some() {
+                self.cut_power(&servers);
+                self.hosts.iter_mut().filter(|host| host.life.is_none()).for_each(|host| host.boot(&self.ground));
+            }
+            self.step()?;
+        }
+        Ok(attempts)
+    }
+
+    fn check_attempts(&mut self, cause: Cause, attempts: u32) -> Result<(), String> {
+        let (expected_attempts, revision, reverted) = match cause {
+            Cause::Revision => (3, OLD_REVISION, json!(NEW_REVISION)),
+            Cause::Unrelated => (2, NEW_REVISION, json!(null)),
+        };
+        let site = self.read_site(SITE)?;
+        let is_reported = site["Status"] == "online" && site["Report"]["Reverted"]["Revision"] == reverted;
+        match attempts == expected_attempts && self.has_site_confirmed(revision) && is_reported {
+            true => Ok(()),
+            false => Err(format!("revert: {attempts} attempts led to {:?}: {site}", self.record_of_updated_site())),
+        }
+    }
+}
