@@ -128,6 +128,9 @@ fleets COUNT="300" FIRST="0": (_seeds "fleet::seeded_faults" COUNT FIRST)
 # Simulate staged rollouts with power cuts: COUNT seeds starting at FIRST.
 rollouts COUNT="300" FIRST="0": (_seeds "rollout::a_rollout_loses_no_progress_and_skips_no_stage_gate_during_power_cuts" COUNT FIRST)
 
+# Simulate bad revisions, absent nodes, restores, relabeling and windows: COUNT seeds starting at FIRST.
+strandings COUNT="500" FIRST="0": (_seeds "stranding::seeded_faults" COUNT FIRST)
+
 # Roll out good and bad revisions to SITES real sites, of which 10% are offline.
 real-rollout SITES="100": build
     SITES={{SITES}} cargo test --workspace --test suite rollout::a_bad_revision

@@ -8,4 +8,5 @@ mod fleet;
 mod gossip;
 mod raft;
 mod rollout;
+mod stranding;
 mod week;

@@ -134,6 +134,15 @@ impl Fleet {
         self.hosts.iter_mut().filter(|host| nodes.contains(&host.node)).for_each(|host| host.cut_power(&self.ground));
     }
 
+    /// Cuts the uplinks of these servers, and restores all others.
+    pub(super) fn set_offline_servers(&mut self, servers: Vec<Node>) {
+        if self.fault.offline != servers {
+            self.ground.trace.note(format_args!("without an uplink: {servers:?}"));
+            self.fault.offline = servers;
+            self.apply_partitions();
+        }
+    }
+
     pub(super) fn apply_partitions(&self) {
         let (ActiveFault { offline, isolated, unplugged, .. }, hub) = (&self.fault, self.hub_servers());
         let is_cut = |host: IpAddr, other: IpAddr| {

@@ -14,6 +14,7 @@ mod plan;
 pub mod reports;
 pub mod rollout;
 mod setup;
+pub mod stranding;
 mod workload;
 
 use std::time::Duration;

@@ -112,7 +112,7 @@ impl Fleet {
         Ok(())
     }
 
-    fn start(&mut self, mut host: Host<Node>) -> Result<(), String> {
+    pub(super) fn start(&mut self, mut host: Host<Node>) -> Result<(), String> {
         let node = host.node;
         host.boot(&self.ground);
         self.hosts.push(host);
@@ -120,7 +120,7 @@ impl Fleet {
         self.request(node, "", "GET status/leader", "").map(drop)
     }
 
-    fn new_host(&self, node: Node) -> Host<Node> {
+    pub(super) fn new_host(&self, node: Node) -> Host<Node> {
         let host = Host::with_config(node, self.configuration(node), self.random.u64(), &self.ground);
         if let Some(site) = node.site().map(|site| self.plan.sites[site]) {
             self.ground.net.replace_nat(node.ip(), site.blocks_udp);

@@ -1,0 +1,174 @@
+//! What the operator does at the hub. The operator never touches a site.
+
+use std::time::Duration;
+
+use agent_core::fleet::desired::RevisionId;
+use agent_core::fleet::rollout::{Phase, RolloutHead};
+use agent_runtime::env::Clock;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+
+use super::content::Blobs;
+use super::{Bug, Closure, Episode, Flaw, Outage, Run, SITES, STAGE_WAIT, Stages};
+use crate::agents::clock::WallClock;
+use crate::federation::driver::Driver;
+use crate::fleet::Restore;
+use crate::fleet::model::{Node, site_name};
+
+/// How long the operator takes to undo a flawed revision that had no stages, and to confirm a restore.
+const REACTION_TIME: Duration = Duration::from_secs(100);
+
+const CLOSURE_MINUTES: u64 = 3;
+const MINUTE_US: u64 = 60_000_000;
+
+/// The longest time for which a request waits for the hub. Longer than any outage.
+const HUB_OUTAGE_MAX: Duration = Duration::from_secs(300);
+
+impl Run<'_> {
+    fn hub_leader(&self) -> Option<Node> {
+        let is_leader = |node: &Node| {
+            let raft = self.fleet.host(*node).life.as_ref().and_then(|life| life.consensus());
+            raft.is_some_and(|raft| raft.leadership().is_self)
+        };
+        self.fleet.hub_servers().into_iter().find(is_leader)
+    }
+
+    /// The stable revision and the latest rollout, while the hub has a leader.
+    pub(super) fn rollout_head(&self) -> Option<RolloutHead> {
+        let store = self.fleet.host(self.hub_leader()?).life.as_ref()?.store().filter(|store| store.is_ready())?;
+        Some(store.read(|state| state.rollout_head().unwrap_or_default()))
+    }
+
+    fn wait_for_hub(&mut self) -> Result<Node, String> {
+        let deadline_us = self.fleet.ground.clock.deadline_us(HUB_OUTAGE_MAX);
+        while self.hub_leader().is_none() && self.now_us() < deadline_us {
+            self.step()?;
+        }
+        self.hub_leader().ok_or_else(|| "operator: the hub has no leader".to_owned())
+    }
+
+    /// Repeats a request at the hub until it succeeds, and returns the response.
+    pub(super) fn manage(&mut self, request: &str, body: Value) -> Result<Value, String> {
+        let (hub, body) = (self.wait_for_hub()?, if body.is_null() { String::new() } else { body.to_string() });
+        Ok(serde_json::from_slice(&self.request(hub, "", request, body)?.body).unwrap_or_default())
+    }
+
+    /// Checks that the hub lists every site as online, healthy and up to date.
+    pub(super) fn check_listed_as_current(&mut self) -> Result<(), String> {
+        let sites = self.manage("GET sites", Value::Null)?;
+        let is_current =
+            |site: &Value| site["Status"] == "online" && site["Behind"] == false && site["Health"] == "passing";
+        match (0..SITES).map(|site| &sites[site]).find(|site| !is_current(site)) {
+            Some(site) => Err(format!("listing: a site is not listed as healthy and up to date: {site}")),
+            None => Ok(()),
+        }
+    }
+
+    /// Stores a new revision and starts its rollout.
+    pub(super) fn apply(&mut self, flaw: Option<Flaw>, stages: Stages) -> Result<RevisionId, String> {
+        let (version, directories) =
+            (self.ledger.new_version(flaw), Vec::from_iter((0..SITES).map(|site| self.shops.directory(site))));
+        let blobs = Blobs::of_revision(version, flaw, &directories);
+        let base = self.manage("GET fleet/rollout", Value::Null)?["Stable"].take();
+        self.manage("PUT fleet/blobs", blobs.0.iter().map(|blob| STANDARD.encode(blob)).collect())?;
+        let header = self.manage("PUT fleet/revision", json!({ "Manifest": blobs.manifest(), "Base": base }))?;
+        let revision = header["ID"].as_u64().ok_or_else(|| format!("operator: no revision number in {header}"))?;
+        self.ledger.record_revision(revision, version, stages)?;
+        let mut request = json!({ "Revision": revision, "Base": base });
+        if stages != Stages::None {
+            let first = if let Stages::Site(site) = stages { format!("name={}", site_name(site)) } else { "1".into() };
+            request["Stages"] = json!([first]);
+            request["Wait"] = json!(format!("{}s", STAGE_WAIT.as_secs()));
+            request["Timeout"] = json!(if self.bug == Some(Bug::LateRevert) { "1h" } else { "90s" });
+        }
+        self.manage("PUT fleet/rollout", request).map(|_| revision)
+    }
+
+    pub(super) fn roll_out(&mut self, flaw: Option<Flaw>, stages: Stages, episode: &Episode) -> Result<(), String> {
+        let revision = self.with_outage(episode.outage, |run| run.apply(flaw, stages))?;
+        if stages == Stages::None && flaw.is_some() {
+            self.run_for(REACTION_TIME)?;
+            return self.manage("PUT fleet/rollout/undo", Value::Null).map(drop);
+        }
+        let rollout = self.wait_for(|run| match run.rollout_head().map(|head| head.rollout) {
+            Some(rollout) if rollout.to == revision && !rollout.phase.is_active() => Ok(rollout),
+            rollout => Err(format!("progress: the rollout does not end: {rollout:?}")),
+        })?;
+        match (rollout.phase, flaw) {
+            (Phase::Complete, Some(flaw)) => Err(format!("outcome: a revision that {flaw:?} passed all gates")),
+            (Phase::Undone, None) if !episode.may_fail_a_harmless_rollout() => {
+                Err(format!("outcome: a harmless rollout failed: {rollout:?}"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn relabel(&mut self, site: usize, outage: Option<Outage>) -> Result<(), String> {
+        let is_large = self.ledger.toggle_size(site);
+        let key = if self.bug == Some(Bug::LostLabel) { "lost" } else { "size" };
+        self.with_outage(outage, |run| {
+            let labels = json!({ key: if is_large { "large" } else { "small" } });
+            run.manage(&format!("PUT sites/labels/{}", site_name(site)), labels)?;
+            let view = run.manage(&format!("GET site/{}", site_name(site)), Value::Null)?;
+            let is_hidden = run.ledger.shops[site].keys.is_large != is_large && view["Behind"] != true;
+            if is_hidden {
+                Err(format!("behind: a site lacks its new items, but is not listed: {view}"))
+            } else {
+                Ok(())
+            }
+        })
+    }
+
+    pub(super) fn restore_older_backup(&mut self, restore: Restore, outage: Option<Outage>) -> Result<(), String> {
+        let stable = self.manage("GET fleet/rollout", Value::Null)?["Stable"].take();
+        let hub = self.wait_for_hub()?;
+        let backup = self.request(hub, "", "GET snapshot", "")?.body;
+        self.apply(None, Stages::None)?;
+        // A site that waits for its window stays on the backup's revision.
+        self.run_for(Duration::from_secs(20))?;
+        self.with_outage(outage, |run| {
+            if restore == Restore::NewServers {
+                run.fleet.install_hub()?;
+            }
+            let hub = run.wait_for_hub()?;
+            run.ledger.start_restore();
+            run.request(hub, "", "PUT snapshot", backup).map(|_| run.ledger.finish_restore(run.now_us()))
+        })?;
+        let confirm = format!("PUT fleet/rollout/confirm?revision={stable}");
+        if self.bug == Some(Bug::EarlyConfirmation) {
+            self.manage(&confirm, Value::Null)?;
+        }
+        self.run_for(REACTION_TIME + REACTION_TIME)?;
+        self.ledger.confirm_restore();
+        self.manage(&confirm, Value::Null).map(drop)
+    }
+
+    /// Gives a site a window that is open all day, except for a few minutes.
+    pub(super) fn close_window(
+        &mut self,
+        Closure { site, zone: (zone, offset), starts_later }: Closure,
+    ) -> Result<(), String> {
+        let zone = if self.bug == Some(Bug::IgnoredTimeZone) { "UTC" } else { zone };
+        self.manage(&format!("PUT sites/labels/{}", site_name(site)), json!({ "tz": zone }))?;
+        let first = self.now_us() / MINUTE_US + u64::from(starts_later);
+        let start_ms = WallClock::new(&self.fleet.ground.clock, 0).wall_ms() - self.now_us() / 1_000;
+        let local_time = |minute: u64| {
+            let local = (start_ms / 60_000 + minute).saturating_add_signed(offset);
+            format!("{:02}:{:02}", local / 60 % 24, local % 60)
+        };
+        let window = json!({
+            "Sites": { "name": site_name(site) },
+            "Start": local_time(first + CLOSURE_MINUTES),
+            "End": local_time(first),
+            "TimeZoneLabel": "tz",
+        });
+        self.manage("PUT sites/window/shop", window)?;
+        self.ledger.close_window(site, first * MINUTE_US..(first + CLOSURE_MINUTES) * MINUTE_US);
+        Ok(())
+    }
+
+    pub(super) fn delete_window(&mut self) -> Result<(), String> {
+        self.manage("DELETE sites/window/shop", Value::Null).map(drop)
+    }
+}

@@ -1,0 +1,230 @@
+//! Installs the shops, observes what they run, and controls their power and uplinks.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde_json::json;
+use tempfile::TempDir;
+
+use super::content::{LARGE_KEY, SERVER_ROLE, TILL_ROLE, VERSION_KEY, Version};
+use super::ledger::{Keys, ShopView};
+use super::{Absence, Bug, Flaw, Outage, OutageKind, Run, SITES};
+use crate::federation::driver::Driver;
+use crate::federation::host::Address;
+use crate::fleet::model::Node;
+
+/// How long an agent runs a revision before that revision crashes it, and how long it then takes to start again.
+const TIME_TO_CRASH: Duration = Duration::from_millis(700);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+
+/// How long a till takes to leave its site.
+const LEAVE_TIME: Duration = Duration::from_secs(5);
+
+/// The file in which an agent counts its crashes.
+const GUARD_FILE: &str = "hub-definitions-guard.json";
+
+fn server(site: usize) -> Node {
+    Node::Site { site, device: site, number: 0 }
+}
+
+fn till(site: usize) -> Node {
+    Node::Site { site, device: site, number: 1 }
+}
+
+/// The physical state of the shops. All times are in microseconds.
+pub(super) struct Shops {
+    /// The parent of the tills' output directories.
+    output: TempDir,
+    /// The times in which a host has no power, and in which a server has no uplink.
+    power_cuts: Vec<(Node, Range<u64>)>,
+    uplink_cuts: Vec<(Node, Range<u64>)>,
+    /// When each agent that runs a crashing revision will crash, by host name.
+    next_crashes: BTreeMap<String, u64>,
+}
+
+impl Shops {
+    pub fn new() -> Shops {
+        let output = TempDir::with_prefix_in("shops", "/dev/shm")
+            .or_else(|_| TempDir::with_prefix("shops"))
+            .expect("a temporary directory");
+        Shops { output, power_cuts: Vec::new(), uplink_cuts: Vec::new(), next_crashes: BTreeMap::new() }
+    }
+
+    pub fn directory(&self, site: usize) -> PathBuf {
+        self.output.path().join(site.to_string())
+    }
+
+    /// The contents of the files that a site's till has rendered, by name. Omits temporary files, whose names start
+    /// with a dot: a power cut may leave one behind.
+    pub fn files(&self, site: usize) -> BTreeMap<String, String> {
+        let entries = fs::read_dir(self.directory(site)).expect("a readable directory").flatten();
+        let read =
+            |entry: fs::DirEntry| Some((entry.file_name().into_string().ok()?, fs::read_to_string(entry.path()).ok()?));
+        entries.filter_map(read).filter(|(name, _)| !name.starts_with('.')).collect()
+    }
+}
+
+impl Run<'_> {
+    pub(super) fn install(&mut self) -> Result<(), String> {
+        self.fleet.install_hub()?;
+        let image = json!({ "Site": true, "Uses": SITES, "TTL": "8760h" });
+        self.fleet.invitation =
+            self.fleet.send_management_request("PUT operator/invitation", image.to_string())?.json()["Invitation"]
+                .take();
+        for site in 0..SITES {
+            fs::create_dir(self.shops.directory(site)).expect("a writable directory");
+            let limits = json!({ "template_directories": [self.shops.directory(site)] });
+            let mut host = self.fleet.new_host(server(site));
+            host.config["fleet"] = limits.clone();
+            host.config["node_meta"] = json!({ "role": SERVER_ROLE });
+            self.fleet.start(host)?;
+            let invitation = self.fleet.request(server(site), "", "PUT operator/invitation", "{}")?.json();
+            let mut host = self.fleet.new_host(till(site));
+            let config = host.config.as_object_mut().expect("an object");
+            config.retain(|key, _| {
+                !["server", "bootstrap", "retry_join_wan", "advertise_addr_wan"].contains(&key.as_str())
+            });
+            host.config["fleet"] = limits;
+            host.config["node_meta"] = json!({ "role": TILL_ROLE });
+            host.config["retry_join"] = json!([invitation["Invitation"]]);
+            self.fleet.start(host)?;
+        }
+        self.wait_for(Run::check_listed_as_current)
+    }
+
+    /// The planted bug [`Bug::ServerCountsAsTill`]: restarts each server with the role of a till.
+    fn give_servers_the_role_of_tills(&mut self) -> Result<(), String> {
+        for host in self.fleet.hosts.iter_mut().filter(|host| (0..SITES).map(server).any(|node| node == host.node)) {
+            host.config["node_meta"]["role"] = json!(TILL_ROLE);
+            host.cut_power(&self.fleet.ground);
+        }
+        self.run_for(Duration::from_secs(120))
+    }
+
+    /// Returns what a shop runs. A server without power keeps the keys that it had.
+    pub(super) fn observe(&self, site: usize) -> ShopView {
+        let life = |node| self.fleet.host(node).life.as_ref();
+        let version = |node, name: &str| -> Option<Version> {
+            life(node)?.with_agent(|agent| Some(agent.local().view().services.get(name)?.service.port))?
+        };
+        let store = life(server(site)).and_then(|life| life.store()).filter(|store| store.is_ready());
+        let keys = store.map(|store| {
+            let value = |key| store.read(|state| state.kv_get(key).value);
+            let version = value(VERSION_KEY).and_then(|entry| str::from_utf8(&entry.value).ok()?.parse().ok());
+            Keys { version, is_large: value(LARGE_KEY).is_some() }
+        });
+        ShopView {
+            keys: keys.unwrap_or(self.ledger.shops[site].keys),
+            server: version(server(site), SERVER_ROLE),
+            till: version(till(site), TILL_ROLE),
+        }
+    }
+
+    fn period(&self, delay: Duration, length: Duration) -> Range<u64> {
+        let clock = &self.fleet.ground.clock;
+        clock.deadline_us(delay)..clock.deadline_us(delay + length)
+    }
+
+    pub(super) fn switch_off_tills(&mut self, absence: Absence) -> Result<(), String> {
+        if self.bug == Some(Bug::ServerCountsAsTill) {
+            self.give_servers_the_role_of_tills()?;
+        }
+        let delay = if absence.is_graceful { LEAVE_TIME } else { Duration::ZERO };
+        for node in (0..SITES).filter(|site| Some(*site) != absence.except).map(till) {
+            let life = self.fleet.host(node).life.as_ref().filter(|_| absence.is_graceful);
+            if let Some((life, Some(gossip))) = life.map(|life| (life, life.with_agent(|agent| agent.gossip().clone())))
+            {
+                life.spawn(async move { gossip.leave().await.expect("gossip is running") });
+            }
+            let period = self.period(delay, absence.lead + absence.length);
+            self.shops.power_cuts.push((node, period));
+        }
+        self.run_for(delay + absence.lead + Duration::from_millis(100))
+    }
+
+    /// Makes the operator's `change`, and schedules the outage that overlaps with it.
+    pub(super) fn with_outage<T>(
+        &mut self,
+        outage: Option<Outage>,
+        change: impl FnOnce(&mut Self) -> Result<T, String>,
+    ) -> Result<T, String> {
+        let Some(outage) = outage else { return change(self) };
+        if outage.delay.is_zero() && outage.kind != OutageKind::Hub {
+            self.schedule(outage);
+            self.step()?;
+            return change(self);
+        }
+        let result = change(self)?;
+        self.schedule(outage);
+        Ok(result)
+    }
+
+    fn schedule(&mut self, outage: Outage) {
+        let period = self.period(outage.delay, outage.length);
+        let (cuts, nodes) = match outage.kind {
+            OutageKind::Uplink(site) => (&mut self.shops.uplink_cuts, vec![server(site)]),
+            OutageKind::Power(site) => (&mut self.shops.power_cuts, vec![server(site), till(site)]),
+            OutageKind::Hub => (&mut self.shops.power_cuts, self.fleet.hub_servers()),
+        };
+        cuts.extend(nodes.into_iter().map(|node| (node, period.clone())));
+    }
+
+    pub(super) fn check_faults_have_ended(&self) -> Result<(), String> {
+        let have_ended = self.shops.power_cuts.is_empty() && self.shops.uplink_cuts.is_empty();
+        if have_ended { Ok(()) } else { Err(format!("convergence: hosts are still down: {:?}", self.shops.power_cuts)) }
+    }
+
+    /// Brings the hosts and uplinks into the state that the outages and the running revisions demand.
+    pub(super) fn apply_faults(&mut self) -> Result<(), String> {
+        let now_us = self.now_us();
+        for site in 0..SITES {
+            let ShopView { server: at_server, till: at_till, .. } = self.ledger.shops[site];
+            self.crash_if(server(site), self.ledger.flaw_of(at_server) == Some(Flaw::CrashesServer))?;
+            self.crash_if(till(site), self.ledger.flaw_of(at_till) == Some(Flaw::CrashesTill))?;
+        }
+        let Shops { power_cuts, uplink_cuts, .. } = &mut self.shops;
+        power_cuts.retain(|(_, period)| now_us < period.end);
+        uplink_cuts.retain(|(_, period)| now_us < period.end);
+        let is_cut =
+            |cuts: &[(Node, Range<u64>)], node| cuts.iter().any(|cut| cut.0 == node && cut.1.contains(&now_us));
+        for host in &mut self.fleet.hosts {
+            match (is_cut(power_cuts, host.node), &host.life) {
+                (true, Some(_)) => {
+                    self.fleet.ground.trace.note(format_args!("{} stops", host.name));
+                    host.cut_power(&self.fleet.ground);
+                }
+                (false, None) => host.boot(&self.fleet.ground),
+                _ => {}
+            }
+        }
+        let has_no_uplink = |site: &usize| {
+            is_cut(uplink_cuts, server(*site))
+                || self.ledger.flaw_of(self.ledger.shops[*site].server) == Some(Flaw::CutsUplink)
+        };
+        self.fleet.set_offline_servers((0..SITES).filter(has_no_uplink).map(server).collect());
+        Ok(())
+    }
+
+    fn crash_if(&mut self, node: Node, runs_crashing_revision: bool) -> Result<(), String> {
+        let name = &self.fleet.host(node).name;
+        if !runs_crashing_revision {
+            self.shops.next_crashes.remove(name);
+            return Ok(());
+        }
+        let first_us = self.fleet.ground.clock.deadline_us(TIME_TO_CRASH);
+        if *self.shops.next_crashes.entry(name.clone()).or_insert(first_us) > self.fleet.ground.clock.elapsed_us() {
+            return Ok(());
+        }
+        if self.bug == Some(Bug::ForgottenCrashes) {
+            let data_dir = self.fleet.host(node).config["data_dir"].as_str().expect("a data directory");
+            // The file is missing if the agent has not written it again since the last crash.
+            let _ = fs::remove_file(Path::new(data_dir).join(GUARD_FILE));
+        }
+        let period = self.period(Duration::ZERO, RESTART_DELAY);
+        self.shops.power_cuts.push((node, period));
+        self.ledger.record_crash(node.name())
+    }
+}

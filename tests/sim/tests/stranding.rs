@@ -1,0 +1,60 @@
+//! Rollouts that could strand a site: seeded histories and planted bugs.
+
+use std::time::Duration;
+
+use sim::fleet::Restore;
+use sim::fleet::stranding::{Absence, Bug, Change, Closure, Episode, Flaw, Stages, StrandingPlan, run};
+use sim::seeds::Seeds;
+
+/// Asserts that the check named `check` detects the planted bug.
+fn assert_bug_is_detected(bug: Bug, episode: Episode, check: &str) {
+    sim::log::init_logging();
+    let report = run(0, &StrandingPlan { episodes: vec![episode], bug: Some(bug), ..StrandingPlan::default() });
+    assert!(report.broken.iter().any(|failure| failure.starts_with(check)), "{:?}\n{}", report.broken, report.tail);
+}
+
+fn staged_rollout(flaw: Option<Flaw>) -> Episode {
+    Episode::of(Change::Rollout { flaw, stages: Stages::Site(0) })
+}
+
+#[test]
+fn seeded_faults() {
+    Seeds { ci: 4, all: 500 }.check(|seed| run(seed, &StrandingPlan::of(seed)));
+}
+
+#[test]
+fn a_gate_that_passes_while_the_tills_are_off_is_detected() {
+    let absence = Absence { except: None, is_graceful: true, lead: Duration::ZERO, length: Duration::from_secs(200) };
+    let episode = Episode { absence: Some(absence), ..staged_rollout(None) };
+    assert_bug_is_detected(Bug::ServerCountsAsTill, episode, "evidence: ");
+}
+
+#[test]
+fn a_site_that_stays_cut_off_by_a_revision_is_detected() {
+    assert_bug_is_detected(Bug::LateRevert, staged_rollout(Some(Flaw::CutsUplink)), "convergence: ");
+}
+
+#[test]
+fn an_agent_that_keeps_crashing_with_a_revision_is_detected() {
+    assert_bug_is_detected(Bug::ForgottenCrashes, staged_rollout(Some(Flaw::CrashesServer)), "crashes: ");
+}
+
+#[test]
+fn a_restore_that_changes_a_site_without_confirmation_is_detected() {
+    assert_bug_is_detected(Bug::EarlyConfirmation, Episode::of(Change::Restore(Restore::InPlace)), "restore: ");
+}
+
+#[test]
+fn a_relabeled_site_that_is_not_listed_as_behind_is_detected() {
+    assert_bug_is_detected(Bug::LostLabel, Episode::of(Change::Relabel(0)), "behind: ");
+}
+
+#[test]
+fn a_window_that_ignores_the_time_zone_is_detected() {
+    let closure = Closure { site: 0, zone: ("Asia/Kolkata", 330), starts_later: false };
+    assert_bug_is_detected(
+        Bug::IgnoredTimeZone,
+        Episode { closure: Some(closure), ..staged_rollout(None) },
+        "window: ",
+    );
+}
