@@ -73,6 +73,8 @@ pub struct RolloutView {
     pub stages: Vec<StageView>,
     /// What a running rollout is waiting for: `sites`, `updates`, `wait` or `gate`.
     pub activity: Option<Activity>,
+    /// What the activity `sites` needs, such as `the maintenance window of shop-1`. The text may quote a site's report.
+    pub waiting_for: Option<String>,
     /// When the wait time of the current stage ends.
     pub wait_until: Option<String>,
     /// The wait time of each stage.
@@ -100,7 +102,7 @@ pub struct StageView {
     pub name: String,
     /// The number of sites in the stage. For a stage that has not started, the expected number of sites.
     pub sites: u32,
-    /// The sites by condition: `Updating`, `Healthy`, `Unhealthy`, `Silent` and `Failed`.
+    /// The sites by condition: `Updating`, `Healthy`, `Unhealthy`, `Silent`, `Failed` and `Untested`.
     #[serde(flatten)]
     pub counts: Counts,
 }

@@ -22,11 +22,11 @@ import { linkTo } from './route.js';
  * @typedef {{ IsHub: boolean, Online: number, Offline: number, Pending: number, Failing: number, Warning: number, Behind: number,
  *   CauseCount: number, Causes: { ID: string, Text: string, SiteCount: number, Sites: string[], Since: string, Detail: string }[] }} Summary
  */
-/** @typedef {{ Name: string, Sites: number } & Record<'Healthy' | 'Updating' | 'Unhealthy' | 'Silent' | 'Failed', number>} Stage */
+/** @typedef {{ Name: string, Sites: number } & Record<'Healthy' | 'Updating' | 'Unhealthy' | 'Silent' | 'Failed' | 'Untested', number>} Stage */
 /**
  * @typedef {{ ID: number, From: number, To: number, Phase: 'running' | 'paused' | 'halted' | 'complete' | 'undone',
  *   Failure: string | null, Started: string, Changed: string, Affected: number, Stage: number, Stages: Stage[],
- *   Activity: string | null, WaitUntil: string | null, Wait: string, Timeout: string, Failures: string, OnFailure: string,
+ *   Activity: string | null, WaitingFor: string | null, WaitUntil: string | null, Wait: string, Timeout: string, Failures: string, OnFailure: string,
  *   FailedSites: { Site: string, Reason: string }[] }} Rollout
  */
 

@@ -11,8 +11,8 @@ import { duration } from './time.js';
 /** @typedef {import('./fleet-status.js').Rollout} RolloutView */
 /** @typedef {import('./fleet-status.js').Stage} Stage */
 
-/** @type {['Healthy' | 'Updating' | 'Unhealthy' | 'Silent' | 'Failed', string][]} The counts of a stage, and their colors. */
-const COUNTS = [['Healthy', 'passing'], ['Updating', 'updating'], ['Unhealthy', 'warning'], ['Silent', 'warning'], ['Failed', 'failing']];
+/** @type {['Healthy' | 'Updating' | 'Unhealthy' | 'Silent' | 'Failed' | 'Untested', string][]} The counts of a stage, and their colors. */
+const COUNTS = [['Healthy', 'passing'], ['Updating', 'updating'], ['Unhealthy', 'warning'], ['Silent', 'warning'], ['Failed', 'failing'], ['Untested', 'updating']];
 
 /** @param {RolloutView} rollout */
 const conditionOf = ({ Phase: phase, Failure: failure }) =>
@@ -26,7 +26,7 @@ const revisionName = revision => (revision ? `revision ${revision}` : 'the empty
  * @param {RolloutView} rollout
  * @param {number} at
  */
-function describeActivity({ Phase: phase, From: from, Stage: stage, Stages: stages, Activity: activity, WaitUntil: until, Changed: changed }, at) {
+function describeActivity({ Phase: phase, From: from, Stage: stage, Stages: stages, Activity: activity, WaitingFor: awaited, WaitUntil: until, Changed: changed }, at) {
   const ago = `${duration(at - Date.parse(changed))} ago`;
   if (phase === 'complete') return `Completed ${ago}. Offline sites get the revision when they reconnect.`;
   if (phase === 'undone') return `Undone ${ago}. The updated sites return to ${revisionName(from)}.`;
@@ -34,7 +34,7 @@ function describeActivity({ Phase: phase, From: from, Stage: stage, Stages: stag
   if (phase !== 'running') return `${position}: stopped ${ago}. The updated sites keep the new revision.`;
   /** @type {Record<string, string>} */
   const activities = {
-    sites: 'waiting for its sites to come online',
+    sites: `waiting for ${awaited ?? 'its sites to come online'}`,
     updates: 'waiting for the sites to apply the revision',
     wait: `watching the updated sites${until ? ` for another ${duration(Date.parse(until) - at)}` : ''}`,
     gate: 'checking the health of the updated sites',
@@ -49,7 +49,7 @@ function describeActivity({ Phase: phase, From: from, Stage: stage, Stages: stag
 function Progress({ stages, total }) {
   let end = 0;
   const bars = COUNTS.map(([name, color]) => {
-    const width = stages.reduce((sum, stage) => sum + stage[name], 0);
+    const width = stages.reduce((sum, stage) => sum + (stage[name] ?? 0), 0);
     end += width;
     return html`<rect class=${color} x=${end - width} width=${width} height="1" />`;
   });

@@ -57,6 +57,7 @@ mod pool;
 mod recover;
 mod restrictions;
 mod rollout;
+mod rollout_gates;
 mod rust_client;
 mod sdk;
 mod secure_example;

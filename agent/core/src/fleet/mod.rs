@@ -13,6 +13,7 @@ pub mod blob;
 pub mod delivery;
 pub mod desired;
 pub mod dial;
+pub mod evidence;
 pub mod handshake_limit;
 pub mod hub;
 pub mod invitation;

@@ -174,6 +174,7 @@ fn rollout_view(state: &State, rollout: Rollout) -> RolloutView {
         stage: rollout.stage,
         stages: rollout.stages.iter().enumerate().map(stage_view).collect(),
         activity: rollout.activity,
+        waiting_for: rollout.waiting_for,
         wait_until: rollout.wait_until_ms.map(timestamp),
         wait: format_ms(rollout.policy.wait_ms),
         timeout: format_ms(rollout.policy.timeout_ms),

@@ -26,9 +26,10 @@ pub(super) fn format_headline(status: &RolloutStatus) -> String {
 fn describe_activity(rollout: &RolloutView) -> String {
     match (rollout.activity, &rollout.wait_until) {
         (None, _) => "starting".to_owned(),
-        (Some(Activity::Sites), _) => {
-            format!("waiting for sites of this stage to be online with revision {}", rollout.from)
-        }
+        (Some(Activity::Sites), _) => match &rollout.waiting_for {
+            Some(awaited) => format!("waiting for {awaited}"),
+            None => format!("waiting for sites of this stage to be online with revision {}", rollout.from),
+        },
         (Some(Activity::Updates), _) => "updating the sites".to_owned(),
         (Some(Activity::Wait), Some(until)) => format!("monitoring the sites until {until}"),
         (Some(Activity::Wait | Activity::Gate), _) => "confirming the health of the updated sites".to_owned(),
@@ -37,7 +38,7 @@ fn describe_activity(rollout: &RolloutView) -> String {
 
 /// The table of stages. Its lines are short, so that a terminal can redraw them.
 pub(super) fn format_stage_table(rollout: &RolloutView) -> String {
-    let header = ["Stage", "Status", "Sites", "Updating", "Healthy", "Unhealthy", "Silent", "Failed"];
+    let header = ["Stage", "Status", "Sites", "Updating", "Healthy", "Unhealthy", "Silent", "Failed", "Untested"];
     let row = |(position, StageView { name, sites, counts }): (usize, &StageView)| {
         let status = match (position.cmp(&rollout.stage), rollout.phase) {
             (std::cmp::Ordering::Greater, _) => "not started",
@@ -45,7 +46,8 @@ pub(super) fn format_stage_table(rollout: &RolloutView) -> String {
             (std::cmp::Ordering::Less, _) | (_, Phase::Complete) => "passed",
             (_, phase) => phase.name(),
         };
-        let numbers = [*sites, counts.updating, counts.healthy, counts.unhealthy, counts.silent, counts.failed];
+        let numbers =
+            [*sites, counts.updating, counts.healthy, counts.unhealthy, counts.silent, counts.failed, counts.untested];
         [name.clone(), status.to_owned()].into_iter().chain(numbers.map(|number| number.to_string())).collect()
     };
     let rows = rollout.stages.iter().enumerate().map(row);

@@ -60,11 +60,11 @@ pub(super) fn watch_until_end(run: &mut Invocation, mut status: RolloutStatus) -
         };
         let has_ended = !matches!(rollout.phase, Phase::Running | Phase::Paused);
         let text = match !rollout.stages.is_empty() && (screen.is_terminal || has_ended) {
-            // Split the headline in two. Line wrapping is off, so a terminal would truncate a long line.
+            // Split the headline. Line wrapping is off, so a terminal would truncate a long line.
             true => format!(
                 "{}\n{}",
                 display::format_stage_table(rollout).trim_end(),
-                display::format_headline(&status).replace("): ", "):\n  ")
+                display::format_headline(&status).replace("): ", "):\n  ").replace("; ", ";\n  ")
             ),
             false => display::format_headline(&status),
         };

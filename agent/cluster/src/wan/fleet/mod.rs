@@ -7,6 +7,7 @@
 //! reachability.rs the site tests whether it could connect again
 //! connections.rs  the connections of this server and of the other local servers
 //! delivery/       sends the desired state to sites, and applies it there
+//! known_nodes.rs  the site remembers the nodes that have shut down
 //! siblings.rs     shares connections between the local servers
 //! outbound.rs     sends requests, with permissions in place of tokens
 //! inbound.rs      serves requests within the connection's permissions
@@ -29,6 +30,7 @@ mod connections;
 mod delivery;
 mod dial;
 mod inbound;
+mod known_nodes;
 mod outbound;
 mod quota;
 mod reachability;

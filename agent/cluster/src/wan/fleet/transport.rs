@@ -12,7 +12,7 @@ use agent_tls::WanTls;
 use agent_uplink::{Dialer, Uplink};
 
 use super::outbound::Destination;
-use super::{Fleet, accept, dial, rollout};
+use super::{Fleet, accept, dial, known_nodes, rollout};
 use crate::rpc::frame::ProxyAddress;
 use crate::wan::exchange::SiblingRequest;
 use crate::wan::links::Links;
@@ -27,6 +27,7 @@ impl SiteConnections for Fleet {
                 dial::run(&self, &links),
                 self.confirm_bundles(&links.deps.gossip),
                 self.run_hub_maintenance(),
+                known_nodes::run(&self),
                 rollout::run(&self)
             );
         })

@@ -17,6 +17,7 @@ use crate::digest::Digest;
 use crate::fleet::blob::BlobRef;
 use crate::fleet::delivery::BundleVersion;
 use crate::fleet::desired::{Bundle, Item, ItemKind, Items, PolicyItem};
+use crate::fleet::evidence::{CHANGE_DOCUMENT_ID, Change};
 use crate::plugin::release;
 use crate::state::bundle::BundleOp;
 use crate::state::tables::{Collection, Document, DocumentOp, PluginVersion};
@@ -92,7 +93,7 @@ pub fn release_managed_items_command(state: &State) -> Option<Command> {
     let items =
         state.documents_with_id_prefix(Collection::Applied, ITEM_PREFIX).map(|(_, document)| document.id.clone());
     let items = items.chain(confirmation::DOCUMENT_IDS.map(str::to_owned));
-    let ids = items.chain([HEAD_ID, PREVIOUS_BLOBS_DOCUMENT_ID].map(str::to_owned));
+    let ids = items.chain([HEAD_ID, CHANGE_DOCUMENT_ID, PREVIOUS_BLOBS_DOCUMENT_ID].map(str::to_owned));
     guarded_bundle_command(state, ids.map(|id| delete_record_op(Collection::Applied, id)).collect())
 }
 
@@ -202,6 +203,7 @@ fn update_applied_record_ops(state: &State, hub: &str, before: &Bundle, bundle: 
             &PreviousBlobs { digests: replaced.map(|digest| digest.hex()).collect() },
         ));
     }
+    ops.extend(Change::between(state, before, bundle).map(|change| put_record_op(CHANGE_DOCUMENT_ID, &change)));
     if applied.as_ref() != Some(&head) {
         ops.push(put_record_op(HEAD_ID, &head));
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::{Cause, Details, NodeState, NodeStatus, Problem, ProblemKind, RejectedRevision, Report, ServiceHealth};
 use crate::acl::{Access, Permissions, Resource};
 use crate::fleet::desired::RevisionId;
+use crate::fleet::evidence::Evidence;
 use crate::state::State;
 use crate::state::catalog::{NODE_MAINTENANCE_ID, SERF_HEALTH, SERVER_SERVICE, SERVICE_MAINTENANCE_PREFIX};
 use crate::state::tables::{Check, Status, fold_case};
@@ -203,6 +204,8 @@ pub fn build(state: &State, facts: &SiteFacts<'_>) -> Report {
     let services = found.services.into_values().filter(|service| facts.may_read(Resource::Service(&service.name)));
     let mut services: Vec<ServiceHealth> = services.collect();
     services.sort_by_key(|service| (service.critical == 0, service.warning == 0));
+    let evidence = Evidence::collect(state, facts.applied, facts.nodes);
+    let failed_nodes = count(found.problems.iter().filter(|problem| problem.kind == ProblemKind::Node).count());
     let report = Report {
         applied: facts.applied,
         converged: facts.is_converged(),
@@ -214,7 +217,12 @@ pub fn build(state: &State, facts: &SiteFacts<'_>) -> Report {
         problem_count: problem_count.saturating_add(found.omitted),
         service_count,
         checks_critical: found.checks_critical,
-        details: Details::default(),
+        details: Details {
+            untested: evidence.untested(),
+            failed_nodes: evidence.failed_nodes(failed_nodes),
+            has_absent_nodes: evidence.has_absent_nodes(),
+            ..Details::default()
+        },
     };
     report.truncated()
 }

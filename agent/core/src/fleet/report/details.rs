@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::LimitSummary;
 use crate::fleet::desired::RevisionId;
+use crate::fleet::evidence::{FailedNodes, Untested};
 use crate::fleet::trailer::is_default;
 
 /// The maximum size of encoded [`Details`]. A report update with its trailer must fit into the 8 KiB that a hub of
@@ -33,6 +34,16 @@ pub struct Details {
     /// The limits that the site applies to a revision. An update omits them unless they have changed.
     #[serde(skip_serializing_if = "is_default")]
     pub limits: Option<Arc<LimitSummary>>,
+    /// Why no running node has tested the applied revision.
+    #[serde(skip_serializing_if = "is_default")]
+    pub untested: Option<Untested>,
+    /// The failed nodes, by their relation to the applied revision.
+    #[serde(skip_serializing_if = "is_default")]
+    pub failed_nodes: FailedNodes,
+    /// Whether a node is not running, and no similar node is running either. Such a site may be unable to test the next
+    /// revision.
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_absent_nodes: bool,
 }
 
 impl Details {

@@ -84,6 +84,7 @@ impl Report {
         self.rejected.iter_mut().for_each(|rejected| clean(&mut rejected.error, REJECTION_BYTES_MAX));
         let reverts = self.details.reverted.iter_mut().chain(&mut self.details.earlier_revert);
         reverts.for_each(|reverted| clean(&mut reverted.reason, DETAIL_BYTES_MAX));
+        self.details.untested.iter_mut().for_each(|untested| clean(&mut untested.selector, NAME_BYTES_MAX));
     }
 
     /// Drops the last problems and services until the report is within its size limit. The problem and service counts

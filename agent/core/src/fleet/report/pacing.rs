@@ -75,7 +75,15 @@ fn restore_sent_problem_details(report: &mut Report, sent: &Report) {
 
 fn has_revision_changed(report: &Report, sent: &Report) -> bool {
     let rejected = |report: &Report| report.rejected.as_ref().map(|rejected| rejected.revision);
-    report.applied != sent.applied || rejected(report) != rejected(sent)
+    let reverted = |report: &Report| report.details.reverted.as_ref().map(|reverted| reverted.revision);
+    report.applied != sent.applied || rejected(report) != rejected(sent) || reverted(report) != reverted(sent)
+}
+
+/// Whether the site has started or stopped testing its revision, or being able to test the next one.
+fn has_evidence_changed(report: &Report, sent: &Report) -> bool {
+    report.converged != sent.converged
+        || report.details.untested != sent.details.untested
+        || report.details.has_absent_nodes != sent.details.has_absent_nodes
 }
 
 impl Pacer {
@@ -95,12 +103,12 @@ impl Pacer {
             return Step::Send(self.send(now, report));
         }
         let has_new_problem = self.has_new_problem(&report);
-        let is_prompt = report.converged != sent.converged || has_new_problem && self.awaits_first_problem;
+        let is_prompt = has_evidence_changed(&report, sent) || has_new_problem && self.awaits_first_problem;
         let (earliest, paced) = (self.sent_at + INTERVAL_MIN, self.sent_at + self.interval());
         let is_exception = is_prompt || has_new_problem && now >= earliest;
         if now >= paced || is_exception && self.exceptions.try_take(BACKOFF_EXCEPTION_RATE, now) {
             // Two kinds of early report add no debt and count only against `BACKOFF_EXCEPTION_RATE`: a change of
-            // convergence, and the first problem after convergence.
+            // evidence, and the first problem after convergence.
             if !is_prompt || now >= paced {
                 self.debt = (self.debt_at(now) + DEBT_PER_REPORT).min(DEBT_PER_REPORT * DEBT_REPORTS_MAX);
                 self.sent_at = now;

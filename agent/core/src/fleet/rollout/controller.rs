@@ -3,18 +3,19 @@
 //! Each step reads the replicated records and yields at most one write. In order of precedence, a step stores failures,
 //! stops the rollout, adds members to the current stage, or passes its gate.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::gate::{Gate, Probe};
-use super::health::{Baseline, Condition};
-use super::policy::{OnFailure, Scope};
+use super::filling::Filler;
+use super::gate::{Gate, PriorEvidence, Probe};
+use super::health::{Baseline, Condition, Peers};
+use super::policy::OnFailure;
 use super::record::{Activity, Counts, Member, MemberBatch, Phase, Rollout, RolloutHead, put_member_batch_op};
-use super::selection::{Candidates, Sites};
+use super::selection::{Membership, SiteFacts, Sites};
 use crate::Instant;
 use crate::fleet::report::Report;
 use crate::state::State;
-use crate::state::tables::{Collection, DocumentOp, Index, UnixMs};
+use crate::state::tables::{DocumentOp, UnixMs};
 
 const MEMBERS_PER_BATCH: usize = 64;
 
@@ -24,6 +25,11 @@ const BATCHES_PER_WRITE: usize = 8;
 
 /// The minimum time between two writes that only update the displayed progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Single failed nodes are blamed on the revision once at least this many members have one, and at least this percentage
+/// of the members. In a large fleet, a few nodes are always being unplugged.
+const SITES_LOSING_NODES_MIN: usize = 2;
+const SITES_LOSING_NODES_PERCENT_MIN: usize = 5;
 
 /// The actions that the leader must take after one step of the controller.
 #[derive(Debug, Default)]
@@ -45,8 +51,7 @@ struct Progress {
     gate: Gate,
     /// The failure reasons that are not stored yet, by site. The gate no longer tracks these members.
     unsaved: BTreeMap<String, String>,
-    /// The affected sites, with the registry index from which the list was computed.
-    candidates: Option<(Index, Candidates)>,
+    filler: Filler,
 }
 
 /// Drives rollouts for one leadership term.
@@ -55,6 +60,9 @@ pub struct Controller {
     progress: Option<Progress>,
     next_progress_write: Instant,
 }
+
+/// Marks a member that has failed.
+struct Failed;
 
 /// The inputs of one step.
 struct Inputs<'a> {
@@ -74,15 +82,13 @@ impl Controller {
         }
         let key = (stored.rollout.id, stored.rollout.stage, stored.rollout.attempt);
         self.progress.take_if(|progress| progress.key != key);
-        let progress = self.progress.get_or_insert_with(|| Progress {
-            key,
-            gate: Gate::new(&stored.rollout, now),
-            unsaved: BTreeMap::new(),
-            candidates: None,
+        let progress = self.progress.get_or_insert_with(|| {
+            let gate = Gate::new(&stored.rollout, now);
+            Progress { key, filler: Filler::new(now, gate.unresponsive_site_timeout()), gate, unsaved: BTreeMap::new() }
         });
         let (mut head, mut step) = (stored.clone(), Step::default());
         step.ops = progress.decide(&Inputs { now, wall_ms, state, sites: &sites() }, &mut head, &mut step.probes);
-        step.deadline = progress.gate.deadline(now);
+        step.deadline = progress.gate.deadline(now).into_iter().chain(progress.filler.deadline(now)).min();
         if step.ops.is_empty() && head != stored {
             if now < self.next_progress_write {
                 step.deadline = step.deadline.into_iter().chain([self.next_progress_write]).min();
@@ -106,7 +112,8 @@ impl Progress {
     /// displayed progress in `head`.
     fn decide(&mut self, inputs: &Inputs<'_>, head: &mut RolloutHead, probes: &mut Vec<Probe>) -> Vec<DocumentOp> {
         let mut batches = inputs.state.rollout_member_batches(head.rollout.id);
-        self.observe(inputs, &mut head.rollout, &batches);
+        self.filler.refresh_candidates(inputs.state, &head.rollout, inputs.sites);
+        let members = self.observe(inputs, &mut head.rollout, &batches);
         if !self.unsaved.is_empty() {
             return [head.store_ops(), self.save_failures(&head.rollout, &mut batches)].concat();
         }
@@ -116,44 +123,105 @@ impl Progress {
             head.rollout.failure = Some(failure);
             return if undo { head.store_ops_with_target_change() } else { head.store_ops() };
         }
-        if !head.rollout.is_filled {
-            return self.fill_stage(inputs, head, &batches);
-        }
         let is_empty = head.rollout.stages[head.rollout.stage].counts.total() == 0;
-        let activity = if is_empty { None } else { self.gate.advance(inputs.now, inputs.wall_ms, probes) };
-        if activity.is_none() {
+        if is_empty {
+            self.gate.cancel_wait(inputs.now);
+        }
+        let may_grow = !head.rollout.is_filled || members.needs_replacements() && !self.gate.has_started_wait();
+        if may_grow && let Some(ops) = self.fill_stage(inputs, head, &members, batches.len()) {
+            return ops;
+        }
+        if is_empty {
             return pass_gate(head, inputs.wall_ms);
         }
-        head.rollout.activity = activity;
-        head.rollout.wait_until_ms = self.gate.wait_until_ms().filter(|_| activity == Some(Activity::Wait));
+        let prior = prior_evidence(&head.rollout, &batches);
+        let Some(activity) = self.gate.advance((inputs.now, inputs.wall_ms), prior, probes) else {
+            return pass_gate(head, inputs.wall_ms);
+        };
+        head.rollout
+            .set_activity(activity, (activity == Activity::Sites).then(|| self.gate.describe_missing_evidence()));
+        head.rollout.wait_until_ms = self.gate.wait_until_ms().filter(|_| activity == Activity::Wait);
         Vec::new()
     }
 
+    /// Returns the facts about a member, or `None` if the site was removed or the revision no longer affects it.
+    fn participant<'a>(&self, inputs: &Inputs<'a>, site: &str) -> Option<&'a SiteFacts> {
+        inputs.sites.get(site).filter(|_| self.filler.is_affected(site))
+    }
+
+    /// Summarizes the reports of all members, each taken by itself.
+    fn survey_peers(&self, inputs: &Inputs<'_>, rollout: &Rollout, batches: &[MemberBatch]) -> Peers {
+        let (mut peers, mut total, mut losing_nodes) = (Peers::default(), 0, 0);
+        for (site, member) in batches.iter().flatten() {
+            let Some(report) = self.participant(inputs, site).map(|facts| facts.report.as_deref()) else { continue };
+            total += 1;
+            losing_nodes += usize::from(report.is_some_and(|report| report.details.failed_nodes.suspicious() > 0));
+            peers.have_tested |= member.stage < rollout.stage;
+            match member.baseline.condition(rollout.to, report, Peers::default()) {
+                _ if member.failure.is_some() => {}
+                Condition::Healthy => peers.have_tested = true,
+                Condition::Untested(_) => peers.have_absent_nodes = true,
+                Condition::Updating => peers.are_updating = true,
+                _ => {}
+            }
+        }
+        peers.are_losing_nodes =
+            losing_nodes >= SITES_LOSING_NODES_MIN && losing_nodes * 100 >= total * SITES_LOSING_NODES_PERCENT_MIN;
+        peers
+    }
+
     /// Checks the members of all stages, because a revision can break a site long after that site's own gate.
-    fn observe(&mut self, inputs: &Inputs<'_>, rollout: &mut Rollout, batches: &[MemberBatch]) {
+    fn observe<'a>(
+        &mut self,
+        inputs: &Inputs<'_>,
+        rollout: &mut Rollout,
+        batches: &'a [MemberBatch],
+    ) -> Membership<'a> {
+        let (peers, mut members) = (self.survey_peers(inputs, rollout, batches), Membership::default());
         rollout.stages.iter_mut().for_each(|stage| stage.counts = Counts::default());
         for (site, member) in batches.iter().flatten() {
             let Some(counts) = rollout.stages.get_mut(member.stage).map(|stage| &mut stage.counts) else { continue };
-            if member.failure.is_some() {
-                self.unsaved.remove(site);
-                self.gate.remove(site);
-            }
-            if member.failure.is_some() || self.unsaved.contains_key(site) {
-                counts.failed += 1;
+            let Some(condition) = self.observe_member(inputs, (site, member), peers) else {
+                members.withdrawn += usize::from(member.stage == rollout.stage);
                 continue;
-            }
-            let report = inputs.sites.get(site).and_then(|facts| facts.report.as_deref());
-            match self.gate.observe(inputs.now, site, member, report) {
+            };
+            members.names.insert(site);
+            members.untested += usize::from(matches!(condition, Ok(Condition::Untested(_))));
+            members.untestable += usize::from(matches!(condition, Ok(Condition::Untestable(_))));
+            match condition {
                 Ok(Condition::Updating) => counts.updating += 1,
                 Ok(Condition::Healthy) => counts.healthy += 1,
+                Ok(Condition::Untested(_) | Condition::Untestable(_)) => counts.untested += 1,
                 Ok(Condition::Unhealthy(_) | Condition::Rejected(_)) => counts.unhealthy += 1,
                 Ok(Condition::Silent) => counts.silent += 1,
-                Err(reason) => {
-                    self.unsaved.insert(site.clone(), reason);
-                    counts.failed += 1;
-                }
+                Err(Failed) => counts.failed += 1,
             }
         }
+        members
+    }
+
+    /// Returns the condition of a member, or `None` if it no longer takes part. A failure outlasts the site's removal.
+    fn observe_member(
+        &mut self,
+        inputs: &Inputs<'_>,
+        (site, member): (&str, &Member),
+        peers: Peers,
+    ) -> Option<Result<Condition, Failed>> {
+        if member.failure.is_some() {
+            self.unsaved.remove(site);
+            self.gate.remove(site);
+        }
+        if member.failure.is_some() || self.unsaved.contains_key(site) {
+            return Some(Err(Failed));
+        }
+        let Some(facts) = self.participant(inputs, site) else {
+            self.gate.remove(site);
+            return None;
+        };
+        Some(self.gate.observe(inputs.now, (site, member), facts, peers).map_err(|reason| {
+            self.unsaved.insert(site.to_owned(), reason);
+            Failed
+        }))
     }
 
     fn save_failures(&mut self, rollout: &Rollout, batches: &mut [MemberBatch]) -> Vec<DocumentOp> {
@@ -170,59 +238,55 @@ impl Progress {
         changed.take(BATCHES_PER_WRITE).collect()
     }
 
-    /// Adds members to the current stage, or marks it as filled.
-    fn fill_stage(&mut self, inputs: &Inputs<'_>, head: &mut RolloutHead, batches: &[MemberBatch]) -> Vec<DocumentOp> {
-        let is_late = inputs.now >= self.gate.offline_sites_deadline();
-        let Some(candidates) = self.candidates(inputs, &head.rollout) else {
-            head.rollout.activity = Some(Activity::Sites);
-            return Vec::new();
-        };
-        let members: BTreeSet<&str> = batches.iter().flat_map(MemberBatch::keys).map(String::as_str).collect();
-        let (position, id) = (head.rollout.stage, head.rollout.id);
-        let stage = &mut head.rollout.stages[position];
-        let mut taken = candidates.select_new_members(&stage.scope, &members, inputs.sites);
+    /// Adds members to the current stage, waits for sites, or marks the stage as filled. Returns `None` if the stage is
+    /// already filled and continues with its members.
+    fn fill_stage(
+        &mut self,
+        inputs: &Inputs<'_>,
+        head: &mut RolloutHead,
+        members: &Membership<'_>,
+        batch_count: usize,
+    ) -> Option<Vec<DocumentOp>> {
+        let stage = &head.rollout.stages[head.rollout.stage];
+        let mut taken = self.filler.select(inputs.now, &stage.scope, members, inputs.sites);
         taken.truncate(MEMBERS_PER_BATCH * BATCHES_PER_WRITE);
         if !taken.is_empty() {
-            let member =
-                |report: &Report| Member { stage: position, baseline: Baseline::of(report), ..Member::default() };
-            let added = taken.chunks(MEMBERS_PER_BATCH).zip(batches.len()..).map(|(sites, number)| {
-                put_member_batch_op(
-                    id,
-                    number,
-                    &sites.iter().map(|(site, report)| ((*site).to_owned(), member(report))).collect(),
-                )
-            });
-            stage.counts.updating += u32::try_from(taken.len()).unwrap_or(u32::MAX);
-            head.rollout.activity = Some(Activity::Updates);
-            return head.store_ops_with_target_change().into_iter().chain(added).collect();
+            return Some(add_members(head, &taken, batch_count));
         }
-        // At least one site must test the revision, so the stage waits without a timeout for a site to come online.
-        let is_untested = match stage.scope {
-            Scope::Labels(_) => stage.counts.total() == 0,
-            Scope::Total(_) => members.is_empty(),
-        };
-        let has_capacity = match stage.scope {
-            Scope::Labels(_) => true,
-            Scope::Total(amount) => members.len() < amount.count_rounded_up(candidates.len()),
-        };
-        let could_grow =
-            has_capacity && candidates.non_members_in_scope(&stage.scope, &members, inputs.sites).next().is_some();
-        if could_grow && (is_untested || stage.counts.total() < stage.expected && !is_late) {
-            head.rollout.activity = Some(Activity::Sites);
-            return Vec::new();
+        if head.rollout.is_filled && stage.counts.total() > 0 {
+            return None;
         }
-        head.rollout.is_filled = true;
-        head.store_ops()
+        if let Some(awaited) = self.filler.awaited_sites(inputs.now, &head.rollout, members, inputs.sites) {
+            head.rollout.set_activity(Activity::Sites, Some(awaited));
+            return Some(Vec::new());
+        }
+        let was_filled = std::mem::replace(&mut head.rollout.is_filled, true);
+        (!was_filled).then(|| head.store_ops())
     }
+}
 
-    /// Returns the affected sites, or `None` if a revision cannot be read.
-    fn candidates(&mut self, inputs: &Inputs<'_>, rollout: &Rollout) -> Option<&Candidates> {
-        let registry = inputs.state.documents_change_index(Collection::Site);
-        if self.candidates.as_ref().is_none_or(|(index, _)| *index != registry) {
-            let (from, to) = (inputs.state.revision(rollout.from)?, inputs.state.revision(rollout.to)?);
-            self.candidates = Some((registry, Candidates::new(&from, &to, inputs.sites)));
-        }
-        self.candidates.as_ref().map(|(_, candidates)| candidates)
+/// Returns the write that adds sites to the current stage, in new batches after the `batch_count` existing ones.
+fn add_members(head: &mut RolloutHead, sites: &[(&str, &Report)], batch_count: usize) -> Vec<DocumentOp> {
+    let Rollout { id, stage, from, .. } = head.rollout;
+    let member = |(site, report): &(&str, &Report)| {
+        ((*site).to_owned(), Member { stage, baseline: Baseline::of(report, from), ..Member::default() })
+    };
+    let batches = sites.chunks(MEMBERS_PER_BATCH).zip(batch_count..);
+    let added = batches.map(|(sites, position)| put_member_batch_op(id, position, &sites.iter().map(member).collect()));
+    head.rollout.stages[stage].counts.updating += u32::try_from(sites.len()).unwrap_or(u32::MAX);
+    head.rollout.set_activity(Activity::Updates, None);
+    head.store_ops_with_target_change().into_iter().chain(added).collect()
+}
+
+fn prior_evidence(rollout: &Rollout, batches: &[MemberBatch]) -> PriorEvidence {
+    // A stage with members had evidence when it passed, even if all its nodes have shut down since.
+    let passed = |counts: &Counts| (counts.total() - counts.untested).max(counts.total().min(1)) as usize;
+    let is_accepted = |member: &&Member| {
+        member.stage == rollout.stage && member.failure.is_some() && member.attempt < rollout.attempt
+    };
+    PriorEvidence {
+        passed: rollout.stages[..rollout.stage].iter().map(|stage| passed(&stage.counts)).sum(),
+        accepted: batches.iter().flat_map(MemberBatch::values).filter(is_accepted).count(),
     }
 }
 

@@ -2,15 +2,19 @@
 //!
 //! Reports can be minutes old, and a dead site counts as online until its connection times out. The gate therefore asks
 //! every member for a new report once the wait time is over.
+//!
+//! The wait time runs only while enough members have been testing the revision since it began. If their nodes shut down,
+//! the wait time starts again when the evidence returns.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_compat::duration::format_ms;
 
-use super::health::Condition;
+use super::health::{Condition, Peers};
 use super::policy::Policy;
 use super::record::{Activity, Member, Rollout};
+use super::selection::SiteFacts;
 use crate::Instant;
 use crate::fleet::desired::RevisionId;
 use crate::fleet::report::Report;
@@ -25,6 +29,18 @@ const NEW_PROBLEM_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The delay before a member is asked for its report again.
 const PROBE_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// A stage needs one tested member for this many members that could test the revision.
+const MEMBERS_PER_TESTED_MEMBER_MAX: usize = 10;
+
+/// The members that count as evidence although the gate does not see them test the revision.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct PriorEvidence {
+    /// The members that have passed earlier gates.
+    pub passed: usize,
+    /// The members of this stage whose failures an operator has accepted by resuming the rollout.
+    pub accepted: usize,
+}
 
 /// A request for a new report from a site. Pass the probe back to the controller together with its result.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,13 +65,15 @@ enum MemberGateProgress {
 }
 
 struct MemberWatch {
+    /// Whether the member belongs to the gate's stage, and not to an earlier one.
+    is_in_stage: bool,
     condition: Condition,
     /// When the member entered its condition.
     since: Instant,
-    /// When the member stopped being healthy, or was first observed.
+    /// When the member stopped being healthy or untested, or was first observed.
     unhealthy_since: Instant,
-    /// Whether the member has been seen running the revision.
-    has_updated: bool,
+    /// Since when the member has been testing the revision.
+    tested_since: Option<Instant>,
     /// Whether the member's latest probe got no response.
     is_unresponsive: bool,
     confirmation: MemberGateProgress,
@@ -64,11 +82,13 @@ struct MemberWatch {
 /// The state of the current stage in the leader's memory.
 pub(super) struct Gate {
     stage: usize,
+    is_last_stage: bool,
     revision: RevisionId,
     policy: Policy,
+    /// When the gate was opened, or its wait time was last canceled.
     opened_at: Instant,
-    /// The end of the wait time, on the monotonic clock and on the wall clock.
-    wait_until: Option<(Instant, UnixMs)>,
+    /// The start of the wait time, on the monotonic clock and on the wall clock.
+    wait_since: Option<(Instant, UnixMs)>,
     /// The members that have not failed.
     watches: BTreeMap<String, MemberWatch>,
 }
@@ -76,32 +96,48 @@ pub(super) struct Gate {
 impl Gate {
     pub(super) fn new(rollout: &Rollout, now: Instant) -> Gate {
         let Rollout { stage, to: revision, policy, .. } = *rollout;
-        Gate { stage, revision, policy, opened_at: now, wait_until: None, watches: BTreeMap::new() }
+        let is_last_stage = stage + 1 == rollout.stages.len();
+        Gate { stage, is_last_stage, revision, policy, opened_at: now, wait_since: None, watches: BTreeMap::new() }
     }
 
-    /// Returns when the stage stops waiting for its offline sites to come online.
-    pub(super) fn offline_sites_deadline(&self) -> Instant {
-        self.opened_at + self.unresponsive_site_timeout()
+    pub(super) fn has_started_wait(&self) -> bool {
+        self.wait_since.is_some()
     }
 
     pub(super) fn wait_until_ms(&self) -> Option<UnixMs> {
-        self.wait_until.map(|(_, wall_ms)| wall_ms)
+        self.wait_since.map(|(_, wall_ms)| wall_ms + self.policy.wait_ms)
     }
 
     /// Updates a member that has not failed. Returns its condition, or the reason why it has now failed.
     pub(super) fn observe(
         &mut self,
         now: Instant,
-        site: &str,
-        member: &Member,
-        report: Option<&Report>,
+        (site, member): (&str, &Member),
+        facts: &SiteFacts,
+        peers: Peers,
     ) -> Result<Condition, String> {
-        let mut watch = self.watches.remove(site).unwrap_or_else(|| MemberWatch::new(now));
-        let mut condition = member.baseline.condition(self.revision, report);
+        let mut watch = self.watches.remove(site).unwrap_or_else(|| MemberWatch::new(now, member.stage == self.stage));
+        let has_had_its_time = !watch.is_in_stage
+            || matches!(watch.condition, Condition::Untestable(_))
+            || watch.condition == Condition::Updating && self.fails_at(&watch).is_some_and(|at| at <= now);
+        let judge = |report: Option<&Report>| match member.baseline.condition(self.revision, report, peers) {
+            Condition::Updating if facts.is_outside_window && report.is_some_and(|of| of.applied != self.revision) => {
+                Condition::Untested("it is outside its maintenance window".to_owned())
+            }
+            Condition::Updating if member.baseline.was_stuck && has_had_its_time && peers.can_test_instead() => {
+                Condition::Untestable("it could not run the stable revision on all nodes either".to_owned())
+            }
+            other => other,
+        };
+        let mut condition = judge(facts.report.as_deref());
         if let MemberGateProgress::Received(report) = &watch.confirmation {
-            watch.confirmation = match member.baseline.condition(self.revision, Some(report)) {
+            watch.confirmation = match judge(Some(report)) {
                 Condition::Unhealthy(reason) | Condition::Rejected(reason) => return Err(reason),
                 Condition::Healthy => MemberGateProgress::Confirmed,
+                Condition::Untested(_) | Condition::Untestable(_) => {
+                    watch.tested_since = None;
+                    MemberGateProgress::Confirmed
+                }
                 Condition::Updating | Condition::Silent => MemberGateProgress::RetryAt(now + PROBE_RETRY_DELAY),
             };
         }
@@ -116,7 +152,7 @@ impl Gate {
         Ok(condition)
     }
 
-    /// Stops tracking a member whose failure is stored.
+    /// Stops tracking a member whose failure is stored, or that no longer takes part in the rollout.
     pub(super) fn remove(&mut self, site: &str) {
         self.watches.remove(site);
     }
@@ -133,13 +169,29 @@ impl Gate {
     }
 
     /// Advances a stage that has all its members. Returns the activity that the stage is waiting for, or `None` once
-    /// the stage has passed its gate.
-    pub(super) fn advance(&mut self, now: Instant, wall_ms: UnixMs, probes: &mut Vec<Probe>) -> Option<Activity> {
-        if self.wait_until.is_none() && !self.watches.values().all(|watch| watch.has_updated) {
-            return Some(Activity::Updates);
+    /// the stage has passed its gate. [`Activity::Sites`] means that too few members are testing the revision.
+    pub(super) fn advance(
+        &mut self,
+        (now, wall_ms): (Instant, UnixMs),
+        prior: PriorEvidence,
+        probes: &mut Vec<Probe>,
+    ) -> Option<Activity> {
+        if self.wait_since.is_some_and(|(since, _)| !self.has_evidence_since(since, prior)) {
+            self.cancel_wait(now);
         }
-        let wait_ms = self.policy.wait_ms;
-        let (until, _) = *self.wait_until.get_or_insert((now + Duration::from_millis(wait_ms), wall_ms + wait_ms));
+        if self.wait_since.is_none() {
+            if !self
+                .watches
+                .values()
+                .all(|watch| watch.tested_since.is_some() || watch.condition.missing_evidence().is_some())
+            {
+                return Some(Activity::Updates);
+            }
+            if !self.has_evidence_since(now, prior) {
+                return Some(Activity::Sites);
+            }
+        }
+        let until = self.wait_since.get_or_insert((now, wall_ms)).0 + Duration::from_millis(self.policy.wait_ms);
         if now < until {
             return Some(Activity::Wait);
         }
@@ -150,20 +202,57 @@ impl Gate {
             }
         }
         let has_passed = |watch: &MemberWatch| {
-            matches!((&watch.confirmation, &watch.condition), (MemberGateProgress::Confirmed, Condition::Healthy))
+            matches!(watch.confirmation, MemberGateProgress::Confirmed) && watch.is_free_of_faults()
         };
         (!self.watches.values().all(has_passed)).then_some(Activity::Gate)
     }
 
-    /// The next time after `now` at which the gate changes without any input.
-    pub(super) fn deadline(&self, now: Instant) -> Option<Instant> {
-        let until = self.wait_until.map(|(until, _)| until);
-        let timers =
-            self.watches.values().flat_map(|watch| [self.fails_at(watch), until.and_then(|at| watch.probe_at(at))]);
-        timers.flatten().chain(until).chain([self.offline_sites_deadline()]).filter(|at| *at > now).min()
+    /// Whether enough members have been testing the revision without interruption since `start`.
+    ///
+    /// Earlier stages count only if no member of this stage could add evidence, or if this is the last stage, whose gate
+    /// protects no further stage.
+    fn has_evidence_since(&self, start: Instant, prior: PriorEvidence) -> bool {
+        let members = || self.watches.values().filter(|watch| watch.is_in_stage);
+        let testable = members().filter(|watch| !matches!(watch.condition, Condition::Untestable(_))).count();
+        let tested = members().filter(|watch| watch.tested_since.is_some_and(|since| since <= start)).count();
+        let passed = if self.is_last_stage || testable == 0 { prior.passed } else { 0 };
+        tested + prior.accepted + passed >= testable.div_ceil(MEMBERS_PER_TESTED_MEMBER_MAX).max(1)
     }
 
-    fn unresponsive_site_timeout(&self) -> Duration {
+    /// Discards the wait time and the results of the probes, including those of probes in flight.
+    pub(super) fn cancel_wait(&mut self, now: Instant) {
+        (self.wait_since, self.opened_at) = (None, now);
+        for watch in self.watches.values_mut() {
+            (watch.confirmation, watch.is_unresponsive) = (MemberGateProgress::NotAsked, false);
+        }
+    }
+
+    /// Describes the evidence that the stage lacks, with the reason of one member.
+    pub(super) fn describe_missing_evidence(&self) -> String {
+        let members = self.watches.iter().filter(|(_, watch)| watch.is_in_stage);
+        let untested = members.filter_map(|(site, watch)| {
+            Some((matches!(watch.condition, Condition::Untestable(_)), site, watch.condition.missing_evidence()?))
+        });
+        match untested.min() {
+            None => "sites to test the revision".to_owned(),
+            Some((false, site, reason)) => format!("sites to test the revision; {site} has not, because {reason}"),
+            Some((true, site, reason)) => format!(
+                "a site that can test the revision; {site} cannot, because {reason}; to go without a test, run \
+                `lictor rollout undo` and apply the revision without -stages"
+            ),
+        }
+    }
+
+    /// The next time after `now` at which the gate changes without any input.
+    pub(super) fn deadline(&self, now: Instant) -> Option<Instant> {
+        let until = self.wait_since.map(|(since, _)| since + Duration::from_millis(self.policy.wait_ms));
+        let timers =
+            self.watches.values().flat_map(|watch| [self.fails_at(watch), until.and_then(|at| watch.probe_at(at))]);
+        timers.flatten().chain(until).filter(|at| *at > now).min()
+    }
+
+    /// How long the stage waits for a site that does not respond.
+    pub(super) fn unresponsive_site_timeout(&self) -> Duration {
         RECONNECT_GRACE_PERIOD.min(Duration::from_millis(self.policy.timeout_ms))
     }
 
@@ -172,7 +261,7 @@ impl Gate {
     fn fails_at(&self, watch: &MemberWatch) -> Option<Instant> {
         let timeout = watch.unhealthy_since + Duration::from_millis(self.policy.timeout_ms);
         let limit = match watch.condition {
-            Condition::Healthy => return None,
+            Condition::Healthy | Condition::Untested(_) | Condition::Untestable(_) => return None,
             Condition::Updating => return Some(timeout),
             Condition::Rejected(_) => Duration::ZERO,
             Condition::Unhealthy(_) => NEW_PROBLEM_GRACE_PERIOD.min(Duration::from_millis(self.policy.wait_ms)),
@@ -184,9 +273,11 @@ impl Gate {
     fn failure_reason(&self, watch: MemberWatch) -> String {
         match watch.condition {
             Condition::Unhealthy(reason) | Condition::Rejected(reason) => reason,
-            Condition::Silent if watch.has_updated => "stopped responding after it applied the revision".to_owned(),
+            Condition::Silent if watch.tested_since.is_some() => {
+                "stopped responding after it applied the revision".to_owned()
+            }
             Condition::Silent => "stopped responding after it was sent the revision".to_owned(),
-            Condition::Updating | Condition::Healthy => {
+            Condition::Updating | Condition::Healthy | Condition::Untested(_) | Condition::Untestable(_) => {
                 format!("did not run the revision on all nodes within {}", format_ms(self.policy.timeout_ms))
             }
         }
@@ -194,25 +285,34 @@ impl Gate {
 }
 
 impl MemberWatch {
-    fn new(now: Instant) -> MemberWatch {
+    fn new(now: Instant, is_in_stage: bool) -> MemberWatch {
         MemberWatch {
+            is_in_stage,
             condition: Condition::Updating,
             since: now,
             unhealthy_since: now,
-            has_updated: false,
+            tested_since: None,
             is_unresponsive: false,
             confirmation: MemberGateProgress::NotAsked,
         }
     }
 
+    fn is_free_of_faults(&self) -> bool {
+        self.condition == Condition::Healthy || self.condition.missing_evidence().is_some()
+    }
+
     fn set_condition(&mut self, now: Instant, condition: Condition) {
-        if self.condition == Condition::Healthy {
+        if self.is_free_of_faults() {
             self.unhealthy_since = now;
         }
         if std::mem::discriminant(&self.condition) != std::mem::discriminant(&condition) {
             self.since = now;
         }
-        self.has_updated |= matches!(condition, Condition::Healthy | Condition::Unhealthy(_));
+        match condition {
+            Condition::Healthy | Condition::Unhealthy(_) => self.tested_since = self.tested_since.or(Some(now)),
+            Condition::Untested(_) | Condition::Untestable(_) => self.tested_since = None,
+            Condition::Updating | Condition::Silent | Condition::Rejected(_) => {}
+        }
         self.condition = condition;
     }
 

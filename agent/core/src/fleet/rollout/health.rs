@@ -4,7 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;
 use crate::fleet::desired::RevisionId;
+use crate::fleet::evidence::Untested;
 use crate::fleet::report::{Problem, ProblemKind, Report};
+use crate::fleet::trailer::is_default;
 
 /// The maximum number of problems that a baseline identifies individually. A site with more problems is compared only
 /// by its problem count.
@@ -20,6 +22,35 @@ pub(super) struct Baseline {
     count: u32,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     known: Vec<u32>,
+    /// How many of the problems were failed nodes.
+    #[serde(skip_serializing_if = "is_default")]
+    failed_nodes: u32,
+    /// The fingerprint of the error with which the site had rejected the stable revision.
+    #[serde(skip_serializing_if = "is_default")]
+    rejection: Option<u32>,
+    /// Whether the site had not managed to run the stable revision on all nodes.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) was_stuck: bool,
+}
+
+/// What the members of a rollout show together. It decides the cases in which one report is not conclusive.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Peers {
+    /// Whether a member is healthy, or has passed an earlier gate.
+    pub have_tested: bool,
+    /// Whether a member can test the revision when its nodes return.
+    pub have_absent_nodes: bool,
+    /// Whether a member is still updating.
+    pub are_updating: bool,
+    /// Whether nodes have failed at too many members to be a coincidence.
+    pub are_losing_nodes: bool,
+}
+
+impl Peers {
+    /// Whether the rollout can do without a member that could not run the stable revision, and cannot run the new one.
+    pub(super) fn can_test_instead(self) -> bool {
+        self.have_tested || self.have_absent_nodes
+    }
 }
 
 /// The condition of a member.
@@ -31,43 +62,121 @@ pub(super) enum Condition {
     Healthy,
     /// The site runs the revision and has this new problem.
     Unhealthy(String),
+    /// The site has not tested the revision for this reason, but can do so later.
+    Untested(String),
+    /// The site cannot test the revision for this reason, which is not the revision's fault.
+    Untestable(String),
     /// The site is offline or does not respond.
     Silent,
-    /// The site will not apply the revision.
+    /// The site will not apply the revision, or has reverted it.
     Rejected(String),
 }
 
+impl Condition {
+    /// Returns why the site has tested nothing, if that is its condition.
+    pub(super) fn missing_evidence(&self) -> Option<&str> {
+        match self {
+            Condition::Untested(reason) | Condition::Untestable(reason) => Some(reason),
+            _ => None,
+        }
+    }
+}
+
 impl Baseline {
-    pub(super) fn of(report: &Report) -> Baseline {
-        let known = report.problems.iter().take(BASELINE_PROBLEMS_MAX).map(fingerprint).collect();
-        Baseline { count: report.problem_count, known }
+    /// The baseline of a site that should run the revision `stable`.
+    pub(super) fn of(report: &Report, stable: RevisionId) -> Baseline {
+        Baseline {
+            count: report.problem_count,
+            known: report.problems.iter().take(BASELINE_PROBLEMS_MAX).map(fingerprint).collect(),
+            failed_nodes: report.details.failed_nodes.total,
+            rejection: report.rejected.as_ref().map(|rejected| short_hash(&rejected.error)),
+            was_stuck: !report.converged || report.applied != stable && report.rejected.is_none(),
+        }
     }
 
     /// The condition of a member that should run `revision`. An offline site has no report.
-    pub(super) fn condition(&self, revision: RevisionId, report: Option<&Report>) -> Condition {
+    pub(super) fn condition(&self, revision: RevisionId, report: Option<&Report>, peers: Peers) -> Condition {
         let Some(report) = report else { return Condition::Silent };
+        if let Some(reverted) = report.details.reverted.as_ref().filter(|reverted| reverted.revision == revision) {
+            return Condition::Rejected(truncate_reason(format!("reverted the revision: {}", reverted.reason)));
+        }
         if let Some(rejected) = report.rejected.as_ref().filter(|rejected| rejected.revision == revision) {
-            return Condition::Rejected(truncate_reason(format!("rejected the revision: {}", rejected.error)));
+            return self.condition_after_rejection(&rejected.error, peers);
         }
         if report.applied != revision || !report.converged {
             return Condition::Updating;
         }
-        let is_complete = self.known.len() >= self.count as usize;
-        match report.problems.iter().find(|problem| is_complete && !self.known.contains(&fingerprint(problem))) {
-            Some(problem) => Condition::Unhealthy(truncate_reason(describe_problem(problem))),
-            None if report.problem_count > self.count => Condition::Unhealthy(format!(
-                "the number of problems rose from {} to {}",
-                self.count, report.problem_count
-            )),
-            None => Condition::Healthy,
+        if let Some(reason) = self.new_problem(report).or_else(|| self.blamed_node_failure(report, peers)) {
+            return Condition::Unhealthy(truncate_reason(reason));
         }
+        report.details.untested.as_ref().map_or(Condition::Healthy, untested_condition)
+    }
+
+    /// A site that rejected the stable revision with the same error fails only if no other site can test the revision.
+    fn condition_after_rejection(&self, error: &str, peers: Peers) -> Condition {
+        let is_repeated = self.rejection == Some(short_hash(error));
+        if is_repeated && peers.can_test_instead() {
+            Condition::Untestable(truncate_reason(format!("it also rejected the stable revision: {error}")))
+        } else if is_repeated && peers.are_updating {
+            Condition::Updating
+        } else {
+            Condition::Rejected(truncate_reason(format!("rejected the revision: {error}")))
+        }
+    }
+
+    /// Describes a problem that the site did not have before. If the site classifies its failed nodes, they are left to
+    /// [`Baseline::blamed_node_failure`].
+    fn new_problem(&self, report: &Report) -> Option<String> {
+        let classified = report.details.failed_nodes.total;
+        let is_complete = self.known.len() >= self.count as usize;
+        let mut problems =
+            self.new_problems(report).filter(|problem| classified == 0 || problem.kind != ProblemKind::Node);
+        if let Some(problem) = problems.next().filter(|_| is_complete) {
+            return Some(describe_problem(problem));
+        }
+        let before = self.count.saturating_sub(if classified == 0 { 0 } else { self.failed_nodes });
+        let after = report.problem_count.saturating_sub(classified);
+        (after > before).then(|| format!("the number of problems rose from {before} to {after}"))
+    }
+
+    fn new_problems<'a>(&self, report: &'a Report) -> impl Iterator<Item = &'a Problem> {
+        report.problems.iter().filter(|problem| !self.known.contains(&fingerprint(problem)))
+    }
+
+    /// Describes the failed nodes if the revision is their likely cause. One failure is more likely a pulled plug, unless
+    /// it also happens at other sites, or no node anywhere has survived the change.
+    fn blamed_node_failure(&self, report: &Report, peers: Peers) -> Option<String> {
+        let failed = report.details.failed_nodes;
+        let circumstance = match failed.suspicious() {
+            0 => return None,
+            1 if peers.are_losing_nodes => "nodes have also failed at other updated sites".to_owned(),
+            1 if failed.affected == 1 && report.details.untested.is_some() && !peers.have_tested => {
+                "no other node runs the change".to_owned()
+            }
+            1 => return None,
+            count => format!("{count} nodes have failed since the update"),
+        };
+        let named = self.new_problems(report).find(|problem| problem.kind == ProblemKind::Node);
+        let node = named.map_or_else(|| "a node".to_owned(), |problem| format!("node {}", problem.node));
+        Some(format!("{node} has failed, and {circumstance}"))
+    }
+}
+
+fn untested_condition(Untested { selector, are_nodes_absent }: &Untested) -> Condition {
+    match (are_nodes_absent, selector.as_str()) {
+        (_, "") => Condition::Untested("all its nodes are absent or in maintenance mode".to_owned()),
+        (true, _) => Condition::Untested(format!("its nodes with {selector} are absent")),
+        (false, _) => Condition::Untestable(format!("it has no node with {selector}")),
     }
 }
 
 /// Returns a hash that identifies a problem across reports, even if the problem's detail changes.
 fn fingerprint(problem: &Problem) -> u32 {
-    let identity = format!("{}\0{}\0{}\0{}", problem.kind as u8, problem.node, problem.service, problem.name);
-    let [a, b, c, d, ..] = *Digest::of(identity.as_bytes()).as_bytes();
+    short_hash(&format!("{}\0{}\0{}\0{}", problem.kind as u8, problem.node, problem.service, problem.name))
+}
+
+fn short_hash(text: &str) -> u32 {
+    let [a, b, c, d, ..] = *Digest::of(text.as_bytes()).as_bytes();
     u32::from_be_bytes([a, b, c, d])
 }
 
@@ -96,11 +205,11 @@ mod tests {
 
     #[test]
     fn a_site_with_many_problems_is_compared_with_its_baseline_by_problem_count() {
-        let baseline = Baseline::of(&report_with_critical_checks(0..20));
+        let baseline = Baseline::of(&report_with_critical_checks(0..20), 2);
         let rose = Condition::Unhealthy("the number of problems rose from 20 to 21".into());
         for (checks, expected) in [(0..19, Condition::Healthy), (5..25, Condition::Healthy), (0..21, rose)] {
             assert_eq!(
-                baseline.condition(2, Some(&report_with_critical_checks(checks.clone()))),
+                baseline.condition(2, Some(&report_with_critical_checks(checks.clone())), Peers::default()),
                 expected,
                 "{checks:?}"
             );
@@ -111,7 +220,11 @@ mod tests {
     fn the_rejection_of_another_revision_is_not_a_failure() {
         let rejected = Some(RejectedRevision { revision: 1, error: "no command".into() });
         assert_eq!(
-            Baseline::default().condition(2, Some(&Report { rejected, ..report_with_critical_checks(0..0) })),
+            Baseline::default().condition(
+                2,
+                Some(&Report { rejected, ..report_with_critical_checks(0..0) }),
+                Peers::default()
+            ),
             Condition::Healthy
         );
     }

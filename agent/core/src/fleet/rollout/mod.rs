@@ -13,12 +13,14 @@
 //! operations.rs  start, pause, resume and undo
 //! hold.rs        no delivery after a restore, until an operator acts
 //! selection.rs   the sites of each stage
+//! filling.rs     when a stage adds sites, and when it waits for more
 //! health.rs      compares a member's report with its health before the rollout
 //! gate.rs        the timers of one stage
 //! controller.rs  the leader's state machine
 //! ```
 
 mod controller;
+mod filling;
 mod gate;
 mod health;
 pub(crate) mod hold;

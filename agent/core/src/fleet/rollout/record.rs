@@ -68,11 +68,11 @@ impl Phase {
     }
 }
 
-/// The event that a running rollout is waiting for.
+/// The event that a running rollout is waiting for. Version 0.7 could not read a rollout with any further variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Activity {
-    /// Sites of the current stage must come online.
+    /// Sites must become available, or must start to test the revision.
     Sites,
     /// The members must apply the revision.
     Updates,
@@ -97,12 +97,14 @@ pub struct Counts {
     /// The failed sites. Includes failures from before the rollout was resumed, which no longer count against the
     /// failure limit.
     pub failed: u32,
+    /// The sites that have tested nothing, for example because the affected nodes are absent.
+    pub untested: u32,
 }
 
 impl Counts {
     /// The number of members.
     pub fn total(&self) -> u32 {
-        self.updating + self.healthy + self.unhealthy + self.silent + self.failed
+        self.updating + self.healthy + self.unhealthy + self.silent + self.failed + self.untested
     }
 }
 
@@ -147,6 +149,9 @@ pub struct Rollout {
     pub affected: u32,
     /// The event that the rollout is waiting for. Only for display.
     pub activity: Option<Activity>,
+    /// What the activity [`Activity::Sites`] needs, as text that follows "waiting for". Only for display.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waiting_for: Option<String>,
     /// When the wait time ends, which is only for display.
     pub wait_until_ms: Option<UnixMs>,
     /// When the rollout started.
@@ -158,6 +163,11 @@ pub struct Rollout {
 impl Rollout {
     pub(super) fn enter_phase(&mut self, phase: Phase, wall_ms: UnixMs) {
         (self.phase, self.changed_ms, self.activity, self.wait_until_ms) = (phase, wall_ms, None, None);
+        self.waiting_for = None;
+    }
+
+    pub(super) fn set_activity(&mut self, activity: Activity, waiting_for: Option<String>) {
+        (self.activity, self.waiting_for, self.wait_until_ms) = (Some(activity), waiting_for, None);
     }
 }
 

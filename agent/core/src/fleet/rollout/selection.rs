@@ -28,10 +28,35 @@ pub struct SiteFacts {
 /// All admitted sites, by name.
 pub type Sites = BTreeMap<String, SiteFacts>;
 
+/// The limit on the members of a counted stage, as a multiple of its size. A site that replaces an untested member may
+/// turn out to be untested too, and the revision must not spread through the fleet that way.
+const MEMBERS_PER_PLACE_MAX: usize = 3;
+
+/// The current members of all stages.
+#[derive(Default)]
+pub(super) struct Membership<'a> {
+    pub names: BTreeSet<&'a str>,
+    /// The number of members that can test the revision later, such as when their nodes return.
+    pub untested: usize,
+    /// The number of members that cannot test the revision.
+    pub untestable: usize,
+    /// The number of former members of the current stage, which were removed or are no longer affected.
+    pub withdrawn: usize,
+}
+
+impl Membership<'_> {
+    /// Whether a member has given up its place, so that a filled stage may add a replacement.
+    pub(super) fn needs_replacements(&self) -> bool {
+        self.untested + self.untestable + self.withdrawn > 0
+    }
+}
+
 /// The affected sites, in the order in which stages take them.
 pub(super) struct Candidates {
     from: RevisionId,
     names: Vec<String>,
+    /// The same names, for lookups.
+    name_set: BTreeSet<String>,
 }
 
 impl Candidates {
@@ -43,11 +68,15 @@ impl Candidates {
         let affected = sites.iter().filter(|(name, site)| comparison.affects(name, &site.record.labels));
         let mut names: Vec<String> = affected.map(|(name, _)| name.clone()).collect();
         names.sort_by_cached_key(|name| Digest::of(name.as_bytes()));
-        Candidates { from: from.id, names }
+        Candidates { from: from.id, name_set: names.iter().cloned().collect(), names }
     }
 
     pub(super) fn len(&self) -> usize {
         self.names.len()
+    }
+
+    pub(super) fn contains(&self, site: &str) -> bool {
+        self.name_set.contains(site)
     }
 
     /// The sites in a stage's scope that are not members yet, whether or not they are online.
@@ -64,22 +93,72 @@ impl Candidates {
         })
     }
 
-    /// Returns the sites that a stage can add now, with the reports that become their baselines. A site must be online
-    /// and run the previous revision. Otherwise, its report would not show the effect of the change.
+    fn runs_stable_revision(&self, report: &Report) -> bool {
+        report.applied == self.from && report.converged
+    }
+
+    /// Whether a site could be changed now, but is still applying the stable revision. Its report would be no baseline,
+    /// because problems of the stable revision may still appear.
+    pub(super) fn is_lagging(&self, site: &SiteFacts) -> bool {
+        let has_refused = |report: &Report| {
+            report.rejected.as_ref().is_some_and(|rejected| rejected.revision == self.from)
+                || report.details.reverted.as_ref().is_some_and(|reverted| reverted.revision == self.from)
+        };
+        !site.is_outside_window
+            && site.report.as_deref().is_some_and(|report| !self.runs_stable_revision(report) && !has_refused(report))
+    }
+
+    /// The number of members that a stage should have, including those of earlier stages.
+    fn places(&self, scope: &Scope) -> usize {
+        match scope {
+            Scope::Labels(_) => usize::MAX,
+            Scope::Total(amount) => amount.count_rounded_up(self.len()),
+        }
+    }
+
+    /// The number of sites that a stage still wants. A member that has tested nothing does not hold a place.
+    pub(super) fn vacancies(&self, scope: &Scope, members: &Membership<'_>) -> usize {
+        self.places(scope).saturating_sub(members.names.len() - members.untested - members.untestable)
+    }
+
+    /// Returns the sites that a stage would add if all `members` tested the revision.
     pub(super) fn select_new_members<'a>(
         &'a self,
         scope: &Scope,
         members: &BTreeSet<&str>,
         sites: &'a Sites,
     ) -> Vec<(&'a str, &'a Report)> {
-        let capacity = match scope {
-            Scope::Labels(_) => usize::MAX,
-            Scope::Total(amount) => amount.count_rounded_up(self.len()).saturating_sub(members.len()),
-        };
-        let online = self
-            .non_members_in_scope(scope, members, sites)
-            .filter(|(_, site)| !site.is_outside_window)
-            .filter_map(|(name, site)| Some((name, site.report.as_deref()?)));
-        online.filter(|(_, report)| report.applied == self.from && report.converged).take(capacity).collect()
+        self.select(scope, &Membership { names: members.clone(), ..Membership::default() }, sites, &|_| false)
+    }
+
+    /// Returns the online sites that a stage can add now, with the reports that become their baselines. A lagging site
+    /// qualifies only if `is_stuck` says that it has had enough time.
+    ///
+    /// Sites that run the stable revision on all their nodes come first. A site with absent nodes never replaces a
+    /// member with absent nodes, because a stage would then reach the whole fleet at night.
+    pub(super) fn select<'a>(
+        &'a self,
+        scope: &Scope,
+        members: &Membership<'_>,
+        sites: &'a Sites,
+        is_stuck: &dyn Fn(&str) -> bool,
+    ) -> Vec<(&'a str, &'a Report)> {
+        let mut available: Vec<(&str, &Report)> = self
+            .non_members_in_scope(scope, &members.names, sites)
+            .filter(|(name, site)| !site.is_outside_window && (!self.is_lagging(site) || is_stuck(name)))
+            .filter_map(|(name, site)| Some((name, site.report.as_deref()?)))
+            .collect();
+        available.sort_by_key(|(_, report)| (!self.runs_stable_revision(report), report.details.has_absent_nodes));
+        let (places, exposed) = (self.places(scope), members.names.len() - members.untestable);
+        let capacity =
+            self.vacancies(scope, members).min(places.saturating_mul(MEMBERS_PER_PLACE_MAX).saturating_sub(exposed));
+        let mut selected = Vec::new();
+        for (name, report) in available {
+            let limit = if report.details.has_absent_nodes { places.saturating_sub(exposed) } else { capacity };
+            if selected.len() < limit {
+                selected.push((name, report));
+            }
+        }
+        selected
     }
 }

@@ -1,5 +1,7 @@
 //! Tests of rollouts against the replicated state, with simulated sites that apply their target revisions.
 
+mod evidence;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +13,7 @@ use crate::fleet::Labels;
 use crate::fleet::blob::BlobRef;
 use crate::fleet::desired::{Assignment, Item, ItemKind, Revision, RevisionId};
 use crate::fleet::registry::Site;
-use crate::fleet::report::{Problem, ProblemKind, RejectedRevision, Report};
+use crate::fleet::report::{Details, Problem, ProblemKind, RejectedRevision, Report};
 use crate::state::tables::DocumentOp;
 use crate::state::{Command, Proposal, Reply, State, apply};
 
@@ -28,6 +30,9 @@ struct SimulatedSite {
     /// The revision that makes the site's check fail.
     breaks_on: Option<RevisionId>,
     old_problems: Vec<&'static str>,
+    /// The details of the site's reports. Each failed node in them is also reported as a problem.
+    details: Details,
+    is_outside_window: bool,
     history: BTreeSet<RevisionId>,
 }
 
@@ -41,13 +46,16 @@ impl SimulatedSite {
             name: name.into(),
             detail: "\"refused\" ".repeat(100),
         };
-        let problems: Vec<Problem> = self.old_problems.iter().copied().chain(broken).map(problem).collect();
+        let failed_node = |number| Problem { kind: ProblemKind::Node, node: format!("till-{number}"), ..problem("") };
+        let mut problems: Vec<Problem> = (0..self.details.failed_nodes.total).map(failed_node).collect();
+        problems.extend(self.old_problems.iter().copied().chain(broken).map(problem));
         Report {
             applied: self.applied,
             converged: !self.never_converges || self.applied == 0,
             rejected: self.rejects.map(|revision| RejectedRevision { revision, error: "no command \"x\"".into() }),
             problem_count: problems.len().try_into().unwrap(),
             problems,
+            details: self.details.clone(),
             ..Report::default()
         }
     }
@@ -99,15 +107,25 @@ impl SimulatedHub {
         let facts = |(name, device): (&String, &SimulatedSite)| {
             let record = Arc::new(Site { labels: device.labels.clone(), ..Site::default() });
             let report = self.reports.get(name).filter(|_| !device.is_offline).cloned();
-            (name.clone(), SiteFacts { record, report, ..SiteFacts::default() })
+            (name.clone(), SiteFacts { record, report, is_outside_window: device.is_outside_window })
         };
         self.devices.iter().map(facts).collect()
     }
 
     fn plan(&self, revision: RevisionId, stages: &str, text: PolicyText<'_>) -> Result<Vec<DocumentOp>, RolloutError> {
+        self.plan_from(0, revision, stages, text)
+    }
+
+    fn plan_from(
+        &self,
+        base: RevisionId,
+        revision: RevisionId,
+        stages: &str,
+        text: PolicyText<'_>,
+    ) -> Result<Vec<DocumentOp>, RolloutError> {
         let stages: Vec<String> = stages.split_terminator(',').map(String::from).collect();
         let (stages, policy) = PolicyText { stages: &stages, ..text }.parse().unwrap();
-        start(&self.state, &StartRequest { revision, base: 0, stages, policy }, &self.sites(), 0)
+        start(&self.state, &StartRequest { revision, base, stages, policy }, &self.sites(), 0)
     }
 
     fn start(&mut self, revision: RevisionId, stages: &str, text: PolicyText<'_>) {

@@ -1,0 +1,47 @@
+//! The task of a site's leader that remembers the site's nodes. The rules are in [`agent_core::fleet::evidence`].
+
+use std::time::Duration;
+
+use agent_core::fleet::evidence::update_known_nodes_ops;
+use agent_core::level::ROLLOUTS;
+use agent_core::state::tables::Collection;
+use agent_core::watch::Topic;
+use tokio::time::sleep;
+
+use super::Fleet;
+
+/// How often the leader looks for nodes that have been gone for long enough to be forgotten.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// The time during which changes are collected into one write.
+const BATCH_DELAY: Duration = Duration::from_millis(200);
+
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// Keeps the remembered nodes current while this server is the leader. This task runs on every server.
+pub(super) async fn run(fleet: &Fleet) {
+    let (store, consensus) = (&fleet.deps.store, &fleet.deps.consensus);
+    loop {
+        // The feature level is a setting.
+        let records = store.watch(&[Collection::Site, Collection::Setting].map(Topic::documents));
+        let (nodes, leadership) = (store.watch(&[Topic::Nodes]), consensus.leadership());
+        let may_write = leadership.is_self && fleet.deps.levels.has_reached(ROLLOUTS);
+        let now_ms = fleet.env.clock.wall_ms();
+        let ops = if may_write { store.read(|state| update_known_nodes_ops(state, now_ms)) } else { Vec::new() };
+        if !ops.is_empty() {
+            if let Err(error) = fleet.server().write_documents(ops).await {
+                tracing::warn!(%error, "could not store the list of this site's nodes; retrying");
+                sleep(RETRY_DELAY).await;
+            }
+            continue;
+        }
+        let is_site_leader = may_write && store.read(|state| state.hubs().next().is_some());
+        tokio::select! {
+            biased;
+            _ = consensus.leadership_changed(&leadership) => {}
+            () = records, if leadership.is_self => {}
+            () = nodes, if is_site_leader => sleep(BATCH_DELAY).await,
+            () = sleep(EXPIRY_INTERVAL), if is_site_leader => {}
+        }
+    }
+}

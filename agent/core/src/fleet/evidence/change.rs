@@ -1,0 +1,143 @@
+//! The nodes that a change of a site's bundle affects. The site stores the result together with the new bundle.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::key_reads::KeyReads;
+use crate::fleet::Labels;
+use crate::fleet::desired::{Bundle, Definition, ItemKind, RevisionId};
+use crate::plugin::release::store_name;
+use crate::state::State;
+use crate::state::tables::{Collection, Index};
+
+/// The ID of the document in [`Collection::Applied`] that holds the [`Change`].
+pub(in crate::fleet) const CHANGE_DOCUMENT_ID: &str = "change";
+
+/// The maximum total size of the keys and values in each list of selectors. Further selectors are dropped.
+const SELECTORS_BYTES_MAX: usize = 16 << 10;
+
+/// The node selectors that a site's applied revision affects, compared with the revision that the site ran before.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(in crate::fleet) struct Change {
+    revision: RevisionId,
+    /// The selectors of the definitions that were added, changed or removed, or that use a changed key or plugin.
+    pub(super) affected: BTreeSet<Labels>,
+    /// The selectors of the definitions that may depend on a changed key or policy without naming it.
+    pub(super) possibly_affected: BTreeSet<Labels>,
+    /// Whether a policy changed, or a key that no template names. A program on any node may depend on such an item.
+    pub(super) has_unknown_readers: bool,
+}
+
+type ItemName = (ItemKind, String);
+
+impl Change {
+    /// Returns the stored change with its Raft index, if that change led to `revision`.
+    pub(super) fn load(state: &State, revision: RevisionId) -> Option<(Change, Index)> {
+        let document = state.document(Collection::Applied, CHANGE_DOCUMENT_ID).value?;
+        let change: Change = serde_json::from_str(&document.text).ok()?;
+        (revision > 0 && change.revision == revision).then_some((change, document.modify_index))
+    }
+
+    /// Returns the record to store when `after` replaces `before`, or `None` if the bundles are equal. A change within
+    /// one revision, which new labels can cause, extends the record of that revision.
+    pub(in crate::fleet) fn between(state: &State, before: &Bundle, after: &Bundle) -> Option<Change> {
+        if before == after {
+            return None;
+        }
+        let earlier = Change::load(state, after.revision).filter(|_| before.revision == after.revision);
+        let mut change = Change { revision: after.revision, ..earlier.map(|(change, _)| change).unwrap_or_default() };
+        let names = before.items.keys().chain(after.items.keys());
+        let changed: BTreeSet<&ItemName> =
+            names.filter(|name| before.items.get(*name) != after.items.get(*name)).collect();
+        let replaced = decode_definitions(state, before, |name| changed.contains(name));
+        change.affected.extend(replaced.into_iter().map(|(_, definition)| definition.nodes));
+        let definitions = decode_definitions(state, after, |_| !changed.is_empty());
+        for (name, definition) in &definitions {
+            if changed.contains(*name) || uses_changed_plugin(name, definition, &changed) {
+                change.affected.insert(definition.nodes.clone());
+            }
+        }
+        change.add_readers(&definitions, &changed);
+        [&mut change.affected, &mut change.possibly_affected].into_iter().for_each(truncate_selectors);
+        Some(change)
+    }
+
+    /// Adds the definitions that depend on the changed keys and policies.
+    fn add_readers(&mut self, definitions: &[(&ItemName, Definition)], changed: &BTreeSet<&ItemName>) {
+        let keys = || changed.iter().copied().filter(|(kind, _)| matches!(kind, ItemKind::Key | ItemKind::Prefix));
+        let mut unnamed: BTreeSet<&ItemName> = keys().collect();
+        let has_changed_keys = !unnamed.is_empty();
+        for (_, template) in definitions.iter().filter(|((kind, _), _)| has_changed_keys && *kind == ItemKind::Template)
+        {
+            let reads = KeyReads::of_template(&template.body);
+            let is_read = |(kind, name): &ItemName| match kind {
+                ItemKind::Prefix => reads.names_key_below(name),
+                _ => reads.names_key(name),
+            };
+            unnamed.retain(|key| !is_read(key));
+            if keys().any(is_read) {
+                self.affected.insert(template.nodes.clone());
+            } else if reads.has_computed_keys {
+                self.possibly_affected.insert(template.nodes.clone());
+            }
+        }
+        let has_changed_policy = changed.iter().any(|(kind, _)| *kind == ItemKind::Policy);
+        self.has_unknown_readers |= has_changed_policy || !unnamed.is_empty();
+        // The services and checks show whether the programs that read such keys still work.
+        let may_depend = |kind: ItemKind| {
+            has_changed_policy || !unnamed.is_empty() && matches!(kind, ItemKind::Service | ItemKind::Check)
+        };
+        let dependents = definitions.iter().filter(|((kind, _), _)| may_depend(*kind));
+        self.possibly_affected.extend(dependents.map(|(_, definition)| definition.nodes.clone()));
+    }
+}
+
+/// Decodes the wanted definitions of a bundle. A definition that cannot be decoded selects all nodes.
+fn decode_definitions<'a>(
+    state: &State,
+    bundle: &'a Bundle,
+    is_wanted: impl Fn(&ItemName) -> bool,
+) -> Vec<(&'a ItemName, Definition)> {
+    use ItemKind::{Check, Plugin, Service, Template};
+    let items = bundle
+        .items
+        .iter()
+        .filter(|(name, _)| matches!(name.0, Plugin | Service | Check | Template) && is_wanted(name));
+    let decode = |content| state.blob(content).and_then(|bytes| serde_json::from_slice::<Definition>(&bytes).ok());
+    items.map(|(name, content)| (name, decode(content).unwrap_or_default())).collect()
+}
+
+/// Whether a definition declares or runs a plugin whose block, file or signature has changed.
+fn uses_changed_plugin((kind, name): &ItemName, definition: &Definition, changed: &BTreeSet<&ItemName>) -> bool {
+    let is_changed = |plugin: &str| {
+        let kinds = [ItemKind::Plugin, ItemKind::PluginFile, ItemKind::PluginSignature];
+        let names = [plugin.to_owned(), store_name(plugin)];
+        kinds.iter().any(|kind| names.iter().any(|name| changed.contains(&(*kind, name.clone()))))
+    };
+    if *kind == ItemKind::Plugin { is_changed(name) } else { names_plugin(&definition.body, &is_changed) }
+}
+
+/// Whether a block, or a block nested in it, names a wanted plugin.
+fn names_plugin(body: &Value, is_wanted: &dyn Fn(&str) -> bool) -> bool {
+    match body {
+        Value::Array(blocks) => blocks.iter().any(|block| names_plugin(block, is_wanted)),
+        Value::Object(fields) => fields.iter().any(|(field, value)| match value {
+            Value::String(name) => {
+                ["plugin", "renderer"].iter().any(|known| field.eq_ignore_ascii_case(known)) && is_wanted(name)
+            }
+            nested => names_plugin(nested, is_wanted),
+        }),
+        _ => false,
+    }
+}
+
+fn truncate_selectors(selectors: &mut BTreeSet<Labels>) {
+    let mut bytes = 0;
+    selectors.retain(|selector| {
+        bytes += selector.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
+        bytes <= SELECTORS_BYTES_MAX
+    });
+}

@@ -1,0 +1,95 @@
+//! Remembers the nodes of a site. A node that shuts down leaves the catalog, and its metadata would be lost.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::fleet::Labels;
+use crate::state::State;
+use crate::state::tables::{Collection, Document, DocumentOp, Node, UnixMs};
+
+/// The ID prefix of the documents in [`Collection::Applied`]. The case-folded node name follows it.
+const PREFIX: &str = "node/";
+
+/// The metadata key that every agent sets. A catalog node without it is external, or its agent has not registered yet.
+const AGENT_META_KEY: &str = "consul-network-segment";
+
+/// How long a node is remembered after it has left the catalog.
+const RETENTION_MS: u64 = 30 * 24 * 60 * 60 * 1000;
+
+/// The maximum number of remembered nodes that have left the catalog. Those that left first are forgotten first.
+const DEPARTED_NODES_MAX: usize = 256;
+
+/// The start of 2020. A clock that shows an earlier time has not been set, and must not date a departure.
+const PLAUSIBLE_TIME_MIN_MS: UnixMs = 1_577_836_800_000;
+
+/// The maximum number of operations in one write. This many nodes with the largest metadata fit into a command.
+const OPS_PER_WRITE: usize = 8;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct KnownNode {
+    name: String,
+    meta: Labels,
+    /// When the node left the catalog.
+    left_ms: Option<UnixMs>,
+}
+
+fn is_agent(node: &Node) -> bool {
+    node.meta.contains_key(AGENT_META_KEY)
+}
+
+fn decode(document: &Document) -> KnownNode {
+    serde_json::from_str(&document.text).unwrap_or_default()
+}
+
+/// Returns the metadata of the site's current and remembered agents, by node name.
+pub(super) fn metadata_by_node(state: &State) -> BTreeMap<String, Labels> {
+    let documents = state.documents_with_id_prefix(Collection::Applied, PREFIX);
+    let remembered = documents.filter(|(folded, _)| state.nodes.get(*folded).is_none_or(|node| !is_agent(node)));
+    let remembered = remembered.map(|(_, document)| decode(document)).map(|node| (node.name, node.meta));
+    let current = state.nodes.values().filter(|node| is_agent(node)).map(|node| (node.name.clone(), node.meta.clone()));
+    remembered.chain(current).collect()
+}
+
+/// Returns the next write that brings the remembered nodes up to date, or no operations if they are current. A
+/// datacenter without a hub remembers no nodes.
+pub fn update_known_nodes_ops(state: &State, now_ms: UnixMs) -> Vec<DocumentOp> {
+    let documents = state.documents_with_id_prefix(Collection::Applied, PREFIX);
+    let stored: BTreeMap<&str, KnownNode> = documents.map(|(folded, document)| (folded, decode(document))).collect();
+    let wanted =
+        if state.hubs().next().is_some() { nodes_to_remember(state, &stored, now_ms) } else { BTreeMap::new() };
+    let id = |folded: &str| format!("{PREFIX}{folded}");
+    let forgotten = stored.keys().filter(|folded| !wanted.contains_key(*folded));
+    let deletes =
+        forgotten.map(|folded| DocumentOp::Delete { collection: Collection::Applied, id: id(folded), cas: None });
+    let puts = wanted.iter().filter(|(folded, node)| stored.get(*folded) != Some(*node)).map(|(folded, node)| {
+        let text = serde_json::to_string(node).expect("strings and numbers can be serialized");
+        DocumentOp::Put { document: Box::new(Document::new(Collection::Applied, &id(folded), text.into())), cas: None }
+    });
+    deletes.chain(puts).take(OPS_PER_WRITE).collect()
+}
+
+fn nodes_to_remember<'a>(
+    state: &'a State,
+    stored: &BTreeMap<&'a str, KnownNode>,
+    now_ms: UnixMs,
+) -> BTreeMap<&'a str, KnownNode> {
+    let (mut nodes, mut departed) = (BTreeMap::new(), Vec::new());
+    for (folded, node) in stored {
+        if state.nodes.contains_key(*folded) {
+            nodes.insert(*folded, node.clone());
+            continue;
+        }
+        let left_ms = node.left_ms.or((now_ms >= PLAUSIBLE_TIME_MIN_MS).then_some(now_ms));
+        if left_ms.is_none_or(|left_ms| now_ms.saturating_sub(left_ms) < RETENTION_MS) {
+            departed.push((*folded, KnownNode { left_ms, ..node.clone() }));
+        }
+    }
+    departed.sort_by_key(|(_, node)| node.left_ms);
+    nodes.extend(departed.into_iter().rev().take(DEPARTED_NODES_MAX));
+    for (folded, node) in state.nodes.iter().filter(|(_, node)| is_agent(node)) {
+        nodes.insert(folded.as_str(), KnownNode { name: node.name.clone(), meta: node.meta.clone(), left_ms: None });
+    }
+    nodes
+}

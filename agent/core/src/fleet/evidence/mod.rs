@@ -1,0 +1,171 @@
+//! Whether a site has tested its applied revision, and which of its failed nodes that revision may have harmed.
+//!
+//! A site whose tills are switched off reports no problem, whatever the revision does to a till. The site's leader
+//! therefore compares the nodes that the revision changed with the nodes that are running, and reports the result.
+//!
+//! ```text
+//! change.rs       the node selectors that the applied revision affects
+//! key_reads.rs    the keys that a template reads
+//! known_nodes.rs  remembers nodes after they have left the catalog
+//! ```
+
+mod change;
+mod key_reads;
+mod known_nodes;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+pub(super) use change::{CHANGE_DOCUMENT_ID, Change};
+pub use known_nodes::update_known_nodes_ops;
+
+use super::desired::RevisionId;
+use super::report::NodeState;
+use super::trailer::is_default;
+use super::{Labels, selects};
+use crate::state::State;
+use crate::state::catalog::{NODE_MAINTENANCE_ID, SERF_HEALTH};
+use crate::state::tables::{Index, Status, fold_case};
+
+/// Why a site has not tested its applied revision.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Untested {
+    /// An affected selector that matches no running node, such as `role=till`. Empty selects all nodes.
+    pub selector: String,
+    /// Whether the site has matching nodes that are absent. Otherwise, the site knows no matching node.
+    pub are_nodes_absent: bool,
+}
+
+/// The failed nodes of a site, by their relation to the applied revision.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct FailedNodes {
+    /// All failed nodes that the report counts as problems.
+    pub total: u32,
+    /// The nodes that failed after the revision arrived, and that run a definition which the revision affects.
+    #[serde(skip_serializing_if = "is_default")]
+    pub affected: u32,
+    /// The other nodes that failed after the revision arrived, if they may read a key or use a policy that it changed.
+    #[serde(skip_serializing_if = "is_default")]
+    pub possibly_affected: u32,
+}
+
+impl FailedNodes {
+    /// The number of failures that the revision may have caused.
+    pub fn suspicious(&self) -> u32 {
+        self.affected.saturating_add(self.possibly_affected)
+    }
+}
+
+/// A node that the site has, or has recently had.
+struct SiteNode {
+    name: String,
+    meta: Labels,
+    presence: Presence,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Presence {
+    /// The node runs the hub's definitions, and its problems are reported.
+    Running,
+    /// The node has left, is in maintenance mode, or is too old to run definitions.
+    Absent,
+    /// The node has failed, at this Raft index.
+    Failed(Index),
+}
+
+impl SiteNode {
+    fn matches(&self, selector: &Labels) -> bool {
+        selects(selector, &self.name, &self.meta)
+    }
+
+    fn is_running(&self) -> bool {
+        self.presence == Presence::Running
+    }
+
+    /// Returns a value that is equal for nodes such as `till-1` and `till-2`, which usually run the same definitions.
+    fn group(&self) -> (String, &Labels) {
+        (self.name.replace(|character: char| character.is_ascii_digit(), ""), &self.meta)
+    }
+}
+
+/// The nodes of a site, and the change that its applied revision made.
+pub(super) struct Evidence {
+    nodes: Vec<SiteNode>,
+    /// The change and its Raft index. `None` if a server of version 0.7 applied the revision.
+    change: Option<(Change, Index)>,
+}
+
+impl Evidence {
+    /// Reads the evidence for the revision `applied`. `members` are the gossip members that have not left.
+    pub(super) fn collect(state: &State, applied: RevisionId, members: &BTreeMap<String, NodeState>) -> Evidence {
+        let mut metadata = known_nodes::metadata_by_node(state);
+        members.keys().for_each(|name| _ = metadata.entry(name.clone()).or_default());
+        let node = |(name, meta): (String, Labels)| SiteNode {
+            presence: presence_of(state, &name, members.get(&name)),
+            name,
+            meta,
+        };
+        Evidence { nodes: metadata.into_iter().map(node).collect(), change: Change::load(state, applied) }
+    }
+
+    /// Returns why the site has not tested the revision, or `None` if it has. Every affected selector for which the site
+    /// has nodes must match a running node. If the revision affects definitions, at least one of them must run.
+    pub(super) fn untested(&self) -> Option<Untested> {
+        let (change, _) = self.change.as_ref()?;
+        let has_nodes = |selector: &Labels| self.nodes.iter().any(|node| node.matches(selector));
+        let runs = |selector: &Labels| self.nodes.iter().any(|node| node.is_running() && node.matches(selector));
+        let mut selectors = change.affected.iter().chain(&change.possibly_affected);
+        if let Some(selector) = selectors.find(|selector| has_nodes(selector) && !runs(selector)) {
+            return Some(Untested { selector: format_selector(selector), are_nodes_absent: true });
+        }
+        let selector = change.affected.first().filter(|_| !change.affected.iter().any(runs))?;
+        Some(Untested { selector: format_selector(selector), are_nodes_absent: false })
+    }
+
+    /// Classifies the site's `total` failed nodes. If the change is unknown, the result is the default, with which a hub
+    /// blames the revision for every new failure.
+    pub(super) fn failed_nodes(&self, total: u32) -> FailedNodes {
+        let Some((change, applied_at)) = &self.change else { return FailedNodes::default() };
+        let mut failed = FailedNodes { total, ..FailedNodes::default() };
+        for node in self.nodes.iter().filter(|node| matches!(node.presence, Presence::Failed(at) if at > *applied_at)) {
+            let is_selected = |selectors: &BTreeSet<Labels>| selectors.iter().any(|selector| node.matches(selector));
+            if is_selected(&change.affected) {
+                failed.affected += 1;
+            } else if change.has_unknown_readers || is_selected(&change.possibly_affected) {
+                failed.possibly_affected += 1;
+            }
+        }
+        failed
+    }
+
+    /// Whether a node is not running, and no similar node is running either.
+    pub(super) fn has_absent_nodes(&self) -> bool {
+        let running: BTreeSet<_> = self.nodes.iter().filter(|node| node.is_running()).map(SiteNode::group).collect();
+        self.nodes.iter().any(|node| !node.is_running() && !running.contains(&node.group()))
+    }
+}
+
+fn presence_of(state: &State, name: &str, member: Option<&NodeState>) -> Presence {
+    let folded = fold_case(name);
+    if state.checks.find(&folded, NODE_MAINTENANCE_ID).is_some() {
+        return Presence::Absent;
+    }
+    let liveness = state.checks.find(&folded, SERF_HEALTH);
+    let failed_at = liveness.filter(|check| check.status == Status::Critical).map(|check| check.modify_index);
+    match (member, failed_at) {
+        (Some(NodeState::Reported(_) | NodeState::Silent(_)), _) => Presence::Running,
+        (Some(NodeState::Failed) | None, Some(index)) => Presence::Failed(index),
+        // The catalog is about to record the failure.
+        (Some(NodeState::Failed), None) if liveness.is_some() => Presence::Failed(Index::MAX),
+        _ => Presence::Absent,
+    }
+}
+
+fn format_selector(selector: &Labels) -> String {
+    selector.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join("+")
+}

@@ -1,0 +1,196 @@
+//! The evidence that a site reports for the bundles that it applies.
+
+use serde_json::{Value, json};
+
+use super::*;
+use crate::fleet::applied::limits::HubPermissions;
+use crate::fleet::applied::plan::apply_bundle_command;
+use crate::fleet::blob::{self, BlobRef};
+use crate::fleet::desired::{Bundle, ItemKind};
+use crate::fleet::hub;
+use crate::fleet::report::NodeStatus;
+use crate::state::Command;
+use crate::state::tables::Node;
+use crate::state::trial::{StateHarness, check, node, registration};
+
+const NOW_MS: u64 = 1_800_000_000_000;
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+
+type TestItem = (ItemKind, &'static str, String);
+
+/// A site with the server `box`, and the tills `till-1` and `till-2`.
+struct Shop {
+    store: StateHarness,
+    members: BTreeMap<String, NodeState>,
+}
+
+impl Shop {
+    fn new() -> Shop {
+        let mut shop = Shop { store: StateHarness::new(), members: BTreeMap::new() };
+        let joined = hub::update(&shop.store.state, "hub", |hub| hub.ticket = "ticket".to_owned());
+        shop.store.apply(Command::Documents(joined.into_iter().collect()));
+        for name in ["box", "till-1", "till-2"] {
+            shop.register(name, Status::Passing, NodeState::Reported(NodeStatus::default()));
+        }
+        shop.remember_nodes(NOW_MS);
+        shop
+    }
+
+    fn register(&mut self, name: &str, liveness: Status, member: NodeState) {
+        let role = if name == "box" { "server" } else { "till" };
+        let meta = Labels::from([("role".into(), role.into()), ("consul-network-segment".into(), String::new())]);
+        let checks = vec![check(SERF_HEALTH, "", liveness)];
+        self.store.register_successfully(registration(Node { meta, ..node(name) }, None, checks));
+        self.members.insert(name.to_owned(), member);
+    }
+
+    fn unplug(&mut self, name: &str) {
+        self.register(name, Status::Critical, NodeState::Failed);
+    }
+
+    fn shut_down(&mut self, name: &str) {
+        self.store.deregister(name, None, None);
+        self.members.remove(name);
+    }
+
+    fn remember_nodes(&mut self, now_ms: u64) {
+        let ops = update_known_nodes_ops(&self.store.state, now_ms);
+        if !ops.is_empty() {
+            self.store.apply(Command::Documents(ops));
+        }
+        assert!(update_known_nodes_ops(&self.store.state, now_ms).is_empty(), "an idle site writes nothing");
+    }
+
+    fn apply(&mut self, revision: RevisionId, items: &[TestItem]) {
+        let mut bundle = Bundle { revision, ..Bundle::default() };
+        for (kind, name, content) in items {
+            self.store.apply(Command::Documents(blob::put_single_chunk_blob(content.as_bytes(), 1)));
+            bundle.items.insert((*kind, (*name).to_owned()), BlobRef::of(content.as_bytes()));
+        }
+        let command = apply_bundle_command(&self.store.state, "hub", &bundle, &HubPermissions::default());
+        self.store.apply(command.unwrap().unwrap());
+        assert_eq!(self.store.state.applied_bundle(), bundle);
+    }
+
+    fn evidence(&self) -> Evidence {
+        Evidence::collect(&self.store.state, self.store.state.applied_revision(), &self.members)
+    }
+}
+
+fn definition(kind: ItemKind, name: &'static str, role: &str, body: Value) -> TestItem {
+    (kind, name, json!({ "Nodes": { "role": role }, "Body": body }).to_string())
+}
+
+fn service(name: &'static str, role: &str, port: u16) -> TestItem {
+    definition(ItemKind::Service, name, role, json!({ "name": name, "port": port }))
+}
+
+fn template(role: &str, contents: &str) -> TestItem {
+    definition(ItemKind::Template, "/etc/app.conf", role, json!({ "contents": contents }))
+}
+
+fn key(value: &str) -> TestItem {
+    (ItemKind::Key, "config/port", value.to_owned())
+}
+
+fn absent_tills() -> Option<Untested> {
+    Some(Untested { selector: "role=till".into(), are_nodes_absent: true })
+}
+
+/// Changes the bundle from `before` to `after` while both tills are shut down.
+fn untested_at_night(before: &[TestItem], after: &[TestItem]) -> Option<Untested> {
+    let mut shop = Shop::new();
+    shop.apply(1, before);
+    ["till-1", "till-2"].into_iter().for_each(|name| shop.shut_down(name));
+    shop.apply(2, after);
+    shop.evidence().untested()
+}
+
+#[test]
+fn a_changed_definition_is_untested_until_one_of_its_nodes_runs() {
+    let mut shop = Shop::new();
+    shop.shut_down("till-1");
+    shop.unplug("till-2");
+    shop.apply(1, &[service("pos", "till", 1), service("db", "server", 1)]);
+    assert_eq!((shop.evidence().untested(), shop.evidence().has_absent_nodes()), (absent_tills(), true));
+    shop.register("till-2", Status::Passing, NodeState::Reported(NodeStatus::default()));
+    assert_eq!((shop.evidence().untested(), shop.evidence().has_absent_nodes()), (None, false));
+}
+
+#[test]
+fn absent_nodes_that_the_revision_does_not_affect_are_not_needed() {
+    let pos = || service("pos", "till", 1);
+    assert_eq!(untested_at_night(&[pos(), service("db", "server", 1)], &[pos(), service("db", "server", 2)]), None);
+    let with_key = |value| [pos(), template("server", "{{ key `config/port` }}"), key(value)];
+    assert_eq!(untested_at_night(&with_key("1"), &with_key("2")), None);
+}
+
+#[test]
+fn a_removed_definition_needs_a_node_that_ran_it() {
+    assert_eq!(untested_at_night(&[service("pos", "till", 1)], &[]), absent_tills());
+}
+
+#[test]
+fn a_changed_key_needs_the_nodes_that_may_read_it() {
+    for reader in
+        [template("till", "{{ key `config/port` }}"), template("till", "{{ key $k }}"), service("pos", "till", 1)]
+    {
+        let untested = untested_at_night(&[reader.clone(), key("1")], &[reader.clone(), key("2")]);
+        assert_eq!(untested, absent_tills(), "{reader:?}");
+    }
+    let other = || template("till", "{{ key `config/other` }}");
+    assert_eq!(untested_at_night(&[other(), key("1")], &[other(), key("2")]), None);
+}
+
+#[test]
+fn a_changed_plugin_file_needs_the_nodes_whose_checks_run_it() {
+    let with_file = |content: &str| {
+        [
+            definition(ItemKind::Plugin, "probe", "*", json!({})),
+            definition(ItemKind::Service, "pos", "till", json!({ "checks": [{ "plugin": "probe" }] })),
+            (ItemKind::PluginFile, "probe", content.to_owned()),
+        ]
+    };
+    assert_eq!(untested_at_night(&with_file("one"), &with_file("two")), absent_tills());
+}
+
+#[test]
+fn a_selector_without_known_nodes_matters_only_if_nothing_else_changed() {
+    let no_kiosk = Some(Untested { selector: "role=kiosk".into(), are_nodes_absent: false });
+    assert_eq!(untested_at_night(&[], &[service("menu", "kiosk", 1)]), no_kiosk);
+    assert_eq!(untested_at_night(&[], &[service("menu", "kiosk", 1), service("db", "server", 1)]), None);
+}
+
+#[test]
+fn a_change_within_one_revision_extends_the_affected_nodes() {
+    let mut shop = Shop::new();
+    ["till-1", "till-2"].into_iter().for_each(|name| shop.shut_down(name));
+    shop.apply(1, &[service("pos", "till", 1)]);
+    shop.apply(1, &[service("pos", "till", 1), service("db", "server", 1)]);
+    assert_eq!(shop.evidence().untested(), absent_tills());
+}
+
+#[test]
+fn only_a_node_that_fails_after_a_change_to_it_is_suspicious() {
+    for (item, affected, possibly_affected) in
+        [(service("pos", "till", 1), 1, 0), (key("1"), 0, 1), (service("db", "server", 1), 0, 0)]
+    {
+        let mut shop = Shop::new();
+        shop.unplug("till-1");
+        shop.apply(1, &[item]);
+        shop.unplug("till-2");
+        assert_eq!(shop.evidence().failed_nodes(2), FailedNodes { total: 2, affected, possibly_affected });
+    }
+}
+
+#[test]
+fn a_departed_node_is_forgotten_after_30_days_on_a_clock_that_is_set() {
+    let mut shop = Shop::new();
+    ["till-1", "till-2"].into_iter().for_each(|name| shop.shut_down(name));
+    for (now_ms, is_remembered) in
+        [(0, true), (NOW_MS, true), (NOW_MS + 29 * DAY_MS, true), (NOW_MS + 30 * DAY_MS, false)]
+    {
+        shop.remember_nodes(now_ms);
+        assert_eq!(shop.evidence().has_absent_nodes(), is_remembered, "{now_ms}");
+    }
+}

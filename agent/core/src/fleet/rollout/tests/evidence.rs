@@ -1,0 +1,260 @@
+//! Rollouts to sites with absent or failed nodes, to removed sites, and to sites that cannot run the stable revision.
+
+use super::*;
+use crate::fleet::evidence::{FailedNodes, Untested};
+use crate::fleet::report::RevertedRevision;
+
+const ONE_AFFECTED_NODE: FailedNodes = FailedNodes { total: 1, affected: 1, possibly_affected: 0 };
+
+impl SimulatedSite {
+    fn set_tills_absent(&mut self, are_absent: bool) {
+        self.details.has_absent_nodes = are_absent;
+        self.details.untested = are_absent.then(|| Untested { selector: "role=till".into(), are_nodes_absent: true });
+    }
+
+    fn remove_tills(&mut self) {
+        self.details.untested = Some(Untested { selector: "role=till".into(), are_nodes_absent: false });
+    }
+}
+
+impl SimulatedHub {
+    fn with_sites(count: usize, prepare: impl FnMut(&mut SimulatedSite)) -> SimulatedHub {
+        let mut hub = SimulatedHub::new(count);
+        hub.devices.values_mut().for_each(prepare);
+        hub.run_for_seconds(1);
+        hub
+    }
+
+    /// Makes revision 1 stable, and starts a staged rollout of revision 2, which affects `s0` and `s1`.
+    fn start_fix(&mut self, stages: &str) {
+        self.start(1, "", DEFAULT_POLICY);
+        self.run_for_seconds(2);
+        let policy = PolicyText { timeout: "30s", ..SHORT_WAIT_POLICY };
+        assert!(self.write(self.plan_from(1, 2, stages, policy).unwrap()));
+    }
+
+    fn waiting_for(&self) -> String {
+        self.rollout().waiting_for.unwrap_or_default()
+    }
+
+    fn first_member(&self) -> String {
+        self.state.rollout_members(self.rollout().id).into_keys().next().unwrap()
+    }
+}
+
+#[test]
+fn a_stage_at_night_neither_passes_nor_spreads_and_fails_in_the_morning() {
+    let mut hub = SimulatedHub::with_sites(5, |site| site.set_tills_absent(true));
+    hub.start(1, "1", SHORT_WAIT_POLICY);
+    hub.run_for_seconds(2000);
+    assert_eq!((hub.phase_and_stage(), hub.sites_that_ran(1)), ((Phase::Running, 0), 1));
+    assert!(hub.waiting_for().ends_with("its nodes with role=till are absent"), "{}", hub.waiting_for());
+    assert_eq!(hub.rollout().stages[0].counts, Counts { untested: 1, ..Counts::default() });
+    let canary = hub.first_member();
+    hub.site(&canary).set_tills_absent(false);
+    hub.site(&canary).breaks_on = Some(1);
+    hub.run_for_seconds(12);
+    assert_eq!((hub.phase_and_stage(), hub.sites_that_ran(1)), ((Phase::Undone, 0), 1));
+}
+
+#[test]
+fn the_wait_time_starts_again_when_the_evidence_returns() {
+    let mut hub = SimulatedHub::new(3);
+    hub.start(1, "name=s0", SHORT_WAIT_POLICY);
+    for (are_absent, seconds) in [(false, 9), (true, 1), (false, 10)] {
+        hub.site("s0").set_tills_absent(are_absent);
+        hub.run_for_seconds(seconds);
+        assert_eq!(hub.phase_and_stage(), (Phase::Running, 0));
+    }
+    hub.run_for_seconds(2);
+    assert_eq!(hub.phase_and_stage(), (Phase::Running, 1));
+}
+
+#[test]
+fn a_counted_stage_replaces_an_untested_member_with_a_site_that_has_its_nodes() {
+    let mut hub = SimulatedHub::with_sites(5, |site| site.set_tills_absent(true));
+    hub.start(1, "1", SHORT_WAIT_POLICY);
+    hub.run_for_seconds(5);
+    let open = if hub.first_member() == "s0" { "s1" } else { "s0" };
+    hub.site(open).set_tills_absent(false);
+    hub.run_for_seconds(5);
+    assert_eq!((hub.site(open).applied, hub.sites_that_ran(1)), (1, 2));
+    hub.run_for_seconds(30);
+    assert_eq!(hub.rollout().phase, Phase::Complete);
+}
+
+#[test]
+fn replacements_that_are_untested_too_do_not_spread_the_revision() {
+    let mut hub = SimulatedHub::with_sites(10, |site| {
+        site.set_tills_absent(true);
+        site.details.has_absent_nodes = false;
+    });
+    hub.start(1, "1", SHORT_WAIT_POLICY);
+    hub.run_for_seconds(100);
+    assert_eq!((hub.phase_and_stage(), hub.sites_that_ran(1)), ((Phase::Running, 0), 3));
+}
+
+#[test]
+fn a_stage_needs_a_tenth_of_its_members_to_test_the_revision() {
+    for (stages, sites, expected) in [
+        ("name=s0", 11, (Phase::Complete, 1)),
+        ("name=s0", 12, (Phase::Running, 1)),
+        ("name=s0,3", 11, (Phase::Running, 1)),
+        ("10", 11, (Phase::Complete, 1)),
+        ("11", 12, (Phase::Running, 0)),
+    ] {
+        let mut hub = SimulatedHub::with_sites(sites, |site| site.set_tills_absent(true));
+        hub.site("s0").set_tills_absent(false);
+        hub.run_for_seconds(1);
+        hub.start(1, stages, SHORT_WAIT_POLICY);
+        hub.run_for_seconds(100);
+        assert_eq!(hub.phase_and_stage(), expected, "stages {stages} with {sites} sites");
+    }
+}
+
+#[test]
+fn a_selector_that_matches_no_node_is_named_until_a_site_can_test_it() {
+    let mut hub = SimulatedHub::with_sites(5, SimulatedSite::remove_tills);
+    hub.start(1, "1", SHORT_WAIT_POLICY);
+    hub.run_for_seconds(100);
+    assert_eq!(hub.phase_and_stage(), (Phase::Running, 0));
+    assert!(hub.waiting_for().contains("s0 cannot, because it has no node with role=till"), "{}", hub.waiting_for());
+    hub.site("s3").set_tills_absent(false);
+    hub.run_for_seconds(15);
+    assert_eq!(hub.rollout().phase, Phase::Complete);
+}
+
+#[test]
+fn failed_nodes_undo_a_rollout_only_if_the_revision_is_their_likely_cause() {
+    let unaffected = FailedNodes { total: 2, ..FailedNodes::default() };
+    let two_affected = FailedNodes { total: 2, affected: 2, possibly_affected: 0 };
+    for (failed_nodes, sites, failure) in [
+        (unaffected, 3, None),
+        (ONE_AFFECTED_NODE, 1, None),
+        (ONE_AFFECTED_NODE, 2, Some("node till-0 has failed, and nodes have also failed at other updated sites")),
+        (two_affected, 1, Some("node till-0 has failed, and 2 nodes have failed since the update")),
+    ] {
+        let mut hub = SimulatedHub::new(3);
+        hub.start(1, "100%", SHORT_WAIT_POLICY);
+        hub.run_for_seconds(3);
+        hub.devices.values_mut().take(sites).for_each(|site| site.details.failed_nodes = failed_nodes);
+        hub.run_for_seconds(20);
+        let reason = hub.rollout().failure.map(|text| text.split_once("s0: ").unwrap().1.to_owned());
+        let phase = if failure.is_some() { Phase::Undone } else { Phase::Complete };
+        assert_eq!((hub.rollout().phase, reason.as_deref()), (phase, failure));
+    }
+}
+
+#[test]
+fn the_failure_of_a_sites_only_affected_node_counts_unless_another_site_is_healthy() {
+    for (stages, expected) in [("name=s0", Phase::Undone), ("ring=0", Phase::Complete)] {
+        let mut hub = SimulatedHub::new(3);
+        hub.start(1, stages, SHORT_WAIT_POLICY);
+        hub.run_for_seconds(3);
+        hub.site("s0").set_tills_absent(true);
+        hub.site("s0").details.failed_nodes = ONE_AFFECTED_NODE;
+        hub.run_for_seconds(40);
+        assert_eq!(hub.rollout().phase, expected, "{stages}");
+    }
+}
+
+#[test]
+fn an_excused_node_failure_does_not_hide_another_problem() {
+    let mut hub = SimulatedHub::new(3);
+    hub.start(1, "ring=0", SHORT_WAIT_POLICY);
+    hub.run_for_seconds(3);
+    hub.site("s0").details.failed_nodes = ONE_AFFECTED_NODE;
+    hub.site("s0").breaks_on = Some(1);
+    hub.run_for_seconds(20);
+    assert!(hub.rollout().failure.unwrap().contains("s0: check till is critical"));
+}
+
+#[test]
+fn a_removed_member_is_replaced_and_does_not_fail() {
+    let mut hub = SimulatedHub::new(4);
+    hub.start(1, "1", SHORT_WAIT_POLICY);
+    hub.run_for_seconds(8);
+    let removed = hub.first_member();
+    hub.devices.remove(&removed);
+    hub.run_for_seconds(8);
+    assert_eq!((hub.phase_and_stage(), hub.sites_that_ran(1)), ((Phase::Running, 0), 1));
+    hub.run_for_seconds(200);
+    assert_eq!(hub.rollout().phase, Phase::Complete);
+}
+
+#[test]
+fn a_label_stage_does_not_pass_because_its_only_site_was_removed() {
+    let mut hub = SimulatedHub::new(3);
+    hub.start(1, "name=s0", SHORT_WAIT_POLICY);
+    hub.run_for_seconds(3);
+    hub.devices.remove("s0");
+    hub.run_for_seconds(200);
+    assert_eq!((hub.phase_and_stage(), hub.sites_that_ran(1)), ((Phase::Running, 0), 0));
+    assert!(hub.waiting_for().starts_with("another site with name=s0"), "{}", hub.waiting_for());
+}
+
+#[test]
+fn a_member_that_reverts_the_revision_fails_with_its_reason() {
+    let mut hub = SimulatedHub::new(3);
+    hub.start(1, "ring=0", SHORT_WAIT_POLICY);
+    hub.run_for_seconds(3);
+    hub.site("s1").details.reverted = Some(RevertedRevision { revision: 1, reason: "no uplink".into() });
+    hub.run_for_seconds(1);
+    assert!(hub.rollout().failure.unwrap().ends_with("s1: reverted the revision: no uplink"));
+}
+
+#[test]
+fn a_staged_fix_reaches_sites_that_rejected_the_stable_revision() {
+    let mut hub = SimulatedHub::with_sites(2, |site| site.rejects = Some(1));
+    hub.start_fix("1");
+    hub.run_for_seconds(5);
+    assert_eq!(hub.sites_that_ran(2), 1);
+    hub.run_for_seconds(25);
+    assert_eq!((hub.rollout().phase, hub.sites_that_ran(2)), (Phase::Complete, 2));
+}
+
+#[test]
+fn a_fix_for_sites_that_never_converge_reaches_them_and_times_out() {
+    let mut hub = SimulatedHub::with_sites(2, |site| site.never_converges = true);
+    hub.start_fix("1");
+    hub.run_for_seconds(30);
+    assert_eq!(hub.waiting_for(), "s0 and 1 other site to finish applying revision 1");
+    hub.run_for_seconds(35);
+    assert_eq!(hub.sites_that_ran(2), 1);
+    assert!(hub.rollout().failure.unwrap().ends_with("did not run the revision on all nodes within 30s"));
+}
+
+#[test]
+fn a_site_that_can_run_neither_revision_does_not_undo_a_rollout_that_another_site_tested() {
+    let mut hub = SimulatedHub::new(2);
+    hub.site("s0").never_converges = true;
+    hub.start_fix("1");
+    hub.run_for_seconds(100);
+    assert_eq!((hub.rollout().phase, hub.rollout().stages[1].counts.untested), (Phase::Complete, 1));
+}
+
+#[test]
+fn a_repeated_rejection_counts_only_if_no_other_site_accepts_the_revision() {
+    for (rejecting, expected) in [(1, Phase::Complete), (2, Phase::Undone)] {
+        let mut hub = SimulatedHub::new(2);
+        hub.devices.values_mut().take(rejecting).for_each(|site| site.rejects = Some(1));
+        hub.start_fix("ring=0");
+        assert!(hub.step(), "the stage takes both sites");
+        hub.devices.values_mut().take(rejecting).for_each(|site| site.rejects = Some(2));
+        hub.run_for_seconds(20);
+        assert_eq!(hub.rollout().phase, expected);
+    }
+}
+
+#[test]
+fn a_stage_waits_without_a_timeout_for_the_maintenance_window_of_a_site_that_it_needs() {
+    let mut hub = SimulatedHub::new(3);
+    hub.site("s2").is_outside_window = true;
+    hub.start(1, "2", SHORT_WAIT_POLICY);
+    hub.run_for_seconds(2000);
+    assert_eq!((hub.phase_and_stage(), hub.sites_that_ran(1)), ((Phase::Running, 1), 2));
+    assert_eq!(hub.waiting_for(), "the maintenance window of s2");
+    hub.site("s2").is_outside_window = false;
+    hub.run_for_seconds(15);
+    assert_eq!(hub.rollout().phase, Phase::Complete);
+}

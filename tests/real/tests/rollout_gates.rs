@@ -1,0 +1,153 @@
+//! The gates of a rollout when nodes are shut down or unplugged, sites are removed, or the stable revision is rejected.
+
+use std::fs;
+use std::time::Duration;
+
+use real::address::unique_address;
+use real::agent::Agent;
+use real::http::{get, request};
+use real::pool::poll_until;
+use rustix::process::Signal;
+use serde_json::Value;
+
+const DEADLINE: Duration = Duration::from_secs(90);
+
+/// A check on the site's server that keeps the site from converging until [`Fleet::finish_update`] is called.
+const PENDING_CHECK: &str = r#"check { nodes = { name = "shop-*" } id = "ready" name = "ready" ttl = "1h" }"#;
+
+/// A hub, and the servers of the sites `shop-0`, `shop-1` and so on.
+struct Fleet {
+    root: tempfile::TempDir,
+    hub: Agent,
+    shops: Vec<Agent>,
+}
+
+impl Fleet {
+    fn start(shops: usize) -> Fleet {
+        let root = tempfile::tempdir().expect("a temporary directory");
+        let start_server = |name: &str, more: &[&str]| {
+            let arguments = [&["-server", "-bootstrap", "-datacenter", name], more].concat();
+            Agent::start_member(root.path(), name, unique_address(), &[], &arguments)
+        };
+        let mut hub = start_server("hub", &[]);
+        hub.wait_for_leadership();
+        let (_, output) = hub.run_cli(&["invite", "-site", &format!("-uses={shops}")]);
+        let invitation = output.lines().next().expect("an invitation");
+        let start_shop = |number| start_server(&format!("shop-{number}"), &["-retry-join-wan", invitation]);
+        let shops = (0..shops).map(start_shop).collect();
+        let fleet = Fleet { root, hub, shops };
+        fleet.wait_for_reports("all sites to connect", |report| report["Converged"] == true);
+        fleet
+    }
+
+    /// Starts the till of `shop-0`.
+    fn start_till(&self) -> Agent {
+        let arguments = ["-datacenter=shop-0", "-node-meta=role:till"];
+        Agent::start_member(self.root.path(), "till", unique_address(), &[self.shops[0].address], &arguments)
+    }
+
+    /// Starts the till of `shop-0`, and applies a first revision that gives it a healthy service.
+    fn start_selling(&self) -> Agent {
+        let till = self.start_till();
+        self.apply(&self.till_service(8500), &[]);
+        self.wait_for_reports("a healthy till", |report| {
+            report["Converged"] == true && report["Services"][0]["Passing"] == 1
+        });
+        till
+    }
+
+    /// A service for the tills, whose check connects to a port of the hub.
+    fn till_service(&self, port: u16) -> String {
+        let check = format!(r#"check {{ tcp = "{}:{port}" interval = "1s" }}"#, self.hub.address);
+        format!(r#"service {{ nodes = {{ role = "till" }} name = "pos" {check} }}"#)
+    }
+
+    fn apply(&self, items: &str, flags: &[&str]) {
+        let directory = self.root.path().join("fleet");
+        fs::create_dir_all(&directory).expect("a writable directory");
+        fs::write(directory.join("fleet.hcl"), format!("assignment \"all\" {{\n{items}\n}}")).expect("a writable file");
+        let path = directory.to_str().expect("a path in UTF-8");
+        let (succeeded, output) = self.hub.run_cli(&[&["fleet", "apply", "-detach"], flags, &[path]].concat());
+        assert!(succeeded, "{output}");
+    }
+
+    fn finish_update(&self, shop: usize) {
+        poll_until(DEADLINE, "the site's TTL check", || {
+            (request(self.shops[shop].address, "PUT", "/v1/agent/check/pass/ready", b"").status == 200).then_some(())
+        });
+    }
+
+    fn wait_for_reports(&self, what: &str, condition: impl Fn(&Value) -> bool) {
+        poll_until(DEADLINE, what, || {
+            let report = |number| get(self.hub.address, &format!("/v1/site/shop-{number}"))["Report"].take();
+            let are_listed = get(self.hub.address, "/v1/sites").as_array()?.len() == self.shops.len();
+            (are_listed && (0..self.shops.len()).all(|number| condition(&report(number)))).then_some(())
+        });
+    }
+
+    /// Returns the rollout once it has ended or meets the condition.
+    fn wait_for_rollout(&self, what: &str, condition: impl Fn(&Value) -> bool) -> Value {
+        poll_until(DEADLINE, what, || {
+            let rollout = get(self.hub.address, "/v1/fleet/rollout")["Rollout"].take();
+            (rollout["Phase"] != "running" || condition(&rollout)).then_some(rollout)
+        })
+    }
+
+    fn assert_rollout_ends_as(&self, phase: &str) {
+        let rollout = self.wait_for_rollout("the end of the rollout", |_| false);
+        assert_eq!(rollout["Phase"], phase, "{rollout}");
+    }
+}
+
+#[test]
+fn a_revision_for_tills_that_are_shut_down_waits_for_them_and_is_then_undone() {
+    let fleet = Fleet::start(1);
+    let till = fleet.start_selling();
+    till.signal(Signal::TERM);
+    till.wait();
+    fleet.wait_for_reports("the till to leave", |report| report["ServiceCount"] == 0);
+
+    fleet.apply(&fleet.till_service(9), &["-stages=1", "-wait=1s"]);
+    let is_untested = |rollout: &Value| rollout["Stages"][0]["Untested"] == 1 && rollout["WaitingFor"].is_string();
+    fleet.wait_for_rollout("an untested site", is_untested);
+    let (_, status) = fleet.hub.run_cli(&["rollout", "status"]);
+    assert!(status.contains("shop-0 has not, because its nodes with role=till are absent"), "{status}");
+
+    let _till = fleet.start_till();
+    fleet.assert_rollout_ends_as("undone");
+}
+
+#[test]
+fn an_unplugged_till_does_not_undo_a_revision_that_leaves_it_alone() {
+    let fleet = Fleet::start(1);
+    let till = fleet.start_selling();
+    fleet.apply(&format!("{}\n{PENDING_CHECK}", fleet.till_service(8500)), &["-stages=1", "-wait=1s"]);
+    fleet.wait_for_reports("the update", |report| report["AppliedRevision"] == 2);
+    till.kill();
+    fleet.wait_for_reports("the failure of the till", |report| report["Problems"][0]["Kind"] == "node");
+    fleet.finish_update(0);
+    fleet.assert_rollout_ends_as("complete");
+}
+
+#[test]
+fn removing_a_site_does_not_undo_a_rollout() {
+    let fleet = Fleet::start(2);
+    fleet.apply(PENDING_CHECK, &["-stages=2", "-wait=1s"]);
+    fleet.wait_for_reports("the update", |report| report["AppliedRevision"] == 1);
+    let (succeeded, output) = fleet.hub.run_cli(&["site", "remove", "shop-1"]);
+    assert!(succeeded, "{output}");
+    fleet.finish_update(0);
+    fleet.assert_rollout_ends_as("complete");
+}
+
+#[test]
+fn a_staged_fix_reaches_the_sites_that_rejected_the_stable_revision() {
+    let fleet = Fleet::start(2);
+    let forbidden = fleet.root.path().join("forbidden.conf");
+    fleet.apply(&format!(r#"template {{ contents = "text" destination = {forbidden:?} }}"#), &[]);
+    fleet.wait_for_reports("the rejection", |report| report["Rejected"]["Revision"] == 1);
+    fleet.apply(r#"keys "config/" { values = { fixed = "yes" } }"#, &["-stages=1", "-wait=1s"]);
+    fleet.assert_rollout_ends_as("complete");
+    let rollout = get(fleet.hub.address, "/v1/fleet/rollout")["Rollout"].take();
+    assert_eq!([0, 1].map(|stage| rollout["Stages"][stage]["Healthy"].as_u64()), [Some(1); 2], "{rollout}");
+}
