@@ -165,20 +165,25 @@ fn parent_directory(path: &Path) -> &Path {
 }
 
 /// Returns a unique temporary path in the same directory as `path`.
-fn temporary_sibling_path(path: &Path) -> PathBuf {
+pub fn temporary_sibling_path(path: &Path) -> PathBuf {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed);
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     path.with_file_name(format!(".{name}.{}.{count}", std::process::id()))
 }
 
-/// Hard-links the current file as `.bak`. Any previous backup is replaced atomically.
-fn back_up(path: &Path) -> io::Result<()> {
+/// Returns the path at which the previous version of a file is kept.
+pub fn backup_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".bak");
+    name.into()
+}
+
+/// Hard-links the current file as `.bak`. Any previous backup is replaced atomically.
+fn back_up(path: &Path) -> io::Result<()> {
     let beside = temporary_sibling_path(path);
     fs::hard_link(path, &beside)?;
-    fs::rename(&beside, PathBuf::from(name))
+    fs::rename(&beside, backup_path(path))
 }
 
 /// Returns the target and contents of an additional file that a template writes. Rejects paths that escape the sandbox,

@@ -11,6 +11,8 @@
 //! 3. `output` replaces each changed file atomically, and then runs the commands.
 //! 4. The files of a `group` are staged and checked first. `switch` replaces them together under a journal, and rolls
 //!    them back if the reload or its health check fails, or after a crash.
+//! 5. For the templates of a fleet's hub, `ledger` records each write and command beforehand, so that a removed template
+//!    can be taken back, and `repairs` restores files that were changed locally.
 //!
 //! # Design
 //!
@@ -31,13 +33,14 @@ mod exec;
 mod files;
 mod group;
 mod host;
+mod ledger;
 mod notices;
 mod output;
 mod plugin;
 mod prepare;
 mod program;
 mod quarantine;
-mod receipts;
+mod repairs;
 mod retries;
 mod runner;
 pub mod settings;
@@ -47,12 +50,13 @@ mod switch;
 pub mod validate;
 mod vault;
 mod watcher;
+mod writing;
 
 pub use host::SystemHost;
+pub use ledger::{Assignment, Ledger};
 pub use plugin::{PluginRenderer, PluginResult, PluginTemplate};
 pub use prepare::check_templates;
 pub use program::run_shell_line;
-pub use receipts::CommandReceipts;
 pub use runner::{Control, Exit, Renderers, Runner, STOP_SIGNALS};
 pub use settings::Settings;
 pub use watcher::{DataSource, RemoteSource};

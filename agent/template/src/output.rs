@@ -2,25 +2,31 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use agent_core::digest::Digest;
 use agent_runtime::env::{Clock, SystemClock};
 use agent_runtime::telemetry::Level;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::exec::Exec;
 use super::group::{Groups, ReplacementResult, group_display_name};
 use super::program;
-use super::receipts;
+use super::repairs::{RESTORED, Repairs};
 use super::retries::{Retries, is_temporary_write_error};
 use super::runner::Runner;
-use super::settings::TemplateSettings;
-use super::staging::{
-    RenderedOutput, check_file, check_staged, describe_template, stage_destination_files, write, write_extra_files,
-};
+use super::staging::{RenderedOutput, describe_template};
+use super::writing::{WriteError, Written, write_template};
 
 /// The maximum number of concurrent file writes. Each write blocks on the disk.
 const CONCURRENT_WRITES_MAX: usize = 16;
+
+/// How long a hub's templates wait for each other before their first write. A command then finds all files of a revision
+/// in place, and a command that several templates share runs once.
+const FIRST_WRITE_DELAY_MAX: Duration = Duration::from_secs(3);
+
+/// Rendered output, by the template's position.
+type Outputs = BTreeMap<usize, Arc<RenderedOutput>>;
 
 /// The write and command state of a session's templates.
 pub struct Output<'a> {
@@ -32,9 +38,10 @@ pub struct Output<'a> {
     /// The writes to retry. A group's write is tracked under its first template.
     rewrites: Retries,
     /// The rendered output whose write must be retried, for templates outside groups.
-    unwritten: BTreeMap<usize, Arc<RenderedOutput>>,
-    /// The receipts of files that are in place, but whose command has not succeeded yet.
-    pending_receipts: BTreeMap<usize, Digest>,
+    unwritten: Outputs,
+    /// The output that waits for the other templates' first output, and the end of that wait.
+    first_outputs: Option<(Instant, Outputs)>,
+    repairs: Repairs,
 }
 
 impl<'a> Output<'a> {
@@ -45,15 +52,17 @@ impl<'a> Output<'a> {
     pub async fn new(runner: &'a Runner) -> Result<Output<'a>, String> {
         let done = vec![false; runner.settings.templates.len()];
         let mut retries = Retries::default();
-        // A command that failed under the previous runner must still be retried. If the template uses receipts, the
-        // missing receipt already causes that retry.
+        // A command that failed under the previous runner must still be retried. If the template has a ledger, the
+        // ledger already causes that retry.
         if let Some(states) = &runner.states {
             for (place, (state, template)) in states.all().iter().zip(&runner.settings.templates).enumerate() {
-                retries.record(place, state.command_error.is_empty() || template.receipts.is_some());
+                retries.record(place, state.command_error.is_empty() || template.ledger.is_some());
             }
         }
-        let (groups, (rewrites, unwritten, pending_receipts)) = (Groups::new(runner).await?, Default::default());
-        Ok(Output { runner, done, groups, retries, rewrites, unwritten, pending_receipts })
+        let (groups, (rewrites, unwritten, repairs)) = (Groups::new(runner).await?, Default::default());
+        let is_from_hub = runner.settings.templates.iter().any(|template| template.ledger.is_some());
+        let first_outputs = is_from_hub.then(|| (Instant::now() + FIRST_WRITE_DELAY_MAX, Outputs::new()));
+        Ok(Output { runner, done, groups, retries, rewrites, unwritten, first_outputs, repairs })
     }
 
     /// Whether every template has been rendered.
@@ -68,6 +77,7 @@ impl<'a> Output<'a> {
     /// A template with `error_fatal` failed.
     pub async fn write_and_run_commands(&mut self, made: Vec<(usize, RenderedOutput)>) -> Result<bool, String> {
         if self.runner.states.as_ref().is_some_and(|states| states.is_frozen()) {
+            self.first_outputs = None;
             return Ok(false);
         }
         // Writes run concurrently, so keep only the latest output of a template that was rendered twice.
@@ -83,6 +93,7 @@ impl<'a> Output<'a> {
                 false => self.groups.record_output(self.runner, &template.group, place, product),
             }
         }
+        let single = self.gather_first_outputs(single);
         self.write(single).await
     }
 
@@ -156,62 +167,103 @@ impl<'a> Output<'a> {
         }
     }
 
-    async fn write(&mut self, made: BTreeMap<usize, Arc<RenderedOutput>>) -> Result<bool, String> {
-        let mut changed = Vec::new();
-        let mut writing: JoinSet<(usize, Result<bool, String>)> = JoinSet::new();
-        let templates = &self.runner.settings.templates;
-        let owed = made
-            .iter()
-            .filter_map(|(place, product)| Some((*place, receipts::pending_receipt(&templates[*place], product)?)));
-        let owed: BTreeMap<_, _> = owed.collect();
-        self.pending_receipts.retain(|place, _| !made.contains_key(place));
-        self.unwritten.extend(made.clone());
+    /// Holds back the first output of a hub's templates until all of them have rendered or failed, or for
+    /// [`FIRST_WRITE_DELAY_MAX`]. Returns the output to write now.
+    fn gather_first_outputs(&mut self, made: Outputs) -> Outputs {
+        let Some((deadline, mut gathered)) = self.first_outputs.take() else { return made };
+        gathered.extend(made);
+        let is_complete = self.runner.states.as_ref().is_none_or(|states| {
+            states.all().iter().enumerate().all(|(place, state)| state.has_result || gathered.contains_key(&place))
+        });
+        if is_complete || deadline <= Instant::now() {
+            return gathered;
+        }
+        self.first_outputs = Some((deadline, gathered));
+        Outputs::new()
+    }
+
+    async fn write(&mut self, made: Outputs) -> Result<bool, String> {
+        let (mut changed, mut writing) = (Vec::new(), JoinSet::new());
         let mut waiting = made.into_iter();
         loop {
             while writing.len() < CONCURRENT_WRITES_MAX
                 && let Some((place, product)) = waiting.next()
             {
                 let template = self.runner.settings.templates[place].clone();
-                match self.runner.is_dry {
-                    true => product.print(),
-                    false if template.check.is_some() => {
-                        let is_owed = owed.contains_key(&place);
-                        writing.spawn(async move { (place, write_with_check(template, product, is_owed).await) });
-                        continue;
-                    }
-                    false => _ = writing.spawn_blocking(move || (place, write(&template, &product))),
+                self.done[place] |= self.runner.is_dry || template.check.is_none();
+                if self.runner.is_dry {
+                    product.print();
+                    continue;
                 }
-                self.done[place] = true;
+                writing.spawn(async move { (place, write_template(template, Arc::clone(&product)).await, product) });
             }
             let Some(written) = writing.join_next().await else { break };
-            let (place, written) = written.map_err(|error| error.to_string())?;
-            let must_retry = written.as_ref().is_err_and(|reason| is_temporary_write_error(reason));
-            self.rewrites.record(place, !must_retry);
-            if !must_retry {
-                self.unwritten.remove(&place);
-            }
-            match written {
-                Ok(is_changed) => {
-                    self.done[place] = true;
-                    match is_changed || owed.contains_key(&place) {
-                        true => changed.push(place),
-                        false => self.record_file_up_to_date(place, None),
-                    }
+            match written.map_err(|error| error.to_string())? {
+                (place, Ok(written), product) => {
+                    self.record_write(place, product, &written);
+                    changed.extend(written.needs_command.then_some(place));
                 }
-                Err(reason) => {
-                    let template = &self.runner.settings.templates[place];
-                    self.record_template_error(
-                        place,
-                        format!("error rendering {}: {reason}", describe_template(template)),
-                    )?;
-                }
+                (place, Err(error), product) => self.record_write_error(place, product, error)?,
             }
         }
         // Run commands in configuration order, not in the order the writes finished.
         changed.sort();
-        self.pending_receipts.extend(owed.into_iter().filter(|(place, _)| changed.contains(place)));
         self.run_commands(&changed).await?;
         Ok(!changed.is_empty())
+    }
+
+    fn record_write(&mut self, place: usize, product: Arc<RenderedOutput>, written: &Written) {
+        self.rewrites.record(place, true);
+        self.unwritten.remove(&place);
+        self.done[place] = true;
+        let template = &self.runner.settings.templates[place];
+        if let Some(ledger) = &template.ledger {
+            self.repairs.watch(place, product, written.was_edited);
+            if written.was_edited {
+                (self.runner.report)(Level::Warn, &format!("{}: {RESTORED}", template.destination));
+                ledger.set_problem(&template.destination, Some(RESTORED));
+            }
+        }
+        if !written.needs_command {
+            self.record_file_up_to_date(place, None);
+        }
+    }
+
+    fn record_write_error(
+        &mut self,
+        place: usize,
+        product: Arc<RenderedOutput>,
+        error: WriteError,
+    ) -> Result<(), String> {
+        self.rewrites.record(place, !error.must_retry);
+        match error.must_retry {
+            true => self.unwritten.insert(place, product),
+            false => self.unwritten.remove(&place),
+        };
+        let template = describe_template(&self.runner.settings.templates[place]);
+        self.record_template_error(place, format!("error rendering {template}: {}", error.reason))
+    }
+
+    /// Restores the files of a hub's templates that were changed locally, and runs their commands. The error of a later
+    /// render or check stays visible.
+    async fn repair(&mut self) -> Result<(), String> {
+        let (runner, mut restored) = (self.runner, Vec::new());
+        let due = self.repairs.scan(&runner.settings, |place| self.unwritten.contains_key(&place)).await;
+        if runner.states.as_ref().is_some_and(|states| states.is_frozen()) {
+            return Ok(());
+        }
+        for (place, product) in due {
+            let template = &runner.settings.templates[place];
+            match write_template(template.clone(), Arc::clone(&product)).await {
+                Ok(written) => {
+                    (runner.report)(Level::Warn, &format!("{}: {RESTORED}", template.destination));
+                    self.record_file_changed(place);
+                    restored.extend(written.needs_command.then_some(place));
+                }
+                Err(error) => self.record_write_error(place, product, WriteError { must_retry: true, ..error })?,
+            }
+        }
+        self.run_and_record_commands(&restored, Self::record_retry_result).await
     }
 
     /// Runs the commands of templates whose files have changed.
@@ -225,10 +277,14 @@ impl<'a> Output<'a> {
 
     /// Returns when to call [`Output::retry`] next.
     pub(crate) fn next_retry(&self) -> Option<Instant> {
-        self.retries.next_retry_time().into_iter().chain(self.rewrites.next_retry_time()).min()
+        let first_write = self.first_outputs.as_ref().map(|(deadline, _)| *deadline);
+        let times =
+            [self.retries.next_retry_time(), self.rewrites.next_retry_time(), self.repairs.next_scan(), first_write];
+        times.into_iter().flatten().min()
     }
 
-    /// Retries the failed writes and commands whose backoff has elapsed. Returns whether any file changed.
+    /// Retries the failed writes and commands whose backoff has elapsed, and makes the repairs that are due. Returns
+    /// whether a retry changed a file.
     ///
     /// # Errors
     /// As [`Output::write_and_run_commands`].
@@ -246,6 +302,7 @@ impl<'a> Output<'a> {
         }
         let is_changed = self.write(single).await?;
         self.run_and_record_commands(&self.retries.due_templates(), Self::record_retry_result).await?;
+        self.repair().await?;
         Ok(is_changed)
     }
 
@@ -261,28 +318,41 @@ impl<'a> Output<'a> {
         let mut outcome = Ok(());
         for place in places {
             let template = &runner.settings.templates[*place];
+            if template.ledger.as_ref().is_some_and(|ledger| ledger.is_frozen()) {
+                // The ledger runs the command after the next start.
+                self.retries.record(*place, true);
+                continue;
+            }
             let result = match &template.exec {
                 None => Ok(()),
                 Some(exec) if let Some(result) = ran.get(&exec.command[..]) => result.clone(),
                 Some(exec) => {
                     let command = format!("{:?} from {}", exec.command, describe_template(template));
                     (runner.report)(Level::Info, &format!("executing command {command}"));
-                    let result = program::run(exec, &runner.variables).await;
+                    let result = self.run_command(*place, exec, places).await;
                     let result = result.map_err(|reason| format!("failed to execute command {command}: {reason}"));
                     outcome = outcome.and(result.clone().or_else(|reason| self.return_if_fatal_or_log(*place, reason)));
                     ran.insert(&exec.command, result.clone());
                     result
                 }
             };
-            if result.is_ok()
-                && let Some(receipt) = self.pending_receipts.remove(place)
-            {
-                receipts::record_receipt(template, receipt);
+            if let (Some(ledger), None) = (&template.ledger, &template.exec) {
+                ledger.record_success(template.destination.clone()).await;
             }
             note(self, *place, &result);
             self.retries.record(*place, result.is_ok());
         }
         outcome
+    }
+
+    /// Runs the command of one template, on behalf of all templates in `places` that share the command.
+    async fn run_command(&self, place: usize, exec: &Exec, places: &[usize]) -> Result<(), String> {
+        let templates = &self.runner.settings.templates;
+        let Some(ledger) = &templates[place].ledger else { return program::run(exec, &self.runner.variables).await };
+        let sharing = places.iter().map(|place| &templates[*place]);
+        let sharing = sharing.filter(|other| other.exec.as_ref().is_some_and(|other| other.command == exec.command));
+        let destinations = sharing.map(|template| template.destination.clone()).collect();
+        ledger.run_command(&templates[place].command_name, exec, destinations).await
     }
 
     /// Waits for a group's replacement to succeed or fail. This is cancel-safe.
@@ -325,27 +395,4 @@ impl<'a> Output<'a> {
 fn current_timestamp_text() -> String {
     let ms = i64::try_from(SystemClock.wall_ms()).unwrap_or(i64::MAX);
     agent_compat::go::format_time(ms, "2006-01-02T15:04:05.000Z07:00")
-}
-
-/// Replaces a template's file once its check passes. Returns whether any file changed. If `is_owed` is set, the check
-/// also runs on an unchanged file.
-async fn write_with_check(
-    template: TemplateSettings,
-    product: Arc<RenderedOutput>,
-    is_owed: bool,
-) -> Result<bool, String> {
-    let (check, destination) = (template.check.clone().unwrap_or_default(), template.destination.clone());
-    let staged = spawn_blocking(move || {
-        Ok::<_, String>((write_extra_files(&template, &product)?, stage_destination_files(&template, &product)?))
-    });
-    let (mut changed, staged) = staged.await.map_err(|error| error.to_string())??;
-    if is_owed && staged.is_empty() {
-        check_file(&check, &destination, &destination).await?;
-    }
-    for file in staged {
-        check_staged(&check, &file).await?;
-        spawn_blocking(move || file.install()).await.map_err(|error| error.to_string())??;
-        changed = true;
-    }
-    Ok(changed)
 }

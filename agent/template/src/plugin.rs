@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::sync::Arc;
+use std::time::Duration;
 
 use agent_api::template_state::TemplateStates;
 use agent_core::plugin::render::{DataDependency, File, RenderRequest};
@@ -11,10 +12,13 @@ use agent_render::Dependency;
 use agent_render::dependency::InstanceSelector;
 use agent_runtime::env::BoxFuture;
 use tokio::sync::{mpsc, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::data_errors::DataErrors;
-use super::watcher::{AbortOnDropTask, DataSource, QueryOptions, Update, watch_dependency};
+use super::watcher::{AbortOnDropTask, DataSource, QueryOptions, Update, reads_keys, watch_dependency};
+
+/// The delay between attempts to confirm the keys that a plugin has read.
+const CONFIRM_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A template that a plugin renders.
 pub struct PluginTemplate {
@@ -79,8 +83,13 @@ pub async fn render(
             tasks.insert(new, AbortOnDropTask(task.abort_handle()));
         }
         // Data may change before its watch starts, so send a result only once every dependency is watched.
-        if reads.is_subset(&known) && tx.send((template.place, made)).await.is_err() {
-            return;
+        if reads.is_subset(&known) {
+            while reads.iter().any(|read| reads_keys(read)) && data.confirm_keys().await.is_err() {
+                sleep(CONFIRM_RETRY_INTERVAL).await;
+            }
+            if tx.send((template.place, made)).await.is_err() {
+                return;
+            }
         }
         let swapped = async {
             match &mut swaps {

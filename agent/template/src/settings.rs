@@ -110,9 +110,11 @@ pub struct TemplateSettings {
     pub options: Options,
     /// Whether the destination must also stay in the sandbox. Set for templates that come from a hub.
     pub is_confined: bool,
-    /// The record of successful command runs. If set, the commands also run for an unchanged file, until they have
-    /// succeeded. Set for templates that come from a hub.
-    pub receipts: Option<crate::CommandReceipts>,
+    /// The record of the template's files and command runs. If set, the commands also run for an unchanged file, until
+    /// they have succeeded, and local changes to the files are repaired. Set for templates that come from a hub.
+    pub ledger: Option<crate::Ledger>,
+    /// The name of `exec` in the site's `fleet.commands`. Set for templates that come from a hub.
+    pub command_name: String,
     /// The minimum and maximum time to batch changes before rendering.
     pub wait: Option<DebounceSettings>,
 }
@@ -403,7 +405,8 @@ fn decode_template(mut block: Block, defaults: &Defaults) -> Result<TemplateSett
             destination,
         },
         is_confined: false,
-        receipts: None,
+        ledger: None,
+        command_name: String::new(),
         wait: if own_wait { decode_wait(&mut block)? } else { defaults.wait },
     };
     let (source, contents) = (block.full_key_name("source"), block.full_key_name("contents"));

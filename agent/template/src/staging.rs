@@ -32,6 +32,18 @@ pub struct RenderedOutput {
     files: Vec<FileToWrite>,
 }
 
+/// One file of a template's output.
+pub struct PlannedFile<'a> {
+    /// The path.
+    pub path: &'a str,
+    /// The content.
+    pub text: &'a [u8],
+    /// The mode, if the template sets one.
+    pub mode: Option<u32>,
+    /// Whether this is a destination file, rather than an additional file.
+    pub is_destination: bool,
+}
+
 impl RenderedOutput {
     /// Converts a template's output: one file, or one per `for_each` element.
     pub fn of_template(rendering: Rendering, destination: &str) -> RenderedOutput {
@@ -79,6 +91,19 @@ impl RenderedOutput {
         Digest::of_chunks(digests.iter().map(|digest| &digest.as_bytes()[..]))
     }
 
+    /// Returns all files that `template` writes for this output.
+    pub fn planned_files(&self, template: &TemplateSettings) -> impl Iterator<Item = PlannedFile<'_>> {
+        let mode = template.perms;
+        let own =
+            self.destination_files().map(move |(path, text)| PlannedFile { path, text, mode, is_destination: true });
+        own.chain(self.files.iter().map(|FileToWrite { path, text, mode, .. }| PlannedFile {
+            path,
+            text,
+            mode: Some(*mode),
+            is_destination: false,
+        }))
+    }
+
     /// Returns the destination files that have a path. A template without a destination writes only additional files.
     fn destination_files(&self) -> impl Iterator<Item = &(String, Vec<u8>)> {
         self.own.iter().filter(|(path, _)| !path.is_empty())
@@ -116,7 +141,7 @@ pub fn write(template: &TemplateSettings, product: &RenderedOutput) -> Result<bo
 
 /// Rejects the output of a confined template if a file would leave the sandbox, be hidden or keep a setuid bit. Hidden
 /// names are reserved for staged files and group journals.
-fn check_confinement(template: &TemplateSettings, product: &RenderedOutput) -> Result<(), String> {
+pub fn check_confinement(template: &TemplateSettings, product: &RenderedOutput) -> Result<(), String> {
     if !template.is_confined {
         return Ok(());
     }

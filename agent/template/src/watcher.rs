@@ -56,6 +56,17 @@ pub trait DataSource: Send + Sync {
     fn token_changed(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::pending())
     }
+
+    /// Resolves if the templates may use the keys that have been read so far. Does not resolve if those keys may
+    /// belong to other templates, which are about to replace these.
+    fn confirm_keys(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+}
+
+/// Whether a dependency's value must pass [`DataSource::confirm_keys`].
+pub(crate) fn reads_keys(dependency: &Dependency) -> bool {
+    matches!(dependency, Dependency::Key { .. } | Dependency::Keys { .. })
 }
 
 /// An agent that is reached over its HTTP API.
@@ -256,7 +267,13 @@ impl Watcher {
                 Some(all) => Ok(Some(self.reachable_datacenters(all).await)),
                 None => Ok(None),
             },
-            _ => Ok(self.fetch().await?),
+            _ => {
+                let value = self.fetch().await?;
+                if value.is_some() && reads_keys(&self.dependency) {
+                    self.data.confirm_keys().await?;
+                }
+                Ok(value)
+            }
         }
     }
 

@@ -330,6 +330,7 @@ impl Agent {
     pub(crate) fn freeze_templates(&self) {
         self.api.templates.freeze();
         self.api.hub_templates.freeze();
+        self.hub.ledger.freeze();
     }
 
     /// Replaces the running templates, unless they are unchanged.
@@ -359,6 +360,7 @@ impl Agent {
     /// Transfers leadership, briefly lets in-flight requests finish, stops the background tasks, then stops Raft.
     /// Returns when the disk is closed.
     pub async fn shutdown(self) {
+        self.hub.ledger.close().await;
         if let Some(server) = self.server() {
             // A timeout is harmless: each site sends a new report when it reconnects.
             let _ = tokio::time::timeout(SAVE_REPORTS_TIMEOUT, server.fleet.save_reports()).await;

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use agent_api::Client;
+use agent_api::{Client, Error};
 use agent_core::plugin::render::DataDependency;
 use agent_core::store::Watch;
 use agent_core::watch::Topic;
@@ -16,20 +16,26 @@ use agent_runtime::env::BoxFuture;
 use agent_template::{DataSource, PluginRenderer, PluginResult, PluginTemplate};
 use tokio::sync::watch;
 
+use super::fleet::RevisionFence;
+
 /// The agent's own API as a data source for templates.
-pub struct AgentSource(pub OwnApi);
+pub(super) struct AgentSource {
+    pub api: OwnApi,
+    /// Keeps the keys of other revisions from a hub's templates.
+    pub fence: Option<Arc<RevisionFence>>,
+}
 
 impl DataSource for AgentSource {
     fn client(&self) -> Client {
-        self.0.client()
+        self.api.client()
     }
 
     fn token_changed(&self) -> BoxFuture<'_, ()> {
-        self.0.default_token_changed()
+        self.api.default_token_changed()
     }
 
     fn changes(&self, dependency: &Dependency) -> Option<Watch> {
-        let (own, _) = self.0.identity();
+        let (own, _) = self.api.identity();
         let is_ours = |datacenter: &str| datacenter.is_empty() || datacenter == own;
         let topic = match dependency {
             Dependency::Key { path, datacenter } if is_ours(datacenter) => Topic::KvKey(path.clone()),
@@ -44,11 +50,18 @@ impl DataSource for AgentSource {
             Dependency::Node { name, datacenter } if is_ours(datacenter) && !name.is_empty() => Topic::node(name),
             _ => return None,
         };
-        self.0.watch(&[topic])
+        self.api.watch(&[topic])
+    }
+
+    fn confirm_keys(&self) -> BoxFuture<'_, Result<(), Error>> {
+        match &self.fence {
+            Some(fence) => Box::pin(fence.confirm()),
+            None => Box::pin(std::future::ready(Ok(()))),
+        }
     }
 
     fn signals_changes(&self) -> bool {
-        !self.0.is_state_outdated()
+        !self.api.is_state_outdated()
     }
 }
 

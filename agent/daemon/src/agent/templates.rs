@@ -13,6 +13,7 @@ use agent_template::{Control, Exit, Renderers, Runner, Settings, SystemHost};
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 
+use super::fleet::RevisionFence;
 use super::template_source::{AgentRenderer, AgentSource};
 
 /// The delay before restarting a failed template runner.
@@ -33,10 +34,20 @@ pub(super) struct Templates {
 impl Templates {
     /// Starts rendering the templates.
     pub(super) async fn start(settings: Settings, api: OwnApi, states: Arc<TemplateStates>) -> Templates {
+        Templates::start_with_fence(settings, api, states, None).await
+    }
+
+    /// Starts rendering the templates, which get only the keys that `fence` confirms.
+    pub(super) async fn start_with_fence(
+        settings: Settings,
+        api: OwnApi,
+        states: Arc<TemplateStates>,
+        fence: Option<Arc<RevisionFence>>,
+    ) -> Templates {
         let sources = template_source_digests(&settings).await;
         let settings = Arc::new(settings);
         let (controls, ordered) = mpsc::channel(1);
-        let task = tokio::spawn(run_template_runner_loop(Arc::clone(&settings), api, states, ordered));
+        let task = tokio::spawn(run_template_runner_loop(Arc::clone(&settings), api, states, fence, ordered));
         Templates { settings, sources, controls, task }
     }
 
@@ -78,10 +89,21 @@ async fn template_source_digests(settings: &Settings) -> Vec<Option<Digest>> {
     spawn_blocking(move || paths.into_iter().map(digested).collect()).await.unwrap_or_default()
 }
 
+/// Writes a message about templates to the agent's log.
+pub(super) fn log_message(level: Level, message: &str) {
+    match level {
+        Level::Error => tracing::error!("{message}"),
+        Level::Warn => tracing::warn!("{message}"),
+        Level::Info => tracing::info!("{message}"),
+        Level::Debug | Level::Trace => tracing::debug!("{message}"),
+    }
+}
+
 async fn run_template_runner_loop(
     settings: Arc<Settings>,
     api: OwnApi,
     states: Arc<TemplateStates>,
+    fence: Option<Arc<RevisionFence>>,
     mut controls: mpsc::Receiver<Control>,
 ) {
     // Wait until the API has started. Before that, the agent's own services may be missing from the catalog.
@@ -100,15 +122,10 @@ async fn run_template_runner_loop(
         let runner = Runner {
             settings: Arc::clone(&settings),
             is_dry: false,
-            data: Arc::new(AgentSource(api.clone())),
+            data: Arc::new(AgentSource { api: api.clone(), fence: fence.clone() }),
             host: SystemHost { addresses: evaluate_for_this_host, memory_limit: api.memory_limit() },
             variables: Vec::new(),
-            report: Arc::new(|level, message: &str| match level {
-                Level::Error => tracing::error!("{message}"),
-                Level::Warn => tracing::warn!("{message}"),
-                Level::Info => tracing::info!("{message}"),
-                Level::Debug | Level::Trace => tracing::debug!("{message}"),
-            }),
+            report: Arc::new(log_message),
             renderers,
             states: Some(Arc::clone(&states)),
             manager: None,

@@ -33,7 +33,7 @@ pub async fn decode(state: Arc<State>) -> NodeDefinitions {
 }
 
 /// Returns the definitions that may apply to a node. Every client agent sends this query, so it requires a permission
-/// only once a bundle has been applied.
+/// only once a bundle has been applied. Until then, and with `?index-only`, the response is an empty object.
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (node, options) = (request.path_after_pattern(), ReadOptions::parse(api, request)?);
     let snapshot = |state: &State| QueryResult {
@@ -43,6 +43,9 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let mut found = read(api, &options, || vec![applied::topic()], snapshot).await?;
     let Some(state) = found.value.take() else { return Ok(found.json(api, request, &serde_json::Map::new())) };
     request.require(Access::Write, Resource::Node(node))?;
+    if request.has_parameter("index-only") {
+        return Ok(found.json(api, request, &serde_json::Map::new()));
+    }
     let mut received = decode(Arc::new(state)).await;
     received.definitions.retain(|named| named.may_select(node));
     Ok(found.json(api, request, &received))

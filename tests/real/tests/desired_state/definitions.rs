@@ -37,6 +37,14 @@ fn put(agent: &Agent, path: &str, body: &Value) {
     poll_until(WAIT_TIMEOUT, path, || (send().status == 200).then_some(()));
 }
 
+/// Whether the node `site` has recorded that the command for this destination has succeeded.
+fn is_success_recorded(lab: &Lab, destination: &str) -> bool {
+    let files = fs::read_dir(lab.path("site/hub-files")).expect("the ledger exists").flatten();
+    let files = files.map(|file| file.path()).filter(|path| path.extension().is_some_and(|ending| ending == "json"));
+    let mut records = files.filter_map(|path| serde_json::from_slice::<Value>(&fs::read(path).ok()?).ok());
+    records.any(|record| record["Destination"] == json!(lab.path(destination)) && record["Run"]["IsDone"] == true)
+}
+
 fn problem_details(report: &Value) -> String {
     report["Problems"].to_string()
 }
@@ -187,8 +195,7 @@ fn a_failing_template_command_is_reported_even_if_the_rendered_file_is_current()
     lab.apply(&hub, &format!(r#"assignment "all" {{ {} {} }}"#, template("steady", good), template("changing", bad)));
     assert_eq!(wait_until_converged(&hub, 7)["ProblemCount"], 1);
 
-    let receipts = || fs::read_to_string(lab.path("site/hub-template-receipts.json")).ok();
-    poll_until(WAIT_TIMEOUT, "stored receipt", || receipts().filter(|text| text.contains("steady")));
+    assert!(is_success_recorded(&lab, "out/steady"));
     site.kill();
     let mut site = lab.start("site", address, &[], &config);
     site.wait_for_line("failed to execute command");
@@ -207,8 +214,7 @@ fn a_template_command_that_succeeds_on_retry_is_recorded_and_clears_its_problem(
         r#"assignment "all" { template { contents = "a" destination = "$LAB/out/late" command = "reload" } }"#,
     );
     assert_eq!(wait_until_converged(&hub, 1)["ProblemCount"], 1);
-    let has_receipt =
-        || fs::read_to_string(lab.path("site/hub-template-receipts.json")).is_ok_and(|text| text.contains("late"));
+    let has_receipt = || is_success_recorded(&lab, "out/late");
     assert!(!has_receipt());
     lab.write("flag", "");
     poll_until(WAIT_TIMEOUT * 3, "the receipt", || has_receipt().then_some(()));

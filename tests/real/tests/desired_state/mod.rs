@@ -2,6 +2,7 @@
 
 mod definitions;
 mod delivery;
+mod files;
 mod limits;
 mod plugins;
 mod relay;

@@ -181,7 +181,8 @@ fn restrict_template(mut settings: TemplateSettings, limits: &FleetLimits) -> Re
         delimiters,
         options,
         is_confined,
-        receipts: _,
+        command_name,
+        ledger: _,
         config: _,
         create_dest_dirs: _,
         backup: _,
@@ -206,6 +207,7 @@ fn restrict_template(mut settings: TemplateSettings, limits: &FleetLimits) -> Re
         reject_field_if_set(*exec != Exec { command: command.clone(), timeout, ..Exec::default() }, "exec")?;
         restrictions::check_command_timeout(timeout)?;
         exec.command = look_up_allowed_command(&command, limits)?.to_vec();
+        *command_name = command.concat();
     }
     if let Some(check) = check {
         *check = match look_up_allowed_command(std::slice::from_ref(check), limits)? {

@@ -20,6 +20,7 @@ use tokio::time::{sleep, timeout};
 
 use super::HubDefinitions;
 use super::plan::{NodeConfig, Plan};
+use super::source::SiteBundle;
 
 /// The file exists only while the node has a guard.
 const GUARD_FILE: &str = "hub-definitions-guard.json";
@@ -54,13 +55,14 @@ pub(super) async fn update(
 pub(super) fn plan(
     config: &NodeConfig,
     received: &NodeDefinitions,
+    bundle: SiteBundle,
     guard: Option<&NodeGuard>,
     access: &AccessControl,
 ) -> Plan {
     let Some((fallback, problem)) = guard.and_then(|guard| guard.suspension(received)) else {
-        return Plan::new(config, received, access);
+        return Plan::new(config, received, bundle, access);
     };
-    let mut plan = Plan::new(config, fallback, access);
+    let mut plan = Plan::new(config, fallback, SiteBundle::Suspended, access);
     plan.unusable.insert(0, problem);
     plan
 }

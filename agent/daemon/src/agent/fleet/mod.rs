@@ -7,9 +7,11 @@
 //! plan.rs      combines the definitions with the node's own configuration
 //! guard.rs     returns to the previous definitions if new ones crash or isolate the agent
 //! progress.rs  runs the templates, and publishes when a revision has settled
+//! fence.rs     keeps the keys of other revisions from the templates
 //! ```
 
 mod decode;
+mod fence;
 mod guard;
 mod limit_summary;
 mod plan;
@@ -31,14 +33,18 @@ use agent_core::origin::Policy;
 use agent_core::state::kv::VALUE_BYTES_MAX;
 use agent_endpoints::Api;
 use agent_local::plugin::Plugins;
+use agent_template::Ledger;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::task::JoinSet;
 
+pub(super) use fence::RevisionFence;
 pub(crate) use limit_summary::limits_from_summary;
 pub(super) use plan::NodeConfig;
 use plan::Plan;
+use source::SiteBundle;
 
 use super::Settings;
+use super::templates::log_message;
 use crate::plugin_updates;
 
 /// The hub's definitions as stored in the data directory. They are loaded before the agent's services.
@@ -47,6 +53,7 @@ pub(super) struct StoredHubDefinitions {
     received: NodeDefinitions,
     guard: Option<NodeGuard>,
     plan: Plan,
+    ledger: Ledger,
     data_dir: Option<PathBuf>,
 }
 
@@ -69,18 +76,19 @@ impl StoredHubDefinitions {
         };
         let received = source::load(settings.config.data_dir.as_deref()).await;
         let guard = guard::count_start(settings.config.data_dir.as_deref(), &received).await;
-        let plan = guard::plan(&config, &received, guard.as_ref(), access);
+        let ledger = Ledger::open(settings.config.data_dir.clone(), Arc::new(log_message)).await;
+        let plan = guard::plan(&config, &received, SiteBundle::Unconfirmed, guard.as_ref(), access);
         (settings.local.hub, settings.local.policy) = (Arc::clone(&plan.definitions), Arc::clone(&plan.policy));
         if let Some(plugins) = plugins.filter(|_| plan.plugins != config.plugins) {
             plugins.replace_declarations(plan.plugins.clone());
             settings.local.plugins = plugins.config_schemas();
         }
-        StoredHubDefinitions { config, received, guard, plan, data_dir: settings.config.data_dir.clone() }
+        StoredHubDefinitions { config, received, guard, plan, ledger, data_dir: settings.config.data_dir.clone() }
     }
 
     /// Starts the update loops of all plugins.
     pub fn start(self, api: &Arc<Api>) -> Arc<HubDefinitions> {
-        let StoredHubDefinitions { config, received, guard, plan, data_dir } = self;
+        let StoredHubDefinitions { config, received, guard, plan, ledger, data_dir } = self;
         let plugin_updates = plugin_updates::Deps::new(api, data_dir.as_deref());
         let mut plugin_loops = JoinSet::new();
         plugin_updates.iter().for_each(|deps| plugin_updates::spawn_update_loops(deps, &mut plugin_loops));
@@ -89,7 +97,9 @@ impl StoredHubDefinitions {
             api: Arc::clone(api),
             data_dir,
             plugin_updates,
-            inputs: Mutex::new(Inputs { config, received, guard, plugin_loops }),
+            inputs: Mutex::new(Inputs { config, received, bundle: SiteBundle::Unconfirmed, guard, plugin_loops }),
+            ledger,
+            refetch: Arc::default(),
             plan: watch::Sender::new(Arc::new(plan)),
             guard_changed: Notify::new(),
         })
@@ -99,6 +109,7 @@ impl StoredHubDefinitions {
 struct Inputs {
     config: NodeConfig,
     received: NodeDefinitions,
+    bundle: SiteBundle,
     guard: Option<NodeGuard>,
     /// The update loops of the hub's plugins and of the node's own plugins.
     plugin_loops: JoinSet<()>,
@@ -115,19 +126,16 @@ pub(super) struct HubDefinitions {
     inputs: Mutex<Inputs>,
     plan: watch::Sender<Arc<Plan>>,
     guard_changed: Notify,
+    /// The record of the files and commands of the hub's templates.
+    pub ledger: Ledger,
+    /// Asks for the definitions to be fetched again, because they seem to be outdated.
+    refetch: Arc<Notify>,
 }
 
 impl HubDefinitions {
     /// Watches the site's applied revision and runs its definitions, until the future is dropped.
     pub async fn run(self: Arc<Self>) {
-        let has_templates = !self.plan.borrow().templates.is_empty();
-        let receipts = source::load_template_command_receipts(self.data_dir.as_deref().filter(|_| has_templates)).await;
-        tokio::join!(
-            source::store_receipts(self.data_dir.as_deref(), receipts.0.subscribe()),
-            source::watch_definitions(&self),
-            guard::run(&self),
-            progress::run(&self.api, self.plan.subscribe(), &receipts)
-        );
+        tokio::join!(source::watch_definitions(&self), guard::run(&self), progress::run(&self));
     }
 
     /// Changes the node's own configuration.
@@ -138,20 +146,22 @@ impl HubDefinitions {
         self.replan(&mut inputs).await;
     }
 
-    async fn receive(&self, received: NodeDefinitions) {
+    async fn receive(&self, received: NodeDefinitions, bundle: SiteBundle) {
         let mut inputs = self.inputs.lock().await;
         if inputs.received != received {
             let Inputs { guard, received: old, .. } = &mut *inputs;
             guard::update(self, guard, old, &received).await;
             source::store(self.data_dir.as_deref(), &received).await;
-            inputs.received = received;
-            self.replan(&mut inputs).await;
+        } else if inputs.bundle == bundle {
+            return;
         }
+        (inputs.received, inputs.bundle) = (received, bundle);
+        self.replan(&mut inputs).await;
     }
 
     async fn replan(&self, inputs: &mut Inputs) {
         let old = self.plan.borrow().clone();
-        let new = guard::plan(&inputs.config, &inputs.received, inputs.guard.as_ref(), &self.api.access);
+        let new = guard::plan(&inputs.config, &inputs.received, inputs.bundle, inputs.guard.as_ref(), &self.api.access);
         if *old == new {
             return;
         }

@@ -7,16 +7,18 @@ use std::sync::Arc;
 use agent_cluster::acl::AccessControl;
 use agent_core::fleet::applied::limits::HubPermissions;
 use agent_core::fleet::applied::{NamedDefinition, NodeDefinitions};
-use agent_core::fleet::desired::RevisionId;
+use agent_core::fleet::desired::{ItemKind, RevisionId};
 use agent_core::fleet::selects;
 use agent_core::health::spec::{CheckKind, CheckSpec};
 use agent_core::local::Definitions;
 use agent_core::origin::{self, Author, Effect, Policy};
 use agent_local::plugin::PluginDeclarations;
 use agent_local::plugin::settings::{Origin, PluginSettings};
+use agent_template::Assignment;
 use agent_template::settings::TemplateSettings;
 
 use super::decode::{DecodedDefinition, decode};
+use super::source::SiteBundle;
 use crate::agent::assign_registration_token;
 use crate::config::FleetLimits;
 
@@ -46,26 +48,43 @@ pub(super) struct Plan {
     pub policy: Arc<Policy>,
     pub definitions: Arc<Definitions>,
     pub templates: Vec<TemplateSettings>,
+    /// What decides which of the rendered files are taken back.
+    pub assignment: Assignment,
+    /// What the servers have said about the bundle that the definitions came from.
+    pub bundle: SiteBundle,
     /// The definitions that select this node but cannot run, by name, each with the reason.
     pub unusable: Vec<(String, String)>,
 }
 
 impl Plan {
-    pub fn new(config: &NodeConfig, received: &NodeDefinitions, access: &AccessControl) -> Plan {
+    pub fn new(config: &NodeConfig, received: &NodeDefinitions, bundle: SiteBundle, access: &AccessControl) -> Plan {
         let mut plan = Plan::build_without_tokens(config, received);
+        // Only templates depend on the index. Without them, a new index must not run the checks again.
+        plan.bundle = match bundle {
+            SiteBundle::Applied(_) if plan.templates.is_empty() => SiteBundle::Applied(0),
+            bundle => bundle,
+        };
         assign_registration_token(access, Arc::make_mut(&mut plan.definitions));
         plan
     }
 
     pub(super) fn build_without_tokens(config: &NodeConfig, received: &NodeDefinitions) -> Plan {
         let policy = Arc::new(Policy { hub_may_call_api: config.limits.allow_agent_api, ..config.policy.clone() });
-        let mut plan = Plan { revision: received.revision, policy, ..Plan::default() };
+        let assignment = Assignment {
+            destinations: BTreeSet::new(),
+            own_destinations: config.template_destinations.clone(),
+            directories: config.limits.template_directories.clone(),
+            commands: config.limits.commands.clone(),
+        };
+        let mut plan = Plan { revision: received.revision, policy, assignment, ..Plan::default() };
         config.plugins.iter().for_each(|(name, settings)| plan.declare_plugin(config, name, settings.clone()));
         for named in &received.definitions {
             if selects(&named.definition.nodes, &config.name, &config.meta)
                 && let Err(reason) = plan.add(config, received, named)
             {
                 plan.unusable.push((named.name.clone(), format!("{}: {reason}", named.kind.name())));
+                // A template's name is its destination. Its files stay while it is assigned.
+                plan.assignment.destinations.extend((named.kind == ItemKind::Template).then(|| named.name.clone()));
             }
         }
         plan
@@ -96,6 +115,7 @@ impl Plan {
                 if !template.renderer.is_empty() {
                     self.authorize_plugin_use(&template.renderer)?;
                 }
+                self.assignment.destinations.insert(template.destination.clone());
                 self.templates.push(*template);
             }
         }

@@ -1,7 +1,8 @@
 //! Brings a plan into effect in order, and publishes the node's progress.
 //!
-//! Plugins come first, then templates and their commands, then a new run of each check. A rollout gate therefore sees
-//! only check results from after the whole revision took effect.
+//! Plugins come first. Then the files of removed templates are taken back, the other templates are rendered, and the
+//! commands of both run. A new run of each check comes last. A rollout gate therefore sees only check results from after
+//! the whole revision took effect.
 
 use std::collections::BTreeMap;
 use std::future::{pending, poll_fn};
@@ -10,6 +11,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use agent_api::template_state::TemplateState;
+use agent_core::backoff::Backoff;
 use agent_core::digest::Digest;
 use agent_core::fleet::report::{NodeProgress, Problem, ProblemKind};
 use agent_core::local::{Input, LocalView, Source};
@@ -18,15 +20,19 @@ use agent_endpoints::fleet::restrictions::COMMAND_TIMEOUT_MAX;
 use agent_endpoints::own_api::OwnApi;
 use agent_local::plugin::{ActivationError, PluginSlot};
 use agent_template::settings::{TemplateSettings, decode_agent_templates};
-use agent_template::{CommandReceipts, Settings};
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use agent_template::{Ledger, Settings};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::plan::Plan;
+use super::source::SiteBundle;
+use super::{HubDefinitions, RevisionFence};
 use crate::agent::templates::Templates;
 
 /// A template that has waited this long for a missing key counts as failed.
 const MISSING_DATA_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The delay between attempts to take back the files of removed templates and to run their commands.
+const REMOVAL_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
 
 const REGISTRATION_DENIED_MESSAGE: &str = "ACLs deny the registration: grant write on it to acl.tokens.config_file_service_registration, \
     or to the agent's default token";
@@ -35,16 +41,18 @@ const REGISTRATION_DENIED_MESSAGE: &str = "ACLs deny the registration: grant wri
 /// tested.
 type PluginOutcomes = BTreeMap<String, Option<Result<Digest, ActivationError>>>;
 
-pub(super) async fn run(api: &Arc<Api>, mut plans: watch::Receiver<Arc<Plan>>, receipts: &CommandReceipts) {
-    let (mut templates, mut was_empty) = (None::<Templates>, true);
+pub(super) async fn run(hub: &HubDefinitions) {
+    let (mut plans, mut templates, mut was_empty) = (hub.plan.subscribe(), None::<Templates>, true);
     loop {
         let plan = plans.borrow_and_update().clone();
-        let attempt = PlanAttempt::new(api, &plan, receipts);
-        let is_idle = std::mem::replace(&mut was_empty, plan.is_empty()) && plan.is_empty();
+        let attempt = PlanAttempt::new(hub, &plan);
+        let is_idle =
+            std::mem::replace(&mut was_empty, plan.is_empty()) && plan.is_empty() && hub.ledger.is_empty().await;
         attempt.publish(is_idle, Vec::new());
         if let Some(running) = templates.take() {
             running.stop_within(COMMAND_TIMEOUT_MAX).await;
         }
+        hub.ledger.clear_problems();
         tokio::select! {
             biased;
             changed = plans.changed() => if changed.is_err() { return },
@@ -57,16 +65,18 @@ pub(super) async fn run(api: &Arc<Api>, mut plans: watch::Receiver<Arc<Plan>>, r
 struct PlanAttempt<'a> {
     api: &'a Arc<Api>,
     plan: &'a Plan,
-    receipts: &'a CommandReceipts,
+    hub: &'a HubDefinitions,
+    ledger: &'a Ledger,
     slots: Vec<Arc<PluginSlot>>,
 }
 
 impl<'a> PlanAttempt<'a> {
-    fn new(api: &'a Arc<Api>, plan: &'a Plan, receipts: &'a CommandReceipts) -> PlanAttempt<'a> {
+    fn new(hub: &'a HubDefinitions, plan: &'a Plan) -> PlanAttempt<'a> {
+        let (api, ledger) = (&hub.api, &hub.ledger);
         let slots = api.plugins.as_ref().map(|plugins| plugins.slots()).unwrap_or_default();
         let renderers = plan.templates.iter().map(|template| &template.renderer);
         let slots = plan.hub_plugins.iter().chain(renderers).filter_map(|name| slots.get(name).cloned()).collect();
-        PlanAttempt { api, plan, receipts, slots }
+        PlanAttempt { api, plan, hub, ledger, slots }
     }
 
     /// Publishes the node's progress. Returns when the outcome of a plugin changes, because the template and check
@@ -74,12 +84,11 @@ impl<'a> PlanAttempt<'a> {
     async fn publish_progress_until_outdated(&self, templates: &mut Option<Templates>) {
         let outcomes = self.wait_for_plugin_outcomes(|outcomes| outcomes.values().all(Option::is_some)).await;
         let rest = async {
+            let are_taken_back = self.take_back_files().await;
             self.start_templates(templates).await;
             self.wait_until_rendered().await;
-            loop {
-                self.run_checks(&outcomes).await;
-                self.publish(false, Vec::new());
-            }
+            let are_removed = self.run_removal_commands().await && are_taken_back;
+            tokio::join!(self.retry_removals(are_removed), self.keep_running_checks(&outcomes));
         };
         tokio::select! {
             biased;
@@ -88,10 +97,44 @@ impl<'a> PlanAttempt<'a> {
         }
     }
 
+    /// Takes back the files of removed templates, unless the plan may be outdated. Returns whether nothing must be
+    /// retried.
+    async fn take_back_files(&self) -> bool {
+        match self.plan.bundle {
+            SiteBundle::Unconfirmed => {}
+            SiteBundle::Absent => self.ledger.release_files().await,
+            SiteBundle::Applied(_) | SiteBundle::Suspended => {
+                return self.ledger.take_back_files(&self.plan.assignment).await;
+            }
+        }
+        true
+    }
+
+    /// Returns whether nothing must be retried.
+    async fn run_removal_commands(&self) -> bool {
+        self.plan.bundle == SiteBundle::Unconfirmed || self.ledger.run_removal_commands(&self.plan.assignment).await
+    }
+
+    async fn retry_removals(&self, mut is_done: bool) {
+        let mut backoff = REMOVAL_BACKOFF;
+        while !is_done {
+            sleep(backoff.next_delay()).await;
+            let are_taken_back = self.take_back_files().await;
+            is_done = self.run_removal_commands().await && are_taken_back;
+        }
+    }
+
+    async fn keep_running_checks(&self, outcomes: &PluginOutcomes) {
+        loop {
+            self.run_checks(outcomes).await;
+            self.publish(false, Vec::new());
+        }
+    }
+
     /// Runs the checks again, and publishes their progress. Returns when the templates that were waiting for data have
     /// been rendered, because the check results then predate the rendered files.
     async fn run_checks(&self, outcomes: &PluginOutcomes) {
-        let mut template_changes = self.api.hub_templates.changes();
+        let (mut template_changes, mut file_problems) = (self.api.hub_templates.changes(), self.ledger.problems());
         let are_rendered = || self.api.hub_templates.all().iter().all(TemplateState::is_settled);
         let were_rendered = are_rendered();
         // Sending fails only while the agent shuts down.
@@ -103,12 +146,11 @@ impl<'a> PlanAttempt<'a> {
                 return;
             }
             self.publish(view.hub.is_settled, problems);
-            if view.hub.is_settled && self.plan.is_empty() {
-                return pending().await;
-            }
+            let is_idle = view.hub.is_settled && self.plan.is_empty();
             tokio::select! {
                 biased;
-                _ = self.api.local.wait_for_view_change(view.version) => {}
+                _ = self.api.local.wait_for_view_change(view.version), if !is_idle => {}
+                Ok(()) = file_problems.changed() => {}
                 Ok(()) = template_changes.changed() => {}
             }
         }
@@ -129,23 +171,21 @@ impl<'a> PlanAttempt<'a> {
         }
     }
 
-    /// Starts a new template runner, which reads the keys of this revision. The runner does not rewrite unchanged
-    /// files.
+    /// Starts a new template runner, which gets only the keys of this revision. The runner does not rewrite
+    /// unchanged files.
     async fn start_templates(&self, templates: &mut Option<Templates>) {
         let states = &self.api.hub_templates;
-        let is_removed = |destination: &String| self.plan.templates.iter().all(|kept| kept.destination != *destination);
-        self.receipts
-            .0
-            .send_if_modified(|all| all.extract_if(.., |destination, _| is_removed(destination)).count() > 0);
         if self.plan.templates.is_empty() {
             return states.replace(Vec::new());
         }
         states.unsettle();
         let defaults = decode_agent_templates(serde_json::Map::new()).expect("an empty configuration is valid");
-        let with_receipts = |template| TemplateSettings { receipts: Some(self.receipts.clone()), ..template };
-        let assigned = self.plan.templates.iter().cloned().map(with_receipts).collect();
+        let with_ledger = |template| TemplateSettings { ledger: Some(self.ledger.clone()), ..template };
+        let assigned = self.plan.templates.iter().cloned().map(with_ledger).collect();
         let settings = Settings { templates: assigned, max_stale: Duration::ZERO, ..defaults };
-        *templates = Some(Templates::start(settings, OwnApi::new(Arc::clone(self.api)), Arc::clone(states)).await);
+        let fence = RevisionFence::new(Arc::clone(self.api), self.plan.bundle, Arc::clone(&self.hub.refetch));
+        let api = OwnApi::new(Arc::clone(self.api));
+        *templates = Some(Templates::start_with_fence(settings, api, Arc::clone(states), Some(Arc::new(fence))).await);
     }
 
     async fn wait_until_rendered(&self) {
@@ -196,6 +236,12 @@ impl<'a> PlanAttempt<'a> {
             } else if !state.is_settled() && !state.waits_for.is_empty() {
                 let detail = format!("the template is waiting for {}", state.waits_for.join(", "));
                 problems.push(self.problem(ProblemKind::Template, &state.destination, detail));
+            }
+        }
+        for (destination, detail) in self.ledger.problems().borrow().iter() {
+            let problem = self.problem(ProblemKind::Template, destination, detail);
+            if problems.iter().all(|known| known.identity() != problem.identity()) {
+                problems.push(problem);
             }
         }
         problems

@@ -1,6 +1,5 @@
 //! Gets the applied definitions from the servers, and stores a copy so that the agent can start without a server.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,13 +7,12 @@ use std::time::Duration;
 
 use agent_api::{Call, Error};
 use agent_compat::go::escape_path;
-use agent_core::digest::Digest;
 use agent_core::fleet::applied::{self, NodeDefinitions};
+use agent_core::state::tables::Index;
 use agent_endpoints::own_api::OwnApi;
 use agent_endpoints::{Api, ServerApi};
 use agent_runtime::durable_file;
-use agent_template::CommandReceipts;
-use tokio::sync::watch;
+use serde_json::{Map, Value};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -26,7 +24,19 @@ const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(600);
 /// The delay between a server's attempts to reach the leader.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-const RECEIPTS_FILE: &str = "hub-template-receipts.json";
+/// What the servers have said about the site's applied bundle.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum SiteBundle {
+    /// No server has responded since the agent started, so the stored definitions may be outdated.
+    #[default]
+    Unconfirmed,
+    /// No hub provides a desired state. An undo of the first revision is different: it applies an empty bundle.
+    Absent,
+    /// The definitions are those of the bundle that was current at this index.
+    Applied(Index),
+    /// This node has suspended the bundle's definitions and runs the previous ones, whose keys the site no longer has.
+    Suspended,
+}
 
 fn hub_definitions_path(data_dir: &Path) -> PathBuf {
     data_dir.join("hub-definitions.json")
@@ -57,29 +67,6 @@ pub(super) async fn store(data_dir: Option<&Path>, definitions: &NodeDefinitions
     }
 }
 
-/// Loads the receipts of the template commands that have succeeded. Without a readable file, every template runs its
-/// commands once more.
-pub(super) async fn load_template_command_receipts(data_dir: Option<&Path>) -> CommandReceipts {
-    let Some(path) = data_dir.map(|directory| directory.join(RECEIPTS_FILE)) else { return CommandReceipts::default() };
-    let read = spawn_blocking(move || serde_json::from_slice(&std::fs::read(path).ok()?).ok()).await;
-    CommandReceipts(watch::Sender::new(read.ok().flatten().unwrap_or_default()))
-}
-
-/// Stores the receipts after each change, so that a restart repeats only the commands that have not succeeded.
-pub(super) async fn store_receipts(data_dir: Option<&Path>, mut receipts: watch::Receiver<BTreeMap<String, Digest>>) {
-    let Some(directory) = data_dir else { return };
-    while receipts.changed().await.is_ok() {
-        let (path, current) = (directory.join(RECEIPTS_FILE), receipts.borrow_and_update().clone());
-        let write = move || {
-            let written = durable_file::replace_secret(&path, &serde_json::to_vec(&current)?);
-            written.inspect_err(|_| _ = durable_file::remove(&path))
-        };
-        if let Err(error) = spawn_blocking(write).await.map_err(io::Error::other).flatten() {
-            tracing::warn!(%error, "could not record the commands of the hub's templates: a restart will run them again");
-        }
-    }
-}
-
 pub(super) async fn watch_definitions(hub: &HubDefinitions) {
     match &*hub.api {
         Api::Server(server) => watch_local_store(hub, server).await,
@@ -90,34 +77,63 @@ pub(super) async fn watch_definitions(hub: &HubDefinitions) {
 async fn watch_local_store(hub: &HubDefinitions, server: &ServerApi) {
     let mut changed = server.store.watch(&[applied::topic()]);
     loop {
-        let has_received = hub.inputs.lock().await.received != NodeDefinitions::default();
+        let has_received =
+            hub.inputs.lock().await.received != NodeDefinitions::default() || !hub.ledger.is_empty().await;
         if has_received || server.store.read(|state| state.applied_bundle_record().is_some()) {
             // A server that is catching up must not run the old revisions that it replays.
             while server.server().barrier().await.is_err() {
                 sleep(RETRY_INTERVAL).await;
             }
-            hub.receive(agent_endpoints::fleet::definitions::decode(server.store.snapshot()).await).await;
+            let state = server.store.snapshot();
+            let bundle = state.applied_bundle_record().map(|_| SiteBundle::Applied(state.applied_index()));
+            let definitions = agent_endpoints::fleet::definitions::decode(state).await;
+            hub.receive(definitions, bundle.unwrap_or(SiteBundle::Absent)).await;
         }
-        (&mut changed).await;
+        tokio::select! {
+            biased;
+            () = &mut changed => {}
+            () = hub.refetch.notified() => {}
+        }
     }
+}
+
+/// The request for this node's definitions.
+pub(super) fn definitions_call(api: &Api) -> Call {
+    Call::get(format!("/v1/internal/hub-definitions/{}", escape_path(&api.identity.node_name)))
+}
+
+/// Decodes the definitions, and whether the site has an applied bundle. A site without one sends an empty object.
+fn decode_response(body: &[u8]) -> serde_json::Result<(NodeDefinitions, bool)> {
+    let fields: Map<String, Value> = serde_json::from_slice(body)?;
+    let has_bundle = !fields.is_empty();
+    Ok((serde_json::from_value(fields.into())?, has_bundle))
 }
 
 async fn watch_through_servers(hub: &HubDefinitions) {
     let client = OwnApi::new(Arc::clone(&hub.api)).agent_client();
-    let call = Call::get(format!("/v1/internal/hub-definitions/{}", escape_path(&hub.api.identity.node_name)));
-    let request = client.request(call, |raw| match raw.status {
+    let request = client.request(definitions_call(&hub.api), |raw| match raw.status {
         // Servers of 0.6 have no desired state.
         404 => Ok(None),
-        _ => serde_json::from_slice(&raw.ok()?.body).map(Some).map_err(|error| Error::Decode(error.to_string())),
+        _ => decode_response(&raw.ok()?.body).map(Some).map_err(|error| Error::Decode(error.to_string())),
     });
     let mut query = request.watch().wait(BLOCKING_QUERY_WAIT).poll_interval(Duration::from_secs(60));
     let mut has_warned = false;
     loop {
-        match query.next_response().await {
+        let response = tokio::select! {
+            biased;
+            response = query.next_response() => response,
+            // A query that has failed starts over anyway, after its backoff.
+            () = hub.refetch.notified(), if query.failures() == 0 => {
+                query.retry();
+                continue;
+            }
+        };
+        match response {
             Ok(response) => {
                 has_warned = false;
-                if let Some(definitions) = response.value {
-                    hub.receive(definitions).await;
+                if let Some((definitions, has_bundle)) = response.value {
+                    let bundle = if has_bundle { SiteBundle::Applied(response.index) } else { SiteBundle::Absent };
+                    hub.receive(definitions, bundle).await;
                 }
             }
             Err(error) if error.status() == Some(403) && !std::mem::replace(&mut has_warned, true) => {

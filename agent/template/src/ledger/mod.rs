@@ -1,0 +1,281 @@
+//! The durable record of what a hub's templates have done on this node.
+//!
+//! Each step is recorded before it happens, so that the agent can finish it or take it back after a power cut:
+//!
+//! - Before a template's first write, the ledger records what was at the path, and saves a copy of an existing file.
+//!   When the hub no longer assigns the template, that state returns and the template's command runs once more.
+//! - A command runs until it has succeeded for the template's current definition and output. Its start is recorded
+//!   too, so that a command that ends the agent does not run forever.
+//!
+//! ```text
+//! record.rs   one template's record, and the rules
+//! store.rs    the records and the copies in the data directory
+//! claim.rs    the steps before and after a write
+//! removal.rs  the steps for a template that is no longer assigned
+//! disk.rs     inspects a path, and returns it to an earlier state
+//! ```
+
+mod claim;
+mod disk;
+mod record;
+mod removal;
+mod store;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use agent_runtime::telemetry::Level;
+use tokio::sync::{Mutex, watch};
+use tokio::task::{JoinError, spawn_blocking};
+use tokio::time::{Instant, sleep};
+
+pub(crate) use claim::Claim;
+use record::{NamedCommand, Record};
+pub use removal::Assignment;
+use store::Store;
+
+use super::exec::Exec;
+use super::program;
+use super::runner::LogCallback;
+use super::settings::TemplateSettings;
+use super::staging::RenderedOutput;
+
+/// How long a failed command waits for the agent to begin stopping. A service manager that restarts the agent signals
+/// the agent and the command at about the same time.
+const STOP_SIGNAL_DELAY: Duration = Duration::from_millis(500);
+
+/// An agent that has run for this long is not in a loop of restarts.
+const STEADY_UPTIME: Duration = Duration::from_secs(600);
+
+/// The ledger of a hub's templates. Clones share their content.
+#[derive(Clone)]
+pub struct Ledger(Arc<Shared>);
+
+struct Shared {
+    store: Arc<Mutex<Store>>,
+    /// Locked while a command runs.
+    command_turn: Mutex<()>,
+    /// The destinations for which a command is running.
+    running: parking_lot::Mutex<Vec<String>>,
+    /// The problems that are not errors of a running template, by destination.
+    problems: watch::Sender<BTreeMap<String, String>>,
+    is_frozen: AtomicBool,
+    opened: Instant,
+    report: LogCallback,
+}
+
+impl PartialEq for Ledger {
+    fn eq(&self, other: &Ledger) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl fmt::Debug for Ledger {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("Ledger")
+    }
+}
+
+impl Ledger {
+    /// Loads the ledger. Without a data directory, it lasts only as long as the process.
+    pub async fn open(data_dir: Option<PathBuf>, report: LogCallback) -> Ledger {
+        let log = Arc::clone(&report);
+        let store = match data_dir {
+            Some(data_dir) => task_result(spawn_blocking(move || Store::open(Some(&data_dir), log)).await).await,
+            None => Store::open(None, log),
+        };
+        let (command_turn, running, problems, is_frozen) = Default::default();
+        let (store, opened) = (Arc::new(Mutex::new(store)), Instant::now());
+        Ledger(Arc::new(Shared { store, command_turn, running, problems, is_frozen, opened, report }))
+    }
+
+    async fn with_store<T: Send + 'static>(&self, work: impl FnOnce(&mut Store) -> T + Send + 'static) -> T {
+        let mut store = Arc::clone(&self.0.store).lock_owned().await;
+        task_result(spawn_blocking(move || work(&mut store)).await).await
+    }
+
+    /// Whether the ledger has no record of any template.
+    pub async fn is_empty(&self) -> bool {
+        self.0.store.lock().await.records().next().is_none()
+    }
+
+    /// Subscribes to the problems that are not errors of a running template, by destination.
+    pub fn problems(&self) -> watch::Receiver<BTreeMap<String, String>> {
+        self.0.problems.subscribe()
+    }
+
+    /// Clears the problems, before another set of templates starts.
+    pub fn clear_problems(&self) {
+        self.0.problems.send_if_modified(|all| !std::mem::take(all).is_empty());
+    }
+
+    pub(crate) fn set_problem(&self, destination: &str, problem: Option<&str>) {
+        self.0.problems.send_if_modified(|all| match problem {
+            Some(problem) => all.insert(destination.to_owned(), problem.to_owned()).as_deref() != Some(problem),
+            None => all.remove(destination).is_some(),
+        });
+    }
+
+    /// Records that the agent has begun to stop. No more commands start.
+    pub fn freeze(&self) {
+        self.0.is_frozen.store(true, Ordering::SeqCst);
+    }
+
+    pub(crate) fn is_frozen(&self) -> bool {
+        self.0.is_frozen.load(Ordering::SeqCst)
+    }
+
+    /// Records that the agent stops in an orderly way. A running command counts as successful, because it may be what
+    /// restarts the agent.
+    pub async fn close(&self) {
+        self.freeze();
+        let running = self.0.running.lock().clone();
+        for destination in running {
+            self.with_store(move |store| store.update(&destination, |record| record.run.finish_by_stopping_agent()))
+                .await;
+        }
+    }
+
+    /// Records a write before it happens.
+    pub(crate) async fn claim(
+        &self,
+        template: TemplateSettings,
+        product: Arc<RenderedOutput>,
+    ) -> Result<Claim, String> {
+        let is_steady = self.0.opened.elapsed() >= STEADY_UPTIME;
+        self.with_store(move |store| claim::claim(store, &template, &product, is_steady)).await
+    }
+
+    /// Records that a write has succeeded.
+    pub(crate) async fn complete(&self, template: TemplateSettings, claim: Claim) -> Result<(), String> {
+        self.with_store(move |store| claim::complete(store, &template, &claim)).await
+    }
+
+    /// Records that a template without a command has passed its check and is in effect.
+    pub(crate) async fn record_success(&self, destination: String) {
+        self.with_store(move |store| store.update(&destination, |record| record.run.finish(true))).await;
+    }
+
+    /// Runs a command for these templates, and for the removed templates that wait for the same command. Dropping the
+    /// future does not interrupt the command.
+    pub(crate) async fn run_command(&self, name: &str, exec: &Exec, destinations: Vec<String>) -> Result<(), String> {
+        let (ledger, name, exec) = (self.clone(), name.to_owned(), exec.clone());
+        task_result(tokio::spawn(ledger.run_and_record(name, exec, destinations)).await).await
+    }
+
+    async fn run_and_record(self, name: String, exec: Exec, mut destinations: Vec<String>) -> Result<(), String> {
+        let _turn = self.0.command_turn.lock().await;
+        let start = move |store: &mut Store| {
+            let is_waiting = |record: &&Record| record.owed_removal_command().is_some_and(|owed| owed.name == name);
+            destinations.extend(store.records().filter(is_waiting).map(|record| record.destination.clone()));
+            destinations.iter().for_each(|destination| store.update(destination, |record| record.run.start()));
+            destinations
+        };
+        let destinations = self.with_store(start).await;
+        if destinations.is_empty() {
+            return Ok(());
+        }
+        self.0.running.lock().clone_from(&destinations);
+        let result = program::run(&exec, &Vec::new()).await;
+        if result.is_err() {
+            sleep(STOP_SIGNAL_DELAY).await;
+        }
+        if self.is_frozen() {
+            // `close` records the result.
+            return Ok(());
+        }
+        for destination in destinations {
+            let (ledger, result) = (self.clone(), result.clone());
+            self.with_store(move |store| ledger.record_result(store, &destination, &result)).await;
+        }
+        self.0.running.lock().clear();
+        result
+    }
+
+    fn record_result(&self, store: &mut Store, destination: &str, result: &Result<(), String>) {
+        store.update(destination, |record| {
+            record.run.finish(result.is_ok());
+            record.removal.iter_mut().for_each(|removal| removal.failures += u32::from(result.is_err()));
+        });
+        let record = store.get(destination);
+        let Some(removal) = record.removal else { return };
+        let failure =
+            result.as_ref().err().map(|reason| format!("the command of the removed template failed: {reason}"));
+        failure.iter().for_each(|failure| store.log(Level::Error, &format!("{destination}: {failure}")));
+        let is_retried = record.owed_removal_command().is_some();
+        self.set_problem(destination, failure.as_deref().filter(|_| is_retried && removal.command_worked));
+        if !is_retried {
+            store.forget(destination);
+        }
+    }
+
+    /// Takes back the files of the templates that are no longer assigned. Returns whether nothing must be retried.
+    pub async fn take_back_files(&self, assignment: &Assignment) -> bool {
+        let is_assigned = |record: &Record| assignment.destinations.contains(&record.destination);
+        if self.is_frozen() || self.0.store.lock().await.records().all(is_assigned) {
+            return true;
+        }
+        let (_turn, ledger, assignment) = (self.0.command_turn.lock().await, self.clone(), assignment.clone());
+        let take_back = move |store: &mut Store| {
+            let with_files = store.records().filter(|record| !record.files.is_empty());
+            let destinations: Vec<String> = with_files.map(|record| record.destination.clone()).collect();
+            let errors = removal::take_back_unassigned(store, &assignment);
+            for destination in destinations.iter().filter(|known| !assignment.destinations.contains(*known)) {
+                ledger.set_problem(destination, errors.get(destination).map(String::as_str));
+            }
+            errors.is_empty()
+        };
+        self.with_store(take_back).await
+    }
+
+    /// Runs the commands of the templates whose files have been taken back. Returns whether nothing must be retried.
+    pub async fn run_removal_commands(&self, assignment: &Assignment) -> bool {
+        for (name, exec) in self.owed_removal_commands(assignment).await {
+            if !self.is_frozen() {
+                (self.0.report)(Level::Info, &format!("executing command {name:?} for a removed template"));
+                // A failure stays in the records.
+                let _ = self.run_command(&name, &exec, Vec::new()).await;
+            }
+        }
+        self.owed_removal_commands(assignment).await.is_empty()
+    }
+
+    /// Omits the commands that the site no longer permits.
+    async fn owed_removal_commands(&self, assignment: &Assignment) -> BTreeMap<String, Exec> {
+        let resolve = |NamedCommand { name, timeout }: &NamedCommand| {
+            let command = assignment.commands.get(name)?.clone();
+            Some((name.clone(), Exec { command, timeout: *timeout, ..Exec::default() }))
+        };
+        let store = self.0.store.lock().await;
+        let removed = store.records().filter(|record| !assignment.destinations.contains(&record.destination));
+        removed.filter_map(Record::owed_removal_command).filter_map(resolve).collect()
+    }
+
+    /// Gives all files to the node, after the site has left its hub.
+    pub async fn release_files(&self) {
+        if self.is_empty().await {
+            return;
+        }
+        let release = |store: &mut Store| {
+            let destinations: Vec<String> = store.records().map(|record| record.destination.clone()).collect();
+            destinations.iter().for_each(|destination| store.forget(destination));
+        };
+        self.with_store(release).await;
+    }
+}
+
+/// Returns the result of a task that nothing aborts.
+async fn task_result<T>(joined: Result<T, JoinError>) -> T {
+    match joined {
+        Ok(result) => result,
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        // The runtime is shutting down.
+        Err(_) => std::future::pending().await,
+    }
+}

@@ -1,0 +1,303 @@
+//! What the ledger knows about one template, and the rules that follow from it. No I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use agent_core::digest::Digest;
+use agent_core::fleet::blob::BlobRef;
+use serde::{Deserialize, Serialize};
+
+/// How often a command is started for the same content if the agent never sees it end.
+pub(super) const UNFINISHED_STARTS_MAX: u32 = 3;
+
+/// How often the command of a removed template may fail, which takes about four minutes. A command that needs the
+/// removed file can never succeed.
+pub(super) const REMOVAL_FAILURES_MAX: u32 = 8;
+
+/// The permissions and the owner of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Attributes {
+    pub mode: u32,
+    pub user: u32,
+    pub group: u32,
+}
+
+/// What is at a path.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Found {
+    Nothing,
+    File(BlobRef, Attributes),
+    /// A symbolic link with this target.
+    Link(PathBuf),
+    /// A directory, a special file, or a file that is too large to read.
+    Other,
+}
+
+impl Found {
+    /// Whether this is a file with this content, and with this mode if one is required.
+    pub fn matches(&self, content: BlobRef, mode: Option<u32>) -> bool {
+        matches!(self, Found::File(has, attributes) if *has == content && mode.is_none_or(|mode| mode == attributes.mode))
+    }
+}
+
+/// A file that a template writes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct ManagedFile {
+    /// What was at the path before the template's first write.
+    pub original: Found,
+    /// Whether `original` may be the work of an agent that kept no ledger.
+    pub is_origin_unknown: bool,
+    /// The template's contents that the file may have. A power cut can leave the content from before or after a write.
+    pub contents: Vec<BlobRef>,
+    /// Whether a write is known to have succeeded.
+    pub is_written: bool,
+}
+
+/// What happens to a file that its template no longer writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Undo {
+    /// The template has left nothing at the path.
+    Nothing,
+    /// What was there before the template returns. If there was nothing, the file is deleted.
+    PutBack,
+    /// The file stays, for this reason.
+    Keep(&'static str),
+}
+
+impl ManagedFile {
+    pub fn new(original: Found, is_origin_unknown: bool) -> ManagedFile {
+        ManagedFile { original, is_origin_unknown, contents: Vec::new(), is_written: false }
+    }
+
+    /// Whether `found` has content from the template.
+    pub fn is_rendered(&self, found: &Found) -> bool {
+        self.contents.iter().any(|content| found.matches(*content, None))
+    }
+
+    /// Whether the template has taken over the path. Until then, whatever is there counts as the original.
+    pub fn is_taken_over(&self, found: &Found) -> bool {
+        self.is_written || self.is_rendered(found)
+    }
+
+    /// Records that `content` is about to replace `found`.
+    pub fn expect_write(&mut self, found: &Found, content: BlobRef) {
+        if !(found.matches(content, None) && self.contents.contains(&content)) {
+            self.contents.retain(|known| *known != content && found.matches(*known, None));
+            self.contents.push(content);
+        }
+    }
+
+    pub fn undo(&self, found: &Found) -> Undo {
+        if self.is_origin_unknown {
+            Undo::Keep("an older agent rendered it, and did not record what was there before")
+        } else if *found == self.original || !self.is_taken_over(found) {
+            Undo::Nothing
+        } else if *found == Found::Nothing || self.is_rendered(found) {
+            Undo::PutBack
+        } else {
+            Undo::Keep("it was changed on this node")
+        }
+    }
+
+    /// The content of the original file, if the ledger has a copy of it.
+    pub fn saved_copy(&self) -> Option<BlobRef> {
+        match self.original {
+            Found::File(content, _) if !self.is_origin_unknown => Some(content),
+            _ => None,
+        }
+    }
+}
+
+/// Whether a template's command has run for the template's current definition and output.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct CommandRun {
+    /// The digest of the definition and the output.
+    pub receipt: Option<Digest>,
+    pub is_done: bool,
+    /// The consecutive starts whose end the agent did not see.
+    pub unfinished_starts: u32,
+}
+
+impl CommandRun {
+    /// Records that the files are about to get the state that `receipt` identifies.
+    pub fn expect(&mut self, receipt: Digest, files_change: bool) {
+        if self.receipt != Some(receipt) {
+            *self = CommandRun { receipt: Some(receipt), ..CommandRun::default() };
+        }
+        self.is_done &= !files_change;
+    }
+
+    pub fn is_owed(&self) -> bool {
+        !self.is_done && !self.is_abandoned()
+    }
+
+    /// Whether the agent has ended during the command so often that the command is presumably the cause.
+    pub fn is_abandoned(&self) -> bool {
+        !self.is_done && self.unfinished_starts >= UNFINISHED_STARTS_MAX
+    }
+
+    pub fn start(&mut self) {
+        self.unfinished_starts = self.unfinished_starts.saturating_add(1);
+    }
+
+    pub fn finish(&mut self, succeeded: bool) {
+        (self.is_done, self.unfinished_starts) = (succeeded, 0);
+    }
+
+    /// Records that the agent was asked to stop during the command, which is how a command restarts the agent. The
+    /// start still counts as unfinished, so that a file that changes at each restart causes no endless restarts.
+    pub fn finish_by_stopping_agent(&mut self) {
+        self.is_done = true;
+    }
+}
+
+/// A command of the site's `fleet` block.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct NamedCommand {
+    pub name: String,
+    pub timeout: Duration,
+}
+
+/// The progress of a template's removal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Removal {
+    /// Whether the command worked before the removal. Only then is its failure a problem.
+    pub command_worked: bool,
+    pub failures: u32,
+}
+
+/// The ledger's record of one template.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct Record {
+    pub destination: String,
+    /// The files, by their paths with symbolic links resolved.
+    pub files: BTreeMap<PathBuf, ManagedFile>,
+    /// The directories that were created for the files.
+    pub directories: BTreeSet<PathBuf>,
+    pub command: Option<NamedCommand>,
+    pub run: CommandRun,
+    /// Whether an agent without a ledger has rendered the template, and this agent has not yet.
+    pub predates_ledger: bool,
+    pub removal: Option<Removal>,
+}
+
+impl Record {
+    /// Records that the files are about to be taken back, after which the command must run.
+    pub fn begin_removal(&mut self) {
+        if self.removal.is_none() {
+            self.removal = Some(Removal { command_worked: self.run.is_done, failures: 0 });
+            self.run = CommandRun::default();
+        }
+    }
+
+    /// The command that must run now that all files have been taken back.
+    pub fn owed_removal_command(&self) -> Option<&NamedCommand> {
+        let may_retry = self.removal.is_some_and(|removal| removal.failures < REMOVAL_FAILURES_MAX);
+        self.command.as_ref().filter(|_| may_retry && self.files.is_empty() && self.run.is_owed())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn file(text: &str) -> Found {
+        Found::File(BlobRef::of(text.as_bytes()), Attributes { mode: 0o644, user: 0, group: 0 })
+    }
+
+    fn written_over(original: Found, text: &str) -> ManagedFile {
+        let mut managed = ManagedFile::new(original.clone(), false);
+        managed.expect_write(&original, BlobRef::of(text.as_bytes()));
+        ManagedFile { is_written: true, ..managed }
+    }
+
+    #[test]
+    fn only_the_templates_own_content_is_taken_back() {
+        for original in [Found::Nothing, file("local"), Found::Link("missing".into())] {
+            let managed = written_over(original.clone(), "hub");
+            assert_eq!((managed.undo(&file("hub")), managed.undo(&original)), (Undo::PutBack, Undo::Nothing));
+            for replacement in [file("edited"), Found::Link("elsewhere".into()), Found::Other] {
+                assert!(matches!(managed.undo(&replacement), Undo::Keep(_)), "{replacement:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_deleted_file_gets_its_original_back_only_if_the_template_had_replaced_it() {
+        assert_eq!(written_over(file("local"), "hub").undo(&Found::Nothing), Undo::PutBack);
+        assert_eq!(ManagedFile::new(file("local"), false).undo(&Found::Nothing), Undo::Nothing);
+    }
+
+    #[test]
+    fn a_file_of_unknown_origin_stays() {
+        let managed = ManagedFile { is_origin_unknown: true, ..written_over(file("old"), "hub") };
+        assert!(matches!(managed.undo(&file("hub")), Undo::Keep(_)));
+        assert_eq!(managed.saved_copy(), None);
+    }
+
+    #[test]
+    fn the_contents_before_and_after_an_interrupted_write_are_both_recognized() {
+        let mut managed = written_over(Found::Nothing, "1");
+        managed.expect_write(&file("1"), BlobRef::of(b"2"));
+        managed.expect_write(&file("2"), BlobRef::of(b"3"));
+        assert_eq!(["1", "2", "3"].map(|text| managed.is_rendered(&file(text))), [false, true, true]);
+    }
+
+    #[test]
+    fn a_successful_command_is_owed_again_only_after_a_change() {
+        let (mut run, first) = (CommandRun::default(), Digest::of(b"1"));
+        for (receipt, files_change, is_owed) in
+            [(first, false, true), (first, false, false), (first, true, true), (Digest::of(b"2"), false, true)]
+        {
+            run.expect(receipt, files_change);
+            assert_eq!(run.is_owed(), is_owed);
+            run.finish(true);
+        }
+    }
+
+    #[test]
+    fn a_failed_command_stays_owed() {
+        let mut run = CommandRun::default();
+        for _ in 0..10 {
+            run.start();
+            run.finish(false);
+        }
+        assert!(run.is_owed());
+    }
+
+    /// Counts the starts of a command in ten runs of the agent, each of which ends during the command.
+    fn starts_in_ten_runs(files_change: bool, end: fn(&mut CommandRun)) -> u32 {
+        let (mut run, mut starts) = (CommandRun::default(), 0);
+        for _ in 0..10 {
+            run.expect(Digest::of(b"1"), files_change);
+            if run.is_owed() {
+                starts += 1;
+                run.start();
+                end(&mut run);
+            }
+        }
+        starts
+    }
+
+    #[test]
+    fn a_command_that_stops_the_agent_runs_once() {
+        assert_eq!(starts_in_ten_runs(false, CommandRun::finish_by_stopping_agent), 1);
+    }
+
+    #[test]
+    fn a_command_that_is_cut_short_runs_a_bounded_number_of_times() {
+        assert_eq!(starts_in_ten_runs(false, |_| {}), UNFINISHED_STARTS_MAX);
+    }
+
+    #[test]
+    fn a_file_that_changes_at_each_restart_causes_a_bounded_number_of_restarts() {
+        assert_eq!(starts_in_ten_runs(true, CommandRun::finish_by_stopping_agent), UNFINISHED_STARTS_MAX);
+    }
+}

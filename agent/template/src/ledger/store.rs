@@ -1,0 +1,181 @@
+//! Keeps the ledger's records and its copies of original files in the data directory. All functions block.
+//!
+//! Each template has its own record file, so the cost of a write does not depend on the number of templates.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use agent_core::digest::Digest;
+use agent_core::fleet::blob::BlobRef;
+use agent_runtime::durable_file;
+use agent_runtime::telemetry::Level;
+
+use super::record::{CommandRun, ManagedFile, Record};
+use crate::runner::LogCallback;
+
+/// The ledger's directory below the data directory.
+const DIRECTORY: &str = "hub-files";
+
+/// The file in which version 0.7 lists the templates whose commands have succeeded.
+const RECEIPTS_FILE: &str = "hub-template-receipts.json";
+
+/// The maximum size of one original file, in bytes.
+pub(super) const COPY_BYTES_MAX: u64 = durable_file::FILE_BYTES_MAX;
+
+/// The maximum size of all original files, in bytes.
+const ALL_COPIES_BYTES_MAX: u64 = 32 << 20;
+
+pub(super) struct Store {
+    /// `None` on an agent without a data directory, which keeps everything in memory.
+    directory: Option<PathBuf>,
+    records: BTreeMap<String, Record>,
+    /// The destinations whose record on disk is outdated.
+    unsaved: BTreeSet<String>,
+    copies_in_memory: BTreeMap<Digest, Vec<u8>>,
+    report: LogCallback,
+}
+
+impl Store {
+    pub fn open(data_dir: Option<&Path>, report: LogCallback) -> Store {
+        let (records, unsaved, copies_in_memory) = Default::default();
+        let directory = data_dir.map(|data_dir| data_dir.join(DIRECTORY));
+        let mut store = Store { directory, records, unsaved, copies_in_memory, report };
+        if let Some(data_dir) = data_dir {
+            store.load_records(&data_dir.join(DIRECTORY));
+            store.import_receipts(&data_dir.join(RECEIPTS_FILE));
+        }
+        store
+    }
+
+    /// Skips unreadable records. Their files then count as the node's own, and are never deleted.
+    fn load_records(&mut self, directory: &Path) {
+        let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+        for path in paths.filter(|path| path.extension().is_some_and(|extension| extension == "json")) {
+            match durable_file::read_bounded(&path).and_then(|bytes| Ok(serde_json::from_slice::<Record>(&bytes)?)) {
+                Ok(record) => _ = self.records.insert(record.destination.clone(), record),
+                Err(error) => self.log(Level::Warn, &format!("ignoring {}: {error}", path.display())),
+            }
+        }
+    }
+
+    fn import_receipts(&mut self, path: &Path) {
+        let Ok(bytes) = durable_file::read_bounded(path) else { return };
+        for (destination, receipt) in serde_json::from_slice::<BTreeMap<String, Digest>>(&bytes).unwrap_or_default() {
+            if !self.records.contains_key(&destination) {
+                let run = CommandRun { receipt: Some(receipt), is_done: true, unfinished_starts: 0 };
+                self.put_or_warn(Record { destination, run, predates_ledger: true, ..Record::default() });
+            }
+        }
+        if self.unsaved.is_empty() {
+            // If the file stays, the next start imports it again.
+            let _ = durable_file::remove_durably(path);
+        }
+    }
+
+    pub fn log(&self, level: Level, message: &str) {
+        (self.report)(level, message);
+    }
+
+    pub fn records(&self) -> impl Iterator<Item = &Record> {
+        self.records.values()
+    }
+
+    /// Returns a copy of a template's record, or a new record.
+    pub fn get(&self, destination: &str) -> Record {
+        let new = || Record { destination: destination.to_owned(), ..Record::default() };
+        self.records.get(destination).cloned().unwrap_or_else(new)
+    }
+
+    /// Replaces a record, and writes it unless the disk already has it. After an error, only the memory has it.
+    pub fn put(&mut self, record: Record) -> io::Result<()> {
+        let destination = record.destination.clone();
+        if self.records.get(&destination) == Some(&record) && !self.unsaved.contains(&destination) {
+            return Ok(());
+        }
+        let bytes = serde_json::to_vec(&record)?;
+        let previous = self.records.insert(destination.clone(), record);
+        if let Some(path) = self.record_path(&destination) {
+            self.unsaved.insert(destination.clone());
+            durable_file::replace_secret(&path, &bytes)
+                .map_err(|error| durable_file::add_file_name_to_error(&path, &error))?;
+            self.unsaved.remove(&destination);
+        }
+        self.delete_unused_copies(previous);
+        Ok(())
+    }
+
+    /// Replaces a record for work that must go on while the data directory is full.
+    pub fn put_or_warn(&mut self, record: Record) {
+        if let Err(error) = self.put(record) {
+            self.log(Level::Warn, &format!("could not record the state of a template from the hub: {error}"));
+        }
+    }
+
+    /// Changes an existing record.
+    pub fn update(&mut self, destination: &str, change: impl FnOnce(&mut Record)) {
+        if let Some(mut record) = self.records.get(destination).cloned() {
+            change(&mut record);
+            self.put_or_warn(record);
+        }
+    }
+
+    /// Deletes a record.
+    pub fn forget(&mut self, destination: &str) {
+        let previous = self.records.remove(destination);
+        self.unsaved.remove(destination);
+        match self.record_path(destination).map_or(Ok(()), |path| durable_file::remove_durably(&path)) {
+            Ok(()) => self.delete_unused_copies(previous),
+            Err(error) => self.log(Level::Warn, &format!("could not delete the record of a removed template: {error}")),
+        }
+    }
+
+    /// Saves the content of an original file. `pending` is the record that is about to refer to it.
+    pub fn save_copy(&mut self, bytes: Vec<u8>, pending: &Record) -> io::Result<()> {
+        let content = BlobRef::of(&bytes);
+        let all: BTreeSet<BlobRef> = self.records().chain([pending]).flat_map(copies_of).chain([content]).collect();
+        if all.iter().map(|copy| copy.size).sum::<u64>() > ALL_COPIES_BYTES_MAX {
+            return Err(io::Error::other(format!("all copies would exceed {} MiB", ALL_COPIES_BYTES_MAX >> 20)));
+        }
+        match self.copy_path(content) {
+            Some(path) => durable_file::replace_secret(&path, &bytes),
+            None => {
+                self.copies_in_memory.insert(content.digest, bytes);
+                Ok(())
+            }
+        }
+    }
+
+    /// Returns the content of an original file, or `None` if the copy is missing or damaged.
+    pub fn read_copy(&self, content: BlobRef) -> io::Result<Option<Vec<u8>>> {
+        let bytes = match self.copy_path(content).map(|path| durable_file::read_bounded(&path)) {
+            None => self.copies_in_memory.get(&content.digest).cloned(),
+            Some(Err(error)) if error.kind() == io::ErrorKind::NotFound => None,
+            Some(read) => Some(read?),
+        };
+        Ok(bytes.filter(|bytes| BlobRef::of(bytes) == content))
+    }
+
+    fn delete_unused_copies(&mut self, previous: Option<Record>) {
+        for content in previous.iter().flat_map(copies_of) {
+            if self.records().flat_map(copies_of).all(|used| used != content) {
+                self.copies_in_memory.remove(&content.digest);
+                // A copy that stays only takes up space.
+                let _ = self.copy_path(content).map(fs::remove_file);
+            }
+        }
+    }
+
+    fn record_path(&self, destination: &str) -> Option<PathBuf> {
+        Some(self.directory.as_ref()?.join(format!("{}.json", Digest::of(destination.as_bytes()).hex())))
+    }
+
+    fn copy_path(&self, content: BlobRef) -> Option<PathBuf> {
+        Some(self.directory.as_ref()?.join(format!("{}.original", content.digest.hex())))
+    }
+}
+
+fn copies_of(record: &Record) -> impl Iterator<Item = BlobRef> {
+    record.files.values().filter_map(ManagedFile::saved_copy)
+}

@@ -1,0 +1,202 @@
+//! Writes files through the ledger, and takes them back.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+
+use agent_core::digest::Digest;
+use agent_core::plugin::render::File;
+use serde_json::json;
+use tempfile::TempDir;
+
+use super::*;
+use crate::settings::decode_agent_templates;
+use crate::writing::write_template;
+
+/// A node with the directories `data` and `out`. Each step opens the ledger again, as after a power cut.
+struct Node(TempDir);
+
+impl Node {
+    fn new() -> Node {
+        let node = Node(tempfile::tempdir().unwrap());
+        fs::create_dir(node.path("")).unwrap();
+        node
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join("out").join(name)
+    }
+
+    fn read(&self, name: &str) -> Option<String> {
+        fs::read_to_string(self.path(name)).ok()
+    }
+
+    fn entries(&self, directory: &str) -> usize {
+        fs::read_dir(self.0.path().join(directory)).unwrap().count()
+    }
+
+    async fn ledger(&self) -> Ledger {
+        Ledger::open(Some(self.0.path().join("data")), Arc::new(|_, _| {})).await
+    }
+
+    async fn template(&self, name: &str) -> TemplateSettings {
+        let block = json!({"template": {"contents": "x", "destination": self.path(name), "command": "true"}});
+        let mut template = decode_agent_templates(block.as_object().cloned().unwrap()).unwrap().templates.remove(0);
+        template.options.sandbox = self.path("").display().to_string();
+        let (ledger, command_name) = (Some(self.ledger().await), "reload".to_owned());
+        TemplateSettings { is_confined: true, ledger, command_name, ..template }
+    }
+
+    /// Writes files with these paths below the template's destination. The empty path is the destination itself.
+    async fn write_files(template: TemplateSettings, paths: &[&str], text: &str) -> Result<(), String> {
+        let files = paths.iter().map(|path| File { path: (*path).to_owned(), content: text.into() }).collect();
+        let product = Arc::new(RenderedOutput::of_plugin(files, &template.destination));
+        write_template(template, product).await.map(drop).map_err(|error| error.reason)
+    }
+
+    async fn render(&self, name: &str, text: &str) {
+        Node::write_files(self.template(name).await, &[""], text).await.unwrap();
+    }
+
+    fn assignment(&self, names: &[&str]) -> Assignment {
+        Assignment {
+            destinations: names.iter().map(|name| self.path(name).display().to_string()).collect(),
+            own_destinations: Vec::new(),
+            directories: vec![self.path("")],
+            commands: [("reload".to_owned(), vec![format!("echo >> {}/reloads", self.0.path().display())])].into(),
+        }
+    }
+
+    async fn assign_only(&self, names: &[&str]) {
+        assert!(self.ledger().await.take_back_files(&self.assignment(names)).await);
+        assert!(self.ledger().await.run_removal_commands(&self.assignment(names)).await);
+    }
+
+    fn reloads(&self) -> usize {
+        fs::read(self.0.path().join("reloads")).map_or(0, |lines| lines.len())
+    }
+}
+
+#[tokio::test]
+async fn a_created_directory_is_removed_with_its_last_file() {
+    let node = Node::new();
+    node.render("new/deep/a", "1").await;
+    node.render("new/deep/b", "1").await;
+    node.assign_only(&["new/deep/b"]).await;
+    assert_eq!((node.read("new/deep/a"), node.read("new/deep/b")), (None, Some("1".into())));
+    node.assign_only(&[]).await;
+    assert_eq!((node.entries("out"), node.entries("data/hub-files"), node.reloads()), (0, 0, 2));
+}
+
+#[tokio::test]
+async fn an_original_file_returns_with_its_mode_and_without_a_backup() {
+    let node = Node::new();
+    fs::write(node.path("a"), "local").unwrap();
+    fs::set_permissions(node.path("a"), Permissions::from_mode(0o600)).unwrap();
+    for text in ["1", "2"] {
+        let template = TemplateSettings { perms: Some(0o644), backup: true, ..node.template("a").await };
+        Node::write_files(template, &[""], text).await.unwrap();
+    }
+    assert_eq!(node.read("a.bak").unwrap(), "1");
+    node.assign_only(&[]).await;
+    assert_eq!((node.read("a").unwrap(), node.path("a").metadata().unwrap().mode() & 0o777), ("local".into(), 0o600));
+    assert_eq!((node.entries("out"), node.entries("data/hub-files")), (1, 0));
+}
+
+#[tokio::test]
+async fn a_deleted_private_file_is_rendered_again_as_a_private_file() {
+    let node = Node::new();
+    fs::write(node.path("a"), "local").unwrap();
+    fs::set_permissions(node.path("a"), Permissions::from_mode(0o600)).unwrap();
+    node.render("a", "secret").await;
+    fs::remove_file(node.path("a")).unwrap();
+    node.render("a", "secret").await;
+    assert_eq!(node.path("a").metadata().unwrap().mode() & 0o777, 0o600);
+}
+
+#[tokio::test]
+async fn symbolic_links_at_destinations_are_as_before_after_the_removal() {
+    let node = Node::new();
+    fs::write(node.path("real"), "local").unwrap();
+    for (link, target) in [("link", "real"), ("dangling", "missing")] {
+        symlink(target, node.path(link)).unwrap();
+        node.render(link, "hub").await;
+    }
+    node.assign_only(&[]).await;
+    assert_eq!(["link", "dangling"].map(|link| node.path(link).is_symlink()), [true, true]);
+    assert_eq!((node.read("real").unwrap(), node.entries("out")), ("local".into(), 3));
+}
+
+#[tokio::test]
+async fn a_removal_does_not_follow_a_link_that_replaced_a_directory() {
+    let node = Node::new();
+    node.render("new/a", "1").await;
+    fs::rename(node.path("new"), node.0.path().join("moved")).unwrap();
+    symlink("../moved", node.path("new")).unwrap();
+    node.assign_only(&[]).await;
+    assert_eq!(node.entries("moved"), 1);
+}
+
+#[tokio::test]
+async fn a_file_that_was_replaced_on_the_node_stays() {
+    let node = Node::new();
+    node.render("a", "hub").await;
+    fs::write(node.path("a"), "local").unwrap();
+    node.assign_only(&[]).await;
+    assert_eq!((node.read("a").unwrap(), node.reloads()), ("local".into(), 0));
+}
+
+#[tokio::test]
+async fn a_file_is_taken_back_only_while_its_directory_is_permitted() {
+    let node = Node::new();
+    node.render("a", "hub").await;
+    node.ledger().await.take_back_files(&Assignment { directories: Vec::new(), ..node.assignment(&[]) }).await;
+    assert!(node.path("a").exists());
+    node.assign_only(&[]).await;
+    assert!(!node.path("a").exists());
+}
+
+#[tokio::test]
+async fn the_file_of_one_of_the_nodes_own_templates_stays() {
+    let node = Node::new();
+    node.render("a", "same").await;
+    let assignment = Assignment { own_destinations: vec![node.path("a")], ..node.assignment(&[]) };
+    node.ledger().await.take_back_files(&assignment).await;
+    assert!(node.path("a").exists() && node.ledger().await.is_empty().await);
+}
+
+#[tokio::test]
+async fn a_file_that_version_0_7_rendered_stays() {
+    let node = Node::new();
+    fs::write(node.path("a"), "old").unwrap();
+    fs::create_dir(node.0.path().join("data")).unwrap();
+    let receipts = BTreeMap::from([(node.path("a"), Digest::of(b"old"))]);
+    fs::write(node.0.path().join("data/hub-template-receipts.json"), serde_json::to_vec(&receipts).unwrap()).unwrap();
+    node.render("a", "new").await;
+    node.assign_only(&[]).await;
+    assert_eq!(node.read("a").unwrap(), "new");
+}
+
+#[tokio::test]
+async fn a_file_that_a_plugin_no_longer_renders_is_taken_back() {
+    let node = Node::new();
+    Node::write_files(node.template("set").await, &["a", "more/b"], "1").await.unwrap();
+    Node::write_files(node.template("set").await, &["a"], "1").await.unwrap();
+    assert_eq!((node.read("set/a").unwrap(), node.entries("out/set")), ("1".into(), 1));
+}
+
+#[tokio::test]
+async fn a_file_that_is_too_large_to_save_is_not_replaced() {
+    let node = Node::new();
+    fs::File::create(node.path("a")).unwrap().set_len(store::COPY_BYTES_MAX + 1).unwrap();
+    let error = Node::write_files(node.template("a").await, &[""], "1").await.unwrap_err();
+    assert!(error.contains("larger than 4 MiB"), "{error}");
+    assert_eq!(node.path("a").metadata().unwrap().len(), store::COPY_BYTES_MAX + 1);
+}
+
+#[tokio::test]
+async fn no_file_is_created_without_its_record() {
+    let node = Node::new();
+    fs::write(node.0.path().join("data"), "not a directory").unwrap();
+    let error = Node::write_files(node.template("a").await, &[""], "1").await.unwrap_err();
+    assert!(error.contains("could not record") && node.entries("out") == 0, "{error}");
+}

@@ -1,0 +1,78 @@
+//! Writes the files of a template that is not in a group, with its check and its entry in the ledger.
+
+use std::sync::Arc;
+
+use tokio::task::spawn_blocking;
+
+use super::retries::is_temporary_write_error;
+use super::settings::TemplateSettings;
+use super::staging::{RenderedOutput, check_file, check_staged, stage_destination_files, write, write_extra_files};
+
+/// The result of a successful write.
+pub(crate) struct Written {
+    /// Whether the template's command must run.
+    pub needs_command: bool,
+    /// Whether the write replaced a local edit. Only known for a hub's template.
+    pub was_edited: bool,
+}
+
+/// Why a template's files are not up to date.
+pub(crate) struct WriteError {
+    pub reason: String,
+    /// Whether the same write must be attempted again.
+    pub must_retry: bool,
+}
+
+/// Writes a template's output.
+pub(crate) async fn write_template(
+    mut template: TemplateSettings,
+    product: Arc<RenderedOutput>,
+) -> Result<Written, WriteError> {
+    let Some(ledger) = template.ledger.clone() else {
+        return Ok(Written { needs_command: write_files(template, product, false).await?, was_edited: false });
+    };
+    let retried = |reason| WriteError { reason, must_retry: true };
+    let claim = ledger.claim(template.clone(), Arc::clone(&product)).await.map_err(retried)?;
+    let written = Written { needs_command: claim.is_command_owed, was_edited: claim.was_edited };
+    template.perms = template.perms.or(claim.mode_of_deleted_file());
+    write_files(template.clone(), product, claim.is_command_owed).await?;
+    ledger.complete(template, claim).await.map_err(retried)?;
+    Ok(written)
+}
+
+/// Replaces a template's file once its check passes. Returns whether any file changed. If `is_owed` is set, the check
+/// also runs on an unchanged file.
+async fn write_files(
+    template: TemplateSettings,
+    product: Arc<RenderedOutput>,
+    is_owed: bool,
+) -> Result<bool, WriteError> {
+    // Nobody may be at a site to trigger another attempt, so a hub's template retries whatever the cause.
+    let is_from_hub = template.ledger.is_some();
+    let failed =
+        move |reason: String| WriteError { must_retry: is_from_hub || is_temporary_write_error(&reason), reason };
+    let rejected = |reason: String| WriteError { must_retry: is_temporary_write_error(&reason), reason };
+    let Some(check) = template.check.clone() else {
+        return run_blocking(move || write(&template, &product)).await.map_err(failed);
+    };
+    let destination = template.destination.clone();
+    let staged = run_blocking(move || {
+        Ok((write_extra_files(&template, &product)?, stage_destination_files(&template, &product)?))
+    });
+    let (mut changed, staged) = staged.await.map_err(failed)?;
+    if is_owed && staged.is_empty() {
+        check_file(&check, &destination, &destination).await.map_err(rejected)?;
+    }
+    for file in staged {
+        check_staged(&check, &file).await.map_err(rejected)?;
+        run_blocking(move || file.install()).await.map_err(failed)?;
+        changed = true;
+    }
+    Ok(changed)
+}
+
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, String> {
+    spawn_blocking(work).await.map_err(|error| error.to_string())?
+}

@@ -1,0 +1,166 @@
+//! The files of a hub's templates: their removal, their repair, and their commands across restarts.
+
+use super::*;
+
+/// A hub and the configuration of its site, whose nodes may write below `out` and run `command` as `reload`.
+struct Shop {
+    hub: Agent,
+    limits: String,
+    server_config: String,
+    server_address: Ipv4Addr,
+    till_address: Ipv4Addr,
+    lab: Lab,
+}
+
+impl Shop {
+    fn new(command: &str) -> Shop {
+        let lab = Lab::new();
+        fs::create_dir(lab.path("out")).expect("the directory is writable");
+        let hub = lab.start_hub("hub", "");
+        let limits =
+            format!(r#"fleet {{ template_directories = ["$LAB/out"] commands = {{ reload = {command:?} }} }}"#);
+        let server_config = site_config(&[&hub], 1) + &limits;
+        Shop { hub, limits, server_config, server_address: unique_address(), till_address: unique_address(), lab }
+    }
+
+    fn start_server(&self) -> Agent {
+        self.lab.start("server", self.server_address, &[], &self.server_config)
+    }
+
+    fn start_till(&self) -> Agent {
+        let config = format!(r#"datacenter = "shop" {}"#, self.limits);
+        self.lab.start("till", self.till_address, &[self.server_address], &config)
+    }
+
+    fn apply(&self, blocks: &[String]) {
+        self.lab.apply(&self.hub, &format!(r#"assignment "all" {{ {} }}"#, blocks.join("\n")));
+    }
+
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.lab.path(name)).unwrap_or_default()
+    }
+
+    fn wait_for_problem(&self, text: &str) {
+        wait_for_json(&self.hub, "/v1/site/shop", |site| site["Report"]["Problems"].to_string().contains(text));
+    }
+}
+
+fn template(node: &str, name: &str, contents: &str) -> String {
+    format!(
+        r#"template {{
+          nodes = {{ name = "{node}" }} contents = "{contents}" destination = "$LAB/out/{name}" command = "reload"
+        }}"#
+    )
+}
+
+#[test]
+fn a_node_that_was_off_during_an_undo_takes_back_its_files_and_reloads_once() {
+    let shop = Shop::new("echo $(ls $LAB/out) $(cat $LAB/out/main) >> $LAB/reloads");
+    shop.lab.write("out/main", "local");
+    let (server, till) = (shop.start_server(), shop.start_till());
+    shop.apply(&[template("till", "main", "hub"), template("till", "conf.d/extra", "broken")]);
+    shop.lab.wait_for_file_content("reloads", "conf.d main hub\n");
+    till.kill();
+
+    run(&shop.hub, &["rollout", "undo"]);
+    wait_for_json(&server, "/v1/internal/hub-definitions/till", |definitions| definitions["Revision"] == 0);
+    let _till = shop.start_till();
+    poll_until(WAIT_TIMEOUT, "a reload without the files", || shop.read("reloads").contains("local").then_some(()));
+    let records = || fs::read_dir(shop.lab.path("till/hub-files")).expect("the ledger exists").count();
+    poll_until(WAIT_TIMEOUT, "an empty ledger", || (records() == 0).then_some(()));
+    let reloads = shop.read("reloads");
+    assert_eq!(reloads.lines().filter(|line| *line != "conf.d main hub").collect::<Vec<_>>(), ["main local"]);
+}
+
+#[test]
+fn a_revision_that_renames_a_file_reloads_once_and_leaving_the_hub_keeps_the_file() {
+    let shop = Shop::new("echo $(ls $LAB/out) >> $LAB/reloads");
+    let server = shop.start_server();
+    for (revision, name) in [(1, "old"), (2, "new")] {
+        shop.apply(&[template("server", name, "hub")]);
+        wait_until_converged(&shop.hub, revision);
+    }
+    assert_eq!(shop.read("reloads"), "old\nnew\n");
+
+    run(&server, &["site", "remove", "hub"]);
+    wait_for_json(&server, "/v1/agent/templates", |all| all.as_array().is_some_and(Vec::is_empty));
+    assert_eq!((shop.read("out/new"), shop.read("reloads")), ("hub".into(), "old\nnew\n".into()));
+}
+
+#[test]
+fn no_template_is_rendered_with_the_keys_of_another_revision() {
+    let shop = Shop::new("for file in $LAB/out/*; do echo $(cat $file) >> $LAB/reloads; done");
+    let (_server, till) = (shop.start_server(), shop.start_till());
+    let apply = |version: u32| {
+        let keys = format!(r#"keys "v{version}/" {{ values = {{ printer = "{version}" }} }}"#);
+        let contents = format!("{version}={{{{ range ls `v{version}` }}}}{{{{ .Value }}}}{{{{ end }}}}");
+        shop.apply(&[keys, template("server", "server", &contents), template("till", "till", &contents)]);
+        shop.lab.wait_for_file_content("out/server", &format!("{version}={version}"));
+    };
+    for version in 1..=8 {
+        apply(version);
+        shop.lab.wait_for_file_content("out/till", &format!("{version}={version}"));
+    }
+    // The till starts with its stored definitions, whose keys are gone.
+    till.kill();
+    apply(9);
+    let _till = shop.start_till();
+    shop.lab.wait_for_file_content("out/till", "9=9");
+    let reloads = shop.read("reloads");
+    assert!(reloads.contains("7=7") && !reloads.contains("=\n"), "{reloads}");
+}
+
+#[test]
+fn edited_and_deleted_files_are_restored_reloaded_and_reported() {
+    let shop = Shop::new("echo $(cat $LAB/out/edited $LAB/out/deleted) > $LAB/loaded");
+    let _server = shop.start_server();
+    shop.apply(&[template("server", "edited", "a"), template("server", "deleted", "b")]);
+    wait_until_converged(&shop.hub, 1);
+    fs::remove_file(shop.lab.path("loaded")).expect("the command has run");
+    shop.lab.write("out/edited", "x");
+    fs::remove_file(shop.lab.path("out/deleted")).expect("the file is rendered");
+    shop.lab.wait_for_file_content("loaded", "ab\n");
+    shop.wait_for_problem("has been restored");
+}
+
+#[test]
+fn a_failed_write_is_retried_until_it_succeeds() {
+    let shop = Shop::new("true");
+    shop.lab.write("out/conf.d", "a file in the way");
+    let _server = shop.start_server();
+    shop.apply(&[template("server", "conf.d/main", "hub")]);
+    shop.wait_for_problem("not a directory");
+    fs::remove_file(shop.lab.path("out/conf.d")).expect("the file exists");
+    shop.lab.wait_for_file_content("out/conf.d/main", "hub");
+    wait_for_json(&shop.hub, "/v1/site/shop", |site| site["Report"]["ProblemCount"] == 0);
+}
+
+/// Applies two templates whose command sends a signal to its own agent, restarts the agent whenever it ends, and
+/// returns how often the command ran until the site converged.
+fn runs_of_command_that_signals_its_agent(signal: &str) -> usize {
+    let shop = Shop::new(&format!(
+        "echo >> $LAB/runs; kill -{signal} $PPID; while kill -0 $PPID 2>/dev/null; do sleep 0.1; done; false"
+    ));
+    let mut server = shop.start_server();
+    shop.apply(&[template("server", "a", "1"), template("server", "b", "1")]);
+    let report = poll_until(WAIT_TIMEOUT, "convergence", || {
+        assert!(shop.read("runs").len() < 5, "the command keeps running");
+        if server.has_exited() {
+            server = shop.start_server();
+        }
+        let report = get_json(&shop.hub, "/v1/site/shop")["Report"].take();
+        (report["AppliedRevision"] == 1 && report["Converged"] == true).then_some(report)
+    });
+    assert_eq!(report["ProblemCount"], 0, "{report}");
+    shop.read("runs").len()
+}
+
+#[test]
+fn a_command_that_restarts_the_agent_runs_once() {
+    assert_eq!(runs_of_command_that_signals_its_agent("TERM"), 1);
+}
+
+#[test]
+fn a_command_during_which_the_agent_is_killed_runs_three_times() {
+    assert_eq!(runs_of_command_that_signals_its_agent("KILL"), 3);
+}
