@@ -27,6 +27,9 @@ pub struct RolloutRequest {
     /// The action when the rollout fails: `undo` or `halt`.
     #[serde(default)]
     pub on_failure: String,
+    /// Whether the rollout ignores maintenance windows. Omitted if false, because lictor 0.7 rejects unknown fields.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub emergency: bool,
 }
 
 impl<'a> From<&'a RolloutRequest> for PolicyText<'a> {
@@ -92,6 +95,10 @@ pub struct RolloutView {
     pub late_failures: Vec<FailedSite>,
     /// The number of those sites, including the ones that are not listed.
     pub late_failure_count: usize,
+    /// Whether the rollout ignores maintenance windows.
+    pub emergency: bool,
+    /// The sites that wait for their maintenance windows.
+    pub window_wait: Option<WindowWaitView>,
 }
 
 /// One stage of a rollout.
@@ -115,4 +122,16 @@ pub struct FailedSite {
     pub site: String,
     /// Why the site failed. The reason may quote the site's report.
     pub reason: String,
+}
+
+/// The sites that a rollout cannot change now, because their maintenance windows are closed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct WindowWaitView {
+    /// The number of sites.
+    pub sites: u32,
+    /// The number of those sites whose window cannot open, for example because their time zone is unknown.
+    pub invalid: u32,
+    /// When the first of the windows opens.
+    pub next_opening: Option<String>,
 }

@@ -10,6 +10,7 @@ pub use agent_core::fleet::policy::SitePolicy;
 pub use agent_core::fleet::report::{
     CauseKind, Health, Problem, ProblemKind, RejectedRevision, RevertedRevision, ServiceHealth, SiteStatus,
 };
+pub use agent_core::fleet::window::Window;
 use serde::{Deserialize, Serialize};
 
 /// Formats Unix milliseconds as RFC 3339.
@@ -65,8 +66,24 @@ pub struct SiteView {
     pub desired_revision: Option<RevisionId>,
     /// Whether the hub is still waiting for the site to report the desired revision as applied.
     pub behind: bool,
+    /// The open or next maintenance window; `None` if the site may be changed at any time.
+    pub window: Option<SiteWindowView>,
     /// The last report; `None` if the site has sent none.
     pub report: Option<ReportView>,
+}
+
+/// The maintenance window of a site. The window is open unless `opens` or `error` is set.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SiteWindowView {
+    /// The name of the window.
+    pub name: String,
+    /// When the window opens.
+    pub opens: Option<String>,
+    /// Why the window cannot open.
+    pub error: Option<String>,
+    /// Whether the site is behind only because the window is closed.
+    pub waiting: bool,
 }
 
 /// The last report of a site. All strings in the report come from the site, so display them only as plain text.

@@ -93,6 +93,7 @@ const MODULE_COMMANDS: &[&[Command]] = &[
     rtt::COMMANDS,
     fleet::site::COMMANDS,
     fleet::site_status::COMMANDS,
+    fleet::window::COMMANDS,
     snapshot::COMMANDS,
     template::COMMANDS,
     version::COMMANDS,

@@ -204,6 +204,7 @@ const ROUTE_TABLES: &[&[Route]] = &[
     query::ROUTES,
     session::ROUTES,
     crate::fleet::site::ROUTES,
+    crate::fleet::window::ROUTES,
     snapshot::ROUTES,
     status::ROUTES,
     subscription::ROUTES,

@@ -58,6 +58,7 @@ mod recover;
 mod restrictions;
 mod rollout;
 mod rollout_gates;
+mod rollout_windows;
 mod rust_client;
 mod sdk;
 mod secure_example;

@@ -4,3 +4,4 @@ pub mod hold;
 pub mod rollout;
 pub(crate) mod site;
 pub(crate) mod site_status;
+pub(crate) mod window;

@@ -10,6 +10,7 @@ use crate::fleet::site::{
     COMMAND_WITH_NAME_ARGUMENT, FORMAT, call_with_escaped_name, format_labels, only_positional_argument,
     parse_label_flag, print, request_json, with_flag_as_query_parameter,
 };
+use crate::fleet::window::{describe_site_window, site_window_note};
 use crate::monitor;
 use crate::table::{format_columns, format_pairs};
 
@@ -160,6 +161,7 @@ fn site_table_row(site: &SiteView) -> Vec<String> {
     let mut notes: Vec<String> =
         others.map(|pending| format!("new device at {} awaits approval", pending.address)).collect();
     notes.extend(site.duplicate.map(|address| format!("duplicate device at {address} uses this site's key")));
+    notes.extend(site.window.as_ref().and_then(site_window_note));
     if let Some(report) = &site.report {
         notes.extend(report.reverted.iter().map(|reverted| format!("reverted revision {}", reverted.revision)));
         notes.extend(rejection(report).map(|rejected| format!("rejected revision {}", rejected.revision)));
@@ -213,6 +215,7 @@ fn format_site_details(site: &SiteView) -> String {
         ("Reported", report.map(|report| format!("{} ({})", report.received, format_report_age(report)))),
         ("Health", site.device.as_ref().map(|_| site.health.name().to_owned())),
         ("Revision", site.desired_revision.map(|_| format!("{}{starting}", format_site_revision(site)))),
+        ("Window", site.window.as_ref().map(describe_site_window)),
         ("Rejected", report.and_then(rejection).map(|it| format!("revision {}: {}", it.revision, it.error))),
         ("Reverted", report.and_then(describe_revert)),
         ("Can revert", report.filter(|report| !report.can_revert).map(|_| CANNOT_REVERT_NOTE.to_owned())),

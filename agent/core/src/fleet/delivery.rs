@@ -88,6 +88,11 @@ impl Update {
         }
     }
 
+    /// An update that leaves the bundle with this version as it is, and only carries new [`Terms`].
+    pub fn unchanged(version: BundleVersion) -> Update {
+        Update { target: version, removed: Some(Vec::new()), changed: Vec::new() }
+    }
+
     /// Applies the update to the previous bundle in place, and returns the inlined contents.
     ///
     /// # Errors
@@ -128,6 +133,9 @@ pub struct Terms {
     /// site's default.
     #[serde(skip_serializing_if = "is_default")]
     pub timeout_seconds: u64,
+    /// The blobs of an upcoming bundle, which the site stores ahead of its maintenance window.
+    #[serde(skip_serializing_if = "is_default")]
+    pub prefetch: Vec<BlobRef>,
 }
 
 /// One chunk of a blob.

@@ -26,6 +26,7 @@ pub mod rollout;
 mod tests;
 pub mod ticket;
 pub mod trailer;
+pub mod window;
 pub mod wire;
 
 use std::collections::BTreeMap;

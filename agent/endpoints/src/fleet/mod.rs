@@ -11,3 +11,4 @@ pub(crate) mod revision;
 mod revision_tests;
 pub(crate) mod rollout;
 pub(crate) mod site;
+pub(crate) mod window;

@@ -33,6 +33,7 @@ pub(crate) const ROUTES: &[Route] = &[
     write_route(Resource::Fleet, route!(PUT "/v1/fleet/rollout" => start)),
     write_route(Resource::Rollout, route!(PUT "/v1/fleet/rollout/pause" => pause)),
     write_route(Resource::Fleet, route!(PUT "/v1/fleet/rollout/resume" => resume)),
+    write_route(Resource::Fleet, route!(PUT "/v1/fleet/rollout/expedite" => expedite)),
     write_route(Resource::Rollout, route!(PUT "/v1/fleet/rollout/undo" => undo)),
 ];
 
@@ -52,7 +53,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     }
     let query = |state: &State| QueryResult {
         index: state.documents_change_index(Collection::Rollout),
-        value: rollout_status(state),
+        value: rollout_status(api, state),
     };
     let mut found = read(api, &options, || vec![Topic::documents(Collection::Rollout)], query).await?;
     add_late_failures(api, &mut found.value);
@@ -76,7 +77,7 @@ async fn start(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
     let body: RolloutRequest = serde_json::from_slice(&request.body)
         .map_err(|error| ApiError::bad_request(format!("Request decode failed: {error}")))?;
     let (stages, policy) = PolicyText::from(&body).parse().map_err(ApiError::bad_request)?;
-    let start = StartRequest { revision: body.revision, base: body.base, stages, policy };
+    let start = StartRequest { revision: body.revision, base: body.base, stages, policy, is_emergency: body.emergency };
     let caller = LimitedCaller::of(request, Kind::Fleet)?;
     if let Some(caller) = &caller {
         api.server().barrier().await?;
@@ -89,8 +90,14 @@ async fn start(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
         _ => operations::start(state, &start, &sites, now_ms).map_err(api_error),
     })
     .await?;
-    tracing::info!(revision = start.revision, previous = start.base, stages = start.stages.len(), "started a rollout");
-    Ok(Response::json(request, api.limits.pretty, &api.store.read(rollout_status)))
+    tracing::info!(
+        revision = start.revision,
+        previous = start.base,
+        stages = start.stages.len(),
+        emergency = body.emergency,
+        "started a rollout"
+    );
+    Ok(Response::json(request, api.limits.pretty, &api.store.read(|state| rollout_status(api, state))))
 }
 
 async fn pause(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -98,12 +105,21 @@ async fn pause(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
 }
 
 async fn resume(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    advance_rollout(api, request, Action::Resume).await
+}
+
+async fn expedite(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    advance_rollout(api, request, Action::Expedite).await
+}
+
+/// Applies an action that sends the revision to more sites, and so needs the permissions that starting it needs.
+async fn advance_rollout(api: &ServerApi, request: &Request, action: Action) -> Result<Response, ApiError> {
     let Some(caller) = LimitedCaller::of(request, Kind::Fleet)? else {
-        return apply_rollout_action(api, request, Action::Resume, |_| Ok(())).await;
+        return apply_rollout_action(api, request, action, |_| Ok(())).await;
     };
     let authorized = latest_rollout(api).await?;
     caller.require_change(api, authorized.from, authorized.to).await?;
-    apply_rollout_action(api, request, Action::Resume, |latest| require_same_rollout(&authorized, latest)).await
+    apply_rollout_action(api, request, action, |latest| require_same_rollout(&authorized, latest)).await
 }
 
 /// Undoes the latest rollout. The caller chooses no content, and so needs no permissions for items. But undoing a
@@ -146,15 +162,15 @@ async fn apply_rollout_action(
     })
     .await?;
     tracing::info!(action = action.name(), "an operator changed the rollout");
-    Ok(Response::json(request, api.limits.pretty, &api.store.read(rollout_status)))
+    Ok(Response::json(request, api.limits.pretty, &api.store.read(|state| rollout_status(api, state))))
 }
 
-fn rollout_status(state: &State) -> RolloutStatus {
+fn rollout_status(api: &ServerApi, state: &State) -> RolloutStatus {
     let Some(head) = state.rollout_head() else { return RolloutStatus::default() };
-    RolloutStatus { stable: head.stable, rollout: Some(rollout_view(state, head.rollout)) }
+    RolloutStatus { stable: head.stable, rollout: Some(rollout_view(api, state, head.rollout)) }
 }
 
-fn rollout_view(state: &State, rollout: Rollout) -> RolloutView {
+fn rollout_view(api: &ServerApi, state: &State, rollout: Rollout) -> RolloutView {
     let has_failures = rollout.stages.iter().any(|stage| stage.counts.failed > 0);
     let members = if has_failures { state.rollout_members(rollout.id) } else { BTreeMap::new() };
     let failed = members.into_iter().filter_map(|(site, member)| Some(FailedSite { site, reason: member.failure? }));
@@ -174,7 +190,7 @@ fn rollout_view(state: &State, rollout: Rollout) -> RolloutView {
         stage: rollout.stage,
         stages: rollout.stages.iter().enumerate().map(stage_view).collect(),
         activity: rollout.activity,
-        waiting_for: rollout.waiting_for,
+        waiting_for: rollout.waiting_for.clone(),
         wait_until: rollout.wait_until_ms.map(timestamp),
         wait: format_ms(rollout.policy.wait_ms),
         timeout: format_ms(rollout.policy.timeout_ms),
@@ -183,6 +199,8 @@ fn rollout_view(state: &State, rollout: Rollout) -> RolloutView {
         failed_sites: failed.take(FAILED_SITES_MAX).collect(),
         late_failures: Vec::new(),
         late_failure_count: 0,
+        emergency: rollout.exemptions.is_emergency,
+        window_wait: api.fleet.window_wait(&rollout),
         failure: rollout.failure,
     }
 }

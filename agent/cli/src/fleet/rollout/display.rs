@@ -2,25 +2,27 @@
 
 use agent_api::rollout::{Activity, Phase, RolloutStatus, RolloutView, StageView};
 
+use crate::fleet::window::describe_window_wait;
 use crate::table::{format_columns, format_pairs};
 
 /// The maximum number of failed sites that are listed. `-format=json` lists more.
 const FAILED_SITES_SHOWN_MAX: usize = 10;
 
-/// Summarizes the rollout in one sentence.
+/// Summarizes the rollout in one sentence, and adds a line if sites wait for their maintenance windows.
 pub(super) fn format_headline(status: &RolloutStatus) -> String {
     let Some(rollout) = &status.rollout else { return "No revision has been rolled out".to_owned() };
     let RolloutView { from, to, .. } = rollout;
     let stage = rollout.stages.get(rollout.stage).map_or("", |stage| &stage.name);
     let position = format!("stage {} of {} ({stage})", rollout.stage + 1, rollout.stages.len());
-    match rollout.phase {
+    let headline = match rollout.phase {
         Phase::Running => format!("Revision {to}, {position}: {}", describe_activity(rollout)),
         Phase::Paused => format!("Revision {to} is paused in {position}"),
         Phase::Halted => format!("Revision {to} halted in {position}"),
         Phase::Complete => format!("Revision {to} is the stable revision. Offline sites get it when they reconnect."),
         Phase::Undone if *from == 0 => format!("Revision {to} was undone. The sites return to an empty desired state."),
         Phase::Undone => format!("Revision {to} was undone. The sites return to revision {from}."),
-    }
+    };
+    [headline].into_iter().chain(rollout.window_wait.as_ref().map(describe_window_wait)).collect::<Vec<_>>().join("\n")
 }
 
 fn describe_activity(rollout: &RolloutView) -> String {
@@ -93,6 +95,7 @@ pub(super) fn format_status_details(status: &RolloutStatus) -> String {
         ("Started:", rollout.started.clone()),
         ("Affected sites:", rollout.affected.to_string()),
     ];
+    rows.extend(rollout.emergency.then(|| ("Emergency:", "maintenance windows are ignored".to_owned())));
     let mut sections = Vec::new();
     if !rollout.stages.is_empty() {
         let RolloutView { wait, timeout, failures, on_failure, .. } = rollout;

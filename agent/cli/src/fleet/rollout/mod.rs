@@ -56,6 +56,10 @@ pub const ON_FAILURE: FlagSpec = FlagSpec::value(
     halt leaves them as they are.",
 );
 
+/// The `-emergency` flag.
+pub const EMERGENCY: FlagSpec =
+    FlagSpec::bool("emergency", "Change the sites even while their maintenance windows are closed.");
+
 /// The `-detach` flag.
 pub const DETACH: FlagSpec = FlagSpec::bool("detach", "Return at once instead of showing the progress until the end.");
 
@@ -82,6 +86,7 @@ pub const COMMANDS: &[Command] = &[
             TIMEOUT,
             TOLERATED_FAILURES_FLAG,
             ON_FAILURE,
+            EMERGENCY,
             DETACH,
             FlagSpec::uint("base", "Start only if this revision is the stable one."),
         ],
@@ -121,6 +126,15 @@ pub const COMMANDS: &[Command] = &[
         ..COMMAND_DEFAULTS
     },
     Command {
+        name: "rollout expedite",
+        synopsis: "Stop the latest rollout from waiting for maintenance windows",
+        about: "Makes the latest rollout an emergency: sites get its revision even while their maintenance windows\n\
+            are closed. Stages and health gates still apply.",
+        examples: &["rollout expedite"],
+        run: Some(|run| send_rollout_action(run, "expedite", "expediting the rollout")),
+        ..COMMAND_DEFAULTS
+    },
+    Command {
         name: "rollout undo",
         synopsis: "Return all sites to the previous revision",
         about: "Returns all sites at once to the revision that was stable before the latest rollout, even if that\n\
@@ -143,6 +157,7 @@ pub fn rollout_request_from_flags(run: &Invocation) -> Result<RolloutRequest, Fa
         timeout: text("timeout"),
         failures: text("failures"),
         on_failure: text("on-failure"),
+        emergency: run.flags.bool("emergency"),
         ..RolloutRequest::default()
     };
     let invalid = |error: String| Failure::new(format!("Invalid rollout options: {error}"));

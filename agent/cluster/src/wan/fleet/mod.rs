@@ -21,6 +21,7 @@
 //! tickets.rs      renews a site's ticket when its labels change
 //! transport.rs    the interface that the rest of `wan` calls
 //! upkeep.rs       the hub's periodic work
+//! windows.rs      the hub's maintenance windows
 //! ```
 //!
 //! Work for one site never iterates over the other sites. Opening or closing a connection causes no Raft write.
@@ -44,6 +45,7 @@ mod status;
 mod tickets;
 mod transport;
 mod upkeep;
+mod windows;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -134,6 +136,7 @@ pub struct Fleet {
     reports: reports::Reports,
     statuses: reporting::ReceivedStatuses,
     views: status::ViewCache,
+    windows: windows::Windows,
     buffers: quota::ByteAllowance,
     delivery: delivery::Delivery,
     /// The lock that serializes admissions, which would otherwise compete for their invitation's record.
@@ -160,6 +163,7 @@ impl Fleet {
             reports: reports::Reports::default(),
             statuses: reporting::ReceivedStatuses::default(),
             views: status::ViewCache::default(),
+            windows: windows::Windows::default(),
             buffers: quota::ByteAllowance::shared(),
             delivery: delivery::Delivery::default(),
             admissions: tokio::sync::Mutex::default(),

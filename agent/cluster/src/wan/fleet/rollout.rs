@@ -138,7 +138,8 @@ impl Fleet {
         let admitted = self.all_records().into_iter().filter(|(_, record)| record.device.is_some());
         let facts = admitted.map(|(name, record)| {
             let report = self.report(&name).filter(|_| self.is_connected(&name)).map(|stored| stored.report);
-            (name, SiteFacts { record, report, is_outside_window: false })
+            let is_outside_window = self.rollout_window(&name, &record).is_some();
+            (name, SiteFacts { record, report, is_outside_window })
         });
         facts.collect()
     }

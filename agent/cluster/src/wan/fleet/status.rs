@@ -115,7 +115,7 @@ impl Fleet {
         replicated + *changes.borrow()
     }
 
-    fn current_targets(&self, state: &State) -> Option<Arc<Targets>> {
+    pub(super) fn current_targets(&self, state: &State) -> Option<Arc<Targets>> {
         let (mut cached, index) = (self.views.targets.lock(), Targets::index(state));
         if cached.0 != index {
             *cached = (index, Targets::load(state).map(Arc::new));
@@ -174,6 +174,7 @@ impl Fleet {
             health: site.health(),
             desired_revision: site.desired,
             behind: site.is_behind_desired_revision(),
+            window: self.window_view(site),
             report: site.report.as_ref().map(|stored| report_view(stored, now_ms, is_listed)),
             ..SiteView::default()
         };

@@ -36,6 +36,7 @@ impl Fleet {
         tokio::join!(
             self.store_site_statuses_periodically(),
             self.disconnect_sites_when_isolated(),
+            self.signal_window_transitions(),
             self.maintain_reports()
         );
     }

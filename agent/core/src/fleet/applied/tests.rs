@@ -69,7 +69,7 @@ fn apply(site: &mut StateHarness, revision: u64, contents: &Contents<'_>) -> Bun
     site_limits(None).check(&site.state, &bundle).unwrap();
     assert_eq!(site.apply(plan_apply_command(site, &bundle).unwrap()), Reply::Bool(true));
     assert_eq!((site.state.applied_bundle(), plan_apply_command(site, &bundle)), (bundle.clone(), None));
-    for ops in transfer::delete_unused_blobs(&site.state, &bundle) {
+    for ops in transfer::delete_unused_blobs(&site.state, &bundle, &[]) {
         assert_eq!(site.apply(Command::Documents(ops)), Reply::Bool(true));
     }
     bundle

@@ -74,12 +74,12 @@ pub fn has_blobs_of_former_hub(state: &State) -> bool {
     has_blobs && state.has_left_all_hubs() && !state.is_hub()
 }
 
-/// Returns the commands that delete unused blobs. The blobs of `target` and of the last two revisions are kept. If this
-/// site used to be a hub, the blobs of its own revisions are kept too.
-pub fn delete_unused_blobs(state: &State, target: &Bundle) -> Vec<Vec<DocumentOp>> {
+/// Returns the commands that delete unused blobs. The `upcoming` blobs, and those of `target` and of the last two
+/// revisions, are kept. If this site used to be a hub, the blobs of its own revisions are kept too.
+pub fn delete_unused_blobs(state: &State, target: &Bundle, upcoming: &[BlobRef]) -> Vec<Vec<DocumentOp>> {
     let mut kept: BTreeSet<_> = state.applied_blobs();
     kept.extend(state.revision_blobs());
-    kept.extend(target.items.values().map(|content| content.digest));
+    kept.extend(target.items.values().chain(upcoming).map(|content| content.digest));
     let ops: Vec<_> = state.blob_digests().difference(&kept).flat_map(|digest| blob::delete(state, digest)).collect();
     ops.chunks(OPS_MAX - 1).map(|ops| [&[expect_current_bundle_op(state)], ops].concat()).collect()
 }

@@ -311,7 +311,8 @@ fn pass_gate(head: &mut RolloutHead, wall_ms: UnixMs) -> Vec<DocumentOp> {
     if rollout.stage + 1 < rollout.stages.len() {
         (rollout.stage, rollout.is_filled) = (rollout.stage + 1, false);
         rollout.enter_phase(Phase::Running, wall_ms);
-        return head.store_ops();
+        // The sites of the next stage may now download the revision ahead of their maintenance windows.
+        return head.store_ops_with_target_change();
     }
     rollout.enter_phase(Phase::Complete, wall_ms);
     head.stable = rollout.to;

@@ -10,6 +10,7 @@ use super::selection::{Candidates, Sites};
 use crate::fleet::desired::{Revision, RevisionId};
 use crate::fleet::numbering::next_rollout_id;
 use crate::fleet::selects;
+use crate::fleet::window::Exemptions;
 use crate::state::State;
 use crate::state::tables::{Collection, DocumentOp, UnixMs};
 
@@ -88,6 +89,8 @@ pub struct StartRequest {
     pub stages: Vec<Scope>,
     /// The limits of the gates.
     pub policy: Policy,
+    /// Whether the rollout ignores maintenance windows.
+    pub is_emergency: bool,
 }
 
 /// A change to the latest rollout.
@@ -100,6 +103,8 @@ pub enum Action {
     Resume,
     /// Returns all sites to the previous revision.
     Undo,
+    /// Makes the rollout an emergency, which ignores maintenance windows.
+    Expedite,
 }
 
 impl Action {
@@ -109,6 +114,7 @@ impl Action {
             Action::Pause => "pause",
             Action::Resume => "resume",
             Action::Undo => "undo",
+            Action::Expedite => "expedite",
         }
     }
 }
@@ -154,6 +160,7 @@ pub fn start(
         affected: saturating_site_count(candidates.len()),
         started_ms: wall_ms,
         changed_ms: wall_ms,
+        exemptions: latest.exemptions_of_next(request.revision, request.is_emergency),
         ..Rollout::default()
     };
     let head = RolloutHead { stable: if is_staged { stable } else { request.revision }, rollout, index };
@@ -171,10 +178,12 @@ pub fn start(
 /// # Errors
 /// [`RolloutError`].
 pub fn confirm_after_restore(state: &State, revision: RevisionId) -> Result<Vec<DocumentOp>, RolloutError> {
-    let head = state.delivery_hold().and(state.rollout_head()).ok_or(RolloutError::NotOnHold)?;
+    let mut head = state.delivery_hold().and(state.rollout_head()).ok_or(RolloutError::NotOnHold)?;
     if revision != head.stable {
         return Err(RolloutError::OtherRevisionOnHold(head.stable));
     }
+    // An emergency in the backup is over, so it must not override the maintenance windows.
+    head.rollout.exemptions = Exemptions::default();
     Ok(head.store_ops_with_target_change().into_iter().chain([end_hold_op()]).collect())
 }
 
@@ -232,6 +241,10 @@ pub fn change_latest_rollout(
         (Action::Pause, Phase::Running) => Phase::Paused,
         (Action::Resume, Phase::Paused | Phase::Halted) => Phase::Running,
         (Action::Undo, _) => Phase::Undone,
+        (Action::Expedite, phase) if phase != Phase::Undone => {
+            rollout.exemptions.is_emergency = true;
+            return Ok(head.store_ops_with_target_change());
+        }
         (_, phase) => return Err(RolloutError::WrongPhase { action: action.name(), to: rollout.to, phase }),
     };
     rollout.attempt += u32::from((action, rollout.phase) == (Action::Resume, Phase::Halted));

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::health::Baseline;
 use super::policy::{Policy, Scope};
 use crate::fleet::desired::RevisionId;
+use crate::fleet::window::Exemptions;
 use crate::state::State;
 use crate::state::document::OPS_MAX;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
@@ -158,6 +159,8 @@ pub struct Rollout {
     pub started_ms: UnixMs,
     /// When the phase or the stage last changed.
     pub changed_ms: UnixMs,
+    /// The changes that do not wait for a maintenance window.
+    pub exemptions: Exemptions,
 }
 
 impl Rollout {

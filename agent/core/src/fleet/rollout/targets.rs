@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::record::TARGETS_ID;
+use super::record::{Rollout, TARGETS_ID};
+use crate::fleet::delivery::Terms;
 use crate::fleet::desired::RevisionId;
 use crate::state::State;
 use crate::state::tables::{Collection, Index};
@@ -13,7 +14,7 @@ use crate::watch::Topic;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Targets {
     stable: RevisionId,
-    candidate: RevisionId,
+    rollout: Rollout,
     members: BTreeSet<String>,
 }
 
@@ -24,7 +25,7 @@ impl Targets {
         let head = state.rollout_head().filter(|_| state.delivery_hold().is_none())?;
         let members = head.rollout.phase.is_active().then(|| state.rollout_members(head.rollout.id));
         let members = members.unwrap_or_default().into_keys().collect();
-        Some(Targets { stable: head.stable, candidate: head.rollout.to, members })
+        Some(Targets { stable: head.stable, rollout: head.rollout, members })
     }
 
     /// The last index at which the targets may have changed.
@@ -39,6 +40,20 @@ impl Targets {
 
     /// The revision that a site should run.
     pub fn revision(&self, site: &str) -> RevisionId {
-        if self.members.contains(site) { self.candidate } else { self.stable }
+        if self.members.contains(site) { self.rollout.to } else { self.stable }
+    }
+
+    /// The latest rollout, as of the last change of the targets or later.
+    pub fn rollout(&self) -> &Rollout {
+        &self.rollout
+    }
+
+    /// The terms on which a site applies a revision.
+    pub fn terms(&self, revision: RevisionId) -> Terms {
+        let Rollout { id, to, policy, .. } = self.rollout;
+        match revision == to {
+            true => Terms { rollout: id, timeout_seconds: policy.timeout_ms.div_ceil(1000), ..Terms::default() },
+            false => Terms::default(),
+        }
     }
 }

@@ -125,7 +125,7 @@ impl SimulatedHub {
     ) -> Result<Vec<DocumentOp>, RolloutError> {
         let stages: Vec<String> = stages.split_terminator(',').map(String::from).collect();
         let (stages, policy) = PolicyText { stages: &stages, ..text }.parse().unwrap();
-        start(&self.state, &StartRequest { revision, base, stages, policy }, &self.sites(), 0)
+        start(&self.state, &StartRequest { revision, base, stages, policy, is_emergency: false }, &self.sites(), 0)
     }
 
     fn start(&mut self, revision: RevisionId, stages: &str, text: PolicyText<'_>) {

@@ -92,6 +92,7 @@ pub const COMMANDS: &[Command] = &[
             rollout::TIMEOUT,
             rollout::TOLERATED_FAILURES_FLAG,
             rollout::ON_FAILURE,
+            rollout::EMERGENCY,
             rollout::DETACH,
         ],
         run: Some(apply::apply),

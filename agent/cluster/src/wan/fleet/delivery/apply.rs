@@ -15,6 +15,7 @@ use agent_core::fleet::blob::{self, BlobRef};
 use agent_core::fleet::delivery::ChunkId;
 use agent_core::fleet::desired::{Bundle, ItemKind, check_bundle};
 use agent_core::fleet::report::RejectedRevision;
+use agent_core::fleet::window::prefetch;
 use agent_core::level::ROLLOUTS;
 use agent_core::state::document::OPS_MAX;
 use agent_core::state::tables::Collection;
@@ -129,7 +130,7 @@ impl Fleet {
             tracing::info!("stopped the definitions from a hub that this site has left");
         }
         if self.deps.store.read(transfer::has_blobs_of_former_hub) {
-            self.delete_unreferenced_blobs(&Bundle::default()).await?;
+            self.delete_unreferenced_blobs(&Bundle::default(), &[]).await?;
         }
         if let Some(offer) = offer.filter(|_| !*is_rejected) {
             let revision = offer.bundle.revision;
@@ -138,7 +139,10 @@ impl Fleet {
                 return self.revert_local_changes(limits).await;
             }
             match self.apply_offer(&offer, limits).await {
-                Ok(()) => self.set_rejected(None),
+                Ok(()) => {
+                    self.set_rejected(None);
+                    self.prefetch(&offer).await?;
+                }
                 Err(ApplyError::Superseded) => {}
                 Err(ApplyError::Rejected(reason)) => {
                     *is_rejected = true;
@@ -189,7 +193,7 @@ impl Fleet {
         if !self.deps.levels.has_reached(ROLLOUTS) {
             self.deps.levels.try_reach_level(ROLLOUTS).await?;
         }
-        self.delete_unreferenced_blobs(bundle).await?;
+        self.delete_unreferenced_blobs(bundle, &offer.terms.prefetch).await?;
         let validated = bundle.items.iter().filter(|((kind, _), _)| is_content_validated(*kind));
         let first = validated.map(|(_, content)| *content);
         let inline = bundle.items.values().filter(|content| offer.inline.contains_key(&content.digest)).copied();
@@ -222,6 +226,23 @@ impl Fleet {
         match before == self.deps.store.read(State::applied_bundle_record) {
             true => tracing::warn!("reverted local changes to the keys, policies or plugins that the hub manages"),
             false => tracing::info!(hub = offer.hub, revision = bundle.revision, "applied the desired state"),
+        }
+        Ok(())
+    }
+
+    /// Stores the content that the hub announces for the site's next maintenance window.
+    async fn prefetch(&self, offer: &Arc<Offer>) -> Result<(), ApplyError> {
+        let mut blobs: BTreeSet<BlobRef> = prefetch::within_limits(offer.terms.prefetch.iter().copied()).collect();
+        self.deps.store.read(|state| blobs.retain(|blob| !state.has_blob(blob)));
+        let bytes: u64 = blobs.iter().map(|blob| blob.size).sum();
+        match self.store_blobs(offer, blobs, false).await {
+            Ok(()) if bytes > 0 => tracing::info!(bytes, "downloaded content ahead of the maintenance window"),
+            Ok(()) | Err(ApplyError::Superseded) => {}
+            // A retry would waste traffic on the same content.
+            Err(ApplyError::Rejected(error)) => {
+                tracing::warn!(error, "could not download ahead of the maintenance window")
+            }
+            Err(error) => return Err(error),
         }
         Ok(())
     }
@@ -272,8 +293,8 @@ impl Fleet {
         Ok(())
     }
 
-    async fn delete_unreferenced_blobs(&self, target: &Bundle) -> Result<(), ApplyError> {
-        for ops in self.deps.store.read(|state| transfer::delete_unused_blobs(state, target)) {
+    async fn delete_unreferenced_blobs(&self, target: &Bundle, upcoming: &[BlobRef]) -> Result<(), ApplyError> {
+        for ops in self.deps.store.read(|state| transfer::delete_unused_blobs(state, target, upcoming)) {
             self.write_as_leader(Command::Documents(ops)).await?;
         }
         Ok(())

@@ -68,7 +68,7 @@ impl DecodedRevision {
 
 /// A bundle with its derived values.
 pub(super) struct SiteBundle {
-    bundle: Bundle,
+    pub bundle: Bundle,
     pub position: BundleVersion,
     pub blobs: BTreeSet<Digest>,
     /// The content that has the site's values. The blob store has all other content.

@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! bundles.rs  at the hub: decodes each revision once, and computes the bundles and their differences
+//! offer.rs    at the hub: decides whether a site gets its target now, and what it downloads ahead of its window
 //! send.rs     at the hub: sends updates and chunks to one site
 //! receive.rs  at the site: subscribes, and keeps the hub's latest offer
 //! apply.rs    at the site: the leader transfers, validates and applies the offer, and reverts local changes
@@ -15,6 +16,7 @@
 mod apply;
 mod bundles;
 mod confirm;
+mod offer;
 mod receive;
 mod send;
 

@@ -1,20 +1,19 @@
 //! The hub's side of delivery: sends one site its updates and the chunks of its blobs.
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use agent_core::fleet::delivery::{BundleVersion, ChunkId, FETCH_BYTES_MAX, FETCH_CHUNKS_MAX};
-use agent_core::fleet::registry;
+use agent_core::fleet::delivery::{BundleVersion, ChunkId, FETCH_BYTES_MAX, FETCH_CHUNKS_MAX, Terms, Update};
 use agent_core::fleet::rollout::Targets;
-use agent_core::state::State;
+use agent_core::fleet::{registry, trailer, window};
 use agent_raft::ReadMode;
 use agent_runtime::env::Stream;
 use tokio::io::AsyncWriteExt;
 use tokio::time::sleep;
 
-use super::bundles::{BundleSource, SiteBundle};
+use super::offer::{NextOffer, Offered};
+use crate::wan::exchange::encode_message_head;
 use crate::wan::fleet::Fleet;
 use crate::wan::fleet::quota::with_transfer_timeout;
 use crate::wan::serving::until_closed;
@@ -31,71 +30,69 @@ impl Fleet {
         from: BundleVersion,
         mut stream: Box<dyn Stream>,
     ) -> io::Result<()> {
-        let mut changed = self.deps.store.watch(&[Targets::topic(), registry::topic(site)]);
-        let mut sent = None;
+        let mut changed = self.deps.store.watch(&[Targets::topic(), registry::topic(site), window::topic()]);
+        let mut transitions = self.windows.transitions.subscribe();
+        let mut offered = Offered { version: from, source: None, prefetch: Vec::new(), changed_from: None };
         loop {
+            // Ending the stream withdraws the offer from a site of any version. The site then subscribes again with
+            // the bundle that it really has.
+            if self.has_offer_expired(site, &offered) {
+                return Ok(());
+            }
             // Boxed, so that a waiting connection needs little memory.
-            Box::pin(self.send_update(site, from, &mut sent, &mut stream)).await?;
+            Box::pin(self.send_update(site, &mut offered, &mut stream)).await?;
             tokio::select! {
                 biased;
                 () = until_closed(&mut stream) => return Ok(()),
                 () = &mut changed => {}
+                Ok(()) = transitions.changed() => {}
             }
         }
     }
 
-    async fn send_update(
+    async fn send_update(&self, site: &str, offered: &mut Offered, stream: &mut Box<dyn Stream>) -> io::Result<()> {
+        if self.next_offer(&self.deps.store.snapshot(), site, offered).await.is_some() {
+            while self.try_send_update(site, offered, stream).await?.is_none() {
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if there is no buffer space for the update.
+    async fn try_send_update(
         &self,
         site: &str,
-        from: BundleVersion,
-        sent: &mut Option<BundleSource>,
+        offered: &mut Offered,
         stream: &mut Box<dyn Stream>,
-    ) -> io::Result<()> {
-        let is_new = |target: &BundleSource| sent.as_ref() != Some(target);
-        if self.target_bundle_source(&self.deps.store.snapshot(), site).await.filter(is_new).is_none() {
-            return Ok(());
-        }
-        loop {
-            self.wait_for_read_barrier().await;
-            let state = self.deps.store.snapshot();
-            let Some(target) = self.target_bundle_source(&state, site).await else { return Ok(()) };
-            let bundle = target.bundle(site);
-            let base = match sent {
-                Some(sent) => Some(sent.bundle(site)),
-                None => self.find_bundle(&state, site, from, &bundle).await,
+    ) -> io::Result<Option<()>> {
+        self.wait_for_read_barrier().await;
+        let state = self.deps.store.snapshot();
+        let Some(NextOffer { source, prefetch }) = self.next_offer(&state, site, offered).await else {
+            return Ok(Some(()));
+        };
+        let bundle = source.as_ref().map(|source| source.bundle(site));
+        let version = bundle.as_ref().map_or(offered.version, |bundle| bundle.position);
+        if offered.source.is_none() || version != offered.version || prefetch != offered.prefetch {
+            let update = match bundle {
+                Some(bundle) => {
+                    let base = self.offered_bundle(&state, site, offered, &bundle).await;
+                    self.delivery.bundles.encoded_update(&state, base.as_deref(), &bundle)?
+                }
+                None => encode_message_head(&Update::unchanged(version), 0)?.into(),
             };
-            if sent.is_none() || base.as_ref().is_none_or(|base| base.position != bundle.position) {
-                let message = self.delivery.bundles.encoded_update(&state, base.as_deref(), &bundle)?;
-                drop((state, base, bundle));
-                let Some(_reserved) = self.buffers.reserve(message.len()) else {
-                    sleep(RETRY_INTERVAL).await;
-                    continue;
-                };
-                with_transfer_timeout(message.len(), stream.write_all(&message)).await?;
-            }
-            *sent = Some(target);
-            return Ok(());
+            let terms = self.current_targets(&state).map(|targets| targets.terms(version.revision)).unwrap_or_default();
+            let terms = Terms { prefetch: prefetch.clone(), ..terms };
+            drop(state);
+            let Some(_reserved) = self.buffers.reserve(update.len()) else { return Ok(None) };
+            let message = with_terms(&update, &terms)?;
+            with_transfer_timeout(message.len(), stream.write_all(&message)).await?;
         }
-    }
-
-    async fn target_bundle_source(&self, state: &Arc<State>, site: &str) -> Option<BundleSource> {
-        let bundles = &self.delivery.bundles;
-        bundles.load_bundle_source(state, bundles.target_revision(state, site)?, site, self.site(site)?).await
-    }
-
-    /// The bundle that a connecting site has, if the hub can still compute it.
-    async fn find_bundle(
-        &self,
-        state: &Arc<State>,
-        site: &str,
-        from: BundleVersion,
-        target: &Arc<SiteBundle>,
-    ) -> Option<Arc<SiteBundle>> {
-        if target.position.items == from.items {
-            return Some(Arc::clone(target));
+        if version.items != offered.version.items {
+            offered.changed_from = Some(offered.version.revision);
         }
-        let source = self.delivery.bundles.load_bundle_source(state, from.revision, site, self.site(site)?).await?;
-        Some(source.bundle(site)).filter(|bundle| bundle.position == from)
+        (offered.version, offered.source, offered.prefetch) = (version, source.or(offered.source.take()), prefetch);
+        Ok(Some(()))
     }
 
     /// Waits until this server has applied every write that was acknowledged before the call. Concurrent callers share
@@ -114,18 +111,28 @@ impl Fleet {
     }
 
     /// Returns the requested chunks, concatenated. Returns `None` unless all of the chunks belong to the site's current
-    /// bundle.
+    /// bundle, or to the bundle that the site may prefetch.
     pub(in crate::wan::fleet) async fn chunks_for(&self, site: &str, chunks: &[ChunkId]) -> Option<Vec<u8>> {
         let state = self.deps.store.snapshot();
         let bundle =
             self.target_bundle_source(&state, site).await.filter(|_| chunks.len() <= FETCH_CHUNKS_MAX)?.bundle(site);
+        let upcoming = self.upcoming_bundle(&state, site).await;
         let mut data = Vec::new();
         for chunk in chunks {
-            data.extend(bundle.chunk(&state, chunk)?);
+            data.extend(bundle.chunk(&state, chunk).or_else(|| upcoming.as_ref()?.chunk(&state, chunk))?);
             if data.len() > FETCH_BYTES_MAX {
                 return None;
             }
         }
         Some(data)
     }
+}
+
+/// Appends the terms to an encoded update, which starts with its length.
+fn with_terms(update: &[u8], terms: &Terms) -> io::Result<Vec<u8>> {
+    let trailer = if trailer::is_default(terms) { Vec::new() } else { trailer::encode(terms) };
+    let mut message = [update, &trailer].concat();
+    let length = u32::try_from(message.len() - 4).map_err(io::Error::other)?;
+    message[..4].copy_from_slice(&length.to_be_bytes());
+    Ok(message)
 }

@@ -50,7 +50,7 @@ impl Site {
         let allowed = HubPermissions::default();
         let command = apply_offer_command(&self.harness.state, offer, &allowed, self.trusts_open_connection).unwrap();
         let has_written = command.is_some_and(|command| self.harness.apply(command) == Reply::Bool(true));
-        for ops in transfer::delete_unused_blobs(&self.harness.state, &bundle) {
+        for ops in transfer::delete_unused_blobs(&self.harness.state, &bundle, &[]) {
             self.harness.apply(Command::Documents(ops));
         }
         has_written

@@ -37,7 +37,8 @@ fn roll_out_new_revision(hub: &mut StateHarness, stages: &[String]) -> Result<Re
     write(hub, Revision::new(revision, Vec::new()).documents().into_iter().map(put).collect());
     let (stages, policy) = PolicyText { stages, ..PolicyText::default() }.parse().unwrap();
     let base = hub.state.rollout_head().unwrap_or_default().stable;
-    let ops = start(&hub.state, &StartRequest { revision, base, stages, policy }, &Sites::new(), 0)?;
+    let ops =
+        start(&hub.state, &StartRequest { revision, base, stages, policy, is_emergency: false }, &Sites::new(), 0)?;
     write(hub, ops);
     Ok(revision)
 }

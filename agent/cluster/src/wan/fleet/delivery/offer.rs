@@ -1,0 +1,120 @@
+//! Decides what the hub offers a site next: its target, or only content to download ahead of its maintenance window.
+
+use std::sync::Arc;
+
+use agent_core::fleet::blob::BlobRef;
+use agent_core::fleet::delivery::BundleVersion;
+use agent_core::fleet::desired::RevisionId;
+use agent_core::fleet::window::prefetch;
+use agent_core::state::State;
+
+use super::bundles::{BundleSource, SiteBundle};
+use crate::wan::fleet::Fleet;
+
+/// What the hub has offered on one stream.
+pub(super) struct Offered {
+    /// The last offered bundle, or else the bundle that the site had when it opened the stream.
+    pub version: BundleVersion,
+    /// The inputs of the last offered bundle.
+    pub source: Option<BundleSource>,
+    /// The last list of blobs to prefetch.
+    pub prefetch: Vec<BlobRef>,
+    /// The revision that preceded the last offer of different items.
+    pub changed_from: Option<RevisionId>,
+}
+
+/// What the hub should offer a site now.
+pub(super) struct NextOffer {
+    /// The site's target. `None` while the target waits for a maintenance window.
+    pub source: Option<BundleSource>,
+    pub prefetch: Vec<BlobRef>,
+}
+
+impl Fleet {
+    /// Returns the offer for a site, or `None` if the site has that offer already or has no target.
+    pub(super) async fn next_offer(&self, state: &Arc<State>, site: &str, offered: &Offered) -> Option<NextOffer> {
+        let (target, record) = (self.target_bundle_source(state, site).await?, self.site(site)?);
+        let next = match self.window_status(site, &record) {
+            None => NextOffer { source: Some(target), prefetch: Vec::new() },
+            Some(_) => {
+                let (bundle, targets) = (target.bundle(site), self.current_targets(state)?);
+                let (from, to) = (offered.version, bundle.position);
+                let window = self.delaying_window((site, &record), targets.rollout(), from.revision, to.revision);
+                match window.is_some() && from.items != to.items {
+                    true => {
+                        NextOffer { source: None, prefetch: self.blobs_of_target(state, site, offered, &bundle).await }
+                    }
+                    false => {
+                        NextOffer { source: Some(target), prefetch: self.blobs_of_rollout(state, site, &bundle).await }
+                    }
+                }
+            }
+        };
+        (next.source.is_some() && next.source != offered.source || next.prefetch != offered.prefetch).then_some(next)
+    }
+
+    /// Whether a site's window has closed before the site reported that it applied the offered change. Reports do not
+    /// show whether a change within one revision has been applied.
+    pub(super) fn has_offer_expired(&self, site: &str, offered: &Offered) -> bool {
+        let (Some(from), Some(record)) = (offered.changed_from, self.site(site)) else { return false };
+        let Some(targets) = self.current_targets(&self.deps.store.snapshot()) else { return false };
+        let to = offered.version.revision;
+        self.delaying_window((site, &record), targets.rollout(), from, to).is_some()
+            && (from == to || self.report(site).is_none_or(|stored| stored.report.applied != to))
+    }
+
+    /// The blobs to prefetch for a target that waits for the site's window.
+    async fn blobs_of_target(
+        &self,
+        state: &Arc<State>,
+        site: &str,
+        offered: &Offered,
+        target: &Arc<SiteBundle>,
+    ) -> Vec<BlobRef> {
+        // Another offer would make the site forget its rejection.
+        let rejected = self.report(site).and_then(|stored| Some(stored.report.rejected.as_ref()?.revision));
+        if rejected == Some(target.position.revision) {
+            return Vec::new();
+        }
+        let present = self.offered_bundle(state, site, offered, target).await;
+        prefetch::select(&target.bundle.items, present.as_ref().map(|bundle| &bundle.blobs))
+    }
+
+    /// The blobs to prefetch for a rollout that has not selected the site yet.
+    async fn blobs_of_rollout(&self, state: &Arc<State>, site: &str, target: &SiteBundle) -> Vec<BlobRef> {
+        let upcoming = self.upcoming_bundle(state, site).await;
+        upcoming.map(|upcoming| prefetch::select(&upcoming.bundle.items, Some(&target.blobs))).unwrap_or_default()
+    }
+
+    pub(super) async fn target_bundle_source(&self, state: &Arc<State>, site: &str) -> Option<BundleSource> {
+        let bundles = &self.delivery.bundles;
+        bundles.load_bundle_source(state, bundles.target_revision(state, site)?, site, self.site(site)?).await
+    }
+
+    /// The bundle of the active rollout, if the site has a window and may prefetch that bundle.
+    pub(super) async fn upcoming_bundle(&self, state: &Arc<State>, site: &str) -> Option<Arc<SiteBundle>> {
+        let (targets, record) = (self.current_targets(state)?, self.site(site)?);
+        let rollout = targets.rollout();
+        self.window_status(site, &record).filter(|_| rollout.is_worth_prefetching(site, &record.labels))?;
+        Some(self.delivery.bundles.load_bundle_source(state, rollout.to, site, record).await?.bundle(site))
+    }
+
+    /// The bundle with the version of `offered`, if the hub can still compute it.
+    pub(super) async fn offered_bundle(
+        &self,
+        state: &Arc<State>,
+        site: &str,
+        offered: &Offered,
+        target: &Arc<SiteBundle>,
+    ) -> Option<Arc<SiteBundle>> {
+        if let Some(source) = &offered.source {
+            return Some(source.bundle(site));
+        }
+        if target.position.items == offered.version.items {
+            return Some(Arc::clone(target));
+        }
+        let source =
+            self.delivery.bundles.load_bundle_source(state, offered.version.revision, site, self.site(site)?).await?;
+        Some(source.bundle(site)).filter(|bundle| bundle.position == offered.version)
+    }
+}

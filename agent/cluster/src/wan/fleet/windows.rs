@@ -1,0 +1,133 @@
+//! The hub's view of its maintenance windows. The rules are in [`agent_core::fleet::window`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_api::rollout::WindowWaitView;
+use agent_api::site::{SiteWindowView, timestamp};
+use agent_core::fleet::desired::RevisionId;
+use agent_core::fleet::registry::Site;
+use agent_core::fleet::report::SiteState;
+use agent_core::fleet::rollout::{Rollout, Scope};
+use agent_core::fleet::selects;
+use agent_core::fleet::window::{self, Calendar, WindowState, WindowStatus, WindowWait};
+use agent_core::state::tables::Index;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::Fleet;
+
+const MINUTE_MS: u64 = 60_000;
+
+/// How long after each full minute the windows are compared, so that evaluations from the previous minute have ended.
+const COMPARISON_DELAY_MS: u64 = 1000;
+
+#[derive(Default)]
+pub(super) struct Windows {
+    /// The calendar, with the index of the document that it was parsed from.
+    calendar: Mutex<(Index, Arc<Calendar>)>,
+    /// Signals that a window has opened or closed.
+    pub transitions: watch::Sender<()>,
+}
+
+impl Fleet {
+    fn calendar(&self) -> Arc<Calendar> {
+        let mut cached = self.windows.calendar.lock();
+        self.deps.store.read(|state| {
+            if cached.0 != window::index(state) {
+                *cached = (window::index(state), Arc::new(Calendar::load(state)));
+            }
+        });
+        Arc::clone(&cached.1)
+    }
+
+    /// Whether any maintenance window exists.
+    fn has_windows(&self) -> bool {
+        !self.calendar().is_empty()
+    }
+
+    /// Returns the window that decides when a site may be changed, or `None` if no window selects the site.
+    pub(super) fn window_status(&self, name: &str, site: &Site) -> Option<WindowStatus> {
+        self.calendar().status(name, &site.labels, self.env.clock.wall_ms())
+    }
+
+    /// Returns the closed window that delays a site's change from the revision `running` to the revision `next`.
+    pub(super) fn delaying_window(
+        &self,
+        (name, site): (&str, &Site),
+        rollout: &Rollout,
+        running: RevisionId,
+        next: RevisionId,
+    ) -> Option<WindowStatus> {
+        let closed = self.window_status(name, site).filter(WindowStatus::is_closed);
+        closed.filter(|_| !rollout.is_exempt_from_windows(site, running, next))
+    }
+
+    /// Returns the closed window that keeps the active rollout's revision from a site.
+    pub(super) fn rollout_window(&self, name: &str, site: &Site) -> Option<WindowStatus> {
+        let closed = self.window_status(name, site).filter(WindowStatus::is_closed)?;
+        let targets = self.current_targets(&self.deps.store.snapshot())?;
+        let (rollout, running) = (targets.rollout(), self.report(name).map_or(0, |stored| stored.report.applied));
+        let waits = running != rollout.to && !rollout.is_exempt_from_windows(site, running, rollout.to);
+        (waits && rollout.phase.is_active()).then_some(closed)
+    }
+
+    /// Returns the closed window that keeps a site behind its desired revision.
+    fn window_of_site_behind(&self, site: &SiteState) -> Option<WindowStatus> {
+        let desired = site.desired.filter(|_| site.is_behind_desired_revision())?;
+        let targets = self.current_targets(&self.deps.store.snapshot())?;
+        let running = site.last_report().map_or(0, |report| report.applied);
+        self.delaying_window((&site.name, &site.record), targets.rollout(), running, desired)
+    }
+
+    /// Describes the window of an admitted site.
+    pub(super) fn window_view(&self, site: &SiteState) -> Option<SiteWindowView> {
+        let status = self.window_status(&site.name, &site.record).filter(|_| site.record.device.is_some())?;
+        Some(SiteWindowView {
+            opens: status.opens_ms().map(timestamp),
+            waiting: self.window_of_site_behind(site).is_some(),
+            error: if let WindowState::Invalid(problem) = status.state { Some(problem) } else { None },
+            name: status.name,
+        })
+    }
+
+    /// Summarizes the sites that wait for their windows: those that the current stage of an active rollout could take,
+    /// or else those that are behind the stable revision.
+    pub fn window_wait(&self, rollout: &Rollout) -> Option<WindowWaitView> {
+        let sites = if self.has_windows() { self.site_states() } else { Vec::new() };
+        let window = |site: &SiteState| match rollout.stages.get(rollout.stage).map(|stage| &stage.scope) {
+            _ if !rollout.phase.is_active() || site.desired == Some(rollout.to) => self.window_of_site_behind(site),
+            _ if rollout.is_filled || site.connection.is_none() => None,
+            Some(Scope::Labels(selector)) if !selects(selector, &site.name, &site.record.labels) => None,
+            _ => self.rollout_window(&site.name, &site.record),
+        };
+        let wait = WindowWait::of(sites.iter().filter_map(window).map(|status| status.opens_ms()))?;
+        Some(WindowWaitView {
+            sites: wait.sites,
+            invalid: wait.invalid,
+            next_opening: wait.next_opening_ms.map(timestamp),
+        })
+    }
+
+    /// Wakes the deliveries and the rollout controller when a window opens or closes. One timer
+    /// serves all sites. It fires each minute while windows exist, so it also follows a step of the system clock.
+    pub(super) async fn signal_window_transitions(&self) {
+        let mut edited = self.deps.store.watch(&[window::topic()]);
+        let mut before_ms = self.env.clock.wall_ms();
+        loop {
+            let delay = Duration::from_millis(MINUTE_MS - before_ms % MINUTE_MS + COMPARISON_DELAY_MS);
+            tokio::select! {
+                biased;
+                () = &mut edited => {}
+                () = sleep(delay), if self.has_windows() => {}
+            }
+            let now_ms = self.env.clock.wall_ms();
+            if self.calendar().differs_between(before_ms, now_ms) {
+                self.windows.transitions.send_replace(());
+                self.connections.signal_change();
+            }
+            before_ms = now_ms;
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! The changes that do not wait for a maintenance window.
+//!
+//! A site can be offline during several rollouts, so each rollout inherits the exemptions of the previous one.
+
+use serde::{Deserialize, Serialize};
+
+use crate::fleet::desired::RevisionId;
+use crate::fleet::registry::Site;
+use crate::fleet::rollout::{Phase, Rollout};
+
+/// The maximum number of undone revisions that are remembered.
+const UNDONE_REVISIONS_MAX: usize = 32;
+
+/// The exemptions that are stored with a rollout.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Exemptions {
+    /// Whether an operator has declared the rollout an emergency.
+    pub is_emergency: bool,
+    /// Whether the rollout's previous revision became stable through an emergency.
+    follows_emergency: bool,
+    /// The revisions of earlier rollouts that were undone, oldest first.
+    undone: Vec<RevisionId>,
+}
+
+impl Rollout {
+    /// Returns the exemptions of the rollout that follows this one and rolls out `revision`.
+    pub fn exemptions_of_next(&self, revision: RevisionId, is_emergency: bool) -> Exemptions {
+        let (was_undone, exemptions) = (self.phase == Phase::Undone, &self.exemptions);
+        let mut undone: Vec<RevisionId> = self.undone_revisions().filter(|undone| *undone != revision).collect();
+        undone.drain(..undone.len().saturating_sub(UNDONE_REVISIONS_MAX));
+        let follows_emergency = if was_undone { exemptions.follows_emergency } else { exemptions.is_emergency };
+        Exemptions { is_emergency, follows_emergency, undone }
+    }
+
+    /// Whether a site may change from the revision `running` to the revision `next` while its window is closed. A
+    /// change within one revision comes from a relabeling, and always waits.
+    pub fn is_exempt_from_windows(&self, site: &Site, running: RevisionId, next: RevisionId) -> bool {
+        let Exemptions { is_emergency, follows_emergency, .. } = self.exemptions;
+        let is_urgent = is_emergency && next == self.to || follows_emergency && next == self.from;
+        let is_undo = self.undone_revisions().any(|undone| undone == running);
+        running != next && (is_urgent || is_undo || running == 0 && self.treats_as_new(site))
+    }
+
+    fn undone_revisions(&self) -> impl Iterator<Item = RevisionId> {
+        self.exemptions.undone.iter().copied().chain((self.phase == Phase::Undone).then_some(self.to))
+    }
+
+    /// Whether a site without a revision is new. Before a fleet's first rollout, its established sites have no revision
+    /// either.
+    fn treats_as_new(&self, site: &Site) -> bool {
+        self.from != 0 || site.device.as_ref().is_some_and(|device| device.since_ms > self.started_ms)
+    }
+}

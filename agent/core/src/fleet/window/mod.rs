@@ -1,0 +1,24 @@
+//! Maintenance windows: the times at which the hub may change the bundle of a site.
+//!
+//! The hub enforces the windows, so they also hold for a site with a wrong clock or an older version. A site that no
+//! window selects may be changed at any time.
+//!
+//! ```text
+//! record.rs      a window as the operator writes it, and its storage
+//! schedule.rs    the weekly opening hours of a window
+//! calendar.rs    whether a site's window is open, and when it opens
+//! exemptions.rs  the changes that do not wait for a window
+//! prefetch.rs    the content that a site downloads ahead of its window
+//! ```
+
+mod calendar;
+mod exemptions;
+pub mod prefetch;
+mod record;
+mod schedule;
+#[cfg(test)]
+mod tests;
+
+pub use calendar::{Calendar, WindowState, WindowStatus, WindowWait};
+pub use exemptions::Exemptions;
+pub use record::{Window, WindowError, delete, index, list, topic, write};

@@ -1,0 +1,206 @@
+//! Maintenance windows at a real hub and site.
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use real::address::unique_address;
+use real::agent::{Agent, Binary};
+use real::http::{get, request};
+use real::pool::poll_until;
+use rustix::process::Signal;
+use serde_json::Value;
+
+const DEADLINE: Duration = Duration::from_secs(60);
+
+/// A hub with the site `shop`, which runs revision 1 with the price `1`.
+struct Fleet {
+    hub: Agent,
+    site: Agent,
+    invitation: String,
+    root: tempfile::TempDir,
+}
+
+fn start_server(root: &tempfile::TempDir, name: &str, address: Ipv4Addr, more: &[&str]) -> Agent {
+    let data = format!("-data-dir={}", root.path().join(name).display());
+    let common = ["-server", "-bootstrap", "-node=box", "-datacenter", name, &data];
+    Agent::start_at(address, Binary::Lictor, &[&common, more].concat())
+}
+
+impl Fleet {
+    fn start() -> Fleet {
+        let root = tempfile::tempdir().expect("a temporary directory");
+        let mut hub = start_server(&root, "hub", unique_address(), &[]);
+        hub.wait_for_leadership();
+        let (_, invitation) = hub.run_cli(&["invite", "-site", "-uses=2", "-label=tz=UTC"]);
+        let invitation = invitation.lines().next().expect("an invitation").to_owned();
+        let site = start_server(&root, "shop", unique_address(), &["-retry-join-wan", &invitation]);
+        let fleet = Fleet { hub, site, invitation, root };
+        fleet.apply("1", &[]);
+        fleet.wait_for_revision(1);
+        fleet
+    }
+
+    fn run(&self, words: &[&str]) -> String {
+        let (succeeded, output) = self.hub.run_cli(words);
+        assert!(succeeded, "{words:?}: {output}");
+        output
+    }
+
+    /// Applies a directory with this price. Sites with the label `sale=yes` get the price `0`.
+    fn apply(&self, price: &str, flags: &[&str]) -> String {
+        let directory = self.root.path().join("fleet");
+        fs::create_dir_all(&directory).expect("a writable directory");
+        let text = format!(
+            r#"assignment "all" {{ keys "config/" {{ values = {{ price = "{price}" }} }} }}
+            assignment "sale" {{
+              sites = {{ sale = "yes" }}
+              override = true
+              keys "config/" {{ values = {{ price = "0" }} }}
+            }}"#
+        );
+        fs::write(directory.join("fleet.hcl"), text).expect("a writable directory");
+        self.run(&[&["fleet", "apply"], flags, &[directory.to_str().expect("a UTF-8 path")]].concat())
+    }
+
+    /// Writes a window that stays closed for the next hours.
+    fn close_window(&self) {
+        let since = self.site_view()["Since"].as_str().expect("a time").to_owned();
+        let hour: u32 = since[11..13].parse().expect("an hour");
+        let (start, end) = (format!("-start={}:00", (hour + 12) % 24), format!("-end={}:30", (hour + 12) % 24));
+        self.run(&["site", "window", "write", &start, &end, "-time-zone-label=tz", "nights"]);
+    }
+
+    fn open_window(&self) {
+        self.run(&["site", "window", "write", "-start=00:00", "-end=24:00", "-time-zone-label=tz", "nights"]);
+    }
+
+    fn site_view(&self) -> Value {
+        get(self.hub.address, "/v1/site/shop")
+    }
+
+    fn wait_for_revision(&self, revision: u64) {
+        poll_until(DEADLINE, &format!("revision {revision}"), || {
+            let report = get(self.hub.address, "/v1/sites")[0]["Report"].clone();
+            (report["AppliedRevision"] == revision && report["Converged"] == true).then_some(())
+        });
+    }
+
+    /// Waits until the site has downloaded content ahead of its window, which shows that the hub has decided to wait.
+    fn wait_for_prefetch(&mut self) {
+        self.site.wait_for_line("downloaded content ahead of the maintenance window");
+    }
+}
+
+fn price_at(site: &Agent) -> String {
+    request(site.address, "GET", "/v1/kv/config/price?raw", b"").text()
+}
+
+fn wait_for_price(site: &Agent, price: &str) {
+    poll_until(DEADLINE, "the new price", || (price_at(site) == price).then_some(()));
+}
+
+/// A value that is large enough to be downloaded ahead of the window.
+fn large(digit: &str) -> String {
+    digit.repeat(100_000)
+}
+
+#[test]
+fn a_site_downloads_a_revision_ahead_and_applies_it_when_its_window_opens() {
+    let mut fleet = Fleet::start();
+    fleet.close_window();
+    let output = fleet.apply(&large("2"), &["-diff=false"]);
+    assert!(output.contains("1 site waits for its maintenance window; the next window opens at"), "{output}");
+    fleet.wait_for_prefetch();
+    assert_eq!(price_at(&fleet.site), "1");
+    let list = fleet.run(&["site", "list"]);
+    assert!(list.contains("waiting: window nights opens at"), "{list}");
+
+    let mut newcomer = start_server(&fleet.root, "shop-2", unique_address(), &["-retry-join-wan", &fleet.invitation]);
+    newcomer.wait_for_leadership();
+    wait_for_price(&newcomer, &large("2"));
+    assert_eq!(price_at(&fleet.site), "1");
+
+    fleet.open_window();
+    wait_for_price(&fleet.site, &large("2"));
+}
+
+#[test]
+fn a_site_that_reconnects_outside_its_window_keeps_its_revision() {
+    let mut fleet = Fleet::start();
+    fleet.close_window();
+    let address = fleet.site.address;
+    fleet.site.signal(Signal::TERM);
+    poll_until(DEADLINE, "the site's exit", || fleet.site.has_exited().then_some(()));
+    fleet.apply(&large("2"), &["-diff=false"]);
+    fleet.site = start_server(&fleet.root, "shop", address, &["-retry-join-wan", &fleet.invitation]);
+    fleet.wait_for_prefetch();
+    assert_eq!(price_at(&fleet.site), "1");
+}
+
+#[test]
+fn an_emergency_and_its_undo_ignore_the_window_but_a_relabeling_does_not() {
+    let mut fleet = Fleet::start();
+    fleet.close_window();
+    fleet.apply("2", &["-emergency"]);
+    fleet.wait_for_revision(2);
+    assert_eq!(get(fleet.hub.address, "/v1/fleet/rollout")["Rollout"]["Emergency"], true);
+    fleet.run(&["rollout", "undo"]);
+    fleet.wait_for_revision(1);
+
+    fleet.open_window();
+    fleet.run(&["site", "label", "shop", "sale=yes"]);
+    wait_for_price(&fleet.site, "0");
+    fleet.apply(&large("3"), &["-diff=false", "-emergency"]);
+    fleet.wait_for_revision(3);
+    fleet.close_window();
+    fleet.run(&["site", "label", "shop", "sale="]);
+    fleet.wait_for_prefetch();
+    assert_eq!(price_at(&fleet.site), "0");
+}
+
+#[test]
+fn a_staged_rollout_waits_for_a_window_until_it_is_expedited() {
+    let mut fleet = Fleet::start();
+    fleet.close_window();
+    fleet.apply(&large("2"), &["-diff=false", "-stages=name=shop", "-wait=1s", "-detach"]);
+    fleet.wait_for_prefetch();
+    poll_until(DEADLINE, "the reason for the wait", || {
+        fleet.run(&["rollout", "status"]).contains("1 site waits for its maintenance window").then_some(())
+    });
+    assert_eq!(price_at(&fleet.site), "1");
+    fleet.run(&["rollout", "expedite"]);
+    fleet.run(&["rollout", "status", "-watch"]);
+    assert_eq!(price_at(&fleet.site), large("2"));
+}
+
+#[test]
+fn a_window_with_an_unknown_time_zone_stays_closed_and_says_why() {
+    let mut fleet = Fleet::start();
+    fleet.run(&["site", "label", "shop", "tz=Europe/Bern"]);
+    fleet.open_window();
+    fleet.apply(&large("2"), &["-diff=false"]);
+    fleet.wait_for_prefetch();
+    let details = fleet.run(&["site", "read", "shop"]);
+    assert!(details.contains("nights cannot open: the time zone \"Europe/Bern\" is unknown"), "{details}");
+    assert_eq!(price_at(&fleet.site), "1");
+    fleet.run(&["site", "label", "shop", "tz=Europe/Zurich"]);
+    wait_for_price(&fleet.site, &large("2"));
+}
+
+#[test]
+fn the_hub_withdraws_a_change_that_is_not_applied_when_the_window_closes() {
+    let mut fleet = Fleet::start();
+    fleet.open_window();
+    let forbidden = fleet.root.path().join("fleet/forbidden.hcl");
+    fs::write(&forbidden, r#"site "shop" { template { contents = "x" destination = "/till/till.conf" } }"#).unwrap();
+    fleet.apply("2", &[]);
+    poll_until(DEADLINE, "the rejection", || (fleet.site_view()["Report"]["Rejected"]["Revision"] == 2).then_some(()));
+    fleet.close_window();
+
+    // A site downloads ahead only if the offer that stands is the bundle that it runs.
+    fs::remove_file(forbidden).unwrap();
+    fleet.apply(&large("3"), &["-diff=false"]);
+    fleet.wait_for_prefetch();
+    assert_eq!(price_at(&fleet.site), "1");
+}
