@@ -174,9 +174,11 @@ fn changed_items<'a>(old: &'a Revision, new: &'a Revision) -> impl Iterator<Item
     old.items().chain(new.items()).filter(move |item| changed.contains(&(item.kind, item.name.as_str())))
 }
 
-fn item_versions(assignment: Option<&Assignment>) -> BTreeSet<(ItemKind, &str, Digest)> {
-    let items = assignment.into_iter().flat_map(|assignment| &assignment.items);
-    items.map(|item| (item.kind, item.name.as_str(), item.content.digest)).collect()
+/// Returns the kind, name and digest of each item, and whether its placeholders are expanded.
+fn item_versions(assignment: Option<&Assignment>) -> BTreeSet<(ItemKind, &str, Digest, bool)> {
+    let Some(assignment) = assignment else { return BTreeSet::new() };
+    let items = assignment.items.iter();
+    items.map(|item| (item.kind, item.name.as_str(), item.content.digest, assignment.expands(item))).collect()
 }
 
 #[cfg(test)]
@@ -186,7 +188,7 @@ mod tests {
     use crate::acl::rules::{RuleSyntax, parse};
     use crate::fleet::Labels;
     use crate::fleet::blob::BlobRef;
-    use crate::fleet::desired::Tier;
+    use crate::fleet::desired::{ExpandedItem, Tier};
     use crate::state::Command;
     use crate::state::tables::DocumentOp;
     use crate::state::trial::StateHarness;
@@ -239,6 +241,13 @@ mod tests {
         ] {
             assert_eq!(unmet_need(APP_KEYS, vec![old.clone()], new), Some(Need::WriteAcls));
         }
+    }
+
+    #[test]
+    fn expanding_the_placeholders_of_an_item_changes_the_item() {
+        let old = assignment("all", &[(ItemKind::Key, "db/host", "${site}")]);
+        let new = Assignment { expanded: vec![ExpandedItem::new(ItemKind::Key, "db/host".into())], ..old.clone() };
+        assert_eq!(unmet_need(APP_KEYS, vec![old], vec![new]), Some(Need::WriteKey("db/host".into())));
     }
 
     #[test]
