@@ -25,7 +25,7 @@ use agent_runtime::telemetry::{Counter, RequestId};
 use bytes::Bytes;
 
 use crate::fleet::site::node_status;
-use crate::{ServerApi, respond_to_agent};
+use crate::{ServerApi, audit, respond_to_agent};
 
 /// A server's handlers for RPCs from other agents.
 pub struct AgentRequests {
@@ -40,6 +40,22 @@ pub struct AgentRequests {
 }
 
 impl AgentRequests {
+    /// Serves a forwarded HTTP request. `set_origin` marks a request that comes from outside this datacenter.
+    fn serve_http(
+        &self,
+        head: HttpHead<'_>,
+        body: Bytes,
+        set_origin: impl FnOnce(Request) -> Request,
+    ) -> BoxFuture<'static, Response> {
+        audit::serve_forwarded_request(&self.api, head, |head| {
+            let id = head.request_id().or_else(RequestId::generate);
+            match head.into_http_request(body) {
+                Ok(request) => with_request_id(id, respond_to_agent(Arc::clone(&self.api), set_origin(request))),
+                Err(error) => Box::pin(std::future::ready(error.response())),
+            }
+        })
+    }
+
     /// Counts a request against `limits.request_limits`.
     fn admit_request(&self, budget: RateLimitKind) -> Result<(), String> {
         let api = &self.api;
@@ -62,11 +78,7 @@ impl RpcHandlers for AgentRequests {
     }
 
     fn http(&self, head: HttpHead<'_>, body: Bytes) -> BoxFuture<'static, Response> {
-        let id = head.request_id().or_else(RequestId::generate);
-        match head.into_http_request(body) {
-            Ok(request) => with_request_id(id, respond_to_agent(Arc::clone(&self.api), request)),
-            Err(error) => Box::pin(std::future::ready(error.response())),
-        }
+        self.serve_http(head, body, |request| request)
     }
 
     fn http_from_remote(
@@ -75,14 +87,7 @@ impl RpcHandlers for AgentRequests {
         head: HttpHead<'_>,
         body: Bytes,
     ) -> BoxFuture<'static, Response> {
-        let id = head.request_id().or_else(RequestId::generate);
-        match head.into_http_request(body) {
-            Ok(request) => with_request_id(
-                id,
-                respond_to_agent(Arc::clone(&self.api), Request { is_remote_origin: true, of_peer: peer, ..request }),
-            ),
-            Err(error) => Box::pin(std::future::ready(error.response())),
-        }
+        self.serve_http(head, body, |request| Request { is_remote_origin: true, of_peer: peer, ..request })
     }
 
     fn catalog(

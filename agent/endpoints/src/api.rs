@@ -39,7 +39,7 @@ use super::snapshot::status::BackupStatus;
 use super::stream::shared::PendingEvents;
 use super::subscription::Subscriptions;
 use super::ui::sessions::Sessions;
-use super::{BodyCache, Limits, ListCache};
+use super::{AuditLog, BodyCache, Limits, ListCache};
 
 /// The names, addresses and role of this agent.
 #[derive(Clone, Debug, Default)]
@@ -111,6 +111,8 @@ pub struct AgentApi {
     pub hub_progress: watch::Sender<NodeProgress>,
     /// The log stream; `None` in the simulator.
     pub log: Option<LogStream>,
+    /// The audit log, if it is enabled.
+    pub audit: Option<Arc<AuditLog>>,
     /// The certificates for TLS between agents.
     pub agent_tls: Arc<AgentTls>,
     /// The certificates for HTTPS and encrypted DNS.

@@ -26,6 +26,7 @@ mod admission;
 pub mod agent;
 pub mod agent_requests;
 mod api;
+mod audit;
 mod autopilot;
 mod by_server;
 pub mod catalog;
@@ -82,6 +83,7 @@ use hyper::header::HeaderValue;
 
 pub use agent::process::collect_current_gauges;
 pub use api::{AgentApi, AgentIdentity, Api, ClientApi, ReloadableSettings, ServerApi};
+pub use audit::AuditLog;
 pub use encoded::{BodyCache, forwarded_cache_key as question_of};
 pub use fleet::site::node_status::run as report_node_status;
 pub use limits::{Limits, MeshSwitches};

@@ -296,6 +296,7 @@ async fn start_server(
         hub_templates: Arc::default(),
         hub_progress: Default::default(),
         log: None,
+        audit: None,
         access: Arc::clone(access),
         shedding: LoadShedding::default(),
         sessions: Sessions::new(Env::real(), NODE_ID),

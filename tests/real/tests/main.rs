@@ -3,6 +3,7 @@
 mod acl;
 mod agent_templates;
 mod api_reference;
+mod audit;
 mod authorization;
 mod auto_join;
 mod backup;

@@ -30,6 +30,9 @@ pub enum AgentError {
     /// The Raft log could not be opened. The message names the file.
     #[error(transparent)]
     Disk(OpenError),
+    /// A sink of the audit log could not be opened. The message names the file.
+    #[error("could not open the audit log: {0}: set audit.sink.path to a file in a directory that the agent may write")]
+    Audit(io::Error),
     /// Raft could not start.
     #[error(transparent)]
     Raft(StartError),

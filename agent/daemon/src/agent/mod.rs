@@ -44,7 +44,7 @@ use agent_cluster::views::Views;
 use agent_core::local::Definitions;
 use agent_dns::{ClientCatalogResolver, DnsOptions, DnsServer, EncryptedDns};
 use agent_endpoints::own_api::OwnApi;
-use agent_endpoints::{AgentApi, Api, PendingEvents, ServerApi, Sessions, Subscriptions};
+use agent_endpoints::{AgentApi, Api, AuditLog, PendingEvents, ServerApi, Sessions, Subscriptions};
 use agent_local::checks::Prober;
 use agent_local::discovery::{DiscoverDeclarations, Discovery};
 use agent_local::persist::RecordStore;
@@ -106,6 +106,9 @@ const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a hub's leader may take to save the reports of its sites.
 const SAVE_REPORTS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a stopping agent waits for its audit log to be written.
+const AUDIT_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long the background tasks may take to stop. Other agents' in-flight writes complete during this time.
 const STOP_TIMEOUT: Duration = Duration::from_secs(6);
@@ -176,6 +179,16 @@ async fn load_access_control(settings: &Settings, env: &Env) -> Arc<AccessContro
     Arc::new(AccessControl::new(settings.access.clone(), kept, env.clone(), place, bytes_max))
 }
 
+async fn open_audit_log(settings: &Settings, env: &Env) -> Result<Option<Arc<AuditLog>>, AgentError> {
+    if settings.config.audit.is_empty() {
+        return Ok(None);
+    }
+    let (outputs, clock) = (settings.config.audit.clone(), Arc::clone(&env.clock));
+    let opened =
+        spawn_blocking(move || AuditLog::open(&outputs, &clock)).await.unwrap_or_else(|error| Err(error.into()));
+    Ok(Some(Arc::new(opened.map_err(AgentError::Audit)?)))
+}
+
 /// Assigns the registration token, if there is one, to configured services and checks that have no token.
 fn assign_registration_token(access: &AccessControl, definitions: &mut Definitions) {
     let Some(token) = access.token_without_default_fallback(TokenUse::Registration) else { return };
@@ -196,6 +209,7 @@ impl Agent {
         let https_tls = certificates::load_https_tls(&settings).await;
         let https_listeners = listen_with_tls(&settings, &env, &https_tls).await?;
         let bound = gossip::bind(&env, settings.gossip.bind).await.map_err(AgentError::Gossip)?;
+        let audit = open_audit_log(&settings, &env).await?;
         let naming = settings.metrics.clone();
         let metrics =
             Arc::new(Metrics::new(Arc::clone(&env.clock), naming, agent_endpoints::routes::route_metric_names()));
@@ -238,6 +252,7 @@ impl Agent {
             hub_templates: Arc::default(),
             hub_progress: watch::Sender::default(),
             log: parts.log,
+            audit,
             agent_tls,
             https_tls,
             access,
@@ -366,6 +381,7 @@ impl Agent {
             let _ = tokio::time::timeout(SAVE_REPORTS_TIMEOUT, server.fleet.save_reports()).await;
         }
         let consensus = self.server().map(|server| server.consensus.clone());
+        let audit = self.api.audit.clone();
         let Agent { control, http: _, https: _, dns, api, discovery, watches, templates, hub, prober: _, running } =
             self;
         let BackgroundTasks { stop, mut tasks } = running;
@@ -387,6 +403,10 @@ impl Agent {
             tracing::debug!("canceling the tasks that did not stop within {STOP_TIMEOUT:?}");
         }
         tasks.shutdown().await;
+        if let Some(audit) = audit {
+            // A disk that hangs must not keep the agent from stopping.
+            let _ = tokio::time::timeout(AUDIT_FLUSH_TIMEOUT, audit.flush()).await;
+        }
         if let Some(consensus) = consensus {
             consensus.shutdown().await;
         }

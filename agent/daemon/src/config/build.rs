@@ -80,6 +80,7 @@ pub(super) fn build_config(
     let fleet = super::fleet::read_fleet_limits(&mut reader);
     let shared = super::shared::read_shared_resources(&mut reader);
     let backup = backup::read_backup_settings(&mut reader);
+    let audit = super::audit::read_audit_sinks(&mut reader);
     let containers = containers::read_container_settings(&mut reader);
     let discover = discover::read_discover_blocks(&mut reader, &plugins.declared);
     let log = read_log_settings(&mut reader)?;
@@ -127,6 +128,7 @@ pub(super) fn build_config(
         shared,
         notifiers,
         backup,
+        audit,
         containers,
         discover,
         runs_sidecars: document.bool("connect.sidecars").unwrap_or(false),

@@ -27,6 +27,7 @@ use agent_cluster::load_shedding::rate::RateLimits;
 use agent_endpoints::MeshSwitches;
 use agent_local::discovery::DiscoverDeclarations;
 use agent_local::plugin::PluginDeclarations;
+use agent_runtime::telemetry::audit_sink::AuditOutput;
 use agent_runtime::telemetry::{Level, SyslogOptions};
 use agent_tls::{AgentTlsSettings, PortTlsSettings};
 
@@ -83,6 +84,8 @@ pub struct Config {
     pub discover: DiscoverDeclarations,
     /// Scheduled backups, if enabled.
     pub backup: Option<BackupSettings>,
+    /// The sinks of the audit log; empty if it is disabled.
+    pub audit: Vec<AuditOutput>,
     /// Whether the agent runs the proxies of its own services (`connect.sidecars`).
     pub runs_sidecars: bool,
     /// The settings for running the gateways that are registered with this agent (`connect.gateways`); `None` if the

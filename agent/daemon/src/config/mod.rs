@@ -6,6 +6,7 @@
 
 mod access;
 mod address;
+mod audit;
 mod backup;
 mod build;
 pub mod checked;

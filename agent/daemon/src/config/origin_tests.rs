@@ -9,7 +9,7 @@ use super::schema::{self, KeySupport, Kind};
 /// The configuration blocks. Each row has the block's item kind, if a hub can assign the block, and the HTTP route that
 /// registers it, if any. A block with neither comes only from the node's files, so it may use all of the agent's
 /// permissions.
-const BLOCKS: [(&str, Option<ItemKind>, Option<&str>); 13] = [
+const BLOCKS: [(&str, Option<ItemKind>, Option<&str>); 14] = [
     ("service services", Some(ItemKind::Service), Some("/v1/agent/service/register")),
     ("check checks", Some(ItemKind::Check), Some("/v1/agent/check/register")),
     ("plugin plugins", Some(ItemKind::Plugin), None),
@@ -17,6 +17,7 @@ const BLOCKS: [(&str, Option<ItemKind>, Option<&str>); 13] = [
     ("config_entries.bootstrap", None, Some("/v1/config")),
     ("connect.ca_config", None, Some("/v1/connect/ca/configuration")),
     ("secret", None, None),
+    ("audit.sink", None, None),
     ("notify", None, None),
     ("watches", None, None),
     ("replicate", None, None),

@@ -158,6 +158,7 @@ fn changed_setting_groups(config: &Config, new: &Config) -> Vec<&'static str> {
         containers,
         discover: _,
         backup,
+        audit,
         notifiers: _,
         fleet: _,
         shared: _,
@@ -198,6 +199,7 @@ fn changed_setting_groups(config: &Config, new: &Config) -> Vec<&'static str> {
         ("plugin_trust, plugin_memory_max, plugin_dir and plugin_compile", *plugins != new.plugins),
         ("containers", *containers != new.containers),
         ("backup", *backup != new.backup),
+        ("audit", *audit != new.audit),
         ("connect.sidecars", *runs_sidecars != new.runs_sidecars),
         ("connect.gateways and connect.gateway_key_dir", *gateways != new.gateways),
         (

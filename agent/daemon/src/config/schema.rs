@@ -150,6 +150,9 @@ static ROWS: &[Row] = &[
     Row("fleet", List, Used, &["template_directories", "usable_plugins", "replaceable_plugins", "http_methods"]),
     Row("fleet", Any, Used, &["commands", "plugin_allow"]),
     Row("fleet", Bool, Used, &["allow_proxies", "allow_agent_api"]),
+    // The audit log.
+    Row("audit", Bool, Used, &["enabled"]),
+    Row("audit", Any, Used, &["sink"]),
     // Scheduled backups.
     Row("backup", Text, Used, &["interval", "directory", "command"]),
     Row("backup", Int, Used, &["retain"]),
@@ -285,7 +288,7 @@ static ROWS: &[Row] = &[
     Row("", Bool, NotApplicable, &["enable_xds_load_balancing"]),
     Row("performance", Bool, NotApplicable, &["enable_xds_load_balancing"]),
     Row("xds", Float, Ignored, &["update_max_per_second=250"]),
-    Row("", Any, Ignored, &["segments", "audit", "snapshot_agent", "cloud", "reporting"]),
+    Row("", Any, Ignored, &["segments", "snapshot_agent", "cloud", "reporting"]),
 ];
 
 const TLS_FILE_AND_VERSION_KEYS: &[&str] = &["ca_file", "ca_path", "cert_file", "key_file", "tls_min_version"];

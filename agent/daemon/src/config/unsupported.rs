@@ -14,14 +14,13 @@ use super::{Config, ConfigError};
 const REJOIN_AGE_DEFAULT_NS: i64 = 168 * duration::HOUR;
 
 /// The settings that can be rejected. Each has the reference manual's description of when it is rejected.
-pub(crate) const REJECTED_SETTINGS: [(&str, &str); 10] = [
+pub(crate) const REJECTED_SETTINGS: [(&str, &str); 9] = [
     ("partition", "unless it is `default`"),
     ("segment", "unless it is empty"),
     ("segments", "if it names a segment"),
     ("non_voting_server", "if true on a server"),
     ("read_replica", "if true on a server"),
     ("server_rejoin_age_max", "if below 168h on a server"),
-    ("audit", "if enabled"),
     ("auto_config.enabled", "if true"),
     ("consul", "if it sets `token` or `token_file` on an agent with ACLs and templates"),
     ("connect.ca_provider", "unless it is `consul`, on a server with the mesh enabled"),
@@ -53,7 +52,6 @@ pub(super) fn reject_unenforced_restrictions(document: &Document, config: &Confi
             is_server && limits_rejoin,
             "to keep a retired server from rejoining, delete its data directory",
         ),
-        ("audit", block_sets("audit", "enabled"), "use a reverse proxy to keep an audit log of requests"),
         ("auto_config.enabled", is_on("auto_config.enabled"), "use `lictor invite` to give this agent its credentials"),
         ("consul.token", templates_use_token && block_sets("consul", "token"), template_token),
         ("consul.token_file", templates_use_token && block_sets("consul", "token_file"), template_token),

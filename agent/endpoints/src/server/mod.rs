@@ -3,7 +3,7 @@
 //! Each connection has one task. A disconnect drops the task and cancels its handler.
 
 mod linger;
-mod on_behalf;
+pub(crate) mod on_behalf;
 mod origin;
 mod outgoing;
 mod upload;
@@ -32,6 +32,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use self::outgoing::{Compressor, ContentCoding};
+use super::audit::AuditedRequest;
 use super::routes::{BodyLimit, DEFAULT_BODY_BYTES_MAX, Route, SNAPSHOT_BYTES_MAX, route_of};
 use super::snapshot::BUFFERED_BYTES_MAX;
 use super::{Api, respond, stream};
@@ -74,6 +75,7 @@ async fn serve_connection(
         let api = &api;
         let (head, body) = message.into_parts();
         let coding = ContentCoding::of(&head, peer);
+        let audited = AuditedRequest::from_client(api, &head, peer);
         let request = origin::reject_cross_origin_write(&head.method, &head.headers, &api.limits).and_then(|()| {
             let mut request = Request::new(head.method, &head.uri, &head.headers, Bytes::new(), peer)?;
             request.follows = stream::requested_stream_position(&request, &head.headers).map(Box::new);
@@ -81,7 +83,11 @@ async fn serve_connection(
             on_behalf::restrict_check_request(&mut request, &head.headers)?;
             Ok(request)
         });
-        Box::pin(answer_request(api, request, body, &compressor, coding))
+        let answer = Box::pin(answer_request(api, request, body, &compressor, coding));
+        match audited {
+            Some(audited) => audited.record_client_request(api, answer),
+            None => answer,
+        }
     };
     let (stream, ended) = agent_http::serve(stream, api.limits.buffer_bytes_max, &service).await;
     if let Err(error) = ended {

@@ -12,7 +12,7 @@ use hyper::header::{HeaderMap, HeaderValue};
 ///
 /// # Errors
 /// 403 if the check may not request this path.
-pub(super) fn restrict_check_request(request: &mut Request, headers: &HeaderMap) -> Result<(), ApiError> {
+pub(crate) fn restrict_check_request(request: &mut Request, headers: &HeaderMap) -> Result<(), ApiError> {
     match ApiAccess::of_headers(headers.get_all(ORIGIN_HEADER).iter().map(HeaderValue::as_bytes)) {
         ApiAccess::Full => return Ok(()),
         ApiAccess::StatusOnly if !matches!(request.path.as_str(), "/v1/status/leader" | "/v1/status/peers") => {

@@ -97,7 +97,7 @@ impl Sessions {
     /// Attaches the session's token to a request that has no token and comes from a UI page.
     ///
     /// # Errors
-    /// 403 for a request that a session may not make.
+    /// 403 for a request that a session may not make. The token is attached even then, for the audit log.
     pub(crate) fn attach_session_token(&self, request: &mut Request, headers: &HeaderMap) -> Result<(), ApiError> {
         if !request.authorizer.token().is_empty() {
             return Ok(());
@@ -111,17 +111,13 @@ impl Sessions {
         }
         let open = self.lock_unexpired();
         let session = open.iter().find(|session| Some(session.name.as_str()) == name);
-        if let Some(session) = session {
-            scope::require_allowed_for_session(
-                request,
-                headers.get(&PAGE_KEY_HEADER).is_some_and(|key| *key == session.page_key.0),
-            )?;
-        }
         request.session = session.map(|session| Box::new(session.name.clone()));
         request
             .authorizer
             .set_token_if_missing(|| session.map_or(ENDED_SESSION_TOKEN.to_owned(), |session| session.token.0.clone()));
-        Ok(())
+        let Some(session) = session else { return Ok(()) };
+        let has_page_key = headers.get(&PAGE_KEY_HEADER).is_some_and(|key| *key == session.page_key.0);
+        scope::require_allowed_for_session(request, has_page_key)
     }
 }
 

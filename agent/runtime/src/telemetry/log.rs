@@ -487,7 +487,8 @@ fn escape(message: &str) -> String {
     message.replace('\n', "\\n").replace('\r', "\\r")
 }
 
-fn format_timestamp(at_ms: u64) -> String {
+/// Formats a time in RFC 3339, in UTC and with milliseconds.
+pub fn format_timestamp(at_ms: u64) -> String {
     let at_ms = i64::try_from(at_ms).unwrap_or(i64::MAX);
     let at = jiff::Timestamp::from_millisecond(at_ms).unwrap_or(jiff::Timestamp::UNIX_EPOCH);
     at.strftime("%Y-%m-%dT%H:%M:%S%.3fZ").to_string()

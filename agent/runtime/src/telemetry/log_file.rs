@@ -5,6 +5,7 @@
 
 use std::fs;
 use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use super::log::LogOptions;
@@ -30,6 +31,8 @@ pub(super) struct LogFile {
     size_bytes: u64,
     opened_ms: u64,
     options: LogOptions,
+    /// The permission bits of new files; `None` leaves them to the umask.
+    mode: Option<u32>,
 }
 
 impl LogFile {
@@ -38,6 +41,16 @@ impl LogFile {
     /// # Errors
     /// The directory can't be created or the file can't be opened, for a reason other than a full or read-only disk.
     pub(super) fn open(path: &Path, options: &LogOptions, clock: &dyn Clock) -> io::Result<LogFile> {
+        LogFile::open_with_mode(path, options, None, clock)
+    }
+
+    /// Creates a new log file as [`LogFile::open`] does. Each file gets the permission bits `mode`.
+    pub(super) fn open_with_mode(
+        path: &Path,
+        options: &LogOptions,
+        mode: Option<u32>,
+        clock: &dyn Clock,
+    ) -> io::Result<LogFile> {
         let is_folder = path.to_string_lossy().ends_with('/') || path.is_dir();
         let (folder, stem, extension) = match is_folder {
             true => (path, options.stem.clone(), None),
@@ -49,14 +62,15 @@ impl LogFile {
         let extension = format!(".{}", extension.map_or("log".into(), |extension| extension.to_string_lossy()));
         let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
         let opened_ms = clock.wall_ms();
-        let (path, file) =
-            match fs::create_dir_all(folder).and_then(|()| create_log_file(folder, &stem, &extension, opened_ms)) {
-                Ok((path, file)) => (path, Some(file)),
-                Err(error) if is_disk_shortage(&error) => (path.to_owned(), None),
-                Err(error) => return Err(error),
-            };
+        let (path, file) = match fs::create_dir_all(folder)
+            .and_then(|()| create_log_file(folder, &stem, &extension, mode, opened_ms))
+        {
+            Ok((path, file)) => (path, Some(file)),
+            Err(error) if is_disk_shortage(&error) => (path.to_owned(), None),
+            Err(error) => return Err(error),
+        };
         let folder = folder.to_owned();
-        Ok(LogFile { folder, stem, extension, path, file, size_bytes: 0, opened_ms, options: options.clone() })
+        Ok(LogFile { folder, stem, extension, path, file, size_bytes: 0, opened_ms, options: options.clone(), mode })
     }
 
     /// The path of the current file.
@@ -69,22 +83,53 @@ impl LogFile {
     /// # Errors
     /// The write failed, or rotation failed. If only rotation failed, the line is still written to the open file.
     pub(super) fn write(&mut self, text: &str, clock: &dyn Clock) -> io::Result<()> {
+        let rotated = self.rotate_if_due(clock);
+        let appended = self.append(text);
+        rotated.and(appended)
+    }
+
+    /// Starts a new file if the current file has reached a limit, or if there is none.
+    pub(super) fn rotate_if_due(&mut self, clock: &dyn Clock) -> io::Result<()> {
         let now_ms = clock.wall_ms();
         let LogOptions { rotate_bytes, rotate_ms, .. } = self.options;
         let too_big = rotate_bytes > 0 && self.size_bytes >= rotate_bytes;
         let too_old = rotate_ms > 0 && now_ms.saturating_sub(self.opened_ms) >= rotate_ms;
-        let rotated = if too_big || too_old || self.file.is_none() { self.rotate(now_ms) } else { Ok(()) };
-        let Some(file) = &mut self.file else { return rotated };
-        file.write_all(text.as_bytes())?;
+        if too_big || too_old || self.file.is_none() { self.rotate(now_ms) } else { Ok(()) }
+    }
+
+    /// Appends text to the current file. If the disk is full, no part of the text remains in the file.
+    pub(super) fn append(&mut self, text: &str) -> io::Result<()> {
+        let file = self.file.as_mut().ok_or(io::ErrorKind::NotFound)?;
+        let length = file.metadata()?.len();
+        if let Err(error) = file.write_all(text.as_bytes()) {
+            // The write error is the one to report.
+            let _ = file.set_len(length);
+            return Err(error);
+        }
         self.size_bytes += text.len() as u64;
-        rotated
+        Ok(())
+    }
+
+    /// Closes the current file if someone has deleted it. That frees its space, and the next write starts a new file.
+    pub(super) fn close_if_deleted(&mut self) {
+        self.file.take_if(|file| file.metadata().is_ok_and(|metadata| metadata.nlink() == 0));
+    }
+
+    /// Applies the retention limit at startup. Empty files are removed first, so that restarts do not evict content.
+    pub(super) fn remove_files_of_earlier_runs(&self) -> io::Result<()> {
+        for path in self.old_file_names()?.iter().map(|name| self.folder.join(name)) {
+            if fs::metadata(&path)?.len() == 0 {
+                fs::remove_file(path)?;
+            }
+        }
+        self.remove_old_files()
     }
 
     fn rotate(&mut self, now_ms: u64) -> io::Result<()> {
         if self.file.is_none() {
             fs::create_dir_all(&self.folder)?;
         }
-        let (path, file) = create_log_file(&self.folder, &self.stem, &self.extension, now_ms)?;
+        let (path, file) = create_log_file(&self.folder, &self.stem, &self.extension, self.mode, now_ms)?;
         (self.path, self.file) = (path, Some(file));
         self.size_bytes = 0;
         self.opened_ms = now_ms;
@@ -98,13 +143,19 @@ impl LogFile {
             negative if negative < 0 => 0,
             files => usize::try_from(files).unwrap_or(usize::MAX),
         };
+        let old = self.old_file_names()?;
+        let surplus = old.len().saturating_sub(keep);
+        old.iter().take(surplus).try_for_each(|name| fs::remove_file(self.folder.join(name)))
+    }
+
+    /// The names of this log's files other than the current file, oldest first.
+    fn old_file_names(&self) -> io::Result<Vec<String>> {
         let names = fs::read_dir(&self.folder)?.filter_map(|entry| Some(entry.ok()?.file_name().to_str()?.to_owned()));
         let current = self.path.file_name().and_then(|name| name.to_str());
         let mut old: Vec<String> =
             names.filter(|name| self.matches_name_pattern(name) && Some(name.as_str()) != current).collect();
         old.sort();
-        let surplus = old.len().saturating_sub(keep);
-        old.iter().take(surplus).try_for_each(|name| fs::remove_file(self.folder.join(name)))
+        Ok(old)
     }
 
     /// Returns whether `name` matches this log's file name pattern.
@@ -116,12 +167,25 @@ impl LogFile {
 }
 
 /// Creates a file named after `now_ms`, or after the next unused timestamp.
-fn create_log_file(folder: &Path, stem: &str, extension: &str, now_ms: u64) -> io::Result<(PathBuf, fs::File)> {
+fn create_log_file(
+    folder: &Path,
+    stem: &str,
+    extension: &str,
+    mode: Option<u32>,
+    now_ms: u64,
+) -> io::Result<(PathBuf, fs::File)> {
     for moment in (now_ms.saturating_mul(1_000_000)..).take(FILES_PER_TIMESTAMP_MAX) {
         let path = folder.join(format!("{stem}-{moment:0TIMESTAMP_DIGITS$}{extension}"));
-        match fs::OpenOptions::new().create_new(true).append(true).open(&path) {
+        match fs::OpenOptions::new().create_new(true).append(true).mode(mode.unwrap_or(0o666)).open(&path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            opened => return Ok((path, opened?)),
+            opened => {
+                let file = opened?;
+                if let Some(mode) = mode {
+                    // This undoes the umask. It fails on file systems without permissions, such as FAT.
+                    let _ = file.set_permissions(fs::Permissions::from_mode(mode));
+                }
+                return Ok((path, file));
+            }
         }
     }
     Err(io::Error::new(

@@ -3,6 +3,7 @@
 //! [`log`] formats lines like Consul and passes them to a writer thread. [`metrics`] aggregates counters and timers,
 //! [`exposition`] encodes them, and [`collector`] sends them to external collectors.
 
+pub mod audit_sink;
 pub mod collector;
 pub mod exposition;
 pub mod log;

@@ -7,14 +7,13 @@ use crate::config::schema::{self, KeySupport};
 use crate::config::{Format, LoadedConfig, build_loaded_config, decode};
 
 /// Restrictions that are rejected, each with a configuration that requests it.
-const REJECTED_RESTRICTIONS: [(&str, &str); 10] = [
+const REJECTED_RESTRICTIONS: [(&str, &str); 9] = [
     ("partition", r#"partition = "team""#),
     ("segment", r#"segment = "a""#),
     ("segments", r#"segments = [{ name = "a" }]"#),
     ("non_voting_server", "non_voting_server = true"),
     ("read_replica", "read_replica = true"),
     ("server_rejoin_age_max", r#"server_rejoin_age_max = "6h""#),
-    ("audit", "audit { enabled = true }"),
     ("auto_config.enabled", "auto_config { enabled = true }"),
     ("consul", r#"acl { enabled = true } consul { token = "t" } template { contents = "x" }"#),
     ("connect.ca_provider", r#"connect { enabled = true ca_provider = "vault" }"#),

@@ -1,0 +1,69 @@
+//! Identifies the token of an audited request. Nothing here authorizes a request.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_cluster::acl::{Lookup, TokenUse};
+use agent_core::acl::ResolvedToken;
+use agent_core::acl::record::Record;
+use agent_core::secret::Secret;
+use agent_core::state::tables::Collection;
+use agent_http::message::Request;
+use hyper::HeaderMap;
+use tokio::time::timeout;
+
+use super::event::Auth;
+use crate::Api;
+use crate::server::on_behalf::restrict_check_request;
+
+/// How long a client agent waits for its servers to identify a token that it has not seen before.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns the token that a client's request runs with: its own, its session's, or the agent's default token.
+pub(super) fn client_token(api: &Api, request: &mut Request, headers: &HeaderMap) -> Secret {
+    // A rejected request is recorded too, so the errors do not matter here.
+    let _ = api.sessions.attach_session_token(request, headers);
+    let _ = restrict_check_request(request, headers);
+    request.authorizer.set_token_if_missing(|| api.access.token(TokenUse::Default));
+    Secret(request.authorizer.token().to_owned())
+}
+
+/// Identifies a token. Returns `None` if ACLs are disabled or the token is unknown.
+pub(super) async fn identify(api: &Api, secret: &str) -> Option<Auth> {
+    match (identify_from_cache(api, secret), api) {
+        (None, Api::Client(client)) if api.access.settings.enabled => {
+            let token = timeout(LOOKUP_TIMEOUT, client.permissions(secret)).await.ok()?.ok()??;
+            describe(api, &token)
+        }
+        (found, _) => found,
+    }
+}
+
+/// Identifies a token without waiting. The age of a cache entry does not matter, because accessor IDs never change.
+pub(super) fn identify_from_cache(api: &Api, secret: &str) -> Option<Auth> {
+    let token = api.access.recovery_permissions(secret).or_else(|| cached_token(api, secret))?;
+    describe(api, &token)
+}
+
+fn cached_token(api: &Api, secret: &str) -> Option<Arc<ResolvedToken>> {
+    match api {
+        Api::Server(server) => api.access.resolve_cached(&server.store, secret).ok()?,
+        Api::Client(_) => match api.access.fresh_lookup_or_last_permissions(secret) {
+            Ok(Lookup::Found(token)) | Err(Some(token)) => Some(token),
+            _ => None,
+        },
+    }
+}
+
+fn describe(api: &Api, token: &ResolvedToken) -> Option<Auth> {
+    // The permissions of the down policy belong to no token.
+    let accessor = Some(token.accessor.as_str()).filter(|accessor| !accessor.is_empty())?;
+    let record = stored_token(api, accessor);
+    Some(Auth::new(accessor, record.as_ref().map_or("", |record| record.string_field("Description"))))
+}
+
+/// Returns the token with this accessor ID. A client agent stores no tokens.
+pub(super) fn stored_token(api: &Api, accessor: &str) -> Option<Record> {
+    let Api::Server(server) = api else { return None };
+    server.store.read(|state| Record::by_id(state, Collection::AclToken, accessor))
+}

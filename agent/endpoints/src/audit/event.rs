@@ -1,0 +1,161 @@
+//! The content of an audit event. Field names follow Consul's audit log.
+//!
+//! An event holds no body, and only those headers and query parameters that are listed here. All text is bounded.
+
+use std::collections::BTreeMap;
+
+use agent_core::ca::invitation::looks_like_invitation;
+use agent_core::secret::HIDDEN;
+use agent_http::message::Request;
+use agent_runtime::telemetry::log::format_timestamp;
+use hyper::header::{HOST, USER_AGENT};
+use hyper::{HeaderMap, StatusCode};
+use serde::Serialize;
+
+use super::caller::stored_token;
+use crate::Api;
+
+const ENDPOINT_BYTES_MAX: usize = 1024;
+const TEXT_BYTES_MAX: usize = 128;
+
+/// The query parameters that say what a request affects. Other parameters are omitted, because they may hold secrets.
+const RECORDED_PARAMETERS: [&str; 18] = [
+    "acquire",
+    "address",
+    "cas",
+    "dc",
+    "destination",
+    "enable",
+    "fingerprint",
+    "id",
+    "index",
+    "keys",
+    "name",
+    "node",
+    "peer",
+    "prune",
+    "recurse",
+    "release",
+    "source",
+    "wan",
+];
+
+fn truncated(text: &str, bytes_max: usize) -> String {
+    match text.len() > bytes_max {
+        true => format!("{}...", &text[..text.floor_char_boundary(bytes_max)]),
+        false => text.to_owned(),
+    }
+}
+
+/// The token of a request.
+#[derive(Serialize)]
+pub(super) struct Auth {
+    accessor_id: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    description: String,
+}
+
+impl Auth {
+    pub(super) fn new(accessor: &str, description: &str) -> Auth {
+        Auth { accessor_id: truncated(accessor, TEXT_BYTES_MAX), description: truncated(description, TEXT_BYTES_MAX) }
+    }
+}
+
+/// A request without its secrets.
+#[derive(Serialize)]
+pub(super) struct RequestDetails {
+    operation: String,
+    endpoint: String,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    query_params: BTreeMap<&'static str, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    remote_addr: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    user_agent: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    host: Option<String>,
+    /// The node name of the agent that received the request from its client.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    forwarded_by: Option<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    ui_session: bool,
+}
+
+impl RequestDetails {
+    pub(super) fn of(api: &Api, mut request: Request) -> RequestDetails {
+        let recorded = |name: &'static str| {
+            let value = request.parameter(name)?;
+            Some((name, truncated(if looks_like_invitation(value) { HIDDEN } else { value }, TEXT_BYTES_MAX)))
+        };
+        let query_params = RECORDED_PARAMETERS.into_iter().filter_map(recorded).collect();
+        request.query.clear();
+        let endpoint =
+            if names_token_by_accessor(api, &request) { request.path.clone() } else { request.redacted_url() };
+        RequestDetails {
+            operation: truncated(request.method.as_str(), TEXT_BYTES_MAX),
+            endpoint: truncated(&endpoint, ENDPOINT_BYTES_MAX),
+            query_params,
+            remote_addr: request.peer.map(|peer| peer.to_string()),
+            user_agent: None,
+            host: None,
+            forwarded_by: request.agent.filter(|name| !name.is_empty()).map(|name| truncated(&name, TEXT_BYTES_MAX)),
+            ui_session: request.session.is_some(),
+        }
+    }
+
+    pub(super) fn with_headers(self, headers: &HeaderMap) -> RequestDetails {
+        let text = |name| Some(truncated(&String::from_utf8_lossy(headers.get(name)?.as_bytes()), TEXT_BYTES_MAX));
+        RequestDetails { user_agent: text(USER_AGENT), host: text(HOST), ..self }
+    }
+}
+
+/// Whether the path names a stored token by its accessor ID. Any other ID may be a secret that was sent by mistake.
+fn names_token_by_accessor(api: &Api, request: &Request) -> bool {
+    let Some(id) = request.path.strip_prefix("/v1/acl/token/") else { return false };
+    stored_token(api, id.strip_suffix("/clone").unwrap_or(id)).is_some()
+}
+
+#[derive(Serialize)]
+enum Stage {
+    OperationStart,
+    OperationComplete,
+}
+
+#[derive(Serialize)]
+struct ResponseDetails {
+    status: String,
+}
+
+/// The payload of an event. Both events of a request have the same ID.
+#[derive(Serialize)]
+pub(super) struct Event {
+    id: String,
+    version: &'static str,
+    #[serde(rename = "type")]
+    kind: &'static str,
+    timestamp: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    auth: Option<Auth>,
+    request: RequestDetails,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    response: Option<ResponseDetails>,
+    stage: Stage,
+}
+
+impl Event {
+    pub(super) fn start(id: String, auth: Option<Auth>, request: RequestDetails) -> Event {
+        let (timestamp, stage) = (String::new(), Stage::OperationStart);
+        Event { id, version: "1", kind: "HTTPEvent", timestamp, auth, request, response: None, stage }
+    }
+
+    /// Turns the first event of a request into the second. `identify` is called only if the token is still unknown.
+    pub(super) fn complete(&mut self, status: StatusCode, identify: impl FnOnce() -> Option<Auth>) {
+        self.auth = self.auth.take().or_else(identify);
+        self.response = Some(ResponseDetails { status: status.as_str().to_owned() });
+        self.stage = Stage::OperationComplete;
+    }
+
+    pub(super) fn set_time(&mut self, now_ms: u64) {
+        self.timestamp = format_timestamp(now_ms);
+    }
+}

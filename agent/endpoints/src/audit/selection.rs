@@ -1,0 +1,66 @@
+//! Decides which requests the audit log records.
+
+use agent_cluster::acl::is_delegated;
+use agent_http::message::Request;
+use hyper::Method;
+
+/// The paths that need no token and that health checks poll.
+const HEALTH_PROBE_PATHS: [&str; 2] = ["/v1/status/leader", "/v1/status/peers"];
+
+/// The path prefixes of the requests other than reads that agents send in the background.
+const BACKGROUND_WRITE_PREFIXES: [&str; 3] =
+    ["/v1/internal/connect/sign", "/v1/internal/plugin-report/", "/v1/internal/query"];
+
+fn is_read(request: &Request) -> bool {
+    matches!(request.method, Method::GET | Method::HEAD)
+}
+
+/// Whether to record a request from an HTTP client. Only health probes and the files of the web UI are omitted.
+pub(super) fn records_client_request(request: &Request) -> bool {
+    !is_read(request) || request.path.starts_with("/v1/") && !HEALTH_PROBE_PATHS.contains(&request.path.as_str())
+}
+
+/// Whether to record a forwarded request.
+///
+/// A request with a client address came from an HTTP client. A request without one may be the sender's own, such as
+/// the query of a template, so most reads are omitted. Site connections carry no client address, so their reads are
+/// recorded unless they wait for a change, as background work does.
+pub(super) fn records_forwarded_request(request: &Request) -> bool {
+    if request.peer.is_some() {
+        return records_client_request(request);
+    }
+    if !is_read(request) {
+        return !BACKGROUND_WRITE_PREFIXES.iter().any(|prefix| request.path.starts_with(prefix));
+    }
+    is_delegated(request.authorizer.token())
+        && !request.has_parameter("index")
+        && !request.path.starts_with("/v1/internal/")
+        && records_client_request(request)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    #[test]
+    fn a_forwarded_request_is_recorded_unless_it_may_be_background_work() {
+        let (client, site) = ("192.0.2.1:4000".parse().ok(), "lictor-delegated:site:1");
+        for (method, path, token, peer, expected) in [
+            (Method::GET, "/v1/kv/a?index=4", "", client, true),
+            (Method::GET, "/v1/status/leader", "", client, false),
+            (Method::GET, "/v1/kv/a", "", None, false),
+            (Method::PUT, "/v1/kv/a", "", None, true),
+            (Method::PUT, "/v1/internal/plugin-report/till", "", None, false),
+            (Method::PUT, "/v1/internal/plugin-report/till", "", client, true),
+            (Method::GET, "/v1/kv/a", site, None, true),
+            (Method::GET, "/v1/kv/a?index=4", site, None, false),
+            (Method::GET, "/v1/internal/view", site, None, false),
+            (Method::DELETE, "/v1/kv/a?index=4", site, None, true),
+        ] {
+            let request = crate::own_api::request(method.clone(), path, token, Bytes::new()).unwrap();
+            assert_eq!(records_forwarded_request(&Request { peer, ..request }), expected, "{method} {path} {peer:?}");
+        }
+    }
+}
