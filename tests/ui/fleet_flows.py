@@ -79,6 +79,14 @@ def failing_sites_are_grouped_by_cause(hub: Site, browser: Browser) -> None:
         press_by_keyboard(browser, "shop-2")
         check_site_page(shops[1], browser)
 
+        browser.press("Fleet")
+        browser.press("History")
+        browser.sees("site joined", ".history")
+        assert_fits_phone(browser)
+        browser.press("depot")
+        browser.sees("Events about site depot", ".filter")
+        until(lambda: "shop-1" not in browser.text(".history"))
+
         shops[2].agent.terminate()
         browser.press("Fleet")
         browser.sees("1 site is offline", "h1", SLOW_S)

@@ -41,6 +41,7 @@ mod change_streams;
 mod client;
 pub mod definition;
 mod error;
+pub mod history;
 pub mod hold;
 mod lock;
 mod request;

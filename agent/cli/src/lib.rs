@@ -88,6 +88,7 @@ const MODULE_COMMANDS: &[&[Command]] = &[
     operator::raft::COMMANDS,
     operator::usage::COMMANDS,
     reload::COMMANDS,
+    fleet::history::COMMANDS,
     fleet::rollout::COMMANDS,
     fleet::hold::COMMANDS,
     rtt::COMMANDS,

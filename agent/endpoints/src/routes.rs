@@ -190,6 +190,7 @@ const ROUTE_TABLES: &[&[Route]] = &[
     event::ROUTES,
     super::fleet::blob::ROUTES,
     super::fleet::hold::ROUTES,
+    super::fleet::history::ROUTES,
     super::fleet::revision::ROUTES,
     super::fleet::rollout::ROUTES,
     health::ROUTES,

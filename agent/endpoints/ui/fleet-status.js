@@ -66,6 +66,7 @@ export function useSites(filter, after) {
 
 /** The fleet belongs to the agent's own datacenter, so these links drop `dc`. */
 export const linkToFleet = (site = '', query = {}) => linkTo('fleet', site, { ...query, dc: '' });
+export const linkToHistory = (query = {}) => linkTo('history', '', { ...query, dc: '' });
 export const linkToRollout = () => linkTo('rollout', '', { dc: '' });
 
 /** @param {Site} site */

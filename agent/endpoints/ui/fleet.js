@@ -1,6 +1,6 @@
 // @ts-check
 /** The Fleet page of a hub: problems by cause, then one page of sites. */
-import { conditionOf, fleetIssues, fleetPhrases, labelsOf, linkToFleet, useFleet, useSites } from './fleet-status.js';
+import { conditionOf, fleetIssues, fleetPhrases, labelsOf, linkToFleet, linkToHistory, useFleet, useSites } from './fleet-status.js';
 import { html, useState } from './html.js';
 import { Instead, IssueCard, many, Search, sentence, State, Tags, useNow } from './parts.js';
 import { RolloutCard } from './rollout.js';
@@ -59,6 +59,7 @@ function Tools({ route, summary }) {
           ${condition && html`<${State} of=${condition} />`}${name} <b>${count(summary).toLocaleString('en')}</b>
         </button>`)}
     </div>
+    <a class="button" href=${linkToHistory()}>History</a>
   </div>`;
 }
 

@@ -12,6 +12,7 @@ import { Approvals } from './approvals.js';
 import { Cluster } from './cluster.js';
 import { Fleet } from './fleet.js';
 import { useFleet } from './fleet-status.js';
+import { History } from './history.js';
 import { Keys } from './keys.js';
 import { Mesh } from './mesh.js';
 import { Nodes } from './nodes.js';
@@ -25,6 +26,7 @@ const PAGES = [
   { page: 'services', title: 'Services', show: route => html`<${route.name ? Service : Services} key=${route.name} route=${route} />` },
   { page: 'fleet', title: 'Fleet', query: { dc: '' }, show: route => html`<${route.name ? SitePage : Fleet} key=${route.name} route=${route} />`, isThere: ({ isHub }) => isHub },
   { page: 'rollout', parent: 'fleet', show: () => html`<${Rollout} />` },
+  { page: 'history', parent: 'fleet', show: route => html`<${History} route=${route} />` },
   { page: 'approvals', parent: 'fleet', show: route => html`<${Approvals} route=${route} />` },
   { page: 'nodes', title: 'Nodes', show: route => html`<${Nodes} route=${route} />` },
   { page: 'keys', title: 'Keys', show: route => html`<${Keys} route=${route} />` },

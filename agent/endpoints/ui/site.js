@@ -2,7 +2,7 @@
 /** The page of one site at its hub: the last report, and the metrics and log of the site's leader. */
 import { Log } from './agent.js';
 import { PendingDevices } from './approvals.js';
-import { conditionOf, labelsOf, linkToFleet } from './fleet-status.js';
+import { conditionOf, labelsOf, linkToFleet, linkToHistory } from './fleet-status.js';
 import { html, useState } from './html.js';
 import { useAnswer, useLive } from './live.js';
 import { contains, Copy, Icon, Instead, many, Refused, Search, State, useNow } from './parts.js';
@@ -37,7 +37,7 @@ function Known({ site, route, path }) {
   return html`
     <div class="headline">
       <h1><${State} of=${conditionOf(site)} />${name}</h1>
-      <p>${presence}${since && ` for ${duration(at - Date.parse(since))}`}${site.Transport && `, connected to ${site.HubServer} over ${site.Transport.toUpperCase()}`}</p>
+      <p>${presence}${since && ` for ${duration(at - Date.parse(since))}`}${site.Transport && `, connected to ${site.HubServer} over ${site.Transport.toUpperCase()}`}. <a href=${linkToHistory({ site: name })}>History</a></p>
       <p class="tags">${labelsOf(site).map(label => html`<a href=${linkToFleet('', { label })}><i>${label}</i></a>`)}</p>
     </div>
     ${isOnline && html`<nav class="tools" aria-label="Views of the site"><div class="choice">

@@ -23,6 +23,7 @@ mod encrypted_dns;
 mod faults;
 mod fleet;
 mod fleet_directory;
+mod fleet_history;
 mod https;
 mod import_consul;
 mod invite;

@@ -1,5 +1,6 @@
 //! The commands that manage a hub's sites and rollouts. `lictor fleet` needs wasmtime, so it is in the daemon.
 
+pub(crate) mod history;
 pub mod hold;
 pub mod rollout;
 pub(crate) mod site;

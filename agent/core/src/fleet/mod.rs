@@ -15,6 +15,7 @@ pub mod desired;
 pub mod dial;
 pub mod evidence;
 pub mod handshake_limit;
+pub mod history;
 pub mod hub;
 pub mod invitation;
 pub mod numbering;

@@ -8,8 +8,8 @@ use agent_core::state::State;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 
+use super::history::update_with_history;
 use super::rollout::api_error;
-use super::site::update;
 use crate::ServerApi;
 use crate::read::{ReadOptions, barrier};
 use crate::routes::{Route, ServingLocation, route};
@@ -45,7 +45,8 @@ async fn confirm(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
     let revision = request.parameter("revision").and_then(|text| text.parse().ok());
     let revision =
         revision.ok_or_else(|| ApiError::bad_request("the ?revision= parameter must be the stable revision"))?;
-    update(api, |state| operations::confirm_after_restore(state, revision).map_err(api_error)).await?;
+    update_with_history(api, request, |state| operations::confirm_after_restore(state, revision).map_err(api_error))
+        .await?;
     tracing::info!(revision, "an operator confirmed the restored revision; delivery continues");
     Ok(Response::json(request, api.limits.pretty, &true))
 }

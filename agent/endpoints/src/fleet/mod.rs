@@ -4,6 +4,7 @@ mod access;
 pub(crate) mod blob;
 pub mod content;
 pub mod definitions;
+pub(crate) mod history;
 pub(crate) mod hold;
 pub mod restrictions;
 pub(crate) mod revision;

@@ -14,6 +14,7 @@ use agent_core::fleet::desired::check::{self, Sites};
 use agent_core::fleet::desired::limits::{MANIFEST_BYTES_MAX, blob_storage_bytes};
 use agent_core::fleet::desired::store::{self, STORE_BYTES_MAX, Sweep};
 use agent_core::fleet::desired::{Revision, RevisionHeader};
+use agent_core::fleet::history::with_events;
 use agent_core::fleet::numbering::next_revision_id;
 use agent_core::fleet::registry::Site;
 use agent_core::level::SAFE_ROLLOUTS;
@@ -29,6 +30,7 @@ use tokio::time::timeout;
 use super::access::LimitedCaller;
 use super::blob::{catch_up_and_require_hub, run_blob_sweep, run_on_state};
 use super::content;
+use super::history::origin;
 use crate::ServerApi;
 use crate::read::{ReadOptions, read};
 use crate::routes::{Route, ServingLocation, route};
@@ -113,6 +115,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         match run_on_state(api, bytes, move |state| submission.step(state)).await?? {
             SubmissionStep::Exists(header) => return Ok(Response::json(request, api.limits.pretty, &header)),
             SubmissionStep::Store(header, ops) => {
+                let ops = api.store.read(|state| with_events(state, ops, &origin(api, request)));
                 if api.server().write_documents(ops).await? {
                     break header;
                 }

@@ -18,7 +18,7 @@ use hyper::StatusCode;
 
 use super::access::{LimitedCaller, denied, policies_differ};
 use crate::ServerApi;
-use crate::fleet::site::update;
+use crate::fleet::history::update_with_history;
 use crate::read::{ReadOptions, read};
 use crate::routes::{Route, ServingLocation, route};
 
@@ -84,7 +84,7 @@ async fn start(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
         caller.require_change(api, start.base, start.revision).await?;
     }
     let (sites, now_ms) = (api.fleet.rollout_sites(), api.env.clock.wall_ms());
-    update(api, |state| match state.delivery_hold() {
+    update_with_history(api, request, |state| match state.delivery_hold() {
         // The sites may not run the stable revision, so the changed items are unknown.
         Some(_) if caller.is_some() => Err(denied("the first rollout after a restore needs acl = \"write\"")),
         _ => operations::start(state, &start, &sites, now_ms).map_err(api_error),
@@ -156,7 +156,7 @@ async fn apply_rollout_action(
     let id = request.parameter("id").map(str::parse).transpose();
     let id = id.map_err(|_| ApiError::bad_request("the ?id= parameter must be the number of a rollout"))?;
     let now_ms = api.env.clock.wall_ms();
-    update(api, |state| {
+    update_with_history(api, request, |state| {
         let ops = operations::change_latest_rollout(state, action, id, now_ms).map_err(api_error)?;
         authorize(&state.rollout_head().unwrap_or_default().rollout).map(|()| ops)
     })

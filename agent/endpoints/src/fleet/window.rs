@@ -6,7 +6,7 @@ use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 
 use crate::ServerApi;
-use crate::fleet::site::update;
+use crate::fleet::history::update_with_history;
 use crate::read::{ReadOptions, barrier};
 use crate::routes::{Route, ServingLocation, route};
 
@@ -36,7 +36,10 @@ async fn write(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
         .try_reach_level(SAFE_ROLLOUTS)
         .await
         .map_err(|outdated| ApiError::bad_request(format!("older servers would ignore the window: {outdated}")))?;
-    update(api, |state| Ok([window::write(state, name, body.clone()).map_err(ApiError::bad_request)?])).await?;
+    update_with_history(api, request, |state| {
+        Ok([window::write(state, name, body.clone()).map_err(ApiError::bad_request)?])
+    })
+    .await?;
     tracing::info!(name, "wrote a maintenance window");
     Ok(Response::json(request, api.limits.pretty, &true))
 }
@@ -45,7 +48,7 @@ async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     let name = request.path_after_pattern();
     let unknown =
         || ApiError::not_found(format!("there is no maintenance window named {name:?}: run `lictor site window list`"));
-    update(api, |state| Ok([window::delete(state, name).ok_or_else(unknown)?])).await?;
+    update_with_history(api, request, |state| Ok([window::delete(state, name).ok_or_else(unknown)?])).await?;
     tracing::info!(name, "deleted a maintenance window");
     Ok(Response::json(request, api.limits.pretty, &true))
 }

@@ -41,7 +41,7 @@ pub(super) async fn restore(api: &ServerApi, request: &Request) -> Result<Respon
     while position.offset < position.size {
         let part;
         (part, state) = run_blocking(move || Ok((state.next_part(PART_BYTES)?, state))).await?;
-        response = stage::propose(api, position, &part).await?;
+        response = stage::propose(api, request, position, &part).await?;
         position.offset += PART_BYTES;
     }
     Ok(response)

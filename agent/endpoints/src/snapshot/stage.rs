@@ -19,6 +19,7 @@ use tokio::time::timeout;
 
 use super::run_blocking;
 use crate::ServerApi;
+use crate::fleet::history::record_restore;
 use crate::fleet::hold::restore_notice;
 use crate::routes::DEFAULT_BODY_BYTES_MAX;
 
@@ -81,7 +82,7 @@ pub(super) async fn receive(api: &ServerApi, request: &Request) -> Result<Respon
         Ok(_) => Err(format!("each uploaded part of a snapshot must contain 1 to {PART_BYTES} bytes")),
         Err(error) => Err(format!("could not decompress a snapshot part: {error}")),
     });
-    propose(api, position, &part.await?).await
+    propose(api, request, position, &part.await?).await
 }
 
 /// Frees the staged chunks of an interrupted restore, which would otherwise stay until they expire.
@@ -95,7 +96,12 @@ pub(super) async fn cancel(api: &ServerApi, request: &Request) -> Result<Respons
 
 /// Proposes a part to Raft. The last part replaces the state. At a hub, the response to that part tells the operator
 /// what happens to the sites, because the operator's token may not exist in the restored state.
-pub(super) async fn propose(api: &ServerApi, position: RestorePartPosition, part: &[u8]) -> Result<Response, ApiError> {
+pub(super) async fn propose(
+    api: &ServerApi,
+    request: &Request,
+    position: RestorePartPosition,
+    part: &[u8],
+) -> Result<Response, ApiError> {
     let RestorePartPosition { id, size, mut offset, .. } = position;
     if offset == 0 {
         check_capacity(api, position).await?;
@@ -118,6 +124,7 @@ pub(super) async fn propose(api: &ServerApi, position: RestorePartPosition, part
                  cluster kept its current CA, and the snapshot's ACL tokens replaced all existing tokens"
             );
         }
+        record_restore(api, request).await;
         // The restore has succeeded even if this server cannot read its result yet.
         if api.server().barrier().await.is_ok()
             && let Some(notice) = api.store.read(restore_notice)

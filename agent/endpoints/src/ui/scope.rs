@@ -9,7 +9,7 @@ use hyper::{Method, StatusCode};
 use serde_json::{Map, Value};
 
 /// Path prefixes that a session may read.
-const READABLE_PREFIXES: [&str; 21] = [
+const READABLE_PREFIXES: [&str; 22] = [
     "/v1/agent/checks",
     "/v1/agent/discovery",
     "/v1/agent/measurements",
@@ -23,6 +23,7 @@ const READABLE_PREFIXES: [&str; 21] = [
     "/v1/agent/templates",
     "/v1/catalog/",
     "/v1/coordinate/",
+    "/v1/fleet/history",
     "/v1/fleet/rollout",
     "/v1/health/",
     "/v1/operator/autopilot/",

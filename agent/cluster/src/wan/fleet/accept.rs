@@ -160,7 +160,7 @@ impl Fleet {
                 Decision::Accept => return Ok(true),
                 Decision::Wait => return Ok(false),
                 Decision::Write(_) if turn.is_none() => turn = Some(self.admissions.lock().await),
-                Decision::Write(ops) => _ = self.server().write_documents(ops).await?,
+                Decision::Write(ops) => _ = self.server().write_documents(self.with_history(ops)).await?,
             }
         }
     }

@@ -17,6 +17,7 @@
 //! reporting.rs    the site builds and sends its report
 //! reports.rs      the hub receives, shares and saves reports
 //! rollout.rs      the hub's leader drives staged rollouts
+//! history.rs      the events that the hub causes or observes
 //! status.rs       the sites as operators see them
 //! tickets.rs      renews a site's ticket when its labels change
 //! transport.rs    the interface that the rest of `wan` calls
@@ -30,6 +31,7 @@ mod accept;
 mod connections;
 mod delivery;
 mod dial;
+mod history;
 mod inbound;
 mod known_nodes;
 mod outbound;
@@ -134,6 +136,7 @@ pub struct Fleet {
     connections: connections::Connections,
     records: records::RecordCache,
     reports: reports::Reports,
+    reported_failures: history::ReportedFailures,
     statuses: reporting::ReceivedStatuses,
     views: status::ViewCache,
     windows: windows::Windows,
@@ -161,6 +164,7 @@ impl Fleet {
             connections: connections::Connections::new(wan.env.clone()),
             records: records::RecordCache::default(),
             reports: reports::Reports::default(),
+            reported_failures: history::ReportedFailures::default(),
             statuses: reporting::ReceivedStatuses::default(),
             views: status::ViewCache::default(),
             windows: windows::Windows::default(),

@@ -258,6 +258,7 @@ impl Fleet {
         }
         let name = ServerName::from(name);
         table.subscriptions.retain(|subscription| subscription.upgrade().inspect(|open| open.add(&name)).is_some());
+        self.reported_failures.observe(&name, report);
         table.received.insert(name, stored);
         self.connections.signal_change();
         Some(())
@@ -273,6 +274,7 @@ impl Fleet {
             stored.supersedes(known) || known.device_ms != stored.device_ms && current_ms == Some(stored.device_ms)
         };
         if received.get(&name).is_none_or(is_newer) {
+            self.reported_failures.observe(&name, &stored.report);
             received.insert(name, stored);
             self.connections.signal_change();
         }

@@ -78,7 +78,7 @@ async fn drive_rollouts(fleet: &Arc<Fleet>) {
 
 /// Writes the operations of one controller step. After a failure, waits for `RETRY_DELAY`.
 async fn store_progress(fleet: &Fleet, before: &Rollout, ops: Vec<DocumentOp>) {
-    match fleet.server().write_documents(ops).await {
+    match fleet.server().write_documents(fleet.with_history(ops)).await {
         Ok(true) => log_change(before, &fleet.deps.store.read(State::rollout_head).unwrap_or_default().rollout),
         Ok(false) => {}
         Err(error) => {

@@ -37,6 +37,7 @@ impl Fleet {
             self.store_site_statuses_periodically(),
             self.disconnect_sites_when_isolated(),
             self.signal_window_transitions(),
+            self.record_reported_failures(),
             self.maintain_reports()
         );
     }

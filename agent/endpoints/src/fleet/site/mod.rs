@@ -17,6 +17,7 @@ use hyper::StatusCode;
 use serde::de::DeserializeOwned;
 
 use crate::ServerApi;
+use crate::fleet::history::update_with_history;
 use crate::read::{ReadOptions, barrier};
 use crate::routes::{Route, ServingLocation, route};
 
@@ -98,7 +99,7 @@ fn site_response(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
 async fn remove(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let name = request.path_after_pattern();
     let is_in_pool = api.wan.datacenters().iter().any(|(known, _)| known == name);
-    update(api, |state| match request.parameter("fingerprint") {
+    update_with_history(api, request, |state| match request.parameter("fingerprint") {
         Some("") => Err(ApiError::bad_request(
             "the fingerprint is empty: use a device fingerprint listed by `lictor site read`",
         )),
@@ -127,7 +128,10 @@ async fn approve_or_replace_site(api: &ServerApi, request: &Request, replace: bo
     require_acl_write(request)?;
     let (name, fingerprint) = (request.path_after_pattern(), request.parameter("fingerprint").unwrap_or_default());
     let now_ms = api.env.clock.wall_ms();
-    update(api, |state| Ok([registry::approve(state, name, fingerprint, replace, now_ms).map_err(api_error)?])).await?;
+    update_with_history(api, request, |state| {
+        Ok([registry::approve(state, name, fingerprint, replace, now_ms).map_err(api_error)?])
+    })
+    .await?;
     tracing::info!(site = name, replace, "approved a pending device for a site");
     site_response(api, request)
 }
@@ -135,8 +139,10 @@ async fn approve_or_replace_site(api: &ServerApi, request: &Request, replace: bo
 async fn relabel(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acl_write(request)?;
     let changes: Labels = decode(request)?;
-    update(api, |state| Ok([registry::relabel(state, request.path_after_pattern(), &changes).map_err(api_error)?]))
-        .await?;
+    update_with_history(api, request, |state| {
+        Ok([registry::relabel(state, request.path_after_pattern(), &changes).map_err(api_error)?])
+    })
+    .await?;
     site_response(api, request)
 }
 

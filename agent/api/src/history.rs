@@ -1,0 +1,60 @@
+//! The body of `GET /v1/fleet/history`.
+
+use agent_core::fleet::history::{Event, SiteEntry};
+use serde::{Deserialize, Serialize};
+
+use crate::rollout::RevisionId;
+use crate::site::timestamp;
+
+/// An event of the fleet's history.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+#[non_exhaustive]
+pub struct EventView {
+    /// When the event happened, by the hub's clock.
+    pub time: String,
+    /// What happened, such as `rollout-undone`. Later versions may add kinds.
+    pub kind: String,
+    /// The kind as a phrase for people.
+    pub title: String,
+    /// `operator` for a request to the API, or `hub` for what the hub did or observed by itself.
+    pub actor: String,
+    /// The accessor ID of the operator's token. Empty for the hub, and without ACLs.
+    #[serde(rename = "AccessorID")]
+    pub accessor: String,
+    /// The revision that the event is about.
+    pub revision: Option<RevisionId>,
+    /// The details of an event about the whole fleet. They may quote an operator or a site.
+    pub text: String,
+    /// The sites that the event is about, oldest first.
+    pub sites: Vec<EventSite>,
+}
+
+/// One site's part in an event.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+#[non_exhaustive]
+pub struct EventSite {
+    /// The name of the site.
+    pub name: String,
+    /// When the event happened to this site.
+    pub time: String,
+    /// The details, which may quote the site.
+    pub text: String,
+}
+
+impl From<Event> for EventView {
+    fn from(event: Event) -> EventView {
+        let site = |SiteEntry { name, time_ms, text }| EventSite { name, time: timestamp(time_ms), text };
+        EventView {
+            time: timestamp(event.sites.first().map_or(event.time_ms, |site| site.time_ms)),
+            kind: serde_json::json!(event.kind).as_str().unwrap_or_default().to_owned(),
+            title: event.kind.title().to_owned(),
+            actor: if event.accessor.is_some() { "operator" } else { "hub" }.to_owned(),
+            accessor: event.accessor.unwrap_or_default(),
+            revision: event.revision,
+            text: event.text,
+            sites: event.sites.into_iter().map(site).collect(),
+        }
+    }
+}

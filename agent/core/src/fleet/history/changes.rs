@@ -1,0 +1,169 @@
+//! Describes the difference between two states of a hub.
+
+use std::collections::BTreeSet;
+
+use super::event::{Change, EventKind};
+use crate::fleet::Labels;
+use crate::fleet::desired::RevisionHeader;
+use crate::fleet::registry::{Device, Site};
+use crate::fleet::rollout::{Phase, Rollout, Stage};
+use crate::fleet::window::{self, Window};
+use crate::state::State;
+use crate::state::tables::Collection;
+
+/// Returns the changes that one command has made, in the order in which to record them.
+pub(super) fn between(before: &State, after: &State) -> Vec<Change> {
+    let has_changed =
+        |collection| before.documents_change_index(collection) != after.documents_change_index(collection);
+    let mut changes = Vec::new();
+    if has_changed(Collection::Revision) {
+        let added = after.revision_headers().into_iter().filter(|header| before.revision_header(header.id).is_none());
+        changes.extend(added.map(|header| stored_revision(&header)));
+    }
+    if has_changed(Collection::Rollout) {
+        changes.extend(rollout_changes(before, after));
+        changes.extend(window_override(before, after));
+    }
+    if window::index(before) != window::index(after) {
+        changes.extend(window_changes(before, after));
+    }
+    // The ID of a site's record ends with the site's name.
+    let ids = before.documents.changed_ids(&after.documents, Collection::Site);
+    for name in ids.filter_map(|id| id.rsplit('/').next()).collect::<BTreeSet<_>>() {
+        let site = |state: &State| state.site(name).map(|record| record.content.known).unwrap_or_default();
+        let change = site_change(&site(before), &site(after));
+        changes.extend(change.map(|(kind, text)| Change::of_site(kind, None, name, &text)));
+    }
+    changes
+}
+
+fn stored_revision(header: &RevisionHeader) -> Change {
+    let author = Some(&header.author).filter(|author| !author.is_empty()).map(|author| format!("author {author}"));
+    let message = Some(header.message.clone()).filter(|message| !message.is_empty());
+    let parts: Vec<String> = author.into_iter().chain(message).collect();
+    Change::of_fleet(EventKind::RevisionStored, Some(header.id), &parts.join(": "))
+}
+
+fn rollout_changes(before: &State, after: &State) -> Vec<Change> {
+    let [old, new] = [before, after].map(|state| state.rollout_head().unwrap_or_default().rollout);
+    let change = |(kind, text): (EventKind, String)| Change::of_fleet(kind, Some(new.to), &text);
+    if old.id != new.id {
+        return vec![change((EventKind::RolloutStarted, describe_start(&new)))];
+    }
+    let mut changes = new_failures(before, after, &new);
+    if before.delivery_hold().is_some() && after.delivery_hold().is_none() {
+        let stable = after.rollout_head().map(|head| head.stable);
+        changes.push(Change::of_fleet(EventKind::RestoreConfirmed, stable, "delivery continues"));
+    }
+    let is_completed = new.phase == Phase::Complete && old.phase != Phase::Complete;
+    let passed = new.stages.iter().take(new.stage + usize::from(is_completed)).skip(old.stage);
+    changes.extend(passed.map(|stage| change((EventKind::StagePassed, describe_passed_stage(stage)))));
+    changes.extend((old.phase != new.phase).then(|| change(describe_phase(&new))));
+    changes
+}
+
+fn count_of_sites(count: u32) -> String {
+    format!("{count} {}", if count == 1 { "site" } else { "sites" })
+}
+
+fn describe_start(rollout: &Rollout) -> String {
+    let stages: Vec<String> = rollout.stages.iter().map(|stage| stage.scope.to_string()).collect();
+    let method = match stages.is_empty() {
+        true => "at once, without health gates".to_owned(),
+        false => format!("in the stages {}", stages.join(", ")),
+    };
+    format!("replaces revision {} at {}, {method}", rollout.from, count_of_sites(rollout.affected))
+}
+
+fn describe_passed_stage(stage: &Stage) -> String {
+    match stage.counts.total() {
+        0 => format!("stage {} had no sites", stage.scope),
+        total => format!("stage {}: {} of {} healthy", stage.scope, stage.counts.healthy, count_of_sites(total)),
+    }
+}
+
+fn describe_phase(rollout: &Rollout) -> (EventKind, String) {
+    let stage = rollout.stages.get(rollout.stage).map(|stage| format!("in stage {}", stage.scope)).unwrap_or_default();
+    match (rollout.phase, &rollout.failure) {
+        (Phase::Running, _) => (EventKind::RolloutResumed, stage),
+        (Phase::Paused, _) => (EventKind::RolloutPaused, stage),
+        (Phase::Halted, failure) => (EventKind::RolloutHalted, failure.clone().unwrap_or(stage)),
+        (Phase::Complete, _) => (EventKind::RolloutComplete, format!("revision {} is stable", rollout.to)),
+        (Phase::Undone, None) => (EventKind::RolloutUndone, format!("back to revision {}", rollout.from)),
+        (Phase::Undone, Some(failure)) => {
+            (EventKind::RolloutUndone, format!("back to revision {}: {failure}", rollout.from))
+        }
+    }
+}
+
+fn new_failures(before: &State, after: &State, rollout: &Rollout) -> Vec<Change> {
+    // Decoding the members is expensive, and most rollouts have no failure.
+    if rollout.stages.iter().all(|stage| stage.counts.failed == 0) {
+        return Vec::new();
+    }
+    let old = before.rollout_members(rollout.id);
+    let members = after.rollout_members(rollout.id).into_iter();
+    let candidates = members.filter(|(site, _)| old.get(site).is_none_or(|member| member.failure.is_none()));
+    candidates
+        .filter_map(|(site, member)| {
+            Some(Change::of_site(EventKind::SiteFailed, Some(rollout.to), &site, &member.failure?))
+        })
+        .collect()
+}
+
+fn window_override(before: &State, after: &State) -> Option<Change> {
+    let [old, new] = [before, after].map(|state| state.rollout_head().unwrap_or_default().rollout);
+    let was_emergency = old.id == new.id && old.exemptions.is_emergency;
+    let text = "the rollout is an emergency, and ignores maintenance windows";
+    (new.exemptions.is_emergency && !was_emergency)
+        .then(|| Change::of_fleet(EventKind::WindowOverridden, Some(new.to), text))
+}
+
+fn window_changes(before: &State, after: &State) -> Vec<Change> {
+    let (old, new) = (window::list(before), window::list(after));
+    let written = new.iter().filter(|(name, window)| old.get(*name) != Some(*window));
+    let written = written.map(|(name, window)| format!("{name}: {}", describe_window(window)));
+    let deleted = old.keys().filter(|name| !new.contains_key(*name)).map(|name| format!("{name}: deleted"));
+    written.chain(deleted).map(|text| Change::of_fleet(EventKind::WindowChanged, None, &text)).collect()
+}
+
+fn describe_window(window: &Window) -> String {
+    let Window { sites, days, start, end, time_zone, time_zone_label } = window;
+    let days = if days.is_empty() { "daily".to_owned() } else { days.join(",") };
+    let zone =
+        if time_zone.is_empty() { format!("the zone of the label {time_zone_label}") } else { time_zone.clone() };
+    let sites = if sites.is_empty() { "all sites".to_owned() } else { describe_labels(&Labels::new(), sites) };
+    format!("{days} {start}-{end} in {zone}, for {sites}")
+}
+
+fn site_change(old: &Site, new: &Site) -> Option<(EventKind, String)> {
+    let describe = |device: &Device| format!("device {}", device.ca.fingerprint());
+    match (&old.device, &new.device) {
+        (None, Some(device)) if old.is_pending(&device.ca) => Some((EventKind::SiteApproved, describe(device))),
+        (None, Some(device)) => Some((EventKind::SiteJoined, describe(device))),
+        (Some(former), Some(device)) if former.ca != device.ca => {
+            Some((EventKind::SiteReplaced, format!("{} replaces {}", describe(device), describe(former))))
+        }
+        (former, None) if new.removed && (!old.removed || former.is_some()) => {
+            Some((EventKind::SiteRemoved, former.as_ref().map(describe).unwrap_or_default()))
+        }
+        (Some(_), Some(_)) if old.labels != new.labels => {
+            Some((EventKind::SiteLabeled, describe_labels(&old.labels, &new.labels)))
+        }
+        _ => {
+            let rejected = old.pending.iter().find(|pending| !new.is_pending(&pending.device.ca))?;
+            Some((EventKind::DeviceRejected, describe(&rejected.device)))
+        }
+    }
+}
+
+fn describe_labels(old: &Labels, new: &Labels) -> String {
+    let keys: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
+    let describe = |key: &String| match (old.get(key), new.get(key)) {
+        (None, Some(value)) => Some(format!("{key}={value}")),
+        (Some(former), Some(value)) if former != value => Some(format!("{key}={value} (was {former})")),
+        (Some(former), None) => Some(format!("{key} removed (was {former})")),
+        _ => None,
+    };
+    keys.into_iter().filter_map(describe).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,159 @@
+//! The records of the history.
+
+use serde::{Deserialize, Serialize};
+
+use crate::fleet::desired::RevisionId;
+use crate::fleet::report::Report;
+use crate::state::tables::UnixMs;
+
+const TEXT_BYTES_MAX: usize = 800;
+const SITE_TEXT_BYTES_MAX: usize = 300;
+
+/// What happened. A server omits the events whose kind it does not know.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[expect(missing_docs, reason = "`EventKind::title` describes the variants")]
+pub enum EventKind {
+    RevisionStored,
+    RolloutStarted,
+    StagePassed,
+    RolloutPaused,
+    RolloutResumed,
+    RolloutHalted,
+    RolloutUndone,
+    RolloutComplete,
+    HubRestored,
+    RestoreConfirmed,
+    WindowChanged,
+    WindowOverridden,
+    SiteFailed,
+    SiteRejected,
+    SiteReverted,
+    SiteJoined,
+    SiteApproved,
+    SiteReplaced,
+    SiteLabeled,
+    SiteRemoved,
+    DeviceRejected,
+}
+
+impl EventKind {
+    /// A short description for people.
+    pub fn title(self) -> &'static str {
+        match self {
+            EventKind::RevisionStored => "revision stored",
+            EventKind::RolloutStarted => "rollout started",
+            EventKind::StagePassed => "stage passed",
+            EventKind::RolloutPaused => "rollout paused",
+            EventKind::RolloutResumed => "rollout resumed",
+            EventKind::RolloutHalted => "rollout halted",
+            EventKind::RolloutUndone => "rollout undone",
+            EventKind::RolloutComplete => "rollout complete",
+            EventKind::HubRestored => "hub restored",
+            EventKind::RestoreConfirmed => "restore confirmed",
+            EventKind::WindowChanged => "window changed",
+            EventKind::WindowOverridden => "window overridden",
+            EventKind::SiteFailed => "site failed",
+            EventKind::SiteRejected => "site rejected the revision",
+            EventKind::SiteReverted => "site reverted the revision",
+            EventKind::SiteJoined => "site joined",
+            EventKind::SiteApproved => "site approved",
+            EventKind::SiteReplaced => "site replaced",
+            EventKind::SiteLabeled => "site labeled",
+            EventKind::SiteRemoved => "site removed",
+            EventKind::DeviceRejected => "device rejected",
+        }
+    }
+}
+
+/// Who makes a change, and when.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Origin {
+    /// The accessor ID of the operator's token, which is empty without ACLs. `None` for the hub itself.
+    pub accessor: Option<String>,
+    /// The hub's time.
+    pub now_ms: UnixMs,
+}
+
+impl Origin {
+    /// The origin of a change that the hub makes or observes by itself.
+    pub fn hub(now_ms: UnixMs) -> Origin {
+        Origin { accessor: None, now_ms }
+    }
+}
+
+/// Something to record. Similar changes to several sites become one [`Event`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Change {
+    pub(super) kind: EventKind,
+    pub(super) revision: Option<RevisionId>,
+    pub(super) site: Option<String>,
+    pub(super) text: String,
+}
+
+impl Change {
+    /// A change to the whole fleet.
+    pub fn of_fleet(kind: EventKind, revision: Option<RevisionId>, text: &str) -> Change {
+        Change { kind, revision, site: None, text: truncated(text, TEXT_BYTES_MAX) }
+    }
+
+    /// A change to one site.
+    pub fn of_site(kind: EventKind, revision: Option<RevisionId>, site: &str, text: &str) -> Change {
+        Change { kind, revision, site: Some(site.to_owned()), text: truncated(text, SITE_TEXT_BYTES_MAX) }
+    }
+
+    /// The latest revert or rejection in a site's report, if there is one.
+    pub fn in_report(site: &str, report: &Report) -> Option<Change> {
+        let (kind, revision, reason) =
+            match (&report.details.reverted, &report.rejected, &report.details.earlier_revert) {
+                (Some(reverted), ..) | (None, None, Some(reverted)) => {
+                    (EventKind::SiteReverted, reverted.revision, &reverted.reason)
+                }
+                (None, Some(rejected), _) => (EventKind::SiteRejected, rejected.revision, &rejected.error),
+                (None, None, None) => return None,
+            };
+        Some(Change::of_site(kind, Some(revision), site, reason))
+    }
+
+    /// The revision that the change is about.
+    pub fn revision(&self) -> Option<RevisionId> {
+        self.revision
+    }
+}
+
+fn truncated(text: &str, bytes_max: usize) -> String {
+    match text.len() > bytes_max {
+        true => format!("{}...", &text[..text.floor_char_boundary(bytes_max)]),
+        false => text.to_owned(),
+    }
+}
+
+/// A stored event.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Event {
+    /// When the event happened, to its first site if it has several.
+    pub time_ms: UnixMs,
+    /// What happened.
+    pub kind: EventKind,
+    /// See [`Origin::accessor`].
+    pub accessor: Option<String>,
+    /// The revision that the event is about.
+    pub revision: Option<RevisionId>,
+    /// The details of an event about the whole fleet. They may quote an operator or a site.
+    pub text: String,
+    /// The sites that the event is about, oldest first. Empty for an event about the whole fleet.
+    pub sites: Vec<SiteEntry>,
+}
+
+/// One site's part in an event.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct SiteEntry {
+    /// The name of the site.
+    pub name: String,
+    /// When the event happened to this site.
+    pub time_ms: UnixMs,
+    /// The details, which may quote the site.
+    pub text: String,
+}

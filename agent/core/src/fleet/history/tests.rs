@@ -1,0 +1,121 @@
+//! Tests of the fleet's history.
+
+use serde_json::{Value, json};
+
+use super::store::SITES_PER_EVENT_MAX;
+use super::*;
+use crate::state::Reply;
+use crate::state::document::OPS_MAX;
+use crate::state::tables::{Collection, Document};
+
+/// Applies `ops` as one command, and returns whether its check-and-set conditions held.
+fn write(state: &mut State, ops: Vec<DocumentOp>) -> bool {
+    let (index, command) = (state.index + 1, Command::Documents(ops));
+    let reply = apply(state, index, &Proposal { id: index.into(), now_ms: 1, command }).reply;
+    assert!(matches!(reply, Reply::Bool(_)), "{reply:?}");
+    reply == Reply::Bool(true)
+}
+
+fn record(state: &mut State, changes: Vec<Change>, origin: &Origin) {
+    let ops = append(state, Vec::new(), changes, origin);
+    assert!(write(state, ops));
+}
+
+fn failure(number: usize, revision: u64) -> Change {
+    Change::of_site(EventKind::SiteFailed, Some(revision), &format!("shop-{number}"), "the till is down")
+}
+
+fn started(revision: u64) -> Change {
+    Change::of_fleet(EventKind::RolloutStarted, Some(revision), "")
+}
+
+fn all_events(state: &State) -> Vec<Event> {
+    events(state, Filter::default()).collect()
+}
+
+fn put_rollout(rollout: &Value) -> Vec<DocumentOp> {
+    let document = Document::new(Collection::Rollout, "head", json!({"Rollout": rollout}).to_string().into());
+    vec![DocumentOp::Put { document: Box::new(document), cas: None }]
+}
+
+#[test]
+fn events_are_derived_from_the_effect_of_a_command() {
+    let mut state = State::default();
+    for (phase, failure) in [("running", None), ("running", None), ("paused", None), ("undone", Some("a till is down"))]
+    {
+        let ops = put_rollout(&json!({"ID": 1, "From": 4, "To": 5, "Phase": phase, "Failure": failure}));
+        let ops = with_events(&state, ops, &Origin { accessor: Some("alice".into()), now_ms: 7 });
+        assert!(write(&mut state, ops));
+    }
+    let found = all_events(&state);
+    let kinds: Vec<_> = found.iter().map(|event| event.kind).collect();
+    assert_eq!(kinds, [EventKind::RolloutUndone, EventKind::RolloutPaused, EventKind::RolloutStarted]);
+    assert_eq!(found[0].text, "back to revision 4: a till is down");
+    assert_eq!((found[0].time_ms, found[0].revision, found[0].accessor.as_deref()), (7, Some(5), Some("alice")));
+}
+
+#[test]
+fn sites_that_fail_one_by_one_share_events() {
+    let mut state = State::default();
+    (0..500).for_each(|number| record(&mut state, vec![failure(number, 1)], &Origin::hub(number as u64)));
+    let sizes: Vec<_> = all_events(&state).iter().map(|event| event.sites.len()).collect();
+    assert_eq!(sizes, [SITES_PER_EVENT_MAX; 10]);
+}
+
+#[test]
+fn a_batch_fills_the_open_event_and_loses_no_site() {
+    let mut state = State::default();
+    record(&mut state, vec![failure(0, 1)], &Origin::hub(1));
+    record(&mut state, (1..120).map(|number| failure(number, 1)).collect(), &Origin::hub(2));
+    let sizes: Vec<_> = all_events(&state).iter().map(|event| event.sites.len()).collect();
+    assert_eq!(sizes, [20, 50, 50]);
+}
+
+#[test]
+fn failures_evict_only_older_failures() {
+    let mut state = State::default();
+    let approval = Change::of_site(EventKind::SiteApproved, None, "shop-1", "");
+    record(&mut state, vec![started(0), approval], &Origin::hub(1));
+    (1..=300).for_each(|revision| record(&mut state, vec![failure(1, revision)], &Origin::hub(1)));
+    let found = all_events(&state);
+    assert_eq!((found.len(), found[199].revision), (202, Some(101)));
+    assert_eq!([found[200].kind, found[201].kind], [EventKind::SiteApproved, EventKind::RolloutStarted]);
+}
+
+#[test]
+fn events_stay_in_order_when_the_clock_is_set_back() {
+    let mut state = State::default();
+    for (revision, now_ms) in [(1, 5_000), (2, 0), (3, 9_000)] {
+        record(&mut state, vec![started(revision)], &Origin::hub(now_ms));
+    }
+    assert_eq!(all_events(&state).iter().filter_map(|event| event.revision).collect::<Vec<_>>(), [3, 2, 1]);
+}
+
+#[test]
+fn concurrent_writers_do_not_overwrite_each_others_events() {
+    let mut state = State::default();
+    let [first, second] = [1, 2].map(|revision| append(&state, Vec::new(), vec![started(revision)], &Origin::hub(1)));
+    assert_eq!([write(&mut state, first), write(&mut state, second)], [true, false]);
+}
+
+#[test]
+fn the_history_never_makes_a_command_too_large() {
+    let full = vec![DocumentOp::Expect { collection: Collection::Site, id: "a".into(), index: 0 }; OPS_MAX];
+    assert_eq!(append(&State::default(), full.clone(), vec![started(1)], &Origin::hub(1)), full);
+}
+
+#[test]
+fn a_site_filter_omits_other_sites() {
+    let mut state = State::default();
+    record(&mut state, vec![started(1), failure(1, 1), failure(2, 1), failure(2, 2)], &Origin::hub(1));
+    let found: Vec<_> = events(&state, Filter { site: Some("shop-2"), revision: Some(1) }).collect();
+    let names: Vec<_> = found.iter().flat_map(|event| &event.sites).map(|site| site.name.as_str()).collect();
+    assert_eq!((found.len(), names), (1, vec!["shop-2"]));
+}
+
+#[test]
+fn a_repeated_failure_is_recorded_once() {
+    let mut state = State::default();
+    record(&mut state, vec![failure(1, 1)], &Origin::hub(1));
+    assert_eq!(unrecorded(&state, vec![failure(1, 1), failure(1, 2), failure(2, 1)]), [failure(1, 2), failure(2, 1)]);
+}

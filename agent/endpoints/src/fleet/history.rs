@@ -1,0 +1,79 @@
+//! Lists the fleet's history, and records the changes that operators make.
+
+use std::str::FromStr;
+
+use agent_api::history::EventView;
+use agent_core::fleet::history::{self, Change, EventKind, Filter, Origin};
+use agent_core::state::tables::DocumentOp;
+use agent_core::state::{QueryResult, State};
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
+
+use crate::ServerApi;
+use crate::fleet::site::update;
+use crate::read::{ReadOptions, read};
+use crate::routes::{Route, route};
+
+const LIMIT_DEFAULT: usize = 100;
+
+pub(crate) const ROUTES: &[Route] = &[route!(GET "/v1/fleet/history" => list).needs(Access::Read, Resource::Rollout)];
+
+fn number_parameter<T: FromStr>(request: &Request, name: &str) -> Result<Option<T>, ApiError> {
+    let number = request.parameter(name).map(str::parse).transpose();
+    number.map_err(|_| ApiError::bad_request(format!("the ?{name}= parameter must be a whole number")))
+}
+
+async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let options = ReadOptions::parse(api, request)?;
+    if !options.filter.is_empty() {
+        return Err(ApiError::bad_request("?filter= is not supported for the history: use ?site= or ?revision="));
+    }
+    let filter = Filter { site: request.parameter("site"), revision: number_parameter(request, "revision")? };
+    let limit = match number_parameter(request, "limit")? {
+        None => LIMIT_DEFAULT,
+        Some(0) => usize::MAX,
+        Some(limit) => limit,
+    };
+    let query = |state: &State| QueryResult {
+        index: history::index(state),
+        value: history::events(state, filter).take(limit).map(EventView::from).collect::<Vec<_>>(),
+    };
+    let found = read(api, &options, || vec![history::topic()], query).await?;
+    Ok(found.json(api, request, &found.value))
+}
+
+/// The origin of a change that `request` makes.
+pub(crate) fn origin(api: &ServerApi, request: &Request) -> Origin {
+    let accessor = request.authorizer.resolved_permissions().map(|token| token.accessor.clone());
+    Origin { accessor: Some(accessor.unwrap_or_default()), now_ms: api.env.clock.wall_ms() }
+}
+
+/// Writes a change as [`update`] does, together with its events in the history.
+pub(crate) async fn update_with_history<Ops: IntoIterator<Item = DocumentOp>>(
+    api: &ServerApi,
+    request: &Request,
+    change: impl Fn(&State) -> Result<Ops, ApiError>,
+) -> Result<(), ApiError> {
+    update(api, |state| Ok(history::with_events(state, change(state)?.into_iter().collect(), &origin(api, request))))
+        .await
+}
+
+/// Records a restore that has just finished. A restore replaces the state, so its event needs a separate write.
+pub(crate) async fn record_restore(api: &ServerApi, request: &Request) {
+    let event = |state: &State| -> Result<Vec<DocumentOp>, ApiError> {
+        if !state.is_hub() {
+            return Ok(Vec::new());
+        }
+        let stable = state.rollout_head().map(|head| head.stable);
+        let text = match state.delivery_hold().map(|hold| hold.canceled) {
+            Some(Some(canceled)) => format!("delivery is on hold, and the rollout of revision {canceled} is canceled"),
+            Some(None) => "delivery is on hold".to_owned(),
+            None => String::new(),
+        };
+        let changes = vec![Change::of_fleet(EventKind::HubRestored, stable, &text)];
+        Ok(history::append(state, Vec::new(), changes, &origin(api, request)))
+    };
+    if let Err(error) = update(api, event).await {
+        tracing::warn!(%error, "could not add the restore to the fleet's history");
+    }
+}
