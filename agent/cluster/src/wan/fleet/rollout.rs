@@ -138,8 +138,9 @@ impl Fleet {
         let admitted = self.all_records().into_iter().filter(|(_, record)| record.device.is_some());
         let facts = admitted.map(|(name, record)| {
             let report = self.report(&name).filter(|_| self.is_connected(&name)).map(|stored| stored.report);
-            let is_outside_window = self.rollout_window(&name, &record).is_some();
-            (name, SiteFacts { record, report, is_outside_window })
+            let window = self.rollout_window(&name, &record);
+            let (is_outside_window, window_opens_ms) = (window.is_some(), window.and_then(|window| window.opens_ms()));
+            (name, SiteFacts { record, report, is_outside_window, window_opens_ms })
         });
         facts.collect()
     }

@@ -8,8 +8,7 @@ use agent_api::site::{SiteWindowView, timestamp};
 use agent_core::fleet::desired::RevisionId;
 use agent_core::fleet::registry::Site;
 use agent_core::fleet::report::SiteState;
-use agent_core::fleet::rollout::{Rollout, Scope};
-use agent_core::fleet::selects;
+use agent_core::fleet::rollout::{Phase, Rollout};
 use agent_core::fleet::window::{self, Calendar, WindowState, WindowStatus, WindowWait};
 use agent_core::state::tables::Index;
 use parking_lot::Mutex;
@@ -92,17 +91,17 @@ impl Fleet {
         })
     }
 
-    /// Summarizes the sites that wait for their windows: those that the current stage of an active rollout could take,
-    /// or else those that are behind the stable revision.
+    /// Summarizes the sites that wait for their windows: those that a running rollout needs, or else those that are
+    /// behind their desired revision.
     pub fn window_wait(&self, rollout: &Rollout) -> Option<WindowWaitView> {
-        let sites = if self.has_windows() { self.site_states() } else { Vec::new() };
-        let window = |site: &SiteState| match rollout.stages.get(rollout.stage).map(|stage| &stage.scope) {
-            _ if !rollout.phase.is_active() || site.desired == Some(rollout.to) => self.window_of_site_behind(site),
-            _ if rollout.is_filled || site.connection.is_none() => None,
-            Some(Scope::Labels(selector)) if !selects(selector, &site.name, &site.record.labels) => None,
-            _ => self.rollout_window(&site.name, &site.record),
-        };
-        let wait = WindowWait::of(sites.iter().filter_map(window).map(|status| status.opens_ms()))?;
+        let wait = match rollout.phase {
+            _ if !self.has_windows() => None,
+            Phase::Running => rollout.window_wait,
+            _ => {
+                let windows = self.site_states().into_iter().filter_map(|site| self.window_of_site_behind(&site));
+                WindowWait::of(windows.map(|window| window.opens_ms()))
+            }
+        }?;
         Some(WindowWaitView {
             sites: wait.sites,
             invalid: wait.invalid,

@@ -114,6 +114,7 @@ impl Progress {
         let mut batches = inputs.state.rollout_member_batches(head.rollout.id);
         self.filler.refresh_candidates(inputs.state, &head.rollout, inputs.sites);
         let members = self.observe(inputs, &mut head.rollout, &batches);
+        head.rollout.window_wait = self.filler.window_wait(&head.rollout, &members, inputs.sites);
         if !self.unsaved.is_empty() {
             return [head.store_ops(), self.save_failures(&head.rollout, &mut batches)].concat();
         }

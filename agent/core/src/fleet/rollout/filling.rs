@@ -8,6 +8,7 @@ use super::record::Rollout;
 use super::selection::{Candidates, Membership, SiteFacts, Sites};
 use crate::Instant;
 use crate::fleet::report::Report;
+use crate::fleet::window::WindowWait;
 use crate::state::State;
 use crate::state::tables::{Collection, Index};
 
@@ -96,6 +97,15 @@ impl Filler {
         };
         let expects_more = stage.counts.total() < stage.expected && now < self.opened_at + self.grace_period;
         (needs_first_member || expects_more).then(|| "sites of this stage to be online".to_owned())
+    }
+
+    /// Summarizes the members, and the online sites that the stage could add, that wait for their maintenance windows.
+    pub(super) fn window_wait(&self, rollout: &Rollout, members: &Membership<'_>, sites: &Sites) -> Option<WindowWait> {
+        let ((_, candidates), scope) = (self.candidates.as_ref()?, &rollout.stages[rollout.stage].scope);
+        let others = candidates.non_members_in_scope(scope, &members.names, sites).map(|(_, site)| site);
+        let others = others.filter(|site| !rollout.is_filled && site.report.is_some());
+        let all = members.names.iter().filter_map(|name| sites.get(*name)).chain(others);
+        WindowWait::of(all.filter(|site| site.is_outside_window).map(|site| site.window_opens_ms))
     }
 
     /// The next time after `now` at which the stage stops waiting for a site.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::health::Baseline;
 use super::policy::{Policy, Scope};
 use crate::fleet::desired::RevisionId;
-use crate::fleet::window::Exemptions;
+use crate::fleet::window::{Exemptions, WindowWait};
 use crate::state::State;
 use crate::state::document::OPS_MAX;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
@@ -161,6 +161,8 @@ pub struct Rollout {
     pub changed_ms: UnixMs,
     /// The changes that do not wait for a maintenance window.
     pub exemptions: Exemptions,
+    /// The sites of a running rollout that wait for their maintenance windows. Only for display.
+    pub window_wait: Option<WindowWait>,
 }
 
 impl Rollout {

@@ -12,6 +12,7 @@ use crate::fleet::desired::{Comparison, Revision, RevisionId};
 use crate::fleet::registry::Site;
 use crate::fleet::report::Report;
 use crate::fleet::selects;
+use crate::state::tables::UnixMs;
 
 /// The hub's information about an admitted site.
 #[derive(Clone, Debug, Default)]
@@ -23,6 +24,8 @@ pub struct SiteFacts {
     /// Whether the site may not be changed now, because it is outside its maintenance window. Such a site does not
     /// become a member, and a stage that needs it waits without a timeout.
     pub is_outside_window: bool,
+    /// When that window opens, unless it cannot open.
+    pub window_opens_ms: Option<UnixMs>,
 }
 
 /// All admitted sites, by name.

@@ -107,7 +107,10 @@ impl SimulatedHub {
         let facts = |(name, device): (&String, &SimulatedSite)| {
             let record = Arc::new(Site { labels: device.labels.clone(), ..Site::default() });
             let report = self.reports.get(name).filter(|_| !device.is_offline).cloned();
-            (name.clone(), SiteFacts { record, report, is_outside_window: device.is_outside_window })
+            (
+                name.clone(),
+                SiteFacts { record, report, is_outside_window: device.is_outside_window, window_opens_ms: None },
+            )
         };
         self.devices.iter().map(facts).collect()
     }

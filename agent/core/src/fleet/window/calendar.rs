@@ -8,6 +8,7 @@ use std::collections::btree_map::Entry;
 
 use jiff::tz::TimeZone;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use super::record::{self, Window};
 use super::schedule::Schedule;
@@ -48,7 +49,8 @@ impl WindowStatus {
 }
 
 /// A summary of the sites that wait for their windows.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
 pub struct WindowWait {
     /// The number of sites.
     pub sites: u32,

@@ -254,6 +254,7 @@ fn a_stage_waits_without_a_timeout_for_the_maintenance_window_of_a_site_that_it_
     hub.run_for_seconds(2000);
     assert_eq!((hub.phase_and_stage(), hub.sites_that_ran(1)), ((Phase::Running, 1), 2));
     assert_eq!(hub.waiting_for(), "the maintenance window of s2");
+    assert_eq!(hub.rollout().window_wait.map(|wait| wait.sites), Some(1));
     hub.site("s2").is_outside_window = false;
     hub.run_for_seconds(15);
     assert_eq!(hub.rollout().phase, Phase::Complete);
