@@ -191,16 +191,23 @@ impl Fleet {
         end
     }
 
-    /// Asks a site of version 0.7 for a report whenever its labels change. Such a site reports nothing when it gets
-    /// other items of the same revision, so only its response shows that it was connected to receive them.
+    /// Asks a site of version 0.7 for a report when it is relabeled, and again when its window opens. Such a site
+    /// reports nothing when it gets other items of the same revision, so only its response shows that it was connected
+    /// to receive them.
     async fn request_reports_after_relabeling(
         &self,
         site: &str,
         requests: &ReportRequestCounters,
     ) -> std::convert::Infallible {
+        let mut windows = self.windows.transitions.subscribe();
         while let Some(known) = self.site(site) {
-            self.wait_while_record_matches(site, |record| record.labels == known.labels).await;
-            if self.report(site).is_some_and(|stored| stored.report.details.bundle.is_empty()) {
+            tokio::select! {
+                biased;
+                () = self.wait_while_record_matches(site, |record| record.labels == known.labels) => {}
+                _ = windows.changed() => {}
+            }
+            let Some((stored, record)) = self.report(site).zip(self.site(site)) else { continue };
+            if stored.report.details.bundle.is_empty() && stored.labels.as_deref() != Some(&record.labels) {
                 requests.sent.send_modify(|number| *number += 1);
             }
         }
@@ -249,10 +256,11 @@ impl Fleet {
         stream: &Arc<ReportRequestCounters>,
     ) -> Option<()> {
         let (site, state) = (self.site(name)?, self.deps.store.snapshot());
+        let is_delivering = self.window_status(name, &site).is_none_or(|window| !window.is_closed());
         let mut table = self.reports.0.lock();
         let previous = table.current(&state, name, &site);
         let stored = StoredReport::new(previous.as_ref(), Arc::clone(report), device_ms, self.env.clock.wall_ms())
-            .or_labels(&site.labels);
+            .or_labels(&site.labels, is_delivering);
         if !stored.belongs_to(&site) || !table.streams.get(name)?.ptr_eq(&Arc::downgrade(stream)) {
             return None;
         }

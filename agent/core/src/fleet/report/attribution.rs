@@ -35,6 +35,9 @@ pub struct Attribution {
     /// The nodes that have been listed as failed ever since the site applied the revision.
     #[serde(skip_serializing_if = "is_default")]
     awaited_nodes: BTreeSet<String>,
+    /// Whether the site has reported ever since that affected nodes are absent. This includes nodes that have left.
+    #[serde(skip_serializing_if = "is_default")]
+    is_untested: bool,
     /// The attributed problems: the fingerprint of each, and when it started.
     #[serde(skip_serializing_if = "is_default")]
     attributed: Vec<(u32, UnixMs)>,
@@ -86,7 +89,7 @@ impl Attribution {
                 (next.is_starting, next.window_end_ms) = (true, now_ms + ATTRIBUTION_WINDOW_MS);
             }
         }
-        if next.observe_starts(report) {
+        if next.observe_starts(before, report) {
             next.window_end_ms = now_ms + ATTRIBUTION_WINDOW_MS;
         }
         if now_ms < next.window_end_ms {
@@ -100,7 +103,9 @@ impl Attribution {
     }
 
     /// Updates the nodes that have yet to run the revision. Returns whether any node has just started it.
-    fn observe_starts(&mut self, report: &Report) -> bool {
+    fn observe_starts(&mut self, before: &Report, report: &Report) -> bool {
+        let has_started_test = self.is_untested && report.details.untested != before.details.untested;
+        self.is_untested = (self.is_starting || self.is_untested) && report.details.untested.is_some();
         if self.is_starting {
             self.awaited_nodes = report.failed_nodes().cloned().collect();
             self.is_starting = !report.converged;
@@ -108,7 +113,7 @@ impl Attribution {
         }
         let awaited = self.awaited_nodes.len();
         self.awaited_nodes.retain(|node| report.has_failed_node(node));
-        self.awaited_nodes.len() < awaited
+        has_started_test || self.awaited_nodes.len() < awaited
     }
 
     fn attribute_new_problems(&mut self, before: &Report, report: &Report, now_ms: UnixMs) {

@@ -92,18 +92,19 @@ impl StoredReport {
         };
         let onsets = Cause::all_in_report(&report).into_iter().map(onset).collect();
         let sequence = previous.map_or(0, |previous| previous.sequence.saturating_add(1)).max(now_ms);
-        // A site of version 0.7 does not identify its items. It gets them whenever it is connected, as it is now.
         let has_same_items = |previous: &&StoredReport| {
-            let (before, bundle) = (&previous.report, &report.details.bundle);
-            !bundle.is_empty() && (before.applied, &before.details.bundle) == (report.applied, bundle)
+            (previous.report.applied, &previous.report.details.bundle) == (report.applied, &report.details.bundle)
         };
         let labels = previous.filter(has_same_items).and_then(|previous| previous.labels.clone());
         StoredReport { report, received_ms: now_ms, sequence, device_ms, applied_ms, onsets, attribution, labels }
     }
 
-    /// Completes a new report with the site's current labels, unless the site still has the items of earlier labels.
-    pub fn or_labels(mut self, labels: &Labels) -> StoredReport {
-        self.labels.get_or_insert_with(|| Arc::new(labels.clone()));
+    /// Completes a new report with the site's current labels, unless the site still has the items of earlier labels. A
+    /// site of version 0.7 does not identify its items, and is assumed to have the current ones if the hub `is_delivering`.
+    pub fn or_labels(mut self, labels: &Labels, is_delivering: bool) -> StoredReport {
+        if self.labels.is_none() || is_delivering && self.report.details.bundle.is_empty() {
+            self.labels = Some(Arc::new(labels.clone()));
+        }
         self
     }
 

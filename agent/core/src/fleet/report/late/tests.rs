@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::*;
+use crate::fleet::evidence::Untested;
 use crate::fleet::registry::Site;
 use crate::fleet::report::{Problem, ProblemKind, RejectedRevision, Report, RevertedRevision, ServiceHealth};
 use crate::fleet::rollout::{Counts, Scope, SiteAmount, Stage};
@@ -75,6 +76,17 @@ fn a_node_that_first_runs_the_revision_hours_later_is_watched_then() {
 }
 
 #[test]
+fn a_node_that_had_left_the_site_is_watched_when_it_first_runs_the_revision() {
+    let mut untested = report(2, &[]);
+    untested.details.untested = Some(Untested::default());
+    let morning = [(700, report(2, &[])), (701, report(2, &[broken_printer()]))];
+    let first_night = [(0, report(1, &[])), (90, untested.clone())];
+    assert_eq!(reason(&[&first_night[..], &morning].concat()).as_deref(), Some(PRINTER_FAILURE));
+    let later_night = [(0, report(1, &[])), (90, report(2, &[])), (300, untested)];
+    assert_eq!(reason(&[&later_night[..], &morning].concat()), None);
+}
+
+#[test]
 fn an_old_problem_that_returns_with_its_node_does_not_count() {
     let with_printer =
         |report| Report { services: vec![ServiceHealth { critical: 1, ..ServiceHealth::default() }], ..report };
@@ -126,9 +138,27 @@ fn silence_right_after_the_revision_counts_if_the_site_cannot_revert() {
 fn another_hub_server_receives_the_attribution_with_the_report() {
     let mut failing = report(2, &[broken_printer()]);
     failing.details.can_revert = true;
-    let stored =
-        site(&[(0, report(1, &[])), (200, failing)]).report.unwrap().or_labels(&[("a".into(), "b".into())].into());
+    let stored = site(&[(0, report(1, &[])), (200, failing)])
+        .report
+        .unwrap()
+        .or_labels(&[("a".into(), "b".into())].into(), true);
     let received: StoredReport = postcard::from_bytes(&postcard::to_allocvec(&stored).unwrap()).unwrap();
     assert_ne!(received, stored);
     assert_eq!(received.with_trailer(&stored.trailer()).unwrap(), stored);
+}
+
+#[test]
+fn a_report_keeps_the_former_labels_until_the_site_has_other_items() {
+    let [old, new] = ["old", "new"].map(|value| crate::fleet::Labels::from([("ring".to_owned(), value.to_owned())]));
+    let cases = [(["a", "a"], true, &old), (["a", "b"], true, &new), (["", ""], true, &new), (["", ""], false, &old)];
+    for (digests, is_delivering, expected) in cases {
+        let [first, second] = digests.map(|digest| {
+            let mut report = report(2, &[]);
+            report.details.bundle = digest.to_owned();
+            Arc::new(report)
+        });
+        let first = StoredReport::new(None, first, 1, 0).or_labels(&old, true);
+        let second = StoredReport::new(Some(&first), second, 1, 0).or_labels(&new, is_delivering);
+        assert_eq!(second.labels.as_deref(), Some(expected), "{digests:?}");
+    }
 }
