@@ -2,7 +2,6 @@
 
 use agent_api::hold::{ConfirmEffect, HeldSite, HoldView};
 use agent_api::site::timestamp;
-use agent_core::fleet::report::SiteState;
 use agent_core::fleet::rollout::operations;
 use agent_core::state::State;
 use agent_http::message::authorize::{Access, Resource};
@@ -24,18 +23,20 @@ pub(crate) const ROUTES: &[Route] = &[
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     barrier(api, ReadOptions::parse(api, request)?.consistency).await?;
     let held = api.store.read(|state| Some((state.delivery_hold()?, state.rollout_head()?.stable)));
-    let view = held.map(|(hold, stable)| {
-        let describe = |site: SiteState| {
-            Some(HeldSite {
-                effect: ConfirmEffect::of(&site, stable)?,
-                status: site.status(),
-                applied_revision: site.last_report().map(|report| report.applied),
-                name: site.name,
-            })
-        };
-        let sites = api.fleet.site_states().into_iter().filter_map(describe).collect();
-        HoldView { since: timestamp(hold.since_ms), stable, canceled: hold.canceled, sites }
-    });
+    let Some((hold, stable)) = held else { return Ok(Response::json(request, api.limits.pretty, &None::<HoldView>)) };
+    let mut sites = Vec::new();
+    for site in api.fleet.site_states() {
+        let items = api.fleet.items_digest(&site, stable).await;
+        sites.extend(ConfirmEffect::of(&site, stable, items).map(|effect| HeldSite {
+            effect,
+            status: site.status(),
+            applied_revision: site.last_report().map(|report| report.applied),
+            name: site.name.clone(),
+        }));
+        // Each site may have a bundle of its own, which takes time to compute.
+        tokio::task::yield_now().await;
+    }
+    let view = HoldView { since: timestamp(hold.since_ms), stable, canceled: hold.canceled, sites };
     Ok(Response::json(request, api.limits.pretty, &view))
 }
 

@@ -92,3 +92,20 @@ fn a_site_that_joined_after_the_backup_keeps_its_labels_and_state_at_a_new_hub()
     lab.apply(&hub, &prices("12.00"));
     assert!(get_json(&hub, "/v1/fleet/rollout")["Stable"].as_u64().unwrap() > 2);
 }
+
+#[test]
+fn the_plan_of_a_hold_lists_a_site_whose_labels_select_other_items() {
+    let lab = Lab::new();
+    let hub = lab.start_hub("hub", "");
+    let site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
+    lab.apply(&hub, &prices("10.00"));
+    wait_until_converged(&hub, 1);
+    run(&hub, &["snapshot", "restore", &save_backup(&lab, &hub)]);
+    wait_for_effect(&hub, "unchanged");
+    run(&hub, &["site", "label", "shop", "country=ch"]);
+    wait_for_effect(&hub, "changes");
+
+    // The directory matches the stable revision, so applying it confirms that revision.
+    lab.apply(&hub, &prices("10.00"));
+    wait_for_key_value(&site, "swiss/currency", "", "CHF");
+}

@@ -20,8 +20,8 @@ pub struct Details {
     /// Whether the site returns to its previous revision by itself if a new revision cuts its uplink.
     #[serde(skip_serializing_if = "is_default")]
     pub can_revert: bool,
-    /// A short digest of the applied items, which a new label can change without a new revision. The hub only compares
-    /// it with the digest in the previous report.
+    /// A short digest of the applied items, which a new label can change without a new revision. The hub compares it
+    /// with the digest in the previous report, and after a restore with the items that it would send.
     #[serde(skip_serializing_if = "is_default")]
     pub bundle: String,
     /// The site's current target revision, if the site has reverted that revision. The report's `rejected` field then

@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::record::HEAD_ID;
+use crate::digest::Digest;
 use crate::fleet::desired::RevisionId;
-use crate::fleet::report::{SiteState, SiteStatus};
+use crate::fleet::report::{Report, SiteState, SiteStatus};
 use crate::state::State;
 use crate::state::tables::{Collection, Document, DocumentOp, UnixMs};
 
@@ -75,12 +76,18 @@ pub enum ConfirmEffect {
 impl ConfirmEffect {
     /// Compares a site's report with the stable revision. Only a report from the current connection counts, because an
     /// earlier report may be as old as the backup. Returns `None` for a removed site.
-    pub fn of(site: &SiteState, stable: RevisionId) -> Option<ConfirmEffect> {
+    ///
+    /// `items` is the digest of the items that the revision gives the site. They can differ from the site's items of
+    /// the same revision if the restore has brought back older labels. A site of version 0.7 reports no digest.
+    pub fn of(site: &SiteState, stable: RevisionId, items: Option<Digest>) -> Option<ConfirmEffect> {
         let both = site.connection.as_ref().zip(site.report.as_ref());
         let current = both.filter(|(connection, stored)| stored.received_ms >= connection.since_ms);
+        let has_items = |report: &Report| items.is_none_or(|items| items.hex().starts_with(&report.details.bundle));
         (site.status() != SiteStatus::Removed).then_some(match current {
             None => ConfirmEffect::Unknown,
-            Some((_, stored)) if stored.report.applied == stable => ConfirmEffect::Unchanged,
+            Some((_, stored)) if stored.report.applied == stable && has_items(&stored.report) => {
+                ConfirmEffect::Unchanged
+            }
             Some(_) => ConfirmEffect::Changes,
         })
     }

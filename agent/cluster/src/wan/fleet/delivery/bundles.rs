@@ -199,6 +199,13 @@ impl BundleCache {
 }
 
 impl Fleet {
+    /// The digest of the items that a revision gives a site. `None` if the site can get no bundle of that revision.
+    pub async fn items_digest(&self, site: &SiteState, id: RevisionId) -> Option<Digest> {
+        let (state, record) = (self.deps.store.snapshot(), Arc::clone(&site.record));
+        let source = self.delivery.bundles.load_bundle_source(&state, id, &site.name, record).await?;
+        Some(source.bundle(&site.name).position.items)
+    }
+
     /// Adds the reason to a site's report if the hub withholds the site's desired revision.
     pub(in crate::wan::fleet) fn with_withheld_revision(&self, state: &State, mut site: SiteState) -> SiteState {
         let Some(id) = site.desired else { return site };
