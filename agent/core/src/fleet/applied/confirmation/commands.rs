@@ -17,14 +17,18 @@ use crate::state::bundle::BundleOp;
 use crate::state::tables::{Collection, DocumentOp};
 use crate::state::{Command, State};
 
-/// The last confirmed bundle, as its difference from the applied bundle.
+/// The bundle that a revert restores, as its difference from the bundle that it would replace.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Fallback {
     hub: String,
     revision: RevisionId,
-    /// The items that differ. An item without content is not part of the confirmed bundle.
+    /// The items that differ. An item without content is not part of the restored bundle.
     changes: Vec<(ItemKind, String, Option<BlobRef>)>,
+    /// The last confirmed bundle, if this one is unconfirmed too. A site tries its previous bundle first, because an
+    /// older one may lack the file that repairs the uplink.
+    #[serde(default)]
+    next: Option<Box<Fallback>>,
 }
 
 impl Fallback {
@@ -32,7 +36,15 @@ impl Fallback {
         let keys: BTreeSet<_> = applied.items.keys().chain(confirmed.items.keys()).collect();
         let changed = keys.into_iter().filter(|key| applied.items.get(*key) != confirmed.items.get(*key));
         let changes = changed.map(|key| (key.0, key.1.clone(), confirmed.items.get(key).copied())).collect();
-        Fallback { hub, revision: confirmed.revision, changes }
+        Fallback { hub, revision: confirmed.revision, changes, next: None }
+    }
+
+    /// Returns the last confirmed bundle, and the hub that provided it.
+    fn restore_confirmed(mut self, applied: Bundle) -> (String, Bundle) {
+        match self.next.take() {
+            Some(next) => next.restore(self.restore(applied).1),
+            None => self.restore(applied),
+        }
     }
 
     /// Loads the fallback of an unconfirmed bundle. The document alone may be a leftover of a leader of version 0.7.
@@ -41,7 +53,7 @@ impl Fallback {
         serde_json::from_str(&state.document(Collection::Applied, FALLBACK_ID).value?.text).ok()
     }
 
-    /// Returns the confirmed bundle, and the hub that provided it.
+    /// Returns the bundle, and the hub that provided it.
     fn restore(self, mut applied: Bundle) -> (String, Bundle) {
         for (kind, name, content) in self.changes {
             match content {
@@ -55,8 +67,11 @@ impl Fallback {
 
 /// Returns the blobs that a revert needs in addition to those of the applied bundle.
 pub(in crate::fleet::applied) fn fallback_blobs(state: &State) -> impl Iterator<Item = Digest> + use<> {
-    let changes = Fallback::load(state).map(|fallback| fallback.changes).unwrap_or_default();
-    changes.into_iter().filter_map(|(_, _, content)| Some(content?.digest))
+    let (first, next) = Fallback::load(state).map(|fallback| (fallback.changes, fallback.next)).unwrap_or_default();
+    first
+        .into_iter()
+        .chain(next.into_iter().flat_map(|next| next.changes))
+        .filter_map(|(_, _, content)| Some(content?.digest))
 }
 
 /// Returns the command that applies `ops` and replaces the confirmation, unless the bundle or the confirmation has
@@ -112,12 +127,14 @@ pub fn apply_offer_command(
         faults: last.faults,
         ..attempt
     });
-    let (confirmed_hub, confirmed) = match Fallback::load(state) {
-        Some(fallback) => fallback.restore(applied),
-        None => (state.applied_bundle_record().map_or_else(|| hub.to_owned(), |record| record.hub), applied),
-    };
-    let unconfirmed = (confirmed.items != bundle.items).then_some(attempt);
-    ops.extend(unconfirmed.map(|_| put_record_op(FALLBACK_ID, &Fallback::between(bundle, confirmed_hub, &confirmed))));
+    let applied_hub = state.applied_bundle_record().map_or_else(|| hub.to_owned(), |record| record.hub);
+    let confirmed = Fallback::load(state).map(|fallback| fallback.restore_confirmed(applied.clone()));
+    let unconfirmed =
+        confirmed.as_ref().is_none_or(|(_, confirmed)| confirmed.items != bundle.items).then_some(attempt);
+    if unconfirmed.is_some() {
+        let next = confirmed.map(|(hub, confirmed)| Box::new(Fallback::between(&applied, hub, &confirmed)));
+        ops.push(put_record_op(FALLBACK_ID, &Fallback { next, ..Fallback::between(bundle, applied_hub, &applied) }));
+    }
     let items = BundleVersion::of(bundle).items.hex();
     Ok(command_with_confirmation(state, ops, &Confirmation { items, unconfirmed, revert: None }))
 }
@@ -159,9 +176,9 @@ fn revert_command(
     is_fault: bool,
     limits: &SiteLimits,
 ) -> Result<Option<Command>, RevertError> {
-    let (record, attempt) =
-        (state.applied_bundle_record().unwrap_or_default(), state.bundle_confirmation().unconfirmed);
-    let (attempt, fallback) = attempt.zip(Fallback::load(state)).ok_or(RevertError::MissingContent)?;
+    let (record, current) = (state.applied_bundle_record().unwrap_or_default(), state.bundle_confirmation());
+    let (attempt, mut fallback) = current.unconfirmed.zip(Fallback::load(state)).ok_or(RevertError::MissingContent)?;
+    let next = fallback.next.take();
     let (hub, bundle) = fallback.restore(state.applied_bundle());
     if !bundle.items.values().all(|content| state.has_blob(content)) {
         return Err(RevertError::MissingContent);
@@ -176,7 +193,10 @@ fn revert_command(
         stage: RevertStage::Recovering,
         is_withdrawn: false,
     };
-    let revert = Some(if is_fault { revert.blamed() } else { revert });
-    let confirmation = Confirmation { items: BundleVersion::of(&bundle).items.hex(), unconfirmed: None, revert };
-    Ok(command_with_confirmation(state, bundle_ops(state, &hub, &bundle, &limits.permissions)?, &confirmation))
+    // The second step of a revert keeps the record of the first, which names the bundle that the hub offers.
+    let revert = current.revert.or(Some(if is_fault { revert.blamed() } else { revert }));
+    let mut ops = bundle_ops(state, &hub, &bundle, &limits.permissions)?;
+    ops.extend(next.as_ref().map(|next| put_record_op(FALLBACK_ID, next)));
+    let (items, unconfirmed) = (BundleVersion::of(&bundle).items.hex(), next.map(|_| attempt));
+    Ok(command_with_confirmation(state, ops, &Confirmation { items, unconfirmed, revert }))
 }

@@ -6,7 +6,7 @@
 //! node.rs      one node's own protection, for failures that the leader cannot repair
 //! ```
 //!
-//! The write that applies a bundle also marks it as unconfirmed, and stores the last confirmed bundle as the *fallback*.
+//! The write that applies a bundle also marks it as unconfirmed, and stores the previous bundle as the *fallback*.
 //! A new connection to the hub confirms the bundle. Otherwise the leader applies the fallback, and records a [`Revert`]
 //! that holds the bundle back until the next attempt.
 //!

@@ -121,12 +121,16 @@ fn a_command_that_cuts_the_uplink_late_is_reverted() {
 }
 
 #[test]
-fn a_revert_skips_all_unconfirmed_bundles() {
+fn a_site_reverts_to_its_previous_bundle_and_then_to_the_confirmed_one() {
     let mut site = Site::new();
     site.offer(2, &[("a", "2"), ("b", "2")]);
     site.offer(3, &[("b", "3")]);
     site.offer(4, &[("c", "4")]);
     site.conclude(|_| Unreachable);
+    assert_eq!((site.revision(), stored_keys(&site.harness)), (3, vec!["b=3".to_owned()]));
+    assert!(!site.offer(4, &[("c", "4")]));
+    site.conclude(|_| Unreachable);
+    assert!(!site.offer(4, &[("c", "4")]));
     assert_eq!((site.revision(), stored_keys(&site.harness)), (1, vec!["a=1".to_owned()]));
     assert!(site.harness.state.node_definitions().is_undo);
 }
