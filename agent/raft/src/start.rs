@@ -139,7 +139,8 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     let snapshots = SnapshotStore::load(disk.clone(), meter.clone()).await.map_err(StartError::Disk)?;
     let log = LogStore::load(disk.clone(), meter.clone()).await.map_err(StartError::Disk)?;
     if meter.health.fault().is_some() && is_only_member(&snapshots, &log, id).await.map_err(StartError::Disk)? {
-        // The election has to wait for the disk, but reads must already see every acknowledged write.
+        // This server cannot elect itself while its disk is not writable. Apply the whole log now, so that reads see
+        // every acknowledged write in the meantime.
         log.assume_committed();
     }
     let machine = Machine::new(store.clone(), snapshots.clone());

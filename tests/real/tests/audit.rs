@@ -60,7 +60,7 @@ fn events(directory: &Path) -> Vec<Value> {
 }
 
 /// Waits for the event that completes a request.
-fn completion(directory: &Path, method: &str, endpoint: &str) -> Value {
+fn wait_for_completed_event(directory: &Path, method: &str, endpoint: &str) -> Value {
     poll_until(AGENT_TIMEOUT, &format!("an audit event for {method} {endpoint}"), || {
         events(directory).into_iter().rfind(|event| {
             let request = &event["request"];
@@ -81,7 +81,7 @@ fn events_name_the_accessor_and_contain_no_secret() {
     let (accessor, secret) = (token["AccessorID"].as_str().unwrap(), token["SecretID"].as_str().unwrap());
 
     request(server.address, "DELETE", &format!("/v1/kv/prices?recurse&token={secret}&key={secret}"), b"");
-    let denied = completion(&log, "DELETE", "/v1/kv/prices");
+    let denied = wait_for_completed_event(&log, "DELETE", "/v1/kv/prices");
     assert_eq!(accessor_and_status(&denied), json!([accessor, "403"]));
     assert_eq!(denied["auth"]["description"], "intern");
     assert_eq!(denied["request"]["query_params"], json!({"recurse": ""}));
@@ -94,7 +94,7 @@ fn events_name_the_accessor_and_contain_no_secret() {
     send_as_root(server.address, "PUT", "/v1/kv/password", secret);
     let path = format!("/v1/acl/token/{accessor}");
     send_as_root(server.address, "DELETE", &path, "");
-    assert_eq!(completion(&log, "DELETE", &path)["response"]["status"], "200");
+    assert_eq!(wait_for_completed_event(&log, "DELETE", &path)["response"]["status"], "200");
     let text = log_text(&log);
     assert!(!text.contains(secret) && !text.contains(ROOT), "{text}");
 }
@@ -107,7 +107,7 @@ fn a_request_that_a_ui_session_may_not_make_names_the_token_of_the_session() {
     let login = send(server.address, "POST", "/v1/internal/ui/login", "", &json!({"Token": ROOT}).to_string());
     let cookie = login.header("set-cookie").unwrap().split(';').next().unwrap();
     send(server.address, "GET", "/v1/snapshot", &format!("X-Lictor-UI: signed-in\r\nCookie: {cookie}\r\n"), "");
-    let event = completion(&log, "GET", "/v1/snapshot");
+    let event = wait_for_completed_event(&log, "GET", "/v1/snapshot");
     assert_eq!(accessor_and_status(&event), json!([accessor, "403"]));
     assert_eq!(event["request"]["ui_session"], true);
     let text = log_text(&log);
@@ -134,7 +134,7 @@ fn a_server_records_the_requests_of_a_client_agents_callers_but_not_its_own() {
 
     for (name, forwarded_by, count) in [("till", Value::Null, 4), ("server", json!("till"), 6)] {
         let log = root.path().join(name).join("audit");
-        let event = completion(&log, "DELETE", "/v1/kv/b");
+        let event = wait_for_completed_event(&log, "DELETE", "/v1/kv/b");
         assert_eq!(accessor_and_status(&event), json!([accessor, "200"]), "{name}");
         assert_eq!(event["request"]["forwarded_by"], forwarded_by, "{name}");
         assert_eq!(events(&log).len(), count, "{}", log_text(&log));
@@ -153,7 +153,7 @@ fn a_hub_and_a_site_record_each_others_requests() {
         (send_as_root(hub.address, "PUT", "/v1/kv/a?dc=shop", "1").status == 200).then_some(())
     });
     let site_log = root.path().join("shop/audit");
-    let from_hub = completion(&site_log, "PUT", "/v1/kv/a");
+    let from_hub = wait_for_completed_event(&site_log, "PUT", "/v1/kv/a");
     assert_eq!(accessor_and_status(&from_hub), json!([format!("hub:{}", accessor.as_str().unwrap()), "200"]));
     assert!(
         events(&site_log).iter().all(|event| event["request"]["endpoint"] == "/v1/kv/a"),
@@ -163,7 +163,7 @@ fn a_hub_and_a_site_record_each_others_requests() {
 
     request(site.address, "PUT", "/v1/kv/b?dc=hub", b"1");
     let hub_log = root.path().join("hub/audit");
-    assert_eq!(accessor_and_status(&completion(&hub_log, "PUT", "/v1/kv/b")), json!(["site:shop", "403"]));
+    assert_eq!(accessor_and_status(&wait_for_completed_event(&hub_log, "PUT", "/v1/kv/b")), json!(["site:shop", "403"]));
     let from_site = events(&hub_log).into_iter().filter(|event| event["auth"]["accessor_id"] == "site:shop");
     assert_eq!(from_site.count(), 2, "{}", log_text(&hub_log));
     assert!(!log_text(&hub_log).contains(invitation));
@@ -177,7 +177,7 @@ fn a_full_disk_drops_events_until_it_has_space_again() {
     let mut agent = Agent::start(Binary::Lictor, &["-dev", &sink]);
     agent.wait_for_leadership();
     request(agent.address, "PUT", "/v1/kv/before", b"1");
-    completion(&log, "PUT", "/v1/kv/before");
+    wait_for_completed_event(&log, "PUT", "/v1/kv/before");
     disk.fill();
     poll_until(AGENT_TIMEOUT, "a dropped event", || {
         assert_eq!(request(agent.address, "PUT", "/v1/kv/during", b"1").status, 200);
@@ -188,6 +188,6 @@ fn a_full_disk_drops_events_until_it_has_space_again() {
     agent.wait_for_line("could not write the audit log");
     disk.free_space();
     request(agent.address, "PUT", "/v1/kv/after", b"1");
-    completion(&log, "PUT", "/v1/kv/after");
+    wait_for_completed_event(&log, "PUT", "/v1/kv/after");
     assert!(events(&log).iter().any(|event| event["type"] == "EventsDropped" && event["count"].as_u64() > Some(0)));
 }

@@ -82,7 +82,7 @@ pub fn key_source(settings: &Map<String, Value>) -> Result<KeySource, SettingsEr
     let is_set =
         |name: &str| settings.get(name).is_some_and(|value| !matches!(value.as_str(), Some("")) && !value.is_null());
     let string = |name: &str| settings.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
-    let pems = setting_strings(settings.get("JWTValidationPubKeys"));
+    let pems = as_string_list(settings.get("JWTValidationPubKeys"));
     let remote: Vec<[&'static str; 2]> =
         [JWKS_SETTING_NAMES, DISCOVERY_SETTING_NAMES].into_iter().filter(|[url, _]| is_set(url)).collect();
     for name in ["ClockSkewLeeway", "ExpirationLeeway", "NotBeforeLeeway"] {
@@ -150,7 +150,7 @@ fn list_items(value: Option<&Value>) -> &[Value] {
 }
 
 /// Converts a single value or a list to strings.
-fn setting_strings(value: Option<&Value>) -> Vec<String> {
+fn as_string_list(value: Option<&Value>) -> Vec<String> {
     list_items(value).iter().filter_map(scalar_to_string).collect()
 }
 
@@ -221,7 +221,7 @@ impl<'a> Jwt<'a> {
     pub fn verify(&self, keys: &KeySet, settings: &Map<String, Value>, now_ms: UnixMs) -> Result<Identity, JwtError> {
         // Earlier versions stored auth methods without this check.
         check_setting_types(settings)?;
-        let (algorithm, supported) = (&self.algorithm, setting_strings(settings.get("JWTSupportedAlgs")));
+        let (algorithm, supported) = (&self.algorithm, as_string_list(settings.get("JWTSupportedAlgs")));
         if !supported.is_empty() && !supported.contains(algorithm) {
             return Err(JwtError::UnlistedAlgorithm(algorithm.clone()));
         }
@@ -241,7 +241,7 @@ impl<'a> Jwt<'a> {
 /// # Errors
 /// The reason the token is rejected.
 pub fn verify(token: &str, settings: &Map<String, Value>, now_ms: UnixMs) -> Result<Identity, JwtError> {
-    let keys = setting_strings(settings.get("JWTValidationPubKeys"))
+    let keys = as_string_list(settings.get("JWTValidationPubKeys"))
         .iter()
         .filter_map(|pem| PublicKey::from_pem(pem))
         .collect();
@@ -264,7 +264,7 @@ fn check_claims(claims: &Map<String, Value>, settings: &Map<String, Value>, now_
     if !issuer.is_empty() && claims.get("iss").and_then(Value::as_str) != Some(issuer) {
         return Err(ClaimError::WrongIssuer);
     }
-    let (wanted, audiences) = (setting_strings(settings.get("BoundAudiences")), setting_strings(claims.get("aud")));
+    let (wanted, audiences) = (as_string_list(settings.get("BoundAudiences")), as_string_list(claims.get("aud")));
     if wanted.is_empty() && !audiences.is_empty() {
         return Err(ClaimError::UnexpectedAudience);
     }

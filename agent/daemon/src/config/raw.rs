@@ -24,7 +24,7 @@ struct DecodeErrors {
     kinds: Vec<String>,
     /// Unknown keys.
     unknown: Vec<String>,
-    /// Remedies for errors in `kinds`.
+    /// Advice on how to fix the type errors.
     hints: Vec<String>,
 }
 

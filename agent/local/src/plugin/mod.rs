@@ -152,7 +152,7 @@ impl Plugins {
         self.changes.send_replace(());
     }
 
-    /// Subscribes to changes of the declarations and of any plugin's [`State`].
+    /// Subscribes to changes of the declarations and of any plugin's [`PluginRolloutState`].
     pub fn changes(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
     }

@@ -34,7 +34,7 @@ const KEYS_PER_CLIENT: u64 = 1_000;
 pub fn measure_cluster_writes(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut cluster = Cluster::start_and_wait(options, kind, Mode::Quick, 0)?;
     let leader = cluster.leader()?;
-    let target = cluster.via_member(&cluster.servers[leader]);
+    let target = cluster.load_target_through(&cluster.servers[leader]);
     let mut figures = Vec::new();
     for (line, clients) in [(CLUSTER_PUT_LINE, CLIENTS), (SINGLE_CLIENT_CLUSTER_PUT_LINE, 1)] {
         let plan = LoadPlan::of(options, clients);
@@ -68,7 +68,7 @@ pub fn measure_cluster_reads(options: &Options, kind: SystemKind) -> io::Result<
         (FOLLOWER_GET_LINE, FOLLOWER_CONSISTENT_GET_LINE, follower),
         (CLIENT_AGENT_GET_LINE, CLIENT_AGENT_CONSISTENT_GET_LINE, client),
     ] {
-        let target = cluster.via_member(asked);
+        let target = cluster.load_target_through(asked);
         figures.extend(run_http_load(plan, &target, encode_key_read)?.require_no_errors()?.figures(line));
         figures.extend(
             run_http_load(plan, &target, encode_consistent_read)?.require_no_errors()?.figures(consistent_line),

@@ -19,7 +19,7 @@ pub struct ReportUpdate {
 impl ReportUpdate {
     /// The bytes to send after this message: the report's [`Details`] if they have changed, and otherwise nothing.
     pub fn trailer(&self) -> Vec<u8> {
-        self.delta.details.as_ref().map(trailer::encode).unwrap_or_default()
+        self.delta.details.as_deref().map(trailer::encode).unwrap_or_default()
     }
 
     /// Completes a received message with the bytes that followed it.
@@ -27,7 +27,7 @@ impl ReportUpdate {
     /// # Errors
     /// [`InvalidTrailer`].
     pub fn with_trailer(mut self, bytes: &[u8]) -> Result<ReportUpdate, InvalidTrailer> {
-        self.delta.details = trailer::decode(bytes)?;
+        self.delta.details = trailer::decode(bytes)?.map(Box::new);
         Ok(self)
     }
 }
@@ -55,7 +55,7 @@ pub struct Delta {
     problems: Vec<Edit<Problem>>,
     /// The new details, if they have changed.
     #[serde(skip)]
-    details: Option<Details>,
+    details: Option<Box<Details>>,
 }
 
 fn compute_edits<T: Clone + PartialEq>(old: &[T], new: &[T]) -> Vec<Edit<T>> {
@@ -101,7 +101,7 @@ impl Delta {
             rejected: compute_edits(old.rejected.as_slice(), new.rejected.as_slice()),
             services: compute_edits(&old.services, &new.services),
             problems: compute_edits(&old.problems, &new.problems),
-            details: (old.details != new.details).then(|| new.details.without_known_limits(&old.details)),
+            details: (old.details != new.details).then(|| Box::new(new.details.without_known_limits(&old.details))),
         }
     }
 

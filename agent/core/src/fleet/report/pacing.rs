@@ -118,7 +118,7 @@ impl Pacer {
         Step::Wait(if has_new_problem && now < earliest { earliest } else { paced })
     }
 
-    /// Returns the delta that sends a report regardless of the pacing, for example when the hub requests a report.
+    /// Records `report` as sent and returns its delta. Ignores the pacing, which is right when the hub asks for a report.
     pub fn send(&mut self, now: Instant, report: Report) -> Delta {
         let sent = self.sent.take().unwrap_or_default();
         let is_new_revision = has_revision_changed(&report, &sent);
