@@ -75,7 +75,7 @@ mod tests {
 
     /// Consul 1.8.7 gives the same results when `allow_write_http_from` is tested with the local host's addresses.
     #[test]
-    fn contains_matches_go() {
+    fn a_range_contains_the_same_addresses_as_in_go() {
         for (range, address, expected) in [
             ("10.0.0.0/8", "10.255.0.1", true),
             ("10.0.0.0/8", "11.0.0.1", false),

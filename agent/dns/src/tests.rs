@@ -46,7 +46,7 @@ fn ns_and_soa_answers_list_the_servers() {
 }
 
 #[test]
-fn alt_domain_srv_targets_use_the_primary_domain() {
+fn an_srv_answer_for_the_alt_domain_has_targets_in_the_primary_domain() {
     let mut world = TestCatalog::default();
     world.config.alt_domain = "alt.example".to_owned();
     world.register(r#"{"Node":"n1","Address":"10.1.0.1","Service":{"Service":"web","Port":80}}"#);
@@ -61,7 +61,7 @@ fn alt_domain_srv_targets_use_the_primary_domain() {
 }
 
 #[test]
-fn alt_domain_negative_answers_have_an_alt_domain_soa() {
+fn a_negative_answer_for_the_alt_domain_has_the_soa_record_of_that_domain() {
     let mut world = TestCatalog::default();
     world.config.alt_domain = "alt.example".to_owned();
     world.register(r#"{"Node":"n1","Address":"10.1.0.1","Service":{"Service":"web","Port":80}}"#);

@@ -74,7 +74,7 @@ async fn a_catalog_query_is_not_woken_by_check_changes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_query_for_a_missing_key_blocks_on_the_index_of_its_404() {
+async fn a_blocking_query_for_a_missing_key_returns_the_key_once_it_is_created() {
     let ApiFixture { api, .. } = unsynced_fixture().await;
     let index = index_of(&get(Arc::clone(&api), "/v1/kv/a".to_owned()).await);
     let waiting = tokio::spawn(get(Arc::clone(&api), format!("/v1/kv/a?index={index}")));
@@ -132,7 +132,7 @@ const BLOCKING_PATHS: [&str; 12] = [
 ];
 
 #[tokio::test(start_paused = true)]
-async fn a_query_with_an_index_from_before_a_data_loss_returns_after_a_short_delay() {
+async fn a_query_with_an_index_higher_than_the_current_one_returns_within_a_second() {
     let ApiFixture { api, .. } = unsynced_fixture().await;
     put(&api, "a", "1").await;
     for path in BLOCKING_PATHS {

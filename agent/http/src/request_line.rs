@@ -154,7 +154,7 @@ mod tests {
     const BODY: &str = "say \"hello\" <world>\n\nsay #1 `x` y";
 
     #[tokio::test]
-    async fn a_line_split_across_reads_is_encoded() {
+    async fn a_request_line_is_percent_encoded_even_if_it_arrives_in_two_reads() {
         for split in 1..UNESCAPED_REQUEST.len() {
             let (first, second) = UNESCAPED_REQUEST.split_at(split);
             assert_eq!(
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_next_request_line_is_encoded_if_the_previous_request_had_no_body() {
+    async fn later_request_lines_are_percent_encoded_only_until_a_request_has_a_body() {
         let head = "PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 33\r\n\r\n";
         let (first, second) = UNESCAPED_REQUEST.split_at(20);
         let pieces = [

@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_snapshot_is_due_when_the_log_exceeds_4_mb_and_the_last_snapshot() {
+    async fn a_snapshot_is_due_once_the_log_is_larger_than_both_4_mb_and_the_last_snapshot() {
         let meter = CompactionMeter::default();
         meter.record_growth(SNAPSHOT_LOG_GROWTH_THRESHOLD_BYTES);
         assert!(tokio::time::timeout(Duration::from_millis(1), meter.wait_until_due()).await.is_err());

@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_joint_config_voter_must_be_in_both_sets() {
+    fn during_a_membership_change_a_server_counts_as_a_voter_only_if_it_is_in_both_voter_sets() {
         let members: BTreeMap<u64, ServerNode> = (1..=3).map(|id| (id, ServerNode::default())).collect();
         let voters = |sets: &[&[u64]]| {
             let sets = sets.iter().map(|set| set.iter().copied().collect()).collect();

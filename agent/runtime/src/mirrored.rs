@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ambiguous_file_change_is_an_error_until_the_copies_are_deleted() {
+    fn a_change_that_could_be_an_edit_or_damage_fails_reads_until_the_copies_are_deleted() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("node-id");
         let cases: [(&str, fn(&Path)); 3] = [

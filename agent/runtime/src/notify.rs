@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn notifies_over_path_and_abstract_sockets() {
+    fn readiness_can_be_reported_to_a_socket_with_a_path_or_an_abstract_name() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("notify");
         let name = format!("lictor-notify-{}", std::process::id());

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_keeps_changing_is_repaired_rarely_and_reported_until_it_is_left_alone() {
+    fn repairs_back_off_while_a_file_keeps_being_changed() {
         let (mut history, mut now, mut repairs) = (History::default(), Instant::now(), 0);
         for _ in 0..86_400 / SCAN_INTERVAL.as_secs() {
             now += SCAN_INTERVAL;

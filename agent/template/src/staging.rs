@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn the_base_directory_ends_before_the_first_action() {
+    fn the_base_directory_is_the_directory_before_the_first_template_expression() {
         assert_eq!(base_directory("/etc/sites/a-{{ . }}/x"), Some(("/etc/sites/", "a-{{ . }}/x")));
         assert_eq!(base_directory("sites/{{ . }}"), Some(("sites/", "{{ . }}")));
         assert_eq!((base_directory("/{{ . }}"), base_directory("{{ . }}/x")), (None, None));

@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chacha_comes_first_only_without_aes_instructions() {
+    fn chacha_is_the_preferred_cipher_only_if_the_cpu_lacks_aes_instructions() {
         let [slow, fast] = [false, true].map(|has_aes| provider_for(has_aes).cipher_suites);
         assert_eq!(slow[0].suite(), CipherSuite::TLS13_CHACHA20_POLY1305_SHA256);
         assert!(!is_chacha(fast[0].suite()) && slow.len() == fast.len());

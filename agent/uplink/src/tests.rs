@@ -154,7 +154,7 @@ async fn the_hub_limits_the_open_streams_and_unread_bytes_of_a_site() {
 }
 
 #[tokio::test]
-async fn closing_sends_the_reason_and_fails_open_streams() {
+async fn closing_a_connection_tells_the_peer_why_and_makes_reads_on_its_streams_fail() {
     for transport in TRANSPORTS {
         let (site, hub) = connected_pair(transport).await;
         echo(&site, &hub, 1).await;

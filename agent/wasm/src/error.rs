@@ -112,7 +112,7 @@ mod tests {
 
     /// A build without the `compiler` feature returns this error for every `.wasm` file.
     #[test]
-    fn needs_compiler_error_explains_how_to_precompile() {
+    fn the_error_for_a_missing_compiler_explains_how_to_precompile() {
         let text = LoadError::NeedsCompiler.to_string();
         assert!(text.contains("`lictor plugin compile --target portable FILE`") && text.contains(".cwasm"), "{text}");
     }

@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn own_usage_reports_memory() {
+    fn the_process_can_measure_its_own_memory_usage() {
         let usage = own_usage().unwrap();
         assert!(usage.resident >= usage.anonymous && usage.anonymous > 0, "{usage:?}");
     }

@@ -150,7 +150,7 @@ fn a_group_rolls_back_when_its_reload_fails() {
 }
 
 #[test]
-fn a_group_is_consistent_after_kills_at_any_moment() {
+fn a_template_group_recovers_after_the_agent_is_repeatedly_killed_during_updates() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
     let config = write_config_file(folder, "agent.hcl", &group_config(folder, "sleep 0.01"));

@@ -100,7 +100,7 @@ fn events_name_the_accessor_and_contain_no_secret() {
 }
 
 #[test]
-fn a_request_that_a_ui_session_may_not_make_names_the_token_of_the_session() {
+fn a_denied_request_from_a_ui_session_is_logged_with_the_accessor_id_of_its_token() {
     let root = tempfile::tempdir().unwrap();
     let (server, log) = (start_secured_server(root.path(), "server", &["-ui"]), root.path().join("server/audit"));
     let accessor = json_of(&send_as_root(server.address, "GET", "/v1/acl/token/self", ""))["AccessorID"].take();
@@ -115,7 +115,7 @@ fn a_request_that_a_ui_session_may_not_make_names_the_token_of_the_session() {
 }
 
 #[test]
-fn a_server_records_the_requests_of_a_client_agents_callers_but_not_its_own() {
+fn requests_that_a_client_agent_forwards_are_audited_but_those_it_originates_are_not() {
     let root = tempfile::tempdir().unwrap();
     let server = start_secured_server(root.path(), "server", &[]);
     let accessor = json_of(&send_as_root(server.address, "GET", "/v1/acl/token/self", ""))["AccessorID"].take();
@@ -142,7 +142,7 @@ fn a_server_records_the_requests_of_a_client_agents_callers_but_not_its_own() {
 }
 
 #[test]
-fn a_hub_and_a_site_record_each_others_requests() {
+fn requests_between_a_hub_and_a_site_are_audited_by_the_receiver() {
     let root = tempfile::tempdir().unwrap();
     let hub = start_secured_server(root.path(), "hub", &["-datacenter=hub"]);
     let accessor = json_of(&send_as_root(hub.address, "GET", "/v1/acl/token/self", ""))["AccessorID"].take();
@@ -163,7 +163,10 @@ fn a_hub_and_a_site_record_each_others_requests() {
 
     request(site.address, "PUT", "/v1/kv/b?dc=hub", b"1");
     let hub_log = root.path().join("hub/audit");
-    assert_eq!(accessor_and_status(&wait_for_completed_event(&hub_log, "PUT", "/v1/kv/b")), json!(["site:shop", "403"]));
+    assert_eq!(
+        accessor_and_status(&wait_for_completed_event(&hub_log, "PUT", "/v1/kv/b")),
+        json!(["site:shop", "403"])
+    );
     let from_site = events(&hub_log).into_iter().filter(|event| event["auth"]["accessor_id"] == "site:shop");
     assert_eq!(from_site.count(), 2, "{}", log_text(&hub_log));
     assert!(!log_text(&hub_log).contains(invitation));

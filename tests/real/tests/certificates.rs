@@ -84,7 +84,7 @@ fn a_ca_with_a_non_pkcs8_key_and_repeated_subject_attributes_can_sign() {
 }
 
 #[test]
-fn validate_and_reload_name_the_remedy_for_an_unusable_certificate() {
+fn errors_about_an_unusable_certificate_say_how_to_fix_it() {
     let site = CertificateDirectory::new();
     site.issue("v1", "ca", "");
     site.issue("marked", "ca", &format!("{SERVER_NAME}\nbasicConstraints=CA:TRUE"));
@@ -159,7 +159,7 @@ fn checks_use_the_agents_certificates_only_with_enable_agent_tls_for_checks() {
 }
 
 #[test]
-fn an_auto_encrypt_client_renews_with_its_token_and_serves_https() {
+fn an_auto_encrypt_client_serves_https_with_its_issued_certificate_across_restarts() {
     let site = CertificateDirectory::new();
     let secret = "7c1f0f3e-5a54-4c1b-9d55-0d1f6f0a3b21";
     let acl = |token: &str| {

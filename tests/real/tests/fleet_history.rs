@@ -145,7 +145,7 @@ fn the_history_explains_one_good_and_three_bad_rollouts() {
 }
 
 #[test]
-fn changes_to_a_site_name_the_token() {
+fn the_history_records_which_token_changed_a_site() {
     let hub = Hub::start();
     let _site = hub.start_site("shop-1", &["-approve"]);
     poll_until(AGENT_TIMEOUT, "the approval", || hub.try_run("site approve", &["shop-1"]).0.then_some(()));

@@ -60,7 +60,7 @@ fn client_library_commands(address: &str) -> [(PathBuf, Vec<String>); 2] {
 }
 
 #[test]
-fn curl_and_both_clis_use_https_with_certificates_from_either_cli() {
+fn https_clients_can_connect_with_certificates_created_by_lictor_or_consul() {
     for issuer in [Binary::Lictor, Binary::Consul] {
         let address = unique_address();
         let files = create_certificates(issuer, &address.to_string());

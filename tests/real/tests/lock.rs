@@ -125,7 +125,7 @@ fn the_child_is_terminated_when_the_lock_is_lost() {
 }
 
 #[test]
-fn a_child_failure_sets_the_exit_code_only_with_child_exit_code() {
+fn a_failed_child_fails_the_lock_command_only_if_the_exit_code_flag_is_set() {
     let agent = start_agent();
     for (words, code) in [(&["jobs", "exit 3"][..], 0), (&["-child-exit-code", "jobs", "exit 3"], 2)] {
         let failed = run_lock_command(agent.address, words);

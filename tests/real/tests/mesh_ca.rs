@@ -51,7 +51,7 @@ fn a_supplied_root_is_reported_before_it_expires_and_rejected_afterwards() {
 }
 
 #[test]
-fn roots_with_non_pkcs8_keys_and_repeated_subject_attributes_sign_and_cross_sign() {
+fn root_rotation_works_with_non_pkcs8_keys_and_repeated_subject_attributes() {
     let server = Server::start("");
     for (key, subject) in [
         (&["genrsa", "-traditional", "2048"][..], "/DC=com/DC=example/OU=a/OU=b/CN=rsa"),

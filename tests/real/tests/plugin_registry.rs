@@ -116,7 +116,7 @@ fn start_recording_http_server(
 }
 
 #[test]
-fn a_signed_release_travels_through_a_registry_in_the_wasm_layout() {
+fn a_signed_release_can_be_published_to_a_registry_and_pulled_back_intact() {
     let work = Workspace::new();
     let registry = work.start_registry(|_, _| {});
     let public_key = work.run_plugin_command(&["keygen"], &[]).unwrap();

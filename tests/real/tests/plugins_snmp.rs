@@ -89,7 +89,7 @@ fn start_lossy_relay(device: SocketAddr) -> SocketAddr {
 }
 
 #[test]
-fn versions_1_and_2c_check_values_and_rates() {
+fn the_snmp_check_evaluates_values_and_rates_over_v1_and_v2c() {
     let address = free_address();
     let device = start_snmpd(address);
     let agent = start(0, address);

@@ -100,7 +100,7 @@ impl Fleet {
 }
 
 #[test]
-fn a_revision_for_tills_that_are_shut_down_waits_for_them_and_is_then_undone() {
+fn a_rollout_stage_waits_while_the_nodes_that_its_revision_targets_are_shut_down() {
     let fleet = Fleet::start(1);
     let till = fleet.start_selling();
     till.signal(Signal::TERM);
@@ -118,7 +118,7 @@ fn a_revision_for_tills_that_are_shut_down_waits_for_them_and_is_then_undone() {
 }
 
 #[test]
-fn an_unplugged_till_does_not_undo_a_revision_that_leaves_it_alone() {
+fn a_rollout_completes_despite_the_failure_of_a_node_that_it_does_not_change() {
     let fleet = Fleet::start(1);
     let till = fleet.start_selling();
     fleet.apply(&format!("{}\n{PENDING_CHECK}", fleet.till_service(8500)), &["-stages=1", "-wait=1s"]);

@@ -139,7 +139,7 @@ fn a_site_that_reconnects_outside_its_window_keeps_its_revision() {
 }
 
 #[test]
-fn an_emergency_and_its_undo_ignore_the_window_but_a_relabeling_does_not() {
+fn only_an_emergency_rollout_and_its_undo_bypass_a_closed_maintenance_window() {
     let mut fleet = Fleet::start();
     fleet.close_window();
     fleet.apply("2", &["-emergency"]);

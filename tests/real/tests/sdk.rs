@@ -35,7 +35,7 @@ cd /tmp/clone
 const AGENT_BUILD_COMMAND: &str = "cargo build --release\n";
 
 #[test]
-fn the_readme_steps_end_with_a_critical_service() {
+fn following_the_sdk_readme_produces_a_check_that_passes_and_then_detects_a_failure() {
     let page = include_str!("../../../sdk/README.md");
     let steps: Vec<String> = blocks(page).iter().map(as_shell_commands).collect();
     assert!(steps[0].starts_with(AGENT_BUILD_COMMAND), "the first step builds the agent: {}", steps[0]);

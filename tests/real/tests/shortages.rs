@@ -379,7 +379,7 @@ fn the_agent_raises_its_limit_of_open_files_but_not_that_of_scripts() {
 }
 
 #[test]
-fn deleting_keys_frees_their_memory_after_a_restart() {
+fn deleting_keys_that_were_loaded_at_startup_frees_their_memory() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let data = format!("-data-dir={}", directory.path().display());
     let start = || {
@@ -404,7 +404,7 @@ fn deleting_keys_frees_their_memory_after_a_restart() {
 }
 
 #[test]
-fn idle_connections_leave_descriptors_for_checks() {
+fn checks_keep_running_when_idle_connections_reach_the_open_file_limit() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let down = directory.path().join("down");
     let mut command = Command::new("bash");

@@ -129,7 +129,7 @@ fn the_hub_answers_fleet_queries_from_reports() {
 }
 
 #[test]
-fn a_failing_template_command_on_a_client_reaches_the_hub_under_default_deny() {
+fn a_template_failure_on_a_client_agent_is_reported_to_the_hub_under_default_deny() {
     let directory = tempfile::tempdir().unwrap();
     let hub = start_server(directory.path(), "hub", &[]);
     let mutual_tls = "-hcl=verify_incoming = true verify_outgoing = true verify_server_hostname = true";

@@ -109,7 +109,7 @@ fn a_key_change_rerenders_the_file_and_runs_the_command() {
 }
 
 #[test]
-fn ready_is_notified_after_rendering_and_logs_go_to_the_log_file() {
+fn the_service_manager_is_notified_of_readiness_once_the_template_is_rendered() {
     let (agent, folder) = (start_agent(Binary::Lictor), tempfile::tempdir().expect("a temporary folder"));
     let folder = folder.path();
     let socket = UnixDatagram::bind(folder.join("manager")).expect("a socket");

@@ -201,7 +201,7 @@ fn a_datacenter_converted_to_a_site_leaves_the_wan_pool_and_keeps_its_name() {
 }
 
 #[test]
-fn force_leave_marks_and_prunes_a_server_in_all_datacenters() {
+fn force_leave_of_a_wan_server_takes_effect_in_all_datacenters() {
     let hosts = ["hub", "east", "west"].map(Host::new);
     let hub = hosts[0].start(&[]);
     let (east, west) = (hosts[1].join(&hub), hosts[2].join(&hub));
@@ -275,7 +275,7 @@ fn cached_responses_survive_a_restart_without_the_uplink() {
 }
 
 #[test]
-fn a_configured_datacenter_that_was_never_reached_gets_servfail() {
+fn dns_returns_servfail_for_a_configured_datacenter_that_was_never_reached() {
     let hosts = ["hub", "east"].map(Host::new);
     let invitation = invite(&hosts[0].start(&[]), &["-wan"]);
     let config = r#"-hcl=primary_datacenter = "main" replicate { datacenter = "source" source = "app/" }"#;

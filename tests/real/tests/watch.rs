@@ -87,7 +87,7 @@ fn the_handler_runs_for_every_change() {
 }
 
 #[test]
-fn agent_service_watches_work_in_the_watch_command_and_in_the_agent_config() {
+fn a_watch_of_type_agent_service_works_from_the_cli_and_from_the_agent_config() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("service.json");
     let config = format!(
@@ -109,7 +109,7 @@ fn agent_service_watches_work_in_the_watch_command_and_in_the_agent_config() {
 }
 
 #[test]
-fn watches_filter_records_and_read_mesh_certificates() {
+fn the_watch_command_supports_filters_and_mesh_certificate_types() {
     let agent = start_agent();
     let current = |words: &[&str]| -> Option<Value> {
         let (succeeded, output) = agent.run_cli(&[&["watch"], words].concat());
@@ -275,7 +275,7 @@ fn monitor_exits_cleanly_on_sigint_and_sigterm() {
 }
 
 #[test]
-fn agent_watches_run_a_script_for_an_event_and_post_a_key_change_over_http() {
+fn watches_in_the_agent_config_call_their_script_and_http_handlers() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let url = format!("http://{}/news", listener.local_addr().expect("it is bound"));

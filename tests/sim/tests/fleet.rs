@@ -42,7 +42,7 @@ fn an_isolated_hub_server_stops_serving_a_removed_site() {
 }
 
 #[test]
-fn a_device_and_its_clone_reach_two_hub_servers_at_once() {
+fn invariants_hold_when_a_device_and_its_clone_reach_two_hub_servers_at_once() {
     run(79, Plan::of(79)).assert_passed();
 }
 

@@ -23,7 +23,7 @@ fn seeded_faults() {
 }
 
 #[test]
-fn a_gate_that_passes_while_the_tills_are_off_is_detected() {
+fn a_rollout_gate_that_passes_while_the_target_nodes_are_off_is_detected() {
     let absence = Absence { except: None, is_graceful: true, lead: Duration::ZERO, length: Duration::from_secs(200) };
     let episode = Episode { absence: Some(absence), ..staged_rollout(None) };
     assert_bug_is_detected(Bug::ServerCountsAsTill, episode, "evidence: ");

@@ -256,7 +256,7 @@ fn a_service_ip_address_fills_in_missing_tagged_addresses() {
 }
 
 #[test]
-fn the_check_field_is_numbered_before_the_checks_list_in_a_request() {
+fn in_a_request_the_single_check_is_numbered_before_those_in_the_checks_list() {
     let body = json!({"Name": "m1", "Check": {"TTL": "20s"},
         "Checks": [{"TTL": "10s"}, {"TTL": "10s", "CheckID": "own"}, {"TTL": "10s", "Name": "named"}]});
     let spec = decode_service(&body, &Defaults::http()).expect("valid");
@@ -272,7 +272,7 @@ fn the_check_field_is_numbered_before_the_checks_list_in_a_request() {
 }
 
 #[test]
-fn the_check_field_is_numbered_after_the_checks_list_in_a_file() {
+fn in_a_file_the_single_check_is_numbered_after_those_in_the_checks_list() {
     let body = json!({"name": "m1", "check": [{"ttl": "20s", "name": "single"}], "checks": [{"ttl": "10s"}]});
     let spec = decode_service(&body, &Defaults::file()).expect("valid");
     let seen: Vec<_> = spec.checks.iter().map(|c| (c.id.as_str(), c.name.as_str())).collect();
@@ -280,7 +280,7 @@ fn the_check_field_is_numbered_after_the_checks_list_in_a_file() {
 }
 
 #[test]
-fn the_id_of_a_services_only_check_has_no_numeric_suffix() {
+fn a_check_id_has_no_numeric_suffix_if_the_service_has_only_one_check() {
     let body = json!({"Name": "m", "ID": "i", "Checks": [{"ttl": 10_000_000_000_i64, "Status": "passing"}]});
     let spec = decode_service(&body, &Defaults::http()).expect("valid");
     assert_eq!(spec.checks[0].id, "service:i");

@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn large_output_and_unread_input_do_not_block_a_script() {
+    async fn a_script_finishes_even_if_it_prints_a_lot_and_never_reads_its_input() {
         let ran = shell_script("yes | head -c 1000000").run(None, &[b'x'; 1_000_000]).await.expect("sh is there");
         assert_eq!((ran.output.len(), ran.code), (OUTPUT_BYTES_MAX, Some(0)));
     }

@@ -273,7 +273,7 @@ fn encode(head: &impl serde::Serialize) -> Vec<u8> {
 }
 
 #[test]
-fn the_wire_format_of_dns_heads_is_stable() {
+fn the_encoding_of_dns_request_and_reply_headers_is_stable() {
     let resolved = RecursorResponses { seed: 5, replies: vec![("a".to_owned(), vec![7, 8])] };
     let question = RequestHead::Dns(DnsHead { tcp: true, policy: [9].into(), resolved: Some(resolved) });
     let cases = [

@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_index_tracks_only_its_own_roles_and_policies() {
+    fn the_index_of_a_resolved_token_ignores_changes_to_unrelated_policies() {
         let mut state = State::default();
         let index = |state: &State| resolve(state, "secret", 1, &token_scope(Default::Deny)).unwrap().modify_index;
         store_acl_record(&mut state, Collection::AclToken, "t", "secret", json!({"Roles": ["r"]}));

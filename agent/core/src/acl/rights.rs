@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_fleet_rule_revisions_need_the_operator_and_acl_rules() {
+    fn fleet_access_falls_back_to_the_operator_and_acl_rules_if_there_is_no_fleet_rule() {
         for (text, default, expected) in [
             ("", Default::Allow, [false, false]),
             (r#"acl = "write""#, Default::Deny, [false, false]),
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn an_intersection_allows_only_requests_that_every_limit_allows() {
+    fn intersected_permissions_allow_only_what_all_of_them_allow() {
         let limit = |prefix| {
             Permissions::new([Rule { is_prefix: true, ..Rule::exact(Kind::Key, prefix, Grant::Write) }], Default::Deny)
         };

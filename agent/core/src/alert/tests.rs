@@ -281,7 +281,7 @@ fn a_repeated_write_does_not_queue_a_message_twice() {
 }
 
 #[test]
-fn a_full_queue_accepts_recoveries_and_counts_unreported_failures_as_dropped() {
+fn a_full_queue_drops_short_lived_failures_but_still_accepts_recoveries() {
     let mut world = NotifierHarness::new("", 0, 1);
     world.set_service_status("web", Critical);
     world.is_online = false;

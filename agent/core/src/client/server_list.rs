@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn members_of_the_larger_cluster_come_first() {
+    fn servers_of_the_cluster_with_the_most_servers_are_tried_first() {
         let mut list = ServerList::new(1);
         let mut servers = three_servers();
         servers.push(server_candidate(4, Presence::Alive, Some(9)));

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn resolving_to_the_same_address_does_not_make_a_recursor_reliable_again() {
+    fn an_unresponsive_recursor_stays_unreliable_if_its_name_resolves_to_the_same_address() {
         let mut place = KnownAddresses::default();
         place.record_lookup(instant_at_second(0), Some(vec![address("10.0.0.1:53")]));
         place.record_no_response();

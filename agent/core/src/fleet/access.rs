@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn expanding_the_placeholders_of_an_item_changes_the_item() {
+    fn enabling_placeholder_expansion_for_a_key_requires_permission_to_write_it() {
         let old = assignment("all", &[(ItemKind::Key, "db/host", "${site}")]);
         let new = Assignment { expanded: vec![ExpandedItem::new(ItemKind::Key, "db/host".into())], ..old.clone() };
         assert_eq!(unmet_need(APP_KEYS, vec![old], vec![new]), Some(Need::WriteKey("db/host".into())));

@@ -64,7 +64,7 @@ fn connect(state: &mut State, site: &str, key: u8, invitation: Option<u64>) -> R
 }
 
 #[test]
-fn admission_enforces_the_invitations_secret_expiry_name_pattern_and_use_limit() {
+fn a_new_site_is_admitted_only_within_the_terms_of_a_valid_invitation() {
     let state = &mut hub_state_with_invitation(2);
     let expired = SiteInvitation { until_ms: 499, ..invitation(1) };
     let other_secret = SiteInvitation { secret: Digest::of(b"other"), ..invitation(1) };

@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_non_leader_with_a_matching_id_is_deregistered_after_leaving() {
+    fn a_departed_agent_is_deregistered_unless_it_is_the_leader_or_its_node_id_differs() {
         let mut state = state_with_members(&[server_member(), client_member(Presence::Alive)]);
         let leader = Member { presence: Presence::Gone, ..server_member() };
         let namesake =

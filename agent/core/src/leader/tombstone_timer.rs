@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tombstone_is_reaped_once_after_the_ttl() {
+    fn tombstones_are_reaped_in_one_batch_when_their_ttl_expires() {
         let mut timer = TombstoneTimer::default();
         assert_eq!(timer.step(instant_at(0), Input::Deleted(7)), []);
         assert_eq!(timer.step(instant_at(10), Input::Deleted(9)), []);

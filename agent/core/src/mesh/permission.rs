@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_cannot_bypass_service_acls_by_a_reference_or_another_spelling() {
+    fn an_entry_cannot_bypass_acls_by_referring_to_a_denied_service_or_respelling_its_name() {
         let allows = |_, resource: Resource<'_>| {
             !matches!(resource, Resource::Service("kafka") | Resource::Intention("kafka" | "*"))
         };

@@ -30,7 +30,7 @@ fn select_row_fields(list: &Value, members: &[&str]) -> Value {
 }
 
 #[test]
-fn an_unreachable_node_is_one_cause_for_all_its_services() {
+fn failures_of_all_services_on_an_unreachable_node_are_grouped_under_one_cause() {
     let mut trial = StateHarness::new();
     register_node(&mut trial, "till-1", &[("printer", Passing, ""), ("till", Passing, "")]);
     register_node(&mut trial, "till-2", &[("till", Passing, "")]);

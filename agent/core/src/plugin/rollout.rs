@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restored_rejection_lasts_until_the_operator_retries() {
+    fn a_version_rejected_before_a_restart_stays_rejected_until_the_operator_retries() {
         for (force, expected) in [(false, Output::Try(2)), (true, Output::Serve(2))] {
             let mut rollout = Rollout::new(Some(1), 2).with_rejection(Some((2, "worse".to_owned())));
             assert_eq!(rollout.step(Input::Wanted(2)), None);

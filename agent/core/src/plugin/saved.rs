@@ -190,7 +190,7 @@ mod tests {
     use crate::plugin::signature::SigningKey;
 
     #[test]
-    fn native_code_needs_a_configured_path_or_a_key_that_is_trusted_now() {
+    fn precompiled_code_is_trusted_only_from_a_configured_path_or_a_currently_trusted_signer() {
         let (key, other) = (SigningKey::from_seed(&[1; 32]).0, SigningKey::from_seed(&[2; 32]).0);
         let (version, digest) = (Digest::of(b"component"), Digest::of(b"code"));
         let engine = EngineVersion { wasmtime: 48, revision: 1 };

@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn overlapping_rules_and_local_sources_are_rejected() {
+    fn rules_that_overlap_or_replicate_from_the_local_datacenter_are_rejected() {
         let below = Rule { destination: Some("copy/more/".to_owned()), ..rule() };
         assert_eq!(check(&[rule()], "dc2"), Ok(()));
         for (rules, datacenter, why) in [

@@ -243,7 +243,7 @@ fn the_publisher_limits_its_remembered_versions_and_subjects() {
 }
 
 #[test]
-fn only_cached_queries_accept_a_view_without_a_working_subscription() {
+fn only_cached_queries_are_served_from_a_view_whose_subscription_is_down() {
     let at = |seconds| Instant::START + Duration::from_secs(seconds);
     let blocking = Query { index: 5, accepts_outdated: false, is_due: false, is_impatient: false };
     let cached = Query { index: 0, accepts_outdated: true, ..blocking };

@@ -72,7 +72,7 @@ fn any_topic() -> impl Strategy<Value = Topic> {
 
 proptest! {
     #[test]
-    fn the_registry_agrees_with_topic_wakes(
+    fn the_registry_wakes_exactly_the_active_subscriptions_that_match_a_changed_topic(
         watched in prop::collection::vec(prop::collection::vec(any_topic(), 1..3), 0..12),
         gone in prop::collection::vec(any::<bool>(), 12),
         touched in prop::collection::vec(any_topic(), 0..4),

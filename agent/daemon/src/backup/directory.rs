@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_archive_from_an_earlier_process_is_current_only_if_its_records_match() {
+    fn a_backup_from_an_earlier_process_is_current_only_if_its_records_match_the_state() {
         let temporary = tempfile::tempdir().unwrap();
         let directory = Directory::new(temporary.path(), "node", 1);
         let mut state = State::default();

@@ -89,7 +89,7 @@ fn members_prints_a_table() {
 }
 
 #[test]
-fn members_show_their_versions_during_an_upgrade() {
+fn the_members_command_can_show_the_versions_of_old_and_new_agents() {
     let tags = agent_cluster::gossip::MemberIdentity::default().tags();
     let body = serde_json::json!([{"Name": "new", "Tags": tags}, {"Name": "old", "Tags": {"build": "1.8.7:"}}]);
     let (_, out, _, _) = run_with_response(&["members", "-versions"], 200, &body.to_string());

@@ -27,7 +27,7 @@ const BLOCKS: [(&str, Option<ItemKind>, Option<&str>); 14] = [
 ];
 
 #[test]
-fn every_kind_of_definition_has_its_origins_listed() {
+fn the_origins_table_lists_every_kind_of_definition() {
     let mut listed: Vec<&str> = BLOCKS.iter().flat_map(|(names, ..)| names.split(' ')).collect();
     listed.sort_unstable();
     let blocks = schema::all().filter(|(_, key)| key.kind == Kind::Any && key.tier == KeySupport::Used);

@@ -154,7 +154,7 @@ fn load_in_all_encodings(name: &str, text: &str) -> LoadedConfig {
 }
 
 #[test]
-fn files_with_a_bom_utf16_or_cr_line_endings_are_read() {
+fn config_files_load_in_every_supported_encoding_and_line_ending_style() {
     let hcl = "# a comment\nnode_name = \"Küche\"\ndata_dir = \"/x\"\nbind_addr = \"127.0.0.1\"\n";
     let json = "{\"node_name\": \"Küche\",\n\"data_dir\": \"/x\", \"bind_addr\": \"127.0.0.1\"}\n";
     for (name, text) in [("a.hcl", hcl), ("a.json", json), ("A.HCL", hcl), ("A.Json", json)] {

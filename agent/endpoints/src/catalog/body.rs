@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_gets_a_default_id_node_status_and_type() {
+    fn omitted_check_fields_get_default_values() {
         let body = json!({"Node": "x", "Address": "1.1.1.1", "Check": {
             "Name": "c1", "Definition": {"TCP": "a:1", "Interval": "5s", "Bogus": 1}}});
         let write = decode_register(&body).expect("valid");

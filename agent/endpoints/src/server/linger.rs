@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn lingering_lasts_until_the_client_closes() {
+    async fn a_closing_connection_discards_input_until_the_client_closes_its_side() {
         let (mut client, closed) = start_lingering_close();
         for _ in 0..10 {
             client.write_all(&[0; 3 * DISCARD_CHUNK_BYTES]).await.unwrap();

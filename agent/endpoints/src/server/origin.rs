@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_same_origin_and_allowed_origins_may_write() {
+    fn a_cross_origin_write_is_rejected_unless_its_origin_is_allowed() {
         let limits = |allowed: &str| {
             let mut limits = Limits::default();
             limits.response_headers.insert("access-control-allow-origin".to_owned(), allowed.to_owned());

@@ -16,7 +16,7 @@ const CALLERS: [(&str, &[u8]); 5] =
     [("lan.dc1", &[]), ("lan.dc1", &[1]), ("lan.dc1", &[1]), ("lan.dc2", &[1]), ("lan.dc1", &[2])];
 
 #[test]
-fn messages_are_accepted_or_rejected_per_caller_as_listed_in_ports_txt() {
+fn ports_txt_lists_exactly_which_callers_may_send_each_message() {
     let rows: Vec<Vec<&str>> = PORT_ACCESS_TABLE
         .lines()
         .filter_map(|line| Some(line.strip_prefix("8301")?.split_whitespace().collect()))

@@ -169,7 +169,7 @@ proptest! {
     }
 
     #[test]
-    fn a_mutated_request_gets_exactly_one_reply_or_close(cut in 0usize..4, changes in prop::collection::vec((0usize..200, any::<u8>()), 0..6),
+    fn a_mutated_request_is_either_answered_once_or_closed(cut in 0usize..4, changes in prop::collection::vec((0usize..200, any::<u8>()), 0..6),
                         tail in prop::collection::vec(any::<u8>(), 0..4)) {
         let mut pool = Pool::with_joined_members(2);
         let body = mutate(wire::Request::Exchange(sample_snapshot()).encode(), cut, &changes, &tail);
@@ -181,7 +181,7 @@ proptest! {
     }
 
     #[test]
-    fn an_arbitrary_response_completes_the_join(body in prop::collection::vec(any::<u8>(), 0..300), shaped in any::<bool>()) {
+    fn a_join_attempt_ends_even_if_the_response_is_garbage(body in prop::collection::vec(any::<u8>(), 0..300), shaped in any::<bool>()) {
         let mut pool = Pool::default();
         pool.add(member_config(0));
         pool.add(member_config(1));

@@ -79,7 +79,7 @@ fn a_restarted_member_updates_its_tags_without_being_marked_as_failed() {
 }
 
 #[test]
-fn a_restart_with_an_earlier_clock_supersedes_the_old_incarnation() {
+fn a_restarted_member_is_accepted_even_if_its_incarnation_is_lower_than_before() {
     let mut pool = Pool::default();
     pool.add(member_config(0));
     pool.add(Config { incarnation: 1_000_000, ..member_config(1) });

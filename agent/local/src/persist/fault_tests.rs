@@ -69,7 +69,7 @@ fn reading_a_damaged_file_never_returns_wrong_content() {
 }
 
 #[test]
-fn a_ttl_state_in_a_check_file_is_not_loaded_as_a_check() {
+fn a_ttl_state_file_copied_into_the_checks_directory_is_not_loaded_as_a_check() {
     let directory = tempfile::tempdir().unwrap();
     let persist = RecordStore::new(directory.path());
     write_sample_files(&persist);

@@ -88,7 +88,7 @@ async fn the_ring_limit_includes_per_entry_overhead() {
 }
 
 #[tokio::test]
-async fn message_size_is_bounded_for_entries_from_ring_and_disk() {
+async fn a_batch_of_entries_is_limited_in_size_whether_it_is_read_from_memory_or_from_disk() {
     let mut log = filled_log().await;
 
     for from in 1..=8 {

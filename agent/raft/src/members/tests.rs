@@ -503,7 +503,7 @@ async fn a_follower_read_after_a_write_waits_only_for_network_latency() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_interrupted_snapshot_transfer_resumes_until_it_expires() {
+async fn an_interrupted_snapshot_transfer_can_be_resumed_only_for_a_limited_time() {
     let wires = Arc::<TestNetwork>::default();
     let (a, _) = wires.start("a", true).await;
     let envelope = Envelope { cluster: a.cluster_id().unwrap(), from: 9, to: raft_id("a") };

@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn json_has_consul_field_order_and_integers_without_fraction() {
+    fn the_json_output_matches_consuls_field_order_and_number_format() {
         let (_, metrics) = metrics_at(1_000_000);
         metrics.count(Counter::RaftApply);
         let gauge = Gauge { name: "raft.applied_index".into(), labels: Vec::new(), value: 7.0 };

@@ -169,13 +169,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tables_are_in_the_order_of_the_enums() {
+    fn counters_and_timers_are_listed_in_the_order_of_their_enum_variants() {
         assert!(COUNTERS.iter().enumerate().all(|(place, (counter, _))| *counter as usize == place));
         assert!(TIMERS.iter().enumerate().all(|(place, (timer, _))| *timer as usize == place));
     }
 
     #[test]
-    fn the_longest_filter_prefix_of_the_full_name_wins() {
+    fn the_longest_matching_prefix_decides_whether_a_metric_is_allowed_or_blocked() {
         let rules = |rules: &[&str]| rules.iter().map(|rule| (*rule).to_owned()).collect();
         let naming = Naming {
             prefix: "acme".to_owned(),

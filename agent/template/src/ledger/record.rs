@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_templates_own_content_is_taken_back() {
+    fn undo_restores_the_original_unless_someone_else_changed_the_rendered_file() {
         for original in [Found::Nothing, file("local"), Found::Link("missing".into())] {
             let managed = written_over(original.clone(), "hub");
             assert_eq!((managed.undo(&file("hub")), managed.undo(&original)), (Undo::PutBack, Undo::Nothing));
@@ -230,13 +230,13 @@ mod tests {
     }
 
     #[test]
-    fn a_deleted_file_gets_its_original_back_only_if_the_template_had_replaced_it() {
+    fn undo_recreates_a_deleted_file_only_if_the_template_had_overwritten_it() {
         assert_eq!(written_over(file("local"), "hub").undo(&Found::Nothing), Undo::PutBack);
         assert_eq!(ManagedFile::new(file("local"), false).undo(&Found::Nothing), Undo::Nothing);
     }
 
     #[test]
-    fn a_file_of_unknown_origin_stays() {
+    fn undo_keeps_a_file_whose_origin_is_unknown() {
         let managed = ManagedFile { is_origin_unknown: true, ..written_over(file("old"), "hub") };
         assert!(matches!(managed.undo(&file("hub")), Undo::Keep(_)));
         assert_eq!(managed.saved_copy(), None);
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_successful_command_is_owed_again_only_after_a_change() {
+    fn a_command_that_succeeded_is_due_again_only_after_a_change() {
         let (mut run, first) = (CommandRun::default(), Digest::of(b"1"));
         for (receipt, files_change, is_owed) in
             [(first, false, true), (first, false, false), (first, true, true), (Digest::of(b"2"), false, true)]
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_command_stays_owed() {
+    fn a_command_that_keeps_failing_remains_due_to_run() {
         let mut run = CommandRun::default();
         for _ in 0..10 {
             run.start();

@@ -88,7 +88,7 @@ async fn a_created_directory_is_removed_with_its_last_file() {
 }
 
 #[tokio::test]
-async fn an_original_file_returns_with_its_mode_and_without_a_backup() {
+async fn removing_a_template_restores_the_original_file_with_its_mode_and_leaves_no_backup() {
     let node = Node::new();
     fs::write(node.path("a"), "local").unwrap();
     fs::set_permissions(node.path("a"), Permissions::from_mode(0o600)).unwrap();
@@ -114,7 +114,7 @@ async fn a_deleted_private_file_is_rendered_again_as_a_private_file() {
 }
 
 #[tokio::test]
-async fn symbolic_links_at_destinations_are_as_before_after_the_removal() {
+async fn symlinks_at_destinations_are_intact_after_their_templates_are_removed() {
     let node = Node::new();
     fs::write(node.path("real"), "local").unwrap();
     for (link, target) in [("link", "real"), ("dangling", "missing")] {
@@ -146,7 +146,7 @@ async fn a_file_that_was_replaced_on_the_node_stays() {
 }
 
 #[tokio::test]
-async fn a_file_is_taken_back_only_while_its_directory_is_permitted() {
+async fn cleanup_deletes_a_rendered_file_only_if_the_hub_may_still_write_to_its_directory() {
     let node = Node::new();
     node.render("a", "hub").await;
     node.ledger().await.take_back_files(&Assignment { directories: Vec::new(), ..node.assignment(&[]) }).await;
@@ -156,7 +156,7 @@ async fn a_file_is_taken_back_only_while_its_directory_is_permitted() {
 }
 
 #[tokio::test]
-async fn the_file_of_one_of_the_nodes_own_templates_stays() {
+async fn cleanup_keeps_a_file_that_is_also_the_destination_of_a_local_template() {
     let node = Node::new();
     node.render("a", "same").await;
     let assignment = Assignment { own_destinations: vec![node.path("a")], ..node.assignment(&[]) };
@@ -165,7 +165,7 @@ async fn the_file_of_one_of_the_nodes_own_templates_stays() {
 }
 
 #[tokio::test]
-async fn a_file_that_version_0_7_rendered_stays() {
+async fn cleanup_keeps_a_file_that_was_first_rendered_by_version_0_7() {
     let node = Node::new();
     fs::write(node.path("a"), "old").unwrap();
     fs::create_dir(node.0.path().join("data")).unwrap();
@@ -177,7 +177,7 @@ async fn a_file_that_version_0_7_rendered_stays() {
 }
 
 #[tokio::test]
-async fn a_file_that_a_plugin_no_longer_renders_is_taken_back() {
+async fn a_file_is_deleted_once_its_plugin_no_longer_renders_it() {
     let node = Node::new();
     Node::write_files(node.template("set").await, &["a", "more/b"], "1").await.unwrap();
     Node::write_files(node.template("set").await, &["a"], "1").await.unwrap();

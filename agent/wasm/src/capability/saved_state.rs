@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn states_of_removed_checks_are_evicted_before_those_in_use() {
+    fn the_least_recently_saved_states_are_evicted_when_the_size_limit_is_reached() {
         let states = SavedStates::default();
         let key = |number: usize| StateKey::new(World::HealthCheck, &number.to_string(), "{}");
         for number in 1..2000 {

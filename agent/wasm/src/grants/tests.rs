@@ -162,7 +162,7 @@ mod any_text {
 
         /// Parsing never panics, and parsed grants round-trip through `Display`.
         #[test]
-        fn parses_without_panicking(text in "[\\PC]{0,40}|[0-9a-f:./\\[\\]*%-]{0,40}|https?://[\\PC]{0,30}") {
+        fn parsing_arbitrary_text_as_a_grant_never_panics(text in "[\\PC]{0,40}|[0-9a-f:./\\[\\]*%-]{0,40}|https?://[\\PC]{0,30}") {
             if let Ok(grant) = NetworkGrant::parse(&text) {
                 prop_assert_eq!(NetworkGrant::parse(&grant.to_string()).unwrap(), grant);
             }

@@ -89,7 +89,7 @@ async fn runs_wait_for_memory_instead_of_failing() {
 }
 
 #[tokio::test]
-async fn stack_overflows_panics_and_exits_have_distinct_errors() {
+async fn a_stack_overflow_is_reported_differently_from_a_panic_or_an_exit() {
     let fixture = Fixture::new();
     let limits = Limits { cpu: Duration::from_secs(5), ..Limits::default() };
     assert_report_contains(

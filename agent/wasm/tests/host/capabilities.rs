@@ -375,7 +375,7 @@ async fn saved_state_is_per_check_and_survives_a_run_that_hangs() {
 }
 
 #[tokio::test]
-async fn memory_load_and_disk_usage_need_their_grants() {
+async fn reading_system_or_disk_statistics_requires_the_matching_grant() {
     let devices = DevicePluginFixture::new().await;
     let system = Grants { system: true, ..Grants::default() };
     let disk = Grants { disks: vec!["/".into()], ..Grants::default() };

@@ -198,7 +198,7 @@ fn a_proxy_cannot_claim_a_port_that_the_check_of_another_service_uses() {
 /// Version 0.7 did not store the origin of a registration. The agent treats such a registration as if its token lacked
 /// `agent:write`.
 #[test]
-fn a_stored_registration_gets_the_permissions_of_its_token() {
+fn after_a_restart_a_stored_check_runs_only_if_its_token_may_use_the_plugin() {
     let directory = tempfile::tempdir().unwrap();
     let file = write_file(directory.path(), "trivial.wasm", &guest_component("trivial"));
     let address = unique_address();

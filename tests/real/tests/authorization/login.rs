@@ -182,7 +182,7 @@ fn unsafe_auth_method_settings_are_rejected_by_name() {
 }
 
 #[test]
-fn kubernetes_reviews_every_login_and_binding_rules_see_the_service_account() {
+fn a_kubernetes_login_gets_the_permissions_that_are_bound_to_its_service_account() {
     let (mut agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     let (cluster, key) = (Provider::start("https"), SigningKey::new("a"));
     let [expired, reviewer, pod] = ["expired", "reviewer", "pod"].map(|subject| key.sign(&json!({"sub": subject})));

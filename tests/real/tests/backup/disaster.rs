@@ -87,7 +87,7 @@ fn a_hub_is_rebuilt_from_its_backup_and_everything_reconnects() {
 }
 
 #[test]
-fn unrevoked_clients_of_either_ca_renew_their_certificates() {
+fn after_a_restore_clients_of_the_old_and_the_new_ca_renew_their_certificates() {
     let (mut lab, flags) = (Lab::new(), [VERIFY_TLS_FLAG, r#"-hcl=certificate_lifetime = "1m""#]);
     let server = lab.bootstrap("server", &flags);
     let [old, _] = ["old", "revoked"].map(|name| lab.start(name, &[&create_invitation_flag(&lab, &server, "invite")]));

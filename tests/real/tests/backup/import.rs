@@ -11,7 +11,7 @@ const READ_KEYS_RULES: &str = r#"key_prefix "" { policy = "read" }"#;
 const WRITE_KEYS_RULES: &str = r#"key_prefix "" { policy = "write" }"#;
 
 #[test]
-fn an_import_preserves_policy_links_ids_kv_flags_and_the_mesh_ca() {
+fn an_import_from_consul_preserves_token_permissions_and_stored_data() {
     let (lab, (_consul, old)) = (Lab::new(), start_default_deny_server(Binary::Consul, &[]));
     let policy =
         |name| format!("acl/policy/{}", json_str_or_empty(&old.call_ok(&format!("GET acl/policy/name/{name}"))["ID"]));

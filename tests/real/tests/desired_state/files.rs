@@ -54,7 +54,7 @@ fn template(node: &str, name: &str, contents: &str) -> String {
 }
 
 #[test]
-fn a_node_that_was_off_during_an_undo_takes_back_its_files_and_reloads_once() {
+fn a_node_that_missed_an_undo_restores_its_original_files_with_one_reload() {
     let shop = Shop::new("echo $(ls $LAB/out) $(cat $LAB/out/main) >> $LAB/reloads");
     shop.lab.write("out/main", "local");
     let (server, till) = (shop.start_server(), shop.start_till());
@@ -73,7 +73,7 @@ fn a_node_that_was_off_during_an_undo_takes_back_its_files_and_reloads_once() {
 }
 
 #[test]
-fn a_revision_that_renames_a_file_reloads_once_and_leaving_the_hub_keeps_the_file() {
+fn renaming_a_rendered_file_in_a_revision_runs_the_reload_command_once() {
     let shop = Shop::new("echo $(ls $LAB/out) >> $LAB/reloads");
     let server = shop.start_server();
     for (revision, name) in [(1, "old"), (2, "new")] {
@@ -161,6 +161,6 @@ fn a_command_that_restarts_the_agent_runs_once() {
 }
 
 #[test]
-fn a_command_during_which_the_agent_is_killed_runs_three_times() {
+fn a_template_command_that_keeps_killing_the_agent_runs_only_three_times() {
     assert_eq!(runs_of_command_that_signals_its_agent("KILL"), 3);
 }

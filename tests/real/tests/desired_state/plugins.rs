@@ -26,7 +26,7 @@ const FLEET_ASSIGNMENT: &str = r#"assignment "all" {
 }"#;
 
 #[test]
-fn a_converged_revision_reports_the_check_results_of_its_own_plugin_version() {
+fn a_site_reports_convergence_with_check_results_from_the_plugin_version_that_is_active() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));

@@ -27,7 +27,7 @@ fn applied_revisions(site: &mut Agent) -> Vec<u64> {
 }
 
 #[test]
-fn a_restore_sends_no_withdrawn_revision_and_reuses_no_number() {
+fn a_restored_hub_does_not_resend_an_undone_revision_or_reuse_a_revision_number() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let mut site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
@@ -94,7 +94,7 @@ fn a_site_that_joined_after_the_backup_keeps_its_labels_and_state_at_a_new_hub()
 }
 
 #[test]
-fn the_plan_of_a_hold_lists_a_site_whose_labels_select_other_items() {
+fn relabeling_a_site_after_a_restore_shows_that_confirming_would_change_the_site() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));

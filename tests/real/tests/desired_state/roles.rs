@@ -103,7 +103,7 @@ fn a_pipeline_changes_only_the_items_that_its_token_covers() {
 }
 
 #[test]
-fn an_on_call_engineer_pauses_and_undoes_but_cannot_bring_back_a_policy() {
+fn an_on_call_token_can_undo_a_rollout_unless_that_would_restore_an_acl_policy() {
     let hub = Hub::start("deny");
     let on_call = &hub.create_token("on-call", ON_CALL_RULES);
     let invitation = allowed(hub.run(ROOT_TOKEN, &["invite", "-site"]));
@@ -129,7 +129,7 @@ fn an_on_call_engineer_pauses_and_undoes_but_cannot_bring_back_a_policy() {
 }
 
 #[test]
-fn default_allow_grants_neither_role() {
+fn anonymous_requests_cannot_apply_or_undo_revisions_even_under_default_allow() {
     let hub = Hub::start("allow");
     allowed(hub.apply(ROOT_TOKEN, &[], "read", &price("1.00")));
     allowed(hub.apply(ROOT_TOKEN, &[], "read", &price("2.00")));

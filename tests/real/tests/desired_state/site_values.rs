@@ -29,7 +29,7 @@ fn assert_contains(output: &str, texts: &[&str]) {
 }
 
 #[test]
-fn a_site_gets_its_name_and_labels_as_text() {
+fn site_names_and_labels_are_substituted_literally_and_never_run_as_template_code() {
     let lab = Lab::new();
     let (hub, site) = start_hub_and_site(&lab, r#"fleet { template_directories = ["$LAB/out"] }"#);
     let city = r#"{{ "Bern" }} [[ 1 ]] \ ${site}"#;
@@ -66,7 +66,7 @@ fn a_site_gets_its_name_and_labels_as_text() {
 }
 
 #[test]
-fn a_site_without_a_label_keeps_its_items_and_is_listed_with_the_reason() {
+fn the_hub_withholds_a_revision_from_a_site_that_lacks_a_required_label_and_says_why() {
     let lab = Lab::new();
     let (hub, site) = start_hub_and_site(&lab, "");
     let directory = |value: &str| {
@@ -127,7 +127,7 @@ fn a_plan_warns_about_the_limits_of_an_offline_site() {
 }
 
 #[test]
-fn a_plan_warns_about_the_changes_that_windows_makes_to_files() {
+fn a_plan_warns_about_windows_line_endings_and_encodings_in_changed_files() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let directory = r#"assignment "all" { keys "c/" { source = "files" sensitive = true } }"#;

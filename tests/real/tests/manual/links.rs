@@ -69,7 +69,7 @@ fn the_readme_links_to_every_page() {
 }
 
 #[test]
-fn broken_links_are_detected_outside_code() {
+fn the_link_checker_detects_broken_links_and_ignores_links_in_code() {
     let text = "# A `b`, c\n## A b c\n[`x`](x.md#y) `[no](no)` <img src=\"z.png\">\n```sh\n# [no](no)\n```\n[w]: w.md";
     assert_eq!(links(text), ["x.md#y", "z.png", "w.md"]);
     assert_eq!(Vec::from_iter(anchors(text)), ["a-b-c", "a-b-c-1"]);

@@ -66,7 +66,7 @@ fn a_denied_path_never_reaches_the_service_however_it_is_spelled() {
 }
 
 #[test]
-fn ambiguous_requests_are_rejected_and_chunks_keep_their_trailers() {
+fn http_requests_with_ambiguous_framing_never_reach_the_service() {
     let (mesh, backend) = start_mesh_with_tcp_upstream();
     let send = |port, headers: &str, body: &str| {
         let mut connection = mesh.open(port).unwrap();

@@ -28,7 +28,7 @@ fn start_mesh_with_two_instances() -> (Mesh, [Backend; 2]) {
 }
 
 #[test]
-fn a_router_matches_rewrites_and_times_out_requests() {
+fn a_service_router_applies_the_settings_of_the_route_that_matches_a_request() {
     let mut mesh = Mesh::start();
     let _backends = [mesh.add_instance("api", "api"), mesh.add_instance("admin", "admin")];
     let admin = json!({
@@ -156,7 +156,7 @@ fn a_passive_health_check_ejects_a_failing_instance_but_not_the_last_one() {
 }
 
 #[test]
-fn requests_share_connections_and_wait_or_fail_at_the_limits() {
+fn requests_beyond_the_limits_of_an_upstream_are_queued_or_rejected() {
     let mesh = Mesh::start();
     let backend = mesh.add_instance("api", "api");
     mesh.wait_for_instance("GET /", "api");

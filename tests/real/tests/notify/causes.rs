@@ -91,7 +91,7 @@ fn a_second_failure_at_an_unhealthy_site_sends_a_message() {
 }
 
 #[test]
-fn a_till_that_fails_when_it_first_runs_the_stable_revision_raises_an_alert() {
+fn an_alert_is_raised_when_the_stable_revision_fails_on_a_node_that_joins_later() {
     let hub = Hub::start("rollouts");
     let shop = hub.start_shop(unique_address());
     hub.apply(
@@ -112,7 +112,7 @@ fn a_till_that_fails_when_it_first_runs_the_stable_revision_raises_an_alert() {
 }
 
 #[test]
-fn an_offline_site_is_behind_while_its_new_labels_select_other_items() {
+fn an_offline_site_is_listed_as_behind_when_a_new_label_changes_what_it_should_run() {
     let (hub, address) = (Hub::start("rollouts"), unique_address());
     let shop = hub.start_shop(address);
     hub.apply(r#"assignment "large" { sites = { size = "large" } keys "config/" { values = { tills = "9" } } }"#);

@@ -7,7 +7,7 @@ use super::receiver::Receiver;
 use super::{Server, plugin_block, set_check_status};
 
 #[test]
-fn a_hub_reports_an_unhealthy_and_an_offline_site() {
+fn a_hub_sends_a_notification_when_a_site_becomes_unhealthy_or_goes_offline() {
     let receiver = Receiver::start();
     let url = format!("http://{}/", receiver.address);
     let notify = format!(

@@ -107,7 +107,7 @@ fn a_cached_precompiled_plugin_does_not_run_once_its_signing_key_is_untrusted() 
 }
 
 #[test]
-fn a_rollback_keeps_its_variants_through_later_pushes() {
+fn a_version_restored_by_a_rollback_keeps_its_precompiled_variants_after_another_push() {
     let site = Site::new();
     let _server = site.start_server(&[]);
     let versions = [1, 2, 3, 4].map(|number| site.write_working_version(number));

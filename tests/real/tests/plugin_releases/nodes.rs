@@ -5,7 +5,7 @@ use real::http::request;
 use super::*;
 
 #[test]
-fn reports_use_the_agent_token_and_are_filtered_by_the_reader_token() {
+fn a_token_sees_only_the_plugin_status_reports_that_it_may_read() {
     let site = Site::new();
     let acl = |tokens: &str| format!(r#"acl {{ enabled = true default_policy = "deny" tokens {{ {tokens} }} }}"#);
     let _server = site.start_server(&[&acl(r#"initial_management = "root" agent = "root""#), PUBLISHED_PLUGIN_BLOCK]);

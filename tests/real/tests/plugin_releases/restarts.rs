@@ -87,7 +87,7 @@ fn changing_a_plugin_block_resets_its_rejected_version() {
 }
 
 #[test]
-fn a_damaged_copy_of_a_local_file_does_not_let_the_rejected_version_run() {
+fn a_rejected_version_does_not_run_even_if_the_saved_working_version_is_damaged() {
     let site = Site::new();
     let (server, good, _) = start_with_rejected_version(&site);
     server.kill();

@@ -17,7 +17,7 @@ const TEMPLATE: &str = r#"
 {{- range $name, $pair := $all }}{{ print $pair.Cert $pair.Key | writeToFile $name "" "" "0600" }}{{ end }}"#;
 
 #[test]
-fn generated_certificates_match_their_keys_names_and_issuers() {
+fn a_generated_certificate_matches_its_key_and_is_valid_for_its_names_and_issuer() {
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path();
     let openssl = |line: &str| {

@@ -94,7 +94,7 @@ fn signals_are_forwarded_in_once_mode_and_during_the_splay() {
 }
 
 #[test]
-fn without_exec_only_stop_signals_terminate_lictor_template() {
+fn a_template_process_without_a_child_ignores_sigwinch_but_exits_on_sigterm() {
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path();
     write_config_file(folder, "input", "1");

@@ -97,7 +97,7 @@ fn templates_follow_rotating_secrets() {
 
 #[test]
 #[ignore = "needs Vault: run `just ecosystem`"]
-fn certificates_are_reused_and_replaced() {
+fn a_vault_certificate_is_reused_until_it_is_due_for_renewal() {
     let vault = Vault::start();
     vault.run("secrets enable pki");
     vault.run("write pki/root/generate/internal common_name=root key_type=ec ttl=24h");

@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_allowance_admits_only_small_messages_until_capacity_is_released() {
+    fn an_exhausted_byte_allowance_admits_only_small_messages_until_bytes_are_released() {
         for (allowance, bytes) in [(ByteAllowance::of_site(), 4 << 20), (ByteAllowance::shared(), 128 << 20)] {
             let first = allowance.reserve(bytes / 2).unwrap();
             assert!(allowance.reserve(bytes / 2 + 1).is_none());

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_alternative_name_identifies_another_agent() {
+    fn an_alternative_name_that_could_identify_another_agent_is_rejected() {
         let check = |name: &str| {
             AlternativeNames { dns_names: vec![name.to_owned()], addresses: Vec::new() }.check("dc1", "consul")
         };

@@ -59,7 +59,7 @@ fn certificate_names_that_identify_no_agent_are_anonymous() {
 }
 
 #[test]
-fn a_hostname_client_or_mesh_certificate_never_identifies_a_server() {
+fn certificates_for_plain_hosts_or_clients_or_mesh_services_never_identify_a_server() {
     let cases: [(&[&str], _); 4] = [
         (&["web1.example.test"], client_principal("dc1", None)),
         (&["client.dc2.consul"], client_principal("dc2", None)),

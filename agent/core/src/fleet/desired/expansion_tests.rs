@@ -103,7 +103,7 @@ fn a_plan_lists_a_change_with_placeholders_once_for_all_sites() {
 }
 
 #[test]
-fn a_site_without_the_label_is_affected_only_by_the_revision_that_stops_needing_it() {
+fn a_revision_affects_a_site_only_if_the_site_has_the_labels_that_its_placeholders_need() {
     let (plain, labeled) = (expanding("${site}"), expanding("${label.city}"));
     assert!(!Comparison::new(&plain, &labeled).affects("a", &Labels::new()));
     assert!(Comparison::new(&labeled, &plain).affects("a", &Labels::new()));

@@ -78,7 +78,7 @@ fn assignments_conflict_only_if_they_are_known_to_select_the_same_site() {
 }
 
 #[test]
-fn the_names_order_and_sizes_in_a_revision_are_validated() {
+fn a_revision_with_invalid_names_or_oversized_files_or_unsorted_assignments_is_rejected() {
     let with = |extra: Vec<Item>| {
         let mut own = key_assignment(Tier::Site, "shop", "", "");
         own.items.extend(extra);
@@ -253,7 +253,7 @@ fn storing_a_revision_conflicts_with_a_concurrent_sweep_of_its_blobs() {
 }
 
 #[test]
-fn a_damaged_upload_is_discarded_and_cannot_be_sealed_after_a_sweep() {
+fn an_upload_cannot_be_completed_if_its_chunks_are_corrupt_or_were_deleted() {
     let (mut state, content) = (State::default(), vec![7; 2 * CHUNK_BYTES + 1]);
     let blob = BlobRef::of(&content);
     for data in [&vec![8; CHUNK_BYTES], &content] {

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_template_names_the_keys_in_its_string_arguments() {
+    fn the_keys_that_a_template_reads_are_detected_from_its_string_arguments() {
         for (contents, is_named, has_computed_keys) in [
             (r#"{{ key "config/port" }}"#, true, false),
             ("{{- keyOrDefault `/config/port@shop` `80` -}}", true, false),

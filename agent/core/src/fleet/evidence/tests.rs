@@ -126,12 +126,12 @@ fn absent_nodes_that_the_revision_does_not_affect_are_not_needed() {
 }
 
 #[test]
-fn a_removed_definition_needs_a_node_that_ran_it() {
+fn the_removal_of_a_definition_is_untested_while_the_nodes_that_ran_it_are_absent() {
     assert_eq!(untested_at_night(&[service("pos", "till", 1)], &[]), absent_tills());
 }
 
 #[test]
-fn a_changed_key_needs_the_nodes_that_may_read_it() {
+fn a_changed_key_is_untested_while_the_nodes_that_may_read_it_are_absent() {
     for reader in
         [template("till", "{{ key `config/port` }}"), template("till", "{{ key $k }}"), service("pos", "till", 1)]
     {
@@ -155,14 +155,14 @@ fn a_changed_plugin_file_needs_the_nodes_whose_checks_run_it() {
 }
 
 #[test]
-fn a_selector_without_known_nodes_matters_only_if_nothing_else_changed() {
+fn a_selector_that_matches_no_node_leaves_a_revision_untested_only_if_nothing_else_changed() {
     let no_kiosk = Some(Untested { selector: "role=kiosk".into(), are_nodes_absent: false });
     assert_eq!(untested_at_night(&[], &[service("menu", "kiosk", 1)]), no_kiosk);
     assert_eq!(untested_at_night(&[], &[service("menu", "kiosk", 1), service("db", "server", 1)]), None);
 }
 
 #[test]
-fn a_change_within_one_revision_extends_the_affected_nodes() {
+fn an_untested_change_stays_untested_when_the_same_revision_gains_another_item() {
     let mut shop = Shop::new();
     ["till-1", "till-2"].into_iter().for_each(|name| shop.shut_down(name));
     shop.apply(1, &[service("pos", "till", 1)]);
@@ -171,7 +171,7 @@ fn a_change_within_one_revision_extends_the_affected_nodes() {
 }
 
 #[test]
-fn only_a_node_that_fails_after_a_change_to_it_is_suspicious() {
+fn a_node_failure_is_attributed_only_to_an_earlier_change_that_may_affect_the_node() {
     for (item, affected, possibly_affected) in
         [(service("pos", "till", 1), 1, 0), (key("1"), 0, 1), (service("db", "server", 1), 0, 0)]
     {
@@ -184,7 +184,7 @@ fn only_a_node_that_fails_after_a_change_to_it_is_suspicious() {
 }
 
 #[test]
-fn a_departed_node_is_forgotten_after_30_days_on_a_clock_that_is_set() {
+fn a_departed_node_is_forgotten_after_30_days_not_counting_time_with_an_unset_clock() {
     let mut shop = Shop::new();
     ["till-1", "till-2"].into_iter().for_each(|name| shop.shut_down(name));
     for (now_ms, is_remembered) in

@@ -63,7 +63,7 @@ fn sites_that_fail_one_by_one_share_events() {
 }
 
 #[test]
-fn a_batch_fills_the_open_event_and_loses_no_site() {
+fn a_batch_of_site_failures_fills_the_latest_event_and_overflows_into_new_events() {
     let mut state = State::default();
     record(&mut state, vec![failure(0, 1)], &Origin::hub(1));
     record(&mut state, (1..120).map(|number| failure(number, 1)).collect(), &Origin::hub(2));

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn unchanged_limits_are_not_sent_again_with_other_details() {
+    fn a_report_update_omits_unchanged_limits_even_if_other_details_changed() {
         let old = report_with(summary(1, None));
         let new = Report { details: Details { can_revert: true, ..old.details.clone() }, ..old.clone() };
         let update = ReportUpdate { request: 0, delta: Delta::between(&old, &new) };

@@ -97,7 +97,7 @@ fn a_site_converges_only_when_every_live_node_has_settled() {
 }
 
 #[test]
-fn the_newest_node_status_stays_current_while_a_request_is_open() {
+fn a_node_status_does_not_expire_while_the_node_has_a_request_open() {
     let message = |instance, sequence, revision| NodeMessage {
         instance,
         sequence,

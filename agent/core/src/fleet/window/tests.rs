@@ -186,7 +186,7 @@ fn a_revision_that_is_rolled_out_again_no_longer_counts_as_undone() {
 }
 
 #[test]
-fn an_emergency_exempts_only_the_change_to_its_own_revision() {
+fn only_the_update_to_an_emergency_revision_is_exempt_from_maintenance_windows() {
     let emergency = rollout_after(&first_rollout(), 2, true, Phase::Complete);
     let later = rollout_after(&emergency, 3, false, Phase::Running);
     assert_eq!([is_exempt(&emergency, 1, 2), is_exempt(&emergency, 2, 2)], [true, false]);
@@ -194,7 +194,7 @@ fn an_emergency_exempts_only_the_change_to_its_own_revision() {
 }
 
 #[test]
-fn a_site_without_a_revision_is_exempt_unless_it_precedes_the_first_rollout() {
+fn a_site_without_a_revision_waits_for_its_window_only_in_the_first_rollout() {
     let second = rollout_after(&first_rollout(), 2, false, Phase::Complete);
     assert_eq!([is_exempt(&first_rollout(), 0, 1), is_exempt(&second, 0, 2)], [false, true]);
 }

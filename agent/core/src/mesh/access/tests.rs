@@ -272,7 +272,7 @@ fn only_a_verified_jwt_payload_is_forwarded_to_the_service() {
 }
 
 #[test]
-fn a_remote_key_set_is_not_fetched_if_its_trusted_ca_is_invalid_or_a_file() {
+fn a_remote_key_set_is_not_fetched_if_its_ca_is_invalid_or_given_as_a_file_name() {
     let fetched = |trusted: Value| {
         let remote =
             json!({"URI": "https://idp.test/keys", "JWKSCluster": {"TLSCertificates": {"TrustedCA": trusted}}});

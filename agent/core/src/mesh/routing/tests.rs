@@ -156,7 +156,7 @@ fn every_load_balancing_policy_respects_instance_weights() {
 }
 
 #[test]
-fn least_request_avoids_busy_instances_and_hashing_remaps_only_removed_instances() {
+fn least_request_balancing_avoids_busy_instances_and_ring_hash_keeps_its_choices_stable() {
     let mut all = candidates(&[1; 4]);
     all[2].active = 9;
     let [least, hash] = ["least_request", "ring_hash"].map(|policy| LoadBalancer::read(&json!({"Policy": policy})));
@@ -168,7 +168,7 @@ fn least_request_avoids_busy_instances_and_hashing_remaps_only_removed_instances
 }
 
 #[test]
-fn a_request_that_returns_a_generated_cookie_gets_the_same_affinity_hash() {
+fn a_client_that_sends_back_a_generated_cookie_keeps_its_affinity_hash() {
     let policy = json!({"Field": "cookie", "FieldValue": "id", "CookieConfig": {"TTL": "1m", "Path": "/"}});
     let balancer = LoadBalancer::read(&json!({"Policy": "maglev", "HashPolicies": [policy]}));
     let first = balancer.affinity(Some(&Request("GET", "/", &[])), None, 255);

@@ -184,7 +184,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn listings_and_indexes_equal_a_full_scan(
+        fn key_listings_and_prefix_indexes_match_the_results_of_a_full_scan(
             written in prop::collection::btree_map("[a/0\u{d7ff}\u{10ffff}]{1,6}", 1..500u64, 0..200),
             prefix in "a?/{0,4}",
             separator in "[a/\u{d7ff}\u{10ffff}]{0,2}",

@@ -136,7 +136,7 @@ fn a_fifth_unpublished_upload_evicts_the_oldest_upload() {
 }
 
 #[test]
-fn a_full_store_evicts_only_unused_files_starting_with_uploads() {
+fn a_full_store_evicts_unpublished_uploads_first_and_never_evicts_files_in_use() {
     let mut trial = StateHarness::new();
     let big = |letter: u8| plugin_file_bytes(letter, FILE_BYTES_MAX);
     let old = trial.push("p", &big(b'a'));
@@ -164,7 +164,7 @@ fn a_full_store_evicts_only_unused_files_starting_with_uploads() {
 }
 
 #[test]
-fn publishing_writes_the_kv_key_and_changing_the_key_rolls_back() {
+fn the_kv_key_of_a_plugin_selects_which_published_version_is_used() {
     let mut trial = StateHarness::new();
     let one = trial.push("p", b"one");
     let two = trial.push("p", b"two");

@@ -99,7 +99,7 @@ fn an_excluded_datacenter_stays_out_of_the_pool_until_it_is_readmitted() {
 
 /// Batches must be in foca's format, because version 0.6 passes gossip messages directly to foca.
 #[test]
-fn foca_reads_a_batch_that_needs_several_messages() {
+fn the_foca_crate_decodes_gossip_updates_that_are_split_across_several_messages() {
     let member = |number| server(&server_name(number, 0), Instant::START);
     let header = Header { src: member(0), src_incarnation: 0, dst: member(1), message: Message::Gossip };
     let updates = Exchange { members: (2..3_000).map(member).map(Member::alive).collect(), notices: Vec::new() };

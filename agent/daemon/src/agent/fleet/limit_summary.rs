@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn an_absent_part_permits_what_an_empty_fleet_block_rejects() {
+    fn a_limit_missing_from_the_summary_permits_items_that_an_empty_fleet_block_rejects() {
         let empty = summarize_fleet_block(&FleetLimits::default());
         for (kind, body) in [
             (ItemKind::Template, json!({"contents": "x", "destination": "/etc/till/a", "command": "a", "check": "b"})),

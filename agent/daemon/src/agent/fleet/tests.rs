@@ -45,7 +45,7 @@ fn decode_error_message(definition: &NamedDefinition, limits: &FleetLimits) -> S
 }
 
 #[test]
-fn by_default_the_hub_gets_no_file_command_or_grant() {
+fn by_default_a_hub_cannot_write_files_or_run_commands_or_grant_plugin_access() {
     for (kind, fields, setting) in [
         (Template, json!({}), "fleet.template_directories"),
         (Check, json!({"args": ["test"]}), "fleet.commands"),

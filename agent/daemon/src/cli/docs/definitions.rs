@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn every_row_has_two_spellings_of_one_field_a_type_and_a_description() {
+    fn every_row_has_a_type_and_a_description_and_matching_file_and_api_field_names() {
         for [names, kind, _, about] in table::rows(TABLE) {
             let (in_files, in_api) = names.split_once(' ').unwrap();
             assert!(in_files.replace('_', "").eq_ignore_ascii_case(in_api), "{names} are different fields");

@@ -79,7 +79,7 @@ mod tests {
     use crate::cli::commands;
 
     #[test]
-    fn a_page_has_the_commands_flags_and_all_sections() {
+    fn a_man_page_has_all_sections_and_lists_the_flags_of_its_command() {
         let get = commands::all().into_iter().find(|command| command.name == "kv get").expect("there is `kv get`");
         let page = page(get, "2026-11-21");
         assert!(page.starts_with(".TH LICTOR\\-KV\\-GET 1 \"2026-11-21\""), "{page}");

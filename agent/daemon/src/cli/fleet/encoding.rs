@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn line_endings_are_named_only_for_text_with_several_lines() {
+    fn the_line_ending_style_is_reported_only_for_text_that_contains_a_line_break() {
         let found = ["a", "a\n", "a\r\n", "a\r", "a\r\nb\n", "\0\n"].map(|text| line_endings(text.as_bytes()));
         assert_eq!(found, [None, Some("LF"), Some("CRLF"), Some("CR"), Some("a mixture"), None]);
     }

@@ -69,7 +69,7 @@ async fn disk_writes_are_limited_to_about_one_block_per_entry() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_votes_only_for_candidates_that_have_its_damaged_last_record() {
+async fn a_server_whose_last_record_is_damaged_does_not_vote_for_a_candidate_that_lacks_it() {
     let mut world = cluster_with_writes(3, 1).await;
     world.stop(2).await;
     world.converge().await;
@@ -133,7 +133,7 @@ async fn a_cluster_with_every_disk_damaged_waits_to_be_salvaged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn repeated_repairs_keep_one_set_of_damaged_files() {
+async fn repeated_repairs_do_not_accumulate_copies_of_damaged_files() {
     let mut world = cluster_with_writes(3, 1).await;
     for _ in 0..3 {
         assert!(world.write(0, &[10]).await);

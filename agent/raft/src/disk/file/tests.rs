@@ -146,7 +146,7 @@ async fn a_nearly_full_disk_rejects_new_data_but_accepts_deletions() {
 }
 
 #[tokio::test]
-async fn a_suspended_write_is_readable_while_it_waits_for_the_disk() {
+async fn an_entry_is_readable_while_its_write_waits_for_a_failed_disk_to_recover() {
     let files = initialized_files().await;
     let disk = files.open_disk(Duration::ZERO).await.unwrap();
     files.fail_after(Fault::LostWrites, 0);
@@ -183,7 +183,7 @@ async fn writes_do_not_resume_on_files_that_lost_an_acknowledged_entry() {
 }
 
 #[tokio::test]
-async fn only_concurrent_writes_are_delayed_to_share_a_sync() {
+async fn concurrent_writes_wait_to_share_one_fsync_but_a_lone_write_does_not_wait() {
     let pause = Duration::from_secs(1);
     let files = initialized_files().await;
     let disk = files.open_disk(pause).await.unwrap();

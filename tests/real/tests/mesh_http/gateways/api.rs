@@ -25,7 +25,7 @@ fn inline_certificate(directory: &Path, host: &str) -> Value {
 }
 
 #[test]
-fn routes_match_rewrite_and_time_out() {
+fn an_api_gateway_forwards_requests_according_to_the_rules_of_its_routes() {
     let mesh = Mesh::with_gateways("");
     let _backends = ["api", "shop"].map(|name| mesh.add_instance(name, name));
     mesh.register_gateway("api-gateway", 0);
@@ -205,7 +205,7 @@ fn a_gateway_logs_each_listener_that_it_opens_or_closes() {
 }
 
 #[test]
-fn config_read_and_delete_say_why_a_route_or_listener_does_not_work() {
+fn config_commands_explain_why_a_route_or_listener_does_not_work() {
     let (mesh, directory) = (Mesh::with_gateways(""), tempfile::tempdir().unwrap());
     let config = |verb: &str, kind: &str, name: &str| {
         let (succeeded, output) =

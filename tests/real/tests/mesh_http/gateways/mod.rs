@@ -123,7 +123,7 @@ fn write_self_signed_certificate(directory: &Path, host: &str) -> [String; 2] {
 }
 
 #[test]
-fn config_write_and_the_api_report_config_entry_fields_that_have_no_effect() {
+fn a_config_entry_field_that_has_no_effect_causes_a_warning_in_the_cli_and_the_api() {
     let mesh = Mesh::with_gateways("");
     let (client, data) = mesh.start_client_agent();
     let entry = r#"Kind = "http-route" Name = "r" Parents = [{ Name = "absent" }]"#;

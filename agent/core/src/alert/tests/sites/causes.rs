@@ -103,7 +103,7 @@ fn each_cause_at_a_site_has_its_own_alert() {
 }
 
 #[test]
-fn a_failed_node_sends_one_message_and_resolves_none_of_its_problems() {
+fn a_node_failure_raises_one_alert_and_does_not_resolve_earlier_alerts() {
     let mut hub = Hub::new(1);
     hub.fail(0..1, &["printer"]);
     hub.titles_after(3600);
@@ -162,7 +162,7 @@ fn many_sites_with_different_causes_share_one_alert() {
 }
 
 #[test]
-fn an_alert_of_version_0_7_keeps_its_cause_and_a_hidden_cause_gets_its_own() {
+fn an_upgrade_from_0_7_raises_alerts_only_for_causes_that_were_not_yet_reported() {
     let mut hub = Hub::half_upgraded(1);
     hub.fail(0..1, &["printer"]);
     assert_eq!(hub.titles_after(3600), ["CRITICAL: site s0 is unhealthy"]);

@@ -105,7 +105,7 @@ impl Site {
 }
 
 #[test]
-fn a_new_connection_confirms_a_bundle_only_after_the_wait_for_late_effects() {
+fn a_bundle_is_confirmed_only_after_a_delay_even_if_new_connections_work_at_once() {
     let mut site = Site::new();
     site.offer_revision_2();
     assert_eq!(site.conclude(|_| NewConnection), (Outcome::Confirmed, 75));
@@ -113,7 +113,7 @@ fn a_new_connection_confirms_a_bundle_only_after_the_wait_for_late_effects() {
 }
 
 #[test]
-fn a_command_that_cuts_the_uplink_late_is_reverted() {
+fn a_bundle_is_reverted_even_if_the_uplink_works_at_first_and_fails_later() {
     let mut site = Site::new();
     site.offer_revision_2();
     let (_, second) = site.conclude(|second| if second < 50 { NewConnection } else { Unreachable });
@@ -165,13 +165,13 @@ fn the_uplink_is_tested_after_the_nodes_have_settled_or_the_wait_for_them_has_en
 }
 
 #[test]
-fn the_timeout_of_the_hub_is_limited() {
+fn the_confirmation_timeout_that_the_hub_requests_is_clamped() {
     let seconds = [0, 1, 20, u64::MAX].map(|seconds| Timeout { seconds }.duration().as_secs());
     assert_eq!(seconds, [600, 10, 20, 3600]);
 }
 
 #[test]
-fn the_open_connection_confirms_a_bundle_only_if_new_connections_already_failed_before() {
+fn an_existing_connection_confirms_a_bundle_only_if_new_ones_were_already_failing() {
     for (trusts_open_connection, revision) in [(false, 1), (true, 2)] {
         let mut site = Site { trusts_open_connection, ..Site::new() };
         site.offer_revision_2();
@@ -220,7 +220,7 @@ fn unrelated_outages_never_make_a_site_give_up() {
 }
 
 #[test]
-fn a_fix_a_changed_bundle_or_a_new_rollout_is_applied_at_once() {
+fn after_a_revert_a_different_bundle_or_a_new_rollout_is_applied_at_once() {
     for (rollout, revision, value) in [(2, 3, "3"), (1, 2, "relabeled"), (2, 2, "2")] {
         let mut site = Site::new();
         site.lose_uplink(NewConnection);
@@ -242,7 +242,7 @@ fn a_revert_is_reported_as_a_rejection_until_the_hub_withdraws_the_bundle() {
 }
 
 #[test]
-fn offering_the_previous_bundle_in_between_resets_the_attempts_only_if_the_hub_names_no_rollout() {
+fn withdrawing_a_reverted_bundle_resets_its_attempts_only_if_it_has_no_rollout_id() {
     for (rollout, is_applied) in [(1, false), (0, true)] {
         let mut site = Site::new();
         site.terms.rollout = rollout;
@@ -328,7 +328,7 @@ fn a_node_without_a_leader_suspends_new_definitions_and_resumes_them_later() {
 }
 
 #[test]
-fn a_node_is_guarded_until_it_reaches_a_leader_after_the_wait_for_late_effects() {
+fn a_node_trusts_new_definitions_only_if_it_still_reaches_a_leader_after_a_minute() {
     let (_, _, mut guard) = guarded_node();
     let satisfied = [(0, true), (59, true), (60, false), (61, true)].map(|(second, has_leader)| {
         guard.record_test(at(second), has_leader, true);

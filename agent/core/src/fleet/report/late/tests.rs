@@ -43,7 +43,7 @@ fn reason(reports: &[(u64, Report)]) -> Option<String> {
 }
 
 #[test]
-fn a_problem_counts_only_if_it_starts_soon_after_the_revision_and_after_the_rollout() {
+fn a_late_failure_must_start_after_the_rollout_but_soon_after_the_site_applies_the_revision() {
     for (applied, failed, is_late_failure) in [(200, 205, true), (200, 215, false), (90, 95, false)] {
         let reports = [(0, report(1, &[])), (applied, report(2, &[])), (failed, report(2, &[broken_printer()]))];
         assert_eq!(reason(&reports).as_deref(), is_late_failure.then_some(PRINTER_FAILURE), "minute {failed}");
@@ -63,7 +63,7 @@ fn a_slow_start_extends_the_time_in_which_problems_count() {
 }
 
 #[test]
-fn a_node_that_first_runs_the_revision_hours_later_is_watched_then() {
+fn a_problem_is_blamed_on_the_revision_if_it_starts_when_a_failed_node_first_runs_it() {
     let night = [(0, report(1, &[failed_till()])), (90, report(2, &[failed_till()])), (700, report(2, &[]))];
     let morning = [&night[..], &[(701, report(2, &[broken_printer()]))]].concat();
     assert_eq!(reason(&morning).as_deref(), Some(PRINTER_FAILURE));
@@ -76,7 +76,7 @@ fn a_node_that_first_runs_the_revision_hours_later_is_watched_then() {
 }
 
 #[test]
-fn a_node_that_had_left_the_site_is_watched_when_it_first_runs_the_revision() {
+fn a_problem_is_blamed_on_the_revision_if_it_starts_when_a_departed_node_first_runs_it() {
     let mut untested = report(2, &[]);
     untested.details.untested = Some(Untested::default());
     let morning = [(700, report(2, &[])), (701, report(2, &[broken_printer()]))];
@@ -148,7 +148,7 @@ fn another_hub_server_receives_the_attribution_with_the_report() {
 }
 
 #[test]
-fn a_report_keeps_the_former_labels_until_the_site_has_other_items() {
+fn a_stored_report_keeps_the_old_site_labels_until_the_site_runs_a_different_bundle() {
     let [old, new] = ["old", "new"].map(|value| crate::fleet::Labels::from([("ring".to_owned(), value.to_owned())]));
     let cases = [(["a", "a"], true, &old), (["a", "b"], true, &new), (["", ""], true, &new), (["", ""], false, &old)];
     for (digests, is_delivering, expected) in cases {

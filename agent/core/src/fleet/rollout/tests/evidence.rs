@@ -43,7 +43,7 @@ impl SimulatedHub {
 }
 
 #[test]
-fn a_stage_at_night_neither_passes_nor_spreads_and_fails_in_the_morning() {
+fn a_stage_waits_while_the_affected_nodes_are_absent_and_fails_if_they_return_broken() {
     let mut hub = SimulatedHub::with_sites(5, |site| site.set_tills_absent(true));
     hub.start(1, "1", SHORT_WAIT_POLICY);
     hub.run_for_seconds(2000);
@@ -71,7 +71,7 @@ fn the_wait_time_starts_again_when_the_evidence_returns() {
 }
 
 #[test]
-fn a_counted_stage_replaces_an_untested_member_with_a_site_that_has_its_nodes() {
+fn a_stage_sized_by_count_replaces_a_site_that_cannot_test_the_revision_with_one_that_can() {
     let mut hub = SimulatedHub::with_sites(5, |site| site.set_tills_absent(true));
     hub.start(1, "1", SHORT_WAIT_POLICY);
     hub.run_for_seconds(5);
@@ -113,7 +113,7 @@ fn a_stage_needs_a_tenth_of_its_members_to_test_the_revision() {
 }
 
 #[test]
-fn a_selector_that_matches_no_node_is_named_until_a_site_can_test_it() {
+fn a_stage_waits_and_names_the_selector_while_no_site_has_a_matching_node() {
     let mut hub = SimulatedHub::with_sites(5, SimulatedSite::remove_tills);
     hub.start(1, "1", SHORT_WAIT_POLICY);
     hub.run_for_seconds(100);
@@ -146,7 +146,7 @@ fn failed_nodes_undo_a_rollout_only_if_the_revision_is_their_likely_cause() {
 }
 
 #[test]
-fn the_failure_of_a_sites_only_affected_node_counts_unless_another_site_is_healthy() {
+fn losing_the_only_affected_node_of_a_site_undoes_a_rollout_unless_another_site_is_healthy() {
     for (stages, expected) in [("name=s0", Phase::Undone), ("ring=0", Phase::Complete)] {
         let mut hub = SimulatedHub::new(3);
         hub.start(1, stages, SHORT_WAIT_POLICY);
@@ -214,7 +214,7 @@ fn a_staged_fix_reaches_sites_that_rejected_the_stable_revision() {
 }
 
 #[test]
-fn a_fix_for_sites_that_never_converge_reaches_them_and_times_out() {
+fn a_fix_is_delivered_to_a_site_that_never_converges_and_then_fails_with_a_timeout() {
     let mut hub = SimulatedHub::with_sites(2, |site| site.never_converges = true);
     hub.start_fix("1");
     hub.run_for_seconds(30);

@@ -65,7 +65,7 @@ fn a_restored_hub_has_no_targets_until_its_stable_revision_is_confirmed() {
 }
 
 #[test]
-fn only_a_rollout_without_stages_ends_a_hold() {
+fn a_restored_hub_on_hold_rejects_staged_rollouts_but_accepts_an_unstaged_one() {
     let mut hub = hub(SAFE_ROLLOUTS);
     let backup = hub.state.clone();
     restore(&mut hub, &backup);
@@ -86,7 +86,7 @@ fn a_cluster_that_may_have_older_servers_restores_as_version_0_7_does() {
 }
 
 #[test]
-fn the_original_cluster_continues_after_its_highest_numbers() {
+fn a_hub_that_restores_its_own_backup_reuses_no_revision_or_rollout_id() {
     let mut hub = hub(SAFE_ROLLOUTS);
     let backup = hub.state.clone();
     roll_out_new_revision(&mut hub, &[]).unwrap();
@@ -97,7 +97,7 @@ fn the_original_cluster_continues_after_its_highest_numbers() {
 }
 
 #[test]
-fn each_replacement_cluster_continues_from_the_time_of_its_restore() {
+fn a_replacement_cluster_derives_its_next_revision_and_rollout_ids_from_the_restore_time() {
     let backup = hub(SAFE_ROLLOUTS).state;
     for seconds in [NOW_SECONDS, NOW_SECONDS + 600] {
         let mut new = cluster("new", SAFE_ROLLOUTS);
@@ -108,7 +108,7 @@ fn each_replacement_cluster_continues_from_the_time_of_its_restore() {
 }
 
 #[test]
-fn a_replacement_cluster_whose_clock_is_not_set_still_skips_numbers() {
+fn a_replacement_cluster_skips_ahead_in_revision_ids_even_if_its_clock_is_not_set() {
     let mut new = cluster("new", SAFE_ROLLOUTS);
     new.now_ms = 60_000;
     restore(&mut new, &hub(SAFE_ROLLOUTS).state);

@@ -116,7 +116,7 @@ async fn send_extra_request_to_silent_site(from: &RawSite, silent: &RawSite) -> 
 }
 
 #[tokio::test]
-async fn a_hub_forwards_64_requests_of_one_site_at_once() {
+async fn a_hub_forwards_at_most_64_concurrent_requests_from_each_site() {
     let (hub, invitation, silent) = hub_with_a_silent_site().await;
     let (busy, other) = (RawSite::join(&hub, &invitation, "a").await, RawSite::join(&hub, &invitation, "b").await);
 
