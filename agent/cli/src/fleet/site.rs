@@ -73,6 +73,7 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] name key=value...",
         about: "Sets a site's labels. Site policies select sites by label. An empty value deletes the label.",
         examples: &["site label shop-17 ring=2 trial="],
+        flags: &[FlagSpec::bool("emergency", "Change the site even while its maintenance window is closed.")],
         run: Some(update_site_labels),
         ..COMMAND_DEFAULTS
     },
@@ -233,11 +234,9 @@ fn update_site_labels(run: &mut Invocation) -> Result<(), Failure> {
     let (name, changes) = run.args().split_first().filter(|(_, changes)| !changes.is_empty()).ok_or_else(usage)?;
     let changes: BTreeMap<_, _> =
         changes.iter().map(|pair| pair.split_once('=')).collect::<Option<_>>().ok_or_else(usage)?;
-    let site: SiteView = request_json(
-        run,
-        "changing the labels",
-        call_with_escaped_name("PUT", "/v1/sites/labels", name).json(&json!(changes)),
-    )?;
+    let call = call_with_escaped_name("PUT", "/v1/sites/labels", name).json(&json!(changes));
+    let site: SiteView =
+        request_json(run, "changing the labels", with_flag_as_query_parameter(run, call, "emergency"))?;
     run.print_line(&format!("Labels of {}: {}", site.name, format_labels(&site.labels)));
     Ok(())
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::trailer::is_default;
+use super::window::EmergencyRelabeling;
 use super::wire::ServerInfo;
 use super::{LabelError, Labels, PinnedCa, check_labels, decode, encode, load, new_record};
 use crate::ca::enrollment::{Record, distrust_datacenter};
@@ -70,6 +71,9 @@ pub struct Site {
     pub device: Option<Device>,
     /// The site's labels.
     pub labels: Labels,
+    /// Set if the latest change of the labels ignores maintenance windows.
+    #[serde(skip_serializing_if = "is_default")]
+    pub emergency_relabeling: Option<EmergencyRelabeling>,
     /// Since when the site has been offline, as of the last [`store_observation_if_changed`].
     pub offline_since_ms: Option<UnixMs>,
     /// The devices that have requested this name.
@@ -276,19 +280,23 @@ pub fn convert_datacenter_to_site(state: &State, name: &str, device: Device) -> 
 }
 
 /// Sets labels. An empty value deletes its label. If the site has only pending devices, the one that is approved gets
-/// the resulting labels.
+/// the resulting labels. With `is_emergency`, the site gets the items of its labels even outside its maintenance window.
 ///
 /// # Errors
 /// The site has no device, or a label is invalid.
-pub fn relabel(state: &State, name: &str, changes: &Labels) -> Result<DocumentOp, ChangeError> {
+pub fn relabel(state: &State, name: &str, changes: &Labels, is_emergency: bool) -> Result<DocumentOp, ChangeError> {
     let mut record = load_existing(state, name)?;
     let site = &mut record.content.known;
     if site.device.is_none() && site.pending.is_empty() {
         return Err(ChangeError::Vacant(name.to_owned()));
     }
+    let before = site.labels.clone();
     site.labels.extend(changes.clone());
     site.labels.retain(|_, value| !value.is_empty());
     check_labels(&site.labels).map_err(ChangeError::InvalidLabels)?;
+    if is_emergency || site.labels != before {
+        site.emergency_relabeling = is_emergency.then(|| EmergencyRelabeling::new(state, name)).flatten();
+    }
     for pending in site.pending.iter_mut().filter(|_| site.device.is_none()) {
         (pending.labels, pending.needs_labels) = (site.labels.clone(), false);
     }

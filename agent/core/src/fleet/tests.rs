@@ -90,7 +90,9 @@ fn a_new_site_is_admitted_only_within_the_terms_of_a_valid_invitation() {
 fn a_replacement_device_waits_for_approval_and_keeps_the_site_labels() {
     let state = &mut hub_state_with_invitation(1);
     connect(state, "shop1", 1, Some(1)).unwrap();
-    apply_document_ops(state, |state| vec![relabel(state, "shop1", &parse_label_pairs("ring= city=oslo")).unwrap()]);
+    apply_document_ops(state, |state| {
+        vec![relabel(state, "shop1", &parse_label_pairs("ring= city=oslo"), false).unwrap()]
+    });
     for key in (2..).take(PENDING_DEVICES_MAX) {
         assert_eq!(connect(state, "shop1", key, Some(1)), Ok(Decision::Wait));
     }
@@ -157,7 +159,7 @@ fn a_site_whose_ticket_has_no_labels_must_be_labeled_before_its_approval() {
     assert_eq!(present_hello(restored, &Hello { ticket, ..hello("shop1", 1, None) }), Ok(Decision::Wait));
     assert_eq!(approve(restored, "shop1", "", false, 0), Err(ChangeError::LabelsLost("shop1".into())));
 
-    apply_document_ops(restored, |state| vec![relabel(state, "shop1", &parse_label_pairs("ring=1")).unwrap()]);
+    apply_document_ops(restored, |state| vec![relabel(state, "shop1", &parse_label_pairs("ring=1"), false).unwrap()]);
     apply_document_ops(restored, |state| vec![approve(state, "shop1", "", false, 0).unwrap()]);
     assert_eq!(restored.site("shop1").unwrap().content.known.labels, parse_label_pairs("ring=1"));
 }

@@ -31,8 +31,9 @@ pub(super) fn between(before: &State, after: &State) -> Vec<Change> {
     let ids = before.documents.changed_ids(&after.documents, Collection::Site);
     for name in ids.filter_map(|id| id.rsplit('/').next()).collect::<BTreeSet<_>>() {
         let site = |state: &State| state.site(name).map(|record| record.content.known).unwrap_or_default();
-        let change = site_change(&site(before), &site(after));
-        changes.extend(change.map(|(kind, text)| Change::of_site(kind, None, name, &text)));
+        let (old, new) = (site(before), site(after));
+        let found = site_change(&old, &new).into_iter().chain(emergency_relabeling(&old, &new));
+        changes.extend(found.map(|(kind, text)| Change::of_site(kind, None, name, &text)));
     }
     changes
 }
@@ -155,6 +156,12 @@ fn site_change(old: &Site, new: &Site) -> Option<(EventKind, String)> {
             Some((EventKind::DeviceRejected, describe(&rejected.device)))
         }
     }
+}
+
+fn emergency_relabeling(old: &Site, new: &Site) -> Option<(EventKind, String)> {
+    let is_new = old.emergency_relabeling != new.emergency_relabeling || old.labels != new.labels;
+    let text = "the relabeling is an emergency, and ignores maintenance windows";
+    (is_new && new.emergency_relabeling.is_some()).then(|| (EventKind::WindowOverridden, text.to_owned()))
 }
 
 fn describe_labels(old: &Labels, new: &Labels) -> String {

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::fleet::desired::RevisionId;
 use crate::fleet::registry::Site;
-use crate::fleet::rollout::{Phase, Rollout};
+use crate::fleet::rollout::{Phase, Rollout, Targets};
+use crate::state::State;
 
 /// The maximum number of undone revisions that are remembered.
 const UNDONE_REVISIONS_MAX: usize = 32;
@@ -23,6 +24,23 @@ pub struct Exemptions {
     undone: Vec<RevisionId>,
 }
 
+/// The exemption that is stored with a site whose labels were changed in an emergency. It covers the site's target at
+/// that time, and no later rollout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct EmergencyRelabeling {
+    pub(super) rollout: u64,
+    pub(super) revision: RevisionId,
+}
+
+impl EmergencyRelabeling {
+    /// Returns the exemption for a site that is relabeled now, or `None` if the site has no target.
+    pub fn new(state: &State, site: &str) -> Option<EmergencyRelabeling> {
+        let targets = Targets::load(state)?;
+        Some(EmergencyRelabeling { rollout: targets.rollout().id, revision: targets.revision(site) })
+    }
+}
+
 impl Rollout {
     /// Returns the exemptions of the rollout that follows this one and rolls out `revision`.
     pub fn exemptions_of_next(&self, revision: RevisionId, is_emergency: bool) -> Exemptions {
@@ -34,15 +52,19 @@ impl Rollout {
     }
 
     /// Whether a site may change from the revision `running` to the revision `next` while its window is closed. A
-    /// change within one revision comes from a relabeling, and always waits.
+    /// change within one revision comes from a relabeling, and waits even if the revision was an emergency.
     pub fn is_exempt_from_windows(&self, site: &Site, running: RevisionId, next: RevisionId) -> bool {
         let Exemptions { is_emergency, follows_emergency, .. } = self.exemptions;
         let is_urgent = is_emergency && next == self.to || follows_emergency && next == self.from;
         let is_undo = self.undone_revisions().any(|undone| undone == running);
-        running != next && (is_urgent || is_undo || running == 0 && self.treats_as_new(site))
+        let is_relabeled_urgently = site.emergency_relabeling.is_some_and(|relabeling| {
+            relabeling.revision == next && (running == next || relabeling.rollout == self.id)
+        });
+        is_relabeled_urgently || running != next && (is_urgent || is_undo || running == 0 && self.treats_as_new(site))
     }
 
-    fn undone_revisions(&self) -> impl Iterator<Item = RevisionId> {
+    /// The revisions whose rollouts were undone, as far as they are remembered.
+    pub fn undone_revisions(&self) -> impl Iterator<Item = RevisionId> {
         self.exemptions.undone.iter().copied().chain((self.phase == Phase::Undone).then_some(self.to))
     }
 

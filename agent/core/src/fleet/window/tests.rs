@@ -194,6 +194,15 @@ fn only_the_update_to_an_emergency_revision_is_exempt_from_maintenance_windows()
 }
 
 #[test]
+fn an_emergency_relabeling_is_exempt_from_maintenance_windows_but_later_rollouts_are_not() {
+    let site = Site { emergency_relabeling: Some(EmergencyRelabeling { rollout: 2, revision: 2 }), ..Site::default() };
+    let is_exempt =
+        |(id, running, next)| Rollout { id, ..Rollout::default() }.is_exempt_from_windows(&site, running, next);
+    assert_eq!([(2, 2, 2), (2, 1, 2), (3, 2, 2)].map(is_exempt), [true; 3]);
+    assert_eq!([(3, 2, 3), (4, 3, 2)].map(is_exempt), [false; 2]);
+}
+
+#[test]
 fn a_site_without_a_revision_waits_for_its_window_only_in_the_first_rollout() {
     let second = rollout_after(&first_rollout(), 2, false, Phase::Complete);
     assert_eq!([is_exempt(&first_rollout(), 0, 1), is_exempt(&second, 0, 2)], [false, true]);

@@ -139,8 +139,9 @@ async fn approve_or_replace_site(api: &ServerApi, request: &Request, replace: bo
 async fn relabel(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acl_write(request)?;
     let changes: Labels = decode(request)?;
+    let is_emergency = request.is_enabled("emergency");
     update_with_history(api, request, |state| {
-        Ok([registry::relabel(state, request.path_after_pattern(), &changes).map_err(api_error)?])
+        Ok([registry::relabel(state, request.path_after_pattern(), &changes, is_emergency).map_err(api_error)?])
     })
     .await?;
     site_response(api, request)
