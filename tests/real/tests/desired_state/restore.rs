@@ -58,6 +58,8 @@ fn a_restored_hub_does_not_resend_an_undone_revision_or_reuse_a_revision_number(
     wait_until_converged(&hub, 4);
     poll_until(WAIT_TIMEOUT, "log line", || applied_revisions(&mut site).contains(&4).then_some(()));
     assert_eq!(applied_revisions(&mut site), [1, 2, 1, 3, 4]);
+    let (succeeded, output) = hub.run_cli(&["rollout", "undo"]);
+    assert!(!succeeded && output.contains("lictor rollout start 1"), "{output}");
 }
 
 #[test]

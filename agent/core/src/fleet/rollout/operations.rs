@@ -70,6 +70,13 @@ pub enum RolloutError {
         without -stages, or `lictor rollout confirm`"
     )]
     OnHold,
+    /// The revision before the first rollout after a restore is that of the backup, which no operator has confirmed.
+    #[error(
+        "cannot undo the first rollout after a restore, because the sites would get the backup's revision {0}, which may \
+        have been withdrawn since: apply a corrected directory, or review that revision with `lictor fleet show \
+        -revision={0} SITE` and run `lictor rollout start {0}`"
+    )]
+    UndoAfterRestore(RevisionId),
     /// There is nothing to confirm.
     #[error("delivery is not on hold, so there is nothing to confirm")]
     NotOnHold,
@@ -160,6 +167,7 @@ pub fn start(
         affected: saturating_site_count(candidates.len()),
         started_ms: wall_ms,
         changed_ms: wall_ms,
+        follows_restore: hold.is_some(),
         exemptions: latest.exemptions_of_next(request.revision, request.is_emergency),
         ..Rollout::default()
     };
@@ -240,6 +248,7 @@ pub fn change_latest_rollout(
         (Action::Pause, Phase::Paused) | (Action::Resume, Phase::Running) => return Ok(Vec::new()),
         (Action::Pause, Phase::Running) => Phase::Paused,
         (Action::Resume, Phase::Paused | Phase::Halted) => Phase::Running,
+        (Action::Undo, _) if rollout.follows_restore => return Err(RolloutError::UndoAfterRestore(rollout.from)),
         (Action::Undo, _) => Phase::Undone,
         (Action::Expedite, phase) if phase != Phase::Undone => {
             rollout.exemptions.is_emergency = true;

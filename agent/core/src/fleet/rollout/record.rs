@@ -159,6 +159,9 @@ pub struct Rollout {
     pub started_ms: UnixMs,
     /// When the phase or the stage last changed.
     pub changed_ms: UnixMs,
+    /// Whether the rollout ended the hold after a restore. The sites may then have run other revisions than `from`.
+    #[serde(skip_serializing_if = "crate::fleet::trailer::is_default")]
+    pub follows_restore: bool,
     /// The changes that do not wait for a maintenance window.
     pub exemptions: Exemptions,
     /// The sites of a running rollout that wait for their maintenance windows. Only for display.

@@ -77,6 +77,18 @@ fn a_restored_hub_on_hold_rejects_staged_rollouts_but_accepts_an_unstaged_one() 
 }
 
 #[test]
+fn the_first_rollout_after_a_restore_cannot_be_undone() {
+    let mut hub = hub(SAFE_ROLLOUTS);
+    let backup = hub.state.clone();
+    restore(&mut hub, &backup);
+    let undo_errors = [(); 2].map(|()| {
+        roll_out_new_revision(&mut hub, &[]).unwrap();
+        change_latest_rollout(&hub.state, Action::Undo, None, 0).err()
+    });
+    assert_eq!(undo_errors, [Some(RolloutError::UndoAfterRestore(1)), None]);
+}
+
+#[test]
 fn a_cluster_that_may_have_older_servers_restores_as_version_0_7_does() {
     let mut hub = hub(ROLLOUTS);
     let backup = hub.state.clone();
