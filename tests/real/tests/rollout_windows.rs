@@ -160,6 +160,21 @@ fn only_an_emergency_rollout_and_its_undo_bypass_a_closed_maintenance_window() {
 }
 
 #[test]
+fn an_emergency_relabeling_bypasses_a_closed_window_once() {
+    let fleet = Fleet::start();
+    fleet.close_window();
+    fleet.run(&["site", "label", "-emergency", "shop", "sale=yes"]);
+    wait_for_price(&fleet.site, "0");
+    let history = fleet.run(&["fleet", "history"]);
+    assert!(history.contains("the relabeling is an emergency"), "{history}");
+
+    poll_until(DEADLINE, "the site's report", || (fleet.site_view()["Behind"] == false).then_some(()));
+    fleet.run(&["site", "label", "shop", "sale="]);
+    poll_until(DEADLINE, "the wait", || fleet.run(&["site", "list"]).contains("waiting: window nights").then_some(()));
+    assert_eq!(price_at(&fleet.site), "0");
+}
+
+#[test]
 fn a_staged_rollout_waits_for_a_window_until_it_is_expedited() {
     let mut fleet = Fleet::start();
     fleet.close_window();
@@ -203,4 +218,6 @@ fn the_hub_withdraws_a_change_that_is_not_applied_when_the_window_closes() {
     fleet.apply(&large("3"), &["-diff=false"]);
     fleet.wait_for_prefetch();
     assert_eq!(price_at(&fleet.site), "1");
+    let log = fleet.site.output_lines().join("\n");
+    assert!(!log.contains("could not receive"), "{log}");
 }

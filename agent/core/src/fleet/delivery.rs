@@ -136,6 +136,9 @@ pub struct Terms {
     /// The blobs of an upcoming bundle, which the site stores ahead of its maintenance window.
     #[serde(skip_serializing_if = "is_default")]
     pub prefetch: Vec<BlobRef>,
+    /// The revisions that the hub has undone. A site reverts to one of them only as a last resort.
+    #[serde(skip_serializing_if = "is_default")]
+    pub undone: Vec<RevisionId>,
 }
 
 /// One chunk of a blob.

@@ -11,12 +11,14 @@
 //! record.rs   one template's record, and the rules
 //! store.rs    the records and the copies in the data directory
 //! claim.rs    the steps before and after a write
+//! output.rs   reads back what a template has written
 //! removal.rs  the steps for a template that is no longer assigned
 //! disk.rs     inspects a path, and returns it to an earlier state
 //! ```
 
 mod claim;
 mod disk;
+mod output;
 mod record;
 mod removal;
 mod store;

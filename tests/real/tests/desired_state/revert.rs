@@ -14,11 +14,23 @@ struct Scene {
 }
 
 fn firewall_assignment(rule: &str) -> String {
-    format!(r#"assignment "all" {{ template {{ contents = "{rule}" destination = "$LAB/out/firewall" }} }}"#)
+    format!(
+        r#"assignment "all" {{
+          keys "config/" {{ values = {{ rule = "{rule}" }} }}
+          template {{ contents = "{{{{ key `config/rule` }}}}" destination = "$LAB/out/firewall" nodes = {{ name = "site" }} }}
+          template {{ contents = "{{{{ key `config/rule` }}}}" destination = "$LAB/out/till" nodes = {{ name = "till" }} }}
+        }}"#
+    )
 }
 
 impl Scene {
     fn start() -> Scene {
+        let mut scene = Scene::without_revision();
+        scene.confirm_first_revision();
+        scene
+    }
+
+    fn without_revision() -> Scene {
         let (lab, relay) = (Lab::new(), Relay::new());
         let hub = lab.start_hub("hub", &relay.hub_config());
         relay.forward_to(hub.address);
@@ -26,18 +38,20 @@ impl Scene {
         let limits = r#"fleet { template_directories = ["$LAB/out"] commands = { crash = "kill -9 $PPID" } }"#;
         let site = lab.start("site", unique_address(), &[], &format!("{}{limits}", site_config(&[&hub], 1)));
         wait_until_converged(&hub, 0);
-        let mut scene = Scene { lab, relay, hub, site };
-        scene.roll_out(&firewall_assignment("accept"), "-wait=1s");
+        Scene { lab, relay, hub, site }
+    }
+
+    fn confirm_first_revision(&mut self) {
+        self.roll_out(&firewall_assignment("accept"), "-wait=1s");
         poll_until(WAIT_TIMEOUT, "complete rollout", || {
-            let phase = get_json(&scene.hub, "/v1/fleet/rollout")["Rollout"]["Phase"].take();
+            let phase = get_json(&self.hub, "/v1/fleet/rollout")["Rollout"]["Phase"].take();
             // A busy machine may exceed the short timeout.
             if phase == "halted" {
-                run(&scene.hub, &["rollout", "resume"]);
+                run(&self.hub, &["rollout", "resume"]);
             }
             (phase == "complete").then_some(())
         });
-        scene.site.wait_for_line("confirmed the revision");
-        scene
+        self.site.wait_for_line("confirmed the revision");
     }
 
     /// Starts a rollout that the hub never undoes.
@@ -46,6 +60,14 @@ impl Scene {
         let directory = self.lab.path("fleet").display().to_string();
         let flags = ["-detach", "-stages=1", wait, "-timeout=10s", "-on-failure=halt"];
         run(&self.hub, &[&["fleet", "apply"][..], &flags, &[&directory]].concat());
+    }
+
+    /// Writes a window that stays closed for the next hours.
+    fn close_window(&self) {
+        let since = get_json(&self.hub, "/v1/site/shop")["Since"].take();
+        let hour = (since.as_str().expect("a time")[11..13].parse::<u32>().expect("an hour") + 12) % 24;
+        let (start, end) = (format!("-start={hour}:00"), format!("-end={hour}:30"));
+        run(&self.hub, &["site", "window", "write", &start, &end, "-time-zone=UTC", "nights"]);
     }
 
     /// Starts the site's agent again, after its process has ended.
@@ -109,4 +131,49 @@ fn a_revision_that_crashes_the_agent_at_every_start_is_reverted() {
     });
     assert_eq!(site["Report"]["Reverted"]["Reason"], "on one node, the agent restarted repeatedly with this revision");
     scene.lab.wait_for_file_content("out/firewall", "accept");
+}
+
+#[test]
+fn a_site_retries_a_reverted_revision_only_in_its_maintenance_window() {
+    let mut scene = Scene::start();
+    scene.relay.block_new_flows();
+    scene.roll_out(&firewall_assignment("established only"), "-wait=1h");
+    wait_until_converged(&scene.hub, 2);
+    scene.close_window();
+    scene.site.wait_for_line("the site will try the revision again");
+
+    // The site repairs a local edit only after it has applied the offer that stands.
+    run(&scene.site, &["kv", "put", "config/rule", "edited"]);
+    let read_rule = || Some(read_key(&scene.site, "config/rule", "")).filter(|rule| rule != "edited");
+    assert_eq!(poll_until(WAIT_TIMEOUT, "repair of the key", read_rule), "accept");
+    run(&scene.hub, &["site", "window", "delete", "nights"]);
+    scene.lab.wait_for_file_content("out/firewall", "established only");
+}
+
+#[test]
+fn an_isolated_node_restores_a_file_that_it_rendered_from_a_key() {
+    let mut scene = Scene::without_revision();
+    let config = r#"datacenter = "shop" fleet { template_directories = ["$LAB/out"] }"#;
+    let _till = scene.lab.start("till", unique_address(), &[scene.site.address], config);
+    wait_for_json(&scene.site, "/v1/catalog/node/till", Value::is_object);
+    scene.confirm_first_revision();
+    scene.lab.wait_for_file_content("out/till", "accept");
+    let guard = scene.lab.path("till/hub-definitions-guard.json");
+    poll_until(WAIT_TIMEOUT, "the till's trust in revision 1", || (!guard.exists()).then_some(()));
+
+    scene.relay.block_new_flows();
+    scene.roll_out(&firewall_assignment("drop"), "-wait=1h");
+    scene.lab.wait_for_file_content("out/till", "drop");
+    scene.site.signal(rustix::process::Signal::KILL);
+    scene.lab.wait_for_file_content("out/till", "accept");
+}
+
+#[test]
+fn after_an_undo_a_site_treats_the_undone_revision_as_a_last_resort() {
+    let mut scene = Scene::start();
+    scene.roll_out(&firewall_assignment("wrong"), "-wait=1h");
+    scene.site.wait_for_line("confirmed the revision");
+    run(&scene.hub, &["rollout", "undo"]);
+    let definitions = wait_for_json(&scene.site, "/v1/internal/hub-definitions/site", |it| it["Revision"] == 1);
+    assert_eq!(definitions["Unconfirmed"]["IsLastResort"], true, "{definitions}");
 }

@@ -63,6 +63,12 @@ impl KeyReads {
     }
 }
 
+/// Whether the template with this block body may read any key.
+pub fn may_read_keys(body: &Value) -> bool {
+    let reads = KeyReads::of_template(body);
+    reads.has_computed_keys || reads.names_key_below("")
+}
+
 /// Returns the path in a string literal without escapes, minus a leading slash and a datacenter.
 fn literal_path(token: &str) -> Option<&str> {
     let text = token.strip_prefix(['"', '`'])?.strip_suffix(['"', '`']).filter(|text| !text.contains('\\'))?;

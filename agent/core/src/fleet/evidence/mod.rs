@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 pub(super) use change::{CHANGE_DOCUMENT_ID, Change};
+pub use key_reads::may_read_keys;
 pub use known_nodes::update_known_nodes_ops;
 
 use super::desired::RevisionId;

@@ -1,6 +1,7 @@
 //! Runs the previous definitions if new ones crash this agent, or cut it off from the site's leader. The rules are in
 //! [`NodeGuard`].
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -11,9 +12,14 @@ use agent_compat::go::escape_path;
 use agent_core::Instant;
 use agent_core::fleet::applied::NodeDefinitions;
 use agent_core::fleet::applied::confirmation::NodeGuard;
+use agent_core::fleet::desired::ItemKind;
+use agent_core::fleet::evidence::may_read_keys;
 use agent_endpoints::Api;
 use agent_endpoints::own_api::OwnApi;
 use agent_runtime::durable_file;
+use agent_template::settings::TemplateSettings;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use serde::de::DeserializeOwned;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -24,6 +30,11 @@ use super::source::SiteBundle;
 
 /// The file exists only while the node has a guard.
 const GUARD_FILE: &str = "hub-definitions-guard.json";
+
+/// The limits for the rendered files that a guard saves, in bytes: for each file, and for all of them. Network
+/// configurations are small, and the guard is written at each change.
+const FILE_BYTES_MAX: u64 = 64 << 10;
+const ALL_FILES_BYTES_MAX: u64 = 1 << 20;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -43,12 +54,37 @@ pub(super) async fn update(
     old: &NodeDefinitions,
     new: &NodeDefinitions,
 ) {
-    let updated = NodeGuard::after_change(guard.clone(), old, new, hub.api.env.now());
+    let mut updated = NodeGuard::after_change(guard.clone(), old, new, hub.api.env.now());
+    if let Some(created) = updated.as_mut().filter(|_| guard.is_none()) {
+        created.fallback_files = Box::pin(files_rendered_from_keys(hub, old)).await;
+    }
     if updated != *guard {
         store(hub.data_dir.as_deref(), updated.as_ref()).await;
         *guard = updated;
         hub.guard_changed.notify_one();
     }
+}
+
+/// Reads the files that the `running` definitions have rendered from keys, in the format of [`NodeGuard::fallback_files`].
+/// The files cannot have newer keys yet: see [`super::RevisionFence`].
+async fn files_rendered_from_keys(hub: &HubDefinitions, running: &NodeDefinitions) -> BTreeMap<String, String> {
+    let (plan, mut files, mut budget) = (hub.plan.borrow().clone(), BTreeMap::new(), ALL_FILES_BYTES_MAX);
+    let templates = running.definitions.iter().filter(|named| named.kind == ItemKind::Template);
+    for named in templates.filter(|named| may_read_keys(&named.definition.body)) {
+        if let Some(template) = plan.templates.iter().find(|template| template.destination == named.name)
+            && let Some(content) = hub.ledger.read_output(template.clone(), FILE_BYTES_MAX.min(budget)).await
+        {
+            budget -= content.len() as u64;
+            files.insert(named.name.clone(), STANDARD.encode(content));
+        }
+    }
+    files
+}
+
+/// Makes a template render the content that is given in Base64, without any data from the servers.
+fn render_saved_file(template: &mut TemplateSettings, base64: &str) {
+    template.contents = format!("{{{{ base64Decode {base64:?} }}}}");
+    (template.renderer, template.delimiters) = Default::default();
 }
 
 /// Plans the `received` definitions, or the previous ones while the guard has suspended them.
@@ -64,6 +100,11 @@ pub(super) fn plan(
     };
     let mut plan = Plan::new(config, fallback, SiteBundle::Suspended, access);
     plan.unusable.insert(0, problem);
+    for template in &mut plan.templates {
+        if let Some(saved) = guard.and_then(|guard| guard.fallback_files.get(&template.destination)) {
+            render_saved_file(template, saved);
+        }
+    }
     plan
 }
 

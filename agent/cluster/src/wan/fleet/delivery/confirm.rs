@@ -112,7 +112,12 @@ impl Fleet {
             Err(error) => (conclude_command(&state, &Outcome::Confirmed, &limits).ok().flatten(), Err(error)),
         };
         let (Some(command), result) = run_cpu_work(bytes, planning).await else { return Ok(()) };
-        self.write_as_leader(command).await?;
+        let written = self.write_as_leader(command).await;
+        // A write that reports an error may still have taken effect.
+        if matches!(result, Ok(Outcome::Reverted { .. })) {
+            self.delivery.reverts.send_replace(());
+        }
+        written?;
         match result {
             Ok(outcome) => log_outcome(revision, &outcome),
             Err(error) => tracing::error!(revision, %error, "could not revert a failing revision; the site keeps it"),

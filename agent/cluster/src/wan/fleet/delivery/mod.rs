@@ -49,6 +49,8 @@ pub(super) struct Delivery {
     /// The result of this server's latest test of the uplink.
     last_uplink_test: parking_lot::Mutex<Option<Reachability>>,
     new_connections_blocked: watch::Sender<bool>,
+    /// Signals that this site may have reverted a bundle.
+    reverts: watch::Sender<()>,
 }
 
 impl Fleet {

@@ -71,9 +71,14 @@ impl Fleet {
         offered: &Offered,
         target: &Arc<SiteBundle>,
     ) -> Vec<BlobRef> {
-        // Another offer would make the site forget its rejection.
-        let rejected = self.report(site).and_then(|stored| Some(stored.report.rejected.as_ref()?.revision));
-        if rejected == Some(target.position.revision) {
+        // Another offer would make the site forget its rejection. A site that no longer has the revision in its report has
+        // reverted it, and is about to report that.
+        let revision = target.position.revision;
+        let has_refused = self.report(site).is_some_and(|stored| {
+            let has_reverted = stored.report.applied == revision && offered.version.revision != revision;
+            has_reverted || stored.report.rejected.as_ref().is_some_and(|rejected| rejected.revision == revision)
+        });
+        if has_refused {
             return Vec::new();
         }
         let present = self.offered_bundle(state, site, offered, target).await;

@@ -76,12 +76,17 @@ impl Fleet {
         resubscribe(|| async {
             loop {
                 self.wait_for_provider_status(hub, true).await;
-                let Err(error) = tokio::select! {
+                let mut reverts = self.delivery.reverts.subscribe();
+                let result = tokio::select! {
                     biased;
                     () = self.wait_for_provider_status(hub, false) => continue,
-                    failed = self.receive_updates(hub, uplink) => failed,
+                    // The hub must decide again whether the site may change, because its window may have closed.
+                    Ok(()) = reverts.changed() => Ok(()),
+                    result = self.receive_updates(hub, uplink) => result,
                 };
-                if !uplink.has_ended() {
+                if let Err(error) = result
+                    && !uplink.has_ended()
+                {
                     tracing::warn!(hub, %error, "could not receive the desired state from the hub; retrying");
                 }
                 return;
@@ -102,15 +107,21 @@ impl Fleet {
         }
     }
 
-    async fn receive_updates(&self, hub: &str, uplink: &Uplink) -> io::Result<Infallible> {
+    /// Receives updates until the hub withdraws its offer by ending the stream, as it does when a window closes.
+    async fn receive_updates(&self, hub: &str, uplink: &Uplink) -> io::Result<()> {
         let _guard = OfferGuard(&self.delivery.offer, hub);
         // A new leader may not have applied the last bundle yet.
         self.server().barrier().await.map_err(io::Error::other)?;
         let mut bundle = self.deps.store.snapshot().applied_bundle();
         let mut stream = uplink.open().await.map_err(io::Error::other)?;
         write(&mut stream, &SiteRequest::Follow(BundleVersion::of(&bundle)), &[]).await?;
+        let mut has_offer = false;
         loop {
-            let message = read_up_to(&mut stream, UPDATE_BYTES_MAX).await?;
+            let message = match read_up_to(&mut stream, UPDATE_BYTES_MAX).await {
+                Err(error) if has_offer && error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
+                message => message?,
+            };
+            has_offer = true;
             let (update, terms) = split_message::<Update>(&message).map_err(io::Error::other)?;
             let terms = trailer::decode(&terms).map_err(io::Error::other)?.unwrap_or_default();
             let inline = update.apply_to(&mut bundle).map_err(io::Error::other)?;
@@ -120,12 +131,12 @@ impl Fleet {
     }
 }
 
-/// Opens a subscription again whenever it fails.
-async fn resubscribe<F: Future<Output = ()>>(until_failure: impl Fn() -> F) -> Infallible {
+/// Opens a subscription again whenever it ends.
+async fn resubscribe<F: Future<Output = ()>>(subscribe: impl Fn() -> F) -> Infallible {
     let mut backoff = BACKOFF;
     loop {
         let opened = Instant::now();
-        until_failure().await;
+        subscribe().await;
         if opened.elapsed() >= STABLE_SUBSCRIPTION_TIME {
             backoff.reset();
         }

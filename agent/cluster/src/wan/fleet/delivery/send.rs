@@ -5,8 +5,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use agent_core::fleet::delivery::{BundleVersion, ChunkId, FETCH_BYTES_MAX, FETCH_CHUNKS_MAX, Terms, Update};
+use agent_core::fleet::desired::RevisionId;
 use agent_core::fleet::rollout::Targets;
 use agent_core::fleet::{registry, trailer, window};
+use agent_core::state::State;
 use agent_raft::ReadMode;
 use agent_runtime::env::Stream;
 use tokio::io::AsyncWriteExt;
@@ -81,8 +83,8 @@ impl Fleet {
                 }
                 None => encode_message_head(&Update::unchanged(version), 0)?.into(),
             };
-            let terms = self.current_targets(&state).map(|targets| targets.terms(version.revision)).unwrap_or_default();
-            let terms = Terms { prefetch: prefetch.clone(), ..terms };
+            let is_change = offered.changed_from.is_some() || version.items != offered.version.items;
+            let terms = Terms { prefetch: prefetch.clone(), ..self.terms(&state, version.revision, is_change) };
             drop(state);
             let Some(_reserved) = self.buffers.reserve(update.len()) else { return Ok(None) };
             let message = with_terms(&update, &terms)?;
@@ -93,6 +95,14 @@ impl Fleet {
         }
         (offered.version, offered.source, offered.prefetch) = (version, source.or(offered.source.take()), prefetch);
         Ok(Some(()))
+    }
+
+    /// The terms for a revision. Only a change can be reverted, so a site that merely reconnects gets no list of undone
+    /// revisions.
+    fn terms(&self, state: &State, revision: RevisionId, is_change: bool) -> Terms {
+        let Some(targets) = self.current_targets(state) else { return Terms::default() };
+        let undone = targets.rollout().undone_revisions().filter(|_| is_change).collect();
+        Terms { undone, ..targets.terms(revision) }
     }
 
     /// Waits until this server has applied every write that was acknowledged before the call. Concurrent callers share

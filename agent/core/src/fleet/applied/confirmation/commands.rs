@@ -25,6 +25,9 @@ struct Fallback {
     revision: RevisionId,
     /// The items that differ. An item without content is not part of the restored bundle.
     changes: Vec<(ItemKind, String, Option<BlobRef>)>,
+    /// Whether the hub has undone the revision.
+    #[serde(default)]
+    is_undone: bool,
     /// The last confirmed bundle, if this one is unconfirmed too. A site tries its previous bundle first, because an
     /// older one may lack the file that repairs the uplink.
     #[serde(default)]
@@ -36,7 +39,26 @@ impl Fallback {
         let keys: BTreeSet<_> = applied.items.keys().chain(confirmed.items.keys()).collect();
         let changed = keys.into_iter().filter(|key| applied.items.get(*key) != confirmed.items.get(*key));
         let changes = changed.map(|key| (key.0, key.1.clone(), confirmed.items.get(key).copied())).collect();
-        Fallback { hub, revision: confirmed.revision, changes, next: None }
+        Fallback { hub, revision: confirmed.revision, changes, is_undone: false, next: None }
+    }
+
+    /// Returns the fallback of an offered bundle, or `None` if the bundle needs no confirmation.
+    fn for_offer(state: &State, offer: OfferedBundle<'_>, applied: &Bundle) -> Option<Fallback> {
+        let is_undone = |hub: &str, bundle: &Bundle| hub == offer.hub && offer.terms.undone.contains(&bundle.revision);
+        let between = |from: &Bundle, hub: String, to: &Bundle| Fallback {
+            is_undone: is_undone(&hub, to),
+            ..Fallback::between(from, hub, to)
+        };
+        let applied_hub = state.applied_bundle_record().map_or_else(|| offer.hub.to_owned(), |record| record.hub);
+        let previous = between(offer.bundle, applied_hub, applied);
+        // While the site tries its last resort, the stored fallback is a bundle that it has reverted, not a confirmed one.
+        let is_trying_last_resort = previous.is_undone && state.bundle_confirmation().revert.is_some();
+        let Some(stored) = Fallback::load(state).filter(|_| !is_trying_last_resort) else { return Some(previous) };
+        let (hub, confirmed) = stored.restore_confirmed(applied.clone());
+        (confirmed.items != offer.bundle.items).then(|| match previous.is_undone {
+            true => between(offer.bundle, hub, &confirmed),
+            false => Fallback { next: Some(Box::new(between(applied, hub, &confirmed))), ..previous },
+        })
     }
 
     /// Returns the last confirmed bundle, and the hub that provided it.
@@ -62,6 +84,14 @@ impl Fallback {
             };
         }
         (self.hub, Bundle { revision: self.revision, ..applied })
+    }
+}
+
+impl Attempt {
+    /// Adapts the timeout to the bundle that a revert would restore. Once a revert has repaired the uplink, there is no
+    /// reason to wait for hours again.
+    fn with_fallback(self, fallback: &Fallback) -> Attempt {
+        Attempt { timeout: Timeout { is_last_resort: fallback.is_undone && self.faults == 0, ..self.timeout }, ..self }
     }
 }
 
@@ -116,7 +146,7 @@ pub fn apply_offer_command(
     }
     let attempt = Attempt {
         rollout: terms.rollout,
-        timeout: Timeout { seconds: terms.timeout_seconds },
+        timeout: Timeout { seconds: terms.timeout_seconds, is_last_resort: false },
         // An unconfirmed bundle may be the reason why new connections fail.
         trusts_open_connection: current.unconfirmed.map_or(trusts_open_connection, |last| last.trusts_open_connection),
         ..Attempt::default()
@@ -127,14 +157,9 @@ pub fn apply_offer_command(
         faults: last.faults,
         ..attempt
     });
-    let applied_hub = state.applied_bundle_record().map_or_else(|| hub.to_owned(), |record| record.hub);
-    let confirmed = Fallback::load(state).map(|fallback| fallback.restore_confirmed(applied.clone()));
-    let unconfirmed =
-        confirmed.as_ref().is_none_or(|(_, confirmed)| confirmed.items != bundle.items).then_some(attempt);
-    if unconfirmed.is_some() {
-        let next = confirmed.map(|(hub, confirmed)| Box::new(Fallback::between(&applied, hub, &confirmed)));
-        ops.push(put_record_op(FALLBACK_ID, &Fallback { next, ..Fallback::between(bundle, applied_hub, &applied) }));
-    }
+    let fallback = Fallback::for_offer(state, offer, &applied);
+    ops.extend(fallback.as_ref().map(|fallback| put_record_op(FALLBACK_ID, fallback)));
+    let unconfirmed = fallback.map(|fallback| attempt.with_fallback(&fallback));
     let items = BundleVersion::of(bundle).items.hex();
     Ok(command_with_confirmation(state, ops, &Confirmation { items, unconfirmed, revert: None }))
 }
@@ -178,8 +203,11 @@ fn revert_command(
 ) -> Result<Option<Command>, RevertError> {
     let (record, current) = (state.applied_bundle_record().unwrap_or_default(), state.bundle_confirmation());
     let (attempt, mut fallback) = current.unconfirmed.zip(Fallback::load(state)).ok_or(RevertError::MissingContent)?;
-    let next = fallback.next.take();
-    let (hub, bundle) = fallback.restore(state.applied_bundle());
+    let attempt = Attempt { timeout: Timeout { is_last_resort: false, ..attempt.timeout }, ..attempt };
+    let (applied, next, is_undone) = (state.applied_bundle(), fallback.next.take(), fallback.is_undone);
+    let (hub, bundle) = fallback.restore(applied.clone());
+    // The site keeps an undone revision only if that repairs the uplink.
+    let next = is_undone.then(|| Fallback::between(&bundle, record.hub.clone(), &applied)).or(next.map(|next| *next));
     if !bundle.items.values().all(|content| state.has_blob(content)) {
         return Err(RevertError::MissingContent);
     }
@@ -197,6 +225,8 @@ fn revert_command(
     let revert = current.revert.or(Some(if is_fault { revert.blamed() } else { revert }));
     let mut ops = bundle_ops(state, &hub, &bundle, &limits.permissions)?;
     ops.extend(next.as_ref().map(|next| put_record_op(FALLBACK_ID, next)));
-    let (items, unconfirmed) = (BundleVersion::of(&bundle).items.hex(), next.map(|_| attempt));
+    let (items, unconfirmed) = (BundleVersion::of(&bundle).items.hex(), next.map(|next| attempt.with_fallback(&next)));
+    // A site that returns from its last resort runs the reverted bundle again.
+    let revert = revert.filter(|revert| revert.items != items);
     Ok(command_with_confirmation(state, ops, &Confirmation { items, unconfirmed, revert }))
 }

@@ -10,6 +10,9 @@
 //! A new connection to the hub confirms the bundle. Otherwise the leader applies the fallback, and records a [`Revert`]
 //! that holds the bundle back until the next attempt.
 //!
+//! A revision that the hub has undone is only a last resort, because it is known to be bad. The site tries it after hours
+//! without its hub, since the undo may have cut the uplink, and leaves it again unless it repairs the uplink.
+//!
 //! The [`Confirmation`] has its own document, because a change of the applied bundle's record makes nodes run their
 //! checks again. It needs no feature level: it names the bundle that it describes, and is void once a leader of version
 //! 0.7 has applied another one.
@@ -49,6 +52,10 @@ const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10 * 60);
 const TIMEOUT_MIN: Duration = Duration::from_secs(10);
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
+/// How long an outage must last before a site or a node tries a revision that the hub has undone. A restart begins this
+/// time again, so it must be shorter than a working day.
+const LAST_RESORT_DELAY: Duration = Duration::from_secs(4 * 3600);
+
 /// The longest wait for nodes to run their commands. A node may never settle, for example if a TTL check is not updated.
 const SETTLE_TIME_MAX: Duration = Duration::from_secs(10 * 60);
 
@@ -70,10 +77,12 @@ const PROMPT_RETRIES_MAX: u32 = 2;
 /// How long a new bundle may leave a site without its hub, or a node without its servers. All other times derive from
 /// this timeout.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
+#[serde(rename_all = "PascalCase", default)]
 pub struct Timeout {
     /// Zero selects the default.
     seconds: u64,
+    /// Whether a revert would return to a revision that the hub has undone.
+    is_last_resort: bool,
 }
 
 impl Timeout {
@@ -82,6 +91,11 @@ impl Timeout {
             0 => TIMEOUT_DEFAULT,
             seconds => Duration::from_secs(seconds).clamp(TIMEOUT_MIN, TIMEOUT_MAX),
         }
+    }
+
+    /// How long an outage must last before the bundle is reverted.
+    fn outage_limit(self) -> Duration {
+        if self.is_last_resort { LAST_RESORT_DELAY } else { self.duration() }
     }
 
     /// How long after the commands have run a working connection still proves nothing.

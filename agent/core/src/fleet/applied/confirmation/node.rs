@@ -4,6 +4,7 @@
 //! server, the site may not even have a leader. Such a node *suspends* the new definitions, and runs the previous ones.
 //! It reports a problem, on which the leader reverts an unconfirmed bundle. Otherwise the node tries again later.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -48,6 +49,10 @@ impl Timers {
 pub struct NodeGuard {
     /// The last definitions that proved harmless.
     fallback: NodeDefinitions,
+    /// What the templates of `fallback` rendered from their keys, in Base64, by destination. They cannot render it
+    /// again, because the site has other keys now.
+    #[serde(default)]
+    pub fallback_files: BTreeMap<String, String>,
     /// The digest of the items of the guarded bundle.
     items: String,
     timeout: Timeout,
@@ -70,11 +75,15 @@ impl NodeGuard {
         if old.items == new.items {
             return guard;
         }
-        let fallback = guard.map_or_else(|| NodeDefinitions { is_undo: true, ..old.clone() }, |guard| guard.fallback);
+        let (fallback, fallback_files) = match guard {
+            Some(guard) => (guard.fallback, guard.fallback_files),
+            None => (NodeDefinitions { is_undo: true, ..old.clone() }, BTreeMap::new()),
+        };
         // The digest is empty if the site has left its hub, or if the server runs version 0.7.
         let is_unproven = !new.items.is_empty() && new.items != fallback.items;
         is_unproven.then(|| NodeGuard {
             fallback,
+            fallback_files,
             items: new.items.clone(),
             timeout: new.unconfirmed.unwrap_or_default(),
             restarts: 0,
@@ -106,7 +115,7 @@ impl NodeGuard {
         let since = self.timers.contact.filter(|(last, _)| *last == has_leader).map_or(now, |(_, since)| since);
         self.timers.contact = Some((has_leader, since));
         match (self.suspension, has_leader) {
-            (None, false) if now >= since + self.timeout.duration() => self.suspend(SuspensionCause::NoLeader, now),
+            (None, false) if now >= since + self.timeout.outage_limit() => self.suspend(SuspensionCause::NoLeader, now),
             (Some(_), true) if now >= since + self.timeout.retry_delay(self.suspensions) => {
                 (self.suspension, self.restarts, self.timers) = (None, 0, Timers::new(now));
             }

@@ -99,6 +99,16 @@ impl Site {
         self.offer(2, &[("a", "2")])
     }
 
+    /// A site that had confirmed revision 2, and has just applied the undo of that revision.
+    fn after_undo() -> Site {
+        let mut site = Site::new();
+        site.offer_revision_2();
+        site.conclude(|_| NewConnection);
+        site.terms = Terms { undone: vec![2], ..Terms::default() };
+        assert!(site.offer(1, &[("a", "1")]));
+        site
+    }
+
     fn report(&self) -> Report {
         Report::default().with_revert_status(self.confirmation().revert.as_ref(), None)
     }
@@ -136,6 +146,55 @@ fn a_site_reverts_to_its_previous_bundle_and_then_to_the_confirmed_one() {
 }
 
 #[test]
+fn an_outage_after_an_undo_does_not_bring_back_the_undone_revision() {
+    let mut site = Site::after_undo();
+    let (outcome, _) = site.conclude(|second| if second < 3 * 3600 { Unreachable } else { NewConnection });
+    assert_eq!((outcome, site.revision()), (Outcome::Confirmed, 1));
+}
+
+#[test]
+fn a_site_tries_an_undone_revision_after_hours_and_leaves_it_if_the_outage_continues() {
+    let mut site = Site::after_undo();
+    assert_eq!((site.conclude(|_| Unreachable).1 / 3600, site.revision()), (4, 2));
+    assert_eq!((site.conclude(|_| Unreachable).1 / 60, stored_keys(&site.harness)), (10, vec!["a=1".to_owned()]));
+    assert!(site.watch().is_none() && site.confirmation().revert.is_none());
+}
+
+#[test]
+fn an_undo_that_cuts_the_uplink_does_not_strand_the_site() {
+    let mut site = Site::after_undo();
+    site.conclude(|_| Unreachable);
+    let outcomes = [(); 3].map(|()| site.conclude(|_| NewConnection).0);
+    assert_eq!((outcomes, site.revision()), ([Outcome::Confirmed, Outcome::UplinkRecovered, Outcome::RetryDue], 2));
+    assert!(site.offer(1, &[("a", "1")]));
+    assert_eq!((site.conclude(|_| Unreachable).1 / 60, site.revision()), (10, 2));
+}
+
+#[test]
+fn a_site_keeps_its_last_resort_if_another_bundle_arrives_before_the_confirmation() {
+    for (has_reverted, expected) in [(false, vec![1, 2]), (true, vec![2])] {
+        let mut site = Site::after_undo();
+        if has_reverted {
+            site.conclude(|_| Unreachable);
+        }
+        site.offer(3, &[("a", "3")]);
+        for revision in expected {
+            let hours = site.conclude(|_| Unreachable).1 / 3600;
+            assert_eq!((site.revision(), hours), (revision, if revision == 2 { 4 } else { 0 }));
+        }
+    }
+}
+
+#[test]
+fn a_revert_skips_an_undone_revision_that_was_never_confirmed() {
+    let mut site = Site::new();
+    site.offer_revision_2();
+    site.terms.undone = vec![2];
+    site.offer(3, &[("a", "3")]);
+    assert_eq!((site.conclude(|_| Unreachable).1, stored_keys(&site.harness)), (615, vec!["a=1".to_owned()]));
+}
+
+#[test]
 fn the_blobs_of_the_fallback_are_deleted_after_the_confirmation() {
     let mut site = Site::new();
     site.offer_revision_2();
@@ -166,7 +225,7 @@ fn the_uplink_is_tested_after_the_nodes_have_settled_or_the_wait_for_them_has_en
 
 #[test]
 fn the_confirmation_timeout_that_the_hub_requests_is_clamped() {
-    let seconds = [0, 1, 20, u64::MAX].map(|seconds| Timeout { seconds }.duration().as_secs());
+    let seconds = [0, 1, 20, u64::MAX].map(|seconds| Timeout { seconds, ..Timeout::default() }.duration().as_secs());
     assert_eq!(seconds, [600, 10, 20, 3600]);
 }
 
@@ -325,6 +384,31 @@ fn a_node_without_a_leader_suspends_new_definitions_and_resumes_them_later() {
     let (_, new, mut guard) = guarded_node();
     let changes: Vec<u64> = (0..3000).filter(|second| guard.record_test(at(*second), *second >= 700, true)).collect();
     assert_eq!((changes, guard.suspension(&new)), (vec![600, 1900], None));
+}
+
+#[test]
+fn a_node_without_a_leader_returns_to_an_undone_revision_only_after_hours() {
+    let (_, undone, _) = guarded_node();
+    let undo = Site::after_undo().harness.state.node_definitions();
+    let mut guard = NodeGuard::after_change(None, &undone, &undo, at(0)).unwrap();
+    assert_eq!((0..).find(|second| guard.record_test(at(*second), false, true)), Some(LAST_RESORT_DELAY.as_secs()));
+}
+
+#[test]
+fn one_failing_node_does_not_return_the_site_to_an_undone_revision() {
+    let (name, detail) = (node::suspension_problem_name(1), String::new());
+    let problem = Problem { kind: ProblemKind::Definition, node: "box".into(), service: String::new(), name, detail };
+    let step = Site::after_undo().watch().unwrap().step(at(0), &one_node(2, true, vec![problem]));
+    assert!(matches!(step, Step::Wait(_)), "{step:?}");
+}
+
+#[test]
+fn a_node_keeps_the_files_of_its_previous_definitions_through_further_changes() {
+    let (_, new, mut guard) = guarded_node();
+    guard.fallback_files.insert("/etc/network".into(), "b2xk".into());
+    let newer = NodeDefinitions { items: "other".into(), ..new.clone() };
+    let updated = NodeGuard::after_change(Some(guard.clone()), &new, &newer, at(0)).unwrap();
+    assert_eq!(restart(updated, &newer).fallback_files, guard.fallback_files);
 }
 
 #[test]

@@ -118,7 +118,9 @@ impl Watch {
         if let Goal::Retry(at) = self.goal {
             return if now < at { Step::Wait(at) } else { Step::Conclude(Outcome::RetryDue) };
         }
-        if let Some(cause) = self.find_suspension(nodes).filter(|_| self.goal == Goal::Confirm) {
+        // A node that has suspended the bundle is safe, so it is no reason to bring an undone revision to the whole site.
+        let follows_nodes = self.goal == Goal::Confirm && !self.attempt.timeout.is_last_resort;
+        if let Some(cause) = self.find_suspension(nodes).filter(|_| follows_nodes) {
             return Step::Conclude(Outcome::Reverted { reason: format!("on one node, {cause}"), is_fault: true });
         }
         self.settling.observe(now, nodes.values().all(|node| self.is_settled(node)));
@@ -136,10 +138,10 @@ impl Watch {
         self.failed_tests = self.failed_tests.saturating_add(1);
         self.blocked_tests = if is_open_only { self.blocked_tests.saturating_add(1) } else { 0 };
         self.next_test = now + timeout.test_interval();
-        if self.failed_tests < FAILED_TESTS_MIN || now < self.settling.end() + timeout.duration() {
+        if self.failed_tests < FAILED_TESTS_MIN || now < self.settling.end() + timeout.outage_limit() {
             return None;
         }
-        let time = format_ms(timeout.duration().as_secs() * 1000);
+        let time = format_ms(timeout.outage_limit().as_secs() * 1000);
         let reason = format!("the site could not open a connection to the hub within {time}");
         Some(if is_recovering { Outcome::OutageContinued } else { Outcome::Reverted { reason, is_fault: false } })
     }

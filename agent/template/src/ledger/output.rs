@@ -1,0 +1,30 @@
+//! Reads back what a template has written.
+
+use agent_core::fleet::blob::BlobRef;
+use agent_runtime::durable_file;
+
+use super::record::Found;
+use super::store::Store;
+use super::{Ledger, disk};
+use crate::files::{backup_path, resolve_in_sandbox};
+use crate::settings::TemplateSettings;
+
+impl Ledger {
+    /// Returns the content of a template's destination, if the template wrote that content and no other file, and if the
+    /// content has at most `bytes_max` bytes.
+    pub async fn read_output(&self, template: TemplateSettings, bytes_max: u64) -> Option<Vec<u8>> {
+        self.with_store(move |store| read_output(store, &template, bytes_max)).await
+    }
+}
+
+fn read_output(store: &Store, template: &TemplateSettings, bytes_max: u64) -> Option<Vec<u8>> {
+    let path = resolve_in_sandbox(&template.destination, &template.options.sandbox).ok()?;
+    let mut files = store.get(&template.destination).files;
+    files.remove(&backup_path(&path));
+    let file = files.remove(&path).filter(|_| files.is_empty())?;
+    let is_small = file.contents.iter().any(|content| content.size <= bytes_max);
+    if !is_small || !matches!(disk::inspect(&path, &[]), Ok(Found::File(found, _)) if found.size <= bytes_max) {
+        return None;
+    }
+    durable_file::read_bounded(&path).ok().filter(|bytes| file.contents.contains(&BlobRef::of(bytes)))
+}
