@@ -130,6 +130,29 @@ fn a_rollout_completes_despite_the_failure_of_a_node_that_it_does_not_change() {
 }
 
 #[test]
+fn a_change_for_nodes_that_the_first_stage_lacks_reaches_only_one_site_that_has_them() {
+    let fleet = Fleet::start(3);
+    let _kiosks = [1, 2].map(|shop| {
+        let arguments = [&format!("-datacenter=shop-{shop}"), "-node-meta=role:kiosk"];
+        let (name, server) = (format!("kiosk-{shop}"), fleet.shops[shop].address);
+        Agent::start_member(fleet.root.path(), &name, unique_address(), &[server], &arguments)
+    });
+    let kiosk_service = |port| fleet.till_service(port).replace("till", "kiosk");
+    fleet.apply(&kiosk_service(8500), &[]);
+    poll_until(DEADLINE, "healthy kiosks", || {
+        let report = |shop| get(fleet.hub.address, &format!("/v1/site/shop-{shop}"))["Report"].take();
+        let is_healthy = |report: &Value| report["Converged"] == true && report["Services"][0]["Passing"] == 1;
+        [1, 2].map(report).iter().all(is_healthy).then_some(())
+    });
+
+    let items = format!("{}\nservice {{ name = \"harmless\" }}", kiosk_service(9));
+    fleet.apply(&items, &["-stages=name=shop-0", "-wait=1s"]);
+    let rollout = fleet.wait_for_rollout("the end of the rollout", |_| false);
+    let failure = rollout["Failure"].as_str().unwrap_or_default();
+    assert!(failure.starts_with("1 of 2 updated sites failed in stage 1 site with role=kiosk nodes;"), "{rollout}");
+}
+
+#[test]
 fn removing_a_site_does_not_undo_a_rollout() {
     let fleet = Fleet::start(2);
     fleet.apply(PENDING_CHECK, &["-stages=2", "-wait=1s"]);

@@ -174,10 +174,10 @@ fn rollout_view(api: &ServerApi, state: &State, rollout: Rollout) -> RolloutView
     let has_failures = rollout.stages.iter().any(|stage| stage.counts.failed > 0);
     let members = if has_failures { state.rollout_members(rollout.id) } else { BTreeMap::new() };
     let failed = members.into_iter().filter_map(|(site, member)| Some(FailedSite { site, reason: member.failure? }));
-    let stage_view = |(position, Stage { scope, expected, counts }): (usize, &Stage)| {
+    let stage_view = |(position, Stage { expected, counts, .. }): (usize, &Stage)| {
         let is_filled = position < rollout.stage || position == rollout.stage && rollout.is_filled;
         let sites = if is_filled { counts.total() } else { counts.total().max(*expected) };
-        StageView { name: scope.to_string(), sites, counts: *counts }
+        StageView { name: rollout.stage_name(position), sites, counts: *counts }
     };
     RolloutView {
         id: rollout.id,

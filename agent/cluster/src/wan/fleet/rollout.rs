@@ -137,10 +137,12 @@ impl Fleet {
     pub fn rollout_sites(&self) -> Sites {
         let admitted = self.all_records().into_iter().filter(|(_, record)| record.device.is_some());
         let facts = admitted.map(|(name, record)| {
-            let report = self.report(&name).filter(|_| self.is_connected(&name)).map(|stored| stored.report);
+            let stored = self.report(&name).filter(|_| self.is_connected(&name));
+            let (report, attribution) = stored.map(|stored| (stored.report, stored.attribution)).unzip();
+            let attribution = attribution.unwrap_or_default();
             let window = self.rollout_window(&name, &record);
             let (is_outside_window, window_opens_ms) = (window.is_some(), window.and_then(|window| window.opens_ms()));
-            (name, SiteFacts { record, report, is_outside_window, window_opens_ms })
+            (name, SiteFacts { record, report, attribution, is_outside_window, window_opens_ms })
         });
         facts.collect()
     }

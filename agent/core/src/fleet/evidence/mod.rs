@@ -7,11 +7,13 @@
 //! change.rs       the node selectors that the applied revision affects
 //! key_reads.rs    the keys that a template reads
 //! known_nodes.rs  remembers nodes after they have left the catalog
+//! node_labels.rs  summarizes the nodes for the hub
 //! ```
 
 mod change;
 mod key_reads;
 mod known_nodes;
+mod node_labels;
 #[cfg(test)]
 mod tests;
 
@@ -22,6 +24,7 @@ use serde::{Deserialize, Serialize};
 pub(super) use change::{CHANGE_DOCUMENT_ID, Change};
 pub use key_reads::may_read_keys;
 pub use known_nodes::update_known_nodes_ops;
+pub use node_labels::NodeLabels;
 
 use super::desired::RevisionId;
 use super::report::NodeState;
@@ -30,6 +33,10 @@ use super::{Labels, selects};
 use crate::state::State;
 use crate::state::catalog::{NODE_MAINTENANCE_ID, SERF_HEALTH};
 use crate::state::tables::{Index, Status, fold_case};
+
+/// The maximum encoded sizes of the lists in a report's details. Entries that do not fit are omitted.
+const IDLE_SELECTORS_BYTES_MAX: usize = 192;
+const DEPARTED_NODES_BYTES_MAX: usize = 160;
 
 /// Why a site has not tested its applied revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,7 +97,7 @@ impl SiteNode {
 
     /// Returns a value that is equal for nodes such as `till-1` and `till-2`, which usually run the same definitions.
     fn group(&self) -> (String, &Labels) {
-        (self.name.replace(|character: char| character.is_ascii_digit(), ""), &self.meta)
+        (without_digits(&self.name), &self.meta)
     }
 }
 
@@ -119,13 +126,37 @@ impl Evidence {
     pub(super) fn untested(&self) -> Option<Untested> {
         let (change, _) = self.change.as_ref()?;
         let has_nodes = |selector: &Labels| self.nodes.iter().any(|node| node.matches(selector));
-        let runs = |selector: &Labels| self.nodes.iter().any(|node| node.is_running() && node.matches(selector));
+        let runs = |selector: &Labels| self.runs(selector);
         let mut selectors = change.affected.iter().chain(&change.possibly_affected);
         if let Some(selector) = selectors.find(|selector| has_nodes(selector) && !runs(selector)) {
             return Some(Untested { selector: format_selector(selector), are_nodes_absent: true });
         }
         let selector = change.affected.first().filter(|_| !change.affected.iter().any(runs))?;
         Some(Untested { selector: format_selector(selector), are_nodes_absent: false })
+    }
+
+    fn runs(&self, selector: &Labels) -> bool {
+        self.nodes.iter().any(|node| node.is_running() && node.matches(selector))
+    }
+
+    /// Returns the selectors that the revision affects, and that match no running node.
+    pub(super) fn idle_selectors(&self) -> Vec<Labels> {
+        let Some((change, _)) = &self.change else { return Vec::new() };
+        let selectors = change.affected.iter().chain(change.possibly_affected.difference(&change.affected));
+        let idle = selectors.filter(|selector| !selector.is_empty() && !self.runs(selector));
+        collect_within(idle, IDLE_SELECTORS_BYTES_MAX)
+    }
+
+    /// Returns the names of the visible nodes that are absent without having failed.
+    pub(super) fn departed_nodes(&self, is_visible: impl Fn(&str) -> bool) -> Vec<String> {
+        let departed = self.nodes.iter().filter(|node| node.presence == Presence::Absent && is_visible(&node.name));
+        collect_within(departed.map(|node| &node.name), DEPARTED_NODES_BYTES_MAX)
+    }
+
+    /// Summarizes the visible nodes, whether or not they are running.
+    pub(super) fn node_labels(&self, is_visible: impl Fn(&str) -> bool) -> NodeLabels {
+        let visible = self.nodes.iter().filter(|node| is_visible(&node.name));
+        NodeLabels::of(visible.map(|node| (node.name.as_str(), &node.meta)))
     }
 
     /// Classifies the site's `total` failed nodes. If the change is unknown, the result is the default, with which a hub
@@ -167,6 +198,26 @@ fn presence_of(state: &State, name: &str, member: Option<&NodeState>) -> Presenc
     }
 }
 
-fn format_selector(selector: &Labels) -> String {
+fn without_digits(text: &str) -> String {
+    text.replace(|character: char| character.is_ascii_digit(), "")
+}
+
+fn json_bytes(value: &impl Serialize) -> usize {
+    serde_json::to_vec(value).expect("strings can be serialized").len()
+}
+
+/// Collects the entries that fit into a JSON array of about `bytes_max` bytes.
+fn collect_within<'a, T: Clone + Serialize + 'a>(entries: impl Iterator<Item = &'a T>, mut bytes_max: usize) -> Vec<T> {
+    let mut collected = Vec::new();
+    for entry in entries {
+        if let Some(rest) = bytes_max.checked_sub(json_bytes(entry) + ",".len()) {
+            bytes_max = rest;
+            collected.push(entry.clone());
+        }
+    }
+    collected
+}
+
+pub(super) fn format_selector(selector: &Labels) -> String {
     selector.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join("+")
 }

@@ -162,6 +162,20 @@ fn a_selector_that_matches_no_node_leaves_a_revision_untested_only_if_nothing_el
 }
 
 #[test]
+fn a_site_reports_the_changed_selectors_that_it_does_not_run_and_the_nodes_that_it_has() {
+    let role = |role: &str| Labels::from([("role".into(), role.into())]);
+    let mut shop = Shop::new();
+    shop.shut_down("till-1");
+    shop.unplug("till-2");
+    shop.apply(1, &[service("menu", "kiosk", 1), service("pos", "till", 1), service("db", "server", 1)]);
+    let evidence = shop.evidence();
+    assert_eq!(evidence.idle_selectors(), [role("kiosk"), role("till")]);
+    assert_eq!(evidence.departed_nodes(|_| true), ["till-1"]);
+    assert_eq!(["till", "kiosk"].map(|name| evidence.node_labels(|_| true).may_match(&role(name))), [true, false]);
+    assert_eq!((evidence.departed_nodes(|_| false), evidence.node_labels(|_| false)), Default::default());
+}
+
+#[test]
 fn an_untested_change_stays_untested_when_the_same_revision_gains_another_item() {
     let mut shop = Shop::new();
     ["till-1", "till-2"].into_iter().for_each(|name| shop.shut_down(name));

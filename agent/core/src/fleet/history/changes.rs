@@ -57,8 +57,10 @@ fn rollout_changes(before: &State, after: &State) -> Vec<Change> {
         changes.push(Change::of_fleet(EventKind::RestoreConfirmed, stable, "delivery continues"));
     }
     let is_completed = new.phase == Phase::Complete && old.phase != Phase::Complete;
-    let passed = new.stages.iter().take(new.stage + usize::from(is_completed)).skip(old.stage);
-    changes.extend(passed.map(|stage| change((EventKind::StagePassed, describe_passed_stage(stage)))));
+    let passed = new.stages.iter().enumerate().take(new.stage + usize::from(is_completed)).skip(old.stage);
+    changes.extend(passed.map(|(position, stage)| {
+        change((EventKind::StagePassed, describe_passed_stage(&new.stage_name(position), stage)))
+    }));
     changes.extend((old.phase != new.phase).then(|| change(describe_phase(&new))));
     changes
 }
@@ -76,15 +78,19 @@ fn describe_start(rollout: &Rollout) -> String {
     format!("replaces revision {} at {}, {method}", rollout.from, count_of_sites(rollout.affected))
 }
 
-fn describe_passed_stage(stage: &Stage) -> String {
+fn describe_passed_stage(name: &str, stage: &Stage) -> String {
     match stage.counts.total() {
-        0 => format!("stage {} had no sites", stage.scope),
-        total => format!("stage {}: {} of {} healthy", stage.scope, stage.counts.healthy, count_of_sites(total)),
+        0 => format!("stage {name} had no sites"),
+        total => format!("stage {name}: {} of {} healthy", stage.counts.healthy, count_of_sites(total)),
     }
 }
 
 fn describe_phase(rollout: &Rollout) -> (EventKind, String) {
-    let stage = rollout.stages.get(rollout.stage).map(|stage| format!("in stage {}", stage.scope)).unwrap_or_default();
+    let stage = rollout
+        .stages
+        .get(rollout.stage)
+        .map(|_| format!("in stage {}", rollout.stage_name(rollout.stage)))
+        .unwrap_or_default();
     match (rollout.phase, &rollout.failure) {
         (Phase::Running, _) => (EventKind::RolloutResumed, stage),
         (Phase::Paused, _) => (EventKind::RolloutPaused, stage),

@@ -8,8 +8,9 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Problem, ProblemKind, Report};
+use super::{Cause, Problem, ProblemKind, Report, StoredReport};
 use crate::digest::Digest;
+use crate::fleet::desired::RevisionId;
 use crate::fleet::trailer::is_default;
 use crate::state::tables::UnixMs;
 
@@ -21,6 +22,10 @@ const SUSPENDED_MAX: usize = 8;
 
 /// How long a problem stays suspended after its node has left the site.
 const SUSPENSION_MS_MAX: u64 = 7 * 24 * 60 * 60 * 1000;
+
+/// How long a problem must have lasted to count as established. A check often fails while its node shuts down, and
+/// the report that the node has left can take 5 minutes.
+const ESTABLISHED_AFTER_MS: u64 = 10 * 60 * 1000;
 
 /// What the hub has concluded from the successive reports of a site.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,6 +56,9 @@ pub struct Attribution {
 struct SuspendedProblem {
     problem: Problem,
     since_ms: UnixMs,
+    /// The revision under which the problem was established, as long as its node has not returned.
+    #[serde(default, skip_serializing_if = "is_default")]
+    established_under: Option<RevisionId>,
 }
 
 fn fingerprint(problem: &Problem) -> u32 {
@@ -68,8 +76,12 @@ impl Report {
         self.failed_nodes().any(|node| node == name)
     }
 
+    fn has_absent_node(&self, name: &str) -> bool {
+        self.has_failed_node(name) || self.details.departed_nodes.iter().any(|node| node == name)
+    }
+
     fn lists(&self, problem: &Problem) -> bool {
-        self.problems.iter().any(|listed| listed.identity() == problem.identity())
+        self.faults().any(|listed| listed.identity() == problem.identity())
     }
 
     fn instance_count(&self) -> u64 {
@@ -78,9 +90,9 @@ impl Report {
 }
 
 impl Attribution {
-    /// Returns the conclusions after `report` has replaced `before`.
-    pub(super) fn next(&self, before: &Report, report: &Report, now_ms: UnixMs) -> Attribution {
-        let mut next = self.clone();
+    /// Returns the conclusions after `report` has replaced `previous`.
+    pub(super) fn next(&self, previous: &StoredReport, report: &Report, now_ms: UnixMs) -> Attribution {
+        let (mut next, before) = (self.clone(), &*previous.report);
         if before.applied != report.applied {
             // A revision that leaves the site's items as they were cannot break the site.
             let has_same_items = !report.details.bundle.is_empty() && report.details.bundle == before.details.bundle;
@@ -95,9 +107,9 @@ impl Attribution {
         if now_ms < next.window_end_ms {
             next.attribute_new_problems(before, report, now_ms);
         }
-        next.update_suspended(before, report, now_ms);
+        next.update_suspended(previous, report, now_ms);
         let suspended = next.suspended.iter().map(|suspended| &suspended.problem);
-        let known: BTreeSet<u32> = report.problems.iter().chain(suspended).map(fingerprint).collect();
+        let known: BTreeSet<u32> = report.faults().chain(suspended).map(fingerprint).collect();
         next.attributed.retain(|(id, _)| known.contains(id));
         next
     }
@@ -124,19 +136,27 @@ impl Attribution {
         let is_suspended =
             |problem: &Problem| self.suspended.iter().any(|it| it.problem.identity() == problem.identity());
         let is_new = |it: &&Problem| it.kind != ProblemKind::Node && !before.lists(it) && !is_suspended(it);
-        self.attributed.extend(report.problems.iter().filter(is_new).map(|problem| (fingerprint(problem), now_ms)));
+        self.attributed.extend(report.faults().filter(is_new).map(|problem| (fingerprint(problem), now_ms)));
     }
 
-    fn update_suspended(&mut self, before: &Report, report: &Report, now_ms: UnixMs) {
-        self.suspended.retain(|SuspendedProblem { problem, since_ms }| {
+    fn update_suspended(&mut self, previous: &StoredReport, report: &Report, now_ms: UnixMs) {
+        self.suspended.retain_mut(|SuspendedProblem { problem, since_ms, established_under }| {
+            established_under.take_if(|_| report.converged && !report.has_absent_node(&problem.node));
             let is_recent = now_ms.saturating_sub(*since_ms) < SUSPENSION_MS_MAX;
-            !report.lists(problem) && (is_recent || report.has_failed_node(&problem.node))
+            !report.lists(problem) && (is_recent || report.has_absent_node(&problem.node))
         });
-        // A node that shuts down gracefully is not listed as failed, but its services leave the catalog.
+        let before = &previous.report;
+        // A site of version 0.7 does not list a node that shuts down gracefully, but its services leave the catalog.
         let has_lost_instances = report.instance_count() < before.instance_count();
-        let ended = before.problems.iter().filter(|it| it.kind != ProblemKind::Node && !report.lists(it));
-        let suspended = ended.filter(|problem| has_lost_instances || report.has_failed_node(&problem.node));
-        self.suspended.extend(suspended.map(|problem| SuspendedProblem { problem: problem.clone(), since_ms: now_ms }));
+        let ended = before.faults().filter(|it| it.kind != ProblemKind::Node && !report.lists(it));
+        let suspended = ended.filter(|problem| has_lost_instances || report.has_absent_node(&problem.node));
+        for problem in suspended {
+            let cause = Cause::of(problem);
+            let onset = previous.onsets.iter().find(|onset| onset.cause == cause);
+            let has_lasted = onset.is_some_and(|onset| now_ms.saturating_sub(onset.since_ms) >= ESTABLISHED_AFTER_MS);
+            let established_under = (has_lasted && report.has_absent_node(&problem.node)).then_some(before.applied);
+            self.suspended.push(SuspendedProblem { problem: problem.clone(), since_ms: now_ms, established_under });
+        }
         self.suspended.drain(..self.suspended.len().saturating_sub(SUSPENDED_MAX));
     }
 
@@ -144,6 +164,14 @@ impl Attribution {
     pub fn problems_of_failed_nodes<'a>(&'a self, report: &'a Report) -> impl Iterator<Item = &'a Problem> {
         let problems = self.suspended.iter().map(|suspended| &suspended.problem);
         problems.filter(|problem| report.has_failed_node(&problem.node))
+    }
+
+    /// The established problems that absent nodes had under the revision `stable` or an earlier one. A later revision
+    /// has been undone, and may have caused the problem.
+    pub fn problems_of_absent_nodes(&self, stable: RevisionId) -> impl Iterator<Item = &Problem> {
+        let established =
+            self.suspended.iter().filter(move |it| it.established_under.is_some_and(|under| under <= stable));
+        established.map(|suspended| &suspended.problem)
     }
 
     /// Returns when a problem started, if it is attributed to the applied revision.

@@ -1,6 +1,7 @@
 //! Builds the report of a site from its catalog and the statuses of its nodes.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Cause, Details, NodeState, NodeStatus, Problem, ProblemKind, RejectedRevision, Report, ServiceHealth};
@@ -64,7 +65,7 @@ impl SiteFacts<'_> {
     fn redact_for_hub(&self, mut problem: Problem) -> Option<Problem> {
         let is_shortage = problem.kind == ProblemKind::Check && problem.name.starts_with(crate::shortage::CHECK_PREFIX);
         let is_local = is_shortage || matches!(problem.kind, ProblemKind::Template | ProblemKind::Plugin);
-        if is_local && !self.may_read(Resource::Agent(&problem.node)) {
+        if is_local && !problem.is_notice() && !self.may_read(Resource::Agent(&problem.node)) {
             "the error is hidden because the site's wan.hub_policy lacks agent:read".clone_into(&mut problem.detail);
         }
         let sees_node = self.may_read(Resource::Node(&problem.node));
@@ -205,6 +206,7 @@ pub fn build(state: &State, facts: &SiteFacts<'_>) -> Report {
     let mut services: Vec<ServiceHealth> = services.collect();
     services.sort_by_key(|service| (service.critical == 0, service.warning == 0));
     let evidence = Evidence::collect(state, facts.applied, facts.nodes);
+    let is_visible = |node: &str| facts.may_read(Resource::Node(node));
     let failed_nodes = count(found.problems.iter().filter(|problem| problem.kind == ProblemKind::Node).count());
     let report = Report {
         applied: facts.applied,
@@ -221,6 +223,9 @@ pub fn build(state: &State, facts: &SiteFacts<'_>) -> Report {
             untested: evidence.untested(),
             failed_nodes: evidence.failed_nodes(failed_nodes),
             has_absent_nodes: evidence.has_absent_nodes(),
+            idle_selectors: evidence.idle_selectors(),
+            departed_nodes: evidence.departed_nodes(is_visible),
+            node_labels: Some(Arc::new(evidence.node_labels(is_visible))),
             ..Details::default()
         },
     };

@@ -101,7 +101,7 @@ impl Delta {
             rejected: compute_edits(old.rejected.as_slice(), new.rejected.as_slice()),
             services: compute_edits(&old.services, &new.services),
             problems: compute_edits(&old.problems, &new.problems),
-            details: (old.details != new.details).then(|| Box::new(new.details.without_known_limits(&old.details))),
+            details: (old.details != new.details).then(|| Box::new(new.details.without_known_summaries(&old.details))),
         }
     }
 
@@ -121,7 +121,7 @@ impl Delta {
             checks_critical: self.checks_critical,
             details: self
                 .details
-                .map_or_else(|| old.details.clone(), |details| details.with_known_limits(&old.details)),
+                .map_or_else(|| old.details.clone(), |details| details.with_known_summaries(&old.details)),
         };
         report.sanitized()
     }

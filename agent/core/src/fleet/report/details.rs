@@ -5,13 +5,14 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::LimitSummary;
+use crate::fleet::Labels;
 use crate::fleet::desired::RevisionId;
-use crate::fleet::evidence::{FailedNodes, Untested};
+use crate::fleet::evidence::{FailedNodes, NodeLabels, Untested};
 use crate::fleet::trailer::is_default;
 
 /// The maximum size of encoded [`Details`]. A report update with its trailer must fit into the 8 KiB that a hub of
 /// version 0.7 accepts.
-pub(super) const DETAILS_BYTES_MAX: usize = 3 << 10;
+pub(super) const DETAILS_BYTES_MAX: usize = 3328;
 
 /// The parts of a report that version 0.7 lacks. The default describes a site of that version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,17 +45,35 @@ pub struct Details {
     /// revision.
     #[serde(skip_serializing_if = "is_default")]
     pub has_absent_nodes: bool,
+    /// The node selectors that the applied revision affects, and that match no running node.
+    #[serde(skip_serializing_if = "is_default")]
+    pub idle_selectors: Vec<Labels>,
+    /// The nodes that have left or are in maintenance mode. The report omits their problems.
+    #[serde(skip_serializing_if = "is_default")]
+    pub departed_nodes: Vec<String>,
+    /// The names and metadata of the site's nodes. An update omits them unless they have changed.
+    #[serde(skip_serializing_if = "is_default")]
+    pub node_labels: Option<Arc<NodeLabels>>,
 }
 
 impl Details {
-    /// Returns the details to send after `previous`. The limits are large and rarely change, so they are sent only once.
-    pub(super) fn without_known_limits(&self, previous: &Details) -> Details {
-        Details { limits: self.limits.clone().filter(|_| self.limits != previous.limits), ..self.clone() }
+    /// Returns the details to send after `previous`. The summaries of limits and nodes are large and rarely change, so
+    /// they are sent only once.
+    pub(super) fn without_known_summaries(&self, previous: &Details) -> Details {
+        Details {
+            limits: self.limits.clone().filter(|_| self.limits != previous.limits),
+            node_labels: self.node_labels.clone().filter(|_| self.node_labels != previous.node_labels),
+            ..self.clone()
+        }
     }
 
-    /// Reverses [`Details::without_known_limits`].
-    pub(super) fn with_known_limits(self, previous: &Details) -> Details {
-        Details { limits: self.limits.or_else(|| previous.limits.clone()), ..self }
+    /// Reverses [`Details::without_known_summaries`].
+    pub(super) fn with_known_summaries(self, previous: &Details) -> Details {
+        Details {
+            limits: self.limits.or_else(|| previous.limits.clone()),
+            node_labels: self.node_labels.or_else(|| previous.node_labels.clone()),
+            ..self
+        }
     }
 }
 

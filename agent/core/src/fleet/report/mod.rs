@@ -5,6 +5,7 @@
 //! build.rs    the leader builds a report from those statuses and the catalog
 //! details.rs  the parts of a report that version 0.7 lacks
 //! revert.rs   the parts of a report about a reverted or unconfirmed bundle
+//! notice.rs   the problems that only tell of a past event
 //! limits.rs   the size of a report, and the text that it may contain
 //! pacing.rs   when the leader sends a report
 //! delta.rs    what it sends: the difference from the previous report
@@ -26,6 +27,7 @@ mod limit_summary;
 mod limits;
 mod listing;
 mod nodes;
+mod notice;
 mod pacing;
 mod relabeling;
 mod revert;
@@ -49,6 +51,7 @@ pub use limit_summary::{LimitGroup, LimitSummary, SummaryPool};
 pub use limits::{InvalidReport, REPORT_BYTES_MAX};
 pub use listing::{ConnectionDetails, SiteQuery, SiteState, SiteStatus};
 pub use nodes::{NodeMessage, NodeState, NodeStatus, NodeStatuses};
+pub use notice::{FILE_KEPT, FILE_RESTORED};
 pub use pacing::{Pacer, Step};
 pub use relabeling::RelabeledSites;
 pub use stored::{Onset, SavedReport, StoredReport};

@@ -49,7 +49,8 @@ impl NodeStatus {
     /// Whether the two statuses differ in more than the details of their problems.
     pub fn differs_from(&self, other: &NodeStatus) -> bool {
         (self.revision, self.settled, self.omitted) != (other.revision, other.settled, other.omitted)
-            || self.problems.iter().map(Problem::identity).ne(other.problems.iter().map(Problem::identity))
+            || self.problems.len() != other.problems.len()
+            || self.problems.iter().zip(&other.problems).any(|(ours, theirs)| !ours.is_same_as(theirs))
     }
 
     /// Truncates and cleans the problems, and attributes them all to `node`, because a node may report only its own

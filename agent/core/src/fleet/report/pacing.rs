@@ -58,15 +58,16 @@ pub struct Pacer {
     awaits_first_problem: bool,
 }
 
+/// A notice keeps its detail, which distinguishes it from an error of the same template.
 fn without_detail(problem: &Problem) -> Problem {
-    Problem { detail: String::new(), ..problem.clone() }
+    if problem.is_notice() { problem.clone() } else { Problem { detail: String::new(), ..problem.clone() } }
 }
 
 /// Restores the previously sent detail of each problem that the hub already knows. If the sent detail was empty, the
 /// new detail is kept, so that a check's first output is reported.
 fn restore_sent_problem_details(report: &mut Report, sent: &Report) {
     for problem in &mut report.problems {
-        let known = sent.problems.iter().find(|known| known.identity() == problem.identity());
+        let known = sent.problems.iter().find(|known| known.is_same_as(problem));
         if let Some(known) = known.filter(|known| !known.detail.is_empty()) {
             problem.detail.clone_from(&known.detail);
         }

@@ -80,7 +80,7 @@ impl StoredReport {
         let applied_ms = previous.and_then(|previous| {
             if previous.report.applied == report.applied { previous.applied_ms } else { Some(now_ms) }
         });
-        let attribution = previous.map(|previous| previous.attribution.next(&previous.report, &report, now_ms));
+        let attribution = previous.map(|previous| previous.attribution.next(previous, &report, now_ms));
         let attribution = Arc::new(attribution.unwrap_or_default());
         let is_recent = applied_ms.is_some_and(|applied_ms| now_ms.saturating_sub(applied_ms) < ATTRIBUTION_WINDOW_MS);
         let onset = |cause: Cause| {

@@ -397,3 +397,15 @@ fn details_are_sent_only_when_they_change() {
         assert_eq!(received.with_trailer(&sent.trailer()).unwrap().delta.apply(old).as_ref(), Ok(new));
     }
 }
+
+#[test]
+fn the_error_of_a_template_is_reported_although_a_notice_about_its_file_came_first() {
+    let template = |detail| vec![Problem { kind: ProblemKind::Template, ..problem("file", detail) }];
+    let status = |detail| NodeStatus { problems: template(detail), ..NodeStatus::default() };
+    assert!(status("failed").differs_from(&status(FILE_RESTORED)));
+    let report = |detail| Report { problems: template(detail), problem_count: 1, ..converged_report(1, &[]) };
+    let mut pacer = Pacer::default();
+    pacer.send(instant_at_seconds(0), report(FILE_RESTORED));
+    let Step::Send(delta) = pacer.plan(instant_at_seconds(10), report("failed")) else { panic!("nothing is sent") };
+    assert_eq!(delta.apply(&report(FILE_RESTORED)), Ok(report("failed")));
+}

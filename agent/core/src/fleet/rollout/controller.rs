@@ -133,16 +133,35 @@ impl Progress {
             return ops;
         }
         if is_empty {
-            return pass_gate(head, inputs.wall_ms);
+            return self.finish_stage(inputs, head, &members, &batches);
         }
         let prior = prior_evidence(&head.rollout, &batches);
         let Some(activity) = self.gate.advance((inputs.now, inputs.wall_ms), prior, probes) else {
-            return pass_gate(head, inputs.wall_ms);
+            return self.finish_stage(inputs, head, &members, &batches);
         };
         head.rollout
             .set_activity(activity, (activity == Activity::Sites).then(|| self.gate.describe_missing_evidence()));
         head.rollout.wait_until_ms = self.gate.wait_until_ms().filter(|_| activity == Activity::Wait);
         Vec::new()
+    }
+
+    /// Passes the gate, and adds a stage if the next one would spread an untested part of the revision. A member whose
+    /// failure an operator has accepted counts as a test.
+    fn finish_stage(
+        &self,
+        inputs: &Inputs<'_>,
+        head: &mut RolloutHead,
+        members: &Membership<'_>,
+        batches: &[MemberBatch],
+    ) -> Vec<DocumentOp> {
+        let is_accepted = |member: &Member| member.failure.is_some() && member.attempt < head.rollout.attempt;
+        let tested =
+            batches.iter().flatten().filter(|(site, member)| self.gate.has_tested(site) || is_accepted(member));
+        let tested: Vec<_> = tested.filter_map(|(site, _)| Some((site.as_str(), inputs.sites.get(site)?))).collect();
+        if let Some(part) = self.filler.untested_part(&head.rollout, members, &tested, inputs.sites) {
+            head.rollout.add_stage_for(part);
+        }
+        pass_gate(head, inputs.wall_ms)
     }
 
     /// Returns the facts about a member, or `None` if the site was removed or the revision no longer affects it.
@@ -178,7 +197,9 @@ impl Progress {
         rollout: &mut Rollout,
         batches: &'a [MemberBatch],
     ) -> Membership<'a> {
-        let (peers, mut members) = (self.survey_peers(inputs, rollout, batches), Membership::default());
+        let peers = self.survey_peers(inputs, rollout, batches);
+        let mut members =
+            Membership { part: rollout.added_stages.get(&rollout.stage).cloned(), ..Membership::default() };
         rollout.stages.iter_mut().for_each(|stage| stage.counts = Counts::default());
         for (site, member) in batches.iter().flatten() {
             let Some(counts) = rollout.stages.get_mut(member.stage).map(|stage| &mut stage.counts) else { continue };
@@ -187,8 +208,12 @@ impl Progress {
                 continue;
             };
             members.names.insert(site);
-            members.untested += usize::from(matches!(condition, Ok(Condition::Untested(_))));
-            members.untestable += usize::from(matches!(condition, Ok(Condition::Untestable(_))));
+            match condition {
+                _ if members.part.is_some() && member.stage != rollout.stage => members.uncounted += 1,
+                Ok(Condition::Untested(_)) => members.untested += 1,
+                Ok(Condition::Untestable(_)) => members.untestable += 1,
+                _ => {}
+            }
             match condition {
                 Ok(Condition::Updating) => counts.updating += 1,
                 Ok(Condition::Healthy) => counts.healthy += 1,
@@ -252,7 +277,7 @@ impl Progress {
         let mut taken = self.filler.select(inputs.now, &stage.scope, members, inputs.sites);
         taken.truncate(MEMBERS_PER_BATCH * BATCHES_PER_WRITE);
         if !taken.is_empty() {
-            return Some(add_members(head, &taken, batch_count));
+            return Some(add_members(head, &taken, inputs.sites, batch_count));
         }
         if head.rollout.is_filled && stage.counts.total() > 0 {
             return None;
@@ -267,10 +292,16 @@ impl Progress {
 }
 
 /// Returns the write that adds sites to the current stage, in new batches after the `batch_count` existing ones.
-fn add_members(head: &mut RolloutHead, sites: &[(&str, &Report)], batch_count: usize) -> Vec<DocumentOp> {
+fn add_members(
+    head: &mut RolloutHead,
+    sites: &[(&str, &Report)],
+    facts: &Sites,
+    batch_count: usize,
+) -> Vec<DocumentOp> {
     let Rollout { id, stage, from, .. } = head.rollout;
     let member = |(site, report): &(&str, &Report)| {
-        ((*site).to_owned(), Member { stage, baseline: Baseline::of(report, from), ..Member::default() })
+        let baseline = Baseline::of(report, &facts[*site].attribution, from);
+        ((*site).to_owned(), Member { stage, baseline, ..Member::default() })
     };
     let batches = sites.chunks(MEMBERS_PER_BATCH).zip(batch_count..);
     let added = batches.map(|(sites, position)| put_member_batch_op(id, position, &sites.iter().map(member).collect()));
@@ -303,7 +334,10 @@ fn reason_to_stop(rollout: &Rollout, batches: &[MemberBatch]) -> Option<String> 
         stage.counts.failed == stage.counts.total() && failed.iter().any(|(_, member)| member.stage == rollout.stage);
     (failed.len() > rollout.policy.failures.count_rounded_down(total) || has_lost_stage).then(|| {
         let (count, reason) = (failed.len(), first.failure.as_deref().unwrap_or_default());
-        format!("{count} of {total} updated sites failed in stage {}; {site}: {reason}", stage.scope)
+        format!(
+            "{count} of {total} updated sites failed in stage {}; {site}: {reason}",
+            rollout.stage_name(rollout.stage)
+        )
     })
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::parts::{ADDED_STAGES_MAX, Part, widest_untested_part};
 use super::policy::Scope;
 use super::record::Rollout;
 use super::selection::{Candidates, Membership, SiteFacts, Sites};
@@ -51,7 +52,7 @@ impl Filler {
         sites: &'a Sites,
     ) -> Vec<(&'a str, &'a Report)> {
         let Some((_, candidates)) = &self.candidates else { return Vec::new() };
-        let others = candidates.non_members_in_scope(scope, &members.names, sites);
+        let others = candidates.eligible(scope, members, sites);
         let lagging = others.filter(|(_, site)| candidates.is_lagging(site));
         let since = |name: &str| self.lagging_since.get(name).copied().unwrap_or(now);
         let lagging_since: BTreeMap<String, Instant> =
@@ -74,9 +75,11 @@ impl Filler {
             return Some(format!("revisions {} and {} to be readable at the hub", rollout.from, rollout.to));
         };
         let stage = &rollout.stages[rollout.stage];
-        let others: Vec<(&str, &SiteFacts)> =
-            candidates.non_members_in_scope(&stage.scope, &members.names, sites).collect();
-        if others.is_empty() || candidates.vacancies(&stage.scope, members) == 0 {
+        let others: Vec<(&str, &SiteFacts)> = candidates.eligible(&stage.scope, members, sites).collect();
+        let expects_more = stage.counts.total() < stage.expected && now < self.opened_at + self.grace_period;
+        // Only online sites are eligible for an added stage, and they may be reconnecting.
+        let may_find_sites = !others.is_empty() || members.part.is_some() && expects_more;
+        if !may_find_sites || candidates.vacancies(&stage.scope, members) == 0 {
             // Skipping the stage would give the revision to the next stage untested.
             let has_lost_all_members = members.withdrawn > 0 && members.names.is_empty() && candidates.len() > 0;
             return has_lost_all_members
@@ -95,14 +98,31 @@ impl Filler {
             Scope::Labels(_) => stage.counts.total() == 0,
             Scope::Total(_) => members.names.is_empty(),
         };
-        let expects_more = stage.counts.total() < stage.expected && now < self.opened_at + self.grace_period;
         (needs_first_member || expects_more).then(|| "sites of this stage to be online".to_owned())
+    }
+
+    /// Returns a part of the revision that needs a stage of its own before the next stage, because none of the `tested`
+    /// members runs it. While a rollout has no members, the next stage is its first test anyway.
+    pub(super) fn untested_part(
+        &self,
+        rollout: &Rollout,
+        members: &Membership<'_>,
+        tested: &[(&str, &SiteFacts)],
+        sites: &Sites,
+    ) -> Option<Part> {
+        let ((_, candidates), next) = (self.candidates.as_ref()?, rollout.stages.get(rollout.stage + 1)?);
+        if members.names.is_empty() || rollout.added_stages.len() >= ADDED_STAGES_MAX {
+            return None;
+        }
+        let next: Vec<_> = candidates.non_members_in_scope(&next.scope, &members.names, sites).collect();
+        let members = members.names.iter().filter_map(|name| sites.get(*name));
+        widest_untested_part(&candidates.assignments, members, tested, &next)
     }
 
     /// Summarizes the members, and the online sites that the stage could add, that wait for their maintenance windows.
     pub(super) fn window_wait(&self, rollout: &Rollout, members: &Membership<'_>, sites: &Sites) -> Option<WindowWait> {
         let ((_, candidates), scope) = (self.candidates.as_ref()?, &rollout.stages[rollout.stage].scope);
-        let others = candidates.non_members_in_scope(scope, &members.names, sites).map(|(_, site)| site);
+        let others = candidates.eligible(scope, members, sites).map(|(_, site)| site);
         let others = others.filter(|site| !rollout.is_filled && site.report.is_some());
         let all = members.names.iter().filter_map(|name| sites.get(*name)).chain(others);
         WindowWait::of(all.filter(|site| site.is_outside_window).map(|site| site.window_opens_ms))

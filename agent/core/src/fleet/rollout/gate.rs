@@ -219,6 +219,12 @@ impl Gate {
         tested + prior.accepted + passed >= testable.div_ceil(MEMBERS_PER_TESTED_MEMBER_MAX).max(1)
     }
 
+    /// Whether a member of any stage is testing the revision, and has been since the wait time began, if it has begun.
+    pub(super) fn has_tested(&self, site: &str) -> bool {
+        let tested_since = self.watches.get(site).and_then(|watch| watch.tested_since);
+        tested_since.is_some_and(|since| self.wait_since.is_none_or(|(start, _)| since <= start))
+    }
+
     /// Discards the wait time and the results of the probes, including those of probes in flight.
     pub(super) fn cancel_wait(&mut self, now: Instant) {
         (self.wait_since, self.opened_at) = (None, now);

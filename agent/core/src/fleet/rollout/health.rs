@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::digest::Digest;
 use crate::fleet::desired::RevisionId;
 use crate::fleet::evidence::Untested;
-use crate::fleet::report::{Problem, ProblemKind, Report};
+use crate::fleet::report::{Attribution, Problem, ProblemKind, Report};
 use crate::fleet::trailer::is_default;
 
 /// The maximum number of problems that a baseline identifies individually. A site with more problems is compared only
@@ -83,11 +83,14 @@ impl Condition {
 }
 
 impl Baseline {
-    /// The baseline of a site that should run the revision `stable`.
-    pub(super) fn of(report: &Report, stable: RevisionId) -> Baseline {
+    /// The baseline of a site that should run the revision `stable`. It includes the problems that may return with
+    /// absent nodes, as far as it can identify them individually.
+    pub(super) fn of(report: &Report, attribution: &Attribution, stable: RevisionId) -> Baseline {
+        let room = BASELINE_PROBLEMS_MAX.saturating_sub(report.fault_count() as usize);
+        let absent: Vec<&Problem> = attribution.problems_of_absent_nodes(stable).take(room).collect();
         Baseline {
-            count: report.problem_count,
-            known: report.problems.iter().take(BASELINE_PROBLEMS_MAX).map(fingerprint).collect(),
+            count: report.fault_count() + absent.len() as u32,
+            known: report.faults().chain(absent).take(BASELINE_PROBLEMS_MAX).map(fingerprint).collect(),
             failed_nodes: report.details.failed_nodes.total,
             rejection: report.rejected.as_ref().map(|rejected| short_hash(&rejected.error)),
             was_stuck: !report.converged || report.applied != stable && report.rejected.is_none(),
@@ -135,12 +138,12 @@ impl Baseline {
             return Some(describe_problem(problem));
         }
         let before = self.count.saturating_sub(if classified == 0 { 0 } else { self.failed_nodes });
-        let after = report.problem_count.saturating_sub(classified);
+        let after = report.fault_count().saturating_sub(classified);
         (after > before).then(|| format!("the number of problems rose from {before} to {after}"))
     }
 
     fn new_problems<'a>(&self, report: &'a Report) -> impl Iterator<Item = &'a Problem> {
-        report.problems.iter().filter(|problem| !self.known.contains(&fingerprint(problem)))
+        report.faults().filter(|problem| !self.known.contains(&fingerprint(problem)))
     }
 
     /// Describes the failed nodes if the revision is their likely cause. One failure is more likely a pulled plug, unless
@@ -201,11 +204,11 @@ mod tests {
     use std::ops::Range;
 
     use super::*;
-    use crate::fleet::report::RejectedRevision;
+    use crate::fleet::report::{FILE_KEPT, FILE_RESTORED, RejectedRevision};
 
     #[test]
     fn a_site_with_many_problems_is_compared_with_its_baseline_by_problem_count() {
-        let baseline = Baseline::of(&report_with_critical_checks(0..20), 2);
+        let baseline = Baseline::of(&report_with_critical_checks(0..20), &Attribution::default(), 2);
         let rose = Condition::Unhealthy("the number of problems rose from 20 to 21".into());
         for (checks, expected) in [(0..19, Condition::Healthy), (5..25, Condition::Healthy), (0..21, rose)] {
             assert_eq!(
@@ -227,6 +230,21 @@ mod tests {
             ),
             Condition::Healthy
         );
+    }
+
+    #[test]
+    fn a_notice_about_a_file_neither_fails_a_site_nor_excuses_an_error_of_its_template() {
+        let with_detail = |detail: &str| {
+            let mut report = report_with_critical_checks(0..1);
+            (report.problems[0].kind, report.problems[0].detail) = (ProblemKind::Template, detail.to_owned());
+            report
+        };
+        for notice in [FILE_RESTORED, FILE_KEPT].map(with_detail) {
+            assert_eq!(Baseline::default().condition(2, Some(&notice), Peers::default()), Condition::Healthy);
+            let baseline = Baseline::of(&notice, &Attribution::default(), 2);
+            let condition = baseline.condition(2, Some(&with_detail("the command failed")), Peers::default());
+            assert!(matches!(condition, Condition::Unhealthy(_)), "{condition:?}");
+        }
     }
 
     /// The report of a site that runs revision 2, and whose checks with these numbers are critical.

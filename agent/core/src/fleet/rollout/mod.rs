@@ -14,6 +14,7 @@
 //! hold.rs        no delivery after a restore, until an operator acts
 //! selection.rs   the sites of each stage
 //! filling.rs     when a stage adds sites, and when it waits for more
+//! parts.rs       the parts of a revision that need a stage of their own
 //! health.rs      compares a member's report with its health before the rollout
 //! gate.rs        the timers of one stage
 //! controller.rs  the leader's state machine
@@ -25,6 +26,7 @@ mod gate;
 mod health;
 pub(crate) mod hold;
 pub mod operations;
+mod parts;
 mod policy;
 mod record;
 mod selection;
@@ -35,6 +37,7 @@ mod tests;
 pub use controller::{Controller, Step};
 pub use gate::Probe;
 pub use hold::{ConfirmEffect, Hold};
+pub use parts::Part;
 pub use policy::{OnFailure, Policy, PolicyText, Scope, SiteAmount};
 pub use record::{Activity, Counts, Member, Phase, Rollout, RolloutHead, Stage};
 pub use selection::{SiteFacts, Sites};

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::health::Baseline;
+use super::parts::Part;
 use super::policy::{Policy, Scope};
 use crate::fleet::desired::RevisionId;
 use crate::fleet::window::{Exemptions, WindowWait};
@@ -140,6 +141,10 @@ pub struct Rollout {
     pub policy: Policy,
     /// The stages. Empty if the revision became stable at once.
     pub stages: Vec<Stage>,
+    /// The stages that were added to test a part of the revision, by position. Each takes one site from the scope of the
+    /// stage that follows it.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub added_stages: BTreeMap<usize, Part>,
     /// The position of the current stage. All earlier stages have passed their gates.
     pub stage: usize,
     /// Whether the current stage has all its members.
@@ -169,6 +174,22 @@ pub struct Rollout {
 }
 
 impl Rollout {
+    /// Names the stage at a position, such as `10%`. The name is empty if there is no such stage.
+    pub fn stage_name(&self, position: usize) -> String {
+        let planned = || self.stages.get(position).map(|stage| stage.scope.to_string());
+        self.added_stages.get(&position).map(Part::to_string).or_else(planned).unwrap_or_default()
+    }
+
+    /// Adds a stage for `part` after the current stage, unless that is the last one.
+    pub(super) fn add_stage_for(&mut self, part: Part) {
+        let position = self.stage + 1;
+        let Some(next) = self.stages.get_mut(position) else { return };
+        next.expected = next.expected.saturating_sub(1);
+        let added = Stage { scope: next.scope.clone(), expected: 1, counts: Counts::default() };
+        self.stages.insert(position, added);
+        self.added_stages.insert(position, part);
+    }
+
     pub(super) fn enter_phase(&mut self, phase: Phase, wall_ms: UnixMs) {
         (self.phase, self.changed_ms, self.activity, self.wait_until_ms) = (phase, wall_ms, None, None);
         self.waiting_for = None;

@@ -6,11 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::parts::{Part, changed_assignments};
 use super::policy::Scope;
 use crate::digest::Digest;
 use crate::fleet::desired::{Comparison, Revision, RevisionId};
 use crate::fleet::registry::Site;
-use crate::fleet::report::Report;
+use crate::fleet::report::{Attribution, Report};
 use crate::fleet::selects;
 use crate::state::tables::UnixMs;
 
@@ -21,6 +22,8 @@ pub struct SiteFacts {
     pub record: Arc<Site>,
     /// The site's latest report. `None` while the site is offline.
     pub report: Option<Arc<Report>>,
+    /// What the hub has concluded from the site's successive reports.
+    pub attribution: Arc<Attribution>,
     /// Whether the site may not be changed now, because it is outside its maintenance window. Such a site does not
     /// become a member, and a stage that needs it waits without a timeout.
     pub is_outside_window: bool,
@@ -45,9 +48,19 @@ pub(super) struct Membership<'a> {
     pub untestable: usize,
     /// The number of former members of the current stage, which were removed or are no longer affected.
     pub withdrawn: usize,
+    /// The part for which the current stage was added.
+    pub part: Option<Part>,
+    /// The number of members that hold no place in the current stage, and that the other numbers omit. In an added
+    /// stage, those are the members of earlier stages.
+    pub uncounted: usize,
 }
 
 impl Membership<'_> {
+    /// The number of counted members whose nodes run the revision, or will run it.
+    fn exposed(&self) -> usize {
+        self.names.len() - self.uncounted - self.untestable
+    }
+
     /// Whether a member has given up its place, so that a filled stage may add a replacement.
     pub(super) fn needs_replacements(&self) -> bool {
         self.untested + self.untestable + self.withdrawn > 0
@@ -60,6 +73,8 @@ pub(super) struct Candidates {
     names: Vec<String>,
     /// The same names, for lookups.
     name_set: BTreeSet<String>,
+    /// The parts for the assignments that differ between the revisions.
+    pub assignments: BTreeSet<Part>,
 }
 
 impl Candidates {
@@ -71,7 +86,12 @@ impl Candidates {
         let affected = sites.iter().filter(|(name, site)| comparison.affects(name, &site.record.labels));
         let mut names: Vec<String> = affected.map(|(name, _)| name.clone()).collect();
         names.sort_by_cached_key(|name| Digest::of(name.as_bytes()));
-        Candidates { from: from.id, name_set: names.iter().cloned().collect(), names }
+        Candidates {
+            from: from.id,
+            name_set: names.iter().cloned().collect(),
+            names,
+            assignments: changed_assignments(from, to),
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -96,6 +116,17 @@ impl Candidates {
         })
     }
 
+    /// The sites that the current stage could add, if they were ready.
+    pub(super) fn eligible<'a>(
+        &'a self,
+        scope: &Scope,
+        members: &Membership<'_>,
+        sites: &'a Sites,
+    ) -> impl Iterator<Item = (&'a str, &'a SiteFacts)> {
+        let others = self.non_members_in_scope(scope, &members.names, sites);
+        others.filter(|(name, site)| members.part.as_ref().is_none_or(|part| part.reaches(name, site)))
+    }
+
     fn runs_stable_revision(&self, report: &Report) -> bool {
         report.applied == self.from && report.converged
     }
@@ -111,9 +142,10 @@ impl Candidates {
             && site.report.as_deref().is_some_and(|report| !self.runs_stable_revision(report) && !has_refused(report))
     }
 
-    /// The number of members that a stage should have, including those of earlier stages.
-    fn places(&self, scope: &Scope) -> usize {
+    /// The number of members that a stage should have, including the counted members of earlier stages.
+    fn places(&self, scope: &Scope, members: &Membership<'_>) -> usize {
         match scope {
+            _ if members.part.is_some() => 1,
             Scope::Labels(_) => usize::MAX,
             Scope::Total(amount) => amount.count_rounded_up(self.len()),
         }
@@ -121,7 +153,7 @@ impl Candidates {
 
     /// The number of sites that a stage still wants. A member that has tested nothing does not hold a place.
     pub(super) fn vacancies(&self, scope: &Scope, members: &Membership<'_>) -> usize {
-        self.places(scope).saturating_sub(members.names.len() - members.untested - members.untestable)
+        self.places(scope, members).saturating_sub(members.exposed() - members.untested)
     }
 
     /// Returns the sites that a stage would add if all `members` tested the revision.
@@ -147,12 +179,12 @@ impl Candidates {
         is_stuck: &dyn Fn(&str) -> bool,
     ) -> Vec<(&'a str, &'a Report)> {
         let mut available: Vec<(&str, &Report)> = self
-            .non_members_in_scope(scope, &members.names, sites)
+            .eligible(scope, members, sites)
             .filter(|(name, site)| !site.is_outside_window && (!self.is_lagging(site) || is_stuck(name)))
             .filter_map(|(name, site)| Some((name, site.report.as_deref()?)))
             .collect();
         available.sort_by_key(|(_, report)| (!self.runs_stable_revision(report), report.details.has_absent_nodes));
-        let (places, exposed) = (self.places(scope), members.names.len() - members.untestable);
+        let (places, exposed) = (self.places(scope, members), members.exposed());
         let capacity =
             self.vacancies(scope, members).min(places.saturating_mul(MEMBERS_PER_PLACE_MAX).saturating_sub(exposed));
         let mut selected = Vec::new();

@@ -1,6 +1,7 @@
 //! Tests of rollouts against the replicated state, with simulated sites that apply their target revisions.
 
 mod evidence;
+mod parts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use crate::fleet::Labels;
 use crate::fleet::blob::BlobRef;
 use crate::fleet::desired::{Assignment, Item, ItemKind, Revision, RevisionId};
 use crate::fleet::registry::Site;
-use crate::fleet::report::{Details, Problem, ProblemKind, RejectedRevision, Report};
+use crate::fleet::report::{Details, Problem, ProblemKind, RejectedRevision, Report, StoredReport};
 use crate::state::tables::DocumentOp;
 use crate::state::{Command, Proposal, Reply, State, apply};
 
@@ -66,7 +67,7 @@ struct SimulatedHub {
     controller: Controller,
     now: Instant,
     devices: BTreeMap<String, SimulatedSite>,
-    reports: BTreeMap<String, Arc<Report>>,
+    reports: BTreeMap<String, StoredReport>,
 }
 
 impl SimulatedHub {
@@ -106,10 +107,17 @@ impl SimulatedHub {
     fn sites(&self) -> Sites {
         let facts = |(name, device): (&String, &SimulatedSite)| {
             let record = Arc::new(Site { labels: device.labels.clone(), ..Site::default() });
-            let report = self.reports.get(name).filter(|_| !device.is_offline).cloned();
+            let StoredReport { report, attribution, .. } = self.reports.get(name).cloned().unwrap_or_default();
+            let report = (self.reports.contains_key(name) && !device.is_offline).then_some(report);
             (
                 name.clone(),
-                SiteFacts { record, report, is_outside_window: device.is_outside_window, window_opens_ms: None },
+                SiteFacts {
+                    record,
+                    report,
+                    attribution,
+                    is_outside_window: device.is_outside_window,
+                    window_opens_ms: None,
+                },
             )
         };
         self.devices.iter().map(facts).collect()
@@ -149,7 +157,9 @@ impl SimulatedHub {
                     device.applied = target;
                     device.history.insert(target);
                 }
-                self.reports.insert(name.clone(), Arc::new(device.report()));
+                let now_ms = self.now.saturating_since(Instant::default()).as_secs() * 1000;
+                let stored = StoredReport::new(self.reports.get(name), Arc::new(device.report()), 0, now_ms);
+                self.reports.insert(name.clone(), stored);
             }
             while self.step() {}
         }

@@ -169,6 +169,41 @@ fn an_excused_node_failure_does_not_hide_another_problem() {
     assert!(hub.rollout().failure.unwrap().contains("s0: check till is critical"));
 }
 
+/// Rolls out revision 1 while the node of `s0` is shut down, and lets the node return with a critical check. Before the
+/// shutdown, the site goes through the `history`: seconds, whether the check is critical, and whether the node is absent.
+fn phase_after_return_with_critical_check(history: &[(u64, bool, bool)]) -> Phase {
+    let mut hub = SimulatedHub::new(3);
+    let run = |hub: &mut SimulatedHub, (seconds, is_critical, is_absent): (u64, bool, bool)| {
+        let site = hub.site("s0");
+        site.old_problems = Vec::from_iter(is_critical.then_some("printer"));
+        site.details.departed_nodes = Vec::from_iter(is_absent.then(|| "box".to_owned()));
+        site.set_tills_absent(is_absent);
+        hub.run_for_seconds(seconds);
+    };
+    history.iter().for_each(|period| run(&mut hub, *period));
+    run(&mut hub, (5, false, true));
+    hub.start(1, "name=s0", SHORT_WAIT_POLICY);
+    hub.run_for_seconds(5);
+    run(&mut hub, (40, true, false));
+    hub.rollout().phase
+}
+
+#[test]
+fn an_old_problem_that_returns_with_its_node_does_not_undo_a_rollout() {
+    assert_eq!(phase_after_return_with_critical_check(&[(700, true, false)]), Phase::Complete);
+}
+
+#[test]
+fn a_check_that_failed_only_while_its_node_shut_down_is_not_an_old_problem() {
+    assert_eq!(phase_after_return_with_critical_check(&[(30, true, false)]), Phase::Undone);
+}
+
+#[test]
+fn a_problem_that_was_gone_when_its_node_last_ran_is_not_an_old_problem() {
+    let history = [(700, true, false), (5, false, true), (5, false, false)];
+    assert_eq!(phase_after_return_with_critical_check(&history), Phase::Undone);
+}
+
 #[test]
 fn a_removed_member_is_replaced_and_does_not_fail() {
     let mut hub = SimulatedHub::new(4);

@@ -1,0 +1,80 @@
+//! Finds the parts of a revision that no member has tested, such as a change to kiosks if the members have only tills.
+//!
+//! Before a stage gives such a part to several sites, the controller adds a stage with one of those sites. Only online
+//! sites count, so a rollout never waits for nodes that no site has.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::selection::SiteFacts;
+use crate::fleet::desired::Revision;
+use crate::fleet::evidence::format_selector;
+use crate::fleet::{Labels, selects};
+
+/// The maximum number of stages that are added to one rollout. Each of them takes the rollout's wait time.
+pub(super) const ADDED_STAGES_MAX: usize = 8;
+
+/// The maximum number of distinct node selectors that are taken from the members' reports.
+const NODE_SELECTORS_MAX: usize = 256;
+
+/// A part of a revision that reaches only some of the affected sites.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Part {
+    /// The changes to the assignments with this site selector.
+    Sites(Labels),
+    /// The changes that affect the nodes with this selector.
+    Nodes(Labels),
+}
+
+impl Part {
+    /// Whether a site is online and gets this part.
+    pub(super) fn reaches(&self, name: &str, site: &SiteFacts) -> bool {
+        site.report.as_ref().is_some_and(|report| match self {
+            Part::Sites(selector) => selects(selector, name, &site.record.labels),
+            Part::Nodes(selector) => report.details.node_labels.as_ref().is_some_and(|nodes| nodes.may_match(selector)),
+        })
+    }
+
+    fn runs_at(&self, name: &str, site: &SiteFacts) -> bool {
+        let is_idle = matches!(self, Part::Nodes(selector) if idle_selectors(site).contains(selector));
+        self.reaches(name, site) && !is_idle
+    }
+}
+
+impl fmt::Display for Part {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Part::Sites(selector) => write!(out, "1 site with {}", format_selector(selector)),
+            Part::Nodes(selector) => write!(out, "1 site with {} nodes", format_selector(selector)),
+        }
+    }
+}
+
+fn idle_selectors(site: &SiteFacts) -> &[Labels] {
+    site.report.as_ref().map_or(&[], |report| &report.details.idle_selectors)
+}
+
+/// Returns a part for each assignment that was added, changed or removed, unless it selects all sites.
+pub(super) fn changed_assignments(from: &Revision, to: &Revision) -> BTreeSet<Part> {
+    let (old, new) = (from.shared_assignments(), to.shared_assignments());
+    let changed = old.iter().filter(|it| !new.contains(it)).chain(new.iter().filter(|it| !old.contains(it)));
+    changed.filter(|it| !it.sites.is_empty()).map(|it| Part::Sites(it.sites.clone())).collect()
+}
+
+/// Returns the part that would reach the most sites of `next`, among those that would reach several and that run at no
+/// site of `tested`. The parts are `assignments`, and the selectors that match no running node at one of the `members`.
+pub(super) fn widest_untested_part<'a>(
+    assignments: &BTreeSet<Part>,
+    members: impl Iterator<Item = &'a SiteFacts>,
+    tested: &[(&str, &SiteFacts)],
+    next: &[(&str, &SiteFacts)],
+) -> Option<Part> {
+    let selectors: BTreeSet<&Labels> = members.flat_map(idle_selectors).collect();
+    let nodes = selectors.into_iter().take(NODE_SELECTORS_MAX).cloned().map(Part::Nodes);
+    let parts = assignments.iter().cloned().chain(nodes);
+    let untested = parts.filter(|part| !tested.iter().any(|(name, site)| part.runs_at(name, site)));
+    let with_reach = untested.map(|part| (next.iter().filter(|(name, site)| part.reaches(name, site)).count(), part));
+    with_reach.filter(|(sites, _)| *sites > 1).max().map(|(_, part)| part)
+}
