@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_core::fleet::report::FILE_RESTORED;
 use agent_runtime::env::{Clock, SystemClock};
 use agent_runtime::telemetry::Level;
 use tokio::task::JoinSet;
@@ -12,7 +13,7 @@ use tokio::time::Instant;
 use super::exec::Exec;
 use super::group::{Groups, ReplacementResult, group_display_name};
 use super::program;
-use super::repairs::{RESTORED, Repairs};
+use super::repairs::Repairs;
 use super::retries::{Retries, is_temporary_write_error};
 use super::runner::Runner;
 use super::staging::{RenderedOutput, describe_template};
@@ -220,8 +221,8 @@ impl<'a> Output<'a> {
         if let Some(ledger) = &template.ledger {
             self.repairs.watch(place, product, written.was_edited);
             if written.was_edited {
-                (self.runner.report)(Level::Warn, &format!("{}: {RESTORED}", template.destination));
-                ledger.set_problem(&template.destination, Some(RESTORED));
+                (self.runner.report)(Level::Warn, &format!("{}: {FILE_RESTORED}", template.destination));
+                ledger.set_problem(&template.destination, Some(FILE_RESTORED));
             }
         }
         if !written.needs_command {
@@ -256,7 +257,7 @@ impl<'a> Output<'a> {
             let template = &runner.settings.templates[place];
             match write_template(template.clone(), Arc::clone(&product)).await {
                 Ok(written) => {
-                    (runner.report)(Level::Warn, &format!("{}: {RESTORED}", template.destination));
+                    (runner.report)(Level::Warn, &format!("{}: {FILE_RESTORED}", template.destination));
                     self.record_file_changed(place);
                     restored.extend(written.needs_command.then_some(place));
                 }

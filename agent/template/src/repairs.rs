@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::backoff::Backoff;
+use agent_core::fleet::report::FILE_RESTORED;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
@@ -24,13 +25,12 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_se
 /// A file that stays intact for this long is no longer contested.
 const CALM_PERIOD: Duration = Duration::from_secs(600);
 
-/// How long an occasional repair is reported. This is shorter than the time for which a rollout tolerates a problem.
+/// How long an occasional repair is reported, as a notice.
 const NOTICE_PERIOD: Duration = Duration::from_secs(45);
 
 /// The number of repairs without a calm period that are still occasional.
 const OCCASIONAL_REPAIRS_MAX: u32 = 2;
 
-pub(crate) const RESTORED: &str = "the file was changed or deleted on this node, and has been restored";
 const CHANGED_AGAIN: &str = "the file keeps being changed on this node, and is restored at growing intervals: stop the \
     program that changes it, or remove the template";
 
@@ -62,7 +62,7 @@ impl History {
         }
         let problem = match self.repairs > OCCASIONAL_REPAIRS_MAX {
             true => Some(CHANGED_AGAIN),
-            false => self.is_repair_within(NOTICE_PERIOD, now).then_some(RESTORED),
+            false => self.is_repair_within(NOTICE_PERIOD, now).then_some(FILE_RESTORED),
         };
         (is_due, problem)
     }
@@ -164,8 +164,8 @@ mod tests {
     fn a_single_edit_is_repaired_at_once_and_reported_for_a_while() {
         let (mut history, start) = (History::default(), Instant::now());
         assert_eq!(history.observe(true, start), (false, None));
-        assert_eq!(history.observe(false, start), (true, Some(RESTORED)));
-        assert_eq!(history.observe(true, start + NOTICE_PERIOD / 2), (false, Some(RESTORED)));
+        assert_eq!(history.observe(false, start), (true, Some(FILE_RESTORED)));
+        assert_eq!(history.observe(true, start + NOTICE_PERIOD / 2), (false, Some(FILE_RESTORED)));
         assert_eq!(history.observe(true, start + NOTICE_PERIOD), (false, None));
     }
 

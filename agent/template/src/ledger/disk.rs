@@ -44,14 +44,15 @@ pub(super) fn inspect(path: &Path, expected: &[BlobRef]) -> Result<Found, String
 }
 
 /// Takes back a file that its template no longer writes.
-pub(super) fn take_back(store: &Store, path: &Path, file: &ManagedFile) -> Result<(), String> {
-    let keep = |reason: &str| {
+pub(super) fn take_back(store: &mut Store, path: &Path, file: &ManagedFile) -> Result<(), String> {
+    let keep = |store: &mut Store, reason: &str| {
         store.log(Level::Warn, &format!("keeping {}, which the hub no longer assigns: {reason}", path.display()));
+        store.kept_files.push(path.to_owned());
         Ok(())
     };
     match file.undo(&inspect(path, &file.contents)?) {
         Undo::Nothing => return Ok(()),
-        Undo::Keep(reason) => return keep(reason),
+        Undo::Keep(reason) => return keep(store, reason),
         Undo::PutBack => {}
     }
     let failed = |error: io::Error| describe_error(path, &error);
@@ -60,9 +61,9 @@ pub(super) fn take_back(store: &Store, path: &Path, file: &ManagedFile) -> Resul
         Found::Link(target) => put_back_link(path, target).map_err(failed)?,
         Found::File(content, attributes) => match store.read_copy(*content).map_err(failed)? {
             Some(bytes) => put_back_file(path, &bytes, *attributes)?,
-            None => return keep("the copy of the original file is missing or damaged"),
+            None => return keep(store, "the copy of the original file is missing or damaged"),
         },
-        Found::Other => return keep("there is no copy of the original file"),
+        Found::Other => return keep(store, "there is no copy of the original file"),
     }
     let action = if file.original == Found::Nothing { "deleted" } else { "put back the original of" };
     store.log(Level::Info, &format!("{action} {}, which the hub no longer assigns", path.display()));

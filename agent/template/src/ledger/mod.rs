@@ -32,10 +32,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use agent_core::fleet::report::FILE_KEPT;
 use agent_runtime::telemetry::Level;
 use tokio::sync::{Mutex, watch};
 use tokio::task::{JoinError, spawn_blocking};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) use claim::Claim;
 use record::{NamedCommand, Record};
@@ -51,6 +52,12 @@ use super::staging::RenderedOutput;
 /// How long a failed command waits for the agent to begin stopping. A service manager that restarts the agent signals
 /// the agent and the command at about the same time.
 const STOP_SIGNAL_DELAY: Duration = Duration::from_millis(500);
+
+/// How long a stopping agent waits for a running command, which may itself be waiting for the agent to end.
+const COMMAND_GRACE_PERIOD: Duration = Duration::from_secs(2);
+
+/// How long a file that could not be taken back is reported.
+const KEPT_FILE_NOTICE_PERIOD: Duration = Duration::from_secs(600);
 
 /// An agent that has run for this long is not in a loop of restarts.
 const STEADY_UPTIME: Duration = Duration::from_secs(600);
@@ -99,7 +106,20 @@ impl Ledger {
 
     async fn with_store<T: Send + 'static>(&self, work: impl FnOnce(&mut Store) -> T + Send + 'static) -> T {
         let mut store = Arc::clone(&self.0.store).lock_owned().await;
-        task_result(spawn_blocking(move || work(&mut store)).await).await
+        let work = move || (work(&mut store), std::mem::take(&mut store.kept_files));
+        let (result, kept_files) = task_result(spawn_blocking(work).await).await;
+        kept_files.iter().for_each(|path| self.report_kept_file(path.display().to_string()));
+        result
+    }
+
+    /// The notice ends by itself, because nobody may be at the site to deal with the file.
+    fn report_kept_file(&self, path: String) {
+        self.set_problem(&path, Some(FILE_KEPT));
+        let problems = self.0.problems.clone();
+        tokio::spawn(async move {
+            sleep(KEPT_FILE_NOTICE_PERIOD).await;
+            problems.send_modify(|all| all.retain(|known, problem| *known != path || problem != FILE_KEPT));
+        });
     }
 
     /// Whether the ledger has no record of any template.
@@ -112,15 +132,15 @@ impl Ledger {
         self.0.problems.subscribe()
     }
 
-    /// Clears the problems, before another set of templates starts.
+    /// Clears the problems, before another set of templates starts. Notices about kept files stay until they end.
     pub fn clear_problems(&self) {
-        self.0.problems.send_if_modified(|all| !std::mem::take(all).is_empty());
+        self.0.problems.send_if_modified(|all| all.extract_if(.., |_, problem| problem != FILE_KEPT).count() > 0);
     }
 
     pub(crate) fn set_problem(&self, destination: &str, problem: Option<&str>) {
         self.0.problems.send_if_modified(|all| match problem {
             Some(problem) => all.insert(destination.to_owned(), problem.to_owned()).as_deref() != Some(problem),
-            None => all.remove(destination).is_some(),
+            None => all.get(destination).is_some_and(|known| known != FILE_KEPT) && all.remove(destination).is_some(),
         });
     }
 
@@ -133,13 +153,17 @@ impl Ledger {
         self.0.is_frozen.load(Ordering::SeqCst)
     }
 
-    /// Records that the agent stops in an orderly way. A running command counts as successful, because it may be what
-    /// restarts the agent.
+    /// Records that the agent stops in an orderly way, after giving a running command a short time to finish.
     pub async fn close(&self) {
         self.freeze();
-        let running = self.0.running.lock().clone();
+        drop(timeout(COMMAND_GRACE_PERIOD, self.0.command_turn.lock()).await);
+        self.record_result_during_stop(false).await;
+    }
+
+    async fn record_result_during_stop(&self, succeeded: bool) {
+        let running = std::mem::take(&mut *self.0.running.lock());
         for destination in running {
-            self.with_store(move |store| store.update(&destination, |record| record.run.finish_by_stopping_agent()))
+            self.with_store(move |store| store.update(&destination, |record| record.run.finish_during_stop(succeeded)))
                 .await;
         }
     }
@@ -173,6 +197,10 @@ impl Ledger {
 
     async fn run_and_record(self, name: String, exec: Exec, mut destinations: Vec<String>) -> Result<(), String> {
         let _turn = self.0.command_turn.lock().await;
+        if self.is_frozen() {
+            // The command remains due, and runs after the next start.
+            return Ok(());
+        }
         let start = move |store: &mut Store| {
             let is_waiting = |record: &&Record| record.owed_removal_command().is_some_and(|owed| owed.name == name);
             destinations.extend(store.records().filter(is_waiting).map(|record| record.destination.clone()));
@@ -189,7 +217,7 @@ impl Ledger {
             sleep(STOP_SIGNAL_DELAY).await;
         }
         if self.is_frozen() {
-            // `close` records the result.
+            self.record_result_during_stop(result.is_ok()).await;
             return Ok(());
         }
         for destination in destinations {

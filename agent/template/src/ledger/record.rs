@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 /// How often a command is started for the same content if the agent never sees it end.
 pub(super) const UNFINISHED_STARTS_MAX: u32 = 3;
 
+/// How often a command is started for the same content if the agent is asked to stop during each run.
+const STOPPED_STARTS_MAX: u32 = 2;
+
 /// How often the command of a removed template may fail, which takes about four minutes. A command that needs the
 /// removed file can never succeed.
 pub(super) const REMOVAL_FAILURES_MAX: u32 = 8;
@@ -148,10 +151,11 @@ impl CommandRun {
         (self.is_done, self.unfinished_starts) = (succeeded, 0);
     }
 
-    /// Records that the agent was asked to stop during the command, which is how a command restarts the agent. The
-    /// start still counts as unfinished, so that a file that changes at each restart causes no endless restarts.
-    pub fn finish_by_stopping_agent(&mut self) {
-        self.is_done = true;
+    /// Records that the agent was asked to stop during the command. If that cuts the command short, it runs again. If it
+    /// happens again, the command presumably restarts the agent, and has done its work. The start still counts as
+    /// unfinished, so that a file that changes at each restart causes no endless restarts.
+    pub fn finish_during_stop(&mut self, succeeded: bool) {
+        self.is_done = succeeded || self.unfinished_starts >= STOPPED_STARTS_MAX;
     }
 }
 
@@ -287,8 +291,13 @@ mod tests {
     }
 
     #[test]
-    fn a_command_that_stops_the_agent_runs_once() {
-        assert_eq!(starts_in_ten_runs(false, CommandRun::finish_by_stopping_agent), 1);
+    fn a_command_that_succeeds_while_the_agent_stops_runs_once() {
+        assert_eq!(starts_in_ten_runs(false, |run| run.finish_during_stop(true)), 1);
+    }
+
+    #[test]
+    fn a_command_that_a_stop_of_the_agent_interrupts_runs_once_more() {
+        assert_eq!(starts_in_ten_runs(false, |run| run.finish_during_stop(false)), 2);
     }
 
     #[test]
@@ -298,6 +307,6 @@ mod tests {
 
     #[test]
     fn a_file_that_changes_at_each_restart_causes_a_bounded_number_of_restarts() {
-        assert_eq!(starts_in_ten_runs(true, CommandRun::finish_by_stopping_agent), UNFINISHED_STARTS_MAX);
+        assert_eq!(starts_in_ten_runs(true, |run| run.finish_during_stop(true)), UNFINISHED_STARTS_MAX);
     }
 }

@@ -34,14 +34,16 @@ pub(super) struct Store {
     /// The destinations whose record on disk is outdated.
     unsaved: BTreeSet<String>,
     copies_in_memory: BTreeMap<Digest, Vec<u8>>,
+    /// The files that could not be taken back, and that the ledger has yet to report.
+    pub kept_files: Vec<PathBuf>,
     report: LogCallback,
 }
 
 impl Store {
     pub fn open(data_dir: Option<&Path>, report: LogCallback) -> Store {
-        let (records, unsaved, copies_in_memory) = Default::default();
+        let (records, unsaved, copies_in_memory, kept_files) = Default::default();
         let directory = data_dir.map(|data_dir| data_dir.join(DIRECTORY));
-        let mut store = Store { directory, records, unsaved, copies_in_memory, report };
+        let mut store = Store { directory, records, unsaved, copies_in_memory, kept_files, report };
         if let Some(data_dir) = data_dir {
             store.load_records(&data_dir.join(DIRECTORY));
             store.import_receipts(&data_dir.join(RECEIPTS_FILE));

@@ -146,6 +146,17 @@ async fn a_file_that_was_replaced_on_the_node_stays() {
 }
 
 #[tokio::test]
+async fn a_file_that_cannot_be_taken_back_is_reported_as_a_notice() {
+    let node = Node::new();
+    node.render("a", "hub").await;
+    fs::write(node.path("a"), "local").unwrap();
+    let ledger = node.ledger().await;
+    assert!(ledger.take_back_files(&node.assignment(&[])).await);
+    ledger.clear_problems();
+    assert_eq!(Vec::from_iter(ledger.problems().borrow().values().cloned()), [FILE_KEPT]);
+}
+
+#[tokio::test]
 async fn cleanup_deletes_a_rendered_file_only_if_the_hub_may_still_write_to_its_directory() {
     let node = Node::new();
     node.render("a", "hub").await;

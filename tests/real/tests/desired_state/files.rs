@@ -124,6 +124,38 @@ fn edited_and_deleted_files_are_restored_reloaded_and_reported() {
 }
 
 #[test]
+fn replacing_a_local_edit_does_not_fail_a_rollout() {
+    let shop = Shop::new("true");
+    let server = shop.start_server();
+    shop.apply(&[template("server", "a", "1")]);
+    wait_until_converged(&shop.hub, 1);
+    // The check keeps the gate closed until the repair has been reported.
+    let check = r#"check { id = "ready" name = "ready" ttl = "1h" }"#;
+    fs::create_dir(shop.lab.path("staged")).expect("the directory is writable");
+    shop.lab.write("staged/fleet.hcl", &format!("assignment \"all\" {{ {}\n{check} }}", template("server", "a", "2")));
+    let directory = shop.lab.path("staged");
+    run(&shop.hub, &["fleet", "apply", "-detach", "-stages=1", "-wait=1s", directory.to_str().expect("UTF-8")]);
+    shop.lab.wait_for_file_content("out/a", "2");
+    shop.lab.write("out/a", "edited");
+    shop.wait_for_problem("has been restored");
+    assert_eq!(request(server.address, "PUT", "/v1/agent/check/pass/ready", b"").status, 200);
+    wait_for_json(&shop.hub, "/v1/fleet/rollout", |status| status["Rollout"]["Phase"] != "running");
+    assert_eq!(get_json(&shop.hub, "/v1/fleet/rollout")["Rollout"]["Phase"], "complete");
+}
+
+#[test]
+fn the_hub_learns_of_a_file_that_an_undo_has_to_keep() {
+    let shop = Shop::new("echo local > $LAB/out/a");
+    let _server = shop.start_server();
+    shop.apply(&[template("server", "a", "hub")]);
+    // Repairs back off, so the file keeps the local content until the undo.
+    shop.wait_for_problem("has been restored");
+    shop.lab.wait_for_file_content("out/a", "local\n");
+    run(&shop.hub, &["rollout", "undo"]);
+    shop.wait_for_problem("no longer assigns the file");
+}
+
+#[test]
 fn a_failed_write_is_retried_until_it_succeeds() {
     let shop = Shop::new("true");
     shop.lab.write("out/conf.d", "a file in the way");
@@ -156,8 +188,22 @@ fn runs_of_command_that_signals_its_agent(signal: &str) -> usize {
 }
 
 #[test]
-fn a_command_that_restarts_the_agent_runs_once() {
-    assert_eq!(runs_of_command_that_signals_its_agent("TERM"), 1);
+fn a_command_that_restarts_the_agent_runs_only_twice() {
+    assert_eq!(runs_of_command_that_signals_its_agent("TERM"), 2);
+}
+
+#[test]
+fn a_command_that_a_stop_of_the_agent_interrupts_runs_again_after_the_restart() {
+    let wait_for_stop = "echo yes > $LAB/started; while kill -0 $PPID 2>/dev/null; do sleep 0.1; done";
+    let shop =
+        Shop::new(&format!("if test -e $LAB/started; then cat $LAB/out/a > $LAB/loaded; else {wait_for_stop}; fi"));
+    let server = shop.start_server();
+    shop.apply(&[template("server", "a", "hub")]);
+    shop.lab.wait_for_file_content("started", "yes\n");
+    server.signal(rustix::process::Signal::TERM);
+    server.wait();
+    let _server = shop.start_server();
+    shop.lab.wait_for_file_content("loaded", "hub");
 }
 
 #[test]
