@@ -141,7 +141,19 @@ impl CauseGroup<'_> {
             Some((revision, sites)) if sites == count => format!(" since revision {revision}"),
             Some((revision, sites)) => format!(" ({sites} since revision {revision})"),
         };
-        format!("{} at {count} site{}{since}", self.cause.description(), if count == 1 { "" } else { "s" })
+        format!("{} at {count} site{}{since}", self.description(), if count == 1 { "" } else { "s" })
+    }
+
+    /// Describes the cause. A site reports a revision that it has reverted as rejected too, so the two share a cause.
+    fn description(&self) -> String {
+        let Cause { kind, name } = self.cause;
+        let reports = self.sites.iter().filter_map(|site| site.last_report());
+        let reverts = reports.filter_map(|report| report.details.reverted.as_ref());
+        match reverts.filter(|it| *kind == CauseKind::Revision && it.revision.to_string() == *name).count() {
+            0 => self.cause.description(),
+            count if count == self.sites.len() => format!("revision {name} was reverted"),
+            _ => format!("revision {name} was rejected or reverted"),
+        }
     }
 }
 

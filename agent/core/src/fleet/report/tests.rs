@@ -340,6 +340,21 @@ fn problems_are_grouped_by_cause_with_the_revision_that_preceded_them() {
 }
 
 #[test]
+fn a_group_of_sites_tells_a_reverted_revision_from_a_rejected_one() {
+    let site = |has_reverted: &bool| {
+        let mut report = converged_report(41, &[]);
+        report.rejected = Some(RejectedRevision { revision: 42, error: String::new() });
+        report.details.reverted = has_reverted.then(|| RevertedRevision { revision: 42, reason: String::new() });
+        let connection = Some(Arc::new(connection_held_by("")));
+        SiteState { connection, report: stored_report(&[(0, report)]), ..SiteState::default() }
+    };
+    let text = |reverts: &[bool]| group_by_cause(&reverts.iter().map(site).collect::<Vec<_>>())[0].text();
+    assert_eq!(text(&[false]), "revision 42 is rejected at 1 site");
+    assert_eq!(text(&[true]), "revision 42 was reverted at 1 site");
+    assert_eq!(text(&[true, false]), "revision 42 was rejected or reverted at 2 sites");
+}
+
+#[test]
 fn a_change_of_revision_or_health_is_saved_promptly_unless_the_site_flaps() {
     let at_hub = |applied, failing: &[&str]| stored_report(&[(0, converged_report(applied, failing))]).unwrap();
     let saved = |streak| SavedReport { stored: at_hub(1, &["till"]), written_ms: 0, was_online: true, streak };
