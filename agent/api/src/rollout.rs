@@ -47,6 +47,18 @@ pub struct RolloutStatus {
     pub stable: RevisionId,
     /// The latest rollout.
     pub rollout: Option<RolloutView>,
+    /// The hold that follows a restore. While it lasts, no site gets a revision, whatever the other fields say.
+    pub hold: Option<HoldSummary>,
+}
+
+/// The hold on delivery that follows a restore. [`crate::hold::HoldView`] adds the effect on each site.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct HoldSummary {
+    /// When the hub was restored.
+    pub since: String,
+    /// The revision of the rollout that was active in the backup, and that the restore canceled.
+    pub canceled: Option<RevisionId>,
 }
 
 /// A rollout and its progress.
@@ -90,8 +102,8 @@ pub struct RolloutView {
     pub on_failure: String,
     /// The first 100 sites that failed.
     pub failed_sites: Vec<FailedSite>,
-    /// The first 100 sites that have failed with the revision since the rollout was completed. They come from the
-    /// sites' reports, so they do not wake a blocking query.
+    /// The first 100 sites that have failed with the revision since the rollout was completed. A site's first
+    /// failure wakes blocking queries.
     pub late_failures: Vec<FailedSite>,
     /// The number of those sites, including the ones that are not listed.
     pub late_failure_count: usize,

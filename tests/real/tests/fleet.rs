@@ -333,6 +333,7 @@ fn a_datacenter_converted_to_a_site_loses_access_to_the_hub() {
 
     run(&hub, &["site", "convert", "shop"]);
 
+    assert!(run(&hub, &["fleet", "history", "-site=shop"]).contains("datacenter converted to a site"));
     shop.wait_for_line("site connection established");
     assert_eq!(put(&shop, "/v1/kv/a?dc=hub", 1), 403);
     shop.kill();

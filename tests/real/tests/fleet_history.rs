@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent};
-use real::http::request;
+use real::http::{Connection, get, request};
 use real::pool::poll_until;
 use serde_json::Value;
 
@@ -166,7 +166,10 @@ fn a_restore_keeps_the_events_that_are_newer_than_the_backup() {
     hub.run("snapshot save", &[backup.to_str().unwrap()]);
     hub.apply(&price(2), &["-detach"]);
     hub.run("snapshot restore", &[backup.to_str().unwrap()]);
+    let status = || get(hub.agent.address, &format!("/v1/fleet/rollout?token={TOKEN}"));
+    assert!(status()["Hold"]["Since"].is_string(), "{}", status());
     hub.run("rollout confirm", &["1"]);
+    assert_eq!(status().get("Hold"), Some(&Value::Null));
     let applied = ["token revision-stored", "token rollout-started"];
     let restored = ["token hub-restored delivery is on hold", "token restore-confirmed"];
     assert_lines_start_with(&hub.history(&[]), &[applied, applied, restored].concat());
@@ -189,4 +192,41 @@ fn changes_and_overrides_of_maintenance_windows_are_listed() {
         "token window-changed night: deleted",
     ];
     assert_lines_start_with(&hub.history(&[]), &expected);
+}
+
+#[test]
+fn a_failure_after_a_complete_rollout_wakes_blocking_queries_and_is_listed() {
+    let hub = Hub::start();
+    let site = hub.start_site("shop-1", &[]);
+    hub.wait_until_sites_run(1, 0);
+    hub.apply(&price(1), &[]);
+    hub.wait_until_sites_run(1, 1);
+    let path = format!("/v1/fleet/rollout?token={TOKEN}");
+    let before = request(hub.agent.address, "GET", &path, b"");
+    let index = before.header("x-consul-index").expect("an index");
+    let mut waiting = Connection::open(hub.agent.address).unwrap();
+    waiting.send(format!("GET {path}&index={index}&wait=10m HTTP/1.1\r\nHost: agent\r\n\r\n").as_bytes()).unwrap();
+
+    let till = br#"{"Name": "till", "Check": {"TTL": "1h", "Status": "passing"}}"#;
+    assert_eq!(request(site.address, "PUT", "/v1/agent/service/register", till).status, 200);
+    assert_eq!(request(site.address, "PUT", "/v1/agent/check/fail/service:till?note=jammed", b"").status, 200);
+
+    let after: Value = serde_json::from_slice(&waiting.read_response().expect("the query wakes").body).unwrap();
+    assert_eq!(after["Rollout"]["LateFailures"][0]["Site"], "shop-1", "{after}");
+    let expected = ["token revision-stored", "token rollout-started", "hub site-failed-late shop-1: till is failing"];
+    assert_lines_start_with(&hub.history(&["-revision=1"]), &expected);
+}
+
+#[test]
+fn changes_of_site_policies_are_listed_without_their_rules() {
+    let hub = Hub::start();
+    hub.run("site policy write", &["-service=orders", "shops"]);
+    hub.run("site policy write", &["-service=orders", "-from=ring=2", "-to=role=depot", "shops"]);
+    hub.run("site policy delete", &["shops"]);
+    let expected = [
+        "token site-policy-changed shops: created, for access from all sites to the hub",
+        "token site-policy-changed shops: replaced, for access from ring=2 to role=depot",
+        "token site-policy-changed shops: deleted",
+    ];
+    assert_eq!(hub.history(&[]), expected);
 }

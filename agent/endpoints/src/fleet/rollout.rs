@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use agent_api::rollout::{FailedSite, RolloutRequest, RolloutStatus, RolloutView, StageView};
+use agent_api::rollout::{FailedSite, HoldSummary, RolloutRequest, RolloutStatus, RolloutView, StageView};
 use agent_api::site::timestamp;
 use agent_compat::duration::format_ms;
 use agent_core::acl::rules::Kind;
+use agent_core::fleet::history;
 use agent_core::fleet::report::late_failures;
 use agent_core::fleet::rollout::operations::{self, Action, RolloutError, StartRequest};
 use agent_core::fleet::rollout::{Phase, PolicyText, Rollout, Stage};
@@ -51,11 +52,13 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     if !options.filter.is_empty() {
         return Err(ApiError::bad_request("?filter= is not supported for rollouts"));
     }
+    // Late failures come from reports, which have no Raft index. The history records each of them, and has one.
     let query = |state: &State| QueryResult {
-        index: state.documents_change_index(Collection::Rollout),
+        index: state.documents_change_index(Collection::Rollout).max(history::latest_failure_index(state)),
         value: rollout_status(api, state),
     };
-    let mut found = read(api, &options, || vec![Topic::documents(Collection::Rollout)], query).await?;
+    let mut found =
+        read(api, &options, || vec![Topic::documents(Collection::Rollout), history::topic()], query).await?;
     add_late_failures(api, &mut found.value);
     Ok(found.json(api, request, &found.value))
 }
@@ -167,7 +170,9 @@ async fn apply_rollout_action(
 
 fn rollout_status(api: &ServerApi, state: &State) -> RolloutStatus {
     let Some(head) = state.rollout_head() else { return RolloutStatus::default() };
-    RolloutStatus { stable: head.stable, rollout: Some(rollout_view(api, state, head.rollout)) }
+    let hold =
+        state.delivery_hold().map(|hold| HoldSummary { since: timestamp(hold.since_ms), canceled: hold.canceled });
+    RolloutStatus { stable: head.stable, rollout: Some(rollout_view(api, state, head.rollout)), hold }
 }
 
 fn rollout_view(api: &ServerApi, state: &State, rollout: Rollout) -> RolloutView {

@@ -11,6 +11,9 @@ const FAILED_SITES_SHOWN_MAX: usize = 10;
 /// Summarizes the rollout in one sentence, and adds a line if sites wait for their maintenance windows.
 pub(super) fn format_headline(status: &RolloutStatus) -> String {
     let Some(rollout) = &status.rollout else { return "No revision has been rolled out".to_owned() };
+    if status.hold.is_some() {
+        return "Delivery is on hold, because the hub was restored: run `lictor rollout status`".to_owned();
+    }
     let RolloutView { from, to, .. } = rollout;
     let stage = rollout.stages.get(rollout.stage).map_or("", |stage| &stage.name);
     let position = format!("stage {} of {} ({stage})", rollout.stage + 1, rollout.stages.len());

@@ -1,13 +1,15 @@
 //! Writes the events of the fleet's history that the hub causes or observes. The rules are in
 //! [`agent_core::fleet::history`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use agent_core::fleet::history::{self, Change, Origin};
-use agent_core::fleet::report::Report;
+use agent_core::fleet::history::{self, Change, EventKind, Origin};
+use agent_core::fleet::report::{Report, late_failures};
+use agent_core::fleet::rollout::Phase;
 use agent_core::state::State;
-use agent_core::state::tables::DocumentOp;
+use agent_core::state::tables::{Collection, DocumentOp};
+use agent_core::watch::Topic;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -16,6 +18,9 @@ use super::Fleet;
 
 /// The minimum time between two writes of reported failures.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The minimum time between two searches for late failures. A search visits every site.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The maximum number of sites in one write, chosen so that the write stays below the size limit of a command.
 const SITES_PER_WRITE_MAX: usize = 500;
@@ -56,6 +61,13 @@ impl ReportedFailures {
     }
 }
 
+/// The sites whose late failure in one rollout has been recorded. The history alone cannot tell, because it is bounded.
+#[derive(Default)]
+struct RecordedLateFailures {
+    rollout: u64,
+    sites: BTreeSet<String>,
+}
+
 impl Fleet {
     /// Adds the events that describe a change by the hub itself to the change's operations.
     pub(super) fn with_history(&self, ops: Vec<DocumentOp>) -> Vec<DocumentOp> {
@@ -83,11 +95,67 @@ impl Fleet {
             sleep(WRITE_INTERVAL).await;
         }
     }
+
+    /// Records the sites that fail after a rollout is complete, while this server is the leader.
+    pub(super) async fn record_late_failures(&self) {
+        let mut records =
+            self.deps.store.watch(&[Topic::documents(Collection::Rollout), Topic::documents(Collection::Site)]);
+        let (mut sites, mut recorded) = (self.site_changes(), RecordedLateFailures::default());
+        loop {
+            let leadership = self.deps.consensus.leadership();
+            if !leadership.is_self {
+                self.deps.consensus.leadership_changed(&leadership).await;
+                continue;
+            }
+            sites.mark_unchanged();
+            let may_have_more = self.record_batch_of_late_failures(&mut recorded).await;
+            sleep(SEARCH_INTERVAL).await;
+            if !may_have_more {
+                tokio::select! {
+                    biased;
+                    _ = self.deps.consensus.leadership_changed(&leadership) => {}
+                    () = &mut records => {}
+                    Ok(()) = sites.changed() => {}
+                }
+            }
+        }
+    }
+
+    /// Returns whether failures may be left to record, because the batch was full or the write failed.
+    async fn record_batch_of_late_failures(&self, recorded: &mut RecordedLateFailures) -> bool {
+        let latest = self.deps.store.read(State::rollout_head).map(|head| head.rollout);
+        let Some(rollout) = latest.filter(|rollout| rollout.phase == Phase::Complete) else { return false };
+        if recorded.rollout != rollout.id {
+            *recorded = RecordedLateFailures { rollout: rollout.id, sites: BTreeSet::new() };
+        }
+        let (names, failures): (Vec<String>, Vec<Change>) = late_failures(&rollout, &self.site_states())
+            .into_iter()
+            .filter(|late| !recorded.sites.contains(late.site))
+            .take(SITES_PER_WRITE_MAX)
+            .map(|late| {
+                let failure = Change::of_site(EventKind::SiteFailedLate, Some(rollout.to), late.site, &late.reason);
+                (late.site.to_owned(), failure)
+            })
+            .unzip();
+        if names.is_empty() {
+            return false;
+        }
+        let origin = Origin::hub(self.env.clock.wall_ms());
+        let ops = self.deps.store.read(|state| {
+            history::append(state, Vec::new(), history::unrecorded(state, failures, rollout.started_ms), &origin)
+        });
+        let is_written = ops.is_empty() || matches!(self.server().write_documents(ops).await, Ok(true));
+        let is_full = names.len() == SITES_PER_WRITE_MAX;
+        if is_written {
+            recorded.sites.extend(names);
+        }
+        is_full || !is_written
+    }
 }
 
 /// Only failures of stored revisions count, so that a site cannot fill the history by naming others.
 fn failure_ops(state: &State, batch: &[(String, Change)], origin: &Origin) -> Vec<DocumentOp> {
     let failures = batch.iter().map(|(_, failure)| failure);
     let failures = failures.filter(|failure| failure.revision().is_some_and(|id| state.revision_header(id).is_some()));
-    history::append(state, Vec::new(), history::unrecorded(state, failures.cloned().collect()), origin)
+    history::append(state, Vec::new(), history::unrecorded(state, failures.cloned().collect(), 0), origin)
 }

@@ -38,6 +38,7 @@ impl Fleet {
             self.disconnect_sites_when_isolated(),
             self.signal_window_transitions(),
             self.record_reported_failures(),
+            self.record_late_failures(),
             self.maintain_reports()
         );
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::event::{Change, EventKind};
 use crate::fleet::Labels;
 use crate::fleet::desired::RevisionHeader;
+use crate::fleet::policy::{self, SitePolicy};
 use crate::fleet::registry::{Device, Site};
 use crate::fleet::rollout::{Phase, Rollout, Stage};
 use crate::fleet::window::{self, Window};
@@ -26,6 +27,9 @@ pub(super) fn between(before: &State, after: &State) -> Vec<Change> {
     }
     if window::index(before) != window::index(after) {
         changes.extend(window_changes(before, after));
+    }
+    if policy::index(before) != policy::index(after) {
+        changes.extend(policy_changes(before, after));
     }
     // The ID of a site's record ends with the site's name.
     let ids = before.documents.changed_ids(&after.documents, Collection::Site);
@@ -139,8 +143,25 @@ fn describe_window(window: &Window) -> String {
     let days = if days.is_empty() { "daily".to_owned() } else { days.join(",") };
     let zone =
         if time_zone.is_empty() { format!("the zone of the label {time_zone_label}") } else { time_zone.clone() };
-    let sites = if sites.is_empty() { "all sites".to_owned() } else { describe_labels(&Labels::new(), sites) };
-    format!("{days} {start}-{end} in {zone}, for {sites}")
+    format!("{days} {start}-{end} in {zone}, for {}", describe_selector(sites, "all sites"))
+}
+
+fn describe_selector(selector: &Labels, if_empty: &str) -> String {
+    if selector.is_empty() { if_empty.to_owned() } else { describe_labels(&Labels::new(), selector) }
+}
+
+fn policy_changes(before: &State, after: &State) -> Vec<Change> {
+    let (old, new) = (policy::list(before), policy::list(after));
+    let written = new.iter().filter(|(name, policy)| old.get(*name) != Some(*policy)).map(|(name, policy)| {
+        format!("{name}: {}, {}", if old.contains_key(name) { "replaced" } else { "created" }, describe_policy(policy))
+    });
+    let deleted = old.keys().filter(|name| !new.contains_key(*name)).map(|name| format!("{name}: deleted"));
+    written.chain(deleted).map(|text| Change::of_fleet(EventKind::SitePolicyChanged, None, &text)).collect()
+}
+
+/// Omits the rules and services, because reading the history needs fewer permissions than reading a policy.
+fn describe_policy(SitePolicy { from, to, .. }: &SitePolicy) -> String {
+    format!("for access from {} to {}", describe_selector(from, "all sites"), describe_selector(to, "the hub"))
 }
 
 fn site_change(old: &Site, new: &Site) -> Option<(EventKind, String)> {

@@ -17,7 +17,7 @@ mod store;
 mod tests;
 
 pub use event::{Change, Event, EventKind, Origin, SiteEntry};
-pub use store::{Filter, append, events, index, topic, unrecorded};
+pub use store::{Filter, append, events, index, latest_failure_index, topic, unrecorded};
 
 use crate::state::tables::DocumentOp;
 use crate::state::{Command, Proposal, State, apply};

@@ -13,7 +13,7 @@ use super::event::{Change, Event, EventKind, Origin, SiteEntry};
 use crate::fleet::desired::RevisionId;
 use crate::state::State;
 use crate::state::document::{OPS_MAX, TEXT_BYTES_MAX};
-use crate::state::tables::{Collection, Document, DocumentOp, Index};
+use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
 use crate::watch::Topic;
 
 /// The maximum number of sites in one event.
@@ -41,7 +41,9 @@ const SECTIONS: [Section; 3] = [FLEET, REGISTRY, FAILURES];
 impl Section {
     fn of(change: &Change) -> Section {
         match change.kind {
-            EventKind::SiteFailed | EventKind::SiteRejected | EventKind::SiteReverted => FAILURES,
+            EventKind::SiteFailed | EventKind::SiteFailedLate | EventKind::SiteRejected | EventKind::SiteReverted => {
+                FAILURES
+            }
             _ if change.site.is_some() => REGISTRY,
             _ => FLEET,
         }
@@ -171,12 +173,13 @@ pub fn append(state: &State, mut ops: Vec<DocumentOp>, changes: Vec<Change>, ori
     ops
 }
 
-/// Removes the failures that the history already lists. A site repeats its failure in every report.
-pub fn unrecorded(state: &State, mut failures: Vec<Change>) -> Vec<Change> {
+/// Removes the failures that the history has recorded since `since_ms`. A site repeats its failure in every report.
+pub fn unrecorded(state: &State, mut failures: Vec<Change>, since_ms: UnixMs) -> Vec<Change> {
     let stored = FAILURES.documents(state).filter_map(|(_, document)| decode(document));
     let recorded: BTreeSet<_> = stored
         .flat_map(|Event { kind, revision, sites, .. }| {
-            sites.into_iter().map(move |site| (kind, revision, Some(site.name)))
+            let recent = sites.into_iter().filter(move |site| site.time_ms >= since_ms);
+            recent.map(move |site| (kind, revision, Some(site.name)))
         })
         .collect();
     failures.retain(|change| !recorded.contains(&(change.kind, change.revision, change.site.clone())));
@@ -206,6 +209,11 @@ pub fn events<'a>(state: &'a State, filter: Filter<'a>) -> impl Iterator<Item = 
 /// The last index at which the history may have changed.
 pub fn index(state: &State) -> Index {
     state.documents_change_index(Collection::Setting)
+}
+
+/// The index at which the latest failure of a site was recorded, or zero. Topic: [`topic`].
+pub fn latest_failure_index(state: &State) -> Index {
+    FAILURES.documents(state).map(|(_, document)| document.modify_index).max().unwrap_or(0)
 }
 
 /// Returns the topic that fires when the history may have changed.

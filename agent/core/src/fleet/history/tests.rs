@@ -117,5 +117,15 @@ fn a_site_filter_omits_other_sites() {
 fn a_repeated_failure_is_recorded_once() {
     let mut state = State::default();
     record(&mut state, vec![failure(1, 1)], &Origin::hub(1));
-    assert_eq!(unrecorded(&state, vec![failure(1, 1), failure(1, 2), failure(2, 1)]), [failure(1, 2), failure(2, 1)]);
+    assert_eq!(
+        unrecorded(&state, vec![failure(1, 1), failure(1, 2), failure(2, 1)], 0),
+        [failure(1, 2), failure(2, 1)]
+    );
+}
+
+#[test]
+fn a_failure_in_a_later_rollout_of_the_same_revision_is_recorded_again() {
+    let mut state = State::default();
+    record(&mut state, vec![failure(1, 1)], &Origin::hub(5));
+    assert_eq!([5, 6].map(|started_ms| unrecorded(&state, vec![failure(1, 1)], started_ms).len()), [0, 1]);
 }

@@ -33,7 +33,7 @@ pub fn list_revisions(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
     let hub = HubClient::new(run)?;
     let headers: Vec<RevisionHeader> = hub.get("listing the revisions", "/v1/fleet/revisions")?;
-    let RolloutStatus { stable, rollout } = hub.get("reading the stable revision", "/v1/fleet/rollout")?;
+    let RolloutStatus { stable, rollout, .. } = hub.get("reading the stable revision", "/v1/fleet/rollout")?;
     let mut rows = vec![["Revision", "Status", "Created", "Author", "Message"].map(String::from).to_vec()];
     let mut listed = Vec::new();
     for header in &headers {

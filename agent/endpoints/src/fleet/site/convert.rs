@@ -6,6 +6,7 @@
 
 use agent_cluster::acl::is_delegated;
 use agent_core::ca::invitation::check_can_be_site_of;
+use agent_core::fleet::history::{self, Change, EventKind};
 use agent_core::fleet::invitation::become_hub;
 use agent_core::fleet::registry::{self, Device};
 use agent_core::fleet::wire::ServerInfo;
@@ -17,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{decode, require_acl_write, site_response, update};
 use crate::ServerApi;
+use crate::fleet::history::origin;
 use crate::invitation::{server_ca, wan_endpoints};
 
 /// The identity and addresses that the hub and the future site send to each other.
@@ -71,7 +73,12 @@ pub(super) async fn handle_conversion_at_hub(api: &ServerApi, request: &Request)
         address: member.address,
         since_ms: api.env.clock.wall_ms(),
     };
-    update(api, |state| Ok(registry::convert_datacenter_to_site(state, name, device.clone()))).await?;
+    let event = Change::of_site(EventKind::SiteConverted, None, name, &format!("device {}", device.ca.fingerprint()));
+    update(api, |state| {
+        let ops = registry::convert_datacenter_to_site(state, name, device.clone());
+        Ok(history::append(state, ops, vec![event.clone()], &origin(api, request)))
+    })
+    .await?;
     tracing::info!(site = name, "converted a federated datacenter to a site");
     site_response(api, request)
 }

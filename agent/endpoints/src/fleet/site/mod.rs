@@ -154,7 +154,7 @@ async fn list_policies(api: &ServerApi, request: &Request) -> Result<Response, A
 
 async fn write_policy(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acl_write(request)?;
-    update(api, |state| {
+    update_with_history(api, request, |state| {
         Ok([policy::write(state, request.path_after_pattern(), decode(request)?).map_err(ApiError::bad_request)?])
     })
     .await?;
@@ -166,6 +166,6 @@ async fn delete_policy(api: &ServerApi, request: &Request) -> Result<Response, A
     let name = request.path_after_pattern();
     let unknown =
         || ApiError::not_found(format!("there is no site policy named {name:?}: run `lictor site policy list`"));
-    update(api, |state| Ok([policy::delete(state, name).ok_or_else(unknown)?])).await?;
+    update_with_history(api, request, |state| Ok([policy::delete(state, name).ok_or_else(unknown)?])).await?;
     Ok(Response::json(request, api.limits.pretty, &true))
 }
