@@ -1,6 +1,7 @@
 """Browser flows for the fleet pages. Each uses the flow's agent as a hub, and connects real sites to it."""
 import itertools
 import json
+import time
 
 from agent_site import MASTER, Site
 from browser import Browser, until
@@ -153,6 +154,72 @@ def rollouts_are_controlled(hub: Site, browser: Browser) -> None:
         browser.press("Resume")
         browser.sees("is running", "h1")
         assert phase() == "running"
+
+
+def a_failure_after_a_complete_rollout_is_shown(hub: Site, browser: Browser) -> None:
+    with Sites(hub) as sites, closed_port() as wrong_port:
+        sites.start("shop-1", sites.invite())
+        sites.wait_for(1, sites.apply(service("till", hub.http)))
+        browser.open(hub.ui + "#/rollout")
+        browser.sees("is complete", "h1")
+        bad = sites.apply(service("till", wrong_port, "v2"))
+        browser.sees(f"revision {bad} is complete, but 1 site has failed", "h1", SLOW_S)
+        browser.sees("till is failing", "[aria-label='Failures after the rollout']")
+        assert_fits_phone(browser)
+        browser.press("Services")
+        browser.sees(f"revision {bad} has failed at 1 site", "h1")
+        browser.press("Fleet")
+        browser.press("History")
+        browser.sees("site failed after the rollout", ".history")
+
+
+def sites_that_wait_for_a_window_are_shown(hub: Site, browser: Browser) -> None:
+    with Sites(hub) as sites:
+        sites.start("shop-1", sites.invite("-label=tz=UTC"))
+        sites.wait_for(1, sites.apply(service("till", hub.http)))
+        start, end = (f"{(time.gmtime().tm_hour + hours) % 24:02}:30" for hours in (6, 7))
+        hub.run("site", "window", "write", f"-start={start}", f"-end={end}", "-time-zone-label=tz", "nights")
+        waiting = sites.apply(service("till", hub.http, "v2"))
+        browser.open(hub.ui + "#/fleet")
+        browser.sees("1 site waits for its maintenance window. The next window opens", ".rollout")
+        browser.click(".rollout")
+        browser.sees("1 site waits", ".note")
+        assert_fits_phone(browser)
+        browser.press("Show sites")
+        browser.sees("waits for window nights", ".sites")
+        browser.press("shop-1")
+        browser.sees(f"Revision {waiting} waits for the maintenance window nights", ".note")
+
+        hub.run("site", "label", "shop-1", "tz=Nowhere")
+        browser.sees("The maintenance window nights cannot open", ".note")
+        browser.press("Fleet")
+        browser.sees("The maintenance window of 1 site cannot open", "h1")
+
+
+def the_hold_after_a_restore_is_shown(hub: Site, browser: Browser) -> None:
+    with Sites(hub) as sites:
+        sites.start("shop-1", sites.invite())
+        saved = sites.apply(service("till", hub.http))
+        sites.wait_for(1, saved)
+        backup = str(hub.folder / "backup.snap")
+        hub.run("snapshot", "save", backup)
+        current = sites.apply(service("till", hub.http, "v2"))
+        sites.wait_for(1, current)
+        hub.run("snapshot", "restore", backup)
+        sign_in(hub, browser, "#/fleet", MASTER)
+        browser.sees("Delivery is on hold", "h1", SLOW_S)
+        assert "is complete" not in browser.text("main")
+        browser.click(".hold a")
+        browser.sees(f"lictor rollout confirm {saved}", ".note")
+        browser.sees(f"online, reported revision {current}", "[aria-label='Sites that would change']", SLOW_S)
+        assert not browser.text("main button"), "an action is offered that the hold forbids"
+        assert_fits_phone(browser)
+        browser.press("shop-1")
+        browser.sees("on hold", ".facts")
+
+        hub.run("rollout", "confirm", str(saved))
+        browser.press("Fleet")
+        browser.sees(f"revision {saved} is complete", ".rollout")
 
 
 def devices_are_approved_replaced_and_rejected(hub: Site, browser: Browser) -> None:

@@ -1,6 +1,7 @@
 // The rules of the pages that need no page: `node --test tests/ui/`
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
+import { deliveryNotes, deliveryPhrases } from '../../agent/endpoints/ui/delivery.js';
 import { formatValue, plot } from '../../agent/endpoints/ui/plot.js';
 import { duration, spanOf, storyBetween } from '../../agent/endpoints/ui/time.js';
 import { changedLines, kindOf, readValue, writeValue } from '../../agent/endpoints/ui/value.js';
@@ -44,4 +45,24 @@ test('a value is shown with the unit in its name', () => {
   const cases = [['rtt_seconds', 0.001234], ['seconds', 0], ['free_bytes', 3 * 2 ** 29], ['loss_percent', 33.333], ['celsius', -4], ['n', 12345.6], ['n', 2.5e7], ['n', 1e30]];
   const expected = ['1.23 ms', '0 s', '1.5 GiB', '33.3%', '-4 °C', '12,346', '25M', '1.00e+30'];
   assert.deepEqual(cases.map(([name, value]) => formatValue(name, value)), expected);
+});
+
+const siteWith = report => ({ Window: null, Report: { CanRevert: true, Rejected: null, Reverted: null, ...report } });
+const notesOf = site => deliveryNotes(site).map(({ condition, title }) => `${condition}: ${title}`);
+
+test('a reverted revision is not shown as rejected', () => {
+  const site = siteWith({ Rejected: { Revision: 7, Error: 'the site will try again later' }, Reverted: { Revision: 7, Reason: 'no uplink' } });
+  assert.deepEqual(deliveryPhrases(site), ['reverted revision 7']);
+  assert.deepEqual(deliveryNotes(site), [{ condition: 'failing', title: 'The site reverted revision 7 by itself', detail: 'the site will try again later' }]);
+});
+
+test('an earlier revert does not hide the rejection of another revision', () => {
+  const site = siteWith({ Rejected: { Revision: 8, Error: 'forbidden' }, Reverted: { Revision: 7, Reason: 'no uplink' } });
+  assert.deepEqual(notesOf(site), ['failing: The site rejected revision 8', 'warning: The site reverted revision 7 by itself']);
+});
+
+test('a site is marked as unable to revert only if its report says so', () => {
+  const sites = [siteWith({ CanRevert: false }), siteWith({}), { Window: null, Report: null }];
+  assert.deepEqual(sites.map(deliveryPhrases), [['cannot revert by itself'], [], []]);
+  assert.deepEqual(sites.map(notesOf), [['warning: The site cannot revert by itself'], [], []]);
 });

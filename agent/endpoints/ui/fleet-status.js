@@ -10,13 +10,15 @@ import { linkTo } from './route.js';
 /** @typedef {{ Fingerprint: string, Node: string, Version: string, Address: string, Since: string }} Device */
 /**
  * @typedef {{ Received: string, AppliedRevision: number, Converged: boolean, Rejected: { Revision: number, Error: string } | null,
+ *   Reverted: { Revision: number, Reason: string } | null, CanRevert: boolean,
  *   ServiceCount: number, Services: { Name: string, Passing: number, Warning: number, Critical: number }[],
  *   ProblemCount: number, Problems: { Kind: string, Node: string, Service: string, Name: string, Detail: string }[] }} Report
  */
 /**
  * @typedef {{ Name: string, Status: 'online' | 'offline' | 'pending' | 'removed', Since: string | null, Labels: Record<string, string>,
  *   Device: Device | null, Pending: Device[], HubServer: string | null, Transport: string | null, ClockSkewMs: number | null,
- *   Duplicate: string | null, Health: string, DesiredRevision: number | null, Behind: boolean, Report: Report | null }} Site
+ *   Duplicate: string | null, Health: string, DesiredRevision: number | null, Behind: boolean, Report: Report | null,
+ *   Window: { Name: string, Opens: string | null, Error: string | null, Waiting: boolean } | null }} Site
  */
 /**
  * @typedef {{ IsHub: boolean, Online: number, Offline: number, Pending: number, Failing: number, Warning: number, Behind: number,
@@ -27,26 +29,38 @@ import { linkTo } from './route.js';
  * @typedef {{ ID: number, From: number, To: number, Phase: 'running' | 'paused' | 'halted' | 'complete' | 'undone',
  *   Failure: string | null, Started: string, Changed: string, Affected: number, Stage: number, Stages: Stage[],
  *   Activity: string | null, WaitingFor: string | null, WaitUntil: string | null, Wait: string, Timeout: string, Failures: string, OnFailure: string,
- *   FailedSites: { Site: string, Reason: string }[] }} Rollout
+ *   FailedSites: FailedSite[], LateFailures: FailedSite[], LateFailureCount: number, Emergency: boolean,
+ *   WindowWait: { Sites: number, Invalid: number, NextOpening: string | null } | null }} Rollout
  */
+/** @typedef {{ Site: string, Reason: string }} FailedSite */
+/** @typedef {{ Since: string, Canceled: number | null }} Hold */
+/** @typedef {{ Stable: number, Rollout: Rollout | null, Hold: Hold | null }} Delivery */
+/** @typedef {import('./parts.js').Issue & { phrase: string }} DeliveryIssue */
 
 export const ROLLOUT = '/v1/fleet/rollout';
+const HUB_POLL_MS = 3000;
 const PAGE_SIZE = 50;
 const SITES_NAMED = 3;
 
 /** @param {Summary} [summary] */
-const pollInterval = summary => (summary?.IsHub ? 3000 : 30_000);
+const pollInterval = summary => (summary?.IsHub ? HUB_POLL_MS : 30_000);
+
+/**
+ * The stable revision, the latest rollout and the hold. A site that recovers or leaves its window wakes no blocking query.
+ * @returns {{ data?: Delivery, error?: Failure }}
+ */
+export const useDelivery = (isWanted = true) => useEvery(isWanted && `${ROLLOUT}?stale`, HUB_POLL_MS);
 
 /**
  * The fleet's summary and latest rollout, if this datacenter is a hub. Every page shows them in its title, so they are
  * polled: blocking queries would use up the browser's connections.
- * @returns {{ summary?: Summary, rollout?: Rollout, answers: { data?: unknown, error?: Failure }[] }}
+ * @returns {{ summary?: Summary, delivery?: Delivery, answers: { data?: unknown, error?: Failure }[] }}
  */
 export function useFleet() {
   const sites = useEvery('/v1/sites/summary?stale', pollInterval);
   const summary = sites.data?.IsHub ? sites.data : undefined;
-  const status = useEvery(summary && `${ROLLOUT}?stale`, pollInterval(summary));
-  return { summary, rollout: status.data?.Rollout ?? undefined, answers: summary ? [sites, status] : [sites] };
+  const status = useDelivery(Boolean(summary));
+  return { summary, delivery: status.data, answers: summary ? [sites, status] : [sites] };
 }
 
 /**
@@ -87,24 +101,42 @@ const warnings = count => many(count, 'site has a warning', 'sites have warnings
 const approvals = count => `${many(count, 'device awaits', 'devices await')} approval`;
 
 /**
+ * The most serious problem with the delivery of revisions, if there is one.
+ * @param {Delivery} [delivery]
+ * @returns {DeliveryIssue | undefined}
+ */
+export function deliveryIssue(delivery) {
+  const { Hold: hold, Rollout: rollout } = delivery ?? {};
+  const issue = (/** @type {string} */ condition, /** @type {string} */ phrase, more = {}) =>
+    ({ condition, phrase, title: phrase[0].toUpperCase() + phrase.slice(1), href: linkToRollout(), ...more });
+  if (hold) return issue('warning', 'delivery is on hold', { note: 'The hub was restored. No site gets a revision until you end the hold.', since: Date.parse(hold.Since) });
+  if (!rollout) return undefined;
+  const { Failure: failure, LateFailures: [late], LateFailureCount: lateCount, WindowWait: wait } = rollout;
+  if (failure) return issue(rollout.Phase === 'undone' ? 'warning' : 'failing', `the ${describeRollout(rollout)}`, { detail: failure });
+  if (late) return issue('failing', `revision ${rollout.To} has failed at ${many(lateCount, 'site')}`, { detail: `${late.Site}: ${late.Reason}` });
+  if (wait?.Invalid) return issue('warning', `the maintenance window of ${many(wait.Invalid, 'site')} cannot open`, { href: linkToFleet('', { show: 'behind' }) });
+  return undefined;
+}
+
+/**
  * The phrases of a headline. Minor problems are named only if there are no others.
  * @param {Summary} summary
- * @param {Rollout} [rollout]
+ * @param {Delivery} [delivery]
  * @returns {string[]}
  */
-export function fleetPhrases({ Failing: failing, Offline: offline, Warning: warning, Pending: pending }, rollout) {
-  const major = [failing && `${sitesAre(failing)} failing`, offline && `${sitesAre(offline)} offline`, rollout?.Failure && `the ${describeRollout(rollout)}`];
+export function fleetPhrases({ Failing: failing, Offline: offline, Warning: warning, Pending: pending }, delivery) {
+  const major = [failing && `${sitesAre(failing)} failing`, offline && `${sitesAre(offline)} offline`, deliveryIssue(delivery)?.phrase];
   const minor = [warning && warnings(warning), pending && approvals(pending)];
   return (major.some(Boolean) ? major : minor).flatMap(phrase => phrase || []);
 }
 
 /**
  * @param {Summary} summary
- * @param {Rollout | undefined} rollout
+ * @param {Delivery | undefined} delivery
  * @param {number} causesMax
  * @returns {import('./parts.js').Issue[]}
  */
-export function fleetIssues({ Causes: causes, Offline: offline, Warning: warning, Pending: pending }, rollout, causesMax) {
+export function fleetIssues({ Causes: causes, Offline: offline, Warning: warning, Pending: pending }, delivery, causesMax) {
   return [
     ...causes.slice(0, causesMax).map(({ ID: cause, Text: title, Sites: sites, SiteCount: count, Since: since, Detail: detail }) => ({
       condition: 'failing',
@@ -114,7 +146,7 @@ export function fleetIssues({ Causes: causes, Offline: offline, Warning: warning
       since: Date.parse(since),
       href: linkToFleet('', { cause }),
     })),
-    rollout?.Failure && { condition: rollout.Phase === 'undone' ? 'warning' : 'failing', title: `The ${describeRollout(rollout)}`, detail: rollout.Failure, href: linkToRollout() },
+    deliveryIssue(delivery),
     offline && { condition: 'warning', title: `${sitesAre(offline)} offline`, note: 'An offline site cannot report problems.', href: linkToFleet('', { show: 'offline' }) },
     warning && { condition: 'warning', title: warnings(warning), note: 'A health check has a warning.', href: linkToFleet('', { show: 'warning' }) },
     pending && { condition: 'warning', title: approvals(pending), note: 'Check the fingerprint before you approve.', href: linkTo('approvals', '', { dc: '' }) },

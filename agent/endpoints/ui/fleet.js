@@ -1,5 +1,6 @@
 // @ts-check
 /** The Fleet page of a hub: problems by cause, then one page of sites. */
+import { deliveryPhrases } from './delivery.js';
 import { conditionOf, fleetIssues, fleetPhrases, labelsOf, linkToFleet, linkToHistory, useFleet, useSites } from './fleet-status.js';
 import { html, useState } from './html.js';
 import { Instead, IssueCard, many, Search, sentence, State, Tags, useNow } from './parts.js';
@@ -23,7 +24,7 @@ const FILTERS = {
 
 /** @param {{ route: Route }} props */
 export function Fleet({ route }) {
-  const { summary, rollout, answers: [answer] } = useFleet();
+  const { summary, delivery, answers: [answer] } = useFleet();
   const at = useNow();
   if (!answer.data) return html`<${Instead} answer=${answer} />`;
   if (!summary) return html`<div class="empty">
@@ -37,11 +38,11 @@ export function Fleet({ route }) {
   const fine = answer.error ? 'The current status is unknown' : 'No problems reported';
   return html`
     <div class="headline">
-      <h1 aria-live="polite">${sentence(fleetPhrases(summary, rollout)) || fine}</h1>
+      <h1 aria-live="polite">${sentence(fleetPhrases(summary, delivery)) || fine}</h1>
       <p>${many(summary.Online + summary.Offline, 'site')}, ${summary.Online.toLocaleString('en')} online</p>
     </div>
     <${Tools} route=${route} summary=${summary} />
-    ${!isFiltered && rollout && html`<${RolloutCard} rollout=${rollout} />`}
+    ${!isFiltered && delivery?.Rollout && html`<${RolloutCard} delivery=${delivery} rollout=${delivery.Rollout} />`}
     ${!isFiltered && html`<${Causes} summary=${summary} at=${at} />`}
     <${Sites} ...${{ route, summary, at }} />`;
 }
@@ -97,7 +98,6 @@ function Sites({ route, summary, at }) {
 function describe({ Status: status, Report: report, Pending: pending }) {
   if (status === 'pending') return `${many(pending.length, 'device')} to approve`;
   if (!report) return 'no report';
-  if (report.Rejected) return `rejected revision ${report.Rejected.Revision}`;
   const [first] = report.Problems;
   if (!first) return '';
   return `${first.Service || first.Name || first.Node} is failing${report.ProblemCount > 1 ? `, and ${report.ProblemCount - 1} more` : ''}`;
@@ -108,11 +108,12 @@ function Row({ site, at }) {
   const { Name: name, Status: status, Since: since, Report: report, DesiredRevision: desired } = site;
   const offline = since ? `offline for ${duration(at - Date.parse(since))}` : 'offline';
   const applied = report?.AppliedRevision ? `revision ${report.AppliedRevision}` : desired && 'no revision';
+  const remarks = [status === 'offline' ? offline : describe(site), ...deliveryPhrases(site)].filter(Boolean).join(', ');
   return html`<li><a class="row" href=${linkToFleet(name)}>
     <${State} of=${conditionOf(site)} />
     <b>${name}</b>
     <${Tags} of=${labelsOf(site)} />
-    <span class="said">${status === 'offline' ? offline : describe(site)}</span>
+    <span class="said" title=${remarks}>${remarks}</span>
     <span class="amount">${applied || ''}${site.Behind && ` → ${desired}`}</span>
     <span class="amount age">${report && `reported ${duration(at - Date.parse(report.Received))} ago`}</span>
   </a></li>`;

@@ -18,6 +18,7 @@ const CONDITIONS = {
   'rollout-undone': 'warning',
   'rollout-halted': 'failing',
   'site-failed': 'failing',
+  'site-failed-late': 'failing',
   'site-rejected': 'failing',
   'site-reverted': 'failing',
 };

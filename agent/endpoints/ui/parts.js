@@ -21,8 +21,8 @@ export function countConditions(things) {
 
 export const many = (count, one, several = `${one}s`) => `${count.toLocaleString('en')} ${count === 1 ? one : several}`;
 
-/** Joins phrases for a headline. */
-export const sentence = phrases => phrases.filter(Boolean).join(', ').replace(/^th(e|is) /, 'Th$1 ');
+/** Joins phrases for a headline. A phrase may start with the name of a service, which keeps its case. */
+export const sentence = phrases => phrases.filter(Boolean).join(', ').replace(/^(the |this |delivery is on hold|revision \d)/, start => start[0].toUpperCase() + start.slice(1));
 
 export const WORDS = {
   failing: 'failing',

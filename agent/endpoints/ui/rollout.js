@@ -1,10 +1,12 @@
 // @ts-check
 /** The latest rollout of a hub: its stages, its failed sites, and the buttons to pause, resume and undo it. */
 import { ask } from './api.js';
-import { describeRollout, linkToFleet, linkToRollout, ROLLOUT } from './fleet-status.js';
+import { localTime } from './delivery.js';
+import { deliveryIssue, describeRollout, linkToFleet, linkToRollout, ROLLOUT, useDelivery } from './fleet-status.js';
+import { HoldPage } from './hold.js';
 import { html, useState } from './html.js';
-import { retry, useLive } from './live.js';
-import { Icon, Instead, many, Refused, State, Sure, useNow, Work } from './parts.js';
+import { retry } from './live.js';
+import { Icon, Instead, IssueCard, many, Refused, State, Sure, useNow, Work } from './parts.js';
 import { useAllowed } from './rights.js';
 import { duration } from './time.js';
 
@@ -15,8 +17,21 @@ import { duration } from './time.js';
 const COUNTS = [['Healthy', 'passing'], ['Updating', 'updating'], ['Unhealthy', 'warning'], ['Silent', 'warning'], ['Failed', 'failing'], ['Untested', 'updating']];
 
 /** @param {RolloutView} rollout */
-const conditionOf = ({ Phase: phase, Failure: failure }) =>
-  ({ running: 'running', paused: 'paused', halted: 'failing', complete: 'passing', undone: failure ? 'warning' : 'unknown' })[phase];
+function conditionOf({ Phase: phase, Failure: failure, LateFailureCount: late, WindowWait: wait }) {
+  const complete = late ? 'failing' : wait?.Invalid ? 'warning' : wait ? 'paused' : 'passing';
+  return { running: 'running', paused: 'paused', halted: 'failing', complete, undone: failure ? 'warning' : 'unknown' }[phase];
+}
+
+/** @param {RolloutView} rollout */
+const titleOf = rollout =>
+  `The ${describeRollout(rollout)}${rollout.LateFailureCount ? `, but ${many(rollout.LateFailureCount, 'site has', 'sites have')} failed` : ''}`;
+
+/** @param {NonNullable<RolloutView['WindowWait']>} wait */
+const describeWindowWait = ({ Sites: sites, Invalid: invalid, NextOpening: opening }) => [
+  `${many(sites, 'site waits for its maintenance window', 'sites wait for their maintenance windows')}.`,
+  opening && `The next window opens ${localTime(opening)}.`,
+  invalid && `The window of ${many(invalid, 'site')} cannot open.`,
+].filter(Boolean).join(' ');
 
 /** @param {number} revision */
 const revisionName = revision => (revision ? `revision ${revision}` : 'the empty revision');
@@ -57,25 +72,26 @@ function Progress({ stages, total }) {
 }
 
 /**
- * A link to the rollout, for the Fleet page.
- * @param {{ rollout: RolloutView }} props
+ * A link to the rollout or the hold, for the Fleet page.
+ * @param {{ delivery: import('./fleet-status.js').Delivery, rollout: RolloutView }} props
  */
-export function RolloutCard({ rollout }) {
+export function RolloutCard({ delivery, rollout }) {
   const at = useNow(1000);
+  if (delivery.Hold) return html`<div class="hold"><${IssueCard} ...${deliveryIssue(delivery)} at=${at} /></div>`;
   const condition = conditionOf(rollout);
   const isActive = rollout.Phase !== 'complete' && rollout.Phase !== 'undone';
   return html`<a class="cause rollout ${condition}" href=${linkToRollout()}>
     <${State} of=${condition} />
-    <h2>The ${describeRollout(rollout)}</h2>
-    <p>${describeActivity(rollout, at)}</p>
+    <h2>${titleOf(rollout)}</h2>
+    <p>${describeActivity(rollout, at)} ${rollout.WindowWait && describeWindowWait(rollout.WindowWait)}</p>
     ${rollout.Failure && html`<pre>${rollout.Failure}</pre>`}
     ${isActive && html`<${Progress} stages=${rollout.Stages} total=${rollout.Affected} />`}
   </a>`;
 }
 
 export function Rollout() {
-  const answer = useLive(`${ROLLOUT}?stale`);
-  const rollout = answer.data?.Rollout;
+  const answer = useDelivery();
+  const { Rollout: rollout, Hold: hold, Stable: stable } = answer.data ?? {};
   return html`
     <a class="back" href=${linkToFleet()}><${Icon} of="back" />Fleet</a>
     <${Instead} answer=${answer} />
@@ -84,34 +100,41 @@ export function Rollout() {
       <p>To start one, apply a fleet directory:</p>
       <pre>lictor fleet apply -stages=10% DIR</pre>
     </div>`}
-    ${rollout && html`<${Known} key=${rollout.ID} rollout=${rollout} />`}`;
+    ${hold ? html`<${HoldPage} hold=${hold} stable=${stable} />` : rollout && html`<${Known} key=${rollout.ID} rollout=${rollout} />`}`;
 }
 
 /** @param {{ rollout: RolloutView }} props */
 function Known({ rollout }) {
   const at = useNow(1000);
-  const { Stages: stages, FailedSites: failed } = rollout;
+  const { Stages: stages, FailedSites: failed, WindowWait: wait } = rollout;
   const failedCount = stages.reduce((sum, stage) => sum + stage.Failed, 0);
   return html`
     <div class="headline">
-      <h1 aria-live="polite"><${State} of=${conditionOf(rollout)} />The ${describeRollout(rollout)}</h1>
+      <h1 aria-live="polite"><${State} of=${conditionOf(rollout)} />${titleOf(rollout)}</h1>
       <p>${describeActivity(rollout, at)}</p>
     </div>
     ${rollout.Failure && html`<p class="note failing">${rollout.Failure}</p>`}
+    ${wait && html`<p class="note filter ${wait.Invalid ? 'warning' : ''}">
+      <b>${describeWindowWait(wait)}</b>${rollout.Phase !== 'running' && html`<a class="button" href=${linkToFleet('', { show: 'behind' })}>Show sites</a>`}
+    </p>`}
     <${Actions} key=${rollout.Phase} rollout=${rollout} />
+    <${FailedSites} label="Failures after the rollout" sites=${rollout.LateFailures} count=${rollout.LateFailureCount} suffix=" after the rollout" />
     ${stages.length > 0 && html`<section aria-label="Stages">
       <h2>Stages</h2>
       <ol class="rows stages">${stages.map((stage, place) => html`<${StageRow} ...${{ stage, place, rollout }} />`)}</ol>
     </section>`}
-    ${failed.length > 0 && html`<section aria-label="Failed sites">
-      <h2>${many(Math.max(failedCount, failed.length), 'failed site')}</h2>
-      <ul class="rows">${failed.map(({ Site: site, Reason: reason }) => html`<li key=${site}><a class="row" href=${linkToFleet(site)}>
-        <${State} of="failing" /><b>${site}</b><span class="said">${reason}</span>
-      </a></li>`)}</ul>
-      ${failedCount > failed.length && html`<p class="more">and ${failedCount - failed.length} more</p>`}
-    </section>`}
+    <${FailedSites} label="Failed sites" sites=${failed} count=${Math.max(failedCount, failed.length)} />
     <${Settings} rollout=${rollout} at=${at} />`;
 }
+
+/** @param {{ label: string, sites: import('./fleet-status.js').FailedSite[], count: number, suffix?: string }} props */
+const FailedSites = ({ label, sites, count, suffix }) => sites.length > 0 && html`<section aria-label=${label}>
+  <h2>${many(count, 'failed site')}${suffix}</h2>
+  <ul class="rows">${sites.map(({ Site: site, Reason: reason }) => html`<li key=${site}><a class="row" href=${linkToFleet(site)}>
+    <${State} of="failing" /><b>${site}</b><span class="said">${reason}</span>
+  </a></li>`)}</ul>
+  ${count > sites.length && html`<p class="more">and ${count - sites.length} more</p>`}
+</section>`;
 
 /** @param {{ stage: Stage, place: number, rollout: RolloutView }} props */
 function StageRow({ stage, place, rollout }) {
@@ -149,6 +172,7 @@ const Settings = ({ rollout, at }) => html`<section aria-label="Details"><h2>Det
   <div><dt>Started</dt><dd>${duration(at - Date.parse(rollout.Started))} ago</dd></div>
   <div><dt>Previous revision</dt><dd>${rollout.From || 'none'}</dd></div>
   <div><dt>Affected sites</dt><dd>${rollout.Affected.toLocaleString('en')}</dd></div>
+  ${rollout.Emergency && html`<div><dt>Emergency</dt><dd>ignores maintenance windows</dd></div>`}
   ${rollout.Stages.length > 0 && html`
     <div><dt>Wait for each stage</dt><dd>${rollout.Wait}</dd></div>
     <div><dt>Timeout for each site</dt><dd>${rollout.Timeout}</dd></div>

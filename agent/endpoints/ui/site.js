@@ -2,7 +2,8 @@
 /** The page of one site at its hub: the last report, and the metrics and log of the site's leader. */
 import { Log } from './agent.js';
 import { PendingDevices } from './approvals.js';
-import { conditionOf, labelsOf, linkToFleet, linkToHistory } from './fleet-status.js';
+import { deliveryNotes, describeWindow } from './delivery.js';
+import { conditionOf, labelsOf, linkToFleet, linkToHistory, useDelivery } from './fleet-status.js';
 import { html, useState } from './html.js';
 import { useAnswer, useLive } from './live.js';
 import { contains, Copy, Icon, Instead, many, Refused, Search, State, useNow } from './parts.js';
@@ -55,7 +56,7 @@ function Details({ site, at }) {
   return html`
     ${duplicate && html`<p class="note warning">A second device at ${duplicate} uses the key of this site. Its data directory may have been copied.</p>`}
     ${report && site.Status !== 'online' && html`<p class="note warning">This is the last report before the site went offline. It may be out of date.</p>`}
-    ${report?.Rejected && html`<div class="note failing"><b>The site rejected revision ${report.Rejected.Revision}</b><pre>${report.Rejected.Error}</pre></div>`}
+    ${deliveryNotes(site).map(({ condition, title, detail }) => html`<div class="note ${condition}"><b>${title}</b><pre>${detail}</pre></div>`)}
     ${device && html`<${Facts} ...${{ site, device, at }} />`}
     ${report && report.ProblemCount > 0 && html`<${Problems} report=${report} />`}
     ${report && html`<${Services} report=${report} dc=${site.Status === 'online' ? site.Name : ''} />`}
@@ -69,12 +70,14 @@ function describeSkew(skew_ms) {
 }
 
 /** @param {{ site: Site, device: import('./fleet-status.js').Device, at: number }} props */
-function Facts({ site: { Report: report, DesiredRevision: desired, Behind: isBehind, ClockSkewMs: skew }, device, at }) {
+function Facts({ site: { Report: report, DesiredRevision: desired, Behind: isBehind, Window: window, ClockSkewMs: skew }, device, at }) {
+  const hold = useDelivery().data?.Hold;
   const applied = report?.AppliedRevision ? `${report.AppliedRevision}${report.Converged ? '' : ' (nodes are still loading it)'}` : 'none';
   return html`<dl class="facts panel">
     <div><dt>Last report</dt><dd>${report ? `${duration(at - Date.parse(report.Received))} ago` : 'none'}</dd></div>
     <div><dt>Applied revision</dt><dd>${report ? applied : 'unknown'}</dd></div>
-    <div><dt>Desired revision</dt><dd>${desired || 'none'}${isBehind && ' (not applied yet)'}</dd></div>
+    <div><dt>Desired revision</dt><dd>${hold ? 'on hold since the hub was restored' : `${desired || 'none'}${isBehind ? ' (not applied yet)' : ''}`}</dd></div>
+    ${window && html`<div><dt>Maintenance window</dt><dd>${describeWindow(window)}</dd></div>`}
     <div><dt>Version</dt><dd>lictor ${device.Version}</dd></div>
     <div><dt>Clock skew</dt><dd>${describeSkew(skew)}</dd></div>
     <div><dt>Node</dt><dd>${device.Node}</dd></div>

@@ -74,7 +74,7 @@ export function useAgentParts() {
  */
 export function useStatus(route) {
   const { groups, answers: agentAnswers } = useAgentParts();
-  const { summary, rollout, answers: fleetAnswers } = useFleet();
+  const { summary, delivery, answers: fleetAnswers } = useFleet();
   if (route.query.get('dc')) return { issues: [], count: 0, phrases: [], isComplete: true, isLoading: false };
 
   const own = groups.flatMap(({ noun, parts }) => parts
@@ -83,12 +83,12 @@ export function useStatus(route) {
   const ownPhrases = own.length > 1
     ? [`this agent has ${own.length} problems`]
     : own.map(({ title, condition }) => `${title} ${condition === 'failing' ? 'is failing' : 'has a warning'}`);
-  const fleet = summary ? fleetIssues(summary, rollout, FLEET_CAUSES_SHOWN) : [];
+  const fleet = summary ? fleetIssues(summary, delivery, FLEET_CAUSES_SHOWN) : [];
   const answers = [...agentAnswers, ...fleetAnswers];
   return {
     issues: [...fleet, ...own],
     count: own.length + fleet.length + Math.max(0, (summary?.CauseCount ?? 0) - FLEET_CAUSES_SHOWN),
-    phrases: [...(summary ? fleetPhrases(summary, rollout) : []), ...ownPhrases],
+    phrases: [...(summary ? fleetPhrases(summary, delivery) : []), ...ownPhrases],
     isComplete: answers.every(({ data, error }) => (error ? error.kind === 'denied' || error.kind === 'missing' : data)),
     isLoading: answers.some(({ data, error }) => !data && !error),
   };
