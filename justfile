@@ -135,6 +135,10 @@ strandings COUNT="500" FIRST="0": (_seeds "stranding::seeded_faults" COUNT FIRST
 real-rollout SITES="100": build
     SITES={{SITES}} cargo test --workspace --test suite rollout::a_bad_revision
 
+# Roll out one good and three bad revisions to SITES real sites under default deny, and print the fleet's history.
+real-pipeline SITES="50": build
+    SITES={{SITES}} cargo test --workspace --test suite -- --nocapture rollout::pipeline::
+
 # Simulate gossip among MEMBERS agents and print the timings. 5,000 members need several minutes and 8 GB of memory.
 gossip MEMBERS="1000":
     GOSSIP_MEMBERS={{MEMBERS}} cargo test --release -p sim --test simulations -- --nocapture --test-threads 1 gossip::

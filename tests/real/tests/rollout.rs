@@ -1,4 +1,6 @@
-//! Staged rollouts to real sites. `SITES` sets the number of sites; every tenth site is offline during the rollouts.
+//! Staged rollouts to real sites. `SITES` sets the number of sites.
+
+mod pipeline;
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -112,6 +114,7 @@ fn applied_revisions(site: &mut Agent) -> Vec<u64> {
     applied.map(|line| revision(line).expect("a revision number")).collect()
 }
 
+/// Every tenth site is offline during the rollouts.
 #[test]
 fn a_bad_revision_reaches_only_the_sites_of_the_first_stage() {
     let count = std::env::var("SITES").map_or(6, |count| count.parse().unwrap());

@@ -1,0 +1,194 @@
+//! A pipeline's token rolls out good and bad revisions to a fleet whose hub and sites all deny by default.
+
+use std::collections::BTreeMap;
+
+use serde_json::json;
+
+use super::*;
+
+const ROOT_TOKEN: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
+const PIPELINE_TOKEN: &str = "9e2f7a10-4b3c-4d8e-a1f6-5c7d2e9b0a34";
+const AGENT_TOKEN: &str = "0d5c2a1e-3f4b-4c6d-8e7f-9a0b1c2d3e4f";
+const TEMPLATE_TOKEN: &str = "c4a81f37-6d2e-4b90-b5a3-7e1f0d6c8b52";
+
+/// The permissions to change the keys below `config/`, the service `till`, and templates.
+const PIPELINE_RULES: &str = r#"operator = "read" fleet = "write"
+    key_prefix "config/" { policy = "write" } service "till" { policy = "write" }
+    key_prefix "" { policy = "read" } service_prefix "" { policy = "read" } node_prefix "" { policy = "write" }"#;
+
+fn default_deny_flag(more_tokens: &str) -> String {
+    let tokens = format!(r#"initial_management = "{ROOT_TOKEN}" {more_tokens}"#);
+    format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ {tokens} }} }}"#)
+}
+
+/// Creates a token with a policy of its own, and returns its accessor ID.
+fn create_token(agent: &Agent, name: &str, secret: &str, rules: &str) -> Value {
+    let create = |kind: &str, body: Value| {
+        poll_until(DEADLINE, &format!("{kind} {name}"), || {
+            let path = format!("/v1/acl/{kind}?token={ROOT_TOKEN}");
+            let response = request(agent.address, "PUT", &path, body.to_string().as_bytes());
+            serde_json::from_slice::<Value>(&response.body).ok()
+        })
+    };
+    create("policy", json!({"Name": name, "Rules": rules}));
+    create("token", json!({"SecretID": secret, "Policies": [{"Name": name}]}))["AccessorID"].take()
+}
+
+struct Scene {
+    fleet: Fleet,
+    sites: Vec<Agent>,
+    pipeline_accessor: Value,
+}
+
+impl Scene {
+    fn start(count: usize) -> Scene {
+        let root = tempfile::tempdir().expect("a temporary directory");
+        let mut hub = start_server(root.path(), "hub", unique_address(), &[&default_deny_flag("")]);
+        hub.wait_for_leadership();
+        let pipeline_accessor = create_token(&hub, "pipeline", PIPELINE_TOKEN, PIPELINE_RULES);
+        let (_, invitation) = hub.run_cli(&["invite", "-site", "-token", ROOT_TOKEN, &format!("-uses={count}")]);
+        let fleet = Fleet { root, hub, invitation: invitation.lines().next().expect("an invitation").to_owned() };
+        let mut scene = Scene { fleet, sites: Vec::new(), pipeline_accessor };
+        scene.sites = (0..count).map(|number| scene.start_site(number, unique_address())).collect();
+        for site in &mut scene.sites {
+            site.wait_for_leadership();
+            let rules = r#"node "box" { policy = "write" } service "till" { policy = "write" }"#;
+            create_token(site, "agent", AGENT_TOKEN, rules);
+            create_token(site, "templates", TEMPLATE_TOKEN, r#"key_prefix "config/" { policy = "read" }"#);
+        }
+        scene.wait_until_all_sites_are_healthy(0);
+        scene
+    }
+
+    fn start_site(&self, number: usize, address: Ipv4Addr) -> Agent {
+        let output = self.fleet.template_output_directory(number);
+        fs::create_dir_all(&output).expect("a writable directory");
+        let commands = r#"commands = { good = "true", failing = "exit 2", crashing = "kill -9 $PPID" }"#;
+        let limits = format!("-hcl=fleet {{ template_directories = [{output:?}] {commands} }}");
+        let acl = default_deny_flag(&format!(
+            r#"agent = "{AGENT_TOKEN}" config_file_service_registration = "{AGENT_TOKEN}" default = "{TEMPLATE_TOKEN}""#
+        ));
+        let arguments = ["-retry-join-wan", &self.fleet.invitation, &limits, &acl];
+        start_server(self.fleet.root.path(), &format!("shop-{number}"), address, &arguments)
+    }
+
+    /// Polls a route of the hub with the pipeline's token. Meanwhile, restarts crashed sites as a service manager does.
+    fn wait_for(&mut self, what: &str, path: &str, condition: impl Fn(&Value) -> bool) -> Value {
+        poll_until(DEADLINE, what, || {
+            for number in 0..self.sites.len() {
+                if self.sites[number].has_exited() {
+                    self.sites[number] = self.start_site(number, self.sites[number].address);
+                }
+            }
+            let separator = if path.contains('?') { '&' } else { '?' };
+            Some(get(self.fleet.hub.address, &format!("{path}{separator}token={PIPELINE_TOKEN}"))).filter(&condition)
+        })
+    }
+
+    fn wait_until_all_sites_are_healthy(&mut self, revision: u64) {
+        let count = self.sites.len();
+        let is_healthy = |site: &&Value| {
+            let report = &site["Report"];
+            site["Status"] == "online"
+                && site["Health"] == "passing"
+                && report["AppliedRevision"] == revision
+                && report["Converged"] == true
+        };
+        self.wait_for(&format!("{count} healthy sites with revision {revision}"), "/v1/sites", |sites| {
+            sites.as_array().is_some_and(|sites| sites.iter().filter(is_healthy).count() == count)
+        });
+    }
+
+    fn run_as_pipeline(&self, command: &str, arguments: &[&str]) -> String {
+        let words = [&["fleet", command, "-token", PIPELINE_TOKEN], arguments].concat();
+        let (succeeded, output) = self.fleet.hub.run_cli(&words);
+        assert!(succeeded, "{output}");
+        output
+    }
+
+    /// Rolls out a check that runs the site's command `name`, and returns the phase in which the rollout ends. The
+    /// revision also writes `name` to `till.conf`, and creates the file `NAME.conf`.
+    fn roll_out(&mut self, name: &str, wait: &str) -> Value {
+        let mut text = format!(
+            r#"assignment "all" {{
+              keys "config/" {{ values = {{ version = "{name}" }} }}
+              service {{ name = "till" check {{ args = ["{name}"] interval = "1s" }} }}
+            }}
+            "#
+        );
+        for site in 0..self.sites.len() {
+            let templates = ["till", name].map(|file| {
+                let destination = self.fleet.template_output_directory(site).join(format!("{file}.conf"));
+                format!("template {{ contents = \"{{{{ key `config/version` }}}}\" destination = {destination:?} }}")
+            });
+            text += &format!("site \"shop-{site}\" {{ {} }}\n", templates.join("\n"));
+        }
+        let directory = self.fleet.root.path().join("fleet");
+        fs::create_dir_all(&directory).expect("a writable directory");
+        fs::write(directory.join("fleet.hcl"), text).expect("a writable directory");
+        let directory = directory.to_str().expect("a UTF-8 path");
+        self.run_as_pipeline("apply", &["-detach", "-stages=10%,50%", wait, "-author=ci", "-message", name, directory]);
+        let has_ended = |status: &Value| status["Rollout"]["Phase"] != "running";
+        self.wait_for("end of the rollout", "/v1/fleet/rollout", has_ended)["Rollout"]["Phase"].take()
+    }
+
+    fn wait_until_all_sites_have_only_the_good_files(&self) {
+        let expected = BTreeMap::from(["good.conf", "till.conf"].map(|name| (name.into(), "good".to_owned())));
+        for site in 0..self.sites.len() {
+            poll_until(DEADLINE, &format!("files of the good revision at shop-{site}"), || {
+                let entries = fs::read_dir(self.fleet.template_output_directory(site)).ok()?.flatten();
+                let files = entries.map(|entry| Some((entry.file_name(), fs::read_to_string(entry.path()).ok()?)));
+                (files.collect::<Option<BTreeMap<_, _>>>()? == expected).then_some(())
+            });
+        }
+    }
+
+    /// Waits for an event of this kind about a revision, and returns all events about that revision, oldest first.
+    fn wait_for_event(&mut self, revision: u64, kind: &str) -> Vec<Value> {
+        let has_event = |events: &Value| events.as_array().into_iter().flatten().any(|event| event["Kind"] == kind);
+        let events = self.wait_for(kind, &format!("/v1/fleet/history?revision={revision}"), has_event);
+        events.as_array().expect("a list of events").iter().rev().cloned().collect()
+    }
+
+    /// The actor and the kind of each event that is about the whole fleet.
+    fn fleet_events(&self, events: &[Value]) -> Vec<String> {
+        let describe = |event: &Value| {
+            let actor = if event["AccessorID"] == self.pipeline_accessor { "pipeline" } else { text(&event["Actor"]) };
+            format!("{actor} {}", text(&event["Kind"]))
+        };
+        events.iter().filter(|event| event["Sites"] == json!([])).map(describe).collect()
+    }
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().expect("a string")
+}
+
+#[test]
+fn every_site_ends_on_the_good_revision_after_three_bad_ones_and_the_history_says_why() {
+    let mut scene = Scene::start(std::env::var("SITES").map_or(4, |count| count.parse().unwrap()));
+    let (stored, started, passed) = ("pipeline revision-stored", "pipeline rollout-started", "hub stage-passed");
+
+    assert_eq!(scene.roll_out("good", "-wait=1s"), "complete");
+    let events = scene.wait_for_event(1, "rollout-complete");
+    assert_eq!(scene.fleet_events(&events), [stored, started, passed, passed, passed, "hub rollout-complete"]);
+
+    // A short wait would also let the hub fail a crashing site before the site has reverted.
+    for (revision, name, wait, kind, cause) in [
+        (2, "failing", "-wait=1s", "site-failed", "check service:till is critical"),
+        (3, "unknown", "-wait=1s", "site-rejected", r#"the command "unknown" is not in the site's fleet.commands"#),
+        (4, "crashing", "-wait=1h", "site-reverted", "the agent restarted repeatedly"),
+    ] {
+        assert_eq!(scene.roll_out(name, wait), "undone", "{name}");
+        scene.wait_until_all_sites_are_healthy(1);
+        scene.wait_until_all_sites_have_only_the_good_files();
+
+        let events = scene.wait_for_event(revision, kind);
+        assert_eq!(scene.fleet_events(&events), [stored, started, "hub rollout-undone"], "{name}");
+        let find = |kind: &str| events.iter().find(|event| event["Kind"] == kind).unwrap();
+        assert!(text(&find(kind)["Sites"][0]["Text"]).contains(cause), "{events:#?}");
+        let verdict = text(&find("rollout-undone")["Text"]);
+        assert!(verdict.starts_with("back to revision 1") && verdict.contains(cause), "{verdict}");
+    }
+    println!("{}", scene.run_as_pipeline("history", &[]));
+}
