@@ -251,8 +251,11 @@ impl RolloutHead {
     /// Writes the head as [`RolloutHead::store_ops`] does, and also signals that at least one site has a different target
     /// revision.
     pub(super) fn store_ops_with_target_change(&self) -> Vec<DocumentOp> {
+        // Writing an unchanged document would signal nothing. The text can repeat, because a replacement cluster
+        // issues the same Raft indexes as the cluster that wrote the backup.
+        let delete = DocumentOp::Delete { collection: Collection::Rollout, id: TARGETS_ID.to_owned(), cas: None };
         let marker = put_document_op(TARGETS_ID, &BTreeMap::from([("After", self.index)]), None);
-        self.store_ops().into_iter().chain([marker]).collect()
+        self.store_ops().into_iter().chain([delete, marker]).collect()
     }
 
     /// Returns the operations that delete member batches of earlier rollouts, as many as fit into one command.

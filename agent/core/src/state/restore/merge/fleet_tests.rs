@@ -65,6 +65,19 @@ fn a_restored_hub_has_no_targets_until_its_stable_revision_is_confirmed() {
 }
 
 #[test]
+fn a_confirmation_changes_the_targets_even_if_an_earlier_restore_had_the_same_raft_index() {
+    let mut backup = hub(SAFE_ROLLOUTS).state;
+    for _ in 0..2 {
+        let mut new = cluster("new", SAFE_ROLLOUTS);
+        restore(&mut new, &backup);
+        let ops = confirm_after_restore(&new.state, 1).unwrap();
+        write(&mut new, ops);
+        assert_eq!(Targets::index(&new.state), new.index);
+        backup = new.state;
+    }
+}
+
+#[test]
 fn a_restored_hub_on_hold_rejects_staged_rollouts_but_accepts_an_unstaged_one() {
     let mut hub = hub(SAFE_ROLLOUTS);
     let backup = hub.state.clone();
