@@ -145,6 +145,10 @@ impl Gate {
             condition = Condition::Silent;
         }
         watch.set_condition(now, condition.clone());
+        // A site whose only affected node has failed is unhealthy, but it is not testing the revision either.
+        if facts.report.as_ref().is_some_and(|report| report.details.untested.is_some()) {
+            watch.tested_since = None;
+        }
         if self.fails_at(&watch).is_some_and(|at| at <= now) {
             return Err(self.failure_reason(watch));
         }

@@ -71,6 +71,20 @@ fn the_wait_time_starts_again_when_the_evidence_returns() {
 }
 
 #[test]
+fn the_wait_time_does_not_run_while_the_only_affected_node_has_failed() {
+    let mut hub = SimulatedHub::new(3);
+    hub.start(1, "name=s0", SHORT_WAIT_POLICY);
+    for (has_failed, seconds) in [(true, 8), (false, 10)] {
+        hub.site("s0").set_tills_absent(has_failed);
+        hub.site("s0").details.failed_nodes = if has_failed { ONE_AFFECTED_NODE } else { FailedNodes::default() };
+        hub.run_for_seconds(seconds);
+        assert_eq!(hub.phase_and_stage(), (Phase::Running, 0));
+    }
+    hub.run_for_seconds(2);
+    assert_eq!(hub.phase_and_stage(), (Phase::Running, 1));
+}
+
+#[test]
 fn a_stage_sized_by_count_replaces_a_site_that_cannot_test_the_revision_with_one_that_can() {
     let mut hub = SimulatedHub::with_sites(5, |site| site.set_tills_absent(true));
     hub.start(1, "1", SHORT_WAIT_POLICY);
