@@ -2,19 +2,32 @@
 
 use std::time::Duration;
 
-use sim::fleet::Restore;
-use sim::fleet::stranding::{Absence, Bug, Change, Closure, Episode, Flaw, Stages, StrandingPlan, run};
+use sim::fleet::stranding::{
+    Absence, Bug, Change, Closure, Departure, Episode, Flaw, Outage, OutageKind, Stages, StrandingPlan, run,
+};
+use sim::fleet::{Restore, SiteClock};
 use sim::seeds::Seeds;
 
 /// Asserts that the check named `check` detects the planted bug.
 fn assert_bug_is_detected(bug: Bug, episode: Episode, check: &str) {
     sim::log::init_logging();
-    let report = run(0, &StrandingPlan { episodes: vec![episode], bug: Some(bug), ..StrandingPlan::default() });
+    let clocks = [SiteClock::HoursBehind(5); 3];
+    let report = run(0, &StrandingPlan { clocks, episodes: vec![episode], bug: Some(bug), ..StrandingPlan::default() });
     assert!(report.broken.iter().any(|failure| failure.starts_with(check)), "{:?}\n{}", report.broken, report.tail);
 }
 
 fn staged_rollout(flaw: Option<Flaw>) -> Episode {
     Episode::of(Change::Rollout { flaw, stages: Stages::Site(0) })
+}
+
+fn relabeling_of_an_offline_site() -> Episode {
+    let outage = Outage { kind: OutageKind::Uplink(0), delay: Duration::ZERO, length: Duration::from_secs(100) };
+    Episode { outage: Some(outage), ..Episode::of(Change::Relabel(0)) }
+}
+
+fn rollout_outside_a_window() -> Episode {
+    let closure = Closure { site: 0, zone: ("Asia/Kolkata", 330), starts_later: false };
+    Episode { closure: Some(closure), ..staged_rollout(None) }
 }
 
 #[test]
@@ -24,7 +37,8 @@ fn seeded_faults() {
 
 #[test]
 fn a_rollout_gate_that_passes_while_the_target_nodes_are_off_is_detected() {
-    let absence = Absence { except: None, is_graceful: true, lead: Duration::ZERO, length: Duration::from_secs(200) };
+    let absence =
+        Absence { except: None, start: Departure::Shutdown(Duration::ZERO), length: Duration::from_secs(200) };
     let episode = Episode { absence: Some(absence), ..staged_rollout(None) };
     assert_bug_is_detected(Bug::ServerCountsAsTill, episode, "evidence: ");
 }
@@ -36,7 +50,8 @@ fn a_site_that_stays_cut_off_by_a_revision_is_detected() {
 
 #[test]
 fn an_agent_that_keeps_crashing_with_a_revision_is_detected() {
-    assert_bug_is_detected(Bug::ForgottenCrashes, staged_rollout(Some(Flaw::CrashesServer)), "crashes: ");
+    let change = Change::Rollout { flaw: Some(Flaw::CrashesServer), stages: Stages::None };
+    assert_bug_is_detected(Bug::ForgottenCrashes, Episode::of(change), "crashes: ");
 }
 
 #[test]
@@ -45,16 +60,26 @@ fn a_restore_that_changes_a_site_without_confirmation_is_detected() {
 }
 
 #[test]
-fn a_relabeled_site_that_is_not_listed_as_behind_is_detected() {
-    assert_bug_is_detected(Bug::LostLabel, Episode::of(Change::Relabel(0)), "behind: ");
+fn a_relabeled_offline_site_that_is_not_listed_as_behind_is_detected() {
+    assert_bug_is_detected(Bug::BehindByNumberOnly, relabeling_of_an_offline_site(), "behind: ");
+}
+
+#[test]
+fn a_label_that_is_lost_while_its_site_is_offline_is_detected() {
+    assert_bug_is_detected(Bug::LostLabel, relabeling_of_an_offline_site(), "behind: ");
 }
 
 #[test]
 fn a_window_that_ignores_the_time_zone_is_detected() {
-    let closure = Closure { site: 0, zone: ("Asia/Kolkata", 330), starts_later: false };
-    assert_bug_is_detected(
-        Bug::IgnoredTimeZone,
-        Episode { closure: Some(closure), ..staged_rollout(None) },
-        "window: ",
-    );
+    assert_bug_is_detected(Bug::IgnoredTimeZone, rollout_outside_a_window(), "window: ");
+}
+
+#[test]
+fn a_window_that_depends_on_a_wrong_site_clock_is_detected() {
+    assert_bug_is_detected(Bug::WindowShiftedBySiteClock, rollout_outside_a_window(), "window: ");
+}
+
+#[test]
+fn a_file_that_an_undone_revision_leaves_behind_is_detected() {
+    assert_bug_is_detected(Bug::ForgottenFiles, staged_rollout(Some(Flaw::CrashesTill)), "files: ");
 }

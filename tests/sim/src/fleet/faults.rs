@@ -38,6 +38,7 @@ impl SiteClock {
             SiteClock::Correct => 0,
             SiteClock::In1970 => -wall.wall_ms().cast_signed(),
             SiteClock::Ahead(days) => days * SECONDS_PER_DAY * 1_000,
+            SiteClock::HoursBehind(hours) => -hours * 3_600_000,
         });
     }
 }

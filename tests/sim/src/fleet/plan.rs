@@ -17,6 +17,8 @@ pub enum SiteClock {
     In1970,
     /// The clock is ahead by this many days.
     Ahead(i64),
+    /// The clock is behind by this many hours, so it shows another time of day.
+    HoursBehind(i64),
 }
 
 /// The conditions at a site. They apply to each device that is installed at the site.

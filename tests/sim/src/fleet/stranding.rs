@@ -17,12 +17,16 @@ mod operator;
 mod plan;
 mod shops;
 
+use std::fs;
 use std::time::Duration;
 
 use tokio::runtime::Runtime;
 
+use self::content::EXTRA_FILE_NAME;
 use self::ledger::Ledger;
-pub use self::plan::{Absence, Bug, Change, Closure, Episode, Flaw, Outage, OutageKind, Stages, StrandingPlan};
+pub use self::plan::{
+    Absence, Bug, Change, ClockStep, Closure, Departure, Episode, Flaw, Outage, OutageKind, Stages, StrandingPlan,
+};
 use self::shops::Shops;
 use super::{Fleet, Plan, Site};
 use crate::agents::hosts::SharedEnvironment;
@@ -34,7 +38,10 @@ const SITES: usize = 3;
 /// The wait time of each stage. It is long enough for a crashing agent to give up on a revision.
 const STAGE_WAIT: Duration = Duration::from_secs(30);
 
-/// The time limit for each result. A site waits 10 minutes before it reverts a revision that had no stages.
+/// How long a site waits before it reverts a revision that had no stages.
+const REVERT_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+
+/// The time limit for each result.
 const WAIT_MAX: Duration = Duration::from_secs(20 * 60);
 
 struct Run<'a> {
@@ -56,14 +63,19 @@ pub fn run(seed: u64, plan: &StrandingPlan) -> Report {
         run.install()?;
         run.apply(None, Stages::None)?;
         run.wait_until_settled()?;
-        plan.episodes
-            .iter()
-            .try_for_each(|episode| run.play(episode).map_err(|error| format!("{error}\nin {episode:?}")))
+        for episode in &plan.episodes {
+            run.play(episode).map_err(|error| format!("{error}\nin {episode:?}"))?;
+        }
+        run.shops.damage_files();
+        run.wait_until_confirmed()
     })
 }
 
 impl Run<'_> {
     fn play(&mut self, episode: &Episode) -> Result<(), String> {
+        if episode.starts_confirmed {
+            self.wait_until_confirmed()?;
+        }
         self.fleet.ground.trace.note(format_args!("{episode:?}"));
         self.ledger.start_episode();
         if let Some(absence) = episode.absence {
@@ -72,10 +84,17 @@ impl Run<'_> {
         if let Some(closure) = episode.closure {
             self.close_window(closure)?;
         }
+        if let Some(step) = episode.clock_step {
+            self.schedule_clock_step(step);
+        }
         match episode.change {
             Change::Rollout { flaw, stages } => self.roll_out(flaw, stages, episode)?,
             Change::Relabel(site) => self.relabel(site, episode.outage)?,
             Change::Restore(restore) => self.restore_older_backup(restore, episode.outage)?,
+        }
+        if episode.outage.is_some_and(|outage| outage.length > REVERT_TIMEOUT) {
+            // A site that blames the revision for the outage waits this long before it applies the revision again.
+            self.run_for(2 * REVERT_TIMEOUT)?;
         }
         self.wait_until_settled()?;
         if episode.closure.is_some() {
@@ -99,15 +118,23 @@ impl Run<'_> {
         }
     }
 
-    /// Waits until all faults have ended, every node runs the stable revision, and the hub says so.
+    /// Checks that all faults have ended, every node runs the stable revision, and the hub says so.
+    fn check_settled(&mut self) -> Result<(), String> {
+        let stable = self.rollout_head().ok_or("convergence: the hub has no leader")?.stable;
+        self.check_faults_have_ended()?;
+        (0..SITES).try_for_each(|site| self.ledger.check_settled(site, stable, &self.shops.files(site)))?;
+        self.check_listed_as_current()
+    }
+
     fn wait_until_settled(&mut self) -> Result<(), String> {
-        self.wait_for(|run| {
-            let stable = run.rollout_head().ok_or("convergence: the hub has no leader")?.stable;
-            run.check_faults_have_ended()?;
-            (0..SITES).try_for_each(|site| run.ledger.check_settled(site, stable, &run.shops.files(site)))?;
-            run.check_listed_as_current()
-        })?;
+        self.wait_for(Run::check_settled)?;
         self.fleet.ground.trace.note(format_args!("all sites run the stable revision"));
+        Ok(())
+    }
+
+    fn wait_until_confirmed(&mut self) -> Result<(), String> {
+        self.wait_for(|run| run.check_confirmed().and_then(|()| run.check_settled()))?;
+        self.fleet.ground.trace.note(format_args!("all sites have confirmed the stable revision"));
         Ok(())
     }
 }
@@ -128,11 +155,14 @@ impl Driver for Run<'_> {
             let seen = self.observe(site);
             if seen != self.ledger.shops[site] {
                 self.fleet.ground.trace.note(format_args!("shop-{site}: {seen:?}"));
-                self.ledger.observe_shop(site, seen, now_us)?;
+            }
+            self.ledger.observe_shop(site, seen, now_us)?;
+            if let Ok(content) = fs::read_to_string(self.shops.directory(site).join(EXTRA_FILE_NAME)) {
+                self.ledger.observe_extra_file(site, &content)?;
             }
         }
         if let Some(head) = self.rollout_head() {
-            self.ledger.observe_rollout(&head.rollout, now_us, &self.fleet.ground.trace)?;
+            self.ledger.observe_rollout(&head.rollout, &self.fleet.ground.trace)?;
         }
         self.apply_faults()
     }

@@ -21,8 +21,9 @@ pub(super) const LARGE_KEY: &str = "size/large";
 pub(super) const SERVER_ROLE: &str = "office";
 pub(super) const TILL_ROLE: &str = "till";
 
-/// The file to which each till renders the version. A flawed revision renders a second file.
+/// The file to which each till renders the version, and the second file to which only a flawed revision renders it.
 pub(super) const FILE_NAME: &str = "till.conf";
+pub(super) const EXTRA_FILE_NAME: &str = "extra.conf";
 
 /// The blobs of a revision. The last one is the manifest.
 #[derive(Default)]
@@ -60,7 +61,7 @@ impl Blobs {
                 let body = json!({ "destination": destination, "contents": format!("{{{{ key `{VERSION_KEY}` }}}}") });
                 blobs.definition(ItemKind::Template, &destination, TILL_ROLE, body)
             };
-            let items = flaw.map(|_| "extra.conf").into_iter().chain([FILE_NAME]).map(template).collect();
+            let items = flaw.map(|_| EXTRA_FILE_NAME).into_iter().chain([FILE_NAME]).map(template).collect();
             assignments.push(Assignment { name: site_name(site), tier: Tier::Site, items, ..Assignment::default() });
         }
         blobs.0.push(Revision::new(0, assignments).manifest());

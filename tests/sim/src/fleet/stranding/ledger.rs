@@ -51,8 +51,8 @@ pub(super) struct Ledger {
     revisions: BTreeMap<RevisionId, (Version, Stages)>,
     /// Whether each site has the label `size=large`.
     is_large: [bool; SITES],
-    /// When the till of a site first ran a version.
-    till_starts_us: BTreeMap<(Version, usize), u64>,
+    /// The first and the last time at which the till of a site ran a version.
+    till_runs_us: BTreeMap<(Version, usize), Range<u64>>,
     /// The latest rollout's revision, phase and number of passed gates.
     progress: (RevisionId, Phase, usize),
     crashes: BTreeMap<String, u32>,
@@ -79,6 +79,11 @@ impl Ledger {
             Some(_) => Err(format!("numbering: the hub has used the revision number {revision} twice")),
             None => Ok(()),
         }
+    }
+
+    /// Whether a site has the keys that its label selects.
+    pub fn has_keys_of_label(&self, site: usize) -> bool {
+        self.shops[site].keys.is_large == self.is_large[site]
     }
 
     /// Records a change of a site's label, and returns whether the site is now large.
@@ -117,7 +122,7 @@ impl Ledger {
     pub fn observe_shop(&mut self, site: usize, seen: ShopView, now_us: u64) -> Result<(), String> {
         let (before, after) = (std::mem::replace(&mut self.shops[site], seen).keys, seen.keys);
         if let Some(version) = seen.till {
-            self.till_starts_us.entry((version, site)).or_insert(now_us);
+            self.till_runs_us.entry((version, site)).or_insert(now_us..now_us).end = now_us;
         }
         if before == after {
             return Ok(());
@@ -129,16 +134,24 @@ impl Ledger {
         let is_closed = |(closed, period): &(usize, Range<u64>)| {
             *closed == site && (period.start + TOLERANCE_US..period.end).contains(&now_us)
         };
-        // An undo and a revert do not wait for the window.
-        let is_exempt = goes_back && self.restore == RestoreStep::None;
+        // An undo, a revert and a site without any revision do not wait for the window.
+        let is_exempt = (goes_back || before.version.is_none()) && self.restore == RestoreStep::None;
         if self.closed_window.as_ref().is_some_and(is_closed) && !is_exempt {
             return Err(format!("window: site {site} changed from {before:?} to {after:?} outside its window"));
         }
         Ok(())
     }
 
-    /// Checks that a till has tested the revision whenever a gate passes.
-    pub fn observe_rollout(&mut self, rollout: &Rollout, now_us: u64, trace: &Trace) -> Result<(), String> {
+    /// Checks that the template of a flawed revision has not rendered the key of a harmless one.
+    pub fn observe_extra_file(&self, site: usize, content: &str) -> Result<(), String> {
+        match self.flaw_of(content.parse().ok()) {
+            Some(_) => Ok(()),
+            None => Err(format!("mixing: a template of site {site} has rendered {content:?}, from another revision")),
+        }
+    }
+
+    /// Checks that a gate passes only a harmless revision that a till has tested.
+    pub fn observe_rollout(&mut self, rollout: &Rollout, trace: &Trace) -> Result<(), String> {
         let passed = if rollout.phase == Phase::Complete { rollout.stages.len() } else { rollout.stage };
         let progress = (rollout.to, rollout.phase, passed);
         if std::mem::replace(&mut self.progress, progress) == progress {
@@ -146,15 +159,18 @@ impl Ledger {
         }
         trace.note(format_args!("rollout: {progress:?}, failure: {:?}", rollout.failure));
         let Some((version, stages)) = self.revisions.get(&rollout.to).filter(|_| passed > 0) else { return Ok(()) };
+        if let Some(flaw) = self.flaw_of(Some(*version)) {
+            return Err(format!("outcome: a revision that {flaw:?} passed a gate"));
+        }
         let has_tested = |site: usize| {
-            let since_us = self.till_starts_us.get(&(*version, site));
-            since_us.is_some_and(|since_us| since_us + STAGE_WAIT.as_micros() as u64 <= now_us + TOLERANCE_US)
+            let run_us = self.till_runs_us.get(&(*version, site));
+            run_us.is_some_and(|run_us| run_us.start + STAGE_WAIT.as_micros() as u64 <= run_us.end + TOLERANCE_US)
         };
         let has_evidence = if let Stages::Site(site) = stages { has_tested(*site) } else { (0..SITES).any(has_tested) };
         if has_evidence {
             return Ok(());
         }
-        Err(format!("evidence: a gate passed before a till had tested version {version}: {:?}", self.till_starts_us))
+        Err(format!("evidence: a gate passed before a till had tested version {version}: {:?}", self.till_runs_us))
     }
 
     /// Checks that a shop has the keys, services and `files` of the `stable` revision, and nothing else.

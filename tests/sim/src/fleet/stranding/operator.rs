@@ -10,7 +10,8 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use super::content::Blobs;
-use super::{Bug, Closure, Episode, Flaw, Outage, Run, SITES, STAGE_WAIT, Stages};
+use super::shops::server;
+use super::{Bug, Closure, Episode, Flaw, Outage, Run, SITES, STAGE_WAIT, Stages, WAIT_MAX};
 use crate::agents::clock::WallClock;
 use crate::federation::driver::Driver;
 use crate::fleet::Restore;
@@ -18,6 +19,9 @@ use crate::fleet::model::{Node, site_name};
 
 /// How long the operator takes to undo a flawed revision that had no stages, and to confirm a restore.
 const REACTION_TIME: Duration = Duration::from_secs(100);
+
+/// The time from the start of a rollout to a relabeling, and between two readings of a relabeled site's listing.
+const LABEL_INTERVAL: Duration = Duration::from_secs(10);
 
 const CLOSURE_MINUTES: u64 = 3;
 const MINUTE_US: u64 = 60_000_000;
@@ -51,7 +55,15 @@ impl Run<'_> {
     /// Repeats a request at the hub until it succeeds, and returns the response.
     pub(super) fn manage(&mut self, request: &str, body: Value) -> Result<Value, String> {
         let (hub, body) = (self.wait_for_hub()?, if body.is_null() { String::new() } else { body.to_string() });
-        Ok(serde_json::from_slice(&self.request(hub, "", request, body)?.body).unwrap_or_default())
+        let response = match self.request(hub, "", request, body.clone()) {
+            // The hub lost power during the request, and has stayed down for longer than the request was repeated.
+            Err(error) if error.starts_with("operator: ") && self.hub_leader().is_none() => {
+                let hub = self.wait_for_hub()?;
+                self.request(hub, "", request, body)?
+            }
+            result => result?,
+        };
+        Ok(serde_json::from_slice(&response.body).unwrap_or_default())
     }
 
     /// Checks that the hub lists every site as online, healthy and up to date.
@@ -86,7 +98,14 @@ impl Run<'_> {
     }
 
     pub(super) fn roll_out(&mut self, flaw: Option<Flaw>, stages: Stages, episode: &Episode) -> Result<(), String> {
-        let revision = self.with_outage(episode.outage, |run| run.apply(flaw, stages))?;
+        let revision = self.with_outage(episode.outage, |run| {
+            let revision = run.apply(flaw, stages)?;
+            if let Some(site) = episode.relabeled {
+                run.run_for(LABEL_INTERVAL)?;
+                run.toggle_size(site)?;
+            }
+            Ok(revision)
+        })?;
         if stages == Stages::None && flaw.is_some() {
             self.run_for(REACTION_TIME)?;
             return self.manage("PUT fleet/rollout/undo", Value::Null).map(drop);
@@ -95,29 +114,41 @@ impl Run<'_> {
             Some(rollout) if rollout.to == revision && !rollout.phase.is_active() => Ok(rollout),
             rollout => Err(format!("progress: the rollout does not end: {rollout:?}")),
         })?;
-        match (rollout.phase, flaw) {
-            (Phase::Complete, Some(flaw)) => Err(format!("outcome: a revision that {flaw:?} passed all gates")),
-            (Phase::Undone, None) if !episode.may_fail_a_harmless_rollout() => {
-                Err(format!("outcome: a harmless rollout failed: {rollout:?}"))
-            }
-            _ => Ok(()),
+        if rollout.phase == Phase::Undone && flaw.is_none() && !episode.may_fail_a_harmless_rollout() {
+            return Err(format!("outcome: a harmless rollout failed: {rollout:?}"));
         }
+        Ok(())
     }
 
+    fn toggle_size(&mut self, site: usize) -> Result<(), String> {
+        let labels = json!({ "size": if self.ledger.toggle_size(site) { "large" } else { "small" } });
+        self.manage(&format!("PUT sites/labels/{}", site_name(site)), labels).map(drop)
+    }
+
+    /// Changes a site's label, and checks that the hub lists the site as behind until the site has its new items.
     pub(super) fn relabel(&mut self, site: usize, outage: Option<Outage>) -> Result<(), String> {
-        let is_large = self.ledger.toggle_size(site);
-        let key = if self.bug == Some(Bug::LostLabel) { "lost" } else { "size" };
-        self.with_outage(outage, |run| {
-            let labels = json!({ key: if is_large { "large" } else { "small" } });
-            run.manage(&format!("PUT sites/labels/{}", site_name(site)), labels)?;
-            let view = run.manage(&format!("GET site/{}", site_name(site)), Value::Null)?;
-            let is_hidden = run.ledger.shops[site].keys.is_large != is_large && view["Behind"] != true;
-            if is_hidden {
-                Err(format!("behind: a site lacks its new items, but is not listed: {view}"))
-            } else {
-                Ok(())
+        self.with_outage(outage, |run| run.toggle_size(site))?;
+        let deadline_us = self.fleet.ground.clock.deadline_us(WAIT_MAX);
+        while !self.ledger.has_keys_of_label(site) && self.now_us() < deadline_us {
+            self.check_listed_as_behind(site)?;
+            self.run_for(LABEL_INTERVAL)?;
+            if self.bug == Some(Bug::LostLabel) {
+                self.manage(&format!("PUT sites/labels/{}", site_name(site)), json!({ "size": "small" }))?;
             }
-        })
+        }
+        Ok(())
+    }
+
+    fn check_listed_as_behind(&mut self, site: usize) -> Result<(), String> {
+        let view = self.manage(&format!("GET site/{}", site_name(site)), Value::Null)?;
+        let is_listed = match self.bug {
+            Some(Bug::BehindByNumberOnly) => view["DesiredRevision"] != view["Report"]["AppliedRevision"],
+            _ => view["Behind"] == true,
+        };
+        if is_listed || self.ledger.has_keys_of_label(site) {
+            return Ok(());
+        }
+        Err(format!("behind: a site lacks its new items, but is not listed: {view}"))
     }
 
     pub(super) fn restore_older_backup(&mut self, restore: Restore, outage: Option<Outage>) -> Result<(), String> {
@@ -152,7 +183,11 @@ impl Run<'_> {
         let zone = if self.bug == Some(Bug::IgnoredTimeZone) { "UTC" } else { zone };
         self.manage(&format!("PUT sites/labels/{}", site_name(site)), json!({ "tz": zone }))?;
         let first = self.now_us() / MINUTE_US + u64::from(starts_later);
-        let start_ms = WallClock::new(&self.fleet.ground.clock, 0).wall_ms() - self.now_us() / 1_000;
+        let wall = match self.bug {
+            Some(Bug::WindowShiftedBySiteClock) => self.fleet.host(server(site)).wall.clone(),
+            _ => WallClock::new(&self.fleet.ground.clock, 0),
+        };
+        let start_ms = wall.wall_ms() - self.now_us() / 1_000;
         let local_time = |minute: u64| {
             let local = (start_ms / 60_000 + minute).saturating_add_signed(offset);
             format!("{:02}:{:02}", local / 60 % 24, local % 60)

@@ -8,6 +8,9 @@ use crate::outside::SimRandom;
 
 const EPISODES: u64 = 2;
 
+const CLOCKS: [SiteClock; 5] =
+    [SiteClock::Correct, SiteClock::In1970, SiteClock::HoursBehind(5), SiteClock::Ahead(1), SiteClock::Ahead(7300)];
+
 /// What is wrong with a revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flaw {
@@ -48,16 +51,25 @@ pub enum Change {
     Restore(Restore),
 }
 
-/// Tills that are switched off before the change.
+/// How and when tills are switched off.
+#[derive(Clone, Copy, Debug)]
+pub enum Departure {
+    /// The tills lose power this long before the change. If the time is short, the sites have not noticed it yet.
+    PowerCut(Duration),
+    /// The tills leave their sites and stop, this long before the change.
+    Shutdown(Duration),
+    /// The tills leave their sites this long after the change, while they are testing it.
+    LaterShutdown(Duration),
+}
+
+/// Tills that are switched off.
 #[derive(Clone, Copy, Debug)]
 pub struct Absence {
     /// The only site whose till stays on.
     pub except: Option<usize>,
-    /// Whether the tills leave their sites, instead of losing power.
-    pub is_graceful: bool,
-    /// The time until the change. If it is short, the sites have not noticed a loss of power yet.
-    pub lead: Duration,
-    /// How long after the change the tills return.
+    /// How and when the tills are switched off.
+    pub start: Departure,
+    /// How long the tills stay off after the change.
     pub length: Duration,
 }
 
@@ -94,17 +106,34 @@ pub struct Closure {
     pub starts_later: bool,
 }
 
+/// A jump of a site's wall clocks.
+#[derive(Clone, Copy, Debug)]
+pub struct ClockStep {
+    /// The site.
+    pub site: usize,
+    /// The time from the change to the jump.
+    pub delay: Duration,
+    /// The clock after the jump.
+    pub clock: SiteClock,
+}
+
 /// A change and the events that overlap with it. Afterwards, all sites must run the stable revision.
 #[derive(Clone, Copy, Debug)]
 pub struct Episode {
     /// The operator's change.
     pub change: Change,
+    /// Whether the operator first waits until all sites have confirmed the previous change.
+    pub starts_confirmed: bool,
     /// The tills that are switched off.
     pub absence: Option<Absence>,
     /// The unrelated outage.
     pub outage: Option<Outage>,
     /// The closed maintenance window.
     pub closure: Option<Closure>,
+    /// The jump of a site's clocks.
+    pub clock_step: Option<ClockStep>,
+    /// The site that gets a new label during a rollout.
+    pub relabeled: Option<usize>,
 }
 
 /// A planted bug that the checks must detect.
@@ -118,10 +147,16 @@ pub enum Bug {
     ForgottenCrashes,
     /// The hold on delivery after a restore ends without the operator.
     EarlyConfirmation,
-    /// A new label has no effect.
+    /// The hub acknowledges a new label and lists the site as behind, but later forgets the label.
     LostLabel,
+    /// The hub lists a site as behind only if its revision number differs.
+    BehindByNumberOnly,
     /// A window ignores the site's time zone.
     IgnoredTimeZone,
+    /// A window is shifted by the error of the site's clock.
+    WindowShiftedBySiteClock,
+    /// A restarted agent forgets which files it has created.
+    ForgottenFiles,
 }
 
 /// The topology and the history of a run.
@@ -141,11 +176,10 @@ impl StrandingPlan {
     /// Derives the plan of a seed. The first episodes of 8 consecutive seeds cover all kinds of change.
     pub fn of(seed: u64) -> StrandingPlan {
         let random = SimRandom::new(seed ^ 0x5712_a4d1);
-        let clocks = [SiteClock::Correct, SiteClock::In1970, SiteClock::Ahead(1), SiteClock::Ahead(7300)];
         let kind = |number| if number == 0 { seed } else { random.below(8) };
         StrandingPlan {
             hub_is_cluster: seed % 7 == 6,
-            clocks: std::array::from_fn(|_| random.pick(&clocks)),
+            clocks: std::array::from_fn(|_| random.pick(&CLOCKS)),
             episodes: (0..EPISODES).map(|number| Episode::random(kind(number), &random)).collect(),
             bug: None,
         }
@@ -155,55 +189,116 @@ impl StrandingPlan {
 impl Episode {
     /// An episode in which nothing else happens.
     pub fn of(change: Change) -> Episode {
-        Episode { change, absence: None, outage: None, closure: None }
+        Episode {
+            change,
+            starts_confirmed: false,
+            absence: None,
+            outage: None,
+            closure: None,
+            clock_step: None,
+            relabeled: None,
+        }
     }
 
     /// Whether a hub may blame the revision for another event: a silent site, or a till whose loss of power is noticed
     /// only after the change.
     pub(super) fn may_fail_a_harmless_rollout(&self) -> bool {
-        let is_unnoticed = |absence: Absence| !absence.is_graceful && absence.lead < Duration::from_secs(120);
+        let is_unnoticed =
+            |absence: Absence| matches!(absence.start, Departure::PowerCut(lead) if lead < Duration::from_secs(120));
         self.outage.is_some() || self.absence.is_some_and(is_unnoticed)
     }
 
     fn random(kind: u64, random: &SimRandom) -> Episode {
-        let site = || random.below(SITES as u64) as usize;
-        let seconds = |choices: &[u64]| Duration::from_secs(random.pick(choices));
-        let stages = random.pick(&[Stages::None, Stages::Site(site()), Stages::Site(site()), Stages::AnySite]);
-        let rollout = |flaw| Change::Rollout { flaw, stages };
-        let change = match kind % 8 {
-            0 => rollout(Some(Flaw::CutsUplink)),
-            1 => Change::Restore(random.pick(&[Restore::InPlace, Restore::NewServers])),
-            2 => rollout(Some(Flaw::CrashesTill)),
-            3 => Change::Relabel(site()),
-            4 => rollout(Some(Flaw::BreaksTills)),
-            5 => rollout(Some(Flaw::CrashesServer)),
-            _ => rollout(None),
-        };
+        let change = Change::random(kind, random);
         // The site that the change reaches first is the most likely to show a defect.
-        let focus = || match (change, stages) {
-            (Change::Relabel(focus), _) | (_, Stages::Site(focus)) if random.chance_per_mille(700) => focus,
-            _ => site(),
-        };
-        let absence = Absence {
-            except: random.chance_per_mille(400).then(site),
-            is_graceful: random.chance_per_mille(500),
-            lead: seconds(&[0, 5, 120]),
-            length: seconds(&[20, 90, 200]),
-        };
-        let kinds = [OutageKind::Uplink(focus()), OutageKind::Power(focus()), OutageKind::Hub];
-        let outage = Outage {
-            // The operator of a restore needs the hub.
-            kind: random.pick(&kinds[..if matches!(change, Change::Restore(_)) { 2 } else { 3 }]),
-            delay: Duration::from_millis(random.pick(&[0, 1]) * random.below(40_000)),
-            length: seconds(&[5, 40, 100, 200]),
+        let focus = || match change {
+            Change::Relabel(site) | Change::Rollout { stages: Stages::Site(site), .. }
+                if random.chance_per_mille(700) =>
+            {
+                site
+            }
+            _ => random_site(random),
         };
         let zone = random.pick(&[("UTC", 0), ("Asia/Kolkata", 330), ("America/New_York", -300)]);
         let closure = Closure { site: focus(), zone, starts_later: random.chance_per_mille(500) };
+        let clock_step = ClockStep { site: focus(), delay: random_delay(random), clock: random.pick(&CLOCKS) };
+        let is_rollout = matches!(change, Change::Rollout { .. });
         Episode {
             change,
-            absence: random.chance_per_mille(400).then_some(absence),
-            outage: random.chance_per_mille(500).then_some(outage),
+            starts_confirmed: random.chance_per_mille(500),
+            absence: random.chance_per_mille(400).then(|| Absence::random(random)),
+            outage: random.chance_per_mille(500).then(|| Outage::random(change, focus(), random)),
             closure: random.chance_per_mille(350).then_some(closure),
+            clock_step: random.chance_per_mille(350).then_some(clock_step),
+            relabeled: (is_rollout && random.chance_per_mille(200)).then(focus),
         }
     }
+}
+
+impl Change {
+    fn random(kind: u64, random: &SimRandom) -> Change {
+        let site = random_site(random);
+        let stages = random.pick(&[Stages::None, Stages::Site(site), Stages::Site(site), Stages::AnySite]);
+        let rollout = |flaw| Change::Rollout { flaw, stages };
+        match kind % 8 {
+            0 => rollout(Some(Flaw::CutsUplink)),
+            1 => Change::Restore(random.pick(&[Restore::InPlace, Restore::NewServers])),
+            2 => rollout(Some(Flaw::CrashesTill)),
+            3 => Change::Relabel(site),
+            4 => rollout(Some(Flaw::BreaksTills)),
+            5 => rollout(Some(Flaw::CrashesServer)),
+            _ => rollout(None),
+        }
+    }
+}
+
+impl Absence {
+    fn random(random: &SimRandom) -> Absence {
+        let lead = random_seconds(random, &[0, 5, 120]);
+        let delay = random_seconds(random, &[2, 10, 20]);
+        Absence {
+            except: random.chance_per_mille(400).then(|| random_site(random)),
+            start: random.pick(&[
+                Departure::PowerCut(lead),
+                Departure::Shutdown(lead),
+                Departure::LaterShutdown(delay),
+            ]),
+            length: random_seconds(random, &[20, 90, 200]),
+        }
+    }
+}
+
+impl Outage {
+    fn random(change: Change, site: usize, random: &SimRandom) -> Outage {
+        let kinds = [OutageKind::Uplink(site), OutageKind::Power(site), OutageKind::Hub];
+        // Only a long outage makes a site revert a revision that had no stages. At the shorter length, the uplink
+        // returns so soon after the revert that the site blames the revision.
+        if change == (Change::Rollout { flaw: None, stages: Stages::None }) && random.chance_per_mille(700) {
+            let delay = Duration::from_secs(1) + random_delay(random);
+            return Outage {
+                kind: random.pick(&[kinds[0], kinds[2]]),
+                delay,
+                length: random_seconds(random, &[700, 1300]),
+            };
+        }
+        Outage {
+            // The operator of a restore needs the hub.
+            kind: random.pick(&kinds[..if matches!(change, Change::Restore(_)) { 2 } else { 3 }]),
+            delay: random_delay(random) * random.pick(&[0, 1]),
+            length: random_seconds(random, &[5, 40, 100, 200]),
+        }
+    }
+}
+
+fn random_site(random: &SimRandom) -> usize {
+    random.below(SITES as u64) as usize
+}
+
+fn random_seconds(random: &SimRandom, choices: &[u64]) -> Duration {
+    Duration::from_secs(random.pick(choices))
+}
+
+/// Returns a time after a change at which no site has confirmed that change yet.
+fn random_delay(random: &SimRandom) -> Duration {
+    Duration::from_millis(random.below(40_000))
 }

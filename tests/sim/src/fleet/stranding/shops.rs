@@ -9,11 +9,12 @@ use std::time::Duration;
 use serde_json::json;
 use tempfile::TempDir;
 
-use super::content::{LARGE_KEY, SERVER_ROLE, TILL_ROLE, VERSION_KEY, Version};
+use super::content::{FILE_NAME, LARGE_KEY, SERVER_ROLE, TILL_ROLE, VERSION_KEY, Version};
 use super::ledger::{Keys, ShopView};
-use super::{Absence, Bug, Flaw, Outage, OutageKind, Run, SITES};
+use super::{Absence, Bug, ClockStep, Departure, Flaw, Outage, OutageKind, Run, SITES};
 use crate::federation::driver::Driver;
 use crate::federation::host::Address;
+use crate::fleet::SiteClock;
 use crate::fleet::model::Node;
 
 /// How long an agent runs a revision before that revision crashes it, and how long it then takes to start again.
@@ -26,12 +27,22 @@ const LEAVE_TIME: Duration = Duration::from_secs(5);
 /// The file in which an agent counts its crashes.
 const GUARD_FILE: &str = "hub-definitions-guard.json";
 
-fn server(site: usize) -> Node {
+/// The directory in which an agent records the files that it has written.
+const FILE_RECORDS_DIRECTORY: &str = "hub-files";
+
+pub(super) fn server(site: usize) -> Node {
     Node::Site { site, device: site, number: 0 }
 }
 
 fn till(site: usize) -> Node {
     Node::Site { site, device: site, number: 1 }
+}
+
+/// Something that happens in a shop at a scheduled time.
+#[derive(Clone, Copy, Debug)]
+enum Event {
+    Leave(Node),
+    StepClock(Node, SiteClock),
 }
 
 /// The physical state of the shops. All times are in microseconds.
@@ -43,6 +54,7 @@ pub(super) struct Shops {
     uplink_cuts: Vec<(Node, Range<u64>)>,
     /// When each agent that runs a crashing revision will crash, by host name.
     next_crashes: BTreeMap<String, u64>,
+    events: Vec<(u64, Event)>,
 }
 
 impl Shops {
@@ -50,7 +62,13 @@ impl Shops {
         let output = TempDir::with_prefix_in("shops", "/dev/shm")
             .or_else(|_| TempDir::with_prefix("shops"))
             .expect("a temporary directory");
-        Shops { output, power_cuts: Vec::new(), uplink_cuts: Vec::new(), next_crashes: BTreeMap::new() }
+        Shops {
+            output,
+            power_cuts: Vec::new(),
+            uplink_cuts: Vec::new(),
+            next_crashes: BTreeMap::new(),
+            events: Vec::new(),
+        }
     }
 
     pub fn directory(&self, site: usize) -> PathBuf {
@@ -64,6 +82,12 @@ impl Shops {
         let read =
             |entry: fs::DirEntry| Some((entry.file_name().into_string().ok()?, fs::read_to_string(entry.path()).ok()?));
         entries.filter_map(read).filter(|(name, _)| !name.starts_with('.')).collect()
+    }
+
+    /// Edits the file of one till, and deletes the file of another.
+    pub fn damage_files(&self) {
+        fs::write(self.directory(0).join(FILE_NAME), "edited").expect("a writable directory");
+        fs::remove_file(self.directory(1).join(FILE_NAME)).expect("a rendered file");
     }
 }
 
@@ -123,6 +147,18 @@ impl Run<'_> {
         }
     }
 
+    /// Checks that no site can still revert what it runs.
+    pub(super) fn check_confirmed(&self) -> Result<(), String> {
+        let is_confirmed = |site: usize| {
+            let store = self.fleet.host(server(site)).life.as_ref().and_then(|life| life.store());
+            store.is_some_and(|store| store.read(|state| state.bundle_confirmation().unconfirmed.is_none()))
+        };
+        match (0..SITES).find(|site| !is_confirmed(*site)) {
+            Some(site) => Err(format!("convergence: site {site} does not confirm its revision")),
+            None => Ok(()),
+        }
+    }
+
     fn period(&self, delay: Duration, length: Duration) -> Range<u64> {
         let clock = &self.fleet.ground.clock;
         clock.deadline_us(delay)..clock.deadline_us(delay + length)
@@ -132,17 +168,37 @@ impl Run<'_> {
         if self.bug == Some(Bug::ServerCountsAsTill) {
             self.give_servers_the_role_of_tills()?;
         }
-        let delay = if absence.is_graceful { LEAVE_TIME } else { Duration::ZERO };
+        // The times at which the tills leave, at which they stop, and at which the operator makes the change.
+        let (leave, stop, change) = match absence.start {
+            Departure::PowerCut(lead) => (None, Duration::ZERO, lead),
+            Departure::Shutdown(lead) => (Some(Duration::ZERO), LEAVE_TIME, LEAVE_TIME + lead),
+            Departure::LaterShutdown(delay) => (Some(delay), delay + LEAVE_TIME, Duration::ZERO),
+        };
+        let period = self.period(stop, change.saturating_sub(stop) + absence.length);
+        let leave_us = leave.map(|delay| self.fleet.ground.clock.deadline_us(delay));
         for node in (0..SITES).filter(|site| Some(*site) != absence.except).map(till) {
-            let life = self.fleet.host(node).life.as_ref().filter(|_| absence.is_graceful);
-            if let Some((life, Some(gossip))) = life.map(|life| (life, life.with_agent(|agent| agent.gossip().clone())))
-            {
-                life.spawn(async move { gossip.leave().await.expect("gossip is running") });
-            }
-            let period = self.period(delay, absence.lead + absence.length);
-            self.shops.power_cuts.push((node, period));
+            self.shops.events.extend(leave_us.map(|at_us| (at_us, Event::Leave(node))));
+            self.shops.power_cuts.push((node, period.clone()));
         }
-        self.run_for(delay + absence.lead + Duration::from_millis(100))
+        self.run_for(change + Duration::from_millis(100))
+    }
+
+    pub(super) fn schedule_clock_step(&mut self, ClockStep { site, delay, clock }: ClockStep) {
+        let at_us = self.fleet.ground.clock.deadline_us(delay);
+        self.shops.events.extend([server(site), till(site)].map(|node| (at_us, Event::StepClock(node, clock))));
+    }
+
+    fn play_event(&self, event: Event) {
+        self.fleet.ground.trace.note(format_args!("{event:?}"));
+        match event {
+            Event::StepClock(node, clock) => clock.apply(&self.fleet.host(node).wall),
+            Event::Leave(node) => {
+                let Some(life) = &self.fleet.host(node).life else { return };
+                if let Some(gossip) = life.with_agent(|agent| agent.gossip().clone()) {
+                    life.spawn(async move { gossip.leave().await.expect("gossip is running") });
+                }
+            }
+        }
     }
 
     /// Makes the operator's `change`, and schedules the outage that overlaps with it.
@@ -173,13 +229,16 @@ impl Run<'_> {
     }
 
     pub(super) fn check_faults_have_ended(&self) -> Result<(), String> {
-        let have_ended = self.shops.power_cuts.is_empty() && self.shops.uplink_cuts.is_empty();
-        if have_ended { Ok(()) } else { Err(format!("convergence: hosts are still down: {:?}", self.shops.power_cuts)) }
+        let Shops { power_cuts, uplink_cuts, events, .. } = &self.shops;
+        let have_ended = power_cuts.is_empty() && uplink_cuts.is_empty() && events.is_empty();
+        if have_ended { Ok(()) } else { Err(format!("convergence: hosts are still down: {power_cuts:?}")) }
     }
 
     /// Brings the hosts and uplinks into the state that the outages and the running revisions demand.
     pub(super) fn apply_faults(&mut self) -> Result<(), String> {
         let now_us = self.now_us();
+        let due: Vec<_> = self.shops.events.extract_if(.., |(at_us, _)| *at_us <= now_us).collect();
+        due.into_iter().for_each(|(_, event)| self.play_event(event));
         for site in 0..SITES {
             let ShopView { server: at_server, till: at_till, .. } = self.ledger.shops[site];
             self.crash_if(server(site), self.ledger.flaw_of(at_server) == Some(Flaw::CrashesServer))?;
@@ -218,11 +277,13 @@ impl Run<'_> {
         if *self.shops.next_crashes.entry(name.clone()).or_insert(first_us) > self.fleet.ground.clock.elapsed_us() {
             return Ok(());
         }
-        if self.bug == Some(Bug::ForgottenCrashes) {
-            let data_dir = self.fleet.host(node).config["data_dir"].as_str().expect("a data directory");
-            // The file is missing if the agent has not written it again since the last crash.
-            let _ = fs::remove_file(Path::new(data_dir).join(GUARD_FILE));
-        }
+        let data_dir = Path::new(self.fleet.host(node).config["data_dir"].as_str().expect("a data directory"));
+        // The path is missing if the agent has not written it again since the last crash.
+        let _ = match self.bug {
+            Some(Bug::ForgottenCrashes) => fs::remove_file(data_dir.join(GUARD_FILE)),
+            Some(Bug::ForgottenFiles) => fs::remove_dir_all(data_dir.join(FILE_RECORDS_DIRECTORY)),
+            _ => Ok(()),
+        };
         let period = self.period(Duration::ZERO, RESTART_DELAY);
         self.shops.power_cuts.push((node, period));
         self.ledger.record_crash(node.name())
