@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use real::http::Connection;
 use serde_json::json;
 
 use super::*;
@@ -72,14 +73,19 @@ impl Scene {
         start_server(self.fleet.root.path(), &format!("shop-{number}"), address, &arguments)
     }
 
-    /// Polls a route of the hub with the pipeline's token. Meanwhile, restarts crashed sites as a service manager does.
+    /// Does the job of a service manager.
+    fn restart_crashed_sites(&mut self) {
+        for number in 0..self.sites.len() {
+            if self.sites[number].has_exited() {
+                self.sites[number] = self.start_site(number, self.sites[number].address);
+            }
+        }
+    }
+
+    /// Polls a route of the hub with the pipeline's token.
     fn wait_for(&mut self, what: &str, path: &str, condition: impl Fn(&Value) -> bool) -> Value {
         poll_until(DEADLINE, what, || {
-            for number in 0..self.sites.len() {
-                if self.sites[number].has_exited() {
-                    self.sites[number] = self.start_site(number, self.sites[number].address);
-                }
-            }
+            self.restart_crashed_sites();
             let separator = if path.contains('?') { '&' } else { '?' };
             Some(get(self.fleet.hub.address, &format!("{path}{separator}token={PIPELINE_TOKEN}"))).filter(&condition)
         })
@@ -132,10 +138,14 @@ impl Scene {
         self.wait_for("end of the rollout", "/v1/fleet/rollout", has_ended)["Rollout"]["Phase"].take()
     }
 
-    fn wait_until_all_sites_have_only_the_good_files(&self) {
+    /// Checks each site directly, because the hub still shows the last report of a site that has just crashed.
+    fn wait_until_all_sites_have_only_the_good_key_and_files(&mut self) {
         let expected = BTreeMap::from(["good.conf", "till.conf"].map(|name| (name.into(), "good".to_owned())));
         for site in 0..self.sites.len() {
-            poll_until(DEADLINE, &format!("files of the good revision at shop-{site}"), || {
+            poll_until(DEADLINE, &format!("key and files of the good revision at shop-{site}"), || {
+                self.restart_crashed_sites();
+                let mut connection = Connection::open(self.sites[site].address).ok()?;
+                connection.request("GET", "/v1/kv/config/version?raw", b"").ok().filter(|key| key.body == b"good")?;
                 let entries = fs::read_dir(self.fleet.template_output_directory(site)).ok()?.flatten();
                 let files = entries.map(|entry| Some((entry.file_name(), fs::read_to_string(entry.path()).ok()?)));
                 (files.collect::<Option<BTreeMap<_, _>>>()? == expected).then_some(())
@@ -180,8 +190,8 @@ fn every_site_ends_on_the_good_revision_after_three_bad_ones_and_the_history_say
         (4, "crashing", "-wait=1h", "site-reverted", "the agent restarted repeatedly"),
     ] {
         assert_eq!(scene.roll_out(name, wait), "undone", "{name}");
+        scene.wait_until_all_sites_have_only_the_good_key_and_files();
         scene.wait_until_all_sites_are_healthy(1);
-        scene.wait_until_all_sites_have_only_the_good_files();
 
         let events = scene.wait_for_event(revision, kind);
         assert_eq!(scene.fleet_events(&events), [stored, started, "hub rollout-undone"], "{name}");
