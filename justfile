@@ -150,7 +150,7 @@ clusters COUNT="1000" FIRST="0": (_seeds "cluster::seeded_faults" COUNT FIRST)
 worlds COUNT="1000" FIRST="0": (_seeds "agents::seeded_faults" COUNT FIRST)
 
 # Compare a client agent's views with direct reads, under faults: COUNT seeds starting at FIRST.
-views COUNT="500" FIRST="0": (_seeds "agents::views_equal_direct_reads" COUNT FIRST)
+views COUNT="500" FIRST="0": (_seeds "agents::queries_served_from_cached_views_match_direct_reads" COUNT FIRST)
 
 # Simulate sidecars and a gateway through an upgrade, a canary and server outages: COUNT seeds starting at FIRST.
 meshes COUNT="50" FIRST="0": (_seeds "agents::mesh_traffic_survives_server_outages_and_obeys_intentions" COUNT FIRST)

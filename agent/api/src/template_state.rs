@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn permission_errors_count_as_site_problems_but_outages_do_not() {
+    fn a_site_reports_template_permission_errors_but_not_outages() {
         for (fault, expected) in
             [(DataFault::Denied, Some("cause")), (DataFault::Unavailable, None), (DataFault::Vault, None)]
         {

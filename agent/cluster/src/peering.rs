@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn peer_info_is_not_stored_if_it_is_unchanged_or_claims_the_trust_domain_of_another_peer() {
+    async fn unchanged_or_conflicting_peer_info_causes_no_write() {
         let test = TestServer::start().await;
         let server = test.server();
         let east = create_token_handshake(server, "east").await;

@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_snapshot_fits_after_every_admitted_write() {
+    fn a_write_is_admitted_only_if_it_leaves_disk_space_for_the_next_snapshot() {
         for (total, size) in [(3 * MIB, 100), (3 * MIB, 60_000), (31 * MIB, 20_000), (31 * MIB, 500_000)] {
             let mut usage = Usage { free: total, snapshot: 0, log: 0 };
             while usage.admits(Growth::Data, size) {

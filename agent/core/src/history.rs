@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_timeline_starts_when_history_recording_started() {
+    fn the_timeline_of_every_check_begins_at_the_start_of_the_history() {
         let mut history = History::default();
         history.record(10, Vec::new());
         history.record(20, transition("a", Some(Passing), Some(Critical)));
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn exceeding_the_check_limit_resets_the_history() {
+    fn the_history_is_reset_when_it_tracks_too_many_checks() {
         let mut history = History::default();
         for number in 0..=CHECKS_MAX {
             history.record(number as u64 + 1, transition(&number.to_string(), None, Some(Passing)));

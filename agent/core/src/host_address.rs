@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_offline_without_an_externally_reachable_address() {
+    fn a_host_counts_as_offline_if_it_has_no_externally_reachable_address() {
         for text in ["", "127.0.0.1, ::1, fe80::1", "127.0.0.1, 169.254.7.7", "127.0.0.1, 172.17.0.1 guests"] {
             assert!(is_offline(&parse_host_addresses(text)), "{text}");
         }

@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_one_level_behind_do_not_block_the_safe_rollouts_level() {
+    fn the_safe_rollouts_level_accepts_clients_that_are_one_level_behind() {
         let with = |other| view(&[agent("s1", SAFE_ROLLOUTS, SAFE_ROLLOUTS), other]).next_level(ROLLOUTS);
         assert_eq!(with(agent("c1", GATEWAYS, 0)), Some(SAFE_ROLLOUTS));
         assert_eq!(with(agent("s2", GATEWAYS, 0)), Some(GATEWAYS));

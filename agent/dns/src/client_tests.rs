@@ -209,7 +209,7 @@ async fn external_names_are_resolved_by_the_clients_recursors() {
 }
 
 #[tokio::test]
-async fn without_reachable_servers_a_client_agent_answers_as_consul_does() {
+async fn a_client_agent_answers_like_consul_when_no_server_is_reachable() {
     let soa = |name| format!("{name} consul. 0 SOA ns.consul. hostmaster.consul. * 3600 600 86400 0");
     for (recursors, aa, reversed, foreign) in [
         (vec![], "aa", vec!["SERVFAIL ra"], vec!["REFUSED"]),
@@ -251,7 +251,7 @@ async fn unresponsive_servers_time_out_with_servfail() {
 }
 
 #[tokio::test]
-async fn pending_server_queries_are_bounded_and_do_not_block_other_queries() {
+async fn queries_waiting_for_a_server_are_limited_and_do_not_block_other_queries() {
     let (sender, mut questions) = mpsc::channel(1024);
     let theirs = DnsConfig { recursors: vec![start_mock_recursor(0).await], ..DnsConfig::default() };
     let (_client, address) = start_client_dns(UnresponsiveServers(sender), theirs).await;

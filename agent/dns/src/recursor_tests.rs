@@ -195,7 +195,7 @@ async fn a_service_with_an_external_name_resolves_through_its_cname_chain() {
 }
 
 #[tokio::test]
-async fn a_chain_that_does_not_fit_a_datagram_is_fetched_over_tcp() {
+async fn a_cname_chain_too_large_for_udp_is_fetched_over_tcp() {
     let long = |letter: &str| [letter.repeat(60), letter.repeat(60), letter.repeat(60), "test".to_owned()].join(".");
     let (first, second, third) = (long("a"), long("b"), long("c"));
     let zone = [
@@ -233,7 +233,7 @@ async fn a_recursor_name_is_resolved_again_after_its_address_changes() {
 }
 
 #[tokio::test]
-async fn an_unresolvable_recursor_does_not_block_startup_and_resolves_later() {
+async fn a_recursor_that_is_unresolvable_at_startup_is_used_once_its_name_resolves() {
     let (env, hosts) = HostTableNetwork::env();
     let outside = MockZoneServer::serve(&CNAME_CHAIN_ZONE).await;
     let (_server, address) =

@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stale_query_waits_for_servers_only_if_it_needs_newer_data() {
+    async fn a_stale_query_waits_for_a_server_only_if_the_cache_cannot_answer() {
         let servers = no_servers();
         let request = request("/v1/kv/a?stale");
         let question = question_of(&request);

@@ -91,7 +91,7 @@ async fn request_lines_with_unescaped_characters_are_accepted() {
 }
 
 #[tokio::test]
-async fn renewing_a_session_with_a_ttl_notifies_the_timers() {
+async fn renewing_a_session_notifies_the_ttl_timer() {
     let ApiFixture { api, mut renewals } = unsynced_fixture().await;
     let created = send(&api, Method::PUT, "/v1/session/create", &[], br#"{"TTL":"10s"}"#).await;
     let created: Value = serde_json::from_slice(created.body_bytes()).unwrap();
@@ -104,7 +104,7 @@ async fn renewing_a_session_with_a_ttl_notifies_the_timers() {
 }
 
 #[tokio::test]
-async fn a_read_falls_back_to_the_normalized_key() {
+async fn a_read_uses_the_normalized_key_if_the_exact_key_does_not_exist() {
     let ApiFixture { api, .. } = unsynced_fixture().await;
     put(&api, "config/app/data", "clean").await;
     let get = async |path: &str| {
@@ -131,7 +131,7 @@ async fn a_write_succeeds_if_the_base_url_ends_in_a_slash() {
 }
 
 #[tokio::test]
-async fn a_byte_order_mark_is_interpreted_only_in_json_bodies() {
+async fn a_byte_order_mark_is_accepted_in_json_bodies_and_preserved_in_kv_values() {
     let ApiFixture { api, .. } = unsynced_fixture().await;
     let bodies = [
         ("/v1/agent/service/register", r#"{"Name": "web"}"#),

@@ -87,7 +87,7 @@ async fn a_blocking_query_for_a_missing_key_returns_the_key_once_it_is_created()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_query_on_an_unnormalized_path_wakes_for_the_normalized_key() {
+async fn a_blocking_query_on_an_unnormalized_path_wakes_when_the_normalized_key_changes() {
     let ApiFixture { api, .. } = unsynced_fixture().await;
     for path in ["/v1/kv//a/b?", "/v1/kv//a/?recurse", "/v1/kv/a//?keys"] {
         let index = index_of(&get(Arc::clone(&api), path.to_owned()).await);
@@ -148,7 +148,7 @@ async fn a_query_with_an_index_higher_than_the_current_one_returns_within_a_seco
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leaderless_server_blocks_a_query_whose_index_is_ahead_of_its_own() {
+async fn a_query_for_a_future_index_waits_for_its_full_timeout_if_there_is_no_leader() {
     let api = leaderless_api().await;
     let Api::Server(server) = &*api else { unreachable!("the fixture is a server") };
     server.store.advance_readiness(Readiness::Ready);

@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn scaled_counts_and_intervals_match_the_published_values() {
+    fn gossip_parameters_scale_with_cluster_size_according_to_the_published_values() {
         assert_eq!([5, 8, 9, 99, 100, 1000].map(|members| Timing::LAN.retransmit_limit(members)), [4, 4, 4, 8, 12, 16]);
         assert_eq!([1, 3, 4, 100].map(|members| Timing::LAN.expected_confirmations(members)), [0, 0, 2, 2]);
         let every = [32, 33, 64, 65, 1000].map(|members| Timing::LAN.scaled_state_sync_interval(members).as_secs());

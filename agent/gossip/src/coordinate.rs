@@ -247,7 +247,7 @@ mod tests {
 
     /// Members on a grid that probe at random converge to nearly the true distances.
     #[test]
-    fn coordinates_converge_on_a_grid() {
+    fn estimated_distances_converge_to_the_true_latencies_of_a_simulated_network() {
         let mut rng = StdRng::seed_from_u64(7);
         let side = 5;
         let true_time = |a: usize, b: usize| {

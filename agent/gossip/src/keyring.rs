@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn any_key_decrypts_and_the_primary_encrypts() {
+    fn a_keyring_can_decrypt_with_a_non_primary_key() {
         let old = KeyRing::new([Key::new(&[1; 16]).unwrap()]);
         let both = KeyRing::new([key(2), Key::new(&[1; 16]).unwrap()]);
         let mut body = b"clear text".to_vec();

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tick_is_later_than_every_witnessed_time() {
+    fn the_clock_advances_past_every_timestamp_that_it_has_seen() {
         let mut clock = LamportClock::default();
         clock.witness(LamportTime(41));
         clock.witness(LamportTime(7));

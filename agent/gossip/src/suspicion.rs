@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tiny_pool_uses_the_minimum_timeout_without_confirmations() {
+    fn a_suspicion_uses_the_minimum_timeout_if_no_confirmations_are_expected() {
         let [a, ..] = accuser_names();
         let suspicion = Suspicion::new(Instant::START, a, Duration::from_secs(4), Duration::from_secs(24), 0);
         assert_eq!(suspicion.deadline().since_start(), Duration::from_secs(4));

@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn later_request_lines_are_percent_encoded_only_until_a_request_has_a_body() {
+    async fn request_line_encoding_stops_after_the_first_request_with_a_body() {
         let head = "PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 33\r\n\r\n";
         let (first, second) = UNESCAPED_REQUEST.split_at(20);
         let pieces = [

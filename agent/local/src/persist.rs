@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ttl_state_stored_before_the_clock_was_set_is_loaded() {
+    fn a_ttl_state_is_loaded_even_if_it_was_saved_while_the_clock_was_unset() {
         let folder = tempfile::tempdir().unwrap();
         let persist = RecordStore::new(folder.path());
         persist.store(&ttl_record("c"), 5_000).unwrap();

@@ -83,7 +83,7 @@ async fn setup_without_policy() -> (ScriptedAgent, Authorizer, MeshClient) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cached_policy_applies_until_the_token_is_rejected() {
+async fn the_proxy_keeps_using_its_cached_policy_until_its_token_is_rejected() {
     let agent = ScriptedAgent::default();
     let authorizer = Authorizer::start(agent.source(), "db");
     let entry =
@@ -101,7 +101,7 @@ async fn a_cached_policy_applies_until_the_token_is_rejected() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_is_closed_if_its_caller_is_denied_while_dialing_the_service() {
+async fn a_caller_loses_access_even_if_it_is_denied_before_the_proxy_starts_watching() {
     let (agent, authorizer, web) = setup_without_policy().await;
     agent.set_decision(200, 1, true).await;
     assert!(allows(&authorizer, &web).await.unwrap());
@@ -110,7 +110,7 @@ async fn a_connection_is_closed_if_its_caller_is_denied_while_dialing_the_servic
 }
 
 #[tokio::test(start_paused = true)]
-async fn cached_decisions_apply_until_the_token_is_deleted() {
+async fn the_proxy_keeps_using_cached_authorization_decisions_until_its_token_is_deleted() {
     let (agent, authorizer, web) = setup_without_policy().await;
     agent.set_decision(200, 1, true).await;
     assert!(allows(&authorizer, &web).await.unwrap());

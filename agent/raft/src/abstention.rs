@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_with_a_torn_tail_votes_only_for_a_candidate_that_has_the_newest_log() {
+    fn a_server_with_a_torn_last_record_votes_only_for_the_most_up_to_date_candidate() {
         let mut torn = abstention_with(Integrity::TornTail, 0);
         assert!(!torn.may_vote(entry_at(1, 5), entry_at(1, 6)));
         torn.newest_elsewhere = Some(entry_at(1, 6));

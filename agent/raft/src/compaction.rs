@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_long_log_at_startup_requests_a_snapshot() {
+    async fn a_snapshot_is_due_at_startup_if_the_log_is_long() {
         for (snapshot, log, asks) in [(0, 1000, false), (0, 300 << 10, true), (64 << 20, 1 << 20, false)] {
             let meter = CompactionMeter::default();
             meter.record_initial_snapshot(snapshot);

@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_panicking_round_does_not_block_later_rounds() {
+    async fn a_panic_in_one_batch_does_not_block_later_batches() {
         let rounds = Arc::new(RequestBatcher::<u32>::default());
 
         let broken = rounds.join_next_round(|| async { panic!("a broken round") }).await;

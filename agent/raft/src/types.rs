@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn during_a_membership_change_a_server_counts_as_a_voter_only_if_it_is_in_both_voter_sets() {
+    fn a_server_is_a_voter_in_a_joint_configuration_only_if_both_voter_sets_include_it() {
         let members: BTreeMap<u64, ServerNode> = (1..=3).map(|id| (id, ServerNode::default())).collect();
         let voters = |sets: &[&[u64]]| {
             let sets = sets.iter().map(|set| set.iter().copied().collect()).collect();
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn raft_ids_never_change() {
+    fn the_hash_from_node_id_to_raft_id_is_stable() {
         assert_eq!(raft_id(""), 0xcbf2_9ce4_8422_2325);
         assert_eq!(raft_id("a"), 0xaf63_dc4c_8601_ec8c);
         assert_eq!(raft_id("ADF4238A-882B"), raft_id("adf4238a-882b"));

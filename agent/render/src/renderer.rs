@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deferred_template_does_not_disable_debouncing_of_others() {
+    fn skipping_one_template_does_not_disable_debouncing_for_the_others() {
         let wait = DebounceSettings { min: Duration::from_secs(2), max: Duration::from_secs(8) };
         let mut renderer = renderer(&["disabled", r#"{{ key "a" }}"#], Some(wait));
         let mut rendered = |value: &str| {
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_that_fails_after_debouncing_schedules_no_further_step() {
+    fn a_failed_render_clears_the_debounce_deadline() {
         let wait = DebounceSettings { min: Duration::from_secs(2), max: Duration::from_secs(5) };
         let mut renderer = renderer(&["{{ key \"a\" | parseInt }}"], Some(wait));
         for value in ["1", "2", "x"] {

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_abandoned_draft_is_replaced_but_an_active_one_is_not() {
+    fn an_abandoned_temp_file_is_replaced_but_one_in_use_is_not() {
         let directory = tempfile::tempdir().unwrap();
         let target = directory.path().join("backup");
         fs::write(directory.path().join("backup.tmp"), "abandoned").unwrap();

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_job_that_could_not_grow_its_permit_reserves_enough_units_next_time() {
+    async fn a_job_that_was_denied_extra_capacity_reserves_it_up_front_on_the_next_run() {
         let queue = FairQueue::new(8);
         let (other, mut first) = (queue.acquire("other".into(), 5).await, queue.acquire("job".into(), 1).await);
         assert_eq!(

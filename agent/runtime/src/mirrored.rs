@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_edit_does_not_replace_the_copies() {
+    fn an_invalid_edit_does_not_overwrite_the_backup_copies() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("node-id");
         write(&path, b"valid").unwrap();
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_could_be_an_edit_or_damage_fails_reads_until_the_copies_are_deleted() {
+    fn reading_a_changed_file_fails_if_the_change_could_be_either_an_edit_or_corruption() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("node-id");
         let cases: [(&str, fn(&Path)); 3] = [

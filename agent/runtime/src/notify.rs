@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_manager_socket_is_ignored() {
+    fn a_missing_service_manager_socket_is_ignored() {
         let manager = ServiceManager::at_socket("/nonexistent/notify").unwrap();
         manager.notify_state(State::Stopping);
         assert!(ServiceManager { socket: None }.watchdog_interval().is_none());

@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_single_edit_is_repaired_at_once_and_reported_for_a_while() {
+    fn an_edited_file_is_restored_immediately_and_the_notice_expires_later() {
         let (mut history, start) = (History::default(), Instant::now());
         assert_eq!(history.observe(true, start), (false, None));
         assert_eq!(history.observe(false, start), (true, Some(FILE_RESTORED)));

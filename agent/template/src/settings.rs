@@ -545,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn agent_templates_have_no_fatal_errors_and_retry_forever() {
+    fn agent_templates_treat_errors_as_non_fatal_and_retry_forever() {
         let keys = json!({"template": {"contents": "x", "destination": "x"}}).as_object().cloned();
         let settings = decode_agent_templates(keys.expect("an object")).expect("it is right");
         assert!(!settings.templates[0].error_fatal);

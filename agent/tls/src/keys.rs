@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_public_key_is_written_as_it_was_read() {
+    fn a_public_key_round_trips_through_der() {
         for algorithm in [&PKCS_ECDSA_P256_SHA256, &PKCS_ECDSA_P384_SHA384, &PKCS_ED25519] {
             let key = KeyPair::generate_for(algorithm).unwrap().subject_public_key_info();
             assert_eq!(PublicKey::read(&key).unwrap().subject_public_key_info(), key);

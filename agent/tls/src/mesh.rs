@@ -135,7 +135,7 @@ mod tests {
     use crate::issue::{Names, SigningCa, Validity};
 
     #[test]
-    fn an_unexpired_leaf_certificate_of_an_expired_root_is_rejected() {
+    fn a_leaf_certificate_is_rejected_if_its_root_has_expired() {
         let current = Validity { from_ms: 0, until_ms: SystemClock.wall_ms() + 3_600_000 };
         for (validity, is_accepted) in [(current, true), (Validity { from_ms: 0, until_ms: 1000 }, false)] {
             let root = create_mesh_root("mesh", "a.consul", 1, None, validity).unwrap();

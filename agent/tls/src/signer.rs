@@ -60,7 +60,7 @@ mod tests {
     use crate::issue::{CertificateKeyPair, Names, SigningCa, Validity, create_ca};
 
     #[test]
-    fn a_signature_identifies_the_owner_of_an_expired_certificate() {
+    fn a_signature_is_verified_even_if_the_signers_certificate_has_expired() {
         let long = Validity { from_ms: 0, until_ms: 10 * 86_400_000 };
         let [ours, theirs] = [create_ca("ours", &[], long).unwrap(), create_ca("theirs", &[], long).unwrap()];
         let (key, other_key) = (CertificateKeyPair::generate().unwrap(), CertificateKeyPair::generate().unwrap());

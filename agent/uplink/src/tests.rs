@@ -154,7 +154,7 @@ async fn the_hub_limits_the_open_streams_and_unread_bytes_of_a_site() {
 }
 
 #[tokio::test]
-async fn closing_a_connection_tells_the_peer_why_and_makes_reads_on_its_streams_fail() {
+async fn closing_a_connection_sends_the_reason_to_the_peer_and_fails_its_stream_reads() {
     for transport in TRANSPORTS {
         let (site, hub) = connected_pair(transport).await;
         echo(&site, &hub, 1).await;
@@ -210,7 +210,7 @@ async fn a_site_retries_udp_after_its_tcp_connection_to_the_hub_succeeds() {
 }
 
 #[tokio::test]
-async fn a_site_whose_handshake_is_postponed_does_not_fall_back_to_tcp() {
+async fn a_site_does_not_fall_back_to_tcp_when_the_hub_postpones_the_quic_handshake() {
     let (hub, address) = start_hub(&[]).await;
     let (dialer, address, options) = (start_endpoint(&[]).dialer(), address.to_string(), HubDialOptions::default());
     let busy = async {

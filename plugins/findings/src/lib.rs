@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn device_text_is_short_and_has_no_control_characters() {
+    fn text_from_a_device_is_truncated_and_stripped_of_control_characters() {
         assert_eq!(to_printable_line("a\n\x1b[2Jb"), "a  [2Jb");
         assert_eq!(to_printable_line(&"é".repeat(201)), "é".repeat(200) + "...");
     }

@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_reply_of_another_unit_is_skipped() {
+    fn a_late_reply_from_another_device_is_skipped() {
         let late = [2, 3, 2, 0, 0, 0xfc, 0x44];
         assert_eq!(read_reply_from(&[late, REPLY].concat()).unwrap(), Some(vec![3, 2, 0, 7]));
     }

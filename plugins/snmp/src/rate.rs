@@ -73,7 +73,7 @@ mod tests {
     use crate::value::Value::{Counter32, Counter64, Missing, Text, TimeTicks};
 
     #[test]
-    fn a_counter_wrap_yields_a_rate_and_a_counter_reset_does_not() {
+    fn a_rate_is_computed_across_a_counter_wraparound_but_not_across_a_reset() {
         let cases = [
             (Counter32(100), Counter32(600), 2000, Rate::PerSecond(50.0)),
             (Counter32(u32::MAX - 9), Counter32(10), 2000, Rate::PerSecond(2.0)),

@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_authenticated_report_corrects_the_clock() {
+    fn the_client_takes_the_devices_clock_only_from_an_authenticated_report() {
         let client = session(Some(Auth::Sha), Some(Privacy::Aes));
         let report = |auth| session(auth, None).encode(ID, Pdus::Report(Report(sample_pdu())), [0; 8]).unwrap();
         assert_eq!(client.decode(ID, &report(Some(Auth::Sha))).unwrap(), Reply::Clock(client.engine.clone()));

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn strings_are_checked_against_equals_and_thresholds() {
+    fn a_string_value_is_checked_against_the_expected_value_and_the_thresholds() {
         let limits = Thresholds { warning_above: Some(5.0), ..Default::default() };
         let cases = [
             (None, "7", Ok((Status::Warning, "lag is 7, above 5"))),

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_latency_lies_in_its_bucket() {
+    fn the_upper_bound_of_a_bucket_is_at_most_slightly_above_the_recorded_latency() {
         for nanoseconds in (0..200).chain([1_000, 65_535, 65_536, 1_234_567, 999_999_999, 60_000_000_000]) {
             let top = bucket_upper_bound(bucket_index(nanoseconds));
             assert!(top >= nanoseconds, "{nanoseconds} is above its bucket's {top}");

@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpu_time_is_parsed_with_any_process_name() {
+    fn cpu_time_is_parsed_even_if_the_process_name_contains_parentheses() {
         let stat = "12 (a) b (c) S 1 2 3 4 5 6 7 8 9 10 150 50 30 20 20 0 1 0 100";
         assert_eq!(parse_cpu_times(stat), Some((Duration::from_secs(2), Duration::from_millis(500))));
     }

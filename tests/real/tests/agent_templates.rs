@@ -241,7 +241,7 @@ fn for_each_creates_and_removes_one_file_per_element() {
 }
 
 #[test]
-fn a_group_waits_while_its_reload_limit_is_reached() {
+fn a_template_group_waits_while_too_many_other_agents_are_reloading() {
     /// The flags that mark a key as a lock for Consul's clients.
     const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
     let folder = tempfile::tempdir().expect("a temporary folder");

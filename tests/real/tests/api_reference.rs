@@ -50,7 +50,7 @@ fn responses_match_the_consul_api_reference() {
 }
 
 #[test]
-fn no_api_parameter_is_ignored_without_being_documented() {
+fn every_ignored_api_parameter_is_documented() {
     let agent = start(&[]);
     let file = &cases::case_files("current", "txt")[0];
     let manual = fs::read_to_string(file.with_file_name("../../../docs/differences.md")).unwrap();
@@ -145,7 +145,7 @@ fn ports_and_sockets_from_definition_files_reach_the_catalog_and_dns() {
 }
 
 #[test]
-fn the_agent_reports_the_settings_that_nomad_fingerprints() {
+fn agent_self_includes_the_settings_that_nomad_reads() {
     let agent = start(&["-hcl=connect { enabled = false }"]);
     let (address, own) = (agent.address, get(agent.address, "/v1/agent/self"));
     let config = &own["DebugConfig"];

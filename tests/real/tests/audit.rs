@@ -74,7 +74,7 @@ fn accessor_and_status(event: &Value) -> Value {
 }
 
 #[test]
-fn events_name_the_accessor_and_contain_no_secret() {
+fn audit_events_include_the_tokens_accessor_id_but_no_secrets() {
     let root = tempfile::tempdir().unwrap();
     let (server, log) = (start_secured_server(root.path(), "server", &[]), root.path().join("server/audit"));
     let token = json_of(&send_as_root(server.address, "PUT", "/v1/acl/token", r#"{"Description": "intern"}"#));
@@ -115,7 +115,7 @@ fn a_denied_request_from_a_ui_session_is_logged_with_the_accessor_id_of_its_toke
 }
 
 #[test]
-fn requests_that_a_client_agent_forwards_are_audited_but_those_it_originates_are_not() {
+fn a_client_agents_forwarded_requests_are_audited_but_its_own_requests_are_not() {
     let root = tempfile::tempdir().unwrap();
     let server = start_secured_server(root.path(), "server", &[]);
     let accessor = json_of(&send_as_root(server.address, "GET", "/v1/acl/token/self", ""))["AccessorID"].take();
@@ -173,7 +173,7 @@ fn requests_between_a_hub_and_a_site_are_audited_by_the_receiver() {
 }
 
 #[test]
-fn a_full_disk_drops_events_until_it_has_space_again() {
+fn audit_events_are_dropped_only_while_the_disk_is_full() {
     let disk = SmallDisk::mount_with_mib(1);
     let log = disk.path().join("audit");
     let sink = format!(r#"-hcl=audit {{ enabled = true sink "small" {{ path = {:?} }} }}"#, log.join("audit.json"));

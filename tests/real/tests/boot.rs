@@ -101,7 +101,7 @@ fn assert_boots_without_network(arguments: &[&str]) {
 }
 
 #[test]
-fn an_offline_device_serves_loopback_and_picks_up_its_address_later() {
+fn an_offline_device_listens_on_loopback_and_adopts_a_network_address_later() {
     assert_boots_without_network(&[]);
 }
 
@@ -157,7 +157,7 @@ fn localhost_is_served_over_ipv4_and_ipv6() {
 }
 
 #[test]
-fn a_host_without_ipv6_is_served_over_ipv4() {
+fn the_agent_serves_ipv4_on_a_host_without_ipv6() {
     let network = Network::with_hosts(1);
     let host = network.host(0);
     let off = host.command(Path::new("sysctl")).args(["-qw", "net.ipv6.conf.all.disable_ipv6=1"]).status();

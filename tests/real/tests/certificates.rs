@@ -72,7 +72,7 @@ fn an_x509_v1_client_certificate_is_accepted_only_if_a_ca_signed_it() {
 }
 
 #[test]
-fn a_ca_with_a_non_pkcs8_key_and_repeated_subject_attributes_can_sign() {
+fn tls_cert_create_accepts_a_ca_with_a_non_pkcs8_key_and_repeated_subject_attributes() {
     for generate in ["genrsa -traditional -out old.key 2048", "ecparam -genkey -name secp384r1 -out old.key"] {
         let site = CertificateDirectory::new();
         site.openssl(generate);
@@ -238,7 +238,7 @@ fn the_expiry_of_every_certificate_is_a_metric() {
 }
 
 #[test]
-fn a_server_without_a_leader_rejects_agents_without_a_certificate() {
+fn a_server_requires_agent_certificates_even_before_a_leader_is_elected() {
     let site = CertificateDirectory::new();
     for (name, files) in [("files", site.tls_file_settings("ca", "server")), ("built-in", String::new())] {
         let mut server = site.start(name, &[], &["server = true bootstrap_expect = 2", VERIFY_HOSTNAME_CONFIG, &files]);

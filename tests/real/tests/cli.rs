@@ -74,7 +74,7 @@ fn cli_cases_pass_for_consul() {
 }
 
 #[test]
-fn debug_captures_contain_no_secrets() {
+fn the_output_of_the_debug_command_contains_no_secrets() {
     const SECRET: &str = "2b7a1c52-9c8e-4a80-9a3c-6a3a0a5f2f10";
     let folder = tempfile::tempdir().expect("a temporary folder");
     let text = format!("acl {{ enabled = true\n tokens {{ initial_management = \"{SECRET}\" }} }}");

@@ -118,7 +118,7 @@ fn a_client_registers_services_in_the_catalog_under_its_own_node() {
 }
 
 #[test]
-fn without_servers_a_client_serves_stale_queries_from_its_cache() {
+fn a_client_serves_stale_queries_from_its_cache_when_no_server_is_reachable() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (server, client) = start_server_and_client(folder.path());
     put(&client, "/v1/kv/a", "seen");
@@ -140,7 +140,7 @@ fn without_servers_a_client_serves_stale_queries_from_its_cache() {
 }
 
 #[test]
-fn no_request_through_a_client_fails_while_every_server_is_restarted() {
+fn no_request_through_a_client_fails_while_the_servers_restart_one_by_one() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let addresses = [unique_address(), unique_address(), unique_address()];
     let names = ["one", "two", "three"];
@@ -235,12 +235,12 @@ fn assert_client_finds_moved_server(flag: &str) {
 }
 
 #[test]
-fn a_client_finds_its_only_server_at_another_address() {
+fn a_client_reconnects_after_its_only_server_changes_address() {
     assert_client_finds_moved_server("retry-join");
 }
 
 #[test]
-fn a_client_started_with_join_finds_its_only_server_at_another_address() {
+fn a_client_started_with_the_join_flag_reconnects_after_its_only_server_moves() {
     assert_client_finds_moved_server("join");
 }
 

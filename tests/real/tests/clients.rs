@@ -19,12 +19,12 @@ fn assert_same_transcript(story: Story, lines_min: usize) {
 }
 
 #[test]
-fn python_consul_and_dig_transcripts_match() {
+fn python_consul_and_dig_get_the_same_results_from_lictor_and_consul() {
     assert_same_transcript(Story::Python, 90);
 }
 
 #[test]
-fn npm_consul_transcripts_match() {
+fn the_npm_client_gets_the_same_results_from_lictor_and_consul() {
     assert_same_transcript(Story::Npm, 20);
 }
 
@@ -44,6 +44,6 @@ fn npm_consul_manages_tokens() {
 }
 
 #[test]
-fn official_go_client_transcripts_match() {
+fn the_official_go_client_gets_the_same_results_from_lictor_and_consul() {
     assert_same_transcript(Story::Go, 65);
 }

@@ -152,7 +152,7 @@ fn a_session_can_be_renewed_through_a_follower() {
 }
 
 #[test]
-fn a_cluster_survives_losing_its_leader_which_can_rejoin() {
+fn a_cluster_survives_the_loss_of_its_leader_and_the_old_leader_rejoins() {
     let folder = temporary_directory();
     let (leading, others) = split_leader_and_followers(start_three_servers(folder.path()));
     wait_for_health(others[0].address, &ALL_PASSING);

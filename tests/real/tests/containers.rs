@@ -138,7 +138,7 @@ fn instance_ids(found: &Value) -> Vec<&str> {
 }
 
 #[test]
-fn services_follow_containers_across_restarts_of_agent_and_engine() {
+fn container_services_stay_in_sync_across_agent_and_container_engine_restarts() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let engine = Engine::start(folder.path());
     let text = format!("containers {{ socket = \"{}\" }}\nenable_script_checks = true", engine.socket.display());

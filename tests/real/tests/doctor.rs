@@ -83,7 +83,7 @@ fn a_healthy_secured_cluster_has_no_problems() {
 }
 
 #[test]
-fn each_planted_problem_is_reported_by_doctor() {
+fn doctor_reports_every_injected_problem() {
     let (directory, disk) = (tempfile::tempdir().unwrap(), SmallDisk::mount_with_mib(128));
     for line in ["tls ca create", "tls cert create -server -days=3"] {
         expect_success(

@@ -124,7 +124,7 @@ fn a_hub_and_a_site_stop_without_waiting_for_a_timeout() {
 }
 
 #[test]
-fn a_site_can_access_other_datacenters_only_as_a_site_policy_allows() {
+fn a_site_can_access_other_datacenters_only_if_a_site_policy_allows_it() {
     let disks = DataDirectories::new();
     let hub = disks.start("hub", "hub", &[]);
     let [shop, depot] = ["shop", "depot"].map(|name| disks.start_site(&hub, name, &[]));
@@ -217,7 +217,7 @@ fn a_site_with_acls_treats_requests_from_a_hub_without_acls_as_anonymous() {
 }
 
 #[test]
-fn the_removal_and_the_offline_status_of_a_site_survive_restarts() {
+fn the_hub_remembers_removed_and_offline_sites_across_a_restart() {
     let disks = DataDirectories::new();
     let hub = disks.start("hub", "hub", &[]);
     let image = ["-retry-join-wan", &invite(&hub, &["-uses=3"])];
@@ -301,7 +301,7 @@ fn sites_return_to_a_hub_that_was_restored_on_a_new_machine() {
 }
 
 #[test]
-fn a_shared_site_connection_fails_over_when_either_end_is_lost() {
+fn a_site_connection_fails_over_when_the_server_at_either_end_dies() {
     let disks = DataDirectories::new();
     let mut hubs = disks.start_three_servers("hub", &[]);
     let mut shops = disks.start_three_servers("shop", &["-retry-join-wan", &invite(&hubs[0], &[])]);
@@ -345,7 +345,7 @@ fn a_datacenter_converted_to_a_site_loses_access_to_the_hub() {
 }
 
 #[test]
-fn a_site_replicates_from_one_hub_and_relays_nothing_to_another_hub() {
+fn a_site_with_two_hubs_replicates_keys_but_does_not_relay_requests_between_the_hubs() {
     let disks = DataDirectories::new();
     let [first, second] = ["first", "second"].map(|name| disks.start(name, name, &[]));
     run(&first, &["site", "policy", "write", "config", r#"-rules=key_prefix "config/" { policy = "list" }"#]);
@@ -389,7 +389,7 @@ fn invalid_site_settings_and_invitations_are_rejected() {
 }
 
 #[test]
-fn a_site_follows_an_announced_change_of_the_hub_ca() {
+fn a_site_trusts_a_new_hub_ca_that_was_announced_in_advance() {
     let disks = DataDirectories::new();
     let [old, new] = ["old", "new"].map(|name| {
         let directory = disks.0.path().join(name);

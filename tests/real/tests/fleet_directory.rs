@@ -36,7 +36,7 @@ fn write(path: &Path, content: impl AsRef<[u8]>) {
 }
 
 #[test]
-fn a_directory_is_planned_and_applied_for_a_site() {
+fn fleet_plan_and_fleet_apply_preview_and_store_a_fleet_directory() {
     let disk = tempfile::tempdir().unwrap();
     let start = |name: &str, more: &str| {
         let arguments = ["-server", "-bootstrap", "-datacenter", name, more];

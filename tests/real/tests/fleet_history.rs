@@ -98,7 +98,7 @@ fn price(value: u32) -> String {
 }
 
 #[test]
-fn the_history_explains_one_good_and_three_bad_rollouts() {
+fn the_history_lists_the_events_of_successful_and_failed_rollouts() {
     let hub = Hub::start();
     let _sites = ["shop-1", "shop-2"].map(|name| hub.start_site(name, &[]));
     hub.wait_until_sites_run(2, 0);

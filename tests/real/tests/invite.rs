@@ -76,7 +76,7 @@ fn an_unconfigured_machine_joins_with_an_invitation() {
 }
 
 #[test]
-fn invited_servers_and_clients_start_with_every_verification_on() {
+fn invited_servers_and_clients_start_with_all_tls_verification_enabled() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let server = start_server(folder.path());
     for (name, words) in [("client", &[][..]), ("second", &["-server"])] {

@@ -116,7 +116,7 @@ fn position_in_writer_sequence(value: &str) -> (usize, u32) {
 }
 
 #[test]
-fn data_directories_of_all_formats_open() {
+fn a_server_reads_data_directories_of_every_format_version() {
     let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("../cases/data");
     let files = fs::read_dir(stored).expect("the folder is there").map(|entry| entry.expect("it can be read").path());
     let archives: Vec<PathBuf> = files.filter(|file| file.extension().is_some_and(|end| end == "gz")).collect();

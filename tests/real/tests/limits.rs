@@ -57,7 +57,7 @@ fn head_of_put(path: &str, bytes: usize) -> String {
 }
 
 #[test]
-fn a_rejection_reaches_a_client_that_keeps_sending() {
+fn a_client_receives_the_error_response_even_if_it_keeps_sending() {
     let agent = start_leader(Binary::Lictor, &[]);
     let refusals = [
         (head_of_put("/v1/kv/a", TRAILING_BYTES), 413),
@@ -74,7 +74,7 @@ fn a_rejection_reaches_a_client_that_keeps_sending() {
 }
 
 #[test]
-fn a_memory_limit_rejection_reaches_a_client_that_keeps_sending() {
+fn a_client_receives_the_memory_limit_error_even_if_it_keeps_sending() {
     let agent = start_leader(Binary::Lictor, &["-hcl=limits { memory = \"1GiB\" kv_max_value_size = 200000000 }"]);
     // Two such bodies exceed the shared budget, which is 25% of the memory limit.
     let head = head_of_put("/v1/kv/a", 150_000_000);
@@ -90,7 +90,7 @@ fn a_memory_limit_rejection_reaches_a_client_that_keeps_sending() {
 }
 
 #[test]
-fn a_connection_limit_rejection_reaches_a_client_that_keeps_sending() {
+fn a_client_receives_the_connection_limit_error_even_if_it_keeps_sending() {
     let agent = start_leader(Binary::Lictor, &["-hcl=limits { http_max_conns_per_client = 1 }"]);
     let mut only = Connection::open(agent.address).expect("the agent accepts connections");
     assert_eq!(only.request("GET", "/v1/status/leader", b"").expect("within the limit").status, 200);
@@ -195,7 +195,7 @@ fn writes_from_allowed_networks_are_accepted() {
 }
 
 #[test]
-fn a_stale_unix_socket_is_replaced_with_the_configured_mode() {
+fn a_stale_unix_socket_is_replaced_by_a_socket_with_the_configured_mode() {
     for binary in [Binary::Consul, Binary::Lictor] {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let path = folder.path().join("http.sock");

@@ -34,7 +34,7 @@ fn current_value(agent: Ipv4Addr, path: &str) -> Value {
 }
 
 #[test]
-fn any_agent_serves_the_measurements_of_servers_to_authorized_tokens() {
+fn an_authorized_token_can_read_a_servers_check_measurements_through_any_agent() {
     let (folder, device) =
         (tempfile::tempdir().unwrap(), start_fixed_http_server("200 OK", r#"{"s1": 1, "s2": 2, "c1": 3}"#));
     let addresses = NODES.map(|_| unique_address());

@@ -220,7 +220,7 @@ fn proxies_enforce_connection_limits() {
 }
 
 #[test]
-fn a_jwt_intention_denies_tcp_connections_and_config_write_warns_about_it() {
+fn an_intention_that_requires_a_jwt_denies_tcp_connections() {
     let (agent, _open) = agent_with_proxies();
     let folder = tempfile::tempdir().expect("a temporary folder");
     let entry = r#"Kind = "service-intentions" Name = "DB" JWT { Providers = [{ Name = "idp" }] }

@@ -119,7 +119,7 @@ fn reload(agents: &[Option<Agent>]) {
 }
 
 #[test]
-fn enabling_mtls_and_rotating_the_ca_fails_no_request_and_loses_no_write() {
+fn no_request_fails_during_a_switch_to_mtls_and_a_ca_rotation() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let addresses: Vec<Ipv4Addr> = NAMES.iter().map(|_| unique_address()).collect();
     let site = TlsCluster { folder: folder.path().to_owned(), addresses };

@@ -75,7 +75,7 @@ fn download(address: Ipv4Addr, digest: &str) -> Vec<u8> {
 }
 
 #[test]
-fn a_push_through_a_client_survives_leader_loss_and_is_replicated() {
+fn a_plugin_push_reaches_all_remaining_servers_even_if_the_leader_dies_midway() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (mut servers, client) = start_cluster(folder.path());
     let file = write_file(folder.path(), "large.wasm", &large_plugin());

@@ -64,7 +64,7 @@ fn registering_a_check_requires_a_declared_plugin_and_a_valid_config() {
 }
 
 #[test]
-fn a_changed_file_is_activated_after_its_trial_runs() {
+fn a_changed_plugin_file_is_activated_after_passing_its_trial_runs() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let trivial = guest_component("trivial");
     let (mut agent, file) = agent_with_file(folder.path(), &trivial, "");
@@ -80,7 +80,7 @@ fn a_changed_file_is_activated_after_its_trial_runs() {
 }
 
 #[test]
-fn the_last_of_many_rapid_changes_is_activated() {
+fn the_newest_plugin_version_is_activated_after_many_rapid_file_changes() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let trivial = guest_component("trivial");
     let (mut agent, file) = agent_with_file(folder.path(), &trivial, "");
@@ -118,7 +118,7 @@ fn a_truncated_or_failing_version_is_rejected_and_the_old_version_stays_active()
 }
 
 #[test]
-fn a_plugin_that_fails_to_load_makes_its_check_critical_with_the_reason() {
+fn a_check_shows_the_load_error_if_its_plugin_fails_to_load() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let file = folder.path().join("absent.wasm");
     let text = format!(
@@ -161,7 +161,7 @@ fn reload_updates_grants_and_loads_new_plugins() {
 }
 
 #[test]
-fn a_client_tracks_the_published_version_and_rolls_back_on_a_kv_write() {
+fn a_client_runs_the_published_version_and_rolls_back_when_the_plugins_kv_key_changes() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let addresses = [unique_address(), unique_address(), unique_address()];
     let names = ["s1", "s2", "s3"];

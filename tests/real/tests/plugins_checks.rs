@@ -110,7 +110,7 @@ fn the_http_json_check_evaluates_status_and_json_fields() {
 }
 
 #[test]
-fn an_unreachable_server_is_critical() {
+fn a_check_turns_critical_if_its_server_is_unreachable() {
     assert_all_checks_critical(free_address(), "could not connect");
 }
 

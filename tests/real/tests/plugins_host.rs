@@ -57,7 +57,7 @@ fn temperatures_are_read_from_thermal_zones_and_hwmon() {
 }
 
 #[test]
-fn disks_memory_and_load_are_compared_with_thresholds() {
+fn the_host_check_applies_thresholds_to_disk_usage_and_memory_and_load() {
     let disk = SmallDisk::mount_with_mib(4);
     let path = disk.path().to_str().unwrap();
     expect_success(Command::new("mount").args(["-o", "remount,nr_inodes=20", path]).output().unwrap());

@@ -34,7 +34,7 @@ fn registers_of_several_units_are_read_over_a_serial_port() {
 }
 
 #[test]
-fn two_checks_take_turns_on_one_bus() {
+fn two_checks_can_share_one_serial_bus() {
     // Each request takes longer than the interval, so the two checks always compete for the bus.
     let bus = Device::modbus_rtu(1.2);
     let port = bus.path("port");

@@ -58,7 +58,7 @@ fn packet_loss_is_measured_and_a_silent_host_is_critical() {
 }
 
 #[test]
-fn a_hundred_silent_hosts_fit_into_the_default_memory_budget() {
+fn a_hundred_ping_checks_of_unreachable_hosts_run_within_the_default_memory_limit() {
     let network = Network::with_hosts(2);
     let agent = start(&network);
     network.cut_off(&[1]);

@@ -40,22 +40,22 @@ fn assert_authenticates_with(method: &str) {
 }
 
 #[test]
-fn authenticates_with_trust() {
+fn the_postgres_check_logs_in_to_a_server_that_requires_no_password() {
     assert_authenticates_with("trust");
 }
 
 #[test]
-fn authenticates_with_a_cleartext_password() {
+fn the_postgres_check_logs_in_with_a_cleartext_password() {
     assert_authenticates_with("password");
 }
 
 #[test]
-fn authenticates_with_md5() {
+fn the_postgres_check_logs_in_with_md5() {
     assert_authenticates_with("md5");
 }
 
 #[test]
-fn authenticates_with_scram() {
+fn the_postgres_check_logs_in_with_scram() {
     assert_authenticates_with("scram-sha-256");
 }
 

@@ -62,7 +62,7 @@ fn haproxy_accepts_the_rendered_backends() {
 }
 
 #[test]
-fn templates_see_services_and_keys() {
+fn a_minijinja_template_can_read_services_and_keys() {
     let template = "{% for it in service('web') %}\n{{ it.address }}:{{ it.port }} {{ it.node.name }} {{ it.meta.zone }}\n{% endfor %}\n\
                     {{ key('color') }} {{ key('none', 'default') }} {{ greeting }} {{ services()|length }}\n";
     let text = start_agent_with_catalog().render("minijinja", &json!({"vars": {"greeting": "hello"}}), template);

@@ -133,7 +133,7 @@ fn the_snmp_check_evaluates_values_and_rates_over_v1_and_v2c() {
 }
 
 #[test]
-fn version_3_authenticates_and_encrypts() {
+fn the_snmp_check_supports_v3_authentication_and_encryption() {
     let address = free_address();
     let device = start_snmpd(address);
     let agent = start(1, address);

@@ -124,7 +124,7 @@ fn an_agent_with_a_different_gossip_key_is_rejected_and_counted() {
 }
 
 #[test]
-fn an_agent_with_a_duplicate_name_or_other_datacenter_is_rejected_and_counted() {
+fn a_join_is_rejected_if_the_agent_has_a_duplicate_name_or_a_different_datacenter() {
     let mut one = start("one", &[]);
     for (node, more, reason, said) in [
         ("one", [].as_slice(), "name", "two members claim the same node name"),

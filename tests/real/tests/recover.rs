@@ -94,7 +94,7 @@ fn wait_until_healthy(addresses: [Ipv4Addr; 3]) {
 }
 
 #[test]
-fn the_last_of_three_servers_is_recovered_and_new_servers_join_it() {
+fn a_cluster_can_be_rebuilt_from_its_only_surviving_server() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
     let addresses = [unique_address(), unique_address(), unique_address()];

@@ -36,7 +36,7 @@ fn a_client_agent_applies_its_own_default_intention_policy() {
 }
 
 #[test]
-fn disabling_connect_stops_an_existing_ca() {
+fn an_existing_ca_stops_issuing_certificates_when_connect_is_disabled() {
     let (data, address) = (tempfile::tempdir().expect("a temporary directory"), unique_address());
     for (enabled, expected) in [(true, 200), (false, 500)] {
         let arguments = ["-server", "-bootstrap", &format!("-hcl=connect {{ enabled = {enabled} }}")];
@@ -121,7 +121,7 @@ fn request_limits_apply_to_direct_and_forwarded_requests() {
 }
 
 #[test]
-fn an_agent_enforces_its_rpc_rate_and_header_size() {
+fn an_agent_enforces_its_rpc_rate_limit_and_header_size_limit() {
     let agent = start_server("limits { rpc_rate = 0.0001 rpc_max_burst = 2 } http_config { max_header_bytes = 1000 }");
     assert_eq!([(); 3].map(|()| send(&agent, "", "GET", "/v1/catalog/nodes", NO_BODY).status), [200, 200, 429]);
     let with_header =

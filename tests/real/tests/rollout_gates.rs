@@ -100,7 +100,7 @@ impl Fleet {
 }
 
 #[test]
-fn a_rollout_stage_waits_while_the_nodes_that_its_revision_targets_are_shut_down() {
+fn a_rollout_stage_waits_while_its_target_nodes_are_shut_down() {
     let fleet = Fleet::start(1);
     let till = fleet.start_selling();
     till.signal(Signal::TERM);
@@ -118,7 +118,7 @@ fn a_rollout_stage_waits_while_the_nodes_that_its_revision_targets_are_shut_down
 }
 
 #[test]
-fn a_rollout_completes_despite_the_failure_of_a_node_that_it_does_not_change() {
+fn a_rollout_completes_even_if_an_unaffected_node_fails() {
     let fleet = Fleet::start(1);
     let till = fleet.start_selling();
     fleet.apply(&format!("{}\n{PENDING_CHECK}", fleet.till_service(8500)), &["-stages=1", "-wait=1s"]);

@@ -106,7 +106,7 @@ fn large(digit: &str) -> String {
 }
 
 #[test]
-fn a_site_downloads_a_revision_ahead_and_applies_it_when_its_window_opens() {
+fn a_site_prefetches_a_revision_and_applies_it_when_the_maintenance_window_opens() {
     let mut fleet = Fleet::start();
     fleet.close_window();
     let output = fleet.apply(&large("2"), &["-diff=false"]);
@@ -175,7 +175,7 @@ fn an_emergency_relabeling_bypasses_a_closed_window_once() {
 }
 
 #[test]
-fn a_staged_rollout_waits_for_a_window_until_it_is_expedited() {
+fn a_staged_rollout_waits_for_the_maintenance_window_unless_it_is_expedited() {
     let mut fleet = Fleet::start();
     fleet.close_window();
     fleet.apply(&large("2"), &["-diff=false", "-stages=name=shop", "-wait=1s", "-detach"]);
@@ -204,7 +204,7 @@ fn a_window_with_an_unknown_time_zone_stays_closed_and_says_why() {
 }
 
 #[test]
-fn the_hub_withdraws_a_change_that_is_not_applied_when_the_window_closes() {
+fn the_hub_withdraws_an_unapplied_change_once_the_maintenance_window_closes() {
     let mut fleet = Fleet::start();
     fleet.open_window();
     let forbidden = fleet.root.path().join("fleet/forbidden.hcl");

@@ -16,7 +16,7 @@ async fn connect(address: &str, token: &str) -> Result<Client, Error> {
 }
 
 #[tokio::test]
-async fn the_example_and_the_typed_endpoints_work_with_lictor_and_consul() {
+async fn the_rust_client_works_with_both_lictor_and_consul() {
     for binary in [Binary::Lictor, Binary::Consul] {
         let mut agent = Agent::start(binary, &["-dev"]);
         agent.wait_for_leadership();

@@ -43,7 +43,7 @@ impl Machines<'_> {
 }
 
 #[test]
-fn the_secure_cluster_discovers_and_renders_a_service_with_a_plugin_check() {
+fn the_secure_cluster_example_works_as_documented() {
     let directory = tempfile::tempdir().unwrap();
     let addresses = ["server1", "server2", "server3", "client1"].map(|name| (name, unique_address())).into();
     let machines =

@@ -127,7 +127,7 @@ mod disk {
     }
 
     #[test]
-    fn a_service_sync_rejected_for_a_full_disk_does_not_delay_check_results() {
+    fn check_results_are_not_delayed_when_a_full_disk_blocks_a_service_registration() {
         let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), SmallDisk::mount_with_mib(32));
         write_config_file(directory.path(), "door.hcl", r#"check { name = "door" ttl = "1h" status = "passing" }"#);
         let mut agent = start(&disk, unique_address(), &[&format!("-config-dir={}", directory.path().display())]);
@@ -147,7 +147,7 @@ mod disk {
     }
 
     #[test]
-    fn a_disk_without_free_inodes_rejects_writes_before_it_fills_up() {
+    fn a_server_rejects_writes_when_its_disk_has_no_free_inodes() {
         let disk = SmallDisk::mount_with_mib(16);
         let agent = start(&disk, unique_address(), &[]);
         disk.remount("nr_inodes=100");
@@ -361,7 +361,7 @@ mod host {
 }
 
 #[test]
-fn the_agent_raises_its_limit_of_open_files_but_not_that_of_scripts() {
+fn the_agent_raises_its_own_open_file_limit_but_scripts_keep_the_original_limit() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let check = r#"enable_local_script_checks = true
         check { name = "limit" args = ["sh", "-c", "until [ $(ulimit -Sn) = 100 ]; do :; done"] interval = "1s" }"#;
@@ -444,7 +444,7 @@ fn reaching_the_open_file_limit_does_not_fail_checks() {
 }
 
 #[test]
-fn the_agent_starts_without_a_template_that_crashes_it() {
+fn the_agent_disables_a_template_that_repeatedly_crashed_it() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let path = |name: &str| directory.path().join(name);
     let config = format!(

@@ -80,7 +80,7 @@ fn send_get_without_waiting(agent: &Agent, path: &str) -> Connection {
 }
 
 #[test]
-fn the_hub_answers_fleet_queries_from_reports() {
+fn the_hub_answers_fleet_queries_using_the_status_reports_of_its_sites() {
     let directory = tempfile::tempdir().unwrap();
     let hub = start_server(directory.path(), "hub", &[]);
     let [depot, shop] = ["depot", "shop"].map(|name| start_site(directory.path(), &hub, name, &[]));
@@ -129,7 +129,7 @@ fn the_hub_answers_fleet_queries_from_reports() {
 }
 
 #[test]
-fn a_template_failure_on_a_client_agent_is_reported_to_the_hub_under_default_deny() {
+fn a_client_agents_template_failure_reaches_the_hub_even_with_default_deny_acls() {
     let directory = tempfile::tempdir().unwrap();
     let hub = start_server(directory.path(), "hub", &[]);
     let mutual_tls = "-hcl=verify_incoming = true verify_outgoing = true verify_server_hostname = true";

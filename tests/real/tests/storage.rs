@@ -14,7 +14,7 @@ use real::tools::installed_command;
 use serde_json::Value;
 
 #[test]
-fn a_single_server_refuses_a_damaged_journal_until_it_is_salvaged() {
+fn a_single_server_refuses_to_start_until_its_damaged_journal_is_salvaged() {
     let directory = tempfile::tempdir().unwrap();
     let (data, address) = (directory.path().join("one"), unique_address());
     let start = || Agent::start_member(directory.path(), "one", address, &[], &["-server", "-bootstrap"]);
@@ -41,7 +41,7 @@ fn a_single_server_refuses_a_damaged_journal_until_it_is_salvaged() {
 }
 
 #[test]
-fn the_first_server_of_a_cluster_with_the_built_in_ca_repairs_itself() {
+fn the_bootstrap_server_repairs_its_damaged_files_and_rejoins_a_tls_cluster() {
     let directory = tempfile::tempdir().unwrap();
     let (root, addresses) = (directory.path(), [(); 3].map(|()| unique_address()));
     let settings = r#"server = true
@@ -145,7 +145,7 @@ fn an_empty_server_accepts_a_join_request_but_serves_no_reads_until_it_catches_u
 }
 
 #[test]
-fn verify_covers_every_stored_file() {
+fn the_verify_command_checks_every_stored_file() {
     let directory = tempfile::tempdir().unwrap();
     let (root, data, address) = (directory.path(), directory.path().join("one"), unique_address());
     let settings = r#"encrypt = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="
@@ -184,7 +184,7 @@ fn verify_covers_every_stored_file() {
 }
 
 #[test]
-fn verify_reports_an_older_data_directory_whose_raft_database_is_missing() {
+fn the_verify_command_reports_a_missing_raft_database_in_an_older_data_directory() {
     let directory = tempfile::tempdir().unwrap();
     fs::create_dir(directory.path().join("raft")).unwrap();
     fs::write(directory.path().join("raft/journal"), [0; 4096]).unwrap();

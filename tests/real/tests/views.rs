@@ -103,7 +103,7 @@ fn watchers_on_a_client_agent_share_one_incremental_update_from_the_server() {
 }
 
 #[test]
-fn a_view_follows_the_permissions_of_its_token() {
+fn a_cached_view_reflects_changes_to_its_tokens_permissions() {
     let directory = tempfile::tempdir().unwrap();
     let ([server, client], [root, _]) = start_server_and_client(directory.path());
     (0..3).for_each(|number| register_web_instance(&root, number, "passing"));
@@ -126,7 +126,7 @@ fn a_view_follows_the_permissions_of_its_token() {
 }
 
 #[test]
-fn dns_is_answered_from_a_view_and_keeps_its_latest_answer_in_an_outage() {
+fn a_client_agent_answers_dns_from_its_cached_view_even_during_a_server_outage() {
     let directory = tempfile::tempdir().unwrap();
     let ([server, client], [root, local]) = start_server_and_client(directory.path());
     local.set_agent_token("dns", &root);
@@ -147,7 +147,7 @@ fn dns_is_answered_from_a_view_and_keeps_its_latest_answer_in_an_outage() {
 }
 
 #[test]
-fn cached_responses_are_refreshed_and_report_their_age_while_the_server_is_frozen() {
+fn cached_responses_report_their_age_while_the_server_is_frozen() {
     let directory = tempfile::tempdir().unwrap();
     let ([server, _client], [root, local]) = start_server_and_client(directory.path());
     let lines = ["GET health/service/web?cached", "GET catalog/service/web?cached"];
@@ -240,7 +240,7 @@ fn watch_remote_change(root: &Api, remote: &Api) -> u64 {
 }
 
 #[test]
-fn a_federated_server_receives_compressed_deltas_and_serves_them_in_an_outage() {
+fn a_federated_server_serves_its_latest_remote_data_while_the_other_datacenter_is_down() {
     let (directory, (dc1, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
     let (_dc2, remote) = start_remote_datacenter(directory.path(), &dc1, "-wan");
     let latest = watch_remote_change(&root, &remote);

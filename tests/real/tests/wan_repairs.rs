@@ -142,7 +142,7 @@ fn a_duplicate_datacenter_name_is_rejected_until_the_first_datacenter_is_removed
 }
 
 #[test]
-fn sharing_a_ca_does_not_let_a_duplicate_or_removed_datacenter_join() {
+fn a_duplicate_or_removed_datacenter_cannot_join_even_if_it_shares_the_hubs_ca() {
     let hosts = ["hub", "east", "east"].map(Host::new);
     let files = tempfile::tempdir().expect("a temporary directory");
     for words in ["tls ca create", "tls cert create -server -dc=hub", "tls cert create -server -dc=east"] {
@@ -290,7 +290,7 @@ fn dns_returns_servfail_for_a_configured_datacenter_that_was_never_reached() {
 }
 
 #[test]
-fn a_first_boot_in_1970_connects_to_the_hub_once_the_clock_is_set() {
+fn an_agent_that_boots_in_1970_connects_to_the_hub_once_its_clock_is_set() {
     let hosts = ["hub", "east", "hub"].map(Host::new);
     let hub = hosts[0].start(&[]);
     let [clock, staged] = ["clock", "staged"].map(|name| hosts[0].directory.path().join(name));
@@ -326,7 +326,7 @@ fn a_first_boot_in_1970_connects_to_the_hub_once_the_clock_is_set() {
 }
 
 #[test]
-fn a_server_with_its_own_cluster_rejects_a_lan_invitation() {
+fn a_server_that_already_has_a_cluster_rejects_an_invitation_to_another_cluster() {
     let hosts = ["dc1"; 3].map(Host::new);
     let first = hosts[0].start(&[]);
     let invitation = invite(&first, &["-server"]);
@@ -341,7 +341,7 @@ fn a_server_with_its_own_cluster_rejects_a_lan_invitation() {
 }
 
 #[test]
-fn an_invited_agent_does_not_start_in_another_datacenter() {
+fn an_invited_agent_refuses_to_start_if_its_datacenter_setting_changes() {
     let [server, mut client] = ["east"; 2].map(Host::new);
     let server = server.start(&[]);
     client.spawn(&["-node=client", "-retry-join", &invite(&server, &[])]).wait_for_line("agent running!");

@@ -129,7 +129,7 @@ fn the_watch_command_supports_filters_and_mesh_certificate_types() {
 }
 
 #[test]
-fn a_keyprefix_handler_gets_all_keys_from_lictor_and_consul() {
+fn a_keyprefix_watch_passes_the_full_key_list_to_its_handler_on_every_change() {
     for binary in [Binary::Lictor, Binary::Consul] {
         let mut agent = Agent::start(binary, &["-dev"]);
         agent.wait_for_leadership();
@@ -192,7 +192,7 @@ fn read_consul_index(connection: &mut Connection, path: &str) -> u64 {
 }
 
 #[test]
-fn a_blocking_query_with_an_index_from_before_data_loss_returns_at_once() {
+fn a_blocking_query_returns_at_once_if_its_index_predates_a_data_loss() {
     let agent = start_agent();
     let address = agent.address;
     let mut connection = Connection::open(address).expect("the agent accepts connections");

@@ -70,7 +70,7 @@ fn alerts_arrive_in_order_through_outages_and_leader_changes() {
 }
 
 #[test]
-fn views_equal_direct_reads() {
+fn queries_served_from_cached_views_match_direct_reads() {
     Seeds { ci: 6, all: 500 }.check(views::run);
 }
 

@@ -29,7 +29,7 @@ fn converged_pool(weather: NetworkConditions) -> World {
 }
 
 #[test]
-fn a_tag_change_and_a_failure_propagate_in_time() {
+fn a_tag_change_and_a_failure_spread_through_the_pool_within_the_expected_time() {
     let mut world = converged_pool(NetworkConditions::reliable(1));
     world.feed_input(7, Input::SetTags(build_tags("2")));
     let name = world.member(7).me().profile.name.clone();
@@ -150,7 +150,7 @@ fn slow_members_do_not_mark_healthy_members_as_failed() {
 /// A host that stalls for longer than the suspicion timeout is correctly marked as failed. That host must not mark
 /// other members as failed because it missed their messages.
 #[test]
-fn long_stalled_hosts_do_not_mark_healthy_members_as_failed() {
+fn a_host_that_stalls_for_a_long_time_does_not_mark_healthy_members_as_failed() {
     let mut weather = NetworkConditions::reliable(8);
     weather.slow = (0..100).step_by(25).collect();
     weather.stall = seconds(12);
@@ -166,7 +166,7 @@ fn long_stalled_hosts_do_not_mark_healthy_members_as_failed() {
 /// A member that receives every ack too late would suspect every member that it probes. Local health awareness
 /// lengthens the lagging member's timeouts instead.
 #[test]
-fn local_health_awareness_reduces_false_suspicions_by_lagging_members() {
+fn lagging_members_raise_fewer_false_suspicions_with_local_health_awareness() {
     let healthy_accused = |awareness_max| {
         let timing = Timing { awareness_max, ..Timing::LAN };
         let weather = NetworkConditions { late: (0..100).step_by(20).collect(), ..NetworkConditions::reliable(9) };

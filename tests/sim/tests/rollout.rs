@@ -18,11 +18,11 @@ fn a_rollout_stage_that_waits_too_briefly_is_detected() {
 }
 
 #[test]
-fn a_site_reverts_a_revision_that_cuts_its_uplink_and_gives_up_after_three_attempts() {
+fn a_site_reverts_a_revision_that_breaks_its_uplink_and_gives_up_after_three_attempts() {
     Seeds { ci: 2, all: 50 }.check(|seed| revert::run(seed, Cause::Revision));
 }
 
 #[test]
-fn a_site_applies_a_reverted_revision_again_after_an_unrelated_outage() {
+fn a_site_reapplies_a_reverted_revision_if_the_outage_had_another_cause() {
     Seeds { ci: 2, all: 50 }.check(|seed| revert::run(seed, Cause::Unrelated));
 }

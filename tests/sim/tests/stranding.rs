@@ -36,7 +36,7 @@ fn seeded_faults() {
 }
 
 #[test]
-fn a_rollout_gate_that_passes_while_the_target_nodes_are_off_is_detected() {
+fn the_simulator_detects_a_rollout_stage_that_passes_while_its_target_nodes_are_off() {
     let absence =
         Absence { except: None, start: Departure::Shutdown(Duration::ZERO), length: Duration::from_secs(200) };
     let episode = Episode { absence: Some(absence), ..staged_rollout(None) };
@@ -44,18 +44,18 @@ fn a_rollout_gate_that_passes_while_the_target_nodes_are_off_is_detected() {
 }
 
 #[test]
-fn a_site_that_stays_cut_off_by_a_revision_is_detected() {
+fn the_simulator_detects_a_site_that_stays_disconnected_after_a_bad_revision() {
     assert_bug_is_detected(Bug::LateRevert, staged_rollout(Some(Flaw::CutsUplink)), "convergence: ");
 }
 
 #[test]
-fn an_agent_that_keeps_crashing_with_a_revision_is_detected() {
+fn the_simulator_detects_an_agent_that_keeps_crashing_after_a_bad_revision() {
     let change = Change::Rollout { flaw: Some(Flaw::CrashesServer), stages: Stages::None };
     assert_bug_is_detected(Bug::ForgottenCrashes, Episode::of(change), "crashes: ");
 }
 
 #[test]
-fn a_restore_that_changes_a_site_without_confirmation_is_detected() {
+fn the_simulator_detects_a_restore_that_changes_a_site_without_confirmation() {
     assert_bug_is_detected(Bug::EarlyConfirmation, Episode::of(Change::Restore(Restore::InPlace)), "restore: ");
 }
 

@@ -34,7 +34,7 @@ async fn timed_next_result(query: &mut BlockingQuery<String>) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lower_index_counts_as_a_change_and_is_used_for_the_next_request() {
+async fn a_watch_continues_from_the_returned_index_even_if_the_index_decreased() {
     let mut query = scripted_request([9, 3, 4].map(Some)).watch();
     for expected in ["0 /", "0 /?index=9&wait=300000ms", "0 /?index=3&wait=300000ms"] {
         assert_eq!(timed_next_result(&mut query).await, expected);
@@ -74,7 +74,7 @@ async fn constant_change_is_rate_limited_after_a_burst() {
 }
 
 #[tokio::test]
-async fn a_response_that_is_too_stale_is_requested_from_the_leader() {
+async fn a_request_is_repeated_at_the_leader_if_the_response_is_too_stale() {
     for (limit, target) in [(5, "/?stale="), (4, "/"), (0, "/")] {
         assert_eq!(scripted_request([Some(1); 2]).max_stale(Duration::from_secs(limit)).await.unwrap(), target);
     }

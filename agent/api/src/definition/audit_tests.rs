@@ -37,7 +37,7 @@ fn every_accepted_field_is_decoded_or_listed_as_ignored() {
 }
 
 #[test]
-fn an_unenforceable_proxy_restriction_is_rejected_by_name() {
+fn an_unenforceable_proxy_restriction_is_rejected_with_the_field_name() {
     for (field, written) in [
         ("EnvoyExtensions", json!({"EnvoyExtensions": [{"Name": "builtin/ext-authz"}]})),
         ("LocalBindSocketPath", json!({"Upstreams": [{"LocalBindSocketPath": "/run/db.sock"}]})),

@@ -160,7 +160,7 @@ fn a_definition_is_limited_to_the_privileges_of_its_origin() {
 }
 
 #[test]
-fn every_definition_field_is_in_the_effects_table() {
+fn every_definition_field_has_a_privilege_test_or_is_listed_as_unprivileged() {
     let rows: String =
         check_effect_cases().into_iter().chain(proxy_effect_cases()).map(|row| row.1.to_string()).collect();
     for field in [service::FIELDS, check::FIELDS, proxy::FIELDS, proxy::UPSTREAM_FIELDS].concat() {

@@ -256,7 +256,7 @@ fn a_service_ip_address_fills_in_missing_tagged_addresses() {
 }
 
 #[test]
-fn in_a_request_the_single_check_is_numbered_before_those_in_the_checks_list() {
+fn a_request_numbers_the_check_field_before_the_checks_list() {
     let body = json!({"Name": "m1", "Check": {"TTL": "20s"},
         "Checks": [{"TTL": "10s"}, {"TTL": "10s", "CheckID": "own"}, {"TTL": "10s", "Name": "named"}]});
     let spec = decode_service(&body, &Defaults::http()).expect("valid");
@@ -272,7 +272,7 @@ fn in_a_request_the_single_check_is_numbered_before_those_in_the_checks_list() {
 }
 
 #[test]
-fn in_a_file_the_single_check_is_numbered_after_those_in_the_checks_list() {
+fn a_config_file_numbers_the_check_field_after_the_checks_list() {
     let body = json!({"name": "m1", "check": [{"ttl": "20s", "name": "single"}], "checks": [{"ttl": "10s"}]});
     let spec = decode_service(&body, &Defaults::file()).expect("valid");
     let seen: Vec<_> = spec.checks.iter().map(|c| (c.id.as_str(), c.name.as_str())).collect();
@@ -300,7 +300,7 @@ fn short_intervals_are_raised_to_the_minimum() {
 }
 
 #[test]
-fn a_check_that_matches_several_kinds_gets_the_first_kind() {
+fn a_check_with_http_tcp_and_script_fields_becomes_an_http_check() {
     let body = json!({"Name": "x", "TCP": "a:1", "HTTP": "http://a", "Args": ["true"], "Interval": "10s"});
     let spec = decode_check(&body, &Defaults::http()).expect("valid");
     assert_eq!(spec.kind.as_str(), "http");

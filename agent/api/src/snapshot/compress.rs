@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunks_decompress_as_one_stream() {
+    fn data_compressed_in_parallel_chunks_decompresses_to_the_original() {
         for length in [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, 5 * CHUNK_BYTES + 7] {
             let content: Vec<u8> = (0..length).map(|place| (place / 251 + place) as u8).collect();
             let mut compressed = Vec::new();

@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_upstream_flag_is_a_name_and_a_listen_address() {
+    fn an_upstream_flag_is_parsed_into_a_service_name_and_a_listen_address() {
         let listen = |written: &str| parse_upstream_flag(written).map(|found| (found.service, found.listen));
         assert_eq!(listen("db:8181"), Ok(("db".to_owned(), "127.0.0.1:8181".to_owned())));
         assert_eq!(listen("db:0.0.0.0:8181"), Ok(("db".to_owned(), "0.0.0.0:8181".to_owned())));

@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_has_lost_its_cluster_when_no_required_server_is_alive() {
+    fn an_agent_detects_that_it_is_cut_off_from_its_cluster() {
         let (client, server) = (|status| test_member(1, false, status), |status| test_member(2, true, status));
         let (alive, failed, left) = (Status::Alive, Status::Failed, Status::Left);
         for (who, is_server, others, expected) in [

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_and_clients_of_the_local_datacenter_are_distinguished() {
+    fn the_roster_identifies_the_servers_and_clients_of_the_local_datacenter() {
         let server = [("dc", "dc1"), ("role", "consul"), ("port", "8300"), ("expect", "3")];
         let members = vec![
             test_member("s", &server, Status::Alive),

@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_select_nodes_and_services() {
+    fn an_agent_ignores_an_event_whose_node_or_service_filter_does_not_match() {
         let interest = UserEventFilter::new("web-1", Box::new(|| Arc::new(LocalView::default())));
         let cases = [("", "", true), ("^web", "", true), ("^db", "", false), ("(", "", false), ("", "web", false)];
         for (node, service, expected) in cases {

@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn reaching_a_feature_level_waits_until_the_level_is_committed() {
+    async fn a_request_for_a_feature_level_returns_only_after_the_level_is_committed() {
         let store = Arc::new(Store::new(State::default()));
         let levels = Arc::new(FeatureLevels::new(Arc::clone(&store)));
         let waits = tokio::spawn({

@@ -85,7 +85,7 @@ async fn a_new_key_causes_exactly_one_root_rotation() {
 }
 
 #[tokio::test]
-async fn signing_renews_a_generated_root_with_the_same_key() {
+async fn signing_a_leaf_renews_an_expiring_root_without_changing_the_root_key() {
     let mesh = TestMesh::start().await;
     let before = mesh.stored_ca().await.roots.remove(0);
     mesh.test.advance_minutes(11 * 60);

@@ -371,7 +371,7 @@ mod tests {
     /// A request that was never written to the socket was certainly not received. A request that was written may have
     /// been received.
     #[tokio::test]
-    async fn a_broken_connection_distinguishes_sent_from_unsent_requests() {
+    async fn a_connection_failure_reports_whether_each_request_may_have_been_sent() {
         let (here, mut there) = tokio::io::duplex(64);
         let calling = ClientConnection::start(Box::new(here));
         let ask = |bytes: usize| {

@@ -236,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn splitting_a_message_into_head_and_payload_fails_if_the_head_is_oversized_or_damaged() {
+    fn a_message_with_an_oversized_or_damaged_head_is_rejected() {
         let refused = |size: usize| postcard::to_allocvec(&ReplyHead::Refused("a".repeat(size).into())).unwrap();
         let message = [refused(2), b"payload".to_vec()].concat();
         assert_eq!(split_head_and_payload(&message), Ok((ReplyHead::Refused("aa".into()), b"payload".as_slice())));

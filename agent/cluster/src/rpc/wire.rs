@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_preamble_is_detected_immediately() {
+    fn a_preamble_with_the_wrong_protocol_or_version_is_rejected_immediately() {
         assert_eq!(check_preamble(b""), Ok(None));
         assert_eq!(check_preamble(&PREAMBLE[..7]), Ok(None));
         assert_eq!(check_preamble(&PREAMBLE), Ok(Some(())));

@@ -421,7 +421,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_site_cannot_request_recursion() {
+    fn a_site_cannot_use_the_dns_recursors_of_this_datacenter() {
         let answer = |head| DnsAnswer { head, packet: Bytes::from_static(b"packet") };
         let resolve = DnsReply::Resolve { names: vec!["internal.example".to_owned()], seed: 0 };
         assert_eq!(refuse_recursion_request(answer(resolve)).ok(), Some(answer(DnsReply::Whole)));

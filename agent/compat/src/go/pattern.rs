@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn the_patterns_of_one_compiler_share_its_budget() {
+    fn a_regex_compiler_limits_the_total_cost_of_all_its_patterns() {
         let (mut compiler, pattern) = (RegexCompiler::new(1 << 20), r"\p{Zl}".repeat(600));
         assert!(compiler.compile(&pattern).is_ok());
         assert!(compiler.compile(&pattern).is_err());
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn syntax_with_the_same_meaning_in_go_is_not_rewritten() {
+    fn a_pattern_is_not_rewritten_if_it_means_the_same_in_go_and_rust() {
         for pattern in ["", "a.*b", "^web-[0-9]+$", "(?:a|b)+?", "(?P<n>x){2,3}", "(?i)é[^a]", "a(?s).(?-s)."] {
             assert_eq!(regex(pattern).unwrap().as_str(), pattern);
         }

@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_malformed_escape_rejects_the_whole_query() {
+    fn a_query_string_with_a_malformed_escape_is_rejected() {
         assert_eq!(parse_query("a=1&cas=%zz"), None);
         assert_eq!(parse_query("a=%ff"), Some(vec![("a".to_owned(), "\u{fffd}".to_owned())]));
     }

@@ -102,7 +102,7 @@ proptest! {
     }
 
     #[test]
-    fn a_flag_value_is_preserved_whether_it_follows_an_equals_sign_or_is_the_next_argument(value in "\\PC*") {
+    fn a_flag_accepts_any_value_after_an_equals_sign_or_as_the_next_argument(value in "\\PC*") {
         let inline = parse(TEST_FLAGS, &[format!("-name={value}")]).unwrap();
         let apart = parse(TEST_FLAGS, &["-name".to_owned(), value.clone()]).unwrap();
         prop_assert_eq!(inline.last("name"), Some(value.as_str()));

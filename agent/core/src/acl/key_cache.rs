@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_of_tokens_with_unknown_keys_causes_two_key_fetches_per_minute() {
+    fn key_fetches_for_unknown_signing_keys_are_limited_to_about_two_per_minute() {
         for result in [key_set_of_issuer("a"), None] {
             let (mut cache, mut fetches) = (KeyCache::new(MAX_AGE), 0);
             for second in 0..3600 {

@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unparsable_policy_overrides_the_other_policies_of_its_token() {
+    fn a_token_with_an_unparsable_policy_is_denied_all_access() {
         let mut state = State::default();
         store_acl_record(
             &mut state,
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_unresolved_only_if_the_down_policy_denies_it() {
+    fn is_unresolved_is_true_only_for_a_token_that_the_down_policy_denies() {
         assert!(ResolvedToken::from_down_policy(Default::Deny).is_unresolved());
         assert!(!ResolvedToken::from_down_policy(Default::Allow).is_unresolved());
         assert!(!ResolvedToken::new(Vec::new(), Default::Deny, "accessor").is_unresolved());

@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn restrictions_ignore_case_but_grants_do_not() {
+    fn service_and_node_rules_ignore_case_only_when_they_restrict_access() {
         let text = r#"service_prefix "" { policy = "write" intentions = "write" }
             service "db" { policy = "deny" }
             service_prefix "Pay" { policy = "read" }
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_prefix_is_writable_unless_a_rule_for_a_key_below_it_is_stricter() {
+    fn writing_a_key_prefix_requires_write_access_to_every_key_under_it() {
         for (narrower, expected) in [
             (r#"key "a/" { policy = "read" }"#, false),
             (r#"key "a/b" { policy = "read" }"#, false),
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn permissions_that_deny_everything_or_allow_only_reads_are_recognized() {
+    fn deny_all_and_read_only_permissions_are_recognized() {
         for (policy, default, expected) in [
             ("deny", Default::Deny, [true, true]),
             ("list", Default::Deny, [false, true]),

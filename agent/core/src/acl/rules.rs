@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repeated_json_field_drops_no_rule() {
+    fn rules_under_duplicate_json_keys_are_all_kept() {
         let text = r#"{"key": {"a": {"policy": "deny"}, "a": {"policy": "read"}}, "key": {"b": {"policy": "read"}}}"#;
         let expected = [("a", Grant::Deny), ("a", Grant::Read), ("b", Grant::Read)];
         assert_eq!(
@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deny_rule_that_would_be_ignored_is_rejected() {
+    fn a_deny_rule_with_an_unknown_keyword_is_rejected() {
         for (text, named) in [
             (r#"key-prefix "a" { policy = "deny" }"#, "key-prefix"),
             (r#"namespace_prefix "" { key "a" { policy = "deny" } }"#, "namespace_prefix"),

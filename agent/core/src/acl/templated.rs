@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rendered_templates_match_their_enforced_rules() {
+    fn a_templated_policy_displays_the_same_rules_that_it_enforces() {
         for template in &TEMPLATES {
             let rights = |rules| Permissions::new(rules, Default::Deny);
             let shown = parse(&template.render_for_name("web"), RuleSyntax::Current).expect(template.name);

@@ -281,7 +281,7 @@ fn a_repeated_write_does_not_queue_a_message_twice() {
 }
 
 #[test]
-fn a_full_queue_drops_short_lived_failures_but_still_accepts_recoveries() {
+fn a_full_queue_drops_brief_failures_but_still_reports_a_later_recovery() {
     let mut world = NotifierHarness::new("", 0, 1);
     world.set_service_status("web", Critical);
     world.is_online = false;
@@ -334,7 +334,7 @@ fn many_failures_with_huge_fields_are_split_into_several_writes() {
 }
 
 #[test]
-fn changing_one_of_many_checks_produces_one_observation() {
+fn only_the_changed_check_is_evaluated_again() {
     let mut trial = StateHarness::new();
     trial.register_successfully(registration(
         node("n1"),
@@ -409,7 +409,7 @@ fn notifier_state_is_deleted_only_when_no_server_declares_the_notifier() {
 }
 
 #[test]
-fn a_restore_uses_the_saved_alert_queue_only_if_the_cluster_has_none() {
+fn a_restore_uses_the_alerts_in_the_snapshot_only_if_the_cluster_has_no_alert_state() {
     let mut world = harness_with_declared_notifier();
     let saved = world.trial.state.clone();
     world.is_online = true;

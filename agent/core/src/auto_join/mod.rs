@@ -217,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_and_host_names_are_not_providers() {
+    fn addresses_and_host_names_are_not_parsed_as_auto_join_providers() {
         for entry in ["10.0.0.1", "provider.example.com:8301", "myprovider=x", ""] {
             assert_eq!(Provider::parse(entry), None, "{entry}");
         }

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn an_oversized_response_evicts_the_entry_it_would_replace() {
+    fn an_oversized_response_is_not_cached_and_evicts_the_previous_response() {
         let mut seen = StaleCache::new(10_000);
         seen.insert(Instant::START, b"q", 1, 10);
         seen.insert(Instant::START, b"q", 2, 5_000);
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn eviction_removes_entries_from_both_maps() {
+    fn eviction_removes_an_entry_from_both_the_cache_and_its_lru_index() {
         let mut seen = StaleCache::new(4_000);
         for number in 0..1_000_u16 {
             seen.insert(Instant::START, &number.to_be_bytes(), number, 300);

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn if_all_servers_fail_the_latest_to_fail_is_tried_last() {
+    fn failed_servers_are_retried_in_the_order_in_which_they_failed() {
         let mut list = ServerList::new(1);
         list.step(Instant::START, Input::Servers(three_servers()));
         let before = order(&list);

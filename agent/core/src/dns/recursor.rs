@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn queries_wait_for_the_first_lookup_but_only_briefly_after_a_failure() {
+    fn queries_wait_less_for_a_recursor_lookup_after_the_first_lookup_fails() {
         let limit = Duration::from_secs(8);
         let mut place = KnownAddresses::default();
         assert_eq!(place.lookup_timeout(limit), limit);

@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn moving_or_removing_an_assignment_changes_all_its_items() {
+    fn moving_or_removing_an_assignment_requires_write_access_to_its_items() {
         let old = assignment("all", &[(ItemKind::Policy, "p", "rules")]);
         for new in [
             vec![Assignment { sites: Labels::from([("ring".into(), "0".into())]), ..old.clone() }],
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn the_content_of_an_unreadable_item_can_be_kept_but_not_read_or_copied() {
+    fn a_token_can_keep_but_not_copy_an_item_that_it_cannot_read() {
         let with = |value| {
             Revision::new(
                 1,

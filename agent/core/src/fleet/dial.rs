@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn redialing_favors_the_last_working_server_once_all_servers_have_failed() {
+    fn a_site_redials_the_last_working_server_most_often_when_all_servers_are_down() {
         let (mut schedule, addresses) = (HubSchedule::new(7), ["a", "b", "c", "d"].map(String::from));
         let mut attempt = |outcome| {
             let address = schedule.address(&addresses).unwrap();

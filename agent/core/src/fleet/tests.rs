@@ -165,7 +165,7 @@ fn a_site_whose_ticket_has_no_labels_must_be_labeled_before_its_approval() {
 }
 
 #[test]
-fn a_checkpoint_is_written_only_when_the_site_status_changes() {
+fn the_online_status_of_a_site_is_stored_only_when_it_changes() {
     let state = &mut hub_state_with_invitation(1);
     connect(state, "shop1", 1, Some(1)).unwrap();
     let online = || Observation::Online(ServerInfo::default(), ([192, 0, 2, 9], 9).into());

@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn the_timer_replaces_its_sessions_when_it_receives_a_complete_list() {
+    fn a_new_session_list_replaces_the_tracked_sessions() {
         let mut timer = leader_timer_with_leases(&[lease("a", 10), lease("b", 20)]);
         timer.step(instant_at(5), Input::Sessions(vec![lease("b", 20), lease("c", 10)]));
         assert_eq!(timer.step(instant_at(40), Input::Tick), [expire_outputs("c"), expire_outputs("b")].concat());

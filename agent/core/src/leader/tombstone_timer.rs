@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_deletion_has_its_own_deadline() {
+    fn tombstones_created_at_different_times_are_reaped_separately() {
         let mut timer = TombstoneTimer::default();
         timer.step(instant_at(0), Input::Deleted(1));
         timer.step(instant_at(30), Input::Tick);

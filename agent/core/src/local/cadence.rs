@@ -211,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_large_cluster_delays_the_sync_after_servers_change() {
+    fn a_server_change_triggers_an_immediate_sync_unless_the_cluster_is_large() {
         let wait = |members| {
             let mut cadence = SyncSchedule::new(Duration::from_secs(60));
             cadence.set_cluster_size(members);

@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn intentions_override_the_intention_default_which_overrides_the_acl_default() {
+    fn the_precedence_is_intentions_then_the_intention_default_then_the_acl_default() {
         let deny = ConnectionPolicy { acl_default: Some(DefaultPolicy::Deny), ..ConnectionPolicy::default() };
         assert!(allows(deny, "local.consul", "", "db"));
         assert!(!allows(deny, "east.consul", "east", "db"), "the intention is for the local web");

@@ -598,7 +598,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unenforceable_restriction_denies_every_source_that_it_might_cover() {
+    fn a_service_with_an_unenforceable_restriction_denies_connections() {
         let allow = json!({"Name": "web", "Action": "allow"});
         for entry in [
             json!({"Kind": KIND, "Name": "db", "jwt": [{"providers": [{"name": "idp"}]}], "Sources": allow}),
@@ -617,7 +617,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deny_wins_over_an_allow_for_another_spelling_of_the_same_source() {
+    fn a_deny_overrides_an_allow_even_if_the_source_name_is_spelled_differently() {
         let sources =
             json!([{"Name": "web", "Action": "deny"}, {"Name": "Web", "Namespace": "default", "Action": "allow"}]);
         let state = state_with_entry(&json!({"Kind": KIND, "Name": "db", "Sources": sources}));

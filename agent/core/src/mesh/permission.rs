@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_cannot_bypass_acls_by_referring_to_a_denied_service_or_respelling_its_name() {
+    fn writing_an_entry_requires_access_to_every_service_that_it_names() {
         let allows = |_, resource: Resource<'_>| {
             !matches!(resource, Resource::Service("kafka") | Resource::Intention("kafka" | "*"))
         };

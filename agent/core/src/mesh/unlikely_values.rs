@@ -280,7 +280,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_unlikely_value_causes_one_warning_until_it_is_corrected() {
+    fn each_suspicious_config_value_causes_exactly_one_warning() {
         type Layout = fn(Value) -> Value;
         let cases: [(Layout, Value, Value, &str); 15] = [
             (|v| json!({"Config": {"max_inbound_connections": v}}), json!("ten"), json!("10"), "allows no traffic"),

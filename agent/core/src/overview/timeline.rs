@@ -69,7 +69,7 @@ mod tests {
     use Condition::{Failing, Passing, Unchecked, Unknown};
 
     #[test]
-    fn timelines_are_combined_at_every_change() {
+    fn a_merged_timeline_combines_the_conditions_at_each_point_in_time() {
         let parts = [vec![(10, Passing), (30, Failing), (50, Passing)], vec![(20, Passing), (30, Failing)]];
         let whole = merge_timelines(&parts, 1, Condition::worst);
         assert_eq!(whole, [(10, Passing), (30, Failing)]);

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_admits_one_cluster_which_can_then_reconnect() {
+    fn a_peering_token_admits_only_the_first_cluster_that_uses_it() {
         let mut state = state_with_unused_token();
         let refused = |state: &State, who| state.admit_peer(&who).expect_err("a rejection").to_string();
         assert!(refused(&state, handshake_with("guess", b"a")).contains("generate a new token"));

@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_without_a_value_leaves_a_gap() {
+    fn a_series_has_a_gap_for_each_run_that_did_not_report_a_value() {
         let mut history = History::default();
         history.record(instant_at(10), [gauge("rtt", 1.5)].into_iter(), 9);
         history.record(instant_at(20), [].into_iter(), 9);
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn old_runs_and_series_that_ended_are_dropped() {
+    fn the_history_drops_old_runs_and_series_without_recent_values() {
         let mut history = History::default();
         history.record(instant_at(0), [gauge("once", 1.0)].into_iter(), 9);
         for run in 1..=RUNS_MAX {

@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_expires_after_the_agent_stops_querying() {
+    fn a_report_expires_after_the_agent_stops_polling_the_leader() {
         let mut reports = Reports::default();
         reports.store("n1", report("a", "", ""), 0).unwrap();
         reports.query_started("n1");

@@ -225,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_discovery_or_notifier_version_is_rejected_only_for_a_regression() {
+    fn a_discoverer_or_notifier_update_is_rejected_only_for_a_regression() {
         fn crashed_result<T>() -> Result<T, String> {
             Err("crashed".to_owned())
         }
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn without_trials_a_new_version_is_activated_immediately() {
+    fn a_new_version_is_activated_immediately_if_no_trial_runs_are_required() {
         let mut rollout = rollout_with_active_version(1, 0);
         rollout.step(Input::Wanted(2));
         assert_eq!(rollout.step(Input::Loaded(2)), Some(Output::Serve(2)));
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newly_wanted_version_replaces_the_candidate() {
+    fn requesting_another_version_replaces_the_current_candidate() {
         let mut rollout = rollout_with_active_version(1, 1);
         rollout.step(Input::Wanted(2));
         assert_eq!(rollout.step(Input::Wanted(3)), Some(Output::Load(3)));

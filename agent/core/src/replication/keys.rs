@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn many_keys_take_several_transactions() {
+    fn a_large_set_of_keys_is_replicated_in_several_transactions() {
         let names: Vec<String> = (0..=OPS_MAX).map(|number| format!("app/{number}")).collect();
         let many: Vec<(&str, &str)> = names.iter().map(|name| (name.as_str(), "x")).collect();
         assert_eq!(replicate_keys(&mut StateHarness::new(), key_changes(false, &[], &many)).0, 2);

@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_grows_the_state_if_it_is_new_or_longer() {
+    fn a_kv_write_counts_as_state_growth_if_it_adds_a_key_or_lengthens_a_value() {
         let state = state_after(Command::Kv(kv_set_op("a", 10)));
         let delete = KvOp::DeleteTree { prefix: String::new() };
         for (op, growth) in [

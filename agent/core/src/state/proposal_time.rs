@@ -47,7 +47,7 @@ mod tests {
     }
 
     #[test]
-    fn timestamps_follow_a_wall_clock_jump_only_after_pending_deadlines_pass() {
+    fn timestamps_ignore_a_wall_clock_jump_until_pending_deadlines_have_passed() {
         let until_ms = |end: UnixMs| move |now_ms: UnixMs| now_ms < end;
         for (before, after) in [(5_000, TODAY_MS), (TODAY_MS, 5_000)] {
             let mut time = ProposalTime::default();

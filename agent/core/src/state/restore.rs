@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_joined_into_one_block_are_stored_and_restored_like_separate_chunks() {
+    fn a_restore_reproduces_the_data_even_if_its_chunks_are_merged_into_a_block() {
         let mut saved = StateHarness::new();
         for number in 0..CHUNKS_PER_BLOCK + 2 {
             saved.set(&format!("k/{number}"), &format!("{number:04}").repeat(RESTORE_CHUNK_BYTES_USIZE / 4));

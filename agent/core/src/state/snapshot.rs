@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn size_matches_the_encoded_length() {
+    fn the_computed_snapshot_size_matches_the_encoded_length() {
         let mut state = State::default();
         for (index, key) in [(300, "a"), (301, "bc")] {
             let write = KvWrite { key: key.to_owned(), value: vec![7; 200].into(), flags: 0 };

@@ -40,7 +40,7 @@ fn watchers_wake_in_registration_order() {
 }
 
 #[test]
-fn a_change_before_the_first_poll_resolves_the_watch_exactly_once() {
+fn a_watch_fires_once_for_changes_made_before_it_is_first_polled() {
     let store = Store::new(State::default());
     let mut watch = store.watch(&[kv_key_topic("a")]);
     store.publish(State::default(), &[kv_key_topic("a")]);

@@ -173,7 +173,7 @@ fn state_with_instances(count: usize) -> StateHarness {
 }
 
 #[test]
-fn every_server_sends_only_the_changed_instances() {
+fn an_update_contains_only_the_changed_instances_even_after_a_switch_of_servers() {
     let (mut trial, mut publisher, mut subscriber) =
         (state_with_instances(50), Publisher::new(1), Subscriber::of_web());
     assert_eq!(subscriber.poll(&mut publisher, &trial.state, &None).instances.len(), 50);
@@ -225,7 +225,7 @@ fn an_oversized_update_or_an_update_for_another_service_is_rejected() {
 }
 
 #[test]
-fn the_publisher_limits_its_remembered_versions_and_subjects() {
+fn the_publisher_remembers_a_limited_number_of_versions_and_services() {
     let (mut trial, mut publisher, mut subscriber) = (state_with_instances(1), Publisher::new(1), Subscriber::of_web());
     subscriber.poll(&mut publisher, &trial.state, &None);
     for number in 0..=VERSIONS_MAX {
@@ -243,7 +243,7 @@ fn the_publisher_limits_its_remembered_versions_and_subjects() {
 }
 
 #[test]
-fn only_cached_queries_are_served_from_a_view_whose_subscription_is_down() {
+fn a_view_serves_only_cached_queries_while_its_subscription_is_down() {
     let at = |seconds| Instant::START + Duration::from_secs(seconds);
     let blocking = Query { index: 5, accepts_outdated: false, is_due: false, is_impatient: false };
     let cached = Query { index: 0, accepts_outdated: true, ..blocking };

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn the_fastest_route_through_live_relays_wins() {
+    fn routing_selects_the_fastest_path_through_live_relays() {
         let mut directory = directory_with_hub();
         assert_eq!(route(&directory, "b2 a1 a2").as_deref(), Some("b2 a1 a2 c1"));
         assert_eq!(route(&directory, "b2 a1").as_deref(), Some("b2 a1 c1"));

@@ -420,7 +420,7 @@ fn reachable_servers_stay_alive_and_the_pool_converges() {
 }
 
 #[test]
-fn a_server_that_leaves_does_not_refute_its_departure() {
+fn a_server_that_leaves_stays_marked_as_left() {
     let mut world = World::new(1, 2, 2);
     world.run(Duration::from_secs(20));
     let (gone, other) = (server_name(1, 0), server_name(0, 0));

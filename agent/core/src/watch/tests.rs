@@ -13,7 +13,7 @@ fn kv_prefix_topic(text: &str) -> Topic {
 }
 
 #[test]
-fn a_touched_topic_wakes_only_matching_subscriptions() {
+fn a_change_to_a_topic_wakes_only_matching_subscriptions() {
     let cases = [
         (kv_key_topic("a/b"), kv_key_topic("a/b"), true),
         (kv_key_topic("a/b"), kv_key_topic("a"), false),

@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_mdns_service_that_includes_the_domain_gets_a_hint() {
+    fn an_mdns_service_name_that_includes_the_domain_is_rejected_with_a_hint() {
         assert_eq!(check_mdns_name("_x._tcp.local."), Ok(()));
         assert!(check_mdns_name("_x._tcp.Local.local.").unwrap_err().ends_with("use service=_x._tcp"));
     }

@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn one_string_may_hold_several_recursors_and_expressions() {
+    fn one_string_may_list_several_recursors_or_use_an_address_template() {
         let expression = r#"{{ GetAllInterfaces | include "address" "^127.0.0.1/" | attr "address" }}:5353"#;
         let texts = ["1.1.1.1 dns.example", "", expression].map(str::to_owned);
         let found = parse_recursors(&texts, &agent_runtime::interfaces::all()).expect("all are known");

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn unsupported_values_are_rejected_by_name() {
+    fn invalid_audit_settings_are_rejected_with_the_key_name() {
         for (sink, expected) in [
             (r#"sink { path = "/a" }"#, "audit.sink needs a name"),
             (r#"sink "a" {}"#, "path is required"),

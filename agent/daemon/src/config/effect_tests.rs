@@ -133,7 +133,7 @@ fn checked_struct_fields() -> Vec<(&'static str, &'static str, &'static str)> {
 }
 
 #[test]
-fn the_agent_reads_every_value_of_the_configuration() {
+fn every_config_field_is_used_by_the_agent() {
     let mut sources = String::new();
     append_other_sources(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src"), &mut sources);
     let fields = checked_struct_fields();

@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ca_settings_without_effect_cause_warnings_and_the_private_key_is_hidden() {
+    fn unsupported_or_invalid_ca_settings_are_ignored_with_a_warning() {
         let read = |connect: Value| {
             let mut warnings = Vec::new();
             let document = Document::decode("test", json!({"connect": connect})).expect("the keys are known");
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_bootstrap_entries_are_warnings() {
+    fn an_invalid_bootstrap_entry_is_skipped_with_a_warning() {
         let text = r#"config_entries { bootstrap { kind = "proxy-defaults" name = "global" config { protocol = "http" } } bootstrap { kind = "odd" } }"#;
         let written = agent_compat::hcl::parse(text).expect("it is HCL");
         let document = Document::decode("test", written).expect("the keys are known");

@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn notify_blocks_get_defaults_and_their_config_is_hidden_in_debug_output() {
+    fn notify_blocks_are_parsed_with_defaults_for_omitted_keys() {
         let loaded = load(
             r#"server = true
             notify "a" { plugin = "hook" }

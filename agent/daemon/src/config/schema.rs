@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn nested_groups_are_known() {
+    fn the_schema_distinguishes_nested_groups_from_leaf_keys() {
         assert!(is_group("dns_config") && is_group("dns_config.soa") && !is_group("dns_config.soa.retry"));
     }
 }

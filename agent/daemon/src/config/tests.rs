@@ -73,7 +73,7 @@ fn a_discover_block_is_loaded() {
 }
 
 #[test]
-fn the_config_files_of_consul_client_test_suites_load() {
+fn config_files_from_consul_client_test_suites_are_accepted() {
     for name in ["accepted/go_client.json", "accepted/python_client.json", "accepted/nested_lists.json"] {
         let loaded = loaded_file(name);
         assert!(loaded.config.network.bind.is_loopback(), "{name}");
@@ -198,7 +198,7 @@ fn an_invalid_replicate_block_is_rejected_with_its_index() {
 }
 
 #[test]
-fn an_invalid_sidecar_is_a_warning_and_all_services_still_load() {
+fn an_invalid_sidecar_causes_a_warning_and_all_services_still_load() {
     let text = r#"data_dir = "/x" bind_addr = "127.0.0.1" service { name = "db" }
         service { name = "web" connect { sidecar_service { id = "x" } } check { ttl = 30 } }"#;
     let document = decode("case.hcl", text, Format::Hcl).expect("known keys");
@@ -244,7 +244,7 @@ fn an_agent_starts_on_a_host_without_a_network() {
 }
 
 #[test]
-fn an_offline_host_uses_fallbacks_for_addresses_that_it_lacks() {
+fn the_agent_uses_a_fallback_address_if_the_host_lacks_the_configured_address() {
     let bound = |hcl: &str, addresses: &[&str]| {
         let (config, warnings) = build_config_on_host(hcl, addresses);
         let network = config.network;

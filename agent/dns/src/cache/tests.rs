@@ -164,7 +164,7 @@ fn shuffling_eventually_returns_every_instance() {
 }
 
 #[test]
-fn answers_for_a_large_service_are_samples_that_fit_each_clients_size_limit() {
+fn an_answer_for_a_large_service_is_a_random_subset_that_fits_the_size_limit() {
     let mut cached = CatalogWithCache::with_instances(200);
     cached.world.config.enable_truncate = true;
     cached.config = Arc::new(cached.world.config.clone());

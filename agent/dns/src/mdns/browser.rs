@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_records_are_queried_and_unrelated_ones_ignored() {
+    fn the_browser_queries_for_missing_records_and_ignores_unrelated_records() {
         let query = MdnsQuery { name: "_a._tcp.local.".to_owned(), timeout: Duration::ZERO, v4: true, v6: false };
         let mut browser = Browser::new(&query).unwrap();
         let pending = |browser: &Browser| -> Vec<RecordType> {

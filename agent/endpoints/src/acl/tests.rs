@@ -97,7 +97,7 @@ fn has_only_empty_lists(body: &str) -> bool {
 }
 
 #[tokio::test]
-async fn without_permissions_every_route_denies_or_returns_nothing() {
+async fn protected_routes_return_no_data_to_a_token_without_permissions() {
     let world = AclTestAgent::with_sample_data().await;
     let nothing = world.create_token_with_rules("nothing", "").await;
     let Api::Server(server) = &*world.api else { unreachable!("it is a server") };
@@ -172,7 +172,7 @@ async fn a_transaction_reports_denied_operations_and_filters_its_results() {
 }
 
 #[tokio::test]
-async fn service_write_permits_catalog_changes_to_that_service_only() {
+async fn write_permission_on_a_service_allows_catalog_changes_to_that_service_only() {
     let world = AclTestAgent::with_sample_data().await;
     let service = world.create_token_with_rules("db", "service \"db\" { policy = \"write\" }").await;
     for (target, body, expected) in [
@@ -304,7 +304,7 @@ fn every_route_is_covered_by_the_acl_test_matrix() {
 }
 
 #[tokio::test]
-async fn templated_policies_grant_the_rules_in_their_preview() {
+async fn a_templated_policy_grants_write_access_only_to_the_service_that_it_names() {
     let world = AclTestAgent::with_sample_data().await;
     let (status, shown) =
         world.ask(None, Method::POST, "/v1/acl/templated-policy/preview/builtin/service", r#"{"Name": "db"}"#).await;

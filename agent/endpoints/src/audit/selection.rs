@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_forwarded_request_is_recorded_unless_it_may_be_background_work() {
+    fn forwarded_requests_are_audited_except_for_background_traffic() {
         let (client, site) = ("192.0.2.1:4000".parse().ok(), "lictor-delegated:site:1");
         for (method, path, token, peer, expected) in [
             (Method::GET, "/v1/kv/a?index=4", "", client, true),

@@ -102,7 +102,7 @@ async fn an_interrupted_upload_resumes_and_a_corrupt_upload_restarts() {
 }
 
 #[tokio::test]
-async fn storing_a_revision_deletes_the_oldest_one_and_its_content() {
+async fn storing_a_revision_beyond_the_limit_deletes_the_oldest_revision_and_its_blobs() {
     let api = start_hub().await;
     for number in 1..=REVISIONS_MAX + 1 {
         assert_eq!(submit_value(&api, number.to_string().as_bytes()).await.0, 200);

@@ -235,7 +235,7 @@ fn state_with_web_instances(instances: usize) -> Arc<State> {
 }
 
 #[tokio::test]
-async fn a_changed_batch_is_encoded_once_for_all_concurrent_requests() {
+async fn concurrent_requests_share_one_encoding_of_the_changed_part_of_a_list() {
     let (cache, request, counting, mut state) =
         (ListCache::new(8 << 20), request("/", None), CountingAuthorizer::default(), state_with_web_instances(1000));
     let list = counting.web_health_list();
@@ -251,7 +251,7 @@ async fn a_changed_batch_is_encoded_once_for_all_concurrent_requests() {
 }
 
 #[tokio::test]
-async fn a_list_that_exceeds_the_cache_is_shared_by_concurrent_requests() {
+async fn concurrent_requests_share_one_encoding_of_a_list_that_is_too_large_to_cache() {
     let (cache, request, counting, state) =
         (ListCache::new(1000), request("/", None), CountingAuthorizer::default(), state_with_web_instances(1000));
     let list = counting.web_health_list();

@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_cached_before_the_clock_is_set_is_not_evicted() {
+    async fn a_newly_cached_file_is_not_evicted_even_if_the_clock_is_not_set() {
         let folder = tempfile::tempdir().unwrap();
         let files = PluginDiskCache::new(folder.path());
         let bytes = |number: usize| Bytes::from(number.to_string());

@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failover_targets_become_datacenters_in_order() {
+    fn failover_targets_are_decoded_into_an_ordered_list_of_datacenters() {
         let datacenters = |failover: Value| {
             let query = decode(&json!({"Service": {"Service": "web", "Failover": failover}}));
             query.map(|query| query.service.failover.datacenters).map_err(|error| error.http_text())

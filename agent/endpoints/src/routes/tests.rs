@@ -10,7 +10,7 @@ use crate::handle;
 use crate::tests::synced_api;
 
 #[test]
-fn no_other_route_pattern_starts_with_a_high_traffic_prefix() {
+fn a_high_traffic_route_is_not_a_prefix_of_any_other_route() {
     for busy in BUSIEST_PREFIXES {
         let below: Vec<_> = route_metric_names().iter().filter(|name| name.starts_with(busy)).collect();
         assert_eq!(below, [&busy], "a pattern that begins with another one");

@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_keeps_sending_hits_the_time_or_byte_limit() {
+    async fn a_closing_connection_stops_discarding_input_at_the_time_or_byte_limit() {
         let (mut client, closed) = start_lingering_close();
         while client.write_all(b"x").await.is_ok() {
             tokio::time::sleep(Duration::from_secs(1)).await;

@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_large_body_is_written_in_slices_with_its_length() {
+    async fn a_large_body_is_streamed_with_a_content_length_header() {
         let body = json_of_size(2 * WRITE_SLICE_BYTES + 1);
         let response =
             prepare_response(&Compressor::new(), Response::encoded_json(body.clone()), ContentCoding::Fixed).await;

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_page_links_to_the_agent_root_for_any_content_path() {
+    async fn the_ui_page_has_the_correct_relative_path_to_the_api_wherever_the_ui_is_served() {
         for (path, above, root) in [("/ui/", "ui/", ".."), ("/a/b/", "b/", "../.."), ("/", "", ".")] {
             let ui = Ui { path: path.to_owned(), folder: None };
             let (status, _, page) = get(&ui, path).await;

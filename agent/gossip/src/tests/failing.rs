@@ -47,7 +47,7 @@ fn a_failed_member_is_reaped_after_the_reconnect_timeout() {
 }
 
 #[test]
-fn a_new_member_reaps_a_failed_member_at_the_same_time_as_existing_members() {
+fn a_member_that_joins_later_does_not_restart_the_reap_timer_of_a_failed_member() {
     let mut pool = Pool::default();
     for number in 0..4 {
         pool.add(Config { reconnect_timeout: Duration::from_secs(600), ..member_config(number) });
@@ -102,7 +102,7 @@ fn a_suspicion_with_an_implausibly_high_incarnation_is_ignored() {
 }
 
 #[test]
-fn a_suspected_member_is_notified_and_refutes() {
+fn a_suspected_member_is_notified_and_refutes_the_suspicion() {
     let mut pool = Pool::with_joined_members(3);
     pool.inject_message(2, 1, &suspect_message(1));
     assert!(pool.notes.iter().any(|(at, note)| *at == 2 && *note == Diagnostic::Suspected { name: "m0".to_owned() }));
@@ -114,7 +114,7 @@ fn a_suspected_member_is_notified_and_refutes() {
 }
 
 #[test]
-fn a_suspected_member_with_blocked_udp_refutes_over_a_stream() {
+fn a_member_refutes_a_suspicion_over_a_stream_if_udp_is_blocked() {
     let mut pool = Pool::with_joined_members(3);
     pool.blocked.insert(0);
     pool.inject_message(2, 1, &suspect_message(1));

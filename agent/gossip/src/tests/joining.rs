@@ -35,7 +35,7 @@ fn a_join_reports_contacted_and_failed_addresses() {
 }
 
 #[test]
-fn a_member_joining_itself_via_a_second_address_is_not_a_name_conflict() {
+fn a_member_reports_no_name_conflict_when_it_joins_itself_via_a_second_address() {
     let mut pool = Pool::default();
     pool.add(member_config(0));
     pool.also_at.insert(member_address(7), 0);
@@ -112,7 +112,7 @@ fn a_failed_member_can_rejoin_at_a_new_address() {
 }
 
 #[test]
-fn a_stale_address_is_not_a_name_conflict() {
+fn a_stale_message_with_a_members_old_address_causes_no_name_conflict() {
     let mut pool = Pool::with_joined_members(3);
     let before = pool.members[0].member("m2").unwrap().profile;
     pool.dead.insert(2);
@@ -127,7 +127,7 @@ fn a_stale_address_is_not_a_name_conflict() {
 }
 
 #[test]
-fn a_new_member_learns_of_left_and_failed_members() {
+fn a_new_member_learns_which_members_have_left_or_failed() {
     let mut pool = Pool::with_joined_members(4);
     pool.step(2, Input::Leave);
     pool.dead.insert(3);
@@ -151,7 +151,7 @@ fn new_tags_reach_all_members() {
 }
 
 #[test]
-fn recent_peers_are_the_other_live_members() {
+fn the_recent_peer_list_contains_only_other_live_members() {
     let mut pool = Pool::with_joined_members(3);
     pool.dead.insert(2);
     pool.run(60);

@@ -16,7 +16,7 @@ fn join_failure(pool: &Pool, number: usize) -> String {
 }
 
 #[test]
-fn packets_from_another_datacenter_are_rejected_counted_and_reported_once() {
+fn packets_from_another_datacenter_are_rejected_and_reported_only_once() {
     let mut pool = Pool::with_joined_members(2);
     pool.add(Config { label: "lan.dc2".to_owned(), ..member_config(2) });
     for _ in 0..3 {
@@ -63,7 +63,7 @@ fn a_duplicate_node_id_is_rejected_with_consuls_error_message() {
 }
 
 #[test]
-fn members_from_other_networks_are_refused() {
+fn members_outside_the_allowed_cidrs_are_refused() {
     let mut pool = Pool::default();
     let allowed = vec![Cidr::parse("10.0.0.0/30").unwrap()];
     for number in [0, 1, 5] {
@@ -162,7 +162,7 @@ fn truncated_packets_are_refused_and_counted() {
 
 /// Sends packets with a wrong key, and unencrypted packets, from many source ports.
 #[test]
-fn wrong_key_and_unencrypted_packets_are_counted_and_reported_once() {
+fn packets_with_a_wrong_key_or_no_encryption_are_counted_and_reported_only_once() {
     let key = |byte| KeyRing::new([Key::new(&[byte; 32]).unwrap()]);
     let mut pool = Pool::default();
     pool.add(Config { keys: key(1), ..member_config(0) });
@@ -179,7 +179,7 @@ fn wrong_key_and_unencrypted_packets_are_counted_and_reported_once() {
 }
 
 #[test]
-fn unanswered_streams_are_counted_and_reported_once() {
+fn failed_state_syncs_are_counted_and_reported_only_once() {
     let mut pool = Pool::with_joined_members(2);
     pool.silent.insert(1);
     pool.run(200);

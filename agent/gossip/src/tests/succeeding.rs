@@ -46,7 +46,7 @@ fn a_member_that_lost_its_disk_regains_its_name_immediately() {
 
 /// The clock moves backward on a host without a real-time clock that starts before its time is synchronized.
 #[test]
-fn a_member_that_lost_its_disk_regains_its_name_despite_an_earlier_clock() {
+fn a_member_that_lost_its_disk_regains_its_name_even_if_its_clock_went_backward() {
     let mut pool = Pool::default();
     (0..3).for_each(|number| pool.add(Config { incarnation: 1000, ..member_config(number) }));
     (1..3).for_each(|number| pool.join(number, 0));
@@ -59,7 +59,7 @@ fn a_member_that_lost_its_disk_regains_its_name_despite_an_earlier_clock() {
 }
 
 #[test]
-fn a_moved_member_is_known_at_its_new_address() {
+fn other_members_learn_the_new_address_of_a_member_that_moved() {
     let mut pool =
         pool_with_restarted_member(Config { address: member_address(9), incarnation: 9, ..member_config(1) });
     assert!(pool.run_until(3, |pool| is_listed_as_alive(pool, 3)).is_some());
@@ -74,7 +74,7 @@ fn a_new_host_takes_over_a_name_if_the_old_host_does_not_respond() {
 }
 
 #[test]
-fn a_new_host_with_a_lower_incarnation_takes_over_a_name() {
+fn a_new_host_takes_over_a_dead_members_name_despite_a_lower_incarnation_number() {
     let mut pool = Pool::default();
     (0..3).for_each(|number| pool.add(Config { incarnation: 1000, ..member_config(number) }));
     (1..3).for_each(|number| pool.join(number, 0));
@@ -89,7 +89,7 @@ fn a_new_host_with_a_lower_incarnation_takes_over_a_name() {
 /// One member is offline while another member moves. It then receives the moved member's refutation before it learns
 /// the new address.
 #[test]
-fn a_moved_member_stays_alive_if_its_refutation_arrives_before_its_new_address() {
+fn a_moved_member_is_not_marked_as_failed_by_a_peer_that_missed_the_address_change() {
     for id in [NodeId(1001), NodeId(7)] {
         let mut pool = Pool::with_joined_members(3);
         pool.dead.extend([1, 2]);
@@ -134,7 +134,7 @@ fn the_old_name_of_a_renamed_member_is_marked_as_left() {
 /// A second node cannot take a live member's name. This holds even if the node joins through a member that has had no
 /// recent contact with the name's holder.
 #[test]
-fn a_live_member_keeps_its_name_against_a_conflicting_broadcast() {
+fn a_conflicting_broadcast_cannot_take_over_the_name_of_a_live_member() {
     let mut pool = Pool::with_joined_members(4);
     let rival =
         Profile { id: NodeId(7), address: member_address(9), revision: 9, ..(*pool.members[1].me().profile).clone() };
@@ -147,7 +147,7 @@ fn a_live_member_keeps_its_name_against_a_conflicting_broadcast() {
 }
 
 #[test]
-fn leaving_aborts_joins_that_are_waiting_on_a_name_conflict() {
+fn a_join_that_waits_on_a_name_conflict_ends_when_the_contacted_member_leaves() {
     let mut pool =
         pool_with_restarted_member(Config { address: member_address(9), incarnation: 9, ..member_config(1) });
     pool.run_for(std::time::Duration::from_millis(5));

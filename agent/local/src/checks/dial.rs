@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_port_may_be_the_name_of_a_service() {
+    async fn a_port_can_be_given_as_a_service_name_such_as_http() {
         let deadline = Instant::now() + Duration::from_secs(60);
         for (written, expected) in [
             ("127.0.0.1:http", Ok("127.0.0.1:80")),

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_script_is_over_its_memory_limit_only_if_it_is_large_and_the_host_is_low_on_memory() {
+    fn a_script_exceeds_its_memory_limit_only_while_the_host_is_low_on_memory() {
         let proc = tempfile::tempdir().unwrap();
         for (process, group, kib) in [(7, 7, 10_000), (8, 7, 20_000), (9, 9, 20_000)] {
             let directory = proc.path().join(process.to_string());

@@ -94,7 +94,7 @@ fn http_response_text(status: &str, body: &str) -> String {
 }
 
 #[tokio::test]
-async fn http_status_code_sets_the_result_and_appears_in_the_output() {
+async fn the_http_status_code_determines_the_check_status_and_output() {
     let address = serve(|request| {
         let path = request.split(' ').nth(1).unwrap();
         http_response_text(&path[1..].replace('_', " "), "hello\n")
@@ -224,7 +224,7 @@ async fn advance_one_hour() {
 }
 
 #[tokio::test]
-async fn http_times_out_without_a_response() {
+async fn an_http_check_times_out_if_the_server_does_not_respond() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());
     let running = start_with_long_timeout(http_check(url.clone()));

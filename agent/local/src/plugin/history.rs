@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn the_series_limit_blocks_new_series_until_checks_are_removed() {
+    fn new_series_are_dropped_while_the_series_limit_is_reached() {
         let histories = Histories::default();
         for number in 0..SERIES_MAX / 2 {
             histories.record(&sample_run(&number.to_string(), ""), &metrics());

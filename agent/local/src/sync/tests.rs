@@ -108,7 +108,7 @@ async fn wait_for_check_result(handle: &LocalHandle, wanted: (Status, &str)) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_panicking_probe_is_critical_and_the_check_runs_again() {
+async fn a_check_turns_critical_and_runs_again_after_its_probe_panics() {
     let (handle, _task, catalog) = start_with_empty_catalog(None).await;
     assert_eq!(handle.send(add_web_service_input()).await, Ok(()));
     let defect = "could not run the check because of a bug in the agent; the service's health is unknown";

@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_http2_request_outlasts_the_idle_timeout() {
+    async fn the_idle_timeout_does_not_interrupt_a_slow_http2_request() {
         let ((client, server), (_guard, shutdown), started) = (duplex(4096), Shutdown::channel(), Instant::now());
         tokio::spawn(serve(Box::new(server), Caller::default(), Arc::new(SlowHandler), shutdown));
         let (mut sender, connection) = h2::client::handshake(client).await.unwrap();

@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_upper_ends_of_buckets() {
+    fn a_percentile_is_reported_as_the_upper_bound_of_its_bucket() {
         let mut histogram = Histogram::<()>::new();
         assert_eq!(histogram.percentile_stats(), PercentileStats::default());
         for value in [0, 1, 2, 3, 1000] {
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_value_is_counted() {
+    fn the_histogram_can_record_u64_max() {
         let mut histogram = Histogram::<()>::new();
         histogram.record(u64::MAX);
         assert_eq!(histogram.quantile_per_mille(500), u64::MAX);

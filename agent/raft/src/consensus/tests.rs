@@ -51,7 +51,7 @@ async fn start_in(dir: &Path) -> (Consensus, Arc<Store>) {
 }
 
 #[tokio::test]
-async fn an_acknowledged_write_is_published() {
+async fn an_acknowledged_write_is_already_visible_in_the_store() {
     let (consensus, store) = start(Arc::new(MemoryDisk::new())).await;
 
     let applied = consensus.write(put_command("k", b"v")).await.unwrap();
@@ -98,7 +98,7 @@ async fn concurrent_writes_all_complete() {
 }
 
 #[tokio::test]
-async fn a_steady_load_is_compacted_and_the_file_stays_small() {
+async fn compaction_keeps_the_log_file_small_under_steady_writes() {
     let dir = tempfile::tempdir().unwrap();
     let (consensus, _) = start_in(dir.path()).await;
     let value = vec![7; 100 << 10];
@@ -166,7 +166,7 @@ async fn a_data_dir_of_another_node_is_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_leader_a_write_is_refused_after_the_hold_time() {
+async fn a_write_is_refused_if_no_leader_appears_before_the_timeout() {
     let mut config = config(Arc::new(MemoryDisk::new()), &new_store());
     config.bootstrap = false;
     let consensus = Consensus::start(config).await.unwrap();

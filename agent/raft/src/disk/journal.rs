@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn zeroed_blocks_are_classified_by_their_position() {
+    fn zeroed_blocks_are_reported_as_damage_unless_an_interrupted_append_explains_them() {
         let (torn, intact) = (Some((2, true)), Some((3, false)));
         let cases =
             [(0..1, None), (1..3, None), (3..4, torn), (2..5, torn), (4..6, None), (2..30, None), (6..99, intact)];
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_with_an_unwritten_block_was_never_acknowledged() {
+    fn a_scan_discards_a_partly_written_last_record_without_reporting_damage() {
         for unwritten in 2..5 {
             let mut journal = journal_with_three_records();
             journal.mark_blocks_unused(&[unwritten]).unwrap();
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_journal_rejects_appends_and_is_read_completely() {
+    fn a_full_journal_rejects_appends_and_all_its_records_stay_readable() {
         let mut journal = journal_with_three_records();
         while journal.append(&[entry(4, 1)]).unwrap() {}
         assert_eq!(scan_summary(&journal), Some((JOURNAL_BLOCKS - 2, false)));

@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_is_bounded_by_bytes_but_never_empty() {
+    fn a_read_returns_at_least_one_entry_even_if_that_exceeds_the_byte_limit() {
         let mut records = Records::default();
         records.apply(Op::Append((1..=5).map(entry).collect()));
 

@@ -265,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dropped_completion_reports_failure() {
+    fn dropping_a_completion_callback_reports_an_error() {
         let (sender, answers) = mpsc::channel();
 
         drop(Completion::new(move |result| sender.send(result).unwrap()));

@@ -78,7 +78,7 @@ async fn entries_evicted_from_the_ring_buffer_are_read_from_disk() {
 }
 
 #[tokio::test]
-async fn the_ring_limit_includes_per_entry_overhead() {
+async fn the_ring_buffer_size_limit_includes_per_entry_overhead() {
     let (mut log, _) = store_on(FileSystem::default().open_disk(Duration::ZERO).await.unwrap()).await;
     let small = |index| Entry { log_id: log_id(1, index), payload: Payload::Blank };
 
@@ -98,7 +98,7 @@ async fn a_batch_of_entries_is_limited_in_size_whether_it_is_read_from_memory_or
 }
 
 #[tokio::test]
-async fn truncating_at_an_evicted_index_removes_entries_from_ring_buffer_and_disk() {
+async fn truncation_also_removes_entries_that_exist_only_on_disk() {
     let mut log = filled_log().await;
 
     log.truncate_after(Some(log_id(1, 2))).await.unwrap();
@@ -109,7 +109,7 @@ async fn truncating_at_an_evicted_index_removes_entries_from_ring_buffer_and_dis
 }
 
 #[tokio::test]
-async fn purging_up_to_an_evicted_index_removes_the_oldest_entries() {
+async fn purging_also_removes_entries_that_exist_only_on_disk() {
     let mut log = filled_log().await;
 
     log.purge(log_id(1, 5)).await.unwrap();

@@ -271,7 +271,7 @@ async fn a_write_does_not_wait_for_a_frozen_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_quorum_writes_fail_after_the_hold_time() {
+async fn writes_fail_after_a_timeout_if_there_is_no_quorum() {
     let wires = Arc::<TestNetwork>::default();
     let servers = wires.start_three_servers().await;
     wires.cut.lock().unwrap().extend([id_of(&servers[1].0), id_of(&servers[2].0)]);
@@ -300,7 +300,7 @@ async fn a_forwarded_write_times_out_if_no_new_leader_can_be_elected() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_single_voter_stays_leader_without_contact_to_non_voters() {
+async fn a_sole_voter_stays_leader_even_if_it_cannot_reach_the_non_voters() {
     let wires = Arc::<TestNetwork>::default();
     let (a, _) = wires.start("a", true).await;
     let (b, _) = wires.start("b", false).await;
@@ -316,7 +316,7 @@ async fn a_single_voter_stays_leader_without_contact_to_non_voters() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_heartbeat_from_a_deposed_leader_does_not_count_as_contact() {
+async fn a_heartbeat_from_a_deposed_leader_does_not_reset_the_last_contact_time() {
     let wires = Arc::<TestNetwork>::default();
     let servers = wires.start_three_servers().await;
     let (from, to) = (raft_id(&id_of(&servers[0].0)), raft_id(&id_of(&servers[1].0)));
@@ -490,7 +490,7 @@ async fn misaddressed_and_malformed_messages_are_rejected() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_follower_read_after_a_write_waits_only_for_network_latency() {
+async fn a_follower_can_read_a_new_write_without_extra_delay() {
     let wires = Arc::<TestNetwork>::default();
     let servers = wires.start_three_servers().await;
     servers[0].0.write(put_command("k", 1)).await.unwrap();

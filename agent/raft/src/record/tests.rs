@@ -22,7 +22,7 @@ fn put_entry() -> Entry {
 }
 
 #[test]
-fn stored_bytes_never_change() {
+fn the_binary_encoding_of_records_is_stable() {
     let vote = Vote::new_committed(2, 300);
     assert_eq!(*encode_vote(&vote), [1, 2, 172, 2, 1]);
     assert_eq!(*encode_log_id(log_id(2, 300)), [1, 2, 172, 2]);

@@ -76,7 +76,7 @@ fn keys(state: &State) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn examine_reports_the_state_without_changing_the_disk() {
+async fn examining_a_surviving_server_reports_its_state_without_changing_the_disk() {
     let dir = tempfile::tempdir().unwrap();
     let disk = survivor_disk(dir.path()).await;
     let before = disk.load().await.unwrap();
@@ -125,7 +125,7 @@ async fn recovering_twice_or_after_a_snapshot_loses_no_data() {
 }
 
 #[tokio::test]
-async fn a_crash_during_recovery_before_the_log_is_purged_is_harmless() {
+async fn recovery_keeps_all_data_even_if_it_crashes_before_purging_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let disk = survivor_disk(dir.path()).await;
     SurvivingServer::examine(disk.clone(), "a")

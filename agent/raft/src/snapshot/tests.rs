@@ -98,7 +98,7 @@ fn encoded_state(writes: u64) -> SnapshotData {
 }
 
 #[tokio::test]
-async fn a_snapshot_read_during_replacement_is_consistent() {
+async fn a_reader_gets_a_consistent_snapshot_while_the_snapshot_is_being_replaced() {
     let disk = Arc::new(GatedDisk::default());
     let store = SnapshotStore::load(disk.clone(), Arc::default()).await.unwrap();
     let (old, new) = (encoded_state(3), encoded_state(9));

@@ -62,7 +62,7 @@ fn range_over_an_integer_counts_from_zero() {
 }
 
 #[test]
-fn unbounded_recursion_growth_and_nesting_are_rejected() {
+fn a_template_fails_if_it_exceeds_the_recursion_or_size_or_nesting_limit() {
     let deep = run("{{ define \"a\" }}{{ template \"a\" }}{{ end }}{{ template \"a\" }}").expect_err("it calls itself");
     assert!(deep.contains("exceeded maximum template depth (250)"), "{deep}");
     let endless = run("{{ $x := \"ab\" }}{{ range 100 }}{{ $x = twice $x }}{{ end }}").expect_err("it doubles a text");

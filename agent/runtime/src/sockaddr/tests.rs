@@ -32,7 +32,7 @@ fn sample_interfaces() -> Vec<Interface> {
 }
 
 #[test]
-fn sources_match_go_sockaddr() {
+fn address_lookup_functions_match_go_sockaddr() {
     for (expression, expected) in [
         (
             "GetAllInterfaces | join \"address\" \" \"",

@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn restarts_without_events_do_not_evict_older_events() {
+    async fn repeated_restarts_do_not_rotate_away_existing_audit_events() {
         let directory = tempfile::tempdir().unwrap();
         write_and_flush(&open_sink(directory.path()), "first\n").await;
         (0..5).for_each(|_| drop(open_sink(directory.path())));
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn dropped_events_are_counted_and_announced_once() {
+    async fn dropped_events_are_counted_and_reported_once_in_the_audit_log() {
         let root = tempfile::tempdir().unwrap();
         let directory = root.path().join("audit");
         let sink = open_sink(&directory);

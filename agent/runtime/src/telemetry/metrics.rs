@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn prometheus_text_has_families_and_escaped_labels() {
+    fn prometheus_output_has_help_and_type_lines_and_escaped_labels() {
         let (_, metrics) = metrics_at(1_000_000);
         metrics.count(Counter::RaftApply);
         metrics.count(Counter::RaftApply);

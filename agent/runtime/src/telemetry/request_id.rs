@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn without_debug_logging_an_id_is_propagated_but_not_generated() {
+    async fn request_ids_are_propagated_but_not_generated_when_debug_logging_is_off() {
         assert_eq!([RequestId::generate(), RequestId::of_packet(b"query"), RequestId::current()], [None; 3]);
         assert_eq!(RequestId(7).scope(async { RequestId::current() }).await, RequestId::parse("0000000000000007"));
     }

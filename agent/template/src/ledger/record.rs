@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn the_contents_before_and_after_an_interrupted_write_are_both_recognized() {
+    fn both_old_and_new_contents_count_as_rendered_after_an_interrupted_write() {
         let mut managed = written_over(Found::Nothing, "1");
         managed.expect_write(&file("1"), BlobRef::of(b"2"));
         managed.expect_write(&file("2"), BlobRef::of(b"3"));
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_that_succeeded_is_due_again_only_after_a_change() {
+    fn a_successful_command_runs_again_only_after_its_inputs_change() {
         let (mut run, first) = (CommandRun::default(), Digest::of(b"1"));
         for (receipt, files_change, is_owed) in
             [(first, false, true), (first, false, false), (first, true, true), (Digest::of(b"2"), false, true)]
@@ -301,12 +301,12 @@ mod tests {
     }
 
     #[test]
-    fn a_command_that_is_cut_short_runs_a_bounded_number_of_times() {
+    fn a_command_that_keeps_being_interrupted_is_retried_a_limited_number_of_times() {
         assert_eq!(starts_in_ten_runs(false, |_| {}), UNFINISHED_STARTS_MAX);
     }
 
     #[test]
-    fn a_file_that_changes_at_each_restart_causes_a_bounded_number_of_restarts() {
+    fn agent_restarts_are_limited_even_if_the_rendered_file_changes_on_every_start() {
         assert_eq!(starts_in_ten_runs(true, |run| run.finish_during_stop(true)), UNFINISHED_STARTS_MAX);
     }
 }

@@ -77,7 +77,7 @@ impl Node {
 }
 
 #[tokio::test]
-async fn a_created_directory_is_removed_with_its_last_file() {
+async fn cleanup_removes_a_directory_created_for_templates_once_it_is_empty() {
     let node = Node::new();
     node.render("new/deep/a", "1").await;
     node.render("new/deep/b", "1").await;
@@ -103,7 +103,7 @@ async fn removing_a_template_restores_the_original_file_with_its_mode_and_leaves
 }
 
 #[tokio::test]
-async fn a_deleted_private_file_is_rendered_again_as_a_private_file() {
+async fn a_deleted_file_is_rendered_again_with_its_original_restrictive_mode() {
     let node = Node::new();
     fs::write(node.path("a"), "local").unwrap();
     fs::set_permissions(node.path("a"), Permissions::from_mode(0o600)).unwrap();
@@ -127,7 +127,7 @@ async fn symlinks_at_destinations_are_intact_after_their_templates_are_removed()
 }
 
 #[tokio::test]
-async fn a_removal_does_not_follow_a_link_that_replaced_a_directory() {
+async fn cleanup_does_not_follow_a_symlink_that_replaced_a_directory() {
     let node = Node::new();
     node.render("new/a", "1").await;
     fs::rename(node.path("new"), node.0.path().join("moved")).unwrap();
@@ -137,7 +137,7 @@ async fn a_removal_does_not_follow_a_link_that_replaced_a_directory() {
 }
 
 #[tokio::test]
-async fn a_file_that_was_replaced_on_the_node_stays() {
+async fn cleanup_keeps_a_rendered_file_that_was_overwritten_locally() {
     let node = Node::new();
     node.render("a", "hub").await;
     fs::write(node.path("a"), "local").unwrap();
@@ -196,7 +196,7 @@ async fn a_file_is_deleted_once_its_plugin_no_longer_renders_it() {
 }
 
 #[tokio::test]
-async fn a_file_that_is_too_large_to_save_is_not_replaced() {
+async fn an_existing_file_is_not_overwritten_if_it_is_too_large_to_back_up() {
     let node = Node::new();
     fs::File::create(node.path("a")).unwrap().set_len(store::COPY_BYTES_MAX + 1).unwrap();
     let error = Node::write_files(node.template("a").await, &[""], "1").await.unwrap_err();
@@ -205,7 +205,7 @@ async fn a_file_that_is_too_large_to_save_is_not_replaced() {
 }
 
 #[tokio::test]
-async fn no_file_is_created_without_its_record() {
+async fn a_file_is_not_created_if_the_ledger_cannot_be_written() {
     let node = Node::new();
     fs::write(node.0.path().join("data"), "not a directory").unwrap();
     let error = Node::write_files(node.template("a").await, &[""], "1").await.unwrap_err();

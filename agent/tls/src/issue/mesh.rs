@@ -155,7 +155,7 @@ mod tests {
     const TEN_DAY_VALIDITY: Validity = Validity { from_ms: 0, until_ms: 10 * 86_400_000 };
 
     #[test]
-    fn a_cross_signed_root_verifies_leaves_of_the_new_root() {
+    fn a_leaf_certificate_of_a_new_root_verifies_against_the_cross_signed_root() {
         let [old, new] = [1, 2].map(|serial| {
             create_mesh_root(&format!("mesh {serial}"), "a.consul", serial, None, TEN_DAY_VALIDITY).unwrap()
         });

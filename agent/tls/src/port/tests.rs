@@ -95,7 +95,7 @@ async fn verify_incoming_requires_a_trusted_client_certificate() {
 }
 
 #[tokio::test]
-async fn an_idle_client_is_closed_after_the_handshake_timeout() {
+async fn an_idle_client_is_disconnected_after_the_handshake_timeout() {
     let (files, tls) = (Files::new(), Arc::default());
     let settings = PortTlsSettings { handshake_timeout: Duration::from_millis(20), ..port_settings_for(&files) };
     PortTls::load(&tls, &settings).await.expect("good files");

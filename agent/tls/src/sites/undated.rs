@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn dates_do_not_matter_in_direct_or_cross_signed_chains() {
+    fn validity_dates_are_ignored_in_both_direct_and_cross_signed_chains() {
         let [(root, first), (_, second), (own, third)] = ["a", "b", "c"].map(|name| create_test_ca(name, &[]));
         let older = pem_to_der(&first.cross_sign(&second, two_years_from(30)).unwrap());
         let newer = pem_to_der(&second.cross_sign(&third, two_years_from(56)).unwrap());

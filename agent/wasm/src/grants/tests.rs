@@ -46,7 +46,7 @@ fn invalid_network_grants_report_the_cause_and_an_example() {
 }
 
 #[test]
-fn a_host_name_grant_covers_the_ordinary_addresses_that_the_name_resolves_to() {
+fn a_host_name_grant_covers_resolved_addresses_except_loopback_and_link_local() {
     let grant = NetworkGrant::parse("DB.example.:5432").unwrap();
     assert_eq!(grant.to_string(), "db.example:5432");
     for (name, to, allowed) in [
@@ -180,7 +180,7 @@ mod any_text {
 /// Checks that a host name grant does not cover link-local or multicast addresses. The test uses no sockets, so that a
 /// regression cannot send a packet to the network.
 #[test]
-fn a_name_must_not_resolve_to_a_link_local_or_multicast_address() {
+fn a_host_name_grant_does_not_cover_link_local_or_multicast_addresses() {
     let allowed = |address: &str| network::may_resolve_to("api.example", address.parse().unwrap());
     assert_eq!(["169.254.1.1", "224.0.0.1", "fe80::1", "192.0.2.1"].map(allowed), [false, false, false, true]);
 }

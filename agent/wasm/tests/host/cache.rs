@@ -32,7 +32,7 @@ async fn compiled_code_is_reused_from_the_cache() {
 }
 
 #[tokio::test]
-async fn a_damaged_or_foreign_cache_entry_is_recompiled() {
+async fn a_plugin_is_recompiled_if_its_cache_entry_is_damaged() {
     let folder = tempfile::tempdir().unwrap();
     let cache = folder.path();
     fixture_with_cache(cache).load("trivial").await;

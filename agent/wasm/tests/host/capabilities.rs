@@ -173,7 +173,7 @@ async fn only_granted_serial_ports_are_opened() {
 }
 
 #[tokio::test]
-async fn only_one_run_or_process_uses_a_serial_bus_at_a_time() {
+async fn a_serial_port_has_only_one_user_at_a_time() {
     let devices = DevicePluginFixture::new().await;
     let port = UppercaseEchoTerminal::new();
     let directory = tempfile::tempdir().unwrap();

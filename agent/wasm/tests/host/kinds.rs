@@ -6,7 +6,7 @@ use agent_wasm::{Grants, Host, Limits, Target, World};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 #[tokio::test]
-async fn one_component_can_be_a_check_a_notifier_and_a_discoverer() {
+async fn one_component_can_act_as_check_and_notifier_and_discoverer() {
     let fixture = Fixture::new();
     let plugin = fixture.load("devices").await;
     assert_eq!(World::ALL.map(|world| plugin.supports(world)), [true, false, true, true]);

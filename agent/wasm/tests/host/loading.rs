@@ -55,7 +55,7 @@ async fn non_components_are_rejected_with_the_reason() {
 }
 
 #[tokio::test]
-async fn unsupported_worlds_and_versions_are_named_in_the_error() {
+async fn the_load_error_names_the_unsupported_plugin_interface_or_version() {
     let trivial = guest_component("trivial");
     let text = load_error_message(replace_name_in_component(
         &trivial,
@@ -106,7 +106,7 @@ async fn precompiled_code_runs_only_on_its_target() {
 }
 
 #[tokio::test]
-async fn portable_bytecode_is_interrupted_like_native_code() {
+async fn the_cpu_limit_also_applies_to_portable_bytecode() {
     let fixture = Fixture::new();
     let compiled = Host::compile(&guest_component("hostile"), Target::Portable).unwrap();
     let plugin = fixture.host.load_trusted(compiled).await.unwrap();

@@ -67,7 +67,7 @@ fn missing_records_are_requested() {
 }
 
 #[test]
-fn a_withdrawn_record_removes_the_service() {
+fn a_service_is_removed_when_one_of_its_records_arrives_with_ttl_zero() {
     for withdrawn in [0, 1, 3] {
         let mut browser = browser("_ipp._tcp").unwrap();
         browser.receive(&encode_response(&printer_records()), DEVICE).unwrap();

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_growth_ignores_an_outlier_and_detects_a_trend() {
+    fn the_memory_growth_estimate_ignores_an_outlier_and_detects_a_trend() {
         let mut level = vec![40; 50];
         level[0] = 20;
         assert_eq!(memory_growth_percent(&level), 0.0);

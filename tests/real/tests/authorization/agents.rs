@@ -40,7 +40,7 @@ fn the_agent_token_deregisters_a_service_whose_token_is_gone() {
 }
 
 #[test]
-fn without_servers_the_cache_obeys_the_down_policy_and_never_serves_a_deleted_token() {
+fn a_client_agents_cache_obeys_the_acl_down_policy_while_servers_are_down() {
     for (policy, serves_cached) in [("deny", false), ("extend-cache", true)] {
         let (directory, (server, root)) =
             (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));

@@ -175,7 +175,7 @@ fn a_sidecar_cannot_expose_the_local_port_of_another_service_or_the_agent() {
 }
 
 #[test]
-fn a_proxy_cannot_claim_a_port_that_the_check_of_another_service_uses() {
+fn a_proxy_cannot_claim_a_port_used_by_another_services_check() {
     let directory = tempfile::tempdir().unwrap();
     let (_agent, root) = start(directory.path(), "connect { sidecars = true }");
     let (web, shop) = (
@@ -198,7 +198,7 @@ fn a_proxy_cannot_claim_a_port_that_the_check_of_another_service_uses() {
 /// Version 0.7 did not store the origin of a registration. The agent treats such a registration as if its token lacked
 /// `agent:write`.
 #[test]
-fn after_a_restart_a_stored_check_runs_only_if_its_token_may_use_the_plugin() {
+fn a_check_reloaded_from_disk_runs_only_if_its_token_may_use_the_plugin() {
     let directory = tempfile::tempdir().unwrap();
     let file = write_file(directory.path(), "trivial.wasm", &guest_component("trivial"));
     let address = unique_address();
@@ -238,7 +238,7 @@ fn after_a_restart_a_stored_check_runs_only_if_its_token_may_use_the_plugin() {
 }
 
 #[test]
-fn validate_rejects_an_unknown_secret_and_warns_about_a_shared_api_port() {
+fn validate_rejects_an_unknown_secret_and_warns_if_shared_ports_includes_the_api_port() {
     let directory = tempfile::tempdir().unwrap();
     let config = r#"data_dir = "/data" bind_addr = "127.0.0.1" shared_ports = ["8000-9000"]
         check { name = "meter" http = "http://h/?k=${secret:typo}" interval = "5s" }"#;

@@ -39,7 +39,7 @@ fn assert_rejected(result: Result<Value, String>, reason: &str) {
 }
 
 #[test]
-fn cached_signing_keys_follow_a_rotation_and_survive_an_outage() {
+fn login_picks_up_rotated_signing_keys_and_uses_cached_keys_during_an_issuer_outage() {
     let (mut agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     let issuer = Provider::start("http");
     let [old, new, unknown] = ["old", "new", "unknown"].map(SigningKey::new);
@@ -95,7 +95,7 @@ fn oidc_discovery_verifies_the_issuer_and_requires_a_trusted_certificate() {
 }
 
 #[test]
-fn a_misbehaving_issuer_fails_the_login_and_the_log_has_the_cause() {
+fn a_login_fails_and_the_cause_is_logged_if_the_issuer_misbehaves() {
     let (mut agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     let (issuer, plain, key) = (Provider::start("https"), Provider::start("http"), SigningKey::new("a"));
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -160,7 +160,7 @@ fn rsa_signatures_made_by_openssl_are_verified() {
 }
 
 #[test]
-fn unsafe_auth_method_settings_are_rejected_by_name() {
+fn an_unsafe_auth_method_setting_is_rejected_with_the_reason() {
     let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     let (plain, jwt) = (Provider::start("http"), SigningKey::new("a").sign(&json!({})));
     let https = plain.url.replace("http", "https");

@@ -84,7 +84,7 @@ fn a_stream_delivers_keys_that_become_readable() {
 }
 
 #[test]
-fn templates_and_watches_follow_the_default_token_and_its_policy() {
+fn templates_and_watches_update_when_the_default_token_or_its_policy_changes() {
     let directory = tempfile::tempdir().unwrap();
     let files = ["template", "watch"].map(|name| directory.path().join(name));
     let config = format!(

@@ -109,7 +109,7 @@ fn an_agent_joins_the_pods_that_it_lists_with_a_kubeconfig() {
 }
 
 #[test]
-fn the_error_for_an_unsupported_provider_names_it_but_omits_its_credentials() {
+fn the_warning_for_an_unsupported_provider_shows_the_provider_name_but_no_credentials() {
     let directory = tempfile::tempdir().unwrap();
     let config = r#"data_dir = "data" bind_addr = "127.0.0.1"
         retry_join = ["provider=aws secret_access_key=hunter2", "provider=mdns servce=a"]

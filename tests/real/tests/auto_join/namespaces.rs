@@ -16,7 +16,7 @@ fn start_server(host: &Host) -> Agent {
 }
 
 #[test]
-fn an_agent_joins_a_server_that_is_announced_by_mdns_later() {
+fn an_agent_retries_joining_until_a_server_is_announced_over_mdns() {
     let (network, directory) = (Network::with_hosts(2), tempfile::tempdir().unwrap());
     let mut responder = Responder::start(network.host(1));
     responder.publish_or_withdraw("Printer", "_ipp._tcp", 631);
@@ -63,7 +63,7 @@ fn a_pod_joins_with_its_service_account() {
 }
 
 #[test]
-fn an_agent_starts_although_its_join_address_is_its_own() {
+fn an_agent_starts_even_if_it_is_told_to_join_its_own_address() {
     let network = Network::with_hosts(1);
     let host = network.host(0);
     let own = r#"{{ GetAllInterfaces | include "network" "127.0.0.0/8" | attr "address" }}"#;

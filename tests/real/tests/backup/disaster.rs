@@ -87,7 +87,7 @@ fn a_hub_is_rebuilt_from_its_backup_and_everything_reconnects() {
 }
 
 #[test]
-fn after_a_restore_clients_of_the_old_and_the_new_ca_renew_their_certificates() {
+fn clients_of_both_the_old_and_the_new_ca_renew_their_certificates_after_a_restore() {
     let (mut lab, flags) = (Lab::new(), [VERIFY_TLS_FLAG, r#"-hcl=certificate_lifetime = "1m""#]);
     let server = lab.bootstrap("server", &flags);
     let [old, _] = ["old", "revoked"].map(|name| lab.start(name, &[&create_invitation_flag(&lab, &server, "invite")]));
@@ -134,7 +134,7 @@ fn an_auto_encrypt_client_reconnects_after_a_restore() {
 }
 
 #[test]
-fn a_bootstrap_token_survives_restoring_a_backup_from_before_acls() {
+fn the_bootstrap_token_survives_the_restore_of_a_backup_made_without_acls() {
     let mut lab = Lab::new();
     let anonymous = Api { secret: String::new(), ..lab.bootstrap("server", &[]) };
     anonymous.call_ok("PUT kv/k v");

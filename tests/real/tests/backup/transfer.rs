@@ -11,7 +11,7 @@ use crate::authorization::api::{Api, ROOT_TOKEN, default_deny_flag, eventually, 
 const VALUE_BYTES: usize = 500_000;
 
 #[test]
-fn an_archive_larger_than_any_rpc_message_goes_through_a_client_to_another_datacenter() {
+fn a_large_snapshot_of_another_datacenter_can_be_saved_and_restored_via_a_client_agent() {
     let mut lab = Lab::new();
     let hub = lab.bootstrap("hub", &[]);
     let site =
@@ -28,7 +28,7 @@ fn an_archive_larger_than_any_rpc_message_goes_through_a_client_to_another_datac
 }
 
 #[test]
-fn snapshots_stream_through_a_leader_a_follower_and_a_client() {
+fn snapshots_can_be_saved_and_restored_via_a_leader_or_follower_or_client_agent() {
     let (mut lab, acl, token) = (Lab::new(), default_deny_flag(""), root_token_flag());
     let leader = lab.bootstrap("leader", &[&acl, &token]);
     let join = format!("-retry-join={}", leader.address);
@@ -82,7 +82,7 @@ fn an_interrupted_or_damaged_restore_changes_nothing() {
 }
 
 #[test]
-fn a_server_that_cannot_spool_a_snapshot_still_sends_its_content_length() {
+fn a_snapshot_response_has_a_content_length_even_if_no_temp_file_can_be_created() {
     let mut lab = Lab::new();
     let server = lab.bootstrap("server", &[]);
     write_large_keys(&server, 4);

@@ -45,7 +45,7 @@ fn one_request_id_links_the_logs_from_a_client_agent_to_the_leader() {
 }
 
 #[test]
-fn a_request_id_reaches_another_datacenter_through_a_server_without_debug_logs() {
+fn a_request_id_reaches_another_datacenter_even_if_the_relay_has_debug_logging_off() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
     let mut hub = start(root, "hub", &["-server", "-bootstrap"]);

@@ -10,7 +10,7 @@ fn parse_table_rows(table: &str) -> impl Iterator<Item = (&str, &str)> {
 }
 
 #[test]
-fn every_command_and_flag_is_known_or_rejected_by_name() {
+fn every_consul_command_and_flag_is_either_accepted_or_rejected_with_a_clear_error() {
     let shell = Shell::without_agent();
     for (command, flags) in parse_table_rows(include_str!("../../../cases/reference/commands.txt")) {
         if flags == " !" {

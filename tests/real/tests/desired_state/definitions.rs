@@ -108,7 +108,7 @@ fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
 }
 
 #[test]
-fn a_client_agent_runs_its_definitions_without_a_server() {
+fn a_client_agent_restores_its_definitions_from_the_hub_without_reaching_a_server() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let server = lab.start("server", unique_address(), &[], &site_config(&[&hub], 1));
@@ -125,7 +125,7 @@ fn a_client_agent_runs_its_definitions_without_a_server() {
 }
 
 #[test]
-fn a_site_rejects_a_whole_revision_while_it_exceeds_the_sites_limits() {
+fn a_site_rejects_a_whole_revision_that_exceeds_its_limits() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let config = site_config(&[&hub], 1) + "node_meta { role = \"till\" }\n";
@@ -156,7 +156,7 @@ fn a_site_rejects_a_whole_revision_while_it_exceeds_the_sites_limits() {
 }
 
 #[test]
-fn a_template_command_that_fails_on_a_new_value_is_reported_with_that_revision() {
+fn a_template_command_failure_is_reported_only_for_the_revision_that_causes_it() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let limits = FLEET_LIMITS_CONFIG.replace("echo ran >> $LAB/commands", "grep -q EUR $LAB/out/till.conf");
@@ -204,7 +204,7 @@ fn a_failing_template_command_is_reported_even_if_the_rendered_file_is_current()
 }
 
 #[test]
-fn a_template_command_that_succeeds_on_retry_is_recorded_and_clears_its_problem() {
+fn a_reported_template_command_failure_is_cleared_when_a_retry_succeeds() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let limits = r#"fleet { template_directories = ["$LAB/out"] commands = { reload = "test -e $LAB/flag" } }"#;

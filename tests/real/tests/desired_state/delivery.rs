@@ -10,7 +10,7 @@ fn key_assignment(text: &str) -> String {
 }
 
 #[test]
-fn an_interrupted_transfer_resumes_and_crosses_the_uplink_once() {
+fn an_interrupted_transfer_resumes_instead_of_starting_over() {
     const SIZE: u64 = 5_000_000;
     let (lab, relay) = (Lab::new(), Relay::new());
     let hub = lab.start_hub("hub", &relay.hub_config());
@@ -94,7 +94,7 @@ fn a_site_downloads_only_the_changes_that_it_needs() {
 }
 
 #[test]
-fn a_site_with_two_hubs_takes_revisions_from_only_one_even_after_a_hub_restore() {
+fn a_site_with_two_hubs_accepts_revisions_from_only_one_of_them() {
     let lab = Lab::new();
     let (first, second) = (lab.start_hub("west", ""), lab.start_hub("east", ""));
     lab.apply(&second, &key_assignment("east"));

@@ -54,7 +54,7 @@ fn template(node: &str, name: &str, contents: &str) -> String {
 }
 
 #[test]
-fn a_node_that_missed_an_undo_restores_its_original_files_with_one_reload() {
+fn a_node_restores_its_original_files_if_a_rollout_was_undone_while_it_was_down() {
     let shop = Shop::new("echo $(ls $LAB/out) $(cat $LAB/out/main) >> $LAB/reloads");
     shop.lab.write("out/main", "local");
     let (server, till) = (shop.start_server(), shop.start_till());
@@ -111,7 +111,7 @@ fn no_template_is_rendered_with_the_keys_of_another_revision() {
 }
 
 #[test]
-fn edited_and_deleted_files_are_restored_reloaded_and_reported() {
+fn rendered_files_are_restored_after_they_are_edited_or_deleted_locally() {
     let shop = Shop::new("echo $(cat $LAB/out/edited $LAB/out/deleted) > $LAB/loaded");
     let _server = shop.start_server();
     shop.apply(&[template("server", "edited", "a"), template("server", "deleted", "b")]);

@@ -5,7 +5,7 @@ use real::guests::{guest_component, write_file};
 use super::*;
 
 #[test]
-fn a_check_from_the_hub_reaches_the_api_only_if_the_site_allows_it() {
+fn a_check_defined_by_the_hub_can_call_the_agent_api_only_if_the_site_allows_it() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let config = site_config(&[&hub], 1);
@@ -37,7 +37,7 @@ fn a_check_from_the_hub_reaches_the_api_only_if_the_site_allows_it() {
 }
 
 #[test]
-fn the_hub_replaces_only_the_plugins_that_the_site_lists() {
+fn the_hub_can_replace_only_plugins_that_the_site_marks_as_replaceable() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let config = site_config(&[&hub], 1) + r#"fleet { replaceable_plugins = ["listed"] }"#;

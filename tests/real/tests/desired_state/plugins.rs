@@ -26,7 +26,7 @@ const FLEET_ASSIGNMENT: &str = r#"assignment "all" {
 }"#;
 
 #[test]
-fn a_site_reports_convergence_with_check_results_from_the_plugin_version_that_is_active() {
+fn a_converged_site_reports_check_results_from_the_active_plugin_version() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
@@ -64,7 +64,7 @@ fn a_site_reports_convergence_with_check_results_from_the_plugin_version_that_is
 }
 
 #[test]
-fn non_compiling_agents_get_signed_plugins_from_revisions_and_from_kv_replication() {
+fn agents_without_a_compiler_run_signed_plugins_from_revisions_and_kv_replication() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let (key, trust) = keygen(&lab, &hub);

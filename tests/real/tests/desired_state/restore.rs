@@ -63,7 +63,7 @@ fn a_restored_hub_does_not_resend_an_undone_revision_or_reuse_a_revision_number(
 }
 
 #[test]
-fn a_site_that_joined_after_the_backup_keeps_its_labels_and_state_at_a_new_hub() {
+fn a_site_missing_from_the_backup_keeps_its_labels_and_data_after_a_hub_restore() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let config = site_config(&[&hub], 1);
@@ -96,7 +96,7 @@ fn a_site_that_joined_after_the_backup_keeps_its_labels_and_state_at_a_new_hub()
 }
 
 #[test]
-fn relabeling_a_site_after_a_restore_shows_that_confirming_would_change_the_site() {
+fn a_restored_hub_reports_a_pending_change_for_a_site_that_is_relabeled() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));

@@ -87,7 +87,7 @@ fn has_reverted(site: &Value) -> bool {
 }
 
 #[test]
-fn a_revision_that_cuts_the_uplink_is_reverted_across_a_power_cut() {
+fn a_revision_that_breaks_the_uplink_is_reverted_even_after_a_power_cut() {
     let mut scene = Scene::start();
     // No test connection may succeed between the rendering of the file and the cut.
     scene.relay.block_new_flows();

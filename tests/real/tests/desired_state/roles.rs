@@ -67,7 +67,7 @@ fn assert_denied((succeeded, output): (bool, String), reason: &str) {
 }
 
 #[test]
-fn a_pipeline_changes_only_the_items_that_its_token_covers() {
+fn a_pipeline_token_can_change_only_the_items_that_its_acl_rules_allow() {
     let hub = Hub::start("deny");
     let pipeline = &hub.create_token("pipeline", PIPELINE_RULES);
     allowed(hub.apply(ROOT_TOKEN, &[], "write", &price("1.00")));
@@ -103,7 +103,7 @@ fn a_pipeline_changes_only_the_items_that_its_token_covers() {
 }
 
 #[test]
-fn an_on_call_token_can_undo_a_rollout_unless_that_would_restore_an_acl_policy() {
+fn an_on_call_token_can_undo_a_rollout_unless_the_undo_restores_an_acl_policy() {
     let hub = Hub::start("deny");
     let on_call = &hub.create_token("on-call", ON_CALL_RULES);
     let invitation = allowed(hub.run(ROOT_TOKEN, &["invite", "-site"]));

@@ -66,7 +66,7 @@ fn site_names_and_labels_are_substituted_literally_and_never_run_as_template_cod
 }
 
 #[test]
-fn the_hub_withholds_a_revision_from_a_site_that_lacks_a_required_label_and_says_why() {
+fn the_hub_withholds_a_revision_from_a_site_that_lacks_a_required_label() {
     let lab = Lab::new();
     let (hub, site) = start_hub_and_site(&lab, "");
     let directory = |value: &str| {
@@ -95,7 +95,7 @@ fn the_hub_withholds_a_revision_from_a_site_that_lacks_a_required_label_and_says
 }
 
 #[test]
-fn a_plan_warns_about_the_limits_of_an_offline_site() {
+fn fleet_plan_warns_if_a_revision_exceeds_the_limits_of_an_offline_site() {
     let lab = Lab::new();
     let limits = r#"limits { kv_max_value_size = 1024 }
         fleet { template_directories = ["$LAB/out"] commands = { reload = "login hunter2" } }"#;

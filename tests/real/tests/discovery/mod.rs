@@ -104,7 +104,7 @@ fn json_array_len(list: &Value) -> usize {
 }
 
 #[test]
-fn devices_are_registered_checked_and_removed_after_the_grace_period() {
+fn a_discovered_device_stays_registered_until_it_is_missing_for_the_grace_period() {
     let (lab, device) = (Lab::new(), start_fixed_http_server("200 OK", r#"{"ok": 1}"#));
     let checks = r#"
         check { tcp = "${address}:${port}" interval = "1s" }
@@ -151,7 +151,7 @@ fn devices_are_registered_checked_and_removed_after_the_grace_period() {
 }
 
 #[test]
-fn failed_runs_are_reported_and_remove_nothing_even_after_a_restart() {
+fn a_failed_discovery_run_is_reported_and_removes_no_services() {
     let (lab, block) = (Lab::new(), format!(r#"{ALLOW_LOOPBACK_CONFIG} grace_period = "0s""#));
     lab.configure(Some(&block), "");
     lab.set_reported_devices(&json!([["a", "camera", "127.0.0.1", 554]]));

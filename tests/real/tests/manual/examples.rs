@@ -132,7 +132,7 @@ fn contains_lines(output: &str, expected: &str) -> bool {
 }
 
 #[test]
-fn expected_output_matches_whole_lines_in_order() {
+fn the_output_matcher_requires_whole_lines_in_order() {
     assert!(contains_lines("a  1 x\nb\nc\n", "a ... x\nc\n"));
     assert!(!contains_lines("a\nb\n", "b\na\n"));
     assert!(!contains_lines("not passing\n", "passing\n"));
@@ -140,6 +140,6 @@ fn expected_output_matches_whole_lines_in_order() {
 
 #[test]
 #[should_panic(expected = "failed: lictor members")]
-fn a_failing_command_fails_the_page() {
+fn the_test_of_a_manual_page_fails_if_one_of_its_commands_fails() {
     run(&format!("{FIXTURES}\nlictor members\ntrue"));
 }

@@ -109,7 +109,7 @@ fn a_deny_intention_aborts_in_flight_requests() {
 }
 
 #[test]
-fn a_tcp_proxy_serves_http_callers_but_fails_closed_under_an_l7_intention() {
+fn a_tcp_proxy_rejects_http_requests_if_an_l7_intention_applies() {
     let mesh = Mesh::start();
     let backend = Backend::start(mesh.agent.address, "api");
     mesh.register("api", "api", backend.port, json!({"Config": {"protocol": "tcp"}}));
@@ -213,7 +213,7 @@ fn jwt_keys_are_fetched_over_https_only_from_a_trusted_server() {
 }
 
 #[test]
-fn a_caller_cannot_forge_an_identity_with_underscores_or_trailers() {
+fn a_caller_cannot_forge_identity_headers_through_underscore_names_or_trailers() {
     let ((mesh, _backend), (keys, token)) = (start_mesh_with_tcp_upstream(), key_set_and_token());
     let (provider, ca) = start_https_jwks_server(&keys);
     require_jwt(&mesh, provider, &ca);
@@ -231,7 +231,7 @@ fn a_caller_cannot_forge_an_identity_with_underscores_or_trailers() {
 }
 
 #[test]
-fn a_repeated_header_or_another_spelling_of_the_host_does_not_evade_a_deny() {
+fn a_deny_rule_cannot_be_bypassed_by_repeating_a_header_or_respelling_the_host() {
     let (mesh, _backend) = start_mesh_with_tcp_upstream();
     let deny =
         |name: &str, value: &str| json!({"Action": "deny", "HTTP": {"Header": [{"Name": name, "Exact": value}]}});

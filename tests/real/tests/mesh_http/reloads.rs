@@ -7,7 +7,7 @@ use real::http::get;
 use super::*;
 
 #[test]
-fn a_connection_survives_reloads_that_add_upstreams_or_misspell_the_sidecar() {
+fn an_open_connection_survives_both_successful_and_failed_config_reloads() {
     let folder = tempfile::tempdir().unwrap();
     let file = write_config_file(folder.path(), "services.json", "{}");
     let arguments = ["-dev", "-hcl=connect { sidecars = true }", &format!("-config-file={file}")];
@@ -42,7 +42,7 @@ fn a_connection_survives_reloads_that_add_upstreams_or_misspell_the_sidecar() {
 }
 
 #[test]
-fn without_servers_a_client_agent_authorizes_callers_that_it_has_never_seen() {
+fn a_client_agent_enforces_intentions_for_new_callers_while_servers_are_down() {
     let (folder, addresses) = (tempfile::tempdir().unwrap(), [unique_address(), unique_address()]);
     let sidecars = "-hcl=connect { sidecars = true }";
     let start = |name, address, more: &[&str]| Agent::start_member(folder.path(), name, address, &addresses[..1], more);

@@ -36,7 +36,7 @@ fn requests_fail_over_to_another_datacenter_and_obey_its_intentions() {
 }
 
 #[test]
-fn a_peer_is_authorized_per_request_until_its_peering_is_deleted() {
+fn requests_from_a_peer_obey_l7_intentions_and_fail_once_the_peering_is_deleted() {
     let (west, east) = (Mesh::start(), Mesh::start());
     let token = run(&west, &["peering", "generate-token", "-name=east"]);
     run(&east, &["peering", "establish", "-name=west", "-peering-token", &token]);

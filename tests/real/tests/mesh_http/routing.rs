@@ -241,7 +241,7 @@ impl Drop for StopOnDrop<'_> {
 }
 
 #[test]
-fn traffic_shifts_to_a_canary_under_load_during_ca_rotation_and_instance_draining() {
+fn no_request_is_lost_during_a_canary_rollout_with_a_ca_rotation() {
     let mesh = Mesh::start();
     let subsets =
         ["v1", "v2"].map(|name| (name.to_owned(), json!({"Filter": format!("Service.Meta.version == {name}")})));
@@ -290,7 +290,7 @@ fn traffic_shifts_to_a_canary_under_load_during_ca_rotation_and_instance_drainin
 }
 
 #[test]
-fn an_occupied_port_affects_no_other_upstream_and_is_retried() {
+fn an_upstream_with_an_occupied_port_retries_binding_without_blocking_other_upstreams() {
     let mesh = Mesh::start();
     let _backend = mesh.add_instance("api", "api");
     let occupied = TcpListener::bind((mesh.agent.address, 9192)).unwrap();

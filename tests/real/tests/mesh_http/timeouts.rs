@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::*;
 
 #[test]
-fn the_local_request_and_idle_timeouts_end_a_request() {
+fn a_request_fails_with_504_when_the_local_request_timeout_or_idle_timeout_expires() {
     for (defaults, config) in [(100, json!({})), (0, json!({"local_idle_timeout_ms": 100}))] {
         let mesh = Mesh::start();
         mesh.write_config_entry(&json!({"Kind": "service-defaults", "Name": "api", "LocalRequestTimeoutMs": defaults}));

@@ -54,7 +54,7 @@ fn connections_authenticated_by_ntlm_or_negotiate_are_not_shared_between_clients
 }
 
 #[test]
-fn a_removed_site_is_not_reached_over_a_direct_route() {
+fn mesh_requests_stop_reaching_a_site_after_it_is_removed() {
     let hub = Mesh::start_with(&["-datacenter=hub"]);
     let invitation = hub.agent.run_cli(&["invite", "-site"]).1.lines().next().unwrap().to_owned();
     let site = Mesh::start_with(&["-datacenter=shop", "-retry-join-wan", &invitation]);

@@ -79,7 +79,7 @@ impl Hub {
 }
 
 #[test]
-fn a_second_failure_at_an_unhealthy_site_sends_a_message() {
+fn a_second_failure_at_an_already_unhealthy_site_triggers_another_notification() {
     let hub = Hub::start("unhealthy-sites");
     let shop = hub.start_shop(unique_address());
     for (number, service) in [(1, "printer"), (2, "till")] {
@@ -112,7 +112,7 @@ fn an_alert_is_raised_when_the_stable_revision_fails_on_a_node_that_joins_later(
 }
 
 #[test]
-fn an_offline_site_is_listed_as_behind_when_a_new_label_changes_what_it_should_run() {
+fn an_offline_site_is_listed_as_behind_when_a_new_label_changes_its_desired_state() {
     let (hub, address) = (Hub::start("rollouts"), unique_address());
     let shop = hub.start_shop(address);
     hub.apply(r#"assignment "large" { sites = { size = "large" } keys "config/" { values = { tills = "9" } } }"#);

@@ -44,7 +44,7 @@ fn alertmanager_config(peer: &Peer) -> String {
 }
 
 #[test]
-fn an_alertmanager_alert_fires_until_its_recovery() {
+fn an_alertmanager_alert_keeps_firing_until_the_check_recovers() {
     let peer = start_alertmanager();
     let server = Server::start(&alertmanager_config(&peer), &[]);
     set_check_status(&server.agent, "warning", "low");

@@ -14,7 +14,7 @@ fn install(site: &Site) -> String {
 }
 
 #[test]
-fn a_bundled_plugin_runs_until_a_published_version_passes_its_trials() {
+fn a_bundled_plugin_runs_until_a_published_version_passes_its_trial_runs() {
     let site = Site::new();
     let (bundled, broken, published) = (install(&site), site.write_broken_version(), site.write_working_version(2));
     let config = [PUBLISHED_PLUGIN_BLOCK, CHECK];
@@ -42,7 +42,7 @@ fn a_bundled_plugin_runs_until_a_published_version_passes_its_trials() {
 }
 
 #[test]
-fn a_first_start_without_servers_uses_the_bundled_plugin_until_the_servers_respond() {
+fn a_new_agent_uses_the_bundled_plugin_until_the_servers_respond() {
     let site = Site::new();
     // This version would fail a trial run. It still replaces the bundled plugin, because it is published before the
     // agent starts.

@@ -25,7 +25,7 @@ fn plugin_block(file: &str) -> String {
 }
 
 #[test]
-fn the_agent_starts_without_a_plugin_that_crashes_it() {
+fn the_agent_disables_a_plugin_that_repeatedly_crashed_it() {
     let site = Site::new();
     let crashing = plugin_block(&write_crashing_plugin(&site));
     let config = site.config("server", &[&crashing, CHECK]);

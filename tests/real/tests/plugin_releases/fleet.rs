@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use super::*;
 
 #[test]
-fn one_push_reaches_both_agents_and_a_broken_push_changes_nothing() {
+fn a_pushed_plugin_runs_on_server_and_edge_agent_unless_it_is_broken() {
     let site = Site::new();
     let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, CHECK];
     let (mut server, mut edge) = (site.start_server(&config), site.start_edge(&config));
@@ -107,7 +107,7 @@ fn a_cached_precompiled_plugin_does_not_run_once_its_signing_key_is_untrusted() 
 }
 
 #[test]
-fn a_version_restored_by_a_rollback_keeps_its_precompiled_variants_after_another_push() {
+fn a_rollback_target_keeps_its_precompiled_variants_after_another_push() {
     let site = Site::new();
     let _server = site.start_server(&[]);
     let versions = [1, 2, 3, 4].map(|number| site.write_working_version(number));
@@ -156,7 +156,7 @@ fn write_release_of_another_engine(site: &Site, file: &str, offset: i32) -> Engi
 }
 
 #[test]
-fn variants_for_the_next_engine_are_downloaded_without_disturbing_the_agent() {
+fn an_agent_downloads_code_for_the_next_wasm_engine_without_reloading_the_plugin() {
     let site = Site::new();
     let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, CHECK];
     let (_server, mut edge, good) =
@@ -186,7 +186,7 @@ fn variants_for_the_next_engine_are_downloaded_without_disturbing_the_agent() {
 }
 
 #[test]
-fn validate_reports_code_that_this_binary_cannot_load() {
+fn validate_reports_a_plugin_that_this_binary_cannot_load() {
     let site = Site::new();
     let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, CHECK];
     let (_server, edge, good) = (site.start_server(&config), site.start_edge(&config), site.write_working_version(1));

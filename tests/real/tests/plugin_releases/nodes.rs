@@ -37,7 +37,7 @@ fn a_token_sees_only_the_plugin_status_reports_that_it_may_read() {
 }
 
 #[test]
-fn a_new_leader_receives_all_reports_and_shows_the_failed_node() {
+fn a_new_leader_reports_the_plugin_status_of_every_node() {
     let site = Site::new();
     let config =
         format!("-config-file={}", write_config_file(site.directory.path(), "plugin.hcl", PUBLISHED_PLUGIN_BLOCK));

@@ -29,7 +29,7 @@ fn start_with_rejected_version(site: &Site) -> (Agent, String, String) {
 }
 
 #[test]
-fn a_rejected_file_stays_rejected_until_the_operator_retries() {
+fn a_rejected_plugin_version_is_not_tested_again_until_the_operator_retries_it() {
     let site = Site::new();
     let (server, good, broken) = start_with_rejected_version(&site);
     server.kill();
@@ -49,7 +49,7 @@ fn a_rejected_file_stays_rejected_until_the_operator_retries() {
 }
 
 #[test]
-fn a_version_whose_trials_did_not_finish_is_tested_after_the_restart() {
+fn an_untested_plugin_version_gets_its_trial_runs_after_a_restart() {
     let site = Site::new();
     let (good, broken, block) =
         (site.write_working_version(1), site.write_broken_version(), local_plugin_block(&site, ""));
@@ -67,7 +67,7 @@ fn a_version_whose_trials_did_not_finish_is_tested_after_the_restart() {
 }
 
 #[test]
-fn changing_a_plugin_block_resets_its_rejected_version() {
+fn a_rejected_version_is_tested_again_after_its_plugin_block_changes() {
     let site = Site::new();
     let (server, good, broken) = start_with_rejected_version(&site);
     server.kill();
@@ -138,7 +138,7 @@ fn a_plugin_that_was_removed_while_the_agent_was_stopped_stops_running() {
 }
 
 #[test]
-fn a_version_that_drops_a_plugin_kind_is_rejected_even_without_checks_or_trials() {
+fn a_new_version_is_rejected_if_it_lacks_a_plugin_kind_that_the_active_version_has() {
     let site = Site::new();
     let good = site.write_working_version(1);
     install(&site, &good);

@@ -27,7 +27,7 @@ fn render_and_change_keys(agent: &Agent, folder: &Path, count: usize) -> Running
 }
 
 #[test]
-fn a_template_with_many_keys_stays_below_the_connection_limit_across_a_restart() {
+fn a_template_can_watch_many_keys_without_exceeding_the_connection_limit() {
     let directory = tempfile::tempdir().unwrap();
     let (folder, address) = (directory.path(), unique_address());
     let start = || {
@@ -45,7 +45,7 @@ fn a_template_with_many_keys_stays_below_the_connection_limit_across_a_restart()
 }
 
 #[test]
-fn a_template_receives_changes_from_consul_which_has_no_streams() {
+fn a_template_receives_changes_from_a_consul_agent_without_streaming_support() {
     let directory = tempfile::tempdir().unwrap();
     drop(render_and_change_keys(&start_agent(Binary::Consul), directory.path(), 5));
 }

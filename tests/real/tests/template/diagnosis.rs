@@ -49,7 +49,7 @@ fn doctor_finding(agent: &Agent) -> String {
 }
 
 #[test]
-fn a_sealed_vault_is_an_error_until_it_recovers() {
+fn a_template_reports_an_error_while_vault_is_sealed() {
     let (directory, is_sealed) = (tempfile::tempdir().unwrap(), Arc::new(AtomicBool::new(false)));
     let sealed = Arc::clone(&is_sealed);
     let vault = MockVault::start(move |_, _| match sealed.load(Ordering::SeqCst) {
@@ -84,7 +84,7 @@ fn a_sealed_vault_is_an_error_until_it_recovers() {
 }
 
 #[test]
-fn a_denied_key_is_an_error_until_the_token_may_read_it() {
+fn a_template_reports_an_error_while_acls_deny_access_to_its_key() {
     let directory = tempfile::tempdir().unwrap();
     let config = r#"acl { enabled = true default_policy = "allow" tokens { initial_management = "root" } }"#;
     let agent = start_agent_with_templates(

@@ -69,7 +69,7 @@ fn a_program_survives_its_reload_signal_and_receives_other_signals() {
 }
 
 #[test]
-fn a_shell_that_dies_of_the_reload_signal_leaves_no_orphan() {
+fn no_orphan_process_remains_when_the_reload_signal_kills_a_wrapper_shell() {
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path();
     let mut running = start_exec_mode(folder, &["-exec", "./program; true", "-exec-reload-signal=SIGHUP"]);
@@ -79,7 +79,7 @@ fn a_shell_that_dies_of_the_reload_signal_leaves_no_orphan() {
 }
 
 #[test]
-fn signals_are_forwarded_in_once_mode_and_during_the_splay() {
+fn signals_are_forwarded_in_once_mode_and_during_the_exec_splay_delay() {
     for flag in ["-once", "-exec-splay=10000h"] {
         let directory = tempfile::tempdir().unwrap();
         let folder = directory.path();
@@ -109,7 +109,7 @@ fn a_template_process_without_a_child_ignores_sigwinch_but_exits_on_sigterm() {
 }
 
 #[test]
-fn all_template_commands_run_before_a_failed_command_ends_lictor_template() {
+fn a_failed_command_does_not_prevent_the_commands_of_other_templates_from_running() {
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path();
     write_config_file(folder, "t", "x");
@@ -218,7 +218,7 @@ fn killing_a_child_after_the_timeout_is_logged() {
 }
 
 #[test]
-fn an_outage_logs_one_warning_for_all_keys() {
+fn an_outage_causes_a_single_warning_instead_of_one_per_key() {
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path();
     write_config_file(

@@ -67,7 +67,7 @@ impl Vault {
 
 #[test]
 #[ignore = "needs Vault: run `just ecosystem`"]
-fn templates_follow_rotating_secrets() {
+fn a_template_is_rendered_again_when_its_vault_secret_changes() {
     let vault = Vault::start();
     write_config_file(vault.directory.path(), "policy", r#"path "secret/*" { capabilities = ["read", "list"] }"#);
     vault.run("policy write reader policy");

@@ -5,7 +5,7 @@ use real::http::get;
 use super::*;
 
 #[test]
-fn a_restart_does_not_render_a_healthy_service_as_gone() {
+fn a_template_keeps_listing_a_healthy_service_across_an_agent_restart() {
     let directory = tempfile::tempdir().unwrap();
     let (folder, address) = (directory.path(), unique_address());
     let service = std::net::TcpListener::bind((address, 0)).unwrap();
@@ -59,7 +59,7 @@ fn a_failed_command_shows_in_a_metric_until_a_retry_succeeds() {
 }
 
 #[test]
-fn a_client_that_leaves_and_returns_does_not_render_its_healthy_service_as_gone() {
+fn a_template_keeps_listing_a_healthy_service_when_its_client_agent_leaves_and_rejoins() {
     let directory = tempfile::tempdir().unwrap();
     let (folder, seed, address) = (directory.path(), unique_address(), unique_address());
     let mut server = Agent::start_member(folder, "s1", seed, &[], &["-server", "-bootstrap"]);

@@ -90,7 +90,7 @@ fn secrets_are_read_listed_and_written() {
 }
 
 #[test]
-fn the_token_and_leases_are_renewed_until_a_secret_must_be_replaced() {
+fn the_vault_token_and_leases_are_renewed_and_an_expiring_secret_is_replaced() {
     let vault = MockVault::start(|path, count| match (path, count) {
         ("db/creds/app", 0) => {
             (200, json!({"lease_id": "l1", "renewable": true, "lease_duration": 6, "data": {"user": "u1"}}))
@@ -223,7 +223,7 @@ fn one_redirect_from_a_standby_node_is_followed() {
 }
 
 #[test]
-fn a_kubernetes_login_is_repeated_with_the_current_file_when_its_token_is_revoked() {
+fn the_client_logs_in_again_with_the_latest_kubernetes_jwt_if_its_token_is_revoked() {
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path().to_owned();
     write_config_file(&folder, "jwt", "first\n");

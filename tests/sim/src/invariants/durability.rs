@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_acknowledged_value_is_valid() {
+    fn a_read_after_an_acknowledged_write_must_return_the_written_value() {
         let mut durability = Durability::default();
         durability.record_write_started("k", Some("1"));
         assert!(durability.check_read("k", None).is_ok() && durability.check_read("k", Some("1")).is_ok());

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_definite_overlap_of_two_holders_is_a_violation() {
+    fn two_lock_holders_are_a_violation_only_if_they_definitely_overlap() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let held = || {

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_session_expires_between_one_and_two_ttls() {
+    fn a_session_must_last_at_least_its_ttl_and_at_most_twice_its_ttl() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let ttl = Duration::from_secs(10);

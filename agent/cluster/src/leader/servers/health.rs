@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn replicated_settings_override_configured_ones() {
+    fn replicated_autopilot_settings_override_the_local_configuration() {
         let server_health = server_health();
         assert_eq!(server_health.settings(&State::default()).quorum_min, 3);
         let replicated = AutopilotConfig { min_quorum: 5, ..AutopilotConfig::default() };

@@ -77,7 +77,7 @@ async fn invalid_frames_close_the_connection() {
 }
 
 #[tokio::test]
-async fn a_peer_with_another_protocol_version_receives_the_preamble() {
+async fn the_server_replies_with_its_own_protocol_version_if_the_peer_uses_another() {
     let (address, counts) = start_echo_server(EchoHandlers::default()).await;
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
     stream.write_all(b"lictor\n\x03").await.unwrap();
@@ -106,7 +106,7 @@ async fn no_request_is_sent_to_a_server_with_another_protocol_version() {
 }
 
 #[tokio::test]
-async fn bytes_of_another_protocol_close_the_connection() {
+async fn the_server_closes_a_connection_that_uses_an_unknown_protocol() {
     let (address, counts) = start_echo_server(EchoHandlers::default()).await;
     // A port probe does not count as a rejection.
     drop(tokio::net::TcpStream::connect(address).await.unwrap());

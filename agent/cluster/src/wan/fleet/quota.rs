@@ -101,14 +101,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn every_32_kib_transferred_counts_as_one_more_request_against_the_rate() {
+    async fn the_rate_limit_charges_one_extra_request_for_every_32_kib() {
         assert_eq!(total_throttle_delay([(32 << 10) - 1; 250]).await, Duration::ZERO);
         assert_about_seconds(total_throttle_delay([32 << 10; 250]).await, 5);
         assert_about_seconds(total_throttle_delay([349 * (32 << 10)]).await, 2);
     }
 
     #[test]
-    fn an_exhausted_byte_allowance_admits_only_small_messages_until_bytes_are_released() {
+    fn only_small_messages_are_admitted_while_the_byte_quota_is_used_up() {
         for (allowance, bytes) in [(ByteAllowance::of_site(), 4 << 20), (ByteAllowance::shared(), 128 << 20)] {
             let first = allowance.reserve(bytes / 2).unwrap();
             assert!(allowance.reserve(bytes / 2 + 1).is_none());
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_larger_than_the_allowance_passes_only_if_nothing_else_is_reserved() {
+    fn a_message_larger_than_the_byte_quota_is_admitted_only_if_the_quota_is_unused() {
         let allowance = ByteAllowance::of_site();
         let other = allowance.reserve(9 << 10).unwrap();
         assert!(allowance.reserve(16 << 20).is_none());

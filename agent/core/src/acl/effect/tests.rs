@@ -122,7 +122,7 @@ fn a_transaction_operation_is_authorized_against_the_state_after_earlier_operati
 }
 
 #[test]
-fn a_change_at_an_agent_requires_write_access_to_the_old_and_new_owner() {
+fn a_local_service_or_check_change_requires_write_access_to_the_old_and_new_owner() {
     let add_service = |service, checks| Input::AddService {
         spec: Box::new(ServiceSpec::new(service, checks)),
         source: Source::Api,

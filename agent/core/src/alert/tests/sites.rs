@@ -141,7 +141,7 @@ fn a_mass_outage_raises_one_alert_and_does_not_hide_later_failures() {
 }
 
 #[test]
-fn sites_that_fail_one_after_another_send_few_messages() {
+fn alerts_are_batched_when_many_sites_fail_one_after_another() {
     let mut world = NotifierHarness::hub_harness_with_sites(300);
     for step in 1..=300 {
         world.set_sites_and_wait(

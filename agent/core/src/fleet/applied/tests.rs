@@ -217,7 +217,7 @@ fn a_bundle_that_violates_the_site_limits_is_rejected() {
 }
 
 #[test]
-fn requiring_a_permission_for_all_names_fails_if_a_rule_excludes_a_name() {
+fn a_wildcard_permission_check_fails_if_any_name_is_denied() {
     let all = r#"node_prefix "" { policy = "read" }"#;
     for (rules, is_allowed) in [
         (all.to_owned(), true),

@@ -44,7 +44,7 @@ fn key_at(revision: &Revision, name: &str, labels: &Labels) -> Result<BlobRef, E
 }
 
 #[test]
-fn only_the_assignment_that_provides_an_item_decides_whether_it_is_expanded() {
+fn an_overriding_item_does_not_inherit_placeholder_expansion() {
     let revision = revision(&[(Tier::Ordinary, "all", "${label.city}", true), (Tier::Site, "b", "${site}", false)]);
     assert_eq!(key_at(&revision, "a", &city("Bern")), Ok(BlobRef::of(b"Bern")));
     assert_eq!(key_at(&revision, "b", &Labels::new()), Ok(BlobRef::of(b"${site}")));
@@ -52,7 +52,7 @@ fn only_the_assignment_that_provides_an_item_decides_whether_it_is_expanded() {
 }
 
 #[test]
-fn a_revision_whose_patterns_are_not_loaded_cannot_be_expanded() {
+fn placeholder_expansion_fails_if_the_item_content_is_not_loaded() {
     let assignments = serde_json::from_slice(&expanding("${site}").manifest()).unwrap();
     assert_eq!(key_at(&Revision::new(1, assignments), "a", &Labels::new()), Err(ExpansionCause::Unreadable));
 }
@@ -73,7 +73,7 @@ fn size_limits_apply_after_expansion() {
 }
 
 #[test]
-fn an_expanded_name_must_be_an_item_of_its_assignment() {
+fn an_assignment_cannot_enable_placeholders_for_an_item_that_it_does_not_contain() {
     let mut revision = expanding("${site}");
     assert_eq!(check(&revision, &Sites::new()), []);
     revision.assignments[0].expanded[0].name = "c/other".to_owned();
@@ -103,7 +103,7 @@ fn a_plan_lists_a_change_with_placeholders_once_for_all_sites() {
 }
 
 #[test]
-fn a_revision_affects_a_site_only_if_the_site_has_the_labels_that_its_placeholders_need() {
+fn a_revision_does_not_affect_a_site_that_lacks_a_required_label() {
     let (plain, labeled) = (expanding("${site}"), expanding("${label.city}"));
     assert!(!Comparison::new(&plain, &labeled).affects("a", &Labels::new()));
     assert!(Comparison::new(&labeled, &plain).affects("a", &Labels::new()));

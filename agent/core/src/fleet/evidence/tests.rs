@@ -118,7 +118,7 @@ fn a_changed_definition_is_untested_until_one_of_its_nodes_runs() {
 }
 
 #[test]
-fn absent_nodes_that_the_revision_does_not_affect_are_not_needed() {
+fn a_revision_counts_as_tested_if_only_unaffected_nodes_are_absent() {
     let pos = || service("pos", "till", 1);
     assert_eq!(untested_at_night(&[pos(), service("db", "server", 1)], &[pos(), service("db", "server", 2)]), None);
     let with_key = |value| [pos(), template("server", "{{ key `config/port` }}"), key(value)];
@@ -143,7 +143,7 @@ fn a_changed_key_is_untested_while_the_nodes_that_may_read_it_are_absent() {
 }
 
 #[test]
-fn a_changed_plugin_file_needs_the_nodes_whose_checks_run_it() {
+fn a_changed_plugin_file_is_untested_while_the_nodes_that_run_it_are_absent() {
     let with_file = |content: &str| {
         [
             definition(ItemKind::Plugin, "probe", "*", json!({})),
@@ -155,7 +155,7 @@ fn a_changed_plugin_file_needs_the_nodes_whose_checks_run_it() {
 }
 
 #[test]
-fn a_selector_that_matches_no_node_leaves_a_revision_untested_only_if_nothing_else_changed() {
+fn a_revision_is_untested_if_its_only_change_selects_no_node() {
     let no_kiosk = Some(Untested { selector: "role=kiosk".into(), are_nodes_absent: false });
     assert_eq!(untested_at_night(&[], &[service("menu", "kiosk", 1)]), no_kiosk);
     assert_eq!(untested_at_night(&[], &[service("menu", "kiosk", 1), service("db", "server", 1)]), None);
@@ -185,7 +185,7 @@ fn an_untested_change_stays_untested_when_the_same_revision_gains_another_item()
 }
 
 #[test]
-fn a_node_failure_is_attributed_only_to_an_earlier_change_that_may_affect_the_node() {
+fn a_node_failure_is_blamed_on_a_change_only_if_the_change_could_have_caused_it() {
     for (item, affected, possibly_affected) in
         [(service("pos", "till", 1), 1, 0), (key("1"), 0, 1), (service("db", "server", 1), 0, 0)]
     {
@@ -198,7 +198,7 @@ fn a_node_failure_is_attributed_only_to_an_earlier_change_that_may_affect_the_no
 }
 
 #[test]
-fn a_departed_node_is_forgotten_after_30_days_not_counting_time_with_an_unset_clock() {
+fn a_departed_node_is_forgotten_after_30_days_of_valid_clock_time() {
     let mut shop = Shop::new();
     ["till-1", "till-2"].into_iter().for_each(|name| shop.shut_down(name));
     for (now_ms, is_remembered) in

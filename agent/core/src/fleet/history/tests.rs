@@ -55,7 +55,7 @@ fn events_are_derived_from_the_effect_of_a_command() {
 }
 
 #[test]
-fn sites_that_fail_one_by_one_share_events() {
+fn successive_site_failures_are_merged_into_shared_events() {
     let mut state = State::default();
     (0..500).for_each(|number| record(&mut state, vec![failure(number, 1)], &Origin::hub(number as u64)));
     let sizes: Vec<_> = all_events(&state).iter().map(|event| event.sites.len()).collect();
@@ -72,7 +72,7 @@ fn a_batch_of_site_failures_fills_the_latest_event_and_overflows_into_new_events
 }
 
 #[test]
-fn failures_evict_only_older_failures() {
+fn failure_events_do_not_evict_other_kinds_of_events() {
     let mut state = State::default();
     let approval = Change::of_site(EventKind::SiteApproved, None, "shop-1", "");
     record(&mut state, vec![started(0), approval], &Origin::hub(1));
@@ -99,7 +99,7 @@ fn concurrent_writers_do_not_overwrite_each_others_events() {
 }
 
 #[test]
-fn the_history_never_makes_a_command_too_large() {
+fn history_events_are_dropped_if_the_raft_command_is_at_its_operation_limit() {
     let full = vec![DocumentOp::Expect { collection: Collection::Site, id: "a".into(), index: 0 }; OPS_MAX];
     assert_eq!(append(&State::default(), full.clone(), vec![started(1)], &Origin::hub(1)), full);
 }

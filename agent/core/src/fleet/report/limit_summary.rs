@@ -158,13 +158,13 @@ mod tests {
     }
 
     #[test]
-    fn a_part_that_does_not_fit_is_omitted_as_a_whole() {
+    fn a_command_list_that_is_too_large_for_the_summary_is_omitted_entirely() {
         assert_eq!(summary(5, None).for_hub("box"), summary(5, None));
         assert_eq!(summary(500, None).for_hub("box"), LimitSummary { commands: None, ..summary(0, None) });
     }
 
     #[test]
-    fn a_hub_without_agent_read_learns_only_its_own_grants() {
+    fn a_hub_without_agent_read_permission_sees_only_its_own_grants() {
         let grants = r#"key_prefix "" { policy = "write" }"#;
         let policy = format!(r#"{grants} key_prefix "merger/" {{ policy = "deny" }}"#);
         let expected = LimitSummary { hub_policy: summary(0, Some(grants)).hub_policy, ..LimitSummary::default() };

@@ -318,7 +318,7 @@ fn a_duplicate_site_connection_is_closed_by_the_server_whose_name_sorts_last() {
 }
 
 #[test]
-fn problems_are_grouped_by_cause_with_the_revision_that_preceded_them() {
+fn problems_are_grouped_by_cause_and_name_the_revision_that_introduced_them() {
     let presence = connection_held_by("");
     let site = |is_online: bool, history: &[(u64, Report)]| SiteState {
         connection: is_online.then(|| Arc::new(presence.clone())),
@@ -392,7 +392,7 @@ fn a_report_is_saved_at_long_intervals_and_only_when_it_has_changed() {
 }
 
 #[test]
-fn details_do_not_change_the_encoding_that_version_0_7_reads() {
+fn the_details_field_does_not_change_the_binary_encoding_of_a_report() {
     let old = converged_report(1, &["till"]);
     let new = Report { details: Details { can_revert: true, ..Details::default() }, ..old.clone() };
     let encoded = postcard::to_allocvec(&(&new, 7_u8)).unwrap();

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rejection_of_another_revision_is_not_a_failure() {
+    fn a_site_stays_healthy_if_it_rejected_a_revision_other_than_the_target() {
         let rejected = Some(RejectedRevision { revision: 1, error: "no command".into() });
         assert_eq!(
             Baseline::default().condition(

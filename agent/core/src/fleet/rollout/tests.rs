@@ -240,7 +240,7 @@ fn every_kind_of_failure_undoes_the_rollout_in_its_first_stage() {
 }
 
 #[test]
-fn a_site_fails_exactly_when_the_timeout_for_its_fault_expires() {
+fn a_rollout_is_undone_after_a_timeout_that_depends_on_the_kind_of_site_failure() {
     type Fault = fn(&mut SimulatedSite);
     let faults: [(Fault, &str, u64); 5] = [
         (|site| site.rejects = Some(1), "", 0),
@@ -322,7 +322,7 @@ fn the_leader_wakes_when_a_wait_time_or_a_probe_retry_is_due() {
 }
 
 #[test]
-fn a_site_fails_a_rollout_only_for_a_new_and_lasting_problem() {
+fn only_a_new_and_lasting_problem_at_a_site_fails_a_rollout() {
     let mut hub = SimulatedHub::new(4);
     hub.site("s0").old_problems = vec!["printer"];
     hub.site("s1").breaks_on = Some(1);
@@ -355,7 +355,7 @@ fn a_new_leader_or_a_pause_restarts_the_wait_time() {
 }
 
 #[test]
-fn a_failure_that_the_previous_leader_stored_does_not_block_the_gate() {
+fn a_new_leader_stops_waiting_for_a_site_that_the_previous_leader_marked_as_failed() {
     let mut hub = SimulatedHub::new(3);
     hub.start(1, "ring=0", PolicyText { failures: "1", ..SHORT_WAIT_POLICY });
     hub.run_for_seconds(1);

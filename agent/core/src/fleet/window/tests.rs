@@ -118,7 +118,7 @@ fn a_site_that_no_window_selects_is_not_restricted() {
 }
 
 #[test]
-fn unreadable_windows_restrict_every_site() {
+fn maintenance_windows_that_cannot_be_parsed_are_treated_as_closed() {
     let (mut state, text) = (State::default(), r#"{"Windows":{"w":{"Except":["2026-12-24"]}}}"#);
     let document = Box::new(Document::new(Collection::Site, "windows", text.into()));
     commit(&mut state, DocumentOp::Put { document, cas: None });
@@ -172,7 +172,7 @@ fn is_exempt(rollout: &Rollout, running: RevisionId, next: RevisionId) -> bool {
 }
 
 #[test]
-fn a_site_leaves_an_undone_revision_at_once_even_after_later_rollouts() {
+fn a_site_that_runs_an_undone_revision_is_updated_without_waiting_for_its_window() {
     let undone = rollout_after(&first_rollout(), 2, false, Phase::Undone);
     let later = rollout_after(&undone, 3, false, Phase::Complete);
     assert_eq!([is_exempt(&undone, 2, 1), is_exempt(&later, 2, 3), is_exempt(&later, 1, 3)], [true, true, false]);
@@ -203,7 +203,7 @@ fn an_emergency_relabeling_is_exempt_from_maintenance_windows_but_later_rollouts
 }
 
 #[test]
-fn a_site_without_a_revision_waits_for_its_window_only_in_the_first_rollout() {
+fn a_site_without_a_revision_is_exempt_from_windows_except_in_the_first_rollout() {
     let second = rollout_after(&first_rollout(), 2, false, Phase::Complete);
     assert_eq!([is_exempt(&first_rollout(), 0, 1), is_exempt(&second, 0, 2)], [false, true]);
 }
@@ -230,7 +230,7 @@ fn the_prefetched_blobs_are_limited_in_number_and_size() {
 }
 
 #[test]
-fn only_the_sites_of_a_label_stage_prefetch_an_untested_revision() {
+fn an_untested_revision_is_prefetched_only_by_sites_that_a_stage_selects_by_label() {
     let stage = |scope, healthy| Stage { scope, expected: 1, counts: Counts { healthy, ..Counts::default() } };
     let prefetching_rings = |position, healthy| {
         let stages =

@@ -124,7 +124,7 @@ fn two_servers_that_swap_names_are_not_removed() {
 }
 
 #[test]
-fn a_server_long_missing_from_gossip_and_raft_counts_as_dead() {
+fn a_server_is_removed_after_two_minutes_without_gossip_or_raft_contact() {
     let pool = [1, 2, 3].map(|number| gossip_server(number, Presence::Alive));
     let peers = [peer(1, true), peer(2, true), peer(3, true), peer(4, true)];
     let silent = [&peers[..3], &[Peer { silence: None, ..peer(4, true) }]].concat();

@@ -126,7 +126,7 @@ fn startup_merges_config_files_over_the_persisted_state() {
 }
 
 #[test]
-fn load_fails_on_a_rejected_config_definition_but_not_on_a_persisted_one() {
+fn an_invalid_definition_fails_startup_only_if_it_comes_from_a_config_file() {
     let orphan = || CheckSpec { service_id: "nope".into(), name: "orphan".into(), ..ttl_check_spec("o", 100) };
     let script = CheckSpec::new("s", CheckKind::Script { args: vec!["true".into()] });
     let service = ServiceSpec::new(service("web", &[]), vec![script.clone()]);

@@ -52,7 +52,7 @@ fn a_check_first_runs_at_a_random_time_and_then_one_interval_after_each_run() {
 }
 
 #[test]
-fn the_cause_of_a_first_failure_reaches_the_catalog_at_once() {
+fn the_output_of_the_first_failed_probe_is_synced_immediately() {
     let mut world = World::new();
     world.add_check(tcp_check_spec("c"));
     world.advance_time(10 * SECOND);

@@ -106,7 +106,7 @@ fn node_metadata_changed_during_a_write_is_written_again() {
 }
 
 #[test]
-fn catalog_tags_win_only_with_enable_tag_override() {
+fn external_tag_changes_are_kept_only_with_enable_tag_override() {
     for (enable_tag_override, expected) in [(true, "theirs"), (false, "ours")] {
         let mut world = World::new();
         let ours = Service { enable_tag_override, ..service("web", &["ours"]) };
@@ -266,7 +266,7 @@ fn syncs_back_off_when_the_catalog_records_keep_being_changed_externally() {
 }
 
 #[test]
-fn a_restart_keeps_a_passing_check_in_the_catalog_until_its_first_probe() {
+fn a_passing_check_stays_passing_between_a_restart_and_its_first_probe() {
     let start = |catalog: State| {
         let mut world = World { catalog, ..World::new() };
         let check = CheckSpec {

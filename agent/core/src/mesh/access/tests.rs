@@ -144,7 +144,7 @@ fn a_deny_permission_matches_every_encoding_of_its_path() {
 }
 
 #[test]
-fn a_deny_permission_with_a_query_in_its_path_denies_the_whole_connection() {
+fn a_connection_is_denied_if_the_path_of_a_deny_permission_has_a_query_string() {
     let permission = json!({"Action": "deny", "HTTP": {"PathExact": "/admin?x=1"}});
     let state = state_with_entries(&[intentions_entry("db", json!({"Name": "web", "Permissions": permission}))]);
     assert_eq!(request_status(&state, true, &Request("GET /admin?x=1", &[])), 0);

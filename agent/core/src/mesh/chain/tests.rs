@@ -130,7 +130,7 @@ fn a_service_can_redirect_or_fail_over_to_a_peer() {
 }
 
 #[test]
-fn only_effective_overrides_produce_a_customization_hash() {
+fn a_chain_has_a_customization_hash_only_if_an_override_changes_a_setting() {
     let question = ChainRequest {
         service: "web",
         datacenter: "dc2",

@@ -106,7 +106,7 @@ fn a_listener_cannot_disable_the_tls_of_its_gateway() {
 }
 
 #[test]
-fn the_most_specific_rule_of_the_host_applies() {
+fn an_api_gateway_uses_the_most_specific_route_rule_for_the_requested_host() {
     let mut by_header = rule("exact", "/v1", "second");
     by_header["Matches"]["Headers"] = json!({"Match": "exact", "Name": "X-Version", "Value": "2"});
     let mut rewriting = rule("prefix", "/old", "new");
@@ -201,7 +201,7 @@ fn a_private_key_is_sent_only_to_the_gateway_that_references_its_certificate() {
 }
 
 #[test]
-fn entries_that_an_older_agent_would_ignore_need_a_feature_level() {
+fn entries_that_use_gateway_features_require_the_matching_feature_level() {
     let mesh = |http: Value| json!({"Kind": "mesh", "HTTP": http});
     for (entry, level) in [
         (gateway(Kind::IngressGateway, Value::Null), crate::level::MESH),

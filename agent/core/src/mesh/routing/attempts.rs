@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_policy_only_an_undelivered_request_is_sent_again() {
+    fn a_request_without_a_retry_policy_is_retried_only_if_it_was_not_delivered() {
         let (mut history, policy) = (AttemptHistory::default(), RetryPolicy::default());
         for outcome in [Outcome::Reset, UNAVAILABLE] {
             assert_eq!(history.step(Some(key(1)), outcome, &policy, 0), AfterAttempt::Finish);
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retry_after_all_instances_were_unreachable_tries_them_again() {
+    fn a_retry_starts_over_with_all_instances_if_none_was_reachable() {
         let policy = RetryPolicy::new(&Field::decode(&json!({"RetryOnConnectFailure": true})));
         let mut history = AttemptHistory::default();
         [1, 2].into_iter().for_each(|id| history.exclude(key(id)));

@@ -156,7 +156,7 @@ fn every_load_balancing_policy_respects_instance_weights() {
 }
 
 #[test]
-fn least_request_balancing_avoids_busy_instances_and_ring_hash_keeps_its_choices_stable() {
+fn least_request_avoids_busy_instances_and_ring_hash_is_consistent() {
     let mut all = candidates(&[1; 4]);
     all[2].active = 9;
     let [least, hash] = ["least_request", "ring_hash"].map(|policy| LoadBalancer::read(&json!({"Policy": policy})));

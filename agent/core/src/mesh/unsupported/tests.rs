@@ -37,7 +37,7 @@ const OTHER_KINDS: &str =
     tcp-route terminating-gateway";
 
 #[test]
-fn every_field_is_classified() {
+fn every_config_entry_field_is_listed_as_implemented_inspected_or_safe_to_ignore() {
     let mut fields = BTreeSet::new();
     for kind in Kind::ALL.iter().filter(|kind| !OTHER_KINDS.split_whitespace().any(|other| other == kind.name())) {
         collect_field_names(&Shape::Object(kind.fields()), &mut fields);

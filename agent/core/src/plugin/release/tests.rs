@@ -63,7 +63,7 @@ fn the_largest_valid_manifest_is_within_the_manifest_size_limit() {
 }
 
 #[test]
-fn an_agent_selects_native_code_for_its_engine_and_for_newer_engines() {
+fn an_agent_selects_the_best_variant_for_its_engine_and_for_each_newer_engine() {
     let all = [
         (47, "aarch64"),
         (48, PORTABLE_TARGET),
@@ -88,7 +88,7 @@ fn every_variant_needs_a_trusted_signature() {
 }
 
 #[test]
-fn a_signature_covers_the_component_engine_target_and_code() {
+fn a_signature_is_invalid_if_the_component_or_engine_or_target_or_code_changes() {
     let changes: [fn(&mut Manifest); 4] = [
         |manifest| manifest.component = Digest::of(b"another component"),
         |manifest| manifest.variants[0].engine = engine(49),

@@ -125,7 +125,7 @@ fn the_name_of_a_dead_node_or_of_a_node_without_an_id_can_be_taken_over() {
 }
 
 #[test]
-fn a_rename_removes_the_records_of_the_old_name() {
+fn renaming_a_node_removes_the_records_under_its_old_name() {
     let mut trial = nodes_with_ids();
     trial.register_successfully(registration(node_with_id("renamed", 'a'), None, vec![]));
     assert_eq!(trial.state.node("alive").value, None);
@@ -300,7 +300,7 @@ fn queries_on_an_empty_state_return_index_1() {
 }
 
 #[test]
-fn equal_tags_and_metadata_are_shared_even_after_a_restart() {
+fn identical_tags_and_metadata_share_one_allocation_even_after_a_restart() {
     let mut trial = StateHarness::new();
     for name in ["n2", "n1", "n3"] {
         let (tags, meta) = (vec!["v1".to_owned()].into(), [("a".to_owned(), "b".to_owned())].into_iter().collect());

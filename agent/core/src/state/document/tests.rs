@@ -75,7 +75,7 @@ fn operations_are_applied_atomically() {
 }
 
 #[test]
-fn a_name_belongs_to_one_document() {
+fn two_documents_cannot_have_the_same_name() {
     let mut trial = StateHarness::new();
     let found =
         |trial: &StateHarness, name: &str| trial.state.document_named(SETTING, name).value.map(|one| one.id.clone());

@@ -106,7 +106,7 @@ fn a_prefix_index_advances_only_with_keys_under_the_prefix() {
 }
 
 #[test]
-fn deleting_a_subtree_notifies_only_the_topic_of_its_prefix() {
+fn deleting_a_subtree_emits_a_single_change_notification_for_the_prefix() {
     let mut trial = StateHarness::new();
     trial.set("p/1", "1");
     trial.set("p/2", "1");
@@ -195,7 +195,7 @@ fn a_lock_requires_a_valid_session() {
 }
 
 #[test]
-fn a_plain_write_keeps_the_holder_and_resets_the_lock_index() {
+fn a_write_without_a_session_keeps_the_lock_holder_and_resets_the_lock_index() {
     let mut trial = state_with_sessions();
     trial.lock("l", "s1");
     trial.set("l", "plain");
@@ -203,7 +203,7 @@ fn a_plain_write_keeps_the_holder_and_resets_the_lock_index() {
 }
 
 #[test]
-fn the_lock_delay_applies_after_invalidation_but_not_after_release() {
+fn the_lock_delay_starts_when_a_session_is_destroyed_but_not_when_a_lock_is_released() {
     let mut trial = state_with_sessions();
     trial.lock("l", "s1");
     trial.unlock("l", "s1");

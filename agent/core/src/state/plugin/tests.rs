@@ -180,7 +180,7 @@ fn the_kv_key_of_a_plugin_selects_which_published_version_is_used() {
 }
 
 #[test]
-fn three_versions_are_retained_including_the_selected_one() {
+fn a_plugin_keeps_three_versions_and_never_drops_the_selected_version() {
     let mut trial = StateHarness::new();
     let good = trial.push("p", b"good");
     let bad = trial.push("p", b"bad");
@@ -194,7 +194,7 @@ fn three_versions_are_retained_including_the_selected_one() {
 }
 
 #[test]
-fn republishing_a_version_changes_only_the_kv_key() {
+fn republishing_a_version_selects_it_without_adding_a_duplicate() {
     let mut trial = StateHarness::new();
     let one = trial.push("p", b"one");
     let before = trial.state.plugin("p");
@@ -234,7 +234,7 @@ fn removing_a_plugin_deletes_only_unshared_files() {
 }
 
 #[test]
-fn errors_for_invalid_names_and_summaries_state_the_rule() {
+fn the_error_for_an_invalid_plugin_name_or_summary_explains_the_allowed_format() {
     let mut trial = StateHarness::new();
     let digest = trial.push("a-1", b"one");
     for name in ["", "A", "a/b", "a b", "..", &"a".repeat(65)] {

@@ -51,7 +51,7 @@ fn result_summaries(reply: Reply) -> Vec<String> {
 }
 
 #[test]
-fn writes_return_entries_without_values_and_deletions_return_nothing() {
+fn a_transaction_returns_entries_without_values_for_writes_and_nothing_for_deletions() {
     let mut trial = populated_state();
     let reply = trial.apply_txn(vec![
         set("a", "1"),

@@ -50,7 +50,7 @@ fn disk_writes_happen_only_after_changes_and_are_rate_limited() {
 }
 
 #[test]
-fn the_age_of_a_response_includes_the_downtime_unless_a_clock_is_wrong() {
+fn the_age_of_a_cached_response_includes_agent_downtime_unless_the_clock_is_wrong() {
     let age = |saved_ms, wall_ms| {
         let mut cache = empty_cache();
         insert(&mut cache, 0, 0, 0);

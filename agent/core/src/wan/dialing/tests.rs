@@ -73,7 +73,7 @@ fn servers_that_fail_together_retry_at_different_times() {
 }
 
 #[test]
-fn a_lost_connection_is_retried_often_for_15_minutes() {
+fn a_lost_connection_is_redialed_at_short_intervals_for_the_first_15_minutes() {
     let mut schedule = schedule_dialing_hub(DialReason::Configured, 0);
     schedule.record_outcome(instant_at(0), "hub", Outcome::Connected("s1.hub".into()));
     assert!(due_addresses(&mut schedule, instant_at(9), &["s1.hub"]).is_empty() && schedule.is_connected("hub"));
@@ -116,7 +116,7 @@ fn a_second_remote_server_is_dialed_only_while_it_is_a_pool_member() {
 }
 
 #[test]
-fn a_failed_operator_join_and_the_servers_own_address_are_not_retried() {
+fn an_address_is_not_redialed_if_a_manual_join_failed_or_it_is_the_servers_own() {
     for (origin, outcome) in
         [(DialReason::Operator, no_response_outcome()), (DialReason::Configured, Outcome::OwnAddress)]
     {

@@ -47,7 +47,7 @@ fn a_hub_restart_causes_no_gossip_storm_and_marks_no_server_as_failed() {
 }
 
 #[test]
-fn a_partitioned_server_does_not_get_other_servers_marked_as_failed() {
+fn a_server_that_returns_from_a_partition_causes_no_false_failure_reports() {
     let mut world = converged_star_pool(5);
     set_uplink(&mut world, 1, false);
     world.run(20 * SECOND);
@@ -62,7 +62,7 @@ fn a_partitioned_server_does_not_get_other_servers_marked_as_failed() {
 }
 
 #[test]
-fn force_leave_reaches_all_servers_and_a_live_server_refutes_it() {
+fn force_leave_removes_a_stopped_server_everywhere_but_does_not_remove_a_live_server() {
     for (prune, expected) in [(false, Some(Status::Left)), (true, None)] {
         let mut world = converged_star_pool(4);
         world.stop(&server_name(1, 0));
@@ -114,7 +114,7 @@ fn the_foca_crate_decodes_gossip_updates_that_are_split_across_several_messages(
 }
 
 #[test]
-fn polling_reveals_that_a_legacy_neighbor_has_marked_this_server_as_failed() {
+fn a_server_rejoins_when_a_poll_shows_that_a_legacy_neighbor_considers_it_failed() {
     let mut world = converged_star_pool(2);
     let config = Config { notify_down_members: true, ..Config::simple() };
     let hub = world.pools[&server_name(0, 0)].me().clone();

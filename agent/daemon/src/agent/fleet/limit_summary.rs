@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_missing_from_the_summary_permits_items_that_an_empty_fleet_block_rejects() {
+    fn a_limit_that_is_missing_from_the_summary_is_treated_as_unrestricted() {
         let empty = summarize_fleet_block(&FleetLimits::default());
         for (kind, body) in [
             (ItemKind::Template, json!({"contents": "x", "destination": "/etc/till/a", "command": "a", "check": "b"})),
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_summary_has_no_command_lines_or_urls() {
+    fn a_limit_summary_omits_command_lines_and_urls() {
         let allow = json!({"network": ["10.0.0.0/8:80"], "urls": ["https://chat/hunter2"]});
         let summary = summarize_fleet_block(&FleetLimits {
             commands: [("reload".to_owned(), vec!["login hunter2".to_owned()])].into(),

@@ -113,7 +113,7 @@ fn a_command_name_resolves_to_the_command_that_the_site_configured() {
 }
 
 #[test]
-fn the_hub_policy_limits_definitions() {
+fn a_definition_from_the_hub_is_rejected_unless_the_hubs_acl_policy_allows_it() {
     let rules = parse(r#"service "till" { policy = "write" }"#, RuleSyntax::Current).unwrap();
     let is_allowed = |kind, fields| {
         decode(&valid_definition_with_fields(kind, fields), &limits(), &HubPermissions::new(Some(&rules))).is_ok()
@@ -124,7 +124,7 @@ fn the_hub_policy_limits_definitions() {
 }
 
 #[test]
-fn the_hub_gets_the_grants_of_a_local_plugin_only_with_permission() {
+fn a_hub_can_use_or_replace_a_local_plugin_only_if_the_site_allows_it() {
     let own = parse_plugin_settings(&json!({"allow": {"environment": ["PASSWORD"]}})).unwrap();
     let mut config = NodeConfig { plugins: [("redis".to_owned(), own.clone())].into(), ..NodeConfig::default() };
     let received = NodeDefinitions {

@@ -94,7 +94,7 @@ async fn accepting_the_invitation_of_a_datacenter_requires_acl_write() {
 }
 
 #[tokio::test]
-async fn an_invited_datacenter_cannot_return_under_another_name() {
+async fn a_datacenter_cannot_reuse_its_invitation_under_another_name() {
     let server = SecuredServer::start(built_in_ca_tls(), |_| {}).await;
     let join = async |files: &Files, datacenter: &str, invitation: &Invitation| {
         let caller =

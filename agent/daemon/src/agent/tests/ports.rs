@@ -137,7 +137,7 @@ async fn the_wan_port_accepts_only_the_callers_listed_in_the_port_table() {
 }
 
 #[tokio::test]
-async fn serf_wan_allowed_cidrs_applies_in_both_directions() {
+async fn serf_wan_allowed_cidrs_restricts_incoming_and_outgoing_connections() {
     let files = Files::new();
     let caller = tls_with_certificate(&files, "server.dc2.consul");
     for (range, is_allowed) in [("127.0.0.1/32", true), ("10.0.0.0/8", false)] {

@@ -249,7 +249,7 @@ async fn a_site_key_authenticates_only_its_own_site() {
 }
 
 #[tokio::test]
-async fn malformed_data_disconnects_only_its_sender() {
+async fn a_hub_disconnects_only_the_site_that_sends_malformed_data() {
     let (hub, invitation) = start_hub(false).await;
     let honest = RawSite::join(&hub, &invitation, "a").await;
     for (name, bytes) in [("c", &[0, 0, 0, 1, 99][..]), ("d", &[255; 4])] {
@@ -262,7 +262,7 @@ async fn malformed_data_disconnects_only_its_sender() {
 }
 
 #[tokio::test]
-async fn large_responses_are_limited_in_both_directions() {
+async fn response_size_is_limited_both_from_and_to_a_site() {
     let (hub, invitation) = start_hub(false).await;
     let site = RawSite::join(&hub, &invitation, "shop").await;
     let announce = async {

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn every_row_has_a_type_and_a_description_and_matching_file_and_api_field_names() {
+    fn every_table_row_is_complete_and_names_the_same_field_for_files_and_the_api() {
         for [names, kind, _, about] in table::rows(TABLE) {
             let (in_files, in_api) = names.split_once(' ').unwrap();
             assert!(in_files.replace('_', "").eq_ignore_ascii_case(in_api), "{names} are different fields");

@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn text_is_escaped_so_it_is_not_a_roff_request() {
+    fn roff_control_characters_are_escaped() {
         assert_eq!(escape_roff_line(".hidden -x\nC:\\dir\n'quoted'"), "\\&.hidden \\-x\nC:\\edir\n\\&'quoted'");
     }
 }

@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_committed_reference_is_current() {
+    fn the_committed_reference_docs_are_up_to_date() {
         let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference");
         for (name, page) in generate_reference_pages() {
             let is_current = fs::read_to_string(directory.join(name)).is_ok_and(|committed| committed == page);

@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn every_working_setting_is_described() {
+    fn every_supported_setting_is_documented() {
         assert_eq!(undescribed_keys(KeySupport::Used), "", "add these to settings.txt");
     }
 

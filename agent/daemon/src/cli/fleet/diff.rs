@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_has_a_line_diff_and_binary_content_has_no_diff() {
+    fn a_line_diff_is_produced_for_text_but_not_for_binary_content() {
         let diff = diff_item(ItemKind::Key, Some(b"1\n2\n3\n4\n5\n6\n"), b"1\n2\n3\n4\nfive\n6\n7\n");
         assert_eq!(diff.unwrap(), ["  ...", "  3", "  4", "- 5", "+ five", "  6", "+ 7"]);
         assert_eq!(diff_item(ItemKind::Key, Some(b"a"), b"\xff"), None);

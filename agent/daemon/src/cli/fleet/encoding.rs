@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn binary_content_and_plain_text_have_no_unusual_encoding() {
+    fn no_unusual_encoding_is_reported_for_binary_content_or_plain_text() {
         for content in [&b""[..], b"a\r\n", b"\0\x01\0\0\0\x0c", b"\x89PNG\r\n\x1a\n\0\0\0\r", b"\0\0", b"K\xfcche"] {
             assert_eq!(unusual_encoding(content), None, "{content:?}");
         }

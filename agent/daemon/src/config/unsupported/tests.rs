@@ -69,7 +69,7 @@ const DNS_STALENESS_SETTINGS: &str = "dns_config.allow_stale dns_config.max_stal
 const TEMPLATE_ONLY_SETTINGS: &str = "exec template_group vault wait";
 
 #[test]
-fn every_setting_without_effect_is_classified() {
+fn every_unsupported_setting_is_listed_as_either_accepted_or_rejected() {
     let keys: BTreeSet<&str> =
         schema::all().filter(|(_, key)| key.tier != KeySupport::Used).map(|(path, _)| path).collect();
     let accepted = [
@@ -85,7 +85,7 @@ fn every_setting_without_effect_is_classified() {
 }
 
 #[test]
-fn an_unsupported_or_invalid_restriction_is_rejected_by_name() {
+fn an_unsupported_or_invalid_restriction_is_rejected_with_the_setting_name() {
     let invalid = [
         ("default_intention_policy", r#"default_intention_policy = "denied""#),
         ("request_limits.mode", r#"limits { request_limits { mode = "on" } }"#),
@@ -100,7 +100,7 @@ fn an_unsupported_or_invalid_restriction_is_rejected_by_name() {
 }
 
 #[test]
-fn values_that_restrict_nothing_are_accepted() {
+fn unsupported_settings_are_accepted_if_their_values_restrict_nothing() {
     let hcl = r#"partition = "default" segment = "" segments = [] read_replica = false audit { enabled = false }
         server_rejoin_age_max = "8760h" connect { ca_provider = "vault" } tls { grpc { verify_incoming = true } }"#;
     assert_eq!(load_server(hcl).err(), None);

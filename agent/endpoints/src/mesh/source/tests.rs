@@ -137,7 +137,7 @@ async fn in_process_queries_return_the_same_results_as_http_for_every_token() {
 }
 
 #[tokio::test]
-async fn blocking_queries_apply_changed_token_permissions() {
+async fn a_blocking_query_respects_token_permissions_that_change_while_it_waits() {
     let world = MeshFixture::new().await;
     let (token, policy) = world.token(ALL_SERVICES_RULES).await;
     let source = world.source(&token);

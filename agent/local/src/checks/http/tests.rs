@@ -68,7 +68,7 @@ async fn run_http_check(url: &str, header: &[(&str, &str)]) -> Outcome {
 }
 
 #[tokio::test]
-async fn a_response_with_malformed_headers_passes() {
+async fn an_http_check_passes_despite_malformed_response_headers() {
     let many = "X: y\r\n".repeat(500);
     for headers in ["Server : x\r\n", "Server: a\r\n  b\r\n", "Server: \u{1}\u{7f}\r\n", "X Y: \u{e9}\r\n", &many] {
         let answer = format!("HTTP/1.1 200 OK\r\n{headers}Content-Length: 2\r\n\r\nhi").into_bytes();

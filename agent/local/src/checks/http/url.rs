@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lenient_urls_parse_to_valid_request_targets() {
+    fn a_loosely_written_url_is_parsed_into_a_valid_request_target() {
         for (text, host, target) in [
             ("http://h", "h", "/"),
             ("HTTP://h:80/a", "h:80", "/a"),

@@ -26,7 +26,7 @@ async fn cluster_with_writes(servers: usize, count: usize) -> SimulatedCluster {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_restarted_alone_reports_whether_it_is_behind() {
+async fn a_server_restarted_without_its_peers_reports_whether_its_data_is_outdated() {
     for (pause, is_behind) in [(IDLE_TIME, false), (Duration::from_millis(20), true)] {
         let mut world = cluster_with_writes(3, 5).await;
         sleep(pause).await;
@@ -43,7 +43,7 @@ async fn a_server_restarted_alone_reports_whether_it_is_behind() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn damage_to_the_last_write_of_an_idle_server_is_not_mistaken_for_a_torn_tail() {
+async fn an_idle_servers_corrupt_last_record_is_reported_as_damage_not_as_a_torn_write() {
     let mut world = cluster_with_writes(1, 3).await;
     sleep(IDLE_TIME).await;
     world.cut_power(&[0]).await;
@@ -69,7 +69,7 @@ async fn disk_writes_are_limited_to_about_one_block_per_entry() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_whose_last_record_is_damaged_does_not_vote_for_a_candidate_that_lacks_it() {
+async fn a_server_with_a_damaged_last_record_does_not_vote_for_a_lagging_candidate() {
     let mut world = cluster_with_writes(3, 1).await;
     world.stop(2).await;
     world.converge().await;
@@ -90,7 +90,7 @@ async fn a_server_whose_last_record_is_damaged_does_not_vote_for_a_candidate_tha
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_cluster_recovers_by_itself_from_a_torn_tail_on_every_server() {
+async fn the_cluster_recovers_by_itself_from_a_torn_last_record_on_every_server() {
     let mut world = cluster_with_writes(3, 2).await;
     sleep(Duration::from_millis(20)).await;
     world.cut_power(&ALL_SERVERS).await;
@@ -103,7 +103,7 @@ async fn the_cluster_recovers_by_itself_from_a_torn_tail_on_every_server() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cluster_with_every_disk_damaged_waits_to_be_salvaged() {
+async fn a_cluster_with_damage_on_every_disk_rejects_writes_until_it_is_salvaged() {
     let mut world = cluster_with_writes(3, 9).await;
     world.cut_power(&ALL_SERVERS).await;
     world.files.iter().for_each(|files| files.flip_bits_in(journal::JOURNAL_FILE_NAME, "value-5."));
@@ -149,7 +149,7 @@ async fn repeated_repairs_do_not_accumulate_copies_of_damaged_files() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_running_leader_rewrites_its_damaged_large_snapshot_and_sends_it() {
+async fn a_follower_catches_up_even_if_the_leaders_large_snapshot_file_is_damaged() {
     let mut world = cluster_with_writes(3, 1).await;
     world.stop(2).await;
     world.converge().await;
@@ -195,7 +195,7 @@ async fn salvage_does_not_bring_back_truncated_entries() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_lost_its_disk_still_abstains_after_a_restart() {
+async fn a_server_that_lost_its_disk_still_refuses_to_vote_after_a_restart() {
     let mut world = cluster_with_writes(3, 5).await;
     world.cut_power(&ALL_SERVERS).await;
     world.files[0] = FileSystem::default();
@@ -220,7 +220,7 @@ async fn start_new_server(world: &mut SimulatedCluster) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_is_not_promoted_while_it_would_abstain() {
+async fn a_new_server_is_not_promoted_to_voter_until_it_has_caught_up() {
     let mut world = cluster_with_writes(2, 5).await;
     let new = start_new_server(&mut world).await;
     let promote = Change::Promote(new.to_string());

@@ -57,22 +57,22 @@ fn assert_survives_every_power_cut(original: &FileSystem) {
 }
 
 #[test]
-fn the_first_start_survives_every_power_cut() {
+fn the_first_start_survives_a_power_cut_at_any_point() {
     assert_survives_every_power_cut(&FileSystem::default());
 }
 
 #[test]
-fn migration_of_format_2_survives_every_power_cut() {
+fn migration_from_format_2_survives_a_power_cut_at_any_point() {
     assert_survives_every_power_cut(&golden_directory("format-2"));
 }
 
 #[test]
-fn migration_of_format_3_survives_every_power_cut() {
+fn migration_from_format_3_survives_a_power_cut_at_any_point() {
     assert_survives_every_power_cut(&golden_directory("format-3-snapshot"));
 }
 
 #[test]
-fn a_snapshot_inside_the_database_of_format_1_is_migrated() {
+fn a_snapshot_stored_in_a_format_1_database_is_migrated() {
     let (files, state) = (golden_directory("format-2"), encoding::encode(&State::default()));
     let redb = legacy_database(&files);
     let transaction = redb.begin_write().unwrap();
@@ -92,7 +92,7 @@ fn a_snapshot_inside_the_database_of_format_1_is_migrated() {
 }
 
 #[test]
-fn damage_in_an_older_format_is_not_migrated() {
+fn migration_fails_without_writing_anything_if_the_old_files_are_damaged() {
     for (name, file) in [("format-2", legacy::LEGACY_DATABASE_FILE_NAME), ("format-3", journal::JOURNAL_FILE_NAME)] {
         let files = golden_directory(name);
         files.flip_bits_in(file, "value 110");

@@ -146,7 +146,7 @@ async fn a_nearly_full_disk_rejects_new_data_but_accepts_deletions() {
 }
 
 #[tokio::test]
-async fn an_entry_is_readable_while_its_write_waits_for_a_failed_disk_to_recover() {
+async fn a_pending_entry_is_readable_while_the_disk_is_failing() {
     let files = initialized_files().await;
     let disk = files.open_disk(Duration::ZERO).await.unwrap();
     files.fail_after(Fault::LostWrites, 0);
@@ -165,7 +165,7 @@ async fn an_entry_is_readable_while_its_write_waits_for_a_failed_disk_to_recover
 }
 
 #[tokio::test]
-async fn writes_do_not_resume_on_files_that_lost_an_acknowledged_entry() {
+async fn writes_do_not_resume_after_a_disk_fault_if_an_acknowledged_entry_was_lost() {
     let files = initialized_files().await;
     let disk = files.open_disk(Duration::ZERO).await.unwrap();
     submit(&disk, Op::Append(vec![(1, Bytes::from(*b"acknowledged"))])).await;
@@ -183,7 +183,7 @@ async fn writes_do_not_resume_on_files_that_lost_an_acknowledged_entry() {
 }
 
 #[tokio::test]
-async fn concurrent_writes_wait_to_share_one_fsync_but_a_lone_write_does_not_wait() {
+async fn the_fsync_batching_delay_applies_only_to_concurrent_writes() {
     let pause = Duration::from_secs(1);
     let files = initialized_files().await;
     let disk = files.open_disk(pause).await.unwrap();

@@ -58,7 +58,7 @@ fn an_api_gateway_forwards_requests_according_to_the_rules_of_its_routes() {
 }
 
 #[test]
-fn a_listener_selects_among_its_current_certificates_by_sni() {
+fn a_listener_selects_its_certificate_by_sni() {
     let (mesh, directory) = (Mesh::with_gateways(""), tempfile::tempdir().unwrap());
     let (_backend, hosts) = (mesh.add_instance("api", "api"), ["a.test", "b.test"]);
     mesh.register_gateway("api-gateway", 0);

@@ -88,7 +88,7 @@ fn a_listener_enforces_its_connection_limit() {
 }
 
 #[test]
-fn the_certificate_from_the_mesh_ca_is_valid_for_the_current_hosts() {
+fn the_gateway_certificate_covers_the_currently_configured_hosts() {
     let (mesh, directory) = (Mesh::with_gateways(""), tempfile::tempdir().unwrap());
     let (_backend, ca) = (mesh.add_instance("api", "api"), directory.path().join("ca.pem"));
     fs::write(&ca, text(&get(mesh.agent.address, "/v1/connect/ca/roots")["Roots"][0]["RootCert"])).unwrap();

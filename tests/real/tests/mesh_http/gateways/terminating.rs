@@ -119,7 +119,7 @@ fn the_gateway_verifies_the_service_and_presents_its_client_certificate() {
 }
 
 #[test]
-fn an_open_connection_sends_no_plaintext_request_after_the_link_requires_tls() {
+fn a_gateway_stops_sending_plaintext_on_open_connections_once_a_service_requires_tls() {
     let (mesh, directory) = (Mesh::with_gateways(""), tempfile::tempdir().unwrap());
     let backend = Backend::start(mesh.agent.address, "bank");
     register_external(&mesh, "bank", (mesh.agent.address, backend.port).into());
@@ -142,7 +142,7 @@ fn an_open_connection_sends_no_plaintext_request_after_the_link_requires_tls() {
 }
 
 #[test]
-fn a_linked_service_cannot_be_the_api_of_the_gateways_agent() {
+fn a_terminating_gateway_refuses_to_forward_to_its_own_agents_api() {
     let mut mesh = Mesh::with_gateways("");
     register_external(&mesh, "billing", (mesh.agent.address, 8500).into());
     mesh.register_gateway("terminating-gateway", TLS_GATEWAY_PORT);

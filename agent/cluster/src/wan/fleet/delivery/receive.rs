@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_backoff_resets_after_a_stable_subscription() {
+    async fn the_backoff_resets_after_a_long_lived_subscription() {
         let (start, opened) = (Instant::now(), RefCell::new(Vec::new()));
         let subscription = || {
             opened.borrow_mut().push(start.elapsed().as_secs());

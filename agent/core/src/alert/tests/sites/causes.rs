@@ -86,7 +86,7 @@ impl Hub {
 }
 
 #[test]
-fn each_cause_at_a_site_has_its_own_alert() {
+fn each_failing_service_at_a_site_has_its_own_alert() {
     let mut hub = Hub::new(1);
     hub.fail(0..1, &["printer"]);
     assert_eq!(hub.titles_after(3600), ["CRITICAL: site s0 is unhealthy: printer is failing"]);
@@ -116,7 +116,7 @@ fn a_node_failure_raises_one_alert_and_does_not_resolve_earlier_alerts() {
 }
 
 #[test]
-fn a_cause_that_hits_500_sites_sends_one_message_and_hides_no_later_failure() {
+fn the_same_failure_at_500_sites_is_reported_in_one_message() {
     let mut hub = Hub::new(600);
     for step in 0..10 {
         hub.fail(step * step * 5..(step + 1) * (step + 1) * 5, &["till"]);
@@ -138,7 +138,7 @@ fn a_cause_that_hits_500_sites_sends_one_message_and_hides_no_later_failure() {
 }
 
 #[test]
-fn a_site_that_invents_causes_sends_few_messages_and_delays_no_other_site() {
+fn a_site_with_constantly_changing_failures_triggers_few_messages() {
     let mut hub = Hub::new(2);
     for minute in 0..60 {
         let names: Vec<String> = (0..12).map(|number| format!("service-{minute}-{number}")).collect();
@@ -162,7 +162,7 @@ fn many_sites_with_different_causes_share_one_alert() {
 }
 
 #[test]
-fn an_upgrade_from_0_7_raises_alerts_only_for_causes_that_were_not_yet_reported() {
+fn an_upgrade_from_0_7_raises_alerts_only_for_unreported_failures() {
     let mut hub = Hub::half_upgraded(1);
     hub.fail(0..1, &["printer"]);
     assert_eq!(hub.titles_after(3600), ["CRITICAL: site s0 is unhealthy"]);
@@ -175,7 +175,7 @@ fn an_upgrade_from_0_7_raises_alerts_only_for_causes_that_were_not_yet_reported(
 }
 
 #[test]
-fn a_revision_that_fails_after_its_rollout_raises_an_alert_until_it_is_undone() {
+fn a_revision_that_fails_after_its_rollout_keeps_an_alert_open_until_an_undo() {
     let mut hub = Hub::new(5);
     hub.world.settings.sources.unhealthy_sites = false;
     hub.world.notifier.configure(&hub.world.settings);

@@ -195,7 +195,7 @@ fn a_revert_skips_an_undone_revision_that_was_never_confirmed() {
 }
 
 #[test]
-fn the_blobs_of_the_fallback_are_deleted_after_the_confirmation() {
+fn the_blobs_of_the_old_confirmed_bundle_are_deleted_once_a_new_bundle_is_confirmed() {
     let mut site = Site::new();
     site.offer_revision_2();
     site.offer(3, &[("a", "3")]);
@@ -205,7 +205,7 @@ fn the_blobs_of_the_fallback_are_deleted_after_the_confirmation() {
 }
 
 #[test]
-fn the_items_of_the_confirmed_bundle_need_no_second_confirmation() {
+fn a_bundle_needs_no_confirmation_if_it_has_the_same_items_as_the_confirmed_bundle() {
     let mut site = Site::new();
     assert!(site.offer(2, &[("a", "1")]) && site.watch().is_none());
     assert!(site.offer(3, &[("a", "3")]) && site.watch().is_some());
@@ -213,7 +213,7 @@ fn the_items_of_the_confirmed_bundle_need_no_second_confirmation() {
 }
 
 #[test]
-fn the_uplink_is_tested_after_the_nodes_have_settled_or_the_wait_for_them_has_ended() {
+fn the_uplink_test_waits_a_limited_time_for_the_nodes_to_settle() {
     let mut site = Site::new();
     site.offer_revision_2();
     let first_test = |settled_at: u64| {
@@ -230,7 +230,7 @@ fn the_confirmation_timeout_that_the_hub_requests_is_clamped() {
 }
 
 #[test]
-fn an_existing_connection_confirms_a_bundle_only_if_new_ones_were_already_failing() {
+fn an_open_connection_confirms_a_bundle_only_if_new_connections_were_already_failing() {
     for (trusts_open_connection, revision) in [(false, 1), (true, 2)] {
         let mut site = Site { trusts_open_connection, ..Site::new() };
         site.offer_revision_2();
@@ -265,7 +265,7 @@ fn a_bundle_that_cuts_the_uplink_gets_three_attempts_with_growing_delays() {
 }
 
 #[test]
-fn unrelated_outages_never_make_a_site_give_up() {
+fn a_site_keeps_retrying_a_bundle_if_reverting_does_not_restore_the_uplink() {
     let mut site = Site::new();
     for _ in 0..PROMPT_RETRIES_MAX {
         site.lose_uplink(Unreachable);
@@ -279,7 +279,7 @@ fn unrelated_outages_never_make_a_site_give_up() {
 }
 
 #[test]
-fn after_a_revert_a_different_bundle_or_a_new_rollout_is_applied_at_once() {
+fn a_revert_does_not_delay_a_different_bundle_or_a_new_rollout() {
     for (rollout, revision, value) in [(2, 3, "3"), (1, 2, "relabeled"), (2, 2, "2")] {
         let mut site = Site::new();
         site.lose_uplink(NewConnection);
@@ -301,7 +301,7 @@ fn a_revert_is_reported_as_a_rejection_until_the_hub_withdraws_the_bundle() {
 }
 
 #[test]
-fn withdrawing_a_reverted_bundle_resets_its_attempts_only_if_it_has_no_rollout_id() {
+fn a_withdrawn_bundle_is_retried_at_once_only_if_it_has_no_rollout_id() {
     for (rollout, is_applied) in [(1, false), (0, true)] {
         let mut site = Site::new();
         site.terms.rollout = rollout;
@@ -321,7 +321,7 @@ fn a_confirmation_does_not_make_nodes_reload_their_definitions() {
 }
 
 #[test]
-fn a_bundle_that_a_leader_of_version_0_7_applied_counts_as_confirmed() {
+fn a_bundle_applied_by_version_0_7_counts_as_confirmed() {
     let mut site = Site::new();
     site.offer_revision_2();
     let bundle = store_bundle_blobs(&mut site.harness, 3, &[(ItemKind::Key, "a", b"3")]);
@@ -422,7 +422,7 @@ fn a_node_trusts_new_definitions_only_if_it_still_reaches_a_leader_after_a_minut
 }
 
 #[test]
-fn a_node_needs_no_guard_after_it_has_returned_to_its_previous_definitions() {
+fn a_node_stops_watching_for_failures_after_returning_to_its_previous_definitions() {
     let (old, new, guard) = guarded_node();
     assert_eq!(guard.clone().after_restart(&old, at(0)), None);
     assert_eq!(NodeGuard::after_change(Some(guard), &new, &old, at(0)), None);

@@ -24,7 +24,7 @@ fn assert_fails<T: std::fmt::Debug>(result: Result<T, String>, expected: &str) {
 }
 
 #[test]
-fn placeholders_and_escapes_are_replaced_once() {
+fn placeholders_are_not_expanded_recursively_and_can_be_escaped() {
     for (content, expected) in [
         ("${site} in ${label.x}", "shop-1 in ${site}"),
         ("$${site} $$${site} $$ $site {}", "${site} $shop-1 $$ $site {}"),
@@ -42,12 +42,12 @@ fn an_unknown_placeholder_is_rejected_with_its_line() {
 }
 
 #[test]
-fn a_missing_label_is_named() {
+fn the_error_for_a_missing_label_names_the_label() {
     assert_fails(expand(ItemKind::Key, "${label.city}", "a"), "the label \"city\" is not set");
 }
 
 #[test]
-fn a_label_cannot_change_the_structure_of_a_json_key() {
+fn a_label_cannot_change_the_structure_of_a_json_value() {
     let content = r#"{"a": "\"${label.x}", "b": 1}"#;
     let expanded: Value = serde_json::from_str(&expand(ItemKind::Key, content, r#"\"}"#).unwrap()).unwrap();
     assert_eq!(expanded, json!({"a": "\"\\\"}", "b": 1}));

@@ -43,7 +43,7 @@ fn reason(reports: &[(u64, Report)]) -> Option<String> {
 }
 
 #[test]
-fn a_late_failure_must_start_after_the_rollout_but_soon_after_the_site_applies_the_revision() {
+fn a_revision_is_blamed_only_for_problems_that_start_soon_after_the_site_updates() {
     for (applied, failed, is_late_failure) in [(200, 205, true), (200, 215, false), (90, 95, false)] {
         let reports = [(0, report(1, &[])), (applied, report(2, &[])), (failed, report(2, &[broken_printer()]))];
         assert_eq!(reason(&reports).as_deref(), is_late_failure.then_some(PRINTER_FAILURE), "minute {failed}");
@@ -51,19 +51,19 @@ fn a_late_failure_must_start_after_the_rollout_but_soon_after_the_site_applies_t
 }
 
 #[test]
-fn a_problem_from_before_the_revision_does_not_count() {
+fn a_preexisting_problem_is_not_blamed_on_the_new_revision() {
     assert_eq!(reason(&[(0, report(1, &[broken_printer()])), (200, report(2, &[broken_printer()]))]), None);
 }
 
 #[test]
-fn a_slow_start_extends_the_time_in_which_problems_count() {
+fn a_problem_after_a_slow_startup_is_still_blamed_on_the_revision() {
     let starting = Report { converged: false, ..report(2, &[]) };
     let reports = [(0, report(1, &[])), (200, starting), (230, report(2, &[broken_printer()]))];
     assert_eq!(reason(&reports).as_deref(), Some(PRINTER_FAILURE));
 }
 
 #[test]
-fn a_problem_is_blamed_on_the_revision_if_it_starts_when_a_failed_node_first_runs_it() {
+fn a_revision_is_blamed_for_a_problem_that_starts_when_a_failed_node_first_returns() {
     let night = [(0, report(1, &[failed_till()])), (90, report(2, &[failed_till()])), (700, report(2, &[]))];
     let morning = [&night[..], &[(701, report(2, &[broken_printer()]))]].concat();
     assert_eq!(reason(&morning).as_deref(), Some(PRINTER_FAILURE));
@@ -76,7 +76,7 @@ fn a_problem_is_blamed_on_the_revision_if_it_starts_when_a_failed_node_first_run
 }
 
 #[test]
-fn a_problem_is_blamed_on_the_revision_if_it_starts_when_a_departed_node_first_runs_it() {
+fn a_revision_is_blamed_for_a_problem_that_starts_when_a_departed_node_first_returns() {
     let mut untested = report(2, &[]);
     untested.details.untested = Some(Untested::default());
     let morning = [(700, report(2, &[])), (701, report(2, &[broken_printer()]))];
@@ -87,7 +87,7 @@ fn a_problem_is_blamed_on_the_revision_if_it_starts_when_a_departed_node_first_r
 }
 
 #[test]
-fn an_old_problem_that_returns_with_its_node_does_not_count() {
+fn an_old_problem_on_a_returning_node_is_not_blamed_on_the_revision() {
     let with_printer =
         |report| Report { services: vec![ServiceHealth { critical: 1, ..ServiceHealth::default() }], ..report };
     for night in [&[failed_till()][..], &[]] {
@@ -102,19 +102,19 @@ fn an_old_problem_that_returns_with_its_node_does_not_count() {
 }
 
 #[test]
-fn a_node_that_is_switched_off_after_the_revision_does_not_count() {
+fn a_node_shutdown_is_not_blamed_on_the_revision() {
     assert_eq!(reason(&[(0, report(1, &[])), (200, report(2, &[failed_till()]))]), None);
 }
 
 #[test]
-fn a_site_whose_items_did_not_change_does_not_count() {
+fn a_problem_is_not_blamed_on_a_revision_that_changed_nothing_at_the_site() {
     let mut reports = [(0, report(1, &[])), (200, report(2, &[broken_printer()]))];
     reports.iter_mut().for_each(|(_, report)| report.details.bundle = "same".to_owned());
     assert_eq!(reason(&reports), None);
 }
 
 #[test]
-fn a_rejection_or_a_revert_after_the_rollout_counts() {
+fn a_rejection_or_revert_after_the_rollout_is_reported_as_a_failure_of_the_revision() {
     let mut refused = report(1, &[]);
     refused.rejected = Some(RejectedRevision { revision: 2, error: "no command".into() });
     assert_eq!(reason(&[(90, refused.clone())]), None);
@@ -124,7 +124,7 @@ fn a_rejection_or_a_revert_after_the_rollout_counts() {
 }
 
 #[test]
-fn silence_right_after_the_revision_counts_if_the_site_cannot_revert() {
+fn a_revision_is_blamed_for_an_immediate_disconnect_if_the_site_cannot_revert() {
     for (can_revert, offline_minute, is_late_failure) in [(false, 202, true), (false, 300, false), (true, 202, false)] {
         let mut updated = report(2, &[]);
         updated.details.can_revert = can_revert;
@@ -135,7 +135,7 @@ fn silence_right_after_the_revision_counts_if_the_site_cannot_revert() {
 }
 
 #[test]
-fn another_hub_server_receives_the_attribution_with_the_report() {
+fn a_stored_report_round_trips_between_hub_servers_with_its_json_trailer() {
     let mut failing = report(2, &[broken_printer()]);
     failing.details.can_revert = true;
     let stored = site(&[(0, report(1, &[])), (200, failing)])

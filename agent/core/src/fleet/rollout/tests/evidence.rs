@@ -43,7 +43,7 @@ impl SimulatedHub {
 }
 
 #[test]
-fn a_stage_waits_while_the_affected_nodes_are_absent_and_fails_if_they_return_broken() {
+fn a_stage_waits_for_the_affected_nodes_to_return_and_test_the_revision() {
     let mut hub = SimulatedHub::with_sites(5, |site| site.set_tills_absent(true));
     hub.start(1, "1", SHORT_WAIT_POLICY);
     hub.run_for_seconds(2000);
@@ -58,7 +58,7 @@ fn a_stage_waits_while_the_affected_nodes_are_absent_and_fails_if_they_return_br
 }
 
 #[test]
-fn the_wait_time_starts_again_when_the_evidence_returns() {
+fn the_wait_time_of_a_stage_restarts_when_the_affected_nodes_return() {
     let mut hub = SimulatedHub::new(3);
     hub.start(1, "name=s0", SHORT_WAIT_POLICY);
     for (are_absent, seconds) in [(false, 9), (true, 1), (false, 10)] {
@@ -85,7 +85,7 @@ fn the_wait_time_does_not_run_while_the_only_affected_node_has_failed() {
 }
 
 #[test]
-fn a_stage_sized_by_count_replaces_a_site_that_cannot_test_the_revision_with_one_that_can() {
+fn a_count_based_stage_replaces_a_site_that_cannot_test_the_revision() {
     let mut hub = SimulatedHub::with_sites(5, |site| site.set_tills_absent(true));
     hub.start(1, "1", SHORT_WAIT_POLICY);
     hub.run_for_seconds(5);
@@ -98,7 +98,7 @@ fn a_stage_sized_by_count_replaces_a_site_that_cannot_test_the_revision_with_one
 }
 
 #[test]
-fn replacements_that_are_untested_too_do_not_spread_the_revision() {
+fn a_stage_adds_only_a_few_replacement_sites_if_none_can_test_the_revision() {
     let mut hub = SimulatedHub::with_sites(10, |site| {
         site.set_tills_absent(true);
         site.details.has_absent_nodes = false;
@@ -173,7 +173,7 @@ fn losing_the_only_affected_node_of_a_site_undoes_a_rollout_unless_another_site_
 }
 
 #[test]
-fn an_excused_node_failure_does_not_hide_another_problem() {
+fn a_tolerated_node_failure_does_not_hide_a_failing_check_at_the_same_site() {
     let mut hub = SimulatedHub::new(3);
     hub.start(1, "ring=0", SHORT_WAIT_POLICY);
     hub.run_for_seconds(3);
@@ -219,7 +219,7 @@ fn a_problem_that_was_gone_when_its_node_last_ran_is_not_an_old_problem() {
 }
 
 #[test]
-fn a_removed_member_is_replaced_and_does_not_fail() {
+fn a_stage_replaces_a_removed_site_without_failing_the_rollout() {
     let mut hub = SimulatedHub::new(4);
     hub.start(1, "1", SHORT_WAIT_POLICY);
     hub.run_for_seconds(8);
@@ -232,7 +232,7 @@ fn a_removed_member_is_replaced_and_does_not_fail() {
 }
 
 #[test]
-fn a_label_stage_does_not_pass_because_its_only_site_was_removed() {
+fn a_label_based_stage_keeps_waiting_if_its_only_site_is_removed() {
     let mut hub = SimulatedHub::new(3);
     hub.start(1, "name=s0", SHORT_WAIT_POLICY);
     hub.run_for_seconds(3);
@@ -263,7 +263,7 @@ fn a_staged_fix_reaches_sites_that_rejected_the_stable_revision() {
 }
 
 #[test]
-fn a_fix_is_delivered_to_a_site_that_never_converges_and_then_fails_with_a_timeout() {
+fn a_site_stuck_on_the_previous_revision_still_receives_the_next_revision() {
     let mut hub = SimulatedHub::with_sites(2, |site| site.never_converges = true);
     hub.start_fix("1");
     hub.run_for_seconds(30);
@@ -274,7 +274,7 @@ fn a_fix_is_delivered_to_a_site_that_never_converges_and_then_fails_with_a_timeo
 }
 
 #[test]
-fn a_site_that_can_run_neither_revision_does_not_undo_a_rollout_that_another_site_tested() {
+fn a_rollout_completes_despite_a_site_that_was_already_stuck_on_the_previous_revision() {
     let mut hub = SimulatedHub::new(2);
     hub.site("s0").never_converges = true;
     hub.start_fix("1");
@@ -283,7 +283,7 @@ fn a_site_that_can_run_neither_revision_does_not_undo_a_rollout_that_another_sit
 }
 
 #[test]
-fn a_repeated_rejection_counts_only_if_no_other_site_accepts_the_revision() {
+fn a_rollout_tolerates_a_site_that_rejects_every_revision_if_another_site_updates() {
     for (rejecting, expected) in [(1, Phase::Complete), (2, Phase::Undone)] {
         let mut hub = SimulatedHub::new(2);
         hub.devices.values_mut().take(rejecting).for_each(|site| site.rejects = Some(1));
@@ -296,7 +296,7 @@ fn a_repeated_rejection_counts_only_if_no_other_site_accepts_the_revision() {
 }
 
 #[test]
-fn a_stage_waits_without_a_timeout_for_the_maintenance_window_of_a_site_that_it_needs() {
+fn a_stage_waits_indefinitely_for_the_maintenance_window_of_a_required_site() {
     let mut hub = SimulatedHub::new(3);
     hub.site("s2").is_outside_window = true;
     hub.start(1, "2", SHORT_WAIT_POLICY);

@@ -58,7 +58,7 @@ fn listings_selecting_node_a(authorizer: &HidingAuthorizer) -> [Listing<'_>; 4] 
 }
 
 #[test]
-fn each_listing_criterion_selects_only_the_matching_instance() {
+fn each_filter_selects_only_the_matching_instance() {
     let state = catalog_with_two_web_instances().state;
     for listing in listings_selecting_node_a(&hiding_authorizer(Resource::Acl)) {
         let found = listing.health(&state, "web").value;
@@ -102,7 +102,7 @@ fn listing_a_record_requires_read_access_to_its_node_and_its_service() {
 }
 
 #[test]
-fn a_check_query_with_node_meta_sees_node_metadata_changes() {
+fn a_check_query_filtered_by_node_meta_reflects_node_metadata_changes() {
     let (mut trial, authorizer) = (catalog_with_two_web_instances(), hiding_authorizer(Resource::Acl));
     let listing = Listing { node_meta: rack_node_meta("a"), ..listing_with_authorizer(&authorizer) };
     let before = listing.checks_in_state(&trial.state, "warning");

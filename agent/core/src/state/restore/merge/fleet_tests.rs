@@ -48,7 +48,7 @@ fn target(hub: &StateHarness) -> Option<RevisionId> {
 }
 
 #[test]
-fn a_restored_hub_has_no_targets_until_its_stable_revision_is_confirmed() {
+fn a_restored_hub_assigns_no_revision_to_sites_until_the_stable_revision_is_confirmed() {
     let mut original = hub(SAFE_ROLLOUTS);
     roll_out_new_revision(&mut original, &["1".into()]).unwrap();
     for mut hub in [original.clone(), cluster("new", SAFE_ROLLOUTS)] {
@@ -78,7 +78,7 @@ fn a_confirmation_changes_the_targets_even_if_an_earlier_restore_had_the_same_ra
 }
 
 #[test]
-fn a_restored_hub_on_hold_rejects_staged_rollouts_but_accepts_an_unstaged_one() {
+fn a_restored_hub_accepts_only_unstaged_rollouts_while_delivery_is_on_hold() {
     let mut hub = hub(SAFE_ROLLOUTS);
     let backup = hub.state.clone();
     restore(&mut hub, &backup);
@@ -102,7 +102,7 @@ fn the_first_rollout_after_a_restore_cannot_be_undone() {
 }
 
 #[test]
-fn a_cluster_that_may_have_older_servers_restores_as_version_0_7_does() {
+fn a_restore_does_not_put_delivery_on_hold_if_the_cluster_may_have_older_servers() {
     let mut hub = hub(ROLLOUTS);
     let backup = hub.state.clone();
     roll_out_new_revision(&mut hub, &[]).unwrap();
@@ -133,7 +133,7 @@ fn a_replacement_cluster_derives_its_next_revision_and_rollout_ids_from_the_rest
 }
 
 #[test]
-fn a_replacement_cluster_skips_ahead_in_revision_ids_even_if_its_clock_is_not_set() {
+fn a_replacement_cluster_skips_many_revision_ids_even_if_its_clock_is_not_set() {
     let mut new = cluster("new", SAFE_ROLLOUTS);
     new.now_ms = 60_000;
     restore(&mut new, &hub(SAFE_ROLLOUTS).state);
@@ -141,7 +141,7 @@ fn a_replacement_cluster_skips_ahead_in_revision_ids_even_if_its_clock_is_not_se
 }
 
 #[test]
-fn a_cluster_that_is_not_a_hub_gets_no_hold_and_no_reserved_numbers() {
+fn restoring_a_non_hub_cluster_neither_pauses_delivery_nor_skips_revision_ids() {
     let mut new = cluster("new", SAFE_ROLLOUTS);
     restore(&mut new, &cluster("lost", SAFE_ROLLOUTS).state);
     assert_eq!((new.state.delivery_hold(), next_revision_id(&new.state)), (None, 1));

@@ -33,7 +33,7 @@ async fn list_nodes_with_padded_body(site: &RawSite, bytes: usize) -> u16 {
 }
 
 #[tokio::test]
-async fn an_oversized_request_disconnects_its_site() {
+async fn a_hub_disconnects_a_site_that_sends_an_oversized_request() {
     let (hub, invitation) = start_hub(false).await;
     let site = RawSite::join(&hub, &invitation, "shop").await;
     let mut largest = send_request_length_only(&site, REQUEST_BYTES_MAX).await;
@@ -47,7 +47,7 @@ async fn an_oversized_request_disconnects_its_site() {
 }
 
 #[tokio::test]
-async fn a_site_with_full_buffers_blocks_only_its_own_large_messages() {
+async fn large_messages_are_rejected_only_for_the_site_whose_buffers_are_full() {
     let (hub, invitation) = start_hub(false).await;
     let (full, other) = (RawSite::join(&hub, &invitation, "a").await, RawSite::join(&hub, &invitation, "b").await);
     let policy = json!({"Rules": r#"key "large" { policy = "read" }"#});
@@ -135,7 +135,7 @@ async fn a_hub_forwards_at_most_64_concurrent_requests_from_each_site() {
 }
 
 #[tokio::test]
-async fn the_limit_of_512_requests_to_one_site_applies_only_to_forwarded_requests() {
+async fn the_hubs_own_requests_are_exempt_from_the_limit_of_512_requests_to_a_site() {
     let (hub, invitation, silent) = hub_with_a_silent_site().await;
     let mut open = Vec::new();
     for number in 0..8 {

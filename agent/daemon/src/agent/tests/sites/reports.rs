@@ -57,7 +57,7 @@ async fn site_reports_are_sanitized_throttled_and_limited() {
 }
 
 #[tokio::test]
-async fn a_site_log_is_plain_text_and_ends_at_its_limit() {
+async fn a_log_streamed_from_a_site_is_served_as_plain_text_and_cut_off_at_16_mib() {
     let (hub, invitation) = start_hub(false).await;
     let site = RawSite::join(&hub, &invitation, "shop").await;
     let endless = async {

@@ -46,7 +46,7 @@ fn site_item_content(directory: &Directory, site: &str, kind: ItemKind, name: &s
 }
 
 #[test]
-fn every_type_of_block_becomes_items_that_the_hub_accepts() {
+fn the_hub_accepts_a_fleet_directory_that_uses_every_block_type() {
     let key = SigningKey::from_seed(&[1; 32]).0;
     let release = Release::new(Digest::of(COMPONENT), "p", "1", "").encode().unwrap();
     let [signature, release_signature] =
