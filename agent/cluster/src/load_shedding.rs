@@ -36,7 +36,7 @@ pub const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 const UNVERIFIED_BODY_BYTES_MAX: u32 = 8 << 20;
 
 /// How long an unverified request body waits for capacity in its memory budget.
-const UNVERIFIED_BODY_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+const BODY_BUDGET_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The load shedding state, shared by all listeners.
 #[derive(Debug)]
@@ -151,7 +151,7 @@ impl LoadShedding {
     /// 429: other unverified bodies have exhausted the budget.
     pub async fn reserve_body_for_unverified_token(&self, bytes: u64) -> Result<SemaphorePermit<'_>, ApiError> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(UNVERIFIED_BODY_BYTES_MAX);
-        let permit = tokio::time::timeout(UNVERIFIED_BODY_WAIT_TIMEOUT, self.unverified.acquire_many(bytes)).await;
+        let permit = tokio::time::timeout(BODY_BUDGET_TIMEOUT, self.unverified.acquire_many(bytes)).await;
         permit.ok().and_then(Result::ok).ok_or_else(|| {
             let why = "the agent is handling too many large requests from unauthenticated clients: retry later";
             ApiError::new(hyper::StatusCode::TOO_MANY_REQUESTS, why)

@@ -17,7 +17,7 @@ pub(crate) const POLICY_BYTES_MAX: usize = 32 << 10;
 const DOMAIN_BYTES_MAX: usize = 251;
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct WirePolicy {
+struct SerializedPolicy {
     domain: String,
     alt_domain: String,
     only_passing: bool,
@@ -56,7 +56,7 @@ pub fn encode(config: &DnsConfig) -> Arc<[u8]> {
 
 fn encode_wire_policy(config: &DnsConfig, service_ttl_s: BTreeMap<String, u32>) -> Vec<u8> {
     let soa = config.soa;
-    let wire = WirePolicy {
+    let wire = SerializedPolicy {
         domain: config.domain.clone(),
         alt_domain: config.alt_domain.clone(),
         only_passing: config.only_passing,
@@ -81,7 +81,7 @@ pub fn decode(bytes: &[u8]) -> Result<Policy, String> {
     if bytes.len() > POLICY_BYTES_MAX {
         return Err(format!("the client agent's DNS settings are larger than {POLICY_BYTES_MAX} bytes"));
     }
-    let wire: WirePolicy = match postcard::take_from_bytes(bytes) {
+    let wire: SerializedPolicy = match postcard::take_from_bytes(bytes) {
         Ok((wire, [])) => wire,
         Ok((_, rest)) => {
             return Err(format!(

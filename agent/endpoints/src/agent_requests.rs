@@ -10,7 +10,7 @@ use agent_cluster::load_shedding::rate::RateLimitKind;
 use agent_cluster::peering;
 use agent_cluster::rpc::frame::{DnsAnswer, DnsQuestion, ProxyAddress};
 use agent_cluster::rpc::tunnel::TunnelTarget;
-use agent_cluster::rpc::{CatalogHead, DnsHead, HttpHead, RpcHandlers};
+use agent_cluster::rpc::{CatalogRequestHead, DnsHead, HttpHead, RpcHandlers};
 use agent_cluster::wan::{RemoteDnsQuery, RemoteError};
 use agent_core::ca::identity::{Principal, RpcOperation, is_rpc_authorized};
 use agent_core::peering::{PeerHandshake, PeerInfo};
@@ -94,10 +94,10 @@ impl RpcHandlers for AgentRequests {
         &self,
         who: Option<&Principal>,
         token: &str,
-        head: CatalogHead,
+        head: CatalogRequestHead,
         payload: Bytes,
     ) -> BoxFuture<'static, Result<Vec<u8>, String>> {
-        if let Err(error) = self.admit_request(if matches!(head, CatalogHead::Write) {
+        if let Err(error) = self.admit_request(if matches!(head, CatalogRequestHead::Write) {
             RateLimitKind::Write
         } else {
             RateLimitKind::Read
@@ -236,7 +236,7 @@ async fn handle_agent_catalog_request(
     catalog: &RaftCatalog,
     who: Option<&Principal>,
     token: &str,
-    head: CatalogHead,
+    head: CatalogRequestHead,
     payload: Bytes,
 ) -> Result<Vec<u8>, String> {
     // A node certificate authenticates its agent, which needs no token for its own node's records.
@@ -245,7 +245,7 @@ async fn handle_agent_catalog_request(
         Principal::Anonymous => None,
     });
     let answer = match head {
-        CatalogHead::Write => {
+        CatalogRequestHead::Write => {
             let command = postcard::from_bytes(&payload)
                 .map_err(|error| format!("could not decode a catalog update from a client agent: {error}"))?;
             let node = match &command {
@@ -262,10 +262,10 @@ async fn handle_agent_catalog_request(
             }
             postcard::to_allocvec(&catalog.write_for_agent(command, token, own_node).await)
         }
-        CatalogHead::Read { node, past } => {
+        CatalogRequestHead::Read { node, past } => {
             postcard::to_allocvec(&catalog.read_for_agent(&node, past, token, own_node).await)
         }
-        CatalogHead::Status { node, is_forwarded } => postcard::to_allocvec(
+        CatalogRequestHead::Status { node, is_forwarded } => postcard::to_allocvec(
             &Box::pin(node_status::receive(api, (who, token), (&node, is_forwarded), payload)).await,
         ),
     };

@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn appending_to_a_file_works_in_a_group() {
+    fn a_template_in_a_file_group_can_append_to_a_file() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let path = folder.path().join("log");
         fs::write(&path, "1").expect("a new file");

@@ -23,7 +23,7 @@ enum Bound {
     ShareOfLine(f64, &'static str),
     /// At most this fraction of Consul's result.
     Share(f64),
-    /// At most this absolute value.
+    /// A fixed upper limit, independent of the peer's result.
     AtMost(f64),
 }
 

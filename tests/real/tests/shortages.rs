@@ -141,7 +141,7 @@ mod disk {
 
         request(agent.address, "PUT", "/v1/agent/check/warn/door", b"");
 
-        // A failed sync delays the next sync by at least 15 seconds.
+        // The result must not wait for the retry of the failed registration, which comes after 15 seconds or more.
         let has_result = || (get(agent.address, "/v1/health/state/warning") != json!([])).then_some(());
         poll_until(Duration::from_secs(12), "the check's result", has_result);
     }

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::{ForwardError, RetryPolicy, Servers};
 use crate::acl::{PERMISSION_DENIED_MESSAGE, TokenUse, UnknownToken};
 use crate::catalog::{Catalog, sync_result};
-use crate::rpc::{CatalogHead, Lane, Pool, RequestHead};
+use crate::rpc::{CatalogRequestHead, Lane, Pool, RequestHead};
 
 /// The per-server timeout for a write or a non-blocking read. Both can take long, because a server holds them while
 /// there is no leader.
@@ -31,7 +31,7 @@ impl CatalogViaServers {
     async fn send_catalog_request<T: DeserializeOwned>(
         &self,
         token: &str,
-        head: CatalogHead,
+        head: CatalogRequestHead,
         payload: Bytes,
         limit: Option<Duration>,
     ) -> Result<T, ForwardError> {
@@ -46,7 +46,7 @@ impl CatalogViaServers {
     }
 }
 
-fn head_with_token(token: &str, head: CatalogHead) -> RequestHead<'_> {
+fn head_with_token(token: &str, head: CatalogRequestHead) -> RequestHead<'_> {
     if token.is_empty() { RequestHead::Catalog(head) } else { RequestHead::CatalogAs(token, head) }
 }
 
@@ -68,7 +68,7 @@ impl Catalog for CatalogViaServers {
             let payload = postcard::to_allocvec(&command).expect("commands are serializable");
             sync_result_from_reply(
                 match self
-                    .send_catalog_request(&token, CatalogHead::Write, payload.into(), Some(CATALOG_CALL_TIMEOUT))
+                    .send_catalog_request(&token, CatalogRequestHead::Write, payload.into(), Some(CATALOG_CALL_TIMEOUT))
                     .await
                 {
                     Ok(answer) => answer,
@@ -86,7 +86,7 @@ impl Catalog for CatalogViaServers {
     fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, CatalogNodeRecords), ReadError>> {
         Box::pin(async move {
             let token = self.0.token_if_servers_support_it(|access| access.token(TokenUse::Agent));
-            let head = |past| CatalogHead::Read { node: name.to_owned(), past };
+            let head = |past| CatalogRequestHead::Read { node: name.to_owned(), past };
             if past > 0
                 && let Some(Ok(answer)) =
                     self.send_blocking_query::<Result<_, ReadError>>(&head_with_token(&token, head(past))).await
@@ -125,7 +125,7 @@ impl RemoteCatalog<'_> {
     async fn send_catalog_request<T: DeserializeOwned>(
         &self,
         token: &str,
-        head: CatalogHead,
+        head: CatalogRequestHead,
         payload: Bytes,
     ) -> Option<T> {
         let response = self.pool.call_unary(self.address, Lane::Requests, &head_with_token(token, head), payload).await;
@@ -137,7 +137,7 @@ impl RemoteCatalog<'_> {
         let payload = postcard::to_allocvec(command).expect("commands are serializable");
         let reply = tokio::time::timeout(
             CATALOG_CALL_TIMEOUT,
-            self.send_catalog_request(token, CatalogHead::Write, payload.into()),
+            self.send_catalog_request(token, CatalogRequestHead::Write, payload.into()),
         )
         .await;
         sync_result_from_reply(reply.ok().flatten().unwrap_or(Err(WriteError::Unknown)))
@@ -148,7 +148,7 @@ impl RemoteCatalog<'_> {
     /// # Errors
     /// The server did not respond, or has no leader.
     pub async fn read(&self, node: &str, past: Index, token: &str) -> Result<(Index, CatalogNodeRecords), ReadError> {
-        let head = CatalogHead::Read { node: node.to_owned(), past };
+        let head = CatalogRequestHead::Read { node: node.to_owned(), past };
         self.send_catalog_request(token, head, Bytes::new()).await.unwrap_or(Err(ReadError::NoLeader))
     }
 }

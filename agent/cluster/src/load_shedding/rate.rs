@@ -63,7 +63,7 @@ pub struct RateLimiter {
 }
 
 impl RateLimiter {
-    /// A limiter that allows a full burst.
+    /// Creates a limiter whose whole burst allowance is still available.
     pub fn new(limits: RateLimits) -> RateLimiter {
         RateLimiter { limits, ..RateLimiter::default() }
     }

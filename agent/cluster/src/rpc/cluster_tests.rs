@@ -47,7 +47,7 @@ impl RpcHandlers for RequestHandler {
         &self,
         _: Option<&Principal>,
         _: &str,
-        _: CatalogHead,
+        _: CatalogRequestHead,
         _: Bytes,
     ) -> BoxFuture<'static, Result<Vec<u8>, String>> {
         Box::pin(async { Err("there is none".to_owned()) })

@@ -33,14 +33,14 @@ pub enum RequestHead<'a> {
     /// A DNS question; the payload is the packet.
     Dns(DnsHead),
     /// A request for an agent's own catalog records.
-    Catalog(CatalogHead),
+    Catalog(CatalogRequestHead),
     /// A certificate request; the payload contains the credential. This request must be the first on its connection.
     #[serde(rename = "Enrol")]
     Enroll,
     /// A DNS question with a token.
     DnsAs(&'a str, DnsHead),
     /// A request for an agent's own catalog records, with a token.
-    CatalogAs(&'a str, CatalogHead),
+    CatalogAs(&'a str, CatalogRequestHead),
 }
 
 /// The identity of the agent that opens a connection.
@@ -96,7 +96,7 @@ impl ProxyAddress<'_> {
 
 /// An anti-entropy request for an agent's own records. Variants are only appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CatalogHead {
+pub enum CatalogRequestHead {
     /// Writes the registration or deregistration in the payload. The response is a `Result<Reply, WriteError>`.
     Write,
     /// Reads a node's records once their index exceeds `past`. The response is a

@@ -31,7 +31,7 @@ use std::fmt;
 use std::sync::Arc;
 
 pub use address_book::AddressBook;
-pub use frame::{CatalogHead, DnsHead, DnsReply, HttpHead, RequestHead};
+pub use frame::{CatalogRequestHead, DnsHead, DnsReply, HttpHead, RequestHead};
 pub use pool::{CallError, Lane, Pool, enroll};
 pub use server::{RpcCounters, RpcHandlers, serve};
 pub use transport::RpcTransport;

@@ -27,7 +27,7 @@ use tokio::task::JoinSet;
 
 use super::PeerIdentity;
 use super::frame::{
-    CatalogHead, DnsAnswer, DnsHead, FrameError, Hello, HttpHead, ProxyAddress, ReplyHead, RequestHead,
+    CatalogRequestHead, DnsAnswer, DnsHead, FrameError, Hello, HttpHead, ProxyAddress, ReplyHead, RequestHead,
 };
 use super::link::Link;
 use super::serving::{READ_TIMEOUT, RunningRequests, ServerConnection};
@@ -85,7 +85,7 @@ pub trait RpcHandlers: Send + Sync + 'static {
         &self,
         who: Option<&Principal>,
         token: &str,
-        head: CatalogHead,
+        head: CatalogRequestHead,
         payload: Bytes,
     ) -> BoxFuture<'static, Result<Vec<u8>, String>>;
 
@@ -384,10 +384,10 @@ impl RequestHandler {
         &self,
         caller: &Caller,
         token: &str,
-        head: CatalogHead,
+        head: CatalogRequestHead,
         payload: Bytes,
     ) -> PendingResponse {
-        let writes = matches!(head, CatalogHead::Write);
+        let writes = matches!(head, CatalogRequestHead::Write);
         PendingResponse::Catalog { writes, answer: self.serve.catalog(caller.who.get(), token, head, payload) }
     }
 

@@ -83,12 +83,12 @@ impl RpcHandlers for EchoHandlers {
         &self,
         _: Option<&Principal>,
         _: &str,
-        head: CatalogHead,
+        head: CatalogRequestHead,
         _: Bytes,
     ) -> BoxFuture<'static, Result<Vec<u8>, String>> {
         match head {
             // The catalog never changes, so the query blocks forever.
-            CatalogHead::Read { past: 1.., .. } => Box::pin(std::future::pending()),
+            CatalogRequestHead::Read { past: 1.., .. } => Box::pin(std::future::pending()),
             _ => Box::pin(async { Err("there is none".to_owned()) }),
         }
     }
@@ -391,8 +391,12 @@ async fn a_blocking_query_does_not_delay_server_shutdown() {
     let (address, counts) = start_server_with_stop_signal(EchoHandlers::default(), async { drop(stopped.await) }).await;
     let mut raw = RawConnection::open_with_handshake(address).await;
     let before = counts.served.load(Ordering::Relaxed);
-    raw.send(FrameKind::Whole, 2, &encode(&RequestHead::Catalog(CatalogHead::Read { node: "n".to_owned(), past: 1 })))
-        .await;
+    raw.send(
+        FrameKind::Whole,
+        2,
+        &encode(&RequestHead::Catalog(CatalogRequestHead::Read { node: "n".to_owned(), past: 1 })),
+    )
+    .await;
     while counts.served.load(Ordering::Relaxed) == before {
         tokio::task::yield_now().await;
     }

@@ -28,7 +28,7 @@ pub fn is_bootstrapped(state: &State) -> bool {
 /// Returns the index at which `acl bootstrap` became unavailable, or `None` while any caller can run that command. At a
 /// site, a token from the hub also makes the command unavailable, because the site then already has an administrator.
 #[must_use]
-pub fn bootstrap_disabled_index(state: &State) -> Option<Index> {
+pub fn index_when_bootstrap_was_disabled(state: &State) -> Option<Index> {
     if let Some(marker) = state.document(Collection::Setting, BOOTSTRAP_SETTING_ID).value {
         return Some(marker.modify_index);
     }

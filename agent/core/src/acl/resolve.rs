@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn is_unresolved_is_true_only_for_a_token_that_the_down_policy_denies() {
+    fn a_token_counts_as_unresolved_only_if_the_down_policy_denies_it() {
         assert!(ResolvedToken::from_down_policy(Default::Deny).is_unresolved());
         assert!(!ResolvedToken::from_down_policy(Default::Allow).is_unresolved());
         assert!(!ResolvedToken::new(Vec::new(), Default::Deny, "accessor").is_unresolved());

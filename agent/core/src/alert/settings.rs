@@ -43,13 +43,13 @@ impl NotifierSettings {
 /// The subjects that a notifier watches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sources {
-    /// The health checks of this datacenter.
+    /// Whether to watch the health checks of this datacenter.
     pub checks: bool,
-    /// The sites that are not connected to this hub.
+    /// Whether to watch for sites that are not connected to this hub.
     pub offline_sites: bool,
-    /// The sites that report problems.
+    /// Whether to watch for sites that report problems.
     pub unhealthy_sites: bool,
-    /// The rollouts that a gate has stopped.
+    /// Whether to watch for rollouts that fail.
     pub rollouts: bool,
 }
 

@@ -187,7 +187,7 @@ pub(super) enum Record {
     RestoreChunk { piece: RestoreChunk, until_ms: UnixMs },
 }
 
-/// A byte buffer that is serialized in one call.
+/// A byte buffer that Serde writes as a whole, which is faster than writing each byte as an element.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Chunk(#[serde(with = "super::stored::shared_bytes")] pub Arc<[u8]>);
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::acl::AccessControl;
-use agent_core::acl::enforcement::{bootstrap_disabled_index, record_upgrade_command};
+use agent_core::acl::enforcement::{index_when_bootstrap_was_disabled, record_upgrade_command};
 use agent_core::level::ACLS;
 use agent_core::watch::Topic;
 use agent_endpoints::ServerApi;
@@ -98,7 +98,7 @@ async fn log_bootstrap_reminders(api: &ServerApi) {
         sleep(BOOTSTRAP_REMINDER_INTERVAL).await;
     }
     let settings = &api.access.settings;
-    if settings.primary.is_empty() && api.store.read(bootstrap_disabled_index).is_none() {
+    if settings.primary.is_empty() && api.store.read(index_when_bootstrap_was_disabled).is_none() {
         tracing::warn!(
             "ACLs are not bootstrapped: run `lictor acl bootstrap` now, because any caller can run it to get a \
              management token"

@@ -139,7 +139,7 @@ impl UpdateLoop {
                 // A version that was superseded while it was loading is dropped.
                 self.rollout.candidate().filter(|(wanted, _)| **wanted == version)?;
                 let active = self.slot.active_version().filter(|_| self.rollout.needs_comparison_with_active(&version));
-                let fault = active.and_then(|active| trial::missing_kind_reason(&active, &loaded.version));
+                let fault = active.and_then(|active| trial::describe_missing_plugin_kind(&active, &loaded.version));
                 self.candidate = Some(loaded);
                 Some(if fault.is_some() { Input::Tried { version, fault } } else { Input::Loaded(version) })
             }

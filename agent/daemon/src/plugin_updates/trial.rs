@@ -79,7 +79,7 @@ impl Trial {
 }
 
 /// The reason to reject a candidate that lacks one of the active version's plugin kinds.
-pub(super) fn missing_kind_reason(active: &LoadedVersion, candidate: &LoadedVersion) -> Option<String> {
+pub(super) fn describe_missing_plugin_kind(active: &LoadedVersion, candidate: &LoadedVersion) -> Option<String> {
     let is_lost = |world: &World| active.plugin.supports(*world) && !candidate.plugin.supports(*world);
     let kind = World::ALL.into_iter().find(is_lost)?.name();
     Some(format!("the active version is a {kind}, but the new version is not"))

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use agent_compat::go::uuid_error;
-use agent_core::acl::enforcement::{BOOTSTRAP_SETTING_ID, bootstrap_disabled_index, is_bootstrapped};
+use agent_core::acl::enforcement::{BOOTSTRAP_SETTING_ID, index_when_bootstrap_was_disabled, is_bootstrapped};
 use agent_core::acl::record::{ANONYMOUS_SECRET, MANAGEMENT_POLICY_ID, Record};
 use agent_core::level::ACLS;
 use agent_core::state::tables::{Collection, Document, DocumentOp, Index};
@@ -109,7 +109,8 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
         None => 0,
     };
     barrier(api, Consistency::Default).await?;
-    let (closed_at, has_marker) = api.store.read(|state| (bootstrap_disabled_index(state), is_bootstrapped(state)));
+    let (closed_at, has_marker) =
+        api.store.read(|state| (index_when_bootstrap_was_disabled(state), is_bootstrapped(state)));
     let made = match closed_at.filter(|_| api.access.enforces_acls(&api.store)) {
         Some(index) if index != reset => Err(index),
         Some(index) if has_marker => create_bootstrap_token(api, wanted, BOOTSTRAP_DESCRIPTION, index).await?,

@@ -30,8 +30,8 @@ pub async fn changes_since(
     let options = ReadOptions::parse(api, request)?;
     let since = parse_uint_parameter(request, "since")?.unwrap_or(0);
     let topics = || collections.iter().copied().map(Topic::documents).collect();
-    // `since` may be the modify index of the caller's token instead of an index of these collections. If so, cap it at
-    // the collections' last change.
+    // The index of the previous response also covers the caller's token, so `since` can be later than the last change
+    // of these collections. In that case, use the index of that last change.
     let ask = |state: &State| {
         let changed = collections.iter().map(|collection| state.documents_change_index(*collection)).max().unwrap_or(0);
         record_changes_since(state, collections, if since == options.index_min { since.min(changed) } else { since })

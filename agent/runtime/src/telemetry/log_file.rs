@@ -166,7 +166,7 @@ impl LogFile {
     }
 }
 
-/// Creates a file named after `now_ms`, or after the next unused timestamp.
+/// Creates a file with the timestamp `now_ms` in its name. If that name is taken, uses the next free timestamp.
 fn create_log_file(
     folder: &Path,
     stem: &str,

@@ -19,11 +19,11 @@ fn start_server(host: &Host) -> Agent {
 fn an_agent_retries_joining_until_a_server_is_announced_over_mdns() {
     let (network, directory) = (Network::with_hosts(2), tempfile::tempdir().unwrap());
     let mut responder = Responder::start(network.host(1));
-    responder.publish_or_withdraw("Printer", "_ipp._tcp", 631);
+    responder.toggle_instance("Printer", "_ipp._tcp", 631);
     let mut server = start_server(network.host(1));
     // Another responder holds port 5353 on the client's host, as Avahi does.
     let mut neighbor = Responder::start(network.host(0));
-    neighbor.publish_or_withdraw("Shell", "_ssh._tcp", 22);
+    neighbor.toggle_instance("Shell", "_ssh._tcp", 22);
     let join = "-retry-join=provider=mdns service=_lictor._tcp timeout=3s".to_owned();
     let data_dir = format!("-data-dir={}", directory.path().display());
     let mut client = Agent::start_on_host(
@@ -33,7 +33,7 @@ fn an_agent_retries_joining_until_a_server_is_announced_over_mdns() {
     );
     client.wait_for_line("Join cluster failed");
 
-    responder.publish_or_withdraw("Büro 1", "_lictor._tcp", 8301);
+    responder.toggle_instance("Büro 1", "_lictor._tcp", 8301);
     client.wait_for_line(&format!("{}:8301", server.address));
     client.wait_for_line("Join cluster completed");
     server.wait_for_line("finder");

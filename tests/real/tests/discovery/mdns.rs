@@ -24,7 +24,7 @@ impl Responder {
     }
 
     /// Publishes an instance, or withdraws the instance if it is already published.
-    pub fn publish_or_withdraw(&mut self, instance: &str, service_type: &str, port: u16) {
+    pub fn toggle_instance(&mut self, instance: &str, service_type: &str, port: u16) {
         writeln!(self.0.stdin.as_mut().expect("the responder is running"), "{}", json!([instance, service_type, port]))
             .expect("the responder is running");
         let mut reply = String::new();
@@ -48,12 +48,12 @@ fn devices_that_announce_themselves_become_services_until_they_leave() {
     let (host, device) = (network.host(0), network.host(1));
     let _printer_port = device.listen(631).unwrap();
     let mut responder = Responder::start(device);
-    responder.publish_or_withdraw("Büro 1", "_ipp._tcp", 631);
-    responder.publish_or_withdraw("Gate", "_rtsp._tcp", 554);
-    responder.publish_or_withdraw("Shell", "_ssh._tcp", 22);
+    responder.toggle_instance("Büro 1", "_ipp._tcp", 631);
+    responder.toggle_instance("Gate", "_rtsp._tcp", 554);
+    responder.toggle_instance("Shell", "_ssh._tcp", 22);
     // Another responder holds port 5353 on the agent's host, as Avahi does.
     let mut neighbor = Responder::start(host);
-    neighbor.publish_or_withdraw("Local", "_ipp._tcp", 632);
+    neighbor.toggle_instance("Local", "_ipp._tcp", 632);
     let config = format!(
         r#"plugin "mdns" {{ path = {:?} allow {{ multicast = ["224.0.0.251:5353"] }} limits {{ cpu = "2s" }} }}
         discover "lan" {{
@@ -87,7 +87,7 @@ fn devices_that_announce_themselves_become_services_until_they_leave() {
     assert_eq!(printer["Meta"], meta);
     assert_eq!(json_array_len(&get(host.address, "/v1/catalog/service/ssh")), 0);
 
-    responder.publish_or_withdraw("Gate", "_rtsp._tcp", 554);
+    responder.toggle_instance("Gate", "_rtsp._tcp", 554);
     wait("/v1/catalog/service/rtsp", 0);
     wait("/v1/catalog/service/printer", 2);
 }

@@ -6,7 +6,7 @@ use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
-use agent_core::acl::enforcement::bootstrap_disabled_index;
+use agent_core::acl::enforcement::index_when_bootstrap_was_disabled;
 use agent_core::acl::{Default as DefaultPolicy, Permissions};
 use agent_core::fleet::report::{
     NodeMessage, NodeState, NodeStatuses, Pacer, Report, ReportUpdate, SiteFacts, Step, build,
@@ -147,7 +147,7 @@ impl Fleet {
         let is_open = acl.enabled
             && acl.first_secret.0.is_empty()
             && acl.primary.is_empty()
-            && bootstrap_disabled_index(&state).is_none();
+            && index_when_bootstrap_was_disabled(&state).is_none();
         let facts = SiteFacts {
             open_to_bootstrap: is_open.then(|| self.deps.access.node()),
             applied: state

@@ -119,7 +119,7 @@ impl Filler {
         widest_untested_part(&candidates.assignments, members, tested, &next)
     }
 
-    /// Summarizes the members, and the online sites that the stage could add, that wait for their maintenance windows.
+    /// Summarizes the sites that wait for their maintenance windows. Covers the members and the online candidates.
     pub(super) fn window_wait(&self, rollout: &Rollout, members: &Membership<'_>, sites: &Sites) -> Option<WindowWait> {
         let ((_, candidates), scope) = (self.candidates.as_ref()?, &rollout.stages[rollout.stage].scope);
         let others = candidates.eligible(scope, members, sites).map(|(_, site)| site);

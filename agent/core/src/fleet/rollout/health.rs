@@ -109,7 +109,9 @@ impl Baseline {
         if report.applied != revision || !report.converged {
             return Condition::Updating;
         }
-        if let Some(reason) = self.new_problem(report).or_else(|| self.blamed_node_failure(report, peers)) {
+        if let Some(reason) =
+            self.new_problem(report).or_else(|| self.describe_node_failures_caused_by_revision(report, peers))
+        {
             return Condition::Unhealthy(truncate_reason(reason));
         }
         report.details.untested.as_ref().map_or(Condition::Healthy, untested_condition)
@@ -128,7 +130,7 @@ impl Baseline {
     }
 
     /// Describes a problem that the site did not have before. If the site classifies its failed nodes, they are left to
-    /// [`Baseline::blamed_node_failure`].
+    /// [`Baseline::describe_node_failures_caused_by_revision`].
     fn new_problem(&self, report: &Report) -> Option<String> {
         let classified = report.details.failed_nodes.total;
         let is_complete = self.known.len() >= self.count as usize;
@@ -148,7 +150,7 @@ impl Baseline {
 
     /// Describes the failed nodes if the revision is their likely cause. One failure is more likely a pulled plug, unless
     /// it also happens at other sites, or no node anywhere has survived the change.
-    fn blamed_node_failure(&self, report: &Report, peers: Peers) -> Option<String> {
+    fn describe_node_failures_caused_by_revision(&self, report: &Report, peers: Peers) -> Option<String> {
         let failed = report.details.failed_nodes;
         let circumstance = match failed.suspicious() {
             0 => return None,

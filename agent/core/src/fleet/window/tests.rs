@@ -87,7 +87,7 @@ fn the_hour_that_daylight_saving_time_skips_is_not_made_up_later() {
 }
 
 #[test]
-fn a_window_in_the_hour_that_daylight_saving_time_repeats_opens_twice() {
+fn a_window_opens_twice_if_the_clocks_go_back_during_its_hour() {
     let state = |now| state_in(&calendar(&[window("sun", "02:15", "02:45")]), "Europe/Zurich", now);
     assert_eq!(state("2026-10-25T02:00+02:00"), closed_until("2026-10-25T02:15+02:00"));
     assert_eq!(state("2026-10-25T02:50+02:00"), closed_until("2026-10-25T02:15+01:00"));
@@ -179,7 +179,7 @@ fn a_site_that_runs_an_undone_revision_is_updated_without_waiting_for_its_window
 }
 
 #[test]
-fn a_revision_that_is_rolled_out_again_no_longer_counts_as_undone() {
+fn a_new_rollout_of_an_undone_revision_clears_its_undone_mark() {
     let undone = rollout_after(&first_rollout(), 2, false, Phase::Undone);
     let again = rollout_after(&undone, 2, false, Phase::Complete);
     assert!(!is_exempt(&rollout_after(&again, 3, false, Phase::Complete), 2, 3));

@@ -6,7 +6,9 @@ use std::collections::BTreeSet;
 use agent_cluster::rpc::frame::{ProxyAddress, ReplyHead};
 use agent_cluster::rpc::tunnel::TunnelTarget;
 use agent_cluster::rpc::wire::{FrameKind, PREAMBLE, encode_header};
-use agent_cluster::rpc::{CallError, CatalogHead, DnsHead, HttpHead, Lane, PeerIdentity, Pool, RequestHead, enroll};
+use agent_cluster::rpc::{
+    CallError, CatalogRequestHead, DnsHead, HttpHead, Lane, PeerIdentity, Pool, RequestHead, enroll,
+};
 use agent_cluster::wan::exchange::WanRequest;
 use agent_compat::cidr::Cidr;
 use agent_core::peering::{PeerHandshake, PeerInfo, Token};
@@ -52,7 +54,7 @@ const CALLER_REJECTION_ERRORS: [&str; 9] = [
 fn the_port_table_lists_every_rpc_and_wan_message() {
     let nested = |name: String| match name.as_str() {
         "Raft" => enum_variant_names::<Rpc>("Raft."),
-        "Catalog" | "CatalogAs" => enum_variant_names::<CatalogHead>(&format!("{name}.")),
+        "Catalog" | "CatalogAs" => enum_variant_names::<CatalogRequestHead>(&format!("{name}.")),
         _ => vec![name],
     };
     let rpc = enum_variant_names::<RequestHead<'_>>("")
@@ -244,9 +246,9 @@ async fn send_rpc(settings: &AgentTlsSettings, to: SocketAddr, name: &str) -> Re
 fn sample_rpc_head(name: &str) -> Option<RequestHead<'static>> {
     let (kind, detail) = name.split_once('.').unwrap_or((name, ""));
     let catalog = || match detail {
-        "Read" => CatalogHead::Read { node: "caller".into(), past: 0 },
-        "Write" | "Write+other" => CatalogHead::Write,
-        "Status" => CatalogHead::Status { node: "caller".into(), is_forwarded: false },
+        "Read" => CatalogRequestHead::Read { node: "caller".into(), past: 0 },
+        "Write" | "Write+other" => CatalogRequestHead::Write,
+        "Status" => CatalogRequestHead::Status { node: "caller".into(), is_forwarded: false },
         other => panic!("add a sample of {other}"),
     };
     Some(match kind {

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use agent_core::acl::Default as DefaultPolicy;
-use agent_core::acl::enforcement::bootstrap_disabled_index;
+use agent_core::acl::enforcement::index_when_bootstrap_was_disabled;
 use agent_core::doctor::{
     AclState, Backup, Certificate, CertificateSource, ConfigSummary, Disk, Facts, Failure, Plugin, WaitingTemplate,
 };
@@ -97,7 +97,7 @@ fn acl_state(api: &Api) -> AclState {
     if let Api::Server(server) = api
         && server.consensus.known_leader().is_some()
         && (!api.access.enforces_acls(&server.store)
-            || settings.primary.is_empty() && server.store.read(bootstrap_disabled_index).is_none())
+            || settings.primary.is_empty() && server.store.read(index_when_bootstrap_was_disabled).is_none())
     {
         return AclState::NotBootstrapped;
     }

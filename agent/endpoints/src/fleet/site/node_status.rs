@@ -8,7 +8,7 @@ use std::time::Duration;
 use agent_api::template_state::TemplateStates;
 use agent_cluster::acl::TokenUse;
 use agent_cluster::client::RetryPolicy;
-use agent_cluster::rpc::{CatalogHead, Lane, RequestHead};
+use agent_cluster::rpc::{CatalogRequestHead, Lane, RequestHead};
 use agent_cluster::wan::fleet::supports_node_statuses;
 use agent_core::backoff::{Backoff, with_jitter};
 use agent_core::ca::identity::{Principal, RpcOperation, is_rpc_authorized};
@@ -159,7 +159,8 @@ async fn send(api: &Api, message: &NodeMessage) -> Result<(), StatusError> {
     match api {
         Api::Server(server) => hold_status_request(server, node, &token, payload, false).await,
         Api::Client(client) => {
-            let head = RequestHead::CatalogAs(&token, CatalogHead::Status { node: node.clone(), is_forwarded: false });
+            let head =
+                RequestHead::CatalogAs(&token, CatalogRequestHead::Status { node: node.clone(), is_forwarded: false });
             let retry_policy = RetryPolicy { until: Instant::now(), repeatable: true, limit: None };
             let servers = &client.servers;
             decode_status_response(
@@ -222,7 +223,7 @@ async fn hold_status_request(
         return api.fleet.store_node_status_and_wait(node, message).await.then_some(()).ok_or(StatusError::NoLeader);
     }
     let leader = leadership.leader.as_ref().filter(|_| !is_forwarded).ok_or(StatusError::NoLeader)?;
-    let head = RequestHead::CatalogAs(token, CatalogHead::Status { node: node.to_owned(), is_forwarded: true });
+    let head = RequestHead::CatalogAs(token, CatalogRequestHead::Status { node: node.to_owned(), is_forwarded: true });
     tokio::select! {
         biased;
         _ = api.consensus.leadership_changed(&leadership) => Ok(()),

@@ -175,7 +175,7 @@ fn an_upgrade_from_0_7_raises_alerts_only_for_unreported_failures() {
 }
 
 #[test]
-fn a_revision_that_fails_after_its_rollout_keeps_an_alert_open_until_an_undo() {
+fn the_alert_about_a_failing_stable_revision_stays_open_until_an_undo() {
     let mut hub = Hub::new(5);
     hub.world.settings.sources.unhealthy_sites = false;
     hub.world.notifier.configure(&hub.world.settings);

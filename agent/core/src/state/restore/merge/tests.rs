@@ -32,7 +32,7 @@ fn restoring_a_clusters_own_backup_keeps_its_current_sites_and_revocations() {
 }
 
 #[test]
-fn a_replacement_cluster_gets_the_sites_of_the_newest_backup_in_any_restore_order() {
+fn restoring_several_backups_in_any_order_keeps_the_sites_of_the_newest_one() {
     let mut lost = cluster_with_documents(vec![store_initial_ca(ca("lost")), site("dc2")]);
     let older = lost.state.clone();
     write(&mut lost, vec![revoke_node_op("a"), remove_site("dc2"), site("dc3")]);
