@@ -28,6 +28,7 @@ pub use self::plan::{
     Absence, Bug, Change, ClockStep, Closure, Departure, Episode, Flaw, Outage, OutageKind, Stages, StrandingPlan,
 };
 use self::shops::Shops;
+use super::checks::RECONNECT_TIME;
 use super::{Fleet, Plan, Site};
 use crate::agents::hosts::SharedEnvironment;
 use crate::federation::driver::Driver;
@@ -92,9 +93,9 @@ impl Run<'_> {
             Change::Relabel(site) => self.relabel(site, episode.outage)?,
             Change::Restore(restore) => self.restore_older_backup(restore, episode.outage)?,
         }
-        if episode.outage.is_some_and(|outage| outage.length > REVERT_TIMEOUT) {
-            // A site that blames the revision for the outage waits this long before it applies the revision again.
-            self.run_for(2 * REVERT_TIMEOUT)?;
+        if let Some(outage) = episode.outage.filter(|outage| outage.length > REVERT_TIMEOUT) {
+            // A site that blames the revision for the outage needs all of `WAIT_MAX` once it reaches the hub again.
+            self.run_for(outage.delay + outage.length + RECONNECT_TIME)?;
         }
         self.wait_until_settled()?;
         if episode.closure.is_some() {
