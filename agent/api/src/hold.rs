@@ -4,7 +4,7 @@ use agent_core::fleet::desired::RevisionId;
 pub use agent_core::fleet::rollout::ConfirmEffect;
 use serde::{Deserialize, Serialize};
 
-use crate::site::SiteStatus;
+use crate::site::{Labels, SiteStatus};
 
 /// The response of `GET /v1/fleet/rollout/hold`, which is `null` without a hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,4 +32,7 @@ pub struct HeldSite {
     pub applied_revision: Option<RevisionId>,
     /// What confirming would do to the site: `changes`, `unchanged` or `unknown`.
     pub effect: ConfirmEffect,
+    /// The label changes that would give the site the labels that it had before the restore. An empty value removes a
+    /// label. The hub learns of them when the site reconnects.
+    pub lost_label_changes: Labels,
 }

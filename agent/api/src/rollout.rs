@@ -107,6 +107,13 @@ pub struct RolloutView {
     pub late_failures: Vec<FailedSite>,
     /// The number of those sites, including the ones that are not listed.
     pub late_failure_count: usize,
+    /// The first 100 sites that keep the undone revision, because they cannot get the previous one.
+    pub undo_failures: Vec<FailedSite>,
+    /// The number of those sites, including the ones that are not listed.
+    pub undo_failure_count: usize,
+    /// The number of sites that run the new revision, and whose maintenance windows are closed. An undo does not wait
+    /// for those windows.
+    pub updated_outside_window: usize,
     /// Whether the rollout ignores maintenance windows.
     pub emergency: bool,
     /// The sites that wait for their maintenance windows.

@@ -30,6 +30,7 @@ import { linkTo } from './route.js';
  *   Failure: string | null, Started: string, Changed: string, Affected: number, Stage: number, Stages: Stage[],
  *   Activity: string | null, WaitingFor: string | null, WaitUntil: string | null, Wait: string, Timeout: string, Failures: string, OnFailure: string,
  *   FailedSites: FailedSite[], LateFailures: FailedSite[], LateFailureCount: number, Emergency: boolean,
+ *   UndoFailures?: FailedSite[], UndoFailureCount: number, UpdatedOutsideWindow: number,
  *   WindowWait: { Sites: number, Invalid: number, NextOpening: string | null } | null }} Rollout
  */
 /** @typedef {{ Site: string, Reason: string }} FailedSite */

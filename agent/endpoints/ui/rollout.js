@@ -119,6 +119,7 @@ function Known({ rollout }) {
     </p>`}
     <${Actions} key=${rollout.Phase} rollout=${rollout} />
     <${FailedSites} label="Failures after the rollout" sites=${rollout.LateFailures} count=${rollout.LateFailureCount} suffix=" after the rollout" />
+    <${FailedSites} label="Sites that keep the undone revision" sites=${rollout.UndoFailures ?? []} count=${rollout.UndoFailureCount} suffix=" that cannot return" />
     ${stages.length > 0 && html`<section aria-label="Stages">
       <h2>Stages</h2>
       <ol class="rows stages">${stages.map((stage, place) => html`<${StageRow} ...${{ stage, place, rollout }} />`)}</ol>
@@ -151,10 +152,13 @@ function StageRow({ stage, place, rollout }) {
 }
 
 /** @param {{ rollout: RolloutView }} props */
-function Actions({ rollout: { ID: id, Phase: phase, From: from, Failure: gateFailure } }) {
+function Actions({ rollout: { ID: id, Phase: phase, From: from, Failure: gateFailure, UpdatedOutsideWindow: outside } }) {
   const [mayStop, mayResume] = useAllowed(['rollout', 'write'], ['fleet', 'write']);
   const [failure, onFailure] = useState();
   if (!mayStop) return null;
+  const removesEverything = phase === 'complete' && from === 0;
+  const question = (removesEverything ? 'Remove every item from all sites' : `Return all sites to ${revisionName(from)}`)
+    + (outside ? ', even outside their maintenance windows?' : '?');
   // With the ID, an outdated page cannot change a later rollout.
   const send = (/** @type {string} */ action) => ({ onFailure, done: () => ask(`${ROLLOUT}/${action}`, { method: 'PUT', query: { id } }).then(retry) });
   return html`<${Refused} what="Not changed" failure=${failure} />
@@ -162,7 +166,7 @@ function Actions({ rollout: { ID: id, Phase: phase, From: from, Failure: gateFai
       ${phase === 'running' && html`<${Work} label="Pause" busy="Pausing" ...${send('pause')} />`}
       ${phase === 'paused' && mayResume && html`<${Work} class="main" label="Resume" busy="Resuming" ...${send('resume')} />`}
       ${phase === 'halted' && mayResume && html`<${Sure} label="Resume" busy="Resuming" question="Ignore the failed sites and update more sites?" style="" ...${send('resume')} />`}
-      ${phase !== 'undone' && html`<${Sure} label="Undo" busy="Undoing" question=${`Return all sites to ${revisionName(from)}?`} ...${send('undo')} />`}
+      ${phase !== 'undone' && html`<${Sure} label="Undo" busy="Undoing" question=${question} ...${send('undo')} />`}
       ${phase === 'undone' && gateFailure && html`<${Work} label="Dismiss" busy="Dismissing" ...${send('undo')} />`}
     </div>`;
 }

@@ -160,6 +160,20 @@ fn only_an_emergency_rollout_and_its_undo_bypass_a_closed_maintenance_window() {
 }
 
 #[test]
+fn an_emergency_and_its_undo_say_that_they_deliver_the_changes_that_were_waiting() {
+    let fleet = Fleet::start();
+    fleet.close_window();
+    fleet.apply("2", &[]);
+    let output = fleet.apply("3", &["-emergency"]);
+    assert!(output.contains("earlier changes still wait for a maintenance window at 1 site"), "{output}");
+    fleet.wait_for_revision(3);
+    let output = fleet.run(&["rollout", "undo"]);
+    assert!(output.contains("closed maintenance window at 1 site"), "{output}");
+    assert!(output.contains("gets revision 2 with its current labels"), "{output}");
+    wait_for_price(&fleet.site, "2");
+}
+
+#[test]
 fn an_emergency_relabeling_bypasses_a_closed_window_once() {
     let fleet = Fleet::start();
     fleet.close_window();

@@ -13,6 +13,9 @@ use crate::table::format_columns;
 /// The maximum number of site names in one row of the plan.
 const NAMES_PER_ROW_MAX: usize = 5;
 
+/// The maximum number of sites whose lost labels are listed.
+const RELABELED_SITES_SHOWN_MAX: usize = 20;
+
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "rollout confirm",
@@ -61,11 +64,32 @@ pub(super) fn format_hold(hold: &HoldView) -> String {
     format!(
         "Delivery is on hold, because the hub was restored at {since}. The sites keep what they run.\n\
          The backup's stable revision is {stable}.{} Confirming it has this effect:\n\n\
-         {}\n\n\
+         {}\n\n{}\
          Apply the current directory with `lictor fleet apply`, or run `lictor rollout confirm {stable}`.",
         canceled.unwrap_or_default(),
-        format_plan(sites).trim_end()
+        format_plan(sites).trim_end(),
+        format_lost_labels(sites).unwrap_or_default()
     )
+}
+
+/// Lists the commands that repeat the label changes that the restore has lost, if there are any.
+fn format_lost_labels(sites: &[HeldSite]) -> Option<String> {
+    let relabeled: Vec<&HeldSite> = sites.iter().filter(|site| !site.lost_label_changes.is_empty()).collect();
+    let mut lines =
+        vec!["These sites had other labels than the hub has. If the restore lost them, first run:".to_owned()];
+    lines.extend(relabeled.iter().take(RELABELED_SITES_SHOWN_MAX).map(|site| format!("  {}", relabel_command(site))));
+    let more = relabeled.len().saturating_sub(RELABELED_SITES_SHOWN_MAX);
+    lines.extend((more > 0).then(|| format!("  and {more} more, which `GET /v1/fleet/rollout/hold` lists")));
+    (!relabeled.is_empty()).then(|| lines.join("\n") + "\n\n")
+}
+
+/// The shell command that gives a site the labels that it had before the restore.
+pub fn relabel_command(site: &HeldSite) -> String {
+    let argument = |(key, value): (&String, &String)| {
+        let is_plain = value.chars().all(|character| character.is_alphanumeric() || "-_./:".contains(character));
+        if is_plain { format!(" {key}={value}") } else { format!(" {key}='{}'", value.replace('\'', r"'\''")) }
+    };
+    format!("lictor site label {}{}", site.name, site.lost_label_changes.iter().map(argument).collect::<String>())
 }
 
 /// Formats one row for each group of sites with the same effect, status and revision.

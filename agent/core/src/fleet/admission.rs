@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::registry::{Device, PendingDevice, Site, load_or_new, save};
+use super::registry::{Device, LostLabels, PendingDevice, Site, load_or_new, save};
 use super::wire::{Credential, Hello};
 use super::{Labels, PinnedCa, invitation};
 use crate::digest::Digest;
@@ -111,7 +111,9 @@ pub fn decide(state: &State, applicant: Applicant<'_>, now_ms: UnixMs) -> Result
     let mut record = load_or_new(state, &hello.site);
     let site = &mut record.content.known;
     if site.admits(ca) {
-        return Ok(Decision::Accept);
+        let Some(lost) = newly_found_lost_labels(state, site, applicant) else { return Ok(Decision::Accept) };
+        site.lost_labels = Some(lost);
+        return Ok(Decision::Write(vec![save(&hello.site, &record)]));
     }
     if site.is_pending(ca) {
         return Ok(Decision::Wait);
@@ -146,6 +148,15 @@ pub fn decide(state: &State, applicant: Applicant<'_>, now_ms: UnixMs) -> Result
         return Err(Rejection::TooManyPending);
     }
     Ok(Decision::Write([save(&hello.site, &record)].into_iter().chain(invitation_update).collect()))
+}
+
+/// Compares the labels of a restored hub with those in a site's ticket. Only the first handshake after the restore can
+/// show a difference, because it replaces the ticket.
+fn newly_found_lost_labels(state: &State, site: &Site, applicant: Applicant<'_>) -> Option<LostLabels> {
+    let restored_ms = state.delivery_hold()?.since_ms;
+    let labels = state.verify_site_ticket(&applicant.hello.site, applicant.ca, &applicant.hello.ticket)?.labels?;
+    let is_new = labels != site.labels && site.labels_before_restore(restored_ms).is_none();
+    is_new.then_some(LostLabels { restored_ms, labels })
 }
 
 fn redeem_invitation(

@@ -63,6 +63,17 @@ pub struct RevokedDevice {
     pub invitation: Option<u64>,
 }
 
+/// The labels in the ticket that a site presented to a restored hub. The hub does not adopt them, because an operator
+/// may have changed them since the ticket was issued.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct LostLabels {
+    /// When the hub was restored.
+    pub restored_ms: UnixMs,
+    /// The labels.
+    pub labels: Labels,
+}
+
 /// The hub's record of one site name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -71,6 +82,9 @@ pub struct Site {
     pub device: Option<Device>,
     /// The site's labels.
     pub labels: Labels,
+    /// The labels that the site had before the hub was restored, if the backup had other labels.
+    #[serde(skip_serializing_if = "is_default")]
+    pub lost_labels: Option<LostLabels>,
     /// Set if the latest change of the labels ignores maintenance windows.
     #[serde(skip_serializing_if = "is_default")]
     pub emergency_relabeling: Option<EmergencyRelabeling>,
@@ -121,6 +135,19 @@ pub enum ChangeError {
 }
 
 impl Site {
+    /// The changes for [`relabel`] that give the site the labels that it had before the restore at `restored_ms`.
+    pub fn lost_label_changes(&self, restored_ms: UnixMs) -> Labels {
+        let Some(before) = self.labels_before_restore(restored_ms) else { return Labels::new() };
+        let mut changes: Labels = self.labels.keys().map(|key| (key.clone(), String::new())).collect();
+        changes.extend(before.clone());
+        changes.retain(|key, value| self.labels.get(key) != Some(&*value));
+        changes
+    }
+
+    pub(super) fn labels_before_restore(&self, restored_ms: UnixMs) -> Option<&Labels> {
+        self.lost_labels.as_ref().filter(|lost| lost.restored_ms == restored_ms).map(|lost| &lost.labels)
+    }
+
     /// Decodes a document of [`State::site_documents`].
     pub fn decode(document: &Document) -> Option<Site> {
         decode(document).map(|record| record.content.known)

@@ -31,6 +31,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
             effect,
             status: site.status(),
             applied_revision: site.last_report().map(|report| report.applied),
+            lost_label_changes: site.record.lost_label_changes(hold.since_ms),
             name: site.name.clone(),
         }));
         // Each site may have a bundle of its own, which takes time to compute.

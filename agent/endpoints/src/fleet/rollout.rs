@@ -7,7 +7,7 @@ use agent_api::site::timestamp;
 use agent_compat::duration::format_ms;
 use agent_core::acl::rules::Kind;
 use agent_core::fleet::history;
-use agent_core::fleet::report::late_failures;
+use agent_core::fleet::report::{LateFailure, late_failures, undo_failures};
 use agent_core::fleet::rollout::operations::{self, Action, RolloutError, StartRequest};
 use agent_core::fleet::rollout::{Phase, PolicyText, Rollout, Stage};
 use agent_core::state::tables::Collection;
@@ -59,21 +59,25 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     };
     let mut found =
         read(api, &options, || vec![Topic::documents(Collection::Rollout), history::topic()], query).await?;
-    add_late_failures(api, &mut found.value);
+    add_reported_state(api, &mut found.value);
     Ok(found.json(api, request, &found.value))
 }
 
-/// Adds the sites that have failed since the rollout was completed.
-fn add_late_failures(api: &ServerApi, status: &mut RolloutStatus) {
-    let Some(view) = status.rollout.as_mut().filter(|view| view.phase == Phase::Complete) else {
-        return;
-    };
-    let Some(head) = api.store.read(State::rollout_head).filter(|head| head.rollout.id == view.id) else { return };
+/// Adds what the reports of the sites say about the rollout.
+fn add_reported_state(api: &ServerApi, status: &mut RolloutStatus) {
+    let Some(view) = status.rollout.as_mut().filter(|_| status.hold.is_none()) else { return };
+    view.updated_outside_window = api.fleet.count_sites_outside_window(view.to);
+    let head = api.store.read(State::rollout_head);
+    let Some(head) = head.filter(|head| head.rollout.id == view.id && !view.phase.is_active()) else { return };
     let sites = api.fleet.site_states();
-    let failures = late_failures(&head.rollout, &sites);
-    view.late_failure_count = failures.len();
+    (view.late_failure_count, view.late_failures) = count_and_list(late_failures(&head.rollout, &sites));
+    (view.undo_failure_count, view.undo_failures) = count_and_list(undo_failures(&head.rollout, &sites));
+}
+
+fn count_and_list(failures: Vec<LateFailure<'_>>) -> (usize, Vec<FailedSite>) {
+    let count = failures.len();
     let listed = failures.into_iter().take(FAILED_SITES_MAX);
-    view.late_failures = listed.map(|late| FailedSite { site: late.site.to_owned(), reason: late.reason }).collect();
+    (count, listed.map(|failure| FailedSite { site: failure.site.to_owned(), reason: failure.reason }).collect())
 }
 
 async fn start(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -165,7 +169,9 @@ async fn apply_rollout_action(
     })
     .await?;
     tracing::info!(action = action.name(), "an operator changed the rollout");
-    Ok(Response::json(request, api.limits.pretty, &api.store.read(|state| rollout_status(api, state))))
+    let mut status = api.store.read(|state| rollout_status(api, state));
+    add_reported_state(api, &mut status);
+    Ok(Response::json(request, api.limits.pretty, &status))
 }
 
 fn rollout_status(api: &ServerApi, state: &State) -> RolloutStatus {
@@ -204,6 +210,9 @@ fn rollout_view(api: &ServerApi, state: &State, rollout: Rollout) -> RolloutView
         failed_sites: failed.take(FAILED_SITES_MAX).collect(),
         late_failures: Vec::new(),
         late_failure_count: 0,
+        undo_failures: Vec::new(),
+        undo_failure_count: 0,
+        updated_outside_window: 0,
         emergency: rollout.exemptions.is_emergency,
         window_wait: api.fleet.window_wait(&rollout),
         failure: rollout.failure,

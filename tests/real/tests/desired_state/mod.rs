@@ -11,6 +11,7 @@ mod revert;
 mod roles;
 mod secrets;
 mod site_values;
+mod undo;
 
 use std::fs;
 use std::net::Ipv4Addr;

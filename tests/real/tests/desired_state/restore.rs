@@ -111,3 +111,36 @@ fn a_restored_hub_reports_a_pending_change_for_a_site_that_is_relabeled() {
     lab.apply(&hub, &prices("10.00"));
     wait_for_key_value(&site, "swiss/currency", "", "CHF");
 }
+
+#[test]
+fn a_new_hub_warns_about_lost_labels_that_change_the_items_of_a_site() {
+    let lab = Lab::new();
+    let hub = lab.start_hub("hub", "");
+    let mut site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
+    lab.apply(&hub, &prices("10.00"));
+    wait_until_converged(&hub, 1);
+    let backup = save_backup(&lab, &hub);
+    run(&hub, &["site", "label", "shop", "country=ch", "city=St. Gallen"]);
+    site.wait_for_line("stored the hub's record of this site's labels");
+    wait_for_key_value(&site, "swiss/currency", "", "CHF");
+    let address = hub.address;
+    hub.signal(Signal::TERM);
+    hub.wait();
+
+    let hub = lab.start("replacement", address, &[], r#"server = true bootstrap = true datacenter = "hub""#);
+    poll_until(WAIT_TIMEOUT, "hub leader", || hub.run_cli(&["kv", "put", "ready"]).0.then_some(()));
+    run(&hub, &["snapshot", "restore", &backup]);
+    wait_for_effect(&hub, "changes");
+    let directory = lab.path("fleet").display().to_string();
+    lab.write("fleet/fleet.hcl", &prices("11.00"));
+    let plan = ["fleet", "plan", &directory];
+    for words in [&["rollout", "status"][..], &plan, &["fleet", "apply", "-store-only", &directory]] {
+        let output = run(&hub, words);
+        assert!(output.contains("lictor site label shop city='St. Gallen' country=ch"), "{words:?}: {output}");
+    }
+
+    // No item depends on the label that is still missing.
+    run(&hub, &["site", "label", "shop", "country=ch"]);
+    let output = run(&hub, &plan);
+    assert!(!output.contains("lictor site label"), "{output}");
+}

@@ -1,6 +1,6 @@
 //! Formats the status of a rollout.
 
-use agent_api::rollout::{Activity, Phase, RolloutStatus, RolloutView, StageView};
+use agent_api::rollout::{Activity, FailedSite, Phase, RolloutStatus, RolloutView, StageView};
 
 use crate::fleet::window::describe_window_wait;
 use crate::table::{format_columns, format_pairs};
@@ -77,15 +77,34 @@ pub(super) fn format_failure_lines(rollout: &RolloutView) -> Vec<String> {
     lines
 }
 
+/// Lists the first of `count` sites between a heading and a remedy, if there are any.
+fn format_failed_sites(heading: &str, sites: &[FailedSite], count: usize, remedy: &str) -> Option<String> {
+    let mut lines = vec![heading.to_owned()];
+    lines.extend(sites.iter().take(FAILED_SITES_SHOWN_MAX).map(|site| format!("  {}: {}", site.site, site.reason)));
+    let more = count.saturating_sub(FAILED_SITES_SHOWN_MAX);
+    lines.extend((more > 0).then(|| format!("  and {more} more")));
+    lines.push(remedy.to_owned());
+    (count > 0).then(|| lines.join("\n"))
+}
+
 /// Lists the sites that have failed since the rollout was completed, if there are any.
 fn format_late_failures(rollout: &RolloutView) -> Option<String> {
-    let shown = rollout.late_failures.iter().take(FAILED_SITES_SHOWN_MAX);
-    let mut lines = vec!["Sites that failed after the rollout was complete:".to_owned()];
-    lines.extend(shown.map(|site| format!("  {}: {}", site.site, site.reason)));
-    let more = rollout.late_failure_count.saturating_sub(FAILED_SITES_SHOWN_MAX);
-    lines.extend((more > 0).then(|| format!("  and {more} more")));
-    lines.push("Run `lictor rollout undo` to return all sites to the previous revision.".to_owned());
-    (rollout.late_failure_count > 0).then(|| lines.join("\n"))
+    format_failed_sites(
+        "Sites that failed after the rollout was complete:",
+        &rollout.late_failures,
+        rollout.late_failure_count,
+        "Run `lictor rollout undo` to return all sites to the previous revision.",
+    )
+}
+
+/// Lists the sites that keep the undone revision, if there are any.
+pub(super) fn format_undo_failures(rollout: &RolloutView) -> Option<String> {
+    format_failed_sites(
+        &format!("Sites that cannot return to revision {}, and still run revision {}:", rollout.from, rollout.to),
+        &rollout.undo_failures,
+        rollout.undo_failure_count,
+        "Each site returns as soon as you remove the cause. Otherwise, apply a corrected directory.",
+    )
 }
 
 /// The output of `rollout status`.
@@ -109,6 +128,7 @@ pub(super) fn format_status_details(status: &RolloutStatus) -> String {
         sections.extend([format_stage_table(rollout), self::format_failure_lines(rollout).join("\n")]);
     }
     sections.extend(format_late_failures(rollout));
+    sections.extend(format_undo_failures(rollout));
     let summary = format_pairs(&rows.into_iter().map(|(key, value)| (key.to_owned(), value)).collect::<Vec<_>>());
     let sections = [format_headline(status), summary].into_iter().chain(sections);
     sections.map(|section| section.trim_end().to_owned()).collect::<Vec<_>>().join("\n\n")

@@ -1,6 +1,7 @@
 //! `rollout`: starts and controls the rollout of a fleet revision.
 
 mod display;
+mod undo;
 mod watch;
 
 use agent_api::rollout::{PolicyText, RevisionId, RolloutRequest, RolloutStatus};
@@ -138,9 +139,10 @@ pub const COMMANDS: &[Command] = &[
         name: "rollout undo",
         synopsis: "Return all sites to the previous revision",
         about: "Returns all sites at once to the revision that was stable before the latest rollout, even if that\n\
-            rollout is complete. After an automatic undo, this command only resolves the rollout's alert.",
+            rollout is complete. After an automatic undo, this command only resolves the rollout's alert.\n\
+            A second undo changes nothing: use `lictor rollout start` to return to an older revision.",
         examples: &["rollout undo"],
-        run: Some(|run| send_rollout_action(run, "undo", "undoing the rollout")),
+        run: Some(undo::undo),
         ..COMMAND_DEFAULTS
     },
 ];
@@ -185,6 +187,9 @@ pub fn fetch_rollout_status(run: &Invocation) -> Result<RolloutStatus, Failure> 
 /// # Errors
 /// The hub rejected the rollout. The exit code is 2 if the rollout started and then failed.
 pub fn start(run: &mut Invocation, options: &RolloutRequest) -> Result<(), Failure> {
+    if options.emergency {
+        warn_about_waiting_changes(run);
+    }
     let status: RolloutStatus =
         request_json(run, "starting the rollout", Call::new("PUT", ROLLOUT_PATH).json(&json!(options)))?;
     if run.flags.bool("detach") && !options.stages.is_empty() {
@@ -195,6 +200,22 @@ pub fn start(run: &mut Invocation, options: &RolloutRequest) -> Result<(), Failu
         return Ok(());
     }
     watch::watch_until_end(run, status)
+}
+
+/// Warns that an emergency also delivers the earlier changes that wait for a window, which its plan does not show.
+fn warn_about_waiting_changes(run: &mut Invocation) {
+    let Ok(RolloutStatus { stable, rollout: Some(rollout), .. }) = fetch_rollout_status(run) else { return };
+    if let Some(wait) = rollout.window_wait.filter(|_| !rollout.phase.is_active()) {
+        run.eprint_line(&format!(
+            "Warning: earlier changes still wait for a maintenance window at {}. The emergency delivers them too, \
+             and an undo does not take them back: it returns to revision {stable}.",
+            format_site_count(wait.sites as usize)
+        ));
+    }
+}
+
+fn format_site_count(count: usize) -> String {
+    format!("{count} {}", if count == 1 { "site" } else { "sites" })
 }
 
 fn start_stored_revision(run: &mut Invocation) -> Result<(), Failure> {

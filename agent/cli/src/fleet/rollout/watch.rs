@@ -71,6 +71,7 @@ pub(super) fn watch_until_end(run: &mut Invocation, mut status: RolloutStatus) -
         screen.show(run, text);
         if has_ended {
             display::format_failure_lines(rollout).iter().for_each(|line| run.print_line(line));
+            display::format_undo_failures(rollout).iter().for_each(|text| run.print_line(text));
             let is_complete = rollout.phase == Phase::Complete;
             return if is_complete {
                 Ok(())

@@ -109,6 +109,18 @@ impl Fleet {
         })
     }
 
+    /// Counts the sites that run `revision`, and whose windows are closed.
+    pub fn count_sites_outside_window(&self, revision: RevisionId) -> usize {
+        if !self.has_windows() {
+            return 0;
+        }
+        let is_counted = |(name, site): &(String, Arc<Site>)| {
+            self.report(name).is_some_and(|stored| stored.report.applied == revision)
+                && self.window_status(name, site).is_some_and(|window| window.is_closed())
+        };
+        self.all_records().into_iter().filter(is_counted).count()
+    }
+
     /// Wakes the deliveries and the rollout controller when a window opens or closes. One timer
     /// serves all sites. It fires each minute while windows exist, so it also follows a step of the system clock.
     pub(super) async fn signal_window_transitions(&self) {

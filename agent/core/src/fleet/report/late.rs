@@ -1,4 +1,4 @@
-//! The sites that fail with a revision after its rollout is complete, when no gate watches them anymore.
+//! The sites that fail after a rollout has ended, when no gate watches them anymore.
 
 use super::attribution::ATTRIBUTION_WINDOW_MS;
 use super::{Cause, CauseKind, SiteState, StoredReport};
@@ -30,6 +30,17 @@ pub fn late_failures<'a>(rollout: &Rollout, sites: &'a [SiteState]) -> Vec<LateF
             refusal(stored, rollout.to, completed_ms)
         };
         Some(LateFailure { site: &site.name, reason: reason? })
+    };
+    sites.iter().filter_map(failure).collect()
+}
+
+/// Lists the sites that keep the revision of an undone `rollout`, because they have rejected the previous revision or
+/// the hub withholds it.
+pub fn undo_failures<'a>(rollout: &Rollout, sites: &'a [SiteState]) -> Vec<LateFailure<'a>> {
+    let failure = |site: &'a SiteState| {
+        let report = site.last_report().filter(|report| report.applied == rollout.to)?;
+        let rejected = report.rejected.as_ref().filter(|rejected| rejected.revision == rollout.from)?;
+        (rollout.phase == Phase::Undone).then(|| LateFailure { site: &site.name, reason: rejected.error.clone() })
     };
     sites.iter().filter_map(failure).collect()
 }

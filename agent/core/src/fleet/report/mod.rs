@@ -11,7 +11,7 @@
 //! delta.rs    what it sends: the difference from the previous report
 //! stored.rs   a report at the hub, and when the hub writes it to Raft
 //! attribution.rs  which problems started with the applied revision
-//! late.rs     the sites that fail after a rollout is complete
+//! late.rs     the sites that fail after a rollout has ended
 //! relabeling.rs   the sites that still have the items of their former labels
 //! cause.rs    groups the problems of all sites by cause
 //! listing.rs  selects sites for a fleet query
@@ -46,7 +46,7 @@ pub use build::{SiteFacts, build};
 pub use cause::{Cause, CauseGroup, CauseKind, group_by_cause};
 pub use delta::{Delta, ReportUpdate};
 pub use details::{Details, RevertedRevision};
-pub use late::{LateFailure, late_failures};
+pub use late::{LateFailure, late_failures, undo_failures};
 pub use limit_summary::{LimitGroup, LimitSummary, SummaryPool};
 pub use limits::{InvalidReport, REPORT_BYTES_MAX};
 pub use listing::{ConnectionDetails, SiteQuery, SiteState, SiteStatus};

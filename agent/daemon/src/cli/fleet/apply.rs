@@ -3,13 +3,18 @@
 //! The hub stores a revision and starts its rollout only if the stable revision has not changed since the plan was
 //! computed. If two applies run concurrently, one of them therefore fails.
 
+use std::collections::BTreeSet;
+
+use agent_api::hold::{ConfirmEffect, HeldSite};
 use agent_api::revision::RevisionRequest;
 use agent_api::rollout::{RolloutRequest, RolloutStatus};
 use agent_cli::command::{Failure, Invocation};
 use agent_cli::fleet::{hold, rollout};
+use agent_core::fleet::Labels;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::RevisionId;
 use agent_core::fleet::desired::check::Sites;
+use agent_core::fleet::desired::placeholder::SiteValues;
 use agent_core::fleet::desired::plan::Plan;
 use agent_core::fleet::rollout::operations::RolloutError;
 
@@ -18,7 +23,7 @@ use super::encoding::encoding_warnings;
 use super::hub::HubClient;
 use super::plan::Report;
 use super::rejections::rejection_warnings;
-use super::{invalid_directory_failure, load, warn};
+use super::{format_site_list, invalid_directory_failure, load, warn};
 
 /// The exit code of `-detailed-exitcode` if there are changes.
 const EXIT_CODE_HAS_CHANGES: u8 = 2;
@@ -33,7 +38,7 @@ pub fn plan(run: &mut Invocation) -> Result<(), Failure> {
     if let Some(text) = active_rollout_message(&status) {
         warn(run, text);
     }
-    let is_on_hold = warn_if_on_hold(run)?;
+    let is_on_hold = warn_if_on_hold(run, &hub, &directory)?;
     let has_changes = validate_and_print_plan(run, &hub, &directory, status.stable)? || is_on_hold;
     match has_changes && run.flags.bool("detailed-exitcode") {
         true => Err(Failure { message: String::new(), code: EXIT_CODE_HAS_CHANGES }),
@@ -60,7 +65,7 @@ pub fn apply(run: &mut Invocation) -> Result<(), Failure> {
     if let Some(text) = active_rollout_message(&status).filter(|_| !store_only) {
         return Err(Failure::new(format!("Cannot apply the directory: {text}")));
     }
-    let ends_hold = warn_if_on_hold(run)? && !store_only;
+    let ends_hold = warn_if_on_hold(run, &hub, &directory)? && !store_only;
     if ends_hold && !options.stages.is_empty() {
         return Err(Failure::new(format!("Cannot apply the directory in stages: {}", RolloutError::OnHold)));
     }
@@ -93,15 +98,40 @@ fn fetch_rollout_status(run: &Invocation, hub: &HubClient) -> Result<RolloutStat
 }
 
 /// Returns whether delivery is on hold after a restore.
-fn warn_if_on_hold(run: &mut Invocation) -> Result<bool, Failure> {
-    let is_on_hold = hold::fetch_hold(run)?.is_some();
-    if is_on_hold {
-        warn(
-            run,
-            "the hub was restored, so sites may not run the revision that this plan starts from: see `lictor rollout status`",
-        );
+fn warn_if_on_hold(run: &mut Invocation, hub: &HubClient, directory: &Directory) -> Result<bool, Failure> {
+    let Some(hold) = hold::fetch_hold(run)? else { return Ok(false) };
+    warn(
+        run,
+        "the hub was restored, so sites may not run the revision that this plan starts from: see `lictor rollout status`",
+    );
+    let sites = hub.sites()?;
+    let warnings: Vec<String> =
+        hold.sites.iter().filter_map(|site| lost_labels_warning(site, directory, &sites)).collect();
+    print_first_warnings(run, &warnings, "sites in total get other items because of restored labels");
+    let is_unchecked = |site: &&HeldSite| site.effect == ConfirmEffect::Unknown && sites.contains_key(&site.name);
+    let unchecked: BTreeSet<&str> = hold.sites.iter().filter(is_unchecked).map(|site| site.name.as_str()).collect();
+    if !unchecked.is_empty() {
+        let names = format_site_list(&unchecked);
+        warn(run, format!("the hub has no current report of {names}: check their labels with `lictor site list`"));
     }
-    Ok(is_on_hold)
+    Ok(true)
+}
+
+/// Warns if the directory gives a site other items with its restored labels than with the labels that it had before.
+fn lost_labels_warning(site: &HeldSite, directory: &Directory, sites: &Sites) -> Option<String> {
+    let name = &site.name;
+    let restored = sites.get(name).filter(|_| !site.lost_label_changes.is_empty())?;
+    let mut before = restored.clone();
+    before.extend(site.lost_label_changes.clone());
+    before.retain(|_, value| !value.is_empty());
+    let bundle = |labels: &Labels| Some(directory.revision.expanded_bundle(SiteValues { name, labels }).ok()?.0);
+    (bundle(&before) != bundle(restored)).then(|| {
+        format!(
+            "{name} had other labels than the restored hub has, so its items change in ways that this plan does not \
+             show. If the restore lost those labels, run `{}`",
+            hold::relabel_command(site)
+        )
+    })
 }
 
 fn active_rollout_message(status: &RolloutStatus) -> Option<String> {

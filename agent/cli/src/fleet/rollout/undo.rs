@@ -1,0 +1,55 @@
+//! `rollout undo`.
+
+use agent_api::rollout::{Phase, RolloutStatus, RolloutView};
+
+use super::{ROLLOUT_PATH, display, fetch_rollout_status, format_site_count};
+use crate::client::Call;
+use crate::command::{Failure, Invocation};
+use crate::fleet::site::request_json;
+
+pub(super) fn undo(run: &mut Invocation) -> Result<(), Failure> {
+    run.reject_positional_args()?;
+    // The earlier status only improves the message, so a failure to read it must not prevent the undo.
+    let before = fetch_rollout_status(run).ok().and_then(|status| status.rollout);
+    let call = Call::new("PUT", format!("{ROLLOUT_PATH}/undo"));
+    let status: RolloutStatus = request_json(run, "undoing the rollout", call)?;
+    let after = status.rollout.as_ref();
+    let mut lines = match before.filter(|before| after.is_some_and(|after| after.id == before.id)) {
+        Some(before) if before.phase == Phase::Undone => vec![describe_repeated_undo(&before)],
+        Some(before) => [display::format_headline(&status)].into_iter().chain(describe_side_effects(&before)).collect(),
+        None => vec![display::format_headline(&status)],
+    };
+    lines.extend(after.and_then(display::format_undo_failures));
+    run.print_line(&lines.join("\n"));
+    Ok(())
+}
+
+fn describe_repeated_undo(RolloutView { from, to, failure, .. }: &RolloutView) -> String {
+    let effect = if failure.is_some() { "Resolved the rollout's alert. No site changes" } else { "Nothing changed" };
+    let stable =
+        if *from == 0 { "the desired state is empty".to_owned() } else { format!("revision {from} is stable") };
+    format!(
+        "{effect}: revision {to} was already undone, and {stable}.\n\
+         To return to an older revision, find it with `lictor fleet revisions` and run `lictor rollout start REVISION`."
+    )
+}
+
+/// Describes the effects of undoing `rollout` that an operator may not expect.
+fn describe_side_effects(rollout: &RolloutView) -> Vec<String> {
+    let RolloutView { from, to, phase, updated_outside_window, .. } = rollout;
+    let mut effects = Vec::new();
+    if *from == 0 && *phase == Phase::Complete {
+        effects.push(format!(
+            "Nothing was assigned before revision {to}, so the undo removes every item from all sites. To get the \
+             items back, run `lictor rollout start {to}`."
+        ));
+    }
+    if *updated_outside_window > 0 {
+        effects.push(format!(
+            "The undo does not wait for the closed maintenance window at {}. Any change that was waiting there \
+             arrives too: the site gets revision {from} with its current labels, even if it has never run that.",
+            format_site_count(*updated_outside_window)
+        ));
+    }
+    effects
+}

@@ -1,0 +1,58 @@
+//! What `rollout undo` tells the operator.
+
+use super::*;
+
+fn price(value: &str) -> String {
+    format!(r#"assignment "all" {{ expand = true keys "config/" {{ values = {{ price = "{value}" }} }} }}"#)
+}
+
+#[test]
+fn an_undo_names_the_sites_that_lack_a_label_of_the_previous_revision() {
+    let lab = Lab::new();
+    let hub = lab.start_hub("hub", "");
+    let site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
+    wait_for_json(&hub, "/v1/site/shop", |site| site["Status"] == "online");
+    run(&hub, &["site", "label", "shop", "price=1"]);
+    lab.apply(&hub, &price("${label.price}"));
+    lab.apply(&hub, &price("wrong"));
+    wait_until_converged(&hub, 2);
+    run(&hub, &["site", "label", "shop", "price="]);
+
+    for command in ["undo", "status"] {
+        let output = run(&hub, &["rollout", command]);
+        let texts = ["cannot return to revision 1, and still run revision 2", "  shop: ", "`lictor site label`"];
+        assert!(texts.iter().all(|text| output.contains(text)), "{output}");
+    }
+    run(&hub, &["site", "label", "shop", "price=1"]);
+    wait_for_key_value(&site, "config/price", "", "1");
+    assert_eq!(get_json(&hub, "/v1/fleet/rollout")["Rollout"]["UndoFailureCount"], 0);
+}
+
+#[test]
+fn an_undo_of_the_first_revision_says_how_to_get_the_items_back() {
+    let lab = Lab::new();
+    let hub = lab.start_hub("hub", "");
+    let site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
+    lab.apply(&hub, &price("1"));
+    wait_until_converged(&hub, 1);
+
+    let output = run(&hub, &["rollout", "undo"]);
+    assert!(output.contains("removes every item") && output.contains("`lictor rollout start 1`"), "{output}");
+    wait_until_converged(&hub, 0);
+    run(&hub, &["rollout", "start", "1"]);
+    wait_for_key_value(&site, "config/price", "", "1");
+}
+
+#[test]
+fn a_second_undo_says_that_nothing_changed_and_how_to_go_further_back() {
+    let lab = Lab::new();
+    let hub = lab.start_hub("hub", "");
+    site_config(&[&hub], 1);
+    for value in ["good", "bad", "worse"] {
+        lab.apply(&hub, &price(value));
+    }
+    assert!(run(&hub, &["rollout", "undo"]).contains("Revision 3 was undone"));
+    let output = run(&hub, &["rollout", "undo"]);
+    assert!(output.contains("Nothing changed") && output.contains("`lictor rollout start REVISION`"), "{output}");
+    assert_eq!(get_json(&hub, "/v1/fleet/rollout")["Stable"], 2);
+}
