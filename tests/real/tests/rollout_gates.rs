@@ -1,4 +1,4 @@
-//! The gates of a rollout when nodes are shut down or unplugged, sites are removed, or the stable revision is rejected.
+//! The gates of a rollout when nodes are shut down or unplugged, sites are removed, or the stable revision fails.
 
 use std::fs;
 use std::time::Duration;
@@ -115,6 +115,26 @@ fn a_rollout_stage_waits_while_its_target_nodes_are_shut_down() {
 
     let _till = fleet.start_till();
     fleet.assert_rollout_ends_as("undone");
+}
+
+#[test]
+fn a_rollout_stage_waits_only_for_an_old_problem_in_a_service_that_its_revision_changes() {
+    let fleet = Fleet::start(1);
+    let _till = fleet.start_till();
+    fleet.apply(&fleet.till_service(9), &[]);
+    fleet.wait_for_reports("a failing till", |report| {
+        report["Converged"] == true && report["Problems"][0]["Service"] == "pos"
+    });
+    let with_menu = |port| format!("{}\nservice {{ name = \"menu\" }}", fleet.till_service(port));
+    let staged = ["-stages=1", "-wait=1s"];
+    fleet.apply(&with_menu(9), &staged);
+    fleet.assert_rollout_ends_as("complete");
+
+    fleet.apply(&with_menu(10), &staged);
+    let is_untested = |rollout: &Value| rollout["Stages"][0]["Untested"] == 1 && rollout["WaitingFor"].is_string();
+    fleet.wait_for_rollout("an untested site", is_untested);
+    let (_, status) = fleet.hub.run_cli(&["rollout", "status"]);
+    assert!(status.contains("shop-0 has not, because pos is failing, as before the update"), "{status}");
 }
 
 #[test]

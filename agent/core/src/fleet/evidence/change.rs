@@ -15,8 +15,8 @@ use crate::state::tables::{Collection, Index};
 /// The ID of the document in [`Collection::Applied`] that holds the [`Change`].
 pub(in crate::fleet) const CHANGE_DOCUMENT_ID: &str = "change";
 
-/// The maximum total size of the keys and values in each list of selectors. Further selectors are dropped.
-const SELECTORS_BYTES_MAX: usize = 16 << 10;
+/// The maximum total size of the text in each list of a [`Change`]. Further entries are dropped.
+const LIST_BYTES_MAX: usize = 16 << 10;
 
 /// The node selectors that a site's applied revision affects, compared with the revision that the site ran before.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +25,8 @@ pub(in crate::fleet) struct Change {
     revision: RevisionId,
     /// The selectors of the definitions that were added, changed or removed, or that use a changed key or plugin.
     pub(super) affected: BTreeSet<Labels>,
+    /// The affected definitions that the site still has, each with its name and its selector.
+    pub(super) definitions: BTreeSet<(ItemKind, String, Labels)>,
     /// The selectors of the definitions that may depend on a changed key or policy without naming it.
     pub(super) possibly_affected: BTreeSet<Labels>,
     /// Whether a policy changed, or a key that no template names. A program on any node may depend on such an item.
@@ -57,12 +59,19 @@ impl Change {
         let definitions = decode_definitions(state, after, |_| !changed.is_empty());
         for (name, definition) in &definitions {
             if changed.contains(*name) || uses_changed_plugin(name, definition, &changed) {
-                change.affected.insert(definition.nodes.clone());
+                change.add_affected(name, definition);
             }
         }
         change.add_readers(&definitions, &changed);
-        [&mut change.affected, &mut change.possibly_affected].into_iter().for_each(truncate_selectors);
+        truncate_list(&mut change.affected, selector_bytes);
+        truncate_list(&mut change.possibly_affected, selector_bytes);
+        truncate_list(&mut change.definitions, |(_, name, selector)| name.len() + selector_bytes(selector));
         Some(change)
+    }
+
+    fn add_affected(&mut self, (kind, name): &ItemName, definition: &Definition) {
+        self.affected.insert(definition.nodes.clone());
+        self.definitions.insert((*kind, name.clone(), definition.nodes.clone()));
     }
 
     /// Adds the definitions that depend on the changed keys and policies.
@@ -70,7 +79,8 @@ impl Change {
         let keys = || changed.iter().copied().filter(|(kind, _)| matches!(kind, ItemKind::Key | ItemKind::Prefix));
         let mut unnamed: BTreeSet<&ItemName> = keys().collect();
         let has_changed_keys = !unnamed.is_empty();
-        for (_, template) in definitions.iter().filter(|((kind, _), _)| has_changed_keys && *kind == ItemKind::Template)
+        for (name, template) in
+            definitions.iter().filter(|((kind, _), _)| has_changed_keys && *kind == ItemKind::Template)
         {
             let reads = KeyReads::of_template(&template.body);
             let is_read = |(kind, name): &ItemName| match kind {
@@ -79,7 +89,7 @@ impl Change {
             };
             unnamed.retain(|key| !is_read(key));
             if keys().any(is_read) {
-                self.affected.insert(template.nodes.clone());
+                self.add_affected(name, template);
             } else if reads.has_computed_keys {
                 self.possibly_affected.insert(template.nodes.clone());
             }
@@ -134,10 +144,14 @@ fn names_plugin(body: &Value, is_wanted: &dyn Fn(&str) -> bool) -> bool {
     }
 }
 
-fn truncate_selectors(selectors: &mut BTreeSet<Labels>) {
+fn selector_bytes(selector: &Labels) -> usize {
+    selector.iter().map(|(key, value)| key.len() + value.len()).sum()
+}
+
+fn truncate_list<T: Ord>(list: &mut BTreeSet<T>, size: impl Fn(&T) -> usize) {
     let mut bytes = 0;
-    selectors.retain(|selector| {
-        bytes += selector.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
-        bytes <= SELECTORS_BYTES_MAX
+    list.retain(|entry| {
+        bytes += size(entry);
+        bytes <= LIST_BYTES_MAX
     });
 }

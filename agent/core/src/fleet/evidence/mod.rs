@@ -5,12 +5,14 @@
 //!
 //! ```text
 //! change.rs       the node selectors that the applied revision affects
+//! failing.rs      the changed definitions that work on no node
 //! key_reads.rs    the keys that a template reads
 //! known_nodes.rs  remembers nodes after they have left the catalog
 //! node_labels.rs  summarizes the nodes for the hub
 //! ```
 
 mod change;
+mod failing;
 mod key_reads;
 mod known_nodes;
 mod node_labels;

@@ -8,9 +8,9 @@ use crate::fleet::applied::plan::apply_bundle_command;
 use crate::fleet::blob::{self, BlobRef};
 use crate::fleet::desired::{Bundle, ItemKind};
 use crate::fleet::hub;
-use crate::fleet::report::NodeStatus;
+use crate::fleet::report::{self, NodeStatus, Problem, ProblemKind, SiteFacts};
 use crate::state::Command;
-use crate::state::tables::Node;
+use crate::state::tables::{Node, Service};
 use crate::state::trial::{StateHarness, check, node, registration};
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -70,6 +70,32 @@ impl Shop {
         let command = apply_bundle_command(&self.store.state, "hub", &bundle, &HubPermissions::default());
         self.store.apply(command.unwrap().unwrap());
         assert_eq!(self.store.state.applied_bundle(), bundle);
+    }
+
+    /// Registers a service with one check on a node.
+    fn set_health(&mut self, name: &str, service: &str, status: Status) {
+        let host = Node::clone(&self.store.state.nodes[name]);
+        let instance = Service { id: service.into(), name: service.into(), ..Service::default() };
+        let checks = vec![check(&format!("service:{service}"), service, status)];
+        self.store.register_successfully(registration(host, Some(instance), checks));
+    }
+
+    /// Sets the status of a node that runs the applied revision.
+    fn settle(&mut self, name: &str, problems: Vec<Problem>) {
+        let status = NodeStatus { revision: self.store.state.applied_revision(), settled: true, problems, omitted: 0 };
+        self.members.insert(name.to_owned(), NodeState::Reported(status));
+    }
+
+    fn reported_failing_change(&self) -> Option<String> {
+        let facts = SiteFacts {
+            applied: self.store.state.applied_revision(),
+            rejected: None,
+            nodes: &self.members,
+            has_definitions: &|_| true,
+            hub_policy: None,
+            open_to_bootstrap: None,
+        };
+        report::build(&self.store.state, &facts).details.failing_change
     }
 
     fn evidence(&self) -> Evidence {
@@ -194,6 +220,51 @@ fn a_node_failure_is_blamed_on_a_change_only_if_the_change_could_have_caused_it(
         shop.apply(1, &[item]);
         shop.unplug("till-2");
         assert_eq!(shop.evidence().failed_nodes(2), FailedNodes { total: 2, affected, possibly_affected });
+    }
+}
+
+#[test]
+fn a_change_is_reported_as_failing_only_if_it_works_on_none_of_its_nodes() {
+    let pos_check = || definition(ItemKind::Check, "service:pos", "till", json!({}));
+    let all = [("till-1", "pos"), ("till-2", "pos"), ("till-1", "printer"), ("till-2", "printer")];
+    for (changed, failing, expected) in [
+        (service("pos", "till", 1), &all[..2], Some("pos is failing")),
+        (service("pos", "till", 1), &all[1..], None),
+        (service("menu", "till", 1), &all[..], None),
+        (pos_check(), &all[..2], Some("pos is failing")),
+        (pos_check(), &all[2..], None),
+        (template("till", "text"), &all[..], Some("pos is failing")),
+        (template("till", "text"), &all[2..], None),
+        (template("server", "text"), &all[..], None),
+    ] {
+        let mut shop = Shop::new();
+        shop.apply(1, std::slice::from_ref(&changed));
+        for instance @ (till, service) in all {
+            shop.set_health(
+                till,
+                service,
+                if failing.contains(&instance) { Status::Critical } else { Status::Passing },
+            );
+            shop.settle(till, Vec::new());
+        }
+        assert_eq!(shop.reported_failing_change().as_deref(), expected, "{changed:?} with {failing:?}");
+    }
+}
+
+#[test]
+fn the_error_of_a_template_counts_only_if_the_revision_affects_that_template() {
+    let failure = Some("template /etc/app.conf is failing");
+    for (contents, detail, expected) in [
+        ("{{ key `config/port` }}", "the command failed", failure),
+        ("{{ key `config/port` }}", report::FILE_RESTORED, None),
+        ("{{ key `config/other` }}", "the command failed", None),
+    ] {
+        let mut shop = Shop::new();
+        shop.apply(1, &[template("server", contents), key("1")]);
+        shop.apply(2, &[template("server", contents), key("2")]);
+        let (node, name, detail) = ("box".into(), "/etc/app.conf".into(), detail.into());
+        shop.settle("box", vec![Problem { kind: ProblemKind::Template, node, service: String::new(), name, detail }]);
+        assert_eq!(shop.reported_failing_change().as_deref(), expected, "{contents}");
     }
 }
 

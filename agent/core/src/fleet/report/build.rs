@@ -75,6 +75,12 @@ impl SiteFacts<'_> {
         (sees_node && (problem.service.is_empty() || self.may_read(Resource::Service(&problem.service))))
             .then_some(problem)
     }
+
+    /// Describes the problem of a changed definition, without naming anything that the hub may not see.
+    fn describe_for_hub(&self, problem: &Problem) -> String {
+        let visible = self.redact_for_hub(problem.clone());
+        visible.map_or_else(|| "a changed definition is failing".to_owned(), |it| Cause::of(&it).description())
+    }
 }
 
 #[derive(Default)]
@@ -208,6 +214,9 @@ pub fn build(state: &State, facts: &SiteFacts<'_>) -> Report {
     let evidence = Evidence::collect(state, facts.applied, facts.nodes);
     let is_visible = |node: &str| facts.may_read(Resource::Node(node));
     let failed_nodes = count(found.problems.iter().filter(|problem| problem.kind == ProblemKind::Node).count());
+    let untested = evidence.untested();
+    let failing_change = evidence.failing_change(state, &found.problems).filter(|_| untested.is_none());
+    let failing_change = failing_change.map(|problem| facts.describe_for_hub(problem));
     let report = Report {
         applied: facts.applied,
         converged: facts.is_converged(),
@@ -220,7 +229,8 @@ pub fn build(state: &State, facts: &SiteFacts<'_>) -> Report {
         service_count,
         checks_critical: found.checks_critical,
         details: Details {
-            untested: evidence.untested(),
+            untested,
+            failing_change,
             failed_nodes: evidence.failed_nodes(failed_nodes),
             has_absent_nodes: evidence.has_absent_nodes(),
             idle_selectors: evidence.idle_selectors(),

@@ -38,6 +38,10 @@ pub struct Details {
     /// Why no running node has tested the applied revision.
     #[serde(skip_serializing_if = "is_default")]
     pub untested: Option<Untested>,
+    /// Describes a failure, such as `pos is failing`, if a definition that the applied revision affects works on none of
+    /// its running nodes. Never set together with `untested`, so the two share their room in the size limit.
+    #[serde(skip_serializing_if = "is_default")]
+    pub failing_change: Option<String>,
     /// The failed nodes, by their relation to the applied revision.
     #[serde(skip_serializing_if = "is_default")]
     pub failed_nodes: FailedNodes,

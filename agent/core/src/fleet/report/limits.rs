@@ -85,6 +85,7 @@ impl Report {
         let reverts = self.details.reverted.iter_mut().chain(&mut self.details.earlier_revert);
         reverts.for_each(|reverted| clean(&mut reverted.reason, DETAIL_BYTES_MAX));
         self.details.untested.iter_mut().for_each(|untested| clean(&mut untested.selector, NAME_BYTES_MAX));
+        self.details.failing_change.iter_mut().for_each(|failure| clean(failure, NAME_BYTES_MAX));
         let is_printable = |text: &str| text.len() <= NAME_BYTES_MAX && !text.contains(is_unsafe_to_print);
         self.details
             .idle_selectors

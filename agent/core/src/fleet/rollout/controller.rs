@@ -180,7 +180,7 @@ impl Progress {
             match member.baseline.condition(rollout.to, report, Peers::default()) {
                 _ if member.failure.is_some() => {}
                 Condition::Healthy => peers.have_tested = true,
-                Condition::Untested(_) => peers.have_absent_nodes = true,
+                Condition::Untested(_) => peers.may_test_later = true,
                 Condition::Updating => peers.are_updating = true,
                 _ => {}
             }

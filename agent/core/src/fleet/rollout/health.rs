@@ -38,8 +38,8 @@ pub(super) struct Baseline {
 pub(super) struct Peers {
     /// Whether a member is healthy, or has passed an earlier gate.
     pub have_tested: bool,
-    /// Whether a member can test the revision when its nodes return.
-    pub have_absent_nodes: bool,
+    /// Whether a member can test the revision later, such as when its nodes return.
+    pub may_test_later: bool,
     /// Whether a member is still updating.
     pub are_updating: bool,
     /// Whether nodes have failed at too many members to be a coincidence.
@@ -49,7 +49,7 @@ pub(super) struct Peers {
 impl Peers {
     /// Whether the rollout can do without a member that could not run the stable revision, and cannot run the new one.
     pub(super) fn can_test_instead(self) -> bool {
-        self.have_tested || self.have_absent_nodes
+        self.have_tested || self.may_test_later
     }
 }
 
@@ -113,6 +113,12 @@ impl Baseline {
             self.new_problem(report).or_else(|| self.describe_node_failures_caused_by_revision(report, peers))
         {
             return Condition::Unhealthy(truncate_reason(reason));
+        }
+        if let Some(failure) = &report.details.failing_change {
+            return Condition::Untested(format!(
+                "{failure}, as before the update; repair that, or run `lictor rollout undo` and apply the revision with \
+                other stages or without -stages"
+            ));
         }
         report.details.untested.as_ref().map_or(Condition::Healthy, untested_condition)
     }

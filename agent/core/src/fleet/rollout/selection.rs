@@ -169,8 +169,8 @@ impl Candidates {
     /// Returns the online sites that a stage can add now, with the reports that become their baselines. A lagging site
     /// qualifies only if `is_stuck` says that it has had enough time.
     ///
-    /// Sites that run the stable revision on all their nodes come first. A site with absent nodes never replaces a
-    /// member with absent nodes, because a stage would then reach the whole fleet at night.
+    /// Sites that run the stable revision on all their nodes come first, and among them those without problems. A site
+    /// with absent nodes never replaces an untested member, because a stage would then reach the whole fleet at night.
     pub(super) fn select<'a>(
         &'a self,
         scope: &Scope,
@@ -183,7 +183,9 @@ impl Candidates {
             .filter(|(name, site)| !site.is_outside_window && (!self.is_lagging(site) || is_stuck(name)))
             .filter_map(|(name, site)| Some((name, site.report.as_deref()?)))
             .collect();
-        available.sort_by_key(|(_, report)| (!self.runs_stable_revision(report), report.details.has_absent_nodes));
+        available.sort_by_key(|(_, report)| {
+            (!self.runs_stable_revision(report), report.details.has_absent_nodes, report.fault_count() > 0)
+        });
         let (places, exposed) = (self.places(scope, members), members.exposed());
         let capacity =
             self.vacancies(scope, members).min(places.saturating_mul(MEMBERS_PER_PLACE_MAX).saturating_sub(exposed));

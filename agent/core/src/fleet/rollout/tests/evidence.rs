@@ -12,6 +12,12 @@ impl SimulatedSite {
         self.details.untested = are_absent.then(|| Untested { selector: "role=till".into(), are_nodes_absent: true });
     }
 
+    /// Gives the site a problem in a service that every revision changes, or repairs that problem.
+    fn set_changed_service_failing(&mut self, is_failing: bool) {
+        self.old_problems = Vec::from_iter(is_failing.then_some("pos"));
+        self.details.failing_change = is_failing.then(|| "pos is failing".to_owned());
+    }
+
     fn remove_tills(&mut self) {
         self.details.untested = Some(Untested { selector: "role=till".into(), are_nodes_absent: false });
     }
@@ -216,6 +222,43 @@ fn a_check_that_failed_only_while_its_node_shut_down_is_not_an_old_problem() {
 fn a_problem_that_was_gone_when_its_node_last_ran_is_not_an_old_problem() {
     let history = [(700, true, false), (5, false, true), (5, false, false)];
     assert_eq!(phase_after_return_with_critical_check(&history), Phase::Undone);
+}
+
+#[test]
+fn a_stage_waits_while_a_changed_service_fails_as_it_did_before_the_update() {
+    for (stages, reached) in [("name=s0", 1), ("1", 3)] {
+        let mut hub = SimulatedHub::with_sites(6, |site| site.set_changed_service_failing(true));
+        hub.start(1, stages, SHORT_WAIT_POLICY);
+        hub.run_for_seconds(1000);
+        assert_eq!((hub.phase_and_stage(), hub.sites_that_ran(1)), ((Phase::Running, 0), reached));
+        assert!(hub.waiting_for().contains("because pos is failing, as before the update"), "{}", hub.waiting_for());
+        let canary = hub.first_member();
+        hub.site(&canary).set_changed_service_failing(false);
+        hub.run_for_seconds(30);
+        assert_eq!((hub.rollout().phase, hub.rollout().stages[1].counts.healthy), (Phase::Complete, 0));
+    }
+}
+
+#[test]
+fn a_changed_service_that_starts_to_fail_with_the_update_undoes_the_rollout() {
+    let mut hub = SimulatedHub::new(3);
+    hub.start(1, "name=s0", SHORT_WAIT_POLICY);
+    hub.run_for_seconds(2);
+    hub.site("s0").set_changed_service_failing(true);
+    hub.run_for_seconds(12);
+    assert_eq!(hub.phase_and_stage(), (Phase::Undone, 0));
+}
+
+#[test]
+fn a_stage_sized_by_count_prefers_a_site_without_problems() {
+    for healthy in ["s0", "s1", "s2"] {
+        let mut hub = SimulatedHub::with_sites(3, |site| site.old_problems = vec!["printer"]);
+        hub.site(healthy).old_problems.clear();
+        hub.run_for_seconds(1);
+        hub.start(1, "1", SHORT_WAIT_POLICY);
+        hub.run_for_seconds(3);
+        assert_eq!((hub.site(healthy).applied, hub.sites_that_ran(1)), (1, 1));
+    }
 }
 
 #[test]
