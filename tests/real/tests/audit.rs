@@ -100,6 +100,57 @@ fn audit_events_include_the_tokens_accessor_id_but_no_secrets() {
 }
 
 #[test]
+fn a_misplaced_secret_is_hidden_but_the_ids_of_records_are_not() {
+    let root = tempfile::tempdir().unwrap();
+    let server = start_secured_server(root.path(), "server", &[]);
+    let acl = acl_flag(&format!(r#"agent = "{ROOT}""#));
+    let mut client = Agent::start_member(root.path(), "till", unique_address(), &[server.address], &[AUDIT, &acl]);
+    client.wait_for_line("Synced node info");
+    let create = |kind: &str, body: &str| json_of(&send_as_root(server.address, "PUT", kind, body));
+    let (token, policy) = (create("/v1/acl/token", "{}"), create("/v1/acl/policy", r#"{"Name": "p"}"#));
+    let secret = token["SecretID"].as_str().unwrap();
+
+    let mistyped = ["/v1/acl/tokens/$", "/v1/acl/policy/$", "/v1/acl/token$", "/v1/acls/token/$", "/v2/acl/token/$"];
+    for path in mistyped {
+        send_as_root(client.address, "GET", &path.replace('$', secret), "");
+    }
+    for path in mistyped.into_iter().chain(["/v1/session/info/$", "/v1/kv/a?acquire=$"]) {
+        send_as_root(server.address, "GET", &path.replace('$', secret), "");
+    }
+    let policy_path = format!("/v1/acl/policy/{}", policy["ID"].as_str().unwrap());
+    let session_path = "/v1/session/destroy/40e4a748-2192-161a-0510-9bf59fe950b9";
+    send_as_root(server.address, "DELETE", &policy_path, "");
+    send_as_root(client.address, "PUT", session_path, "");
+
+    wait_for_completed_event(&root.path().join("server/audit"), "DELETE", &policy_path);
+    for log in ["server/audit", "till/audit"].map(|name| root.path().join(name)) {
+        wait_for_completed_event(&log, "PUT", session_path);
+        assert!(!log_text(&log).contains(secret), "{}", log_text(&log));
+    }
+}
+
+#[test]
+fn a_renamed_file_gets_no_further_events() {
+    let root = tempfile::tempdir().unwrap();
+    let (server, log) = (start_server(root.path(), "server", &[]), root.path().join("server/audit"));
+    // Logrotate may put an empty file in place of the one that it has renamed.
+    for (key, is_replaced) in [("/v1/kv/a", false), ("/v1/kv/b", true)] {
+        request(server.address, "GET", key, b"");
+        wait_for_completed_event(&log, "GET", key);
+        let current = fs::read_dir(&log).unwrap().map(|entry| entry.unwrap().path()).max().unwrap();
+        let renamed = current.with_extension("json.1");
+        fs::rename(&current, &renamed).unwrap();
+        if is_replaced {
+            fs::write(&current, "").unwrap();
+        }
+        let before = fs::read_to_string(&renamed).unwrap();
+        request(server.address, "PUT", key, b"1");
+        wait_for_completed_event(&log, "PUT", key);
+        assert_eq!(fs::read_to_string(&renamed).unwrap(), before);
+    }
+}
+
+#[test]
 fn a_denied_request_from_a_ui_session_is_logged_with_the_accessor_id_of_its_token() {
     let root = tempfile::tempdir().unwrap();
     let (server, log) = (start_secured_server(root.path(), "server", &["-ui"]), root.path().join("server/audit"));

@@ -45,7 +45,7 @@ pub(super) fn identify_from_cache(api: &Api, secret: &str) -> Option<Auth> {
     describe(api, &token)
 }
 
-fn cached_token(api: &Api, secret: &str) -> Option<Arc<ResolvedToken>> {
+pub(super) fn cached_token(api: &Api, secret: &str) -> Option<Arc<ResolvedToken>> {
     match api {
         Api::Server(server) => api.access.resolve_cached(&server.store, secret).ok()?,
         Api::Client(_) => match api.access.fresh_lookup_or_last_permissions(secret) {

@@ -13,6 +13,7 @@ use hyper::{HeaderMap, StatusCode};
 use serde::Serialize;
 
 use super::caller::stored_token;
+use super::redact::without_token_secrets;
 use crate::Api;
 
 const ENDPOINT_BYTES_MAX: usize = 1024;
@@ -45,6 +46,10 @@ fn truncated(text: &str, bytes_max: usize) -> String {
         true => format!("{}...", &text[..text.floor_char_boundary(bytes_max)]),
         false => text.to_owned(),
     }
+}
+
+fn recorded_url_part(api: &Api, request: &Request, text: &str, bytes_max: usize) -> String {
+    truncated(&without_token_secrets(api, request, text, bytes_max), bytes_max)
 }
 
 /// The token of a request.
@@ -85,7 +90,8 @@ impl RequestDetails {
     pub(super) fn of(api: &Api, mut request: Request) -> RequestDetails {
         let recorded = |name: &'static str| {
             let value = request.parameter(name)?;
-            Some((name, truncated(if looks_like_invitation(value) { HIDDEN } else { value }, TEXT_BYTES_MAX)))
+            let value = if looks_like_invitation(value) { HIDDEN } else { value };
+            Some((name, recorded_url_part(api, &request, value, TEXT_BYTES_MAX)))
         };
         let query_params = RECORDED_PARAMETERS.into_iter().filter_map(recorded).collect();
         request.query.clear();
@@ -93,7 +99,7 @@ impl RequestDetails {
             if names_token_by_accessor(api, &request) { request.path.clone() } else { request.redacted_url() };
         RequestDetails {
             operation: truncated(request.method.as_str(), TEXT_BYTES_MAX),
-            endpoint: truncated(&endpoint, ENDPOINT_BYTES_MAX),
+            endpoint: recorded_url_part(api, &request, &endpoint, ENDPOINT_BYTES_MAX),
             query_params,
             remote_addr: request.peer.map(|peer| peer.to_string()),
             user_agent: None,

@@ -6,6 +6,7 @@
 
 mod caller;
 mod event;
+mod redact;
 mod selection;
 
 use std::io;

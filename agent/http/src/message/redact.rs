@@ -46,7 +46,7 @@ fn path_secret(path: &str) -> Option<&str> {
         // Legacy token IDs are secrets, and may contain slashes.
         ("acl", action @ ("info" | "clone" | "destroy")) => Some(path.split_once(action)?.1.trim_matches('/')),
         // A secret ID is easily passed in place of the accessor ID.
-        ("acl", "token") => segments.next().filter(|id| *id != "self"),
+        ("acl", "token" | "tokens") => segments.next().filter(|id| *id != "self"),
         // The ID of a prepared query is a credential, because the query runs with its stored token.
         ("query", id) => Some(id).filter(is_uuid),
         _ => None,
@@ -74,6 +74,7 @@ mod tests {
             "//v1/acl//clone/$/",
             "/v1/acl/destroy/$?dc=dc2",
             "/v1/acl/token/$/clone",
+            "/v1/acl/tokens/$",
             "/v1/query/$/execute",
             "/v1/agent/join/lictor-invitation:$?wan=1",
             "/v1/kv/acl/info/key?Token=$",

@@ -175,7 +175,7 @@ impl Writer {
             let result = io::stdout().write_all(text.as_bytes());
             return (result.is_ok(), result);
         };
-        file.close_if_deleted();
+        file.close_if_moved_or_deleted();
         let rotated = file.rotate_if_due(&*self.clock);
         let appended = file.append(text);
         (appended.is_ok(), rotated.and(appended))

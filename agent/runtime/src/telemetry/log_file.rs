@@ -110,9 +110,13 @@ impl LogFile {
         Ok(())
     }
 
-    /// Closes the current file if someone has deleted it. That frees its space, and the next write starts a new file.
-    pub(super) fn close_if_deleted(&mut self) {
-        self.file.take_if(|file| file.metadata().is_ok_and(|metadata| metadata.nlink() == 0));
+    /// Closes the current file if its path no longer leads to it, for example after logrotate has renamed it. The next
+    /// write starts a new file.
+    pub(super) fn close_if_moved_or_deleted(&mut self) {
+        self.file.take_if(|file| match fs::metadata(&self.path) {
+            Ok(named) => file.metadata().is_ok_and(|open| (open.dev(), open.ino()) != (named.dev(), named.ino())),
+            Err(error) => matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory),
+        });
     }
 
     /// Applies the retention limit at startup. Empty files are removed first, so that restarts do not evict content.

@@ -1,0 +1,50 @@
+//! Hides token secrets that a client has put in the wrong place of a URL.
+//!
+//! A generated secret is a UUID, and so are the IDs that an event must show. Where the two are easily confused, a UUID
+//! is recorded only if it is known to be an ID. Elsewhere, it is recorded unless it is known to be a secret.
+
+use agent_compat::go::uuid_error;
+use agent_core::acl::record::Record;
+use agent_core::secret::HIDDEN;
+use agent_core::state::tables::Collection;
+use agent_http::message::Request;
+
+use super::caller::cached_token;
+use crate::Api;
+use crate::routes::route_of;
+
+const UUID_BYTES: usize = 36;
+
+/// The ACL records that a path can name by ID.
+const ACL_COLLECTIONS: [Collection; 4] =
+    [Collection::AclToken, Collection::AclPolicy, Collection::AclRole, Collection::BindingRule];
+
+/// Returns a part of the request's URL without the UUIDs that may be secrets. The rest of the text is omitted once the
+/// result is longer than `bytes_max`, which bounds the number of lookups.
+pub(super) fn without_token_secrets(api: &Api, request: &Request, text: &str, bytes_max: usize) -> String {
+    let may_be_secret = |uuid: &str| {
+        let is_suspect = request.path.starts_with("/v1/acl/") || route_of(&request.method, &request.path).is_none();
+        is_known_secret(api, uuid) || is_suspect && !is_acl_record_id(api, uuid)
+    };
+    let (mut result, mut rest) = (String::new(), text);
+    while let Some(next) = rest.chars().next().filter(|_| result.len() <= bytes_max) {
+        if rest.get(..UUID_BYTES).is_some_and(|start| uuid_error(start).is_none() && may_be_secret(start)) {
+            result.push_str(HIDDEN);
+            rest = &rest[UUID_BYTES..];
+        } else {
+            result.push(next);
+            rest = &rest[next.len_utf8()..];
+        }
+    }
+    result
+}
+
+fn is_known_secret(api: &Api, uuid: &str) -> bool {
+    api.access.recovery_permissions(uuid).is_some() || cached_token(api, uuid).is_some()
+}
+
+/// Whether an ACL record has this ID. A client agent stores no such records.
+fn is_acl_record_id(api: &Api, id: &str) -> bool {
+    let Api::Server(server) = api else { return false };
+    server.store.read(|state| ACL_COLLECTIONS.into_iter().any(|kind| Record::by_id(state, kind, id).is_some()))
+}
