@@ -108,6 +108,24 @@ fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
 }
 
 #[test]
+fn a_client_agent_without_an_agent_token_logs_the_command_that_creates_one() {
+    let lab = Lab::new();
+    let hub = lab.start_hub("hub", "");
+    let acl =
+        format!(r#"acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{ROOT_TOKEN}" }} }}"#);
+    let server = lab.start("server", unique_address(), &[], &(site_config(&[&hub], 1) + &acl));
+    let mut client = lab.start("client", unique_address(), &[server.address], &format!(r#"datacenter = "shop" {acl}"#));
+    lab.apply(&hub, r#"assignment "all" { keys "config/" { values = { currency = "EUR" } } }"#);
+
+    let line = client.wait_for_line("set acl.tokens.agent to a token from");
+    let command = line.split('`').nth(1).expect("a command");
+    let words: Vec<&str> = command.split(' ').skip(1).chain(["-secret", AGENT_TOKEN, "-token", ROOT_TOKEN]).collect();
+    run(&server, &words);
+    run(&client, &["acl", "set-agent-token", "-token", ROOT_TOKEN, "agent", AGENT_TOKEN]);
+    wait_until_converged(&hub, 1);
+}
+
+#[test]
 fn a_client_agent_restores_its_definitions_from_the_hub_without_reaching_a_server() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");

@@ -112,8 +112,8 @@ impl Findings {
                 self.problems.push(definition("the node cannot run definitions: upgrade it to lictor 0.7".to_owned()));
             }
             NodeState::Silent(silence) if facts.applied > 0 && *silence >= SiteFacts::MISSING_STATUS_TIMEOUT => {
-                let detail = "the node does not report its status: see its log, and check that its agent token has \
-                    node:write on the node";
+                let detail = "the node does not report its status: see its log; with ACLs, set its acl.tokens.agent to \
+                    a token from `lictor acl token create -node-identity=NODE:SITE`";
                 self.problems.push(definition(detail.to_owned()));
             }
             NodeState::TooOld | NodeState::Silent(_) => {}

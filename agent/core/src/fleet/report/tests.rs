@@ -97,6 +97,13 @@ fn a_site_converges_only_when_every_live_node_has_settled() {
 }
 
 #[test]
+fn the_problem_of_a_silent_node_names_the_whole_remedy() {
+    let report = build_report(&StateHarness::new(), 7, &[silent_node(60)], None);
+    let detail = &report.problems[0].detail;
+    assert!(detail.contains("acl.tokens.agent") && detail.ends_with("-node-identity=NODE:SITE`"), "{detail}");
+}
+
+#[test]
 fn a_node_status_does_not_expire_while_the_node_has_a_request_open() {
     let message = |instance, sequence, revision| NodeMessage {
         instance,
