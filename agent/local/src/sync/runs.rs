@@ -51,7 +51,7 @@ impl RunningProbes {
             let _permit = permits.acquire_owned().await;
             tracing::trace!(check = %spec.id, "running a check");
             let outcome = probe_until_conclusive(&*prober, &spec).await;
-            tracing::trace!(check = %spec.id, status = outcome.status.as_str(), "check finished");
+            tracing::debug!(check = %spec.id, status = outcome.status.as_str(), "check finished");
             // The event loop may have stopped.
             let _ = reports.send(Input::ProbeDone { id: spec.id.clone(), run, outcome }).await;
         };

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use real::address::unique_address;
-use real::agent::{AGENT_TIMEOUT, Agent, write_config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::request;
 use real::pool::poll_until;
 use real::tools::installed_command;
@@ -92,4 +92,13 @@ fn wait_for_logged_steps(agent: &mut Agent, id: &str, steps: &[&str]) {
             agent.output_lines().iter().find(|line| line.contains(step) && line.contains(&field)).map(drop)
         });
     }
+}
+
+#[test]
+fn at_the_debug_level_each_run_of_a_failing_check_logs_its_check_and_run() {
+    let mut agent = Agent::start(Binary::Lictor, &["-dev", DEBUG_LOG_FLAG]);
+    agent.wait_for_leadership();
+    let check = format!(r#"{{"Name": "page", "HTTP": "http://{}:8500/v1/missing", "Interval": "1s"}}"#, agent.address);
+    assert_eq!(request(agent.address, "PUT", "/v1/agent/check/register", check.as_bytes()).status, 200);
+    agent.wait_for_line("check finished: check=page status=critical run=");
 }
