@@ -134,6 +134,26 @@ fn a_revision_that_crashes_the_agent_at_every_start_is_reverted() {
 }
 
 #[test]
+fn a_revision_that_was_reverted_after_clean_restarts_is_applied_again() {
+    let mut scene = Scene::start();
+    // The revision must stay unconfirmed during the restarts.
+    scene.relay.block_new_flows();
+    scene.roll_out(&firewall_assignment("harmless"), "-wait=1h");
+    scene.lab.wait_for_file_content("out/firewall", "harmless");
+    for _ in 0..4 {
+        scene.site.signal(rustix::process::Signal::TERM);
+        poll_until(WAIT_TIMEOUT, "end of the agent", || scene.site.has_exited().then_some(()));
+        scene.restart_site();
+        scene.site.wait_for_line("agent running!");
+    }
+    scene.relay.restore();
+    let site = wait_for_json(&scene.hub, "/v1/site/shop", has_reverted);
+    assert_eq!(site["Report"]["Reverted"]["Reason"], "on one node, the agent restarted repeatedly with this revision");
+    wait_until_converged(&scene.hub, 2);
+    scene.lab.wait_for_file_content("out/firewall", "harmless");
+}
+
+#[test]
 fn a_site_retries_a_reverted_revision_only_in_its_maintenance_window() {
     let mut scene = Scene::start();
     scene.relay.block_new_flows();
