@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::Shared;
 use crate::state::tables::Index;
 
-/// A node name. Lookups ignore ASCII case, as DNS does: tables are keyed by [`crate::state::tables::fold`].
+/// A node name. Lookups ignore ASCII case, as DNS does: tables are keyed by [`crate::state::tables::fold_case`].
 pub type NodeName = String;
 
 /// A service name as registered. Lookups ignore ASCII case.
