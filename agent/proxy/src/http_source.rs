@@ -1,5 +1,6 @@
 //! A [`ProxySource`] over the HTTP API of a lictor or Consul agent.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use agent_api::health::{CheckStatus, ServiceEntry};
@@ -11,6 +12,7 @@ use agent_core::mesh::chain::{Chain, Destination};
 use agent_core::mesh::inbound::InboundPolicy;
 use agent_core::mesh::intention::Decision;
 use agent_core::mesh::proxy_policy::ProxySettings;
+use agent_core::state::catalog::SERF_HEALTH;
 use agent_core::wan::target::RemoteTarget;
 use agent_runtime::env::BoxFuture;
 use serde::Deserialize;
@@ -50,6 +52,12 @@ impl ProxySource for HttpSource {
             call = call.with("passing", "");
         }
         self.0.request(call, decode_instances).filter(&destination.filter).watch()
+    }
+
+    fn failed_instances(&self, destination: &Destination) -> BlockingQuery<Vec<Endpoint>> {
+        let target = crate::remote_target(&destination.datacenter, &destination.peer);
+        let call = with_remote_target(target, get_call("/v1/health/connect", &destination.service));
+        self.0.request(call, decode_failed_instances).filter(&destination.filter).watch()
     }
 
     fn prepared_query(&self, name: &str, datacenter: &str) -> BlockingQuery<(Destination, Vec<Endpoint>)> {
@@ -121,6 +129,18 @@ fn decode_settings(raw: RawResponse) -> Result<ProxySettings, Error> {
 pub(crate) fn decode_instances(raw: RawResponse) -> Result<Vec<Endpoint>, Error> {
     let entries = raw.json::<Option<Vec<ServiceEntry>>>()?.into_iter().flatten();
     Ok(entries.filter(|entry| entry.status() != CheckStatus::Critical).map(entry_to_endpoint).collect())
+}
+
+/// Decodes the instances on failed nodes. Omits an address that a live node also lists, as after a device is replaced.
+fn decode_failed_instances(raw: RawResponse) -> Result<Vec<Endpoint>, Error> {
+    let has_failed = |entry: &ServiceEntry| {
+        entry.checks.iter().any(|check| check.id == SERF_HEALTH && check.status == CheckStatus::Critical)
+    };
+    let entries = raw.json::<Option<Vec<ServiceEntry>>>()?.into_iter().flatten();
+    let (mut failed, live): (Vec<_>, Vec<_>) = entries.partition(has_failed);
+    let live: BTreeSet<_> = live.iter().map(|entry| (entry.address(), entry.service.port)).collect();
+    failed.retain(|entry| !live.contains(&(entry.address(), entry.service.port)));
+    Ok(failed.into_iter().map(entry_to_endpoint).collect())
 }
 
 /// Decodes the result of a prepared query. No instance is filtered by health, because the query has already applied its

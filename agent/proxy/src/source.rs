@@ -36,6 +36,9 @@ pub trait ProxySource: Send + Sync {
     /// Watches the healthy mesh instances of a destination that the token may read.
     fn instances(&self, destination: &Destination) -> BlockingQuery<Vec<Endpoint>>;
 
+    /// Watches the mesh instances of a destination whose nodes have failed. Ignores `only_passing`.
+    fn failed_instances(&self, destination: &Destination) -> BlockingQuery<Vec<Endpoint>>;
+
     /// Polls a prepared query for mesh instances. The result also names their service and datacenter.
     fn prepared_query(&self, name: &str, datacenter: &str) -> BlockingQuery<(Destination, Vec<Endpoint>)>;
 
@@ -111,6 +114,11 @@ pub(crate) async fn latest_value<T: Clone>(rx: &watch::Receiver<Option<T>>) -> O
     let mut rx = rx.clone();
     // Boxed to keep the future small: every request calls this function, but few have to wait.
     Box::pin(tokio::time::timeout(LOAD_TIMEOUT, rx.wait_for(Option::is_some))).await.ok()?.ok()?.clone()
+}
+
+/// Whether the error of a query or tunnel says that a site is offline. Agents relay such errors as text.
+pub(crate) fn reports_offline_site(error: &str, site: &str) -> bool {
+    error.contains(&format!("datacenter {site} is offline"))
 }
 
 pub(crate) fn log_failure(query: &str, error: &Error) {

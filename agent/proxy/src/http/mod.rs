@@ -6,7 +6,10 @@
 mod body;
 mod deadline;
 mod message;
+mod multiplexed;
 mod pool;
+#[cfg(test)]
+mod pool_tests;
 mod private;
 mod replay;
 mod server;
@@ -17,7 +20,9 @@ pub(crate) use message::{
     FORWARDING_HEADERS, Head, apply_header_changes, apply_to_request, host, is_upgrade, normalize, remove_header,
     remove_identity_headers, rewrite_path, text_response, with_connection_close,
 };
-pub(crate) use pool::{Connect, Failure, OutgoingRequest, Pool, STREAMS_PER_CONNECTION, WarningRateLimiter};
+pub(crate) use pool::{
+    Connect, Failure, OutgoingRequest, Pool, PoolLimits, STREAMS_PER_CONNECTION, WarningRateLimiter,
+};
 pub(crate) use private::PrivatePools;
 pub(crate) use server::{Handler, serve};
 

@@ -11,19 +11,20 @@ use hyper::client::conn::{TrySendError, http1, http2};
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderValue, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode, Uri, Version};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::io::InspectReader;
 
 use super::message::sanitize_response_head;
+use super::multiplexed::Multiplexed;
 use super::private::PrivatePools;
 use super::replay::Recording;
-use super::{
-    Body, CONNECTION_WINDOW_BYTES, Deadline, HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, host, is_upgrade, text_response,
-    with_connection_close,
-};
+use super::{Body, Deadline, HEAD_BYTES_MAX, host, is_upgrade, text_response, with_connection_close};
+use crate::counter::{ConcurrencyCounter, Slot};
 
-/// The maximum number of concurrent requests per HTTP/2 connection. Servers should allow at least this many (RFC 9113).
+/// The maximum number of concurrent requests per HTTP/2 connection. A server may set a lower limit.
 pub(crate) const STREAMS_PER_CONNECTION: usize = 100;
 
 /// The idle timeout of pooled connections. An unused connection is closed after one to two times this period.
@@ -32,12 +33,24 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of times that a request is resent after a pooled connection turned out to be closed.
 const RESENDS_MAX: usize = 2;
 
+/// How long a request may wait for a free connection, and how many requests may wait.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
+const QUEUED_REQUESTS_MAX: usize = 1024;
+
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Opens connections to one address.
 pub(crate) trait Connect: Send + Sync {
     /// Opens a connection. `timeout` limits the TCP connection attempt.
     fn connect(&self, timeout: Duration) -> BoxFuture<'_, Result<Box<dyn Stream>, String>>;
+}
+
+/// The limits on the connections of a pool. They can change at any time, so each request supplies them.
+#[derive(Clone, Copy)]
+pub(crate) struct PoolLimits {
+    pub connect_timeout: Duration,
+    /// The maximum number of open connections. At this limit, a request waits for a free connection.
+    pub max_connections: Option<usize>,
 }
 
 /// A request that may be sent several times.
@@ -180,6 +193,12 @@ pub(crate) struct Pool {
     /// A lock that lets concurrent requests share one new HTTP/2 connection. It holds the time and error of the last
     /// failed connection attempt.
     opening: tokio::sync::Mutex<Option<(Instant, String)>>,
+    /// The open HTTP/1.1 connections, including those that are upgraded or closing.
+    sockets: Arc<ConcurrencyCounter>,
+    /// The requests that wait for an HTTP/1.1 connection.
+    queued: Arc<ConcurrencyCounter>,
+    /// A lock that serves those requests in the order of their arrival.
+    turn: tokio::sync::Mutex<()>,
     /// The maximum idle time of an HTTP/1.1 connection that is reused for a non-idempotent request.
     reuse_limit: Option<Duration>,
     /// Whether the pool belongs to one client, which needs the same connection for its next request.
@@ -200,7 +219,9 @@ struct Connections {
     /// The idle HTTP/1.1 connections, the most recently used one last.
     idle: Vec<(Instant, http1::SendRequest<Body>)>,
     /// The HTTP/2 connections. Each request in flight holds a reference.
-    shared: Vec<(Instant, Arc<http2::SendRequest<Body>>)>,
+    shared: Vec<(Instant, Arc<Multiplexed>)>,
+    /// Signals that a connection was added to `idle`.
+    returned: Arc<Notify>,
     has_reaper: bool,
 }
 
@@ -208,7 +229,14 @@ struct Connections {
 enum Lease {
     /// An HTTP/1.1 connection, which returns to the pool when the lease is dropped.
     Http1(Option<http1::SendRequest<Body>>, Weak<Mutex<Connections>>),
-    Http2(Arc<http2::SendRequest<Body>>),
+    Http2(Arc<Multiplexed>),
+}
+
+/// What an HTTP/1.1 request may use.
+enum Available {
+    Connection(Lease),
+    /// Room for a new connection.
+    Socket(Option<Slot>),
 }
 
 impl Drop for Lease {
@@ -218,6 +246,7 @@ impl Drop for Lease {
         {
             let mut connections = pool.lock();
             connections.idle.push((Instant::now(), sender));
+            connections.returned.notify_waiters();
             connections.start_reaper(&pool);
         }
     }
@@ -255,18 +284,14 @@ impl Pool {
     pub async fn send(
         &self,
         to: &dyn Connect,
-        timeout: Duration,
+        limits: PoolLimits,
         outgoing: &OutgoingRequest,
     ) -> Result<Response<Body>, Failure> {
         let private = outgoing.private_pools().map(|pools| pools.replacement_for(self));
         let (pool, mut resends) = (private.as_deref().unwrap_or(self), 0);
         loop {
-            let pooled = if outgoing.is_http2 || resends == 0 { pool.lease_pooled_connection(outgoing) } else { None };
-            let is_reused = pooled.is_some();
-            let lease = match pooled {
-                Some(lease) => lease,
-                None => Box::pin(pool.open(to, timeout, outgoing)).await.map_err(Failure::unreachable)?,
-            };
+            let (lease, is_reused) =
+                pool.lease(to, limits, outgoing, resends > 0).await.map_err(Failure::unreachable)?;
             let failure = match send_on_lease(lease, outgoing).await {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
@@ -279,30 +304,101 @@ impl Pool {
         }
     }
 
-    fn lease_pooled_connection(&self, outgoing: &OutgoingRequest) -> Option<Lease> {
-        let mut connections = self.connections.lock();
+    /// Returns a connection for a request, and whether the connection has been used before.
+    async fn lease(
+        &self,
+        to: &dyn Connect,
+        limits: PoolLimits,
+        outgoing: &OutgoingRequest,
+        is_resend: bool,
+    ) -> Result<(Lease, bool), String> {
         if outgoing.is_http2 {
-            connections.shared.retain(|(_, sender)| !sender.is_closed());
-            let mut shared = connections.shared.iter_mut();
-            let (used, sender) = shared.find(|(_, sender)| Arc::strong_count(sender) <= STREAMS_PER_CONNECTION)?;
-            *used = Instant::now();
-            return Some(Lease::Http2(Arc::clone(sender)));
+            return match self.lease_shared(limits) {
+                Some(lease) => Ok((lease, true)),
+                None => Ok((Box::pin(self.open_shared(to, limits)).await?, false)),
+            };
         }
+        let available = match limits.max_connections {
+            Some(limit) => Box::pin(self.wait_in_queue(limit, outgoing)).await?,
+            None => match (!is_resend).then(|| self.lease_idle(outgoing, self.is_private)).flatten() {
+                Some(lease) => Available::Connection(lease),
+                None => Available::Socket(self.sockets.try_acquire_slot(None)),
+            },
+        };
+        match available {
+            Available::Connection(lease) => Ok((lease, true)),
+            Available::Socket(slot) => {
+                let stream = hold_until_closed(to.connect(limits.connect_timeout).await?, slot);
+                let sender = Box::pin(open_http1(stream)).await.map_err(|error| error.to_string())?;
+                Ok((Lease::Http1(Some(sender), Arc::downgrade(&self.connections)), false))
+            }
+        }
+    }
+
+    /// Takes the newest idle HTTP/1.1 connection. With `accepts_busy`, it may still be finishing its last exchange.
+    fn lease_idle(&self, outgoing: &OutgoingRequest, accepts_busy: bool) -> Option<Lease> {
+        let mut connections = self.connections.lock();
         connections.idle.retain(|(_, sender)| !sender.is_closed());
-        let newest = connections.idle.iter().rposition(|(_, sender)| self.is_private || sender.is_ready())?;
+        let newest_ready = connections.idle.iter().rposition(|(_, sender)| sender.is_ready());
+        let newest = newest_ready.or(connections.idle.len().checked_sub(1).filter(|_| accepts_busy))?;
         let (used, sender) = connections.idle.remove(newest);
         let is_stale = !outgoing.is_idempotent() && self.reuse_limit.is_some_and(|limit| used.elapsed() > limit);
         (!is_stale).then(|| Lease::Http1(Some(sender), Arc::downgrade(&self.connections)))
     }
 
-    async fn open(&self, to: &dyn Connect, timeout: Duration, outgoing: &OutgoingRequest) -> Result<Lease, String> {
-        if !outgoing.is_http2 {
-            let sender = open_http1(to.connect(timeout).await?).await.map_err(|error| error.to_string())?;
-            return Ok(Lease::Http1(Some(sender), Arc::downgrade(&self.connections)));
+    /// Waits until an HTTP/1.1 connection is free, or fewer than `limit` connections are open.
+    async fn wait_in_queue(&self, limit: usize, outgoing: &OutgoingRequest) -> Result<Available, &'static str> {
+        let queued = self.queued.try_acquire_slot(Some(QUEUED_REQUESTS_MAX));
+        let _queued = queued.ok_or("too many requests are waiting for a free connection")?;
+        let available = async {
+            let _turn = self.turn.lock().await;
+            tokio::select! {
+                biased;
+                lease = self.next_free_connection(outgoing) => Available::Connection(lease),
+                slot = self.sockets.acquire_slot(Some(limit)) => Available::Socket(Some(slot)),
+            }
+        };
+        timeout(QUEUE_TIMEOUT, available).await.map_err(|_| "timed out waiting for a free connection")
+    }
+
+    async fn next_free_connection(&self, outgoing: &OutgoingRequest) -> Lease {
+        let returned = Arc::clone(&self.connections.lock().returned);
+        loop {
+            let notified = returned.notified();
+            let Some(mut lease) = self.lease_idle(outgoing, true) else {
+                notified.await;
+                continue;
+            };
+            // A connection never becomes ready after a response with `Connection: close`.
+            if let Lease::Http1(sender, _) = &mut lease
+                && let Some(open) = sender
+                && open.ready().await.is_err()
+            {
+                *sender = None;
+                continue;
+            }
+            return lease;
         }
+    }
+
+    /// Returns an HTTP/2 connection with room for a request. If none has room and no other may be opened, returns the
+    /// least used connection, which queues the request.
+    fn lease_shared(&self, limits: PoolLimits) -> Option<Lease> {
+        let shared = &mut self.connections.lock().shared;
+        shared.retain(|(_, connection)| !connection.sender.is_closed());
+        let requests = |index: &usize| Arc::strong_count(&shared[*index].1) - 1;
+        let is_at_limit = limits.max_connections.is_some_and(|limit| shared.len() >= limit);
+        let with_room = (0..shared.len()).find(|index| requests(index) < shared[*index].1.capacity());
+        let index = with_room.or_else(|| (0..shared.len()).min_by_key(requests).filter(|_| is_at_limit))?;
+        let (used, connection) = &mut shared[index];
+        *used = Instant::now();
+        Some(Lease::Http2(Arc::clone(connection)))
+    }
+
+    async fn open_shared(&self, to: &dyn Connect, limits: PoolLimits) -> Result<Lease, String> {
         let queued = Instant::now();
         let mut last_failure = self.opening.lock().await;
-        if let Some(lease) = self.lease_pooled_connection(outgoing) {
+        if let Some(lease) = self.lease_shared(limits) {
             return Ok(lease);
         }
         // Share the error of an attempt that failed while this request was queued. Otherwise, the queued requests would
@@ -310,12 +406,12 @@ impl Pool {
         if let Some((_, error)) = last_failure.as_ref().filter(|(at, _)| *at > queued) {
             return Err(error.clone());
         }
-        let opened = async { open_http2(to.connect(timeout).await?).await.map_err(|error| error.to_string()) };
-        let sender = Arc::new(opened.await.inspect_err(|error| *last_failure = Some((Instant::now(), error.clone())))?);
+        let opened = async { Multiplexed::open(to.connect(limits.connect_timeout).await?).await };
+        let opened = Arc::new(opened.await.inspect_err(|error| *last_failure = Some((Instant::now(), error.clone())))?);
         let mut connections = self.connections.lock();
-        connections.shared.push((Instant::now(), Arc::clone(&sender)));
+        connections.shared.push((Instant::now(), Arc::clone(&opened)));
         connections.start_reaper(&self.connections);
-        Ok(Lease::Http2(sender))
+        Ok(Lease::Http2(opened))
     }
 }
 
@@ -348,6 +444,13 @@ impl Connections {
     }
 }
 
+/// Makes a connection count toward its pool's limit until the connection is closed.
+fn hold_until_closed(stream: Box<dyn Stream>, slot: Option<Slot>) -> Box<dyn Stream> {
+    Box::new(InspectReader::new(stream, move |_: &[u8]| {
+        let _held = &slot;
+    }))
+}
+
 async fn send_on_lease(mut lease: Lease, outgoing: &OutgoingRequest) -> Result<Response<Body>, Failure> {
     let invalid = |error: String| Failure { outcome: Outcome::Reset, error };
     let request = outgoing.build_request().map_err(invalid)?;
@@ -358,7 +461,7 @@ async fn send_on_lease(mut lease: Lease, outgoing: &OutgoingRequest) -> Result<R
             sender.try_send_request(request).await
         }
         Lease::Http1(None, _) => return Err(invalid("the connection is closed".to_owned())),
-        Lease::Http2(sender) => http2::SendRequest::clone(sender).try_send_request(request).await,
+        Lease::Http2(connection) => http2::SendRequest::clone(&connection.sender).try_send_request(request).await,
     };
     let mut response = sent.map_err(|error| Failure::from_send_error(&error))?.map(Body::from);
     sanitize_response_head(&mut response).map_err(|why| invalid(why.to_owned()))?;
@@ -373,17 +476,5 @@ async fn open_http1(stream: Box<dyn Stream>) -> hyper::Result<http1::SendRequest
     builder.max_buf_size(HEAD_BYTES_MAX).preserve_header_case(true);
     let (sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection.with_upgrades());
-    Ok(sender)
-}
-
-async fn open_http2(stream: Box<dyn Stream>) -> hyper::Result<http2::SendRequest<Body>> {
-    let mut builder = http2::Builder::new(TokioExecutor::new());
-    builder
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_send_buf_size(HEAD_BYTES_MAX)
-        .max_header_list_size(HEAD_BYTES_MAX as u32);
-    let (sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(connection);
     Ok(sender)
 }

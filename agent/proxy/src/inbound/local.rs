@@ -11,7 +11,7 @@ use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 
 use crate::http::{
-    Body, Connect, Deadline, OutgoingRequest, Pool, WarningRateLimiter, run_until_deadline, text_response,
+    Body, Connect, Deadline, OutgoingRequest, Pool, PoolLimits, WarningRateLimiter, run_until_deadline, text_response,
 };
 use crate::{CONNECT_TIMEOUT, NOT_DELIVERED_HEADER};
 
@@ -50,7 +50,9 @@ impl LocalService {
         let mut deadline = Deadline::new(settings.request_timeout, settings.idle_timeout);
         let protocol = settings.protocol.unwrap_or(Protocol::Http);
         let outgoing = OutgoingRequest::new(head, body, protocol, service, deadline.as_ref());
-        let sent = self.pool.send(&*self.address, settings.connect_timeout.unwrap_or(CONNECT_TIMEOUT), &outgoing);
+        let connect_timeout = settings.connect_timeout.unwrap_or(CONNECT_TIMEOUT);
+        let limits = PoolLimits { connect_timeout, max_connections: settings.max_connections };
+        let sent = self.pool.send(&*self.address, limits, &outgoing);
         match run_until_deadline(&mut deadline, sent).await {
             None => text_response(StatusCode::GATEWAY_TIMEOUT, "the request to the local service timed out"),
             Some(Ok(mut response)) => {

@@ -89,9 +89,11 @@ impl InboundProxy {
             &self.context.service,
             self.context.settings().await?.effective_inbound_settings(self.local_service().config),
         );
+        // For HTTP/1.1, the limit applies to the connections to the service, for which requests wait. Otherwise one
+        // caller's idle connection would lock out the other callers.
+        let limit = settings.max_connections.filter(|limit| *limit == 0 || settings.protocol != Some(Protocol::Http));
         // Rejecting before the handshake lets the caller try another instance.
-        let Some(_slot) = self.connections.try_acquire_slot(settings.max_connections) else {
-            let limit = settings.max_connections;
+        let Some(_slot) = self.connections.try_acquire_slot(limit) else {
             tracing::warn!(service, limit, "connection rejected: the proxy has reached its inbound connection limit");
             return Ok(());
         };

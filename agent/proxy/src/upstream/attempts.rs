@@ -11,7 +11,7 @@ use agent_runtime::dial::join_host_port;
 
 use super::destinations::{Instance, InstanceGroup, Routing};
 use super::dial::MeshDialer;
-use crate::http::PrivatePools;
+use crate::http::{PoolLimits, PrivatePools};
 use crate::{CONNECT_TIMEOUT, Context};
 
 /// The attempts of one request or connection.
@@ -67,12 +67,17 @@ impl<'a> Attempts<'a> {
         self.settings.connect_timeout.or(self.resolution.connect_timeout).unwrap_or(CONNECT_TIMEOUT)
     }
 
+    pub fn pool_limits(&self) -> PoolLimits {
+        PoolLimits { connect_timeout: self.connect_timeout(), max_connections: self.settings.max_connections }
+    }
+
     pub fn dialer<'b>(&'b self, attempt: &'b Attempt<'_>) -> MeshDialer<'b> {
         MeshDialer {
             context: self.context,
             destination: &attempt.group.destination,
             endpoint: &attempt.active.0.endpoint,
             removals: &attempt.group.removals,
+            node_failure: &attempt.active.0.node_failure,
         }
     }
 

@@ -1,9 +1,9 @@
 //! Watches an upstream's discovery chain and the instances of each of its destinations.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use agent_api::BlockingQuery;
+use agent_api::{BlockingQuery, Error};
 use agent_core::mesh::chain::Destination;
 use agent_core::mesh::routing::{InstanceHealth, RouteTable, stable_hash};
 use agent_runtime::dial::join_host_port;
@@ -11,9 +11,10 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use super::node_failure::NodeFailure;
 use crate::Upstream;
 use crate::http::Pool;
-use crate::source::{Endpoint, ProxySource, latest_value, log_failure, next_value};
+use crate::source::{Endpoint, ProxySource, latest_value, log_failure, next_value, reports_offline_site};
 
 type Instances = Arc<[Arc<Instance>]>;
 
@@ -44,6 +45,14 @@ pub(super) struct Instance {
     pub active: AtomicUsize,
     pub health: Mutex<InstanceHealth>,
     pub pool: Pool,
+    pub node_failure: NodeFailure,
+}
+
+/// Publishes the healthy instances of one destination, and watches for the failure of those that it no longer lists.
+struct InstancePublisher {
+    source: Arc<dyn ProxySource>,
+    destination: Destination,
+    tx: watch::Sender<Option<Instances>>,
 }
 
 impl InstanceGroup {
@@ -53,15 +62,15 @@ impl InstanceGroup {
         InstanceGroup { destination, turn, removals, instances, task }
     }
 
-    fn watch(source: &dyn ProxySource, destination: &Destination) -> Arc<InstanceGroup> {
-        let (tx, instances) = watch::channel(None);
-        let mut group = InstanceGroup::new(destination, instances);
+    fn watch(source: &Arc<dyn ProxySource>, destination: &Destination) -> Arc<InstanceGroup> {
+        let publisher = InstancePublisher::new(source, destination);
+        let mut group = InstanceGroup::new(destination, publisher.tx.subscribe());
         let (mut query, name) = (source.instances(destination), format!("instances of {}", destination.service));
         let removals = group.removals.clone();
         group.task.spawn(async move {
             loop {
-                let endpoints = next_unless_removed(&mut query, &name, &removals).await;
-                publish_endpoints(&tx, endpoints.unwrap_or_default());
+                let endpoints = next_unless_removed(&mut query, &name, &removals, &publisher).await;
+                publisher.publish(endpoints.unwrap_or_default());
             }
         });
         Arc::new(group)
@@ -80,7 +89,12 @@ impl InstanceGroup {
 
 /// Returns the next result of a query; `None` if the query's datacenter is unknown. Unlike in an outage, the cached
 /// addresses must then not be used, even though they may still be routable.
-async fn next_unless_removed<T>(query: &mut BlockingQuery<T>, name: &str, removals: &watch::Sender<()>) -> Option<T> {
+async fn next_unless_removed<T>(
+    query: &mut BlockingQuery<T>,
+    name: &str,
+    removals: &watch::Sender<()>,
+    publisher: &InstancePublisher,
+) -> Option<T> {
     loop {
         match query.next().await {
             Ok(response) => return Some(response.value),
@@ -89,26 +103,61 @@ async fn next_unless_removed<T>(query: &mut BlockingQuery<T>, name: &str, remova
                 removals.send_replace(());
                 return None;
             }
-            Err(error) => log_failure(name, &error),
+            Err(error) => {
+                log_failure(name, &error);
+                publisher.stop_waiting_if_offline(&error);
+            }
         }
     }
 }
 
-/// Publishes new endpoints. Unchanged endpoints keep their connections and their health state.
-fn publish_endpoints(tx: &watch::Sender<Option<Instances>>, mut endpoints: Vec<Endpoint>) {
-    endpoints.sort();
-    let before = tx.borrow().clone().unwrap_or_default();
-    let instance = |endpoint: Endpoint| match before.binary_search_by(|known| known.endpoint.cmp(&endpoint)) {
-        Ok(index) => Arc::clone(&before[index]),
-        Err(_) => Arc::new(Instance {
-            id: stable_hash(&join_host_port(&endpoint.host, endpoint.port)),
-            endpoint,
-            active: AtomicUsize::new(0),
-            health: Mutex::default(),
-            pool: Pool::default(),
-        }),
-    };
-    tx.send_replace(Some(endpoints.into_iter().map(instance).collect()));
+impl InstancePublisher {
+    fn new(source: &Arc<dyn ProxySource>, destination: &Destination) -> InstancePublisher {
+        InstancePublisher { source: Arc::clone(source), destination: destination.clone(), tx: watch::Sender::new(None) }
+    }
+
+    /// Publishes new endpoints. Unchanged endpoints keep their connections and their health state.
+    fn publish(&self, mut endpoints: Vec<Endpoint>) {
+        endpoints.sort();
+        let before = self.tx.borrow().clone().unwrap_or_default();
+        let instance = |endpoint: &Endpoint| match before.binary_search_by(|known| known.endpoint.cmp(endpoint)) {
+            Ok(index) => Arc::clone(&before[index]),
+            Err(_) => Arc::new(Instance {
+                id: stable_hash(&join_host_port(&endpoint.host, endpoint.port)),
+                endpoint: endpoint.clone(),
+                active: AtomicUsize::new(0),
+                health: Mutex::default(),
+                pool: Pool::default(),
+                node_failure: NodeFailure::default(),
+            }),
+        };
+        self.tx.send_replace(Some(endpoints.iter().map(instance).collect()));
+        let unlisted = before.iter().filter(|instance| endpoints.binary_search(&instance.endpoint).is_err());
+        unlisted.for_each(|instance| self.watch_node_if_in_use(instance));
+    }
+
+    /// Publishes an empty list if the first result cannot arrive because the site is offline, so that no request waits.
+    fn stop_waiting_if_offline(&self, error: &Error) {
+        if self.tx.borrow().is_none() && reports_offline_site(&error.to_string(), &self.destination.datacenter) {
+            self.publish(Vec::new());
+        }
+    }
+
+    fn watch_node_if_in_use(&self, instance: &Instance) {
+        if instance.active.load(Ordering::Relaxed) > 0 {
+            // The instance may have left the destination's subset.
+            let service = Destination { filter: String::new(), ..self.destination.clone() };
+            instance.node_failure.watch(self.source.failed_instances(&service), &instance.endpoint);
+        }
+    }
+}
+
+impl Drop for InstancePublisher {
+    /// Connections outlive the route that selected their instance.
+    fn drop(&mut self) {
+        let instances = self.tx.borrow().clone().unwrap_or_default();
+        instances.iter().for_each(|instance| self.watch_node_if_in_use(instance));
+    }
 }
 
 /// Publishes the routing of an upstream for as long as this future is polled.
@@ -118,14 +167,14 @@ pub(super) async fn publish_routing(
     tx: watch::Sender<Option<Arc<Routing>>>,
 ) {
     if upstream.is_prepared_query {
-        return publish_prepared_query_routing(&*source, &upstream, &tx).await;
+        return publish_prepared_query_routing(&source, &upstream, &tx).await;
     }
     let publish_table = |table: RouteTable| {
         let before = tx.borrow().clone();
         let group = |destination: &Destination| {
             let mut known = before.iter().flat_map(|routing| &routing.groups);
             let known = known.find(|group| group.destination == *destination).cloned();
-            known.unwrap_or_else(|| InstanceGroup::watch(&*source, destination))
+            known.unwrap_or_else(|| InstanceGroup::watch(&source, destination))
         };
         let groups = table.destinations.iter().map(group).collect();
         tx.send_replace(Some(Arc::new(Routing { table, groups })));
@@ -152,7 +201,7 @@ pub(super) async fn publish_routing(
 /// Publishes the routing of a prepared query upstream. The query's result names the service and the datacenter, which
 /// change when the query fails over.
 async fn publish_prepared_query_routing(
-    source: &dyn ProxySource,
+    source: &Arc<dyn ProxySource>,
     upstream: &Upstream,
     tx: &watch::Sender<Option<Arc<Routing>>>,
 ) {
@@ -160,8 +209,8 @@ async fn publish_prepared_query_routing(
     let name = format!("prepared query {}", upstream.service);
     let (mut destination, mut endpoints) = next_value(&mut query, &name).await;
     loop {
-        let (instances_tx, instances) = watch::channel(None);
-        let group = InstanceGroup::new(&destination, instances);
+        let publisher = InstancePublisher::new(source, &destination);
+        let group = InstanceGroup::new(&destination, publisher.tx.subscribe());
         let (removals, groups) = (group.removals.clone(), vec![Arc::new(group)]);
         tx.send_replace(Some(Arc::new(Routing {
             table: RouteTable::for_single_destination(destination.clone()),
@@ -169,8 +218,8 @@ async fn publish_prepared_query_routing(
         })));
         let current = destination.clone();
         while destination == current {
-            publish_endpoints(&instances_tx, endpoints);
-            let next = next_unless_removed(&mut query, &name, &removals).await;
+            publisher.publish(endpoints);
+            let next = next_unless_removed(&mut query, &name, &removals, &publisher).await;
             (destination, endpoints) = next.unwrap_or_else(|| (current.clone(), Vec::new()));
         }
     }

@@ -11,9 +11,15 @@ use rustls::pki_types::{IpAddr, Ipv4Addr, ServerName};
 use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
 
+use super::node_failure::{NODE_FAILED_MESSAGE, NodeFailure};
 use super::revocable::RevocableStream;
 use crate::http::Connect;
+use crate::source::reports_offline_site;
 use crate::{Context, Endpoint, HANDSHAKE_TIMEOUT};
+
+/// How long a direct connection to an offline site may take. This is enough for a site on a nearby network. Most sites
+/// are behind NAT, where the attempt can only time out.
+const OFFLINE_SITE_CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Connects a service to one instance of a destination.
 pub(super) struct MeshDialer<'a> {
@@ -22,15 +28,19 @@ pub(super) struct MeshDialer<'a> {
     pub endpoint: &'a Endpoint,
     /// Signals that the destination's datacenter was removed.
     pub removals: &'a watch::Sender<()>,
+    pub node_failure: &'a NodeFailure,
 }
 
 impl Connect for MeshDialer<'_> {
     fn connect(&self, timeout: Duration) -> BoxFuture<'_, Result<Box<dyn Stream>, String>> {
         Box::pin(async move {
             let address = join_host_port(&self.endpoint.host, self.endpoint.port);
-            self.open(&address, timeout)
-                .await
-                .map_err(|error| format!("{address} for {}: {error}", self.destination.service))
+            let opened = tokio::select! {
+                biased;
+                () = self.node_failure.until_failed() => Err(NODE_FAILED_MESSAGE.to_owned()),
+                opened = self.open(&address, timeout) => opened,
+            };
+            opened.map_err(|error| format!("{address} for {}: {error}", self.destination.service))
         })
     }
 }
@@ -40,6 +50,7 @@ impl MeshDialer<'_> {
         let identity = &self.context.identity;
         let tls = identity.current_tls_config().await?;
         let stream = self.dial(address, timeout).await?;
+        let stream = RevocableStream::new(stream, self.node_failure.until_failed(), NODE_FAILED_MESSAGE);
         let handshake = TlsConnector::from(Arc::clone(&tls.outgoing)).connect(self.server_name(), stream);
         let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
         let secured = handshake.map_err(|_| "the TLS handshake timed out")?.map_err(|error| error.to_string())?;
@@ -66,7 +77,7 @@ impl MeshDialer<'_> {
         let (host, destination) = (&self.context.host, self.destination);
         let target = crate::remote_target(&destination.datacenter, &destination.peer);
         let mut removals = self.removals.subscribe();
-        let direct = async {
+        let direct = |timeout: Duration| async move {
             let stream = connect(&host.env, address, timeout).await?;
             // A tunnel ends with its WAN connection, but a direct connection would outlive the datacenter's removal.
             let removed = async move {
@@ -74,13 +85,19 @@ impl MeshDialer<'_> {
                     std::future::pending::<()>().await;
                 }
             };
-            Ok::<Box<dyn Stream>, String>(Box::new(RevocableStream::new(stream, removed)))
+            Ok::<Box<dyn Stream>, String>(Box::new(RevocableStream::new(stream, removed, "the datacenter was removed")))
         };
-        let Some(dialer) = host.dialer.as_ref().filter(|dialer| dialer.reaches(target)) else { return direct.await };
+        let Some(dialer) = host.dialer.as_ref().filter(|dialer| dialer.reaches(target)) else {
+            return direct(timeout).await;
+        };
         match dialer.dial(target, &destination.service, self.endpoint).await {
             Ok(stream) => Ok(stream),
             // The instance may be routable although the WAN connection is down.
-            Err(tunnel_error) => direct.await.map_err(|error| format!("{tunnel_error}; {error}")),
+            Err(tunnel_error) => {
+                let is_offline = reports_offline_site(&tunnel_error, &destination.datacenter);
+                let timeout = if is_offline { timeout.min(OFFLINE_SITE_CONNECT_TIMEOUT) } else { timeout };
+                direct(timeout).await.map_err(|error| format!("{tunnel_error}; {error}"))
+            }
         }
     }
 }

@@ -152,7 +152,7 @@ impl UpstreamClient {
             attempts.trim_idle_connections(attempt, self.limiter.active.count());
         }
         let pool = &attempt.active.0.pool;
-        let mut response = pool.send(&attempts.dialer(attempt), attempts.connect_timeout(), outgoing).await?;
+        let mut response = pool.send(&attempts.dialer(attempt), attempts.pool_limits(), outgoing).await?;
         let undelivered = response.headers_mut().remove(NOT_DELIVERED_HEADER);
         match undelivered.is_some_and(|service| service.as_bytes().eq_ignore_ascii_case(attempt.service().as_bytes())) {
             true => {

@@ -1,4 +1,4 @@
-//! A connection that fails as soon as its destination is no longer trusted.
+//! A connection that fails as soon as its destination has failed or is no longer trusted.
 
 use std::io;
 use std::pin::Pin;
@@ -9,20 +9,26 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 pub(super) struct RevocableStream {
     stream: Box<dyn Stream>,
-    /// The future that resolves when trust in the destination ends; `None` once it has resolved.
+    /// The future that resolves when the connection must end; `None` once it has resolved.
     revoked: Option<BoxFuture<'static, ()>>,
+    /// The error message after that.
+    reason: &'static str,
 }
 
 impl RevocableStream {
-    pub fn new(stream: Box<dyn Stream>, revoked: impl Future<Output = ()> + Send + 'static) -> RevocableStream {
-        RevocableStream { stream, revoked: Some(Box::pin(revoked)) }
+    pub fn new(
+        stream: Box<dyn Stream>,
+        revoked: impl Future<Output = ()> + Send + 'static,
+        reason: &'static str,
+    ) -> RevocableStream {
+        RevocableStream { stream, revoked: Some(Box::pin(revoked)), reason }
     }
 
     fn stream_unless_revoked(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut Box<dyn Stream>>> {
         self.revoked.take_if(|revoked| revoked.as_mut().poll(context).is_ready());
         match self.revoked {
             Some(_) => Ok(Pin::new(&mut self.stream)),
-            None => Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the datacenter was removed")),
+            None => Err(io::Error::new(io::ErrorKind::ConnectionAborted, self.reason)),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 mod backend;
 mod clients;
+mod connection_limits;
 mod gateways;
 mod intentions;
 mod reloads;

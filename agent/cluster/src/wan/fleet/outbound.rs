@@ -3,6 +3,7 @@
 //! No token leaves the datacenter over a site connection. The token is resolved here, and only its permissions are
 //! sent.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use agent_compat::go::{encode_query, escape_path};
@@ -14,6 +15,7 @@ use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::Stream;
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::connections::Route;
@@ -35,6 +37,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12 * 60);
 
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The sites and hubs that did not reconnect while their latest call waited.
+pub(super) type OfflineHops = Mutex<BTreeSet<String>>;
 
 fn unreachable_error(cause: impl ToString) -> RemoteError {
     RemoteError::NoResponse(ForwardError::Unreachable(cause.to_string()))
@@ -169,6 +174,18 @@ impl Fleet {
         self.connections.routes(name)
     }
 
+    /// Returns the routes for a call. A tunnel does not wait for a hop that is known to be offline, because its proxy may
+    /// have other instances to try.
+    async fn routes_for_call(&self, hop: &str, call: &Call) -> Vec<Route> {
+        let skips_wait = matches!(call.operation, Operation::Tunnel { .. }) && self.offline_hops.lock().contains(hop);
+        let routes = self.wait_for_routes(hop, if skips_wait { Duration::ZERO } else { RECONNECT_GRACE }).await;
+        match routes.is_empty() {
+            true => self.offline_hops.lock().insert(hop.to_owned()),
+            false => self.offline_hops.lock().remove(hop),
+        };
+        routes
+    }
+
     /// Sends a call on the connection to `hop`. Never retries a write that may have been received.
     pub(super) async fn send(
         &self,
@@ -185,8 +202,9 @@ impl Fleet {
                  KiB): use a token with fewer rules",
             ));
         }
+        // Proxies match on this text.
         let mut failure = ForwardError::Unreachable(format!("datacenter {hop} is offline"));
-        for route in self.wait_for_routes(hop, RECONNECT_GRACE).await {
+        for route in self.routes_for_call(hop, call).await {
             tracing::debug!(server = route.presence.server.node, "forwarding to datacenter {hop}");
             let lost = |error: std::io::Error| CallError::Lost(format!("request to datacenter {hop} failed: {error}"));
             let start = async {

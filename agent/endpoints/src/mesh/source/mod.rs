@@ -177,6 +177,19 @@ impl ProxySource for AgentSource {
         if is_local { self.watch(InstancesQuery(destination.clone()), forwarded) } else { forwarded }
     }
 
+    fn failed_instances(&self, destination: &Destination) -> BlockingQuery<Vec<Endpoint>> {
+        let mut destination = destination.clone();
+        if destination.peer.is_empty() && self.is_local(&destination.datacenter) {
+            // After a network outage, the catalog briefly lists this node as failed. Its own connections still work.
+            let others = format!("Node.Node != {:?}", self.api.identity.node_name);
+            destination.filter = match destination.filter.as_str() {
+                "" => others,
+                filter => format!("({filter}) and {others}"),
+            };
+        }
+        self.forwarded.failed_instances(&destination)
+    }
+
     fn prepared_query(&self, name: &str, datacenter: &str) -> BlockingQuery<(Destination, Vec<Endpoint>)> {
         self.forwarded.prepared_query(name, datacenter)
     }

@@ -1,0 +1,84 @@
+//! A pooled HTTP/2 connection that knows how many concurrent requests its server accepts.
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Weak};
+
+use agent_runtime::env::Stream;
+use hyper::client::conn::http2;
+use hyper::rt::Executor;
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use super::{Body, CONNECTION_WINDOW_BYTES, HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, STREAMS_PER_CONNECTION};
+use crate::HANDSHAKE_TIMEOUT;
+
+type Connection = http2::Connection<TokioIo<Box<dyn Stream>>, Body, NotifyingExecutor>;
+
+/// An HTTP/2 connection. It closes when this value is dropped and the last response is complete.
+pub(super) struct Multiplexed {
+    pub sender: http2::SendRequest<Body>,
+    connection: Weak<Mutex<Connection>>,
+}
+
+impl Multiplexed {
+    /// Starts a connection on `stream`, and waits for the server's limit. A request beyond that limit would wait for
+    /// another request to end, which may be an endless stream.
+    pub async fn open(stream: Box<dyn Stream>) -> Result<Multiplexed, String> {
+        let executor = NotifyingExecutor::default();
+        let mut builder = http2::Builder::new(executor.clone());
+        builder
+            .initial_max_send_streams(0)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .max_send_buf_size(HEAD_BYTES_MAX)
+            .max_header_list_size(HEAD_BYTES_MAX as u32);
+        let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
+        let connection = Arc::new(Mutex::new(connection));
+        let opened = Multiplexed { sender, connection: Arc::downgrade(&connection) };
+        executor.execute(async move { poll_fn(move |cx| Pin::new(&mut *connection.lock()).poll(cx)).await });
+        let ready = timeout(HANDSHAKE_TIMEOUT, opened.until_server_accepts_requests(&executor.0)).await;
+        ready.map_err(|_| "the HTTP/2 handshake timed out")??;
+        Ok(opened)
+    }
+
+    /// The number of concurrent requests that the connection may carry.
+    pub fn capacity(&self) -> usize {
+        let limit = self.connection.upgrade().map_or(0, |connection| connection.lock().current_max_send_streams());
+        limit.min(STREAMS_PER_CONNECTION)
+    }
+
+    async fn until_server_accepts_requests(&self, progress: &Notify) -> Result<(), &'static str> {
+        loop {
+            let progressed = progress.notified();
+            if self.capacity() > 0 {
+                return Ok(());
+            }
+            if self.connection.strong_count() == 0 {
+                return Err("the connection closed during the HTTP/2 handshake");
+            }
+            progressed.await;
+        }
+    }
+}
+
+/// Runs the tasks of a connection, and signals each of their steps. hyper has no event for the server's settings.
+#[derive(Clone, Default)]
+struct NotifyingExecutor(Arc<Notify>);
+
+impl<F: Future + Send + 'static> Executor<F> for NotifyingExecutor {
+    fn execute(&self, future: F) {
+        let progress = Arc::clone(&self.0);
+        tokio::spawn(async move {
+            let mut future = pin!(future);
+            poll_fn(|cx| {
+                let polled = future.as_mut().poll(cx).map(drop);
+                progress.notify_waiters();
+                polled
+            })
+            .await;
+        });
+    }
+}
