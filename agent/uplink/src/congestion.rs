@@ -13,8 +13,10 @@ use std::time::Instant;
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicConfig};
 use quinn_proto::RttEstimator;
 
+use crate::queue_limit::{Acknowledgment, QueueLimit};
+
 /// The minimum congestion window, in bytes: one second at 256 kbit/s.
-const WINDOW_MIN: u64 = 32 << 10;
+pub(crate) const WINDOW_MIN: u64 = 32 << 10;
 
 /// A flag that is set once the other side has acknowledged a packet or sent a Retry packet. The congestion controller
 /// sets the flag, because quinn reports a Retry nowhere else.
@@ -39,51 +41,69 @@ impl MinimumWindowFactory {
 
 impl ControllerFactory for MinimumWindowFactory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
-        Box::new(CubicWithMinimumWindow(Arc::clone(&self.0).build(now, mtu), self.1.clone()))
+        let cubic = Arc::clone(&self.0).build(now, mtu);
+        Box::new(CubicWithMinimumWindow {
+            cubic,
+            responded: self.1.clone(),
+            queue_limit: QueueLimit::new(),
+            started: now,
+        })
     }
 }
 
-/// CUBIC with a minimum window.
-struct CubicWithMinimumWindow(Box<dyn Controller>, Option<ResponseFlag>);
+/// CUBIC with a minimum window, and with a [`QueueLimit`] as the maximum.
+struct CubicWithMinimumWindow {
+    cubic: Box<dyn Controller>,
+    responded: Option<ResponseFlag>,
+    queue_limit: QueueLimit,
+    started: Instant,
+}
 
 impl Controller for CubicWithMinimumWindow {
     fn on_sent(&mut self, now: Instant, bytes: u64, last_packet_number: u64) {
-        self.0.on_sent(now, bytes, last_packet_number);
+        self.cubic.on_sent(now, bytes, last_packet_number);
     }
 
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
-        if let Some(responded) = self.1.take() {
+        if let Some(responded) = self.responded.take() {
             responded.0.store(true, Ordering::Relaxed);
         }
-        self.0.on_ack(now, sent, bytes, app_limited, rtt);
+        self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
+        let ack = Acknowledgment { time: now - self.started, rtt: now - sent, bytes, is_app_limited: app_limited };
+        self.queue_limit.update(&ack, self.window());
     }
 
     fn on_end_acks(&mut self, now: Instant, in_flight: u64, app_limited: bool, largest_acked: Option<u64>) {
-        self.0.on_end_acks(now, in_flight, app_limited, largest_acked);
+        self.cubic.on_end_acks(now, in_flight, app_limited, largest_acked);
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
-        self.0.on_congestion_event(now, sent, is_persistent, lost_bytes);
+        self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);
     }
 
     fn on_mtu_update(&mut self, mtu: u16) {
-        self.0.on_mtu_update(mtu);
+        self.cubic.on_mtu_update(mtu);
     }
 
     fn window(&self) -> u64 {
-        self.0.window().max(WINDOW_MIN)
+        self.cubic.window().clamp(WINDOW_MIN, self.queue_limit.bytes())
     }
 
     fn metrics(&self) -> ControllerMetrics {
-        self.0.metrics()
+        self.cubic.metrics()
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
-        Box::new(CubicWithMinimumWindow(self.0.clone_box(), self.1.clone()))
+        Box::new(CubicWithMinimumWindow {
+            cubic: self.cubic.clone_box(),
+            responded: self.responded.clone(),
+            queue_limit: self.queue_limit.clone(),
+            started: self.started,
+        })
     }
 
     fn initial_window(&self) -> u64 {
-        self.0.initial_window().max(WINDOW_MIN)
+        self.cubic.initial_window().max(WINDOW_MIN)
     }
 
     fn into_any(self: Box<Self>) -> Box<dyn Any> {

@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout};
 use crate::StreamError;
 use crate::address::AllowList;
 use crate::config::CONNECTION_WINDOW;
+use crate::priority::{TrafficClass, TunnelCount};
 
 /// The time for which [`Uplink::keep_nat_open`] keeps sending packets after a request. It sends one packet every
 /// `NAT_REFRESH_INTERVAL`.
@@ -74,6 +75,7 @@ pub(crate) struct ConnectionState {
     connection: Connection,
     path: NetworkPath,
     is_site: bool,
+    tunnels: Arc<parking_lot::Mutex<TunnelCount>>,
     /// The signal that a request was sent or received on the connection.
     used: Notify,
     /// The reason why this side closed the connection. quinn does not store that reason.
@@ -99,6 +101,7 @@ impl Uplink {
                 connection,
                 path,
                 is_site,
+                tunnels: Arc::default(),
                 used: Notify::new(),
                 local_reason: OnceLock::new(),
             }),
@@ -189,6 +192,14 @@ impl Uplink {
     /// # Errors
     /// The connection is closed.
     pub async fn open(&self) -> Result<Box<dyn Stream>, StreamError> {
+        Ok(self.open_with_class().await?.0)
+    }
+
+    /// Opens a stream that may become a mesh tunnel.
+    ///
+    /// # Errors
+    /// The connection is closed.
+    pub async fn open_with_class(&self) -> Result<(Box<dyn Stream>, TrafficClass), StreamError> {
         self.join_stream_halves(self.shared.connection.open_bi().await)
     }
 
@@ -197,13 +208,21 @@ impl Uplink {
     /// # Errors
     /// The connection is closed.
     pub async fn accept_stream(&self) -> Result<Box<dyn Stream>, StreamError> {
+        Ok(self.accept_with_class().await?.0)
+    }
+
+    /// Accepts the next stream, which may become a mesh tunnel.
+    ///
+    /// # Errors
+    /// The connection is closed.
+    pub async fn accept_with_class(&self) -> Result<(Box<dyn Stream>, TrafficClass), StreamError> {
         self.join_stream_halves(self.shared.connection.accept_bi().await)
     }
 
     fn join_stream_halves(
         &self,
         halves: Result<(SendStream, RecvStream), ConnectionError>,
-    ) -> Result<Box<dyn Stream>, StreamError> {
+    ) -> Result<(Box<dyn Stream>, TrafficClass), StreamError> {
         let (tx, rx) = halves.map_err(|error| {
             let reason = if self.is_site_to_hub() { self.describe_close_reason(&error) } else { error.to_string() };
             match error {
@@ -214,7 +233,8 @@ impl Uplink {
         if let NetworkPath::Udp(allowed) = &self.shared.path {
             allowed.check(self.address()).inspect_err(|cause| self.close(&cause.to_string()))?;
         }
-        Ok(Box::new(tokio::io::join(rx, tx)))
+        let class = TrafficClass::new(&self.shared.connection, &self.shared.tunnels);
+        Ok((if self.is_site_to_hub() { class.prioritize(rx, tx) } else { Box::new(tokio::io::join(rx, tx)) }, class))
     }
 
     /// Sets how many streams the other side may have open.

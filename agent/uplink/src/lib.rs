@@ -11,6 +11,8 @@
 //! proxy.rs       HTTP CONNECT proxies
 //! address.rs     host names and `serf_wan_allowed_cidrs`
 //! congestion.rs  congestion control
+//! queue_limit.rs keeps the queue on the network path short
+//! priority.rs    sends management traffic ahead of mesh tunnels
 //! reset_key.rs   the stateless reset key
 //! ```
 //!
@@ -26,7 +28,9 @@ mod congestion;
 mod connection;
 mod dial;
 mod error;
+mod priority;
 mod proxy;
+mod queue_limit;
 mod quic;
 pub mod reset_key;
 mod silence;
@@ -38,5 +42,6 @@ pub use config::{INITIAL_STREAM_LIMIT, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE, POO
 pub use connection::{TrafficCounters, Transport, Uplink};
 pub use dial::{DialError, Dialer, HubDialOptions};
 pub use error::{AddressNotAllowed, ConnectError, EndpointError, StreamError};
+pub use priority::{TUNNEL_WINDOW_MIN, TrafficClass};
 pub use proxy::{ProxyError, ProxySettings};
 pub use quic::{IncomingConnection, QuicEndpoint};

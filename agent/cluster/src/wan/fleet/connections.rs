@@ -14,6 +14,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
 
 use super::quota::FORWARDED_REQUESTS_PER_DESTINATION_MAX;
+use super::tunnel_quota::TunnelQuota;
 use crate::wan::links::ServerName;
 
 /// Builds the description of a new site connection. `wall_ms` is the wall clock time that the other end reported.
@@ -49,6 +50,8 @@ pub(super) struct Route {
     pub presence: Arc<ConnectionDetails>,
     /// The permits that limit the requests of other sites on this route.
     pub forwarding: Arc<Semaphore>,
+    /// The tunnels that this server has opened on this route.
+    pub tunnels: Arc<TunnelQuota>,
 }
 
 /// The changes that have yet to be sent to another server of this datacenter. Each entry names a site or hub whose
@@ -232,7 +235,15 @@ impl Registration<'_> {
             routes.reserve_exact(1);
             routes.insert(
                 0,
-                Route { owner, uplink: self.uplink.clone(), is_local, since: Instant::now(), presence, forwarding },
+                Route {
+                    owner,
+                    uplink: self.uplink.clone(),
+                    is_local,
+                    since: Instant::now(),
+                    presence,
+                    forwarding,
+                    tunnels: Arc::default(),
+                },
             );
             self.names.insert(Arc::clone(&name));
         }

@@ -12,11 +12,11 @@ use agent_core::fleet::wire::{Call, Operation, RuleSet, SiteRequest};
 use agent_core::token_bucket::TokenBucket;
 use agent_http::message::{ApiError, Response};
 use agent_runtime::env::Stream;
-use agent_uplink::{INITIAL_STREAM_LIMIT, Uplink};
+use agent_uplink::{INITIAL_STREAM_LIMIT, TrafficClass, Uplink};
 use bytes::Bytes;
 use hyper::StatusCode;
 use parking_lot::Mutex;
-use tokio::io::{AsyncReadExt, copy_bidirectional};
+use tokio::io::AsyncReadExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
 use tokio::task::JoinSet;
 use tracing::Instrument;
@@ -25,6 +25,8 @@ use super::Fleet;
 use super::quota::{self, ByteAllowance, with_transfer_timeout};
 use super::reply::{BODY_BYTES_MAX, Reply, ReplyStart, UNKNOWN_DATACENTER_STATUS, write_response};
 use super::reports::StreamEnd;
+use super::tunnel::{self, FlowControl, Framing};
+use super::tunnel_quota::{TUNNELS_FROM_HUB_MAX, TUNNELS_FROM_SITE_MAX, TunnelQuota};
 use crate::rpc::HttpHead;
 use crate::rpc::RpcHandlers;
 use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddress};
@@ -32,7 +34,7 @@ use crate::wan::exchange::{read_exactly, split_message, write};
 use crate::wan::links::Links;
 use crate::wan::serving::until_closed;
 
-/// The maximum number of concurrent requests from a hub to one site.
+/// The maximum number of concurrent requests from a hub to one site, not counting mesh tunnels.
 const HUB_STREAMS_MAX: u32 = 4_096;
 
 /// The number of streams that a connection may open beyond its request limit. A request on a spare stream receives an
@@ -69,6 +71,9 @@ struct Connection {
     /// The bytes that have yet to be counted against the request rate.
     transferred: AtomicUsize,
     forwarding: Semaphore,
+    /// The tunnels that the other end has opened. They have their own limit, so that they cannot displace requests.
+    tunnels: Arc<TunnelQuota>,
+    tunnels_max: u32,
     /// The token bucket that limits the rate of a site's reports.
     reports: Mutex<TokenBucket>,
     /// The permit that limits a site to one subscription to its desired state.
@@ -80,9 +85,9 @@ pub(super) async fn serve(fleet: &Arc<Fleet>, links: &Links, uplink: &Uplink, re
     let is_site = matches!(remote, RemoteEnd::Site(_));
     let (mut allowed, allowed_max) =
         if is_site { (INITIAL_STREAM_LIMIT, quota::STREAMS_MAX) } else { (64, HUB_STREAMS_MAX) };
+    let tunnels_max = if is_site { TUNNELS_FROM_SITE_MAX } else { TUNNELS_FROM_HUB_MAX };
+    let streams_max = allowed_max + tunnels_max + STREAMS_RESERVED_FOR_REJECTIONS;
     uplink.set_stream_limit(allowed);
-    // Widen the connection's flow control window. Otherwise one tunnel with a slow reader would block the whole
-    // connection.
     uplink.raise_receive_window();
     let connection = Arc::new(Connection {
         fleet: Arc::clone(fleet),
@@ -91,31 +96,34 @@ pub(super) async fn serve(fleet: &Arc<Fleet>, links: &Links, uplink: &Uplink, re
         buffers: ByteAllowance::of_site(),
         transferred: AtomicUsize::new(0),
         forwarding: Semaphore::new(quota::FORWARDED_REQUESTS_PER_SOURCE_MAX),
+        tunnels: Arc::default(),
+        tunnels_max,
         reports: Mutex::default(),
         following: Semaphore::new(1),
     });
     let (mut requests, mut bucket) = (JoinSet::new(), TokenBucket::default());
     loop {
-        let stream = tokio::select! {
+        let (stream, class) = tokio::select! {
             biased;
             Some(finished) = requests.join_next() => match finished {
                 Ok(Err(error @ ServeError::Malformed(_))) if is_site => return error.to_string(),
                 _ => continue,
             },
-            stream = uplink.accept_stream() => match stream {
+            stream = uplink.accept_with_class() => match stream {
                 Ok(stream) => stream,
                 Err(error) => return error.to_string(),
             },
         };
         // Limit the tasks as well as the streams, because a site can reset a stream while the task for its write keeps
         // running.
-        if requests.len() < allowed_max as usize {
-            requests.spawn(Arc::clone(&connection).serve_stream(stream).in_current_span());
-        } else if requests.len() < (allowed_max + STREAMS_RESERVED_FOR_REJECTIONS) as usize {
+        let open_requests = requests.len().saturating_sub(connection.tunnels.open_tunnels());
+        if open_requests < allowed_max as usize {
+            requests.spawn(Arc::clone(&connection).serve_stream(stream, class).in_current_span());
+        } else if open_requests < (allowed_max + STREAMS_RESERVED_FOR_REJECTIONS) as usize {
             requests.spawn(reject_request_over_limit(stream, allowed_max));
         }
-        if requests.len() * 2 >= allowed as usize && allowed <= allowed_max {
-            allowed = (allowed * 4).min(allowed_max + STREAMS_RESERVED_FOR_REJECTIONS);
+        if requests.len() * 2 >= allowed as usize && allowed < streams_max {
+            allowed = (allowed * 4).min(streams_max);
             uplink.set_stream_limit(allowed);
         }
         if is_site {
@@ -125,8 +133,7 @@ pub(super) async fn serve(fleet: &Arc<Fleet>, links: &Links, uplink: &Uplink, re
 }
 
 async fn reject_request_over_limit(mut stream: Box<dyn Stream>, limit: u32) -> Result<(), ServeError> {
-    let message =
-        format!("the site connection has reached its limit of {limit} open requests (including mesh connections)");
+    let message = format!("the site connection has reached its limit of {limit} open requests");
     Ok(write_response(&mut stream, ApiError::new(StatusCode::TOO_MANY_REQUESTS, message).response()).await?)
 }
 
@@ -149,7 +156,7 @@ impl Connection {
         Some([self.buffers.reserve(bytes)?, self.fleet.buffers.reserve(bytes)?])
     }
 
-    async fn serve_stream(self: Arc<Self>, mut stream: Box<dyn Stream>) -> Result<(), ServeError> {
+    async fn serve_stream(self: Arc<Self>, mut stream: Box<dyn Stream>, class: TrafficClass) -> Result<(), ServeError> {
         let bytes_max =
             if matches!(self.remote, RemoteEnd::Site(_)) { quota::REQUEST_BYTES_MAX } else { PAYLOAD_BYTES_MAX };
         let length = with_transfer_timeout(0, stream.read_u32()).await? as usize;
@@ -162,7 +169,7 @@ impl Connection {
         let message = with_transfer_timeout(length, read_exactly(&mut stream, length)).await?;
         match split_message(&message).map_err(|error| ServeError::Malformed(error.to_string()))? {
             (SiteRequest::Ping, trailer) => Box::pin(self.serve_ping(&trailer, stream)).await?,
-            (SiteRequest::Call(call), body) => self.serve_call(&call, &body, stream).await?,
+            (SiteRequest::Call(call), body) => self.serve_call(&call, &body, stream, class).await?,
             (SiteRequest::Reports, body) if body.is_empty() => Box::pin(self.serve_reports(stream)).await?,
             (SiteRequest::Reports, _) => return Err(ServeError::Malformed("a report stream has no payload".into())),
             (SiteRequest::Follow(from), _) => {
@@ -207,12 +214,27 @@ impl Connection {
 
     /// Serves a call. Restarts a blocking read if the site's permissions change, and closes a tunnel once it is no
     /// longer allowed.
-    async fn serve_call(&self, call: &Call, body: &Bytes, mut stream: Box<dyn Stream>) -> io::Result<()> {
+    async fn serve_call(
+        &self,
+        call: &Call,
+        body: &Bytes,
+        mut stream: Box<dyn Stream>,
+        class: TrafficClass,
+    ) -> io::Result<()> {
         let is_read = matches!(&call.operation, Operation::Http { method, .. } if method == "GET");
         let _slots = match self.reserve_forwarding_slots(&call.to) {
             Ok(slots) => slots,
             Err(_) => return Box::pin(self.respond(stream, overloaded_response())).await,
         };
+        let is_tunnel = matches!(call.operation, Operation::Tunnel { .. });
+        let window =
+            match is_tunnel.then(|| self.tunnels.admit(self.tunnels_max, &self.fleet.tunnel_windows)).transpose() {
+                Ok(window) => window,
+                Err(error) => {
+                    let response = ApiError::new(StatusCode::TOO_MANY_REQUESTS, error.to_string()).response();
+                    return Box::pin(self.respond(stream, response)).await;
+                }
+            };
         let reply = loop {
             let Some(limited) = Box::pin(self.restrict_permissions(call.clone())).await else {
                 break error_reply(UNKNOWN_DATACENTER_STATUS, "");
@@ -225,16 +247,20 @@ impl Connection {
                 reply = Box::pin(self.execute(limited, body)) => break reply,
             }
         };
-        match reply {
-            Reply::Http(response) => Box::pin(self.respond(stream, response)).await,
-            Reply::Tunnel(mut proxy) => {
-                write(&mut stream, &ReplyStart::Tunnel, &[]).await?;
-                tokio::select! {
-                    biased;
-                    () = self.wait_until_tunnel_revoked(call) => Ok(()),
-                    copied = Box::pin(copy_bidirectional(&mut stream, &mut proxy)) => copied.map(drop),
-                }
-            }
+        let (proxy, window) = match (reply, window) {
+            (Reply::Http(response), _) => return Box::pin(self.respond(stream, response)).await,
+            (Reply::Tunnel(proxy), Some(window)) => (proxy, window),
+            (Reply::Tunnel(_), None) => return Err(io::Error::other("a tunnel was opened for an HTTP request")),
+        };
+        let datacenter = &self.fleet.identity.datacenter;
+        let framing = FlowControl::decode(body, datacenter);
+        let accepted = if framing == Framing::Frames { FlowControl::encode(datacenter) } else { Vec::new() };
+        write(&mut stream, &ReplyStart::Tunnel, &accepted).await?;
+        class.mark_as_tunnel();
+        tokio::select! {
+            biased;
+            () = self.wait_until_tunnel_revoked(call) => Ok(()),
+            copied = Box::pin(tunnel::copy(stream, proxy, framing, window)) => copied,
         }
     }
 

@@ -21,6 +21,8 @@
 //! status.rs       the sites as operators see them
 //! tickets.rs      renews a site's ticket when its labels change
 //! transport.rs    the interface that the rest of `wan` calls
+//! tunnel.rs       the flow control of a mesh tunnel
+//! tunnel_quota.rs limits on the number and the memory of tunnels
 //! upkeep.rs       the hub's periodic work
 //! windows.rs      the hub's maintenance windows
 //! ```
@@ -46,6 +48,8 @@ mod siblings;
 mod status;
 mod tickets;
 mod transport;
+mod tunnel;
+mod tunnel_quota;
 mod upkeep;
 mod windows;
 
@@ -142,6 +146,7 @@ pub struct Fleet {
     views: status::ViewCache,
     windows: windows::Windows,
     buffers: quota::ByteAllowance,
+    tunnel_windows: Arc<tunnel_quota::WindowGrowth>,
     delivery: delivery::Delivery,
     /// The lock that serializes admissions, which would otherwise compete for their invitation's record.
     admissions: tokio::sync::Mutex<()>,
@@ -171,6 +176,7 @@ impl Fleet {
             views: status::ViewCache::default(),
             windows: windows::Windows::default(),
             buffers: quota::ByteAllowance::shared(),
+            tunnel_windows: Arc::default(),
             delivery: delivery::Delivery::default(),
             admissions: tokio::sync::Mutex::default(),
             endpoint: watch::Sender::default(),

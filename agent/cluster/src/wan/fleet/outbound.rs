@@ -19,14 +19,16 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::connections::Route;
-use super::reply::{REPLY_START_BYTES_MAX, Reply, UNKNOWN_DATACENTER_STATUS};
+use super::reply::{REPLY_START_BYTES_MAX, Reply, ReplyStart, UNKNOWN_DATACENTER_STATUS};
+use super::tunnel::{self, FlowControl};
+use super::tunnel_quota::{TUNNELS_FROM_HUB_MAX, TUNNELS_FROM_SITE_MAX, TooManyTunnels, Window};
 use super::{Fleet, quota};
 use crate::acl::UnknownToken;
 use crate::client::ForwardError;
 use crate::rpc::frame::{HEAD_BYTES_MAX, ProxyAddress};
 use crate::rpc::{CallError, HttpHead};
 use crate::wan::RemoteError;
-use crate::wan::exchange::{read_up_to, write};
+use crate::wan::exchange::{read_up_to, split_message, write};
 
 /// How long a request waits for a connection that is being reopened. The request checks for the connection every
 /// `POLL_INTERVAL`.
@@ -186,6 +188,12 @@ impl Fleet {
         routes
     }
 
+    /// Admits a tunnel on a route. A tunnel beyond the limit is not sent, so that it cannot delay other requests.
+    fn admit_outbound_tunnel(&self, hop: &str, route: &Route) -> Result<Window, TooManyTunnels> {
+        let tunnels_max = if self.site(hop).is_some() { TUNNELS_FROM_HUB_MAX } else { TUNNELS_FROM_SITE_MAX };
+        route.tunnels.admit(tunnels_max, &self.tunnel_windows)
+    }
+
     /// Sends a call on the connection to `hop`. Never retries a write that may have been received.
     pub(super) async fn send(
         &self,
@@ -202,22 +210,31 @@ impl Fleet {
                  KiB): use a token with fewer rules",
             ));
         }
+        let is_tunnel = matches!(call.operation, Operation::Tunnel { .. });
+        let body = if is_tunnel { FlowControl::encode(hop).into() } else { body.clone() };
         // Proxies match on this text.
         let mut failure = ForwardError::Unreachable(format!("datacenter {hop} is offline"));
         for route in self.routes_for_call(hop, call).await {
             tracing::debug!(server = route.presence.server.node, "forwarding to datacenter {hop}");
             let lost = |error: std::io::Error| CallError::Lost(format!("request to datacenter {hop} failed: {error}"));
+            let window = is_tunnel.then(|| self.admit_outbound_tunnel(hop, &route));
+            let window = window.transpose().map_err(unreachable_error)?;
             let start = async {
-                let mut stream = route.open(hop).await.map_err(|error| CallError::NotSent(error.to_string()))?;
+                let (mut stream, class) =
+                    route.open(hop).await.map_err(|error| CallError::NotSent(error.to_string()))?;
                 // The other end may reject a request without reading all of it.
-                let written = write(&mut stream, &request, body).await;
+                let written = write(&mut stream, &request, &body).await;
                 let head = read_up_to(&mut stream, REPLY_START_BYTES_MAX).await;
-                Ok((head.map_err(|error| lost(written.err().unwrap_or(error)))?, stream))
+                Ok((head.map_err(|error| lost(written.err().unwrap_or(error)))?, stream, class))
             };
             let result = match timeout(limit.unwrap_or(RESPONSE_TIMEOUT), start).await {
-                Ok(Ok((head, stream))) => {
-                    Reply::read(&head, stream, call, self.site(hop).is_some()).await.map_err(lost)
-                }
+                Ok(Ok((head, stream, class))) => match (split_message(&head), window) {
+                    (Ok((ReplyStart::Tunnel, trailer)), Some(window)) => {
+                        class.mark_as_tunnel();
+                        Ok(Reply::Tunnel(tunnel::open(stream, FlowControl::decode(&trailer, hop), window)))
+                    }
+                    _ => Reply::read(&head, stream, call, self.site(hop).is_some()).await.map_err(lost),
+                },
                 Ok(Err(error)) => Err(error),
                 Err(elapsed) => Err(lost(elapsed.into())),
             };

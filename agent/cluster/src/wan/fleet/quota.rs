@@ -9,7 +9,7 @@ use agent_runtime::env::Env;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-/// The maximum number of concurrent requests and mesh connections of one site.
+/// The maximum number of concurrent requests of one site, not counting its mesh tunnels.
 pub(super) const STREAMS_MAX: u32 = 256;
 
 /// The maximum size of a site's request, in bytes.

@@ -68,7 +68,7 @@ pub(super) enum ReplyStart<'a> {
         headers: Vec<(&'a str, &'a [u8])>,
         length: Option<usize>,
     },
-    /// The rest of the stream is the tunnel.
+    /// The rest of the stream is the tunnel. A [`super::tunnel::FlowControl`] trailer may follow this message.
     Tunnel,
 }
 
@@ -94,7 +94,7 @@ pub(super) async fn write_response(stream: &mut Box<dyn Stream>, response: Respo
 }
 
 impl Reply {
-    /// Reads the rest of the reply to `call` that starts with `message`.
+    /// Reads the rest of the HTTP response to `call` that starts with `message`.
     pub(super) async fn read(
         message: &Bytes,
         mut stream: Box<dyn Stream>,
@@ -104,7 +104,6 @@ impl Reply {
         let uri = if let Operation::Http { uri, .. } = &call.operation { Some(uri) } else { None };
         let (status, headers, length) = match split_message(message).map_err(io::Error::other)?.0 {
             ReplyStart::Http { status: status @ 200..600, headers, length } => (status, headers, length),
-            ReplyStart::Tunnel if uri.is_none() => return Ok(Reply::Tunnel(stream)),
             _ => return Err(io::Error::other("the remote datacenter's response is malformed")),
         };
         let is_forwarded = call.caller.site.is_some();

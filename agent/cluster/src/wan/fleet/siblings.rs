@@ -9,16 +9,19 @@ use std::time::Duration;
 
 use agent_core::fleet::admission::Rejection;
 use agent_core::fleet::report::ConnectionDetails;
-use agent_core::fleet::wire::SiteRequest;
+use agent_core::fleet::wire::{Call, Operation, SiteRequest};
 use agent_runtime::env::Stream;
-use agent_uplink::Uplink;
-use tokio::io::copy_bidirectional;
+use agent_uplink::{TrafficClass, Uplink};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::Fleet;
 use super::connections::Route;
-use crate::wan::exchange::{Challenge, Envelope, SiblingRequest, WanRequest, read_up_to, split_message, write};
+use crate::rpc::frame::HEAD_BYTES_MAX;
+use crate::wan::exchange::{
+    Challenge, Envelope, SiblingRequest, WanRequest, read_exactly, read_up_to, split_message, write,
+};
 use crate::wan::links::ServerName;
 
 /// The time limit for a connected site to respond to a ping.
@@ -36,9 +39,26 @@ impl Challenge {
 }
 
 pub(super) async fn send_sibling_request(sibling: &Uplink, request: SiblingRequest) -> io::Result<Box<dyn Stream>> {
-    let mut stream = sibling.open().await.map_err(io::Error::other)?;
+    Ok(open_sibling_stream(sibling, request).await?.0)
+}
+
+async fn open_sibling_stream(sibling: &Uplink, request: SiblingRequest) -> io::Result<(Box<dyn Stream>, TrafficClass)> {
+    let (mut stream, class) = sibling.open_with_class().await.map_err(io::Error::other)?;
     write(&mut stream, &Envelope { through: Vec::new(), asks: WanRequest::Sibling(request) }, &[]).await?;
-    Ok(stream)
+    Ok((stream, class))
+}
+
+/// Relays another server's stream to a site connection. Reads the request first, to learn whether it opens a tunnel.
+async fn relay(mut from: Box<dyn Stream>, uplink: &Uplink) -> io::Result<()> {
+    let length = from.read_u32().await?;
+    let start = read_exactly(&mut from, HEAD_BYTES_MAX.min(length as usize)).await?;
+    let (mut to, class) = uplink.open_with_class().await.map_err(io::Error::other)?;
+    to.write_all(&[&length.to_be_bytes()[..], &start[..]].concat()).await?;
+    if let Ok((SiteRequest::Call(Call { operation: Operation::Tunnel { .. }, .. }), _)) = split_message(&start) {
+        class.mark_as_tunnel();
+    }
+    drop(start);
+    copy_bidirectional(&mut from, &mut to).await.map(drop)
 }
 
 async fn receive<T: serde::de::DeserializeOwned>(stream: &mut Box<dyn Stream>) -> io::Result<T> {
@@ -47,10 +67,10 @@ async fn receive<T: serde::de::DeserializeOwned>(stream: &mut Box<dyn Stream>) -
 
 impl Route {
     /// Opens a stream to the site or hub `name`.
-    pub(super) async fn open(&self, name: &str) -> io::Result<Box<dyn Stream>> {
+    pub(super) async fn open(&self, name: &str) -> io::Result<(Box<dyn Stream>, TrafficClass)> {
         match self.is_local {
-            true => self.uplink.open().await.map_err(io::Error::other),
-            false => send_sibling_request(&self.uplink, SiblingRequest::Relay(name.to_owned())).await,
+            true => self.uplink.open_with_class().await.map_err(io::Error::other),
+            false => open_sibling_stream(&self.uplink, SiblingRequest::Relay(name.to_owned())).await,
         }
     }
 }
@@ -148,7 +168,7 @@ impl Fleet {
             }
             SiblingRequest::Relay(name) => {
                 let route = self.connections.local_route(&name).ok_or(io::ErrorKind::NotConnected)?;
-                copy_bidirectional(&mut stream, &mut route.open(&name).await?).await.map(drop)
+                relay(stream, &route.uplink).await
             }
             SiblingRequest::Challenge(challenge) => {
                 write(&mut stream, &self.answer_challenge(&challenge).await, &[]).await

@@ -1,0 +1,298 @@
+//! The flow control of a mesh tunnel on a site connection.
+//!
+//! QUIC gives every stream the same window, and a few hundred stalled streams with that window exceed the memory of a
+//! small device. A tunnel therefore has a window of its own (`tunnel_quota.rs`). The receiver takes all data out of
+//! QUIC at once, and returns credit to the sender as its application reads.
+//!
+//! Each frame starts with a big-endian `u16`:
+//!
+//! ```text
+//! 0              the sender has no more data
+//! 1..=0x7fff     this many bytes of data follow
+//! 0x8000 + n     the other side may send n more KiB
+//! ```
+//!
+//! The two ends agree on frames with a [`FlowControl`] trailer. With version 0.7, the stream carries plain bytes.
+
+use std::collections::VecDeque;
+use std::io::{self, Read};
+
+use agent_core::fleet::trailer;
+use agent_runtime::env::Stream;
+use agent_uplink::TUNNEL_WINDOW_MIN;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, WriteHalf, copy_bidirectional};
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::Instant;
+
+use super::tunnel_quota::{WINDOW_MAX, Window};
+
+const END: u16 = 0;
+const CREDIT: u16 = 0x8000;
+const HEADER_BYTES: usize = size_of::<u16>();
+
+/// The size of the copy buffers, and of the largest frame that this version sends.
+const CHUNK_BYTES: usize = 8 << 10;
+
+/// The trailer with which a tunnel request offers frames, and with which the reply accepts them.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct FlowControl {
+    /// The datacenter that receives the request. A hub of version 0.7 forwards the trailer to another site without
+    /// using frames itself, so that site must ignore the offer.
+    frames_with: String,
+}
+
+impl FlowControl {
+    pub fn encode(datacenter: &str) -> Vec<u8> {
+        trailer::encode(&FlowControl { frames_with: datacenter.to_owned() })
+    }
+
+    /// Returns the framing that the bytes after a tunnel request to `datacenter`, or after its reply, ask for.
+    pub fn decode(bytes: &[u8], datacenter: &str) -> Framing {
+        match trailer::decode::<FlowControl>(bytes) {
+            Ok(Some(offer)) if offer.frames_with == datacenter => Framing::Frames,
+            _ => Framing::Plain,
+        }
+    }
+}
+
+/// What the stream of a tunnel carries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Framing {
+    Plain,
+    Frames,
+}
+
+/// Returns the local end of the tunnel that `remote` carries.
+pub(super) fn open(remote: Box<dyn Stream>, framing: Framing, window: Window) -> Box<dyn Stream> {
+    let (local, copied) = tokio::io::duplex(CHUNK_BYTES);
+    tokio::spawn(copy(remote, Box::new(copied), framing, window));
+    Box::new(local)
+}
+
+/// Copies between the stream of a tunnel and a local connection, until both directions have ended or one fails.
+pub(super) async fn copy(
+    mut remote: Box<dyn Stream>,
+    mut local: Box<dyn Stream>,
+    framing: Framing,
+    window: Window,
+) -> io::Result<()> {
+    if framing == Framing::Plain {
+        return copy_bidirectional(&mut remote, &mut local).await.map(drop);
+    }
+    let ((from_remote, to_remote), (from_local, to_local)) = (tokio::io::split(remote), tokio::io::split(local));
+    let tunnel = Tunnel {
+        to_remote: to_remote.into(),
+        credit: Semaphore::new(TUNNEL_WINDOW_MIN as usize),
+        inbox: Mutex::new(Inbox { data: VecDeque::new(), end: None, window }),
+        inbox_changed: Notify::new(),
+    };
+    // The stream stays open until the other side has finished too, because that side may still send credit.
+    let transfer = async {
+        tokio::try_join!(tunnel.send(from_local), tunnel.deliver(to_local))?;
+        tunnel.to_remote.lock().await.shutdown().await
+    };
+    tokio::try_join!(tunnel.receive(from_remote), transfer).map(drop)
+}
+
+struct Tunnel {
+    to_remote: tokio::sync::Mutex<WriteHalf<Box<dyn Stream>>>,
+    /// The bytes that this side may send.
+    credit: Semaphore,
+    inbox: Mutex<Inbox>,
+    inbox_changed: Notify,
+}
+
+/// The received data that the local connection has not accepted yet.
+struct Inbox {
+    data: VecDeque<u8>,
+    end: Option<End>,
+    window: Window,
+}
+
+#[derive(Clone, Copy)]
+enum End {
+    Complete,
+    Aborted,
+}
+
+fn window_exceeded() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "the other side of the mesh connection exceeded the window")
+}
+
+impl Tunnel {
+    /// Sends the local connection's data, as far as the credit allows.
+    async fn send(&self, mut from_local: impl AsyncRead + Unpin) -> io::Result<()> {
+        let mut frame = vec![0; HEADER_BYTES + CHUNK_BYTES];
+        loop {
+            let length = from_local.read(&mut frame[HEADER_BYTES..]).await?;
+            self.credit.acquire_many(length as u32).await.map_err(|_| io::ErrorKind::ConnectionReset)?.forget();
+            frame[..HEADER_BYTES].copy_from_slice(&(length as u16).to_be_bytes());
+            self.to_remote.lock().await.write_all(&frame[..HEADER_BYTES + length]).await?;
+            if length == 0 {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Reads frames until the stream ends. Never waits for the local connection.
+    async fn receive(&self, mut from_remote: impl AsyncRead + Unpin) -> io::Result<()> {
+        loop {
+            match from_remote.read_u16().await {
+                Ok(END) => self.end_inbox(End::Complete),
+                Ok(header @ CREDIT..) => self.add_credit(usize::from(header - CREDIT) << 10)?,
+                Ok(length) => {
+                    let mut data = vec![0; length.into()];
+                    from_remote.read_exact(&mut data).await?;
+                    self.add_to_inbox(&data)?;
+                }
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
+                Err(error) => return Err(error),
+            }
+        }
+        self.end_inbox(End::Aborted);
+        self.credit.close();
+        Ok(())
+    }
+
+    fn add_credit(&self, bytes: usize) -> io::Result<()> {
+        if self.credit.available_permits() + bytes > WINDOW_MAX as usize {
+            return Err(window_exceeded());
+        }
+        self.credit.add_permits(bytes);
+        Ok(())
+    }
+
+    fn add_to_inbox(&self, data: &[u8]) -> io::Result<()> {
+        let mut inbox = self.inbox.lock();
+        if inbox.end.is_some() || inbox.data.len() + data.len() > inbox.window.size() {
+            return Err(window_exceeded());
+        }
+        inbox.data.extend(data);
+        self.inbox_changed.notify_one();
+        Ok(())
+    }
+
+    fn end_inbox(&self, end: End) {
+        self.inbox.lock().end.get_or_insert(end);
+        self.inbox_changed.notify_one();
+    }
+
+    /// Writes the received data to the local connection, and returns credit for it.
+    async fn deliver(&self, mut to_local: WriteHalf<Box<dyn Stream>>) -> io::Result<()> {
+        while let Some(chunk) = self.next_chunk().await? {
+            to_local.write_all(&chunk).await?;
+            to_local.flush().await?;
+            let credit_kib = self.inbox.lock().window.consume(chunk.len() as u32, Instant::now());
+            if let Some(kib) = credit_kib {
+                // Ignore the error: the data that has arrived is delivered even if the other side is gone.
+                let _ = self.to_remote.lock().await.write_u16(CREDIT + kib).await;
+            }
+        }
+        to_local.shutdown().await
+    }
+
+    /// Waits for received data. Returns `None` at the end of the data.
+    async fn next_chunk(&self) -> io::Result<Option<Vec<u8>>> {
+        loop {
+            {
+                let mut inbox = self.inbox.lock();
+                if !inbox.data.is_empty() {
+                    let mut chunk = vec![0; inbox.data.len().min(CHUNK_BYTES)];
+                    Read::read_exact(&mut inbox.data, &mut chunk)?;
+                    return Ok(Some(chunk));
+                }
+                // An idle tunnel keeps no buffer.
+                inbox.data = VecDeque::new();
+                match inbox.end {
+                    Some(End::Complete) => return Ok(None),
+                    Some(End::Aborted) => return Err(io::ErrorKind::ConnectionReset.into()),
+                    None => {}
+                }
+            }
+            self.inbox_changed.notified().await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use tokio::io::duplex;
+    use tokio::time::timeout;
+
+    use super::super::tunnel_quota::TunnelQuota;
+    use super::{AsyncReadExt, AsyncWriteExt, CHUNK_BYTES, CREDIT, FlowControl, Framing, Stream, TUNNEL_WINDOW_MIN};
+    use super::{Window, copy, io, open};
+
+    const LONG_WAIT: Duration = Duration::from_secs(60);
+
+    fn window() -> Window {
+        Arc::<TunnelQuota>::default().admit(1, &Arc::default()).unwrap()
+    }
+
+    /// Returns both ends of a tunnel whose stream could hold far more than the tunnel's window.
+    fn tunnel() -> (Box<dyn Stream>, Box<dyn Stream>) {
+        let (first, second) = duplex(16 << 20);
+        (open(Box::new(first), Framing::Frames, window()), open(Box::new(second), Framing::Frames, window()))
+    }
+
+    async fn exchange(end: Box<dyn Stream>, data: &[u8]) -> Vec<u8> {
+        let ((mut reader, mut writer), mut received) = (tokio::io::split(end), Vec::new());
+        let send = async {
+            writer.write_all(data).await?;
+            writer.shutdown().await
+        };
+        tokio::try_join!(send, reader.read_to_end(&mut received)).unwrap();
+        received
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_direction_delivers_all_its_data_and_ends_on_its_own() {
+        let ((first, second), data) = (tunnel(), (0..1_000_003).map(|n| (n % 251) as u8).collect::<Vec<_>>());
+        let (at_first, at_second) = tokio::join!(exchange(first, &data), exchange(second, &data[..70_001]));
+        assert!(at_first == data[..70_001] && at_second == data);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stalled_reader_stops_the_sender_but_not_the_other_direction() {
+        let ((mut sender, mut stalled), mut sent) = (tunnel(), 0);
+        while let Ok(written) = timeout(LONG_WAIT, sender.write(&[0; 1_000])).await {
+            sent += written.unwrap();
+        }
+        assert!(sent <= TUNNEL_WINDOW_MIN as usize + 3 * CHUNK_BYTES, "{sent}");
+        let (data, mut received) = (vec![7; 100_000], vec![0; 100_000]);
+        tokio::try_join!(stalled.write_all(&data), sender.read_exact(&mut received)).unwrap();
+        assert!(received == data);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_sender_fails_when_its_stalled_reader_leaves() {
+        let ((mut sender, stalled), data) = (tunnel(), vec![0; 1 << 20]);
+        assert!(timeout(LONG_WAIT, sender.write_all(&data)).await.is_err());
+        drop(stalled);
+        assert!(timeout(LONG_WAIT, sender.write_all(&data)).await.unwrap().is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn data_or_credit_beyond_the_window_ends_the_tunnel() {
+        let full_frame = [&0x7fff_u16.to_be_bytes()[..], &[0; 0x7fff]].concat();
+        for frames in [full_frame.repeat(3), (CREDIT + 1_000).to_be_bytes().to_vec()] {
+            let ((remote, mut other_side), (local, _stalled)) = (duplex(1 << 20), duplex(1));
+            other_side.write_all(&frames).await.unwrap();
+            let copied = copy(Box::new(remote), Box::new(local), Framing::Frames, window()).await;
+            assert_eq!(copied.unwrap_err().kind(), io::ErrorKind::InvalidData);
+        }
+    }
+
+    #[test]
+    fn frames_are_used_only_with_the_datacenter_that_they_were_offered_to() {
+        let offer = FlowControl::encode("hub");
+        assert_eq!(FlowControl::decode(&offer, "hub"), Framing::Frames);
+        assert_eq!([FlowControl::decode(&offer, "shop"), FlowControl::decode(&[], "hub")], [Framing::Plain; 2]);
+    }
+}
