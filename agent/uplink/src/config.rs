@@ -31,7 +31,8 @@ pub const INITIAL_STREAM_LIMIT: u32 = 4;
 /// The initial stream limit of an authenticated pool member or cluster peer.
 pub const POOL_INITIAL_STREAM_LIMIT: u32 = 64;
 
-const POOL_KEEP_ALIVE: Duration = Duration::from_secs(10);
+/// The keepalive interval of a pool member or cluster peer.
+pub const POOL_KEEP_ALIVE: Duration = Duration::from_secs(10);
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The limit on connection attempts that wait to be accepted. `PENDING_BYTES_MAX` limits the bytes buffered for each

@@ -15,10 +15,10 @@ use serde::Serialize;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-use crate::StreamError;
 use crate::address::AllowList;
 use crate::config::CONNECTION_WINDOW;
 use crate::priority::{TrafficClass, TunnelCount};
+use crate::{ConnectionEnd, StreamError};
 
 /// The time for which [`Uplink::keep_nat_open`] keeps sending packets after a request. It sends one packet every
 /// `NAT_REFRESH_INTERVAL`.
@@ -28,6 +28,9 @@ const NAT_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The QUIC application error code that is sent whenever a connection is closed.
 pub(crate) const CLOSE_CODE: VarInt = VarInt::from_u32(1);
 
+/// The reason with which a site closes a connection whose keepalive went unanswered.
+pub(crate) const SILENCE_CLOSE_REASON: &str = "the hub server did not answer a keepalive";
+
 /// The protocol that carries a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
@@ -35,6 +38,17 @@ pub enum Transport {
     Quic,
     /// TLS over TCP, possibly through a proxy.
     Tcp,
+}
+
+impl Transport {
+    /// Returns the transport to fall back to if this one fails.
+    #[must_use]
+    pub fn other(self) -> Transport {
+        match self {
+            Transport::Quic => Transport::Tcp,
+            Transport::Tcp => Transport::Quic,
+        }
+    }
 }
 
 /// The traffic of a connection, without UDP, TCP and IP headers.
@@ -250,6 +264,23 @@ impl Uplink {
     /// Returns whether the connection is closed.
     pub fn has_ended(&self) -> bool {
         self.shared.connection.close_reason().is_some()
+    }
+
+    /// Describes a closed connection for [`crate::TransportChoice::record_end`].
+    pub fn describe_end(&self, lasted: Duration, keep_alive: Duration) -> ConnectionEnd {
+        let went_silent = matches!(self.shared.connection.close_reason(), Some(ConnectionError::TimedOut))
+            || self.shared.local_reason.get().is_some_and(|reason| reason == SILENCE_CLOSE_REASON);
+        ConnectionEnd { transport: self.transport(), lasted, keep_alive, went_silent }
+    }
+
+    /// Sends a packet that the other side must acknowledge.
+    pub(crate) fn send_probe(&self) {
+        // Ignore the error: the task that serves the connection notices when the connection closes.
+        let _ = self.shared.connection.send_datagram(Bytes::from_static(&[0]));
+    }
+
+    pub(crate) fn acknowledgments_received(&self) -> u64 {
+        self.shared.connection.stats().frame_rx.acks
     }
 
     /// Closes the connection and sends the reason to the other side. Undelivered stream data is discarded.

@@ -1,5 +1,5 @@
 //! Opens connections. A site tries the addresses of its hub over the preferred transport (UDP or TCP), and then over
-//! the other transport.
+//! the other transport. A pool member or cluster peer does the same with one address.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use agent_runtime::env::{QuicSocket, Stream};
 use quinn::{ConnectionError, Endpoint, TokioRuntime, TransportErrorCode};
 use rustls::AlertDescription;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::address::HostPort;
 use crate::config::{Config, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE};
@@ -29,6 +29,9 @@ const UDP_RETRY_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The timeout for all attempts over one transport, including DNS lookups and handshakes.
 const TRANSPORT_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The timeout for a pool member's or cluster peer's handshake over one transport.
+const POOL_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The maximum number of addresses to try per host name.
 const ADDRESSES_MAX: usize = 16;
@@ -93,12 +96,41 @@ impl Dialer {
     ///
     /// # Errors
     /// The address is not allowed, or the handshake fails.
-    pub async fn dial(&self, to: SocketAddr) -> Result<Uplink, ConnectError> {
+    pub async fn dial(&self, to: SocketAddr, prefer: Transport) -> Result<Uplink, ConnectError> {
         self.config.allowed.check(to)?;
+        if prefer == Transport::Tcp
+            && let Ok(uplink) = self.dial_server_over_tcp(to).await
+        {
+            return Ok(uplink);
+        }
+        // Test TCP while QUIC still retransmits, so that a server that is down costs no extra time, and a server that
+        // has just returned is reached over QUIC.
+        let accepts_tcp = async {
+            let probe = async {
+                sleep(POOL_HANDSHAKE_TIMEOUT - TCP_RESPONSE_TIMEOUT).await;
+                prefer == Transport::Quic && self.connect_tcp(to).await.is_ok()
+            };
+            tokio::join!(probe, sleep(POOL_HANDSHAKE_TIMEOUT)).0
+        };
         // The server name is a placeholder: the caller verifies the certificate.
-        let connecting = self.endpoint.connect_with(self.config.pool_client.clone(), to, "server");
-        let connection = connecting?.await?;
-        Ok(Uplink::new(connection, NetworkPath::Udp(self.config.allowed.clone())))
+        let connecting = self.endpoint.connect_with(self.config.pool_client.clone(), to, "server")?;
+        let accepts_tcp = tokio::select! {
+            biased;
+            result = connecting => return Ok(Uplink::new(result?, NetworkPath::Udp(self.config.allowed.clone()))),
+            accepts_tcp = accepts_tcp => accepts_tcp,
+        };
+        if accepts_tcp { self.dial_server_over_tcp(to).await } else { Err(ConnectError::TimedOut) }
+    }
+
+    async fn dial_server_over_tcp(&self, to: SocketAddr) -> Result<Uplink, ConnectError> {
+        let (stream, name) = (self.connect_tcp(to).await?, to.ip().into());
+        let handshake = tunnel::connect(&self.config, stream, to, &name, self.config.pool_client.clone());
+        timeout(POOL_HANDSHAKE_TIMEOUT, Box::pin(handshake)).await.map_err(|_| ConnectError::TimedOut)?
+    }
+
+    async fn connect_tcp(&self, to: SocketAddr) -> Result<Box<dyn Stream>, ConnectError> {
+        let connected = timeout(TCP_RESPONSE_TIMEOUT, self.config.env.network.connect(to)).await;
+        connected.map_err(|_| ConnectError::NoResponse)?.map_err(ConnectError::Unreachable)
     }
 
     /// Connects a site to its hub within 30 seconds. `address` is a host name or an IP address, with an optional port.
@@ -230,12 +262,12 @@ impl HubAttempt<'_> {
             // Try UDP again if the hub accepts TCP: the first UDP packet may have been lost, or the hub may have
             // started since. Without a second attempt, an outage would leave many sites on TCP. The TCP probe is closed
             // at once, so that it holds none of the hub's handshake slots.
-            drop(self.connect(to).await?);
+            drop(self.dialer.connect_tcp(to).await?);
             if let Ok(uplink) = self.quic_handshake(to, UDP_RETRY_RESPONSE_TIMEOUT).await {
                 return Ok(uplink);
             }
         }
-        self.tunnel_handshake(self.connect(to).await?, to).await
+        self.tunnel_handshake(self.dialer.connect_tcp(to).await?, to).await
     }
 
     async fn dial_through_proxy(&mut self, proxy: &Proxy) -> Option<Uplink> {
@@ -247,7 +279,7 @@ impl HubAttempt<'_> {
         let found = proxy.address.resolve(&self.dialer.config.env).await;
         for to in self.ok_or_record_error(found)?.into_iter().take(ADDRESSES_MAX) {
             let connecting = async {
-                let mut stream = self.connect(to).await?;
+                let mut stream = self.dialer.connect_tcp(to).await?;
                 proxy.request_tunnel(&mut stream, &target).await?;
                 self.tunnel_handshake(stream, to).await
             };
@@ -260,12 +292,8 @@ impl HubAttempt<'_> {
         None
     }
 
-    async fn connect(&self, to: SocketAddr) -> Result<Box<dyn Stream>, ConnectError> {
-        let connected = timeout(TCP_RESPONSE_TIMEOUT, self.dialer.config.env.network.connect(to)).await;
-        connected.map_err(|_| ConnectError::NoResponse)?.map_err(ConnectError::Unreachable)
-    }
-
     async fn tunnel_handshake(&self, stream: Box<dyn Stream>, to: SocketAddr) -> Result<Uplink, ConnectError> {
-        tunnel::connect(&self.dialer.config, stream, to, &self.hub.host, self.keep_alive).await
+        let config = &self.dialer.config;
+        tunnel::connect(config, stream, to, &self.hub.host, config.site_tcp_client_config(self.keep_alive)).await
     }
 }

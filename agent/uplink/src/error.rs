@@ -66,16 +66,16 @@ pub enum ConnectError {
     /// The hub does not offer the protocol for sites.
     #[error("the server does not support site connections: upgrade the hub to 0.7 or later")]
     SitesUnsupported,
-    /// A server that is not a site connected over TCP.
-    #[error("rejected a WAN connection over TCP: only sites can use TCP; federated datacenters must use UDP")]
-    TcpOnlyForSites,
+    /// A pool member or cluster peer did not complete the handshake in time.
+    #[error("the connection attempt timed out")]
+    TimedOut,
 }
 
 impl ConnectError {
     /// Returns whether either side or a proxy refused the connection, as opposed to an outage or a local failure.
     pub fn is_rejection(&self) -> bool {
         match self {
-            Self::NotAllowed(_) | Self::SitesUnsupported | Self::TcpOnlyForSites => true,
+            Self::NotAllowed(_) | Self::SitesUnsupported => true,
             Self::Proxy(error) => matches!(error, ProxyError::Unauthorized | ProxyError::Status(400..500)),
             Self::TunnelHandshake(error) => error.get_ref().is_some_and(|cause| cause.is::<rustls::Error>()),
             Self::Handshake(ConnectionError::ConnectionClosed(close)) => is_rejection_code(close.error_code),
@@ -85,6 +85,7 @@ impl ConnectError {
             | Self::NotStarted(_)
             | Self::Unreachable(_)
             | Self::NoResponse
+            | Self::TimedOut
             | Self::TunnelClosed
             | Self::HandshakeTimeout => false,
         }

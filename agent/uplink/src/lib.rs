@@ -3,6 +3,9 @@
 //! ```text
 //! quic.rs        the endpoint, which accepts connections on UDP and TCP
 //! dial.rs        opens connections, and falls back from UDP to TCP
+//! choice.rs      the transport that the next connection tries first
+//! stall.rs       detects a path that carries only handshakes
+//! retry_limit.rs ends the exchange with an abandoned attempt
 //! connection.rs  an open connection
 //! error.rs       the errors of endpoints, connections and streams
 //! silence.rs     detects a dead hub server
@@ -23,6 +26,7 @@
 //! the timeouts that the two sides offer. All I/O goes through [`agent_runtime::env::Env`].
 
 mod address;
+mod choice;
 mod config;
 mod congestion;
 mod connection;
@@ -33,15 +37,21 @@ mod proxy;
 mod queue_limit;
 mod quic;
 pub mod reset_key;
+mod retry_limit;
 mod silence;
+mod stall;
 #[cfg(test)]
 mod tests;
 mod tunnel;
 
-pub use config::{INITIAL_STREAM_LIMIT, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE, POOL_INITIAL_STREAM_LIMIT};
+pub use choice::{ConnectionEnd, TransportChoice};
+pub use config::{
+    INITIAL_STREAM_LIMIT, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE, POOL_INITIAL_STREAM_LIMIT, POOL_KEEP_ALIVE,
+};
 pub use connection::{TrafficCounters, Transport, Uplink};
 pub use dial::{DialError, Dialer, HubDialOptions};
 pub use error::{AddressNotAllowed, ConnectError, EndpointError, StreamError};
 pub use priority::{TUNNEL_WINDOW_MIN, TrafficClass};
 pub use proxy::{ProxyError, ProxySettings};
 pub use quic::{IncomingConnection, QuicEndpoint};
+pub use stall::Stalled;

@@ -14,13 +14,14 @@ use agent_tls::WanTls;
 use quinn::{Endpoint, Incoming, TokioRuntime};
 use tokio::sync::{Mutex, mpsc};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::address::AllowList;
 use crate::config::{Config, PENDING_CONNECTIONS_MAX};
 use crate::connection::{NetworkPath, Uplink};
 use crate::dial::Dialer;
 use crate::reset_key::ResetKey;
+use crate::retry_limit::RetryLimit;
 use crate::{ConnectError, EndpointError, tunnel};
 
 /// The timeout of an incoming handshake. Without it, a stalled handshake would last for the idle timeout of 15 minutes.
@@ -36,6 +37,7 @@ pub struct QuicEndpoint {
     /// Whether TCP is polled before UDP. The value alternates, so that a flood on one transport does not starve the
     /// other.
     is_tcp_first: AtomicBool,
+    retries: parking_lot::Mutex<RetryLimit>,
 }
 
 enum TransportAttempt {
@@ -68,10 +70,11 @@ impl QuicEndpoint {
             tcp_tx,
             tcp_rx: Mutex::new(tcp_rx),
             is_tcp_first: AtomicBool::new(false),
+            retries: parking_lot::Mutex::default(),
         })
     }
 
-    /// Also accepts sites on a TCP address, until this endpoint is dropped.
+    /// Also accepts connections on a TCP address, until this endpoint is dropped.
     ///
     /// # Errors
     /// The address cannot be bound.
@@ -142,10 +145,12 @@ impl QuicEndpoint {
                 incoming.refuse();
             } else if incoming.remote_address_validated() {
                 return Some((TransportAttempt::Udp(Box::new(incoming)), from));
-            } else {
-                // Sending a Retry packet keeps no state, so a spoofed address costs no handshake. `retry` fails only if
-                // the address is already validated.
+            } else if self.retries.lock().try_acquire(Instant::now(), (from, incoming.orig_dst_cid())) {
+                // A Retry packet makes the client prove its address, so a spoofed address costs no handshake. `retry`
+                // fails only if the address is already validated.
                 let _ = incoming.retry();
+            } else {
+                incoming.ignore();
             }
         }
     }

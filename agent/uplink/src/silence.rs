@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use crate::config::tcp_keep_alive_interval;
+use crate::connection::SILENCE_CLOSE_REASON;
 use crate::{Transport, Uplink};
 
 /// How long a keepalive may stay unanswered. QUIC retransmits the keepalive several times during this period.
@@ -25,7 +26,7 @@ impl Uplink {
             let before = std::mem::replace(&mut received, self.traffic_counters().bytes_received);
             silence = if received == before { silence + CHECK_INTERVAL } else { Duration::ZERO };
         }
-        self.close("the hub server did not answer a keepalive");
+        self.close(SILENCE_CLOSE_REASON);
         self.closed().await
     }
 }

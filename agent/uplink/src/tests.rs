@@ -108,9 +108,10 @@ async fn start_proxy(response: String, to: SocketAddr) -> (HubDialOptions, JoinH
 async fn one_port_accepts_both_sites_and_wan_pool_members() {
     let (hub, address) = start_hub(&[]).await;
     let dialer = start_endpoint(&[]).dialer();
-    let (member, accepted) = tokio::join!(dialer.dial(address), accept(&hub));
-    assert!(!member.unwrap().is_site_to_hub() && !accepted.is_site_to_hub());
     for transport in TRANSPORTS {
+        let (member, accepted) = tokio::join!(dialer.dial(address, transport), accept(&hub));
+        assert!(!member.unwrap().is_site_to_hub() && !accepted.is_site_to_hub());
+        assert_eq!(accepted.transport(), transport);
         let (site, accepted) = connect(&hub, address, &dial_options_preferring(transport)).await;
         assert!(site.is_site_to_hub() && accepted.is_site_to_hub());
     }
@@ -219,6 +220,39 @@ async fn a_site_does_not_fall_back_to_tcp_when_the_hub_postpones_the_quic_handsh
     };
     let (site, _accepted) = tokio::join!(dialer.dial_hub(&address, &options), busy);
     assert_eq!(site.unwrap().transport(), Transport::Quic);
+}
+
+#[tokio::test]
+async fn a_hub_stops_answering_an_abandoned_quic_attempt() {
+    let (hub, relay) = (start_endpoint(&[]), UdpSocket::bind(ANY_PORT).await.unwrap());
+    let (server, dialer) = (hub.local_address().unwrap(), start_endpoint(&[]).dialer());
+    let mut packet = [0; 1500];
+    // Lose the first packet, and abandon the attempt.
+    let client = tokio::select! {
+        biased;
+        received = relay.recv_from(&mut packet) => received.unwrap().1,
+        _ = dialer.dial(relay.local_addr().unwrap(), Transport::Quic) => panic!("the relay does not respond"),
+    };
+    let count_responses = async {
+        let mut responses = 0;
+        loop {
+            match timeout(NO_EVENT_WAIT, relay.recv_from(&mut packet)).await {
+                Ok(received) => {
+                    let (length, from) = received.unwrap();
+                    responses += usize::from(from == server);
+                    relay.send_to(&packet[..length], if from == server { client } else { server }).await.unwrap();
+                }
+                Err(_) if responses > 0 => break responses,
+                Err(_) => {}
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        // The hub responds again if the machine stalls after a response.
+        responses = count_responses => assert!(responses <= 2, "{responses}"),
+        _ = hub.next() => panic!("the attempt was abandoned"),
+    }
 }
 
 #[tokio::test]

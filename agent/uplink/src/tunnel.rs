@@ -17,7 +17,9 @@ use std::time::Duration;
 use agent_runtime::env::Stream;
 use parking_lot::Mutex;
 use quinn::udp::{RecvMeta, Transmit};
-use quinn::{AsyncUdpSocket, Connecting, ConnectionError, Endpoint, ServerConfig, TokioRuntime, UdpPoller};
+use quinn::{
+    AsyncUdpSocket, ClientConfig, Connecting, ConnectionError, Endpoint, ServerConfig, TokioRuntime, UdpPoller,
+};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc::error::TrySendError;
@@ -39,29 +41,28 @@ const PACKET_QUEUE_CAPACITY: usize = 13;
 /// to be delivered.
 const CLOSE_LINGER_TIME: Duration = Duration::from_millis(250);
 
-/// Performs the outer TLS handshake and the inner QUIC handshake as a site.
+/// Performs the outer TLS handshake and the inner QUIC handshake as the dialing side.
 pub(crate) async fn connect(
     config: &Config,
     stream: Box<dyn Stream>,
     to: SocketAddr,
     name: &ServerName<'static>,
-    keep_alive: Duration,
+    client: ClientConfig,
 ) -> Result<Uplink, ConnectError> {
     let stream = config.tunnel_connector.connect(name.clone(), stream).await.map_err(ConnectError::TunnelHandshake)?;
     let tunnel = Tunnel::start(config, Box::new(stream), to, None)?;
-    let connecting = tunnel.endpoint.connect_with(config.site_tcp_client_config(keep_alive), to, &name.to_str());
+    let connecting = tunnel.endpoint.connect_with(client, to, &name.to_str());
     tunnel.establish(connecting?).await
 }
 
-/// Performs the outer TLS handshake and the inner QUIC handshake as a hub.
+/// Performs the outer TLS handshake and the inner QUIC handshake as the accepting side.
 pub(crate) async fn accept(config: &Config, stream: Box<dyn Stream>, from: SocketAddr) -> Result<Uplink, ConnectError> {
     let stream = config.tunnel_acceptor.accept(stream).await.map_err(ConnectError::TunnelHandshake)?;
     let mut server = config.server.clone();
     server.max_incoming(1);
     let tunnel = Tunnel::start(config, Box::new(stream), from, Some(server))?;
     let connecting = tunnel.endpoint.accept().await.ok_or(ConnectError::TunnelClosed)?.accept();
-    let uplink = tunnel.establish(connecting?).await?;
-    if uplink.is_site_to_hub() { Ok(uplink) } else { Err(ConnectError::TcpOnlyForSites) }
+    tunnel.establish(connecting?).await
 }
 
 /// A tunnel during the QUIC handshake. Dropping the tunnel closes the TCP connection.
@@ -147,7 +148,7 @@ async fn read_packets(
         if !(1..=bytes_max).contains(&length) {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("received a packet with invalid length {length} on the TCP connection between site and hub"),
+                format!("received a packet with invalid length {length} on a WAN connection over TCP"),
             ));
         }
         let mut packet = vec![0; length.into()];

@@ -17,6 +17,7 @@ mod cluster;
 mod commands;
 mod containers;
 mod desired_state;
+mod dialing;
 mod discovery;
 mod doctor;
 mod encrypted_dns;

@@ -113,16 +113,19 @@ pub(super) async fn run(
     let mut connector = Connector::start(wan, deps, Arc::clone(&fleet)).await?;
     let mut changed = connector.links.changed.subscribe();
     let mut sync_at = Instant::now() + SYNC_INTERVAL;
-    let (mut becomes_hub, mut listens_on_tcp) = (fleet.until_hub(), false);
+    let (mut becomes_hub, mut is_hub) = (fleet.until_hub(), false);
     loop {
         while connector.tasks.try_join_next().is_some() {}
         let roster_version = connector.links.deps.gossip.roster().version;
         let next = connector.dial_due_targets().map_or(sync_at, |due| due.min(sync_at));
         tokio::select! {
             biased;
-            extra_port = &mut becomes_hub, if !listens_on_tcp => {
-                listens_on_tcp = true;
-                connector.listen_on_tcp(wan.settings.bind, extra_port).await;
+            extra_port = &mut becomes_hub, if !is_hub => {
+                is_hub = true;
+                let bind = wan.settings.bind;
+                if let Some(port) = extra_port.filter(|port| *port != bind.port()) {
+                    listen_on_tcp(&mut connector.quic, SocketAddr::new(bind.ip(), port)).await;
+                }
             }
             Some(_) = connector.sites.join_next() => {}
             Some(Ok(result)) = connector.dials.join_next() => connector.finish_dial(result),
@@ -158,8 +161,9 @@ impl Connector {
         let (data_dir, env) = (settings.data_dir.clone(), wan.env.clone());
         let key = tokio::task::spawn_blocking(move || reset_key::load(data_dir.as_deref(), &env));
         let key = key.await??;
-        let quic = QuicEndpoint::listen(&wan.env, settings.bind, &settings.allowed, &tls, &key)
+        let mut quic = QuicEndpoint::listen(&wan.env, settings.bind, &settings.allowed, &tls, &key)
             .map_err(|error| StartError::Listen { address: settings.bind, error })?;
+        listen_on_tcp(&mut quic, settings.bind).await;
         tracing::info!(address = %settings.bind, "Started WAN server");
         let links = Links::new(wan, deps, fleet);
         let mut schedule = DialSchedule::new(settings.retry_interval, wan.env.random.u64());
@@ -192,16 +196,6 @@ impl Connector {
             handshake_rate: HandshakeLimit::default(),
             sites: JoinSet::new(),
         })
-    }
-
-    /// Listens on TCP, for sites whose uplinks block UDP. An unavailable port does not affect the other ports.
-    async fn listen_on_tcp(&mut self, bind: SocketAddr, extra_port: Option<u16>) {
-        let extra = extra_port.filter(|port| *port != bind.port());
-        for address in [bind].into_iter().chain(extra.map(|port| SocketAddr::new(bind.ip(), port))) {
-            if let Err(error) = self.quic.listen_tcp(address).await {
-                tracing::error!(%address, %error, "could not listen for site connections over TCP");
-            }
-        }
     }
 
     /// Dials the targets that are due. Returns the time at which the next target is due.
@@ -263,11 +257,12 @@ impl Connector {
             InboundPeer::Server(server, cluster) => {
                 self.serve_pool_connection(&server, uplink, Direction::Inbound(cluster))
             }
-            InboundPeer::Peer(name, id) => {
+            InboundPeer::Peer(name, peering) => {
                 let links = Arc::clone(&self.links);
                 self.tasks.spawn(async move {
                     let server = uplink.address().to_string();
-                    let cause = super::peers::serve_peer_connection(&links, (&name, &id), &server, uplink, false).await;
+                    let cause =
+                        super::peers::serve_peer_connection(&links, (&name, &peering), &server, uplink, false).await;
                     super::peers::record_disconnect(&links, &name, cause);
                 });
             }
@@ -285,7 +280,7 @@ impl Connector {
         }
         let (links, name) = (Arc::clone(&self.links), Arc::clone(&server.name));
         self.tasks.spawn(async move {
-            let serving = serve(Arc::clone(&links), uplink.clone(), None);
+            let (serving, since) = (serve(Arc::clone(&links), uplink.clone(), None), Instant::now());
             let cause = match direction {
                 // Only the dialing side can be behind NAT.
                 Direction::Outbound => tokio::select! {
@@ -296,6 +291,9 @@ impl Connector {
                 },
                 Direction::Inbound(_) => serving.await,
             };
+            if direction == Direction::Outbound {
+                links.transports.record_end(&uplink, since.elapsed());
+            }
             links.remove_closed(&name, &cause);
         });
     }
@@ -362,6 +360,13 @@ impl Connector {
             let position = (self.links.env.random.u64() % servers.len() as u64) as usize;
             self.tasks.spawn(Arc::clone(&self.links).sync(Arc::clone(&servers[position])));
         }
+    }
+}
+
+/// Listens on TCP, for servers whose uplinks block QUIC. An unavailable port does not affect the other ports.
+async fn listen_on_tcp(quic: &mut QuicEndpoint, address: SocketAddr) {
+    if let Err(error) = quic.listen_tcp(address).await {
+        tracing::error!(%address, %error, "could not listen for WAN connections over TCP");
     }
 }
 

@@ -2,6 +2,7 @@
 //! certificate.
 
 use std::fmt::Display;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use agent_core::fleet::WanPoolExclusion;
 use agent_core::wan::pool::Status;
 use agent_core::wan::{Outcome, Server};
 use agent_tls::WanTls;
-use agent_uplink::{Dialer, Uplink};
+use agent_uplink::{Dialer, Stalled, Transport, Uplink};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
@@ -22,12 +23,13 @@ use super::exchange::{
     Envelope, Handshake, WanInvitation, WanRequest, read, read_up_to, refusal_head, split_message, write,
 };
 use super::links::{InvalidPoolState, Links};
+use super::peers::PeeringIdentity;
 use super::site_connections::ServeSite;
 use super::trust::{VerifiedServer, identify_server_by_ca_digest, identify_server_by_certificate};
 use crate::gossip::resolve;
 use crate::rpc::frame::{FrameError, ReplyHead};
 
-/// The time limit for the QUIC handshake.
+/// The time limit for an inbound QUIC handshake.
 pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The size limit of a handshake, in bytes. It is enough to list thousands of servers and their connections.
@@ -109,20 +111,39 @@ where
     let (resolved, reasons) = resolve(&*links.env.network, &[address.to_owned()], PORT).await;
     let mut failure = E::from(reasons.into_iter().next().unwrap_or_default());
     for address in resolved {
-        let dialed =
-            timeout(DIAL_TIMEOUT, dialer.dial(address)).await.map(|dialed| dialed.map_err(|error| error.to_string()));
-        match dialed.unwrap_or_else(|_| Err("the connection attempt timed out".to_owned())) {
-            Ok(uplink) => match handshake(uplink.clone()).await {
-                Ok(remote) => return Ok((remote, uplink)),
-                Err(error) => {
-                    uplink.close(&error.to_string());
-                    failure = error;
-                }
-            },
-            Err(error) => failure = error.into(),
+        let mut result = attempt(dialer, address, links.transports.preferred(address), &handshake).await;
+        if let Err(Stalled(transport)) = result {
+            result = attempt(dialer, address, transport.other(), &handshake).await;
+        }
+        match result {
+            Ok(Ok((remote, uplink))) => {
+                links.transports.record_connected(&uplink);
+                return Ok((remote, uplink));
+            }
+            Ok(Err(error)) => failure = error,
+            Err(stalled) => failure = stalled.to_string().into(),
         }
     }
     Err(failure)
+}
+
+/// Dials one address and performs `handshake`. The outer error means that the other transport may work.
+async fn attempt<T, E, F>(
+    dialer: &Dialer,
+    address: SocketAddr,
+    prefer: Transport,
+    handshake: &impl Fn(Uplink) -> F,
+) -> Result<Result<(T, Uplink), E>, Stalled>
+where
+    E: From<String> + Display,
+    F: Future<Output = Result<T, E>>,
+{
+    let uplink = match dialer.dial(address, prefer).await {
+        Ok(uplink) => uplink,
+        Err(error) => return Ok(Err(error.to_string().into())),
+    };
+    let result = uplink.unless_stalled(Box::pin(handshake(uplink.clone()))).await?;
+    Ok(result.inspect_err(|error| uplink.close(&error.to_string())).map(|remote| (remote, uplink)))
 }
 
 /// The authenticated end of an outbound connection.
@@ -210,8 +231,8 @@ fn handshake_timeout_error() -> ConnectError {
 pub(super) enum InboundPeer {
     /// A member of the pool, and its cluster ID.
     Server(Box<Server>, Option<u128>),
-    /// A server of a cluster peer: the name and the ID of the peering.
-    Peer(String, String),
+    /// A server of a cluster peer: the name and the identity of the peering.
+    Peer(String, PeeringIdentity),
     /// A site, with the future that serves its connection.
     Site(ServeSite),
 }
@@ -237,8 +258,8 @@ async fn respond(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<In
     let handshake = match asks {
         WanRequest::Handshake(handshake) => handshake,
         WanRequest::Peer(peer) => {
-            let (name, id) = super::peers::accept_peer_handshake(links, uplink, stream, *peer).await?;
-            return Ok(InboundPeer::Peer(name, id));
+            let (name, peering) = super::peers::accept_peer_handshake(links, uplink, stream, *peer).await?;
+            return Ok(InboundPeer::Peer(name, peering));
         }
         _ => return Err("the connection did not start with a WAN handshake".to_owned().into()),
     };

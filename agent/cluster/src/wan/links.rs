@@ -25,6 +25,7 @@ use super::cache::SharedRemoteCache;
 use super::exchange::{Envelope, WanRequest, write};
 use super::peers::Peers;
 use super::site_connections::SiteConnections;
+use super::transports::Transports;
 use super::{Deps, FailureView, Identity, LinkView, Wan};
 
 /// A server's name: `n1.dc1`.
@@ -98,6 +99,8 @@ pub(super) struct Links {
     messages: Arc<Semaphore>,
     /// The connections to cluster peers, which are not members of the pool.
     pub peers: Peers,
+    /// The transport to try first for each dialed address.
+    pub transports: Transports,
 }
 
 impl Links {
@@ -115,6 +118,7 @@ impl Links {
             changed: watch::Sender::default(),
             messages: Arc::new(Semaphore::new(gossip::MESSAGES_IN_FLIGHT_MAX as usize)),
             peers: Peers::default(),
+            transports: Transports::default(),
         })
     }
 

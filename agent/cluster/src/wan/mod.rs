@@ -5,6 +5,7 @@
 //! handshake.rs         the handshake
 //! admission.rs         redeems invitations, and stores the CAs that they introduce
 //! trust.rs             which CA is trusted for which datacenter
+//! transports.rs        whether QUIC or TCP works for each dialed address
 //! links.rs             open connections and the WAN gossip pool
 //! views.rs             connections in the API and the metrics
 //! datacenters.rs       known, removed and converted datacenters
@@ -40,6 +41,7 @@ mod peers;
 mod remote;
 mod serving;
 mod site_connections;
+mod transports;
 mod trust;
 mod views;
 

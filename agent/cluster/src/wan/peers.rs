@@ -23,7 +23,7 @@ use base64::engine::general_purpose::STANDARD;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::exchange::{Envelope, WanRequest, read_up_to, refusal_head, split_message, write};
 use super::handshake;
@@ -59,10 +59,45 @@ pub(super) fn peer_request_target(request: &Request) -> String {
     format!("{}{}{query}", escape_path(&request.path), if query.is_empty() { "" } else { "?" })
 }
 
-struct PeerConnection {
-    /// The local ID of the peering. The name is not enough, because another peering token may reassign the name to
-    /// another cluster.
+/// Identifies both ends of a peering. The name is not enough, because another peering token may reassign the name to
+/// another cluster, or to a cluster that was rebuilt at the same addresses.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct PeeringIdentity {
+    /// The ID of the peering in this cluster.
     id: String,
+    /// The ID of the peering in the other cluster.
+    peer_id: String,
+    /// The CA certificate of the other cluster.
+    authority: Vec<u8>,
+}
+
+impl PeeringIdentity {
+    fn of(peer: &StoredPeering) -> PeeringIdentity {
+        let known = &peer.content.known;
+        let authority = STANDARD.decode(&known.authority).unwrap_or_default();
+        PeeringIdentity { id: known.id.clone(), peer_id: known.peer_id.clone(), authority }
+    }
+}
+
+/// Closes and removes a connection when the task that serves it ends or is aborted.
+struct ConnectionGuard<'a> {
+    peers: &'a Peers,
+    name: &'a str,
+    uplink: &'a Uplink,
+}
+
+impl Drop for ConnectionGuard<'_> {
+    fn drop(&mut self) {
+        self.uplink.close("the server is shutting down, or the addresses of the peering have changed");
+        if let Some(of_peer) = self.peers.lock_open_connections().get_mut(self.name) {
+            of_peer.retain(|open| !open.uplink.has_ended());
+        }
+        self.peers.changed.send_replace(());
+    }
+}
+
+struct PeerConnection {
+    peering: PeeringIdentity,
     server: ServerName,
     uplink: Uplink,
 }
@@ -111,13 +146,19 @@ impl Peers {
         paths
     }
 
-    /// Closes the connections of deleted peerings.
+    /// Closes the connections of deleted and replaced peerings.
     fn retain_peers(&self, peers: &[StoredPeering]) {
         for (name, links) in self.lock_open_connections().iter() {
-            let stays = |open: &&PeerConnection| {
-                peers.iter().any(|peer| peer.name == *name && peer.content.known.id == open.id)
-            };
-            links.iter().filter(|open| !stays(open)).for_each(|open| open.uplink.close(Disconnect::Deleted.to_wire()));
+            let current = peers.iter().find(|peer| peer.name == *name).map(PeeringIdentity::of);
+            for open in links {
+                match &current {
+                    Some(current) if *current == open.peering => {}
+                    Some(current) if current.id == open.peering.id => {
+                        open.uplink.close("the peering was established again with a new peering token");
+                    }
+                    _ => open.uplink.close(Disconnect::Deleted.to_wire()),
+                }
+            }
         }
         let mut failures = self.failures.lock();
         failures.retain(|name, _| peers.iter().any(|peer| peer.name == *name));
@@ -137,9 +178,7 @@ impl Peers {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct PeerDialTarget {
     name: String,
-    id: String,
-    peer_id: String,
-    authority: Vec<u8>,
+    peering: PeeringIdentity,
     server_name: String,
     address: String,
 }
@@ -147,12 +186,9 @@ struct PeerDialTarget {
 impl PeerDialTarget {
     fn of(peer: &StoredPeering) -> Vec<PeerDialTarget> {
         let known = &peer.content.known;
-        let authority = STANDARD.decode(&known.authority).unwrap_or_default();
         let target = |address: &String| PeerDialTarget {
             name: peer.name.clone(),
-            id: known.id.clone(),
-            peer_id: known.peer_id.clone(),
-            authority: authority.clone(),
+            peering: PeeringIdentity::of(peer),
             server_name: known.server_name.clone(),
             address: address.clone(),
         };
@@ -204,7 +240,7 @@ async fn maintain_connection(links: Arc<Links>, target: PeerDialTarget) {
                         "could not store the peer's datacenter and trust domain"
                     );
                 }
-                serve_peer_connection(&links, (&target.name, &target.id), &target.address, uplink, true).await
+                serve_peer_connection(&links, (&target.name, &target.peering), &target.address, uplink, true).await
             }
             Err(why) => Disconnect::from_wire(why),
         };
@@ -220,12 +256,12 @@ async fn maintain_connection(links: Arc<Links>, target: PeerDialTarget) {
 /// Serves a peer connection until it closes, and returns the reason.
 pub(super) async fn serve_peer_connection(
     links: &Arc<Links>,
-    (name, id): (&str, &str),
+    (name, peering): (&str, &PeeringIdentity),
     server: &str,
     uplink: Uplink,
     is_ours: bool,
 ) -> Disconnect {
-    let open = PeerConnection { id: id.to_owned(), server: server.into(), uplink: uplink.clone() };
+    let open = PeerConnection { peering: peering.clone(), server: server.into(), uplink: uplink.clone() };
     {
         let mut all = links.peers.lock_open_connections();
         let of_peer = all.entry(name.to_owned()).or_default();
@@ -237,6 +273,7 @@ pub(super) async fn serve_peer_connection(
         }
         of_peer.push(open);
     }
+    let (_guard, since) = (ConnectionGuard { peers: &links.peers, name, uplink: &uplink }, Instant::now());
     tracing::info!(peer = name, server, "connected to peer");
     links.peers.changed.send_replace(());
     let serving = serve(Arc::clone(links), uplink.clone(), Some(name.into()));
@@ -248,10 +285,9 @@ pub(super) async fn serve_peer_connection(
         },
         false => serving.await,
     };
-    if let Some(of_peer) = links.peers.lock_open_connections().get_mut(name) {
-        of_peer.retain(|open| !open.uplink.has_ended());
+    if is_ours {
+        links.transports.record_end(&uplink, since.elapsed());
     }
-    links.peers.changed.send_replace(());
     Disconnect::from_wire(why)
 }
 
@@ -291,10 +327,10 @@ async fn send_peer_handshake(
     target: &PeerDialTarget,
     secret: &str,
 ) -> Result<PeerInfo, String> {
-    verify_peer_server(&target.authority, &uplink.chain, &target.server_name, &*links.env.clock)?;
+    verify_peer_server(&target.peering.authority, &uplink.chain, &target.server_name, &*links.env.clock)?;
     let who = PeerHandshake {
-        to: target.peer_id.clone(),
-        from: target.id.clone(),
+        to: target.peering.peer_id.clone(),
+        from: target.peering.id.clone(),
         secret: secret.to_owned(),
         authority: tls.authority.to_vec(),
         server_name: links.identity.server_name(),
@@ -311,7 +347,7 @@ async fn send_peer_handshake(
     }
 }
 
-/// Responds to an inbound peering handshake. Returns the peer's name and the local ID of the peering.
+/// Responds to an inbound peering handshake. Returns the peer's name and the identity of the peering.
 ///
 /// # Errors
 /// The reason for the rejection.
@@ -320,8 +356,8 @@ pub(super) async fn accept_peer_handshake(
     uplink: &Uplink,
     mut stream: Box<dyn Stream>,
     who: PeerHandshake,
-) -> Result<(String, String), String> {
-    let id = who.to.clone();
+) -> Result<(String, PeeringIdentity), String> {
+    let peering = PeeringIdentity { id: who.to.clone(), peer_id: who.from.clone(), authority: who.authority.clone() };
     let judged = match verify_peer_server(&who.authority, &uplink.chain, &who.server_name, &*links.env.clock) {
         Ok(()) => links.deps.serve.peer(who).await,
         Err(why) => Err(why),
@@ -337,7 +373,7 @@ pub(super) async fn accept_peer_handshake(
     // The response must be delivered before the connection is closed.
     let _ = tokio::io::AsyncWriteExt::shutdown(&mut stream).await;
     let _ = tokio::io::AsyncReadExt::read(&mut stream, &mut [0]).await;
-    judged.map(|name| (name, id))
+    judged.map(|name| (name, peering))
 }
 
 /// Why a peering token could not be redeemed.
@@ -392,9 +428,11 @@ impl Wan {
         for address in &token.server_addresses {
             let target = PeerDialTarget {
                 name: String::new(),
-                id: from.to_owned(),
-                peer_id: token.peer_id.clone(),
-                authority: authority.to_owned(),
+                peering: PeeringIdentity {
+                    id: from.to_owned(),
+                    peer_id: token.peer_id.clone(),
+                    authority: authority.to_owned(),
+                },
                 server_name: token.server_name.clone(),
                 address: address.clone(),
             };
@@ -419,6 +457,8 @@ impl Wan {
     /// Waits up to `longest` for a connection to a peer.
     pub(crate) async fn until_peer_connected(&self, name: &str, longest: Duration) {
         let Some(links) = self.links_if_running() else { return };
+        // A connection of the peering that was just replaced must not count.
+        links.peers.retain_peers(&links.deps.store.read(State::peers));
         let mut changed = links.peers.changed.subscribe();
         let linked = async { while links.peers.paths(name).is_empty() && changed.changed().await.is_ok() {} };
         // Connection attempts continue after the timeout.

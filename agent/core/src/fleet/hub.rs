@@ -47,7 +47,7 @@ pub struct Hub {
     pub cas: Vec<PinnedCa>,
     /// The addresses in the invitation.
     initial_addresses: Vec<String>,
-    /// The addresses that the hub has announced in its handshakes.
+    /// The addresses that the hub has announced.
     announced_addresses: Vec<String>,
     /// The hub's proof of admission.
     pub ticket: String,
@@ -78,24 +78,33 @@ impl Hub {
         self.ticket.clone_from(&welcome.ticket);
         // During a rolling change of the CA, the servers that have switched announce the old CA as `next_ca`.
         self.cas = [ca].into_iter().chain(welcome.next_ca.clone()).collect();
-        if !welcome.configured_addresses.is_empty() {
-            self.announced_addresses.clone_from(&welcome.configured_addresses);
-        } else if welcome.server_addresses.contains(&address.to_string()) {
-            // The servers' addresses are used only if they include the dialed address. Otherwise, the hub is behind
-            // port forwarding, and this site cannot use them.
-            for address in welcome.server_addresses.iter().take(ADDRESSES_MAX) {
-                if !self.addresses().any(|known| known == address) {
-                    self.announced_addresses.insert(0, address.clone());
-                }
-            }
+        if welcome.configured_addresses.is_empty() {
+            self.learn_server_addresses(&welcome.server_addresses, address);
+        } else {
+            self.announced_addresses = welcome.configured_addresses.iter().take(ADDRESSES_MAX).cloned().collect();
         }
-        self.announced_addresses.truncate(ADDRESSES_MAX);
         // Use the earlier of the hub's time and the site's time. Otherwise, one clock that is far ahead would make
         // every later certificate look expired.
         let passed_ms = welcome.wall_ms.min(now_ms.max(self.passed_ms));
         if passed_ms.abs_diff(self.passed_ms) > PASSED_TIME_UPDATE_STEP_MS {
             self.passed_ms = passed_ms;
         }
+    }
+
+    /// Adds the addresses of the hub's live servers. Earlier addresses stay while there is room, because their servers
+    /// may return.
+    ///
+    /// The addresses are used only if they include `dialed`, at which this site has reached the hub. Otherwise, the hub
+    /// is behind port forwarding, and this site cannot use them.
+    pub fn learn_server_addresses(&mut self, servers: &[String], dialed: SocketAddr) {
+        let live = &servers[..servers.len().min(ADDRESSES_MAX)];
+        let is_known = |address: &String| self.addresses().any(|known| known == address);
+        if !servers.contains(&dialed.to_string()) || live.iter().all(is_known) {
+            return;
+        }
+        let earlier = self.announced_addresses.iter().filter(|address| !live.contains(address));
+        let announced = live.iter().filter(|address| !self.initial_addresses.contains(address)).chain(earlier);
+        self.announced_addresses = announced.take(ADDRESSES_MAX).cloned().collect();
     }
 }
 
@@ -165,4 +174,36 @@ pub fn leave(state: &State, name: &str) -> Vec<DocumentOp> {
         *hub = Hub { stage: Stage::Left, seen_invitations, ..Hub::default() };
     });
     left.into_iter().chain([distrust_datacenter(name)]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn address(host: u8) -> SocketAddr {
+        SocketAddr::from(([192, 0, 2, host], 8302))
+    }
+
+    fn learn(hub: &mut Hub, hosts: &[u8], dialed: u8) {
+        let servers: Vec<_> = hosts.iter().map(|host| address(*host).to_string()).collect();
+        hub.learn_server_addresses(&servers, address(dialed));
+    }
+
+    #[test]
+    fn replaced_hub_servers_never_displace_the_address_of_a_live_server() {
+        let mut hub = Hub::default();
+        (2..30).for_each(|newest| learn(&mut hub, &[1, newest], 1));
+        assert_eq!(hub.addresses().count(), ADDRESSES_MAX);
+        assert!([1, 28, 29].iter().all(|host| hub.addresses().any(|known| *known == address(*host).to_string())));
+    }
+
+    #[test]
+    fn known_or_unusable_server_addresses_leave_the_hub_record_unchanged() {
+        let mut hub = Hub::default();
+        learn(&mut hub, &[1, 2, 3], 1);
+        let before = hub.clone();
+        learn(&mut hub, &[3, 1], 3);
+        learn(&mut hub, &[4, 5], 9);
+        assert!(hub == before);
+    }
 }

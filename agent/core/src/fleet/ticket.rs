@@ -7,7 +7,6 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ring::hmac;
-use serde::{Deserialize, Serialize};
 
 use super::{Labels, PinnedCa};
 use crate::state::State;
@@ -20,18 +19,6 @@ pub(super) struct Ticket {
     /// The site's labels when the ticket was issued, if the ticket has them.
     pub labels: Option<Labels>,
 }
-
-/// A new ticket for a connected site. It is the [trailer](super::trailer) of a ping.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct TicketRenewal {
-    /// The ticket.
-    pub ticket: String,
-}
-
-/// The trailer of the response to a [`TicketRenewal`]. A site of version 0.7 responds without a trailer.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TicketReceipt {}
 
 impl State {
     /// The proof that `site` was admitted with this CA, and has these labels. `None` unless this datacenter is a hub.

@@ -4,6 +4,7 @@
 //! direction, starts with a [`SiteRequest`]. No message has a field for an ACL token.
 
 use std::fmt;
+use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
@@ -107,10 +108,26 @@ pub struct Welcome {
     pub ticket: String,
 }
 
+/// The parts of a [`Welcome`] that have changed during the connection. It is the [trailer](super::trailer) of a ping.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct HubUpdate {
+    /// A new ticket.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ticket: Option<String>,
+    /// The advertised addresses of the hub's servers; empty if the site already has them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub server_addresses: Vec<SocketAddr>,
+}
+
+/// The trailer of the response to a [`HubUpdate`]. A site of version 0.7 responds without a trailer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HubUpdateReceipt {}
+
 /// The start of a stream. The payload is the body of an HTTP request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SiteRequest {
-    /// Tests whether the other end is alive. A hub may append a [`super::ticket::TicketRenewal`].
+    /// Tests whether the other end is alive. A hub may append a [`HubUpdate`].
     Ping,
     /// A request of a client.
     Call(Call),

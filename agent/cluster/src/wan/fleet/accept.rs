@@ -1,6 +1,7 @@
 //! The hub's side of a site connection: authenticates the device, admits it, and holds the connection for as long as
 //! the registry allows.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +10,6 @@ use agent_core::fleet::admission::{Applicant, Decision, Rejection, decide};
 use agent_core::fleet::report::ConnectionDetails;
 use agent_core::fleet::wire::{Hello, Verdict, Welcome};
 use agent_core::fleet::{Labels, PinnedCa, is_valid_name};
-use agent_core::wan::pool::Status;
 use agent_tls::WanTls;
 use agent_uplink::Uplink;
 use tokio::io::AsyncReadExt;
@@ -18,6 +18,7 @@ use tracing::{Instrument, info_span};
 
 use super::Fleet;
 use super::connections::new_connection_details;
+use super::hub_updates::live_server_addresses;
 use super::inbound::{self, RemoteEnd};
 use crate::ServerError;
 use crate::wan::exchange::{Challenge, read_up_to, split_message, write};
@@ -41,6 +42,8 @@ pub(super) struct AcceptedSite {
     ca: PinnedCa,
     /// The labels in the ticket that the handshake gives to the site.
     labels: Labels,
+    /// The addresses of the hub's servers that the handshake gives to the site.
+    servers: Vec<SocketAddr>,
     /// The details of the connection; `None` while the device waits for approval.
     presence: Option<ConnectionDetails>,
 }
@@ -74,7 +77,7 @@ pub(super) async fn handshake(
     let admitted = admitted.map_err(|_| "timed out registering the site")?;
     let verdict = match &admitted {
         Ok(AcceptedSite { presence: None, .. }) => Verdict::Pending,
-        Ok(site) => Verdict::Accepted(Box::new(build_welcome(fleet, links, tls, site))),
+        Ok(site) => Verdict::Accepted(Box::new(build_welcome(fleet, tls, site))),
         Err(AdmitError::Rejected(reason)) => Verdict::Rejected(*reason),
         Err(AdmitError::Unavailable(_)) => Verdict::Unavailable,
     };
@@ -101,7 +104,7 @@ async fn admit(fleet: &Fleet, links: &Links, uplink: &Uplink, hello: &Hello) -> 
     let reserved = [&fleet.identity.datacenter, &fleet.deps.access.settings.primary];
     let is_name_reserved = reserved.contains(&name) || links.is_pool_datacenter(name);
     if !fleet.register(Applicant { hello, ca: &ca, address: uplink.address(), is_name_reserved }).await? {
-        return Ok(AcceptedSite { name: name.clone(), ca, labels: Labels::new(), presence: None });
+        return Ok(AcceptedSite { name: name.clone(), ca, labels: Labels::new(), servers: Vec::new(), presence: None });
     }
     let presence = ConnectionDetails {
         instance: hello.instance,
@@ -113,18 +116,15 @@ async fn admit(fleet: &Fleet, links: &Links, uplink: &Uplink, hello: &Hello) -> 
         }
     }
     let labels = fleet.site(name).map(|site| site.labels.clone()).unwrap_or_default();
-    Ok(AcceptedSite { name: name.clone(), ca, labels, presence: Some(presence) })
+    Ok(AcceptedSite { name: name.clone(), ca, labels, servers: live_server_addresses(links), presence: Some(presence) })
 }
 
-fn build_welcome(fleet: &Fleet, links: &Links, tls: &WanTls, site: &AcceptedSite) -> Welcome {
-    let servers = links.members().into_iter();
-    let servers =
-        servers.filter(|(server, status)| *status == Status::Alive && *server.datacenter == fleet.identity.datacenter);
+fn build_welcome(fleet: &Fleet, tls: &WanTls, site: &AcceptedSite) -> Welcome {
     Welcome {
         server: fleet.server_info(),
         wall_ms: fleet.env.clock.wall_ms(),
         configured_addresses: fleet.settings.addresses.clone(),
-        server_addresses: servers.map(|(server, _)| server.address.to_string()).collect(),
+        server_addresses: site.servers.iter().map(SocketAddr::to_string).collect(),
         ca: Digest::of(&tls.authority),
         next_ca: fleet.settings.next_ca.clone(),
         ticket: fleet
@@ -174,7 +174,7 @@ impl AcceptedSite {
     }
 
     async fn serve_connection(self, fleet: Arc<Fleet>, links: Arc<Links>, uplink: Uplink) {
-        let (AcceptedSite { name, ca, labels, presence }, fleet) = (self, &fleet);
+        let (AcceptedSite { name, ca, labels, servers, presence }, fleet) = (self, &fleet);
         let Some(presence) = presence else {
             return Box::pin(keep_open_while_awaiting_approval(fleet, &name, &ca, &uplink)).await;
         };
@@ -190,6 +190,7 @@ impl AcceptedSite {
             () = fleet.wait_while_record_matches(&name, |site| site.admits(&ca)) => Rejection::Revoked.to_string(),
             reason = inbound::serve(fleet, &links, &uplink, RemoteEnd::Site(name.clone())) => reason,
             reason = fleet.renew_tickets(&name, &ca, labels, &uplink) => reason,
+            reason = fleet.announce_new_servers(servers, &uplink) => reason,
             never = check_duplicate => never,
         };
         uplink.close(&reason);

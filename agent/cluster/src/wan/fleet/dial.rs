@@ -1,6 +1,7 @@
 //! The site's side of a site connection. The leader keeps one connection to each hub.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use agent_core::fleet::hub::{self, Hub, Stage};
 use agent_core::fleet::wire::{Credential, Hello, Verdict, Welcome};
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
-use agent_uplink::{HubDialOptions, Transport, Uplink};
+use agent_uplink::{Dialer, HubDialOptions, Stalled, Transport, TransportChoice, Uplink};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{Instrument, info_span};
@@ -31,10 +32,6 @@ use crate::wan::trust::verify_against_pinned_ca;
 
 const VERDICT_BYTES_MAX: usize = 32 << 10;
 
-/// How long a site keeps preferring TCP. After a TCP connection has lasted this long, the next attempt starts with QUIC
-/// again.
-const TCP_PREFERENCE_DURATION: Duration = Duration::from_secs(3600);
-
 /// The timeout for trying QUIC on another port of the hub, after a site has connected over TCP.
 const ALTERNATE_QUIC_PORT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -48,6 +45,24 @@ pub(super) struct HubConnectionAttempts {
     pub failures: BTreeMap<String, FailureView>,
     /// The addresses at which a hub has authenticated itself.
     pub hub_addresses: BTreeSet<String>,
+    /// The latest accepted connection to each hub, by hub name.
+    pub reached: BTreeMap<String, ReachedHub>,
+}
+
+/// A hub, as seen through one connection.
+pub(super) struct ReachedHub {
+    /// The address at which the site reached the hub.
+    pub address: SocketAddr,
+    /// The number of servers that the hub announced last.
+    pub servers: usize,
+}
+
+/// A connection on which the hub has responded to the site's handshake.
+struct AnsweredHandshake {
+    uplink: Uplink,
+    /// The CA that authenticated the hub.
+    ca: PinnedCa,
+    verdict: Verdict,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -56,6 +71,8 @@ enum AttemptError {
     Failed(String),
     #[error("the hub rejected this site: {0}")]
     Rejected(Rejection),
+    #[error(transparent)]
+    Stalled(#[from] Stalled),
 }
 
 fn attempt_error(cause: impl ToString) -> AttemptError {
@@ -79,7 +96,7 @@ pub(super) async fn run(fleet: &Arc<Fleet>, links: &Arc<Links>) {
                 fleet: Arc::clone(fleet),
                 links: Arc::clone(links),
                 name: name.clone(),
-                prefer: Transport::Quic,
+                transports: TransportChoice::default(),
             };
             running
                 .entry(name)
@@ -97,7 +114,7 @@ struct HubConnection {
     fleet: Arc<Fleet>,
     links: Arc<Links>,
     name: String,
-    prefer: Transport,
+    transports: TransportChoice,
 }
 
 impl HubConnection {
@@ -138,17 +155,49 @@ impl HubConnection {
 
     /// Connects, and returns how long the connection lasted.
     async fn connect_and_serve(&mut self, hub: &Hub, address: &str) -> Result<Duration, AttemptError> {
+        let AnsweredHandshake { uplink, ca, verdict } = self.connect(hub, address).await?;
+        self.transports.record_connected(uplink.transport());
+        let connected = Instant::now();
+        match verdict {
+            Verdict::Accepted(welcome) => self.serve_hub_connection(&uplink, address, *welcome, ca).await?,
+            Verdict::Pending => {
+                let fingerprint = self.own_fingerprint();
+                self.record_connection_failure(
+                    address,
+                    format!("waiting for approval at the hub; this device's fingerprint is {fingerprint}"),
+                );
+                uplink.closed().await;
+            }
+            Verdict::Unavailable => return Err(attempt_error("the hub has no leader")),
+            Verdict::Rejected(reason) => return Err(AttemptError::Rejected(reason)),
+        }
+        self.transports.record_end(uplink.describe_end(connected.elapsed(), self.fleet.settings.keep_alive));
+        Ok(connected.elapsed())
+    }
+
+    fn own_fingerprint(&self) -> String {
+        let endpoint = self.fleet.endpoint.borrow();
+        endpoint.as_ref().map(|(_, tls)| PinnedCa::new(&tls.authority).fingerprint()).unwrap_or_default()
+    }
+
+    /// Performs the handshake, over the other transport if the first one stalls.
+    async fn connect(&self, hub: &Hub, address: &str) -> Result<AnsweredHandshake, AttemptError> {
+        match Box::pin(self.handshake(hub, address, self.transports.preferred())).await {
+            Err(AttemptError::Stalled(stalled)) => {
+                self.record_connection_failure(address, stalled.to_string());
+                Box::pin(self.handshake(hub, address, stalled.0.other())).await
+            }
+            result => result,
+        }
+    }
+
+    async fn dial(&self, dialer: &Dialer, hub: &Hub, address: &str, prefer: Transport) -> Result<Uplink, AttemptError> {
         let fleet = &self.fleet;
-        let (dialer, tls) = fleet
-            .endpoint
-            .borrow()
-            .clone()
-            .ok_or_else(|| attempt_error("this server is not listening on its WAN port"))?;
         let (keep_alive, proxy) = (fleet.settings.keep_alive, fleet.settings.proxy.clone());
-        let options = HubDialOptions { keep_alive, prefer: self.prefer, proxy };
+        let options = HubDialOptions { keep_alive, prefer, proxy };
         let mut uplink = dialer.dial_hub(address, &options).await.map_err(attempt_error)?;
         // The hub's `wan.extra_tcp_port` does not accept QUIC, but another port of the same host may accept it.
-        if (self.prefer, uplink.transport()) == (Transport::Quic, Transport::Tcp)
+        if (prefer, uplink.transport()) == (Transport::Quic, Transport::Tcp)
             && let Some(other) = find_same_host_other_port(address, &fleet.hub_addresses(&self.name, hub))
             && let Ok(Ok(better)) = timeout(ALTERNATE_QUIC_PORT_TIMEOUT, dialer.dial_hub(other, &options)).await
             && fleet.authenticate_hub(&self.name, hub, &better).is_ok()
@@ -156,7 +205,17 @@ impl HubConnection {
             std::mem::replace(&mut uplink, better)
                 .close("the site closed this connection after reconnecting to the hub on another port");
         }
-        self.prefer = uplink.transport();
+        Ok(uplink)
+    }
+
+    async fn handshake(&self, hub: &Hub, address: &str, prefer: Transport) -> Result<AnsweredHandshake, AttemptError> {
+        let fleet = &self.fleet;
+        let (dialer, tls) = fleet
+            .endpoint
+            .borrow()
+            .clone()
+            .ok_or_else(|| attempt_error("this server is not listening on its WAN port"))?;
+        let uplink = self.dial(&dialer, hub, address, prefer).await?;
         let ca = fleet.authenticate_hub(&self.name, hub, &uplink).map_err(attempt_error)?;
         fleet.attempts.send_modify(|attempts| _ = attempts.hub_addresses.insert(address.to_owned()));
         let hello = Hello {
@@ -169,30 +228,15 @@ impl HubConnection {
             ticket: hub.ticket.clone(),
             wall_ms: fleet.env.clock.wall_ms(),
         };
-        let verdict = timeout(DECISION_TIMEOUT, send_hello(&uplink, &hello)).await;
-        let connected = Instant::now();
-        match verdict.map_err(|_| attempt_error("the hub did not complete the handshake in time"))?? {
-            Verdict::Accepted(welcome) => self.serve_hub_connection(&uplink, *welcome, ca).await?,
-            Verdict::Pending => {
-                let fingerprint = PinnedCa::new(&tls.authority).fingerprint();
-                self.record_connection_failure(
-                    address,
-                    format!("waiting for approval at the hub; this device's fingerprint is {fingerprint}"),
-                );
-                uplink.closed().await;
-            }
-            Verdict::Unavailable => return Err(attempt_error("the hub has no leader")),
-            Verdict::Rejected(reason) => return Err(AttemptError::Rejected(reason)),
-        }
-        if connected.elapsed() >= TCP_PREFERENCE_DURATION {
-            self.prefer = Transport::Quic;
-        }
-        Ok(connected.elapsed())
+        let verdict = uplink.unless_stalled(timeout(DECISION_TIMEOUT, send_hello(&uplink, &hello))).await?;
+        let verdict = verdict.map_err(|_| attempt_error("the hub did not complete the handshake in time"))??;
+        Ok(AnsweredHandshake { uplink, ca, verdict })
     }
 
     async fn serve_hub_connection(
         &self,
         uplink: &Uplink,
+        dialed: &str,
         welcome: Welcome,
         verified_by: PinnedCa,
     ) -> Result<(), AttemptError> {
@@ -205,9 +249,12 @@ impl HubConnection {
         let is_usable = |ca: &[u8]| verify_against_pinned_ca(ca, &uplink.chain, name, &fleet.identity).is_ok();
         let current = uplink.chain.iter().find(|ca| Digest::of(ca) == welcome.ca && is_usable(ca));
         let ca = current.map_or(verified_by, |ca| PinnedCa::new(ca));
+        // Through a proxy, the address of the connection is the proxy's.
+        let is_direct = uplink.transport() == Transport::Quic;
+        let address = dialed.parse().ok().filter(|_| !is_direct).unwrap_or_else(|| uplink.address());
         let learn = |hub: &mut Hub| {
             if hub.stage != Stage::Left {
-                hub.update_from_handshake(&welcome, ca, uplink.address(), fleet.env.clock.wall_ms());
+                hub.update_from_handshake(&welcome, ca, address, fleet.env.clock.wall_ms());
             }
         };
         if let Some(op) = fleet.deps.store.read(|state| hub::update(state, name, learn)) {
@@ -216,21 +263,32 @@ impl HubConnection {
         }
         let presence = new_connection_details(fleet, uplink, welcome.server, welcome.wall_ms);
         let _registration = fleet.connections.add_local(name, uplink, presence);
-        fleet.attempts.send_modify(|attempts| _ = attempts.failures.remove(name));
+        fleet.attempts.send_modify(|attempts| {
+            attempts.failures.remove(name);
+            attempts.reached.insert(name.clone(), ReachedHub { address, servers: welcome.server_addresses.len() });
+        });
         tracing::info!(hub = name, address = %uplink.address(), transport = ?uplink.transport(), "site connection established");
-        // Close a silent connection early if another hub server may be up, or if the connection uses TCP, which does
-        // not survive an address change. Otherwise wait for the idle timeout, which saves a handshake after a short
-        // outage.
-        let has_alternative = welcome.server_addresses.len() > 1 || uplink.transport() == Transport::Tcp;
         let reason = tokio::select! {
             biased;
             reason = inbound::serve(fleet, &self.links, uplink, RemoteEnd::Hub(name.clone())) => reason,
             never = super::reporting::run(fleet, &self.links.deps.gossip, name, uplink) => match never {},
-            reason = uplink.close_when_silent(fleet.settings.keep_alive), if has_alternative => reason,
+            reason = self.close_early_when_silent(uplink) => reason,
             never = fleet.subscribe_to_desired_state(name, uplink) => match never {},
         };
         self.record_connection_failure(&uplink.address().to_string(), format!("the connection was lost: {reason}"));
         Ok(())
+    }
+
+    /// Closes a silent connection early if another hub server may be up, if a firewall may have cut the connection, or
+    /// if the connection uses TCP, which does not survive an address change. Otherwise the idle timeout applies, which
+    /// saves a handshake after a short outage.
+    async fn close_early_when_silent(&self, uplink: &Uplink) -> String {
+        if uplink.transport() == Transport::Quic && !self.transports.suspects_firewall() {
+            let mut attempts = self.fleet.attempts.subscribe();
+            // This cannot fail, because `fleet` owns the sender.
+            let _ = attempts.wait_for(|all| all.reached.get(&self.name).is_some_and(|hub| hub.servers > 1)).await;
+        }
+        uplink.close_when_silent(self.fleet.settings.keep_alive).await
     }
 
     /// Records why there is no connection, and logs the error if it differs from the previous error.

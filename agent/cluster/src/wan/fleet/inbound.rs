@@ -187,7 +187,7 @@ impl Connection {
 
     async fn serve_ping(&self, trailer: &[u8], mut stream: Box<dyn Stream>) -> io::Result<()> {
         let response = match &self.remote {
-            RemoteEnd::Hub(name) => self.fleet.store_renewed_ticket(name, trailer).await?,
+            RemoteEnd::Hub(name) => self.fleet.store_hub_update(name, trailer).await?,
             RemoteEnd::Site(_) => Vec::new(),
         };
         write(&mut stream, &(), &response).await

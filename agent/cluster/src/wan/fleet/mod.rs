@@ -19,7 +19,7 @@
 //! rollout.rs      the hub's leader drives staged rollouts
 //! history.rs      the events that the hub causes or observes
 //! status.rs       the sites as operators see them
-//! tickets.rs      renews a site's ticket when its labels change
+//! hub_updates.rs  tells a connected site its new ticket and the hub's new servers
 //! transport.rs    the interface that the rest of `wan` calls
 //! tunnel.rs       the flow control of a mesh tunnel
 //! tunnel_quota.rs limits on the number and the memory of tunnels
@@ -34,6 +34,7 @@ mod connections;
 mod delivery;
 mod dial;
 mod history;
+mod hub_updates;
 mod inbound;
 mod known_nodes;
 mod outbound;
@@ -46,13 +47,13 @@ mod reports;
 mod rollout;
 mod siblings;
 mod status;
-mod tickets;
 mod transport;
 mod tunnel;
 mod tunnel_quota;
 mod upkeep;
 mod windows;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -153,6 +154,8 @@ pub struct Fleet {
     /// The endpoint and the current certificate, once the WAN port is open.
     endpoint: watch::Sender<Option<(Dialer, Arc<WanTls>)>>,
     attempts: watch::Sender<dial::HubConnectionAttempts>,
+    /// On a hub: the addresses of the live servers; empty if `wan.addresses` is set.
+    server_addresses: watch::Sender<Vec<SocketAddr>>,
     /// The signal that ends the backoff after `join -wan`.
     redial: Notify,
 }
@@ -181,6 +184,7 @@ impl Fleet {
             admissions: tokio::sync::Mutex::default(),
             endpoint: watch::Sender::default(),
             attempts: watch::Sender::default(),
+            server_addresses: watch::Sender::default(),
             redial: Notify::new(),
         });
         wan.attach_site_connections(fleet.clone(), Arc::clone(&fleet.deps.store));

@@ -27,6 +27,7 @@ impl SiteConnections for Fleet {
                 dial::run(&self, &links),
                 self.confirm_bundles(&links.deps.gossip),
                 self.run_hub_maintenance(),
+                self.track_server_addresses(&links),
                 known_nodes::run(&self),
                 rollout::run(&self)
             );

@@ -1,0 +1,166 @@
+//! Keeps a connected site's record of its hub current: renews the site's ticket when its labels change, and announces
+//! new hub servers. The rules are in [`agent_core::fleet::hub`] and [`agent_core::fleet::ticket`].
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use agent_core::backoff::{Backoff, with_jitter};
+use agent_core::fleet::hub::{self, Hub, Stage};
+use agent_core::fleet::ticket::TICKET_BYTES_MAX;
+use agent_core::fleet::wire::{HubUpdate, HubUpdateReceipt, SiteRequest};
+use agent_core::fleet::{Labels, PinnedCa, trailer};
+use agent_core::wan::pool::Status;
+use agent_uplink::Uplink;
+use tokio::time::sleep;
+
+use super::Fleet;
+use super::quota::with_transfer_timeout;
+use crate::wan::exchange::{read_up_to, write};
+use crate::wan::links::Links;
+
+const RECEIPT_BYTES_MAX: usize = 256;
+
+/// The delay before an update that the site could not store is sent again.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(3600));
+
+/// The longest delay before a new server is announced. The delay spreads the sites' updates over time, and combines
+/// servers that join together into one update.
+const ANNOUNCEMENT_DELAY_MAX: Duration = Duration::from_secs(4);
+
+/// Returns the advertised addresses of this datacenter's live servers.
+pub(super) fn live_server_addresses(links: &Links) -> Vec<SocketAddr> {
+    let servers = links.members().into_iter();
+    let servers =
+        servers.filter(|(server, status)| *status == Status::Alive && *server.datacenter == links.identity.datacenter);
+    servers.map(|(server, _)| server.address).collect()
+}
+
+impl Fleet {
+    /// Keeps [`Fleet::server_addresses`] current, so that other changes of the WAN pool wake no site connection.
+    pub(super) async fn track_server_addresses(&self, links: &Links) {
+        // Sites use `wan.addresses` instead of the servers' addresses.
+        if !self.settings.addresses.is_empty() {
+            return;
+        }
+        let mut changed = links.changed.subscribe();
+        loop {
+            let live = live_server_addresses(links);
+            if *self.server_addresses.borrow() != live {
+                self.server_addresses.send_replace(live);
+            }
+            // This cannot fail, because `links` owns the sender.
+            let _ = changed.changed().await;
+        }
+    }
+
+    /// Sends a site the addresses of the hub's servers whenever one of them is not in `announced`. A server that fails
+    /// or returns causes no traffic. Resolves with a reason to close the connection if the site accepts addresses only
+    /// in a handshake.
+    pub(super) async fn announce_new_servers(&self, mut announced: Vec<SocketAddr>, uplink: &Uplink) -> String {
+        let (mut live, mut backoff) = (self.server_addresses.subscribe(), BACKOFF);
+        loop {
+            // This cannot fail, because `self` owns the sender.
+            let _ = live.wait_for(|live| live.iter().any(|address| !announced.contains(address))).await;
+            Box::pin(sleep(with_jitter(ANNOUNCEMENT_DELAY_MAX, self.env.random.u64()))).await;
+            let servers = live.borrow().clone();
+            let update = HubUpdate { server_addresses: servers.clone(), ..HubUpdate::default() };
+            match Box::pin(send_update(uplink, update)).await {
+                Ok(Some(HubUpdateReceipt {})) => {
+                    announced = servers;
+                    backoff.reset();
+                }
+                Ok(None) => {
+                    return "the hub has a new server, and the site's version must reconnect to learn it".into();
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "could not announce the hub's servers to the site; retrying");
+                    Box::pin(sleep(backoff.next_delay())).await;
+                }
+            }
+        }
+    }
+
+    /// Sends a site a new ticket whenever its labels differ from those in its ticket, which are `labels` at first.
+    /// Resolves with a reason to close the connection if the site accepts tickets only in a handshake.
+    pub(super) async fn renew_tickets(&self, name: &str, ca: &PinnedCa, mut labels: Labels, uplink: &Uplink) -> String {
+        let mut backoff = BACKOFF;
+        loop {
+            self.wait_while_record_matches(name, |site| site.labels == labels).await;
+            let Some(site) = self.site(name) else { return std::future::pending().await };
+            let ticket = self.deps.store.read(|state| state.site_ticket(name, ca, &site.labels)).unwrap_or_default();
+            match Box::pin(send_update(uplink, HubUpdate { ticket: Some(ticket), ..HubUpdate::default() })).await {
+                Ok(Some(HubUpdateReceipt {})) => {
+                    labels.clone_from(&site.labels);
+                    backoff.reset();
+                }
+                Ok(None) => return "the site's labels changed, and its version must reconnect to record them".into(),
+                Err(error) => {
+                    tracing::debug!(%error, "could not renew the site's ticket; retrying");
+                    Box::pin(sleep(backoff.next_delay())).await;
+                }
+            }
+        }
+    }
+
+    /// Stores the update in the trailer of a ping from the hub `name`. Returns the trailer of the response.
+    pub(super) async fn store_hub_update(&self, name: &str, ping_trailer: &[u8]) -> io::Result<Vec<u8>> {
+        let Some(HubUpdate { ticket, server_addresses }) = trailer::decode(ping_trailer).map_err(io::Error::other)?
+        else {
+            return Ok(Vec::new());
+        };
+        if let Some(ticket) = ticket {
+            if ticket.len() > TICKET_BYTES_MAX {
+                return Err(io::Error::other("the hub's ticket is too large"));
+            }
+            if self.update_hub_record(name, |hub| hub.ticket = ticket).await? {
+                tracing::info!(hub = name, "stored the hub's record of this site's labels");
+            }
+        }
+        if !server_addresses.is_empty() {
+            self.store_server_addresses(name, &server_addresses).await?;
+        }
+        Ok(trailer::encode(&HubUpdateReceipt {}))
+    }
+
+    async fn store_server_addresses(&self, name: &str, servers: &[SocketAddr]) -> io::Result<()> {
+        let Some(dialed) = self.attempts.borrow().reached.get(name).map(|reached| reached.address) else {
+            return Err(io::Error::other("this server is not connected to the hub"));
+        };
+        let addresses: Vec<_> = servers.iter().map(SocketAddr::to_string).collect();
+        if self.update_hub_record(name, |hub| hub.learn_server_addresses(&addresses, dialed)).await? {
+            tracing::info!(hub = name, servers = servers.len(), "stored the addresses of the hub's servers");
+        }
+        self.attempts.send_modify(|attempts| {
+            if let Some(reached) = attempts.reached.get_mut(name) {
+                reached.servers = servers.len();
+            }
+        });
+        Ok(())
+    }
+
+    /// Changes the record of a hub that this site has not left. Returns whether anything was written.
+    async fn update_hub_record(&self, name: &str, change: impl FnOnce(&mut Hub)) -> io::Result<bool> {
+        let change_unless_left = |hub: &mut Hub| {
+            if hub.stage != Stage::Left {
+                change(hub);
+            }
+        };
+        let Some(op) = self.deps.store.read(|state| hub::update(state, name, change_unless_left)) else {
+            return Ok(false);
+        };
+        self.server().update_documents(vec![op]).await.map_err(io::Error::other)?;
+        Ok(true)
+    }
+}
+
+async fn send_update(uplink: &Uplink, update: HubUpdate) -> io::Result<Option<HubUpdateReceipt>> {
+    let update = trailer::encode(&update);
+    let exchange = async {
+        let mut stream = uplink.open().await.map_err(io::Error::other)?;
+        write(&mut stream, &SiteRequest::Ping, &update).await?;
+        read_up_to(&mut stream, RECEIPT_BYTES_MAX).await
+    };
+    // The response to a ping is encoded as zero bytes, so the whole message is the trailer.
+    trailer::decode(&with_transfer_timeout(update.len(), exchange).await?).map_err(io::Error::other)
+}

@@ -1,0 +1,44 @@
+//! Remembers which transport works for each address of a pool member or a cluster peer.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use agent_uplink::{POOL_KEEP_ALIVE, Transport, TransportChoice, Uplink};
+use parking_lot::Mutex;
+
+/// The maximum number of remembered addresses. A forgotten address is tried over QUIC first.
+const ADDRESSES_MAX: usize = 1_024;
+
+/// The transport choices that differ from the default, by dialed address.
+#[derive(Default)]
+pub(super) struct Transports(Mutex<BTreeMap<SocketAddr, TransportChoice>>);
+
+impl Transports {
+    /// The transport to try first.
+    pub fn preferred(&self, address: SocketAddr) -> Transport {
+        self.0.lock().get(&address).copied().unwrap_or_default().preferred()
+    }
+
+    /// Records that an outbound connection has completed its handshake.
+    pub fn record_connected(&self, uplink: &Uplink) {
+        self.update(uplink.address(), |choice| choice.record_connected(uplink.transport()));
+    }
+
+    /// Records that an outbound connection has ended.
+    pub fn record_end(&self, uplink: &Uplink, lasted: Duration) {
+        self.update(uplink.address(), |choice| choice.record_end(uplink.describe_end(lasted, POOL_KEEP_ALIVE)));
+    }
+
+    fn update(&self, address: SocketAddr, change: impl FnOnce(&mut TransportChoice)) {
+        let mut choices = self.0.lock();
+        let mut choice = choices.remove(&address).unwrap_or_default();
+        change(&mut choice);
+        if choice != TransportChoice::default() {
+            if choices.len() == ADDRESSES_MAX {
+                choices.pop_first();
+            }
+            choices.insert(address, choice);
+        }
+    }
+}

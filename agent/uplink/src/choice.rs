@@ -1,0 +1,133 @@
+//! Chooses the transport that the next connection tries first. No I/O or clock.
+//!
+//! Some firewalls let the first packets of every QUIC connection pass, and drop the rest. A successful handshake is
+//! therefore no proof that a transport works.
+
+use std::time::Duration;
+
+use crate::Transport;
+
+/// After a connection has lasted this long, the next attempt starts with the cheaper transport again.
+const FALLBACK_DURATION: Duration = Duration::from_secs(3600);
+
+/// A connection has stalled if it goes silent within this time after its handshake.
+const STALL_PERIOD: Duration = Duration::from_secs(60);
+
+/// Silence ends a connection after at most this many keepalive intervals.
+const KEEP_ALIVES_UNTIL_TIMEOUT: u32 = 4;
+
+/// The number of consecutive stalled connections after which the other transport is tried first. A single stall may be
+/// an outage.
+const STALLS_BEFORE_FALLBACK: u8 = 2;
+
+/// How a connection ended.
+#[derive(Clone, Copy, Debug)]
+pub struct ConnectionEnd {
+    /// The transport that carried the connection.
+    pub transport: Transport,
+    /// How long the connection was open.
+    pub lasted: Duration,
+    /// The keepalive interval that the connection was dialed with.
+    pub keep_alive: Duration,
+    /// Whether the connection ended because the other side stopped responding.
+    pub went_silent: bool,
+}
+
+/// What the earlier connections over one path have shown about its transports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TransportChoice {
+    cheaper: Transport,
+    /// Whether the cheaper transport has failed recently.
+    uses_fallback: bool,
+    /// The number of consecutive connections that stalled.
+    stalls: u8,
+}
+
+impl Default for TransportChoice {
+    fn default() -> Self {
+        TransportChoice { cheaper: Transport::Quic, uses_fallback: false, stalls: 0 }
+    }
+}
+
+impl TransportChoice {
+    /// The transport to try first.
+    pub fn preferred(&self) -> Transport {
+        if self.uses_fallback { self.cheaper.other() } else { self.cheaper }
+    }
+
+    /// Whether the last connection stalled, so that the next one should be given up as soon as it goes silent.
+    pub fn suspects_firewall(&self) -> bool {
+        self.stalls > 0
+    }
+
+    /// Sets the transport that costs less traffic on this path. It is preferred for as long as it works.
+    pub fn set_cheaper(&mut self, cheaper: Transport) {
+        if cheaper != self.cheaper {
+            *self = TransportChoice { cheaper, ..TransportChoice::default() };
+        }
+    }
+
+    /// Records that the other side has responded over `transport`.
+    pub fn record_connected(&mut self, transport: Transport) {
+        self.uses_fallback = transport != self.cheaper;
+    }
+
+    /// Records the end of a connection.
+    pub fn record_end(&mut self, end: ConnectionEnd) {
+        if end.lasted >= STALL_PERIOD + end.keep_alive * KEEP_ALIVES_UNTIL_TIMEOUT {
+            self.stalls = 0;
+            self.uses_fallback &= end.lasted < FALLBACK_DURATION;
+        } else if end.went_silent {
+            self.stalls += 1;
+            if self.stalls == STALLS_BEFORE_FALLBACK {
+                (self.stalls, self.uses_fallback) = (0, end.transport == self.cheaper);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::KEEP_ALIVE_DEFAULT;
+    use crate::Transport::{Quic, Tcp};
+
+    /// Records a connection over the preferred transport, and returns the transport that is preferred afterward.
+    fn connect_for(choice: &mut TransportChoice, seconds: u64, went_silent: bool) -> Transport {
+        let (transport, lasted) = (choice.preferred(), Duration::from_secs(seconds));
+        choice.record_connected(transport);
+        choice.record_end(ConnectionEnd { transport, lasted, keep_alive: KEEP_ALIVE_DEFAULT, went_silent });
+        choice.preferred()
+    }
+
+    #[test]
+    fn two_stalled_connections_in_a_row_switch_to_the_other_transport() {
+        let mut choice = TransportChoice::default();
+        assert_eq!([(); 4].map(|()| connect_for(&mut choice, 105, true)), [Quic, Tcp, Tcp, Quic]);
+    }
+
+    #[test]
+    fn outages_and_deliberate_closes_do_not_switch_the_transport() {
+        let mut choice = TransportChoice::default();
+        for (seconds, went_silent) in [(105, true), (600, true), (105, true), (1, false), (1, false)] {
+            assert_eq!(connect_for(&mut choice, seconds, went_silent), Quic);
+        }
+    }
+
+    #[test]
+    fn a_fallback_ends_after_a_connection_of_an_hour() {
+        let mut choice = TransportChoice::default();
+        choice.record_connected(Tcp);
+        assert_eq!([3599, 3600].map(|seconds| connect_for(&mut choice, seconds, false)), [Tcp, Quic]);
+    }
+
+    #[test]
+    fn the_cheaper_transport_is_preferred_until_it_fails() {
+        let mut choice = TransportChoice::default();
+        choice.set_cheaper(Tcp);
+        assert_eq!(connect_for(&mut choice, 3600, false), Tcp);
+        choice.record_connected(Quic);
+        choice.set_cheaper(Tcp);
+        assert_eq!(choice.preferred(), Quic);
+    }
+}

@@ -1,0 +1,63 @@
+//! Keeps a server from exchanging packets with an abandoned connection attempt.
+//!
+//! A client that has given up answers each packet with a close, in an Initial packet of 1,200 bytes. The server cannot
+//! tell that packet from a new attempt, and answers with a Retry packet. Without a limit, the two would continue once
+//! per round trip for up to 10 seconds. One unanswered packet ends the exchange.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use quinn::ConnectionId;
+use tokio::time::Instant;
+
+/// The minimum time between two Retry packets for one attempt. A client whose Retry packet was lost repeats its
+/// Initial packet after a second at the earliest.
+const RETRY_INTERVAL_MIN: Duration = Duration::from_millis(750);
+
+/// The maximum number of remembered attempts. A forgotten attempt gets another Retry packet.
+const ATTEMPTS_MAX: usize = 256;
+
+/// The attempts that were sent a Retry packet recently, oldest first.
+#[derive(Default)]
+pub(crate) struct RetryLimit(VecDeque<(Instant, (SocketAddr, ConnectionId))>);
+
+impl RetryLimit {
+    /// Returns whether an attempt may be sent a Retry packet now, and if so, records that packet.
+    pub fn try_acquire(&mut self, now: Instant, attempt: (SocketAddr, ConnectionId)) -> bool {
+        let expired = self.0.partition_point(|(sent, _)| *sent + RETRY_INTERVAL_MIN <= now);
+        self.0.drain(..expired);
+        if self.0.iter().any(|(_, known)| *known == attempt) {
+            return false;
+        }
+        if self.0.len() == ATTEMPTS_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back((now, attempt));
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn attempt(id: usize) -> (SocketAddr, ConnectionId) {
+        (SocketAddr::from(([192, 0, 2, 1], 8302)), ConnectionId::new(&id.to_be_bytes()))
+    }
+
+    #[test]
+    fn an_attempt_gets_a_second_retry_packet_only_after_a_retransmission_timeout() {
+        let (mut limit, start) = (RetryLimit::default(), Instant::now());
+        let allowed = [(0, 1), (50, 1), (50, 2), (999, 1)]
+            .map(|(ms, id)| limit.try_acquire(start + Duration::from_millis(ms), attempt(id)));
+        assert_eq!(allowed, [true, false, true, true]);
+    }
+
+    #[test]
+    fn a_flood_of_attempts_is_answered_in_bounded_memory() {
+        let (mut limit, now) = (RetryLimit::default(), Instant::now());
+        assert!((0..1_000).all(|id| limit.try_acquire(now, attempt(id))));
+        assert_eq!(limit.0.len(), ATTEMPTS_MAX);
+    }
+}

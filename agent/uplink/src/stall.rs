@@ -1,0 +1,53 @@
+//! Detects a path that carries the TLS handshake and nothing after it.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use crate::{Transport, Uplink};
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long all probes may stay unacknowledged. A slow path gets `ROUND_TRIPS_MAX` round trips if that is longer.
+const SILENCE_MAX: Duration = Duration::from_secs(6);
+const ROUND_TRIPS_MAX: u32 = 4;
+
+/// The other side stopped acknowledging packets right after the TLS handshake.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the {} connection went silent after its TLS handshake: check the firewalls on the path",
+    match .0 { Transport::Quic => "QUIC", Transport::Tcp => "TCP" }
+)]
+pub struct Stalled(pub Transport);
+
+impl Uplink {
+    /// Runs the first exchange of a new connection. A server that is only slow to respond still acknowledges packets,
+    /// so the exchange needs a timeout of its own. An exchange that takes less than a second causes no extra traffic.
+    ///
+    /// # Errors
+    /// The other side acknowledges nothing. The connection is then closed.
+    pub async fn unless_stalled<T>(&self, exchange: impl Future<Output = T>) -> Result<T, Stalled> {
+        tokio::select! {
+            biased;
+            result = exchange => Ok(result),
+            () = self.probe_until_silent() => {
+                let stalled = Stalled(self.transport());
+                self.close(&stalled.to_string());
+                Err(stalled)
+            }
+        }
+    }
+
+    async fn probe_until_silent(&self) {
+        let (mut received, mut silence) = (self.acknowledgments_received(), Duration::ZERO);
+        // An exchange on a closed connection ends with a more precise error.
+        while self.has_ended()
+            || silence < SILENCE_MAX.max(Duration::from_micros(self.rtt_us().into()) * ROUND_TRIPS_MAX)
+        {
+            sleep(PROBE_INTERVAL).await;
+            let before = std::mem::replace(&mut received, self.acknowledgments_received());
+            silence = if received == before { silence + PROBE_INTERVAL } else { Duration::ZERO };
+            self.send_probe();
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! Sites, federated datacenters and peers find an address and a transport that work.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::thread;
+
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, Binary};
+use real::http::{get, request};
+use real::pool::poll_until;
+use serde_json::json;
+
+const WAN_PORT: u16 = 8302;
+
+/// The bit of a QUIC packet's first byte that only handshake packets have.
+const LONG_HEADER_BIT: u8 = 0x80;
+
+fn start_datacenter(address: Ipv4Addr, name: &str, more: &[&str]) -> Agent {
+    let mut agent = Agent::start_at(address, Binary::Lictor, &[&["-dev", "-datacenter", name], more].concat());
+    agent.wait_for_leadership();
+    agent
+}
+
+/// Runs a command that must succeed, and returns the first line of its output.
+fn run(agent: &Agent, words: &[&str]) -> String {
+    let (succeeded, output) = agent.run_cli(words);
+    assert!(succeeded, "{words:?}: {output}");
+    output.lines().next().unwrap_or_default().to_owned()
+}
+
+fn wait_until_reachable(from: &Agent, datacenter: &str) {
+    poll_until(AGENT_TIMEOUT, datacenter, || {
+        (request(from.address, "GET", &format!("/v1/catalog/nodes?dc={datacenter}"), b"").status == 200).then_some(())
+    });
+}
+
+/// Starts the datacenter `hub` behind a firewall for one client. The firewall forwards TCP, and the UDP packets whose
+/// first byte satisfies `passes`. Returns the agent and its public address.
+fn start_hub_behind_firewall(passes: fn(u8) -> bool) -> (Agent, SocketAddr) {
+    let (host, public) = (unique_address(), SocketAddr::from((unique_address(), WAN_PORT)));
+    let server = SocketAddr::from((host, WAN_PORT));
+    let udp = UdpSocket::bind(public).expect("the address is the test's own");
+    thread::spawn(move || {
+        let (mut packet, mut client) = ([0; 2048], None);
+        while let Ok((size, from)) = udp.recv_from(&mut packet) {
+            let client = *client.get_or_insert(from);
+            if passes(packet[0]) {
+                // A failed send counts as a lost packet.
+                let _ = udp.send_to(&packet[..size], if from == server { client } else { server });
+            }
+        }
+    });
+    let tcp = TcpListener::bind(public).expect("the address is the test's own");
+    thread::spawn(move || {
+        for client in tcp.incoming().flatten() {
+            let Ok(upstream) = TcpStream::connect(server) else { continue };
+            for ends in [[&client, &upstream], [&upstream, &client]] {
+                let [mut from, mut to] = ends.map(|end| end.try_clone().expect("a free descriptor"));
+                thread::spawn(move || io::copy(&mut from, &mut to));
+            }
+        }
+    });
+    (start_datacenter(host, "hub", &[&format!("-advertise-wan={}", public.ip())]), public)
+}
+
+fn is_handshake_packet(first_byte: u8) -> bool {
+    first_byte & LONG_HEADER_BIT != 0
+}
+
+/// Joins a new datacenter to `hub` with an invitation of this kind, and waits until requests work in both directions.
+fn join(hub: &Agent, kind: &str) -> Agent {
+    let shop = start_datacenter(unique_address(), "shop", &["-retry-join-wan", &run(hub, &["invite", kind])]);
+    wait_until_reachable(hub, "shop");
+    wait_until_reachable(&shop, "hub");
+    shop
+}
+
+/// Exports the service `web` with this address to the peer `peer`.
+fn export_web(agent: &Agent, address: &str, peer: &str) {
+    let service = json!({"Name": "web", "Address": address, "Port": 80});
+    let export = json!({"Kind": "exported-services", "Services": [{"Name": "web", "Consumers": [{"Peer": peer}]}]});
+    for (path, body) in [("/v1/agent/service/register", service), ("/v1/config", export)] {
+        assert_eq!(request(agent.address, "PUT", path, body.to_string().as_bytes()).status, 200, "{path}");
+    }
+}
+
+fn establish_peering(hub: &Agent, shop: &Agent, token_flags: &[&str]) {
+    let token = run(hub, &[&["peering", "generate-token", "-name=shop"], token_flags].concat());
+    run(shop, &["peering", "establish", "-name=hub", "-peering-token", &token]);
+}
+
+/// Asserts that the first query for the service `web` of `peer` returns this address.
+fn assert_web_address(agent: &Agent, peer: &str, address: &str) {
+    assert_eq!(get(agent.address, &format!("/v1/catalog/service/web?peer={peer}"))[0]["ServiceAddress"], address);
+}
+
+#[test]
+fn a_site_connects_over_tcp_if_only_quic_handshakes_pass() {
+    let (hub, _) = start_hub_behind_firewall(is_handshake_packet);
+    let _shop = join(&hub, "-site");
+    assert_eq!(get(hub.address, "/v1/site/shop")["Transport"], "tcp");
+}
+
+#[test]
+fn a_datacenter_federates_over_tcp_if_only_quic_handshakes_pass() {
+    join(&start_hub_behind_firewall(is_handshake_packet).0, "-wan");
+}
+
+#[test]
+fn a_datacenter_federates_over_tcp_if_udp_is_blocked() {
+    join(&start_hub_behind_firewall(|_| false).0, "-wan");
+}
+
+#[test]
+fn clusters_peer_over_tcp_if_only_quic_handshakes_pass() {
+    let (hub, public) = start_hub_behind_firewall(is_handshake_packet);
+    let shop = start_datacenter(unique_address(), "shop", &[]);
+    export_web(&hub, "192.0.2.1", "shop");
+    establish_peering(&hub, &shop, &[&format!("-server-external-addresses={public}")]);
+    assert_web_address(&shop, "hub", "192.0.2.1");
+}
+
+#[test]
+fn a_rebuilt_accepting_cluster_answers_as_soon_as_it_is_peered_again() {
+    let (address, shop) = (unique_address(), start_datacenter(unique_address(), "shop", &[]));
+    for web in ["192.0.2.1", "192.0.2.2", "192.0.2.3"] {
+        let hub = start_datacenter(address, "hub", &[]);
+        export_web(&hub, web, "shop");
+        establish_peering(&hub, &shop, &[]);
+        assert_web_address(&shop, "hub", web);
+        hub.kill();
+    }
+}
+
+#[test]
+fn a_cluster_is_disconnected_when_another_cluster_takes_over_its_peering() {
+    let [hub, mut old, new] = ["hub", "old", "new"].map(|name| start_datacenter(unique_address(), name, &[]));
+    export_web(&old, "192.0.2.1", "hub");
+    export_web(&new, "192.0.2.2", "hub");
+    establish_peering(&hub, &old, &[]);
+    establish_peering(&hub, &new, &[]);
+    old.wait_for_line("the peering was established again with a new peering token");
+    poll_until(AGENT_TIMEOUT, "the new cluster's service", || {
+        let response = request(hub.address, "GET", "/v1/catalog/service/web?peer=shop", b"").text();
+        assert!(!response.contains("192.0.2.1"), "{response}");
+        response.contains("192.0.2.2").then_some(())
+    });
+}
+
+#[test]
+fn a_restarted_site_finds_the_hub_servers_that_joined_while_it_was_connected() {
+    let folder = tempfile::tempdir().expect("a temporary directory");
+    let start = |node: &str, address, more: &[&str]| {
+        Agent::start_member(folder.path(), node, address, &[], &[&["-server"], more].concat())
+    };
+    let mut first = start("h1", unique_address(), &["-bootstrap", "-datacenter=hub"]);
+    first.wait_for_leadership();
+    let (address, invitation) = (unique_address(), run(&first, &["invite", "-site"]));
+    let start_shop = || start("shop", address, &["-bootstrap", "-datacenter=shop", "-retry-join-wan", &invitation]);
+    let mut shop = start_shop();
+    shop.wait_for_line("site connection established");
+
+    let others = ["h2", "h3"].map(|node| {
+        start(node, unique_address(), &["-datacenter=hub", "-retry-join", &run(&first, &["invite", "-server"])])
+    });
+    shop.wait_for_line("stored the addresses of the hub's servers");
+    poll_until(AGENT_TIMEOUT, "three voters", || {
+        (first.run_cli(&["operator", "raft", "list-peers"]).1.matches("true").count() == 3).then_some(())
+    });
+    shop.kill();
+    first.kill();
+    let _shop = start_shop();
+    wait_until_reachable(&others[0], "shop");
+}
