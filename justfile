@@ -243,6 +243,11 @@ bench *ARGS:
     LICTOR="${LICTOR:-$(cross/binary "$(uname -m)" full)}"; CONSUL="${CONSUL:-$(tests/real/get-consul --etcd)}"; \
         export LICTOR CONSUL; "${CARGO_TARGET_DIR:-target}/release/bench" {{ARGS}}
 
+# Measure the traffic of idle sites behind NATs, in about 10 minutes. LICTOR=path skips the build. Needs root.
+bench-nat SECONDS="300":
+    [ -n "${LICTOR:-}" ] || just build
+    tests/bench/nat "${LICTOR:-${CARGO_TARGET_DIR:-target}/debug/lictor}" {{SECONDS}}
+
 # Build one static binary into dist/: x86_64 or aarch64, full or edge.
 binary ARCHITECTURE FLAVOR="full":
     cross/binary {{ARCHITECTURE}} {{FLAVOR}}

@@ -10,6 +10,7 @@ pub use agent_core::fleet::policy::SitePolicy;
 pub use agent_core::fleet::report::{
     CauseKind, Health, Problem, ProblemKind, RejectedRevision, RevertedRevision, ServiceHealth, SiteStatus,
 };
+pub use agent_core::fleet::traffic::format_megabytes;
 pub use agent_core::fleet::window::Window;
 use serde::{Deserialize, Serialize};
 
@@ -56,6 +57,10 @@ pub struct SiteView {
     pub hub_server: Option<String>,
     /// `quic` or `tcp`.
     pub transport: Option<String>,
+    /// The time between the keepalives of an online site; `None` for a site of version 0.7.
+    pub keep_alive_seconds: Option<u16>,
+    /// The traffic between the site and the hub in this calendar month (UTC), in both directions and with IP headers.
+    pub bytes_this_month: Option<u64>,
     /// How far the site's clock was ahead of the hub's clock when the site connected.
     pub clock_skew_ms: Option<i64>,
     /// The address of a second device that has recently presented the same key.

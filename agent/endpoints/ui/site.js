@@ -70,7 +70,7 @@ function describeSkew(skew_ms) {
 }
 
 /** @param {{ site: Site, device: import('./fleet-status.js').Device, at: number }} props */
-function Facts({ site: { Report: report, DesiredRevision: desired, Behind: isBehind, Window: window, ClockSkewMs: skew }, device, at }) {
+function Facts({ site: { Report: report, DesiredRevision: desired, Behind: isBehind, Window: window, ClockSkewMs: skew, KeepAliveSeconds: keepAlive, BytesThisMonth: bytes }, device, at }) {
   const hold = useDelivery().data?.Hold;
   const applied = report?.AppliedRevision ? `${report.AppliedRevision}${report.Converged ? '' : ' (nodes are still loading it)'}` : 'none';
   return html`<dl class="facts panel">
@@ -80,6 +80,8 @@ function Facts({ site: { Report: report, DesiredRevision: desired, Behind: isBeh
     ${window && html`<div><dt>Maintenance window</dt><dd>${describeWindow(window)}</dd></div>`}
     <div><dt>Version</dt><dd>lictor ${device.Version}</dd></div>
     <div><dt>Clock skew</dt><dd>${describeSkew(skew)}</dd></div>
+    ${typeof keepAlive === 'number' && html`<div><dt>Keepalive</dt><dd>every ${keepAlive} s</dd></div>`}
+    ${typeof bytes === 'number' && html`<div><dt>Traffic this month</dt><dd>${(bytes / 1e6).toFixed(1)} MB</dd></div>`}
     <div><dt>Node</dt><dd>${device.Node}</dd></div>
     <div><dt>Address</dt><dd>${device.Address}</dd></div>
     <div><dt>Fingerprint</dt><dd><${Copy} text=${device.Fingerprint} /></dd></div>

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -80,13 +81,15 @@ pub(crate) enum NetworkPath {
 /// unfinished streams fail.
 #[derive(Clone)]
 pub struct Uplink {
-    shared: Arc<ConnectionState>,
+    pub(crate) shared: Arc<ConnectionState>,
     /// The unverified certificate chain of the other side, leaf first.
     pub chain: Arc<[CertificateDer<'static>]>,
 }
 
 pub(crate) struct ConnectionState {
-    connection: Connection,
+    pub connection: Connection,
+    /// The bytes that [`Uplink::take_uncounted_bytes`] has returned.
+    pub counted_bytes: AtomicU64,
     path: NetworkPath,
     is_site: bool,
     tunnels: Arc<parking_lot::Mutex<TunnelCount>>,
@@ -113,6 +116,7 @@ impl Uplink {
         Uplink {
             shared: Arc::new(ConnectionState {
                 connection,
+                counted_bytes: AtomicU64::new(0),
                 path,
                 is_site,
                 tunnels: Arc::default(),
@@ -168,8 +172,7 @@ impl Uplink {
     pub async fn send_heartbeats(&self, interval: Duration) -> Infallible {
         loop {
             tokio::time::sleep(interval).await;
-            // Ignore the error: the task that serves the connection notices when the connection closes.
-            let _ = self.shared.connection.send_datagram(Bytes::from_static(&[0]));
+            self.send_keep_alive();
         }
     }
 
@@ -271,12 +274,6 @@ impl Uplink {
         let went_silent = matches!(self.shared.connection.close_reason(), Some(ConnectionError::TimedOut))
             || self.shared.local_reason.get().is_some_and(|reason| reason == SILENCE_CLOSE_REASON);
         ConnectionEnd { transport: self.transport(), lasted, keep_alive, went_silent }
-    }
-
-    /// Sends a packet that the other side must acknowledge.
-    pub(crate) fn send_probe(&self) {
-        // Ignore the error: the task that serves the connection notices when the connection closes.
-        let _ = self.shared.connection.send_datagram(Bytes::from_static(&[0]));
     }
 
     pub(crate) fn acknowledgments_received(&self) -> u64 {

@@ -9,6 +9,7 @@
 //! connection.rs  an open connection
 //! error.rs       the errors of endpoints, connections and streams
 //! silence.rs     detects a dead hub server
+//! metering.rs    traffic with its headers, and extra keepalives
 //! config.rs      timeouts, windows and limits
 //! tunnel.rs      QUIC packets inside TLS over TCP
 //! proxy.rs       HTTP CONNECT proxies
@@ -32,6 +33,7 @@ mod congestion;
 mod connection;
 mod dial;
 mod error;
+mod metering;
 mod priority;
 mod proxy;
 mod queue_limit;

@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::config::tcp_keep_alive_interval;
+use crate::Uplink;
 use crate::connection::SILENCE_CLOSE_REASON;
-use crate::{Transport, Uplink};
 
 /// How long a keepalive may stay unanswered. QUIC retransmits the keepalive several times during this period.
 const KEEPALIVE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -18,8 +17,7 @@ impl Uplink {
     /// Closes the connection once a keepalive goes unanswered, and returns the close reason. `keep_alive` is the
     /// interval that the connection was dialed with.
     pub async fn close_when_silent(&self, keep_alive: Duration) -> String {
-        let interval =
-            if self.transport() == Transport::Tcp { tcp_keep_alive_interval(keep_alive) } else { keep_alive };
+        let interval = self.keep_alive_interval(keep_alive);
         let (mut received, mut silence) = (self.traffic_counters().bytes_received, Duration::ZERO);
         while silence < interval + KEEPALIVE_RESPONSE_TIMEOUT {
             sleep(CHECK_INTERVAL).await;

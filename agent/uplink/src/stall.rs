@@ -47,7 +47,7 @@ impl Uplink {
             sleep(PROBE_INTERVAL).await;
             let before = std::mem::replace(&mut received, self.acknowledgments_received());
             silence = if received == before { silence + PROBE_INTERVAL } else { Duration::ZERO };
-            self.send_probe();
+            self.send_keep_alive();
         }
     }
 }

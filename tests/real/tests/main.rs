@@ -67,6 +67,7 @@ mod sdk;
 mod secure_example;
 mod shortages;
 mod site_reports;
+mod site_traffic;
 mod sites;
 mod size;
 mod smoke;

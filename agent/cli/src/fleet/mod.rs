@@ -5,4 +5,5 @@ pub mod hold;
 pub mod rollout;
 pub(crate) mod site;
 pub(crate) mod site_status;
+mod site_traffic;
 pub(crate) mod window;

@@ -1,6 +1,6 @@
 //! The `site` commands that show what sites report: `list`, `read`, `summary`, and the pass-through to one site.
 
-use agent_api::site::{DeviceView, FleetSummary, Problem, RejectedRevision, ReportView, SiteView};
+use agent_api::site::{DeviceView, FleetSummary, Problem, RejectedRevision, ReportView, SiteView, format_megabytes};
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
 
@@ -60,6 +60,16 @@ pub const COMMANDS: &[Command] = &[
         examples: &["site summary"],
         flags: &[FORMAT],
         run: Some(print_fleet_summary),
+        ..COMMAND_DEFAULTS
+    },
+    Command {
+        name: "site traffic",
+        synopsis: "List the traffic of each site in this month",
+        about: "Lists each site's transport, keepalive interval and traffic with the hub in this calendar month (UTC).\n\
+            The site with the most traffic comes first. The command contacts no site.",
+        examples: &["site traffic"],
+        flags: &[FORMAT],
+        run: Some(super::site_traffic::list_traffic),
         ..COMMAND_DEFAULTS
     },
     Command {
@@ -210,6 +220,8 @@ fn format_site_details(site: &SiteView) -> String {
         ("Invitation", site.device.as_ref().and_then(|device| device.invitation.clone())),
         ("Hub server", site.hub_server.clone()),
         ("Transport", site.transport.clone()),
+        ("Keepalive", site.keep_alive_seconds.map(|seconds| format!("{seconds}s"))),
+        ("Traffic", site.bytes_this_month.map(|bytes| format!("{} this month", format_megabytes(bytes)))),
         ("Clock skew", site.clock_skew_ms.map(|ms| format!("{:+.1}s", ms as f64 / 1000.0))),
         ("Duplicate at", site.duplicate.map(|address| address.to_string())),
         ("Reported", report.map(|report| format!("{} ({})", report.received, format_report_age(report)))),

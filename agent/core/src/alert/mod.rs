@@ -81,7 +81,7 @@ impl Notifier {
             self.fleet.rescan();
         }
         self.checks.observe(state, |key, observation| self.tracker.observe(now, key, observation));
-        self.fleet.observe(now, state, &queue, |key, observation| self.tracker.observe(now, key, observation));
+        self.fleet.observe(now, wall_ms, state, &queue, |key, observation| self.tracker.observe(now, key, observation));
         let mut ops = self.tracker.plan(now, wall_ms, &queue);
         ops.extend(self.delivery.dequeue_delivered_op(&queue));
         ops

@@ -51,39 +51,57 @@ pub struct Sources {
     pub unhealthy_sites: bool,
     /// Whether to watch for rollouts that fail.
     pub rollouts: bool,
+    /// The monthly traffic above which a site raises an alert, if the notifier watches traffic.
+    pub traffic_budget_bytes: Option<u64>,
 }
 
 impl Default for Sources {
     fn default() -> Sources {
-        Sources { checks: true, offline_sites: false, unhealthy_sites: false, rollouts: false }
+        Sources {
+            checks: true,
+            offline_sites: false,
+            unhealthy_sites: false,
+            rollouts: false,
+            traffic_budget_bytes: None,
+        }
     }
 }
 
 /// The valid entries of the `sources` setting.
-const SOURCE_NAMES: [&str; 4] = ["checks", "offline-sites", "unhealthy-sites", "rollouts"];
+const SOURCE_NAMES: [&str; 5] = ["checks", "offline-sites", "unhealthy-sites", "rollouts", "site-traffic"];
 
-/// The `sources` setting is empty or has an unknown name.
+/// Why the `sources` setting is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("sources must list one or more of {}", SOURCE_NAMES.join(", "))]
-pub struct InvalidSources;
+pub enum InvalidSources {
+    /// The list is empty or has an unknown name.
+    #[error("sources must list one or more of {}", SOURCE_NAMES.join(", "))]
+    Names,
+    /// Traffic is watched without a budget, or a budget is set but not watched.
+    #[error("the source \"site-traffic\" and traffic_budget_mb need each other: set both or neither")]
+    TrafficBudget,
+}
 
 impl Sources {
-    /// Reads the `sources` setting.
+    /// Reads the `sources` and `traffic_budget_mb` settings.
     ///
     /// # Errors
-    /// The list is empty or has an unknown name.
-    pub fn parse(names: &[String]) -> Result<Sources, InvalidSources> {
+    /// See [`InvalidSources`].
+    pub fn parse(names: &[String], traffic_budget_mb: Option<u64>) -> Result<Sources, InvalidSources> {
         if names.is_empty() || names.iter().any(|name| !SOURCE_NAMES.contains(&name.as_str())) {
-            return Err(InvalidSources);
+            return Err(InvalidSources::Names);
         }
-        let [checks, offline_sites, unhealthy_sites, rollouts] =
+        let [checks, offline_sites, unhealthy_sites, rollouts, site_traffic] =
             SOURCE_NAMES.map(|known| names.iter().any(|name| name == known));
-        Ok(Sources { checks, offline_sites, unhealthy_sites, rollouts })
+        if site_traffic != traffic_budget_mb.is_some() {
+            return Err(InvalidSources::TrafficBudget);
+        }
+        let traffic_budget_bytes = traffic_budget_mb.map(|megabytes| megabytes.saturating_mul(1_000_000));
+        Ok(Sources { checks, offline_sites, unhealthy_sites, rollouts, traffic_budget_bytes })
     }
 
     /// Whether the notifier needs the state of the sites.
     pub fn watches_sites(self) -> bool {
-        self.offline_sites || self.unhealthy_sites || self.rollouts
+        self.offline_sites || self.unhealthy_sites || self.rollouts || self.traffic_budget_bytes.is_some()
     }
 }
 

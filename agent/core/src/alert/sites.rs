@@ -1,4 +1,4 @@
-//! The alert sources of a hub: offline sites, unhealthy sites and rollouts.
+//! The alert sources of a hub: offline sites, unhealthy sites, traffic and rollouts.
 //!
 //! Each pass over the sites lists the subjects that are failing or silenced. Every other subject is clear, including
 //! an open alert of an earlier leader or version that no rule claims.
@@ -8,6 +8,7 @@
 //! causes.rs     the causes for which a site raises alerts
 //! unhealthy.rs  one alert for each cause at each site, within limits
 //! group.rs      one alert that stands for many sites
+//! traffic.rs    sites that are over their monthly traffic budget
 //! rollout.rs    a rollout that has stopped, or whose revision fails later
 //! ```
 
@@ -15,6 +16,7 @@ mod causes;
 mod group;
 mod offline;
 mod rollout;
+mod traffic;
 mod unhealthy;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +30,7 @@ use crate::fleet::report::SiteState;
 use crate::level::SAFE_ROLLOUTS;
 use crate::plugin::notification::{AffectedCheck, Severity};
 use crate::state::State;
-use crate::state::tables::{Collection, Index};
+use crate::state::tables::{Collection, Index, UnixMs};
 use crate::token_bucket::Rate;
 use offline::OfflineSites;
 use unhealthy::UnhealthySites;
@@ -155,6 +157,7 @@ impl FleetSource {
     pub fn observe(
         &mut self,
         now: Instant,
+        wall_ms: UnixMs,
         state: &State,
         queue: &Queue<'_>,
         mut report: impl FnMut(String, Observation),
@@ -177,6 +180,7 @@ impl FleetSource {
         let sites_if = |is_selected: bool| if is_selected { &self.sites[..] } else { &[] };
         self.offline.observe(&mut pass, sites_if(self.sources.offline_sites), self.offline_after);
         self.unhealthy.observe(&mut pass, sites_if(self.sources.unhealthy_sites));
+        traffic::observe(&mut pass, &self.sites, self.sources.traffic_budget_bytes, wall_ms);
         let rollout = state.rollout_head().filter(|_| self.sources.rollouts).map(|head| head.rollout);
         rollout::observe(&mut pass, rollout.as_ref(), &self.sites);
         self.active.iter().for_each(|key| pass.resolve(key, None));

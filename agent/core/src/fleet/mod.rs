@@ -18,6 +18,7 @@ pub mod handshake_limit;
 pub mod history;
 pub mod hub;
 pub mod invitation;
+pub mod keep_alive;
 pub mod numbering;
 pub mod policy;
 pub mod registry;
@@ -26,6 +27,7 @@ pub mod rollout;
 #[cfg(test)]
 mod tests;
 pub mod ticket;
+pub mod traffic;
 pub mod trailer;
 pub mod window;
 pub mod wire;

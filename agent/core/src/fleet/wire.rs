@@ -127,7 +127,8 @@ pub struct HubUpdateReceipt {}
 /// The start of a stream. The payload is the body of an HTTP request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SiteRequest {
-    /// Tests whether the other end is alive. A hub may append a [`HubUpdate`].
+    /// Tests whether the other end is alive. A hub may append a [`HubUpdate`], and a site a
+    /// [`super::keep_alive::Probe`].
     Ping,
     /// A request of a client.
     Call(Call),

@@ -11,7 +11,8 @@ use serde_json::Value;
 
 use super::build::Reader;
 
-const KEYS: [&str; 8] = ["plugin", "config", "sources", "filter", "for", "flap_window", "offline_after", "queue_size"];
+const KEYS: [&str; 9] =
+    ["plugin", "config", "sources", "filter", "for", "flap_window", "offline_after", "queue_size", "traffic_budget_mb"];
 const NOTIFIERS_MAX: usize = 64;
 const QUEUE_SIZE_MAX: u64 = 100_000;
 
@@ -77,15 +78,24 @@ fn parse_notifier_settings(body: &Value, plugins: &PluginDeclarations) -> Result
             .filter(|size| (1..=QUEUE_SIZE_MAX).contains(size))
             .ok_or_else(|| format!("queue_size must be a number from 1 to {QUEUE_SIZE_MAX}"))?,
     };
-    let sources = match fields.get("sources") {
-        None => Sources::default(),
-        Some(_) => Sources::parse(&fields.strings("sources").map_err(describe)?).map_err(|error| error.to_string())?,
+    let names = match fields.get("sources") {
+        None => vec!["checks".to_owned()],
+        Some(_) => fields.strings("sources").map_err(describe)?,
     };
+    let sources = Sources::parse(&names, read_traffic_budget(&fields)?).map_err(|error| error.to_string())?;
     if !sources.checks && !filter.is_empty() {
         return Err("filter selects health checks only: add \"checks\" to sources, or remove filter".to_owned());
     }
     let filter = CheckFilter::compile(&filter).map_err(|error| format!("filter: {error}"))?;
     Ok(NotifierSettings { plugin, config: SecretConfig::new(config.collect()), sources, filter, policy })
+}
+
+fn read_traffic_budget(fields: &Fields<'_>) -> Result<Option<u64>, String> {
+    let Some(value) = fields.get("traffic_budget_mb") else { return Ok(None) };
+    match value.as_u64() {
+        Some(megabytes @ 1..) => Ok(Some(megabytes)),
+        _ => Err(format!("traffic_budget_mb must be a positive whole number of megabytes, such as 50, not {value}")),
+    }
 }
 
 fn read_duration_field(fields: &Fields<'_>, key: &str, default: Duration) -> Result<Duration, String> {
@@ -131,7 +141,16 @@ mod tests {
             }
         );
         assert_eq!(a.sources, Sources::default());
-        assert_eq!(b.sources, Sources { checks: false, offline_sites: true, unhealthy_sites: false, rollouts: true });
+        assert_eq!(
+            b.sources,
+            Sources {
+                checks: false,
+                offline_sites: true,
+                unhealthy_sites: false,
+                rollouts: true,
+                traffic_budget_bytes: None
+            }
+        );
         let config: Value = serde_json::from_str(&b.config.to_unredacted_json()).unwrap();
         assert_eq!(config, serde_json::json!({"url": "https://example.com/secret", "labels": {"team": "ops"}}));
         assert!(!format!("{loaded:?}").contains("example.com"));
@@ -146,6 +165,9 @@ mod tests {
             (r#"notify "a" { plugin = "other" }"#, r#"plugin "other" is not declared"#),
             (r#"notify "a" { plugin = "hook" after = "1s" }"#, "unknown key after; valid keys are plugin, config"),
             (r#"notify "a" { plugin = "hook" sources = ["sites"] }"#, "sources must list one or more of checks"),
+            (r#"notify "a" { plugin = "hook" sources = ["site-traffic"] }"#, "set both or neither"),
+            (r#"notify "a" { plugin = "hook" traffic_budget_mb = 50 }"#, "set both or neither"),
+            (r#"notify "a" { plugin = "hook" traffic_budget_mb = "50MB" }"#, "traffic_budget_mb must be a positive"),
             (r#"notify "a" { plugin = "hook" sources = [] }"#, "sources must list one or more of checks"),
             (r#"notify "a" { plugin = "hook" sources = ["rollouts"] filter = "Node == x" }"#, "filter selects health"),
             (r#"notify "a" { plugin = "hook" for = 30 }"#, "for must be a duration with a unit"),

@@ -192,7 +192,9 @@ impl AcceptedSite {
             reason = fleet.renew_tickets(&name, &ca, labels, &uplink) => reason,
             reason = fleet.announce_new_servers(servers, &uplink) => reason,
             never = check_duplicate => never,
+            never = fleet.count_traffic_periodically(&name, &uplink) => match never {},
         };
+        fleet.count_traffic(&name, &uplink);
         uplink.close(&reason);
         tracing::info!(site = name, reason = ?reason, "site disconnected");
     }

@@ -12,6 +12,7 @@ use agent_core::fleet::PinnedCa;
 use agent_core::fleet::admission::Rejection;
 use agent_core::fleet::dial::{HubSchedule, Outcome, find_same_host_other_port};
 use agent_core::fleet::hub::{self, Hub, Stage};
+use agent_core::fleet::keep_alive::TcpMove;
 use agent_core::fleet::wire::{Credential, Hello, Verdict, Welcome};
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
@@ -24,6 +25,7 @@ use super::Fleet;
 use super::accept::DECISION_TIMEOUT;
 use super::connections::new_connection_details;
 use super::inbound::{self, RemoteEnd};
+use super::keep_alive::{HubPath, MOVE_TO_TCP_REASON};
 use crate::ServerError;
 use crate::wan::FailureView;
 use crate::wan::exchange::{read_up_to, split_message, write};
@@ -97,6 +99,7 @@ pub(super) async fn run(fleet: &Arc<Fleet>, links: &Arc<Links>) {
                 links: Arc::clone(links),
                 name: name.clone(),
                 transports: TransportChoice::default(),
+                tcp_move: TcpMove::default(),
             };
             running
                 .entry(name)
@@ -115,6 +118,7 @@ struct HubConnection {
     links: Arc<Links>,
     name: String,
     transports: TransportChoice,
+    tcp_move: TcpMove,
 }
 
 impl HubConnection {
@@ -171,8 +175,19 @@ impl HubConnection {
             Verdict::Unavailable => return Err(attempt_error("the hub has no leader")),
             Verdict::Rejected(reason) => return Err(AttemptError::Rejected(reason)),
         }
-        self.transports.record_end(uplink.describe_end(connected.elapsed(), self.fleet.settings.keep_alive));
+        self.transports.record_end(uplink.describe_end(connected.elapsed(), self.keep_alive()));
+        if uplink.closed().await == MOVE_TO_TCP_REASON {
+            self.tcp_move.start(self.fleet.env.now());
+        } else {
+            self.tcp_move.finish(self.fleet.env.now());
+        }
+        self.transports.set_cheaper(if self.tcp_move.is_active() { Transport::Tcp } else { Transport::Quic });
         Ok(connected.elapsed())
+    }
+
+    /// The keepalive interval to dial with.
+    fn keep_alive(&self) -> Duration {
+        self.tcp_move.dial_interval(self.fleet.settings.keep_alive)
     }
 
     fn own_fingerprint(&self) -> String {
@@ -193,7 +208,7 @@ impl HubConnection {
 
     async fn dial(&self, dialer: &Dialer, hub: &Hub, address: &str, prefer: Transport) -> Result<Uplink, AttemptError> {
         let fleet = &self.fleet;
-        let (keep_alive, proxy) = (fleet.settings.keep_alive, fleet.settings.proxy.clone());
+        let (keep_alive, proxy) = (self.keep_alive(), fleet.settings.proxy.clone());
         let options = HubDialOptions { keep_alive, prefer, proxy };
         let mut uplink = dialer.dial_hub(address, &options).await.map_err(attempt_error)?;
         // The hub's `wan.extra_tcp_port` does not accept QUIC, but another port of the same host may accept it.
@@ -268,11 +283,14 @@ impl HubConnection {
             attempts.reached.insert(name.clone(), ReachedHub { address, servers: welcome.server_addresses.len() });
         });
         tracing::info!(hub = name, address = %uplink.address(), transport = ?uplink.transport(), "site connection established");
+        fleet.set_keep_alive_interval(name, uplink.keep_alive_interval(self.keep_alive()));
+        let path = HubPath { hub: name, address: dialed, uplink };
         let reason = tokio::select! {
             biased;
             reason = inbound::serve(fleet, &self.links, uplink, RemoteEnd::Hub(name.clone())) => reason,
             never = super::reporting::run(fleet, &self.links.deps.gossip, name, uplink) => match never {},
             reason = self.close_early_when_silent(uplink) => reason,
+            reason = fleet.adapt_keep_alive(path, self.tcp_move) => reason,
             never = fleet.subscribe_to_desired_state(name, uplink) => match never {},
         };
         self.record_connection_failure(&uplink.address().to_string(), format!("the connection was lost: {reason}"));
@@ -288,7 +306,7 @@ impl HubConnection {
             // This cannot fail, because `fleet` owns the sender.
             let _ = attempts.wait_for(|all| all.reached.get(&self.name).is_some_and(|hub| hub.servers > 1)).await;
         }
-        uplink.close_when_silent(self.fleet.settings.keep_alive).await
+        uplink.close_when_silent(self.keep_alive()).await
     }
 
     /// Records why there is no connection, and logs the error if it differs from the previous error.

@@ -188,7 +188,7 @@ impl Connection {
     async fn serve_ping(&self, trailer: &[u8], mut stream: Box<dyn Stream>) -> io::Result<()> {
         let response = match &self.remote {
             RemoteEnd::Hub(name) => self.fleet.store_hub_update(name, trailer).await?,
-            RemoteEnd::Site(_) => Vec::new(),
+            RemoteEnd::Site(_) => super::keep_alive::delay_probe_reply(trailer).await,
         };
         write(&mut stream, &(), &response).await
     }

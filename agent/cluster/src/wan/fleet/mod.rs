@@ -7,6 +7,7 @@
 //! reachability.rs the site tests whether it could connect again
 //! connections.rs  the connections of this server and of the other local servers
 //! delivery/       sends the desired state to sites, and applies it there
+//! keep_alive.rs   the site adapts its keepalives to its NAT
 //! known_nodes.rs  the site remembers the nodes that have shut down
 //! siblings.rs     shares connections between the local servers
 //! outbound.rs     sends requests, with permissions in place of tokens
@@ -20,6 +21,7 @@
 //! history.rs      the events that the hub causes or observes
 //! status.rs       the sites as operators see them
 //! hub_updates.rs  tells a connected site its new ticket and the hub's new servers
+//! traffic.rs      the hub counts each site's traffic
 //! transport.rs    the interface that the rest of `wan` calls
 //! tunnel.rs       the flow control of a mesh tunnel
 //! tunnel_quota.rs limits on the number and the memory of tunnels
@@ -36,6 +38,7 @@ mod dial;
 mod history;
 mod hub_updates;
 mod inbound;
+mod keep_alive;
 mod known_nodes;
 mod outbound;
 mod quota;
@@ -47,12 +50,14 @@ mod reports;
 mod rollout;
 mod siblings;
 mod status;
+mod traffic;
 mod transport;
 mod tunnel;
 mod tunnel_quota;
 mod upkeep;
 mod windows;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,7 +85,7 @@ pub use reports::RefreshError;
 /// The `wan` block of the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FleetSettings {
-    /// On a site: the idle time after which the site sends a keepalive.
+    /// On a site: the longest idle time before the site sends a keepalive over QUIC.
     pub keep_alive: Duration,
     /// On a site: the ACL rules that limit what a hub may do here.
     pub hub_policy: Option<Vec<Rule>>,
@@ -156,6 +161,8 @@ pub struct Fleet {
     attempts: watch::Sender<dial::HubConnectionAttempts>,
     /// On a hub: the addresses of the live servers; empty if `wan.addresses` is set.
     server_addresses: watch::Sender<Vec<SocketAddr>>,
+    /// The keepalive interval of the latest connection to each hub.
+    keep_alive_intervals: watch::Sender<BTreeMap<String, Duration>>,
     /// The signal that ends the backoff after `join -wan`.
     redial: Notify,
 }
@@ -185,6 +192,7 @@ impl Fleet {
             endpoint: watch::Sender::default(),
             attempts: watch::Sender::default(),
             server_addresses: watch::Sender::default(),
+            keep_alive_intervals: watch::Sender::default(),
             redial: Notify::new(),
         });
         wan.attach_site_connections(fleet.clone(), Arc::clone(&fleet.deps.store));

@@ -167,6 +167,8 @@ impl Fleet {
             .unwrap_or_default();
         report.details.limits =
             self.site_limits().borrow().as_ref().filter(|_| is_provider).map(|limits| limits.summary.clone());
+        report.details.keep_alive_s =
+            self.keep_alive_intervals.borrow().get(hub).and_then(|interval| interval.as_secs().try_into().ok());
         let revert = state.bundle_confirmation().revert.filter(|revert| revert.hub == hub);
         let blocked_leader = (is_provider && *self.new_connections_blocked().borrow()).then_some(&*self.identity.node);
         let report = report.with_revert_status(revert.as_ref(), blocked_leader);
@@ -217,7 +219,7 @@ async fn send_reports(
         Topic::documents(Collection::AclToken),
     ];
     let (mut changed, mut statuses) = (fleet.deps.store.watch(&topics), fleet.statuses.changed.subscribe());
-    let mut limits = fleet.site_limits();
+    let (mut limits, mut intervals) = (fleet.site_limits(), fleet.keep_alive_intervals.subscribe());
     let (mut rejected, mut blocked) = (fleet.rejected_revision(), fleet.new_connections_blocked());
     let (mut pacer, mut answered, complete_by) =
         (Pacer::default(), 0, fleet.env.now() + SiteFacts::ASSUME_DEFAULT_STATUS_AFTER);
@@ -250,6 +252,7 @@ async fn send_reports(
             _ = statuses.changed() => {}
             _ = rejected.changed() => {}
             _ = limits.changed() => {}
+            _ = intervals.changed() => {}
             _ = blocked.changed() => {}
             _ = gossip.roster_changed(roster.version) => {}
             () = sleep_until(fleet.env.deadline(due.unwrap_or(now))), if due.is_some() => {}

@@ -98,6 +98,12 @@ impl ReportTable {
         let saved = self.saved_report(state, name).map(|saved| &saved.stored).filter(|stored| stored.belongs_to(site));
         saved.filter(|saved| received.as_ref().is_none_or(|received| saved.supersedes(received))).cloned().or(received)
     }
+
+    /// Stores a report, and sends it to the other hub servers.
+    fn publish(&mut self, name: ServerName, stored: StoredReport) {
+        self.subscriptions.retain(|subscription| subscription.upgrade().inspect(|open| open.add(&name)).is_some());
+        self.received.insert(name, stored);
+    }
 }
 
 /// The reports of all sites, as this server knows them.
@@ -257,19 +263,30 @@ impl Fleet {
     ) -> Option<()> {
         let (site, state) = (self.site(name)?, self.deps.store.snapshot());
         let is_delivering = self.window_status(name, &site).is_none_or(|window| !window.is_closed());
+        let route = self.connections.local_route(name);
         let mut table = self.reports.0.lock();
         let previous = table.current(&state, name, &site);
-        let stored = StoredReport::new(previous.as_ref(), Arc::clone(report), device_ms, self.env.clock.wall_ms())
+        let mut stored = StoredReport::new(previous.as_ref(), Arc::clone(report), device_ms, self.env.clock.wall_ms())
             .or_labels(&site.labels, is_delivering);
         if !stored.belongs_to(&site) || !table.streams.get(name)?.ptr_eq(&Arc::downgrade(stream)) {
             return None;
         }
         let name = ServerName::from(name);
-        table.subscriptions.retain(|subscription| subscription.upgrade().inspect(|open| open.add(&name)).is_some());
+        stored.traffic.count(route.map_or(0, |route| route.uplink.take_uncounted_bytes()), stored.received_ms);
         self.reported_failures.observe(&name, report);
-        table.received.insert(name, stored);
+        table.publish(name, stored);
         self.connections.signal_change();
         Some(())
+    }
+
+    /// Adds the uncounted traffic of a connection to the monthly count that accompanies the site's report.
+    pub(super) fn count_traffic(&self, name: &str, uplink: &Uplink) {
+        let Some(site) = self.site(name) else { return };
+        let (state, mut table) = (self.deps.store.snapshot(), self.reports.0.lock());
+        let Some(mut stored) = table.current(&state, name, &site) else { return };
+        stored.traffic.count(uplink.take_uncounted_bytes(), self.env.clock.wall_ms());
+        table.publish(name.into(), stored);
+        self.connections.signal_change();
     }
 
     /// Stores a report shared by another hub server. The site's record may not have reached this server yet, so the
@@ -345,8 +362,9 @@ impl Fleet {
         }
     }
 
-    /// On the leader, writes every changed report to Raft at once, for example before a shutdown.
+    /// Counts the remaining traffic before a shutdown. The leader then writes every changed report to Raft at once.
     pub async fn save_reports(&self) {
+        self.connections.all_local_routes().iter().for_each(|(name, route)| self.count_traffic(name, &route.uplink));
         if !self.deps.consensus.leadership().is_self {
             return;
         }
@@ -370,10 +388,11 @@ impl Fleet {
     }
 
     /// Returns the report writes that are due, and the time until the next write is due. With `is_final`, every changed
-    /// report is due.
+    /// report is due. Writes that only update a traffic count come last, because a shutdown may not wait for them all.
     fn due_report_writes(&self, is_final: bool) -> (Vec<DocumentOp>, Option<Duration>) {
         let (state, now_ms) = (self.deps.store.snapshot(), self.env.clock.wall_ms());
         let (mut ops, mut next_ms) = (Vec::new(), None::<UnixMs>);
+        let mut traffic_ops = Vec::new();
         for SiteState { name, connection, desired, record, .. } in self.site_states() {
             // The listed report may name a revision that the hub withholds. Only what the site has sent is saved.
             let Some(stored) = self.reports.current(&state, &name, &record) else {
@@ -388,6 +407,11 @@ impl Fleet {
                 ];
                 (times.into_iter().flatten().min(), saved.next_recent_write_count(&stored, desired, now_ms))
             });
+            if due_ms.is_none_or(|due_ms| due_ms > now_ms && !is_final) {
+                let mut table = self.reports.0.lock();
+                let updated = table.saved_report(&state, &name).and_then(|it| it.with_traffic_of(&stored, is_final));
+                traffic_ops.extend(updated.map(|updated| updated.put(&name)));
+            }
             match due_ms {
                 Some(due_ms) if due_ms > now_ms && !is_final => {
                     next_ms = Some(next_ms.map_or(due_ms, |next| next.min(due_ms)));
@@ -396,6 +420,7 @@ impl Fleet {
                 None => {}
             }
         }
+        ops.extend(traffic_ops);
         (ops, next_ms.map(|next_ms| Duration::from_millis(next_ms - now_ms)))
     }
 }

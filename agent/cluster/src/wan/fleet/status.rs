@@ -176,6 +176,7 @@ impl Fleet {
             behind: site.is_behind_desired_revision(),
             window: self.window_view(site),
             report: site.report.as_ref().map(|stored| report_view(stored, now_ms, is_listed)),
+            bytes_this_month: site.bytes_this_month(now_ms),
             ..SiteView::default()
         };
         let (Some(device), Some(stored)) = (&mut view.device, &record.device) else { return view };
@@ -191,6 +192,7 @@ impl Fleet {
             since: Some(timestamp(presence.since_ms)),
             hub_server: Some(presence.holder.clone()),
             transport: Some(if presence.is_tcp { "tcp" } else { "quic" }.to_owned()),
+            keep_alive_seconds: site.last_report().and_then(|report| report.details.keep_alive_s),
             clock_skew_ms: Some(presence.clock_skew_ms),
             duplicate: duplicate.map(|(address, _)| address),
             ..view

@@ -1,6 +1,7 @@
 //! The alerts of a hub, on virtual time.
 
 mod causes;
+mod traffic;
 
 use super::*;
 use crate::fleet::PinnedCa;
@@ -56,7 +57,13 @@ fn site_states(count: usize, condition: impl Fn(usize) -> SiteCondition) -> Vec<
 impl NotifierHarness {
     fn hub_harness_with_sites(count: usize) -> NotifierHarness {
         let mut world = NotifierHarness::with_default_settings();
-        world.settings.sources = Sources { checks: false, offline_sites: true, unhealthy_sites: true, rollouts: true };
+        world.settings.sources = Sources {
+            checks: false,
+            offline_sites: true,
+            unhealthy_sites: true,
+            rollouts: true,
+            traffic_budget_bytes: None,
+        };
         world.elect_leader_with_sites(count, |_| SiteCondition::Healthy);
         world
     }

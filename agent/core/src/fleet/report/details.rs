@@ -12,7 +12,7 @@ use crate::fleet::trailer::is_default;
 
 /// The maximum size of encoded [`Details`]. A report update with its trailer must fit into the 8 KiB that a hub of
 /// version 0.7 accepts.
-pub(super) const DETAILS_BYTES_MAX: usize = 3328;
+pub(super) const DETAILS_BYTES_MAX: usize = 3344;
 
 /// The parts of a report that version 0.7 lacks. The default describes a site of that version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,6 +58,9 @@ pub struct Details {
     /// The names and metadata of the site's nodes. An update omits them unless they have changed.
     #[serde(skip_serializing_if = "is_default")]
     pub node_labels: Option<Arc<NodeLabels>>,
+    /// The seconds between the keepalives of the site's connection. An update omits them unless they have changed.
+    #[serde(rename = "KeepAlive", skip_serializing_if = "is_default")]
+    pub keep_alive_s: Option<u16>,
 }
 
 impl Details {
@@ -67,6 +70,7 @@ impl Details {
         Details {
             limits: self.limits.clone().filter(|_| self.limits != previous.limits),
             node_labels: self.node_labels.clone().filter(|_| self.node_labels != previous.node_labels),
+            keep_alive_s: self.keep_alive_s.filter(|_| self.keep_alive_s != previous.keep_alive_s),
             ..self.clone()
         }
     }
@@ -76,6 +80,7 @@ impl Details {
         Details {
             limits: self.limits.or_else(|| previous.limits.clone()),
             node_labels: self.node_labels.or_else(|| previous.node_labels.clone()),
+            keep_alive_s: self.keep_alive_s.or(previous.keep_alive_s),
             ..self
         }
     }

@@ -105,6 +105,11 @@ impl SiteState {
         Some(&self.report.as_ref()?.report)
     }
 
+    /// The site's traffic in the month of `now_ms`, once the site has sent a report.
+    pub fn bytes_this_month(&self, now_ms: UnixMs) -> Option<u64> {
+        Some(self.report.as_ref()?.traffic.bytes_this_month(now_ms))
+    }
+
     /// The health according to the last report.
     pub fn health(&self) -> Health {
         self.last_report().map_or(Health::Unknown, Report::health)

@@ -12,6 +12,7 @@ use crate::backoff::Backoff;
 use crate::fleet::Labels;
 use crate::fleet::desired::RevisionId;
 use crate::fleet::registry::Site;
+use crate::fleet::traffic::MonthlyTraffic;
 use crate::fleet::trailer::{self, InvalidTrailer};
 use crate::state::State;
 use crate::state::tables::{Collection, Document, DocumentOp, UnixMs};
@@ -63,6 +64,9 @@ pub struct StoredReport {
     /// The labels that the site had when it got its items, if the hub knows them. postcard omits them too.
     #[serde(default, with = "trailer::json_only", skip_serializing_if = "trailer::is_default")]
     pub labels: Option<Arc<Labels>>,
+    /// The traffic that the hub has counted for the reporting device. postcard omits it too.
+    #[serde(default, with = "trailer::json_only", skip_serializing_if = "trailer::is_default")]
+    pub traffic: MonthlyTraffic,
 }
 
 /// The parts of a [`StoredReport`] that version 0.7 lacks.
@@ -72,6 +76,7 @@ struct SharedTrailer {
     details: Details,
     attribution: Arc<Attribution>,
     labels: Option<Arc<Labels>>,
+    traffic: MonthlyTraffic,
 }
 
 impl StoredReport {
@@ -96,7 +101,8 @@ impl StoredReport {
             (previous.report.applied, &previous.report.details.bundle) == (report.applied, &report.details.bundle)
         };
         let labels = previous.filter(has_same_items).and_then(|previous| previous.labels.clone());
-        StoredReport { report, received_ms: now_ms, sequence, device_ms, applied_ms, onsets, attribution, labels }
+        let (received_ms, traffic) = (now_ms, previous.map(|previous| previous.traffic).unwrap_or_default());
+        StoredReport { report, received_ms, sequence, device_ms, applied_ms, onsets, attribution, labels, traffic }
     }
 
     /// Completes a new report with the site's current labels, unless the site still has the items of earlier labels. A
@@ -116,12 +122,13 @@ impl StoredReport {
     /// The bytes to send after this report when it is shared with another hub server.
     pub fn trailer(&self) -> Vec<u8> {
         let (details, labels) = (self.report.details.clone(), self.labels.clone());
-        let shared = SharedTrailer { details, attribution: Arc::clone(&self.attribution), labels };
+        let shared =
+            SharedTrailer { details, attribution: Arc::clone(&self.attribution), labels, traffic: self.traffic };
         let bytes = trailer::encode(&shared);
         if bytes.len() <= TRAILER_BYTES_MAX {
             return bytes;
         }
-        trailer::encode(&SharedTrailer { details: shared.details, ..SharedTrailer::default() })
+        trailer::encode(&SharedTrailer { details: shared.details, traffic: shared.traffic, ..SharedTrailer::default() })
     }
 
     /// Completes a report from another hub server with the bytes that followed it.
@@ -129,14 +136,15 @@ impl StoredReport {
     /// # Errors
     /// [`InvalidTrailer`].
     pub fn with_trailer(mut self, bytes: &[u8]) -> Result<StoredReport, InvalidTrailer> {
-        let SharedTrailer { details, attribution, labels } = trailer::decode(bytes)?.unwrap_or_default();
+        let SharedTrailer { details, attribution, labels, traffic } = trailer::decode(bytes)?.unwrap_or_default();
         Arc::make_mut(&mut self.report).details = details;
-        Ok(StoredReport { attribution, labels, ..self })
+        Ok(StoredReport { attribution, labels, traffic, ..self })
     }
 
-    /// Whether the report replaces `other`.
+    /// Whether the report replaces `other`. More traffic keeps the sequence number, so that a server that counts a site's
+    /// former connection cannot displace a newer report.
     pub fn supersedes(&self, other: &StoredReport) -> bool {
-        self.sequence > other.sequence
+        (self.sequence, self.traffic) > (other.sequence, other.traffic)
     }
 
     /// Returns the seconds since the hub received the report.
@@ -193,6 +201,14 @@ impl SavedReport {
             _ => 0,
         };
         (saved.applied != report.applied || saved.health() != report.health()).then(|| self.written_ms + backoff_ms)
+    }
+
+    /// Returns the report to write if the traffic count of `current` is worth a write. With `is_final`, any change is.
+    /// Such a write does not affect the timing of other writes.
+    pub fn with_traffic_of(&self, current: &StoredReport, is_final: bool) -> Option<SavedReport> {
+        let saved = self.stored.traffic;
+        let is_due = current.traffic.is_worth_saving(saved) || is_final && current.traffic != saved;
+        is_due.then(|| SavedReport { stored: current.clone(), ..*self })
     }
 
     /// Returns the value of `streak`, the count of recent writes, after `current` is written in place of this report.

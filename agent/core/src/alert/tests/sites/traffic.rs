@@ -1,0 +1,40 @@
+//! Alerts about the traffic budget.
+
+use super::*;
+use crate::level::{SAFE_ROLLOUTS, raise_level_command};
+
+const BUDGET_BYTES: u64 = 50_000_000;
+
+/// Returns a hub whose sites have used these numbers of bytes this month.
+fn hub_with_traffic(used: &[u64]) -> NotifierHarness {
+    let mut world = NotifierHarness::hub_harness_with_sites(used.len());
+    let upgrade = raise_level_command(&world.trial.state, SAFE_ROLLOUTS);
+    world.trial.apply(upgrade);
+    world.settings.sources.traffic_budget_bytes = Some(BUDGET_BYTES);
+    world.notifier.configure(&world.settings);
+    let mut sites = site_states(used.len(), |_| SiteCondition::Healthy);
+    for (site, bytes) in sites.iter_mut().zip(used) {
+        site.report.as_mut().unwrap().traffic.count(*bytes, world.wall_ms);
+    }
+    world.notifier.set_sites(sites);
+    world.run_until_idle();
+    world.wait(DELAY_S);
+    world
+}
+
+#[test]
+fn a_site_over_its_traffic_budget_has_an_alert_until_the_month_ends() {
+    let mut world = hub_with_traffic(&[BUDGET_BYTES, BUDGET_BYTES + 1]);
+    assert_eq!(world.new_titles(), ["CRITICAL: site s1 is over its monthly traffic budget of 50.0 MB"]);
+    world.wait(24 * 3600);
+    assert_eq!(world.new_titles(), [""; 0]);
+    world.wait(31 * 24 * 3600);
+    assert_eq!(world.new_titles(), ["RESOLVED: site s1 is over its monthly traffic budget of 50.0 MB"]);
+}
+
+#[test]
+fn many_sites_over_their_traffic_budget_share_an_alert() {
+    let titles = hub_with_traffic(&[2 * BUDGET_BYTES; 500]).new_titles();
+    assert_eq!(titles.len(), 21);
+    assert!(titles.contains(&"CRITICAL: more than 20 sites are over their monthly traffic budget of 50.0 MB".into()));
+}

@@ -1,0 +1,56 @@
+//! What a connection costs on a metered link, and the means to adapt its keepalives.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::config::tcp_keep_alive_interval;
+use crate::{Transport, Uplink};
+
+/// The IP header sizes.
+const IPV4_HEADER_BYTES: u64 = 20;
+const IPV6_HEADER_BYTES: u64 = 40;
+
+const UDP_HEADER_BYTES: u64 = 8;
+
+/// The estimated overhead of a packet in a tunnel, without its IP header: the length prefix (2), the TLS record (22),
+/// the TCP header with timestamps (32), and half of a TCP acknowledgment (26).
+const TUNNEL_OVERHEAD_BYTES: u64 = 82;
+
+impl Uplink {
+    /// Returns the bytes in both directions, including IP headers, that [`Uplink::take_uncounted_bytes`] has not
+    /// returned yet. Over TCP the headers are estimated.
+    pub fn uncounted_bytes(&self) -> u64 {
+        self.bytes_with_headers().saturating_sub(self.shared.counted_bytes.load(Ordering::Relaxed))
+    }
+
+    /// Returns [`Uplink::uncounted_bytes`], and marks those bytes as counted.
+    pub fn take_uncounted_bytes(&self) -> u64 {
+        let total = self.bytes_with_headers();
+        total.saturating_sub(self.shared.counted_bytes.fetch_max(total, Ordering::Relaxed))
+    }
+
+    fn bytes_with_headers(&self) -> u64 {
+        let ip = if self.address().ip().to_canonical().is_ipv4() { IPV4_HEADER_BYTES } else { IPV6_HEADER_BYTES };
+        let transport = if self.transport() == Transport::Tcp { TUNNEL_OVERHEAD_BYTES } else { UDP_HEADER_BYTES };
+        let counters = self.traffic_counters();
+        counters.bytes_sent + counters.bytes_received + counters.datagrams * (ip + transport)
+    }
+
+    /// The time between the automatic keepalives of a site connection that was dialed with `keep_alive`.
+    pub fn keep_alive_interval(&self, keep_alive: Duration) -> Duration {
+        if self.transport() == Transport::Tcp { tcp_keep_alive_interval(keep_alive) } else { keep_alive }
+    }
+
+    /// Sends a keepalive now. The response postpones the next automatic keepalive.
+    pub fn send_keep_alive(&self) {
+        // Ignore the error: the task that serves the connection notices when the connection closes.
+        let _ = self.shared.connection.send_datagram(Bytes::from_static(&[0]));
+    }
+
+    /// A counter that grows whenever the other side validates a new address or port of this side.
+    pub fn address_validations(&self) -> u64 {
+        self.shared.connection.stats().frame_rx.path_challenge
+    }
+}
