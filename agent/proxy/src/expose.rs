@@ -8,7 +8,7 @@ use hyper::header::{CONNECTION, UPGRADE};
 use hyper::{Request, Response, StatusCode};
 
 use crate::Context;
-use crate::http::{Body, remove_identity_headers, text_response};
+use crate::http::{Body, PREFIX_HEADER, remove_header, remove_identity_headers, text_response};
 use crate::inbound::{LocalService, PlainAddress};
 
 /// The paths of one listener.
@@ -38,6 +38,7 @@ impl ExposedPathsHandler {
             return text_response(StatusCode::NOT_FOUND, "this path is not exposed");
         };
         remove_identity_headers(&mut head.headers);
+        remove_header(&mut head.headers, PREFIX_HEADER);
         // An upgraded connection could reach other paths.
         head.headers.remove(UPGRADE);
         head.headers.remove(CONNECTION);

@@ -23,8 +23,8 @@ use super::overload::OverloadGuard;
 use super::{Gateway, Snapshots};
 use crate::counter::ConcurrencyCounter;
 use crate::http::{
-    self, Body, FORWARDING_HEADERS, Handler, Head, apply_header_changes, apply_to_request, normalize, remove_header,
-    remove_identity_headers, rewrite_path, text_response, with_connection_close,
+    self, Body, FORWARDING_HEADERS, Handler, Head, apply_header_changes, apply_rewrite, apply_to_request, normalize,
+    remove_header, remove_identity_headers, text_response, with_connection_close,
 };
 use crate::listener::{self, Caller, Shutdown, ShutdownGuard};
 use crate::source::latest_value;
@@ -277,15 +277,16 @@ impl ListenerState {
             Routes::Http(hosts) => hosts.route(&Head(&head), self.upstreams.context.host.env.random.u64()),
             Routes::Tcp(_) => None,
         };
-        let Some((backend, path)) = routed else {
+        let Some((backend, rewrite)) = routed else {
             return self.not_found(&head, &caller).await;
         };
-        if path.is_some_and(|path| !rewrite_path(&mut head, &path)) {
+        let Some(redirects) = apply_rewrite(&mut head, rewrite) else {
             return text_response(StatusCode::BAD_REQUEST, "the rewritten path is invalid");
-        }
+        };
         apply_to_request(&backend.policy.request_headers, &mut head, &mut body);
         let client = self.upstreams.get_or_start_client(backend);
         let mut response = client.send_with_overrides(Request::from_parts(head, body), &caller, &backend.policy).await;
+        redirects.apply(response.headers_mut());
         apply_header_changes(&backend.policy.response_headers, response.headers_mut());
         response
     }

@@ -1,7 +1,7 @@
 //! The body of a request or response. It streams frames, including trailers, and buffers nothing.
 
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use hyper::body::{Frame, Incoming, SizeHint};
@@ -14,6 +14,8 @@ use super::{BoxError, Deadline};
 #[derive(Default)]
 pub(crate) struct Body {
     source: Source,
+    /// A future that must resolve before the source is read.
+    delay: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
     deadline: Option<Deadline>,
     held: Vec<Box<dyn Send + Sync>>,
     removed_trailers: Vec<String>,
@@ -30,7 +32,7 @@ enum Source {
 
 impl Body {
     fn new(source: Source) -> Body {
-        Body { source, deadline: None, held: Vec::new(), removed_trailers: Vec::new() }
+        Body { source, delay: None, deadline: None, held: Vec::new(), removed_trailers: Vec::new() }
     }
 
     /// Keeps a value, such as a pooled connection, until the body ends or is dropped.
@@ -43,6 +45,11 @@ impl Body {
         if !hyper::body::Body::is_end_stream(self) {
             self.removed_trailers.extend(names.cloned());
         }
+    }
+
+    /// Leaves the source unread until `delay` resolves.
+    pub(super) fn delay_until(&mut self, delay: impl Future<Output = ()> + Send + Sync + 'static) {
+        self.delay = Some(Box::pin(delay));
     }
 
     /// Makes the body fail at a deadline.
@@ -84,7 +91,11 @@ impl hyper::body::Body for Body {
     type Error = BoxError;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let Body { source, deadline, removed_trailers, .. } = self.get_mut();
+        let Body { source, delay, deadline, removed_trailers, .. } = self.get_mut();
+        if let Some(future) = delay {
+            ready!(future.as_mut().poll(cx));
+            *delay = None;
+        }
         let polled = match source {
             Source::Empty => Poll::Ready(None),
             Source::Bytes(bytes) => {

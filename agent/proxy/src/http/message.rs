@@ -17,8 +17,11 @@ use super::Body;
 /// The headers that a service may trust because only its proxy sets them.
 pub(super) const IDENTITY_HEADERS: [&str; 2] = ["x-forwarded-client-cert", "x-envoy-original-path"];
 
-/// The headers in which a gateway describes its client.
-pub(crate) const FORWARDING_HEADERS: [&str; 2] = ["x-forwarded-for", "x-forwarded-proto"];
+/// The header that names the path prefix that a route has replaced.
+pub(crate) const PREFIX_HEADER: &str = "x-forwarded-prefix";
+
+/// The headers in which a gateway describes its client and the original request.
+pub(crate) const FORWARDING_HEADERS: [&str; 3] = ["x-forwarded-for", "x-forwarded-proto", PREFIX_HEADER];
 
 /// A request as the routing and authorization rules see it.
 pub(crate) struct Head<'a>(pub &'a Parts);
@@ -108,7 +111,7 @@ pub(crate) fn apply_header_changes(changes: &HeaderChanges, headers: &mut Header
 
 /// Sets the path that a route has rewritten. Returns false if the path is invalid or could escape the new prefix.
 #[must_use]
-pub(crate) fn rewrite_path(head: &mut Parts, path: &str) -> bool {
+pub(super) fn rewrite_path(head: &mut Parts, path: &str) -> bool {
     !has_dot_segment(path) && set_path(head, path)
 }
 

@@ -4,12 +4,15 @@
 //! `Host` header, and no hop-by-hop headers except those of an upgrade.
 
 mod body;
+mod client_stream;
 mod deadline;
+mod http1_client;
 mod message;
 mod multiplexed;
 mod pool;
 #[cfg(test)]
 mod pool_tests;
+mod prefix;
 mod private;
 mod replay;
 mod server;
@@ -17,12 +20,13 @@ mod server;
 pub(crate) use body::Body;
 pub(crate) use deadline::{Deadline, run_until_deadline};
 pub(crate) use message::{
-    FORWARDING_HEADERS, Head, apply_header_changes, apply_to_request, host, is_upgrade, normalize, remove_header,
-    remove_identity_headers, rewrite_path, text_response, with_connection_close,
+    FORWARDING_HEADERS, Head, PREFIX_HEADER, apply_header_changes, apply_to_request, host, is_upgrade, normalize,
+    remove_header, remove_identity_headers, text_response, with_connection_close,
 };
 pub(crate) use pool::{
     Connect, Failure, OutgoingRequest, Pool, PoolLimits, STREAMS_PER_CONNECTION, WarningRateLimiter,
 };
+pub(crate) use prefix::apply_rewrite;
 pub(crate) use private::PrivatePools;
 pub(crate) use server::{Handler, serve};
 

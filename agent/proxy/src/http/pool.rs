@@ -7,21 +7,21 @@ use std::time::Duration;
 use agent_core::mesh::routing::{Outcome, Protocol, is_idempotent};
 use agent_runtime::env::{BoxFuture, Stream};
 use hyper::body::{Body as _, Incoming};
-use hyper::client::conn::{TrySendError, http1, http2};
+use hyper::client::conn::{TrySendError, http2};
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderValue, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode, Uri, Version};
-use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::io::InspectReader;
 
+use super::http1_client::{Http1Sender, open_http1};
 use super::message::sanitize_response_head;
 use super::multiplexed::Multiplexed;
 use super::private::PrivatePools;
 use super::replay::Recording;
-use super::{Body, Deadline, HEAD_BYTES_MAX, host, is_upgrade, text_response, with_connection_close};
+use super::{Body, Deadline, host, is_upgrade, text_response, with_connection_close};
 use crate::counter::{ConcurrencyCounter, Slot};
 
 /// The maximum number of concurrent requests per HTTP/2 connection. A server may set a lower limit.
@@ -217,7 +217,7 @@ impl PoolId {
 #[derive(Default)]
 struct Connections {
     /// The idle HTTP/1.1 connections, the most recently used one last.
-    idle: Vec<(Instant, http1::SendRequest<Body>)>,
+    idle: Vec<(Instant, Http1Sender)>,
     /// The HTTP/2 connections. Each request in flight holds a reference.
     shared: Vec<(Instant, Arc<Multiplexed>)>,
     /// Signals that a connection was added to `idle`.
@@ -228,7 +228,7 @@ struct Connections {
 /// A connection that one request uses.
 enum Lease {
     /// An HTTP/1.1 connection, which returns to the pool when the lease is dropped.
-    Http1(Option<http1::SendRequest<Body>>, Weak<Mutex<Connections>>),
+    Http1(Option<Http1Sender>, Weak<Mutex<Connections>>),
     Http2(Arc<Multiplexed>),
 }
 
@@ -467,14 +467,4 @@ async fn send_on_lease(mut lease: Lease, outgoing: &OutgoingRequest) -> Result<R
     sanitize_response_head(&mut response).map_err(|why| invalid(why.to_owned()))?;
     response.body_mut().retain_until_end(lease);
     Ok(response)
-}
-
-/// Starts an HTTP/1.1 connection on `stream`. The connection's task ends when the sender is dropped and the last
-/// response is complete.
-async fn open_http1(stream: Box<dyn Stream>) -> hyper::Result<http1::SendRequest<Body>> {
-    let mut builder = http1::Builder::new();
-    builder.max_buf_size(HEAD_BYTES_MAX).preserve_header_case(true);
-    let (sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(connection.with_upgrades());
-    Ok(sender)
 }

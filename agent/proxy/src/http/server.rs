@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use agent_core::mesh::routing::FramingScanner;
 use agent_runtime::env::{BoxFuture, Stream};
 use agent_runtime::telemetry::RequestId;
 use agent_tls::PrefixedStream;
@@ -21,8 +20,8 @@ use parking_lot::Mutex;
 use tokio::io::AsyncReadExt;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
-use tokio_util::io::InspectReader;
 
+use super::client_stream::ClientStream;
 use super::message::sanitize_request_head;
 use super::private::{PrivatePools, authenticates_connection};
 use super::{
@@ -60,7 +59,8 @@ struct Connection {
     caller: Caller,
     shutdown: Shutdown,
     close: Notify,
-    scanner: Mutex<FramingScanner>,
+    /// The client's stream, if the client speaks HTTP/1.
+    http1: OnceLock<ClientStream>,
     requests: AtomicU64,
     /// The client's private pools, set once the client has authenticated its connection.
     private: OnceLock<PrivatePools>,
@@ -77,7 +77,7 @@ pub(crate) async fn serve(stream: Box<dyn Stream>, caller: Caller, handler: Arc<
         caller,
         shutdown,
         close: Notify::new(),
-        scanner: Mutex::default(),
+        http1: OnceLock::new(),
         requests: AtomicU64::new(0),
         private: OnceLock::new(),
         tunnel: Mutex::default(),
@@ -117,15 +117,32 @@ async fn sniff_http_stream(mut stream: Box<dyn Stream>) -> Option<PrefixedStream
 
 impl Connection {
     async fn serve_http1(self: Arc<Self>, stream: PrefixedStream) -> hyper::Result<()> {
-        let scanned = Arc::clone(&self);
-        let stream = TokioIo::new(InspectReader::new(stream, move |bytes| scanned.scanner.lock().feed(bytes)));
+        let stream = self.http1.get_or_init(|| ClientStream::new(Box::new(stream)));
+        let served = tokio::select! {
+            biased;
+            served = self.serve_http1_requests(stream.clone()) => served,
+            () = stream.until_abandoned() => return Ok(()),
+        };
+        let tunnel = self.tunnel.lock().take().filter(|_| served.is_ok());
+        match tunnel {
+            Some((client, upstream, _held)) => {
+                copy_both_ways(TokioIo::new(client.await?), TokioIo::new(upstream.await?)).await;
+            }
+            None => stream.clone().discard_rest_of_request().await,
+        }
+        served
+    }
+
+    /// Serves requests until the connection ends or switches protocols.
+    async fn serve_http1_requests(self: &Arc<Self>, stream: ClientStream) -> hyper::Result<()> {
         let connection = http1::Builder::new()
+            .half_close(true)
             .timer(TokioTimer::new())
             .header_read_timeout(IDLE_TIMEOUT)
             .max_buf_size(HEAD_BYTES_MAX)
             .preserve_header_case(true)
             .auto_date_header(false)
-            .serve_connection(stream, service_fn(|request| Arc::clone(&self).respond(request)));
+            .serve_connection(TokioIo::new(stream), service_fn(|request| Arc::clone(self).respond(request)));
         let mut connection = pin!(connection.with_upgrades());
         let lingered = async {
             self.shutdown.until_requested().await;
@@ -133,15 +150,12 @@ impl Connection {
         };
         tokio::select! {
             biased;
-            served = connection.as_mut() => served?,
+            served = connection.as_mut() => served,
             () = lingered => {
                 connection.as_mut().graceful_shutdown();
-                connection.await?;
+                connection.await
             }
         }
-        let Some((client, upstream, _held)) = self.tunnel.lock().take() else { return Ok(()) };
-        copy_both_ways(TokioIo::new(client.await?), TokioIo::new(upstream.await?)).await;
-        Ok(())
     }
 
     async fn serve_http2(self: Arc<Self>, stream: PrefixedStream) -> hyper::Result<()> {
@@ -210,7 +224,7 @@ impl Connection {
             }
             Err(why) => with_connection_close(text_response(StatusCode::BAD_REQUEST, why)),
         };
-        if self.shutdown.is_requested() {
+        if self.shutdown.is_requested() || self.rejects_unfinished_upload(response.status()) {
             response = with_connection_close(response);
         }
         if response.headers().contains_key(CONNECTION) {
@@ -219,9 +233,18 @@ impl Connection {
         Ok(response)
     }
 
+    /// Whether a response refuses a request that the client has not finished. The client may then omit the rest, so the
+    /// connection cannot be reused. A client that authenticates its connection needs to keep it, and sends the rest.
+    fn rejects_unfinished_upload(&self, status: StatusCode) -> bool {
+        !status.is_success()
+            && self.private.get().is_none()
+            && self.http1.get().is_some_and(ClientStream::is_inside_request)
+    }
+
     /// Validates a request. If the request asks for an upgrade, also returns the client's side of the upgrade.
     fn validate_request(&self, request: Request<Incoming>) -> Result<(Request<Body>, Option<OnUpgrade>), &'static str> {
-        if self.scanner.lock().is_ambiguous(self.requests.fetch_add(1, Ordering::Relaxed)) {
+        let number = self.requests.fetch_add(1, Ordering::Relaxed);
+        if self.http1.get().is_some_and(|stream| stream.is_ambiguous(number)) {
             return Err("the request has both Content-Length and Transfer-Encoding");
         }
         let (mut head, body) = request.into_parts();
@@ -273,6 +296,20 @@ mod tests {
             client.write_all(sent).await.unwrap();
             let served = serve(Box::new(server), Caller::default(), Arc::new(SlowHandler), shutdown);
             assert!(timeout(IDLE_TIMEOUT * 3, served).await.is_ok(), "{}", sent.escape_ascii());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stalled_request_is_cancelled_sooner_if_its_client_closes_late() {
+        for (closes_after, ends_after) in [(0, 15), (5, 6)] {
+            let ((mut client, server), (_guard, shutdown), started) =
+                (duplex(4096), Shutdown::channel(), Instant::now());
+            let served = tokio::spawn(serve(Box::new(server), Caller::default(), Arc::new(SlowHandler), shutdown));
+            client.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
+            sleep(Duration::from_secs(closes_after)).await;
+            client.shutdown().await.unwrap();
+            served.await.unwrap();
+            assert_eq!(started.elapsed().as_secs(), ends_after);
         }
     }
 

@@ -12,19 +12,20 @@ use super::{NO_INSTANCE_MESSAGE, UpstreamClient};
 use crate::NOT_DELIVERED_HEADER;
 use crate::context::Settings;
 use crate::http::{
-    Body, Deadline, Failure, Head, OutgoingRequest, STREAMS_PER_CONNECTION, apply_header_changes, apply_to_request,
-    normalize, rewrite_path, run_until_deadline, text_response,
+    Body, Deadline, Failure, Head, OutgoingRequest, PREFIX_HEADER, STREAMS_PER_CONNECTION, apply_header_changes,
+    apply_rewrite, apply_to_request, normalize, remove_header, run_until_deadline, text_response,
 };
 use crate::listener::Caller;
 
 impl UpstreamClient {
     /// Sends a request. A failure becomes a response with status 502, 503 or 504.
-    pub async fn send(&self, request: Request<Body>, caller: &Caller) -> Response<Body> {
+    pub async fn send(&self, mut request: Request<Body>, caller: &Caller) -> Response<Body> {
+        remove_header(request.headers_mut(), PREFIX_HEADER);
         self.send_with_overrides(request, caller, &RoutePolicy::default()).await
     }
 
-    /// Sends a request as [`UpstreamClient::send`] does. The timeouts and retries in `overrides` replace those of the
-    /// discovery chain.
+    /// Sends a gateway's request as [`UpstreamClient::send`] does, but keeps its `X-Forwarded-Prefix`. The timeouts and
+    /// retries in `overrides` replace those of the discovery chain.
     pub async fn send_with_overrides(
         &self,
         request: Request<Body>,
@@ -68,9 +69,9 @@ impl UpstreamClient {
         let Selection { policy, resolution, .. } = selection;
         let source = caller.address.map(|address| address.ip());
         let affinity = resolution.balancer.affinity(Some(&Head(&head)), source, random.u64());
-        if selection.path.is_some_and(|path| !rewrite_path(&mut head, &path)) {
+        let Some(redirects) = apply_rewrite(&mut head, selection.rewrite) else {
             return text_response(StatusCode::BAD_REQUEST, "the rewritten path is invalid");
-        }
+        };
         selection.request_headers.iter().for_each(|changes| apply_to_request(changes, &mut head, &mut body));
 
         let total = overrides.request_timeout.or(policy.request_timeout).or(resolution.request_timeout);
@@ -98,6 +99,7 @@ impl UpstreamClient {
         };
         response.body_mut().set_deadline(deadline);
         let headers = response.headers_mut();
+        redirects.apply(headers);
         selection.response_headers.iter().for_each(|changes| apply_header_changes(changes, headers));
         for cookie in affinity.cookies.into_iter().filter_map(|cookie| HeaderValue::try_from(cookie).ok()) {
             headers.append(SET_COOKIE, cookie);

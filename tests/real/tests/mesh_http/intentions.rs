@@ -218,10 +218,10 @@ fn a_caller_cannot_forge_identity_headers_through_underscore_names_or_trailers()
     let (provider, ca) = start_https_jwks_server(&keys);
     require_jwt(&mesh, provider, &ca);
     let headers = format!("Authorization: Bearer {token}\r\nX_User: forged\r\n");
-    mesh.wait_for("GET /", &headers, |response| response.text().contains("x-user: ey"));
+    mesh.wait_for("GET /", &headers, |response| response.text().contains("X-User: ey"));
     let framing = "Transfer-Encoding: chunked\r\nTrailer: x-user, x_user, x-forwarded-client-cert, sum\r\n";
     let forged = "x-user: forged\r\nx_user: forged\r\nx-forwarded-client-cert: forged\r\n";
-    for (port, kept) in [(UPSTREAM_PORT, "sum: 7\r\n"), (TCP_UPSTREAM_PORT, "sum: 7\r\n"), (TCP_UPSTREAM_PORT, "")] {
+    for (port, kept) in [(UPSTREAM_PORT, "Sum: 7\r\n"), (TCP_UPSTREAM_PORT, "Sum: 7\r\n"), (TCP_UPSTREAM_PORT, "")] {
         let mut connection = mesh.open(port).unwrap();
         let sent = format!("POST / HTTP/1.1\r\nHost: api\r\n{headers}{framing}\r\n1\r\na\r\n0\r\n{forged}{kept}\r\n");
         connection.send(sent.as_bytes()).unwrap();

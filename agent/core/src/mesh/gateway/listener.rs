@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 
 use crate::mesh::ValidationError;
 use crate::mesh::proxy_policy::TlsParameters;
-use crate::mesh::routing::{RequestHead, RequestMatch, RoutePolicy, TextMatch, UpstreamSettings, host_name};
+use crate::mesh::routing::{
+    PrefixMapping, RequestHead, RequestMatch, Rewrite, RoutePolicy, TextMatch, UpstreamSettings, host_name,
+};
 
 /// One port of a gateway.
 pub struct Listener {
@@ -113,7 +115,7 @@ impl VirtualHosts {
     /// Selects the backend of a request, and returns it with the new path if the route rewrites the path. `random`
     /// selects among weighted backends.
     #[must_use]
-    pub fn route(&self, request: &dyn RequestHead, random: u64) -> Option<(&Backend, Option<String>)> {
+    pub fn route(&self, request: &dyn RequestHead, random: u64) -> Option<(&Backend, Option<Rewrite>)> {
         let rules = self.rules_for_host(&host_name(&request.header("host").unwrap_or_default()))?;
         let rule = rules.iter().find(|rule| rule.conditions.matches(request))?;
         let backend = rule.pick_backend_by_weight(random)?;
@@ -161,14 +163,16 @@ impl Rule {
 
     /// Replaces the matched prefix of a path. A path such as `/api../x` can produce a result with a dot segment, which
     /// the proxy rejects.
-    fn rewrite(&self, path: &str, replacement: &str) -> Option<String> {
+    fn rewrite(&self, path: &str, replacement: &str) -> Option<Rewrite> {
         let prefix = match &self.conditions.path {
-            Some(TextMatch::Exact(_) | TextMatch::Regex(_)) => path,
+            Some(TextMatch::Exact(_) | TextMatch::Regex(_)) => {
+                return Some(Rewrite { path: replacement.to_owned(), prefixes: None });
+            }
             Some(TextMatch::Prefix(prefix)) => prefix.trim_end_matches('/'),
             _ => "",
         };
         let rest = path.get(prefix.len()..)?;
         let start = if rest.starts_with('/') { replacement.trim_end_matches('/') } else { replacement };
-        Some(format!("{start}{rest}"))
+        Some(Rewrite { path: format!("{start}{rest}"), prefixes: Some(PrefixMapping::new(prefix, replacement)) })
     }
 }

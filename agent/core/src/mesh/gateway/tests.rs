@@ -37,7 +37,8 @@ fn listeners(kind: Kind, entries: &[Value]) -> Vec<Result<Listener, ListenerErro
 fn route(listener: &Result<Listener, ListenerError>, host: &str, line: &str, random: u64) -> String {
     let Ok(Listener { routes: Routes::Http(hosts), .. }) = listener else { panic!("not an open HTTP listener") };
     let routed = hosts.route(&Request(line, &[("host", host), ("x-version", "2")]), random);
-    routed.map(|(backend, path)| format!("{}{}", backend.service, path.unwrap_or_default())).unwrap_or_default()
+    let Some((backend, rewrite)) = routed else { return String::new() };
+    format!("{}{}", backend.service, rewrite.map(|new| new.path).unwrap_or_default())
 }
 
 fn gateway(kind: Kind, listeners: Value) -> Value {

@@ -39,6 +39,12 @@ impl FramingScanner {
         self.first_ambiguous.is_some_and(|first| first <= request)
     }
 
+    /// Whether the bytes so far end in the middle of a request.
+    #[must_use]
+    pub fn is_inside_request(&self) -> bool {
+        self.skip > 0 || !self.line.is_empty() || !matches!(self.part, ExpectedLine::RequestLine)
+    }
+
     /// Reads the next bytes from the client.
     pub fn feed(&mut self, mut bytes: &[u8]) {
         loop {

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use regex::{Regex, RegexBuilder};
 use serde_json::Value;
 
+use super::rewrite::{PrefixMapping, Rewrite};
 use crate::mesh::kinds::{HeaderCondition, HttpMatch, QueryCondition};
 use crate::mesh::shape;
 use crate::mesh::validation::{ValidationError, Within, invalid};
@@ -212,9 +213,10 @@ impl RequestMatch {
     /// Replaces the matched prefix of `path`, which must satisfy the conditions. Returns `None` unless the path
     /// condition is a prefix match or an exact match.
     #[must_use]
-    pub fn rewrite(&self, path: &str, replacement: &str) -> Option<String> {
+    pub fn rewrite(&self, path: &str, replacement: &str) -> Option<Rewrite> {
         let (TextMatch::Exact(prefix) | TextMatch::Prefix(prefix)) = self.path.as_ref()? else { return None };
-        Some(format!("{replacement}{}", path.get(prefix.len()..)?))
+        let prefixes = matches!(self.path, Some(TextMatch::Prefix(_))).then(|| PrefixMapping::new(prefix, replacement));
+        Some(Rewrite { path: format!("{replacement}{}", path.get(prefix.len()..)?), prefixes })
     }
 }
 

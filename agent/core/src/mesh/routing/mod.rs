@@ -10,6 +10,8 @@ mod headers;
 mod matching;
 mod outlier;
 mod policy;
+mod response_head;
+mod rewrite;
 mod settings;
 mod table;
 
@@ -26,6 +28,8 @@ pub(super) use matching::host_name;
 pub use matching::{HeaderMatch, RequestHead, RequestMatch, TextMatch};
 pub use outlier::{InstanceHealth, PassiveHealthCheck};
 pub use policy::{Outcome, RetryPolicy, RoutePolicy, is_idempotent};
+pub use response_head::{ResponseHeadError, ResponseHeadRepairer};
+pub use rewrite::{PrefixMapping, Rewrite};
 pub use settings::{ExposedPath, InboundSettings, UpstreamSettings};
 pub use table::{ResolvedDestinations, RouteError, RouteTable, Selection, WeightedSplit};
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::balancer::to_unit_fraction;
+use super::rewrite::Rewrite;
 use super::{HeaderChanges, LoadBalancer, Protocol, RequestHead, RequestMatch, RoutePolicy, parse_duration};
 use crate::mesh::block::Field;
 use crate::mesh::chain::{Chain, Destination, Node, Split};
@@ -59,7 +60,7 @@ pub struct Selection<'a> {
     /// The policy of the matching route.
     pub policy: &'a RoutePolicy,
     /// The new path, if the route rewrites it.
-    pub path: Option<String>,
+    pub rewrite: Option<Rewrite>,
     /// The changes to the request headers, in the order in which to apply them.
     pub request_headers: [&'a HeaderChanges; 2],
     /// The changes to the response headers, in the order in which to apply them.
@@ -140,7 +141,7 @@ impl RouteTable {
                 share.headers.as_ref().map_err(|cause| RouteError::InvalidSplit(cause.clone()))?;
             return Ok(Selection {
                 policy,
-                path: policy.prefix_rewrite.as_ref().and_then(|prefix| conditions.rewrite(request.path(), prefix)),
+                rewrite: policy.prefix_rewrite.as_ref().and_then(|prefix| conditions.rewrite(request.path(), prefix)),
                 request_headers: [request_headers, &policy.request_headers],
                 response_headers: [response_headers, &policy.response_headers],
                 resolution: &share.resolution,

@@ -92,7 +92,10 @@ fn a_request_is_routed_through_the_router_the_splitters_and_the_resolver() {
     ]);
     let admin = table.route_request(&Request("GET", "/admin/users", &[]), 0).unwrap();
     assert_eq!(destination_names(&table, admin.resolution), ["admin.dc1"]);
-    assert_eq!((admin.path.as_deref(), admin.policy.request_timeout), (Some("/users"), Some(Duration::from_secs(2))));
+    assert_eq!(
+        (admin.rewrite.as_ref().map(|new| new.path.as_str()), admin.policy.request_timeout),
+        (Some("/users"), Some(Duration::from_secs(2)))
+    );
 
     let canary = table.route_request(&Request("GET", "/", &[]), 0).unwrap();
     assert_eq!(destination_names(&table, canary.resolution), ["new.dc1"]);

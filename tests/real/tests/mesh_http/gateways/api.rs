@@ -46,7 +46,7 @@ fn an_api_gateway_forwards_requests_according_to_the_rules_of_its_routes() {
 
     let response = mesh.wait_for_status(HTTP_GATEWAY_PORT, "any", "/shop/cart?item=1", 200);
     assert!(
-        response.text().starts_with("GET /cart?item=1 ") && response.text().contains("x-route: shop\r\n"),
+        response.text().starts_with("GET /cart?item=1 ") && response.text().contains("X-Route: shop\r\n"),
         "{}",
         response.text()
     );

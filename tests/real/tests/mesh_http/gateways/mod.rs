@@ -1,6 +1,7 @@
 //! Ingress, API and terminating gateways that an agent runs.
 
 mod api;
+mod devices;
 mod failed_nodes;
 mod ingress;
 mod overload;

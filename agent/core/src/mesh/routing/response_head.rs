@@ -1,0 +1,238 @@
+//! Repairs the malformed HTTP/1 response heads that embedded web servers send and browsers accept.
+//!
+//! The repair joins folded lines, removes stray spaces and drops lines that are not headers. It never guesses where a
+//! response ends: after a wrong guess, the rest of one response could reach another client of a pooled connection.
+
+use std::mem::take;
+
+/// The headers that decide where a response ends.
+const FRAMING_HEADERS: [&[u8]; 2] = [b"content-length", b"transfer-encoding"];
+
+/// Why a response head cannot be repaired.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ResponseHeadError {
+    /// The first line is not a status line.
+    #[error("the response does not start with an HTTP/1 status line")]
+    NotHttp,
+    /// The head exceeds the limit.
+    #[error("the response head is too large")]
+    TooLarge,
+    /// A line contains a byte that parsers may read as the end of the line.
+    #[error("the response head contains a NUL byte or a carriage return inside a line")]
+    AmbiguousLine,
+    /// Parsers could disagree about the length of the body.
+    #[error("the response has a malformed Content-Length or Transfer-Encoding header")]
+    AmbiguousFraming,
+}
+
+/// Repairs the head of one response, and of the interim (1xx) responses before it.
+#[derive(Debug)]
+pub struct ResponseHeadRepairer {
+    /// The number of bytes that the heads may still have.
+    bytes_left: usize,
+    /// The start of an incomplete line.
+    line: Vec<u8>,
+    head: RepairedHead,
+}
+
+#[derive(Debug, Default)]
+struct RepairedHead {
+    /// The repaired lines, without the last line ending.
+    bytes: Vec<u8>,
+    is_interim: bool,
+    last_line: LastLine,
+    framing_headers: usize,
+    has_repaired_framing: bool,
+}
+
+/// The kind of line that a folded line would continue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum LastLine {
+    #[default]
+    NotAHeader,
+    Header,
+    FramingHeader,
+}
+
+impl ResponseHeadRepairer {
+    /// Creates a repairer that accepts heads of up to `bytes_max` in total.
+    #[must_use]
+    pub fn new(bytes_max: usize) -> ResponseHeadRepairer {
+        ResponseHeadRepairer { bytes_left: bytes_max, line: Vec::new(), head: RepairedHead::default() }
+    }
+
+    /// Reads the next bytes from the service, and appends each complete head to `output`. Returns true after the final
+    /// head, which is followed in `output` by the rest of `input`.
+    ///
+    /// # Errors
+    /// The head cannot be repaired safely.
+    pub fn feed(&mut self, mut input: &[u8], output: &mut Vec<u8>) -> Result<bool, ResponseHeadError> {
+        while !input.is_empty() {
+            let end = input.iter().position(|byte| *byte == b'\n');
+            let (piece, rest) = input.split_at(end.map_or(input.len(), |end| end + 1));
+            input = rest;
+            self.bytes_left = self.bytes_left.checked_sub(piece.len()).ok_or(ResponseHeadError::TooLarge)?;
+            self.line.extend_from_slice(piece);
+            if self.head.bytes.is_empty() && !may_be_status_line(&self.line) {
+                return Err(ResponseHeadError::NotHttp);
+            }
+            let Some(line) = self.line.strip_suffix(b"\n") else { break };
+            let is_complete = self.head.add_line(line.strip_suffix(b"\r").unwrap_or(line))?;
+            self.line.clear();
+            if is_complete {
+                let head = take(&mut self.head);
+                output.extend_from_slice(&head.bytes);
+                output.extend_from_slice(b"\r\n\r\n");
+                if !head.is_interim {
+                    output.extend_from_slice(input);
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+}
+
+impl RepairedHead {
+    /// Adds a line without its ending. Returns whether the line ends the head.
+    fn add_line(&mut self, line: &[u8]) -> Result<bool, ResponseHeadError> {
+        if line.contains(&b'\r') || line.contains(&0) {
+            return Err(ResponseHeadError::AmbiguousLine);
+        }
+        match line.first() {
+            _ if self.bytes.is_empty() => self.add_status_line(line.trim_ascii()),
+            None if self.has_repaired_framing && self.framing_headers > 1 => {
+                return Err(ResponseHeadError::AmbiguousFraming);
+            }
+            None => return Ok(true),
+            Some(b' ' | b'\t') => self.add_folded_line(line.trim_ascii())?,
+            Some(_) => self.add_header(line)?,
+        }
+        Ok(false)
+    }
+
+    /// Adds the status line. An empty line before it is skipped.
+    fn add_status_line(&mut self, line: &[u8]) {
+        let words: Vec<&[u8]> = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).collect();
+        let Some((version, rest)) = words.split_first() else { return };
+        self.is_interim = rest.first().is_some_and(|status| status.starts_with(b"1") && **status != *b"101");
+        self.bytes = version.to_ascii_uppercase();
+        rest.iter().for_each(|word| self.append_text(word));
+    }
+
+    fn add_folded_line(&mut self, text: &[u8]) -> Result<(), ResponseHeadError> {
+        let is_like_framing_header = split_at_colon(text).is_some_and(|(name, _)| mentions_framing(name));
+        match self.last_line {
+            _ if text.is_empty() => {}
+            LastLine::Header if !is_like_framing_header => self.append_text(text),
+            LastLine::NotAHeader if !mentions_framing(text) => {}
+            _ => return Err(ResponseHeadError::AmbiguousFraming),
+        }
+        Ok(())
+    }
+
+    fn add_header(&mut self, line: &[u8]) -> Result<(), ResponseHeadError> {
+        let header = split_at_colon(line).filter(|(name, _)| is_token(name.trim_ascii_end()));
+        let Some((sent_name, value)) = header else {
+            self.last_line = LastLine::NotAHeader;
+            return if mentions_framing(line) { Err(ResponseHeadError::AmbiguousFraming) } else { Ok(()) };
+        };
+        let name = sent_name.trim_ascii_end();
+        self.last_line = LastLine::Header;
+        if FRAMING_HEADERS.iter().any(|framing| name.eq_ignore_ascii_case(framing)) {
+            self.last_line = LastLine::FramingHeader;
+            self.framing_headers += 1;
+            self.has_repaired_framing |= name != sent_name || value.iter().copied().any(is_forbidden_in_value);
+        }
+        self.bytes.extend_from_slice(b"\r\n");
+        self.bytes.extend_from_slice(name);
+        self.bytes.push(b':');
+        self.append_text(value.trim_ascii());
+        Ok(())
+    }
+
+    /// Appends a space and `text`, in which each control character becomes a space.
+    fn append_text(&mut self, text: &[u8]) {
+        self.bytes.push(b' ');
+        self.bytes.extend(text.iter().map(|byte| if is_forbidden_in_value(*byte) { b' ' } else { *byte }));
+    }
+}
+
+/// Whether the start of a line can still become a status line. A few spaces may precede it.
+fn may_be_status_line(start: &[u8]) -> bool {
+    let start = start[..start.len().min(16)].trim_ascii_start();
+    start.iter().zip(b"HTTP/").all(|(sent, expected)| sent.eq_ignore_ascii_case(expected))
+}
+
+fn split_at_colon(line: &[u8]) -> Option<(&[u8], &[u8])> {
+    let colon = line.iter().position(|byte| *byte == b':')?;
+    Some((&line[..colon], &line[colon + 1..]))
+}
+
+fn mentions_framing(text: &[u8]) -> bool {
+    FRAMING_HEADERS.iter().any(|name| text.windows(name.len()).any(|part| part.eq_ignore_ascii_case(name)))
+}
+
+fn is_token(name: &[u8]) -> bool {
+    !name.is_empty() && name.iter().all(|byte| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(byte))
+}
+
+fn is_forbidden_in_value(byte: u8) -> bool {
+    byte.is_ascii_control() && byte != b'\t'
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Repairs a response that arrives in pieces of `size` bytes.
+    fn repair(response: &str, size: usize) -> Result<String, ResponseHeadError> {
+        let (mut repairer, mut output, mut is_done) = (ResponseHeadRepairer::new(200), Vec::new(), false);
+        for piece in response.as_bytes().chunks(size) {
+            match is_done {
+                true => output.extend_from_slice(piece),
+                false => is_done = repairer.feed(piece, &mut output)?,
+            }
+        }
+        Ok(String::from_utf8(output).unwrap())
+    }
+
+    #[test]
+    fn a_malformed_head_is_repaired_and_its_body_is_unchanged() {
+        let sent = "\r\nHTTP/1.1  100\n\nhttp/1.0  200  OK \r\n stray\r\nA : 1,\r\n\t2\r\nno colon\r\n more\r\n\
+                    B C: 3\r\nD:\x014\nContent-Length : 6 \r\n\r\nE :\n\n ";
+        let repaired = "HTTP/1.1 100\r\n\r\nHTTP/1.0 200 OK\r\nA: 1, 2\r\nD:  4\r\nContent-Length: 6\r\n\r\nE :\n\n ";
+        for size in 1..=sent.len() {
+            assert_eq!(repair(sent, size).as_deref(), Ok(repaired), "{size}");
+        }
+    }
+
+    #[test]
+    fn the_bytes_after_a_protocol_switch_are_unchanged() {
+        let sent = "HTTP/1.1 101 Switching\r\nUpgrade: raw\r\n\r\n\0 a :\n";
+        assert_eq!(repair(sent, 100).as_deref(), Ok(sent));
+    }
+
+    #[test]
+    fn a_head_with_ambiguous_framing_is_rejected() {
+        for headers in [
+            " Content-Length: 1",
+            "A: 1\r\n Content-Length: 1",
+            "Content-Length: 1\r\n 0",
+            "Content-Length 1",
+            "Transfer-Encoding\x0b: chunked",
+            "Content-Length: 1\r\nTransfer-Encoding : chunked",
+            "Content-Length: 1\r\nTransfer-Encoding: \x0bchunked",
+        ] {
+            let result = repair(&format!("HTTP/1.1 200 OK\r\n{headers}\r\n\r\n"), 100);
+            assert_eq!(result, Err(ResponseHeadError::AmbiguousFraming), "{headers:?}");
+        }
+        assert_eq!(repair("HTTP/1.1 200 OK\r\nA: 1\rB: 2\r\n\r\n", 100), Err(ResponseHeadError::AmbiguousLine));
+    }
+
+    #[test]
+    fn another_protocol_or_an_endless_head_is_rejected_before_its_end() {
+        assert_eq!(repair("SSH-2.0", 1), Err(ResponseHeadError::NotHttp));
+        assert_eq!(repair(&"HTTP/1.1 100\r\n\r\n".repeat(20), 7), Err(ResponseHeadError::TooLarge));
+    }
+}

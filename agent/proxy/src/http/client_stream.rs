@@ -1,0 +1,156 @@
+//! The stream of an HTTP/1 client: tells a half-close from a departure, and closes without destroying a response.
+
+use std::future::poll_fn;
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use agent_core::mesh::routing::FramingScanner;
+use agent_runtime::env::Stream;
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::BUFFER_BYTES;
+
+/// A client that closes its sending side this soon after its request is probably waiting for the response. A client
+/// that closes later has probably given up. TCP shows no difference until something is sent.
+const HALF_CLOSE_WINDOW: Duration = Duration::from_secs(2);
+
+/// How long a response may stall if the client closed its sending side within [`HALF_CLOSE_WINDOW`].
+const STALL_LIMIT_AFTER_PROMPT_CLOSE: Duration = Duration::from_secs(15);
+
+/// How long a response may stall if the client closed its sending side later.
+const STALL_LIMIT_AFTER_LATE_CLOSE: Duration = Duration::from_secs(1);
+
+/// How long the rest of a rejected request is discarded, in total and without any input.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(60);
+const DISCARD_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A handle to the client's stream. Only one task may read and write through the handles.
+#[derive(Clone)]
+pub(super) struct ClientStream(Arc<Mutex<State>>);
+
+struct State {
+    stream: Box<dyn Stream>,
+    scanner: FramingScanner,
+    /// A byte that was read in search of the end of the stream.
+    lookahead: Option<u8>,
+    last_read: Instant,
+    /// Whether anything was written since this flag was last cleared.
+    has_written: bool,
+}
+
+impl ClientStream {
+    pub fn new(stream: Box<dyn Stream>) -> ClientStream {
+        let (scanner, last_read) = (FramingScanner::default(), Instant::now());
+        ClientStream(Arc::new(Mutex::new(State { stream, scanner, lookahead: None, last_read, has_written: false })))
+    }
+
+    /// Whether request number `request` or an earlier request has both length headers.
+    pub fn is_ambiguous(&self, request: u64) -> bool {
+        self.0.lock().scanner.is_ambiguous(request)
+    }
+
+    /// Whether only a part of the last request has been read.
+    pub fn is_inside_request(&self) -> bool {
+        self.0.lock().scanner.is_inside_request()
+    }
+
+    /// Resolves when the connection is broken, or when the client has closed its sending side and the response stalls.
+    /// Poll this future after the future that reads the stream, in the same task.
+    pub async fn until_abandoned(&self) {
+        let ended = poll_fn(|cx| self.0.lock().poll_end_of_input(cx)).await;
+        // Many TLS clients close their sending side without a `close_notify` alert.
+        if ended.is_err_and(|error| error.kind() != io::ErrorKind::UnexpectedEof) {
+            return;
+        }
+        let is_prompt = self.0.lock().last_read.elapsed() <= HALF_CLOSE_WINDOW;
+        self.0.lock().has_written = false;
+        loop {
+            sleep(if is_prompt { STALL_LIMIT_AFTER_PROMPT_CLOSE } else { STALL_LIMIT_AFTER_LATE_CLOSE }).await;
+            if !std::mem::take(&mut self.0.lock().has_written) {
+                return;
+            }
+        }
+    }
+
+    /// Discards the rest of a request that has already been answered. Closing a socket with unread input resets the
+    /// connection, and a client that is still sending would then never read the response.
+    pub async fn discard_rest_of_request(mut self) {
+        if !self.is_inside_request() {
+            return;
+        }
+        let discarded = async {
+            // If the connection is broken, the first read fails too.
+            let _ = self.shutdown().await;
+            let mut buffer = vec![0; BUFFER_BYTES];
+            while let Ok(Ok(1..)) = timeout(DISCARD_IDLE_TIMEOUT, self.read(&mut buffer)).await {}
+        };
+        // After the timeout, the client has had enough time to read the response.
+        let _ = timeout(DISCARD_TIMEOUT, discarded).await;
+    }
+}
+
+impl State {
+    /// Polls for the end of the stream after a complete request.
+    fn poll_end_of_input(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // In both cases, the stream's reader has more to read, and its progress polls this task again.
+        if self.lookahead.is_some() || self.scanner.is_inside_request() {
+            return Poll::Pending;
+        }
+        let mut byte = [0];
+        let mut buffer = ReadBuf::new(&mut byte);
+        let read = ready!(Pin::new(&mut self.stream).poll_read(cx, &mut buffer));
+        // The stream's reader may be waiting for the event that this read has consumed.
+        cx.waker().wake_by_ref();
+        self.lookahead = buffer.filled().first().copied();
+        if self.lookahead.is_some() { Poll::Pending } else { Poll::Ready(read) }
+    }
+}
+
+impl AsyncRead for ClientStream {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let (mut state, start) = (self.0.lock(), buffer.filled().len());
+        match state.lookahead.take_if(|_| buffer.remaining() > 0) {
+            Some(byte) => buffer.put_slice(&[byte]),
+            None => ready!(Pin::new(&mut state.stream).poll_read(cx, buffer))?,
+        }
+        if buffer.filled().len() > start {
+            state.scanner.feed(&buffer.filled()[start..]);
+            state.last_read = Instant::now();
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for ClientStream {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let mut state = self.0.lock();
+        let written = Pin::new(&mut state.stream).poll_write_vectored(cx, slices);
+        state.has_written |= written.is_ready();
+        written
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.0.lock().stream.is_write_vectored()
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0.lock().stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0.lock().stream).poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,174 @@
+//! One HTTP/1 connection to a service or its proxy, which may answer early or with a malformed head.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use agent_core::mesh::routing::ResponseHeadRepairer;
+use agent_runtime::env::Stream;
+use bytes::Bytes;
+use hyper::body::Incoming;
+use hyper::client::conn::{TrySendError, http1};
+use hyper::header::EXPECT;
+use hyper::{Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use super::{Body, HEAD_BYTES_MAX};
+
+/// How long a request body waits for `100 Continue`. Many services ignore `Expect`, and just wait for the body.
+const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Sends requests on one connection, one after another.
+pub(super) struct Http1Sender {
+    sender: http1::SendRequest<Body>,
+    /// Tells the [`ServiceStream`] that its next input is a response head.
+    expects_head: Arc<AtomicBool>,
+}
+
+/// Starts an HTTP/1.1 connection on `stream`. The connection's task ends when the sender is dropped and the last
+/// response is complete.
+pub(super) async fn open_http1(stream: Box<dyn Stream>) -> hyper::Result<Http1Sender> {
+    let expects_head = Arc::<AtomicBool>::default();
+    let stream = ServiceStream {
+        stream,
+        expects_head: Arc::clone(&expects_head),
+        repairer: None,
+        repaired: Bytes::new(),
+        has_input_ended: false,
+    };
+    let mut builder = http1::Builder::new();
+    // Title case applies only to names without a spelling: those from HTTP/2, and those that the proxy adds.
+    builder.max_buf_size(HEAD_BYTES_MAX).preserve_header_case(true).title_case_headers(true);
+    let (sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
+    tokio::spawn(connection.with_upgrades());
+    Ok(Http1Sender { sender, expects_head })
+}
+
+impl Http1Sender {
+    pub fn is_closed(&self) -> bool {
+        self.sender.is_closed()
+    }
+
+    pub fn is_ready(&self) -> bool {
+        self.sender.is_ready()
+    }
+
+    /// Waits until the previous exchange is complete.
+    pub async fn ready(&mut self) -> hyper::Result<()> {
+        self.sender.ready().await
+    }
+
+    /// Sends a request. The sender must be ready or closed.
+    pub fn try_send_request(
+        &mut self,
+        mut request: Request<Body>,
+    ) -> impl Future<Output = Result<Response<Incoming>, TrySendError<Request<Body>>>> {
+        if request.headers().get(EXPECT).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue")) {
+            delay_body_until_continue(&mut request);
+        }
+        self.expects_head.store(true, Ordering::Release);
+        self.sender.try_send_request(request)
+    }
+}
+
+/// Leaves the body unread until the service asks for it. The first read sends `100 Continue` to the proxy's own client.
+fn delay_body_until_continue(request: &mut Request<Body>) {
+    let asked = Arc::new(Notify::new());
+    let notifier = Arc::clone(&asked);
+    hyper::ext::on_informational(request, move |response| {
+        if response.status() == StatusCode::CONTINUE {
+            notifier.notify_one();
+        }
+    });
+    request.body_mut().delay_until(async move {
+        // The body is sent after the timeout too.
+        let _ = timeout(CONTINUE_TIMEOUT, asked.notified()).await;
+    });
+}
+
+/// A stream that repairs response heads, and that stays readable after the service has stopped reading.
+struct ServiceStream {
+    stream: Box<dyn Stream>,
+    expects_head: Arc<AtomicBool>,
+    /// The repairer of the head that is being read.
+    repairer: Option<ResponseHeadRepairer>,
+    /// The repairer's output that has not been read yet.
+    repaired: Bytes,
+    has_input_ended: bool,
+}
+
+impl ServiceStream {
+    /// Replaces the error of a write to a closed connection with `success`, until the input has ended too. A service
+    /// that rejects an upload may close at once, and the error would hide its response.
+    fn ignore_early_close<T>(&self, result: io::Result<T>, success: impl FnOnce() -> T) -> io::Result<T> {
+        use io::ErrorKind::{BrokenPipe, ConnectionReset};
+        match result {
+            Err(error) if !self.has_input_ended && matches!(error.kind(), BrokenPipe | ConnectionReset) => {
+                Ok(success())
+            }
+            result => result,
+        }
+    }
+}
+
+impl AsyncRead for ServiceStream {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let (this, start) = (self.get_mut(), buffer.filled().len());
+        while this.repaired.is_empty() {
+            let read = ready!(Pin::new(&mut this.stream).poll_read(cx, buffer));
+            let input = &buffer.filled()[start..];
+            if read.is_err() || input.is_empty() {
+                this.has_input_ended = true;
+                return Poll::Ready(read);
+            }
+            if this.expects_head.swap(false, Ordering::Acquire) {
+                this.repairer = Some(ResponseHeadRepairer::new(HEAD_BYTES_MAX));
+            }
+            let Some(repairer) = &mut this.repairer else { return Poll::Ready(Ok(())) };
+            let mut output = Vec::with_capacity(input.len());
+            let fed = repairer.feed(input, &mut output);
+            buffer.set_filled(start);
+            if fed.map_err(io::Error::other)? {
+                this.repairer = None;
+            }
+            this.repaired = output.into();
+        }
+        let length = this.repaired.len().min(buffer.remaining());
+        buffer.put_slice(&this.repaired.split_to(length));
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for ServiceStream {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, slices));
+        Poll::Ready(self.ignore_early_close(written, || slices.iter().map(|slice| slice.len()).sum()))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let flushed = ready!(Pin::new(&mut self.stream).poll_flush(cx));
+        Poll::Ready(self.ignore_early_close(flushed, || ()))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}

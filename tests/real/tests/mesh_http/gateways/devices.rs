@@ -1,0 +1,185 @@
+//! HTTP as embedded web servers and their clients speak it, through sidecars and each kind of gateway.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{Shutdown, TcpListener};
+use std::thread;
+
+use super::*;
+
+/// The upstream port for the service behind the terminating gateway.
+const EXTERNAL_UPSTREAM_PORT: u16 = 9192;
+
+/// The ports that lead to the device: through two sidecars, an ingress gateway, an API gateway, and a terminating gateway.
+const PORTS: [u16; 4] = [UPSTREAM_PORT, HTTP_GATEWAY_PORT, API_GATEWAY_PORT, EXTERNAL_UPSTREAM_PORT];
+
+const API_GATEWAY_PORT: u16 = 8082;
+
+/// Answers one request, and closes the connection without reading any more of it.
+fn serve_like_a_device(mut stream: TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    let (mut reader, mut echo) = (BufReader::new(stream.try_clone()?), String::new());
+    while reader.read_line(&mut echo)? > 2 {}
+    let head = match echo.split(' ').nth(1).unwrap_or_default() {
+        "/reject" => "HTTP/1.1 413 Too Large",
+        "/accept" => {
+            stream.write_all(b"HTTP/1.1 100 Continue\r\n\r\n")?;
+            reader.take(4).read_to_string(&mut echo)?;
+            "HTTP/1.1 200 OK"
+        }
+        "/sloppy" => "HTTP/1.0  200  OK\nX-Folded: a\r\n b\r\nX-Spaced : c\r\nnot a header",
+        "/ambiguous" => "HTTP/1.1 200 OK\r\nX-Folded: a\r\n Transfer-Encoding: chunked",
+        "/redirect" => "HTTP/1.1 302 Found\r\nLocation: /login?a=1",
+        "/prefixed" => "HTTP/1.1 302 Found\r\nLocation: /site/camera/login",
+        _ => "HTTP/1.1 200 OK",
+    };
+    stream.write_all(format!("{head}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{echo}", echo.len()).as_bytes())
+}
+
+/// Starts a mesh in which all [`PORTS`] lead to one device. The API gateway removes the prefix `/site` from paths, and
+/// the router of `api` removes `/camera`.
+fn start_mesh_with_device() -> Mesh {
+    let mesh = Mesh::with_gateways("");
+    let address = mesh.agent.address.to_string();
+    let listener = TcpListener::bind((mesh.agent.address, 0)).expect("a free port");
+    let port = listener.local_addr().expect("it is bound").port();
+    thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            thread::spawn(move || serve_like_a_device(stream));
+        }
+    });
+    mesh.register("api", "api", port, json!({}));
+    let external = json!({"Node": "device", "Address": address, "Service": {"Service": "external", "Port": port}});
+    mesh.write("PUT", "/v1/catalog/register", &external);
+    for (kind, port) in [("ingress-gateway", 0), ("api-gateway", 0), ("terminating-gateway", TLS_GATEWAY_PORT)] {
+        let gateway = json!({"Kind": kind, "Name": kind, "Address": address, "Port": port});
+        mesh.write("PUT", "/v1/agent/service/register", &gateway);
+    }
+    let services = json!([{"Name": "api", "Hosts": ["*"]}]);
+    for entry in [
+        json!({"Kind": "service-router", "Name": "api", "Routes": [
+            {"Match": {"HTTP": {"PathPrefix": "/camera/"}}, "Destination": {"PrefixRewrite": "/"}},
+            {"Match": {"HTTP": {"PathExact": "/start"}}, "Destination": {"PrefixRewrite": "/redirect"}},
+        ]}),
+        json!({"Kind": "terminating-gateway", "Name": "terminating-gateway", "Services": [{"Name": "external"}]}),
+        json!({"Kind": "ingress-gateway", "Name": "ingress-gateway",
+            "Listeners": [{"Port": HTTP_GATEWAY_PORT, "Protocol": "http", "Services": services}]}),
+        json!({"Kind": "api-gateway", "Name": "api-gateway",
+            "Listeners": [{"Name": "http", "Port": API_GATEWAY_PORT, "Protocol": "http"}]}),
+        json!({"Kind": "http-route", "Name": "routes", "Parents": [{"Name": "api-gateway"}], "Rules": [
+            {"Matches": [{"Path": {"Match": "prefix", "Value": "/site"}}], "Filters": {"URLRewrite": {"Path": "/"}},
+                "Services": [{"Name": "api"}]},
+            {"Services": [{"Name": "api"}]},
+        ]}),
+    ] {
+        mesh.write_config_entry(&entry);
+    }
+    mesh.register_caller(&[
+        mesh.upstream_definition("api", UPSTREAM_PORT),
+        mesh.upstream_definition("external", EXTERNAL_UPSTREAM_PORT),
+    ]);
+    for port in PORTS {
+        mesh.wait_for_status(port, "api", if port == EXTERNAL_UPSTREAM_PORT { "/redirect" } else { "/start" }, 302);
+    }
+    mesh
+}
+
+#[test]
+fn the_rejection_of_an_upload_reaches_a_client_that_sends_everything_before_it_reads() {
+    let (mesh, upload) = (start_mesh_with_device(), "x".repeat(16 << 20));
+    for port in PORTS {
+        let response = mesh.send_to(port, "PUT /reject", "", &upload).unwrap();
+        assert_eq!((response.status, response.header("connection")), (413, Some("close")), "{port}");
+    }
+}
+
+#[test]
+fn the_service_decides_whether_a_client_gets_100_continue() {
+    let mesh = start_mesh_with_device();
+    for port in PORTS {
+        let ask = |path: &str| {
+            let mut connection = mesh.open(port).unwrap();
+            let head = format!("PUT {path} HTTP/1.1\r\nHost: api\r\nExpect: 100-continue\r\nContent-Length: 4\r\n\r\n");
+            connection.send(head.as_bytes()).unwrap();
+            (connection.read_response_head().unwrap().status, connection)
+        };
+        assert_eq!(ask("/reject").0, 413, "{port}");
+        let (status, mut connection) = ask("/accept");
+        assert_eq!(status, 100, "{port}");
+        connection.send(b"data").unwrap();
+        assert!(connection.read_response().unwrap().text().ends_with("\r\n\r\ndata"), "{port}");
+    }
+}
+
+#[test]
+fn a_client_that_closes_its_sending_side_gets_its_responses() {
+    let mesh = start_mesh_with_device();
+    for port in PORTS {
+        let mut stream = TcpStream::connect((mesh.agent.address, port)).unwrap();
+        stream.write_all(b"GET /redirect HTTP/1.1\r\nHost: api\r\n\r\nGET / HTTP/1.1\r\nHost: api\r\n\r\n").unwrap();
+        stream.shutdown(Shutdown::Write).unwrap();
+        let mut connection = Connection::from_stream(stream).unwrap();
+        assert_eq!([(); 2].map(|()| connection.read_response().unwrap().status), [302, 200], "{port}");
+    }
+}
+
+#[test]
+fn malformed_headers_are_repaired_only_in_responses_with_unambiguous_framing() {
+    let mesh = start_mesh_with_device();
+    for port in PORTS {
+        let send = |target: &str, headers: &str| mesh.send_to(port, target, headers, "").unwrap();
+        let response = send("GET /sloppy", "");
+        let repaired = (response.status, response.header("x-folded"), response.header("x-spaced"));
+        assert_eq!(repaired, (200, Some("a b"), Some("c")), "{port}");
+        assert_eq!(send("GET /ambiguous", "").status, 502, "{port}");
+        for headers in ["X-Folded: a\r\n b\r\n", "X-Spaced : c\r\n", "not a header\r\n"] {
+            assert_eq!(send("GET /", headers).status, 400, "{port}: {headers}");
+        }
+    }
+}
+
+#[test]
+fn a_service_gets_capitalized_header_names_from_an_http2_client() {
+    let mesh = start_mesh_with_device();
+    for port in PORTS {
+        let mut curl = Command::new("curl");
+        curl.args(["-sSf", "--noproxy", "*", "-m", "30", "--http2-prior-knowledge"]);
+        let output = curl.arg(format!("http://{}:{port}/", mesh.agent.address)).output().unwrap();
+        let echo = real::tools::expect_success(output);
+        for name in ["Host", "User-Agent", "X-Forwarded-Client-Cert"] {
+            assert!(echo.contains(&format!("\r\n{name}: ")), "{port}: {echo}");
+        }
+    }
+}
+
+#[test]
+fn a_redirect_stays_under_a_rewritten_prefix() {
+    let mesh = start_mesh_with_device();
+    for (port, path, expected) in [
+        (UPSTREAM_PORT, "/camera/redirect", "/camera/login?a=1"),
+        (UPSTREAM_PORT, "/start", "/login?a=1"),
+        (HTTP_GATEWAY_PORT, "/camera/redirect", "/camera/login?a=1"),
+        (API_GATEWAY_PORT, "/site/redirect", "/site/login?a=1"),
+        (API_GATEWAY_PORT, "/site/camera/redirect", "/site/camera/login?a=1"),
+        (API_GATEWAY_PORT, "/site/camera/prefixed", "/site/camera/login"),
+    ] {
+        let response = mesh.get_with_host_header(port, "api", path).unwrap();
+        assert_eq!(response.header("location"), Some(expected), "{port}{path}");
+    }
+}
+
+#[test]
+fn only_a_route_sets_the_forwarded_prefix() {
+    let mesh = start_mesh_with_device();
+    let rewritten = [
+        (UPSTREAM_PORT, "/camera/a", Some("/camera")),
+        (HTTP_GATEWAY_PORT, "/camera/a", Some("/camera")),
+        (API_GATEWAY_PORT, "/site/a", Some("/site")),
+        (API_GATEWAY_PORT, "/site/camera/a", Some("/site/camera")),
+    ];
+    for (port, path, expected) in PORTS.map(|port| (port, "/a", None)).into_iter().chain(rewritten) {
+        let forged = "X-Forwarded-Prefix: /forged\r\nX_Forwarded_Prefix: /forged\r\n";
+        let echo = mesh.send_to(port, &format!("GET {path}"), forged, "").unwrap().text();
+        assert!(echo.starts_with("GET /a ") && !echo.contains("forged"), "{port}: {echo}");
+        assert_eq!(echo.lines().find_map(|line| line.strip_prefix("X-Forwarded-Prefix: ")), expected, "{port}{path}");
+    }
+}
