@@ -248,6 +248,11 @@ bench-nat SECONDS="300":
     [ -n "${LICTOR:-}" ] || just build
     tests/bench/nat "${LICTOR:-${CARGO_TARGET_DIR:-target}/debug/lictor}" {{SECONDS}}
 
+# Manage a site while 200 stalled or slow visitors fill its uplink of 1 Mbit/s. Needs root; not in CI.
+slow-visitors *OPTIONS:
+    cargo build --workspace --bin lictor --quiet
+    tests/bench/visitors.py "${CARGO_TARGET_DIR:-target}/debug/lictor" {{OPTIONS}}
+
 # Build one static binary into dist/: x86_64 or aarch64, full or edge.
 binary ARCHITECTURE FLAVOR="full":
     cross/binary {{ARCHITECTURE}} {{FLAVOR}}
