@@ -3,6 +3,7 @@
 mod agent;
 mod agents;
 mod cluster;
+mod dialing;
 mod federation;
 mod fleet;
 mod gossip;

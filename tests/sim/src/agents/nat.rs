@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
 
 use super::net::Net;
 use super::scene::CLIENT_IP;
@@ -18,6 +19,25 @@ const TCP_HEADER_BYTES: usize = 52;
 
 const FIRST_PUBLIC_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 0);
 
+/// The bit of a QUIC packet's first byte that only handshake packets have.
+const LONG_HEADER_BIT: u8 = 0x80;
+
+/// A firewall that passes QUIC handshakes, and other packets only for a while after a handshake.
+struct QuicFirewall {
+    lifetime_us: u64,
+    open_until_us: u64,
+}
+
+impl QuicFirewall {
+    fn passes(&mut self, datagram: &[u8], now_us: u64) -> bool {
+        let is_handshake = datagram.first().is_some_and(|byte| byte & LONG_HEADER_BIT != 0);
+        if is_handshake {
+            self.open_until_us = now_us + self.lifetime_us;
+        }
+        is_handshake || now_us < self.open_until_us
+    }
+}
+
 struct Nat {
     public: IpAddr,
     blocks_udp: bool,
@@ -29,6 +49,7 @@ struct Nat {
 #[derive(Default)]
 pub(super) struct Nats {
     by_host: BTreeMap<IpAddr, Nat>,
+    firewalls: BTreeMap<IpAddr, QuicFirewall>,
     addresses_used: u32,
 }
 
@@ -56,9 +77,16 @@ impl Nats {
         &mut self,
         mut from: SocketAddr,
         to: SocketAddr,
-        length: usize,
+        datagram: &[u8],
         now_us: u64,
     ) -> Option<(SocketAddr, SocketAddr)> {
+        let (length, receiver) = (datagram.len(), self.host_at(to.ip()));
+        for (host, other) in [(from.ip(), receiver), (receiver, from.ip())] {
+            let firewall = self.firewalls.get_mut(&host).filter(|_| is_remote(host, other));
+            if firewall.is_some_and(|firewall| !firewall.passes(datagram, now_us)) {
+                return None;
+            }
+        }
         if let Some(nat) = self.nat_toward(from.ip(), to.ip()) {
             nat.bytes += length + UDP_HEADER_BYTES;
             if nat.blocks_udp {
@@ -95,6 +123,12 @@ impl Net {
         for connection in inner.connections.values_mut() {
             connection.is_unmapped |= connection.ends[0].host == host && is_remote(host, connection.ends[1].host);
         }
+    }
+
+    /// Puts a host behind a firewall that drops the packets of a QUIC connection from `lifetime` after its handshake on.
+    pub fn cut_quic_connections_after(&self, host: IpAddr, lifetime: Duration) {
+        let lifetime_us = u64::try_from(lifetime.as_micros()).expect("a short time");
+        self.inner().nats.firewalls.insert(host, QuicFirewall { lifetime_us, open_until_us: 0 });
     }
 
     /// The bytes that have reached a host's current NAT from either side, including IP headers.

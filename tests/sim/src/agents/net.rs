@@ -309,7 +309,7 @@ impl Net {
         if inner.is_cut(from.ip(), inner.nats.host_at(to.ip())) {
             return;
         }
-        let Some((from, to)) = inner.nats.translate(from, to, bytes.len(), self.clock.elapsed_us()) else { return };
+        let Some((from, to)) = inner.nats.translate(from, to, &bytes, self.clock.elapsed_us()) else { return };
         let letter = inner.sockets.get(&to).cloned().map(|socket| (socket, (bytes, from)));
         drop(inner);
         DeferredActions { letter, ..DeferredActions::default() }.perform();

@@ -5,6 +5,7 @@
 //! permissions (`model.rs`). The fleet must then recover (`checks.rs`). Most runs end with an idle period (`idle.rs`).
 
 mod checks;
+pub mod dialing;
 mod faults;
 pub mod flood;
 mod idle;

@@ -1,0 +1,90 @@
+//! Scenarios for how a site reaches its hub: a hub that grows, and a firewall that cuts QUIC connections.
+
+use std::time::Duration;
+
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::checks::{Checks, RECONNECT_TIME};
+use super::model::{Node, site_name};
+use super::{Fleet, Plan, simulate};
+use crate::federation::api::{ROOT_TOKEN, retry};
+use crate::federation::driver::Driver;
+use crate::federation::host::Address;
+use crate::world::Report;
+
+/// The time in which a hub announces a new server to its sites.
+const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(10);
+
+/// The time in which a site gives up on QUIC. It covers two connections that time out.
+const FALLBACK_TIME: Duration = Duration::from_secs(180);
+
+/// Grows a hub from one server to three, and destroys the first server. One site stays on, and one is switched off
+/// until that server is gone.
+pub fn run_hub_growth(seed: u64) -> Report {
+    simulate(seed, Plan::default(), Fleet::check_sites_follow_a_growing_hub)
+}
+
+/// Puts a site behind a firewall that cuts each QUIC connection `lifetime` after its handshake.
+pub fn run_quic_firewall(seed: u64, lifetime: Duration) -> Report {
+    simulate(seed, Plan::default(), |fleet| fleet.check_site_falls_back_to_tcp(lifetime))
+}
+
+impl Fleet {
+    fn check_sites_follow_a_growing_hub(&mut self) -> Result<(), String> {
+        self.install()?;
+        self.check(RECONNECT_TIME)?;
+        let first = self.hub_servers()[0];
+        for node in [1, 2].map(|number| Node::Hub { subnet: 0, number }) {
+            let response = self.request(first, ROOT_TOKEN, "PUT operator/invitation", r#"{"Server": true}"#)?;
+            let mut host = self.new_host(node);
+            host.config["retry_join"] = json!([response.json()["Invitation"]]);
+            self.model.lock().hub.push(node);
+            self.start(host)?;
+        }
+        self.check(RECONNECT_TIME)?;
+        self.run_for(ANNOUNCEMENT_TIME)?;
+
+        self.cut_power(&self.nodes(|node| node.site() == Some(0)));
+        self.destroy(&[first]);
+        self.model.lock().hub.retain(|node| *node != first);
+        self.boot_stopped_hosts();
+        self.wait_until_hub_reaches_all_sites()
+    }
+
+    fn check_site_falls_back_to_tcp(&mut self, lifetime: Duration) -> Result<(), String> {
+        self.install()?;
+        let servers = self.nodes(|node| node.site() == Some(0));
+        self.cut_power(&servers);
+        self.ground.net.cut_quic_connections_after(servers[0].ip(), lifetime);
+        self.boot_stopped_hosts();
+        let end_us = self.ground.clock.deadline_us(FALLBACK_TIME);
+        while self.read_site(0)?["Transport"] != "tcp" {
+            if self.ground.clock.elapsed_us() > end_us {
+                return Err(format!("transport: {} has not tried TCP", site_name(0)));
+            }
+            self.run_for(Duration::from_secs(1))?;
+        }
+        self.check(RECONNECT_TIME)?;
+        match self.read_site(1)?["Transport"] == "quic" {
+            true => Ok(()),
+            false => Err(format!("transport: {} has left QUIC without a reason", site_name(1))),
+        }
+    }
+
+    fn boot_stopped_hosts(&mut self) {
+        self.hosts.iter_mut().filter(|host| host.life.is_none()).for_each(|host| host.boot(&self.ground));
+    }
+
+    fn wait_until_hub_reaches_all_sites(&mut self) -> Result<(), String> {
+        let devices = self.model.lock().admitted_devices();
+        let checks = Checks { api: self.api.clone(), hub: self.hub_servers(), devices };
+        self.complete(async move {
+            let deadline = Instant::now() + RECONNECT_TIME;
+            for device in &checks.devices {
+                retry("reachability", deadline, || checks.check_hub_reaches_device(device)).await?;
+            }
+            Ok(())
+        })
+    }
+}

@@ -1,0 +1,21 @@
+//! How a site finds a hub server and a transport that work.
+
+use std::time::Duration;
+
+use sim::fleet::dialing::{run_hub_growth, run_quic_firewall};
+use sim::seeds::Seeds;
+
+#[test]
+fn sites_move_to_hub_servers_that_joined_while_they_were_connected() {
+    Seeds { ci: 1, all: 20 }.check(run_hub_growth);
+}
+
+#[test]
+fn a_site_uses_tcp_if_a_firewall_passes_only_quic_handshakes() {
+    Seeds { ci: 1, all: 20 }.check(|seed| run_quic_firewall(seed, Duration::ZERO));
+}
+
+#[test]
+fn a_site_uses_tcp_if_a_firewall_cuts_each_quic_connection_after_a_few_seconds() {
+    Seeds { ci: 1, all: 20 }.check(|seed| run_quic_firewall(seed, Duration::from_secs(5)));
+}
