@@ -70,6 +70,7 @@ mod site_reports;
 mod site_traffic;
 mod sites;
 mod size;
+mod slow_visitors;
 mod smoke;
 mod static_memory;
 mod storage;

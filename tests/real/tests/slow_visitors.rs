@@ -1,0 +1,129 @@
+//! Mesh connections that stall or pile up on a site connection block neither management nor each other.
+
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
+
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, Binary};
+use real::http::{get_until, request};
+use real::pool::poll_until;
+use serde_json::json;
+
+const SERVICE_PORT: u16 = 9000;
+const UPSTREAM_PORT: u16 = 9191;
+
+/// The requests of a visitor: for one byte, and for endless data.
+const PAGE: u8 = b'p';
+const VIDEO: u8 = b'v';
+
+/// Enough visitors to fill a connection window of 4 MiB with stream windows of 256 KiB.
+const STALLED_VISITORS: usize = 20;
+
+/// Starts a hub and the site `shop`. With `is_tcp`, the site knows only a port on which the hub does not accept UDP.
+fn start_hub_and_site(is_tcp: bool) -> (Agent, Agent) {
+    let start = |address, more: &[&str]| {
+        let arguments = [&["-dev", "-hcl=connect { sidecars = true }"], more].concat();
+        let mut agent = Agent::start_at(address, Binary::Lictor, &arguments);
+        agent.wait_for_leadership();
+        agent
+    };
+    let (address, port) = (unique_address(), if is_tcp { 8443 } else { 8302 });
+    let wan = format!(r#"-hcl=wan {{ addresses = ["{address}:{port}"] extra_tcp_port = 8443 }}"#);
+    let hub = start(address, &["-datacenter=hub", &wan]);
+    assert!(hub.run_cli(&["site", "policy", "write", "camera", "-service=camera"]).0);
+    let invitation = hub.run_cli(&["invite", "-site"]).1;
+    let invitation = invitation.lines().next().expect("an invitation");
+    let mut site = start(unique_address(), &["-datacenter=shop", "-retry-join-wan", invitation]);
+    site.wait_for_line("site connection established");
+    let connected = get_until(hub.address, "/v1/site/shop", |site| site["Transport"].is_string());
+    assert_eq!(connected["Transport"], if is_tcp { "tcp" } else { "quic" });
+    (hub, site)
+}
+
+/// Runs the service `camera` at `server`, and an upstream for it at `client`. The result gets a message for each video
+/// that can no longer be sent.
+fn start_camera(server: &Agent, datacenter: &str, client: &Agent) -> mpsc::Receiver<()> {
+    let listener = TcpListener::bind((server.address, SERVICE_PORT)).expect("the address is the test's own");
+    let (stalled_tx, stalled_rx) = mpsc::channel();
+    thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            let stalled_tx = stalled_tx.clone();
+            thread::spawn(move || serve_visitor(stream, &stalled_tx));
+        }
+    });
+    let camera = json!({"Name": "camera", "Port": SERVICE_PORT, "Connect": {"SidecarService": {
+        "Proxy": {"LocalServiceAddress": server.address}, "Check": {"TTL": "1h", "Status": "passing"},
+    }}});
+    let viewer = json!({"Name": "viewer", "Port": 9001, "Connect": {"SidecarService": {"Proxy": {"Upstreams": [{
+        "DestinationName": "camera", "Datacenter": datacenter,
+        "LocalBindAddress": client.address, "LocalBindPort": UPSTREAM_PORT,
+    }]}}}});
+    for (agent, service) in [(server, camera), (client, viewer)] {
+        let response = request(agent.address, "PUT", "/v1/agent/service/register", service.to_string().as_bytes());
+        assert_eq!(response.status, 200, "{}", response.text());
+    }
+    stalled_rx
+}
+
+fn serve_visitor(mut stream: TcpStream, stalled_tx: &mpsc::Sender<()>) {
+    stream.set_write_timeout(Some(Duration::from_secs(1))).expect("the timeout is not zero");
+    let mut wanted = [0];
+    while stream.read_exact(&mut wanted).is_ok() && stream.write_all(&wanted).is_ok() {
+        if wanted == [VIDEO] {
+            while stream.write_all(&[0; 1 << 16]).is_ok() {}
+            let _ = stalled_tx.send(());
+        }
+    }
+}
+
+/// Connects to the camera, and returns the connection if the first byte of the response arrives.
+fn visit(client: &Agent, wanted: u8) -> Option<TcpStream> {
+    let mut stream = TcpStream::connect((client.address, UPSTREAM_PORT)).ok()?;
+    stream.set_read_timeout(Some(AGENT_TIMEOUT)).ok()?;
+    stream.write_all(&[wanted]).ok()?;
+    stream.read_exact(&mut [0]).ok()?;
+    Some(stream)
+}
+
+fn assert_requests_pass_in_both_directions(hub: &Agent, site: &Agent) {
+    assert_eq!(request(hub.address, "PUT", "/v1/kv/price?dc=shop", b"7").status, 200);
+    assert_eq!(request(site.address, "GET", "/v1/catalog/nodes?dc=hub", b"").status, 200);
+}
+
+/// Stalls visitors at `client`, and then checks everything else on the connection.
+fn assert_stalled_visitors_block_nothing(client: &Agent, stalls: &mpsc::Receiver<()>, hub: &Agent, site: &Agent) {
+    poll_until(AGENT_TIMEOUT, "the page", || visit(client, PAGE));
+    let mut visitors: Vec<_> = (0..STALLED_VISITORS).map(|_| visit(client, VIDEO).expect("a video starts")).collect();
+    for _ in &visitors {
+        stalls.recv_timeout(AGENT_TIMEOUT).expect("each video stalls");
+    }
+
+    assert!(visit(client, PAGE).is_some(), "a new visitor gets the page");
+    assert_requests_pass_in_both_directions(hub, site);
+    visitors[0].read_exact(&mut vec![0; 1 << 20]).expect("a stalled visitor can continue");
+}
+
+#[test]
+fn stalled_visitors_of_a_site_block_nothing_else_over_quic() {
+    let (hub, site) = start_hub_and_site(false);
+    assert_stalled_visitors_block_nothing(&hub, &start_camera(&site, "shop", &hub), &hub, &site);
+}
+
+#[test]
+fn stalled_visitors_of_a_hub_block_nothing_else_over_tcp() {
+    let (hub, site) = start_hub_and_site(true);
+    assert_stalled_visitors_block_nothing(&site, &start_camera(&hub, "hub", &site), &hub, &site);
+}
+
+#[test]
+fn a_site_at_its_limit_of_mesh_connections_can_still_send_requests() {
+    let (hub, site) = start_hub_and_site(false);
+    let _stalls = start_camera(&hub, "hub", &site);
+    let _first = poll_until(AGENT_TIMEOUT, "the page", || visit(&site, PAGE));
+    let _others: Vec<_> = (1..256).map(|_| visit(&site, PAGE).expect("a connection within the limit")).collect();
+
+    assert_requests_pass_in_both_directions(&hub, &site);
+}
