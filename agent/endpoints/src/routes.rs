@@ -1,8 +1,8 @@
 //! The route table and request dispatch.
 //!
-//! As in Go's router, a pattern that ends in `/` matches every path below it, and the remainder is [`Request::rest`].
-//! The pattern `/` matches only itself. The longest pattern wins. An unsupported method returns 405 with `Allow`, and
-//! `OPTIONS` lists the methods.
+//! As in Go's router, a pattern that ends in `/` matches every path below it, and the remainder is
+//! [`Request::path_after_pattern`]. The pattern `/` matches only itself. The longest pattern wins. An unsupported method
+//! returns 405 with `Allow`, and `OPTIONS` lists the methods.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

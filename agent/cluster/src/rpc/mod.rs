@@ -45,7 +45,7 @@ pub struct PeerIdentity {
     pub datacenter: String,
     /// The node name.
     pub node: String,
-    /// Returns the cluster ID from [`agent_raft::Consensus::cluster`]; `None` for client agents and new servers.
+    /// Returns the cluster ID from [`agent_raft::Consensus::cluster_id`]; `None` for client agents and new servers.
     pub cluster: Arc<dyn Fn() -> Option<u128> + Send + Sync>,
     /// The TLS settings for authenticating this agent and verifying its peers.
     pub tls: Arc<AgentTls>,
