@@ -36,6 +36,15 @@ fn seeded_faults() {
 }
 
 #[test]
+fn a_relabeled_site_is_listed_as_behind_after_a_hub_restart_that_loses_its_report() {
+    let outage = Outage { kind: OutageKind::Hub, delay: Duration::ZERO, length: Duration::from_secs(100) };
+    let closure = Closure { site: 1, zone: ("America/New_York", -300), starts_later: false };
+    let relabeling = Episode::of(Change::Relabel(1));
+    let episode = Episode { starts_confirmed: false, outage: Some(outage), closure: Some(closure), ..relabeling };
+    run(0, &StrandingPlan { episodes: vec![episode], ..StrandingPlan::default() }).assert_passed();
+}
+
+#[test]
 fn the_simulator_detects_a_rollout_stage_that_passes_while_its_target_nodes_are_off() {
     let absence =
         Absence { except: None, start: Departure::Shutdown(Duration::ZERO), length: Duration::from_secs(200) };

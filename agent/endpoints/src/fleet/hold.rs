@@ -26,7 +26,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let Some((hold, stable)) = held else { return Ok(Response::json(request, api.limits.pretty, &None::<HoldView>)) };
     let mut sites = Vec::new();
     for site in api.fleet.site_states() {
-        let items = api.fleet.items_digest(&site, stable).await;
+        let items = api.fleet.items_digest(&site.name, &site.record, stable).await;
         sites.extend(ConfirmEffect::of(&site, stable, items).map(|effect| HeldSite {
             effect,
             status: site.status(),

@@ -248,26 +248,34 @@ impl Fleet {
                 report = Arc::new(next);
                 self.reports.0.lock().summaries.share(&mut report);
             }
-            self.store_report_from_site(site, &report, device_ms, requests).ok_or_else(revoked)?;
+            self.store_report_from_site(site, &report, device_ms, requests).await.ok_or_else(revoked)?;
             requests.answered.send_modify(|known| *known = answered.max(*known));
         }
     }
 
     /// Stores a report received from a site. Returns `None` if the stream or the site's device has been replaced.
-    fn store_report_from_site(
+    async fn store_report_from_site(
         &self,
         name: &str,
         report: &Arc<Report>,
         device_ms: UnixMs,
         stream: &Arc<ReportRequestCounters>,
     ) -> Option<()> {
+        let record = self.site(name)?;
+        let are_labels_known = self.report(name).is_some_and(|previous| previous.labels_for(report).is_some());
+        let items = if are_labels_known || report.details.bundle.is_empty() {
+            None
+        } else {
+            self.items_digest(name, &record, report.applied).await
+        };
+        // The device may have been replaced in the meantime.
         let (site, state) = (self.site(name)?, self.deps.store.snapshot());
         let is_delivering = self.window_status(name, &site).is_none_or(|window| !window.is_closed());
         let route = self.connections.local_route(name);
         let mut table = self.reports.0.lock();
         let previous = table.current(&state, name, &site);
         let mut stored = StoredReport::new(previous.as_ref(), Arc::clone(report), device_ms, self.env.clock.wall_ms())
-            .or_labels(&site.labels, is_delivering);
+            .or_labels(&record.labels, items, is_delivering);
         if !stored.belongs_to(&site) || !table.streams.get(name)?.ptr_eq(&Arc::downgrade(stream)) {
             return None;
         }

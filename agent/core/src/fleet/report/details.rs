@@ -5,6 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::LimitSummary;
+use crate::digest::Digest;
 use crate::fleet::Labels;
 use crate::fleet::desired::RevisionId;
 use crate::fleet::evidence::{FailedNodes, NodeLabels, Untested};
@@ -22,7 +23,7 @@ pub struct Details {
     #[serde(skip_serializing_if = "is_default")]
     pub can_revert: bool,
     /// A short digest of the applied items, which a new label can change without a new revision. The hub compares it
-    /// with the digest in the previous report, and after a restore with the items that it would send.
+    /// with the digest in the previous report, and with the items that it would send.
     #[serde(skip_serializing_if = "is_default")]
     pub bundle: String,
     /// The site's current target revision, if the site has reverted that revision. The report's `rejected` field then
@@ -64,6 +65,11 @@ pub struct Details {
 }
 
 impl Details {
+    /// Whether the site may have applied these items. Always true for a site of version 0.7, which reports no digest.
+    pub fn matches_items(&self, items: Digest) -> bool {
+        items.hex().starts_with(&self.bundle)
+    }
+
     /// Returns the details to send after `previous`. The summaries of limits and nodes are large and rarely change, so
     /// they are sent only once.
     pub(super) fn without_known_summaries(&self, previous: &Details) -> Details {

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::attribution::{ATTRIBUTION_WINDOW_MS, Attribution};
 use super::{Cause, Details, Problem, Report};
 use crate::backoff::Backoff;
+use crate::digest::Digest;
 use crate::fleet::Labels;
 use crate::fleet::desired::RevisionId;
 use crate::fleet::registry::Site;
@@ -97,18 +98,27 @@ impl StoredReport {
         };
         let onsets = Cause::all_in_report(&report).into_iter().map(onset).collect();
         let sequence = previous.map_or(0, |previous| previous.sequence.saturating_add(1)).max(now_ms);
-        let has_same_items = |previous: &&StoredReport| {
-            (previous.report.applied, &previous.report.details.bundle) == (report.applied, &report.details.bundle)
-        };
-        let labels = previous.filter(has_same_items).and_then(|previous| previous.labels.clone());
+        let labels = previous.and_then(|previous| previous.labels_for(&report)).cloned();
         let (received_ms, traffic) = (now_ms, previous.map(|previous| previous.traffic).unwrap_or_default());
         StoredReport { report, received_ms, sequence, device_ms, applied_ms, onsets, attribution, labels, traffic }
     }
 
-    /// Completes a new report with the site's current labels, unless the site still has the items of earlier labels. A
+    /// The labels that selected the items of a later report, if this report has the same items and knows the labels.
+    pub fn labels_for(&self, later: &Report) -> Option<&Arc<Labels>> {
+        let has_same_items =
+            (self.report.applied, &self.report.details.bundle) == (later.applied, &later.details.bundle);
+        self.labels.as_ref().filter(|_| has_same_items)
+    }
+
+    /// Completes a new report with the site's current labels, if the site has the `items` that those labels select. A
     /// site of version 0.7 does not identify its items, and is assumed to have the current ones if the hub `is_delivering`.
-    pub fn or_labels(mut self, labels: &Labels, is_delivering: bool) -> StoredReport {
-        if self.labels.is_none() || is_delivering && self.report.details.bundle.is_empty() {
+    pub fn or_labels(mut self, labels: &Labels, items: Option<Digest>, is_delivering: bool) -> StoredReport {
+        let has_current_items = if self.report.details.bundle.is_empty() {
+            self.labels.is_none() || is_delivering
+        } else {
+            items.is_some_and(|items| self.report.details.matches_items(items))
+        };
+        if has_current_items {
             self.labels = Some(Arc::new(labels.clone()));
         }
         self

@@ -82,7 +82,7 @@ impl ConfirmEffect {
     pub fn of(site: &SiteState, stable: RevisionId, items: Option<Digest>) -> Option<ConfirmEffect> {
         let both = site.connection.as_ref().zip(site.report.as_ref());
         let current = both.filter(|(connection, stored)| stored.received_ms >= connection.since_ms);
-        let has_items = |report: &Report| items.is_none_or(|items| items.hex().starts_with(&report.details.bundle));
+        let has_items = |report: &Report| items.is_none_or(|items| report.details.matches_items(items));
         (site.status() != SiteStatus::Removed).then_some(match current {
             None => ConfirmEffect::Unknown,
             Some((_, stored)) if stored.report.applied == stable && has_items(&stored.report) => {

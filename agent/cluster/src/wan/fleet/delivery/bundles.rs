@@ -200,10 +200,10 @@ impl BundleCache {
 
 impl Fleet {
     /// The digest of the items that a revision gives a site. `None` if the site can get no bundle of that revision.
-    pub async fn items_digest(&self, site: &SiteState, id: RevisionId) -> Option<Digest> {
-        let (state, record) = (self.deps.store.snapshot(), Arc::clone(&site.record));
-        let source = self.delivery.bundles.load_bundle_source(&state, id, &site.name, record).await?;
-        Some(source.bundle(&site.name).position.items)
+    pub async fn items_digest(&self, name: &str, record: &Arc<Site>, id: RevisionId) -> Option<Digest> {
+        let state = self.deps.store.snapshot();
+        let source = self.delivery.bundles.load_bundle_source(&state, id, name, Arc::clone(record)).await?;
+        Some(source.bundle(name).position.items)
     }
 
     /// Adds the reason to a site's report if the hub withholds the site's desired revision.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::*;
+use crate::digest::Digest;
 use crate::fleet::evidence::Untested;
 use crate::fleet::registry::Site;
 use crate::fleet::report::{Problem, ProblemKind, RejectedRevision, Report, RevertedRevision, ServiceHealth};
@@ -138,10 +139,11 @@ fn a_revision_is_blamed_for_an_immediate_disconnect_if_the_site_cannot_revert() 
 fn a_stored_report_round_trips_between_hub_servers_with_its_json_trailer() {
     let mut failing = report(2, &[broken_printer()]);
     failing.details.can_revert = true;
-    let stored = site(&[(0, report(1, &[])), (200, failing)])
-        .report
-        .unwrap()
-        .or_labels(&[("a".into(), "b".into())].into(), true);
+    let stored = site(&[(0, report(1, &[])), (200, failing)]).report.unwrap().or_labels(
+        &[("a".into(), "b".into())].into(),
+        None,
+        true,
+    );
     let received: StoredReport = postcard::from_bytes(&postcard::to_allocvec(&stored).unwrap()).unwrap();
     assert_ne!(received, stored);
     assert_eq!(received.with_trailer(&stored.trailer()).unwrap(), stored);
@@ -150,15 +152,23 @@ fn a_stored_report_round_trips_between_hub_servers_with_its_json_trailer() {
 #[test]
 fn a_stored_report_keeps_the_old_site_labels_until_the_site_runs_a_different_bundle() {
     let [old, new] = ["old", "new"].map(|value| crate::fleet::Labels::from([("ring".to_owned(), value.to_owned())]));
-    let cases = [(["a", "a"], true, &old), (["a", "b"], true, &new), (["", ""], true, &new), (["", ""], false, &old)];
+    let [old_items, new_items] = [b"old", b"new"].map(|items| Digest::of(items));
+    let (a, b) = (&*old_items.hex(), &*new_items.hex());
+    let cases = [
+        ([a, a], true, Some(&old)),
+        ([a, b], true, Some(&new)),
+        ([b, a], true, None),
+        (["", ""], true, Some(&new)),
+        (["", ""], false, Some(&old)),
+    ];
     for (digests, is_delivering, expected) in cases {
         let [first, second] = digests.map(|digest| {
             let mut report = report(2, &[]);
             report.details.bundle = digest.to_owned();
             Arc::new(report)
         });
-        let first = StoredReport::new(None, first, 1, 0).or_labels(&old, true);
-        let second = StoredReport::new(Some(&first), second, 1, 0).or_labels(&new, is_delivering);
-        assert_eq!(second.labels.as_deref(), Some(expected), "{digests:?}");
+        let first = StoredReport::new(None, first, 1, 0).or_labels(&old, Some(old_items), true);
+        let second = StoredReport::new(Some(&first), second, 1, 0).or_labels(&new, Some(new_items), is_delivering);
+        assert_eq!(second.labels.as_deref(), expected, "{digests:?}");
     }
 }
