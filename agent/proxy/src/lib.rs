@@ -57,6 +57,9 @@ pub use source::{Endpoint, LeafCertificate, ProxySource, RemoteDialer};
 /// The buffer size for each direction of a connection.
 const BUFFER_BYTES: usize = 16 << 10;
 
+/// The encrypted bytes that a mesh connection buffers for a slow reader. The default of rustls is four times as large.
+const TLS_BUFFER_LIMIT: Option<usize> = Some(BUFFER_BYTES);
+
 /// The default time that a service or another proxy may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 

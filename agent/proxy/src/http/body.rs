@@ -6,6 +6,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use hyper::body::{Frame, Incoming, SizeHint};
 
+use super::backpressure::Backpressure;
 use super::message::{FORWARDING_HEADERS, IDENTITY_HEADERS, remove_header};
 use super::replay::Replay;
 use super::{BoxError, Deadline};
@@ -16,6 +17,7 @@ pub(crate) struct Body {
     source: Source,
     /// A future that must resolve before the source is read.
     delay: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
+    backpressure: Option<Backpressure>,
     deadline: Option<Deadline>,
     held: Vec<Box<dyn Send + Sync>>,
     removed_trailers: Vec<String>,
@@ -32,7 +34,7 @@ enum Source {
 
 impl Body {
     fn new(source: Source) -> Body {
-        Body { source, delay: None, deadline: None, held: Vec::new(), removed_trailers: Vec::new() }
+        Body { source, delay: None, backpressure: None, deadline: None, held: Vec::new(), removed_trailers: Vec::new() }
     }
 
     /// Keeps a value, such as a pooled connection, until the body ends or is dropped.
@@ -50,6 +52,11 @@ impl Body {
     /// Leaves the source unread until `delay` resolves.
     pub(super) fn delay_until(&mut self, delay: impl Future<Output = ()> + Send + Sync + 'static) {
         self.delay = Some(Box::pin(delay));
+    }
+
+    /// Leaves the source unread while the connection that sends the body is blocked.
+    pub(super) fn set_backpressure(&mut self, backpressure: Backpressure) {
+        self.backpressure = Some(backpressure);
     }
 
     /// Makes the body fail at a deadline.
@@ -91,10 +98,13 @@ impl hyper::body::Body for Body {
     type Error = BoxError;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let Body { source, delay, deadline, removed_trailers, .. } = self.get_mut();
+        let Body { source, delay, backpressure, deadline, removed_trailers, .. } = self.get_mut();
         if let Some(future) = delay {
             ready!(future.as_mut().poll(cx));
             *delay = None;
+        }
+        if backpressure.as_ref().is_some_and(Backpressure::is_blocked) {
+            return Poll::Pending;
         }
         let polled = match source {
             Source::Empty => Poll::Ready(None),

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::backpressure::{Backpressure, READ_BYTES_MAX};
 use crate::BUFFER_BYTES;
 
 /// A client that closes its sending side this soon after its request is probably waiting for the response. A client
@@ -41,12 +42,19 @@ struct State {
     last_read: Instant,
     /// Whether anything was written since this flag was last cleared.
     has_written: bool,
+    backpressure: Backpressure,
 }
 
 impl ClientStream {
     pub fn new(stream: Box<dyn Stream>) -> ClientStream {
         let (scanner, last_read) = (FramingScanner::default(), Instant::now());
-        ClientStream(Arc::new(Mutex::new(State { stream, scanner, lookahead: None, last_read, has_written: false })))
+        let backpressure = Backpressure::default();
+        let state = State { stream, scanner, lookahead: None, last_read, has_written: false, backpressure };
+        ClientStream(Arc::new(Mutex::new(state)))
+    }
+
+    pub fn backpressure(&self) -> Backpressure {
+        self.0.lock().backpressure.clone()
     }
 
     /// Whether request number `request` or an earlier request has both length headers.
@@ -116,7 +124,7 @@ impl AsyncRead for ClientStream {
         let (mut state, start) = (self.0.lock(), buffer.filled().len());
         match state.lookahead.take_if(|_| buffer.remaining() > 0) {
             Some(byte) => buffer.put_slice(&[byte]),
-            None => ready!(Pin::new(&mut state.stream).poll_read(cx, buffer))?,
+            None => ready!(Pin::new(&mut (&mut state.stream).take(READ_BYTES_MAX)).poll_read(cx, buffer))?,
         }
         if buffer.filled().len() > start {
             state.scanner.feed(&buffer.filled()[start..]);
@@ -139,6 +147,7 @@ impl AsyncWrite for ClientStream {
         let mut state = self.0.lock();
         let written = Pin::new(&mut state.stream).poll_write_vectored(cx, slices);
         state.has_written |= written.is_ready();
+        state.backpressure.record_write(&written, cx);
         written
     }
 

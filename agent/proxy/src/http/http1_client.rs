@@ -15,10 +15,11 @@ use hyper::client::conn::{TrySendError, http1};
 use hyper::header::EXPECT;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
+use super::backpressure::{Backpressure, READ_BYTES_MAX};
 use super::{Body, HEAD_BYTES_MAX};
 
 /// How long a request body waits for `100 Continue`. Many services ignore `Expect`, and just wait for the body.
@@ -29,15 +30,17 @@ pub(super) struct Http1Sender {
     sender: http1::SendRequest<Body>,
     /// Tells the [`ServiceStream`] that its next input is a response head.
     expects_head: Arc<AtomicBool>,
+    backpressure: Backpressure,
 }
 
 /// Starts an HTTP/1.1 connection on `stream`. The connection's task ends when the sender is dropped and the last
 /// response is complete.
 pub(super) async fn open_http1(stream: Box<dyn Stream>) -> hyper::Result<Http1Sender> {
-    let expects_head = Arc::<AtomicBool>::default();
+    let (expects_head, backpressure) = (Arc::<AtomicBool>::default(), Backpressure::default());
     let stream = ServiceStream {
         stream,
         expects_head: Arc::clone(&expects_head),
+        backpressure: backpressure.clone(),
         repairer: None,
         repaired: Bytes::new(),
         has_input_ended: false,
@@ -47,7 +50,7 @@ pub(super) async fn open_http1(stream: Box<dyn Stream>) -> hyper::Result<Http1Se
     builder.max_buf_size(HEAD_BYTES_MAX).preserve_header_case(true).title_case_headers(true);
     let (sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection.with_upgrades());
-    Ok(Http1Sender { sender, expects_head })
+    Ok(Http1Sender { sender, expects_head, backpressure })
 }
 
 impl Http1Sender {
@@ -72,6 +75,7 @@ impl Http1Sender {
         if request.headers().get(EXPECT).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue")) {
             delay_body_until_continue(&mut request);
         }
+        request.body_mut().set_backpressure(self.backpressure.clone());
         self.expects_head.store(true, Ordering::Release);
         self.sender.try_send_request(request)
     }
@@ -96,6 +100,7 @@ fn delay_body_until_continue(request: &mut Request<Body>) {
 struct ServiceStream {
     stream: Box<dyn Stream>,
     expects_head: Arc<AtomicBool>,
+    backpressure: Backpressure,
     /// The repairer of the head that is being read.
     repairer: Option<ResponseHeadRepairer>,
     /// The repairer's output that has not been read yet.
@@ -121,7 +126,7 @@ impl AsyncRead for ServiceStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let (this, start) = (self.get_mut(), buffer.filled().len());
         while this.repaired.is_empty() {
-            let read = ready!(Pin::new(&mut this.stream).poll_read(cx, buffer));
+            let read = ready!(Pin::new(&mut (&mut this.stream).take(READ_BYTES_MAX)).poll_read(cx, buffer));
             let input = &buffer.filled()[start..];
             if read.is_err() || input.is_empty() {
                 this.has_input_ended = true;
@@ -155,8 +160,9 @@ impl AsyncWrite for ServiceStream {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, slices));
-        Poll::Ready(self.ignore_early_close(written, || slices.iter().map(|slice| slice.len()).sum()))
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
+        self.backpressure.record_write(&written, cx);
+        written.map(|written| self.ignore_early_close(written, || slices.iter().map(|slice| slice.len()).sum()))
     }
 
     fn is_write_vectored(&self) -> bool {

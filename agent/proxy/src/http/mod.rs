@@ -3,6 +3,7 @@
 //! Between the server and the pool, a request has the same form in both HTTP versions: a path without a host, one
 //! `Host` header, and no hop-by-hop headers except those of an upgrade.
 
+mod backpressure;
 mod body;
 mod client_stream;
 mod deadline;
@@ -30,8 +31,7 @@ pub(crate) use prefix::apply_rewrite;
 pub(crate) use private::PrivatePools;
 pub(crate) use server::{Handler, serve};
 
-/// The size limit of a request or response head, in bytes. An HTTP/1.1 connection also buffers at most this much in
-/// each direction.
+/// The size limit of a request or response head, in bytes.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
 /// The maximum number of bytes that one HTTP/2 stream buffers in each direction.

@@ -230,6 +230,9 @@ impl Connection {
         if response.headers().contains_key(CONNECTION) {
             self.close.notify_one();
         }
+        if let Some(stream) = self.http1.get() {
+            response.body_mut().set_backpressure(stream.backpressure());
+        }
         Ok(response)
     }
 

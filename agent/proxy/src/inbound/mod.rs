@@ -23,7 +23,7 @@ use self::request::InboundRequests;
 use crate::counter::ConcurrencyCounter;
 use crate::http::{self, Connect};
 use crate::listener::{Caller, DRAIN_TIMEOUT, Shutdown};
-use crate::{Context, HANDSHAKE_TIMEOUT, copy_both_ways};
+use crate::{Context, HANDSHAKE_TIMEOUT, TLS_BUFFER_LIMIT, copy_both_ways};
 
 /// Forwards traffic from other services to one service. Dropping it stops its queries.
 pub(crate) struct InboundProxy {
@@ -131,7 +131,8 @@ impl InboundProxy {
     ) -> Result<(Box<dyn Stream>, MeshClient), String> {
         let identity = &self.context.identity;
         let tls = identity.current_tls_config().await?;
-        let secured = start.into_stream(Arc::clone(&tls.incoming)).await.map_err(|error| error.to_string())?;
+        let mut secured = start.into_stream(Arc::clone(&tls.incoming)).await.map_err(|error| error.to_string())?;
+        secured.get_mut().1.set_buffer_limit(TLS_BUFFER_LIMIT);
         let verified = identity.verify(&tls, secured.get_ref().1.peer_certificates().unwrap_or_default()).await?;
         let id = verified.services.into_iter().next().ok_or("the client certificate has no service identity")?;
         Ok((Box::new(secured), MeshClient { id, peer: verified.peer }))

@@ -15,7 +15,7 @@ use super::node_failure::{NODE_FAILED_MESSAGE, NodeFailure};
 use super::revocable::RevocableStream;
 use crate::http::Connect;
 use crate::source::reports_offline_site;
-use crate::{Context, Endpoint, HANDSHAKE_TIMEOUT};
+use crate::{Context, Endpoint, HANDSHAKE_TIMEOUT, TLS_BUFFER_LIMIT};
 
 /// How long a direct connection to an offline site may take. This is enough for a site on a nearby network. Most sites
 /// are behind NAT, where the attempt can only time out.
@@ -53,7 +53,8 @@ impl MeshDialer<'_> {
         let stream = RevocableStream::new(stream, self.node_failure.until_failed(), NODE_FAILED_MESSAGE);
         let handshake = TlsConnector::from(Arc::clone(&tls.outgoing)).connect(self.server_name(), stream);
         let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
-        let secured = handshake.map_err(|_| "the TLS handshake timed out")?.map_err(|error| error.to_string())?;
+        let mut secured = handshake.map_err(|_| "the TLS handshake timed out")?.map_err(|error| error.to_string())?;
+        secured.get_mut().1.set_buffer_limit(TLS_BUFFER_LIMIT);
         let verified = identity.verify(&tls, secured.get_ref().1.peer_certificates().unwrap_or_default()).await?;
         if !verified.matches(self.destination) {
             let uris: Vec<String> = verified.services.iter().map(SpiffeId::uri).collect();
