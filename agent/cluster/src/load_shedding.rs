@@ -4,6 +4,7 @@
 //! connections of rejected requests are closed, because they hold most of the reclaimable memory.
 
 pub mod rate;
+mod tunnels;
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,6 +14,9 @@ use agent_core::pressure::Level;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::{Method, StatusCode};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
+
+use self::tunnels::TunnelBudget;
+pub use self::tunnels::TunnelSlot;
 
 /// The API paths that concern the agent itself. They stay available under memory pressure, when monitoring needs them
 /// most.
@@ -58,6 +62,7 @@ struct LimitState {
     /// One permit per byte of the remaining body budget.
     bodies: Semaphore,
     bodies_bytes_max: u32,
+    tunnels: TunnelBudget,
     /// The bytes received since memory was last measured.
     unseen_bytes: AtomicU64,
     unseen_bytes_max: u64,
@@ -72,6 +77,7 @@ impl LoadShedding {
             level: watch::Sender::new(Level::None),
             bodies: Semaphore::new(bodies_bytes_max as usize),
             bodies_bytes_max,
+            tunnels: TunnelBudget::new(limit_bytes),
             unseen_bytes: AtomicU64::new(0),
             unseen_bytes_max: limit_bytes / MEMORY_CHECK_THRESHOLD_DIVISOR,
             too_much_unseen: Notify::new(),
@@ -117,16 +123,7 @@ impl LoadShedding {
         if level >= Level::BlockingQueries && is_blocking_query(request) {
             return Err(low_memory_error("blocking queries are refused"));
         }
-        if is_essential(request) { Ok(()) } else { self.admit_nonessential() }
-    }
-
-    /// Checks whether the current level allows nonessential work. Work is essential if it frees memory or concerns the
-    /// agent itself.
-    ///
-    /// # Errors
-    /// As [`LoadShedding::admit`].
-    pub fn admit_nonessential(&self) -> Result<(), ApiError> {
-        if self.limited.as_ref().is_some_and(|limited| *limited.level.borrow() >= Level::Requests) {
+        if level >= Level::Requests && !is_essential(request) {
             return Err(low_memory_error("requests are refused"));
         }
         Ok(())
@@ -190,6 +187,7 @@ fn is_blocking_query(request: &Request) -> bool {
     given("index", &["", "0"]) || given("hash", &[""])
 }
 
+/// Whether the request frees memory or concerns the agent itself.
 fn is_essential(request: &Request) -> bool {
     let is_below = |paths: &[&str]| paths.iter().any(|path| request.path.starts_with(path));
     is_below(&AGENT_STATUS_PATH_PREFIXES) || request.method == Method::DELETE || is_below(&MEMORY_FREEING_PATHS)

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use crate::enrollment;
 use agent_cluster::client::DNS_STALE_AFTER;
+use agent_cluster::load_shedding::TunnelSlot;
 use agent_cluster::load_shedding::rate::RateLimitKind;
 use agent_cluster::peering;
 use agent_cluster::rpc::frame::{DnsAnswer, DnsQuestion, ProxyAddress};
@@ -17,7 +18,7 @@ use agent_core::peering::{PeerHandshake, PeerInfo};
 use agent_core::state::Command;
 use agent_core::wan::target::RemoteTarget;
 use agent_dns::{DnsResponder, RemoteLookup, remote_query};
-use agent_http::message::{Request, Response};
+use agent_http::message::{ApiError, Request, Response};
 use agent_local::sync::RaftCatalog;
 use agent_raft::{Consensus, Rpc, RpcRejection};
 use agent_runtime::env::{BoxFuture, Stream};
@@ -150,6 +151,10 @@ impl RpcHandlers for AgentRequests {
                 }
             }),
         ))
+    }
+
+    fn admit_tunnel(&self) -> Result<TunnelSlot, ApiError> {
+        self.api.shedding.admit_tunnel()
     }
 
     fn proxy_from_remote(

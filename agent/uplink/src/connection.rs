@@ -17,8 +17,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use crate::address::AllowList;
-use crate::config::CONNECTION_WINDOW;
-use crate::priority::{TrafficClass, TunnelCount};
+use crate::priority::{TrafficClass, Tunnels, prioritize};
 use crate::{ConnectionEnd, StreamError};
 
 /// The time for which [`Uplink::keep_nat_open`] keeps sending packets after a request. It sends one packet every
@@ -92,7 +91,7 @@ pub(crate) struct ConnectionState {
     pub counted_bytes: AtomicU64,
     path: NetworkPath,
     is_site: bool,
-    tunnels: Arc<parking_lot::Mutex<TunnelCount>>,
+    tunnels: Arc<Tunnels>,
     /// The signal that a request was sent or received on the connection.
     used: Notify,
     /// The reason why this side closed the connection. quinn does not store that reason.
@@ -119,7 +118,7 @@ impl Uplink {
                 counted_bytes: AtomicU64::new(0),
                 path,
                 is_site,
-                tunnels: Arc::default(),
+                tunnels: Arc::new(Tunnels::new(is_site)),
                 used: Notify::new(),
                 local_reason: OnceLock::new(),
             }),
@@ -240,7 +239,7 @@ impl Uplink {
         &self,
         halves: Result<(SendStream, RecvStream), ConnectionError>,
     ) -> Result<(Box<dyn Stream>, TrafficClass), StreamError> {
-        let (tx, rx) = halves.map_err(|error| {
+        let halves = halves.map_err(|error| {
             let reason = if self.is_site_to_hub() { self.describe_close_reason(&error) } else { error.to_string() };
             match error {
                 ConnectionError::ApplicationClosed(_) => StreamError::ClosedByPeer { reason },
@@ -250,8 +249,12 @@ impl Uplink {
         if let NetworkPath::Udp(allowed) = &self.shared.path {
             allowed.check(self.address()).inspect_err(|cause| self.close(&cause.to_string()))?;
         }
-        let class = TrafficClass::new(&self.shared.connection, &self.shared.tunnels);
-        Ok((if self.is_site_to_hub() { class.prioritize(rx, tx) } else { Box::new(tokio::io::join(rx, tx)) }, class))
+        Ok(prioritize(&self.shared.connection, &self.shared.tunnels, halves))
+    }
+
+    /// Returns the number of streams that are marked as mesh tunnels, whichever side opened them.
+    pub fn open_tunnels(&self) -> u32 {
+        self.shared.tunnels.count()
     }
 
     /// Sets how many streams the other side may have open.
@@ -261,7 +264,7 @@ impl Uplink {
 
     /// Raises the receive window from 256 KiB to 4 MiB. Call it only after authenticating the other side.
     pub fn raise_receive_window(&self) {
-        self.shared.connection.set_receive_window(CONNECTION_WINDOW.into());
+        self.shared.tunnels.raise_windows(&self.shared.connection);
     }
 
     /// Returns whether the connection is closed.

@@ -17,6 +17,7 @@
 //! congestion.rs  congestion control
 //! queue_limit.rs keeps the queue on the network path short
 //! priority.rs    sends management traffic ahead of mesh tunnels
+//! transfer.rs    divides the data of a stream into transfers
 //! reset_key.rs   the stateless reset key
 //! ```
 //!
@@ -44,6 +45,7 @@ mod silence;
 mod stall;
 #[cfg(test)]
 mod tests;
+mod transfer;
 mod tunnel;
 
 pub use choice::{ConnectionEnd, TransportChoice};

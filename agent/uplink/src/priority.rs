@@ -1,160 +1,253 @@
-//! Shares a site connection between management traffic and mesh tunnels.
+//! Shares a WAN connection between management traffic and mesh tunnels.
 //!
-//! QUIC sends the streams with the highest priority first, and takes turns among equals. The order is:
-//!
-//! 1. short management messages
-//! 2. the first bytes of a tunnel, which suffice for a TLS handshake and a small response
-//! 3. large management transfers
-//! 4. other tunnels, starting with those that have sent the least
+//! QUIC sends the streams with the highest [`Priority`] first, and takes turns among equals. Equal turns for all tunnels
+//! would give a new visitor 1/200 of a slow link beside 200 downloads. The newest transfers therefore go first. Their
+//! number is limited, so that a crowd of new visitors delays neither management nor the next visitor for long.
 //!
 //! A priority helps only once the data is in the send buffer and the other side has room for it. Tunnels therefore
 //! enlarge both windows of their connection, instead of using the share of management traffic.
 
+use std::collections::VecDeque;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use agent_runtime::env::Stream;
 use parking_lot::Mutex;
 use quinn::{Connection, RecvStream, SendStream};
-use tokio::io::AsyncWrite;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
 use crate::config::{CONNECTION_WINDOW, STREAM_WINDOW};
+use crate::transfer::{Phase, Transfer};
 
 /// The bytes that a tunnel may always have in transit, however many other tunnels are stalled.
 pub const TUNNEL_WINDOW_MIN: u32 = 32 << 10;
 
-/// The number of tunnels for which a connection has room for a whole stream window. The tunnels of version 0.7 fill that
-/// window when they stall. Later versions use the room for a limited number of fast tunnels.
-const FULL_WINDOW_TUNNELS: u32 = 64;
+/// The number of tunnels for which a site connection has room for a whole stream window. The tunnels of version 0.7 fill
+/// that window when they stall. Later versions use the room for a limited number of fast tunnels.
+const FULL_WINDOW_SITE_TUNNELS: u32 = 64;
 
-const SHORT_MESSAGE_BYTES_MAX: u64 = 64 << 10;
-const TUNNEL_START_BYTES: u64 = 8 << 10;
+/// The number of transfers in the same phase that count as the newest. A browser opens six connections.
+const NEWEST_TRANSFERS_MAX: usize = 8;
 
-/// The amount of sent data beyond which all tunnels have the same priority.
-const BULK_TUNNEL_BYTES: u64 = 128 << 10;
-
-/// A stream counts as new again if it sends less than `SMALL_BURST_BYTES` and then pauses for `PAUSE`. A download that
-/// only waits for flow control sends larger bursts.
-const SMALL_BURST_BYTES: u64 = 4 << 10;
-const PAUSE: Duration = Duration::from_secs(1);
-
-/// What a stream has sent recently.
-#[derive(Default)]
-struct Usage {
-    bytes: u64,
-    burst_bytes: u64,
-    last_write: Option<Instant>,
-}
-
-impl Usage {
-    fn record(&mut self, bytes: usize, now: Instant) {
-        if self.last_write.replace(now).is_some_and(|last| now - last >= PAUSE)
-            && std::mem::take(&mut self.burst_bytes) < SMALL_BURST_BYTES
-        {
-            self.bytes = 0;
-        }
-        self.bytes += bytes as u64;
-        self.burst_bytes += bytes as u64;
-    }
-
-    fn priority(&self, is_tunnel: bool) -> i32 {
-        match is_tunnel {
-            false if self.bytes <= SHORT_MESSAGE_BYTES_MAX => 0,
-            true if self.bytes < TUNNEL_START_BYTES => -1,
-            false => -2,
-            true => -3 - (self.bytes.min(BULK_TUNNEL_BYTES) / TUNNEL_START_BYTES).ilog2().cast_signed(),
-        }
-    }
+/// The order in which streams are sent. The values are QUIC's, whose default is zero.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Priority {
+    /// Management streams that have sent little.
+    ShortMessage = 0,
+    /// Other management streams, which take turns with the newest tunnel transfers in [`Phase::Start`].
+    LongMessageOrNewestStart = -1,
+    /// The other tunnel transfers in [`Phase::Start`].
+    Start = -2,
+    /// The newest tunnel transfers in [`Phase::Page`].
+    NewestPage = -3,
+    /// All other tunnel transfers.
+    Bulk = -4,
 }
 
 /// Returns the size of a connection's send and receive windows. A tunnel adds a quarter more than it can use, because
 /// quinn withholds up to an eighth of the receive window before it announces free space.
-fn connection_window(tunnels: u32) -> u32 {
-    let full = tunnels.min(FULL_WINDOW_TUNNELS);
-    let used = (tunnels - full).saturating_mul(TUNNEL_WINDOW_MIN).saturating_add(full * STREAM_WINDOW);
+fn connection_window(tunnels: u32, is_site: bool) -> u32 {
+    let full = if is_site { tunnels.min(FULL_WINDOW_SITE_TUNNELS) } else { tunnels };
+    let used = (tunnels - full).saturating_mul(TUNNEL_WINDOW_MIN).saturating_add(full.saturating_mul(STREAM_WINDOW));
     CONNECTION_WINDOW.saturating_add(used).saturating_add(used / 4)
 }
 
-/// The number of tunnels on a connection.
-#[derive(Default)]
-pub(crate) struct TunnelCount {
-    open: u32,
+/// The tunnels of one connection, in both directions.
+pub(crate) struct Tunnels {
+    is_site: bool,
+    open: AtomicU32,
     /// The windows follow the peak, because QUIC cannot take back a window that it has announced.
-    peak: u32,
+    peak: Mutex<u32>,
+    starts: NewestTransfers,
+    pages: NewestTransfers,
 }
 
-/// One open tunnel in a [`TunnelCount`].
-struct CountedTunnel(Arc<Mutex<TunnelCount>>);
+impl Tunnels {
+    pub fn new(is_site: bool) -> Tunnels {
+        Tunnels {
+            is_site,
+            open: AtomicU32::new(0),
+            peak: Mutex::new(0),
+            starts: NewestTransfers::new(Priority::LongMessageOrNewestStart, Priority::Start),
+            pages: NewestTransfers::new(Priority::NewestPage, Priority::Bulk),
+        }
+    }
 
-impl Drop for CountedTunnel {
+    pub fn count(&self) -> u32 {
+        self.open.load(Ordering::Relaxed)
+    }
+
+    /// Sets the connection's windows to the size that an authenticated remote side and the tunnels need.
+    pub fn raise_windows(&self, connection: &Connection) {
+        let mut peak = self.peak.lock();
+        *peak = self.count().max(*peak);
+        let window = connection_window(*peak, self.is_site);
+        connection.set_receive_window(window.into());
+        connection.set_send_window(window.into());
+    }
+}
+
+/// The streams that most recently entered a phase, oldest first.
+struct NewestTransfers {
+    /// Never lock this list while holding the lock of a [`Sender`].
+    senders: Mutex<VecDeque<Weak<Mutex<Sender>>>>,
+    priority: Priority,
+    priority_when_displaced: Priority,
+}
+
+impl NewestTransfers {
+    fn new(priority: Priority, priority_when_displaced: Priority) -> NewestTransfers {
+        NewestTransfers { senders: Mutex::default(), priority, priority_when_displaced }
+    }
+
+    fn add(&self, newest: &Arc<Mutex<Sender>>) {
+        let mut senders = self.senders.lock();
+        senders.retain(|sender| {
+            sender
+                .upgrade()
+                .is_some_and(|sender| !Arc::ptr_eq(&sender, newest) && sender.lock().priority == self.priority)
+        });
+        if senders.len() == NEWEST_TRANSFERS_MAX
+            && let Some(oldest) = senders.pop_front().and_then(|oldest| oldest.upgrade())
+        {
+            oldest.lock().replace_priority(self.priority, self.priority_when_displaced);
+        }
+        newest.lock().set_priority(self.priority);
+        senders.push_back(Arc::downgrade(newest));
+    }
+}
+
+/// The sending half of a stream. It is shared, because a newer transfer lowers the priority of data that is already in
+/// the send buffer.
+struct Sender {
+    tx: SendStream,
+    priority: Priority,
+    /// The tunnels that this stream counts among; `None` for a management stream.
+    tunnels: Option<Arc<Tunnels>>,
+}
+
+impl Sender {
+    fn set_priority(&mut self, priority: Priority) {
+        if std::mem::replace(&mut self.priority, priority) != priority {
+            // Ignore the error: a closed stream has nothing left to send.
+            let _ = self.tx.set_priority(priority as i32);
+        }
+    }
+
+    fn replace_priority(&mut self, old: Priority, new: Priority) {
+        if self.priority == old {
+            self.set_priority(new);
+        }
+    }
+}
+
+impl Drop for Sender {
     fn drop(&mut self) {
-        self.0.lock().open -= 1;
+        if let Some(tunnels) = &self.tunnels {
+            tunnels.open.fetch_sub(1, Ordering::Relaxed);
+        }
     }
 }
 
 /// The kind of traffic on a stream. A stream carries management traffic until it is marked as a tunnel.
 pub struct TrafficClass {
     connection: Connection,
-    tunnels: Arc<Mutex<TunnelCount>>,
-    tunnel: Arc<OnceLock<CountedTunnel>>,
+    tunnels: Arc<Tunnels>,
+    sender: Weak<Mutex<Sender>>,
 }
 
 impl TrafficClass {
-    pub(crate) fn new(connection: &Connection, tunnels: &Arc<Mutex<TunnelCount>>) -> TrafficClass {
-        TrafficClass { connection: connection.clone(), tunnels: Arc::clone(tunnels), tunnel: Arc::default() }
-    }
-
-    /// Joins the halves of a stream whose priority follows this class.
-    pub(crate) fn prioritize(&self, rx: RecvStream, tx: SendStream) -> Box<dyn Stream> {
-        let tx = PrioritizedSender { tx, usage: Usage::default(), priority: 0, tunnel: Arc::clone(&self.tunnel) };
-        Box::new(tokio::io::join(rx, tx))
-    }
-
-    /// Lowers the stream's priority, and enlarges the connection's windows for it. Call it only for an authorized tunnel.
+    /// Lowers the stream's priority, and enlarges the connection's windows for it. If the other side opened the stream,
+    /// call this only for an authorized tunnel.
     pub fn mark_as_tunnel(self) {
-        let mut count = self.tunnels.lock();
-        count.open += 1;
-        if count.open > count.peak {
-            count.peak = count.open;
-            let window = connection_window(count.peak);
-            self.connection.set_receive_window(window.into());
-            self.connection.set_send_window(window.into());
-        }
-        drop(count);
-        self.tunnel.get_or_init(|| CountedTunnel(Arc::clone(&self.tunnels)));
+        let Some(sender) = self.sender.upgrade() else { return };
+        self.tunnels.open.fetch_add(1, Ordering::Relaxed);
+        self.tunnels.raise_windows(&self.connection);
+        sender.lock().tunnels = Some(self.tunnels);
     }
 }
 
-struct PrioritizedSender {
-    tx: SendStream,
-    usage: Usage,
-    priority: i32,
-    tunnel: Arc<OnceLock<CountedTunnel>>,
+/// Joins the halves of a stream whose priority follows its class and what it has sent.
+pub(crate) fn prioritize(
+    connection: &Connection,
+    tunnels: &Arc<Tunnels>,
+    (tx, rx): (SendStream, RecvStream),
+) -> (Box<dyn Stream>, TrafficClass) {
+    let sender = Arc::new(Mutex::new(Sender { tx, priority: Priority::ShortMessage, tunnels: None }));
+    let class =
+        TrafficClass { connection: connection.clone(), tunnels: Arc::clone(tunnels), sender: Arc::downgrade(&sender) };
+    (Box::new(PrioritizedStream { rx, sender, transfer: Transfer::default(), phase: None }), class)
 }
 
-impl AsyncWrite for PrioritizedSender {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
-        let this = self.get_mut();
-        let written = ready!(AsyncWrite::poll_write(Pin::new(&mut this.tx), context, data))?;
-        this.usage.record(written, Instant::now());
-        let priority = this.usage.priority(this.tunnel.get().is_some());
-        if std::mem::replace(&mut this.priority, priority) != priority {
-            // Ignore the error: a closed stream has nothing left to send.
-            let _ = this.tx.set_priority(priority);
+struct PrioritizedStream {
+    rx: RecvStream,
+    sender: Arc<Mutex<Sender>>,
+    transfer: Transfer,
+    /// The phase for which a tunnel's priority was set; `None` at the beginning of a transfer.
+    phase: Option<Phase>,
+}
+
+impl PrioritizedStream {
+    fn update_priority(&mut self) {
+        let tunnels = self.sender.lock().tunnels.clone();
+        let Some(tunnels) = tunnels else {
+            let is_short = self.transfer.is_short_message();
+            let priority = if is_short { Priority::ShortMessage } else { Priority::LongMessageOrNewestStart };
+            return self.sender.lock().set_priority(priority);
+        };
+        let phase = self.transfer.phase();
+        if self.phase.replace(phase) != Some(phase) {
+            match phase {
+                Phase::Start => tunnels.starts.add(&self.sender),
+                Phase::Page => tunnels.pages.add(&self.sender),
+                Phase::Bulk => self.sender.lock().set_priority(Priority::Bulk),
+            }
         }
-        Poll::Ready(Ok(written))
+    }
+}
+
+impl AsyncRead for PrioritizedStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let start = buffer.filled().len();
+        ready!(AsyncRead::poll_read(Pin::new(&mut self.rx), context, buffer))?;
+        self.transfer.record_read(buffer.filled().len() - start);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for PrioritizedStream {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        let now = Instant::now();
+        if self.transfer.restart_after_pause(now) {
+            self.phase = None;
+        }
+        // quinn queues a stream with the priority that it has at the time of the write.
+        self.update_priority();
+        let polled = AsyncWrite::poll_write(Pin::new(&mut self.sender.lock().tx), context, data);
+        match polled {
+            Poll::Ready(Ok(written)) => {
+                self.transfer.record_write(written, now);
+                self.update_priority();
+            }
+            Poll::Ready(Err(_)) | Poll::Pending => self.transfer.record_blocked_write(),
+        }
+        polled
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.tx).poll_flush(context)
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.sender.lock().tx).poll_flush(context)
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.tx).poll_shutdown(context)
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.sender.lock().tx).poll_shutdown(context)
     }
 }
 
@@ -162,37 +255,11 @@ impl AsyncWrite for PrioritizedSender {
 mod tests {
     use super::*;
 
-    /// Returns the priority of a stream that has sent `bursts`, with a pause after each.
-    fn priority_after(bursts: &[usize], is_tunnel: bool) -> i32 {
-        let (mut usage, mut now) = (Usage::default(), Instant::now());
-        for bytes in bursts {
-            usage.record(*bytes, now);
-            now += PAUSE;
-        }
-        usage.priority(is_tunnel)
-    }
-
-    #[test]
-    fn management_traffic_precedes_tunnels_except_for_their_first_bytes() {
-        let order = [(1_000, false), (1_000, true), (1 << 20, false), (10_000, true), (50_000, true), (1 << 20, true)];
-        let priorities = order.map(|(bytes, is_tunnel)| priority_after(&[bytes], is_tunnel));
-        assert!(priorities.is_sorted_by(|first, second| first > second), "{priorities:?}");
-    }
-
-    #[test]
-    fn long_downloads_have_equal_priority_even_if_they_pause() {
-        assert_eq!(priority_after(&[8 << 10; 16], true), priority_after(&[1 << 30], true));
-    }
-
-    #[test]
-    fn a_tunnel_regains_its_priority_when_it_returns_to_small_messages() {
-        assert_eq!(priority_after(&[1 << 20, 500, 500], true), priority_after(&[500], true));
-    }
-
     #[test]
     fn stalled_tunnels_leave_most_of_the_management_window_free() {
-        for (tunnels, bytes_each) in [(1, STREAM_WINDOW), (64, STREAM_WINDOW), (4_096, TUNNEL_WINDOW_MIN)] {
-            let announced = connection_window(tunnels) / 8 * 7;
+        let of_sites = [(1, STREAM_WINDOW, true), (64, STREAM_WINDOW, true), (4_096, TUNNEL_WINDOW_MIN, true)];
+        for (tunnels, bytes_each, is_site) in of_sites.into_iter().chain([(4_096, STREAM_WINDOW, false)]) {
+            let announced = connection_window(tunnels, is_site) / 8 * 7;
             assert!(announced - tunnels * bytes_each >= CONNECTION_WINDOW / 8 * 7);
         }
     }

@@ -136,6 +136,54 @@ async fn either_side_can_send_more_data_than_the_flow_control_window() {
     }
 }
 
+/// Opens a tunnel, and puts `bytes` into its send buffer.
+async fn send_on_new_tunnel(uplink: &Uplink, bytes: usize) -> Box<dyn agent_runtime::env::Stream> {
+    let (mut stream, class) = uplink.open_with_class().await.unwrap();
+    class.mark_as_tunnel();
+    stream.write_all(&vec![0; bytes]).await.unwrap();
+    stream
+}
+
+/// Queues data on 1,000 tunnels, and then 100 KB on one more stream. Returns the share of the tunnels' data that arrives
+/// before the end of that stream, in percent.
+async fn percent_sent_before_newest_stream(transport: Transport, bytes_each: usize, is_tunnel: bool) -> u64 {
+    const TUNNELS: usize = 1_000;
+    let ((site, hub), mut streams, mut newest_data) = (connected_pair(transport).await, Vec::new(), vec![0; 100_000]);
+    hub.set_stream_limit(2 * TUNNELS as u32);
+    // The hub's own tunnels enlarge its receive window. The echo delivers the new limits.
+    site.set_stream_limit(2 * TUNNELS as u32);
+    for _ in 0..64 {
+        streams.push(send_on_new_tunnel(&hub, 0).await);
+    }
+    echo(&site, &hub, 1).await;
+    for _ in 0..TUNNELS {
+        streams.push(send_on_new_tunnel(&site, bytes_each).await);
+    }
+    let mut newest = if is_tunnel { send_on_new_tunnel(&site, 0).await } else { site.open().await.unwrap() };
+    newest.write_all(&newest_data).await.unwrap();
+    for _ in 0..TUNNELS {
+        streams.push(hub.accept_stream().await.unwrap());
+    }
+    hub.accept_stream().await.unwrap().read_exact(&mut newest_data).await.unwrap();
+    hub.traffic_counters().bytes_received * 100 / (TUNNELS * bytes_each) as u64
+}
+
+#[tokio::test]
+async fn a_new_page_overtakes_the_downloads_of_earlier_visitors() {
+    for transport in TRANSPORTS {
+        let percent = percent_sent_before_newest_stream(transport, 20_000, true).await;
+        assert!(percent < 50, "{percent}");
+    }
+}
+
+#[tokio::test]
+async fn a_long_management_message_overtakes_a_crowd_of_new_tunnels() {
+    for transport in TRANSPORTS {
+        let percent = percent_sent_before_newest_stream(transport, 8_000, false).await;
+        assert!(percent < 50, "{percent}");
+    }
+}
+
 #[tokio::test]
 async fn the_hub_limits_the_open_streams_and_unread_bytes_of_a_site() {
     for transport in TRANSPORTS {

@@ -1,7 +1,7 @@
-//! Mesh connections that stall or pile up on a site connection block neither management nor each other.
+//! Mesh connections that stall or pile up on a WAN connection block neither management nor each other.
 
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::{get_until, request};
 use real::pool::poll_until;
-use serde_json::json;
+use serde_json::{Value, json};
 
 const SERVICE_PORT: u16 = 9000;
 const UPSTREAM_PORT: u16 = 9191;
@@ -22,21 +22,29 @@ const VIDEO: u8 = b'v';
 /// Enough visitors to fill a connection window of 4 MiB with stream windows of 256 KiB.
 const STALLED_VISITORS: usize = 20;
 
+fn start(address: Ipv4Addr, more: &[&str]) -> Agent {
+    let arguments = [&["-dev", "-hcl=connect { sidecars = true }"], more].concat();
+    let mut agent = Agent::start_at(address, Binary::Lictor, &arguments);
+    agent.wait_for_leadership();
+    agent
+}
+
+/// Runs a command that must succeed, and returns the first line of its output.
+fn run(agent: &Agent, words: &[&str]) -> String {
+    let (succeeded, output) = agent.run_cli(words);
+    assert!(succeeded, "{words:?}: {output}");
+    output.lines().next().unwrap_or_default().to_owned()
+}
+
 /// Starts a hub and the site `shop`. With `is_tcp`, the site knows only a port on which the hub does not accept UDP.
-fn start_hub_and_site(is_tcp: bool) -> (Agent, Agent) {
-    let start = |address, more: &[&str]| {
-        let arguments = [&["-dev", "-hcl=connect { sidecars = true }"], more].concat();
-        let mut agent = Agent::start_at(address, Binary::Lictor, &arguments);
-        agent.wait_for_leadership();
-        agent
-    };
+fn start_hub_and_site(is_tcp: bool, site_arguments: &[&str]) -> (Agent, Agent) {
     let (address, port) = (unique_address(), if is_tcp { 8443 } else { 8302 });
     let wan = format!(r#"-hcl=wan {{ addresses = ["{address}:{port}"] extra_tcp_port = 8443 }}"#);
     let hub = start(address, &["-datacenter=hub", &wan]);
-    assert!(hub.run_cli(&["site", "policy", "write", "camera", "-service=camera"]).0);
-    let invitation = hub.run_cli(&["invite", "-site"]).1;
-    let invitation = invitation.lines().next().expect("an invitation");
-    let mut site = start(unique_address(), &["-datacenter=shop", "-retry-join-wan", invitation]);
+    run(&hub, &["site", "policy", "write", "camera", "-service=camera"]);
+    let invitation = run(&hub, &["invite", "-site"]);
+    let arguments = [&["-datacenter=shop", "-retry-join-wan", &invitation], site_arguments].concat();
+    let mut site = start(unique_address(), &arguments);
     site.wait_for_line("site connection established");
     let connected = get_until(hub.address, "/v1/site/shop", |site| site["Transport"].is_string());
     assert_eq!(connected["Transport"], if is_tcp { "tcp" } else { "quic" });
@@ -46,6 +54,10 @@ fn start_hub_and_site(is_tcp: bool) -> (Agent, Agent) {
 /// Runs the service `camera` at `server`, and an upstream for it at `client`. The result gets a message for each video
 /// that can no longer be sent.
 fn start_camera(server: &Agent, datacenter: &str, client: &Agent) -> mpsc::Receiver<()> {
+    start_camera_with_upstream(server, json!({"Datacenter": datacenter}), client)
+}
+
+fn start_camera_with_upstream(server: &Agent, mut upstream: Value, client: &Agent) -> mpsc::Receiver<()> {
     let listener = TcpListener::bind((server.address, SERVICE_PORT)).expect("the address is the test's own");
     let (stalled_tx, stalled_rx) = mpsc::channel();
     thread::spawn(move || {
@@ -57,10 +69,11 @@ fn start_camera(server: &Agent, datacenter: &str, client: &Agent) -> mpsc::Recei
     let camera = json!({"Name": "camera", "Port": SERVICE_PORT, "Connect": {"SidecarService": {
         "Proxy": {"LocalServiceAddress": server.address}, "Check": {"TTL": "1h", "Status": "passing"},
     }}});
-    let viewer = json!({"Name": "viewer", "Port": 9001, "Connect": {"SidecarService": {"Proxy": {"Upstreams": [{
-        "DestinationName": "camera", "Datacenter": datacenter,
-        "LocalBindAddress": client.address, "LocalBindPort": UPSTREAM_PORT,
-    }]}}}});
+    upstream["DestinationName"] = json!("camera");
+    upstream["LocalBindAddress"] = json!(client.address);
+    upstream["LocalBindPort"] = json!(UPSTREAM_PORT);
+    let viewer =
+        json!({"Name": "viewer", "Port": 9001, "Connect": {"SidecarService": {"Proxy": {"Upstreams": [upstream]}}}});
     for (agent, service) in [(server, camera), (client, viewer)] {
         let response = request(agent.address, "PUT", "/v1/agent/service/register", service.to_string().as_bytes());
         assert_eq!(response.status, 200, "{}", response.text());
@@ -94,7 +107,7 @@ fn assert_requests_pass_in_both_directions(hub: &Agent, site: &Agent) {
 }
 
 /// Stalls visitors at `client`, and then checks everything else on the connection.
-fn assert_stalled_visitors_block_nothing(client: &Agent, stalls: &mpsc::Receiver<()>, hub: &Agent, site: &Agent) {
+fn assert_stalled_visitors_block_nothing(client: &Agent, stalls: &mpsc::Receiver<()>, assert_requests_pass: impl Fn()) {
     poll_until(AGENT_TIMEOUT, "the page", || visit(client, PAGE));
     let mut visitors: Vec<_> = (0..STALLED_VISITORS).map(|_| visit(client, VIDEO).expect("a video starts")).collect();
     for _ in &visitors {
@@ -102,28 +115,70 @@ fn assert_stalled_visitors_block_nothing(client: &Agent, stalls: &mpsc::Receiver
     }
 
     assert!(visit(client, PAGE).is_some(), "a new visitor gets the page");
-    assert_requests_pass_in_both_directions(hub, site);
+    assert_requests_pass();
     visitors[0].read_exact(&mut vec![0; 1 << 20]).expect("a stalled visitor can continue");
 }
 
 #[test]
 fn stalled_visitors_of_a_site_block_nothing_else_over_quic() {
-    let (hub, site) = start_hub_and_site(false);
-    assert_stalled_visitors_block_nothing(&hub, &start_camera(&site, "shop", &hub), &hub, &site);
+    let (hub, site) = start_hub_and_site(false, &[]);
+    assert_stalled_visitors_block_nothing(&hub, &start_camera(&site, "shop", &hub), || {
+        assert_requests_pass_in_both_directions(&hub, &site)
+    });
 }
 
 #[test]
 fn stalled_visitors_of_a_hub_block_nothing_else_over_tcp() {
-    let (hub, site) = start_hub_and_site(true);
-    assert_stalled_visitors_block_nothing(&site, &start_camera(&hub, "hub", &site), &hub, &site);
+    let (hub, site) = start_hub_and_site(true, &[]);
+    assert_stalled_visitors_block_nothing(&site, &start_camera(&hub, "hub", &site), || {
+        assert_requests_pass_in_both_directions(&hub, &site)
+    });
 }
 
 #[test]
 fn a_site_at_its_limit_of_mesh_connections_can_still_send_requests() {
-    let (hub, site) = start_hub_and_site(false);
+    let (hub, site) = start_hub_and_site(false, &[]);
     let _stalls = start_camera(&hub, "hub", &site);
     let _first = poll_until(AGENT_TIMEOUT, "the page", || visit(&site, PAGE));
     let _others: Vec<_> = (1..256).map(|_| visit(&site, PAGE).expect("a connection within the limit")).collect();
 
     assert_requests_pass_in_both_directions(&hub, &site);
+}
+
+#[test]
+fn visitors_do_not_use_up_the_read_rate_of_management_requests() {
+    let limits = r#"-hcl=limits { request_limits { mode = "enforcing" read_rate = 5 } }"#;
+    let (hub, site) = start_hub_and_site(false, &[limits]);
+    let _stalls = start_camera(&site, "shop", &hub);
+    poll_until(AGENT_TIMEOUT, "the page", || visit(&hub, PAGE));
+    for _ in 0..100 {
+        visit(&hub, PAGE);
+    }
+
+    for _ in 0..10 {
+        assert_eq!(request(hub.address, "GET", "/v1/kv/missing?dc=shop", b"").status, 404);
+    }
+}
+
+#[test]
+fn stalled_visitors_of_a_federated_datacenter_block_nothing_else() {
+    let hub = start(unique_address(), &["-datacenter=hub"]);
+    let shop = start(unique_address(), &["-datacenter=shop", "-retry-join-wan", &run(&hub, &["invite", "-wan"])]);
+    get_until(hub.address, "/v1/catalog/datacenters", |names| names[1] == "shop");
+    let stalls = start_camera(&shop, "shop", &hub);
+    assert_stalled_visitors_block_nothing(&hub, &stalls, || assert_requests_pass_in_both_directions(&hub, &shop));
+}
+
+#[test]
+fn stalled_visitors_of_a_peer_block_nothing_else() {
+    let (west, east) = (start(unique_address(), &[]), start(unique_address(), &[]));
+    let token = run(&west, &["peering", "generate-token", "-name=east"]);
+    run(&east, &["peering", "establish", "-name=west", "-peering-token", &token]);
+    let exports =
+        json!({"Kind": "exported-services", "Services": [{"Name": "camera", "Consumers": [{"Peer": "east"}]}]});
+    assert_eq!(request(west.address, "PUT", "/v1/config", exports.to_string().as_bytes()).status, 200);
+    let stalls = start_camera_with_upstream(&west, json!({"DestinationPeer": "west"}), &east);
+    assert_stalled_visitors_block_nothing(&east, &stalls, || {
+        assert_eq!(request(east.address, "GET", "/v1/catalog/service/camera?peer=west", b"").status, 200);
+    });
 }

@@ -49,6 +49,9 @@ pub enum RateLimitKind {
     Read,
     /// Writes that this server receives.
     Write,
+    /// Mesh connections from other datacenters. They have the rate of reads, but their own budget, so that visitors
+    /// cannot use up the budget of management requests.
+    Tunnel,
 }
 
 /// The error for a request that exceeded a rate limit. The request was rejected before it had any effect.
@@ -59,7 +62,7 @@ pub struct RateExceeded(RateLimitKind);
 #[derive(Debug, Default)]
 pub struct RateLimiter {
     limits: RateLimits,
-    buckets: [Mutex<TokenBucket>; 3],
+    buckets: [Mutex<TokenBucket>; 4],
 }
 
 impl RateLimiter {
@@ -74,8 +77,8 @@ impl RateLimiter {
         let with_burst = |per_second: f64| Rate { per_second, burst: (per_second * BURST_SECONDS).ceil() };
         match budget {
             RateLimitKind::Rpc => rpc_rate.map(|per_second| Rate { per_second, burst: rpc_burst }),
-            RateLimitKind::Read | RateLimitKind::Write if mode == Mode::Disabled => None,
-            RateLimitKind::Read => read_rate.map(with_burst),
+            _ if mode == Mode::Disabled => None,
+            RateLimitKind::Read | RateLimitKind::Tunnel => read_rate.map(with_burst),
             RateLimitKind::Write => write_rate.map(with_burst),
         }
     }
@@ -91,7 +94,7 @@ impl RateLimiter {
         }
         let (counter, enforced) = match budget {
             RateLimitKind::Rpc => (Counter::RpcExceeded, true),
-            RateLimitKind::Read | RateLimitKind::Write => {
+            RateLimitKind::Read | RateLimitKind::Write | RateLimitKind::Tunnel => {
                 (Counter::RateLimitExceeded, self.limits.mode == Mode::Enforcing)
             }
         };
@@ -105,7 +108,9 @@ impl fmt::Display for RateExceeded {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.0 {
             RateLimitKind::Rpc => "RPC rate limit exceeded",
-            RateLimitKind::Read => "rate limit exceeded, try again later (limits.request_limits.read_rate)",
+            RateLimitKind::Read | RateLimitKind::Tunnel => {
+                "rate limit exceeded, try again later (limits.request_limits.read_rate)"
+            }
             RateLimitKind::Write => "rate limit exceeded, try again later (limits.request_limits.write_rate)",
         })
     }
@@ -114,7 +119,7 @@ impl fmt::Display for RateExceeded {
 impl From<RateExceeded> for ApiError {
     fn from(error: RateExceeded) -> ApiError {
         let status = match error.0 {
-            RateLimitKind::Rpc | RateLimitKind::Read => StatusCode::TOO_MANY_REQUESTS,
+            RateLimitKind::Rpc | RateLimitKind::Read | RateLimitKind::Tunnel => StatusCode::TOO_MANY_REQUESTS,
             // Consul uses 503 for requests that only the leader can serve.
             RateLimitKind::Write => StatusCode::SERVICE_UNAVAILABLE,
         };

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use agent_core::ca::identity::{Principal, RpcOperation, is_rpc_authorized};
 use agent_core::peering::{PeerHandshake, PeerInfo};
-use agent_http::message::Response;
+use agent_http::message::{ApiError, Response};
 use agent_raft::{Rpc, RpcRejection};
 use agent_runtime::accept::{self, ConnectionSlot, ConnectionsPerAddress};
 use agent_runtime::env::{BoxFuture, Listener, Stream};
@@ -31,6 +31,7 @@ use super::frame::{
 };
 use super::link::Link;
 use super::serving::{READ_TIMEOUT, RunningRequests, ServerConnection};
+use crate::load_shedding::TunnelSlot;
 
 /// The maximum number of concurrent connections. Each client agent or other server opens up to 4.
 const CONNECTIONS_MAX: usize = 8_192;
@@ -116,6 +117,14 @@ pub trait RpcHandlers: Send + Sync + 'static {
         _wan_addresses: bool,
     ) -> BoxFuture<'_, Result<DnsAnswer, String>> {
         Box::pin(std::future::ready(Err("WAN federation is not enabled on this server".to_owned())))
+    }
+
+    /// Reserves memory for a mesh connection from another datacenter or a peer.
+    ///
+    /// # Errors
+    /// The memory limit allows no further connection.
+    fn admit_tunnel(&self) -> Result<TunnelSlot, ApiError> {
+        Ok(TunnelSlot::default())
     }
 
     /// Opens a connection to a mesh proxy, for another datacenter or for the named peer.

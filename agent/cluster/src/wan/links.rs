@@ -55,7 +55,10 @@ impl Path {
         if request.is_client_request() {
             self.uplink.record_request();
         }
-        let mut stream = self.uplink.open().await?;
+        let (mut stream, class) = self.uplink.open_with_class().await?;
+        if matches!(request, WanRequest::Proxy(_)) {
+            class.mark_as_tunnel();
+        }
         let envelope = Envelope { through: self.behind.clone(), asks: request };
         write(&mut stream, &envelope, payload).await?;
         Ok(stream)

@@ -9,7 +9,7 @@ use agent_http::message::Response;
 use agent_http::message::response::Content;
 use agent_runtime::env::{BoxFuture, Stream};
 use agent_runtime::telemetry::RequestId;
-use agent_uplink::{POOL_INITIAL_STREAM_LIMIT, Uplink};
+use agent_uplink::{POOL_INITIAL_STREAM_LIMIT, TrafficClass, Uplink};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -18,13 +18,18 @@ use super::exchange::{
     Envelope, ROUTE_HOPS_MAX, WanRequest, read_up_to, refusal_head, split_message, write, write_stream_head,
 };
 use super::links::Links;
-use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ReplyHead};
+use crate::load_shedding::TunnelSlot;
+use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddress, ReplyHead};
 
-/// The maximum number of concurrent requests from one server. Most of them are blocking queries.
+/// The maximum number of concurrent requests from one server, not counting mesh tunnels. Most of them are blocking queries.
 const STREAMS_PER_SERVER_MAX: u32 = 16_384;
 
 /// The maximum number of concurrent requests from one server of a peer.
 const PEER_STREAMS_MAX: u32 = 1_024;
+
+/// The maximum number of mesh tunnels on a connection, in both directions. Their windows must fit in 4 GiB.
+const TUNNELS_PER_SERVER_MAX: u32 = 12_288;
+const PEER_TUNNELS_MAX: u32 = 2_048;
 
 /// The timeout for receiving a request.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -35,13 +40,13 @@ const BUFFER_BYTES: usize = 16 << 10;
 /// Serves requests until the connection closes, and returns the reason why it closed. If `peer` names a cluster peer,
 /// the remote server can access only the services exported to that peer.
 pub(super) async fn serve(links: Arc<Links>, uplink: Uplink, peer: Option<Arc<str>>) -> String {
-    let streams_max = if peer.is_some() { PEER_STREAMS_MAX } else { STREAMS_PER_SERVER_MAX };
+    let requests_max = if peer.is_some() { PEER_STREAMS_MAX } else { STREAMS_PER_SERVER_MAX };
     uplink.raise_receive_window();
     uplink.set_stream_limit(POOL_INITIAL_STREAM_LIMIT);
     let mut streams = JoinSet::new();
     let mut allowed = POOL_INITIAL_STREAM_LIMIT;
     loop {
-        let stream = match uplink.accept_stream().await {
+        let stream = match uplink.accept_with_class().await {
             Ok(stream) => stream,
             Err(error) => return error.to_string(),
         };
@@ -55,8 +60,9 @@ pub(super) async fn serve(links: Arc<Links>, uplink: Uplink, peer: Option<Arc<st
         });
         // Raise the stream limit before it is reached, because it takes the requester a round trip to learn that a
         // stream has closed.
+        let streams_max = requests_max + uplink.open_tunnels();
         if streams.len() * 4 > allowed as usize && allowed < streams_max {
-            allowed *= 2;
+            allowed = (allowed * 2).min(streams_max);
             uplink.set_stream_limit(allowed);
         }
     }
@@ -69,7 +75,7 @@ enum DispatchOutcome {
     /// The request was relayed to another server on the second stream.
     Passed(Box<dyn Stream>, Box<dyn Stream>),
     /// The two streams are proxied to each other.
-    Joined(Box<dyn Stream>, Box<dyn Stream>),
+    Joined(Box<dyn Stream>, Box<dyn Stream>, TunnelSlot),
     /// This server responds on the stream.
     Asked(Box<dyn Stream>, BoxFuture<'static, Response>),
 }
@@ -80,16 +86,12 @@ async fn serve_request(
     links: &Arc<Links>,
     uplink: &Uplink,
     peer: Option<Arc<str>>,
-    stream: Box<dyn Stream>,
+    stream: (Box<dyn Stream>, TrafficClass),
 ) -> Result<(), String> {
     match Box::pin(read_and_dispatch(links, uplink, peer, stream)).await? {
         DispatchOutcome::Done => {}
         DispatchOutcome::Passed(asking, answering) => Box::pin(relay(asking, answering)).await,
-        DispatchOutcome::Joined(mut asking, mut answering) => {
-            let copying = copy_bidirectional_with_sizes(&mut asking, &mut answering, BUFFER_BYTES, BUFFER_BYTES);
-            // When either side disconnects, both streams close.
-            let _ = Box::pin(copying).await;
-        }
+        DispatchOutcome::Joined(asking, answering, memory) => Box::pin(join(asking, answering, memory)).await,
         DispatchOutcome::Asked(stream, responding) => {
             let (mut from, mut to) = tokio::io::split(stream);
             tokio::select! {
@@ -105,6 +107,50 @@ async fn serve_request(
         }
     }
     Ok(())
+}
+
+/// Copies the data of a tunnel. When either side disconnects, both streams close.
+async fn join(mut asking: Box<dyn Stream>, mut answering: Box<dyn Stream>, memory: TunnelSlot) {
+    tokio::select! {
+        biased;
+        () = memory.until_out_of_memory() => {}
+        _ = copy_bidirectional_with_sizes(&mut asking, &mut answering, BUFFER_BYTES, BUFFER_BYTES) => {}
+    }
+}
+
+/// Admits a tunnel that ends at this server or passes through it.
+fn admit_tunnel(links: &Links, uplink: &Uplink, is_peer: bool) -> Result<TunnelSlot, String> {
+    let tunnels_max = if is_peer { PEER_TUNNELS_MAX } else { TUNNELS_PER_SERVER_MAX };
+    if uplink.open_tunnels() >= tunnels_max {
+        return Err(format!("the WAN connection has reached its limit of {tunnels_max} mesh connections"));
+    }
+    links.deps.serve.admit_tunnel().map_err(|error| error.to_string())
+}
+
+async fn connect_tunnel(
+    links: &Links,
+    uplink: &Uplink,
+    peer: Option<Arc<str>>,
+    to: ProxyAddress<'_>,
+) -> Result<(Box<dyn Stream>, TunnelSlot), String> {
+    let memory = admit_tunnel(links, uplink, peer.is_some())?;
+    Ok((links.deps.serve.proxy_from_remote(peer, to).await?, memory))
+}
+
+/// Opens the stream on which a request is relayed to the next server of its route. A tunnel also gets a slot.
+async fn open_onward_stream(
+    links: &Links,
+    (from, from_class): (&Uplink, TrafficClass),
+    to: &Uplink,
+    request: &WanRequest<'_>,
+) -> Result<(Box<dyn Stream>, Option<TunnelSlot>), String> {
+    let memory = matches!(request, WanRequest::Proxy(_)).then(|| admit_tunnel(links, from, false)).transpose()?;
+    let (onward, class) = to.open_with_class().await.map_err(|error| error.to_string())?;
+    if memory.is_some() {
+        from_class.mark_as_tunnel();
+        class.mark_as_tunnel();
+    }
+    Ok((onward, memory))
 }
 
 fn io_error_text(error: io::Error) -> String {
@@ -126,7 +172,7 @@ async fn read_and_dispatch(
     links: &Arc<Links>,
     uplink: &Uplink,
     peer: Option<Arc<str>>,
-    mut stream: Box<dyn Stream>,
+    (mut stream, class): (Box<dyn Stream>, TrafficClass),
 ) -> Result<DispatchOutcome, String> {
     // Peers send only reads, which have no payload.
     let bytes_max = if peer.is_some() { HEAD_BYTES_MAX } else { HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX };
@@ -151,22 +197,20 @@ async fn read_and_dispatch(
     if let Some((next, rest)) = through.split_first() {
         log_relay(next, &asks, &payload);
         let passed = match links.link(next).filter(|_| rest.len() < ROUTE_HOPS_MAX && links.may_relay(&through)) {
-            Some(uplink) => uplink.open().await.map_err(|error| error.to_string()),
+            Some(to) => open_onward_stream(links, (uplink, class), &to, &asks).await,
             None => Err(format!(
                 "could not forward the request: no WAN connection from {} to {next}",
                 links.own_member_record().name
             )),
         };
         return match passed {
-            Ok(mut onward) => {
-                let is_answered_once = !matches!(asks, WanRequest::Proxy(_));
+            Ok((mut onward, tunnel)) => {
                 write(&mut onward, &Envelope { through: rest.to_vec(), asks }, &payload)
                     .await
                     .map_err(io_error_text)?;
-                Ok(if is_answered_once {
-                    DispatchOutcome::Passed(stream, onward)
-                } else {
-                    DispatchOutcome::Joined(stream, onward)
+                Ok(match tunnel {
+                    Some(memory) => DispatchOutcome::Joined(stream, onward, memory),
+                    None => DispatchOutcome::Passed(stream, onward),
                 })
             }
             Err(why) => {
@@ -181,7 +225,9 @@ async fn read_and_dispatch(
         WanRequest::Handshake(_) => {
             return Err("WAN protocol violation: received a second handshake on an established connection".to_owned());
         }
-        WanRequest::Sibling(request) => links.fleet.serve_sibling(request, stream).await.map_err(io_error_text)?,
+        WanRequest::Sibling(request) => {
+            links.fleet.serve_sibling(request, stream, class).await.map_err(io_error_text)?
+        }
         WanRequest::Pool => links.step(Input::Message(payload.to_vec())),
         WanRequest::Exchange => {
             let view = links.respond_to_sync(&payload).map_err(|error| error.to_string())?;
@@ -194,10 +240,11 @@ async fn read_and_dispatch(
             };
             answer.map_err(io_error_text)?;
         }
-        WanRequest::Proxy(to) => match links.deps.serve.proxy_from_remote(peer, to).await {
-            Ok(proxy) => {
+        WanRequest::Proxy(to) => match connect_tunnel(links, uplink, peer, to).await {
+            Ok((proxy, memory)) => {
+                class.mark_as_tunnel();
                 write(&mut stream, &ReplyHead::Done, &[]).await.map_err(io_error_text)?;
-                return Ok(DispatchOutcome::Joined(stream, proxy));
+                return Ok(DispatchOutcome::Joined(stream, proxy, memory));
             }
             Err(why) => write(&mut stream, &refusal_head(why), &[]).await.map_err(io_error_text)?,
         },

@@ -11,7 +11,7 @@ use agent_core::ca::invitation::Invitation;
 use agent_http::message::{Request, Response};
 use agent_runtime::env::{BoxFuture, Stream};
 use agent_tls::WanTls;
-use agent_uplink::{Dialer, Uplink};
+use agent_uplink::{Dialer, TrafficClass, Uplink};
 
 use super::exchange::SiblingRequest;
 use super::links::Links;
@@ -53,7 +53,12 @@ pub(super) trait SiteConnections: Send + Sync {
     fn follow_sibling(self: Arc<Self>, sibling: Uplink) -> BoxFuture<'static, ()>;
 
     /// Serves a request that the caller has verified to come directly from a server of this datacenter.
-    fn serve_sibling(&self, request: SiblingRequest, stream: Box<dyn Stream>) -> BoxFuture<'_, io::Result<()>>;
+    fn serve_sibling(
+        &self,
+        request: SiblingRequest,
+        stream: Box<dyn Stream>,
+        class: TrafficClass,
+    ) -> BoxFuture<'_, io::Result<()>>;
 
     /// The names of this datacenter's hubs.
     fn hubs(&self) -> Vec<String>;

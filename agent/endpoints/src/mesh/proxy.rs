@@ -40,8 +40,7 @@ pub async fn open_inbound_tunnel(
 /// could reach any host of this network.
 pub(super) async fn authorize(api: &ServerApi, peer: Option<&str>, to: &ProxyAddress<'_>) -> Result<(), ApiError> {
     let ProxyAddress { service, host, port, token } = to;
-    api.shedding.admit_nonessential()?;
-    api.limits.rates.admit(RateLimitKind::Read, api.env.now(), &api.metrics)?;
+    api.limits.rates.admit(RateLimitKind::Tunnel, api.env.now(), &api.metrics)?;
     barrier(api, Consistency::Stale).await?;
     let caller = match peer {
         None => resolve_authorizer(api, token).await?,

@@ -50,6 +50,8 @@ pub(super) struct Route {
     pub presence: Arc<ConnectionDetails>,
     /// The permits that limit the requests of other sites on this route.
     pub forwarding: Arc<Semaphore>,
+    /// The permits that limit the tunnels of other sites on this route.
+    pub forwarded_tunnels: Arc<Semaphore>,
     /// The tunnels that this server has opened on this route.
     pub tunnels: Arc<TunnelQuota>,
 }
@@ -231,7 +233,7 @@ impl Registration<'_> {
         routes.retain(|route| route.owner != owner);
         self.names.remove(&name);
         if let Some(presence) = presence.map(Arc::new) {
-            let forwarding = Arc::new(Semaphore::new(FORWARDED_REQUESTS_PER_DESTINATION_MAX));
+            let forwarding_slots = || Arc::new(Semaphore::new(FORWARDED_REQUESTS_PER_DESTINATION_MAX));
             routes.reserve_exact(1);
             routes.insert(
                 0,
@@ -241,7 +243,8 @@ impl Registration<'_> {
                     is_local,
                     since: Instant::now(),
                     presence,
-                    forwarding,
+                    forwarding: forwarding_slots(),
+                    forwarded_tunnels: forwarding_slots(),
                     tunnels: Arc::default(),
                 },
             );

@@ -3,6 +3,8 @@
 //! A request carries its caller's permissions, and the connection adds its own limit: the site policies at a hub, or
 //! `wan.hub_policy` at a site. The ordinary handlers then run with a temporary token for the intersection.
 
+mod tunnels;
+
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,16 +19,17 @@ use bytes::Bytes;
 use hyper::StatusCode;
 use parking_lot::Mutex;
 use tokio::io::AsyncReadExt;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, TryAcquireError};
 use tokio::task::JoinSet;
 use tracing::Instrument;
 
+use self::tunnels::TunnelLimits;
 use super::Fleet;
+use super::connections::Route;
 use super::quota::{self, ByteAllowance, with_transfer_timeout};
-use super::reply::{BODY_BYTES_MAX, Reply, ReplyStart, UNKNOWN_DATACENTER_STATUS, write_response};
+use super::reply::{BODY_BYTES_MAX, Reply, UNKNOWN_DATACENTER_STATUS, write_response};
 use super::reports::StreamEnd;
-use super::tunnel::{self, FlowControl, Framing};
-use super::tunnel_quota::{TUNNELS_FROM_HUB_MAX, TUNNELS_FROM_SITE_MAX, TunnelQuota};
+use super::tunnel_quota::{TUNNELS_FROM_HUB_MAX, TUNNELS_FROM_SITE_MAX};
 use crate::rpc::HttpHead;
 use crate::rpc::RpcHandlers;
 use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddress};
@@ -44,6 +47,9 @@ const STREAMS_RESERVED_FOR_REJECTIONS: u32 = 64;
 /// The request rate limit charges a subscription as if it had transferred this many bytes. The cost is high because a
 /// subscription may require decoding an old revision.
 const SUBSCRIPTION_COST_BYTES: usize = 512 << 10;
+
+/// The maximum size of the data after a tunnel request, in bytes.
+const TUNNEL_TRAILER_BYTES_MAX: usize = 4 << 10;
 
 /// The other end of a connection.
 pub(super) enum RemoteEnd {
@@ -63,6 +69,9 @@ enum ServeError {
     Io(#[from] io::Error),
 }
 
+/// The share of a call to another site in the limits of its source and its destination.
+type ForwardingSlots<'a> = (SemaphorePermit<'a>, OwnedSemaphorePermit);
+
 struct Connection {
     fleet: Arc<Fleet>,
     handlers: Arc<dyn RpcHandlers>,
@@ -70,10 +79,11 @@ struct Connection {
     buffers: ByteAllowance,
     /// The bytes that have yet to be counted against the request rate.
     transferred: AtomicUsize,
+    /// One permit for each of the `requests_max` open requests, other than tunnels.
+    requests: Semaphore,
+    requests_max: u32,
     forwarding: Semaphore,
-    /// The tunnels that the other end has opened. They have their own limit, so that they cannot displace requests.
-    tunnels: Arc<TunnelQuota>,
-    tunnels_max: u32,
+    tunnels: TunnelLimits,
     /// The token bucket that limits the rate of a site's reports.
     reports: Mutex<TokenBucket>,
     /// The permit that limits a site to one subscription to its desired state.
@@ -83,10 +93,10 @@ struct Connection {
 /// Serves a connection until it must end, and returns the reason.
 pub(super) async fn serve(fleet: &Arc<Fleet>, links: &Links, uplink: &Uplink, remote: RemoteEnd) -> String {
     let is_site = matches!(remote, RemoteEnd::Site(_));
-    let (mut allowed, allowed_max) =
+    let (mut allowed, requests_max) =
         if is_site { (INITIAL_STREAM_LIMIT, quota::STREAMS_MAX) } else { (64, HUB_STREAMS_MAX) };
     let tunnels_max = if is_site { TUNNELS_FROM_SITE_MAX } else { TUNNELS_FROM_HUB_MAX };
-    let streams_max = allowed_max + tunnels_max + STREAMS_RESERVED_FOR_REJECTIONS;
+    let streams_max = requests_max + tunnels_max + STREAMS_RESERVED_FOR_REJECTIONS;
     uplink.set_stream_limit(allowed);
     uplink.raise_receive_window();
     let connection = Arc::new(Connection {
@@ -95,9 +105,10 @@ pub(super) async fn serve(fleet: &Arc<Fleet>, links: &Links, uplink: &Uplink, re
         remote,
         buffers: ByteAllowance::of_site(),
         transferred: AtomicUsize::new(0),
+        requests: Semaphore::new(requests_max as usize),
+        requests_max,
         forwarding: Semaphore::new(quota::FORWARDED_REQUESTS_PER_SOURCE_MAX),
-        tunnels: Arc::default(),
-        tunnels_max,
+        tunnels: TunnelLimits::new(tunnels_max),
         reports: Mutex::default(),
         following: Semaphore::new(1),
     });
@@ -116,18 +127,17 @@ pub(super) async fn serve(fleet: &Arc<Fleet>, links: &Links, uplink: &Uplink, re
         };
         // Limit the tasks as well as the streams, because a site can reset a stream while the task for its write keeps
         // running.
-        let open_requests = requests.len().saturating_sub(connection.tunnels.open_tunnels());
-        if open_requests < allowed_max as usize {
+        if requests.len() < streams_max as usize {
             requests.spawn(Arc::clone(&connection).serve_stream(stream, class).in_current_span());
-        } else if open_requests < (allowed_max + STREAMS_RESERVED_FOR_REJECTIONS) as usize {
-            requests.spawn(reject_request_over_limit(stream, allowed_max));
         }
         if requests.len() * 2 >= allowed as usize && allowed < streams_max {
             allowed = (allowed * 4).min(streams_max);
             uplink.set_stream_limit(allowed);
         }
         if is_site {
-            quota::throttle(&mut bucket, connection.transferred.swap(0, Ordering::Relaxed), &fleet.env).await;
+            let unpaid_requests = usize::from(!connection.tunnels.take_refund());
+            let bytes = connection.transferred.swap(0, Ordering::Relaxed);
+            quota::throttle(&mut bucket, unpaid_requests, bytes, &fleet.env).await;
         }
     }
 }
@@ -163,17 +173,30 @@ impl Connection {
         if length > HEAD_BYTES_MAX + bytes_max {
             return Err(ServeError::Malformed(format!("the request is too large ({length} bytes)")));
         }
-        let Some(_reserved) = self.reserve_buffer_bytes(length) else {
+        let Some(reserved) = self.reserve_buffer_bytes(length) else {
             return Ok(self.respond(stream, overloaded_response()).await?);
         };
         let message = with_transfer_timeout(length, read_exactly(&mut stream, length)).await?;
-        match split_message(&message).map_err(|error| ServeError::Malformed(error.to_string()))? {
+        let request = match split_message(&message).map_err(|error| ServeError::Malformed(error.to_string()))? {
+            (SiteRequest::Call(call @ Call { operation: Operation::Tunnel { .. }, .. }), trailer)
+                if trailer.len() <= TUNNEL_TRAILER_BYTES_MAX =>
+            {
+                drop(message);
+                return Ok(Box::pin(self.serve_tunnel((call, trailer), reserved, stream, class)).await?);
+            }
+            request => request,
+        };
+        drop(class);
+        let Ok(_open) = self.requests.try_acquire() else {
+            return Box::pin(reject_request_over_limit(stream, self.requests_max)).await;
+        };
+        match request {
             (SiteRequest::Ping, trailer) => Box::pin(self.serve_ping(&trailer, stream)).await?,
-            (SiteRequest::Call(call), body) => self.serve_call(&call, &body, stream, class).await?,
+            (SiteRequest::Call(call), body) => self.serve_call(&call, &body, stream).await?,
             (SiteRequest::Reports, body) if body.is_empty() => Box::pin(self.serve_reports(stream)).await?,
             (SiteRequest::Reports, _) => return Err(ServeError::Malformed("a report stream has no payload".into())),
             (SiteRequest::Follow(from), _) => {
-                drop((message, _reserved));
+                drop((message, reserved));
                 self.transferred.fetch_add(SUBSCRIPTION_COST_BYTES, Ordering::Relaxed);
                 let (RemoteEnd::Site(name), Ok(_only)) = (&self.remote, self.following.try_acquire()) else {
                     return Ok(());
@@ -212,29 +235,15 @@ impl Connection {
         with_transfer_timeout(data.len(), write(&mut stream, &reply, &data)).await
     }
 
-    /// Serves a call. Restarts a blocking read if the site's permissions change, and closes a tunnel once it is no
-    /// longer allowed.
-    async fn serve_call(
-        &self,
-        call: &Call,
-        body: &Bytes,
-        mut stream: Box<dyn Stream>,
-        class: TrafficClass,
-    ) -> io::Result<()> {
-        let is_read = matches!(&call.operation, Operation::Http { method, .. } if method == "GET");
-        let _slots = match self.reserve_forwarding_slots(&call.to) {
-            Ok(slots) => slots,
-            Err(_) => return Box::pin(self.respond(stream, overloaded_response())).await,
+    /// Serves an HTTP request. Restarts a blocking read if the site's permissions change.
+    async fn serve_call(&self, call: &Call, body: &Bytes, mut stream: Box<dyn Stream>) -> Result<(), ServeError> {
+        let Operation::Http { method, .. } = &call.operation else {
+            return Err(ServeError::Malformed("the trailer of a tunnel request is too large".into()));
         };
-        let is_tunnel = matches!(call.operation, Operation::Tunnel { .. });
-        let window =
-            match is_tunnel.then(|| self.tunnels.admit(self.tunnels_max, &self.fleet.tunnel_windows)).transpose() {
-                Ok(window) => window,
-                Err(error) => {
-                    let response = ApiError::new(StatusCode::TOO_MANY_REQUESTS, error.to_string()).response();
-                    return Box::pin(self.respond(stream, response)).await;
-                }
-            };
+        let is_read = method == "GET";
+        let Ok(_slots) = self.reserve_forwarding_slots(&call.to, &self.forwarding, |route| route.forwarding) else {
+            return Ok(Box::pin(self.respond(stream, overloaded_response())).await?);
+        };
         let reply = loop {
             let Some(limited) = Box::pin(self.restrict_permissions(call.clone())).await else {
                 break error_reply(UNKNOWN_DATACENTER_STATUS, "");
@@ -247,30 +256,24 @@ impl Connection {
                 reply = Box::pin(self.execute(limited, body)) => break reply,
             }
         };
-        let (proxy, window) = match (reply, window) {
-            (Reply::Http(response), _) => return Box::pin(self.respond(stream, response)).await,
-            (Reply::Tunnel(proxy), Some(window)) => (proxy, window),
-            (Reply::Tunnel(_), None) => return Err(io::Error::other("a tunnel was opened for an HTTP request")),
+        let Reply::Http(response) = reply else {
+            return Err(io::Error::other("a tunnel was opened for an HTTP request").into());
         };
-        let datacenter = &self.fleet.identity.datacenter;
-        let framing = FlowControl::decode(body, datacenter);
-        let accepted = if framing == Framing::Frames { FlowControl::encode(datacenter) } else { Vec::new() };
-        write(&mut stream, &ReplyStart::Tunnel, &accepted).await?;
-        class.mark_as_tunnel();
-        tokio::select! {
-            biased;
-            () = self.wait_until_tunnel_revoked(call) => Ok(()),
-            copied = Box::pin(tunnel::copy(stream, proxy, framing, window)) => copied,
-        }
+        Ok(Box::pin(self.respond(stream, response)).await?)
     }
 
     /// Reserves a forwarding slot for both the source and the destination, if the call will be forwarded to another
     /// site.
-    fn reserve_forwarding_slots(&self, to: &str) -> Result<Option<impl Sized + use<'_>>, TryAcquireError> {
+    fn reserve_forwarding_slots<'a>(
+        &self,
+        to: &str,
+        source: &'a Semaphore,
+        destination: fn(Route) -> Arc<Semaphore>,
+    ) -> Result<Option<ForwardingSlots<'a>>, TryAcquireError> {
         let (fleet, RemoteEnd::Site(from)) = (&self.fleet, &self.remote) else { return Ok(None) };
         let route =
             fleet.connections.routes(to).into_iter().next().filter(|_| fleet.site_permissions_in(from, to).is_some());
-        route.map(|route| Ok((self.forwarding.try_acquire()?, route.forwarding.try_acquire_owned()?))).transpose()
+        route.map(|route| Ok((source.try_acquire()?, destination(route).try_acquire_owned()?))).transpose()
     }
 
     /// Adds this connection's permission limit to a call. Returns `None` if the connection does not lead to the call's
@@ -306,16 +309,6 @@ impl Connection {
                 self.fleet.wait_for_site_permissions_change(name, to, before).await
             }
             _ => std::future::pending().await,
-        }
-    }
-
-    async fn wait_until_tunnel_revoked(&self, call: &Call) {
-        let (RemoteEnd::Site(name), Operation::Tunnel { service, .. }) = (&self.remote, &call.operation) else {
-            return std::future::pending().await;
-        };
-        let fleet = &self.fleet;
-        while let Some(grant) = fleet.site_permissions_in(name, &call.to).filter(|grant| grant.exports(service)) {
-            fleet.wait_for_site_permissions_change(name, &call.to, &grant).await;
         }
     }
 

@@ -222,15 +222,17 @@ impl Fleet {
             let start = async {
                 let (mut stream, class) =
                     route.open(hop).await.map_err(|error| CallError::NotSent(error.to_string()))?;
+                if is_tunnel {
+                    class.mark_as_tunnel();
+                }
                 // The other end may reject a request without reading all of it.
                 let written = write(&mut stream, &request, &body).await;
                 let head = read_up_to(&mut stream, REPLY_START_BYTES_MAX).await;
-                Ok((head.map_err(|error| lost(written.err().unwrap_or(error)))?, stream, class))
+                Ok((head.map_err(|error| lost(written.err().unwrap_or(error)))?, stream))
             };
             let result = match timeout(limit.unwrap_or(RESPONSE_TIMEOUT), start).await {
-                Ok(Ok((head, stream, class))) => match (split_message(&head), window) {
+                Ok(Ok((head, stream))) => match (split_message(&head), window) {
                     (Ok((ReplyStart::Tunnel, trailer)), Some(window)) => {
-                        class.mark_as_tunnel();
                         Ok(Reply::Tunnel(tunnel::open(stream, FlowControl::decode(&trailer, hop), window)))
                     }
                     _ => Reply::read(&head, stream, call, self.site(hop).is_some()).await.map_err(lost),

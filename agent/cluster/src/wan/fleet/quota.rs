@@ -22,7 +22,8 @@ const BYTES_COUNTED_AS_ONE_REQUEST: usize = 32 << 10;
 
 /// The maximum number of concurrent requests that a hub server forwards on behalf of one site.
 /// `FORWARDED_REQUESTS_PER_DESTINATION_MAX` is the corresponding limit per destination site. The per-destination limit
-/// is far below the destination's stream limit, so that the hub's own requests always get a stream.
+/// is far below the destination's stream limit, so that the hub's own requests always get a stream. Mesh tunnels
+/// are counted separately, with the same limits.
 pub(super) const FORWARDED_REQUESTS_PER_SOURCE_MAX: usize = 64;
 pub(super) const FORWARDED_REQUESTS_PER_DESTINATION_MAX: usize = 512;
 
@@ -59,10 +60,10 @@ impl ByteAllowance {
     }
 }
 
-/// Waits until a site that has transferred `bytes` may make another request.
+/// Waits until a site that has made `requests` requests and transferred `bytes` may make another request.
 /// Meanwhile flow control holds the site back.
-pub(super) async fn throttle(bucket: &mut TokenBucket, bytes: usize, env: &Env) {
-    for _ in 0..=bytes / BYTES_COUNTED_AS_ONE_REQUEST {
+pub(super) async fn throttle(bucket: &mut TokenBucket, requests: usize, bytes: usize, env: &Env) {
+    for _ in 0..requests + bytes / BYTES_COUNTED_AS_ONE_REQUEST {
         while !bucket.try_take(SITE_REQUEST_RATE, env.now()) {
             tokio::time::sleep(Duration::from_secs_f64(1.0 / SITE_REQUEST_RATE.per_second)).await;
         }
@@ -84,7 +85,7 @@ mod tests {
     async fn total_throttle_delay(requests: impl IntoIterator<Item = usize>) -> Duration {
         let (env, started, mut bucket) = (Env::real(), Instant::now(), TokenBucket::default());
         for bytes in requests {
-            throttle(&mut bucket, bytes, &env).await;
+            throttle(&mut bucket, 1, bytes, &env).await;
         }
         started.elapsed()
     }

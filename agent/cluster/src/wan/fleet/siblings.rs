@@ -49,14 +49,15 @@ async fn open_sibling_stream(sibling: &Uplink, request: SiblingRequest) -> io::R
 }
 
 /// Relays another server's stream to a site connection. Reads the request first, to learn whether it opens a tunnel.
-async fn relay(mut from: Box<dyn Stream>, uplink: &Uplink) -> io::Result<()> {
+async fn relay(mut from: Box<dyn Stream>, from_class: TrafficClass, uplink: &Uplink) -> io::Result<()> {
     let length = from.read_u32().await?;
     let start = read_exactly(&mut from, HEAD_BYTES_MAX.min(length as usize)).await?;
     let (mut to, class) = uplink.open_with_class().await.map_err(io::Error::other)?;
-    to.write_all(&[&length.to_be_bytes()[..], &start[..]].concat()).await?;
     if let Ok((SiteRequest::Call(Call { operation: Operation::Tunnel { .. }, .. }), _)) = split_message(&start) {
+        from_class.mark_as_tunnel();
         class.mark_as_tunnel();
     }
+    to.write_all(&[&length.to_be_bytes()[..], &start[..]].concat()).await?;
     drop(start);
     copy_bidirectional(&mut from, &mut to).await.map(drop)
 }
@@ -156,6 +157,7 @@ impl Fleet {
         &self,
         request: SiblingRequest,
         mut stream: Box<dyn Stream>,
+        class: TrafficClass,
     ) -> io::Result<()> {
         match request {
             SiblingRequest::Subscribe => {
@@ -168,7 +170,7 @@ impl Fleet {
             }
             SiblingRequest::Relay(name) => {
                 let route = self.connections.local_route(&name).ok_or(io::ErrorKind::NotConnected)?;
-                relay(stream, &route.uplink).await
+                relay(stream, class, &route.uplink).await
             }
             SiblingRequest::Challenge(challenge) => {
                 write(&mut stream, &self.answer_challenge(&challenge).await, &[]).await

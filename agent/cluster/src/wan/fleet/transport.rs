@@ -9,7 +9,7 @@ use agent_core::fleet::is_valid_name;
 use agent_http::message::{Request, Response};
 use agent_runtime::env::{BoxFuture, Stream};
 use agent_tls::WanTls;
-use agent_uplink::{Dialer, Uplink};
+use agent_uplink::{Dialer, TrafficClass, Uplink};
 
 use super::outbound::Destination;
 use super::{Fleet, accept, dial, known_nodes, rollout};
@@ -65,8 +65,13 @@ impl SiteConnections for Fleet {
         Box::pin(self.track_sibling(sibling))
     }
 
-    fn serve_sibling(&self, request: SiblingRequest, stream: Box<dyn Stream>) -> BoxFuture<'_, io::Result<()>> {
-        Box::pin(self.serve_sibling_request(request, stream))
+    fn serve_sibling(
+        &self,
+        request: SiblingRequest,
+        stream: Box<dyn Stream>,
+        class: TrafficClass,
+    ) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(self.serve_sibling_request(request, stream, class))
     }
 
     fn hubs(&self) -> Vec<String> {

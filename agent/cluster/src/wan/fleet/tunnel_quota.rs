@@ -57,10 +57,6 @@ pub(super) struct TunnelQuota {
 }
 
 impl TunnelQuota {
-    pub fn open_tunnels(&self) -> usize {
-        self.open.load(Ordering::Relaxed) as usize
-    }
-
     /// Admits a tunnel, which counts until its window is dropped. `server` is shared by all quotas of this server.
     pub fn admit(self: &Arc<Self>, tunnels_max: u32, server: &Arc<WindowGrowth>) -> Result<Window, TooManyTunnels> {
         let add = |open| (open < tunnels_max).then_some(open + 1);

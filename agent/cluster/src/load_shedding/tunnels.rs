@@ -1,0 +1,93 @@
+//! Keeps the mesh connections from other datacenters within a share of the memory limit.
+//!
+//! Their number depends on the visitors of a gateway elsewhere, which knows nothing of this server's memory. Without a
+//! bound, those visitors could make this server reject the requests that manage it.
+
+use std::sync::Arc;
+
+use agent_core::pressure::Level;
+use agent_http::message::ApiError;
+use hyper::StatusCode;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+
+use super::{LoadShedding, low_memory_error};
+
+/// The bytes of the memory limit that allow one tunnel. A tunnel whose reader has stalled fills about half of them.
+const LIMIT_BYTES_PER_TUNNEL: u64 = 256 << 10;
+
+/// The number of tunnels that fit in a memory limit.
+#[derive(Debug)]
+pub(super) struct TunnelBudget {
+    free: Arc<Semaphore>,
+    tunnels_max: usize,
+}
+
+impl TunnelBudget {
+    pub fn new(limit_bytes: u64) -> TunnelBudget {
+        let tunnels_max = (limit_bytes / LIMIT_BYTES_PER_TUNNEL).min(1 << 20) as usize;
+        TunnelBudget { free: Arc::new(Semaphore::new(tunnels_max)), tunnels_max }
+    }
+}
+
+/// A tunnel's share of the memory limit. The default is for an agent without a limit.
+#[derive(Debug, Default)]
+pub struct TunnelSlot(Option<(OwnedSemaphorePermit, watch::Receiver<Level>)>);
+
+impl TunnelSlot {
+    /// Holds the share, and resolves when memory is so short that the tunnel must be closed.
+    pub async fn until_out_of_memory(self) {
+        let Some((_share, mut level)) = self.0 else { return std::future::pending().await };
+        // An error means that the agent is stopping.
+        drop(level.wait_for(|level| level.disconnects_gateway_clients()).await);
+    }
+}
+
+impl LoadShedding {
+    /// Admits a mesh connection from another datacenter or a peer. It is shed like the client of a gateway.
+    ///
+    /// # Errors
+    /// 503: the memory limit allows no further connection.
+    pub fn admit_tunnel(&self) -> Result<TunnelSlot, ApiError> {
+        let Some(limited) = &self.limited else { return Ok(TunnelSlot::default()) };
+        if limited.level.borrow().rejects_gateway_clients() {
+            return Err(low_memory_error("mesh connections from other datacenters are refused"));
+        }
+        let TunnelBudget { free, tunnels_max } = &limited.tunnels;
+        let share = Arc::clone(free).try_acquire_owned().map_err(|_| {
+            let why =
+                format!("limits.memory allows this server only {tunnels_max} mesh connections from other datacenters");
+            ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why)
+        })?;
+        self.record_received_bytes(LIMIT_BYTES_PER_TUNNEL / 2);
+        Ok(TunnelSlot(Some((share, limited.level.subscribe()))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::time::Duration;
+
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[test]
+    fn a_tunnel_beyond_the_memory_limit_is_rejected_until_another_closes() {
+        let shedding = LoadShedding::with_limit(LIMIT_BYTES_PER_TUNNEL);
+        let first = shedding.admit_tunnel().unwrap();
+        assert!(shedding.admit_tunnel().is_err());
+        drop(first);
+        assert!(shedding.admit_tunnel().is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn memory_pressure_rejects_new_tunnels_and_then_closes_open_ones() {
+        let (shedding, wait) = (LoadShedding::with_limit(64 << 20), Duration::from_secs(1));
+        let mut closed = pin!(shedding.admit_tunnel().unwrap().until_out_of_memory());
+        shedding.set_shedding_level(Level::BlockingQueries);
+        assert!(shedding.admit_tunnel().is_err() && timeout(wait, &mut closed).await.is_err());
+        shedding.set_shedding_level(Level::Requests);
+        assert!(timeout(wait, closed).await.is_ok());
+    }
+}

@@ -1,0 +1,122 @@
+//! Serves the mesh tunnels that the other end of a site connection opens.
+//!
+//! Visitors decide how many tunnels are opened, and how fast. Tunnels therefore share no limit with other requests.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use agent_core::fleet::wire::{Call, Operation};
+use agent_core::token_bucket::TokenBucket;
+use agent_http::message::{ApiError, Response};
+use agent_runtime::env::Stream;
+use agent_uplink::TrafficClass;
+use bytes::Bytes;
+use hyper::StatusCode;
+use tokio::sync::{Mutex, Semaphore};
+
+use super::{Connection, ForwardingSlots, RemoteEnd, overloaded_response};
+use crate::load_shedding::TunnelSlot;
+use crate::wan::exchange::write;
+use crate::wan::fleet::quota;
+use crate::wan::fleet::reply::{Reply, ReplyStart, UNKNOWN_DATACENTER_STATUS};
+use crate::wan::fleet::tunnel::{self, FlowControl, Framing};
+use crate::wan::fleet::tunnel_quota::{TunnelQuota, Window};
+
+/// The limits on the tunnels of one connection.
+pub(super) struct TunnelLimits {
+    quota: Arc<TunnelQuota>,
+    tunnels_max: u32,
+    /// The rate at which a site opens tunnels. They wait for the lock in the order of their arrival.
+    rate: Mutex<TokenBucket>,
+    forwarding: Semaphore,
+    /// The tunnels that were counted against the request rate, because their kind was not known yet.
+    refunds: AtomicUsize,
+}
+
+impl TunnelLimits {
+    pub fn new(tunnels_max: u32) -> TunnelLimits {
+        TunnelLimits {
+            quota: Arc::default(),
+            tunnels_max,
+            rate: Mutex::default(),
+            forwarding: Semaphore::new(quota::FORWARDED_REQUESTS_PER_SOURCE_MAX),
+            refunds: AtomicUsize::new(0),
+        }
+    }
+
+    /// Returns whether an earlier tunnel has already paid for the next stream's share of the request rate.
+    pub fn take_refund(&self) -> bool {
+        self.refunds.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |refunds| refunds.checked_sub(1)).is_ok()
+    }
+}
+
+/// A tunnel that has reached its proxy.
+struct OpenTunnel<'a> {
+    proxy: Box<dyn Stream>,
+    window: Window,
+    memory: TunnelSlot,
+    forwarding: Option<ForwardingSlots<'a>>,
+}
+
+impl Connection {
+    /// Serves a tunnel until it ends or is no longer allowed. `reserved` accounts for the memory of the request.
+    pub(super) async fn serve_tunnel(
+        &self,
+        (mut call, trailer): (Call, Bytes),
+        reserved: impl Sized,
+        mut stream: Box<dyn Stream>,
+        class: TrafficClass,
+    ) -> io::Result<()> {
+        self.tunnels.refunds.fetch_add(1, Ordering::Relaxed);
+        let datacenter = &self.fleet.identity.datacenter;
+        let framing = FlowControl::decode(&trailer, datacenter);
+        drop(trailer);
+        let OpenTunnel { proxy, window, memory, forwarding: _forwarding } =
+            match Box::pin(self.open_tunnel(&call)).await {
+                Ok(tunnel) => tunnel,
+                Err(refusal) => return Box::pin(self.respond(stream, *refusal)).await,
+            };
+        call.caller.limits.clear();
+        drop(reserved);
+        class.mark_as_tunnel();
+        let accepted = if framing == Framing::Frames { FlowControl::encode(datacenter) } else { Vec::new() };
+        write(&mut stream, &ReplyStart::Tunnel, &accepted).await?;
+        tokio::select! {
+            biased;
+            () = self.wait_until_tunnel_revoked(&call) => Ok(()),
+            () = memory.until_out_of_memory() => Ok(()),
+            copied = Box::pin(tunnel::copy(stream, proxy, framing, window)) => copied,
+        }
+    }
+
+    /// Admits a tunnel and connects it to its proxy. The error is the response that refuses the tunnel.
+    async fn open_tunnel(&self, call: &Call) -> Result<OpenTunnel<'_>, Box<Response>> {
+        let (fleet, limits) = (&self.fleet, &self.tunnels);
+        let refusal = |status, message: String| Box::new(ApiError::new(status, message).response());
+        let window = limits.quota.admit(limits.tunnels_max, &fleet.tunnel_windows);
+        let window = window.map_err(|error| refusal(StatusCode::TOO_MANY_REQUESTS, error.to_string()))?;
+        if matches!(self.remote, RemoteEnd::Site(_)) {
+            quota::throttle(&mut *limits.rate.lock().await, 1, 0, &fleet.env).await;
+        }
+        let forwarding = self.reserve_forwarding_slots(&call.to, &limits.forwarding, |route| route.forwarded_tunnels);
+        let forwarding = forwarding.map_err(|_| Box::new(overloaded_response()))?;
+        let memory = self.handlers.admit_tunnel().map_err(|error| Box::new(error.response()))?;
+        let limited = self.restrict_permissions(call.clone()).await;
+        let limited = limited.ok_or_else(|| refusal(UNKNOWN_DATACENTER_STATUS, String::new()))?;
+        match self.execute(limited, &Bytes::new()).await {
+            Reply::Tunnel(proxy) => Ok(OpenTunnel { proxy, window, memory, forwarding }),
+            Reply::Http(response) => Err(Box::new(response)),
+        }
+    }
+
+    async fn wait_until_tunnel_revoked(&self, call: &Call) {
+        let (RemoteEnd::Site(name), Operation::Tunnel { service, .. }) = (&self.remote, &call.operation) else {
+            return std::future::pending().await;
+        };
+        let fleet = &self.fleet;
+        while let Some(grant) = fleet.site_permissions_in(name, &call.to).filter(|grant| grant.exports(service)) {
+            fleet.wait_for_site_permissions_change(name, &call.to, &grant).await;
+        }
+    }
+}
