@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use crate::Transport;
 
-/// After a connection has lasted this long, the next attempt starts with the cheaper transport again.
+/// After connections over the fallback transport have lasted this long in all, the next attempt starts with the cheaper
+/// transport again. A working connection is never given up for that, because TCP and QUIC cost about the same.
 const FALLBACK_DURATION: Duration = Duration::from_secs(3600);
 
 /// A connection has stalled if it goes silent within this time after its handshake.
@@ -39,13 +40,15 @@ pub struct TransportChoice {
     cheaper: Transport,
     /// Whether the cheaper transport has failed recently.
     uses_fallback: bool,
+    /// The total duration of the connections since that failure.
+    fallback_time: Duration,
     /// The number of consecutive connections that stalled.
     stalls: u8,
 }
 
 impl Default for TransportChoice {
     fn default() -> Self {
-        TransportChoice { cheaper: Transport::Quic, uses_fallback: false, stalls: 0 }
+        TransportChoice { cheaper: Transport::Quic, uses_fallback: false, fallback_time: Duration::ZERO, stalls: 0 }
     }
 }
 
@@ -74,15 +77,17 @@ impl TransportChoice {
 
     /// Records the end of a connection.
     pub fn record_end(&mut self, end: ConnectionEnd) {
+        let fallback_time = if self.uses_fallback { self.fallback_time + end.lasted } else { Duration::ZERO };
         if end.lasted >= STALL_PERIOD + end.keep_alive * KEEP_ALIVES_UNTIL_TIMEOUT {
             self.stalls = 0;
-            self.uses_fallback &= end.lasted < FALLBACK_DURATION;
         } else if end.went_silent {
             self.stalls += 1;
             if self.stalls == STALLS_BEFORE_FALLBACK {
                 (self.stalls, self.uses_fallback) = (0, end.transport == self.cheaper);
             }
         }
+        self.uses_fallback &= fallback_time < FALLBACK_DURATION;
+        self.fallback_time = if self.uses_fallback { fallback_time } else { Duration::ZERO };
     }
 }
 
@@ -115,10 +120,14 @@ mod tests {
     }
 
     #[test]
-    fn a_fallback_ends_after_a_connection_of_an_hour() {
+    fn a_fallback_ends_after_an_hour_even_if_no_connection_lasts_that_long() {
         let mut choice = TransportChoice::default();
         choice.record_connected(Tcp);
-        assert_eq!([3599, 3600].map(|seconds| connect_for(&mut choice, seconds, false)), [Tcp, Quic]);
+        assert_eq!(
+            [1200, 1200, 1199, 1].map(|seconds| connect_for(&mut choice, seconds, false)),
+            [Tcp, Tcp, Tcp, Quic]
+        );
+        assert_eq!(choice, TransportChoice::default());
     }
 
     #[test]
