@@ -99,6 +99,11 @@ impl QuicEndpoint {
         Ok(())
     }
 
+    /// Stops listening on all TCP addresses. Open connections are not affected.
+    pub async fn close_tcp_ports(&mut self) {
+        self.tcp_listeners.shutdown().await;
+    }
+
     /// The bound UDP address.
     ///
     /// # Errors

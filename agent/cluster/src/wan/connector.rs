@@ -24,6 +24,7 @@ use super::handshake::{self, ConnectError, DIAL_TIMEOUT, InboundPeer, OutboundPe
 use super::links::{Direction, Links};
 use super::serving::serve;
 use super::site_connections::SiteConnections;
+use super::tcp_port::{self, TcpPort};
 use super::{Deps, Wan};
 use crate::gossip::{JoinError, roster};
 
@@ -114,7 +115,9 @@ pub(super) async fn run(
     let mut changed = connector.links.changed.subscribe();
     let mut sync_at = Instant::now() + SYNC_INTERVAL;
     let (mut becomes_hub, mut is_hub) = (fleet.until_hub(), false);
+    let mut tcp_port = TcpPort::new(&wan.settings, &connector.links);
     loop {
+        tcp_port.update(&connector.links, &mut connector.quic).await;
         while connector.tasks.try_join_next().is_some() {}
         let roster_version = connector.links.deps.gossip.roster().version;
         let next = connector.dial_due_targets().map_or(sync_at, |due| due.min(sync_at));
@@ -124,7 +127,7 @@ pub(super) async fn run(
                 is_hub = true;
                 let bind = wan.settings.bind;
                 if let Some(port) = extra_port.filter(|port| *port != bind.port()) {
-                    listen_on_tcp(&mut connector.quic, SocketAddr::new(bind.ip(), port)).await;
+                    tcp_port::listen(&mut connector.quic, SocketAddr::new(bind.ip(), port)).await;
                 }
             }
             Some(_) = connector.sites.join_next() => {}
@@ -138,6 +141,7 @@ pub(super) async fn run(
             _ = changed.changed() => {}
             // The other servers of this datacenter are found through LAN gossip.
             _ = connector.links.deps.gossip.roster_changed(roster_version) => {}
+            () = &mut tcp_port.changed, if !is_hub => {}
             () = certificates.next() => connector.reload_certificate().await,
             () = sleep_until(next) => if Instant::now() >= sync_at {
                 sync_at = Instant::now() + SYNC_INTERVAL;
@@ -161,9 +165,8 @@ impl Connector {
         let (data_dir, env) = (settings.data_dir.clone(), wan.env.clone());
         let key = tokio::task::spawn_blocking(move || reset_key::load(data_dir.as_deref(), &env));
         let key = key.await??;
-        let mut quic = QuicEndpoint::listen(&wan.env, settings.bind, &settings.allowed, &tls, &key)
+        let quic = QuicEndpoint::listen(&wan.env, settings.bind, &settings.allowed, &tls, &key)
             .map_err(|error| StartError::Listen { address: settings.bind, error })?;
-        listen_on_tcp(&mut quic, settings.bind).await;
         tracing::info!(address = %settings.bind, "Started WAN server");
         let links = Links::new(wan, deps, fleet);
         let mut schedule = DialSchedule::new(settings.retry_interval, wan.env.random.u64());
@@ -360,13 +363,6 @@ impl Connector {
             let position = (self.links.env.random.u64() % servers.len() as u64) as usize;
             self.tasks.spawn(Arc::clone(&self.links).sync(Arc::clone(&servers[position])));
         }
-    }
-}
-
-/// Listens on TCP, for servers whose uplinks block QUIC. An unavailable port does not affect the other ports.
-async fn listen_on_tcp(quic: &mut QuicEndpoint, address: SocketAddr) {
-    if let Err(error) = quic.listen_tcp(address).await {
-        tracing::error!(%address, %error, "could not listen for WAN connections over TCP");
     }
 }
 

@@ -6,6 +6,7 @@
 //! admission.rs         redeems invitations, and stores the CAs that they introduce
 //! trust.rs             which CA is trusted for which datacenter
 //! transports.rs        whether QUIC or TCP works for each dialed address
+//! tcp_port.rs          whether the port also accepts TCP
 //! links.rs             open connections and the WAN gossip pool
 //! views.rs             connections in the API and the metrics
 //! datacenters.rs       known, removed and converted datacenters
@@ -41,6 +42,7 @@ mod peers;
 mod remote;
 mod serving;
 mod site_connections;
+mod tcp_port;
 mod transports;
 mod trust;
 mod views;

@@ -211,6 +211,11 @@ impl State {
 
     /// Whether there are other datacenters or peers, or unexpired invitations for them.
     pub fn has_remote_clusters(&self, now_ms: UnixMs) -> bool {
+        self.hubs().next().is_some() || self.may_be_dialed_over_wan(now_ms)
+    }
+
+    /// Whether there are remote clusters other than hubs, which never dial their sites.
+    pub fn may_be_dialed_over_wan(&self, now_ms: UnixMs) -> bool {
         let is_for_site = |document: &Arc<Document>| {
             Content::<StoredInvitation>::parse(&document.text)
                 .is_ok_and(|found| found.known.site && found.known.until_ms > now_ms)
@@ -219,7 +224,6 @@ impl State {
             [DATACENTER_CA_ID_PREFIX, PEER_PREFIX].iter().any(|prefix| document.id.starts_with(prefix))
         };
         self.is_hub()
-            || self.hubs().next().is_some()
             || self.document_list(Collection::Authority).value.iter().any(is_others)
             || self.document_list(Collection::Invitation).value.iter().any(is_for_site)
     }

@@ -1,0 +1,64 @@
+//! Opens the WAN port for TCP, which other clusters use if their uplinks block QUIC.
+//!
+//! A site only dials, and often runs on a network that its operator does not control. Its servers therefore keep the
+//! TCP port closed, unless the site is also a hub, federated or peered.
+
+use std::net::SocketAddr;
+
+use agent_core::ca::invitation::Invitation;
+use agent_core::state::State;
+use agent_core::state::tables::Collection;
+use agent_core::store::Watch;
+use agent_core::watch::Topic;
+use agent_uplink::QuicEndpoint;
+
+use super::WanSettings;
+use super::links::Links;
+
+/// The TCP side of the WAN port.
+pub(super) struct TcpPort {
+    address: SocketAddr,
+    /// Whether `retry_join_wan` holds a site invitation, which may not be stored yet.
+    is_configured_as_site: bool,
+    is_wanted: bool,
+    /// Resolves when [`TcpPort::update`] may have something to do.
+    pub changed: Watch,
+}
+
+impl TcpPort {
+    /// Starts with the port closed.
+    pub fn new(settings: &WanSettings, links: &Links) -> TcpPort {
+        let topics = [Collection::Authority, Collection::Invitation, Collection::Site].map(Topic::documents);
+        TcpPort {
+            address: settings.bind,
+            is_configured_as_site: settings.join.iter().any(|text| Invitation::parse_site_invitation(text).is_some()),
+            is_wanted: false,
+            changed: links.deps.store.watch(&topics),
+        }
+    }
+
+    /// Opens or closes the port if the role of this datacenter has changed. Open connections are not affected.
+    pub async fn update(&mut self, links: &Links, quic: &mut QuicEndpoint) {
+        let is_wanted = !links.deps.store.read(|state| self.is_only_site(state, links.env.clock.wall_ms()))
+            || !links.remote_members().is_empty();
+        match (std::mem::replace(&mut self.is_wanted, is_wanted), is_wanted) {
+            (false, true) => listen(quic, self.address).await,
+            (true, false) => quic.close_tcp_ports().await,
+            _ => {}
+        }
+    }
+
+    fn is_only_site(&self, state: &State, now_ms: u64) -> bool {
+        (self.is_configured_as_site || state.hubs().next().is_some()) && !state.may_be_dialed_over_wan(now_ms)
+    }
+}
+
+/// Listens on a TCP address. An unavailable port does not affect the other ports.
+pub(super) async fn listen(quic: &mut QuicEndpoint, address: SocketAddr) {
+    if let Err(error) = quic.listen_tcp(address).await {
+        tracing::error!(
+            %address, %error,
+            "could not listen for WAN connections on this TCP port: to use it, free the port and restart the agent"
+        );
+    }
+}
