@@ -279,10 +279,6 @@ impl Uplink {
         ConnectionEnd { transport: self.transport(), lasted, keep_alive, went_silent }
     }
 
-    pub(crate) fn acknowledgments_received(&self) -> u64 {
-        self.shared.connection.stats().frame_rx.acks
-    }
-
     /// Closes the connection and sends the reason to the other side. Undelivered stream data is discarded.
     pub fn close(&self, reason: &str) {
         self.shared.close(reason);

@@ -1,24 +1,25 @@
 //! The transport of WAN connections: multiplexed, encrypted streams between two servers.
 //!
 //! ```text
-//! quic.rs        the endpoint, which accepts connections on UDP and TCP
-//! dial.rs        opens connections, and falls back from UDP to TCP
-//! choice.rs      the transport that the next connection tries first
-//! stall.rs       detects a path that carries only handshakes
-//! retry_limit.rs ends the exchange with an abandoned attempt
-//! connection.rs  an open connection
-//! error.rs       the errors of endpoints, connections and streams
-//! silence.rs     detects a dead hub server
-//! metering.rs    traffic with its headers, and extra keepalives
-//! config.rs      timeouts, windows and limits
-//! tunnel.rs      QUIC packets inside TLS over TCP
-//! proxy.rs       HTTP CONNECT proxies
-//! address.rs     host names and `serf_wan_allowed_cidrs`
-//! congestion.rs  congestion control
-//! queue_limit.rs keeps the queue on the network path short
-//! priority.rs    sends management traffic ahead of mesh tunnels
-//! transfer.rs    divides the data of a stream into transfers
-//! reset_key.rs   the stateless reset key
+//! quic.rs             the endpoint, which accepts connections on UDP and TCP
+//! dial.rs             opens connections, and falls back from UDP to TCP
+//! choice.rs           the transport that the next connection tries first
+//! stall.rs            detects a path that carries only handshakes
+//! acknowledgments.rs  whether the other side still receives packets
+//! retry_limit.rs      ends the exchange with an abandoned attempt
+//! connection.rs       an open connection
+//! error.rs            the errors of endpoints, connections and streams
+//! silence.rs          detects a dead hub server
+//! metering.rs         traffic with its headers, and extra keepalives
+//! config.rs           timeouts, windows and limits
+//! tunnel.rs           QUIC packets inside TLS over TCP
+//! proxy.rs            HTTP CONNECT proxies
+//! address.rs          host names and `serf_wan_allowed_cidrs`
+//! congestion.rs       congestion control
+//! queue_limit.rs      keeps the queue on the network path short
+//! priority.rs         sends management traffic ahead of mesh tunnels
+//! transfer.rs         divides the data of a stream into transfers
+//! reset_key.rs        the stateless reset key
 //! ```
 //!
 //! One port serves two protocols, selected by ALPN: `lictor/1` for the WAN pool and cluster peers, and `lictor/2` for
@@ -27,6 +28,7 @@
 //! Only the dialing side sends keepalives. That side also determines the idle timeout, because QUIC uses the shorter of
 //! the timeouts that the two sides offer. All I/O goes through [`agent_runtime::env::Env`].
 
+mod acknowledgments;
 mod address;
 mod choice;
 mod config;

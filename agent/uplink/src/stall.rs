@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::{Transport, Uplink};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long all probes may stay unacknowledged. A slow path gets `ROUND_TRIPS_MAX` round trips if that is longer.
+/// How long all probes may stay unacknowledged. A slow path gets more time.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
-const ROUND_TRIPS_MAX: u32 = 4;
 
 /// The other side stopped acknowledging packets right after the TLS handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -38,12 +37,19 @@ impl Uplink {
         }
     }
 
+    /// Tests a newly dialed connection that will carry no request. The other side's application notices nothing.
+    ///
+    /// # Errors
+    /// The other side acknowledges nothing after the handshake, or the connection has ended.
+    pub async fn test_path(&self) -> Result<(), Stalled> {
+        let exchange = timeout(self.extend_for_slow_path(SILENCE_MAX), self.exchange_packets_after_handshake());
+        exchange.await.map_err(|_| Stalled(self.transport()))
+    }
+
     async fn probe_until_silent(&self) {
         let (mut received, mut silence) = (self.acknowledgments_received(), Duration::ZERO);
         // An exchange on a closed connection ends with a more precise error.
-        while self.has_ended()
-            || silence < SILENCE_MAX.max(Duration::from_micros(self.rtt_us().into()) * ROUND_TRIPS_MAX)
-        {
+        while self.has_ended() || silence < self.extend_for_slow_path(SILENCE_MAX) {
             sleep(PROBE_INTERVAL).await;
             let before = std::mem::replace(&mut received, self.acknowledgments_received());
             silence = if received == before { silence + PROBE_INTERVAL } else { Duration::ZERO };

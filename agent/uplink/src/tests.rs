@@ -118,6 +118,14 @@ async fn one_port_accepts_both_sites_and_wan_pool_members() {
 }
 
 #[tokio::test]
+async fn a_working_path_passes_its_test_on_both_transports() {
+    for transport in TRANSPORTS {
+        let (site, _hub) = connected_pair(transport).await;
+        assert_eq!(site.test_path().await, Ok(()));
+    }
+}
+
+#[tokio::test]
 async fn both_transports_present_the_renewed_certificate() {
     let ((mut hub, address), renewed) = (start_hub(&[]).await, new_wan_tls());
     hub.renew(&renewed).unwrap();

@@ -17,7 +17,7 @@ use crate::digest::Digest;
 use crate::state::tables::UnixMs;
 
 /// The reason with which a site closes a connection that only tested its uplink. Such a connection has no [`Hello`].
-pub const UPLINK_TEST_CLOSE_REASON: &str = "the site only tested its uplink after a new revision";
+pub const UPLINK_TEST_CLOSE_REASON: &str = "the site only tested its uplink";
 
 /// A server's description of itself, sent to the other end of the connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,6 +11,9 @@ use real::address::unique_address;
 /// The combined size of the IPv4 and UDP headers of a packet.
 const HEADER_BYTES: u64 = 28;
 
+/// The bit of a QUIC packet's first byte that only handshake packets have.
+const LONG_HEADER_BIT: u8 = 0x80;
+
 /// A UDP relay between a hub and its sites. Its threads run until the test's process exits.
 pub struct Relay {
     socket: UdpSocket,
@@ -18,6 +21,7 @@ pub struct Relay {
     bytes: AtomicU64,
     limit: AtomicU64,
     blocks_new_flows: AtomicBool,
+    stalls_new_flows: AtomicBool,
 }
 
 impl Relay {
@@ -29,6 +33,7 @@ impl Relay {
             bytes: AtomicU64::new(0),
             limit: AtomicU64::new(u64::MAX),
             blocks_new_flows: AtomicBool::new(false),
+            stalls_new_flows: AtomicBool::new(false),
         })
     }
 
@@ -59,10 +64,11 @@ impl Relay {
         let address = self.socket.local_addr().expect("the socket is bound").ip();
         let upstream = Arc::new(UdpSocket::bind((address, 0)).expect("a free port"));
         let (relay, from_hub) = (Arc::clone(self), Arc::clone(&upstream));
+        let is_stalled = self.stalls_new_flows.load(Ordering::Relaxed);
         thread::spawn(move || {
             let mut packet = [0; 2048];
             while let Ok((size, _)) = from_hub.recv_from(&mut packet) {
-                if relay.admit_and_count_packet(size) {
+                if (!is_stalled || packet[0] & LONG_HEADER_BIT != 0) && relay.admit_and_count_packet(size) {
                     let _ = relay.socket.send_to(&packet[..size], site);
                 }
             }
@@ -89,6 +95,11 @@ impl Relay {
     /// Drops the packets of source ports that the relay has not seen yet, as a stateful firewall does.
     pub fn block_new_flows(&self) {
         self.blocks_new_flows.store(true, Ordering::Relaxed);
+    }
+
+    /// Passes only the hub's handshake packets to source ports that the relay has not seen yet.
+    pub fn stall_new_flows(&self) {
+        self.stalls_new_flows.store(true, Ordering::Relaxed);
     }
 
     pub fn is_cut(&self) -> bool {

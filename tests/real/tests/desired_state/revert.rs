@@ -120,6 +120,14 @@ fn a_revision_that_blocks_only_new_connections_is_reverted() {
 }
 
 #[test]
+fn a_revision_that_lets_new_connections_complete_only_their_handshake_is_reverted() {
+    let scene = Scene::start();
+    scene.relay.stall_new_flows();
+    scene.roll_out(&firewall_assignment("handshakes only"), "-wait=1h");
+    wait_for_json(&scene.hub, "/v1/site/shop", has_reverted);
+}
+
+#[test]
 fn a_revision_that_crashes_the_agent_at_every_start_is_reverted() {
     let mut scene = Scene::start();
     scene.roll_out(r#"assignment "all" { check { id = "crash" args = ["crash"] interval = "1s" } }"#, "-wait=1h");

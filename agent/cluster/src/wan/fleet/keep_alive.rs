@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use agent_core::fleet::keep_alive::{IntervalSearch, Probe, ProbeReply, ProbeResult, TcpMove};
 use agent_core::fleet::trailer;
-use agent_core::fleet::wire::{SiteRequest, UPLINK_TEST_CLOSE_REASON};
+use agent_core::fleet::wire::SiteRequest;
 use agent_runtime::env::Stream;
-use agent_uplink::{HubDialOptions, Transport, Uplink};
+use agent_uplink::{Transport, Uplink};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::Fleet;
@@ -99,13 +99,7 @@ impl Fleet {
     /// Tests TCP while the QUIC connection is still open, so that a blocked port does not take the site offline.
     async fn can_connect_over_tcp(&self, path: HubPath<'_>) -> bool {
         let Some((dialer, _)) = self.endpoint.borrow().clone() else { return false };
-        let (keep_alive, proxy) = (self.settings.keep_alive, self.settings.proxy.clone());
-        let options = HubDialOptions { keep_alive, prefer: Transport::Tcp, proxy };
-        let Ok(test) = Box::pin(dialer.dial_hub(path.address, &options)).await else { return false };
-        test.close(UPLINK_TEST_CLOSE_REASON);
-        let record = self.deps.store.read(|state| state.hub(path.hub));
-        test.transport() == Transport::Tcp
-            && record.is_some_and(|record| self.authenticate_hub(path.hub, &record.content.known, &test).is_ok())
+        Box::pin(self.test_address(&dialer, path.hub, path.address, Transport::Tcp)).await == Some(Transport::Tcp)
     }
 }
 

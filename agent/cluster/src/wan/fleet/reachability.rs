@@ -1,14 +1,15 @@
 //! Tests whether a site could still connect to its hub, without disturbing the open connection.
 //!
 //! The open connection proves too little: a stateful firewall spares it, and blocks only the next one. The test
-//! connection ends after the TLS handshake, so the hub neither admits it nor takes it for a reconnection.
+//! connection carries a keepalive but no request, so the hub neither admits it nor takes it for a reconnection.
 
+use std::fmt::Display;
 use std::io;
 use std::time::Duration;
 
 use agent_core::fleet::applied::confirmation::Reachability;
 use agent_core::fleet::wire::{SiteRequest, UPLINK_TEST_CLOSE_REASON};
-use agent_uplink::{HubDialOptions, Transport, Uplink};
+use agent_uplink::{Dialer, HubDialOptions, Transport, Uplink};
 use tokio::time::timeout;
 
 use super::Fleet;
@@ -30,32 +31,52 @@ impl Fleet {
         }
     }
 
-    /// Whether the hub authenticates itself on a new connection to any of its addresses.
+    /// Whether a new connection to any address of the hub works.
     async fn can_open_connection(&self, name: &str) -> bool {
         let Some((dialer, _)) = self.endpoint.borrow().clone() else { return false };
         // A lack of descriptors says nothing about the uplink.
         let dialer = dialer.with_new_port().unwrap_or(dialer);
         let hub = self.deps.store.read(|state| state.hub(name)).map(|record| record.content.known).unwrap_or_default();
         let open = self.connections.local_route(name).map(|route| route.uplink);
-        let options = HubDialOptions {
-            keep_alive: self.settings.keep_alive,
-            prefer: open.as_ref().map_or(Transport::Quic, Uplink::transport),
-            proxy: self.settings.proxy.clone(),
-        };
+        let prefer = open.as_ref().map_or(Transport::Quic, Uplink::transport);
         let (mut addresses, current) = (self.hub_addresses(name, &hub), open.map(|open| open.address().to_string()));
         addresses.sort_by_key(|address| Some(address) != current.as_ref());
         for address in addresses {
-            match dialer.dial_hub(&address, &options).await {
-                Ok(uplink) => {
-                    uplink.close(UPLINK_TEST_CLOSE_REASON);
-                    if self.authenticate_hub(name, &hub, &uplink).is_ok() {
-                        return true;
-                    }
-                }
-                Err(error) => tracing::debug!(hub = name, address, %error, "could not open a test connection"),
+            if self.test_address(&dialer, name, &address, prefer).await.is_some() {
+                return true;
             }
         }
         false
+    }
+
+    /// Opens a test connection to one address of the hub `name`, and returns the transport that works. Like a real
+    /// attempt, tries the other transport if the first one carries only the handshake.
+    pub(super) async fn test_address(
+        &self,
+        dialer: &Dialer,
+        name: &str,
+        address: &str,
+        prefer: Transport,
+    ) -> Option<Transport> {
+        let hub = self.deps.store.read(|state| state.hub(name))?.content.known;
+        for prefer in [prefer, prefer.other()] {
+            let (keep_alive, proxy) = (self.settings.keep_alive, self.settings.proxy.clone());
+            let dialed = Box::pin(dialer.dial_hub(address, &HubDialOptions { keep_alive, prefer, proxy })).await;
+            let log = |error: &dyn Display| tracing::debug!(hub = name, address, %error, "a test connection failed");
+            let uplink = dialed.inspect_err(|error| log(error)).ok()?;
+            let path = uplink.test_path().await;
+            uplink.close(UPLINK_TEST_CLOSE_REASON);
+            self.authenticate_hub(name, &hub, &uplink).inspect_err(|error| log(error)).ok()?;
+            match path {
+                Ok(()) => return Some(uplink.transport()),
+                Err(stalled) => log(&stalled),
+            }
+            // The dialer has already tried both transports.
+            if uplink.transport() != prefer {
+                break;
+            }
+        }
+        None
     }
 }
 
