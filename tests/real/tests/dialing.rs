@@ -1,8 +1,11 @@
 //! Sites, federated datacenters and peers find an address and a transport that work.
 
+#![expect(clippy::disallowed_types, reason = "processes run in real time")]
+
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::thread;
+use std::time::{Duration, Instant};
 
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
@@ -11,6 +14,12 @@ use real::pool::poll_until;
 use serde_json::json;
 
 const WAN_PORT: u16 = 8302;
+
+/// How long a dead connection to a peer stays open at least.
+const PEER_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long a read waits for one connection to a peer before it tries the next.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The bit of a QUIC packet's first byte that only handshake packets have.
 const LONG_HEADER_BIT: u8 = 0x80;
@@ -130,6 +139,63 @@ fn a_rebuilt_accepting_cluster_answers_as_soon_as_it_is_peered_again() {
         assert_web_address(&shop, "hub", web);
         hub.kill();
     }
+}
+
+/// Replaces the agent of `datacenter` with an empty one that restores its snapshot.
+fn restore_on_empty_disk(agent: Agent, datacenter: &str) -> Agent {
+    let (folder, address) = (tempfile::tempdir().expect("a temporary directory"), agent.address);
+    let snapshot = folder.path().join("backup.snap").display().to_string();
+    run(&agent, &["snapshot", "save", &snapshot]);
+    agent.kill();
+    let restored = start_datacenter(address, datacenter, &[]);
+    run(&restored, &["snapshot", "restore", &snapshot]);
+    restored
+}
+
+/// Waits until `peer` answers a query at the first attempt, and asserts that the dead connection is still open then.
+fn assert_peer_answers_before_the_idle_timeout(agent: &Agent, peer: &str, killed: Instant) {
+    let mut number = 0;
+    poll_until(AGENT_TIMEOUT, "prompt answer", || {
+        number += 1;
+        let (sent, path) = (Instant::now(), format!("/v1/catalog/service/uncached-{number}?peer={peer}"));
+        (request(agent.address, "GET", &path, b"").status == 200 && sent.elapsed() < ATTEMPT_TIMEOUT).then_some(())
+    });
+    assert!(killed.elapsed() < PEER_IDLE_TIMEOUT, "{:?}", killed.elapsed());
+}
+
+#[test]
+fn a_restored_accepting_cluster_answers_before_its_dead_connection_times_out() {
+    let [hub, shop] = ["hub", "shop"].map(|name| start_datacenter(unique_address(), name, &[]));
+    establish_peering(&hub, &shop, &[]);
+    let (killed, _hub) = (Instant::now(), restore_on_empty_disk(hub, "hub"));
+    assert_peer_answers_before_the_idle_timeout(&shop, "hub", killed);
+}
+
+#[test]
+fn a_restored_dialing_cluster_answers_before_its_dead_connection_times_out() {
+    let [hub, shop] = ["hub", "shop"].map(|name| start_datacenter(unique_address(), name, &[]));
+    establish_peering(&hub, &shop, &[]);
+    let (killed, _shop) = (Instant::now(), restore_on_empty_disk(shop, "shop"));
+    assert_peer_answers_before_the_idle_timeout(&hub, "shop", killed);
+}
+
+#[test]
+fn a_site_listens_on_tcp_only_once_another_cluster_may_dial_it() {
+    let hub = start_datacenter(unique_address(), "hub", &[]);
+    let shop = join(&hub, "-site");
+    let accepts_tcp = || TcpStream::connect((shop.address, WAN_PORT)).is_ok();
+    assert!(!accepts_tcp());
+    run(&shop, &["peering", "generate-token", "-name=neighbor"]);
+    poll_until(AGENT_TIMEOUT, "open TCP port", || accepts_tcp().then_some(()));
+}
+
+#[test]
+fn datacenters_federate_over_quic_if_another_program_has_the_tcp_port() {
+    let address = unique_address();
+    let _other_program = TcpListener::bind((address, WAN_PORT)).expect("the address is the test's own");
+    let mut hub = start_datacenter(address, "hub", &[]);
+    let _shop = join(&hub, "-wan");
+    hub.wait_for_line("could not listen for WAN connections on this TCP port");
 }
 
 #[test]

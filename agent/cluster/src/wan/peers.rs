@@ -3,6 +3,10 @@
 //!
 //! A peer is not a member of the WAN pool and learns nothing about the pool. A request from a peer has only that peer's
 //! permissions, and a peer's CA authenticates only that peer's servers.
+//!
+//! A server that is restored on an empty disk cannot reset the connections of its previous life, and an unresponsive
+//! connection may also just be in a short outage. Such a connection therefore stays open until it times out, while
+//! requests use a newer connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -100,6 +104,21 @@ struct PeerConnection {
     peering: PeeringIdentity,
     server: ServerName,
     uplink: Uplink,
+    /// The bytes that this connection had received when the latest newer connection to the peer opened.
+    received_before_newer: Option<u64>,
+}
+
+impl PeerConnection {
+    /// Makes the other side show that it still has this connection.
+    fn request_sign_of_life(&mut self) {
+        self.received_before_newer = Some(self.uplink.traffic_counters().bytes_received);
+        self.uplink.send_keep_alive();
+    }
+
+    /// Whether nothing has arrived since [`PeerConnection::request_sign_of_life`].
+    fn may_be_dead(&self) -> bool {
+        self.received_before_newer == Some(self.uplink.traffic_counters().bytes_received)
+    }
 }
 
 /// The status of this server's connections to a peer.
@@ -133,7 +152,7 @@ impl Peers {
         self.dialling.send_replace(Some((dialer, tls)));
     }
 
-    /// The connected servers of a peer, nearest first.
+    /// The connected servers of a peer, nearest first. Connections that may be dead come last.
     pub fn paths(&self, name: &str) -> Vec<(ServerName, Path)> {
         let open = self.lock_open_connections();
         let alive = open.get(&name.to_lowercase()).into_iter().flatten().filter(|open| !open.uplink.has_ended());
@@ -141,9 +160,9 @@ impl Peers {
             let (uplink, rtt_us) = (open.uplink.clone(), open.uplink.rtt_us().into());
             (Arc::clone(&open.server), Path { uplink, behind: Vec::new(), rtt_us })
         };
-        let mut paths: Vec<_> = alive.map(path).collect();
-        paths.sort_by_key(|(_, path)| path.rtt_us);
-        paths
+        let mut alive: Vec<_> = alive.collect();
+        alive.sort_by_cached_key(|open| (open.may_be_dead(), open.uplink.rtt_us()));
+        alive.into_iter().map(path).collect()
     }
 
     /// Closes the connections of deleted and replaced peerings.
@@ -224,23 +243,12 @@ pub(super) async fn maintain_peer_connections(links: Arc<Links>) {
 
 /// Maintains a connection to one server of a peer.
 async fn maintain_connection(links: Arc<Links>, target: PeerDialTarget) {
-    let mut dialling = links.peers.dialling.subscribe();
     let mut backoff = BACKOFF;
     loop {
-        // This cannot fail, because `links` owns the sender.
-        let _ = dialling.wait_for(Option::is_some).await;
-        let Some((dialer, tls)) = dialling.borrow_and_update().clone() else { continue };
-        let why = match connect_to_peer(&links, &dialer, &tls, &target, "").await {
-            Ok((about, uplink)) => {
+        let why = match connect_to_target(&links, &target).await {
+            Ok(uplink) => {
                 backoff.reset();
-                if let Err(error) = links.deps.serve.peer_updated(target.name.clone(), about).await {
-                    tracing::debug!(
-                        peer = target.name,
-                        error,
-                        "could not store the peer's datacenter and trust domain"
-                    );
-                }
-                serve_peer_connection(&links, (&target.name, &target.peering), &target.address, uplink, true).await
+                serve_with_spare_connection(&links, &target, uplink).await
             }
             Err(why) => Disconnect::from_wire(why),
         };
@@ -253,6 +261,57 @@ async fn maintain_connection(links: Arc<Links>, target: PeerDialTarget) {
     }
 }
 
+/// Connects to a server of an established peering, and stores what the peer says about itself.
+async fn connect_to_target(links: &Arc<Links>, target: &PeerDialTarget) -> Result<Uplink, String> {
+    let mut dialling = links.peers.dialling.subscribe();
+    // This cannot fail, because `links` owns the sender.
+    let _ = dialling.wait_for(Option::is_some).await;
+    let (dialer, tls) = dialling.borrow().clone().ok_or_else(|| RedeemError::NoCertificate.to_string())?;
+    let (about, uplink) = connect_to_peer(links, &dialer, &tls, target, "").await?;
+    if let Err(error) = links.deps.serve.peer_updated(target.name.clone(), about).await {
+        tracing::debug!(peer = target.name, error, "could not store the peer's datacenter and trust domain");
+    }
+    Ok(uplink)
+}
+
+/// Serves a dialed connection, and opens a spare connection while it is unresponsive. The spare is closed if the first
+/// connection recovers, and takes its place if it ends. Returns the reason why the last connection ended.
+async fn serve_with_spare_connection(links: &Arc<Links>, target: &PeerDialTarget, mut uplink: Uplink) -> Disconnect {
+    let peering = (target.name.as_str(), &target.peering);
+    let serve_dialed =
+        |uplink: &Uplink| Box::pin(serve_peer_connection(links, peering, &target.address, uplink.clone(), true));
+    let mut serving = serve_dialed(&uplink);
+    loop {
+        let spare = tokio::select! {
+            biased;
+            why = &mut serving => return why,
+            spare = Box::pin(connect_when_unresponsive(links, target, &uplink)) => spare,
+        };
+        let mut serving_spare = serve_dialed(&spare);
+        tokio::select! {
+            biased;
+            _ = &mut serving => (uplink, serving) = (spare, serving_spare),
+            () = uplink.until_next_acknowledgment() => spare.close("the previous connection works again"),
+            _ = &mut serving_spare => {}
+        }
+    }
+}
+
+/// Returns a new connection that was opened while `current` was unresponsive.
+async fn connect_when_unresponsive(links: &Arc<Links>, target: &PeerDialTarget, current: &Uplink) -> Uplink {
+    loop {
+        current.until_unresponsive().await;
+        tokio::select! {
+            biased;
+            () = current.until_next_acknowledgment() => {}
+            connected = connect_to_target(links, target) => match connected {
+                Ok(uplink) => return uplink,
+                Err(error) => tracing::debug!(peer = target.name, error, "could not open a spare connection"),
+            },
+        }
+    }
+}
+
 /// Serves a peer connection until it closes, and returns the reason.
 pub(super) async fn serve_peer_connection(
     links: &Arc<Links>,
@@ -261,7 +320,12 @@ pub(super) async fn serve_peer_connection(
     uplink: Uplink,
     is_ours: bool,
 ) -> Disconnect {
-    let open = PeerConnection { peering: peering.clone(), server: server.into(), uplink: uplink.clone() };
+    let open = PeerConnection {
+        peering: peering.clone(),
+        server: server.into(),
+        uplink: uplink.clone(),
+        received_before_newer: None,
+    };
     {
         let mut all = links.peers.lock_open_connections();
         let of_peer = all.entry(name.to_owned()).or_default();
@@ -271,6 +335,7 @@ pub(super) async fn serve_peer_connection(
             uplink.close(&why);
             return Disconnect::Other(why);
         }
+        of_peer.iter_mut().for_each(PeerConnection::request_sign_of_life);
         of_peer.push(open);
     }
     let (_guard, since) = (ConnectionGuard { peers: &links.peers, name, uplink: &uplink }, Instant::now());
