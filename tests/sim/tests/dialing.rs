@@ -1,8 +1,9 @@
-//! How a site finds a hub server and a transport that work.
+//! How a site finds a hub server, a transport and a keepalive interval that work.
 
 use std::time::Duration;
 
 use sim::fleet::dialing::{run_hub_growth, run_quic_firewall};
+use sim::fleet::keep_alive::run_short_nat_timeouts;
 use sim::seeds::Seeds;
 
 #[test]
@@ -18,4 +19,9 @@ fn a_site_uses_tcp_if_a_firewall_passes_only_quic_handshakes() {
 #[test]
 fn a_site_uses_tcp_if_a_firewall_cuts_each_quic_connection_after_a_few_seconds() {
     Seeds { ci: 1, all: 20 }.check(|seed| run_quic_firewall(seed, Duration::from_secs(5)));
+}
+
+#[test]
+fn idle_sites_stay_cheap_and_reachable_behind_nats_with_short_timeouts() {
+    Seeds { ci: 1, all: 10 }.check(run_short_nat_timeouts);
 }

@@ -15,7 +15,7 @@ pub mod hosts;
 pub mod life;
 pub mod mesh;
 pub mod moves;
-mod nat;
+pub mod nat;
 pub mod net;
 pub mod observe;
 pub mod outages;

@@ -10,13 +10,14 @@ use std::time::Duration;
 use super::net::Net;
 use super::scene::CLIENT_IP;
 
-/// The time after the last outbound datagram at which a UDP mapping expires, in microseconds.
+/// The default time after the last outbound datagram at which a UDP mapping expires, in microseconds.
 const MAPPING_LIFETIME_US: u64 = 30_000_000;
 
 /// The sizes of the UDP and TCP headers, each including the IPv4 header.
 const UDP_HEADER_BYTES: usize = 28;
 const TCP_HEADER_BYTES: usize = 52;
 
+const FIRST_CHANGING_PORT: u16 = 20_000;
 const FIRST_PUBLIC_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 0);
 
 /// The bit of a QUIC packet's first byte that only handshake packets have.
@@ -38,12 +39,65 @@ impl QuicFirewall {
     }
 }
 
+/// How a NAT chooses the public port of a new mapping.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PublicPorts {
+    /// The public port is the host's port.
+    Kept,
+    /// Each mapping gets a port that the NAT has not used before.
+    Changing,
+}
+
+struct Mapping {
+    public_port: u16,
+    expires_us: u64,
+}
+
 struct Nat {
     public: IpAddr,
     blocks_udp: bool,
-    /// When each mapping expires, by local port and remote address.
-    mappings: BTreeMap<(u16, SocketAddr), u64>,
+    ports: PublicPorts,
+    last_port: u16,
+    mapping_lifetime_us: u64,
+    /// The mappings, by local port and remote address.
+    mappings: BTreeMap<(u16, SocketAddr), Mapping>,
     bytes: usize,
+}
+
+impl Nat {
+    fn new(public: IpAddr, blocks_udp: bool) -> Nat {
+        Nat {
+            public,
+            blocks_udp,
+            ports: PublicPorts::Kept,
+            last_port: FIRST_CHANGING_PORT,
+            mapping_lifetime_us: MAPPING_LIFETIME_US,
+            mappings: BTreeMap::new(),
+            bytes: 0,
+        }
+    }
+
+    /// Creates or refreshes a mapping, and returns its public address.
+    fn map_outbound(&mut self, port: u16, to: SocketAddr, now_us: u64) -> SocketAddr {
+        let public_port = match (self.mappings.get(&(port, to)), self.ports) {
+            (Some(mapping), _) if now_us <= mapping.expires_us => mapping.public_port,
+            (_, PublicPorts::Kept) => port,
+            (_, PublicPorts::Changing) => {
+                self.last_port += 1;
+                self.last_port
+            }
+        };
+        self.mappings.insert((port, to), Mapping { public_port, expires_us: now_us + self.mapping_lifetime_us });
+        SocketAddr::new(self.public, public_port)
+    }
+
+    /// Returns the local port to which a live mapping delivers a datagram.
+    fn map_inbound(&self, from: SocketAddr, to: SocketAddr, now_us: u64) -> Option<u16> {
+        self.mappings.iter().find_map(|(&(port, remote), mapping)| {
+            let is_match = remote == from && to == SocketAddr::new(self.public, mapping.public_port);
+            (is_match && now_us <= mapping.expires_us).then_some(port)
+        })
+    }
 }
 
 #[derive(Default)]
@@ -92,17 +146,17 @@ impl Nats {
             if nat.blocks_udp {
                 return None;
             }
-            nat.mappings.insert((from.port(), to), now_us + MAPPING_LIFETIME_US);
-            from.set_ip(nat.public);
+            from = nat.map_outbound(from.port(), to, now_us);
         }
-        let host = self.host_at(to.ip());
-        if let Some(nat) = self.nat_toward(host, from.ip()) {
+        let mut port = to.port();
+        if let Some(nat) = self.nat_toward(receiver, from.ip()) {
             nat.bytes += length + UDP_HEADER_BYTES;
-            if nat.blocks_udp || nat.public != to.ip() || *nat.mappings.get(&(to.port(), from))? < now_us {
+            if nat.blocks_udp {
                 return None;
             }
+            port = nat.map_inbound(from, to, now_us)?;
         }
-        Some((from, SocketAddr::new(host, to.port())))
+        Some((from, SocketAddr::new(receiver, port)))
     }
 
     /// Counts a TCP segment in either direction, and its acknowledgment.
@@ -119,10 +173,17 @@ impl Net {
         let mut inner = self.inner();
         inner.nats.addresses_used += 1;
         let public = Ipv4Addr::from_bits(FIRST_PUBLIC_ADDRESS.to_bits() + inner.nats.addresses_used).into();
-        inner.nats.by_host.insert(host, Nat { public, blocks_udp, mappings: BTreeMap::new(), bytes: 0 });
+        inner.nats.by_host.insert(host, Nat::new(public, blocks_udp));
         for connection in inner.connections.values_mut() {
             connection.is_unmapped |= connection.ends[0].host == host && is_remote(host, connection.ends[1].host);
         }
+    }
+
+    /// Sets when a host's current NAT forgets an idle UDP flow, and which port the flow gets afterward.
+    pub fn set_nat_timeout(&self, host: IpAddr, timeout: Duration, ports: PublicPorts) {
+        let mut inner = self.inner();
+        let nat = inner.nats.by_host.get_mut(&host).expect("the host is behind a NAT");
+        (nat.mapping_lifetime_us, nat.ports) = (u64::try_from(timeout.as_micros()).expect("a short time"), ports);
     }
 
     /// Puts a host behind a firewall that drops the packets of a QUIC connection from `lifetime` after its handshake on.

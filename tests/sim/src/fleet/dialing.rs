@@ -72,7 +72,7 @@ impl Fleet {
         }
     }
 
-    fn boot_stopped_hosts(&mut self) {
+    pub(super) fn boot_stopped_hosts(&mut self) {
         self.hosts.iter_mut().filter(|host| host.life.is_none()).for_each(|host| host.boot(&self.ground));
     }
 

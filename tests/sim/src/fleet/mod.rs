@@ -9,6 +9,7 @@ pub mod dialing;
 mod faults;
 pub mod flood;
 mod idle;
+pub mod keep_alive;
 mod model;
 mod operator;
 mod plan;
