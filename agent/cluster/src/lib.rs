@@ -13,6 +13,7 @@
 //! | [`wan`], [`replication`] | Connections to other datacenters, and the data replicated from them |
 //! | [`notify`] | Alerts and their delivery |
 //! | [`views`] | Subscriptions to services at the servers or in other datacenters |
+//! | [`last_known`] | The data that proxies and DNS need after a restart without servers |
 //! | [`load_shedding`] | Memory and rate limits |
 //!
 //! # Forwarding
@@ -39,6 +40,7 @@ pub mod ca;
 pub mod catalog;
 pub mod client;
 pub mod gossip;
+pub mod last_known;
 pub mod leader;
 pub mod load_shedding;
 pub mod login;

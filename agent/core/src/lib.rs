@@ -61,6 +61,7 @@ pub mod health;
 pub mod history;
 pub mod host_address;
 pub mod interpolation;
+pub mod last_known;
 pub mod leader;
 pub mod level;
 pub mod local;

@@ -5,6 +5,7 @@
 //!                      +-> respond    packet -> question -> answer from the published state -> packet
 //!                            +-> recursor                      names outside the domain
 //!                            +-> local                         services, from a client agent's views
+//!                            +-> last_known                    services, while no server can answer
 //!                            +-> forward -> RPC -> responder   the catalog, from a client agent
 //! ```
 //!
@@ -14,8 +15,9 @@
 //! A client agent sends its [`policy`] with each question, and the server answers as the client would. Recursion always
 //! uses the recursors of the agent that received the query.
 //!
-//! A server that has not caught up returns SERVFAIL, because resolvers would cache NXDOMAIN. An answer is sent from the
-//! address that was queried. Every buffer, connection and recursion is bounded.
+//! A server that has not caught up answers only for the services that it runs. It otherwise returns SERVFAIL, because
+//! resolvers would cache NXDOMAIN. An answer is sent from the address that was queried.
+//! Every buffer, connection and recursion is bounded.
 
 mod cache;
 #[cfg(test)]
@@ -23,6 +25,7 @@ mod client_tests;
 mod encrypted;
 mod forward;
 mod fragment;
+mod last_known;
 mod leader;
 mod local;
 pub mod mdns;
@@ -61,6 +64,7 @@ use stream::StreamHandler;
 
 pub use encrypted::{EncryptedAddresses, EncryptedDns};
 pub use forward::{RemoteResolver, ServerResolver};
+pub use last_known::LastKnownDns;
 pub use leader::LeaderDns;
 pub use local::ClientCatalogResolver;
 pub use remote::{WanDns, remote_query};
@@ -95,6 +99,8 @@ pub struct DnsOptions {
     pub datacenter: String,
     /// The source of catalog data.
     pub source: Source,
+    /// The fallback while `source` cannot answer.
+    pub last_known: Option<Arc<LastKnownDns>>,
     /// Wall time and randomness.
     pub env: Env,
     /// The registry for query timers.
@@ -151,7 +157,8 @@ impl DnsServer {
 /// # Errors
 /// An address cannot be bound. The error names the address, and no tasks are left running.
 pub async fn start(options: DnsOptions) -> io::Result<DnsServer> {
-    let DnsOptions { addresses, config, datacenter, source, env, metrics, access, sockets_max, encrypted } = options;
+    let DnsOptions { addresses, config, datacenter, source, last_known, env, metrics, access, sockets_max, encrypted } =
+        options;
     let mut bound = Vec::new();
     for address in addresses {
         let context =
@@ -177,7 +184,7 @@ pub async fn start(options: DnsOptions) -> io::Result<DnsServer> {
     let recursors = Arc::new(Recursors::new(env.clone(), &own));
     recursors.reconfigure(&config);
     let config = Arc::new(ArcSwap::from_pointee(config));
-    let responder = Arc::new(Responder::new(source, Arc::clone(&config), datacenter, env, metrics, access));
+    let responder = Arc::new(Responder::new(source, last_known, Arc::clone(&config), datacenter, env, metrics, access));
     let answers = StreamHandler { responder: Arc::clone(&responder), recursors: Arc::clone(&recursors) };
     let mut loops = JoinSet::new();
     for (_, listener, sockets) in bound {

@@ -17,11 +17,11 @@ use agent_core::subscription::Subject;
 use agent_core::subscription::view::View as Instances;
 use agent_runtime::env::{BoxFuture, Env};
 
-use super::ServerResolver;
 use super::packet::decode;
 use super::policy::{self, Policy};
 use super::remote::cache_key;
 use super::respond::{Transport, respond_with_recursion_flag};
+use super::{LastKnownDns, ServerResolver};
 
 /// Resolves the catalog questions of a client agent.
 #[derive(Clone)]
@@ -34,24 +34,14 @@ pub struct ClientCatalogResolver {
     pub datacenter: Arc<str>,
     /// Wall time and randomness.
     pub env: Env,
+    /// Learns which services are looked up.
+    pub last_known: Option<Arc<LastKnownDns>>,
 }
 
 impl ClientCatalogResolver {
     /// Returns the key of the view that holds all records for a question; `None` if no view can answer the question.
     fn view_key_for_question(&self, packet: &[u8], config: &DnsConfig) -> Option<ViewKey> {
-        let request =
-            decode(packet).ok().filter(|request| !matches!(request.kind, Kind::Soa | Kind::Ns | Kind::Axfr))?;
-        let (subject, datacenter) = match parse(&request.name, request.kind, config) {
-            Question::Service { name, datacenter, .. } => (Subject::new(name, false)?, datacenter),
-            Question::Connect { name, datacenter } => (Subject::new(name, true)?, datacenter),
-            _ => return None,
-        };
-        datacenter.is_none_or(|named| named.eq_ignore_ascii_case(&self.datacenter)).then(|| ViewKey {
-            datacenter: String::new(),
-            source: ViewSource::Instances(subject),
-            token: self.servers.dns_token(),
-            local_permissions: None,
-        })
+        Some(view_key(subject_of_question(packet, config, &self.datacenter)?, self.servers.dns_token()))
     }
 
     /// Answers from an outdated view during an outage, if the view is newer than the cached answer. `cached_age` is the
@@ -76,6 +66,22 @@ impl ClientCatalogResolver {
     }
 }
 
+/// Returns the instances that a question is about, if it is about one service of the datacenter `local`.
+pub(super) fn subject_of_question(packet: &[u8], config: &DnsConfig, local: &str) -> Option<Subject> {
+    let request = decode(packet).ok().filter(|request| !matches!(request.kind, Kind::Soa | Kind::Ns | Kind::Axfr))?;
+    let (subject, datacenter) = match parse(&request.name, request.kind, config) {
+        Question::Service { name, datacenter, .. } => (Subject::new(name, false)?, datacenter),
+        Question::Connect { name, datacenter } => (Subject::new(name, true)?, datacenter),
+        _ => return None,
+    };
+    datacenter.is_none_or(|named| named.eq_ignore_ascii_case(local)).then_some(subject)
+}
+
+/// Returns the key of a client agent's view of `subject`.
+pub(super) fn view_key(subject: Subject, token: String) -> ViewKey {
+    ViewKey { datacenter: String::new(), source: ViewSource::Instances(subject), token, local_permissions: None }
+}
+
 fn usable_instances(contents: &ViewContents) -> Option<&Instances> {
     contents.instances().filter(|instances| instances.has_only_ip_addresses())
 }
@@ -94,7 +100,11 @@ impl ServerResolver for ClientCatalogResolver {
 
     fn current_view(&self, packet: &[u8], config: &DnsConfig) -> Option<Arc<ViewContents>> {
         let upstream = Upstream::Servers(Arc::clone(&self.servers));
-        let subscription = self.views.subscribe(self.view_key_for_question(packet, config)?, &upstream)?;
+        let subject = subject_of_question(packet, config, &self.datacenter)?;
+        if let Some(last_known) = &self.last_known {
+            last_known.note_client_lookup(&subject);
+        }
+        let subscription = self.views.subscribe(view_key(subject, self.servers.dns_token()), &upstream)?;
         let contents = subscription.current_contents().filter(|contents| usable_instances(contents).is_some())?;
         subscription.count_hit();
         Some(contents)

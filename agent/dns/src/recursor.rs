@@ -228,6 +228,7 @@ async fn run_step(
             if let Some(asking) = responder.catalog_forwarder() {
                 let asked = Instant::now();
                 asking.forward_to_servers(recursors, &config, request, transport, reverse, reply).await;
+                responder.fall_back_to_last_known(request, transport, reply);
                 responder.record_query_duration(if reverse { QueryKind::Reverse } else { QueryKind::Domain }, asked);
             }
         }

@@ -23,7 +23,7 @@ use super::cache::Cache;
 use super::forward::{Forwarder, RemoteResolver};
 use super::packet::{self, Encoding, PacketError, Request};
 use super::trace;
-use super::{LeaderDns, Source};
+use super::{LastKnownDns, LeaderDns, Source};
 
 /// The transport that a question arrived on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -288,6 +288,7 @@ enum CatalogLocation {
 /// Answers requests using the running agent's state and policy.
 pub(super) struct Responder {
     catalog: CatalogLocation,
+    last_known: Option<Arc<LastKnownDns>>,
     remote: Option<Arc<dyn RemoteResolver>>,
     leader: Option<(Arc<LeaderDns>, Forwarder)>,
     config: Arc<ArcSwap<DnsConfig>>,
@@ -301,6 +302,7 @@ pub(super) struct Responder {
 impl Responder {
     pub(super) fn new(
         source: Source,
+        last_known: Option<Arc<LastKnownDns>>,
         config: Arc<ArcSwap<DnsConfig>>,
         datacenter: String,
         env: Env,
@@ -313,7 +315,7 @@ impl Responder {
         };
         let leader = leader.map(|leader| (Arc::clone(&leader), Forwarder::new(leader)));
         let nothing_resolved = BTreeMap::new();
-        Responder { catalog, remote, leader, config, datacenter, env, metrics, access, nothing_resolved }
+        Responder { catalog, last_known, remote, leader, config, datacenter, env, metrics, access, nothing_resolved }
     }
 
     /// Returns the current policy.
@@ -374,11 +376,18 @@ impl Responder {
             CatalogLocation::Here(store) if !store.is_ready() || self.is_dns_token_unresolved(store) => {
                 let has_substitute = self.leader.as_ref().is_some_and(|(leader, _)| (leader.substitute)().is_some());
                 let respond = if has_substitute { respond_or_defer_to_servers } else { respond_without_catalog };
-                self.with_view(&State::default(), None, seed, &self.nothing_resolved, |view, _| {
+                let responded = self.with_view(&State::default(), None, seed, &self.nothing_resolved, |view, _| {
                     respond(view, bytes, transport, out)
-                })
+                });
+                if matches!(responded.next, NextStep::Send) {
+                    self.fall_back_to_last_known(bytes, transport, out);
+                }
+                responded
             }
             CatalogLocation::Here(store) => {
+                if let Some(last_known) = &self.last_known {
+                    last_known.note_server_lookup();
+                }
                 let rights = self.dns_token_permissions(store);
                 let rights = rights.as_deref();
                 self.with_view(&store.snapshot(), rights, seed, &self.nothing_resolved, |view, config| {
@@ -414,6 +423,15 @@ impl Responder {
             }
             NextStep::Failover(_) if self.remote.is_none() => NextStep::Send,
             next => next,
+        }
+    }
+
+    /// Replaces SERVFAIL in `out` with what this agent knows without a server, if anything.
+    pub(super) fn fall_back_to_last_known(&self, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) {
+        if let Some(last_known) = &self.last_known {
+            self.with_view(&State::default(), None, self.env.random.u64(), &self.nothing_resolved, |view, _| {
+                last_known.replace_servfail(view, bytes, transport, out);
+            });
         }
     }
 
@@ -478,14 +496,14 @@ impl Responder {
         self.access.dns_permissions(store, &self.access.token(TokenUse::Dns))
     }
 
-    fn with_view(
+    fn with_view<T>(
         &self,
         state: &State,
         rights: Option<&ResolvedToken>,
         seed: u64,
         resolved: &BTreeMap<String, Vec<Record>>,
-        act: impl FnOnce(View<'_>, &Arc<DnsConfig>) -> ResponseOutcome,
-    ) -> ResponseOutcome {
+        act: impl FnOnce(View<'_>, &Arc<DnsConfig>) -> T,
+    ) -> T {
         let config = self.config.load();
         let unix_s = u32::try_from(self.env.clock.wall_ms() / 1000).unwrap_or(u32::MAX);
         let datacenter = &self.datacenter;

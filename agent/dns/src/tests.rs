@@ -327,6 +327,7 @@ impl TestCatalog {
             config: self.config.clone(),
             datacenter: "dc1".to_owned(),
             source: Source::Here { store: Arc::new(Store::new(self.state.clone())), remote: None, leader: None },
+            last_known: None,
             env: Env::real(),
             metrics: Arc::new(Metrics::new(Env::real().clock, Naming::default(), &[])),
             access: AccessControl::with_acls_disabled(Env::real()),

@@ -10,6 +10,7 @@ use agent_cluster::acl::{AccessControl, Secret};
 use agent_cluster::ca::server_certificate::Issuer;
 use agent_cluster::client::Servers;
 use agent_cluster::gossip::GossipHandle;
+use agent_cluster::last_known::LastKnown;
 use agent_cluster::leader::levels::FeatureLevels;
 use agent_cluster::leader::servers::ServerHealth;
 use agent_cluster::load_shedding::LoadShedding;
@@ -133,6 +134,8 @@ pub struct AgentApi {
     pub backup: ArcSwapOption<BackupStatus>,
     /// The cached leaf certificates.
     pub leaves: LeafCertificates,
+    /// The data that proxies need after a restart without servers; `None` if the agent saves none.
+    pub last_known: Option<Arc<LastKnown>>,
     /// The metrics of the proxies and gateways that run in this agent.
     pub proxies: Arc<agent_proxy::ProxyMetrics>,
 }

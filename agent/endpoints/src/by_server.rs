@@ -138,13 +138,17 @@ impl ServerApi {
         let leader = self.consensus.leader_during_disk_fault().filter(|_| !is_delegated(secret))?;
         let head = permissions_request(&self.identity.node_name, secret);
         let request = self.servers.forward_http(leader.address, &head, Bytes::new());
-        let response = Box::pin(timeout(PERMISSIONS_TIMEOUT, request)).await.ok()?.ok()?;
-        if response.status != StatusCode::OK {
-            return is_unknown_token(&response).then_some(Err(UnknownToken));
-        }
-        let token = postcard::from_bytes::<Option<ResolvedToken>>(response.body_bytes()).ok()?;
-        Some(Ok(token.map(Arc::new)))
+        decode_permissions(&Box::pin(timeout(PERMISSIONS_TIMEOUT, request)).await.ok()?.ok()?)
     }
+}
+
+/// Decodes the response to a [`permissions_request`]. Returns `None` if it says nothing about the token.
+fn decode_permissions(response: &Response) -> Option<Result<TokenPermissions, UnknownToken>> {
+    if response.status != StatusCode::OK {
+        return is_unknown_token(response).then_some(Err(UnknownToken));
+    }
+    let token = postcard::from_bytes::<Option<ResolvedToken>>(response.body_bytes()).ok()?;
+    Some(Ok(token.map(Arc::new)))
 }
 
 impl ClientApi {
@@ -189,6 +193,18 @@ impl ClientApi {
             Ok(_) | Err(_) => Lookup::Unreachable,
         };
         self.access.cache_lookup_and_get_permissions(secret, lookup)
+    }
+
+    /// Fetches a token's permissions without using or changing the cache. Returns `None` if no server gives a usable
+    /// response.
+    pub(crate) async fn fetch_current_permissions(
+        &self,
+        secret: &str,
+    ) -> Option<Result<TokenPermissions, UnknownToken>> {
+        let head = permissions_request(&self.identity.node_name, secret);
+        let retry_policy = RetryPolicy { until: Instant::now(), repeatable: true, limit: Some(PERMISSIONS_TIMEOUT) };
+        let request = |to| self.servers.pool.forward_http(to, &head, Bytes::new());
+        decode_permissions(&self.servers.call_with_retries(retry_policy, request).await.ok()?)
     }
 
     /// Drops everything that is cached for a token that the servers no longer know.

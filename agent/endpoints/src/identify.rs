@@ -16,6 +16,9 @@ use super::routes::{
 };
 use super::{Api, ServerApi};
 
+/// Part of the error for a token that cannot be resolved during an outage.
+pub(super) const UNRESOLVED_TOKEN_MESSAGE: &str = "the token cannot be resolved";
+
 /// The parameters that make a read wait for a change.
 const BLOCKING_PARAMETERS: [&str; 2] = ["index", "hash"];
 
@@ -138,7 +141,7 @@ fn reject_unresolved_token(api: &ServerApi, found: &Result<TokenPermissions, Unk
         // Return an error, because a filtered list would look as if every service were gone.
         let primary = &api.access.settings.primary;
         let why = format!(
-            "{PERMISSION_DENIED_MESSAGE}: the token cannot be resolved while primary datacenter {primary} is unreachable"
+            "{PERMISSION_DENIED_MESSAGE}: {UNRESOLVED_TOKEN_MESSAGE} while primary datacenter {primary} is unreachable"
         );
         return Err(ApiError::new(StatusCode::FORBIDDEN, why));
     }

@@ -42,6 +42,7 @@ mod import_id;
 mod invitation;
 mod keyring;
 pub mod kv;
+pub mod last_known_dns;
 mod limits;
 pub mod lists;
 pub mod mesh;

@@ -303,6 +303,7 @@ async fn start_server(
         next_events: PendingEvents::default(),
         backup: arc_swap::ArcSwapOption::empty(),
         leaves: Default::default(),
+        last_known: None,
         proxies: Arc::default(),
     };
     let (wan, levels) = (Wan::disabled(Env::real()), Arc::new(FeatureLevels::new(Arc::clone(&store))));

@@ -9,6 +9,7 @@ use agent_compat::go::escape_path;
 use agent_core::mesh::Kind;
 use agent_core::mesh::authorization::Connection;
 use agent_core::mesh::chain::{Chain, Destination};
+use agent_core::mesh::gateway::Snapshot;
 use agent_core::mesh::inbound::InboundPolicy;
 use agent_core::mesh::intention::Decision;
 use agent_core::mesh::proxy_policy::ProxySettings;
@@ -24,6 +25,23 @@ use crate::{Endpoint, LeafCertificate, ProxySource};
 #[derive(Clone)]
 pub struct HttpSource(pub Client);
 
+impl HttpSource {
+    /// Watches the fields of a config entry. Null stands for an entry that does not exist.
+    pub fn config_entry(&self, kind: Kind, name: &str) -> BlockingQuery<Value> {
+        self.0.request(get_call(&format!("/v1/config/{kind}"), name), decode_config_entry).watch()
+    }
+
+    /// Watches the configuration of a gateway.
+    pub fn gateway_snapshot(&self, kind: &str, name: &str) -> BlockingQuery<Snapshot> {
+        self.0.json(get_call(&format!("/v1/internal/connect/gateway/{kind}"), name)).watch()
+    }
+
+    /// Watches the non-critical instances of a service that is outside the mesh.
+    pub fn external_instances(&self, service: &str) -> BlockingQuery<Vec<Endpoint>> {
+        self.0.request(get_call("/v1/health/service", service), decode_instances).watch()
+    }
+}
+
 impl ProxySource for HttpSource {
     fn leaf(&self, service: &str) -> BlockingQuery<LeafCertificate> {
         self.0.json(get_call("/v1/agent/connect/ca/leaf", service)).watch()
@@ -34,7 +52,7 @@ impl ProxySource for HttpSource {
     }
 
     fn settings(&self, kind: Kind, name: &str) -> BlockingQuery<ProxySettings> {
-        self.0.request(get_call(&format!("/v1/config/{kind}"), name), decode_settings).watch()
+        self.config_entry(kind, name).map(|entry| ProxySettings::read(&entry))
     }
 
     fn chain(&self, service: &str, datacenter: &str) -> BlockingQuery<Chain> {
@@ -117,16 +135,16 @@ fn decode_roots(raw: RawResponse) -> Result<Vec<String>, Error> {
     Ok(raw.json::<RootsBody>()?.roots.into_iter().flatten().map(|root| root.root_cert).collect())
 }
 
-fn decode_settings(raw: RawResponse) -> Result<ProxySettings, Error> {
+fn decode_config_entry(raw: RawResponse) -> Result<Value, Error> {
     let entry = match raw.optional::<Value>() {
         // Consul before 1.10 has no `mesh` entry.
         Err(error) if error.rejection() == Some(Rejection::UnknownEntryKind) => None,
         other => other?,
     };
-    Ok(ProxySettings::read(&entry.unwrap_or_default()))
+    Ok(entry.unwrap_or_default())
 }
 
-pub(crate) fn decode_instances(raw: RawResponse) -> Result<Vec<Endpoint>, Error> {
+fn decode_instances(raw: RawResponse) -> Result<Vec<Endpoint>, Error> {
     let entries = raw.json::<Option<Vec<ServiceEntry>>>()?.into_iter().flatten();
     Ok(entries.filter(|entry| entry.status() != CheckStatus::Critical).map(entry_to_endpoint).collect())
 }

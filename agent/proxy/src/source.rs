@@ -11,7 +11,7 @@ use agent_core::mesh::intention::Decision;
 use agent_core::mesh::proxy_policy::ProxySettings;
 use agent_core::wan::target::RemoteTarget;
 use agent_runtime::env::{BoxFuture, Stream};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 /// How long traffic waits for the first result of a query.
@@ -74,7 +74,7 @@ pub trait RemoteDialer: Send + Sync {
 }
 
 /// A leaf certificate with its key.
-#[derive(Clone, PartialEq, Eq, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeafCertificate {
     /// The certificate followed by any intermediate, as PEM.
     #[serde(rename = "CertPEM")]
@@ -85,7 +85,7 @@ pub struct LeafCertificate {
 }
 
 /// The address at which an instance accepts mesh connections.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Endpoint {
     /// An IP address or host name.
     pub host: String,

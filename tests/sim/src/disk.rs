@@ -4,12 +4,13 @@
 //! log thread. A crash keeps a random prefix of the unflushed writes. It never loses an acknowledged write, unless the
 //! test enabled early acknowledgments. During an [`Outage`], writes are held back, as on the real disk.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use agent_cluster::last_known::Files;
 use agent_daemon::agent::disks::Disks;
 use agent_raft::disk::memory::Records;
 use agent_raft::disk::open::OpenError;
@@ -57,13 +58,24 @@ struct Inner {
     lies: bool,
     outage: Option<Outage>,
     open: Option<Arc<SimDisk>>,
+    /// The last known data of proxies and DNS, by file name.
+    files: BTreeMap<String, Vec<u8>>,
+    /// Whether changes to `files` are acknowledged but never flushed, which is an injected bug.
+    drops_file_changes: bool,
 }
 
 impl SimDisks {
     /// Creates an empty disk.
     pub fn new(random: SimRandom) -> Self {
-        let inner =
-            Inner { durable: Records::default(), speed: FlushLatency::FAST, lies: false, outage: None, open: None };
+        let inner = Inner {
+            durable: Records::default(),
+            speed: FlushLatency::FAST,
+            lies: false,
+            outage: None,
+            open: None,
+            files: BTreeMap::new(),
+            drops_file_changes: false,
+        };
         SimDisks { random, inner: Arc::new(Mutex::new(inner)) }
     }
 
@@ -71,6 +83,8 @@ impl SimDisks {
     pub fn copy_from(&self, original: &SimDisks) {
         let durable = original.inner().durable.clone();
         self.inner().durable = durable;
+        let files = original.inner().files.clone();
+        self.inner().files = files;
     }
 
     /// Changes how long flushes take from now on.
@@ -86,6 +100,30 @@ impl SimDisks {
     /// Makes the disk acknowledge writes before it flushes them.
     pub fn acknowledge_before_flush(&self) {
         self.inner().lies = true;
+    }
+
+    /// Makes later changes to the last known data of proxies and DNS miss the disk.
+    pub fn stop_syncing_files(&self) {
+        self.inner().drops_file_changes = true;
+    }
+
+    /// Removes the last known data of proxies and DNS.
+    pub fn erase_files(&self) {
+        self.inner().files.clear();
+    }
+
+    /// Replaces or removes a file after the time of a flush. A crash in the meantime leaves the file unchanged.
+    async fn change_file(&self, name: String, content: Option<Vec<u8>>) -> io::Result<()> {
+        tokio::time::sleep(self.flush_time()).await;
+        let mut inner = self.inner();
+        match (inner.outage, content) {
+            (Some(Outage::ReadOnly), _) => return Err(io::ErrorKind::ReadOnlyFilesystem.into()),
+            (Some(Outage::Full), Some(_)) => return Err(io::ErrorKind::StorageFull.into()),
+            _ if inner.drops_file_changes => {}
+            (_, Some(content)) => drop(inner.files.insert(name, content)),
+            (_, None) => drop(inner.files.remove(&name)),
+        }
+        Ok(())
     }
 
     /// Simulates a power failure: keeps a random prefix of the unflushed writes, and fails all later operations.
@@ -130,6 +168,28 @@ impl Disks for SimDisks {
             tokio::spawn(disk.clone().flush());
             Ok(disk as Arc<dyn Disk>)
         })
+    }
+
+    fn last_known_files(&self, _: &Path) -> Arc<dyn Files> {
+        Arc::new(self.clone())
+    }
+}
+
+impl Files for SimDisks {
+    fn list(&self) -> BoxFuture<'_, io::Result<Vec<String>>> {
+        Box::pin(std::future::ready(Ok(self.inner().files.keys().cloned().collect())))
+    }
+
+    fn read(&self, name: &str) -> BoxFuture<'_, io::Result<Vec<u8>>> {
+        Box::pin(std::future::ready(self.inner().files.get(name).cloned().ok_or(io::ErrorKind::NotFound.into())))
+    }
+
+    fn replace(&self, name: &str, bytes: Vec<u8>) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(self.change_file(name.to_owned(), Some(bytes)))
+    }
+
+    fn remove(&self, name: &str) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(self.change_file(name.to_owned(), None))
     }
 }
 

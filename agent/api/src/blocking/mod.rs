@@ -81,6 +81,25 @@ impl<T> BlockingQuery<T> {
         BlockingQuery { backoff, ..self }
     }
 
+    /// Sends one request at once, for a query that wraps this one with [`BlockingQuery::from_fn`]. The index, the
+    /// backoff and the rate limit of this query are neither used nor changed.
+    pub fn fetch(&self, index: u64, wait: Duration) -> BoxFuture<'static, Result<Response<T>, Error>> {
+        (self.fetch)(index, wait)
+    }
+
+    /// Converts each result. The returned query has the default settings.
+    pub fn map<U: 'static>(self, convert: fn(T) -> U) -> BlockingQuery<U>
+    where
+        T: 'static,
+    {
+        BlockingQuery::from_fn(move |index, wait| {
+            let request = self.fetch(index, wait);
+            Box::pin(
+                async move { request.await.map(|Response { index, value }| Response { index, value: convert(value) }) },
+            )
+        })
+    }
+
     /// The number of consecutive failures.
     pub fn failures(&self) -> u32 {
         self.failures

@@ -1,21 +1,26 @@
-//! Opens the storage of the Raft log. The simulator substitutes its own.
+//! Opens the storage of the Raft log, and of the last known data of proxies and DNS.
+//! The simulator substitutes its own.
 
 use std::path::Path;
 use std::sync::Arc;
 
+use agent_cluster::last_known::{Files, SystemFiles};
 use agent_raft::disk::Disk;
 use agent_raft::disk::file::{FileDisk, Tuning};
 use agent_raft::disk::memory::MemoryDisk;
 use agent_raft::disk::open::{OnDamage, OpenError};
 use agent_runtime::env::BoxFuture;
 
-/// Opens the storage of the Raft log.
+/// Opens the storage whose behavior in a power cut matters.
 pub trait Disks: Send + Sync {
     /// Opens the log under `data_dir`, or an in-memory log if there is no data directory (`-dev`).
     ///
     /// # Errors
     /// [`OpenError`].
     fn open<'a>(&'a self, data_dir: Option<&'a Path>) -> BoxFuture<'a, Result<Arc<dyn Disk>, OpenError>>;
+
+    /// Returns the files under `data_dir` in which proxies and DNS save their last known data.
+    fn last_known_files(&self, data_dir: &Path) -> Arc<dyn Files>;
 }
 
 /// Storage backed by the file system.
@@ -37,5 +42,9 @@ impl Disks for SystemDisks {
                 None => Ok(Arc::new(MemoryDisk::new()) as Arc<dyn Disk>),
             }
         })
+    }
+
+    fn last_known_files(&self, data_dir: &Path) -> Arc<dyn Files> {
+        Arc::new(SystemFiles::new(data_dir))
     }
 }

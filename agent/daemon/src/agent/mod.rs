@@ -15,6 +15,7 @@ mod error;
 mod fleet;
 mod gateways;
 mod host_addresses;
+mod last_known;
 mod reload;
 mod running;
 mod server;
@@ -42,7 +43,8 @@ use agent_cluster::load_shedding::LoadShedding;
 use agent_cluster::notify::NotificationSender;
 use agent_cluster::views::Views;
 use agent_core::local::Definitions;
-use agent_dns::{ClientCatalogResolver, DnsOptions, DnsServer, EncryptedDns};
+use agent_dns::{ClientCatalogResolver, DnsOptions, DnsServer, EncryptedDns, LastKnownDns};
+use agent_endpoints::last_known_dns::save_dns_data;
 use agent_endpoints::own_api::OwnApi;
 use agent_endpoints::{AgentApi, Api, AuditLog, PendingEvents, ServerApi, Sessions, Subscriptions};
 use agent_local::checks::Prober;
@@ -73,7 +75,7 @@ use templates::Templates;
 
 /// The external dependencies that are not in [`Env`], because only the top-level agent uses them.
 pub struct AgentDependencies {
-    /// Stores the Raft log.
+    /// Stores the Raft log, and the last known data of proxies and DNS.
     pub disks: Arc<dyn Disks>,
     /// Runs health checks.
     pub prober: Arc<dyn Prober>,
@@ -99,6 +101,8 @@ pub struct Agent {
     templates: Option<Templates>,
     hub: Arc<fleet::HubDefinitions>,
     running: BackgroundTasks,
+    /// Outlives the other tasks, because proxies apply changes until they have drained.
+    last_known_writer: Option<AbortOnDropTask>,
 }
 
 /// How long a stopping server waits for the leadership transfer.
@@ -219,7 +223,11 @@ impl Agent {
         let restored = fleet::StoredHubDefinitions::load(&mut settings, parts.plugins.as_deref(), &access).await;
         let prepared = RoleResources::open(&settings, &env, &metrics, Arc::clone(&agent_tls), &access).await?;
         let views = create_views(&settings, &env, &metrics);
-        let dns = start_dns(&settings, &env, &prepared, (&metrics, &access, &views), &https_tls).await?;
+        let last_known = last_known::load(&settings, &env, &*parts.disks).await;
+        let last_known_writer = last_known.clone().map(|store| AbortOnDropTask(tokio::spawn(store.run())));
+        let dns_fallback = last_known.clone().and_then(|store| last_known::dns_fallback(&settings, store, &access));
+        let dns = start_dns(&settings, &env, &prepared, (&metrics, &access, &views), &https_tls, dns_fallback.clone())
+            .await?;
         let role = prepared.start_raft(&*parts.disks, &settings, &env, &metrics).await?;
         if let RoleParts::Server(server) = &role {
             settings.gossip.identity.cluster = server.stored_cluster_id();
@@ -238,6 +246,7 @@ impl Agent {
             subscriptions: Subscriptions::new(&env, views),
             backup: arc_swap::ArcSwapOption::empty(),
             leaves: Default::default(),
+            last_known,
             proxies: Arc::default(),
             env,
             identity: settings.identity.clone(),
@@ -268,6 +277,9 @@ impl Agent {
         let (http, https) = (listener_addresses(&listeners), listener_addresses(&https_listeners));
         running.serve(listeners.into_iter().chain(https_listeners), &api);
         running.spawn_configured_tasks(&settings, &api, &dns);
+        if let Some(fallback) = dns_fallback {
+            running.spawn_until_stopped(save_dns_data(Arc::clone(&api), fallback));
+        }
         let hub = restored.start(&api);
         running.spawn_until_stopped(Arc::clone(&hub).run());
         Ok(Agent {
@@ -282,6 +294,7 @@ impl Agent {
             templates: None,
             hub,
             running,
+            last_known_writer,
         })
     }
 
@@ -382,8 +395,20 @@ impl Agent {
         }
         let consensus = self.server().map(|server| server.consensus.clone());
         let audit = self.api.audit.clone();
-        let Agent { control, http: _, https: _, dns, api, discovery, watches, templates, hub, prober: _, running } =
-            self;
+        let Agent {
+            control,
+            http: _,
+            https: _,
+            dns,
+            api,
+            discovery,
+            watches,
+            templates,
+            hub,
+            prober: _,
+            running,
+            last_known_writer,
+        } = self;
         let BackgroundTasks { stop, mut tasks } = running;
         if let Some(templates) = templates {
             templates.stop().await;
@@ -403,6 +428,7 @@ impl Agent {
             tracing::debug!("canceling the tasks that did not stop within {STOP_TIMEOUT:?}");
         }
         tasks.shutdown().await;
+        drop(last_known_writer);
         if let Some(audit) = audit {
             // A disk that hangs must not keep the agent from stopping.
             let _ = tokio::time::timeout(AUDIT_FLUSH_TIMEOUT, audit.flush()).await;
@@ -489,6 +515,7 @@ async fn start_dns(
     prepared: &RoleResources,
     (metrics, access, views): (&Arc<Metrics>, &Arc<AccessControl>, &Arc<Views>),
     certificate: &Arc<PortTls>,
+    last_known: Option<Arc<LastKnownDns>>,
 ) -> Result<DnsServer, AgentError> {
     let source = match prepared {
         RoleResources::Server(prepared) => prepared.dns_source(),
@@ -497,6 +524,7 @@ async fn start_dns(
             views: Arc::clone(views),
             datacenter: settings.identity.datacenter.as_str().into(),
             env: env.clone(),
+            last_known: last_known.clone(),
         })),
     };
     let mut addresses = settings.config.network.dns.clone();
@@ -511,6 +539,7 @@ async fn start_dns(
         config: settings.config.dns.clone(),
         datacenter: settings.identity.datacenter.clone(),
         source,
+        last_known,
         env: env.clone(),
         metrics: Arc::clone(metrics),
         access: Arc::clone(access),

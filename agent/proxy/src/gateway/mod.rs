@@ -18,8 +18,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use agent_api::definition::Proxy;
-use agent_api::{BlockingQuery, Call, Rejection};
-use agent_compat::go::escape_path;
+use agent_api::{BlockingQuery, Rejection};
 use agent_core::mesh::gateway::{self, Snapshot};
 use agent_core::mesh::routing::InboundSettings;
 use agent_core::pressure::Level;
@@ -30,14 +29,16 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 pub use self::overload::GatewayCapacity;
-use crate::http_source::decode_instances;
 use crate::source::{log_failure, next_value};
-use crate::{Endpoint, HostDependencies, HttpSource, LeafCertificate};
+use crate::{Endpoint, HostDependencies, LeafCertificate};
 
 /// The data that a gateway reads from its agent, in addition to the data that a proxy reads.
 pub trait GatewaySource: Send + Sync {
-    /// The agent's HTTP API, with the gateway's token.
-    fn api(&self) -> &HttpSource;
+    /// Watches the configuration of a gateway.
+    fn snapshot(&self, kind: &str, name: &str) -> BlockingQuery<Snapshot>;
+
+    /// Watches the non-critical instances of a service that is outside the mesh.
+    fn external_instances(&self, service: &str) -> BlockingQuery<Vec<Endpoint>>;
 
     /// Watches a leaf certificate that is newly signed, so that it has the gateway's current DNS names.
     fn listener_certificate(&self, gateway: &str) -> BlockingQuery<LeafCertificate>;
@@ -139,8 +140,7 @@ impl Gateway {
 
     async fn publish_snapshots(&self, tx: watch::Sender<Snapshot>) {
         let GatewaySpec { kind, name, .. } = &self.spec;
-        let call = Call::get(format!("/v1/internal/connect/gateway/{kind}/{}", escape_path(name)));
-        let mut query = self.source.api().0.json::<Snapshot>(call).watch();
+        let mut query = self.source.snapshot(kind, name);
         loop {
             let snapshot = match query.next().await {
                 Ok(response) => response.value,
@@ -162,12 +162,6 @@ impl Gateway {
                 tx.send_replace(snapshot);
             }
         }
-    }
-
-    /// Watches the non-critical instances of a service that is outside the mesh.
-    fn watch_external_instances(&self, service: &str) -> BlockingQuery<Vec<Endpoint>> {
-        let call = Call::get(format!("/v1/health/service/{}", escape_path(service)));
-        self.source.api().0.request(call, decode_instances).watch()
     }
 
     /// Watches the certificate for listeners that use the mesh CA.

@@ -195,7 +195,7 @@ async fn publish_instances(
     target: Arc<Target>,
     tx: watch::Sender<Option<Arc<[Endpoint]>>>,
 ) {
-    let (mut query, name) = (gateway.watch_external_instances(&service), format!("instances of {service}"));
+    let (mut query, name) = (gateway.source.external_instances(&service), format!("instances of {service}"));
     loop {
         let instances: Arc<[Endpoint]> = next_value(&mut query, &name).await.into();
         if tx.send_replace(Some(Arc::clone(&instances))).is_some_and(|before| before != instances) {

@@ -4,24 +4,27 @@ use std::sync::Arc;
 
 use agent_api::BlockingQuery;
 use agent_cluster::mesh::LeafCertificates;
+use agent_core::mesh::gateway::Snapshot;
 use agent_core::pressure::Level;
-use agent_proxy::{GatewaySource, HttpSource, LeafCertificate};
+use agent_proxy::{Endpoint, GatewaySource, LeafCertificate};
 use tokio::sync::watch;
 
 use super::AgentSource;
 
 impl GatewaySource for AgentSource {
-    fn api(&self) -> &HttpSource {
-        &self.forwarded
+    fn snapshot(&self, kind: &str, name: &str) -> BlockingQuery<Snapshot> {
+        self.save_restriction(&["gateway", kind, name], self.forwarded.gateway_snapshot(kind, name))
+    }
+
+    fn external_instances(&self, service: &str) -> BlockingQuery<Vec<Endpoint>> {
+        self.save_instances(&["external instances", service], self.forwarded.external_instances(service))
     }
 
     /// Watches the leaf certificate of a gateway's listeners. The query has its own cache, because the agent's cache
     /// may hold a certificate with outdated names.
     fn listener_certificate(&self, gateway: &str) -> BlockingQuery<LeafCertificate> {
-        let (source, gateway, cache) = (self.clone(), gateway.to_owned(), Arc::new(LeafCertificates::default()));
-        BlockingQuery::from_fn(move |index, wait| {
-            Box::pin(source.clone().read_leaf(Some(Arc::clone(&cache)), gateway.clone(), index, wait))
-        })
+        let query = self.leaf_query(Some(Arc::new(LeafCertificates::default())), gateway);
+        self.save_restriction(&["listener certificate", gateway], query)
     }
 
     fn is_port_closed(&self, service: &str, port: u16) -> bool {

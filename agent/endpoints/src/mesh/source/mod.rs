@@ -2,10 +2,12 @@
 //!
 //! Data that this agent holds reaches the proxy as typed values: leaf certificates on every agent, and the replicated
 //! state on a server. Other queries go to a server, datacenter or peer as forwarded HTTP requests, which are authorized
-//! there. [`HttpSource`] decodes their responses.
+//! there. [`HttpSource`] decodes their responses. The results that calls within this datacenter need are also saved
+//! to disk.
 
 mod gateway;
 pub(super) mod queries;
+mod saved;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +16,7 @@ use agent_api::{BlockingQuery, Error, Response};
 use agent_cluster::acl::TokenUse;
 use agent_cluster::mesh::LeafCertificates;
 use agent_cluster::rpc::frame::ProxyAddress;
+use agent_core::last_known::Class;
 use agent_core::mesh::Kind;
 use agent_core::mesh::authorization::Connection;
 use agent_core::mesh::chain::{Chain, Destination};
@@ -26,13 +29,12 @@ use agent_http::message::ApiError;
 use agent_http::message::authorize::{Access, Resource};
 use agent_proxy::{Endpoint, HostDependencies, HttpSource, LeafCertificate, ProxySource, RemoteDialer};
 use agent_runtime::env::{BoxFuture, Stream};
-use tokio::sync::Mutex;
 
 use self::queries::{ChainQuery, InstancesQuery, IntentionsQuery, PolicyQuery, Query, SettingsQuery};
 use super::authority::read_ca;
 use super::settings::connection_policy;
 use super::{issuer, require};
-use crate::identify::{local_authorizer, resolve_authorizer};
+use crate::identify::{UNRESOLVED_TOKEN_MESSAGE, local_authorizer, resolve_authorizer};
 use crate::own_api::OwnApi;
 use crate::read::{Consistency, ReadOptions, barrier};
 use crate::{Api, ServerApi};
@@ -97,20 +99,18 @@ impl AgentSource {
         if let Api::Client(_) = &*self.api {
             return forwarded;
         }
-        let (source, forwarded) = (self.clone(), Arc::new(Mutex::new(forwarded)));
+        let source = self.clone();
         BlockingQuery::from_fn(move |index, wait| match source.server() {
             Some(server) => read(Arc::clone(server), source.token(), index, wait),
-            None => {
-                let forwarded = Arc::clone(&forwarded);
-                Box::pin(async move {
-                    let mut forwarded = forwarded.lock().await;
-                    if index == 0 {
-                        // The caller wants the current result, not the next change.
-                        forwarded.retry();
-                    }
-                    forwarded.next_response().await
-                })
-            }
+            None => forwarded.fetch(index, wait),
+        })
+    }
+
+    /// Watches a leaf certificate in `own_cache`, or in the agent's cache.
+    fn leaf_query(&self, own_cache: Option<Arc<LeafCertificates>>, service: &str) -> BlockingQuery<LeafCertificate> {
+        let (source, service) = (self.clone(), service.to_owned());
+        BlockingQuery::from_fn(move |index, wait| {
+            Box::pin(source.clone().read_leaf(own_cache.clone(), service.clone(), index, wait))
         })
     }
 
@@ -139,7 +139,11 @@ impl AgentSource {
     }
 
     async fn require_service_write(&self, token: &str, service: &str) -> Result<(), ApiError> {
-        require(&local_authorizer(&self.api, token).await?, Access::Write, Resource::Service(service))
+        let authorizer = local_authorizer(&self.api, token).await?;
+        if authorizer.resolved_permissions().is_some_and(|token| token.is_unresolved()) {
+            return Err(ApiError::internal(format!("{UNRESOLVED_TOKEN_MESSAGE} while the servers are unreachable")));
+        }
+        require(&authorizer, Access::Write, Resource::Service(service))
     }
 }
 
@@ -152,29 +156,37 @@ async fn read_roots(server: Arc<ServerApi>, index: Index, wait: Duration) -> Res
 
 impl ProxySource for AgentSource {
     fn leaf(&self, service: &str) -> BlockingQuery<LeafCertificate> {
-        let (source, service) = (self.clone(), service.to_owned());
-        BlockingQuery::from_fn(move |index, wait| {
-            Box::pin(source.clone().read_leaf(None, service.clone(), index, wait))
-        })
+        self.save_restriction(&["leaf", service], self.leaf_query(None, service))
     }
 
     fn roots(&self) -> BlockingQuery<Vec<String>> {
-        self.read_or_forward(self.forwarded.roots(), |server, _, index, wait| Box::pin(read_roots(server, index, wait)))
+        let query = self.read_or_forward(self.forwarded.roots(), |server, _, index, wait| {
+            Box::pin(read_roots(server, index, wait))
+        });
+        self.save_restriction(&["roots"], query)
     }
 
     fn settings(&self, kind: Kind, name: &str) -> BlockingQuery<ProxySettings> {
-        self.watch(SettingsQuery { kind, name: name.to_owned() }, self.forwarded.settings(kind, name))
+        let query = self.watch(SettingsQuery { kind, name: name.to_owned() }, self.forwarded.config_entry(kind, name));
+        self.save_restriction(&["config entry", kind.name(), name], query).map(|entry| ProxySettings::read(&entry))
     }
 
     fn chain(&self, service: &str, datacenter: &str) -> BlockingQuery<Chain> {
         let query = ChainQuery { service: service.to_owned(), datacenter: datacenter.to_owned() };
-        self.watch(query, self.forwarded.chain(service, datacenter))
+        self.save_restriction(
+            &["chain", service, datacenter],
+            self.watch(query, self.forwarded.chain(service, datacenter)),
+        )
     }
 
     fn instances(&self, destination: &Destination) -> BlockingQuery<Vec<Endpoint>> {
-        let is_local = destination.peer.is_empty() && self.is_local(&destination.datacenter);
         let forwarded = self.forwarded.instances(destination);
-        if is_local { self.watch(InstancesQuery(destination.clone()), forwarded) } else { forwarded }
+        if !destination.peer.is_empty() || !self.is_local(&destination.datacenter) {
+            return forwarded;
+        }
+        let health = if destination.only_passing { "passing" } else { "not critical" };
+        let name = ["instances", &destination.service, &destination.filter, health];
+        self.save_instances(&name, self.watch(InstancesQuery(destination.clone()), forwarded))
     }
 
     fn failed_instances(&self, destination: &Destination) -> BlockingQuery<Vec<Endpoint>> {
@@ -191,11 +203,24 @@ impl ProxySource for AgentSource {
     }
 
     fn prepared_query(&self, name: &str, datacenter: &str) -> BlockingQuery<(Destination, Vec<Endpoint>)> {
-        self.forwarded.prepared_query(name, datacenter)
+        let query = self.forwarded.prepared_query(name, datacenter);
+        if !self.is_local(datacenter) {
+            return query;
+        }
+        let query = query.map(|(Destination { service, datacenter, .. }, mut endpoints)| {
+            // The servers shuffle each result, which would make it look like a change.
+            endpoints.sort();
+            (service, datacenter, endpoints)
+        });
+        self.save(Class::ProxyInstances, &["prepared query", name], query, |(_, _, endpoints)| !endpoints.is_empty())
+            .map(|(service, datacenter, endpoints)| {
+                (Destination { service, datacenter, ..Destination::default() }, endpoints)
+            })
     }
 
     fn inbound_policy(&self, service: &str) -> BlockingQuery<Option<InboundPolicy>> {
-        self.watch(PolicyQuery(service.to_owned()), self.forwarded.inbound_policy(service))
+        let query = self.watch(PolicyQuery(service.to_owned()), self.forwarded.inbound_policy(service));
+        self.save_restriction(&["inbound policy", service], query)
     }
 
     fn intention_changes(&self, service: &str) -> BlockingQuery<()> {

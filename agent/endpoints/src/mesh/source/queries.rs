@@ -9,7 +9,6 @@ use agent_core::mesh::Kind;
 use agent_core::mesh::chain::{Chain, ChainRequest, Destination};
 use agent_core::mesh::inbound::InboundPolicy;
 use agent_core::mesh::namespaced::NamespacedName;
-use agent_core::mesh::proxy_policy::ProxySettings;
 use agent_core::state::catalog::{HealthInstance, Listing, Near};
 use agent_core::state::tables::{Collection, Index, Status};
 use agent_core::state::{QueryResult, State};
@@ -81,16 +80,16 @@ pub(super) struct SettingsQuery {
 }
 
 impl Query for SettingsQuery {
-    type Value = ProxySettings;
+    type Value = Value;
 
     async fn read(
         &self,
         api: &ServerApi,
         token: &Authorizer,
         options: &ReadOptions,
-    ) -> Result<ReadResult<ProxySettings>, ApiError> {
+    ) -> Result<ReadResult<Value>, ApiError> {
         let found = read_entry(api, token, options, self.kind, &self.name).await?;
-        Ok(found.map(|entry| ProxySettings::read(&entry.map_or(Value::Null, |entry| entry.members.into()))))
+        Ok(found.map(|entry| entry.map_or(Value::Null, |entry| entry.members.into())))
     }
 }
 

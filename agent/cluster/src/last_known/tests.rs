@@ -1,0 +1,61 @@
+//! Tests of saved results on a real file system.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use super::*;
+
+const NAME: &[&str] = &["intentions"];
+
+async fn start(data_dir: &Path) -> Slot {
+    let store = LastKnown::load(Env::real(), Arc::new(SystemFiles::new(data_dir))).await;
+    tokio::spawn(Arc::clone(&store).run());
+    store.slot(Class::Restriction, NAME)
+}
+
+async fn save(slot: &Slot, value: &str) {
+    let order = ResponseOrder { requested: slot.store().revision(), index: 1 };
+    slot.set(digest_of(&[]), Some(value.into()), order).await;
+    // A busy disk can outlast the timeout of `set`.
+    slot.until_written().await;
+}
+
+async fn value_after_restart(data_dir: &Path) -> Option<Vec<u8>> {
+    start(data_dir).await.get(&digest_of(&[])).map(|record| record.value.clone())
+}
+
+fn file_path(data_dir: &Path) -> PathBuf {
+    data_dir.join("last-known").join(digest_of(NAME).hex())
+}
+
+#[tokio::test]
+async fn a_result_survives_a_restart_in_a_private_file() {
+    let directory = tempfile::tempdir().unwrap();
+    save(&start(directory.path()).await, "allow").await;
+    assert_eq!(value_after_restart(directory.path()).await.unwrap(), b"allow");
+    assert_eq!(fs::metadata(file_path(directory.path())).unwrap().permissions().mode() & 0o777, 0o600);
+}
+
+#[tokio::test]
+async fn a_damaged_file_is_removed() {
+    let directory = tempfile::tempdir().unwrap();
+    save(&start(directory.path()).await, "allow").await;
+    let path = file_path(directory.path());
+    let mut bytes = fs::read(&path).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    fs::write(&path, bytes).unwrap();
+    assert_eq!(value_after_restart(directory.path()).await, None);
+    assert!(!path.exists());
+}
+
+#[tokio::test]
+async fn a_failed_write_removes_the_previous_restriction() {
+    let directory = tempfile::tempdir().unwrap();
+    let slot = start(directory.path()).await;
+    save(&slot, "allow").await;
+    // A directory in place of the temporary file makes the write fail.
+    fs::create_dir(file_path(directory.path()).with_extension("tmp")).unwrap();
+    save(&slot, "deny").await;
+    assert_eq!(value_after_restart(directory.path()).await, None);
+}

@@ -1,0 +1,207 @@
+//! Answers service lookups when neither a server nor a cache can, as after a power cut.
+//!
+//! The answer combines the services that this agent runs, with their current health, and the instances on other nodes
+//! that a client agent has saved for earlier lookups. With ACLs, the saved permissions of the DNS token filter it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
+
+use agent_cluster::acl::{AccessControl, TokenPermissions, TokenUse};
+use agent_cluster::last_known::{LastKnown, Slot, digest_of};
+use agent_cluster::views::Views;
+use agent_core::digest::Digest;
+use agent_core::dns::{DnsConfig, View};
+use agent_core::last_known::{Class, ResponseOrder};
+use agent_core::local::LocalView;
+use agent_core::mesh::gateway::TERMINATING_SERVICE_KIND;
+use agent_core::state::State;
+use agent_core::state::catalog::HealthInstance;
+use agent_core::state::tables::{Check, Node, Service, Status};
+use agent_core::subscription::view::View as Instances;
+use agent_core::subscription::{Base, Cursor, InstanceRecords, Subject, Update};
+use hickory_proto::op::ResponseCode;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::local::{subject_of_question, view_key};
+use super::respond::{Transport, respond};
+
+/// The maximum number of services that wait to be saved.
+const UNSAVED_SUBJECTS_MAX: usize = 256;
+
+/// The services that this agent runs.
+type LocalServices = Box<dyn Fn() -> Arc<LocalView> + Send + Sync>;
+
+/// What DNS knows without a server.
+pub struct LastKnownDns {
+    store: Arc<LastKnown>,
+    access: Arc<AccessControl>,
+    datacenter: String,
+    node: Arc<Node>,
+    local: OnceLock<LocalServices>,
+    permissions: Slot,
+    unsaved: Mutex<BTreeSet<Subject>>,
+    looked_up: Notify,
+}
+
+impl LastKnownDns {
+    /// Creates the fallback of the agent on `node`.
+    pub fn new(store: Arc<LastKnown>, access: Arc<AccessControl>, datacenter: &str, node: Node) -> LastKnownDns {
+        let permissions = store.slot(Class::Restriction, &["DNS permissions"]);
+        let (local, unsaved, looked_up) = Default::default();
+        let (datacenter, node) = (datacenter.to_owned(), Arc::new(node));
+        LastKnownDns { store, access, datacenter, node, local, permissions, unsaved, looked_up }
+    }
+
+    /// Connects the agent's own services, which are loaded after DNS has started. Only the first call has an effect.
+    pub fn set_local_services(&self, view: impl Fn() -> Arc<LocalView> + Send + Sync + 'static) {
+        self.local.get_or_init(|| Box::new(view));
+    }
+
+    /// Resolves after a lookup that may have used newer data than the saved data.
+    pub async fn wait_for_lookup(&self) {
+        self.looked_up.notified().await;
+    }
+
+    /// Notes a lookup on a server, which saves only the permissions.
+    pub(super) fn note_server_lookup(&self) {
+        if self.access.settings.enabled {
+            self.looked_up.notify_one();
+        }
+    }
+
+    /// Notes a lookup on a client agent.
+    pub(super) fn note_client_lookup(&self, subject: &Subject) {
+        let mut unsaved = self.unsaved.lock();
+        if unsaved.len() < UNSAVED_SUBJECTS_MAX && !unsaved.contains(subject) {
+            unsaved.insert(subject.clone());
+            self.looked_up.notify_one();
+        }
+    }
+
+    /// Saves the permissions with which the servers answer for the DNS token `token`. Those of a token that expires are
+    /// not saved, because the clock may be wrong after a power cut.
+    pub async fn save_permissions(&self, token: &str, permissions: TokenPermissions) {
+        let permissions = permissions.as_deref();
+        let is_lasting = permissions.is_none_or(|resolved| resolved.expires_ms == 0);
+        let value = postcard::to_allocvec(&permissions).ok().filter(|_| is_lasting);
+        self.permissions.set(self.context(token), value, self.latest_order()).await;
+    }
+
+    /// Saves the instances of the services that were looked up since the last call.
+    pub async fn save_instances(&self, views: &Views) {
+        let (subjects, token) = (std::mem::take(&mut *self.unsaved.lock()), self.access.token(TokenUse::Dns));
+        for subject in subjects {
+            let Some(reading) = views.peek(&view_key(subject.clone(), token.clone())) else { continue };
+            let Some(view) = reading.contents.instances() else { continue };
+            let instances = self.healthy_instances_on_other_nodes(&view.state, &subject);
+            let is_worth_saving = !instances.is_empty() && reading.contents.expires_ms.is_none();
+            let value = postcard::to_allocvec(&instances).ok().filter(|_| is_worth_saving);
+            let slot = self.store.slot(Class::DnsInstances, &slot_name(&subject));
+            slot.set(self.context(&token), value, self.latest_order()).await;
+        }
+    }
+
+    /// Replaces SERVFAIL in `out` if the question is about a service with known instances. Never answers NXDOMAIN,
+    /// because the service may have instances that this agent does not know.
+    pub(super) fn replace_servfail(&self, view: View<'_>, request: &[u8], transport: Transport, out: &mut Vec<u8>) {
+        if !has_response_code(out, ResponseCode::ServFail) {
+            return;
+        }
+        let Some(subject) = subject_of_question(request, view.config, &self.datacenter) else { return };
+        let context = self.context(&self.access.token(TokenUse::Dns));
+        let Some(permissions) = self.saved_permissions(&context) else { return };
+        let Some(state) = self.known_state(&subject, &context) else { return };
+        // A TTL of zero keeps resolvers from caching the stale answer.
+        let config = DnsConfig { node_ttl_s: 0, service_ttl_s: BTreeMap::new(), ..view.config.clone() };
+        let rights = permissions.as_ref().map(|resolved| &resolved.rights);
+        let mut packet = Vec::new();
+        respond(View { state: &state, config: &config, rights, ..view }, request, transport, &mut packet);
+        if has_response_code(&packet, ResponseCode::NoError) {
+            *out = packet;
+        }
+    }
+
+    fn context(&self, token: &str) -> Digest {
+        let acl = &self.access.settings;
+        digest_of(&[token, &self.datacenter, &format!("{:?}", acl.enabled.then_some(acl.default))])
+    }
+
+    /// The order of a response that no other response can overtake, because one task saves all of them.
+    fn latest_order(&self) -> ResponseOrder {
+        ResponseOrder { requested: self.store.revision(), index: 0 }
+    }
+
+    /// Returns the permissions of the DNS token; `None` if they are unknown.
+    fn saved_permissions(&self, context: &Digest) -> Option<TokenPermissions> {
+        if !self.access.settings.enabled {
+            return Some(None);
+        }
+        let permissions: Option<_> = postcard::from_bytes(&self.permissions.get(context)?.value).ok()?;
+        Some(permissions.map(Arc::new))
+    }
+
+    fn known_state(&self, subject: &Subject, context: &Digest) -> Option<Arc<State>> {
+        let saved = self.store.peek(&slot_name(subject), context);
+        let mut instances: Vec<InstanceRecords> =
+            saved.and_then(|record| postcard::from_bytes(&record.value).ok()).unwrap_or_default();
+        instances.extend(self.local_instances(&self.local.get()?(), subject));
+        let cursor = Cursor { publisher: 0, version: 0, state_index: 0, permissions: None, is_filtered: false };
+        let update = Update { cursor, index: 1, pretty: false, base: Base::Empty, instances };
+        Instances::with_update_applied(None, subject, update, usize::MAX).ok().map(|view| view.state)
+    }
+
+    fn local_instances(&self, local: &LocalView, subject: &Subject) -> Vec<InstanceRecords> {
+        let is_instance = |service: &&Service| match subject {
+            Subject::Service(name) => service.name.eq_ignore_ascii_case(name),
+            // Only the servers know which services a terminating gateway represents.
+            Subject::Connect(name) => service.kind != TERMINATING_SERVICE_KIND && service.serves_in_mesh(name),
+        };
+        let services = local.services.values().map(|known| &known.service).filter(is_instance);
+        let instances = services.filter(|service| !local.blocked.contains(&service.id)).filter_map(|service| {
+            let statuses = local.checks_of("").chain(local.checks_of(&service.id)).map(|known| known.check.status);
+            let service = Arc::new(Service { node: self.node.name.clone(), ..service.clone() });
+            healthy_instance(Arc::clone(&self.node), service, statuses)
+        });
+        instances.collect()
+    }
+
+    fn healthy_instances_on_other_nodes(&self, state: &State, subject: &Subject) -> Vec<InstanceRecords> {
+        let instances = match subject {
+            Subject::Service(name) => state.health_instances(name, &[]).value,
+            Subject::Connect(name) => state.mesh_instances(name),
+        };
+        let others = instances.into_iter().filter(|one| !one.node.name.eq_ignore_ascii_case(&self.node.name));
+        let healthy = others.filter_map(|HealthInstance { node, service, checks }| {
+            healthy_instance(node, service, checks.iter().map(|check| check.status))
+        });
+        healthy.collect()
+    }
+}
+
+fn has_response_code(packet: &[u8], code: ResponseCode) -> bool {
+    packet.get(3).is_some_and(|flags| flags & 0x0f == code.low())
+}
+
+fn slot_name(subject: &Subject) -> [&str; 2] {
+    [if matches!(subject, Subject::Connect(_)) { "DNS connect" } else { "DNS service" }, subject.name()]
+}
+
+/// Returns an instance unless it is critical. Its checks are reduced to their worst status, because their output changes
+/// often and their definitions may contain secrets.
+fn healthy_instance(
+    node: Arc<Node>,
+    service: Arc<Service>,
+    statuses: impl Iterator<Item = Status>,
+) -> Option<InstanceRecords> {
+    let problems: Vec<Status> = statuses.filter(|status| *status != Status::Passing).collect();
+    if problems.contains(&Status::Critical) {
+        return None;
+    }
+    let check = |status: &Status| {
+        let (node, id) = (node.name.clone(), service.id.clone());
+        Arc::new(Check { node, service_id: id.clone(), id, status: *status, ..Check::default() })
+    };
+    let checks = problems.first().map(check).into_iter().collect();
+    Some(InstanceRecords { node, service, checks })
+}

@@ -1,0 +1,77 @@
+//! The task that saves what DNS needs after a restart without servers.
+//!
+//! Lookups drive the task, so an idle agent sends and writes nothing for it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_cluster::acl::{TokenPermissions, TokenUse};
+use agent_core::backoff::Backoff;
+use agent_dns::LastKnownDns;
+use tokio::time::sleep;
+
+use crate::Api;
+
+/// The delay after a lookup, in which the subscription that it has started receives the instances.
+const SUBSCRIPTION_DELAY: Duration = Duration::from_secs(1);
+
+/// The minimum interval between two saves.
+const SAVE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The backoff while the DNS token cannot be resolved.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+
+/// Keeps the saved data of `dns` current, for as long as the future is polled.
+pub async fn save_dns_data(api: Arc<Api>, dns: Arc<LastKnownDns>) {
+    let local = api.local.clone();
+    dns.set_local_services(move || local.view());
+    tokio::select! {
+        biased;
+        () = dns.wait_for_lookup() => {}
+        () = wait_for_local_service(&api) => {}
+    }
+    let mut backoff = BACKOFF;
+    loop {
+        sleep(SUBSCRIPTION_DELAY).await;
+        let (token, token_changed) = (api.access.token(TokenUse::Dns), api.access.token_changed(TokenUse::Dns));
+        dns.save_instances(&api.subscriptions.views).await;
+        if api.access.settings.enabled {
+            let Some(permissions) = dns_permissions(&api, &token).await else {
+                sleep(backoff.next_delay()).await;
+                continue;
+            };
+            backoff.reset();
+            dns.save_permissions(&token, permissions).await;
+        }
+        sleep(SAVE_INTERVAL - SUBSCRIPTION_DELAY).await;
+        tokio::select! {
+            biased;
+            () = dns.wait_for_lookup() => {}
+            () = token_changed => {}
+        }
+    }
+}
+
+async fn wait_for_local_service(api: &Api) {
+    let mut view = api.local.view();
+    while view.services.is_empty() {
+        view = api.local.wait_for_view_change(view.version).await;
+    }
+}
+
+/// Returns the permissions with which the servers answer DNS queries; `None` during an outage.
+async fn dns_permissions(api: &Api, token: &str) -> Option<TokenPermissions> {
+    let permissions = match api {
+        Api::Server(server) if !server.store.is_ready() => return None,
+        Api::Server(server) => {
+            server.access.resolve_dns_tokens(&server.store, token).await;
+            server.access.dns_permissions(&server.store, token)
+        }
+        Api::Client(client) => match client.fetch_current_permissions(token).await? {
+            Ok(permissions) => permissions,
+            // DNS treats an unknown token as the anonymous token.
+            Err(_) => client.fetch_current_permissions("").await?.ok()?,
+        },
+    };
+    Some(permissions).filter(|permissions| !permissions.as_ref().is_some_and(|token| token.is_from_down_policy()))
+}

@@ -1,0 +1,176 @@
+//! Saves the results of a proxy's queries, and serves them after a restart until a server answers.
+//!
+//! A proxy receives a restriction only after it is on disk, so a power cut cannot undo what the proxy has enforced. A
+//! denial of the proxy's token removes the saved result in the same way.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_api::{BlockingQuery, Error, Rejection, Response};
+use agent_cluster::last_known::{Slot, StaleGuard, digest_of};
+use agent_core::Instant;
+use agent_core::digest::Digest;
+use agent_core::last_known::{Class, ResponseOrder};
+use agent_core::state::tables::Index;
+use agent_proxy::Endpoint;
+use parking_lot::Mutex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::time::{sleep, timeout_at};
+
+use super::AgentSource;
+use crate::identify::{UNRESOLVED_TOKEN_MESSAGE, local_authorizer};
+use crate::mesh::settings::connection_policy;
+
+/// How long a query waits for a server before it uses its saved result.
+const SERVER_WAIT: Duration = Duration::from_secs(1);
+
+/// No saved result is used this soon after the agent's start, because the agent must first find its servers.
+const STARTUP_SERVER_WAIT: Duration = Duration::from_secs(2);
+
+/// The delay between failed requests while a query waits for a server.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// The index of a saved result. It differs from the index of any response, so the first response counts as a change.
+const SAVED_RESULT_INDEX: Index = Index::MAX;
+
+/// Where the results of a query have come from so far.
+enum Progress {
+    /// There is no result yet. The saved result is used at this time.
+    Waiting(tokio::time::Instant),
+    /// The saved result is in use.
+    Stale { _guard: Option<StaleGuard> },
+    /// A server has answered.
+    Answered,
+}
+
+struct SavedQuery<T> {
+    source: AgentSource,
+    query: BlockingQuery<T>,
+    slot: Slot,
+    /// Whether a result replaces the saved one.
+    is_worth_saving: fn(&T) -> bool,
+    progress: Mutex<Progress>,
+}
+
+impl AgentSource {
+    /// Saves the results of a query that decide what a proxy allows.
+    pub(super) fn save_restriction<T>(&self, name: &[&str], query: BlockingQuery<T>) -> BlockingQuery<T>
+    where
+        T: Serialize + DeserializeOwned + Send + 'static,
+    {
+        self.save(Class::Restriction, name, query, |_| true)
+    }
+
+    /// Saves the last instances of a query that found any. Hosts do not lose power at the same moment, so the very last
+    /// result may lack instances that return together with this agent.
+    pub(super) fn save_instances(
+        &self,
+        name: &[&str],
+        query: BlockingQuery<Vec<Endpoint>>,
+    ) -> BlockingQuery<Vec<Endpoint>> {
+        self.save(Class::ProxyInstances, name, query, |endpoints| !endpoints.is_empty())
+    }
+
+    /// Saves the results of a query that `is_worth_saving` accepts. `name` identifies the query.
+    pub(super) fn save<T: Serialize + DeserializeOwned + Send + 'static>(
+        &self,
+        class: Class,
+        name: &[&str],
+        query: BlockingQuery<T>,
+        is_worth_saving: fn(&T) -> bool,
+    ) -> BlockingQuery<T> {
+        let Some(store) = &self.api.last_known else { return query };
+        let slot = store.slot(class, &[&[&*self.token], name].concat());
+        // Some queries start only when others have a result. They must not wait for the same servers again.
+        let wait = if store.stale_restrictions() > 0 { Duration::ZERO } else { SERVER_WAIT };
+        let deadline = (self.api.env.now() + wait).max(Instant::START + STARTUP_SERVER_WAIT);
+        let progress = Mutex::new(Progress::Waiting(self.api.env.deadline(deadline)));
+        let saved = Arc::new(SavedQuery { source: self.clone(), query, slot, is_worth_saving, progress });
+        BlockingQuery::from_fn(move |index, wait| Box::pin(Arc::clone(&saved).fetch(index, wait)))
+    }
+
+    /// Identifies the token and the settings of this agent on which results depend.
+    fn context(&self) -> Digest {
+        let policy = format!("{:?}", connection_policy(&self.api));
+        digest_of(&[&self.token(), &self.api.identity.datacenter, &policy])
+    }
+
+    /// Whether the token is known to have no expiry. After a power cut, the clock may be too wrong to enforce one.
+    async fn has_lasting_token(&self) -> bool {
+        let authorizer = Box::pin(local_authorizer(&self.api, &self.token())).await;
+        authorizer.is_ok_and(|authorizer| {
+            authorizer.resolved_permissions().is_none_or(|token| token.expires_ms == 0 && !token.is_from_down_policy())
+        })
+    }
+}
+
+impl<T: Serialize + DeserializeOwned + Send + 'static> SavedQuery<T> {
+    async fn fetch(self: Arc<Self>, index: Index, wait: Duration) -> Result<Response<T>, Error> {
+        let (context, requested) = (self.source.context(), self.slot.store().revision());
+        let result = match self.fallback_deadline(&context) {
+            None => self.request(if index == SAVED_RESULT_INDEX { 0 } else { index }, wait).await,
+            Some(deadline) => match timeout_at(deadline, self.request_until_answered(wait)).await {
+                Ok(result) => result,
+                Err(_) => match self.use_saved_result(&context).await {
+                    Some(value) => return Ok(Response { index: SAVED_RESULT_INDEX, value }),
+                    None => self.request(0, wait).await,
+                },
+            },
+        };
+        let change = match &result {
+            Ok(Response { index, value }) => {
+                (self.is_worth_saving)(value).then(|| (*index, serde_json::to_vec(value).ok()))
+            }
+            Err(error) if is_refusal(error) => Some((Index::MAX, None)),
+            Err(_) => return result,
+        };
+        if let Some((index, value)) = change {
+            // A token's expiry never changes, so a saved result proves that the token has none.
+            let may_save =
+                value.is_some() && (self.slot.get(&context).is_some() || self.source.has_lasting_token().await);
+            self.slot.set(context, value.filter(|_| may_save), ResponseOrder { requested, index }).await;
+        }
+        *self.progress.lock() = Progress::Answered;
+        result
+    }
+
+    /// The time at which to use the saved result; `None` if there is none, or if the query already has a result.
+    fn fallback_deadline(&self, context: &Digest) -> Option<tokio::time::Instant> {
+        let Progress::Waiting(deadline) = *self.progress.lock() else { return None };
+        self.slot.get(context).map(|_| deadline)
+    }
+
+    async fn use_saved_result(&self, context: &Digest) -> Option<T> {
+        let record = self.slot.get(context)?;
+        self.slot.sync_restriction().await;
+        let value = serde_json::from_slice(&record.value).ok()?;
+        *self.progress.lock() = Progress::Stale { _guard: self.slot.mark_stale() };
+        Some(value)
+    }
+
+    async fn request_until_answered(&self, wait: Duration) -> Result<Response<T>, Error> {
+        loop {
+            match self.request(0, wait).await {
+                Err(error) if !is_refusal(&error) => drop(error),
+                result => return result,
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Sends one request. A denial that only an outage has caused is reported as that outage.
+    async fn request(&self, index: Index, wait: Duration) -> Result<Response<T>, Error> {
+        self.query.fetch(index, wait).await.map_err(|error| match error {
+            Error::Status { status: 403, message, .. } if message.contains(UNRESOLVED_TOKEN_MESSAGE) => {
+                Error::from_status(503, message.as_bytes())
+            }
+            other => other,
+        })
+    }
+}
+
+/// Whether an error is the servers' decision that the proxy must not use the result.
+fn is_refusal(error: &Error) -> bool {
+    error.rejection().is_some_and(Rejection::is_denial) || error.is_unknown_datacenter()
+}
