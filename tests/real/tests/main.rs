@@ -57,6 +57,7 @@ mod plugins_renderers;
 mod plugins_snmp;
 mod plugins_systemd;
 mod pool;
+mod power_cut;
 mod recover;
 mod restrictions;
 mod rollout;

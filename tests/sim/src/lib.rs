@@ -1,9 +1,9 @@
 //! Deterministic simulation: whole agents in one process, on virtual time, with faults derived from a seed.
 //!
 //! The simulations are [`world`] (one agent), [`cluster`] (Raft servers), [`agents`] (one datacenter), [`week`] (host
-//! failures at a small site), [`federation`] (several datacenters), [`fleet`] (a hub and its sites) and [`gossip`]
-//! (large gossip pools). They share the simulated [`disk`], the HTTP [`client`], the [`invariants`] and the [`trace`].
-//! See `README.md` for how to run them.
+//! failures at a small site), [`power_cut`] (the mesh of a site without power), [`federation`] (several datacenters),
+//! [`fleet`] (a hub and its sites) and [`gossip`] (large gossip pools). They share the simulated [`disk`], the HTTP
+//! [`client`], the [`invariants`] and the [`trace`]. See `README.md` for how to run them.
 
 pub mod agents;
 pub mod client;
@@ -18,6 +18,7 @@ pub mod invariants;
 pub mod log;
 pub mod network;
 pub mod outside;
+pub mod power_cut;
 pub mod runtime;
 pub mod seeds;
 pub mod trace;

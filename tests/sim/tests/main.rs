@@ -7,6 +7,7 @@ mod dialing;
 mod federation;
 mod fleet;
 mod gossip;
+mod power_cut;
 mod raft;
 mod rollout;
 mod stranding;

@@ -188,8 +188,8 @@ impl World {
         Ok(())
     }
 
-    /// Restarts an agent while all servers are down. The restarted agent has no intentions, so it must not deliver any
-    /// request until a server is back. Its callers get an error instead of waiting forever.
+    /// Restarts an agent while all servers are down. Without a data directory it has no intentions, so it must not
+    /// deliver any request until a server is back. Its callers get an error instead of waiting forever.
     fn restart_without_servers(&mut self, bug: Option<Bug>) -> Result<(), String> {
         (0..SERVERS).for_each(|place| self.crash(place, false));
         self.crash(SERVICE_HOST, false);

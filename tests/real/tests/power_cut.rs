@@ -1,0 +1,191 @@
+//! The mesh and DNS of an agent that restarts while its servers are down.
+
+use std::fs;
+use std::net::{Ipv4Addr, TcpStream};
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+
+use real::address::unique_address;
+use real::agent::Agent;
+use real::http::Connection;
+use real::servers::start_fixed_http_server;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::authorization::api::{Api, ROOT_TOKEN, default_deny_flag, dig, eventually, root_token_flag};
+
+/// The ports through which each caller reaches `db`.
+const WEB_PORT: u16 = 9191;
+const BATCH_PORT: u16 = 9192;
+const GATEWAY_PORT: u16 = 9193;
+
+const SERVICE_RULES: &str = r#"service_prefix "" { policy = "write" } node_prefix "" { policy = "read" }"#;
+const DNS_RULES: &str = r#"service_prefix "" { policy = "read" } service "batch" { policy = "deny" }
+    node_prefix "" { policy = "read" }"#;
+
+/// A server, and a client agent that runs `db` and its callers. ACLs deny by default.
+struct Shop {
+    directory: TempDir,
+    server: Option<Agent>,
+    client: Option<Agent>,
+    root: Api,
+    client_address: Ipv4Addr,
+    dns_token: String,
+    service_token: String,
+}
+
+impl Shop {
+    fn start() -> Shop {
+        let root = Api { address: unique_address(), secret: ROOT_TOKEN.to_owned() };
+        let (directory, client_address) = (tempfile::tempdir().expect("a temporary directory"), unique_address());
+        let (dns_token, service_token) = Default::default();
+        let mut shop = Shop { directory, server: None, client: None, root, client_address, dns_token, service_token };
+        shop.start_server();
+        shop.dns_token = shop.root.create_token_with_policy("dns", DNS_RULES).secret;
+        shop.service_token = shop.root.create_token_with_policy("services", SERVICE_RULES).secret;
+        shop.write_entry(&json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}));
+        shop.set_intentions("allow");
+        shop.restart_client("");
+        shop.client.as_mut().expect("a client agent").wait_for_line("Synced node info");
+        let db = start_fixed_http_server("200 OK", "db");
+        shop.register("db", db.port(), &json!({"LocalServiceAddress": db.ip()}));
+        for (name, port) in [("web", WEB_PORT), ("batch", BATCH_PORT)] {
+            let upstream = json!({"DestinationName": "db", "LocalBindAddress": client_address, "LocalBindPort": port});
+            shop.register(name, 1, &json!({"Upstreams": [upstream]}));
+        }
+        [WEB_PORT, BATCH_PORT].into_iter().for_each(|port| shop.wait_for_status(port, 200));
+        shop
+    }
+
+    fn start_server(&mut self) {
+        let flags =
+            ["-server", "-bootstrap", &default_deny_flag(""), &root_token_flag(), "-hcl=connect { enabled = true }"];
+        let mut server = Agent::start_member(self.directory.path(), "server", self.root.address, &[], &flags);
+        server.wait_for_leadership();
+        eventually("management token", || self.root.status("GET acl/policies") == 200);
+        self.server = Some(server);
+    }
+
+    fn restart_client(&mut self, acl_settings: &str) {
+        self.client.take().into_iter().for_each(Agent::kill);
+        let acl = default_deny_flag(&format!(
+            "{acl_settings} tokens {{ agent = {ROOT_TOKEN:?} dns = {:?} }}",
+            self.dns_token
+        ));
+        let flags = [&acl, "-hcl=connect { sidecars = true gateways = true }"];
+        let mut client =
+            Agent::start_member(self.directory.path(), "till", self.client_address, &[self.root.address], &flags);
+        client.wait_for_line("agent running!");
+        self.client = Some(client);
+    }
+
+    /// Kills both agents, and starts only the client agent again.
+    fn cut_power(&mut self, acl_settings: &str) {
+        self.server.take().into_iter().for_each(Agent::kill);
+        self.restart_client(acl_settings);
+    }
+
+    fn service_api(&self) -> Api {
+        Api { address: self.client_address, secret: self.service_token.clone() }
+    }
+
+    fn register(&self, name: &str, port: u16, proxy: &Value) {
+        let sidecar = json!({"Proxy": proxy, "Check": {"TTL": "1h", "Status": "passing"}});
+        let service = json!({"Name": name, "Port": port, "Connect": {"SidecarService": sidecar}});
+        self.service_api().call_ok(&format!("PUT agent/service/register {service}"));
+    }
+
+    fn write_entry(&self, entry: &Value) {
+        self.root.call_ok(&format!("PUT config {entry}"));
+    }
+
+    fn set_intentions(&self, action_for_batch: &str) {
+        let sources = json!([{"Name": "batch", "Action": action_for_batch}, {"Name": "*", "Action": "allow"}]);
+        self.write_entry(&json!({"Kind": "service-intentions", "Name": "db", "Sources": sources}));
+    }
+
+    fn status(&self, port: u16) -> Option<u16> {
+        let mut connection = Connection::from_stream(TcpStream::connect((self.client_address, port)).ok()?).ok()?;
+        connection.send(b"GET / HTTP/1.1\r\nHost: db\r\n\r\n").ok()?;
+        Some(connection.read_response().ok()?.status)
+    }
+
+    fn wait_for_status(&self, port: u16, status: u16) {
+        eventually(&format!("status {status} at port {port}"), || self.status(port) == Some(status));
+    }
+
+    fn look_up(&self, service: &str) -> String {
+        dig(self.client.as_ref().expect("a client agent"), &format!("{service}.service.consul"))
+    }
+
+    fn saved_files(&self) -> Vec<PathBuf> {
+        let entries = fs::read_dir(self.directory.path().join("till/last-known")).into_iter().flatten();
+        entries
+            .map(|entry| entry.expect("a readable directory").path())
+            .filter(|path| path.extension().is_none())
+            .collect()
+    }
+
+    fn has_saved(&self, text: &str) -> bool {
+        let contents = self.saved_files().into_iter().filter_map(|path| fs::read(path).ok());
+        contents.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).any(|content| content.contains(text))
+    }
+}
+
+#[test]
+fn proxies_and_gateways_apply_their_last_intentions_until_a_server_returns() {
+    let mut shop = Shop::start();
+    let listener = json!({"Port": GATEWAY_PORT, "Protocol": "http", "Services": [{"Name": "db", "Hosts": ["db"]}]});
+    shop.write_entry(&json!({"Kind": "ingress-gateway", "Name": "edge", "Listeners": [listener]}));
+    let gateway = json!({"Name": "edge", "Kind": "ingress-gateway", "Address": shop.client_address});
+    shop.service_api().call_ok(&format!("PUT agent/service/register {gateway}"));
+    shop.wait_for_status(GATEWAY_PORT, 200);
+    shop.set_intentions("deny");
+    shop.wait_for_status(BATCH_PORT, 403);
+
+    shop.cut_power("");
+
+    [WEB_PORT, GATEWAY_PORT].into_iter().for_each(|port| shop.wait_for_status(port, 200));
+    assert_eq!(shop.status(BATCH_PORT), Some(403));
+    shop.client.as_mut().unwrap().wait_for_line("proxies are using saved data");
+    assert!(shop.has_saved("PRIVATE KEY") && !shop.has_saved(&shop.service_token));
+    for path in shop.saved_files() {
+        assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o777, 0o600);
+    }
+
+    shop.start_server();
+    shop.set_intentions("allow");
+    shop.wait_for_status(BATCH_PORT, 200);
+}
+
+#[test]
+fn dns_answers_for_local_and_known_services_that_its_token_may_read() {
+    let mut shop = Shop::start();
+    let printer = json!({"Node": "printer", "Address": "192.0.2.7", "Service": {"Service": "ipp"}});
+    shop.root.call_ok(&format!("PUT catalog/register {printer}"));
+    let accessor =
+        Api { secret: shop.dns_token.clone(), ..shop.root }.call_ok("GET acl/token/self")["AccessorID"].take();
+    eventually("saved instance", || shop.look_up("ipp") == "192.0.2.7" && shop.has_saved("192.0.2.7"));
+    eventually("saved permissions", || shop.has_saved(accessor.as_str().unwrap()));
+
+    shop.cut_power("");
+
+    eventually("local service", || shop.look_up("db") == shop.client_address.to_string());
+    assert_eq!(["ipp", "batch", "unknown"].map(|service| shop.look_up(service)), ["192.0.2.7", "", ""]);
+}
+
+#[test]
+fn deleting_a_token_removes_the_saved_intentions_of_its_proxies() {
+    let shop = Shop::start();
+    assert!(shop.has_saved("service-intentions"));
+    shop.root.delete_token(&shop.service_api());
+    eventually("removed intentions", || !shop.has_saved("service-intentions"));
+}
+
+#[test]
+fn the_down_policy_deny_erases_the_saved_data() {
+    let mut shop = Shop::start();
+    assert!(shop.has_saved("PRIVATE KEY"));
+    shop.cut_power(r#"down_policy = "deny""#);
+    assert_eq!((shop.saved_files(), shop.look_up("db")), (Vec::new(), String::new()));
+}
