@@ -89,7 +89,7 @@ fn http_requests_with_ambiguous_framing_never_reach_the_service() {
     assert_eq!(backend.request_count("POST"), 0);
     let echo =
         send(UPSTREAM_PORT, "Transfer-Encoding: chunked\r\nTrailer: sum\r\n", "3\r\nabc\r\n0\r\nsum: 7\r\n\r\n").text();
-    assert!(echo.ends_with("abc\r\n0\r\nsum: 7\r\n\r\n"), "{echo}");
+    assert!(echo.ends_with("abc\r\n0\r\nSum: 7\r\n\r\n"), "{echo}");
 }
 
 #[test]

@@ -35,11 +35,8 @@ fn serve_like_a_device(mut stream: TcpStream) -> io::Result<()> {
     stream.write_all(format!("{head}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{echo}", echo.len()).as_bytes())
 }
 
-/// Starts a mesh in which all [`PORTS`] lead to one device. The API gateway removes the prefix `/site` from paths, and
-/// the router of `api` removes `/camera`.
-fn start_mesh_with_device() -> Mesh {
-    let mesh = Mesh::with_gateways("");
-    let address = mesh.agent.address.to_string();
+/// Starts a device on the address of the mesh, and returns its port.
+fn start_device(mesh: &Mesh) -> u16 {
     let listener = TcpListener::bind((mesh.agent.address, 0)).expect("a free port");
     let port = listener.local_addr().expect("it is bound").port();
     thread::spawn(move || {
@@ -47,7 +44,17 @@ fn start_mesh_with_device() -> Mesh {
             thread::spawn(move || serve_like_a_device(stream));
         }
     });
-    mesh.register("api", "api", port, json!({}));
+    port
+}
+
+/// Starts a mesh in which all [`PORTS`] lead to a device. The API gateway removes the prefix `/site` from paths, and
+/// the router of `api` removes `/camera`.
+fn start_mesh_with_device() -> Mesh {
+    let mesh = Mesh::with_gateways("");
+    let address = mesh.agent.address.to_string();
+    mesh.register("api", "api", start_device(&mesh), json!({}));
+    // A terminating gateway must not connect to a local port that a sidecar protects, so it needs its own device.
+    let port = start_device(&mesh);
     let external = json!({"Node": "device", "Address": address, "Service": {"Service": "external", "Port": port}});
     mesh.write("PUT", "/v1/catalog/register", &external);
     for (kind, port) in [("ingress-gateway", 0), ("api-gateway", 0), ("terminating-gateway", TLS_GATEWAY_PORT)] {
