@@ -6,6 +6,7 @@
 mod backpressure;
 mod body;
 mod client_stream;
+mod connection_limit;
 mod deadline;
 mod http1_client;
 mod message;

@@ -13,16 +13,17 @@ use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode, Uri, Version};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tokio_util::io::InspectReader;
 
+use super::connection_limit::ConnectionLimiter;
 use super::http1_client::{Http1Sender, open_http1};
 use super::message::sanitize_response_head;
 use super::multiplexed::Multiplexed;
 use super::private::PrivatePools;
 use super::replay::Recording;
 use super::{Body, Deadline, host, is_upgrade, text_response, with_connection_close};
-use crate::counter::{ConcurrencyCounter, Slot};
+use crate::counter::Slot;
 
 /// The maximum number of concurrent requests per HTTP/2 connection. A server may set a lower limit.
 pub(crate) const STREAMS_PER_CONNECTION: usize = 100;
@@ -33,9 +34,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of times that a request is resent after a pooled connection turned out to be closed.
 const RESENDS_MAX: usize = 2;
 
-/// How long a request may wait for a free connection, and how many requests may wait.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
-const QUEUED_REQUESTS_MAX: usize = 1024;
+/// How long an unused private connection stays open although other requests wait for room. Authentication takes several
+/// requests on one connection.
+const PRIVATE_RESERVATION_TIME: Duration = Duration::from_secs(2);
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -187,18 +188,12 @@ impl Failure {
 }
 
 /// A pool of reusable connections. Dropping the pool closes each connection after its last response.
-#[derive(Default)]
 pub(crate) struct Pool {
     connections: Arc<Mutex<Connections>>,
     /// A lock that lets concurrent requests share one new HTTP/2 connection. It holds the time and error of the last
     /// failed connection attempt.
     opening: tokio::sync::Mutex<Option<(Instant, String)>>,
-    /// The open HTTP/1.1 connections, including those that are upgraded or closing.
-    sockets: Arc<ConcurrencyCounter>,
-    /// The requests that wait for an HTTP/1.1 connection.
-    queued: Arc<ConcurrencyCounter>,
-    /// A lock that serves those requests in the order of their arrival.
-    turn: tokio::sync::Mutex<()>,
+    limiter: Arc<ConnectionLimiter>,
     /// The maximum idle time of an HTTP/1.1 connection that is reused for a non-idempotent request.
     reuse_limit: Option<Duration>,
     /// Whether the pool belongs to one client, which needs the same connection for its next request.
@@ -215,13 +210,15 @@ impl PoolId {
 }
 
 #[derive(Default)]
-struct Connections {
+pub(super) struct Connections {
     /// The idle HTTP/1.1 connections, the most recently used one last.
     idle: Vec<(Instant, Http1Sender)>,
     /// The HTTP/2 connections. Each request in flight holds a reference.
-    shared: Vec<(Instant, Arc<Multiplexed>)>,
+    shared: Vec<(Instant, Arc<Multiplexed>, Option<Slot>)>,
     /// Signals that a connection was added to `idle`.
     returned: Arc<Notify>,
+    /// How long a connection must be unused before it is closed to make room for another one.
+    reservation: Duration,
     has_reaper: bool,
 }
 
@@ -252,15 +249,34 @@ impl Drop for Lease {
     }
 }
 
+impl Default for Pool {
+    fn default() -> Pool {
+        Pool::new(Arc::default(), None, false)
+    }
+}
+
 impl Pool {
+    fn new(limiter: Arc<ConnectionLimiter>, reuse_limit: Option<Duration>, is_private: bool) -> Pool {
+        let reservation = if is_private { PRIVATE_RESERVATION_TIME } else { Duration::ZERO };
+        let connections = Arc::new(Mutex::new(Connections { reservation, ..Connections::default() }));
+        limiter.add_pool(&connections);
+        Pool { connections, opening: Default::default(), limiter, reuse_limit, is_private }
+    }
+
     /// Creates a pool for connections to an application. Non-idempotent requests reuse only recently used connections.
     /// Many applications close a connection after 2 to 5 idle seconds, which could race with such a request.
     pub(crate) fn for_application() -> Pool {
-        Pool { reuse_limit: Some(Duration::from_secs(1)), ..Pool::default() }
+        Pool::new(Arc::default(), Some(Duration::from_secs(1)), false)
     }
 
-    pub(super) fn new_private() -> Pool {
-        Pool { is_private: true, ..Pool::default() }
+    /// Creates an empty pool that replaces this one. The connections of both pools count toward one limit.
+    pub(crate) fn new_successor(&self) -> Pool {
+        Pool::new(Arc::clone(&self.limiter), self.reuse_limit, self.is_private)
+    }
+
+    /// Creates a pool for one client. The connections of both pools count toward one limit.
+    pub(super) fn new_private(&self) -> Pool {
+        Pool::new(Arc::clone(&self.limiter), None, true)
     }
 
     pub(super) fn id(&self) -> PoolId {
@@ -318,12 +334,13 @@ impl Pool {
                 None => Ok((Box::pin(self.open_shared(to, limits)).await?, false)),
             };
         }
-        let available = match limits.max_connections {
-            Some(limit) => Box::pin(self.wait_in_queue(limit, outgoing)).await?,
-            None => match (!is_resend).then(|| self.lease_idle(outgoing, self.is_private)).flatten() {
-                Some(lease) => Available::Connection(lease),
-                None => Available::Socket(self.sockets.try_acquire_slot(None)),
-            },
+        // A private connection is reserved for its client, which therefore skips the queue.
+        let may_skip_queue = !is_resend && (self.is_private || limits.max_connections.is_none());
+        let idle = may_skip_queue.then(|| self.lease_idle(outgoing, self.is_private)).flatten();
+        let available = match (idle, limits.max_connections) {
+            (Some(lease), _) => Available::Connection(lease),
+            (None, Some(limit)) => Box::pin(self.wait_in_queue(limit, outgoing)).await?,
+            (None, None) => Available::Socket(self.limiter.open.try_acquire_slot(None)),
         };
         match available {
             Available::Connection(lease) => Ok((lease, true)),
@@ -348,17 +365,14 @@ impl Pool {
 
     /// Waits until an HTTP/1.1 connection is free, or fewer than `limit` connections are open.
     async fn wait_in_queue(&self, limit: usize, outgoing: &OutgoingRequest) -> Result<Available, &'static str> {
-        let queued = self.queued.try_acquire_slot(Some(QUEUED_REQUESTS_MAX));
-        let _queued = queued.ok_or("too many requests are waiting for a free connection")?;
         let available = async {
-            let _turn = self.turn.lock().await;
             tokio::select! {
                 biased;
                 lease = self.next_free_connection(outgoing) => Available::Connection(lease),
-                slot = self.sockets.acquire_slot(Some(limit)) => Available::Socket(Some(slot)),
+                slot = self.limiter.make_room(limit) => Available::Socket(Some(slot)),
             }
         };
-        timeout(QUEUE_TIMEOUT, available).await.map_err(|_| "timed out waiting for a free connection")
+        self.limiter.wait_in_queue(available).await
     }
 
     async fn next_free_connection(&self, outgoing: &OutgoingRequest) -> Lease {
@@ -385,12 +399,12 @@ impl Pool {
     /// least used connection, which queues the request.
     fn lease_shared(&self, limits: PoolLimits) -> Option<Lease> {
         let shared = &mut self.connections.lock().shared;
-        shared.retain(|(_, connection)| !connection.sender.is_closed());
+        shared.retain(|(_, connection, _)| !connection.sender.is_closed());
         let requests = |index: &usize| Arc::strong_count(&shared[*index].1) - 1;
-        let is_at_limit = limits.max_connections.is_some_and(|limit| shared.len() >= limit);
+        let is_at_limit = limits.max_connections.is_some_and(|limit| self.limiter.open.count() >= limit);
         let with_room = (0..shared.len()).find(|index| requests(index) < shared[*index].1.capacity());
         let index = with_room.or_else(|| (0..shared.len()).min_by_key(requests).filter(|_| is_at_limit))?;
-        let (used, connection) = &mut shared[index];
+        let (used, connection, _) = &mut shared[index];
         *used = Instant::now();
         Some(Lease::Http2(Arc::clone(connection)))
     }
@@ -406,16 +420,35 @@ impl Pool {
         if let Some((_, error)) = last_failure.as_ref().filter(|(at, _)| *at > queued) {
             return Err(error.clone());
         }
-        let opened = async { Multiplexed::open(to.connect(limits.connect_timeout).await?).await };
-        let opened = Arc::new(opened.await.inspect_err(|error| *last_failure = Some((Instant::now(), error.clone())))?);
+        let opened = async {
+            let slot = match limits.max_connections {
+                Some(limit) => Some(self.limiter.wait_in_queue(self.limiter.make_room(limit)).await?),
+                None => self.limiter.open.try_acquire_slot(None),
+            };
+            Ok::<_, String>((Arc::new(Multiplexed::open(to.connect(limits.connect_timeout).await?).await?), slot))
+        };
+        let (opened, slot) = opened.await.inspect_err(|error| *last_failure = Some((Instant::now(), error.clone())))?;
         let mut connections = self.connections.lock();
-        connections.shared.push((Instant::now(), Arc::clone(&opened)));
+        connections.shared.push((Instant::now(), Arc::clone(&opened), slot));
         connections.start_reaper(&self.connections);
         Ok(Lease::Http2(opened))
     }
 }
 
 impl Connections {
+    /// Closes the oldest connection that is neither in use nor reserved. Returns whether there was one.
+    pub(super) fn close_one_unused(&mut self) -> bool {
+        let is_free = |used: &Instant| used.elapsed() >= self.reservation;
+        if let Some(index) = self.idle.iter().position(|(used, sender)| is_free(used) && sender.is_ready()) {
+            self.idle.remove(index);
+            return true;
+        }
+        let unused = self.shared.iter().position(|(used, connection, _)| {
+            connection.sender.is_closed() || is_free(used) && Arc::strong_count(connection) == 1
+        });
+        unused.map(|index| self.shared.remove(index)).is_some()
+    }
+
     /// Starts the task that closes unused connections. The task ends with the last connection, so an idle proxy has no
     /// timer.
     fn start_reaper(&mut self, pool: &Arc<Mutex<Connections>>) {
@@ -438,7 +471,7 @@ impl Connections {
     /// Closes the connections that have been unused for too long. Returns whether any connection remains.
     fn reap(&mut self) -> bool {
         self.idle.retain(|(used, _)| used.elapsed() < IDLE_TIMEOUT);
-        self.shared.retain(|(used, sender)| used.elapsed() < IDLE_TIMEOUT || Arc::strong_count(sender) > 1);
+        self.shared.retain(|(used, sender, _)| used.elapsed() < IDLE_TIMEOUT || Arc::strong_count(sender) > 1);
         self.has_reaper = !self.idle.is_empty() || !self.shared.is_empty();
         self.has_reaper
     }

@@ -9,11 +9,13 @@ use agent_runtime::env::{BoxFuture, Stream};
 use hyper::{Request, Response};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, DuplexStream, duplex};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::{Body, Connect, OutgoingRequest, Pool, PoolLimits};
+use super::{Body, Connect, OutgoingRequest, Pool, PoolLimits, PrivatePools};
 
 const SECOND: Duration = Duration::from_secs(1);
+
+const KEEPS_ALIVE: Behavior = Behavior::Responds("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
 
 #[derive(Clone, Copy)]
 enum Behavior {
@@ -27,6 +29,26 @@ struct Service {
     behavior: Behavior,
     pool: Pool,
     accepted: AtomicUsize,
+}
+
+impl Service {
+    fn new(behavior: Behavior) -> Service {
+        Service { behavior, pool: Pool::for_application(), accepted: AtomicUsize::new(0) }
+    }
+
+    /// Sends a request through `pool` with a limit of one connection. Returns `None` if the request fails.
+    async fn send_with_limit(&self, pool: &Pool, client: Option<&PrivatePools>) -> Option<Response<Body>> {
+        let mut head = Request::new(()).into_parts().0;
+        if let Some(client) = client {
+            head.extensions.insert(client.clone());
+        }
+        let outgoing = OutgoingRequest::new(head, Body::default(), self.protocol(), "api", None);
+        pool.send(self, PoolLimits { connect_timeout: SECOND, max_connections: Some(1) }, &outgoing).await.ok()
+    }
+
+    fn protocol(&self) -> Protocol {
+        if matches!(self.behavior, Behavior::TenStreams) { Protocol::Http2 } else { Protocol::Http }
+    }
 }
 
 impl Connect for Service {
@@ -61,8 +83,8 @@ async fn serve_http1(stream: DuplexStream, response: &str) {
 
 /// Sends concurrent requests. Returns how many got a response within a minute, and how many connections were opened.
 async fn send_concurrently(behavior: Behavior, max_connections: Option<usize>, count: usize) -> (usize, usize) {
-    let service = Arc::new(Service { behavior, pool: Pool::for_application(), accepted: AtomicUsize::new(0) });
-    let protocol = if matches!(behavior, Behavior::TenStreams) { Protocol::Http2 } else { Protocol::Http };
+    let service = Arc::new(Service::new(behavior));
+    let protocol = service.protocol();
     let mut requests = JoinSet::new();
     for _ in 0..count {
         let service = Arc::clone(&service);
@@ -90,12 +112,53 @@ async fn a_low_stream_limit_does_not_override_the_connection_limit() {
 
 #[tokio::test(start_paused = true)]
 async fn queued_requests_share_the_only_allowed_connection() {
-    let behavior = Behavior::Responds("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
-    assert_eq!(send_concurrently(behavior, Some(1), 8).await, (8, 1));
+    assert_eq!(send_concurrently(KEEPS_ALIVE, Some(1), 8).await, (8, 1));
 }
 
 #[tokio::test(start_paused = true)]
 async fn queued_requests_do_not_reuse_a_connection_after_connection_close() {
     let behavior = Behavior::Responds("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n");
     assert_eq!(send_concurrently(behavior, Some(1), 8).await, (8, 8));
+}
+
+#[tokio::test(start_paused = true)]
+async fn private_connections_count_toward_the_connection_limit() {
+    for behavior in [KEEPS_ALIVE, Behavior::TenStreams] {
+        let (service, alice, bob) = (Service::new(behavior), PrivatePools::default(), PrivatePools::default());
+        let unfinished = service.send_with_limit(&service.pool, Some(&alice)).await.unwrap();
+        assert!(service.send_with_limit(&service.pool, Some(&bob)).await.is_none());
+        assert!(service.send_with_limit(&service.pool, None).await.is_none());
+        assert_eq!(service.accepted.load(Ordering::Relaxed), 1);
+
+        drop(unfinished);
+        let started = Instant::now();
+        for client in [None, Some(&bob)] {
+            assert!(service.send_with_limit(&service.pool, client).await.is_some());
+        }
+        assert!(started.elapsed() < SECOND * 3);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiting_request_does_not_interrupt_the_authentication_of_a_private_connection() {
+    let (service, alice) = (Service::new(KEEPS_ALIVE), PrivatePools::default());
+    let authenticated = async {
+        for _ in 0..3 {
+            assert!(service.send_with_limit(&service.pool, Some(&alice)).await.is_some());
+            sleep(SECOND).await;
+        }
+        assert_eq!(service.accepted.load(Ordering::Relaxed), 1);
+    };
+    let ((), waiting) = tokio::join!(biased; authenticated, service.send_with_limit(&service.pool, None));
+    assert!(waiting.is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_connections_of_a_replaced_pool_count_toward_the_connection_limit() {
+    let service = Service::new(KEEPS_ALIVE);
+    let unfinished = service.send_with_limit(&service.pool, None).await.unwrap();
+    let successor = service.pool.new_successor();
+    assert!(service.send_with_limit(&successor, None).await.is_none());
+    drop(unfinished);
+    assert!(service.send_with_limit(&successor, None).await.is_some());
 }

@@ -41,7 +41,7 @@ impl PrivatePools {
         if pools.len() == POOLS_MAX {
             pools.remove(0);
         }
-        let pool = Arc::new(Pool::new_private());
+        let pool = Arc::new(shared.new_private());
         pools.push((shared.id(), Arc::clone(&pool)));
         pool
     }

@@ -41,6 +41,11 @@ impl LocalService {
         LocalService { address, config, pool: Pool::for_application(), log: WarningRateLimiter::default() }
     }
 
+    /// The same service with another address or other settings. Open connections still count toward its limit.
+    pub fn reconfigured(&self, address: Arc<dyn Connect>, config: InboundSettings) -> LocalService {
+        LocalService { address, config, pool: self.pool.new_successor(), log: WarningRateLimiter::default() }
+    }
+
     pub async fn connect(&self, settings: &InboundSettings) -> Result<Box<dyn Stream>, String> {
         self.address.connect(settings.connect_timeout.unwrap_or(CONNECT_TIMEOUT)).await
     }

@@ -47,7 +47,8 @@ impl InboundProxy {
 
     /// Changes the address and the settings of the service for new requests and new TCP connections.
     pub fn reconfigure(&self, service: Arc<dyn Connect>, config: InboundSettings) {
-        *self.local.lock() = Arc::new(LocalService::new(service, config));
+        let mut local = self.local.lock();
+        *local = Arc::new(local.reconfigured(service, config));
     }
 
     fn local_service(&self) -> Arc<LocalService> {

@@ -1,7 +1,7 @@
 //! An HTTP/1.1 service that echoes each request in its response.
 //!
 //! `/drop` closes the connection instead, `/hang` never responds, `/bytes/N` sends N bytes, and `/count` responds with
-//! the length of the request body.
+//! the length of the request body. `/events` sends chunks forever, and `/upgrade` switches to echoing raw bytes.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -20,6 +20,8 @@ pub struct State {
     /// The method and target of each request.
     requests: Mutex<Vec<String>>,
     pub connections: AtomicUsize,
+    /// The number of connections that have ended.
+    pub closed_connections: AtomicUsize,
     /// Whether every response has status 500.
     pub is_failing: AtomicBool,
     /// Whether `/bytes/N` has had to wait for its reader.
@@ -39,7 +41,10 @@ impl Backend {
             for stream in listener.incoming().flatten() {
                 state.connections.fetch_add(1, Ordering::Relaxed);
                 let (state, id) = (Arc::clone(&state), id.clone());
-                thread::spawn(move || serve(stream, &id, &state));
+                thread::spawn(move || {
+                    let _ = serve(stream, &id, &state);
+                    state.closed_connections.fetch_add(1, Ordering::Relaxed);
+                });
             }
         });
         backend
@@ -71,6 +76,11 @@ fn serve(mut stream: TcpStream, id: &str, state: &State) -> io::Result<()> {
         match path {
             "/drop" => return Ok(()),
             "/hang" => return reader.read(&mut [0]).map(drop),
+            "/events" => return send_events(&mut stream),
+            "/upgrade" => {
+                stream.write_all(b"HTTP/1.1 101 Switching\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")?;
+                return io::copy(&mut reader, &mut stream).map(drop);
+            }
             "/keys" => echo.clone_from(&state.keys.lock().expect("no thread panics")),
             _ => {}
         }
@@ -92,6 +102,16 @@ fn read_until_empty_line(reader: &mut impl BufRead) -> io::Result<String> {
         }
     }
     Ok(block)
+}
+
+/// Sends the chunk `tick` ten times a second, until the connection closes.
+fn send_events(stream: &mut TcpStream) -> io::Result<()> {
+    stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")?;
+    stream.set_read_timeout(Some(Duration::from_millis(100)))?;
+    while stream.read(&mut [0]).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
+        stream.write_all(b"4\r\ntick\r\n")?;
+    }
+    Ok(())
 }
 
 fn send_bytes(stream: &mut TcpStream, mut remaining: usize, state: &State) -> io::Result<()> {

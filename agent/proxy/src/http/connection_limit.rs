@@ -1,0 +1,72 @@
+//! Enforces one connection limit across all pools that lead to the same service.
+//!
+//! A service has several pools if clients need private connections, and while a replaced pool finishes its requests.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::timeout;
+
+use super::pool::Connections;
+use crate::counter::{ConcurrencyCounter, Slot};
+
+/// How long a request may wait for a free connection, and how many requests may wait.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
+const QUEUED_REQUESTS_MAX: usize = 1024;
+
+/// How often the first waiting request looks for an unused connection that can be closed to make room.
+const RECLAIM_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Counts the connections of a group of pools, and queues the requests that wait for one.
+#[derive(Default)]
+pub(super) struct ConnectionLimiter {
+    /// The open connections. An HTTP/1.1 connection counts until it is closed, and an HTTP/2 connection until it accepts
+    /// no more requests.
+    pub open: Arc<ConcurrencyCounter>,
+    /// The requests that wait for a connection.
+    pub queued: Arc<ConcurrencyCounter>,
+    /// A lock that serves those requests in the order of their arrival.
+    turn: tokio::sync::Mutex<()>,
+    pools: Mutex<Vec<Weak<Mutex<Connections>>>>,
+}
+
+impl ConnectionLimiter {
+    pub fn add_pool(&self, pool: &Arc<Mutex<Connections>>) {
+        let mut pools = self.pools.lock();
+        pools.retain(|known| known.strong_count() > 0);
+        pools.push(Arc::downgrade(pool));
+    }
+
+    /// Waits for `available` after all earlier requests have been served.
+    pub async fn wait_in_queue<T>(&self, available: impl Future<Output = T>) -> Result<T, &'static str> {
+        let queued = self.queued.try_acquire_slot(Some(QUEUED_REQUESTS_MAX));
+        let _queued = queued.ok_or("too many requests are waiting for a free connection")?;
+        let served = async {
+            let _turn = self.turn.lock().await;
+            available.await
+        };
+        timeout(QUEUE_TIMEOUT, served).await.map_err(|_| "timed out waiting for a free connection")
+    }
+
+    /// Waits until fewer than `limit` connections are open, and closes unused connections to get there.
+    pub async fn make_room(&self, limit: usize) -> Slot {
+        loop {
+            if let Some(slot) = self.open.try_acquire_slot(Some(limit)) {
+                return slot;
+            }
+            self.close_one_unused_connection();
+            if let Ok(slot) = timeout(RECLAIM_INTERVAL, self.open.acquire_slot(Some(limit))).await {
+                return slot;
+            }
+        }
+    }
+
+    fn close_one_unused_connection(&self) {
+        for pool in self.pools.lock().iter().filter_map(Weak::upgrade) {
+            if pool.lock().close_one_unused() {
+                return;
+            }
+        }
+    }
+}
