@@ -40,6 +40,11 @@ impl HttpSource {
     pub fn external_instances(&self, service: &str) -> BlockingQuery<Vec<Endpoint>> {
         self.0.request(get_call("/v1/health/service", service), decode_instances).watch()
     }
+
+    /// Watches the instances of such a service that match `filter`, and whose nodes have failed.
+    pub fn failed_external_instances(&self, service: &str, filter: &str) -> BlockingQuery<Vec<Endpoint>> {
+        self.0.request(get_call("/v1/health/service", service), decode_failed_instances).filter(filter).watch()
+    }
 }
 
 impl ProxySource for HttpSource {

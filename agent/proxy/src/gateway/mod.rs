@@ -40,6 +40,9 @@ pub trait GatewaySource: Send + Sync {
     /// Watches the non-critical instances of a service that is outside the mesh.
     fn external_instances(&self, service: &str) -> BlockingQuery<Vec<Endpoint>>;
 
+    /// Watches the instances of such a service whose nodes have failed.
+    fn failed_external_instances(&self, service: &str) -> BlockingQuery<Vec<Endpoint>>;
+
     /// Watches a leaf certificate that is newly signed, so that it has the gateway's current DNS names.
     fn listener_certificate(&self, gateway: &str) -> BlockingQuery<LeafCertificate>;
 

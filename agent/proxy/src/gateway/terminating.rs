@@ -25,6 +25,7 @@ use super::{Gateway, Snapshots};
 use crate::http::Connect;
 use crate::inbound::InboundProxy;
 use crate::listener::{self, Caller, DRAIN_TIMEOUT, Shutdown, ShutdownGuard};
+use crate::node_failure::NodeFailure;
 use crate::source::{latest_value, next_value};
 use crate::{Context, Endpoint, HANDSHAKE_TIMEOUT};
 
@@ -75,9 +76,17 @@ struct LinkedService {
 /// new TLS settings too.
 struct RunningProxy {
     target: Arc<Target>,
-    instances: watch::Receiver<Option<Arc<[Endpoint]>>>,
+    instances: watch::Receiver<Option<Instances>>,
     _task: JoinSet<()>,
 }
+
+/// An instance of a linked service. It outlives changes to the other instances.
+struct ExternalInstance {
+    endpoint: Endpoint,
+    node_failure: NodeFailure,
+}
+
+type Instances = Arc<[Arc<ExternalInstance>]>;
 
 /// Where a proxy forwards its traffic.
 struct Target {
@@ -193,14 +202,27 @@ async fn publish_instances(
     gateway: Arc<Gateway>,
     service: String,
     target: Arc<Target>,
-    tx: watch::Sender<Option<Arc<[Endpoint]>>>,
+    tx: watch::Sender<Option<Instances>>,
 ) {
     let (mut query, name) = (gateway.source.external_instances(&service), format!("instances of {service}"));
     loop {
-        let instances: Arc<[Endpoint]> = next_value(&mut query, &name).await.into();
-        if tx.send_replace(Some(Arc::clone(&instances))).is_some_and(|before| before != instances) {
-            // Pooled connections may lead to an instance that is gone.
-            target.reset_connection_pool(None);
+        let endpoints = next_value(&mut query, &name).await;
+        let before = tx.borrow().clone();
+        if before.as_ref().is_some_and(|before| before.iter().map(|known| &known.endpoint).eq(&endpoints)) {
+            continue;
+        }
+        let instance = |endpoint: &Endpoint| {
+            let known = before.as_ref().and_then(|before| before.iter().find(|known| known.endpoint == *endpoint));
+            let new =
+                || Arc::new(ExternalInstance { endpoint: endpoint.clone(), node_failure: NodeFailure::default() });
+            known.map_or_else(new, Arc::clone)
+        };
+        tx.send_replace(Some(endpoints.iter().map(instance).collect()));
+        let Some(before) = before else { continue };
+        // Pooled connections may lead to an instance that is gone.
+        target.reset_connection_pool(None);
+        for unlisted in before.iter().filter(|known| !endpoints.contains(&known.endpoint)) {
+            unlisted.node_failure.watch(gateway.source.failed_external_instances(&service), &unlisted.endpoint);
         }
     }
 }
@@ -218,7 +240,7 @@ impl Connect for UnlinkedService {
 struct ExternalService {
     gateway: Arc<Gateway>,
     link: Link,
-    instances: watch::Receiver<Option<Arc<[Endpoint]>>>,
+    instances: watch::Receiver<Option<Instances>>,
     tls: ReloadingTlsConfig<Arc<ClientConfig>>,
 }
 
@@ -231,8 +253,8 @@ impl Connect for ExternalService {
             let (earlier, later) = instances.split_at(first);
             let mut failure = "the service has no healthy instance".to_owned();
             for instance in later.iter().chain(earlier).take(INSTANCE_ATTEMPTS_MAX) {
-                match self.open(instance, timeout).await {
-                    Ok(stream) => return Ok(stream),
+                match instance.node_failure.unless_failed(self.open(&instance.endpoint, timeout)).await {
+                    Ok(stream) => return Ok(instance.node_failure.guard(stream)),
                     Err(error) => failure = error,
                 }
             }

@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::node_failure::NodeFailure;
 use crate::Upstream;
 use crate::http::Pool;
+use crate::node_failure::NodeFailure;
 use crate::source::{Endpoint, ProxySource, latest_value, log_failure, next_value, reports_offline_site};
 
 type Instances = Arc<[Arc<Instance>]>;

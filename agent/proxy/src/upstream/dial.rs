@@ -11,9 +11,9 @@ use rustls::pki_types::{IpAddr, Ipv4Addr, ServerName};
 use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
 
-use super::node_failure::{NODE_FAILED_MESSAGE, NodeFailure};
-use super::revocable::RevocableStream;
 use crate::http::Connect;
+use crate::node_failure::NodeFailure;
+use crate::revocable::RevocableStream;
 use crate::source::reports_offline_site;
 use crate::{Context, Endpoint, HANDSHAKE_TIMEOUT, TLS_BUFFER_LIMIT};
 
@@ -35,11 +35,7 @@ impl Connect for MeshDialer<'_> {
     fn connect(&self, timeout: Duration) -> BoxFuture<'_, Result<Box<dyn Stream>, String>> {
         Box::pin(async move {
             let address = join_host_port(&self.endpoint.host, self.endpoint.port);
-            let opened = tokio::select! {
-                biased;
-                () = self.node_failure.until_failed() => Err(NODE_FAILED_MESSAGE.to_owned()),
-                opened = self.open(&address, timeout) => opened,
-            };
+            let opened = self.node_failure.unless_failed(self.open(&address, timeout)).await;
             opened.map_err(|error| format!("{address} for {}: {error}", self.destination.service))
         })
     }
@@ -49,8 +45,7 @@ impl MeshDialer<'_> {
     async fn open(&self, address: &str, timeout: Duration) -> Result<Box<dyn Stream>, String> {
         let identity = &self.context.identity;
         let tls = identity.current_tls_config().await?;
-        let stream = self.dial(address, timeout).await?;
-        let stream = RevocableStream::new(stream, self.node_failure.until_failed(), NODE_FAILED_MESSAGE);
+        let stream = self.node_failure.guard(self.dial(address, timeout).await?);
         let handshake = TlsConnector::from(Arc::clone(&tls.outgoing)).connect(self.server_name(), stream);
         let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
         let mut secured = handshake.map_err(|_| "the TLS handshake timed out")?.map_err(|error| error.to_string())?;

@@ -4,9 +4,7 @@ mod attempts;
 mod destinations;
 mod dial;
 mod limits;
-mod node_failure;
 mod request;
-mod revocable;
 
 use std::sync::Arc;
 

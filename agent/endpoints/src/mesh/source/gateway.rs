@@ -20,6 +20,10 @@ impl GatewaySource for AgentSource {
         self.save_instances(&["external instances", service], self.forwarded.external_instances(service))
     }
 
+    fn failed_external_instances(&self, service: &str) -> BlockingQuery<Vec<Endpoint>> {
+        self.forwarded.failed_external_instances(service, &self.other_nodes_filter())
+    }
+
     /// Watches the leaf certificate of a gateway's listeners. The query has its own cache, because the agent's cache
     /// may hold a certificate with outdated names.
     fn listener_certificate(&self, gateway: &str) -> BlockingQuery<LeafCertificate> {

@@ -75,6 +75,12 @@ impl AgentSource {
         }
     }
 
+    /// The filter that omits this node from a query for failed nodes. After a network outage, the catalog briefly lists
+    /// this node as failed, although its own connections still work.
+    fn other_nodes_filter(&self) -> String {
+        format!("Node.Node != {:?}", self.api.identity.node_name)
+    }
+
     fn is_local(&self, datacenter: &str) -> bool {
         datacenter.is_empty() || datacenter == self.api.identity.datacenter
     }
@@ -192,8 +198,7 @@ impl ProxySource for AgentSource {
     fn failed_instances(&self, destination: &Destination) -> BlockingQuery<Vec<Endpoint>> {
         let mut destination = destination.clone();
         if destination.peer.is_empty() && self.is_local(&destination.datacenter) {
-            // After a network outage, the catalog briefly lists this node as failed. Its own connections still work.
-            let others = format!("Node.Node != {:?}", self.api.identity.node_name);
+            let others = self.other_nodes_filter();
             destination.filter = match destination.filter.as_str() {
                 "" => others,
                 filter => format!("({filter}) and {others}"),

@@ -9,43 +9,129 @@ use tokio::time::Instant;
 use super::ingress::ingress_gateway_entry;
 use super::*;
 
-#[test]
-fn requests_to_a_drained_node_continue_until_the_node_fails() {
-    let (mesh, data) = (Mesh::with_gateways(""), tempfile::tempdir().unwrap());
+/// The upstream port for the service behind the terminating gateway.
+const EXTERNAL_UPSTREAM_PORT: u16 = 9192;
+
+/// The ports that parse HTTP: an upstream, an ingress gateway, and an upstream that leads to a terminating gateway.
+const HTTP_PORTS: [u16; 3] = [UPSTREAM_PORT, HTTP_GATEWAY_PORT, EXTERNAL_UPSTREAM_PORT];
+
+/// Two nodes. The first runs the caller and the gateways, and the other one runs the services.
+struct TwoNodes {
+    mesh: Mesh,
+    other: Mesh,
+    /// The service with a sidecar.
+    api: Backend,
+    /// The service behind the terminating gateway.
+    external: Backend,
+    _data: TempDir,
+}
+
+fn start_two_nodes() -> TwoNodes {
+    let (mesh, data) = (Mesh::with_gateways(""), tempfile::tempdir().expect("a temporary directory"));
     let sidecars = ["-hcl=connect { sidecars = true }"];
     let mut agent = Agent::start_member(data.path(), "c1", unique_address(), &[mesh.agent.address], &sidecars);
     agent.wait_for_line("Adding server");
     let other = Mesh { agent };
-    let backend = other.add_instance("api", "api");
-    mesh.register_caller(&[mesh.upstream_definition("api", UPSTREAM_PORT)]);
+    let (api, external) = (other.add_instance("api", "api"), Backend::start(other.agent.address, "external"));
+    other.write("PUT", "/v1/agent/service/register", &json!({"Name": "external", "Port": external.port}));
+    mesh.register_caller(&[
+        mesh.upstream_definition("api", UPSTREAM_PORT),
+        mesh.upstream_definition("external", EXTERNAL_UPSTREAM_PORT),
+    ]);
+    let address = mesh.agent.address.to_string();
+    let exit = json!({"Kind": "terminating-gateway", "Name": "exit", "Address": address, "Port": TLS_GATEWAY_PORT});
+    mesh.write("PUT", "/v1/agent/service/register", &exit);
+    mesh.write_config_entry(
+        &json!({"Kind": "terminating-gateway", "Name": "exit", "Services": [{"Name": "external"}]}),
+    );
     mesh.register_gateway("ingress-gateway", 0);
     mesh.write_config_entry(&ingress_gateway_entry(json!([
         {"Port": HTTP_GATEWAY_PORT, "Protocol": "http", "Services": [{"Name": "api", "Hosts": ["*"]}]},
         {"Port": TCP_GATEWAY_PORT, "Services": [{"Name": "api"}]},
     ])));
-    let start = |port: u16, request: &str| {
+    for port in HTTP_PORTS.into_iter().chain([TCP_GATEWAY_PORT]) {
         mesh.wait_for_status(port, "api", "/", 200);
-        let mut connection = mesh.open(port).unwrap();
-        connection.send(request.as_bytes()).unwrap();
+    }
+    TwoNodes { mesh, other, api, external, _data: data }
+}
+
+impl TwoNodes {
+    fn start_request(&self, port: u16, request: &str) -> Connection {
+        let mut connection = self.mesh.open(port).expect("the port is open");
+        connection.send(request.as_bytes()).expect("the proxy reads");
         connection
-    };
-    let [mut sidecar, mut gateway, mut tcp] = [UPSTREAM_PORT, HTTP_GATEWAY_PORT, TCP_GATEWAY_PORT]
-        .map(|port| start(port, "POST /hang HTTP/1.1\r\nHost: api\r\n\r\n"));
-    let mut upload = start(UPSTREAM_PORT, "POST /count HTTP/1.1\r\nHost: api\r\nContent-Length: 2\r\n\r\na");
-    poll_until(AGENT_TIMEOUT, "all requests at the service", || {
-        (backend.request_count("POST /hang") == 3 && backend.state.is_counting.load(Ordering::Relaxed)).then_some(())
+    }
+
+    /// Starts an upload to each service, runs `unlist`, and expects both uploads to finish afterwards.
+    fn expect_uploads_to_outlive(&self, unlist: impl FnOnce()) {
+        let ports = [UPSTREAM_PORT, EXTERNAL_UPSTREAM_PORT];
+        let first_half = "POST /count HTTP/1.1\r\nHost: api\r\nContent-Length: 2\r\n\r\na";
+        let uploads = ports.map(|port| self.start_request(port, first_half));
+        for backend in [&self.api, &self.external] {
+            poll_until(AGENT_TIMEOUT, "an upload", || backend.state.is_counting.load(Ordering::Relaxed).then_some(()));
+        }
+        unlist();
+        for (port, mut upload) in ports.into_iter().zip(uploads) {
+            self.mesh.wait_for_status(port, "api", "/", 503);
+            upload.send(b"b").expect("the connection is open");
+            assert_eq!(upload.read_response().expect("a response").text(), "2", "{port}");
+        }
+    }
+
+    /// Stops the other agent. A stopped process closes no connection, like a host without power.
+    fn fail_other_node(&self) {
+        self.other.agent.signal(Signal::STOP);
+    }
+}
+
+#[test]
+fn requests_to_a_drained_node_continue_until_the_node_fails() {
+    let nodes = start_two_nodes();
+    let start = |port| nodes.start_request(port, "POST /hang HTTP/1.1\r\nHost: api\r\n\r\n");
+    let (requests, mut tcp) = (HTTP_PORTS.map(start), start(TCP_GATEWAY_PORT));
+    poll_until(AGENT_TIMEOUT, "all requests at the services", || {
+        (nodes.api.request_count("POST /hang") + nodes.external.request_count("POST /hang") == 4).then_some(())
     });
 
-    other.write("PUT", "/v1/agent/maintenance?enable=true", &json!({}));
-    mesh.wait_for_status(UPSTREAM_PORT, "api", "/", 503);
-    upload.send(b"b").unwrap();
-    assert_eq!(upload.read_response().unwrap().text(), "2");
+    nodes.expect_uploads_to_outlive(|| nodes.other.write("PUT", "/v1/agent/maintenance?enable=true", &json!({})));
 
-    // A stopped process closes no connection, like a host without power.
-    other.agent.signal(Signal::STOP);
-    assert_eq!(sidecar.read_response().unwrap().status, 502);
-    assert_eq!(gateway.read_response().unwrap().status, 502);
+    nodes.fail_other_node();
+    assert_eq!(requests.map(|mut request| request.read_response().unwrap().status), [502; 3]);
     assert_eq!(tcp.read_response().err().map(|error| error.kind()), Some(io::ErrorKind::UnexpectedEof));
+}
+
+#[test]
+fn a_deregistered_instance_finishes_its_requests() {
+    let nodes = start_two_nodes();
+    nodes.expect_uploads_to_outlive(|| {
+        for id in ["api", "external"] {
+            nodes.other.write("PUT", &format!("/v1/agent/service/deregister/{id}"), &json!({}));
+        }
+    });
+}
+
+#[test]
+fn streaming_responses_and_upgraded_connections_end_when_their_node_fails() {
+    let nodes = start_two_nodes();
+    let mut connections = Vec::new();
+    for port in HTTP_PORTS {
+        let mut events = nodes.start_request(port, "GET /events HTTP/1.1\r\nHost: api\r\n\r\n");
+        assert_eq!(events.read_response_head().unwrap().status, 200, "{port}");
+        let upgrade = "GET /upgrade HTTP/1.1\r\nHost: api\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
+        let mut upgraded = nodes.start_request(port, upgrade);
+        assert_eq!(upgraded.read_response_head().unwrap().status, 101, "{port}");
+        upgraded.send(b"4\r\ntick\r\n").unwrap();
+        for mut connection in [events, upgraded] {
+            assert_eq!(connection.read_chunk().unwrap(), b"tick", "{port}");
+            connections.push((port, connection));
+        }
+    }
+
+    nodes.fail_other_node();
+    for (port, mut connection) in connections {
+        let end = poll_until(AGENT_TIMEOUT, "the end of a stream", || connection.read_chunk().err());
+        assert_eq!(end.kind(), io::ErrorKind::UnexpectedEof, "{port}");
+    }
 }
 
 #[test]

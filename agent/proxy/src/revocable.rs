@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use agent_runtime::env::{BoxFuture, Stream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-pub(super) struct RevocableStream {
+pub(crate) struct RevocableStream {
     stream: Box<dyn Stream>,
     /// The future that resolves when the connection must end; `None` once it has resolved.
     revoked: Option<BoxFuture<'static, ()>>,

@@ -5,14 +5,16 @@
 //! requests. A second query tells these cases apart. It runs only while such an instance is still in use.
 
 use agent_api::BlockingQuery;
+use agent_runtime::env::Stream;
 use tokio::sync::watch;
 
+use crate::revocable::RevocableStream;
 use crate::source::{Endpoint, next_value};
 
-pub(super) const NODE_FAILED_MESSAGE: &str = "the node of the instance has failed";
+const NODE_FAILED_MESSAGE: &str = "the node of the instance has failed";
 
 /// Tells the connections of one instance that its node has failed.
-pub(super) struct NodeFailure {
+pub(crate) struct NodeFailure {
     tx: watch::Sender<bool>,
     /// Keeps the channel open for as long as the instance exists.
     rx: watch::Receiver<bool>,
@@ -26,8 +28,22 @@ impl Default for NodeFailure {
 }
 
 impl NodeFailure {
+    /// Waits for a connection attempt, unless the node fails first.
+    pub async fn unless_failed<T>(&self, attempt: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+        tokio::select! {
+            biased;
+            () = self.until_failed() => Err(NODE_FAILED_MESSAGE.to_owned()),
+            result = attempt => result,
+        }
+    }
+
+    /// Makes a connection fail when the node fails.
+    pub fn guard(&self, stream: Box<dyn Stream>) -> Box<dyn Stream> {
+        Box::new(RevocableStream::new(stream, self.until_failed(), NODE_FAILED_MESSAGE))
+    }
+
     /// Resolves once the node is known to have failed.
-    pub fn until_failed(&self) -> impl Future<Output = ()> + use<> {
+    fn until_failed(&self) -> impl Future<Output = ()> + use<> {
         let mut rx = self.rx.clone();
         async move {
             if rx.wait_for(|has_failed| *has_failed).await.is_err() {
