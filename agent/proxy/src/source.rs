@@ -9,7 +9,7 @@ use agent_core::mesh::chain::{Chain, Destination};
 use agent_core::mesh::inbound::InboundPolicy;
 use agent_core::mesh::intention::Decision;
 use agent_core::mesh::proxy_policy::ProxySettings;
-use agent_core::wan::target::RemoteTarget;
+use agent_core::wan::target::{OfflineDatacenter, RemoteTarget};
 use agent_runtime::env::{BoxFuture, Stream};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -116,9 +116,9 @@ pub(crate) async fn latest_value<T: Clone>(rx: &watch::Receiver<Option<T>>) -> O
     Box::pin(tokio::time::timeout(LOAD_TIMEOUT, rx.wait_for(Option::is_some))).await.ok()?.ok()?.clone()
 }
 
-/// Whether the error of a query or tunnel says that a site is offline. Agents relay such errors as text.
-pub(crate) fn reports_offline_site(error: &str, site: &str) -> bool {
-    error.contains(&format!("datacenter {site} is offline"))
+/// Whether a query failed because its site, or the hub that leads to the site, is offline.
+pub(crate) fn is_site_offline(error: &Error) -> bool {
+    matches!(error, Error::Status { message, .. } if OfflineDatacenter::decode(message).is_some())
 }
 
 pub(crate) fn log_failure(query: &str, error: &Error) {

@@ -19,3 +19,32 @@ impl fmt::Display for RemoteTarget<'_> {
         }
     }
 }
+
+/// The error of a request whose next site or hub has no connection.
+///
+/// Servers relay errors as text, over HTTP and RPC, and agents of all versions send this same text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("datacenter {0} is offline")]
+pub struct OfflineDatacenter<'a>(pub &'a str);
+
+impl<'a> OfflineDatacenter<'a> {
+    /// Decodes the error from a relayed message, to which each relay may have added its own text.
+    #[must_use]
+    pub fn decode(message: &'a str) -> Option<OfflineDatacenter<'a>> {
+        let (before, _) = message.split_once(" is offline")?;
+        let (before, name) = before.rsplit_once(' ')?;
+        before.ends_with("datacenter").then_some(OfflineDatacenter(name))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_offline_datacenter_is_decoded_from_a_relayed_message() {
+        let error = OfflineDatacenter("shop");
+        assert_eq!(OfflineDatacenter::decode(&format!("500 (hub could not forward: {error})")), Some(error));
+        assert_eq!(OfflineDatacenter::decode("request to datacenter shop failed: the disk is offline"), None);
+    }
+}

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use crate::Upstream;
 use crate::http::Pool;
 use crate::node_failure::NodeFailure;
-use crate::source::{Endpoint, ProxySource, latest_value, log_failure, next_value, reports_offline_site};
+use crate::source::{Endpoint, ProxySource, is_site_offline, latest_value, log_failure, next_value};
 
 type Instances = Arc<[Arc<Instance>]>;
 
@@ -138,7 +138,7 @@ impl InstancePublisher {
 
     /// Publishes an empty list if the first result cannot arrive because the site is offline, so that no request waits.
     fn stop_waiting_if_offline(&self, error: &Error) {
-        if self.tx.borrow().is_none() && reports_offline_site(&error.to_string(), &self.destination.datacenter) {
+        if self.tx.borrow().is_none() && is_site_offline(error) {
             self.publish(Vec::new());
         }
     }
@@ -207,7 +207,18 @@ async fn publish_prepared_query_routing(
 ) {
     let mut query = source.prepared_query(&upstream.service, &upstream.datacenter);
     let name = format!("prepared query {}", upstream.service);
-    let (mut destination, mut endpoints) = next_value(&mut query, &name).await;
+    let (mut destination, mut endpoints) = loop {
+        match query.next().await {
+            Ok(response) => break response.value,
+            Err(error) => {
+                log_failure(&name, &error);
+                // Without instances, requests fail at once instead of waiting for the first result.
+                if is_site_offline(&error) {
+                    break Default::default();
+                }
+            }
+        }
+    };
     loop {
         let publisher = InstancePublisher::new(source, &destination);
         let group = InstanceGroup::new(&destination, publisher.tx.subscribe());

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use agent_core::mesh::authority::SpiffeId;
 use agent_core::mesh::chain::Destination;
+use agent_core::wan::target::OfflineDatacenter;
 use agent_runtime::dial::{connect, join_host_port};
 use agent_runtime::env::{BoxFuture, Stream};
 use rustls::pki_types::{IpAddr, Ipv4Addr, ServerName};
@@ -14,7 +15,6 @@ use tokio_rustls::TlsConnector;
 use crate::http::Connect;
 use crate::node_failure::NodeFailure;
 use crate::revocable::RevocableStream;
-use crate::source::reports_offline_site;
 use crate::{Context, Endpoint, HANDSHAKE_TIMEOUT, TLS_BUFFER_LIMIT};
 
 /// How long a direct connection to an offline site may take. This is enough for a site on a nearby network. Most sites
@@ -90,7 +90,7 @@ impl MeshDialer<'_> {
             Ok(stream) => Ok(stream),
             // The instance may be routable although the WAN connection is down.
             Err(tunnel_error) => {
-                let is_offline = reports_offline_site(&tunnel_error, &destination.datacenter);
+                let is_offline = OfflineDatacenter::decode(&tunnel_error).is_some();
                 let timeout = if is_offline { timeout.min(OFFLINE_SITE_CONNECT_TIMEOUT) } else { timeout };
                 direct(timeout).await.map_err(|error| format!("{tunnel_error}; {error}"))
             }

@@ -144,7 +144,6 @@ pub struct Fleet {
     /// The instance ID that this server sends in its handshakes. See [`agent_core::fleet::wire::Hello::instance`].
     instance: u64,
     connections: connections::Connections,
-    offline_hops: outbound::OfflineHops,
     records: records::RecordCache,
     reports: reports::Reports,
     reported_failures: history::ReportedFailures,
@@ -178,7 +177,6 @@ impl Fleet {
             deps,
             instance: wan.env.random.u64(),
             connections: connections::Connections::new(wan.env.clone()),
-            offline_hops: outbound::OfflineHops::default(),
             records: records::RecordCache::default(),
             reports: reports::Reports::default(),
             reported_failures: history::ReportedFailures::default(),

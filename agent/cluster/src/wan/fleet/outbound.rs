@@ -3,19 +3,18 @@
 //! No token leaves the datacenter over a site connection. The token is resolved here, and only its permissions are
 //! sent.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use agent_compat::go::{encode_query, escape_path};
 use agent_core::acl::record::ANONYMOUS_SECRET;
 use agent_core::fleet::wire::{Call, Caller, Operation, SiteRequest};
 use agent_core::state::tables::Collection;
+use agent_core::wan::target::OfflineDatacenter;
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::Stream;
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
-use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::connections::Route;
@@ -39,9 +38,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12 * 60);
 
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The sites and hubs that did not reconnect while their latest call waited.
-pub(super) type OfflineHops = Mutex<BTreeSet<String>>;
 
 fn unreachable_error(cause: impl ToString) -> RemoteError {
     RemoteError::NoResponse(ForwardError::Unreachable(cause.to_string()))
@@ -176,16 +172,15 @@ impl Fleet {
         self.connections.routes(name)
     }
 
-    /// Returns the routes for a call. A tunnel does not wait for a hop that is known to be offline, because its proxy may
+    /// Returns the routes for a call. A tunnel waits only for a connection that has just been lost, because its proxy may
     /// have other instances to try.
     async fn routes_for_call(&self, hop: &str, call: &Call) -> Vec<Route> {
-        let skips_wait = matches!(call.operation, Operation::Tunnel { .. }) && self.offline_hops.lock().contains(hop);
-        let routes = self.wait_for_routes(hop, if skips_wait { Duration::ZERO } else { RECONNECT_GRACE }).await;
-        match routes.is_empty() {
-            true => self.offline_hops.lock().insert(hop.to_owned()),
-            false => self.offline_hops.lock().remove(hop),
-        };
-        routes
+        let mut wait = RECONNECT_GRACE;
+        if matches!(call.operation, Operation::Tunnel { .. }) {
+            let offline_ms = self.env.clock.wall_ms().saturating_sub(self.connections.offline_since(hop, None));
+            wait = wait.saturating_sub(Duration::from_millis(offline_ms));
+        }
+        self.wait_for_routes(hop, wait).await
     }
 
     /// Admits a tunnel on a route. A tunnel beyond the limit is not sent, so that it cannot delay other requests.
@@ -212,8 +207,7 @@ impl Fleet {
         }
         let is_tunnel = matches!(call.operation, Operation::Tunnel { .. });
         let body = if is_tunnel { FlowControl::encode(hop).into() } else { body.clone() };
-        // Proxies match on this text.
-        let mut failure = ForwardError::Unreachable(format!("datacenter {hop} is offline"));
+        let mut failure = ForwardError::Unreachable(OfflineDatacenter(hop).to_string());
         for route in self.routes_for_call(hop, call).await {
             tracing::debug!(server = route.presence.server.node, "forwarding to datacenter {hop}");
             let lost = |error: std::io::Error| CallError::Lost(format!("request to datacenter {hop} failed: {error}"));

@@ -143,7 +143,7 @@ fn a_request_to_an_offline_site_fails_without_waiting() {
     let _backend = site.add_instance("api", "api");
     let mut upstream = hub.upstream_definition("api", UPSTREAM_PORT);
     upstream["Datacenter"] = "shop".into();
-    hub.register_caller(&[upstream]);
+    hub.register_caller(std::slice::from_ref(&upstream));
     hub.wait_for_instance("GET /", "api");
 
     site.agent.kill();
@@ -151,9 +151,20 @@ fn a_request_to_an_offline_site_fails_without_waiting() {
         (get(hub.agent.address, "/v1/site/shop")["Status"] == "offline").then_some(())
     });
 
-    // The hub waits a second for a site that may be reconnecting.
-    poll_until(AGENT_TIMEOUT, "a failure in less than that second", || {
-        let started = Instant::now();
-        (hub.send("GET /", "").status == 503 && started.elapsed() < Duration::from_secs(1)).then_some(())
+    // The new upstreams have never received a result from the site.
+    let new = [(UPSTREAM_PORT + 1, "service"), (UPSTREAM_PORT + 2, "prepared_query")].map(|(port, kind)| {
+        let mut upstream = hub.upstream_definition("other", port);
+        (upstream["DestinationType"], upstream["Datacenter"]) = (kind.into(), "shop".into());
+        upstream["Config"] = json!({"protocol": "http"});
+        upstream
     });
+    hub.register_caller(&[&[upstream][..], &new[..]].concat());
+    for port in UPSTREAM_PORT..UPSTREAM_PORT + 3 {
+        // The hub waits a second for a site that may be reconnecting.
+        poll_until(AGENT_TIMEOUT, &format!("a failure at port {port} in less than that second"), || {
+            let started = Instant::now();
+            let status = hub.send_to(port, "GET /", "", "").ok()?.status;
+            (status == 503 && started.elapsed() < Duration::from_secs(1)).then_some(())
+        });
+    }
 }
