@@ -68,13 +68,13 @@ pub(crate) async fn bind(env: &Env, address: &str) -> Result<Box<dyn Listener>, 
     env.network.listen(&ListenAddress::Tcp(parsed)).await.map_err(|error| ListenError::Bind(address.to_owned(), error))
 }
 
-/// Binds the address, retrying until that succeeds, and calls `opened` with the address. Then serves connections as
-/// [`serve`] does.
+/// Binds the address, retrying until that succeeds, and calls `opened` with the address and the listener. Then serves
+/// connections as [`serve`] does.
 pub(crate) async fn run<F: Future<Output = ()> + Send + 'static>(
     env: &Env,
     service: &str,
     address: &str,
-    opened: impl FnOnce(&str),
+    opened: impl FnOnce(&str, &dyn Listener),
     shutdown: Shutdown,
     connection: impl Fn(Box<dyn Stream>, Caller, Shutdown) -> F,
 ) {
@@ -83,7 +83,7 @@ pub(crate) async fn run<F: Future<Output = ()> + Send + 'static>(
         () = shutdown.until_requested() => return,
         listener = bind_when_free(env, service, address) => listener,
     };
-    opened(address);
+    opened(address, &*listener);
     serve(listener, shutdown, connection).await;
 }
 

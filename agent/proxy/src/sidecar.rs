@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 
 use crate::expose::ExposedPathsHandler;
 use crate::http::{self, Body, Handler, text_response, with_connection_close};
-use crate::inbound::{InboundProxy, PlainAddress};
+use crate::inbound::{InboundProxy, PlainAddress, probe_idle_callers};
 use crate::listener::{self, Caller, ListenError, Shutdown, ShutdownGuard};
 use crate::upstream::UpstreamClient;
 use crate::{Context, HostDependencies, Inbound, ProxySpec, Upstream};
@@ -177,14 +177,20 @@ impl Sidecar {
             ListenerRole::Upstream(client) => ("upstream connections", Some(client.upstream.service.clone())),
             ListenerRole::Exposed(_) => ("exposed paths, without TLS", None),
         };
-        let opened = move |address: &str| tracing::info!(service, address, to, "Proxy is listening for {purpose}");
+        let is_inbound = matches!(role, ListenerRole::Inbound(_));
+        let opened = move |address: &str, listener: &dyn Listener| {
+            if is_inbound {
+                probe_idle_callers(listener);
+            }
+            tracing::info!(service, address, to, "Proxy is listening for {purpose}");
+        };
         let ((tx, role), (guard, shutdown)) = (watch::channel(role), Shutdown::channel());
         let role = Arc::new(CurrentRole(role));
         let connection = move |stream, caller, shutdown| Arc::clone(&role).serve(stream, caller, shutdown);
         let (env, service, address) = (self.context.host.env.clone(), self.context.service.clone(), address.to_owned());
         match self.bound.remove(&address) {
             Some(bound) => {
-                opened(&address);
+                opened(&address, &*bound);
                 self.tasks.spawn(listener::serve(bound, shutdown, connection))
             }
             None => self

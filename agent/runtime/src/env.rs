@@ -56,6 +56,15 @@ pub trait Listener: Send + Sync {
 
     /// The bound address, with port zero resolved.
     fn local_address(&self) -> ListenAddress;
+
+    /// Makes future connections probe their peers after 30 idle seconds, and fail after 2 silent minutes. This costs
+    /// too much traffic for a metered uplink.
+    ///
+    /// # Errors
+    /// The OS rejects a socket option.
+    fn probe_idle_peers(&self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Sends and receives datagrams.
@@ -111,6 +120,12 @@ pub trait Network: Send + Sync {
     /// # Errors
     /// The name has no addresses, or no name server is reachable.
     fn look_up<'a>(&'a self, name: &'a str, port: u16) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>>;
+
+    /// Lists the peers of TCP connections that have stopped acknowledging packets, with canonical IP addresses. A peer
+    /// that merely does not read is not listed. Each call examines every socket of the host.
+    fn unresponsive_peers(&self) -> BoxFuture<'_, Vec<SocketAddr>> {
+        Box::pin(async { Vec::new() })
+    }
 }
 
 /// Wall time.
@@ -251,6 +266,10 @@ impl Network for SystemNetwork {
     fn look_up<'a>(&'a self, name: &'a str, port: u16) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {
         Box::pin(crate::resolver::resolve(name, port))
     }
+
+    fn unresponsive_peers(&self) -> BoxFuture<'_, Vec<SocketAddr>> {
+        Box::pin(async { tokio::task::spawn_blocking(crate::tcp_peers::read_unresponsive).await.unwrap_or_default() })
+    }
 }
 
 struct UdpSocket(tokio::net::UdpSocket);
@@ -283,6 +302,12 @@ impl Listener for TcpListener {
 
     fn local_address(&self) -> ListenAddress {
         ListenAddress::Tcp(self.0.local_addr().expect("a bound socket has an address"))
+    }
+
+    fn probe_idle_peers(&self) -> io::Result<()> {
+        sockopt::set_tcp_keepidle(&self.0, Duration::from_secs(30))?;
+        sockopt::set_tcp_keepintvl(&self.0, Duration::from_secs(5))?;
+        Ok(sockopt::set_tcp_keepcnt(&self.0, 18)?)
     }
 }
 

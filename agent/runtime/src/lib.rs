@@ -35,4 +35,5 @@ pub mod reexec;
 pub mod resolver;
 pub mod shortages;
 pub mod sockaddr;
+mod tcp_peers;
 pub mod telemetry;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use agent_core::mesh::gateway::{Backend, Certificate, Listener, ListenerError, ListenerTls, Routes, Snapshot};
 use agent_core::mesh::normalization::{Normalization, has_dot_segment};
 use agent_core::mesh::routing::{InboundSettings, RequestHead};
-use agent_runtime::env::{BoxFuture, Stream};
+use agent_runtime::env::{self, BoxFuture, Stream};
 use agent_tls::gateway::{parse_certificate_and_key, server_config};
 use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
@@ -148,7 +148,8 @@ impl Ingress {
     fn listen(&mut self, number: u16, port: Arc<ListenerState>) -> (watch::Sender<Arc<ListenerState>>, ShutdownGuard) {
         let (env, address) = (self.gateway.host.env.clone(), self.gateway.spec.listen_address(number));
         let (gateway, tls) = (self.gateway.spec.name.clone(), port.tls.is_some());
-        let opened = move |address: &str| tracing::info!(gateway, address, tls, "Gateway is listening");
+        let opened =
+            move |address: &str, _: &dyn env::Listener| tracing::info!(gateway, address, tls, "Gateway is listening");
         let ((tx, current), (guard, shutdown)) = (watch::channel(port), Shutdown::channel());
         let current = Arc::new(CurrentListenerState {
             port: current,

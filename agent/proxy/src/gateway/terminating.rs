@@ -9,7 +9,7 @@ use agent_core::health::spec::TlsOptions;
 use agent_core::mesh::gateway::Link;
 use agent_core::mesh::routing::{InboundSettings, Protocol};
 use agent_runtime::dial::connect_unless_local_port_closed;
-use agent_runtime::env::{BoxFuture, Stream};
+use agent_runtime::env::{BoxFuture, Listener, Stream};
 use agent_tls::gateway::{client_config, parse_certificate_and_key};
 use agent_tls::handshake;
 use parking_lot::Mutex;
@@ -23,7 +23,7 @@ use tokio_rustls::LazyConfigAcceptor;
 use super::certificates::{ReloadingTlsConfig, read_certificates, read_key};
 use super::{Gateway, Snapshots};
 use crate::http::Connect;
-use crate::inbound::InboundProxy;
+use crate::inbound::{InboundProxy, probe_idle_callers};
 use crate::listener::{self, Caller, DRAIN_TIMEOUT, Shutdown, ShutdownGuard};
 use crate::node_failure::NodeFailure;
 use crate::source::{latest_value, next_value};
@@ -49,7 +49,10 @@ pub(super) async fn run(gateway: &Arc<Gateway>, mut snapshots: Snapshots) {
     let served = async {
         // A TCP health check must not pass before the gateway knows its services.
         if is_loaded.clone().changed().await.is_ok() {
-            let opened = |address: &str| tracing::info!(gateway = gateway.spec.name, address, "Gateway is listening");
+            let opened = |address: &str, listener: &dyn Listener| {
+                probe_idle_callers(listener);
+                tracing::info!(gateway = gateway.spec.name, address, "Gateway is listening");
+            };
             let connection = |stream, caller, _| Arc::clone(&services).serve(stream, caller);
             listener::run(&gateway.host.env, &gateway.spec.name, &address, opened, shutdown, connection).await;
         }

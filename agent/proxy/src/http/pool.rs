@@ -283,6 +283,11 @@ impl Pool {
         PoolId(Arc::downgrade(&self.connections))
     }
 
+    /// Whether any request waits because of the connection limit.
+    pub(crate) fn has_waiting_requests(&self) -> bool {
+        self.limiter.queued.count() > 0
+    }
+
     /// The number of idle HTTP/1.1 connections.
     pub(crate) fn idle_count(&self) -> usize {
         self.connections.lock().idle.len()

@@ -46,6 +46,11 @@ impl LocalService {
         LocalService { address, config, pool: self.pool.new_successor(), log: WarningRateLimiter::default() }
     }
 
+    /// Whether any request waits because of the connection limit.
+    pub fn has_waiting_requests(&self) -> bool {
+        self.pool.has_waiting_requests()
+    }
+
     pub async fn connect(&self, settings: &InboundSettings) -> Result<Box<dyn Stream>, String> {
         self.address.connect(settings.connect_timeout.unwrap_or(CONNECT_TIMEOUT)).await
     }

@@ -1,6 +1,7 @@
 //! Inbound traffic: authenticates the caller with mTLS, checks intentions, and forwards to the local service.
 
 pub(crate) mod authorizer;
+mod dead_callers;
 mod jwks;
 mod local;
 mod remote;
@@ -17,6 +18,8 @@ use tokio::time::timeout;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 
 use self::authorizer::{Authorizer, MeshClient};
+use self::dead_callers::DeadCallers;
+pub(crate) use self::dead_callers::probe_idle_callers;
 use self::jwks::RemoteKeys;
 pub(crate) use self::local::{LocalService, PlainAddress};
 use self::request::InboundRequests;
@@ -31,6 +34,7 @@ pub(crate) struct InboundProxy {
     authorizer: Authorizer,
     keys: RemoteKeys,
     connections: Arc<ConcurrencyCounter>,
+    dead_callers: DeadCallers,
     local: Mutex<Arc<LocalService>>,
 }
 
@@ -41,6 +45,7 @@ impl InboundProxy {
             authorizer: Authorizer::start(Arc::clone(&context.host.source), &context.service),
             keys: RemoteKeys::default(),
             connections: Arc::default(),
+            dead_callers: DeadCallers::default(),
             local: Mutex::new(Arc::new(LocalService::new(service, InboundSettings::default()))),
         })
     }
@@ -75,8 +80,18 @@ impl InboundProxy {
         caller: Caller,
         shutdown: Shutdown,
     ) {
-        if let Err(error) = Box::pin(self.serve_connection(start, caller, shutdown)).await {
-            tracing::debug!(service = self.context.service, error, "inbound proxy connection failed");
+        let service = &self.context.service;
+        tokio::select! {
+            biased;
+            () = self.dead_callers.until_found(caller) => {
+                let client = caller.address.map(|address| address.to_string());
+                tracing::warn!(service, client, "closing the connection of a caller that has stopped responding");
+            }
+            served = Box::pin(self.serve_connection(start, caller, shutdown)) => {
+                if let Err(error) = served {
+                    tracing::debug!(service, error, "inbound proxy connection failed");
+                }
+            }
         }
     }
 
@@ -96,6 +111,8 @@ impl InboundProxy {
         // Rejecting before the handshake lets the caller try another instance.
         let Some(_slot) = self.connections.try_acquire_slot(limit) else {
             tracing::warn!(service, limit, "connection rejected: the proxy has reached its inbound connection limit");
+            drop(start);
+            self.dead_callers.search(&self.context.host.env).await;
             return Ok(());
         };
         let handshake = timeout(settings.handshake_timeout.unwrap_or(HANDSHAKE_TIMEOUT), self.authenticate(start));

@@ -40,11 +40,8 @@ impl Handler for InboundRequests {
             let response = match self.normalize_and_authorize(&mut head, &mut body, &settings).await {
                 Some(rejection) => rejection,
                 None => {
-                    let (local, in_flight) =
-                        (self.proxy.local_service(), context.host.metrics.in_flight.try_acquire_slot(None));
-                    let mut response = local
-                        .send(&context.service, &settings.effective_inbound_settings(local.config), head, body)
-                        .await;
+                    let in_flight = context.host.metrics.in_flight.try_acquire_slot(None);
+                    let mut response = self.send_to_service(&settings, head, body).await;
                     response.body_mut().retain_until_end(in_flight);
                     response
                 }
@@ -64,6 +61,17 @@ impl InboundRequests {
         let uri = Some(client.id.uri()).filter(|uri| !uri.contains([',', ';', '=', '"']));
         let client_cert = uri.and_then(|uri| HeaderValue::try_from(format!("URI={uri}")).ok());
         InboundRequests { proxy, client, client_cert }
+    }
+
+    async fn send_to_service(&self, settings: &Settings, head: Parts, body: Body) -> Response<Body> {
+        let (context, local) = (&self.proxy.context, self.proxy.local_service());
+        let settings = settings.effective_inbound_settings(local.config);
+        let search = self.proxy.dead_callers.search_while_blocked(&context.host.env, &local);
+        tokio::select! {
+            biased;
+            response = local.send(&context.service, &settings, head, body) => response,
+            never = search, if settings.max_connections.is_some() => match never {},
+        }
     }
 
     /// Normalizes and authorizes a request. Returns the response if the request is rejected.

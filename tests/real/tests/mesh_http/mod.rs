@@ -3,6 +3,7 @@
 mod backend;
 mod clients;
 mod connection_limits;
+mod dead_callers;
 mod gateways;
 mod intentions;
 mod reloads;

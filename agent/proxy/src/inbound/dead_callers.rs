@@ -1,0 +1,72 @@
+//! Ends the connections of callers that have lost power, when other callers are blocked by the connection limit.
+//!
+//! TCP retransmits to such a caller for about 15 minutes. The catalog cannot help, because a connection does not name
+//! its node.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use agent_runtime::env::{Env, Listener};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use super::LocalService;
+use crate::listener::Caller;
+
+/// The minimum time between two searches.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Makes an inbound listener probe its idle callers. Without probes, an idle caller and a dead one look the same.
+pub(crate) fn probe_idle_callers(listener: &dyn Listener) {
+    if let Err(error) = listener.probe_idle_peers() {
+        tracing::warn!(address = %listener.local_address(), %error, "could not enable keepalive probes for callers");
+    }
+}
+
+/// The search for the dead callers of one service.
+#[derive(Default)]
+pub(super) struct DeadCallers {
+    last_search: Mutex<Option<Instant>>,
+    found: watch::Sender<Vec<SocketAddr>>,
+}
+
+impl DeadCallers {
+    /// Resolves when a later search finds `caller`.
+    pub async fn until_found(&self, caller: Caller) {
+        let address = caller.address.map(|address| SocketAddr::new(address.ip().to_canonical(), address.port()));
+        let mut found = self.found.subscribe();
+        // The channel stays open, because `self` has the sender.
+        while found.changed().await.is_ok() && !address.is_some_and(|address| found.borrow().contains(&address)) {}
+    }
+
+    /// Searches for dead callers, unless the last search was recent.
+    pub async fn search(&self, env: &Env) {
+        if self.start_search_if_due() {
+            let peers = env.network.unresponsive_peers().await;
+            if !peers.is_empty() {
+                self.found.send_replace(peers);
+            }
+        }
+    }
+
+    /// Searches whenever requests wait for a connection to `service`.
+    pub async fn search_while_blocked(&self, env: &Env, service: &LocalService) -> Infallible {
+        loop {
+            sleep(SEARCH_INTERVAL).await;
+            if service.has_waiting_requests() {
+                self.search(env).await;
+            }
+        }
+    }
+
+    fn start_search_if_due(&self) -> bool {
+        let mut last = self.last_search.lock();
+        let is_due = last.is_none_or(|last| last.elapsed() >= SEARCH_INTERVAL);
+        if is_due {
+            *last = Some(Instant::now());
+        }
+        is_due
+    }
+}

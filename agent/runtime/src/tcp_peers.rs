@@ -1,0 +1,60 @@
+//! Finds the TCP peers that have stopped acknowledging packets.
+//!
+//! `TCP_USER_TIMEOUT` would close their connections, but also those of living peers that do not read for a while. The
+//! kernel's socket table tells the two apart: a living peer acknowledges the probes of its full receive window.
+
+use std::fs::File;
+use std::io::{BufRead, BufReader};
+use std::net::{IpAddr, SocketAddr};
+
+/// The number of consecutive retransmissions that marks a peer as unresponsive. They take at least 12 seconds.
+const RETRANSMISSIONS_MIN: u32 = 6;
+
+/// The number of unanswered keepalive or window probes that marks a peer as unresponsive.
+const PROBES_MIN: u32 = 4;
+
+/// Lists the unresponsive peers of this network namespace, with canonical IP addresses. Blocks the thread.
+pub(crate) fn read_unresponsive() -> Vec<SocketAddr> {
+    // The second file does not exist without IPv6.
+    let files = ["/proc/self/net/tcp", "/proc/self/net/tcp6"].into_iter().filter_map(|path| File::open(path).ok());
+    let rows = files.flat_map(|file| BufReader::new(file).lines().map_while(Result::ok));
+    rows.filter_map(|row| unresponsive_peer(&row)).collect()
+}
+
+fn unresponsive_peer(row: &str) -> Option<SocketAddr> {
+    let columns: Vec<&str> = row.split_ascii_whitespace().collect();
+    let [_, _, peer, _, _, _, retransmissions, _, probes, ..] = columns[..] else { return None };
+    let (retransmissions, probes) = (u32::from_str_radix(retransmissions, 16).ok()?, probes.parse::<u32>().ok()?);
+    (retransmissions >= RETRANSMISSIONS_MIN || probes >= PROBES_MIN).then(|| parse_address(peer))?
+}
+
+/// Parses `IP:PORT` in hexadecimal. The IP address consists of 32-bit words in the byte order of the host.
+fn parse_address(text: &str) -> Option<SocketAddr> {
+    let (ip, port) = text.split_once(':')?;
+    let word = |start: usize| Some(u32::from_str_radix(ip.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
+    let ip = match ip.len() {
+        8 => IpAddr::from(word(0)?),
+        _ => IpAddr::from(<[u8; 16]>::try_from([word(0)?, word(8)?, word(16)?, word(24)?].as_flattened()).ok()?),
+    };
+    Some(SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?))
+}
+
+#[cfg(all(test, target_endian = "little"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_peer_is_unresponsive_only_after_several_unanswered_packets() {
+        for (peer, retransmissions, probes, expected) in [
+            ("0200000A:1F90", 5, 3, None),
+            ("0200000A:1F90", 10, 0, Some("10.0.0.2:8080")),
+            ("0000000000000000FFFF00000200000A:1F90", 0, 4, Some("10.0.0.2:8080")),
+            ("000000FD000000000000000002000000:1F90", 6, 0, Some("[fd00::2]:8080")),
+        ] {
+            let row = format!(
+                " 7: 0100000A:5208 {peer} 01 00000100:00000000 01:00000014 {retransmissions:08X} 0 {probes} 147 1"
+            );
+            assert_eq!(unresponsive_peer(&row).map(|peer| peer.to_string()).as_deref(), expected, "{row}");
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! Callers that lose power while they hold the only connection to a service.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use real::namespaces::Network;
+use real::routed::request_on_host;
+use real::tools::{expect_success, installed_command};
+
+use super::*;
+
+/// The services, each with its protocol. The first two get a caller that dies, and the last a caller that stops reading.
+const SERVICES: [(&str, &str); 3] = [("events", "http"), ("raw", "tcp"), ("download", "http")];
+
+/// Starts an agent on a host. The agent of the first host is the server.
+fn start_agent(network: &Network, place: usize, data: &tempfile::TempDir) -> Agent {
+    let mut arguments = vec![format!("-node=n{place}"), "-hcl=connect { sidecars = true }".to_owned()];
+    match place {
+        0 => arguments.push("-dev".to_owned()),
+        _ => arguments.extend([
+            format!("-data-dir={}", data.path().display()),
+            format!("-retry-join={}", network.host(0).address),
+        ]),
+    }
+    let mut agent = Agent::start_on_host(network.host(place), &[], &arguments);
+    match place {
+        0 => agent.wait_for_leadership(),
+        _ => _ = agent.wait_for_line("Adding server"),
+    }
+    agent
+}
+
+fn put(network: &Network, place: usize, path: &str, body: &Value) {
+    let response = request_on_host(network, place, "PUT", path, body.to_string().as_bytes());
+    assert!(["", "true"].contains(&response.trim()), "{body}: {response}");
+}
+
+/// Registers a caller with an upstream for each of [`SERVICES`], starting at [`UPSTREAM_PORT`].
+fn register_caller(network: &Network, place: usize, agent: &Agent) {
+    let address = agent.address.to_string();
+    let upstream = |(port, (name, _)): (u16, (&str, &str))| json!({"DestinationName": name, "LocalBindAddress": address, "LocalBindPort": port});
+    let proxy = json!({"Upstreams": (UPSTREAM_PORT..).zip(SERVICES).map(upstream).collect::<Vec<_>>()});
+    put(
+        network,
+        place,
+        "/v1/agent/service/register",
+        &service_definition_with_sidecar(agent, "web", "web", 9001, proxy),
+    );
+}
+
+/// Sends a request from a host to one of [`SERVICES`], and returns the connection if the response has status 200.
+fn try_request(network: &Network, place: usize, service: u16, path: &str) -> Option<Connection> {
+    let stream = network.host(place).connect_to_port(UPSTREAM_PORT + service).ok()?;
+    let mut connection = Connection::from_stream(stream).ok()?;
+    connection.send(format!("GET {path} HTTP/1.1\r\nHost: api\r\n\r\n").as_bytes()).ok()?;
+    (connection.read_response_head().ok()?.status == 200).then_some(connection)
+}
+
+#[test]
+fn a_dead_caller_loses_the_only_connection_to_a_service_but_a_stalled_reader_keeps_it() {
+    let (network, data) = (Network::with_hosts(2), tempfile::tempdir().unwrap());
+    let agents = [0, 1].map(|place| start_agent(&network, place, &data));
+    let host = network.host(0);
+    let backends = SERVICES.map(|(name, protocol)| {
+        let defaults =
+            json!({"Kind": "service-defaults", "Name": name, "Protocol": protocol, "MaxInboundConnections": 1});
+        put(&network, 0, "/v1/config", &defaults);
+        let start = || {
+            host.enter();
+            Backend::start(host.address, name)
+        };
+        let backend = std::thread::scope(|scope| scope.spawn(start).join().unwrap());
+        let definition = service_definition_with_sidecar(&agents[0], name, name, backend.port, json!({}));
+        put(&network, 0, "/v1/agent/service/register", &definition);
+        backend
+    });
+    agents.iter().enumerate().for_each(|(place, agent)| register_caller(&network, place, agent));
+    let request = |place, service, path| {
+        poll_until(Duration::from_secs(90), "a response", || try_request(&network, place, service, path))
+    };
+    let _stalled = request(0, 2, "/bytes/1000000000");
+    poll_until(AGENT_TIMEOUT, "backpressure", || backends[2].state.has_stalled.load(Ordering::Relaxed).then_some(()));
+    let _streams = [0, 1].map(|service| request(1, service, "/events"));
+
+    network.cut_off(&[1]);
+
+    // This request waits, and so makes the proxy of the stalled download search for dead callers too.
+    let mut waiting = host.connect_to_port(UPSTREAM_PORT + 2).and_then(Connection::from_stream).unwrap();
+    waiting.send(b"GET / HTTP/1.1\r\nHost: api\r\n\r\n").unwrap();
+    for service in [0, 1] {
+        request(0, service, "/");
+    }
+    assert_eq!(backends[2].state.closed_connections.load(Ordering::Relaxed), 0);
+}
+
+#[test]
+fn an_inbound_proxy_probes_an_idle_caller_within_a_minute() {
+    let mesh = Mesh::start();
+    let _backend = mesh.add_instance("api", "api");
+    mesh.wait_for_instance("GET /", "api");
+    let port = &real::http::get(mesh.agent.address, "/v1/agent/service/api-sidecar-proxy")["Port"];
+    let filter = format!("src {}:{port}", mesh.agent.address);
+    poll_until(AGENT_TIMEOUT, "a keepalive timer of less than a minute", || {
+        let listed = installed_command("ss").args(["-Hnto", "state", "established", &filter]).output().unwrap();
+        let listed = expect_success(listed);
+        (listed.contains("timer:(keepalive") && !listed.contains("min")).then_some(())
+    });
+}
