@@ -17,9 +17,11 @@ impl Problem {
         self.kind == ProblemKind::Template && [FILE_RESTORED, FILE_KEPT].contains(&self.detail.as_str())
     }
 
-    /// Whether two problems are about the same failure. A template's error is not the same as a notice about its file.
+    /// Whether two problems are about the same failure. A notice differs from an error, and from another notice, about
+    /// the same file.
     pub(super) fn is_same_as(&self, other: &Problem) -> bool {
-        self.identity() == other.identity() && self.is_notice() == other.is_notice()
+        let has_notice = self.is_notice() || other.is_notice();
+        self.identity() == other.identity() && (!has_notice || self.detail == other.detail)
     }
 }
 

@@ -421,10 +421,11 @@ fn details_are_sent_only_when_they_change() {
 }
 
 #[test]
-fn the_error_of_a_template_is_reported_although_a_notice_about_its_file_came_first() {
+fn a_new_problem_with_a_file_is_reported_although_a_notice_about_the_file_came_first() {
     let template = |detail| vec![Problem { kind: ProblemKind::Template, ..problem("file", detail) }];
     let status = |detail| NodeStatus { problems: template(detail), ..NodeStatus::default() };
     assert!(status("failed").differs_from(&status(FILE_RESTORED)));
+    assert!(status(FILE_KEPT).differs_from(&status(FILE_RESTORED)));
     let report = |detail| Report { problems: template(detail), problem_count: 1, ..converged_report(1, &[]) };
     let mut pacer = Pacer::default();
     pacer.send(instant_at_seconds(0), report(FILE_RESTORED));
