@@ -1,17 +1,18 @@
 //! mTLS between mesh services. The handshake accepts any certificate, and the caller verifies it afterwards.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use agent_core::mesh::proxy_policy::{TlsParameters, TlsPolicy};
 use agent_core::state::tables::UnixMs;
 use agent_runtime::env::Clock;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
 
-use super::clock::now;
+use super::certificate::Certificate;
 use super::sites::{AnyCertificateVerifier, unverified_names, verified_leaf_names};
 use super::{ConfigError, OwnCertificate, RootsError, TrustedRoots, VerifyError, validity_of};
 
@@ -22,6 +23,8 @@ pub struct MeshTls {
     /// The configuration for outbound connections.
     pub outgoing: Arc<ClientConfig>,
     roots: MeshRoots,
+    /// The start of the validity of the service's own certificate.
+    issued_ms: UnixMs,
 }
 
 /// The root certificates of one mesh. Each is stored with its expiry time, because path validation does not check a
@@ -53,11 +56,15 @@ impl MeshRoots {
         chain: &[CertificateDer<'_>],
         clock: &dyn Clock,
     ) -> Result<Vec<String>, VerifyError> {
-        let now_ms = clock.wall_ms();
+        self.verify_chain_at(chain, clock.wall_ms())
+    }
+
+    fn verify_chain_at(&self, chain: &[CertificateDer<'_>], now_ms: UnixMs) -> Result<Vec<String>, VerifyError> {
+        let now = UnixTime::since_unix_epoch(Duration::from_millis(now_ms));
         let current = self.0.iter().filter(|(_, until_ms)| now_ms < *until_ms);
         let mut verified = Err(VerifyError::RootsExpired);
         for (root, _) in current {
-            verified = verified.or_else(|_| verified_leaf_names(root, chain, now(clock)));
+            verified = verified.or_else(|_| verified_leaf_names(root, chain, now));
         }
         verified
     }
@@ -78,10 +85,14 @@ impl MeshTls {
         let roots = MeshRoots::new(roots)?;
         let incoming = build_inbound_config(&own, &policy.incoming)?;
         let outgoing = build_outbound_config(&own, &policy.outgoing)?;
-        Ok(MeshTls { incoming: Arc::new(incoming), outgoing: Arc::new(outgoing), roots })
+        let issued_ms = latest_start_of_validity(&own.chain);
+        Ok(MeshTls { incoming: Arc::new(incoming), outgoing: Arc::new(outgoing), roots, issued_ms })
     }
 
     /// Verifies a chain and returns the leaf's names.
+    ///
+    /// A clock that is earlier than the service's own certificate is wrong, as after a power cut on a host without a
+    /// real-time clock. The chain is then verified at the latest time that either side's certificates prove has passed.
     ///
     /// # Errors
     /// As [`MeshRoots::verify_chain_and_get_names`].
@@ -90,8 +101,16 @@ impl MeshTls {
         chain: &[CertificateDer<'_>],
         clock: &dyn Clock,
     ) -> Result<Vec<String>, VerifyError> {
-        self.roots.verify_chain_and_get_names(chain, clock)
+        let now_ms = match clock.wall_ms() {
+            wall_ms if wall_ms < self.issued_ms => self.issued_ms.max(latest_start_of_validity(chain)),
+            wall_ms => wall_ms,
+        };
+        self.roots.verify_chain_at(chain, now_ms)
     }
+}
+
+fn latest_start_of_validity(chain: &[CertificateDer<'_>]) -> UnixMs {
+    chain.iter().filter_map(|der| Certificate::read(der)).map(|certificate| certificate.from_ms).max().unwrap_or(0)
 }
 
 /// Returns the leaf certificate's names without verifying the chain. The names must not be trusted.
@@ -133,6 +152,30 @@ mod tests {
     use super::*;
     use crate::issue::mesh::create_mesh_root;
     use crate::issue::{Names, SigningCa, Validity};
+
+    #[test]
+    fn a_host_whose_clock_is_behind_accepts_all_certificates_except_those_known_to_have_expired() {
+        let (now_ms, day_ms) = (SystemClock.wall_ms(), 86_400_000);
+        let days = |from: u64, until: u64| Validity {
+            from_ms: now_ms + from * day_ms - day_ms,
+            until_ms: now_ms + until * day_ms - day_ms,
+        };
+        let root = create_mesh_root("mesh", "a.consul", 1, None, days(0, 100)).unwrap();
+        let signer = SigningCa::read(root.certificate.as_bytes(), root.key.as_bytes()).unwrap();
+        let uris = vec!["spiffe://a.consul/web".to_owned()];
+        let names = Names { common_name: "web".to_owned(), uris, ..Names::default() };
+        let accepts = |own: Validity, other: Validity| {
+            let [own, other] = [own, other].map(|validity| signer.issue(&names, validity).unwrap());
+            let policy = TlsPolicy::read(&Default::default()).unwrap();
+            let tls = MeshTls::new(&own.certificate, &own.key, [root.certificate.as_str()], &policy);
+            let chain = [CertificateDer::from_pem_slice(other.certificate.as_bytes()).unwrap()];
+            tls.unwrap().verify_chain_and_get_names(&chain, &SystemClock).is_ok()
+        };
+        // The clock shows day 1.
+        let others = [days(9, 12), days(11, 14), days(0, 3)];
+        assert_eq!(others.map(|other| accepts(days(10, 13), other)), [true, true, false]);
+        assert_eq!(others.map(|other| accepts(days(0, 3), other)), [false, false, true]);
+    }
 
     #[test]
     fn a_leaf_certificate_is_rejected_if_its_root_has_expired() {
