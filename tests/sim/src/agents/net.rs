@@ -343,7 +343,9 @@ impl Net {
             let answer = Some((dial.answer, Err(io::ErrorKind::TimedOut.into())));
             return DeferredActions { answer, ..DeferredActions::default() }.perform();
         };
-        let Some(listener) = inner.listeners.get(&dial.to).filter(|listener| !listener.is_closed()).cloned() else {
+        let is_forbidden = inner.forbids_reconnects && dial.to.port() == agent_cluster::wan::PORT;
+        let listener = inner.listeners.get(&dial.to).filter(|listener| !listener.is_closed() && !is_forbidden);
+        let Some(listener) = listener.cloned() else {
             drop(inner);
             let answer = Some((dial.answer, Err(io::ErrorKind::ConnectionRefused.into())));
             return DeferredActions { answer, ..DeferredActions::default() }.perform();

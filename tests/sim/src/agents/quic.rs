@@ -37,7 +37,7 @@ pub(super) fn new_quic_socket(net: Net, address: SocketAddr, rx: mpsc::Receiver<
 }
 
 impl Net {
-    /// Plants a bug: a process never opens a second QUIC connection to the same address.
+    /// Plants a bug: a process never opens a second QUIC connection to the same address, and cannot fall back to TCP.
     pub fn forbid_reconnects(&self) {
         self.inner().forbids_reconnects = true;
     }
