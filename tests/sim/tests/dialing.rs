@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use sim::fleet::dialing::{run_hub_growth, run_quic_firewall};
-use sim::fleet::keep_alive::run_short_nat_timeouts;
+use sim::fleet::keep_alive::{run_power_cut_during_probe, run_short_nat_timeouts};
 use sim::seeds::Seeds;
 
 #[test]
@@ -24,4 +24,9 @@ fn a_site_uses_tcp_if_a_firewall_cuts_each_quic_connection_after_a_few_seconds()
 #[test]
 fn idle_sites_stay_cheap_and_reachable_behind_nats_with_short_timeouts() {
     Seeds { ci: 1, all: 10 }.check(run_short_nat_timeouts);
+}
+
+#[test]
+fn a_pending_probe_does_not_keep_a_dead_site_online() {
+    Seeds { ci: 1, all: 10 }.check(run_power_cut_during_probe);
 }

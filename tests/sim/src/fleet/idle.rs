@@ -18,7 +18,7 @@ use crate::federation::host::Address;
 
 /// The time after which the hub must list a silent site as offline: the idle timeout of 80 seconds, with a margin for
 /// packets in flight.
-const OFFLINE_DETECTION_TIMEOUT: Duration = Duration::from_secs(85);
+pub(super) const OFFLINE_DETECTION_TIMEOUT: Duration = Duration::from_secs(85);
 
 /// The length of the idle period. Within this time, the hub must persist the offline status of a site.
 const IDLE_PERIOD: Duration = Duration::from_secs(600);

@@ -1,11 +1,11 @@
-//! A scenario for idle sites behind NATs that forget a UDP flow before the next keepalive.
+//! Scenarios for the probes with which a site finds out when its NAT forgets an idle UDP flow.
 
 use std::time::Duration;
 
 use serde_json::json;
 
 use super::checks::RECONNECT_TIME;
-use super::idle::TRAFFIC_MEASUREMENT_STEP_MS_MAX;
+use super::idle::{OFFLINE_DETECTION_TIMEOUT, TRAFFIC_MEASUREMENT_STEP_MS_MAX};
 use super::model::{Node, site_name};
 use super::{Fleet, Plan, simulate};
 use crate::agents::nat::PublicPorts;
@@ -63,6 +63,21 @@ const SILENCE: Duration = Duration::from_secs(45);
 
 /// The time for a read from a site that does not have to wait for the next keepalive.
 const READ_TIME_MAX_US: u64 = 2_000_000;
+
+/// The time after connecting at which a site has sent its first probe, and the hub has not answered yet.
+const PROBE_PENDING_TIME: Duration = Duration::from_secs(6);
+
+/// Cuts the power of a site whose probe is pending, and checks that the hub lists it as offline in the usual time.
+pub fn run_power_cut_during_probe(seed: u64) -> Report {
+    simulate(seed, Plan::default(), |fleet| {
+        fleet.install()?;
+        fleet.run_for(PROBE_PENDING_TIME)?;
+        let newest = CASES.len() - 1;
+        fleet.cut_power(&fleet.nodes(|node| node.site() == Some(newest)));
+        fleet.run_for(OFFLINE_DETECTION_TIMEOUT)?;
+        fleet.check_listed_offline(newest)
+    })
+}
 
 /// Lets sites adapt to their NATs, and checks their traffic and that the hub still reaches them.
 pub fn run_short_nat_timeouts(seed: u64) -> Report {

@@ -75,6 +75,7 @@ type ForwardingSlots<'a> = (SemaphorePermit<'a>, OwnedSemaphorePermit);
 struct Connection {
     fleet: Arc<Fleet>,
     handlers: Arc<dyn RpcHandlers>,
+    uplink: Uplink,
     remote: RemoteEnd,
     buffers: ByteAllowance,
     /// The bytes that have yet to be counted against the request rate.
@@ -102,6 +103,7 @@ pub(super) async fn serve(fleet: &Arc<Fleet>, links: &Links, uplink: &Uplink, re
     let connection = Arc::new(Connection {
         fleet: Arc::clone(fleet),
         handlers: Arc::clone(&links.deps.serve),
+        uplink: uplink.clone(),
         remote,
         buffers: ByteAllowance::of_site(),
         transferred: AtomicUsize::new(0),
@@ -209,11 +211,10 @@ impl Connection {
     }
 
     async fn serve_ping(&self, trailer: &[u8], mut stream: Box<dyn Stream>) -> io::Result<()> {
-        let response = match &self.remote {
-            RemoteEnd::Hub(name) => self.fleet.store_hub_update(name, trailer).await?,
-            RemoteEnd::Site(_) => super::keep_alive::delay_probe_reply(trailer).await,
-        };
-        write(&mut stream, &(), &response).await
+        match &self.remote {
+            RemoteEnd::Hub(name) => write(&mut stream, &(), &self.fleet.store_hub_update(name, trailer).await?).await,
+            RemoteEnd::Site(_) => super::keep_alive::answer_ping(&self.uplink, trailer, stream).await,
+        }
     }
 
     async fn serve_reports(&self, stream: Box<dyn Stream>) -> Result<(), ServeError> {

@@ -135,9 +135,18 @@ async fn send_probe(uplink: &Uplink, delay: Duration) -> io::Result<Box<dyn Stre
     Ok(stream)
 }
 
-/// Waits as long as the trailer of a site's ping requests. Returns the trailer of the response.
-pub(super) async fn delay_probe_reply(ping_trailer: &[u8]) -> Vec<u8> {
-    let Ok(Some(probe)) = trailer::decode::<Probe>(ping_trailer) else { return Vec::new() };
+/// Answers a site's ping, after the delay that its trailer requests.
+pub(super) async fn answer_ping(uplink: &Uplink, ping_trailer: &[u8], mut stream: Box<dyn Stream>) -> io::Result<()> {
+    let Ok(Some(probe)) = trailer::decode::<Probe>(ping_trailer) else { return write(&mut stream, &(), &[]).await };
     sleep(probe.delay()).await;
-    trailer::encode(&ProbeReply {})
+    let received = uplink.traffic_counters().bytes_received;
+    write(&mut stream, &(), &trailer::encode(&ProbeReply {})).await?;
+    drop(stream);
+    // The reply has restarted QUIC's idle timer, which would keep a dead site online for another interval. That timer
+    // allows three intervals and 5 seconds, of which the delay has passed.
+    sleep((probe.delay() + REPLY_LEAD_TIME) * 3 + Duration::from_secs(5) - probe.delay()).await;
+    if uplink.traffic_counters().bytes_received == received {
+        uplink.close("timed out");
+    }
+    Ok(())
 }
