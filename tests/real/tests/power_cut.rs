@@ -49,9 +49,9 @@ impl Shop {
         shop.client.as_mut().expect("a client agent").wait_for_line("Synced node info");
         let db = start_fixed_http_server("200 OK", "db");
         shop.register("db", db.port(), &json!({"LocalServiceAddress": db.ip()}));
-        for (name, port) in [("web", WEB_PORT), ("batch", BATCH_PORT)] {
+        for (name, own_port, port) in [("web", 9001, WEB_PORT), ("batch", 9002, BATCH_PORT)] {
             let upstream = json!({"DestinationName": "db", "LocalBindAddress": client_address, "LocalBindPort": port});
-            shop.register(name, 1, &json!({"Upstreams": [upstream]}));
+            shop.register(name, own_port, &json!({"Upstreams": [upstream]}));
         }
         [WEB_PORT, BATCH_PORT].into_iter().for_each(|port| shop.wait_for_status(port, 200));
         shop

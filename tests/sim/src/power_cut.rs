@@ -210,7 +210,7 @@ impl Site {
 
     /// Switches off `first` at once, and then the other nodes. Some may last long enough to see the failures.
     fn cut_power_of_site(&mut self, first: Node) -> Result<(), String> {
-        let delay_ms_max = if self.random.below(2) == 0 { 100 } else { 12_000 };
+        let delay_ms_max = if self.random.below(4) == 0 { 100 } else { 12_000 };
         for node in [vec![first], self.shuffled(SERVERS.into_iter().chain(CLIENTS))].concat() {
             let host = self.hosts.iter_mut().find(|host| host.node == node).expect("every node has a host");
             host.cut_power(&self.ground);

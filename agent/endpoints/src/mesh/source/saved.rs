@@ -31,6 +31,13 @@ const STARTUP_SERVER_WAIT: Duration = Duration::from_secs(2);
 /// The delay between failed requests while a query waits for a server.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
+/// How long saved instances stay in use while returning servers list none. Their catalog dates from the power cut, so it
+/// may list running nodes as failed.
+const CATALOG_RECOVERY_TIME: Duration = Duration::from_secs(30);
+
+/// The interval between requests during [`CATALOG_RECOVERY_TIME`].
+const CATALOG_RECOVERY_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The index of a saved result. It differs from the index of any response, so the first response counts as a change.
 const SAVED_RESULT_INDEX: Index = Index::MAX;
 
@@ -38,8 +45,8 @@ const SAVED_RESULT_INDEX: Index = Index::MAX;
 enum Progress {
     /// There is no result yet. The saved result is used at this time.
     Waiting(tokio::time::Instant),
-    /// The saved result is in use.
-    Stale { _guard: Option<StaleGuard> },
+    /// The saved result is in use. `empty_since` is when a server first answered without instances.
+    Stale { empty_since: Option<Instant>, _guard: Option<StaleGuard> },
     /// A server has answered.
     Answered,
 }
@@ -109,7 +116,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> SavedQuery<T> {
     async fn fetch(self: Arc<Self>, index: Index, wait: Duration) -> Result<Response<T>, Error> {
         let (context, requested) = (self.source.context(), self.slot.store().revision());
         let result = match self.fallback_deadline(&context) {
-            None => self.request(if index == SAVED_RESULT_INDEX { 0 } else { index }, wait).await,
+            None => self.request_replacement(if index == SAVED_RESULT_INDEX { 0 } else { index }, wait).await,
             Some(deadline) => match timeout_at(deadline, self.request_until_answered(wait)).await {
                 Ok(result) => result,
                 Err(_) => match self.use_saved_result(&context).await {
@@ -145,8 +152,27 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> SavedQuery<T> {
         let record = self.slot.get(context)?;
         self.slot.sync_restriction().await;
         let value = serde_json::from_slice(&record.value).ok()?;
-        *self.progress.lock() = Progress::Stale { _guard: self.slot.mark_stale() };
+        *self.progress.lock() = Progress::Stale { empty_since: None, _guard: self.slot.mark_stale() };
         Some(value)
+    }
+
+    /// Requests the next result, but does not replace saved instances with none while the catalog recovers.
+    async fn request_replacement(&self, index: Index, wait: Duration) -> Result<Response<T>, Error> {
+        loop {
+            let response = self.request(index, wait).await?;
+            if (self.is_worth_saving)(&response.value) || !self.may_catalog_be_recovering() {
+                return Ok(response);
+            }
+            sleep(CATALOG_RECOVERY_POLL_INTERVAL).await;
+        }
+    }
+
+    fn may_catalog_be_recovering(&self) -> bool {
+        let now = self.source.api.env.now();
+        match &mut *self.progress.lock() {
+            Progress::Stale { empty_since, .. } => now < *empty_since.get_or_insert(now) + CATALOG_RECOVERY_TIME,
+            Progress::Waiting(_) | Progress::Answered => false,
+        }
     }
 
     async fn request_until_answered(&self, wait: Duration) -> Result<Response<T>, Error> {
