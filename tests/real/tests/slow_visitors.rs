@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
-use real::http::{get_until, request};
+use real::http::{get, get_until, request};
 use real::pool::poll_until;
 use serde_json::{Value, json};
 
@@ -164,7 +164,9 @@ fn visitors_do_not_use_up_the_read_rate_of_management_requests() {
 fn stalled_visitors_of_a_federated_datacenter_block_nothing_else() {
     let hub = start(unique_address(), &["-datacenter=hub"]);
     let shop = start(unique_address(), &["-datacenter=shop", "-retry-join-wan", &run(&hub, &["invite", "-wan"])]);
-    get_until(hub.address, "/v1/catalog/datacenters", |names| names[1] == "shop");
+    poll_until(AGENT_TIMEOUT, "the federation", || {
+        (get(hub.address, "/v1/catalog/datacenters")[1] == "shop").then_some(())
+    });
     let stalls = start_camera(&shop, "shop", &hub);
     assert_stalled_visitors_block_nothing(&hub, &stalls, || assert_requests_pass_in_both_directions(&hub, &shop));
 }
