@@ -26,7 +26,7 @@ API_PORT, GATEWAY_PORT, SERVICE_PORT = 8500, 8080, 9000
 CLONE_NEWNET = 0x40000000
 PAGE = b"p" * 20_000
 ROLLOUT_BYTES = 256 << 10
-WRITE_SECONDS_MAX, PAGE_SECONDS_MAX, ROLLOUT_SECONDS_MAX = 2, 20, 60
+WRITE_SECONDS_MAX, PAGE_SECONDS_MAX, ROLLOUT_SECONDS_MAX = 2, 10, 60
 FAILED = float("inf")
 
 # Who serves the visitors, and whether they upload. The visitors use the gateway of the other side.
@@ -225,18 +225,19 @@ def measure(transport, direction, options, cleanup):
     for number in range(options.visitors):
         sockets.append(visit(is_upload, is_slow=number % 2 == 1))
         time.sleep(0.02)
-    writes, end = [], time.monotonic() + options.seconds
+    writes, pages, end = [], [], time.monotonic() + options.seconds
     while time.monotonic() < end:
-        writes.append(seconds_of(write))
-        time.sleep(0.5)
-    pages = max(seconds_of(page) for _ in range(2))
+        pages.append(seconds_of(page))
+        for _ in range(4):
+            writes.append(seconds_of(write))
+            time.sleep(0.5)
     rollout = roll_out(hub, site, folder)
     print(
-        f"| {transport} | {direction} | {statistics.median(writes):.2f} s | {max(writes):.2f} s | {pages:.1f} s "
+        f"| {transport} | {direction} | {statistics.median(writes):.2f} s | {max(writes):.2f} s | {max(pages):.1f} s "
         f"| {rollout:.1f} s | {hub.heap_mib() - heaps_before[0]:.0f} MiB | {site.heap_mib() - heaps_before[1]:.0f} MiB |",
         flush=True,
     )
-    return max(writes) < WRITE_SECONDS_MAX and FAILED not in (pages, rollout)
+    return max(writes) < WRITE_SECONDS_MAX and max(pages) < PAGE_SECONDS_MAX and rollout != FAILED
 
 
 def main():
@@ -245,11 +246,11 @@ def main():
     parser.add_argument("--site", help="another binary for the site")
     parser.add_argument("--visitors", type=int, default=200)
     parser.add_argument("--rate", default="1mbit", help="the rate in each direction, as tc spells it")
-    parser.add_argument("--seconds", type=int, default=30, help="how long to measure writes")
+    parser.add_argument("--seconds", type=int, default=30, help="how long to measure writes and pages")
     parser.add_argument("--transports", nargs="+", choices=["quic", "tcp"], default=["quic", "tcp"])
     parser.add_argument("--directions", nargs="+", choices=DIRECTIONS, default=list(DIRECTIONS))
     options, results = parser.parse_args(), []
-    print("| Transport | Visitors | Median write | Slowest write | Page | Rollout | Hub memory | Site memory |")
+    print("| Transport | Visitors | Median write | Slowest write | Slowest page | Rollout | Hub memory | Site memory |")
     print("|---|---|---|---|---|---|---|---|", flush=True)
     for transport in options.transports:
         for direction in options.directions:
