@@ -3,26 +3,139 @@
 //! hyper has one limit for message heads and for its buffers. With room for a large head, each stalled body would fill
 //! several buffers of that size, and 200 visitors would exceed the memory of a small device.
 
+use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
-/// The size of the largest read. hyper doubles its buffer whenever a read fills it, so this is just below 16 KiB.
-pub(super) const READ_BYTES_MAX: u64 = 16_000;
+use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
+use tokio::time::Instant;
 
-/// Whether a connection's last write was blocked. The body that it sends is not read during that time. The body and the
-/// connection must be polled by the same task.
+/// The largest read of a slow connection. hyper doubles its buffer of 8 KiB whenever a read fills it.
+const SLOW_READ_BYTES_MAX: u64 = 8_000;
+
+/// A connection is fast while it reads this much in each round. Socket buffers alone absorb less.
+const FAST_ROUND_BYTES: usize = 8 << 20;
+const ROUND_DURATION: Duration = Duration::from_secs(2);
+
+/// Keeps the reads of a connection small, unless it is so fast that large reads save CPU time.
+pub(super) struct ReadLimit {
+    is_fast: bool,
+    round_start: Instant,
+    round_bytes: usize,
+}
+
+impl ReadLimit {
+    pub fn new() -> ReadLimit {
+        ReadLimit { is_fast: false, round_start: Instant::now(), round_bytes: 0 }
+    }
+
+    pub fn poll_read(
+        &mut self,
+        stream: impl AsyncRead + Unpin,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let (start, bytes_max) = (buffer.filled().len(), if self.is_fast { u64::MAX } else { SLOW_READ_BYTES_MAX });
+        ready!(Pin::new(&mut stream.take(bytes_max)).poll_read(cx, buffer))?;
+        self.record_read(buffer.filled().len() - start, Instant::now());
+        Poll::Ready(Ok(()))
+    }
+
+    fn record_read(&mut self, bytes: usize, now: Instant) {
+        self.round_bytes += bytes;
+        let is_in_time = now - self.round_start <= ROUND_DURATION;
+        if !is_in_time || self.round_bytes >= FAST_ROUND_BYTES {
+            *self = ReadLimit { is_fast: is_in_time, round_start: now, round_bytes: 0 };
+        }
+    }
+}
+
+/// Whether a connection's last write or flush was blocked. The body that it sends is not read during that time. The body
+/// and the connection must be polled by the same task.
 #[derive(Clone, Default)]
 pub(super) struct Backpressure(Arc<AtomicBool>);
 
 impl Backpressure {
-    pub fn record_write<T>(&self, written: &Poll<T>, cx: &Context<'_>) {
-        if self.0.swap(written.is_pending(), Ordering::Relaxed) && written.is_ready() {
+    /// Records the result of a write or a flush, and returns it.
+    pub fn observe<T>(&self, polled: Poll<T>, cx: &Context<'_>) -> Poll<T> {
+        if self.0.swap(polled.is_pending(), Ordering::Relaxed) && polled.is_ready() {
             cx.waker().wake_by_ref();
         }
+        polled
     }
 
     pub fn is_blocked(&self) -> bool {
         self.0.load(Ordering::Relaxed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::AtomicUsize;
+
+    use agent_runtime::env::BoxFuture;
+    use hyper::client::conn::TrySendError;
+    use hyper::{Request, Response};
+    use tokio::io::{AsyncWriteExt, duplex};
+    use tokio::time::sleep;
+
+    use super::super::http1_client::open_http1;
+    use super::super::{Body, Handler, serve};
+    use super::*;
+    use crate::listener::{Caller, Shutdown};
+
+    /// The capacity of the stream from the service, which lets the proxy make large reads.
+    const SERVICE_BUFFER_BYTES: usize = 64 << 10;
+
+    /// Forwards each request to a service with an endless response, and counts the bytes that the service has written.
+    #[derive(Default)]
+    struct EndlessDownload(AtomicUsize);
+
+    impl Handler for EndlessDownload {
+        fn handle(self: Arc<Self>, request: Request<Body>, _: Caller) -> BoxFuture<'static, Response<Body>> {
+            let (proxy, mut service) = duplex(SERVICE_BUFFER_BYTES);
+            tokio::spawn(async move {
+                service.read_u8().await.unwrap();
+                service.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1000000000000\r\n\r\n").await.unwrap();
+                let data = vec![0; SERVICE_BUFFER_BYTES];
+                while let Ok(written) = service.write(&data).await {
+                    self.0.fetch_add(written, Ordering::Relaxed);
+                }
+            });
+            Box::pin(async {
+                let mut sender = open_http1(Box::new(proxy)).await.unwrap();
+                sender.ready().await.unwrap();
+                sender.try_send_request(request).await.map_err(TrySendError::into_error).unwrap().map(Body::from)
+            })
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stalled_download_buffers_little_and_can_continue() {
+        let ((mut client, server), (_guard, shutdown)) = (duplex(1_000), Shutdown::channel());
+        let service = Arc::<EndlessDownload>::default();
+        tokio::spawn(serve(Box::new(server), Caller::default(), service.clone(), shutdown));
+        client.write_all(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();
+        client.read_exact(&mut vec![0; 500_000]).await.unwrap();
+        // The paused clock advances once every task is blocked.
+        sleep(Duration::from_secs(1)).await;
+
+        let buffered = service.0.load(Ordering::Relaxed) - 500_000 - SERVICE_BUFFER_BYTES;
+        assert!(buffered < 40_000, "{buffered}");
+        client.read_exact(&mut vec![0; 500_000]).await.unwrap();
+    }
+
+    #[test]
+    fn reads_are_large_only_while_a_connection_is_fast() {
+        let (mut limit, start) = (ReadLimit::new(), Instant::now());
+        let reads = [(FAST_ROUND_BYTES - 1, 0), (1, 0), (1, 1), (FAST_ROUND_BYTES, 3)];
+        let is_fast = reads.map(|(bytes, seconds)| {
+            limit.record_read(bytes, start + Duration::from_secs(seconds));
+            limit.is_fast
+        });
+        assert_eq!(is_fast, [false, true, true, false]);
     }
 }

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::backpressure::{Backpressure, READ_BYTES_MAX};
+use super::backpressure::{Backpressure, ReadLimit};
 use crate::BUFFER_BYTES;
 
 /// A client that closes its sending side this soon after its request is probably waiting for the response. A client
@@ -42,14 +42,15 @@ struct State {
     last_read: Instant,
     /// Whether anything was written since this flag was last cleared.
     has_written: bool,
+    read_limit: ReadLimit,
     backpressure: Backpressure,
 }
 
 impl ClientStream {
     pub fn new(stream: Box<dyn Stream>) -> ClientStream {
         let (scanner, last_read) = (FramingScanner::default(), Instant::now());
-        let backpressure = Backpressure::default();
-        let state = State { stream, scanner, lookahead: None, last_read, has_written: false, backpressure };
+        let (read_limit, backpressure) = (ReadLimit::new(), Backpressure::default());
+        let state = State { stream, scanner, lookahead: None, last_read, has_written: false, read_limit, backpressure };
         ClientStream(Arc::new(Mutex::new(state)))
     }
 
@@ -121,10 +122,10 @@ impl State {
 
 impl AsyncRead for ClientStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let (mut state, start) = (self.0.lock(), buffer.filled().len());
+        let (state, start) = (&mut *self.0.lock(), buffer.filled().len());
         match state.lookahead.take_if(|_| buffer.remaining() > 0) {
             Some(byte) => buffer.put_slice(&[byte]),
-            None => ready!(Pin::new(&mut (&mut state.stream).take(READ_BYTES_MAX)).poll_read(cx, buffer))?,
+            None => ready!(state.read_limit.poll_read(&mut state.stream, cx, buffer))?,
         }
         if buffer.filled().len() > start {
             state.scanner.feed(&buffer.filled()[start..]);
@@ -147,8 +148,7 @@ impl AsyncWrite for ClientStream {
         let mut state = self.0.lock();
         let written = Pin::new(&mut state.stream).poll_write_vectored(cx, slices);
         state.has_written |= written.is_ready();
-        state.backpressure.record_write(&written, cx);
-        written
+        state.backpressure.observe(written, cx)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -156,7 +156,9 @@ impl AsyncWrite for ClientStream {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0.lock().stream).poll_flush(cx)
+        let mut state = self.0.lock();
+        let flushed = Pin::new(&mut state.stream).poll_flush(cx);
+        state.backpressure.observe(flushed, cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

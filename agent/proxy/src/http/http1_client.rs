@@ -15,11 +15,11 @@ use hyper::client::conn::{TrySendError, http1};
 use hyper::header::EXPECT;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use super::backpressure::{Backpressure, READ_BYTES_MAX};
+use super::backpressure::{Backpressure, ReadLimit};
 use super::{Body, HEAD_BYTES_MAX};
 
 /// How long a request body waits for `100 Continue`. Many services ignore `Expect`, and just wait for the body.
@@ -41,6 +41,7 @@ pub(super) async fn open_http1(stream: Box<dyn Stream>) -> hyper::Result<Http1Se
         stream,
         expects_head: Arc::clone(&expects_head),
         backpressure: backpressure.clone(),
+        read_limit: ReadLimit::new(),
         repairer: None,
         repaired: Bytes::new(),
         has_input_ended: false,
@@ -101,6 +102,7 @@ struct ServiceStream {
     stream: Box<dyn Stream>,
     expects_head: Arc<AtomicBool>,
     backpressure: Backpressure,
+    read_limit: ReadLimit,
     /// The repairer of the head that is being read.
     repairer: Option<ResponseHeadRepairer>,
     /// The repairer's output that has not been read yet.
@@ -126,7 +128,7 @@ impl AsyncRead for ServiceStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let (this, start) = (self.get_mut(), buffer.filled().len());
         while this.repaired.is_empty() {
-            let read = ready!(Pin::new(&mut (&mut this.stream).take(READ_BYTES_MAX)).poll_read(cx, buffer));
+            let read = ready!(this.read_limit.poll_read(&mut this.stream, cx, buffer));
             let input = &buffer.filled()[start..];
             if read.is_err() || input.is_empty() {
                 this.has_input_ended = true;
@@ -161,8 +163,8 @@ impl AsyncWrite for ServiceStream {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
-        self.backpressure.record_write(&written, cx);
-        written.map(|written| self.ignore_early_close(written, || slices.iter().map(|slice| slice.len()).sum()))
+        let written = ready!(self.backpressure.observe(written, cx));
+        Poll::Ready(self.ignore_early_close(written, || slices.iter().map(|slice| slice.len()).sum()))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -170,7 +172,8 @@ impl AsyncWrite for ServiceStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let flushed = ready!(Pin::new(&mut self.stream).poll_flush(cx));
+        let flushed = Pin::new(&mut self.stream).poll_flush(cx);
+        let flushed = ready!(self.backpressure.observe(flushed, cx));
         Poll::Ready(self.ignore_early_close(flushed, || ()))
     }
 

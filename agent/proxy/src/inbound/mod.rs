@@ -115,10 +115,11 @@ impl InboundProxy {
             self.dead_callers.search(&self.context.host.env).await;
             return Ok(());
         };
-        let handshake = timeout(settings.handshake_timeout.unwrap_or(HANDSHAKE_TIMEOUT), self.authenticate(start));
+        let is_http = settings.protocol.unwrap_or_default() != Protocol::Tcp;
+        let handshake =
+            timeout(settings.handshake_timeout.unwrap_or(HANDSHAKE_TIMEOUT), self.authenticate(start, is_http));
         let (stream, client) = Box::pin(handshake).await.map_err(|_| "the TLS handshake timed out")??;
         let (access, revision) = self.authorizer.access_for_client(&client).await?;
-        let is_http = settings.protocol.unwrap_or_default() != Protocol::Tcp;
         let denial = match &access {
             Access::Deny(reason) => Some(reason.as_str()),
             Access::PerRequest(_) if !is_http => {
@@ -146,11 +147,15 @@ impl InboundProxy {
     async fn authenticate(
         &self,
         start: StartHandshake<Box<dyn Stream>>,
+        is_http: bool,
     ) -> Result<(Box<dyn Stream>, MeshClient), String> {
         let identity = &self.context.identity;
         let tls = identity.current_tls_config().await?;
         let mut secured = start.into_stream(Arc::clone(&tls.incoming)).await.map_err(|error| error.to_string())?;
-        secured.get_mut().1.set_buffer_limit(TLS_BUFFER_LIMIT);
+        // HTTP has its own backpressure, and a fast download saves CPU time with the larger buffer.
+        if !is_http {
+            secured.get_mut().1.set_buffer_limit(TLS_BUFFER_LIMIT);
+        }
         let verified = identity.verify(&tls, secured.get_ref().1.peer_certificates().unwrap_or_default()).await?;
         let id = verified.services.into_iter().next().ok_or("the client certificate has no service identity")?;
         Ok((Box::new(secured), MeshClient { id, peer: verified.peer }))
