@@ -15,8 +15,8 @@ use serde_json::json;
 
 const WAN_PORT: u16 = 8302;
 
-/// How long a dead connection to a peer stays open at least.
-const PEER_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The idle timeout of a connection to a peer, less a margin for the time between its last packet and the kill.
+const PEER_IDLE_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// How long a read waits for one connection to a peer before it tries the next.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -154,10 +154,10 @@ fn restore_on_empty_disk(agent: Agent, datacenter: &str) -> Agent {
 
 /// Waits until `peer` answers a query at the first attempt, and asserts that the dead connection is still open then.
 fn assert_peer_answers_before_the_idle_timeout(agent: &Agent, peer: &str, killed: Instant) {
-    let mut number = 0;
     poll_until(AGENT_TIMEOUT, "prompt answer", || {
-        number += 1;
-        let (sent, path) = (Instant::now(), format!("/v1/catalog/service/uncached-{number}?peer={peer}"));
+        // A new name each time avoids a cached response.
+        let (sent, name) = (Instant::now(), killed.elapsed().as_nanos());
+        let path = format!("/v1/catalog/service/web-{name}?peer={peer}");
         (request(agent.address, "GET", &path, b"").status == 200 && sent.elapsed() < ATTEMPT_TIMEOUT).then_some(())
     });
     assert!(killed.elapsed() < PEER_IDLE_TIMEOUT, "{:?}", killed.elapsed());
@@ -173,10 +173,15 @@ fn a_restored_accepting_cluster_answers_before_its_dead_connection_times_out() {
 
 #[test]
 fn a_restored_dialing_cluster_answers_before_its_dead_connection_times_out() {
-    let [hub, shop] = ["hub", "shop"].map(|name| start_datacenter(unique_address(), name, &[]));
+    let [hub, mut shop] = ["hub", "shop"].map(|name| start_datacenter(unique_address(), name, &[]));
     establish_peering(&hub, &shop, &[]);
-    let (killed, _shop) = (Instant::now(), restore_on_empty_disk(shop, "shop"));
-    assert_peer_answers_before_the_idle_timeout(&hub, "shop", killed);
+    // Repeat, because the new connection may be preferred by chance, for its round-trip time.
+    for _ in 0..5 {
+        let killed = Instant::now();
+        shop = restore_on_empty_disk(shop, "shop");
+        shop.wait_for_line("connected to peer");
+        assert_peer_answers_before_the_idle_timeout(&hub, "shop", killed);
+    }
 }
 
 #[test]
