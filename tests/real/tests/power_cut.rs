@@ -4,10 +4,12 @@ use std::fs;
 use std::net::{Ipv4Addr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use real::address::unique_address;
 use real::agent::Agent;
 use real::http::Connection;
+use real::pool::poll_until;
 use real::servers::start_fixed_http_server;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -188,4 +190,33 @@ fn the_down_policy_deny_erases_the_saved_data() {
     assert!(shop.has_saved("PRIVATE KEY"));
     shop.cut_power(r#"down_policy = "deny""#);
     assert_eq!((shop.saved_files(), shop.look_up("db")), (Vec::new(), String::new()));
+}
+
+#[test]
+fn a_new_leader_at_once_corrects_a_node_failure_that_was_recorded_just_before_the_power_cut() {
+    /// Half the interval of the leader's periodic reconciliation.
+    const TIME_LIMIT: Duration = Duration::from_secs(15);
+    let (directory, addresses) = (tempfile::tempdir().unwrap(), [unique_address(), unique_address()]);
+    let start_servers = || {
+        let flags = ["-server", "-bootstrap-expect=2"];
+        let mut servers = [("a", addresses[0]), ("b", addresses[1])]
+            .map(|(name, address)| Agent::start_member(directory.path(), name, address, &addresses, &flags));
+        for server in &mut servers {
+            server.wait_for_line("agent running!");
+        }
+        servers
+    };
+    let api = Api { address: addresses[0], secret: String::new() };
+    let are_both_alive = || api.call("GET health/state/passing?consistent").text().matches("serfHealth").count() == 2;
+    let servers = start_servers();
+    eventually("two live nodes", are_both_alive);
+    let check = json!({"CheckID": "serfHealth", "Name": "Serf Health Status", "Status": "critical"});
+    let failure = json!({"Node": "b", "Address": addresses[1], "SkipNodeUpdate": true, "Check": check});
+    api.call_ok(&format!("PUT catalog/register {failure}"));
+
+    servers.into_iter().for_each(Agent::kill);
+    let _servers = start_servers();
+    eventually("leader", || api.status("GET catalog/nodes?consistent") == 200);
+
+    poll_until(TIME_LIMIT, "corrected health", || are_both_alive().then_some(()));
 }

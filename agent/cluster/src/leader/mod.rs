@@ -20,7 +20,7 @@ use agent_core::state::Command;
 use agent_core::state::tables::{Session, SessionId};
 use agent_core::store::Store;
 use agent_core::watch::Topic;
-use agent_raft::{Consensus, Leadership};
+use agent_raft::{Consensus, Leadership, ReadMode};
 use agent_runtime::env::Env;
 use agent_runtime::telemetry::{Counter, Metrics, Timer};
 use imbl::OrdMap;
@@ -169,6 +169,11 @@ impl LeaderDuties {
         self.known = deps.store.read(|state| state.sessions.clone());
         let leases = self.known.values().map(|session| Lease::of(session)).collect();
         self.step_session_timer(deps, session_timer::Input::BecameLeader(leases)).await;
+        // The last writes of the previous leader may not be applied yet. If one marks a node as failed that has since
+        // returned, only the next periodic reconciliation would correct it.
+        if let Err(error) = deps.consensus.barrier(ReadMode::Lease).await {
+            tracing::debug!(%error, "reconciling the catalog before all earlier writes are applied");
+        }
         run_timed(deps, Timer::LeaderReconcile, self.reconcile_catalog(deps)).await;
     }
 
