@@ -10,13 +10,14 @@ use agent_cluster::acl::{AccessControl, TokenPermissions, TokenUse};
 use agent_cluster::last_known::{LastKnown, Slot, digest_of};
 use agent_cluster::views::Views;
 use agent_core::digest::Digest;
+use agent_core::dns::name::{Question, parse};
 use agent_core::dns::{DnsConfig, View};
 use agent_core::last_known::{Class, ResponseOrder};
 use agent_core::local::LocalView;
 use agent_core::mesh::gateway::TERMINATING_SERVICE_KIND;
 use agent_core::state::State;
-use agent_core::state::catalog::HealthInstance;
-use agent_core::state::tables::{Check, Node, Service, Status};
+use agent_core::state::catalog::{HealthInstance, SERF_HEALTH};
+use agent_core::state::tables::{Check, Node, Service, Status, fold_case};
 use agent_core::subscription::view::View as Instances;
 use agent_core::subscription::{Base, Cursor, InstanceRecords, Subject, Update};
 use hickory_proto::op::ResponseCode;
@@ -24,6 +25,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::local::{subject_of_question, view_key};
+use super::packet::decode;
 use super::respond::{Transport, respond};
 
 /// The maximum number of services that wait to be saved.
@@ -42,15 +44,18 @@ pub struct LastKnownDns {
     permissions: Slot,
     unsaved: Mutex<BTreeSet<Subject>>,
     looked_up: Notify,
+    /// For each node with a known instance, the last service that led to it. An SRV record names the node, and many
+    /// clients then look up its address.
+    subjects_by_node: Mutex<BTreeMap<String, Subject>>,
 }
 
 impl LastKnownDns {
     /// Creates the fallback of the agent on `node`.
     pub fn new(store: Arc<LastKnown>, access: Arc<AccessControl>, datacenter: &str, node: Node) -> LastKnownDns {
         let permissions = store.slot(Class::Restriction, &["DNS permissions"]);
-        let (local, unsaved, looked_up) = Default::default();
+        let (local, unsaved, looked_up, subjects_by_node) = Default::default();
         let (datacenter, node) = (datacenter.to_owned(), Arc::new(node));
-        LastKnownDns { store, access, datacenter, node, local, permissions, unsaved, looked_up }
+        LastKnownDns { store, access, datacenter, node, local, permissions, unsaved, looked_up, subjects_by_node }
     }
 
     /// Connects the agent's own services, which are loaded after DNS has started. Only the first call has an effect.
@@ -94,7 +99,7 @@ impl LastKnownDns {
         for subject in subjects {
             let Some(reading) = views.peek(&view_key(subject.clone(), token.clone())) else { continue };
             let Some(view) = reading.contents.instances() else { continue };
-            let instances = self.healthy_instances_on_other_nodes(&view.state, &subject);
+            let instances = self.instances_to_save(&view.state, &subject);
             let is_worth_saving = !instances.is_empty() && reading.contents.expires_ms.is_none();
             let value = postcard::to_allocvec(&instances).ok().filter(|_| is_worth_saving);
             let slot = self.store.slot(Class::DnsInstances, &slot_name(&subject));
@@ -102,16 +107,18 @@ impl LastKnownDns {
         }
     }
 
-    /// Replaces SERVFAIL in `out` if the question is about a service with known instances. Never answers NXDOMAIN,
-    /// because the service may have instances that this agent does not know.
+    /// Replaces SERVFAIL in `out` if the question is about a service with known instances, or about a node of such an
+    /// instance. Never answers NXDOMAIN, because the service may have instances that this agent does not know.
     pub(super) fn replace_servfail(&self, view: View<'_>, request: &[u8], transport: Transport, out: &mut Vec<u8>) {
         if !has_response_code(out, ResponseCode::ServFail) {
             return;
         }
-        let Some(subject) = subject_of_question(request, view.config, &self.datacenter) else { return };
+        let subject = subject_of_question(request, view.config, &self.datacenter);
+        let Some(subject) = subject.or_else(|| self.subject_of_node_question(request, view.config)) else { return };
         let context = self.context(&self.access.token(TokenUse::Dns));
         let Some(permissions) = self.saved_permissions(&context) else { return };
         let Some(state) = self.known_state(&subject, &context) else { return };
+        self.subjects_by_node.lock().extend(state.nodes.keys().map(|node| (node.clone(), subject.clone())));
         // A TTL of zero keeps resolvers from caching the stale answer.
         let config = DnsConfig { node_ttl_s: 0, service_ttl_s: BTreeMap::new(), ..view.config.clone() };
         let rights = permissions.as_ref().map(|resolved| &resolved.rights);
@@ -120,6 +127,13 @@ impl LastKnownDns {
         if has_response_code(&packet, ResponseCode::NoError) {
             *out = packet;
         }
+    }
+
+    fn subject_of_node_question(&self, request: &[u8], config: &DnsConfig) -> Option<Subject> {
+        let request = decode(request).ok()?;
+        let Question::Node { name, datacenter } = parse(&request.name, request.kind, config) else { return None };
+        let is_local = datacenter.is_none_or(|named| named.eq_ignore_ascii_case(&self.datacenter));
+        self.subjects_by_node.lock().get(&fold_case(name)).filter(|_| is_local).cloned()
     }
 
     fn context(&self, token: &str) -> Digest {
@@ -166,14 +180,18 @@ impl LastKnownDns {
         instances.collect()
     }
 
-    fn healthy_instances_on_other_nodes(&self, state: &State, subject: &Subject) -> Vec<InstanceRecords> {
+    /// Returns the healthy instances on other nodes. Hosts do not lose power at the same moment, so if no instance is
+    /// healthy, returns those that were healthy until their node failed.
+    fn instances_to_save(&self, state: &State, subject: &Subject) -> Vec<InstanceRecords> {
         let instances = match subject {
             Subject::Service(name) => state.health_instances(name, &[]).value,
             Subject::Connect(name) => state.mesh_instances(name),
         };
+        let has_healthy = instances.iter().any(|one| one.checks.iter().all(|check| check.status != Status::Critical));
         let others = instances.into_iter().filter(|one| !one.node.name.eq_ignore_ascii_case(&self.node.name));
         let healthy = others.filter_map(|HealthInstance { node, service, checks }| {
-            healthy_instance(node, service, checks.iter().map(|check| check.status))
+            let counted = checks.iter().filter(|check| has_healthy || check.id != SERF_HEALTH);
+            healthy_instance(node, service, counted.map(|check| check.status))
         });
         healthy.collect()
     }

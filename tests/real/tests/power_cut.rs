@@ -177,6 +177,24 @@ fn dns_answers_for_local_and_known_services_that_its_token_may_read() {
 }
 
 #[test]
+fn dns_answers_for_a_service_whose_node_lost_power_first_and_for_the_target_of_its_srv_record() {
+    let mut shop = Shop::start();
+    let failure = json!({"CheckID": "serfHealth", "Name": "Serf Health Status", "Status": "critical"});
+    let printer = json!({"Node": "printer", "Address": "192.0.2.7", "Service": {"Service": "ipp"}, "Check": failure});
+    shop.root.call_ok(&format!("PUT catalog/register {printer}"));
+    let accessor =
+        Api { secret: shop.dns_token.clone(), ..shop.root }.call_ok("GET acl/token/self")["AccessorID"].take();
+    eventually("saved instance", || shop.look_up("ipp").is_empty() && shop.has_saved("192.0.2.7"));
+    eventually("saved permissions", || shop.has_saved(accessor.as_str().unwrap()));
+
+    shop.cut_power("");
+
+    eventually("saved service", || shop.look_up("ipp") == "192.0.2.7");
+    let look_up_node = |name: &str| dig(shop.client.as_ref().unwrap(), &format!("{name}.consul"));
+    assert_eq!(["printer.node.dc1", "printer.node.dc2", "other.node"].map(look_up_node), ["192.0.2.7", "", ""]);
+}
+
+#[test]
 fn deleting_a_token_removes_the_saved_intentions_of_its_proxies() {
     let shop = Shop::start();
     assert!(shop.has_saved("service-intentions"));
