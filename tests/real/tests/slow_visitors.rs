@@ -74,7 +74,9 @@ fn start_camera_with_upstream(server: &Agent, mut upstream: Value, client: &Agen
     upstream["LocalBindPort"] = json!(UPSTREAM_PORT);
     let viewer =
         json!({"Name": "viewer", "Port": 9001, "Connect": {"SidecarService": {"Proxy": {"Upstreams": [upstream]}}}});
-    for (agent, service) in [(server, camera), (client, viewer)] {
+    for (agent, mut service) in [(server, camera), (client, viewer)] {
+        // Without an address, the sidecars of all running tests would compete for one port.
+        service["Address"] = json!(agent.address);
         let response = request(agent.address, "PUT", "/v1/agent/service/register", service.to_string().as_bytes());
         assert_eq!(response.status, 200, "{}", response.text());
     }
@@ -147,7 +149,7 @@ fn a_site_at_its_limit_of_mesh_connections_can_still_send_requests() {
 
 #[test]
 fn visitors_do_not_use_up_the_read_rate_of_management_requests() {
-    let limits = r#"-hcl=limits { request_limits { mode = "enforcing" read_rate = 5 } }"#;
+    let limits = r#"-hcl=limits { request_limits { mode = "enforcing" read_rate = 3 } }"#;
     let (hub, site) = start_hub_and_site(false, &[limits]);
     let _stalls = start_camera(&site, "shop", &hub);
     poll_until(AGENT_TIMEOUT, "the page", || visit(&hub, PAGE));
