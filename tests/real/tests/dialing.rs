@@ -179,7 +179,8 @@ fn a_restored_dialing_cluster_answers_before_its_dead_connection_times_out() {
     for _ in 0..5 {
         let killed = Instant::now();
         shop = restore_on_empty_disk(shop, "shop");
-        shop.wait_for_line("connected to peer");
+        // A response shows that both sides have the new connection.
+        assert_peer_answers_before_the_idle_timeout(&shop, "hub", killed);
         assert_peer_answers_before_the_idle_timeout(&hub, "shop", killed);
     }
 }
