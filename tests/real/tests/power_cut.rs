@@ -48,7 +48,7 @@ impl Shop {
         shop.write_entry(&json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}));
         shop.set_intentions("allow");
         shop.restart_client("");
-        shop.client.as_mut().expect("a client agent").wait_for_line("Synced node info");
+        eventually("registered node", || shop.root.call("GET health/node/till").text().contains("serfHealth"));
         let db = start_fixed_http_server("200 OK", "db");
         shop.register("db", db.port(), &json!({"LocalServiceAddress": db.ip()}));
         for (name, own_port, port) in [("web", 9001, WEB_PORT), ("batch", 9002, BATCH_PORT)] {
@@ -93,7 +93,8 @@ impl Shop {
 
     fn register(&self, name: &str, port: u16, proxy: &Value) {
         let sidecar = json!({"Proxy": proxy, "Check": {"TTL": "1h", "Status": "passing"}});
-        let service = json!({"Name": name, "Port": port, "Connect": {"SidecarService": sidecar}});
+        let service =
+            json!({"Name": name, "Address": self.client_address, "Port": port, "Connect": {"SidecarService": sidecar}});
         self.service_api().call_ok(&format!("PUT agent/service/register {service}"));
     }
 
