@@ -17,7 +17,7 @@ impl GatewaySource for AgentSource {
     }
 
     fn external_instances(&self, service: &str) -> BlockingQuery<Vec<Endpoint>> {
-        self.save_instances(&["external instances", service], self.forwarded.external_instances(service))
+        self.save_instances(&["external instances", service], self.forwarded.external_instances(service), None)
     }
 
     fn failed_external_instances(&self, service: &str) -> BlockingQuery<Vec<Endpoint>> {

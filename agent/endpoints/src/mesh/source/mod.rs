@@ -192,7 +192,8 @@ impl ProxySource for AgentSource {
         }
         let health = if destination.only_passing { "passing" } else { "not critical" };
         let name = ["instances", &destination.service, &destination.filter, health];
-        self.save_instances(&name, self.watch(InstancesQuery(destination.clone()), forwarded))
+        let query = self.watch(InstancesQuery(destination.clone()), forwarded);
+        self.save_instances(&name, query, Some(self.failed_instances(destination)))
     }
 
     fn failed_instances(&self, destination: &Destination) -> BlockingQuery<Vec<Endpoint>> {
@@ -217,10 +218,16 @@ impl ProxySource for AgentSource {
             endpoints.sort();
             (service, datacenter, endpoints)
         });
-        self.save(Class::ProxyInstances, &["prepared query", name], query, |(_, _, endpoints)| !endpoints.is_empty())
-            .map(|(service, datacenter, endpoints)| {
-                (Destination { service, datacenter, ..Destination::default() }, endpoints)
-            })
+        self.save(
+            Class::ProxyInstances,
+            &["prepared query", name],
+            query,
+            |(_, _, endpoints)| !endpoints.is_empty(),
+            None,
+        )
+        .map(|(service, datacenter, endpoints)| {
+            (Destination { service, datacenter, ..Destination::default() }, endpoints)
+        })
     }
 
     fn inbound_policy(&self, service: &str) -> BlockingQuery<Option<InboundPolicy>> {

@@ -57,6 +57,8 @@ struct SavedQuery<T> {
     slot: Slot,
     /// Whether a result replaces the saved one.
     is_worth_saving: fn(&T) -> bool,
+    /// For a query of mesh instances, the instances on failed nodes.
+    failed: Option<BlockingQuery<Vec<Endpoint>>>,
     progress: Mutex<Progress>,
 }
 
@@ -66,17 +68,18 @@ impl AgentSource {
     where
         T: Serialize + DeserializeOwned + Send + 'static,
     {
-        self.save(Class::Restriction, name, query, |_| true)
+        self.save(Class::Restriction, name, query, |_| true, None)
     }
 
     /// Saves the last instances of a query that found any. Hosts do not lose power at the same moment, so the very last
-    /// result may lack instances that return together with this agent.
+    /// result may lack instances that return together with this agent. `failed` lists those on failed nodes.
     pub(super) fn save_instances(
         &self,
         name: &[&str],
         query: BlockingQuery<Vec<Endpoint>>,
+        failed: Option<BlockingQuery<Vec<Endpoint>>>,
     ) -> BlockingQuery<Vec<Endpoint>> {
-        self.save(Class::ProxyInstances, name, query, |endpoints| !endpoints.is_empty())
+        self.save(Class::ProxyInstances, name, query, |endpoints| !endpoints.is_empty(), failed)
     }
 
     /// Saves the results of a query that `is_worth_saving` accepts. `name` identifies the query.
@@ -86,6 +89,7 @@ impl AgentSource {
         name: &[&str],
         query: BlockingQuery<T>,
         is_worth_saving: fn(&T) -> bool,
+        failed: Option<BlockingQuery<Vec<Endpoint>>>,
     ) -> BlockingQuery<T> {
         let Some(store) = &self.api.last_known else { return query };
         let slot = store.slot(class, &[&[&*self.token], name].concat());
@@ -93,7 +97,7 @@ impl AgentSource {
         let wait = if store.stale_restrictions() > 0 { Duration::ZERO } else { SERVER_WAIT };
         let deadline = (self.api.env.now() + wait).max(Instant::START + STARTUP_SERVER_WAIT);
         let progress = Mutex::new(Progress::Waiting(self.api.env.deadline(deadline)));
-        let saved = Arc::new(SavedQuery { source: self.clone(), query, slot, is_worth_saving, progress });
+        let saved = Arc::new(SavedQuery { source: self.clone(), query, slot, is_worth_saving, failed, progress });
         BlockingQuery::from_fn(move |index, wait| Box::pin(Arc::clone(&saved).fetch(index, wait)))
     }
 
@@ -177,12 +181,22 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> SavedQuery<T> {
 
     async fn request_until_answered(&self, wait: Duration) -> Result<Response<T>, Error> {
         loop {
-            match self.request(0, wait).await {
-                Err(error) if !is_refusal(&error) => drop(error),
-                result => return result,
+            let result = self.request(0, wait).await;
+            let is_empty = result.as_ref().is_ok_and(|response| !(self.is_worth_saving)(&response.value));
+            let is_outage = result.as_ref().is_err_and(|error| !is_refusal(error));
+            if !(is_outage || is_empty && self.may_failed_nodes_have_returned().await) {
+                return result;
             }
             sleep(RETRY_DELAY).await;
         }
+    }
+
+    /// Whether instances are on failed nodes right after this agent's start. After a power cut, such a node may be
+    /// running without having found the servers yet.
+    async fn may_failed_nodes_have_returned(&self) -> bool {
+        let is_starting = self.source.api.env.now() < Instant::START + CATALOG_RECOVERY_TIME;
+        let Some(failed) = self.failed.as_ref().filter(|_| is_starting) else { return false };
+        failed.fetch(0, Duration::ZERO).await.is_ok_and(|response| !response.value.is_empty())
     }
 
     /// Sends one request. A denial that only an outage has caused is reported as that outage.
