@@ -15,6 +15,10 @@ use super::{LoadShedding, low_memory_error};
 /// The bytes of the memory limit that allow one tunnel. A tunnel whose reader has stalled fills about half of them.
 const LIMIT_BYTES_PER_TUNNEL: u64 = 256 << 10;
 
+/// A quarter of the allowed tunnels are shed like the clients of a gateway. The others are shed as soon as the server
+/// rejects new data, which may be a rollout. This is the divisor for that share.
+const PROTECTED_TUNNELS_DIVISOR: usize = 4;
+
 /// The number of tunnels that fit in a memory limit.
 #[derive(Debug)]
 pub(super) struct TunnelBudget {
@@ -31,35 +35,46 @@ impl TunnelBudget {
 
 /// A tunnel's share of the memory limit. The default is for an agent without a limit.
 #[derive(Debug, Default)]
-pub struct TunnelSlot(Option<(OwnedSemaphorePermit, watch::Receiver<Level>)>);
+pub struct TunnelSlot(Option<Share>);
+
+#[derive(Debug)]
+struct Share {
+    _permit: OwnedSemaphorePermit,
+    level: watch::Receiver<Level>,
+    must_close: fn(Level) -> bool,
+}
 
 impl TunnelSlot {
     /// Holds the share, and resolves when memory is so short that the tunnel must be closed.
     pub async fn until_out_of_memory(self) {
-        let Some((_share, mut level)) = self.0 else { return std::future::pending().await };
+        let Some(mut share) = self.0 else { return std::future::pending().await };
+        let must_close = share.must_close;
         // An error means that the agent is stopping.
-        drop(level.wait_for(|level| level.disconnects_gateway_clients()).await);
+        drop(share.level.wait_for(|level| must_close(*level)).await);
     }
 }
 
 impl LoadShedding {
-    /// Admits a mesh connection from another datacenter or a peer. It is shed like the client of a gateway.
+    /// Admits a mesh connection from another datacenter or a peer.
     ///
     /// # Errors
     /// 503: the memory limit allows no further connection.
     pub fn admit_tunnel(&self) -> Result<TunnelSlot, ApiError> {
         let Some(limited) = &self.limited else { return Ok(TunnelSlot::default()) };
-        if limited.level.borrow().rejects_gateway_clients() {
+        let TunnelBudget { free, tunnels_max } = &limited.tunnels;
+        let is_protected = tunnels_max - free.available_permits() < tunnels_max / PROTECTED_TUNNELS_DIVISOR;
+        let must_close = if is_protected { Level::disconnects_gateway_clients } else { Level::rejects_state_growth };
+        let level = *limited.level.borrow();
+        if level.rejects_gateway_clients() || must_close(level) {
             return Err(low_memory_error("mesh connections from other datacenters are refused"));
         }
-        let TunnelBudget { free, tunnels_max } = &limited.tunnels;
-        let share = Arc::clone(free).try_acquire_owned().map_err(|_| {
+        let permit = Arc::clone(free).try_acquire_owned().map_err(|_| {
             let why =
                 format!("limits.memory allows this server only {tunnels_max} mesh connections from other datacenters");
             ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why)
         })?;
         self.record_received_bytes(LIMIT_BYTES_PER_TUNNEL / 2);
-        Ok(TunnelSlot(Some((share, limited.level.subscribe()))))
+        Ok(TunnelSlot(Some(Share { _permit: permit, level: limited.level.subscribe(), must_close })))
     }
 }
 
@@ -79,6 +94,15 @@ mod tests {
         assert!(shedding.admit_tunnel().is_err());
         drop(first);
         assert!(shedding.admit_tunnel().is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn tunnels_beyond_a_quarter_of_the_budget_make_room_for_new_data() {
+        let (shedding, wait) = (LoadShedding::with_limit(4 * LIMIT_BYTES_PER_TUNNEL), Duration::from_secs(1));
+        let (first, second) = (shedding.admit_tunnel().unwrap(), shedding.admit_tunnel().unwrap());
+        shedding.set_shedding_level(Level::Caches);
+        assert!(timeout(wait, second.until_out_of_memory()).await.is_ok() && shedding.admit_tunnel().is_err());
+        assert!(timeout(wait, first.until_out_of_memory()).await.is_err() && shedding.admit_tunnel().is_ok());
     }
 
     #[tokio::test(start_paused = true)]
