@@ -22,7 +22,7 @@ import threading
 import time
 
 ADDRESSES = {"hub": "10.78.0.1", "site": "10.78.0.2"}
-API_PORT, GATEWAY_PORT, SERVICE_PORT = 8500, 8080, 9000
+API_PORT, GATEWAY_PORT, SERVICE_PORT, SIDECAR_PORT = 8500, 8080, 9000, 21000
 CLONE_NEWNET = 0x40000000
 PAGE = b"p" * 20_000
 ROLLOUT_BYTES = 256 << 10
@@ -119,8 +119,11 @@ def connect_hosts(hub, site, rate, transport, cleanup):
     cleanup.callback(link.kill)
     link.stdout.readline()
     for number, host in enumerate((hub, site), 1):
+        other = ADDRESSES["site" if host is hub else "hub"]
         shaping = ["tbf", "rate", rate, "burst", "8k", "latency", "2s"]
         host.run("tc", "qdisc", "add", "dev", f"far{number}-{link.pid}", "root", *shaping)
+        # As behind a NAT, a proxy cannot connect directly when a tunnel is refused.
+        host.run("ip", "rule", "add", "to", other, "ipproto", "tcp", "dport", str(SIDECAR_PORT), "prohibit")
     if transport == "tcp":
         hub.run("ip", "rule", "add", "to", ADDRESSES["site"], "ipproto", "udp", "blackhole")
 
