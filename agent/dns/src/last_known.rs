@@ -116,14 +116,33 @@ impl LastKnownDns {
         let subject = subject_of_question(request, view.config, &self.datacenter);
         let Some(subject) = subject.or_else(|| self.subject_of_node_question(request, view.config)) else { return };
         let context = self.context(&self.access.token(TokenUse::Dns));
-        let Some(permissions) = self.saved_permissions(&context) else { return };
-        let Some(state) = self.known_state(&subject, &context) else { return };
+        let Some(state) = self.known_state(&subject, self.saved_instances(&subject, &context)) else { return };
         self.subjects_by_node.lock().extend(state.nodes.keys().map(|node| (node.clone(), subject.clone())));
+        self.replace_response(View { state: &state, ..view }, request, transport, out);
+    }
+
+    /// Replaces NXDOMAIN in `out` with the agent's own instances, if the catalog in `view` lists this running agent as
+    /// failed. Servers without a quorum cannot record that a node has returned.
+    pub(super) fn correct_own_failure(&self, view: View<'_>, request: &[u8], transport: Transport, out: &mut Vec<u8>) {
+        let is_failure = |check: &Arc<Check>| check.id == SERF_HEALTH && check.status == Status::Critical;
+        if has_response_code(out, ResponseCode::NXDomain)
+            && view.state.node_checks(&self.node.name).value.iter().any(is_failure)
+            && let Some(subject) = subject_of_question(request, view.config, &self.datacenter)
+            && let Some(state) = self.known_state(&subject, Vec::new())
+        {
+            self.replace_response(View { state: &state, ..view }, request, transport, out);
+        }
+    }
+
+    /// Replaces the response in `out` if `view` has an answer that the saved permissions allow.
+    fn replace_response(&self, view: View<'_>, request: &[u8], transport: Transport, out: &mut Vec<u8>) {
+        let context = self.context(&self.access.token(TokenUse::Dns));
+        let Some(permissions) = self.saved_permissions(&context) else { return };
         // A TTL of zero keeps resolvers from caching the stale answer.
         let config = DnsConfig { node_ttl_s: 0, service_ttl_s: BTreeMap::new(), ..view.config.clone() };
         let rights = permissions.as_ref().map(|resolved| &resolved.rights);
         let mut packet = Vec::new();
-        respond(View { state: &state, config: &config, rights, ..view }, request, transport, &mut packet);
+        respond(View { config: &config, rights, ..view }, request, transport, &mut packet);
         if has_response_code(&packet, ResponseCode::NoError) {
             *out = packet;
         }
@@ -155,10 +174,13 @@ impl LastKnownDns {
         Some(permissions.map(Arc::new))
     }
 
-    fn known_state(&self, subject: &Subject, context: &Digest) -> Option<Arc<State>> {
+    fn saved_instances(&self, subject: &Subject, context: &Digest) -> Vec<InstanceRecords> {
         let saved = self.store.peek(&slot_name(subject), context);
-        let mut instances: Vec<InstanceRecords> =
-            saved.and_then(|record| postcard::from_bytes(&record.value).ok()).unwrap_or_default();
+        saved.and_then(|record| postcard::from_bytes(&record.value).ok()).unwrap_or_default()
+    }
+
+    /// Returns a catalog with `instances` and the agent's own instances.
+    fn known_state(&self, subject: &Subject, mut instances: Vec<InstanceRecords>) -> Option<Arc<State>> {
         instances.extend(self.local_instances(&self.local.get()?(), subject));
         let cursor = Cursor { publisher: 0, version: 0, state_index: 0, permissions: None, is_filtered: false };
         let update = Update { cursor, index: 1, pretty: false, base: Base::Empty, instances };

@@ -392,10 +392,8 @@ impl Responder {
                 let rights = rights.as_deref();
                 self.with_view(&store.snapshot(), rights, seed, &self.nothing_resolved, |view, config| {
                     let mark = rights.map(|resolved| resolved.mark);
-                    match cache.is_some_and(|cache| cache.answer(&view, config, mark, bytes, out)) {
-                        true => ResponseOutcome { next: NextStep::Send, asked: QueryKind::Domain },
-                        false => respond(view, bytes, transport, out),
-                    }
+                    let is_cached = cache.is_some_and(|cache| cache.answer(&view, config, mark, bytes, out));
+                    self.finish_response(view, is_cached, bytes, transport, out)
                 })
             }
             CatalogLocation::AtServers(asking) => {
@@ -404,10 +402,9 @@ impl Responder {
                 let state = local.map_or(&asking.nothing, |local| &local.state);
                 self.with_view(state, None, seed, &self.nothing_resolved, |view, config| {
                     let Some(local) = local else { return respond_or_defer_to_servers(view, bytes, transport, out) };
-                    match cache.is_some_and(|cache| cache.answer(&view, config, local.cursor.permissions, bytes, out)) {
-                        true => ResponseOutcome { next: NextStep::Send, asked: QueryKind::Domain },
-                        false => respond(view, bytes, transport, out),
-                    }
+                    let mark = local.cursor.permissions;
+                    let is_cached = cache.is_some_and(|cache| cache.answer(&view, config, mark, bytes, out));
+                    self.finish_response(view, is_cached, bytes, transport, out)
                 })
             }
         };
@@ -424,6 +421,25 @@ impl Responder {
             NextStep::Failover(_) if self.remote.is_none() => NextStep::Send,
             next => next,
         }
+    }
+
+    /// Answers from the catalog in `view`, unless `out` already has a cached answer.
+    fn finish_response(
+        &self,
+        view: View<'_>,
+        is_cached: bool,
+        bytes: &[u8],
+        transport: Transport,
+        out: &mut Vec<u8>,
+    ) -> ResponseOutcome {
+        let responded = match is_cached {
+            true => ResponseOutcome { next: NextStep::Send, asked: QueryKind::Domain },
+            false => respond(view, bytes, transport, out),
+        };
+        if let (Some(last_known), NextStep::Send) = (&self.last_known, &responded.next) {
+            last_known.correct_own_failure(view, bytes, transport, out);
+        }
+        responded
     }
 
     /// Replaces SERVFAIL in `out` with what this agent knows without a server, if anything.

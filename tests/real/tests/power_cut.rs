@@ -196,6 +196,24 @@ fn dns_answers_for_a_service_whose_node_lost_power_first_and_for_the_target_of_i
 }
 
 #[test]
+fn an_agent_that_the_catalog_lists_as_failed_answers_for_its_own_services() {
+    let shop = Shop::start();
+    let address = shop.client_address.to_string();
+    let accessor =
+        Api { secret: shop.dns_token.clone(), ..shop.root }.call_ok("GET acl/token/self")["AccessorID"].take();
+    eventually("saved permissions", || shop.look_up("db") == address && shop.has_saved(accessor.as_str().unwrap()));
+    let check = json!({"CheckID": "serfHealth", "Name": "Serf Health Status", "Status": "critical"});
+    let failure = json!({"Node": "till", "Address": address, "SkipNodeUpdate": true, "Check": check});
+
+    // The leader's next reconciliation corrects the failure, so it is written again until the lookups have seen it.
+    eventually("own service during a failure", || {
+        shop.root.call_ok(&format!("PUT catalog/register {failure}"));
+        let is_failed = || shop.service_api().call_ok("GET health/service/db?passing") == json!([]);
+        is_failed() && ["db", "batch", "db"].map(|name| shop.look_up(name)) == [&address, "", &address] && is_failed()
+    });
+}
+
+#[test]
 fn deleting_a_token_removes_the_saved_intentions_of_its_proxies() {
     let shop = Shop::start();
     assert!(shop.has_saved("service-intentions"));
