@@ -157,6 +157,8 @@ fn proxies_and_gateways_apply_their_last_intentions_until_a_server_returns() {
     }
 
     shop.start_server();
+    // A TTL check that has had no heartbeat is critical after a restart.
+    eventually("heartbeat", || shop.service_api().status("PUT agent/check/pass/service:db-sidecar-proxy") == 200);
     shop.set_intentions("allow");
     shop.wait_for_status(BATCH_PORT, 200);
 }
