@@ -6,13 +6,13 @@ wasmtime::component::bindgen!({
     inline: "
         package lictor:host;
         world all {
-            include lictor:plugin/capabilities@1.1.0;
-            import lictor:plugin/catalog@1.1.0;
-            export lictor:plugin/about@1.1.0;
-            export lictor:plugin/check@1.1.0;
-            export lictor:plugin/renderer@1.1.0;
-            export lictor:plugin/notifier@1.1.0;
-            export lictor:plugin/discoverer@1.1.0;
+            include lictor:plugin/capabilities@1.2.0;
+            import lictor:plugin/catalog@1.2.0;
+            export lictor:plugin/about@1.2.0;
+            export lictor:plugin/check@1.2.0;
+            export lictor:plugin/renderer@1.2.0;
+            export lictor:plugin/notifier@1.2.0;
+            export lictor:plugin/discoverer@1.2.0;
         }
     ",
     path: "../../wit",

@@ -20,7 +20,7 @@ pub const COMPONENT_BYTES_MAX: u64 = 64 << 20;
 pub const COMPILED_BYTES_MAX: u64 = 256 << 20;
 
 /// The interface version that this agent provides.
-const INTERFACE_VERSION: &str = "1.1.0";
+const INTERFACE_VERSION: &str = "1.2.0";
 const PLUGIN_PACKAGE_PREFIX: &str = "lictor:plugin/";
 /// The WASI packages that are linked. Any 0.2 release is accepted.
 const LINKED_WASI_PACKAGES: [&str; 7] =

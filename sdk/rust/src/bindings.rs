@@ -8,7 +8,7 @@
 /// The export that every plugin provides.
 pub mod about {
     wit_bindgen::generate!({
-        inline: "package lictor:sdk; world of-about { export lictor:plugin/about@1.1.0; }",
+        inline: "package lictor:sdk; world of-about { export lictor:plugin/about@1.2.0; }",
         path: "wit",
         world: "lictor:sdk/of-about",
         generate_all,
@@ -20,7 +20,7 @@ pub mod about {
 /// The export of a check, and the logging import that every plugin can use.
 pub mod check {
     wit_bindgen::generate!({
-        inline: "package lictor:sdk; world of-check { import lictor:plugin/logging@1.1.0; export lictor:plugin/check@1.1.0; }",
+        inline: "package lictor:sdk; world of-check { import lictor:plugin/logging@1.2.0; export lictor:plugin/check@1.2.0; }",
         path: "wit",
         world: "lictor:sdk/of-check",
         generate_all,
@@ -32,7 +32,7 @@ pub mod check {
 /// The export of a renderer, and the catalog import that only renderers can use.
 pub mod renderer {
     wit_bindgen::generate!({
-        inline: "package lictor:sdk; world of-renderer { import lictor:plugin/catalog@1.1.0; export lictor:plugin/renderer@1.1.0; }",
+        inline: "package lictor:sdk; world of-renderer { import lictor:plugin/catalog@1.2.0; export lictor:plugin/renderer@1.2.0; }",
         path: "wit",
         world: "lictor:sdk/of-renderer",
         generate_all,
@@ -44,7 +44,7 @@ pub mod renderer {
 /// The export of a notifier.
 pub mod notifier {
     wit_bindgen::generate!({
-        inline: "package lictor:sdk; world of-notifier { export lictor:plugin/notifier@1.1.0; }",
+        inline: "package lictor:sdk; world of-notifier { export lictor:plugin/notifier@1.2.0; }",
         path: "wit",
         world: "lictor:sdk/of-notifier",
         generate_all,
@@ -57,7 +57,7 @@ pub mod notifier {
 /// The export of a discoverer.
 pub mod discoverer {
     wit_bindgen::generate!({
-        inline: "package lictor:sdk; world of-discoverer { export lictor:plugin/discoverer@1.1.0; }",
+        inline: "package lictor:sdk; world of-discoverer { export lictor:plugin/discoverer@1.2.0; }",
         path: "wit",
         world: "lictor:sdk/of-discoverer",
         generate_all,
@@ -70,7 +70,7 @@ pub mod discoverer {
 /// The capabilities that checks, notifiers and discoverers can import.
 pub mod capabilities {
     wit_bindgen::generate!({
-        inline: "package lictor:sdk; world of-capabilities { include lictor:plugin/capabilities@1.1.0; }",
+        inline: "package lictor:sdk; world of-capabilities { include lictor:plugin/capabilities@1.2.0; }",
         path: "wit",
         world: "lictor:sdk/of-capabilities",
         generate_all,

@@ -2,7 +2,7 @@
 // A discoverer: sends a UDP probe to each address, and returns the devices that reply.
 
 // @ts-expect-error The agent provides this module.
-import { connect } from 'lictor:plugin/udp@1.1.0'
+import { connect } from 'lictor:plugin/udp@1.2.0'
 
 const schema = {
   type: 'object',

@@ -59,17 +59,17 @@ async fn the_load_error_names_the_unsupported_plugin_interface_or_version() {
     let trivial = guest_component("trivial");
     let text = load_error_message(replace_name_in_component(
         &trivial,
-        "lictor:plugin/check@1.1.0",
-        "lictor:plugin/chuck@1.1.0",
+        "lictor:plugin/check@1.2.0",
+        "lictor:plugin/chuck@1.2.0",
     ))
     .await;
     assert!(text.contains("a check, notifier, discoverer or renderer"), "{text}");
-    assert!(text.contains("lictor:plugin/chuck@1.1.0"), "{text}");
-    for version in ["1.2.0", "2.0.0"] {
+    assert!(text.contains("lictor:plugin/chuck@1.2.0"), "{text}");
+    for version in ["1.3.0", "2.0.0"] {
         let newer = format!("lictor:plugin/check@{version}");
-        let text = load_error_message(replace_name_in_component(&trivial, "lictor:plugin/check@1.1.0", &newer)).await;
+        let text = load_error_message(replace_name_in_component(&trivial, "lictor:plugin/check@1.2.0", &newer)).await;
         assert!(
-            text.contains(&format!("requires {newer}, but this agent provides lictor:plugin@1.1.0: upgrade")),
+            text.contains(&format!("requires {newer}, but this agent provides lictor:plugin@1.2.0: upgrade")),
             "{text}"
         );
     }
