@@ -5,7 +5,7 @@
 
 wit_bindgen::generate!({
     inline: "package test:devices; world all {
-        include lictor:plugin/health-check@1.1.0;
+        include lictor:plugin/health-check@1.2.0;
         export lictor:plugin/notifier@1.2.0;
         export lictor:plugin/discoverer@1.2.0;
     }",
