@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use crate::bindings::capabilities::lictor::plugin::device::{self, Failure};
 
-/// An open serial port or Unix socket. A read or write that exceeds the timeout fails with `ErrorKind::TimedOut`.
+/// An open serial port, Unix socket or [TLS connection](crate::tls). A read or write that exceeds the timeout fails
+/// with `ErrorKind::TimedOut`.
 #[derive(Debug)]
 pub struct Channel {
     channel: device::Channel,
@@ -15,6 +16,10 @@ pub struct Channel {
 impl Channel {
     pub(crate) fn new(channel: device::Channel, timeout: Duration) -> Channel {
         Channel { channel, timeout }
+    }
+
+    pub(crate) fn into_resource(self) -> device::Channel {
+        self.channel
     }
 
     /// Sets the timeout of each later read and write.

@@ -9,10 +9,12 @@ use wasip2::http::types::{
 };
 use wasip2::io::streams::StreamError;
 
-use crate::{Context, Result, anyhow, bail};
+use crate::{Context, Result, anyhow, bail, redirect};
 
 /// The maximum number of request body bytes per stream write.
 const WRITE_MAX: usize = 4096;
+/// The maximum number of redirects per request. Each one counts against `limits.sockets`, which is 8 by default.
+const REDIRECTS_MAX: usize = 5;
 
 /// An HTTP response.
 #[derive(Clone, Debug)]
@@ -29,6 +31,12 @@ impl Response {
     /// Returns the body as text, with invalid UTF-8 replaced.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
+    }
+
+    /// Returns the `Location` of a redirect.
+    fn redirect_location(&self) -> Option<&[u8]> {
+        let (_, location) = self.headers.iter().find(|(name, _)| name == "location")?;
+        matches!(self.status, 301..=303 | 307 | 308).then_some(location.as_slice())
     }
 }
 
@@ -102,7 +110,48 @@ impl Request {
         self.exchange().with_context(|| format!("could not request {url}"))
     }
 
-    fn exchange(self) -> Result<Response> {
+    /// Like [`Request::send`], but follows up to 5 redirects. `allow.urls` must grant each target. Another server gets
+    /// none of the request's headers except `Content-Type` and `Accept`, because they may contain credentials.
+    ///
+    /// # Errors
+    /// As [`Request::send`], or there are too many redirects.
+    pub fn send_following_redirects(mut self) -> Result<Response> {
+        let first = self.url.clone();
+        for redirects in 0..=REDIRECTS_MAX {
+            let response = self.exchange().with_context(|| match redirects {
+                0 => format!("could not request {first}"),
+                // The query may contain a session token.
+                _ => format!("could not follow the redirect from {first} to {}", redirect::without_query(&self.url)),
+            })?;
+            let Some(location) = response.redirect_location() else { return Ok(response) };
+            self.redirect(response.status, redirect::resolve(&self.url, location));
+        }
+        bail!("{first} redirects more than {REDIRECTS_MAX} times")
+    }
+
+    /// Turns this request into the one that follows a redirect.
+    fn redirect(&mut self, status: u16, target: String) {
+        if !redirect::is_same_server(&self.url, &target) {
+            self.headers.retain(|(name, _)| name == "content-type" || name == "accept");
+        }
+        if status == 303 && self.method != "HEAD" || status < 303 && self.method == "POST" {
+            (self.method, self.body) = ("GET".to_owned(), Vec::new());
+            self.headers.retain(|(name, _)| !name.starts_with("content-"));
+        }
+        self.url = target;
+    }
+
+    /// Returns the headers to send. Without `Content-Length` the body would be chunked, which many devices reject.
+    fn headers_with_length(&self) -> Vec<(String, Vec<u8>)> {
+        let mut headers = self.headers.clone();
+        let has_body = !self.body.is_empty() || !matches!(self.method.as_str(), "GET" | "HEAD");
+        if has_body && !headers.iter().any(|(name, _)| name == "content-length") {
+            headers.push(("content-length".to_owned(), self.body.len().to_string().into_bytes()));
+        }
+        headers
+    }
+
+    fn exchange(&self) -> Result<Response> {
         let request = self.prepare()?;
         let body = request.body().map_err(|()| anyhow!("could not open the request body"))?;
         let answer = outgoing_handler::handle(request, Some(options(self.timeout)?)).map_err(explain)?;
@@ -118,7 +167,8 @@ impl Request {
 
     fn prepare(&self) -> Result<OutgoingRequest> {
         let (scheme, authority, path) = split(&self.url)?;
-        let fields = Fields::from_list(&self.headers).map_err(|error| anyhow!("a header is not allowed: {error:?}"))?;
+        let fields = Fields::from_list(&self.headers_with_length())
+            .map_err(|error| anyhow!("a header is not allowed: {error:?}"))?;
         let request = OutgoingRequest::new(fields);
         let refused = |what: &'static str| move |()| anyhow!("the request's {what} is malformed");
         request.set_method(&method(&self.method)).map_err(refused("method"))?;
@@ -205,13 +255,52 @@ fn explain(error: ErrorCode) -> crate::Error {
             anyhow!("timed out waiting for the response")
         }
         ErrorCode::DnsError(_) | ErrorCode::DnsTimeout => anyhow!("the host name does not resolve"),
-        other => anyhow!("{other:?}"),
+        // The agent adds the details of the following errors to the run's result.
+        ErrorCode::TlsProtocolError | ErrorCode::TlsCertificateError | ErrorCode::TlsAlertReceived(_) => {
+            anyhow!("the TLS handshake failed")
+        }
+        ErrorCode::DestinationUnavailable => anyhow!("the server is unreachable"),
+        ErrorCode::DestinationIpProhibited => anyhow!("access to the server's address is not granted"),
+        ErrorCode::ConnectionLimitReached => anyhow!("the plugin sent too many requests: raise limits.sockets"),
+        ErrorCode::DestinationNotFound => anyhow!("the host name has no addresses"),
+        ErrorCode::HttpProtocolError => anyhow!("the server closed the connection, or its response is not valid HTTP"),
+        ErrorCode::HttpRequestUriInvalid => anyhow!("the URL is malformed"),
+        ErrorCode::HttpRequestMethodInvalid => anyhow!("the request's method is not allowed"),
+        ErrorCode::HttpRequestBodySize(_) => anyhow!("the request body is too large, or differs from Content-Length"),
+        ErrorCode::InternalError(Some(message)) => anyhow!(message),
+        other => anyhow!("the request failed with {other:?}"),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::split;
+    use super::{Request, split};
+
+    #[test]
+    fn every_request_that_can_have_a_body_states_its_length() {
+        for (method, body, length) in [("POST", "abc", Some("3")), ("DELETE", "", Some("0")), ("GET", "", None)] {
+            let headers = Request::new(method, "http://a/").body(body).headers_with_length();
+            assert_eq!(headers.first().map(|(_, value)| &value[..]), length.map(str::as_bytes), "{method}");
+        }
+    }
+
+    #[test]
+    fn a_redirect_keeps_the_body_only_for_status_307_and_308() {
+        for (status, method, body) in [(301, "GET", ""), (303, "GET", ""), (307, "POST", "x"), (308, "POST", "x")] {
+            let mut request = Request::new("POST", "http://a/").body("x");
+            request.redirect(status, "http://a/b".to_owned());
+            assert_eq!((request.method.as_str(), &request.body[..]), (method, body.as_bytes()), "{status}");
+        }
+    }
+
+    #[test]
+    fn a_redirect_to_another_server_drops_credentials() {
+        for (target, headers) in [("http://a/b", 1), ("http://b/", 0)] {
+            let mut request = Request::new("GET", "http://a/").header("X-Api-Key", "secret");
+            request.redirect(302, target.to_owned());
+            assert_eq!(request.headers.len(), headers, "{target}");
+        }
+    }
 
     #[test]
     fn urls_are_split_into_authority_and_path() {
