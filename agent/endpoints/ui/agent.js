@@ -2,7 +2,7 @@
 import { open } from './api.js';
 import { html, useEffect, useRef, useState } from './html.js';
 import { useAnswer, useEvery } from './live.js';
-import { Measurements } from './measurements.js';
+import { mayHaveValues, Measurements } from './measurements.js';
 import { Bar, contains, Copy, Instead, many, Search, State } from './parts.js';
 import { useAgentParts } from './status.js';
 
@@ -25,7 +25,7 @@ export function Agent({ route }) {
     <${Memory} limit=${more.MemoryLimit} />
     <${List} title="Checks" rows=${Object.values(checks)} none="This agent runs no checks." show=${check => html`
       <${State} of=${CONDITION_OF[check.Status]} /><b>${check.Name}</b><span class="said">${check.Output.trim() || check.ServiceName}</span>
-      ${check.Type === 'plugin' && html`<${Measurements} key=${check.CheckID} check=${check.CheckID} />`}`} />
+      ${mayHaveValues(check.Type, check.Output) && html`<${Measurements} key=${check.CheckID} check=${check.CheckID} />`}`} />
     ${groups.map(({ title, parts }) => html`<${List} title=${title} rows=${parts} show=${({ name, condition, detail }) => html`
       <${State} of=${condition} /><b>${name}</b><span class="said">${detail}</span>`} />`)}
     <${Log} route=${route} path="/v1/agent/monitor" />`;

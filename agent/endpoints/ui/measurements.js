@@ -1,5 +1,5 @@
 // @ts-check
-/** Plots of the values that a plugin check has measured. */
+/** Plots of the values that a plugin or script check has measured. */
 import { html, useEffect, useRef, useState } from './html.js';
 import { useEvery } from './live.js';
 import { formatValue, HEIGHT, plot, WIDTH } from './plot.js';
@@ -7,6 +7,13 @@ import { duration } from './time.js';
 
 /** @typedef {import('./plot.js').Series} Series */
 /** @typedef {{ AgesSeconds: number[], Series: Series[] }} History */
+
+/**
+ * Whether a check can have values. A script's Nagios performance data follows a bar.
+ * @param {string} type
+ * @param {string} output
+ */
+export const mayHaveValues = (type, output) => type === 'plugin' || (type === 'script' && output.includes('|'));
 
 /**
  * Polls only while it is on the screen, so a page with 500 checks makes a few requests.

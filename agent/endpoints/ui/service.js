@@ -2,7 +2,7 @@
 import { ask, there } from './api.js';
 import { html, useState } from './html.js';
 import { useAnswer, useLive } from './live.js';
-import { Measurements } from './measurements.js';
+import { mayHaveValues, Measurements } from './measurements.js';
 import { byCondition, Columns, Copy, Icon, Instead, many, Refused, State, Strip, Sure, Tags, useNow, useOrder, WORDS } from './parts.js';
 import { useAllowed } from './rights.js';
 import { linkTo } from './route.js';
@@ -77,7 +77,7 @@ function Check({ check: { ID, Name, Type, Condition, Since, Output, Notes, IsOfN
     ${Since > 0 && html`<time>${WORDS[Condition]} for ${duration(at - Since)}</time>`}
     ${Output.trim() && html`<pre>${Output.trim()}</pre>`}
     ${Notes && html`<p>${Notes}</p>`}
-    ${Type === 'plugin' && html`<${Measurements} check=${ID} node=${node} />`}
+    ${mayHaveValues(Type, Output) && html`<${Measurements} check=${ID} node=${node} />`}
   </div>`;
 }
 

@@ -43,6 +43,7 @@ mod moving;
 mod mutual_tls;
 mod notify;
 mod peering;
+mod perfdata;
 mod plugin_registry;
 mod plugin_releases;
 mod plugin_store;

@@ -5,6 +5,7 @@
 
 pub mod alias;
 pub mod fields;
+pub mod perfdata;
 pub mod schedule;
 pub mod script_memory;
 pub mod spec;

@@ -1,4 +1,4 @@
-//! The recent values that a plugin check has measured, for the web UI's plots.
+//! The recent values that a plugin or script check has measured, for the web UI's plots.
 //!
 //! Only the agent that runs a check has the check's values. Servers accept RPC, so any agent can get the values of a
 //! server. Client agents accept no RPC, so their values are available only from their own HTTP API.
@@ -11,7 +11,6 @@ use agent_compat::go::escape_query;
 use agent_core::leader::reconcile::Presence;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
-use agent_local::plugin::CheckRunParameters;
 use bytes::Bytes;
 use hyper::StatusCode;
 use tokio::time::timeout;
@@ -52,9 +51,7 @@ fn local_measurements(api: &AgentApi, request: &Request) -> Result<Response, Api
         .get(id)
         .filter(|local| request.authorizer.allows(Access::Read, acl_resource_of_check(api, &local.check)));
     let check = check.ok_or_else(|| ApiError::not_found(format!("Unknown check ID {id:?}")))?;
-    let measured = CheckRunParameters::of(&check.spec)
-        .zip(api.plugins.as_ref())
-        .map(|(run, plugins)| plugins.histories.measurements_for(&run));
+    let measured = api.plugins.as_ref().map(|plugins| plugins.histories.measurements_of(&check.spec));
     Ok(Response::json(request, api.limits.pretty, &measured.unwrap_or_default()))
 }
 

@@ -100,7 +100,14 @@ impl Prober for SystemProber {
                 CheckKind::H2ping { address, use_tls, tls } => {
                     h2ping::probe(address, use_tls.then_some((connector, tls)), timeout).await
                 }
-                CheckKind::Script { args } => script::probe(args, timeout, output_bytes_max).await,
+                CheckKind::Script { args } => {
+                    let ran = script::probe(args, timeout, output_bytes_max).await;
+                    let (outcome, values) = ran.unwrap_or_else(|output| (critical_outcome(output), Vec::new()));
+                    if let Some(plugins) = &self.plugins {
+                        plugins.record_perfdata(&spec.id, args, values);
+                    }
+                    outcome
+                }
                 CheckKind::Docker { container, args } => {
                     docker::probe(self.engine.clone(), (container, args), timeout, output_bytes_max).await
                 }

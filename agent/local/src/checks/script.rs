@@ -1,7 +1,8 @@
 //! Script checks: the exit code of a process is the result.
 //!
 //! The process runs in its own process group, which is killed on timeout or cancellation. Standard output and standard
-//! error are captured in the order written, and only the tail is kept.
+//! error are captured in the order written, and only the tail becomes the check's output. The start is searched for Nagios
+//! performance data.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -10,7 +11,7 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use agent_core::health::spec::Outcome;
-use agent_core::health::text;
+use agent_core::health::{perfdata, text};
 use agent_core::state::tables::Status;
 use agent_runtime::process_group::ProcessGroup;
 use rustix::process::Signal;
@@ -20,8 +21,8 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout_at;
 
 use super::dial::go_style_os_error;
+use super::script_memory;
 use super::tail::Tail;
-use super::{critical_outcome, script_memory};
 
 /// How long to wait for a killed process group to close its output.
 const KILLED_OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -30,41 +31,67 @@ const KILLED_OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const KILLED_MESSAGE: &str =
     "the script was ended by SIGKILL, which the kernel sends when the host is out of memory";
 
-pub(super) async fn probe(args: &[String], timeout: Duration, output_bytes_max: usize) -> Outcome {
-    let Some(program) = args.first() else { return critical_outcome("exec: no command".to_owned()) };
-    let (mut child, mut output) = match spawn(args).inspect_err(agent_runtime::exhaustion::report_if_spawn_shortage) {
-        Ok(started) => started,
-        Err(error) => return critical_outcome(exec_error_message(program, &error)),
-    };
+/// The start and the end of a script's output.
+struct Captured {
+    head: Vec<u8>,
+    tail: Tail,
+}
+
+impl Captured {
+    fn push(&mut self, chunk: &[u8]) {
+        let room = perfdata::OUTPUT_BYTES_MAX - self.head.len();
+        self.head.extend_from_slice(&chunk[..room.min(chunk.len())]);
+        self.tail.push(chunk);
+    }
+
+    fn perfdata(&self) -> Vec<perfdata::Value> {
+        perfdata::parse(&String::from_utf8_lossy(&self.head), self.tail.total_bytes_pushed() > self.head.len() as u64)
+    }
+
+    fn text(&self, output_bytes_max: usize) -> String {
+        text::format_captured_output(&self.tail.text(), output_bytes_max, self.tail.total_bytes_pushed())
+    }
+}
+
+/// Runs a script, and returns its outcome and performance data. The error is the check's output if the script did not
+/// start, or if the agent had to kill it.
+pub(super) async fn probe(
+    args: &[String],
+    timeout: Duration,
+    output_bytes_max: usize,
+) -> Result<(Outcome, Vec<perfdata::Value>), String> {
+    let program = args.first().ok_or("exec: no command")?;
+    let (mut child, mut output) = spawn(args)
+        .inspect_err(agent_runtime::exhaustion::report_if_spawn_shortage)
+        .map_err(|error| exec_error_message(program, &error))?;
     let group = ProcessGroup::led_by(&child);
     let deadline = tokio::time::Instant::now() + timeout;
-    let mut tail = Tail::new(output_bytes_max);
+    let mut captured = Captured { head: Vec::new(), tail: Tail::new(output_bytes_max) };
     let process = child.id().expect("the process has not been waited for");
     script_memory::raise_oom_score(process);
     let ended = tokio::select! {
         biased;
-        ended = timeout_at(deadline, read_output_and_wait(&mut child, &mut output, &mut tail)) => ended,
+        ended = timeout_at(deadline, read_output_and_wait(&mut child, &mut output, &mut captured)) => ended,
         mib = script_memory::until_group_exhausts_memory(process) => {
-            return critical_outcome(format!("killed the script: it used {mib} MiB, and the host was out of memory"));
+            return Err(format!("killed the script: it used {mib} MiB, and the host was out of memory"));
         }
     };
     match ended {
         Ok(Ok(exit)) => {
             group.detach();
-            let mut output = captured_output(&tail, output_bytes_max);
+            let mut output = captured.text(output_bytes_max);
             if output.is_empty() && exit.signal() == Some(Signal::KILL.as_raw()) {
                 KILLED_MESSAGE.clone_into(&mut output);
             }
-            Outcome { status: status_of(exit.code()), output }
+            Ok((Outcome { status: status_of(exit.code()), output }, captured.perfdata()))
         }
-        Ok(Err(error)) => critical_outcome(exec_error_message(program, &error)),
+        Ok(Err(error)) => Err(exec_error_message(program, &error)),
         Err(_) => {
             drop(group);
             // Output written before the kill is still in the pipe.
-            let _ =
-                tokio::time::timeout(KILLED_OUTPUT_TIMEOUT, read_output_and_wait(&mut child, &mut output, &mut tail))
-                    .await;
-            critical_outcome(text::script_timeout_output(timeout, &captured_output(&tail, output_bytes_max)))
+            let rest = read_output_and_wait(&mut child, &mut output, &mut captured);
+            let _ = tokio::time::timeout(KILLED_OUTPUT_TIMEOUT, rest).await;
+            Err(text::script_timeout_output(timeout, &captured.text(output_bytes_max)))
         }
     }
 }
@@ -90,13 +117,13 @@ fn spawn(args: &[String]) -> io::Result<(Child, pipe::Receiver)> {
 async fn read_output_and_wait(
     child: &mut Child,
     output: &mut pipe::Receiver,
-    tail: &mut Tail,
+    captured: &mut Captured,
 ) -> io::Result<ExitStatus> {
     let mut chunk = [0; 4096];
     loop {
         match output.read(&mut chunk).await? {
             0 => break,
-            read => tail.push(&chunk[..read]),
+            read => captured.push(&chunk[..read]),
         }
     }
     child.wait().await
@@ -109,10 +136,6 @@ pub(super) fn status_of(code: Option<i32>) -> Status {
         Some(1) => Status::Warning,
         Some(_) | None => Status::Critical,
     }
-}
-
-fn captured_output(tail: &Tail, output_bytes_max: usize) -> String {
-    text::format_captured_output(&tail.text(), output_bytes_max, tail.total_bytes_pushed())
 }
 
 fn exec_error_message(program: &str, error: &io::Error) -> String {

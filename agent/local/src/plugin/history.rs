@@ -1,10 +1,11 @@
-//! Stores the recent values of all plugin checks in memory, within a fixed budget.
+//! Stores the recent values of all plugin and script checks in memory, within a fixed budget.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_core::Instant;
 use agent_core::digest::Digest;
+use agent_core::health::spec::{CheckKind, CheckSpec};
 use agent_core::plugin::history::{History, Measurements, Sample};
 use agent_wasm::{Metric, MetricKind};
 use parking_lot::Mutex;
@@ -45,11 +46,19 @@ impl Default for Histories {
 }
 
 impl Histories {
-    /// Adds the values of one run.
+    /// Adds the values of one run of a plugin check.
     pub(super) fn record(&self, run: &CheckRunParameters<'_>, metrics: &[Metric]) {
+        self.add_run(run.check, definition_digest(run), metrics);
+    }
+
+    /// Adds the values of one run of a script check.
+    pub(super) fn record_script(&self, check: &str, args: &[String], metrics: &[Metric]) {
+        self.add_run(check, script_digest(args), metrics);
+    }
+
+    fn add_run(&self, check: &str, definition: Digest, metrics: &[Metric]) {
         let Store { checks, series } = &mut *self.store.lock();
-        let definition = definition_digest(run);
-        let previous = checks.remove(run.check);
+        let previous = checks.remove(check);
         *series -= previous.as_ref().map_or(0, |entry| entry.history.series_count());
         let previous = previous.filter(|entry| entry.definition == definition);
         let mut history = previous.map(|entry| entry.history).unwrap_or_default();
@@ -62,14 +71,26 @@ impl Histories {
         history.record(self.now(), samples, SERIES_MAX.saturating_sub(*series + history.series_count()));
         if history.series_count() > 0 {
             *series += history.series_count();
-            checks.insert(run.check.to_owned(), Entry { definition, history });
+            checks.insert(check.to_owned(), Entry { definition, history });
         }
     }
 
-    /// The values that a check has measured with its current plugin and config.
+    /// The values that a check has measured with its current definition.
+    pub fn measurements_of(&self, spec: &CheckSpec) -> Measurements {
+        match &spec.kind {
+            CheckKind::Script { args } => self.lookup(&spec.id, script_digest(args)),
+            _ => CheckRunParameters::of(spec).map(|run| self.measurements_for(&run)).unwrap_or_default(),
+        }
+    }
+
+    /// The values that a plugin check has measured with its current plugin and config.
     pub fn measurements_for(&self, run: &CheckRunParameters<'_>) -> Measurements {
+        self.lookup(run.check, definition_digest(run))
+    }
+
+    fn lookup(&self, check: &str, definition: Digest) -> Measurements {
         let store = self.store.lock();
-        let entry = store.checks.get(run.check).filter(|entry| entry.definition == definition_digest(run));
+        let entry = store.checks.get(check).filter(|entry| entry.definition == definition);
         entry.map(|entry| entry.history.measurements(self.now())).unwrap_or_default()
     }
 
@@ -98,6 +119,11 @@ impl Histories {
 
 fn definition_digest(run: &CheckRunParameters<'_>) -> Digest {
     Digest::of_chunks([run.plugin.as_bytes(), b"\0", run.config.as_bytes()])
+}
+
+/// The digest of a script check's command. It differs from that of any plugin check, whose plugin name is never empty.
+fn script_digest(args: &[String]) -> Digest {
+    Digest::of_chunks(args.iter().flat_map(|arg| [b"\0".as_slice(), arg.as_bytes()]))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Stores the metrics that plugin checks report, for `/v1/agent/metrics`.
+//! Stores the metrics that plugin and script checks report, for `/v1/agent/metrics`.
 
 use std::collections::BTreeMap;
 

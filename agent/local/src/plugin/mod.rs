@@ -19,12 +19,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_core::health::perfdata;
 use agent_core::health::spec::{CheckKind, CheckSpec, Outcome};
 use agent_core::local;
 use agent_core::origin::Permit;
 use agent_core::plugin::release::Platform;
 use agent_core::state::tables::Status;
-use agent_wasm::{Host, HostSettings, Plugin, SystemLookup};
+use agent_wasm::{Host, HostSettings, Metric, MetricKind, Plugin, SystemLookup};
 use arc_swap::ArcSwap;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::Instant;
@@ -40,6 +41,9 @@ use crate::discovery::Discoverers;
 use agent_tls::TlsConnector;
 use metrics::ReportedMetrics;
 use tracing_log::TracingPluginLog;
+
+/// The `plugin` label of the metrics that come from a script check's performance data.
+const PERFDATA_PLUGIN_LABEL: &str = "nagios";
 
 /// Options for the plugin host.
 pub struct HostOptions {
@@ -190,6 +194,14 @@ impl Plugins {
             Ok(outcome) => outcome,
             Err(error) => critical(error.to_string()),
         }
+    }
+
+    /// Records the performance data of one run of a script check, in the same way as a plugin's metrics.
+    pub(crate) fn record_perfdata(&self, check: &str, args: &[String], values: Vec<perfdata::Value>) {
+        let gauge = |perfdata::Value { name, labels, value }| Metric { name, kind: MetricKind::Gauge, value, labels };
+        let metrics: Vec<Metric> = values.into_iter().map(gauge).collect();
+        self.histories.record_script(check, args, &metrics);
+        self.measured.record_run(PERFDATA_PLUGIN_LABEL, check, metrics);
     }
 
     /// Returns a plugin and its active version.
