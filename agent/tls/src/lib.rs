@@ -9,6 +9,7 @@
 //! | [`mesh`] | mTLS between services |
 //! | [`gateway`] | TLS between a gateway and the world outside the mesh |
 //! | [`fetch`] | requests to identity providers and the Kubernetes API |
+//! | [`proxy`] | tunnels through the proxy in `HTTPS_PROXY` |
 //! | [`issue`] | creating CAs and signing certificates |
 //!
 //! # Design
@@ -36,6 +37,7 @@ pub mod fetch;
 pub mod files;
 mod first_bytes;
 pub mod gateway;
+mod host_port;
 pub mod issue;
 mod keys;
 pub mod mesh;
@@ -44,6 +46,7 @@ mod pinned;
 mod port;
 mod prefixed_stream;
 mod protocols;
+pub mod proxy;
 mod roots;
 mod signatures;
 mod signer;
@@ -64,6 +67,7 @@ pub use connector::{ConnectError, Session, TlsConnector, handshake};
 pub use defect::Defect;
 pub use explain::HandshakeError;
 pub use files::{KeyError, OwnCertificate, PemError};
+pub use host_port::{HostPort, ResolveError};
 pub use pinned::{PinnedError, connect_with_pinned_ca};
 pub use port::{PortTls, PortTlsSettings};
 pub use prefixed_stream::PrefixedStream;

@@ -7,15 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_runtime::env::{QuicSocket, Stream};
+use agent_tls::HostPort;
+use agent_tls::proxy::{Proxy, ProxySettings};
 use quinn::{ConnectionError, Endpoint, TokioRuntime, TransportErrorCode};
 use rustls::AlertDescription;
 use tokio::time::{sleep, timeout};
 
-use crate::address::HostPort;
 use crate::config::{Config, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE};
 use crate::congestion::ResponseFlag;
 use crate::connection::{NetworkPath, Transport, Uplink};
-use crate::proxy::{Proxy, ProxySettings};
 use crate::{ConnectError, EndpointError, reset_key, tunnel};
 
 const DEFAULT_PORT: u16 = 8302;

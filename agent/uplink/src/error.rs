@@ -3,10 +3,9 @@
 use std::io;
 use std::net::IpAddr;
 
+use agent_tls::proxy::ProxyError;
 use quinn::crypto::rustls::NoInitialCipherSuite;
 use quinn::{ConnectionError, TransportErrorCode};
-
-use crate::proxy::ProxyError;
 
 /// An address is outside the allowed ranges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -13,8 +13,7 @@
 //! metering.rs         traffic with its headers, and extra keepalives
 //! config.rs           timeouts, windows and limits
 //! tunnel.rs           QUIC packets inside TLS over TCP
-//! proxy.rs            HTTP CONNECT proxies
-//! address.rs          host names and `serf_wan_allowed_cidrs`
+//! address.rs          `serf_wan_allowed_cidrs`
 //! congestion.rs       congestion control
 //! queue_limit.rs      keeps the queue on the network path short
 //! priority.rs         sends management traffic ahead of mesh tunnels
@@ -38,7 +37,6 @@ mod dial;
 mod error;
 mod metering;
 mod priority;
-mod proxy;
 mod queue_limit;
 mod quic;
 pub mod reset_key;
@@ -50,6 +48,7 @@ mod tests;
 mod transfer;
 mod tunnel;
 
+pub use agent_tls::proxy::{ProxyError, ProxySettings};
 pub use choice::{ConnectionEnd, TransportChoice};
 pub use config::{
     INITIAL_STREAM_LIMIT, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE, POOL_INITIAL_STREAM_LIMIT, POOL_KEEP_ALIVE,
@@ -58,6 +57,5 @@ pub use connection::{TrafficCounters, Transport, Uplink};
 pub use dial::{DialError, Dialer, HubDialOptions};
 pub use error::{AddressNotAllowed, ConnectError, EndpointError, StreamError};
 pub use priority::{TUNNEL_WINDOW_MIN, TrafficClass};
-pub use proxy::{ProxyError, ProxySettings};
 pub use quic::{IncomingConnection, QuicEndpoint};
 pub use stall::Stalled;

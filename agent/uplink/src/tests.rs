@@ -339,7 +339,7 @@ async fn dropping_a_connection_closes_its_tunnel() {
 #[tokio::test]
 async fn proxy_failures_are_explained() {
     let (_hub, address) = start_hub(&[]).await;
-    let target = address::HostPort::parse("hub.invalid", 443).unwrap();
+    let target = agent_tls::HostPort::parse("hub.invalid", 443).unwrap();
     for (response, expected) in [
         ("HTTP/1.1 407 No\r\n\r\n".to_owned(), "check the user and password"),
         ("HTTP/1.1 403 No\r\n\r\n".to_owned(), "status 403"),

@@ -9,7 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::address::HostPort;
+use crate::HostPort;
 
 const RESPONSE_BYTES_MAX: usize = 8 << 10;
 
@@ -39,11 +39,11 @@ pub enum ProxyError {
 /// `HTTPS_PROXY` is malformed. The error never quotes the URL, which may contain a password.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("HTTPS_PROXY {problem}: use http://[USER:PASSWORD@]HOST:PORT")]
-pub(crate) struct ProxyUrlError {
+pub struct ProxyUrlError {
     problem: &'static str,
 }
 
-/// The proxy for TCP connections to a hub. The default is none.
+/// The proxy for outgoing TCP connections. The default is none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProxySettings {
     /// The proxy, or the error from parsing its URL. A malformed URL fails each connection that needs the proxy, so
@@ -69,26 +69,32 @@ impl ProxySettings {
         ProxySettings { proxy: (!url.is_empty()).then(|| Proxy::parse(url)), no_proxy: no_proxy.to_owned() }
     }
 
-    pub(crate) fn proxy_for(&self, hub: &HostPort) -> Result<Option<&Proxy>, ProxyUrlError> {
-        let is_exempt = self.no_proxy.split(',').any(|entry| no_proxy_entry_matches(entry.trim(), hub));
+    /// Returns the proxy for connections to `target`, or `None` if they are direct.
+    ///
+    /// # Errors
+    /// The connection needs the proxy, and its URL is malformed.
+    pub fn proxy_for(&self, target: &HostPort) -> Result<Option<&Proxy>, ProxyUrlError> {
+        let is_exempt = self.no_proxy.split(',').any(|entry| no_proxy_entry_matches(entry.trim(), target));
         let proxy = self.proxy.as_ref().filter(|_| !is_exempt).map(Result::as_ref).transpose();
         proxy.map_err(|error| *error)
     }
 }
 
-/// Whether an entry of `NO_PROXY` matches the hub.
-fn no_proxy_entry_matches(entry: &str, hub: &HostPort) -> bool {
+/// Whether an entry of `NO_PROXY` matches the target.
+fn no_proxy_entry_matches(entry: &str, target: &HostPort) -> bool {
     if let Some(range) = Cidr::parse(entry) {
-        return hub.ip().is_some_and(|ip| range.contains(ip));
+        return target.ip().is_some_and(|ip| range.contains(ip));
     }
-    let Some(pattern) = HostPort::parse(entry.trim_start_matches(['*', '.']), hub.port) else { return entry == "*" };
-    let (name, domain) = (hub.host.to_str(), pattern.host.to_str());
+    let Some(pattern) = HostPort::parse(entry.trim_start_matches(['*', '.']), target.port) else { return entry == "*" };
+    let (name, domain) = (target.host.to_str(), pattern.host.to_str());
     let prefix = name.trim_end_matches('.').strip_suffix(domain.trim_end_matches('.'));
-    pattern.port == hub.port && prefix.is_some_and(|prefix| prefix.is_empty() || prefix.ends_with('.'))
+    pattern.port == target.port && prefix.is_some_and(|prefix| prefix.is_empty() || prefix.ends_with('.'))
 }
 
+/// An HTTP proxy and its credentials.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Proxy {
+pub struct Proxy {
+    /// Where the proxy listens.
     pub address: HostPort,
     /// `USER:PASSWORD` in Base64.
     credentials: Option<String>,
@@ -121,11 +127,10 @@ impl Proxy {
     }
 
     /// Turns a connection to the proxy into a connection to `target`.
-    pub(crate) async fn request_tunnel(
-        &self,
-        stream: &mut Box<dyn Stream>,
-        target: &HostPort,
-    ) -> Result<(), ProxyError> {
+    ///
+    /// # Errors
+    /// The connection fails, or the proxy refuses the tunnel.
+    pub async fn request_tunnel(&self, stream: &mut Box<dyn Stream>, target: &HostPort) -> Result<(), ProxyError> {
         let authorization = self.credentials.as_ref().map(|basic| format!("Proxy-Authorization: Basic {basic}\r\n"));
         let request =
             format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{}\r\n", authorization.unwrap_or_default());
