@@ -2,10 +2,12 @@
 //!
 //! The simulations are [`world`] (one agent), [`cluster`] (Raft servers), [`agents`] (one datacenter), [`week`] (host
 //! failures at a small site), [`power_cut`] (the mesh of a site without power), [`federation`] (several datacenters),
-//! [`fleet`] (a hub and its sites) and [`gossip`] (large gossip pools). They share the simulated [`disk`], the HTTP
-//! [`client`], the [`invariants`] and the [`trace`]. See `README.md` for how to run them.
+//! [`fleet`] (a hub and its sites), [`anti_entropy`] (the catalog after outages) and [`gossip`] (large gossip pools).
+//! They share the simulated [`disk`], the HTTP [`client`], the [`invariants`] and the [`trace`]. See `README.md` for how
+//! to run them.
 
 pub mod agents;
+pub mod anti_entropy;
 pub mod client;
 pub mod clients;
 pub mod cluster;

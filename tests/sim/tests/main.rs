@@ -2,6 +2,7 @@
 
 mod agent;
 mod agents;
+mod anti_entropy;
 mod cluster;
 mod dialing;
 mod federation;

@@ -1,0 +1,277 @@
+//! Shortly after an agent can reach a leader, the catalog equals the agent's local state.
+//!
+//! Each episode switches hosts off, cuts them off, and changes configuration files, registrations and the catalog in a
+//! random order. All hosts then return. The agents have no certificates, so with ACLs, a client agent sees its own
+//! records only with its token.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use agent_core::local::anti_entropy::CatalogNodeRecords;
+use agent_core::split_mix::shuffle;
+use agent_core::state::catalog::{SERF_HEALTH, SERVER_SERVICE};
+use agent_core::state::tables::{Check, Service};
+use agent_runtime::env::Random;
+use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+
+use crate::agents::hosts::SharedEnvironment;
+use crate::federation::api::{AGENT_TOKEN, Api, ROOT_TOKEN};
+use crate::federation::driver::{self, Driver, STEP_MS};
+use crate::federation::host::{Address, Host};
+use crate::outside::SimRandom;
+use crate::world::Report;
+
+/// The time limit for the catalog to match. It covers the retry of a failed sync, but not the periodic full sync.
+const CONVERGENCE_TIME_LIMIT: Duration = Duration::from_secs(40);
+
+const COMPARISON_INTERVAL: Duration = Duration::from_millis(250);
+const EPISODES: usize = 4;
+const EVENTS_PER_EPISODE: usize = 6;
+const CLIENTS: [Node; 2] = [Node::Client(0), Node::Client(1)];
+
+/// A planted bug.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bug {
+    /// Client agents compare with a catalog from which ACLs have removed all services.
+    HiddenServices,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Node {
+    Server(u8),
+    Client(u8),
+}
+
+impl Address for Node {
+    fn name(self) -> String {
+        match self {
+            Node::Server(number) => format!("server-{number}"),
+            Node::Client(number) => format!("client-{number}"),
+        }
+    }
+
+    fn ip(self) -> IpAddr {
+        IpAddr::from(match self {
+            Node::Server(number) => [10, 2, 0, 1 + number],
+            Node::Client(number) => [10, 2, 0, 11 + number],
+        })
+    }
+}
+
+struct Datacenter {
+    ground: SharedEnvironment,
+    random: SimRandom,
+    users: Runtime,
+    servers: Vec<Node>,
+    hosts: Vec<Host<Node>>,
+}
+
+/// Runs one seed. Odd seeds have three servers instead of one, and every fifth seed has no ACLs. Call outside a runtime.
+pub fn run(seed: u64, bug: Option<Bug>) -> Report {
+    let (ground, random, users) = driver::create_environment(seed);
+    let servers = (0..if seed.is_multiple_of(2) { 1 } else { 3 }).map(Node::Server).collect();
+    let mut world = Datacenter { ground, random, users, servers, hosts: Vec::new() };
+    let verdict = world.install(seed % 5 != 4, bug).and_then(|()| (0..EPISODES).try_for_each(|_| world.play_episode()));
+    world.hosts.iter_mut().for_each(|host| host.cut_power(&world.ground));
+    Report {
+        digest: world.ground.trace.digest(),
+        broken: verdict.err().into_iter().collect(),
+        tail: world.ground.trace.tail(),
+    }
+}
+
+impl Datacenter {
+    fn install(&mut self, has_acls: bool, bug: Option<Bug>) -> Result<(), String> {
+        for node in self.nodes() {
+            let mut config = configuration(node, &self.servers, has_acls);
+            config["services"] = self.random_service_files();
+            self.hosts.push(Host::with_config(node, config, self.random.u64(), &self.ground));
+        }
+        self.servers.clone().into_iter().for_each(|node| self.boot(node));
+        if has_acls {
+            let services = if bug == Some(Bug::HiddenServices) { "deny" } else { "read" };
+            let rules = format!(
+                r#"node_prefix "client-" {{ policy = "write" }} service_prefix "" {{ policy = "{services}" }}"#
+            );
+            let policy = json!({"Name": "client", "Rules": rules});
+            self.request(Node::Server(0), ROOT_TOKEN, "PUT acl/policy", policy.to_string())?;
+            let token = json!({"SecretID": AGENT_TOKEN, "Policies": [{"Name": "client"}]});
+            self.request(Node::Server(0), ROOT_TOKEN, "PUT acl/token", token.to_string())?;
+        }
+        self.recover()
+    }
+
+    fn play_episode(&mut self) -> Result<(), String> {
+        for _ in 0..EVENTS_PER_EPISODE {
+            self.play_random_event()?;
+            self.pause()?;
+        }
+        self.recover()
+    }
+
+    fn play_random_event(&mut self) -> Result<(), String> {
+        let node = self.shuffled(self.nodes())[0];
+        let name = format!("api-{}", self.random.below(2));
+        match self.random.below(10) {
+            0..3 => self.switch_off_and_edit_files(node),
+            3 => self.servers.clone().into_iter().for_each(|server| self.switch_off_and_edit_files(server)),
+            4 => self.boot(node),
+            5 => {
+                self.ground.trace.note(format_args!("{} is cut off", node.name()));
+                let addresses: Vec<IpAddr> = self.nodes().into_iter().map(Node::ip).collect();
+                self.ground.net.set_partitions(&addresses, |from, to| [from, to].contains(&node.ip()));
+            }
+            6 => return self.try_request(node, "PUT agent/service/register", &self.random_service(&name)),
+            7 => return self.try_request(node, &format!("PUT agent/service/deregister/{name}"), &Value::Null),
+            8 => {
+                let stray = json!({"Node": node.name(), "SkipNodeUpdate": true, "Service": {"Service": "stray"}});
+                return self.try_request(Node::Server(0), "PUT catalog/register", &stray);
+            }
+            _ => return self.try_request(Node::Server(0), "PUT catalog/deregister", &json!({"Node": node.name()})),
+        }
+        Ok(())
+    }
+
+    /// Waits for a time that is either shorter or longer than gossip needs to detect a failure.
+    fn pause(&mut self) -> Result<(), String> {
+        let limit_ms = if self.random.below(3) == 0 { 12_000 } else { 300 };
+        self.run_for(Duration::from_millis(self.random.below(limit_ms)))
+    }
+
+    /// Sends one request, which may fail because a host or a quorum is missing.
+    fn try_request(&mut self, node: Node, request: &str, body: &Value) -> Result<(), String> {
+        let (api, line, body) = (Api::new(&self.ground), request.to_owned(), body.to_string());
+        let status =
+            self.complete(async move { Ok(api.send(node, &line, body).await.ok().map(|response| response.status)) })?;
+        self.ground.trace.note(format_args!("{}: {request}: {status:?}", node.name()));
+        Ok(())
+    }
+
+    fn switch_off_and_edit_files(&mut self, node: Node) {
+        self.ground.trace.note(format_args!("{} is switched off and gets other files", node.name()));
+        let services = self.random_service_files();
+        let host = self.hosts.iter_mut().find(|host| host.node == node).expect("every node has a host");
+        host.cut_power(&self.ground);
+        host.config["services"] = services;
+    }
+
+    fn random_service_files(&self) -> Value {
+        let names = ["web", "db", "cache"].into_iter().filter(|_| self.random.below(2) == 0);
+        let with_token = |name| {
+            let mut service = self.random_service(name);
+            service["token"] = json!(ROOT_TOKEN);
+            service
+        };
+        names.map(with_token).collect()
+    }
+
+    fn random_service(&self, name: &str) -> Value {
+        let status = if self.random.below(2) == 0 { "passing" } else { "critical" };
+        json!({"name": name, "port": 80 + self.random.below(2), "check": {"ttl": "24h", "status": status}})
+    }
+
+    /// Ends all faults, waits until every agent reaches a leader, and then requires that the catalog converges.
+    fn recover(&mut self) -> Result<(), String> {
+        self.ground.net.heal();
+        for node in self.shuffled(self.nodes()) {
+            self.boot(node);
+            self.pause()?;
+        }
+        for node in self.nodes() {
+            self.request(node, ROOT_TOKEN, "GET catalog/nodes?consistent", "")?;
+        }
+        let mut waited = Duration::ZERO;
+        while let Some(difference) = self.hosts.iter().find_map(|host| self.difference_from_catalog(host)) {
+            if waited >= CONVERGENCE_TIME_LIMIT {
+                return Err(format!("convergence: {difference}"));
+            }
+            self.run_for(COMPARISON_INTERVAL)?;
+            waited += COMPARISON_INTERVAL;
+        }
+        self.ground.trace.note(format_args!("the catalog matches after {waited:?}"));
+        Ok(())
+    }
+
+    /// Describes how some server's catalog differs from the local state of a running host.
+    fn difference_from_catalog(&self, host: &Host<Node>) -> Option<String> {
+        let view = host.life.as_ref().and_then(|life| life.with_agent(|agent| agent.local().view()));
+        let view = view.expect("the agent has just answered a request");
+        let local = describe_records(
+            view.services.values().map(|local| &local.service),
+            view.checks.values().map(|local| &local.check),
+        );
+        self.hosts.iter().filter_map(|server| server.life.as_ref()?.store()).find_map(|store| {
+            let records = store.read(|state| CatalogNodeRecords::of(state, &host.name));
+            let listed = describe_records(
+                records.services.values().map(AsRef::as_ref),
+                records.checks.values().map(AsRef::as_ref),
+            );
+            (listed != local).then(|| format!("{} has {local:?}, but the catalog has {listed:?}", host.name))
+        })
+    }
+
+    /// Starts the agent of a node, unless it is running.
+    fn boot(&mut self, node: Node) {
+        if let Some(host) = self.hosts.iter_mut().find(|host| host.node == node && host.life.is_none()) {
+            host.boot(&self.ground);
+        }
+    }
+
+    fn nodes(&self) -> Vec<Node> {
+        self.servers.iter().copied().chain(CLIENTS).collect()
+    }
+
+    fn shuffled(&self, mut nodes: Vec<Node>) -> Vec<Node> {
+        shuffle(&mut nodes, self.random.u64());
+        nodes
+    }
+}
+
+impl Driver for Datacenter {
+    fn ground(&self) -> &SharedEnvironment {
+        &self.ground
+    }
+
+    fn users(&self) -> &Runtime {
+        &self.users
+    }
+
+    fn step(&mut self) -> Result<(), String> {
+        driver::advance(&self.ground, &mut self.hosts, &self.users, STEP_MS)
+    }
+}
+
+/// Describes each service and check, except those that the leader maintains.
+fn describe_records<'a>(
+    services: impl Iterator<Item = &'a Service>,
+    checks: impl Iterator<Item = &'a Check>,
+) -> BTreeSet<String> {
+    let services = services.filter(|service| service.id != SERVER_SERVICE);
+    let services = services.map(|service| format!("{} on port {}", service.id, service.port));
+    let checks = checks.filter(|check| check.id != SERF_HEALTH);
+    services.chain(checks.map(|check| format!("{} is {}", check.id, check.status.as_str()))).collect()
+}
+
+fn configuration(node: Node, servers: &[Node], has_acls: bool) -> Value {
+    let is_server = servers.contains(&node);
+    let others: Vec<IpAddr> = servers.iter().filter(|server| **server != node).map(|server| server.ip()).collect();
+    let mut config = json!({
+        "node_name": node.name(),
+        "server": is_server,
+        "advertise_addr": node.ip(),
+        "client_addr": "0.0.0.0",
+        "ports": {"dns": -1},
+        "retry_join": others,
+    });
+    let mut tokens = json!({"agent": AGENT_TOKEN});
+    if is_server {
+        config["bootstrap_expect"] = json!(servers.len());
+        tokens = json!({"initial_management": ROOT_TOKEN, "agent": ROOT_TOKEN});
+    }
+    if has_acls {
+        config["acl"] = json!({"enabled": true, "default_policy": "deny", "tokens": tokens});
+    }
+    config
+}
