@@ -84,6 +84,11 @@ impl Workspace {
         expect_success(command.args(arguments.split(' ')).current_dir(self.0.path()).output().expect("openssl runs"));
     }
 
+    fn oras(&self, arguments: &str) {
+        let mut command = installed_command("oras");
+        expect_success(command.args(arguments.split(' ')).current_dir(self.0.path()).output().expect("oras runs"));
+    }
+
     fn basic_auth(&self) -> Value {
         json!({"htpasswd": {"realm": "test", "path": self.path("htpasswd")}})
     }
@@ -268,4 +273,43 @@ fn credentials_are_not_forwarded_to_blob_storage() {
     work.assert_pulled();
     let requests = requests.lock().unwrap();
     assert!(requests.len() == 2 && !requests.concat().to_lowercase().contains("authorization"), "{requests:?}");
+}
+
+#[test]
+fn a_token_is_requested_for_the_scope_that_the_registry_names() {
+    let work = Workspace::new();
+    let (service, requests) = start_recording_http_server(|_| (200, br#"{"token": "t"}"#.to_vec()));
+    // A proxy with the path prefix `mirror` passes on the challenge of its upstream registry.
+    let challenge = format!(r#"Bearer realm="http://{service}/token",scope="repository:acme/pulled:pull other""#);
+    let registry = mock_server(move |mut stream| {
+        BufReader::new(&stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).for_each(drop);
+        let _ = write!(stream, "HTTP/1.1 401 -\r\nwww-authenticate: {challenge}\r\ncontent-length: 0\r\n\r\n");
+    });
+
+    let reference = format!("{registry}/mirror/acme/pulled:1.0");
+    work.run_plugin_command(&["pull", &reference], &["-plain-http"]).unwrap_err();
+
+    let request = requests.lock().unwrap().pop().unwrap();
+    assert!(request.starts_with("GET /token?scope=repository%3Aacme%2Fpulled%3Apull&scope=other "), "{request}");
+}
+
+#[test]
+fn oras_copies_a_release_with_its_plugin_and_pulls_the_plugin_file() {
+    let (work, other) = (Workspace::new(), Workspace::new());
+    let (registry, mirror) = (work.start_registry(|_, _| {}), other.start_registry(|_, _| {}));
+    work.run_plugin_command(&["keygen"], &[]).unwrap();
+    let flags = ["-plain-http", "-key=plugin.key", "-target=portable"];
+    let digest = manifest_digest(&work.publish(&registry, &flags).unwrap()).to_owned();
+    let (source, copy) = (format!("{}/acme/pulled", registry.address), format!("{}/copy/pulled", mirror.address));
+    work.oras(&format!("attach --plain-http --artifact-type=text/example {source}@{digest} htpasswd"));
+    work.publish(&registry, &flags).unwrap();
+
+    work.oras(&format!("copy -r --from-plain-http --to-plain-http {source}:1.0 {copy}:1.0"));
+
+    let pulled = work.run_plugin_command(&["pull", &format!("{copy}@{digest}")], &["-plain-http"]).unwrap();
+    assert!(pulled.contains("with precompiled variants"), "{pulled}");
+    let attached = sha256_of_file(&work.path("htpasswd").display().to_string());
+    assert!(other.blob_path(&attached).exists(), "publishing again has removed another referrer");
+    work.oras(&format!("pull --plain-http --output=oras {copy}:1.0"));
+    assert_eq!(fs::read(work.path("oras/trivial.wasm")).unwrap(), guest_component("trivial"));
 }

@@ -1,5 +1,6 @@
 //! Parsers for the OCI distribution protocol: artifact references and authentication challenges.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use crate::digest::Digest;
@@ -107,6 +108,8 @@ pub enum Challenge {
         realm: String,
         /// The registry's name at the token service.
         service: Option<String>,
+        /// The scopes that the request needs, such as `repository:acme/ping:pull`.
+        scopes: Vec<String>,
     },
 }
 
@@ -118,18 +121,37 @@ impl Challenge {
             return Some(Challenge::Basic);
         }
         scheme.eq_ignore_ascii_case("bearer").then_some(())?;
-        let (mut realm, mut service) = (None, None);
+        let (mut realm, mut service, mut scopes) = (None, None, Vec::new());
         while let Some((name, after_name)) = rest.split_once('=') {
             let (value, after_value) = parameter_value(after_name.trim_start())?;
             match name.trim_matches([' ', ',']).to_ascii_lowercase().as_str() {
                 "realm" => realm = realm.or(Some(value)),
                 "service" => service = service.or(Some(value)),
+                "scope" => scopes.extend(value.split_whitespace().map(str::to_owned)),
                 _ => {}
             }
             rest = after_value;
         }
-        Some(Challenge::Bearer { realm: realm?, service })
+        Some(Challenge::Bearer { realm: realm?, service, scopes })
     }
+}
+
+/// Returns the scopes to request a token for: those of the challenge, or else the client's `repository`.
+///
+/// A registry behind a path prefix knows the repository by another name, so the challenge's names count. `actions`,
+/// such as `pull,push`, are added to them, because not every registry repeats its challenge if a token lacks an action.
+pub fn token_scopes(challenged: &[String], repository: &str, actions: &str) -> Vec<String> {
+    if challenged.is_empty() {
+        return vec![format!("repository:{repository}:{actions}")];
+    }
+    let with_actions = |scope: &String| match scope.strip_prefix("repository:").and_then(|rest| rest.rsplit_once(':')) {
+        Some((name, named)) => {
+            let all: BTreeSet<&str> = named.split(',').chain(actions.split(',')).collect();
+            format!("repository:{name}:{}", Vec::from_iter(all).join(","))
+        }
+        None => scope.clone(),
+    };
+    challenged.iter().map(with_actions).collect()
 }
 
 /// Splits a token or a quoted string from the start of `text`.
@@ -180,17 +202,26 @@ mod tests {
     }
 
     #[test]
+    fn a_token_is_requested_for_the_names_in_the_challenge() {
+        let scopes = |challenged: &[String]| token_scopes(challenged, "proxy/ping", "pull,push");
+        assert_eq!(scopes(&[]), ["repository:proxy/ping:pull,push"]);
+        let challenged = ["repository:host:5000/ping:pull".to_owned(), "aws".to_owned()];
+        assert_eq!(scopes(&challenged), ["repository:host:5000/ping:pull,push", "aws"]);
+    }
+
+    #[test]
     fn challenges_are_parsed_with_quoted_commas_and_escapes() {
-        let bearer = |realm: &str, service: Option<&str>| {
-            Some(Challenge::Bearer { realm: realm.to_owned(), service: service.map(str::to_owned) })
+        let bearer = |realm: &str, service: Option<&str>, scopes: &[&str]| {
+            let scopes = scopes.iter().map(|scope| (*scope).to_owned()).collect();
+            Some(Challenge::Bearer { realm: realm.to_owned(), service: service.map(str::to_owned), scopes })
         };
         for (header, expected) in [
             (r#"Basic realm="registry""#, Some(Challenge::Basic)),
             (
-                r#"Bearer scope="repository:a:pull,push", Realm="https://a/t?x=1",service="a \"b\"""#,
-                bearer("https://a/t?x=1", Some(r#"a "b""#)),
+                r#"Bearer scope="repository:a:pull,push other", Realm="https://a/t?x=1",service="a \"b\"""#,
+                bearer("https://a/t?x=1", Some(r#"a "b""#), &["repository:a:pull,push", "other"]),
             ),
-            ("bearer realm=https://a/t, error=x", bearer("https://a/t", None)),
+            ("bearer realm=https://a/t, error=x", bearer("https://a/t", None, &[])),
             (r#"Bearer service="a""#, None),
             (r#"Bearer realm="open"#, None),
             ("Negotiate", None),

@@ -2,7 +2,7 @@
 //!
 //! Other tools reject a Wasm artifact with more layers, so the release is a second artifact. An annotation on the
 //! plugin's manifest holds the release's digest, so the plugin's digest pins the release too. Each layer has its
-//! signature in an annotation.
+//! signature and its file name in annotations. Other tools find the release as a referrer of the plugin.
 
 use std::collections::BTreeMap;
 
@@ -15,8 +15,9 @@ use serde_json::json;
 use wasmparser::{Parser, Payload};
 
 use super::http::DOCUMENT_BYTES_MAX;
+use super::referrers;
 use super::registry::{MANIFEST_TYPE, Registry, quote_for_terminal};
-use crate::cli::plugin::package::{Package, SignedFile};
+use crate::cli::plugin::package::{Package, SignedFile, release_path};
 
 /// The media types of an artifact with one layer.
 struct Layout {
@@ -34,6 +35,9 @@ const SIGNATURE_ANNOTATION: &str = "lictor.plugin.signature";
 /// The manifest annotation with the digest of the release's manifest.
 const RELEASE_ANNOTATION: &str = "lictor.plugin.release";
 
+/// The layer annotation with the name of the file that `oras pull` writes.
+const TITLE_ANNOTATION: &str = "org.opencontainers.image.title";
+
 type Annotations = BTreeMap<String, String>;
 
 #[derive(Serialize, Deserialize)]
@@ -50,12 +54,27 @@ struct Manifest {
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Descriptor {
+pub(super) struct Descriptor {
     media_type: String,
-    digest: String,
+    pub(super) digest: String,
     size: u64,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     annotations: Annotations,
+}
+
+impl Descriptor {
+    pub(super) fn of(media_type: &str, bytes: &[u8]) -> Descriptor {
+        let (media_type, digest) = (media_type.to_owned(), Digest::of(bytes).to_string());
+        Descriptor { media_type, digest, size: bytes.len() as u64, annotations: Annotations::new() }
+    }
+}
+
+/// The result of an upload.
+pub(super) struct Published {
+    /// The digest of the plugin's manifest.
+    pub(super) digest: Digest,
+    /// Why the release is not a referrer of the plugin. `plugin pull` works nevertheless.
+    pub(super) referrer_error: Option<String>,
 }
 
 /// The names that a component imports and exports.
@@ -95,19 +114,21 @@ pub(super) fn read_component_interfaces(component: &[u8]) -> Result<Interfaces, 
     }
 }
 
-/// Uploads a package under a tag, and returns the digest of its manifest.
+/// Uploads a package under a tag. `name` is the name of the plugin's file.
 pub(super) async fn upload(
     registry: &mut Registry,
     tag: &str,
+    name: &str,
     package: &Package,
     interfaces: &Interfaces,
-) -> Result<Digest, String> {
-    let mut annotations = Annotations::new();
-    if let Some(release) = &package.release {
+) -> Result<Published, String> {
+    let (mut annotations, mut release) = (Annotations::new(), None);
+    if let Some(file) = &package.release {
         // The tag protects the release from the registry's garbage collection.
-        let tag = format!("sha256-{}.release", release.digest.hex());
-        let digest = upload_artifact(registry, &tag, &RELEASE, b"{}", release, Annotations::new()).await?;
-        annotations.insert(RELEASE_ANNOTATION.to_owned(), digest.to_string());
+        let (tag, name) = (format!("sha256-{}.release", file.digest.hex()), release_path(name));
+        let manifest = upload_artifact(registry, &tag, &RELEASE, b"{}", (&name, file), Annotations::new()).await?;
+        annotations.insert(RELEASE_ANNOTATION.to_owned(), manifest.digest.clone());
+        release = Some(manifest);
     }
     let config = json!({
         // Some clients require a creation time. With a fixed time, the same files always have the same digest.
@@ -117,33 +138,39 @@ pub(super) async fn upload(
         "layerDigests": [package.plugin.digest.to_string()],
         "component": interfaces,
     });
-    upload_artifact(registry, tag, &WASM, config.to_string().as_bytes(), &package.plugin, annotations).await
+    let config = config.to_string();
+    let plugin = upload_artifact(registry, tag, &WASM, config.as_bytes(), (name, &package.plugin), annotations).await?;
+    let referrer_error = match &release {
+        Some(release) => referrers::attach(registry, &plugin, release, RELEASE.layer).await.err(),
+        None => None,
+    };
+    Ok(Published { digest: Digest::parse(&plugin.digest).map_err(|error| error.to_string())?, referrer_error })
 }
 
+/// Uploads one file as an artifact, and returns the descriptor of its manifest.
 async fn upload_artifact(
     registry: &mut Registry,
     tag: &str,
     layout: &Layout,
     config: &[u8],
-    file: &SignedFile,
+    (name, file): (&str, &SignedFile),
     annotations: Annotations,
-) -> Result<Digest, String> {
+) -> Result<Descriptor, String> {
     let config = upload_blob(registry, layout.config, config).await?;
     let mut layer = upload_blob(registry, layout.layer, &file.bytes).await?;
     let signature = file.signature.as_ref().map(|signature| format_sig_file(signature).trim_end().to_owned());
     layer.annotations.extend(signature.map(|text| (SIGNATURE_ANNOTATION.to_owned(), text)));
+    layer.annotations.insert(TITLE_ANNOTATION.to_owned(), name.to_owned());
     let media_type = MANIFEST_TYPE.to_owned();
     let manifest = Manifest { schema_version: 2, media_type, config, layers: vec![layer], annotations };
     let manifest = serde_json::to_vec(&manifest).map_err(|error| error.to_string())?;
-    let digest = Digest::of(&manifest);
-    registry.put_manifest(tag, manifest).await.map(|()| digest)
+    let descriptor = Descriptor::of(MANIFEST_TYPE, &manifest);
+    registry.put_manifest(tag, MANIFEST_TYPE, manifest).await.map(|_| descriptor)
 }
 
 async fn upload_blob(registry: &mut Registry, media_type: &str, bytes: &[u8]) -> Result<Descriptor, String> {
-    let digest = Digest::of(bytes);
-    registry.put_blob(&digest, bytes).await?;
-    let (media_type, size) = (media_type.to_owned(), bytes.len() as u64);
-    Ok(Descriptor { media_type, digest: digest.to_string(), size, annotations: Annotations::new() })
+    registry.put_blob(&Digest::of(bytes), bytes).await?;
+    Ok(Descriptor::of(media_type, bytes))
 }
 
 /// Downloads the package whose manifest has this digest, and verifies every manifest and blob.
@@ -156,7 +183,9 @@ pub(super) async fn download(registry: &mut Registry, digest: &Digest) -> Result
     let release =
         download_artifact(registry, &Digest::parse(release_digest).map_err(|error| error.to_string())?, &RELEASE).await;
     let (release, _) = release.map_err(|error| {
-        format!("{error}. If this registry is a mirror, also copy the artifact with the plugin's precompiled variants")
+        format!(
+            "{error}. If this registry is a mirror, also copy the plugin's precompiled variants, as `oras copy -r` does"
+        )
     })?;
     if Release::decode(&release.bytes).map_err(|error| error.to_string())?.manifest().component != plugin.digest {
         return Err(

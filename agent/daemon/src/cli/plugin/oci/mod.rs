@@ -4,7 +4,10 @@
 
 mod artifact;
 mod http;
+mod referrers;
 mod registry;
+
+use std::path::Path;
 
 use agent_cli::command::{Failure, Invocation, too_many_arguments_error};
 use agent_compat::goflag::FlagSpec;
@@ -14,6 +17,7 @@ use agent_wasm::COMPONENT_BYTES_MAX;
 
 use super::package::{KEY_FLAG, Package, SIG_FLAG, TARGET_FLAG};
 use super::{block_on, read, single_argument};
+use artifact::Published;
 use registry::{Credentials, Options, Registry};
 
 const CA_FILE_FLAG: FlagSpec =
@@ -59,10 +63,15 @@ pub fn publish(run: &mut Invocation) -> Result<(), Failure> {
     let interfaces = artifact::read_component_interfaces(&bytes)
         .map_err(|reason| Failure::new(format!("could not publish {path}: {reason}")))?;
     let (package, _) = Package::prepare(run, &path, bytes)?;
-    let digest = block_on(async {
-        artifact::upload(&mut Registry::new(&reference, options).await?, tag, &package, &interfaces).await
+    let name = Path::new(&path).file_name().unwrap_or_default().to_string_lossy();
+    let published = block_on(async {
+        artifact::upload(&mut Registry::new(&reference, options).await?, tag, &name, &package, &interfaces).await
     });
-    let digest = digest.map_err(|error| Failure::new(format!("Error publishing {reference}: {error}")))?;
+    let Published { digest, referrer_error } =
+        published.map_err(|error| Failure::new(format!("Error publishing {reference}: {error}")))?;
+    if let Some(error) = referrer_error {
+        run.eprint_line(&format!("Warning: `oras copy -r` will not copy the precompiled variants: {error}"));
+    }
     run.eprint_line(&format!("Published {path}. Pull it with this reference:"));
     run.print_line(&Reference { digest: Some(digest), ..reference }.to_string());
     Ok(())

@@ -3,7 +3,7 @@
 //! Credentials go only to the registry and to the token service that the registry itself names.
 
 use agent_core::digest::Digest;
-use agent_core::plugin::oci::{Challenge, Reference};
+use agent_core::plugin::oci::{Challenge, Reference, token_scopes};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -16,6 +16,9 @@ use super::http::{RegistryHttpClient, Request, Response, origin};
 
 /// The media type of an OCI image manifest.
 pub(super) const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
+
+/// The media type of an OCI image index.
+pub(super) const INDEX_TYPE: &str = "application/vnd.oci.image.index.v1+json";
 
 /// The maximum number of characters that an error quotes from a registry.
 const QUOTED_CHARS_MAX: usize = 300;
@@ -38,7 +41,8 @@ pub(super) struct Registry {
     http: RegistryHttpClient,
     /// The URL of the repository, ending in `/`.
     base: Url,
-    scope: String,
+    repository: String,
+    actions: &'static str,
     /// The credentials as a Basic authorization.
     basic: Option<HeaderValue>,
     /// The `Authorization` header that answers the registry's last challenge.
@@ -58,7 +62,8 @@ impl Registry {
         Ok(Registry {
             http: RegistryHttpClient::new(&options.ca_file, options.plain_http).await?,
             base: base.map_err(|error| format!("the registry address is invalid: {error}"))?,
-            scope: format!("repository:{}:{}", reference.repository, options.actions),
+            repository: reference.repository.clone(),
+            actions: options.actions,
             basic: options.credentials.map(basic).transpose()?,
             authorization: None,
         })
@@ -95,12 +100,28 @@ impl Registry {
         self.require_success(response, "upload a blob").map(drop)
     }
 
-    /// Uploads a manifest and points a tag at it.
-    pub(super) async fn put_manifest(&mut self, tag: &str, manifest: Vec<u8>) -> Result<(), String> {
-        let request = self.request(Method::PUT, &format!("manifests/{tag}"))?;
-        let (header, body) = (Some((CONTENT_TYPE, MANIFEST_TYPE)), manifest.into());
+    /// Downloads the index that has this tag, if there is one.
+    pub(super) async fn download_index(&mut self, tag: &str) -> Result<Option<Bytes>, String> {
+        let request = self.request(Method::GET, &format!("manifests/{tag}"))?;
+        let response = self.send(&Request { header: Some((ACCEPT, INDEX_TYPE)), ..request }).await?;
+        if response.status == StatusCode::NOT_FOUND {
+            return Ok(None);
+        }
+        Ok(Some(self.require_success(response, "download the list of referrers")?.body))
+    }
+
+    /// Uploads a manifest or an index under a tag or its digest. Returns whether the registry has recorded it as a
+    /// referrer of its subject.
+    pub(super) async fn put_manifest(
+        &mut self,
+        reference: &str,
+        media_type: &'static str,
+        manifest: Vec<u8>,
+    ) -> Result<bool, String> {
+        let request = self.request(Method::PUT, &format!("manifests/{reference}"))?;
+        let (header, body) = (Some((CONTENT_TYPE, media_type)), manifest.into());
         let response = self.send(&Request { header, body, ..request }).await?;
-        self.require_success(response, "upload the manifest").map(drop)
+        Ok(self.require_success(response, "upload the manifest")?.headers.contains_key("oci-subject"))
     }
 
     fn request(&self, method: Method, path: &str) -> Result<Request, String> {
@@ -117,8 +138,8 @@ impl Registry {
         }
         let mut headers = response.headers.get_all(WWW_AUTHENTICATE).into_iter();
         self.authorization = match headers.find_map(|header| Challenge::parse(header.to_str().ok()?)) {
-            Some(Challenge::Bearer { realm, service }) => {
-                Some(self.fetch_bearer_token(&realm, service.as_deref()).await?)
+            Some(Challenge::Bearer { realm, service, scopes }) => {
+                Some(self.fetch_bearer_token(&realm, service.as_deref(), &scopes).await?)
             }
             Some(Challenge::Basic) if self.basic.is_some() => self.basic.clone(),
             Some(Challenge::Basic) | None => return Ok(response),
@@ -127,9 +148,15 @@ impl Registry {
     }
 
     /// Requests a token, anonymously if there are no credentials.
-    async fn fetch_bearer_token(&self, realm: &str, service: Option<&str>) -> Result<HeaderValue, String> {
+    async fn fetch_bearer_token(
+        &self,
+        realm: &str,
+        service: Option<&str>,
+        scopes: &[String],
+    ) -> Result<HeaderValue, String> {
         let mut url = Url::parse(realm).map_err(|error| format!("the registry's token URL is invalid: {error}"))?;
-        url.query_pairs_mut().extend_pairs(service.map(|name| ("service", name))).append_pair("scope", &self.scope);
+        let scopes = token_scopes(scopes, &self.repository, self.actions).into_iter().map(|scope| ("scope", scope));
+        url.query_pairs_mut().extend_pairs(service.map(|name| ("service", name))).extend_pairs(scopes);
         let response = self.http.send(&Request::new(Method::GET, url), self.basic.as_ref()).await?;
         let body = self.require_success(response, "get a registry token")?.body;
         let document: Value = serde_json::from_slice(&body).unwrap_or_default();
