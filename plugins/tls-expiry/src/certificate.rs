@@ -1,28 +1,84 @@
-//! A minimal DER parser that extracts a certificate's validity period (RFC 5280, section 4.1).
+//! A minimal DER parser that extracts a certificate's names and validity period (RFC 5280, section 4.1). It accepts the
+//! irregular certificates of old devices, because it reads nothing else.
 
 use lictor_plugin::{Context, Result, bail};
 
 const INTEGER: u8 = 0x02;
+const OBJECT_IDENTIFIER: u8 = 0x06;
 const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
 const SEQUENCE: u8 = 0x30;
+const SET: u8 = 0x31;
 const VERSION: u8 = 0xa0;
 
-/// Returns the start and end of the validity period, in Unix seconds.
-pub fn parse_validity_period(certificate: &[u8]) -> Result<(i64, i64)> {
-    let (certificate, _) = parse_der_element(certificate, SEQUENCE)?;
-    let (mut fields, _) = parse_der_element(certificate, SEQUENCE)?;
-    if fields.first() == Some(&VERSION) {
-        fields = parse_der_element(fields, VERSION)?.1;
+/// The object identifier 2.5.4.3.
+const COMMON_NAME: &[u8] = &[0x55, 0x04, 0x03];
+
+/// The maximum number of characters that the output shows of a name.
+const NAME_CHARS_MAX: usize = 64;
+
+pub struct Certificate<'a> {
+    pub issuer: Name<'a>,
+    pub subject: Name<'a>,
+    /// The start of the validity period, in Unix seconds.
+    pub start: i64,
+    /// The end of the validity period, in Unix seconds.
+    pub end: i64,
+}
+
+impl Certificate<'_> {
+    pub fn parse(certificate: &[u8]) -> Result<Certificate<'_>> {
+        let (certificate, _) = parse_der_element(certificate, SEQUENCE)?;
+        let (mut fields, _) = parse_der_element(certificate, SEQUENCE)?;
+        if fields.first() == Some(&VERSION) {
+            fields = parse_der_element(fields, VERSION)?.1;
+        }
+        // Skip the serial number and the signature algorithm.
+        for tag in [INTEGER, SEQUENCE] {
+            fields = parse_der_element(fields, tag)?.1;
+        }
+        let (issuer, fields) = parse_der_element(fields, SEQUENCE)?;
+        let (validity, fields) = parse_der_element(fields, SEQUENCE)?;
+        let (subject, _) = parse_der_element(fields, SEQUENCE)?;
+        let (start, rest) = parse_der_time(validity)?;
+        let (end, _) = parse_der_time(rest)?;
+        Ok(Certificate { issuer: Name(issuer), subject: Name(subject), start, end })
     }
-    // Skip the serial number, the signature algorithm and the issuer.
-    for tag in [INTEGER, SEQUENCE, SEQUENCE] {
-        fields = parse_der_element(fields, tag)?.1;
+}
+
+/// The contents of a distinguished name.
+#[derive(Clone, Copy)]
+pub struct Name<'a>(pub &'a [u8]);
+
+impl<'a> Name<'a> {
+    /// The common name, or else the last attribute.
+    pub fn short(self) -> String {
+        let common = self.attributes().filter(|(kind, _)| *kind == COMMON_NAME).last();
+        let (_, value) = common.or_else(|| self.attributes().last()).unwrap_or_default();
+        // Dropping the zero bytes makes the Latin letters of a UTF-16 name readable.
+        String::from_utf8_lossy(value).chars().filter(|letter| *letter != '\0').take(NAME_CHARS_MAX).collect()
     }
-    let (validity, _) = parse_der_element(fields, SEQUENCE)?;
-    let (start, rest) = parse_der_time(validity)?;
-    let (end, _) = parse_der_time(rest)?;
-    Ok((start, end))
+
+    /// Compares names as clients do, which ignore the string type and the case.
+    pub fn matches(self, other: Name<'_>) -> bool {
+        let mut others = other.attributes();
+        let is_next = |(kind, value): (&[u8], &[u8])| {
+            others.next().is_some_and(|next| next.0 == kind && next.1.eq_ignore_ascii_case(value))
+        };
+        self.attributes().all(is_next) && others.next().is_none()
+    }
+
+    /// The type and the value of each component's first attribute.
+    fn attributes(self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
+        let mut rest = self.0;
+        std::iter::from_fn(move || {
+            let component;
+            (component, rest) = parse_der_element(rest, SET).ok()?;
+            let (attribute, _) = parse_der_element(component, SEQUENCE).ok()?;
+            let (kind, value) = parse_der_element(attribute, OBJECT_IDENTIFIER).ok()?;
+            Some((kind, parse_der_element(value, *value.first()?).ok()?.0))
+        })
+    }
 }
 
 /// Parses an element with this tag. Returns its contents and the remaining bytes.
@@ -105,7 +161,7 @@ mod tests {
     #[test]
     fn malformed_certificates_are_rejected() {
         for bytes in [&[][..], &[0x30], &[0x30, 0x84, 1, 1, 1, 1], &[0x30, 2, 0x30, 0], &[0xff; 40]] {
-            assert!(parse_validity_period(bytes).is_err(), "{bytes:?}");
+            assert!(Certificate::parse(bytes).is_err(), "{bytes:?}");
         }
     }
 }

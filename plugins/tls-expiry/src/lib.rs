@@ -1,21 +1,25 @@
-//! A check that performs a TLS 1.2 or 1.3 handshake and reports how long the server's certificate remains valid.
+//! A check that reports how long a TLS server's certificate remains valid.
 //!
-//! The check does not verify trust, so an expired or self-signed certificate is reported rather than rejected. The
-//! handshake checks the server's signature, but a chain that has been received is reported even if the handshake fails.
+//! The check verifies no signature, so an expired or self-signed certificate is reported rather than rejected. It sends
+//! no secret and no application data. [`modern`] fetches the certificates, [`legacy`] does so for old servers, and
+//! [`path`] selects the certificate to report.
 
 mod certificate;
+mod legacy;
+mod modern;
+mod path;
+mod starttls;
 
-use std::sync::{Arc, Mutex};
+use std::net::TcpStream;
 use std::time::{Duration, SystemTime};
 
-use lictor_plugin::{Context, Outcome, Result, bail, tcp};
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, Error, SignatureScheme};
+use lictor_plugin::{Context, Outcome, Result, Status, bail, tcp};
+use rustls::pki_types::ServerName;
 use serde::Deserialize;
 
-/// The maximum number of bytes that one run reads. A chain is about 5 KiB.
+use certificate::{Certificate, Name};
+
+/// The maximum number of bytes that one connection reads. A chain is about 5 KiB.
 const READ_BYTES_MAX: usize = 256 << 10;
 const SECONDS_PER_DAY: f64 = 86_400.0;
 
@@ -23,6 +27,9 @@ const SECONDS_PER_DAY: f64 = 86_400.0;
 struct Config {
     address: String,
     server_name: Option<String>,
+    starttls: Option<starttls::Protocol>,
+    #[serde(default)]
+    root_names: Vec<String>,
     #[serde(default = "default_warning_days")]
     warning_days: f64,
     #[serde(default = "default_critical_days")]
@@ -37,6 +44,24 @@ fn default_critical_days() -> f64 {
     7.0
 }
 
+/// A handshake that got as far as the server's certificates.
+struct Handshake {
+    /// The certificates, starting with the server's own.
+    chain: Vec<Vec<u8>>,
+    ending: Ending,
+}
+
+/// What happened after the server had sent its certificates.
+enum Ending {
+    Normal,
+    /// The server asked for a client certificate, and then ended the handshake because the check has none.
+    NeedsClientCertificate,
+    /// The server did its part of a handshake with old settings, in this protocol version.
+    Legacy(&'static str),
+    /// The server broke off the handshake, so its clients probably cannot connect either.
+    Failed(String),
+}
+
 lictor_plugin::check! {
     summary: "Reports the number of days until a TLS server's certificate expires.",
     schema: include_str!("../config.schema.json"),
@@ -45,30 +70,38 @@ lictor_plugin::check! {
 }
 
 fn run(config: Config) -> Result<Outcome> {
-    let host = config.address.rsplit_once(':').context("address must be host:port")?.0.trim_matches(['[', ']']);
-    let name = config.server_name.as_deref().unwrap_or(host).to_owned();
-    let chain = fetch_certificate_chain(&config.address, name)?;
+    let Handshake { chain, ending } = fetch_certificates(&config)?;
+    let chain = chain.iter().map(|certificate| Certificate::parse(certificate)).collect::<Result<Vec<_>>>();
+    let chain = chain.context("could not parse a certificate in the server's chain")?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs() as i64;
-    let mut validities = Vec::new();
-    for certificate in &chain {
-        validities.push(
-            certificate::parse_validity_period(certificate)
-                .context("could not parse a certificate in the server's chain")?,
-        );
+    let is_root = |name: Name<'_>| config.root_names.contains(&name.short()) || path::is_public_root(name);
+    let index = path::limiting_certificate(&chain, now, is_root).context("the server presented no certificate")?;
+    let (certificate, kind) = (&chain[index], if index == 0 { "certificate" } else { "CA certificate" });
+    let name = format!("the {kind} {:?}", certificate.subject.short());
+    let days_until = |time: i64| (time - now) as f64 / SECONDS_PER_DAY;
+    if certificate.start > now {
+        bail!("{name} is not valid yet: its validity starts in {:.1} days", days_until(certificate.start));
     }
-    if let Some((start, _)) = validities.iter().find(|(start, _)| *start > now) {
-        bail!(
-            "a certificate is not valid yet: its validity starts in {:.1} days",
-            (start - now) as f64 / SECONDS_PER_DAY
-        );
+    let mut outcome = expiry_outcome(&config, &name, days_until(certificate.end));
+    match ending {
+        Ending::Normal => {}
+        Ending::NeedsClientCertificate => outcome.output += "; the server requires a client certificate",
+        Ending::Legacy(version) => {
+            outcome.output += &format!("; read with {version}, because a modern handshake failed")
+        }
+        Ending::Failed(cause) => {
+            outcome.status = outcome.status.max(Status::Warning);
+            outcome.output += &format!("; but the handshake then failed: {cause}");
+        }
     }
-    let first = validities.iter().map(|(_, end)| *end).min().context("the server presented no certificate")?;
-    Ok(expiry_outcome(&config, (first - now) as f64 / SECONDS_PER_DAY))
+    Ok(outcome)
 }
 
-fn expiry_outcome(config: &Config, days: f64) -> Outcome {
-    let text =
-        if days < 0.0 { format!("expired {:.1} days ago", -days) } else { format!("valid for {days:.1} more days") };
+fn expiry_outcome(config: &Config, name: &str, days: f64) -> Outcome {
+    let text = match days < 0.0 {
+        true => format!("{name} expired {:.1} days ago", -days),
+        false => format!("{name} is valid for {days:.1} more days"),
+    };
     let outcome = match days {
         days if days < config.critical_days => Outcome::critical(text),
         days if days < config.warning_days => Outcome::warning(text),
@@ -77,75 +110,26 @@ fn expiry_outcome(config: &Config, days: f64) -> Outcome {
     outcome.gauge("days_left", days)
 }
 
-/// Performs the TLS handshake and returns the chain that the server presented.
-fn fetch_certificate_chain(address: &str, name: String) -> Result<Vec<CertificateDer<'static>>> {
-    let provider = Arc::new(rustls_rustcrypto::provider());
-    let witness = Arc::new(RecordingVerifier { provider: provider.clone(), chain: Mutex::new(Vec::new()) });
-    let config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
-        .dangerous()
-        .with_custom_certificate_verifier(witness.clone())
-        .with_no_client_auth();
-    let name = ServerName::try_from(name).context("server_name is not a valid host name")?;
-    let mut connection = ClientConnection::new(Arc::new(config), name)?;
-    let mut stream = tcp::Bounded::new(tcp::connect(address, Duration::from_secs(5))?, READ_BYTES_MAX);
-    let mut shaken = Ok(());
-    while connection.is_handshaking() && shaken.is_ok() {
-        shaken = connection.complete_io(&mut stream).map(|_| ());
-    }
-    let chain =
-        std::mem::take(&mut *witness.chain.lock().expect("the lock cannot be poisoned in a single-threaded plugin"));
-    // A server that requires a client certificate aborts the handshake, but has already presented its own certificate.
-    match shaken {
-        Err(error) if chain.is_empty() => Err(error).context("the TLS handshake failed"),
-        _ => Ok(chain),
-    }
+/// Tries ever older handshakes, each on a new connection, until the server sends its certificates.
+fn fetch_certificates(config: &Config) -> Result<Handshake> {
+    let host = config.address.rsplit_once(':').context("address must be host:port")?.0.trim_matches(['[', ']']);
+    let name = ServerName::try_from(config.server_name.as_deref().unwrap_or(host).to_owned());
+    let name = name.context("server_name is not a valid host name")?;
+    let modern = modern::handshake(&mut connect(config)?, name.clone());
+    modern.or_else(|error| {
+        let hellos = [legacy::tls_1_2_hello(&name), legacy::tls_1_0_hello()];
+        let legacy = hellos.iter().find_map(|hello| legacy::handshake(&mut connect(config).ok()?, hello).ok());
+        legacy.ok_or_else(|| match config.starttls {
+            Some(_) => error.context("the TLS handshake failed"),
+            None => error.context("the TLS handshake failed (if the server starts in plain text, set starttls)"),
+        })
+    })
 }
 
-/// A verifier that accepts any chain and records it.
-#[derive(Debug)]
-struct RecordingVerifier {
-    provider: Arc<CryptoProvider>,
-    chain: Mutex<Vec<CertificateDer<'static>>>,
-}
-
-impl ServerCertVerifier for RecordingVerifier {
-    fn verify_server_cert(
-        &self,
-        leaf: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        let mut chain = self
-            .chain
-            .lock()
-            .map_err(|_| Error::General("internal error while reading the server's certificates".into()))?;
-        chain.push(leaf.clone().into_owned());
-        chain.extend(others.iter().map(|other| other.clone().into_owned()));
-        Ok(ServerCertVerified::assertion())
+fn connect(config: &Config) -> Result<tcp::Bounded<TcpStream>> {
+    let mut stream = tcp::Bounded::new(tcp::connect(&config.address, Duration::from_secs(5))?, READ_BYTES_MAX);
+    if let Some(protocol) = config.starttls {
+        starttls::request_tls(&mut stream, protocol).context("STARTTLS failed")?;
     }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signed, &self.provider.signature_verification_algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signed, &self.provider.signature_verification_algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
-    }
+    Ok(stream)
 }

@@ -1,0 +1,195 @@
+//! Reads the certificates of a server that has only old protocol versions or cipher suites.
+//!
+//! Up to TLS 1.2, a server sends its certificates before any encryption (RFC 5246, section 7.3). The check therefore
+//! offers suites that it does not implement, and disconnects when the server waits for its key.
+
+use std::io::{self, Read, Write};
+
+use lictor_plugin::{Context, Result, bail};
+use rustls::pki_types::ServerName;
+
+use crate::{Ending, Handshake, modern};
+
+const TLS_1_0: [u8; 2] = [3, 1];
+const TLS_1_2: [u8; 2] = [3, 3];
+
+const ALERT_RECORD: u8 = 21;
+const HANDSHAKE_RECORD: u8 = 22;
+const WARNING_LEVEL: u8 = 1;
+
+const CLIENT_HELLO: u8 = 1;
+const SERVER_HELLO: u8 = 2;
+const CERTIFICATE: u8 = 11;
+const SERVER_HELLO_DONE: u8 = 14;
+
+const SERVER_NAME_EXTENSION: u16 = 0;
+const GROUPS_EXTENSION: u16 = 10;
+const POINT_FORMATS_EXTENSION: u16 = 11;
+const SIGNATURE_ALGORITHMS_EXTENSION: u16 = 13;
+
+/// The suites that TLS 1.2 added.
+const TLS_1_2_SUITES: &[u16] = &[
+    0xc02b, 0xc02c, 0xc02f, 0xc030, 0xcca8, 0xcca9, 0xc0ac, 0xc0ae, // ECDHE with GCM, ChaCha20 or CCM
+    0xc023, 0xc024, 0xc027, 0xc028, // ECDHE with CBC
+    0x009c, 0x009d, 0xc09c, 0xc0a0, 0x003c, 0x003d, // RSA
+    0x009e, 0x009f, 0x0067, 0x006b, // DHE
+];
+
+/// Suites with AES, Camellia, 3DES, RC4 or DES that every version has.
+const TLS_1_0_SUITES: &[u16] = &[
+    0x002f, 0x0035, 0x0041, 0x0084, 0x000a, 0x0005, 0x0004, 0x0009, // RSA
+    0xc009, 0xc00a, 0xc013, 0xc014, 0xc008, 0xc012, 0xc007, 0xc011, // ECDHE
+    0x0033, 0x0039, 0x0016, 0x0032, 0x0038, 0x0013, // DHE
+    0x00ff, // signals secure renegotiation, which some servers insist on
+];
+
+/// X25519, P-256, P-384, P-521 and three Brainpool curves.
+const GROUPS: &[u16] = &[29, 23, 24, 25, 26, 27, 28];
+
+/// RSA and ECDSA with SHA-2 and SHA-1, RSA-PSS, and DSA.
+const SIGNATURE_ALGORITHMS: &[u16] =
+    &[0x0401, 0x0501, 0x0601, 0x0201, 0x0403, 0x0503, 0x0603, 0x0203, 0x0804, 0x0402, 0x0202];
+
+/// A hello that allows every version up to TLS 1.2.
+pub fn tls_1_2_hello(name: &ServerName<'_>) -> Vec<u8> {
+    let extension = |kind: u16, body: &[u8]| [&kind.to_be_bytes()[..], &with_length(2, body)].concat();
+    let mut extensions = Vec::new();
+    if let ServerName::DnsName(name) = name {
+        let entry = [&[0][..], &with_length(2, name.as_ref().trim_end_matches('.').as_bytes())].concat();
+        extensions.extend(extension(SERVER_NAME_EXTENSION, &with_length(2, &entry)));
+    }
+    extensions.extend(extension(GROUPS_EXTENSION, &number_list(GROUPS)));
+    extensions.extend(extension(POINT_FORMATS_EXTENSION, &with_length(1, &[0])));
+    extensions.extend(extension(SIGNATURE_ALGORITHMS_EXTENSION, &number_list(SIGNATURE_ALGORITHMS)));
+    hello(TLS_1_2, &[TLS_1_2_SUITES, TLS_1_0_SUITES].concat(), &with_length(2, &extensions))
+}
+
+/// A hello for servers that disconnect when they see a newer version or any extension.
+pub fn tls_1_0_hello() -> Vec<u8> {
+    hello(TLS_1_0, TLS_1_0_SUITES, &[])
+}
+
+fn hello(version: [u8; 2], suites: &[u16], extensions: &[u8]) -> Vec<u8> {
+    // No key is ever derived, so the random value can be constant.
+    let (random, no_session, no_compression) = ([0x4c; 32], [0], [1, 0]);
+    let body = [&version[..], &random, &no_session, &number_list(suites), &no_compression, extensions].concat();
+    let message = [&[CLIENT_HELLO][..], &with_length(3, &body)].concat();
+    [&[HANDSHAKE_RECORD][..], &TLS_1_0, &with_length(2, &message)].concat()
+}
+
+fn number_list(numbers: &[u16]) -> Vec<u8> {
+    with_length(2, &numbers.iter().flat_map(|number| number.to_be_bytes()).collect::<Vec<_>>())
+}
+
+/// Prefixes `body` with its length, as a number of `width` bytes.
+fn with_length(width: usize, body: &[u8]) -> Vec<u8> {
+    [&(body.len() as u32).to_be_bytes()[4 - width..], body].concat()
+}
+
+/// Splits a value with a length of 3 bytes from the start of `bytes`.
+fn split_value(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (&[high, middle, low], rest) = bytes.split_first_chunk()?;
+    rest.split_at_checked(u32::from_be_bytes([0, high, middle, low]) as usize)
+}
+
+/// Sends `hello`, and reads the server's messages. Fails if they contain no certificates.
+pub fn handshake(stream: &mut (impl Read + Write), hello: &[u8]) -> Result<Handshake> {
+    stream.write_all(hello)?;
+    let (mut buffer, mut chain, mut version) = (Vec::new(), Vec::new(), "TLS");
+    let ending = loop {
+        match read_message(stream, &mut buffer) {
+            Ok((SERVER_HELLO, body)) => version = version_name(&body)?,
+            Ok((CERTIFICATE, body)) => chain = parse_chain(&body).context("the certificate list is malformed")?,
+            Ok((SERVER_HELLO_DONE, _)) => break Ending::Legacy(version),
+            Ok(_) => {}
+            Err(error) => break Ending::Failed(modern::describe(&error)),
+        }
+    };
+    if chain.is_empty() {
+        bail!("the server presented no certificate");
+    }
+    Ok(Handshake { chain, ending })
+}
+
+fn version_name(server_hello: &[u8]) -> Result<&'static str> {
+    match server_hello {
+        [3, minor @ 0..=3, ..] => Ok(["SSL 3.0", "TLS 1.0", "TLS 1.1", "TLS 1.2"][usize::from(*minor)]),
+        _ => bail!("the server chose an unknown protocol version"),
+    }
+}
+
+fn parse_chain(message: &[u8]) -> Option<Vec<Vec<u8>>> {
+    let (mut list, _) = split_value(message)?;
+    let mut chain = Vec::new();
+    while !list.is_empty() {
+        let (certificate, rest) = split_value(list)?;
+        chain.push(certificate.to_vec());
+        list = rest;
+    }
+    Some(chain)
+}
+
+/// Returns the type and the body of the next handshake message. Messages can span records and share them, so `buffer`
+/// holds the bytes that follow the message.
+fn read_message(stream: &mut impl Read, buffer: &mut Vec<u8>) -> io::Result<(u8, Vec<u8>)> {
+    loop {
+        if let Some((&kind, rest)) = buffer.split_first()
+            && let Some((body, rest)) = split_value(rest)
+        {
+            let (body, used) = (body.to_vec(), buffer.len() - rest.len());
+            buffer.drain(..used);
+            return Ok((kind, body));
+        }
+        let mut header = [0; 5];
+        stream.read_exact(&mut header)?;
+        let [kind @ (ALERT_RECORD | HANDSHAKE_RECORD), 3, _, high, low] = header else {
+            return Err(io::Error::other("the server's response is not valid TLS"));
+        };
+        let mut record = vec![0; usize::from(u16::from_be_bytes([high, low]))];
+        stream.read_exact(&mut record)?;
+        match (kind, &record[..]) {
+            (HANDSHAKE_RECORD, _) => buffer.extend(&record),
+            // Such as a warning about an unknown server name.
+            (_, [WARNING_LEVEL, _]) => {}
+            _ => return Err(io::Error::other("the server sent a fatal alert")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lictor_plugin::tcp::Script;
+
+    use super::*;
+
+    fn record(kind: u8, body: &[u8]) -> Vec<u8> {
+        [&[kind][..], &TLS_1_0, &with_length(2, body)].concat()
+    }
+
+    /// A server hello and two certificates, in records of 5 bytes, after a warning.
+    fn records_up_to_the_certificates() -> Vec<u8> {
+        let list = with_length(3, &[with_length(3, b"leaf"), with_length(3, b"ca")].concat());
+        let messages =
+            [&[SERVER_HELLO][..], &with_length(3, &TLS_1_0), &[CERTIFICATE], &with_length(3, &list)].concat();
+        let records = messages.chunks(5).flat_map(|part| record(HANDSHAKE_RECORD, part));
+        record(ALERT_RECORD, &[WARNING_LEVEL, 112]).into_iter().chain(records).collect()
+    }
+
+    #[test]
+    fn messages_are_reassembled_from_small_records() {
+        let done = record(HANDSHAKE_RECORD, &[SERVER_HELLO_DONE, 0, 0, 0]);
+        let found =
+            handshake(&mut Script::new([records_up_to_the_certificates(), done].concat()), &[]).expect("a chain");
+        assert_eq!(found.chain, [b"leaf".to_vec(), b"ca".to_vec()]);
+        assert!(matches!(found.ending, Ending::Legacy("TLS 1.0")));
+    }
+
+    #[test]
+    fn a_disconnect_is_an_error_before_the_certificates_and_a_failed_ending_after_them() {
+        let records = records_up_to_the_certificates();
+        for length in 0..records.len() {
+            assert!(handshake(&mut Script::new(&records[..length]), &[]).is_err(), "{length}");
+        }
+        assert!(matches!(handshake(&mut Script::new(records), &[]).expect("a chain").ending, Ending::Failed(_)));
+    }
+}

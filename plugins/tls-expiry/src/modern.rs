@@ -1,0 +1,133 @@
+//! A complete TLS 1.2 or 1.3 handshake with current cipher suites.
+
+use std::io::{self, Read, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use lictor_plugin::{Result, anyhow};
+use rustls::client::ResolvesClientCert;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::sign::CertifiedKey;
+use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, Error, SignatureScheme};
+
+use crate::{Ending, Handshake};
+
+/// Performs the handshake. Fails if the server has sent no certificates, or needs something that rustls lacks.
+pub fn handshake(stream: &mut (impl Read + Write), name: ServerName<'static>) -> Result<Handshake> {
+    let recorder = Arc::new(Recorder::default());
+    let config = ClientConfig::builder_with_provider(Arc::new(rustls_rustcrypto::provider()))
+        .with_safe_default_protocol_versions()?
+        .dangerous()
+        .with_custom_certificate_verifier(recorder.clone())
+        .with_client_cert_resolver(recorder.clone());
+    let mut connection = ClientConnection::new(Arc::new(config), name)?;
+    let mut result = Ok(());
+    while connection.is_handshaking() && result.is_ok() {
+        result = connection.complete_io(stream).map(drop);
+    }
+    let ending = match result {
+        Ok(()) => {
+            // Some devices keep their only connection open unless it is closed properly.
+            connection.send_close_notify();
+            let _ = connection.write_tls(stream);
+            Ending::Normal
+        }
+        Err(error) if recorder.chain.get().is_none() || is_raised_by_rustls(&error) => {
+            return Err(anyhow!(describe(&error)));
+        }
+        Err(_) if recorder.is_client_certificate_requested.load(Ordering::Relaxed) => Ending::NeedsClientCertificate,
+        Err(error) => Ending::Failed(describe(&error)),
+    };
+    Ok(Handshake { chain: recorder.chain.get().cloned().unwrap_or_default(), ending })
+}
+
+/// Whether this side ended the handshake, for example because the server chose an unsupported curve.
+fn is_raised_by_rustls(error: &io::Error) -> bool {
+    tls_error(error).is_some_and(|error| !matches!(error, Error::AlertReceived(_)))
+}
+
+fn tls_error(error: &io::Error) -> Option<&Error> {
+    error.get_ref()?.downcast_ref()
+}
+
+/// Describes an error of a handshake.
+pub fn describe(error: &io::Error) -> String {
+    use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
+    match (error.kind(), tls_error(error)) {
+        (_, Some(Error::InvalidMessage(_))) => "the server's response is not valid TLS".to_owned(),
+        (BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof, _) => {
+            "the server closed the connection".to_owned()
+        }
+        _ if error.raw_os_error().is_some() => "the connection broke".to_owned(),
+        _ => error.to_string(),
+    }
+}
+
+/// Accepts any chain and any signature, and records what the server has sent. Without a trusted CA, a valid signature
+/// would prove nothing.
+#[derive(Debug, Default)]
+struct Recorder {
+    chain: OnceLock<Vec<Vec<u8>>>,
+    is_client_certificate_requested: AtomicBool,
+}
+
+impl ServerCertVerifier for Recorder {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let rest = others.iter().map(|other| other.to_vec());
+        self.chain.get_or_init(|| std::iter::once(leaf.to_vec()).chain(rest).collect());
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        vec![
+            SignatureScheme::ECDSA_NISTP256_SHA256,
+            SignatureScheme::ECDSA_NISTP384_SHA384,
+            SignatureScheme::ECDSA_NISTP521_SHA512,
+            SignatureScheme::ED25519,
+            SignatureScheme::ED448,
+            SignatureScheme::RSA_PSS_SHA256,
+            SignatureScheme::RSA_PSS_SHA384,
+            SignatureScheme::RSA_PSS_SHA512,
+            SignatureScheme::RSA_PKCS1_SHA256,
+            SignatureScheme::RSA_PKCS1_SHA384,
+            SignatureScheme::RSA_PKCS1_SHA512,
+        ]
+    }
+}
+
+impl ResolvesClientCert for Recorder {
+    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        self.is_client_certificate_requested.store(true, Ordering::Relaxed);
+        None
+    }
+
+    fn has_certs(&self) -> bool {
+        false
+    }
+}
