@@ -70,7 +70,7 @@ groups:
         expr: delta(consul_notify_dropped[1h]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "The queue of notifier {{ $labels.notifier }} was full, and failures were not reported."
+          summary: "Notifier {{ $labels.notifier }} dropped messages: its queue was full, or the receiver rejected them."
       - alert: LictorDiscoveryFailing
         expr: consul_discovery_failures > 2
         labels: { severity: warning }

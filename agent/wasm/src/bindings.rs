@@ -12,6 +12,8 @@ wasmtime::component::bindgen!({
             export lictor:plugin/check@1.2.0;
             export lictor:plugin/renderer@1.2.0;
             export lictor:plugin/notifier@1.2.0;
+            import lictor:plugin/delivery@1.2.0;
+            export lictor:plugin/repeater@1.2.0;
             export lictor:plugin/discoverer@1.2.0;
         }
     ",
@@ -31,4 +33,4 @@ wasmtime::component::bindgen!({
     additional_derives: [PartialEq],
 });
 
-pub use lictor::plugin::{catalog, device, icmp, logging, serial, state, system, udp, unix};
+pub use lictor::plugin::{catalog, delivery, device, icmp, logging, serial, state, system, udp, unix};

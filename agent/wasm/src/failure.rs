@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use agent_core::plugin::notification::Retry;
 use parking_lot::Mutex;
 
 /// A failed run. The message names the limit or grant to change.
@@ -51,9 +52,9 @@ pub enum FailureKind {
     /// The renderer returned this error, truncated to 4 KiB.
     #[error("the renderer reported an error: {0}")]
     Renderer(String),
-    /// A notifier or discoverer returned this error, truncated to 4 KiB.
+    /// A notifier or discoverer returned this error, truncated to 4 KiB. A notifier can also say when to retry.
     #[error("{0}")]
-    Reported(String),
+    Reported(String, Retry),
     /// The plugin does not export the requested function.
     #[error("{0}")]
     WrongWorld(String),

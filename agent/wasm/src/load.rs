@@ -1,7 +1,7 @@
 //! Loads a component: validates its format, world, interface versions and description, and prepares it for
 //! instantiation.
 
-use crate::bindings::exports::lictor::plugin::{about, check, discoverer, notifier, renderer};
+use crate::bindings::exports::lictor::plugin::{about, check, discoverer, notifier, renderer, repeater};
 use crate::description::{self, Description};
 use crate::error::LoadError;
 use crate::host::{Host, HostState};
@@ -32,6 +32,7 @@ pub(crate) struct LinkedComponent {
     about: about::GuestIndices,
     pub(crate) check: Option<check::GuestIndices>,
     pub(crate) notifier: Option<notifier::GuestIndices>,
+    pub(crate) repeater: Option<repeater::GuestIndices>,
     pub(crate) discoverer: Option<discoverer::GuestIndices>,
     pub(crate) renderer: Option<renderer::GuestIndices>,
 }
@@ -87,6 +88,7 @@ pub(crate) fn link_component(
         about: about::GuestIndices::new(&pre).map_err(wrong)?,
         check: has("check").then(|| check::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
         notifier: has("notifier").then(|| notifier::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
+        repeater: has("repeater").then(|| repeater::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
         discoverer: has("discoverer").then(|| discoverer::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
         renderer: renders.then(|| renderer::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
         pre,
@@ -119,6 +121,7 @@ fn is_import_provided(name: &str, renders: bool) -> bool {
     match name.strip_prefix(PLUGIN_PACKAGE_PREFIX).map(|rest| rest.split('@').next().unwrap_or(rest)) {
         Some("logging") => true,
         Some("catalog") => renders,
+        Some("delivery") => !renders,
         Some("device" | "icmp" | "serial" | "unix" | "udp" | "state" | "system") => !renders,
         // These interfaces appear as imports only because another interface `use`s their types. Types need no host
         // support.
@@ -189,6 +192,7 @@ async fn run_describe(
             // Loading an export checks its type, so a mismatch is found now instead of in the first run.
             template.check.as_ref().map(|export| export.load(&mut *store, &instance)).transpose()?;
             template.notifier.as_ref().map(|export| export.load(&mut *store, &instance)).transpose()?;
+            template.repeater.as_ref().map(|export| export.load(&mut *store, &instance)).transpose()?;
             template.discoverer.as_ref().map(|export| export.load(&mut *store, &instance)).transpose()?;
             template.renderer.as_ref().map(|export| export.load(&mut *store, &instance)).transpose()?;
             let about = template.about.load(&mut *store, &instance)?;

@@ -1,8 +1,9 @@
-//! Converts a notification to the types of `wit/notify.wit`.
+//! Converts notifications and open alerts to the types of `wit/notify.wit`.
 
-use agent_core::plugin::notification::{AffectedCheck, Event, Notification, Severity};
+use agent_core::plugin::notification::{AffectedCheck, Event, Notification, RepeatedAlert, Severity};
 
 use crate::bindings::exports::lictor::plugin::notifier as wit;
+use crate::bindings::exports::lictor::plugin::repeater::OpenAlert;
 
 pub(crate) fn to_guest(notification: &Notification) -> wit::Notification {
     let Notification {
@@ -42,4 +43,10 @@ pub(crate) fn to_guest(notification: &Notification) -> wit::Notification {
         occurred_at_ms,
         checks,
     }
+}
+
+pub(crate) fn open_alert_to_guest(alert: &RepeatedAlert) -> OpenAlert {
+    let RepeatedAlert { alert_id, severity, title, labels, started_at_ms, outputs } = alert.clone();
+    let (severity, labels) = (severity.as_str().to_owned(), labels.into_iter().collect());
+    OpenAlert { alert_id, severity, title, labels, started_at_ms, outputs }
 }

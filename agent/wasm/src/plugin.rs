@@ -12,7 +12,7 @@ use crate::{
 };
 use agent_core::digest::Digest;
 use agent_core::plugin::discovery::DiscoveredService;
-use agent_core::plugin::notification::Notification;
+use agent_core::plugin::notification::{Notification, RepeatedAlert};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -155,6 +155,35 @@ impl Plugin {
         .await
     }
 
+    /// Sends open alerts again. Returns the time until the next round, or `None` if the plugin does not repeat alerts.
+    pub async fn repeat(
+        &self,
+        grants: &Grants,
+        limits: &Limits,
+        subject: &str,
+        config: &str,
+        alerts: &[RepeatedAlert],
+    ) -> Result<Option<Duration>, Failure> {
+        let Some(export) = &self.inner.template.repeater else { return Ok(None) };
+        let alerts = &alerts.iter().map(notify::open_alert_to_guest).collect::<Vec<_>>();
+        let repeat_once = || async move {
+            let (mut run, key) = match self.prepare(World::Notifier, grants, limits, subject, config).await {
+                Ok(prepared) => prepared,
+                Err(failure) => return start_failure_report(failure),
+            };
+            let ended = run.clock.clone().run_within_limits(&self.inner.shared.ticker, limits.wall, async {
+                let instance = self.inner.template.pre.instantiate_async(&mut run.store).await?;
+                let export = export.load(&mut run.store, &instance)?;
+                export.call_repeat(&mut run.store, config, alerts).await
+            });
+            let ended = ended.await;
+            let retry = run.store.data().capabilities.retry;
+            self.finish(run, key, ended).map(|sent| sent.map_err(|text| results::reported_failure(text, retry)))
+        };
+        let seconds = retry_until_memory_is_available(&self.inner.shared, repeat_once).await.result?;
+        Ok(seconds.map(|seconds| Duration::from_secs(seconds.into())))
+    }
+
     /// Runs a discoverer once. `subject` names the `discover` block in log lines.
     pub async fn discover(
         &self,
@@ -230,7 +259,8 @@ impl Plugin {
         if let Ok(Ok(Ok(()))) = ended {
             run.prevent_retry();
         }
-        self.finish(run, key, ended).map(|sent| sent.map_err(results::reported_failure))
+        let retry = run.store.data().capabilities.retry;
+        self.finish(run, key, ended).map(|sent| sent.map_err(|text| results::reported_failure(text, retry)))
     }
 
     async fn discover_once(

@@ -1,5 +1,7 @@
 //! Validates guest results against the rules of `wit/`, and truncates, drops or rejects invalid parts.
 
+use agent_core::plugin::notification::Retry;
+
 use crate::bindings::exports::lictor::plugin::{check, renderer};
 use crate::failure::format_size;
 use crate::{CheckOutcome, Failure, FailureKind, File, Limits, Metric, MetricKind, RunReport, Status};
@@ -67,8 +69,8 @@ fn is_valid_metric_identifier(text: &str, max: usize) -> bool {
 }
 
 /// Converts a notifier's or discoverer's error to one line, because it is shown in logs and terminals.
-pub(crate) fn reported_failure(text: String) -> FailureKind {
-    FailureKind::Reported(truncate_error(text).replace(char::is_control, " "))
+pub(crate) fn reported_failure(text: String, retry: Retry) -> FailureKind {
+    FailureKind::Reported(truncate_error(text).replace(char::is_control, " "), retry)
 }
 
 fn truncate_error(mut error: String) -> String {

@@ -1,16 +1,16 @@
 //! Alertmanager's API v2. An alert is identified by its labels, and fires until its end time.
 //!
-//! The agent sends a failure only once, so the failure's alert has an end time in the far future. The recovery moves
-//! that end time to the past.
+//! A firing alert has an end time in the far future, so that an outage of the uplink does not look like a recovery. The
+//! recovery moves that end time to the past. Alertmanager forgets its alerts when it restarts, so they are repeated.
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use lictor_plugin::Result;
 use lictor_plugin::http::{Request, Response};
-use lictor_plugin::notify::{Event, Notification, Severity, severity_name};
+use lictor_plugin::notify::{Event, Notification, OpenAlert, Severity, severity_name};
 use serde_json::{Value, json};
 
-use crate::{format_check_outputs, send_json};
+use crate::receiver::{date_header, send_json};
 
 /// The end time of a firing alert: the year 2200, in Unix milliseconds.
 const FIRING_ALERT_END_MS: u64 = 7_258_118_400_000;
@@ -28,6 +28,11 @@ pub fn deliver(request: &Request, notification: &Notification) -> Result<()> {
     Ok(())
 }
 
+pub fn repeat(request: Request, alerts: &[OpenAlert]) -> Result<()> {
+    let payload = alerts.iter().map(|alert| build_alert_with_end(alert, FIRING_ALERT_END_MS)).collect();
+    send_json(request, &payload).map(drop)
+}
+
 /// Returns the severity of the alert that this notification ends, if any. The severity is a label, so a change of
 /// severity ends one Alertmanager alert and starts another.
 fn severity_of_resolved_alert(notification: &Notification) -> Option<Severity> {
@@ -39,40 +44,46 @@ fn severity_of_resolved_alert(notification: &Notification) -> Option<Severity> {
 }
 
 fn build_alerts_payload(notification: &Notification, end_ms: u64) -> Value {
-    let with_times = |severity, end_ms: u64| {
-        let mut alert = build_alert(notification, severity);
-        alert["startsAt"] = format_rfc3339(notification.started_at_ms.min(end_ms)).into();
-        alert["endsAt"] = format_rfc3339(end_ms).into();
-        alert
+    let with_severity = |severity| OpenAlert {
+        alert_id: notification.alert_id.clone(),
+        severity: severity_name(severity).to_owned(),
+        title: notification.title.clone(),
+        labels: notification.labels.clone(),
+        started_at_ms: notification.started_at_ms,
+        outputs: notification.checks.iter().map(|check| check.output.clone()).collect(),
     };
+    let current = with_severity(notification.severity);
     let firing = match notification.event {
-        Event::Failure => Some(with_times(notification.severity, FIRING_ALERT_END_MS)),
+        Event::Failure => Some(build_alert_with_end(&current, FIRING_ALERT_END_MS)),
         // An alert without times ends after Alertmanager's resolve_timeout.
-        Event::Test => Some(build_alert(notification, notification.severity)),
+        Event::Test => Some(build_alert("LictorTest", &current)),
         Event::Recovery => None,
     };
-    firing
-        .into_iter()
-        .chain(severity_of_resolved_alert(notification).map(|severity| with_times(severity, end_ms)))
-        .collect()
+    let resolved = severity_of_resolved_alert(notification).map(with_severity);
+    firing.into_iter().chain(resolved.map(|alert| build_alert_with_end(&alert, end_ms))).collect()
 }
 
-fn build_alert(notification: &Notification, severity: Severity) -> Value {
-    let name = if notification.event == Event::Test { "LictorTest" } else { "LictorAlert" };
-    let mut labels = json!({"alertname": name, "severity": severity_name(severity)});
+fn build_alert_with_end(alert: &OpenAlert, end_ms: u64) -> Value {
+    let mut built = build_alert("LictorAlert", alert);
+    built["startsAt"] = format_rfc3339(alert.started_at_ms.min(end_ms)).into();
+    built["endsAt"] = format_rfc3339(end_ms).into();
+    built
+}
+
+fn build_alert(name: &str, alert: &OpenAlert) -> Value {
+    let mut labels = json!({"alertname": name, "severity": alert.severity});
     // A configured label may replace the alert's name, but not its severity. If the severity were constant, the old and
     // new alerts would have the same labels, and an update would end the alert that it starts.
-    for (name, value) in notification.labels.iter().filter(|(name, _)| name != "severity") {
+    for (name, value) in alert.labels.iter().filter(|(name, _)| name != "severity") {
         labels[name] = value.as_str().into();
     }
-    let annotations = json!({"summary": notification.title, "description": format_check_outputs(notification), "alert_id": notification.alert_id});
+    let description = crate::join_outputs(&alert.outputs);
+    let annotations = json!({"summary": alert.title, "description": description, "alert_id": alert.alert_id});
     json!({"labels": labels, "annotations": annotations})
 }
 
 fn parse_date_header_ms(response: &Response) -> Option<u64> {
-    let (_, date) = response.headers.iter().find(|(name, _)| name == "date")?;
-    let time = httpdate::parse_http_date(str::from_utf8(date).ok()?).ok()?;
-    u64::try_from(time.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()
+    u64::try_from(date_header(response)?.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()
 }
 
 /// Formats a time as in RFC 3339.

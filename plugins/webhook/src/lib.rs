@@ -4,27 +4,30 @@
 
 mod alertmanager;
 mod chat;
+mod receiver;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use lictor_plugin::http::{Request, Response};
-use lictor_plugin::notify::{Notification, to_json};
-use lictor_plugin::{Context, Result, anyhow, bail, ensure};
+use lictor_plugin::http::Request;
+use lictor_plugin::notify::{Notification, OpenAlert, to_json};
+use lictor_plugin::{Context, Result, bail, ensure};
 use serde::Deserialize;
-use serde_json::Value;
 
-/// The size limit for quoting a response body in an error, in bytes. A longer body is omitted rather than truncated,
-/// because the agent cannot recognize and redact a partial secret.
-const QUOTED_RESPONSE_BYTES_MAX: usize = 300;
+use receiver::{send_body, send_json};
 
 /// The default request timeout. It is shorter than the default `limits.wall`, so that an unresponsive receiver causes a
 /// request timeout error instead of a wall time error.
 const TIMEOUT_SECONDS: u64 = 8;
 
-#[derive(Clone, Copy, Default, Deserialize)]
+/// The default time between repeats of the open alerts. Prometheus uses the same.
+const REPEAT_SECONDS: u32 = 60;
+
+const OMITTED_OUTPUT: &str = "(The output is omitted, because the receiver rejected it.)";
+
+#[derive(Clone, Copy, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Format {
     #[default]
@@ -45,6 +48,7 @@ struct Config {
     password_env: Option<String>,
     labels: BTreeMap<String, String>,
     timeout_seconds: Option<u64>,
+    repeat_seconds: Option<u32>,
 }
 
 lictor_plugin::notifier! {
@@ -54,28 +58,56 @@ lictor_plugin::notifier! {
     notify: notify,
 }
 
+lictor_plugin::repeater! { repeat: repeat }
+
 fn notify(config: Config, mut notification: Notification) -> Result<()> {
     let request = config.request()?.header("idempotency-key", &notification.id);
-    for (name, value) in config.labels {
-        let is_valid = name.starts_with(|first: char| !first.is_ascii_digit())
-            && name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_');
-        ensure!(is_valid, "labels: {name:?} is not a label name: use letters, digits and _, and no leading digit");
-        // The agent's labels identify the alert, so configured labels do not replace them.
-        if notification.labels.iter().all(|(known, _)| *known != name) {
-            notification.labels.push((name, value));
-        }
+    config.add_labels(&mut notification.labels)?;
+    let mut result = deliver(config.format, &request, &notification);
+    // Check output is the usual reason for a rejection, and an alert without it is better than none.
+    if result.as_ref().is_err_and(receiver::is_rejection) && !format_check_outputs(&notification).is_empty() {
+        notification.checks.iter_mut().for_each(|check| check.output = OMITTED_OUTPUT.to_owned());
+        result = deliver(config.format, &request, &notification);
     }
-    match config.format {
-        Format::Generic => send_json(request, &to_json(&notification)).map(drop),
-        Format::Slack => send_json(request, &chat::slack_payload(&notification)).map(drop),
+    result.inspect_err(receiver::schedule_retry)
+}
+
+fn deliver(format: Format, request: &Request, notification: &Notification) -> Result<()> {
+    match format {
+        Format::Generic => send_json(request.clone(), &to_json(notification)).map(drop),
+        Format::Slack => send_json(request.clone(), &chat::slack_payload(notification)).map(drop),
         Format::Ntfy => {
-            send_body(chat::add_ntfy_headers(request, &notification), chat::ntfy_body(&notification)).map(drop)
+            send_body(chat::add_ntfy_headers(request.clone(), notification), chat::ntfy_body(notification)).map(drop)
         }
-        Format::Alertmanager => alertmanager::deliver(&request, &notification),
+        Format::Alertmanager => alertmanager::deliver(request, notification),
     }
 }
 
+/// Only Alertmanager gets repeats. In a chat, each would be another message.
+fn repeat(config: Config, mut alerts: Vec<OpenAlert>) -> Result<Option<u32>> {
+    let seconds = config.repeat_seconds.unwrap_or(REPEAT_SECONDS);
+    if config.format != Format::Alertmanager || seconds == 0 {
+        return Ok(None);
+    }
+    alerts.iter_mut().try_for_each(|alert| config.add_labels(&mut alert.labels))?;
+    alertmanager::repeat(config.request()?, &alerts).inspect_err(receiver::schedule_retry)?;
+    Ok(Some(seconds))
+}
+
 impl Config {
+    /// Adds the configured labels. The agent's labels identify the alert, so they are not replaced.
+    fn add_labels(&self, labels: &mut Vec<(String, String)>) -> Result<()> {
+        for (name, value) in &self.labels {
+            let is_valid = name.starts_with(|first: char| !first.is_ascii_digit())
+                && name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_');
+            ensure!(is_valid, "labels: {name:?} is not a label name: use letters, digits and _, and no leading digit");
+            if labels.iter().all(|(known, _)| known != name) {
+                labels.push((name.clone(), value.clone()));
+            }
+        }
+        Ok(())
+    }
+
     /// Builds a POST request with the configured URL and credentials.
     fn request(&self) -> Result<Request> {
         let url = match (&self.url, &self.url_env) {
@@ -83,6 +115,10 @@ impl Config {
             (None, Some(name)) => read_env_variable(name)?.trim().to_owned(),
             _ => bail!("config: set exactly one of url and url_env"),
         };
+        ensure!(
+            self.repeat_seconds.is_none() || self.format == Format::Alertmanager,
+            "config: repeat_seconds applies only to the alertmanager format: remove it"
+        );
         let authority = url.split('/').nth(2).unwrap_or_default();
         ensure!(
             !authority.contains('@'),
@@ -107,25 +143,12 @@ fn read_env_variable(name: &str) -> Result<String> {
     value.with_context(|| format!("environment variable {name} is not set, or not listed in allow.environment"))
 }
 
-fn send_json(request: Request, body: &Value) -> Result<Response> {
-    send_body(request.header("content-type", "application/json"), body.to_string())
-}
-
-/// Sends a request with this body. Some receivers reject chunked requests, so `Content-Length` is set.
-fn send_body(request: Request, body: String) -> Result<Response> {
-    let request = request.header("content-length", &body.len().to_string()).body(body);
-    let response = request.send().map_err(|error| anyhow!("the request failed: {}", error.root_cause()))?;
-    match (response.status, response.body.len()) {
-        (200..300, _) => Ok(response),
-        (status, 1..=QUOTED_RESPONSE_BYTES_MAX) => {
-            bail!("the receiver responded with status {status}: {}", response.text().trim())
-        }
-        (status, _) => bail!("the receiver responded with status {status}"),
-    }
-}
-
 /// Returns the outputs of the notification's checks as one string.
 fn format_check_outputs(notification: &Notification) -> String {
-    let outputs = notification.checks.iter().map(|check| check.output.trim()).filter(|output| !output.is_empty());
+    join_outputs(notification.checks.iter().map(|check| &check.output))
+}
+
+fn join_outputs<'a>(outputs: impl IntoIterator<Item = &'a String>) -> String {
+    let outputs = outputs.into_iter().map(|output| output.trim()).filter(|output| !output.is_empty());
     outputs.collect::<Vec<_>>().join("\n")
 }

@@ -41,15 +41,28 @@ pub mod renderer {
     });
 }
 
-/// The export of a notifier.
+/// The export of a notifier, and the import with which it controls retries.
 pub mod notifier {
     wit_bindgen::generate!({
-        inline: "package lictor:sdk; world of-notifier { export lictor:plugin/notifier@1.2.0; }",
+        inline: "package lictor:sdk; world of-notifier { import lictor:plugin/delivery@1.2.0; export lictor:plugin/notifier@1.2.0; }",
         path: "wit",
         world: "lictor:sdk/of-notifier",
         generate_all,
         pub_export_macro: true,
         export_macro_name: "export_notifier",
+        additional_derives: [PartialEq],
+    });
+}
+
+/// The optional export of a notifier that repeats open alerts.
+pub mod repeater {
+    wit_bindgen::generate!({
+        inline: "package lictor:sdk; world of-repeater { export lictor:plugin/repeater@1.2.0; }",
+        path: "wit",
+        world: "lictor:sdk/of-repeater",
+        generate_all,
+        pub_export_macro: true,
+        export_macro_name: "export_repeater",
         additional_derives: [PartialEq],
     });
 }

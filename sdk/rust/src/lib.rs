@@ -131,6 +131,30 @@ macro_rules! notifier {
     };
 }
 
+/// Lets this component's notifier send open alerts again, for a receiver that forgets them.
+///
+/// `repeat` is a function from a config and a `Vec` of [`notify::OpenAlert`] to `Result<Option<u32>>`. It returns the
+/// seconds until the next round, or `None` without sending anything if the config needs no repeats.
+#[macro_export]
+macro_rules! repeater {
+    (repeat: $repeat:path $(,)?) => {
+        const _: () = {
+            struct Plugin;
+
+            impl $crate::bindings::repeater::exports::lictor::plugin::repeater::Guest for Plugin {
+                fn repeat(
+                    config: String,
+                    alerts: Vec<$crate::notify::OpenAlert>,
+                ) -> ::core::result::Result<Option<u32>, String> {
+                    $crate::plugin::run_with(&config, |config| $repeat(config, alerts))
+                }
+            }
+
+    $crate::bindings::repeater::export_repeater!(Plugin with_types_in $crate::bindings::repeater);
+        };
+    };
+}
+
 /// Exports a function as this component's discoverer. The arguments are those of [`check!`], but `discover` is a
 /// function from a config to a `Result` with a `Vec` of [`discover::Service`].
 ///

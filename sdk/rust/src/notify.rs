@@ -1,8 +1,23 @@
-//! The input of a notifier. See [`notifier!`](crate::notifier).
+//! The input of a notifier, and its control over retries. See [`notifier!`](crate::notifier).
+
+use std::time::Duration;
 
 use serde_json::{Map, Value, json};
 
 pub use crate::bindings::notifier::exports::lictor::plugin::notifier::{AffectedCheck, Event, Notification, Severity};
+use crate::bindings::notifier::lictor::plugin::delivery;
+pub use crate::bindings::repeater::exports::lictor::plugin::repeater::OpenAlert;
+
+/// If this run returns an error, the agent waits at least `delay` before the next attempt, but no more than an hour.
+pub fn retry_after(delay: Duration) {
+    delivery::retry_after(u32::try_from(delay.as_millis().div_ceil(1000)).unwrap_or(u32::MAX));
+}
+
+/// If this run returns an error, the agent drops the message and continues with the next one. Do not call this for an
+/// error that an operator can repair, such as a wrong password or URL.
+pub fn retry_never() {
+    delivery::retry_never();
+}
 
 /// Returns the name of a severity: `warning` or `critical`.
 pub fn severity_name(severity: Severity) -> &'static str {

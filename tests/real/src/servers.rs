@@ -20,6 +20,7 @@ use crate::tools::{expect_success, installed_command};
 pub struct Server {
     /// The address that the server listens on.
     pub address: SocketAddr,
+    command: Command,
     process: Child,
     folder: TempDir,
 }
@@ -52,9 +53,19 @@ impl Server {
         let mut command = command(folder.path(), address);
         let process = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         let process = process.unwrap_or_else(|error| panic!("{command:?}: {error}; run tests/setup first"));
-        let server = Server { address, process, folder };
+        let server = Server { address, command, process, folder };
         poll_until(AGENT_TIMEOUT, "server that accepts", || TcpStream::connect(address).ok());
         server
+    }
+
+    /// Kills the server, and starts it again with the same address and directory.
+    ///
+    /// # Panics
+    /// If the server does not start listening.
+    pub fn restart(&mut self) {
+        self.process.kill().and_then(|()| self.process.wait()).expect("the server can be stopped");
+        self.process = self.command.spawn().expect("the server has started before");
+        poll_until(AGENT_TIMEOUT, "server that accepts", || TcpStream::connect(self.address).ok());
     }
 
     /// Returns the server's temporary directory.

@@ -9,9 +9,10 @@ mod supervisor;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use agent_core::alert::repetition::RepeatResult;
 use agent_core::alert::settings::{NotifierDeclarations, NotifierSettings};
 use agent_core::alert::status::{NotifierStatus, Progress, notifier_statuses};
-use agent_core::plugin::notification::Notification;
+use agent_core::plugin::notification::{DeliveryError, Notification, RepeatedAlert};
 use agent_core::state::State;
 use agent_runtime::env::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
@@ -27,27 +28,21 @@ pub trait NotificationSender: Send + Sync {
         name: &'a str,
         settings: &'a NotifierSettings,
         notification: &'a Notification,
-    ) -> BoxFuture<'a, Result<(), String>>;
+    ) -> BoxFuture<'a, Result<(), DeliveryError>>;
+
+    /// Sends open alerts again in the same way, if the notifier's receiver needs that.
+    fn repeat<'a>(
+        &'a self,
+        name: &'a str,
+        settings: &'a NotifierSettings,
+        alerts: &'a [RepeatedAlert],
+    ) -> BoxFuture<'a, RepeatResult>;
 
     /// Checks the settings without sending anything. Returns a reason if every delivery is certain to fail. The reason
     /// contains no secrets.
     fn problem(&self, _settings: &NotifierSettings) -> Option<String> {
         None
     }
-}
-
-/// Why a delivery attempt failed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SendError {
-    /// This server has no notifier with this name.
-    #[error("this server has no notify block named {0:?}")]
-    UnknownNotifier(String),
-    /// This server has no [`NotificationSender`].
-    #[error("this server cannot run plugins")]
-    NoSender,
-    /// The notifier's plugin failed, with this message.
-    #[error("{0}")]
-    Plugin(String),
 }
 
 /// The delivery attempts of one notifier since this server started.
@@ -97,13 +92,21 @@ impl Notifiers {
     ///
     /// # Errors
     /// The notifier does not exist on this server, or the attempt failed.
-    pub async fn send(&self, name: &str, notification: &Notification) -> Result<(), SendError> {
+    pub async fn send(&self, name: &str, notification: &Notification) -> Result<(), DeliveryError> {
+        let (sender, settings) = self.sender_and_settings(name)?;
+        sender.send(name, &settings, notification).await
+    }
+
+    async fn repeat(&self, name: &str, alerts: &[RepeatedAlert]) -> RepeatResult {
+        let (sender, settings) = self.sender_and_settings(name)?;
+        sender.repeat(name, &settings, alerts).await
+    }
+
+    fn sender_and_settings(&self, name: &str) -> Result<(&dyn NotificationSender, NotifierSettings), DeliveryError> {
         match (self.declarations().get(name), &self.sender) {
-            (Some(settings), Some(sender)) => {
-                sender.send(name, settings, notification).await.map_err(SendError::Plugin)
-            }
-            (None, _) => Err(SendError::UnknownNotifier(name.to_owned())),
-            (_, None) => Err(SendError::NoSender),
+            (Some(settings), Some(sender)) => Ok((sender.as_ref(), settings.clone())),
+            (None, _) => Err(DeliveryError::temporary(format!("this server has no notify block named {name:?}"))),
+            (_, None) => Err(DeliveryError::temporary("this server cannot run plugins")),
         }
     }
 

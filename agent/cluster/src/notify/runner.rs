@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::alert::Notifier;
+use agent_core::alert::repetition::RepeatResult;
 use agent_core::alert::settings::NotifierSettings;
 use agent_core::level::{self, SAFE_ROLLOUTS};
-use agent_core::plugin::notification::Notification;
+use agent_core::plugin::notification::{DeliveryError, Notification, RepeatedAlert, Retry};
 use agent_core::state::tables::Collection;
 use agent_core::store::Watch;
 use agent_core::watch::Topic;
@@ -21,6 +22,8 @@ use super::supervisor::{Deps, RETRY_AFTER};
 
 /// The minimum time between two passes over all sites.
 const SITE_SCAN_INTERVAL_MIN: Duration = Duration::from_secs(2);
+
+const TASK_FAILED: &str = "the delivery ended with an internal error";
 
 /// Resolves at or after `earliest`, once a site's record, connection or report has changed. The future is safe to
 /// cancel.
@@ -47,7 +50,7 @@ pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSetting
     ]);
     let (mut sites, mut records) = (deps.fleet.site_changes(), deps.store.watch(&[Topic::documents(Collection::Site)]));
     let (mut has_sites, mut sites_read_at) = (settings.sources.watches_sites(), None);
-    let mut delivery = JoinSet::new();
+    let (mut delivery, mut repetition) = (JoinSet::new(), JoinSet::new());
     loop {
         let next_sites = *sites_read_at.get_or_insert_with(|| {
             if has_sites {
@@ -60,6 +63,9 @@ pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSetting
         let ops = machine.plan(now, deps.env.clock.wall_ms(), &state);
         if let Some(message) = machine.start_delivery(now, &state) {
             delivery.spawn(deliver(Arc::clone(&deps), name.clone(), leadership.clone(), message));
+        }
+        if let Some(alerts) = machine.start_repeat(now, &state) {
+            repetition.spawn(repeat(Arc::clone(&deps), name.clone(), leadership.clone(), alerts));
         }
         drop(state);
         deps.notifiers.activity().progress.insert(name.clone(), machine.progress());
@@ -74,6 +80,7 @@ pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSetting
         tokio::select! {
             biased;
             Some(result) = delivery.join_next() => finish_delivery(&deps, &name, &mut machine, result),
+            Some(result) = repetition.join_next() => finish_repeat(&deps, &name, &mut machine, result),
             Ok(()) = reloaded.changed() => {
                 if let Some(settings) = reloaded.borrow_and_update().get(&name) {
                     machine.configure(settings);
@@ -87,21 +94,48 @@ pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSetting
     }
 }
 
-async fn deliver(deps: Arc<Deps>, name: String, leadership: Leadership, message: Notification) -> Result<(), String> {
-    // Confirm the leadership first. A former leader could otherwise report a failure after the new leader has reported
-    // the recovery.
-    if deps.consensus.barrier(ReadMode::Quorum).await.is_err() || deps.consensus.leadership() != leadership {
-        return Err("this server could not confirm that it is still the leader".to_owned());
+/// Precedes each attempt. A former leader could otherwise report a failure after the new leader has reported the
+/// recovery.
+async fn confirm_leadership(deps: &Deps, leadership: &Leadership) -> Result<(), DeliveryError> {
+    if deps.consensus.barrier(ReadMode::Quorum).await.is_err() || deps.consensus.leadership() != *leadership {
+        return Err(DeliveryError::temporary("this server could not confirm that it is still the leader"));
     }
-    deps.notifiers.send(&name, &message).await.map_err(|error| error.to_string())?;
-    tracing::info!(notifier = %name, id = %message.id, title = %message.title, "delivered a notification");
     Ok(())
 }
 
-fn finish_delivery(deps: &Deps, name: &str, machine: &mut Notifier, result: Result<Result<(), String>, JoinError>) {
-    let result = result.unwrap_or_else(|_| Err("the delivery ended with an internal error".to_owned()));
+async fn deliver(
+    deps: Arc<Deps>,
+    name: String,
+    leadership: Leadership,
+    message: Notification,
+) -> Result<(), DeliveryError> {
+    confirm_leadership(&deps, &leadership).await?;
+    let (result, Notification { id, title, .. }) = (deps.notifiers.send(&name, &message).await, &message);
+    match &result {
+        Ok(()) => tracing::info!(notifier = %name, %id, %title, "delivered a notification"),
+        Err(error) if error.retry == Retry::Never => {
+            tracing::error!(notifier = %name, %id, %title, %error, "dropped a notification that the receiver rejected");
+        }
+        Err(_) => {}
+    }
+    result
+}
+
+async fn repeat(deps: Arc<Deps>, name: String, leadership: Leadership, alerts: Vec<RepeatedAlert>) -> RepeatResult {
+    confirm_leadership(&deps, &leadership).await?;
+    deps.notifiers.repeat(&name, &alerts).await
+}
+
+fn finish_delivery(
+    deps: &Deps,
+    name: &str,
+    machine: &mut Notifier,
+    task: Result<Result<(), DeliveryError>, JoinError>,
+) {
+    let result = task.unwrap_or_else(|_| Err(DeliveryError::temporary(TASK_FAILED)));
     if let Err(error) = &result
-        && *error != machine.progress().last_error
+        && error.retry != Retry::Never
+        && error.message != machine.progress().last_error
     {
         tracing::warn!(notifier = %name, %error, "could not deliver a notification; it stays queued and is retried");
     }
@@ -110,4 +144,15 @@ fn finish_delivery(deps: &Deps, name: &str, machine: &mut Notifier, result: Resu
     attempts.delivered += u64::from(result.is_ok());
     attempts.failed += u64::from(result.is_err());
     machine.finish_delivery(deps.env.now(), result);
+}
+
+fn finish_repeat(deps: &Deps, name: &str, machine: &mut Notifier, task: Result<RepeatResult, JoinError>) {
+    let result = task.unwrap_or_else(|_| Err(DeliveryError::temporary(TASK_FAILED)));
+    deps.notifiers.activity().attempts.entry(name.to_owned()).or_default().failed += u64::from(result.is_err());
+    let previous_error = machine.progress().last_error;
+    machine.finish_repeat(deps.env.now(), result);
+    let error = machine.progress().last_error;
+    if !error.is_empty() && error != previous_error {
+        tracing::warn!(notifier = %name, "{error}");
+    }
 }

@@ -1,4 +1,5 @@
-//! Sends the messages of a queue one at a time, and retries the oldest message until the receiver accepts it.
+//! Sends the messages of a queue one at a time, and retries the oldest message until the receiver accepts it or
+//! rejects it for good.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +7,7 @@ use std::time::Duration;
 use super::queue::{self, Queue};
 use crate::Instant;
 use crate::backoff::Backoff;
-use crate::plugin::notification::Notification;
+use crate::plugin::notification::{DeliveryError, Notification, Retry};
 use crate::state::tables::{Document, DocumentOp};
 
 /// The longest backoff during about the first hour of an outage.
@@ -22,8 +23,8 @@ enum Phase {
     Ready,
     Sending(Arc<Document>),
     Backoff(Instant),
-    /// The receiver has accepted the message, which may still be in the queue.
-    Delivered(Arc<Document>),
+    /// The receiver has accepted or rejected the message, which may still be in the queue.
+    Done(Arc<Document>),
 }
 
 /// The delivery state of one notifier.
@@ -32,6 +33,8 @@ pub struct Delivery {
     phase: Phase,
     failed_attempts: u32,
     last_error: String,
+    /// Why the last message was dropped. It is kept while the queue is empty, so that an operator sees it.
+    rejection: String,
 }
 
 impl Delivery {
@@ -41,51 +44,59 @@ impl Delivery {
         match &self.phase {
             Phase::Sending(_) => return None,
             Phase::Backoff(until) if now < *until => return None,
-            Phase::Delivered(message) if front == Some(message) => return None,
-            Phase::Ready | Phase::Backoff(_) | Phase::Delivered(_) => self.phase = Phase::Ready,
+            Phase::Done(message) if front == Some(message) => return None,
+            Phase::Ready | Phase::Backoff(_) | Phase::Done(_) => self.phase = Phase::Ready,
         }
         let Some(front) = front else {
-            *self = Delivery::default();
+            *self = Delivery { rejection: std::mem::take(&mut self.rejection), ..Delivery::default() };
             return None;
         };
         self.phase = Phase::Sending(Arc::clone(front));
         let message = queue.oldest();
         if message.is_none() {
             let error = "the oldest queued message cannot be decoded: upgrade this server, or rename the notify block";
-            self.finish(now, Err(error.to_owned()));
+            self.finish(now, Err(DeliveryError::temporary(error)));
         }
         Some(message?.notification)
     }
 
     /// Records the result of the attempt in flight.
-    pub fn finish(&mut self, now: Instant, result: Result<(), String>) {
-        let Phase::Sending(message) = &self.phase else { return };
+    pub fn finish(&mut self, now: Instant, result: Result<(), DeliveryError>) {
+        let Phase::Sending(sent) = &self.phase else { return };
+        let done = Delivery { phase: Phase::Done(Arc::clone(sent)), ..Delivery::default() };
         match result {
-            Ok(()) => *self = Delivery { phase: Phase::Delivered(Arc::clone(message)), ..Delivery::default() },
-            Err(error) => {
+            Ok(()) => *self = done,
+            Err(DeliveryError { message, retry: Retry::Never }) => {
+                *self = Delivery { rejection: format!("the last message was dropped: {message}"), ..done };
+            }
+            Err(DeliveryError { message, retry }) => {
                 let backoff = match self.failed_attempts {
                     LONG_OUTAGE_ATTEMPTS.. => LONG_OUTAGE_BACKOFF,
                     attempts => Backoff::new(Duration::from_secs(1), BACKOFF_MAX).delay_after_doublings(attempts),
                 };
-                self.phase = Phase::Backoff(now + backoff);
+                self.phase = Phase::Backoff(now + backoff.max(retry.minimum_delay()));
                 self.failed_attempts = self.failed_attempts.saturating_add(1);
-                self.last_error = error;
+                self.last_error = message;
             }
         }
     }
 
-    /// The operation that removes a delivered message from the queue.
+    /// The operation that removes an accepted or rejected message from the queue.
     pub fn dequeue_delivered_op(&self, queue: &Queue<'_>) -> Option<DocumentOp> {
         match &self.phase {
-            Phase::Delivered(message) if queue.oldest_message_document() == Some(message) => {
-                Some(queue::delete(message))
-            }
+            Phase::Done(message) if queue.oldest_message_document() == Some(message) => Some(queue::delete(message)),
             _ => None,
         }
     }
 
-    /// Ends the current backoff.
+    /// Whether no message is queued or being sent.
+    pub fn is_idle(&self, queue: &Queue<'_>) -> bool {
+        matches!(self.phase, Phase::Ready) && queue.oldest_message_document().is_none()
+    }
+
+    /// Ends the current backoff, and forgets the last rejection.
     pub fn retry_now(&mut self) {
+        self.rejection.clear();
         if let Phase::Backoff(_) = self.phase {
             self.phase = Phase::Ready;
         }
@@ -106,6 +117,6 @@ impl Delivery {
 
     /// The error of the last attempt; empty if it succeeded.
     pub fn last_error(&self) -> &str {
-        &self.last_error
+        if self.last_error.is_empty() { &self.rejection } else { &self.last_error }
     }
 }

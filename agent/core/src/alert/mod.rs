@@ -5,7 +5,8 @@
 //! 1. A source turns changes of the state into [`tracker::Observation`]s. [`checks`] is the source for health checks,
 //!    and [`sites`] for a hub's fleet. The later stages do not depend on the kind of source.
 //! 2. The [`tracker`] applies the `for` delay and flap suppression, and decides which messages to add to the [`queue`].
-//! 3. [`delivery`] sends the oldest message, retries it, and then removes it from the queue.
+//! 3. [`delivery`] sends the oldest message, retries it, and then removes it from the queue. While the queue is empty,
+//!    [`repetition`] sends the open alerts again if the receiver needs that.
 //!
 //! Open alerts and queued messages are replicated, and change together in one write. Timers are monotonic and exist
 //! only in the leader's memory: a clock step does not affect them, a flapping check causes no writes, and a new leader
@@ -15,6 +16,7 @@ pub mod checks;
 pub mod declarations;
 pub mod delivery;
 pub mod queue;
+pub mod repetition;
 pub mod settings;
 pub mod sites;
 pub mod status;
@@ -24,12 +26,13 @@ pub mod tracker;
 
 use crate::Instant;
 use crate::fleet::report::SiteState;
-use crate::plugin::notification::Notification;
+use crate::plugin::notification::{DeliveryError, Notification, RepeatedAlert, Retry};
 use crate::state::State;
 use crate::state::tables::{DocumentOp, UnixMs};
 use checks::CheckSource;
 use delivery::Delivery;
 use queue::Queue;
+use repetition::{RepeatResult, Repetition};
 use settings::NotifierSettings;
 use sites::FleetSource;
 use status::Progress;
@@ -42,6 +45,7 @@ pub struct Notifier {
     fleet: FleetSource,
     tracker: Tracker,
     delivery: Delivery,
+    repetition: Repetition,
 }
 
 impl Notifier {
@@ -53,6 +57,7 @@ impl Notifier {
             fleet: FleetSource::new(datacenter, settings.sources, settings.policy.offline_after),
             tracker: Tracker::new(settings.policy, seed),
             delivery: Delivery::default(),
+            repetition: Repetition::default(),
         }
     }
 
@@ -62,6 +67,7 @@ impl Notifier {
         self.fleet.configure(settings.sources, settings.policy.offline_after);
         self.tracker.set_policy(settings.policy);
         self.delivery.retry_now();
+        self.repetition.restart();
     }
 
     /// Replaces the sites of a hub. If the notifier watches sites, call this method before the first
@@ -89,24 +95,45 @@ impl Notifier {
 
     /// Returns the message to send now, if any. Report the result to [`Notifier::finish_delivery`].
     pub fn start_delivery(&mut self, now: Instant, state: &State) -> Option<Notification> {
+        if self.repetition.is_sending() {
+            return None;
+        }
         self.delivery.start(now, &Queue::new(state, &self.name))
     }
 
     /// Records the result of the delivery attempt in flight.
-    pub fn finish_delivery(&mut self, now: Instant, result: Result<(), String>) {
+    pub fn finish_delivery(&mut self, now: Instant, result: Result<(), DeliveryError>) {
+        if result.as_ref().is_err_and(|error| error.retry == Retry::Never) {
+            self.tracker.count_rejection(now);
+        }
         self.delivery.finish(now, result);
     }
 
-    /// When to call [`Notifier::plan`] and [`Notifier::start_delivery`] again if the state does not change.
+    /// Returns the open alerts to send again now, if any. Call this method after [`Notifier::start_delivery`], and
+    /// report the result to [`Notifier::finish_repeat`].
+    pub fn start_repeat(&mut self, now: Instant, state: &State) -> Option<Vec<RepeatedAlert>> {
+        let queue = Queue::new(state, &self.name);
+        self.repetition.start(now, self.delivery.is_idle(&queue), &queue, &self.tracker)
+    }
+
+    /// Records the result of the repeat in flight.
+    pub fn finish_repeat(&mut self, now: Instant, result: RepeatResult) {
+        self.repetition.finish(now, result);
+    }
+
+    /// When to call [`Notifier::plan`] and the `start_` methods again if the state does not change.
     pub fn deadline(&self) -> Option<Instant> {
-        [self.tracker.deadline(), self.delivery.deadline(), self.fleet.deadline()].into_iter().flatten().min()
+        let deadlines =
+            [self.tracker.deadline(), self.delivery.deadline(), self.repetition.deadline(), self.fleet.deadline()];
+        deadlines.into_iter().flatten().min()
     }
 
     /// The part of the status that is not replicated.
     pub fn progress(&self) -> Progress {
+        let errors = [self.delivery.last_error(), self.repetition.last_error()];
         Progress {
             failed_attempts: self.delivery.failed_attempts(),
-            last_error: self.delivery.last_error().to_owned(),
+            last_error: errors.into_iter().find(|error| !error.is_empty()).unwrap_or_default().to_owned(),
             unsaved_drops: self.tracker.unsaved_drops(),
         }
     }

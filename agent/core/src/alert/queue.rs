@@ -2,7 +2,7 @@
 //!
 //! | Document ID | Contents |
 //! |---|---|
-//! | `queue/NAME` | The next sequence number, and the count of dropped failures |
+//! | `queue/NAME` | The next sequence number, and the count of dropped messages |
 //! | `alert/NAME/KEY` | An [`OpenAlert`] |
 //! | `message/NAME/SEQUENCE` | A [`QueuedMessage`] |
 //!
@@ -80,7 +80,7 @@ impl<'a> Queue<'a> {
         first.map_or(0, |first| self.header().known.next_sequence.saturating_sub(first))
     }
 
-    /// The number of failures that were never reported because the queue was full.
+    /// The number of messages that were dropped because the queue was full or the receiver rejected them.
     pub fn dropped_failure_count(&self) -> u64 {
         self.header().known.dropped
     }
@@ -196,7 +196,7 @@ impl<'a> Batch<'a> {
         self.length += 1;
     }
 
-    /// Returns the batch's operations, with `dropped` as the new count of dropped failures. The result is empty if the
+    /// Returns the batch's operations, with `dropped` as the new count of dropped messages. The result is empty if the
     /// batch has no message, unless `saves_count` is set.
     pub(super) fn finish(mut self, dropped: u64, saves_count: bool) -> Vec<DocumentOp> {
         if !self.ops.is_empty() || saves_count {

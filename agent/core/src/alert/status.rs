@@ -17,7 +17,7 @@ pub struct Progress {
     pub failed_attempts: u32,
     /// The error of the last delivery attempt; empty if the attempt succeeded.
     pub last_error: String,
-    /// The dropped failures that the replicated count does not include yet.
+    /// The dropped messages that the replicated count does not include yet.
     pub unsaved_drops: u64,
 }
 
@@ -37,7 +37,7 @@ pub struct NotifierStatus {
     pub is_full: bool,
     /// When the oldest message was queued.
     pub oldest_queued_at_ms: Option<UnixMs>,
-    /// The number of failures that were never reported because the queue was full.
+    /// The number of messages that were dropped because the queue was full or the receiver rejected them.
     pub dropped: u64,
     /// The number of consecutive failed delivery attempts.
     pub failed_attempts: u32,

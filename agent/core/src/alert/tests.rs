@@ -1,5 +1,6 @@
 //! Tests of a notifier together with the replicated state and a receiver, on virtual time.
 
+mod receivers;
 mod sites;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,6 +35,11 @@ struct NotifierHarness {
     now: Instant,
     wall_ms: UnixMs,
     is_online: bool,
+    /// When to retry a delivery that failed because the receiver is offline.
+    retry: Retry,
+    /// The reply to each repeat; `None` if the test does not run repeats.
+    repeat_result: Option<RepeatResult>,
+    repeated: Vec<Vec<RepeatedAlert>>,
     received: Vec<Notification>,
     attempts: usize,
     writes: usize,
@@ -62,6 +68,9 @@ impl NotifierHarness {
             now: Instant::START,
             wall_ms: 1_800_000_000_000,
             is_online: true,
+            retry: Retry::Soon,
+            repeat_result: None,
+            repeated: Vec::new(),
             received: Vec::new(),
             attempts: 0,
             writes: 0,
@@ -109,10 +118,17 @@ impl NotifierHarness {
                 self.write(ops);
                 continue;
             }
-            let Some(message) = self.notifier.start_delivery(self.now, &self.trial.state) else { return };
+            let Some(message) = self.notifier.start_delivery(self.now, &self.trial.state) else {
+                let Some(result) = self.repeat_result.clone() else { return };
+                let Some(alerts) = self.notifier.start_repeat(self.now, &self.trial.state) else { return };
+                self.repeated.push(alerts);
+                self.notifier.finish_repeat(self.now, result);
+                continue;
+            };
             self.attempts += 1;
             self.received.extend(self.is_online.then_some(message));
-            self.notifier.finish_delivery(self.now, if self.is_online { Ok(()) } else { Err("offline".into()) });
+            let error = DeliveryError { message: "offline".into(), retry: self.retry };
+            self.notifier.finish_delivery(self.now, if self.is_online { Ok(()) } else { Err(error) });
         }
     }
 

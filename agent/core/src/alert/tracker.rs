@@ -14,12 +14,12 @@ use std::time::Duration;
 use super::queue::{Batch, OpenAlert, Queue, QueuedMessage};
 use super::settings::Policy;
 use crate::Instant;
-use crate::plugin::notification::{AffectedCheck, Event, Notification, Severity};
+use crate::plugin::notification::{AffectedCheck, Event, Notification, RepeatedAlert, Severity};
 use crate::split_mix::SplitMix64;
 use crate::state::document::Content;
 use crate::state::tables::{DocumentOp, Documents, UnixMs};
 
-/// How long the count of dropped failures may stay unsaved. This bounds the writes that a full queue causes.
+/// How long the count of dropped messages may stay unsaved. This bounds the writes that a full queue causes.
 const DROP_COUNT_SAVE_DELAY: Duration = Duration::from_secs(60);
 
 /// The condition of an alert's subject.
@@ -190,7 +190,22 @@ impl Tracker {
         failure.into_iter().chain(self.recoveries.first()).map(|(due, _)| *due).chain(self.save_drops_at).min()
     }
 
-    /// The number of dropped failures that [`Queue::dropped_failure_count`] does not include yet.
+    /// Counts a message that the receiver has rejected. The next write, which removes the message, saves the count.
+    pub fn count_rejection(&mut self, now: Instant) {
+        self.unsaved_drops += 1;
+        self.save_drops_at = Some(now);
+    }
+
+    /// Returns the open alert with this key, with the current output of its checks.
+    pub fn repeated_alert(&self, queue: &Queue<'_>, key: &str) -> Option<RepeatedAlert> {
+        let OpenAlert { id, subject, severity, labels, started_at_ms } = queue.alert(key)?.known;
+        let checks = self.entries.get(key).into_iter().flat_map(|entry| &entry.observation.checks);
+        let outputs = checks.map(|check| check.output.clone()).collect();
+        let title = format!("{}: {subject}", failure_heading(severity));
+        Some(RepeatedAlert { alert_id: id, severity, title, labels, started_at_ms, outputs })
+    }
+
+    /// The number of dropped messages that [`Queue::dropped_failure_count`] does not include yet.
     pub fn unsaved_drops(&self) -> u64 {
         self.unsaved_drops
     }
@@ -216,6 +231,13 @@ impl Tracker {
     }
 }
 
+fn failure_heading(severity: Severity) -> &'static str {
+    match severity {
+        Severity::Warning => "WARNING",
+        Severity::Critical => "CRITICAL",
+    }
+}
+
 /// Returns the message that is due for `entry`, and the state of the alert after that message.
 fn message(
     entry: &Entry,
@@ -233,8 +255,7 @@ fn message(
     });
     let alert = &mut content.known;
     let (event, heading) = match condition {
-        Condition::Failing(Severity::Warning) => (Event::Failure, "WARNING"),
-        Condition::Failing(Severity::Critical) => (Event::Failure, "CRITICAL"),
+        Condition::Failing(severity) => (Event::Failure, failure_heading(*severity)),
         Condition::Clear | Condition::Silenced => (Event::Recovery, "RESOLVED"),
     };
     if let Condition::Failing(severity) = condition {

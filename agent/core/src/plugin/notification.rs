@@ -1,8 +1,12 @@
-//! The input of a notifier plugin. `wit/notify.wit` defines the same types for plugins.
+//! The input and the result of a notifier plugin. `wit/notify.wit` defines the same types for plugins.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+
+/// The longest pause that a receiver can ask for, so that one wrong response cannot stop alerts for days.
+const REQUESTED_DELAY_MAX: Duration = Duration::from_secs(3600);
 
 /// What happened to an alert.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,6 +28,16 @@ pub enum Severity {
     Warning,
     /// At least one check is critical.
     Critical,
+}
+
+impl Severity {
+    /// Returns `warning` or `critical`.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Severity::Warning => "warning",
+            Severity::Critical => "critical",
+        }
+    }
 }
 
 /// A health check that belongs to an alert.
@@ -88,5 +102,61 @@ impl Notification {
             occurred_at_ms: now_ms,
             checks: vec![check],
         }
+    }
+}
+
+/// An open alert that is sent to the receiver again.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RepeatedAlert {
+    /// The alert ID in the alert's notifications.
+    pub alert_id: String,
+    /// The severity in the alert's latest notification.
+    pub severity: Severity,
+    /// A one-line summary.
+    pub title: String,
+    /// The labels in the alert's notifications.
+    pub labels: BTreeMap<String, String>,
+    /// When the alert started, in milliseconds since 1970.
+    pub started_at_ms: u64,
+    /// The current output of each affected check.
+    pub outputs: Vec<String>,
+}
+
+/// When a failed delivery can be tried again.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Retry {
+    /// After the usual backoff.
+    #[default]
+    Soon,
+    /// After the pause that the receiver has asked for.
+    After(Duration),
+    /// The receiver will never accept this message.
+    Never,
+}
+
+impl Retry {
+    /// The shortest time to wait before the next attempt.
+    pub fn minimum_delay(self) -> Duration {
+        match self {
+            Retry::After(delay) => delay.min(REQUESTED_DELAY_MAX),
+            Retry::Soon | Retry::Never => Duration::ZERO,
+        }
+    }
+}
+
+/// A failed delivery attempt.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct DeliveryError {
+    /// The cause.
+    pub message: String,
+    /// When to try again.
+    pub retry: Retry,
+}
+
+impl DeliveryError {
+    /// Creates an error that is retried after the usual backoff.
+    pub fn temporary(cause: impl ToString) -> DeliveryError {
+        DeliveryError { message: cause.to_string(), retry: Retry::Soon }
     }
 }

@@ -1,33 +1,32 @@
 //! Delivers notifications with the agent's plugins.
 
 use agent_cluster::notify::NotificationSender;
+use agent_core::alert::repetition::RepeatResult;
 use agent_core::alert::settings::NotifierSettings;
-use agent_core::plugin::notification::Notification;
+use agent_core::plugin::notification::{DeliveryError, Notification, RepeatedAlert, Retry};
 use agent_core::secret::Redactor;
 use agent_runtime::env::BoxFuture;
-use agent_wasm::{FailureKind, Grants, World};
+use agent_wasm::{Failure, FailureKind, Grants, World};
 
 use super::redaction::RunSecrets;
 use super::{LoadedVersion, PluginSlot, Plugins, RunError};
 
 impl LoadedVersion {
-    /// Makes one delivery attempt with the grants of `slot`. `subject` names the notifier in log lines.
-    ///
-    /// # Errors
-    /// Why the notification was not delivered. The message may quote the config.
-    pub async fn notify(
+    /// Validates the notifier's config, and then awaits `run`, a run of this version with that config. The error has no
+    /// secrets.
+    async fn run_notifier<T>(
         &self,
         slot: &PluginSlot,
-        subject: &str,
+        settings: &NotifierSettings,
         config: &str,
-        notification: &Notification,
-    ) -> Result<(), RunError> {
-        self.check_kind_and_config(slot, World::Notifier, config)?;
-        let (grants, limits) = (&slot.settings.grants, &slot.settings.limits);
-        let ran = collect_secrets(slot, config)
-            .run_with_redaction(self.plugin.notify(grants, limits, subject, config, notification))
-            .await;
-        ran.result.map_err(|failure| RunError::Failed(failure.to_string()))
+        run: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, DeliveryError> {
+        self.check_kind_and_config(slot, World::Notifier, config)
+            .map_err(|error| DeliveryError::temporary(redact(slot, settings, &error.to_string())))?;
+        collect_secrets(slot, config).run_with_redaction(run).await.map_err(|failure| {
+            let retry = if let FailureKind::Reported(_, retry) = failure.kind { retry } else { Retry::Soon };
+            DeliveryError { message: redact(slot, settings, &failure.to_string()), retry }
+        })
     }
 
     /// Runs a notifier on `sample` as a dry run. The plugin is granted only its environment variables, so it cannot
@@ -49,7 +48,7 @@ impl LoadedVersion {
         let run = self.plugin.notify(&grants, &slot.settings.limits, name, &config, sample);
         let ran = collect_secrets(slot, &config).run_with_redaction(run).await;
         match ran.result.map_err(|failure| failure.kind) {
-            Ok(()) | Err(FailureKind::Reported(_)) => Ok(()),
+            Ok(()) | Err(FailureKind::Reported(..)) => Ok(()),
             Err(kind) => Err(RunError::Failed(redact(slot, settings, &kind.to_string()))),
         }
     }
@@ -61,11 +60,27 @@ impl NotificationSender for Plugins {
         name: &'a str,
         settings: &'a NotifierSettings,
         notification: &'a Notification,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    ) -> BoxFuture<'a, Result<(), DeliveryError>> {
         Box::pin(async move {
-            let (slot, version) = self.active_version(&settings.plugin).map_err(|error| error.to_string())?;
-            let sent = version.notify(&slot, name, &settings.config.to_unredacted_json(), notification).await;
-            sent.map_err(|error| redact(&slot, settings, &error.to_string()))
+            let (slot, version) = self.active_version(&settings.plugin).map_err(DeliveryError::temporary)?;
+            let (grants, limits) = (&slot.settings.grants, &slot.settings.limits);
+            let config = settings.config.to_unredacted_json();
+            let run = async { version.plugin.notify(grants, limits, name, &config, notification).await.result };
+            version.run_notifier(&slot, settings, &config, run).await
+        })
+    }
+
+    fn repeat<'a>(
+        &'a self,
+        name: &'a str,
+        settings: &'a NotifierSettings,
+        alerts: &'a [RepeatedAlert],
+    ) -> BoxFuture<'a, RepeatResult> {
+        Box::pin(async move {
+            let (slot, version) = self.active_version(&settings.plugin).map_err(DeliveryError::temporary)?;
+            let config = settings.config.to_unredacted_json();
+            let run = version.plugin.repeat(&slot.settings.grants, &slot.settings.limits, name, &config, alerts);
+            version.run_notifier(&slot, settings, &config, run).await
         })
     }
 

@@ -3,6 +3,7 @@
 //! Open resources live in the run's resource table, so they are released when the run ends for any reason.
 
 pub(crate) mod channel;
+mod delivery;
 mod exclusive;
 pub(crate) mod icmp;
 pub(crate) mod saved_state;
@@ -15,6 +16,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use agent_core::plugin::notification::Retry;
 use wasmtime::component::{HasSelf, Linker, Resource};
 
 use crate::bindings::{self, device::Failure};
@@ -30,11 +32,14 @@ type Reply<T> = wasmtime::Result<Result<T, Failure>>;
 pub(crate) struct Capabilities {
     /// The state that the next run receives if this run returns normally.
     pub(crate) state: Vec<u8>,
+    /// When to retry if this run of a notifier returns an error.
+    pub(crate) retry: Retry,
     echoes_sent: u32,
     datagrams_sent: u32,
 }
 
 pub(crate) fn link(linker: &mut Linker<RunState>) -> wasmtime::Result<()> {
+    bindings::delivery::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::device::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::icmp::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::serial::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;

@@ -5,6 +5,7 @@ mod failover;
 mod operations;
 mod peers;
 mod receiver;
+mod retries;
 mod sites;
 
 use std::fmt::Display;

@@ -10,6 +10,7 @@ use real::servers::{self, Server as Peer};
 use real::tools::{expect_success, faketime_library, installed_command};
 use serde_json::{Value, json};
 
+use super::receiver::Receiver;
 use super::{MARKUP, Server, TIMEOUT, notifier_status, notify_block, plugin_block, set_check_status};
 
 /// Starts an Alertmanager without clustering, in which an alert without an end time expires after 2 seconds.
@@ -77,6 +78,34 @@ fn an_alertmanager_alert_is_resolved_although_the_agents_clock_is_ahead() {
     set_check_status(&server.agent, "critical", "");
     let alert = wait_for_firing(peer.address, &[["LictorAlert", "critical"]]).remove(0);
     assert!(alert["startsAt"].as_str() > alert["updatedAt"].as_str(), "the clock is not ahead: {alert}");
+    set_check_status(&server.agent, "passing", "");
+    wait_for_firing(peer.address, &[]);
+}
+
+#[test]
+fn an_alertmanager_gets_the_open_alerts_again_after_a_restart_but_a_chat_does_not() {
+    let (mut peer, chat) = (start_alertmanager(), Receiver::start());
+    let (url, chat_url) = (format!("http://{}/api/v2/alerts", peer.address), format!("http://{}/chat", chat.address));
+    let settings = format!(r#"url = {url:?} format = "alertmanager" repeat_seconds = 1 labels = {{ team = "edge" }}"#);
+    let config = [
+        plugin_block("webhook", &format!("urls = [{url:?}, {chat_url:?}]")),
+        notify_block("am", "webhook", settings),
+        notify_block("chat", "webhook", format!("url = {chat_url:?} format = \"slack\"")),
+    ];
+    let server = Server::start(&config.concat(), &[]);
+    set_check_status(&server.agent, "critical", "0.4 bar");
+    let before = wait_for_firing(peer.address, &[["LictorAlert", "critical"]]).remove(0);
+    poll_until(TIMEOUT, "empty queues", || {
+        ["am", "chat"].iter().all(|name| notifier_status(&server.agent, name)["Queued"] == 0).then_some(())
+    });
+
+    peer.restart();
+
+    let after = wait_for_firing(peer.address, &[["LictorAlert", "critical"]]).remove(0);
+    for field in ["labels", "annotations", "startsAt", "endsAt"] {
+        assert_eq!(after[field], before[field]);
+    }
+    assert_eq!(chat.all_requests().len(), 1);
     set_check_status(&server.agent, "passing", "");
     wait_for_firing(peer.address, &[]);
 }

@@ -52,16 +52,14 @@ impl Receiver {
         self.is_offline.store(is_offline, Ordering::SeqCst);
     }
 
+    pub fn all_requests(&self) -> Vec<ReceivedRequest> {
+        self.accepted.lock().expect("no thread has panicked").clone()
+    }
+
     /// Returns the requests for `path`, with consecutive duplicates removed.
     pub fn requests(&self, path: &str) -> Vec<ReceivedRequest> {
-        let mut found: Vec<_> = self
-            .accepted
-            .lock()
-            .expect("no thread has panicked")
-            .iter()
-            .filter(|one| one.path == path)
-            .cloned()
-            .collect();
+        let mut found = self.all_requests();
+        found.retain(|one| one.path == path);
         found.dedup_by_key(|posted| posted.headers["idempotency-key"].clone());
         found
     }
@@ -73,7 +71,7 @@ impl Receiver {
     }
 }
 
-fn read(stream: &TcpStream) -> Option<ReceivedRequest> {
+pub fn read(stream: &TcpStream) -> Option<ReceivedRequest> {
     let mut reader = BufReader::new(stream);
     let head: Vec<String> = (&mut reader).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
     let fields = head.iter().skip(1).filter_map(|line| line.split_once(": "));

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use agent_cluster::notify::NotificationSender;
 use agent_core::alert::queue::Queue;
+use agent_core::alert::repetition::RepeatResult;
 use agent_core::alert::settings::{CheckFilter, NotifierDeclarations, NotifierSettings, Policy, SecretConfig};
-use agent_core::plugin::notification::{Event, Notification};
+use agent_core::plugin::notification::{DeliveryError, Event, Notification, RepeatedAlert};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_runtime::env::BoxFuture;
@@ -33,6 +34,8 @@ const HANGING_NOTIFIER: &str = "hanging";
 /// flapping.
 const FLAP_WINDOW: Duration = Duration::from_secs(15);
 
+const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The timeout for each wait. It allows for an election and the longest backoff.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -42,6 +45,8 @@ struct Inbox {
     /// The message IDs of all delivery attempts, including failed attempts.
     attempted: BTreeSet<String>,
     received: Vec<Notification>,
+    /// The `check` label of every repeated alert.
+    repeated: Vec<String>,
 }
 
 struct Receiver {
@@ -68,23 +73,33 @@ impl NotificationSender for Receiver {
         name: &'a str,
         _: &'a NotifierSettings,
         notification: &'a Notification,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    ) -> BoxFuture<'a, Result<(), DeliveryError>> {
         Box::pin(async move {
             if name == HANGING_NOTIFIER {
                 tokio::time::sleep(TIMEOUT * 10).await;
-                return Err("timed out".to_owned());
+                return Err(DeliveryError::temporary("timed out"));
             }
             {
                 let mut inbox = self.inbox();
                 inbox.attempted.insert(notification.id.clone());
                 if inbox.is_offline {
-                    return Err("the uplink is down".to_owned());
+                    return Err(DeliveryError::temporary("the uplink is down"));
                 }
                 inbox.received.push(notification.clone());
             }
             tokio::time::sleep(Duration::from_millis(self.random.below(300))).await;
-            if self.random.below(5) == 0 { Err("the response was lost".to_owned()) } else { Ok(()) }
+            if self.random.below(5) == 0 { Err(DeliveryError::temporary("the response was lost")) } else { Ok(()) }
         })
+    }
+
+    fn repeat<'a>(
+        &'a self,
+        _: &'a str,
+        _: &'a NotifierSettings,
+        alerts: &'a [RepeatedAlert],
+    ) -> BoxFuture<'a, RepeatResult> {
+        self.inbox().repeated.extend(alerts.iter().map(|alert| alert.labels["check"].clone()));
+        Box::pin(std::future::ready(Ok(Some(REPEAT_INTERVAL))))
     }
 }
 
@@ -163,11 +178,15 @@ impl Scenarios<'_> {
             }
         }
         self.wait_for_events("link", &[Event::Failure])?;
-        // A steadily failing check and a clock step must cause no write to the alert collection.
+        // A steadily failing check, its repeats and a clock step must cause no write to the alert collection.
+        self.receiver.inbox().repeated.clear();
         let index = |this: &Self| this.read_leader_state(|state| state.documents_change_index(Collection::Alert));
         let before = index(self);
         self.world.hosts.iter().for_each(|host| host.wall.set_offset_ms(-86_400_000));
         self.world.run_for(FLAP_WINDOW + Duration::from_secs(2));
+        self.wait_until("the new leader repeats the alert", |this| {
+            this.receiver.inbox().repeated.iter().any(|check| check == "link")
+        })?;
         if index(self) != before {
             return Err("alerts: a steady failure changed the replicated state".to_owned());
         }

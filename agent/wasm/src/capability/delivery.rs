@@ -1,0 +1,20 @@
+//! The host side of the `delivery` interface, with which a notifier says when a failed delivery can be retried.
+
+use std::time::Duration;
+
+use agent_core::plugin::notification::Retry;
+
+use crate::bindings::delivery;
+use crate::state::RunState;
+
+impl delivery::Host for RunState {
+    async fn retry_after(&mut self, seconds: u32) -> wasmtime::Result<()> {
+        self.capabilities.retry = Retry::After(Duration::from_secs(seconds.into()));
+        Ok(())
+    }
+
+    async fn retry_never(&mut self) -> wasmtime::Result<()> {
+        self.capabilities.retry = Retry::Never;
+        Ok(())
+    }
+}
