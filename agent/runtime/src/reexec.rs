@@ -38,10 +38,10 @@ pub fn restart_process() -> io::Error {
     }
 }
 
-/// Re-executes as the given user, dropping `root` privileges. Returns only on failure.
-pub fn reexec_as_user(user: u32, group: u32, arguments: &[String]) -> io::Error {
+/// Re-executes under the name `lictor`, with other arguments and an additional variable. Returns only on failure.
+pub fn reexec_with(arguments: &[String], variable: Option<(&str, OsString)>) -> io::Error {
     match current_exe_command("lictor".into(), arguments.iter().map(OsString::from)) {
-        Ok(mut program) => program.uid(user).gid(group).exec(),
+        Ok(mut program) => program.envs(variable).exec(),
         Err(error) => error,
     }
 }

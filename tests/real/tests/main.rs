@@ -15,6 +15,7 @@ mod client;
 mod clients;
 mod cluster;
 mod commands;
+mod container_entrypoint;
 mod containers;
 mod desired_state;
 mod dialing;

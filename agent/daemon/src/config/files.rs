@@ -10,6 +10,13 @@ use super::{ConfigError, Format, decode};
 /// The maximum number of files in a config directory.
 const DIRECTORY_FILES_MAX: usize = 10_000;
 
+/// The variable that holds a container's inline configuration.
+pub(crate) const LOCAL_CONFIG_VARIABLE: &str = "CONSUL_LOCAL_CONFIG";
+
+/// The variable in which the container entrypoint names the file that it could not write [`LOCAL_CONFIG_VARIABLE`] to.
+/// The configuration is then read as if the file existed, so a read-only directory does not change the order.
+pub(crate) const LOCAL_CONFIG_PATH_VARIABLE: &str = "LICTOR_LOCAL_CONFIG_PATH";
+
 /// Merges each file in `paths` into `document`, in order. A directory expands to its files, sorted by name.
 pub(super) fn read(
     paths: &[PathBuf],
@@ -17,15 +24,20 @@ pub(super) fn read(
     document: &mut Document,
     warnings: &mut Vec<String>,
 ) -> Result<(), ConfigError> {
+    let inline_path = std::env::var_os(LOCAL_CONFIG_PATH_VARIABLE).map(PathBuf::from);
     for path in paths {
-        for file in files_at(path)? {
+        for file in files_at(path, inline_path.as_deref())? {
             let Some(format) = format.or_else(|| format_of(&file)) else {
                 let name = file.display();
                 let reason = "extension must be .hcl or .json, or config format must be set";
                 warnings.push(format!("skipping file {name}, {reason}"));
                 continue;
             };
-            document.merge(decode(&file.display().to_string(), &read_config_text(&file)?, format)?);
+            let text = match std::env::var(LOCAL_CONFIG_VARIABLE) {
+                Ok(inline) if inline_path.as_ref() == Some(&file) => inline,
+                _ => read_config_text(&file)?,
+            };
+            document.merge(decode(&file.display().to_string(), &text, format)?);
         }
     }
     Ok(())
@@ -39,7 +51,11 @@ fn format_of(file: &Path) -> Option<Format> {
     }
 }
 
-fn files_at(path: &Path) -> Result<Vec<PathBuf>, ConfigError> {
+/// Lists the files at `path`, including `inline` if it belongs there.
+fn files_at(path: &Path, inline: Option<&Path>) -> Result<Vec<PathBuf>, ConfigError> {
+    if inline == Some(path) {
+        return Ok(vec![path.to_owned()]);
+    }
     let failed = |what: &str, error: std::io::Error| {
         let name = path.display();
         ConfigError::new(format!("config: {what} failed on {name}. open {name}: {}", go_io_error_text(&error)))
@@ -48,7 +64,7 @@ fn files_at(path: &Path) -> Result<Vec<PathBuf>, ConfigError> {
     if !metadata.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
-    let mut files = Vec::new();
+    let mut files = Vec::from_iter(inline.filter(|inline| inline.parent() == Some(path)).map(Path::to_owned));
     for entry in std::fs::read_dir(path).map_err(|error| failed("Readdir", error))? {
         let file = entry.map_err(|error| failed("Readdir", error))?.path();
         // Follow symlinks, because Kubernetes mounts every file of a directory as a symlink.
@@ -63,6 +79,7 @@ fn files_at(path: &Path) -> Result<Vec<PathBuf>, ConfigError> {
         }
     }
     files.sort();
+    files.dedup();
     Ok(files)
 }
 

@@ -45,6 +45,7 @@ use agent_runtime::interfaces;
 use serde_json::Value;
 
 pub use checked::{Config, UnixSockets};
+pub(crate) use files::{LOCAL_CONFIG_PATH_VARIABLE, LOCAL_CONFIG_VARIABLE};
 pub use flags::agent_flags;
 pub(crate) use flags::flag_for;
 pub use fleet::FleetLimits;

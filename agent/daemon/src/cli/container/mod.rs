@@ -5,17 +5,21 @@
 //!
 //! - `agent` gets the image's directories, and the addresses of the interfaces named in the environment.
 //! - Flags without a command imply `agent`.
-//! - `CONSUL_LOCAL_CONFIG` becomes a configuration file.
+//! - `CONSUL_LOCAL_CONFIG` becomes a configuration file. If that cannot be written, the agent reads the variable.
 //! - A process started as `root` makes the image's user the owner of its directories, and switches to that user.
-//!
-//! `CONSUL_ALLOW_PRIVILEGED_PORTS` needs no handling, because containers may bind low ports.
+//! - `CONSUL_ALLOW_PRIVILEGED_PORTS` lets that user bind low ports, which only the host's network restricts.
 
+mod ownership;
+mod privileges;
+
+use std::fs;
 use std::net::IpAddr;
-use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use agent_runtime::reexec;
+use ownership::Entries;
+
+use crate::config::{LOCAL_CONFIG_PATH_VARIABLE, LOCAL_CONFIG_VARIABLE};
 
 /// The executable name that activates the entrypoint behavior.
 pub const ENTRYPOINT_NAME: &str = "docker-entrypoint.sh";
@@ -32,7 +36,9 @@ pub struct EntrypointPlan {
     /// The destination path and contents of `CONSUL_LOCAL_CONFIG`.
     pub file: Option<(PathBuf, String)>,
     /// The directories that the image's user must own. Empty if the process keeps running as `root`.
-    pub owned: Vec<PathBuf>,
+    pub owned: Vec<(PathBuf, Entries)>,
+    /// Whether the image's user may bind ports below 1024.
+    pub keeps_low_ports: bool,
 }
 
 /// The container's environment variables and network interfaces.
@@ -53,7 +59,7 @@ impl EntrypointPlan {
         let config = set("CONSUL_CONFIG_DIR").unwrap_or_else(|| "/consul/config".to_owned());
         let data = set("CONSUL_DATA_DIR").unwrap_or_else(|| "/consul/data".to_owned());
         let owned = match (container.variable)("CONSUL_DISABLE_PERM_MGMT") {
-            None => vec![PathBuf::from(&data), PathBuf::from(&config)],
+            None => vec![(PathBuf::from(&data), Entries::All), (PathBuf::from(&config), Entries::Unreadable)],
             Some(_) => Vec::new(),
         };
         let is_agent = |word: &String| word == "agent";
@@ -67,44 +73,47 @@ impl EntrypointPlan {
             // Pass any other command, or none, through unchanged.
             _ => arguments.to_vec(),
         };
-        let text = set("CONSUL_LOCAL_CONFIG").filter(|_| line.first().is_some_and(is_agent));
+        let text = set(LOCAL_CONFIG_VARIABLE).filter(|_| line.first().is_some_and(is_agent));
         let file = text.map(|text| (Path::new(&config).join("local.json"), text));
-        Ok(EntrypointPlan { arguments: line, file, owned })
+        let keeps_low_ports = (container.variable)("CONSUL_ALLOW_PRIVILEGED_PORTS").is_some();
+        Ok(EntrypointPlan { arguments: line, file, owned, keeps_low_ports })
     }
 
-    /// Writes the configuration file, if any. If the process runs as `root`, drops privileges by re-executing the
-    /// program. Otherwise returns the arguments.
+    /// Drops the privileges of `root`, and writes the configuration file. Returns the arguments, unless one of those
+    /// steps needs to re-execute the program.
     ///
     /// # Errors
-    /// Writing the file, changing a directory's owner or re-executing failed. The message says which.
+    /// Switching the user or re-executing failed. The message says which.
     pub fn prepare(self) -> Result<Vec<String>, String> {
-        if let Some((path, text)) = &self.file {
-            let explain = |error| {
+        let switches_user = !self.owned.is_empty() && rustix::process::geteuid().is_root();
+        if switches_user {
+            self.take_directories();
+            privileges::switch_to_image_user(self.keeps_low_ports).map_err(|error| {
                 format!(
-                    "could not write CONSUL_LOCAL_CONFIG to {} ({error}): mount a writable volume at the file's \
-                     directory",
-                    path.display()
-                )
-            };
-            fs::write(path, text).map_err(explain)?;
-        }
-        if self.owned.is_empty() || !rustix::process::geteuid().is_root() {
-            return Ok(self.arguments);
-        }
-        for folder in &self.owned {
-            chown_to_image_user(folder).map_err(|error| {
-                format!(
-                    "could not change the owner of {} to user {IMAGE_UID} ({error}): to run as root instead, set the \
-                     environment variable CONSUL_DISABLE_PERM_MGMT",
-                    folder.display()
+                    "could not switch to user {IMAGE_UID} ({error}): start the container with \
+                     `--user {IMAGE_UID}:{IMAGE_GID}`, or grant it the capabilities SETUID and SETGID"
                 )
             })?;
         }
-        let error = reexec::reexec_as_user(IMAGE_UID, IMAGE_GID, &self.arguments);
-        Err(format!(
-            "could not run as user {IMAGE_UID} ({error}): to run as root instead, set the environment variable \
-             CONSUL_DISABLE_PERM_MGMT"
-        ))
+        let unwritten = self.file.filter(|(path, text)| fs::write(path, text).is_err());
+        if !switches_user && unwritten.is_none() {
+            return Ok(self.arguments);
+        }
+        let variable = unwritten.map(|(path, _)| (LOCAL_CONFIG_PATH_VARIABLE, path.into_os_string()));
+        Err(format!("could not start lictor: {}", reexec::reexec_with(&self.arguments, variable)))
+    }
+
+    /// A failure is only a warning, because the user may have access anyway, as on a network file system.
+    fn take_directories(&self) {
+        for (directory, entries) in &self.owned {
+            if let Err(error) = ownership::take_directory(directory, *entries) {
+                eprintln!(
+                    "warning: could not change the owner of {} ({error}): if the agent cannot use it, run \
+                     `chown -R {IMAGE_UID}:{IMAGE_GID}` on the volume",
+                    directory.display()
+                );
+            }
+        }
     }
 }
 
@@ -128,15 +137,6 @@ fn agent_command_line(
 
 fn is_help_or_version_flag(flag: &str) -> bool {
     matches!(flag, "-v" | "-version" | "--version" | "-h" | "-help" | "--help")
-}
-
-/// Changes a directory's owner to the image's user. A missing directory is ignored.
-fn chown_to_image_user(folder: &Path) -> io::Result<()> {
-    match fs::metadata(folder) {
-        Ok(found) if found.uid() != IMAGE_UID => chown(folder, Some(IMAGE_UID), Some(IMAGE_GID)),
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
 }
 
 #[cfg(test)]
@@ -198,14 +198,8 @@ mod tests {
     #[test]
     fn directory_ownership_is_changed_unless_disabled() {
         let owned = |variables: &[(&str, &str)]| plan_entrypoint(&["agent"], variables).unwrap().owned;
-        assert_eq!(owned(&[("CONSUL_DATA_DIR", "/d")]), [Path::new("/d"), Path::new("/consul/config")]);
+        let expected = [("/d".into(), Entries::All), ("/consul/config".into(), Entries::Unreadable)];
+        assert_eq!(owned(&[("CONSUL_DATA_DIR", "/d")]), expected);
         assert!(owned(&[("CONSUL_DISABLE_PERM_MGMT", "")]).is_empty());
-    }
-
-    #[test]
-    fn the_error_for_a_missing_directory_names_the_path() {
-        let file = Some((PathBuf::from("/nonexistent/local.json"), String::new()));
-        let error = EntrypointPlan { arguments: Vec::new(), file, owned: Vec::new() }.prepare().unwrap_err();
-        assert!(error.contains("CONSUL_LOCAL_CONFIG to /nonexistent/local.json"), "{error}");
     }
 }

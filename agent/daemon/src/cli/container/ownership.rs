@@ -1,0 +1,78 @@
+//! Makes the image's user the owner of the files in a volume.
+//!
+//! This runs as `root` in directories that the user can change, so it opens each entry relative to its directory, and
+//! follows no symbolic link below the top.
+
+use std::ffi::CStr;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+use rustix::fs::{AtFlags, Dir, FileType, Gid, Mode, OFlags, Stat, Uid, chownat, fchown, fstat, open, openat, statat};
+use rustix::io::Errno;
+
+use super::{IMAGE_GID, IMAGE_UID};
+
+/// The deepest level of subdirectories that is changed.
+const DEPTH_MAX: usize = 16;
+
+const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+
+/// Which entries below a directory change their owner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Entries {
+    /// All of them, for a directory that the agent writes.
+    All,
+    /// Those that the user could not read otherwise. The others may be the host's files, and keep their owner.
+    Unreadable,
+}
+
+/// Changes the owner of `directory` and its `entries`. A missing or read-only directory is left as it is.
+pub(super) fn take_directory(directory: &Path, entries: Entries) -> io::Result<()> {
+    let take = || {
+        let directory = open(directory, DIRECTORY, Mode::empty())?;
+        let top = fstat(&directory)?;
+        if top.st_uid != IMAGE_UID {
+            fchown(&directory, Some(Uid::from_raw(IMAGE_UID)), Some(Gid::from_raw(IMAGE_GID)))?;
+        }
+        take_entries(&directory, &top, entries, DEPTH_MAX)
+    };
+    match take() {
+        Ok(()) | Err(Errno::NOENT | Errno::ROFS) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Continues after an error, and returns the first one.
+fn take_entries(directory: &OwnedFd, top: &Stat, entries: Entries, depth: usize) -> Result<(), Errno> {
+    let mut result = Ok(());
+    for entry in Dir::read_from(directory)? {
+        let entry = entry?;
+        if ![c".", c".."].contains(&entry.file_name()) {
+            result = result.and(take_entry(directory, entry.file_name(), top, entries, depth));
+        }
+    }
+    result
+}
+
+fn take_entry(directory: &OwnedFd, name: &CStr, top: &Stat, entries: Entries, depth: usize) -> Result<(), Errno> {
+    let found = statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)?;
+    if found.st_dev != top.st_dev {
+        return Ok(());
+    }
+    let read_bit = if found.st_gid == IMAGE_GID { Mode::RGRP } else { Mode::ROTH };
+    let is_readable = Mode::from_raw_mode(found.st_mode).contains(read_bit);
+    if found.st_uid != IMAGE_UID && (entries == Entries::All || !is_readable) {
+        chownat(
+            directory,
+            name,
+            Some(Uid::from_raw(IMAGE_UID)),
+            Some(Gid::from_raw(IMAGE_GID)),
+            AtFlags::SYMLINK_NOFOLLOW,
+        )?;
+    }
+    if FileType::from_raw_mode(found.st_mode) == FileType::Directory && depth > 0 {
+        take_entries(&openat(directory, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty())?, top, entries, depth - 1)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,30 @@
+//! Switches from `root` to the image's user.
+
+use std::io;
+
+use rustix::process::{Gid, Uid, getgroups};
+use rustix::thread::{self, CapabilitySet, CapabilitySets};
+
+use super::{IMAGE_GID, IMAGE_UID};
+
+/// Switches the calling thread to the image's user. The caller must then execute a program, which ends other threads.
+///
+/// The groups of `--group-add` are kept, because they grant access to sockets and devices. Group 0 is not, because
+/// engines add it for `root`. With `keeps_low_ports`, the program can bind ports below 1024, if the container may.
+pub(super) fn switch_to_image_user(keeps_low_ports: bool) -> io::Result<()> {
+    let (user, group) = (Uid::from_raw(IMAGE_UID), Gid::from_raw(IMAGE_GID));
+    let low_ports = CapabilitySet::NET_BIND_SERVICE;
+    let keeps_low_ports = keeps_low_ports && thread::capabilities(None)?.permitted.contains(low_ports);
+    let added: Vec<Gid> = getgroups()?.into_iter().filter(|group| !group.is_root()).collect();
+    thread::set_keep_capabilities(keeps_low_ports)?;
+    thread::set_thread_groups(&added)?;
+    thread::set_thread_res_gid(group, group, group)?;
+    thread::set_thread_res_uid(user, user, user)?;
+    if keeps_low_ports {
+        let only_low_ports = CapabilitySets { effective: low_ports, permitted: low_ports, inheritable: low_ports };
+        thread::set_capabilities(None, only_low_ports)?;
+        // Only an ambient capability survives the execution of a file that has no capabilities of its own.
+        thread::configure_capability_in_ambient_set(low_ports, true)?;
+    }
+    Ok(())
+}
