@@ -9,6 +9,7 @@
 //! | [`duration`], [`cidr`] | Durations such as `1h30m`, and address ranges |
 //! | [`hcl`], [`goflag`] | HCL 1 and Go's flags; `hcl-rs` and `clap` reject syntax that Consul accepts |
 //! | [`fnv`] | The hash for values that must never change |
+//! | [`spelling`] | Suggestions for mistyped settings, commands and flags |
 //! | [`text`] | The only decoder of user-written text (UTF-8 and UTF-16); KV values stay bytes |
 //! | [`time`] | The monotonic time type that state machines take as input |
 
@@ -18,5 +19,6 @@ pub mod fnv;
 pub mod go;
 pub mod goflag;
 pub mod hcl;
+pub mod spelling;
 pub mod text;
 pub mod time;

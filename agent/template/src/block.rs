@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use agent_compat::duration;
 use agent_compat::go::parse_bool;
+use agent_compat::{duration, spelling};
 use serde_json::{Map, Value};
 
 /// A configuration block and its path, which is used in error messages.
@@ -220,11 +220,7 @@ impl Block {
     /// A key is unknown. The message names the first unknown key and suggests a similar known key.
     pub fn finish(self) -> Result<(), String> {
         let Some(key) = self.keys.iter().find(|(_, value)| !value.is_null()).map(|(key, _)| key) else { return Ok(()) };
-        let close = self
-            .known
-            .iter()
-            .filter(|known| edit_distance(known, key) <= 2)
-            .min_by_key(|known| edit_distance(known, key));
+        let close = spelling::closest(key, self.known.iter().copied());
         let hint = close.map_or(String::new(), |known| format!("; did you mean {known}?"));
         Err(format!("{} is not a known setting{hint}", self.full_key_name(key)))
     }
@@ -260,20 +256,4 @@ pub fn merge(keys: &mut Map<String, Value>, more: Map<String, Value>) {
 
 fn is_block(value: &Value) -> bool {
     block_occurrences(value).iter().all(Value::is_object)
-}
-
-/// Returns the Levenshtein distance between two words.
-fn edit_distance(one: &str, other: &str) -> usize {
-    let other: Vec<char> = other.chars().collect();
-    let mut row: Vec<usize> = (0..=other.len()).collect();
-    for (place, letter) in one.chars().enumerate() {
-        let mut before = row[0];
-        row[0] = place + 1;
-        for (at, against) in other.iter().enumerate() {
-            let replaced = before + usize::from(letter != *against);
-            before = row[at + 1];
-            row[at + 1] = replaced.min(before + 1).min(row[at] + 1);
-        }
-    }
-    row[other.len()]
 }

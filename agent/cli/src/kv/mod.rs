@@ -130,14 +130,11 @@ pub const COMMANDS: &[Command] = &[
     },
 ];
 
-/// Sends a read. Like Consul, reports an error status without the response body.
+/// Sends a read.
 fn read<T: Send + 'static>(run: &Invocation, request: impl FnOnce(Kv) -> Request<T>) -> Result<T, Failure> {
     let client = run.client()?;
-    client.wait_for(request(client.api().kv())).map_err(|error| {
-        let cause =
-            error.status().map_or_else(|| error.to_string(), |status| format!("Unexpected response code: {status}"));
-        Failure::new(format!("Error querying Consul agent: {cause}"))
-    })
+    let response = client.wait_for(request(client.api().kv()));
+    response.map_err(|error| Failure::new(format!("Error querying Consul agent: {error}")))
 }
 
 /// Sends a write. Returns whether it was applied.

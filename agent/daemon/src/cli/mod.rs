@@ -14,6 +14,7 @@ mod plugin;
 pub mod raft_recover;
 pub mod raft_verify;
 mod services;
+mod typos;
 mod unsupported;
 
 use std::io::{IsTerminal, Write};
@@ -70,9 +71,9 @@ pub fn run(args: &[String], shell: &Shell, out: &mut dyn Write, err: &mut dyn Wr
     let program = shell.program;
     let (code, text) = match Request::read(args) {
         Request::Version => (0, version_text()),
-        Request::Listing(code) => (code, help::top_level_help(program)),
+        Request::Listing(code) => (code, typos::with_command_hint(help::top_level_help(program), "", args)),
         Request::Help(command) => (0, help::command_help(program, command)),
-        Request::Group(command) => (1, help::command_help(program, command)),
+        Request::Group(group) => (1, typos::with_command_hint(help::command_help(program, group), group.name, args)),
         Request::EarlyFlags(command) => (1, help::misplaced_flags_error(program, command)),
         Request::Run(command, rest) => return execute(command, rest, shell, out, err),
     };
@@ -136,7 +137,8 @@ fn execute(command: &'static Command, args: &[String], shell: &Shell, out: &mut 
         }
         (Err(goflag::FlagError::Help), _) => Failure::new(goflag::usage_after_error(&table).trim_end()),
         (Err(error), _) => {
-            let message = format!("{error}\n{}", goflag::usage_after_error(&table).trim_end());
+            let usage = goflag::usage_after_error(&table);
+            let message = format!("{error}\n{}{}", usage.trim_end(), typos::flag_hint(&error, &table));
             Failure { message, code: command.flag_error_code }
         }
         (Ok(_), None) => Failure::new(help),

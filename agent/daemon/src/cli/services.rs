@@ -149,7 +149,7 @@ fn id_of(service: &Value) -> String {
 fn services_from_files(run: &mut Invocation) -> Result<Vec<Value>, Failure> {
     let paths: Vec<PathBuf> = run.args().iter().map(PathBuf::from).collect();
     let (services, warnings) =
-        config::service_definitions(&paths).map_err(|error| Failure::new(format!("Error: {error}")))?;
+        config::service_definitions(&paths).map_err(|error| Failure::new(format!("Error: {}", error.with_hints())))?;
     for warning in warnings {
         run.eprint_line(&warning);
     }

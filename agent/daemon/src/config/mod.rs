@@ -30,6 +30,7 @@ pub(crate) mod schema;
 mod shared;
 mod summary;
 mod tls;
+mod unknown_keys;
 mod unsupported;
 mod wan;
 
@@ -53,6 +54,7 @@ pub use mesh::GatewaySettings;
 pub use reload::{ReloadDiff, Reloadable, reloadable_diff};
 pub use resources::Resources;
 pub use shared::SharedResources;
+pub(crate) use unknown_keys::DEFINITION_FIELDS;
 pub(crate) use unsupported::REJECTED_SETTINGS;
 
 use agent_api::definition::{self, DecodeError, Defaults, Source};
@@ -60,6 +62,7 @@ use agent_api::watch::Watch;
 use agent_compat::goflag::ParsedFlags;
 use interfaces::Interface;
 use raw::Document;
+use unknown_keys::SourceText;
 
 /// Why a configuration is invalid. Displays as Consul's message, which may have several lines.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -209,7 +212,8 @@ fn decode(source: &str, text: &str, format: Format) -> Result<Document, ConfigEr
     })?;
     let listed = |many: &str| value.get(many).is_some();
     let (services, checks) = (listed("services"), listed("checks"));
-    let document = Document::decode(source, value)?;
+    let source = SourceText { name: source, text };
+    let document = Document::decode_parsed(source, value)?;
     reject_unknown_keys(source, &document, ["service", "services"], services, definition::decode_services)?;
     reject_unknown_keys(source, &document, ["check", "checks"], checks, definition::decode_check)?;
     Ok(document)
@@ -217,7 +221,7 @@ fn decode(source: &str, text: &str, format: Format) -> Result<Document, ConfigEr
 
 /// Rejects the first definition with an unknown key. The error names the key's path in the file.
 fn reject_unknown_keys<T>(
-    source: &str,
+    source: SourceText<'_>,
     document: &Document,
     [one, many]: [&str; 2],
     listed: bool,
@@ -227,7 +231,8 @@ fn reject_unknown_keys<T>(
         if let Err(DecodeError::UnknownKey(key)) = decode(value, &Defaults::file()) {
             let owner = if listed { format!("{many}[{position}]") } else { one.to_owned() };
             let mistake = DecodeError::UnknownKey(format!("{owner}.{key}")).to_string();
-            return Err(ConfigError::new(format!("failed to parse {source}: {}", error_list(&[mistake]))));
+            let message = format!("failed to parse {}: {}", source.name, error_list(&[mistake]));
+            return Err(ConfigError { message, hints: vec![source.hint_for_definition([one, many], &key)] });
         }
     }
     Ok(())

@@ -10,6 +10,7 @@ use serde_json::{Map, Value};
 
 use super::ConfigError;
 use super::schema::{self, Key, KeySupport, Kind};
+use super::unknown_keys::SourceText;
 
 /// A type-checked tree of known keys. Names are lowercase, and nulls are omitted.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -34,9 +35,14 @@ impl Document {
     /// # Errors
     /// Lists all type errors or, if there are none, all unknown keys. The messages match Consul's.
     pub(super) fn decode(source: &str, value: Value) -> Result<Document, ConfigError> {
+        Document::decode_parsed(SourceText { name: source, text: "" }, value)
+    }
+
+    /// Like [`Document::decode`], for a value that was parsed from `source`. Its errors can name a line.
+    pub(super) fn decode_parsed(source: SourceText<'_>, value: Value) -> Result<Document, ConfigError> {
         let mut mistakes = DecodeErrors::default();
         let Value::Object(members) = value else {
-            return Err(ConfigError::new(format!("failed to parse {source}: the document must be an object")));
+            return Err(ConfigError::new(format!("failed to parse {}: the document must be an object", source.name)));
         };
         let mut members = type_check_group("", members, &mut mistakes);
         // Normalize single definitions to lists, so that the definitions of all files are concatenated.
@@ -161,18 +167,20 @@ fn is_default(value: &Value, key: &Key) -> bool {
 }
 
 impl DecodeErrors {
-    fn into_result(self, source: &str) -> Result<(), ConfigError> {
+    fn into_result(self, source: SourceText<'_>) -> Result<(), ConfigError> {
+        let name = source.name;
         if !self.kinds.is_empty() {
             let mut kinds = self.kinds;
             kinds.sort();
             let lines: String = kinds.iter().map(|line| format!("\n* {line}")).collect();
             let count = kinds.len();
-            let message = format!("failed to parse {source}: {count} error(s) decoding:\n{lines}");
+            let message = format!("failed to parse {name}: {count} error(s) decoding:\n{lines}");
             return Err(ConfigError { message, hints: self.hints });
         }
         if !self.unknown.is_empty() {
             let lines: Vec<String> = self.unknown.iter().map(|path| format!("invalid config key {path}")).collect();
-            return Err(ConfigError::new(format!("failed to parse {source}: {}", error_list(&lines))));
+            let message = format!("failed to parse {name}: {}", error_list(&lines));
+            return Err(ConfigError { message, hints: source.hints_for_settings(&self.unknown) });
         }
         Ok(())
     }

@@ -2,6 +2,7 @@
 
 mod acl;
 mod data;
+mod mistakes;
 mod reference;
 
 use std::process::Command;

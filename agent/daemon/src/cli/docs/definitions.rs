@@ -3,8 +3,7 @@
 //! The tests compare the fields in `definitions.txt` with the fields that the decoder accepts.
 
 use super::table;
-
-const TABLE: &str = include_str!("definitions.txt");
+use crate::config::DEFINITION_FIELDS as TABLE;
 
 const INTRODUCTION: &str = "\
 # Service and check definitions

@@ -1,0 +1,71 @@
+//! Hints for unknown settings: where they are written, and what was probably meant.
+
+use agent_compat::hcl::outline::{self, Content, Node};
+use agent_compat::spelling;
+
+use super::schema;
+
+/// The fields of service and check definitions, one on each line, as in `weights.passing Weights.Passing | ...`.
+pub(crate) const DEFINITION_FIELDS: &str = include_str!("../cli/docs/definitions.txt");
+
+/// The maximum number of hints for one file. Each hint parses the file again.
+const HINTS_MAX: usize = 10;
+
+/// A configuration file or `-hcl` fragment.
+#[derive(Clone, Copy)]
+pub(super) struct SourceText<'a> {
+    pub name: &'a str,
+    pub text: &'a str,
+}
+
+impl SourceText<'_> {
+    /// Returns a hint for each unknown setting, given by its dotted path.
+    pub(super) fn hints_for_settings(self, paths: &[String]) -> Vec<String> {
+        let hint = |path: &String| {
+            let (group, name) = path.rsplit_once('.').unwrap_or(("", path));
+            let prefix = if group.is_empty() { String::new() } else { format!("{group}.") };
+            let siblings = schema::all().filter_map(|(known, _)| known.strip_prefix(&prefix)?.split('.').next());
+            self.hint(&path.split('.').collect::<Vec<_>>(), spelling::closest(name, siblings))
+        };
+        paths.iter().take(HINTS_MAX).map(hint).collect()
+    }
+
+    /// Returns a hint for the unknown field `name`, at any depth of a definition in one of the `blocks`.
+    pub(super) fn hint_for_definition(self, blocks: [&str; 2], name: &str) -> String {
+        let rows = DEFINITION_FIELDS.lines().filter(|line| line.contains('|'));
+        let known = rows.filter_map(|row| row.split(' ').next()?.rsplit('.').next());
+        // A field that is valid in another block is in the wrong place, not misspelled.
+        let closest = spelling::closest(name, known).filter(|known| !known.eq_ignore_ascii_case(name));
+        let block = blocks.into_iter().find(|block| self.line_of(&[block, name]).is_some()).unwrap_or(blocks[0]);
+        self.hint(&[block, name], closest)
+    }
+
+    fn hint(self, path: &[&str], closest: Option<&str>) -> String {
+        let line = self.line_of(path).map(|line| format!(":{line}")).unwrap_or_default();
+        let advice = match closest {
+            Some(closest) => format!("Did you mean `{closest}`?"),
+            None => "Remove it, or move it to the block that it belongs to.".to_owned(),
+        };
+        format!("{}{line}: `{}` is not a known setting. {advice}", self.name, path.last().unwrap_or(&""))
+    }
+
+    fn line_of(self, path: &[&str]) -> Option<usize> {
+        find_line(&outline::parse(self.text).ok()?, path, false)
+    }
+}
+
+/// Returns the line of the first key at `path`. With `nested`, the key may also be in a block below that path.
+fn find_line(node: &Node, path: &[&str], nested: bool) -> Option<usize> {
+    let Some((name, rest)) = path.split_first() else { return Some(node.line) };
+    match &node.content {
+        Content::Object(fields) => {
+            let mut named = fields.iter().filter(|(key, _)| key.eq_ignore_ascii_case(name));
+            let mut others = fields.iter().filter(|_| nested);
+            named
+                .find_map(|(_, value)| find_line(value, rest, true))
+                .or_else(|| others.find_map(|(_, value)| find_line(value, path, true)))
+        }
+        Content::List(items) => items.iter().find_map(|item| find_line(item, path, nested)),
+        Content::Scalar(_) => None,
+    }
+}
