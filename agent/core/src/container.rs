@@ -42,6 +42,30 @@ pub struct State {
     pub running: bool,
     /// Whether the container has exited and is about to restart.
     pub restarting: bool,
+    /// Whether the container's processes are frozen.
+    pub paused: bool,
+    /// The result of the container's own `HEALTHCHECK`, if it has one.
+    pub health: Option<Health>,
+}
+
+/// The result of a container's own `HEALTHCHECK`.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Health {
+    /// `starting`, `healthy` or `unhealthy`. Podman sends an empty string for a container without a check.
+    pub status: String,
+}
+
+impl State {
+    /// Returns why a running container must not get traffic, if there is a reason.
+    pub fn unavailability(&self) -> Option<&'static str> {
+        match self.health.as_ref().map(|health| health.status.as_str()) {
+            _ if self.paused => Some("The container is paused."),
+            Some("starting") => Some("The container's HEALTHCHECK has not passed yet."),
+            Some("unhealthy") => Some("The container's HEALTHCHECK is failing."),
+            _ => None,
+        }
+    }
 }
 
 /// The configuration that a container was created with.
@@ -121,7 +145,9 @@ impl Container {
 
     /// Returns the container's service registrations; empty unless it is running.
     pub fn services(&self, rules: &RegistrationRules) -> Vec<Value> {
-        let ports = if self.state.running && !self.state.restarting { self.ports(rules) } else { Vec::new() };
+        // Podman reports a paused container as not running.
+        let is_up = (self.state.running || self.state.paused) && !self.state.restarting;
+        let ports = if is_up { self.ports(rules) } else { Vec::new() };
         ports.iter().filter_map(|port| self.service_definition(rules, port, ports.len() > 1)).collect()
     }
 
@@ -320,7 +346,7 @@ mod tests {
             ..running_container(&[], json!({}), json!({"80/tcp": port_bindings("1")}))
         };
         assert_eq!(stopped.services(&default_rules()), Vec::<Value>::new());
-        let failing = State { running: true, restarting: true };
+        let failing = State { running: true, restarting: true, ..State::default() };
         assert_eq!(Container { state: failing, ..stopped }.services(&default_rules()), Vec::<Value>::new());
     }
 

@@ -25,8 +25,9 @@ const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// The maximum event size, in bytes. Each event includes its container's labels.
 const EVENT_BYTES_MAX: usize = 1 << 20;
 
-/// The event actions that start, stop or rename a container.
-const CHANGE_ACTIONS: [&str; 6] = ["start", "die", "died", "rename", "destroy", "remove"];
+/// The event actions that start, stop, pause or rename a container, or change its health.
+const CHANGE_ACTIONS: [&str; 9] =
+    ["start", "die", "died", "rename", "destroy", "remove", "pause", "unpause", "health_status"];
 
 /// Why a request to the container engine failed.
 #[derive(Debug, thiserror::Error)]
@@ -71,6 +72,13 @@ pub struct ExecResult {
     pub output: Vec<u8>,
     /// The exit code.
     pub code: i64,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct ExecStatus {
+    running: bool,
+    exit_code: Option<i64>,
 }
 
 /// A stream of container change events.
@@ -133,37 +141,47 @@ impl Engine {
         }
     }
 
-    /// Runs a command in a container.
+    /// Prepares a command in a container, and returns the ID of that exec instance.
     ///
     /// # Errors
     /// The engine is unreachable or rejects the request.
-    pub async fn exec_in_container(
-        &self,
-        container: &str,
-        command: &[String],
-        output_bytes_max: usize,
-    ) -> Result<ExecResult, EngineError> {
+    pub async fn create_exec(&self, container: &str, command: &[String]) -> Result<String, EngineError> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct CreatedExec {
             id: String,
         }
-        #[derive(Deserialize)]
-        #[serde(rename_all = "PascalCase")]
-        struct ExecStatus {
-            exit_code: Option<i64>,
-        }
         let wanted = json!({"AttachStdout": true, "AttachStderr": true, "Cmd": command});
         let CreatedExec { id } =
             self.request_json(Method::POST, &format!("/containers/{container}/exec"), Some(wanted)).await?;
+        Ok(id)
+    }
+
+    /// Starts a prepared command and waits for its end. Dropping the future does not stop the command.
+    ///
+    /// # Errors
+    /// The engine is unreachable or rejects the request.
+    pub async fn run_exec(&self, id: &str, output_bytes_max: usize) -> Result<ExecResult, EngineError> {
         let how = json!({"Detach": false, "Tty": false});
         let started = self.send_api_request(Method::POST, &format!("/exec/{id}/start"), Some(how)).await?;
         if !started.status().is_success() {
             return Err(read_rejection(started).await);
         }
         let output = read_exec_output(started.into_body(), output_bytes_max).await?;
-        let ExecStatus { exit_code } = self.request_json(Method::GET, &format!("/exec/{id}/json"), None).await?;
+        let ExecStatus { exit_code, .. } = self.request_json(Method::GET, &format!("/exec/{id}/json"), None).await?;
         Ok(ExecResult { output, code: exit_code.ok_or(EngineError::MissingExitCode)? })
+    }
+
+    /// Whether a command is still running.
+    ///
+    /// # Errors
+    /// The engine is unreachable or rejects the request.
+    pub async fn is_exec_running(&self, id: &str) -> Result<bool, EngineError> {
+        match self.request_json(Method::GET, &format!("/exec/{id}/json"), None).await {
+            Ok(ExecStatus { running, .. }) => Ok(running),
+            Err(EngineError::Rejected { status: StatusCode::NOT_FOUND, .. }) => Ok(false),
+            Err(error) => Err(error),
+        }
     }
 
     async fn request_json<T: for<'a> Deserialize<'a>>(
@@ -245,15 +263,16 @@ async fn read_exec_output(mut body: Incoming, bytes_max: usize) -> Result<Vec<u8
 }
 
 impl ContainerEvents {
-    /// Returns the ID of the next container that starts, stops or is renamed.
+    /// Returns the ID of the next container whose services may have changed.
     ///
     /// # Errors
     /// The event stream ended or contains an invalid event.
     pub async fn next(&mut self) -> Result<String, EngineError> {
         loop {
             if let Some(event) = self.take_buffered_event()? {
-                let (action, id) = (event["Action"].as_str(), event["Actor"]["ID"].as_str());
-                match (action, id) {
+                // Docker appends details, as in `health_status: unhealthy`.
+                let action = event["Action"].as_str().and_then(|action| action.split(':').next());
+                match (action, event["Actor"]["ID"].as_str()) {
                     (Some(action), Some(id)) if CHANGE_ACTIONS.contains(&action) => return Ok(id.to_owned()),
                     _ => continue,
                 }

@@ -91,6 +91,7 @@ impl ContainerWatcher {
                 return;
             }
         };
+        let unavailability = container.as_ref().and_then(|container| container.state.unavailability());
         let mut found = container.map(|container| container.services(&self.rules)).unwrap_or_default();
         found.iter_mut().for_each(drop_invalid_meta);
         let mut specs = Vec::new();
@@ -107,7 +108,8 @@ impl ContainerWatcher {
                 self.remove(service).await;
             }
         }
-        for spec in specs {
+        for mut spec in specs {
+            spec.checks.extend(unavailability.map(|reason| state_check(&spec.service.id, reason)));
             self.register(spec).await;
         }
     }
@@ -124,9 +126,16 @@ impl ContainerWatcher {
         let _ = self.local.send(Input::RemoveService { id }).await;
     }
 
+    /// Whether the service is registered as in `spec`. Of a container's checks, only the state check can change.
+    fn is_registered(&self, spec: &ServiceSpec) -> bool {
+        let (view, id) = (self.local.view(), state_check_id(&spec.service.id));
+        let wanted = spec.checks.iter().find(|check| check.id == id).map(|check| &check.notes);
+        view.has_service(spec) && view.checks.get(&id).map(|check| &check.spec.notes) == wanted
+    }
+
     async fn register(&self, spec: ServiceSpec) {
         // Avoid rewriting an unchanged service to disk.
-        if self.local.view().has_service(&spec) {
+        if self.is_registered(&spec) {
             return;
         }
         let add = |spec: ServiceSpec| {
@@ -145,6 +154,21 @@ impl ContainerWatcher {
         if let Err(error) = added {
             tracing::warn!(%error, "could not register a container's service");
         }
+    }
+}
+
+fn state_check_id(service: &str) -> String {
+    format!("container:{service}")
+}
+
+/// Returns the critical check that a service has while its container must not get traffic.
+fn state_check(service: &str, reason: &str) -> CheckSpec {
+    CheckSpec {
+        name: "Container state".to_owned(),
+        notes: reason.to_owned(),
+        service_id: service.to_owned(),
+        initial_status: Some(Status::Critical),
+        ..CheckSpec::new(&state_check_id(service), CheckKind::Fixed)
     }
 }
 

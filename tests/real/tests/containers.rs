@@ -26,6 +26,11 @@ struct State {
     /// The exit code of every command run in a container.
     exit_code: i64,
     ran: Vec<Value>,
+    /// Whether a command keeps running instead of ending.
+    hangs: bool,
+    /// The output streams of the commands that keep running.
+    hanging: Vec<UnixStream>,
+    exec_inspections: usize,
 }
 
 /// A mock container engine on a Unix socket.
@@ -67,6 +72,11 @@ impl Engine {
     fn stop_container(&self, id: &str) {
         self.state().containers.remove(id);
         self.emit_event(id, "die");
+    }
+
+    fn set_container_state(&self, id: &str, state: Value, action: &str) {
+        self.state().containers.get_mut(id).expect("it was started")["State"] = state;
+        self.emit_event(id, action);
     }
 
     fn emit_event(&self, id: &str, action: &str) {
@@ -115,6 +125,7 @@ fn serve(mut stream: UnixStream, state: &Mutex<State>) {
             state.ran.push(serde_json::from_slice(&body).expect("JSON"));
             ("201 Created", json!({"Id": "e1"}))
         }
+        ["exec", "e1", "start"] if state.hangs => return state.hanging.push(stream),
         ["exec", "e1", "start"] => {
             // Standard output, then standard error, each prefixed with its length.
             let output = b"\x01\0\0\0\0\0\0\x03up \x02\0\0\0\0\0\0\x02ok";
@@ -122,7 +133,10 @@ fn serve(mut stream: UnixStream, state: &Mutex<State>) {
             stream.write_all(&[head.as_bytes(), output].concat()).expect("it reads");
             return;
         }
-        ["exec", "e1", "json"] => ("200 OK", json!({"Running": false, "ExitCode": state.exit_code})),
+        ["exec", "e1", "json"] => {
+            state.exec_inspections += 1;
+            ("200 OK", json!({"Running": state.hangs, "ExitCode": state.exit_code}))
+        }
         _ => panic!("{line}"),
     };
     let answer = answer.to_string();
@@ -227,4 +241,57 @@ fn containers_are_registered_with_the_configured_token() {
     engine.start_container("aaaaaaaaaaaaaaaa", "one", &["SERVICE_NAME=web"], 8001);
 
     poll_until(AGENT_TIMEOUT, "the service in the catalog", || catalog().text().contains("ServiceID").then_some(()));
+}
+
+fn start_agent_watching(engine: &Engine) -> Agent {
+    let containers = format!(r#"-hcl=containers {{ socket = "{}" }}"#, engine.socket.display());
+    let mut agent = Agent::start(Binary::Lictor, &["-dev", "-enable-script-checks", &containers]);
+    agent.wait_for_leadership();
+    agent
+}
+
+#[test]
+fn a_hanging_command_is_not_started_again_until_it_ends() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let engine = Engine::start(folder.path());
+    engine.state().hangs = true;
+    let env = ["SERVICE_NAME=db", "SERVICE_CHECK_CMD=hang", "SERVICE_CHECK_INTERVAL=1s", "SERVICE_CHECK_TIMEOUT=1s"];
+    engine.start_container("aaaaaaaaaaaaaaaa", "db", &env, 5432);
+    let agent = start_agent_watching(&engine);
+
+    poll_until(AGENT_TIMEOUT, "two more runs of the check", || {
+        let state = engine.state();
+        (state.exec_inspections + state.hanging.len() >= 3).then_some(())
+    });
+    assert_eq!(engine.state().hanging.len(), 1);
+    let checks = get(agent.address, "/v1/agent/checks").to_string();
+    assert!(checks.contains("critical") && checks.contains("still running in the container"), "{checks}");
+
+    engine.state().hangs = false;
+    get_until(agent.address, "/v1/health/checks/db", |found| found[0]["Status"] == "passing");
+}
+
+#[test]
+fn a_paused_or_unhealthy_container_is_critical_until_it_recovers() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let engine = Engine::start(folder.path());
+    let id = "aaaaaaaaaaaaaaaa";
+    engine.start_container(id, "web", &["SERVICE_NAME=web"], 8001);
+    let agent = start_agent_watching(&engine);
+    let wait_until_passing =
+        || get_until(agent.address, "/v1/health/service/web?passing", |found| found[0].is_object());
+    wait_until_passing();
+
+    let health = |status| json!({"Running": true, "Health": {"Status": status}});
+    for (state, action, reason, recovery) in [
+        (json!({"Running": true, "Paused": true}), "pause", "paused", "unpause"),
+        (health("unhealthy"), "health_status: unhealthy", "is failing", "health_status: healthy"),
+        (health("starting"), "start", "has not passed", "health_status"),
+    ] {
+        engine.set_container_state(id, state, action);
+        let found = get_until(agent.address, "/v1/health/checks/web", |found| found[0]["Status"] == "critical");
+        assert!(found[0]["Notes"].to_string().contains(reason), "{found}");
+        engine.set_container_state(id, health("healthy"), recovery);
+        wait_until_passing();
+    }
 }

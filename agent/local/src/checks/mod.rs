@@ -52,6 +52,7 @@ pub struct SystemProber {
     plugins: Option<Arc<Plugins>>,
     /// The container engine's socket, if configured.
     engine: Option<PathBuf>,
+    docker: Arc<docker::DockerProber>,
 }
 
 impl SystemProber {
@@ -109,7 +110,9 @@ impl Prober for SystemProber {
                     outcome
                 }
                 CheckKind::Docker { container, args } => {
-                    docker::probe(self.engine.clone(), (container, args), timeout, output_bytes_max).await
+                    let command =
+                        docker::Command { check: spec.id.clone(), container: container.clone(), args: args.clone() };
+                    self.docker.probe(self.engine.clone(), &command, timeout, output_bytes_max).await
                 }
                 CheckKind::Plugin { .. } => match (&self.plugins, CheckRunParameters::of(spec)) {
                     (Some(plugins), Some(run)) => plugins.probe(&run).await,
