@@ -52,6 +52,9 @@ client:
   clientCert: { secretName: "" }
   # Where ACLs are managed: a token that may write nodes and read services, from a secret. Pods wait until it is there.
   agentToken: { secretName: "", secretKey: "" }
+  # A directory on each node, such as /var/lib/lictor-client, in which the agent keeps the services that pods register.
+  # Without it, those services are lost whenever the agent's pod is replaced, as in most upgrades.
+  dataDirectoryHostPath: ""
   extraConfig: "{}"
   resources: { requests: { cpu: 10m, memory: 24Mi }, limits: { memory: 48Mi } }
   annotations: {}

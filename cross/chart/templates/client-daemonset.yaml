@@ -34,6 +34,21 @@ spec:
       {{- with .Values.client.tolerations }}
       tolerations: {{ toYaml . | nindent 8 }}
       {{- end }}
+      {{- if .Values.client.dataDirectoryHostPath }}
+      initContainers:
+        # The kubelet creates the directory for root. The entrypoint gives it to the agent's user before any command.
+        - name: data-owner
+          image: {{ include "lictor.image" . | quote }}
+          args: [version]
+          resources: {{ toYaml .Values.client.resources | nindent 12 }}
+          securityContext:
+            runAsNonRoot: false
+            runAsUser: 0
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL], add: [CHOWN, DAC_OVERRIDE, SETGID, SETUID] }
+          volumeMounts: [{ name: data, mountPath: /consul/data }]
+      {{- end }}
       containers:
         - name: lictor
           image: {{ include "lictor.image" . | quote }}
@@ -58,8 +73,11 @@ spec:
           securityContext: {{ include "lictor.containerSecurity" . | nindent 12 }}
           volumeMounts: {{ include "lictor.mounts" . | nindent 12 }}
       volumes:
-        # What a client knows it can be told again.
         - name: data
+          {{- with .Values.client.dataDirectoryHostPath }}
+          hostPath: { path: {{ quote . }}, type: DirectoryOrCreate }
+          {{- else }}
           emptyDir: {}
+          {{- end }}
         {{- include "lictor.volumes" $of | nindent 8 }}
 {{- end }}

@@ -1,5 +1,11 @@
 {{- $name := include "lictor.name" . }}
 {{- $of := dict "root" . "isServer" true "role" "server" "certValue" "server.serverCert.secretName" "cert" .Values.server.serverCert.secretName }}
+{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-server" $name) | dig "spec" "replicas" 0 | int }}
+{{- $wanted := int .Values.server.replicas }}
+{{- $quorum := add1 (div $running 2) }}
+{{- if and (gt $wanted 0) (lt $wanted $quorum) }}
+{{- fail (printf "server.replicas = %d would lose the quorum of the %d running servers, which is %d. Remove fewer servers in one upgrade, or restore a snapshot in a new release." $wanted $running $quorum) }}
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
