@@ -206,6 +206,10 @@ ecosystem *SCENARIOS:
             cargo nextest run --offline --workspace --run-ignored only -E 'test(real_vault::)'
     fi
 
+# Run the image, compose.yaml and the chart on Docker, Podman and a kubelet. LICTOR=path skips the build. Needs root.
+containers *SCENARIOS:
+    tests/containers/run "${LICTOR:-$(cross/binary x86_64)}" {{SCENARIOS}}
+
 # Run the arm64 package on emulated 128 MB devices through shortages and power cuts. Needs root; not in CI.
 device *OPTIONS: plugins build
     lictor=${CARGO_TARGET_DIR:-target}/debug/lictor; \
