@@ -9,6 +9,7 @@ use hyper::body::{Frame, Incoming, SizeHint};
 use super::backpressure::Backpressure;
 use super::message::{FORWARDING_HEADERS, IDENTITY_HEADERS, remove_header};
 use super::replay::Replay;
+use super::upload::Upload;
 use super::{BoxError, Deadline};
 
 /// A streaming body. The default is empty.
@@ -29,12 +30,18 @@ enum Source {
     Empty,
     Bytes(Bytes),
     Incoming(Incoming),
+    Upload(Upload),
     Replay(Replay),
 }
 
 impl Body {
     fn new(source: Source) -> Body {
         Body { source, delay: None, backpressure: None, deadline: None, held: Vec::new(), removed_trailers: Vec::new() }
+    }
+
+    /// Wraps the body of an HTTP/2 request, whose stream stays open for a moment if the body is dropped early.
+    pub(super) fn from_http2_upload(incoming: Incoming) -> Body {
+        Body::new(Source::Upload(Upload(Some(incoming))))
     }
 
     /// Keeps a value, such as a pooled connection, until the body ends or is dropped.
@@ -107,15 +114,17 @@ impl hyper::body::Body for Body {
             return Poll::Pending;
         }
         let polled = match source {
-            Source::Empty => Poll::Ready(None),
+            Source::Empty | Source::Upload(Upload(None)) => Poll::Ready(None),
             Source::Bytes(bytes) => {
                 let frame = Frame::data(std::mem::take(bytes));
                 *source = Source::Empty;
                 Poll::Ready(Some(Ok(frame)))
             }
-            Source::Incoming(incoming) => Pin::new(incoming).poll_frame(cx).map(|frame| {
-                frame?.map(|frame| filter_trailers(frame, removed_trailers)).map_err(BoxError::from).transpose()
-            }),
+            Source::Incoming(incoming) | Source::Upload(Upload(Some(incoming))) => {
+                Pin::new(incoming).poll_frame(cx).map(|frame| {
+                    frame?.map(|frame| filter_trailers(frame, removed_trailers)).map_err(BoxError::from).transpose()
+                })
+            }
             Source::Replay(replay) => replay.poll_frame(cx),
         };
         let Some(deadline) = deadline else { return polled };
@@ -130,18 +139,18 @@ impl hyper::body::Body for Body {
 
     fn is_end_stream(&self) -> bool {
         match &self.source {
-            Source::Empty => true,
+            Source::Empty | Source::Upload(Upload(None)) => true,
             Source::Bytes(_) => false,
-            Source::Incoming(incoming) => incoming.is_end_stream(),
+            Source::Incoming(incoming) | Source::Upload(Upload(Some(incoming))) => incoming.is_end_stream(),
             Source::Replay(replay) => replay.is_end_stream(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.source {
-            Source::Empty => SizeHint::with_exact(0),
+            Source::Empty | Source::Upload(Upload(None)) => SizeHint::with_exact(0),
             Source::Bytes(bytes) => SizeHint::with_exact(bytes.len() as u64),
-            Source::Incoming(incoming) => incoming.size_hint(),
+            Source::Incoming(incoming) | Source::Upload(Upload(Some(incoming))) => incoming.size_hint(),
             // The `Content-Length` header of the request applies.
             Source::Replay(_) => SizeHint::default(),
         }

@@ -18,6 +18,7 @@ mod prefix;
 mod private;
 mod replay;
 mod server;
+mod upload;
 
 pub(crate) use body::Body;
 pub(crate) use deadline::{Deadline, run_until_deadline};

@@ -10,7 +10,7 @@ use agent_runtime::env::{BoxFuture, Stream};
 use agent_runtime::telemetry::RequestId;
 use agent_tls::PrefixedStream;
 use hyper::body::Incoming;
-use hyper::header::CONNECTION;
+use hyper::header::{CONNECTION, CONTENT_LENGTH};
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper::upgrade::{self, OnUpgrade};
@@ -256,7 +256,10 @@ impl Connection {
             head.extensions.insert(self.private.get_or_init(PrivatePools::default).clone());
         }
         let client = head.extensions.remove::<OnUpgrade>().filter(|_| is_upgrade(&head));
-        Ok((Request::from_parts(head, body.into()), client))
+        // A stream of unknown length, as in gRPC, is reset at once.
+        let is_http2_upload = self.http1.get().is_none() && head.headers.contains_key(CONTENT_LENGTH);
+        let body = if is_http2_upload { Body::from_http2_upload(body) } else { body.into() };
+        Ok((Request::from_parts(head, body), client))
     }
 
     fn switch_protocols(&self, client: Option<OnUpgrade>, mut response: Response<Body>) -> Response<Body> {

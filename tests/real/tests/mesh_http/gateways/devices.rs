@@ -100,6 +100,19 @@ fn the_rejection_of_an_upload_reaches_a_client_that_sends_everything_before_it_r
 }
 
 #[test]
+fn the_rejection_of_an_upload_reaches_an_http2_client() {
+    let (mesh, upload) = (start_mesh_with_device(), tempfile::NamedTempFile::new().unwrap());
+    upload.as_file().set_len(16 << 20).unwrap();
+    for port in PORTS.repeat(5) {
+        let mut curl = Command::new("curl");
+        curl.args(["-sS", "--noproxy", "*", "-m", "30", "--http2-prior-knowledge", "-o", "/dev/null"]);
+        curl.args(["-w", "%{http_code}", "-T"]).arg(upload.path());
+        let output = curl.arg(format!("http://{}:{port}/reject", mesh.agent.address)).output().unwrap();
+        assert_eq!(real::tools::expect_success(output), "413", "{port}");
+    }
+}
+
+#[test]
 fn the_service_decides_whether_a_client_gets_100_continue() {
     let mesh = start_mesh_with_device();
     for port in PORTS {
