@@ -99,9 +99,10 @@ pub fn certificate_value(certificate: &str, key: &str, chain: &[String]) -> Valu
     let ca = chain.first().map_or("", String::as_str);
     let [certificate, key, ca] = [certificate, key, ca].map(Value::from);
     // Older templates write `.Data.Cert`.
-    let data = [("Cert", &certificate), ("Key", &key), ("CA", &ca)];
+    let chain = Value::string_list(chain);
+    let data = [("Cert", &certificate), ("Key", &key), ("CA", &ca), ("CAChain", &chain)];
     let data = Value::map(data.map(|(name, pem)| (Key::from(name), pem.clone())).into());
-    Value::record(&CERTIFICATE, vec![certificate, key, ca, Value::string_list(chain), data])
+    Value::record(&CERTIFICATE, vec![certificate, key, ca, chain, data])
 }
 
 fn to_string_list(json: &Json) -> Value {

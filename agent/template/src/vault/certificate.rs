@@ -1,43 +1,77 @@
 //! Obtains certificates for the `pkiCert` template function.
 //!
 //! Vault issues a new certificate for every request. After a restart, the certificate in the template's destination is
-//! therefore reused until it is due for replacement.
+//! therefore reused until it is due for replacement by Vault's clock.
 
 use std::fs::File;
 use std::io::Read;
 use std::time::Duration;
 
+use agent_api::Call;
 use agent_compat::go::base64;
+use agent_core::state::tables::UnixMs;
 use agent_render::{Value, vault};
-use agent_runtime::env::{Clock, SystemClock};
 use agent_tls::{can_act_as_ca, validity_of};
 use serde_json::Value as Json;
+use tokio::time::timeout;
 
-use super::client::VaultError;
-use super::lease::{INTERVAL_MIN, Lease, refresh_delay};
+use super::client::{Vault, VaultError};
+use super::lease::{Lease, new_certificate_lifetime, refresh_delay};
 use super::settings::VaultSettings;
 
 /// The maximum number of bytes of a destination file that are searched for a certificate.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
+/// How long a certificate from a file waits for Vault's time, before the local clock decides whether it is reused.
+const TIME_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The longest time between requests for Vault's time while Vault is unreachable.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A certificate from an earlier run that is not yet due for replacement.
+pub struct ReusedCertificate {
+    pub value: Value,
+    pub lease: Lease,
+    /// Whether Vault has told its time. If not, the lease only says when to examine the file again.
+    pub is_confirmed: bool,
+}
+
+impl Vault {
+    /// Returns the certificate in a template's destination, unless it is due for replacement.
+    pub(super) async fn reuse_certificate(&self, destination: &str) -> Option<ReusedCertificate> {
+        let (value, (from_ms, until_ms)) = read_certificate(destination).await?;
+        // Any response has Vault's time. This request needs no token, and is exempt from rate limits.
+        let request = self.exchange(&self.settings.endpoint, Call::get("/v1/sys/health"), "");
+        let is_confirmed = matches!(timeout(TIME_REQUEST_TIMEOUT, request).await, Ok(Ok(_)));
+        let age = Duration::from_millis(self.clock.now_ms().checked_sub(from_ms)?);
+        let lifetime = Duration::from_millis(until_ms.saturating_sub(from_ms));
+        let wait = refresh_delay(lifetime, &self.settings).checked_sub(age)?;
+        let wait =
+            if is_confirmed { wait } else { wait.min(RECHECK_INTERVAL).min(self.settings.default_lease_duration) };
+        Some(ReusedCertificate { value, lease: Lease::Fixed(wait), is_confirmed })
+    }
+}
+
 /// Extracts the issued certificate from Vault's response, with a lease that says when to replace the certificate.
-pub fn parse_issued_certificate(response: &Json, settings: &VaultSettings) -> Result<(Value, Lease), VaultError> {
+/// `now_ms` is Vault's time.
+pub fn parse_issued_certificate(
+    response: &Json,
+    now_ms: UnixMs,
+    settings: &VaultSettings,
+) -> Result<(Value, Lease), VaultError> {
     let data = &response["data"];
     let pem = |json: &Json| json.as_str().map(|text| format!("{}\n", text.trim_end()));
     let certificate = first_certificate(data["certificate"].as_str().unwrap_or_default()).unwrap_or_default();
     let missing = || VaultError::Other("Vault's response contains no certificate".to_owned());
-    let (from_ms, until_ms) = validity_of(&certificate).ok_or_else(missing)?;
+    let validity = validity_of(&certificate).ok_or_else(missing)?;
     let mut chain: Vec<String> = data["ca_chain"].as_array().into_iter().flatten().filter_map(pem).collect();
     if chain.is_empty() {
         chain.extend(pem(&data["issuing_ca"]));
     }
-    // Vault backdates certificates, so measure the remaining lifetime from now. If the local clock is wrong, use the
-    // whole validity period as the best estimate.
-    let now_ms = SystemClock.wall_ms();
-    let start_ms = if (from_ms..until_ms).contains(&now_ms) { now_ms } else { from_ms };
-    let wait = refresh_delay(Duration::from_millis(until_ms.saturating_sub(start_ms)), settings);
+    let lease = new_certificate_lifetime(validity, now_ms)
+        .map_or(Lease::Fixed(settings.default_lease_duration), |lifetime| Lease::expiring_after(lifetime, settings));
     let value = vault::certificate_value(&certificate, &pem(&data["private_key"]).unwrap_or_default(), &chain);
-    Ok((value, Lease::Fixed(wait.max(INTERVAL_MIN))))
+    Ok((value, lease))
 }
 
 /// Returns the first certificate in a PEM bundle. With `format=pem_bundle`, Vault puts the private key and the CA in
@@ -48,10 +82,10 @@ fn first_certificate(bundle: &str) -> Option<String> {
     Some(format!("{}{END}\n", block.split_once(END)?.0))
 }
 
-/// Reads a previously rendered certificate from a file. Returns `None` if the certificate is due for replacement. The
-/// file must contain exactly one leaf certificate and one key. Otherwise, a template could render an empty key, or the
-/// certificate of another `pkiCert` call.
-pub async fn read_reusable_certificate(path: &str, settings: &VaultSettings) -> Option<(Value, Lease)> {
+/// Reads a previously rendered certificate and its validity period from a file. The file must contain exactly one leaf
+/// certificate and one key. Otherwise, a template could render an empty key, or the certificate of another `pkiCert`
+/// call.
+async fn read_certificate(path: &str) -> Option<(Value, (UnixMs, UnixMs))> {
     let path = path.to_owned();
     let read = move || {
         let mut text = String::new();
@@ -72,8 +106,5 @@ pub async fn read_reusable_certificate(path: &str, settings: &VaultSettings) -> 
         }
     }
     let ([leaf], [key]) = (&leaves[..], &keys[..]) else { return None };
-    let (from_ms, until_ms) = validity_of(leaf)?;
-    let age = Duration::from_millis(SystemClock.wall_ms().checked_sub(from_ms)?);
-    let wait = refresh_delay(Duration::from_millis(until_ms.saturating_sub(from_ms)), settings).checked_sub(age)?;
-    Some((vault::certificate_value(leaf, key, &chain), Lease::Fixed(wait)))
+    Some((vault::certificate_value(leaf, key, &chain), validity_of(leaf)?))
 }

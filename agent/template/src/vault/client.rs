@@ -4,14 +4,17 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_api::{Address, Call, Config, HttpTransport, RawResponse, Transport};
+use agent_api::{Call, Config, HttpTransport, RawResponse, Transport};
 use agent_compat::go::escape_path;
 use agent_render::vault::{Operation, VaultQuery};
 use serde_json::{Value as Json, json};
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::timeout;
 
+use super::clock::VaultClock;
+use super::endpoint::{Endpoint, clean_path};
 use super::login::Session;
+use super::mounts::{Mount, Mounts};
 use super::settings::VaultSettings;
 
 /// The timeout of a request, as in Vault's own client.
@@ -30,6 +33,8 @@ pub struct Vault {
     pub(super) new_tokens: watch::Sender<()>,
     /// The result of the last login.
     pub(super) session: Mutex<Option<Session>>,
+    pub(super) mounts: Mounts,
+    pub(super) clock: VaultClock,
     requests: Semaphore,
 }
 
@@ -38,6 +43,8 @@ pub struct Vault {
 pub enum VaultError {
     /// Vault responded with this status and message.
     Status(u16, String),
+    /// The path is valid, and nothing is stored there.
+    NotFound,
     /// There was no usable response.
     Other(String),
 }
@@ -45,7 +52,7 @@ pub enum VaultError {
 impl VaultError {
     /// Returns whether Vault rejected the request itself, so that a retry does not help.
     pub fn is_rejection(&self) -> bool {
-        matches!(self, VaultError::Status(400..=405, _))
+        matches!(self, VaultError::Status(400..=405, _) | VaultError::NotFound)
     }
 
     /// Masks the request's `values` in the error message, because Vault may quote them.
@@ -68,6 +75,7 @@ impl fmt::Display for VaultError {
                 let line = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
                 write!(out, "Vault responded with status {status}: {line:.MESSAGE_CHARS_MAX$}")
             }
+            VaultError::NotFound => out.write_str("Vault responded with status 404"),
             VaultError::Other(reason) => out.write_str(reason),
         }
     }
@@ -83,76 +91,69 @@ impl Vault {
     /// Creates a client without opening a connection.
     pub fn new(settings: VaultSettings) -> Arc<Vault> {
         let (new_tokens, requests) = (watch::Sender::new(()), Semaphore::new(CONCURRENT_REQUESTS_MAX));
-        Arc::new(Vault { settings, new_tokens, session: Mutex::default(), requests })
+        let (session, mounts, clock) = Default::default();
+        Arc::new(Vault { settings, new_tokens, session, mounts, clock, requests })
     }
 
     /// Runs a template's query. Returns `None` if nothing exists at the query's path.
     pub(super) async fn query(&self, query: &VaultQuery) -> Result<Option<Json>, VaultError> {
-        let token = self.token().await?;
-        let mount = match query.operation {
-            Operation::Certificate { .. } => None,
-            _ => self.find_kv_v2_mount(&query.path, &token).await?,
-        };
-        let segment = if query.operation == Operation::List { "metadata" } else { "data" };
-        let path = mount.as_ref().map_or_else(|| query.path.clone(), |mount| kv_v2_path(&query.path, mount, segment));
-        let path = format!("/v1/{}", escape_path(&path));
-        let call = match query.operation {
-            Operation::Read => Call { query: query.parameters.clone().into_iter().collect(), ..Call::get(path) },
-            Operation::List => Call::get(path).with("list", "true"),
-            _ if mount.is_some() => Call::new("PUT", path).json(&json!({"data": query.parameters})),
-            _ => Call::new("PUT", path).json(&json!(query.parameters)),
-        };
-        match self.send(call, &token).await {
-            Err(VaultError::Status(404, _)) => Ok(None),
+        match self.send_query(query, &self.token().await?).await {
+            Err(VaultError::NotFound) => Ok(None),
             response => response.map(Some).map_err(|error| error.mask_values(query.parameters.values())),
         }
     }
 
-    /// Returns the mount that contains `path`, if that mount is a KV version 2 secrets engine.
-    async fn find_kv_v2_mount(&self, path: &str, token: &str) -> Result<Option<String>, VaultError> {
-        match self.send(Call::get(format!("/v1/sys/internal/ui/mounts/{}", escape_path(path))), token).await {
-            Ok(response) => {
-                let mount = &response["data"];
-                let is_versioned = mount["type"] == "kv" && mount["options"]["version"] == "2";
-                Ok(mount["path"].as_str().filter(|_| is_versioned).map(str::to_owned))
-            }
-            // Ignore the rejection: the request for the secret itself returns a more useful error.
-            Err(error) if error.is_rejection() => Ok(None),
-            Err(error) => Err(error),
+    async fn send_query(&self, query: &VaultQuery, token: &str) -> Result<Json, VaultError> {
+        let path = clean_path(&query.path);
+        let send_to = |mount: &Mount| self.send(build_call(query, &path, mount), token);
+        if matches!(query.operation, Operation::Certificate { .. }) {
+            return send_to(&Mount::default()).await;
         }
+        let Some(known) = self.mounts.get(&path) else { return send_to(&self.find_mount(&path, token).await?).await };
+        let response = send_to(&known).await;
+        if !response.as_ref().is_err_and(VaultError::is_rejection) {
+            return response;
+        }
+        // The engine may have been replaced, or upgraded to KV version 2.
+        self.mounts.forget(&known);
+        let current = self.find_mount(&path, token).await?;
+        if current == known || current == Mount::default() { response } else { send_to(&current).await }
     }
 
     /// Sends a request with a token, and decodes the response.
     pub(super) async fn send(&self, call: Call, token: &str) -> Result<Json, VaultError> {
         let _permit = self.requests.acquire().await;
-        let mut response = self.exchange(&self.settings.address, call.clone(), token).await?;
+        let endpoint = &self.settings.endpoint;
+        let mut response = self.exchange(endpoint, call.clone(), token).await?;
         // A standby node either forwards the request or redirects it to the active node.
         if response.status == 307 {
             let location = response.headers.get("location").and_then(|value| value.to_str().ok());
-            let active = parse_active_node_address(location.unwrap_or_default(), &self.settings.address)?;
+            let refused = |cause| VaultError::Other(format!("did not follow Vault's redirect: {cause}"));
+            let active = endpoint.follow_redirect(location.unwrap_or_default(), &call.path).map_err(refused)?;
             response = self.exchange(&active, call, token).await?;
         }
-        match (response.status, serde_json::from_slice::<Json>(&response.body)) {
-            (200, Ok(body)) => Ok(body),
-            (200, Err(_)) => Err(VaultError::Other("Vault's response is not valid JSON".to_owned())),
-            (204, _) => Ok(Json::Null),
-            (status @ 300..400, _) => {
-                Err(VaultError::Status(status, "only one redirect from a standby node is followed".to_owned()))
-            }
-            (status, body) => {
-                let body = body.unwrap_or_default();
-                let errors: Vec<&str> =
-                    body["errors"].as_array().into_iter().flatten().filter_map(Json::as_str).collect();
-                Err(VaultError::Status(status, errors.join("; ")).mask_values([token.to_owned()].iter()))
-            }
-        }
+        decode_response(&response).map_err(|error| error.mask_values([token.to_owned()].iter()))
     }
 
-    async fn exchange(&self, address: &Address, call: Call, token: &str) -> Result<RawResponse, VaultError> {
-        let VaultSettings { tls, namespace, user_agent, .. } = &self.settings;
-        // Create a transport for each request, so that renewed certificate files are used.
-        let config = Config { address: address.clone(), tls: tls.clone(), ..Config::default() };
-        let mut transport = HttpTransport::new(config).await?;
+    /// Sends one request, and returns the response whatever its status.
+    pub(super) async fn exchange(&self, to: &Endpoint, call: Call, token: &str) -> Result<RawResponse, VaultError> {
+        let transport = self.create_transport(to, token).await?;
+        let call = Call { path: format!("{}{}", to.path_prefix, call.path), ..call };
+        let (target, path) = (call.target(), call.path.clone());
+        let timed_out = |_| VaultError::Other(format!("Vault did not respond within {TIMEOUT:?}"));
+        let response = timeout(TIMEOUT, transport.send(call)).await.map_err(timed_out)?;
+        // The error quotes the URL, whose query string may be secret.
+        let response = response.map_err(|error| VaultError::Other(error.to_string().replace(&target, &path)))?;
+        self.clock.observe(&response);
+        Ok(response)
+    }
+
+    /// Creates the transport for one request, so that renewed certificate files are used.
+    async fn create_transport(&self, to: &Endpoint, token: &str) -> Result<HttpTransport, VaultError> {
+        let VaultSettings { tls, ca_pem, namespace, user_agent, .. } = &self.settings;
+        let (address, basic_auth) = (to.address.clone(), to.basic_auth.clone());
+        let config = Config { address, basic_auth, tls: tls.clone(), ..Config::default() };
+        let mut transport = HttpTransport::with_ca_pem(config, ca_pem).await?.with_proxy_from_env();
         for (name, value) in [
             ("x-vault-request", Some("true")),
             ("x-vault-token", Some(token).filter(|token| !token.is_empty())),
@@ -163,67 +164,37 @@ impl Vault {
                 transport = transport.with_header(name, value)?;
             }
         }
-        let (target, path) = (call.target(), call.path.clone());
-        let timed_out = |_| VaultError::Other(format!("Vault did not respond within {TIMEOUT:?}"));
-        let response = timeout(TIMEOUT, transport.send(call)).await.map_err(timed_out)?;
-        // The error quotes the URL, whose query string may be secret.
-        response.map_err(|error| VaultError::Other(error.to_string().replace(&target, &path)))
+        Ok(transport)
     }
 }
 
-/// Parses the active node's address from the `Location` header of a redirect. Rejects a redirect from HTTPS to HTTP,
-/// which would expose the token.
-fn parse_active_node_address(location: &str, standby: &Address) -> Result<Address, VaultError> {
-    let refused = |cause: &str| VaultError::Other(format!("did not follow Vault's redirect: {cause}"));
-    let (scheme, rest) = location.split_once("://").unwrap_or_default();
-    let host = rest.split(['/', '?', '#']).next().unwrap_or_default();
-    let is_host = !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:[]".contains(c));
-    match scheme {
-        "http" if standby.https => Err(refused("it leads from HTTPS to HTTP; correct api_addr on the active node")),
-        "http" | "https" if is_host => Ok(Address::parse(host, scheme == "https")?),
-        _ => Err(refused("its Location header is not an HTTP or HTTPS URL")),
+/// Builds the request for a query whose cleaned `path` is in `mount`.
+fn build_call(query: &VaultQuery, path: &str, mount: &Mount) -> Call {
+    let segment = if query.operation == Operation::List { "metadata" } else { "data" };
+    let path = format!("/v1/{}", escape_path(&mount.api_path(path, segment)));
+    match query.operation {
+        Operation::Read => Call { query: query.parameters.clone().into_iter().collect(), ..Call::get(path) },
+        Operation::List => Call::get(path).with("list", "true"),
+        _ if mount.is_kv_v2 => Call::new("PUT", path).json(&json!({"data": query.parameters})),
+        _ => Call::new("PUT", path).json(&json!(query.parameters)),
     }
 }
 
-/// Inserts `data` or `metadata` after the mount of a KV version 2 engine, unless the path already has such a segment.
-fn kv_v2_path(path: &str, mount: &str, segment: &str) -> String {
-    let mount = mount.trim_end_matches('/');
-    // A path may start with a namespace, which the mount omits.
-    let Some(start) = format!("/{path}/").find(&format!("/{mount}/")) else { return path.to_owned() };
-    let (prefix, rest) = path.split_at(start + mount.len());
-    let is_explicit = match segment {
-        "metadata" => rest == "/metadata" || rest.starts_with("/metadata/"),
-        _ => ["/data/", "/metadata/", "/subkeys/"].iter().any(|known| rest.starts_with(known)),
-    };
-    if is_explicit { path.to_owned() } else { format!("{prefix}/{segment}{rest}") }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_redirect_must_name_a_host_and_must_not_downgrade_to_http() {
-        let standby = Address::parse("https://standby:8200", true).unwrap();
-        let follow = |location| parse_active_node_address(location, &standby).ok().map(|address| address.url_root());
-        assert_eq!(follow("https://[fd00::1]:8200/v1/a?b").as_deref(), Some("https://[fd00::1]:8200"));
-        for location in ["http://active:8200/v1/a", "unix:///run/x", "https://a@b/", "https:///a", "/v1/a", ""] {
-            assert_eq!(follow(location), None, "{location}");
-        }
-    }
-
-    #[test]
-    fn kv_v2_paths_get_the_data_or_metadata_segment_exactly_once() {
-        for (path, segment, expected) in [
-            ("secret/app", "data", "secret/data/app"),
-            ("secret/data/app", "data", "secret/data/app"),
-            ("secret/database/app", "data", "secret/data/database/app"),
-            ("secret/metadata/app", "data", "secret/metadata/app"),
-            ("team/secret/app", "data", "team/secret/data/app"),
-            ("secret", "metadata", "secret/metadata"),
-            ("secret/metadata", "metadata", "secret/metadata"),
-        ] {
-            assert_eq!(kv_v2_path(path, "secret/", segment), expected);
+fn decode_response(response: &RawResponse) -> Result<Json, VaultError> {
+    let status = response.status;
+    let failed = |message: &str| Err(VaultError::Status(status, message.to_owned()));
+    match (status, serde_json::from_slice::<Json>(&response.body)) {
+        (200, Ok(body)) => Ok(body),
+        (200, Err(_)) => Err(VaultError::Other("Vault's response is not valid JSON".to_owned())),
+        (204, _) => Ok(Json::Null),
+        (300..400, _) => failed("only one redirect from a standby node is followed"),
+        (404, Err(_)) => failed("the response is not from Vault's API: check the path in vault.address"),
+        (_, body) => {
+            let body = body.unwrap_or_default();
+            let lists = ["errors", "warnings"].into_iter().filter_map(|list| body[list].as_array());
+            let messages: Vec<&str> = lists.flatten().filter_map(Json::as_str).collect();
+            // Vault explains a 404 only if the path is wrong, which must not be taken for an empty list.
+            if status == 404 && messages.is_empty() { Err(VaultError::NotFound) } else { failed(&messages.join("; ")) }
         }
     }
 }

@@ -4,8 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_api::Call;
+use agent_core::backoff::with_jitter;
+use agent_core::state::tables::UnixMs;
 use agent_render::Dependency;
-use agent_runtime::env::{Clock, SystemClock};
+use agent_tls::validity_of;
 use rand::RngExt;
 use serde_json::{Value as Json, json};
 use tokio::sync::mpsc;
@@ -31,6 +33,8 @@ pub enum Lease {
     Fixed(Duration),
     /// The secret is fetched again when Vault stops extending its lease.
     Renewable(Renewal),
+    /// Vault is late in rotating the secret, which is fetched again at growing intervals.
+    Overdue,
 }
 
 /// A renewable lease.
@@ -46,32 +50,67 @@ enum RenewalTarget {
 }
 
 impl Lease {
-    /// Derives the lease from Vault's response to a read or a write.
-    pub fn from_response(response: &Json, is_write: bool, settings: &VaultSettings) -> Lease {
+    /// Derives the lease from Vault's response to a read or a write. `now_ms` is Vault's time.
+    pub fn from_response(response: &Json, is_write: bool, now_ms: UnixMs, settings: &VaultSettings) -> Lease {
         let text = |json: &Json| json.as_str().filter(|text| !text.is_empty()).map(str::to_owned);
         let (subject, lease) = match text(&response["auth"]["client_token"]) {
             Some(token) => (Some(RenewalTarget::Token(token)), &response["auth"]),
             None => (text(&response["lease_id"]).map(RenewalTarget::LeaseId), response),
         };
         let (data, lifetime) = (&response["data"], positive_seconds(&lease["lease_duration"]));
-        let rotates = data.get("rotation_period").or(data.get("rotation_schedule")).is_some();
-        let expiration = data["expiration"].as_u64().filter(|_| data["certificate"].is_string());
-        let wait = match (subject, lifetime, expiration) {
-            (Some(subject), Some(lifetime), _) if lease["renewable"] == true => {
+        match (subject, lifetime) {
+            (Some(subject), Some(lifetime)) if lease["renewable"] == true => {
                 return Lease::Renewable(Renewal { subject, lifetime });
             }
-            (Some(_), Some(lifetime), _) => refresh_delay(lifetime, settings),
-            (_, _, Some(expiration)) if is_write => {
-                refresh_delay(Duration::from_secs(expiration.saturating_sub(SystemClock.wall_ms() / 1_000)), settings)
-            }
-            // Vault rotates the password of a static role just after the TTL ends.
-            _ if rotates => positive_seconds(&data["ttl"]).unwrap_or_default() + INTERVAL_MIN,
-            // For KV version 1, the lease duration is only a hint, and is 32 days by default.
-            (_, Some(hint), _) => refresh_delay(hint, settings).min(settings.default_lease_duration),
-            _ => settings.default_lease_duration,
-        };
-        Lease::Fixed(wait.max(INTERVAL_MIN))
+            (Some(_), Some(lifetime)) => return Lease::expiring_after(lifetime, settings),
+            _ => {}
+        }
+        if is_write && let Some(lifetime) = issued_lifetime(data, now_ms) {
+            return Lease::expiring_after(lifetime, settings);
+        }
+        // For KV version 1, the lease duration is only a hint, and is 32 days by default.
+        let hint = lifetime.map_or(Duration::MAX, |hint| refresh_delay(hint, settings).max(INTERVAL_MIN));
+        Lease::until_rotation(data).unwrap_or(Lease::Fixed(hint.min(settings.default_lease_duration)))
     }
+
+    /// Returns the lease of a secret that cannot be renewed.
+    pub fn expiring_after(lifetime: Duration, settings: &VaultSettings) -> Lease {
+        Lease::Fixed(refresh_delay(lifetime, settings).max(INTERVAL_MIN))
+    }
+
+    /// Returns the lease of a static role's password, which Vault rotates just after the TTL ends. Returns `None` for
+    /// other secrets.
+    fn until_rotation(data: &Json) -> Option<Lease> {
+        let rotates = data.get("rotation_period").or(data.get("rotation_schedule")).is_some() && data["ttl"].is_i64();
+        rotates.then(|| positive_seconds(&data["ttl"]).map_or(Lease::Overdue, |ttl| Lease::Fixed(ttl + INTERVAL_MIN)))
+    }
+}
+
+/// Returns the lifetime of a new AppRole secret ID or certificate. Both expire, but have no lease.
+fn issued_lifetime(data: &Json, now_ms: UnixMs) -> Option<Duration> {
+    if data["secret_id"].is_string() {
+        return positive_seconds(&data["secret_id_ttl"]);
+    }
+    let (certificate, until_ms) = (data["certificate"].as_str()?, data["expiration"].as_u64()?.saturating_mul(1_000));
+    // With `format=der`, the certificate is not PEM.
+    new_certificate_lifetime(validity_of(certificate).unwrap_or((now_ms, until_ms)), now_ms)
+}
+
+/// Returns the remaining lifetime of a certificate that has just been issued, or `None` if it is never valid.
+pub fn new_certificate_lifetime((from_ms, until_ms): (UnixMs, UnixMs), now_ms: UnixMs) -> Option<Duration> {
+    // Vault backdates certificates, so measure from now. If `now_ms` cannot be right, the whole validity period is the
+    // best estimate.
+    let start_ms = if (from_ms..until_ms).contains(&now_ms) { now_ms } else { from_ms };
+    // Vault's time is rounded down to a second.
+    (start_ms < until_ms).then(|| Duration::from_millis((until_ms - start_ms).saturating_sub(1_000)))
+}
+
+/// Returns the delay after `failures` consecutive failures, or `None` if the retries are exhausted. The delay varies by
+/// a third, so that requests that exceeded a rate limit together are not repeated together.
+pub fn retry_delay(retry: &Retry, failures: u64) -> Option<Duration> {
+    let delay = retry.delay_after_failures(failures)?.min(LIFETIME_MAX);
+    let delay = Duration::from_millis(with_jitter(delay + delay / 3, rand::rng().random()).as_millis() as u64);
+    Some(if retry.max_backoff.is_zero() { delay } else { delay.min(retry.max_backoff) })
 }
 
 /// Converts a JSON number of seconds to a duration. Returns `None` unless the number is a positive integer.
@@ -128,7 +167,7 @@ impl Vault {
                 Err(error) => error,
             };
             failures += 1;
-            let wait = if error.is_rejection() { Duration::ZERO } else { BACKOFF.delay_after_failures(failures)? };
+            let wait = if error.is_rejection() { Duration::ZERO } else { retry_delay(&BACKOFF, failures)? };
             let reason = format!("could not renew the lease: {error}").into();
             updates.send(Update::Failed(Arc::clone(dependency), reason, wait)).await.ok()?;
             if error.is_rejection() {
@@ -145,6 +184,58 @@ impl Vault {
                 let call = Call::new("PUT", "/v1/sys/leases/renew").json(&json!({"lease_id": id}));
                 Ok(positive_seconds(&self.send(call, &self.token().await?).await?["lease_duration"]))
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::block::Block;
+
+    const NOW_MS: UnixMs = 1_000_000;
+
+    fn lease_of(data: &Json, is_write: bool) -> Lease {
+        let keys = json!({"address": "unused", "token": "unused"}).as_object().unwrap().clone();
+        let settings = VaultSettings::decode(Block::new(keys)).unwrap().unwrap();
+        Lease::from_response(&json!({"data": data}), is_write, NOW_MS, &settings)
+    }
+
+    #[test]
+    fn the_data_of_a_secret_without_a_lease_decides_when_it_is_fetched_again() {
+        for (data, is_write, seconds) in [
+            (json!({"secret_id": "a", "secret_id_ttl": 100}), true, 85..=90),
+            (json!({"secret_id": "a", "secret_id_ttl": 0}), true, 300..=300),
+            (json!({"secret_id": "a", "secret_id_ttl": 100}), false, 300..=300),
+            (json!({"certificate": "DER", "expiration": 1_101}), true, 85..=90),
+            (json!({"certificate": "DER", "expiration": 999}), true, 300..=300),
+            (json!({"rotation_period": 3_600, "ttl": 10}), false, 11..=11),
+            (json!({"rotation_period": 3_600}), false, 300..=300),
+            (json!({"rotation_period": "weekly", "ttl": "1h"}), false, 300..=300),
+        ] {
+            let Lease::Fixed(wait) = lease_of(&data, is_write) else { panic!("{data} has no fixed lease") };
+            assert!(seconds.contains(&wait.as_secs()), "{data}: {wait:?}");
+        }
+    }
+
+    #[test]
+    fn a_static_role_whose_ttl_has_ended_is_overdue() {
+        assert!(matches!(lease_of(&json!({"rotation_schedule": "0 * * * *", "ttl": 0}), false), Lease::Overdue));
+    }
+
+    #[test]
+    fn a_new_certificate_lasts_its_whole_validity_period_if_the_time_is_outside_it() {
+        let seconds = |now_ms| new_certificate_lifetime((100_000, 200_000), now_ms).unwrap().as_secs();
+        assert_eq!([0, 130_000, 900_000].map(seconds), [99, 69, 99]);
+    }
+
+    #[test]
+    fn retry_delays_vary_but_stay_below_the_maximum() {
+        for (failures, milliseconds) in [(1, 666..=1_334), (20, 40_000..=60_000)] {
+            let delays: BTreeSet<_> = (0..100).map(|_| retry_delay(&BACKOFF, failures).unwrap().as_millis()).collect();
+            assert!(delays.len() > 1 && delays.iter().all(|delay| milliseconds.contains(delay)), "{delays:?}");
         }
     }
 }

@@ -10,7 +10,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::client::{Vault, VaultError};
-use super::lease::{BACKOFF, INTERVAL_MIN, positive_seconds};
+use super::lease::{BACKOFF, INTERVAL_MIN, positive_seconds, retry_delay};
 use super::settings::KubernetesLogin;
 use crate::runner::LogCallback;
 
@@ -61,7 +61,7 @@ impl Vault {
                 }
                 Err(error) => {
                     failures += 1;
-                    let wait = BACKOFF.delay_after_failures(failures).unwrap_or(INTERVAL_MIN);
+                    let wait = retry_delay(&BACKOFF, failures).unwrap_or(INTERVAL_MIN);
                     report(Level::Warn, &format!("Vault: {error} (retrying in {wait:?})"));
                     sleep(wait).await;
                 }

@@ -7,8 +7,11 @@
 
 mod certificate;
 mod client;
+mod clock;
+mod endpoint;
 mod lease;
 mod login;
+mod mounts;
 mod settings;
 mod token;
 
@@ -22,25 +25,27 @@ use tokio::time::sleep;
 use super::watcher::Update;
 pub use client::Vault;
 use client::VaultError;
-use lease::Lease;
+use lease::{BACKOFF, INTERVAL_MIN, Lease, retry_delay};
 pub use settings::VaultSettings;
 
 impl Vault {
     /// Reports the value of a Vault dependency and each change, until the retries are exhausted.
     pub(crate) async fn watch_secret(self: Arc<Self>, dependency: Arc<Dependency>, updates: mpsc::Sender<Update>) {
         let Dependency::Vault(query) = &*dependency else { return };
-        let (mut new_tokens, mut failures, mut is_first) = (self.new_tokens.subscribe(), 0, true);
+        let (mut new_tokens, mut failures) = (self.new_tokens.subscribe(), 0);
+        let (mut may_reuse_file, mut overdue_reads) = (true, 0);
         loop {
             new_tokens.mark_unchanged();
-            let (update, lease) = match self.fetch(query, is_first).await {
+            let (update, lease) = match self.fetch(query, &mut may_reuse_file).await {
                 Ok((value, lease)) => {
-                    (failures, is_first) = (0, false);
+                    failures = 0;
+                    overdue_reads = if matches!(lease, Lease::Overdue) { overdue_reads + 1 } else { 0 };
                     (Update::Known(Arc::clone(&dependency), value), lease)
                 }
                 Err(error) => {
                     failures += 1;
                     let (dependency, reason) = (Arc::clone(&dependency), error.to_string().into());
-                    let Some(wait) = self.settings.retry.delay_after_failures(failures) else {
+                    let Some(wait) = retry_delay(&self.settings.retry, failures) else {
                         // The runner may have stopped already.
                         let _ = updates.send(Update::RetriesExhausted(dependency, reason)).await;
                         return;
@@ -54,6 +59,10 @@ impl Vault {
             let expiring = async {
                 match lease {
                     Lease::Fixed(wait) => sleep(wait).await,
+                    Lease::Overdue => {
+                        let wait = retry_delay(&BACKOFF, overdue_reads).unwrap_or(INTERVAL_MIN);
+                        sleep(wait.min(self.settings.default_lease_duration)).await;
+                    }
                     Lease::Renewable(renewal) => self.keep_renewing_lease(&renewal, &dependency, &updates).await,
                 }
             };
@@ -68,12 +77,14 @@ impl Vault {
         }
     }
 
-    async fn fetch(&self, query: &VaultQuery, is_first: bool) -> Result<(Value, Lease), VaultError> {
+    /// Fetches a query's value. Clears `may_reuse_file` once the certificate in the destination needs no further look.
+    async fn fetch(&self, query: &VaultQuery, may_reuse_file: &mut bool) -> Result<(Value, Lease), VaultError> {
         let missing = || VaultError::Other(format!("no secret exists at {}", query.path));
         match &query.operation {
             Operation::Read | Operation::Write => {
                 let response = self.query(query).await?.ok_or_else(missing)?;
-                let lease = Lease::from_response(&response, query.operation == Operation::Write, &self.settings);
+                let is_write = query.operation == Operation::Write;
+                let lease = Lease::from_response(&response, is_write, self.clock.now_ms(), &self.settings);
                 Ok((vault::secret_value(&response), lease))
             }
             Operation::List => {
@@ -81,12 +92,14 @@ impl Vault {
                 Ok((vault::secret_names_value(&response), Lease::Fixed(self.settings.default_lease_duration)))
             }
             Operation::Certificate { destination } => {
-                if is_first
-                    && let Some(reused) = certificate::read_reusable_certificate(destination, &self.settings).await
-                {
-                    return Ok(reused);
+                if *may_reuse_file && let Some(reused) = self.reuse_certificate(destination).await {
+                    *may_reuse_file = !reused.is_confirmed;
+                    return Ok((reused.value, reused.lease));
                 }
-                certificate::parse_issued_certificate(&self.query(query).await?.ok_or_else(missing)?, &self.settings)
+                let response = self.query(query).await?.ok_or_else(missing)?;
+                let issued = certificate::parse_issued_certificate(&response, self.clock.now_ms(), &self.settings)?;
+                *may_reuse_file = false;
+                Ok(issued)
             }
         }
     }

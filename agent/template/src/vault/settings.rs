@@ -3,9 +3,10 @@
 use std::fmt;
 use std::time::Duration;
 
-use agent_api::{Address, TlsConfig};
+use agent_api::TlsConfig;
 use agent_compat::go::parse_bool;
 
+use super::endpoint::Endpoint;
 use crate::block::Block;
 use crate::consul::{Retry, parse_retry_block};
 
@@ -15,8 +16,10 @@ const SERVICE_ACCOUNT_TOKEN_FILE: &str = "/run/secrets/kubernetes.io/serviceacco
 /// How to reach Vault, and when to refresh secrets.
 #[derive(Clone, Debug, PartialEq)]
 pub struct VaultSettings {
-    pub(super) address: Address,
+    pub(super) endpoint: Endpoint,
     pub(super) tls: TlsConfig,
+    /// CA certificates in PEM format, or empty.
+    pub(super) ca_pem: String,
     pub(super) namespace: Option<String>,
     pub(super) user_agent: Option<String>,
     /// The Vault token, or the service account token for `login`.
@@ -64,7 +67,9 @@ impl VaultSettings {
     pub(crate) fn decode(mut block: Block) -> Result<Option<VaultSettings>, String> {
         let enabled = block.take_bool("enabled")?.unwrap_or(true);
         let address = string_setting_or_env(&mut block, "address", "VAULT_ADDR")?;
-        let (tls, https) = decode_ssl_block(block.take_block("ssl")?.unwrap_or_default())?;
+        let mut ssl = block.take_block("ssl")?.unwrap_or_default();
+        let ca_pem = string_setting_or_env(&mut ssl, "ca_cert_bytes", "VAULT_CACERT_BYTES")?.unwrap_or_default();
+        let (tls, https) = decode_ssl_block(ssl)?;
         let file = string_setting_or_env(&mut block, "vault_agent_token_file", "")?;
         let fixed = string_setting_or_env(&mut block, "token", "VAULT_TOKEN")?;
         let (token, login, renews_by_default) = match (file, fixed, decode_kubernetes_login(&mut block)?) {
@@ -77,8 +82,9 @@ impl VaultSettings {
         };
         let threshold = block.take_string("lease_renewal_threshold")?.map_or(Ok(0.9), |text| text.parse::<f64>());
         let settings = VaultSettings {
-            address: Address::default(),
+            endpoint: Endpoint::default(),
             tls,
+            ca_pem,
             namespace: string_setting_or_env(&mut block, "namespace", "VAULT_NAMESPACE")?,
             user_agent: string_setting_or_env(&mut block, "client_user_agent", "")?,
             token,
@@ -100,8 +106,8 @@ impl VaultSettings {
         drop((block.take_block("transport")?, block.take_string("grace")?));
         block.finish()?;
         let Some(address) = address.filter(|_| enabled) else { return Ok(None) };
-        let address = Address::parse(&address, https).map_err(|error| format!("vault.address: {error}"))?;
-        Ok(Some(VaultSettings { address, ..settings }))
+        let endpoint = Endpoint::parse(&address, https).map_err(|error| format!("vault.address: {error}"))?;
+        Ok(Some(VaultSettings { endpoint, ..settings }))
     }
 }
 

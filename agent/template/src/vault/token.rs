@@ -13,12 +13,12 @@ use agent_compat::{go, text};
 use agent_runtime::file_watch::FileWatch;
 use agent_runtime::telemetry::Level;
 use serde_json::Value as Json;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, MutexGuard};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::client::{Vault, VaultError};
-use super::lease::{BACKOFF, INTERVAL_MIN, positive_seconds};
+use super::lease::{BACKOFF, INTERVAL_MIN, positive_seconds, retry_delay};
 use super::settings::TokenSource;
 use crate::runner::LogCallback;
 
@@ -39,21 +39,34 @@ impl Vault {
             return Ok(self.session(login).await?.token);
         }
         let configured = self.configured_token().await.map_err(VaultError::Other)?;
-        if !self.settings.unwrap_token {
-            return Ok(configured);
-        }
-        let mut unwrapped = UNWRAPPED_TOKEN_CACHE.lock().await;
-        if let Some(token) = unwrapped.get(&configured) {
-            return Ok(token.clone());
-        }
         // Vault Agent writes a wrapping token as JSON.
         let json: Json = serde_json::from_str(&configured).unwrap_or_default();
-        let wrapping = json["token"].as_str().unwrap_or(&configured);
-        let response = self.send(Call::new("PUT", "/v1/sys/wrapping/unwrap"), wrapping).await?;
-        let missing = || VaultError::Other("the wrapped response contains no token".to_owned());
-        let token = response["auth"]["client_token"].as_str().ok_or_else(missing)?.to_owned();
-        *unwrapped = BTreeMap::from([(configured, token.clone())]);
-        Ok(token)
+        let token = json["token"].as_str().unwrap_or(&configured).to_owned();
+        if !self.settings.unwrap_token {
+            let wrapped = || VaultError::Other("the token is wrapped: set vault.unwrap_token".to_owned());
+            return if json.get("creation_path").is_some() { Err(wrapped()) } else { Ok(token) };
+        }
+        let cache = UNWRAPPED_TOKEN_CACHE.lock().await;
+        if let Some(unwrapped) = cache.get(&token) {
+            return Ok(unwrapped.clone());
+        }
+        // The task outlives this future, so that a reload cannot lose a token that Vault has already handed out.
+        let unwrapping = tokio::spawn(Vault::new(self.settings.clone()).unwrap_token(token, cache));
+        unwrapping.await.map_err(|error| VaultError::Other(error.to_string()))?
+    }
+
+    /// Asks Vault for the token inside a wrapping token, and stores it in the cache.
+    async fn unwrap_token(
+        self: Arc<Self>,
+        wrapping: String,
+        mut cache: MutexGuard<'static, BTreeMap<String, String>>,
+    ) -> Result<String, VaultError> {
+        let response = self.send(Call::new("PUT", "/v1/sys/wrapping/unwrap"), &wrapping).await?;
+        // An auth method wraps its whole response, and a sink of Vault Agent wraps only the token.
+        let token = response["auth"]["client_token"].as_str().or(response["data"]["token"].as_str());
+        let token = token.ok_or_else(|| VaultError::Other("the wrapped response contains no token".to_owned()))?;
+        *cache = BTreeMap::from([(wrapping, token.to_owned())]);
+        Ok(token.to_owned())
     }
 
     pub(super) async fn configured_token(&self) -> Result<String, String> {
@@ -103,7 +116,7 @@ impl Vault {
                 Ok(None) | Err(VaultError::Status(400, _)) => break,
                 Err(error) => {
                     failures += 1;
-                    let wait = BACKOFF.delay_after_failures(failures).unwrap_or(INTERVAL_MIN);
+                    let wait = retry_delay(&BACKOFF, failures).unwrap_or(INTERVAL_MIN);
                     report(Level::Warn, &format!("could not renew the Vault token: {error} (retrying in {wait:?})"));
                     wait
                 }

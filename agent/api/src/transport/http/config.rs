@@ -103,8 +103,8 @@ pub struct TlsConfig {
 }
 
 impl TlsConfig {
-    /// Builds the TLS connector from the certificate files. Performs blocking I/O.
-    pub(super) fn connector(&self) -> Result<TlsConnector, String> {
+    /// Builds the TLS connector from the certificate files and the CA certificates in `ca_pem`. Performs blocking I/O.
+    pub(super) fn connector(&self, ca_pem: &str) -> Result<TlsConnector, String> {
         let identity = match (self.client_cert.is_empty(), self.client_key.is_empty()) {
             (true, true) => None,
             (false, false) => {
@@ -112,13 +112,22 @@ impl TlsConfig {
             }
             (true, false) | (false, true) => return Err("both client cert and client key must be provided".to_owned()),
         };
-        let connector = TrustedRoots::read(&self.ca_file, &self.ca_path)
-            .map_err(|error| error.to_string())?
-            .map_or_else(TlsConnector::default, TlsConnector::trusting);
+        let connector = self.trusted_roots(ca_pem)?.map_or_else(TlsConnector::default, TlsConnector::trusting);
         Ok(match identity {
             None => connector,
             Some(identity) => connector.with_client_certificate(identity),
         })
+    }
+
+    fn trusted_roots(&self, ca_pem: &str) -> Result<Option<TrustedRoots>, String> {
+        if ca_pem.is_empty() || !self.ca_file.is_empty() {
+            return TrustedRoots::read(&self.ca_file, &self.ca_path).map_err(|error| error.to_string());
+        }
+        let mut roots = TrustedRoots::none();
+        if !ca_pem.contains("-----BEGIN CERTIFICATE-----") || roots.add_pem(ca_pem).is_err() {
+            return Err("the inline CA certificate is invalid: give its content in PEM format".to_owned());
+        }
+        Ok(Some(roots))
     }
 
     pub(super) fn options(&self) -> TlsOptions {

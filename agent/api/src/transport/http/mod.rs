@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use agent_compat::go;
 use agent_runtime::env::{BoxFuture, Stream};
-use agent_tls::{HandshakeError, handshake};
+use agent_tls::proxy::ProxySettings;
+use agent_tls::{HandshakeError, HostPort, handshake};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -45,6 +46,7 @@ pub struct HttpTransport {
     config: Config,
     tls: Option<Arc<ClientConfig>>,
     headers: HeaderMap,
+    proxy: ProxySettings,
 }
 
 impl Transport for HttpTransport {
@@ -59,8 +61,17 @@ impl HttpTransport {
     /// # Errors
     /// [`Error::Config`] for an unusable certificate or key file, even without HTTPS.
     pub async fn new(config: Config) -> Result<Self, Error> {
-        let files = config.tls.clone();
-        let connector = tokio::task::spawn_blocking(move || files.connector()).await;
+        Self::with_ca_pem(config, "").await
+    }
+
+    /// Creates the transport as [`HttpTransport::new`] does, and trusts the CA certificates in `ca_pem` unless it is
+    /// empty. They take precedence over `ca_path`, but not over `ca_file`.
+    ///
+    /// # Errors
+    /// As [`HttpTransport::new`], or `ca_pem` contains no valid certificate.
+    pub async fn with_ca_pem(config: Config, ca_pem: &str) -> Result<Self, Error> {
+        let (files, ca_pem) = (config.tls.clone(), ca_pem.to_owned());
+        let connector = tokio::task::spawn_blocking(move || files.connector(&ca_pem)).await;
         let connector = connector.unwrap_or_else(|error| Err(error.to_string())).map_err(Error::Config)?;
         let tls = match config.address.https {
             true => Some(Arc::new(
@@ -68,7 +79,14 @@ impl HttpTransport {
             )),
             false => None,
         };
-        Ok(HttpTransport { config, tls, headers: HeaderMap::new() })
+        Ok(HttpTransport { config, tls, headers: HeaderMap::new(), proxy: ProxySettings::default() })
+    }
+
+    /// Sends HTTPS requests through the proxy in `HTTPS_PROXY`, unless `NO_PROXY` lists the host. As in Go, `localhost`
+    /// and loopback addresses are always reached directly.
+    #[must_use]
+    pub fn with_proxy_from_env(self) -> Self {
+        HttpTransport { proxy: ProxySettings::from_env(), ..self }
     }
 
     /// Sets a header in every request. `name` must be lowercase. The value never appears in error messages.
@@ -184,12 +202,13 @@ impl HttpTransport {
             };
         }
         let address = self.config.address.dial_target();
-        let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
-        let addresses = agent_runtime::resolver::resolve_address(&address).await;
-        let addresses = addresses.map_err(|_| failed(format!("tcp: lookup {host}: no such host")))?;
-        let stream = TcpStream::connect(&addresses[..]).await;
-        let stream = stream.map_err(|error| failed(format!("tcp {address}: connect: {}", go::io_error(&error))))?;
-        let Some(tls) = &self.tls else { return Ok(Box::new(stream)) };
+        let Some(tls) = &self.tls else { return dial_tcp(&address).await.map_err(failed) };
+        let stream = match self.open_tunnel(&address).await {
+            Ok(Some(stream)) => stream,
+            Ok(None) => dial_tcp(&address).await.map_err(failed)?,
+            Err(cause) => return Err(Error::Connect(format!("{context}: proxyconnect tcp: {cause}"))),
+        };
+        let host = host_of(&address);
         match handshake(Arc::clone(tls), stream, host.trim_matches(['[', ']']), &self.config.tls.options()).await {
             Ok(session) => Ok(Box::new(session)),
             Err(HandshakeError::NotTls) => {
@@ -198,6 +217,31 @@ impl HttpTransport {
             Err(error) => Err(Error::Transport(format!("{context}: {error}"))),
         }
     }
+
+    /// Opens a tunnel to `address` through the proxy. Returns `None` if the connection must be direct.
+    async fn open_tunnel(&self, address: &str) -> Result<Option<Box<dyn Stream>>, String> {
+        let Some(target) = HostPort::parse(address, 443).filter(|target| !is_loopback(target)) else { return Ok(None) };
+        let Some(proxy) = self.proxy.proxy_for(&target).map_err(|error| error.to_string())? else { return Ok(None) };
+        let mut stream = dial_tcp(&proxy.address.to_string()).await.map_err(|cause| format!("dial {cause}"))?;
+        proxy.request_tunnel(&mut stream, &target).await.map_err(|error| error.to_string())?;
+        Ok(Some(stream))
+    }
+}
+
+fn is_loopback(target: &HostPort) -> bool {
+    target.ip().map_or_else(|| target.host.to_str() == "localhost", |ip| ip.to_canonical().is_loopback())
+}
+
+fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host)
+}
+
+/// Connects to `HOST:PORT`. The error message continues Go's "dial".
+async fn dial_tcp(address: &str) -> Result<Box<dyn Stream>, String> {
+    let addresses = agent_runtime::resolver::resolve_address(address).await;
+    let addresses = addresses.map_err(|_| format!("tcp: lookup {}: no such host", host_of(address)))?;
+    let stream = TcpStream::connect(&addresses[..]).await;
+    Ok(Box::new(stream.map_err(|error| format!("tcp {address}: connect: {}", go::io_error(&error)))?))
 }
 
 /// Sends a request and waits for the response headers. `wait` is the wait time of a blocking query.
