@@ -2,7 +2,13 @@
 
 import os
 
-from engine import PROJECT, check_container_health, check_image, check_registration, load_images
+from engine import (
+    PROJECT,
+    check_container_health,
+    check_image,
+    check_registration,
+    load_images,
+)
 from lab import AGENT, http, passed, run, start, until
 
 

@@ -3,7 +3,13 @@
 import os
 import subprocess
 
-from engine import SOCKET, check_container_health, check_image, check_registration, load_images
+from engine import (
+    SOCKET,
+    check_container_health,
+    check_image,
+    check_registration,
+    load_images,
+)
 from lab import start, write
 
 # Podman's API has no setting for a parent control group. Without control groups, it cannot pause a container.
