@@ -119,10 +119,7 @@ fn fetch_certificates(config: &Config) -> Result<Handshake> {
     modern.or_else(|error| {
         let hellos = [legacy::tls_1_2_hello(&name), legacy::tls_1_0_hello()];
         let legacy = hellos.iter().find_map(|hello| legacy::handshake(&mut connect(config).ok()?, hello).ok());
-        legacy.ok_or_else(|| match config.starttls {
-            Some(_) => error.context("the TLS handshake failed"),
-            None => error.context("the TLS handshake failed (if the server starts in plain text, set starttls)"),
-        })
+        legacy.ok_or_else(|| error.context("the TLS handshake failed"))
     })
 }
 

@@ -55,7 +55,7 @@ fn tls_error(error: &io::Error) -> Option<&Error> {
 pub fn describe(error: &io::Error) -> String {
     use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
     match (error.kind(), tls_error(error)) {
-        (_, Some(Error::InvalidMessage(_))) => "the server's response is not valid TLS".to_owned(),
+        (_, Some(Error::InvalidMessage(_))) => "the response is not TLS; check the port and starttls".to_owned(),
         (BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof, _) => {
             "the server closed the connection".to_owned()
         }
