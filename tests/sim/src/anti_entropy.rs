@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use crate::agents::hosts::SharedEnvironment;
+use crate::agents::net::NetworkConditions;
 use crate::federation::api::{AGENT_TOKEN, Api, ROOT_TOKEN};
 use crate::federation::driver::{self, Driver, STEP_MS};
 use crate::federation::host::{Address, Host};
@@ -25,6 +26,12 @@ use crate::world::Report;
 
 /// The time limit for the catalog to match. It covers the retry of a failed sync, but not the periodic full sync.
 const CONVERGENCE_TIME_LIMIT: Duration = Duration::from_secs(40);
+
+/// The time limit after the start of a client agent in a healthy cluster. Only the agent's first sync can meet it.
+const FIRST_SYNC_TIME_LIMIT: Duration = Duration::from_secs(1);
+
+/// A network whose delays span several simulation steps, so that concurrent requests finish in any order.
+const UNEVEN_NETWORK: NetworkConditions = NetworkConditions { delay_us_max: 40_000, ..NetworkConditions::RELIABLE };
 
 const COMPARISON_INTERVAL: Duration = Duration::from_millis(250);
 const EPISODES: usize = 4;
@@ -73,7 +80,11 @@ pub fn run(seed: u64, bug: Option<Bug>) -> Report {
     let (ground, random, users) = driver::create_environment(seed);
     let servers = (0..if seed.is_multiple_of(2) { 1 } else { 3 }).map(Node::Server).collect();
     let mut world = Datacenter { ground, random, users, servers, hosts: Vec::new() };
-    let verdict = world.install(seed % 5 != 4, bug).and_then(|()| (0..EPISODES).try_for_each(|_| world.play_episode()));
+    let verdict = world.install(seed % 5 != 4, bug).and_then(|()| {
+        CLIENTS.into_iter().try_for_each(|client| world.restart_with_other_files(client))?;
+        world.ground.net.set_conditions(UNEVEN_NETWORK);
+        (0..EPISODES).try_for_each(|_| world.play_episode())
+    });
     world.hosts.iter_mut().for_each(|host| host.cut_power(&world.ground));
     Report {
         digest: world.ground.trace.digest(),
@@ -101,6 +112,13 @@ impl Datacenter {
             self.request(Node::Server(0), ROOT_TOKEN, "PUT acl/token", token.to_string())?;
         }
         self.recover()
+    }
+
+    fn restart_with_other_files(&mut self, client: Node) -> Result<(), String> {
+        self.switch_off_and_edit_files(client);
+        self.boot(client);
+        self.run_for(FIRST_SYNC_TIME_LIMIT)?;
+        self.wait_for_matching_catalog(Duration::ZERO)
     }
 
     fn play_episode(&mut self) -> Result<(), String> {
@@ -182,9 +200,13 @@ impl Datacenter {
         for node in self.nodes() {
             self.request(node, ROOT_TOKEN, "GET catalog/nodes?consistent", "")?;
         }
+        self.wait_for_matching_catalog(CONVERGENCE_TIME_LIMIT)
+    }
+
+    fn wait_for_matching_catalog(&mut self, limit: Duration) -> Result<(), String> {
         let mut waited = Duration::ZERO;
         while let Some(difference) = self.hosts.iter().find_map(|host| self.difference_from_catalog(host)) {
-            if waited >= CONVERGENCE_TIME_LIMIT {
+            if waited >= limit {
                 return Err(format!("convergence: {difference}"));
             }
             self.run_for(COMPARISON_INTERVAL)?;
@@ -197,7 +219,7 @@ impl Datacenter {
     /// Describes how some server's catalog differs from the local state of a running host.
     fn difference_from_catalog(&self, host: &Host<Node>) -> Option<String> {
         let view = host.life.as_ref().and_then(|life| life.with_agent(|agent| agent.local().view()));
-        let view = view.expect("the agent has just answered a request");
+        let view = view.expect("every agent has started");
         let local = describe_records(
             view.services.values().map(|local| &local.service),
             view.checks.values().map(|local| &local.check),
