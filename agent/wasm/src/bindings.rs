@@ -34,3 +34,4 @@ wasmtime::component::bindgen!({
 });
 
 pub use lictor::plugin::{catalog, delivery, device, icmp, logging, serial, state, system, udp, unix};
+pub use lictor::plugin::{gateway, key_derivation};

@@ -9,6 +9,7 @@ use std::path::Path;
 
 use wasmtime_wasi::{FsPerms, WasiCtxBuilder};
 
+use crate::capability::describe_io_error;
 use crate::{DirectoryGrant, Failure, FailureKind};
 
 /// The maximum number of devices that one run opens through sysfs device lists. Each device takes a file descriptor.
@@ -25,6 +26,7 @@ pub(crate) fn open(mut wasi: WasiCtxBuilder, directories: &[DirectoryGrant]) -> 
         }
         wasi.preopened_dir(host, guest, FsPerms::ReadOnly).map_err(|error| {
             let (path, cause) = (host.display(), error.root_cause());
+            let cause = cause.downcast_ref().map_or_else(|| cause.to_string(), describe_io_error);
             FailureKind::NotStarted(format!("could not open {path}, which is listed in allow.directories: {cause}"))
         })?;
         for entry in devices.into_iter().flatten().flatten().flatten().take(devices_left) {

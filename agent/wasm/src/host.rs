@@ -77,7 +77,7 @@ pub enum Target {
     Aarch64,
     /// 64-bit x86, Linux.
     X86_64,
-    /// Interpreted bytecode that runs on any 64-bit CPU, about 10 times slower than native code.
+    /// Interpreted bytecode that runs on any 64-bit CPU, 10 to 50 times slower than native code.
     Portable,
 }
 

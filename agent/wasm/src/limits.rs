@@ -9,7 +9,7 @@ use agent_runtime::fair_queue::{FairQueue, GrowError, Permit};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use wasmtime::ResourceLimiter;
+use wasmtime::{Engine, ResourceLimiter};
 
 /// The resource limits of one run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,6 +18,8 @@ pub struct Limits {
     pub memory_bytes: u64,
     /// The CPU time, excluding waits, enforced to within about 10 ms. Defaults to 100 ms; ranges from 1 ms to 1 minute.
     pub cpu: Duration,
+    /// The limit that replaces `cpu` for portable code, which is interpreted. Defaults to 2 s; has the range of `cpu`.
+    pub portable_cpu: Duration,
     /// The wall time, including waits. Defaults to 10 s; ranges from 10 ms to 1 hour.
     pub wall: Duration,
     /// The size of a check's output, in bytes. Longer output is truncated at a character boundary. Defaults to 4 KiB;
@@ -35,6 +37,7 @@ impl Default for Limits {
         Limits {
             memory_bytes: 16 << 20,
             cpu: Duration::from_millis(100),
+            portable_cpu: Duration::from_secs(2),
             wall: Duration::from_secs(10),
             output_bytes: 4 << 10,
             files_bytes: 1 << 20,
@@ -46,11 +49,11 @@ impl Default for Limits {
 impl Limits {
     /// Checks that every limit is within its range. The error names the limit and its range. Runs do not check again.
     pub fn check(&self) -> Result<(), String> {
-        let Limits { memory_bytes, cpu, wall, output_bytes, files_bytes, sockets } = self;
+        let Limits { memory_bytes, cpu, portable_cpu, wall, output_bytes, files_bytes, sockets } = self;
         let within = |ok: bool, text: &str| if ok { Ok(()) } else { Err(text.to_owned()) };
         within((64 << 10..=1 << 30).contains(memory_bytes), "limits.memory must be between 64 KiB and 1 GiB")?;
         within(
-            (Duration::from_millis(1)..=Duration::from_secs(60)).contains(cpu),
+            [cpu, portable_cpu].iter().all(|cpu| (Duration::from_millis(1)..=Duration::from_secs(60)).contains(*cpu)),
             "limits.cpu must be between 1 ms and 1 minute, such as \"100ms\"",
         )?;
         within(
@@ -60,6 +63,11 @@ impl Limits {
         within(*output_bytes <= 1 << 20, "limits.output must be at most 1 MiB")?;
         within(*files_bytes <= 64 << 20, "limits.files must be at most 64 MiB")?;
         within(*sockets <= 256, "limits.sockets must be at most 256")
+    }
+
+    /// Returns these limits with the `cpu` that applies to the code of `engine`.
+    pub(crate) fn for_engine(&self, engine: &Engine) -> Limits {
+        Limits { cpu: if engine.is_pulley() { self.portable_cpu } else { self.cpu }, ..self.clone() }
     }
 }
 

@@ -123,6 +123,7 @@ fn is_import_provided(name: &str, renders: bool) -> bool {
         Some("catalog") => renders,
         Some("delivery") => !renders,
         Some("device" | "icmp" | "serial" | "unix" | "udp" | "state" | "system") => !renders,
+        Some("gateway" | "key-derivation") => !renders,
         // These interfaces appear as imports only because another interface `use`s their types. Types need no host
         // support.
         Some("about" | "check" | "renderer" | "notifier" | "discoverer") => true,
@@ -165,6 +166,7 @@ async fn run_describe(
     let limits = Limits {
         memory_bytes: 128 << 20,
         cpu: Duration::from_secs(5),
+        portable_cpu: Duration::from_secs(5),
         wall: Duration::from_secs(20),
         sockets: 0,
         ..Limits::default()

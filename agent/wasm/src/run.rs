@@ -73,6 +73,8 @@ impl Run {
     pub(crate) async fn prepare(start: RunParams<'_>) -> Result<Run, Failure> {
         let RunParams { shared, engine, digest, plugin, subject, grants, limits, catalog, initial_bytes } = start;
         let (denials, job) = (Arc::new(Denials::default()), format!("{plugin}/{subject}"));
+        let capabilities = Capabilities::new(job.as_str().into());
+        let limits = &limits.for_engine(engine);
         let meter =
             MemoryMeter::acquire(shared.budget.clone(), denials.clone(), job, initial_bytes, limits.memory_bytes).await;
         let started = Instant::now();
@@ -102,7 +104,7 @@ impl Run {
             grants,
             lookup,
             names,
-            capabilities: Capabilities::default(),
+            capabilities,
             lines: lines.clone(),
             catalog,
             reads: BTreeSet::new(),

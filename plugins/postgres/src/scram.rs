@@ -4,7 +4,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hmac::{Hmac, Mac};
-use lictor_plugin::{Context, Result, bail};
+use lictor_plugin::{Context, Result, bail, key_derivation};
 use sha2::{Digest, Sha256};
 
 /// The maximum iteration count. The server chooses the count, and each iteration costs CPU time. PostgreSQL's default
@@ -44,7 +44,7 @@ impl Exchange {
         if !(1..=ITERATION_COUNT_MAX).contains(&rounds) {
             bail!("the server's SCRAM iteration count of {rounds} is not supported");
         }
-        let salted = pbkdf2_block(password.as_bytes(), &salt, rounds);
+        let salted = key_derivation::pbkdf2_sha256(password.as_bytes(), &salt, rounds)?;
         let client_key = hmac(&salted, b"Client Key");
         let last = format!("c=biws,r={nonce}");
         let signed = format!("n=,r={},{challenge},{last}", self.nonce);
@@ -60,33 +60,9 @@ fn hmac(key: &[u8], message: &[u8]) -> [u8; 32] {
     mac.chain_update(message).finalize().into_bytes().into()
 }
 
-/// Computes one block of PBKDF2 with HMAC-SHA-256.
-fn pbkdf2_block(password: &[u8], salt: &[u8], rounds: u32) -> [u8; 32] {
-    let keyed = Hmac::<Sha256>::new_from_slice(password).expect("HMAC takes keys of any length");
-    let mut last: [u8; 32] = keyed.clone().chain_update(salt).chain_update([0, 0, 0, 1]).finalize().into_bytes().into();
-    let mut sum = last;
-    for _ in 1..rounds {
-        last = keyed.clone().chain_update(last).finalize().into_bytes().into();
-        sum.iter_mut().zip(last).for_each(|(sum, last)| *sum ^= last);
-    }
-    sum
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// Checks key derivation against the example from RFC 7677. Unlike PostgreSQL's messages, the example includes the
-    /// user name, but the derived key is the same.
-    #[test]
-    fn key_derivation_matches_the_rfc_7677_example() {
-        let salt = STANDARD.decode("W22ZaJ0SNY7soEsUEjb6gQ==").expect("base64");
-        let salted = pbkdf2_block(b"pencil", &salt, 4096);
-        let auth = "n=user,r=rOprNGfwEbeRWgbNEkqO,r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096,\
-                    c=biws,r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0";
-        let server = hmac(&hmac(&salted, b"Server Key"), auth.as_bytes());
-        assert_eq!(STANDARD.encode(server), "6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=");
-    }
 
     #[test]
     fn invalid_or_too_expensive_challenges_are_rejected() {

@@ -5,6 +5,8 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::Path;
 
+use crate::explain::without_error_number;
+
 /// Whether `allow.directories` contains this path or one of its parents.
 pub fn is_granted(path: impl AsRef<Path>) -> bool {
     wasip2::filesystem::preopens::get_directories().iter().any(|(_, granted)| path.as_ref().starts_with(granted))
@@ -47,5 +49,5 @@ fn explain(path: &Path, error: &io::Error) -> io::Error {
         let message = format!("{shown} is outside the granted directories: add its directory to allow.directories");
         return io::Error::new(io::ErrorKind::PermissionDenied, message);
     }
-    io::Error::new(error.kind(), format!("could not read {shown}: {error}"))
+    io::Error::new(error.kind(), format!("could not read {shown}: {}", without_error_number(error)))
 }

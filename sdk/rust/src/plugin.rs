@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use crate::bindings::about::exports::lictor::plugin::about;
 use crate::bindings::check::exports::lictor::plugin::check;
 use crate::bindings::renderer::exports::lictor::plugin::renderer;
-use crate::{Context, Outcome, Result};
+use crate::{Context, Outcome, Result, explain};
 
 /// The permissions that a plugin requests, as text for the operator. Requesting a permission does not grant it.
 #[derive(Clone, Debug, Default)]
@@ -68,7 +68,7 @@ pub fn describe(name: &str, version: &str, summary: &str, schema: &str, wants: W
 /// Runs a check. An error becomes a critical outcome whose output includes all its causes.
 pub fn run_check<C: DeserializeOwned>(config: &str, run: impl FnOnce(C) -> Result<Outcome>) -> check::Outcome {
     let outcome = read_config(config).and_then(run);
-    outcome.unwrap_or_else(|error| Outcome::critical(format!("{error:#}"))).into_wit()
+    outcome.unwrap_or_else(|error| Outcome::critical(explain(&error))).into_wit()
 }
 
 /// Runs a renderer with its decoded config.
@@ -81,7 +81,7 @@ pub fn run_renderer<C: DeserializeOwned>(
 ) -> Result<Vec<renderer::File>, String> {
     let renderer::Request { config, template, node, datacenter } = request;
     let files = read_config(&config).and_then(|config| render(config, Rendering { template, node, datacenter }));
-    let files = files.map_err(|error| format!("{error:#}"))?;
+    let files = files.map_err(|error| explain(&error))?;
     Ok(files.into_iter().map(|File { path, content }| renderer::File { path, content }).collect())
 }
 
@@ -90,7 +90,7 @@ pub fn run_renderer<C: DeserializeOwned>(
 /// # Errors
 /// The config cannot be decoded, or `run` failed. The message includes all causes.
 pub fn run_with<C: DeserializeOwned, T>(config: &str, run: impl FnOnce(C) -> Result<T>) -> Result<T, String> {
-    read_config(config).and_then(run).map_err(|error| format!("{error:#}"))
+    read_config(config).and_then(run).map_err(|error| explain(&error))
 }
 
 fn read_config<C: DeserializeOwned>(config: &str) -> Result<C> {

@@ -258,6 +258,7 @@ fn parse_limits(block: &Value) -> Result<Limits, SettingsError> {
     let limits = Limits {
         memory_bytes: size("memory", default.memory_bytes)?,
         cpu: time("cpu", default.cpu)?,
+        portable_cpu: time("cpu", default.portable_cpu)?,
         wall: time("wall", default.wall)?,
         output_bytes: size("output", default.output_bytes)?,
         files_bytes: size("files", default.files_bytes)?,

@@ -4,6 +4,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use wasmtime::component::Resource;
 
+use super::gateway;
 use super::serial::Port;
 use super::{Reply, os_failure, with_timeout_ms};
 use crate::bindings::device::{self, Failure};
@@ -17,6 +18,7 @@ const READ_BYTES_MAX: u32 = 64 << 10;
 pub struct Channel(pub(super) Stream);
 
 pub(super) enum Stream {
+    Gateway(gateway::Connection),
     Serial(Port),
     Unix(UnixStream),
 }
@@ -29,6 +31,7 @@ impl device::HostChannel for RunState {
         let mut buffer = vec![0; max_bytes.min(READ_BYTES_MAX) as usize];
         let read = with_timeout_ms(timeout_ms, async {
             let read = match stream {
+                Stream::Gateway(connection) => connection.read(&mut buffer).await,
                 Stream::Serial(port) => port.read(&mut buffer).await,
                 Stream::Unix(socket) => socket.read(&mut buffer).await,
             };
@@ -44,6 +47,7 @@ impl device::HostChannel for RunState {
         let Channel(stream) = self.table.get_mut(&channel)?;
         let written = with_timeout_ms(timeout_ms, async {
             let written = match stream {
+                Stream::Gateway(connection) => connection.write_all(&bytes).await,
                 Stream::Serial(port) => port.write_all(&bytes).await,
                 Stream::Unix(socket) => socket.write_all(&bytes).await,
             };

@@ -1,13 +1,79 @@
-//! Process-wide locks by key, granted in the order of arrival.
+//! Turns on devices that serve one user at a time. The queues are process-wide, and keep the order of arrival.
+//!
+//! A check of a dead device occupies its bus until its timeout. A job whose last turn stalled in this way must first
+//! pass a second queue, which admits one such job at a time. Other jobs therefore wait for at most one of them, however
+//! many devices are dead.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::Instant;
 
-/// A guard that releases its lock when dropped.
-pub(super) type Guard = tokio::sync::OwnedMutexGuard<()>;
+/// The time without input after which a turn counts as stalled. It is just below the usual timeout of one second.
+const STALL_THRESHOLD: Duration = Duration::from_millis(900);
 
+/// The maximum size of [`STALLED_JOBS`].
+const STALLED_JOBS_MAX: usize = 4096;
+
+/// The jobs whose last turn stalled.
+static STALLED_JOBS: Mutex<BTreeSet<Arc<str>>> = Mutex::new(BTreeSet::new());
+
+/// The queues of one kind of device, by the key that identifies a device.
+pub(super) struct Turns<K> {
+    all: Locks<K>,
+    stalled: Locks<K>,
+}
+
+impl<K: Copy + Ord> Turns<K> {
+    pub(super) const fn new() -> Turns<K> {
+        Turns { all: Locks::new(), stalled: Locks::new() }
+    }
+
+    /// Waits for a turn on a device. `job` identifies the runs of one check, notifier or discoverer.
+    pub(super) async fn wait(&self, key: K, job: Arc<str>) -> Turn {
+        let stalled_last_time = STALLED_JOBS.lock().contains(&job);
+        let admission = if stalled_last_time { Some(self.stalled.lock(key).await) } else { None };
+        let device = self.all.lock(key).await;
+        Turn { job, last_input: Instant::now(), has_stalled: false, _device: device, _admission: admission }
+    }
+}
+
+/// The exclusive use of a device, until the turn is dropped.
+pub(super) struct Turn {
+    job: Arc<str>,
+    last_input: Instant,
+    has_stalled: bool,
+    _device: OwnedMutexGuard<()>,
+    _admission: Option<OwnedMutexGuard<()>>,
+}
+
+impl Turn {
+    /// Records that the device has sent something.
+    pub(super) fn record_input(&mut self) {
+        self.has_stalled |= self.last_input.elapsed() >= STALL_THRESHOLD;
+        self.last_input = Instant::now();
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        let mut jobs = STALLED_JOBS.lock();
+        if self.has_stalled || self.last_input.elapsed() >= STALL_THRESHOLD {
+            // Start over if the set is full, because it also holds the jobs of removed checks.
+            if jobs.len() == STALLED_JOBS_MAX {
+                jobs.clear();
+            }
+            jobs.insert(self.job.clone());
+        } else {
+            jobs.remove(&self.job);
+        }
+    }
+}
+
+/// Locks by key, granted in the order of arrival.
 pub(super) struct Locks<K>(Mutex<BTreeMap<K, Weak<tokio::sync::Mutex<()>>>>);
 
 impl<K: Ord> Locks<K> {
@@ -15,7 +81,7 @@ impl<K: Ord> Locks<K> {
         Locks(Mutex::new(BTreeMap::new()))
     }
 
-    pub(super) async fn lock(&self, key: K) -> Guard {
+    pub(super) async fn lock(&self, key: K) -> OwnedMutexGuard<()> {
         self.mutex(key).lock_owned().await
     }
 
@@ -27,5 +93,49 @@ impl<K: Ord> Locks<K> {
             locks.insert(key, Arc::downgrade(&lock));
             lock
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(3);
+
+    /// Takes a turn in which the device is silent for `silence`, and returns how long the job waited.
+    async fn take_turn(turns: &Turns<u8>, job: &str, silence: Duration) -> Duration {
+        let arrived = Instant::now();
+        let _turn = turns.wait(0, job.into()).await;
+        let waited = arrived.elapsed();
+        tokio::time::sleep(silence).await;
+        waited
+    }
+
+    /// Returns how long `job` waits if it arrives after three jobs whose devices are dead.
+    async fn wait_behind_dead_devices(turns: &Turns<u8>, job: &str) -> Duration {
+        let dead = |job| take_turn(turns, job, TIMEOUT);
+        tokio::join!(biased; dead("a"), dead("b"), dead("c"), take_turn(turns, job, Duration::ZERO)).3
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_job_waits_for_only_one_of_the_jobs_that_stalled_last_time() {
+        let turns = Turns::new();
+        assert_eq!(wait_behind_dead_devices(&turns, "healthy").await, 3 * TIMEOUT);
+        assert_eq!(wait_behind_dead_devices(&turns, "healthy").await, TIMEOUT);
+
+        take_turn(&turns, "healthy", TIMEOUT).await;
+        assert_eq!(wait_behind_dead_devices(&turns, "healthy").await, 3 * TIMEOUT);
+        assert_eq!(wait_behind_dead_devices(&turns, "healthy").await, TIMEOUT, "after one good turn");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_turn_with_regular_input_does_not_count_as_stalled() {
+        let mut turn = Turns::new().wait(0, "many values".into()).await;
+        for _ in 0..20 {
+            tokio::time::advance(STALL_THRESHOLD / 2).await;
+            turn.record_input();
+        }
+        drop(turn);
+        assert!(!STALLED_JOBS.lock().contains("many values"));
     }
 }

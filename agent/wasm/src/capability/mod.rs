@@ -5,21 +5,26 @@
 pub(crate) mod channel;
 mod delivery;
 mod exclusive;
+mod gateway;
 pub(crate) mod icmp;
+mod key_derivation;
 pub(crate) mod saved_state;
 mod serial;
 mod system;
 pub(crate) mod udp;
 
 use std::fmt::Display;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
+use agent_compat::go::io_error;
 use agent_core::plugin::notification::Retry;
 use wasmtime::component::{HasSelf, Linker, Resource};
 
 use crate::bindings::{self, device::Failure};
+use crate::grants::canonical_host;
 use crate::lines::sanitize_line;
 use crate::sockets::{ADDRESSES_MAX, DNS_LOOKUPS_MAX};
 use crate::state::RunState;
@@ -30,6 +35,8 @@ type Reply<T> = wasmtime::Result<Result<T, Failure>>;
 /// The per-run data of the capabilities.
 #[derive(Default)]
 pub(crate) struct Capabilities {
+    /// The name that the runs of one check, notifier or discoverer share.
+    job: Arc<str>,
     /// The state that the next run receives if this run returns normally.
     pub(crate) state: Vec<u8>,
     /// When to retry if this run of a notifier returns an error.
@@ -38,9 +45,17 @@ pub(crate) struct Capabilities {
     datagrams_sent: u32,
 }
 
+impl Capabilities {
+    pub(crate) fn new(job: Arc<str>) -> Capabilities {
+        Capabilities { job, ..Capabilities::default() }
+    }
+}
+
 pub(crate) fn link(linker: &mut Linker<RunState>) -> wasmtime::Result<()> {
     bindings::delivery::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::device::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
+    bindings::gateway::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
+    bindings::key_derivation::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::icmp::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::serial::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::unix::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
@@ -96,6 +111,24 @@ impl RunState {
         }
     }
 
+    /// Resolves `HOST:PORT`, and returns those of its addresses that `allow.network` grants. There is at least one.
+    /// `action`, such as `send to`, describes the operation in a denial.
+    async fn resolve_granted(&mut self, address: &str, action: &str) -> Result<Vec<SocketAddr>, Failure> {
+        let parsed = address.rsplit_once(':').and_then(|(host, port)| Some((canonical_host(host), port.parse().ok()?)));
+        let Some((host, port)) = parsed else {
+            return Err(Failure::Failed(format!("{address:?} is not an address of the form HOST:PORT")));
+        };
+        let denied = |what: &str| format!("was not allowed to {action} {address}: add {what:?} to allow.network");
+        if !self.grants.network_allows_lookup(&host) {
+            return Err(self.deny(denied(address)));
+        }
+        let mut addresses: Vec<_> =
+            self.resolve(&host).await?.into_iter().map(|ip| SocketAddr::new(ip, port)).collect();
+        let first = addresses[0];
+        addresses.retain(|to| self.grants.network_allows_resolved(&host, *to));
+        if addresses.is_empty() { Err(self.deny(denied(&first.to_string()))) } else { Ok(addresses) }
+    }
+
     /// Adds an opened resource to the run's resource table, and returns its handle for the guest.
     fn register_resource<T: Send + 'static>(&mut self, opened: Result<T, Failure>) -> Reply<Resource<T>> {
         match opened {
@@ -107,7 +140,12 @@ impl RunState {
 
 /// Returns a closure for `map_err` that converts an operating system error to a failure of `operation`.
 fn os_failure<E: Into<std::io::Error>>(operation: impl Display) -> impl FnOnce(E) -> Failure {
-    move |error| Failure::Failed(format!("{operation}: {}", error.into()))
+    move |error| Failure::Failed(format!("{operation}: {}", describe_io_error(&error.into())))
+}
+
+/// Formats an error. An operating system error loses its number, which means nothing to an operator.
+pub(crate) fn describe_io_error(error: &std::io::Error) -> String {
+    if error.raw_os_error().is_some() { io_error(error) } else { error.to_string() }
 }
 
 async fn with_timeout_ms<T>(

@@ -7,6 +7,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::fs::{FlockOperation, Mode, OFlags};
@@ -17,7 +18,7 @@ use tokio::io::unix::AsyncFd;
 use wasmtime::component::Resource;
 
 use super::channel::{Channel, Stream};
-use super::exclusive::{Guard, Locks};
+use super::exclusive::{Turn, Turns};
 use super::{Reply, os_failure, with_timeout_ms};
 use crate::bindings::device::Failure;
 use crate::bindings::serial::{self, Parity, Settings};
@@ -26,7 +27,7 @@ use crate::state::RunState;
 /// How often to check whether another process has released the port.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-static BUS_LOCKS: Locks<u64> = Locks::new();
+static BUS_TURNS: Turns<u64> = Turns::new();
 
 impl serial::Host for RunState {
     async fn open(&mut self, path: String, settings: Settings, timeout_ms: u32) -> Reply<Resource<Channel>> {
@@ -43,7 +44,9 @@ async fn open(run: &mut RunState, path: &str, settings: Settings, timeout_ms: u3
         return Err(Failure::Failed(message.to_owned()));
     }
     run.consume_socket_quota()?;
-    let opened = async { Port::open(granted, settings).await.map_err(os_failure(format!("could not open {path}"))) };
+    let job = run.capabilities.job.clone();
+    let opened =
+        async { Port::open(granted, settings, job).await.map_err(os_failure(format!("could not open {path}"))) };
     match with_timeout_ms(timeout_ms, opened).await {
         Ok(port) => Ok(Channel(Stream::Serial(port))),
         Err(Failure::TimedOut) => Err(Failure::Failed(format!(
@@ -54,24 +57,24 @@ async fn open(run: &mut RunState, path: &str, settings: Settings, timeout_ms: u3
 }
 
 /// An open port. The descriptor is `None` only while the port is being dropped.
-pub(super) struct Port(Option<(AsyncFd<OwnedFd>, Guard)>);
+pub(super) struct Port(Option<(AsyncFd<OwnedFd>, Turn)>);
 
 impl Port {
-    async fn open(path: PathBuf, settings: Settings) -> io::Result<Port> {
+    async fn open(path: PathBuf, settings: Settings, job: Arc<str>) -> io::Result<Port> {
         let metadata = tokio::fs::metadata(&path).await?;
         if !metadata.file_type().is_char_device() {
             return Err(not_a_serial_port_error());
         }
-        let mut guard = BUS_LOCKS.lock(metadata.rdev()).await;
+        let mut turn = BUS_TURNS.wait(metadata.rdev(), job).await;
         loop {
-            // USB drivers block while they open a port. The bus lock's guard moves to the blocking thread, so that a
-            // stuck driver holds at most one thread.
+            // USB drivers block while they open a port. The turn moves to the blocking thread, so that a stuck driver
+            // holds at most one thread.
             let path = path.clone();
-            let opened = tokio::task::spawn_blocking(move || (open_locked(&path, settings), guard));
+            let opened = tokio::task::spawn_blocking(move || (open_locked(&path, settings), turn));
             match opened.await.map_err(io::Error::other)? {
                 #[expect(deprecated, reason = "sound for an OwnedFd, and the replacement is unsafe")]
-                (Ok(Some(fd)), guard) => return Ok(Port(Some((AsyncFd::new(fd)?, guard)))),
-                (Ok(None), returned) => guard = returned,
+                (Ok(Some(fd)), turn) => return Ok(Port(Some((AsyncFd::new(fd)?, turn)))),
+                (Ok(None), returned) => turn = returned,
                 (Err(error), _) => return Err(error),
             }
             tokio::time::sleep(LOCK_RETRY_INTERVAL).await;
@@ -82,8 +85,10 @@ impl Port {
         &self.0.as_ref().expect("the port is open until it is dropped").0
     }
 
-    pub(super) async fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.fd().async_io(Interest::READABLE, |fd| Ok(rustix::io::read(fd, &mut *buffer)?)).await
+    pub(super) async fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let (fd, turn) = self.0.as_mut().expect("the port is open until it is dropped");
+        let read = fd.async_io(Interest::READABLE, |fd| Ok(rustix::io::read(fd, &mut *buffer)?)).await;
+        read.inspect(|_| turn.record_input())
     }
 
     pub(super) async fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
@@ -97,14 +102,14 @@ impl Port {
 
 impl Drop for Port {
     fn drop(&mut self) {
-        let Some((fd, guard)) = self.0.take() else { return };
+        let Some((fd, turn)) = self.0.take() else { return };
         let fd = fd.into_inner();
         // Closing a port waits for the driver, so it happens off the async runtime. The bus stays locked until the port
         // is closed.
         let close = move || {
             let _ = termios::tcflush(&fd, QueueSelector::OFlush);
             drop(fd);
-            drop(guard);
+            drop(turn);
         };
         match tokio::runtime::Handle::try_current() {
             Ok(runtime) => drop(runtime.spawn_blocking(close)),

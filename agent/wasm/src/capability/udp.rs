@@ -5,13 +5,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::os::fd::OwnedFd;
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, netdevice, sockopt};
+use socket2::SockRef;
 use tokio::net::UdpSocket;
 use wasmtime::component::Resource;
 
 use super::{Reply, os_failure, with_timeout_ms};
 use crate::bindings::device::Failure;
 use crate::bindings::udp::{self, Datagram};
-use crate::grants::canonical_host;
 use crate::state::RunState;
 
 /// The maximum number of datagrams that one run may send.
@@ -48,21 +48,10 @@ impl udp::Host for RunState {
 }
 
 async fn connect(run: &mut RunState, address: &str) -> Result<Socket, Failure> {
-    let parsed = address.rsplit_once(':').and_then(|(host, port)| Some((canonical_host(host), port.parse().ok()?)));
-    let Some((host, port)) = parsed else {
-        return Err(Failure::Failed(format!("{address:?} is not an address of the form HOST:PORT")));
-    };
-    let grants = run.grants.clone();
-    let denied = |what: &str| format!("was not allowed to send to {address}: add {what:?} to allow.network");
-    if !grants.network_allows_lookup(&host) {
-        return Err(run.deny(denied(address)));
-    }
-    let addresses: Vec<_> = run.resolve(&host).await?.into_iter().map(|ip| SocketAddr::new(ip, port)).collect();
-    let mut granted = addresses.iter().filter(|to| grants.network_allows_resolved(&host, **to));
-    let Some(first) = granted.next() else { return Err(run.deny(denied(&addresses[0].to_string()))) };
+    let granted = run.resolve_granted(address, "send to").await?;
     run.consume_socket_quota()?;
-    let connected =
-        granted.fold(open_unicast_socket(*first), |connected, to| connected.or_else(|_| open_unicast_socket(*to)));
+    let first = open_unicast_socket(granted[0]);
+    let connected = granted[1..].iter().fold(first, |connected, to| connected.or_else(|_| open_unicast_socket(*to)));
     connected.map_err(os_failure(format!("could not connect to {address}")))
 }
 
@@ -87,6 +76,8 @@ fn open_multicast_socket(group: SocketAddr, interface: &str, join: bool) -> io::
             sockopt::set_ip_multicast_if_with_ifindex(&fd, &Ipv4Addr::UNSPECIFIED, &Ipv4Addr::UNSPECIFIED, index)?;
             if join {
                 sockopt::set_ip_add_membership_with_ifindex(&fd, &ip, &Ipv4Addr::UNSPECIFIED, index)?;
+                // By default, Linux also delivers the datagrams of every interface on which another socket has joined.
+                SockRef::from(&fd).set_multicast_all_v4(false)?;
             }
             (group, IpAddr::from(Ipv4Addr::UNSPECIFIED))
         }

@@ -176,7 +176,7 @@ async fn a_missing_granted_directory_is_named_in_the_error() {
     let ran = fixture.run_hostile_guest("pass", "", &grants, &Limits::default()).await;
     assert_report_contains(
         &ran,
-        &["could not be started", "/no/such/folder, which is listed in allow.directories", "No such file"],
+        &["could not be started", "/no/such/folder, which is listed in allow.directories", "no such file or directory"],
     );
     assert!(matches!(ran.result.unwrap_err().kind, FailureKind::NotStarted(_)));
 }

@@ -207,6 +207,62 @@ async fn a_serial_port_has_only_one_user_at_a_time() {
     queued().await;
 }
 
+/// Starts a TCP server that answers `hello` in upper case, one connection after the other.
+async fn start_uppercase_gateway() -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        loop {
+            let (mut stream, mut request) = (listener.accept().await.unwrap().0, [0; 5]);
+            while stream.read_exact(&mut request).await.is_ok() {
+                stream.write_all(&request.to_ascii_uppercase()).await.unwrap();
+            }
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn a_plugin_connects_only_to_granted_gateways() {
+    let (devices, address) = (DevicePluginFixture::new().await, start_uppercase_gateway().await);
+    let (with, granted) = (address.to_string(), network_grants(&["127.0.0.1:*"]));
+    let denied = format!("add {with:?} to allow.network");
+    for grants in [Grants::default(), network_grants(&["127.0.0.1:1"]), network_grants(&["127.0.0.2:*"])] {
+        devices.assert_capability_reports(&grants, "gateway", &with, &["Critical", &denied]).await;
+    }
+    let closed = Grants { closed_ports: vec![address.port()], ..granted.clone() };
+    devices.assert_capability_reports(&closed, "gateway", &with, &["Critical", "the agent's own API"]).await;
+    devices.assert_released_after_hang(&granted, "gateway", &with).await;
+}
+
+#[tokio::test]
+async fn a_gateway_has_only_one_user_at_a_time_under_all_its_names() {
+    let (devices, address) = (DevicePluginFixture::new().await, start_uppercase_gateway().await);
+    devices.fixture.names.set("localhost", "127.0.0.1");
+    let (grants, alias) = (network_grants(&["127.0.0.1:*"]), format!("localhost:{}", address.port()));
+    let holder = devices.run(&grants, json!({"use": "gateway", "with": address.to_string(), "then": "hang"}));
+    let second = async {
+        wait_until("the first run is connected", || devices.count_holding_log_lines() == 1).await;
+        devices.run(&grants, json!({"use": "gateway", "with": alias, "timeout_ms": 200})).await
+    };
+    tokio::select! {
+        biased;
+        _ = holder => panic!("the first run ended"),
+        ran = second => assert_report_contains(&ran, &["Critical", "other checks kept the device busy"]),
+    }
+    devices.assert_capability_reports(&grants, "gateway", &alias, &["Passing: HELLO"]).await;
+}
+
+#[tokio::test]
+async fn the_cpu_limit_ends_an_endless_key_derivation() {
+    let devices = DevicePluginFixture::new().await;
+    for function in ["pbkdf2", "hash"] {
+        let config = json!({"use": function}).to_string();
+        let ran = devices.plugin.check(&Grants::default(), &Limits::default(), "check", &config).await;
+        assert_report_contains(&ran, &["used its 100 ms of CPU time"]);
+    }
+}
+
 #[tokio::test]
 async fn a_plugin_connects_only_to_granted_unix_sockets() {
     let devices = DevicePluginFixture::new().await;

@@ -110,8 +110,9 @@ async fn the_cpu_limit_also_applies_to_portable_bytecode() {
     let fixture = Fixture::new();
     let compiled = Host::compile(&guest_component("hostile"), Target::Portable).unwrap();
     let plugin = fixture.host.load_trusted(compiled).await.unwrap();
-    let ran = plugin.check(&Grants::default(), &Limits::default(), "", r#"{"do": "spin"}"#).await;
-    crate::fixture::assert_report_contains(&ran, &["used its 100 ms of CPU time"]);
+    let limits = Limits { portable_cpu: std::time::Duration::from_millis(300), ..Limits::default() };
+    let ran = plugin.check(&Grants::default(), &limits, "", r#"{"do": "spin"}"#).await;
+    crate::fixture::assert_report_contains(&ran, &["used its 300 ms of CPU time"]);
     fixture.assert_host_unharmed().await;
 }
 

@@ -20,7 +20,7 @@ use std::net::TcpStream;
 
 use exports::lictor::plugin::{about, check, discoverer, notifier};
 use lictor::plugin::device::{Channel, Failure};
-use lictor::plugin::{icmp, logging, serial, state, system, udp, unix};
+use lictor::plugin::{gateway, icmp, key_derivation, logging, serial, state, system, udp, unix};
 
 struct Devices;
 
@@ -63,6 +63,9 @@ fn use_capability(capability: &str, with: &str, timeout_ms: u32) -> Used {
             exchange(serial::open(with, settings, timeout_ms)?, timeout_ms)
         }
         "unix" => exchange(unix::connect(with, timeout_ms)?, timeout_ms),
+        "gateway" => exchange(gateway::connect(with, timeout_ms, timeout_ms)?, timeout_ms),
+        "pbkdf2" => nothing(text(&key_derivation::pbkdf2_sha256(b"password", b"salt", u32::MAX)?)),
+        "hash" => nothing(text(&key_derivation::hash_repeated(key_derivation::Algorithm::Md5, b"password", u32::MAX)?)),
         "udp" => request(udp::connect(with)?, timeout_ms),
         "multicast" => request(udp::multicast(with, "lo", false)?, timeout_ms),
         "join" => request(udp::multicast(with, "lo", true)?, timeout_ms),

@@ -1,0 +1,17 @@
+//! TCP connections to devices that serve one connection at a time, such as Modbus gateways. Requires `allow.network`.
+
+use std::io;
+use std::time::Duration;
+
+use crate::bindings::capabilities::lictor::plugin::gateway;
+use crate::device::{Channel, io_error, milliseconds};
+
+/// Waits up to `wait` until no other run of the agent has such a connection to `HOST:PORT`, and then connects. Other
+/// runs wait until the channel is dropped. `timeout` limits connecting, and is also the channel's initial timeout.
+///
+/// # Errors
+/// The address is not granted, stays in use or is not reachable.
+pub fn connect(address: &str, wait: Duration, timeout: Duration) -> io::Result<Channel> {
+    let channel = gateway::connect(address, milliseconds(wait), milliseconds(timeout)).map_err(io_error)?;
+    Ok(Channel::new(channel, timeout))
+}
