@@ -1,4 +1,4 @@
-//! One GET request to a device: credentials, engine discovery, retransmission, and the checks on the response.
+//! Requests to a device: credentials, engine discovery, retransmission, and the checks on the response.
 
 use std::net::Ipv6Addr;
 use std::time::{Duration, Instant};
@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 use lictor_plugin::udp::Socket;
 use lictor_plugin::{Context, Result, anyhow, bail, ensure};
 use rasn::types::ObjectIdentifier;
-use rasn_snmp::v2::{GetRequest, Pdu, Pdus, VarBind, VarBindValue};
+use rasn_snmp::v2::{BulkPdu, GetBulkRequest, GetNextRequest, GetRequest, Pdu, Pdus, VarBind, VarBindValue};
 use rasn_snmp::v2c;
 use serde::Deserialize;
 use wasip2::random::random::get_random_u64;
 
 use crate::keys::{Auth, Keys, Privacy};
+use crate::query::{Operation, Responder};
 use crate::usm::{Reply, Session};
-use crate::value::Value;
 
 /// The maximum number of invalid datagrams that one attempt ignores.
 const INVALID_DATAGRAMS_MAX: usize = 16;
@@ -69,103 +69,100 @@ impl Device {
     }
 }
 
-/// Reads the OIDs from the device, and returns one value for each OID. `keys` caches the SNMPv3 keys.
-pub fn get(device: &Device, oids: &[ObjectIdentifier], keys: &mut Option<Keys>) -> Result<Vec<Value>> {
-    device.validate()?;
-    let address = with_default_snmp_port(&device.address);
-    let connection = Connection {
-        socket: Socket::connect(&address)?,
-        timeout: Duration::try_from_secs_f64(device.timeout_seconds.unwrap_or(2.0))?,
-        retries: device.retries.unwrap_or(1),
-    };
-    let mut values = vec![Value::Missing; oids.len()];
-    let mut wanted: Vec<usize> = (0..oids.len()).collect();
-    while !wanted.is_empty() {
-        let names: Vec<_> = wanted.iter().map(|index| oids[*index].clone()).collect();
-        let response = match device.version {
-            Version::V3 => get_with_snmpv3_user(&connection, device, &names, keys),
-            _ => get_with_community(&connection, device, &names),
+/// The requests of one run to a device.
+pub struct Client<'a> {
+    device: &'a Device,
+    address: String,
+    connection: Connection,
+    /// The cached SNMPv3 keys.
+    keys: &'a mut Option<Keys>,
+    /// The SNMPv3 session, once the device's engine is known.
+    session: Option<Session>,
+}
+
+impl<'a> Client<'a> {
+    /// Validates the settings and opens a socket. `keys` caches the SNMPv3 keys.
+    pub fn connect(device: &'a Device, keys: &'a mut Option<Keys>) -> Result<Client<'a>> {
+        device.validate()?;
+        let address = with_default_snmp_port(&device.address);
+        let connection = Connection {
+            socket: Socket::connect(&address)?,
+            timeout: Duration::try_from_secs_f64(device.timeout_seconds.unwrap_or(2.0))?,
+            retries: device.retries.unwrap_or(1),
         };
-        let response = response.with_context(|| format!("SNMP request to {address} failed"))?;
-        // In SNMPv1, one missing OID fails the whole request.
-        let failed = (response.error_index as usize).checked_sub(1).filter(|failed| *failed < wanted.len());
-        if let (Version::V1, Pdu::ERROR_STATUS_NO_SUCH_NAME, Some(failed)) =
-            (device.version, response.error_status, failed)
-        {
-            wanted.remove(failed);
-            continue;
-        }
-        for (index, value) in wanted.drain(..).zip(extract_response_values(response, &names)?) {
-            values[index] = value;
-        }
+        Ok(Client { device, address, connection, keys, session: None })
     }
-    Ok(values)
+
+    fn request_with_community(&self, operation: Operation, oids: &[ObjectIdentifier]) -> Result<Pdu> {
+        let community = self.device.community_env.as_deref().map_or(Ok("public".into()), read_secret_from_env)?;
+        let (id, data) = build_request(operation, oids);
+        // The messages of SNMPv1 and SNMPv2c have the same structure.
+        let version = u8::from(self.device.version == Version::V2c).into();
+        let message = v2c::Message { version, community: community.as_bytes().into(), data };
+        self.connection.exchange(&encode(&message)?, "check the address, version and community", |datagram| {
+            let reply: v2c::Message<Pdus> = decode(datagram)?;
+            ensure!(reply.version == message.version, "wrong SNMP version");
+            let Pdus::Response(response) = reply.data else { bail!("wrong message type") };
+            ensure!(response.0.request_id == id, "wrong request ID");
+            Ok(response.0)
+        })
+    }
+
+    fn request_with_snmpv3_user(&mut self, operation: Operation, oids: &[ObjectIdentifier]) -> Result<Pdu> {
+        let session = self.session.take().map_or_else(|| self.discover_engine(), Ok)?;
+        let session = self.session.insert(session);
+        // Allow a second attempt with the corrected engine time, because some devices reveal their clock only to an
+        // authenticated client.
+        for _ in 0..2 {
+            let hint = "check privacy_protocol, the passwords and context";
+            match self.connection.exchange_in_session(session, build_request(operation, oids), hint)? {
+                Reply::Response(response) => return Ok(response),
+                Reply::Clock(engine) => (session.engine.boots, session.engine.time) = (engine.boots, engine.time),
+                Reply::Report(_, reason) => bail!("{reason}"),
+            }
+        }
+        bail!("the device rejects the engine time that it reported")
+    }
+
+    fn discover_engine(&mut self) -> Result<Session> {
+        let (device, probe) = (self.device, build_request(Operation::Get, &[]));
+        let reply = self.connection.exchange_in_session(&Session::default(), probe, "check the address and version")?;
+        let Reply::Report(engine, _) = reply else { bail!("the device did not report its engine ID") };
+        let keys = match &mut *self.keys {
+            Some(keys) if keys.engine_id == engine.id => keys.clone(),
+            keys => keys.insert(derive_keys(device, &engine.id)?).clone(),
+        };
+        Ok(Session {
+            engine,
+            username: device.username.clone().unwrap_or_default(),
+            context: device.context.clone().unwrap_or_default(),
+            auth: device.auth_protocol,
+            privacy: device.privacy_protocol,
+            keys,
+        })
+    }
 }
 
-fn get_with_community(connection: &Connection, device: &Device, oids: &[ObjectIdentifier]) -> Result<Pdu> {
-    let community = device.community_env.as_deref().map_or(Ok("public".into()), read_secret_from_env)?;
-    let pdu = build_get_pdu(oids);
-    let id = pdu.request_id;
-    // The messages of SNMPv1 and SNMPv2c have the same structure.
-    let message = v2c::Message {
-        version: u8::from(device.version == Version::V2c).into(),
-        community: community.as_bytes().into(),
-        data: Pdus::GetRequest(GetRequest(pdu)),
-    };
-    connection.exchange(&encode(&message)?, "check the address, version and community", |datagram| {
-        let reply: v2c::Message<Pdus> = decode(datagram)?;
-        ensure!(reply.version == message.version, "wrong SNMP version");
-        let Pdus::Response(response) = reply.data else { bail!("wrong message type") };
-        ensure!(response.0.request_id == id, "wrong request ID");
-        Ok(response.0)
-    })
-}
-
-fn get_with_snmpv3_user(
-    connection: &Connection,
-    device: &Device,
-    oids: &[ObjectIdentifier],
-    keys: &mut Option<Keys>,
-) -> Result<Pdu> {
-    let exchange = |session: &Session, oids, hint| {
-        let pdu = build_get_pdu(oids);
-        let id = pdu.request_id;
-        let datagram = session.encode_get(pdu, get_random_u64().to_be_bytes())?;
-        connection.exchange(&datagram, hint, |datagram| session.decode(id, datagram))
-    };
-    let Reply::Report(engine, _) = exchange(&Session::default(), &[], "check the address and version")? else {
-        bail!("the device did not report its engine ID");
-    };
-    let keys = match keys {
-        Some(keys) if keys.engine_id == engine.id => keys,
-        _ => keys.insert(derive_keys(device, &engine.id)?),
-    };
-    let mut session = Session {
-        engine,
-        username: device.username.clone().unwrap_or_default(),
-        context: device.context.clone().unwrap_or_default(),
-        auth: device.auth_protocol,
-        privacy: device.privacy_protocol,
-        keys: keys.clone(),
-    };
-    // Allow a second attempt with the corrected engine time, because some devices reveal their clock only to an
-    // authenticated client.
-    for _ in 0..2 {
-        match exchange(&session, oids, "check privacy_protocol, the passwords and context")? {
-            Reply::Response(response) => return Ok(response),
-            Reply::Clock(engine) => (session.engine.boots, session.engine.time) = (engine.boots, engine.time),
-            Reply::Report(_, reason) => bail!("{reason}"),
-        }
+impl Responder for Client<'_> {
+    fn uses_snmpv1(&self) -> bool {
+        self.device.version == Version::V1
     }
-    bail!("the device rejects the engine time that it reported")
+
+    fn request(&mut self, operation: Operation, oids: &[ObjectIdentifier]) -> Result<Pdu> {
+        let response = match self.device.version {
+            Version::V1 | Version::V2c => self.request_with_community(operation, oids),
+            Version::V3 => self.request_with_snmpv3_user(operation, oids),
+        };
+        response.with_context(|| format!("SNMP request to {} failed", self.address))
+    }
 }
 
 fn derive_keys(device: &Device, engine_id: &[u8]) -> Result<Keys> {
     let mut keys = Keys { engine_id: engine_id.to_vec(), ..Keys::default() };
     if let Some((auth, variable)) = device.auth_protocol.zip(device.auth_password_env.as_deref()) {
-        keys.auth = auth.key(read_secret_from_env(variable)?.as_bytes(), engine_id);
+        keys.auth = auth.key(read_secret_from_env(variable)?.as_bytes(), engine_id)?;
         if let Some((privacy, variable)) = device.privacy_protocol.zip(device.privacy_password_env.as_deref()) {
-            keys.privacy = privacy.key(auth, read_secret_from_env(variable)?.as_bytes(), engine_id);
+            keys.privacy = privacy.key(auth, read_secret_from_env(variable)?.as_bytes(), engine_id)?;
         }
     }
     Ok(keys)
@@ -177,26 +174,22 @@ fn read_secret_from_env(variable: &str) -> Result<String> {
     value.with_context(|| format!("environment variable {variable} is empty, or not listed in allow.environment"))
 }
 
-fn build_get_pdu(oids: &[ObjectIdentifier]) -> Pdu {
+/// Returns a random request ID, and the request that has it.
+fn build_request(operation: Operation, oids: &[ObjectIdentifier]) -> (i32, Pdus) {
     let binding = |oid: &ObjectIdentifier| VarBind { name: oid.clone(), value: VarBindValue::Unspecified };
-    let request_id = (get_random_u64() >> 33) as i32;
-    Pdu { request_id, error_status: 0, error_index: 0, variable_bindings: oids.iter().map(binding).collect() }
-}
-
-fn extract_response_values(response: Pdu, oids: &[ObjectIdentifier]) -> Result<Vec<Value>> {
-    match response.error_status {
-        Pdu::ERROR_STATUS_NO_ERROR => {}
-        Pdu::ERROR_STATUS_TOO_BIG => bail!("the response is too large for the device: split oids among several checks"),
-        Pdu::ERROR_STATUS_NO_ACCESS | Pdu::ERROR_STATUS_AUTHORIZATION_ERROR => {
-            bail!("the device denied access: check the permissions and security level of the user or community")
-        }
-        status => {
-            bail!("the device returned SNMP error {status} for OID number {} of the request", response.error_index)
-        }
-    }
-    let bindings = response.variable_bindings;
-    ensure!(bindings.iter().map(|binding| &binding.name).eq(oids), "the device returned other OIDs than requested");
-    Ok(bindings.into_iter().map(|binding| binding.value.into()).collect())
+    let (request_id, variable_bindings) = ((get_random_u64() >> 33) as i32, oids.iter().map(binding).collect());
+    let pdu = |variable_bindings| Pdu { request_id, error_status: 0, error_index: 0, variable_bindings };
+    let request = match operation {
+        Operation::Get => Pdus::GetRequest(GetRequest(pdu(variable_bindings))),
+        Operation::GetNext => Pdus::GetNextRequest(GetNextRequest(pdu(variable_bindings))),
+        Operation::GetBulk(max_repetitions) => Pdus::GetBulkRequest(GetBulkRequest(BulkPdu {
+            request_id,
+            non_repeaters: 0,
+            max_repetitions,
+            variable_bindings,
+        })),
+    };
+    (request_id, request)
 }
 
 fn with_default_snmp_port(address: &str) -> String {
@@ -233,6 +226,12 @@ impl Connection {
         }
         Err(failure)
     }
+
+    /// Like [`Connection::exchange`], for an SNMPv3 request and its ID.
+    fn exchange_in_session(&self, session: &Session, (id, request): (i32, Pdus), hint: &str) -> Result<Reply> {
+        let datagram = session.encode(id, request, get_random_u64().to_be_bytes())?;
+        self.exchange(&datagram, hint, |datagram| session.decode(id, datagram))
+    }
 }
 
 /// Encodes a value as BER.
@@ -262,15 +261,5 @@ mod tests {
         for (address, expected) in cases {
             assert_eq!(with_default_snmp_port(address), expected);
         }
-    }
-
-    #[test]
-    fn a_response_must_contain_the_requested_oids() {
-        let oid = |last| ObjectIdentifier::new(vec![1, 3, last]).unwrap();
-        let binding = VarBind { name: oid(1), value: VarBindValue::Value(7_u8.into()) };
-        let response = Pdu { request_id: 1, error_status: 0, error_index: 0, variable_bindings: vec![binding] };
-        assert_eq!(extract_response_values(response.clone(), &[oid(1)]).unwrap(), [Value::Text("7".into())]);
-        assert!(extract_response_values(response.clone(), &[oid(2)]).is_err());
-        assert!(extract_response_values(response, &[oid(1), oid(2)]).is_err());
     }
 }

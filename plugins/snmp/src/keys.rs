@@ -4,11 +4,12 @@ use aes::cipher::block_padding::{NoPadding, ZeroPadding};
 use aes::cipher::{AsyncStreamCipher, BlockDecryptMut, BlockEncryptMut, KeyIvInit};
 use hmac::digest::DynDigest;
 use hmac::{Hmac, Mac};
+use lictor_plugin::key_derivation::{Algorithm, hash_repeated};
 use lictor_plugin::{Context, Result};
 use serde::{Deserialize, Serialize};
 
 /// The length of the hash input for key derivation, in bytes. The password is repeated to fill this length.
-const EXPANDED_PASSWORD_BYTES: usize = 1 << 20;
+const EXPANDED_PASSWORD_BYTES: u32 = 1 << 20;
 
 /// A user's keys for one device. They are saved between runs, because each key requires hashing 1 MiB.
 #[derive(Clone, Default, Deserialize, Serialize)]
@@ -68,14 +69,17 @@ impl Auth {
     }
 
     /// Derives the authentication key for one device. The password must not be empty.
-    pub fn key(self, password: &[u8], engine_id: &[u8]) -> Vec<u8> {
-        let block = password.repeat(4096_usize.div_ceil(password.len()));
-        let mut hasher = self.hasher();
-        for start in (0..EXPANDED_PASSWORD_BYTES).step_by(block.len()) {
-            hasher.update(&block[..block.len().min(EXPANDED_PASSWORD_BYTES - start)]);
-        }
-        let master = hasher.finalize();
-        self.hash(&[&master, engine_id, &master].concat())
+    pub fn key(self, password: &[u8], engine_id: &[u8]) -> Result<Vec<u8>> {
+        let algorithm = match self {
+            Auth::Md5 => Algorithm::Md5,
+            Auth::Sha => Algorithm::Sha1,
+            Auth::Sha224 => Algorithm::Sha224,
+            Auth::Sha256 => Algorithm::Sha256,
+            Auth::Sha384 => Algorithm::Sha384,
+            Auth::Sha512 => Algorithm::Sha512,
+        };
+        let master = hash_repeated(algorithm, password, EXPANDED_PASSWORD_BYTES)?;
+        Ok(self.hash(&[&master, engine_id, &master].concat()))
     }
 
     /// The length of a message authentication code.
@@ -110,22 +114,22 @@ impl Auth {
 
 impl Privacy {
     /// Derives the privacy key for one device. The password must not be empty.
-    pub fn key(self, auth: Auth, password: &[u8], engine_id: &[u8]) -> Vec<u8> {
+    pub fn key(self, auth: Auth, password: &[u8], engine_id: &[u8]) -> Result<Vec<u8>> {
         let length = match self {
             Privacy::Des | Privacy::Aes => 16,
             Privacy::Aes192 | Privacy::Aes192c => 24,
             Privacy::Aes256 | Privacy::Aes256c => 32,
         };
-        let mut key = auth.key(password, engine_id);
+        let mut key = auth.key(password, engine_id)?;
         // Every hash has at least 16 bytes, so extending the key once is enough.
         if key.len() < length {
             key.extend(match self {
-                Privacy::Aes192c | Privacy::Aes256c => auth.key(&key, engine_id),
+                Privacy::Aes192c | Privacy::Aes256c => auth.key(&key, engine_id)?,
                 _ => auth.hash(&key),
             });
         }
         key.truncate(length);
-        key
+        Ok(key)
     }
 
     /// Encrypts a scoped PDU.

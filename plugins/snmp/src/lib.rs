@@ -1,41 +1,37 @@
-//! A check that reads OIDs with one SNMP GET request, and compares their values or rates with thresholds.
+//! A check that reads OIDs and table columns over SNMP, and compares their values or rates with thresholds.
+//!
+//! A run first walks tables to find the selected rows, and then reads all values together with the device's uptime.
 
 mod client;
 mod keys;
+mod object;
+mod oid;
+mod query;
 mod rate;
 mod usm;
 mod value;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use findings::{Findings, to_printable_line};
-use lictor_plugin::{Context, Outcome, Result, Status, Thresholds, anyhow, bail, ensure, state};
+use findings::Findings;
+use lictor_plugin::{Context, Outcome, Result, Status, ensure, state};
 use rasn::types::ObjectIdentifier;
 use serde::{Deserialize, Serialize};
 
-use crate::rate::{Rate, Sample};
+use crate::client::Client;
+use crate::object::{Instance, Object};
+use crate::rate::{COUNTERS_MAX, Sample};
 use crate::value::Value;
+
+/// The maximum number of values that one check reads.
+const VALUES_MAX: usize = 512;
 
 #[derive(Deserialize)]
 struct Config {
     #[serde(flatten)]
     device: client::Device,
     oids: Vec<Object>,
-}
-
-/// An OID and its expected value.
-#[derive(Default, Deserialize)]
-struct Object {
-    oid: String,
-    name: Option<String>,
-    #[serde(default)]
-    rate: bool,
-    scale: Option<f64>,
-    equals: Option<String>,
-    contains: Option<String>,
-    #[serde(flatten)]
-    thresholds: Thresholds,
 }
 
 /// The state that is saved between runs.
@@ -67,123 +63,59 @@ fn run(config: Config) -> Result<Outcome> {
 }
 
 fn check(config: &Config, has_rates: bool, saved: &mut SavedState) -> Result<Outcome> {
-    let mut oids = parse_oids(&config.oids)?;
-    if has_rates {
-        oids.push(ObjectIdentifier::new_unchecked(rate::UPTIME_OID.into()));
+    let mut names = BTreeSet::new();
+    for object in &config.oids {
+        ensure!(names.insert(object.name()), "oids lists {} twice: give each entry its own name", object.name());
+        object.validate()?;
     }
     let started = Instant::now();
-    let values = client::get(&config.device, &oids, &mut saved.keys)?;
+    let mut client = Client::connect(&config.device, &mut saved.keys)?;
+    let instances = find_instances(&mut client, &config.oids)?;
+    let mut oids: Vec<_> = instances.iter().map(|instance| instance.oid.clone()).collect();
+    oids.extend(has_rates.then(|| ObjectIdentifier::new_unchecked(rate::UPTIME_OID.into())));
+    let mut values = query::get(&mut client, &oids)?;
+    let mut sample = has_rates.then(|| Sample::at(values.pop())).transpose()?;
+
     let mut findings = Findings::default();
     findings.gauge("seconds", started.elapsed().as_secs_f64(), &[]);
-    let mut rates = Vec::new();
-    if has_rates {
-        let sample = Sample::of(&values)?;
-        rates = sample.rates_since(saved.sample.as_ref());
-        saved.sample = Some(sample);
-    }
-    for (index, (object, value)) in config.oids.iter().zip(&values).enumerate() {
-        let checked = match (value, rates.get(index)) {
-            (Value::Missing, _) => Err(anyhow!("does not exist on the device, or is not readable")),
-            (_, Some(rate)) if object.rate => object.check_rate(&mut findings, *rate),
-            _ => object.check_value(&mut findings, value),
-        };
-        if let Err(problem) = checked {
-            findings.add(Status::Critical, format!("{} {problem}", object.name()));
+    // Tables have gaps: not every row has a value in every column.
+    let found: Vec<_> = instances.iter().zip(values).filter(|(_, value)| *value != Value::Missing).collect();
+    for object in &config.oids {
+        if !found.iter().any(|(instance, _)| instance.object.name() == object.name()) {
+            findings.add(Status::Critical, object.describe_absence());
         }
     }
+    for (instance, value) in &found {
+        let checked = match sample.as_mut().filter(|_| instance.object.rate) {
+            Some(sample) => {
+                let identity = (instance.name(), &instance.oid);
+                instance.check_rate(&mut findings, sample.add(identity, value, saved.sample.as_ref()))
+            }
+            None => instance.check_value(&mut findings, value),
+        };
+        if let Err(problem) = checked {
+            findings.add(Status::Critical, format!("{} {problem}", instance.name()));
+        }
+    }
+    saved.sample = sample;
     Ok(findings.outcome())
 }
 
-fn parse_oids(objects: &[Object]) -> Result<Vec<ObjectIdentifier>> {
-    let mut names = BTreeSet::new();
-    let mut oids = Vec::new();
-    for object @ Object { oid, rate, equals, contains, .. } in objects {
-        let name = object.name();
-        ensure!(names.insert(name), "oids lists {name} twice: give each entry its own name");
-        ensure!(!rate || (equals.is_none() && contains.is_none()), "{name}: a rate cannot use equals or contains");
-        let arcs: Option<Vec<u32>> = oid.trim_start_matches('.').split('.').map(|arc| arc.parse().ok()).collect();
-        let parsed = arcs.and_then(ObjectIdentifier::new);
-        oids.push(parsed.with_context(|| format!("{oid} is not a numeric OID such as 1.3.6.1.2.1.1.3.0"))?);
+/// Returns the values that the objects select. Tables are walked in every run, because devices renumber their rows.
+fn find_instances<'a>(client: &mut Client<'_>, objects: &'a [Object]) -> Result<Vec<Instance<'a>>> {
+    let mut columns = BTreeMap::new();
+    for column in objects.iter().filter_map(Object::column_to_walk).collect::<BTreeSet<_>>() {
+        let rows = query::walk(client, &oid::parse(column)?).with_context(|| format!("could not walk {column}"))?;
+        columns.insert(column, rows);
     }
-    Ok(oids)
-}
-
-/// The errors of these methods continue a sentence that starts with the object's name.
-impl Object {
-    fn name(&self) -> &str {
-        self.name.as_deref().unwrap_or(&self.oid)
+    let mut instances = Vec::new();
+    for object in objects {
+        instances.extend(object.instances(object.column_to_walk().map(|column| &columns[column]))?);
+        let rates = instances.iter().filter(|instance| instance.object.rate).count();
+        ensure!(
+            instances.len() <= VALUES_MAX && rates <= COUNTERS_MAX,
+            "oids selects more than {VALUES_MAX} values or {COUNTERS_MAX} rates: narrow rows, or use several checks"
+        );
     }
-
-    fn check_value(&self, findings: &mut Findings, value: &Value) -> Result<()> {
-        let text = value.to_string();
-        let number = text.trim().parse().ok().filter(|number: &f64| number.is_finite());
-        let number = number.map(|number| number * self.scale.unwrap_or(1.0));
-        if let Some(number) = number {
-            findings.gauge("value", number, &[("name", self.name())]);
-        }
-        let shown = to_printable_line(&text);
-        if let Some(expected) = self.equals.as_ref().filter(|expected| **expected != text) {
-            bail!("is {shown:?}, not {expected:?}");
-        }
-        if let Some(expected) = self.contains.as_ref().filter(|expected| !text.contains(*expected)) {
-            bail!("is {shown:?}, which does not contain {expected:?}");
-        }
-        let Thresholds { warning_above, critical_above, warning_below, critical_below } = self.thresholds;
-        let needs_number =
-            warning_above.or(critical_above).or(warning_below).or(critical_below).or(self.scale).is_some();
-        match number {
-            Some(number) => {
-                let shown = if self.scale.is_some() { format_rounded(number) } else { shown };
-                findings.add_threshold_result(format!("{} is {shown}", self.name()), number, &self.thresholds, "");
-            }
-            None if needs_number => bail!("is {shown:?}, which is not a number"),
-            None => findings.add(Status::Passing, format!("{} is {shown:?}", self.name())),
-        }
-        Ok(())
-    }
-
-    fn check_rate(&self, findings: &mut Findings, rate: Rate) -> Result<()> {
-        let name = self.name();
-        match rate {
-            Rate::PerSecond(rate) => {
-                let rate = rate * self.scale.unwrap_or(1.0);
-                findings.add_threshold_result(
-                    format!("{name} is {} per second", format_rounded(rate)),
-                    rate,
-                    &self.thresholds,
-                    "",
-                );
-                findings.gauge("rate", rate, &[("name", name)]);
-            }
-            Rate::FirstSample => findings.add(Status::Passing, format!("{name} has no rate until the next run")),
-            Rate::ClockStopped => {
-                findings.add(Status::Warning, format!("{name} has no rate: sysUpTime did not advance"))
-            }
-            Rate::NotCounter => bail!("is not a Counter32 or Counter64: remove rate"),
-        }
-        Ok(())
-    }
-}
-
-/// Formats a number with at most 6 decimal places, which hides the rounding errors of scaled values.
-fn format_rounded(number: f64) -> String {
-    format!("{number:.6}").trim_end_matches('0').trim_end_matches('.').to_owned()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn thresholds_apply_to_a_string_only_if_it_is_numeric() {
-        let thresholds = Thresholds { warning_above: Some(30.0), ..Default::default() };
-        let object = Object { oid: "t".into(), scale: Some(0.1), thresholds, ..Default::default() };
-        let mut findings = Findings::default();
-        object.check_value(&mut findings, &Value::Text("303".into())).unwrap();
-        assert_eq!(findings.outcome().output, "t is 30.3, above 30");
-        for text in ["hot", "NaN", "-inf", ""] {
-            let error = object.check_value(&mut Findings::default(), &Value::Text(text.into())).unwrap_err();
-            assert_eq!(error.to_string(), format!("is {text:?}, which is not a number"));
-        }
-    }
+    Ok(instances)
 }

@@ -1,6 +1,9 @@
 //! Counter rates. Rates are timed by the device's uptime, which reveals restarts and does not jump when NTP sets the
 //! time.
 
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
+
 use lictor_plugin::{Result, bail};
 use serde::{Deserialize, Serialize};
 
@@ -9,16 +12,25 @@ use crate::value::Value;
 /// The OID of `sysUpTime.0`.
 pub const UPTIME_OID: &[u32] = &[1, 3, 6, 1, 2, 1, 1, 3, 0];
 
-/// The counters of one response.
+/// The maximum number of counters, which keeps a sample within the 8 KiB of saved state.
+pub const COUNTERS_MAX: usize = 128;
+
+/// A 32-bit counter that has decreased has either wrapped or been cleared. It counts as wrapped only if that means at
+/// most this multiple of its last known rate.
+const WRAPPED_RATE_FACTOR_MAX: f64 = 2.0;
+
+/// The counters of one run.
 #[derive(Deserialize, Serialize)]
 pub struct Sample {
     uptime_ticks: u32,
-    counters: Vec<Option<Counter>>,
+    /// The counters by the hash of their identity.
+    counters: BTreeMap<u32, Counter>,
 }
 
 #[derive(Clone, Copy, Deserialize, Serialize)]
 enum Counter {
-    Bits32(u32),
+    /// The count, and the last known increase per second.
+    Bits32(u32, f32),
     Bits64(u64),
 }
 
@@ -33,37 +45,41 @@ pub enum Rate {
 }
 
 impl Sample {
-    /// Creates a sample from the values of a response. The last value must be the value of [`UPTIME_OID`].
-    pub fn of(values: &[Value]) -> Result<Sample> {
-        let [values @ .., Value::TimeTicks(uptime_ticks)] = values else {
+    /// Creates a sample without counters from the value of [`UPTIME_OID`].
+    pub fn at(uptime: Option<Value>) -> Result<Sample> {
+        let Some(Value::TimeTicks(uptime_ticks)) = uptime else {
             bail!("rates need sysUpTime (1.3.6.1.2.1.1.3.0): add it to the device's SNMP view");
         };
-        let counter = |value: &Value| match *value {
-            Value::Counter32(count) => Some(Counter::Bits32(count)),
-            Value::Counter64(count) => Some(Counter::Bits64(count)),
-            _ => None,
-        };
-        Ok(Sample { uptime_ticks: *uptime_ticks, counters: values.iter().map(counter).collect() })
+        Ok(Sample { uptime_ticks, counters: BTreeMap::new() })
     }
 
-    /// Returns one rate for each value of this sample, relative to the `earlier` sample.
-    pub fn rates_since(&self, earlier: Option<&Sample>) -> Vec<Rate> {
+    /// Adds a counter, and returns its rate since the `earlier` sample's counter with the same identity.
+    pub fn add(&mut self, identity: impl Hash, value: &Value, earlier: Option<&Sample>) -> Rate {
+        let key = BuildHasherDefault::<DefaultHasher>::default().hash_one(identity) as u32;
         let ticks = earlier.and_then(|earlier| self.uptime_ticks.checked_sub(earlier.uptime_ticks));
-        let rate = |(index, counter): (usize, &Option<Counter>)| {
-            let increase = match (*counter, earlier.and_then(|earlier| *earlier.counters.get(index)?)) {
-                (None, _) => return Rate::NotCounter,
-                (Some(Counter::Bits32(now)), Some(Counter::Bits32(before))) => Some(now.wrapping_sub(before).into()),
-                // A 64-bit counter takes years to wrap, so a decrease is a reset.
-                (Some(Counter::Bits64(now)), Some(Counter::Bits64(before))) => now.checked_sub(before),
-                _ => None,
-            };
-            match increase.zip(ticks) {
-                None => Rate::FirstSample,
-                Some((_, 0)) => Rate::ClockStopped,
-                Some((increase, ticks)) => Rate::PerSecond(increase as f64 * 100.0 / f64::from(ticks)),
+        let seconds = f64::from(ticks.unwrap_or_default()) / 100.0;
+        let before = earlier.filter(|_| ticks.is_some()).and_then(|earlier| earlier.counters.get(&key));
+        let (counter, increase) = match (value, before) {
+            (&Value::Counter32(now), Some(&Counter::Bits32(before, last_rate))) => {
+                let increase = f64::from(now.wrapping_sub(before));
+                let is_real = now >= before || increase <= WRAPPED_RATE_FACTOR_MAX * f64::from(last_rate) * seconds;
+                let rate = if is_real && seconds > 0.0 { (increase / seconds) as f32 } else { last_rate };
+                (Counter::Bits32(now, rate), is_real.then_some(increase))
             }
+            // A 64-bit counter takes years to wrap, so a decrease is a reset.
+            (&Value::Counter64(now), Some(&Counter::Bits64(before))) => {
+                (Counter::Bits64(now), now.checked_sub(before).map(|increase| increase as f64))
+            }
+            (&Value::Counter32(now), _) => (Counter::Bits32(now, 0.0), None),
+            (&Value::Counter64(now), _) => (Counter::Bits64(now), None),
+            _ => return Rate::NotCounter,
         };
-        self.counters.iter().enumerate().map(rate).collect()
+        self.counters.insert(key, counter);
+        match increase {
+            None => Rate::FirstSample,
+            Some(_) if ticks == Some(0) => Rate::ClockStopped,
+            Some(increase) => Rate::PerSecond(increase / seconds),
+        }
     }
 }
 
@@ -72,22 +88,40 @@ mod tests {
     use super::*;
     use crate::value::Value::{Counter32, Counter64, Missing, Text, TimeTicks};
 
+    /// Returns the rate of the last of these readings, each an uptime in seconds and a value.
+    fn last_rate(readings: &[(u32, Value)]) -> Rate {
+        let (mut earlier, mut rate) = (None, Rate::FirstSample);
+        for (seconds, value) in readings {
+            let mut sample = Sample::at(Some(TimeTicks(100 * seconds))).unwrap();
+            rate = sample.add("counter", value, earlier.as_ref());
+            earlier = Some(sample);
+        }
+        rate
+    }
+
     #[test]
-    fn a_rate_is_computed_across_a_counter_wraparound_but_not_across_a_reset() {
+    fn a_rate_needs_two_samples_of_a_counter_without_a_restart_between_them() {
         let cases = [
-            (Counter32(100), Counter32(600), 2000, Rate::PerSecond(50.0)),
-            (Counter32(u32::MAX - 9), Counter32(10), 2000, Rate::PerSecond(2.0)),
-            (Counter64(u64::MAX - 10), Counter64(u64::MAX), 2000, Rate::PerSecond(1.0)),
-            (Counter64(100), Counter64(10), 2000, Rate::FirstSample),
-            (Counter32(100), Counter32(10), 500, Rate::FirstSample),
-            (Missing, Counter32(10), 2000, Rate::FirstSample),
-            (Counter32(100), Counter32(600), 1000, Rate::ClockStopped),
-            (Text("1".into()), Text("2".into()), 2000, Rate::NotCounter),
+            (Counter32(100), Counter32(600), 20, Rate::PerSecond(50.0)),
+            (Counter64(u64::MAX - 10), Counter64(u64::MAX), 20, Rate::PerSecond(1.0)),
+            (Counter64(100), Counter64(10), 20, Rate::FirstSample),
+            (Counter32(100), Counter32(600), 5, Rate::FirstSample),
+            (Missing, Counter32(10), 20, Rate::FirstSample),
+            (Counter32(100), Counter32(600), 10, Rate::ClockStopped),
+            (Text("1".into()), Text("2".into()), 20, Rate::NotCounter),
         ];
         for (before, now, uptime, expected) in cases {
-            let earlier = Sample::of(&[before.clone(), TimeTicks(1000)]).unwrap();
-            let sample = Sample::of(&[now.clone(), TimeTicks(uptime)]).unwrap();
-            assert_eq!(sample.rates_since(Some(&earlier)), [expected], "{before} to {now} at {uptime}");
+            assert_eq!(last_rate(&[(10, before.clone()), (uptime, now.clone())]), expected, "{before} to {now}");
         }
+    }
+
+    #[test]
+    fn a_32_bit_counter_has_a_rate_after_it_wraps_but_not_after_it_is_cleared() {
+        let rate =
+            |counts: &[u32]| last_rate(&Vec::from_iter((0..).step_by(10).zip(counts.iter().map(|n| Counter32(*n)))));
+        assert_eq!(rate(&[u32::MAX - 29, u32::MAX - 9, 10]), Rate::PerSecond(2.0));
+        assert_eq!(rate(&[1000, 2000, 10]), Rate::FirstSample);
+        assert_eq!(rate(&[2000, 10]), Rate::FirstSample);
+        assert_eq!(rate(&[1000, 2000, 10, 510]), Rate::PerSecond(50.0));
     }
 }

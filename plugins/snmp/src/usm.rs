@@ -5,7 +5,7 @@
 
 use lictor_plugin::{Context, Result, bail, ensure};
 use rasn::types::OctetString;
-use rasn_snmp::v2::{GetRequest, Pdu, Pdus};
+use rasn_snmp::v2::{Pdu, Pdus};
 use rasn_snmp::v3::{HeaderData, Message, ScopedPdu, ScopedPduData, USMSecurityParameters};
 
 use crate::client::{decode, encode};
@@ -58,12 +58,8 @@ impl Session {
         self.auth.map_or(0, |_| AUTHENTICATED) | self.privacy.map_or(0, |_| ENCRYPTED)
     }
 
-    /// Encodes a GET request. The salt must be random.
-    pub fn encode_get(&self, pdu: Pdu, salt: [u8; 8]) -> Result<Vec<u8>> {
-        self.encode(pdu.request_id, Pdus::GetRequest(GetRequest(pdu)), salt)
-    }
-
-    fn encode(&self, id: i32, data: Pdus, salt: [u8; 8]) -> Result<Vec<u8>> {
+    /// Encodes a message with this ID. The salt must be random.
+    pub fn encode(&self, id: i32, data: Pdus, salt: [u8; 8]) -> Result<Vec<u8>> {
         let Engine { id: engine_id, boots, time } = self.engine.clone();
         let scoped = ScopedPdu { engine_id: engine_id.clone().into(), name: self.context.as_bytes().into(), data };
         let mut security = USMSecurityParameters {

@@ -1,0 +1,191 @@
+//! The entries of `oids`: which values each entry selects, and what those values should be.
+
+use std::collections::BTreeSet;
+
+use findings::{Findings, matches, to_printable_line};
+use lictor_plugin::{Result, Status, Thresholds, bail, ensure};
+use rasn::types::ObjectIdentifier;
+use serde::Deserialize;
+
+use crate::oid::{self, format_arcs};
+use crate::query::Column;
+use crate::rate::Rate;
+use crate::value::Value;
+
+/// The agent's limit on the size of a metric's label, in bytes.
+const LABEL_BYTES_MAX: usize = 128;
+
+/// An OID or a table column, and its expected value.
+#[derive(Default, Deserialize)]
+pub struct Object {
+    oid: String,
+    name: Option<String>,
+    rows: Option<String>,
+    row_names: Option<String>,
+    #[serde(default)]
+    pub rate: bool,
+    scale: Option<f64>,
+    equals: Option<String>,
+    contains: Option<String>,
+    #[serde(flatten)]
+    thresholds: Thresholds,
+}
+
+/// One value that an object selects.
+pub struct Instance<'a> {
+    pub object: &'a Object,
+    pub oid: ObjectIdentifier,
+    /// The name of the row, if the object is a column.
+    row: Option<String>,
+}
+
+impl Object {
+    /// The name in the output and in metrics.
+    pub fn name(&self) -> &str {
+        self.name.as_deref().unwrap_or(&self.oid)
+    }
+
+    /// Rejects settings that contradict each other.
+    pub fn validate(&self) -> Result<()> {
+        let compares_text = self.equals.is_some() || self.contains.is_some();
+        ensure!(!self.rate || !compares_text, "{}: a rate cannot use equals or contains", self.name());
+        Ok(())
+    }
+
+    /// The column to walk for the object's rows, or `None` if the object is a single value.
+    pub fn column_to_walk(&self) -> Option<&str> {
+        self.row_names.as_deref().or(self.rows.as_ref().map(|_| self.oid.as_str()))
+    }
+
+    /// The pattern that selects rows by their name.
+    fn row_pattern(&self) -> &str {
+        self.rows.as_deref().unwrap_or("*")
+    }
+
+    /// The output line for an object of which the device has no value.
+    pub fn describe_absence(&self) -> String {
+        match self.column_to_walk() {
+            Some(_) => format!("{} has no readable row that matches {:?}", self.name(), self.row_pattern()),
+            None => format!("{} does not exist on the device, or is not readable", self.name()),
+        }
+    }
+
+    /// Returns the values to read. `column` is the result of walking [`Object::column_to_walk`].
+    pub fn instances(&self, column: Option<&Column>) -> Result<Vec<Instance<'_>>> {
+        let oid = oid::parse(&self.oid)?;
+        let Some(column) = column else { return Ok(vec![Instance { object: self, oid, row: None }]) };
+        let (mut instances, mut used_names) = (Vec::new(), BTreeSet::new());
+        for (index, value) in column {
+            let name = if self.row_names.is_some() { value.to_string() } else { format_arcs(index) };
+            if matches(self.row_pattern(), &name) {
+                let mut row = to_printable_line(&name);
+                row.truncate(row.floor_char_boundary(LABEL_BYTES_MAX / 2));
+                // Devices leave names empty or repeat them, but each row needs its own metric.
+                if row.is_empty() || !used_names.insert(row.clone()) {
+                    row = format!("{row}#{}", format_arcs(index));
+                    row.truncate(row.floor_char_boundary(LABEL_BYTES_MAX));
+                }
+                let oid = ObjectIdentifier::new_unchecked([&oid[..], index].concat().into());
+                instances.push(Instance { object: self, oid, row: Some(row) });
+            }
+        }
+        Ok(instances)
+    }
+}
+
+/// The errors of these methods continue a sentence that starts with the instance's name.
+impl Instance<'_> {
+    /// The name in the output.
+    pub fn name(&self) -> String {
+        match &self.row {
+            Some(row) => format!("{} of {row}", self.object.name()),
+            None => self.object.name().to_owned(),
+        }
+    }
+
+    fn add_gauge(&self, findings: &mut Findings, name: &str, number: f64) {
+        let mut labels = vec![("name", self.object.name())];
+        labels.extend(self.row.as_deref().map(|row| ("row", row)));
+        findings.gauge(name, number, &labels);
+    }
+
+    /// Compares a value with the object's settings.
+    pub fn check_value(&self, findings: &mut Findings, value: &Value) -> Result<()> {
+        let Object { scale, equals, contains, thresholds, .. } = self.object;
+        let text = value.to_string();
+        let number = text.trim().parse().ok().filter(|number: &f64| number.is_finite());
+        let number = number.map(|number| number * scale.unwrap_or(1.0));
+        if let Some(number) = number {
+            self.add_gauge(findings, "value", number);
+        }
+        let shown = to_printable_line(&text);
+        if let Some(expected) = equals.as_ref().filter(|expected| **expected != text) {
+            bail!("is {shown:?}, not {expected:?}");
+        }
+        if let Some(expected) = contains.as_ref().filter(|expected| !text.contains(*expected)) {
+            bail!("is {shown:?}, which does not contain {expected:?}");
+        }
+        let Thresholds { warning_above, critical_above, warning_below, critical_below } = *thresholds;
+        let needs_number = warning_above.or(critical_above).or(warning_below).or(critical_below).or(*scale).is_some();
+        match number {
+            Some(number) => {
+                let shown = if scale.is_some() { format_rounded(number) } else { shown };
+                findings.add_threshold_result(format!("{} is {shown}", self.name()), number, thresholds, "");
+            }
+            None if needs_number => bail!("is {shown:?}, which is not a number"),
+            None => findings.add(Status::Passing, format!("{} is {shown:?}", self.name())),
+        }
+        Ok(())
+    }
+
+    /// Compares a rate with the object's thresholds.
+    pub fn check_rate(&self, findings: &mut Findings, rate: Rate) -> Result<()> {
+        let name = self.name();
+        match rate {
+            Rate::PerSecond(rate) => {
+                let rate = rate * self.object.scale.unwrap_or(1.0);
+                let line = format!("{name} is {} per second", format_rounded(rate));
+                findings.add_threshold_result(line, rate, &self.object.thresholds, "");
+                self.add_gauge(findings, "rate", rate);
+            }
+            Rate::FirstSample => findings.add(Status::Passing, format!("{name} has no rate until the next run")),
+            Rate::ClockStopped => {
+                findings.add(Status::Warning, format!("{name} has no rate: sysUpTime did not advance"))
+            }
+            Rate::NotCounter => bail!("is not a Counter32 or Counter64: remove rate"),
+        }
+        Ok(())
+    }
+}
+
+/// Formats a number with at most 6 decimal places, which hides the rounding errors of scaled values.
+fn format_rounded(number: f64) -> String {
+    format!("{number:.6}").trim_end_matches('0').trim_end_matches('.').to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn thresholds_apply_to_a_string_only_if_it_is_numeric() {
+        let thresholds = Thresholds { warning_above: Some(30.0), ..Default::default() };
+        let object = Object { oid: "1.3".into(), scale: Some(0.1), thresholds, ..Default::default() };
+        let instance = object.instances(None).unwrap().remove(0);
+        let mut findings = Findings::default();
+        instance.check_value(&mut findings, &Value::Text("303".into())).unwrap();
+        assert_eq!(findings.outcome().output, "1.3 is 30.3, above 30");
+        for text in ["hot", "NaN", "-inf", ""] {
+            let error = instance.check_value(&mut Findings::default(), &Value::Text(text.into())).unwrap_err();
+            assert_eq!(error.to_string(), format!("is {text:?}, which is not a number"));
+        }
+    }
+
+    #[test]
+    fn rows_with_an_empty_or_repeated_name_are_told_apart_by_their_index() {
+        let object = Object { oid: "1.3".into(), row_names: Some("1.4".into()), ..Default::default() };
+        let column = [(1, "fan"), (2, "fan"), (3, "")].map(|(index, name)| (vec![index], Value::Text(name.into())));
+        let names: Vec<_> = object.instances(Some(&column.into())).unwrap().iter().map(Instance::name).collect();
+        assert_eq!(names, ["1.3 of fan", "1.3 of fan#2", "1.3 of #3"]);
+    }
+}
