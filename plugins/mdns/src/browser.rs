@@ -1,13 +1,14 @@
 //! Collects the records of mDNS responses, and resolves them to services. It does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use lictor_plugin::discover::Service;
 use lictor_plugin::{Result, anyhow, ensure};
 use serde::Deserialize;
-use simple_dns::rdata::{RData, TXT};
-use simple_dns::{CLASS, Label, Name, Packet, PacketFlag, Question, ResourceRecord, TYPE};
+use simple_dns::{CLASS, Label, Name, Packet, Question, TYPE};
+
+use crate::response::{self, Data, Record};
 
 /// The maximum number of service instances. Exceeding this limit or the host limit fails the run, because a partial
 /// result would make the agent remove devices that still exist.
@@ -38,7 +39,7 @@ type NameLabels = Vec<Vec<u8>>;
 /// The records of one service instance.
 #[derive(Default)]
 struct Instance {
-    /// The first label of the instance's name, in the letter case that the device sent.
+    /// The instance's name without its service type, in the letter case that the device sent.
     label: String,
     /// The indexes of the wanted service types whose PTR records name this instance.
     types: BTreeSet<usize>,
@@ -93,10 +94,9 @@ impl Browser {
         packets.collect()
     }
 
-    /// Adds the records of a response. Queries and malformed packets are ignored.
+    /// Adds the records of a response. Queries and malformed records are ignored.
     pub fn receive(&mut self, bytes: &[u8], sender: IpAddr) -> Result<()> {
-        let packet = Packet::parse(bytes).ok().filter(|packet| packet.has_flags(PacketFlag::RESPONSE));
-        for record in packet.iter().flat_map(|packet| packet.answers.iter().chain(&packet.additional_records)) {
+        for record in response::records(bytes) {
             self.add(record, sender);
         }
         ensure!(self.instances.len() <= INSTANCES_MAX, "more than {INSTANCES_MAX} service instances responded");
@@ -105,48 +105,52 @@ impl Browser {
     }
 
     /// Adds one record. A record with a TTL of 0 withdraws an earlier record instead.
-    fn add(&mut self, record: &ResourceRecord<'_>, sender: IpAddr) {
+    fn add(&mut self, record: Record<'_>, sender: IpAddr) {
         let (name, is_valid) = (lowercase_labels(&record.name), record.ttl > 0);
-        match &record.rdata {
-            RData::PTR(pointer) => {
+        match record.data {
+            Data::Pointer(target) => {
                 let positions: Vec<usize> = (0..self.wanted.len()).filter(|at| self.wanted[*at].0 == name).collect();
                 // A subtype's instances are named after the main type.
-                let is_of_type = |target: &NameLabels| target.len() == 4 && name.ends_with(&target[1..]);
-                if is_of_type(&lowercase_labels(&pointer.0))
-                    && let Some(instance) = self.instance_entry_if_wanted(&pointer.0)
+                if split_instance_name(&lowercase_labels(&target)).is_some_and(|(_, main)| name.ends_with(main))
+                    && let Some(instance) = self.instance_entry_if_wanted(&target)
                 {
                     instance.types.retain(|position| !positions.contains(position));
                     instance.types.extend(positions.into_iter().filter(|_| is_valid));
                 }
             }
-            RData::SRV(srv) => {
-                if let Some(instance) = self.instance_entry_if_wanted(&record.name) {
-                    instance.location =
-                        is_valid.then(|| SrvRecord { host: lowercase_labels(&srv.target), port: srv.port, sender });
+            Data::Service { port, host } => {
+                let Some(instance) = self.instance_entry_if_wanted(&record.name) else { return };
+                let host = lowercase_labels(&host);
+                if is_valid {
+                    instance.location = Some(SrvRecord { host, port, sender });
+                } else {
+                    // A device that has moved may withdraw its old location after it has announced the new one.
+                    instance.location.take_if(|known| known.host == host && known.port == port);
                 }
             }
-            RData::TXT(txt) => {
+            Data::Text(strings) => {
                 if let Some(instance) = self.instance_entry_if_wanted(&record.name) {
-                    instance.txt = is_valid.then(|| parse_txt_attributes(txt));
+                    instance.txt = is_valid.then(|| parse_txt_attributes(&strings));
                 }
             }
-            RData::A(a) => self.add_address(name, Ipv4Addr::from(a.address).into(), is_valid),
-            RData::AAAA(aaaa) => self.add_address(name, Ipv6Addr::from(aaaa.address).into(), is_valid),
-            _ => {}
+            Data::Address(address) => self.add_address(name, address, is_valid),
         }
     }
 
     /// Returns the entry of an instance, or `None` if the instance's service type is not wanted.
-    fn instance_entry_if_wanted(&mut self, name: &Name<'_>) -> Option<&mut Instance> {
-        let key = lowercase_labels(name);
-        let is_wanted = key.len() == 4 && self.wanted.iter().any(|(wanted, _)| wanted.ends_with(&key[1..]));
-        let label = String::from_utf8_lossy(name.as_bytes().next()?).into_owned();
-        is_wanted.then(|| self.instances.entry(key).or_insert_with(|| Instance { label, ..Instance::default() }))
+    fn instance_entry_if_wanted(&mut self, name: &[&[u8]]) -> Option<&mut Instance> {
+        let (instance, service_type) = split_instance_name(name)?;
+        let service_type = lowercase_labels(service_type);
+        let is_wanted = self.wanted.iter().any(|(wanted, _)| wanted.ends_with(&service_type));
+        let new_instance =
+            || Instance { label: String::from_utf8_lossy(&instance.join(&b'.')).into_owned(), ..Instance::default() };
+        is_wanted.then(|| self.instances.entry(lowercase_labels(name)).or_insert_with(new_instance))
     }
 
     fn add_address(&mut self, host: NameLabels, address: IpAddr, is_valid: bool) {
-        // A link-local IPv6 address is unusable without its interface, which the catalog cannot store.
-        if matches!(address, IpAddr::V6(address) if address.is_unicast_link_local()) {
+        // Devices announce 0.0.0.0 for an interface that has no address. A link-local IPv6 address is unusable without
+        // its interface, which the catalog cannot store.
+        if address.is_unspecified() || matches!(address, IpAddr::V6(address) if address.is_unicast_link_local()) {
             return;
         }
         let addresses = self.hosts.entry(host).or_default();
@@ -164,8 +168,9 @@ impl Browser {
             let Some(SrvRecord { host, port, sender }) = &instance.location else { continue };
             // A device also lists its addresses in other networks. Prefer the source address of its response, which is
             // reachable from this host.
-            let rank =
-                |address: &&IpAddr| (*address != sender, matches!(address, IpAddr::V4(ip) if ip.is_link_local()));
+            let rank = |address: &&IpAddr| {
+                (*address != sender, address.is_loopback(), matches!(address, IpAddr::V4(ip) if ip.is_link_local()))
+            };
             let Some(address) = self.hosts.get(host).and_then(|all| all.iter().min_by_key(rank)) else { continue };
             for (key, wanted) in instance.types.iter().map(|position| &self.wanted[*position]) {
                 let service_type = join_labels_with_dots(&key[..key.len() - 1]);
@@ -208,8 +213,14 @@ fn parse_service_type(text: &str) -> Result<NameLabels> {
     Ok(labels.into_iter().chain(["local"]).map(Vec::from).collect())
 }
 
-fn lowercase_labels(name: &Name<'_>) -> NameLabels {
-    name.as_bytes().map(<[u8]>::to_ascii_lowercase).collect()
+fn lowercase_labels(name: &[&[u8]]) -> NameLabels {
+    name.iter().map(|label| label.to_ascii_lowercase()).collect()
+}
+
+/// Splits an instance's name into the instance and its service type, such as `_ipp._tcp.local`. The instance should be
+/// one label, but some devices split it at its dots.
+fn split_instance_name<T>(name: &[T]) -> Option<(&[T], &[T])> {
+    Some(name.split_at(name.len().checked_sub(3).filter(|labels| *labels > 0)?))
 }
 
 fn join_labels_with_dots(labels: &[Vec<u8>]) -> String {
@@ -217,10 +228,11 @@ fn join_labels_with_dots(labels: &[Vec<u8>]) -> String {
 }
 
 /// Returns the text attributes of a TXT record. If several attributes have the same key, the first applies.
-fn parse_txt_attributes(txt: &TXT<'_>) -> BTreeMap<String, String> {
+fn parse_txt_attributes(strings: &[&[u8]]) -> BTreeMap<String, String> {
     let mut attributes = BTreeMap::new();
-    for (key, value) in txt.iter_raw().take(TXT_KEYS_MAX) {
-        if let (Ok(key), Ok(value)) = (str::from_utf8(key), str::from_utf8(value.unwrap_or_default())) {
+    for text in strings.iter().take(TXT_KEYS_MAX).filter_map(|string| str::from_utf8(string).ok()) {
+        let (key, value) = text.split_once('=').unwrap_or((text, ""));
+        if !key.is_empty() {
             attributes.entry(key.to_ascii_lowercase()).or_insert_with(|| value.to_owned());
         }
     }

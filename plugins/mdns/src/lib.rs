@@ -4,6 +4,7 @@
 //! packet, and host firewalls usually drop such a response.
 
 mod browser;
+mod response;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};

@@ -1,7 +1,10 @@
 //! Tests responses that a well-behaved device does not send: partial, withdrawn, excessive and damaged responses.
 #![allow(clippy::unwrap_used)]
 
-use simple_dns::rdata::{PTR, SRV};
+use std::net::Ipv4Addr;
+
+use simple_dns::ResourceRecord;
+use simple_dns::rdata::{PTR, RData, SRV, TXT};
 
 use super::*;
 
@@ -77,6 +80,43 @@ fn a_service_is_removed_when_one_of_its_records_arrives_with_ttl_zero() {
             .unwrap();
         assert!(browser.services().is_empty(), "record {withdrawn}");
     }
+}
+
+#[test]
+fn a_malformed_record_does_not_hide_the_other_records_of_its_packet() {
+    let malformed: [(&str, &[u8]); 5] = [
+        ("an NSEC record with a bad pointer", b"\0\0\x2f\0\x01\0\0\0\x78\0\x02\xff\xff"),
+        ("a TXT string that exceeds its record", b"\0\0\x10\0\x01\0\0\0\x78\0\x02\x09a"),
+        ("an address of 3 bytes", b"\0\0\x01\0\x01\0\0\0\x78\0\x03abc"),
+        ("an unknown class", b"\0\0\x01\0\x63\0\0\0\x78\0\x04abcd"),
+        ("a name that points to itself", b"\xc0\x0c\0\x01\0\x01\0\0\0\x78\0\x04abcd"),
+    ];
+    let mut intact = Packet::new_reply(0);
+    intact.answers = printer_records().to_vec();
+    let intact = intact.build_bytes_vec().unwrap();
+    for (what, record) in malformed {
+        let mut packet = [&intact[..12], record, &intact[12..]].concat();
+        // The header also counts a record that is missing.
+        packet[7] += 2;
+        let mut browser = browser("_ipp._tcp").unwrap();
+        browser.receive(&packet, DEVICE).unwrap();
+        assert_eq!(browser.services().len(), 1, "{what}");
+    }
+}
+
+#[test]
+fn irregular_names_addresses_and_withdrawals_do_not_hide_a_device() {
+    let instance = "Room 1.2._ipp._tcp.local";
+    let location = |port| {
+        record(instance, RData::SRV(SRV { priority: 0, weight: 0, port, target: Name::new_unchecked("lobby.local") }))
+    };
+    let mut records = vec![ptr_record("_ipp._tcp.local", instance), location(631)];
+    records.push(ResourceRecord { ttl: 0, ..location(80) });
+    records.extend([[0, 0, 0, 0], [127, 0, 1, 1], [192, 168, 0, 9]].map(a_record));
+    let mut browser = browser("_ipp._tcp").unwrap();
+    browser.receive(&encode_response(&records), DEVICE).unwrap();
+    let Service { id, address, port, .. } = browser.services().remove(0);
+    assert_eq!((&*id, &*address, port), ("room 1.2._ipp._tcp", "192.168.0.9", 631));
 }
 
 #[test]
