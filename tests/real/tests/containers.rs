@@ -278,8 +278,8 @@ fn a_paused_or_unhealthy_container_is_critical_until_it_recovers() {
     let id = "aaaaaaaaaaaaaaaa";
     engine.start_container(id, "web", &["SERVICE_NAME=web"], 8001);
     let agent = start_agent_watching(&engine);
-    let wait_until_passing =
-        || get_until(agent.address, "/v1/health/service/web?passing", |found| found[0].is_object());
+    let passing = || get(agent.address, "/v1/health/service/web?passing").get(0).cloned();
+    let wait_until_passing = || poll_until(AGENT_TIMEOUT, "a passing service", passing);
     wait_until_passing();
 
     let health = |status| json!({"Running": true, "Health": {"Status": status}});
