@@ -144,6 +144,14 @@ pub(crate) fn fleet_gauges(fleet: &Fleet, is_hub: bool, now_ms: UnixMs) -> Vec<G
     gauges.extend(fleet.hubs().iter().map(|name| labeled("hub.up", "hub", name, fleet.is_connected(name).into())));
     let pending: usize = sites.iter().map(|site| site.record.pending.len()).sum();
     gauges.extend(is_hub.then(|| unlabeled_gauge("site.pending", pending as f64)));
+    if let Some(counts) = fleet.remote_write_counts() {
+        let counts = [
+            ("remote_write.queued", counts.queued),
+            ("remote_write.sent", counts.sent),
+            ("remote_write.dropped", counts.dropped),
+        ];
+        gauges.extend(counts.map(|(name, count)| unlabeled_gauge(name, count as f64)));
+    }
     gauges
 }
 

@@ -87,6 +87,7 @@ pub use api::{AgentApi, AgentIdentity, Api, ClientApi, ReloadableSettings, Serve
 pub use audit::AuditLog;
 pub use encoded::{BodyCache, forwarded_cache_key as question_of};
 pub use fleet::site::node_status::run as report_node_status;
+pub use fleet::site::node_values::run as report_node_values;
 pub use limits::{Limits, MeshSwitches};
 pub use lists::ListCache;
 pub use stream::shared::PendingEvents;

@@ -65,7 +65,7 @@ function useVisible(element) {
 }
 
 /** @param {{ series: Series, ages: number[] }} props */
-function Plot({ series: { Name: name, Labels: labels, Kind: kind, Current: current, Values: values }, ages }) {
+export function Plot({ series: { Name: name, Labels: labels, Kind: kind, Current: current, Values: values }, ages }) {
   const { path, min, max } = plot(ages, values);
   const details = [...Object.entries(labels).map(([label, value]) => `${label}=${value}`), ...(kind === 'counter' ? ['per run'] : [])];
   const title = details.length > 0 ? `${name} (${details.join(', ')})` : name;

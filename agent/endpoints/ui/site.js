@@ -1,5 +1,5 @@
 // @ts-check
-/** The page of one site at its hub: the last report, and the metrics and log of the site's leader. */
+/** The page of one site at its hub: the last report, the values, and the metrics and log of the site's leader. */
 import { Log } from './agent.js';
 import { PendingDevices } from './approvals.js';
 import { deliveryNotes, describeWindow } from './delivery.js';
@@ -9,6 +9,7 @@ import { useAnswer, useLive } from './live.js';
 import { contains, Copy, Icon, Instead, many, Refused, Search, State, useNow } from './parts.js';
 import { useAllowed } from './rights.js';
 import { linkTo } from './route.js';
+import { SitePlots } from './site-plots.js';
 import { duration } from './time.js';
 
 /** @typedef {import('./fleet-status.js').Report} Report */
@@ -47,11 +48,11 @@ function Known({ site, route, path }) {
     </div></nav>`}
     ${view === 'log' ? html`<${Log} route=${route} path=${`${path}/agent/monitor`} />`
       : view === 'metrics' ? html`<${Metrics} route=${route} path=${`${path}/agent/metrics`} />`
-      : html`<${Details} site=${site} at=${at} />`}`;
+      : html`<${Details} ...${{ site, at, route }} />`}`;
 }
 
-/** @param {{ site: Site, at: number }} props */
-function Details({ site, at }) {
+/** @param {{ site: Site, at: number, route: Route }} props */
+function Details({ site, at, route }) {
   const { Report: report, Device: device, Duplicate: duplicate } = site;
   return html`
     ${duplicate && html`<p class="note warning">A second device at ${duplicate} uses the key of this site. Its data directory may have been copied.</p>`}
@@ -59,6 +60,7 @@ function Details({ site, at }) {
     ${deliveryNotes(site).map(({ condition, title, detail }) => html`<div class="note ${condition}"><b>${title}</b><pre>${detail}</pre></div>`)}
     ${device && html`<${Facts} ...${{ site, device, at }} />`}
     ${report && report.ProblemCount > 0 && html`<${Problems} report=${report} />`}
+    ${device && html`<${SitePlots} site=${site.Name} route=${route} />`}
     ${report && html`<${Services} report=${report} dc=${site.Status === 'online' ? site.Name : ''} />`}
     ${site.Pending.length > 0 && html`<section aria-label="Pending devices"><h2>Pending devices</h2><${PendingDevices} sites=${[site]} /></section>`}`;
 }

@@ -1,4 +1,5 @@
-//! Size-limited HTTP and HTTPS requests to an identity provider or the Kubernetes API. The caller sets the timeout.
+//! Size-limited HTTP and HTTPS requests to an identity provider, the Kubernetes API or a receiver of metrics. The
+//! caller sets the timeout.
 
 use std::sync::Arc;
 
@@ -8,7 +9,8 @@ use agent_runtime::env::{Env, Stream};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST, LOCATION, USER_AGENT};
-use hyper::{Method, Request, Response};
+use hyper::http::request::Builder;
+use hyper::{HeaderMap, Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use url::{Position, Url};
 
@@ -178,19 +180,40 @@ impl Client {
         bearer_token: Option<&str>,
         body: Option<String>,
     ) -> Result<Response<Bytes>, FetchError> {
-        let mut request = Request::builder()
-            .uri(&url[Position::BeforePath..Position::AfterQuery])
-            .header(HOST, &url[Position::BeforeHost..Position::AfterPort])
-            .header(USER_AGENT, concat!("lictor/", env!("CARGO_PKG_VERSION")))
-            .header(ACCEPT, "application/json, */*");
+        let mut request = request_to(url).header(ACCEPT, "application/json, */*");
         if let Some(token) = bearer_token {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));
         }
         if body.is_some() {
             request = request.method(Method::POST).header(CONTENT_TYPE, "application/json");
         }
-        let request =
-            request.body(Full::from(body.unwrap_or_default())).map_err(|error| FetchError::new(url, error))?;
+        self.send_request(env, url, request, body.unwrap_or_default().into()).await
+    }
+
+    /// Sends a POST request with these headers. Redirects are not followed.
+    ///
+    /// # Errors
+    /// No complete response arrives.
+    pub async fn post(
+        &self,
+        env: &Env,
+        url: &Url,
+        headers: HeaderMap,
+        body: Bytes,
+    ) -> Result<Response<Bytes>, FetchError> {
+        let request = request_to(url).method(Method::POST);
+        let request = headers.iter().fold(request, |request, (name, value)| request.header(name, value));
+        self.send_request(env, url, request, body).await
+    }
+
+    async fn send_request(
+        &self,
+        env: &Env,
+        url: &Url,
+        request: Builder,
+        body: Bytes,
+    ) -> Result<Response<Bytes>, FetchError> {
+        let request = request.body(Full::new(body)).map_err(|error| FetchError::new(url, error))?;
         let stream = self.connect(env, url).await.map_err(|error| FetchError::new(url, error))?;
         exchange(stream, request).await.map_err(|error| FetchError::new(url, error))
     }
@@ -204,6 +227,13 @@ impl Client {
         }
         Ok(Box::new(handshake(Arc::new(self.tls.config(&self.options).await?), stream, host, &self.options).await?))
     }
+}
+
+fn request_to(url: &Url) -> Builder {
+    Request::builder()
+        .uri(&url[Position::BeforePath..Position::AfterQuery])
+        .header(HOST, &url[Position::BeforeHost..Position::AfterPort])
+        .header(USER_AGENT, concat!("lictor/", env!("CARGO_PKG_VERSION")))
 }
 
 async fn exchange(stream: Box<dyn Stream>, request: Request<Full<Bytes>>) -> Result<Response<Bytes>, RequestError> {

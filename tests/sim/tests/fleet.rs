@@ -66,6 +66,19 @@ fn reports_survive_failures_of_the_site_and_the_hub() {
 }
 
 #[test]
+fn ten_values_every_five_minutes_cost_at_most_3_mb_a_month() {
+    let report = sim::fleet::values::measure_value_traffic(0);
+    println!("{}", report.tail.lines().find(|line| line.contains("MB per month")).unwrap_or(&report.tail));
+    assert!(report.broken.is_empty(), "{:#?}", report.broken);
+}
+
+#[test]
+fn values_reach_every_hub_server_despite_wrong_clocks_and_failures() {
+    sim::log::init_logging();
+    sim::fleet::values::run_value_failures(0).assert_passed();
+}
+
+#[test]
 fn a_site_removal_that_takes_effect_late_is_detected() {
     assert_bug_is_detected(Bug::LateRemoval, &[Change::Remove], "revocation: ");
 }

@@ -115,6 +115,13 @@ pub enum CatalogRequestHead {
         /// Whether a server has forwarded the request, so that it must not be forwarded again.
         is_forwarded: bool,
     },
+    /// Sends the selected values of a node's checks to the leader, for the site's hub.
+    Values {
+        /// The node.
+        node: String,
+        /// Whether a server has forwarded the request, so that it must not be forwarded again.
+        is_forwarded: bool,
+    },
 }
 
 /// The transport and policy of a DNS question that a client agent forwards. The payload is the packet.

@@ -81,6 +81,8 @@ pub enum SiblingRequest {
     Reports,
     /// Requests a new report from a site that is connected to this server, and returns the report.
     RefreshReport(String),
+    /// Streams the values of sites: first all values that this server has, then each new batch.
+    Values,
 }
 
 /// A request to check whether a site's second connection is a duplicate. It is sent to the server that holds the first

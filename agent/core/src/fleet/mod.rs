@@ -29,6 +29,7 @@ mod tests;
 pub mod ticket;
 pub mod traffic;
 pub mod trailer;
+pub mod values;
 pub mod window;
 pub mod wire;
 

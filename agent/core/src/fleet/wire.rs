@@ -128,7 +128,7 @@ pub struct HubUpdateReceipt {}
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SiteRequest {
     /// Tests whether the other end is alive. A hub may append a [`HubUpdate`], and a site a
-    /// [`super::keep_alive::Probe`].
+    /// [`super::keep_alive::Probe`] or a [`super::values::wire::OpenValueStream`].
     Ping,
     /// A request of a client.
     Call(Call),

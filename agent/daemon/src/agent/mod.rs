@@ -282,6 +282,8 @@ impl Agent {
         }
         let hub = restored.start(&api);
         running.spawn_until_stopped(Arc::clone(&hub).run());
+        let selections = hub.value_selection.subscribe();
+        running.spawn_until_stopped(agent_endpoints::report_node_values(Arc::clone(&api), checks, selections));
         Ok(Agent {
             control,
             http,

@@ -14,7 +14,7 @@ pub(crate) fn load_with_key(
 ) -> Option<(Config, Definitions, Vec<Watch>, Option<agent_template::Settings>)> {
     let mut base = json!({"data_dir": "/x", "bind_addr": "127.0.0.1", "server": true, "ports": {"https": 8501},
         "enable_syslog": true, "connect": {"enabled": true, "gateways": true}, "plugin": {"base": {}},
-        "audit": {"enabled": true}});
+        "audit": {"enabled": true}, "remote_write": {"url": "https://base"}});
     // The base configuration must not override the default of the key under test.
     if let Some(preset) = key.and_then(|(path, _)| base.pointer_mut(&format!("/{}", path.replace('.', "/")))) {
         *preset = Value::Null;
@@ -55,6 +55,7 @@ pub(crate) fn sample_values(kind: Kind) -> Vec<Value> {
             "TLSv1_3",
             "7s",
             "enforcing",
+            "https://x",
             KEY,
             ID,
             SUITE,

@@ -25,6 +25,7 @@ mod origin_tests;
 mod rates;
 mod raw;
 mod reload;
+mod remote_write;
 mod resources;
 pub(crate) mod schema;
 mod shared;

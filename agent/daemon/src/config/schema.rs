@@ -145,6 +145,7 @@ static ROWS: &[Row] = &[
     Row("wan", Text, Used, &["keep_alive", "hub_policy", "next_ca_file"]),
     Row("wan", List, Used, &["addresses"]),
     Row("wan", Int, Used, &["extra_tcp_port"]),
+    Row("remote_write", Text, Used, &["url", "username", "credential_file", "ca_file"]),
     // Actions that a hub is allowed to trigger at a site.
     Row("fleet", Text, Used, &["hub"]),
     Row("fleet", List, Used, &["template_directories", "usable_plugins", "replaceable_plugins", "http_methods"]),

@@ -85,7 +85,16 @@ fn read_fleet_settings(reader: &mut Reader<'_>) -> FleetSettings {
         }
         Some(PinnedCa::new(certificates.first()?))
     });
-    FleetSettings { keep_alive, hub_policy, addresses, extra_tcp_port, next_ca, ..FleetSettings::default() }
+    let remote_write = super::remote_write::read_remote_write_settings(reader);
+    FleetSettings {
+        keep_alive,
+        hub_policy,
+        addresses,
+        extra_tcp_port,
+        next_ca,
+        remote_write,
+        ..FleetSettings::default()
+    }
 }
 
 /// Reads the `replicate` blocks.

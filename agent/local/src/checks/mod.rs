@@ -30,7 +30,7 @@ use agent_core::secret::reference;
 use agent_core::state::tables::Status;
 use agent_runtime::env::BoxFuture;
 
-use crate::plugin::{CheckRunParameters, Plugins};
+use crate::plugin::{CheckRunParameters, PluginMetric, Plugins};
 
 /// Runs checks.
 pub trait Prober: Send + Sync {
@@ -41,6 +41,11 @@ pub trait Prober: Send + Sync {
     /// Watch handlers keep the original prober, so that they never present the agent's certificate.
     fn with_agent_tls(&self, _: &Arc<agent_tls::AgentTls>) -> Option<Arc<dyn Prober>> {
         None
+    }
+
+    /// Returns the latest metrics of the checks whose IDs satisfy `is_registered`.
+    fn latest_metrics(&self, _is_registered: &dyn Fn(&str) -> bool) -> Vec<PluginMetric> {
+        Vec::new()
     }
 }
 
@@ -77,6 +82,10 @@ impl SystemProber {
 impl Prober for SystemProber {
     fn with_agent_tls(&self, tls: &Arc<agent_tls::AgentTls>) -> Option<Arc<dyn Prober>> {
         Some(Arc::new(SystemProber { agent_tls: Some(Arc::clone(tls)), ..self.clone() }))
+    }
+
+    fn latest_metrics(&self, is_registered: &dyn Fn(&str) -> bool) -> Vec<PluginMetric> {
+        self.plugins.as_ref().map(|plugins| plugins.latest_metrics_of_checks(is_registered)).unwrap_or_default()
     }
 
     fn probe<'a>(&'a self, spec: &'a CheckSpec) -> BoxFuture<'a, Outcome> {

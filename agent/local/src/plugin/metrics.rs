@@ -16,6 +16,18 @@ pub struct PluginMetric {
     pub value: f64,
 }
 
+impl PluginMetric {
+    /// The ID of the check that reported the metric.
+    pub fn check(&self) -> Option<&str> {
+        self.labels.iter().find(|(label, _)| label == "check").map(|(_, check)| check.as_str())
+    }
+
+    /// The name that the check gave the metric.
+    pub fn reported_name(&self) -> &str {
+        self.name.strip_prefix("plugin.check.").unwrap_or(&self.name)
+    }
+}
+
 /// Name and labels of a series.
 type Series = (String, Vec<(String, String)>);
 

@@ -1,5 +1,6 @@
 //! The desired state at a site: delivery, limits, restarts and plugins.
 
+mod check_values;
 mod definitions;
 mod delivery;
 mod files;

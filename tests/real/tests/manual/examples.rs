@@ -52,6 +52,7 @@ pages! {
     services: "docs/services.md", "";
     fleet: "docs/fleet.md", "";
     site_reports: "docs/site-reports.md", "";
+    measured_values: "docs/measured-values.md", "";
     federation: "docs/federation.md", "";
     getting_started: "docs/getting-started.md", "";
     storage: "docs/storage.md", "stopped_server";

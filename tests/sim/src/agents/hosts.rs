@@ -18,6 +18,7 @@ use agent_core::state::tables::Status;
 use agent_daemon::agent::Settings;
 use agent_daemon::config::GatewaySettings;
 use agent_local::checks::Prober;
+use agent_local::plugin::PluginMetric;
 use agent_runtime::env::{BoxFuture, ListenAddress};
 
 use super::clock::{Clock, STEP_US, WallClock};
@@ -209,11 +210,25 @@ fn settings(name: &str, number: usize, expect: Option<usize>, seed: u64) -> Sett
     settings
 }
 
+/// The ID of the one check for which [`AlwaysPassing`] has metrics, and their number.
+pub(crate) const MEASURING_CHECK: &str = "freezer";
+pub(crate) const METRICS_PER_CHECK: usize = 10;
+
 /// A prober whose checks always pass, because their targets are not simulated.
 pub(crate) struct AlwaysPassing;
 
 impl Prober for AlwaysPassing {
     fn probe<'a>(&'a self, _: &'a CheckSpec) -> BoxFuture<'a, Outcome> {
         Box::pin(async { Outcome { status: Status::Passing, output: String::new() } })
+    }
+
+    /// The values have all their digits, which is the most expensive case for the uplink.
+    fn latest_metrics(&self, is_registered: &dyn Fn(&str) -> bool) -> Vec<PluginMetric> {
+        let metric = |number: usize| PluginMetric {
+            name: format!("plugin.check.shelf_{number}_celsius"),
+            labels: vec![("plugin".into(), "modbus".into()), ("check".into(), MEASURING_CHECK.into())],
+            value: -(number as f64 + 0.5).sqrt(),
+        };
+        (0..METRICS_PER_CHECK).filter(|_| is_registered(MEASURING_CHECK)).map(metric).collect()
     }
 }

@@ -17,6 +17,7 @@ pub mod reports;
 pub mod rollout;
 mod setup;
 pub mod stranding;
+pub mod values;
 mod workload;
 
 use std::time::Duration;

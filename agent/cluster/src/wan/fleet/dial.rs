@@ -292,6 +292,7 @@ impl HubConnection {
             reason = self.close_early_when_silent(uplink) => reason,
             reason = fleet.adapt_keep_alive(path, self.tcp_move) => reason,
             never = fleet.subscribe_to_desired_state(name, uplink) => match never {},
+            never = fleet.send_values(name, uplink) => match never {},
         };
         self.record_connection_failure(&uplink.address().to_string(), format!("the connection was lost: {reason}"));
         Ok(())

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use agent_core::fleet::delivery::{ChunkId, FetchReply};
+use agent_core::fleet::values::wire::OpenValueStream;
 use agent_core::fleet::wire::{Call, Operation, RuleSet, SiteRequest};
 use agent_core::token_bucket::TokenBucket;
 use agent_http::message::{ApiError, Response};
@@ -89,6 +90,8 @@ struct Connection {
     reports: Mutex<TokenBucket>,
     /// The permit that limits a site to one subscription to its desired state.
     following: Semaphore,
+    /// The token bucket that limits the rate of a site's values. Its lock limits the site to one stream of values.
+    values: tokio::sync::Mutex<TokenBucket>,
 }
 
 /// Serves a connection until it must end, and returns the reason.
@@ -113,6 +116,7 @@ pub(super) async fn serve(fleet: &Arc<Fleet>, links: &Links, uplink: &Uplink, re
         tunnels: TunnelLimits::new(tunnels_max),
         reports: Mutex::default(),
         following: Semaphore::new(1),
+        values: tokio::sync::Mutex::default(),
     });
     let (mut requests, mut bucket) = (JoinSet::new(), TokenBucket::default());
     loop {
@@ -213,7 +217,13 @@ impl Connection {
     async fn serve_ping(&self, trailer: &[u8], mut stream: Box<dyn Stream>) -> io::Result<()> {
         match &self.remote {
             RemoteEnd::Hub(name) => write(&mut stream, &(), &self.fleet.store_hub_update(name, trailer).await?).await,
-            RemoteEnd::Site(_) => super::keep_alive::answer_ping(&self.uplink, trailer, stream).await,
+            RemoteEnd::Site(name) => match agent_core::fleet::trailer::decode(trailer) {
+                Ok(Some(OpenValueStream { values_instance })) => {
+                    let Ok(mut bucket) = self.values.try_lock() else { return Ok(()) };
+                    Box::pin(self.fleet.receive_values(name, values_instance, &mut bucket, stream)).await
+                }
+                _ => super::keep_alive::answer_ping(&self.uplink, trailer, stream).await,
+            },
         }
     }
 

@@ -26,6 +26,7 @@
 //! tunnel.rs       the flow control of a mesh tunnel
 //! tunnel_quota.rs limits on the number and the memory of tunnels
 //! upkeep.rs       the hub's periodic work
+//! values/         carries the values of checks to the hub
 //! windows.rs      the hub's maintenance windows
 //! ```
 //!
@@ -55,6 +56,7 @@ mod transport;
 mod tunnel;
 mod tunnel_quota;
 mod upkeep;
+mod values;
 mod windows;
 
 use std::collections::BTreeMap;
@@ -81,8 +83,9 @@ use crate::leader::levels::FeatureLevels;
 
 pub use reporting::supports_node_statuses;
 pub use reports::RefreshError;
+pub use values::RemoteWriteSettings;
 
-/// The `wan` block of the configuration.
+/// The `wan` and `remote_write` blocks of the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FleetSettings {
     /// On a site: the longest idle time before the site sends a keepalive over QUIC.
@@ -97,6 +100,8 @@ pub struct FleetSettings {
     pub extra_tcp_port: Option<u16>,
     /// On a hub: the CA that sites should trust in addition to the current CA.
     pub next_ca: Option<PinnedCa>,
+    /// On a hub: where the values of sites are forwarded.
+    pub remote_write: Option<RemoteWriteSettings>,
 }
 
 impl Default for FleetSettings {
@@ -108,6 +113,7 @@ impl Default for FleetSettings {
             addresses: Vec::new(),
             extra_tcp_port: None,
             next_ca: None,
+            remote_write: None,
         }
     }
 }
@@ -148,6 +154,8 @@ pub struct Fleet {
     reports: reports::Reports,
     reported_failures: history::ReportedFailures,
     statuses: reporting::ReceivedStatuses,
+    outbox: values::Outbox,
+    values: values::ReceivedValues,
     views: status::ViewCache,
     windows: windows::Windows,
     buffers: quota::ByteAllowance,
@@ -181,6 +189,8 @@ impl Fleet {
             reports: reports::Reports::default(),
             reported_failures: history::ReportedFailures::default(),
             statuses: reporting::ReceivedStatuses::default(),
+            outbox: values::Outbox::default(),
+            values: values::ReceivedValues::default(),
             views: status::ViewCache::default(),
             windows: windows::Windows::default(),
             buffers: quota::ByteAllowance::shared(),

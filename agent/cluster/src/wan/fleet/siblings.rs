@@ -77,11 +77,11 @@ impl Route {
 }
 
 impl Fleet {
-    /// Tracks the connections and reports of another server of this datacenter until the connection to that server
+    /// Tracks the connections, reports and values of another server of this datacenter until the connection to that server
     /// ends. A server that runs version 0.6 ends the stream at once.
     pub(super) async fn track_sibling(self: Arc<Self>, sibling: Uplink) {
         let reports = async {
-            let _ = self.receive_sibling_reports(&sibling).await;
+            let _ = tokio::join!(self.receive_sibling_reports(&sibling), self.receive_sibling_values(&sibling));
             std::future::pending().await
         };
         tokio::select! {
@@ -176,6 +176,7 @@ impl Fleet {
                 write(&mut stream, &self.answer_challenge(&challenge).await, &[]).await
             }
             SiblingRequest::Reports => self.share_reports(&mut stream).await,
+            SiblingRequest::Values => self.share_values(&mut stream).await,
             SiblingRequest::RefreshReport(site) => {
                 let stored = self.request_report(&site).await;
                 write(&mut stream, &stored, &stored.as_ref().map(|stored| stored.trailer()).unwrap_or_default()).await

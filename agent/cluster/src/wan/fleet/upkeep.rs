@@ -39,6 +39,8 @@ impl Fleet {
             self.signal_window_transitions(),
             self.record_reported_failures(),
             self.record_late_failures(),
+            self.expire_values(),
+            self.forward_values(),
             self.maintain_reports()
         );
     }

@@ -9,6 +9,7 @@ use super::item_id;
 use crate::fleet::NAME_LABEL;
 use crate::fleet::blob::BlobRef;
 use crate::fleet::desired::{Definition, Item, ItemKind, RevisionId};
+use crate::fleet::values::selection::ValueSelection;
 use crate::state::State;
 
 /// The kinds of items whose content is a [`Definition`].
@@ -50,6 +51,9 @@ pub struct NodeDefinitions {
     pub definitions: Vec<NamedDefinition>,
     /// The plugin files, by plugin name.
     pub plugin_files: BTreeMap<String, BlobRef>,
+    /// The values that the nodes send to the hub.
+    #[serde(skip_serializing_if = "ValueSelection::is_empty")]
+    pub values: ValueSelection,
 }
 
 impl State {
@@ -70,6 +74,7 @@ impl State {
             unconfirmed: self.bundle_confirmation().unconfirmed.map(|attempt| attempt.timeout),
             definitions: DEFINITION_KINDS.into_iter().flat_map(items).map(decode).collect(),
             plugin_files: items(ItemKind::PluginFile).map(|item| (item.name, item.content)).collect(),
+            values: self.value_selection(),
         }
     }
 }

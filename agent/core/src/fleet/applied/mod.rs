@@ -91,7 +91,7 @@ impl State {
         Bundle { revision: self.applied_revision(), items: items.collect() }
     }
 
-    fn applied_items(&self, prefix: String) -> impl Iterator<Item = Item> {
+    pub(super) fn applied_items(&self, prefix: String) -> impl Iterator<Item = Item> {
         let documents = self.documents_with_id_prefix(Collection::Applied, prefix);
         documents.filter_map(|(_, document)| serde_json::from_str(&document.text).ok())
     }

@@ -28,6 +28,7 @@ use agent_core::fleet::applied::NodeDefinitions;
 use agent_core::fleet::applied::confirmation::NodeGuard;
 use agent_core::fleet::applied::limits::{HubPermissions, SiteLimits};
 use agent_core::fleet::report::LimitSummary;
+use agent_core::fleet::values::selection::ValueSelection;
 use agent_core::local::Input;
 use agent_core::origin::Policy;
 use agent_core::state::kv::VALUE_BYTES_MAX;
@@ -97,6 +98,7 @@ impl StoredHubDefinitions {
             api: Arc::clone(api),
             data_dir,
             plugin_updates,
+            value_selection: watch::Sender::new(received.values.clone()),
             inputs: Mutex::new(Inputs { config, received, bundle: SiteBundle::Unconfirmed, guard, plugin_loops }),
             ledger,
             refetch: Arc::default(),
@@ -126,6 +128,8 @@ pub(super) struct HubDefinitions {
     inputs: Mutex<Inputs>,
     plan: watch::Sender<Arc<Plan>>,
     guard_changed: Notify,
+    /// The values that this node sends to the hub. It signals every change of the definitions, which may add checks.
+    pub value_selection: watch::Sender<ValueSelection>,
     /// The record of the files and commands of the hub's templates.
     pub ledger: Ledger,
     /// Asks for the definitions to be fetched again, because they seem to be outdated.
@@ -152,6 +156,7 @@ impl HubDefinitions {
             let Inputs { guard, received: old, .. } = &mut *inputs;
             guard::update(self, guard, old, &received).await;
             source::store(self.data_dir.as_deref(), &received).await;
+            self.value_selection.send_replace(received.values.clone());
         } else if inputs.bundle == bundle {
             return;
         }

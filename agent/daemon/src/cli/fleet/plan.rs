@@ -7,6 +7,7 @@ use agent_core::fleet::desired::check::Sites;
 use agent_core::fleet::desired::placeholder::SiteValues;
 use agent_core::fleet::desired::plan::{AffectedSites, Change, Plan, changed_assignments};
 use agent_core::fleet::desired::{Assignment, ItemKind, Revision, Tier};
+use agent_core::fleet::values::selection::KEY_PREFIX as VALUES_KEY_PREFIX;
 
 use super::directory::Directory;
 use super::hub::HubClient;
@@ -45,7 +46,7 @@ impl<'a> Report<'a> {
         for (change, audience) in &changes {
             let (sign, kind) = (change_symbol(change), change.kind.name());
             run.print_line(&printable(&format!("{sign} {kind} {} ({})", change.name, format_affected_sites(audience))));
-            if (change.kind, sign) == (ItemKind::Prefix, '+') {
+            if (change.kind, sign) == (ItemKind::Prefix, '+') && change.name != VALUES_KEY_PREFIX {
                 run.print_line(
                     "    Warning: the sites delete their own keys below this prefix. An undo cannot restore them.",
                 );

@@ -2,9 +2,11 @@
 
 mod convert;
 pub(crate) mod node_status;
+pub(crate) mod node_values;
 pub(crate) mod pass_through;
 mod query;
 pub(crate) mod scope;
+mod values;
 
 use agent_api::site::Labels;
 use agent_core::fleet::registry::{self, ChangeError};
@@ -33,6 +35,8 @@ pub(crate) const ROUTES: &[Route] = &[
     operator_read_route(route!(GET "/v1/sites" => query::list)),
     operator_read_route(route!(GET "/v1/sites/summary" => query::show_fleet_summary)),
     operator_read_route(route!(GET "/v1/sites/limits" => query::list_limits)),
+    operator_read_route(route!(GET "/v1/sites/values" => values::scrape)),
+    operator_read_route(route!(GET "/v1/sites/values/" => values::show_recent)),
     route!(GET "/v1/site/" => show),
     operator_write_route(route!(DELETE "/v1/site/" => remove)),
     operator_write_route(route!(PUT "/v1/sites/approve/" => approve)),

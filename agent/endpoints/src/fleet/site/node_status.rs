@@ -32,7 +32,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(50);
 /// The delay before the status is reported again.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 
-/// Why the leader does not have a node's status. Variants are only appended.
+/// Why the leader does not have a node's status or values. Variants are only appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum StatusError {
     #[error("the agent token needs node:write on this node")]
@@ -41,7 +41,7 @@ pub(crate) enum StatusError {
     UnknownNode,
     #[error("no leader is reachable")]
     NoLeader,
-    #[error("the status is malformed")]
+    #[error("the message is malformed")]
     Malformed,
 }
 
@@ -174,16 +174,15 @@ async fn send(api: &Api, message: &NodeMessage) -> Result<(), StatusError> {
     }
 }
 
-fn decode_status_response<E>(response: Result<Bytes, E>) -> Result<(), StatusError> {
+pub(super) fn decode_status_response<E>(response: Result<Bytes, E>) -> Result<(), StatusError> {
     postcard::from_bytes(&response.map_err(|_| StatusError::NoLeader)?).map_err(|_| StatusError::Malformed)?
 }
 
-/// Serves another agent's status request. `who` is the identity in that agent's certificate, if it has a certificate.
-pub(crate) async fn receive(
+/// Fails unless the caller may speak for `node`, a member of this datacenter.
+pub(super) async fn authorize_node(
     api: &ServerApi,
     (who, token): (Option<&Principal>, &str),
-    (node, is_forwarded): (&str, bool),
-    payload: Bytes,
+    node: &str,
 ) -> Result<(), StatusError> {
     let is_verified = match who {
         Some(who) if !is_rpc_authorized(who, RpcOperation::Records { node }, &api.identity.datacenter) => {
@@ -199,11 +198,22 @@ pub(crate) async fn receive(
             return Err(StatusError::Denied);
         }
     }
-    if payload.len() > MESSAGE_BYTES_MAX {
-        return Err(StatusError::Malformed);
-    }
     if !api.gossip.roster().members.iter().any(|member| *member.profile.name == *node) {
         return Err(StatusError::UnknownNode);
+    }
+    Ok(())
+}
+
+/// Serves another agent's status request. `who` is the identity in that agent's certificate, if it has a certificate.
+pub(crate) async fn receive(
+    api: &ServerApi,
+    (who, token): (Option<&Principal>, &str),
+    (node, is_forwarded): (&str, bool),
+    payload: Bytes,
+) -> Result<(), StatusError> {
+    authorize_node(api, (who, token), node).await?;
+    if payload.len() > MESSAGE_BYTES_MAX {
+        return Err(StatusError::Malformed);
     }
     hold_status_request(api, node, token, payload, is_forwarded).await
 }

@@ -84,10 +84,13 @@ fn parse_optional_parameter<T>(
     request.parameter(name).map(|text| parse(text).ok_or_else(invalid)).transpose()
 }
 
-fn parse_query(request: &Request, options: &ReadOptions) -> Result<SiteQuery, ApiError> {
+pub(super) fn parse_label_selector(request: &Request) -> Result<Labels, ApiError> {
     let pairs =
         request.parameters("label").map(|pair| pair.split_once('=').map(|(key, value)| (key.into(), value.into())));
-    let labels: Option<Labels> = pairs.collect();
+    pairs.collect::<Option<_>>().ok_or_else(|| ApiError::bad_request("the ?label= parameter must be KEY=VALUE"))
+}
+
+fn parse_query(request: &Request, options: &ReadOptions) -> Result<SiteQuery, ApiError> {
     let status = |name: &str| SiteStatus::ALL.into_iter().find(|status| status.name() == name);
     let words = |text: &str| {
         let words: Vec<String> = text.split_whitespace().map(str::to_lowercase).collect();
@@ -96,7 +99,7 @@ fn parse_query(request: &Request, options: &ReadOptions) -> Result<SiteQuery, Ap
     let filter = Filter::compile(RecordKind::Sites, &options.filter);
     Ok(SiteQuery {
         status: parse_optional_parameter(request, "status", "online, offline, pending or removed", status)?,
-        labels: labels.ok_or_else(|| ApiError::bad_request("the ?label= parameter must be KEY=VALUE"))?,
+        labels: parse_label_selector(request)?,
         search: parse_optional_parameter(request, "search", "at most 10 words", words)?.unwrap_or_default(),
         failing: parse_bool_parameter(request, "failing")?,
         behind: parse_bool_parameter(request, "behind")?,

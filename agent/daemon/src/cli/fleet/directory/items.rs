@@ -7,6 +7,8 @@ use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::limits::{REVISION_BYTES_MAX, item_bytes_max};
 use agent_core::fleet::desired::placeholder::{Pattern, PatternError, mentions_placeholder};
 use agent_core::fleet::desired::{Definition, ItemKind, PolicyItem, check_item};
+use agent_core::fleet::is_valid_name;
+use agent_core::fleet::values::selection::KEY_PREFIX as VALUES_KEY_PREFIX;
 use agent_core::plugin::release::store_name;
 use agent_endpoints::fleet::content::{self, TEMPLATE_NAME};
 use agent_wasm::Host;
@@ -14,6 +16,7 @@ use serde::Serialize;
 
 use super::syntax::{Block, LineError, error, labeled_blocks, list_elements, unknown_field_error};
 use super::tree::Tree;
+use super::values::read_value_rule;
 
 /// A plugin file or a release, and its signature.
 type SignedBlob = (BlobRef, Option<BlobRef>);
@@ -89,13 +92,13 @@ impl<'a> AssignmentDraft<'a> {
         match name {
             "keys" => self.read_labeled(node, "keys", AssignmentDraft::read_keys_block),
             "policy" => self.read_labeled(node, "policy", AssignmentDraft::read_policy_block),
+            "values" => self.read_labeled(node, "values", AssignmentDraft::read_values_block),
             "plugin" | "plugins" => self.read_labeled(node, "plugin", AssignmentDraft::read_plugin_block),
             "service" | "services" => self.read_definitions(node, ItemKind::Service),
             "check" | "checks" => self.read_definitions(node, ItemKind::Check),
             "template" | "templates" => self.read_definitions(node, ItemKind::Template),
             _ => {
-                let known =
-                    "keys, plugin, policy, service, check, template or expand, or in an assignment sites or override";
+                let known = "keys, plugin, policy, service, check, template, values or expand, or in an assignment sites or override";
                 self.errors.push(unknown_field_error(name, &node, known));
             }
         }
@@ -197,6 +200,19 @@ impl<'a> AssignmentDraft<'a> {
         {
             self.errors.push(error(line, format!("key {key:?}: {message}")));
         }
+    }
+
+    /// Stores a `values` block as a key. All blocks of an assignment share the key's prefix.
+    fn read_values_block(&mut self, name: &str, block: Block) -> Result<(), LineError> {
+        let line = block.line;
+        if !is_valid_name(name) {
+            return Err(error(line, "the name must have 1 to 63 lowercase letters, digits, dashes or underscores"));
+        }
+        let json = serde_json::to_vec_pretty(&read_value_rule(block)?).expect("strings and numbers can be serialized");
+        let content = self.parse_content(ItemKind::Key, json).map_err(|reason| error(line, reason.to_string()))?;
+        let empty = self.contents.add(Vec::new());
+        self.items.entry((ItemKind::Prefix, VALUES_KEY_PREFIX.to_owned())).or_insert((empty, line));
+        self.insert_content(ItemKind::Key, &format!("{VALUES_KEY_PREFIX}{name}"), content, line)
     }
 
     fn read_policy_block(&mut self, name: &str, mut block: Block) -> Result<(), LineError> {

@@ -8,6 +8,7 @@ mod syntax;
 #[cfg(test)]
 mod tests;
 mod tree;
+mod values;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -37,7 +37,7 @@ impl Block {
         }
     }
 
-    fn take(&mut self, name: &str) -> Result<Option<Node>, LineError> {
+    pub(super) fn take(&mut self, name: &str) -> Result<Option<Node>, LineError> {
         let mut found = self.fields.extract_if(.., |(key, _)| key == name).map(|(_, node)| node);
         match (found.next(), found.next()) {
             (Some(first), Some(second)) => Err(repeated_attribute_error(name, &first, &second)),

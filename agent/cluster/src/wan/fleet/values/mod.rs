@@ -1,0 +1,15 @@
+//! Carries the values of checks from a site to its hub. The rules are in [`agent_core::fleet::values`].
+//!
+//! ```text
+//! send.rs          at the site: the leader queues the values of the nodes, and sends them in batches
+//! receive.rs       at the hub: receives batches, and shares them between the hub's servers
+//! remote_write.rs  at the hub: forwards values to a Prometheus remote write receiver
+//! ```
+
+mod receive;
+mod remote_write;
+mod send;
+
+pub(super) use receive::ReceivedValues;
+pub use remote_write::RemoteWriteSettings;
+pub(super) use send::Outbox;

@@ -1,0 +1,222 @@
+//! The hub's side: receives the values of sites, and shares them between the hub's servers.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use agent_core::fleet::values::Batch;
+use agent_core::fleet::values::exposition::Exposition;
+use agent_core::fleet::values::recent::{RecentValues, RecentValuesView, site_allowance_bytes};
+use agent_core::fleet::values::remote_write::WriteQueue;
+use agent_core::fleet::values::wire::{BATCH_BYTES_MAX, BatchDecoder, BatchHead, ValueStreamAccepted};
+use agent_core::fleet::{Labels, selects, trailer};
+use agent_core::state::tables::UnixMs;
+use agent_core::token_bucket::TokenBucket;
+use agent_runtime::env::Stream;
+use agent_uplink::Uplink;
+use bytes::Bytes;
+use flate2::read::DeflateDecoder;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::task::yield_now;
+use tokio::time::sleep;
+
+use crate::wan::exchange::{SiblingRequest, read_exactly, read_up_to, split_message, write};
+use crate::wan::fleet::Fleet;
+use crate::wan::fleet::connections::Subscription;
+use crate::wan::fleet::quota::{throttle, with_transfer_timeout};
+use crate::wan::fleet::siblings::send_sibling_request;
+use crate::wan::links::ServerName;
+
+/// The number of values that count as one request against a site's rate limit, which allows 1,000 values per second.
+const VALUES_COUNTED_AS_ONE_REQUEST: usize = 20;
+
+/// The size limit of a message between hub servers, which is more than one site's memory allowance.
+const SHARED_BYTES_MAX: usize = 4 << 20;
+
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The number of sites after which a pass over all sites lets other tasks run.
+const SITES_PER_SLICE: usize = 32;
+
+#[derive(Default)]
+struct ValueTable {
+    sites: BTreeMap<ServerName, RecentValues>,
+    subscriptions: Vec<Weak<Subscription>>,
+}
+
+/// The values of all sites, as this hub server knows them.
+#[derive(Default)]
+pub(in crate::wan::fleet) struct ReceivedValues {
+    table: Mutex<ValueTable>,
+    /// Signals that a site has values, which will expire.
+    stored: Notify,
+    /// The values that this server has received directly from sites, until they have been forwarded.
+    pub(super) unwritten: Mutex<WriteQueue>,
+    /// Signals an addition to `unwritten`.
+    pub(super) queued: Notify,
+}
+
+impl ReceivedValues {
+    /// Changes the values of a site, and then enforces its memory allowance.
+    fn update<T>(&self, site: &ServerName, now_ms: UnixMs, change: impl FnOnce(&mut RecentValues) -> T) -> T {
+        let sites = &mut self.table.lock().sites;
+        let allowance = site_allowance_bytes(sites.len());
+        let values = sites.entry(Arc::clone(site)).or_default();
+        let result = change(values);
+        values.trim(allowance, now_ms);
+        self.stored.notify_one();
+        result
+    }
+
+    /// Visits every site that has values. Holds the lock for one site at a time, and yields in between.
+    async fn for_each_site(&self, mut visit: impl FnMut(&ServerName, &mut BTreeMap<ServerName, RecentValues>)) {
+        let names: Vec<ServerName> = self.table.lock().sites.keys().cloned().collect();
+        for slice in names.chunks(SITES_PER_SLICE) {
+            slice.iter().for_each(|name| visit(name, &mut self.table.lock().sites));
+            yield_now().await;
+        }
+    }
+}
+
+fn decode_batch(message: &Bytes, decoder: &mut BatchDecoder) -> io::Result<(BatchHead, Batch, usize)> {
+    let (head, mut payload) = split_message::<BatchHead>(message).map_err(io::Error::other)?;
+    if head.is_compressed {
+        let mut plain = Vec::new();
+        DeflateDecoder::new(&payload[..]).take(BATCH_BYTES_MAX as u64).read_to_end(&mut plain)?;
+        payload = plain.into();
+    }
+    Ok((head, decoder.decode(&payload).map_err(io::Error::other)?, payload.len()))
+}
+
+impl Fleet {
+    /// Serves a site's stream of values. `bucket` limits the rate of all streams of the site's connection.
+    pub(in crate::wan::fleet) async fn receive_values(
+        &self,
+        site: &str,
+        instance: u64,
+        bucket: &mut TokenBucket,
+        mut stream: Box<dyn Stream>,
+    ) -> io::Result<()> {
+        let (site, mut decoder) = (ServerName::from(site), BatchDecoder::default());
+        write(&mut stream, &(), &trailer::encode(&ValueStreamAccepted {})).await?;
+        loop {
+            let length = tokio::io::AsyncReadExt::read_u32(&mut stream).await? as usize;
+            let reserved = self.buffers.reserve(length).filter(|_| length <= BATCH_BYTES_MAX);
+            let reserved = reserved.ok_or_else(|| io::Error::other("there is no room for the batch of values"))?;
+            // Ages count from the time of sending. On a slow uplink, the start of a message is closer to it than the end.
+            let started_ms = self.env.clock.wall_ms();
+            let message = with_transfer_timeout(length, read_exactly(&mut stream, length)).await?;
+            let decoded = decode_batch(&message, &mut decoder);
+            drop((message, reserved));
+            let (head, batch, bytes) = match decoded {
+                Ok(decoded) => decoded,
+                Err(error) => {
+                    tracing::debug!(%site, %error, "rejected a batch of values");
+                    throttle(bucket, 1, BATCH_BYTES_MAX, &self.env).await;
+                    return Err(error);
+                }
+            };
+            let requests = 1 + (batch.value_count() + batch.samplings.len()) / VALUES_COUNTED_AS_ONE_REQUEST;
+            self.store_batch(&site, instance, (head, batch), started_ms)?;
+            throttle(bucket, requests, bytes, &self.env).await;
+            with_transfer_timeout(0, write(&mut stream, &(), &[])).await?;
+        }
+    }
+
+    fn store_batch(
+        &self,
+        site: &ServerName,
+        instance: u64,
+        (head, batch): (BatchHead, Batch),
+        now_ms: UnixMs,
+    ) -> io::Result<()> {
+        let record = self.site(site).ok_or(io::ErrorKind::PermissionDenied)?;
+        let new = self.values.update(site, now_ms, |values| values.record(instance, batch, head.pause_s, now_ms));
+        let is_open =
+            |subscription: &Weak<Subscription>| subscription.upgrade().inspect(|open| open.add(site)).is_some();
+        self.values.table.lock().subscriptions.retain(is_open);
+        // Only this server forwards the values, so the receiver gets each of them once.
+        if self.settings.remote_write.is_some() {
+            self.values.unwritten.lock().push(site, &record.labels, &new);
+            self.values.queued.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Sends another hub server all values that this server has, and then the new values of its own sites.
+    pub(in crate::wan::fleet) async fn share_values(&self, stream: &mut Box<dyn Stream>) -> io::Result<()> {
+        let (subscription, mut sent_ms) = (Arc::<Subscription>::default(), BTreeMap::<ServerName, UnixMs>::new());
+        {
+            let mut table = self.values.table.lock();
+            table.subscriptions.retain(|subscription| subscription.strong_count() > 0);
+            table.subscriptions.push(Arc::downgrade(&subscription));
+            table.sites.keys().for_each(|site| subscription.add(site));
+        }
+        loop {
+            let site = subscription.next().await;
+            let known_ms = sent_ms.get(&site).copied().unwrap_or_default();
+            let update = self.values.table.lock().sites.get(&site).map(|values| values.since(known_ms));
+            if let Some(update) = update {
+                let payload = postcard::to_allocvec(&update).map_err(io::Error::other)?;
+                write(stream, &site, &payload).await?;
+                sent_ms.insert(site, update.newest_ms());
+            }
+        }
+    }
+
+    /// Receives values from another hub server until the connection to that server ends. A server of version 0.7 ends
+    /// the stream at once.
+    pub(in crate::wan::fleet) async fn receive_sibling_values(&self, sibling: &Uplink) -> io::Result<()> {
+        self.wait_until_hub().await;
+        let mut stream = send_sibling_request(sibling, SiblingRequest::Values).await?;
+        loop {
+            let message = read_up_to(&mut stream, SHARED_BYTES_MAX).await?;
+            let (site, payload) = split_message::<ServerName>(&message).map_err(io::Error::other)?;
+            let update = postcard::from_bytes(&payload).map_err(io::Error::other)?;
+            let now_ms = self.env.clock.wall_ms();
+            self.values.update(&site, now_ms, |values| values.merge(update, now_ms));
+        }
+    }
+
+    /// Frees expired values and those of removed sites. Does nothing while there are no values.
+    pub(in crate::wan::fleet) async fn expire_values(&self) {
+        loop {
+            if self.values.table.lock().sites.is_empty() {
+                self.values.stored.notified().await;
+            }
+            sleep(EXPIRY_INTERVAL).await;
+            let now_ms = self.env.clock.wall_ms();
+            let expire = |site: &ServerName, sites: &mut BTreeMap<ServerName, RecentValues>| {
+                let allowance = site_allowance_bytes(sites.len());
+                let Some(values) = sites.get_mut(site) else { return };
+                values.trim(allowance, now_ms);
+                if values.is_empty() || self.site(site).is_none() {
+                    sites.remove(site);
+                }
+            };
+            self.values.for_each_site(expire).await;
+        }
+    }
+
+    /// The current values of the sites that match `selector`, in the Prometheus text format.
+    pub async fn values_for_prometheus(&self, selector: &Labels) -> String {
+        let (mut exposition, now_ms) = (Exposition::default(), self.env.clock.wall_ms());
+        let add = |site: &ServerName, sites: &mut BTreeMap<ServerName, RecentValues>| {
+            let record = self.site(site).filter(|record| selects(selector, site, &record.labels));
+            if let Some((record, values)) = record.zip(sites.get(site)) {
+                exposition.add_site(site, &record.labels, values, now_ms);
+            }
+        };
+        self.values.for_each_site(add).await;
+        exposition.finish()
+    }
+
+    /// The recent values of a site; `None` if there is no such site.
+    pub fn recent_values(&self, site: &str) -> Option<RecentValuesView> {
+        self.site(site)?;
+        let table = self.values.table.lock();
+        Some(table.sites.get(site).map(|values| values.view(self.env.clock.wall_ms())).unwrap_or_default())
+    }
+}

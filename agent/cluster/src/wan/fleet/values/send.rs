@@ -1,0 +1,181 @@
+//! The site's side: its leader queues the values of the nodes, and sends them to the hub that selected them.
+
+use std::convert::Infallible;
+use std::io::{self, Write};
+use std::time::Duration;
+
+use agent_core::acl::{Default as DefaultPolicy, Permissions};
+use agent_core::backoff::{Backoff, with_jitter};
+use agent_core::fleet::trailer;
+use agent_core::fleet::values::NodeValues;
+use agent_core::fleet::values::backlog::Backlog;
+use agent_core::fleet::values::pacer::Pacer;
+use agent_core::fleet::values::wire::{BatchEncoder, BatchHead, OpenValueStream, ValueStreamAccepted};
+use agent_core::fleet::wire::SiteRequest;
+use agent_runtime::env::Stream;
+use agent_uplink::Uplink;
+use flate2::Compression;
+use flate2::write::DeflateEncoder;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{sleep, sleep_until};
+
+use crate::wan::exchange::{read_up_to, write};
+use crate::wan::fleet::Fleet;
+use crate::wan::fleet::quota::with_transfer_timeout;
+
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
+
+const RESPONSE_BYTES_MAX: usize = 256;
+
+/// The size below which a batch is not worth the memory and time of a compressor.
+const COMPRESSED_BYTES_MIN: usize = 128;
+
+#[derive(Default)]
+struct Queue {
+    /// The hub that selected the queued values.
+    hub: String,
+    backlog: Backlog,
+    pacer: Pacer,
+}
+
+/// The values that this server has received as a site's leader. They outlast the connection to the hub.
+#[derive(Default)]
+pub(in crate::wan::fleet) struct Outbox {
+    queue: Mutex<Queue>,
+    changed: watch::Sender<()>,
+}
+
+/// A stream that the hub has accepted.
+struct ValueStream {
+    stream: Box<dyn Stream>,
+    encoder: BatchEncoder,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum SendError {
+    #[error("the hub server does not support values")]
+    Unsupported,
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl Fleet {
+    /// Queues the values of a node for the hub. Returns false unless this server is the leader.
+    pub fn queue_node_values(&self, values: NodeValues) -> bool {
+        if !self.deps.consensus.leadership().is_self {
+            return false;
+        }
+        let (applied, selection) =
+            self.deps.store.read(|state| (state.applied_bundle_record(), state.value_selection()));
+        let hub = applied.map(|applied| applied.hub).unwrap_or_default();
+        let policy = self.settings.hub_policy.clone().map(|rules| Permissions::new(rules, DefaultPolicy::Deny));
+        let mut queue = self.outbox.queue.lock();
+        if queue.hub != hub {
+            queue.backlog.clear();
+            queue.hub = hub;
+        }
+        if !queue.hub.is_empty() {
+            queue.pacer.select(&selection);
+            queue.backlog.push(values, policy.as_ref(), self.env.now());
+            self.outbox.changed.send_replace(());
+        }
+        true
+    }
+
+    /// Sends values to a hub for as long as the connection lasts. Opens no stream until there are values.
+    pub(in crate::wan::fleet) async fn send_values(&self, hub: &str, uplink: &Uplink) -> Infallible {
+        let (mut open, mut backoff) = (None, RETRY_BACKOFF);
+        loop {
+            self.wait_until_batch_is_due(hub).await;
+            match Box::pin(self.send_batch(hub, uplink, open.take())).await {
+                Ok(stream) => {
+                    backoff.reset();
+                    open = Some(stream).filter(|_| !self.deps.store.read(|state| state.value_selection().is_empty()));
+                }
+                Err(SendError::Unsupported) => {
+                    tracing::warn!(hub, "the hub server cannot receive the selected values: upgrade it to lictor 0.8");
+                    return std::future::pending().await;
+                }
+                Err(SendError::Io(error)) => {
+                    tracing::debug!(hub, %error, "could not send values to the hub; retrying");
+                    sleep(with_jitter(backoff.next_delay(), self.env.random.u64())).await;
+                }
+            }
+        }
+    }
+
+    async fn wait_until_batch_is_due(&self, hub: &str) {
+        let mut changed = self.outbox.changed.subscribe();
+        loop {
+            let due = {
+                let queue = self.outbox.queue.lock();
+                queue.backlog.oldest().filter(|_| queue.hub == hub).map(|oldest| queue.pacer.due(oldest))
+            };
+            tokio::select! {
+                biased;
+                _ = changed.changed() => {}
+                () = sleep_until(self.env.deadline(due.unwrap_or_default())), if due.is_some() => return,
+            }
+        }
+    }
+
+    async fn open_value_stream(&self, uplink: &Uplink) -> Result<ValueStream, SendError> {
+        let request = trailer::encode(&OpenValueStream { values_instance: self.instance });
+        let exchange = async {
+            let mut stream = uplink.open().await.map_err(io::Error::other)?;
+            write(&mut stream, &SiteRequest::Ping, &request).await?;
+            Ok((read_up_to(&mut stream, RESPONSE_BYTES_MAX).await?, stream))
+        };
+        let (response, stream) = with_transfer_timeout(0, exchange).await?;
+        // The response to a ping is encoded as zero bytes, so the whole message is the trailer.
+        let ValueStreamAccepted {} =
+            trailer::decode(&response).map_err(io::Error::other)?.ok_or(SendError::Unsupported)?;
+        Ok(ValueStream { stream, encoder: BatchEncoder::default() })
+    }
+
+    /// Sends the oldest values, and waits for the hub's acknowledgment. Returns the stream for the next batch.
+    async fn send_batch(
+        &self,
+        hub: &str,
+        uplink: &Uplink,
+        open: Option<ValueStream>,
+    ) -> Result<ValueStream, SendError> {
+        let mut open = match open {
+            Some(open) => open,
+            None => self.open_value_stream(uplink).await?,
+        };
+        let now = self.env.now();
+        let (batch, is_whole_backlog) = {
+            let mut queue = self.outbox.queue.lock();
+            if queue.hub != hub {
+                return Ok(open);
+            }
+            if let Some(until) = queue.pacer.exhausted_until() {
+                queue.backlog.keep_newest_until(until);
+            }
+            queue.backlog.batch(now)
+        };
+        let (is_compressed, payload) = compress_if_smaller(open.encoder.encode(&batch))?;
+        let pause = self.outbox.queue.lock().pacer.charge(payload.len(), is_whole_backlog, now);
+        let head = BatchHead { is_compressed, pause_s: u32::try_from(pause.as_secs()).unwrap_or(u32::MAX) };
+        let exchange = async {
+            write(&mut open.stream, &head, &payload).await?;
+            read_up_to(&mut open.stream, RESPONSE_BYTES_MAX).await
+        };
+        with_transfer_timeout(payload.len(), exchange).await?;
+        self.outbox.queue.lock().backlog.acknowledge(&batch);
+        Ok(open)
+    }
+}
+
+/// Returns whether compression has made a batch smaller, and the smaller form.
+fn compress_if_smaller(plain: Vec<u8>) -> io::Result<(bool, Vec<u8>)> {
+    if plain.len() < COMPRESSED_BYTES_MIN {
+        return Ok((false, plain));
+    }
+    let mut encoder = DeflateEncoder::new(Vec::new(), Compression::default());
+    encoder.write_all(&plain)?;
+    let compressed = encoder.finish()?;
+    Ok(if compressed.len() < plain.len() { (true, compressed) } else { (false, plain) })
+}

@@ -1,0 +1,49 @@
+//! Encodes the current values of sites in the Prometheus text format.
+//!
+//! Samples have no timestamps. Prometheus therefore notices at once when a series vanishes, and sees no gaps between
+//! values that are minutes apart.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use super::recent::RecentValues;
+use super::series::exported_site_labels;
+use crate::fleet::Labels;
+use crate::state::tables::UnixMs;
+
+const DROPPED_METRIC: &str = "lictor_values_dropped_total";
+
+/// A response that is built one site at a time.
+#[derive(Debug, Default)]
+pub struct Exposition {
+    /// The lines of each metric, which the format requires to be adjacent.
+    families: BTreeMap<String, String>,
+}
+
+impl Exposition {
+    /// Adds the current values of a site.
+    pub fn add_site(&mut self, site: &str, labels: &Labels, values: &RecentValues, now_ms: UnixMs) {
+        let site_labels = exported_site_labels(site, labels);
+        let site_labels = || site_labels.iter().map(|(label, value)| (label.as_str(), value.as_str()));
+        for (series, value) in values.current(now_ms) {
+            self.add_sample(&series.exported_name(), site_labels().chain(series.labels()), value);
+        }
+        self.add_sample(DROPPED_METRIC, site_labels(), values.dropped() as f64);
+    }
+
+    fn add_sample<'a>(&mut self, name: &str, labels: impl Iterator<Item = (&'a str, &'a str)>, value: f64) {
+        let lines = self.families.entry(name.to_owned()).or_default();
+        lines.push_str(name);
+        for (position, (label, text)) in labels.enumerate() {
+            let text = text.replace('\\', "\\\\").replace('"', "\\\"");
+            // Writing to a `String` cannot fail.
+            let _ = write!(lines, "{}{label}=\"{text}\"", if position == 0 { '{' } else { ',' });
+        }
+        let _ = writeln!(lines, "}} {value}");
+    }
+
+    /// Returns the text.
+    pub fn finish(self) -> String {
+        self.families.into_values().collect()
+    }
+}

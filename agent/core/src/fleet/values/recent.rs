@@ -1,0 +1,237 @@
+//! The recent values of one site, as each hub server keeps them in memory.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::selection::INTERVAL_SECONDS;
+use super::{AgedSampling, Batch, Series};
+use crate::state::tables::UnixMs;
+
+/// The number of values that are kept for the plot of a series.
+const POINTS_MAX: usize = 120;
+
+/// The memory limits for one site and for all sites.
+const SITE_BYTES_MAX: usize = 1 << 20;
+const ALL_SITES_BYTES_MAX: usize = 256 << 20;
+
+const HOUR_MS: u64 = 3_600_000;
+
+/// How long a series is kept after it has ended, and after its last value if it has not.
+const ENDED_RETENTION_MS: u64 = HOUR_MS;
+const SILENT_RETENTION_MS: u64 = 24 * HOUR_MS;
+
+/// A value is current for this many intervals and [`CURRENT_MARGIN_MS`]. The next value may take two intervals: one
+/// until it is taken, and one until its batch is sent.
+const CURRENT_INTERVALS: u64 = 3;
+const CURRENT_MARGIN_MS: u64 = 10_000;
+
+/// How far a time may lie before the site's previous time because of varying network delays and the clocks of different
+/// hub servers.
+const TIME_TOLERANCE_MS: u64 = 60_000;
+
+/// The memory that each site may use while `site_count` sites have values. Equal shares keep one site from displacing
+/// the values of another.
+pub fn site_allowance_bytes(site_count: usize) -> usize {
+    SITE_BYTES_MAX.min(ALL_SITES_BYTES_MAX / site_count.max(1))
+}
+
+/// A time and a value. NaN marks the end of a series.
+type Point = (UnixMs, f64);
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct History {
+    /// The time at which the last value becomes stale.
+    current_until_ms: UnixMs,
+    /// The points, oldest first.
+    points: Vec<Point>,
+}
+
+impl History {
+    fn current(&self, now_ms: UnixMs) -> Option<f64> {
+        self.points.last().map(|(_, value)| *value).filter(|value| !value.is_nan() && now_ms < self.current_until_ms)
+    }
+
+    fn is_retained(&self, now_ms: UnixMs) -> bool {
+        self.points.last().is_some_and(|(time_ms, value)| {
+            now_ms.saturating_sub(*time_ms) < if value.is_nan() { ENDED_RETENTION_MS } else { SILENT_RETENTION_MS }
+        })
+    }
+}
+
+/// The values of one sampling, with the hub's time for them.
+#[derive(Clone, Debug, PartialEq)]
+pub struct TimedValues {
+    /// When the values were taken. The times of one site increase strictly.
+    pub time_ms: UnixMs,
+    /// The values. `None` ends a series.
+    pub values: BTreeMap<Series, Option<f64>>,
+}
+
+/// How far a site's values have been received.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+struct Progress {
+    time_ms: UnixMs,
+    instance: u64,
+    sequence: u64,
+    dropped_at_site: u64,
+    dropped_at_hub: u64,
+}
+
+/// The recent values of one site. Hub servers exchange this type, so it cannot gain a field.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct RecentValues {
+    progress: Progress,
+    series: BTreeMap<Series, History>,
+}
+
+/// A site's values in an API response.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct RecentValuesView {
+    /// See [`RecentValues::dropped`].
+    pub dropped: u64,
+    /// The series, sorted by name and labels.
+    pub series: Vec<SeriesView>,
+}
+
+/// One series in an API response.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct SeriesView {
+    /// The name that the check gave the metric.
+    pub name: String,
+    /// The labels, without those of the site.
+    pub labels: BTreeMap<String, String>,
+    /// The last value, unless the series is stale or has ended.
+    pub current: Option<f64>,
+    /// The age of each value, oldest first.
+    pub ages_seconds: Vec<u64>,
+    /// The values. `None` marks a time at which the series ended.
+    pub values: Vec<Option<f64>>,
+}
+
+impl RecentValues {
+    /// Adds a batch from the site's process `instance`, after which the site pauses for `pause_s`. Returns the samplings
+    /// that were not known yet. The caller must then call [`RecentValues::trim`].
+    pub fn record(&mut self, instance: u64, batch: Batch, pause_s: u32, now_ms: UnixMs) -> Vec<TimedValues> {
+        self.forget_future(now_ms);
+        if self.progress.instance != instance {
+            (self.progress.instance, self.progress.sequence) = (instance, 0);
+        }
+        self.progress.dropped_at_site = batch.dropped;
+        let pause_ms = (u64::from(pause_s) * 1000).min(SILENT_RETENTION_MS);
+        batch.samplings.into_iter().filter_map(|aged| self.record_sampling(aged, pause_ms, now_ms)).collect()
+    }
+
+    fn record_sampling(&mut self, aged: AgedSampling, pause_ms: u64, now_ms: UnixMs) -> Option<TimedValues> {
+        let (progress, AgedSampling { sequence, age_ms, sampling }) = (&mut self.progress, aged);
+        if sequence <= progress.sequence {
+            return None;
+        }
+        progress.sequence = sequence;
+        let time_ms = now_ms.saturating_sub(age_ms);
+        // Prometheus rejects a whole request for one sample that is out of order. Such samples come from the backlog of
+        // a former leader.
+        if time_ms.saturating_add(TIME_TOLERANCE_MS) < progress.time_ms {
+            progress.dropped_at_hub += sampling.values.len() as u64;
+            return None;
+        }
+        progress.time_ms = time_ms.max(progress.time_ms + 1);
+        let interval_ms = u64::from(sampling.interval_s.min(*INTERVAL_SECONDS.end())) * 1000;
+        for (series, value) in &sampling.values {
+            let history = self.series.entry(series.clone()).or_default();
+            history.points.push((progress.time_ms, value.unwrap_or(f64::NAN)));
+            history.current_until_ms =
+                progress.time_ms + CURRENT_INTERVALS * interval_ms + CURRENT_MARGIN_MS + pause_ms;
+        }
+        Some(TimedValues { time_ms: progress.time_ms, values: sampling.values })
+    }
+
+    /// Forgets everything if the hub's clock has been set back. The old times would make all new values look outdated.
+    fn forget_future(&mut self, now_ms: UnixMs) {
+        if self.progress.time_ms > now_ms.saturating_add(TIME_TOLERANCE_MS) {
+            (self.progress.time_ms, self.series) = (0, BTreeMap::new());
+        }
+    }
+
+    /// The time of the newest value.
+    pub fn newest_ms(&self) -> UnixMs {
+        self.progress.time_ms
+    }
+
+    /// Returns what another hub server lacks if it has all values until `known_ms`.
+    pub fn since(&self, known_ms: UnixMs) -> RecentValues {
+        let known_ms = if known_ms > self.progress.time_ms { 0 } else { known_ms };
+        let series = self.series.iter().filter_map(|(series, history)| {
+            let points = history.points[history.points.partition_point(|(time_ms, _)| *time_ms <= known_ms)..].to_vec();
+            let current_until_ms = history.current_until_ms;
+            (!points.is_empty()).then(|| (series.clone(), History { current_until_ms, points }))
+        });
+        RecentValues { progress: self.progress, series: series.collect() }
+    }
+
+    /// Adds the values of another hub server, in any order. The caller must then call [`RecentValues::trim`].
+    pub fn merge(&mut self, other: RecentValues, now_ms: UnixMs) {
+        self.forget_future(now_ms);
+        if other.progress.time_ms >= self.progress.time_ms {
+            self.progress = other.progress;
+        }
+        for (series, added) in other.series {
+            let history = self.series.entry(series).or_default();
+            history.current_until_ms = history.current_until_ms.max(added.current_until_ms);
+            history.points.extend(added.points);
+            history.points.sort_by_key(|(time_ms, _)| *time_ms);
+            history.points.dedup_by_key(|(time_ms, _)| *time_ms);
+        }
+    }
+
+    /// Removes expired series, and enforces a memory limit. Older points go first, then stale series, and only then
+    /// current values.
+    pub fn trim(&mut self, allowance_bytes: usize, now_ms: UnixMs) {
+        let cost = |series: &Series| series.cost_bytes() + size_of::<Point>();
+        self.series.retain(|_, history| history.is_retained(now_ms));
+        if self.series.keys().map(cost).sum::<usize>() > allowance_bytes {
+            self.series.retain(|_, history| history.current(now_ms).is_some());
+        }
+        let mut bytes: usize = self.series.keys().map(cost).sum();
+        while bytes > allowance_bytes
+            && let Some((series, _)) = self.series.pop_last()
+        {
+            bytes -= cost(&series);
+            self.progress.dropped_at_hub += 1;
+        }
+        let points_max = POINTS_MAX.min(1 + (allowance_bytes - bytes) / size_of::<Point>() / self.series.len().max(1));
+        for History { points, .. } in self.series.values_mut() {
+            points.drain(..points.len().saturating_sub(points_max));
+            points.shrink_to_fit();
+        }
+    }
+
+    /// Whether no series is left.
+    pub fn is_empty(&self) -> bool {
+        self.series.is_empty()
+    }
+
+    /// The number of values that the site or the hub has dropped because of a limit. A restart resets the count.
+    pub fn dropped(&self) -> u64 {
+        self.progress.dropped_at_site.saturating_add(self.progress.dropped_at_hub)
+    }
+
+    /// The last value of each series that is neither stale nor ended.
+    pub fn current(&self, now_ms: UnixMs) -> impl Iterator<Item = (&Series, f64)> {
+        self.series.iter().filter_map(move |(series, history)| Some((series, history.current(now_ms)?)))
+    }
+
+    /// All series with their recent values.
+    pub fn view(&self, now_ms: UnixMs) -> RecentValuesView {
+        let series = self.series.iter().map(|(series, history)| SeriesView {
+            name: series.name().to_owned(),
+            labels: series.labels().map(|(label, value)| (label.to_owned(), value.to_owned())).collect(),
+            current: history.current(now_ms),
+            ages_seconds: history.points.iter().map(|(time_ms, _)| now_ms.saturating_sub(*time_ms) / 1000).collect(),
+            values: history.points.iter().map(|(_, value)| (!value.is_nan()).then_some(*value)).collect(),
+        });
+        RecentValuesView { dropped: self.dropped(), series: series.collect() }
+    }
+}

@@ -1,0 +1,364 @@
+//! Tests of the rules for values.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use proptest::prelude::*;
+
+use super::backlog::Backlog;
+use super::exposition::Exposition;
+use super::pacer::Pacer;
+use super::recent::{RecentValues, TimedValues, site_allowance_bytes};
+use super::remote_write::{Attempts, Verdict, WriteCounts, WriteQueue};
+use super::sampler::{Reading, Sampler};
+use super::selection::{ValueRule, ValueSelection};
+use super::wire::{BATCH_BYTES_MAX, BatchDecoder, BatchEncoder, BatchError};
+use super::*;
+use crate::Instant;
+use crate::acl::rules::{RuleSyntax, parse};
+use crate::acl::{Default as DefaultPolicy, Permissions};
+use crate::fleet::Labels;
+
+/// 2027-01-01T00:00:00Z.
+const NOW_MS: u64 = 1_798_761_600_000;
+
+fn at(seconds: u64) -> Instant {
+    Instant::from_start(Duration::from_secs(seconds))
+}
+
+fn series(name: &str) -> Series {
+    Series::new(name, [("node", "box"), ("check", "freezer")]).unwrap()
+}
+
+fn sampling(values: &[(&str, Option<f64>)]) -> Sampling {
+    Sampling { interval_s: 300, values: values.iter().map(|(name, value)| (series(name), *value)).collect() }
+}
+
+fn node_values(values: &[(&str, Option<f64>)]) -> NodeValues {
+    NodeValues { samplings: vec![sampling(values)], dropped: 0 }
+}
+
+fn numbered_sampling(prefix: &str, count: usize) -> Sampling {
+    Sampling { interval_s: 300, values: (0..count).map(|n| (series(&format!("{prefix}{n}")), Some(1.0))).collect() }
+}
+
+fn batch(sequence: u64, age_ms: u64, values: &[(&str, Option<f64>)]) -> Batch {
+    Batch { samplings: vec![AgedSampling { sequence, age_ms, sampling: sampling(values) }], dropped: 0 }
+}
+
+fn reading(metric: &str, value: f64) -> Reading<'_> {
+    Reading { check: "freezer", metric, labels: vec![("node", "box"), ("check", "freezer")], value }
+}
+
+fn sampler_for(rule: ValueRule) -> Sampler {
+    let mut sampler = Sampler::default();
+    sampler.select(ValueSelection(vec![rule]), at(0));
+    sampler
+}
+
+fn current_names(values: &RecentValues, now_ms: u64) -> Vec<&str> {
+    values.current(now_ms).map(|(series, _)| series.name()).collect()
+}
+
+#[test]
+fn reserved_and_repeated_labels_are_renamed() {
+    let labels = [("node", "box"), ("service", ""), ("node", "a"), ("service", "b"), ("site", "c"), ("site-ring", "d")];
+    let built = Series::new("door.open", labels).unwrap();
+    let names: Vec<_> = built.labels().map(|(label, _)| label).collect();
+    assert_eq!(names, ["exported_node", "exported_service", "exported_site", "exported_site_ring", "node"]);
+    assert_eq!((built.name(), built.label("node")), ("door_open", Some("box")));
+}
+
+#[test]
+fn a_received_series_cannot_have_reserved_repeated_or_malformed_labels() {
+    let too_long = "a".repeat(513);
+    let texts = ["", "a b", "a\0site\0x", "a\0site_ring\0x", "a\0__name__\0up", "a\0b\0x\0b\0y", "a\0b", "a\0b\0x\ny"];
+    for text in texts.into_iter().chain([too_long.as_str()]) {
+        let encoded = postcard::to_allocvec(text).unwrap();
+        assert!(postcard::from_bytes::<Series>(&encoded).is_err(), "{text:?}");
+    }
+}
+
+#[test]
+fn a_node_cannot_send_the_series_of_another_node() {
+    let values = node_values(&[("celsius", Some(1.0))]);
+    assert_eq!(["box", "till"].map(|node| values.is_valid_for(node)), [true, false]);
+}
+
+#[test]
+fn only_selected_values_are_taken_once_per_interval() {
+    let mut sampler = sampler_for(ValueRule { metrics: vec!["cel*".into()], ..ValueRule::default() });
+    let (mut now, mut taken) = (at(0), Vec::new());
+    while now < at(1000) {
+        let (values, next) = sampler.sample(&[reading("celsius", 4.0), reading("volts", 230.0)], now);
+        taken.extend(values.samplings.into_iter().map(|sampling| (now, sampling)));
+        (now, sampler) = (next.next_sampling(now).unwrap(), next);
+    }
+    assert_eq!(taken, [0, 300, 600, 900].map(|seconds| (at(seconds), sampling(&[("celsius", Some(4.0))]))));
+}
+
+#[test]
+fn the_first_value_of_a_new_check_does_not_wait_for_the_interval() {
+    let (_, sampler) = sampler_for(ValueRule::default()).sample(&[], at(0));
+    assert_eq!(sampler.next_sampling(at(8)), Some(at(16)));
+    assert_eq!(sampler.sample(&[reading("celsius", 4.0)], at(16)).0, node_values(&[("celsius", Some(4.0))]));
+}
+
+#[test]
+fn removing_the_selection_ends_each_series_and_stops_sampling() {
+    let readings = [reading("celsius", 4.0)];
+    let (_, mut sampler) = sampler_for(ValueRule::default()).sample(&readings, at(0));
+    sampler.select(ValueSelection::default(), at(5));
+    let (values, sampler) = sampler.sample(&readings, at(5));
+    assert_eq!(values, node_values(&[("celsius", None)]));
+    assert!(sampler.is_idle() && sampler.next_sampling(at(5)).is_none());
+}
+
+#[test]
+fn values_beyond_the_limit_of_a_node_are_counted() {
+    let names: Vec<String> = (0..2000).map(|number| format!("m{number}")).collect();
+    let readings: Vec<_> = names.iter().map(|name| reading(name, 1.0)).collect();
+    let (values, _) = sampler_for(ValueRule::default()).sample(&readings, at(0));
+    assert!(values.is_valid_for("box") && values.dropped > 0);
+    assert_eq!(values.samplings[0].values.len() + values.dropped as usize, 2000);
+}
+
+#[test]
+fn a_full_backlog_drops_its_oldest_values_and_sends_the_rest_in_order() {
+    let mut backlog = Backlog::default();
+    (0..20_000).for_each(|second| backlog.push(node_values(&[("a", Some(second as f64))]), None, at(second)));
+    let (mut sent, dropped) = (Vec::new(), backlog.batch(at(20_000)).0.dropped);
+    while backlog.oldest().is_some() {
+        let (batch, _) = backlog.batch(at(20_000));
+        sent.extend(batch.samplings.iter().map(|aged| 20_000 - aged.age_ms / 1000));
+        backlog.acknowledge(&batch);
+    }
+    assert!(dropped > 0);
+    assert_eq!(sent, (dropped..20_000).collect::<Vec<_>>());
+}
+
+#[test]
+fn the_hub_policy_hides_the_values_of_nodes_and_services() {
+    let rules = parse(r#"node "box" { policy = "read" } service "till" { policy = "read" }"#, RuleSyntax::Current);
+    let policy = Permissions::new(rules.unwrap(), DefaultPolicy::Deny);
+    let owners = [("a", "box", ""), ("b", "box", "till"), ("c", "box", "safe"), ("d", "office", "till")];
+    let values =
+        owners.map(|(name, node, service)| (Series::new(name, [("node", node), ("service", service)]), Some(1.0)));
+    let values = values.into_iter().map(|(series, value)| (series.unwrap(), value)).collect();
+    let mut backlog = Backlog::default();
+    backlog.push(NodeValues { samplings: vec![Sampling { interval_s: 1, values }], dropped: 0 }, Some(&policy), at(0));
+    let (batch, _) = backlog.batch(at(0));
+    assert_eq!(batch.samplings[0].sampling.values.keys().map(Series::name).collect::<Vec<_>>(), ["a", "b"]);
+}
+
+#[test]
+fn thinning_keeps_the_newest_value_of_each_series_and_all_later_values() {
+    let mut backlog = Backlog::default();
+    backlog.push(node_values(&[("a", Some(1.0)), ("b", Some(1.0))]), None, at(1));
+    (2..=4).for_each(|second| backlog.push(node_values(&[("a", Some(second as f64))]), None, at(second)));
+    backlog.keep_newest_until(at(3));
+    let (batch, _) = backlog.batch(at(4));
+    let kept: Vec<_> = batch.samplings.into_iter().map(|aged| aged.sampling).collect();
+    assert_eq!(kept, [("b", Some(1.0)), ("a", Some(3.0)), ("a", Some(4.0))].map(|value| sampling(&[value])));
+    assert_eq!(batch.dropped, 2);
+}
+
+/// Returns the number of batches that a site sends in 31 days if it always has values to send.
+fn batches_in_a_month(rule: ValueRule, payload_bytes: usize) -> usize {
+    let (mut pacer, mut now, mut batches) = (Pacer::default(), at(0), 0);
+    pacer.select(&ValueSelection(vec![rule]));
+    while now < at(31 * 24 * 3600) {
+        pacer.charge(payload_bytes, true, now);
+        (now, batches) = (pacer.due(now), batches + 1);
+    }
+    batches
+}
+
+#[test]
+fn many_nodes_cause_about_one_batch_per_interval() {
+    assert!((8928..10_000).contains(&batches_in_a_month(ValueRule::default(), 50)));
+}
+
+#[test]
+fn a_site_stays_within_its_monthly_budget() {
+    let rule = ValueRule { interval_seconds: 1, megabytes_per_month: 2, ..ValueRule::default() };
+    assert!((1990..=2001).contains(&batches_in_a_month(rule, 750)));
+}
+
+#[test]
+fn ten_known_values_take_less_than_70_bytes() {
+    let values = (0..10).map(|number| (series(&format!("celsius{number}")), Some(-18.5 + f64::from(number)))).collect();
+    let sampling = Sampling { interval_s: 300, values };
+    let batch = Batch { samplings: vec![AgedSampling { sequence: 9000, age_ms: 500, sampling }], dropped: 0 };
+    let mut encoder = BatchEncoder::default();
+    encoder.encode(&batch);
+    assert!(encoder.encode(&batch).len() < 70);
+}
+
+#[test]
+fn a_stream_carries_series_that_never_repeat() {
+    let (mut backlog, mut encoder, mut decoder) =
+        (Backlog::default(), BatchEncoder::default(), BatchDecoder::default());
+    for round in 0..10 {
+        let samplings = vec![numbered_sampling(&format!("m{round}_"), 1500)];
+        backlog.push(NodeValues { samplings, dropped: 0 }, None, at(round));
+        let (batch, _) = backlog.batch(at(round));
+        let encoded = encoder.encode(&batch);
+        assert!(encoded.len() <= BATCH_BYTES_MAX);
+        assert_eq!(decoder.decode(&encoded).unwrap(), batch);
+        backlog.acknowledge(&batch);
+    }
+}
+
+#[test]
+fn the_hub_limits_the_series_of_a_stream() {
+    let mut decoder = BatchDecoder::default();
+    let oversized = AgedSampling { sequence: 1, age_ms: 0, sampling: numbered_sampling("m", 5000) };
+    let encoded = BatchEncoder::default().encode(&Batch { samplings: vec![oversized], dropped: 0 });
+    assert!(matches!(decoder.decode(&encoded), Err(BatchError::TooLarge)));
+}
+
+proptest! {
+    #[test]
+    fn a_value_arrives_unchanged(value in prop_oneof![-1e300..1e300_f64, (-99_999..99_999_i32).prop_map(|n| f64::from(n) / 100.0)]) {
+        let sent = batch(1, 0, &[("a", Some(value))]);
+        prop_assert_eq!(BatchDecoder::default().decode(&BatchEncoder::default().encode(&sent)).unwrap(), sent);
+    }
+
+    #[test]
+    fn any_labels_give_a_valid_series(labels in prop::collection::vec(("(site|job|__|0|)[a_.-]{0,2}", "(?s).{0,3}"), 0..8)) {
+        prop_assert!(Series::new("a", labels.iter().map(|(name, value)| (name.as_str(), value.as_str()))).is_ok());
+    }
+}
+
+#[test]
+fn the_hub_dates_a_sampling_by_its_age_and_ignores_a_repetition() {
+    let mut values = RecentValues::default();
+    let accepted = values.record(7, batch(1, 90_000, &[("a", Some(1.0))]), 0, NOW_MS);
+    assert_eq!(accepted.iter().map(|timed| timed.time_ms).collect::<Vec<_>>(), [NOW_MS - 90_000]);
+    assert_eq!(values.record(7, batch(1, 95_000, &[("a", Some(1.0))]), 0, NOW_MS + 5_100), []);
+    assert_eq!(values.record(8, batch(1, 0, &[("a", Some(1.0))]), 0, NOW_MS).len(), 1, "the site has restarted");
+}
+
+#[test]
+fn the_times_of_a_site_never_go_back() {
+    let mut values = RecentValues::default();
+    let mut record = |sequence, age_ms| {
+        values.record(7, batch(sequence, age_ms, &[("a", Some(1.0))]), 0, NOW_MS).first().map(|timed| timed.time_ms)
+    };
+    assert_eq!([record(1, 0), record(2, 2_000), record(3, 600_000)], [Some(NOW_MS), Some(NOW_MS + 1), None]);
+    assert_eq!(values.dropped(), 1);
+}
+
+#[test]
+fn values_still_arrive_after_the_clock_of_the_hub_is_set_back() {
+    let mut values = RecentValues::default();
+    values.record(7, batch(1, 0, &[("a", Some(1.0))]), 0, NOW_MS + 3_600_000);
+    values.record(7, batch(2, 0, &[("b", Some(1.0))]), 0, NOW_MS);
+    assert_eq!(current_names(&values, NOW_MS), ["b"]);
+}
+
+#[test]
+fn a_series_vanishes_when_it_ends_or_misses_three_intervals() {
+    let mut values = RecentValues::default();
+    values.record(7, batch(1, 0, &[("a", Some(1.0)), ("b", Some(1.0))]), 0, NOW_MS);
+    values.record(7, batch(2, 0, &[("b", None)]), 0, NOW_MS);
+    assert_eq!([900_000, 920_000].map(|ms| current_names(&values, NOW_MS + ms)), [vec!["a"], vec![]]);
+    values.trim(site_allowance_bytes(1), NOW_MS + 24 * 3_600_000);
+    assert!(values.is_empty());
+}
+
+#[test]
+fn a_value_stays_current_during_a_pause_for_the_budget() {
+    let mut values = RecentValues::default();
+    values.record(7, batch(1, 0, &[("a", Some(1.0))]), 3600, NOW_MS);
+    assert_eq!(current_names(&values, NOW_MS + 3_600_000), ["a"]);
+}
+
+#[test]
+fn a_site_beyond_its_memory_allowance_loses_history_before_current_values() {
+    let (mut values, allowance) = (RecentValues::default(), site_allowance_bytes(20_000));
+    let mut record = |sequence, count| {
+        let samplings = vec![AgedSampling { sequence, age_ms: 0, sampling: numbered_sampling("m", count) }];
+        values.record(7, Batch { samplings, dropped: 0 }, 0, NOW_MS);
+        values.trim(allowance, NOW_MS);
+        values.view(NOW_MS)
+    };
+    let few = (1..=200).map(|sequence| record(sequence, 10)).fold(None, |_, view| Some(view)).unwrap();
+    assert_eq!((few.series.len(), few.series[0].values.len(), few.dropped), (10, 76, 0));
+    let many = record(201, 1000);
+    assert!(many.series.len() < 100 && many.series.len() as u64 + many.dropped == 1000);
+}
+
+#[test]
+fn hub_servers_agree_whatever_the_order_of_their_updates() {
+    let (mut holder, mut other) = (RecentValues::default(), RecentValues::default());
+    holder.record(7, batch(1, 1000, &[("a", Some(1.0)), ("b", Some(1.0))]), 0, NOW_MS);
+    let first = holder.since(0);
+    holder.record(7, batch(2, 0, &[("a", Some(2.0)), ("b", None)]), 0, NOW_MS);
+    for update in [holder.since(first.newest_ms()), first.clone(), first] {
+        other.merge(update, NOW_MS);
+    }
+    assert_eq!(other.view(NOW_MS), holder.view(NOW_MS));
+    assert_eq!(
+        other.record(7, batch(2, 0, &[("a", Some(2.0))]), 0, NOW_MS),
+        [],
+        "the site has moved and repeats itself"
+    );
+}
+
+#[test]
+fn the_exposition_groups_metrics_and_escapes_the_labels_of_sites() {
+    let (mut values, mut exposition) = (RecentValues::default(), Exposition::default());
+    values.record(7, batch(1, 0, &[("celsius", Some(-18.5))]), 0, NOW_MS);
+    exposition.add_site("a", &Labels::from([("shop-name".into(), r#"\"x"#.into())]), &values, NOW_MS);
+    exposition.add_site("b", &Labels::new(), &values, NOW_MS);
+    let expected = r#"lictor_check_celsius{site="a",site_shop_name="\\\"x",check="freezer",node="box"} -18.5
+lictor_check_celsius{site="b",check="freezer",node="box"} -18.5
+lictor_values_dropped_total{site="a",site_shop_name="\\\"x"} 0
+lictor_values_dropped_total{site="b"} 0
+"#;
+    assert_eq!(exposition.finish(), expected);
+}
+
+fn timed(time_ms: u64, count: usize) -> [TimedValues; 1] {
+    [TimedValues { time_ms, values: numbered_sampling("m", count).values }]
+}
+
+#[test]
+fn a_backlog_does_not_share_a_request_with_fresh_samples() {
+    let mut queue = WriteQueue::default();
+    queue.push("a", &Labels::new(), &timed(NOW_MS, 1));
+    queue.push("b", &Labels::new(), &timed(NOW_MS - 7_200_000, 2));
+    queue.push("b", &Labels::new(), &timed(NOW_MS - 1000, 4));
+    let sizes: Vec<u64> = std::iter::from_fn(|| queue.take_request()).map(|request| request.samples).collect();
+    assert_eq!(sizes, [2, 5]);
+}
+
+#[test]
+fn a_site_that_fills_the_queue_displaces_only_its_own_samples() {
+    let (mut queue, large) = (WriteQueue::default(), BTreeMap::from([("x".to_owned(), "x".repeat(1 << 20))]));
+    queue.push("quiet", &Labels::new(), &timed(0, 3));
+    (0..70).for_each(|ms| queue.push("busy", &large, &timed(NOW_MS + ms, 1)));
+    assert_eq!(queue.counts(), WriteCounts { queued: 66, sent: 0, dropped: 7 });
+    assert_eq!(queue.take_request().map(|request| request.samples), Some(3));
+}
+
+#[test]
+fn only_overload_and_server_errors_are_retried() {
+    let retry = Verdict::Retry(Duration::from_secs(1));
+    let verdicts = [Some(204), Some(400), Some(401), Some(429), Some(503), None]
+        .map(|status| Attempts::default().judge(status, None));
+    assert_eq!(verdicts, [Verdict::Accepted, Verdict::Rejected, Verdict::Rejected, retry, retry, retry]);
+    let delay = Duration::from_secs(90);
+    assert_eq!(Attempts::default().judge(Some(429), Some(delay)), Verdict::Retry(delay));
+}
+
+#[test]
+fn a_request_that_always_causes_an_internal_error_is_dropped() {
+    let gives_up = |status| {
+        let mut attempts = Attempts::default();
+        (0..1000).any(|_| attempts.judge(Some(status), None) == Verdict::Rejected)
+    };
+    assert_eq!([500, 503].map(gives_up), [true, false]);
+}

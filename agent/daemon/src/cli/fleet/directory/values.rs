@@ -1,0 +1,52 @@
+//! Reads a `values` block.
+
+use agent_compat::duration;
+use agent_compat::hcl::outline::Node;
+use agent_core::fleet::values::selection::{RuleError, ValueRule};
+use serde_json::Value;
+
+use super::syntax::{Block, LineError, error};
+
+/// Decodes and validates the block.
+pub(super) fn read_value_rule(mut block: Block) -> Result<ValueRule, LineError> {
+    let default = ValueRule::default();
+    let rule = ValueRule {
+        checks: take_field(&mut block, "checks", patterns, RuleError::Patterns("checks"))?.unwrap_or_default(),
+        metrics: take_field(&mut block, "metrics", patterns, RuleError::Patterns("metrics"))?.unwrap_or_default(),
+        interval_seconds: take_field(&mut block, "interval", whole_seconds, RuleError::Interval)?
+            .unwrap_or(default.interval_seconds),
+        megabytes_per_month: take_field(&mut block, "megabytes_per_month", whole_number, RuleError::Budget)?
+            .unwrap_or(default.megabytes_per_month),
+    };
+    let line = block.line;
+    block.reject_remaining_fields("checks, metrics, interval or megabytes_per_month")?;
+    rule.check().map_err(|reason| error(line, reason.to_string()))?;
+    Ok(rule)
+}
+
+fn take_field<T>(
+    block: &mut Block,
+    name: &str,
+    decode: fn(Value) -> Option<T>,
+    invalid: RuleError,
+) -> Result<Option<T>, LineError> {
+    let decode_node = |node: Node| {
+        let line = node.line;
+        decode(node.into()).ok_or_else(|| error(line, invalid.to_string()))
+    };
+    block.take(name)?.map(decode_node).transpose()
+}
+
+/// Decodes a list of patterns. An empty list is invalid, because it would select everything.
+fn patterns(value: Value) -> Option<Vec<String>> {
+    serde_json::from_value::<Vec<String>>(value).ok().filter(|patterns| !patterns.is_empty())
+}
+
+fn whole_seconds(value: Value) -> Option<u32> {
+    let nanoseconds = duration::parse(value.as_str()?).ok().filter(|time| time % duration::SECOND == 0)?;
+    u32::try_from(nanoseconds / duration::SECOND).ok()
+}
+
+fn whole_number(value: Value) -> Option<u32> {
+    u32::try_from(value.as_u64()?).ok()
+}

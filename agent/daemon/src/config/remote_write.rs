@@ -1,0 +1,30 @@
+//! The `remote_write` block: where a hub forwards the values of its sites.
+
+use std::path::PathBuf;
+
+use agent_cluster::wan::fleet::RemoteWriteSettings;
+use agent_core::secret::Secret;
+
+use super::build::Reader;
+
+/// Reads the block. Errors are collected in `reader`.
+pub(super) fn read_remote_write_settings(reader: &mut Reader<'_>) -> Option<RemoteWriteSettings> {
+    let document = reader.document;
+    let text = |key: &str| document.text(&format!("remote_write.{key}")).filter(|text| !text.is_empty());
+    let settings = RemoteWriteSettings {
+        url: Secret(text("url").unwrap_or_default().to_owned()),
+        username: text("username").unwrap_or_default().to_owned(),
+        credential_file: text("credential_file").map(PathBuf::from),
+        ca_file: text("ca_file").map(PathBuf::from),
+    };
+    if settings == RemoteWriteSettings::default() {
+        return None;
+    }
+    if let Err(error) = agent_tls::fetch::parse_url(&settings.url.0, settings.ca_file.is_some()) {
+        reader.mistakes.push(format!("remote_write.url {error}"));
+    }
+    if settings.username.contains(':') {
+        reader.mistakes.push("remote_write.username must not contain a colon".to_owned());
+    }
+    Some(settings)
+}

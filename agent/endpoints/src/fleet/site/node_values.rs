@@ -1,0 +1,139 @@
+//! Sends the selected values of each node's checks to the leader, which forwards them to the hub.
+//!
+//! A node authenticates as it does for its status. It keeps no backlog: after a failure, it takes fresh values.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_cluster::acl::TokenUse;
+use agent_cluster::client::RetryPolicy;
+use agent_cluster::rpc::{CatalogRequestHead, Lane, RequestHead};
+use agent_core::backoff::{Backoff, with_jitter};
+use agent_core::ca::identity::Principal;
+use agent_core::fleet::values::NodeValues;
+use agent_core::fleet::values::sampler::{Reading, Sampler};
+use agent_core::fleet::values::selection::ValueSelection;
+use agent_core::level::{LEVEL_TAG, Level, SAFE_ROLLOUTS};
+use agent_core::local::LocalView;
+use agent_gossip::{Member, Status};
+use agent_local::checks::Prober;
+use agent_local::plugin::PluginMetric;
+use bytes::Bytes;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::node_status::{StatusError, authorize_node, decode_status_response};
+use crate::{Api, ServerApi};
+
+/// The size limit for an encoded [`NodeValues`], in bytes.
+const MESSAGE_BYTES_MAX: usize = 256 << 10;
+
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+
+/// Samples this node's values until the future is dropped. `selections` signals every change of the hub's definitions.
+pub async fn run(api: Arc<Api>, prober: Arc<dyn Prober>, mut selections: watch::Receiver<ValueSelection>) {
+    let (mut sampler, mut backoff) = (Sampler::default(), BACKOFF);
+    sampler.select(selections.borrow_and_update().clone(), api.env.now());
+    loop {
+        let mut due = None;
+        if !sampler.is_idle() {
+            let (values, next) = take_values(&api, &*prober, &sampler);
+            match Box::pin(send(&api, &values)).await {
+                Ok(()) => {
+                    backoff.reset();
+                    sampler = next;
+                    due = sampler.next_sampling(api.env.now());
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "could not send this node's values to the leader");
+                    due = Some(api.env.now() + with_jitter(backoff.next_delay(), api.env.random.u64()));
+                }
+            }
+        }
+        tokio::select! {
+            biased;
+            Ok(()) = selections.changed() => sampler.select(selections.borrow_and_update().clone(), api.env.now()),
+            () = sleep_until(api.env.deadline(due.unwrap_or_default())), if due.is_some() => {}
+            else => return,
+        }
+    }
+}
+
+fn take_values(api: &Api, prober: &dyn Prober, sampler: &Sampler) -> (NodeValues, Sampler) {
+    let view = api.local.view();
+    let metrics = prober.latest_metrics(&|check| view.checks.contains_key(check));
+    let readings = metrics.iter().filter_map(|metric| reading(&api.identity.node_name, &view, metric));
+    sampler.sample(&readings.collect::<Vec<_>>(), api.env.now())
+}
+
+fn reading<'a>(node: &'a str, view: &'a LocalView, metric: &'a PluginMetric) -> Option<Reading<'a>> {
+    let check = metric.check()?;
+    let mut labels = vec![("node", node), ("service", view.checks.get(check)?.check.service_name.as_str())];
+    labels.extend(metric.labels.iter().map(|(label, value)| (label.as_str(), value.as_str())));
+    Some(Reading { check, metric: metric.reported_name(), labels, value: metric.value })
+}
+
+/// Whether a member is a live server of version 0.7, which would log each request as an error.
+fn is_server_without_values(member: &Member) -> bool {
+    let tags = &member.profile.tags;
+    member.status == Status::Alive
+        && tags.get("role").is_some_and(|role| role == "consul")
+        && tags.get(LEVEL_TAG).and_then(|text| text.parse::<Level>().ok()) < Some(SAFE_ROLLOUTS)
+}
+
+async fn send(api: &Api, values: &NodeValues) -> Result<(), StatusError> {
+    if values.is_empty() {
+        return Ok(());
+    }
+    if api.gossip.roster().members.iter().any(is_server_without_values) {
+        return Err(StatusError::NoLeader);
+    }
+    let (node, token) = (&api.identity.node_name, api.access.token(TokenUse::Agent));
+    let payload = Bytes::from(postcard::to_allocvec(values).map_err(|_| StatusError::Malformed)?);
+    let request = async {
+        let servers = match api {
+            Api::Server(server) => return pass_to_leader(server, node, &token, payload.clone(), false).await,
+            Api::Client(client) => &client.servers,
+        };
+        let head =
+            RequestHead::CatalogAs(&token, CatalogRequestHead::Values { node: node.clone(), is_forwarded: false });
+        let retry_policy = RetryPolicy { until: Instant::now(), repeatable: true, limit: None };
+        let call = |to| servers.pool.call_unary(to, Lane::Requests, &head, payload.clone());
+        decode_status_response(servers.call_with_retries(retry_policy, call).await)
+    };
+    timeout(SEND_TIMEOUT, request).await.unwrap_or(Err(StatusError::NoLeader))
+}
+
+/// Serves another agent's request. `who` is the identity in that agent's certificate, if it has a certificate.
+pub(crate) async fn receive(
+    api: &ServerApi,
+    (who, token): (Option<&Principal>, &str),
+    (node, is_forwarded): (&str, bool),
+    payload: Bytes,
+) -> Result<(), StatusError> {
+    authorize_node(api, (who, token), node).await?;
+    if payload.len() > MESSAGE_BYTES_MAX {
+        return Err(StatusError::Malformed);
+    }
+    pass_to_leader(api, node, token, payload, is_forwarded).await
+}
+
+async fn pass_to_leader(
+    api: &ServerApi,
+    node: &str,
+    token: &str,
+    payload: Bytes,
+    is_forwarded: bool,
+) -> Result<(), StatusError> {
+    let leadership = api.consensus.leadership();
+    if leadership.is_self {
+        let values = postcard::from_bytes::<NodeValues>(&payload).ok().filter(|values| values.is_valid_for(node));
+        let is_queued = api.fleet.queue_node_values(values.ok_or(StatusError::Malformed)?);
+        return is_queued.then_some(()).ok_or(StatusError::NoLeader);
+    }
+    let leader = leadership.leader.as_ref().filter(|_| !is_forwarded).ok_or(StatusError::NoLeader)?;
+    let head = RequestHead::CatalogAs(token, CatalogRequestHead::Values { node: node.to_owned(), is_forwarded: true });
+    decode_status_response(api.servers.call_unary(leader.address, Lane::Requests, &head, payload).await)
+}

@@ -1,0 +1,192 @@
+//! The values of checks on their way from the nodes of a site to a real Prometheus.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::mpsc;
+
+use real::address::unique_address;
+use real::agent::Agent;
+use real::http::{Connection, request};
+use real::pool::poll_until;
+use real::servers::{Server, mock_server};
+use real::tools::installed_command;
+use serde_json::{Value, json};
+
+use super::{Lab, WAIT_TIMEOUT, get_json, run, site_config, wait_for_json};
+
+const MEASURE_COMMAND: &str = r#"fleet { commands = { measure = ["cat", "$LAB/reading"] } }"#;
+const CHECK: &str = r#"check { id = "freezer" args = ["measure"] interval = "1s" }"#;
+const VALUES: &str = r#"values "cold" { checks = ["freez*"] metrics = ["*_celsius"] interval = "1s" }"#;
+
+/// Starts the server `box` of the site `shop`, and gives all nodes a check with a selected value.
+fn start_measuring_site(lab: &Lab, hub: &Agent, config: &str) -> Agent {
+    lab.write("reading", "OK | air=-18.5C volts=230");
+    let site =
+        lab.start("box", unique_address(), &[], &format!("{}{MEASURE_COMMAND}\n{config}", site_config(&[hub], 1)));
+    wait_for_json(hub, "/v1/site/shop", |site| site["Report"].is_object());
+    run(hub, &["site", "label", "shop", r#"city-name=St. "Gallen""#]);
+    lab.apply(hub, &format!("assignment \"all\" {{\n{CHECK}\n{VALUES}\n}}"));
+    site
+}
+
+fn start_client(lab: &Lab, server: &Agent) -> Agent {
+    lab.start("till", unique_address(), &[server.address], &format!("datacenter = \"shop\"\n{MEASURE_COMMAND}"))
+}
+
+fn start_prometheus(config: &str) -> Server {
+    Server::start(|directory, address| {
+        fs::write(directory.join("prometheus.yml"), config).expect("the directory is writable");
+        let mut command = installed_command("prometheus");
+        command.arg("--config.file").arg(directory.join("prometheus.yml")).arg("--web.enable-remote-write-receiver");
+        command.arg("--storage.tsdb.path").arg(directory).arg(format!("--web.listen-address={address}"));
+        command
+    })
+}
+
+/// Waits until Prometheus has these series of checks, given as their node and value. Returns their labels.
+fn wait_for_series(prometheus: SocketAddr, expected: &[(&str, &str)]) -> Vec<Value> {
+    let expression = r#"{__name__=~"lictor_check_.*"}"#;
+    let encoded: String = expression.bytes().map(|byte| format!("%{byte:02X}")).collect();
+    poll_until(WAIT_TIMEOUT, &format!("{expected:?} in Prometheus"), || {
+        let mut connection = Connection::from_stream(TcpStream::connect(prometheus).ok()?).ok()?;
+        let response = connection.request("GET", &format!("/api/v1/query?query={encoded}"), b"").ok()?;
+        let mut all = serde_json::from_slice::<Value>(&response.body).ok()?["data"]["result"].as_array()?.clone();
+        all.sort_by_key(|series| series["metric"]["node"].to_string());
+        let found: Vec<Value> =
+            all.iter().map(|series| json!([series["metric"]["node"], series["value"][1]])).collect();
+        (json!(found) == json!(expected)).then(|| all.iter().map(|series| series["metric"].clone()).collect())
+    })
+}
+
+fn scrape(hub: &Agent, query: &str) -> String {
+    request(hub.address, "GET", &format!("/v1/sites/values{query}"), b"").text()
+}
+
+fn remote_write_gauge(hub: &Agent, name: &str) -> f64 {
+    let metrics = get_json(hub, "/v1/agent/metrics");
+    let mut gauges = metrics["Gauges"].as_array().into_iter().flatten();
+    let has_name =
+        |gauge: &&Value| gauge["Name"].as_str().is_some_and(|all| all.ends_with(&format!("remote_write.{name}")));
+    gauges.find(has_name).and_then(|gauge| gauge["Value"].as_f64()).expect("the hub has the gauge")
+}
+
+#[test]
+fn prometheus_scrapes_the_selected_values_of_all_nodes_until_they_are_deselected() {
+    let lab = Lab::new();
+    let hub = lab.start_hub("hub", "");
+    let prometheus = start_prometheus(&format!(
+        "global: {{ scrape_interval: 1s }}\nscrape_configs: [{{ job_name: sites, metrics_path: /v1/sites/values, \
+        static_configs: [{{ targets: [\"{}:8500\"] }}] }}]",
+        hub.address
+    ));
+    let server = start_measuring_site(&lab, &hub, "");
+    let _client = start_client(&lab, &server);
+    let labels = wait_for_series(prometheus.address, &[("box", "-18.5"), ("till", "-18.5")]);
+    let expected = json!({
+        "__name__": "lictor_check_air_celsius", "site": "shop", "site_city_name": r#"St. "Gallen""#, "node": "box",
+        "check": "freezer", "plugin": "nagios", "job": "sites", "instance": format!("{}:8500", hub.address),
+    });
+    assert_eq!(labels[0], expected);
+    assert_eq!(["?label=name=shop", "?label=name=depot"].map(|query| scrape(&hub, query).is_empty()), [false, true]);
+
+    lab.apply(&hub, &format!("assignment \"all\" {{\n{CHECK}\n}}"));
+    wait_for_series(prometheus.address, &[]);
+}
+
+#[test]
+fn one_hub_server_forwards_a_value_to_prometheus_and_ends_its_series() {
+    let (lab, prometheus) = (Lab::new(), start_prometheus("{}"));
+    let config = format!("remote_write {{ url = \"http://{}/api/v1/write\" }}", prometheus.address);
+    let hub = lab.start_hub("hub", &config);
+    let _site = start_measuring_site(&lab, &hub, "");
+    let labels = wait_for_series(prometheus.address, &[("box", "-18.5")]);
+    assert_eq!([&labels[0]["site"], &labels[0]["site_city_name"]], ["shop", r#"St. "Gallen""#]);
+
+    let invitation = run(&hub, &["invite", "-server"]);
+    let join = format!("retry_join = [{:?}]", invitation.lines().next().expect("an invitation"));
+    let second =
+        lab.start("second", unique_address(), &[], &format!("server = true datacenter = \"hub\" {join} {config}"));
+    lab.write("reading", "OK | air=-4C");
+    poll_until(WAIT_TIMEOUT, "the value at the second server", || scrape(&second, "").contains("} -4\n").then_some(()));
+    wait_for_series(prometheus.address, &[("box", "-4")]);
+
+    lab.write("reading", "OK");
+    wait_for_series(prometheus.address, &[]);
+    assert!(remote_write_gauge(&hub, "sent") >= 3.0);
+    assert_eq!([remote_write_gauge(&hub, "dropped"), remote_write_gauge(&second, "sent")], [0.0, 0.0]);
+}
+
+/// Reads an HTTP request, and returns its `Authorization` header and its body.
+fn read_request(stream: &TcpStream) -> Option<(String, Vec<u8>)> {
+    let mut reader = BufReader::new(stream);
+    let lines: Vec<String> =
+        reader.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+    let header = |name: &str| lines.iter().find_map(|line| line.strip_prefix(name));
+    let mut body = vec![0; header("content-length: ")?.parse().ok()?];
+    reader.read_exact(&mut body).ok()?;
+    Some((header("authorization: ")?.to_owned(), body))
+}
+
+#[test]
+fn remote_write_retries_only_temporary_failures_and_logs_no_credentials() {
+    let (lab, (requests_tx, requests), (statuses, statuses_rx)) = (Lab::new(), mpsc::channel(), mpsc::channel());
+    [400, 503, 429, 204, 204].into_iter().for_each(|status| statuses.send(status).unwrap());
+    let receiver = mock_server(move |mut stream| {
+        let (Some(request), Ok(status)) = (read_request(&stream), statuses_rx.try_recv()) else { return };
+        let body = format!("out of bounds for {} at /push/path-secret", request.0);
+        let _ = write!(stream, "HTTP/1.1 {status} Status\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+        let _ = requests_tx.send(request);
+    });
+    let token = lab.write("token", "token-secret\n");
+    let config = format!("remote_write {{ url = \"http://{receiver}/push/path-secret\" credential_file = {token:?} }}");
+    let mut hub = lab.start_hub("hub", &config);
+    let _site = start_measuring_site(&lab, &hub, "");
+
+    let received = [(); 5].map(|()| requests.recv_timeout(WAIT_TIMEOUT).unwrap());
+    assert!(received.iter().all(|(authorization, _)| authorization == "Bearer token-secret"));
+    let is_repeated: Vec<bool> = received.windows(2).map(|pair| pair[0] == pair[1]).collect();
+    assert_eq!(is_repeated, [false, true, true, false]);
+    assert!(remote_write_gauge(&hub, "dropped") > 0.0);
+    hub.wait_for_line("out of bounds");
+    let shown = hub.output_lines().join("\n") + &get_json(&hub, "/v1/agent/self").to_string();
+    assert!(!shown.contains("-secret"), "{shown}");
+}
+
+#[test]
+fn a_site_sends_no_values_of_a_node_that_its_hub_policy_hides() {
+    let lab = Lab::new();
+    let hub = lab.start_hub("hub", "");
+    let rules = r#"key_prefix "lictor-values/" { policy = "write" } node "till" { policy = "read" }"#;
+    let own_check = r#"enable_local_script_checks = true
+        check { id = "freezer" args = ["echo", "OK | air=1C"] interval = "1s" }"#;
+    let config = format!("{}{own_check}\nwan {{ hub_policy = {rules:?} }}", site_config(&[&hub], 1));
+    let server = lab.start("box", unique_address(), &[], &config);
+    let _client =
+        lab.start("till", unique_address(), &[server.address], &format!("datacenter = \"shop\"\n{own_check}"));
+    lab.apply(&hub, &format!("assignment \"all\" {{\n{VALUES}\n}}"));
+    let has_three_values = |values: &Value| values["Series"][0]["Values"].get(2).is_some();
+    let values = wait_for_json(&hub, "/v1/sites/values/shop", has_three_values);
+    let nodes: Vec<_> = values["Series"].as_array().unwrap().iter().map(|series| &series["Labels"]["node"]).collect();
+    assert_eq!(nodes, ["till"]);
+}
+
+#[test]
+fn fleet_validate_names_the_invalid_field_of_a_values_block() {
+    let lab = Lab::new();
+    for (field, message) in [
+        (r#"interval = "2h""#, "interval must be"),
+        (r#"interval = "1500ms""#, "interval must be"),
+        ("megabytes_per_month = 0", "megabytes_per_month must be"),
+        ("metrics = []", "metrics must be a list"),
+        (r#"check = "freezer""#, "unknown field \"check\""),
+    ] {
+        lab.write("fleet/fleet.hcl", &format!("assignment \"all\" {{\n  values \"cold\" {{ {field} }}\n}}"));
+        let done = real::plugins::lictor_command(&["fleet", "validate"]).arg(lab.path("fleet")).output().unwrap();
+        let output = String::from_utf8_lossy(&done.stderr);
+        assert!(
+            !done.status.success() && output.contains(&format!("fleet.hcl:2: values \"cold\": {message}")),
+            "{output}"
+        );
+    }
+}

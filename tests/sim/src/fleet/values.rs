@@ -1,0 +1,171 @@
+//! Two scenarios for the values of checks: their traffic, and their way to the hub through failures.
+
+use std::time::Duration;
+
+use agent_core::fleet::blob::BlobRef;
+use agent_core::fleet::desired::{Assignment, Definition, Item, ItemKind, Revision};
+use agent_core::fleet::values::selection::{KEY_PREFIX, ValueRule};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+
+use super::idle::TRAFFIC_MEASUREMENT_STEP_MS_MAX;
+use super::model::{Node, site_name};
+use super::{Fault, Fleet, Outage, Plan, Site, SiteClock, simulate};
+use crate::agents::hosts::{MEASURING_CHECK, METRICS_PER_CHECK};
+use crate::federation::SECONDS_PER_DAY;
+use crate::federation::api::ROOT_TOKEN;
+use crate::federation::driver::Driver;
+use crate::federation::host::Address;
+use crate::world::Report;
+
+/// The time in which the traffic of a new connection or revision ends.
+const WARM_UP: Duration = Duration::from_secs(200);
+
+/// Four intervals of values.
+const MEASUREMENT_PERIOD: Duration = Duration::from_secs(1200);
+
+const MEGABYTES_PER_MONTH_MAX: f64 = 3.0;
+
+/// The interval of values in the scenario with failures, in seconds.
+const SHORT_INTERVAL_S: u32 = 10;
+
+/// The timeout for each wait. It allows for an election and a reconnection.
+const TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Measures what ten values every five minutes add to a site's traffic over QUIC and over TCP. The trace has the figures.
+pub fn measure_value_traffic(seed: u64) -> Report {
+    let mut plan = Plan::default();
+    plan.sites[1].blocks_udp = true;
+    simulate(seed, plan, Fleet::measure_value_traffic)
+}
+
+/// Cuts the uplink of a site whose clock is in 1970, stops servers of the site and of the hub, and removes a site.
+pub fn run_value_failures(seed: u64) -> Report {
+    let mut plan = Plan { hub_is_cluster: true, hub_has_acls: true, ..Plan::default() };
+    plan.sites[0] = Site { is_cluster: true, has_acls: true, clock: SiteClock::In1970, ..Site::default() };
+    simulate(seed, plan, Fleet::check_values_survive_failures)
+}
+
+fn to_json(value: Value) -> Vec<u8> {
+    value.to_string().into_bytes()
+}
+
+impl Fleet {
+    /// Gives every node the measuring check, and selects its values if there is an interval.
+    fn select_values(&mut self, interval_seconds: Option<u32>, base: u64) -> Result<(), String> {
+        let body = json!({ "id": MEASURING_CHECK, "name": MEASURING_CHECK, "ttl": "24h", "status": "passing" });
+        let check = to_json(json!(Definition { body, ..Definition::default() }));
+        let mut contents = vec![(ItemKind::Check, MEASURING_CHECK.to_owned(), check)];
+        if let Some(interval_seconds) = interval_seconds {
+            let rule = ValueRule { interval_seconds, ..ValueRule::default() };
+            contents.push((ItemKind::Prefix, KEY_PREFIX.to_owned(), Vec::new()));
+            contents.push((ItemKind::Key, format!("{KEY_PREFIX}all"), to_json(json!(rule))));
+        }
+        let items = contents.iter().map(|(kind, name, bytes)| Item {
+            kind: *kind,
+            name: name.clone(),
+            content: BlobRef::of(bytes),
+        });
+        let assignment = Assignment { name: "all".into(), items: items.collect(), ..Assignment::default() };
+        let manifest = Revision::new(0, vec![assignment]).manifest();
+        let blobs = contents.iter().map(|(_, _, bytes)| bytes).chain([&manifest]).map(|blob| STANDARD.encode(blob));
+        self.send_management_request("PUT fleet/blobs", blobs.collect::<Value>().to_string())?;
+        let revision = json!({ "Manifest": BlobRef::of(&manifest), "Base": base });
+        let header = self.send_management_request("PUT fleet/revision", revision.to_string())?.json();
+        let rollout = json!({ "Revision": header["ID"], "Base": base });
+        self.send_management_request("PUT fleet/rollout", rollout.to_string()).map(drop)
+    }
+
+    /// Waits until each running hub server has the current values of this many nodes of a site.
+    fn wait_for_nodes_with_values(&mut self, site: usize, nodes: usize) -> Result<(), String> {
+        let (end_us, label) = (self.ground.clock.deadline_us(TIMEOUT), format!("site=\"{}\"", site_name(site)));
+        let servers: Vec<Node> =
+            self.hub_servers().into_iter().filter(|node| self.host(*node).life.is_some()).collect();
+        for server in servers {
+            loop {
+                let body = self.request(server, ROOT_TOKEN, "GET sites/values", "")?.body;
+                let is_value = |line: &&str| line.starts_with("lictor_check_") && line.contains(&label);
+                let count = String::from_utf8_lossy(&body).lines().filter(is_value).count();
+                if count == nodes * METRICS_PER_CHECK {
+                    break;
+                }
+                if self.ground.clock.elapsed_us() > end_us {
+                    return Err(format!(
+                        "values: {} has {count} values with {label}, for {nodes} nodes",
+                        server.name()
+                    ));
+                }
+                self.run_for(Duration::from_secs(1))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that each hub server has a value for each interval of the last `span_s` seconds, in every series of a site.
+    fn check_history_has_no_gaps(&mut self, site: usize, span_s: u64) -> Result<(), String> {
+        for server in self.hub_servers() {
+            let view = self.request(server, ROOT_TOKEN, &format!("GET sites/values/{}", site_name(site)), "")?.json();
+            for series in view["Series"].as_array().into_iter().flatten() {
+                let ages: Vec<u64> =
+                    series["AgesSeconds"].as_array().into_iter().flatten().filter_map(Value::as_u64).collect();
+                let mut steps = ages.windows(2).filter(|pair| pair[0] <= span_s).map(|pair| pair[0] - pair[1]);
+                if ages.first() < Some(&span_s) || steps.any(|step| step.abs_diff(SHORT_INTERVAL_S.into()) > 2) {
+                    return Err(format!("values: {} has the ages {ages:?} for {}", server.name(), series["Labels"]));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the traffic of the first two sites in megabytes per month.
+    fn measure_monthly_traffic(&mut self) -> Result<[f64; 2], String> {
+        self.run_for(WARM_UP)?;
+        let net = self.ground.net.clone();
+        let servers = [0, 1].map(|site| self.nodes(|node| node.site() == Some(site))[0]);
+        let before = servers.map(|node| net.uplink_bytes(node.ip()));
+        self.run_for(MEASUREMENT_PERIOD)?;
+        let months = MEASUREMENT_PERIOD.as_secs_f64() / (30 * SECONDS_PER_DAY) as f64;
+        Ok([0, 1].map(|site| (net.uplink_bytes(servers[site].ip()) - before[site]) as f64 / 1e6 / months))
+    }
+
+    fn measure_value_traffic(&mut self) -> Result<(), String> {
+        self.install()?;
+        self.cut_power(&self.nodes(|node| node.site() == Some(2)));
+        self.step_ms_max = TRAFFIC_MEASUREMENT_STEP_MS_MAX;
+        self.select_values(None, 0)?;
+        let idle = self.measure_monthly_traffic()?;
+        self.wait_for_nodes_with_values(0, 0)?;
+        self.select_values(Some(300), 1)?;
+        let busy = self.measure_monthly_traffic()?;
+        [0, 1].into_iter().try_for_each(|site| self.wait_for_nodes_with_values(site, 1))?;
+        let [quic, tcp] = [0, 1].map(|site| busy[site] - idle[site]);
+        let figures = format!("MB per month for values: {quic:.1} over QUIC, {tcp:.1} over TCP (idle: {idle:.1?})");
+        self.ground.trace.note(format_args!("{figures}"));
+        if quic.max(tcp) > MEGABYTES_PER_MONTH_MAX { Err(format!("traffic: {figures}")) } else { Ok(()) }
+    }
+
+    fn check_values_survive_failures(&mut self) -> Result<(), String> {
+        self.install()?;
+        self.select_values(Some(SHORT_INTERVAL_S), 0)?;
+        [(0, 3), (1, 1), (2, 1)]
+            .into_iter()
+            .try_for_each(|(site, nodes)| self.wait_for_nodes_with_values(site, nodes))?;
+        self.run_for(Duration::from_secs(30))?;
+
+        let started_us = self.ground.clock.elapsed_us();
+        self.inject(Fault::StepClock(SiteClock::Ahead(400)), 1)?;
+        self.inject(Fault::Down(Outage::Uplink, Duration::from_secs(120)), 0)?;
+        self.wait_for_nodes_with_values(0, 0)?;
+        self.wait_for_nodes_with_values(0, 3)?;
+        let span_s = (self.ground.clock.elapsed_us() - started_us) / 1_000_000;
+        [0, 1].into_iter().try_for_each(|site| self.check_history_has_no_gaps(site, span_s))?;
+
+        self.send_management_request(&format!("DELETE site/{}", site_name(2)), "")?;
+        self.wait_for_nodes_with_values(2, 0)?;
+        self.start_outage(Outage::SiteLeader, 0)?;
+        self.start_outage(Outage::Holder, 1)?;
+        self.run_for(Duration::from_secs(60))?;
+        [(0, 2), (1, 1)].into_iter().try_for_each(|(site, nodes)| self.wait_for_nodes_with_values(site, nodes))
+    }
+}
