@@ -1,4 +1,4 @@
-//! Tests notifiers, discoverers, components of several plugin kinds, and components built for lictor 0.6.
+//! Tests notifiers, discoverers, components of several plugin kinds, and components built for lictor 0.6 and 0.7.
 
 use crate::fixture::{Fixture, assert_report_contains, network_grants};
 use agent_core::plugin::notification::Notification;
@@ -47,4 +47,23 @@ async fn a_plugin_built_for_version_0_6_runs_unchanged() {
             &["Passing"],
         );
     }
+}
+
+#[tokio::test]
+async fn a_plugin_built_for_version_0_7_runs_unchanged() {
+    let device = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let address = device.local_addr().unwrap().to_string();
+    tokio::spawn(async move { device.send_to(b"here", device.recv_from(&mut [0; 100]).await.unwrap().1).await });
+    let fixture = Fixture::new();
+    let component = include_bytes!("../../../../tests/cases/data/devices-0.7.wasm").to_vec();
+    let plugin = fixture.host.load(component).await.unwrap();
+    let (grants, limits) = (network_grants(&[&address]), Limits::default());
+
+    let config = serde_json::json!({"use": "udp", "with": address}).to_string();
+    assert_report_contains(&plugin.check(&grants, &limits, "", &config).await, &["Passing: here"]);
+    let sample = Notification::sample("dc1", "n1", 1);
+    plugin.notify(&grants, &limits, "ops", "{}", &sample).await.result.unwrap();
+    let failure = plugin.notify(&grants, &limits, "ops", r#"{"fail": 1}"#, &sample).await.result.unwrap_err();
+    assert_eq!(failure.to_string(), format!("rejected {}", sample.title));
+    assert_eq!(plugin.discover(&grants, &limits, "lan", r#"{"count": 2}"#).await.result.unwrap().len(), 2);
 }
