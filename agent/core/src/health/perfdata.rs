@@ -35,12 +35,12 @@ pub fn parse(output: &str, is_truncated: bool) -> Vec<Value> {
     sections.flat_map(str::lines).flat_map(words).filter_map(parse_word).take(SERIES_MAX).collect()
 }
 
-/// Splits a line at the white space outside single quotes.
+/// Splits a line at the white space and further bars outside single quotes.
 fn words(line: &str) -> impl Iterator<Item = &str> {
     let mut is_quoted = false;
     line.split(move |c: char| {
         is_quoted ^= c == '\'';
-        c.is_whitespace() && !is_quoted
+        (c.is_whitespace() || c == '|') && !is_quoted
     })
 }
 
@@ -156,6 +156,11 @@ mod tests {
     #[test]
     fn decimal_commas_exponents_and_separating_commas_are_accepted() {
         assert_eq!(parsed("OK | a=0,5s;1,0 b=1e-3 c=2, d=.5"), ["a_seconds 0.5", "b 0.001", "c 2", "d 0.5"]);
+    }
+
+    #[test]
+    fn repeated_spaces_and_bars_do_not_become_part_of_a_label() {
+        assert_eq!(parsed("OK |  'a'=1   b=2|c=3"), ["a 1", "b 2", "c 3"]);
     }
 
     #[test]
