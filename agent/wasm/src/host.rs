@@ -4,11 +4,13 @@ use crate::checksum;
 use crate::compiled::{self, Cache};
 use crate::engine::{self, Ticker};
 use crate::error::{HostError, LoadError, is_out_of_memory};
+use crate::gzip;
 use crate::limits::Budget;
 use crate::load::{self, LinkedComponent};
 use crate::log::{LogLine, PluginLog};
 use crate::lookup::Lookup;
 use crate::plugin::Plugin;
+use crate::responder::HttpResponder;
 use crate::run::BACKOFF;
 use crate::state::{self, RunState};
 use agent_core::digest::Digest;
@@ -49,6 +51,7 @@ pub(crate) struct HostState {
     pub(crate) ticker: Ticker,
     /// The configured TLS settings without ALPN, because requests use HTTP/1.1.
     pub(crate) tls: Arc<rustls::ClientConfig>,
+    pub(crate) responder: OnceLock<Arc<dyn HttpResponder>>,
     native: LinkedEngine,
     portable: OnceLock<LinkedEngine>,
     cache: Option<Cache>,
@@ -108,6 +111,7 @@ impl Host {
             ticker,
             tls: Arc::new(tls),
             cache: settings.cache.as_ref().map(|folder| Cache::new(folder.clone(), &native.engine)),
+            responder: OnceLock::new(),
             native,
             portable: OnceLock::new(),
             compiling: Arc::new(Semaphore::new(1)),
@@ -116,7 +120,13 @@ impl Host {
         Ok(Host { shared: Arc::new(shared) })
     }
 
-    /// Loads a component (`.wasm`). Compiles it on a blocking thread or loads it from the cache, calls its `describe`
+    /// Passes the HTTP requests of all later runs to `responder` instead of sending them. They need no grant. Only the
+    /// first call has an effect.
+    pub fn answer_http_with(&self, responder: Arc<dyn HttpResponder>) {
+        self.shared.responder.get_or_init(|| responder);
+    }
+
+    /// Loads a component (`.wasm` or `.wasm.gz`). Compiles it on a blocking thread or loads it from the cache, calls its `describe`
     /// function without grants, and validates the description. Rejects precompiled files, because their origin is
     /// unknown.
     pub async fn load(&self, component: Vec<u8>) -> Result<Plugin, LoadError> {
@@ -196,7 +206,7 @@ impl Host {
     /// Without the `compiler` feature, returns an error that explains how to compile.
     pub fn compile(component: &[u8], target: Target) -> Result<Vec<u8>, LoadError> {
         load::check_component_header(component)?;
-        compile_ahead_of_time(component, target).map(checksum::append)
+        compile_ahead_of_time(&gzip::decompress(component)?, target).map(checksum::append)
     }
 
     async fn build_plugin(
@@ -260,7 +270,7 @@ impl HostState {
         {
             return Ok(code);
         }
-        compile(&self.native.engine, component, |code| match &self.cache {
+        compile(&self.native.engine, &gzip::decompress(component)?, |code| match &self.cache {
             Some(cache) => cache.store_and_load(digest, &self.native.engine, code, &log),
             None => None,
         })

@@ -30,6 +30,7 @@ mod engine;
 mod error;
 mod failure;
 mod grants;
+mod gzip;
 mod host;
 mod http;
 mod limits;
@@ -37,10 +38,12 @@ mod lines;
 mod load;
 mod log;
 mod lookup;
+mod metrics;
 mod notify;
 mod outcome;
 mod platform;
 mod plugin;
+mod responder;
 mod results;
 mod run;
 mod sockets;
@@ -61,6 +64,7 @@ pub use lookup::{Lookup, LookupFuture, SystemLookup};
 pub use outcome::{CheckOutcome, File, Metric, MetricKind, RenderRequest, RunReport, Status, Usage};
 pub use platform::{PLATFORM, check_precompiled};
 pub use plugin::{Plugin, World};
+pub use responder::HttpResponder;
 
 /// The maximum number of distinct queries that one render may make. Further queries fail with `invalid`.
 pub const READS_MAX: usize = 1024;

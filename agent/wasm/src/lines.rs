@@ -13,8 +13,10 @@ use wasmtime_wasi::p2::{OutputStream, Pollable, StreamResult};
 const LINES_MAX: u64 = 64;
 /// The maximum length of a line, in bytes. Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 1024;
-/// The number of recent output lines kept to explain a guest's crash.
-const RECENT_LINES_MAX: usize = 3;
+/// The number of recent output lines kept to explain a guest's crash. It is enough for a traceback.
+const RECENT_LINES_MAX: usize = 32;
+/// The total size of those lines, in bytes. They must fit into a check's output.
+const RECENT_BYTES_MAX: usize = 3 * LINE_BYTES_MAX;
 /// The maximum size of one write to standard output or error, in bytes.
 const WRITE_BYTES_MAX: usize = 64 << 10;
 
@@ -62,11 +64,11 @@ impl RunLog {
             return;
         }
         {
-            let mut state = self.lock();
-            if state.last_printed.len() == RECENT_LINES_MAX {
-                state.last_printed.remove(0);
+            let recent = &mut self.lock().last_printed;
+            recent.push(sanitize_line(line.trim_start()));
+            while recent.len() > RECENT_LINES_MAX || recent.iter().map(String::len).sum::<usize>() > RECENT_BYTES_MAX {
+                recent.remove(0);
             }
-            state.last_printed.push(sanitize_line(line));
         }
         self.write(LogLevel::Debug, line);
     }
@@ -189,5 +191,34 @@ impl Pollable for GuestOutput {
         Self: 'future,
     {
         Box::pin(std::future::ready(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct NoLog;
+
+    impl PluginLog for NoLog {
+        fn line(&self, _: &LogLine<'_>) {}
+    }
+
+    fn recent_lines(output: &str) -> Vec<String> {
+        let log = RunLog::new(Arc::new(NoLog), "plugin".into(), "check");
+        GuestOutput::new(log.clone()).append_output(output.as_bytes());
+        log.recent_output_lines()
+    }
+
+    #[test]
+    fn a_whole_traceback_is_kept_even_after_the_log_is_full() {
+        let output = format!("{}Traceback\n{}KeyError\n", "noise\n".repeat(100), "  File app.py\n".repeat(20));
+        assert!(recent_lines(&output).contains(&"Traceback".to_owned()));
+    }
+
+    #[test]
+    fn the_kept_output_is_bounded() {
+        assert_eq!(recent_lines(&"a\n".repeat(100)).len(), RECENT_LINES_MAX);
+        assert_eq!(recent_lines(&format!("{}\n", "a".repeat(5000)).repeat(100)).concat().len(), RECENT_BYTES_MAX);
     }
 }

@@ -37,7 +37,7 @@ pub(crate) struct LinkedComponent {
     pub(crate) renderer: Option<renderer::GuestIndices>,
 }
 
-/// Checks the size and the header of a component file.
+/// Checks the size and the header of a component file. A compressed file is checked again after it is decompressed.
 pub(crate) fn check_component_header(bytes: &[u8]) -> Result<(), LoadError> {
     let not = |what: &str| Err(LoadError::NotAComponent(what.to_owned()));
     if bytes.len() as u64 > COMPONENT_BYTES_MAX {
@@ -48,6 +48,7 @@ pub(crate) fn check_component_header(bytes: &[u8]) -> Result<(), LoadError> {
     }
     match bytes {
         [] => not("the file is empty"),
+        _ if crate::gzip::is_compressed(bytes) => Ok(()),
         [0, b'a', b's', b'm', 1, 0, 0, 0, ..] => {
             not("the file is a plain WebAssembly module instead of a component; build it for wasm32-wasip2")
         }
@@ -121,7 +122,7 @@ fn is_import_provided(name: &str, renders: bool) -> bool {
     match name.strip_prefix(PLUGIN_PACKAGE_PREFIX).map(|rest| rest.split('@').next().unwrap_or(rest)) {
         Some("logging") => true,
         Some("catalog") => renders,
-        Some("delivery") => !renders,
+        Some("delivery" | "http") => !renders,
         Some("device" | "icmp" | "serial" | "unix" | "udp" | "state" | "system") => !renders,
         Some("gateway" | "key-derivation") => !renders,
         // These interfaces appear as imports only because another interface `use`s their types. Types need no host

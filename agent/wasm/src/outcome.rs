@@ -38,8 +38,10 @@ pub struct CheckOutcome {
     pub status: Status,
     /// The human-readable output, truncated to `limits.output_bytes`.
     pub output: String,
-    /// The check's metrics, at most 32. Metrics that violate the rules in `wit/check.wit` are dropped.
+    /// The check's valid metrics, at most 32.
     pub metrics: Vec<Metric>,
+    /// Sentences that explain which metrics violate the rules in `wit/check.wit`.
+    pub metric_errors: Vec<String>,
 }
 
 pub use agent_core::state::tables::Status;

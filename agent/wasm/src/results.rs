@@ -4,14 +4,8 @@ use agent_core::plugin::notification::Retry;
 
 use crate::bindings::exports::lictor::plugin::{check, renderer};
 use crate::failure::format_size;
-use crate::{CheckOutcome, Failure, FailureKind, File, Limits, Metric, MetricKind, RunReport, Status};
+use crate::{CheckOutcome, Failure, FailureKind, File, Limits, RunReport, Status};
 
-/// The maximum number of metrics per check.
-const METRICS_MAX: usize = 32;
-/// The maximum number of labels per metric.
-const LABELS_MAX: usize = 8;
-/// The maximum size of a label name or value, in bytes.
-const LABEL_BYTES_MAX: usize = 128;
 /// The maximum number of files per render.
 const FILES_MAX: usize = 1024;
 /// The maximum length of a file path, in bytes.
@@ -38,34 +32,8 @@ pub(crate) fn validate_check_outcome(outcome: check::Outcome, limits: &Limits) -
         check::Status::Warning => Status::Warning,
         check::Status::Critical => Status::Critical,
     };
-    CheckOutcome {
-        status,
-        output,
-        metrics: metrics.into_iter().take(METRICS_MAX).filter_map(validate_metric).collect(),
-    }
-}
-
-fn validate_metric(metric: check::Metric) -> Option<Metric> {
-    let check::Metric { name, kind, value, labels } = metric;
-    let kind = match kind {
-        check::Kind::Gauge => MetricKind::Gauge,
-        check::Kind::Counter => MetricKind::Counter,
-    };
-    let is_counted_down = kind == MetricKind::Counter && value < 0.0;
-    let labels_fit = labels.len() <= LABELS_MAX
-        && labels
-            .iter()
-            .all(|(label, value)| is_valid_metric_identifier(label, LABEL_BYTES_MAX) && value.len() <= LABEL_BYTES_MAX);
-    (is_valid_metric_identifier(&name, 64) && value.is_finite() && !is_counted_down && labels_fit).then_some(Metric {
-        name,
-        kind,
-        value,
-        labels,
-    })
-}
-
-fn is_valid_metric_identifier(text: &str, max: usize) -> bool {
-    (1..=max).contains(&text.len()) && text.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_'))
+    let (metrics, metric_errors) = crate::metrics::validate(metrics);
+    CheckOutcome { status, output, metrics, metric_errors }
 }
 
 /// Converts a notifier's or discoverer's error to one line, because it is shown in logs and terminals.

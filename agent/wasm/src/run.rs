@@ -12,6 +12,7 @@ use crate::host::HostState;
 use crate::http::Http;
 use crate::limits::MemoryMeter;
 use crate::lines::{GuestOutput, RunLog};
+use crate::responder::ResponderHooks;
 use crate::sockets::{ResolvedNames, SocketQuotas};
 use crate::state::RunState;
 use crate::{Grants, Limits, RunReport, Usage};
@@ -98,6 +99,7 @@ impl Run {
             table,
             http: WasiHttpCtx::new(),
             requests,
+            responder: shared.responder.get().cloned().map(ResponderHooks),
             meter,
             denials: denials.clone(),
             opened,

@@ -9,6 +9,7 @@ use crate::limits::MemoryMeter;
 use crate::lines::RunLog;
 use crate::log::LogLevel;
 use crate::lookup::Lookup;
+use crate::responder::ResponderHooks;
 use crate::sockets::{HasSockets, ResolvedNames, SocketQuotas, Sockets};
 use crate::{Grants, READS_MAX};
 use std::collections::BTreeSet;
@@ -24,7 +25,7 @@ use wasmtime_wasi::p2::bindings::{cli, filesystem, random};
 use wasmtime_wasi::random::{WasiRandom, WasiRandomCtx};
 use wasmtime_wasi::sockets::{WasiSockets, WasiSocketsCtxView, WasiSocketsView};
 use wasmtime_wasi::{WasiCtx, WasiCtxView, WasiView};
-use wasmtime_wasi_http::{WasiHttpCtx, WasiHttpCtxView, WasiHttpView};
+use wasmtime_wasi_http::{WasiHttpCtx, WasiHttpCtxView, WasiHttpHooks, WasiHttpView};
 
 /// The data in a run's store.
 pub(crate) struct RunState {
@@ -32,6 +33,8 @@ pub(crate) struct RunState {
     pub(crate) table: ResourceTable,
     pub(crate) http: WasiHttpCtx,
     pub(crate) requests: Http,
+    /// Replaces `requests` if it is set.
+    pub(crate) responder: Option<ResponderHooks>,
     pub(crate) meter: MemoryMeter,
     pub(crate) denials: Arc<Denials>,
     pub(crate) opened: Arc<SocketQuotas>,
@@ -109,7 +112,11 @@ impl WasiView for RunState {
 
 impl WasiHttpView for RunState {
     fn http(&mut self) -> WasiHttpCtxView<'_> {
-        WasiHttpCtxView { hooks: &mut self.requests, table: &mut self.table, ctx: &mut self.http }
+        let hooks: &mut dyn WasiHttpHooks = match &mut self.responder {
+            Some(responder) => responder,
+            None => &mut self.requests,
+        };
+        WasiHttpCtxView { hooks, table: &mut self.table, ctx: &mut self.http }
     }
 }
 

@@ -254,6 +254,9 @@ impl LoadedVersion {
                     // Name the missing grants here, because WASI gives the plugin only an error code.
                     let _ = write!(output, "\nThe plugin {}", unreported.join(", and "));
                 }
+                for error in &found.metric_errors {
+                    let _ = write!(output, "\n{error}");
+                }
                 for (_, value) in found.metrics.iter_mut().flat_map(|metric| &mut metric.labels) {
                     *value = secrets.redact(&*value);
                 }

@@ -6,6 +6,7 @@ pub(crate) mod channel;
 mod delivery;
 mod exclusive;
 mod gateway;
+mod http;
 pub(crate) mod icmp;
 mod key_derivation;
 pub(crate) mod saved_state;
@@ -56,6 +57,7 @@ pub(crate) fn link(linker: &mut Linker<RunState>) -> wasmtime::Result<()> {
     bindings::device::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::gateway::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::key_derivation::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
+    bindings::http::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::icmp::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::serial::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::unix::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;

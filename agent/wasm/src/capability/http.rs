@@ -1,0 +1,119 @@
+//! HTTP requests in one call. They take the same path as those of `wasi:http`, so the same grants and limits apply.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use agent_compat::go;
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full};
+use hyper::header::{CONTENT_LENGTH, HOST, HeaderName, HeaderValue};
+use hyper::{Method, Request, Uri};
+use wasmtime_wasi_http::{DEFAULT_FORBIDDEN_HEADERS, Error, WasiBody, WasiHttpView};
+
+use crate::bindings::http::{Host, Response};
+use crate::lines::sanitize_line;
+use crate::state::RunState;
+
+/// The maximum number of headers in a request.
+const HEADERS_MAX: usize = 100;
+
+impl Host for RunState {
+    async fn send(
+        &mut self,
+        method: String,
+        url: String,
+        headers: Vec<(String, String)>,
+        body: Vec<u8>,
+        timeout_ms: u32,
+    ) -> wasmtime::Result<Result<Response, String>> {
+        let response = match build_request(&method, &url, headers, body) {
+            Ok(request) => {
+                let exchanged = tokio::time::timeout(Duration::from_millis(timeout_ms.into()), exchange(self, request));
+                exchanged.await.unwrap_or(Err(Error::HttpResponseTimeout)).map_err(explain)
+            }
+            Err(reason) => Err(reason),
+        };
+        Ok(response.map_err(|reason| format!("could not request {}: {reason}", sanitize_line(&url))))
+    }
+}
+
+fn build_request(
+    method: &str,
+    url: &str,
+    headers: Vec<(String, String)>,
+    body: Vec<u8>,
+) -> Result<Request<WasiBody>, String> {
+    let uri = url.parse::<Uri>().ok().filter(|uri| matches!(uri.scheme_str(), Some("http" | "https")));
+    let host = uri.as_ref().and_then(|uri| HeaderValue::from_str(uri.authority()?.as_str()).ok());
+    let (uri, host) = uri.zip(host).ok_or("the URL is malformed, or does not start with http:// or https://")?;
+    let method = Method::from_bytes(method.as_bytes()).map_err(|_| "the method is malformed")?;
+    if headers.len() > HEADERS_MAX {
+        return Err(format!("a request can have at most {HEADERS_MAX} headers"));
+    }
+    let length = (!body.is_empty() || !matches!(method, Method::GET | Method::HEAD)).then_some(body.len());
+    let mut request = Request::new(Full::new(Bytes::from(body)).map_err(Error::from).boxed_unsync());
+    (*request.method_mut(), *request.uri_mut()) = (method, uri);
+    request.headers_mut().insert(HOST, host);
+    request.headers_mut().extend(length.map(|length| (CONTENT_LENGTH, HeaderValue::from(length))));
+    for (name, value) in headers {
+        let is_allowed = |name: &HeaderName| *name != CONTENT_LENGTH && !DEFAULT_FORBIDDEN_HEADERS.contains(name);
+        let parsed = name.parse().ok().filter(is_allowed).zip(HeaderValue::from_str(&value).ok());
+        let (name, value) =
+            parsed.ok_or_else(|| format!("the header {:?} is malformed or reserved", sanitize_line(&name)))?;
+        request.headers_mut().append(name, value);
+    }
+    Ok(request)
+}
+
+async fn exchange(run: &mut RunState, request: Request<WasiBody>) -> Result<Response, Error> {
+    let sent = run.http().hooks.send_request(request, None, Box::new(async { Ok(()) }));
+    let (response, connection) = Pin::from(sent).await?;
+    // The task ends when its handle is dropped.
+    let _connection = wasmtime_wasi::runtime::spawn(Pin::from(connection));
+    let (head, body) = response.into_parts();
+    let text = |(name, value): (&HeaderName, &HeaderValue)| {
+        (name.as_str().to_owned(), String::from_utf8_lossy(value.as_bytes()).into_owned())
+    };
+    let headers = head.headers.iter().map(text).collect();
+    Ok(Response { status: head.status.as_u16(), headers, body: body.collect().await?.to_bytes().into() })
+}
+
+fn explain(error: Error) -> String {
+    match error {
+        Error::HttpRequestDenied => "access to the URL is not granted: add the URL to the plugin's allow.urls".into(),
+        Error::ConnectionLimitReached => "the plugin sent too many requests: raise limits.sockets".into(),
+        Error::Connect(cause) => go::io_error(&cause),
+        Error::DnsError { .. } => "the host name does not resolve".into(),
+        Error::Hyper(cause) => format!("the exchange with the server failed: {cause}"),
+        Error::ConnectionTimeout | Error::ConnectionReadTimeout | Error::HttpResponseTimeout => {
+            "timed out waiting for the response".into()
+        }
+        other => other.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_states_its_host_and_length() {
+        let request = build_request("POST", "http://ups:8080/a?b", Vec::new(), Vec::new()).unwrap();
+        assert_eq!([&request.headers()[HOST], &request.headers()[CONTENT_LENGTH]], ["ups:8080", "0"]);
+    }
+
+    #[test]
+    fn a_plugin_cannot_set_the_headers_that_frame_or_route_a_request() {
+        for (name, value) in [("Host", "a"), ("Content-Length", "1"), ("Transfer-Encoding", "a"), ("a", "b\r\nc: d")] {
+            let error = build_request("GET", "http://ups/", vec![(name.into(), value.into())], Vec::new()).unwrap_err();
+            assert!(error.contains("is malformed or reserved"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_url_needs_a_host_and_an_http_scheme() {
+        for url in ["", "/a", "ups:80", "ftp://ups/", "http://"] {
+            assert!(build_request("GET", url, Vec::new(), Vec::new()).is_err(), "{url}");
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! Answers the HTTP requests of plugins in this process instead of sending them, for `lictor plugin test`.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::{Request, Response};
+use wasmtime_wasi_http::{Error, RequestOptions, WasiBody, WasiHttpHooks};
+
+/// The maximum size of a request body, in bytes.
+const BODY_BYTES_MAX: usize = 4 << 20;
+
+/// Takes the place of all HTTP servers. See [`crate::Host::answer_http_with`].
+pub trait HttpResponder: Send + Sync {
+    /// Returns the response to a request, or `None` to refuse the connection.
+    fn respond(&self, request: &Request<Bytes>) -> Option<Response<Bytes>>;
+}
+
+/// The HTTP client of a run whose host has a responder.
+pub(crate) struct ResponderHooks(pub(crate) Arc<dyn HttpResponder>);
+
+type ConnectionFuture = Box<dyn Future<Output = Result<(), Error>> + Send>;
+
+impl WasiHttpHooks for ResponderHooks {
+    fn send_request(
+        &mut self,
+        request: Request<WasiBody>,
+        _: Option<RequestOptions>,
+        _: ConnectionFuture,
+    ) -> Box<dyn Future<Output = Result<(Response<WasiBody>, ConnectionFuture), Error>> + Send> {
+        Box::new(answer(Arc::clone(&self.0), request))
+    }
+}
+
+async fn answer(
+    responder: Arc<dyn HttpResponder>,
+    request: Request<WasiBody>,
+) -> Result<(Response<WasiBody>, ConnectionFuture), Error> {
+    let (head, body) = request.into_parts();
+    let body = Limited::new(body, BODY_BYTES_MAX).collect().await.map_err(|_| Error::HttpRequestBodySize(None))?;
+    let response = responder.respond(&Request::from_parts(head, body.to_bytes())).ok_or(Error::ConnectionRefused)?;
+    let response = response.map(|body| Full::new(body).map_err(Error::from).boxed_unsync());
+    Ok((response, Box::new(std::future::ready(Ok(())))))
+}
