@@ -77,7 +77,12 @@ test *ARGS: plugins build
         cargo nextest run --workspace -E "$(tests/runnable)" {{ARGS}}
 
 # Run the slow checks that CI omits: the remaining SDK examples, every simulator seed, disk faults and the fuzzers.
-release-check: (real "--ignore-default-filter" "sdk::") sim-all disk-faults fuzz
+release-check: _go (real "--ignore-default-filter" "sdk::") sim-all disk-faults fuzz
+
+# Installs the Go of the plugin template, which is newer than Debian's. Without micromamba, the tests use the Go on PATH.
+_go:
+    go="${LICTOR_TOOLS:-$HOME/.cache/lictor/tools}/plugin-go"; \
+        [ -x "$go/bin/go" ] || ! command -v micromamba >/dev/null || micromamba create -y -p "$go" -c conda-forge go-nocgo=1.26.3
 
 # Test an agent with the edge feature set.
 edge: plugins build

@@ -1,9 +1,14 @@
-// A health check: compares a value with a limit.
+// @ts-check
+// A health check: requests a URL, and passes if the status is 200.
+
+// @ts-expect-error The agent provides this module.
+import { send } from 'lictor:plugin/http@1.2.0'
 
 const schema = {
   type: 'object',
+  required: ['url'],
   additionalProperties: false,
-  properties: { value: { type: 'number' }, critical_above: { type: 'number' } },
+  properties: { url: { type: 'string' } },
 }
 
 export const about = {
@@ -11,21 +16,32 @@ export const about = {
     return {
       name: '{{name}}',
       version: '0.1.0',
-      summary: 'Compares a value with a limit.',
+      summary: 'Requests a URL, and passes if the status is 200.',
       configSchema: JSON.stringify(schema),
-      wants: { network: [], urls: [], directories: [], environment: [] },
+      wants: { network: [], urls: ['the URL to check'], directories: [], environment: [] },
     }
   },
 }
 
 export const check = {
+  /** @param {string} config */
   run(config) {
     try {
-      const { value = 1, critical_above: limit = 10 } = JSON.parse(config)
-      const status = value > limit ? 'critical' : 'passing'
-      return { status, output: `the value is ${value}, the limit ${limit}`, metrics: [{ name: 'value', kind: 'gauge', value, labels: [] }] }
+      return request(JSON.parse(config).url)
     } catch (error) {
-      return { status: 'critical', output: String(error), metrics: [] } // A trap would say less.
+      // A failed or denied operation has a payload. Any other error is a bug, so show where it happened.
+      const { payload, stack = '' } = Object(error)
+      return { status: 'critical', output: String(payload?.val ?? payload ?? `${error}\n${stack}`), metrics: [] }
     }
   },
+}
+
+/** @param {string} url */
+function request(url) {
+  const { status, body } = send('GET', url, [], new Uint8Array(), 5000)
+  return {
+    status: status === 200 ? 'passing' : 'critical',
+    output: `${url} answered with status ${status}`,
+    metrics: [{ name: 'response_bytes', kind: 'gauge', value: body.length, labels: [] }],
+  }
 }

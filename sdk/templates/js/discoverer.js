@@ -30,7 +30,8 @@ export const discoverer = {
       return JSON.parse(config).addresses.flatMap(probe)
     } catch (error) {
       // Throw a string if the search itself fails. The agent then keeps the services of earlier runs.
-      throw `could not send a probe: ${Object(error).payload?.val ?? error}`
+      const { payload, stack = '' } = Object(error)
+      throw payload ? `could not send a probe: ${payload.val}` : `${error}\n${stack}`
     }
   },
 }

@@ -1,21 +1,22 @@
-"""A health check: compares a value with a limit."""
+"""A health check: requests a URL, and passes if the status is 200."""
 
 # componentize-py generates wit_world during the build, so a type checker cannot see it.
 # mypy: disable-error-code="import-not-found,misc"
 
 import json
+import traceback
 
+from componentize_py_types import Err
 from wit_world import exports
 from wit_world.exports.about import Description, Wants
 from wit_world.exports.check import Kind, Metric, Outcome, Status
+from wit_world.imports import http
 
 SCHEMA = {
     "type": "object",
+    "required": ["url"],
     "additionalProperties": False,
-    "properties": {
-        "value": {"type": "number"},
-        "critical_above": {"type": "number"},
-    },
+    "properties": {"url": {"type": "string"}},
 }
 
 
@@ -24,9 +25,9 @@ class About(exports.About):
         return Description(
             name="{{name}}",
             version="0.1.0",
-            summary="Compares a value with a limit.",
+            summary="Requests a URL, and passes if the status is 200.",
             config_schema=json.dumps(SCHEMA),
-            wants=Wants(network=[], urls=[], directories=[], environment=[]),
+            wants=Wants(network=[], urls=["the URL to check"], directories=[], environment=[]),
         )
 
 
@@ -34,12 +35,15 @@ class Check(exports.Check):
     def run(self, config: str) -> Outcome:
         try:
             return check(json.loads(config))
-        except Exception as error:  # noqa: BLE001 (an uncaught exception gives no useful message)
-            return Outcome(Status.CRITICAL, f"{type(error).__name__}: {error}", [])
+        except Err as error:  # An operation failed or was denied.
+            return Outcome(Status.CRITICAL, str(error.value), [])
+        except Exception:  # noqa: BLE001 (the traceback becomes the check's output)
+            return Outcome(Status.CRITICAL, traceback.format_exc(), [])
 
 
-def check(config: dict[str, float]) -> Outcome:
-    value = float(config.get("value", 1))
-    limit = float(config.get("critical_above", 10))
-    status = Status.CRITICAL if value > limit else Status.PASSING
-    return Outcome(status, f"the value is {value:g}, the limit {limit:g}", [Metric("value", Kind.GAUGE, value, [])])
+def check(config: dict[str, str]) -> Outcome:
+    url = config["url"]
+    response = http.send("GET", url, headers=[], body=b"", timeout_ms=5000)
+    status = Status.PASSING if response.status == 200 else Status.CRITICAL
+    size = Metric("response_bytes", Kind.GAUGE, float(len(response.body)), [])
+    return Outcome(status, f"{url} answered with status {response.status}", [size])

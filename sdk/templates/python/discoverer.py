@@ -4,6 +4,7 @@
 # mypy: disable-error-code="import-not-found,misc"
 
 import json
+import traceback
 
 from componentize_py_types import Err
 from wit_world import exports
@@ -37,6 +38,8 @@ class Discoverer(exports.Discoverer):
         except Err as error:
             # Raise an error if the search itself fails. The agent then keeps the services of earlier runs.
             raise Err(f"could not send a probe: {error.value}") from error
+        except Exception as error:
+            raise Err(traceback.format_exc()) from error
 
 
 def probe(address: str) -> Service | None:

@@ -1,35 +1,27 @@
-//! A health check that connects to an address and warns if the connection is slow.
+//! A health check that requests a URL, and passes if the status is 200.
 
-use std::time::{Duration, Instant};
-
-use lictor_plugin::{Outcome, Result, tcp};
+use lictor_plugin::{Outcome, Result, http};
 
 /// The check's `config` block. Keep it in sync with config.schema.json, which the agent uses.
 #[derive(serde::Deserialize)]
 struct Config {
-    address: String,
-    #[serde(default)]
-    warning_above_ms: Option<u64>,
+    url: String,
 }
 
 lictor_plugin::check! {
-    summary: "Connects to an address and warns if the connection is slow.",
+    summary: "Requests a URL, and passes if the status is 200.",
     schema: include_str!("../config.schema.json"),
-    wants: { network: ["the address to check"] },
+    wants: { urls: ["the URL to check"] },
     run: run,
 }
 
 fn run(config: Config) -> Result<Outcome> {
-    let began = Instant::now();
     // An error makes the check critical, with the error message as its output.
-    tcp::connect(&config.address, Duration::from_secs(5))?;
-    let took = began.elapsed().as_millis() as u64;
-    let text = format!("connected to {} in {took} ms", config.address);
-    let slow = config.warning_above_ms.is_some_and(|most| took > most);
-    let outcome = if slow {
-        Outcome::warning(text)
-    } else {
-        Outcome::passing(text)
+    let response = http::get(&config.url)?;
+    let text = format!("{} answered with status {}", config.url, response.status);
+    let outcome = match response.status {
+        200 => Outcome::passing(text),
+        _ => Outcome::critical(text),
     };
-    Ok(outcome.gauge("connect_ms", took as f64))
+    Ok(outcome.gauge("response_bytes", response.body.len() as f64))
 }

@@ -48,6 +48,7 @@ mod perfdata;
 mod plugin_registry;
 mod plugin_releases;
 mod plugin_store;
+mod plugin_tooling;
 mod plugin_trust;
 mod plugins;
 mod plugins_checks;

@@ -1,4 +1,4 @@
-//! The plugin author's workflow: the steps in `sdk/README.md`, and the examples in each language on one agent.
+//! The plugin author's workflow: the steps in `sdk/README.md`, and the examples in each language.
 
 use std::collections::hash_map::DefaultHasher;
 use std::ffi::OsStr;
@@ -17,7 +17,7 @@ use real::http::get_until;
 use real::plugins::{PluginAgent, lictor_command};
 use real::readme::{Block, blocks};
 use real::servers::{free_address, mock_server, start_fixed_http_server};
-use real::tools::{binaries_dir, expect_success, target_dir, tools_dir};
+use real::tools::{binaries_dir, expect_success, installed_command, target_dir, tools_dir};
 use serde_json::{Value, json};
 
 /// A shell prelude that isolates the README's steps. The network has only loopback, and all processes exit with the
@@ -53,10 +53,10 @@ fn following_the_sdk_readme_produces_a_check_that_passes_and_then_detects_a_fail
             .expect("unshare runs"),
     );
 
-    let (tried, rest) = said.split_once("\npassing\nconnected to 127.0.0.1:9999").expect(&said);
+    let (tried, rest) = said.split_once("\npassing\nhttp://127.0.0.1:9999/ answered with status 200").expect(&said);
     let (passing, critical) = rest.split_once(r#""Status": "critical""#).expect(&said);
     assert!(!tried.contains("Status") && passing.contains(r#""Status": "passing""#), "{said}");
-    assert!(critical.contains("could not connect to 127.0.0.1:9999"), "{said}");
+    assert!(critical.contains("could not request http://127.0.0.1:9999/"), "{said}");
 }
 
 /// Converts a block to shell commands: `sh` blocks verbatim, and `hcl` blocks to a command that writes the agent's
@@ -84,40 +84,53 @@ fn cargo_folder() -> PathBuf {
 }
 
 #[test]
-fn examples_in_rust_python_and_javascript_run_on_one_agent() {
-    let server = start_fixed_http_server("200 OK", "");
-    let [rust, python, javascript] = thread::scope(|scope| {
-        let built = [RUST, PYTHON, JAVASCRIPT].map(|example| scope.spawn(move || example.component()));
-        built.map(|component| component.join().expect("the example builds"))
-    });
-    let network = "network = [\"127.0.0.0/8:*\"]";
-    let agent =
-        PluginAgent::start(&[("rust", &rust, network), ("python", &python, ""), ("javascript", &javascript, "")]);
-    let value = |value: u32| json!({"value": value});
-    let address = |address: std::net::SocketAddr| json!({"address": address.to_string()});
-    type PluginCheckCase<'a> = (&'a str, Value, &'a str);
-    let turns: [(&str, [PluginCheckCase; 3]); 2] = [
-        (
-            "passing",
-            [("rust", address(server), "connected to"), ("python", value(1), "is 1"), ("javascript", value(1), "is 1")],
-        ),
-        (
-            "critical",
-            [
-                ("rust", address(free_address()), "could not"),
-                ("python", value(11), "is 11"),
-                ("javascript", value(11), "is 11"),
-            ],
-        ),
-    ];
-    for (status, turn) in turns {
-        turn.iter().for_each(|(plugin, config, _)| agent.register(plugin, plugin, config));
-        turn.iter().for_each(|(plugin, _, part)| agent.wait_for(plugin, status, part));
-    }
+fn the_check_example_in_rust_requests_a_url_and_can_be_pushed() {
+    assert_check_works(&RUST);
+}
+
+#[test]
+fn the_check_example_in_c_requests_a_url_and_can_be_pushed() {
+    assert_check_works(&C);
+}
+
+#[test]
+fn the_check_example_in_go_requests_a_url_and_can_be_pushed() {
+    assert_check_works(&GO);
+}
+
+#[test]
+fn the_check_example_in_python_requests_a_url_and_can_be_pushed() {
+    assert_check_works(&PYTHON);
+}
+
+#[test]
+fn the_check_example_in_javascript_requests_a_url_and_can_be_pushed() {
+    assert_check_works(&JAVASCRIPT);
+}
+
+fn assert_check_works(example: &Example) {
+    example.assert_tests_pass();
+    let server = start_fixed_http_server("200 OK", "fine");
+    let output = example.run(|command| with_peer_address(server, command));
+    assert!(output.contains("answered with status 200\ngauge response_bytes 4\n"), "{output}");
+
+    let (failing, closed) = (start_fixed_http_server("503 Unavailable", ""), free_address());
+    let allow = format!("urls = [\"http://{server}\", \"http://{failing}\", \"http://{closed}\"]");
+    let agent = PluginAgent::start(&[("example", &example.component(), &allow)]);
+    let case = |url: String, status, part| ("example", (json!({"url": url}), status, part));
+    agent.assert_check_results(&[
+        case(format!("http://{server}/"), "passing", "status 200"),
+        case(format!("http://{failing}/"), "critical", "status 503"),
+        case(format!("http://{closed}/"), "critical", "refused"),
+        case(format!("https://{server}/"), "critical", "allow.urls"),
+    ]);
+    let (is_pushed, output) = agent.agent.run_cli(&["plugin", "push", &example.built().display().to_string()]);
+    assert!(is_pushed, "{output}");
 }
 
 #[test]
 fn the_renderer_example_lists_a_service_of_a_running_agent() {
+    Example { kind: "renderer", ..RUST }.assert_tests_pass();
     let mut agent = Agent::start(Binary::Lictor, &["-dev"]);
     agent.wait_for_leadership();
     get_until(agent.address, "/v1/health/service/consul?passing", |found| found[0].is_object());
@@ -128,6 +141,7 @@ fn the_renderer_example_lists_a_service_of_a_running_agent() {
 
 #[test]
 fn the_notifier_example_posts_a_notification() {
+    Example { kind: "notifier", ..RUST }.assert_tests_pass();
     let (sender, requests) = mpsc::channel();
     let server = mock_server(move |mut stream| {
         let mut reader = BufReader::new(stream.try_clone().unwrap());
@@ -159,6 +173,7 @@ fn the_discoverer_example_in_javascript_finds_a_device() {
 }
 
 fn assert_discoverer_finds_device(example: Example) {
+    example.assert_tests_pass();
     let device = UdpSocket::bind("127.0.0.1:0").expect("a UDP socket");
     let address = device.local_addr().expect("a UDP socket");
     let echo = device.try_clone().expect("a UDP socket");
@@ -227,7 +242,7 @@ const PYTHON: Example = Example {
     language: "python",
     install: "python3 -m venv venv && venv/bin/pip install -r requirements.txt\n",
     installed: Some(("venv", "python")),
-    component: "example.wasm",
+    component: "example.wasm.gz",
     large: true,
 };
 
@@ -239,6 +254,10 @@ const JAVASCRIPT: Example = Example {
     component: "example.wasm",
     large: true,
 };
+
+const C: Example = Example { language: "c", large: false, ..JAVASCRIPT };
+
+const GO: Example = Example { language: "go", ..JAVASCRIPT };
 
 impl Example {
     /// Runs `plugin new` in a temporary directory, and returns the project's directory.
@@ -262,8 +281,22 @@ impl Example {
         )
     }
 
-    /// Builds the project with the commands of its README. The result is cached until the project's files change.
+    /// Runs the tests that come with the project.
+    fn assert_tests_pass(&self) {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let mut command = lictor_command(&["plugin", "test", "-cpu=2s"]);
+        expect_success(
+            command.arg(self.component()).current_dir(self.create(folder.path())).output().expect("it runs"),
+        );
+    }
+
+    /// Returns the project's component, which is precompiled if it is large.
     fn component(&self) -> PathBuf {
+        if self.large { precompile_cached(&self.built()) } else { self.built() }
+    }
+
+    /// Builds the project with the commands of its README. The result is cached until the project's files change.
+    fn built(&self) -> PathBuf {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let written = self.create(folder.path());
         let folder = target_dir().join("examples").join(format!("{}-{}", self.language, self.kind));
@@ -284,7 +317,7 @@ impl Example {
             fs::copy(written.join(self.component), &draft).expect("the component was built");
             fs::rename(draft, &kept).expect("the target folder can be written");
         }
-        if self.large { precompile_cached(&kept) } else { kept }
+        kept
     }
 
     fn build(&self, folder: &Path) {
@@ -296,7 +329,8 @@ impl Example {
         if let Some((name, place)) = self.installed {
             symlink(tools_dir().join(place), folder.join(name)).expect("a link");
         }
-        let mut shell = Command::new("bash");
+        let commands = format!("PATH={}/plugin-go/bin:$PATH\n{commands}", tools_dir().display());
+        let mut shell = installed_command("bash");
         shell.args(["-euc", &commands]).current_dir(folder).env("CARGO_BUILD_BUILD_DIR", cargo_folder());
         expect_success(configure_offline_build(&mut shell).output().expect("bash runs"));
     }

@@ -48,6 +48,7 @@ pages! {
     moving: "docs/moving.md", "running_consul; running_agent -dev";
     peering: "docs/peering.md", "";
     plugin_releases: "docs/plugin-releases.md", "";
+    plugin_tests: "docs/plugin-tests.md", "";
     plugins: "docs/plugins.md", "";
     services: "docs/services.md", "";
     fleet: "docs/fleet.md", "";

@@ -59,6 +59,8 @@ pub const EXAMPLES: &[File] = &[
     ("check.js", "sdk/templates/js/check.js"),
     ("app.py", "sdk/templates/python/discoverer.py"),
     ("discoverer.js", "sdk/templates/js/discoverer.js"),
+    ("check.c", "sdk/templates/c/check.c"),
+    ("check.go", "sdk/templates/go/check.go"),
 ];
 
 /// The files of every Python project.
@@ -73,6 +75,35 @@ pub const JS: &[File] = &[
     ("package.json", "sdk/templates/js/package.json"),
 ];
 
+/// The files of every C project.
+pub const C: &[File] = &[
+    ("README.md", "sdk/templates/c/README.md"),
+    ("lictor.c", "sdk/templates/c/lictor.c"),
+    ("lictor.h", "sdk/templates/c/lictor.h"),
+];
+
+/// The files of every Go project.
+pub const GO: &[File] = &[
+    ("README.md", "sdk/templates/go/README.md"),
+    // The template is not named go.mod, because Go's tools would reject the placeholder module name.
+    ("go.mod", "sdk/templates/go/module.txt"),
+    ("lictor.go", "sdk/templates/go/lictor.go"),
+];
+
+/// The files that turn the module of a C or Go compiler into a component.
+pub const COMPONENTIZE: &[File] = &[
+    ("componentize.mjs", "sdk/templates/shared/componentize.mjs"),
+    ("package.json", "sdk/templates/shared/package.json"),
+];
+
+/// The tests of each kind's example, in any language. Their paths are `sdk/templates/shared/KIND.hcl`.
+pub const TESTS: &[File] = &[
+    ("tests.hcl", "sdk/templates/shared/check.hcl"),
+    ("tests.hcl", "sdk/templates/shared/renderer.hcl"),
+    ("tests.hcl", "sdk/templates/shared/notifier.hcl"),
+    ("tests.hcl", "sdk/templates/shared/discoverer.hcl"),
+];
+
 /// The WIT interface definitions.
 pub const WIT: &[File] = &[
     ("wit/about.wit", "wit/about.wit"),
@@ -84,4 +115,4 @@ pub const WIT: &[File] = &[
 ];
 
 /// All file lists.
-pub const ALL: [&[File]; 6] = [RUST, RUST_SDK, EXAMPLES, PYTHON, JS, WIT];
+pub const ALL: [&[File]; 10] = [RUST, RUST_SDK, EXAMPLES, PYTHON, JS, C, GO, COMPONENTIZE, TESTS, WIT];

@@ -15,9 +15,11 @@ mod rows;
 pub mod run;
 pub mod show;
 pub mod sign;
+mod testing;
 #[cfg(test)]
 mod tests;
 mod upload;
+mod watch;
 
 use std::fs::File;
 use std::io::Read;
@@ -30,7 +32,7 @@ use agent_core::plugin::signature::Signature;
 use agent_core::state::plugin::{FILE_BYTES_MAX, check_name};
 use agent_local::plugin::trust::{SIG_FILE_BYTES_MAX, parse_sig_file};
 use agent_tls::TlsConnector;
-use agent_wasm::{COMPILED_BYTES_MAX, Host, HostSettings, LogLine, PLATFORM, Plugin, PluginLog, SystemLookup};
+use agent_wasm::{COMPILED_BYTES_MAX, Host, HostSettings, LogLine, Lookup, PLATFORM, Plugin, PluginLog, SystemLookup};
 pub use rows::COMMANDS;
 
 use crate::plugin_updates::bundled;
@@ -46,7 +48,11 @@ fn single_argument(run: &Invocation, what: &str) -> Result<String, Failure> {
 
 /// Reads a plugin file.
 fn read_plugin(path: &str) -> Result<Vec<u8>, Failure> {
-    let bytes = read(path, FILE_BYTES_MAX)?;
+    let is_too_large = Path::new(path).metadata().is_ok_and(|file| file.len() > FILE_BYTES_MAX);
+    let bytes = read(path, FILE_BYTES_MAX).map_err(|failure| match is_too_large && path.ends_with(".wasm") {
+        true => Failure::new(format!("{}: compress it with gzip, and use the .wasm.gz file", failure.message)),
+        false => failure,
+    })?;
     if bytes.is_empty() {
         return Err(Failure::new(format!("{path} is empty")));
     }
@@ -102,15 +108,19 @@ const MEMORY_BYTES_MAX: u64 = 2 << 30;
 /// Loads a plugin in this process. Precompiled native code is loaded as trusted code. The caller must first check that
 /// the file name permits native code.
 async fn load(component: Vec<u8>) -> Result<Plugin, String> {
+    let host = start_host(Arc::new(SystemLookup)).await?;
+    host.load_trusted(component).await.map_err(|error| error.to_string())
+}
+
+async fn start_host(lookup: Arc<dyn Lookup>) -> Result<Host, String> {
     let settings = HostSettings {
         cache: None,
         memory_bytes_max: MEMORY_BYTES_MAX,
         http_tls: TlsConnector::default().client_config().await.map_err(|error| error.to_string())?,
         log: Arc::new(StderrPluginLog),
-        lookup: Arc::new(SystemLookup),
+        lookup,
     };
-    let host = Host::new(settings).map_err(|error| error.to_string())?;
-    host.load_trusted(component).await.map_err(|error| error.to_string())
+    Host::new(settings).map_err(|error| error.to_string())
 }
 
 /// Prints a plugin's log lines to stderr.

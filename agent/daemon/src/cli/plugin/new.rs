@@ -13,7 +13,7 @@ use agent_compat::goflag::FlagSpec;
 use agent_core::state::plugin::check_name;
 use flate2::read::DeflateDecoder;
 
-use super::files::{ALL, EXAMPLES, File, JS, PYTHON, RUST, RUST_SDK, WIT};
+use super::files::{ALL, C, COMPONENTIZE, EXAMPLES, File, GO, JS, PYTHON, RUST, RUST_SDK, TESTS, WIT};
 use super::single_argument;
 
 /// The flags of `plugin new`.
@@ -22,7 +22,8 @@ pub const FLAGS: &[FlagSpec] = &[
     FlagSpec::value(
         "lang",
         "language",
-        "Language of the project: rust, python or js. Renderers and notifiers require rust. (default \"rust\")",
+        "Language of the project: rust, c, go, python or js. Renderers and notifiers require rust, and \
+         discoverers rust, python or js. (default \"rust\")",
     ),
 ];
 
@@ -41,8 +42,8 @@ const KINDS: [Kind; 4] = [
     Kind {
         name: "check",
         world: "health-check",
-        flags: r#"-config '{"address": "127.0.0.1:8500"}' -allow-network 127.0.0.1:8500"#,
-        peer: "a local agent",
+        flags: r#"-config '{"url": "http://127.0.0.1:9999/"}' -allow-url http://127.0.0.1:9999/"#,
+        peer: "an HTTP server on port 9999, such as `python3 -m http.server 9999`",
     },
     Kind {
         name: "renderer",
@@ -74,9 +75,11 @@ pub fn create_plugin_project(run: &mut Invocation) -> Result<(), Failure> {
     let (language, kind) = (run.flags.last("lang").unwrap_or("rust"), run.flags.last("kind").unwrap_or("check"));
     let (sdk, parts): (&str, &[&[File]]) = match language {
         "rust" => ("lictor-plugin", &[RUST, RUST_SDK]),
+        "c" => ("", &[C, COMPONENTIZE]),
+        "go" => ("", &[GO, COMPONENTIZE]),
         "python" => ("", &[PYTHON]),
         "js" => ("", &[JS]),
-        other => return Err(Failure::new(format!("-lang {other:?} is not supported: use rust, python or js"))),
+        other => return Err(Failure::new(format!("-lang {other:?} is not supported: use rust, c, go, python or js"))),
     };
     let (kind, example) = find_kind_and_example_files(language, kind)?;
     let placeholders = [
@@ -85,11 +88,7 @@ pub fn create_plugin_project(run: &mut Invocation) -> Result<(), Failure> {
         ("{{kind}}", kind.name),
         ("{{world}}", kind.world),
         ("{{peer}}", kind.peer),
-        // The Python and JavaScript example checks compare a value instead of opening a connection.
-        (
-            "{{flags}}",
-            if kind.name == "check" && language != "rust" { r#"-config '{"value": 1}'"# } else { kind.flags },
-        ),
+        ("{{flags}}", kind.flags),
     ];
     let folder = Path::new(&name);
     let failed =
@@ -114,18 +113,20 @@ pub fn create_plugin_project(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Looks up a plugin kind by name, and returns it with its source files for `language`.
+/// Looks up a plugin kind by name, and returns it with its source files and tests for `language`.
 fn find_kind_and_example_files(language: &str, kind: &str) -> Result<(&'static Kind, Vec<&'static File>), Failure> {
     let unknown = || format!("-kind {kind:?} is not supported: use check, renderer, notifier or discoverer");
     let kind = KINDS.iter().find(|known| known.name == kind).ok_or_else(|| Failure::new(unknown()))?;
     let prefix = format!("sdk/templates/{language}/{}.", kind.name);
-    let files: Vec<_> = EXAMPLES.iter().filter(|(_, source)| source.starts_with(&prefix)).collect();
+    let mut files: Vec<_> = EXAMPLES.iter().filter(|(_, source)| source.starts_with(&prefix)).collect();
     if files.is_empty() {
         return Err(Failure::new(format!(
             "-kind {} is not available with -lang {language}: use -lang rust",
             kind.name
         )));
     }
+    let tests = format!("sdk/templates/shared/{}.hcl", kind.name);
+    files.extend(TESTS.iter().filter(|(_, source)| *source == tests));
     Ok((kind, files))
 }
 
@@ -138,7 +139,8 @@ mod tests {
     #[test]
     fn every_sdk_file_is_embedded() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        for folder in ["sdk/rust/src", "sdk/templates/rust", "sdk/templates/python", "sdk/templates/js"] {
+        let templates = ["rust", "c", "go", "python", "js", "shared"].map(|name| format!("sdk/templates/{name}"));
+        for folder in templates.iter().map(String::as_str).chain(["sdk/rust/src"]) {
             let there = fs::read_dir(root.join(folder)).unwrap();
             let there: BTreeSet<String> =
                 there.map(|entry| format!("{folder}/{}", entry.unwrap().file_name().display())).collect();

@@ -4,11 +4,11 @@ use agent_cli::command::{COMMAND_DEFAULTS, Command, GROUP_DEFAULTS};
 use agent_cli::options::RequestScope;
 use agent_compat::goflag::FlagSpec;
 
-use super::{compile, new, oci, package, push, retry, run, show, sign};
+use super::{compile, new, oci, package, push, retry, run, show, sign, testing};
 
 /// The command table rows.
 pub const COMMANDS: &[Command] =
-    &[PLUGIN, COMPILE, KEYGEN, LIST, NEW, PUBLISH, PULL, PUSH, REMOVE, RETRY, RUN, SHOW, SIGN, VERIFY];
+    &[PLUGIN, COMPILE, KEYGEN, LIST, NEW, PUBLISH, PULL, PUSH, REMOVE, RETRY, RUN, SHOW, SIGN, TEST, VERIFY];
 
 /// `plugin`, the parent command.
 const PLUGIN: Command = Command {
@@ -69,7 +69,7 @@ const NEW: Command = Command {
     arguments: "[options] NAME",
     about: "Creates the directory NAME with a working health check, renderer, notifier or\n\
         discoverer plugin, including the SDK files that it needs.",
-    examples: &["plugin new doorbell", "plugin new doorbell -lang python", "plugin new pager -kind notifier"],
+    examples: &["plugin new doorbell", "plugin new doorbell -lang go", "plugin new pager -kind notifier"],
     http: RequestScope::No,
     flags: new::FLAGS,
     run: Some(new::create_plugin_project),
@@ -195,6 +195,21 @@ const SIGN: Command = Command {
         package::TARGET_FLAG,
     ],
     run: Some(sign::sign),
+    ..COMMAND_DEFAULTS
+};
+
+/// `plugin test`.
+const TEST: Command = Command {
+    name: "plugin test",
+    synopsis: "Test a plugin against declared responses",
+    arguments: "[options] FILE|NAME [TESTS...]",
+    about: "Runs a plugin once for each test block in the files TESTS (default tests.hcl). A block declares\n\
+        the plugin's config, the responses of HTTP, TCP and UDP servers, and the expected result.\n\
+        The plugin reaches no network. Exits with 1 if a test fails.",
+    examples: &["plugin test doorbell.wasm", "plugin test script ups-tests.hcl -watch"],
+    http: RequestScope::No,
+    flags: testing::FLAGS,
+    run: Some(testing::test),
     ..COMMAND_DEFAULTS
 };
 

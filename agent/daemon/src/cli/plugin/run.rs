@@ -11,14 +11,26 @@ use agent_cli::client::Client;
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
+use agent_core::plugin::discovery::DiscoveredService;
 use agent_core::plugin::notification::Notification;
 use agent_core::state::tables::Status;
 use agent_local::plugin::AgentCatalog;
 use agent_local::plugin::settings::{self, PluginSettings};
-use agent_wasm::{MetricKind, Plugin, RenderRequest, RunReport, Usage, World};
+use agent_wasm::{Limits, MetricKind, Plugin, RenderRequest, RunReport, Usage, World};
 use serde_json::{Map, Value, json};
 
 use super::single_argument;
+use super::watch::{self, Inputs};
+
+pub(super) const MEMORY_FLAG: FlagSpec =
+    FlagSpec::value("memory", "size", "Memory limit, such as 32MiB. (default \"16MiB\")");
+pub(super) const CPU_FLAG: FlagSpec = FlagSpec::value("cpu", "duration", "CPU time limit. (default \"100ms\")");
+pub(super) const WALL_FLAG: FlagSpec = FlagSpec::value("wall", "duration", "Time limit. (default \"10s\")");
+pub(super) const PLUGIN_DIR_FLAG: FlagSpec = FlagSpec::value(
+    "plugin-dir",
+    "directory",
+    "Where to find a bundled plugin, if the argument is a name. (default \"/usr/lib/lictor/plugins\")",
+);
 
 /// The flags of `plugin run`.
 pub const FLAGS: &[FlagSpec] = &[
@@ -45,44 +57,43 @@ pub const FLAGS: &[FlagSpec] = &[
         "Run the plugin as a check, renderer, notifier or discoverer. The default is the first kind in this list \
          that the plugin supports.",
     ),
-    FlagSpec::value("memory", "size", "Memory limit, such as 32MiB. (default \"16MiB\")"),
-    FlagSpec::value("cpu", "duration", "CPU time limit. (default \"100ms\")"),
-    FlagSpec::value("wall", "duration", "Time limit. (default \"10s\")"),
-    FlagSpec::value(
-        "plugin-dir",
-        "directory",
-        "Where to find a bundled plugin, if the argument is a name. (default \"/usr/lib/lictor/plugins\")",
-    ),
+    MEMORY_FLAG,
+    CPU_FLAG,
+    WALL_FLAG,
+    PLUGIN_DIR_FLAG,
     FlagSpec::value("template", "file", "Template to pass to a renderer plugin."),
     FlagSpec::value("out", "directory", "Output directory for a renderer plugin. By default, the files are printed."),
+    watch::FLAG,
 ];
 
 /// The maximum size of a config or template file, in bytes.
-const INPUT_FILE_BYTES_MAX: u64 = 1 << 20;
+pub(super) const INPUT_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Runs `plugin run`.
 pub fn run(call: &mut Invocation) -> Result<(), Failure> {
+    watch::run_or_watch(call, run_once)
+}
+
+fn run_once(call: &mut Invocation, inputs: &mut Inputs) -> Result<(), Failure> {
     let path = single_argument(call, "FILE")?;
     let settings = plugin_settings_from_flags(call)?;
+    let config_file = call.flags.last("config").and_then(|text| text.strip_prefix('@'));
+    for file in [Some(path.as_str()), config_file, call.flags.last("template")].into_iter().flatten() {
+        inputs.watch(file);
+    }
     let config = read_config_flag(call)?;
+    inputs.watch_script(&serde_json::from_str(&config).unwrap_or_default(), &settings.grants.directories);
     let component = super::read_file_or_bundled(call, &path)?;
     let client = call.client()?;
-    let plugin = client.wait_for(super::load(component)).map_err(|reason| Failure::new(format!("{path}: {reason}")))?;
+    let plugin = inputs.load_plugin(component, |component| client.wait_for(super::load(component)));
+    let plugin = plugin.map_err(|reason| Failure::new(format!("{path}: {reason}")))?;
     let judged = serde_json::from_str(&config)
         .map_err(|error| vec![format!("invalid JSON: {error}")])
         .and_then(|value| plugin.description().schema.check(&value).map_err(|violations| violations.messages));
     judged.map_err(|mistakes| Failure::new(format!("-config: {}", mistakes.join("\n         "))))?;
     let world = match call.flags.last("kind") {
         None => plugin.world(),
-        Some("check") => World::HealthCheck,
-        Some("renderer") => World::TemplateRenderer,
-        Some("notifier") => World::Notifier,
-        Some("discoverer") => World::Discoverer,
-        Some(other) => {
-            return Err(Failure::new(format!(
-                "-kind {other:?} is not supported: use check, renderer, notifier or discoverer"
-            )));
-        }
+        Some(kind) => parse_kind("-kind", kind).map_err(Failure::new)?,
     };
     warn_about_missing_grants(call, &plugin, &settings);
     match world {
@@ -90,6 +101,17 @@ pub fn run(call: &mut Invocation) -> Result<(), Failure> {
         World::Discoverer => run_discoverer_plugin(call, &client, &plugin, &settings, &config),
         World::HealthCheck => run_check_plugin(call, &client, &plugin, &settings, &config),
         World::TemplateRenderer => run_renderer_plugin(call, &client, &plugin, &settings, config),
+    }
+}
+
+/// Parses a kind of plugin. `setting` names its source in the error.
+pub(super) fn parse_kind(setting: &str, kind: &str) -> Result<World, String> {
+    match kind {
+        "check" => Ok(World::HealthCheck),
+        "renderer" => Ok(World::TemplateRenderer),
+        "notifier" => Ok(World::Notifier),
+        "discoverer" => Ok(World::Discoverer),
+        _ => Err(format!("{setting} {kind:?} is not supported: use check, renderer, notifier or discoverer")),
     }
 }
 
@@ -115,6 +137,7 @@ fn run_check_plugin(
         let labels: String = metric.labels.iter().map(|(label, value)| format!(" {label}={value:?}")).collect();
         call.print_line(&format!("{kind} {} {}{labels}", metric.name, metric.value));
     }
+    found.metric_errors.iter().for_each(|error| call.eprint_line(error));
     match found.status {
         Status::Passing => Ok(()),
         Status::Warning => Err(Failure { message: String::new(), code: 1 }),
@@ -154,14 +177,19 @@ fn run_discoverer_plugin(
         call.eprint_line("The plugin found no services.");
     }
     for service in services {
-        let meta: Map<_, _> = service.meta.into_iter().map(|(key, value)| (key, value.into())).collect();
-        let line = json!({
-            "ID": service.id, "Name": service.name, "Address": service.address, "Port": service.port,
-            "Tags": service.tags, "Meta": meta,
-        });
-        call.print_line(&line.to_string());
+        call.print_line(&format_service(service));
     }
     Ok(())
+}
+
+/// Formats a discovered service as one line of JSON.
+pub(super) fn format_service(service: DiscoveredService) -> String {
+    let meta: Map<_, _> = service.meta.into_iter().map(|(key, value)| (key, value.into())).collect();
+    let line = json!({
+        "ID": service.id, "Name": service.name, "Address": service.address, "Port": service.port,
+        "Tags": service.tags, "Meta": meta,
+    });
+    line.to_string()
 }
 
 fn run_renderer_plugin(
@@ -243,6 +271,13 @@ fn print_run_report<T>(call: &mut Invocation, ran: &RunReport<T>) {
     }
 }
 
+/// Parses the flags `-memory`, `-cpu` and `-wall`.
+pub(super) fn limits_from_flags(call: &Invocation) -> Result<Limits, Failure> {
+    let limit = |flag: &str| Some((flag.to_owned(), Value::from(call.flags.last(flag)?)));
+    let limits: Map<_, _> = ["memory", "cpu", "wall"].into_iter().filter_map(limit).collect();
+    Ok(settings::parse_plugin_settings(&json!({"limits": limits})).map_err(Failure::new)?.limits)
+}
+
 /// Builds the grants and limits from the flags, using the parser for `plugin` blocks.
 fn plugin_settings_from_flags(call: &Invocation) -> Result<PluginSettings, Failure> {
     let list = |flag: &str| Value::from(call.flags.all(flag).iter().map(|text| (*text).to_owned()).collect::<Vec<_>>());
@@ -259,12 +294,11 @@ fn plugin_settings_from_flags(call: &Invocation) -> Result<PluginSettings, Failu
         ("system", call.flags.bool("allow-system").into()),
         ("state", call.flags.bool("allow-state").into()),
     ];
-    let limits = ["memory", "cpu", "wall"].into_iter().filter_map(|flag| Some((flag, call.flags.last(flag)?.into())));
-    let object = |fields: Vec<(&str, Value)>| {
-        Value::Object(fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect::<Map<_, _>>())
-    };
-    let block = object(vec![("allow", object(allow.into())), ("limits", object(limits.collect()))]);
-    settings::parse_plugin_settings(&block).map_err(Failure::new)
+    let allow: Map<_, _> = allow.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
+    let block = json!({"allow": allow});
+    let mut settings = settings::parse_plugin_settings(&block).map_err(Failure::new)?;
+    settings.limits = limits_from_flags(call)?;
+    Ok(settings)
 }
 
 fn read_config_flag(call: &Invocation) -> Result<String, Failure> {

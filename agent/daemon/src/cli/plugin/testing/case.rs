@@ -1,0 +1,183 @@
+//! Parses the `test` blocks of a file, and compares a run's result with a test's `expect` block.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::path::Path;
+
+use agent_api::definition::{DecodeError, Fields, Source};
+use agent_wasm::{CheckOutcome, DirectoryGrant};
+use serde_json::{Map, Value};
+
+use super::catalog::DeclaredCatalog;
+use super::http::DeclaredResponse;
+use super::sockets::Exchange;
+
+/// The maximum value of `runs`.
+const RUNS_MAX: u32 = 100;
+
+/// The relative difference up to which two metric values are equal. It allows for values that were 32-bit floats.
+const TOLERANCE: f64 = 1e-6;
+
+const KEYS: &[&str] =
+    &["kind", "config", "runs", "http", "tcp", "udp", "directories", "template", "instance", "keys", "expect"];
+
+/// A result whose error is a message for the test's author.
+pub(super) type Parsed<T> = Result<T, Box<dyn Error>>;
+
+/// One `test` block.
+pub(super) struct Case {
+    pub(super) name: String,
+    /// The kind of plugin; empty for the plugin's first kind.
+    pub(super) kind: String,
+    pub(super) config: Value,
+    /// How often the plugin runs. The last run is judged.
+    pub(super) runs: u32,
+    pub(super) http: Vec<DeclaredResponse>,
+    pub(super) tcp: Vec<Exchange>,
+    pub(super) udp: Vec<Exchange>,
+    pub(super) directories: Vec<DirectoryGrant>,
+    pub(super) template: String,
+    pub(super) catalog: DeclaredCatalog,
+    pub(super) expect: Expectation,
+}
+
+/// An `expect` block.
+pub(super) struct Expectation {
+    status: String,
+    /// A part of the output.
+    output: String,
+    metrics: BTreeMap<String, f64>,
+}
+
+/// Parses a file of tests. Relative paths start at `directory`, which must be absolute.
+pub(super) fn parse_file(text: &str, directory: &Path) -> Parsed<Vec<Case>> {
+    let document = Value::Object(agent_compat::hcl::parse_keeping_repeated_keys(text)?);
+    let blocks = open(&document, &["test"])?.list("test", "block")?;
+    let mut cases = Vec::new();
+    for (name, block) in blocks.iter().filter_map(Value::as_object).flatten() {
+        cases.push(Case::parse(name, block, directory).map_err(|error| format!("test {name:?}: {error}"))?);
+    }
+    if cases.is_empty() {
+        return Err("the file has no tests: add a block such as test \"NAME\" { ... }".into());
+    }
+    Ok(cases)
+}
+
+/// Opens a block that may contain only the `known` keys.
+pub(super) fn open<'a>(block: &'a Value, known: &[&str]) -> Parsed<Fields<'a>> {
+    Fields::open(block, known, Source::File, "block").map_err(|error| match error {
+        DecodeError::UnknownKey(key) => format!("unknown key {key}; valid keys are {}", known.join(", ")).into(),
+        other => other.into(),
+    })
+}
+
+/// Parses all blocks of the type `key`.
+pub(super) fn parse_blocks<T>(fields: &Fields<'_>, key: &str, parse: fn(&Value) -> Parsed<T>) -> Parsed<Vec<T>> {
+    let blocks = fields.list(key, "block")?.iter();
+    blocks.map(|block| parse(block).map_err(|error| format!("{key}: {error}").into())).collect()
+}
+
+/// Reads a string that must not be empty.
+pub(super) fn required(fields: &Fields<'_>, key: &str) -> Parsed<String> {
+    Some(fields.string(key)?).filter(|text| !text.is_empty()).ok_or_else(|| format!("{key} is missing").into())
+}
+
+impl Case {
+    fn parse(name: &str, block: &Value, directory: &Path) -> Parsed<Case> {
+        let fields = open(block, KEYS)?;
+        let runs = if fields.get("runs").is_some() { fields.count("runs")? } else { 1 };
+        if !(1..=RUNS_MAX).contains(&runs) {
+            return Err(format!("runs must be 1 to {RUNS_MAX}").into());
+        }
+        let config: Map<_, _> =
+            fields.map("config", "object")?.map(|(key, value)| (key.clone(), value.clone())).collect();
+        let mount = |(guest, host): (String, String)| DirectoryGrant { host: directory.join(host), guest };
+        let expect = Expectation::parse(fields.get("expect").unwrap_or(&Value::Null));
+        Ok(Case {
+            name: name.to_owned(),
+            kind: fields.string("kind")?,
+            config: config.into(),
+            runs,
+            http: parse_blocks(&fields, "http", DeclaredResponse::parse)?,
+            tcp: parse_blocks(&fields, "tcp", Exchange::parse)?,
+            udp: parse_blocks(&fields, "udp", Exchange::parse)?,
+            directories: fields.string_map("directories")?.into_iter().map(mount).collect(),
+            template: fields.string("template")?,
+            catalog: DeclaredCatalog::parse(&fields)?,
+            expect: expect.map_err(|error| format!("expect: {error}"))?,
+        })
+    }
+}
+
+impl Expectation {
+    fn parse(block: &Value) -> Parsed<Expectation> {
+        let fields = open(block, &["status", "output", "metrics"])?;
+        let status = fields.string("status")?;
+        if !["passing", "warning", "critical"].contains(&status.as_str()) {
+            return Err("status must be \"passing\", \"warning\" or \"critical\"".into());
+        }
+        let mut metrics = BTreeMap::new();
+        for (name, value) in fields.map("metrics", "object")? {
+            metrics.insert(name.clone(), value.as_f64().ok_or_else(|| format!("metrics.{name} must be a number"))?);
+        }
+        Ok(Expectation { status, output: fields.string("output")?, metrics })
+    }
+
+    /// Returns a sentence for each difference between the outcome and this expectation.
+    pub(super) fn differences(&self, outcome: &CheckOutcome) -> Vec<String> {
+        let mut found = outcome.metric_errors.clone();
+        if outcome.status.as_str() != self.status {
+            found.push(format!("The status is {}, not {}.", outcome.status.as_str(), self.status));
+        }
+        if !outcome.output.contains(&self.output) {
+            found.push(format!("The output does not contain {:?}.", self.output));
+        }
+        for (name, expected) in &self.metrics {
+            let series = outcome.metrics.iter().filter(|metric| metric.name == *name);
+            let values: Vec<f64> = series.map(|metric| metric.value).collect();
+            if values.is_empty() {
+                found.push(format!("The metric {name} is missing."));
+            } else if !values.iter().any(|value| (value - expected).abs() <= expected.abs() * TOLERANCE) {
+                let values: Vec<String> = values.iter().map(f64::to_string).collect();
+                found.push(format!("The metric {name} is {}, not {expected}.", values.join(" and ")));
+            }
+        }
+        found
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tests_keep_the_order_of_the_file() {
+        let text = r#"test "b" { expect { status = "passing" } } test "a" { expect { status = "warning" } }"#;
+        let names: Vec<_> = parse_file(text, Path::new("/")).unwrap().into_iter().map(|case| case.name).collect();
+        assert_eq!(names, ["b", "a"]);
+    }
+
+    #[test]
+    fn an_error_names_the_test_and_the_key() {
+        for (body, message) in [
+            ("", "expect: status must be"),
+            ("expct {}", "unknown key expct; valid keys are kind, "),
+            ("runs = 0", "runs must be 1 to 100"),
+            ("http { body = \"a\" }", "http: url is missing"),
+            ("http { url = \"ups/a\" }", "http: url must start with"),
+            ("http { url = \"http://ups\" status = 7 }", "http: status must be"),
+            ("tcp { address = \"a:1\" response_hex = \"0g\" }", "tcp: response_hex must consist of"),
+            ("udp { address = \"a\" }", "udp: address must have the form"),
+            ("instance { service = \"a\" port = 70000 }", "instance: port must be"),
+            ("expect { status = \"passing\" metrics { a = \"1\" } }", "expect: metrics.a must be a number"),
+        ] {
+            let error = parse_file(&format!("test \"t\" {{ {body} }}"), Path::new("/")).err().unwrap().to_string();
+            assert!(error.starts_with(&format!("test \"t\": {message}")), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_file_without_tests_is_an_error() {
+        assert!(parse_file("# nothing", Path::new("/")).is_err());
+    }
+}

@@ -1,0 +1,100 @@
+//! The `instance` blocks and `keys` of a test, which are the catalog that a renderer reads.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use agent_api::definition::Fields;
+use agent_wasm::catalog::{Catalog, CatalogFuture, Entry, Health, Instance, Node};
+use serde_json::Value;
+
+use super::case::{Parsed, open, parse_blocks, required};
+use super::{DATACENTER, NODE};
+
+/// The declared data. Every datacenter has the same data.
+#[derive(Clone)]
+pub(super) struct DeclaredCatalog {
+    instances: Vec<Instance>,
+    keys: BTreeMap<String, String>,
+}
+
+impl DeclaredCatalog {
+    /// Reads the catalog from the fields of a `test` block.
+    pub(super) fn parse(test: &Fields<'_>) -> Parsed<DeclaredCatalog> {
+        let mut instances = parse_blocks(test, "instance", parse_instance)?;
+        instances.sort_by(|a, b| (&a.node.name, &a.id).cmp(&(&b.node.name, &b.id)));
+        Ok(DeclaredCatalog { instances, keys: test.string_map("keys")? })
+    }
+}
+
+fn parse_instance(block: &Value) -> Parsed<Instance> {
+    let fields = open(block, &["service", "id", "node", "address", "port", "tags", "meta", "status"])?;
+    let string_or = |key: &str, default: &str| {
+        fields.string(key).map(|text| if text.is_empty() { default.to_owned() } else { text })
+    };
+    let (service, address) = (required(&fields, "service")?, string_or("address", "127.0.0.1")?);
+    let health = match string_or("status", "passing")?.as_str() {
+        "passing" => Health::Passing,
+        "warning" => Health::Warning,
+        "critical" => Health::Critical,
+        "maintenance" => Health::Maintenance,
+        _ => return Err("status must be \"passing\", \"warning\", \"critical\" or \"maintenance\"".into()),
+    };
+    let name = string_or("node", NODE)?;
+    Ok(Instance {
+        id: string_or("id", &service)?,
+        service,
+        node: Node { name, address: address.clone(), datacenter: DATACENTER.to_owned(), meta: Vec::new() },
+        address,
+        port: u16::try_from(fields.integer("port")?).map_err(|_| "port must be 0 to 65535")?,
+        tags: fields.strings("tags")?,
+        meta: fields.string_map("meta")?.into_iter().collect(),
+        weights: (1, 1),
+        health,
+    })
+}
+
+fn ready<'a, T: Send + 'a>(value: T) -> CatalogFuture<'a, T> {
+    Box::pin(std::future::ready(Ok(value)))
+}
+
+fn entry((key, value): (&String, &String)) -> Entry {
+    Entry { key: key.clone(), value: value.clone().into_bytes(), flags: 0 }
+}
+
+impl Catalog for DeclaredCatalog {
+    fn instances<'a>(
+        &'a self,
+        service: &'a str,
+        tag: &'a str,
+        passing: bool,
+        _: &'a str,
+    ) -> CatalogFuture<'a, Vec<Instance>> {
+        let is_selected = |instance: &&Instance| {
+            instance.service == service
+                && (tag.is_empty() || instance.tags.iter().any(|own| own == tag))
+                && (!passing || instance.health == Health::Passing)
+        };
+        ready(self.instances.iter().filter(is_selected).cloned().collect())
+    }
+
+    fn services<'a>(&'a self, _: &'a str) -> CatalogFuture<'a, Vec<(String, Vec<String>)>> {
+        let mut services = BTreeMap::<String, BTreeSet<String>>::new();
+        for instance in &self.instances {
+            services.entry(instance.service.clone()).or_default().extend(instance.tags.iter().cloned());
+        }
+        ready(services.into_iter().map(|(name, tags)| (name, tags.into_iter().collect())).collect())
+    }
+
+    fn nodes<'a>(&'a self, _: &'a str) -> CatalogFuture<'a, Vec<Node>> {
+        let mut nodes: Vec<Node> = self.instances.iter().map(|instance| instance.node.clone()).collect();
+        nodes.dedup_by(|a, b| a.name == b.name);
+        ready(nodes)
+    }
+
+    fn key<'a>(&'a self, path: &'a str, _: &'a str) -> CatalogFuture<'a, Option<Entry>> {
+        ready(self.keys.get_key_value(path).map(entry))
+    }
+
+    fn tree<'a>(&'a self, prefix: &'a str, _: &'a str) -> CatalogFuture<'a, Vec<Entry>> {
+        ready(self.keys.iter().filter(|(key, _)| key.starts_with(prefix)).map(entry).collect())
+    }
+}

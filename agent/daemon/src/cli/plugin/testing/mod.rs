@@ -1,0 +1,217 @@
+//! `plugin test`: runs a plugin against the responses that a file declares, and compares the results with the file's
+//! expectations.
+//!
+//! The plugin runs in the agent's sandbox and reaches no network. [`http`] answers requests in this process, [`sockets`]
+//! serves TCP and UDP on loopback, and [`catalog`] has a renderer's data. No host name resolves.
+
+mod case;
+mod catalog;
+mod http;
+mod sockets;
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use agent_cli::command::{Failure, Invocation};
+use agent_compat::go;
+use agent_compat::goflag::FlagSpec;
+use agent_core::plugin::notification::Notification;
+use agent_wasm::{
+    CheckOutcome, FailureKind, File, Grants, Limits, Lookup, LookupFuture, Plugin, RenderRequest, RunReport, Status,
+    World,
+};
+use tokio::task::LocalSet;
+
+use super::run::{self, CPU_FLAG, INPUT_FILE_BYTES_MAX, MEMORY_FLAG, PLUGIN_DIR_FLAG, WALL_FLAG};
+use super::watch::{self, Inputs};
+use case::Case;
+use http::HttpServers;
+use sockets::Peers;
+
+/// The flags of `plugin test`.
+pub const FLAGS: &[FlagSpec] = &[MEMORY_FLAG, CPU_FLAG, WALL_FLAG, PLUGIN_DIR_FLAG, watch::FLAG];
+
+/// The file of tests if the command names none.
+const DEFAULT_FILE: &str = "tests.hcl";
+
+/// The datacenter and node that notifiers and renderers are told about.
+const DATACENTER: &str = "dc1";
+const NODE: &str = "example-node";
+
+/// The time of the sample notification, in milliseconds since 1970. It is fixed, so that requests are repeatable.
+const NOTIFICATION_TIME_MS: u64 = 1_700_000_000_000;
+
+/// How much of a request is quoted in a message, in bytes.
+const EXCERPT_BYTES_MAX: usize = 512;
+
+/// Runs `plugin test`.
+pub fn test(call: &mut Invocation) -> Result<(), Failure> {
+    let (plugin, files) = match call.args() {
+        [] => return Err(Failure::new("Missing FILE argument")),
+        [plugin] => (plugin.clone(), vec![DEFAULT_FILE.to_owned()]),
+        [plugin, files @ ..] => (plugin.clone(), files.to_vec()),
+    };
+    let mut runner = Runner { http: Arc::default(), limits: run::limits_from_flags(call)?, started: 0 };
+    watch::run_or_watch(call, |call, inputs| runner.run_files(call, inputs, &plugin, &files))
+}
+
+struct Runner {
+    http: Arc<HttpServers>,
+    limits: Limits,
+    /// The number of tests that have started. It identifies a test's saved state, so that no two tests share one.
+    started: u64,
+}
+
+impl Runner {
+    fn run_files(
+        &mut self,
+        call: &mut Invocation,
+        inputs: &mut Inputs,
+        path: &str,
+        files: &[String],
+    ) -> Result<(), Failure> {
+        inputs.watch(path);
+        let mut cases = Vec::new();
+        for file in files {
+            inputs.watch(file);
+            cases.extend(read_cases(file)?);
+        }
+        cases.iter().for_each(|case| inputs.watch_script(&case.config, &case.directories));
+        let plugin = inputs.load_plugin(super::read_file_or_bundled(call, path)?, |component| self.load(component));
+        let plugin = plugin.map_err(|reason| Failure::new(format!("{path}: {reason}")))?;
+        let mut failed = 0;
+        for case in &cases {
+            let problems = super::block_on(LocalSet::new().run_until(self.run_case(&plugin, case)));
+            let problems = problems.unwrap_or_else(|reason| vec![reason]);
+            failed += usize::from(!problems.is_empty());
+            call.print_line(&format!("{} {}", if problems.is_empty() { "ok  " } else { "FAIL" }, case.name));
+            problems.iter().flat_map(|text| text.lines()).for_each(|line| call.print_line(&format!("     {line}")));
+        }
+        call.print_line(&format!("{} passed, {failed} failed", cases.len() - failed));
+        if failed == 0 { Ok(()) } else { Err(Failure::new("")) }
+    }
+
+    fn load(&self, component: Vec<u8>) -> Result<Plugin, String> {
+        super::block_on(async {
+            let host = super::start_host(Arc::new(NoLookup)).await?;
+            host.answer_http_with(self.http.clone());
+            host.load_trusted(component).await.map_err(|error| error.to_string())
+        })
+    }
+
+    /// Runs one test, and returns what went wrong. An error means that the test could not start.
+    async fn run_case(&mut self, plugin: &Plugin, case: &Case) -> Result<Vec<String>, String> {
+        let world = if case.kind.is_empty() { plugin.world() } else { run::parse_kind("kind", &case.kind)? };
+        let schema = plugin.description().schema.check(&case.config);
+        schema.map_err(|violations| format!("config: {}", violations.messages.join("\n        ")))?;
+        let peers = Peers::start(&case.tcp, &case.udp).await;
+        let peers = peers.map_err(|error| format!("could not listen on loopback: {}", go::io_error(&error)))?;
+        let (network, directories) = (peers.grants(), case.directories.clone());
+        self.http.start_test(&case.http);
+        self.started += 1;
+        let attempt = Attempt {
+            plugin,
+            case,
+            grants: Grants { network, directories, state: true, ..Grants::default() },
+            limits: &self.limits,
+            subject: self.started.to_string(),
+            config: peers.to_local(&case.config.to_string()),
+        };
+        for _ in 1..case.runs {
+            attempt.run(world).await?;
+        }
+        let (mut outcome, denied) = attempt.run(world).await?;
+        outcome.output = peers.to_declared(&outcome.output);
+        let unfinished = peers.finish().await;
+        let mut problems = [case.expect.differences(&outcome), self.http.finish_test(), unfinished].concat();
+        problems.extend(denied.iter().map(|clause| format!("The plugin {}.", peers.to_declared(clause))));
+        if !problems.is_empty() {
+            problems.push(format!("Output: {}", outcome.output));
+        }
+        Ok(problems)
+    }
+}
+
+/// A plugin with the settings of one test.
+struct Attempt<'a> {
+    plugin: &'a Plugin,
+    case: &'a Case,
+    grants: Grants,
+    limits: &'a Limits,
+    subject: String,
+    config: String,
+}
+
+impl Attempt<'_> {
+    /// Runs the plugin once, and returns its result in the form of a check's outcome, with its denied operations.
+    async fn run(&self, world: World) -> Result<(CheckOutcome, Vec<String>), String> {
+        let Attempt { plugin, case, grants, limits, subject, config } = self;
+        match world {
+            World::HealthCheck => to_outcome(plugin.check(grants, limits, subject, config).await, |outcome| outcome),
+            World::Notifier => {
+                let sample = Notification::sample(DATACENTER, NODE, NOTIFICATION_TIME_MS);
+                let ran = plugin.notify(grants, limits, subject, config, &sample).await;
+                to_outcome(ran, |_| text_outcome(Status::Passing, String::new()))
+            }
+            World::Discoverer => to_outcome(plugin.discover(grants, limits, subject, config).await, |services| {
+                let lines: Vec<String> = services.into_iter().map(run::format_service).collect();
+                text_outcome(Status::Passing, lines.join("\n"))
+            }),
+            World::TemplateRenderer => {
+                let (config, template) = (config.clone(), case.template.clone());
+                let request = RenderRequest { config, template, node: NODE.into(), datacenter: DATACENTER.into() };
+                let ran = plugin.render(grants, limits, subject, request, Arc::new(case.catalog.clone())).await;
+                to_outcome(ran, |files| text_outcome(Status::Passing, files.iter().map(format_file).collect()))
+            }
+        }
+    }
+}
+
+/// Converts a run's result. An error that the plugin returns is a critical outcome. A crash or an exceeded limit is an
+/// error, so that it fails even a test that expects a critical outcome.
+fn to_outcome<T>(
+    ran: RunReport<Result<T, agent_wasm::Failure>>,
+    convert: impl FnOnce(T) -> CheckOutcome,
+) -> Result<(CheckOutcome, Vec<String>), String> {
+    match ran.result {
+        Ok(value) => Ok((convert(value), ran.denied)),
+        Err(failure) if matches!(failure.kind, FailureKind::Reported(..) | FailureKind::Renderer(_)) => {
+            Ok((text_outcome(Status::Critical, failure.kind.to_string()), ran.denied))
+        }
+        Err(failure) => Err(failure.to_string()),
+    }
+}
+
+fn text_outcome(status: Status, output: String) -> CheckOutcome {
+    CheckOutcome { status, output, metrics: Vec::new(), metric_errors: Vec::new() }
+}
+
+fn format_file(file: &File) -> String {
+    let heading = if file.path.is_empty() { String::new() } else { format!("==> {}\n", file.path) };
+    format!("{heading}{}\n", String::from_utf8_lossy(&file.content))
+}
+
+fn read_cases(file: &str) -> Result<Vec<Case>, Failure> {
+    let bytes = super::read(file, INPUT_FILE_BYTES_MAX)?;
+    let parse = || -> case::Parsed<Vec<Case>> {
+        let path = std::path::absolute(file)?;
+        case::parse_file(&agent_compat::text::decode(&bytes)?, path.parent().unwrap_or(Path::new("/")))
+    };
+    parse().map_err(|error| Failure::new(format!("{file}: {error}")))
+}
+
+/// Quotes the start of a request for a message.
+fn excerpt(bytes: &[u8]) -> String {
+    let ellipsis = if bytes.len() > EXCERPT_BYTES_MAX { "..." } else { "" };
+    format!("\"{}\"{ellipsis}", bytes[..bytes.len().min(EXCERPT_BYTES_MAX)].escape_ascii())
+}
+
+/// A resolver that knows no names, so that a test sends no DNS query.
+struct NoLookup;
+
+impl Lookup for NoLookup {
+    fn lookup(&self, _: &str) -> LookupFuture {
+        Box::pin(std::future::ready(Err(io::Error::other("host names do not resolve in a test"))))
+    }
+}
