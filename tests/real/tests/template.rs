@@ -7,6 +7,8 @@ mod exec;
 mod real_vault;
 mod restart;
 mod vault;
+mod vault_access;
+mod vault_refresh;
 
 use std::fs;
 use std::net::Ipv4Addr;

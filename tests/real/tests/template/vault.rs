@@ -17,6 +17,8 @@ pub(super) struct MockVault {
 
 impl MockVault {
     /// Starts the server. `respond` receives the path below `/v1/` and the number of earlier requests for that path.
+    /// It also answers the mount lookups of paths that start with `team`. The fields `location` and `date` of its
+    /// response become headers.
     pub(super) fn start(respond: impl Fn(&str, usize) -> (u16, Value) + Send + 'static) -> MockVault {
         let listener = TcpListener::bind((unique_address(), 0)).expect("a free port");
         let vault = MockVault {
@@ -39,25 +41,25 @@ impl MockVault {
                     Some(path) if path.starts_with("kv") => {
                         (200, json!({"data": {"path": "kv/", "type": "kv", "options": {"version": "2"}}}))
                     }
-                    Some(_) => (403, json!({"errors": ["permission denied"]})),
-                    None => respond(path, requests.iter().filter(|line| line.starts_with(&start)).count()),
+                    Some(path) if !path.starts_with("team") => (403, json!({"errors": ["permission denied"]})),
+                    _ => respond(path, requests.iter().filter(|line| line.starts_with(&start)).count()),
                 };
                 requests.push(format!("{start}{} {body}", header("x-vault-token: ")).trim_end().to_owned());
-                let location = response["location"].as_str().unwrap_or_default();
+                let [location, date] = ["location", "date"].map(|name| response[name].as_str().unwrap_or_default());
                 let _ = write!(
                     stream,
-                    "HTTP/1.1 {status} X\r\nlocation: {location}\r\nconnection: close\r\n\r\n{response}"
+                    "HTTP/1.1 {status} X\r\nlocation: {location}\r\ndate: {date}\r\nconnection: close\r\n\r\n{response}"
                 );
             }
         });
         vault
     }
 
-    fn request_count(&self, request: &str) -> usize {
+    pub(super) fn request_count(&self, request: &str) -> usize {
         self.requests.lock().expect("no thread panicked").iter().filter(|line| *line == request).count()
     }
 
-    fn lictor_template_command(&self, folder: &Path, text: &str, words: &[&str]) -> Command {
+    pub(super) fn lictor_template_command(&self, folder: &Path, text: &str, words: &[&str]) -> Command {
         write_config_file(folder, "t", text);
         let mut command = template_command(folder, unique_address(), &[&["-template=t:out"], words].concat());
         command.env("VAULT_ADDR", &self.url).env("VAULT_TOKEN", "t0ken");

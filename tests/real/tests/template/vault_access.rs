@@ -1,0 +1,142 @@
+//! How templates reach Vault and find their secrets: addresses, proxies, wrapped tokens, mounts and namespaces.
+
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use real::servers::mock_server;
+use rustls::pki_types::PrivatePkcs8KeyDer;
+use rustls::{ServerConfig, ServerConnection, StreamOwned};
+use serde_json::{Value, json};
+
+use super::vault::MockVault;
+use super::*;
+
+fn kv_mount(path: &str, version: &str) -> (u16, Value) {
+    (200, json!({"data": {"path": path, "type": "kv", "options": {"version": version}}}))
+}
+
+/// Runs a command with `-once`, and returns the rendered file.
+fn render_once(command: &mut Command, folder: &Path) -> String {
+    let (code, errors) = exit_code_and_stderr(&command.arg("-once").output().expect("the binary can be started"));
+    assert_eq!(code, Some(0), "{errors}");
+    fs::read_to_string(folder.join("out")).expect("the rendered file")
+}
+
+#[test]
+fn rate_limited_secrets_share_one_lookup_of_their_mount() {
+    let lookups = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&lookups);
+    let vault = MockVault::start(move |path, count| match count {
+        _ if path.starts_with("sys/internal/") => {
+            counter.fetch_add(1, Ordering::SeqCst);
+            kv_mount("team/", "2")
+        }
+        0 => (429, json!({"errors": ["rate limit quota exceeded"]})),
+        _ => (200, json!({"data": {"v": "x"}})),
+    });
+    let directory = tempfile::tempdir().unwrap();
+    let text = r#"{{ range loop 30 }}{{ with secret (printf "team/%d" .) }}{{ .Data.v }}{{ end }}{{ end }}"#;
+    let rendered = render_once(&mut vault.lictor_template_command(directory.path(), text, &[]), directory.path());
+    assert_eq!((rendered, lookups.load(Ordering::SeqCst)), ("x".repeat(30), 1));
+}
+
+#[test]
+fn a_list_survives_the_upgrade_of_its_mount_to_kv_version_2() {
+    let is_upgraded = AtomicBool::new(false);
+    let vault = MockVault::start(move |path, _| match path {
+        "team?list=true" if !is_upgraded.swap(true, Ordering::SeqCst) => (200, json!({"data": {"keys": ["a"]}})),
+        "team/metadata?list=true" => (200, json!({"data": {"keys": ["a", "b"]}})),
+        "sys/internal/ui/mounts/team" => kv_mount("team/", if is_upgraded.load(Ordering::SeqCst) { "2" } else { "1" }),
+        _ => (404, json!({"errors": []})),
+    });
+    let directory = tempfile::tempdir().unwrap();
+    let words = ["-vault-default-lease-duration=1s", "-template=t:copy:cat copy >>history"];
+    let _running =
+        RunningCommand::start(vault.lictor_template_command(directory.path(), r#"{{ secrets "team" }}"#, &words));
+    wait_for(&directory.path().join("history"), "[a][a b]");
+}
+
+#[test]
+fn kv_version_2_is_read_and_listed_in_a_child_namespace() {
+    let vault = MockVault::start(|path, _| match path {
+        "team/secret/data/app" => (200, json!({"data": {"data": {"v": "x"}}})),
+        "team/secret/metadata?list=true" => (200, json!({"data": {"keys": ["app"]}})),
+        _ if path.starts_with("sys/internal/") => kv_mount("admin/team/secret/", "2"),
+        _ => (404, json!({"errors": []})),
+    });
+    let directory = tempfile::tempdir().unwrap();
+    let text = r#"{{ secrets "team/secret" }} {{ (secret "team/secret/app").Data.data.v }}"#;
+    let words = ["-vault-namespace=admin", "-vault-retry=false"];
+    let mut command = vault.lictor_template_command(directory.path(), text, &words);
+    assert_eq!(render_once(&mut command, directory.path()), "[app] x");
+}
+
+#[test]
+fn listing_an_invalid_path_is_an_error_and_not_an_empty_list() {
+    let vault = MockVault::start(|path, _| match path {
+        "errors?list=true" => (404, json!({"errors": ["the path is wrong"]})),
+        _ => (404, json!({"warnings": ["the path is wrong"]})),
+    });
+    let directory = tempfile::tempdir().unwrap();
+    for text in [r#"{{ secrets "errors" }}"#, r#"{{ secrets "warnings" }}"#] {
+        let done = vault.lictor_template_command(directory.path(), text, &["-once", "-vault-retry=false"]).output();
+        let (code, errors) = exit_code_and_stderr(&done.unwrap());
+        assert!(code == Some(14) && errors.contains("the path is wrong"), "{errors}");
+    }
+}
+
+#[test]
+fn a_token_that_a_sink_of_vault_agent_has_wrapped_is_unwrapped_on_request() {
+    let vault = MockVault::start(|path, _| match path {
+        "sys/wrapping/unwrap" => (200, json!({"auth": null, "data": {"token": "inner"}})),
+        _ => (200, json!({"data": {"v": "x"}})),
+    });
+    let directory = tempfile::tempdir().unwrap();
+    write_config_file(directory.path(), "token", r#"{"token": "outer", "creation_path": "sys/wrapping/wrap"}"#);
+    let words = ["-vault-agent-token-file=token", "-vault-retry=false"];
+    let command = || vault.lictor_template_command(directory.path(), r#"{{ (secret "a").Data.v }}"#, &words);
+    let (code, errors) = exit_code_and_stderr(&command().arg("-once").output().unwrap());
+    assert!(code == Some(14) && errors.contains("set vault.unwrap_token"), "{errors}");
+    assert_eq!(render_once(command().arg("-vault-unwrap-token"), directory.path()), "x");
+    assert_eq!(["PUT sys/wrapping/unwrap outer", "GET a inner"].map(|request| vault.request_count(request)), [1, 1]);
+}
+
+/// Reads the header of a request, and returns its first line.
+fn read_request_line(stream: impl Read) -> io::Result<String> {
+    let (mut stream, mut head) = (BufReader::new(stream), String::new());
+    while stream.read_line(&mut head)? > "\r\n".len() {}
+    Ok(head.lines().next().unwrap_or_default().to_owned())
+}
+
+/// Acts as an HTTP proxy and as the Vault behind it. Every secret has the request lines that both have received.
+fn answer_as_proxy_and_vault(mut stream: TcpStream, config: &Arc<ServerConfig>) -> io::Result<()> {
+    let tunnel = read_request_line(&stream)?;
+    stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n")?;
+    let mut stream = StreamOwned::new(ServerConnection::new(Arc::clone(config)).map_err(io::Error::other)?, stream);
+    let body = json!({"data": {"lines": format!("{tunnel}, {}", read_request_line(&mut stream)?)}}).to_string();
+    write!(stream, "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len())?;
+    stream.flush()
+}
+
+#[test]
+fn vault_is_reached_through_https_proxy_below_a_path_with_a_ca_from_the_environment() {
+    let issued = rcgen::generate_simple_self_signed(["vault.invalid".to_owned()]).unwrap();
+    let key = PrivatePkcs8KeyDer::from(issued.signing_key.serialize_der());
+    let config = ServerConfig::builder().with_no_client_auth();
+    let config = Arc::new(config.with_single_cert(vec![issued.cert.der().clone()], key.into()).unwrap());
+    // The command closes the connection if it rejects the certificate.
+    let proxy = mock_server(move |stream| drop(answer_as_proxy_and_vault(stream, &config)));
+    let directory = tempfile::tempdir().unwrap();
+    write_config_file(directory.path(), "t", r#"{{ (secret "a//b").Data.lines }}"#);
+    let words = ["-template=t:out", "-vault-retry=false", "-vault-renew-token=false", "-vault-token=t0ken"];
+    let mut command = template_command(directory.path(), unique_address(), &words);
+    command.env_remove("NO_PROXY").env_remove("no_proxy").envs([
+        ("VAULT_ADDR", "https://vault.invalid:8200/prefix/".to_owned()),
+        ("HTTPS_PROXY", format!("http://{proxy}")),
+        ("VAULT_CACERT_BYTES", issued.cert.pem()),
+    ]);
+    let expected = "CONNECT vault.invalid:8200 HTTP/1.1, GET /prefix/v1/a/b HTTP/1.1";
+    assert_eq!(render_once(&mut command, directory.path()), expected);
+}
