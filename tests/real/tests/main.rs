@@ -39,6 +39,7 @@ mod measurements;
 mod mesh;
 mod mesh_ca;
 mod mesh_http;
+mod mistake_hints;
 mod monitoring;
 mod moving;
 mod mutual_tls;

@@ -1,4 +1,5 @@
-//! Warnings about accepted definitions: ignored fields, unsupported checks, and durations without a unit.
+//! Warnings about accepted definitions: ignored fields, unsupported checks, durations without a unit, and URLs
+//! without a scheme.
 
 use agent_core::mesh::{gateway, report};
 use serde_json::Value;
@@ -82,7 +83,20 @@ fn single_check_warnings(owner: &str, check: &Value, source: Source) -> Vec<Stri
             fields.written(name)
         )
     });
-    lacking.chain(critical).collect()
+    // The URL is not quoted, because it may contain a secret.
+    let url = fields.get("HTTP").and_then(Value::as_str).filter(|url| lacks_http_scheme(url)).map(|_| {
+        let key = fields.written("HTTP");
+        format!(
+            "{owner}: {key} has no valid scheme, so this check is always critical. Start it with http:// or https://."
+        )
+    });
+    lacking.chain(critical).chain(url).collect()
+}
+
+/// Whether a URL is set and cannot be an HTTP URL. A placeholder at its start may supply the scheme.
+fn lacks_http_scheme(url: &str) -> bool {
+    let url = url.to_ascii_lowercase();
+    !url.is_empty() && !["http://", "https://", "${"].iter().any(|start| url.starts_with(start))
 }
 
 /// Returns a definition's ID or name, quoted because it may contain any character.

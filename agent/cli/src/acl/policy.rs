@@ -2,6 +2,7 @@
 
 use agent_compat::goflag::FlagSpec;
 use agent_core::acl::record::api_field_names;
+use agent_core::acl::rules::unknown_resources;
 use agent_core::state::tables::Collection;
 use serde_json::{Value, json};
 
@@ -153,7 +154,9 @@ fn create(run: &mut Invocation) -> Result<(), Failure> {
         let rules = rules.map_err(|error| Failure::new(format!("Error reading the rules of the token: {error}")))?;
         body["Rules"] = String::from_utf8_lossy(&rules.body).into();
     }
-    POLICY_KIND.write(run, &client, "", &body)
+    POLICY_KIND.write(run, &client, "", &body)?;
+    warn_about_unknown_resources(run, &body);
+    Ok(())
 }
 
 fn update(run: &mut Invocation) -> Result<(), Failure> {
@@ -166,7 +169,17 @@ fn update(run: &mut Invocation) -> Result<(), Failure> {
         false => POLICY_KIND.read(&client, &id)?,
     };
     copy_policy_flags_to_body(run, &mut body)?;
-    POLICY_KIND.write(run, &client, &id, &body)
+    POLICY_KIND.write(run, &client, &id, &body)?;
+    warn_about_unknown_resources(run, &body);
+    Ok(())
+}
+
+fn warn_about_unknown_resources(run: &mut Invocation, policy: &Value) {
+    for word in unknown_resources(&json_field_text(policy, "Rules")) {
+        run.eprint_line(&format!(
+            "Warning: {word:?} is not a known resource, so its rules grant nothing. Check its spelling."
+        ));
+    }
 }
 
 fn require_id_or_name(run: &Invocation) -> Result<(), Failure> {

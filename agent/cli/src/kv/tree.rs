@@ -49,12 +49,15 @@ pub fn import(run: &mut Invocation) -> Result<(), Failure> {
         more => return Err(Failure::new(format!("Error! Too many arguments (expected 1, got {})", more.len()))),
     };
     let prefix = run.flags.last("prefix").unwrap_or_default().trim_matches('/').to_owned();
-    for Entry { key, flags, value } in parse_entries(&data)? {
+    let entries = parse_entries(&data)?;
+    let count = entries.len();
+    for (index, Entry { key, flags, value }) in entries.into_iter().enumerate() {
+        let location = if key.is_empty() { entry_location(index, count, None) } else { String::new() };
         let key = if prefix.is_empty() { key } else { format!("{prefix}/{}", key.trim_start_matches('/')) };
         let value = base64::decode(value.as_bytes())
-            .map_err(|error| Failure::new(format!("Error base 64 decoding value for key {key}: {error}")))?;
+            .map_err(|error| Failure::new(format!("Error base 64 decoding value for key {key}: {error}{location}")))?;
         write(run, |kv| kv.put_with(&key, value, flags, Condition::Always))
-            .map_err(|error| Failure::new(format!("Error! Failed writing data for key {key}: {error}")))?;
+            .map_err(|error| Failure::new(format!("Error! Failed writing data for key {key}: {error}{location}")))?;
         run.print_line(&format!("Imported: {key}"));
     }
     Ok(())
@@ -72,12 +75,27 @@ struct Entry {
 fn parse_entries(data: &[u8]) -> Result<Vec<Entry>, Failure> {
     let unreadable = |reason: String| Failure::new(format!("Cannot unmarshal data: {reason}"));
     let text = agent_compat::text::decode(data).map_err(|error| unreadable(error.to_string()))?;
-    let tree: Value = serde_json::from_str(&text).map_err(|error| unreadable(json_error(&text, &error)))?;
+    let tree: Value = serde_json::from_str(&text).map_err(|error| {
+        let location = if error.line() > 1 { format!(" (line {})", error.line()) } else { String::new() };
+        unreadable(json_error(&text, &error) + &location)
+    })?;
     match &tree {
         Value::Null => Ok(Vec::new()),
-        Value::Array(entries) => entries.iter().map(|value| parse_entry(value).map_err(unreadable)).collect(),
+        Value::Array(entries) => {
+            let parse = |(index, value): (usize, &Value)| {
+                let location = || entry_location(index, entries.len(), value["key"].as_str());
+                parse_entry(value).map_err(|reason| unreadable(reason + &location()))
+            };
+            entries.iter().enumerate().map(parse).collect()
+        }
         other => Err(unreadable(json_type_error(other, "[]*impexp.Entry"))),
     }
+}
+
+/// Returns the end of an error message, which names one of `count` entries. A single entry needs no name.
+fn entry_location(index: usize, count: usize, key: Option<&str>) -> String {
+    let key = key.map(|key| format!(", key {key:?}")).unwrap_or_default();
+    if count == 1 { String::new() } else { format!(" (entry {} of {count}{key})", index + 1) }
 }
 
 fn parse_entry(value: &Value) -> Result<Entry, String> {

@@ -221,6 +221,13 @@ pub fn validate(text: &str, notation: RuleSyntax) -> Result<(), RulesError> {
     Ok(())
 }
 
+/// Returns the top-level keywords that name no resource, and whose rules therefore grant nothing.
+#[must_use]
+pub fn unknown_resources(text: &str) -> Vec<String> {
+    let keywords = parse_document(text).unwrap_or_default().into_iter().map(|(word, _)| word);
+    keywords.filter(|word| parse_resource_keyword(word, RuleSyntax::Current).is_none()).collect()
+}
+
 /// Whether a field of a rule contains a restriction that [`parse`] ignores.
 fn is_unenforced_restriction(kind: Kind, field: &str, value: &Value) -> bool {
     match field.to_ascii_lowercase().as_str() {

@@ -133,11 +133,17 @@ pub(super) fn check_plugins(facts: &Facts, findings: &mut Findings<'_>) {
             "Fix the cause, or install or publish a working version. `lictor plugin retry {name}` tests a rejected version \
              again."
         );
-        if !is_running {
-            let cause = error.as_deref().unwrap_or("no version has been loaded yet");
-            findings.add(Critical, format!("Plugin {name} is not running: {cause}"), remedy);
-        } else if let Some(cause) = error {
-            findings.add(Warning, format!("Plugin {name} is running, but its update failed: {cause}"), remedy);
+        match (is_running, error) {
+            (true, None) => {}
+            (true, Some(cause)) => {
+                findings.add(Warning, format!("Plugin {name} is running, but its update failed: {cause}"), remedy);
+            }
+            (false, None) => findings.add(
+                Warning,
+                format!("Plugin {name} is still being fetched or compiled."),
+                "Wait, and run `lictor doctor` again. Compiling can take minutes on a small host.",
+            ),
+            (false, Some(cause)) => findings.add(Critical, format!("Plugin {name} is not running: {cause}"), remedy),
         }
     }
 }

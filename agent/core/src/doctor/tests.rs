@@ -179,6 +179,14 @@ fn a_template_that_waits_for_vault_gets_a_vault_remedy() {
 }
 
 #[test]
+fn a_plugin_that_is_not_running_is_critical_only_after_an_error() {
+    for (error, severity) in [(None, Warning), (Some("no such file".to_owned()), Critical)] {
+        let plugin = Plugin { name: "redis".to_owned(), is_running: false, error };
+        expect_problems(&[("plugins", severity)], |facts| facts.plugins.push(plugin));
+    }
+}
+
+#[test]
 fn a_resource_shortage_is_reported_with_its_cause() {
     let shortage = crate::shortage::Shortage { resource: crate::shortage::Resource::Disk, detail: "no space".into() };
     let report = expect_problems(&[("shortages", Critical)], |facts| facts.shortages.push(shortage));

@@ -10,11 +10,11 @@ use agent_local::plugin::settings::Origin;
 use tokio::task::JoinSet;
 
 use super::UpdateLoop;
-use crate::plugin_updates::Deps;
 use crate::plugin_updates::offer::{self, Offer};
 use crate::plugin_updates::published::StoreSource;
 use crate::plugin_updates::source::{ErrorKind, SourceError, find_bundled};
 use crate::plugin_updates::store::origin_text;
+use crate::plugin_updates::{Deps, bundled};
 
 impl UpdateLoop {
     /// Activates the last good version, unless a version is already active after a reload.
@@ -133,7 +133,13 @@ impl UpdateLoop {
         if is_first_start && self.slot.settings.origin == Origin::Published && self.rollout.candidate().is_none() {
             let started = match find_bundled(&self.deps, &self.slot.name).await {
                 Ok(Some(offer)) => self.activate_without_trials(offer, false).await,
-                Ok(None) => Ok(()),
+                Ok(None) => {
+                    // Name the missing file first: the query's error matters only if the plugin is published.
+                    let directory = &self.deps.plugins.options().bundled_directory;
+                    let missing = bundled::not_found_message(directory, &self.slot.name);
+                    error.message = format!("{missing}. If the plugin is published instead: {}", error.message);
+                    Ok(())
+                }
                 Err(cause) => Err(cause.message),
             };
             if let Err(cause) = started {
