@@ -26,11 +26,10 @@ def vault(line: str) -> str:
     return run("vault", *line.split(), **VARIABLES).strip()
 
 
-def agent_flag(name: str, sinks: list[Any] | None = None, **config: Any) -> str:
+def agent_flag(name: str, **config: Any) -> str:
     """The flag that gives Vault Agent a token and a configuration."""
     method = {"type": "token_file", "config": {"token_file_path": write(f"{name}.token", "root")}}
-    auto_auth = {"method": [method], "sinks": sinks or []}
-    return "-config=" + write(f"{name}.json", {"auto_auth": auto_auth, **config})
+    return "-config=" + write(f"{name}.json", {"auto_auth": {"method": [method]}, **config})
 
 
 def commands(name: str, text: str) -> list[list[str]]:
@@ -132,8 +131,10 @@ def check_addresses() -> None:
 
 
 def check_wrapped_token() -> None:
-    sink = {"sink": {"type": "file", "wrap_ttl": "5m", "config": {"path": "wrapped"}}}
-    run("vault", "agent", "-exit-after-auth", agent_flag("sink", sinks=[sink]), **VARIABLES)
+    method = f'method "token_file" {{ config = {{ token_file_path = "{write("sink.token", "root")}" }} }}'
+    sink = 'sink "file" { wrap_ttl = "5m" config = { path = "wrapped" } }'
+    config = write("sink.hcl", f"auto_auth {{ {method} {sink} }}")
+    run("vault", "agent", "-exit-after-auth", f"-config={config}", **VARIABLES)
     assert json.loads(Path("wrapped").read_text())["creation_path"] == "sys/wrapping/wrap"
     flags = ["-vault-agent-token-file=wrapped", "-vault-unwrap-token", "-vault-retry=false"]
     run(*commands("sink", PASSWORD)[1], "-once", *flags, **VARIABLES)
