@@ -1,0 +1,177 @@
+//! Defines functions for scripts, and converts their arguments.
+//!
+//! The conversions are stricter than JavaScript's own. A field that a device stops sending must fail the check, instead
+//! of becoming `0` or the text `undefined`.
+
+use std::time::Duration;
+
+use findings::to_printable_line;
+use lictor_plugin::{Error, Result, anyhow, bail};
+use rquickjs::function::Rest;
+use rquickjs::{Coerced, Ctx, Exception, Function, IntoJs, Object, TypedArray, Value};
+
+/// The default timeout of network operations. It is below the default of `limits.wall`, so that the error has a line.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The maximum size of one response, file or read.
+pub const READ_BYTES_MAX: usize = 1 << 20;
+
+/// The body of a function. It is boxed so that all functions share one copy of the calling code.
+type Body<'js> = Box<dyn Fn(&Call<'js>) -> Result<Value<'js>> + 'js>;
+
+/// Adds a function to an object. An error in `body` is thrown as a JavaScript `Error`.
+pub fn define<'js, T: IntoJs<'js>>(
+    object: &Object<'js>,
+    name: &'static str,
+    body: impl Fn(&Call<'js>) -> Result<T> + 'js,
+) -> Result<()> {
+    define_boxed(object, name, Box::new(move |call| Ok(body(call)?.into_js(&call.js)?)))
+}
+
+fn define_boxed<'js>(object: &Object<'js>, name: &'static str, body: Body<'js>) -> Result<()> {
+    let function = Function::new(object.ctx().clone(), move |js: Ctx<'js>, Rest(arguments): Rest<Value<'js>>| {
+        let call = Call { js, function: name, arguments };
+        body(&call).map_err(|error| match error.downcast_ref() {
+            Some(rquickjs::Error::Exception) => rquickjs::Error::Exception,
+            _ => Exception::throw_message(&call.js, &format!("{error:#}")),
+        })
+    })?;
+    Ok(object.set(name, function)?)
+}
+
+/// Adds an empty object, such as `http`, to `parent` and returns it.
+pub fn define_namespace<'js>(parent: &Object<'js>, name: &str) -> Result<Object<'js>> {
+    let namespace = Object::new(parent.ctx().clone())?;
+    parent.set(name, namespace.clone())?;
+    Ok(namespace)
+}
+
+/// One call of a function.
+pub struct Call<'js> {
+    pub js: Ctx<'js>,
+    function: &'static str,
+    arguments: Vec<Value<'js>>,
+}
+
+impl<'js> Call<'js> {
+    /// Returns the argument at `position`, which is `undefined` if it is missing. Errors call it `name`.
+    pub fn argument(&self, position: usize, name: &str) -> Argument<'js> {
+        let value = self.arguments.get(position).cloned().unwrap_or_else(|| Value::new_undefined(self.js.clone()));
+        Argument { value, name: format!("{}(): {name}", self.function) }
+    }
+
+    /// Formats all arguments as one line, as `console.log` does.
+    pub fn message(&self) -> Result<String> {
+        Ok(self.arguments.iter().map(display).collect::<Result<Vec<_>>>()?.join(" "))
+    }
+
+    /// Creates a `Uint8Array`.
+    pub fn byte_array(&self, bytes: &[u8]) -> Result<TypedArray<'js, u8>> {
+        Ok(TypedArray::new_copy(self.js.clone(), bytes)?)
+    }
+}
+
+/// Formats an object or array as JSON, and any other value as JavaScript does.
+fn display(value: &Value<'_>) -> Result<String> {
+    match value.is_object() && !value.is_error() && !value.is_function() {
+        true => to_json(value),
+        false => Ok(value.get::<Coerced<rquickjs::String<'_>>>()?.0.to_string_lossy()?),
+    }
+}
+
+fn to_json(value: &Value<'_>) -> Result<String> {
+    Ok(value.ctx().json_stringify(value)?.map_or(Ok("null".to_owned()), |json| json.to_string())?)
+}
+
+/// An argument, or a field of one.
+pub struct Argument<'js> {
+    value: Value<'js>,
+    name: String,
+}
+
+impl<'js> Argument<'js> {
+    /// Returns the error for a value that is not what the function expects.
+    pub fn mismatch(&self, expected: &str) -> Error {
+        let found = display(&self.value).map_or_else(|_| self.value.type_name().into(), |it| to_printable_line(&it));
+        let quote = if self.value.is_string() { "\"" } else { "" };
+        anyhow!("{} must be {expected}, but is {quote}{found}{quote}", self.name)
+    }
+
+    pub fn is_undefined(&self) -> bool {
+        self.value.is_undefined()
+    }
+
+    /// Whether the value is an object or array other than a `Uint8Array`.
+    pub fn is_structured(&self) -> bool {
+        self.value.as_object().is_some_and(|object| !object.is_typed_array::<u8>())
+    }
+
+    /// Accepts a string or a number.
+    pub fn text(&self) -> Result<String> {
+        match self.value.is_string() || self.value.is_number() {
+            true => display(&self.value),
+            false => Err(self.mismatch("a string")),
+        }
+    }
+
+    pub fn flag(&self) -> Result<bool> {
+        self.value.as_bool().ok_or_else(|| self.mismatch("true or false"))
+    }
+
+    /// Accepts a finite number, also in a string, and `true` and `false` as 1 and 0.
+    pub fn number(&self) -> Result<f64> {
+        let number = match self.value.is_string() || self.value.is_big_int() {
+            true => display(&self.value)?.trim().parse().ok(),
+            false => self.value.as_number().or(self.value.as_bool().map(f64::from)),
+        };
+        number.filter(|number| number.is_finite()).ok_or_else(|| self.mismatch("a number"))
+    }
+
+    pub fn whole_number(&self, max: usize) -> Result<usize> {
+        let number = self.number().ok().filter(|number| number.fract() == 0.0 && (0.0..=max as f64).contains(number));
+        number.map(|number| number as usize).ok_or_else(|| self.mismatch(&format!("a whole number from 0 to {max}")))
+    }
+
+    pub fn seconds(&self) -> Result<Duration> {
+        let seconds = Some(self.number()?).filter(|seconds| (0.001..=3600.0).contains(seconds));
+        seconds.map(Duration::from_secs_f64).ok_or_else(|| self.mismatch("from 0.001 to 3600"))
+    }
+
+    /// Accepts a string as UTF-8, a `Uint8Array`, or an array of numbers.
+    pub fn bytes(&self) -> Result<Vec<u8>> {
+        if self.value.is_string() {
+            return Ok(self.text()?.into_bytes());
+        }
+        let list = self.value.as_object().filter(|object| object.is_array() || object.is_typed_array::<u8>());
+        let list = list.ok_or_else(|| self.mismatch("a string, a Uint8Array or an array of bytes"))?;
+        let mut byte = Argument { value: self.value.clone(), name: format!("{}: each byte", self.name) };
+        let read = |index: u32| {
+            byte.value = list.get(index)?;
+            Ok(byte.whole_number(u8::MAX.into())? as u8)
+        };
+        (0..list.get::<_, u32>("length")?).map(read).collect()
+    }
+
+    pub fn json(&self) -> Result<String> {
+        to_json(&self.value)
+    }
+
+    /// Returns the fields of an object. An omitted argument has none.
+    pub fn fields(&self) -> Result<Vec<(String, Argument<'js>)>> {
+        if self.is_undefined() {
+            return Ok(Vec::new());
+        }
+        let object = self.value.as_object().filter(|object| !object.is_array());
+        let fields = object.ok_or_else(|| self.mismatch("an object"))?.props::<String, Value<'js>>().map(|field| {
+            let (key, value) = field?;
+            let name = format!("{}.{key}", self.name);
+            Ok((key, Argument { value, name }))
+        });
+        fields.collect()
+    }
+
+    /// Rejects a field that the function does not have, which is probably misspelled.
+    pub fn reject_as_unknown(&self, known: &str) -> Result<()> {
+        bail!("{} is unknown: use {known}", self.name)
+    }
+}

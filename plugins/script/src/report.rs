@@ -1,0 +1,132 @@
+//! The functions with which a script reports its status and metrics.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use findings::Findings;
+use lictor_plugin::{Outcome, Result, Status, Thresholds, ensure};
+use rquickjs::Object;
+
+use crate::call::{Argument, Call, define};
+
+/// The maximum length of the name of a metric or label.
+const NAME_BYTES_MAX: usize = 64;
+
+pub type SharedReport = Rc<RefCell<Report>>;
+
+/// What a script has reported so far.
+#[derive(Default)]
+pub struct Report {
+    findings: Findings,
+    counters: Vec<(String, f64)>,
+    has_status: bool,
+}
+
+impl Report {
+    pub fn add_line(&mut self, status: Status, line: String) {
+        self.findings.add(status, line);
+        self.has_status = true;
+    }
+
+    fn add_gauge(&mut self, Gauge { name, value, labels }: &Gauge) {
+        let labels: Vec<_> = labels.iter().map(|(label, value)| (label.as_str(), value.as_str())).collect();
+        self.findings.gauge(name, *value, &labels);
+    }
+
+    /// Returns the check's result. A script without a status fails, because it may have checked nothing.
+    pub fn into_outcome(self) -> Result<Outcome> {
+        ensure!(self.has_status, "the script reported no status: call measure(), passing(), warning() or critical()");
+        let add_counter = |outcome: Outcome, (name, value): &(String, f64)| outcome.counter(name, *value);
+        Ok(self.counters.iter().fold(self.findings.outcome(), add_counter))
+    }
+}
+
+/// Defines `passing`, `warning`, `critical`, `measure`, `gauge` and `counter`.
+///
+/// Converting an argument can run the script's own code, so each function borrows the report only afterwards.
+pub fn define_functions(globals: &Object<'_>, report: &SharedReport) -> Result<()> {
+    for (name, status) in [("passing", Status::Passing), ("warning", Status::Warning), ("critical", Status::Critical)] {
+        let report = report.clone();
+        define(globals, name, move |call| call.message().map(|line| report.borrow_mut().add_line(status, line)))?;
+    }
+    type MetricFunction = fn(&Call<'_>, &SharedReport) -> Result<()>;
+    for (name, function) in [("measure", measure as MetricFunction), ("gauge", gauge), ("counter", counter)] {
+        let report = report.clone();
+        define(globals, name, move |call| function(call, &report))?;
+    }
+    Ok(())
+}
+
+fn measure(call: &Call<'_>, report: &SharedReport) -> Result<()> {
+    let (gauge, thresholds) = (Gauge::read(call, 3)?, read_thresholds(&call.argument(2, "thresholds"))?);
+    let Outcome { status, output, .. } = thresholds.outcome(&gauge.title(), gauge.value);
+    let mut report = report.borrow_mut();
+    report.add_line(status, output);
+    report.add_gauge(&gauge);
+    Ok(())
+}
+
+fn gauge(call: &Call<'_>, report: &SharedReport) -> Result<()> {
+    let gauge = Gauge::read(call, 2)?;
+    report.borrow_mut().add_gauge(&gauge);
+    Ok(())
+}
+
+fn counter(call: &Call<'_>, report: &SharedReport) -> Result<()> {
+    let (name, increase) = read_name_and_value(call)?;
+    ensure!(increase >= 0.0, call.argument(1, &name).mismatch("zero or more"));
+    ensure!(call.argument(2, "labels").is_undefined(), "counter(): a counter cannot have labels");
+    report.borrow_mut().counters.push((name, increase));
+    Ok(())
+}
+
+struct Gauge {
+    name: String,
+    value: f64,
+    labels: Vec<(String, String)>,
+}
+
+impl Gauge {
+    fn read(call: &Call<'_>, labels_position: usize) -> Result<Gauge> {
+        let (name, value) = read_name_and_value(call)?;
+        let labels = call.argument(labels_position, "labels").fields()?.into_iter();
+        let labels = labels.map(|(label, value)| Ok((check_name(label)?, value.text()?))).collect::<Result<_>>()?;
+        Ok(Gauge { name, value, labels })
+    }
+
+    /// The name and the labels, as in `volts phase=1`.
+    fn title(&self) -> String {
+        let labels: String = self.labels.iter().map(|(label, value)| format!(" {label}={value}")).collect();
+        findings::to_printable_line(&format!("{}{labels}", self.name))
+    }
+}
+
+fn read_name_and_value(call: &Call<'_>) -> Result<(String, f64)> {
+    let name = check_name(call.argument(0, "the name").text()?)?;
+    let value = call.argument(1, &name).number()?;
+    Ok((name, value))
+}
+
+/// The agent checks names too, but cannot name the script's line.
+fn check_name(name: String) -> Result<String> {
+    let has_valid_characters = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'));
+    ensure!(
+        has_valid_characters && (1..=NAME_BYTES_MAX).contains(&name.len()),
+        "{name:?} cannot name a metric or label: use 1 to {NAME_BYTES_MAX} characters of a-z, 0-9 and _"
+    );
+    Ok(name)
+}
+
+fn read_thresholds(argument: &Argument<'_>) -> Result<Thresholds> {
+    let mut thresholds = Thresholds::default();
+    for (key, value) in argument.fields()? {
+        match key.as_str() {
+            "warning_above" => thresholds.warning_above = Some(value.number()?),
+            "warning_below" => thresholds.warning_below = Some(value.number()?),
+            "critical_above" => thresholds.critical_above = Some(value.number()?),
+            "critical_below" => thresholds.critical_below = Some(value.number()?),
+            _ => value.reject_as_unknown("warning_above, warning_below, critical_above or critical_below")?,
+        }
+    }
+    Ok(thresholds)
+}
