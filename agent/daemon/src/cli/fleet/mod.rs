@@ -12,6 +12,7 @@ mod rejections;
 mod show;
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use agent_cli::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation, too_many_arguments_error};
 use agent_cli::fleet::rollout;
@@ -19,6 +20,8 @@ use agent_cli::options::RequestScope;
 use agent_cli::terminal::escape_list_item as printable;
 use agent_compat::goflag::FlagSpec;
 
+use super::plugin::script_syntax;
+use crate::plugin_updates::bundled;
 use directory::{Diagnostic, Directory};
 
 /// The maximum number of sites or items that one message names.
@@ -35,6 +38,12 @@ const BASE_REVISION: FlagSpec =
 const DIFF: FlagSpec = FlagSpec::bool("diff", "Show the changed lines of small text items. The default is true.");
 
 const FORMAT: FlagSpec = FlagSpec::value("format", "string", "The output format: pretty (the default) or json.");
+
+const PLUGIN_DIRECTORY: FlagSpec = FlagSpec::value(
+    "plugin-dir",
+    "directory",
+    "Where to find the bundled plugin that checks the syntax of scripts. (default \"/usr/lib/lictor/plugins\")",
+);
 
 const DIRECTORY_COMMAND_DEFAULTS: Command = Command { arguments: "[options] DIRECTORY", ..COMMAND_DEFAULTS };
 
@@ -54,7 +63,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Checks the files of a fleet directory, and prints each error with its file and line.",
         examples: &["fleet validate ./fleet"],
         http: RequestScope::No,
-        flags: &[ALLOW_EMPTY],
+        flags: &[ALLOW_EMPTY, PLUGIN_DIRECTORY],
         run: Some(validate),
         ..DIRECTORY_COMMAND_DEFAULTS
     },
@@ -69,6 +78,7 @@ pub const COMMANDS: &[Command] = &[
             BASE_REVISION,
             FlagSpec::bool("detailed-exitcode", "Exit with 2 instead of 0 if there are changes."),
             DIFF,
+            PLUGIN_DIRECTORY,
         ],
         run: Some(apply::plan),
         ..DIRECTORY_COMMAND_DEFAULTS
@@ -86,6 +96,7 @@ pub const COMMANDS: &[Command] = &[
             BASE_REVISION,
             DIFF,
             FlagSpec::value("message", "string", "A description of the change in one line, such as a Git commit."),
+            PLUGIN_DIRECTORY,
             FlagSpec::bool("store-only", "Store the revision without starting its rollout."),
             rollout::STAGES,
             rollout::STAGE_WAIT_FLAG,
@@ -161,6 +172,7 @@ fn load(run: &mut Invocation) -> Result<Directory, Failure> {
     let path = single_positional_argument(run, "DIRECTORY")?;
     let directory = Directory::load(path.as_ref()).map_err(|errors| invalid_directory_failure(&errors))?;
     directory.warnings.iter().for_each(|warning| warn(run, warning));
+    check_script_syntax(run, &directory)?;
     if directory.revision.items().next().is_none() && !run.flags.bool("allow-empty") {
         return Err(Failure::new(format!(
             "The directory {path} assigns nothing. Check the path, or pass -allow-empty to remove every item from \
@@ -168,6 +180,23 @@ fn load(run: &mut Invocation) -> Result<Directory, Failure> {
         )));
     }
     Ok(directory)
+}
+
+/// Fails if a script has a syntax error. Only warns if this machine lacks the plugin, because only the sites need it.
+fn check_script_syntax(run: &mut Invocation, directory: &Directory) -> Result<(), Failure> {
+    if directory.scripts.is_empty() {
+        return Ok(());
+    }
+    let plugins = Path::new(run.flags.last("plugin-dir").unwrap_or(bundled::DEFAULT_DIRECTORY));
+    let texts: Vec<&str> = directory.scripts.iter().map(|script| script.text.as_str()).collect();
+    let results = script_syntax::check(plugins, &texts).unwrap_or_else(|reason| {
+        warn(run, format!("the syntax of the scripts was not checked: {reason}"));
+        Vec::new()
+    });
+    let errors = directory.scripts.iter().zip(results).filter_map(|(script, error)| Some(script.diagnostic(error?)));
+    let mut errors: Vec<Diagnostic> = errors.collect();
+    errors.sort();
+    if errors.is_empty() { Ok(()) } else { Err(invalid_directory_failure(&errors)) }
 }
 
 fn validate(run: &mut Invocation) -> Result<(), Failure> {

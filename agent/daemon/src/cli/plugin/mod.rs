@@ -13,6 +13,7 @@ pub mod push;
 mod retry;
 mod rows;
 pub mod run;
+pub mod script_syntax;
 pub mod show;
 pub mod sign;
 mod testing;

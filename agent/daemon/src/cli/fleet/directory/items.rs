@@ -14,6 +14,8 @@ use agent_endpoints::fleet::content::{self, TEMPLATE_NAME};
 use agent_wasm::Host;
 use serde::Serialize;
 
+use super::Location;
+use super::scripts::ScriptReader;
 use super::syntax::{Block, LineError, error, labeled_blocks, list_elements, unknown_field_error};
 use super::tree::Tree;
 use super::values::read_value_rule;
@@ -79,12 +81,25 @@ pub(super) struct AssignmentDraft<'a> {
     pub(super) errors: Vec<LineError>,
     pub(super) warnings: Vec<LineError>,
     pub(super) plugin_uses: Vec<(usize, String)>,
+    pub(super) script_reader: ScriptReader<'a>,
 }
 
 impl<'a> AssignmentDraft<'a> {
-    pub(super) fn new(tree: &'a Tree, contents: &'a mut Contents, expands: bool) -> Self {
+    pub(super) fn new(tree: &'a Tree, file: &'a Location, contents: &'a mut Contents, expands: bool) -> Self {
         let (items, sensitive, expanded, errors, warnings, plugin_uses) = Default::default();
-        AssignmentDraft { tree, contents, expands, items, sensitive, expanded, errors, warnings, plugin_uses }
+        let script_reader = ScriptReader::new(tree, file, expands);
+        AssignmentDraft {
+            tree,
+            contents,
+            expands,
+            items,
+            sensitive,
+            expanded,
+            errors,
+            warnings,
+            plugin_uses,
+            script_reader,
+        }
     }
 
     /// Reads one field of the assignment.
@@ -238,6 +253,7 @@ impl<'a> AssignmentDraft<'a> {
 
     fn read_definition_block(&mut self, kind: ItemKind, mut block: Block) -> Result<(), LineError> {
         block.reject_repeated_attributes()?;
+        self.script_reader.read(kind, &mut block.fields)?;
         let (nodes, is_template) = (block.take_label_selector("nodes")?, kind == ItemKind::Template);
         let (source, is_sensitive) =
             if is_template { (block.take_string("source")?, block.take_bool("sensitive")?) } else { (None, false) };

@@ -4,6 +4,7 @@
 //! after an error, so that one run reports an error for every invalid block.
 
 mod items;
+mod scripts;
 mod syntax;
 #[cfg(test)]
 mod tests;
@@ -23,6 +24,7 @@ use agent_core::fleet::desired::{Assignment, ExpandedItem, Item, ItemKind, Revis
 
 use super::format_site_list;
 use items::{AssignmentDraft, Contents};
+use scripts::Script;
 use syntax::{Block, LineError, error, labeled_blocks, unknown_field_error};
 use tree::Tree;
 
@@ -72,6 +74,8 @@ pub struct Directory {
     pub revision: Revision,
     /// The warnings, sorted by file and line.
     pub warnings: Vec<Diagnostic>,
+    /// The scripts of the checks. Their syntax has not been checked.
+    pub scripts: BTreeSet<Script>,
     root: Location,
     /// The source location of each assignment, in the order of the assignments.
     origins: Vec<AssignmentLocations>,
@@ -89,7 +93,7 @@ impl Directory {
         let files = tree.list("", Some(CONTENT_DIRECTORY)).map_err(|message| vec![root.diagnostic(message)])?;
         let mut reader = Reader::default();
         files.iter().for_each(|file| reader.read_file(&tree, file));
-        let Reader { blocks, mut errors, mut warnings, plugin_uses, contents } = reader;
+        let Reader { blocks, mut errors, mut warnings, plugin_uses, scripts, contents } = reader;
         let (assignments, origins) = blocks.into_values().unzip();
         let mut revision = Revision { assignments, ..Revision::default() };
         revision.load_patterns(|blob| contents.get(blob).map(<[u8]>::to_vec));
@@ -101,7 +105,7 @@ impl Directory {
             ))
         }));
         warnings.sort();
-        let directory = Directory { revision, warnings, root, origins, contents };
+        let directory = Directory { revision, warnings, scripts, root, origins, contents };
         errors.extend(directory.check(&Sites::new()));
         errors.sort();
         if errors.is_empty() { Ok(directory) } else { Err(errors) }
@@ -162,6 +166,7 @@ struct Reader {
     warnings: Vec<Diagnostic>,
     /// The plugins that checks and templates name.
     plugin_uses: Vec<(Location, String)>,
+    scripts: BTreeSet<Script>,
     contents: Contents,
 }
 
@@ -197,12 +202,14 @@ impl Reader {
     fn read_block(&mut self, tree: &Tree, location: &Location, is_site: bool, name: String, mut block: Block) {
         let heading = self.record_if_error(location, parse_assignment_header(is_site, name, &mut block));
         let expands = self.record_if_error(location, block.take_bool("expand")).unwrap_or_default();
-        let mut draft = AssignmentDraft::new(tree, &mut self.contents, expands);
+        let mut draft = AssignmentDraft::new(tree, location, &mut self.contents, expands);
         block.fields.into_iter().for_each(|(name, node)| draft.read(&name, node));
-        let AssignmentDraft { items, mut sensitive, expanded, errors, warnings, plugin_uses, .. } = draft;
+        let AssignmentDraft { items, mut sensitive, expanded, errors, warnings, plugin_uses, script_reader, .. } =
+            draft;
         let diagnose = |LineError { line, message }| location.at(line).diagnostic(message);
         self.errors.extend(errors.into_iter().map(diagnose));
-        self.warnings.extend(warnings.into_iter().map(diagnose));
+        self.warnings.extend(warnings.into_iter().chain(script_reader.warnings).map(diagnose));
+        self.scripts.extend(script_reader.scripts);
         self.plugin_uses.extend(plugin_uses.into_iter().map(|(line, name)| (location.at(line), name)));
         let Some(heading) = heading else { return };
         let tiers = if is_site { &[Tier::Site][..] } else { &[Tier::Ordinary, Tier::Override] };

@@ -216,3 +216,55 @@ fn equivalent_fleet_directories_produce_the_same_revision() {
         assert_eq!(load(&temp_dir_with_files(&[file])).revision, expected, "{}", file.0);
     }
 }
+
+fn site_definition(directory: &Directory, kind: ItemKind, name: &str) -> Value {
+    let content = site_item_content(directory, "shop", kind, name);
+    serde_json::from_slice::<agent_core::fleet::desired::Definition>(&content).unwrap().body
+}
+
+#[test]
+fn a_script_file_becomes_the_source_in_the_config_of_its_check() {
+    let fleet = br#"assignment "all" {
+        check { name = "a" plugin = "script" interval = "1s" source = "a.js" config = { limit = 5 } }
+        service { name = "b" checks = [{ plugin = "script" interval = "1s" source = "a.js" }] }
+    }"#;
+    let directory = load(&temp_dir_with_files(&[("fleet.hcl", fleet), ("a.js", b"\xef\xbb\xbfpassing()\r\n")]));
+    let check = site_definition(&directory, ItemKind::Check, "a");
+    assert_eq!(check["config"], json!({"limit": 5, "source": "passing()\n"}));
+    let service = site_definition(&directory, ItemKind::Service, "b");
+    assert_eq!(service["checks"][0]["config"], json!({"source": "passing()\n"}));
+    assert_eq!(directory.scripts.len(), 1);
+}
+
+#[test]
+fn placeholders_are_replaced_in_the_config_of_a_script_but_not_in_its_text() {
+    let script = "passing(`${site} $${price} $$${a}{ ${secret:b}`)";
+    let fleet = br#"assignment "all" {
+        expand = true
+        check { name = "a" plugin = "script" interval = "1s" source = "a.js" config = { name = "${site}" } }
+    }"#;
+    let root = temp_dir_with_files(&[("fleet.hcl", fleet), ("a.js", script.as_bytes())]);
+    let directory = load(&root);
+    let stored = directory.content(&directory.revision.items().next().unwrap().content).unwrap();
+    let pattern = agent_core::fleet::desired::placeholder::Pattern::parse(ItemKind::Check, stored).unwrap();
+    let expanded = pattern.expand(SiteValues { name: "shop", labels: &Labels::new() }).unwrap();
+    let definition: agent_core::fleet::desired::Definition = serde_json::from_slice(&expanded).unwrap();
+    assert_eq!(definition.body["config"], json!({"name": "shop", "source": script}));
+    let warnings = format_diagnostics(&root, &directory.warnings);
+    assert!(warnings.iter().any(|warning| warning.starts_with("fleet.hcl:3: placeholders are not")), "{warnings:?}");
+}
+
+#[test]
+fn a_check_with_an_unusable_script_file_is_rejected() {
+    for (fields, expected) in [
+        (r#"plugin = "script" source = "../a.js""#, "must be relative"),
+        (r#"plugin = "script" source = "empty.js""#, "empty.js is empty"),
+        (r#"plugin = "script" source = "a.js" config = { file = "/b.js" }"#, "mutually exclusive"),
+        (r#"tcp = "a:1" source = "a.js""#, "add plugin"),
+    ] {
+        let fleet = format!("assignment \"all\" {{\n check {{ name = \"a\" interval = \"1s\" {fields} }} }}");
+        let files = [("fleet.hcl", fleet.as_bytes()), ("a.js", b"passing()"), ("empty.js", b"\n")];
+        let errors = load_errors(&temp_dir_with_files(&files));
+        assert!(matches!(&errors[..], [it] if it.starts_with("fleet.hcl:2: ") && it.contains(expected)), "{errors:?}");
+    }
+}

@@ -1,0 +1,59 @@
+//! Checks the syntax of scripts with the bundled `script` plugin.
+//!
+//! The plugin has the parser that will run the scripts, and keeps a script from a pull request inside the sandbox.
+
+use std::path::Path;
+use std::time::Duration;
+
+use agent_wasm::{Grants, Limits, PLATFORM, Plugin, Status};
+use serde_json::json;
+
+use crate::plugin_updates::bundled;
+
+/// The name of the plugin that runs scripts.
+pub const PLUGIN_NAME: &str = "script";
+
+/// The time to parse one script. It is enough for the largest script, also as portable code.
+const TIME_MAX: Duration = Duration::from_secs(30);
+
+/// Why a script cannot be compiled.
+#[derive(Debug)]
+pub struct SyntaxError {
+    /// The line of the script, if the error has one.
+    pub line: Option<usize>,
+    /// The description of the error.
+    pub message: String,
+}
+
+/// Returns the syntax error of each script, or `None` for a valid script. `directory` contains the bundled plugins.
+///
+/// # Errors
+/// The plugin is not installed, or cannot be loaded.
+pub fn check(directory: &Path, scripts: &[&str]) -> Result<Vec<Option<SyntaxError>>, String> {
+    let offer = bundled::find(directory, PLUGIN_NAME, &PLATFORM).map_err(|error| error.to_string())?;
+    let mut offer = offer.ok_or_else(|| {
+        format!("the plugin {PLUGIN_NAME:?} is not in {}: install it there, or pass -plugin-dir", directory.display())
+    })?;
+    super::block_on(async {
+        let (plugin, mut errors) = (super::load(offer.files.swap_remove(0).into()).await?, Vec::new());
+        for script in scripts {
+            errors.push(check_script(&plugin, script).await);
+        }
+        Ok(errors)
+    })
+}
+
+async fn check_script(plugin: &Plugin, script: &str) -> Option<SyntaxError> {
+    let limits = Limits { cpu: TIME_MAX, wall: TIME_MAX, ..Limits::default() };
+    let config = json!({"source": script, "syntax_only": true}).to_string();
+    let output = match plugin.check(&Grants::default(), &limits, "validate", &config).await.result {
+        Ok(outcome) if outcome.status == Status::Passing => return None,
+        Ok(outcome) => outcome.output,
+        Err(failure) => failure.to_string(),
+    };
+    let located = output.strip_prefix("line ").and_then(|rest| rest.split_once(": "));
+    Some(match located.and_then(|(line, message)| Some((line.parse().ok()?, message))) {
+        Some((line, message)) => SyntaxError { line: Some(line), message: message.to_owned() },
+        None => SyntaxError { line: None, message: output },
+    })
+}
