@@ -50,6 +50,7 @@ pages! {
     plugin_releases: "docs/plugin-releases.md", "";
     plugin_tests: "docs/plugin-tests.md", "";
     plugins: "docs/plugins.md", "";
+    scripts: "docs/scripts.md", "bundled_plugins";
     services: "docs/services.md", "";
     fleet: "docs/fleet.md", "";
     site_reports: "docs/site-reports.md", "";

@@ -22,6 +22,13 @@ prebuilt_checkout() {
   }
 }
 
+# Lets `plugin run` and the `fleet` commands find the plugins of the checkout, as if a package had installed them.
+bundled_plugins() {
+  plugin_directory=$PWD/target/plugins/wasm32-wasip2/release
+  # shellcheck disable=SC2317,SC2329 # The page calls it.
+  lictor() { command lictor "$1" "$2" -plugin-dir="$plugin_directory" "${@:3}"; }
+}
+
 agent_with_acls() {
   lictor agent -dev -hcl='acl { enabled = true, default_policy = "deny" }' >fixture.log &
   until curl -s localhost:8500/v1/status/leader | grep -q 8300; do sleep 0.1; done
