@@ -14,7 +14,7 @@ use crate::{host, http, report, sockets};
 const MODULE_NAME: &str = "check.js";
 
 /// The stack that a script may use, which is enough for about 900 nested calls. Deeper recursion throws an error with a
-/// line number before the sandbox's own stack is full.
+/// line number before the plugin's own stack, which `build.rs` sets, is full.
 const STACK_BYTES_MAX: usize = 256 << 10;
 
 /// The rejected promises that have no handler so far, each with its reason.
