@@ -2,6 +2,7 @@
 
 mod acl;
 mod agent_templates;
+mod anti_entropy;
 mod api_reference;
 mod audit;
 mod authorization;

@@ -38,10 +38,11 @@ impl CatalogViaServers {
         let servers = &self.0;
         // Registrations are idempotent: they describe a state, not a change.
         let patience = RetryPolicy { until: Instant::now() + servers.hold_time, repeatable: true, limit };
-        let head = head_with_token(token, head);
-        let answer = servers
-            .call_rate_limited(patience, |to| servers.pool.call_unary(to, Lane::Requests, &head, payload.clone()));
-        let answer = answer.await?;
+        let send = |to| {
+            let (head, payload) = (head_with_token(servers.token_for_server(to, token), head.clone()), payload.clone());
+            async move { servers.pool.call_unary(to, Lane::Requests, &head, payload).await }
+        };
+        let answer = servers.call_rate_limited(patience, send).await?;
         postcard::from_bytes(&answer).map_err(|error| ForwardError::Unknown(error.to_string()))
     }
 }
@@ -52,10 +53,11 @@ fn head_with_token(token: &str, head: CatalogRequestHead) -> RequestHead<'_> {
 
 impl CatalogViaServers {
     /// Sends a blocking query to one server, and waits for as long as that server is alive.
-    async fn send_blocking_query<T: DeserializeOwned>(&self, head: &RequestHead<'_>) -> Option<T> {
+    async fn send_blocking_query<T: DeserializeOwned>(&self, token: &str, head: CatalogRequestHead) -> Option<T> {
         let servers = &self.0;
         let address = servers.list().order().next()?;
-        let call = servers.pool.call_unary(address, Lane::Requests, head, Bytes::new());
+        let head = head_with_token(servers.token_for_server(address, token), head);
+        let call = servers.pool.call_unary(address, Lane::Requests, &head, Bytes::new());
         let answer = servers.call_server(address, None, call).await.ok()?;
         postcard::from_bytes(&answer).ok()
     }
@@ -64,11 +66,10 @@ impl CatalogViaServers {
 impl Catalog for CatalogViaServers {
     fn write<'a>(&'a self, command: Command, token: &'a str) -> BoxFuture<'a, SyncResult> {
         Box::pin(async move {
-            let token = self.0.token_if_servers_support_it(|_| token.to_owned());
             let payload = postcard::to_allocvec(&command).expect("commands are serializable");
             sync_result_from_reply(
                 match self
-                    .send_catalog_request(&token, CatalogRequestHead::Write, payload.into(), Some(CATALOG_CALL_TIMEOUT))
+                    .send_catalog_request(token, CatalogRequestHead::Write, payload.into(), Some(CATALOG_CALL_TIMEOUT))
                     .await
                 {
                     Ok(answer) => answer,
@@ -85,11 +86,10 @@ impl Catalog for CatalogViaServers {
 
     fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, CatalogNodeRecords), ReadError>> {
         Box::pin(async move {
-            let token = self.0.token_if_servers_support_it(|access| access.token(TokenUse::Agent));
+            let token = self.0.access.token(TokenUse::Agent);
             let head = |past| CatalogRequestHead::Read { node: name.to_owned(), past };
             if past > 0
-                && let Some(Ok(answer)) =
-                    self.send_blocking_query::<Result<_, ReadError>>(&head_with_token(&token, head(past))).await
+                && let Some(Ok(answer)) = self.send_blocking_query::<Result<_, ReadError>>(&token, head(past)).await
             {
                 return Ok(answer);
             }

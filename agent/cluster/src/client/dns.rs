@@ -31,10 +31,11 @@ impl Servers {
     ) -> Option<DnsAnswer> {
         // Do not hold the query for retries, because DNS resolvers retry on their own.
         let patience = RetryPolicy { until: Instant::now(), repeatable: true, limit: Some(DNS_SERVER_TIMEOUT) };
-        let token = self.token_if_servers_support_it(|access| access.token(TokenUse::Dns));
-        let answered = self.call_rate_limited(patience, |to| self.pool.forward_dns(to, question.clone(), &token)).await;
+        let token = self.dns_token();
+        let forward = |to| self.pool.forward_dns(to, question.clone(), self.token_for_server(to, &token));
+        let answered = self.call_rate_limited(patience, forward).await;
         match self.access.settings.may_serve_cached_responses() {
-            true => self.dns_cache.cache_or_fall_back(cache_key, &self.dns_token(), answered, newer),
+            true => self.dns_cache.cache_or_fall_back(cache_key, &token, answered, newer),
             false => answered.ok(),
         }
     }

@@ -20,7 +20,7 @@ mod tests;
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -28,7 +28,6 @@ use agent_core::backoff::Backoff;
 use agent_core::client::retry::is_retryable_request;
 use agent_core::client::server_list::{Input, Output, ServerList};
 use agent_core::leader::reconcile::Presence;
-use agent_core::level;
 use agent_gossip::Status;
 use agent_runtime::env::Env;
 use agent_runtime::telemetry::{Counter, Metrics};
@@ -70,8 +69,6 @@ pub struct Servers {
     dns_cache: StaleDnsAnswers,
     /// The agent's own tokens.
     access: Arc<AccessControl>,
-    /// Whether all servers understand RPC messages that include a token.
-    take_tokens: AtomicBool,
     rates: OnceLock<Arc<RateLimiter>>,
 }
 
@@ -145,7 +142,6 @@ impl Servers {
         let dns_cache = StaleDnsAnswers::new(env.clone(), seen_bytes_max / 5);
         let members = AtomicUsize::new(1);
         let happened = ServerEvents::default();
-        let take_tokens = AtomicBool::new(false);
         Arc::new(Servers {
             env,
             pool,
@@ -157,7 +153,6 @@ impl Servers {
             seen,
             dns_cache,
             access,
-            take_tokens,
             rates: OnceLock::new(),
         })
     }
@@ -199,9 +194,10 @@ impl Servers {
         self.dns_cache.clear();
     }
 
-    /// Returns the token for an RPC message, or an empty string until all servers support tokens.
-    fn token_if_servers_support_it(&self, token: impl FnOnce(&AccessControl) -> String) -> String {
-        if self.take_tokens.load(Ordering::Relaxed) { token(&self.access) } else { String::new() }
+    /// Returns `token`, or an empty string if the server at `address` is too old to decode it. Call this method for each
+    /// attempt, because a request can be held until the first server is known.
+    fn token_for_server<'a>(&self, address: SocketAddr, token: &'a str) -> &'a str {
+        if self.list().predates_tokens(address) { "" } else { token }
     }
 
     fn list(&self) -> MutexGuard<'_, ServerList> {
@@ -342,9 +338,6 @@ pub async fn run(servers: Arc<Servers>, pool: GossipHandle, datacenter: String, 
         servers.members.store(roster.members.len(), Ordering::Relaxed);
         let candidates = roster::servers_in_datacenter(&roster, &datacenter);
         let known = std::mem::replace(&mut clusters, candidates.iter().filter_map(|server| server.cluster).collect());
-        let heard = || candidates.iter().filter(|found| found.server.presence == Presence::Alive);
-        let all_have = |level| heard().next().is_some() && heard().all(|found| found.level >= level);
-        servers.take_tokens.store(all_have(level::ACLS), Ordering::Relaxed);
         servers.step(Input::Servers(candidates));
         if !known.is_empty() && !clusters.is_subset(&known) {
             // The servers started a new cluster at their old addresses, so the indexes of blocking queries are no

@@ -143,3 +143,13 @@ async fn server_errors_are_not_cached() {
     servers.seen.cache_response("a", &Response::text(StatusCode::INTERNAL_SERVER_ERROR, "No cluster leader"));
     assert!(servers.seen.cached_response("a").is_none());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_token_is_withheld_only_from_a_server_that_is_too_old_for_it() {
+    let servers = no_servers();
+    let current = |place, presence| Candidate { level: agent_core::level::ACLS, ..server_candidate(place, presence) };
+    let old = server_candidate(1, Presence::Alive);
+    servers.step(Input::Servers(vec![old, current(2, Presence::Alive), current(3, Presence::Failed)]));
+    let tokens = [1, 2, 3, 4].map(|place| servers.token_for_server(server_address(place), "secret"));
+    assert_eq!(tokens, ["", "secret", "secret", "secret"]);
+}

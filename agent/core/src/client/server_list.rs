@@ -9,6 +9,7 @@ use std::time::Duration;
 use crate::Instant;
 use crate::leader::autopilot::Candidate;
 use crate::leader::reconcile::Presence;
+use crate::level::{self, Level};
 use crate::split_mix::mix_bits;
 
 /// How long an unresponsive server stays at the end of the list. This is also how often clients rebalance onto
@@ -52,6 +53,8 @@ struct Entry {
     /// Whether the server belongs to the same cluster as most servers, and so can handle requests.
     is_member: bool,
     has_failed: bool,
+    /// The highest feature level that the server supports.
+    level: Level,
     /// The server's sort key in this client's order.
     place: u64,
 }
@@ -59,7 +62,7 @@ struct Entry {
 impl Entry {
     /// The sort key: alive servers first, then cluster members, then servers that have not failed.
     fn rank(&self) -> (bool, bool, bool, u64, SocketAddr) {
-        let Entry { address, is_alive, is_member, has_failed, place } = self;
+        let Entry { address, is_alive, is_member, has_failed, level: _, place } = self;
         (!is_alive, !is_member, *has_failed, *place, *address)
     }
 }
@@ -104,6 +107,11 @@ impl ServerList {
         self.order.iter().any(|entry| entry.address == address && entry.is_alive)
     }
 
+    /// Whether this server is known to be too old to decode a request that carries a token.
+    pub fn predates_tokens(&self, address: SocketAddr) -> bool {
+        self.order.iter().any(|entry| entry.address == address && entry.level < level::ACLS)
+    }
+
     /// Returns the number of servers that gossip reports as alive.
     pub fn alive_count(&self) -> usize {
         self.order.iter().filter(|entry| entry.is_alive).count()
@@ -121,6 +129,7 @@ impl ServerList {
                     is_alive: candidate.server.presence == Presence::Alive,
                     is_member: candidate.cluster.is_some() && candidate.cluster == cluster,
                     has_failed: old.iter().any(|entry| entry.address == address && entry.has_failed),
+                    level: candidate.level,
                     place: rendezvous_hash(self.seed, &candidate.server.id),
                 }
             })

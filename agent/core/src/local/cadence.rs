@@ -117,6 +117,10 @@ impl SyncSchedule {
             self.recheck.reset();
             self.is_different = false;
         }
+        if self.is_hopeful {
+            // The servers or the agent's token changed during the read, so its result may be outdated.
+            self.schedule_recheck(now, random);
+        }
         self.full_at =
             now + self.interval + random_fraction(self.interval * jitter_multiplier(self.cluster_size), random);
     }
@@ -166,11 +170,14 @@ impl SyncSchedule {
     /// lack this node's records.
     pub(super) fn on_catalog_drift(&mut self, now: Instant, random: u64) {
         self.is_different = true;
-        if matches!(self.phase, Phase::Writing { .. }) {
-            // No comparison is scheduled, because the write in flight will change the catalog again. Record the
-            // external change: if the write is rejected, this change may already have removed the cause.
-            self.is_hopeful = true;
-        } else if self.recheck_at.is_none() {
+        // If the write in flight is rejected, this change may already have removed the cause.
+        self.is_hopeful |= matches!(self.phase, Phase::Writing { .. });
+        // Do not rely on that write to cause another notification, because it may leave the catalog unchanged.
+        self.schedule_recheck(now, random);
+    }
+
+    fn schedule_recheck(&mut self, now: Instant, random: u64) {
+        if self.recheck_at.is_none() {
             self.recheck_at = Some(now + self.next_recheck_delay(random));
         }
     }

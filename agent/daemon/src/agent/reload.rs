@@ -56,7 +56,12 @@ impl Agent {
         self.check_certificates(&agent_tls, &https_tls)
             .await
             .map_err(|error| ReloadError::Certificates(error.to_string()))?;
+        let has_new_tokens = tokens != old.tokens;
         self.api.access.reload(tokens);
+        if has_new_tokens {
+            // Catalog reads and writes that ACLs blocked may now succeed.
+            self.local().send(Input::ServersChanged).await?;
+        }
         let mut definitions = definitions;
         assign_registration_token(&self.api.access, &mut definitions);
         // Declare the plugins first, because checks may use new ones.

@@ -235,6 +235,31 @@ fn a_catalog_change_during_a_read_triggers_another_sync() {
 }
 
 #[test]
+fn a_difference_that_is_reported_during_a_write_is_repaired() {
+    let mut world = World::new();
+    world.add_service("web", vec![]);
+    let outputs = world.local.step(world.now, add_service_input("db", &[], vec![]));
+    let Some(Output::Sync { id, commands, .. }) = outputs.last().cloned() else { panic!("no write: {outputs:?}") };
+    let results = commands.into_iter().map(|command| world.write(command)).collect();
+    world.change_externally(Command::Deregister { node: "n1".into(), service_id: Some("web".into()), check_id: None });
+    world.step(Input::SyncDone { id, results });
+    world.advance_time(3 * SECOND);
+    assert_eq!(world.catalog_services(), ["db", "web"]);
+}
+
+#[test]
+fn a_comparison_is_repeated_if_the_servers_or_the_token_changed_during_its_read() {
+    let mut before_restart = World::new();
+    before_restart.add_service("web", vec![]);
+    let mut world = World { catalog: before_restart.catalog, ..World::new() };
+    assert_eq!(world.local.step(world.now, Input::Tick), [Output::ReadRemote]);
+    world.step(Input::ServersChanged);
+    world.step(Input::RemoteView(Ok(Box::default())));
+    world.advance_time(3 * SECOND);
+    assert!(world.catalog_services().is_empty());
+}
+
+#[test]
 fn a_rejected_write_is_retried_if_the_catalog_changed_meanwhile() {
     let mut world = World::new();
     let outputs = world.local.step(world.now, add_service_input("web", &[], vec![]));

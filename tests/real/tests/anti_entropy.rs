@@ -1,0 +1,61 @@
+//! The catalog follows a client agent's files and tokens.
+
+use std::time::Duration;
+
+use real::address::unique_address;
+use real::agent::{Agent, Binary, write_config_file};
+use real::pool::poll_until;
+use serde_json::json;
+
+use crate::authorization::api::{Api, ROOT_TOKEN, default_deny_flag, start_default_deny_server};
+
+/// The time limit for a sync. It is shorter than the interval of the periodic full sync.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
+
+fn web_service_flag() -> String {
+    format!(r#"-hcl=service {{ name = "web" token = "{ROOT_TOKEN}" }}"#)
+}
+
+fn wait_for_web_instances(root: &Api, count: usize) {
+    poll_until(SYNC_TIMEOUT, "synced catalog", || (root.list("catalog/service/web").len() == count).then_some(()));
+}
+
+fn agent_token_setting(root: &Api) -> String {
+    let token = root.create_token(&json!({"NodeIdentities": [{"NodeName": "c1", "Datacenter": "dc1"}]}));
+    format!(r#"tokens {{ agent = "{}" }}"#, token.secret)
+}
+
+#[test]
+fn a_service_whose_file_was_removed_during_a_restart_leaves_the_catalog() {
+    let (directory, address) = (tempfile::tempdir().unwrap(), unique_address());
+    let (_server, root) = start_default_deny_server(Binary::Lictor, &[]);
+    let acl = default_deny_flag(&agent_token_setting(&root));
+    let client = Agent::start_member(directory.path(), "c1", address, &[root.address], &[&acl, &web_service_flag()]);
+    wait_for_web_instances(&root, 1);
+    client.kill();
+
+    let mut client = Agent::start_member(directory.path(), "c1", address, &[root.address], &[&acl]);
+
+    wait_for_web_instances(&root, 0);
+    client.wait_for_line("Deregistered service");
+    let rewrote_node = client.output_lines().iter().any(|line| line.contains("Synced node info"));
+    assert!(!rewrote_node, "the first comparison did not see the node, so it was made without the token");
+}
+
+#[test]
+fn an_agent_token_from_a_reload_is_used_at_once() {
+    let directory = tempfile::tempdir().unwrap();
+    let (_server, root) = start_default_deny_server(Binary::Lictor, &[]);
+    let file = format!("-config-file={}", write_config_file(directory.path(), "token.hcl", "acl {}"));
+    let flags = [&default_deny_flag("")[..], &file];
+    let mut client = Agent::start_member(directory.path(), "c1", unique_address(), &[root.address], &flags);
+    client.wait_for_line("Node info update blocked by ACLs");
+    poll_until(SYNC_TIMEOUT, "registered node", || (root.list("health/node/c1").len() == 1).then_some(()));
+    let stray = json!({"Node": "c1", "SkipNodeUpdate": true, "Service": {"Service": "web"}});
+    root.call_ok(&format!("PUT catalog/register {stray}"));
+
+    write_config_file(directory.path(), "token.hcl", &format!("acl {{ {} }}", agent_token_setting(&root)));
+    root.for_agent(&client).call_ok("PUT agent/reload");
+
+    wait_for_web_instances(&root, 0);
+}
