@@ -47,8 +47,8 @@ pub const ROLLOUTS: Level = 8;
 /// agents.
 pub const GATEWAYS: Level = 9;
 
-/// The level that adds the fleet records of version 0.8, which older servers would ignore or misread. Client agents never
-/// see those records.
+/// The level that adds the fleet records and the session checks of version 0.8, which older servers would ignore or
+/// misread. Client agents need neither.
 pub const SAFE_ROLLOUTS: Level = 10;
 
 /// The gossip tag that holds an agent's level. Consul has no such tag.

@@ -72,6 +72,7 @@ mod rollout_windows;
 mod rust_client;
 mod sdk;
 mod secure_example;
+mod session_checks;
 mod shortages;
 mod site_reports;
 mod site_traffic;

@@ -14,13 +14,14 @@ pub use super::document::DocumentOp;
 pub use super::kv::{KvOp, KvWrite};
 use super::restore::RestoreRules;
 use super::tables::{
-    AutopilotConfig, CheckId, Index, NodeName, PluginVersion, RestoreChunk, ServiceId, Session, SessionId, UnixMs,
+    AutopilotConfig, Check, CheckId, Index, NodeName, PluginVersion, RestoreChunk, ServiceId, Session, SessionId,
+    UnixMs,
 };
 pub use super::txn::{CatalogVerb, TxnFailure, TxnOp, TxnResult};
 use super::{txn, write::Write};
 use crate::digest::Digest;
 use crate::history::Transition;
-use crate::level::{Level, RECOVERY, ROLLOUTS, SNAPSHOTS, TLS};
+use crate::level::{Level, RECOVERY, ROLLOUTS, SAFE_ROLLOUTS, SNAPSHOTS, TLS};
 use crate::watch::Topic;
 
 /// The version byte in front of every stored command.
@@ -114,7 +115,11 @@ pub enum Command {
 impl Command {
     /// Returns the feature level that an agent needs to understand the command. See [`crate::level`].
     pub fn level(&self) -> Level {
+        let is_session_check = |check: &Check| check.session_name().is_some();
+        let has_session_check = |op: &TxnOp| matches!(op, TxnOp::Check { check, .. } if is_session_check(check));
         match self {
+            Command::Register(register) if register.checks.iter().any(is_session_check) => SAFE_ROLLOUTS,
+            Command::Txn(ops) if ops.iter().any(has_session_check) => SAFE_ROLLOUTS,
             Command::Register(_)
             | Command::Deregister { .. }
             | Command::Kv(_)

@@ -4,6 +4,8 @@
 //! destruction, expiration, removal of the node or a check, and a critical check. That method releases or deletes the
 //! session's keys, which cannot be acquired again during the lock delay.
 
+mod checks;
+
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -118,12 +120,15 @@ impl Write<'_> {
         for id in session.node_checks.iter().chain(&session.service_checks) {
             match self.state.checks.get(&(node.clone(), id.clone())) {
                 None => return Err(Refusal::MissingCheck(id.clone())),
+                // A check that follows this session is about to pass.
+                Some(check) if self.state.check_follows_session(check, &session.name) => {}
                 Some(check) if check.status == Status::Critical => return Err(Refusal::CriticalCheck(id.clone())),
                 Some(_) => {}
             }
         }
         let session = Session { create_index: self.index, modify_index: self.index, ..session.clone() };
         self.mark_session_changed(&session.id);
+        self.pass_session_checks(&node, &session);
         self.state.node_sessions.insert((node, session.id.clone()), ());
         self.state.sessions.insert(session.id.clone(), Arc::new(session));
         Ok(())
@@ -131,7 +136,20 @@ impl Write<'_> {
 
     /// Invalidates a session and revokes its locks. Does nothing if the session does not exist.
     pub fn session_end(&mut self, id: &str) {
-        let Some(session) = self.state.sessions.remove(id) else { return };
+        // A session check that fails ends further sessions. Clients control the length of that chain, so do not recurse.
+        let mut ending = vec![id.to_owned()];
+        while let Some(id) = ending.pop() {
+            let Some(session) = self.session_remove(&id) else { continue };
+            let node = fold_case(&session.node);
+            for check in self.fail_session_checks(&node, &session) {
+                ending.extend(self.sessions_bound_to_check(&node, &check));
+            }
+        }
+    }
+
+    /// Removes a session with its locks and prepared queries, and returns the session.
+    fn session_remove(&mut self, id: &str) -> Option<Arc<Session>> {
+        let session = self.state.sessions.remove(id)?;
         self.state.node_sessions.remove(&(fold_case(&session.node), session.id.clone()));
         self.state.indexes.session_extinction = self.index;
         self.mark_session_changed(id);
@@ -145,6 +163,7 @@ impl Write<'_> {
         for query in query_ids_for_session(self.state, id) {
             self.document_delete(&(Collection::Query, query));
         }
+        Some(session)
     }
 
     /// Invalidates every session of a node. `node` must be case-folded.
@@ -157,18 +176,20 @@ impl Write<'_> {
 
     /// Invalidates the sessions bound to a removed or critical check. `node` must be case-folded.
     pub fn end_sessions_of_check(&mut self, node: &NodeName, check: &CheckId) {
-        let tied: Vec<SessionId> = self
-            .state
+        for id in self.sessions_bound_to_check(node, check) {
+            self.session_end(&id);
+        }
+    }
+
+    fn sessions_bound_to_check(&self, node: &NodeName, check: &CheckId) -> Vec<SessionId> {
+        self.state
             .sessions_of(node)
             .filter(|id| {
                 let session = &self.state.sessions[*id];
                 session.node_checks.contains(check) || session.service_checks.contains(check)
             })
             .cloned()
-            .collect();
-        for id in tied {
-            self.session_end(&id);
-        }
+            .collect()
     }
 
     fn keys_locked_by_session(&self, session: &SessionId) -> Vec<String> {

@@ -3,11 +3,14 @@
 //! Decoding and validation errors match Consul's. The state machine performs the checks that depend on the state. These
 //! bodies are stricter than agent definitions: they have the same shape as catalog responses.
 
+mod check_support;
+
 use agent_api::definition::{
     DecodeError, Fields, Proxy, Source, decode_listeners, decode_meta, milliseconds, tagged_addresses, validate_proxy,
 };
 use agent_compat::go::uuid_error;
 use agent_core::state::Command;
+use agent_core::state::catalog::SESSION_CHECK_TYPE;
 use agent_core::state::command::Register;
 use agent_core::state::tables::{Check, CheckDefinition, Node, Service, Status, Weights};
 use serde_json::Value;
@@ -241,17 +244,24 @@ fn decode_weights(fields: &Fields<'_>) -> Result<Weights, DecodeError> {
 struct RawCheck {
     check: Check,
     status: String,
+    /// The part of the check that lictor does not understand, if any.
+    unsupported: Option<String>,
 }
 
 impl RawCheck {
     fn read(value: &Value) -> Result<RawCheck, DecodeError> {
         let fields = Fields::open(value, CHECK_FIELDS, Source::Http, "structs.HealthCheck")?.of("HealthCheck");
-        let definition = fields.get("Definition").map(decode_check_definition).transpose()?.unwrap_or_default();
+        let written_definition = fields.get("Definition").unwrap_or(&Value::Null);
+        let (mut definition, session_name) = decode_check_definition(written_definition)?;
         let name = fields.string("Name")?;
         let id = fields.string("CheckID")?;
         let mut kind = fields.string("Type")?;
         if kind.is_empty() {
             kind.push_str(infer_check_type(&definition));
+        }
+        let unsupported = check_support::unsupported_part(&kind, &session_name, written_definition);
+        if kind == SESSION_CHECK_TYPE {
+            definition.body = session_name;
         }
         let check = Check {
             node: fields.string("Node")?,
@@ -268,7 +278,7 @@ impl RawCheck {
             create_index: 0,
             modify_index: 0,
         };
-        Ok(RawCheck { check, status: fields.string("Status")? })
+        Ok(RawCheck { check, status: fields.string("Status")?, unsupported })
     }
 
     fn into_record(self, node: &str) -> Result<Check, BodyError> {
@@ -289,7 +299,16 @@ impl RawCheck {
                 BodyError::Malformed(format!("Invalid status {:?} of check {:?}: {allowed}", self.status, check.id))
             })?;
         }
+        reject_healthy_unsupported_check(&check, self.unsupported).map_err(BodyError::Malformed)?;
         Ok(check)
+    }
+}
+
+/// Rejects a check that is not critical although a part of it is not understood, because it might stay healthy forever.
+fn reject_healthy_unsupported_check(check: &Check, unsupported: Option<String>) -> Result<(), String> {
+    match unsupported.filter(|_| check.status != Status::Critical) {
+        Some(reason) => Err(format!("Check {:?} cannot be {}: {reason}", check.id, check.status.as_str())),
+        None => Ok(()),
     }
 }
 
@@ -314,7 +333,7 @@ pub(crate) fn decode_txn_service(value: &Value) -> Result<Service, DecodeError> 
 pub(crate) fn decode_txn_check(value: &Value) -> Result<Check, DecodeError> {
     let empty = Value::Object(serde_json::Map::new());
     let value = if value.is_null() { &empty } else { value };
-    let RawCheck { check, status } = RawCheck::read(value)?;
+    let RawCheck { check, status, unsupported } = RawCheck::read(value)?;
     let status = match status.as_str() {
         "" => Status::Critical,
         text => Status::parse(text).ok_or_else(|| {
@@ -322,15 +341,18 @@ pub(crate) fn decode_txn_check(value: &Value) -> Result<Check, DecodeError> {
         })?,
     };
     let modify_index = Fields::open_any(value, Source::Http, "structs.HealthCheck")?.index("ModifyIndex")?;
-    // Checks in transactions have no type, whether explicit or inferred from the definition.
-    Ok(Check { status, kind: String::new(), modify_index, ..check })
+    // Checks in transactions have no type, whether explicit or inferred from the definition. A session check keeps its
+    // type, because it would otherwise stop following its session.
+    let kind = if check.session_name().is_some() { SESSION_CHECK_TYPE } else { "" };
+    let check = Check { status, kind: kind.to_owned(), modify_index, ..check };
+    reject_healthy_unsupported_check(&check, unsupported).map_err(DecodeError::Shape)?;
+    Ok(check)
 }
 
-/// Decodes the definition that an external monitor uses to run the check. As in Consul, unknown fields are ignored in
-/// the definition but rejected in the enclosing check.
-fn decode_check_definition(value: &Value) -> Result<CheckDefinition, DecodeError> {
+/// Decodes the definition that an external monitor uses to run the check, and its `SessionName`. Skips unknown fields.
+fn decode_check_definition(value: &Value) -> Result<(CheckDefinition, String), DecodeError> {
     let fields = Fields::open_any(value, Source::Http, "structs.HealthCheckDefinition")?.of("HealthCheckDefinition");
-    Ok(CheckDefinition {
+    let definition = CheckDefinition {
         http: fields.string("HTTP")?,
         tls_server_name: fields.string("TLSServerName")?,
         tls_skip_verify: fields.flag("TLSSkipVerify")?.unwrap_or(false),
@@ -341,7 +363,8 @@ fn decode_check_definition(value: &Value) -> Result<CheckDefinition, DecodeError
         interval_ms: milliseconds(fields.duration("Interval")?),
         timeout_ms: milliseconds(fields.duration("Timeout")?),
         deregister_critical_service_after_ms: milliseconds(fields.duration("DeregisterCriticalServiceAfter")?),
-    })
+    };
+    Ok((definition, fields.string("SessionName")?))
 }
 
 fn infer_check_type(definition: &CheckDefinition) -> &'static str {

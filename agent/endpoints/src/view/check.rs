@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use agent_compat::duration;
 use agent_core::local::LocalCheck;
-use agent_core::state::tables::{Check, CheckDefinition, Index};
+use agent_core::state::tables::{Check, Index};
 use serde::{Serialize, Serializer};
 
 use super::{is_false, non_empty_tags};
@@ -63,14 +63,14 @@ impl<'a, Tags, Definition> GenericCheckView<'a, Tags, Definition> {
 impl<'a> CheckView<'a> {
     /// Creates the view of a catalog check or a local check.
     pub fn new(check: &'a Check) -> Self {
-        GenericCheckView::of(check, check.service_tags.as_slice(), DefinitionView::new(&check.definition))
+        GenericCheckView::of(check, check.service_tags.as_slice(), DefinitionView::new(check))
     }
 }
 
 impl<'a> TxnCheckView<'a> {
     /// Creates the view of a catalog check.
     pub fn new(check: &'a Check) -> Self {
-        GenericCheckView::of(check, non_empty_tags(&check.service_tags), DefinitionView::new(&check.definition))
+        GenericCheckView::of(check, non_empty_tags(&check.service_tags), DefinitionView::new(check))
     }
 }
 
@@ -142,10 +142,13 @@ pub struct DefinitionView<'a> {
     body: &'a str,
     #[serde(rename = "TCP", skip_serializing_if = "str::is_empty")]
     tcp: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    session_name: Option<&'a str>,
 }
 
 impl<'a> DefinitionView<'a> {
-    fn new(definition: &'a CheckDefinition) -> Self {
+    fn new(check: &'a Check) -> Self {
+        let (definition, session_name) = (&check.definition, check.session_name());
         DefinitionView {
             interval: GoDuration(definition.interval_ms),
             timeout: GoDuration(definition.timeout_ms),
@@ -155,8 +158,9 @@ impl<'a> DefinitionView<'a> {
             tls_skip_verify: definition.tls_skip_verify,
             header: &definition.header,
             method: &definition.method,
-            body: &definition.body,
+            body: if session_name.is_some() { "" } else { definition.body.as_str() },
             tcp: &definition.tcp,
+            session_name,
         }
     }
 }

@@ -44,6 +44,30 @@ pub const SERF_HEALTH: &str = "serfHealth";
 /// The service ID and service name under which every server is registered.
 pub const SERVER_SERVICE: &str = "consul";
 
+/// The type of a check that follows a session.
+pub const SESSION_CHECK_TYPE: &str = "session";
+
+/// The check types for which it is known who updates the status: an agent, the servers, the client that registered the
+/// check, or one of Consul's controllers for Kubernetes and ECS.
+pub const KNOWN_CHECK_TYPES: [&str; 16] = [
+    "",
+    "alias",
+    "consul-ecs-health-check",
+    "docker",
+    "grpc",
+    "h2ping",
+    "http",
+    "kubernetes-readiness",
+    "maintenance",
+    "os_service",
+    "plugin",
+    "script",
+    SESSION_CHECK_TYPE,
+    "tcp",
+    "ttl",
+    "udp",
+];
+
 /// The ID of the node maintenance check.
 pub const NODE_MAINTENANCE_ID: &str = "_node_maintenance";
 

@@ -214,26 +214,32 @@ impl Write<'_> {
             return Err(Refusal::Other("failed inserting check: object missing primary index".to_string()));
         }
         self.copy_service_fields(&node, &mut record)?;
-        let existing = self.state.checks.find(&node, &record.id).cloned();
-        if let Some(existing) = &existing {
-            record.create_index = existing.create_index;
-            record.modify_index = existing.modify_index;
-            if **existing == record {
-                return Ok(());
-            }
-            if existing.service_id != record.service_id {
-                self.mark_check_changed(&node, existing);
-            }
-        }
-        record.modify_index = self.index;
+        self.fail_check_without_session(&node, &mut record);
         let (id, status) = (record.id.clone(), record.status);
-        self.mark_check_changed(&node, &record);
-        self.record_transition(&node, &id, existing.map(|existing| existing.status), Some(status));
-        self.state.store_check(Arc::new(record));
+        self.check_store(&node, record);
         if status == Status::Critical {
             self.end_sessions_of_check(&node, &id);
         }
         Ok(())
+    }
+
+    /// Stores a valid check, unless it is unchanged. Ends no sessions. `node` must be case-folded.
+    pub(in crate::state) fn check_store(&mut self, node: &NodeName, mut record: Check) {
+        let existing = self.state.checks.find(node, &record.id).cloned();
+        if let Some(existing) = &existing {
+            record.create_index = existing.create_index;
+            record.modify_index = existing.modify_index;
+            if **existing == record {
+                return;
+            }
+            if existing.service_id != record.service_id {
+                self.mark_check_changed(node, existing);
+            }
+        }
+        record.modify_index = self.index;
+        self.mark_check_changed(node, &record);
+        self.record_transition(node, &record.id, existing.map(|existing| existing.status), Some(record.status));
+        self.state.store_check(Arc::new(record));
     }
 
     /// Copies the name and tags of a check's service instance into the check.

@@ -1,0 +1,165 @@
+//! Checks of type `session`, which pass while their node has a session with a given name.
+//!
+//! Servers of version 0.7 do not know these rules, so they apply only from [`SAFE_ROLLOUTS`] on.
+
+use std::sync::Arc;
+
+use super::Session;
+use crate::level::SAFE_ROLLOUTS;
+use crate::state::catalog::SESSION_CHECK_TYPE;
+use crate::state::tables::{Check, CheckId, NodeName, State, Status};
+use crate::state::write::Write;
+
+impl Check {
+    /// The name of the session that this check follows, if it is a session check. The stored definition cannot gain a
+    /// field, so its `body` holds the name.
+    pub fn session_name(&self) -> Option<&str> {
+        Some(self.definition.body.as_str()).filter(|name| self.kind == SESSION_CHECK_TYPE && !name.is_empty())
+    }
+}
+
+impl State {
+    /// Whether `check` follows the sessions that are called `name`.
+    pub(super) fn check_follows_session(&self, check: &Check, name: &str) -> bool {
+        check.session_name() == Some(name) && self.level() >= SAFE_ROLLOUTS
+    }
+
+    /// Whether `check` follows a session that does not exist. `node` must be case-folded.
+    fn check_lacks_session(&self, node: &NodeName, check: &Check) -> bool {
+        check.session_name().is_some_and(|name| {
+            self.level() >= SAFE_ROLLOUTS && !self.sessions_of(node).any(|id| self.sessions[id].name == name)
+        })
+    }
+
+    fn checks_following_session(&self, node: &NodeName, name: &str) -> Vec<Arc<Check>> {
+        self.checks_of(node).filter(|check| self.check_follows_session(check, name)).cloned().collect()
+    }
+}
+
+impl Write<'_> {
+    /// Makes a session check critical before it is stored, if its session does not exist. `node` must be case-folded.
+    pub(in crate::state) fn fail_check_without_session(&self, node: &NodeName, check: &mut Check) {
+        if check.status != Status::Critical && self.state.check_lacks_session(node, check) {
+            check.output = format!("Session '{}' does not exist", check.session_name().unwrap_or_default());
+            check.status = Status::Critical;
+        }
+    }
+
+    /// Makes the checks that follow a new session pass. `node` must be case-folded.
+    pub(super) fn pass_session_checks(&mut self, node: &NodeName, session: &Session) {
+        for check in self.state.checks_following_session(node, &session.name) {
+            let output = format!("Session '{}' in force", session.id);
+            self.check_store(node, Check { status: Status::Passing, output, ..Check::clone(&check) });
+        }
+    }
+
+    /// Makes the checks that followed an ended session critical, unless another session has its name. Returns their
+    /// IDs; the caller must end the sessions that are bound to them. `node` must be case-folded.
+    pub(super) fn fail_session_checks(&mut self, node: &NodeName, ended: &Session) -> Vec<CheckId> {
+        let mut checks = self.state.checks_following_session(node, &ended.name);
+        checks.retain(|check| check.status != Status::Critical && self.state.check_lacks_session(node, check));
+        for check in &checks {
+            let output = format!("Session '{}' is invalid", ended.id);
+            self.check_store(node, Check { status: Status::Critical, output, ..Check::clone(check) });
+        }
+        checks.iter().map(|check| check.id.clone()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::level::raise_level_command;
+    use crate::state::command::{CatalogVerb, Command, Refusal, Reply, TxnOp};
+    use crate::state::tables::CheckDefinition;
+    use crate::state::trial::{StateHarness, check, node, registration, session};
+    use Status::{Critical, Passing};
+
+    fn session_check(id: &str, name: &str, status: Status) -> Check {
+        let definition = CheckDefinition { body: name.to_owned(), ..CheckDefinition::default() };
+        Check { kind: SESSION_CHECK_TYPE.to_owned(), definition: definition.into(), ..check(id, "", status) }
+    }
+
+    fn named_session(id: &str, name: &str, checks: &[&str]) -> Session {
+        Session { name: name.to_owned(), ..session(id, "N1", checks) }
+    }
+
+    fn upgraded_state_with(checks: Vec<Check>) -> StateHarness {
+        let mut trial = StateHarness::new();
+        trial.apply(raise_level_command(&trial.state, SAFE_ROLLOUTS));
+        trial.register_successfully(registration(node("n1"), None, checks));
+        trial
+    }
+
+    fn result(trial: &StateHarness) -> (Status, &str) {
+        let check = trial.state.checks.find("n1", "alive").expect("the check is registered");
+        (check.status, &check.output)
+    }
+
+    #[test]
+    fn a_session_check_passes_only_while_a_session_with_its_name_exists() {
+        let mut trial = upgraded_state_with(vec![session_check("alive", "beat", Passing)]);
+        trial.create_session(named_session("other", "other", &[]));
+        assert_eq!(result(&trial), (Critical, "Session 'beat' does not exist"));
+        assert_eq!(trial.create_session(named_session("s1", "beat", &["alive"])), Reply::Done);
+        assert_eq!(result(&trial), (Passing, "Session 's1' in force"));
+        trial.create_session(named_session("s2", "beat", &["alive"]));
+        trial.destroy_session("s1");
+        assert_eq!(result(&trial).0, Passing);
+        trial.destroy_session("s2");
+        assert_eq!(result(&trial), (Critical, "Session 's2' is invalid"));
+    }
+
+    #[test]
+    fn a_session_on_another_node_does_not_affect_a_session_check() {
+        let mut trial = upgraded_state_with(vec![session_check("alive", "beat", Critical)]);
+        trial.register_successfully(registration(node("n2"), None, Vec::new()));
+        trial.create_session(Session { node: "n2".to_owned(), ..named_session("s", "beat", &[]) });
+        assert_eq!(result(&trial).0, Critical);
+    }
+
+    #[test]
+    fn a_session_cannot_be_bound_to_the_critical_check_of_another_session() {
+        let mut trial = upgraded_state_with(vec![session_check("alive", "beat", Critical)]);
+        let reply = trial.create_session(named_session("s", "other", &["alive"]));
+        assert_eq!(reply, Reply::Refused(Refusal::CriticalCheck("alive".to_owned())));
+    }
+
+    #[test]
+    fn writing_a_session_check_as_critical_ends_the_sessions_bound_to_it() {
+        let mut trial = upgraded_state_with(vec![session_check("alive", "beat", Critical)]);
+        trial.create_session(named_session("s", "beat", &["alive"]));
+        trial.register_successfully(registration(node("n1"), None, vec![session_check("alive", "beat", Critical)]));
+        assert_eq!((result(&trial).0, trial.state.sessions.len()), (Critical, 0));
+    }
+
+    #[test]
+    fn ending_a_session_ends_the_whole_chain_of_sessions_that_depend_on_its_check() {
+        let names: Vec<String> = (0..50).map(|number| number.to_string()).collect();
+        let mut trial = upgraded_state_with(names.iter().map(|name| session_check(name, name, Critical)).collect());
+        trial.create_session(named_session("0", "0", &[]));
+        for (previous, name) in names.iter().zip(&names[1..]) {
+            assert_eq!(trial.create_session(named_session(name, name, &[previous])), Reply::Done);
+        }
+        trial.destroy_session("0");
+        assert_eq!(trial.state.sessions.len(), 0);
+        assert!(trial.state.checks.values().all(|check| check.status == Critical));
+    }
+
+    #[test]
+    fn session_checks_wait_for_the_feature_level_of_their_release() {
+        let check = session_check("alive", "beat", Passing);
+        let register = registration(node("n1"), None, vec![check.clone()]);
+        let commands = [
+            Command::Register(Box::new(register.clone())),
+            Command::Txn(vec![TxnOp::Check { verb: CatalogVerb::Set, check }]),
+        ];
+        assert_eq!(commands.map(|command| command.level()), [SAFE_ROLLOUTS; 2]);
+
+        let mut old_log = StateHarness::new();
+        old_log.register_successfully(register);
+        old_log.create_session(named_session("s", "beat", &[]));
+        old_log.destroy_session("s");
+        assert_eq!(result(&old_log), (Passing, ""));
+    }
+}

@@ -1,0 +1,63 @@
+//! Catalog checks of type `session`, and checks with parts that lictor does not understand.
+
+use real::agent::Binary;
+use serde_json::{Value, json};
+
+use crate::authorization::api::{eventually, json_str_or_empty, start_default_deny_server};
+
+/// Returns the requests that write `check` through the catalog and through a transaction.
+fn write_requests(mut check: Value) -> [String; 2] {
+    (check["Node"], check["CheckID"]) = (json!("monitor"), json!("alive"));
+    [
+        format!("PUT catalog/register {}", json!({"Node": "monitor", "Address": "192.0.2.1", "Check": check})),
+        format!("PUT txn {}", json!([{"Check": {"Verb": "set", "Check": check}}])),
+    ]
+}
+
+#[test]
+fn a_session_check_follows_its_session() {
+    let (_agent, root) = start_default_deny_server(Binary::Lictor, &[r#"-hcl=session_ttl_min = "1s""#]);
+    let definition = json!({"SessionName": "beat"});
+    let stored = || root.list("health/node/monitor").remove(0);
+    let create_session = |ttl: &str| {
+        let session = json!({"Name": "beat", "Node": "monitor", "NodeChecks": ["alive"], "TTL": ttl});
+        json_str_or_empty(&root.call_ok(&format!("PUT session/create {session}"))["ID"]).to_owned()
+    };
+    for write in write_requests(json!({"Type": "session", "Status": "passing", "Definition": definition})) {
+        root.call_ok(&write);
+        let check = stored();
+        assert_eq!(
+            [&check["Status"], &check["Type"], &check["Definition"]],
+            [&json!("critical"), &json!("session"), &definition]
+        );
+        let session = create_session("1h");
+        assert_eq!(stored()["Status"], "passing");
+        root.call_ok(&format!("PUT session/destroy/{session}"));
+        assert_eq!(stored()["Status"], "critical");
+    }
+
+    let expiring = create_session("1s");
+    eventually("expired session", || stored()["Output"] == format!("Session '{expiring}' is invalid"));
+    assert_eq!(stored()["Status"], "critical");
+}
+
+#[test]
+fn a_catalog_check_with_an_unknown_type_or_field_is_accepted_only_as_critical() {
+    let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
+    for (mut check, named) in [
+        (json!({"Type": "lease"}), r#"Type "lease""#),
+        (json!({"Definition": {"LeaseName": "beat"}}), r#"field "LeaseName""#),
+        (json!({"Type": "session"}), "Definition.SessionName"),
+        (json!({"Definition": {"SessionName": "beat"}}), r#"Type "session""#),
+    ] {
+        write_requests(check.clone()).iter().for_each(|write| drop(root.call_ok(write)));
+        check["Status"] = json!("passing");
+        for write in write_requests(check) {
+            let response = root.call(&write);
+            assert!(response.status == 400 && response.text().contains(named), "{write}: {}", response.text());
+        }
+    }
+    let known =
+        json!({"Status": "passing", "Type": "kubernetes-readiness", "Definition": {"grpc": "a:1", "Later": ""}});
+    write_requests(known).iter().for_each(|write| drop(root.call_ok(write)));
+}
