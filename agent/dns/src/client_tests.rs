@@ -153,7 +153,10 @@ async fn a_client_applies_its_own_dns_policy_to_catalog_answers() {
             ],
         ),
         ("1.0.1.10.in-addr.arpa PTR", &["NOERROR aa", "answer 1.0.1.10.in-addr.arpa. 0 PTR n1.node.dc1.consul."]),
-        ("9.9.9.9.in-addr.arpa PTR", &["SERVFAIL ra"]),
+        (
+            "9.9.9.9.in-addr.arpa PTR",
+            &["NXDOMAIN aa", "authority consul. 0 SOA ns.consul. hostmaster.consul. * 3600 600 86400 0"],
+        ),
     ] {
         assert_eq!(ask(address, question).await, expected, "{question}");
     }

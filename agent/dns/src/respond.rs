@@ -104,7 +104,11 @@ pub fn respond_or_defer_to_servers(
     let Ok(request) = packet::decode(bytes) else { return responded };
     let reverse = match parse(&request.name, request.kind, view.config) {
         Question::Foreign | Question::Reverse(None) => return responded,
-        Question::Reverse(Some(_)) => true,
+        Question::Reverse(Some(_)) => {
+            // The empty state does not show that the address is unknown, so the fallback must not be NXDOMAIN.
+            write_recursion_failure(bytes, &request, out);
+            true
+        }
         // The fallback for SOA and NS is the local answer: while no server is reachable, the domain has no name
         // servers.
         _ if matches!(request.kind, Kind::Soa | Kind::Ns) => false,
@@ -161,7 +165,6 @@ pub(super) fn respond_with_recursion_flag(
     };
     let View { config, seed, .. } = view;
     let alone = !recursion;
-    let failed = |code| Answer { authoritative: false, ..Answer::empty(code) };
     let verdict =
         dns::answer_with_size_limit(&view, &request.name, request.kind, size_limit(&request, config, transport));
     let asked = query_kind(&verdict, &request);
@@ -183,16 +186,27 @@ pub(super) fn respond_with_recursion_flag(
         }
         Decision::Recurse if alone => {
             let encoding = Encoding { recursion_available: false, compress: true, edns: false };
-            packet::encode(bytes, &request, &failed(ResponseCode::Refused), encoding, out);
+            let refused = Answer { authoritative: false, ..Answer::empty(ResponseCode::Refused) };
+            packet::encode(bytes, &request, &refused, encoding, out);
             NextStep::Send
         }
-        Decision::Recurse | Decision::RecurseReverse => {
-            let encoding = Encoding { recursion_available: true, compress: true, edns: true };
-            packet::encode(bytes, &request, &failed(ResponseCode::ServFail), encoding, out);
-            if alone { NextStep::Send } else { NextStep::Forward }
+        Decision::RecurseReverse { otherwise } if alone => {
+            let encoding = Encoding { recursion_available: false, compress: !config.disable_compression, edns: true };
+            write(bytes, &request, otherwise, encoding, config, transport, out);
+            NextStep::Send
+        }
+        Decision::Recurse | Decision::RecurseReverse { .. } => {
+            write_recursion_failure(bytes, &request, out);
+            NextStep::Forward
         }
     };
     ResponseOutcome { next, asked }
+}
+
+/// Writes the response to send if no recursor answers.
+fn write_recursion_failure(bytes: &[u8], request: &Request, out: &mut Vec<u8>) {
+    let failed = Answer { authoritative: false, ..Answer::empty(ResponseCode::ServFail) };
+    packet::encode(bytes, request, &failed, Encoding { recursion_available: true, compress: true, edns: true }, out);
 }
 
 /// Responds to a prepared query with the results from another datacenter. `view` is the view of the local datacenter.
@@ -216,7 +230,7 @@ pub(super) fn respond_with_remote_result(
 fn query_kind(verdict: &Decision, request: &Request) -> QueryKind {
     match verdict {
         Decision::Recurse => QueryKind::Other,
-        Decision::RecurseReverse => QueryKind::Reverse,
+        Decision::RecurseReverse { .. } => QueryKind::Reverse,
         Decision::Answer(_) if request.name.ends_with(".arpa") => QueryKind::Reverse,
         Decision::Answer(_) | Decision::Remote { .. } => QueryKind::Domain,
     }

@@ -28,6 +28,16 @@ fn answers_to_recorded_questions_match_consul() {
     }
 }
 
+/// Consul 1.8.7 returns SERVFAIL, so the recorded cases do not have these questions.
+#[test]
+fn a_reverse_lookup_of_an_unknown_address_returns_nxdomain_without_recursors() {
+    let mut world = TestCatalog::default();
+    let soa = "authority consul. 0 SOA ns.consul. hostmaster.consul. * 3600 600 86400 0";
+    assert_eq!(world.ask("9.9.9.10.in-addr.arpa PTR"), ["NXDOMAIN aa", soa]);
+    assert_eq!(world.ask("9.9.9.10.in-addr.arpa PTR edns=1232"), ["NXDOMAIN aa", soa, "edns 1232"]);
+    assert_eq!(world.ask("1.10.in-addr.arpa PTR"), ["NXDOMAIN aa", soa]);
+}
+
 #[test]
 fn ns_and_soa_answers_list_the_servers() {
     let mut world = TestCatalog::default();

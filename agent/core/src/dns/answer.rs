@@ -66,8 +66,11 @@ pub enum Decision {
     Answer(Answer),
     /// Forward to the recursors, or refuse if there are none.
     Recurse,
-    /// A reverse lookup with no local match. Forward to the recursors, or fail if there are none.
-    RecurseReverse,
+    /// A reverse lookup with no local match. Forward to the recursors.
+    RecurseReverse {
+        /// The answer to use if there are no recursors.
+        otherwise: Answer,
+    },
     /// Forward to another datacenter.
     Remote {
         /// The datacenter name.
@@ -92,7 +95,8 @@ pub fn answer_with_size_limit(view: &View<'_>, name: &str, kind: Kind, limit: Si
         return Decision::Recurse;
     }
     if let Question::Reverse(ip) = question {
-        return reverse_lookup_answer(view, ip, kind).map_or(Decision::RecurseReverse, Decision::Answer);
+        return reverse_lookup_answer(view, ip, kind)
+            .map_or_else(|| Decision::RecurseReverse { otherwise: nxdomain(view) }, Decision::Answer);
     }
     if let Question::Node { datacenter: Some(named), .. }
     | Question::Service { datacenter: Some(named), .. }
