@@ -6,7 +6,7 @@ use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey, Verificat
 use serde::Deserialize;
 use serde_json::Value;
 use x509_parser::oid_registry::{OID_EC_P256, OID_KEY_TYPE_EC_PUBLIC_KEY, OID_NIST_EC_P384, OID_SIG_ED25519};
-use x509_parser::prelude::{FromDer, SubjectPublicKeyInfo};
+use x509_parser::prelude::{FromDer, SubjectPublicKeyInfo, X509Certificate};
 use x509_parser::public_key::PublicKey as X509Key;
 
 /// The maximum number of keys in a key set. A token without a key ID is tested against every key.
@@ -77,13 +77,19 @@ struct Jwk {
 }
 
 impl PublicKey {
-    /// Reads a `PUBLIC KEY` block; `None` if it is malformed or its key type is not supported.
+    /// Reads a `PUBLIC KEY` block, or else the key of the first `CERTIFICATE` block; `None` if it is malformed or its
+    /// key type is not supported. As in Consul, a certificate's dates and issuer are not checked.
     #[must_use]
     pub fn from_pem(pem: &str) -> Option<PublicKey> {
-        let (_, rest) = pem.split_once("-----BEGIN PUBLIC KEY-----")?;
-        let (body, _) = rest.split_once("-----END PUBLIC KEY-----")?;
-        let der = STANDARD.decode(body.split_whitespace().collect::<String>()).ok()?;
-        let (_, info) = SubjectPublicKeyInfo::from_der(&der).ok()?;
+        if let Some(der) = decode_pem_block(pem, "PUBLIC KEY") {
+            return PublicKey::from_key_info(&SubjectPublicKeyInfo::from_der(&der).ok()?.1);
+        }
+        let der = decode_pem_block(pem, "CERTIFICATE")?;
+        let (_, certificate) = X509Certificate::from_der(&der).ok()?;
+        PublicKey::from_key_info(certificate.public_key())
+    }
+
+    fn from_key_info(info: &SubjectPublicKeyInfo<'_>) -> Option<PublicKey> {
         let key_type = match &info.algorithm.algorithm {
             oid if *oid == OID_KEY_TYPE_EC_PUBLIC_KEY => info.algorithm.parameters.clone()?.oid().ok()?,
             oid => oid.clone(),
@@ -117,6 +123,13 @@ impl PublicKey {
         };
         Some(PublicKey { material, id: key.kid, algorithm: key.alg })
     }
+}
+
+/// Returns the contents of the first PEM block with this label.
+fn decode_pem_block(pem: &str, label: &str) -> Option<Vec<u8>> {
+    let (_, rest) = pem.split_once(&format!("-----BEGIN {label}-----"))?;
+    let (body, _) = rest.split_once(&format!("-----END {label}-----"))?;
+    STANDARD.decode(body.split_whitespace().collect::<String>()).ok()
 }
 
 /// The keys of one issuer.

@@ -144,6 +144,8 @@ fn rsa_signatures_made_by_openssl_are_verified() {
     issuer.serve("/", &json!({"keys": [{"kty": "RSA", "n": encode_base64_url(modulus), "e": "AQAB"}]}));
     create_jwt_method(&root, "remote", &json!({"JWKSURL": issuer.url}));
     create_jwt_method(&root, "static", &json!({"JWTValidationPubKeys": [openssl("rsa -in key.pem -pubout")]}));
+    let certificate = openssl("req -x509 -key key.pem -subj /CN=issuer");
+    create_jwt_method(&root, "certificate", &json!({"JWTValidationPubKeys": [certificate]}));
     create_jwt_method(&root, "rs256-only", &json!({"JWKSURL": issuer.url, "JWTSupportedAlgs": ["RS256"]}));
 
     for algorithm in ["RS256", "RS384", "RS512", "PS256", "PS384", "PS512"] {
@@ -154,8 +156,9 @@ fn rsa_signatures_made_by_openssl_are_verified() {
         openssl(&format!("dgst -sha{} -sign key.pem {padding} -out signature message", &algorithm[2..]));
         let jwt =
             format!("{message}.{}", encode_base64_url(std::fs::read(directory.path().join("signature")).unwrap()));
-        let accepted = ["remote", "static", "rs256-only"].map(|method| login(&root, method, &jwt).is_ok());
-        assert_eq!(accepted, [true, true, algorithm == "RS256"], "{algorithm}");
+        let accepted =
+            ["remote", "static", "certificate", "rs256-only"].map(|method| login(&root, method, &jwt).is_ok());
+        assert_eq!(accepted, [true, true, true, algorithm == "RS256"], "{algorithm}");
     }
 }
 
