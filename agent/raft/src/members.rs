@@ -336,17 +336,37 @@ impl Inner {
         if id == Some(self.raft_id) {
             return Ok(());
         }
-        let voters = self.membership();
-        if let (Some(id), Some(name)) = (id, to)
-            && !is_voter(voters.membership(), id)
-        {
+        let Some((id, name)) = id.zip(to) else { return self.hand_over_leadership(None).await.map(drop) };
+        if !is_voter(self.membership().membership(), id) {
             return Err(refused_change_error(format!("server {name} is not a voter")));
         }
-        self.hand_over_leadership(id).await
+        // A transfer cannot be taken back: if the target does not win, the cluster has no leader until an election.
+        self.wait_for_response(id, name).await?;
+        self.wait_for_replication(id, name).await?;
+        match self.hand_over_leadership(Some(id)).await? == id {
+            true => Ok(()),
+            false => Err(refused_change_error(format!("server {name} did not become leader; another server did"))),
+        }
     }
 
-    /// Transfers leadership to `to`, or else to the most up-to-date voter, and waits for the new leader.
-    async fn hand_over_leadership(&self, to: Option<u64>) -> ChangeStepResult {
+    /// Waits until a server acknowledges a message that was sent after this call.
+    async fn wait_for_response(&self, id: u64, name: &str) -> ChangeStepResult {
+        let (started, mut hold) = (Instant::now(), LeaderWait::new(2 * self.timing.election_max));
+        loop {
+            let metrics = self.raft.metrics();
+            let heard = metrics.borrow_watched().heartbeat.as_ref().map(|all| all.get(&id).copied().flatten());
+            if heard.ok_or(ChangeStepError::NotLeader)?.is_some_and(|sent| sent.elapsed() <= started.elapsed()) {
+                return Ok(());
+            }
+            hold.wait_before_retry().await.map_err(|LeaderWaitTimeout| {
+                refused_change_error(format!("server {name} does not respond, so the leader stays the same"))
+            })?;
+        }
+    }
+
+    /// Transfers leadership to `to`, or else to the most up-to-date voter. Returns the new leader, which can be another
+    /// server.
+    async fn hand_over_leadership(&self, to: Option<u64>) -> Result<u64, ChangeStepError> {
         let Some(to) = to.or_else(|| self.most_up_to_date_voter()) else {
             return Err(refused_change_error("there is no other voter to transfer leadership to".to_owned()));
         };
@@ -361,7 +381,7 @@ impl Inner {
         let ends = Instant::now() + 4 * self.timing.election_max;
         loop {
             match metrics.borrow_and_update().current_leader {
-                Some(leader) if leader != self.raft_id => return Ok(()),
+                Some(leader) if leader != self.raft_id => return Ok(leader),
                 _ => {}
             }
             match tokio::time::timeout_at(ends, metrics.changed()).await {

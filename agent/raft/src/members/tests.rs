@@ -440,6 +440,20 @@ async fn leadership_is_transferred_on_request() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_transfer_to_an_unreachable_server_fails_and_keeps_the_leader() {
+    let wires = Arc::<TestNetwork>::default();
+    let servers = wires.start_three_servers().await;
+    let (leader, to) = (&servers[0].0, id_of(&servers[2].0));
+    let term = leader.leadership().term;
+    wires.cut.lock().unwrap().insert(to.clone());
+
+    let error = servers[1].0.change(&Change::Transfer(Some(to.clone()))).await.unwrap_err();
+
+    assert_eq!(error.to_string(), format!("server {to} does not respond, so the leader stays the same"));
+    assert_eq!((leader.leadership().is_self, leader.leadership().term), (true, term));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_new_server_receives_a_snapshot_in_chunks() {
     let wires = Arc::<TestNetwork>::default();
     let (a, _) = wires.start("a", true).await;
