@@ -103,6 +103,30 @@ fn watchers_on_a_client_agent_share_one_incremental_update_from_the_server() {
 }
 
 #[test]
+fn a_view_follows_an_index_that_other_services_advance_without_waking_its_watchers() {
+    let directory = tempfile::tempdir().unwrap();
+    let (_agents, [root, local]) = start_server_and_client(directory.path());
+    register_web_instance(&root, 1, "passing");
+    let paths = ["health/connect/web?cached", "health/service/missing?cached"];
+    let index_at = |api: &Api, path: &str| consul_index(&api.call(&format!("GET {path}")));
+    let before = paths.map(|path| index_at(&local, path));
+    eventually("subscriptions", || read_metric(&local, LIVE_VIEWS_METRIC) == 2);
+    let mut watcher = Connection::open(local.address).unwrap();
+    let query = format!("/v1/health/connect/web?index={}&token={ROOT_TOKEN}", before[0]);
+    watcher.send(format!("GET {query} HTTP/1.1\r\nHost: agent\r\n\r\n").as_bytes()).unwrap();
+
+    root.call_ok(r#"PUT catalog/register {"Node": "other", "Address": "10.0.1.1", "Service": {"Service": "db"}}"#);
+    root.call_ok(r#"PUT catalog/deregister {"Node": "other"}"#);
+
+    for (path, before) in paths.into_iter().zip(before) {
+        assert!(index_at(&root, path) > before, "{path}");
+        eventually("the server's index", || index_at(&local, path) == index_at(&root, path));
+    }
+    register_web_instance(&root, 1, "critical");
+    assert_same(&watcher.read_response().unwrap(), &root.call("GET health/connect/web"));
+}
+
+#[test]
 fn a_cached_view_reflects_changes_to_its_tokens_permissions() {
     let directory = tempfile::tempdir().unwrap();
     let ([server, client], [root, _]) = start_server_and_client(directory.path());

@@ -95,6 +95,11 @@ impl ViewContents {
         self.instances()?.cursor.permissions
     }
 
+    /// Whether the data is the same as it was at `index`, although its own index may be higher.
+    fn is_unchanged_since(&self, index: Index) -> bool {
+        self.instances().is_some_and(|view| (view.changed_index..=view.index).contains(&index))
+    }
+
     fn is_empty_or_not_found(&self) -> bool {
         match &self.data {
             ViewData::Instances(view) => view.is_empty(),
@@ -338,7 +343,7 @@ impl Subscription {
         deadline: tokio::time::Instant,
         accepts_outdated: bool,
     ) -> Option<ViewSnapshot> {
-        let (mut permissions, mut grace_ends) = (None, None);
+        let (mut permissions, mut grace_ends, mut is_blocked) = (None, None, false);
         loop {
             let mut changed = pin!(self.changed.notified());
             changed.as_mut().enable();
@@ -355,7 +360,12 @@ impl Subscription {
                 is_due: is_due || is_rebuilt,
                 is_impatient: grace_ends.is_some_and(|ends| now >= ends) || index > 0 && is_due,
             };
-            match status.decide(reading.as_ref().map(|reading| reading.contents.index), query) {
+            // As on a server, a query that is already blocked does not return just because the index has advanced.
+            let contents = reading.as_ref().map(|reading| &reading.contents);
+            let position =
+                contents.map(|data| if is_blocked && data.is_unchanged_since(index) { index } else { data.index });
+            is_blocked = position == Some(index);
+            match status.decide(position, query) {
                 Decision::Serve => return reading,
                 Decision::Forward => return None,
                 // A waiting query must not keep an old version in memory.

@@ -35,6 +35,8 @@ pub struct Version {
     pub index: Index,
     /// The topics that signal the next change.
     pub topics: Vec<Topic>,
+    /// Whether a change to an instance of another service can advance the index without signaling `topics`.
+    pub has_shared_index: bool,
     /// The instances, by the service name under which they are registered. The proxies of one service can have several
     /// names.
     instances: BTreeMap<ServiceName, NodeTable<HealthInstance>>,
@@ -51,7 +53,9 @@ impl Version {
             }
         };
         let instances = |name: ServiceName| state.instances(&name).cloned().map(|table| (name, table));
-        Version { index, topics, instances: names.into_iter().filter_map(instances).collect() }
+        let instances: BTreeMap<_, _> = names.into_iter().filter_map(instances).collect();
+        let has_shared_index = matches!(subject, Subject::Connect(_)) || instances.is_empty();
+        Version { index, topics, has_shared_index, instances }
     }
 
     pub(super) fn instances<'a>(&'a self, subject: &'a Subject) -> impl Iterator<Item = &'a HealthInstance> {

@@ -51,6 +51,8 @@ pub struct View {
     pub cursor: Cursor,
     /// The `X-Consul-Index` of responses.
     pub index: Index,
+    /// The index of the last update that did more than advance `index`.
+    pub changed_index: Index,
     /// Whether responses are always indented.
     pub pretty: bool,
     entries: OrdMap<InstanceKey, Entry>,
@@ -70,11 +72,15 @@ impl View {
         bytes_max: usize,
     ) -> Result<View, UpdateError> {
         let Update { cursor, index, pretty, base, instances } = update;
+        let is_empty_delta = instances.is_empty() && matches!(&base, Base::Delta { removed } if removed.is_empty());
+        let unchanged = old.filter(|old| is_empty_delta && old.cursor.is_filtered == cursor.is_filtered);
+        let changed_index = unchanged.map_or(index, |old| old.changed_index);
         let mut view = match (&base, old) {
             (Base::Empty, _) => {
-                View { state: Arc::default(), cursor, index, pretty, entries: OrdMap::new(), bytes: 0, host_names: 0 }
+                let (state, entries) = (Arc::default(), OrdMap::new());
+                View { state, cursor, index, changed_index, pretty, entries, bytes: 0, host_names: 0 }
             }
-            (_, Some(old)) => View { cursor, index, pretty, ..old.clone() },
+            (_, Some(old)) => View { cursor, index, changed_index, pretty, ..old.clone() },
             (_, None) => return Err(UpdateError::Diverged),
         };
         match &base {

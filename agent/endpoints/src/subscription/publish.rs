@@ -6,6 +6,7 @@ use std::time::Duration;
 use agent_cluster::views::wire;
 use agent_core::subscription::publisher::{Publisher, Version};
 use agent_core::subscription::{NAME_BYTES_MAX, Poll, Subject};
+use agent_core::watch::Topic;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::Env;
 use hyper::StatusCode;
@@ -22,6 +23,9 @@ pub(crate) const ROUTES: &[Route] =
 
 /// How often old versions are evicted while there are subscribers.
 const VERSION_EVICTION_INTERVAL: Duration = Duration::from_secs(60);
+
+/// How long an update is held back if it only advances the index. This bounds its cost while other services keep changing.
+const INDEX_UPDATE_DELAY: Duration = Duration::from_secs(2);
 
 /// The maximum number of instances in a delta that is encoded on the runtime thread.
 const INLINE_DELTA_INSTANCES_MAX: usize = 32;
@@ -92,7 +96,7 @@ async fn poll(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         options.wait = options.wait.min(api.access.settings.token_ttl);
     }
     if options.index > 0 && publications.publisher().is_continued_subscription(&poll, token.map(|token| &**token)) {
-        wait_for_change(api, &poll.subject, &options).await;
+        wait_for_change(api, &poll.subject, &options, !request.is_remote_origin).await;
     }
     // If the subscriber is ahead of this server, first catch up with a consistent read. Otherwise the subscriber would
     // restart from a smaller index, which is correct only after the servers have lost data.
@@ -122,25 +126,34 @@ fn latest_version(api: &ServerApi, subject: &Subject) -> Arc<Version> {
     publisher.latest_subject_version(api.env.now(), &api.store.snapshot(), subject)
 }
 
-/// Waits until the subject changes, the wait time is over, or this server has lost its leader.
-async fn wait_for_change(api: &ServerApi, subject: &Subject, options: &ReadOptions) {
+/// Waits until the subject changes, the wait time is over, or this server has lost its leader. With `follows_index`, also
+/// returns when other services have advanced the subject's index. A subscriber in another datacenter does not follow the
+/// index, because its link may be metered.
+async fn wait_for_change(api: &ServerApi, subject: &Subject, options: &ReadOptions, follows_index: bool) {
     let (deadline, _waiting) = (Instant::now() + options.wait, api.metrics.track_blocking_query());
     let position = || {
         let version = latest_version(api, subject);
-        (version.index.max(options.index_min), version.topics.clone())
+        (version.index.max(options.index_min), version.topics.clone(), version.has_shared_index)
     };
     loop {
-        let (index, topics) = position();
+        let (index, topics, has_shared_index) = position();
         if index != options.index || api.store.is_behind() {
             return;
         }
         let mut changed = api.store.watch(&topics);
-        if position() != (index, topics) {
+        let others = (follows_index && has_shared_index).then(|| api.store.watch(&[Topic::INSTANCES]));
+        if position() != (index, topics, has_shared_index) {
             continue;
         }
+        let others_changed = async {
+            let Some(others) = others else { return std::future::pending().await };
+            others.await;
+            sleep(INDEX_UPDATE_DELAY).await;
+        };
         tokio::select! {
             biased;
             () = &mut changed => {}
+            () = others_changed => {}
             () = sleep_until(deadline) => return,
             () = wait_for_leader_loss(api) => return,
         }
