@@ -9,6 +9,7 @@
 //! | [`mesh`] | mTLS between services |
 //! | [`gateway`] | TLS between a gateway and the world outside the mesh |
 //! | [`fetch`] | requests to identity providers and the Kubernetes API |
+//! | [`plugin`] | the connections of plugins |
 //! | [`proxy`] | tunnels through the proxy in `HTTPS_PROXY` |
 //! | [`issue`] | creating CAs and signing certificates |
 //!
@@ -43,6 +44,7 @@ mod keys;
 pub mod mesh;
 pub mod pem;
 mod pinned;
+pub mod plugin;
 mod port;
 mod prefixed_stream;
 mod protocols;

@@ -15,7 +15,7 @@ use super::roots::TrustedRoots;
 use super::signatures::verifies_signatures;
 
 /// The minimum RSA key size whose signatures can be verified, in bits.
-const RSA_BITS_MIN: usize = 2048;
+pub(super) const RSA_BITS_MIN: usize = 2048;
 
 /// Verifies server certificates as Go does, within the limits of `algorithms`.
 #[derive(Debug)]

@@ -33,5 +33,5 @@ wasmtime::component::bindgen!({
     additional_derives: [PartialEq],
 });
 
-pub use lictor::plugin::{catalog, delivery, device, http, icmp, logging, serial, state, system, udp, unix};
+pub use lictor::plugin::{catalog, delivery, device, http, icmp, logging, serial, state, system, tls, udp, unix};
 pub use lictor::plugin::{gateway, key_derivation};

@@ -5,11 +5,15 @@
 mod network;
 mod url;
 
+use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::path::{Component, PathBuf};
+use std::sync::Arc;
+
+use agent_core::plugin::tls::PluginTls;
 
 pub use network::{Hosts, NetworkGrant, parse_multicast_grant};
-pub(crate) use network::{canonical_host, may_resolve_to};
+pub(crate) use network::{canonical_host, is_special_address, may_resolve_to};
 pub use url::UrlGrant;
 pub(crate) use url::port_of;
 
@@ -38,6 +42,12 @@ pub struct Grants {
     pub system: bool,
     /// Whether the plugin may keep state between runs.
     pub state: bool,
+    /// Whether HTTPS requests go through the agent's `HTTPS_PROXY`.
+    pub proxy: bool,
+    /// The files that every check may name in its TLS settings. The plugin itself cannot read them.
+    pub tls_files: Vec<PathBuf>,
+    /// The TLS settings of one run. The caller has authorized the files that they name.
+    pub tls: Option<Arc<PluginTls>>,
     /// The ports of this host to which the plugin must not connect, even if a grant covers them.
     pub closed_ports: Vec<u16>,
 }
@@ -61,6 +71,9 @@ impl Grants {
             disks,
             system,
             state,
+            proxy,
+            tls_files,
+            tls: _,
             closed_ports: _,
         } = self;
         let keys = [
@@ -78,8 +91,18 @@ impl Grants {
             ("disks", are_all_covered(disks, &limit.disks, PartialEq::eq)),
             ("system", !system || limit.system),
             ("state", !state || limit.state),
+            ("proxy", !proxy || limit.proxy),
+            ("tls_files", are_all_covered(tls_files, &limit.tls_files, PartialEq::eq)),
         ];
         keys.into_iter().find(|(_, is_within)| !is_within).map(|(key, _)| key)
+    }
+
+    /// Returns the grants for a run with these TLS settings.
+    pub fn with_tls(&self, tls: Option<&Arc<PluginTls>>) -> Cow<'_, Grants> {
+        match tls {
+            None => Cow::Borrowed(self),
+            Some(tls) => Cow::Owned(Grants { tls: Some(Arc::clone(tls)), ..self.clone() }),
+        }
     }
 
     /// Returns whether `to` is an address of this host with a port in `closed_ports`.
@@ -95,6 +118,11 @@ impl Grants {
     /// Whether `allow.network` grants `to` as an address of the canonical `name`.
     pub(crate) fn network_allows_resolved(&self, name: &str, to: SocketAddr) -> bool {
         self.network.iter().any(|grant| grant.allows_resolved(name, to))
+    }
+
+    /// Whether `allow.network` lists the canonical `name` itself with this port.
+    pub(crate) fn network_lists_name(&self, name: &str, port: u16) -> bool {
+        self.network.iter().any(|grant| grant.lists_name(name, port))
     }
 
     /// Whether the plugin may resolve the canonical `name` for a connection. If the grants list only host names, no
@@ -141,8 +169,8 @@ impl DirectoryGrant {
     }
 }
 
-/// Parses an entry of `allow.serial`, `allow.unix` or `allow.disks`; `key` says which of these settings it is. Such a
-/// grant covers exactly one path.
+/// Parses an entry of `allow.serial`, `allow.unix`, `allow.disks` or `allow.tls_files`; `key` says which of these
+/// settings it is. Such a grant covers exactly one path.
 pub fn parse_exact_path_grant(key: &str, text: &str) -> Result<PathBuf, GrantError> {
     let path = PathBuf::from(text);
     let is_plain = !text.contains(['\0', '*']) && path.components().all(|part| part != Component::ParentDir);

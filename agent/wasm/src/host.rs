@@ -15,6 +15,7 @@ use crate::run::BACKOFF;
 use crate::state::{self, RunState};
 use agent_core::digest::Digest;
 use agent_runtime::crash_guard;
+use agent_tls::proxy::ProxySettings;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -31,7 +32,7 @@ pub struct HostSettings {
     pub cache: Option<PathBuf>,
     /// The memory limit for all runs together, in bytes.
     pub memory_bytes_max: u64,
-    /// The TLS configuration for plugins' HTTPS requests.
+    /// The TLS configuration for runs without TLS settings of their own.
     pub http_tls: Arc<rustls::ClientConfig>,
     /// The destination of plugin log lines.
     pub log: Arc<dyn PluginLog>,
@@ -52,6 +53,8 @@ pub(crate) struct HostState {
     /// The configured TLS settings without ALPN, because requests use HTTP/1.1.
     pub(crate) tls: Arc<rustls::ClientConfig>,
     pub(crate) responder: OnceLock<Arc<dyn HttpResponder>>,
+    /// The proxy from the environment, for plugins with `allow.proxy`.
+    pub(crate) proxy: Arc<ProxySettings>,
     native: LinkedEngine,
     portable: OnceLock<LinkedEngine>,
     cache: Option<Cache>,
@@ -110,6 +113,7 @@ impl Host {
             budget: Budget::new(settings.memory_bytes_max),
             ticker,
             tls: Arc::new(tls),
+            proxy: Arc::new(ProxySettings::from_env()),
             cache: settings.cache.as_ref().map(|folder| Cache::new(folder.clone(), &native.engine)),
             responder: OnceLock::new(),
             native,

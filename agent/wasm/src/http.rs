@@ -3,11 +3,18 @@
 //! A host name is resolved once, and the connection uses the address that was checked, which prevents DNS rebinding.
 //! Redirects are returned to the guest, and a redirect's target needs a grant too.
 
+mod proxy;
+
 use crate::Grants;
 use crate::failure::Denials;
 use crate::grants::{canonical_host, may_resolve_to, port_of};
+use crate::lines::sanitize_line;
 use crate::lookup::Lookup;
 use crate::sockets::SocketQuotas;
+use agent_runtime::dial::join_host_port;
+use agent_runtime::env::Stream;
+use agent_tls::plugin::{self as tls, TlsError};
+use agent_tls::proxy::ProxySettings;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame};
@@ -19,9 +26,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio::time::{Sleep, timeout};
+use tokio::time::{Instant, Sleep, timeout, timeout_at};
 use wasmtime_wasi_http::{Error, RequestOptions, WasiBody, WasiHttpHooks};
 
 /// The maximum size of a request or response body, in bytes.
@@ -39,6 +45,7 @@ pub(crate) struct Http {
     pub(crate) opened: Arc<SocketQuotas>,
     pub(crate) lookup: Arc<dyn Lookup>,
     pub(crate) tls: Arc<rustls::ClientConfig>,
+    pub(crate) proxy: Arc<ProxySettings>,
 }
 
 type ConnectionFuture = Box<dyn Future<Output = Result<(), Error>> + Send>;
@@ -72,6 +79,19 @@ struct Destination {
     port: u16,
     lookup: Arc<dyn Lookup>,
     tls: Arc<rustls::ClientConfig>,
+    proxy: Arc<ProxySettings>,
+}
+
+impl Destination {
+    fn address(&self) -> String {
+        join_host_port(&self.host, self.port)
+    }
+
+    /// Reports a TLS failure in the run's result, because the error code of `wasi:http` cannot carry the cause.
+    fn report_tls_failure(&self, cause: &TlsError, denials: &Denials) -> Error {
+        denials.add(|| sanitize_line(&format!("could not establish TLS with {}: {cause}", self.address())));
+        Error::TlsProtocolError
+    }
 }
 
 impl Http {
@@ -82,15 +102,15 @@ impl Http {
         let port = port_of(authority, if https { 443 } else { 80 }).ok_or(Error::HttpRequestUriInvalid)?;
         let host = authority.host();
         if authority.as_str().contains('@') || !self.grants.url_allows(scheme, host, port, uri.path()) {
-            let shown = crate::lines::sanitize_line(&format!("{scheme}://{host}:{port}{}", uri.path()));
+            let shown = sanitize_line(&format!("{scheme}://{host}:{port}{}", uri.path()));
             self.denials.add(|| format!("was not allowed to request {shown} because allow.urls does not grant it"));
             return Err(Error::HttpRequestDenied);
         }
         if !self.opened.try_consume_socket(&self.denials) {
             return Err(Error::ConnectionLimitReached);
         }
-        let (lookup, tls) = (self.lookup.clone(), self.tls.clone());
-        Ok(Destination { https, host: canonical_host(host), port, lookup, tls })
+        let (lookup, tls, proxy) = (self.lookup.clone(), self.tls.clone(), self.proxy.clone());
+        Ok(Destination { https, host: canonical_host(host), port, lookup, tls, proxy })
     }
 }
 
@@ -119,24 +139,22 @@ async fn exchange(
     grants: Arc<Grants>,
     denials: Arc<Denials>,
 ) -> SendResult {
-    let connecting = async {
-        let stream = connect(&to, &grants, &denials).await?;
-        let stream: Box<dyn Stream> = match to.https {
-            false => Box::new(stream),
-            true => Box::new(tls_handshake(&to, stream).await?),
-        };
-        let mut http = hyper::client::conn::http1::Builder::new();
-        let http = http.max_buf_size(HEAD_BYTES_MAX);
-        Ok::<_, Error>(http.handshake::<_, WasiBody>(TokioIo::new(stream)).await?)
-    };
-    let (mut sender, connection) = timeout(waits.connect, connecting).await.map_err(|_| Error::ConnectionTimeout)??;
+    let stream = open_connection(&to, waits.connect, &grants, &denials).await?;
+    let mut http = hyper::client::conn::http1::Builder::new();
+    let handshake = http.max_buf_size(HEAD_BYTES_MAX).handshake::<_, WasiBody>(TokioIo::new(stream));
+    let (mut sender, connection) = handshake.await?;
     // The task stops when the guest drops the response or the run ends.
     let driver = wasmtime_wasi::runtime::spawn(connection);
     let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
     *request.uri_mut() = path.parse().map_err(|_| Error::HttpRequestUriInvalid)?;
     let request = request.map(|body| LimitedBody::new(body, None, Error::HttpRequestBodySize).boxed_unsync());
     let response = timeout(waits.first_byte, sender.send_request(request)).await;
-    let response = response.map_err(|_| Error::ConnectionReadTimeout)??;
+    let response =
+        response.map_err(|_| Error::ConnectionReadTimeout)?.map_err(|error| match TlsError::cause_of(&error) {
+            // With TLS 1.3, a server rejects a client certificate only after the client has finished the handshake.
+            Some(cause) => to.report_tls_failure(cause, &denials),
+            None => error.into(),
+        })?;
     let response = response.map(|body| {
         let body = body.map_err(Error::from);
         LimitedBody::new(body, Some(waits.between_bytes), Error::HttpResponseBodySize).boxed_unsync()
@@ -144,30 +162,58 @@ async fn exchange(
     Ok((response, Box::new(async move { Ok(driver.await?) })))
 }
 
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+/// Connects to the destination, and performs the TLS handshake for an `https` URL.
+async fn open_connection(
+    to: &Destination,
+    wait: Duration,
+    grants: &Grants,
+    denials: &Denials,
+) -> Result<Box<dyn Stream>, Error> {
+    let deadline = Instant::now() + wait;
+    let connected = timeout_at(deadline, proxy::connect(to, grants, denials)).await;
+    let connected = connected.unwrap_or(Err(Error::ConnectionTimeout));
+    let stream = connected.inspect_err(|error| proxy::report_if_unused(to, error, grants, denials))?;
+    if !to.https {
+        return Ok(stream);
+    }
+    let handshake = timeout_at(deadline, tls::connect(&to.tls, grants.tls.as_ref(), stream, &to.host)).await;
+    let session = handshake.map_err(|_| Error::ConnectionTimeout)?;
+    Ok(Box::new(session.map_err(|cause| to.report_tls_failure(&cause, denials))?))
+}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+async fn resolve(lookup: &dyn Lookup, host: &str) -> Result<Vec<IpAddr>, Error> {
+    match host.parse::<IpAddr>() {
+        Ok(ip) => Ok(vec![ip]),
+        Err(_) => lookup.lookup(host).await.map_err(|_| Error::DnsError { rcode: None, info_code: None }),
+    }
+}
 
-/// Connects to the first of the host's addresses that is allowed and reachable.
-async fn connect(to: &Destination, grants: &Grants, denials: &Denials) -> Result<TcpStream, Error> {
-    let addresses = match to.host.parse::<IpAddr>() {
-        Ok(ip) => vec![ip],
-        Err(_) => to.lookup.lookup(&to.host).await.map_err(|_| Error::DnsError { rcode: None, info_code: None })?,
-    };
-    let mut last = Error::DestinationNotFound;
-    for ip in addresses {
-        let address = SocketAddr::new(ip.to_canonical(), to.port);
-        if let Some(why) = denial_reason(&to.host, address, grants) {
-            denials.add(|| format!("was not allowed to connect to {}: its address {address} {why}", to.host));
-            last = Error::DestinationIpProhibited;
-            continue;
-        }
-        match TcpStream::connect(address).await {
-            Ok(stream) => return Ok(stream),
-            Err(error) => last = Error::Connect(error),
+/// Returns those of the destination's addresses that the plugin may connect to. Fails if there is none.
+fn allowed_addresses(
+    to: &Destination,
+    found: &[IpAddr],
+    grants: &Grants,
+    denials: &Denials,
+) -> Result<Vec<SocketAddr>, Error> {
+    let mut allowed = Vec::new();
+    for address in found.iter().map(|ip| SocketAddr::new(ip.to_canonical(), to.port)) {
+        match denial_reason(&to.host, address, grants) {
+            Some(why) => {
+                denials.add(|| format!("was not allowed to connect to {}: its address {address} {why}", to.host))
+            }
+            None => allowed.push(address),
         }
     }
-    Err(last)
+    match (found, &allowed[..]) {
+        ([], _) => Err(Error::DestinationNotFound),
+        (_, []) => Err(Error::DestinationIpProhibited),
+        _ => Ok(allowed),
+    }
+}
+
+/// Connects to the first of the addresses that is reachable.
+async fn connect_to_first(addresses: &[SocketAddr]) -> std::io::Result<Box<dyn Stream>> {
+    Ok(Box::new(TcpStream::connect(addresses).await?))
 }
 
 /// Returns the reason to deny a request to `host` at `address`, or `None` if the request is allowed. If the plugin has
@@ -184,14 +230,6 @@ fn denial_reason(host: &str, address: SocketAddr, grants: &Grants) -> Option<&'s
     let literal = host.parse::<IpAddr>().is_ok_and(|named| named.to_canonical() == ip);
     (!literal && !may_resolve_to(host, ip))
         .then_some("is a loopback, link-local or other special address that allow.network does not list")
-}
-
-async fn tls_handshake(
-    to: &Destination,
-    stream: TcpStream,
-) -> Result<tokio_rustls::client::TlsStream<TcpStream>, Error> {
-    let name = rustls::pki_types::ServerName::try_from(to.host.clone()).map_err(|_| Error::HttpRequestUriInvalid)?;
-    tokio_rustls::TlsConnector::from(to.tls.clone()).connect(name, stream).await.map_err(Error::Tls)
 }
 
 /// A body limited to [`BODY_BYTES_MAX`], with an optional idle timeout.
@@ -221,7 +259,7 @@ impl<B: Body<Data = Bytes, Error = Error> + Unpin> Body for LimitedBody<B> {
             };
         };
         if let Some((pause, sleep)) = &mut self.pause {
-            sleep.as_mut().reset(tokio::time::Instant::now() + *pause);
+            sleep.as_mut().reset(Instant::now() + *pause);
         }
         let size = match &frame {
             Some(Ok(frame)) => frame.data_ref().map_or(0, |data| data.len() as u64),

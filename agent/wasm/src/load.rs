@@ -123,7 +123,7 @@ fn is_import_provided(name: &str, renders: bool) -> bool {
         Some("logging") => true,
         Some("catalog") => renders,
         Some("delivery" | "http") => !renders,
-        Some("device" | "icmp" | "serial" | "unix" | "udp" | "state" | "system") => !renders,
+        Some("device" | "icmp" | "serial" | "unix" | "tls" | "udp" | "state" | "system") => !renders,
         Some("gateway" | "key-derivation") => !renders,
         // These interfaces appear as imports only because another interface `use`s their types. Types need no host
         // support.

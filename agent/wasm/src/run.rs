@@ -93,6 +93,7 @@ impl Run {
             opened: opened.clone(),
             lookup: lookup.clone(),
             tls,
+            proxy: shared.proxy.clone(),
         };
         let state = RunState {
             wasi,

@@ -7,8 +7,8 @@ use std::io::{Read, Write};
 use std::time::Duration;
 
 use crate::bindings::capabilities::lictor::plugin::tls;
-use crate::device::{Channel, io_error, milliseconds};
-use crate::{Result, tcp};
+use crate::device::{Channel, milliseconds, unless_timed_out};
+use crate::{Context, Result, tcp};
 
 /// Connects to `HOST:PORT` and performs the TLS handshake. `timeout` applies to each of the two steps, and is also the
 /// channel's initial timeout.
@@ -25,7 +25,8 @@ pub fn connect(address: &str, timeout: Duration) -> Result<Channel> {
 /// # Errors
 /// The address is not granted or not reachable.
 pub fn connect_plain(address: &str, timeout: Duration) -> Result<Channel> {
-    Ok(Channel::new(tls::connect_plain(address, milliseconds(timeout)).map_err(io_error)?, timeout))
+    let connected = unless_timed_out(tls::connect_plain(address, milliseconds(timeout)))?;
+    Ok(Channel::new(connected.with_context(|| format!("could not connect to {address}: timed out"))?, timeout))
 }
 
 /// Performs the TLS handshake on a channel from [`connect_plain`]. Discard any bytes that you have buffered from the
@@ -34,7 +35,8 @@ pub fn connect_plain(address: &str, timeout: Duration) -> Result<Channel> {
 /// # Errors
 /// The handshake fails. The channel is then closed.
 pub fn start(plain: Channel, timeout: Duration) -> Result<Channel> {
-    Ok(Channel::new(tls::start(plain.into_resource(), milliseconds(timeout)).map_err(io_error)?, timeout))
+    let started = unless_timed_out(tls::start(plain.into_resource(), milliseconds(timeout)))?;
+    Ok(Channel::new(started.context("the TLS handshake timed out: check that the server uses TLS")?, timeout))
 }
 
 /// A connection with or without TLS.

@@ -4,12 +4,15 @@
 //! determine the kind of check. If several kinds match, the first in [`RawCheck::kind`] wins, as in Consul.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use agent_core::health::spec::{CheckKind, CheckSpec, TlsOptions};
+use agent_core::plugin::tls::PluginTls;
 use agent_core::state::tables::Status;
 use serde_json::{Map, Value};
 
 use super::duration::milliseconds;
+use super::plugin_tls::decode_plugin_tls;
 use super::{DEREGISTER_MS_MIN, DecodeError, Defaults, Fields, INTERVAL_MS_MIN, Source, validation_error};
 
 /// The fields common to all checks.
@@ -33,6 +36,11 @@ pub(super) const FIELDS: &[&str] = &[
     "GRPCUseTLS",
     "TLSServerName",
     "TLSSkipVerify",
+    "TLSPins",
+    "TLSCAFile",
+    "TLSCAPem",
+    "TLSCertFile",
+    "TLSKeyFile",
     "AliasNode",
     "AliasService",
     "DockerContainerID",
@@ -113,6 +121,7 @@ pub(super) struct RawCheck {
     h2ping: String,
     h2ping_use_tls: bool,
     tls: TlsOptions,
+    plugin_tls: Option<Arc<PluginTls>>,
     alias_node: String,
     alias_service: String,
     docker_container_id: String,
@@ -160,6 +169,7 @@ impl RawCheck {
             h2ping: fields.string("H2PING")?,
             h2ping_use_tls: fields.flag("H2PingUseTLS")?.unwrap_or(true),
             tls: TlsOptions { server_name: fields.string("TLSServerName")?, skip_verify: flag("TLSSkipVerify")? },
+            plugin_tls: decode_plugin_tls(fields)?,
             alias_node: fields.string("AliasNode")?,
             alias_service: fields.string("AliasService")?,
             docker_container_id: fields.string("DockerContainerID")?,
@@ -191,6 +201,12 @@ impl RawCheck {
         (!self.os_service.is_empty()).then_some(reason)
     }
 
+    /// Whether a plugin runs the check. Every other target takes precedence.
+    fn is_plugin_check(&self) -> bool {
+        let others = [&self.http, &self.tcp, &self.udp, &self.grpc, &self.h2ping];
+        !self.plugin.is_empty() && self.args.is_empty() && others.iter().all(|target| target.is_empty())
+    }
+
     /// Rejects invalid combinations of fields.
     pub(super) fn validate(&self) -> Result<(), DecodeError> {
         let targets = [&self.http, &self.tcp, &self.udp, &self.grpc, &self.h2ping, &self.plugin];
@@ -206,6 +222,9 @@ impl RawCheck {
         } else if self.plugin.is_empty() && !self.config.is_empty() {
             "Config is only valid for plugin checks, but Plugin is not set. Set Plugin to \
                  the plugin's name."
+        } else if !self.is_plugin_check() && self.plugin_tls.as_deref().is_some_and(PluginTls::needs_plugin) {
+            "TLSPins, TLSCAFile, TLSCAPem, TLSCertFile and TLSKeyFile are only valid for plugin checks. Use the \
+             http-json plugin, or remove them."
         } else if self.interval > 0 && self.ttl > 0 {
             "Interval and TTL cannot both be specified"
         } else if runs && self.interval <= 0 {
@@ -247,6 +266,7 @@ impl RawCheck {
             deregister_critical_service_after_ms: floor(milliseconds(self.deregister_after), DEREGISTER_MS_MIN),
             output_bytes_max: usize::try_from(self.output_size_max).unwrap_or(0),
             token: self.token.clone(),
+            plugin_tls: self.plugin_tls.clone().filter(|_| self.is_plugin_check()),
             kind: self.kind(),
             ..CheckSpec::default()
         })

@@ -18,7 +18,8 @@ const UNPRIVILEGED_FIELDS: &str = "
     Notes Status TTL Timeout SuccessBeforePassing FailuresBeforeWarning FailuresBeforeCritical OutputMaxSize
     DeregisterCriticalServiceAfter Shell OSService ProxyHTTP ProxyGRPC DestinationServiceName DestinationServiceID
     MeshGateway Mode TransparentProxy MutualTLSMode EnvoyExtensions AccessLogs LocalServiceSocketPath DestinationType
-    DestinationNamespace Datacenter DestinationPeer DestinationPartition LocalBindSocketPath LocalBindSocketMode";
+    DestinationNamespace Datacenter DestinationPeer DestinationPartition LocalBindSocketPath LocalBindSocketMode
+    TLSPins TLSCAPem";
 
 /// A test case with four parts: an effect's name, a definition that requests the effect, a function that detects the
 /// effect, and the permitted origins. The last part has one character per origin in [`Origin::ALL`]: the origin's
@@ -44,6 +45,8 @@ fn check_effect_cases() -> Vec<EffectCase> {
     };
     let http = || of(json!({"HTTP": "http://h/", "Method": "PUT", "DisableRedirects": true}));
     let plugin = |name: &str| of(json!({"Plugin": name}));
+    let client_certificate =
+        |cert: &str, key: &str| of(json!({"Plugin": "plain", "TLSCertFile": cert, "TLSKeyFile": key}));
     let presents: fn(&LocalView) -> bool = |view| web_check_permit(view).is_some_and(|it| !it.withholds_certificate);
     let copies: fn(&LocalView) -> bool = |view| view.checks["service:web"].check.output.contains("private");
     vec![
@@ -67,6 +70,10 @@ fn check_effect_cases() -> Vec<EffectCase> {
             |view| web_check_permit(view).unwrap().closed_ports.is_empty(),
             "F-----",
         ),
+        ("TLS file", of(json!({"Plugin": "plain", "TLSCAFile": "/other"})), web_check_runs, "F---D-"),
+        ("TLS file", client_certificate("/other", "/granted"), web_check_runs, "F---D-"),
+        ("TLS file", client_certificate("/granted", "/granted/../other"), web_check_runs, "F---D-"),
+        ("granted TLS file", client_certificate("/granted", "/granted"), web_check_runs, "FATHDC"),
         ("secret", of(json!({"HTTP": "http://h/?${secret:own}"})), web_check_runs, "F-----"),
         ("secret", of(json!({"HTTP": "http://h/", "Header": {"A": ["${secret:own}"]}})), web_check_runs, "F-----"),
         ("secret", of(json!({"HTTP": "http://h/", "Body": "${secret:own}"})), web_check_runs, "F-----"),
@@ -103,7 +110,12 @@ fn proxy_effect_cases() -> Vec<EffectCase> {
 fn policy_with_plugins_and_secrets() -> Policy {
     let users =
         |entries: &[&str]| UsableBy::of_secret(entries.iter().map(|entry| (*entry).to_owned()).collect()).unwrap();
-    let plugin = |has_grants, usable_by| PluginAccess { has_grants, usable_by, is_usable_by_hub: false };
+    let plugin = |has_grants, usable_by| PluginAccess {
+        has_grants,
+        usable_by,
+        is_usable_by_hub: false,
+        tls_files: vec!["/granted".into()],
+    };
     let secret = |usable_by| SecretFile { path: "/secret".into(), usable_by };
     let plugins = [
         ("plain", plugin(false, None)),

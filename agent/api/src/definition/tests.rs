@@ -358,3 +358,21 @@ fn a_proxy_is_stored_with_canonical_field_names() {
     assert_eq!(proxy.destination_service_name, "web");
     assert_eq!(proxy.upstreams[0].destination_type, "service");
 }
+
+#[test]
+fn tls_settings_that_would_have_no_effect_are_rejected() {
+    let pins = ["ab".repeat(32)];
+    for (mut body, expected) in [
+        (json!({"Plugin": "p", "TLSPins": pins, "TLSSkipVerify": true}), "set only one of"),
+        (json!({"Plugin": "p", "TLSPins": pins, "TLSCAFile": "/ca"}), "set only one of"),
+        (json!({"Plugin": "p", "TLSPins": ["ab:cd"]}), "64 hexadecimal digits"),
+        (json!({"Plugin": "p", "TLSCAPem": "/etc/ca.pem"}), "tls_ca_pem must contain"),
+        (json!({"Plugin": "p", "TLSKeyFile": "/key"}), "set both or neither"),
+        (json!({"HTTP": "https://h/", "TLSPins": pins}), "only valid for plugin checks"),
+        (json!({"HTTP": "https://h/", "Plugin": "p", "TLSPins": pins}), "only valid for plugin checks"),
+    ] {
+        (body["Name"], body["Interval"]) = ("c".into(), "1s".into());
+        let error = decode_check(&body, &Defaults::http()).unwrap_err().to_string();
+        assert!(error.contains(expected), "{body}: {error}");
+    }
+}

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::{Map, Value};
 
 use crate::filter::{Filter, FilterError, RecordKind};
+use crate::plugin::tls::PluginTls;
 use crate::secret::HIDDEN;
 use crate::state::tables::Check;
 
@@ -24,6 +26,8 @@ pub struct NotifierSettings {
     pub plugin: String,
     /// The plugin's config.
     pub config: SecretConfig,
+    /// The TLS settings of the plugin's connections; `None` for the defaults.
+    pub tls: Option<Arc<PluginTls>>,
     /// The kinds of subjects that the notifier watches.
     pub sources: Sources,
     /// The filter that selects the checks.

@@ -57,6 +57,7 @@ impl NotifierHarness {
         let settings = NotifierSettings {
             plugin: "webhook".into(),
             config: SecretConfig::default(),
+            tls: None,
             sources: Sources::default(),
             filter,
             policy,

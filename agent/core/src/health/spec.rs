@@ -5,10 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::origin::{Origin, Permit};
+use crate::plugin::tls::PluginTls;
 use crate::state::tables::{CheckId, Service, ServiceId, Status};
 
 /// TLS options of a check that opens a connection.
@@ -148,6 +150,9 @@ pub struct CheckSpec {
     pub initial_status: Option<Status>,
     /// The check type and its parameters.
     pub kind: CheckKind,
+    /// The TLS settings of a plugin check; `None` for the defaults.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub plugin_tls: Option<Arc<PluginTls>>,
     /// Time between runs, at least one second; zero for kinds that do not run.
     pub interval_ms: u64,
     /// The timeout of one run; zero for the kind's default.

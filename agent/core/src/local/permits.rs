@@ -103,6 +103,7 @@ impl LocalView {
             }
             CheckKind::Plugin { plugin, config: _ } => {
                 policy.authorize(author, Effect::UsePlugin(plugin))?;
+                policy.authorize_tls_files(author, plugin, spec.plugin_tls.as_deref())?;
                 permit.closed_ports = self.forbidden_api_ports(author).collect();
             }
             CheckKind::Script { args: _ } | CheckKind::Docker { container: _, args: _ } => {

@@ -10,10 +10,11 @@ mod users;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use crate::plugin::tls::PluginTls;
 use crate::secret::reference::REFERENCES_MAX;
 
 pub use ports::{InvalidPortRange, PortRanges};
@@ -67,6 +68,13 @@ pub enum Effect<'a> {
     UsePlugin(&'a str),
     /// Sends the value of a `secret` block.
     ReadSecret(&'a str),
+    /// Reads a file for a plugin's TLS connections: a CA, or a client certificate or its key.
+    ReadTlsFile {
+        /// The plugin.
+        plugin: &'a str,
+        /// The file.
+        path: &'a str,
+    },
     /// Presents the agent's certificate, if `enable_agent_tls_for_checks` is set.
     PresentCertificate,
     /// Copies the output of other checks.
@@ -104,6 +112,8 @@ pub struct PluginAccess {
     pub usable_by: Option<UsableBy>,
     /// Whether the `fleet` block lets the hub use the plugin's grants.
     pub is_usable_by_hub: bool,
+    /// The files that every check of the plugin may name in its TLS settings (`allow.tls_files`).
+    pub tls_files: Vec<PathBuf>,
 }
 
 /// A `secret` block.
@@ -162,6 +172,17 @@ pub enum Denial {
         secret: String,
         /// The change that would permit the use of the secret.
         remedy: String,
+    },
+    /// Reading a TLS file is denied. See [`Effect::ReadTlsFile`].
+    #[error(
+        "Permission denied: this check may not use the file {path:?}: add it to allow.tls_files in the block of the \
+         plugin {plugin:?}"
+    )]
+    TlsFile {
+        /// The plugin.
+        plugin: String,
+        /// The file.
+        path: String,
     },
     /// A reference names a secret that no `secret` block defines.
     #[error("this agent has no secret block named {0:?}: add the block, or correct the reference")]
@@ -224,6 +245,11 @@ impl Policy {
             Effect::ReadSecret(name) => {
                 self.secrets.get(name).is_some_and(|secret| origin == File || secret.usable_by.includes_author(author))
             }
+            Effect::ReadTlsFile { plugin, path } => {
+                let is_granted = |plugin: &PluginAccess| plugin.tls_files.iter().any(|file| file == Path::new(path));
+                // A discovered device chooses only the address of a check, never its files.
+                matches!(origin, File | Discoverer) || self.plugins.get(plugin).is_some_and(is_granted)
+            }
             Effect::PresentCertificate => origin != Hub,
             Effect::CopyCheckOutput => is_operator,
             Effect::CallApi => is_operator || origin == Token || origin == Hub && self.hub_may_call_api,
@@ -239,6 +265,15 @@ impl Policy {
     /// Whether a definition may cause an effect. Like [`Policy::authorize`], but without the reason for a denial.
     pub fn allows(&self, author: Author<'_>, effect: Effect<'_>) -> bool {
         self.authorize(author, effect).is_ok()
+    }
+
+    /// Decides whether a check of `plugin` may use the files that its TLS settings name.
+    ///
+    /// # Errors
+    /// A file is not permitted.
+    pub fn authorize_tls_files(&self, author: Author<'_>, plugin: &str, tls: Option<&PluginTls>) -> Result<(), Denial> {
+        let mut files = tls.into_iter().flat_map(PluginTls::files);
+        files.try_for_each(|path| self.authorize(author, Effect::ReadTlsFile { plugin, path }))
     }
 
     fn denial(&self, author: Author<'_>, effect: Effect<'_>) -> Denial {
@@ -261,6 +296,9 @@ impl Policy {
                     None => "define the check in a configuration file".to_owned(),
                 };
                 Denial::Secret { secret: name.to_owned(), remedy }
+            }
+            Effect::ReadTlsFile { plugin, path } => {
+                Denial::TlsFile { plugin: plugin.to_owned(), path: path.to_owned() }
             }
             Effect::ConnectToApi(port) => Denial::ApiPort(port),
             Effect::BypassProxy(port) => Denial::ProxiedPort(port),

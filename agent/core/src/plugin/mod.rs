@@ -13,5 +13,6 @@ pub mod rollout;
 pub mod saved;
 pub mod schema;
 pub mod signature;
+pub mod tls;
 
 pub use schema::{Schema, SchemaError};

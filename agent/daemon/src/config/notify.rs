@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use agent_api::definition::{DecodeError, Fields, Source};
+use agent_api::definition::{DecodeError, Fields, PLUGIN_TLS_KEYS, Source, decode_plugin_tls};
 use agent_compat::duration;
 use agent_core::alert::settings::{CheckFilter, NotifierDeclarations, NotifierSettings, Policy, SecretConfig, Sources};
 use agent_core::state::plugin::check_name;
@@ -54,11 +54,12 @@ fn parse_notify_blocks(blocks: &[Value], plugins: &PluginDeclarations) -> Result
 }
 
 fn parse_notifier_settings(body: &Value, plugins: &PluginDeclarations) -> Result<NotifierSettings, String> {
+    let keys = [&KEYS[..], PLUGIN_TLS_KEYS].concat();
     let describe = |error| match error {
-        DecodeError::UnknownKey(key) => format!("unknown key {key}; valid keys are {}", KEYS.join(", ")),
+        DecodeError::UnknownKey(key) => format!("unknown key {key}; valid keys are {}", keys.join(", ")),
         other => other.to_string(),
     };
-    let fields = Fields::open(body, &KEYS, Source::File, "object").map_err(describe)?;
+    let fields = Fields::open(body, &keys, Source::File, "object").map_err(describe)?;
     let plugin = fields.string("plugin").map_err(describe)?;
     if plugin.is_empty() {
         return Err("plugin is required: set it to the name of a plugin block".to_owned());
@@ -87,7 +88,8 @@ fn parse_notifier_settings(body: &Value, plugins: &PluginDeclarations) -> Result
         return Err("filter selects health checks only: add \"checks\" to sources, or remove filter".to_owned());
     }
     let filter = CheckFilter::compile(&filter).map_err(|error| format!("filter: {error}"))?;
-    Ok(NotifierSettings { plugin, config: SecretConfig::new(config.collect()), sources, filter, policy })
+    let tls = decode_plugin_tls(&fields).map_err(describe)?;
+    Ok(NotifierSettings { plugin, config: SecretConfig::new(config.collect()), tls, sources, filter, policy })
 }
 
 fn read_traffic_budget(fields: &Fields<'_>) -> Result<Option<u64>, String> {

@@ -1,12 +1,16 @@
 //! Parses and validates `discover` blocks.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use agent_api::definition::{DecodeError, Defaults, Fields, Source, decode_check, lacks_unit};
+use agent_api::definition::{
+    DecodeError, Defaults, Fields, PLUGIN_TLS_KEYS, Source, decode_check, decode_plugin_tls, lacks_unit,
+};
 use agent_cluster::acl::Secret;
 use agent_core::discovery::{AddressRule, CheckTemplate, Policy};
 use agent_core::health::spec::{CheckKind, CheckSpec};
+use agent_core::plugin::tls::PluginTls;
 use agent_core::state::plugin::check_name;
 use serde_json::Value;
 
@@ -36,6 +40,8 @@ pub struct DiscoverSettings {
     pub plugin: String,
     /// The plugin's config, as a JSON object.
     pub config: String,
+    /// The TLS settings of the plugin's connections; `None` for the defaults.
+    pub tls: Option<Arc<PluginTls>>,
     /// The time between the end of a run and the start of the next.
     pub interval: Duration,
     /// The ACL token for the registrations; empty for the default token.
@@ -101,7 +107,7 @@ fn parse_discover_settings(
     body: &Value,
     plugins: &PluginDeclarations,
 ) -> Result<DiscoverSettings, DecodeError> {
-    let fields = block_fields(body, DISCOVER_BLOCK_KEYS, "")?;
+    let fields = block_fields(body, &[DISCOVER_BLOCK_KEYS, PLUGIN_TLS_KEYS].concat(), "")?;
     let plugin = fields.string("plugin")?;
     if plugin.is_empty() {
         return Err(invalid_setting_error("plugin is required: set it to the name of a plugin block"));
@@ -117,7 +123,8 @@ fn parse_discover_settings(
     }
     let config = fields.map("config", "object")?.map(|(key, value)| (key.clone(), value.clone())).collect();
     let token = Secret(fields.string("token")?);
-    Ok(DiscoverSettings { plugin, config: Value::Object(config).to_string(), interval, token, policy })
+    let tls = decode_plugin_tls(&fields)?;
+    Ok(DiscoverSettings { plugin, config: Value::Object(config).to_string(), tls, interval, token, policy })
 }
 
 fn parse_result_policy(name: &str, fields: &Fields<'_>) -> Result<Policy, DecodeError> {

@@ -19,7 +19,7 @@ impl LoadedVersion {
         block: &DiscoverSettings,
     ) -> Result<Vec<DiscoveredService>, RunError> {
         self.check_kind_and_config(slot, World::Discoverer, &block.config)?;
-        let (grants, limits) = (&slot.settings.grants, &slot.settings.limits);
+        let (grants, limits) = (&*slot.settings.grants.with_tls(block.tls.as_ref()), &slot.settings.limits);
         let subject = format!("discover:{}", block.policy.name);
         let secrets = RunSecrets::new(Redactor::default(), grants, &block.config);
         let ran = secrets.run_with_redaction(self.plugin.discover(grants, limits, &subject, &block.config)).await;

@@ -138,6 +138,7 @@ mod tests {
             timeout: None,
             output_bytes_max: None,
             permit: Box::leak(Box::default()),
+            tls: None,
         }
     }
 

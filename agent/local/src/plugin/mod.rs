@@ -24,6 +24,7 @@ use agent_core::health::spec::{CheckKind, CheckSpec, Outcome};
 use agent_core::local;
 use agent_core::origin::Permit;
 use agent_core::plugin::release::Platform;
+use agent_core::plugin::tls::PluginTls;
 use agent_core::state::tables::Status;
 use agent_wasm::{Host, HostSettings, Metric, MetricKind, Plugin, SystemLookup};
 use arc_swap::ArcSwap;
@@ -38,7 +39,6 @@ pub use settings::PluginDeclarations;
 pub use slot::{LoadedVersion, PluginRolloutState, PluginSlot};
 
 use crate::discovery::Discoverers;
-use agent_tls::TlsConnector;
 use metrics::ReportedMetrics;
 use tracing_log::TracingPluginLog;
 
@@ -107,6 +107,8 @@ pub struct CheckRunParameters<'a> {
     pub output_bytes_max: Option<usize>,
     /// The restrictions on this run, which depend on the check's origin.
     pub permit: &'a Permit,
+    /// The check's TLS settings, if set.
+    pub tls: Option<&'a Arc<PluginTls>>,
 }
 
 impl<'a> CheckRunParameters<'a> {
@@ -120,6 +122,7 @@ impl<'a> CheckRunParameters<'a> {
             timeout: (spec.timeout_ms > 0).then(|| Duration::from_millis(spec.timeout_ms)),
             output_bytes_max: (spec.output_bytes_max > 0).then_some(spec.output_bytes_max),
             permit: &spec.permit,
+            tls: spec.plugin_tls.as_ref(),
         })
     }
 }
@@ -257,7 +260,7 @@ impl Plugins {
         let settings = HostSettings {
             cache: self.options.cache.clone(),
             memory_bytes_max: self.options.memory_bytes_max,
-            http_tls: TlsConnector::default().client_config().await.map_err(|error| error.to_string())?,
+            http_tls: agent_tls::plugin::default_config().await.map_err(|error| error.to_string())?,
             log: Arc::new(TracingPluginLog),
             lookup: Arc::new(SystemLookup),
         };

@@ -63,7 +63,7 @@ impl NotificationSender for Plugins {
     ) -> BoxFuture<'a, Result<(), DeliveryError>> {
         Box::pin(async move {
             let (slot, version) = self.active_version(&settings.plugin).map_err(DeliveryError::temporary)?;
-            let (grants, limits) = (&slot.settings.grants, &slot.settings.limits);
+            let (grants, limits) = (&*slot.settings.grants.with_tls(settings.tls.as_ref()), &slot.settings.limits);
             let config = settings.config.to_unredacted_json();
             let run = async { version.plugin.notify(grants, limits, name, &config, notification).await.result };
             version.run_notifier(&slot, settings, &config, run).await
@@ -79,7 +79,8 @@ impl NotificationSender for Plugins {
         Box::pin(async move {
             let (slot, version) = self.active_version(&settings.plugin).map_err(DeliveryError::temporary)?;
             let config = settings.config.to_unredacted_json();
-            let run = version.plugin.repeat(&slot.settings.grants, &slot.settings.limits, name, &config, alerts);
+            let grants = slot.settings.grants.with_tls(settings.tls.as_ref());
+            let run = version.plugin.repeat(&grants, &slot.settings.limits, name, &config, alerts);
             version.run_notifier(&slot, settings, &config, run).await
         })
     }

@@ -37,6 +37,8 @@ const GRANT_KEYS: &[&str] = &[
     "disks",
     "system",
     "state",
+    "proxy",
+    "tls_files",
 ];
 
 /// The source of a plugin's component.
@@ -88,7 +90,8 @@ impl PluginSettings {
     pub fn access_rules(&self, is_usable_by_hub: bool) -> PluginAccess {
         // Ignore the `state` grant, because each check has its own saved state.
         let has_grants = self.grants.first_key_exceeding(&Grants { state: true, ..Grants::default() }).is_some();
-        PluginAccess { has_grants, usable_by: self.usable_by.clone(), is_usable_by_hub }
+        let tls_files = self.grants.tls_files.clone();
+        PluginAccess { has_grants, usable_by: self.usable_by.clone(), is_usable_by_hub, tls_files }
     }
 }
 
@@ -239,6 +242,9 @@ pub fn parse_grants(block: &Value) -> Result<Grants, SettingsError> {
         disks: parse_each(list("disks")?, |path| parse_exact_path_grant("disks", path))?,
         system: flag("system")?,
         state: flag("state")?,
+        proxy: flag("proxy")?,
+        tls_files: parse_each(list("tls_files")?, |path| parse_exact_path_grant("tls_files", path))?,
+        tls: None,
         closed_ports: Vec::new(),
     })
 }

@@ -235,7 +235,7 @@ impl LoadedVersion {
             Err(reason) => return (Err(RunError::NotStarted(reason)), Vec::new()),
         };
         let config = if values.is_empty() { Cow::from(run.config) } else { resolve_config(run.config, &values).into() };
-        let mut grants = Cow::Borrowed(&slot.settings.grants);
+        let mut grants = slot.settings.grants.with_tls(run.tls);
         if !run.permit.closed_ports.is_empty() {
             grants.to_mut().closed_ports.extend(&run.permit.closed_ports);
         }

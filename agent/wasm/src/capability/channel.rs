@@ -1,11 +1,13 @@
-//! The byte stream of serial ports and Unix sockets, and connecting to Unix sockets.
+//! The byte stream of serial ports, Unix sockets and TLS connections, and connecting to Unix sockets.
 
+use agent_tls::plugin::Session;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use wasmtime::component::Resource;
 
 use super::gateway;
 use super::serial::Port;
+use super::tls::PlainConnection;
 use super::{Reply, os_failure, with_timeout_ms};
 use crate::bindings::device::{self, Failure};
 use crate::bindings::unix;
@@ -14,13 +16,15 @@ use crate::state::RunState;
 /// The maximum number of bytes that one read returns.
 const READ_BYTES_MAX: u32 = 64 << 10;
 
-/// An open serial port or Unix socket.
+/// An open serial port, Unix socket or connection of the `tls` interface.
 pub struct Channel(pub(super) Stream);
 
 pub(super) enum Stream {
     Gateway(gateway::Connection),
     Serial(Port),
     Unix(UnixStream),
+    Plain(PlainConnection),
+    Tls(Session),
 }
 
 impl device::Host for RunState {}
@@ -34,6 +38,8 @@ impl device::HostChannel for RunState {
                 Stream::Gateway(connection) => connection.read(&mut buffer).await,
                 Stream::Serial(port) => port.read(&mut buffer).await,
                 Stream::Unix(socket) => socket.read(&mut buffer).await,
+                Stream::Plain(plain) => plain.stream.read(&mut buffer).await,
+                Stream::Tls(session) => session.read(&mut buffer).await,
             };
             read.map_err(os_failure("could not read"))
         });
@@ -50,6 +56,8 @@ impl device::HostChannel for RunState {
                 Stream::Gateway(connection) => connection.write_all(&bytes).await,
                 Stream::Serial(port) => port.write_all(&bytes).await,
                 Stream::Unix(socket) => socket.write_all(&bytes).await,
+                Stream::Plain(plain) => plain.stream.write_all(&bytes).await,
+                Stream::Tls(session) => session.write_and_flush(&bytes).await,
             };
             written.map_err(os_failure("could not write"))
         });

@@ -84,6 +84,8 @@ fn explain(error: Error) -> String {
         Error::ConnectionLimitReached => "the plugin sent too many requests: raise limits.sockets".into(),
         Error::Connect(cause) => go::io_error(&cause),
         Error::DnsError { .. } => "the host name does not resolve".into(),
+        Error::TlsProtocolError => "the TLS handshake failed".into(),
+        Error::DestinationUnavailable => "the server is unreachable".into(),
         Error::Hyper(cause) => format!("the exchange with the server failed: {cause}"),
         Error::ConnectionTimeout | Error::ConnectionReadTimeout | Error::HttpResponseTimeout => {
             "timed out waiting for the response".into()

@@ -12,6 +12,7 @@ mod key_derivation;
 pub(crate) mod saved_state;
 mod serial;
 mod system;
+mod tls;
 pub(crate) mod udp;
 
 use std::fmt::Display;
@@ -61,6 +62,7 @@ pub(crate) fn link(linker: &mut Linker<RunState>) -> wasmtime::Result<()> {
     bindings::icmp::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::serial::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::unix::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
+    bindings::tls::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::udp::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::state::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::system::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)

@@ -119,6 +119,11 @@ impl NetworkGrant {
     pub(crate) fn allows_resolved(&self, name: &str, to: SocketAddr) -> bool {
         self.hosts.allows(name, to.ip()) && (self.ports.0..=self.ports.1).contains(&to.port())
     }
+
+    /// Returns whether this grant is for the canonical `name` and includes `port`.
+    pub(super) fn lists_name(&self, name: &str, port: u16) -> bool {
+        matches!(&self.hosts, Hosts::Name(granted) if granted == name) && (self.ports.0..=self.ports.1).contains(&port)
+    }
 }
 
 impl fmt::Display for NetworkGrant {
@@ -193,7 +198,8 @@ pub(crate) fn may_resolve_to(name: &str, ip: IpAddr) -> bool {
     !is_special_address(ip) || (name == "localhost" && ip.is_loopback())
 }
 
-fn is_special_address(ip: IpAddr) -> bool {
+/// Whether a canonical address is a loopback, link-local, multicast or unspecified address.
+pub(crate) fn is_special_address(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => {
             ip.is_loopback() || ip.is_link_local() || ip.is_multicast() || ip.is_broadcast() || ip.octets()[0] == 0

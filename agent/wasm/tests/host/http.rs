@@ -137,5 +137,5 @@ async fn https_uses_the_agents_trusted_roots() {
     let other = Fixture::new();
     other.names.set("localhost", "127.0.0.1");
     let ran = other.run_hostile_guest("get", &url, &url_grants(&[&url]), &Limits::default()).await;
-    assert_report_contains(&ran, &["Critical", "Tls"]);
+    assert_report_contains(&ran, &["Critical", "could not establish TLS with localhost:", "unknown authority"]);
 }

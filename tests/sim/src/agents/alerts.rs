@@ -107,6 +107,7 @@ fn notifier_declarations() -> NotifierDeclarations {
     let settings = NotifierSettings {
         plugin: "simulated".to_owned(),
         config: SecretConfig::default(),
+        tls: None,
         filter: CheckFilter::compile("Node == device").expect("a valid filter"),
         sources: Default::default(),
         policy: Policy { delay: Duration::ZERO, flap_window: FLAP_WINDOW, ..Policy::default() },

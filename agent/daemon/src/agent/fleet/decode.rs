@@ -115,6 +115,7 @@ fn restrict_check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec
         // (`agent_core::origin`).
         origin: _,
         permit: _,
+        plugin_tls: _,
         name: _,
         notes: _,
         service_id: _,

@@ -159,7 +159,11 @@ impl Plan {
 
     fn admit_check(&self, check: &CheckSpec) -> Result<(), String> {
         match &check.kind {
-            CheckKind::Plugin { plugin, .. } => self.authorize_plugin_use(plugin),
+            CheckKind::Plugin { plugin, .. } => {
+                self.authorize_plugin_use(plugin)?;
+                let files = self.policy.authorize_tls_files(HUB_AUTHOR, plugin, check.plugin_tls.as_deref());
+                files.map_err(|denial| denial.to_string())
+            }
             _ => Ok(()),
         }
     }

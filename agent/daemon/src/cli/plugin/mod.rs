@@ -32,7 +32,6 @@ use agent_compat::go;
 use agent_core::plugin::signature::Signature;
 use agent_core::state::plugin::{FILE_BYTES_MAX, check_name};
 use agent_local::plugin::trust::{SIG_FILE_BYTES_MAX, parse_sig_file};
-use agent_tls::TlsConnector;
 use agent_wasm::{COMPILED_BYTES_MAX, Host, HostSettings, LogLine, Lookup, PLATFORM, Plugin, PluginLog, SystemLookup};
 pub use rows::COMMANDS;
 
@@ -117,7 +116,7 @@ async fn start_host(lookup: Arc<dyn Lookup>) -> Result<Host, String> {
     let settings = HostSettings {
         cache: None,
         memory_bytes_max: MEMORY_BYTES_MAX,
-        http_tls: TlsConnector::default().client_config().await.map_err(|error| error.to_string())?,
+        http_tls: agent_tls::plugin::default_config().await.map_err(|error| error.to_string())?,
         log: Arc::new(StderrPluginLog),
         lookup,
     };

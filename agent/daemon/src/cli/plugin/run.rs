@@ -7,12 +7,14 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use agent_api::definition::{DecodeError, Fields, Source, decode_plugin_tls};
 use agent_cli::client::Client;
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
 use agent_core::plugin::discovery::DiscoveredService;
 use agent_core::plugin::notification::Notification;
+use agent_core::plugin::tls::PluginTls;
 use agent_core::state::tables::Status;
 use agent_local::plugin::AgentCatalog;
 use agent_local::plugin::settings::{self, PluginSettings};
@@ -51,6 +53,13 @@ pub const FLAGS: &[FlagSpec] = &[
     FlagSpec::value("allow-disk", "path", "Allow reading the disk usage of a mount point.").repeated(),
     FlagSpec::bool("allow-system", "Allow reading the host's memory usage and load."),
     FlagSpec::bool("allow-state", "Allow saving state. The state is discarded when the command exits."),
+    FlagSpec::bool("allow-proxy", "Send HTTPS requests through the proxy in HTTPS_PROXY."),
+    FlagSpec::value("tls-pin", "fingerprint", "Accept only the certificates with these SHA-256 fingerprints.")
+        .repeated(),
+    FlagSpec::value("tls-ca-file", "file", "CAs or self-signed certificates that the plugin's connections trust."),
+    FlagSpec::bool("tls-skip-verify", "Accept any certificate in the plugin's connections."),
+    FlagSpec::value("tls-cert-file", "file", "Client certificate of the plugin's connections."),
+    FlagSpec::value("tls-key-file", "file", "Key of that client certificate."),
     FlagSpec::value(
         "kind",
         "kind",
@@ -293,12 +302,28 @@ fn plugin_settings_from_flags(call: &Invocation) -> Result<PluginSettings, Failu
         ("disks", list("allow-disk")),
         ("system", call.flags.bool("allow-system").into()),
         ("state", call.flags.bool("allow-state").into()),
+        ("proxy", call.flags.bool("allow-proxy").into()),
     ];
     let allow: Map<_, _> = allow.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
     let block = json!({"allow": allow});
     let mut settings = settings::parse_plugin_settings(&block).map_err(Failure::new)?;
     settings.limits = limits_from_flags(call)?;
+    settings.grants.tls = tls_settings_from_flags(call).map_err(Failure::new)?;
     Ok(settings)
+}
+
+/// Builds the TLS settings from the flags, using the parser for checks. `-tls-server-name` is one of the API client's
+/// flags, and applies to the plugin too.
+fn tls_settings_from_flags(call: &Invocation) -> Result<Option<Arc<PluginTls>>, DecodeError> {
+    let block = json!({
+        "tls_server_name": call.flags.last("tls-server-name"),
+        "tls_skip_verify": call.flags.bool("tls-skip-verify"),
+        "tls_pins": call.flags.all("tls-pin"),
+        "tls_ca_file": call.flags.last("tls-ca-file"),
+        "tls_cert_file": call.flags.last("tls-cert-file"),
+        "tls_key_file": call.flags.last("tls-key-file"),
+    });
+    decode_plugin_tls(&Fields::open_any(&block, Source::File, "object")?)
 }
 
 fn read_config_flag(call: &Invocation) -> Result<String, Failure> {

@@ -1,0 +1,79 @@
+//! The TLS settings that a check, notifier or discoverer gives to the connections of its plugin.
+//!
+//! The agent applies the settings outside the sandbox. [`crate::origin`] decides which files a check may name.
+
+use serde::{Deserialize, Serialize};
+
+use crate::digest::Digest;
+
+/// The `tls_*` settings of one definition.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PluginTls {
+    /// The server name to send and verify; empty to use the target host.
+    pub server_name: String,
+    /// The servers to accept.
+    pub trust: Trust,
+    /// The certificate to present to servers that request one.
+    pub client: Option<ClientCertificate>,
+}
+
+/// The certificates that are accepted from a server.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Trust {
+    /// Those that one of the system's CAs has issued for the server name.
+    #[default]
+    System,
+    /// Any certificate.
+    Any,
+    /// Those with one of these fingerprints, whatever their issuer, names and dates.
+    Pins(Vec<Digest>),
+    /// Those that a CA in this PEM file has issued for the server name. The file's own certificates count as pins.
+    CaFile(String),
+    /// Like [`Trust::CaFile`], with the PEM text.
+    CaPem(String),
+}
+
+/// The PEM files of a client certificate.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientCertificate {
+    /// The file with the certificate chain.
+    pub cert_file: String,
+    /// The file with the private key.
+    pub key_file: String,
+}
+
+impl PluginTls {
+    /// The files that the agent reads for a handshake.
+    pub fn files(&self) -> impl Iterator<Item = &str> {
+        let ca_file = match &self.trust {
+            Trust::CaFile(path) => Some(path),
+            Trust::System | Trust::Any | Trust::Pins(_) | Trust::CaPem(_) => None,
+        };
+        let client_files = self.client.iter().flat_map(|client| [&client.cert_file, &client.key_file]);
+        ca_file.into_iter().chain(client_files).map(String::as_str)
+    }
+
+    /// Whether a setting is used that the built-in checks do not support.
+    pub fn needs_plugin(&self) -> bool {
+        self.client.is_some() || !matches!(self.trust, Trust::System | Trust::Any)
+    }
+}
+
+/// Parses a SHA-256 fingerprint, as lictor, OpenSSL or a browser shows it: 64 hexadecimal digits, optionally after
+/// `sha256:`, and optionally separated by colons or spaces.
+pub fn parse_fingerprint(text: &str) -> Option<Digest> {
+    Digest::parse(&text.trim().trim_start_matches("sha256:").replace([':', ' '], "")).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fingerprint_may_have_a_prefix_or_separators() {
+        for text in [format!("sha256:{}", "ab".repeat(32)), ["AB"; 32].join(":"), ["ab"; 32].join(" ")] {
+            assert_eq!(parse_fingerprint(&text).map(|digest| *digest.as_bytes()), Some([0xab; 32]), "{text}");
+        }
+        assert_eq!(parse_fingerprint(&["AB"; 20].join(":")), None);
+    }
+}
