@@ -1,4 +1,4 @@
-//! A check that requests a URL and tests a value in the JSON response. It never follows redirects.
+//! A check that requests a URL and tests a value in the JSON response.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,6 +18,8 @@ struct Config {
     body: String,
     #[serde(default = "default_expected_status")]
     status: u16,
+    #[serde(default)]
+    disable_redirects: bool,
     pointer: Option<String>,
     equals: Option<Value>,
     not_equals: Option<Value>,
@@ -52,7 +54,9 @@ fn run(config: Config) -> Result<Outcome> {
     for (name, value) in &config.headers {
         request = request.header(name, value);
     }
-    let answer = request.body(config.body.clone()).send()?;
+    let request = request.body(config.body.clone());
+    let evaluates_redirect = config.disable_redirects || (300..400).contains(&config.status);
+    let answer = if evaluates_redirect { request.send()? } else { request.send_following_redirects()? };
     if answer.status != config.status {
         bail!(
             "{} answered {}, not {}: {}",
@@ -82,18 +86,27 @@ fn check_json_value(config: &Config, pointer: &str, document: &Value) -> Result<
     }
     let Thresholds { warning_above, critical_above, warning_below, critical_below } = config.thresholds;
     let limited = [warning_above, critical_above, warning_below, critical_below].iter().any(Option::is_some);
-    match value.as_f64() {
+    match as_number(value) {
+        // A string such as the version "1.10" is shown as it is.
+        Some(number) if value.is_string() && !limited => {
+            Ok(Outcome::passing(format!("{pointer} is {shown}")).gauge("value", number))
+        }
         Some(number) => Ok(config.thresholds.outcome(pointer, number).gauge("value", number)),
         None if limited => bail!("{pointer} is {shown}, which is not a number"),
         None => Ok(Outcome::passing(format!("{pointer} is {shown}"))),
     }
 }
 
-/// Compares JSON values. Numbers are compared numerically, because servers may write either 3 or 3.0.
-fn json_equals(one: &Value, other: &Value) -> bool {
-    match (one.as_f64(), other.as_f64()) {
-        (Some(one), Some(other)) => one == other,
-        _ => one == other,
+/// Returns a JSON number, or the finite number in a string. Many devices put their numbers in quotes.
+fn as_number(value: &Value) -> Option<f64> {
+    value.as_f64().or_else(|| value.as_str()?.trim().parse().ok().filter(|number: &f64| number.is_finite()))
+}
+
+/// Compares JSON values. A configured number is compared numerically, because servers may write 3, 3.0 or "3".
+fn json_equals(configured: &Value, found: &Value) -> bool {
+    match (configured.as_f64(), as_number(found)) {
+        (Some(configured), Some(found)) => configured == found,
+        _ => configured == found,
     }
 }
 
@@ -109,7 +122,7 @@ mod tests {
 
     #[test]
     fn json_values_are_checked_against_equality_conditions_and_thresholds() {
-        let document = serde_json::json!({"queue": {"depth": 7, "state": "idle"}});
+        let document = serde_json::json!({"queue": {"depth": 7, "state": "idle"}, "load": " 7.50", "fan": "NaN"});
         let cases = [
             (r#"{"pointer": "/queue/depth", "warning_above": 5}"#, Ok(Status::Warning)),
             (r#"{"pointer": "/queue/depth", "equals": 7.0}"#, Ok(Status::Passing)),
@@ -119,6 +132,10 @@ mod tests {
                 r#"{"pointer": "/queue/state", "critical_above": 1}"#,
                 Err("/queue/state is \"idle\", which is not a number"),
             ),
+            (r#"{"pointer": "/load", "warning_above": 5}"#, Ok(Status::Warning)),
+            (r#"{"pointer": "/load", "equals": 7.5}"#, Ok(Status::Passing)),
+            (r#"{"pointer": "/load", "equals": "7.5"}"#, Err("/load is \" 7.50\", not \"7.5\"")),
+            (r#"{"pointer": "/fan", "critical_below": 1}"#, Err("/fan is \"NaN\", which is not a number")),
             (r#"{"pointer": "/nothing"}"#, Err("the JSON response has no value at /nothing")),
         ];
         for (config, expected) in cases {
