@@ -7,7 +7,7 @@ mod notify;
 use std::io::{Read, Write};
 use std::time::{Duration, Instant, SystemTime};
 
-use lictor_plugin::{Context, Outcome, Password, Result, bail, tcp};
+use lictor_plugin::{Context, Outcome, Password, Result, bail, tcp, tls};
 use serde::Deserialize;
 
 const READ_BYTES_MAX: usize = 64 << 10;
@@ -21,6 +21,8 @@ const DISCONNECT: u8 = 0xe0;
 #[derive(Deserialize)]
 struct Config {
     address: String,
+    #[serde(default)]
+    tls: bool,
     client_id: Option<String>,
     username: Option<String>,
     #[serde(flatten)]
@@ -46,7 +48,7 @@ fn unique_run_id() -> String {
 fn run(config: Config) -> Result<Outcome> {
     let began = Instant::now();
     let stamp = unique_run_id();
-    let mut broker = tcp::Bounded::new(tcp::connect(&config.address, Duration::from_secs(5))?, READ_BYTES_MAX);
+    let mut broker = open_connection(&config)?;
     connect_to_broker(&mut broker, &config, &stamp)?;
     if let Some(topic) = &config.topic {
         send_message_to_self(&mut broker, topic, stamp.as_bytes())
@@ -60,6 +62,11 @@ fn run(config: Config) -> Result<Outcome> {
     let slow = config.warning_seconds.is_some_and(|most| took > most);
     let outcome = if slow { Outcome::warning(text) } else { Outcome::passing(text) };
     Ok(outcome.gauge("seconds", took))
+}
+
+fn open_connection(config: &Config) -> Result<tcp::Bounded<Box<dyn tls::Connection>>> {
+    let stream = tls::connect_optionally(&config.address, config.tls, Duration::from_secs(5))?;
+    Ok(tcp::Bounded::new(stream, READ_BYTES_MAX))
 }
 
 fn connect_to_broker<S: Read + Write>(broker: &mut tcp::Bounded<S>, config: &Config, stamp: &str) -> Result<()> {

@@ -1,13 +1,12 @@
 //! The notifier: publishes each notification as JSON with QoS 1, and waits for the broker's acknowledgment.
 
 use std::io::Write;
-use std::time::Duration;
 
 use lictor_plugin::notify::{Notification, to_json};
-use lictor_plugin::{Context, Result, ensure, tcp};
+use lictor_plugin::{Context, Result, ensure};
 
 use crate::{
-    Config, DISCONNECT, PUBLISH, READ_BYTES_MAX, append_mqtt_string, connect_to_broker, encode_packet, unique_run_id,
+    Config, DISCONNECT, PUBLISH, append_mqtt_string, connect_to_broker, encode_packet, open_connection, unique_run_id,
     wait_for,
 };
 
@@ -26,7 +25,7 @@ pub fn publish(config: Config, notification: Notification) -> Result<()> {
     body.extend(PACKET_ID);
     body.extend(to_json(&notification).to_string().into_bytes());
 
-    let mut broker = tcp::Bounded::new(tcp::connect(&config.address, Duration::from_secs(5))?, READ_BYTES_MAX);
+    let mut broker = open_connection(&config)?;
     connect_to_broker(&mut broker, &config, &unique_run_id())?;
     broker.write_all(&encode_packet(PUBLISH | QOS_1, &body)).context("could not send the message")?;
     wait_for(&mut broker, |kind, body| (kind == PUBACK && body == PACKET_ID).then_some(()))

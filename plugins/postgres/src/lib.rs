@@ -1,6 +1,6 @@
 //! A check that logs in to PostgreSQL, optionally runs a query, and tests the first value of the first row.
 //!
-//! `session.rs` implements protocol 3.0 without TLS, and `scram.rs` implements password authentication. The check never
+//! `session.rs` implements protocol 3.0, and `scram.rs` implements password authentication. The check never
 //! changes data itself, but the query can, so use a read-only role.
 
 mod scram;
@@ -8,15 +8,18 @@ mod session;
 
 use std::time::{Duration, Instant};
 
-use lictor_plugin::{Context, Demands, Outcome, Password, Result, tcp};
+use lictor_plugin::{Context, Demands, Outcome, Password, Result, tcp, tls};
 use serde::Deserialize;
 
 /// The maximum number of bytes that one run reads.
 const READ_BYTES_MAX: usize = 256 << 10;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Deserialize)]
 struct Config {
     address: String,
+    #[serde(default)]
+    tls: bool,
     user: String,
     database: Option<String>,
     #[serde(flatten)]
@@ -36,7 +39,7 @@ lictor_plugin::check! {
 fn run(config: Config) -> Result<Outcome> {
     let began = Instant::now();
     let password = config.password.get()?;
-    let stream = tcp::connect(&config.address, Duration::from_secs(5))?;
+    let stream = connect(&config)?;
     let database = config.database.as_ref().unwrap_or(&config.user);
     let mut session = session::Session::start(stream, &config.user, database, password.as_deref())
         .context("could not log in to PostgreSQL")?;
@@ -49,4 +52,16 @@ fn run(config: Config) -> Result<Outcome> {
     };
     session.end();
     Ok(outcome.gauge("seconds", began.elapsed().as_secs_f64()))
+}
+
+fn connect(config: &Config) -> Result<Box<dyn tls::Connection>> {
+    if !config.tls {
+        return Ok(Box::new(tcp::connect(&config.address, CONNECT_TIMEOUT)?));
+    }
+    let mut plain = tls::connect_plain(&config.address, CONNECT_TIMEOUT)?;
+    session::request_tls(&mut plain).context("could not start TLS")?;
+    let mut encrypted = tls::start(plain, CONNECT_TIMEOUT)?;
+    // As without TLS, only the wall time limit bounds a query.
+    encrypted.set_timeout(Duration::MAX);
+    Ok(Box::new(encrypted))
 }

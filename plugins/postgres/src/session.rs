@@ -8,6 +8,22 @@ use md5::{Digest, Md5};
 
 use crate::{READ_BYTES_MAX, scram};
 
+/// The `SSLRequest` message: its length and the code 80877103.
+const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
+
+/// Asks the server to switch to TLS. Reads exactly one byte, so that nothing unencrypted can enter the session.
+pub fn request_tls(stream: &mut (impl Read + Write)) -> Result<()> {
+    stream.write_all(&SSL_REQUEST)?;
+    let mut answer = [0];
+    match (stream.read(&mut answer)?, answer) {
+        (0, _) => bail!("the server closed the connection"),
+        (_, [b'S']) => Ok(()),
+        (_, [b'N']) => bail!("the server does not offer TLS: set ssl = on in postgresql.conf"),
+        (_, [b'E']) => bail!("the server rejected the connection: see its log"),
+        _ => bail!("the server's response is not in the PostgreSQL protocol"),
+    }
+}
+
 /// An authenticated session that is ready for a query.
 pub struct Session<S> {
     stream: tcp::Bounded<S>,
@@ -190,6 +206,13 @@ mod tests {
         ];
         for (row, expected) in cases {
             assert_eq!(first_column(row).ok(), expected.map(|value| value.map(str::to_owned)), "{row:?}");
+        }
+    }
+
+    #[test]
+    fn tls_starts_only_if_the_server_agrees() {
+        for (answer, is_agreed) in [("S", true), ("N", false), ("E", false), ("", false), ("HTTP/1.1", false)] {
+            assert_eq!(request_tls(&mut tcp::Script::new(answer)).is_ok(), is_agreed, "{answer:?}");
         }
     }
 

@@ -4,7 +4,7 @@
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 
-use lictor_plugin::{Context, Demands, Outcome, Password, Result, bail, tcp};
+use lictor_plugin::{Context, Demands, Outcome, Password, Result, bail, tcp, tls};
 use serde::Deserialize;
 
 /// The maximum number of bytes that one run reads. An INFO reply is about 5 KiB.
@@ -13,6 +13,8 @@ const READ_BYTES_MAX: usize = 256 << 10;
 #[derive(Deserialize)]
 struct Config {
     address: String,
+    #[serde(default)]
+    tls: bool,
     username: Option<String>,
     #[serde(flatten)]
     password: Password,
@@ -30,7 +32,7 @@ lictor_plugin::check! {
 
 fn run(config: Config) -> Result<Outcome> {
     let began = Instant::now();
-    let stream = tcp::connect(&config.address, Duration::from_secs(5))?;
+    let stream = tls::connect_optionally(&config.address, config.tls, Duration::from_secs(5))?;
     let mut server = tcp::Bounded::new(stream, READ_BYTES_MAX);
     if let Some(password) = config.password.get()? {
         let mut words = vec!["AUTH"];

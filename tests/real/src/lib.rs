@@ -19,6 +19,7 @@ pub mod readme;
 pub mod routed;
 pub mod servers;
 pub mod story;
+pub mod tls_files;
 pub mod tools;
 
 pub use agent::{Agent, Binary};

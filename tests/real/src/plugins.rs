@@ -77,6 +77,25 @@ impl PluginAgent {
         }
     }
 
+    /// Runs one check of `plugin` for each case. A case has the check's `Config` and further fields of its definition.
+    ///
+    /// # Panics
+    /// If the agent rejects a check, or a case has an unexpected result.
+    pub fn assert_definition_results(&self, plugin: &str, cases: &[Case]) {
+        let name = |number: usize| format!("{plugin}-{number}");
+        for (number, (fields, ..)) in cases.iter().enumerate() {
+            let mut body = fields.clone();
+            (body["Name"], body["Plugin"], body["Interval"]) = (name(number).into(), plugin.into(), "1s".into());
+            let answer = self.request("PUT", "/v1/agent/check/register", &body);
+            assert_eq!(answer.status, 200, "{body}: {}", answer.text());
+        }
+        for (number, (fields, status, part)) in cases.iter().enumerate() {
+            let (found, output) = self.wait_for_check_result(&name(number));
+            let expected = found == *status && output.contains(part);
+            assert!(expected, "{plugin} with {fields} is {found}, not {status} with {part:?}: {output}");
+        }
+    }
+
     /// Sends one request to the agent.
     pub fn request(&self, method: &str, path: &str, body: &Value) -> Response {
         request(self.agent.address, method, path, body.to_string().as_bytes())

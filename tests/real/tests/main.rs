@@ -61,6 +61,7 @@ mod plugins_postgres;
 mod plugins_renderers;
 mod plugins_snmp;
 mod plugins_systemd;
+mod plugins_tls;
 mod plugins_tls_expiry;
 mod pool;
 mod power_cut;

@@ -2,14 +2,15 @@
 
 use std::fs;
 use std::net::SocketAddr;
-use std::os::unix::fs::chown;
+use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use real::agent::AGENT_TIMEOUT;
-use real::plugins::assert_plugin_results;
+use real::plugins::{PluginAgent, assert_plugin_results, built_component_path};
 use real::pool::poll_until;
 use real::servers::Server;
+use real::tls_files::TlsFiles;
 use real::tools::{expect_success, installed_command};
 use serde_json::json;
 
@@ -18,7 +19,7 @@ const NOBODY_UID: u32 = 65_534;
 
 #[track_caller]
 fn assert_authenticates_with(method: &str) {
-    let server = start_postgres(method);
+    let server = start_postgres(method, None);
     let ask = |password: &str, query: Option<&str>| {
         let address = server.address.to_string();
         let mut config = json!({"address": address, "user": "monitor", "database": "postgres", "password": password});
@@ -59,6 +60,40 @@ fn the_postgres_check_logs_in_with_scram() {
     assert_authenticates_with("scram-sha-256");
 }
 
+#[test]
+fn the_postgres_check_negotiates_tls_and_never_falls_back_to_plain_text() {
+    let files = TlsFiles::generate();
+    let (secure, plain) = (start_postgres("scram-sha-256", Some(&files)), start_postgres("trust", None));
+    let ask = |server: &Server, tls: bool, pinned: &str| {
+        let config = json!({
+            "address": server.address, "tls": tls, "user": "monitor", "database": "postgres", "password": "secret",
+            "query": "select ssl from pg_stat_ssl where pid = pg_backend_pid()", "equals": "t",
+        });
+        json!({"Config": config, "TLSPins": [files.fingerprint(pinned)]})
+    };
+    let cases = [
+        (ask(&secure, true, "device"), "passing", "is t"),
+        (ask(&secure, true, "server"), "critical", "is not pinned"),
+        (ask(&secure, false, "device"), "critical", "no encryption"),
+        (ask(&plain, true, "device"), "critical", "does not offer TLS"),
+    ];
+    let allow = format!("network = [\"{}\", \"{}\"]", secure.address, plain.address);
+    let agent = PluginAgent::start(&[("postgres", &built_component_path("postgres"), &allow)]);
+    agent.assert_definition_results("postgres", &cases);
+}
+
+/// Gives a database cluster the certificate `device`, and makes it reject unencrypted connections.
+fn require_tls(data: &Path, files: &TlsFiles) {
+    for (from, to) in [("device.pem", "server.crt"), ("device.key", "server.key")] {
+        fs::copy(files.path(from), data.join(to)).expect("a copy");
+        fs::set_permissions(data.join(to), fs::Permissions::from_mode(0o600)).expect("a private file");
+        if rustix::process::geteuid().is_root() {
+            chown(data.join(to), Some(NOBODY_UID), Some(NOBODY_UID)).expect("a file of nobody's");
+        }
+    }
+    fs::write(data.join("pg_hba.conf"), "hostssl all all 127.0.0.0/8 scram-sha-256\n").expect("a file");
+}
+
 /// Returns a command that runs as a user other than root.
 fn non_root_command(name: &str) -> Command {
     if !rustix::process::geteuid().is_root() {
@@ -73,12 +108,16 @@ fn non_root_command(name: &str) -> Command {
     command
 }
 
-fn start_postgres(method: &str) -> Server {
+fn start_postgres(method: &str, tls: Option<&TlsFiles>) -> Server {
     let at =
         |address: SocketAddr| ["-h".to_owned(), address.ip().to_string(), "-p".to_owned(), address.port().to_string()];
     let server = Server::start(|folder, address| {
         let data = init_database_cluster(folder, method);
         let mut command = non_root_command("postgres");
+        if let Some(files) = tls {
+            require_tls(&data, files);
+            command.arg("-l");
+        }
         command.arg("-D").arg(data).args(at(address)).args(["-F", "-k", ""]);
         command
     });
