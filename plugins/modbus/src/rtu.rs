@@ -1,6 +1,6 @@
 //! Modbus RTU on a serial port, as in Modbus over Serial Line V1.02. The agent gives the port to one check at a time.
 
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::time::{Duration, Instant};
 
 use lictor_plugin::serial::{self, Settings};
@@ -9,7 +9,7 @@ use rmodbus::ModbusProto;
 use rmodbus::client::ModbusRequest;
 use serde::Deserialize;
 
-use crate::Request;
+use crate::request::{Link, Span, TimedReader};
 
 const CORRUPT_RESPONSE_MESSAGE: &str = "the response is corrupt: check the baud rate, parity and wiring";
 
@@ -46,25 +46,46 @@ enum Parity {
     Odd,
 }
 
-/// Sends a request, and returns the reply without its unit ID and CRC.
-pub fn exchange(line: &SerialLine, request: &Request) -> Result<Vec<u8>> {
-    let (path, unit) = (&line.port, request.codec.unit_id);
-    ensure!(unit != 0, "unit 0 is the broadcast address of Modbus RTU and never responds: set unit to the device's ID");
-    let parity = match line.parity {
-        Parity::None => serial::Parity::None,
-        Parity::Even => serial::Parity::Even,
-        Parity::Odd => serial::Parity::Odd,
-    };
-    let settings = Settings { baud: line.baud, data_bits: 8, parity, stop_bits: line.stop_bits };
-    let timeout = Duration::try_from_secs_f64(line.timeout_seconds)?;
-    let mut port = serial::open(path, settings, Duration::try_from_secs_f64(line.wait_seconds)?)?;
-    wait_for_silence(&mut port, line.baud, timeout).with_context(|| format!("could not send on {path}"))?;
-    port.set_timeout(timeout);
-    port.write_all(&request.frame).with_context(|| format!("could not send on {path}"))?;
-    let mut port = TimedPort { port, deadline: Instant::now() + timeout };
-    let reply =
-        read_reply(&mut port, &request.codec).with_context(|| format!("could not read unit {unit} on {path}"))?;
-    reply.with_context(|| format!("unit {unit} on {path} did not respond within {} s", line.timeout_seconds))
+/// A serial port that this check holds, for requests to one unit.
+pub struct Bus {
+    port: Channel,
+    path: String,
+    baud: u32,
+    codec: ModbusRequest,
+    timeout: Duration,
+}
+
+impl Bus {
+    /// Waits for the port to become free, and opens it.
+    pub fn open(line: &SerialLine, unit: u8) -> Result<Bus> {
+        ensure!(
+            unit != 0,
+            "unit 0 is the broadcast address of Modbus RTU and never responds: set unit to the device's ID"
+        );
+        let parity = match line.parity {
+            Parity::None => serial::Parity::None,
+            Parity::Even => serial::Parity::Even,
+            Parity::Odd => serial::Parity::Odd,
+        };
+        let settings = Settings { baud: line.baud, data_bits: 8, parity, stop_bits: line.stop_bits };
+        let timeout = Duration::try_from_secs_f64(line.timeout_seconds)?;
+        let port = serial::open(&line.port, settings, Duration::try_from_secs_f64(line.wait_seconds)?)?;
+        let codec = ModbusRequest::new(unit, ModbusProto::Rtu);
+        Ok(Bus { port, path: line.port.clone(), baud: line.baud, codec, timeout })
+    }
+}
+
+impl Link for Bus {
+    fn exchange(&mut self, span: Span) -> Result<Vec<u8>> {
+        let Bus { port, path, baud, codec, timeout } = self;
+        let unit = codec.unit_id;
+        wait_for_silence(port, *baud, *timeout).with_context(|| format!("could not send on {path}"))?;
+        port.set_timeout(*timeout);
+        port.write_all(&span.encode_request(codec)?).with_context(|| format!("could not send on {path}"))?;
+        let reply = read_reply(&mut TimedReader::new(port, *timeout), codec)
+            .with_context(|| format!("could not read unit {unit} on {path}"))?;
+        reply.with_context(|| format!("unit {unit} on {path} did not respond within {} s", timeout.as_secs_f64()))
+    }
 }
 
 /// Waits until the bus is silent. Frames are separated by 3.5 characters of silence, and another check may have just
@@ -103,19 +124,6 @@ fn read_reply(port: &mut impl Read, codec: &ModbusRequest) -> Result<Option<Vec<
         if frame[0] == codec.unit_id {
             return Ok(Some(frame[1..frame.len() - 2].to_vec()));
         }
-    }
-}
-
-/// A port whose reads share one deadline.
-struct TimedPort {
-    port: Channel,
-    deadline: Instant,
-}
-
-impl Read for TimedPort {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.port.set_timeout(self.deadline.checked_duration_since(Instant::now()).ok_or(ErrorKind::TimedOut)?);
-        self.port.read(buffer)
     }
 }
 

@@ -1,0 +1,240 @@
+//! Read requests and their responses, on any link. Function and exception codes are those of the Modbus Application
+//! Protocol V1.1b3.
+
+use std::fmt;
+use std::io::{self, ErrorKind, Read};
+use std::time::{Duration, Instant};
+
+use lictor_plugin::{Channel, Result, bail};
+use rmodbus::client::ModbusRequest;
+use serde::Deserialize;
+
+/// The maximum number of registers in one response.
+const SPAN_COUNT_MAX: u32 = 125;
+
+/// A table of a device. The discriminant is the function code that reads the table.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, Ord, PartialEq, PartialOrd)]
+#[serde(rename_all = "lowercase")]
+pub enum Table {
+    Coil = 1,
+    Discrete = 2,
+    #[default]
+    Holding = 3,
+    Input = 4,
+}
+
+impl Table {
+    /// Whether the entries are single bits instead of registers.
+    pub fn holds_bits(self) -> bool {
+        matches!(self, Table::Coil | Table::Discrete)
+    }
+}
+
+/// Consecutive entries of a table.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub struct Span {
+    pub table: Table,
+    pub first: u16,
+    pub count: u16,
+}
+
+impl Span {
+    /// The number after that of the last entry.
+    pub fn end(self) -> u32 {
+        u32::from(self.first) + u32::from(self.count)
+    }
+
+    fn contains(self, other: Span) -> bool {
+        self.table == other.table && self.first <= other.first && other.end() <= self.end()
+    }
+
+    /// Encodes the request that reads this span.
+    pub fn encode_request(self, codec: &mut ModbusRequest) -> Result<Vec<u8>> {
+        let mut frame = Vec::new();
+        match self.table {
+            Table::Coil => codec.generate_get_coils(self.first, self.count, &mut frame)?,
+            Table::Discrete => codec.generate_get_discretes(self.first, self.count, &mut frame)?,
+            Table::Holding => codec.generate_get_holdings(self.first, self.count, &mut frame)?,
+            Table::Input => codec.generate_get_inputs(self.first, self.count, &mut frame)?,
+        }
+        Ok(frame)
+    }
+}
+
+/// A connection to one unit.
+pub trait Link {
+    /// Requests a span, and returns the function code and the data of the response.
+    fn exchange(&mut self, span: Span) -> Result<Vec<u8>>;
+}
+
+/// The exception code with which a device has rejected a request.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Rejection(u8);
+
+impl Rejection {
+    /// Whether other requests to the device may still succeed.
+    fn concerns_only_the_request(self) -> bool {
+        (1..=4).contains(&self.0)
+    }
+}
+
+impl fmt::Display for Rejection {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let reason = match self.0 {
+            1 => "unsupported function code",
+            2 => "no such register",
+            3 => "unsupported register count",
+            4 => "device failure",
+            6 => "device busy",
+            10 | 11 => "the device behind the gateway does not respond",
+            other => &format!("exception {other}"),
+        };
+        write!(formatter, "the device rejected the request: {reason}")
+    }
+}
+
+impl std::error::Error for Rejection {}
+
+/// The entries of a span, one number for each register or bit.
+pub type Entries = Result<Vec<u16>, Rejection>;
+
+/// Reads each span. Adjacent spans share a request, unless the device rejects that request.
+pub fn read_all(link: &mut dyn Link, spans: &[Span]) -> Result<Vec<Entries>> {
+    let mut responses = Vec::new();
+    for block in merge_adjacent(spans) {
+        responses.push((block, read(link, block)?));
+    }
+    let entries = spans.iter().map(|span| match responses.iter().find(|(block, _)| block.contains(*span)) {
+        Some((block, Ok(entries))) => {
+            Ok(Ok(entries[usize::from(span.first - block.first)..][..usize::from(span.count)].to_vec()))
+        }
+        Some((block, Err(rejection))) if block == span => Ok(Err(*rejection)),
+        _ => read(link, *span),
+    });
+    entries.collect()
+}
+
+/// Merges the spans that touch or overlap. Gaps are never read, because many devices reject unassigned registers.
+fn merge_adjacent(spans: &[Span]) -> Vec<Span> {
+    let mut sorted = spans.to_vec();
+    sorted.sort();
+    let mut blocks: Vec<Span> = Vec::new();
+    for span in sorted {
+        if let Some(block) = blocks.last_mut()
+            && block.table == span.table
+            && u32::from(span.first) <= block.end()
+            && let count @ ..=SPAN_COUNT_MAX = block.end().max(span.end()) - u32::from(block.first)
+        {
+            block.count = count as u16;
+        } else {
+            blocks.push(span);
+        }
+    }
+    blocks
+}
+
+/// Reads one span. Fails if further requests would be futile, so that a dead device does not keep the link busy.
+fn read(link: &mut dyn Link, span: Span) -> Result<Entries> {
+    match decode_response(span, &link.exchange(span)?)? {
+        Err(rejection) if !rejection.concerns_only_the_request() => Err(rejection.into()),
+        entries => Ok(entries),
+    }
+}
+
+fn decode_response(span: Span, response: &[u8]) -> Result<Entries> {
+    let (function, count) = (span.table as u8, usize::from(span.count));
+    let length = if span.table.holds_bits() { count.div_ceil(8) } else { 2 * count };
+    match response {
+        [code, exception, ..] if *code == function | 0x80 => Ok(Err(Rejection(*exception))),
+        [code, size, bytes @ ..] if *code == function && usize::from(*size) == length && bytes.len() == length => {
+            let entry = |index: usize| match span.table.holds_bits() {
+                true => u16::from(bytes[index / 8] >> (index % 8) & 1),
+                false => u16::from_be_bytes([bytes[2 * index], bytes[2 * index + 1]]),
+            };
+            Ok(Ok((0..count).map(entry).collect()))
+        }
+        _ => bail!("the device's response does not match the request"),
+    }
+}
+
+/// A channel whose reads share one deadline.
+pub struct TimedReader<'a> {
+    channel: &'a mut Channel,
+    deadline: Instant,
+}
+
+impl TimedReader<'_> {
+    pub fn new(channel: &mut Channel, timeout: Duration) -> TimedReader<'_> {
+        TimedReader { channel, deadline: Instant::now() + timeout }
+    }
+}
+
+impl Read for TimedReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.channel.set_timeout(self.deadline.checked_duration_since(Instant::now()).ok_or(ErrorKind::TimedOut)?);
+        self.channel.read(buffer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn holding(first: u16, count: u16) -> Span {
+        Span { table: Table::Holding, first, count }
+    }
+
+    /// A device whose registers below 10 hold their own number. It rejects other registers with `exception`.
+    struct FakeDevice {
+        exception: u8,
+        requests: Vec<Span>,
+    }
+
+    impl Link for FakeDevice {
+        fn exchange(&mut self, span: Span) -> Result<Vec<u8>> {
+            self.requests.push(span);
+            if span.end() > 10 {
+                return Ok(vec![0x83, self.exception]);
+            }
+            let registers = (span.first..span.first + span.count).flat_map(u16::to_be_bytes);
+            Ok([3, 2 * span.count as u8].into_iter().chain(registers).collect())
+        }
+    }
+
+    #[test]
+    fn only_adjacent_values_share_a_request() {
+        let mut device = FakeDevice { exception: 2, requests: Vec::new() };
+        let read = read_all(&mut device, &[holding(6, 1), holding(3, 2), holding(1, 2), holding(1, 1)]).unwrap();
+        assert_eq!(read, [Ok(vec![6]), Ok(vec![3, 4]), Ok(vec![1, 2]), Ok(vec![1])]);
+        assert_eq!(device.requests, [holding(1, 4), holding(6, 1)]);
+        let many: Vec<Span> = (0..32).map(|index| holding(4 * index, 4)).collect();
+        assert_eq!(merge_adjacent(&many), [holding(0, 124), holding(124, 4)]);
+    }
+
+    #[test]
+    fn a_rejected_register_does_not_hide_its_neighbor() {
+        let mut device = FakeDevice { exception: 2, requests: Vec::new() };
+        assert_eq!(read_all(&mut device, &[holding(9, 1), holding(10, 1)]).unwrap(), [Ok(vec![9]), Err(Rejection(2))]);
+    }
+
+    #[test]
+    fn a_dead_device_behind_a_gateway_gets_only_one_request() {
+        let mut device = FakeDevice { exception: 11, requests: Vec::new() };
+        let error = read_all(&mut device, &[holding(20, 1), holding(30, 1)]).unwrap_err().to_string();
+        assert_eq!(error, "the device rejected the request: the device behind the gateway does not respond");
+        assert_eq!(device.requests.len(), 1);
+    }
+
+    #[test]
+    fn the_first_coil_is_the_lowest_bit_of_the_first_byte() {
+        let span = Span { table: Table::Coil, first: 5, count: 9 };
+        assert_eq!(decode_response(span, &[1, 2, 0b110, 1]).unwrap(), Ok(vec![0, 1, 1, 0, 0, 0, 0, 0, 1]));
+    }
+
+    #[test]
+    fn malformed_responses_are_rejected() {
+        for response in [&[][..], &[3], &[3, 4, 0, 7], &[4, 2, 0, 7], &[3, 2, 0]] {
+            assert!(decode_response(holding(0, 1), response).is_err(), "{response:?}");
+        }
+    }
+}

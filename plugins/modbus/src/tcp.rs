@@ -1,0 +1,86 @@
+//! Modbus TCP. A gateway may forward a late response to the next client, so responses are matched with their requests.
+
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, ErrorKind, Read, Write};
+use std::time::Duration;
+
+use lictor_plugin::{Channel, Context, Result, bail, gateway, tls};
+use rmodbus::client::ModbusRequest;
+
+use crate::request::{Link, Span, TimedReader};
+
+/// The maximum number of responses to other requests that are skipped.
+const STRAY_RESPONSES_MAX: usize = 16;
+
+/// A connection to one unit of a device or gateway.
+pub struct Connection {
+    channel: Channel,
+    address: String,
+    codec: ModbusRequest,
+    timeout: Duration,
+}
+
+impl Connection {
+    /// Connects. With `wait`, first waits that long at most for the connections of other checks to end.
+    pub fn open(address: &str, unit: u8, wait: Option<Duration>, timeout: Duration) -> Result<Connection> {
+        let channel = match wait {
+            Some(wait) => gateway::connect(address, wait, timeout)?,
+            None => tls::connect_plain(address, timeout)?,
+        };
+        // The transaction ID is random, so that it differs from the ID of the gateway's previous client.
+        let codec = ModbusRequest::new_tcp_udp(unit, RandomState::new().hash_one(0) as u16);
+        Ok(Connection { channel, address: address.to_owned(), codec, timeout })
+    }
+}
+
+impl Link for Connection {
+    fn exchange(&mut self, span: Span) -> Result<Vec<u8>> {
+        let Connection { channel, address, codec, timeout } = self;
+        let unit = codec.unit_id;
+        codec.tr_id = codec.tr_id.wrapping_add(1);
+        channel.set_timeout(*timeout);
+        channel.write_all(&span.encode_request(codec)?).with_context(|| format!("could not send to {address}"))?;
+        match read_response(&mut TimedReader::new(channel, *timeout), codec.tr_id, unit) {
+            Err(error) if error.kind() == ErrorKind::TimedOut => {
+                bail!("unit {unit} at {address} did not respond within {} s", timeout.as_secs_f64())
+            }
+            response => response.with_context(|| format!("could not read unit {unit} at {address}")),
+        }
+    }
+}
+
+/// Reads the response to a request, and returns it without its header.
+fn read_response(stream: &mut impl Read, transaction: u16, unit: u8) -> io::Result<Vec<u8>> {
+    // Devices that are not gateways ignore the unit, and some of them respond with 0 or 255.
+    let names_one_device = |unit: u8| (1..=247).contains(&unit);
+    for _ in 0..=STRAY_RESPONSES_MAX {
+        let mut header = [0; 7];
+        stream.read_exact(&mut header)?;
+        let [id_high, id_low, 0, 0, 0, length @ 3..=254, sender] = header else {
+            return Err(io::Error::other("the device's response is not Modbus TCP"));
+        };
+        let mut response = vec![0; usize::from(length) - 1];
+        stream.read_exact(&mut response)?;
+        let is_from_other_unit = sender != unit && names_one_device(sender) && names_one_device(unit);
+        if [id_high, id_low] == transaction.to_be_bytes() && !is_from_other_unit {
+            return Ok(response);
+        }
+    }
+    Err(io::Error::other("the device responds only to other requests"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn response(transaction: u8, unit: u8, value: u8) -> [u8; 11] {
+        [0, transaction, 0, 0, 0, 5, unit, 3, 2, 0, value]
+    }
+
+    #[test]
+    fn responses_to_other_requests_and_from_other_units_are_skipped() {
+        let bytes = [response(8, 1, 10), response(9, 2, 20), response(9, 1, 30)].concat();
+        assert_eq!(read_response(&mut &bytes[..], 9, 1).unwrap(), [3, 2, 0, 30]);
+        assert_eq!(read_response(&mut &response(9, 255, 40)[..], 9, 1).unwrap(), [3, 2, 0, 40]);
+    }
+}
