@@ -5,18 +5,21 @@ import { PendingDevices } from './approvals.js';
 import { deliveryNotes, describeWindow } from './delivery.js';
 import { conditionOf, labelsOf, linkToFleet, linkToHistory, useDelivery } from './fleet-status.js';
 import { html, useState } from './html.js';
-import { useAnswer, useLive } from './live.js';
+import { useAnswer, useEvery, useLive } from './live.js';
+import { Plot } from './measurements.js';
 import { contains, Copy, Icon, Instead, many, Refused, Search, State, useNow } from './parts.js';
 import { useAllowed } from './rights.js';
 import { linkTo } from './route.js';
-import { SitePlots } from './site-plots.js';
 import { duration } from './time.js';
 
 /** @typedef {import('./fleet-status.js').Report} Report */
 /** @typedef {import('./fleet-status.js').Route} Route */
 /** @typedef {import('./fleet-status.js').Site} Site */
+/** @typedef {import('./plot.js').Series & { AgesSeconds: number[] }} Series */
 
 const METRICS_SHOWN = 200;
+const PLOTS_SHOWN = 60;
+const PLOTS_WITHOUT_SEARCH = 12;
 const VIEWS = { '': 'Report', metrics: 'Metrics', log: 'Log' };
 
 /** @param {{ route: Route }} props */
@@ -60,7 +63,7 @@ function Details({ site, at, route }) {
     ${deliveryNotes(site).map(({ condition, title, detail }) => html`<div class="note ${condition}"><b>${title}</b><pre>${detail}</pre></div>`)}
     ${device && html`<${Facts} ...${{ site, device, at }} />`}
     ${report && report.ProblemCount > 0 && html`<${Problems} report=${report} />`}
-    ${device && html`<${SitePlots} site=${site.Name} route=${route} />`}
+    ${device && html`<${Values} site=${site.Name} route=${route} />`}
     ${report && html`<${Services} report=${report} dc=${site.Status === 'online' ? site.Name : ''} />`}
     ${site.Pending.length > 0 && html`<section aria-label="Pending devices"><h2>Pending devices</h2><${PendingDevices} sites=${[site]} /></section>`}`;
 }
@@ -116,6 +119,41 @@ const Services = ({ report: { Services: services, ServiceCount: count }, dc }) =
   })}</ul>
   ${count > services.length && html`<p class="more">and ${count - services.length} more, which the report omits</p>`}
 </section>`;
+
+/**
+ * Groups series by their check and node, and removes the labels that describe the check.
+ * @param {Series[]} all
+ */
+function groupByCheck(all) {
+  /** @type {Map<string, Series[]>} */
+  const groups = new Map();
+  for (const series of all) {
+    const title = `${series.Labels.check} on ${series.Labels.node}`;
+    const labels = Object.fromEntries(Object.entries(series.Labels).filter(([name]) => !['check', 'node', 'plugin', 'service'].includes(name)));
+    groups.set(title, [...(groups.get(title) ?? []), { ...series, Labels: labels }]);
+  }
+  return [...groups].sort(([one], [other]) => one.localeCompare(other));
+}
+
+/** @param {{ site: string, route: Route }} props */
+function Values({ site, route }) {
+  const { data, error } = useEvery(`/v1/sites/values/${encodeURIComponent(site)}`);
+  if (!data) return error && error.kind !== 'missing' && html`<${Refused} what="Could not load the values" failure=${error} />`;
+  /** @type {Series[]} */
+  const all = data.Series.filter((/** @type {Series} */ series) => series.Values.some(value => value !== null));
+  const hasSearch = all.length > PLOTS_WITHOUT_SEARCH;
+  const found = all.filter(series => !hasSearch || contains([series.Name, ...Object.values(series.Labels)], route.query.get('find') ?? ''));
+  return all.length > 0 && html`<section aria-label="Values">
+    <h2>${many(all.length, 'value')}</h2>
+    ${data.Dropped > 0 && html`<p class="note warning">Limits on traffic or memory have dropped ${many(data.Dropped, 'sample')}.</p>`}
+    ${hasSearch && html`<div class="tools"><${Search} route=${route} what="Find a value" /></div>`}
+    <ul class="rows">${groupByCheck(found.slice(0, PLOTS_SHOWN)).map(([title, group]) => html`<li class="row">
+      <b>${title}</b>
+      <div class="plots">${group.map(series => html`<${Plot} series=${series} ages=${series.AgesSeconds} />`)}</div>
+    </li>`)}</ul>
+    ${found.length > PLOTS_SHOWN && html`<p class="more">${found.length - PLOTS_SHOWN} more. Use the search to narrow the list.</p>`}
+  </section>`;
+}
 
 /**
  * The rows of a metrics response. The site wrote it, so it may have any shape.
