@@ -160,7 +160,7 @@ fn a_site_sends_no_values_of_a_node_that_its_hub_policy_hides() {
     let rules = r#"key_prefix "lictor-values/" { policy = "write" } node "till" { policy = "read" }"#;
     let own_check = r#"enable_local_script_checks = true
         check { id = "freezer" args = ["echo", "OK | air=1C"] interval = "1s" }"#;
-    let config = format!("{}{own_check}\nwan {{ hub_policy = {rules:?} }}", site_config(&[&hub], 1));
+    let config = site_config(&[&hub], 1).replace("wan {", &format!("wan {{ hub_policy = {rules:?}")) + own_check;
     let server = lab.start("box", unique_address(), &[], &config);
     let _client =
         lab.start("till", unique_address(), &[server.address], &format!("datacenter = \"shop\"\n{own_check}"));
