@@ -248,7 +248,7 @@ release:
 # Benchmark the shipped binary against Consul: all parts, or those named (see tests/bench/README.md).
 bench *ARGS:
     cargo build --release --quiet -p bench
-    cargo build --release --quiet --manifest-path plugins/Cargo.toml --target wasm32-wasip2 --target-dir "$plugins" -p ping
+    cargo build --release --quiet --manifest-path plugins/Cargo.toml --target wasm32-wasip2 --target-dir "$plugins" -p ping -p script
     LICTOR="${LICTOR:-$(cross/binary "$(uname -m)" full)}"; CONSUL="${CONSUL:-$(tests/real/get-consul --etcd)}"; \
         export LICTOR CONSUL; "${CARGO_TARGET_DIR:-target}/release/bench" {{ARGS}}
 

@@ -4,7 +4,7 @@ use crate::options::SystemKind;
 use crate::parts::churn::{deployment, edge, reads};
 use crate::parts::{
     backup, catalog, cluster, dns, failover, fleet, idle, key, mesh, mesh_http, ping, plugin, pool, register, restart,
-    sites, snapshot, soak, start, streams, template, tls, token, watch,
+    script, sites, snapshot, soak, start, streams, template, tls, token, watch,
 };
 use crate::report::{
     ANONYMOUS_MEMORY, CPU_PER_REQUEST, CPU_PERCENT, DISK_USAGE, ERRORS, MEMORY_GROWTH, MEMORY_PER_ITEM, Metric, P50,
@@ -109,6 +109,9 @@ const TARGETS: &[(&str, Metric, Bound)] = &[
     (plugin::LOADED_PLUGIN_MEMORY_LINE, MEMORY_PER_ITEM, Bound::AtMost(2048.0)),
     (ping::PING_CHECKS_LINE, CPU_PERCENT, Bound::Share(0.1)),
     (ping::PING_CHECKS_LINE, RESIDENT_MEMORY, Bound::AtMost(ping::RESIDENT_MIB_MAX)),
+    (script::SCRIPT_CHECKS_LINE, CPU_PER_REQUEST, Bound::AtMost(5000.0)),
+    (script::SCRIPT_CHECKS_LINE, MEMORY_PER_ITEM, Bound::AtMost(3072.0)),
+    (script::SCRIPT_CHECKS_LINE, RESIDENT_MEMORY, Bound::AtMost(script::RESIDENT_MIB_MAX)),
     (mesh::PERSISTENT_CONNECTIONS_LINE, RATE, Bound::Times(1.0)),
     (mesh::NEW_CONNECTIONS_LINE, RATE, Bound::Times(1.0)),
     (mesh::NEW_CONNECTIONS_LINE, CPU_PER_REQUEST, Bound::Share(0.5)),

@@ -59,6 +59,7 @@ mod plugins_modbus;
 mod plugins_ping;
 mod plugins_postgres;
 mod plugins_renderers;
+mod plugins_script;
 mod plugins_snmp;
 mod plugins_systemd;
 mod plugins_tls;

@@ -16,6 +16,7 @@ pub mod plugin;
 pub mod pool;
 pub mod register;
 pub mod restart;
+pub mod script;
 pub mod sites;
 pub mod snapshot;
 pub mod soak;
@@ -144,6 +145,7 @@ pub const PARTS: &[Part] = &[
         LICTOR_AND_CONSUL,
         ping::measure_ping_checks,
     ),
+    part("script", "100 JavaScript checks every 10 s", &[SystemKind::Lictor], script::measure_script_checks),
     part(
         "proxies",
         "16 clients through two proxies of the service mesh",

@@ -71,14 +71,14 @@ pub fn measure_ping_checks(options: &Options, kind: SystemKind) -> io::Result<Ve
     ])
 }
 
-/// Precompiles the plugin, as the packages do.
-fn precompile(options: &Options, directory: &Path) -> io::Result<PathBuf> {
-    let file = directory.join("ping.cwasm");
+/// Precompiles a bundled plugin, as the packages do.
+pub(super) fn precompile(options: &Options, name: &str, directory: &Path) -> io::Result<PathBuf> {
+    let file = directory.join(format!("{name}.cwasm"));
     let mut command = Command::new(&options.lictor);
     command
         .args(["plugin", "compile", "-target", std::env::consts::ARCH, "-out"])
         .arg(&file)
-        .arg(built_component_path("ping"));
+        .arg(built_component_path(name));
     let output = command.output()?;
     match output.status.success() {
         true => Ok(file),
@@ -99,7 +99,7 @@ fn configuration(options: &Options, kind: SystemKind, directory: &Path) -> io::R
         SystemKind::Consul => "enable_local_script_checks = true".to_owned(),
         _ => format!(
             r#"plugin "ping" {{ path = {:?} allow {{ icmp = ["127.0.0.0/8"] }} }}"#,
-            precompile(options, directory)?
+            precompile(options, "ping", directory)?
         ),
     };
     let check = |number: u32| {
