@@ -1,5 +1,5 @@
-//! Real peers for the check plugins: snmpd, pymodbus on a pseudo-terminal, and systemd with its own bus.
-//! Each peer has a temporary directory, and stops when it is dropped.
+//! Real peers for the check plugins: snmpd, pymodbus on a pseudo-terminal or behind a gateway, and systemd with its own
+//! bus. Each peer has a temporary directory, and stops when it is dropped.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -50,6 +50,14 @@ impl Device {
             .arg(peer_script_path("modbus_rtu.py"))
             .arg(directory.path().join("port"))
             .arg(delay_seconds.to_string());
+        Device::start(command, directory, false, |device| device.output().contains("ready"))
+    }
+
+    /// Starts `peers/modbus_gateway.py`, which also uses the port after that of `address`.
+    pub fn modbus_gateway(address: SocketAddr) -> Device {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let mut command = Command::new(tools_dir().join("python/bin/python"));
+        command.arg(peer_script_path("modbus_gateway.py")).args([address.ip().to_string(), address.port().to_string()]);
         Device::start(command, directory, false, |device| device.output().contains("ready"))
     }
 

@@ -1,12 +1,16 @@
 //! The `snmp` plugin, against Net-SNMP's snmpd.
 
+use std::fs;
 use std::net::{SocketAddr, UdpSocket};
 use std::thread;
 
+use real::agent::AGENT_TIMEOUT;
 use real::check_agent::{CheckAgent, readme_example_config};
 use real::devices::Device;
-use real::plugins::{Case, lictor_command};
+use real::plugins::{Case, built_component_path, lictor_command};
+use real::pool::poll_until;
 use real::servers::free_address;
+use real::tools::expect_success;
 use serde_json::{Value, json};
 
 const SYS_LOCATION_OID: &str = "1.3.6.1.2.1.1.6.0";
@@ -171,4 +175,92 @@ fn the_snmp_check_supports_v3_authentication_and_encryption() {
     assert!(!output.contains("secret"), "{output}");
     let _device = start_snmpd(address);
     agent.wait_for("service:switch", "passing", "uptime is ");
+}
+
+/// Starts snmpd with a table of ports, each an index, a name and a temperature. Column 1 holds the names.
+fn start_snmpd_with_ports(address: SocketAddr, ports: impl IntoIterator<Item = (u32, String, i32)>) -> Device {
+    let rows = ports.into_iter().map(|(index, name, temperature)| {
+        format!(
+            "override .{EXPERIMENTAL_OID}.1.{index} octet_str {name}\n\
+             override .{EXPERIMENTAL_OID}.2.{index} integer {temperature}\n"
+        )
+    });
+    Device::snmpd(address, &format!("rocommunity community-secret\n{}", rows.collect::<String>()))
+}
+
+#[test]
+fn the_snmp_check_walks_a_table_and_follows_a_row_by_its_name() {
+    let address = free_address();
+    let device = start_snmpd_with_ports(address, (1..=70).map(|index| (index, format!("port{index}"), index as i32)));
+    let agent = start(2, address);
+    let output = agent.wait_for("service:switch", "critical", "ifInErrors of lo is 0 per second");
+    assert!(output.starts_with("ifOperStatus has no readable row that matches \"uplink\"\n"), "{output}");
+
+    let read = |version: &str, more: Value| {
+        let column = merge_config(json!({"oid": format!("{EXPERIMENTAL_OID}.2"), "name": "heat"}), more);
+        json!({"address": address.to_string(), "version": version, "community_env": "SNMP_COMMUNITY", "oids": [column]})
+    };
+    let names = format!("{EXPERIMENTAL_OID}.1");
+    let only_the_last = "heat of port70 is 70, above 69\nheat of port1 is 1\n";
+    agent.assert_check_results(&[
+        (read("1", json!({"row_names": names, "warning_above": 69})), "warning", only_the_last),
+        (read("2c", json!({"row_names": names, "warning_above": 69})), "warning", only_the_last),
+        (
+            read("2c", json!({"rows": "6*", "critical_above": 68})),
+            "critical",
+            "69, above 68\nheat of 6 is 6\nheat of 60",
+        ),
+    ]);
+
+    agent.register("port7", &read("2c", json!({"row_names": names, "rows": "port7"})));
+    assert_eq!(agent.wait_for("port7", "passing", "heat"), "heat of port7 is 7");
+    assert_eq!(agent.gauge("port7", "value", &[("name", "heat"), ("row", "port7")]), Some(7.0));
+    drop(device);
+    let _renumbered = start_snmpd_with_ports(address, [(7, "other".to_owned(), 1), (8, "port7".to_owned(), 30)]);
+    agent.wait_for("port7", "passing", "heat of port7 is 30");
+}
+
+#[test]
+fn a_cleared_32_bit_counter_does_not_read_as_a_high_rate() {
+    let (address, directory) = (free_address(), tempfile::tempdir().unwrap());
+    let (script, reads) = (directory.path().join("counter"), directory.path().join("reads"));
+    // The counter grows by 1,000 with each read, and is cleared at every third read.
+    let count = format!("$(($(wc -l < {reads:?}) % 3 * 1000))");
+    fs::write(&script, format!("echo >> {reads:?}; echo $2; echo counter; echo {count}\n")).unwrap();
+    let configuration =
+        format!("rocommunity community-secret\npass .{EXPERIMENTAL_OID} /bin/sh {}\n", script.display());
+    let _device = Device::snmpd(address, &configuration);
+    let agent = start(0, address);
+    let counter = json!({"oid": format!("{EXPERIMENTAL_OID}.1.0"), "rate": true, "warning_above": 1_000_000});
+    agent.register(
+        "rate",
+        &json!({"address": address.to_string(), "community_env": "SNMP_COMMUNITY", "oids": [counter]}),
+    );
+    agent.wait_for("rate", "passing", "per second");
+    let count_reads = || fs::read(&reads).unwrap().len();
+    let after_next_clearing = count_reads() + 4;
+    poll_until(AGENT_TIMEOUT, "cleared counter", || {
+        let (_, output) = agent.result("rate");
+        assert!(!output.contains("above"), "{output}");
+        (count_reads() >= after_next_clearing).then_some(())
+    });
+}
+
+#[test]
+fn portable_code_derives_snmpv3_keys_and_walks_a_table_within_the_default_limits() {
+    let (address, directory) = (free_address(), tempfile::tempdir().unwrap());
+    let _device = start_snmpd(address);
+    let portable = directory.path().join("snmp.cwasm");
+    let mut compile = lictor_command(&["plugin", "compile", "-target=portable", "-out"]);
+    expect_success(compile.arg(&portable).arg(built_component_path("snmp")).output().unwrap());
+    let config = json!({
+        "address": address.to_string(), "version": "3", "username": "sha-aes256c",
+        "auth_protocol": "sha", "auth_password_env": "SNMP_AUTH",
+        "privacy_protocol": "aes256c", "privacy_password_env": "SNMP_PRIVACY",
+        "oids": [{"oid": "ifOperStatus", "row_names": "ifName", "rows": "lo"}],
+    });
+    let mut run = lictor_command(&["plugin", "run", "-allow-state", &format!("-allow-network={address}")]);
+    run.args(["-allow-environment=SNMP_AUTH", "-allow-environment=SNMP_PRIVACY", &format!("-config={config}")]);
+    let output = expect_success(run.arg(portable).envs(SECRETS).output().unwrap());
+    assert!(output.contains("ifOperStatus of lo is 1"), "{output}");
 }

@@ -1,6 +1,7 @@
 //! `discover` blocks on a real agent. The `inventory` guest returns whatever the test writes to a file.
 
 pub mod mdns;
+mod mdns_links;
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
