@@ -86,6 +86,7 @@ def check_scaling():
         raise AssertionError("three servers were reduced to one")
     deploy("server.replicas=2")
     wait_for_rollout()
+    through_client("force-leave", "lictor-server-2")
     until("two servers", lambda: through_client("operator", "raft", "list-peers").count("lictor-server") == 2)
     until("a write", lambda: through_client("kv", "put", "after", "scaling"))
     passed("three servers cannot become one, and can become two")

@@ -2,9 +2,9 @@
 {{- $of := dict "root" . "isServer" true "role" "server" "certValue" "server.serverCert.secretName" "cert" .Values.server.serverCert.secretName }}
 {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-server" $name) | dig "spec" "replicas" 0 | int }}
 {{- $wanted := int .Values.server.replicas }}
-{{- $quorum := add1 (div $running 2) }}
-{{- if and (gt $wanted 0) (lt $wanted $quorum) }}
-{{- fail (printf "server.replicas = %d would lose the quorum of the %d running servers, which is %d. Remove fewer servers in one upgrade, or restore a snapshot in a new release." $wanted $running $quorum) }}
+{{- /* The upgrade also restarts the remaining servers, while Raft may still count the removed ones. */}}
+{{- if and (gt $wanted 0) (lt $wanted $running) (lt $wanted (max 2 (sub $running 1))) }}
+{{- fail (printf "going from %d servers to server.replicas = %d would lose the quorum. Remove one server in each upgrade, and keep at least two. For a single server, restore a snapshot in a new release." $running $wanted) }}
 {{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
