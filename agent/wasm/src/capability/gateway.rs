@@ -16,7 +16,6 @@ use super::exclusive::{Turn, Turns};
 use super::{Reply, os_failure};
 use crate::bindings::device::Failure;
 use crate::bindings::gateway;
-use crate::sockets::CLOSED_PORT_REASON;
 use crate::state::RunState;
 
 /// The maximum time to wait for a device to close its side of a connection.
@@ -36,10 +35,7 @@ impl gateway::Host for RunState {
 }
 
 async fn connect(run: &mut RunState, address: &str, wait: Duration, timeout: Duration) -> Result<Connection, Failure> {
-    let granted = run.resolve_granted(address, "connect to").await?;
-    if let Some(to) = granted.iter().find(|to| run.grants.is_closed_local_port(**to)) {
-        return Err(run.deny(format!("was not allowed to connect to {to}, which {CLOSED_PORT_REASON}")));
-    }
+    let granted = run.resolve_granted_for_tcp(address).await?;
     run.consume_socket_quota()?;
     let mut wait_left = wait;
     let mut connected = Err(io::ErrorKind::AddrNotAvailable.into());

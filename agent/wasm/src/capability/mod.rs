@@ -28,8 +28,11 @@ use wasmtime::component::{HasSelf, Linker, Resource};
 use crate::bindings::{self, device::Failure};
 use crate::grants::canonical_host;
 use crate::lines::sanitize_line;
-use crate::sockets::{ADDRESSES_MAX, DNS_LOOKUPS_MAX};
+use crate::sockets::{ADDRESSES_MAX, CLOSED_PORT_REASON, DNS_LOOKUPS_MAX};
 use crate::state::RunState;
+
+/// The maximum number of a host's addresses that are tried for a TCP connection.
+const CONNECT_ATTEMPTS_MAX: usize = 4;
 
 /// The result of a capability function. The outer error traps the guest, and the inner error is returned to the guest.
 type Reply<T> = wasmtime::Result<Result<T, Failure>>;
@@ -118,10 +121,7 @@ impl RunState {
     /// Resolves `HOST:PORT`, and returns those of its addresses that `allow.network` grants. There is at least one.
     /// `action`, such as `send to`, describes the operation in a denial.
     async fn resolve_granted(&mut self, address: &str, action: &str) -> Result<Vec<SocketAddr>, Failure> {
-        let parsed = address.rsplit_once(':').and_then(|(host, port)| Some((canonical_host(host), port.parse().ok()?)));
-        let Some((host, port)) = parsed else {
-            return Err(Failure::Failed(format!("{address:?} is not an address of the form HOST:PORT")));
-        };
+        let (host, port) = parse_address(address)?;
         let denied = |what: &str| format!("was not allowed to {action} {address}: add {what:?} to allow.network");
         if !self.grants.network_allows_lookup(&host) {
             return Err(self.deny(denied(address)));
@@ -133,6 +133,17 @@ impl RunState {
         if addresses.is_empty() { Err(self.deny(denied(&first.to_string()))) } else { Ok(addresses) }
     }
 
+    /// Like [`RunState::resolve_granted`], for a TCP connection, which must not reach the agent's own API.
+    async fn resolve_granted_for_tcp(&mut self, address: &str) -> Result<Vec<SocketAddr>, Failure> {
+        let mut addresses = self.resolve_granted(address, "connect to").await?;
+        addresses.retain(|to| !self.grants.is_closed_local_port(*to));
+        if addresses.is_empty() {
+            return Err(self.deny(format!("was not allowed to connect to {address}, which {CLOSED_PORT_REASON}")));
+        }
+        addresses.truncate(CONNECT_ATTEMPTS_MAX);
+        Ok(addresses)
+    }
+
     /// Adds an opened resource to the run's resource table, and returns its handle for the guest.
     fn register_resource<T: Send + 'static>(&mut self, opened: Result<T, Failure>) -> Reply<Resource<T>> {
         match opened {
@@ -140,6 +151,12 @@ impl RunState {
             Err(failure) => Ok(Err(failure)),
         }
     }
+}
+
+/// Splits `HOST:PORT` into the canonical host and the port.
+fn parse_address(address: &str) -> Result<(String, u16), Failure> {
+    let parsed = address.rsplit_once(':').and_then(|(host, port)| Some((canonical_host(host), port.parse().ok()?)));
+    parsed.ok_or_else(|| Failure::Failed(format!("{address:?} is not an address of the form HOST:PORT")))
 }
 
 /// Returns a closure for `map_err` that converts an operating system error to a failure of `operation`.

@@ -1,21 +1,14 @@
 //! TLS over TCP. Connecting and the handshake are separate steps, so that a plugin can negotiate TLS in between.
 
-use std::net::SocketAddr;
-
 use agent_runtime::dial::join_host_port;
 use tokio::net::TcpStream;
 use wasmtime::component::Resource;
 
 use super::channel::{Channel, Stream};
-use super::{Reply, os_failure, with_timeout_ms};
+use super::{Reply, os_failure, parse_address, with_timeout_ms};
 use crate::bindings::device::Failure;
 use crate::bindings::tls;
-use crate::grants::canonical_host;
-use crate::sockets::CLOSED_PORT_REASON;
 use crate::state::RunState;
-
-/// The maximum number of a host's addresses that are tried.
-const ATTEMPTS_MAX: usize = 4;
 
 /// A TCP connection before its handshake. It keeps the host that was granted, so that the plugin cannot choose the name
 /// that the certificate is verified against.
@@ -45,11 +38,8 @@ impl tls::Host for RunState {
 }
 
 async fn connect(run: &mut RunState, address: &str, timeout_ms: u32) -> Result<PlainConnection, Failure> {
-    let parsed = address.rsplit_once(':').and_then(|(host, port)| Some((canonical_host(host), port.parse().ok()?)));
-    let Some((host, port)) = parsed else {
-        return Err(Failure::Failed(format!("{address:?} is not an address of the form HOST:PORT")));
-    };
-    let granted = granted_addresses(run, &host, port).await?;
+    let (host, port) = parse_address(address)?;
+    let granted = run.resolve_granted_for_tcp(address).await?;
     run.consume_socket_quota()?;
     // The addresses share the timeout, so that a silent address does not hide a working one.
     let share_ms = timeout_ms / granted.len() as u32;
@@ -65,25 +55,4 @@ async fn connect(run: &mut RunState, address: &str, timeout_ms: u32) -> Result<P
         }
     }
     Err(last)
-}
-
-/// Returns at least one address of the canonical `host` that the plugin may connect to.
-async fn granted_addresses(run: &mut RunState, host: &str, port: u16) -> Result<Vec<SocketAddr>, Failure> {
-    let address = join_host_port(host, port);
-    let not_granted = |what: &str| format!("was not allowed to connect to {address}: add {what:?} to allow.network");
-    if !run.grants.network_allows_lookup(host) {
-        return Err(run.deny(not_granted(&address)));
-    }
-    let mut addresses: Vec<_> = run.resolve(host).await?.into_iter().map(|ip| SocketAddr::new(ip, port)).collect();
-    let first = addresses[0];
-    addresses.retain(|to| run.grants.network_allows_resolved(host, *to));
-    if addresses.is_empty() {
-        return Err(run.deny(not_granted(&first.to_string())));
-    }
-    addresses.retain(|to| !run.grants.is_closed_local_port(*to));
-    if addresses.is_empty() {
-        return Err(run.deny(format!("was not allowed to connect to {address}, which {CLOSED_PORT_REASON}")));
-    }
-    addresses.truncate(ATTEMPTS_MAX);
-    Ok(addresses)
 }
