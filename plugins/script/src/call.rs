@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use findings::to_printable_line;
-use lictor_plugin::{Error, Result, anyhow, bail};
+use lictor_plugin::{Error, Result, anyhow, bail, explain};
 use rquickjs::function::Rest;
 use rquickjs::{Coerced, Ctx, Exception, Function, IntoJs, Object, TypedArray, Value};
 
@@ -33,7 +33,7 @@ fn define_boxed<'js>(object: &Object<'js>, name: &'static str, body: Body<'js>) 
         let call = Call { js, function: name, arguments };
         body(&call).map_err(|error| match error.downcast_ref() {
             Some(rquickjs::Error::Exception) => rquickjs::Error::Exception,
-            _ => Exception::throw_message(&call.js, &format!("{error:#}")),
+            _ => Exception::throw_message(&call.js, &explain(&error)),
         })
     })?;
     Ok(object.set(name, function)?)
