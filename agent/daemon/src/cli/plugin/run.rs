@@ -26,7 +26,8 @@ use super::watch::{self, Inputs};
 
 pub(super) const MEMORY_FLAG: FlagSpec =
     FlagSpec::value("memory", "size", "Memory limit, such as 32MiB. (default \"16MiB\")");
-pub(super) const CPU_FLAG: FlagSpec = FlagSpec::value("cpu", "duration", "CPU time limit. (default \"100ms\")");
+pub(super) const CPU_FLAG: FlagSpec =
+    FlagSpec::value("cpu", "duration", "CPU time limit. (default \"100ms\", or \"2s\" for portable code)");
 pub(super) const WALL_FLAG: FlagSpec = FlagSpec::value("wall", "duration", "Time limit. (default \"10s\")");
 pub(super) const PLUGIN_DIR_FLAG: FlagSpec = FlagSpec::value(
     "plugin-dir",

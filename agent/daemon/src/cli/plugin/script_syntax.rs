@@ -44,7 +44,7 @@ pub fn check(directory: &Path, scripts: &[&str]) -> Result<Vec<Option<SyntaxErro
 }
 
 async fn check_script(plugin: &Plugin, script: &str) -> Option<SyntaxError> {
-    let limits = Limits { cpu: TIME_MAX, wall: TIME_MAX, ..Limits::default() };
+    let limits = Limits { cpu: TIME_MAX, portable_cpu: TIME_MAX, wall: TIME_MAX, ..Limits::default() };
     let config = json!({"source": script, "syntax_only": true}).to_string();
     let output = match plugin.check(&Grants::default(), &limits, "validate", &config).await.result {
         Ok(outcome) if outcome.status == Status::Passing => return None,
