@@ -42,7 +42,7 @@ impl MockVault {
                         (200, json!({"data": {"path": "kv/", "type": "kv", "options": {"version": "2"}}}))
                     }
                     Some(path) if !path.starts_with("team") => (403, json!({"errors": ["permission denied"]})),
-                    _ => respond(path, requests.iter().filter(|line| line.starts_with(&start)).count()),
+                    _ => respond(path, requests.iter().filter(|line| format!("{line} ").starts_with(&start)).count()),
                 };
                 requests.push(format!("{start}{} {body}", header("x-vault-token: ")).trim_end().to_owned());
                 let [location, date] = ["location", "date"].map(|name| response[name].as_str().unwrap_or_default());

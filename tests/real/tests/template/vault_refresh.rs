@@ -1,5 +1,7 @@
 //! When secrets without a lease are fetched again, whatever the local clock says.
 
+use std::time::UNIX_EPOCH;
+
 use rcgen::{CertificateParams, IsCa, KeyPair, date_time_ymd};
 use serde_json::{Value, json};
 
@@ -27,6 +29,12 @@ fn certificate_data(from_year: i32, until_year: i32) -> Value {
     params.is_ca = IsCa::ExplicitNoCa;
     let certificate = params.self_signed(&key).expect("a certificate").pem();
     json!({"certificate": certificate, "private_key": key.serialize_pem(), "expiration": params.not_after.unix_timestamp()})
+}
+
+/// Returns a certificate that is far from expiring by the local clock.
+fn current_certificate_data() -> Value {
+    let year = (date_time_ymd(1970, 1, 1) + UNIX_EPOCH.elapsed().expect("a time after 1970")).year();
+    certificate_data(year, year + 5)
 }
 
 fn certificate_file(data: &Value) -> String {
@@ -78,11 +86,12 @@ fn a_certificate_is_replaced_when_it_expires_by_vaults_clock() {
 
 #[test]
 fn vaults_clock_decides_whether_the_certificate_in_the_destination_is_reused() {
-    for (date, until_year, is_reused) in
-        [("Mon, 01 Jan 2001 12:00:00 GMT", 2002, true), ("Fri, 01 Jan 2100 12:00:00 GMT", 2100, false)]
-    {
+    for (date, old, is_reused) in [
+        ("Mon, 01 Jan 2001 12:00:00 GMT", certificate_data(2001, 2002), true),
+        ("Fri, 01 Jan 2100 12:00:00 GMT", current_certificate_data(), false),
+    ] {
         let vault = MockVault::start(move |_, _| (200, json!({"date": date, "data": certificate_data(2001, 2200)})));
-        let (directory, old) = (tempfile::tempdir().unwrap(), certificate_file(&certificate_data(2001, until_year)));
+        let (directory, old) = (tempfile::tempdir().unwrap(), certificate_file(&old));
         let file = write_config_file(directory.path(), "out", &old);
         let done = vault.lictor_template_command(directory.path(), CERTIFICATE_TEMPLATE, &["-once"]).output().unwrap();
         assert_eq!(exit_code_and_stderr(&done), (Some(0), String::new()));
@@ -100,7 +109,7 @@ fn a_certificate_that_was_reused_without_vaults_time_is_examined_again() {
         _ => (200, json!({"date": "Fri, 01 Jan 2100 12:00:00 GMT", "data": new})),
     });
     let directory = tempfile::tempdir().unwrap();
-    write_config_file(directory.path(), "out", &certificate_file(&certificate_data(2001, 2100)));
+    write_config_file(directory.path(), "out", &certificate_file(&current_certificate_data()));
     let words = ["-vault-default-lease-duration=1s", "-vault-renew-token=false"];
     let _running = RunningCommand::start(vault.lictor_template_command(directory.path(), CERTIFICATE_TEMPLATE, &words));
     wait_for(&directory.path().join("out"), &expected);
