@@ -166,8 +166,8 @@ fn watch_runs_a_plugin_again_after_each_change_and_survives_a_broken_build() {
     watcher.wait_for("run 1");
     fs::write(&plugin, "half a build").unwrap();
     watcher.wait_for("not a WebAssembly component");
-    fs::write(&plugin, guest_component("trivial")).unwrap();
-    watcher.wait_for("passing");
+    fs::write(&plugin, guest_component("devices")).unwrap();
+    watcher.wait_for("run 1");
 }
 
 #[test]

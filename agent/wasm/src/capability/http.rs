@@ -44,6 +44,8 @@ fn build_request(
     body: Vec<u8>,
 ) -> Result<Request<WasiBody>, String> {
     let uri = url.parse::<Uri>().ok().filter(|uri| matches!(uri.scheme_str(), Some("http" | "https")));
+    // Formatting adds the slash that a URL such as `http://ups?a` lacks.
+    let uri = uri.and_then(|uri| uri.to_string().parse::<Uri>().ok());
     let host = uri.as_ref().and_then(|uri| HeaderValue::from_str(uri.authority()?.as_str()).ok());
     let (uri, host) = uri.zip(host).ok_or("the URL is malformed, or does not start with http:// or https://")?;
     let method = Method::from_bytes(method.as_bytes()).map_err(|_| "the method is malformed")?;
@@ -110,6 +112,12 @@ mod tests {
             let error = build_request("GET", "http://ups/", vec![(name.into(), value.into())], Vec::new()).unwrap_err();
             assert!(error.contains("is malformed or reserved"), "{error}");
         }
+    }
+
+    #[test]
+    fn a_query_without_a_path_is_sent_to_the_root() {
+        let request = build_request("GET", "http://ups?a", Vec::new(), Vec::new()).unwrap();
+        assert_eq!(request.uri().path_and_query().unwrap().as_str(), "/?a");
     }
 
     #[test]
