@@ -114,6 +114,8 @@ impl Inner {
     async fn advance_catch_up(&self) -> io::Result<()> {
         let Abstention { standing, is_matched, .. } = *self.abstention();
         let is_leader = self.raft.server_metrics().borrow_watched().current_leader == Some(self.raft_id);
+        // No leader contacts the server that formed the cluster, but a leader has every committed entry.
+        self.abstention().awaits_leader &= !is_leader;
         if standing.integrity == Integrity::Intact && !self.abstention().is_incomplete(self.log.newest_log_id()) {
             if !self.store.is_ready() {
                 self.catch_up(ReadMode::Lease).await;

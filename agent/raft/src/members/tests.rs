@@ -454,6 +454,20 @@ async fn a_transfer_to_an_unreachable_server_fails_and_keeps_the_leader() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_first_leader_votes_for_its_successor_while_the_third_server_is_down() {
+    let wires = Arc::<TestNetwork>::default();
+    let servers = wires.start_three_servers().await;
+    let [first, successor, down] = [0, 1, 2].map(|place| &servers[place].0);
+    wires.cut.lock().unwrap().insert(id_of(down));
+    first.write(put_command("before", 1)).await.unwrap();
+
+    first.change(&Change::Transfer(Some(id_of(successor)))).await.unwrap();
+
+    successor.write(put_command("after", 1)).await.unwrap();
+    assert!(successor.leadership().is_self);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_new_server_receives_a_snapshot_in_chunks() {
     let wires = Arc::<TestNetwork>::default();
     let (a, _) = wires.start("a", true).await;
