@@ -130,7 +130,8 @@ fn the_mqtt_check_and_notifier_use_the_tls_files_of_their_definitions() {
         notify "bus" {{ {shared} }}"#
     );
     let config = write_config_file(broker.folder(), "agent.hcl", &text);
-    let agent = Agent::start(Binary::Lictor, &["-dev", &format!("-config-file={config}")]);
+    let mut agent = Agent::start(Binary::Lictor, &["-dev", &format!("-config-file={config}")]);
+    agent.wait_for_leadership();
     poll_until(AGENT_TIMEOUT, "passing check", || {
         (get(agent.address, "/v1/agent/checks")["broker"]["Status"] == "passing").then_some(())
     });
