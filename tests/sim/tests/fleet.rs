@@ -66,7 +66,7 @@ fn reports_survive_failures_of_the_site_and_the_hub() {
 }
 
 #[test]
-fn ten_values_every_five_minutes_cost_at_most_3_mb_a_month() {
+fn ten_values_every_five_minutes_cost_at_most_3_mb_a_month_over_quic_and_5_over_tcp() {
     let report = sim::fleet::values::measure_value_traffic(0);
     println!("{}", report.tail.lines().find(|line| line.contains("MB per month")).unwrap_or(&report.tail));
     assert!(report.broken.is_empty(), "{:#?}", report.broken);

@@ -19,13 +19,15 @@ use crate::federation::driver::Driver;
 use crate::federation::host::Address;
 use crate::world::Report;
 
-/// The time in which the traffic of a new connection or revision ends.
-const WARM_UP: Duration = Duration::from_secs(200);
+/// The time in which the traffic of a revision ends, including the connection that confirms it.
+const WARM_UP: Duration = Duration::from_secs(1000);
 
-/// Four intervals of values.
-const MEASUREMENT_PERIOD: Duration = Duration::from_secs(1200);
+/// A multiple of the interval of values and of both keepalive intervals.
+const MEASUREMENT_PERIOD: Duration = Duration::from_secs(3300);
 
-const MEGABYTES_PER_MONTH_MAX: f64 = 3.0;
+/// The limits on the added traffic in megabytes per month. Over TCP, a batch needs more and larger packets.
+const QUIC_MEGABYTES_MAX: f64 = 3.0;
+const TCP_MEGABYTES_MAX: f64 = 5.0;
 
 /// The interval of values in the scenario with failures, in seconds.
 const SHORT_INTERVAL_S: u32 = 10;
@@ -142,7 +144,7 @@ impl Fleet {
         let [quic, tcp] = [0, 1].map(|site| busy[site] - idle[site]);
         let figures = format!("MB per month for values: {quic:.1} over QUIC, {tcp:.1} over TCP (idle: {idle:.1?})");
         self.ground.trace.note(format_args!("{figures}"));
-        if quic.max(tcp) > MEGABYTES_PER_MONTH_MAX { Err(format!("traffic: {figures}")) } else { Ok(()) }
+        if quic > QUIC_MEGABYTES_MAX || tcp > TCP_MEGABYTES_MAX { Err(format!("traffic: {figures}")) } else { Ok(()) }
     }
 
     fn check_values_survive_failures(&mut self) -> Result<(), String> {
