@@ -226,9 +226,11 @@ fn a_cleared_32_bit_counter_does_not_read_as_a_high_rate() {
     let (script, reads) = (directory.path().join("counter"), directory.path().join("reads"));
     // The counter grows by 1,000 with each read, and is cleared at every third read.
     let count = format!("$(($(wc -l < {reads:?}) % 3 * 1000))");
-    fs::write(&script, format!("echo >> {reads:?}; echo $2; echo counter; echo {count}\n")).unwrap();
+    let answer = format!("read oid; echo >> {reads:?}; echo $oid; echo counter; echo {count}");
+    let serve = format!("while read command; do if [ $command = PING ]; then echo PONG; else {answer}; fi; done\n");
+    fs::write(&script, serve).unwrap();
     let configuration =
-        format!("rocommunity community-secret\npass .{EXPERIMENTAL_OID} /bin/sh {}\n", script.display());
+        format!("rocommunity community-secret\npass_persist .{EXPERIMENTAL_OID} /bin/sh {}\n", script.display());
     let _device = Device::snmpd(address, &configuration);
     let agent = start(0, address);
     let counter = json!({"oid": format!("{EXPERIMENTAL_OID}.1.0"), "rate": true, "warning_above": 1_000_000});
