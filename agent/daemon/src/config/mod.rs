@@ -246,7 +246,7 @@ fn build_loaded_config(
     host: &[Interface],
     mut warnings: Vec<String>,
 ) -> Result<LoadedConfig, ConfigError> {
-    let config = build::build_config(document, dev, host, &mut warnings)?;
+    let config = build::build_config(document, dev, host, &mut warnings).map_err(|error| document.add_hints(error))?;
     unsupported::reject_unenforced_restrictions(document, &config)?;
     let services =
         decode_definitions_under(document, "services", definition::decode_services)?.into_iter().flatten().collect();

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::build::Reader;
 
-const KEYS: [&str; 9] =
+pub(super) const KEYS: [&str; 9] =
     ["plugin", "config", "sources", "filter", "for", "flap_window", "offline_after", "queue_size", "traffic_budget_mb"];
 const NOTIFIERS_MAX: usize = 64;
 const QUEUE_SIZE_MAX: u64 = 100_000;

@@ -16,6 +16,8 @@ use super::unknown_keys::SourceText;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Document {
     members: Map<String, Value>,
+    /// Hints for errors that are found only in the merged document, which has no files and lines.
+    hints: Vec<String>,
 }
 
 /// The errors in one document.
@@ -55,7 +57,7 @@ impl Document {
         move_definitions_to_plural_key(&mut members, "template", "templates");
         move_definitions_to_plural_key(&mut members, "replicate", "replicate");
         mistakes.into_result(source)?;
-        Ok(Document { members })
+        Ok(Document { members, hints: source.hints_for_named_blocks() })
     }
 
     /// Sets a value, such as from a flag. The path must be in the schema.
@@ -79,6 +81,13 @@ impl Document {
     /// Merges `later` into this document: lists are appended, objects are merged, and other values are replaced.
     pub(super) fn merge(&mut self, later: Document) {
         merge_members(&mut self.members, later.members);
+        self.hints.extend(later.hints);
+    }
+
+    /// Adds the hints of the document's sources to an error.
+    pub(super) fn add_hints(&self, mut error: ConfigError) -> ConfigError {
+        error.hints.extend_from_slice(&self.hints);
+        error
     }
 
     fn get(&self, path: &str, kind: Kind) -> Option<&Value> {

@@ -13,6 +13,8 @@ use serde_json::Value;
 
 use super::build::Reader;
 
+pub(super) const SECRET_KEYS: &[&str] = &["file", "usable_by"];
+
 /// The secrets and local ports that this node makes available to service and check definitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SharedResources {
@@ -80,7 +82,7 @@ fn parse_secret_block(name: &str, block: &Value) -> Result<SecretFile, String> {
         return Err("the name must have 1 to 63 lowercase letters, digits, dashes or underscores".to_owned());
     }
     let decode = || {
-        let fields = Fields::open(block, &["file", "usable_by"], Source::File, "object")?;
+        let fields = Fields::open(block, SECRET_KEYS, Source::File, "object")?;
         Ok((PathBuf::from(fields.string("file")?), fields.strings("usable_by")?))
     };
     let (path, usable_by) = decode()

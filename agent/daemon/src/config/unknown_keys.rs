@@ -1,15 +1,29 @@
 //! Hints for unknown settings: where they are written, and what was probably meant.
 
+use agent_api::definition::PLUGIN_TLS_KEYS;
 use agent_compat::hcl::outline::{self, Content, Node};
 use agent_compat::spelling;
+use agent_local::discovery::settings as discover;
+use agent_local::plugin::settings as plugin;
 
-use super::schema;
+use super::{notify, schema, shared};
 
 /// The fields of service and check definitions, one on each line, as in `weights.passing Weights.Passing | ...`.
 pub(crate) const DEFINITION_FIELDS: &str = include_str!("../cli/docs/definitions.txt");
 
 /// The maximum number of hints for one file. Each hint parses the file again.
 const HINTS_MAX: usize = 10;
+
+/// The keys of the blocks that are decoded only after all sources have been merged. `*` stands for a block's name.
+const NAMED_BLOCKS: [(&[&str], &[&[&str]]); 7] = [
+    (&["plugin", "*"], &[plugin::BLOCK_KEYS]),
+    (&["plugin", "*", "allow"], &[plugin::GRANT_KEYS]),
+    (&["plugin", "*", "limits"], &[plugin::LIMIT_KEYS]),
+    (&["notify", "*"], &[&notify::KEYS, PLUGIN_TLS_KEYS]),
+    (&["discover", "*"], &[discover::DISCOVER_BLOCK_KEYS, PLUGIN_TLS_KEYS]),
+    (&["discover", "*", "allow"], &[discover::ALLOW_KEYS]),
+    (&["secret", "*"], &[shared::SECRET_KEYS]),
+];
 
 /// A configuration file or `-hcl` fragment.
 #[derive(Clone, Copy)]
@@ -25,7 +39,7 @@ impl SourceText<'_> {
             let (group, name) = path.rsplit_once('.').unwrap_or(("", path));
             let prefix = if group.is_empty() { String::new() } else { format!("{group}.") };
             let siblings = schema::all().filter_map(|(known, _)| known.strip_prefix(&prefix)?.split('.').next());
-            self.hint(&path.split('.').collect::<Vec<_>>(), spelling::closest(name, siblings))
+            self.hint(name, self.line_of(&path.split('.').collect::<Vec<_>>()), spelling::closest(name, siblings))
         };
         paths.iter().take(HINTS_MAX).map(hint).collect()
     }
@@ -36,21 +50,49 @@ impl SourceText<'_> {
         let known = rows.filter_map(|row| row.split(' ').next()?.rsplit('.').next());
         // A field that is valid in another block is in the wrong place, not misspelled.
         let closest = spelling::closest(name, known).filter(|known| !known.eq_ignore_ascii_case(name));
-        let block = blocks.into_iter().find(|block| self.line_of(&[block, name]).is_some()).unwrap_or(blocks[0]);
-        self.hint(&[block, name], closest)
+        self.hint(name, blocks.into_iter().find_map(|block| self.line_of(&[block, name])), closest)
     }
 
-    fn hint(self, path: &[&str], closest: Option<&str>) -> String {
-        let line = self.line_of(path).map(|line| format!(":{line}")).unwrap_or_default();
+    /// Returns a hint for each unknown key in a `plugin`, `notify`, `discover` or `secret` block.
+    pub(super) fn hints_for_named_blocks(self) -> Vec<String> {
+        let Ok(root) = outline::parse(self.text) else { return Vec::new() };
+        let normalize = |name: &str| name.replace('_', "").to_ascii_lowercase();
+        let mut hints = Vec::new();
+        for (path, keys) in NAMED_BLOCKS {
+            let keys = keys.concat();
+            let is_known = |name: &str| keys.iter().any(|key| normalize(key) == normalize(name));
+            for (name, value) in fields_at(&root, path).into_iter().filter(|(name, _)| !is_known(name)).take(HINTS_MAX)
+            {
+                hints.push(self.hint(name, Some(value.line), spelling::closest(name, keys.iter().copied())));
+            }
+        }
+        hints
+    }
+
+    fn hint(self, name: &str, line: Option<usize>, closest: Option<&str>) -> String {
+        let line = line.map(|line| format!(":{line}")).unwrap_or_default();
         let advice = match closest {
             Some(closest) => format!("Did you mean `{closest}`?"),
             None => "Remove it, or move it to the block that it belongs to.".to_owned(),
         };
-        format!("{}{line}: `{}` is not a known setting. {advice}", self.name, path.last().unwrap_or(&""))
+        format!("{}{line}: `{name}` is not a known setting. {advice}", self.name)
     }
 
     fn line_of(self, path: &[&str]) -> Option<usize> {
         find_line(&outline::parse(self.text).ok()?, path, false)
+    }
+}
+
+/// Returns the fields of all blocks at `path`.
+fn fields_at<'a>(node: &'a Node, path: &[&str]) -> Vec<&'a (String, Node)> {
+    match (&node.content, path.split_first()) {
+        (Content::Object(fields), None) => fields.iter().collect(),
+        (Content::Object(fields), Some((name, rest))) => {
+            let named = fields.iter().filter(|(key, _)| *name == "*" || key.eq_ignore_ascii_case(name));
+            named.flat_map(|(_, value)| fields_at(value, rest)).collect()
+        }
+        (Content::List(items), _) => items.iter().flat_map(|item| fields_at(item, path)).collect(),
+        (Content::Scalar(_), _) => Vec::new(),
     }
 }
 

@@ -16,7 +16,11 @@ use serde_json::Value;
 
 use crate::plugin::PluginDeclarations;
 
-const DISCOVER_BLOCK_KEYS: &[&str] =
+/// The keys of the `allow` block of a discoverer.
+pub const ALLOW_KEYS: &[&str] = &["services", "addresses"];
+
+/// The keys of a `discover` block, without its TLS settings.
+pub const DISCOVER_BLOCK_KEYS: &[&str] =
     &["plugin", "config", "interval", "grace_period", "max_services", "allow", "tags", "token", "check", "checks"];
 
 /// The check fields that a `discover` block cannot set, because the discoverer names the checks and decides when a
@@ -128,7 +132,7 @@ fn parse_discover_settings(
 }
 
 fn parse_result_policy(name: &str, fields: &Fields<'_>) -> Result<Policy, DecodeError> {
-    let allow = block_fields(fields.get("allow").unwrap_or(&Value::Null), &["services", "addresses"], "allow.")?;
+    let allow = block_fields(fields.get("allow").unwrap_or(&Value::Null), ALLOW_KEYS, "allow.")?;
     let services_max =
         fields.get("max_services").map_or(Ok(SERVICE_LIMIT_DEFAULT), |_| fields.integer("max_services"))?;
     if !(1..=SERVICES_MAX).contains(&services_max) {

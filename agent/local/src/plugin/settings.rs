@@ -24,8 +24,14 @@ const TRIAL_RUNS_MAX: u32 = 100;
 /// The maximum number of plugins per agent.
 const PLUGINS_MAX: usize = 256;
 
-/// The keys of an `allow` block.
-const GRANT_KEYS: &[&str] = &[
+/// The keys of a `plugin` block.
+pub const BLOCK_KEYS: &[&str] = &["path", "digest", "allow", "limits", "trials", "bundled", "usable_by"];
+
+/// The keys of its `limits` block.
+pub const LIMIT_KEYS: &[&str] = &["memory", "cpu", "wall", "output", "files", "sockets"];
+
+/// The keys of its `allow` block.
+pub const GRANT_KEYS: &[&str] = &[
     "network",
     "urls",
     "directories",
@@ -192,7 +198,7 @@ pub fn parse_declarations(written: &[Value]) -> Result<PluginDeclarations, Decla
 /// # Errors
 /// The block is invalid. The message names the key.
 pub fn parse_plugin_settings(block: &Value) -> Result<PluginSettings, SettingsError> {
-    let fields = block_fields(block, &["path", "digest", "allow", "limits", "trials", "bundled", "usable_by"], "")?;
+    let fields = block_fields(block, BLOCK_KEYS, "")?;
     let is_bundled = fields.flag("bundled")? == Some(true);
     let origin = match (fields.string("path")?, fields.string("digest")?) {
         (path, digest) if path.is_empty() && digest.is_empty() && is_bundled => Origin::Bundled,
@@ -250,7 +256,7 @@ pub fn parse_grants(block: &Value) -> Result<Grants, SettingsError> {
 }
 
 fn parse_limits(block: &Value) -> Result<Limits, SettingsError> {
-    let fields = block_fields(block, &["memory", "cpu", "wall", "output", "files", "sockets"], "limits.")?;
+    let fields = block_fields(block, LIMIT_KEYS, "limits.")?;
     let default = Limits::default();
     let size = |key: &str, default: u64| fields.get(key).map_or(Ok(default), |value| parse_size_bytes(value, key));
     let time = |key: &str, default: Duration| match fields.get(key) {

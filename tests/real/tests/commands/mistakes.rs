@@ -5,6 +5,7 @@ use super::Shell;
 #[test]
 fn an_unknown_setting_is_reported_with_its_line_and_the_closest_spelling() {
     let shell = Shell::without_agent();
+    shell.write("base.hcl", "data_dir = \"data\"\nbind_addr = \"127.0.0.1\"");
     for (file, text, hint) in [
         (
             "a.hcl",
@@ -26,10 +27,15 @@ fn an_unknown_setting_is_reported_with_its_line_and_the_closest_spelling() {
             "service {\n  name = \"a\"\n  check {\n    intervall = \"1s\"\n  }\n}",
             "d.hcl:4: `intervall` is not a known setting. Did you mean `interval`?",
         ),
+        (
+            "f.hcl",
+            "plugin \"redis\" {\n  allow {\n    netwrk = []\n  }\n}",
+            "f.hcl:3: `netwrk` is not a known setting. Did you mean `network`?",
+        ),
         ("e.hcl", "\n\ncompletely_unknown = 1", "e.hcl:3: `completely_unknown` is not a known setting. Remove it"),
     ] {
         shell.write(file, text);
-        shell.assert_fails(&format!("validate {file}"), hint);
+        shell.assert_fails(&format!("validate base.hcl {file}"), hint);
     }
 }
 
