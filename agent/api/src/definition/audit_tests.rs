@@ -22,7 +22,7 @@ const IGNORED_FIELDS: [(&str, &str); 10] = [
 fn every_accepted_field_is_decoded_or_listed_as_ignored() {
     let decoders = [
         (service::FIELDS, concat!(include_str!("service.rs"), include_str!("listeners.rs"))),
-        (check::FIELDS, include_str!("check.rs")),
+        (check::FIELDS, concat!(include_str!("check.rs"), include_str!("plugin_tls.rs"))),
         (proxy::FIELDS, include_str!("proxy.rs")),
         (proxy::UPSTREAM_FIELDS, include_str!("proxy.rs")),
     ];
