@@ -105,6 +105,11 @@ impl Grants {
         }
     }
 
+    /// Whether the run has pins, a CA or a client certificate, which a connection without TLS would ignore.
+    pub(crate) fn requires_tls(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| tls.needs_plugin())
+    }
+
     /// Returns whether `to` is an address of this host with a port in `closed_ports`.
     pub(crate) fn is_closed_local_port(&self, to: SocketAddr) -> bool {
         self.closed_ports.contains(&to.port()) && agent_runtime::dial::is_local(to.ip())

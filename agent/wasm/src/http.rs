@@ -10,7 +10,7 @@ use crate::failure::Denials;
 use crate::grants::{canonical_host, may_resolve_to, port_of};
 use crate::lines::sanitize_line;
 use crate::lookup::Lookup;
-use crate::sockets::SocketQuotas;
+use crate::sockets::{SocketQuotas, TLS_REQUIRED_REASON};
 use agent_runtime::dial::join_host_port;
 use agent_runtime::env::Stream;
 use agent_tls::plugin::{self as tls, TlsError};
@@ -104,6 +104,12 @@ impl Http {
         if authority.as_str().contains('@') || !self.grants.url_allows(scheme, host, port, uri.path()) {
             let shown = sanitize_line(&format!("{scheme}://{host}:{port}{}", uri.path()));
             self.denials.add(|| format!("was not allowed to request {shown} because allow.urls does not grant it"));
+            return Err(Error::HttpRequestDenied);
+        }
+        if !https && self.grants.requires_tls() {
+            let shown = sanitize_line(host);
+            self.denials
+                .add(|| format!("was not allowed to connect to {shown} {TLS_REQUIRED_REASON}: use an https URL"));
             return Err(Error::HttpRequestDenied);
         }
         if !self.opened.try_consume_socket(&self.denials) {

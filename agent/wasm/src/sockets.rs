@@ -28,6 +28,9 @@ pub(crate) const DNS_LOOKUPS_MAX: u32 = 16;
 /// The denial reason for a connection to a closed port.
 pub(crate) const CLOSED_PORT_REASON: &str = "is the agent's own API and is not listed in shared_ports";
 
+/// The denial reason for a connection without TLS.
+pub(crate) const TLS_REQUIRED_REASON: &str = "without TLS, because its tls_* settings would have no effect";
+
 /// Tracks a run's remaining socket and DNS lookup quotas.
 #[derive(Debug)]
 pub(crate) struct SocketQuotas {
@@ -96,6 +99,12 @@ pub(crate) fn is_socket_use_allowed(
         SocketAddrUse::TcpListen | SocketAddrUse::TcpAccept => (false, "listen on"),
         SocketAddrUse::TcpConnect if grants.is_closed_local_port(address) => {
             denials.add(|| format!("was not allowed to connect to {address}, which {CLOSED_PORT_REASON}"));
+            return false;
+        }
+        SocketAddrUse::TcpConnect if grants.requires_tls() => {
+            denials.add(|| {
+                format!("was not allowed to connect to {address} {TLS_REQUIRED_REASON}: turn on TLS in its config")
+            });
             return false;
         }
         SocketAddrUse::TcpConnect => (names.is_granted(grants, address), "connect to"),

@@ -74,7 +74,8 @@ fn the_postgres_check_negotiates_tls_and_never_falls_back_to_plain_text() {
     let cases = [
         (ask(&secure, true, "device"), "passing", "is t"),
         (ask(&secure, true, "server"), "critical", "is not pinned"),
-        (ask(&secure, false, "device"), "critical", "no encryption"),
+        (ask(&secure, false, "device"), "critical", "without TLS"),
+        (json!({"Config": ask(&secure, false, "device")["Config"]}), "critical", "no encryption"),
         (ask(&plain, true, "device"), "critical", "does not offer TLS"),
     ];
     let allow = format!("network = [\"{}\", \"{}\"]", secure.address, plain.address);

@@ -91,6 +91,7 @@ fn the_redis_check_presents_a_client_certificate_only_from_granted_files() {
         (ping(trusting_ca(&files, false), redis.address), "critical", "client certificate"),
         (ping(json!({"TLSCAFile": files.path("ca.pem")}), redis.address), "critical", "is not valid for 127."),
         (ping(json!({}), redis.address), "critical", "unknown authority"),
+        (with_config(trusting_ca(&files, true), json!({"address": redis.address})), "critical", "without TLS"),
         (ping(json!({}), ungranted), "critical", "to allow.network"),
     ];
     agent.assert_definition_results("redis", &cases);
