@@ -10,6 +10,8 @@ use lictor_plugin::{Error, Result, anyhow, bail, explain};
 use rquickjs::function::Rest;
 use rquickjs::{Coerced, Ctx, Exception, Function, IntoJs, Object, TypedArray, Value};
 
+use crate::redact::redact_urls;
+
 /// The default timeout of network operations. It is below the default of `limits.wall`, so that the error has a line.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -33,7 +35,7 @@ fn define_boxed<'js>(object: &Object<'js>, name: &'static str, body: Body<'js>) 
         let call = Call { js, function: name, arguments };
         body(&call).map_err(|error| match error.downcast_ref() {
             Some(rquickjs::Error::Exception) => rquickjs::Error::Exception,
-            _ => Exception::throw_message(&call.js, &explain(&error)),
+            _ => Exception::throw_message(&call.js, &redact_urls(&explain(&error))),
         })
     })?;
     Ok(object.set(name, function)?)

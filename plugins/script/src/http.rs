@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use lictor_plugin::http::{Request, Response};
-use lictor_plugin::{Result, anyhow, ensure};
+use lictor_plugin::{Result, anyhow, ensure, explain};
 use rquickjs::{Ctx, Object, Value};
 
 use crate::call::{Argument, Call, DEFAULT_TIMEOUT, READ_BYTES_MAX, define, define_namespace};
+use crate::redact::redact_url;
 
 /// The request methods that have a function, and whether the function's second argument is a body.
 const METHODS: [(&str, bool); 6] =
@@ -39,8 +40,11 @@ fn send<'js>(call: &Call<'js>, method: &str, has_body: bool) -> Result<Object<'j
         }
     }
     let request = headers.iter().fold(request, |request, (name, value)| request.header(name, value));
-    let response = if follows_redirects { request.send_following_redirects() } else { request.send() }?;
-    ensure!(accepts_any_status || response.status < 400, "{url} answered {}", response.status);
+    let response = if follows_redirects { request.send_following_redirects() } else { request.send() };
+    // The URL is replaced as a whole, because it may contain spaces or lack a scheme.
+    let shown = redact_url(&url);
+    let response = response.map_err(|error| anyhow!(explain(&error).replacen(&url, &shown, 1)))?;
+    ensure!(accepts_any_status || response.status < 400, "{shown} answered {}", response.status);
     response_object(&call.js, response)
 }
 

@@ -7,6 +7,7 @@ mod call;
 mod engine;
 mod host;
 mod http;
+mod redact;
 mod report;
 mod sockets;
 #[cfg(test)]
