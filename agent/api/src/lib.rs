@@ -51,6 +51,7 @@ pub mod site;
 pub mod snapshot;
 pub mod template_state;
 mod transport;
+mod version_0_7;
 pub mod watch;
 
 pub use blocking::BlockingQuery;

@@ -1,13 +1,15 @@
 //! The bodies of the rollout endpoints.
 
 pub use agent_core::fleet::desired::RevisionId;
-pub use agent_core::fleet::rollout::{Activity, Counts, Phase, PolicyText};
+pub use agent_core::fleet::rollout::{Activity, Counts as StageCounts, Phase, PolicyText};
 use serde::{Deserialize, Serialize};
+
+pub use crate::version_0_7::{Counts, RolloutRequest, RolloutStatus, RolloutView, StageView};
 
 /// The body of `PUT /v1/fleet/rollout`. An empty string selects the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
-pub struct RolloutRequest {
+pub struct StartRollout {
     /// The revision to roll out.
     pub revision: RevisionId,
     /// The stable revision that the caller expects. The request fails if another revision is stable.
@@ -32,9 +34,9 @@ pub struct RolloutRequest {
     pub emergency: bool,
 }
 
-impl<'a> From<&'a RolloutRequest> for PolicyText<'a> {
-    fn from(request: &'a RolloutRequest) -> PolicyText<'a> {
-        let RolloutRequest { stages, wait, timeout, failures, on_failure, .. } = request;
+impl<'a> From<&'a StartRollout> for PolicyText<'a> {
+    fn from(request: &'a StartRollout) -> PolicyText<'a> {
+        let StartRollout { stages, wait, timeout, failures, on_failure, .. } = request;
         PolicyText { stages, wait, timeout, failures, on_failure }
     }
 }
@@ -42,11 +44,11 @@ impl<'a> From<&'a RolloutRequest> for PolicyText<'a> {
 /// The response of all rollout endpoints.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct RolloutStatus {
+pub struct DeliveryStatus {
     /// The stable revision, which applies to every site outside an active rollout.
     pub stable: RevisionId,
     /// The latest rollout.
-    pub rollout: Option<RolloutView>,
+    pub rollout: Option<RolloutDetails>,
     /// The hold that follows a restore. While it lasts, no site gets a revision, whatever the other fields say.
     pub hold: Option<HoldSummary>,
 }
@@ -64,7 +66,7 @@ pub struct HoldSummary {
 /// A rollout and its progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct RolloutView {
+pub struct RolloutDetails {
     /// The number of the rollout.
     #[serde(rename = "ID")]
     pub id: u64,
@@ -85,7 +87,7 @@ pub struct RolloutView {
     /// The position of the current stage in `stages`.
     pub stage: usize,
     /// The stages. Empty if all sites got the revision at once.
-    pub stages: Vec<StageView>,
+    pub stages: Vec<StageDetails>,
     /// What a running rollout is waiting for: `sites`, `updates`, `wait` or `gate`.
     pub activity: Option<Activity>,
     /// What the activity `sites` needs, such as `the maintenance window of shop-1`. The text may quote a site's report.
@@ -123,14 +125,14 @@ pub struct RolloutView {
 /// One stage of a rollout.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct StageView {
+pub struct StageDetails {
     /// The stage as it was requested, such as `10%`.
     pub name: String,
     /// The number of sites in the stage. For a stage that has not started, the expected number of sites.
     pub sites: u32,
     /// The sites by condition: `Updating`, `Healthy`, `Unhealthy`, `Silent`, `Failed` and `Untested`.
     #[serde(flatten)]
-    pub counts: Counts,
+    pub counts: StageCounts,
 }
 
 /// A site that failed a rollout's gate, or failed after the rollout.

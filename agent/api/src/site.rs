@@ -14,6 +14,8 @@ pub use agent_core::fleet::traffic::format_megabytes;
 pub use agent_core::fleet::window::Window;
 use serde::{Deserialize, Serialize};
 
+pub use crate::version_0_7::{ReportView, SiteView};
+
 /// Formats Unix milliseconds as RFC 3339.
 pub fn timestamp(unix_ms: u64) -> String {
     format_time(i64::try_from(unix_ms).unwrap_or(i64::MAX), "2006-01-02T15:04:05Z07:00")
@@ -40,7 +42,7 @@ pub struct DeviceView {
 /// A site, as `/v1/sites` lists it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct SiteView {
+pub struct SiteDetails {
     /// The datacenter name.
     pub name: String,
     /// The status.
@@ -74,7 +76,7 @@ pub struct SiteView {
     /// The open or next maintenance window; `None` if the site may be changed at any time.
     pub window: Option<SiteWindowView>,
     /// The last report; `None` if the site has sent none.
-    pub report: Option<ReportView>,
+    pub report: Option<ReportDetails>,
 }
 
 /// The maintenance window of a site. The window is open unless `opens` or `error` is set.
@@ -94,7 +96,7 @@ pub struct SiteWindowView {
 /// The last report of a site. All strings in the report come from the site, so display them only as plain text.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct ReportView {
+pub struct ReportDetails {
     /// When the hub received the report. A site reports only changes, so an old report is still accurate while the site
     /// is online.
     pub received: String,

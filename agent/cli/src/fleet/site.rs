@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use agent_api::site::{InvitationView, Labels, SitePolicy, SiteView};
+use agent_api::site::{InvitationView, Labels, SiteDetails, SitePolicy};
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
 use serde::Serialize;
@@ -196,7 +196,7 @@ fn approve_device(run: &mut Invocation, action: &str) -> Result<(), Failure> {
         call_with_escaped_name("PUT", &format!("/v1/sites/{action}"), &name),
         "fingerprint",
     );
-    let site: SiteView = request_json(run, "approving the device", call)?;
+    let site: SiteDetails = request_json(run, "approving the device", call)?;
     let fingerprint = site.device.map(|device| device.fingerprint).unwrap_or_default();
     run.print_line(&format!("Approved device {fingerprint} for site {name}"));
     Ok(())
@@ -204,7 +204,8 @@ fn approve_device(run: &mut Invocation, action: &str) -> Result<(), Failure> {
 
 fn remove(run: &mut Invocation) -> Result<(), Failure> {
     let name = only_positional_argument(run, "site name")?;
-    let site = request_json::<SiteView>(run, "reading the site", call_with_escaped_name("GET", "/v1/site", &name)).ok();
+    let site =
+        request_json::<SiteDetails>(run, "reading the site", call_with_escaped_name("GET", "/v1/site", &name)).ok();
     request_json::<bool>(
         run,
         "removing the site",
@@ -235,7 +236,7 @@ fn update_site_labels(run: &mut Invocation) -> Result<(), Failure> {
     let changes: BTreeMap<_, _> =
         changes.iter().map(|pair| pair.split_once('=')).collect::<Option<_>>().ok_or_else(usage)?;
     let call = call_with_escaped_name("PUT", "/v1/sites/labels", name).json(&json!(changes));
-    let site: SiteView =
+    let site: SiteDetails =
         request_json(run, "changing the labels", with_flag_as_query_parameter(run, call, "emergency"))?;
     run.print_line(&format!("Labels of {}: {}", site.name, format_labels(&site.labels)));
     Ok(())
@@ -243,7 +244,7 @@ fn update_site_labels(run: &mut Invocation) -> Result<(), Failure> {
 
 fn convert_datacenter_to_site(run: &mut Invocation) -> Result<(), Failure> {
     let name = only_positional_argument(run, "datacenter name")?;
-    request_json::<SiteView>(
+    request_json::<SiteDetails>(
         run,
         "converting the datacenter",
         call_with_escaped_name("PUT", "/v1/sites/convert", &name),

@@ -1,6 +1,8 @@
 //! The `site` commands that show what sites report: `list`, `read`, `summary`, and the pass-through to one site.
 
-use agent_api::site::{DeviceView, FleetSummary, Problem, RejectedRevision, ReportView, SiteView, format_megabytes};
+use agent_api::site::{
+    DeviceView, FleetSummary, Problem, RejectedRevision, ReportDetails, SiteDetails, format_megabytes,
+};
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
 
@@ -119,7 +121,7 @@ fn list(run: &mut Invocation) -> Result<(), Failure> {
     for (key, value) in parse_label_flag(run, "label")? {
         call = call.with("label", format!("{key}={value}"));
     }
-    let sites: Vec<SiteView> = request_json(run, "listing sites", call)?;
+    let sites: Vec<SiteDetails> = request_json(run, "listing sites", call)?;
     let header = ["Site", "Status", "Since", "Health", "Revision", "Reported", "Address", "Version", "Labels", "Notes"];
     let header = header.map(String::from).to_vec();
     print(run, &sites, |sites| {
@@ -128,14 +130,14 @@ fn list(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 /// The age of a report in its largest unit, such as `5m ago`.
-fn format_report_age(report: &ReportView) -> String {
+fn format_report_age(report: &ReportDetails) -> String {
     let units = [(86_400, 'd'), (3_600, 'h'), (60, 'm')];
     let (size, unit) = units.into_iter().find(|(size, _)| report.age_seconds >= *size).unwrap_or((1, 's'));
     format!("{}{unit} ago", report.age_seconds / size)
 }
 
 /// Formats the applied revision, and also the desired revision if the two differ.
-fn format_site_revision(site: &SiteView) -> String {
+fn format_site_revision(site: &SiteDetails) -> String {
     let applied = site.report.as_ref().map(|report| report.applied_revision).filter(|applied| *applied > 0);
     let applied = applied.map_or_else(|| "none".to_owned(), |applied| applied.to_string());
     match site.desired_revision {
@@ -153,19 +155,19 @@ fn describe_problem(Problem { kind, node, service, name, .. }: &Problem) -> Stri
 }
 
 /// The revision that the site has rejected without having applied it.
-fn rejection(report: &ReportView) -> Option<&RejectedRevision> {
+fn rejection(report: &ReportDetails) -> Option<&RejectedRevision> {
     let reverted = report.reverted.as_ref().map(|reverted| reverted.revision);
     report.rejected.as_ref().filter(|rejected| Some(rejected.revision) != reverted)
 }
 
 /// Describes a revert. While the site holds the revision back, the rejection also tells whether it will try again.
-fn describe_revert(report: &ReportView) -> Option<String> {
+fn describe_revert(report: &ReportDetails) -> Option<String> {
     let reverted = report.reverted.as_ref()?;
     let held = report.rejected.as_ref().filter(|rejected| rejected.revision == reverted.revision);
     Some(format!("revision {}: {}", reverted.revision, held.map_or(&reverted.reason, |held| &held.error)))
 }
 
-fn site_table_row(site: &SiteView) -> Vec<String> {
+fn site_table_row(site: &SiteDetails) -> Vec<String> {
     let device = site.device.as_ref().or(site.pending.first());
     let others = site.pending.iter().filter(|pending| Some(*pending) != device);
     let mut notes: Vec<String> =
@@ -194,7 +196,7 @@ fn site_table_row(site: &SiteView) -> Vec<String> {
 }
 
 fn read(run: &mut Invocation) -> Result<(), Failure> {
-    let site: SiteView = request_json(
+    let site: SiteDetails = request_json(
         run,
         "reading the site",
         call_with_escaped_name("GET", "/v1/site", &only_positional_argument(run, "site name")?),
@@ -205,7 +207,7 @@ fn read(run: &mut Invocation) -> Result<(), Failure> {
     })
 }
 
-fn format_site_details(site: &SiteView) -> String {
+fn format_site_details(site: &SiteDetails) -> String {
     let describe = |DeviceView { fingerprint, node, version, address, since, .. }: &DeviceView| {
         format!("{fingerprint} (node {node}, version {version}, at {address}, since {since})")
     };
@@ -244,7 +246,7 @@ fn format_truncated_table(header: &[&str], rows: Vec<Vec<String>>, total: usize)
     (total > 0).then(|| format!("{}{more}", format_columns(&rows).trim_end()))
 }
 
-fn report_sections(report: &ReportView) -> impl Iterator<Item = String> {
+fn report_sections(report: &ReportDetails) -> impl Iterator<Item = String> {
     let problems = report.problems.iter().map(|problem| vec![describe_problem(problem), problem.detail.clone()]);
     let services = report.services.iter().map(|service| {
         let counts = [service.passing, service.warning, service.critical].map(|count| count.to_string());

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use agent_api::site::{SiteView, format_megabytes};
+use agent_api::site::{SiteDetails, format_megabytes};
 
 use crate::client::Call;
 use crate::command::{Failure, Invocation};
@@ -11,14 +11,14 @@ use crate::table::format_columns;
 
 pub(super) fn list_traffic(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
-    let mut sites: Vec<SiteView> = request_json(run, "listing sites", Call::get("/v1/sites"))?;
+    let mut sites: Vec<SiteDetails> = request_json(run, "listing sites", Call::get("/v1/sites"))?;
     sites.retain(|site| site.device.is_some());
     sites.sort_by_key(|site| Reverse(site.bytes_this_month));
     let header = ["Site", "Status", "Transport", "Keepalive", "This month"].map(String::from).to_vec();
     print(run, &sites, |sites| format_columns(&[header].into_iter().chain(sites.iter().map(row)).collect::<Vec<_>>()))
 }
 
-fn row(site: &SiteView) -> Vec<String> {
+fn row(site: &SiteDetails) -> Vec<String> {
     let cells = [
         Some(site.name.clone()),
         Some(site.status.name().to_owned()),

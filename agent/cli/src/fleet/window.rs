@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use agent_api::rollout::WindowWaitView;
-use agent_api::site::{SiteView, SiteWindowView, Window};
+use agent_api::site::{SiteDetails, SiteWindowView, Window};
 use agent_compat::goflag::FlagSpec;
 use serde_json::json;
 
@@ -90,13 +90,13 @@ fn write(run: &mut Invocation) -> Result<(), Failure> {
     run.print_line(&format!("Wrote maintenance window {name}"));
     let label = |call: Call, (key, value)| call.with("label", format!("{key}={value}"));
     let selected = request_json(run, "listing sites", window.sites.iter().fold(Call::get("/v1/sites"), label));
-    if let Some(warning) = selected.ok().and_then(|sites: Vec<SiteView>| warning_about_selected_sites(&sites)) {
+    if let Some(warning) = selected.ok().and_then(|sites: Vec<SiteDetails>| warning_about_selected_sites(&sites)) {
         run.eprint_line(&format!("Warning: {warning}"));
     }
     Ok(())
 }
 
-fn warning_about_selected_sites(sites: &[SiteView]) -> Option<String> {
+fn warning_about_selected_sites(sites: &[SiteDetails]) -> Option<String> {
     if sites.is_empty() {
         return Some("the window selects no site".to_owned());
     }

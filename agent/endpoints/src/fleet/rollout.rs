@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use agent_api::rollout::{FailedSite, HoldSummary, RolloutRequest, RolloutStatus, RolloutView, StageView};
+use agent_api::rollout::{DeliveryStatus, FailedSite, HoldSummary, RolloutDetails, StageDetails, StartRollout};
 use agent_api::site::timestamp;
 use agent_compat::duration::format_ms;
 use agent_core::acl::rules::Kind;
@@ -64,7 +64,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 }
 
 /// Adds what the reports of the sites say about the rollout.
-fn add_reported_state(api: &ServerApi, status: &mut RolloutStatus) {
+fn add_reported_state(api: &ServerApi, status: &mut DeliveryStatus) {
     let Some(view) = status.rollout.as_mut().filter(|_| status.hold.is_none()) else { return };
     view.updated_outside_window = api.fleet.count_sites_outside_window(view.to);
     let head = api.store.read(State::rollout_head);
@@ -81,7 +81,7 @@ fn count_and_list(failures: Vec<LateFailure<'_>>) -> (usize, Vec<FailedSite>) {
 }
 
 async fn start(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let body: RolloutRequest = serde_json::from_slice(&request.body)
+    let body: StartRollout = serde_json::from_slice(&request.body)
         .map_err(|error| ApiError::bad_request(format!("Request decode failed: {error}")))?;
     let (stages, policy) = PolicyText::from(&body).parse().map_err(ApiError::bad_request)?;
     let start = StartRequest { revision: body.revision, base: body.base, stages, policy, is_emergency: body.emergency };
@@ -174,23 +174,23 @@ async fn apply_rollout_action(
     Ok(Response::json(request, api.limits.pretty, &status))
 }
 
-fn rollout_status(api: &ServerApi, state: &State) -> RolloutStatus {
-    let Some(head) = state.rollout_head() else { return RolloutStatus::default() };
+fn rollout_status(api: &ServerApi, state: &State) -> DeliveryStatus {
+    let Some(head) = state.rollout_head() else { return DeliveryStatus::default() };
     let hold =
         state.delivery_hold().map(|hold| HoldSummary { since: timestamp(hold.since_ms), canceled: hold.canceled });
-    RolloutStatus { stable: head.stable, rollout: Some(rollout_view(api, state, head.rollout)), hold }
+    DeliveryStatus { stable: head.stable, rollout: Some(rollout_view(api, state, head.rollout)), hold }
 }
 
-fn rollout_view(api: &ServerApi, state: &State, rollout: Rollout) -> RolloutView {
+fn rollout_view(api: &ServerApi, state: &State, rollout: Rollout) -> RolloutDetails {
     let has_failures = rollout.stages.iter().any(|stage| stage.counts.failed > 0);
     let members = if has_failures { state.rollout_members(rollout.id) } else { BTreeMap::new() };
     let failed = members.into_iter().filter_map(|(site, member)| Some(FailedSite { site, reason: member.failure? }));
     let stage_view = |(position, Stage { expected, counts, .. }): (usize, &Stage)| {
         let is_filled = position < rollout.stage || position == rollout.stage && rollout.is_filled;
         let sites = if is_filled { counts.total() } else { counts.total().max(*expected) };
-        StageView { name: rollout.stage_name(position), sites, counts: *counts }
+        StageDetails { name: rollout.stage_name(position), sites, counts: *counts }
     };
-    RolloutView {
+    RolloutDetails {
         id: rollout.id,
         from: rollout.from,
         to: rollout.to,

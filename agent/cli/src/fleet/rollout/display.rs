@@ -1,6 +1,6 @@
 //! Formats the status of a rollout.
 
-use agent_api::rollout::{Activity, FailedSite, Phase, RolloutStatus, RolloutView, StageView};
+use agent_api::rollout::{Activity, DeliveryStatus, FailedSite, Phase, RolloutDetails, StageDetails};
 
 use crate::fleet::window::describe_window_wait;
 use crate::table::{format_columns, format_pairs};
@@ -9,12 +9,12 @@ use crate::table::{format_columns, format_pairs};
 const FAILED_SITES_SHOWN_MAX: usize = 10;
 
 /// Summarizes the rollout in one sentence, and adds a line if sites wait for their maintenance windows.
-pub(super) fn format_headline(status: &RolloutStatus) -> String {
+pub(super) fn format_headline(status: &DeliveryStatus) -> String {
     let Some(rollout) = &status.rollout else { return "No revision has been rolled out".to_owned() };
     if status.hold.is_some() {
         return "Delivery is on hold, because the hub was restored: run `lictor rollout status`".to_owned();
     }
-    let RolloutView { from, to, .. } = rollout;
+    let RolloutDetails { from, to, .. } = rollout;
     let stage = rollout.stages.get(rollout.stage).map_or("", |stage| &stage.name);
     let position = format!("stage {} of {} ({stage})", rollout.stage + 1, rollout.stages.len());
     let headline = match rollout.phase {
@@ -28,7 +28,7 @@ pub(super) fn format_headline(status: &RolloutStatus) -> String {
     [headline].into_iter().chain(rollout.window_wait.as_ref().map(describe_window_wait)).collect::<Vec<_>>().join("\n")
 }
 
-fn describe_activity(rollout: &RolloutView) -> String {
+fn describe_activity(rollout: &RolloutDetails) -> String {
     match (rollout.activity, &rollout.wait_until) {
         (None, _) => "starting".to_owned(),
         (Some(Activity::Sites), _) => match &rollout.waiting_for {
@@ -42,9 +42,9 @@ fn describe_activity(rollout: &RolloutView) -> String {
 }
 
 /// The table of stages. Its lines are short, so that a terminal can redraw them.
-pub(super) fn format_stage_table(rollout: &RolloutView) -> String {
+pub(super) fn format_stage_table(rollout: &RolloutDetails) -> String {
     let header = ["Stage", "Status", "Sites", "Updating", "Healthy", "Unhealthy", "Silent", "Failed", "Untested"];
-    let row = |(position, StageView { name, sites, counts }): (usize, &StageView)| {
+    let row = |(position, StageDetails { name, sites, counts }): (usize, &StageDetails)| {
         let status = match (position.cmp(&rollout.stage), rollout.phase) {
             (std::cmp::Ordering::Greater, _) => "not started",
             (std::cmp::Ordering::Less, _) | (_, Phase::Complete) if *sites == 0 => "skipped",
@@ -60,7 +60,7 @@ pub(super) fn format_stage_table(rollout: &RolloutView) -> String {
 }
 
 /// Formats the reason why the rollout stopped, and the list of failed sites. Returns no lines if nothing has failed.
-pub(super) fn format_failure_lines(rollout: &RolloutView) -> Vec<String> {
+pub(super) fn format_failure_lines(rollout: &RolloutDetails) -> Vec<String> {
     let sites = rollout
         .failed_sites
         .iter()
@@ -88,7 +88,7 @@ fn format_failed_sites(heading: &str, sites: &[FailedSite], count: usize, remedy
 }
 
 /// Lists the sites that have failed since the rollout was completed, if there are any.
-fn format_late_failures(rollout: &RolloutView) -> Option<String> {
+fn format_late_failures(rollout: &RolloutDetails) -> Option<String> {
     format_failed_sites(
         "Sites that failed after the rollout was complete:",
         &rollout.late_failures,
@@ -98,7 +98,7 @@ fn format_late_failures(rollout: &RolloutView) -> Option<String> {
 }
 
 /// Lists the sites that keep the undone revision, if there are any.
-pub(super) fn format_undo_failures(rollout: &RolloutView) -> Option<String> {
+pub(super) fn format_undo_failures(rollout: &RolloutDetails) -> Option<String> {
     format_failed_sites(
         &format!("Sites that cannot return to revision {}, and still run revision {}:", rollout.from, rollout.to),
         &rollout.undo_failures,
@@ -108,7 +108,7 @@ pub(super) fn format_undo_failures(rollout: &RolloutView) -> Option<String> {
 }
 
 /// The output of `rollout status`.
-pub(super) fn format_status_details(status: &RolloutStatus) -> String {
+pub(super) fn format_status_details(status: &DeliveryStatus) -> String {
     let Some(rollout) = &status.rollout else { return format_headline(status) };
     let mut rows = vec![
         ("Stable revision:", status.stable.to_string()),
@@ -120,7 +120,7 @@ pub(super) fn format_status_details(status: &RolloutStatus) -> String {
     rows.extend(rollout.emergency.then(|| ("Emergency:", "maintenance windows are ignored".to_owned())));
     let mut sections = Vec::new();
     if !rollout.stages.is_empty() {
-        let RolloutView { wait, timeout, failures, on_failure, .. } = rollout;
+        let RolloutDetails { wait, timeout, failures, on_failure, .. } = rollout;
         rows.push((
             "Options:",
             format!("-wait={wait} -timeout={timeout} -failures={failures} -on-failure={on_failure}"),

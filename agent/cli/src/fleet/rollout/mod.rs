@@ -4,8 +4,8 @@ mod display;
 mod undo;
 mod watch;
 
-use agent_api::rollout::{PolicyText, RevisionId, RolloutRequest, RolloutStatus};
-use agent_api::site::SiteView;
+use agent_api::rollout::{DeliveryStatus, PolicyText, RevisionId, StartRollout};
+use agent_api::site::SiteDetails;
 use agent_compat::goflag::FlagSpec;
 use agent_core::fleet::rollout::Scope;
 use agent_core::fleet::rollout::operations::RolloutError;
@@ -151,23 +151,23 @@ pub const COMMANDS: &[Command] = &[
 ///
 /// # Errors
 /// A flag is invalid, or a stage matches no site.
-pub fn rollout_request_from_flags(run: &Invocation) -> Result<RolloutRequest, Failure> {
+pub fn rollout_request_from_flags(run: &Invocation) -> Result<StartRollout, Failure> {
     let text = |flag: &str| run.flags.last(flag).unwrap_or_default().to_owned();
-    let options = RolloutRequest {
+    let options = StartRollout {
         stages: run.flags.all("stages").iter().flat_map(|list| list.split(',')).map(str::to_owned).collect(),
         wait: text("wait"),
         timeout: text("timeout"),
         failures: text("failures"),
         on_failure: text("on-failure"),
         emergency: run.flags.bool("emergency"),
-        ..RolloutRequest::default()
+        ..StartRollout::default()
     };
     let invalid = |error: String| Failure::new(format!("Invalid rollout options: {error}"));
     for scope in PolicyText::from(&options).parse().map_err(invalid)?.0 {
         let Scope::Labels(selector) = &scope else { continue };
         let label = |call: Call, (key, value)| call.with("label", format!("{key}={value}"));
         let call = selector.iter().fold(Call::get("/v1/sites").with("limit", "1"), label);
-        if request_json::<Vec<SiteView>>(run, "listing sites", call)?.is_empty() {
+        if request_json::<Vec<SiteDetails>>(run, "listing sites", call)?.is_empty() {
             return Err(invalid(RolloutError::EmptyStage(scope).to_string()));
         }
     }
@@ -178,7 +178,7 @@ pub fn rollout_request_from_flags(run: &Invocation) -> Result<RolloutRequest, Fa
 ///
 /// # Errors
 /// The request failed.
-pub fn fetch_rollout_status(run: &Invocation) -> Result<RolloutStatus, Failure> {
+pub fn fetch_rollout_status(run: &Invocation) -> Result<DeliveryStatus, Failure> {
     request_json(run, "reading the rollout", Call::get(ROLLOUT_PATH))
 }
 
@@ -186,11 +186,11 @@ pub fn fetch_rollout_status(run: &Invocation) -> Result<RolloutStatus, Failure> 
 ///
 /// # Errors
 /// The hub rejected the rollout. The exit code is 2 if the rollout started and then failed.
-pub fn start(run: &mut Invocation, options: &RolloutRequest) -> Result<(), Failure> {
+pub fn start(run: &mut Invocation, options: &StartRollout) -> Result<(), Failure> {
     if options.emergency {
         warn_about_waiting_changes(run);
     }
-    let status: RolloutStatus =
+    let status: DeliveryStatus =
         request_json(run, "starting the rollout", Call::new("PUT", ROLLOUT_PATH).json(&json!(options)))?;
     if run.flags.bool("detach") && !options.stages.is_empty() {
         run.print_line(&format!(
@@ -204,7 +204,7 @@ pub fn start(run: &mut Invocation, options: &RolloutRequest) -> Result<(), Failu
 
 /// Warns that an emergency also delivers the earlier changes that wait for a window, which its plan does not show.
 fn warn_about_waiting_changes(run: &mut Invocation) {
-    let Ok(RolloutStatus { stable, rollout: Some(rollout), .. }) = fetch_rollout_status(run) else { return };
+    let Ok(DeliveryStatus { stable, rollout: Some(rollout), .. }) = fetch_rollout_status(run) else { return };
     if let Some(wait) = rollout.window_wait.filter(|_| !rollout.phase.is_active()) {
         run.eprint_line(&format!(
             "Warning: earlier changes still wait for a maintenance window at {}. The emergency delivers them too, \
@@ -228,7 +228,7 @@ fn start_stored_revision(run: &mut Invocation) -> Result<(), Failure> {
     })?;
     let options = rollout_request_from_flags(run)?;
     let base = if run.flags.is_set("base") { run.flags.uint("base") } else { fetch_rollout_status(run)?.stable };
-    start(run, &RolloutRequest { revision, base, ..options })
+    start(run, &StartRollout { revision, base, ..options })
 }
 
 fn status(run: &mut Invocation) -> Result<(), Failure> {
@@ -249,7 +249,7 @@ fn status(run: &mut Invocation) -> Result<(), Failure> {
 
 fn send_rollout_action(run: &mut Invocation, action: &str, description: &str) -> Result<(), Failure> {
     run.reject_positional_args()?;
-    let status: RolloutStatus = request_json(run, description, Call::new("PUT", format!("{ROLLOUT_PATH}/{action}")))?;
+    let status: DeliveryStatus = request_json(run, description, Call::new("PUT", format!("{ROLLOUT_PATH}/{action}")))?;
     run.print_line(&display::format_headline(&status));
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! `rollout undo`.
 
-use agent_api::rollout::{Phase, RolloutStatus, RolloutView};
+use agent_api::rollout::{DeliveryStatus, Phase, RolloutDetails};
 
 use super::{ROLLOUT_PATH, display, fetch_rollout_status, format_site_count};
 use crate::client::Call;
@@ -12,7 +12,7 @@ pub(super) fn undo(run: &mut Invocation) -> Result<(), Failure> {
     // The earlier status only improves the message, so a failure to read it must not prevent the undo.
     let before = fetch_rollout_status(run).ok().and_then(|status| status.rollout);
     let call = Call::new("PUT", format!("{ROLLOUT_PATH}/undo"));
-    let status: RolloutStatus = request_json(run, "undoing the rollout", call)?;
+    let status: DeliveryStatus = request_json(run, "undoing the rollout", call)?;
     let after = status.rollout.as_ref();
     let mut lines = match before.filter(|before| after.is_some_and(|after| after.id == before.id)) {
         Some(before) if before.phase == Phase::Undone => vec![describe_repeated_undo(&before)],
@@ -24,7 +24,7 @@ pub(super) fn undo(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-fn describe_repeated_undo(RolloutView { from, to, failure, .. }: &RolloutView) -> String {
+fn describe_repeated_undo(RolloutDetails { from, to, failure, .. }: &RolloutDetails) -> String {
     let effect = if failure.is_some() { "Resolved the rollout's alert. No site changes" } else { "Nothing changed" };
     let stable =
         if *from == 0 { "the desired state is empty".to_owned() } else { format!("revision {from} is stable") };
@@ -35,8 +35,8 @@ fn describe_repeated_undo(RolloutView { from, to, failure, .. }: &RolloutView) -
 }
 
 /// Describes the effects of undoing `rollout` that an operator may not expect.
-fn describe_side_effects(rollout: &RolloutView) -> Vec<String> {
-    let RolloutView { from, to, phase, updated_outside_window, .. } = rollout;
+fn describe_side_effects(rollout: &RolloutDetails) -> Vec<String> {
+    let RolloutDetails { from, to, phase, updated_outside_window, .. } = rollout;
     let mut effects = Vec::new();
     if *from == 0 && *phase == Phase::Complete {
         effects.push(format!(

@@ -5,7 +5,7 @@
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 
-use agent_api::rollout::{Phase, RolloutStatus};
+use agent_api::rollout::{DeliveryStatus, Phase};
 
 use super::{ROLLOUT_PATH, display};
 use crate::client::{Call, Client};
@@ -47,7 +47,7 @@ impl ProgressDisplay {
     }
 }
 
-pub(super) fn watch_until_end(run: &mut Invocation, mut status: RolloutStatus) -> Result<(), Failure> {
+pub(super) fn watch_until_end(run: &mut Invocation, mut status: DeliveryStatus) -> Result<(), Failure> {
     let (client, id) = (run.client()?, status.rollout.as_ref().map(|rollout| rollout.id));
     let (mut screen, mut index) =
         (ProgressDisplay { is_terminal: io::stdout().is_terminal(), shown: String::new() }, 0);
@@ -84,7 +84,7 @@ pub(super) fn watch_until_end(run: &mut Invocation, mut status: RolloutStatus) -
 }
 
 /// Waits for a change after `index`.
-fn wait_for_status_change(client: &Client, index: u64) -> Result<(RolloutStatus, u64), Failure> {
+fn wait_for_status_change(client: &Client, index: u64) -> Result<(DeliveryStatus, u64), Failure> {
     let mut error = String::new();
     for _ in 0..RETRIES_MAX {
         let call = Call::get(ROLLOUT_PATH).with("index", index.to_string()).with("wait", QUERY_WAIT);

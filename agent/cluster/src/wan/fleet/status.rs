@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 
-use agent_api::site::{DeviceView, ReportView, ServiceHealth, SiteView, timestamp};
+use agent_api::site::{DeviceView, ReportDetails, ServiceHealth, SiteDetails, timestamp};
 use agent_core::fleet::registry::{Device, Site};
 use agent_core::fleet::report::{RelabeledSites, SiteState, StoredReport};
 use agent_core::fleet::rollout::Targets;
@@ -46,10 +46,10 @@ impl ViewCache {
     }
 }
 
-fn report_view(stored: &StoredReport, now_ms: UnixMs, is_listed: impl Fn(&str) -> bool) -> ReportView {
+fn report_view(stored: &StoredReport, now_ms: UnixMs, is_listed: impl Fn(&str) -> bool) -> ReportDetails {
     let report = &*stored.report;
     let is_shown = |service: &&ServiceHealth| service.critical > 0 || service.warning > 0 || is_listed(&service.name);
-    ReportView {
+    ReportDetails {
         received: timestamp(stored.received_ms),
         age_seconds: stored.age_seconds(now_ms),
         applied_revision: report.applied,
@@ -158,14 +158,14 @@ impl Fleet {
     }
 
     /// Describes one site in the registry, with all its services.
-    pub fn site_view(&self, name: &str) -> Option<SiteView> {
+    pub fn site_view(&self, name: &str) -> Option<SiteDetails> {
         Some(self.build_site_view(&self.site_state(name)?, |_| true))
     }
 
     /// Describes a site. A healthy service is listed only if `is_listed` selects its name.
-    pub fn build_site_view(&self, site: &SiteState, is_listed: impl Fn(&str) -> bool) -> SiteView {
+    pub fn build_site_view(&self, site: &SiteState, is_listed: impl Fn(&str) -> bool) -> SiteDetails {
         let (record, now_ms) = (&site.record, self.env.clock.wall_ms());
-        let mut view = SiteView {
+        let mut view = SiteDetails {
             name: site.name.clone(),
             status: site.status(),
             labels: record.labels.clone(),
@@ -177,18 +177,18 @@ impl Fleet {
             window: self.window_view(site),
             report: site.report.as_ref().map(|stored| report_view(stored, now_ms, is_listed)),
             bytes_this_month: site.bytes_this_month(now_ms),
-            ..SiteView::default()
+            ..SiteDetails::default()
         };
         let (Some(device), Some(stored)) = (&mut view.device, &record.device) else { return view };
         let Some(presence) = &site.connection else {
             let since_ms = self.connections.offline_since(&view.name, record.offline_since_ms).max(stored.since_ms);
-            return SiteView { since: Some(timestamp(since_ms)), ..view };
+            return SiteDetails { since: Some(timestamp(since_ms)), ..view };
         };
         let ServerInfo { node, version, .. } = presence.server.clone();
         let address = self.connections.local_route(&view.name).map_or(presence.address, |route| route.uplink.address());
         (device.node, device.version, device.address) = (node, version, address);
         let duplicate = presence.duplicate.filter(|(_, at_ms)| now_ms < at_ms + DUPLICATE_DEVICE_RETENTION_MS);
-        SiteView {
+        SiteDetails {
             since: Some(timestamp(presence.since_ms)),
             hub_server: Some(presence.holder.clone()),
             transport: Some(if presence.is_tcp { "tcp" } else { "quic" }.to_owned()),

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use agent_api::hold::{ConfirmEffect, HeldSite};
 use agent_api::revision::RevisionRequest;
-use agent_api::rollout::{RolloutRequest, RolloutStatus};
+use agent_api::rollout::{DeliveryStatus, StartRollout};
 use agent_cli::command::{Failure, Invocation};
 use agent_cli::fleet::{hold, rollout};
 use agent_core::fleet::Labels;
@@ -49,7 +49,7 @@ pub fn plan(run: &mut Invocation) -> Result<(), Failure> {
 /// `fleet apply`.
 pub fn apply(run: &mut Invocation) -> Result<(), Failure> {
     let (options, store_only) = (rollout::rollout_request_from_flags(run)?, run.flags.bool("store-only"));
-    if store_only && options != RolloutRequest::default() {
+    if store_only && options != StartRollout::default() {
         return Err(Failure::new("-store-only starts no rollout: pass the rollout's flags to `lictor rollout start`"));
     }
     let (directory, hub) = (load(run)?, HubClient::new(run)?);
@@ -82,12 +82,12 @@ pub fn apply(run: &mut Invocation) -> Result<(), Failure> {
         return Ok(());
     }
     run.print_line(&format!("Stored revision {revision}."));
-    rollout::start(run, &RolloutRequest { revision, base, ..options })
+    rollout::start(run, &StartRollout { revision, base, ..options })
 }
 
 /// Reads the stable revision, and compares it with `-base`.
-fn fetch_rollout_status(run: &Invocation, hub: &HubClient) -> Result<RolloutStatus, Failure> {
-    let status: RolloutStatus = hub.get("reading the stable revision", "/v1/fleet/rollout")?;
+fn fetch_rollout_status(run: &Invocation, hub: &HubClient) -> Result<DeliveryStatus, Failure> {
+    let status: DeliveryStatus = hub.get("reading the stable revision", "/v1/fleet/rollout")?;
     match run.flags.uint("base") {
         base if run.flags.is_set("base") && base != status.stable => Err(Failure::new(format!(
             "The stable revision is {}, not {base}. Run `lictor fleet plan` and review the changes again.",
@@ -134,7 +134,7 @@ fn lost_labels_warning(site: &HeldSite, directory: &Directory, sites: &Sites) ->
     })
 }
 
-fn active_rollout_message(status: &RolloutStatus) -> Option<String> {
+fn active_rollout_message(status: &DeliveryStatus) -> Option<String> {
     let rollout = status.rollout.as_ref().filter(|rollout| rollout.phase.is_active())?;
     Some(format!(
         "the rollout of revision {} is {}: let it complete, or run `lictor rollout undo`",

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_api::revision::{BLOBS_MISSING, MissingBlob, RevisionRequest, UPLOAD_BLOBS_MAX, UPLOAD_BYTES_MAX};
-use agent_api::site::{SiteStatus, SiteView};
+use agent_api::site::{SiteDetails, SiteStatus};
 use agent_api::{Error, RawResponse};
 use agent_cli::client::{Call, Client};
 use agent_cli::command::{Failure, Invocation};
@@ -97,7 +97,7 @@ impl HubClient {
 
     /// The admitted sites.
     pub fn sites(&self) -> Result<Sites, Failure> {
-        let all: Vec<SiteView> = self.get("listing the sites", "/v1/sites")?;
+        let all: Vec<SiteDetails> = self.get("listing the sites", "/v1/sites")?;
         let admitted = all.into_iter().filter(|site| matches!(site.status, SiteStatus::Online | SiteStatus::Offline));
         Ok(admitted.map(|site| (site.name, site.labels)).collect())
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use agent_api::rollout::RolloutStatus;
+use agent_api::rollout::DeliveryStatus;
 use agent_api::site::{Labels, timestamp};
 use agent_cli::command::{Failure, Invocation};
 use agent_cli::table::format_columns;
@@ -33,7 +33,7 @@ pub fn list_revisions(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
     let hub = HubClient::new(run)?;
     let headers: Vec<RevisionHeader> = hub.get("listing the revisions", "/v1/fleet/revisions")?;
-    let RolloutStatus { stable, rollout, .. } = hub.get("reading the stable revision", "/v1/fleet/rollout")?;
+    let DeliveryStatus { stable, rollout, .. } = hub.get("reading the stable revision", "/v1/fleet/rollout")?;
     let mut rows = vec![["Revision", "Status", "Created", "Author", "Message"].map(String::from).to_vec()];
     let mut listed = Vec::new();
     for header in &headers {

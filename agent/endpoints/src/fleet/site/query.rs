@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use agent_api::site::{CauseView, FleetSummary, Health, Labels, SiteStatus, SiteView, timestamp};
+use agent_api::site::{CauseView, FleetSummary, Health, Labels, SiteDetails, SiteStatus, timestamp};
 use agent_core::filter::{Filter, RecordKind};
 use agent_core::fleet::registry::ChangeError;
 use agent_core::fleet::report::{Cause, CauseGroup, LimitGroup, SiteQuery, SiteState, group_by_cause};
@@ -127,7 +127,7 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     };
     let found = run_blocking_query(api, &options, page).await?;
     let (total, sites) = &found.value;
-    let views: Vec<SiteView> =
+    let views: Vec<SiteDetails> =
         sites.iter().map(|site| api.fleet.build_site_view(site, |name| query.selects_service(name))).collect();
     let mut response = found.json(api, request, &views);
     response.set_header("x-lictor-total", &total.to_string());
