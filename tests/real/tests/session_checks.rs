@@ -42,22 +42,51 @@ fn a_session_check_follows_its_session() {
 }
 
 #[test]
-fn a_catalog_check_with_an_unknown_type_or_field_is_accepted_only_as_critical() {
+fn an_incomplete_session_check_is_accepted_only_as_critical() {
     let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
-    for (mut check, named) in [
-        (json!({"Type": "lease"}), r#"Type "lease""#),
-        (json!({"Definition": {"LeaseName": "beat"}}), r#"field "LeaseName""#),
-        (json!({"Type": "session"}), "Definition.SessionName"),
-        (json!({"Definition": {"SessionName": "beat"}}), r#"Type "session""#),
+    for mut check in [
+        json!({"Type": "session"}),
+        json!({"Type": "session", "Definition": {"SesionName": "beat"}}),
+        json!({"Definition": {"SessionName": "beat"}}),
+        json!({"Type": "Session", "Definition": {"SessionName": "beat"}}),
+        json!({"Type": "sesion", "Definition": {"SesionName": "beat"}}),
     ] {
         write_requests(check.clone()).iter().for_each(|write| drop(root.call_ok(write)));
         check["Status"] = json!("passing");
         for write in write_requests(check) {
             let response = root.call(&write);
-            assert!(response.status == 400 && response.text().contains(named), "{write}: {}", response.text());
+            let names_remedy = response.text().contains(r#"Type "session" and Definition.SessionName"#);
+            assert!(response.status == 400 && names_remedy, "{write}: {}", response.text());
         }
     }
-    let known =
-        json!({"Status": "passing", "Type": "kubernetes-readiness", "Definition": {"grpc": "a:1", "Later": ""}});
-    write_requests(known).iter().for_each(|write| drop(root.call_ok(write)));
+}
+
+#[test]
+fn a_catalog_check_with_an_unknown_type_or_field_is_accepted_with_one_warning() {
+    let (mut agent, root) = start_default_deny_server(Binary::Lictor, &[]);
+    let mut expected = Vec::new();
+    for (mut check, named) in [
+        (json!({"Type": "kubernetes-readiness", "Definition": {"grpc": "a:1", "Later": ""}}), None),
+        (json!({"Type": "custom"}), Some(r#"Type "custom""#)),
+        (json!({"Type": "version"}), Some(r#"Type "version""#)),
+        (json!({"Definition": {"LeaseName": "beat"}}), Some(r#"field "LeaseName""#)),
+    ] {
+        for route in 0..2 {
+            for status in ["passing", "warning", "passing"] {
+                check["Status"] = json!(status);
+                root.call_ok(&write_requests(check.clone())[route]);
+                assert_eq!(root.list("health/node/monitor")[0]["Status"], status);
+            }
+            root.call_ok(r#"PUT catalog/deregister {"Node": "monitor", "CheckID": "alive"}"#);
+            expected.extend(named);
+        }
+    }
+    root.call_ok(&write_requests(json!({"Type": "last"}))[0]);
+    assert_eq!(root.list("health/node/monitor")[0]["Type"], "last");
+    expected.push(r#"Type "last""#);
+
+    agent.wait_for_line(r#"Type "last""#);
+    let warnings: Vec<_> = agent.output_lines().iter().filter(|line| line.contains("Catalog check")).collect();
+    let are_named = warnings.iter().zip(&expected).all(|(line, named)| line.contains(named));
+    assert!(are_named && warnings.len() == expected.len(), "{warnings:#?}");
 }

@@ -312,10 +312,6 @@ fn convert_registration(record: &Item) -> Option<Value> {
             return None;
         }
         wanted["Check"] = non_default_fields(check, &["Definition"]);
-        // Consul treats a custom type as a mere label, and the catalog would reject it.
-        if !crate::state::catalog::KNOWN_CHECK_TYPES.contains(&check.text("Type").as_str()) {
-            wanted["Check"]["Type"] = "".into();
-        }
         for name in ["Interval", "Timeout", "DeregisterCriticalServiceAfter", "TTL"] {
             if let Some(nanoseconds) = wanted["Check"]["Definition"].get(name).and_then(Value::as_i64) {
                 wanted["Check"]["Definition"][name] = format!("{nanoseconds}ns").into();

@@ -15,6 +15,8 @@ use agent_core::state::command::Register;
 use agent_core::state::tables::{Check, CheckDefinition, Node, Service, Status, Weights};
 use serde_json::Value;
 
+pub use check_support::CheckWarning;
+
 /// Why a request body was rejected. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BodyError {
@@ -49,6 +51,8 @@ pub struct CatalogWrite {
     pub command: Command,
     /// The target datacenter; empty for the local one.
     pub datacenter: String,
+    /// The warnings about the command's checks.
+    pub warnings: Vec<CheckWarning>,
 }
 
 const REGISTER_FIELDS: &[&str] = &[
@@ -128,8 +132,10 @@ pub fn decode_register(body: &Value) -> Result<CatalogWrite, BodyError> {
     let checks = checks.map(RawCheck::read).collect::<Result<Vec<_>, _>>()?;
     validate_node(&node, skip_node_update)?;
     let service = service.map(|raw| raw.into_record(&node.name)).transpose()?;
-    let checks = checks.into_iter().map(|raw| raw.into_record(&node.name)).collect::<Result<Vec<_>, _>>()?;
+    let mut warnings = Vec::new();
+    let checks = checks.into_iter().map(|raw| raw.into_record(&node.name, &mut warnings)).collect::<Result<_, _>>()?;
     Ok(CatalogWrite {
+        warnings,
         datacenter: fields.string("Datacenter")?,
         command: Command::Register(Box::new(Register { node, skip_node_update, service, checks })),
     })
@@ -150,7 +156,7 @@ pub fn decode_deregister(body: &Value) -> Result<CatalogWrite, BodyError> {
     if node.is_empty() {
         return Err(validation_error("Must provide node"));
     }
-    Ok(CatalogWrite { command: Command::Deregister { node, service_id, check_id }, datacenter })
+    Ok(CatalogWrite { command: Command::Deregister { node, service_id, check_id }, datacenter, warnings: Vec::new() })
 }
 
 fn validate_node(node: &Node, skip_node_update: bool) -> Result<(), BodyError> {
@@ -245,7 +251,8 @@ struct RawCheck {
     check: Check,
     status: String,
     /// The part of the check that lictor does not understand, if any.
-    unsupported: Option<String>,
+    unknown_part: Option<String>,
+    is_incomplete_session_check: bool,
 }
 
 impl RawCheck {
@@ -259,7 +266,9 @@ impl RawCheck {
         if kind.is_empty() {
             kind.push_str(infer_check_type(&definition));
         }
-        let unsupported = check_support::unsupported_part(&kind, &session_name, written_definition);
+        let unknown_part = check_support::unknown_part(&kind, written_definition);
+        let is_incomplete_session_check =
+            check_support::is_incomplete_session_check(&kind, &session_name, written_definition);
         if kind == SESSION_CHECK_TYPE {
             definition.body = session_name;
         }
@@ -278,10 +287,10 @@ impl RawCheck {
             create_index: 0,
             modify_index: 0,
         };
-        Ok(RawCheck { check, status: fields.string("Status")?, unsupported })
+        Ok(RawCheck { check, status: fields.string("Status")?, unknown_part, is_incomplete_session_check })
     }
 
-    fn into_record(self, node: &str) -> Result<Check, BodyError> {
+    fn into_record(self, node: &str, warnings: &mut Vec<CheckWarning>) -> Result<Check, BodyError> {
         let mut check = self.check;
         if check.node.is_empty() {
             node.clone_into(&mut check.node);
@@ -299,16 +308,23 @@ impl RawCheck {
                 BodyError::Malformed(format!("Invalid status {:?} of check {:?}: {allowed}", self.status, check.id))
             })?;
         }
-        reject_healthy_unsupported_check(&check, self.unsupported).map_err(BodyError::Malformed)?;
+        if self.is_incomplete_session_check {
+            require_critical_session_check(&check).map_err(BodyError::Malformed)?;
+        }
+        warnings.extend(self.unknown_part.map(|part| CheckWarning::new(&check, part)));
         Ok(check)
     }
 }
 
-/// Rejects a check that is not critical although a part of it is not understood, because it might stay healthy forever.
-fn reject_healthy_unsupported_check(check: &Check, unsupported: Option<String>) -> Result<(), String> {
-    match unsupported.filter(|_| check.status != Status::Critical) {
-        Some(reason) => Err(format!("Check {:?} cannot be {}: {reason}", check.id, check.status.as_str())),
-        None => Ok(()),
+/// Rejects an incomplete session check unless it is critical, because it would stay healthy after its session ends.
+fn require_critical_session_check(check: &Check) -> Result<(), String> {
+    match check.status {
+        Status::Critical => Ok(()),
+        status => Err(format!(
+            r#"Check {:?} cannot be {}: a session check needs both Type "session" and Definition.SessionName"#,
+            check.id,
+            status.as_str()
+        )),
     }
 }
 
@@ -330,10 +346,10 @@ pub(crate) fn decode_txn_service(value: &Value) -> Result<Service, DecodeError> 
 ///
 /// # Errors
 /// The check is malformed, with the messages of Go's decoder, or its status is unknown.
-pub(crate) fn decode_txn_check(value: &Value) -> Result<Check, DecodeError> {
+pub(crate) fn decode_txn_check(value: &Value) -> Result<(Check, Option<CheckWarning>), DecodeError> {
     let empty = Value::Object(serde_json::Map::new());
     let value = if value.is_null() { &empty } else { value };
-    let RawCheck { check, status, unsupported } = RawCheck::read(value)?;
+    let RawCheck { check, status, unknown_part, is_incomplete_session_check } = RawCheck::read(value)?;
     let status = match status.as_str() {
         "" => Status::Critical,
         text => Status::parse(text).ok_or_else(|| {
@@ -345,8 +361,11 @@ pub(crate) fn decode_txn_check(value: &Value) -> Result<Check, DecodeError> {
     // type, because it would otherwise stop following its session.
     let kind = if check.session_name().is_some() { SESSION_CHECK_TYPE } else { "" };
     let check = Check { status, kind: kind.to_owned(), modify_index, ..check };
-    reject_healthy_unsupported_check(&check, unsupported).map_err(DecodeError::Shape)?;
-    Ok(check)
+    if is_incomplete_session_check {
+        require_critical_session_check(&check).map_err(DecodeError::Shape)?;
+    }
+    let warning = unknown_part.map(|part| CheckWarning::new(&check, part));
+    Ok((check, warning))
 }
 
 /// Decodes the definition that an external monitor uses to run the check, and its `SessionName`. Skips unknown fields.
@@ -458,7 +477,7 @@ mod tests {
     #[test]
     fn a_check_in_a_transaction_has_no_type() {
         for body in [json!({"Type": "http"}), json!({"Definition": {"HTTP": "http://x", "Interval": "5s"}})] {
-            assert_eq!(decode_txn_check(&body).expect("valid").kind, "", "{body}");
+            assert_eq!(decode_txn_check(&body).expect("valid").0.kind, "", "{body}");
         }
     }
 

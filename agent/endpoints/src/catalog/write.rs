@@ -3,7 +3,7 @@
 use agent_http::message::decode::parse_json_body;
 use agent_http::message::{ApiError, Request, Response};
 
-use super::body::{BodyError, CatalogWrite, decode_deregister, decode_register};
+use super::body::{BodyError, CatalogWrite, CheckWarning, decode_deregister, decode_register};
 use crate::ServerApi;
 use crate::read::check_namespace;
 use crate::routes::{Route, ServingLocation, no_path_to_datacenter, route};
@@ -36,13 +36,15 @@ async fn deregister(api: &ServerApi, request: &Request) -> Result<Response, ApiE
 
 async fn write(api: &ServerApi, request: &Request, write: CatalogWrite) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let CatalogWrite { command, datacenter } = write;
+    let CatalogWrite { command, datacenter, mut warnings } = write;
     if !datacenter.is_empty() && !datacenter.eq_ignore_ascii_case(&api.identity.datacenter) {
         if request.is_remote_origin {
             return Err(no_path_to_datacenter());
         }
         return api.forward_to_datacenter(&datacenter, request).await;
     }
+    warnings.retain(|warning| api.store.read(|state| warning.is_new(state)));
     api.write_as(request, command).await?;
+    warnings.iter().for_each(CheckWarning::log);
     Ok(Response::json(request, api.limits.pretty, &true))
 }

@@ -12,7 +12,7 @@ use agent_core::state::tables::Node;
 use agent_core::state::txn::validate_ops;
 use serde_json::Value;
 
-use crate::catalog::body::{decode_txn_check, decode_txn_service};
+use crate::catalog::body::{CheckWarning, decode_txn_check, decode_txn_service};
 
 /// A decoded transaction.
 #[derive(Debug, Default)]
@@ -23,6 +23,8 @@ pub struct Body {
     pub failures: Vec<TxnFailure>,
     /// Whether any operation may write.
     pub writes: bool,
+    /// The warnings about the checks that the operations store.
+    pub warnings: Vec<CheckWarning>,
 }
 
 /// A decoded operation or its error message, and whether the operation writes.
@@ -40,7 +42,7 @@ pub fn decode_ops(body: &Value) -> Result<Body, DecodeError> {
     };
     let mut decoded = Body::default();
     for item in items.iter().filter(|item| !item.is_null()) {
-        let Some((op, writes)) = decode_op(item)? else { continue };
+        let Some((op, writes)) = decode_op(item, &mut decoded.warnings)? else { continue };
         decoded.writes |= writes;
         let op_index = u32::try_from(decoded.ops.len() + decoded.failures.len()).unwrap_or(u32::MAX);
         match op {
@@ -60,7 +62,7 @@ fn type_mismatch_error(value: &Value, go_type: &str) -> DecodeError {
 }
 
 /// Decodes one operation. Returns `None` for an empty operation.
-fn decode_op(item: &Value) -> Result<Option<DecodedOp>, DecodeError> {
+fn decode_op(item: &Value, warnings: &mut Vec<CheckWarning>) -> Result<Option<DecodedOp>, DecodeError> {
     let known = ["KV", "Node", "Service", "Check", "Session"];
     let fields = Fields::open(item, &known, Source::Http, "api.TxnOp")?.of("TxnOp");
     if let Some(value) = fields.get("KV") {
@@ -77,8 +79,12 @@ fn decode_op(item: &Value) -> Result<Option<DecodedOp>, DecodeError> {
     }
     if let Some(value) = fields.get("Check") {
         let op = Fields::open(value, &["Verb", "Check"], Source::Http, "api.CheckTxnOp")?;
-        let check = decode_txn_check(op.get("Check").unwrap_or(&Value::Null))?;
-        return Ok(Some(catalog_op(&op, "Check", |verb| TxnOp::Check { verb, check })?));
+        let (check, warning) = decode_txn_check(op.get("Check").unwrap_or(&Value::Null))?;
+        let make = |verb| {
+            warnings.extend(warning.filter(|_| matches!(verb, CatalogVerb::Set | CatalogVerb::Cas)));
+            TxnOp::Check { verb, check }
+        };
+        return Ok(Some(catalog_op(&op, "Check", make)?));
     }
     fields.get("Session").map(decode_session).transpose()
 }

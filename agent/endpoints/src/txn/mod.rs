@@ -18,6 +18,7 @@ use super::kv::KvView;
 use super::read::{Consistency, ReadOptions, barrier};
 use super::routes::{Route, route};
 use super::view::{NodeView, ServiceView, TxnCheckView};
+use crate::catalog::body::CheckWarning;
 use crate::fleet::site::scope;
 use body::{Body, decode_ops};
 
@@ -35,7 +36,8 @@ struct Outcome {
 async fn handle_transaction(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let parse_failed = |reason: String| ApiError::bad_request(format!("Failed to parse body: {reason}"));
     let value = decode::parse_first_json_value(&request.body).map_err(parse_failed)?;
-    let Body { ops, failures, writes } = decode_ops(&value).map_err(|error| parse_failed(error.to_string()))?;
+    let Body { ops, failures, writes, mut warnings } =
+        decode_ops(&value).map_err(|error| parse_failed(error.to_string()))?;
     check_size(api, &value, &ops)?;
     ops.iter().try_for_each(|op| check_plugin_keys(api, request, op))?;
     // Read options do not apply to a transaction that writes.
@@ -47,7 +49,12 @@ async fn handle_transaction(api: &ServerApi, request: &Request) -> Result<Respon
     let outcome = if !failures.is_empty() {
         Outcome { results: Vec::new(), failures }
     } else if writes {
-        reply_to_outcome(api.write(Command::Txn(ops)).await?.reply)?
+        warnings.retain(|warning| api.store.read(|state| warning.is_new(state)));
+        let outcome = reply_to_outcome(api.write(Command::Txn(ops)).await?.reply)?;
+        if outcome.failures.is_empty() {
+            warnings.iter().for_each(CheckWarning::log);
+        }
+        outcome
     } else {
         barrier(api, consistency).await?;
         run_read_only(api, ops)?

@@ -1,10 +1,12 @@
 //! Finds the parts of a catalog check that lictor does not understand.
 //!
-//! The client may expect the servers to update such a check, as they update a session check. Nothing would, so the
-//! check must not be stored as healthy.
+//! The servers evaluate only session checks, so a malformed session check must not be stored as healthy. Every other
+//! catalog check is updated by the client that registered it, so an unknown type or field only gets a warning.
 
 use agent_api::definition::{DecodeError, Fields, Source};
+use agent_compat::spelling::closest;
 use agent_core::state::catalog::{KNOWN_CHECK_TYPES, SESSION_CHECK_TYPE};
+use agent_core::state::tables::{Check, State, fold_case};
 use serde_json::Value;
 
 /// The fields that Consul's definitions of checks have. Only a monitor or an agent acts on them, except `SessionName`.
@@ -50,14 +52,52 @@ const DEFINITION_FIELDS: &[&str] = &[
     "UDP",
 ];
 
-/// Describes what is unknown or incomplete about a check, with the remedy. Returns `None` if the check is understood.
-pub(super) fn unsupported_part(kind: &str, session_name: &str, definition: &Value) -> Option<String> {
+/// Whether a check has only one of the two parts of a session check: the type, and the name of a session.
+pub(super) fn is_incomplete_session_check(kind: &str, session_name: &str, definition: &Value) -> bool {
+    if kind == SESSION_CHECK_TYPE {
+        return session_name.is_empty();
+    }
+    let names_session = |(field, value): (&String, &Value)| {
+        value.as_str().is_some_and(|name| !name.is_empty()) && closest(field, ["SessionName"]).is_some()
+    };
+    !session_name.is_empty() || definition.as_object().is_some_and(|fields| fields.iter().any(names_session))
+}
+
+/// Describes the unknown type or definition field of a check, if it has one.
+pub(super) fn unknown_part(kind: &str, definition: &Value) -> Option<String> {
     if !KNOWN_CHECK_TYPES.contains(&kind) {
-        return Some(format!("its Type {kind:?} is unknown; omit Type if your own program updates the check"));
+        return Some(format!("the unknown Type {kind:?}"));
     }
-    if let Err(DecodeError::UnknownField(name)) = Fields::open(definition, DEFINITION_FIELDS, Source::Http, "") {
-        return Some(format!("its Definition has the unknown field {name:?}; correct or remove that field"));
+    match Fields::open(definition, DEFINITION_FIELDS, Source::Http, "") {
+        Err(DecodeError::UnknownField(name)) => Some(format!("the unknown field {name:?} in its Definition")),
+        _ => None,
     }
-    ((kind == SESSION_CHECK_TYPE) == session_name.is_empty())
-        .then(|| r#"a session check needs both Type "session" and Definition.SessionName"#.to_owned())
+}
+
+/// A warning about an accepted check that has an unknown type or definition field.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CheckWarning {
+    node: String,
+    id: String,
+    kind: String,
+    unknown_part: String,
+}
+
+impl CheckWarning {
+    pub(super) fn new(check: &Check, unknown_part: String) -> Self {
+        CheckWarning { node: check.node.clone(), id: check.id.clone(), kind: check.kind.clone(), unknown_part }
+    }
+
+    /// Whether the write creates the check or changes its type. A monitor's status updates must not repeat the warning.
+    pub(crate) fn is_new(&self, state: &State) -> bool {
+        state.checks.get(&(fold_case(&self.node), self.id.clone())).is_none_or(|stored| stored.kind != self.kind)
+    }
+
+    pub(crate) fn log(&self) {
+        let CheckWarning { node, id, unknown_part, kind: _ } = self;
+        tracing::warn!(
+            "Catalog check {id:?} of node {node:?} has {unknown_part}. lictor does not run this check, so it keeps its \
+             status until a client updates it."
+        );
+    }
 }
