@@ -1,5 +1,6 @@
 //! The catalog follows a client agent's files and tokens.
 
+use std::path::Path;
 use std::time::Duration;
 
 use real::address::unique_address;
@@ -58,4 +59,63 @@ fn an_agent_token_from_a_reload_is_used_at_once() {
     root.for_agent(&client).call_ok("PUT agent/reload");
 
     wait_for_web_instances(&root, 0);
+}
+
+const WEB_RULES: &str = r#"service "web" { policy = "write" }"#;
+
+/// Starts the client agent `c1`, whose agent token has only `node:write`, and so cannot read the agent's services.
+fn start_client_with_node_write(directory: &Path, root: &Api) -> Agent {
+    let token = root.create_token_with_policy("agent", r#"node "c1" { policy = "write" }"#);
+    let acl = default_deny_flag(&format!(r#"tokens {{ agent = "{}" }}"#, token.secret));
+    let mut client = Agent::start_member(directory, "c1", unique_address(), &[root.address], &[&acl]);
+    client.wait_for_line("Synced node info");
+    client
+}
+
+fn register_web(client: &Agent, token: &Api) {
+    let service = json!({"Name": "web", "Check": {"CheckID": "beat", "TTL": "1h", "Status": "passing"}});
+    token.for_agent(client).call_ok(&format!("PUT agent/service/register {service}"));
+}
+
+fn wait_for_status(root: &Api, check: &str, status: &str) {
+    poll_until(SYNC_TIMEOUT, &format!("{status} check"), || {
+        root.list(&format!("health/state/{status}")).iter().any(|listed| listed["CheckID"] == check).then_some(())
+    });
+}
+
+#[test]
+fn a_service_that_fails_while_its_token_is_denied_leaves_the_catalog_until_a_token_works() {
+    let (directory, (_server, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
+    let client = start_client_with_node_write(directory.path(), &root);
+    let (web, operator) = (root.create_token_with_policy("web", WEB_RULES), root.for_agent(&client));
+    register_web(&client, &web);
+    wait_for_status(&root, "beat", "passing");
+
+    root.set_rules("web", r#"service "web" { policy = "read" }"#);
+    operator.call_ok("PUT agent/check/fail/beat");
+    wait_for_web_instances(&root, 0);
+    root.set_rules("web", WEB_RULES);
+    operator.call_ok("PUT agent/check/pass/beat");
+    wait_for_status(&root, "beat", "passing");
+
+    root.delete_token(&web);
+    operator.call_ok("PUT agent/check/fail/beat");
+    wait_for_web_instances(&root, 0);
+    register_web(&client, &root);
+    wait_for_web_instances(&root, 1);
+    assert_eq!(root.list("health/checks/web")[0]["Status"], "critical");
+}
+
+#[test]
+fn a_node_check_whose_token_is_deleted_keeps_its_status_current() {
+    let (directory, (_server, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
+    let client = start_client_with_node_write(directory.path(), &root);
+    let token = root.create_token(&json!({"Policies": [{"Name": "agent"}]}));
+    token.for_agent(&client).call_ok(r#"PUT agent/check/register {"Name": "disk", "TTL": "1h", "Status": "passing"}"#);
+    wait_for_status(&root, "disk", "passing");
+    root.delete_token(&token);
+    for (update, status) in [("fail", "critical"), ("pass", "passing")] {
+        root.for_agent(&client).call_ok(&format!("PUT agent/check/{update}/disk"));
+        wait_for_status(&root, "disk", status);
+    }
 }

@@ -30,12 +30,17 @@ const CONVERGENCE_TIME_LIMIT: Duration = Duration::from_secs(40);
 /// The time limit after the start of a client agent in a healthy cluster. Only the agent's first sync can meet it.
 const FIRST_SYNC_TIME_LIMIT: Duration = Duration::from_secs(1);
 
+/// The time limit for a failed service to leave the catalog after ACLs denied the update of its check.
+const WITHDRAWAL_TIME_LIMIT: Duration = Duration::from_secs(5);
+
 /// A network whose delays span several simulation steps, so that concurrent requests finish in any order.
 const UNEVEN_NETWORK: NetworkConditions = NetworkConditions { delay_us_max: 40_000, ..NetworkConditions::RELIABLE };
 
 const COMPARISON_INTERVAL: Duration = Duration::from_millis(250);
 const EPISODES: usize = 4;
 const EVENTS_PER_EPISODE: usize = 6;
+const SERVICE_TOKEN: &str = "00000000-0000-4000-8000-200000000001";
+const SERVICE_TOKEN_ACCESSOR: &str = "00000000-0000-4000-8000-200000000002";
 const CLIENTS: [Node; 2] = [Node::Client(0), Node::Client(1)];
 
 /// A planted bug.
@@ -80,10 +85,12 @@ pub fn run(seed: u64, bug: Option<Bug>) -> Report {
     let (ground, random, users) = driver::create_environment(seed);
     let servers = (0..if seed.is_multiple_of(2) { 1 } else { 3 }).map(Node::Server).collect();
     let mut world = Datacenter { ground, random, users, servers, hosts: Vec::new() };
-    let verdict = world.install(seed % 5 != 4, bug).and_then(|()| {
+    let has_acls = seed % 5 != 4;
+    let verdict = world.install(has_acls, bug).and_then(|()| {
         CLIENTS.into_iter().try_for_each(|client| world.restart_with_other_files(client))?;
         world.ground.net.set_conditions(UNEVEN_NETWORK);
-        (0..EPISODES).try_for_each(|_| world.play_episode())
+        (0..EPISODES).try_for_each(|_| world.play_episode())?;
+        if has_acls { world.fail_service_whose_token_is_deleted() } else { Ok(()) }
     });
     world.hosts.iter_mut().for_each(|host| host.cut_power(&world.ground));
     Report {
@@ -127,6 +134,29 @@ impl Datacenter {
             self.pause()?;
         }
         self.recover()
+    }
+
+    /// A service that fails without a valid token must leave the catalog, and return with a new token.
+    fn fail_service_whose_token_is_deleted(&mut self) -> Result<(), String> {
+        let (server, node) = (Node::Server(0), self.shuffled(self.nodes())[0]);
+        let identities = json!([{"ServiceName": "till"}]);
+        let token =
+            json!({"AccessorID": SERVICE_TOKEN_ACCESSOR, "SecretID": SERVICE_TOKEN, "ServiceIdentities": identities});
+        self.request(server, ROOT_TOKEN, "PUT acl/token", token.to_string())?;
+        let service = json!({"name": "till", "check": {"ttl": "24h", "status": "passing"}}).to_string();
+        self.request(node, SERVICE_TOKEN, "PUT agent/service/register", service.clone())?;
+        self.wait_for_matching_catalog(CONVERGENCE_TIME_LIMIT)?;
+        self.request(server, ROOT_TOKEN, &format!("DELETE acl/token/{SERVICE_TOKEN_ACCESSOR}"), "")?;
+        self.request(node, ROOT_TOKEN, "PUT agent/check/fail/service:till", "")?;
+        self.run_for(WITHDRAWAL_TIME_LIMIT)?;
+        let mut stores = self.hosts.iter().filter_map(|host| host.life.as_ref()?.store());
+        if stores
+            .any(|store| store.read(|state| CatalogNodeRecords::of(state, &node.name()).services.contains_key("till")))
+        {
+            return Err(format!("withdrawal: the catalog still has the failed service of {}", node.name()));
+        }
+        self.request(node, ROOT_TOKEN, "PUT agent/service/register", service)?;
+        self.wait_for_matching_catalog(CONVERGENCE_TIME_LIMIT)
     }
 
     fn play_random_event(&mut self) -> Result<(), String> {

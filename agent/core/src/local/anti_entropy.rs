@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::denials::FallbackWrite;
 use super::view::{LocalCheck, LocalService, LocalView};
 use crate::state::Command;
 use crate::state::catalog::{SERF_HEALTH, SERVER_SERVICE};
@@ -75,6 +76,8 @@ pub enum SyncedRecords {
     GoneService(ServiceId),
     /// The removal of a check.
     GoneCheck(CheckId),
+    /// A write that replaces a denied check update.
+    Fallback(FallbackWrite),
 }
 
 /// The differences that a comparison found.
@@ -150,7 +153,12 @@ pub fn plan(node: &Node, view: &LocalView, pending: &UnsyncedRecords) -> Vec<(Co
         let own = checks.remove(service.service.id.as_str()).unwrap_or_default();
         commands.push(register_command(node, Some(service.clone()), own));
     }
-    commands.extend(checks.into_values().map(|own| register_command(node, None, own)));
+    for mut own in checks.into_values() {
+        // A command has one token, and a denied token must not block the checks that have other tokens.
+        own.sort_by(|a, b| a.spec.token.cmp(&b.spec.token));
+        let by_token = own.chunk_by(|a, b| a.spec.token == b.spec.token);
+        commands.extend(by_token.map(|checks| register_command(node, None, checks.to_vec())));
+    }
     commands
 }
 
@@ -173,7 +181,7 @@ fn deregister_removed_records(node: &Node, pending: &UnsyncedRecords) -> Vec<(Co
     commands
 }
 
-fn deregister_command(node: &Node, service_id: Option<&str>, check_id: Option<&str>) -> Command {
+pub(super) fn deregister_command(node: &Node, service_id: Option<&str>, check_id: Option<&str>) -> Command {
     Command::Deregister {
         node: node.name.clone(),
         service_id: service_id.map(str::to_owned),
@@ -181,7 +189,7 @@ fn deregister_command(node: &Node, service_id: Option<&str>, check_id: Option<&s
     }
 }
 
-fn register_command(
+pub(super) fn register_command(
     node: &Node,
     service: Option<Arc<LocalService>>,
     checks: Vec<Arc<LocalCheck>>,

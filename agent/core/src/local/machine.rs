@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::anti_entropy::{CatalogNodeRecords, UnsyncedRecords};
 use super::cadence::{SyncSchedule, random_fraction};
+use super::denials::Fallback;
 use super::input::{Definitions, Input, LogLine, Output, Plugins, Refusal, TtlState};
 use super::timers::Timers;
 use super::view::LocalView;
@@ -89,6 +90,7 @@ pub struct Local {
     pub(super) cadence: SyncSchedule,
     /// The changes not yet synced to the catalog.
     pub(super) pending: UnsyncedRecords,
+    pub(super) fallback: Fallback,
     /// The tokens of locally deregistered services, retained until the catalog has removed the services too.
     pub(super) parting_services: BTreeMap<ServiceId, String>,
     /// The tokens of locally deregistered checks, retained until the catalog has removed the checks too.
@@ -129,6 +131,7 @@ impl Local {
             timers: Timers::default(),
             cadence: SyncSchedule::new(settings.sync_interval),
             pending: UnsyncedRecords::default(),
+            fallback: Fallback::default(),
             parting_services: BTreeMap::new(),
             parting_checks: BTreeMap::new(),
             was_there: false,

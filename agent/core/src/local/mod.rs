@@ -5,10 +5,12 @@
 //! to perform.
 //!
 //! The rules are in `register` (definitions), `permits` (permissions by origin), `results` (check results), `mirror`
-//! (alias checks), `settle` (timers and syncing), `sidecar` (sidecar proxies) and `hub` (definitions from a hub).
+//! (alias checks), `settle` (timers and syncing), `denials` (updates that ACLs deny), `sidecar` (sidecar proxies) and
+//! `hub` (definitions from a hub).
 
 pub mod anti_entropy;
 mod cadence;
+mod denials;
 mod external;
 mod hub;
 mod input;
@@ -26,6 +28,7 @@ mod tests;
 mod timers;
 mod view;
 
+pub use denials::FallbackWrite;
 pub use external::ExternalSource;
 pub use hub::HubStatus;
 pub use input::{
@@ -34,7 +37,7 @@ pub use input::{
 };
 pub use machine::{Local, Settings};
 pub use permits::ProxyAddresses;
-pub use view::{LocalCheck, LocalService, LocalView, Source};
+pub use view::{DeniedUpdate, LocalCheck, LocalService, LocalView, Source};
 
 /// The maximum number of services per agent.
 pub const SERVICES_MAX: usize = 16_384;

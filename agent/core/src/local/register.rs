@@ -12,7 +12,7 @@ use super::machine::{CheckTracker, Local};
 use super::permits::ProxyAddresses;
 use super::sidecar::PROXY_SERVICE_KIND;
 use super::timers::Alarm;
-use super::view::{LocalCheck, LocalService, Source};
+use super::view::{DeniedUpdate, LocalCheck, LocalService, Source};
 use super::{CHECKS_MAX, ExternalSource, SERVICES_MAX};
 use crate::Instant;
 use crate::health::spec::{CheckKind, CheckSpec, ServiceSpec};
@@ -282,7 +282,8 @@ impl Local {
             self.mark_alias_target_changed(&previous.check.service_id);
         }
         self.mark_alias_target_changed(&check.service_id);
-        if previous.as_ref().is_none_or(|p| p.check != check) {
+        let may_have_new_token = starts_over && self.view.denied.contains_key(&DeniedUpdate::Check(id.clone()));
+        if may_have_new_token || previous.as_ref().is_none_or(|p| p.check != check) {
             self.pending.checks.insert(id.clone());
         }
         self.pending.gone_checks.remove(&id);
@@ -390,6 +391,8 @@ impl Local {
             self.emit(Output::ForgetService(id.to_owned()));
         }
         self.view.blocked.remove(id);
+        self.view.withdrawn.remove(id);
+        self.view.denied.remove(&DeniedUpdate::Service(id.to_owned()));
         self.view.proxies.remove(id);
         self.pending.services.remove(id);
         self.pending.gone_services.insert(id.to_owned());
@@ -406,6 +409,7 @@ impl Local {
         self.unschedule_check(id);
         self.watch_nodes();
         self.timers.cancel(&Alarm::Flush(id.to_owned()));
+        self.view.denied.remove(&DeniedUpdate::Check(id.to_owned()));
         self.tracks.remove(id);
         self.awaited.remove(id);
         if check.source == Source::Api || matches!(check.spec.kind, CheckKind::Ttl { .. }) {

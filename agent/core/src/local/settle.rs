@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::anti_entropy::{self, CatalogNodeRecords, Drift, SyncedRecords};
 use super::cadence::SyncAction;
+use super::denials::FallbackWrite;
 use super::input::{LogLine, LogSeverity, Output, SyncId, SyncResult};
 use super::machine::Local;
 use super::timers::Alarm;
@@ -43,7 +44,7 @@ impl Local {
     }
 
     fn sync(&mut self, now: Instant) {
-        match self.cadence.next_action(now, !self.pending.is_empty()) {
+        match self.cadence.next_action(now, !self.pending.is_empty() || self.fallback.is_due()) {
             SyncAction::Rest => {}
             SyncAction::Compare => {
                 self.cadence.start_read();
@@ -54,9 +55,17 @@ impl Local {
     }
 
     fn start_catalog_write(&mut self) {
-        let planned = anti_entropy::plan(&self.settings.node, &self.view, &self.pending);
-        for id in &self.pending.checks {
-            self.timers.cancel(&Alarm::Flush(id.clone()));
+        // Fallback writes get their own batch, so that a withdrawal cannot overtake a registration of the same service.
+        let mut planned = self.plan_fallback_writes();
+        if planned.is_empty() {
+            if self.pending.is_empty() {
+                return;
+            }
+            self.add_denied_records_to_pending();
+            planned = anti_entropy::plan(&self.settings.node, &self.view, &self.pending);
+            for id in &self.pending.checks {
+                self.timers.cancel(&Alarm::Flush(id.clone()));
+            }
         }
         let (commands, covered): (_, Vec<Vec<SyncedRecords>>) = planned.into_iter().unzip();
         let tokens = covered.iter().map(|covered| self.token_for(covered)).collect();
@@ -67,7 +76,7 @@ impl Local {
     /// Returns the first non-empty token among these services and checks.
     fn token_for(&self, covered: &[SyncedRecords]) -> String {
         let tokens = covered.iter().map(|covered| match covered {
-            SyncedRecords::Node(_) => "",
+            SyncedRecords::Node(_) | SyncedRecords::Fallback(_) => "",
             SyncedRecords::Service(sent) => &sent.token,
             SyncedRecords::Check(sent) => self.token_of_check(sent),
             SyncedRecords::GoneService(id) => self.parting_services.get(id).map_or("", String::as_str),
@@ -99,6 +108,8 @@ impl Local {
                 let drift = self.compare_with_catalog(&remote);
                 self.cadence.finish_comparison(now, random, drift.is_empty());
                 self.apply_drift(drift);
+                self.fallback.observe_catalog(&remote);
+                self.forget_resolved_denials(&remote);
             }
             Err(why) => {
                 self.log(LogLine::new(LogSeverity::Warn, "failed to sync remote state").error(why));
@@ -110,6 +121,7 @@ impl Local {
     /// Handles a change to this node's catalog records, usually caused by this agent's own write.
     pub(super) fn on_catalog_records_changed(&mut self, now: Instant, remote: &CatalogNodeRecords) {
         self.track_node_presence(remote);
+        self.fallback.observe_catalog(remote);
         if !self.compare_with_catalog(remote).is_empty() {
             let random = self.random.next_u64();
             self.cadence.on_catalog_drift(now, random);
@@ -158,7 +170,7 @@ impl Local {
             match result {
                 SyncResult::Done => {
                     self.log_synced(&covered);
-                    self.record_acl_denials(&covered, false);
+                    self.record_acl_denials(&covered, None);
                     covered.into_iter().for_each(|c| self.mark_synced(c));
                 }
                 SyncResult::Blocked(why) => self.skip_blocked_records(covered, &why),
@@ -176,9 +188,11 @@ impl Local {
         }
     }
 
-    /// Records whether ACLs denied the registration of the services among these records.
-    fn record_acl_denials(&mut self, covered: &[SyncedRecords], is_blocked: bool) {
+    /// Records whether ACLs denied the write of these records. `denial` is the reason.
+    fn record_acl_denials(&mut self, covered: &[SyncedRecords], denial: Option<&str>) {
+        let is_blocked = denial.is_some();
         for covered in covered {
+            self.track_denial(covered, denial);
             if let SyncedRecords::Check(sent) = covered {
                 self.note_hub_check_blocked(&sent.check.id, is_blocked && sent.source == Source::Hub);
             }
@@ -196,7 +210,7 @@ impl Local {
 
     /// Logs records that ACLs blocked, and skips them until the next full sync.
     fn skip_blocked_records(&mut self, covered: Vec<SyncedRecords>, why: &str) {
-        self.record_acl_denials(&covered, true);
+        self.record_acl_denials(&covered, Some(why));
         let line = |message| LogLine::new(LogSeverity::Warn, message).error(why);
         for covered in covered {
             self.log(match &covered {
@@ -205,6 +219,12 @@ impl Local {
                 SyncedRecords::GoneService(id) => line("Service deregistration blocked by ACLs").service(id),
                 SyncedRecords::Check(sent) => line("Check registration blocked by ACLs").check(&sent.check.id),
                 SyncedRecords::GoneCheck(id) => line("Check deregistration blocked by ACLs").check(id),
+                SyncedRecords::Fallback(FallbackWrite::Withdraw(id)) => {
+                    line("Removal of a failed service from the catalog blocked by ACLs").service(id)
+                }
+                SyncedRecords::Fallback(FallbackWrite::NodeCheck(sent)) => {
+                    line("Check update with the agent token blocked by ACLs").check(&sent.check.id)
+                }
             });
             self.skip_until_full_sync(covered);
         }
@@ -228,6 +248,7 @@ impl Local {
                 SyncedRecords::Check(_) | SyncedRecords::GoneCheck(_) if of_service => {}
                 SyncedRecords::Check(sent) => self.log(line("Synced check").check(&sent.check.id)),
                 SyncedRecords::GoneCheck(id) => self.log(line("Deregistered check").check(id)),
+                SyncedRecords::Fallback(_) => {}
             }
         }
     }
@@ -262,6 +283,7 @@ impl Local {
                 self.pending.gone_checks.remove(&id);
                 self.parting_checks.remove(&id);
             }
+            SyncedRecords::Fallback(_) => {}
         }
     }
 }

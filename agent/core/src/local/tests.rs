@@ -13,6 +13,7 @@ use crate::state::{Command, Proposal, Reply, apply};
 
 use Status::{Critical, Passing, Warning};
 
+mod denials;
 mod discovering;
 mod hub;
 mod log;
@@ -30,6 +31,8 @@ struct World {
     catalog: State,
     /// Whether the catalog can be read and written.
     is_reachable: bool,
+    /// The tokens whose writes ACLs deny. The empty token is the agent's.
+    denied_tokens: Vec<&'static str>,
     writes: Vec<Command>,
     runs: Vec<(String, RunId)>,
     persisted: Vec<String>,
@@ -53,6 +56,7 @@ impl World {
             now: Instant::START,
             catalog: State::default(),
             is_reachable: true,
+            denied_tokens: Vec::new(),
             writes: Vec::new(),
             runs: Vec::new(),
             persisted: Vec::new(),
@@ -73,8 +77,12 @@ impl World {
                     Output::Run { spec, run } => self.runs.push((spec.id.clone(), run)),
                     Output::Cancel { run, .. } => self.cancelled.push(run),
                     Output::ReadRemote => inputs.push(Input::RemoteView(self.read())),
-                    Output::Sync { id, commands, .. } => {
-                        let results = commands.into_iter().map(|command| self.write(command)).collect();
+                    Output::Sync { id, commands, tokens } => {
+                        let write = |(command, token): (_, String)| match self.denied_tokens.contains(&token.as_str()) {
+                            true => SyncResult::Blocked("ACL not found".to_owned()),
+                            false => self.write(command),
+                        };
+                        let results = commands.into_iter().zip(tokens).map(write).collect();
                         inputs.push(Input::SyncDone { id, results });
                     }
                     Output::Persist(record) => self.persisted.push(describe_persisted_record(&record)),

@@ -67,6 +67,21 @@ pub struct LocalCheck {
     pub source: Source,
 }
 
+/// A catalog update that ACLs denied.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DeniedUpdate {
+    /// The update of the node record.
+    Node,
+    /// The registration of a service.
+    Service(ServiceId),
+    /// The registration or update of a check.
+    Check(CheckId),
+    /// The deregistration of a service.
+    ServiceRemoval(ServiceId),
+    /// The deregistration of a check.
+    CheckRemoval(CheckId),
+}
+
 /// A snapshot of this agent's services and checks. Cloning is cheap.
 #[derive(Clone, Debug, Default)]
 pub struct LocalView {
@@ -78,6 +93,10 @@ pub struct LocalView {
     pub checks: OrdMap<CheckId, Arc<LocalCheck>>,
     /// The services whose last registration in the catalog was denied by ACLs.
     pub blocked: OrdSet<ServiceId>,
+    /// The catalog updates whose last attempt ACLs denied, each with the reason.
+    pub denied: OrdMap<DeniedUpdate, String>,
+    /// The failed services that the agent keeps out of the catalog, because ACLs deny the updates of their checks.
+    pub withdrawn: OrdSet<ServiceId>,
     /// The state of the definitions from the hub.
     pub hub: Arc<HubStatus>,
     /// Whether the first results of the checks loaded at startup have yet to reach the catalog.

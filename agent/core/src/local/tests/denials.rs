@@ -1,0 +1,100 @@
+//! Catalog updates that ACLs deny.
+
+use super::*;
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+fn register(world: &mut World, id: &str, token: &str, checks: Vec<CheckSpec>) {
+    let spec = Box::new(ServiceSpec { token: token.into(), ..ServiceSpec::new(service(id, &[]), checks) });
+    world.step(Input::AddService { spec, source: Source::Api, replace_existing_checks: false });
+}
+
+/// Returns an agent with the service `web`, whose token stopped working while its check `beat` had this status.
+fn world_with_deleted_token(status: Status) -> World {
+    let mut world = World::new();
+    register(&mut world, "web", "old", vec![ttl_check_spec("beat", 100_000)]);
+    world.update_ttl_check("beat", status, "");
+    world.advance_time(HOUR);
+    world.denied_tokens.push("old");
+    world.writes.clear();
+    world
+}
+
+#[test]
+fn a_failed_service_is_withdrawn_once_and_returns_when_its_token_works() {
+    let mut world = world_with_deleted_token(Passing);
+    world.update_ttl_check("beat", Warning, "");
+    assert_eq!(world.catalog_services(), ["web"]);
+    for status in [Critical, Passing, Critical] {
+        world.update_ttl_check("beat", status, "");
+        assert_eq!(world.catalog_services(), [""; 0]);
+        world.advance_time(HOUR);
+    }
+    assert_eq!(world.writes.len(), 1);
+
+    world.denied_tokens.clear();
+    world.advance_time(120 * SECOND);
+    assert_eq!(world.catalog_check("beat"), Some((Critical, String::new())));
+    assert!(world.local.view().denied.is_empty() && world.local.view().withdrawn.is_empty());
+}
+
+#[test]
+fn a_withdrawn_service_returns_together_with_its_checks() {
+    let mut world = world_with_deleted_token(Passing);
+    world.step(Input::ServiceMaintenance { id: "web".into(), enable: true, reason: String::new() });
+    assert_eq!(world.catalog_services(), [""; 0]);
+    register(&mut world, "web", "new", Vec::new());
+    let Some(Command::Register(sent)) = world.writes.get(1) else { panic!("{:?}", world.writes) };
+    assert_eq!((sent.service.is_some(), sent.checks.len(), world.writes.len()), (true, 2, 2));
+}
+
+#[test]
+fn a_service_that_is_already_critical_in_the_catalog_stays_there() {
+    let mut world = world_with_deleted_token(Critical);
+    world.update_ttl_check("beat", Critical, "another cause");
+    world.advance_time(HOUR);
+    assert!(world.writes.is_empty() && !world.local.view().denied.is_empty());
+}
+
+#[test]
+fn a_check_without_a_result_withdraws_neither_its_service_nor_an_alias() {
+    let mut world = world_with_deleted_token(Passing);
+    world.denied_tokens.clear();
+    register(&mut world, "proxy", "old", vec![alias_check_spec("alias", "", "web")]);
+    world.denied_tokens.push("old");
+    world.add_check(CheckSpec { service_id: "web".into(), ..tcp_check_spec("port") });
+    world.advance_time(HOUR);
+    assert_eq!(world.catalog_services(), ["proxy", "web"]);
+    world.finish_run(Critical, "refused");
+    world.advance_time(120 * SECOND);
+    assert_eq!(world.catalog_services(), [""; 0]);
+}
+
+#[test]
+fn a_denied_withdrawal_is_repeated_at_the_next_full_sync() {
+    let mut world = world_with_deleted_token(Passing);
+    world.denied_tokens.push("");
+    world.update_ttl_check("beat", Critical, "");
+    assert_eq!(world.catalog_services(), ["web"]);
+    world.denied_tokens.pop();
+    world.advance_time(120 * SECOND);
+    assert_eq!(world.catalog_services(), [""; 0]);
+}
+
+#[test]
+fn the_agent_token_updates_a_node_check_but_does_not_create_one() {
+    let mut world = World::new();
+    let with_token = |id| CheckSpec { token: "old".into(), ..ttl_check_spec(id, 100_000) };
+    world.add_check(with_token("disk"));
+    world.advance_time(HOUR);
+    world.denied_tokens.push("old");
+    world.writes.clear();
+    world.add_check(with_token("new"));
+    world.update_ttl_check("new", Critical, "");
+    for status in [Passing, Critical, Passing] {
+        world.update_ttl_check("disk", status, "");
+        assert_eq!(world.catalog_check("disk"), Some((status, String::new())));
+        world.advance_time(HOUR);
+    }
+    assert_eq!((world.catalog_check("new"), world.writes.len()), (None, 3));
+}
