@@ -119,3 +119,38 @@ fn a_node_check_whose_token_is_deleted_keeps_its_status_current() {
         wait_for_status(&root, "disk", status);
     }
 }
+
+/// Waits until the doctor's findings about ACLs contain `text`, and returns them. An empty `text` waits for no findings.
+fn wait_for_acl_findings(api: &Api, text: &str) -> String {
+    poll_until(SYNC_TIMEOUT, &format!("the finding {text:?}"), || {
+        let report = api.call_ok("GET agent/doctor");
+        let problems = report["Problems"].as_array()?.iter().filter(|problem| problem["Check"] == "acl");
+        let found: String = problems.map(|problem| format!("{} {}", problem["Message"], problem["Remedy"])).collect();
+        let found = found.replace('\\', "");
+        (found.contains(text) && found.is_empty() == text.is_empty()).then_some(found)
+    })
+}
+
+#[test]
+fn doctor_names_the_catalog_updates_that_acls_deny() {
+    let (directory, (_server, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
+    let client = start_client_with_node_write(directory.path(), &root);
+    let (web, operator) = (root.create_token_with_policy("web", WEB_RULES), root.for_agent(&client));
+    register_web(&client, &web);
+    wait_for_status(&root, "beat", "passing");
+
+    root.set_rules("web", r#"service "web" { policy = "read" }"#);
+    operator.call_ok("PUT agent/check/fail/beat");
+    let found = wait_for_acl_findings(&operator, r#"keeps service "web" out of the catalog"#);
+    assert!(found.contains("Missing service:write on web") && found.contains("with a valid token"), "{found}");
+    assert!(!found.contains(&web.secret), "{found}");
+    let limited = root.create_token_with_policy("limited", r#"agent "c1" { policy = "read" }"#).for_agent(&client);
+    let found = wait_for_acl_findings(&limited, "name hidden by ACLs");
+    assert!(!found.contains("web") && !found.contains("beat"), "{found}");
+
+    register_web(&client, &root);
+    wait_for_acl_findings(&operator, "");
+
+    operator.set_agent_token("agent", &web);
+    assert!(wait_for_acl_findings(&operator, "the update of this node").contains("acl.tokens.agent"));
+}

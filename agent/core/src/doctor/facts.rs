@@ -30,6 +30,12 @@ pub struct Facts {
     pub lacks_https_certificate: bool,
     /// The extent to which ACLs protect the API.
     pub acl: AclState,
+    /// The services and checks whose registration or update ACLs deny.
+    pub denied_registrations: Vec<Failure>,
+    /// The node update and the deregistrations that ACLs deny to the agent token.
+    pub denied_agent_updates: Vec<Failure>,
+    /// The failed services that the agent keeps out of the catalog because ACLs deny their updates.
+    pub withdrawn_services: Vec<String>,
     /// Whether RPC peers are authenticated with TLS.
     pub verifies_rpc: bool,
     /// The file systems that the agent writes to.

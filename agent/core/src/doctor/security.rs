@@ -1,7 +1,9 @@
 //! Checks of certificates, ACLs and encryption.
 
 use super::Severity::{Critical, Warning};
-use super::{AclState, Certificate, CertificateSource, Facts, Findings, approximate_duration, join_first_names};
+use super::{
+    AclState, Certificate, CertificateSource, Facts, Failure, Findings, approximate_duration, join_first_names,
+};
 
 /// How far in advance the operator is warned about the expiration of a certificate that must be replaced manually.
 const EXPIRY_WARNING_MS: u64 = 30 * 24 * 3_600_000;
@@ -39,6 +41,39 @@ pub(super) fn check_certificates(facts: &Facts, findings: &mut Findings<'_>) {
 }
 
 pub(super) fn check_acls(facts: &Facts, findings: &mut Findings<'_>) {
+    check_api_protection(facts, findings);
+    check_denied_updates(facts, findings);
+}
+
+fn check_denied_updates(facts: &Facts, findings: &mut Findings<'_>) {
+    let list = |denials: &[Failure]| {
+        let described = denials.iter().map(|Failure { subject, cause }| format!("{subject} ({cause})"));
+        join_first_names(&described.collect::<Vec<_>>())
+    };
+    if !facts.denied_registrations.is_empty() {
+        let mut message = format!("ACLs deny the catalog update of {}.", list(&facts.denied_registrations));
+        if !facts.withdrawn_services.is_empty() {
+            let services = join_first_names(&facts.withdrawn_services);
+            message += &format!(" After a failed check, the agent keeps {services} out of the catalog.");
+        }
+        findings.add(
+            Critical,
+            message,
+            "Register the service or check again with a valid token that has service:write, or node:write for a node \
+             check. A definition without a token uses acl.tokens.config_file_service_registration or acl.tokens.default.",
+        );
+    }
+    if !facts.denied_agent_updates.is_empty() {
+        findings.add(
+            Critical,
+            format!("ACLs deny {}.", list(&facts.denied_agent_updates)),
+            "Set acl.tokens.agent to a valid token that has node:write on this node, such as one created with \
+             `lictor acl token create -node-identity`.",
+        );
+    }
+}
+
+fn check_api_protection(facts: &Facts, findings: &mut Findings<'_>) {
     let gap = match facts.acl {
         AclState::DefaultDeny => return,
         AclState::NotBootstrapped => {

@@ -1,8 +1,10 @@
 //! `/v1/agent/doctor`: collects the facts that [`agent_core::doctor`] checks.
 //!
 //! Nothing here waits for a leader, and every probe has a deadline, because the route is needed most during an outage.
-//! The report reveals WAN details only with `operator:read`, and member names only with `node:read`.
+//! The report reveals WAN details only with `operator:read`, and the names of members, services and checks only to a
+//! token that may read them.
 
+mod denials;
 mod local;
 mod servers;
 
@@ -28,7 +30,8 @@ async fn report(api: &Api, request: &Request) -> Result<Response, ApiError> {
         local::measure_disks(config.directories.clone())
     );
     let federation = request.authorizer.allows(Access::Read, Resource::Operator).then(|| federation_facts(api));
-    let facts = Facts { servers, gossip: gossip?, disks, federation, ..local::facts(api, config) };
+    let mut facts = Facts { servers, gossip: gossip?, disks, federation, ..local::facts(api, config) };
+    denials::add_denied_updates(&mut facts, &api.local.view(), request);
     Ok(Response::json(request, api.limits.pretty, &diagnose(&facts)))
 }
 
