@@ -37,10 +37,24 @@ pub struct PluginTemplate {
 /// The files that a plugin rendered, or its error.
 pub type PluginResult = Result<Vec<File>, String>;
 
+/// A report from the task of a template that a plugin renders.
+pub enum PluginEvent {
+    /// The template waits, because its plugin is being fetched or compiled.
+    Loading,
+    /// The plugin ran, or could not run.
+    Finished(PluginResult),
+}
+
 /// Runs renderer plugins.
 pub trait PluginRenderer: Send + Sync {
     /// Returns a receiver that signals each version change of `plugin`, or `None` if the plugin is not declared.
     fn version_changes(&self, plugin: &str) -> Option<watch::Receiver<()>>;
+
+    /// Whether the first version of `plugin` is being fetched or compiled.
+    fn is_loading(&self, plugin: &str) -> bool;
+
+    /// Waits until [`PluginRenderer::is_loading`] returns `wanted`.
+    fn wait_until_loading_is<'a>(&'a self, plugin: &'a str, wanted: bool) -> BoxFuture<'a, ()>;
 
     /// Runs the plugin once. Returns its result and the data that it read.
     fn render<'a>(&'a self, template: &'a PluginTemplate) -> BoxFuture<'a, (PluginResult, Vec<DataDependency>)>;
@@ -53,7 +67,7 @@ pub async fn render(
     data: Arc<dyn DataSource>,
     options: Arc<QueryOptions>,
     states: Option<Arc<TemplateStates>>,
-    tx: mpsc::Sender<(usize, PluginResult)>,
+    tx: mpsc::Sender<(usize, PluginEvent)>,
 ) {
     let (updates_tx, mut updates) = mpsc::channel(64);
     let mut tasks: BTreeMap<Arc<Dependency>, AbortOnDropTask> = BTreeMap::new();
@@ -67,6 +81,12 @@ pub async fn render(
         states.iter().for_each(|states| states.set_data_errors([(template.place, error)]));
     };
     loop {
+        if plugins.is_loading(&template.plugin) {
+            if tx.send((template.place, PluginEvent::Loading)).await.is_err() {
+                return;
+            }
+            plugins.wait_until_loading_is(&template.plugin, false).await;
+        }
         let mut swaps = plugins.version_changes(&template.plugin);
         let (made, reads) = plugins.render(&template).await;
         let reads: BTreeSet<Arc<Dependency>> = reads.iter().map(dependency_for_read).map(Arc::new).collect();
@@ -87,7 +107,7 @@ pub async fn render(
             while reads.iter().any(|read| reads_keys(read)) && data.confirm_keys().await.is_err() {
                 sleep(CONFIRM_RETRY_INTERVAL).await;
             }
-            if tx.send((template.place, made)).await.is_err() {
+            if tx.send((template.place, PluginEvent::Finished(made))).await.is_err() {
                 return;
             }
         }
@@ -120,6 +140,7 @@ pub async fn render(
         tokio::select! {
             () = changed => {}
             () = swapped => {}
+            () = plugins.wait_until_loading_is(&template.plugin, true) => {}
         }
     }
 }

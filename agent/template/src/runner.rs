@@ -17,7 +17,7 @@ use super::data_errors::DataErrors;
 use super::host::SystemHost;
 use super::notices::SessionLogState;
 use super::output::Output;
-use super::plugin::{PluginRenderer, PluginResult, PluginTemplate, render};
+use super::plugin::{PluginEvent, PluginRenderer, PluginTemplate, render};
 use super::prepare::{PreparedTemplates, prepare};
 use super::program::Variables;
 use super::quarantine::Quarantines;
@@ -347,7 +347,7 @@ impl Runner {
         &self,
         templates: Vec<PluginTemplate>,
         options: &Arc<QueryOptions>,
-        tx: &mpsc::Sender<(usize, PluginResult)>,
+        tx: &mpsc::Sender<(usize, PluginEvent)>,
     ) -> Vec<AbortOnDropTask> {
         let Some(renderers) = &self.renderers else { return Vec::new() };
         let start = |template| {
@@ -365,11 +365,21 @@ impl Runner {
     fn add_plugin_result(
         &self,
         place: usize,
-        made: PluginResult,
+        event: PluginEvent,
         products: &mut Vec<(usize, RenderedOutput)>,
         output: &Output<'_>,
     ) -> Result<(), String> {
         let template = &self.settings.templates[place];
+        if let Some(states) = &self.states {
+            states.note(place, |state| match event {
+                PluginEvent::Loading => {
+                    state.waits_for = vec![format!("plugin({})", template.renderer)];
+                    (state.error, state.has_result) = (state.command_error.clone(), false);
+                }
+                PluginEvent::Finished(_) => state.waits_for.clear(),
+            });
+        }
+        let PluginEvent::Finished(made) = event else { return Ok(()) };
         match made {
             Ok(files) => products.push((place, RenderedOutput::of_plugin(files, &template.destination))),
             Err(reason) => output.record_template_error(place, format!("{}: {reason}", template.name()))?,

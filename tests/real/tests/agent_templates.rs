@@ -403,3 +403,33 @@ fn renderer_plugins_keep_nginx_and_haproxy_configured() {
     let states: Value = get(agent.address, "/v1/agent/templates");
     assert_eq!((&states[0]["Source"], &states[0]["Error"]), (&json!("nginx-upstreams"), &json!("")), "{states}");
 }
+
+#[test]
+fn a_template_is_not_failing_while_its_renderer_compiles() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let (plugin, output) = (folder.path().join("renderer.wasm"), folder.path().join("upstreams.conf"));
+    let config = format!(
+        r#"plugin "nginx-upstreams" {{ path = {plugin:?} limits {{ cpu = "2s" wall = "5s" }} }}
+        template {{ renderer = "nginx-upstreams" config = {{ services = [{{ name = "web" }}] }} destination = {output:?} }}"#
+    );
+    let config = write_config_file(folder.path(), "agent.hcl", &config);
+    let has_finding = |agent: &Agent| {
+        let report = get(agent.address, "/v1/agent/doctor");
+        report["Problems"].as_array().expect("a list of problems").iter().any(|problem| problem["Check"] == "templates")
+    };
+
+    let agent = start(&config, &[]);
+    poll_until(AGENT_TIMEOUT, "the failure of a template whose plugin is missing", || {
+        has_finding(&agent).then_some(())
+    });
+    agent.kill();
+
+    fs::copy(built_component_path("nginx-upstreams"), &plugin).expect("the plugin can be copied");
+    let mut agent = start(&config, &[]);
+    poll_until(AGENT_TIMEOUT, "the rendered file", || {
+        assert!(!has_finding(&agent), "{}", get(agent.address, "/v1/agent/templates"));
+        output.exists().then_some(())
+    });
+    let errors: Vec<_> = agent.output_lines().iter().filter(|line| line.contains("[ERROR]")).collect();
+    assert!(errors.is_empty(), "{errors:#?}");
+}

@@ -78,6 +78,27 @@ impl PluginRenderer for AgentRenderer {
         self.plugins.slots().get(plugin).map(|slot| slot.version_changes())
     }
 
+    fn is_loading(&self, plugin: &str) -> bool {
+        self.plugins.slots().get(plugin).is_some_and(|slot| slot.is_loading())
+    }
+
+    fn wait_until_loading_is<'a>(&'a self, plugin: &'a str, wanted: bool) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            loop {
+                let (mut states, swaps) = (self.plugins.changes(), self.version_changes(plugin));
+                if self.is_loading(plugin) == wanted {
+                    return;
+                }
+                let swapped = async { swaps?.changed().await.ok() };
+                tokio::select! {
+                    biased;
+                    _ = states.changed() => {}
+                    Some(()) = swapped => {}
+                }
+            }
+        })
+    }
+
     fn render<'a>(&'a self, template: &'a PluginTemplate) -> BoxFuture<'a, (PluginResult, Vec<DataDependency>)> {
         Box::pin(async move {
             let catalog = Arc::new(AgentCatalog::new(self.api.client()));

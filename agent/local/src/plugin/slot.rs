@@ -126,6 +126,12 @@ impl PluginSlot {
         self.retries.subscribe()
     }
 
+    /// Whether the first version is being fetched or compiled, and has not failed.
+    pub fn is_loading(&self) -> bool {
+        let state = self.state.borrow();
+        self.serving.load().is_none() && state.source_error.is_none() && state.refused.is_none()
+    }
+
     /// Waits up to `limit` while the first version is loading, so that a restart does not fail the plugin's checks.
     pub(crate) async fn wait_until_started(&self, limit: Duration) {
         if self.serving.load().is_some() {

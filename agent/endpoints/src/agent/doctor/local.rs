@@ -55,6 +55,8 @@ pub(super) fn facts(api: &Api, config: ConfigSummary) -> Facts {
         }
         if !template.error.is_empty() {
             facts.failed_templates.push(Failure { subject, cause: template.error.clone() });
+        } else if slots.contains_key(&template.source) {
+            // Such a template waits only for its plugin, which the `plugins` check reports.
         } else if template.data_error.is_none() && template.rendered.is_empty() && !template.waits_for.is_empty() {
             let (data, needs_vault) = (template.waits_for.join(", "), template.waits_for_vault);
             facts.waiting_templates.push(WaitingTemplate { destination: subject, data, needs_vault });
