@@ -5,6 +5,8 @@ use std::process::Command;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::pool::poll_until;
 
+use crate::authorization::api::start_default_deny_server;
+
 const DENYING_ACLS: &str = r#"acl { enabled = true default_policy = "deny" tokens { initial_management = "root" } }"#;
 
 /// Runs a command with the management token. Returns whether it succeeded, and its output and errors.
@@ -62,4 +64,30 @@ fn doctor_names_a_missing_plugin_file_although_acls_hide_the_published_plugins()
     poll_until(AGENT_TIMEOUT, "the missing file in the report", || {
         run(Some(&agent), &["doctor"]).1.contains("is not running: there is no bundled plugin").then_some(())
     });
+}
+
+const MISSPELLED_RULES: &str = r#"servce "web" { policy = "read" } key "a" { policy = "read" }"#;
+
+#[test]
+fn the_server_logs_one_warning_for_each_write_of_a_policy_with_an_unknown_resource() {
+    let (mut agent, root) = start_default_deny_server(Binary::Lictor, &[]);
+    root.create_token_with_policy("web", MISSPELLED_RULES).call("GET kv/a");
+    root.set_rules("web", r#"service "web" { policy = "read" }"#);
+    root.set_rules("web", r#"nodes "a" { policy = "read" }"#);
+    agent.wait_for_line(r#"ACL policy "web": "nodes" is not a known resource"#);
+    let warnings: Vec<_> = agent.output_lines().iter().filter(|line| line.contains("known resource")).collect();
+    assert!(warnings.len() == 2 && warnings[0].contains(r#""servce""#), "{warnings:#?}");
+}
+
+#[test]
+fn validation_warns_about_an_unknown_resource_in_a_fleet_policy_and_a_hub_policy() {
+    let directory = tempfile::tempdir().unwrap();
+    let fleet = format!("assignment \"all\" {{\n policy \"web\" {{ rules = {MISSPELLED_RULES:?} }}\n}}");
+    write_config_file(directory.path(), "fleet.hcl", &fleet);
+    let (succeeded, text) = run(None, &["fleet", "validate", &directory.path().display().to_string()]);
+    assert!(succeeded && text.contains(r#"fleet.hcl:2: rules: "servce" is not a known resource"#), "{text}");
+
+    let config = format!(r#"data_dir = "data" server = true wan {{ hub_policy = {MISSPELLED_RULES:?} }}"#);
+    let (succeeded, text) = run(None, &["validate", &write_config_file(directory.path(), "a.hcl", &config)]);
+    assert!(succeeded && text.contains(r#"wan.hub_policy: "servce" is not a known resource"#), "{text}");
 }

@@ -2,7 +2,7 @@
 
 use agent_compat::goflag::FlagSpec;
 use agent_core::acl::record::api_field_names;
-use agent_core::acl::rules::unknown_resources;
+use agent_core::acl::rules::unknown_resource_warning;
 use agent_core::state::tables::Collection;
 use serde_json::{Value, json};
 
@@ -175,10 +175,8 @@ fn update(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 fn warn_about_unknown_resources(run: &mut Invocation, policy: &Value) {
-    for word in unknown_resources(&json_field_text(policy, "Rules")) {
-        run.eprint_line(&format!(
-            "Warning: {word:?} is not a known resource, so its rules grant nothing. Check its spelling."
-        ));
+    if let Some(warning) = unknown_resource_warning(&json_field_text(policy, "Rules")) {
+        run.eprint_line(&format!("Warning: {warning}"));
     }
 }
 

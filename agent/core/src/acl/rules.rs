@@ -221,11 +221,21 @@ pub fn validate(text: &str, notation: RuleSyntax) -> Result<(), RulesError> {
     Ok(())
 }
 
-/// Returns the top-level keywords that name no resource, and whose rules therefore grant nothing.
+/// Returns a warning if top-level keywords name no resource, so that their rules grant nothing.
 #[must_use]
-pub fn unknown_resources(text: &str) -> Vec<String> {
+pub fn unknown_resource_warning(text: &str) -> Option<String> {
+    const LISTED_KEYWORDS_MAX: usize = 10;
     let keywords = parse_document(text).unwrap_or_default().into_iter().map(|(word, _)| word);
-    keywords.filter(|word| parse_resource_keyword(word, RuleSyntax::Current).is_none()).collect()
+    let unknown = keywords.filter(|word| parse_resource_keyword(word, RuleSyntax::Current).is_none());
+    let quoted: Vec<_> = unknown.take(LISTED_KEYWORDS_MAX).map(|word| format!("{word:?}")).collect();
+    match &quoted[..] {
+        [] => None,
+        [word] => Some(format!("{word} is not a known resource, so its rules grant nothing. Check its spelling.")),
+        words => Some(format!(
+            "{} are not known resources, so their rules grant nothing. Check their spelling.",
+            words.join(", ")
+        )),
+    }
 }
 
 /// Whether a field of a rule contains a restriction that [`parse`] ignores.

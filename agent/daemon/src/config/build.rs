@@ -93,6 +93,7 @@ pub(super) fn build_config(
     let gossip = gossip::read_gossip_settings(&mut reader, host)?;
     let mut network = network::read_network_settings(&mut reader, host, warnings)?;
     let wan = wan::read_wan_settings(&mut reader, host);
+    warnings.extend(wan::hub_policy_warning(document));
     // These settings have no effect, but invalid values are still errors.
     reader.duration("dns_config.max_stale", 0);
     reader.duration("telemetry.prometheus_retention_time", 0);

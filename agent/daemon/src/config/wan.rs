@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use agent_cluster::wan::fleet::FleetSettings;
 use agent_compat::duration;
-use agent_core::acl::rules::{RuleSyntax, parse, validate};
+use agent_core::acl::rules::{RuleSyntax, parse, unknown_resource_warning, validate};
 use agent_core::auto_join::provider_name;
 use agent_core::ca::invitation::{self, Invitation, check_addresses, check_can_be_site_of};
 use agent_core::fleet::PinnedCa;
@@ -16,6 +16,7 @@ use super::build::Reader;
 use super::checked::Wan;
 use super::fallback::Fallbacks;
 use super::gossip::{allowed_cidrs, expanded_join_addresses, read_single_local_address};
+use super::raw::Document;
 
 /// Reads the WAN settings. Errors are collected in `reader`.
 pub(super) fn read_wan_settings(reader: &mut Reader<'_>, host: &[Interface]) -> Wan {
@@ -55,6 +56,11 @@ pub(super) fn read_wan_settings(reader: &mut Reader<'_>, host: &[Interface]) -> 
         replicate: read_replication_rules(reader),
         fleet: read_fleet_settings(reader),
     }
+}
+
+/// Returns a warning if `wan.hub_policy` names an unknown resource.
+pub(super) fn hub_policy_warning(document: &Document) -> Option<String> {
+    Some(format!("wan.hub_policy: {}", unknown_resource_warning(document.text("wan.hub_policy")?)?))
 }
 
 /// Reads the `wan` block.

@@ -1,7 +1,7 @@
 //! `/v1/acl/policy`: named sets of rules.
 
 use agent_core::acl::record::{Record, built_in_policy_name};
-use agent_core::acl::rules::{RuleSyntax, validate};
+use agent_core::acl::rules::{RuleSyntax, unknown_resource_warning, validate};
 use agent_core::state::tables::Collection;
 use agent_http::message::{ApiError, Request, Response};
 use serde_json::Value;
@@ -72,10 +72,14 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
         }
     }
     validate(&rules, RuleSyntax::Current).map_err(ApiError::internal)?;
+    let warning = unknown_resource_warning(&rules);
     policy.set("Description", POLICY.read_string_field(&fields, "Description")?.into());
     policy.set("Rules", rules.into());
     policy.set("Datacenters", datacenters.into());
     write_documents(api, vec![policy.check_and_set_op()]).await?;
+    if let Some(warning) = warning {
+        tracing::warn!("ACL policy {:?}: {warning}", policy.name);
+    }
     let written = api.store.read(|state| Record::by_id(state, Collection::AclPolicy, &policy.id));
     Ok(Response::json(request, api.limits.pretty, &view(&written.unwrap_or(policy), true)))
 }

@@ -168,6 +168,17 @@ pub fn check_policy(policy: &PolicyItem) -> Result<(), String> {
     rules::validate(&policy.rules, RuleSyntax::Current).map_err(|error| error.to_string())
 }
 
+/// Returns a warning for each distinct ACL policy of a revision that names an unknown resource.
+pub(super) fn policy_warnings(revision: &Revision, content: impl Fn(&BlobRef) -> Option<Vec<u8>>) -> Vec<String> {
+    let policies = revision.items().filter(|item| item.kind == ItemKind::Policy);
+    let distinct: BTreeSet<_> = policies.map(|item| (&item.name, item.content)).collect();
+    let warning = |(name, blob): (&String, BlobRef)| {
+        let policy: PolicyItem = serde_json::from_slice(&content(&blob)?).ok()?;
+        Some(format!("ACL policy {name:?}: {}", rules::unknown_resource_warning(&policy.rules)?))
+    };
+    distinct.into_iter().filter_map(warning).collect()
+}
+
 /// Validates a plugin file and its signature. `component` is set if the file is the release of that component.
 ///
 /// # Errors

@@ -91,7 +91,8 @@ struct Submission {
 enum SubmissionStep {
     /// The client must upload the missing blobs. The sweep is set if the blob store has no space for them yet.
     Upload(Vec<MissingBlob>, Option<Sweep>),
-    Store(RevisionHeader, Vec<DocumentOp>),
+    /// The revision is new. The strings are warnings about its policies.
+    Store(RevisionHeader, Vec<DocumentOp>, Vec<String>),
     Exists(RevisionHeader),
     /// The revision has placeholders, which older servers cannot expand.
     RaiseLevel,
@@ -114,9 +115,12 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         let submission = Arc::clone(&submission);
         match run_on_state(api, bytes, move |state| submission.step(state)).await?? {
             SubmissionStep::Exists(header) => return Ok(Response::json(request, api.limits.pretty, &header)),
-            SubmissionStep::Store(header, ops) => {
+            SubmissionStep::Store(header, ops, warnings) => {
                 let ops = api.store.read(|state| with_events(state, ops, &origin(api, request)));
                 if api.server().write_documents(ops).await? {
+                    for warning in warnings {
+                        tracing::warn!(revision = header.id, "{warning}");
+                    }
                     break header;
                 }
             }
@@ -178,7 +182,8 @@ impl Submission {
                 && *newest == RevisionHeader { id: newest.id, created_ms: newest.created_ms, ..header.clone() }
         });
         let ops = store::put_revision(state, &header);
-        Ok(stable.or(repeated).map_or(SubmissionStep::Store(header, ops), SubmissionStep::Exists))
+        let warnings = content::policy_warnings(&revision, |blob| state.blob(blob));
+        Ok(stable.or(repeated).map_or(SubmissionStep::Store(header, ops, warnings), SubmissionStep::Exists))
     }
 
     /// Decodes the manifest and validates its structure.

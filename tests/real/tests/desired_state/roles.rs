@@ -137,3 +137,13 @@ fn anonymous_requests_cannot_apply_or_undo_revisions_even_under_default_allow() 
     assert_denied(hub.run("", &["rollout", "start", "1"]), "");
     assert_denied(hub.run("", &["rollout", "undo"]), "");
 }
+
+#[test]
+fn the_hub_logs_an_unknown_resource_in_a_fleet_policy_and_a_site_policy() {
+    let mut hub = Hub::start("deny");
+    let rules = r#"servce "web" { policy = "read" } key "a" { policy = "read" }"#;
+    allowed(hub.apply(ROOT_TOKEN, &[], "read", &format!(r#"policy "web" {{ rules = {rules:?} }}"#)));
+    hub.agent.wait_for_line(r#"ACL policy "web": "servce" is not a known resource"#);
+    allowed(hub.agent.run_cli(&["site", "policy", "write", "-token", ROOT_TOKEN, "-rules", rules, "shared"]));
+    hub.agent.wait_for_line(r#"Site policy "shared": "servce" is not a known resource"#);
+}

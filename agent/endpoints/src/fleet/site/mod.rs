@@ -9,6 +9,7 @@ pub(crate) mod scope;
 mod values;
 
 use agent_api::site::Labels;
+use agent_core::acl::rules::unknown_resource_warning;
 use agent_core::fleet::registry::{self, ChangeError};
 use agent_core::fleet::{hub, policy};
 use agent_core::state::State;
@@ -158,10 +159,14 @@ async fn list_policies(api: &ServerApi, request: &Request) -> Result<Response, A
 
 async fn write_policy(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acl_write(request)?;
+    let name = request.path_after_pattern();
     update_with_history(api, request, |state| {
-        Ok([policy::write(state, request.path_after_pattern(), decode(request)?).map_err(ApiError::bad_request)?])
+        Ok([policy::write(state, name, decode(request)?).map_err(ApiError::bad_request)?])
     })
     .await?;
+    if let Some(warning) = unknown_resource_warning(&decode::<policy::SitePolicy>(request)?.rules) {
+        tracing::warn!("Site policy {name:?}: {warning}");
+    }
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 

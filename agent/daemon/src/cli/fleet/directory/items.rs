@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use agent_compat::hcl::outline::Node;
+use agent_core::acl::rules::unknown_resource_warning;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::limits::{REVISION_BYTES_MAX, item_bytes_max};
 use agent_core::fleet::desired::placeholder::{Pattern, PatternError, mentions_placeholder};
@@ -245,6 +246,8 @@ impl<'a> AssignmentDraft<'a> {
         };
         let policy = PolicyItem { description: description.unwrap_or_default().1, rules };
         content::check_policy(&policy).map_err(|reason| error(rules_line, format!("{origin}: {reason}")))?;
+        let warning = unknown_resource_warning(&policy.rules);
+        self.warnings.extend(warning.map(|warning| error(rules_line, format!("{origin}: {warning}"))));
         if self.expands && mentions_placeholder(policy.rules.as_bytes()) {
             return Err(error(rules_line, format!("{origin}: ACL rules cannot contain a placeholder")));
         }
