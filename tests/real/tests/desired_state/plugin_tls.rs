@@ -1,7 +1,7 @@
 //! The TLS settings of plugin checks from a hub.
 
 use real::guests::write_file;
-use real::plugins::built_component_path;
+use real::plugins::{built_component_path, lictor_command};
 use real::tls_files::TlsFiles;
 
 use super::*;
@@ -45,4 +45,60 @@ fn a_hubs_check_can_pin_a_certificate_but_uses_only_the_key_files_that_the_site_
     wait_for_report("Rejected", "allow.tls_files exceeds");
     apply("client", "server");
     wait_for_report("Problems", "may not use the file");
+}
+
+/// Returns an assignment with `items` that expands placeholders.
+fn expanding_assignment(items: &str) -> String {
+    format!(r#"assignment "all" {{ expand = true {items} }}"#)
+}
+
+#[test]
+fn a_hubs_check_pins_the_certificate_that_a_label_of_the_site_names() {
+    let (lab, files) = (Lab::new(), TlsFiles::generate());
+    let device = files.start_nginx("device", "");
+    let url = format!("https://{}/", device.address);
+    let hub = lab.start_hub("hub", "");
+    let config = format!("{} fleet {{ plugin_allow {{ urls = [{url:?}] }} }}", site_config(&[&hub], 1));
+    let site = lab.start("site", unique_address(), &[], &config);
+    wait_for_json(&hub, "/v1/site/shop", |site| site["Status"] == "online");
+    write_file(&lab.path("fleet/files"), "http.wasm", &fs::read(built_component_path("http-json")).expect("a plugin"));
+    let assignment = expanding_assignment(&format!(
+        r#"plugin "http" {{ source = "files/http.wasm" allow {{ urls = [{url:?}] }} limits {{ cpu = "2s" }} }}
+        check {{
+          name = "ups" plugin = "http" interval = "1s" config = {{ url = {url:?} }} tls_pins = ["${{label.ups-pin}}"]
+        }}"#
+    ));
+    let set_label = |pin: &str| run(&hub, &["site", "label", "shop", &format!("ups-pin={pin}")]);
+
+    set_label("abcd");
+    lab.write("fleet/fleet.hcl", &assignment);
+    let (is_accepted, output) = hub.run_cli(&["fleet", "plan", &lab.path("fleet").display().to_string()]);
+    assert!(!is_accepted && output.contains("shop") && output.contains("must be a SHA-256 fingerprint"), "{output}");
+
+    set_label(&format!("sha256:{}", files.fingerprint("device")));
+    lab.apply(&hub, &assignment);
+    wait_for_json(&site, "/v1/agent/checks", |checks| checks["ups"]["Status"] == "passing");
+    set_label(&files.fingerprint("server"));
+    wait_for_json(&site, "/v1/agent/checks", |checks| checks["ups"]["Output"].to_string().contains("is not pinned"));
+}
+
+#[test]
+fn fleet_validate_accepts_a_placeholder_as_a_pin_and_rejects_a_malformed_pin() {
+    let lab = Lab::new();
+    for (pins, is_valid) in [
+        (r#"["${label.old}", "sha256:${label.new}"]"#, true),
+        (r#"["sha256:abcd"]"#, false),
+        (r#"["${label.old}", "sha256:abcd"]"#, false),
+        (r#"["ab${label.old}"]"#, false),
+    ] {
+        let check = format!(r#"check {{ name = "ups" plugin = "http-json" interval = "1s" tls_pins = {pins} }}"#);
+        let service = format!(r#"service {{ name = "ups" address = "${{label.ups}}" {check} }}"#);
+        for item in [check, service] {
+            lab.write("fleet/fleet.hcl", &expanding_assignment(&item));
+            let done = lictor_command(&["fleet", "validate"]).arg(lab.path("fleet")).output().expect("the binary runs");
+            let errors = String::from_utf8_lossy(&done.stderr);
+            assert_eq!(done.status.success(), is_valid, "{item}: {errors}");
+            assert_eq!(errors.contains("64 hexadecimal digits"), !is_valid, "{item}: {errors}");
+        }
+    }
 }

@@ -8,6 +8,9 @@ use serde::de::IgnoredAny;
 
 use super::MARKER;
 use super::template::Delimiters;
+use crate::plugin::tls::parse_fingerprint;
+
+const SAMPLE_FINGERPRINT: &str = "0000000000000000000000000000000000000000000000000000000000000000";
 
 /// What surrounds a placeholder.
 #[derive(Clone, Debug)]
@@ -16,6 +19,8 @@ pub(super) enum Context {
     Text { is_quoted: bool },
     /// A place with its own syntax, such as a URL, an address or a path.
     Word,
+    /// An entry of `tls_pins`.
+    Fingerprint,
     /// A string in a key whose value is JSON.
     JsonString,
     /// A field in which the node resolves `${secret:NAME}`.
@@ -43,6 +48,9 @@ impl Context {
                 value.starts_with('.') || !value.chars().all(|c| c.is_alphanumeric() || "._-".contains(c)),
                 "must consist of letters, digits and ._- and must not start with a dot",
             ),
+            Context::Fingerprint => {
+                (parse_fingerprint(value).is_none(), "must be a SHA-256 fingerprint of 64 hexadecimal digits")
+            }
             Context::PluginConfig => (value.contains(['$', '{', '}']), "must not contain $, { or }"),
             Context::TemplateRawString => (value.contains('`'), "must not contain `"),
             Context::TemplateComment => (value.contains(['*', '/']), "must not contain * or /"),
@@ -55,6 +63,11 @@ impl Context {
         is_violated.then_some(rule)
     }
 
+    /// Returns a sample value for validation, if this place accepts only one type of value.
+    pub(super) fn sample_value(&self) -> Option<&'static str> {
+        matches!(self, Context::Fingerprint).then_some(SAMPLE_FINGERPRINT)
+    }
+
     /// Escapes a value that violates no rule.
     pub(super) fn encode<'a>(&self, value: &'a str) -> Cow<'a, str> {
         match self {
@@ -64,6 +77,7 @@ impl Context {
             Context::TemplateString => without_quotes(&go::quote(value)).into(),
             Context::Text { .. }
             | Context::Word
+            | Context::Fingerprint
             | Context::PluginConfig
             | Context::TemplateRawString
             | Context::TemplateComment => value.into(),

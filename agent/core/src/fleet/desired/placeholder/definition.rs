@@ -76,6 +76,7 @@ fn context_of_field(name: &str) -> Option<Context> {
         "meta" | "tags" | "notes" => Some(Context::Text { is_quoted: false }),
         "config" => Some(Context::PluginConfig),
         "header" => Some(Context::Word),
+        name if name.replace('_', "") == "tlspins" => Some(Context::Fingerprint),
         _ => None,
     }
 }

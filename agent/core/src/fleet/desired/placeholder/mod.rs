@@ -149,7 +149,10 @@ impl Pattern {
     /// The error for the first sample.
     pub fn validate_with_samples<T, E>(&self, validate: impl Fn(&[u8]) -> Result<T, E>) -> Result<T, E> {
         let attempt = |sample: &str| {
-            let values = self.placeholders.iter().map(|placeholder| self.encode(placeholder, sample));
+            let values = self
+                .placeholders
+                .iter()
+                .map(|placeholder| self.encode(placeholder, placeholder.context.sample_value().unwrap_or(sample)));
             validate(&self.join(&values.collect::<Vec<_>>()))
         };
         let [first, others @ ..] = SAMPLE_VALUES;
