@@ -1,9 +1,10 @@
 //! Agent state outside Raft: registered services and checks, TTL states, and the node ID.
 //!
-//! Each record is a small JSON file with a checksum, named by a hash of its ID, in `services/`, `checks/` or
-//! `checks/state/` of the data directory. Files are replaced atomically, so a crash leaves the old or the new content.
-//! An unreadable file is renamed with a warning and does not affect the others. All functions block.
+//! Each record is a small JSON file with a checksum, named by a hash of its ID, in `services/`, `checks/`,
+//! `checks/tls/` or `checks/state/` of the data directory. Files are replaced atomically, so a crash leaves the old or
+//! the new content. An unreadable file is renamed with a warning and does not affect the others. All functions block.
 
+mod checks;
 mod consul;
 #[cfg(test)]
 mod fault_tests;
@@ -104,7 +105,7 @@ impl RecordStore {
     pub fn load(&self, now_ms: UnixMs) -> PersistedState {
         self.import_consul_records(now_ms);
         let services = read_all::<ServiceSpec>(&self.services_directory()).into_iter().map(|(_, spec)| spec).collect();
-        let checks = read_all::<CheckSpec>(&self.checks_directory()).into_iter().map(|(_, spec)| spec).collect();
+        let checks = self.load_checks();
         let mut ttl = BTreeMap::new();
         for (path, stored) in read_all::<StoredTtl>(&self.ttl_states_directory()) {
             let has_no_age = stored.expires_ms < EARLIEST_PLAUSIBLE_TIME_MS && now_ms >= EARLIEST_PLAUSIBLE_TIME_MS;
@@ -152,7 +153,7 @@ impl RecordStore {
     pub fn store(&self, record: &Record, now_ms: UnixMs) -> io::Result<()> {
         match record {
             Record::Service(spec) => write(&self.services_directory(), &spec.service.id, &**spec, Durability::Synced),
-            Record::Check(spec) => write(&self.checks_directory(), &spec.id, &**spec, Durability::Synced),
+            Record::Check(spec) => self.store_check(spec),
             Record::Ttl { id, state, ttl_ms } => {
                 let stored =
                     StoredTtl { id: id.clone(), state: state.clone(), expires_ms: now_ms.saturating_add(*ttl_ms) };
@@ -183,7 +184,8 @@ impl RecordStore {
     /// An I/O error, with the file name.
     pub(crate) fn remove_check_record(&self, id: &str) -> io::Result<()> {
         self.remove_ttl_record(id)?;
-        remove_durably(&self.checks_directory().join(file_name(id)))
+        remove_durably(&self.checks_directory().join(file_name(id)))?;
+        self.remove_tls_check(id)
     }
 
     /// Returns a server's node ID as [`RecordStore::load_or_create_node_id`] does, but generates a new ID if the Raft
@@ -243,6 +245,10 @@ impl RecordStore {
 
     fn checks_directory(&self) -> PathBuf {
         self.data_dir.join("checks")
+    }
+
+    fn tls_checks_directory(&self) -> PathBuf {
+        self.data_dir.join("checks/tls")
     }
 
     fn ttl_states_directory(&self) -> PathBuf {

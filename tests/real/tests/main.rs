@@ -66,6 +66,7 @@ mod plugins_snmp;
 mod plugins_systemd;
 mod plugins_tls;
 mod plugins_tls_expiry;
+mod plugins_tls_rollback;
 mod pool;
 mod power_cut;
 mod recover;

@@ -31,6 +31,7 @@ impl RecordStore {
         check(self.mirrored_files(), verify_mirrored_file);
         check(list_files(&self.services_directory()), verify_record::<ServiceSpec>);
         check(list_files(&self.checks_directory()), verify_record::<CheckSpec>);
+        check(list_files(&self.tls_checks_directory()), verify_record::<CheckSpec>);
         check(list_files(&self.ttl_states_directory()), |path| match verify_record::<StoredTtl>(path) {
             // TTL state files are not synced to disk, so a power cut is enough to lose such a file.
             Finding::Damaged(_) => warning(

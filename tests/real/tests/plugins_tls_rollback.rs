@@ -1,0 +1,115 @@
+//! Saved checks with TLS settings across a rollback to 0.7, which reads and writes only the files directly in `checks/`.
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+
+use real::address::unique_address;
+use real::agent::{Agent, write_config_file};
+use real::http::{get, get_until, request};
+use real::plugins::built_component_path;
+use real::servers::start_fixed_http_server;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+/// A stopped client agent with a saved service. The service has a plain check, and a pinned check of an `http` URL,
+/// which passes only if the pin is lost.
+struct SavedAgent {
+    directory: TempDir,
+    address: Ipv4Addr,
+    config: String,
+}
+
+impl SavedAgent {
+    fn new() -> SavedAgent {
+        let (directory, plugin) = (tempfile::tempdir().expect("a directory"), built_component_path("http-json"));
+        let url = format!("http://{}/", start_fixed_http_server("200 OK", ""));
+        let text =
+            format!(r#"plugin "http" {{ path = {plugin:?} allow {{ urls = [{url:?}] }} limits {{ cpu = "2s" }} }}"#);
+        let config = write_config_file(directory.path(), "agent.hcl", &text);
+        let saved = SavedAgent { directory, address: unique_address(), config };
+        let plain = json!({"CheckID": "plain", "Plugin": "http", "Config": {"url": url}, "Interval": "1s"});
+        let mut pinned = plain.clone();
+        (pinned["CheckID"], pinned["TLSPins"]) = ("pinned".into(), json!(["ab".repeat(32)]));
+        (pinned["Status"], pinned["DeregisterCriticalServiceAfter"]) = ("passing".into(), "1m".into());
+        let agent = saved.start();
+        let service = json!({"Name": "ups", "Checks": [plain, pinned]}).to_string();
+        let response = request(agent.address, "PUT", "/v1/agent/service/register", service.as_bytes());
+        assert_eq!(response.status, 200, "{}", response.text());
+        agent.kill();
+        saved
+    }
+
+    fn start(&self) -> Agent {
+        let mut agent =
+            Agent::start_member(self.directory.path(), "a", self.address, &[], &["-config-file", &self.config]);
+        agent.wait_for_line("agent running!");
+        agent
+    }
+
+    /// Returns the file of a check, and the part of its record that 0.7 understands.
+    fn read_as_0_7(&self, id: &str) -> (PathBuf, Value) {
+        let files = fs::read_dir(self.directory.path().join("a/checks")).expect("a directory").flatten();
+        let mut records = files.filter_map(|file| {
+            let mut stored: Value = serde_json::from_slice(&fs::read(file.path()).ok()?).ok()?;
+            stored["record"].as_object_mut()?.retain(|field, _| field != "plugin_tls" && field != "origin");
+            Some((file.path(), stored["record"].take()))
+        });
+        records.find(|(_, record)| record["id"] == id).expect("the check is saved")
+    }
+
+    fn tls_directory(&self) -> PathBuf {
+        self.directory.path().join("a/checks/tls")
+    }
+}
+
+fn write_as_0_7(file: PathBuf, record: &Value) {
+    fs::write(file, json!({"version": 1, "record": record}).to_string()).expect("a file");
+}
+
+#[test]
+fn version_0_7_finds_a_critical_placeholder_for_a_pinned_check_and_an_upgrade_restores_the_check() {
+    let saved = SavedAgent::new();
+    let (file, record) = saved.read_as_0_7("pinned");
+    assert_eq!([&record["kind"], &record["service_id"]], ["Fixed", "ups"]);
+    assert!(record["initial_status"].is_null() && record["deregister_critical_service_after_ms"] == 0, "{record}");
+    assert_eq!(saved.read_as_0_7("plain").1["kind"]["Plugin"]["plugin"], "http");
+    write_as_0_7(file, &record);
+
+    let agent = saved.start();
+
+    get_until(agent.address, "/v1/agent/checks", |checks| {
+        checks["pinned"]["Output"].to_string().contains("without TLS") && checks["plain"]["Status"] == "passing"
+    });
+}
+
+#[test]
+fn an_upgrade_does_not_restore_a_pinned_check_that_0_7_removed_or_replaced() {
+    for is_replaced in [false, true] {
+        let saved = SavedAgent::new();
+        let (file, mut record) = saved.read_as_0_7("pinned");
+        record["kind"] = json!({"Ttl": {"ttl_ms": 60_000}});
+        if is_replaced {
+            write_as_0_7(file, &record)
+        } else {
+            fs::remove_file(file).expect("a file")
+        }
+
+        let agent = saved.start();
+
+        assert_eq!(get(agent.address, "/v1/agent/checks")["pinned"]["Type"].as_str(), is_replaced.then_some("ttl"));
+        assert_eq!(fs::read_dir(saved.tls_directory()).expect("a directory").count(), 0);
+    }
+}
+
+#[test]
+fn a_pinned_check_whose_definition_is_lost_stays_critical() {
+    let saved = SavedAgent::new();
+    fs::remove_dir_all(saved.tls_directory()).expect("a directory");
+
+    let agent = saved.start();
+
+    let check = get(agent.address, "/v1/agent/checks")["pinned"].take();
+    assert_eq!([&check["Status"], &check["ServiceID"]], ["critical", "ups"]);
+    assert!(check["Notes"].to_string().contains("register the check again"), "{check}");
+}
