@@ -4,6 +4,7 @@
 //! Redirects are returned to the guest, and a redirect's target needs a grant too.
 
 mod proxy;
+mod status_line;
 
 use crate::Grants;
 use crate::failure::Denials;
@@ -21,6 +22,9 @@ use hyper::body::{Body, Frame};
 use hyper::http::uri::Scheme;
 use hyper::{Method, Request, Response, Uri};
 use hyper_util::rt::TokioIo;
+use status_line::StatusLineRepair;
+use std::error::Error as _;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -146,9 +150,9 @@ async fn exchange(
     denials: Arc<Denials>,
 ) -> SendResult {
     let stream = open_connection(&to, waits.connect, &grants, &denials).await?;
-    let mut http = hyper::client::conn::http1::Builder::new();
-    let handshake = http.max_buf_size(HEAD_BYTES_MAX).handshake::<_, WasiBody>(TokioIo::new(stream));
-    let (mut sender, connection) = handshake.await?;
+    let (reader, writer) = tokio::io::split(stream);
+    let stream = TokioIo::new(tokio::io::join(StatusLineRepair::new(reader), writer));
+    let (mut sender, connection) = lenient_client().handshake::<_, WasiBody>(stream).await?;
     // The task stops when the guest drops the response or the run ends.
     let driver = wasmtime_wasi::runtime::spawn(connection);
     let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
@@ -159,13 +163,35 @@ async fn exchange(
         response.map_err(|_| Error::ConnectionReadTimeout)?.map_err(|error| match TlsError::cause_of(&error) {
             // With TLS 1.3, a server rejects a client certificate only after the client has finished the handshake.
             Some(cause) => to.report_tls_failure(cause, &denials),
-            None => error.into(),
+            None if error.is_user() => error.into(),
+            None => Error::HttpProtocolError,
         })?;
     let response = response.map(|body| {
-        let body = body.map_err(Error::from);
+        let body = body.map_err(|error| response_body_error(&error));
         LimitedBody::new(body, Some(waits.between_bytes), Error::HttpResponseBodySize).boxed_unsync()
     });
     Ok((response, Box::new(async move { Ok(driver.await?) })))
+}
+
+/// Returns a client for embedded servers, some of which match header names by case or send malformed header lines. A
+/// connection carries only one request, so lenient parsing cannot affect another response.
+fn lenient_client() -> hyper::client::conn::http1::Builder {
+    let mut client = hyper::client::conn::http1::Builder::new();
+    client
+        .max_buf_size(HEAD_BYTES_MAX)
+        .title_case_headers(true)
+        .allow_spaces_after_header_name_in_responses(true)
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .ignore_invalid_headers_in_responses(true);
+    client
+}
+
+/// Distinguishes a malformed chunked body from a connection that ended early.
+fn response_body_error(error: &hyper::Error) -> Error {
+    match error.source().and_then(|cause| cause.downcast_ref::<io::Error>()).map(io::Error::kind) {
+        Some(io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput) => Error::HttpProtocolError,
+        _ => Error::HttpResponseIncomplete,
+    }
 }
 
 /// Connects to the destination, and performs the TLS handshake for an `https` URL.
@@ -218,7 +244,7 @@ fn allowed_addresses(
 }
 
 /// Connects to the first of the addresses that is reachable.
-async fn connect_to_first(addresses: &[SocketAddr]) -> std::io::Result<Box<dyn Stream>> {
+async fn connect_to_first(addresses: &[SocketAddr]) -> io::Result<Box<dyn Stream>> {
     Ok(Box::new(TcpStream::connect(addresses).await?))
 }
 

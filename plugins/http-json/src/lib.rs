@@ -69,7 +69,8 @@ fn run(config: Config) -> Result<Outcome> {
     let Some(pointer) = &config.pointer else {
         return Ok(Outcome::passing(format!("{} answered {}", config.url, answer.status)));
     };
-    let document: Value = serde_json::from_slice(&answer.body)
+    // Some devices send the NUL that ends a C string.
+    let document: Value = serde_json::from_str(answer.text().trim_end_matches('\0'))
         .with_context(|| format!("the response from {} is not valid JSON", config.url))?;
     check_json_value(&config, pointer, &document)
 }

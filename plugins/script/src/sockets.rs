@@ -136,12 +136,12 @@ struct DatagramSocket {
 
 impl DatagramSocket {
     fn send(&self, bytes: &[u8]) -> Result<()> {
-        self.socket.send(bytes).with_context(|| format!("could not send to {}", self.address))
+        Ok(self.socket.send(bytes)?)
     }
 
     fn receive(&self) -> Result<Vec<u8>> {
-        let received = self.socket.receive(self.timeout).and_then(|it| it.ok_or(io::ErrorKind::TimedOut.into()));
-        let (bytes, _) = received.with_context(|| format!("could not receive from {}", self.address))?;
+        let received = self.socket.receive(self.timeout)?;
+        let (bytes, _) = received.with_context(|| format!("timed out waiting for a response from {}", self.address))?;
         Ok(bytes)
     }
 }

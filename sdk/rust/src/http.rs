@@ -28,9 +28,9 @@ pub struct Response {
 }
 
 impl Response {
-    /// Returns the body as text, with invalid UTF-8 replaced.
+    /// Returns the body as text, without a byte order mark, and with invalid UTF-8 replaced.
     pub fn text(&self) -> String {
-        String::from_utf8_lossy(&self.body).into_owned()
+        String::from_utf8_lossy(self.body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&self.body)).into_owned()
     }
 
     /// Returns the `Location` of a redirect.
@@ -237,12 +237,20 @@ fn receive(response: &IncomingResponse, body_max: usize) -> Result<Response> {
             Ok(part) if body.len() + part.len() > body_max => bail!("the response is longer than {body_max} bytes"),
             Ok(part) => body.extend(part),
             Err(StreamError::Closed) => break,
-            Err(StreamError::LastOperationFailed(error)) => {
-                bail!("the response was interrupted: {}", error.to_debug_string())
-            }
+            Err(StreamError::LastOperationFailed(error)) => return Err(explain_body_error(&error.to_debug_string())),
         }
     }
     Ok(Response { status, headers, body })
+}
+
+/// Explains a failed read of the response body, for which the agent provides a description but no error code.
+fn explain_body_error(description: &str) -> crate::Error {
+    match description.lines().next().unwrap_or_default() {
+        "incomplete HTTP response" => anyhow!("the server closed the connection before its response was complete"),
+        "HTTP protocol error" => explain(ErrorCode::HttpProtocolError),
+        "connection read timeout" => explain(ErrorCode::ConnectionReadTimeout),
+        other => anyhow!("the response was interrupted: {other}"),
+    }
 }
 
 fn explain(error: ErrorCode) -> crate::Error {

@@ -56,6 +56,7 @@ mod plugins;
 mod plugins_checks;
 mod plugins_errors;
 mod plugins_host;
+mod plugins_http;
 mod plugins_modbus;
 mod plugins_modbus_gateway;
 mod plugins_ping;

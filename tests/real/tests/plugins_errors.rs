@@ -1,7 +1,7 @@
 //! The words in which the bundled plugins report failed connections.
 
 use std::io::Read;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 
 use real::plugins::{PluginAgent, built_component_path};
 use real::servers::{free_address, mock_server};
@@ -30,5 +30,25 @@ fn failed_connections_are_described_without_error_numbers() {
             let (_, output) = agent.wait_for_check_result(&name);
             assert!(output.contains(expected) && !output.contains("os error"), "{name}: {output}");
         }
+    }
+}
+
+#[test]
+fn a_udp_error_of_a_script_names_the_operation_once() {
+    let silent = UdpSocket::bind("127.0.0.1:0").expect("a free port");
+    // A connected socket reserves its port, and the kernel refuses the datagrams of other senders.
+    let closed = UdpSocket::bind("127.0.0.1:0").expect("a free port");
+    let [silent_address, closed_address] = [&silent, &closed].map(|socket| socket.local_addr().expect("an address"));
+    closed.connect(silent_address).expect("a peer");
+    let agent = PluginAgent::start(&[("script", &built_component_path("script"), r#"network = ["127.0.0.1:*"]"#)]);
+    for (name, address, call, expected) in [
+        ("closed", closed_address, "receive()", format!("could not receive from {closed_address}: connection refused")),
+        ("silent", silent_address, "receive()", format!("timed out waiting for a response from {silent_address}")),
+        ("long", silent_address, "send('a'.repeat(70000))", format!("could not send to {silent_address}: message")),
+    ] {
+        let source = format!("const it = udp.connect('{address}', {{timeout_seconds: 1}}); it.send('a'); it.{call}");
+        agent.register(name, "script", &json!({"source": source}));
+        let (_, output) = agent.wait_for_check_result(name);
+        assert!(output.contains(&format!("line 1: {expected}")), "{output}");
     }
 }

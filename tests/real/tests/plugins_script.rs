@@ -36,7 +36,7 @@ fn start_http_echo_server() -> SocketAddr {
             .lines()
             .map_while(|line| line.ok().filter(|line| !line.is_empty()))
             .collect();
-        let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok()).unwrap_or(0);
+        let length = head.iter().find_map(|line| line.strip_prefix("Content-Length: ")?.parse().ok()).unwrap_or(0);
         let mut request = head.join("\n") + "\n";
         let _ = (&stream).take(length).read_to_string(&mut request);
         let _ = write!(&stream, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{request}", request.len());
@@ -61,11 +61,12 @@ fn a_script_sends_http_requests_to_granted_urls_only() {
     let (broken, echo) = (servers::start_fixed_http_server("503 Busy", "<html>"), start_http_echo_server());
     let get = "http.get(`http://${config.address}/status`";
     let post = "const response = http.post(`http://${config.address}/status`, {a: 1}, {headers: {'X-Key': 7}});
-        passing(['POST', 'x-key: 7', 'application/json', '{\"a\":1}'].map(part => response.text().includes(part)))";
+        passing(['POST', 'X-Key: 7', 'application/json', '{\"a\":1}'].map(part => response.text().includes(part)))";
     let measure = format!("measure('charge', {get}).json().charge, {{warning_below: 50}})");
     let cases = [
         case_with(ups, &measure, "warning", "charge is 42, below 50"),
         case_with(ups, "\nhttp.get(`http://${config.address}/other`)", "critical", "line 2: could not request"),
+        case_with(ups, &format!("passing(JSON.parse({get}).text()).charge)"), "passing", "42"),
         case_with(broken, &measure, "critical", "answered 503"),
         case_with(broken, &format!("passing({get}, {{any_status: true}}).status)"), "passing", "503"),
         case_with(broken, &format!("{get}, {{any_status: true}}).json()"), "critical", "line 1: could not parse"),

@@ -88,6 +88,11 @@ fn explain(error: Error) -> String {
         Error::DnsError { .. } => "the host name does not resolve".into(),
         Error::TlsProtocolError => "the TLS handshake failed".into(),
         Error::DestinationUnavailable => "the server is unreachable".into(),
+        Error::DestinationIpProhibited => "access to the server's address is not granted".into(),
+        Error::DestinationNotFound => "the host name has no addresses".into(),
+        Error::HttpProtocolError => "the server closed the connection, or its response is not valid HTTP".into(),
+        Error::HttpResponseIncomplete => "the server closed the connection before its response was complete".into(),
+        Error::HttpResponseBodySize(Some(bytes)) => format!("the response is longer than {bytes} bytes"),
         Error::Hyper(cause) => format!("the exchange with the server failed: {cause}"),
         Error::ConnectionTimeout | Error::ConnectionReadTimeout | Error::HttpResponseTimeout => {
             "timed out waiting for the response".into()

@@ -1,0 +1,82 @@
+//! The HTTP requests of plugins, against servers that behave like embedded devices.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpStream};
+
+use real::plugins::assert_plugin_results;
+use real::servers::mock_server;
+use serde_json::{Value, json};
+
+fn read_head(stream: &TcpStream) -> Vec<String> {
+    BufReader::new(stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect()
+}
+
+/// Starts a server that answers every request with these bytes, and closes the connection.
+fn start_device(response: &'static [u8]) -> SocketAddr {
+    mock_server(move |mut stream| {
+        read_head(&stream);
+        let _ = stream.write_all(response);
+    })
+}
+
+fn read_battery(device: SocketAddr) -> Value {
+    json!({"url": format!("http://{device}/"), "pointer": "/battery"})
+}
+
+fn url_grant(devices: impl IntoIterator<Item = SocketAddr>) -> String {
+    format!("urls = {:?}", devices.into_iter().map(|device| format!("http://{device}/")).collect::<Vec<_>>())
+}
+
+#[test]
+fn header_names_are_sent_in_title_case() {
+    let device = mock_server(|mut stream| {
+        let head = read_head(&stream).join("\n");
+        let is_known = head.contains("\nHost: ") && head.contains("\nX-Api-Key: k");
+        let _ = write!(stream, "HTTP/1.0 {}\r\n\r\n{head}", if is_known { "200 OK" } else { "401 Unauthorized" });
+    });
+    let config = json!({"url": format!("http://{device}/"), "headers": {"x-api-key": "k"}});
+    assert_plugin_results("http-json", &url_grant([device]), &[(config, "passing", "answered 200")]);
+}
+
+#[test]
+fn malformed_responses_that_curl_accepts_are_read() {
+    let responses: [&[u8]; 8] = [
+        b"HTTP/1.1 200 OK\r\nContent-Length : 15\r\n\r\n{\"battery\": 87}padding",
+        b"HTTP/1.1 200 OK\r\nServer: UPS\r\n\tversion 2\r\n\r\n{\"battery\": 87}",
+        b"HTTP/1.1 200 OK\r\nno colon\r\nBad Name: 1\r\n: empty\r\n\r\n{\"battery\": 87}",
+        b"HTTP/1.1   200   OK\r\n\r\n{\"battery\": 87}",
+        b"HTTP/1.0 200\n\n{\"battery\": 87}",
+        b"HTTP/1.1 200 OK\r\n\r\n\xef\xbb\xbf{\"battery\": 87}",
+        b"HTTP/1.1 200 OK\r\n\r\n{\"battery\": 87}\0",
+        b"HTTP/1.1 200 OK\r\n\r\n{\"battery\": 87, \"unit\": \"\xb0C\"}",
+    ];
+    let devices = responses.map(start_device);
+    let cases = devices.map(|device| (read_battery(device), "passing", "is 87"));
+    assert_plugin_results("http-json", &url_grant(devices), &cases);
+}
+
+#[test]
+fn a_truncated_or_invalid_response_is_explained() {
+    let (truncated, invalid) = ("closed the connection before its response was complete", "is not valid HTTP");
+    let responses: [(&[u8], _); 4] = [
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\n{\"battery\": 87}", truncated),
+        (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nf\r\n{\"battery\": 87}\r\n", truncated),
+        (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{\"battery\": 87}", invalid),
+        (b"SSH-2.0-dropbear\r\n", invalid),
+    ];
+    let devices = responses.map(|(response, part)| (start_device(response), part));
+    let cases = devices.map(|(device, part)| (read_battery(device), "critical", part));
+    assert_plugin_results("http-json", &url_grant(devices.map(|(device, _)| device)), &cases);
+}
+
+#[test]
+fn a_body_that_stalls_is_reported_as_a_timeout() {
+    let device = mock_server(|mut stream| {
+        read_head(&stream);
+        let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\n{");
+        // Wait until the client closes the connection.
+        read_head(&stream);
+    });
+    let config = json!({"url": format!("http://{device}/"), "timeout_seconds": 1});
+    assert_plugin_results("http-json", &url_grant([device]), &[(config, "critical", "timed out waiting")]);
+}
