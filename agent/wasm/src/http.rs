@@ -105,15 +105,16 @@ impl Http {
         let https = uri.scheme() == Some(&Scheme::HTTPS);
         let port = port_of(authority, if https { 443 } else { 80 }).ok_or(Error::HttpRequestUriInvalid)?;
         let host = authority.host();
+        if !https && self.grants.requires_tls() {
+            let shown = sanitize_line(host);
+            let clause = format!("was not allowed to connect to {shown} {TLS_REQUIRED_REASON}: use an https URL");
+            self.denials.add(|| clause.clone());
+            // Plugins explain `HttpRequestDenied` as a missing grant. Only this error code has a message.
+            return Err(Error::InternalError(Some(format!("the plugin {clause}"))));
+        }
         if authority.as_str().contains('@') || !self.grants.url_allows(scheme, host, port, uri.path()) {
             let shown = sanitize_line(&format!("{scheme}://{host}:{port}{}", uri.path()));
             self.denials.add(|| format!("was not allowed to request {shown} because allow.urls does not grant it"));
-            return Err(Error::HttpRequestDenied);
-        }
-        if !https && self.grants.requires_tls() {
-            let shown = sanitize_line(host);
-            self.denials
-                .add(|| format!("was not allowed to connect to {shown} {TLS_REQUIRED_REASON}: use an https URL"));
             return Err(Error::HttpRequestDenied);
         }
         if !self.opened.try_consume_socket(&self.denials) {

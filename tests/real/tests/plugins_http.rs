@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 
-use real::plugins::assert_plugin_results;
+use real::plugins::{PluginAgent, assert_plugin_results, built_component_path};
 use real::servers::mock_server;
 use serde_json::{Value, json};
 
@@ -79,4 +79,16 @@ fn a_body_that_stalls_is_reported_as_a_timeout() {
     });
     let config = json!({"url": format!("http://{device}/"), "timeout_seconds": 1});
     assert_plugin_results("http-json", &url_grant([device]), &[(config, "critical", "timed out waiting")]);
+}
+
+#[test]
+fn a_pinned_check_of_an_http_url_reports_only_that_it_needs_tls() {
+    let [granted, ungranted] = [(); 2].map(|()| start_device(b"HTTP/1.0 200 OK\r\n\r\n"));
+    let agent = PluginAgent::start(&[("http", &built_component_path("http-json"), &url_grant([granted]))]);
+    let pinned = |device| json!({"Config": read_battery(device), "TLSPins": ["ab".repeat(32)]});
+    agent.assert_definition_results("http", &[granted, ungranted].map(|it| (pinned(it), "critical", "without TLS")));
+    for name in ["http-0", "http-1"] {
+        let (_, output) = agent.wait_for_check_result(name);
+        assert!(output.lines().count() == 1 && !output.contains("allow.urls"), "{output}");
+    }
 }

@@ -93,6 +93,7 @@ fn explain(error: Error) -> String {
         Error::HttpProtocolError => "the server closed the connection, or its response is not valid HTTP".into(),
         Error::HttpResponseIncomplete => "the server closed the connection before its response was complete".into(),
         Error::HttpResponseBodySize(Some(bytes)) => format!("the response is longer than {bytes} bytes"),
+        Error::InternalError(Some(message)) => message,
         Error::Hyper(cause) => format!("the exchange with the server failed: {cause}"),
         Error::ConnectionTimeout | Error::ConnectionReadTimeout | Error::HttpResponseTimeout => {
             "timed out waiting for the response".into()
