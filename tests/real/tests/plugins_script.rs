@@ -77,6 +77,29 @@ fn a_script_sends_http_requests_to_granted_urls_only() {
 }
 
 #[test]
+fn a_scripts_errors_omit_the_password_and_the_query_of_a_url() {
+    let broken = servers::start_fixed_http_server("503 Busy", "");
+    let agent = start_agent(&format!("urls = [\"http://{broken}/status\"]"));
+    // The script builds the secret, because the agent itself redacts the URLs that appear in a config.
+    let cases = [
+        ("http.get(`http://${host}/status?key=${secret}`)", "/status answered 503"),
+        ("http.get(`http://${host}/other?key=${secret}`)", "/other: access to the URL is not granted"),
+        ("http.get(`http://${host}/status?name=a b&key=${secret}`)", "/status: "),
+        ("http.get(`http://admin:${secret}@${host}/status`)", "/status: "),
+        ("http.get(`http://admin:${secret}/@${host}/status`)", "could not request http://..."),
+        ("http.get(`admin:${secret}@${host}/status?key=${secret}`)", "must start with http://"),
+        ("tcp.connect(`redis://admin:${secret}@${host}/0`)", "is not an address"),
+    ];
+    for (number, (call, expected)) in cases.into_iter().enumerate() {
+        let name = format!("case-{number}");
+        let source = format!("const host = '{broken}', secret = 'hunter' + 2; {call}");
+        agent.register(&name, "script", &json!({"source": source}));
+        let (_, output) = agent.wait_for_check_result(&name);
+        assert!(output.contains(expected) && !output.contains("hunter2"), "{call}: {output}");
+    }
+}
+
+#[test]
 fn a_script_exchanges_text_and_bytes_over_tcp_and_udp() {
     let (redis, echo) = (servers::start_redis("secret"), start_udp_echo_server());
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
