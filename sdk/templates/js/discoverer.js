@@ -1,14 +1,14 @@
 // @ts-check
-// A discoverer: sends a UDP probe to each address, and returns the devices that reply.
+// A discoverer: requests a JSON list of devices from a gateway, and returns a service for each device.
 
 // @ts-expect-error The agent provides this module.
-import { connect } from 'lictor:plugin/udp@1.2.0'
+import { send } from 'lictor:plugin/http@1.2.0'
 
 const schema = {
   type: 'object',
-  required: ['addresses'],
+  required: ['url'],
   additionalProperties: false,
-  properties: { addresses: { type: 'array', items: { type: 'string', description: 'host:port' } } },
+  properties: { url: { type: 'string' } },
 }
 
 export const about = {
@@ -16,9 +16,9 @@ export const about = {
     return {
       name: '{{name}}',
       version: '0.1.0',
-      summary: 'Finds the devices that reply to a UDP probe.',
+      summary: 'Reads the list of devices from a gateway.',
       configSchema: JSON.stringify(schema),
-      wants: { network: ['the addresses to probe'], urls: [], directories: [], environment: [] },
+      wants: { network: [], urls: ['the URL of the list'], directories: [], environment: [] },
     }
   },
 }
@@ -27,26 +27,24 @@ export const discoverer = {
   /** @param {string} config */
   discover(config) {
     try {
-      return JSON.parse(config).addresses.flatMap(probe)
+      return requestDevices(JSON.parse(config).url).map(toService)
     } catch (error) {
       // Throw a string if the search itself fails. The agent then keeps the services of earlier runs.
       const { payload, stack = '' } = Object(error)
-      throw payload ? `could not send a probe: ${payload.val}` : `${error}\n${stack}`
+      throw String(payload ?? `${error}\n${stack}`)
     }
   },
 }
 
-/** @param {string} address */
-function probe(address) {
-  const socket = connect(address)
-  socket.send(new TextEncoder().encode('hello'))
-  try {
-    const [, host, port] = socket.receive(1000).sender.match(/^\[?(.*?)\]?:(\d+)$/)
-    // The ID must be the same in every run.
-    return [{ id: address, name: '{{name}}', address: host, port: Number(port), tags: [], meta: [] }]
-  } catch {
-    return [] // A device that is off does not reply, and a closed port causes an error.
-  } finally {
-    socket[Object(Symbol).dispose ?? Symbol.for('dispose')]()
-  }
+/** @param {string} url */
+function requestDevices(url) {
+  const { status, body } = send('GET', url, [], new Uint8Array(), 5000)
+  if (status !== 200) throw `the gateway answered with status ${status}`
+  return JSON.parse(new TextDecoder().decode(body))
+}
+
+/** @param {{ id: string, address: string, port: number }} device */
+function toService({ id, address, port }) {
+  // The ID must be the same in every run.
+  return { id, name: '{{name}}', address, port, tags: [], meta: [] }
 }

@@ -1,4 +1,4 @@
-"""A discoverer: sends a UDP probe to each address, and returns the devices that reply."""
+"""A discoverer: requests a JSON list of devices from a gateway, and returns a service for each device."""
 
 # componentize-py generates wit_world during the build, so a type checker cannot see it.
 # mypy: disable-error-code="import-not-found,misc"
@@ -10,13 +10,13 @@ from componentize_py_types import Err
 from wit_world import exports
 from wit_world.exports.about import Description, Wants
 from wit_world.exports.discoverer import Service
-from wit_world.imports import udp
+from wit_world.imports import http
 
 SCHEMA = {
     "type": "object",
-    "required": ["addresses"],
+    "required": ["url"],
     "additionalProperties": False,
-    "properties": {"addresses": {"type": "array", "items": {"type": "string", "description": "host:port"}}},
+    "properties": {"url": {"type": "string"}},
 }
 
 
@@ -25,29 +25,29 @@ class About(exports.About):
         return Description(
             name="{{name}}",
             version="0.1.0",
-            summary="Finds the devices that reply to a UDP probe.",
+            summary="Reads the list of devices from a gateway.",
             config_schema=json.dumps(SCHEMA),
-            wants=Wants(network=["the addresses to probe"], urls=[], directories=[], environment=[]),
+            wants=Wants(network=[], urls=["the URL of the list"], directories=[], environment=[]),
         )
 
 
 class Discoverer(exports.Discoverer):
     def discover(self, config: str) -> list[Service]:
+        # Raise Err if the search itself fails. The agent then keeps the services of earlier runs.
         try:
-            return [service for address in json.loads(config)["addresses"] if (service := probe(address))]
-        except Err as error:
-            # Raise an error if the search itself fails. The agent then keeps the services of earlier runs.
-            raise Err(f"could not send a probe: {error.value}") from error
+            return request_services(json.loads(config)["url"])
+        except Err:
+            raise
         except Exception as error:
             raise Err(traceback.format_exc()) from error
 
 
-def probe(address: str) -> Service | None:
-    with udp.connect(address) as socket:
-        socket.send(b"hello")
-        try:
-            host, _, port = socket.receive(1000).sender.rpartition(":")
-        except Err:  # A device that is off does not reply, and a closed port causes an error.
-            return None
+def request_services(url: str) -> list[Service]:
+    response = http.send("GET", url, headers=[], body=b"", timeout_ms=5000)
+    if response.status != 200:
+        raise Err(f"the gateway answered with status {response.status}")
     # The ID must be the same in every run.
-    return Service(id=address, name="{{name}}", address=host.strip("[]"), port=int(port), tags=[], meta=[])
+    return [
+        Service(id=device["id"], name="{{name}}", address=device["address"], port=device["port"], tags=[], meta=[])
+        for device in json.loads(response.body)
+    ]

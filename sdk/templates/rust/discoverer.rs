@@ -1,41 +1,47 @@
-//! A discoverer: sends a UDP probe to each address, and returns the devices that reply.
-
-use std::time::Duration;
+//! A discoverer: requests a JSON list of devices from a gateway, and returns a service for each device.
 
 use lictor_plugin::discover::Service;
-use lictor_plugin::{Result, udp};
+use lictor_plugin::{Context, Result, ensure, http};
 
 /// The plugin's config. Keep it consistent with config.schema.json, which the agent uses for validation.
 #[derive(serde::Deserialize)]
 struct Config {
-    addresses: Vec<String>,
+    url: String,
+}
+
+/// An entry of the gateway's list.
+#[derive(serde::Deserialize)]
+struct Device {
+    id: String,
+    address: String,
+    port: u16,
 }
 
 lictor_plugin::discoverer! {
-    summary: "Finds the devices that reply to a UDP probe.",
+    summary: "Reads the list of devices from a gateway.",
     schema: include_str!("../config.schema.json"),
-    wants: { network: ["the addresses to probe"] },
+    wants: { urls: ["the URL of the list"] },
     discover: discover,
 }
 
 fn discover(config: Config) -> Result<Vec<Service>> {
-    let mut services = Vec::new();
-    for address in config.addresses {
-        // Return an error if the search itself fails. The agent then keeps the services of earlier runs.
-        let socket = udp::Socket::connect(&address)?;
-        socket.send(b"hello")?;
-        // A device that is off does not reply, and a closed port causes an error.
-        if let Ok(Some((_reply, sender))) = socket.receive(Duration::from_secs(1)) {
-            services.push(Service {
-                // The ID must be the same in every run.
-                id: address,
-                name: "{{name}}".into(),
-                address: sender.ip().to_string(),
-                port: sender.port(),
-                tags: Vec::new(),
-                meta: Vec::new(),
-            });
-        }
-    }
-    Ok(services)
+    // Return an error if the search itself fails. The agent then keeps the services of earlier runs.
+    let response = http::get(&config.url)?;
+    ensure!(
+        response.status == 200,
+        "the gateway answered with status {}",
+        response.status
+    );
+    let devices: Vec<Device> =
+        serde_json::from_str(&response.text()).context("could not parse the list of devices")?;
+    let services = devices.into_iter().map(|device| Service {
+        // The ID must be the same in every run.
+        id: device.id,
+        name: "{{name}}".into(),
+        address: device.address,
+        port: device.port,
+        tags: Vec::new(),
+        meta: Vec::new(),
+    });
+    Ok(services.collect())
 }

@@ -1,4 +1,6 @@
 //! A renderer: writes the addresses of a service's healthy instances, one per line.
+//!
+//! A renderer reads the catalog and KV keys. It has no network access, so it cannot send HTTP requests.
 
 use lictor_plugin::{File, Rendering, Result, catalog, host_and_port};
 

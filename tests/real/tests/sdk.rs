@@ -5,12 +5,11 @@ use std::ffi::OsStr;
 use std::fs;
 use std::hash::Hasher;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::mpsc;
-use std::thread;
 
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::get_until;
@@ -174,22 +173,19 @@ fn the_discoverer_example_in_javascript_finds_a_device() {
 
 fn assert_discoverer_finds_device(example: Example) {
     example.assert_tests_pass();
-    let device = UdpSocket::bind("127.0.0.1:0").expect("a UDP socket");
-    let address = device.local_addr().expect("a UDP socket");
-    let echo = device.try_clone().expect("a UDP socket");
-    thread::spawn(move || echo.send_to(b"here", echo.recv_from(&mut [0; 64]).expect("a UDP socket").1));
+    let address = start_fixed_http_server("200 OK", r#"[{"id": "printer", "address": "127.0.0.7", "port": 9100}]"#);
     let output = example.run(|command| with_peer_address(address, command));
     let service: Value = serde_json::from_str(output.lines().next().expect("a line of output")).expect(&output);
-    assert_eq!([&service["Name"], &service["Address"]], ["example", "127.0.0.1"]);
-    assert_eq!(service["Port"], address.port());
+    assert_eq!([&service["Name"], &service["Address"]], ["example", "127.0.0.7"]);
+    assert_eq!(service["Port"], 9100);
 
-    // The device replies only once, so a second run finds no services.
-    let output = example.run(|command| with_peer_address(address, command));
+    let empty = start_fixed_http_server("200 OK", "[]");
+    let output = example.run(|command| with_peer_address(empty, command));
     assert!(output.contains("The plugin found no services."), "{output}");
     let output = example.run(|command| {
         format!("! {}", with_peer_address(address, command.split(" -allow-").next().expect("a command")))
     });
-    assert!(output.contains("allow.network") && !output.contains("trap"), "{output}");
+    assert!(output.contains("allow.urls") && !output.contains("trap"), "{output}");
 }
 
 /// Replaces the peer's address in the command of a project's README.

@@ -60,8 +60,8 @@ const KINDS: [Kind; 4] = [
     Kind {
         name: "discoverer",
         world: "service-discoverer",
-        flags: r#"-config '{"addresses": ["127.0.0.1:9999"]}' -allow-network 127.0.0.1:9999"#,
-        peer: "a UDP echo server on port 9999",
+        flags: r#"-config '{"url": "http://127.0.0.1:9999/"}' -allow-url http://127.0.0.1:9999/"#,
+        peer: "an HTTP server on port 9999 that returns a list like the one in `tests.hcl`",
     },
 ];
 
