@@ -1,6 +1,6 @@
 //! The rendered output of a template, and the staging of that output next to the files that it replaces.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
@@ -48,7 +48,7 @@ impl RenderedOutput {
     /// Converts a template's output: one file, or one per `for_each` element.
     pub fn of_template(rendering: Rendering, destination: &str) -> RenderedOutput {
         let own = rendering.each.unwrap_or_else(|| vec![(destination.to_owned(), rendering.printed)]);
-        RenderedOutput { own, files: rendering.files }
+        RenderedOutput { own, files: combine_writes(rendering.files) }
     }
 
     /// Converts a plugin's output. A file without a path is written to `destination`, and the other files are written
@@ -110,6 +110,24 @@ impl RenderedOutput {
     }
 }
 
+/// Combines the writes to each path, so that a file is replaced once, and only if its final content differs.
+fn combine_writes(writes: Vec<FileToWrite>) -> Vec<FileToWrite> {
+    let (mut files, mut positions) = (Vec::<FileToWrite>::new(), BTreeMap::new());
+    for write in writes {
+        let position = *positions.entry(write.path.clone()).or_insert(files.len());
+        match files.get_mut(position) {
+            None => files.push(write),
+            Some(earlier) if write.appends => {
+                let mut text = std::mem::take(&mut earlier.text);
+                text.extend_from_slice(&write.text);
+                *earlier = FileToWrite { text, appends: earlier.appends, ..write };
+            }
+            Some(earlier) => *earlier = write,
+        }
+    }
+    files
+}
+
 /// Formats a template's source and destination for messages.
 pub fn describe_template(template: &TemplateSettings) -> String {
     format!("{:?} => {:?}", template.name(), template.destination)
@@ -127,16 +145,21 @@ fn write_target_for(template: &TemplateSettings, path: &str) -> Target {
     }
 }
 
-/// Writes all of a template's files, one at a time. Returns whether any changed.
+/// Writes all of a template's files. Returns whether any changed. No file is replaced until all are staged, so that a
+/// full disk does not leave a new key beside an old certificate.
 ///
 /// # Errors
 /// A file can't be written. The message includes the path.
 pub fn write(template: &TemplateSettings, product: &RenderedOutput) -> Result<bool, String> {
-    let mut changed = write_extra_files(template, product)?;
-    for (path, text) in product.destination_files() {
-        changed |= super::files::write(&write_target_for(template, path), text)?;
-    }
-    Ok(changed)
+    let mut staged = stage_extra_files(template, product)?;
+    staged.extend(stage_destination_files(template, product)?);
+    install_all(staged)
+}
+
+/// Moves staged files into place. Returns whether there were any.
+fn install_all(staged: Vec<StagedFile>) -> Result<bool, String> {
+    let changed = !staged.is_empty();
+    staged.into_iter().try_for_each(StagedFile::install).map(|()| changed)
 }
 
 /// Rejects the output of a confined template if a file would leave the sandbox, be hidden or keep a setuid bit. Hidden
@@ -164,15 +187,20 @@ pub fn check_confinement(template: &TemplateSettings, product: &RenderedOutput) 
     Ok(())
 }
 
-/// Writes a template's additional files. This is the first step in writing any template that is not in a group.
+/// Writes a template's additional files, which its check may read. Returns whether any changed.
 pub fn write_extra_files(template: &TemplateSettings, product: &RenderedOutput) -> Result<bool, String> {
+    install_all(stage_extra_files(template, product)?)
+}
+
+/// Stages a template's additional files. This is the first step in writing any template that is not in a group.
+fn stage_extra_files(template: &TemplateSettings, product: &RenderedOutput) -> Result<Vec<StagedFile>, String> {
     check_confinement(template, product)?;
-    let mut changed = false;
+    let mut staged = Vec::new();
     for file in &product.files {
         let (target, text) = prepare_extra_file(file, &template.options.sandbox)?;
-        changed |= super::files::write(&target, &text)?;
+        staged.extend(stage(&target, &text)?);
     }
-    Ok(changed)
+    Ok(staged)
 }
 
 /// Stages a template's destination files, skipping those that are unchanged.
