@@ -19,6 +19,7 @@
 //! - Evaluation steps, nesting depth, memory and output size are bounded.
 
 pub mod answer;
+mod certificate_files;
 pub mod dependency;
 mod functions;
 pub mod language;
@@ -26,6 +27,7 @@ pub mod notation;
 mod renderer;
 pub mod vault;
 
+pub use certificate_files::CertificateFiles;
 pub use dependency::Dependency;
 pub use functions::{
     CertificateRequest, DependencyValues, Dialect, FileToWrite, ForEach, Host, Issuer, KeyType, Keys, NullHost,

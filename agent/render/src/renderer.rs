@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use agent_compat::time::Instant;
 
+use super::certificate_files::CertificateFiles;
 use super::dependency::Dependency;
 use super::functions::{DependencyValues, ForEach, Host, Options, Rendering, render};
 use super::language::{Template, TemplateError, Value};
@@ -46,6 +47,8 @@ pub struct Step {
     pub waiting: Vec<(usize, Vec<Dependency>)>,
     /// New dependencies, which the caller must fetch and watch for changes.
     pub watch: Vec<Arc<Dependency>>,
+    /// The files that may already contain the certificates in `watch`.
+    pub certificate_files: BTreeMap<Dependency, CertificateFiles>,
     /// Dependencies that no template reads anymore.
     pub forget: Vec<Arc<Dependency>>,
 }
@@ -168,6 +171,7 @@ impl Renderer {
             match rendered {
                 Err((error, _)) => step.failed.push((place, error)),
                 Ok(rendering) if !rendering.missing.is_empty() => {
+                    step.certificate_files.extend(rendering.certificate_files);
                     step.waiting.push((place, rendering.missing.into_iter().collect()));
                 }
                 Ok(rendering) => match entry.source.wait {

@@ -29,7 +29,7 @@ pub enum Operation {
     List,
     /// `pkiCert`.
     Certificate {
-        /// The template's destination, which may contain a certificate that is still valid.
+        /// The template's destination. Templates with different destinations get different certificates.
         destination: String,
     },
 }

@@ -24,7 +24,7 @@ use super::quarantine::Quarantines;
 use super::settings::Settings;
 use super::staging::RenderedOutput;
 use super::supervised::SupervisedProcess;
-use super::vault::Vault;
+use super::vault::{CertificateReuse, Vault};
 use super::watcher::{AbortOnDropTask, DataSource, QueryOptions, Update, watch_dependency};
 
 /// The capacity of the update queues.
@@ -276,7 +276,7 @@ impl Runner {
             let step = renderer.step_guarded(now, &host, |position| quarantines.begin_guarded_render(position));
             (renderer, quarantines, step)
         });
-        let step;
+        let mut step;
         (followed.renderer, followed.quarantines, step) = stepped.await.map_err(|error| error.to_string())?;
         if self.settings.exec.is_some() && !self.is_dry && !output.is_complete() {
             notices.track_missing_data(&step.waiting, step.rendered.iter().map(|(place, _)| *place));
@@ -287,7 +287,12 @@ impl Runner {
         for new in step.watch {
             let (data, options) = (Arc::clone(&self.data), Arc::clone(&followed.options));
             let task = match followed.vault.as_ref().filter(|_| matches!(*new, Dependency::Vault(_))) {
-                Some((vault, _)) => tokio::spawn(Arc::clone(vault).watch_secret(Arc::clone(&new), followed.tx.clone())),
+                Some((vault, _)) => {
+                    // In once mode, no later render would replace a certificate that is due.
+                    let (files, accepts_due) = (step.certificate_files.remove(&*new), !self.settings.once);
+                    let reuse = files.map(|files| CertificateReuse { files, accepts_due });
+                    tokio::spawn(Arc::clone(vault).watch_secret(Arc::clone(&new), reuse, followed.tx.clone()))
+                }
                 None => tokio::spawn(watch_dependency(data, Arc::clone(&new), options, followed.tx.clone())),
             };
             followed.tasks.insert(new, AbortOnDropTask(task.abort_handle()));

@@ -96,7 +96,7 @@ pub(super) fn dns_names_and_uris(certificate: &CertificateDer<'_>) -> Vec<String
     read.valid_dns_names().chain(read.valid_uri_names()).map(str::to_owned).collect()
 }
 
-fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
+pub(super) fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
     let (rest, parsed) = x509_parser::parse_x509_certificate(der).ok()?;
     rest.is_empty().then_some(parsed)
 }

@@ -8,6 +8,7 @@ mod real_vault;
 mod restart;
 mod vault;
 mod vault_access;
+mod vault_certificates;
 mod vault_refresh;
 
 use std::fs;

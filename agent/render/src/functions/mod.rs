@@ -22,6 +22,7 @@ use std::sync::Arc;
 
 use agent_compat::go;
 
+use super::certificate_files::{CertificateFiles, missing_certificate};
 use super::dependency::Dependency;
 use super::language::{FunctionError, Functions, MissingKeyPolicy, Template, TemplateError, Value, memory};
 use arguments::Arguments;
@@ -173,6 +174,8 @@ pub struct Rendering {
     pub missing: BTreeSet<Dependency>,
     /// Files to be written.
     pub files: Vec<FileToWrite>,
+    /// The certificate that is the only missing dependency, and the files that may contain it from an earlier run.
+    pub certificate_files: Option<(Dependency, CertificateFiles)>,
 }
 
 /// The settings and restrictions of template functions.
@@ -188,7 +191,7 @@ pub struct Options {
     pub has_vault: bool,
     /// Whether to omit values from error messages, even before the template has read from Vault.
     pub hides_values: bool,
-    /// The template's destination, in which `pkiCert` looks for a certificate.
+    /// The template's destination, which identifies its `pkiCert` certificates.
     pub destination: String,
 }
 
@@ -212,8 +215,18 @@ pub fn render(
         Some(for_each) => for_each.run(template, missing_key, &mut scope).map(|files| each = Some(files)),
     });
     let mut rendering = scope.rendering;
+    (rendering.printed, rendering.each) = (printed, each);
+    match missing_certificate(&rendering).cloned() {
+        // The paths of the certificate's files may depend on the other missing data, so fetch that data first.
+        Some(certificate) if rendering.missing.len() > 1 => _ = rendering.used.remove(&certificate),
+        Some(certificate) => {
+            let files = CertificateFiles::locate(&rendering, options, ran.is_err());
+            rendering.certificate_files = Some((certificate, files));
+        }
+        None => {}
+    }
     match ran {
-        Ok(()) => (rendering.printed, rendering.each) = (printed, each),
+        Ok(()) => {}
         Err(error) if rendering.missing.is_empty() => return Err((error, rendering.used)),
         Err(_) => rendering.files.clear(),
     }

@@ -6,9 +6,10 @@ use agent_compat::go;
 
 use super::arguments::Arguments;
 use super::{ANY_ARGUMENT_COUNT, Function, Scope, variadic};
+use crate::certificate_files::placeholder;
 use crate::dependency::Dependency;
 use crate::language::{FunctionError, Value};
-use crate::vault::{Operation, VaultQuery};
+use crate::vault::{Operation, VaultQuery, certificate_value};
 
 pub const FUNCTIONS: &[Function] =
     &[
@@ -47,11 +48,14 @@ fn query_vault(
         let (name, value) = pair.split_once('=').ok_or_else(invalid)?;
         parameters.insert(name.trim().to_owned(), value.trim().to_owned());
     }
+    let is_certificate = matches!(operation, Operation::Certificate { .. });
     let path = path.trim().trim_matches('/').to_owned();
     let dependency = Dependency::Vault(Box::new(VaultQuery { operation, path, parameters }));
     // While data is missing, the arguments may be placeholders. A Vault write with placeholders could not be undone.
-    if is_write && !scope.rendering.missing.is_empty() && !scope.facts.contains_key(&dependency) {
-        return Ok(None);
+    let missing = &scope.rendering.missing;
+    if is_write && !missing.is_empty() && !missing.contains(&dependency) && !scope.facts.contains_key(&dependency) {
+        // An empty certificate lets the render continue to the files of the missing certificate.
+        return Ok(is_certificate.then(|| certificate_value("", "", &[])));
     }
-    Ok(scope.read(dependency))
+    Ok(scope.read(dependency).or_else(|| is_certificate.then(placeholder)))
 }

@@ -1,26 +1,22 @@
 //! Obtains certificates for the `pkiCert` template function.
 //!
-//! Vault issues a new certificate for every request. After a restart, the certificate in the template's destination is
+//! Vault issues a new certificate for every request. After a restart, the certificate in the template's files is
 //! therefore reused until it is due for replacement by Vault's clock.
 
-use std::fs::File;
-use std::io::Read;
 use std::time::Duration;
 
 use agent_api::Call;
-use agent_compat::go::base64;
 use agent_core::state::tables::UnixMs;
-use agent_render::{Value, vault};
-use agent_tls::{can_act_as_ca, validity_of};
+use agent_render::vault::VaultQuery;
+use agent_render::{CertificateFiles, Value, vault};
+use agent_tls::validity_of;
 use serde_json::Value as Json;
 use tokio::time::timeout;
 
 use super::client::{Vault, VaultError};
 use super::lease::{Lease, new_certificate_lifetime, refresh_delay};
 use super::settings::VaultSettings;
-
-/// The maximum number of bytes of a destination file that are searched for a certificate.
-const FILE_BYTES_MAX: u64 = 1 << 20;
+use super::stored::read_certificate;
 
 /// How long a certificate from a file waits for Vault's time, before the local clock decides whether it is reused.
 const TIME_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -28,7 +24,15 @@ const TIME_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest time between requests for Vault's time while Vault is unreachable.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A certificate from an earlier run that is not yet due for replacement.
+/// Where an earlier run may have left a certificate.
+pub struct CertificateReuse {
+    /// The template's files.
+    pub files: CertificateFiles,
+    /// Whether a valid certificate that is due for replacement is used until Vault has issued the next one.
+    pub accepts_due: bool,
+}
+
+/// A certificate from an earlier run.
 pub struct ReusedCertificate {
     pub value: Value,
     pub lease: Lease,
@@ -37,15 +41,25 @@ pub struct ReusedCertificate {
 }
 
 impl Vault {
-    /// Returns the certificate in a template's destination, unless it is due for replacement.
-    pub(super) async fn reuse_certificate(&self, destination: &str) -> Option<ReusedCertificate> {
-        let (value, (from_ms, until_ms)) = read_certificate(destination).await?;
+    /// Returns the certificate in a template's files, unless it must be replaced first.
+    pub(super) async fn reuse_certificate(
+        &self,
+        query: &VaultQuery,
+        reuse: &mut CertificateReuse,
+    ) -> Option<ReusedCertificate> {
+        let accepts_due = std::mem::take(&mut reuse.accepts_due);
+        let (files, parameters) = (reuse.files.clone(), query.parameters.clone());
+        let read = tokio::task::spawn_blocking(move || read_certificate(&files, &parameters));
+        let (value, (from_ms, until_ms)) = read.await.ok()??;
         // Any response has Vault's time. This request needs no token, and is exempt from rate limits.
         let request = self.exchange(&self.settings.endpoint, Call::get("/v1/sys/health"), "");
         let is_confirmed = matches!(timeout(TIME_REQUEST_TIMEOUT, request).await, Ok(Ok(_)));
-        let age = Duration::from_millis(self.clock.now_ms().checked_sub(from_ms)?);
+        // A device without a real-time clock or an uplink starts with a time before the certificate was issued.
+        let age_ms = self.clock.now_ms().checked_sub(from_ms).or((!is_confirmed).then_some(0))?;
+        let age = Duration::from_millis(age_ms);
         let lifetime = Duration::from_millis(until_ms.saturating_sub(from_ms));
-        let wait = refresh_delay(lifetime, &self.settings).checked_sub(age)?;
+        let wait = refresh_delay(lifetime, &self.settings).checked_sub(age);
+        let wait = wait.or((accepts_due && age < lifetime).then_some(Duration::ZERO))?;
         let wait =
             if is_confirmed { wait } else { wait.min(RECHECK_INTERVAL).min(self.settings.default_lease_duration) };
         Some(ReusedCertificate { value, lease: Lease::Fixed(wait), is_confirmed })
@@ -80,31 +94,4 @@ fn first_certificate(bundle: &str) -> Option<String> {
     const END: &str = "-----END CERTIFICATE-----";
     let block = &bundle[bundle.find("-----BEGIN CERTIFICATE-----")?..];
     Some(format!("{}{END}\n", block.split_once(END)?.0))
-}
-
-/// Reads a previously rendered certificate and its validity period from a file. The file must contain exactly one leaf
-/// certificate and one key. Otherwise, a template could render an empty key, or the certificate of another `pkiCert`
-/// call.
-async fn read_certificate(path: &str) -> Option<(Value, (UnixMs, UnixMs))> {
-    let path = path.to_owned();
-    let read = move || {
-        let mut text = String::new();
-        File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut text)).map(|_| text)
-    };
-    let text = tokio::task::spawn_blocking(read).await.ok()?.ok()?;
-    let (mut leaves, mut keys, mut chain) = (Vec::new(), Vec::new(), Vec::new());
-    for block in text.split("-----BEGIN ").skip(1) {
-        let (label, rest) = block.split_once("-----")?;
-        let lines: Vec<&str> = rest.split_once("-----END ")?.0.split_whitespace().collect();
-        let der = base64::decode(lines.concat().as_bytes()).ok()?;
-        let pem = format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", lines.join("\n"));
-        match label {
-            "CERTIFICATE" if can_act_as_ca(&der) => chain.push(pem),
-            "CERTIFICATE" => leaves.push(pem),
-            _ if label.ends_with("PRIVATE KEY") => keys.push(pem),
-            _ => {}
-        }
-    }
-    let ([leaf], [key]) = (&leaves[..], &keys[..]) else { return None };
-    Some((vault::certificate_value(leaf, key, &chain), validity_of(leaf)?))
 }

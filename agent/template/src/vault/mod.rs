@@ -13,6 +13,7 @@ mod lease;
 mod login;
 mod mounts;
 mod settings;
+mod stored;
 mod token;
 
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use super::watcher::Update;
+pub use certificate::CertificateReuse;
 pub use client::Vault;
 use client::VaultError;
 use lease::{BACKOFF, INTERVAL_MIN, Lease, retry_delay};
@@ -30,13 +32,18 @@ pub use settings::VaultSettings;
 
 impl Vault {
     /// Reports the value of a Vault dependency and each change, until the retries are exhausted.
-    pub(crate) async fn watch_secret(self: Arc<Self>, dependency: Arc<Dependency>, updates: mpsc::Sender<Update>) {
+    pub(crate) async fn watch_secret(
+        self: Arc<Self>,
+        dependency: Arc<Dependency>,
+        mut reuse: Option<CertificateReuse>,
+        updates: mpsc::Sender<Update>,
+    ) {
         let Dependency::Vault(query) = &*dependency else { return };
         let (mut new_tokens, mut failures) = (self.new_tokens.subscribe(), 0);
-        let (mut may_reuse_file, mut overdue_reads) = (true, 0);
+        let mut overdue_reads = 0;
         loop {
             new_tokens.mark_unchanged();
-            let (update, lease) = match self.fetch(query, &mut may_reuse_file).await {
+            let (update, lease) = match self.fetch(query, &mut reuse).await {
                 Ok((value, lease)) => {
                     failures = 0;
                     overdue_reads = if matches!(lease, Lease::Overdue) { overdue_reads + 1 } else { 0 };
@@ -77,8 +84,12 @@ impl Vault {
         }
     }
 
-    /// Fetches a query's value. Clears `may_reuse_file` once the certificate in the destination needs no further look.
-    async fn fetch(&self, query: &VaultQuery, may_reuse_file: &mut bool) -> Result<(Value, Lease), VaultError> {
+    /// Fetches a query's value. Clears `reuse` once the certificate in the template's files needs no further look.
+    async fn fetch(
+        &self,
+        query: &VaultQuery,
+        reuse: &mut Option<CertificateReuse>,
+    ) -> Result<(Value, Lease), VaultError> {
         let missing = || VaultError::Other(format!("no secret exists at {}", query.path));
         match &query.operation {
             Operation::Read | Operation::Write => {
@@ -91,14 +102,16 @@ impl Vault {
                 let response = self.query(query).await?.unwrap_or_default();
                 Ok((vault::secret_names_value(&response), Lease::Fixed(self.settings.default_lease_duration)))
             }
-            Operation::Certificate { destination } => {
-                if *may_reuse_file && let Some(reused) = self.reuse_certificate(destination).await {
-                    *may_reuse_file = !reused.is_confirmed;
+            Operation::Certificate { .. } => {
+                if let Some(stored) = reuse.as_mut()
+                    && let Some(reused) = self.reuse_certificate(query, stored).await
+                {
+                    reuse.take_if(|_| reused.is_confirmed);
                     return Ok((reused.value, reused.lease));
                 }
                 let response = self.query(query).await?.ok_or_else(missing)?;
                 let issued = certificate::parse_issued_certificate(&response, self.clock.now_ms(), &self.settings)?;
-                *may_reuse_file = false;
+                *reuse = None;
                 Ok(issued)
             }
         }

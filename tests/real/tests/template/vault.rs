@@ -154,12 +154,12 @@ fn pki_cert_reuses_the_certificate_in_the_destination_file() {
     });
     let directory = tempfile::tempdir().unwrap();
     let render = |fields: &str| {
-        let text = format!(r#"{{{{ with pkiCert "pki/issue/web" "common_name=web" }}}}{fields}{{{{ end }}}}"#);
+        let text = format!(r#"{{{{ with pkiCert "pki/issue/web" "common_name=localhost" }}}}{fields}{{{{ end }}}}"#);
         let done = vault.lictor_template_command(directory.path(), &text, &["-once"]).output().unwrap();
         assert_eq!(exit_code_and_stderr(&done), (Some(0), String::new()));
         fs::read_to_string(directory.path().join("out")).unwrap()
     };
-    let issued = || vault.request_count(r#"PUT pki/issue/web t0ken {"common_name":"web"}"#);
+    let issued = || vault.request_count(r#"PUT pki/issue/web t0ken {"common_name":"localhost"}"#);
     assert_eq!(render("{{ .Cert }}").matches("-----BEGIN").count(), 1);
     let first = render("{{ .CA }}{{ .Cert }}{{ .Key }}");
     assert_eq!((first.matches("-----BEGIN").count(), issued()), (3, 2), "a certificate without its key is not reused");

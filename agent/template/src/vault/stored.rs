@@ -1,0 +1,70 @@
+//! Reads the certificate that an earlier run of a template has written. All functions block.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+
+use agent_core::state::tables::UnixMs;
+use agent_render::{CertificateFiles, Value, vault};
+use agent_tls::{LeafCertificate, validity_of};
+
+use crate::files::resolve_in_sandbox;
+
+/// The maximum number of bytes of a file that are searched for PEM blocks.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// Returns the certificate in a template's files, and its validity period. Returns `None` unless the files have the
+/// matching key and every other part that the template writes, and the certificate has the names in `parameters`.
+pub fn read_certificate(
+    files: &CertificateFiles,
+    parameters: &BTreeMap<String, String>,
+) -> Option<(Value, (UnixMs, UnixMs))> {
+    let certificates_in = |path: &String| read_pem_blocks(files, path, "CERTIFICATE");
+    // In a file with several keys, any of them may belong to another `pkiCert` call.
+    let only_key_in = |path: &String| <[String; 1]>::try_from(read_pem_blocks(files, path, "PRIVATE KEY")).ok();
+    let keys: Vec<String> = files.key.iter().filter_map(only_key_in).flatten().collect();
+    // Copies in other files do not count, so that deleting the destination requests a new certificate.
+    let mut candidates = certificates_in(files.certificate.first()?);
+    let (pem, leaf, key) = candidates.iter().find_map(|pem| {
+        let leaf = LeafCertificate::from_pem(pem)?;
+        let key = keys.iter().find(|key| leaf.matches_key(key))?;
+        Some((pem.clone(), leaf, key))
+    })?;
+    let chain_copies: Vec<String> = files.chain.iter().flat_map(certificates_in).collect();
+    let lacks_chain = !files.chain.is_empty() && leaf.chain_among(&chain_copies).is_empty();
+    candidates.splice(..0, chain_copies.into_iter().chain(files.issuer.iter().flat_map(certificates_in)));
+    let chain = leaf.chain_among(&candidates);
+    let lacks_issuer = !files.issuer.is_empty() && chain.is_empty();
+    if lacks_chain || lacks_issuer || !requested_names(parameters).all(|name| leaf.has_name(name)) {
+        return None;
+    }
+    Some((vault::certificate_value(&pem, key, &chain), validity_of(&pem)?))
+}
+
+/// Returns the names that a request asks for, except international ones, which Vault converts.
+fn requested_names(parameters: &BTreeMap<String, String>) -> impl Iterator<Item = &str> {
+    let lists = ["alt_names", "ip_sans"].into_iter().filter_map(|key| parameters.get(key));
+    let names = lists.flat_map(|list| list.split(',')).chain(parameters.get("common_name").map(String::as_str));
+    names.map(str::trim).filter(|name| !name.is_empty() && name.is_ascii())
+}
+
+/// Returns the PEM blocks of a file whose labels end with `kind`, without indentation. An unreadable file has none.
+fn read_pem_blocks(files: &CertificateFiles, path: &str, kind: &str) -> Vec<String> {
+    let normalize = |block: &str| {
+        let (label, rest) = block.split_once("-----").filter(|(label, _)| label.ends_with(kind))?;
+        let lines: Vec<&str> = rest.split_once("-----END ")?.0.split_whitespace().collect();
+        Some(format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", lines.join("\n")))
+    };
+    let sandbox = if files.additional.contains(path) { files.sandbox.as_str() } else { "" };
+    let text = resolve_in_sandbox(path, sandbox).ok().and_then(|path| read_text(&path)).unwrap_or_default();
+    text.split("-----BEGIN ").skip(1).filter_map(normalize).collect()
+}
+
+fn read_text(path: &Path) -> Option<String> {
+    // Opening a named pipe would block.
+    let file = path.is_file().then(|| File::open(path))?.ok()?;
+    let mut bytes = Vec::new();
+    file.take(FILE_BYTES_MAX).read_to_end(&mut bytes).ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
+}
