@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use agent_api::{Call, Config, HttpTransport, RawResponse, Transport};
 use agent_compat::go::escape_path;
+use agent_core::secret::{Redactor, Secret};
 use agent_render::vault::{Operation, VaultQuery};
 use serde_json::{Value as Json, json};
 use tokio::sync::{Mutex, Semaphore, watch};
@@ -13,6 +14,7 @@ use tokio::time::timeout;
 
 use super::clock::VaultClock;
 use super::endpoint::{Endpoint, clean_path};
+use super::error_page;
 use super::login::Session;
 use super::mounts::{Mount, Mounts};
 use super::settings::VaultSettings;
@@ -60,10 +62,23 @@ impl VaultError {
         let VaultError::Status(status, message) = self else { return self };
         let mut values: Vec<&String> = values.filter(|value| !value.is_empty()).collect();
         values.sort_by_key(|value| std::cmp::Reverse(value.len()));
-        // Vault may quote a part of a value, or escape it.
+        let mut escaped = Redactor::default();
+        values.iter().for_each(|value| escaped.add_secret(value));
+        let message = escaped.apply(values.iter().fold(message, |message, value| message.replace(*value, "*")));
+        // Vault may quote a part of a value.
         let parts = values.iter().flat_map(|value| value.split(|letter: char| !letter.is_alphanumeric()));
-        let all = values.iter().map(|value| value.as_str()).chain(parts.filter(|part| part.len() > 3));
-        VaultError::Status(status, all.fold(message, |message, value| message.replace(value, "*")))
+        let parts = parts.filter(|part| part.len() > 3);
+        VaultError::Status(status, parts.fold(message, |message, part| message.replace(part, "*")))
+    }
+
+    /// Masks the token and the basic auth credentials, because a proxy may quote the request's headers.
+    fn mask_credentials(self, token: &str, endpoint: &Endpoint) -> VaultError {
+        let VaultError::Status(status, message) = self else { return self };
+        let mut encoded = Redactor::default();
+        endpoint.basic_auth.iter().for_each(|pair| encoded.add_secret_block_value(&Secret(pair.clone())));
+        let password = endpoint.basic_auth.iter().filter_map(|pair| Some(pair.split_once(':')?.1));
+        let values: Vec<String> = password.chain([token]).map(str::to_owned).collect();
+        VaultError::Status(status, encoded.apply(message)).mask_values(values.iter())
     }
 }
 
@@ -71,14 +86,20 @@ impl fmt::Display for VaultError {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             VaultError::Status(status, message) => {
-                let words = message.split(|letter: char| letter.is_whitespace() || letter.is_control());
+                let words = message.split(is_blank_or_control);
                 let line = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
-                write!(out, "Vault responded with status {status}: {line:.MESSAGE_CHARS_MAX$}")
+                let separator = if line.is_empty() { "" } else { ": " };
+                write!(out, "Vault responded with status {status}{separator}{line:.MESSAGE_CHARS_MAX$}")
             }
             VaultError::NotFound => out.write_str("Vault responded with status 404"),
             VaultError::Other(reason) => out.write_str(reason),
         }
     }
+}
+
+/// Whether a character is white space, a control character, or changes the direction of text.
+fn is_blank_or_control(letter: char) -> bool {
+    letter.is_whitespace() || letter.is_control() || matches!(letter, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 impl From<agent_api::Error> for VaultError {
@@ -132,7 +153,7 @@ impl Vault {
             let active = endpoint.follow_redirect(location.unwrap_or_default(), &call.path).map_err(refused)?;
             response = self.exchange(&active, call, token).await?;
         }
-        decode_response(&response).map_err(|error| error.mask_values([token.to_owned()].iter()))
+        decode_response(&response).map_err(|error| error.mask_credentials(token, endpoint))
     }
 
     /// Sends one request, and returns the response whatever its status.
@@ -188,11 +209,15 @@ fn decode_response(response: &RawResponse) -> Result<Json, VaultError> {
         (200, Err(_)) => Err(VaultError::Other("Vault's response is not valid JSON".to_owned())),
         (204, _) => Ok(Json::Null),
         (300..400, _) => failed("only one redirect from a standby node is followed"),
-        (404, Err(_)) => failed("the response is not from Vault's API: check the path in vault.address"),
-        (_, body) => {
-            let body = body.unwrap_or_default();
+        (404, Err(_)) => failed(&format!(
+            "the response is not from Vault's API: check the path in vault.address. {}",
+            error_page::reason(&response.body)
+        )),
+        (_, Err(_)) => failed(&error_page::reason(&response.body)),
+        (_, Ok(body)) => {
             let lists = ["errors", "warnings"].into_iter().filter_map(|list| body[list].as_array());
-            let messages: Vec<&str> = lists.flatten().filter_map(Json::as_str).collect();
+            let from_gateway = [&body["message"], &body["error"]];
+            let messages: Vec<&str> = lists.flatten().chain(from_gateway).filter_map(Json::as_str).collect();
             // Vault explains a 404 only if the path is wrong, which must not be taken for an empty list.
             if status == 404 && messages.is_empty() { Err(VaultError::NotFound) } else { failed(&messages.join("; ")) }
         }

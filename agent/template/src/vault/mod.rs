@@ -9,6 +9,7 @@ mod certificate;
 mod client;
 mod clock;
 mod endpoint;
+mod error_page;
 mod lease;
 mod login;
 mod mounts;

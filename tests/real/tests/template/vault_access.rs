@@ -140,3 +140,30 @@ fn vault_is_reached_through_https_proxy_below_a_path_with_a_ca_from_the_environm
     let expected = "CONNECT vault.invalid:8200 HTTP/1.1, GET /prefix/v1/a/b HTTP/1.1";
     assert_eq!(render_once(&mut command, directory.path()), expected);
 }
+
+#[test]
+fn the_reason_in_a_proxys_error_page_is_reported_on_one_line_without_secrets() {
+    let long = "x".repeat(5_000);
+    for (status, body, expected) in [
+        (503, "no healthy\u{7}upstream\nsecond line", ": no healthy upstream"),
+        (502, "<html><style>p {}</style>\n<TITLE>Bad\nGateway</TITLE><p>text</p></html>", ": Bad Gateway"),
+        (503, "<html><body><h1>Service Unavailable</h1>No server</body></html>", ": Service Unavailable"),
+        (403, r#"{"message": "Forbidden"}"#, ": Forbidden"),
+        (400, "bad t0ken, dXNlcjpodW50ZXIy, hunter2, a%21b%40c", ": bad *, <hidden>, *, <hidden>"),
+        (500, r#"{"data": {"password": "cut off"#, ""),
+        (500, &long, &format!(": {}", &long[..300])),
+    ] {
+        let response =
+            format!("HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+        let proxy = mock_server(move |mut stream| {
+            drop(read_request_line(&stream).and_then(|_| stream.write_all(response.as_bytes())));
+        });
+        let directory = tempfile::tempdir().unwrap();
+        write_config_file(directory.path(), "t", r#"{{ secret "a?code=a!b@c" }}"#);
+        let words = ["-template=t:out", "-once", "-vault-retry=false", "-vault-renew-token=false"];
+        let mut command = template_command(directory.path(), unique_address(), &words);
+        command.env("VAULT_ADDR", format!("http://user:hunter2@{proxy}")).env("VAULT_TOKEN", "t0ken");
+        let (code, errors) = exit_code_and_stderr(&command.output().unwrap());
+        assert!(code == Some(14) && errors.ends_with(&format!("with status {status}{expected}\n")), "{errors}");
+    }
+}
