@@ -1,5 +1,6 @@
 //! Reads a configuration block key by key. Keys that remain at the end are reported as unknown.
 
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use agent_compat::go::parse_bool;
@@ -14,12 +15,35 @@ pub struct Block {
     keys: Map<String, Value>,
     /// The keys that have been requested, for "did you mean" hints.
     known: Vec<&'static str>,
+    /// The first key that was rejected in the root block or below it.
+    rejected: Arc<OnceLock<UnknownKey>>,
+}
+
+/// A key that its block does not have.
+#[derive(Clone, Debug)]
+pub struct UnknownKey {
+    /// The dotted path of the block, without labels.
+    pub block: String,
+    /// The key.
+    pub name: String,
+    /// The valid key that was probably meant.
+    pub closest: Option<&'static str>,
 }
 
 impl Block {
     /// Creates the root block.
     pub fn new(keys: Map<String, Value>) -> Block {
-        Block { path: String::new(), keys, known: Vec::new() }
+        Block { keys, ..Block::default() }
+    }
+
+    fn nested(&self, key: &str, keys: Map<String, Value>) -> Block {
+        Block { path: self.full_key_name(key), keys, known: Vec::new(), rejected: Arc::clone(&self.rejected) }
+    }
+
+    /// Runs a decoder, and returns the key that it has rejected as unknown.
+    pub fn find_unknown_key<T>(self, decode: impl FnOnce(Block) -> Result<T, String>) -> Option<UnknownKey> {
+        let rejected = Arc::clone(&self.rejected);
+        decode(self).err().and_then(|_| rejected.get().cloned())
     }
 
     /// Returns the full name of a key, for error messages.
@@ -153,7 +177,7 @@ impl Block {
                 other => return self.type_error(key, "a block", other),
             }
         }
-        Ok(Some(Block { path: self.full_key_name(key), keys, known: Vec::new() }))
+        Ok(Some(self.nested(key, keys)))
     }
 
     /// Takes all blocks with this name.
@@ -162,9 +186,8 @@ impl Block {
     /// As [`Block::take_string`].
     pub fn take_blocks(&mut self, key: &'static str) -> Result<Vec<Block>, String> {
         let Some(value) = self.take(key) else { return Ok(Vec::new()) };
-        let path = self.full_key_name(key);
         let blocks = block_occurrences(&value).iter().map(|part| match part {
-            Value::Object(keys) => Ok(Block { path: path.clone(), keys: keys.clone(), known: Vec::new() }),
+            Value::Object(keys) => Ok(self.nested(key, keys.clone())),
             other => self.type_error(key, "a block", other),
         });
         blocks.collect()
@@ -185,7 +208,7 @@ impl Block {
                     let Value::Object(part) = part else { return self.type_error(key, "a block with a name", &value) };
                     merge(&mut keys, part.clone());
                 }
-                found.push((label.clone(), Block { path: self.full_key_name(key), keys, known: Vec::new() }));
+                found.push((label.clone(), self.nested(key, keys)));
             }
         }
         Ok(found)
@@ -221,6 +244,7 @@ impl Block {
     pub fn finish(self) -> Result<(), String> {
         let Some(key) = self.keys.iter().find(|(_, value)| !value.is_null()).map(|(key, _)| key) else { return Ok(()) };
         let close = spelling::closest(key, self.known.iter().copied());
+        self.rejected.get_or_init(|| UnknownKey { block: self.path.clone(), name: key.clone(), closest: close });
         let hint = close.map_or(String::new(), |known| format!("; did you mean {known}?"));
         Err(format!("{} is not a known setting{hint}", self.full_key_name(key)))
     }

@@ -10,6 +10,7 @@ use agent_render::{DebounceSettings, Delimiters, Options};
 use rustix::process::Signal;
 use serde_json::{Map, Value, json};
 
+pub use super::block::UnknownKey;
 use super::block::{Block, merge};
 pub use super::consul::ConsulSettings;
 use super::consul::parse_consul_block;
@@ -204,7 +205,15 @@ fn validate_and_assign_groups(mut settings: Settings) -> Result<Settings, String
 
 /// Decodes a parsed configuration.
 fn decode(keys: Map<String, Value>) -> Result<Settings, String> {
-    let mut all = Block::new(keys);
+    decode_root_block(Block::new(keys))
+}
+
+/// Returns the first unknown key in or below the top-level block `name`.
+pub fn find_unknown_key(name: &str, block: Value) -> Option<UnknownKey> {
+    Block::new(Map::from_iter([(name.to_owned(), block)])).find_unknown_key(decode_root_block)
+}
+
+fn decode_root_block(mut all: Block) -> Result<Settings, String> {
     let mut warnings = Vec::new();
     let consul = all.take_block("consul")?.map(parse_consul_block).transpose()?.unwrap_or_default();
     let vault = all.take_block("vault")?.map(VaultSettings::decode).transpose()?.flatten();

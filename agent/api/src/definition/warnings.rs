@@ -1,11 +1,26 @@
-//! Warnings about accepted definitions: ignored fields, unsupported checks, durations without a unit, and URLs
-//! without a scheme.
+//! Warnings about accepted definitions: ignored fields, unsupported checks, durations without a unit, URLs without
+//! a scheme, and secrets in fields that cannot use them.
 
 use agent_core::mesh::{gateway, report};
 use serde_json::Value;
 
 use super::duration::{CHECK_DURATION_FIELDS, lacks_unit, parse_nanoseconds};
 use super::{Fields, Source};
+
+/// The fields of a check's target in which `${secret:NAME}` is not replaced.
+const FIELDS_WITHOUT_SECRETS: [&str; 11] = [
+    "TCP",
+    "UDP",
+    "GRPC",
+    "H2PING",
+    "TLSServerName",
+    "Method",
+    "Args",
+    "ScriptArgs",
+    "DockerContainerID",
+    "AliasNode",
+    "AliasService",
+];
 
 /// Returns the warnings for these definitions. All invalid sidecars share one warning.
 pub fn warnings_of(services: &[Value], checks: &[Value], source: Source) -> Vec<String> {
@@ -90,7 +105,19 @@ fn single_check_warnings(owner: &str, check: &Value, source: Source) -> Vec<Stri
             "{owner}: {key} has no valid scheme, so this check is always critical. Start it with http:// or https://."
         )
     });
-    lacking.chain(critical).chain(url).collect()
+    let has_reference = |name: &&str| fields.get(name).is_some_and(contains_secret_reference);
+    let secrets = FIELDS_WITHOUT_SECRETS.into_iter().filter(has_reference).map(|name| {
+        format!(
+            "{owner}: ${{secret:NAME}} is not replaced in {}. Write the value itself: only http, header, body and a \
+            plugin's config can use secrets.",
+            fields.written(name)
+        )
+    });
+    lacking.chain(critical).chain(url).chain(secrets).collect()
+}
+
+fn contains_secret_reference(value: &Value) -> bool {
+    value.to_string().contains("${secret:")
 }
 
 /// Whether a URL is set and cannot be an HTTP URL. A placeholder at its start may supply the scheme.

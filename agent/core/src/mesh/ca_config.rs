@@ -9,7 +9,7 @@ use super::authority::leaf_ttl_ms;
 pub(crate) const ROOT_TTL_MS: u64 = 10 * 365 * 24 * 3600 * 1000;
 
 /// The API names of the CA settings. Configuration files spell the names with underscores.
-const CA_SETTING_NAMES: [&str; 12] = [
+pub const CA_SETTING_NAMES: [&str; 12] = [
     "ClusterID",
     "CSRMaxConcurrent",
     "CSRMaxPerSecond",

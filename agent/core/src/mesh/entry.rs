@@ -71,6 +71,14 @@ pub fn field_order(kind: Option<Kind>) -> Vec<&'static str> {
     ["Kind", "Name"].into_iter().chain(own).chain(["Meta", "CreateIndex", "ModifyIndex"]).collect()
 }
 
+/// Returns the fields of the object at `path` in an entry, or `None` if the schema has no object with fixed fields there.
+#[must_use]
+pub fn field_names_at(kind: Kind, path: &[&str]) -> Option<Vec<&'static str>> {
+    let own = shape::fields_at(&shape::Shape::Object(kind.fields()), path)?.iter().map(|field| field.name);
+    let common = COMMON_FIELDS.into_iter().chain(["Meta"]).filter(|_| path.is_empty());
+    Some(own.chain(common).collect())
+}
+
 impl Entry {
     /// An entry without fields.
     #[must_use]

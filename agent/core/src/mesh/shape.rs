@@ -122,6 +122,18 @@ pub(super) fn values_at_path_in_object<'a>(fields: &'a Map<String, Value>, path:
     matching.flat_map(|(_, value)| values_at_path(value, rest)).collect()
 }
 
+/// Returns the fields of the object at `path`, which has a key for each object and map on the way.
+pub(super) fn fields_at(shape: &Shape, path: &[&str]) -> Option<&'static [FieldShape]> {
+    match (shape, path) {
+        (Shape::Object(fields), []) => Some(fields),
+        (Shape::Object(fields), [name, rest @ ..]) => {
+            fields_at(&fields.iter().find(|field| is_same_field_name(name, field.name))?.shape, rest)
+        }
+        (Shape::List(item), rest) | (Shape::Map(item), [_, rest @ ..]) => fields_at(item, rest),
+        _ => None,
+    }
+}
+
 fn child_path(path: &str, name: &str) -> String {
     if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") }
 }

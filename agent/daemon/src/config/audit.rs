@@ -62,8 +62,13 @@ fn file_with_defaults(path: PathBuf) -> AuditFile {
     AuditFile { path, mode: 0o600, rotate_bytes: 16 << 20, rotate_ms: 24 * 3_600_000, rotate_files_max: 15 }
 }
 
+/// Returns the keys of a `sink` block.
+pub(super) fn sink_keys() -> Vec<&'static str> {
+    [&FIXED_VALUES.map(|(key, _)| key)[..], &["path"], &FILE_KEYS].concat()
+}
+
 fn parse_sink(body: &Value) -> Result<(PathBuf, AuditOutput), String> {
-    let keys = [&FIXED_VALUES.map(|(key, _)| key)[..], &["path"], &FILE_KEYS].concat();
+    let keys = sink_keys();
     let fields = Fields::open(body, &keys, Source::File, "object").map_err(|error| match error {
         DecodeError::UnknownKey(key) => format!("unknown key {key}; valid keys are {}", keys.join(", ")),
         other => other.to_string(),

@@ -8,6 +8,7 @@ mod access;
 mod address;
 mod audit;
 mod backup;
+mod block_keys;
 mod build;
 pub mod checked;
 mod containers;
@@ -46,6 +47,7 @@ use agent_runtime::env::ListenAddress;
 use agent_runtime::interfaces;
 use serde_json::Value;
 
+pub(crate) use block_keys::DEFINITION_FIELDS;
 pub use checked::{Config, UnixSockets};
 pub(crate) use files::{LOCAL_CONFIG_PATH_VARIABLE, LOCAL_CONFIG_VARIABLE};
 pub use flags::agent_flags;
@@ -55,7 +57,6 @@ pub use mesh::GatewaySettings;
 pub use reload::{ReloadDiff, Reloadable, reloadable_diff};
 pub use resources::Resources;
 pub use shared::SharedResources;
-pub(crate) use unknown_keys::DEFINITION_FIELDS;
 pub(crate) use unsupported::REJECTED_SETTINGS;
 
 use agent_api::definition::{self, DecodeError, Defaults, Source};
@@ -195,6 +196,7 @@ pub(crate) fn service_definitions(paths: &[PathBuf]) -> Result<(Vec<Value>, Vec<
     let mut warnings = Vec::new();
     let mut document = Document::default();
     files::read(paths, None, &mut document, &mut warnings)?;
+    warnings.extend(document.spelling_warnings());
     Ok((document.definitions("services"), warnings))
 }
 
@@ -233,7 +235,7 @@ fn reject_unknown_keys<T>(
             let owner = if listed { format!("{many}[{position}]") } else { one.to_owned() };
             let mistake = DecodeError::UnknownKey(format!("{owner}.{key}")).to_string();
             let message = format!("failed to parse {}: {}", source.name, error_list(&[mistake]));
-            return Err(ConfigError { message, hints: vec![source.hint_for_definition([one, many], &key)] });
+            return Err(document.add_hints(ConfigError::new(message)));
         }
     }
     Ok(())
@@ -246,7 +248,17 @@ fn build_loaded_config(
     host: &[Interface],
     mut warnings: Vec<String>,
 ) -> Result<LoadedConfig, ConfigError> {
-    let config = build::build_config(document, dev, host, &mut warnings).map_err(|error| document.add_hints(error))?;
+    warnings.extend(document.spelling_warnings());
+    decode_merged_document(document, dev, host, warnings).map_err(|error| document.add_hints(error))
+}
+
+fn decode_merged_document(
+    document: &Document,
+    dev: bool,
+    host: &[Interface],
+    mut warnings: Vec<String>,
+) -> Result<LoadedConfig, ConfigError> {
+    let config = build::build_config(document, dev, host, &mut warnings)?;
     unsupported::reject_unenforced_restrictions(document, &config)?;
     let services =
         decode_definitions_under(document, "services", definition::decode_services)?.into_iter().flatten().collect();

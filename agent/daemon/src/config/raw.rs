@@ -10,14 +10,14 @@ use serde_json::{Map, Value};
 
 use super::ConfigError;
 use super::schema::{self, Key, KeySupport, Kind};
-use super::unknown_keys::SourceText;
+use super::unknown_keys::{SourceText, UnknownKey};
 
 /// A type-checked tree of known keys. Names are lowercase, and nulls are omitted.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Document {
     members: Map<String, Value>,
-    /// Hints for errors that are found only in the merged document, which has no files and lines.
-    hints: Vec<String>,
+    /// The unknown keys in blocks that are decoded only from the merged document, which has no files and lines.
+    unknown_keys: Vec<UnknownKey>,
 }
 
 /// The errors in one document.
@@ -57,7 +57,7 @@ impl Document {
         move_definitions_to_plural_key(&mut members, "template", "templates");
         move_definitions_to_plural_key(&mut members, "replicate", "replicate");
         mistakes.into_result(source)?;
-        Ok(Document { members, hints: source.hints_for_named_blocks() })
+        Ok(Document { members, unknown_keys: source.unknown_keys_in_blocks() })
     }
 
     /// Sets a value, such as from a flag. The path must be in the schema.
@@ -81,13 +81,20 @@ impl Document {
     /// Merges `later` into this document: lists are appended, objects are merged, and other values are replaced.
     pub(super) fn merge(&mut self, later: Document) {
         merge_members(&mut self.members, later.members);
-        self.hints.extend(later.hints);
+        self.unknown_keys.extend(later.unknown_keys);
     }
 
-    /// Adds the hints of the document's sources to an error.
+    /// Adds hints for the unknown keys that may have caused an error: those that it names, and likely misspellings.
     pub(super) fn add_hints(&self, mut error: ConfigError) -> ConfigError {
-        error.hints.extend_from_slice(&self.hints);
+        let causes = self.unknown_keys.iter().filter(|key| key.closest.is_some() || error.message.contains(&key.name));
+        let hints: Vec<String> = causes.map(UnknownKey::to_string).collect();
+        error.hints.extend(hints);
         error
+    }
+
+    /// Returns warnings about likely misspellings, for a valid document. Some blocks ignore unknown keys.
+    pub(super) fn spelling_warnings(&self) -> impl Iterator<Item = String> {
+        self.unknown_keys.iter().filter(|key| key.closest.is_some()).map(UnknownKey::to_string)
     }
 
     fn get(&self, path: &str, kind: Kind) -> Option<&Value> {

@@ -1,29 +1,44 @@
 //! Hints for unknown settings: where they are written, and what was probably meant.
 
-use agent_api::definition::PLUGIN_TLS_KEYS;
+use std::fmt;
+use std::sync::LazyLock;
+
 use agent_compat::hcl::outline::{self, Content, Node};
 use agent_compat::spelling;
-use agent_local::discovery::settings as discover;
-use agent_local::plugin::settings as plugin;
+use agent_core::mesh::{Kind, entry};
+use serde_json::Value;
 
-use super::{notify, schema, shared};
+use super::block_keys::{self, BlockKeys};
+use super::schema;
 
-/// The fields of service and check definitions, one on each line, as in `weights.passing Weights.Passing | ...`.
-pub(crate) const DEFINITION_FIELDS: &str = include_str!("../cli/docs/definitions.txt");
-
-/// The maximum number of hints for one file. Each hint parses the file again.
+/// The maximum number of hints for one file.
 const HINTS_MAX: usize = 10;
 
-/// The keys of the blocks that are decoded only after all sources have been merged. `*` stands for a block's name.
-const NAMED_BLOCKS: [(&[&str], &[&[&str]]); 7] = [
-    (&["plugin", "*"], &[plugin::BLOCK_KEYS]),
-    (&["plugin", "*", "allow"], &[plugin::GRANT_KEYS]),
-    (&["plugin", "*", "limits"], &[plugin::LIMIT_KEYS]),
-    (&["notify", "*"], &[&notify::KEYS, PLUGIN_TLS_KEYS]),
-    (&["discover", "*"], &[discover::DISCOVER_BLOCK_KEYS, PLUGIN_TLS_KEYS]),
-    (&["discover", "*", "allow"], &[discover::ALLOW_KEYS]),
-    (&["secret", "*"], &[shared::SECRET_KEYS]),
-];
+/// The blocks that have consul-template's syntax.
+const TEMPLATE_BLOCKS: [&str; 6] = ["template", "template_group", "exec", "vault", "wait", "consul"];
+
+static BLOCKS: LazyLock<Vec<BlockKeys>> = LazyLock::new(block_keys::all);
+
+/// An unknown key. Displays as a hint.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct UnknownKey {
+    file: String,
+    line: Option<usize>,
+    pub name: String,
+    /// The valid key that was probably meant.
+    pub closest: Option<&'static str>,
+}
+
+impl fmt::Display for UnknownKey {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let line = self.line.map(|line| format!(":{line}")).unwrap_or_default();
+        write!(out, "{}{line}: `{}` is not a known setting. ", self.file, self.name)?;
+        match self.closest {
+            Some(closest) => write!(out, "Did you mean `{closest}`?"),
+            None => out.write_str("Remove it, or move it to the block that it belongs to."),
+        }
+    }
+}
 
 /// A configuration file or `-hcl` fragment.
 #[derive(Clone, Copy)]
@@ -39,43 +54,70 @@ impl SourceText<'_> {
             let (group, name) = path.rsplit_once('.').unwrap_or(("", path));
             let prefix = if group.is_empty() { String::new() } else { format!("{group}.") };
             let siblings = schema::all().filter_map(|(known, _)| known.strip_prefix(&prefix)?.split('.').next());
-            self.hint(name, self.line_of(&path.split('.').collect::<Vec<_>>()), spelling::closest(name, siblings))
+            let line = self.line_of(&path.split('.').collect::<Vec<_>>());
+            self.unknown_key(name, line, spelling::closest(name, siblings)).to_string()
         };
         paths.iter().take(HINTS_MAX).map(hint).collect()
     }
 
-    /// Returns a hint for the unknown field `name`, at any depth of a definition in one of the `blocks`.
-    pub(super) fn hint_for_definition(self, blocks: [&str; 2], name: &str) -> String {
-        let rows = DEFINITION_FIELDS.lines().filter(|line| line.contains('|'));
-        let known = rows.filter_map(|row| row.split(' ').next()?.rsplit('.').next());
-        // A field that is valid in another block is in the wrong place, not misspelled.
-        let closest = spelling::closest(name, known).filter(|known| !known.eq_ignore_ascii_case(name));
-        self.hint(name, blocks.into_iter().find_map(|block| self.line_of(&[block, name])), closest)
-    }
-
-    /// Returns a hint for each unknown key in a `plugin`, `notify`, `discover` or `secret` block.
-    pub(super) fn hints_for_named_blocks(self) -> Vec<String> {
+    /// Returns the unknown keys in the blocks whose content the schema does not describe.
+    pub(super) fn unknown_keys_in_blocks(self) -> Vec<UnknownKey> {
         let Ok(root) = outline::parse(self.text) else { return Vec::new() };
-        let normalize = |name: &str| name.replace('_', "").to_ascii_lowercase();
-        let mut hints = Vec::new();
-        for (path, keys) in NAMED_BLOCKS {
-            let keys = keys.concat();
-            let is_known = |name: &str| keys.iter().any(|key| normalize(key) == normalize(name));
-            for (name, value) in fields_at(&root, path).into_iter().filter(|(name, _)| !is_known(name)).take(HINTS_MAX)
-            {
-                hints.push(self.hint(name, Some(value.line), spelling::closest(name, keys.iter().copied())));
+        let mut found = Vec::new();
+        for BlockKeys { path, keys, is_exact } in BLOCKS.iter() {
+            let fields = fields_at(&root, &path.split('.').collect::<Vec<_>>());
+            found.extend(self.unknown_among(&fields, keys, *is_exact).take(HINTS_MAX));
+        }
+        for (name, blocks) in fields_at(&root, &[]) {
+            found.extend(occurrences(blocks).iter().filter_map(|block| self.unknown_in_template_block(name, block)));
+        }
+        let entries =
+            fields_at(&root, &["config_entries"]).into_iter().filter(|(key, _)| is_same_key(key, "bootstrap"));
+        for entry in entries.flat_map(|(_, entries)| occurrences(entries)) {
+            let kind = fields_at(entry, &[]).into_iter().find(|(key, _)| is_same_key(key, "kind"));
+            let kind = kind.and_then(|(_, kind)| Value::from(kind.clone()).as_str()?.parse().ok());
+            if let Some(kind) = kind {
+                self.collect_unknown_in_entry(kind, entry, &[], &mut found);
             }
         }
-        hints
+        found.truncate(HINTS_MAX);
+        found
     }
 
-    fn hint(self, name: &str, line: Option<usize>, closest: Option<&str>) -> String {
-        let line = line.map(|line| format!(":{line}")).unwrap_or_default();
-        let advice = match closest {
-            Some(closest) => format!("Did you mean `{closest}`?"),
-            None => "Remove it, or move it to the block that it belongs to.".to_owned(),
-        };
-        format!("{}{line}: `{name}` is not a known setting. {advice}", self.name)
+    fn unknown_among(
+        self,
+        fields: &[&(String, Node)],
+        keys: &[&'static str],
+        is_exact: bool,
+    ) -> impl Iterator<Item = UnknownKey> {
+        let is_known = move |name: &str| keys.iter().any(|key| *key == name || !is_exact && is_same_key(key, name));
+        let unknown = fields.iter().filter(move |(name, _)| !is_known(name));
+        unknown.map(move |(name, value)| self.unknown_key(name, Some(value.line), closest_key(name, keys)))
+    }
+
+    fn unknown_in_template_block(self, name: &str, block: &Node) -> Option<UnknownKey> {
+        let name = if is_same_key(name, "templates") { "template" } else { name };
+        let name = TEMPLATE_BLOCKS.into_iter().find(|known| known.eq_ignore_ascii_case(name))?;
+        let unknown = agent_template::settings::find_unknown_key(name, block.clone().into())?;
+        let label = (name == "template_group").then_some("*");
+        let path: Vec<&str> = label.into_iter().chain(unknown.block.split('.').skip(1)).collect();
+        let field = fields_at(block, &path).into_iter().find(|(key, _)| *key == unknown.name);
+        Some(self.unknown_key(&unknown.name, field.map(|(_, value)| value.line), unknown.closest))
+    }
+
+    /// Adds the unknown keys in and below `node`, which is at `path` in a config entry.
+    fn collect_unknown_in_entry(self, kind: Kind, node: &Node, path: &[&str], found: &mut Vec<UnknownKey>) {
+        let fields = fields_at(node, &[]);
+        if let Some(keys) = entry::field_names_at(kind, path) {
+            found.extend(self.unknown_among(&fields, &keys, false).take(HINTS_MAX));
+        }
+        for (name, value) in fields {
+            self.collect_unknown_in_entry(kind, value, &[path, &[name.as_str()]].concat(), found);
+        }
+    }
+
+    fn unknown_key(self, name: &str, line: Option<usize>, closest: Option<&'static str>) -> UnknownKey {
+        UnknownKey { file: self.name.to_owned(), line, name: name.to_owned(), closest }
     }
 
     fn line_of(self, path: &[&str]) -> Option<usize> {
@@ -83,12 +125,33 @@ impl SourceText<'_> {
     }
 }
 
-/// Returns the fields of all blocks at `path`.
+/// Compares keys regardless of case and underscores.
+fn is_same_key(one: &str, other: &str) -> bool {
+    one.replace('_', "").eq_ignore_ascii_case(&other.replace('_', ""))
+}
+
+/// Returns the key that is most similar to `name`, regardless of case and underscores.
+fn closest_key(name: &str, keys: &[&'static str]) -> Option<&'static str> {
+    let plain: Vec<String> = keys.iter().map(|key| key.replace('_', "")).collect();
+    let closest = spelling::closest(&name.replace('_', ""), plain.iter().map(String::as_str))?;
+    keys.iter().copied().find(|key| is_same_key(key, closest))
+}
+
+/// Returns the items of a list, or a single block.
+fn occurrences(node: &Node) -> &[Node] {
+    match &node.content {
+        Content::List(items) => items,
+        _ => std::slice::from_ref(node),
+    }
+}
+
+/// Returns the fields of all blocks at `path`, in which `*` stands for any key, and `a|b` for either key.
 fn fields_at<'a>(node: &'a Node, path: &[&str]) -> Vec<&'a (String, Node)> {
     match (&node.content, path.split_first()) {
         (Content::Object(fields), None) => fields.iter().collect(),
         (Content::Object(fields), Some((name, rest))) => {
-            let named = fields.iter().filter(|(key, _)| *name == "*" || key.eq_ignore_ascii_case(name));
+            let named =
+                fields.iter().filter(|(key, _)| *name == "*" || name.split('|').any(|name| is_same_key(key, name)));
             named.flat_map(|(_, value)| fields_at(value, rest)).collect()
         }
         (Content::List(items), _) => items.iter().flat_map(|item| fields_at(item, path)).collect(),
