@@ -2,28 +2,64 @@
 //!
 //! Watches the container engine's events; [`agent_core::container`] derives the services. The services are persisted
 //! like API registrations, so they survive an agent restart. Services of containers that stopped while the agent was
-//! down are removed once the engine responds.
+//! down are removed once the engine responds. A service that is deregistered while its container runs is registered
+//! again.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
 use agent_api::definition::{Defaults, decode_meta, decode_service};
 use agent_cluster::acl::Secret;
 use agent_core::backoff::Backoff;
-use agent_core::container::{RegistrationRules, shorten_container_id};
+use agent_core::container::{Container, RegistrationRules, shorten_container_id};
 use agent_core::health::spec::{CheckKind, CheckSpec, ServiceSpec};
-use agent_core::local::{self, ExternalSource, Input, Refusal};
+use agent_core::local::{self, ExternalSource, Input, LocalView, Refusal};
 use agent_core::origin::Origin;
 use agent_core::state::tables::{ServiceId, Status};
 use serde_json::Value;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::container_engine::{Engine, EngineError};
 use crate::sync::{LocalError, LocalHandle};
 
 /// The delay before the agent connects to the engine again.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+
+/// The minimum time from a container's update until a missing service of that container is registered again.
+const RESTORE_DELAY: Duration = Duration::from_secs(1);
+
+/// The delay before a failed update of a container with a missing service is repeated.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// The containers that define services or have caused warnings, by ID.
+type KnownContainers = BTreeMap<String, KnownContainer>;
+
+/// What the watcher remembers of a container between events.
+struct KnownContainer {
+    /// The services that the container defines. Another container may hold the registration of such an ID.
+    services: BTreeSet<ServiceId>,
+    /// The earliest time at which a missing service is registered again.
+    restore_at: Instant,
+    /// The warnings that have been logged.
+    warnings: BTreeSet<String>,
+}
+
+impl KnownContainer {
+    fn new() -> Self {
+        KnownContainer { services: BTreeSet::new(), restore_at: Instant::now(), warnings: BTreeSet::new() }
+    }
+
+    fn has_missing_service(&self, view: &LocalView) -> bool {
+        self.services.iter().any(|id| !view.services.contains_key(id))
+    }
+
+    fn warn_once(&mut self, id: &str, message: &str, error: &str) {
+        if self.warnings.insert(error.to_owned()) {
+            tracing::warn!(container = shorten_container_id(id), %error, "{message}");
+        }
+    }
+}
 
 /// A watcher that registers the services of running containers.
 pub struct ContainerWatcher {
@@ -41,9 +77,10 @@ impl ContainerWatcher {
     /// Watches the engine for as long as the future is polled, and reconnects when the engine restarts.
     pub async fn watch_containers(self) {
         let (mut backoff, mut is_lost) = (BACKOFF, false);
+        let mut known = KnownContainers::new();
         loop {
             let begun = Instant::now();
-            let Err(error) = self.watch_until_disconnected(&mut is_lost).await;
+            let Err(error) = self.watch_until_disconnected(&mut known, &mut is_lost).await;
             if begun.elapsed() > BACKOFF.maximum() {
                 backoff.reset();
             }
@@ -55,19 +92,46 @@ impl ContainerWatcher {
         }
     }
 
-    async fn watch_until_disconnected(&self, is_lost: &mut bool) -> Result<Infallible, EngineError> {
+    async fn watch_until_disconnected(
+        &self,
+        known: &mut KnownContainers,
+        is_lost: &mut bool,
+    ) -> Result<Infallible, EngineError> {
         // Subscribe before listing, so that no change is missed.
         let mut changes = self.engine.subscribe_to_events().await?;
         let running = self.engine.running_container_ids().await?;
         self.remove_stopped_containers(&running).await;
+        known.retain(|id, _| running.contains(id));
         for id in &running {
-            self.sync_container(id).await;
+            self.sync_container(known, id).await;
         }
         tracing::info!(containers = running.len(), "watching containers for services");
         *is_lost = false;
         loop {
-            let id = changes.next().await?;
-            self.sync_container(&id).await;
+            let id = tokio::select! {
+                biased;
+                id = changes.next() => id?,
+                id = self.wait_for_missing_service(known) => id,
+            };
+            self.sync_container(known, &id).await;
+        }
+    }
+
+    /// Waits until a container's service is not registered and is due to be restored. Returns the container's ID.
+    async fn wait_for_missing_service(&self, known: &KnownContainers) -> String {
+        loop {
+            let view = self.local.view();
+            let incomplete = known.iter().filter(|(_, container)| container.has_missing_service(&view));
+            let next = incomplete.min_by_key(|(_, container)| container.restore_at);
+            let change = self.local.wait_for_view_change(view.version);
+            match next {
+                Some((id, container)) => {
+                    if timeout_at(container.restore_at, change).await.is_err() {
+                        return id.clone();
+                    }
+                }
+                None => drop(change.await),
+            }
         }
     }
 
@@ -82,36 +146,61 @@ impl ContainerWatcher {
     }
 
     /// Registers a container's current services and removes its stale services.
-    async fn sync_container(&self, id: &str) {
+    async fn sync_container(&self, known: &mut KnownContainers, id: &str) {
         let container = match self.engine.container(id).await {
             Ok(container) => container,
             // Continue with the other containers.
             Err(error) => {
                 tracing::warn!(container = shorten_container_id(id), %error, "could not inspect a container: its services were not updated");
+                if let Some(memory) = known.get_mut(id) {
+                    memory.restore_at = Instant::now() + RETRY_DELAY;
+                }
                 return;
             }
         };
-        let unavailability = container.as_ref().and_then(|container| container.state.unavailability());
-        let mut found = container.map(|container| container.services(&self.rules)).unwrap_or_default();
-        found.iter_mut().for_each(drop_invalid_meta);
-        let mut specs = Vec::new();
-        for service in &found {
-            match decode_service(service, &Defaults::http()) {
-                Ok(spec) => specs.push(ServiceSpec { token: self.token.0.clone(), origin: Origin::Container, ..spec }),
-                Err(error) => {
-                    tracing::warn!(container = shorten_container_id(id), %error, "could not register a container's service")
-                }
-            }
-        }
+        let mut memory = known.remove(id).unwrap_or_else(KnownContainer::new);
+        let specs = container.as_ref().map(|container| self.services_of(container, &mut memory)).unwrap_or_default();
+        let defined = specs.iter().map(|spec| spec.service.id.clone()).collect();
+        let defined_before = std::mem::replace(&mut memory.services, defined);
         for (service, of) in self.registered_container_services() {
-            if of == shorten_container_id(id) && !specs.iter().any(|spec| spec.service.id == service) {
+            if of == shorten_container_id(id) && !memory.services.contains(&service) {
                 self.remove(service).await;
             }
         }
+        let mut delay = RESTORE_DELAY;
         for mut spec in specs {
-            spec.checks.extend(unavailability.map(|reason| state_check(&spec.service.id, reason)));
-            self.register(spec).await;
+            if defined_before.contains(&spec.service.id) && !self.local.view().services.contains_key(&spec.service.id) {
+                // The service may have been deregistered because it fails, so it gets no traffic until its check passes.
+                spec.checks.iter_mut().for_each(|check| check.initial_status = Some(Status::Critical));
+            }
+            if let Err(error) = self.register(spec).await {
+                memory.warn_once(id, "could not register a container's service", &error.to_string());
+                delay = RETRY_DELAY;
+            }
         }
+        memory.restore_at = Instant::now() + delay;
+        if container.is_some() && !(memory.services.is_empty() && memory.warnings.is_empty()) {
+            known.insert(id.to_owned(), memory);
+        }
+    }
+
+    /// Returns the valid services that a container defines, and warns about the others.
+    fn services_of(&self, container: &Container, memory: &mut KnownContainer) -> Vec<ServiceSpec> {
+        let unavailability = container.state.unavailability();
+        let mut specs = Vec::new();
+        for mut service in container.services(&self.rules) {
+            drop_invalid_meta(&mut service);
+            match decode_service(&service, &Defaults::http()) {
+                Ok(mut spec) => {
+                    spec.checks.extend(unavailability.map(|reason| state_check(&spec.service.id, reason)));
+                    specs.push(ServiceSpec { token: self.token.0.clone(), origin: Origin::Container, ..spec });
+                }
+                Err(error) => {
+                    memory.warn_once(&container.id, "could not register a container's service", &error.to_string())
+                }
+            }
+        }
+        specs
     }
 
     /// Returns the registered container services, each with its container's short ID.
@@ -133,10 +222,10 @@ impl ContainerWatcher {
         view.has_service(spec) && view.checks.get(&id).map(|check| &check.spec.notes) == wanted
     }
 
-    async fn register(&self, spec: ServiceSpec) {
+    async fn register(&self, spec: ServiceSpec) -> Result<(), LocalError> {
         // Avoid rewriting an unchanged service to disk.
         if self.is_registered(&spec) {
-            return;
+            return Ok(());
         }
         let add = |spec: ServiceSpec| {
             let (spec, source) = (Box::new(spec), local::Source::Api);
@@ -151,9 +240,7 @@ impl ContainerWatcher {
             })
             .await;
         }
-        if let Err(error) = added {
-            tracing::warn!(%error, "could not register a container's service");
-        }
+        added
     }
 }
 

@@ -295,3 +295,38 @@ fn a_paused_or_unhealthy_container_is_critical_until_it_recovers() {
         wait_until_passing();
     }
 }
+
+#[test]
+fn a_deregistered_service_of_a_running_container_returns_as_critical() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let engine = Engine::start(folder.path());
+    let env = ["SERVICE_NAME=web", "SERVICE_ID=web", "SERVICE_CHECK_TTL=1h", "SERVICE_CHECK_INITIAL_STATUS=passing"];
+    engine.start_container("aaaaaaaaaaaaaaaa", "web", &env, 8001);
+    let agent = start_agent_watching(&engine);
+    get_until(agent.address, "/v1/health/checks/web", |found| found[0]["Status"] == "passing");
+
+    // `deregister_critical_service_after` removes a service in the same way, but only after a minute.
+    assert_eq!(request(agent.address, "PUT", "/v1/agent/service/deregister/web", b"").status, 200);
+
+    get_until(agent.address, "/v1/health/checks/web", |found| found[0]["Status"] == "critical");
+}
+
+#[test]
+fn a_shared_service_id_returns_to_the_container_that_still_runs() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let engine = Engine::start(folder.path());
+    let env = ["SERVICE_NAME=web", "SERVICE_ID=web"];
+    engine.start_container("aaaaaaaaaaaaaaaa", "old", &env, 8001);
+    let agent = start_agent_watching(&engine);
+    let wait_for_port =
+        |port: u16| get_until(agent.address, "/v1/catalog/service/web", |found| found[0]["ServicePort"] == port);
+    wait_for_port(8001);
+    engine.start_container("bbbbbbbbbbbbbbbb", "new", &env, 8002);
+    wait_for_port(8002);
+
+    engine.stop_container("bbbbbbbbbbbbbbbb");
+    wait_for_port(8001);
+
+    engine.stop_container("aaaaaaaaaaaaaaaa");
+    get_until(agent.address, "/v1/catalog/service/web", |found| instance_ids(found).is_empty());
+}
