@@ -25,6 +25,9 @@ const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// The maximum event size, in bytes. Each event includes its container's labels.
 const EVENT_BYTES_MAX: usize = 1 << 20;
 
+/// The maximum number of a container's exec instances that are inspected.
+const EXECS_MAX: usize = 1024;
+
 /// The event actions that start, stop, pause or rename a container, or change its health.
 const CHANGE_ACTIONS: [&str; 9] =
     ["start", "die", "died", "rename", "destroy", "remove", "pause", "unpause", "health_status"];
@@ -79,6 +82,20 @@ pub struct ExecResult {
 struct ExecStatus {
     running: bool,
     exit_code: Option<i64>,
+    process_config: Option<ExecProcess>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ExecProcess {
+    entrypoint: String,
+    arguments: Option<Vec<String>>,
+}
+
+impl ExecProcess {
+    fn is_command(&self, command: &[String]) -> bool {
+        std::iter::once(&self.entrypoint).chain(self.arguments.iter().flatten()).eq(command)
+    }
 }
 
 /// A stream of container change events.
@@ -182,6 +199,35 @@ impl Engine {
             Err(EngineError::Rejected { status: StatusCode::NOT_FOUND, .. }) => Ok(false),
             Err(error) => Err(error),
         }
+    }
+
+    /// Returns the IDs of the exec instances that are running `command` in a container. What the engine refuses to
+    /// describe is omitted, because a proxy in front of the socket may allow nothing but running commands.
+    ///
+    /// # Errors
+    /// The engine is unreachable or its response is invalid.
+    pub(crate) async fn running_execs(&self, container: &str, command: &[String]) -> Result<Vec<String>, EngineError> {
+        #[derive(Deserialize)]
+        struct ContainerExecs {
+            #[serde(rename = "ExecIDs")]
+            ids: Option<Vec<String>>,
+        }
+        let ids = match self.request_json(Method::GET, &format!("/containers/{container}/json"), None).await {
+            Ok(ContainerExecs { ids }) => ids.unwrap_or_default(),
+            Err(EngineError::Rejected { .. }) => Vec::new(),
+            Err(error) => return Err(error),
+        };
+        let mut found = Vec::new();
+        for id in ids.into_iter().take(EXECS_MAX) {
+            match self.request_json(Method::GET, &format!("/exec/{id}/json"), None).await {
+                Ok(ExecStatus { running: true, process_config: Some(process), .. }) if process.is_command(command) => {
+                    found.push(id);
+                }
+                Ok(_) | Err(EngineError::Rejected { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(found)
     }
 
     async fn request_json<T: for<'a> Deserialize<'a>>(

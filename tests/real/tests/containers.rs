@@ -121,7 +121,10 @@ fn serve(mut stream: UnixStream, state: &Mutex<State>) {
             Some(container) => ("200 OK", container.clone()),
             None => ("404 Not Found", json!({"message": format!("No such container: {id}")})),
         },
-        ["containers", _, "exec"] => {
+        ["containers", id, "exec"] => {
+            if let Some(container) = state.containers.get_mut(*id) {
+                container["ExecIDs"] = json!(["e1"]);
+            }
             state.ran.push(serde_json::from_slice(&body).expect("JSON"));
             ("201 Created", json!({"Id": "e1"}))
         }
@@ -135,7 +138,9 @@ fn serve(mut stream: UnixStream, state: &Mutex<State>) {
         }
         ["exec", "e1", "json"] => {
             state.exec_inspections += 1;
-            ("200 OK", json!({"Running": state.hangs, "ExitCode": state.exit_code}))
+            let command = state.ran.last().and_then(|exec| exec["Cmd"].as_array()).expect("it was created");
+            let process = json!({"entrypoint": command[0], "arguments": command[1..]});
+            ("200 OK", json!({"Running": state.hangs, "ExitCode": state.exit_code, "ProcessConfig": process}))
         }
         _ => panic!("{line}"),
     };
@@ -329,4 +334,30 @@ fn a_shared_service_id_returns_to_the_container_that_still_runs() {
 
     engine.stop_container("aaaaaaaaaaaaaaaa");
     get_until(agent.address, "/v1/catalog/service/web", |found| instance_ids(found).is_empty());
+}
+
+#[test]
+fn a_hanging_command_is_not_started_again_after_an_agent_restart() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let engine = Engine::start(folder.path());
+    engine.state().hangs = true;
+    let id = "aaaaaaaaaaaaaaaa";
+    let env = ["SERVICE_NAME=db", "SERVICE_CHECK_CMD=hang", "SERVICE_CHECK_INTERVAL=1s", "SERVICE_CHECK_TIMEOUT=1s"];
+    engine.start_container(id, "db", &env, 5432);
+    let first = start_agent_watching(&engine);
+    poll_until(AGENT_TIMEOUT, "a hanging command", || (engine.state().hanging.len() == 1).then_some(()));
+    first.kill();
+
+    let agent = start_agent_watching(&engine);
+    get_until(agent.address, "/v1/agent/checks", |found| found.to_string().contains("still running in the container"));
+    assert_eq!(engine.state().hanging.len(), 1);
+
+    // Another command in the same container is not held back.
+    let check = json!({"Name": "other", "DockerContainerID": id, "Args": ["true"], "Interval": "1s", "Timeout": "1s"});
+    assert_eq!(request(agent.address, "PUT", "/v1/agent/check/register", check.to_string().as_bytes()).status, 200);
+    poll_until(AGENT_TIMEOUT, "the other command", || (engine.state().hanging.len() == 2).then_some(()));
+    assert_eq!(engine.state().ran[1]["Cmd"], json!(["true"]));
+
+    engine.state().hangs = false;
+    get_until(agent.address, "/v1/health/checks/db", |found| found[0]["Status"] == "passing");
 }

@@ -4,6 +4,7 @@
 //! and [`text`] formats output. [`crate::local::Local`] combines them. The probes are in `agent-local`.
 
 pub mod alias;
+pub mod exec_runs;
 pub mod fields;
 pub mod perfdata;
 pub mod schedule;

@@ -1,26 +1,26 @@
 //! Docker checks: a command in a container whose exit code is the result.
 //!
-//! The Engine API cannot stop a command. While earlier commands of a check still run, the check therefore waits before
-//! it starts another one, and twice as long for each of them. A container that recovers is noticed, and one that keeps
-//! hanging gets about ten processes in a day.
+//! [`ExecRuns`] decides when a command that hangs is started again. Before a check's first run, the engine is asked for
+//! the runs that an earlier agent process left behind.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use agent_core::health::exec_runs::ExecRuns;
 use agent_core::health::spec::Outcome;
 use agent_core::health::text;
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::critical_outcome;
 use super::script::status_of;
 use crate::container_engine::{Engine, EngineError};
 
-/// The delay between the starts of two commands while one command hangs.
-const FIRST_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// How often a check's first run asks whether the inherited runs have ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The maximum number of checks whose unfinished commands are remembered. Removed checks leave their entry behind.
+/// The maximum number of checks whose runs are remembered. Removed checks leave their entry behind.
 const CHECKS_MAX: usize = 1024;
 
 /// The command of one check.
@@ -32,11 +32,10 @@ pub(super) struct Command {
 }
 
 /// The runs of one command that were not seen to end.
-#[derive(Clone)]
 struct Unfinished {
-    exec_ids: Vec<String>,
-    /// When the last run started; `None` once that run has ended.
-    last_started: Option<Instant>,
+    runs: ExecRuns,
+    /// When the last run started, or when the runs were inherited.
+    since: Instant,
 }
 
 /// Runs Docker checks, and remembers the commands that they have left running.
@@ -54,7 +53,17 @@ impl DockerProber {
         output_bytes_max: usize,
     ) -> Outcome {
         let engine = socket.map_or_else(Engine::default, Engine::with_socket);
-        match timeout(limit, self.run(&engine, command, output_bytes_max)).await {
+        let probe = async {
+            if !self.unfinished.lock().contains_key(command) {
+                if let Err(error) = timeout(limit, self.inherit_runs(&engine, command)).await? {
+                    return Ok(Err(error));
+                }
+                // An inherited run may have only just started. It hangs if it outlasts the check's timeout.
+                let _ = timeout(limit, self.wait_until_due(&engine, command)).await;
+            }
+            timeout(limit, self.run(&engine, command, output_bytes_max)).await
+        };
+        match probe.await {
             Ok(Ok(outcome)) => outcome,
             Ok(Err(error)) => critical_outcome(error.to_string()),
             Err(_) => critical_outcome(text::script_timeout_output(limit, "")),
@@ -77,56 +86,50 @@ impl DockerProber {
         Ok(Outcome { status, output: String::from_utf8_lossy(&ran.output).into_owned() })
     }
 
+    /// Records the runs of `command` that are in progress, except those that another check has started.
+    async fn inherit_runs(&self, engine: &Engine, command: &Command) -> Result<(), EngineError> {
+        let mut ids = engine.running_execs(&command.container, &command.args).await?;
+        let mut all = self.unfinished.lock();
+        ids.retain(|id| !all.values().any(|other| other.runs.has_started(id)));
+        if all.len() >= CHECKS_MAX
+            && let Some((oldest, _)) = all.iter().min_by_key(|(_, one)| (one.runs.ids().next().is_some(), one.since))
+        {
+            let oldest = oldest.clone();
+            all.remove(&oldest);
+        }
+        all.insert(command.clone(), Unfinished { runs: ExecRuns::inherit(ids), since: Instant::now() });
+        Ok(())
+    }
+
+    async fn wait_until_due(&self, engine: &Engine, command: &Command) {
+        while matches!(self.must_wait(engine, command).await, Ok(true)) {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// Whether the last run still hangs, and the next one is not due yet.
     async fn must_wait(&self, engine: &Engine, command: &Command) -> Result<bool, EngineError> {
-        let unfinished = || self.unfinished.lock().get(command).cloned();
-        let Some(Unfinished { exec_ids, last_started: Some(_) }) = unfinished() else { return Ok(false) };
-        for id in exec_ids {
-            if !engine.is_exec_running(&id).await? {
-                self.record_end(command, &id);
+        let runs = self.unfinished.lock().get(command).map(|one| one.runs.clone());
+        let Some(runs) = runs.filter(|runs| runs.retry_delay().is_some()) else { return Ok(false) };
+        for id in runs.ids() {
+            if !engine.is_exec_running(id).await? {
+                self.record_end(command, id);
             }
         }
-        let Some(Unfinished { exec_ids, last_started: Some(started) }) = unfinished() else { return Ok(false) };
-        Ok(started.elapsed() < retry_delay(exec_ids.len()))
+        let all = self.unfinished.lock();
+        Ok(all.get(command).is_some_and(|one| one.runs.retry_delay().is_some_and(|delay| one.since.elapsed() < delay)))
     }
 
     fn record_start(&self, command: &Command, id: &str) {
-        let mut all = self.unfinished.lock();
-        let mut exec_ids = all.remove(command).map(|runs| runs.exec_ids).unwrap_or_default();
-        exec_ids.push(id.to_owned());
-        if all.len() >= CHECKS_MAX
-            && let Some(oldest) = all.iter().min_by_key(|(_, runs)| runs.last_started).map(|(oldest, _)| oldest.clone())
-        {
-            all.remove(&oldest);
+        if let Some(unfinished) = self.unfinished.lock().get_mut(command) {
+            unfinished.runs.record_start(id);
+            unfinished.since = Instant::now();
         }
-        all.insert(command.clone(), Unfinished { exec_ids, last_started: Some(Instant::now()) });
     }
 
     fn record_end(&self, command: &Command, id: &str) {
-        let mut all = self.unfinished.lock();
-        let Some(runs) = all.get_mut(command) else { return };
-        if runs.exec_ids.last().is_some_and(|last| last == id) {
-            runs.last_started = None;
+        if let Some(unfinished) = self.unfinished.lock().get_mut(command) {
+            unfinished.runs.record_end(id);
         }
-        runs.exec_ids.retain(|other| other != id);
-        if runs.exec_ids.is_empty() {
-            all.remove(command);
-        }
-    }
-}
-
-/// Returns the delay before another run while `hanging` runs have not ended.
-fn retry_delay(hanging: usize) -> Duration {
-    FIRST_RETRY_DELAY * (1 << hanging.saturating_sub(1).min(20))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_command_that_always_hangs_is_started_at_most_twenty_times_a_year() {
-        assert_eq!(retry_delay(1), Duration::from_secs(60));
-        assert!((1..=20).map(retry_delay).sum::<Duration>() > Duration::from_secs(365 * 86_400));
     }
 }
