@@ -4,6 +4,8 @@
 //! registrations share one decoder and validator. `SERVICE_80_NAME` applies only to port 80, and `SERVICE_NAME` to all
 //! ports. Unknown attributes become service metadata, except environment variables that look like credentials.
 
+mod check_labels;
+
 use std::collections::BTreeMap;
 
 use serde::Deserialize;

@@ -184,7 +184,7 @@ impl ContainerWatcher {
         }
     }
 
-    /// Returns the valid services that a container defines, and warns about the others.
+    /// Returns the valid services that a container defines, and warns about mistakes.
     fn services_of(&self, container: &Container, memory: &mut KnownContainer) -> Vec<ServiceSpec> {
         let unavailability = container.state.unavailability();
         let mut specs = Vec::new();
@@ -198,6 +198,11 @@ impl ContainerWatcher {
                 Err(error) => {
                     memory.warn_once(&container.id, "could not register a container's service", &error.to_string())
                 }
+            }
+        }
+        if !specs.is_empty() {
+            for mistake in container.check_label_mistakes() {
+                memory.warn_once(&container.id, "ignored a container's check label", &mistake);
             }
         }
         specs

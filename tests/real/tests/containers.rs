@@ -361,3 +361,20 @@ fn a_hanging_command_is_not_started_again_after_an_agent_restart() {
     engine.state().hangs = false;
     get_until(agent.address, "/v1/health/checks/db", |found| found[0]["Status"] == "passing");
 }
+
+#[test]
+fn a_misspelled_check_label_is_logged_once_with_the_valid_name() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let engine = Engine::start(folder.path());
+    let mut agent = start_agent_watching(&engine);
+    let id = "aaaaaaaaaaaaaaaa";
+    engine.start_container(id, "web", &["SERVICE_NAME=web", "SERVICE_80_CHECK_HTPP=/hunter2"], 8001);
+    let line = agent.wait_for_line("SERVICE_80_CHECK_HTPP");
+    assert!(line.contains("did you mean SERVICE_80_CHECK_HTTP?") && !line.contains("hunter2"), "{line}");
+
+    // Events are handled in order, so the second container's warning follows the update of the first container.
+    engine.emit_event(id, "health_status");
+    engine.start_container("bbbbbbbbbbbbbbbb", "db", &["SERVICE_NAME=db", "SERVICE_CHEK_TCP=yes"], 8002);
+    agent.wait_for_line("did you mean SERVICE_CHECK_TCP?");
+    assert_eq!(agent.output_lines().iter().filter(|line| line.contains("CHECK_HTPP")).count(), 1);
+}
