@@ -63,7 +63,10 @@ impl State {
     pub fn unavailability(&self) -> Option<&'static str> {
         match self.health.as_ref().map(|health| health.status.as_str()) {
             _ if self.paused => Some("The container is paused."),
-            Some("starting") => Some("The container's HEALTHCHECK has not passed yet."),
+            Some("starting") => Some(
+                "The container's HEALTHCHECK has not passed yet. Podman without systemd never runs it: in that case, \
+                 run `podman healthcheck run CONTAINER` periodically, or start the container with `--no-healthcheck`.",
+            ),
             Some("unhealthy") => Some("The container's HEALTHCHECK is failing."),
             _ => None,
         }

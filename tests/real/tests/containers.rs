@@ -292,10 +292,12 @@ fn a_paused_or_unhealthy_container_is_critical_until_it_recovers() {
         (json!({"Running": true, "Paused": true}), "pause", "paused", "unpause"),
         (health("unhealthy"), "health_status: unhealthy", "is failing", "health_status: healthy"),
         (health("starting"), "start", "has not passed", "health_status"),
+        (health("starting"), "start", "podman healthcheck run", "health_status"),
     ] {
         engine.set_container_state(id, state, action);
         let found = get_until(agent.address, "/v1/health/checks/web", |found| found[0]["Status"] == "critical");
         assert!(found[0]["Notes"].to_string().contains(reason), "{found}");
+        assert_eq!(found[0]["Output"], found[0]["Notes"]);
         engine.set_container_state(id, health("healthy"), recovery);
         wait_until_passing();
     }

@@ -309,6 +309,10 @@ impl Local {
     fn catalog_record(&self, spec: &CheckSpec, previous: Option<&LocalCheck>) -> Check {
         let restored = self.restored.get(&spec.id).filter(|_| matches!(spec.kind, CheckKind::Ttl { .. }));
         let (status, output) = match (previous, restored) {
+            // Such a check never runs: it marks a container's service as unavailable, and its notes give the reason.
+            _ if matches!(spec.kind, CheckKind::Fixed) && spec.origin == Origin::Container => {
+                (Status::Critical, spec.notes.clone())
+            }
             (Some(previous), _) => (previous.check.status, previous.check.output.clone()),
             (None, Some(restored)) => (restored.status, restored.output.clone()),
             (None, None) => (spec.initial_status.unwrap_or(Status::Critical), String::new()),
