@@ -2,6 +2,7 @@
 schema, and has the agent judge the configuration that it would be started with."""
 
 import json
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -42,12 +43,25 @@ def check_settings(chart: str) -> None:
     assert config["auto_reload_config"] and config["acl"]["tokens"]["dns"] == "$(DNS_TOKEN)" and "DNS_TOKEN" in variables
 
 
+def check_notes(chart: str) -> None:
+    """Checks that the installation warns exactly when client agents would lose their registrations."""
+    with tempfile.TemporaryDirectory() as folder:
+        # `helm template` omits the notes, and `helm install` needs a cluster, so a copy of the chart renders them as an object.
+        copy = shutil.copytree(chart, f"{folder}/lictor")
+        template = 'kind: Notes\ntext: {{ include (print .Template.BasePath "/NOTES.txt") . | toJson }}\n'
+        Path(copy, "templates/notes.yaml").write_text(template, encoding="utf-8")
+        for setting, warns in {"client.enabled=true": True, "client.enabled=false": False, "client.dataDirectoryHostPath=/data": False}.items():
+            notes = next(one["text"] for one in objects(copy, "--set", setting) if one["kind"] == "Notes")
+            assert ("client.dataDirectoryHostPath" in notes) == warns, (setting, notes)
+
+
 def main(lictor: str, chart: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
         subprocess.run(["tar", "-xzf", chart, "-C", folder], check=True)
         chart = f"{folder}/lictor"
         subprocess.run(["helm", "lint", "--quiet", chart], check=True)
         check_settings(chart)
+        check_notes(chart)
         for name, flags in {"default": [], "hardened": ["-f", f"{chart}/hardened.yaml"]}.items():
             found = objects(chart, *flags)
             for one in found:
