@@ -117,6 +117,24 @@ fn one_hub_server_forwards_a_value_to_prometheus_and_ends_its_series() {
     assert_eq!([remote_write_gauge(&hub, "dropped"), remote_write_gauge(&second, "sent")], [0.0, 0.0]);
 }
 
+#[test]
+fn a_restarted_hub_gets_the_latest_values_again_and_does_not_forward_them_twice() {
+    let (lab, prometheus) = (Lab::new(), start_prometheus("{}"));
+    let config = format!("remote_write {{ url = \"http://{}/api/v1/write\" }}", prometheus.address);
+    let hub = lab.start_hub("hub", &config);
+    lab.write("reading", "OK | air=-18.5C");
+    let _site = lab.start("box", unique_address(), &[], &(site_config(&[&hub], 1) + MEASURE_COMMAND));
+    lab.apply(&hub, &format!("assignment \"all\" {{\n{CHECK}\n{}\n}}", VALUES.replace("1s", "1h")));
+    wait_for_series(prometheus.address, &[("box", "-18.5")]);
+
+    let address = hub.address;
+    hub.signal(rustix::process::Signal::TERM);
+    hub.wait();
+    let hub = lab.start("hub", address, &[], &format!("server = true bootstrap = true datacenter = \"hub\" {config}"));
+    poll_until(WAIT_TIMEOUT, "the value after the restart", || scrape(&hub, "").contains("} -18.5\n").then_some(()));
+    assert_eq!(["queued", "sent", "dropped"].map(|name| remote_write_gauge(&hub, name)), [0.0; 3]);
+}
+
 /// Reads an HTTP request, and returns its `Authorization` header and its body.
 fn read_request(stream: &TcpStream) -> Option<(String, Vec<u8>)> {
     let mut reader = BufReader::new(stream);

@@ -218,9 +218,9 @@ impl Connection {
         match &self.remote {
             RemoteEnd::Hub(name) => write(&mut stream, &(), &self.fleet.store_hub_update(name, trailer).await?).await,
             RemoteEnd::Site(name) => match agent_core::fleet::trailer::decode(trailer) {
-                Ok(Some(OpenValueStream { values_instance })) => {
+                Ok(Some(request @ OpenValueStream { .. })) => {
                     let Ok(mut bucket) = self.values.try_lock() else { return Ok(()) };
-                    Box::pin(self.fleet.receive_values(name, values_instance, &mut bucket, stream)).await
+                    Box::pin(self.fleet.receive_values(name, request, &mut bucket, stream)).await
                 }
                 _ => super::keep_alive::answer_ping(&self.uplink, trailer, stream).await,
             },

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use super::delivered::Delivered;
 use super::{AgedSampling, Batch, NodeValues, Series};
 use crate::Instant;
 use crate::acl::{Access, Permissions, Resource};
@@ -18,11 +19,11 @@ pub(super) const BATCH_VALUES: usize = 2000;
 pub(super) const BATCH_SERIES_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]
-struct QueuedSampling {
-    sequence: u64,
-    received: Instant,
-    interval_s: u32,
-    values: Vec<(Series, Option<f64>)>,
+pub(super) struct QueuedSampling {
+    pub(super) sequence: u64,
+    pub(super) received: Instant,
+    pub(super) interval_s: u32,
+    pub(super) values: Vec<(Series, Option<f64>)>,
 }
 
 /// The queue of a site's samplings, oldest first.
@@ -33,6 +34,8 @@ pub struct Backlog {
     series: BTreeMap<Series, usize>,
     bytes: usize,
     last_sequence: u64,
+    acknowledged_sequence: u64,
+    delivered: Delivered,
     dropped: u64,
 }
 
@@ -59,7 +62,7 @@ impl Backlog {
             }
         }
         while self.bytes > BACKLOG_BYTES_MAX {
-            self.dropped += self.remove_oldest() as u64;
+            self.dropped += self.remove_oldest().map_or(0, |queued| queued.values.len() as u64);
         }
     }
 
@@ -92,11 +95,34 @@ impl Backlog {
     /// Removes the samplings of a batch that the hub has received.
     pub fn acknowledge(&mut self, batch: &Batch) {
         let last = batch.samplings.last().map_or(0, |aged| aged.sequence);
-        while self.samplings.front().is_some_and(|queued| queued.sequence <= last) {
-            self.remove_oldest();
+        while self.samplings.front().is_some_and(|queued| queued.sequence <= last)
+            && let Some(queued) = self.remove_oldest()
+        {
+            self.delivered.add(queued);
         }
+        self.delivered.remove_stale();
+        self.acknowledged_sequence = self.acknowledged_sequence.max(last);
         if self.samplings.is_empty() {
             self.samplings.shrink_to_fit();
+        }
+    }
+
+    /// The highest sequence number that the hub has acknowledged.
+    pub fn acknowledged_sequence(&self) -> u64 {
+        self.acknowledged_sequence
+    }
+
+    /// Whether [`Backlog::requeue_delivered`] would queue anything.
+    pub fn has_delivered(&self) -> bool {
+        !self.delivered.is_empty()
+    }
+
+    /// Queues the latest acknowledged value of each series again, with its original time and sequence number.
+    pub fn requeue_delivered(&mut self) {
+        for mut queued in std::mem::take(&mut self.delivered).into_samplings() {
+            queued.values = queued.values.into_iter().map(|(series, value)| (self.acquire(series), value)).collect();
+            self.bytes += SAMPLING_OVERHEAD_BYTES;
+            self.samplings.push_front(queued);
         }
     }
 
@@ -118,12 +144,11 @@ impl Backlog {
         self.bytes -= (count - self.samplings.len()) * SAMPLING_OVERHEAD_BYTES;
     }
 
-    /// Removes the oldest sampling, and returns the number of its values.
-    fn remove_oldest(&mut self) -> usize {
-        let Some(queued) = self.samplings.pop_front() else { return 0 };
+    fn remove_oldest(&mut self) -> Option<QueuedSampling> {
+        let queued = self.samplings.pop_front()?;
         self.bytes -= SAMPLING_OVERHEAD_BYTES;
         queued.values.iter().for_each(|(series, _)| self.release(series));
-        queued.values.len()
+        Some(queued)
     }
 
     /// Counts a new value, and returns the shared copy of its series.

@@ -5,6 +5,7 @@
 //! series.rs        the name and labels of a value
 //! sampler.rs       on each node: when to take which values
 //! backlog.rs       on the site's leader: the samplings that the hub has not acknowledged
+//! delivered.rs     on the site's leader: the latest values that the hub has acknowledged
 //! pacer.rs         on the site's leader: when a batch may be sent
 //! wire.rs          the messages between a site and its hub
 //! recent.rs        on each hub server: the recent values of one site
@@ -16,6 +17,7 @@
 //! subtracts that age from its own time.
 
 pub mod backlog;
+mod delivered;
 pub mod exposition;
 pub mod pacer;
 pub mod recent;
@@ -93,5 +95,11 @@ impl Batch {
     /// The number of values in all samplings.
     pub fn value_count(&self) -> usize {
         self.samplings.iter().map(|aged| aged.sampling.values.len()).sum()
+    }
+
+    /// Removes the samplings after `sequence`, and returns them as another batch.
+    pub fn split_off_after(&mut self, sequence: u64) -> Batch {
+        let later = self.samplings.extract_if(.., |aged| aged.sequence > sequence);
+        Batch { samplings: later.collect(), dropped: self.dropped }
     }
 }

@@ -57,6 +57,11 @@ impl Pacer {
         (oldest + GATHER_DELAY).max(Instant::from_start(scheduled)).max(self.exhausted_until.unwrap_or_default())
     }
 
+    /// Lets the next batch wait only for the budget.
+    pub fn restart_schedule(&mut self) {
+        self.batches_scheduled_until = Instant::default();
+    }
+
     /// The end of the pause that the last batch has caused by using up the budget.
     pub fn exhausted_until(&self) -> Option<Instant> {
         self.exhausted_until

@@ -12,7 +12,7 @@ use crate::state::tables::UnixMs;
 const POINTS_MAX: usize = 120;
 
 /// The memory limits for one site and for all sites.
-const SITE_BYTES_MAX: usize = 1 << 20;
+pub(super) const SITE_BYTES_MAX: usize = 1 << 20;
 const ALL_SITES_BYTES_MAX: usize = 256 << 20;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -34,6 +34,11 @@ const TIME_TOLERANCE_MS: u64 = 60_000;
 /// the values of another.
 pub fn site_allowance_bytes(site_count: usize) -> usize {
     SITE_BYTES_MAX.min(ALL_SITES_BYTES_MAX / site_count.max(1))
+}
+
+/// How long a value stays current if its series has this interval and the site does not pause.
+pub(super) fn current_for_ms(interval_s: u32) -> u64 {
+    CURRENT_INTERVALS * u64::from(interval_s.min(*INTERVAL_SECONDS.end())) * 1000 + CURRENT_MARGIN_MS
 }
 
 /// A time and a value. NaN marks the end of a series.
@@ -138,12 +143,10 @@ impl RecentValues {
             return None;
         }
         progress.time_ms = time_ms.max(progress.time_ms + 1);
-        let interval_ms = u64::from(sampling.interval_s.min(*INTERVAL_SECONDS.end())) * 1000;
         for (series, value) in &sampling.values {
             let history = self.series.entry(series.clone()).or_default();
             history.points.push((progress.time_ms, value.unwrap_or(f64::NAN)));
-            history.current_until_ms =
-                progress.time_ms + CURRENT_INTERVALS * interval_ms + CURRENT_MARGIN_MS + pause_ms;
+            history.current_until_ms = progress.time_ms + current_for_ms(sampling.interval_s) + pause_ms;
         }
         Some(TimedValues { time_ms: progress.time_ms, values: sampling.values })
     }

@@ -138,6 +138,28 @@ fn a_full_backlog_drops_its_oldest_values_and_sends_the_rest_in_order() {
 }
 
 #[test]
+fn a_restarted_hub_gets_the_latest_value_of_each_current_series_with_its_age() {
+    let mut backlog = Backlog::default();
+    backlog.push(node_values(&[("stale", Some(1.0))]), None, at(0));
+    backlog.push(node_values(&[("a", Some(1.0)), ("b", Some(1.0)), ("ended", Some(1.0))]), None, at(700));
+    backlog.push(node_values(&[("a", Some(2.0)), ("ended", None)]), None, at(1000));
+    backlog.acknowledge(&backlog.batch(at(1000)).0);
+    backlog.push(node_values(&[("new", Some(3.0))]), None, at(1010));
+
+    backlog.requeue_delivered();
+    let (mut repeated, _) = backlog.batch(at(1010));
+    let new = repeated.split_off_after(backlog.acknowledged_sequence());
+    let expected = [batch(2, 310_000, &[("b", Some(1.0))]), batch(3, 10_000, &[("a", Some(2.0))])];
+    assert_eq!(repeated.samplings, expected.map(|batch| batch.samplings).concat());
+    assert_eq!(new, batch(4, 0, &[("new", Some(3.0))]));
+
+    backlog.acknowledge(&new);
+    assert!(backlog.oldest().is_none() && backlog.has_delivered());
+    backlog.clear();
+    assert!(!backlog.has_delivered(), "another hub does not get the values");
+}
+
+#[test]
 fn the_hub_policy_hides_the_values_of_nodes_and_services() {
     let rules = parse(r#"node "box" { policy = "read" } service "till" { policy = "read" }"#, RuleSyntax::Current);
     let policy = Permissions::new(rules.unwrap(), DefaultPolicy::Deny);

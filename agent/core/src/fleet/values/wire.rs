@@ -29,11 +29,19 @@ const NUMBERED_BYTES_MAX: usize = 256 << 10;
 pub struct OpenValueStream {
     /// A random ID of the sending process, whose backlog assigns the sequence numbers.
     pub values_instance: u64,
+    /// The highest sequence number that the hub has acknowledged. Remote write skips the samplings up to it.
+    #[serde(default)]
+    pub acknowledged_sequence: u64,
 }
 
 /// The trailer of the hub's response to [`OpenValueStream`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ValueStreamAccepted {}
+#[serde(rename_all = "PascalCase")]
+pub struct ValueStreamAccepted {
+    /// Whether the hub server has no values of the site, as after a restart. The site then repeats its latest values.
+    #[serde(default)]
+    pub has_no_values: bool,
+}
 
 /// The start of a message with a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

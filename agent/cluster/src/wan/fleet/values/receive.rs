@@ -9,7 +9,7 @@ use agent_core::fleet::values::Batch;
 use agent_core::fleet::values::exposition::Exposition;
 use agent_core::fleet::values::recent::{RecentValues, RecentValuesView, site_allowance_bytes};
 use agent_core::fleet::values::remote_write::WriteQueue;
-use agent_core::fleet::values::wire::{BATCH_BYTES_MAX, BatchDecoder, BatchHead, ValueStreamAccepted};
+use agent_core::fleet::values::wire::{BATCH_BYTES_MAX, BatchDecoder, BatchHead, OpenValueStream, ValueStreamAccepted};
 use agent_core::fleet::{Labels, selects, trailer};
 use agent_core::state::tables::UnixMs;
 use agent_core::token_bucket::TokenBucket;
@@ -95,12 +95,13 @@ impl Fleet {
     pub(in crate::wan::fleet) async fn receive_values(
         &self,
         site: &str,
-        instance: u64,
+        request: OpenValueStream,
         bucket: &mut TokenBucket,
         mut stream: Box<dyn Stream>,
     ) -> io::Result<()> {
         let (site, mut decoder) = (ServerName::from(site), BatchDecoder::default());
-        write(&mut stream, &(), &trailer::encode(&ValueStreamAccepted {})).await?;
+        let has_no_values = self.values.table.lock().sites.get(&site).is_none_or(RecentValues::is_empty);
+        write(&mut stream, &(), &trailer::encode(&ValueStreamAccepted { has_no_values })).await?;
         loop {
             let length = tokio::io::AsyncReadExt::read_u32(&mut stream).await? as usize;
             let reserved = self.buffers.reserve(length).filter(|_| length <= BATCH_BYTES_MAX);
@@ -119,7 +120,7 @@ impl Fleet {
                 }
             };
             let requests = 1 + (batch.value_count() + batch.samplings.len()) / VALUES_COUNTED_AS_ONE_REQUEST;
-            self.store_batch(&site, instance, (head, batch), started_ms)?;
+            self.store_batch(&site, request, (head, batch), started_ms)?;
             throttle(bucket, requests, bytes, &self.env).await;
             with_transfer_timeout(0, write(&mut stream, &(), &[])).await?;
         }
@@ -128,12 +129,17 @@ impl Fleet {
     fn store_batch(
         &self,
         site: &ServerName,
-        instance: u64,
-        (head, batch): (BatchHead, Batch),
+        OpenValueStream { values_instance, acknowledged_sequence }: OpenValueStream,
+        (head, mut batch): (BatchHead, Batch),
         now_ms: UnixMs,
     ) -> io::Result<()> {
         let record = self.site(site).ok_or(io::ErrorKind::PermissionDenied)?;
-        let new = self.values.update(site, now_ms, |values| values.record(instance, batch, head.pause_s, now_ms));
+        let unacknowledged = batch.split_off_after(acknowledged_sequence);
+        let new = self.values.update(site, now_ms, |values| {
+            // The repeated values are not forwarded again, because the receiver would reject them as out of order.
+            values.record(values_instance, batch, head.pause_s, now_ms);
+            values.record(values_instance, unacknowledged, head.pause_s, now_ms)
+        });
         let is_open =
             |subscription: &Weak<Subscription>| subscription.upgrade().inspect(|open| open.add(site)).is_some();
         self.values.table.lock().subscriptions.retain(is_open);

@@ -46,6 +46,22 @@ pub(in crate::wan::fleet) struct Outbox {
     changed: watch::Sender<()>,
 }
 
+impl Outbox {
+    fn has_delivered_to(&self, hub: &str) -> bool {
+        let queue = self.queue.lock();
+        queue.hub == hub && queue.backlog.has_delivered()
+    }
+
+    /// Queues the latest values again for a hub that has lost them.
+    fn repeat_delivered(&self, hub: &str) {
+        let mut queue = self.queue.lock();
+        if queue.hub == hub && queue.backlog.has_delivered() {
+            queue.backlog.requeue_delivered();
+            queue.pacer.restart_schedule();
+        }
+    }
+}
+
 /// A stream that the hub has accepted.
 struct ValueStream {
     stream: Box<dyn Stream>,
@@ -86,10 +102,18 @@ impl Fleet {
     /// Sends values to a hub for as long as the connection lasts. Opens no stream until there are values.
     pub(in crate::wan::fleet) async fn send_values(&self, hub: &str, uplink: &Uplink) -> Infallible {
         let (mut open, mut backoff) = (None, RETRY_BACKOFF);
+        // The hub may have restarted. Its response to a new stream says whether it needs the latest values again.
+        let mut must_open = self.outbox.has_delivered_to(hub);
         loop {
-            self.wait_until_batch_is_due(hub).await;
-            match Box::pin(self.send_batch(hub, uplink, open.take())).await {
+            let result = if must_open {
+                Box::pin(self.open_value_stream(hub, uplink)).await
+            } else {
+                self.wait_until_batch_is_due(hub).await;
+                Box::pin(self.send_batch(hub, uplink, open.take())).await
+            };
+            match result {
                 Ok(stream) => {
+                    must_open = false;
                     backoff.reset();
                     open = Some(stream).filter(|_| !self.deps.store.read(|state| state.value_selection().is_empty()));
                 }
@@ -120,8 +144,9 @@ impl Fleet {
         }
     }
 
-    async fn open_value_stream(&self, uplink: &Uplink) -> Result<ValueStream, SendError> {
-        let request = trailer::encode(&OpenValueStream { values_instance: self.instance });
+    async fn open_value_stream(&self, hub: &str, uplink: &Uplink) -> Result<ValueStream, SendError> {
+        let acknowledged_sequence = self.outbox.queue.lock().backlog.acknowledged_sequence();
+        let request = trailer::encode(&OpenValueStream { values_instance: self.instance, acknowledged_sequence });
         let exchange = async {
             let mut stream = uplink.open().await.map_err(io::Error::other)?;
             write(&mut stream, &SiteRequest::Ping, &request).await?;
@@ -129,8 +154,11 @@ impl Fleet {
         };
         let (response, stream) = with_transfer_timeout(0, exchange).await?;
         // The response to a ping is encoded as zero bytes, so the whole message is the trailer.
-        let ValueStreamAccepted {} =
+        let ValueStreamAccepted { has_no_values } =
             trailer::decode(&response).map_err(io::Error::other)?.ok_or(SendError::Unsupported)?;
+        if has_no_values {
+            self.outbox.repeat_delivered(hub);
+        }
         Ok(ValueStream { stream, encoder: BatchEncoder::default() })
     }
 
@@ -143,7 +171,7 @@ impl Fleet {
     ) -> Result<ValueStream, SendError> {
         let mut open = match open {
             Some(open) => open,
-            None => self.open_value_stream(uplink).await?,
+            None => self.open_value_stream(hub, uplink).await?,
         };
         let now = self.env.now();
         let (batch, is_whole_backlog) = {
