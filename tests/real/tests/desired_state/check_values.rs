@@ -149,7 +149,7 @@ fn read_request(stream: &TcpStream) -> Option<(String, Vec<u8>)> {
 #[test]
 fn remote_write_retries_only_temporary_failures_and_logs_no_credentials() {
     let (lab, (requests_tx, requests), (statuses, statuses_rx)) = (Lab::new(), mpsc::channel(), mpsc::channel());
-    [400, 503, 429, 204, 204].into_iter().for_each(|status| statuses.send(status).unwrap());
+    [400, 503, 429, 204, 401, 403, 204, 204].into_iter().for_each(|status| statuses.send(status).unwrap());
     let receiver = mock_server(move |mut stream| {
         let (Some(request), Ok(status)) = (read_request(&stream), statuses_rx.try_recv()) else { return };
         let body = format!("out of bounds for {} at /push/path-secret", request.0);
@@ -161,10 +161,10 @@ fn remote_write_retries_only_temporary_failures_and_logs_no_credentials() {
     let mut hub = lab.start_hub("hub", &config);
     let _site = start_measuring_site(&lab, &hub, "");
 
-    let received = [(); 5].map(|()| requests.recv_timeout(WAIT_TIMEOUT).unwrap());
+    let received = [(); 8].map(|()| requests.recv_timeout(WAIT_TIMEOUT).unwrap());
     assert!(received.iter().all(|(authorization, _)| authorization == "Bearer token-secret"));
     let is_repeated: Vec<bool> = received.windows(2).map(|pair| pair[0] == pair[1]).collect();
-    assert_eq!(is_repeated, [false, true, true, false]);
+    assert_eq!(is_repeated, [false, true, true, false, true, true, false]);
     assert!(remote_write_gauge(&hub, "dropped") > 0.0);
     hub.wait_for_line("out of bounds");
     let shown = hub.output_lines().join("\n") + &get_json(&hub, "/v1/agent/self").to_string();

@@ -200,7 +200,8 @@ impl Attempts {
         self.internal_errors += u32::from(status == Some(500));
         match status {
             Some(200..=299) => Verdict::Accepted,
-            None | Some(429 | 500..=599) if self.internal_errors < INTERNAL_ERRORS_MAX => {
+            // An operator can repair a rejected credential, or a receiver that is not enabled.
+            None | Some(401 | 403 | 404 | 408 | 429 | 500..=599) if self.internal_errors < INTERNAL_ERRORS_MAX => {
                 let backoff = RETRY_BACKOFF.delay_after_doublings(self.failures);
                 self.failures = self.failures.saturating_add(1);
                 Verdict::Retry(backoff.max(retry_after.unwrap_or_default().min(RETRY_AFTER_MAX)))

@@ -367,11 +367,12 @@ fn a_site_that_fills_the_queue_displaces_only_its_own_samples() {
 }
 
 #[test]
-fn only_overload_and_server_errors_are_retried() {
-    let retry = Verdict::Retry(Duration::from_secs(1));
-    let verdicts = [Some(204), Some(400), Some(401), Some(429), Some(503), None]
-        .map(|status| Attempts::default().judge(status, None));
-    assert_eq!(verdicts, [Verdict::Accepted, Verdict::Rejected, Verdict::Rejected, retry, retry, retry]);
+fn only_failures_that_the_samples_did_not_cause_are_retried() {
+    let judge = |status| Attempts::default().judge(status, None);
+    assert_eq!([Some(204), Some(400), Some(413)].map(judge), [Verdict::Accepted, Verdict::Rejected, Verdict::Rejected]);
+    for status in [Some(401), Some(403), Some(404), Some(408), Some(429), Some(503), None] {
+        assert_eq!(judge(status), Verdict::Retry(Duration::from_secs(1)), "{status:?}");
+    }
     let delay = Duration::from_secs(90);
     assert_eq!(Attempts::default().judge(Some(429), Some(delay)), Verdict::Retry(delay));
 }
@@ -382,5 +383,5 @@ fn a_request_that_always_causes_an_internal_error_is_dropped() {
         let mut attempts = Attempts::default();
         (0..1000).any(|_| attempts.judge(Some(status), None) == Verdict::Rejected)
     };
-    assert_eq!([500, 503].map(gives_up), [true, false]);
+    assert_eq!([500, 503, 401].map(gives_up), [true, false, false]);
 }
