@@ -104,11 +104,18 @@ pub struct WriteCounts {
 }
 
 /// The samples that one hub server has received from its sites and has yet to forward.
+///
+/// Prometheus rejects a sample that is older than the last one of its series. A site that has moved between hub servers
+/// can have samples in several queues, so its samples wait while another server has older ones.
 #[derive(Debug, Default)]
 pub struct WriteQueue {
     sites: BTreeMap<String, SiteQueue>,
-    /// The time of each site's oldest entry.
+    /// The time of each site's oldest entry, unless that entry waits for another server.
     oldest: BTreeSet<(UnixMs, String)>,
+    /// The time of each site's oldest sample in the unfinished request.
+    in_flight: BTreeMap<String, UnixMs>,
+    /// For each other hub server, the [`WriteQueue::oldest_unwritten_ms`] of its sites.
+    siblings: BTreeMap<u64, BTreeMap<String, UnixMs>>,
     bytes: usize,
     counts: WriteCounts,
 }
@@ -120,20 +127,52 @@ impl WriteQueue {
         for sampling in samplings.iter().filter(|sampling| !sampling.values.is_empty()) {
             let (entry, queue) =
                 (WriteRequest::new(&site_labels, sampling), self.sites.entry(site.into()).or_default());
-            if queue.entries.is_empty() {
-                self.oldest.insert((sampling.time_ms, site.to_owned()));
-            }
             queue.bytes += entry.body.len();
             self.bytes += entry.body.len();
             self.counts.queued += entry.samples;
             queue.entries.push_back((sampling.time_ms, entry));
         }
+        self.schedule(site);
         while self.bytes > QUEUE_BYTES_MAX
             && self.sites.get(site).is_some_and(|queue| queue.bytes > QUEUE_BYTES_MAX / self.sites.len())
             && let Some(entry) = self.pop(site)
         {
-            self.finish(&entry, false);
+            self.count(&entry, false);
         }
+    }
+
+    /// Offers a site's oldest entry for the next request, or withholds it if another server has an older sample.
+    fn schedule(&mut self, site: &str) {
+        let Some(time_ms) = self.oldest_queued_ms(site) else { return };
+        if self.siblings.values().any(|sites| sites.get(site).is_some_and(|other_ms| *other_ms < time_ms)) {
+            self.oldest.remove(&(time_ms, site.to_owned()));
+        } else {
+            self.oldest.insert((time_ms, site.to_owned()));
+        }
+    }
+
+    fn oldest_queued_ms(&self, site: &str) -> Option<UnixMs> {
+        self.sites.get(site)?.entries.front().map(|(time_ms, _)| *time_ms)
+    }
+
+    /// The time of a site's oldest sample that the receiver has neither accepted nor rejected yet.
+    pub fn oldest_unwritten_ms(&self, site: &str) -> Option<UnixMs> {
+        self.in_flight.get(site).copied().or_else(|| self.oldest_queued_ms(site))
+    }
+
+    /// Records the [`WriteQueue::oldest_unwritten_ms`] of a site at another hub server.
+    pub fn set_sibling_progress(&mut self, sibling: u64, site: &str, oldest_unwritten_ms: Option<UnixMs>) {
+        let sites = self.siblings.entry(sibling).or_default();
+        match oldest_unwritten_ms {
+            Some(time_ms) => _ = sites.insert(site.to_owned(), time_ms),
+            None => _ = sites.remove(site),
+        }
+        self.schedule(site);
+    }
+
+    /// Stops waiting for a hub server that is no longer reachable.
+    pub fn remove_sibling(&mut self, sibling: u64) {
+        self.siblings.remove(&sibling).unwrap_or_default().keys().for_each(|site| self.schedule(site));
     }
 
     fn pop(&mut self, site: &str) -> Option<WriteRequest> {
@@ -142,10 +181,10 @@ impl WriteQueue {
         queue.bytes -= entry.body.len();
         self.bytes -= entry.body.len();
         self.oldest.remove(&(time_ms, site.to_owned()));
-        match queue.entries.front() {
-            Some((next_ms, _)) => _ = self.oldest.insert((*next_ms, site.to_owned())),
-            None => _ = self.sites.remove(site),
+        if queue.entries.is_empty() {
+            self.sites.remove(site);
         }
+        self.schedule(site);
         Some(entry)
     }
 
@@ -158,14 +197,20 @@ impl WriteQueue {
             && time_ms.abs_diff(first_ms) <= REQUEST_SPAN_MS
             && let Some(entry) = self.pop(&site)
         {
+            self.in_flight.entry(site).or_insert(time_ms);
             request.body.extend(entry.body);
             request.samples += entry.samples;
         }
         Some(request)
     }
 
-    /// Counts the samples of a request as sent or as dropped.
-    pub fn finish(&mut self, request: &WriteRequest, is_accepted: bool) {
+    /// Counts the samples of a request as sent or as dropped. Returns the sites that they came from.
+    pub fn finish(&mut self, request: &WriteRequest, is_accepted: bool) -> Vec<String> {
+        self.count(request, is_accepted);
+        std::mem::take(&mut self.in_flight).into_keys().collect()
+    }
+
+    fn count(&mut self, request: &WriteRequest, is_accepted: bool) {
         self.counts.queued -= request.samples;
         *if is_accepted { &mut self.counts.sent } else { &mut self.counts.dropped } += request.samples;
     }

@@ -367,6 +367,40 @@ fn a_site_that_fills_the_queue_displaces_only_its_own_samples() {
 }
 
 #[test]
+fn the_samples_of_a_site_that_moves_between_servers_are_sent_in_order() {
+    let mut queues = [WriteQueue::default(), WriteQueue::default()];
+    for (server, count) in [(0, 1), (1, 2), (0, 3)] {
+        queues[server].push("shop", &Labels::new(), &timed(NOW_MS + count as u64, count));
+    }
+    let share = |queues: &mut [WriteQueue; 2]| {
+        for server in [0, 1] {
+            let oldest_ms = queues[server].oldest_unwritten_ms("shop");
+            queues[1 - server].set_sibling_progress(7, "shop", oldest_ms);
+        }
+    };
+    for (server, count) in [(0, 1), (1, 2), (0, 3)] {
+        share(&mut queues);
+        let request = queues[server].take_request().unwrap();
+        assert_eq!(request.samples, count);
+        share(&mut queues);
+        assert_eq!(queues[1 - server].take_request(), None, "the request is still in flight");
+        assert_eq!(queues[server].finish(&request, true), ["shop"]);
+    }
+}
+
+#[test]
+fn only_the_moved_site_waits_and_only_while_the_other_server_is_reachable() {
+    let mut queue = WriteQueue::default();
+    queue.set_sibling_progress(7, "moved", Some(NOW_MS - 1));
+    queue.push("moved", &Labels::new(), &timed(NOW_MS, 1));
+    queue.push("other", &Labels::new(), &timed(NOW_MS, 2));
+    let request = queue.take_request().unwrap();
+    assert_eq!(queue.finish(&request, true), ["other"]);
+    queue.remove_sibling(7);
+    assert_eq!(queue.take_request().map(|request| request.samples), Some(1));
+}
+
+#[test]
 fn only_failures_that_the_samples_did_not_cause_are_retried() {
     let judge = |status| Attempts::default().judge(status, None);
     assert_eq!([Some(204), Some(400), Some(413)].map(judge), [Verdict::Accepted, Verdict::Rejected, Verdict::Rejected]);

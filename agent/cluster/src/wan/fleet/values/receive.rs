@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -54,11 +55,47 @@ pub(in crate::wan::fleet) struct ReceivedValues {
     stored: Notify,
     /// The values that this server has received directly from sites, until they have been forwarded.
     pub(super) unwritten: Mutex<WriteQueue>,
-    /// Signals an addition to `unwritten`.
+    /// Signals that `unwritten` may have samples to send.
     pub(super) queued: Notify,
+    next_sibling_id: AtomicU64,
+}
+
+/// The start of a message between hub servers: a site, and the time of its oldest sample in the sender's remote write
+/// queue.
+type SharedHead = (ServerName, Option<UnixMs>);
+
+/// Makes remote write wait for the older samples of another hub server, until it is dropped.
+struct SiblingProgress<'a> {
+    values: &'a ReceivedValues,
+    id: u64,
+}
+
+impl<'a> SiblingProgress<'a> {
+    fn new(values: &'a ReceivedValues) -> Self {
+        SiblingProgress { values, id: values.next_sibling_id.fetch_add(1, Ordering::Relaxed) }
+    }
+
+    fn set(&self, site: &str, oldest_unwritten_ms: Option<UnixMs>) {
+        self.values.unwritten.lock().set_sibling_progress(self.id, site, oldest_unwritten_ms);
+        self.values.queued.notify_one();
+    }
+}
+
+impl Drop for SiblingProgress<'_> {
+    fn drop(&mut self) {
+        self.values.unwritten.lock().remove_sibling(self.id);
+        self.values.queued.notify_one();
+    }
 }
 
 impl ReceivedValues {
+    /// Tells the other hub servers about a site's new values, and how far this server has forwarded them.
+    pub(super) fn announce(&self, site: &ServerName) {
+        let is_open =
+            |subscription: &Weak<Subscription>| subscription.upgrade().inspect(|open| open.add(site)).is_some();
+        self.table.lock().subscriptions.retain(is_open);
+    }
+
     /// Changes the values of a site, and then enforces its memory allowance.
     fn update<T>(&self, site: &ServerName, now_ms: UnixMs, change: impl FnOnce(&mut RecentValues) -> T) -> T {
         let sites = &mut self.table.lock().sites;
@@ -140,14 +177,12 @@ impl Fleet {
             values.record(values_instance, batch, head.pause_s, now_ms);
             values.record(values_instance, unacknowledged, head.pause_s, now_ms)
         });
-        let is_open =
-            |subscription: &Weak<Subscription>| subscription.upgrade().inspect(|open| open.add(site)).is_some();
-        self.values.table.lock().subscriptions.retain(is_open);
         // Only this server forwards the values, so the receiver gets each of them once.
         if self.settings.remote_write.is_some() {
             self.values.unwritten.lock().push(site, &record.labels, &new);
             self.values.queued.notify_one();
         }
+        self.values.announce(site);
         Ok(())
     }
 
@@ -164,11 +199,11 @@ impl Fleet {
             let site = subscription.next().await;
             let known_ms = sent_ms.get(&site).copied().unwrap_or_default();
             let update = self.values.table.lock().sites.get(&site).map(|values| values.since(known_ms));
-            if let Some(update) = update {
-                let payload = postcard::to_allocvec(&update).map_err(io::Error::other)?;
-                write(stream, &site, &payload).await?;
-                sent_ms.insert(site, update.newest_ms());
-            }
+            let update = update.unwrap_or_default();
+            let head: SharedHead = (Arc::clone(&site), self.values.unwritten.lock().oldest_unwritten_ms(&site));
+            let payload = postcard::to_allocvec(&update).map_err(io::Error::other)?;
+            write(stream, &head, &payload).await?;
+            sent_ms.insert(site, update.newest_ms());
         }
     }
 
@@ -177,9 +212,12 @@ impl Fleet {
     pub(in crate::wan::fleet) async fn receive_sibling_values(&self, sibling: &Uplink) -> io::Result<()> {
         self.wait_until_hub().await;
         let mut stream = send_sibling_request(sibling, SiblingRequest::Values).await?;
+        let progress = SiblingProgress::new(&self.values);
         loop {
             let message = read_up_to(&mut stream, SHARED_BYTES_MAX).await?;
-            let (site, payload) = split_message::<ServerName>(&message).map_err(io::Error::other)?;
+            let ((site, oldest_unwritten_ms), payload) =
+                split_message::<SharedHead>(&message).map_err(io::Error::other)?;
+            progress.set(&site, oldest_unwritten_ms);
             let update = postcard::from_bytes(&payload).map_err(io::Error::other)?;
             let now_ms = self.env.clock.wall_ms();
             self.values.update(&site, now_ms, |values| values.merge(update, now_ms));

@@ -124,7 +124,8 @@ impl Fleet {
                 continue;
             };
             let is_accepted = Box::pin(self.deliver(settings, &request, &mut warn)).await;
-            self.values.unwritten.lock().finish(&request, is_accepted);
+            let sites = self.values.unwritten.lock().finish(&request, is_accepted);
+            sites.into_iter().for_each(|site| self.values.announce(&site.into()));
         }
     }
 
