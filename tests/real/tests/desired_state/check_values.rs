@@ -13,6 +13,7 @@ use real::servers::{Server, mock_server};
 use real::tools::installed_command;
 use serde_json::{Value, json};
 
+use super::relay::Relay;
 use super::{Lab, WAIT_TIMEOUT, get_json, run, site_config, wait_for_json};
 
 const MEASURE_COMMAND: &str = r#"fleet { commands = { measure = ["cat", "$LAB/reading"] } }"#;
@@ -133,6 +134,40 @@ fn a_restarted_hub_gets_the_latest_values_again_and_does_not_forward_them_twice(
     let hub = lab.start("hub", address, &[], &format!("server = true bootstrap = true datacenter = \"hub\" {config}"));
     poll_until(WAIT_TIMEOUT, "the value after the restart", || scrape(&hub, "").contains("} -18.5\n").then_some(()));
     assert_eq!(["queued", "sent", "dropped"].map(|name| remote_write_gauge(&hub, name)), [0.0; 3]);
+}
+
+#[test]
+fn prometheus_rejects_no_sample_of_a_site_that_leaves_a_server_with_queued_samples() {
+    let (lab, prometheus, relay) = (Lab::new(), start_prometheus("{}"), Relay::new());
+    let config = |token: &str| {
+        let url = format!("http://{}/api/v1/write", prometheus.address);
+        format!("{} remote_write {{ url = {url:?} credential_file = \"$LAB/{token}\" }}", relay.hub_config())
+    };
+    // The first server cannot send until its credential file has a token.
+    lab.write("first-token", "");
+    lab.write("second-token", "token");
+    let first = lab.start_hub("hub", &config("first-token"));
+    relay.forward_to(first.address);
+    let site = start_measuring_site(&lab, &first, "");
+    let invitation = run(&first, &["invite", "-server"]);
+    let join = format!("retry_join = [{:?}]", invitation.lines().next().expect("an invitation"));
+    let second_config = format!("server = true datacenter = \"hub\" {join} {}", config("second-token"));
+    let second = lab.start("second", unique_address(), &[], &second_config);
+    poll_until(WAIT_TIMEOUT, "the shared value", || scrape(&second, "").contains("} -18.5\n").then_some(()));
+
+    let (address, site_file) = (site.address, lab.path("box.hcl").display().to_string());
+    site.signal(rustix::process::Signal::TERM);
+    site.wait();
+    relay.switch_to(second.address);
+    lab.write("reading", "OK | air=-4C");
+    let _site = Agent::start_member(lab.0.path(), "box", address, &[], &["-config-file", &site_file]);
+    let received = || remote_write_gauge(&second, "queued") + remote_write_gauge(&second, "sent");
+    poll_until(WAIT_TIMEOUT, "samples at the second server", || (received() >= 4.0).then_some(()));
+
+    lab.write("first-token", "token");
+    poll_until(WAIT_TIMEOUT, "an empty queue", || (remote_write_gauge(&first, "queued") == 0.0).then_some(()));
+    wait_for_series(prometheus.address, &[("box", "-4")]);
+    assert_eq!([&first, &second].map(|server| remote_write_gauge(server, "dropped")), [0.0, 0.0]);
 }
 
 /// Reads an HTTP request, and returns its `Authorization` header and its body.

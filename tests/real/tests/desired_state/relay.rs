@@ -18,6 +18,7 @@ const LONG_HEADER_BIT: u8 = 0x80;
 pub struct Relay {
     socket: UdpSocket,
     hub: OnceLock<SocketAddr>,
+    replacement: OnceLock<SocketAddr>,
     bytes: AtomicU64,
     limit: AtomicU64,
     blocks_new_flows: AtomicBool,
@@ -30,6 +31,7 @@ impl Relay {
         Arc::new(Relay {
             socket,
             hub: OnceLock::new(),
+            replacement: OnceLock::new(),
             bytes: AtomicU64::new(0),
             limit: AtomicU64::new(u64::MAX),
             blocks_new_flows: AtomicBool::new(false),
@@ -54,10 +56,15 @@ impl Relay {
                 let upstream = upstreams.entry(site).or_insert_with(|| relay.open_upstream_socket(site));
                 if relay.admit_and_count_packet(size) {
                     // A failed send counts as a lost UDP packet.
-                    let _ = upstream.send_to(&packet[..size], relay.hub.wait());
+                    let _ = upstream.send_to(&packet[..size], relay.replacement.get().unwrap_or(relay.hub.wait()));
                 }
             }
         });
+    }
+
+    /// Forwards all later packets to another server of the hub.
+    pub fn switch_to(&self, server: Ipv4Addr) {
+        self.replacement.set((server, 8302).into()).expect("the relay switches once");
     }
 
     fn open_upstream_socket(self: &Arc<Self>, site: SocketAddr) -> Arc<UdpSocket> {
