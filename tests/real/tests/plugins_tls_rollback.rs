@@ -5,9 +5,10 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use real::address::unique_address;
-use real::agent::{Agent, write_config_file};
-use real::http::{get, get_until, request};
+use real::agent::{AGENT_TIMEOUT, Agent, write_config_file};
+use real::http::{get, request};
 use real::plugins::built_component_path;
+use real::pool::poll_until;
 use real::servers::start_fixed_http_server;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -78,8 +79,10 @@ fn version_0_7_finds_a_critical_placeholder_for_a_pinned_check_and_an_upgrade_re
 
     let agent = saved.start();
 
-    get_until(agent.address, "/v1/agent/checks", |checks| {
-        checks["pinned"]["Output"].to_string().contains("without TLS") && checks["plain"]["Status"] == "passing"
+    poll_until(AGENT_TIMEOUT, "both checks have run", || {
+        let checks = get(agent.address, "/v1/agent/checks");
+        let is_pinned = checks["pinned"]["Output"].to_string().contains("without TLS");
+        (is_pinned && checks["plain"]["Status"] == "passing").then_some(())
     });
 }
 

@@ -1,6 +1,7 @@
 //! `pkiCert` after a restart, with the certificate, the key and the CAs in separate files.
 
 use std::collections::BTreeMap;
+use std::time::UNIX_EPOCH;
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd};
 use serde_json::{Value, json};
@@ -31,6 +32,13 @@ fn issuing_vault(from_year: i32, until_year: i32) -> MockVault {
     MockVault::start(move |_, _| (200, json!({"data": issue(from_year, until_year)})))
 }
 
+/// Issues certificates that are valid, and not due for replacement for years.
+fn vault_with_recent_certificates() -> MockVault {
+    let days = UNIX_EPOCH.elapsed().expect("the clock is set").as_secs() / 86_400;
+    let past_year = 1970 + i32::try_from(days / 366).expect("a year");
+    issuing_vault(past_year, past_year + 10)
+}
+
 /// The status is invalid, so every request fails.
 fn unreachable_vault() -> MockVault {
     MockVault::start(|_, _| (0, Value::Null))
@@ -58,7 +66,7 @@ fn files(folder: &Path) -> BTreeMap<String, String> {
 
 #[test]
 fn a_restart_changes_no_file_and_runs_no_command_with_or_without_vault() {
-    let (online, offline) = (issuing_vault(2001, 2200), unreachable_vault());
+    let (online, offline) = (vault_with_recent_certificates(), unreachable_vault());
     for body in [
         SPLIT,
         r#"{{ .Cert }}{{ if .Key }}{{ .Key | writeToFile (printf "%s.pem" "key") "" "" "0600" }}{{ end }}"#,
@@ -80,7 +88,7 @@ fn a_restart_changes_no_file_and_runs_no_command_with_or_without_vault() {
 
 #[test]
 fn incomplete_or_mismatched_files_stay_unchanged_until_vault_issues_a_certificate() {
-    let (online, offline) = (issuing_vault(2001, 2200), unreachable_vault());
+    let (online, offline) = (vault_with_recent_certificates(), unreachable_vault());
     let other_key = KeyPair::generate().unwrap().serialize_pem();
     for (name, file, text) in
         [("web", "key", ""), ("web", "key", &*other_key), ("web", "ca", ""), ("web", "out", ""), ("db", "unused", "")]
