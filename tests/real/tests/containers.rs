@@ -351,7 +351,9 @@ fn a_hanging_command_is_not_started_again_after_an_agent_restart() {
     first.kill();
 
     let agent = start_agent_watching(&engine);
-    get_until(agent.address, "/v1/agent/checks", |found| found.to_string().contains("still running in the container"));
+    poll_until(AGENT_TIMEOUT, "a report of the hanging command", || {
+        get(agent.address, "/v1/agent/checks").to_string().contains("still running in the container").then_some(())
+    });
     assert_eq!(engine.state().hanging.len(), 1);
 
     // Another command in the same container is not held back.
