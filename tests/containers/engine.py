@@ -139,8 +139,17 @@ def check_container_health(can_pause, run_healthcheck):
 
     labels = ["NAME=stuck", "CHECK_CMD=sleep 1000", "CHECK_INTERVAL=1s", "CHECK_TIMEOUT=3s"]
     docker("run", "--detach", "--name=stuck", "--publish=80", *(f"--label=SERVICE_{one}" for one in labels), "nginx")
-    until("a hanging command", lambda: "still running" in str(http("GET", f"http://{AGENT}/v1/agent/checks")))
-    assert docker("exec", "stuck", "busybox", "ps").count("sleep 1000") == 1
-    passed("a hanging command runs once")
+    assert_one_hanging_command()
     agent.terminate()
     agent.wait()
+    agent = start("restarted-agent", LICTOR, "agent", "-dev", "-enable-script-checks", containers)
+    assert_one_hanging_command()
+    passed("a hanging command runs once, also across a restart of the agent")
+    agent.terminate()
+    agent.wait()
+
+
+def assert_one_hanging_command() -> None:
+    """Waits until the check of the container `stuck` hangs, and counts its processes."""
+    until("a hanging command", lambda: "still running" in str(http("GET", f"http://{AGENT}/v1/agent/checks")))
+    assert docker("exec", "stuck", "busybox", "ps").count("sleep 1000") == 1
