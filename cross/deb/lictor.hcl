@@ -1,9 +1,9 @@
-# The agent of this host. Every file of this folder is read, in the order of names; the settings are Consul's.
+# The agent reads every .hcl and .json file of this directory, in alphabetical order. The settings are Consul's.
+#
+# To configure this host securely and start the agent, run one of these commands as root:
+#   lictor init -start                     # the first server, or a hub
+#   lictor init -start -join=INVITATION    # any other host; `lictor invite` prints an invitation
+# They write init.hcl and init-secrets.hcl. Add your own settings here, or in further files.
+
+# To use another directory, change this before you run `lictor init`.
 data_dir = "/var/lib/lictor"
-
-# The servers to join: any member of the cluster will do.
-# retry_join = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
-
-# On a server, one of three:
-# server = true
-# bootstrap_expect = 3

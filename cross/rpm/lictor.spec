@@ -15,7 +15,7 @@ AutoReqProv: no
 %description
 Service discovery, health checks, key/value data and DNS in one small static
 binary that speaks Consul's API. Checks may be sandboxed WebAssembly
-components. Configure /etc/lictor.d, then: systemctl enable --now lictor
+components. To configure and start the agent, run: lictor init -start
 
 %install
 cp -a %{root}/. %{buildroot}
@@ -33,6 +33,7 @@ fi
 
 %preun
 if [ "$1" -eq 0 ] && [ -d /run/systemd/system ]; then
+  systemctl stop lictor-init.service || true
   systemctl --no-reload disable --now lictor.service || true
 fi
 
@@ -41,6 +42,8 @@ fi
 /usr/bin/lictor
 /usr/lib/lictor
 /usr/lib/systemd/system/lictor.service
+/usr/lib/systemd/system/lictor-init.service
+/usr/lib/systemd/system/multi-user.target.wants/lictor-init.service
 /usr/share/lictor
 /usr/share/bash-completion/completions/lictor
 /usr/share/zsh/site-functions/_lictor
