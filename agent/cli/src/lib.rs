@@ -42,6 +42,7 @@ mod ordered;
 mod process_tree;
 mod progress;
 mod reload;
+mod revoke;
 mod rtt;
 mod signals;
 mod snapshot;
@@ -88,6 +89,7 @@ const MODULE_COMMANDS: &[&[Command]] = &[
     operator::raft::COMMANDS,
     operator::usage::COMMANDS,
     reload::COMMANDS,
+    revoke::COMMANDS,
     fleet::history::COMMANDS,
     fleet::rollout::COMMANDS,
     fleet::hold::COMMANDS,
