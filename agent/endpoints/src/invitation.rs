@@ -9,7 +9,7 @@ use agent_cluster::gossip::roster;
 use agent_cluster::wan::PORT_DISABLED_ERROR;
 use agent_compat::duration;
 use agent_core::ca::enrollment::{StoredInvitation, revoke_node_op, store_invitation_op};
-use agent_core::ca::invitation::{Invitation, SERVERS_MAX, ServerEndpoint};
+use agent_core::ca::invitation::{Invitation, Invitee, Membership, SERVERS_MAX, ServerEndpoint};
 use agent_core::ca::invitation_options::InvitationOptions;
 use agent_core::digest::Digest;
 use agent_core::fleet::invitation::{SiteInvitation, become_hub, cancel};
@@ -102,7 +102,9 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     if is_for_datacenter {
         api.wan.request_port_opening();
     }
-    let invitation = Invitation { datacenter, servers, authority, id, secret, is_site: wanted.site, addresses };
+    let membership = (!wanted.site).then(|| describe_membership(api, wanted.server, wanted.wan));
+    let invitation =
+        Invitation { datacenter, servers, authority, id, secret, is_site: wanted.site, addresses, membership };
     let ttl = duration::format(i64::try_from(ttl.as_nanos()).unwrap_or(i64::MAX));
     let view = CreatedInvitationView {
         invitation: invitation.to_string(),
@@ -111,6 +113,21 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         ttl,
     };
     Ok(Response::json(request, api.limits.pretty, &view))
+}
+
+fn describe_membership(api: &ServerApi, is_for_server: bool, is_for_datacenter: bool) -> Membership {
+    let acls = &api.access.settings;
+    let denies_by_default = acls.enabled && acls.default == agent_core::acl::Default::Deny;
+    Membership {
+        invitee: match (is_for_datacenter, is_for_server) {
+            (true, _) => Invitee::Datacenter,
+            (false, true) => Invitee::Server,
+            (false, false) => Invitee::Client,
+        },
+        is_secured: denies_by_default && acls.primary.is_empty() && api.servers.tls().settings().verify_incoming,
+        is_at_site: api.store.read(|state| state.hubs().next().is_some()),
+        wan_addresses: if is_for_server { api.fleet.settings().addresses.clone() } else { Vec::new() },
+    }
 }
 
 async fn store(

@@ -16,6 +16,7 @@ pub const PREFIX: &str = "lictor-invitation:";
 
 /// The newest format version, which is stored in the first byte after the prefix. Format 2 appends `is_site` and
 /// `addresses`. Format 2 is written only if one of those fields is set, because lictor 0.6 reads only format 1.
+/// [`Membership`] follows the fields of either format, where older versions ignore it.
 const VERSION: u8 = 2;
 
 /// The maximum number of hub addresses.
@@ -120,6 +121,30 @@ pub fn check_can_be_site_of(hub: &str, datacenter: &str, primary_datacenter: &st
     }
 }
 
+/// What an invitation without `is_site` lets its holder become.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Invitee {
+    /// A client agent of the inviting datacenter.
+    Client,
+    /// A server of the inviting datacenter.
+    Server,
+    /// Another datacenter of the WAN federation.
+    Datacenter,
+}
+
+/// What `lictor init` must know to configure the invitee. The servers do not rely on it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Membership {
+    /// The role of the invitee.
+    pub invitee: Invitee,
+    /// Whether the datacenter has its own default-deny ACLs, and requires certificates.
+    pub is_secured: bool,
+    /// Whether the datacenter is a site of a hub.
+    pub is_at_site: bool,
+    /// The datacenter's `wan.addresses`, if the invitee is a server.
+    pub wan_addresses: Vec<String>,
+}
+
 /// A decoded invitation.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
@@ -139,6 +164,9 @@ pub struct Invitation {
     /// The host names or addresses to dial instead of `servers`.
     #[serde(skip)]
     pub addresses: Vec<String>,
+    /// The invitee's role. `None` in a site invitation, and in an invitation of version 0.7.
+    #[serde(skip)]
+    pub membership: Option<Membership>,
 }
 
 impl fmt::Debug for Invitation {
@@ -155,6 +183,10 @@ impl fmt::Display for Invitation {
         let (version, body) = match self.is_site || !self.addresses.is_empty() {
             true => (2, postcard::to_allocvec(&(self, self.is_site, &self.addresses))),
             false => (1, postcard::to_allocvec(self)),
+        };
+        let body = match &self.membership {
+            Some(membership) => body.and_then(|body| postcard::to_extend(membership, body)),
+            None => body,
         };
         let body = body.expect("postcard supports every type in an invitation");
         let digest = Digest::of(&body);
@@ -183,6 +215,12 @@ impl Invitation {
         Invitation::parse(text).ok().filter(|invitation| invitation.is_site)
     }
 
+    /// Returns an invitation that identifies the inviter, but admits no one.
+    #[must_use]
+    pub fn without_secret(&self) -> Invitation {
+        Invitation { secret: [0; 16], ..self.clone() }
+    }
+
     /// The addresses that an invited datacenter dials.
     pub fn wan_addresses(&self) -> Vec<String> {
         match self.addresses.is_empty() {
@@ -207,9 +245,10 @@ impl Invitation {
                     return Err(InvitationError::Corrupted);
                 }
                 let (invitation, rest) = postcard::take_from_bytes(body).map_err(|_| InvitationError::Corrupted)?;
-                let appended = if version == 1 { Ok(Default::default()) } else { postcard::from_bytes(rest) };
-                let (is_site, addresses) = appended.map_err(|_| InvitationError::Corrupted)?;
-                Ok(Invitation { is_site, addresses, ..invitation })
+                let appended =
+                    if version == 1 { Ok((Default::default(), rest)) } else { postcard::take_from_bytes(rest) };
+                let ((is_site, addresses), rest) = appended.map_err(|_| InvitationError::Corrupted)?;
+                Ok(Invitation { is_site, addresses, membership: postcard::from_bytes(rest).ok(), ..invitation })
             }
             Some((&version, _)) if version > VERSION => Err(InvitationError::NewerVersion),
             _ => Err(InvitationError::Corrupted),
@@ -236,6 +275,7 @@ mod tests {
             secret: [9; 16],
             is_site: false,
             addresses: Vec::new(),
+            membership: None,
         }
     }
 
@@ -270,6 +310,19 @@ mod tests {
             let line = invitation.to_string();
             assert_eq!(URL_SAFE_NO_PAD.decode(&line[PREFIX.len()..]).unwrap()[0], version);
             assert_eq!(Invitation::parse(&line), Ok(invitation));
+        }
+    }
+
+    #[test]
+    fn the_membership_is_appended_to_the_bytes_that_older_versions_read() {
+        let wan_addresses = vec!["hub.example.com".to_owned()];
+        let membership = Membership { invitee: Invitee::Server, is_secured: true, is_at_site: false, wan_addresses };
+        let bytes = |invitation: &Invitation| URL_SAFE_NO_PAD.decode(&invitation.to_string()[PREFIX.len()..]).unwrap();
+        for older in [sample_invitation(), Invitation { addresses: vec!["dc1".into()], ..sample_invitation() }] {
+            let newer = Invitation { membership: Some(membership.clone()), ..older.clone() };
+            assert_eq!(bytes(&newer)[0], bytes(&older)[0]);
+            assert!(bytes(&newer)[1 + CHECKSUM_BYTES..].starts_with(&bytes(&older)[1 + CHECKSUM_BYTES..]));
+            assert_eq!(Invitation::parse(&newer.to_string()), Ok(newer));
         }
     }
 
