@@ -53,7 +53,11 @@ pub(super) fn check_quorum(facts: &Facts, findings: &mut Findings<'_>) {
 
 pub(super) fn check_failure_tolerance(facts: &Facts, findings: &mut Findings<'_>) {
     // If there is no leader, the quorum check has already reported that more serious problem.
-    let Some(ServerStatus { voters, .. }) = facts.servers.iter().find_map(healthy_status) else { return };
+    let Some(ServerStatus { voters, is_site, .. }) = facts.servers.iter().find_map(healthy_status) else { return };
+    // A site usually has one server, and its hub restores the desired state to a replacement.
+    if *is_site && voters.len() == 1 {
+        return;
+    }
     let healthy_voters =
         facts.servers.iter().filter(|server| voters.contains(&server.address)).filter_map(healthy_status).count();
     let quorum = voters.len() / 2 + 1;

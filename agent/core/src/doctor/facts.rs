@@ -99,6 +99,8 @@ pub struct ServerProbe {
 pub struct ServerStatus {
     /// Whether the server is the leader or is in contact with the leader.
     pub has_leader: bool,
+    /// Whether the datacenter is a site of a hub.
+    pub is_site: bool,
     /// The RPC addresses of the voters.
     pub voters: Vec<SocketAddr>,
     /// How far the server's clock is ahead of the agent's, in milliseconds. The range is as wide as the round trip.

@@ -12,7 +12,8 @@ const HOUR_MS: u64 = 3_600_000;
 
 fn healthy_server_probes(count: u8) -> Vec<ServerProbe> {
     let voters: Vec<_> = (1..=count).map(|host| SocketAddr::from(([10, 0, 0, host], 8300))).collect();
-    let status = ServerStatus { has_leader: true, voters: voters.clone(), clock_offset_ms: Some(0..=0) };
+    let status =
+        ServerStatus { has_leader: true, is_site: false, voters: voters.clone(), clock_offset_ms: Some(0..=0) };
     voters
         .iter()
         .map(|&address| ServerProbe { address, is_self: address == voters[0], status: Ok(status.clone()) })
@@ -63,6 +64,16 @@ fn quorum_and_failure_tolerance_count_only_healthy_voters() {
         (0..3).for_each(|index| server_status_mut(facts, index).has_leader = false)
     });
     expect_problems(&[("quorum", Critical)], |facts| facts.servers.clear());
+}
+
+#[test]
+fn a_site_may_have_a_single_server_but_not_two() {
+    for (servers, expected) in [(1, &[][..]), (2, &[("failure-tolerance", Warning)])] {
+        expect_problems(expected, |facts| {
+            facts.servers = healthy_server_probes(servers);
+            server_status_mut(facts, 0).is_site = true;
+        });
+    }
 }
 
 #[test]

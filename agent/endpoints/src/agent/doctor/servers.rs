@@ -32,6 +32,8 @@ const PROBED_SERVERS_MAX: usize = 32;
 #[serde(rename_all = "PascalCase")]
 struct StatusView {
     has_leader: bool,
+    #[serde(default)]
+    is_site: bool,
     voters: Vec<SocketAddr>,
     time_ms: u64,
 }
@@ -40,6 +42,7 @@ impl StatusView {
     fn of(server: &ServerApi) -> StatusView {
         StatusView {
             has_leader: server.consensus.known_leader().is_some(),
+            is_site: !server.fleet.hubs().is_empty(),
             voters: server.consensus.servers().iter().filter(|peer| peer.voter).map(|peer| peer.address).collect(),
             time_ms: server.env.clock.wall_ms(),
         }
@@ -61,8 +64,8 @@ pub(super) async fn probe_rpc(api: &Api) -> Vec<ServerProbe> {
     let (mut probes, mut others) = (Vec::new(), BTreeSet::new());
     for server in known {
         if let (Api::Server(own), true) = (api, server.id == *own_id) {
-            let StatusView { has_leader, voters, .. } = StatusView::of(own);
-            let status = Ok(ServerStatus { has_leader, voters, clock_offset_ms: Some(0..=0) });
+            let StatusView { has_leader, is_site, voters, .. } = StatusView::of(own);
+            let status = Ok(ServerStatus { has_leader, is_site, voters, clock_offset_ms: Some(0..=0) });
             probes.push(ServerProbe { address: server.address, is_self: true, status });
             others.extend(own.consensus.servers().iter().filter(|peer| peer.id != *own_id).map(|peer| peer.address));
         } else if matches!(server.presence, Presence::Alive | Presence::Failed) {
@@ -80,15 +83,15 @@ async fn probe(api: &Api, address: SocketAddr) -> ServerProbe {
 
 async fn request_status(api: &Api, address: SocketAddr) -> Result<ServerStatus, String> {
     let sent_ms = api.env.clock.wall_ms();
-    if let Some(StatusView { has_leader, voters, time_ms }) = get(api, address, "/v1/status/server").await? {
+    if let Some(StatusView { has_leader, is_site, voters, time_ms }) = get(api, address, "/v1/status/server").await? {
         let offset = |own_ms: u64| time_ms.wrapping_sub(own_ms).cast_signed();
         let clock_offset_ms = Some(offset(api.env.clock.wall_ms())..=offset(sent_ms));
-        return Ok(ServerStatus { has_leader, voters, clock_offset_ms });
+        return Ok(ServerStatus { has_leader, is_site, voters, clock_offset_ms });
     }
     // The server is older than 0.7. Its list of peers includes servers that are not yet voters.
     let leader: String = get(api, address, "/v1/status/leader").await?.unwrap_or_default();
     let voters = get(api, address, "/v1/status/peers").await?.unwrap_or_default();
-    Ok(ServerStatus { has_leader: !leader.is_empty(), voters, clock_offset_ms: None })
+    Ok(ServerStatus { has_leader: !leader.is_empty(), is_site: false, voters, clock_offset_ms: None })
 }
 
 /// Sends a request to one server over RPC. `None` means that the server lacks the route.
