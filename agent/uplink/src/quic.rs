@@ -104,6 +104,11 @@ impl QuicEndpoint {
         self.tcp_listeners.shutdown().await;
     }
 
+    /// Waits until all UDP connections are closed, and the other sides have had time to learn of it.
+    pub async fn wait_until_idle(&self) {
+        self.endpoint.wait_idle().await;
+    }
+
     /// The bound UDP address.
     ///
     /// # Errors

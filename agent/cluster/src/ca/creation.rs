@@ -3,6 +3,7 @@
 use agent_core::ca::enrollment::{AgentCa, store_initial_ca};
 use agent_core::ca::renewal::EARLIEST_PLAUSIBLE_TIME_MS;
 use agent_core::state::State;
+use agent_runtime::env::Env;
 use agent_tls::issue::{self, IssueError, Validity};
 
 use crate::{Server, ServerError};
@@ -34,17 +35,28 @@ pub async fn get_or_create_agent_ca(server: Server<'_>) -> Result<AgentCa, Creat
     if let Some(ca) = server.read(State::agent_ca) {
         return Ok(ca);
     }
-    let now_ms = server.env.clock.wall_ms();
+    store_unless_present(server, generate_ca(server.env, server.datacenter).map_err(CreationError::Certificate)?).await
+}
+
+/// Stores `ca` as the datacenter's first CA, and returns the CA that is stored. If several servers try at once, the first
+/// write wins.
+pub(super) async fn store_unless_present(server: Server<'_>, ca: AgentCa) -> Result<AgentCa, CreationError> {
+    server.write_documents(vec![store_initial_ca(ca)]).await?;
+    Ok(server.read(State::agent_ca).ok_or(ServerError::Conflict)?)
+}
+
+/// Generates a CA for a datacenter, without storing it.
+///
+/// # Errors
+/// The key or certificate could not be generated.
+pub fn generate_ca(env: &Env, datacenter: &str) -> Result<AgentCa, IssueError> {
+    let now_ms = env.clock.wall_ms();
     // A CA that is created at first boot, while the clock still shows 1970, must remain valid after the clock is set.
     let until_ms = now_ms.max(EARLIEST_PLAUSIBLE_TIME_MS).saturating_add(LIFETIME_MS);
     let validity = Validity { from_ms: now_ms.saturating_sub(BACKDATE_MS), until_ms };
-    let name = format!("lictor {} {:016x}", server.datacenter, server.env.random.u64());
-    let issued = issue::create_ca(&name, &[], validity).map_err(CreationError::Certificate)?;
-    // If several servers try at once, the first write wins.
-    server
-        .write_documents(vec![store_initial_ca(AgentCa { certificate: issued.certificate, private_key: issued.key })])
-        .await?;
-    Ok(server.read(State::agent_ca).ok_or(ServerError::Conflict)?)
+    let name = format!("lictor {datacenter} {:016x}", env.random.u64());
+    let issued = issue::create_ca(&name, &[], validity)?;
+    Ok(AgentCa { certificate: issued.certificate, private_key: issued.key })
 }
 
 #[cfg(test)]

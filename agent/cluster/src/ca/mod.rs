@@ -6,6 +6,7 @@
 //! | `renewal` | Renews a client agent's certificate |
 //! | `certificate_file` | Stores certificates |
 //! | `creation` | Creates the CA on first use |
+//! | `first_server` | Forms a cluster with the CA that `lictor init` generated |
 //! | `server_certificate` | Issues and renews a server's own certificate |
 //! | `wan_port` | Creates the CA once the WAN port is needed |
 //!
@@ -15,6 +16,7 @@
 
 pub mod certificate_file;
 pub mod creation;
+pub mod first_server;
 pub mod joining;
 pub mod renewal;
 pub mod server_certificate;

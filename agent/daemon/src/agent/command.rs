@@ -163,6 +163,7 @@ async fn run_agent(
     let mut settings = Settings::of(&config, node_id, definitions, env.random.u64());
     settings.config.limits.memory_bytes_max = prepared.memory_limit;
     settings.limits.memory_bytes_max = prepared.memory_limit.unwrap_or(0);
+    settings.load_first_server().map_err(|error| format!("could not read the CA of the new cluster: {error}"))?;
     // Enrollment may wait for the clock to be set.
     tokio::select! {
         biased;

@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use agent_cluster::acl::AccessControl;
+use agent_cluster::ca::first_server::FirstServer;
 use agent_cluster::ca::{server_certificate, wan_port};
 use agent_cluster::catalog::Catalog;
 use agent_cluster::leader::levels::FeatureLevels;
@@ -241,9 +242,7 @@ impl ServerParts {
             mesh_authority: settings.config.mesh_authority.clone(),
         });
         running.spawn_until_stopped(acl.run(Arc::clone(&api)));
-        let server = Arc::clone(&api);
-        running
-            .spawn_until_stopped(async move { server_certificate::run(&server.certificate_issuer(), logged_ca).await });
+        running.spawn_until_stopped(maintain_certificates(Arc::clone(&api), settings.first_server.clone(), logged_ca));
         spawn_server_tasks(&api, &access, running);
         running.spawn_until_stopped(agent_endpoints::mesh::run(Arc::clone(&api), settings.config.mesh_entries.clone()));
         let dns = DnsResponder::new(Arc::clone(&api.store), &api.identity.datacenter, api.env.clone(), access);
@@ -266,8 +265,8 @@ fn fleet_deps(RaftCatalog { store, consensus, levels, metrics, access, .. }: &Ra
     FleetDeps { store, consensus: consensus.clone(), levels, metrics, access }
 }
 
-/// Starts the tasks that apply a hub's desired state, replicate from other datacenters, send notifications, save the
-/// WAN cache, and create the built-in CA once the WAN port is needed.
+/// Starts the tasks that apply a hub's desired state, replicate from other datacenters, send notifications, and save
+/// the WAN cache.
 fn spawn_server_tasks(api: &Arc<ServerApi>, access: &Arc<AccessControl>, running: &mut BackgroundTasks) {
     let copying = replication::Deps {
         env: api.env.clone(),
@@ -294,10 +293,19 @@ fn spawn_server_tasks(api: &Arc<ServerApi>, access: &Arc<AccessControl>, running
         metrics: Arc::clone(&api.metrics),
     }));
     running.tasks.spawn(Arc::clone(&api.wan).persist_cache(running.until_stopped()));
-    let api = Arc::clone(api);
-    running.spawn_until_stopped(async move {
-        wan_port::open_when_needed(api.server(), &api.wan, &api.gossip, &api.agent_tls).await
-    });
+}
+
+/// Issues this server's certificate, and creates the built-in CA once the WAN port is needed. A CA from `lictor init`
+/// is stored before either can create another.
+async fn maintain_certificates(api: Arc<ServerApi>, first_server: Option<FirstServer>, logged_ca: Option<AgentCa>) {
+    if let Some(first_server) = first_server {
+        first_server.hand_over(api.server(), logged_ca.is_some()).await;
+    }
+    let issuer = api.certificate_issuer();
+    tokio::join!(
+        server_certificate::run(&issuer, logged_ca),
+        wan_port::open_when_needed(api.server(), &api.wan, &api.gossip, &api.agent_tls)
+    );
 }
 
 /// Maintains this server's WAN connections to other datacenters, once there are any.

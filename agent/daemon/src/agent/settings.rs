@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::acl::AccessSettings;
+use agent_cluster::ca::first_server::FirstServer;
 use agent_cluster::ca::joining::Enrollee;
 use agent_cluster::gossip;
 use agent_cluster::load_shedding::rate::RateLimiter;
@@ -43,6 +44,8 @@ pub struct Settings {
     pub adjustable: ReloadableSettings,
     /// The certificate from the built-in CA, if the agent was invited.
     pub issued: Option<IssuedCertificate>,
+    /// The CA with which this server forms a new cluster, if `lictor init` prepared it as the first server.
+    pub first_server: Option<FirstServer>,
     /// The advertised RPC address.
     pub rpc_address: SocketAddr,
     /// The RPC listen address.
@@ -160,6 +163,7 @@ impl Settings {
             access: AccessSettings { data_dir: config.data_dir.clone(), ..config.access.clone() },
             adjustable: reloadable_settings(&config.identity.node_meta, config.limits.http_conns_per_client_max),
             issued: None,
+            first_server: None,
             rpc_address: SocketAddr::new(config.network.advertise, rpc_port),
             rpc_bind: SocketAddr::new(config.network.bind, rpc_port),
             expect: config.server.bootstrap_expect as usize,
@@ -183,6 +187,18 @@ impl Settings {
             template_destinations: Vec::new(),
             identity,
         }
+    }
+
+    /// Lets this server form a new cluster if `lictor init` has prepared its data directory for that. Blocks.
+    ///
+    /// # Errors
+    /// The prepared CA cannot be read.
+    pub(crate) fn load_first_server(&mut self) -> io::Result<()> {
+        if let Some(data_dir) = self.config.data_dir.as_deref().filter(|_| self.identity.server) {
+            self.first_server = FirstServer::load(data_dir)?;
+            self.elects_itself |= self.first_server.is_some();
+        }
+        Ok(())
     }
 
     /// The identity under which this agent requests certificates.

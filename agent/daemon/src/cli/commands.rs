@@ -2,13 +2,14 @@
 
 use agent_cli::command::Command;
 
-use super::{agent, docs, fleet, plugin, raft_recover, raft_verify, services};
+use super::{agent, docs, fleet, init, plugin, raft_recover, raft_verify, services};
 
 /// The commands that need the agent's configuration, its storage or the plugin runtime.
 const COMMAND_GROUPS: &[&[Command]] = &[
     agent::COMMANDS,
     docs::COMMANDS,
     fleet::COMMANDS,
+    init::COMMANDS,
     plugin::COMMANDS,
     raft_recover::COMMANDS,
     raft_verify::COMMANDS,

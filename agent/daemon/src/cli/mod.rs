@@ -10,6 +10,7 @@ mod container;
 mod docs;
 mod fleet;
 pub mod help;
+mod init;
 mod plugin;
 pub mod raft_recover;
 pub mod raft_verify;

@@ -28,9 +28,11 @@ pub(super) fn read(
     for path in paths {
         for file in files_at(path, inline_path.as_deref())? {
             let Some(format) = format.or_else(|| format_of(&file)) else {
-                let name = file.display();
-                let reason = "extension must be .hcl or .json, or config format must be set";
-                warnings.push(format!("skipping file {name}, {reason}"));
+                // `lictor init` stores the operator's tokens beside the configuration.
+                if file.extension().is_none_or(|extension| extension != "token") {
+                    let reason = "extension must be .hcl or .json, or config format must be set";
+                    warnings.push(format!("skipping file {}, {reason}", file.display()));
+                }
                 continue;
             };
             let text = match std::env::var(LOCAL_CONFIG_VARIABLE) {

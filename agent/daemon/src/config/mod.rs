@@ -188,6 +188,32 @@ pub fn validate(paths: &[PathBuf], format: Option<Format>) -> Result<LoadedConfi
     build_loaded_config(&document, false, &interfaces::all(), warnings)
 }
 
+/// Returns the values that `files` give to text settings.
+///
+/// # Errors
+/// A file cannot be read or parsed.
+pub(crate) fn read_text_settings<const N: usize>(
+    files: &[PathBuf],
+    keys: [&str; N],
+) -> Result<[Option<String>; N], ConfigError> {
+    let mut document = Document::default();
+    files::read(files, None, &mut document, &mut Vec::new())?;
+    Ok(keys.map(|key| document.text(key).filter(|text| !text.is_empty()).map(str::to_owned)))
+}
+
+/// Loads a configuration whose first files are not written yet. `unwritten` has their names and their HCL text.
+///
+/// # Errors
+/// A file cannot be read, or the merged settings are invalid, as in [`load`].
+pub(crate) fn load_with_unwritten(unwritten: &[(&str, &str)], files: &[PathBuf]) -> Result<LoadedConfig, ConfigError> {
+    let (mut document, mut warnings) = (Document::default(), Vec::new());
+    for (name, text) in unwritten {
+        document.merge(decode(name, text, Format::Hcl)?);
+    }
+    files::read(files, None, &mut document, &mut warnings)?;
+    build_loaded_config(&document, false, &interfaces::all(), warnings)
+}
+
 /// Returns the raw service definitions in the given files and directories, and warnings about skipped files.
 ///
 /// # Errors

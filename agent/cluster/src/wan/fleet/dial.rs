@@ -68,7 +68,7 @@ struct AnsweredHandshake {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum AttemptError {
+pub(super) enum AttemptError {
     #[error("{0}")]
     Failed(String),
     #[error("the hub rejected this site: {0}")]
@@ -321,7 +321,7 @@ impl HubConnection {
     }
 }
 
-async fn send_hello(uplink: &Uplink, hello: &Hello) -> Result<Verdict, AttemptError> {
+pub(super) async fn send_hello(uplink: &Uplink, hello: &Hello) -> Result<Verdict, AttemptError> {
     let mut stream = uplink.open().await.map_err(attempt_error)?;
     write(&mut stream, hello, &[]).await.map_err(attempt_error)?;
     let message = read_up_to(&mut stream, VERDICT_BYTES_MAX).await.map_err(attempt_error)?;

@@ -4,6 +4,7 @@
 //! ```text
 //! accept.rs       the hub's side of the handshake
 //! dial.rs         the site's side: its leader keeps one connection to each hub
+//! first_contact.rs `lictor init` redeems an invitation before the site's server has started
 //! reachability.rs the site tests whether it could connect again
 //! connections.rs  the connections of this server and of the other local servers
 //! delivery/       sends the desired state to sites, and applies it there
@@ -36,6 +37,7 @@ mod accept;
 mod connections;
 mod delivery;
 mod dial;
+pub mod first_contact;
 mod history;
 mod hub_updates;
 mod inbound;

@@ -1,0 +1,98 @@
+//! The CA that `lictor init` generates for the first server of a new cluster.
+//!
+//! The file lets the server bootstrap once, and is removed when the CA is in the replicated state. Unlike the setting
+//! `bootstrap`, it cannot make a server form a second cluster after its disk is replaced. A site's CA is also its
+//! identity at the hub, so it must exist before the site redeems its invitation.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use agent_core::ca::enrollment::AgentCa;
+use agent_core::state::State;
+use agent_runtime::durable_file::add_file_name_to_error;
+use agent_runtime::env::Env;
+use agent_runtime::mirrored;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use super::creation::{generate_ca, store_unless_present};
+use super::server_certificate::CA_WRITE_RETRY_DELAY;
+use crate::Server;
+
+/// The CA of a cluster that has not started yet.
+#[derive(Clone)]
+pub struct FirstServer {
+    /// The CA.
+    pub ca: AgentCa,
+    path: PathBuf,
+}
+
+impl std::fmt::Debug for FirstServer {
+    /// Omits the key.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "the CA in {}", self.path.display())
+    }
+}
+
+fn file_path(data_dir: &Path) -> PathBuf {
+    data_dir.join("tls").join("first-server.json")
+}
+
+impl FirstServer {
+    /// Reads the CA from a data directory. Returns `None` if there is none. Blocks.
+    ///
+    /// # Errors
+    /// The file cannot be read, or is invalid.
+    pub fn load(data_dir: &Path) -> io::Result<Option<FirstServer>> {
+        let path = file_path(data_dir);
+        match mirrored::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+            Ok(ca) => Ok(Some(FirstServer { ca, path })),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(add_file_name_to_error(&path, &error)),
+        }
+    }
+
+    /// Reads the CA from a data directory, or else generates and stores one. Blocks.
+    ///
+    /// # Errors
+    /// The file cannot be read or written.
+    pub fn load_or_create(env: &Env, datacenter: &str, data_dir: &Path) -> io::Result<FirstServer> {
+        if let Some(stored) = FirstServer::load(data_dir)? {
+            return Ok(stored);
+        }
+        let (ca, path) = (generate_ca(env, datacenter).map_err(io::Error::other)?, file_path(data_dir));
+        mirrored::write(&path, &serde_json::to_vec(&ca)?).map_err(|error| add_file_name_to_error(&path, &error))?;
+        Ok(FirstServer { ca, path })
+    }
+
+    /// Stores the CA in the replicated state, and then removes the file. `is_logged` is whether the Raft log already has
+    /// a CA that is not applied yet.
+    pub async fn hand_over(self, server: Server<'_>, is_logged: bool) {
+        while !is_logged && server.read(State::agent_ca).is_none() {
+            if let Err(error) = store_unless_present(server, self.ca.clone()).await {
+                tracing::debug!(%error, "could not store the built-in CA; retrying");
+                sleep(CA_WRITE_RETRY_DELAY).await;
+            }
+        }
+        if let Ok(Err(error)) = spawn_blocking(move || mirrored::remove(&self.path)).await {
+            tracing::warn!(%error, "could not remove the first server's copy of the built-in CA");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::server::tests::TestServer;
+
+    #[tokio::test]
+    async fn the_generated_ca_becomes_the_clusters_ca_and_leaves_the_disk() {
+        let (test, directory) = (TestServer::start().await, tempfile::tempdir().unwrap());
+        let create = || FirstServer::load_or_create(test.server().env, "dc1", directory.path()).unwrap();
+        let first = create();
+        assert!(create().ca == first.ca, "a repeated init must keep the identity that the hub may know");
+        first.clone().hand_over(test.server(), false).await;
+        assert!(test.server().read(State::agent_ca) == Some(first.ca));
+        assert_eq!(std::fs::read_dir(directory.path().join("tls")).unwrap().count(), 0);
+    }
+}

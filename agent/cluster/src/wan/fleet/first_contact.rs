@@ -1,0 +1,172 @@
+//! Redeems a site invitation before the site's server has started, for `lictor init`.
+//!
+//! The hub records the site's CA, and recognizes the site by that CA from then on. The invitation's secret therefore
+//! never has to reach the site's configuration or its Raft log, from which it could not be erased.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use agent_core::ca::enrollment::AgentCa;
+use agent_core::ca::invitation::Invitation;
+use agent_core::digest::Digest;
+use agent_core::fleet::PinnedCa;
+use agent_core::fleet::admission::Rejection;
+use agent_core::fleet::wire::{Credential, Hello, ServerInfo, Verdict};
+use agent_runtime::env::Env;
+use agent_tls::WanTls;
+use agent_tls::issue::SigningCa;
+use agent_uplink::{Dialer, HubDialOptions, QuicEndpoint, Transport, Uplink, reset_key};
+use tokio::time::timeout;
+
+use super::FleetSettings;
+use super::accept::DECISION_TIMEOUT;
+use super::dial::send_hello;
+use crate::ca::{agent_certificate_names, validity_from_now};
+use crate::wan::Identity;
+use crate::wan::trust::verify_against_pinned_ca;
+
+/// The lifetime of the certificate that is used for this one connection.
+const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(3600);
+
+/// How long to wait for the hub to learn that the connection is closed.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A site that has no running server yet.
+pub struct NewSite<'a> {
+    /// The names of the site and of its first server.
+    pub identity: &'a Identity,
+    /// The site's CA.
+    pub ca: &'a AgentCa,
+    /// The local address to dial from.
+    pub bind: IpAddr,
+    /// The site's `wan` block.
+    pub settings: &'a FleetSettings,
+}
+
+/// The hub's decision about a site with a valid invitation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Admission {
+    /// The site is registered.
+    Accepted,
+    /// An operator must approve the device with this fingerprint.
+    Pending(String),
+}
+
+/// Why a site has not joined its hub.
+#[derive(Debug, thiserror::Error)]
+pub enum FirstContactError {
+    /// No connection can be attempted.
+    #[error("could not prepare the connection to the hub: {0}")]
+    Local(String),
+    /// The invitation was not presented to the hub.
+    #[error("could not reach the hub: {0}. Check the address, and that the hub's WAN port is open for UDP or TCP")]
+    Unreachable(String),
+    /// The hub has rejected the invitation or the site.
+    #[error("the hub rejected this site: {0}")]
+    Rejected(Rejection),
+    /// The hub may have registered the site.
+    #[error("the hub did not complete the handshake: {0}")]
+    Undecided(String),
+}
+
+/// Presents the invitation at each of its addresses, until a hub server decides.
+///
+/// # Errors
+/// See [`FirstContactError`].
+pub async fn redeem_site_invitation(
+    env: &Env,
+    site: &NewSite<'_>,
+    invitation: &Invitation,
+) -> Result<Admission, FirstContactError> {
+    let (endpoint, tls) = open_endpoint(env, site).map_err(|error| FirstContactError::Local(error.to_string()))?;
+    let version = env!("CARGO_PKG_VERSION").to_owned();
+    let hello = Hello {
+        site: site.identity.datacenter.clone(),
+        server: ServerInfo { node: site.identity.node.clone(), version, cluster: "0".to_owned() },
+        instance: env.random.u64(),
+        ca: Digest::of(&tls.authority),
+        external_ca: false,
+        invitation: Some(Credential { id: invitation.id, secret: invitation.secret }),
+        ticket: String::new(),
+        wall_ms: env.clock.wall_ms(),
+    };
+    let mut attempts =
+        Attempts { dialer: endpoint.dialer(), site, invitation, hello, causes: Vec::new(), was_sent: false };
+    let verdict = attempts.try_each_address().await;
+    // The hub also ends a silent connection by itself.
+    let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_until_idle()).await;
+    match verdict {
+        Some(Verdict::Accepted(_)) => Ok(Admission::Accepted),
+        Some(Verdict::Pending) => Ok(Admission::Pending(PinnedCa::new(&tls.authority).fingerprint())),
+        Some(Verdict::Rejected(reason)) => Err(FirstContactError::Rejected(reason)),
+        _ if attempts.was_sent => Err(FirstContactError::Undecided(attempts.causes.join("; "))),
+        _ => Err(FirstContactError::Unreachable(attempts.causes.join("; "))),
+    }
+}
+
+fn open_endpoint(env: &Env, site: &NewSite<'_>) -> Result<(QuicEndpoint, WanTls), Box<dyn std::error::Error>> {
+    let (AgentCa { certificate, private_key }, Identity { node, datacenter, domain, .. }) = (site.ca, site.identity);
+    let names = agent_certificate_names(node, true, datacenter, domain);
+    let validity = validity_from_now(env.clock.wall_ms(), CERTIFICATE_LIFETIME);
+    let issued = SigningCa::read(certificate.as_bytes(), private_key.as_bytes())?.issue(&names, validity)?;
+    let tls = WanTls::from_pem(&issued.certificate, &issued.key, certificate)?;
+    let endpoint = QuicEndpoint::listen(env, SocketAddr::new(site.bind, 0), &[], &tls, &reset_key::load(None, env)?)?;
+    Ok((endpoint, tls))
+}
+
+struct Attempts<'a> {
+    dialer: Dialer,
+    site: &'a NewSite<'a>,
+    invitation: &'a Invitation,
+    hello: Hello,
+    /// Why each attempt has failed.
+    causes: Vec<String>,
+    /// Whether a hub server may have received the invitation.
+    was_sent: bool,
+}
+
+impl Attempts<'_> {
+    async fn try_each_address(&mut self) -> Option<Verdict> {
+        for address in self.invitation.wan_addresses() {
+            for prefer in [Transport::Quic, Transport::Tcp] {
+                let Some(uplink) = self.connect(&address, prefer).await else { break };
+                self.was_sent = true;
+                let verdict = uplink.unless_stalled(timeout(DECISION_TIMEOUT, send_hello(&uplink, &self.hello))).await;
+                uplink.close("the site has redeemed its invitation, and will connect again when its agent starts");
+                let is_stalled = verdict.is_err();
+                self.causes.push(match verdict {
+                    Ok(Ok(Ok(Verdict::Unavailable))) => format!("{address} has no leader"),
+                    Ok(Ok(Ok(verdict))) => return Some(verdict),
+                    Ok(Ok(Err(error))) => format!("{address}: {error}"),
+                    Ok(Err(_)) => format!("{address} did not respond in time"),
+                    Err(stalled) => format!("{address}: {stalled}"),
+                });
+                // Some firewalls let only the first packets of a QUIC connection pass.
+                if !is_stalled {
+                    break;
+                }
+            }
+        }
+        None
+    }
+
+    /// Connects to an address, and authenticates the hub.
+    async fn connect(&mut self, address: &str, prefer: Transport) -> Option<Uplink> {
+        let FleetSettings { keep_alive, proxy, .. } = self.site.settings;
+        let options = HubDialOptions { keep_alive: *keep_alive, prefer, proxy: proxy.clone() };
+        let dialed = self.dialer.dial_hub(address, &options).await;
+        let uplink = dialed.map_err(|error| self.causes.push(error.to_string())).ok()?;
+        let Invitation { authority, datacenter: hub, .. } = self.invitation;
+        // A new site has no last known time, so it accepts a certificate regardless of its dates.
+        let verified = match uplink.chain.iter().find(|ca| Digest::of(ca) == *authority) {
+            Some(ca) => verify_against_pinned_ca(ca, &uplink.chain, hub, self.site.identity).map(drop),
+            None => Err("its certificate is not signed by the CA in the invitation".to_owned()),
+        };
+        if let Err(cause) = verified {
+            uplink.close("the site could not verify the hub's certificate");
+            self.causes.push(format!("{address} is not the hub that issued the invitation ({cause})"));
+            return None;
+        }
+        Some(uplink)
+    }
+}

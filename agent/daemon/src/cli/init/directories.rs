@@ -1,0 +1,266 @@
+//! Changes the configuration directory and the data directory as one transaction.
+
+use std::fs::{self, DirBuilder};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt, lchown};
+use std::path::{Path, PathBuf};
+
+use agent_runtime::accounts::{look_up_group_id, look_up_user_id};
+use agent_runtime::durable_file::{add_file_name_to_error, read_bounded, remove_durably, replace_secret};
+use serde::{Deserialize, Serialize};
+
+use super::error::InitError;
+use super::plan::{Options, Plan, SERVICE_CONFIG_DIR};
+use super::render::{File, MAIN_FILE, OWN_FILES};
+use crate::config::{self, Config};
+
+/// The file in the data directory that holds the [`Record`].
+const RECORD_FILE: &str = "init.json";
+
+/// The entries of a data directory that show that an agent has run there.
+const AGENT_ENTRIES: [&str; 2] = ["raft", "node-id"];
+
+/// The subdirectories of the data directory in which enrollment stores credentials.
+const CREDENTIAL_DIRECTORIES: [&str; 2] = ["tls", "serf"];
+
+/// The user and group of the packaged services.
+const SERVICE_ACCOUNT: &str = "lictor";
+
+/// The request that the credentials in a data directory belong to. It lets a repeated `init` continue.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Record {
+    #[serde(rename = "InvitationID")]
+    invitation_id: Option<u64>,
+    node: String,
+    datacenter: String,
+    is_server: bool,
+}
+
+impl Record {
+    fn read(data_dir: &Path) -> Result<Option<Record>, InitError> {
+        let path = data_dir.join(RECORD_FILE);
+        match read_bounded(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            read => read.map_err(InitError::reading(&path)),
+        }
+    }
+}
+
+/// A host on which `init` has finished.
+pub(super) struct InitializedHost {
+    pub config_dir: PathBuf,
+    pub data_dir: PathBuf,
+    pub config: Config,
+}
+
+pub(super) fn load_initialized(options: &Options) -> Result<InitializedHost, InitError> {
+    let config = config::validate(std::slice::from_ref(&options.config_dir), None)?.config;
+    let data_dir = config.data_dir.clone().unwrap_or_default();
+    Ok(InitializedHost { config_dir: options.config_dir.clone(), data_dir, config })
+}
+
+/// Returns the host if an earlier `init` has finished, and agrees with `options`.
+pub(super) fn find_initialized(options: &Options) -> Result<Option<InitializedHost>, InitError> {
+    let file = options.config_dir.join(MAIN_FILE);
+    if !file.exists() {
+        return Ok(None);
+    }
+    let host = load_initialized(options)?;
+    let (data_dir, identity) = (host.data_dir.clone(), &host.config.identity);
+    let Some(record) = Record::read(&data_dir)? else { return Err(InitError::MissingData { file, data_dir }) };
+    let agrees = options.invitation.as_ref().is_none_or(|invitation| Some(invitation.id) == record.invitation_id)
+        && options.datacenter.as_ref().is_none_or(|name| *name == identity.datacenter)
+        && options.node.as_ref().is_none_or(|name| *name == identity.node_name)
+        && options.data_dir.as_ref().is_none_or(|path| Path::new(path) == data_dir)
+        && options.is_server.is_none_or(|is_server| is_server == record.is_server);
+    match agrees {
+        true => Ok(Some(host)),
+        false => Err(InitError::InitializedDifferently { datacenter: identity.datacenter.clone(), file, data_dir }),
+    }
+}
+
+/// The user and group that run the agent, if they are not the caller's.
+pub(super) fn service_account(config_dir: &Path) -> Option<(u32, u32)> {
+    // The service manager of OpenWrt runs the agent as root, and has no such account.
+    let ids = look_up_user_id(SERVICE_ACCOUNT).ok().flatten().zip(look_up_group_id(SERVICE_ACCOUNT).ok().flatten());
+    ids.filter(|_| rustix::process::geteuid().is_root() && config_dir == Path::new(SERVICE_CONFIG_DIR))
+}
+
+/// The changes of an unfinished `init`. Dropping the transaction undoes them.
+pub(super) struct Transaction {
+    config_dir: PathBuf,
+    data_dir: PathBuf,
+    /// The directories that did not exist before, outermost first.
+    created: Vec<PathBuf>,
+    /// The configuration directory, locked against another `init`.
+    lock: Option<fs::File>,
+    /// Whether the credentials in the data directory are removed on failure.
+    discards_credentials: bool,
+}
+
+impl Transaction {
+    /// Claims the directories and stages the files, so that an unwritable disk fails before an invitation is used up.
+    pub(super) fn begin(plan: &Plan, files: &[File]) -> Result<Transaction, InitError> {
+        let (config_dir, data_dir) = (plan.config_dir.clone(), plan.data_dir.clone());
+        let mut transaction =
+            Transaction { config_dir, data_dir, created: Vec::new(), lock: None, discards_credentials: false };
+        transaction.create_directory(&plan.config_dir, 0o750)?;
+        let lock = fs::File::open(&plan.config_dir).map_err(InitError::writing(&plan.config_dir))?;
+        // Another `init` may have finished since this one looked for its result.
+        if matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock)) || plan.config_dir.join(MAIN_FILE).exists() {
+            return Err(InitError::Locked(plan.config_dir.clone()));
+        }
+        transaction.lock = Some(lock);
+        transaction.create_directory(&plan.data_dir, 0o700)?;
+        transaction.claim_data_dir(plan)?;
+        if plan.kind.is_at_site() {
+            transaction.create_directory(&plan.template_dir(), 0o755)?;
+        }
+        transaction.stage(files)?;
+        Ok(transaction)
+    }
+
+    /// Keeps the credentials after a failure, because the inviter may know them.
+    pub(super) fn keep_credentials(&mut self) {
+        self.discards_credentials = false;
+    }
+
+    /// Gives the files to the agent's user, and then makes them take effect.
+    pub(super) fn commit(mut self, plan: &Plan, files: &[File]) -> Result<(), InitError> {
+        self.keep_credentials();
+        self.stage(files)?;
+        if let Some(account) = service_account(&self.config_dir) {
+            self.give_to(account, plan, files)?;
+        }
+        // The main file is the first of the list, and must be the last to appear.
+        for name in OWN_FILES.into_iter().rev() {
+            let path = self.config_dir.join(name);
+            let changed = match files.iter().any(|file| file.name == name) {
+                true => fs::rename(self.staged(name), &path).and_then(|()| sync(&self.config_dir)),
+                false => remove_durably(&path),
+            };
+            changed.map_err(InitError::writing(&path))?;
+        }
+        self.created.clear();
+        Ok(())
+    }
+
+    fn create_directory(&mut self, path: &Path, mode: u32) -> Result<(), InitError> {
+        let missing: Vec<&Path> = path.ancestors().take_while(|ancestor| !ancestor.is_dir()).collect();
+        for directory in missing.into_iter().rev() {
+            let mode = if directory == path { mode } else { 0o755 };
+            DirBuilder::new().mode(mode).create(directory).map_err(InitError::writing(directory))?;
+            self.created.push(directory.to_owned());
+            // The mode must not depend on the caller's umask.
+            fs::set_permissions(directory, fs::Permissions::from_mode(mode))
+                .and_then(|()| sync(directory.parent().unwrap_or(directory)))
+                .map_err(InitError::writing(directory))?;
+        }
+        Ok(())
+    }
+
+    /// Keeps the credentials of an interrupted run with the same request, and removes those of any other.
+    fn claim_data_dir(&mut self, plan: &Plan) -> Result<(), InitError> {
+        let earlier = Record::read(&self.data_dir)?;
+        let has_any = |names: &[&str]| names.iter().any(|name| self.data_dir.join(name).exists());
+        if has_any(&AGENT_ENTRIES) || earlier.is_none() && has_any(&CREDENTIAL_DIRECTORIES) {
+            return Err(InitError::ForeignData(self.data_dir.clone()));
+        }
+        let record = Record {
+            invitation_id: plan.kind.invitation().map(|invitation| invitation.id),
+            node: plan.node.clone(),
+            datacenter: plan.datacenter.clone(),
+            is_server: plan.kind.is_server(),
+        };
+        if earlier.as_ref() != Some(&record) {
+            self.discards_credentials = true;
+            let write = || replace_secret(&self.data_dir.join(RECORD_FILE), &serde_json::to_vec(&record)?);
+            self.remove_credentials().and_then(|()| write()).map_err(InitError::writing(&self.data_dir))?;
+        }
+        Ok(())
+    }
+
+    fn remove_credentials(&self) -> io::Result<()> {
+        let directories = CREDENTIAL_DIRECTORIES.map(|name| self.data_dir.join(name));
+        directories.iter().filter(|directory| directory.exists()).try_for_each(fs::remove_dir_all)?;
+        // `replace_secret` leaves its temporary file on a full disk.
+        remove_durably(&self.data_dir.join(RECORD_FILE).with_added_extension("tmp"))?;
+        remove_durably(&self.data_dir.join(RECORD_FILE))
+    }
+
+    fn staged(&self, name: &str) -> PathBuf {
+        self.config_dir.join(name).with_added_extension("new")
+    }
+
+    fn stage(&self, files: &[File]) -> Result<(), InitError> {
+        let write = |file: &File| replace_secret(&self.staged(file.name), file.text.as_bytes());
+        files.iter().try_for_each(write).map_err(InitError::writing(&self.config_dir))?;
+        let readable = fs::Permissions::from_mode(0o640);
+        fs::set_permissions(self.staged(MAIN_FILE), readable).map_err(InitError::writing(&self.config_dir))
+    }
+
+    fn give_to(&self, (user, group): (u32, u32), plan: &Plan, files: &[File]) -> Result<(), InitError> {
+        let change = |path: &Path, user| lchown(path, user, Some(group)).map_err(InitError::writing(path));
+        change(&self.config_dir.canonicalize().map_err(InitError::writing(&self.config_dir))?, None)?;
+        for file in files.iter().filter(|file| file.name.ends_with(".hcl")) {
+            change(&self.staged(file.name), (file.name != MAIN_FILE).then_some(user))?;
+        }
+        let template_dir = plan.kind.is_at_site().then(|| plan.template_dir());
+        for directory in template_dir.iter().chain([&self.data_dir]) {
+            let changed = directory.canonicalize().and_then(|real| change_owner_of_tree(&real, user, group));
+            changed.map_err(InitError::writing(directory))?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Transaction {
+    /// Errors are ignored, because the caller reports the failure that ended the transaction.
+    fn drop(&mut self) {
+        if self.discards_credentials {
+            let _ = self.remove_credentials();
+        }
+        for name in OWN_FILES.iter().filter(|_| self.lock.is_some()) {
+            let _ = fs::remove_file(self.staged(name).with_added_extension("tmp"));
+            let _ = fs::remove_file(self.staged(name));
+        }
+        for directory in self.created.iter().rev() {
+            let _ = fs::remove_dir(directory);
+        }
+    }
+}
+
+fn sync(path: &Path) -> io::Result<()> {
+    fs::File::open(path)?.sync_all()
+}
+
+/// Changes the owner durably. Follows no symbolic link.
+fn change_owner_of_tree(path: &Path, user: u32, group: u32) -> io::Result<()> {
+    let kind = fs::symlink_metadata(path)?.file_type();
+    if kind.is_dir() {
+        fs::read_dir(path)?.try_for_each(|entry| change_owner_of_tree(&entry?.path(), user, group))?;
+    }
+    lchown(path, Some(user), Some(group))?;
+    if kind.is_dir() || kind.is_file() { sync(path) } else { Ok(()) }
+}
+
+/// Removes a file with a secret, and then overwrites its blocks. A power cut therefore leaves no file of zeros. A pipe or
+/// a device, such as `/dev/stdin`, is left alone.
+pub(super) fn erase(path: &Path) -> io::Result<()> {
+    let erase = || {
+        if !fs::symlink_metadata(path).is_ok_and(|found| found.is_file()) {
+            return Ok(());
+        }
+        let file = fs::OpenOptions::new().write(true).open(path);
+        fs::remove_file(path).and_then(|()| sync(path.parent().unwrap_or(path)))?;
+        let mut file = file?;
+        // Another name of the file, as in a copy made with hard links, belongs to another host.
+        let found = file.metadata()?;
+        if std::os::unix::fs::MetadataExt::nlink(&found) == 0 {
+            file.write_all(&vec![0; usize::try_from(found.len()).map_err(io::Error::other)?])?;
+        }
+        file.sync_all()
+    };
+    erase().map_err(|error| add_file_name_to_error(path, &error))
+}

@@ -1,0 +1,92 @@
+//! The errors of `init`. Each names its remedy, and none contains an invitation or a token.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use agent_cluster::ca::joining::EnrollError;
+use agent_cluster::wan::fleet::first_contact::FirstContactError;
+use agent_compat::go;
+use agent_core::ca::invitation::{InvitationError, SiteError};
+
+use crate::config::ConfigError;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InitError {
+    #[error("init takes only flags: pass an invitation as -join=INVITATION, in quotes if it spans several lines")]
+    PositionalArgument,
+    #[error("{0}")]
+    Flags(&'static str),
+    #[error("{0}")]
+    Invitation(#[from] InvitationError),
+    #[error(
+        "the invitation is for WAN federation, which init does not set up: pass it to `lictor agent -retry-join-wan`"
+    )]
+    FederationInvitation,
+    #[error(
+        "the invitation is from a datacenter that runs lictor 0.7, or that lacks its own default-deny ACLs or mutual \
+         TLS: configure this host like the other members, and pass the invitation to `lictor agent -join`"
+    )]
+    UnsecuredCluster,
+    #[error("the invitation is for {0}: remove -role, or create another invitation")]
+    OtherRole(&'static str),
+    #[error(
+        "the invitation is for datacenter {invited}, but this host is set to {wanted}: remove that flag or setting"
+    )]
+    OtherDatacenter { invited: String, wanted: String },
+    #[error("{0}")]
+    SiteName(#[from] SiteError),
+    #[error("{0}: choose another name with -node")]
+    NodeName(agent_core::ca::enrollment::NameError),
+    #[error("{}", .0.with_hints())]
+    Config(#[from] ConfigError),
+    #[error("-{flag} is {given:?}, but a file in {} sets {key} to {written:?}: remove one of them", directory.display())]
+    FlagConflict { flag: &'static str, given: String, key: &'static str, written: String, directory: PathBuf },
+    #[error("-hcl or a file in {} sets {setting}, which init manages: remove that setting", directory.display())]
+    ManagedSetting { setting: &'static str, directory: PathBuf },
+    #[error(
+        "{} has the data of an agent that init did not set up. To keep that agent, configure it by hand. To discard it, \
+         stop it and empty the directory",
+        .0.display()
+    )]
+    ForeignData(PathBuf),
+    #[error(
+        "{} exists, but {} lacks the data that belongs to it. Mount the data directory, or remove that file and empty \
+         the directory to start over",
+        file.display(), data_dir.display()
+    )]
+    MissingData { file: PathBuf, data_dir: PathBuf },
+    #[error(
+        "this host is already initialized in datacenter {datacenter}, with other flags or another invitation. To start \
+         over, stop the agent, remove {} and empty {}",
+        file.display(), data_dir.display()
+    )]
+    InitializedDifferently { datacenter: String, file: PathBuf, data_dir: PathBuf },
+    #[error("another `lictor init` is using {}: wait for it to finish", .0.display())]
+    Locked(PathBuf),
+    #[error("could not read {}: {}", path.display(), go::io_error(error))]
+    Read { path: PathBuf, error: io::Error },
+    #[error(
+        "could not write {}: {}. Run init as root on a writable disk, or choose other directories with -config-dir and \
+         -data-dir",
+        path.display(), go::io_error(error)
+    )]
+    Write { path: PathBuf, error: io::Error },
+    #[error("could not join the cluster: {0}")]
+    Enroll(#[from] EnrollError),
+    #[error("{0}")]
+    Hub(#[from] FirstContactError),
+    #[error("the host is initialized, but {0}")]
+    Start(String),
+}
+
+impl InitError {
+    /// Returns a function that converts the error of a read from `path`.
+    pub(super) fn reading(path: &Path) -> impl Fn(io::Error) -> InitError {
+        move |error| InitError::Read { path: path.to_owned(), error }
+    }
+
+    /// Returns a function that converts the error of a write to `path`.
+    pub(super) fn writing(path: &Path) -> impl Fn(io::Error) -> InitError {
+        move |error| InitError::Write { path: path.to_owned(), error }
+    }
+}

@@ -1,0 +1,121 @@
+//! `init`: prepares this host as a secure server, client agent or site.
+//!
+//! The steps are ordered so that a failure or a power cut leaves either a complete host, or one on which the same command
+//! can run again:
+//!
+//! 1. `plan` checks the flags, the invitation and the existing configuration, and writes nothing.
+//! 2. `directories` claims the two directories and stages the files that `render` produces.
+//! 3. `enroll` obtains the credentials, which may use up the invitation.
+//! 4. `directories` renames the staged files. The host is initialized once `init.hcl` exists.
+//! 5. `service` starts the agent.
+
+mod directories;
+mod enroll;
+mod error;
+mod next_steps;
+mod plan;
+mod render;
+mod service;
+
+use agent_cli::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
+use agent_cli::options::RequestScope;
+use agent_compat::goflag::FlagSpec;
+use agent_runtime::env::Env;
+
+use directories::Transaction;
+use enroll::Enrollment;
+use error::InitError;
+use plan::{Options, Plan};
+
+/// This module's entries in the command table.
+pub const COMMANDS: &[Command] = &[Command {
+    name: "init",
+    synopsis: "Set up this host as a secure server, client agent or site",
+    about: "Writes a configuration with default-deny ACLs, mutual TLS and gossip encryption. Without an\n\
+        invitation, the host becomes the first server of a new cluster, which can also be a hub.\n\
+        With an invitation from `lictor invite`, it becomes a server, a client agent or a site.\n\n\
+        Other files in the configuration directory stay in effect. Running the command again is\n\
+        safe: it never replaces a cluster or its configuration.",
+    examples: &[
+        "init -start -datacenter=hub -address=hub.example.com",
+        "init -start -join=INVITATION",
+        "init -start -join=SITE_INVITATION -datacenter=shop-17",
+    ],
+    http: RequestScope::No,
+    flags: &[
+        FlagSpec::value("config-dir", "path", "Directory for the configuration. The default is /etc/lictor.d."),
+        FlagSpec::value("data-dir", "path", "Directory for the agent's state. The default is /var/lib/lictor."),
+        FlagSpec::value("join", "invitation", "Invitation from `lictor invite`."),
+        FlagSpec::value("join-file", "path", "File with the invitation. The file is erased once the host has joined."),
+        FlagSpec::value(
+            "datacenter",
+            "name",
+            "Name of the new cluster (by default dc1), or of the site (by default the node name).",
+        ),
+        FlagSpec::value("node", "name", "Name of this node. The default is the host name."),
+        FlagSpec::value(
+            "role",
+            "server|client",
+            "With a site invitation: client joins the site whose server is on the local network. The default is server.",
+        ),
+        FlagSpec::value("bind", "address", "Address for traffic between agents. The default is all addresses."),
+        FlagSpec::value(
+            "address",
+            "host[:port]",
+            "Public address at which sites reach this datacenter's servers. May be repeated.",
+        )
+        .repeated(),
+        FlagSpec::value("hcl", "text", "Further settings in HCL, which are written to init.local.hcl."),
+        FlagSpec::bool("start", "Enable and start the service, and wait until the agent is ready."),
+    ],
+    run: Some(run),
+    ..COMMAND_DEFAULTS
+}];
+
+fn run(invocation: &mut Invocation) -> Result<(), Failure> {
+    invocation.reject_positional_args().map_err(|_| failure(&InitError::PositionalArgument))?;
+    initialize_and_start(invocation).map_err(|error| failure(&error))
+}
+
+fn failure(error: &InitError) -> Failure {
+    Failure::new(format!("Error initializing this host: {error}"))
+}
+
+fn initialize_and_start(invocation: &mut Invocation) -> Result<(), InitError> {
+    let options = Options::from_flags(&invocation.flags)?;
+    let (host, enrollment) = match directories::find_initialized(&options)? {
+        Some(host) => (host, None),
+        None => {
+            let enrollment = initialize(&options)?;
+            (directories::load_initialized(&options)?, Some(enrollment))
+        }
+    };
+    invocation.print_line(&next_steps::summary(&host, enrollment.is_some()));
+    if let Some(Err(error)) = options.invitation_file.as_deref().map(directories::erase) {
+        invocation.eprint_line(&format!(
+            "Warning: could not erase the invitation in {error}. Anyone who obtains this disk can use the invitation \
+             until it expires, or until you run `lictor invite cancel`."
+        ));
+    }
+    let awaited_fingerprint = enrollment.and_then(|enrollment| enrollment.awaited_fingerprint);
+    if options.starts {
+        invocation.print_line(&service::start(&host)?);
+        if awaited_fingerprint.is_none() {
+            service::wait_until_ready(&host, invocation.reachability)?;
+        }
+    }
+    invocation.print_line(&next_steps::instructions(&host, options.starts, awaited_fingerprint.as_deref()));
+    Ok(())
+}
+
+fn initialize(options: &Options) -> Result<Enrollment, InitError> {
+    let env = Env::real();
+    let mut plan = Plan::new(options)?;
+    let secrets = render::Secrets::generate(&env, &plan);
+    let config = plan.validate(&render::files(&plan, &secrets))?;
+    let mut transaction = Transaction::begin(&plan, &render::files(&plan, &secrets))?;
+    let enrollment = enroll::enroll(&env, &plan, &config, &mut transaction)?;
+    plan.datacenter.clone_from(&enrollment.datacenter);
+    transaction.commit(&plan, &render::files(&plan, &secrets))?;
+    Ok(enrollment)
+}

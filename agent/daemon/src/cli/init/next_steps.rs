@@ -1,0 +1,83 @@
+//! What `init` prints for the operator.
+
+use agent_core::ca::invitation::Invitation;
+
+use super::directories::InitializedHost;
+use super::render::{AGENT_TOKEN_FILE, MANAGEMENT_TOKEN_FILE};
+use super::service::Manager;
+
+fn hub_name(host: &InitializedHost) -> Option<String> {
+    host.config.wan.join.iter().find_map(|entry| Some(Invitation::parse_site_invitation(entry)?.datacenter))
+}
+
+/// Says what this host is. `is_new` is false if an earlier run has initialized it.
+pub(super) fn summary(host: &InitializedHost, is_new: bool) -> String {
+    let (node, datacenter) = (&host.config.identity.node_name, &host.config.identity.datacenter);
+    let role = if host.config.server.enabled { "a server" } else { "a client agent" };
+    let place = match hub_name(host) {
+        Some(hub) => format!("site {datacenter}, whose hub is {hub}"),
+        None => format!("datacenter {datacenter}"),
+    };
+    let directory = host.config_dir.display();
+    match is_new {
+        true => format!("Initialized {node} as {role} of {place}. The configuration is in {directory}."),
+        false => format!("{node} is already initialized as {role} of {place}. No file in {directory} was changed."),
+    }
+}
+
+/// Lists the commands to run next. `awaited_fingerprint` identifies this device if it needs approval.
+pub(super) fn instructions(host: &InitializedHost, is_started: bool, awaited_fingerprint: Option<&str>) -> String {
+    let (node, site) = (&host.config.identity.node_name, &host.config.identity.datacenter);
+    let export = |file: &str| format!("export CONSUL_HTTP_TOKEN_FILE={}", shell_word(&host.config_dir.join(file)));
+    let mut steps: Vec<(String, Vec<String>)> = Vec::new();
+    if !is_started {
+        let mut commands: Vec<String> = Manager::of(host).commands().iter().map(|words| words.join(" ")).collect();
+        if commands.is_empty() {
+            commands.push(format!("lictor agent -config-dir={}", shell_word(&host.config_dir)));
+        }
+        steps.push(("Start the agent:".to_owned(), commands));
+    }
+    if let Some(fingerprint) = awaited_fingerprint {
+        let mut commands = vec![format!("lictor site read {site}")];
+        if host.config.server.enabled {
+            commands.push(format!("lictor site approve {site}    # if the site is new"));
+            commands.push(format!("lictor site replace {site}    # if this device replaces the site's server"));
+        } else {
+            commands.push(format!("lictor site approve -node={node} {site}"));
+        }
+        steps.push((
+            format!("This device needs approval. Its fingerprint is {fingerprint}. At the hub, run:"),
+            commands,
+        ));
+    }
+    if host.config_dir.join(MANAGEMENT_TOKEN_FILE).exists() && hub_name(host).is_none() {
+        let invite = [
+            "lictor invite -server    # another server",
+            "lictor invite            # a client agent",
+            "lictor invite -site      # a site",
+        ];
+        steps.push((
+            "Keep a copy of the management token in a safe place. To use it in this shell:".to_owned(),
+            vec![export(MANAGEMENT_TOKEN_FILE)],
+        ));
+        steps.push(("To add a machine, create an invitation:".to_owned(), invite.map(str::to_owned).to_vec()));
+        steps.push((
+            "Then run this on that machine:".to_owned(),
+            vec!["lictor init -start -join=INVITATION".to_owned()],
+        ));
+    } else {
+        let is_site_server = host.config_dir.join(MANAGEMENT_TOKEN_FILE).exists();
+        let token = if is_site_server { MANAGEMENT_TOKEN_FILE } else { AGENT_TOKEN_FILE };
+        steps.push(("To check this agent:".to_owned(), vec![export(token), "lictor doctor".to_owned()]));
+    }
+    let paragraphs = steps.iter().map(|(title, commands)| format!("\n{title}\n  {}", commands.join("\n  ")));
+    paragraphs.collect::<Vec<_>>().join("\n")
+}
+
+fn shell_word(path: &std::path::Path) -> String {
+    let text = path.to_string_lossy();
+    match text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte)) {
+        true => text.into_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}

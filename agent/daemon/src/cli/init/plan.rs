@@ -1,0 +1,280 @@
+//! Decides what this host becomes, from the flags, the invitation and the existing configuration. Writes nothing.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use agent_compat::goflag::ParsedFlags;
+use agent_core::ca::enrollment::check_node_name;
+use agent_core::ca::invitation::{Invitation, Invitee, Membership, check_can_be_site_of};
+use agent_runtime::durable_file::read_bounded;
+use agent_runtime::env::hostname;
+use agent_runtime::host_memory;
+
+use super::error::InitError;
+use super::render::{File, OWN_FILES};
+use crate::config::{self, Config};
+
+/// The directory that the packaged services read.
+pub(super) const SERVICE_CONFIG_DIR: &str = "/etc/lictor.d";
+
+const DATA_DIR_DEFAULT: &str = "/var/lib/lictor";
+
+/// The largest memory size that gets the `edge` profile.
+const SMALL_HOST_BYTES_MAX: u64 = 512 << 20;
+
+/// The flags of `init`.
+#[derive(Default)]
+pub(super) struct Options {
+    pub config_dir: PathBuf,
+    pub data_dir: Option<String>,
+    pub datacenter: Option<String>,
+    pub node: Option<String>,
+    pub bind: Option<String>,
+    /// Whether `-role` is `server`; `None` without the flag.
+    pub is_server: Option<bool>,
+    pub addresses: Vec<String>,
+    pub hcl: Option<String>,
+    /// The invitation. `None` if none is given, or if its file does not exist.
+    pub invitation: Option<Invitation>,
+    pub invitation_file: Option<PathBuf>,
+    pub starts: bool,
+}
+
+impl Options {
+    pub(super) fn from_flags(flags: &ParsedFlags) -> Result<Options, InitError> {
+        let text = |name: &str| flags.last(name).filter(|text| !text.is_empty()).map(str::to_owned);
+        let absolute = |path: &str| std::path::absolute(path).map_err(InitError::reading(Path::new(path)));
+        let invitation_file = flags.last("join-file").map(absolute).transpose()?;
+        let invitation = match (flags.last("join"), &invitation_file) {
+            (Some(_), Some(_)) => return Err(InitError::Flags("-join and -join-file cannot be combined")),
+            // An unset shell variable must not create a new cluster.
+            (Some(""), None) => return Err(InitError::Flags("-join is empty: pass the output of `lictor invite`")),
+            (Some(line), None) => Some(Invitation::parse(line)?),
+            (None, Some(file)) => read_invitation(file)?,
+            (None, None) => None,
+        };
+        let data_dir = text("data-dir").as_deref().map(absolute).transpose()?;
+        Ok(Options {
+            config_dir: absolute(text("config-dir").as_deref().unwrap_or(SERVICE_CONFIG_DIR))?,
+            data_dir: data_dir.map(|path| path.components().collect::<PathBuf>().to_string_lossy().into_owned()),
+            datacenter: text("datacenter").map(|name| name.to_ascii_lowercase()),
+            node: text("node"),
+            bind: text("bind"),
+            is_server: match flags.last("role") {
+                None => None,
+                Some(role @ ("server" | "client")) => Some(role == "server"),
+                Some(_) => return Err(InitError::Flags("-role must be server or client")),
+            },
+            addresses: flags.all("address").to_vec(),
+            hcl: text("hcl"),
+            invitation,
+            invitation_file,
+            starts: flags.bool("start"),
+        })
+    }
+}
+
+/// Returns `None` if the file does not exist, because an earlier run may have erased it.
+fn read_invitation(file: &Path) -> Result<Option<Invitation>, InitError> {
+    let bytes = match read_bounded(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        read => read.map_err(InitError::reading(file))?,
+    };
+    let text = agent_compat::text::decode(&bytes).map_err(|error| InitError::reading(file)(io::Error::other(error)))?;
+    Ok(Some(Invitation::parse(&text)?))
+}
+
+/// How this host obtains its credentials.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// The first server of a new cluster.
+    FirstServer,
+    /// A server or client agent that a member of the cluster has invited.
+    Member(Invitation, Membership),
+    /// The first server of a site.
+    Site(Invitation),
+    /// A client agent of a site, which joins with the hub's invitation.
+    SiteClient(Invitation),
+}
+
+impl Kind {
+    fn of(options: &Options) -> Result<Kind, InitError> {
+        let wants_client = options.is_server == Some(false);
+        let Some(invitation) = options.invitation.clone() else {
+            return match &options.invitation_file {
+                Some(file) => Err(InitError::reading(file)(rustix::io::Errno::NOENT.into())),
+                None if wants_client => Err(InitError::Flags("a client agent needs an invitation: add -join")),
+                None => Ok(Kind::FirstServer),
+            };
+        };
+        if invitation.is_site {
+            return Ok(if wants_client { Kind::SiteClient(invitation) } else { Kind::Site(invitation) });
+        }
+        let membership = invitation.membership.clone().ok_or(InitError::UnsecuredCluster)?;
+        match (membership.invitee, options.is_server) {
+            (Invitee::Datacenter, _) => Err(InitError::FederationInvitation),
+            _ if !membership.is_secured => Err(InitError::UnsecuredCluster),
+            (Invitee::Server, Some(false)) => Err(InitError::OtherRole("a server")),
+            (Invitee::Client, Some(true)) => Err(InitError::OtherRole("a client agent")),
+            _ => Ok(Kind::Member(invitation, membership)),
+        }
+    }
+
+    pub(super) fn invitation(&self) -> Option<&Invitation> {
+        match self {
+            Kind::FirstServer => None,
+            Kind::Member(invitation, _) | Kind::Site(invitation) | Kind::SiteClient(invitation) => Some(invitation),
+        }
+    }
+
+    pub(super) fn is_server(&self) -> bool {
+        match self {
+            Kind::FirstServer | Kind::Site(_) => true,
+            Kind::Member(_, membership) => membership.invitee == Invitee::Server,
+            Kind::SiteClient(_) => false,
+        }
+    }
+
+    /// Whether this host forms a new cluster.
+    pub(super) fn is_first_server(&self) -> bool {
+        matches!(self, Kind::FirstServer | Kind::Site(_))
+    }
+
+    pub(super) fn is_at_site(&self) -> bool {
+        match self {
+            Kind::FirstServer => false,
+            Kind::Member(_, membership) => membership.is_at_site,
+            Kind::Site(_) | Kind::SiteClient(_) => true,
+        }
+    }
+
+    fn datacenter(&self, wanted: Option<String>, node: &str) -> Result<String, InitError> {
+        match (self, wanted) {
+            (Kind::Member(Invitation { datacenter, .. }, _), Some(wanted)) if wanted != *datacenter => {
+                Err(InitError::OtherDatacenter { invited: datacenter.clone(), wanted })
+            }
+            (Kind::Member(invitation, _), _) => Ok(invitation.datacenter.clone()),
+            (Kind::Site(invitation), wanted) => {
+                let site = wanted.unwrap_or_else(|| node.split('.').next().unwrap_or(node).to_ascii_lowercase());
+                check_can_be_site_of(&invitation.datacenter, &site, "")?;
+                Ok(site)
+            }
+            (Kind::FirstServer | Kind::SiteClient(_), wanted) => Ok(wanted.unwrap_or_else(|| "dc1".to_owned())),
+        }
+    }
+}
+
+/// Everything that determines the files of a new host.
+pub(super) struct Plan {
+    pub kind: Kind,
+    pub config_dir: PathBuf,
+    pub data_dir: PathBuf,
+    pub node: String,
+    /// The datacenter. A client agent of a site may learn it only from the site's server.
+    pub datacenter: String,
+    pub bind: Option<String>,
+    pub wan_addresses: Vec<String>,
+    pub uses_edge_profile: bool,
+    pub hcl: Option<String>,
+    /// The configuration files that `init` does not own.
+    other_files: Vec<PathBuf>,
+}
+
+impl Plan {
+    pub(super) fn new(options: &Options) -> Result<Plan, InitError> {
+        let kind = Kind::of(options)?;
+        if !options.addresses.is_empty() && (!kind.is_server() || kind.is_at_site()) {
+            return Err(InitError::Flags("-address applies only to the servers of a hub: remove it"));
+        }
+        let other_files = other_config_files(&options.config_dir)?;
+        let keys = ["data_dir", "node_name", "datacenter", "bind_addr", "profile"];
+        let [data_dir, node, datacenter, bind, profile] = config::read_text_settings(&other_files, keys)?;
+        let choose = |flag, given: &Option<String>, key, written: Option<String>| match (given.clone(), written) {
+            (Some(given), Some(written)) if given != written => {
+                Err(InitError::FlagConflict { flag, given, key, written, directory: options.config_dir.clone() })
+            }
+            (given, written) => Ok(given.or(written)),
+        };
+        let data_dir = choose("data-dir", &options.data_dir, "data_dir", data_dir)?;
+        let node = choose("node", &options.node, "node_name", node)?.unwrap_or_else(hostname);
+        check_node_name(&node).map_err(InitError::NodeName)?;
+        let datacenter = datacenter.map(|name| name.to_ascii_lowercase());
+        let datacenter = choose("datacenter", &options.datacenter, "datacenter", datacenter)?;
+        let wan_addresses = match &kind {
+            Kind::Member(_, membership) if options.addresses.is_empty() => membership.wan_addresses.clone(),
+            _ => options.addresses.clone(),
+        };
+        Ok(Plan {
+            config_dir: options.config_dir.clone(),
+            data_dir: data_dir.as_deref().unwrap_or(DATA_DIR_DEFAULT).into(),
+            datacenter: kind.datacenter(datacenter, &node)?,
+            bind: choose("bind", &options.bind, "bind_addr", bind)?,
+            uses_edge_profile: profile.is_none() && is_small_host(),
+            hcl: options.hcl.clone(),
+            kind,
+            node,
+            wan_addresses,
+            other_files,
+        })
+    }
+
+    /// The directory in which a hub's templates may write.
+    pub(super) fn template_dir(&self) -> PathBuf {
+        let mut path = self.data_dir.components().collect::<PathBuf>().into_os_string();
+        path.push("-files");
+        path.into()
+    }
+
+    /// Returns the configuration that the agent will load, unless another file would weaken or contradict `files`.
+    pub(super) fn validate(&self, files: &[File]) -> Result<Config, InitError> {
+        let unwritten = files.iter().filter(|file| file.name.ends_with(".hcl"));
+        let unwritten: Vec<(&str, &str)> = unwritten.map(|file| (file.name, file.text.as_str())).collect();
+        let config = config::load_with_unwritten(&unwritten, &self.other_files)?.config;
+        // The same files without `init.local.hcl` show which values `init` has chosen.
+        let own: Vec<_> = unwritten.iter().copied().filter(|(name, _)| *name != super::render::LOCAL_FILE).collect();
+        match first_overridden_setting(&config::load_with_unwritten(&own, &[])?.config, &config) {
+            Some(setting) => Err(InitError::ManagedSetting { setting, directory: self.config_dir.clone() }),
+            None => Ok(config),
+        }
+    }
+}
+
+fn first_overridden_setting(own: &Config, merged: &Config) -> Option<&'static str> {
+    let (tls, acl) = (&merged.agent_tls, &merged.access);
+    let overridden = [
+        ("data_dir", merged.data_dir != own.data_dir),
+        ("node_name", merged.identity.node_name != own.identity.node_name),
+        ("datacenter", merged.identity.datacenter != own.identity.datacenter),
+        ("server", merged.server.enabled != own.server.enabled),
+        ("bootstrap or bootstrap_expect", merged.server.bootstrap || merged.server.bootstrap_expect != 0),
+        ("acl.enabled or acl.default_policy", (acl.enabled, acl.default) != (own.access.enabled, own.access.default)),
+        ("acl.tokens.initial_management", acl.first_secret != own.access.first_secret),
+        ("primary_datacenter", !acl.primary.is_empty()),
+        ("encrypt", merged.gossip.key != own.gossip.key),
+        ("an encrypt_verify option", !(merged.gossip.verify_incoming && merged.gossip.verify_outgoing)),
+        ("disable_keyring_file", !merged.gossip.keyring_file),
+        ("an invitation in retry_join", merged.gossip.invitation.is_some()),
+        ("a verify option", !(tls.verify_incoming && tls.verify_outgoing && tls.verify_server_name)),
+        (
+            "a certificate file for RPC",
+            [&tls.cert_file, &tls.ca_file, &tls.ca_path].iter().any(|file| !file.is_empty()),
+        ),
+    ];
+    overridden.into_iter().find_map(|(setting, is_overridden)| is_overridden.then_some(setting))
+}
+
+fn other_config_files(directory: &Path) -> Result<Vec<PathBuf>, InitError> {
+    let entries = match std::fs::read_dir(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.map_err(InitError::writing(directory))?,
+    };
+    let is_other = |path: &PathBuf| path.is_file() && !OWN_FILES.iter().any(|name| path.ends_with(name));
+    let mut files: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(is_other).collect();
+    files.sort();
+    Ok(files)
+}
+
+fn is_small_host() -> bool {
+    let memory = host_memory::read();
+    [memory.total, memory.cgroup].into_iter().flatten().any(|bytes| bytes <= SMALL_HOST_BYTES_MAX)
+}

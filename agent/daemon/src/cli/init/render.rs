@@ -1,0 +1,196 @@
+//! The text of the files that `init` writes into the configuration directory.
+
+use std::net::SocketAddr;
+
+use agent_compat::hcl::quote;
+use agent_runtime::env::Env;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use rand::Rng;
+
+use super::plan::{Kind, Plan};
+
+/// The settings. The host is initialized once this file exists.
+pub(super) const MAIN_FILE: &str = "init.hcl";
+
+const SECRETS_FILE: &str = "init-secrets.hcl";
+
+/// The text of `-hcl`. The agent reads it after [`MAIN_FILE`].
+pub(super) const LOCAL_FILE: &str = "init.local.hcl";
+
+/// The operator's token for the whole datacenter.
+pub(super) const MANAGEMENT_TOKEN_FILE: &str = "management.token";
+
+/// The operator's token for this agent.
+pub(super) const AGENT_TOKEN_FILE: &str = "agent.token";
+
+/// Every file that `init` may write.
+pub(super) const OWN_FILES: [&str; 5] = [MAIN_FILE, SECRETS_FILE, LOCAL_FILE, MANAGEMENT_TOKEN_FILE, AGENT_TOKEN_FILE];
+
+/// The entry of `retry_join` that finds a site's servers after their addresses have changed.
+const MDNS_PROVIDER: &str = "provider=mdns service=_lictor._tcp";
+
+/// A file of the configuration directory.
+pub(super) struct File {
+    pub name: &'static str,
+    pub text: String,
+}
+
+/// The random values of one host.
+pub(super) struct Secrets {
+    agent_token: String,
+    /// The management token and the gossip key, if this host forms a new cluster.
+    cluster: Option<(String, String)>,
+}
+
+impl Secrets {
+    pub(super) fn generate(env: &Env, plan: &Plan) -> Secrets {
+        let mut key = [0; 32];
+        rand::rng().fill_bytes(&mut key);
+        let cluster = plan.kind.is_first_server().then(|| (env.uuid(), STANDARD.encode(key)));
+        Secrets { agent_token: env.uuid(), cluster }
+    }
+}
+
+/// Returns the files of a host.
+pub(super) fn files(plan: &Plan, secrets: &Secrets) -> Vec<File> {
+    let line = |text: &String| format!("{text}\n");
+    let texts = [
+        (MAIN_FILE, Some(main_file(plan))),
+        (SECRETS_FILE, Some(secrets_file(secrets))),
+        (LOCAL_FILE, plan.hcl.as_ref().map(line)),
+        (MANAGEMENT_TOKEN_FILE, secrets.cluster.as_ref().map(|(token, _)| line(token))),
+        (AGENT_TOKEN_FILE, Some(line(&secrets.agent_token))),
+    ];
+    texts.into_iter().filter_map(|(name, text)| Some(File { name, text: text? })).collect()
+}
+
+fn list(items: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    let quoted: Vec<String> = items.into_iter().map(|item| quote(item.as_ref())).collect();
+    format!("[{}]", quoted.join(", "))
+}
+
+fn main_file(plan: &Plan) -> String {
+    let is_server = plan.kind.is_server();
+    let sections = [
+        Some(identity_section(plan)),
+        plan.bind.as_deref().map(|address| format!("bind_addr = {}\n", quote(address))),
+        plan.uses_edge_profile
+            .then(|| "# Smaller caches and fewer threads, for this small host.\nprofile = \"edge\"\n".into()),
+        Some(SECURITY_SECTION.to_owned()),
+        join_section(plan),
+        (!plan.wan_addresses.is_empty()).then(|| {
+            format!("# The addresses that sites dial.\nwan {{\n  addresses = {}\n}}\n", list(&plan.wan_addresses))
+        }),
+        (is_server && !plan.kind.is_at_site()).then(|| UI_SECTION.to_owned()),
+        (is_server && plan.kind.is_at_site()).then(|| ANNOUNCE_SECTION.to_owned()),
+        plan.kind.is_at_site().then(|| fleet_section(plan)),
+    ];
+    sections.into_iter().flatten().collect::<Vec<_>>().join("\n")
+}
+
+fn identity_section(plan: &Plan) -> String {
+    format!(
+        "# Written by `lictor init`. You can edit this file, or add other .hcl files to this directory.\n\
+         # Check a change with `lictor validate`, and then restart the agent.\n\
+         \n\
+         # The certificate of this node contains these names, so do not change them.\n\
+         datacenter = {}\n\
+         node_name  = {}\n\
+         server     = {}\n\
+         \n\
+         data_dir = {}\n",
+        quote(&plan.datacenter),
+        quote(&plan.node),
+        plan.kind.is_server(),
+        quote(&plan.data_dir.to_string_lossy()),
+    )
+}
+
+const SECURITY_SECTION: &str = r#"# A request without a token is denied. The agent obtains the tokens for its own work with its certificate.
+acl {
+  enabled        = true
+  default_policy = "deny"
+}
+
+# Agents authenticate each other with certificates from the built-in CA, which they renew by themselves.
+tls {
+  internal_rpc {
+    verify_incoming        = true
+    verify_outgoing        = true
+    verify_server_hostname = true
+  }
+}
+"#;
+
+const UI_SECTION: &str = "# The web UI, at http://localhost:8500/ui/.\nui_config {\n  enabled = true\n}\n";
+
+const ANNOUNCE_SECTION: &str =
+    "# Lets the site's client agents find this server with multicast DNS.\nannounce = true\n";
+
+fn join_section(plan: &Plan) -> Option<String> {
+    let mut entries = match &plan.kind {
+        Kind::FirstServer => return None,
+        Kind::Site(invitation) => {
+            return Some(format!(
+                "# The hub's name, addresses and CA. The invitation's secret is removed: the hub knows this site by its key.\n\
+                 retry_join_wan = {}\n",
+                list([invitation.without_secret().to_string()])
+            ));
+        }
+        Kind::Member(invitation, _) => {
+            let address = |server: &agent_core::ca::invitation::ServerEndpoint| {
+                SocketAddr::new(server.address, server.gossip_port).to_string()
+            };
+            invitation.servers.iter().map(address).collect()
+        }
+        Kind::SiteClient(_) => Vec::new(),
+    };
+    entries.extend(plan.kind.is_at_site().then(|| MDNS_PROVIDER.to_owned()));
+    Some(format!(
+        "# The servers to join. The agent also tries the members that it knew when it stopped.\n\
+         retry_join         = {}\n\
+         rejoin_after_leave = true\n",
+        list(entries)
+    ))
+}
+
+fn fleet_section(plan: &Plan) -> String {
+    format!(
+        r#"# What the hub may do on this node, besides assigning keys, policies, services and network checks.
+# Give every node of the site the same block.
+fleet {{
+  # The hub's templates may write below these directories.
+  template_directories = {}
+
+  # DNS answers with the permissions of the hub's policy of this name. Without that policy, it answers nothing.
+  dns_policy = "dns"
+
+  # The hub's checks and templates may run these commands.
+  # commands = {{ reload-till = ["systemctl", "reload", "till"] }}
+
+  # The hub's plugins and scripts may connect to these addresses.
+  # plugin_allow {{ network = ["127.0.0.1:*", "192.168.1.0/24:9100"] }}
+}}
+"#,
+        list([plan.template_dir().to_string_lossy()])
+    )
+}
+
+fn secrets_file(secrets: &Secrets) -> String {
+    let (mut text, mut tokens) =
+        ("# Written by `lictor init`. Only the agent may read this file.\n".to_owned(), String::new());
+    if let Some((management, key)) = &secrets.cluster {
+        text += &format!("\n# The first gossip key. `lictor keyring` replaces it.\nencrypt = {}\n", quote(key));
+        tokens = format!(
+            "    # The token in {MANAGEMENT_TOKEN_FILE}. It is installed at the first start, which disables `acl bootstrap`.\n    \
+             initial_management = {}\n\n",
+            quote(management)
+        );
+    }
+    format!(
+        "{text}\nacl {{\n  tokens {{\n{tokens}    # The token in {AGENT_TOKEN_FILE}, for `lictor doctor` and `lictor reload` on this host.\n    \
+         agent_recovery = {}\n  }}\n}}\n",
+        quote(&secrets.agent_token)
+    )
+}

@@ -1,0 +1,207 @@
+//! Starts the agent with the host's service manager, and waits until it is ready.
+
+use std::fs;
+use std::io::{self, Write};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use agent_api::{Address, Target};
+use agent_cli::client::{Call, Client, Reachability};
+use agent_runtime::env::ListenAddress;
+use rustix::fs::{Mode, OFlags};
+use serde_json::Value;
+
+use super::directories::{InitializedHost, service_account};
+use super::error::InitError;
+use super::plan::SERVICE_CONFIG_DIR;
+use super::render::{AGENT_TOKEN_FILE, MANAGEMENT_TOKEN_FILE};
+
+/// How long a started agent may take to reach a leader.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long a site may take to connect to the hub that it has just reached.
+const HUB_TIMEOUT: Duration = Duration::from_secs(10);
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The init script of OpenRC and procd.
+const INIT_SCRIPT: &str = "/etc/init.d/lictor";
+
+/// The way in which the agent is started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Manager {
+    Systemd,
+    OpenRc,
+    Procd,
+    /// No installed service reads the configuration directory.
+    None,
+}
+
+impl Manager {
+    pub(super) fn of(host: &InitializedHost) -> Manager {
+        let exists = |path: &str| Path::new(path).exists();
+        let has_unit =
+            ["/etc", "/usr/lib", "/lib"].iter().any(|top| exists(&format!("{top}/systemd/system/lictor.service")));
+        match () {
+            () if host.config_dir != Path::new(SERVICE_CONFIG_DIR) => Manager::None,
+            () if exists("/run/systemd/system") && has_unit => Manager::Systemd,
+            () if exists("/run/openrc") && exists(INIT_SCRIPT) => Manager::OpenRc,
+            () if exists("/sbin/procd") && exists(INIT_SCRIPT) => Manager::Procd,
+            () => Manager::None,
+        }
+    }
+
+    /// The commands that enable and start the service.
+    pub(super) fn commands(self) -> &'static [&'static [&'static str]] {
+        match self {
+            Manager::Systemd => &[&["systemctl", "enable", "--now", "lictor"]],
+            Manager::OpenRc => &[&["rc-update", "add", "lictor", "default"], &["rc-service", "lictor", "start"]],
+            Manager::Procd => &[&[INIT_SCRIPT, "enable"], &[INIT_SCRIPT, "start"]],
+            Manager::None => &[],
+        }
+    }
+
+    /// The command that shows the agent's log.
+    fn log_command(self, host: &InitializedHost) -> String {
+        match self {
+            Manager::Systemd => "journalctl -u lictor".to_owned(),
+            Manager::OpenRc => "grep lictor /var/log/messages".to_owned(),
+            Manager::Procd => "logread -e lictor".to_owned(),
+            Manager::None => format!("tail {}", log_file(host).display()),
+        }
+    }
+}
+
+fn log_file(host: &InitializedHost) -> PathBuf {
+    host.data_dir.join("agent.log")
+}
+
+fn pid_file(host: &InitializedHost) -> PathBuf {
+    host.data_dir.join("agent.pid")
+}
+
+/// Starts the agent unless it is running, and returns a sentence that says how.
+pub(super) fn start(host: &InitializedHost) -> Result<String, InitError> {
+    let manager = Manager::of(host);
+    if manager == Manager::None {
+        let started = running_process(host).map_or_else(|| start_in_background(host), Ok);
+        let id = started.map_err(|error| InitError::Start(format!("the agent could not be started: {error}")))?;
+        return Ok(format!(
+            "No service is installed for this configuration, so the agent runs as process {id} until the host restarts.\n\
+             Its log is {}.",
+            log_file(host).display()
+        ));
+    }
+    for words in manager.commands() {
+        let cause = match Command::new(words[0]).args(&words[1..]).stdin(Stdio::null()).output() {
+            Ok(output) if output.status.success() => continue,
+            Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+            Err(error) => error.to_string(),
+        };
+        let (command, log) = (words.join(" "), manager.log_command(host));
+        return Err(InitError::Start(format!("`{command}` failed: {cause}\nFor the agent's log, run: {log}")));
+    }
+    Ok("The service lictor is enabled and running.".to_owned())
+}
+
+fn config_dir_flag(host: &InitializedHost) -> String {
+    format!("-config-dir={}", host.config_dir.display())
+}
+
+/// The ID of the process that an earlier `init` started, if it still runs.
+fn running_process(host: &InitializedHost) -> Option<u32> {
+    let id: u32 = fs::read_to_string(pid_file(host)).ok()?.trim().parse().ok()?;
+    let arguments = fs::read(format!("/proc/{id}/cmdline")).ok()?;
+    arguments.split(|byte| *byte == 0).any(|argument| argument == config_dir_flag(host).as_bytes()).then_some(id)
+}
+
+fn start_in_background(host: &InitializedHost) -> io::Result<u32> {
+    // The agent's user can change the data directory, so follow no link in it.
+    let open = |path: PathBuf, mode: OFlags| {
+        let flags = mode | OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW;
+        rustix::fs::open(path, flags | OFlags::CLOEXEC, Mode::from_raw_mode(0o600)).map(fs::File::from)
+    };
+    let log = open(log_file(host), OFlags::APPEND)?;
+    let mut command = Command::new(std::env::current_exe()?);
+    command.args(["agent", &config_dir_flag(host)]).current_dir("/").process_group(0).env_remove("NOTIFY_SOCKET");
+    // The agent's scripts must not inherit the operator's token.
+    command.env_remove("CONSUL_HTTP_TOKEN").env_remove("CONSUL_HTTP_TOKEN_FILE");
+    if let Some((user, group)) = service_account(&host.config_dir) {
+        command.uid(user).gid(group);
+    }
+    let id = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn()?.id();
+    open(pid_file(host), OFlags::TRUNC)?.write_all(id.to_string().as_bytes())?;
+    Ok(id)
+}
+
+/// Waits until the operator's next command can succeed. Returns at once if the agent has no HTTP port.
+pub(super) fn wait_until_ready(host: &InitializedHost, reachability: &Reachability) -> Result<(), InitError> {
+    let Some(address) = host.config.network.http.first() else { return Ok(()) };
+    let api = LocalApi { host, address, reachability };
+    let manager = Manager::of(host);
+    let has_exited = || manager == Manager::None && running_process(host).is_none();
+    let is_ready = poll(READY_TIMEOUT, || has_exited() || api.is_ready());
+    if !is_ready || has_exited() {
+        let state = if is_ready { "has exited" } else { "has not reached a leader yet" };
+        return Err(InitError::Start(format!("the agent {state}. For its log, run: {}", manager.log_command(host))));
+    }
+    // A site works without its hub, so a missing connection is no failure.
+    poll(HUB_TIMEOUT, || host.config.wan.join.is_empty() || api.is_connected_to_hub());
+    Ok(())
+}
+
+#[expect(
+    clippy::disallowed_types,
+    clippy::disallowed_methods,
+    reason = "a synchronous command waits for another process"
+)]
+fn poll(timeout: Duration, condition: impl Fn() -> bool) -> bool {
+    let deadline = std::time::Instant::now() + timeout;
+    while !condition() {
+        if std::time::Instant::now() >= deadline {
+            return false;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    true
+}
+
+struct LocalApi<'a> {
+    host: &'a InitializedHost,
+    address: &'a ListenAddress,
+    reachability: &'a Reachability,
+}
+
+impl LocalApi<'_> {
+    fn is_ready(&self) -> bool {
+        // Another agent may be using the port, so compare the node ID.
+        let own_id = fs::read_to_string(self.host.data_dir.join("node-id")).unwrap_or_default();
+        let has_token = self.host.config_dir.join(MANAGEMENT_TOKEN_FILE).exists();
+        self.get(AGENT_TOKEN_FILE, "/v1/agent/self").is_some_and(|agent| agent["Config"]["NodeID"] == own_id.trim())
+            && self.get("", "/v1/status/leader").is_some_and(|leader| leader != "")
+            && (!has_token || self.get(MANAGEMENT_TOKEN_FILE, "/v1/acl/token/self").is_some())
+    }
+
+    fn is_connected_to_hub(&self) -> bool {
+        let members = self.get(AGENT_TOKEN_FILE, "/v1/agent/members?wan=1").unwrap_or_default();
+        let is_hub =
+            |member: &Value| member["Status"] == 1 && member["Tags"]["dc"] != *self.host.config.identity.datacenter;
+        members.as_array().is_some_and(|members| members.iter().any(is_hub))
+    }
+
+    /// Sends a request with the token in a file of the configuration directory, or without a token.
+    fn get(&self, token_file: &str, path: &str) -> Option<Value> {
+        let target = match self.address {
+            ListenAddress::Tcp(address) => Target::Tcp(address.to_string()),
+            ListenAddress::Unix(path) => Target::Unix(path.to_string_lossy().into_owned()),
+        };
+        let token = fs::read_to_string(self.host.config_dir.join(token_file)).unwrap_or_default().trim().to_owned();
+        let config = agent_api::Config { address: Address { https: false, target }, token, ..Default::default() };
+        let client = Client::new(config, self.reachability).ok()?;
+        let request = client.api().json::<Value>(Call::get(path));
+        client.wait_for(async { tokio::time::timeout(REQUEST_TIMEOUT, request).await }).ok()?.ok()
+    }
+}
