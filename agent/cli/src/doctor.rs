@@ -4,14 +4,19 @@
 
 use std::time::Duration;
 
+use agent_api::{Address, Config};
 use agent_compat::goflag::FlagSpec;
 use agent_core::doctor::{Problem, Report, Severity, SkippedCheck, check_names};
 
-use super::client::Call;
+use super::client::{Call, Client};
 use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
+use super::options::client_config_from_flags;
 
 /// The exit code when the checks could not run.
 const EXIT_UNKNOWN: u8 = 3;
+
+/// The agent recovery token that `lictor init` writes, in its default place.
+const AGENT_TOKEN_FILE: &str = "/etc/lictor.d/agent.token";
 
 /// The request timeout. It allows time for the agent's probes, and for a server to resolve the token.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,7 +31,8 @@ pub const COMMANDS: &[Command] = &[Command {
         certificates, acl, encryption, settings, disk, shortages, backups, discovery,\n\
         templates, plugins and notifiers.\n\n\
         With ACLs enabled, this requires agent:read. The wan and replication checks also require\n\
-        operator:read, and member names require node:read.\n\n\
+        operator:read, and member names require node:read. The agent recovery token sees everything.\n\
+        Without a token and an address, the command uses /etc/lictor.d/agent.token if it can.\n\n\
         Exits with 0 if there are no problems, 1 if there are only warnings, 2 if a problem is\n\
         critical, and 3 if the checks could not run.",
     examples: &["doctor", "doctor -format=json", "doctor -skip=failure-tolerance"],
@@ -77,15 +83,35 @@ fn print_report(run: &mut Invocation) -> Result<Report, Failure> {
     Ok(report)
 }
 
+/// Returns a client with the host's agent recovery token, unless the user has chosen a token or an agent.
+fn client_with_host_token(run: &Invocation) -> Option<Client> {
+    let config = client_config_from_flags(&run.flags, run.variable).ok()?;
+    if !config.token.is_empty() || config.address != Address::default() {
+        return None;
+    }
+    let token = agent_compat::text::decode(&std::fs::read(AGENT_TOKEN_FILE).ok()?).ok()?.trim().to_owned();
+    Client::new(Config { token, ..config }, run.reachability).ok()
+}
+
 fn fetch_report(run: &Invocation) -> Result<Report, Failure> {
-    let client = run.client()?;
-    let request = client.api().json::<Report>(Call::get("/v1/agent/doctor"));
-    let cause = match client.wait_for(async { tokio::time::timeout(TIMEOUT, request).await }) {
+    let fetch = |client: Client| {
+        let request = client.api().json::<Report>(Call::get("/v1/agent/doctor"));
+        client.wait_for(async { tokio::time::timeout(TIMEOUT, request).await })
+    };
+    let mut response = fetch(run.client()?);
+    if matches!(&response, Ok(Err(error)) if error.status() == Some(403))
+        && let Some(client) = client_with_host_token(run)
+    {
+        response = fetch(client);
+    }
+    let cause = match response {
         Ok(Ok(report)) => return Ok(report),
         Ok(Err(error)) => match error.status() {
             Some(404) => "the agent does not support this command. Upgrade it to lictor 0.7 or later.".to_owned(),
             Some(403) => {
-                format!("{error}\nUse a token with agent:read, such as the acl.tokens.agent_recovery token.")
+                format!(
+                    "{error}\nUse a token with agent:read, such as the acl.tokens.agent_recovery token. After `lictor init`, run the command as root."
+                )
             }
             _ => error.to_string(),
         },

@@ -3,18 +3,15 @@
 use agent_core::doctor::{Facts, Failure};
 use agent_core::local::{DeniedUpdate, LocalView};
 use agent_core::origin::Origin;
-use agent_http::message::Request;
-use agent_http::message::authorize::{Access, PERMISSION_DENIED_MESSAGE, Resource};
+use agent_http::message::authorize::{PERMISSION_DENIED_MESSAGE, Resource};
 
 /// Adds the denied updates to `facts`. Names a service or check only if the caller may read it.
-pub(super) fn add_denied_updates(facts: &mut Facts, view: &LocalView, request: &Request) {
+pub(super) fn add_denied_updates(facts: &mut Facts, view: &LocalView, is_readable: impl Fn(Resource<'_>) -> bool) {
     let node = facts.node.clone();
     let may_read = |service_id: &str| {
         // The name of a deregistered service is no longer known, but it is usually the same as the ID.
         let name = view.services.get(service_id).map_or(service_id, |local| &local.service.name);
-        request
-            .authorizer
-            .allows(Access::Read, if name.is_empty() { Resource::Node(&node) } else { Resource::Service(name) })
+        is_readable(if name.is_empty() { Resource::Node(&node) } else { Resource::Service(name) })
     };
     let label = |kind: &str, id: &str, service_id: &str| match may_read(service_id) {
         true => format!("{kind} {id:?}"),

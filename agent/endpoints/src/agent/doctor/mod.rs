@@ -2,7 +2,8 @@
 //!
 //! Nothing here waits for a leader, and every probe has a deadline, because the route is needed most during an outage.
 //! The report reveals WAN details only with `operator:read`, and the names of members, services and checks only to a
-//! token that may read them.
+//! token that may read them. The agent recovery token sees the whole report, because it stands for the host's
+//! administrator.
 
 mod denials;
 mod local;
@@ -29,9 +30,11 @@ async fn report(api: &Api, request: &Request) -> Result<Response, ApiError> {
         gossip_facts(api, request),
         local::measure_disks(config.directories.clone())
     );
-    let federation = request.authorizer.allows(Access::Read, Resource::Operator).then(|| federation_facts(api));
+    let is_recovery = api.access.recovery_permissions(request.authorizer.token()).is_some();
+    let may_read = |resource: Resource<'_>| is_recovery || request.authorizer.allows(Access::Read, resource);
+    let federation = may_read(Resource::Operator).then(|| federation_facts(api));
     let mut facts = Facts { servers, gossip: gossip?, disks, federation, ..local::facts(api, config) };
-    denials::add_denied_updates(&mut facts, &api.local.view(), request);
+    denials::add_denied_updates(&mut facts, &api.local.view(), may_read);
     Ok(Response::json(request, api.limits.pretty, &diagnose(&facts)))
 }
 
