@@ -110,6 +110,14 @@ impl RpcHandlers for AgentRequests {
         Box::pin(async move { handle_agent_catalog_request(&api, &catalog, who.as_ref(), &token, head, payload).await })
     }
 
+    fn node_tokens(&self, node: Option<&str>, request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
+        if let Err(error) = self.admit_request(RateLimitKind::Read) {
+            return Box::pin(std::future::ready(Err(error)));
+        }
+        let (api, node) = (Arc::clone(&self.api), node.map(str::to_owned));
+        Box::pin(async move { crate::acl::node_tokens::receive(&api, node.as_deref(), &request).await })
+    }
+
     fn enroll(&self, request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
         let api = Arc::clone(&self.api);
         Box::pin(

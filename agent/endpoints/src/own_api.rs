@@ -15,8 +15,8 @@ use agent_http::message::{ApiError, Request, Response};
 use agent_local::plugin::Plugins;
 use agent_runtime::env::BoxFuture;
 use bytes::Bytes;
-use hyper::Method;
 use hyper::header::HeaderMap;
+use hyper::{Method, StatusCode};
 
 use crate::{Api, respond_to_agent};
 
@@ -107,7 +107,13 @@ impl OwnApi {
     /// The same as for [`OwnApi::get`]. On a client agent, also fails if no server can be reached.
     pub async fn get_as_agent(&self, path_and_query: &str) -> Result<Response, ApiError> {
         let token = self.api.access.token(TokenUse::Agent);
-        self.send_as_agent(request(Method::GET, path_and_query, &token, Bytes::new())?).await
+        let response = self.send_as_agent(request(Method::GET, path_and_query, &token, Bytes::new())?).await?;
+        // At the first start, the request may have preceded the node token.
+        if response.status == StatusCode::FORBIDDEN && self.api.access.has_newer_agent_token(&token).await {
+            let token = self.api.access.token(TokenUse::Agent);
+            return Box::pin(self.send_as_agent(request(Method::GET, path_and_query, &token, Bytes::new())?)).await;
+        }
+        Ok(response)
     }
 
     async fn send_as_agent(&self, mut request: Request) -> Result<Response, ApiError> {

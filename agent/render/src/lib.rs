@@ -31,7 +31,7 @@ pub use certificate_files::CertificateFiles;
 pub use dependency::Dependency;
 pub use functions::{
     CertificateRequest, DependencyValues, Dialect, FileToWrite, ForEach, Host, Issuer, KeyType, Keys, NullHost,
-    Options, Rendering, render, render_keys,
+    Options, PolicyTokens, Rendering, render, render_keys,
 };
 pub use language::{Delimiters, Template, TemplateError, Value};
 pub use renderer::{DebounceSettings, Renderer, Source, Step};

@@ -411,6 +411,7 @@ fn decode_template(mut block: Block, defaults: &Defaults) -> Result<TemplateSett
             sandbox: text(block.take_string("sandbox_path")?),
             has_vault: defaults.has_vault,
             hides_values: false,
+            policy_tokens: Default::default(),
             destination,
         },
         is_confined: false,

@@ -92,3 +92,8 @@ fn a_site_policy_that_ignores_the_site_name_is_detected() {
 fn excessive_keepalive_traffic_is_detected() {
     assert_bug_is_detected(Bug::FrequentKeepalives, &[], "traffic: ");
 }
+
+#[test]
+fn a_till_keeps_replaces_and_loses_its_node_tokens() {
+    Seeds { ci: 1, all: 20 }.check(sim::fleet::node_tokens::run);
+}

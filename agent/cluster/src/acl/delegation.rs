@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use agent_core::acl::ResolvedToken;
+use agent_core::acl::node_token::is_granted_by_hub;
 use agent_core::acl::record::Record;
 use agent_core::acl::resolve::{TokenScope, resolve};
 use agent_core::fleet::wire::{Caller, RuleSet};
@@ -91,7 +92,9 @@ impl AccessControl {
             return Ok((Caller::default(), 0));
         }
         let state = store.snapshot();
-        if Record::by_name(&state, Collection::AclToken, secret).is_some_and(|token| is_local(&token)) {
+        if Record::by_name(&state, Collection::AclToken, secret)
+            .is_some_and(|token| is_local(&token) && !is_granted_by_hub(&token))
+        {
             return Err(UnknownToken);
         }
         let scope = TokenScope { datacenter: datacenter.to_owned(), default: self.settings.default };

@@ -5,6 +5,7 @@
 
 mod cache;
 mod delegation;
+mod node_tokens;
 mod remote;
 mod tokens;
 
@@ -15,6 +16,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use agent_core::acl::enforcement::{is_bootstrapped, is_unenforced_since_upgrade};
+use agent_core::acl::node_token::Purpose;
 use agent_core::acl::resolve::{TokenScope, acl_state_index, resolve};
 use agent_core::acl::rules::{Grant, Kind, Rule};
 use agent_core::acl::token_cache::TokenCache;
@@ -28,11 +30,13 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use cache::ResolvedTokens;
+use node_tokens::NodeTokenState;
 
 pub use agent_core::acl::token_cache::{DownPolicy, Lookup};
 pub use agent_core::secret::Secret;
 pub use agent_http::message::authorize::{PERMISSION_DENIED_MESSAGE, TokenPermissions, UnknownToken};
 pub use delegation::{is_delegated, is_from_site};
+pub use node_tokens::NodeTokenDemand;
 pub use remote::PrimaryDatacenterClient;
 pub use tokens::{AgentTokens, TokenUse};
 
@@ -131,6 +135,8 @@ pub struct AccessControl {
     /// The agent tokens set through the API. These tokens are more recent than the configured tokens, so they take
     /// precedence.
     set: ArcSwap<AgentTokens>,
+    /// The tokens that the servers have issued to this node.
+    issued: NodeTokenState,
     /// Signals a change of the agent's own tokens.
     tokens_changed: watch::Sender<()>,
     kept: Mutex<ResolvedTokens>,
@@ -165,6 +171,7 @@ impl AccessControl {
             node: node.to_owned(),
             configured: ArcSwap::from_pointee(settings.tokens.clone()),
             set: ArcSwap::from_pointee(set),
+            issued: NodeTokenState::default(),
             kept: Mutex::new(ResolvedTokens::new(kept_bytes_max)),
             tokens_changed: watch::Sender::new(()),
             remote: Mutex::new(TokenCache::new(settings.token_ttl, settings.down_policy, kept_bytes_max)),
@@ -182,14 +189,31 @@ impl AccessControl {
         Arc::new(AccessControl::new(settings, AgentTokens::default(), env, ("", ""), 0))
     }
 
-    /// The agent's token for a purpose, or the default token.
+    /// The token to use for a purpose; empty for the anonymous token.
+    ///
+    /// The node token permits all of the agent's own work, so it precedes the default token, which may not. For DNS, the
+    /// default token decides what callers may see. A node token never replaces the default token itself.
     pub fn token(&self, wanted: TokenUse) -> String {
-        self.token_without_default_fallback(wanted)
-            .or_else(|| self.token_without_default_fallback(TokenUse::Default))
-            .unwrap_or_default()
+        let issued = |purpose: Purpose| self.issued.tokens.load().get(&purpose).map(str::to_owned);
+        let token = match wanted {
+            TokenUse::Agent => self
+                .token_without_default_fallback(wanted)
+                .or_else(|| issued(Purpose::Agent))
+                .or_else(|| self.configured_token(wanted)),
+            TokenUse::Dns => self.configured_token(wanted).or_else(|| issued(Purpose::Dns)),
+            TokenUse::Default | TokenUse::Recovery | TokenUse::Replication | TokenUse::Registration => {
+                self.configured_token(wanted)
+            }
+        };
+        token.unwrap_or_default()
     }
 
-    /// The agent's token for a purpose, without the fallback to the default token.
+    /// The token that the operator has set for a purpose, or else the default token. Never a node token.
+    pub fn configured_token(&self, wanted: TokenUse) -> Option<String> {
+        self.token_without_default_fallback(wanted).or_else(|| self.token_without_default_fallback(TokenUse::Default))
+    }
+
+    /// The token that the operator has set for a purpose, without the fallback to the default token.
     pub fn token_without_default_fallback(&self, wanted: TokenUse) -> Option<String> {
         let (set, configured) = (self.set.load(), self.configured.load());
         set.get(wanted).or(configured.get(wanted)).filter(|token| !token.is_empty()).map(str::to_owned)
@@ -220,14 +244,25 @@ impl AccessControl {
         tokens.set(wanted, token);
         let tokens = Arc::new(tokens);
         self.set.store(Arc::clone(&tokens));
-        self.tokens_changed.send_replace(());
+        self.signal_configured_tokens();
         tokens
     }
 
     /// Applies the tokens of a reloaded configuration.
     pub fn reload(&self, tokens: AgentTokens) {
         self.configured.store(Arc::new(tokens));
+        self.signal_configured_tokens();
+    }
+
+    fn signal_configured_tokens(&self) {
         self.tokens_changed.send_replace(());
+        // The configured tokens decide which node tokens are needed.
+        self.issued.demand.send_modify(|_| {});
+    }
+
+    /// Subscribes to changes of any of the agent's own tokens.
+    pub fn token_changes(&self) -> watch::Receiver<()> {
+        self.tokens_changed.subscribe()
     }
 
     /// Returns a future that resolves when the agent's token for `wanted` changes from its current value.
@@ -394,6 +429,24 @@ mod tests {
         store_record(&store, &policy);
         assert!(may());
         assert_eq!(control.resolve_cached(&store, "other"), Err(UnknownToken));
+    }
+
+    #[tokio::test]
+    async fn node_tokens_survive_a_restart_and_never_replace_the_default_token() {
+        let folder = tempfile::tempdir().unwrap();
+        let settings = AccessSettings { data_dir: Some(folder.path().to_owned()), ..AccessSettings::default() };
+        let issued = serde_json::json!({"Secrets": {"agent": "a", "dns": "d"}, "Fingerprint": "1"});
+        let before = access_control(settings.clone(), AgentTokens::default());
+        assert!(before.set_node_tokens(serde_json::from_value(issued).unwrap()).await);
+
+        let control = access_control(settings, AgentTokens::default());
+        control.load_node_tokens().await;
+        let tokens = || [TokenUse::Default, TokenUse::Agent, TokenUse::Dns].map(|wanted| control.token(wanted));
+        assert_eq!(tokens(), ["", "a", "d"]);
+        control.set_token(TokenUse::Default, "default");
+        assert_eq!(tokens(), ["default", "a", "default"]);
+        control.set_token(TokenUse::Agent, "agent");
+        assert_eq!(tokens(), ["default", "agent", "default"]);
     }
 
     #[test]

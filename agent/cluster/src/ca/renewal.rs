@@ -114,9 +114,8 @@ async fn request_certificate(deps: &Deps, held: Option<&IssuedCertificate>) -> R
     let (settings, mut errors) = (tls.settings(), Vec::new());
     if settings.asks_for_certificate {
         let https = deps.https.is_some().then_some(settings.alternative_names);
-        match request_auto_encrypt(env, applicant, servers.clone(), tls, deps.access.token(TokenUse::Agent), https)
-            .await
-        {
+        let token = deps.access.configured_token(TokenUse::Agent).unwrap_or_default();
+        match request_auto_encrypt(env, applicant, servers.clone(), tls, token, https).await {
             Ok(issued) => return Ok(issued),
             Err(error) => errors.push(error),
         }

@@ -41,6 +41,8 @@ pub enum RequestHead<'a> {
     DnsAs(&'a str, DnsHead),
     /// A request for an agent's own catalog records, with a token.
     CatalogAs(&'a str, CatalogRequestHead),
+    /// A request for the node tokens of the node that the caller's certificate names.
+    NodeTokens,
 }
 
 /// The identity of the agent that opens a connection.

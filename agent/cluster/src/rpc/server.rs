@@ -12,6 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use agent_core::acl::node_token;
 use agent_core::ca::identity::{Principal, RpcOperation, is_rpc_authorized};
 use agent_core::peering::{PeerHandshake, PeerInfo};
 use agent_http::message::{ApiError, Response};
@@ -94,6 +95,11 @@ pub trait RpcHandlers: Send + Sync + 'static {
     /// the agent's credential.
     fn enroll(&self, _request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
         Box::pin(std::future::ready(Err("this server does not issue certificates".to_owned())))
+    }
+
+    /// Returns a client agent's node tokens once they have changed. `node` is the node whose tokens the caller may have.
+    fn node_tokens(&self, _node: Option<&str>, _request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
+        Box::pin(std::future::ready(Err("this server does not issue node tokens".to_owned())))
     }
 
     /// Forwards a DNS question about another datacenter to that datacenter. Returns `None` for all other questions.
@@ -445,7 +451,8 @@ impl RequestHandler {
             | RequestHead::Dns(_)
             | RequestHead::DnsAs(..)
             | RequestHead::Catalog(_)
-            | RequestHead::CatalogAs(..) => Some(RpcOperation::Query),
+            | RequestHead::CatalogAs(..)
+            | RequestHead::NodeTokens => Some(RpcOperation::Query),
         };
         if let (Some(who), Some(asks)) = (caller.who.get(), asks)
             && !is_rpc_authorized(who, asks, &self.identity.datacenter)
@@ -471,6 +478,11 @@ impl RequestHandler {
             }
             RequestHead::Catalog(head) => self.dispatch_catalog_request(caller, "", head, payload),
             RequestHead::CatalogAs(token, head) => self.dispatch_catalog_request(caller, token, head, payload),
+            RequestHead::NodeTokens => {
+                let names = caller.proof.names().unwrap_or_default();
+                let node = caller.who.get().and_then(|who| node_token::certified_node(who, names));
+                PendingResponse::Catalog { writes: false, answer: self.serve.node_tokens(node, payload) }
+            }
             RequestHead::Enroll => PendingResponse::Enroll(self.serve.enroll(payload)),
             RequestHead::Dns(head) => self.dispatch_dns_question("", &head, &payload),
             RequestHead::DnsAs(token, head) => self.dispatch_dns_question(token, &head, &payload),

@@ -7,6 +7,7 @@
 
 use serde_json::json;
 
+use super::node_token::is_node_token;
 use super::record::Record;
 use crate::level::ACLS;
 use crate::state::catalog::SERVER_SERVICE;
@@ -27,13 +28,15 @@ pub fn is_bootstrapped(state: &State) -> bool {
 
 /// Returns the index at which `acl bootstrap` became unavailable, or `None` while any caller can run that command. At a
 /// site, a token from the hub also makes the command unavailable, because the site then already has an administrator.
+/// A node token does not.
 #[must_use]
 pub fn index_when_bootstrap_was_disabled(state: &State) -> Option<Index> {
     if let Some(marker) = state.document(Collection::Setting, BOOTSTRAP_SETTING_ID).value {
         return Some(marker.modify_index);
     }
     let tokens = state.document_list(Collection::AclToken).value;
-    tokens.iter().map(|token| token.create_index).min().filter(|_| !is_unenforced_since_upgrade(state))
+    let created = tokens.iter().filter(|token| !is_node_token(token)).map(|token| token.create_index);
+    created.min().filter(|_| !is_unenforced_since_upgrade(state))
 }
 
 /// Whether the datacenter did not enforce ACLs when it was upgraded, and has not been bootstrapped since.

@@ -3,6 +3,7 @@
 //! Operators write [`rules`] and link them to tokens, which are stored as [`record`]s. [`resolve`] merges a token's
 //! rules and [`templated`] policies into its [`Permissions`]. [`effect`] authorizes writes. [`login`] grants a token for a
 //! credential that [`jwt`] or [`kubernetes`] has verified. An issuer's [`key_set`] is stored in a [`key_cache`].
+//! A node's certificate entitles it to a [`node_token`].
 
 pub mod effect;
 pub mod enforcement;
@@ -12,6 +13,7 @@ pub mod key_set;
 pub mod kubernetes;
 pub mod login;
 pub mod method;
+pub mod node_token;
 pub mod record;
 pub mod resolve;
 pub mod rights;

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::node_token;
 use super::record::{ANONYMOUS_SECRET, MANAGEMENT_POLICY_ID, Record};
 use super::rights::{Default, Permissions};
 use super::rules::{Grant, Kind, Rule, RuleSyntax, parse};
@@ -120,7 +121,7 @@ fn token_rules(state: &State, token: &Record, datacenter: &str, modify_index: &m
     };
     let roles = token.string_list_field("Roles").filter_map(|id| linked(Collection::AclRole, id));
     let holders: Vec<Record> = roles.chain([token.clone()]).collect();
-    let mut rules = Vec::new();
+    let mut rules = node_token::own_rules(token)?;
     let policies: BTreeSet<&str> = holders.iter().flat_map(|holder| holder.string_list_field("Policies")).collect();
     for id in policies {
         if id == MANAGEMENT_POLICY_ID {

@@ -4,6 +4,7 @@ use agent_compat::duration;
 use agent_compat::go::{format_time, parse_time, uuid_error};
 use serde_json::Value;
 
+use super::node_token;
 use super::record::Record;
 use crate::state::State;
 use crate::state::tables::{Collection, UnixMs};
@@ -95,6 +96,9 @@ pub enum TokenError {
     /// A request deletes its own token.
     #[error("Deletion of the request's authorization token is not permitted")]
     SelfDeletion,
+    /// The token to update or clone is a node token.
+    #[error("a node token cannot be updated or cloned: delete it to replace its secret, or create another token")]
+    NodeToken,
 }
 
 /// The token with this accessor, unless it has expired.
@@ -136,6 +140,9 @@ pub fn create(
 /// The token does not exist, or the request changes an immutable field.
 pub fn update(state: &State, accessor: &str, request: &TokenRequest, now_ms: UnixMs) -> Result<Record, TokenError> {
     let mut token = find(state, accessor, now_ms).ok_or_else(|| TokenError::NotFound(accessor.to_owned()))?;
+    if node_token::is_marked(&token) {
+        return Err(TokenError::NodeToken);
+    }
     if !request.secret.is_empty() && request.secret != token.name {
         return Err(TokenError::SecretChanged);
     }
@@ -160,7 +167,7 @@ pub fn update(state: &State, accessor: &str, request: &TokenRequest, now_ms: Uni
 /// copy keeps the original's description.
 ///
 /// # Errors
-/// The original is a legacy token.
+/// The original is a legacy token or a node token.
 pub fn clone(
     original: Record,
     description: &str,
@@ -169,6 +176,9 @@ pub fn clone(
 ) -> Result<Record, TokenError> {
     if original.members.contains_key("Type") {
         return Err(TokenError::LegacyClone);
+    }
+    if node_token::is_marked(&original) {
+        return Err(TokenError::NodeToken);
     }
     let mut token = Record { id: uuid(), name: uuid(), create_index: 0, modify_index: 0, ..original };
     token.set("CreateTime", timestamp_value(now_ms));
@@ -230,7 +240,7 @@ fn with_mutable_fields(mut token: Record, request: &TokenRequest) -> Result<Reco
     Ok(token)
 }
 
-fn timestamp_value(unix_ms: UnixMs) -> Value {
+pub(super) fn timestamp_value(unix_ms: UnixMs) -> Value {
     format_time(i64::try_from(unix_ms).unwrap_or(i64::MAX), "2006-01-02T15:04:05.999Z07:00").into()
 }
 

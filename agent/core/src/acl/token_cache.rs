@@ -77,6 +77,11 @@ impl TokenCache {
         lookup
     }
 
+    /// Removes a token's cached permissions, so that its next use asks a server.
+    pub fn evict(&mut self, secret: &str) {
+        self.found.evict(secret.as_bytes());
+    }
+
     /// The permissions that follow from a lookup; `None` for an unknown or expired token.
     #[must_use]
     pub fn permissions(&self, lookup: Lookup, now_ms: UnixMs) -> Option<Arc<ResolvedToken>> {

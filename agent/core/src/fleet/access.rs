@@ -5,8 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::blob::BlobRef;
 use super::desired::plan::changed_assignments;
 use super::desired::{Assignment, Item, ItemKind, Revision};
+use crate::acl::node_token::POLICY_TOKEN_FUNCTION;
 use crate::acl::{Access, Permissions, Resource};
 use crate::digest::Digest;
 use crate::state::State;
@@ -129,6 +131,13 @@ impl ItemAuthorizer<'_> {
         item.content.size == 0 || self.unmet_need(item, Access::Read).is_none()
     }
 
+    /// Whether a template may give nodes a token with one of the hub's policies.
+    fn may_render_tokens(&self, content: &BlobRef) -> bool {
+        // The JSON is encoded again, because an escape could hide the function's name.
+        let json = self.state.blob(content).and_then(|bytes| serde_json::from_slice::<serde_json::Value>(&bytes).ok());
+        json.is_none_or(|json| json.to_string().contains(POLICY_TOKEN_FUNCTION))
+    }
+
     /// Returns a permission that the token lacks. Definitions can contain credentials, so reading a definition needs the
     /// same permissions as changing it.
     fn unmet_need(&self, Item { kind, name, content }: &Item, access: Access) -> Option<Need> {
@@ -141,6 +150,7 @@ impl ItemAuthorizer<'_> {
             (ItemKind::Plugin | ItemKind::PluginFile | ItemKind::PluginSignature, _) => {
                 vec![Need::WriteKey(plugin_version_key(name))]
             }
+            (ItemKind::Template, Access::Write) if self.may_render_tokens(content) => vec![Need::WriteAcls],
             // A template reads with the node's token, and passes the data to a file and a command on the node.
             (ItemKind::Template, _) => vec![Need::ReadAllKeys, Need::ReadAllServices, Need::WriteAllNodes],
             (ItemKind::Service | ItemKind::Check, _) => match self.state.blob(content) {
@@ -187,13 +197,15 @@ mod tests {
     use crate::acl::Default as DefaultPolicy;
     use crate::acl::rules::{RuleSyntax, parse};
     use crate::fleet::Labels;
-    use crate::fleet::blob::BlobRef;
+    use crate::fleet::blob::put_single_chunk_blob;
     use crate::fleet::desired::{ExpandedItem, Tier};
     use crate::state::Command;
     use crate::state::tables::DocumentOp;
     use crate::state::trial::StateHarness;
 
     const APP_KEYS: &str = r#"key_prefix "app/" { policy = "write" }"#;
+    const PLAIN_TEMPLATE: &str = r#"{"Body": {"contents": "text"}}"#;
+    const TOKEN_TEMPLATE: &str = r#"{"Body": {"contents": "{{ \u0070olicyToken `admin` }}"}}"#;
 
     fn assignment(name: &str, items: &[(ItemKind, &str, &str)]) -> Assignment {
         let item = |(kind, name, content): &(ItemKind, &str, &str)| Item {
@@ -209,6 +221,9 @@ mod tests {
         let mut hub = StateHarness::new();
         let put = |document| DocumentOp::Put { document: Box::new(document), cas: None };
         hub.apply(Command::Documents(stored.documents().into_iter().map(put).collect()));
+        for template in [PLAIN_TEMPLATE, TOKEN_TEMPLATE] {
+            hub.apply(Command::Documents(put_single_chunk_blob(template.as_bytes(), 1)));
+        }
         let token = Permissions::new(parse(rules, RuleSyntax::Current).unwrap(), DefaultPolicy::Deny);
         work(ItemAuthorizer { state: &hub.state, token: &token, definition_needs: |_, _| Vec::new() })
     }
@@ -253,10 +268,16 @@ mod tests {
     #[test]
     fn a_template_needs_read_access_to_every_key() {
         let all = r#"key_prefix "" { policy = "read" } service_prefix "" { policy = "read" } node_prefix "" { policy = "write" }"#;
-        let new = || vec![assignment("all", &[(ItemKind::Template, "/etc/a", "text")])];
+        let new = || vec![assignment("all", &[(ItemKind::Template, "/etc/a", PLAIN_TEMPLATE)])];
         assert_eq!(unmet_need(all, Vec::new(), new()), None);
         let with_exception = format!(r#"{all} key "secret" {{ policy = "deny" }}"#);
         assert_eq!(unmet_need(&with_exception, Vec::new(), new()), Some(Need::ReadAllKeys));
+    }
+
+    #[test]
+    fn a_template_that_renders_a_token_needs_acl_write() {
+        let new = vec![assignment("all", &[(ItemKind::Template, "/etc/a", TOKEN_TEMPLATE)])];
+        assert_eq!(unmet_need("", Vec::new(), new), Some(Need::WriteAcls));
     }
 
     #[test]

@@ -172,7 +172,7 @@ fn listener_addresses(listeners: &[Box<dyn Listener>]) -> Vec<ListenAddress> {
     listeners.iter().map(|found| found.local_address()).collect()
 }
 
-/// Creates the ACL state, including the agent tokens that were set through the API before the restart.
+/// Creates the ACL state, including the node tokens and the agent tokens that were set through the API.
 async fn load_access_control(settings: &Settings, env: &Env) -> Arc<AccessControl> {
     let kept = match settings.access.tokens_directory() {
         Some(folder) => spawn_blocking(move || AgentTokens::load_from(&folder)).await.unwrap_or_default(),
@@ -180,7 +180,9 @@ async fn load_access_control(settings: &Settings, env: &Env) -> Arc<AccessContro
     };
     let place = (settings.identity.datacenter.as_str(), settings.identity.node_name.as_str());
     let bytes_max = settings.config.resources.rights_bytes_max;
-    Arc::new(AccessControl::new(settings.access.clone(), kept, env.clone(), place, bytes_max))
+    let access = AccessControl::new(settings.access.clone(), kept, env.clone(), place, bytes_max);
+    access.load_node_tokens().await;
+    Arc::new(access)
 }
 
 async fn open_audit_log(settings: &Settings, env: &Env) -> Result<Option<Arc<AuditLog>>, AgentError> {

@@ -46,6 +46,7 @@ impl BackgroundTasks {
         self.spawn_until_stopped(shortages::track_shortages(Arc::clone(api)));
         self.spawn_until_stopped(stored_origins::mark_agent_write_registrations_privileged(Arc::clone(api)));
         self.send_metrics(settings.collectors.clone(), api);
+        self.spawn_until_stopped(agent_endpoints::acl::node_tokens::run(Arc::clone(api)));
         self.spawn_until_stopped(agent_endpoints::report_node_status(Arc::clone(api)));
         self.watch_containers(&settings.config.containers, &api.local);
         self.run_subscriptions(api);

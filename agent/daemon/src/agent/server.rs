@@ -243,6 +243,7 @@ impl ServerParts {
         });
         running.spawn_until_stopped(acl.run(Arc::clone(&api)));
         running.spawn_until_stopped(maintain_certificates(Arc::clone(&api), settings.first_server.clone(), logged_ca));
+        running.spawn_until_stopped(agent_endpoints::acl::node_tokens::upkeep(Arc::clone(&api)));
         spawn_server_tasks(&api, &access, running);
         running.spawn_until_stopped(agent_endpoints::mesh::run(Arc::clone(&api), settings.config.mesh_entries.clone()));
         let dns = DnsResponder::new(Arc::clone(&api.store), &api.identity.datacenter, api.env.clone(), access);

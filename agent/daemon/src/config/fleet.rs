@@ -33,6 +33,8 @@ pub struct FleetLimits {
     pub allow_proxies: bool,
     /// Whether HTTP checks from the hub may call the API of agents. Such requests do not get the agent's default token.
     pub allow_agent_api: bool,
+    /// The hub's policy with which the node answers DNS queries; empty for none.
+    pub dns_policy: String,
 }
 
 pub(super) fn read_fleet_limits(reader: &mut Reader<'_>) -> FleetLimits {
@@ -41,6 +43,10 @@ pub(super) fn read_fleet_limits(reader: &mut Reader<'_>) -> FleetLimits {
     let hub = document.text("fleet.hub").filter(|name| !name.is_empty()).map(str::to_ascii_lowercase);
     if hub.as_deref().is_some_and(|name| !is_valid_name(name)) {
         report("hub", "must be the datacenter name of a hub");
+    }
+    let dns_policy = document.text("fleet.dns_policy").unwrap_or_default().to_owned();
+    if !dns_policy.is_empty() && !is_valid_name(&dns_policy) {
+        report("dns_policy", "must be the name of a policy in the hub's fleet directory");
     }
     let template_directories: Vec<_> =
         document.list("fleet.template_directories").into_iter().map(PathBuf::from).collect();
@@ -75,6 +81,7 @@ pub(super) fn read_fleet_limits(reader: &mut Reader<'_>) -> FleetLimits {
         http_methods: document.list("fleet.http_methods").iter().map(|method| method.to_ascii_uppercase()).collect(),
         allow_proxies: document.bool("fleet.allow_proxies").unwrap_or(false),
         allow_agent_api: document.bool("fleet.allow_agent_api").unwrap_or(false),
+        dns_policy,
     }
 }
 

@@ -147,7 +147,7 @@ static ROWS: &[Row] = &[
     Row("wan", Int, Used, &["extra_tcp_port"]),
     Row("remote_write", Text, Used, &["url", "username", "credential_file", "ca_file"]),
     // Actions that a hub is allowed to trigger at a site.
-    Row("fleet", Text, Used, &["hub"]),
+    Row("fleet", Text, Used, &["hub", "dns_policy"]),
     Row("fleet", List, Used, &["template_directories", "usable_plugins", "replaceable_plugins", "http_methods"]),
     Row("fleet", Any, Used, &["commands", "plugin_allow"]),
     Row("fleet", Bool, Used, &["allow_proxies", "allow_agent_api"]),

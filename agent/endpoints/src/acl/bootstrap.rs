@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use agent_compat::go::uuid_error;
 use agent_core::acl::enforcement::{BOOTSTRAP_SETTING_ID, index_when_bootstrap_was_disabled, is_bootstrapped};
+use agent_core::acl::node_token::is_node_token;
 use agent_core::acl::record::{ANONYMOUS_SECRET, MANAGEMENT_POLICY_ID, Record};
 use agent_core::level::ACLS;
 use agent_core::state::tables::{Collection, Document, DocumentOp, Index};
@@ -70,7 +71,8 @@ pub async fn create_configured_token(api: &ServerApi) -> Result<(), ApiError> {
     // Restoring a snapshot from before ACLs were enabled leaves a bootstrapped datacenter without any token.
     let state = api.store.snapshot();
     let marker = state.document(Collection::Setting, BOOTSTRAP_SETTING_ID).value;
-    let reset = marker.filter(|_| state.document_list(Collection::AclToken).value.is_empty());
+    let reset =
+        marker.filter(|_| state.document_list(Collection::AclToken).value.iter().all(|token| is_node_token(token)));
     if create_bootstrap_token(api, secret, "Master Token", reset.map_or(0, |marker| marker.modify_index)).await?.is_ok()
     {
         tracing::info!("Created the ACL token configured in acl.tokens.initial_management");

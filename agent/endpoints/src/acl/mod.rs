@@ -11,6 +11,7 @@ mod legacy;
 mod links;
 mod login;
 mod method;
+pub mod node_tokens;
 mod policy;
 mod replication;
 mod role;

@@ -37,6 +37,8 @@ pub struct DefinitionSummary {
     pub name: String,
     /// The plugins that the definition uses.
     pub plugins: Vec<String>,
+    /// The policies for which a template renders tokens.
+    pub policies: BTreeSet<String>,
     /// Warnings about accepted fields.
     pub warnings: Vec<String>,
 }
@@ -68,7 +70,7 @@ pub fn check_definition(kind: ItemKind, definition: &Definition) -> Result<Defin
     };
     let plugins =
         checks.iter().filter_map(|check| validate_health_check(check).transpose()).collect::<Result<_, _>>()?;
-    Ok(DefinitionSummary { name, plugins, warnings })
+    Ok(DefinitionSummary { name, plugins, policies: BTreeSet::new(), warnings })
 }
 
 fn local_only_field_error(field: &str) -> String {
@@ -123,10 +125,11 @@ fn check_template(body: &Value) -> Result<DefinitionSummary, String> {
     }
     check_destination(&template.destination)?;
     let plugins: Vec<_> = Some(template.renderer).filter(|renderer| !renderer.is_empty()).into_iter().collect();
-    if plugins.is_empty() {
-        restrictions::check_template(TEMPLATE_NAME, &template.contents, &template.delimiters)?;
-    }
-    Ok(DefinitionSummary { name: template.destination, plugins, warnings: settings.warnings })
+    let policies = match plugins.is_empty() {
+        true => restrictions::check_template(TEMPLATE_NAME, &template.contents, &template.delimiters)?,
+        false => BTreeSet::new(),
+    };
+    Ok(DefinitionSummary { name: template.destination, plugins, policies, warnings: settings.warnings })
 }
 
 /// Validates a template's destination path. Character restrictions apply only to the file name. A site's template

@@ -2,12 +2,16 @@
 
 use std::sync::Arc;
 
-use agent_core::fleet::applied::{self, NodeDefinitions};
+use agent_api::definition::{Defaults, decode_services};
+use agent_core::acl::node_token::{DefinitionUse, HubGrants};
+use agent_core::fleet::applied::{self, NamedDefinition, NodeDefinitions};
+use agent_core::fleet::desired::ItemKind;
 use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 
+use super::content::check_definition;
 use crate::ServerApi;
 use crate::read::{ReadOptions, read};
 use crate::routes::{Route, ServingLocation, route};
@@ -21,11 +25,39 @@ const INLINE_DECODE_DOCUMENTS_MAX: usize = 16;
 
 /// Decodes the definitions of the applied bundle.
 pub async fn decode(state: Arc<State>) -> NodeDefinitions {
-    if state.documents_with_id_prefix(Collection::Blob, "").nth(INLINE_DECODE_DOCUMENTS_MAX).is_none() {
-        return state.node_definitions();
+    run_on_bundle(state, State::node_definitions).await
+}
+
+/// Derives the permissions that the applied bundle gives to nodes.
+pub(crate) async fn derive_grants(state: Arc<State>) -> HubGrants {
+    if state.applied_bundle_record().is_none() {
+        return HubGrants::default();
     }
-    match tokio::task::spawn_blocking(move || state.node_definitions()).await {
-        Ok(definitions) => definitions,
+    run_on_bundle(state, |state| HubGrants::of(state, definition_use)).await
+}
+
+fn definition_use(NamedDefinition { kind, definition, .. }: &NamedDefinition) -> Option<DefinitionUse> {
+    match kind {
+        ItemKind::Service => {
+            let specs = decode_services(&definition.body, &Defaults::file()).ok()?;
+            let services = || specs.iter().map(|spec| &spec.service);
+            let names = services().flat_map(|service| [Some(service.name.clone()), service.proxy_destination()]);
+            let has_proxy = services().any(|service| !service.kind.is_empty());
+            Some(DefinitionUse::Service { names: names.flatten().collect(), has_proxy })
+        }
+        ItemKind::Template => {
+            Some(DefinitionUse::Template { policies: check_definition(*kind, definition).ok()?.policies })
+        }
+        _ => None,
+    }
+}
+
+async fn run_on_bundle<T: Send + 'static>(state: Arc<State>, work: fn(&State) -> T) -> T {
+    if state.documents_with_id_prefix(Collection::Blob, "").nth(INLINE_DECODE_DOCUMENTS_MAX).is_none() {
+        return work(&state);
+    }
+    match tokio::task::spawn_blocking(move || work(&state)).await {
+        Ok(result) => result,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
         // The runtime is shutting down.
         Err(_) => std::future::pending().await,

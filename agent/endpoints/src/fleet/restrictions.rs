@@ -1,7 +1,9 @@
 //! Restrictions on definitions from a hub. The hub checks them before it stores a revision, and each site enforces them.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use agent_core::acl::node_token::POLICY_TOKEN_FUNCTION;
 use agent_core::state::catalog::{NODE_MAINTENANCE_ID, SERF_HEALTH, SERVICE_MAINTENANCE_PREFIX};
 use agent_render::language::{FunctionError, Functions};
 use agent_render::{Delimiters, Dialect, Template, Value};
@@ -61,15 +63,21 @@ pub fn is_file_name(name: &str) -> bool {
     !name.is_empty() && !name.starts_with('.') && name.bytes().all(is_plain)
 }
 
-/// Parses a template. `name` appears in the error.
+/// Parses a template, and returns the policies for which it renders tokens. `name` appears in the error.
 ///
 /// # Errors
-/// The syntax is wrong, or the template calls one of [`DENIED_FUNCTIONS`].
-pub fn check_template(name: &str, contents: &str, delimiters: &Delimiters) -> Result<(), String> {
-    let parse = |functions: &dyn Functions| Template::parse(name, contents, delimiters, functions).map(drop);
-    parse(&AllowedFunctions).map_err(|error| match parse(&Dialect::ConsulTemplate) {
-        Ok(()) => format!("{error} (a template from the hub cannot call {})", DENIED_FUNCTIONS.join(", ")),
+/// The syntax is wrong, the template calls one of [`DENIED_FUNCTIONS`], or it computes the name of a policy.
+pub fn check_template(name: &str, contents: &str, delimiters: &Delimiters) -> Result<BTreeSet<String>, String> {
+    let parse = |functions: &dyn Functions| Template::parse(name, contents, delimiters, functions);
+    let template = parse(&AllowedFunctions).map_err(|error| match parse(&Dialect::ConsulTemplate) {
+        Ok(_) => format!("{error} (a template from the hub cannot call {})", DENIED_FUNCTIONS.join(", ")),
         Err(error) => error.to_string(),
+    })?;
+    let policies: Option<_> = template.literal_arguments_of(POLICY_TOKEN_FUNCTION).into_iter().collect();
+    policies.ok_or_else(|| {
+        format!(
+            "{POLICY_TOKEN_FUNCTION} needs a policy name in quotes, as in {{{{ {POLICY_TOKEN_FUNCTION} \"pos\" }}}}"
+        )
     })
 }
 

@@ -27,7 +27,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_sec
 pub async fn run(api: Arc<Api>, report: impl Fn() -> Report, changed: Arc<Notify>) {
     let mut failures = 0;
     loop {
-        let current = report();
+        let (current, token) = (report(), api.access.token(TokenUse::Agent));
         let outdated = async {
             while report() == current {
                 changed.notified().await;
@@ -36,9 +36,12 @@ pub async fn run(api: Arc<Api>, report: impl Fn() -> Report, changed: Arc<Notify
         let result = tokio::select! {
             biased;
             () = outdated => Ok(()),
-            result = deliver(&api, &current, &mut failures) => result,
+            result = deliver(&api, &token, &current, &mut failures) => result,
         };
         if let Err(error) = result {
+            if error.status() == Some(403) && api.access.has_newer_agent_token(&token).await {
+                continue;
+            }
             failures += 1;
             if failures == 1 && error.status() == Some(403) {
                 tracing::warn!(%error, "could not report the plugin status for `lictor plugin show`: the agent \
@@ -59,11 +62,11 @@ fn random_report_delay(env: &Env, failures: u32) -> Duration {
 }
 
 /// Sends the report, and returns when the leader no longer has the report.
-async fn deliver(api: &Arc<Api>, report: &Report, failures: &mut u32) -> Result<(), Error> {
+async fn deliver(api: &Arc<Api>, token: &str, report: &Report, failures: &mut u32) -> Result<(), Error> {
     let own = OwnApi::new(Arc::clone(api));
     let path = format!("/v1/internal/plugin-report/{}", agent_compat::go::escape_path(&api.identity.node_name));
     let body = serde_json::to_vec(report).map_err(|error| Error::Config(error.to_string()))?;
-    let writer = own.with_token(&api.access.token(TokenUse::Agent)).client();
+    let writer = own.with_token(token).client();
     let sent = tokio::time::timeout(SEND_TIMEOUT, writer.send(Call::new("PUT", &path).body(body))).await;
     let index = sent.map_err(|_| Error::Transport("the leader did not respond".to_owned()))??.ok()?.index();
     let reader = own.agent_client();

@@ -9,6 +9,7 @@ mod encode;
 mod group;
 mod number;
 mod pattern;
+mod policy_token;
 mod read;
 mod scratch;
 mod spew;
@@ -28,6 +29,7 @@ use super::language::{FunctionError, Functions, MissingKeyPolicy, Template, Temp
 use arguments::Arguments;
 pub use confd::Keys;
 pub use each::ForEach;
+pub use policy_token::PolicyTokens;
 pub use sprig::crypto::{CertificateRequest, Issuer, KeyType};
 
 /// The dependency values fetched so far. A missing key has the value [`Value::Nil`].
@@ -193,6 +195,8 @@ pub struct Options {
     pub hides_values: bool,
     /// The template's destination, which identifies its `pkiCert` certificates.
     pub destination: String,
+    /// The tokens that `policyToken` renders.
+    pub policy_tokens: PolicyTokens,
 }
 
 /// Renders a template with the dependency values fetched so far.
@@ -413,6 +417,7 @@ const FUNCTION_TABLES: &[&[Function]] = &[
     encode::FUNCTIONS,
     group::FUNCTIONS,
     number::FUNCTIONS,
+    policy_token::FUNCTIONS,
     scratch::FUNCTIONS,
     spew::FUNCTIONS,
     system::FUNCTIONS,

@@ -5,6 +5,7 @@
 //! memory and output size are bounded.
 
 mod builtin;
+mod calls;
 mod compare;
 mod edits;
 mod lexer;
@@ -131,6 +132,15 @@ impl Template {
         };
         let templates = parser::parse(name, &source, delimiters, &knows)?;
         Ok(Template { name: name.to_owned(), source, templates })
+    }
+
+    /// Finds the calls of `function`, without running the template. Returns the argument of each call, or `None` for a call
+    /// whose arguments are not exactly one string literal.
+    #[must_use]
+    pub fn literal_arguments_of(&self, function: &str) -> Vec<Option<String>> {
+        let mut search = calls::CallSearch { function, arguments: Vec::new() };
+        self.templates.values().for_each(|nodes| search.visit_nodes(nodes));
+        search.arguments
     }
 
     /// Executes the template and returns its output.

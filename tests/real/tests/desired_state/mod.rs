@@ -5,6 +5,7 @@ mod definitions;
 mod delivery;
 mod files;
 mod limits;
+mod node_tokens;
 mod plugin_tls;
 mod plugins;
 mod relay;

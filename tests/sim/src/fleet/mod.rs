@@ -11,6 +11,7 @@ pub mod flood;
 mod idle;
 pub mod keep_alive;
 mod model;
+pub mod node_tokens;
 mod operator;
 mod plan;
 pub mod reports;

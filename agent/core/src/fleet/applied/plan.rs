@@ -112,7 +112,7 @@ pub fn managed_topics(bundle: &Bundle) -> Vec<Topic> {
 
 /// Returns the operation that makes a command conditional on the currently applied bundle, so that a former leader
 /// changes nothing.
-pub(super) fn expect_current_bundle_op(state: &State) -> DocumentOp {
+pub(crate) fn expect_current_bundle_op(state: &State) -> DocumentOp {
     let index = state.document(Collection::Applied, HEAD_ID).value.map_or(0, |head| head.modify_index);
     DocumentOp::Expect { collection: Collection::Applied, id: HEAD_ID.to_owned(), index }
 }

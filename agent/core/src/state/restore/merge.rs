@@ -11,6 +11,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::acl::enforcement::{UPGRADE_SETTING_ID, is_bootstrapped};
+use crate::acl::node_token::is_node_token;
 use crate::acl::record::ANONYMOUS_ID;
 use crate::alert::declarations::alert_documents_after_restore;
 use crate::ca::enrollment::{AgentCa, SIGNING_CA_DOCUMENT_ID};
@@ -102,8 +103,9 @@ fn fleet_documents(saved: &State, live: &State, facts: RestoreFacts) -> Vec<Arc<
 /// Keeps the running ACL records if the backup is from before the ACL bootstrap, because such a backup has no
 /// management token.
 fn merge_acls(saved: &mut State, live: &State) {
-    let has_tokens =
-        documents_in_collections(saved, &[Collection::AclToken]).iter().any(|token| token.id != ANONYMOUS_ID);
+    let has_tokens = documents_in_collections(saved, &[Collection::AclToken])
+        .iter()
+        .any(|token| token.id != ANONYMOUS_ID && !is_node_token(token));
     if is_bootstrapped(live) && !(is_bootstrapped(saved) && has_tokens) {
         // Drop the backup's anonymous token, because any caller could grant it permissions while ACLs were not
         // enforced.

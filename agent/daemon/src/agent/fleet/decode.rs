@@ -201,7 +201,9 @@ fn restrict_template(mut settings: TemplateSettings, limits: &FleetLimits) -> Re
     options.hides_values = true;
     options.denied.extend(DENIED_FUNCTIONS.map(str::to_owned));
     if renderer.is_empty() {
-        restrictions::check_template(destination, contents, delimiters)?;
+        // The plan fills in the secrets.
+        let policies = restrictions::check_template(destination, contents, delimiters)?;
+        options.policy_tokens.0 = policies.into_iter().map(|policy| (policy, String::new())).collect();
     }
     if let Some(exec) = exec {
         let Exec { command, timeout, .. } = exec.clone();

@@ -5,6 +5,7 @@
 //! source.rs    gets the definitions from the servers, and stores them in the data directory
 //! decode.rs    decodes one definition within the limits of the `fleet` block
 //! plan.rs      combines the definitions with the node's own configuration
+//! tokens.rs    gives the definitions their ACL tokens
 //! guard.rs     returns to the previous definitions if new ones crash or isolate the agent
 //! progress.rs  runs the templates, and publishes when a revision has settled
 //! fence.rs     keeps the keys of other revisions from the templates
@@ -19,6 +20,7 @@ mod progress;
 mod source;
 #[cfg(test)]
 mod tests;
+mod tokens;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -75,6 +77,7 @@ impl StoredHubDefinitions {
             plugins: slots.iter().map(|(name, slot)| (name.clone(), slot.settings.clone())).collect(),
             template_destinations: settings.template_destinations.clone(),
         };
+        access.configure_node_tokens(&config.meta, &config.limits.dns_policy);
         let received = source::load(settings.config.data_dir.as_deref()).await;
         let guard = guard::count_start(settings.config.data_dir.as_deref(), &received).await;
         let ledger = Ledger::open(settings.config.data_dir.clone(), Arc::new(log_message)).await;
@@ -139,7 +142,7 @@ pub(super) struct HubDefinitions {
 impl HubDefinitions {
     /// Watches the site's applied revision and runs its definitions, until the future is dropped.
     pub async fn run(self: Arc<Self>) {
-        tokio::join!(source::watch_definitions(&self), guard::run(&self), progress::run(&self));
+        tokio::join!(source::watch_definitions(&self), guard::run(&self), progress::run(&self), tokens::run(&self));
     }
 
     /// Changes the node's own configuration.
@@ -147,12 +150,18 @@ impl HubDefinitions {
         let mut inputs = self.inputs.lock().await;
         change(&mut inputs.config);
         set_site_limits(&self.api, &inputs.config);
+        let Inputs { config, received, .. } = &*inputs;
+        if self.api.access.configure_node_tokens(&config.meta, &config.limits.dns_policy) && received.revision > 0 {
+            self.api.access.refresh_node_tokens().await;
+        }
         self.replan(&mut inputs).await;
     }
 
     async fn receive(&self, received: NodeDefinitions, bundle: SiteBundle) {
         let mut inputs = self.inputs.lock().await;
         if inputs.received != received {
+            // ACLs would deny the new definitions until the node's tokens cover them.
+            self.api.access.refresh_node_tokens().await;
             let Inputs { guard, received: old, .. } = &mut *inputs;
             guard::update(self, guard, old, &received).await;
             source::store(self.data_dir.as_deref(), &received).await;

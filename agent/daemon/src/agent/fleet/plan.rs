@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use agent_cluster::acl::AccessControl;
+use agent_cluster::acl::{AccessControl, Secret};
 use agent_core::fleet::applied::limits::HubPermissions;
 use agent_core::fleet::applied::{NamedDefinition, NodeDefinitions};
 use agent_core::fleet::desired::{ItemKind, RevisionId};
@@ -19,7 +19,6 @@ use agent_template::settings::TemplateSettings;
 
 use super::decode::{DecodedDefinition, decode};
 use super::source::SiteBundle;
-use crate::agent::assign_registration_token;
 use crate::config::FleetLimits;
 
 const HUB_AUTHOR: Author<'static> = Author { origin: origin::Origin::Hub, service: "" };
@@ -48,6 +47,8 @@ pub(super) struct Plan {
     pub policy: Arc<Policy>,
     pub definitions: Arc<Definitions>,
     pub templates: Vec<TemplateSettings>,
+    /// The token with which the templates read; empty for the agent's default token.
+    pub template_token: Secret,
     /// What decides which of the rendered files are taken back.
     pub assignment: Assignment,
     /// What the servers have said about the bundle that the definitions came from.
@@ -64,7 +65,7 @@ impl Plan {
             SiteBundle::Applied(_) if plan.templates.is_empty() => SiteBundle::Applied(0),
             bundle => bundle,
         };
-        assign_registration_token(access, Arc::make_mut(&mut plan.definitions));
+        plan.assign_tokens(access);
         plan
     }
 

@@ -184,7 +184,7 @@ impl<'a> PlanAttempt<'a> {
         let assigned = self.plan.templates.iter().cloned().map(with_ledger).collect();
         let settings = Settings { templates: assigned, max_stale: Duration::ZERO, ..defaults };
         let fence = RevisionFence::new(Arc::clone(self.api), self.plan.bundle, Arc::clone(&self.hub.refetch));
-        let api = OwnApi::new(Arc::clone(self.api));
+        let api = OwnApi::new(Arc::clone(self.api)).with_token(&self.plan.template_token.0);
         *templates = Some(Templates::start_with_fence(settings, api, Arc::clone(states), Some(Arc::new(fence))).await);
     }
 

@@ -139,8 +139,9 @@ async fn watch_through_servers(hub: &HubDefinitions) {
             Err(error) if error.status() == Some(403) && !std::mem::replace(&mut has_warned, true) => {
                 let (node, datacenter) = (&hub.api.identity.node_name, &hub.api.identity.datacenter);
                 tracing::warn!(%error, "the agent token lacks node:write on this node: if this datacenter is a site of a \
-                    fleet, the agent receives no definitions from the hub, and the site cannot finish a revision; set \
-                    acl.tokens.agent to a token from `lictor acl token create -node-identity={node}:{datacenter}`");
+                    fleet, the agent receives no definitions from the hub, and the site cannot finish a revision; give \
+                    the node a certificate from an invitation, or \
+                    set acl.tokens.agent to a token from `lictor acl token create -node-identity={node}:{datacenter}`");
             }
             Err(error) => tracing::debug!(%error, "could not get the definitions from the hub"),
         }

@@ -259,6 +259,7 @@ fn sample_rpc_head(name: &str) -> Option<RequestHead<'static>> {
         "DnsAs" => RequestHead::DnsAs("token", dns_head()),
         "Catalog" => RequestHead::Catalog(catalog()),
         "CatalogAs" => RequestHead::CatalogAs("token", catalog()),
+        "NodeTokens" => RequestHead::NodeTokens,
         _ => return None,
     })
 }

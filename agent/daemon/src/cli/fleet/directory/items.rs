@@ -82,12 +82,13 @@ pub(super) struct AssignmentDraft<'a> {
     pub(super) errors: Vec<LineError>,
     pub(super) warnings: Vec<LineError>,
     pub(super) plugin_uses: Vec<(usize, String)>,
+    pub(super) policy_uses: Vec<(usize, String)>,
     pub(super) script_reader: ScriptReader<'a>,
 }
 
 impl<'a> AssignmentDraft<'a> {
     pub(super) fn new(tree: &'a Tree, file: &'a Location, contents: &'a mut Contents, expands: bool) -> Self {
-        let (items, sensitive, expanded, errors, warnings, plugin_uses) = Default::default();
+        let (items, sensitive, expanded, errors, warnings, plugin_uses, policy_uses) = Default::default();
         let script_reader = ScriptReader::new(tree, file, expands);
         AssignmentDraft {
             tree,
@@ -99,6 +100,7 @@ impl<'a> AssignmentDraft<'a> {
             errors,
             warnings,
             plugin_uses,
+            policy_uses,
             script_reader,
         }
     }
@@ -282,6 +284,10 @@ impl<'a> AssignmentDraft<'a> {
         self.insert_content(kind, &summary.name, parsed, block.line)?;
         self.warnings.extend(summary.warnings.iter().map(|warning| block.to_line_error(warning)));
         self.plugin_uses.extend(summary.plugins.into_iter().map(|plugin| (block.line, plugin)));
+        // A name from a placeholder is a sample value here, and does not appear in the text.
+        let text = definition.body["contents"].as_str().unwrap_or_default();
+        let is_written = |name: &String| ['"', '`'].iter().any(|quote| text.contains(&format!("{quote}{name}{quote}")));
+        self.policy_uses.extend(summary.policies.into_iter().filter(is_written).map(|policy| (block.line, policy)));
         self.sensitive.extend(is_sensitive.then_some(summary.name));
         Ok(())
     }

@@ -93,7 +93,7 @@ impl Directory {
         let files = tree.list("", Some(CONTENT_DIRECTORY)).map_err(|message| vec![root.diagnostic(message)])?;
         let mut reader = Reader::default();
         files.iter().for_each(|file| reader.read_file(&tree, file));
-        let Reader { blocks, mut errors, mut warnings, plugin_uses, scripts, contents } = reader;
+        let Reader { blocks, mut errors, mut warnings, plugin_uses, policy_uses, scripts, contents } = reader;
         let (assignments, origins) = blocks.into_values().unzip();
         let mut revision = Revision { assignments, ..Revision::default() };
         revision.load_patterns(|blob| contents.get(blob).map(<[u8]>::to_vec));
@@ -105,6 +105,10 @@ impl Directory {
             ))
         }));
         warnings.sort();
+        // An invalid policy block has its own error.
+        if errors.is_empty() {
+            errors.extend(unknown_policy_errors(&revision, &policy_uses));
+        }
         let directory = Directory { revision, warnings, scripts, root, origins, contents };
         errors.extend(directory.check(&Sites::new()));
         errors.sort();
@@ -157,6 +161,15 @@ impl Directory {
     }
 }
 
+fn unknown_policy_errors(revision: &Revision, uses: &[(Location, String)]) -> Vec<Diagnostic> {
+    let policies = revision.items().filter(|item| item.kind == ItemKind::Policy);
+    let policies: BTreeSet<&String> = policies.map(|item| &item.name).collect();
+    let diagnose = |(location, name): &(Location, String)| {
+        location.diagnostic(format!("policyToken names the policy {name:?}, which no policy block defines"))
+    };
+    uses.iter().filter(|(_, name)| !policies.contains(name)).map(diagnose).collect()
+}
+
 /// Accumulates the results of reading the directory's files.
 #[derive(Default)]
 struct Reader {
@@ -166,6 +179,8 @@ struct Reader {
     warnings: Vec<Diagnostic>,
     /// The plugins that checks and templates name.
     plugin_uses: Vec<(Location, String)>,
+    /// The policies for which templates render tokens.
+    policy_uses: Vec<(Location, String)>,
     scripts: BTreeSet<Script>,
     contents: Contents,
 }
@@ -204,13 +219,23 @@ impl Reader {
         let expands = self.record_if_error(location, block.take_bool("expand")).unwrap_or_default();
         let mut draft = AssignmentDraft::new(tree, location, &mut self.contents, expands);
         block.fields.into_iter().for_each(|(name, node)| draft.read(&name, node));
-        let AssignmentDraft { items, mut sensitive, expanded, errors, warnings, plugin_uses, script_reader, .. } =
-            draft;
+        let AssignmentDraft {
+            items,
+            mut sensitive,
+            expanded,
+            errors,
+            warnings,
+            plugin_uses,
+            policy_uses,
+            script_reader,
+            ..
+        } = draft;
         let diagnose = |LineError { line, message }| location.at(line).diagnostic(message);
         self.errors.extend(errors.into_iter().map(diagnose));
         self.warnings.extend(warnings.into_iter().chain(script_reader.warnings).map(diagnose));
         self.scripts.extend(script_reader.scripts);
         self.plugin_uses.extend(plugin_uses.into_iter().map(|(line, name)| (location.at(line), name)));
+        self.policy_uses.extend(policy_uses.into_iter().map(|(line, name)| (location.at(line), name)));
         let Some(heading) = heading else { return };
         let tiers = if is_site { &[Tier::Site][..] } else { &[Tier::Ordinary, Tier::Override] };
         if let Some((_, first)) = tiers.iter().find_map(|tier| self.blocks.get(&(*tier, heading.name.clone()))) {

@@ -268,3 +268,25 @@ fn a_check_with_an_unusable_script_file_is_rejected() {
         assert!(matches!(&errors[..], [it] if it.starts_with("fleet.hcl:2: ") && it.contains(expected)), "{errors:?}");
     }
 }
+
+#[test]
+fn a_template_can_render_a_token_only_for_a_policy_that_is_named_and_defined() {
+    for (action, expected) in [
+        ("policyToken `pos`", None),
+        ("policyToken `${label.role}`", None),
+        (
+            "policyToken `poss`",
+            Some("fleet.hcl:2: policyToken names the policy \"poss\", which no policy block defines"),
+        ),
+        ("policyToken (print `pos`)", Some("policyToken needs a policy name in quotes")),
+    ] {
+        let fleet = format!(
+            r#"assignment "tills" {{ expand = true
+              template {{ destination = "/etc/pos" contents = "{{{{ {action} }}}}" }}
+            }}
+            assignment "all" {{ policy "pos" {{ rules = "operator = \"read\"" }} }}"#
+        );
+        let errors = load_errors(&temp_dir_with_files(&[("fleet.hcl", fleet.as_bytes())])).concat();
+        assert!(expected.map_or(errors.is_empty(), |part| errors.contains(part)), "{action}: {errors}");
+    }
+}

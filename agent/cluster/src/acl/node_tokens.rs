@@ -1,0 +1,160 @@
+//! This agent's node tokens, and the signals between their users and the task that requests them. The rules are in
+//! [`agent_core::acl::node_token`].
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::acl::node_token::{HubGrants, Needs, NodeTokens};
+use agent_core::fleet::Labels;
+use agent_core::state::tables::Index;
+use agent_runtime::durable_file;
+use arc_swap::ArcSwap;
+use tokio::sync::{Mutex, watch};
+use tokio::task::spawn_blocking;
+
+use super::{AccessControl, TokenUse};
+
+/// The longest wait for current tokens. The caller then continues with the tokens that the agent has.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What the agent's configuration and its other tasks ask of the task that requests the tokens.
+#[derive(Clone, Debug, Default)]
+pub struct NodeTokenDemand {
+    labels: Labels,
+    dns_policy: String,
+    /// The number of the last refresh that was asked for.
+    refresh: u64,
+}
+
+#[derive(Default)]
+pub(super) struct NodeTokenState {
+    pub tokens: ArcSwap<NodeTokens>,
+    pub demand: watch::Sender<NodeTokenDemand>,
+    /// The number of the last refresh that has ended.
+    refreshed: watch::Sender<u64>,
+    grants: Mutex<Option<(Index, Arc<HubGrants>)>>,
+}
+
+impl AccessControl {
+    /// The tokens that the servers have issued to this node.
+    pub fn node_tokens(&self) -> Arc<NodeTokens> {
+        self.issued.tokens.load_full()
+    }
+
+    /// Loads the tokens from the data directory, so that they are available without a server.
+    pub async fn load_node_tokens(&self) {
+        let Some(path) = self.node_token_file().filter(|_| self.settings.enabled) else { return };
+        match spawn_blocking(move || read_file(&path)).await.map_err(io::Error::other).flatten() {
+            Ok(tokens) => self.issued.tokens.store(Arc::new(tokens)),
+            Err(error) => {
+                tracing::warn!(%error, "could not read the stored node tokens: requesting them from a server")
+            }
+        }
+    }
+
+    /// Stores the tokens that a server has sent, and starts to use them. Returns whether they have changed.
+    pub async fn set_node_tokens(&self, tokens: NodeTokens) -> bool {
+        if *self.node_tokens() == tokens {
+            return false;
+        }
+        let tokens = Arc::new(tokens);
+        if let Some(path) = self.node_token_file() {
+            let tokens = Arc::clone(&tokens);
+            let written = spawn_blocking(move || write_file(&path, &tokens)).await;
+            if let Err(error) = written.map_err(io::Error::other).flatten() {
+                tracing::warn!(%error, "could not store the node tokens: a restart will need a server to get them");
+            }
+        }
+        // The cached permissions could lack a service that the hub has just assigned.
+        tokens.secrets().for_each(|secret| self.remote.lock().evict(secret));
+        self.issued.tokens.store(tokens);
+        self.tokens_changed.send_replace(());
+        true
+    }
+
+    fn node_token_file(&self) -> Option<PathBuf> {
+        Some(self.settings.data_dir.as_ref()?.join("node-tokens.json"))
+    }
+
+    /// Sets the node's metadata and `fleet.dns_policy`. Returns whether they have changed.
+    pub fn configure_node_tokens(&self, labels: &Labels, dns_policy: &str) -> bool {
+        self.issued.demand.send_if_modified(|demand| {
+            let is_changed = demand.labels != *labels || demand.dns_policy != dns_policy;
+            (demand.labels, demand.dns_policy) = (labels.clone(), dns_policy.to_owned());
+            is_changed
+        })
+    }
+
+    /// Subscribes to the events after which the tokens must be requested again.
+    pub fn node_token_demands(&self) -> watch::Receiver<NodeTokenDemand> {
+        self.issued.demand.subscribe()
+    }
+
+    /// The tokens to request. A configured token makes the node token for the same purpose unnecessary.
+    pub fn node_token_needs(&self, demand: &NodeTokenDemand) -> Needs {
+        let lacks = |wanted| self.token_without_default_fallback(wanted).is_none();
+        let lacks_dns_token = lacks(TokenUse::Dns) && lacks(TokenUse::Default);
+        Needs {
+            node: self.node.clone(),
+            labels: demand.labels.clone(),
+            dns_policy: if lacks_dns_token { demand.dns_policy.clone() } else { String::new() },
+            agent_token: lacks(TokenUse::Agent),
+            hub_token: lacks(TokenUse::Default),
+        }
+    }
+
+    /// Waits until a request that starts after this call has updated the node tokens, or has failed.
+    pub async fn refresh_node_tokens(&self) {
+        if self.issued.demand.is_closed() {
+            return;
+        }
+        let (mut refreshed, mut number) = (self.issued.refreshed.subscribe(), 0);
+        self.issued.demand.send_modify(|demand| {
+            demand.refresh += 1;
+            number = demand.refresh;
+        });
+        let _ = tokio::time::timeout(REFRESH_TIMEOUT, refreshed.wait_for(|ended| *ended >= number)).await;
+    }
+
+    /// Ends the waits of [`AccessControl::refresh_node_tokens`] that `demand` covers.
+    pub fn finish_node_token_refresh(&self, demand: &NodeTokenDemand) {
+        self.issued.refreshed.send_replace(demand.refresh);
+    }
+
+    /// Whether the agent has a newer agent token than the one that a server has `rejected`. Asks the servers if needed.
+    pub async fn has_newer_agent_token(&self, rejected: &str) -> bool {
+        if self.token(TokenUse::Agent) == rejected && self.token_without_default_fallback(TokenUse::Agent).is_none() {
+            self.refresh_node_tokens().await;
+        }
+        self.token(TokenUse::Agent) != rejected
+    }
+
+    /// On a server, returns the grants of the bundle that was applied at `index`. The requests of all nodes share one
+    /// result of `derive`.
+    pub async fn hub_grants(&self, index: Index, derive: impl Future<Output = HubGrants>) -> Arc<HubGrants> {
+        let mut cached = self.issued.grants.lock().await;
+        if let Some((_, grants)) = cached.as_ref().filter(|(cached_at, _)| *cached_at == index) {
+            return Arc::clone(grants);
+        }
+        let grants = Arc::new(derive.await);
+        *cached = Some((index, Arc::clone(&grants)));
+        grants
+    }
+}
+
+fn read_file(path: &Path) -> io::Result<NodeTokens> {
+    match durable_file::read_bounded(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(NodeTokens::default()),
+        // The decoder's error could quote a secret.
+        bytes => serde_json::from_slice(&bytes?).map_err(|_| io::Error::other("the file is damaged")),
+    }
+}
+
+fn write_file(path: &Path, tokens: &NodeTokens) -> io::Result<()> {
+    match *tokens == NodeTokens::default() {
+        true => durable_file::remove(path),
+        false => durable_file::replace_secret(path, &serde_json::to_vec(tokens)?),
+    }
+}

@@ -1,0 +1,116 @@
+//! Keeps this agent's node tokens current.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_cluster::client::RetryPolicy;
+use agent_cluster::rpc::{Lane, RequestHead};
+use agent_core::acl::node_token::NodeTokens;
+use agent_core::backoff::{Backoff, with_jitter};
+use agent_core::level::{LEVEL_TAG, Level, SAFE_ROLLOUTS};
+use agent_core::local::Input;
+use agent_gossip::{Member, Status};
+use bytes::Bytes;
+use tokio::time::{Instant, sleep};
+
+use super::{TokenQuery, issue};
+use crate::{Api, ClientApi};
+
+/// The delay after a failed request.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
+
+/// Requests the node's tokens, and again whenever they change. Runs until the future is dropped.
+pub async fn run(api: Arc<Api>) {
+    let access = &api.access;
+    if !access.settings.enabled {
+        return;
+    }
+    let (mut demands, mut backoff, mut is_current) = (access.node_token_demands(), BACKOFF, false);
+    loop {
+        let has_new_demand = demands.has_changed().unwrap_or(false);
+        let demand = demands.borrow_and_update().clone();
+        let may_wait = std::mem::take(&mut is_current) && !has_new_demand;
+        if let Some(roster_version) = roster_without_usable_servers(&api).await {
+            access.finish_node_token_refresh(&demand);
+            tokio::select! {
+                biased;
+                _ = demands.changed() => {}
+                _ = api.gossip.roster_changed(roster_version) => {}
+            }
+            continue;
+        }
+        let known = may_wait.then(|| access.node_tokens().fingerprint.clone());
+        let response = tokio::select! {
+            biased;
+            response = Box::pin(send(&api, TokenQuery { needs: access.node_token_needs(&demand), known })) => response,
+            _ = demands.changed(), if may_wait => continue,
+        };
+        match response {
+            Ok(tokens) => {
+                install(&api, tokens).await;
+                access.finish_node_token_refresh(&demand);
+                (is_current, backoff) = (true, BACKOFF);
+            }
+            Err(error) => {
+                tracing::debug!(%error, "could not get the node tokens");
+                access.finish_node_token_refresh(&demand);
+                tokio::select! {
+                    biased;
+                    _ = demands.changed() => {}
+                    () = sleep(with_jitter(backoff.next_delay(), api.env.random.u64())) => {}
+                }
+            }
+        }
+    }
+}
+
+async fn install(api: &Api, tokens: NodeTokens) {
+    if api.access.set_node_tokens(tokens).await {
+        tracing::info!(tokens = ?api.access.node_tokens(), "Updated the node tokens");
+        // Registrations that ACLs blocked may now succeed. Sending fails only while the agent shuts down.
+        let _ = api.local.send(Input::ServersChanged).await;
+    }
+}
+
+/// On a client agent, returns the version of the roster if it has no live server, or a live server of version 0.7, which
+/// would log the request as an error.
+async fn roster_without_usable_servers(api: &Api) -> Option<u64> {
+    if api.identity.server {
+        return None;
+    }
+    let roster = api.gossip.roster();
+    let (mut has_new, mut has_old) = (false, false);
+    for Member { status, profile, .. } in &roster.members {
+        if *status == Status::Alive && profile.tags.get("role") == Some("consul") {
+            match profile.tags.get(LEVEL_TAG).and_then(|text| text.parse::<Level>().ok()) >= Some(SAFE_ROLLOUTS) {
+                true => has_new = true,
+                false => has_old = true,
+            }
+        }
+    }
+    if has_old && !has_new {
+        // These servers cannot know a stored token, which would keep the agent from using its default token.
+        install(api, NodeTokens::default()).await;
+    }
+    (has_old || !has_new).then_some(roster.version)
+}
+
+async fn send(api: &Api, query: TokenQuery) -> Result<NodeTokens, String> {
+    match api {
+        Api::Server(server) => {
+            let has_mutual_tls = api.agent_tls.settings().verify_incoming;
+            issue::respond(server, query, has_mutual_tls).await.map_err(|error| error.to_string())
+        }
+        Api::Client(client) => send_to_server(client, &query).await,
+    }
+}
+
+async fn send_to_server(ClientApi { servers, .. }: &ClientApi, query: &TokenQuery) -> Result<NodeTokens, String> {
+    let payload = Bytes::from(serde_json::to_vec(query).map_err(|error| error.to_string())?);
+    let (head, policy) =
+        (RequestHead::NodeTokens, RetryPolicy { until: Instant::now(), repeatable: true, limit: None });
+    let call = |to| servers.pool.call_unary(to, Lane::Requests, &head, payload.clone());
+    let response = servers.call_with_retries(policy, call).await.map_err(|error| error.to_string())?;
+    // The decoder's error could quote a secret.
+    serde_json::from_slice(&response).map_err(|_| "the server's response is malformed".to_owned())?
+}

@@ -1,0 +1,25 @@
+//! `policyToken`, which renders an ACL token in a template from a hub.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use super::{Function, function};
+use crate::language::Value;
+
+/// The secrets that a template may render, by policy name. `Debug` shows only the names.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct PolicyTokens(pub BTreeMap<String, String>);
+
+impl fmt::Debug for PolicyTokens {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_set().entries(self.0.keys()).finish()
+    }
+}
+
+pub const FUNCTIONS: &[Function] = &[function("policyToken", 1, |scope, given| {
+    let secret = scope.options.policy_tokens.0.get(&*given.text(0)?);
+    let secret =
+        secret.ok_or("only a template from a hub can render a token: move the template to the fleet directory")?;
+    scope.holds_secrets = true;
+    Ok(Value::from(secret.clone()))
+})];

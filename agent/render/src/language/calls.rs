@@ -1,0 +1,68 @@
+//! Finds the calls of a function in a syntax tree. The parser bounds the depth of the tree.
+
+use super::tree::{Command, Kind, Node, Operand, Pipeline};
+
+pub(super) struct CallSearch<'a> {
+    pub function: &'a str,
+    /// The argument of each call; `None` unless it is a single string literal.
+    pub arguments: Vec<Option<String>>,
+}
+
+impl CallSearch<'_> {
+    pub fn visit_nodes(&mut self, nodes: &[Node]) {
+        for node in nodes {
+            match node {
+                Node::Action(pipeline) | Node::Call { data: Some(pipeline), .. } => self.visit_pipeline(pipeline),
+                Node::If(branch) | Node::With(branch) | Node::Range(branch) => {
+                    self.visit_pipeline(&branch.test);
+                    self.visit_nodes(&branch.then);
+                    self.visit_nodes(&branch.otherwise);
+                }
+                Node::Text(_) | Node::Call { data: None, .. } | Node::Break | Node::Continue => {}
+            }
+        }
+    }
+
+    fn visit_pipeline(&mut self, pipeline: &Pipeline) {
+        for (position, Command { operands }) in pipeline.commands.iter().enumerate() {
+            match &operands[..] {
+                // A later command also receives the result of the previous one.
+                [Operand { kind: Kind::Function(name), .. }, Operand { kind: Kind::Text(text), .. }]
+                    if name == self.function && position == 0 =>
+                {
+                    self.arguments.push(Some(text.chars().into_owned()));
+                }
+                operands => operands.iter().for_each(|operand| self.visit_operand(operand)),
+            }
+        }
+    }
+
+    fn visit_operand(&mut self, operand: &Operand) {
+        match &operand.kind {
+            Kind::Function(name) if name == self.function => self.arguments.push(None),
+            Kind::Chain(receiver, _) => self.visit_operand(receiver),
+            Kind::Pipeline(pipeline) => self.visit_pipeline(pipeline),
+            _ => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Delimiters, Dialect, Template};
+
+    #[test]
+    fn calls_are_found_in_every_position_but_not_in_text_or_comments() {
+        for (source, expected) in [
+            (r#"key "a" {{/* key "a" */}} {{ "key" }}"#, vec![]),
+            (r#"{{ key "a" | toJSON }}{{ print (key `b`) }}"#, vec![Some("a"), Some("b")]),
+            (r#"{{ if true }}{{ else }}{{ with $x := key "a" }}{{ end }}{{ end }}"#, vec![Some("a")]),
+            (r#"{{ define "t" }}{{ template "u" (key "a").Field }}{{ end }}"#, vec![Some("a")]),
+            (r#"{{ "a" | key }}{{ key (print "a") }}{{ print key }}{{ "a" | key "b" }}"#, vec![None; 4]),
+        ] {
+            let template = Template::parse("t", source, &Delimiters::default(), &Dialect::ConsulTemplate).unwrap();
+            let found = template.literal_arguments_of("key");
+            assert_eq!(found.iter().map(Option::as_deref).collect::<Vec<_>>(), expected, "{source}");
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! A secured site whose agents have no configured tokens. Its till gets node tokens with its certificate, and must keep,
+//! replace or lose them as the site and the hub change.
+
+use std::time::Duration;
+
+use agent_core::acl::node_token::{NodeTokens, Purpose};
+use agent_core::fleet::blob::BlobRef;
+use agent_core::fleet::desired::{Assignment, Definition, Item, ItemKind, Revision};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::model::Node;
+use super::{Fleet, Plan, simulate};
+use crate::federation::api::{RECOVERY_TIMEOUT, ROOT_TOKEN, retry};
+use crate::federation::driver::Driver;
+use crate::federation::host::Address;
+use crate::world::Report;
+
+const SERVER: Node = Node::Site { site: 0, device: 0, number: 0 };
+const TILL: Node = Node::Site { site: 0, device: 0, number: 1 };
+
+const SITE_TOKEN: &str = "00000000-0000-4000-8000-200000000002";
+
+/// The time in which an agent must have noticed a change.
+const SETTLE_TIME: Duration = Duration::from_secs(30);
+
+/// Runs the scenario. Call outside a runtime.
+pub fn run(seed: u64) -> Report {
+    simulate(seed, Plan::default(), Fleet::check_node_tokens)
+}
+
+fn require(holds: bool, failure: &str) -> Result<(), String> {
+    if holds { Ok(()) } else { Err(format!("node tokens: {failure}")) }
+}
+
+impl Fleet {
+    fn check_node_tokens(&mut self) -> Result<(), String> {
+        self.install_secured_site()?;
+        self.assign_service_to_till("first")?;
+        self.wait_for_service("first")?;
+        let issued = self.till_tokens();
+
+        self.cut_power(&[SERVER, TILL]);
+        self.boot_stopped_hosts();
+        self.assign_service_to_till("second")?;
+        self.wait_for_service("second")?;
+        require(self.till_tokens().get(&Purpose::Hub) == issued.get(&Purpose::Hub), "a power cut replaced a token")?;
+
+        for secret in issued.secrets() {
+            let token = self.request(SERVER, secret, "GET acl/token/self", "")?.json();
+            let accessor = token["AccessorID"].as_str().unwrap_or_default();
+            self.request(SERVER, SITE_TOKEN, &format!("DELETE acl/token/{accessor}"), "")?;
+        }
+        self.assign_service_to_till("third")?;
+        self.wait_for_service("third")?;
+        let replaced = self.till_tokens();
+        require(replaced.secrets().all(|new| issued.secrets().all(|old| old != new)), "a deleted secret returned")?;
+
+        self.run_for(SETTLE_TIME)?;
+        let index = self.site_index();
+        self.run_for(SETTLE_TIME)?;
+        require(self.site_index() == index, "an idle site writes")?;
+
+        self.cut_power(&[TILL]);
+        self.apply_items(Vec::new(), Vec::new())?;
+        self.run_for(SETTLE_TIME)?;
+        require(self.till_tokens().get(&Purpose::Hub).is_none(), "an absent till kept the token of a removed service")?;
+
+        self.boot_stopped_hosts();
+        self.request(SERVER, SITE_TOKEN, &format!("PUT operator/revocation/{}", TILL.name()), "")?;
+        self.run_for(SETTLE_TIME)?;
+        require(self.till_tokens() == NodeTokens::default(), "a revoked till has tokens")
+    }
+
+    fn install_secured_site(&mut self) -> Result<(), String> {
+        self.install_hub()?;
+        let hub = self.hub_servers()[0];
+        self.invitation =
+            self.request(hub, ROOT_TOKEN, "PUT operator/invitation", r#"{"Site": true}"#)?.json()["Invitation"].take();
+        for node in [SERVER, TILL] {
+            let mut host = self.new_host(node);
+            let config = host.config.as_object_mut().expect("the configuration is an object");
+            config.extend(["verify_incoming", "verify_outgoing"].map(|key| (key.to_owned(), json!(true))));
+            config.insert("acl".to_owned(), json!({ "enabled": true, "default_policy": "deny" }));
+            config.remove("wan");
+            if node == SERVER {
+                config["acl"]["tokens"] = json!({ "initial_management": SITE_TOKEN });
+            } else {
+                let invitation = self.request(SERVER, SITE_TOKEN, "PUT operator/invitation", "{}")?.json();
+                config.retain(|key, _| !key.ends_with("_wan"));
+                config.insert("server".to_owned(), json!(false));
+                config.insert("retry_join".to_owned(), json!([invitation["Invitation"]]));
+            }
+            self.start(host)?;
+        }
+        Ok(())
+    }
+
+    fn assign_service_to_till(&mut self, name: &str) -> Result<(), String> {
+        let definition = Definition { nodes: [("name".to_owned(), TILL.name())].into(), body: json!({ "name": name }) };
+        let content = serde_json::to_vec(&definition).expect("JSON");
+        let item = Item { kind: ItemKind::Service, name: name.to_owned(), content: BlobRef::of(&content) };
+        self.apply_items(vec![item], vec![content])
+    }
+
+    fn apply_items(&mut self, items: Vec<Item>, mut blobs: Vec<Vec<u8>>) -> Result<(), String> {
+        let hub = self.hub_servers()[0];
+        let mut send = |request: &str, body: Value| -> Result<Value, String> {
+            let body = if body.is_null() { String::new() } else { body.to_string() };
+            Ok(serde_json::from_slice(&self.request(hub, ROOT_TOKEN, request, body)?.body).unwrap_or_default())
+        };
+        let manifest =
+            Revision::new(0, vec![Assignment { name: "all".into(), items, ..Assignment::default() }]).manifest();
+        let (reference, base) = (BlobRef::of(&manifest), send("GET fleet/rollout", Value::Null)?["Stable"].take());
+        blobs.push(manifest);
+        send("PUT fleet/blobs", blobs.iter().map(|blob| STANDARD.encode(blob)).collect())?;
+        let header = send("PUT fleet/revision", json!({ "Manifest": reference, "Base": base }))?;
+        send("PUT fleet/rollout", json!({ "Revision": header["ID"], "Base": base })).map(drop)
+    }
+
+    fn wait_for_service(&mut self, name: &str) -> Result<(), String> {
+        let (api, path) = (self.api.with_token(SITE_TOKEN), format!("catalog/service/{name}"));
+        self.complete(async move {
+            let is_registered = || async {
+                let instances = api.list(SERVER, &path, "").await?;
+                require(instances.len() == 1, &format!("{path} has {} instances", instances.len()))
+            };
+            retry("registration", Instant::now() + RECOVERY_TIMEOUT, is_registered).await
+        })
+    }
+
+    fn till_tokens(&self) -> NodeTokens {
+        let store = self.host(SERVER).life.as_ref().and_then(|life| life.store());
+        store.expect("the server runs").read(|state| NodeTokens::of(state, &TILL.name()))
+    }
+
+    fn site_index(&self) -> Option<u64> {
+        Some(self.host(SERVER).life.as_ref()?.store()?.read(|state| state.index))
+    }
+}
