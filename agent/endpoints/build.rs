@@ -24,7 +24,10 @@ fn generate_asset_table(folder: &Path, out: &Path) -> io::Result<String> {
     names.sort();
     let (mut files, mut all) = (String::new(), DefaultHasher::new());
     for (place, name) in names.iter().enumerate() {
-        let bytes = fs::read(folder.join(name))?;
+        let mut bytes = fs::read(folder.join(name))?;
+        if name.ends_with(".js") && !name.starts_with("vendor/") {
+            bytes = blank_comment_lines(&String::from_utf8(bytes).map_err(io::Error::other)?).into_bytes();
+        }
         all.write(name.as_bytes());
         all.write(&bytes);
         let packed = out.join(format!("{place}.gz"));
@@ -40,6 +43,24 @@ fn generate_asset_table(folder: &Path, out: &Path) -> io::Result<String> {
         page = page.replace(&format!("=\"{name}\""), &format!("=\"{mark}/{name}\""));
     }
     Ok(format!("const MARK: &str = {mark:?};\nconst INDEX: &str = {page:?};\nstatic FILES: &[File] = &[\n{files}];\n"))
+}
+
+/// Empties the lines that hold only a comment. The line numbers in a browser's errors stay correct.
+///
+/// This does not parse JavaScript, so no line of a template literal may start with `//` or `/*`.
+fn blank_comment_lines(script: &str) -> String {
+    let (mut code, mut is_in_block) = (String::new(), false);
+    for line in script.lines() {
+        if is_in_block || line.trim_start().starts_with("/*") {
+            let after_block = line.split_once("*/").map(|(_, rest)| rest);
+            is_in_block = after_block.is_none();
+            code.push_str(after_block.unwrap_or_default());
+        } else if !line.trim_start().starts_with("//") {
+            code.push_str(line);
+        }
+        code.push('\n');
+    }
+    code
 }
 
 fn collect_served_files(folder: &Path, below: &str, names: &mut Vec<String>) -> io::Result<()> {

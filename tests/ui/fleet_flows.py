@@ -1,6 +1,7 @@
 """Browser flows for the fleet pages. Each uses the flow's agent as a hub, and connects real sites to it."""
 import itertools
 import json
+import re
 import time
 
 from agent_site import MASTER, Site
@@ -49,6 +50,44 @@ def switch_token(browser: Browser, token: str) -> None:
 def token_with(hub: Site, name: str, rules: str) -> str:
     hub.api("PUT", "/v1/acl/policy", {"Name": name, "Rules": rules})
     return hub.api("PUT", "/v1/acl/token", {"Policies": [{"Name": name}]})["SecretID"]
+
+
+def the_first_site_is_invited(hub: Site, browser: Browser) -> None:
+    def invitation_status(body: dict, has_page_key: bool) -> int:
+        return browser.js("""
+            const [body, hasPageKey] = arguments;
+            const headers = { 'X-Lictor-UI': 'signed-in' };
+            return import(document.querySelector('link[href$="page-key.js"]').href).then(async ({ pageKey }) => {
+              if (hasPageKey) headers['X-Lictor-UI-Key'] = await pageKey();
+              return (await fetch('../v1/operator/invitation', { method: 'PUT', headers, body })).status;
+            })""", json.dumps(body), has_page_key)
+
+    sign_in(hub, browser, "", token_with(hub, "operator", 'operator = "write"'))
+    browser.press("Fleet")
+    browser.sees("lictor invite -site", "pre")
+    assert not browser.text("main button"), "inviting also requires acl:write"
+
+    switch_token(browser, MASTER)
+    browser.type("input[name=site]", "shop-1; reboot")
+    assert not browser.js("return document.querySelector('main form').checkValidity()"), "the name goes into a command"
+    browser.clear("input[name=site]")
+    browser.type("input[name=site]", "shop-1")
+    browser.press("Create invitation")
+    command = until(lambda: browser.text(".copy").strip())
+    match = re.fullmatch(r"lictor init -start -join=([\w.:-]+) -datacenter=shop-1", command)
+    assert match, command
+    assert_fits_phone(browser)
+
+    refused = [({"Site": True}, False), ({}, True), ({"Server": True}, True), ({"Wan": True}, True)]
+    assert [invitation_status(*request) for request in refused] == [403] * len(refused)
+    [invitation] = hub.api("GET", "/v1/operator/invitations")
+    assert (invitation["Kind"], invitation["Names"], invitation["Uses"]) == ("site", "shop-1", 1)
+    # Only a hub's page requests the rollout.
+    until(lambda: browser.js("return performance.getEntriesByType('resource').some(one => one.name.includes('/fleet/rollout'))"))
+    assert browser.text(".copy").strip() == command, "the command stays when the datacenter becomes a hub"
+    with Sites(hub) as sites:
+        sites.start("shop-1", match[1])
+        browser.sees("shop-1", ".sites b", SLOW_S)
 
 
 def failing_sites_are_grouped_by_cause(hub: Site, browser: Browser) -> None:

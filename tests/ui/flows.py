@@ -13,7 +13,7 @@ import urllib.request
 from browser import Browser, free_ports, until
 from agent_site import DENY, MASTER, Site
 from fleet_flows import (a_failure_after_a_complete_rollout_is_shown, devices_are_approved_replaced_and_rejected, failing_sites_are_grouped_by_cause,
-                         rollouts_are_controlled, sites_that_wait_for_a_window_are_shown, the_hold_after_a_restore_is_shown)
+                         rollouts_are_controlled, sites_that_wait_for_a_window_are_shown, the_first_site_is_invited, the_hold_after_a_restore_is_shown)
 from plots import measured_values_are_plotted
 from site_plots import the_values_of_a_site_are_plotted_at_the_hub
 from status_flows import failing_template_is_a_problem, hung_agent_is_detected, instances_show_their_tags
@@ -407,7 +407,7 @@ OPEN = [failure_appears_by_itself, nothing_moves_under_the_finger, service_rests
         hung_agent_is_detected, failing_template_is_a_problem, instances_show_their_tags, failing_sites_are_grouped_by_cause,
         a_failure_after_a_complete_rollout_is_shown, sites_that_wait_for_a_window_are_shown, the_values_of_a_site_are_plotted_at_the_hub]
 WITH_TOKENS = [token_stays_with_the_agent, foreign_page_changes_nothing, token_is_made_with_a_policy, measured_values_are_plotted,
-               rollouts_are_controlled, devices_are_approved_replaced_and_rejected, the_hold_after_a_restore_is_shown]
+               rollouts_are_controlled, devices_are_approved_replaced_and_rejected, the_hold_after_a_restore_is_shown, the_first_site_is_invited]
 
 
 def run(flow, lictor, browser, folder):

@@ -23,7 +23,7 @@ const KINDS = { 401: 'sign-in', 403: 'denied', 404: 'missing', 502: 'lost', 504:
 /** What is about the agent that is asked, whatever data centre the page shows. */
 const ABOUT_AGENT = /^\/v1\/(agent\/|internal\/ui\/login|catalog\/datacenters|sites|site\/|fleet\/)/;
 /** Writes below these paths need the page key. */
-const NEEDS_PAGE_KEY = /^\/v1\/(acl|sites?|fleet)\//;
+const NEEDS_PAGE_KEY = /^\/v1\/((acl|sites?|fleet)\/|operator\/invitation)/;
 /** Requests that the agent forwards over the WAN. */
 const REMOTE = /[?&]dc=[^&]|^\/v1\/site\/[^/]+\//;
 /** How long a request may receive nothing. An agent waits up to 7 seconds for a leader before it returns an error. */

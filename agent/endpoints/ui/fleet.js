@@ -1,6 +1,7 @@
 // @ts-check
 /** The Fleet page of a hub: problems by cause, then one page of sites. */
 import { deliveryPhrases } from './delivery.js';
+import { FirstSite } from './first-site.js';
 import { conditionOf, fleetIssues, fleetPhrases, labelsOf, linkToFleet, linkToHistory, useFleet, useSites } from './fleet-status.js';
 import { html, useState } from './html.js';
 import { Instead, IssueCard, many, Search, sentence, State, Tags, useNow } from './parts.js';
@@ -27,11 +28,7 @@ export function Fleet({ route }) {
   const { summary, delivery, answers: [answer] } = useFleet();
   const at = useNow();
   if (!answer.data) return html`<${Instead} answer=${answer} />`;
-  if (!summary) return html`<div class="empty">
-    <h1>No sites yet</h1>
-    <p>To make this datacenter the hub of a fleet, create an invitation for its sites:</p>
-    <pre>lictor invite -site</pre>
-  </div>`;
+  if (!summary || summary.Online + summary.Offline + summary.Pending === 0) return html`<${FirstSite} />`;
 
   // The causes would push the results of a search or filter off the screen.
   const isFiltered = ['find', 'show', 'cause', 'label', 'after'].some(name => route.query.get(name));

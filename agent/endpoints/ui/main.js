@@ -24,7 +24,7 @@ import { useStatus } from './status.js';
 
 const PAGES = [
   { page: 'services', title: 'Services', show: route => html`<${route.name ? Service : Services} key=${route.name} route=${route} />` },
-  { page: 'fleet', title: 'Fleet', query: { dc: '' }, show: route => html`<${route.name ? SitePage : Fleet} key=${route.name} route=${route} />`, isThere: ({ isHub }) => isHub },
+  { page: 'fleet', title: 'Fleet', query: { dc: '' }, show: route => html`<${route.name ? SitePage : Fleet} key=${route.name} route=${route} />`, isThere: ({ mayReadFleet }) => mayReadFleet },
   { page: 'rollout', parent: 'fleet', show: () => html`<${Rollout} />` },
   { page: 'history', parent: 'fleet', show: route => html`<${History} route=${route} />` },
   { page: 'approvals', parent: 'fleet', show: route => html`<${Approvals} route=${route} />` },
@@ -57,7 +57,8 @@ function Door() {
 function App({ onSignIn, onSignOut, onDenied }) {
   const route = useRoute();
   const { lost, stale, led } = useConnection();
-  const isHub = Boolean(useFleet().summary);
+  // A datacenter that is not a hub yet has the page too, to invite its first site.
+  const mayReadFleet = Boolean(useFleet().answers[0].data);
   const { data: overview, error } = useOverview();
   // The session has ended, or the token is gone.
   useEffect(() => (error?.kind === 'denied' && visitor.SignedIn ? onDenied() : undefined), [error]);
@@ -85,7 +86,7 @@ function App({ onSignIn, onSignOut, onDenied }) {
         <${DataCentre} own=${agent?.Datacenter} route=${route} />
       </div>
       <nav aria-label="Pages">
-        ${PAGES.filter(({ title, isThere }) => title && isThere?.({ overview, isHub }) !== false).map(({ page: name, title, query }) => html`<a key=${name} href=${linkTo(name, '', query)} aria-current=${name === (page.parent ?? page.page) ? 'page' : undefined}>
+        ${PAGES.filter(({ title, isThere }) => title && isThere?.({ overview, mayReadFleet }) !== false).map(({ page: name, title, query }) => html`<a key=${name} href=${linkTo(name, '', query)} aria-current=${name === (page.parent ?? page.page) ? 'page' : undefined}>
           <${Icon} of=${name} />${title}
         </a>`)}
       </nav>

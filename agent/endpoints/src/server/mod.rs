@@ -35,6 +35,7 @@ use self::outgoing::{Compressor, ContentCoding};
 use super::audit::AuditedRequest;
 use super::routes::{BodyLimit, DEFAULT_BODY_BYTES_MAX, Route, SNAPSHOT_BYTES_MAX, route_of};
 use super::snapshot::BUFFERED_BYTES_MAX;
+use super::ui::scope::require_allowed_body;
 use super::{Api, respond, stream};
 
 /// How long connections may drain at shutdown.
@@ -123,7 +124,10 @@ async fn answer_request(
 ) -> hyper::Response<Content> {
     let mut response = match request {
         Ok(mut request) => match api.shedding.admit(&request) {
-            Ok(()) => match read_body(api, &mut request, body).await {
+            Ok(()) => match read_body(api, &mut request, body)
+                .await
+                .and_then(|room| require_allowed_body(&request).map(|()| room))
+            {
                 Ok(_room) => match request.follows.take() {
                     Some(last) => Box::pin(stream::serve_stream(Arc::clone(api), &request, &last)).await,
                     None => respond_with_load_shedding(api, &mut request).await,

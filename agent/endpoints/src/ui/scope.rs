@@ -3,6 +3,7 @@
 //! Many routes return or create secrets: snapshots, the keyring, invitations, leaf certificates, prepared queries.
 //! A session therefore reaches only the routes listed here, and a new route is closed to sessions by default.
 
+use agent_api::site::InvitationRequest;
 use agent_http::message::response::Content;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::{Method, StatusCode};
@@ -62,7 +63,10 @@ const WRITABLE_FLEET_PREFIXES: [&str; 5] = [
     "/v1/sites/replace/",
 ];
 
-/// Rejects a request that a session may not make.
+/// A session may `PUT` this path with its page key, but only to invite sites: see [`require_allowed_body`].
+const INVITATION_PATH: &str = "/v1/operator/invitation";
+
+/// Rejects a request that a session may not make. The body has not been read yet.
 pub(super) fn require_allowed_for_session(request: &Request, has_page_key: bool) -> Result<(), ApiError> {
     let is_below = |prefixes: &[&str]| prefixes.iter().any(|prefix| request.path.starts_with(prefix));
     let site = request.path.strip_prefix("/v1/site/");
@@ -73,8 +77,8 @@ pub(super) fn require_allowed_for_session(request: &Request, has_page_key: bool)
     let is_read = request.method == Method::GET && (is_below(&READABLE_PREFIXES) || is_acl || is_site_read);
     // With `fingerprint`, a `DELETE` rejects one pending device. Without it, the request would remove the whole site.
     let rejects_device = request.method == Method::DELETE && site.is_some() && request.has_parameter("fingerprint");
-    let needs_page_key =
-        is_acl || rejects_device || request.method == Method::PUT && is_below(&WRITABLE_FLEET_PREFIXES);
+    let is_fleet_path = is_below(&WRITABLE_FLEET_PREFIXES) || request.path == INVITATION_PATH;
+    let needs_page_key = is_acl || rejects_device || request.method == Method::PUT && is_fleet_path;
     if is_below(&WRITABLE_PREFIXES) || is_read || needs_page_key && has_page_key {
         return Ok(());
     }
@@ -84,6 +88,21 @@ pub(super) fn require_allowed_for_session(request: &Request, has_page_key: bool)
         "this endpoint requires an ACL token, not a web UI session"
     };
     Err(ApiError::new(StatusCode::FORBIDDEN, format!("Permission denied: {remedy}")))
+}
+
+/// Rejects a session's request for any invitation except a site's. The others lead to a certificate of this datacenter
+/// or to its federation. Like [`hide_secret`], this must run on the agent that holds the session.
+pub(crate) fn require_allowed_body(request: &Request) -> Result<(), ApiError> {
+    let invites_sites = |wanted: InvitationRequest| wanted.site && !wanted.server && !wanted.wan;
+    if request.session.is_some()
+        && request.path == INVITATION_PATH
+        && !serde_json::from_slice(&request.body).is_ok_and(invites_sites)
+    {
+        let message =
+            "Permission denied: a web UI session can invite only sites; use `lictor invite` with an ACL token";
+        return Err(ApiError::new(StatusCode::FORBIDDEN, message));
+    }
+    Ok(())
 }
 
 /// Removes an existing token's secret from a response to a UI session. This must run on the agent that holds the
@@ -117,6 +136,9 @@ mod tests {
             (Method::PUT, "/v1/sites/approve/shop-1?fingerprint=ab", page_key),
             (Method::PUT, "/v1/sites/replace/shop-1?fingerprint=ab", page_key),
             (Method::DELETE, "/v1/site/shop-1?fingerprint=ab", page_key),
+            (Method::PUT, "/v1/operator/invitation", page_key),
+            (Method::GET, "/v1/operator/invitations", token),
+            (Method::DELETE, "/v1/operator/invitation/00", token),
             (Method::DELETE, "/v1/site/shop-1", token),
             (Method::GET, "/v1/site/shop-1/agent/connect/ca/leaf/web", token),
             (Method::GET, "/v1/fleet/revision/1", token),
@@ -131,6 +153,25 @@ mod tests {
                 expected,
                 "{method} {path}"
             );
+        }
+    }
+
+    #[test]
+    fn a_session_can_invite_only_sites() {
+        for (body, is_allowed) in [
+            (r#"{"Site": true, "Names": "shop-1"}"#, true),
+            ("", false),
+            ("{}", false),
+            (r#"{"Server": true}"#, false),
+            (r#"{"Site": true, "Server": true}"#, false),
+            (r#"{"Site": true, "Wan": true}"#, false),
+            (r#"{"Site": true, "Site": false}"#, false),
+        ] {
+            let uri = INVITATION_PATH.parse().expect("a URI");
+            let mut request = Request::new(Method::PUT, &uri, &HeaderMap::new(), body.into(), None).expect("a request");
+            assert!(require_allowed_body(&request).is_ok(), "with a token: {body}");
+            request.session = Some(Box::default());
+            assert_eq!(require_allowed_body(&request).is_ok(), is_allowed, "{body}");
         }
     }
 }
