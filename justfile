@@ -220,6 +220,19 @@ device *OPTIONS: plugins build
     lictor=${CARGO_TARGET_DIR:-target}/debug/lictor; \
         package=${PACKAGE:-$(tests/device/package "$lictor" "$(cross/binary aarch64)" "$plugins/wasm32-wasip2/release")}; \
         tests/device/run "$lictor" "$package" {{OPTIONS}}
+    [ -n "${PACKAGE:-}{{OPTIONS}}" ] || just --no-deps device-install
+
+# Install emulated devices with install.sh, and let them join at their first boot. Needs root; not in CI.
+device-install *OPTIONS: plugins build
+    #!/usr/bin/env bash
+    set -euo pipefail
+    lictor=${CARGO_TARGET_DIR:-target}/debug/lictor
+    if [ -z "${RELEASE:-}" ]; then
+        RELEASE=$(mktemp -d)
+        trap 'rm -rf "$RELEASE"' EXIT
+        COMPILER=$lictor cross/release-directory "$(cross/binary aarch64)" "$plugins/wasm32-wasip2/release" "$RELEASE"
+    fi
+    tests/device/run "$lictor" "$RELEASE" {{OPTIONS}}
 
 # Run a real cluster under load for MINUTES, with a fault every 20 seconds. SEED selects the faults. Needs root.
 faults MINUTES="30" SEED="1" CLIENTS="2":

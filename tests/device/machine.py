@@ -13,6 +13,8 @@ from lab import CommandError, run, start, until
 PARTS = Path(os.environ["LICTOR_DEVICE"])
 # The host's loopback interface as the device sees it, and the address at which the host reaches the device's ports.
 HOST, DEVICE = "10.0.2.2", "127.0.2.15"
+# The device's own address. With `use_lan`, the host has the address HOST on the same network.
+LAN_ADDRESS = "10.0.2.15"
 SHELL_PORT = 2323
 # The processors of the Raspberry Pi 3 and 5.
 CPUS = {"4k": "cortex-a53", "16k": "cortex-a76"}
@@ -49,11 +51,12 @@ def build_initramfs(kernel: Path) -> None:
     Path("initrd").write_bytes(archive.stdout)
 
 
-def build_system(package: Path) -> None:
+def build_system(package: Path | None) -> None:
     """Nothing has configured the unpacked packages, so this does the little that a boot needs."""
     root = Path("system")
     shutil.copytree(PARTS / "system", root, symlinks=True, ignore=shutil.ignore_patterns("doc", "locale", "man"))
-    shutil.copy(package, root / "lictor.deb")
+    if package:
+        shutil.copy(package, root / "lictor.deb")
     for name in ("passwd", "group"):
         shutil.copy(root / f"usr/share/base-passwd/{name}.master", root / "etc" / name)
     (root / "etc/machine-id").write_text(f"{1:032x}\n")
@@ -71,16 +74,24 @@ def build_system(package: Path) -> None:
 
 
 class Machine:
-    def __init__(self, pages: str, memory_mib: int, disk_mib: int, package: Path, seed: int) -> None:
+    def __init__(self, pages: str, memory_mib: int, disk_mib: int, package: Path | None, seed: int) -> None:
         self.pages, self.memory_mib = pages, memory_mib
         build_initramfs(PARTS / pages)
         build_system(package)
         run(*tool("mke2fs"), "-qt", "ext4", "-m0", "-b4096", "card.img", f"{disk_mib}M")
         self.card = Card(Path("card.img").absolute(), seed)
-
-    def boot(self) -> None:
         ports = [("tcp", SHELL_PORT), ("tcp", 8500), ("udp", 8600)]
         forwards = ",".join(f"hostfwd={protocol}:{DEVICE}:{port}-:{port}" for protocol, port in ports)
+        self.address, self.network = DEVICE, f"user,ipv6=off,{forwards}"
+
+    def use_lan(self) -> None:
+        """Replaces qemu's NAT with the host's interface `lan`, which also carries gossip and multicast."""
+        run("ip", "tuntap", "add", "lan", "mode", "tap")
+        run("ip", "address", "add", f"{HOST}/24", "dev", "lan")
+        run("ip", "link", "set", "lan", "up")
+        self.address, self.network = LAN_ADDRESS, "tap,ifname=lan,script=no,downscript=no"
+
+    def boot(self) -> None:
         self.qemu = start(
             "console",
             *tool("qemu-system-aarch64"),
@@ -91,7 +102,7 @@ class Machine:
             *("-drive", "if=none,id=system,file=system.img,format=raw,cache=unsafe"),
             *("-device", "virtio-blk-pci,drive=system"),
             *("-blockdev", self.card.attach(), "-device", "virtio-blk-pci,drive=card"),
-            *("-netdev", f"user,id=net,ipv6=off,{forwards}", "-device", "virtio-net-pci,netdev=net,romfile="),
+            *("-netdev", f"{self.network},id=net", "-device", "virtio-net-pci,netdev=net,romfile="),
         )
         until("the device's shell", lambda: self.shell("echo up", timeout_s=2))
 
@@ -104,7 +115,7 @@ class Machine:
 
     def shell(self, script: str, timeout_s: int = 300) -> str:
         """Runs a script as root, and returns its output."""
-        with socket.create_connection((DEVICE, SHELL_PORT), timeout=timeout_s) as connection:
+        with socket.create_connection((self.address, SHELL_PORT), timeout=timeout_s) as connection:
             connection.sendall(f"(set -e\n{script}\n) </dev/null 2>&1; printf '\\n%s' $?; exit\n".encode())
             output, _, status = connection.makefile(errors="replace").read().rpartition("\n")
         if status != "0":
@@ -113,3 +124,9 @@ class Machine:
 
     def write(self, path: str, text: str) -> None:
         self.shell(f"cat >{path} <<'END'\n{text}\nEND")
+
+    def save_journal(self) -> None:
+        try:
+            Path("device.log").write_text(self.shell("journalctl -b --no-pager", timeout_s=60))
+        except (OSError, CommandError) as error:
+            print(f"could not save the device's journal: {error}")

@@ -10,7 +10,7 @@ import time
 from http.client import HTTPException
 from pathlib import Path
 
-from lab import CommandError, passed, until
+from lab import passed, until
 from machine import Machine
 from shop import HUB, Shop
 
@@ -170,10 +170,7 @@ def main() -> None:
             shop.expect_job()
             passed(result)
     finally:
-        try:
-            Path("device.log").write_text(machine.shell("journalctl -b --no-pager", timeout_s=60))
-        except (OSError, CommandError) as error:
-            print(f"could not save the device's journal: {error}")
+        machine.save_journal()
 
 
 main()
