@@ -146,7 +146,8 @@ fetch() { # NAME
       attempt "download $origin/$1" curl -fsSL --proto-redir "=https,${release%%:*}" --connect-timeout 60 \
         --speed-limit 1 --speed-time 60 -o "$work/$1" "$release/$1"
     else
-      attempt "download $origin/$1" wget -T 60 -O "$work/$1" "$release/$1"
+      # Some builds of BusyBox crash on -T, so this keeps wget's own timeout.
+      attempt "download $origin/$1" wget -O "$work/$1" "$release/$1"
     fi
     ;;
   esac
@@ -196,10 +197,13 @@ unpack_release() {
   [ -n "$root" ] || attempt "run $binary on this host" "$work/$binary" version
   attempt "write to $root/usr" mkdir -p "$work/common/usr/bin" "$work/$init"
   attempt "write to $root/usr" mv "$work/$binary" "$work/common/usr/bin/lictor"
-  attempt "write to $root/usr" write_line "$flavor" "$work/common/$FLAVOR_RECORD"
+  attempt "write to $root/usr" append_line "$flavor" "$work/common/$FLAVOR_RECORD"
 }
 
-write_line() { echo "$1" >"$2"; }
+append_line() { # LINE FILE
+  if [ -s "$2" ] && [ -n "$(tail -c 1 "$2")" ]; then echo >>"$2"; fi
+  echo "$1" >>"$2"
+}
 
 create_directory() { # PATH
   parent=.
@@ -250,32 +254,43 @@ id_in() { # passwd|group
     awk -F: '$1 == "lictor" && !found++ { print $3 }'
 }
 
-create_user() {
-  [ -z "$(id_in passwd)" ] || return 0
-  shell=/bin/false
+stage_account() { # passwd|group LINE
+  attempt "write to $root/usr" cp -p "etc/$1" "$work/$1"
+  attempt "write to $root/usr" append_line "$2" "$work/$1"
+  stage "$work/$1" "etc/$1"
+}
+
+# For hosts without useradd, such as Alpine.
+stage_user() {
+  user=$(awk -F: '{ used[$3] = 1 } END { for (id = 100; id in used; id++); print id }' etc/passwd etc/group)
+  if [ -z "$group" ]; then
+    group=$user
+    stage_account group "lictor:x:$group:"
+  fi
+  stage_account passwd "lictor:*:$user:$group::/var/lib/lictor:$shell"
+}
+
+# Sets `user` and `group` to the IDs of lictor.
+find_or_create_user() {
+  user=$(id_in passwd) group=$(id_in group) shell=/bin/false
   for path in sbin/nologin usr/sbin/nologin; do
     if exists $path; then shell=/$path; fi
   done
-  if has useradd; then
-    if [ -n "$(id_in group)" ]; then set -- --gid lictor; else set -- --user-group; fi
+  if [ -n "$user" ]; then
+    [ -n "$group" ] || fail "the user lictor exists, but the group lictor does not: create that group"
+  elif has useradd; then
+    if [ -n "$group" ]; then set -- --gid "$group"; else set -- --user-group; fi
     [ -z "$root" ] || set -- "$@" --prefix "$root"
-    attempt "create the user lictor" useradd --system --no-create-home --home-dir /var/lib/lictor --shell $shell "$@" lictor
-  elif [ -z "$root" ] && has adduser; then
-    [ -n "$(id_in group)" ] || attempt "create the group lictor" addgroup -S lictor
-    attempt "create the user lictor" adduser -S -D -H -h /var/lib/lictor -s $shell -G lictor lictor
+    attempt "create the user lictor" useradd --system --no-create-home --home-dir /var/lib/lictor --shell "$shell" "$@" lictor
+    user=$(id_in passwd) group=$(id_in group)
   else
-    fail "could not create the user lictor: install useradd"
+    stage_user
   fi
 }
 
 set_owners() {
-  user=0 group=0
   # OpenWrt runs its services as root.
-  if [ $init != procd ]; then
-    create_user
-    user=$(id_in passwd) group=$(id_in group)
-    [ -n "$group" ] || fail "the user lictor exists, but the group lictor does not: create that group"
-  fi
+  if [ $init = procd ]; then user=0 group=0; else find_or_create_user; fi
   [ -n "$data" ] || return 0
   attempt "set the owner of $root/$CONFIG" chown "0:$group" $CONFIG "$CONFIG/lictor.hcl$PENDING"
   attempt "set the owner of $root/$data" chown "$user:$group" $data

@@ -1,0 +1,12 @@
+//! `install.sh` and the first-boot script, on temporary root file systems. The cases are in `tests/installer`.
+
+use std::path::Path;
+
+use real::agent::Binary;
+use real::tools::{expect_success, installed_command};
+
+#[test]
+fn install_sh_installs_upgrades_and_fails_cleanly() {
+    let run = Path::new(env!("CARGO_MANIFEST_DIR")).join("../installer/run");
+    expect_success(installed_command("bash").arg(run).arg(Binary::Lictor.path()).output().expect("bash starts"));
+}
