@@ -37,6 +37,7 @@
 //! [`snapshot`] (the archive format).
 
 mod blocking;
+pub mod ca;
 mod change_streams;
 mod client;
 pub mod definition;

@@ -86,6 +86,7 @@ const MODULE_COMMANDS: &[&[Command]] = &[
     notify::COMMANDS,
     operator::COMMANDS,
     operator::autopilot::COMMANDS,
+    operator::ca::COMMANDS,
     operator::raft::COMMANDS,
     operator::usage::COMMANDS,
     reload::COMMANDS,

@@ -243,7 +243,8 @@ pub fn delete_peering_op(name: &str) -> DocumentOp {
 impl State {
     /// Lists the peerings, sorted by name.
     pub fn peers(&self) -> Vec<StoredPeering> {
-        self.document_list(Collection::Authority).value.iter().filter_map(StoredPeering::of).collect()
+        let documents = self.documents_with_id_prefix(Collection::Authority, PEER_PREFIX);
+        documents.filter_map(|(_, document)| StoredPeering::of(document)).collect()
     }
 
     /// Looks up a peering by name.

@@ -1,5 +1,5 @@
 //! The server side of enrollment: authorizes a certificate request, and signs the certificate.
-//! The rules are in [`agent_core::ca::eligibility`].
+//! The rules are in [`agent_core::ca::eligibility`] and [`agent_core::ca::node_keys`].
 
 use agent_cluster::ServerError;
 use agent_cluster::acl::UnknownToken;
@@ -10,14 +10,19 @@ use agent_cluster::gossip::encode_key;
 use agent_core::ca::eligibility::{
     AUTO_ENCRYPT_URI, Applicant, EligibilityError, IssuingPolicy, check_auto_encrypt_token,
 };
-use agent_core::ca::enrollment::{AlternativeNames, Refusal, store_invitation_op, unrevoke_node_op};
+use agent_core::ca::enrollment::{AgentCa, AlternativeNames, Refusal, store_invitation_op};
+use agent_core::ca::node_keys::{
+    CertificateRejection, EarlierCertificate, Grant, NodeKey, admit_invited_node, record_certificate,
+};
 use agent_core::digest::Digest;
+use agent_core::state::State;
 use agent_core::state::document::Content;
-use agent_core::state::{Command, Reply, State};
 use agent_tls::issue::{IssueError, Names, ParseError, SigningCa};
-use agent_tls::{SignerError, names_of_signer};
+use agent_tls::{SignerError, names_of_signer, public_key_digest};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 
 use crate::ServerApi;
 use crate::read::{Consistency, barrier};
@@ -31,6 +36,8 @@ pub(crate) enum EnrollError {
     Ineligible(#[from] EligibilityError),
     #[error("{0}")]
     Refused(Refusal),
+    #[error(transparent)]
+    Rejected(#[from] CertificateRejection),
     #[error(transparent)]
     UnknownToken(#[from] UnknownToken),
     #[error(transparent)]
@@ -57,18 +64,19 @@ fn unavailable_error(cause: impl ToString) -> EnrollError {
     EnrollError::Unavailable(cause.to_string())
 }
 
-/// The credential that authorized a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Credential {
-    Invitation,
-    Certificate,
-    AutoEncrypt,
-}
-
 /// Answers an [`EnrollRequest`] with an [`EnrollResponse`].
 pub(crate) async fn handle_enroll_request(api: &ServerApi, request: &[u8]) -> Result<Vec<u8>, EnrollError> {
     let request: EnrollRequest =
         serde_json::from_slice(request).map_err(|error| malformed_error("certificate request", error))?;
+    serde_json::to_vec(&enroll(api, request, false).await?).map_err(unavailable_error)
+}
+
+/// Issues a certificate. With `is_admitted_by_hub`, the hub has admitted the client agent, which needs no credential.
+pub(crate) async fn enroll(
+    api: &ServerApi,
+    request: EnrollRequest,
+    is_admitted_by_hub: bool,
+) -> Result<EnrollResponse, EnrollError> {
     let public_key = STANDARD
         .decode(&request.public_key)
         .map_err(|error| malformed_error("public key in the certificate request", error))?;
@@ -82,41 +90,69 @@ pub(crate) async fn handle_enroll_request(api: &ServerApi, request: &[u8]) -> Re
         .check_applicant(applicant, api.consensus.servers().iter().map(|server| server.node.as_str()))?;
     // The invitation or token may have been created so recently that this server has not applied it yet.
     barrier(api, Consistency::Default).await.map_err(unavailable_error)?;
-    let authority = api.store.read(|state| select_signing_ca(state, &request)).ok_or(EnrollError::NoCa)?;
-    let credential = authorize(api, &authority.certificate, &request, &public_key).await?;
+    let grant = if is_admitted_by_hub { Grant::Approval } else { authorize(api, &request, &public_key).await? };
+    issue_certificate(api, &request, &public_key, grant).await
+}
 
+/// Records the key of an authorized request, and issues its certificate.
+async fn issue_certificate(
+    api: &ServerApi,
+    request: &EnrollRequest,
+    public_key: &[u8],
+    grant: Grant,
+) -> Result<EnrollResponse, EnrollError> {
+    let authority = record_key(api, request, Digest::of(public_key), grant).await?;
     let signer = SigningCa::read(authority.certificate.as_bytes(), authority.private_key.as_bytes())?;
     let mut names =
         agent_certificate_names(&request.node, request.server, &api.identity.datacenter, &api.identity.domain);
     let (mut gossip_keys, mut https_chain) = (Vec::new(), None);
-    match credential {
-        Credential::Invitation => {
+    match grant {
+        Grant::Invitation | Grant::Approval => {
             let keys = api.gossip.inspect(|machine| machine.keys().keys().map(encode_key).collect()).await;
             gossip_keys = keys.map_err(unavailable_error)?;
         }
-        Credential::Certificate => {}
-        Credential::AutoEncrypt => {
+        Grant::Renewal(_) => {}
+        Grant::Token => {
             names.uris.push(AUTO_ENCRYPT_URI.to_owned());
             if let Some(alternative) = &request.https {
                 // A failure of the mesh CA must not cut the client off from the servers.
-                let signed = sign_for_https(api, &signer, &public_key, names.clone(), alternative).await;
+                let signed = sign_for_https(api, &signer, public_key, names.clone(), alternative).await;
                 let warn = |error: &EnrollError| tracing::warn!(node = request.node, %error, "could not issue an HTTPS certificate");
                 https_chain = signed.inspect_err(warn).ok();
             }
         }
     }
     let validity = validity_from_now(api.env.clock.wall_ms(), api.limits.certificate_lifetime);
-    let certificate = signer.sign(&public_key, &names, validity)?;
-    tracing::info!(node = request.node, server = request.server, ?credential, "issued a certificate");
-    let answer = EnrollResponse { certificate, authority: authority.certificate, gossip_keys, https_chain };
-    serde_json::to_vec(&answer).map_err(unavailable_error)
+    let certificate = signer.sign(public_key, &names, validity)?;
+    tracing::info!(node = request.node, server = request.server, credential = grant.name(), "issued a certificate");
+    Ok(EnrollResponse { certificate, authority: authority.certificate, gossip_keys, https_chain })
 }
 
-/// Returns the CA that signs a request. A client pins its CA, so a renewal uses the client's original CA even if a
-/// snapshot restore has replaced it.
-fn select_signing_ca(state: &State, request: &EnrollRequest) -> Option<agent_core::ca::enrollment::AgentCa> {
-    let chain = request.renewal.as_ref().map_or("", |renewed| &renewed.certificate);
-    let former = state.former_cas().into_iter().find(|former| chain.ends_with(&former.certificate));
+/// Records the key of a request if necessary, and returns the CA that signs the request.
+async fn record_key(
+    api: &ServerApi,
+    request: &EnrollRequest,
+    key: Digest,
+    grant: Grant,
+) -> Result<AgentCa, EnrollError> {
+    let node = NodeKey { node: &request.node, is_server: request.server, key };
+    loop {
+        let (authority, ops) = api.store.read(|state| {
+            let pinned = request.renewal.as_ref().filter(|renewed| !renewed.accepts_new_ca);
+            let authority = pinned.map_or_else(|| state.agent_ca(), |renewed| issuer_of(state, renewed));
+            let authority = authority.ok_or(EnrollError::NoCa)?;
+            let ops = record_certificate(state, node, &authority, grant, api.env.clock.wall_ms())?;
+            Ok::<_, EnrollError>((authority, ops))
+        })?;
+        if ops.is_empty() || api.server().write_documents(ops).await? {
+            return Ok(authority);
+        }
+    }
+}
+
+/// Returns the CA that claims to have issued a certificate. A client of version 0.7 accepts no other CA.
+fn issuer_of(state: &State, renewed: &RenewalCredential) -> Option<AgentCa> {
+    let former = state.former_cas().into_iter().find(|former| renewed.certificate.ends_with(&former.certificate));
     former.or_else(|| state.agent_ca())
 }
 
@@ -130,22 +166,18 @@ fn issuing_policy(api: &ServerApi) -> IssuingPolicy<'_> {
     }
 }
 
-async fn authorize(
-    api: &ServerApi,
-    authority: &str,
-    request: &EnrollRequest,
-    public_key: &[u8],
-) -> Result<Credential, EnrollError> {
+async fn authorize(api: &ServerApi, request: &EnrollRequest, public_key: &[u8]) -> Result<Grant, EnrollError> {
+    let current = api.store.read(State::agent_ca).ok_or(EnrollError::NoCa)?;
     if let Some(invited) = &request.invitation {
-        return redeem_invitation(api, invited, request, Digest::of(public_key)).await.map(|()| Credential::Invitation);
+        let node = NodeKey { node: &request.node, is_server: request.server, key: Digest::of(public_key) };
+        return redeem_invitation(api, invited, node, &current).await.map(|()| Grant::Invitation);
     }
-    let credential = match &request.renewal {
-        Some(renewed) if is_invited_client(api, authority, renewed, &request.node, public_key)? => {
-            Credential::Certificate
-        }
-        _ => authorize_auto_encrypt(api, request).await.map(|()| Credential::AutoEncrypt)?,
-    };
-    check_not_revoked(api, &request.node).map(|()| credential)
+    if let Some(renewed) = &request.renewal
+        && let Some(earlier) = verify_invited_client(api, renewed, &request.node, public_key)?
+    {
+        return Ok(Grant::Renewal(earlier));
+    }
+    authorize_auto_encrypt(api, request).await.map(|()| Grant::Token)
 }
 
 async fn authorize_auto_encrypt(api: &ServerApi, request: &EnrollRequest) -> Result<(), EnrollError> {
@@ -154,50 +186,45 @@ async fn authorize_auto_encrypt(api: &ServerApi, request: &EnrollRequest) -> Res
     Ok(check_auto_encrypt_token(&request.node, token.as_ref().map(|token| &token.rights))?)
 }
 
-fn check_not_revoked(api: &ServerApi, node: &str) -> Result<(), EnrollError> {
-    if api.store.read(|state| state.is_revoked(node)) { Err(EnrollError::Refused(Refusal::Revoked)) } else { Ok(()) }
-}
-
 /// Redeems an invitation, and records its use.
 async fn redeem_invitation(
     api: &ServerApi,
     invited: &InvitationCredential,
-    request: &EnrollRequest,
-    key: Digest,
+    node: NodeKey<'_>,
+    authority: &AgentCa,
 ) -> Result<(), EnrollError> {
     loop {
         let known =
             api.store.read(|state| state.invitation(invited.id)).ok_or(EnrollError::Refused(Refusal::Unknown))?;
         let now_ms = api.env.clock.wall_ms();
-        let used = known.content.known.redeem(&invited.secret, (&request.node, key), request.server, now_ms);
+        let used = known.content.known.redeem(&invited.secret, (node.node, node.key), node.is_server, now_ms);
         // Only the first use of an invitation lifts a node's revocation.
-        let Some(used) = used.map_err(EnrollError::Refused)? else {
-            return check_not_revoked(api, &request.node);
-        };
-        let content = Content { known: used, ..known.content };
-        let ops = vec![store_invitation_op(invited.id, &content, known.index), unrevoke_node_op(&request.node)];
-        let applied = api.server().write(Command::Documents(ops)).await?;
-        match applied.reply {
-            Reply::Bool(false) => barrier(api, Consistency::Default).await.map_err(unavailable_error)?,
-            _ => return Ok(()),
+        let Some(used) = used.map_err(EnrollError::Refused)? else { return Ok(()) };
+        let mut ops = api.store.read(|state| admit_invited_node(state, node, authority));
+        ops.push(store_invitation_op(invited.id, &Content { known: used, ..known.content }, known.index));
+        if api.server().write_documents(ops).await? {
+            return Ok(());
         }
     }
 }
 
-/// Verifies that an earlier certificate belongs to this client. Returns whether the client originally enrolled with an
-/// invitation.
-fn is_invited_client(
+/// Verifies that an earlier certificate belongs to this client. Returns `None` unless the client originally enrolled
+/// with an invitation.
+fn verify_invited_client(
     api: &ServerApi,
-    authority: &str,
     renewed: &RenewalCredential,
     node: &str,
     public_key: &[u8],
-) -> Result<bool, EnrollError> {
+) -> Result<Option<EarlierCertificate>, EnrollError> {
     let signature = STANDARD
         .decode(&renewed.signature)
         .map_err(|error| malformed_error("signature in the renewal request", error))?;
-    let names = names_of_signer(authority, &renewed.certificate, public_key, &signature)?;
-    Ok(issuing_policy(api).authorizes_renewal(node, &names)?)
+    let issuer = api.store.read(|state| issuer_of(state, renewed)).ok_or(EnrollError::NoCa)?;
+    let names = names_of_signer(&issuer.certificate, &renewed.certificate, public_key, &signature)?;
+    let leaf = CertificateDer::from_pem_slice(renewed.certificate.as_bytes()).map_err(SignerError::InvalidPem)?;
+    let key = public_key_digest(&leaf).ok_or(SignerError::Malformed)?;
+    let earlier = EarlierCertificate { key, issuer: Digest::of(&issuer.der()) };
+    Ok(issuing_policy(api).authorizes_renewal(node, &names)?.then_some(earlier))
 }
 
 /// Signs an HTTPS certificate. Uses the mesh CA if there is a mesh, so that the roots from `/v1/connect/ca/roots`

@@ -1,5 +1,4 @@
-//! Endpoints that manage invitations and block certificate renewal for a node. The first invitation creates the agent
-//! CA.
+//! Endpoints that manage invitations. The first invitation creates the agent CA.
 
 use std::fmt::Display;
 
@@ -8,7 +7,7 @@ use agent_cluster::ca::creation::get_or_create_agent_ca;
 use agent_cluster::gossip::roster;
 use agent_cluster::wan::PORT_DISABLED_ERROR;
 use agent_compat::duration;
-use agent_core::ca::enrollment::{StoredInvitation, revoke_node_op, store_invitation_op};
+use agent_core::ca::enrollment::{StoredInvitation, store_invitation_op};
 use agent_core::ca::invitation::{Invitation, Invitee, Membership, SERVERS_MAX, ServerEndpoint};
 use agent_core::ca::invitation_options::InvitationOptions;
 use agent_core::digest::Digest;
@@ -36,9 +35,6 @@ pub(super) const ROUTES: &[Route] = &[
         .needs(Access::Read, Resource::Operator)
         .with_serving_location(ServingLocation::Ours),
     route!(DELETE "/v1/operator/invitation/" => cancel_invitation)
-        .needs(Access::Write, Resource::Operator)
-        .with_serving_location(ServingLocation::Ours),
-    route!(PUT "/v1/operator/revocation/" => revoke_node)
         .needs(Access::Write, Resource::Operator)
         .with_serving_location(ServingLocation::Ours),
 ];
@@ -222,13 +218,4 @@ pub(crate) async fn server_ca(api: &ServerApi) -> Result<CertificateDer<'static>
     let authority = get_or_create_agent_ca(api.server()).await.map_err(ApiError::internal)?;
     let certificate = CertificateDer::from_pem_slice(authority.certificate.as_bytes());
     certificate.map_err(|error| ApiError::internal(format!("the stored agent CA certificate is invalid: {error}")))
-}
-
-async fn revoke_node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let node = request.path_after_pattern();
-    if node.is_empty() {
-        return Err(ApiError::bad_request("Bad request: missing node name"));
-    }
-    api.write(Command::Documents(vec![revoke_node_op(node)])).await?;
-    Ok(Response::json(request, api.limits.pretty, &true))
 }

@@ -24,6 +24,7 @@
 pub mod acl;
 mod admission;
 pub mod agent;
+mod agent_ca;
 pub mod agent_requests;
 mod api;
 mod audit;

@@ -182,6 +182,7 @@ const ROUTE_TABLES: &[&[Route]] = &[
     agent::host::ROUTES,
     agent::identity::ROUTES,
     agent::service::ROUTES,
+    crate::agent_ca::ROUTES,
     autopilot::ROUTES,
     catalog::ROUTES,
     catalog::summary::ROUTES,

@@ -1,10 +1,10 @@
-//! Graceful leave, force-leave and reaping.
+//! Graceful leave, force-leave, exclusion and reaping.
 //!
 //! Intents carry a Lamport time, so a stale intent cannot affect a member that has rejoined. Unlike a failed member, a
 //! member that left gets no reconnect attempts. Departed members are reaped after a timeout, or immediately when
 //! pruned.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -48,6 +48,8 @@ pub(super) struct Intent {
 pub(super) struct Intents {
     unknown: BTreeMap<Arc<str>, Intent>,
     pruned: BTreeMap<Arc<str>, (LamportTime, Instant)>,
+    /// The lowercase names of [`super::Input::Exclude`].
+    excluded: BTreeSet<String>,
 }
 
 impl Intents {
@@ -130,6 +132,20 @@ impl Gossip {
         }
     }
 
+    /// Replaces the set of excluded names. Nothing is broadcast, because an excluded member could refute any message.
+    pub(super) fn exclude(&mut self, now: Instant, names: BTreeSet<String>) {
+        self.intents.excluded = names;
+        let members = self.table.other_members().filter(|(_, entry)| self.is_excluded(&entry.profile.name));
+        for slot in members.map(|(slot, _)| slot).collect::<Vec<_>>() {
+            self.table.set_state(slot, State::Left, now);
+            self.remove_member(slot);
+        }
+    }
+
+    pub(super) fn is_excluded(&self, name: &str) -> bool {
+        !self.intents.excluded.is_empty() && self.intents.excluded.contains(&name.to_lowercase())
+    }
+
     /// Handles a join, leave or force-leave intent.
     pub(super) fn handle_intent(
         &mut self,
@@ -193,7 +209,7 @@ impl Gossip {
         let keep = if has_left { self.config.tombstone_timeout } else { self.config.reconnect_timeout };
         // Skip a member that peers are about to reap. Otherwise, state syncs would keep adding it back.
         let is_unwelcome = age >= keep.mul_f64(0.95) || self.find_admission_conflict(now, &profile).is_some();
-        if is_unwelcome || self.was_pruned(now, &profile.name, time) {
+        if is_unwelcome || self.is_excluded(&profile.name) || self.was_pruned(now, &profile.name, time) {
             return;
         }
         // An `Instant` cannot precede this agent's startup. If the member departed before then, this agent reaps it

@@ -166,6 +166,7 @@ impl Gossip {
             Input::Join { ticket, addresses } => self.join(now, ticket, addresses),
             Input::Leave => self.leave(now),
             Input::ForceLeave { name, prune } => self.force_leave(now, &name, prune),
+            Input::Exclude(names) => self.exclude(now, names),
             Input::SetTags(tags) => self.set_tags(now, tags),
             Input::Fire(fired) => self.fire_user_event(now, fired),
             Input::Keys { ticket, operation } => self.start_key_query(now, ticket, operation),
@@ -559,6 +560,7 @@ impl Gossip {
             | Input::StreamFailed { .. }
             | Input::Join { .. }
             | Input::ForceLeave { .. }
+            | Input::Exclude(_)
             | Input::SetTags(_)
             | Input::Fire(_)
             | Input::Keys { .. }

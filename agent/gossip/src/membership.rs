@@ -49,6 +49,9 @@ impl Gossip {
         if self.is_me(name) {
             return self.handle_own_alive(now, incarnation, profile.as_deref());
         }
+        if self.is_excluded(name) {
+            return;
+        }
         if let Some(profile) = &profile {
             let known = self.table.find(name).and_then(|slot| self.table.get(slot));
             let is_memory =

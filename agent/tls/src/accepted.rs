@@ -33,18 +33,23 @@ pub enum PlaintextPolicy {
 
 /// The verified identity of a client. Available after the first successful read from the connection.
 #[derive(Clone, Debug, Default)]
-pub struct VerifiedNames(Arc<OnceLock<Vec<String>>>);
+pub struct VerifiedNames(Arc<OnceLock<(Vec<String>, Vec<CertificateDer<'static>>)>>);
 
 impl VerifiedNames {
     /// Returns the DNS names and URIs in the client's certificate, which a trusted CA has signed. Returns `None` if the
     /// client presented no certificate.
     pub fn names(&self) -> Option<&[String]> {
-        self.0.get().map(Vec::as_slice)
+        self.0.get().map(|(names, _)| names.as_slice())
     }
 
-    fn set(&self, certificate: &CertificateDer<'_>) {
+    /// Returns the client's certificate chain, which is empty if the client presented none.
+    pub fn chain(&self) -> &[CertificateDer<'static>] {
+        self.0.get().map_or(&[], |(_, chain)| chain)
+    }
+
+    fn set(&self, leaf: &CertificateDer<'_>, chain: &[CertificateDer<'static>]) {
         // There is only one handshake per connection.
-        let _ = self.0.set(dns_names_and_uris(certificate));
+        let _ = self.0.set((dns_names_and_uris(leaf), chain.to_vec()));
     }
 }
 
@@ -136,8 +141,8 @@ impl InboundStream {
                     self.deadline = None;
                     self.state = State::Over;
                     let session = opened?;
-                    if let Some([first, ..]) = session.get_ref().1.peer_certificates() {
-                        self.proof.set(first);
+                    if let Some(chain @ [leaf, ..]) = session.get_ref().1.peer_certificates() {
+                        self.proof.set(leaf, chain);
                     }
                     self.state = State::Open(Box::new(session));
                 }

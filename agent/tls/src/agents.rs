@@ -5,12 +5,13 @@
 //!
 //! The `verify_*` settings apply from the first connection. They depend on no replicated state and on no gossip tag.
 
+mod policy;
 mod settings;
 mod sources;
 
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use agent_core::ca::identity::{Name, Principal, is_client_or_mesh_certificate};
 use agent_core::health::spec::TlsOptions;
@@ -23,6 +24,7 @@ use super::clock::TlsClock;
 use super::connector::handshake;
 use super::explain::HandshakeError;
 use super::{ConfigError, ConnectError, Defect, Expiry, TlsConnector, WanTls};
+pub use policy::PeerPolicy;
 pub use settings::{AgentTlsSettings, RpcLimits};
 use sources::{ActiveTls, CertificateSources, OutgoingTlsMode};
 
@@ -78,6 +80,7 @@ pub struct AgentTls {
     changed: Arc<Notify>,
     /// A lock that is held during a change, so that a reload and a renewal cannot undo each other.
     changing: Mutex<()>,
+    policy: OnceLock<Arc<dyn PeerPolicy>>,
 }
 
 impl AgentTls {
@@ -183,6 +186,11 @@ impl AgentTls {
         self.current().sources.issued.as_ref().map(|issued| issued.authority.clone())
     }
 
+    /// The private key of this agent's certificate from the built-in CA, as PEM. The result is secret.
+    pub fn issued_key(&self) -> Option<String> {
+        self.current().sources.issued.as_ref().map(|issued| issued.key.clone())
+    }
+
     /// Returns the validity period of this agent's certificate from the built-in CA, if the agent has such a
     /// certificate.
     pub fn issued_certificate_validity(&self) -> Option<(u64, u64)> {
@@ -254,7 +262,7 @@ impl AgentTls {
     /// The server is unreachable, or the handshake failed.
     pub async fn connect(&self, network: &dyn Network, to: SocketAddr) -> Result<Box<dyn Stream>, ConnectError> {
         let in_use = self.current();
-        connect(network, to, &in_use.outgoing, &in_use.sources.settings).await
+        connect(self, network, to, &in_use.outgoing, &in_use.sources.settings).await
     }
 
     /// Opens a TLS connection for requesting a certificate. No client certificate is presented, because an expired
@@ -269,7 +277,7 @@ impl AgentTls {
     ) -> Result<Box<dyn Stream>, ConnectError> {
         let in_use = self.current();
         let outgoing = in_use.anonymous.clone().map_or(OutgoingTlsMode::Blocked, OutgoingTlsMode::Required);
-        connect(network, to, &outgoing, &in_use.sources.settings).await
+        connect(self, network, to, &outgoing, &in_use.sources.settings).await
     }
 }
 
@@ -287,6 +295,7 @@ async fn build(sources: CertificateSources) -> Result<ActiveTls, ConfigError> {
 }
 
 async fn connect(
+    tls: &AgentTls,
     network: &dyn Network,
     to: SocketAddr,
     outgoing: &OutgoingTlsMode,
@@ -299,7 +308,10 @@ async fn connect(
         OutgoingTlsMode::Preferred(config) | OutgoingTlsMode::Required(config) => Arc::clone(config),
     };
     match handshake(config, dial().await?, &settings.server_name(), &TlsOptions::default()).await {
-        Ok(session) => Ok(Box::new(session)),
+        Ok(session) => {
+            tls.check_peer(session.get_ref().1.peer_certificates().unwrap_or_default())?;
+            Ok(Box::new(session))
+        }
         Err(HandshakeError::NotTls) if matches!(outgoing, OutgoingTlsMode::Preferred(_)) => dial().await,
         Err(HandshakeError::NotTls) => Err(ConnectError::ServerWithoutTls),
         Err(error) => Err(error.into()),

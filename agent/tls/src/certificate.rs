@@ -1,5 +1,6 @@
 //! Certificate fields that rustls does not expose, read with `x509-parser`. Nothing here verifies a signature.
 
+use agent_core::digest::Digest;
 use agent_core::state::tables::UnixMs;
 use rustls::CertificateError;
 use rustls::pki_types::pem::PemObject;
@@ -80,6 +81,16 @@ impl Certificate {
 /// basic constraints.
 pub fn can_act_as_ca(der: &[u8]) -> bool {
     Certificate::read(der).is_some_and(|certificate| certificate.is_ca || certificate.version < 3)
+}
+
+/// Returns whether a certificate names itself as its issuer, as a root CA does.
+pub fn is_self_issued(der: &[u8]) -> bool {
+    Certificate::read(der).is_some_and(|certificate| certificate.subject == certificate.issuer)
+}
+
+/// Returns the digest of a certificate's `SubjectPublicKeyInfo`, or `None` if the certificate is malformed.
+pub fn public_key_digest(der: &[u8]) -> Option<Digest> {
+    Some(Digest::of(parse(der)?.public_key().raw))
 }
 
 /// Returns the validity period of the first certificate in a PEM string, in Unix milliseconds, or `None` if there is no

@@ -44,6 +44,9 @@ pub enum ConnectError {
     /// The TLS handshake failed.
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
+    /// The server's certificate was revoked, or its CA was withdrawn.
+    #[error("rejected the server: {0}")]
+    Rejected(#[from] agent_core::ca::node_keys::CertificateRejection),
 }
 
 /// A client's trusted CAs and certificate. Reads the system's CA bundle when it is first needed.

@@ -22,6 +22,7 @@
 //! - webpki builds certificate paths, and `x509-parser` reads fields. webpki rejects X.509 version 1, so such a
 //!   certificate is verified directly against a trusted CA.
 //! - RPC, WAN and mesh certificates are verified against the agent's clock, which the simulator replaces.
+//! - Revocations change while connections are open, so a [`PeerPolicy`] applies them after the handshake.
 //! - A reload that fails changes nothing. Open connections keep their configuration.
 
 mod accepted;
@@ -63,8 +64,8 @@ mod validate;
 mod version1;
 
 pub use accepted::VerifiedNames;
-pub use agents::{AgentTls, AgentTlsSettings, CaCoverage, IssuedCertificate, RpcLimits, TlsChanges};
-pub use certificate::{Expiry, can_act_as_ca, validity_of};
+pub use agents::{AgentTls, AgentTlsSettings, CaCoverage, IssuedCertificate, PeerPolicy, RpcLimits, TlsChanges};
+pub use certificate::{Expiry, can_act_as_ca, is_self_issued, public_key_digest, validity_of};
 pub use config_error::{ConfigError, MissingSetting};
 pub use connector::{ConnectError, Session, TlsConnector, handshake};
 pub use defect::Defect;

@@ -1,6 +1,7 @@
 //! `operator`: commands that inspect and manage the servers.
 
 pub mod autopilot;
+pub mod ca;
 pub mod raft;
 pub mod usage;
 

@@ -85,12 +85,6 @@ pub enum EnrollError {
     /// A CA certificate is not valid PEM.
     #[error("could not parse the CA certificate: {0}")]
     InvalidCa(pem::Error),
-    /// The response names a CA other than the pinned CA.
-    #[error(
-        "the server returned a certificate from a CA other than the one in this agent's invitation or current \
-         certificate"
-    )]
-    WrongCa,
 }
 
 /// Redeems an invitation at one of the servers that the invitation lists.
@@ -176,7 +170,7 @@ enum ServerVerification<'a> {
     Configured(&'a AgentTls),
 }
 
-/// Renews a certificate.
+/// Renews a certificate. The key stays the same, because the servers have recorded it.
 ///
 /// # Errors
 /// A server rejected the request, or all servers failed.
@@ -186,7 +180,7 @@ pub async fn renew(
     servers: impl IntoIterator<Item = SocketAddr>,
     held: &IssuedCertificate,
 ) -> Result<Credentials, EnrollError> {
-    let (key, old_key) = (CertificateKeyPair::generate()?, CertificateKeyPair::of_pem(&held.key)?);
+    let key = CertificateKeyPair::of_pem(&held.key)?;
     let request = EnrollRequest {
         node: applicant.node.clone(),
         server: applicant.server,
@@ -194,7 +188,8 @@ pub async fn renew(
         invitation: None,
         renewal: Some(RenewalCredential {
             certificate: held.chain.clone(),
-            signature: STANDARD.encode(old_key.sign(&key.public_key_der())?),
+            signature: STANDARD.encode(key.sign(&key.public_key_der())?),
+            accepts_new_ca: true,
         }),
         ..EnrollRequest::default()
     };
@@ -253,7 +248,7 @@ async fn request_certificate_from_any_server(
             }
         };
         match answer {
-            Ok(answer) => return decode_credentials(&answer, trust, key),
+            Ok(answer) => return decode_credentials(&answer, key),
             // The other servers would reject the request too.
             Err(CallError::Refused(why)) => return Err(EnrollError::Rejected(why)),
             Err(CallError::NotSent(why) | CallError::Lost(why)) => reasons.push(format!("{server}: {why}")),
@@ -265,17 +260,10 @@ async fn request_certificate_from_any_server(
     }
 }
 
-fn decode_credentials(
-    answer: &[u8],
-    trust: ServerVerification<'_>,
-    key: &CertificateKeyPair,
-) -> Result<Credentials, EnrollError> {
+fn decode_credentials(answer: &[u8], key: &CertificateKeyPair) -> Result<Credentials, EnrollError> {
     let answer: EnrollResponse = serde_json::from_slice(answer).map_err(EnrollError::Decode)?;
-    if let ServerVerification::PinnedCa(authority) = trust
-        && certificate_digest(&answer.authority)? != authority
-    {
-        return Err(EnrollError::WrongCa);
-    }
+    // The response may name a successor of the pinned CA, which has authenticated the server.
+    certificate_digest(&answer.authority)?;
     let chain = format!("{}{}", answer.certificate, answer.authority);
     let issued =
         IssuedCertificate { chain, key: key.pem(), authority: answer.authority, holders: CaCoverage::AllServers };

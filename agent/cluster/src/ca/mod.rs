@@ -8,6 +8,9 @@
 //! | `creation` | Creates the CA on first use |
 //! | `first_server` | Forms a cluster with the CA that `lictor init` generated |
 //! | `server_certificate` | Issues and renews a server's own certificate |
+//! | `policy` | Rejects revoked certificates and withdrawn CAs on a server |
+//! | `rotation` | Replaces the CA, and revokes nodes |
+//! | `expulsion` | Keeps revoked nodes out of a server's gossip pool |
 //! | `wan_port` | Creates the CA once the WAN port is needed |
 //!
 //! Any server answers the requests of other agents, in `agent_endpoints::enrollment`.
@@ -16,9 +19,12 @@
 
 pub mod certificate_file;
 pub mod creation;
+pub mod expulsion;
 pub mod first_server;
 pub mod joining;
+pub mod policy;
 pub mod renewal;
+pub mod rotation;
 pub mod server_certificate;
 mod timer;
 pub mod wan_port;
@@ -83,6 +89,9 @@ pub struct RenewalCredential {
     pub certificate: String,
     /// The base64-encoded signature of the new public key, made with that certificate's key.
     pub signature: String,
+    /// Whether the agent accepts a certificate from a successor of its CA. Version 0.7 does not.
+    #[serde(default)]
+    pub accepts_new_ca: bool,
 }
 
 /// The response to a certificate request.

@@ -1,6 +1,10 @@
 //! Renews a client agent's certificate at half its lifetime, and stores the new certificate. With `auto_encrypt`, also
 //! requests the agent's first certificate.
+//!
+//! The agent also renews when a server's gossip tags announce a new CA. The tag is only a hint: the server must still
+//! authenticate with a chain that leads to the agent's CA.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,10 +12,16 @@ use std::time::Duration;
 
 use agent_core::backoff::Backoff;
 use agent_core::ca::invitation::Invitation;
+use agent_core::ca::node_keys::CertificateRejection;
 use agent_core::ca::renewal::ValidityPeriod;
+use agent_core::ca::rotation::CA_TAG;
+use agent_core::fleet::PinnedCa;
 use agent_core::leader::reconcile::Presence;
 use agent_runtime::env::Env;
 use agent_tls::{AgentTls, ConfigError, IssuedCertificate, PortTls, validity_of};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use tokio::time::sleep;
 
 use super::RenewalTimer;
 use super::certificate_file::CertificateFile;
@@ -19,13 +29,16 @@ use super::joining::{
     ClockBehindPolicy, Credentials, EnrollError, Enrollee, redeem_invitation, renew, request_auto_encrypt,
 };
 use crate::acl::{AccessControl, TokenUse};
-use crate::gossip::{GossipHandle, roster};
+use crate::gossip::{GossipHandle, Roster, roster};
 
 /// The backoff after a failed certificate request. The minimum backoff is also the shortest interval between renewals.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// The retry delay after a server issued a certificate for RPC but none for HTTPS.
 const HTTPS_RETRY_DELAY: Duration = Duration::from_secs(600);
+
+/// The renewals after a CA rotation are spread over this time for each member of the gossip pool.
+const SPREAD_PER_MEMBER: Duration = Duration::from_millis(5);
 
 /// The dependencies of the renewal loop.
 pub struct Deps {
@@ -68,10 +81,16 @@ pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
             log_install_error(https.install_issued(stored).await);
         }
     }
-    let mut backoff = BACKOFF;
+    let (mut backoff, mut announced) = (BACKOFF, BTreeSet::new());
+    let mut is_unchecked = !deps.tls.settings().asks_for_certificate;
     loop {
-        timer.wait(wait).await;
-        timer = RenewalTimer::start(env);
+        tokio::select! {
+            biased;
+            () = timer.wait(wait) => {}
+            () = wait_for_new_ca(&deps, held.as_ref(), &announced) => {}
+            () = wait_for_rejection(&deps, held.as_ref()), if is_unchecked => {}
+        }
+        (timer, announced, is_unchecked) = (RenewalTimer::start(env), announced_cas(&deps.gossip.roster()), false);
         match request_certificate(&deps, held.as_ref()).await.and_then(|issued| check_dates(issued, env)) {
             Ok(issued) => {
                 install(&deps, &issued).await;
@@ -95,6 +114,48 @@ pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
     }
 }
 
+/// Returns the fingerprints of the CAs that members advertise.
+fn announced_cas(roster: &Roster) -> BTreeSet<String> {
+    roster.members.iter().filter_map(|member| member.profile.tags.get(CA_TAG)).map(str::to_owned).collect()
+}
+
+/// Returns the fingerprint of the CA that issued a certificate.
+fn issuer_fingerprint(held: Option<&IssuedCertificate>) -> Option<String> {
+    Some(PinnedCa::new(&CertificateDer::from_pem_slice(held?.authority.as_bytes()).ok()?).fingerprint())
+}
+
+/// Waits until a member advertises a CA that is neither this agent's CA nor in `handled`.
+async fn wait_for_new_ca(deps: &Deps, held: Option<&IssuedCertificate>, handled: &BTreeSet<String>) {
+    let (own, mut roster) = (issuer_fingerprint(held), deps.gossip.roster());
+    while announced_cas(&roster).difference(handled).all(|ca| Some(ca) == own.as_ref()) {
+        roster = deps.gossip.roster_changed(roster.version).await;
+    }
+    let spread = SPREAD_PER_MEMBER * u32::try_from(roster.members.len()).unwrap_or(u32::MAX);
+    // The fixed part limits the rate of renewals that forged tags can cause.
+    sleep(BACKOFF.delay() + spread.mul_f64((deps.env.random.u64() % 1000) as f64 / 1000.0)).await;
+}
+
+/// Tests the stored certificate with a renewal whose result is discarded, and resolves if the servers reject it. A revoked
+/// agent thus uses a new invitation at once. The test also lets the servers record a key that version 0.7 has certified.
+async fn wait_for_rejection(deps: &Deps, held: Option<&IssuedCertificate>) {
+    let mut backoff = BACKOFF;
+    while let Some(held) = held {
+        match renew(&deps.env, &deps.applicant, wait_for_live_servers(deps, Some(held)).await, held).await {
+            Ok(issued) if issued.agent.authority == held.authority => break,
+            Ok(_) => return,
+            Err(EnrollError::Rejected(reason)) if is_certificate_rejection(&reason) => return,
+            Err(error) => tracing::debug!(%error, "could not test this agent's certificate; retrying"),
+        }
+        sleep(backoff.next_delay()).await;
+    }
+    std::future::pending().await
+}
+
+/// Whether a server's error, which the wire format carries as a string, is a [`CertificateRejection`].
+fn is_certificate_rejection(reason: &str) -> bool {
+    [CertificateRejection::Revoked, CertificateRejection::WithdrawnCa].iter().any(|known| known.to_string() == reason)
+}
+
 /// Why this agent has no new certificate.
 #[derive(Debug, thiserror::Error)]
 enum RenewalError {
@@ -110,7 +171,7 @@ enum RenewalError {
 /// is accepted.
 async fn request_certificate(deps: &Deps, held: Option<&IssuedCertificate>) -> Result<Credentials, RenewalError> {
     let Deps { env, applicant, tls, .. } = deps;
-    let servers = wait_for_live_servers(deps).await;
+    let servers = wait_for_live_servers(deps, held).await;
     let (settings, mut errors) = (tls.settings(), Vec::new());
     if settings.asks_for_certificate {
         let https = deps.https.is_some().then_some(settings.alternative_names);
@@ -134,15 +195,19 @@ async fn request_certificate(deps: &Deps, held: Option<&IssuedCertificate>) -> R
     Err(errors.into_iter().next().map_or(RenewalError::NoCredential, RenewalError::Request))
 }
 
-/// Waits until the gossip pool has a live server, and returns the addresses of the live servers.
-async fn wait_for_live_servers(deps: &Deps) -> Vec<SocketAddr> {
+/// Waits until the gossip pool has a live server, and returns the addresses of the live servers. Servers that
+/// advertise another CA than that of `held` come first, because a revoked server never learns of the rotation.
+async fn wait_for_live_servers(deps: &Deps, held: Option<&IssuedCertificate>) -> Vec<SocketAddr> {
+    let own = issuer_fingerprint(held);
     loop {
         let known = deps.gossip.roster();
         let servers = roster::servers_in_datacenter(&known, &deps.datacenter).into_iter().map(|found| found.server);
-        let alive: Vec<_> =
-            servers.filter(|server| server.presence == Presence::Alive).map(|server| server.address).collect();
+        let mut alive: Vec<_> = servers.filter(|server| server.presence == Presence::Alive).collect();
+        let ca_of =
+            |name: &str| known.members.iter().find(|member| *member.profile.name == *name)?.profile.tags.get(CA_TAG);
+        alive.sort_by_cached_key(|server| ca_of(&server.name).is_none_or(|ca| Some(ca) == own.as_deref()));
         if !alive.is_empty() {
-            return alive;
+            return alive.into_iter().map(|server| server.address).collect();
         }
         deps.gossip.roster_changed(known.version).await;
     }

@@ -1,24 +1,26 @@
 //! A server issues its own certificate as soon as the built-in CA exists, and renews the certificate at half its
 //! lifetime.
 //!
-//! After a power cut the CA may be missing from the state until a leader is elected, and the election needs
-//! certificates. The server then takes the CA from the part of its Raft log that is not applied yet. A server whose
-//! log was damaged has no CA at all, and uses its stored certificate until it has caught up.
+//! The server keeps its key, and records that key in the replicated state. Each former CA cross-signs the current CA, so
+//! the certificate is also accepted by agents and sites that know only a former CA.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use super::certificate_file::CertificateFile;
 use super::creation::{CreationError, get_or_create_agent_ca};
+use super::policy::CertificatePolicy;
 use super::{RenewalTimer, agent_certificate_names, validity_from_now};
-use agent_core::ca::enrollment::{AgentCa, SIGNING_CA_DOCUMENT_ID};
+use agent_core::backoff::Backoff;
+use agent_core::ca::enrollment::AgentCa;
+use agent_core::ca::node_keys::{node_topics, record_own_key};
 use agent_core::ca::renewal::jittered_half;
+use agent_core::ca::rotation::{FormerCa, current_ca_topic};
+use agent_core::digest::Digest;
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
-use agent_raft::disk::Disk;
-use agent_raft::recover::SurvivingServer;
+use agent_tls::issue::CertificateKeyPair;
 use agent_tls::{AgentTls, CaCoverage, IssuedCertificate, issue};
 use tokio::time::{Instant, sleep};
 
@@ -26,6 +28,9 @@ use crate::Server;
 
 /// The retry delay after the CA could not be written to the Raft log.
 pub(super) const CA_WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The delay between two attempts to record the server's key.
+const RECORD_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
 
 /// How long a server may lack a certificate before it logs an error. A single server gets its certificate within this
 /// time.
@@ -67,43 +72,84 @@ pub enum OwnCertificateError {
     Install(#[from] agent_tls::ConfigError),
 }
 
-/// Returns the CA from this server's Raft log. The CA's log entry may be uncommitted.
-pub async fn read_ca_from_raft_log(disk: Arc<dyn Disk>, node_id: &str) -> Option<AgentCa> {
-    let examined = SurvivingServer::examine(disk, node_id).await;
-    examined.inspect_err(|error| tracing::debug!(%error, "found no built-in CA in the Raft log")).ok()?.state.agent_ca()
+/// The state from which a server's certificate is built. The certificate is issued again when it changes.
+#[derive(PartialEq, Eq)]
+struct CertificateInputs {
+    current: AgentCa,
+    former: Vec<FormerCa>,
+    /// The revoked servers that have the key of the current CA. A new certificate makes this server open its connections
+    /// again, so that it cannot replicate the next CA over an old connection to one of them.
+    revoked_servers: Vec<String>,
 }
 
-/// Issues and renews this server's certificate until the future is dropped. `logged` is the CA from
-/// [`read_ca_from_raft_log`], which is used until the replicated state has a CA.
-pub async fn run(issuer: &Issuer<'_>, logged: Option<AgentCa>) {
-    // The logged CA may never have been committed, so it must not override the CA of a later invitation.
-    let logged =
-        logged.filter(|logged| issuer.tls.built_in_ca().is_none_or(|invited_by| invited_by == logged.certificate));
-    if issuer.server.store.is_behind()
-        && issuer.server.store.read(State::agent_ca).is_none()
-        && let Some(file) = issuer.data_dir.map(CertificateFile::for_server)
-        && let Some(stored) = file.load_or_warn().await
-        && let Err(error) =
-            issuer.tls.install_issued(IssuedCertificate { holders: CaCoverage::InitialServers, ..stored }).await
-    {
-        tracing::error!(%error, "could not use this server's stored certificate");
+impl CertificateInputs {
+    fn of(state: &State) -> Option<CertificateInputs> {
+        let is_server = |node: &String| state.is_recorded_as_server(node) == Some(true);
+        let revoked_servers = state.expelled_nodes().into_iter().filter(is_server).collect();
+        Some(CertificateInputs { current: state.agent_ca()?, former: state.former_ca_records(), revoked_servers })
     }
+}
+
+/// Issues and renews this server's certificate, and keeps its key recorded, until the future is dropped.
+pub async fn run(issuer: &Issuer<'_>, policy: &CertificatePolicy) {
+    tokio::join!(renew_periodically(issuer, policy), keep_key_recorded(issuer));
+}
+
+async fn renew_periodically(issuer: &Issuer<'_>, policy: &CertificatePolicy) {
     loop {
-        let changed = issuer.server.store.watch(&[Topic::document(Collection::Authority, SIGNING_CA_DOCUMENT_ID)]);
         let timer = RenewalTimer::start(issuer.server.env);
-        let replicated = issuer.server.store.read(State::agent_ca);
-        let known = replicated.as_ref().or(logged.as_ref());
-        if let Some(authority) = known
-            && let Err(error) = issue_own_certificate(issuer, authority).await
+        let (is_provisional, inputs) = (policy.is_provisional(), policy.read(CertificateInputs::of));
+        if let Some(inputs) = &inputs
+            && let Err(error) = issue_own_certificate(issuer, inputs).await
         {
             tracing::error!(%error, "this server could not issue a certificate for itself");
         }
-        let renewal = known.map(|_| jittered_half(issuer.lifetime, issuer.server.env.random.u64()));
+        let renewal = inputs.as_ref().map(|_| jittered_half(issuer.lifetime, issuer.server.env.random.u64()));
+        let lacks_ca = issuer.server.read(State::agent_ca).is_none();
         tokio::select! {
             biased;
-            () = changed => {}
-            () = create_ca_when_needed(issuer), if replicated.is_none() => {}
+            () = wait_for_other_inputs(issuer, policy, inputs.as_ref()) => {}
+            () = wait_until_caught_up(issuer.server), if is_provisional => policy.use_replicated_state(),
+            () = create_ca_when_needed(issuer), if lacks_ca => {}
             () = timer.wait(renewal.unwrap_or_default()), if renewal.is_some() => {}
+        }
+    }
+}
+
+async fn wait_for_other_inputs(issuer: &Issuer<'_>, policy: &CertificatePolicy, used: Option<&CertificateInputs>) {
+    let mut changed = issuer.server.store.watch(&[Collection::Authority, Collection::Revocation].map(Topic::documents));
+    while policy.read(CertificateInputs::of).as_ref() == used {
+        (&mut changed).await;
+    }
+}
+
+async fn wait_until_caught_up(server: Server<'_>) {
+    while !server.consensus.has_leader() || server.barrier().await.is_err() {
+        sleep(CA_WRITE_RETRY_DELAY).await;
+    }
+}
+
+/// Records this server's key, so that the other servers accept the server if it misses the withdrawal of its CA.
+async fn keep_key_recorded(issuer: &Issuer<'_>) {
+    let Issuer { server, tls, node_name, .. } = *issuer;
+    let [record, revocation] = node_topics(node_name);
+    let mut changed = server.store.watch(&[record, revocation, current_ca_topic()]);
+    let (mut certificates, mut backoff) = (tls.changes(), RECORD_BACKOFF);
+    loop {
+        let key = installed_key(tls).filter(|_| !tls.uses_certificate_files());
+        let key = key.map(|key| Digest::of(&key.public_key_der()));
+        if let Some(op) = key.and_then(|key| server.read(|state| record_own_key(state, node_name, key))) {
+            if let Err(error) = server.update_documents(vec![op]).await {
+                tracing::debug!(%error, "could not record this server's key; retrying");
+            }
+            sleep(backoff.next_delay()).await;
+            continue;
+        }
+        backoff.reset();
+        tokio::select! {
+            biased;
+            () = &mut changed => {}
+            () = certificates.next() => {}
         }
     }
 }
@@ -114,8 +160,9 @@ pub async fn run(issuer: &Issuer<'_>, logged: Option<AgentCa>) {
 /// # Errors
 /// There is no leader, or the certificate cannot be issued.
 pub async fn ensure_ca_and_issue_certificate(issuer: &Issuer<'_>) -> Result<(), OwnCertificateError> {
-    let authority = get_or_create_agent_ca(issuer.server).await.map_err(OwnCertificateError::CreateCa)?;
-    issue_own_certificate(issuer, &authority).await
+    let current = get_or_create_agent_ca(issuer.server).await.map_err(OwnCertificateError::CreateCa)?;
+    let former = issuer.server.read(State::former_ca_records);
+    issue_own_certificate(issuer, &CertificateInputs { current, former, revoked_servers: Vec::new() }).await
 }
 
 /// Creates the built-in CA when the TLS settings need it. Returns once the CA is needed and exists.
@@ -147,22 +194,42 @@ async fn create_ca_when_needed(issuer: &Issuer<'_>) {
     }
 }
 
-async fn issue_own_certificate(issuer: &Issuer<'_>, authority: &AgentCa) -> Result<(), OwnCertificateError> {
-    let signer = issue::SigningCa::read(authority.certificate.as_bytes(), authority.private_key.as_bytes())?;
-    let names = agent_certificate_names(issuer.node_name, true, issuer.server.datacenter, issuer.domain);
-    let validity = validity_from_now(issuer.server.env.clock.wall_ms(), issuer.lifetime);
-    let made = signer.issue(&names, validity)?;
-    let current_ca = &authority.certificate;
-    let (mut chain, mut authority) = (made.certificate + authority.certificate.as_str(), authority.certificate.clone());
-    // A snapshot restore may replace the CA. Some agents then know only the former CA, as do followers that have not
-    // applied the restore yet.
-    for former in issuer.server.store.read(State::former_cas) {
-        let cross_signer = issue::SigningCa::read(former.certificate.as_bytes(), former.private_key.as_bytes())?;
-        chain.push_str(&cross_signer.cross_sign(&signer, validity)?);
-        chain.push_str(&former.certificate);
-        authority.push_str(&former.certificate);
+fn installed_key(tls: &AgentTls) -> Option<CertificateKeyPair> {
+    CertificateKeyPair::of_pem(&tls.issued_key()?).ok()
+}
+
+/// Returns the key of the server's invitation or previous certificate, or else a new key.
+async fn own_key(issuer: &Issuer<'_>) -> Result<CertificateKeyPair, issue::IssueError> {
+    if let Some(key) = installed_key(issuer.tls) {
+        return Ok(key);
     }
-    let mut issued = IssuedCertificate { chain, key: made.key, authority, holders: CaCoverage::InitialServers };
+    let Some(file) = issuer.data_dir.map(CertificateFile::for_server) else { return CertificateKeyPair::generate() };
+    let stored = file.load_or_warn().await.and_then(|stored| CertificateKeyPair::of_pem(&stored.key).ok());
+    stored.map_or_else(CertificateKeyPair::generate, Ok)
+}
+
+async fn issue_own_certificate(issuer: &Issuer<'_>, inputs: &CertificateInputs) -> Result<(), OwnCertificateError> {
+    let read = |ca: &AgentCa| issue::SigningCa::read(ca.certificate.as_bytes(), ca.private_key.as_bytes());
+    let (signer, current_ca, key) = (read(&inputs.current)?, &inputs.current.certificate, own_key(issuer).await?);
+    let names = agent_certificate_names(issuer.node_name, true, issuer.server.datacenter, issuer.domain);
+    let now_ms = issuer.server.env.clock.wall_ms();
+    let validity = validity_from_now(now_ms, issuer.lifetime);
+    let mut chain = signer.sign(&key.public_key_der(), &names, validity)? + current_ca.as_str();
+    // A verifier may build paths from only the start of the chain, so the cross-signed certificates come first.
+    for former in &inputs.former {
+        chain.push_str(&read(&former.ca())?.cross_sign(&signer, validity)?);
+    }
+    let mut authority = current_ca.clone();
+    for former in &inputs.former {
+        let certificate = former.ca().certificate;
+        // An invitation has only the digest of its CA.
+        chain.push_str(&certificate);
+        // The `CertificatePolicy` limits a withdrawn CA to the recorded keys, but only if there are no other CAs.
+        if former.is_trusted(now_ms) || !issuer.tls.uses_certificate_files() {
+            authority.push_str(&certificate);
+        }
+    }
+    let mut issued = IssuedCertificate { chain, key: key.pem(), authority, holders: CaCoverage::InitialServers };
     issuer.tls.install_issued(issued.clone()).await?;
     if let Some(file) = issuer.data_dir.map(CertificateFile::for_server) {
         // The last certificate in the file is the trusted CA.

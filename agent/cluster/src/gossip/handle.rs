@@ -3,6 +3,7 @@
 //! It is cheap to clone. The roster and received events are read without locking and can be watched. All other
 //! operations are requests to the gossip task.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -45,6 +46,7 @@ pub(super) enum Request {
     Join { addresses: Vec<SocketAddr>, reply: oneshot::Sender<JoinOutcome> },
     Leave { reply: oneshot::Sender<()> },
     ForceLeave { name: String, prune: bool, reply: oneshot::Sender<bool> },
+    Exclude { names: BTreeSet<String> },
     SetTags { tags: Tags },
     Fire { fired: BoundedEvent, reply: oneshot::Sender<()> },
     Keys { operation: KeyOperation, reply: oneshot::Sender<KeyReport> },
@@ -175,6 +177,14 @@ impl GossipHandle {
     /// [`GossipError::Stopped`].
     pub async fn force_leave(&self, name: &str, prune: bool) -> Result<bool, GossipError> {
         self.send_request(|reply| Request::ForceLeave { name: name.to_owned(), prune, reply }).await
+    }
+
+    /// Removes the members with these lowercase names from this agent's roster, and ignores them until the next call.
+    ///
+    /// # Errors
+    /// [`GossipError::Stopped`].
+    pub async fn exclude(&self, names: BTreeSet<String>) -> Result<(), GossipError> {
+        self.requests.send(Request::Exclude { names }).await.map_err(|_| GossipError::Stopped)
     }
 
     /// Replaces this member's tags.

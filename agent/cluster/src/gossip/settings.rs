@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use agent_compat::cidr::Cidr;
 use agent_core::API_VERSION;
+use agent_core::ca::rotation::CA_TAG;
 use agent_core::leader::autopilot::CLUSTER_TAG;
 use agent_core::level::{LEVEL_TAG, Level, REQUESTED_LEVEL_TAG};
 use agent_gossip::config::RECONNECT_TIMEOUT;
@@ -48,6 +49,8 @@ pub struct MemberIdentity {
     pub wants: Level,
     /// The port for WAN connections from other datacenters, once the member accepts such connections.
     pub wan_port: Option<u16>,
+    /// The fingerprint of a server's CA, if that CA has replaced another.
+    pub ca: Option<String>,
 }
 
 impl MemberIdentity {
@@ -79,6 +82,9 @@ impl MemberIdentity {
         }
         if let Some(port) = self.wan_port {
             set("wan_join_port", port.to_string());
+        }
+        if let Some(ca) = &self.ca {
+            set(CA_TAG, ca.clone());
         }
         if let Some(cluster) = self.cluster {
             set(CLUSTER_TAG, format!("{cluster:032x}"));

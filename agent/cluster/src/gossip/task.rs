@@ -157,6 +157,7 @@ impl Task {
                 let _ = reply.send(self.machine.member(&name).is_some());
                 self.step(Input::ForceLeave { name, prune }).await;
             }
+            Request::Exclude { names } => self.step(Input::Exclude(names)).await,
             Request::SetTags { tags } => self.step(Input::SetTags(tags)).await,
             Request::Fire { fired, reply } => {
                 self.step(Input::Fire(fired)).await;

@@ -17,7 +17,7 @@ use agent_core::leader::reconcile;
 use agent_core::leader::session_timer::{self, Lease, SessionTimer};
 use agent_core::leader::tombstone_timer::{self, TombstoneTimer};
 use agent_core::state::Command;
-use agent_core::state::tables::{Session, SessionId};
+use agent_core::state::tables::{Collection, Session, SessionId};
 use agent_core::store::Store;
 use agent_core::watch::Topic;
 use agent_raft::{Consensus, Leadership, ReadMode};
@@ -81,7 +81,7 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
     let mut duties = LeaderDuties::default();
     let mut seen = deps.consensus.leadership();
     let mut sessions_changed = deps.store.watch(&[Topic::SESSIONS]);
-    let mut nodes_changed = deps.store.watch(&[Topic::Nodes]);
+    let mut nodes_changed = deps.store.watch(&[Topic::Nodes, Topic::documents(Collection::Revocation)]);
     let mut expiries_changed = deps.store.watch(&[Topic::EXPIRIES]);
     let mut looks_soon = false;
     let mut look = tokio::time::interval(RECONCILE_INTERVAL);

@@ -11,8 +11,9 @@ use std::future::Future;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use agent_core::ca::rotation::current_ca_topic;
 use agent_core::leader::autopilot::{self, Autopilot, GossipServer, MembershipChange, View};
-use agent_core::state::Command;
+use agent_core::state::{Command, State};
 use agent_core::store::Store;
 use agent_gossip::Tags;
 use agent_raft::{Change, Consensus, Server};
@@ -72,6 +73,7 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
     let mut warned_of_old = BTreeSet::new();
     let mut told = deps.identity.clone();
     let mut counted_term = 0;
+    let mut ca_changed = deps.store.watch(&[current_ca_topic()]);
     loop {
         record_metrics(&deps, &mut counted_term);
         publish_gossip_tags(&deps, &mut told).await;
@@ -79,8 +81,9 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
         level::update_feature_level(&deps, &known, leadership.is_self).await;
         let candidates = roster::servers_in_datacenter(&known, &deps.identity.datacenter);
         if leadership.is_self {
-            let ours =
+            let mut ours =
                 autopilot::managed_servers(deps.consensus.cluster_id(), deps.levels.current_level(), &candidates);
+            ours.retain(|server| !deps.store.read(|state| state.is_expelled(&server.name)));
             level::warn_about_outdated_servers(&deps, &candidates, &mut warned_of_old);
             init_autopilot_config(&deps).await;
             apply_autopilot_steps(&deps, &mut autopilot, &ours).await;
@@ -98,6 +101,7 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
             _ = deps.gossip.roster_changed(known.version) => Event::Changed,
             () = deps.levels.level_requested() => Event::Changed,
             Ok(()) = deps.wan_port.changed() => Event::Changed,
+            () = &mut ca_changed => Event::Changed,
             _ = look.tick(), if has_company => Event::Look,
         };
         match event {
@@ -119,18 +123,20 @@ fn record_metrics(deps: &Deps, counted_term: &mut u64) {
     }
 }
 
-/// Publishes this server's cluster ID, requested feature level and WAN port in its gossip tags. `told` holds the values
-/// last published.
+/// Publishes this server's cluster ID, requested feature level, WAN port and CA in its gossip tags. `told` holds the
+/// values last published.
 async fn publish_gossip_tags(deps: &Deps, told: &mut gossip::MemberIdentity) {
     if let Some(cluster) = deps.consensus.cluster_id() {
         // The cluster ID never changes.
         let _ = deps.cluster.set(cluster);
     }
     let now = (deps.cluster.get().copied(), deps.levels.pending_level(), *deps.wan_port.borrow());
-    if now == (told.cluster, told.wants, told.wan_port) {
+    let ca = deps.store.read(State::advertised_ca);
+    if now == (told.cluster, told.wants, told.wan_port) && ca == told.ca {
         return;
     }
     (told.cluster, told.wants, told.wan_port) = now;
+    told.ca = ca;
     match Tags::new(told.tags()) {
         Ok(tags) => {
             if let Err(error) = deps.gossip.set_tags(tags).await {

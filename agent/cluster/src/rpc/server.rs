@@ -367,6 +367,13 @@ async fn serve_connection(
     };
     let mut drained = std::pin::pin!(drained);
     let mut is_drained = false;
+    let mut rejected = Box::pin(async {
+        // A caller that is rejected from the start gets the reason in the response to its handshake.
+        if tls.check_peer(caller.proof.chain()).is_err() && !caller.has_completed_handshake() {
+            tokio::time::sleep(DRAIN_TIMEOUT).await;
+        }
+        tls.until_peer_is_rejected(caller.proof.chain()).await
+    });
     loop {
         tokio::select! {
             biased;
@@ -380,6 +387,7 @@ async fn serve_connection(
                     Err(nonsense) => handler.record_rejection(peer, &nonsense.to_string()),
                 };
             }
+            rejection = &mut rejected => return handler.record_rejection(peer, &rejection.to_string()),
             () = &mut is_anonymous => return handler.record_rejection(peer, "the remote agent did not identify itself after connecting"),
             // An error means that the server has stopped, which also ends this connection.
             Ok(_) = closing.wait_for(|closing| *closing), if !is_closing => is_closing = true,
@@ -510,6 +518,10 @@ impl RequestHandler {
                  certificate on that agent"
             ));
         }
+        self.identity
+            .tls
+            .check_peer(proof.chain())
+            .map_err(|rejection| format!("rejected agent {node}: {rejection}"))?;
         let ours = &self.identity.datacenter;
         if !datacenter.eq_ignore_ascii_case(ours) {
             return Err(format!("agent {node} belongs to datacenter {datacenter}, but this server belongs to {ours}"));

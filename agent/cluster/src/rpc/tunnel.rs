@@ -156,7 +156,11 @@ async fn serve_tunnel(
     if let Ok(mut far) = opened {
         // From here on this is service traffic, which rpc_max_conns_per_client does not limit.
         drop(slot);
-        copy_bidirectional_with_sizes(&mut stream, &mut far, BUFFER_BYTES, BUFFER_BYTES).await?;
+        tokio::select! {
+            biased;
+            copied = copy_bidirectional_with_sizes(&mut stream, &mut far, BUFFER_BYTES, BUFFER_BYTES) => return copied.map(drop),
+            rejection = handler.identity.tls.until_peer_is_rejected(proof.chain()) => return Err(io::Error::other(rejection)),
+        }
     }
     Ok(())
 }

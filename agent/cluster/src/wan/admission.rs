@@ -17,7 +17,7 @@ use super::links::Links;
 use super::trust::{VerifiedServer, identify_server_by_ca_digest};
 
 /// The delay before the inviter's CA is written again.
-const CA_WRITE_RETRY_DELAY: Duration = Duration::from_secs(2);
+pub(super) const CA_WRITE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Authenticates an inbound server. `trusted` is the server's identity according to the CAs that are already trusted.
 pub(super) async fn admit(
@@ -112,7 +112,7 @@ pub(super) async fn store_inviter_ca(links: Arc<Links>, uplink: Uplink, datacent
 }
 
 /// Returns this server's access to the replicated state.
-fn local_server(links: &Links) -> crate::Server<'_> {
+pub(super) fn local_server(links: &Links) -> crate::Server<'_> {
     let Deps { store, consensus, levels, metrics, .. } = &links.deps;
     crate::Server { datacenter: &links.identity.datacenter, env: &links.env, store, consensus, levels, metrics }
 }

@@ -24,6 +24,7 @@ use super::handshake::{self, ConnectError, DIAL_TIMEOUT, InboundPeer, OutboundPe
 use super::links::{Direction, Links};
 use super::serving::serve;
 use super::site_connections::SiteConnections;
+use super::succession::until_distrusted;
 use super::tcp_port::{self, TcpPort};
 use super::{Deps, Wan};
 use crate::gossip::{JoinError, roster};
@@ -281,9 +282,19 @@ impl Connector {
         if *server.datacenter == self.links.identity.datacenter {
             self.tasks.spawn(Arc::clone(&self.links.fleet).follow_sibling(uplink.clone()));
         }
-        let (links, name) = (Arc::clone(&self.links), Arc::clone(&server.name));
+        let (links, name, datacenter) = (Arc::clone(&self.links), Arc::clone(&server.name), server.datacenter.clone());
         self.tasks.spawn(async move {
-            let (serving, since) = (serve(Arc::clone(&links), uplink.clone(), None), Instant::now());
+            let since = Instant::now();
+            let serving = async {
+                tokio::select! {
+                    biased;
+                    cause = serve(Arc::clone(&links), uplink.clone(), None) => cause,
+                    cause = Box::pin(until_distrusted(&links, &uplink, &datacenter)) => {
+                        uplink.close(&cause);
+                        cause
+                    }
+                }
+            };
             let cause = match direction {
                 // Only the dialing side can be behind NAT.
                 Direction::Outbound => tokio::select! {
@@ -343,6 +354,9 @@ impl Connector {
     async fn reload_certificate(&mut self) {
         let renewed = match self.links.deps.tls.build_wan_tls().await {
             Ok(Some(tls)) => self.quic.renew(&tls).map_err(|error| error.to_string()).map(|()| {
+                if tls.authority != self.tls.authority && !self.links.deps.tls.uses_certificate_files() {
+                    self.links.close_remote("the datacenter has a new CA, which the next connection presents");
+                }
                 self.tls = Arc::new(tls);
                 self.schedule.retry_now();
                 self.links.fleet.set_dialer(self.quic.dialer(), Arc::clone(&self.tls));

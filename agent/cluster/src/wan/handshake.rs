@@ -167,6 +167,7 @@ pub(super) async fn initiate(
         return Err(ConnectError::Hub);
     }
     let trusted = identify_server_by_certificate(&uplink.chain, tls, links);
+    let invitation = invitation.filter(|invitation| !names_replaced_ca(links, invitation));
     let new_ca = invitation.filter(|_| trusted.is_err()).map(|invitation| invitation.authority);
     let verified = match invitation {
         Some(invitation) => verify_inviter(links, uplink, invitation, trusted.is_ok())?,
@@ -199,6 +200,12 @@ pub(super) async fn initiate(
     check_identity(links, &verified, &server)?;
     links.merge(&view)?;
     Ok(OutboundPeer { server, new_ca })
+}
+
+/// Whether the inviter has replaced the CA in a used invitation, which must then no longer authenticate a server.
+fn names_replaced_ca(links: &Links, invitation: &Invitation) -> bool {
+    let stored = links.deps.store.read(|state| state.datacenter_ca(&invitation.datacenter.to_ascii_lowercase()));
+    stored.is_some_and(|record| record.content.known.replaced.contains(&invitation.authority))
 }
 
 fn verify_inviter(

@@ -290,6 +290,13 @@ impl Links {
         }
     }
 
+    /// Closes the connections to all other datacenters.
+    pub(crate) fn close_remote(&self, reason: &str) {
+        let open = self.lock_open_links();
+        let remote = open.values().flatten().filter(|link| *link.datacenter != self.identity.datacenter);
+        remote.for_each(|link| link.uplink.close(reason));
+    }
+
     /// Removes the closed connections to a server.
     pub(crate) fn remove_closed(self: &Arc<Self>, name: &str, cause: &str) {
         let mut open = self.lock_open_links();

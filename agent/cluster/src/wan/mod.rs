@@ -42,6 +42,7 @@ mod peers;
 mod remote;
 mod serving;
 mod site_connections;
+mod succession;
 mod tcp_port;
 mod transports;
 mod trust;

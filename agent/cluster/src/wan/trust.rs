@@ -46,6 +46,7 @@ pub(super) fn identify_server_by_certificate(
     let by_ours = tls
         .verify_chain_and_get_names(chain, clock)
         .map_err(|error| error.to_string())
+        .and_then(|names| links.deps.tls.check_peer(chain).map(|()| names).map_err(|error| error.to_string()))
         .and_then(|names| server_from_names(&names, ours));
     let Err(why) = by_ours else { return by_ours };
     for (datacenter, authority) in (links.deps.sites)() {

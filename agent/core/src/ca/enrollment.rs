@@ -13,7 +13,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub use datacenters::{
-    AdmissionError, DatacenterApplicant, DatacenterCa, admit_datacenter, trust_datacenter, trust_inviting_datacenter,
+    AdmissionError, DatacenterApplicant, DatacenterCa, admit_datacenter, follow_datacenter_ca, trust_datacenter,
+    trust_inviting_datacenter,
 };
 pub use names::{AlternativeNames, NameError, check_node_name};
 
@@ -23,8 +24,7 @@ use crate::state::State;
 use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
 
-/// The document ID of the signing CA. There is only one signing CA. A CA document with any other ID would belong to a
-/// previous CA.
+/// The document ID of the signing CA. The former CAs are in [`super::rotation`].
 pub const SIGNING_CA_DOCUMENT_ID: &str = "current";
 
 /// The ID prefix of other datacenters' CAs.
@@ -80,8 +80,6 @@ pub enum Refusal {
         /// Whether the invitation is for a server.
         server: bool,
     },
-    /// The node was revoked and needs a new invitation.
-    Revoked,
     /// An agent presented a datacenter's invitation, or vice versa.
     Guest {
         /// Whether the invitation is for a datacenter.
@@ -103,7 +101,6 @@ impl fmt::Display for Refusal {
                 "the invitation is for a client agent, but the joining agent is a server: invite a server \
                  with `lictor invite -server`"
             }
-            Refusal::Revoked => "the node's certificate was revoked: invite the node again",
             Refusal::Guest { site: true } => {
                 "the invitation is for WAN federation: pass it to the joining datacenter's servers with -retry-join-wan"
             }
@@ -201,12 +198,9 @@ impl State {
 
     /// Returns the CAs of other datacenters as base64 DER, keyed by datacenter name.
     pub fn datacenter_cas(&self) -> BTreeMap<String, String> {
-        let of_wan_server = |document: &Arc<Document>| {
-            let datacenter = document.id.strip_prefix(DATACENTER_CA_ID_PREFIX)?.to_owned();
-            let site: Content<DatacenterCa> = Content::parse(&document.text).ok()?;
-            Some((datacenter, site.known.authority))
-        };
-        self.document_list(Collection::Authority).value.iter().filter_map(of_wan_server).collect()
+        let documents = self.documents_with_id_prefix(Collection::Authority, DATACENTER_CA_ID_PREFIX);
+        let parse = |text: &str| Content::<DatacenterCa>::parse(text).ok();
+        documents.filter_map(|(name, found)| Some((name.to_owned(), parse(&found.text)?.known.authority))).collect()
     }
 
     /// Whether there are other datacenters or peers, or unexpired invitations for them.
@@ -220,11 +214,9 @@ impl State {
             Content::<StoredInvitation>::parse(&document.text)
                 .is_ok_and(|found| found.known.site && found.known.until_ms > now_ms)
         };
-        let is_others = |document: &Arc<Document>| {
-            [DATACENTER_CA_ID_PREFIX, PEER_PREFIX].iter().any(|prefix| document.id.starts_with(prefix))
-        };
+        let has_any = |prefix| self.documents_with_id_prefix(Collection::Authority, prefix).next().is_some();
         self.is_hub()
-            || self.document_list(Collection::Authority).value.iter().any(is_others)
+            || [DATACENTER_CA_ID_PREFIX, PEER_PREFIX].into_iter().any(has_any)
             || self.document_list(Collection::Invitation).value.iter().any(is_for_site)
     }
 
@@ -238,7 +230,7 @@ fn invitation_id(id: u64) -> String {
     format!("{id:016x}")
 }
 
-fn encode_content<T: Serialize>(content: &Content<T>) -> Arc<str> {
+pub(super) fn encode_content<T: Serialize>(content: &Content<T>) -> Arc<str> {
     content.to_json().expect("a struct is an object")
 }
 
@@ -266,7 +258,7 @@ pub fn store_invitation_op(id: u64, invited: &Content<StoredInvitation>, index: 
     DocumentOp::Put { document: Box::new(document), cas: Some(index) }
 }
 
-/// Blocks certificate renewal for a node.
+/// Revokes a node's name. See also [`super::node_keys::expel_node`].
 pub fn revoke_node_op(node: &str) -> DocumentOp {
     let document = Document::new(Collection::Revocation, &node.to_lowercase(), "{}".into());
     DocumentOp::Put { document: Box::new(document), cas: None }

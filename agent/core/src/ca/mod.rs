@@ -1,8 +1,12 @@
-//! Rules of the built-in certificate authority (CA): identities, invitations and enrollment.
+//! Rules of the built-in certificate authority (CA): identities, invitations, enrollment, rotation and revocation.
 
 pub mod eligibility;
 pub mod enrollment;
 pub mod identity;
 pub mod invitation;
 pub mod invitation_options;
+pub mod node_keys;
 pub mod renewal;
+pub mod rotation;
+#[cfg(test)]
+mod tests;

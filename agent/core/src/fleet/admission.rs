@@ -118,9 +118,8 @@ pub fn decide(state: &State, applicant: Applicant<'_>, now_ms: UnixMs) -> Result
     if site.is_pending(ca) {
         return Ok(Decision::Wait);
     }
-    let (fingerprint, invitation) = (ca.fingerprint(), hello.invitation.map(|credential| credential.id));
-    let mut revocations = site.revoked.iter().filter(|revoked| revoked.fingerprint == fingerprint);
-    if revocations.any(|revoked| invitation.is_none() || revoked.invitation == invitation) {
+    let invitation = hello.invitation.map(|credential| credential.id);
+    if site.rejects(ca, invitation) {
         return Err(Rejection::Revoked);
     }
     if state.site_with_ca(ca).is_some() {

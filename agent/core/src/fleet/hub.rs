@@ -91,6 +91,11 @@ impl Hub {
         }
     }
 
+    /// Trusts the CA that the hub has announced after a rotation, in place of the CA from the handshake.
+    pub fn replace_ca(&mut self, ca: PinnedCa) {
+        self.cas = [ca].into_iter().chain(self.cas.iter().skip(1).cloned()).collect();
+    }
+
     /// Adds the addresses of the hub's live servers. Earlier addresses stay while there is room, because their servers
     /// may return.
     ///

@@ -24,6 +24,7 @@ pub mod policy;
 pub mod registry;
 pub mod report;
 pub mod rollout;
+pub mod succession;
 #[cfg(test)]
 mod tests;
 pub mod ticket;

@@ -163,7 +163,14 @@ impl Site {
         self.pending.iter().any(|pending| pending.device.ca == *ca)
     }
 
-    fn revoke(&mut self, device: &Device) {
+    /// Whether the device with this CA was revoked, and has no other invitation than the one that it had then.
+    pub(super) fn rejects(&self, ca: &PinnedCa, invitation: Option<u64>) -> bool {
+        let fingerprint = ca.fingerprint();
+        let mut revocations = self.revoked.iter().filter(|revoked| revoked.fingerprint == fingerprint);
+        revocations.any(|revoked| invitation.is_none() || revoked.invitation == invitation)
+    }
+
+    pub(super) fn revoke(&mut self, device: &Device) {
         self.revoked.push(RevokedDevice { fingerprint: device.ca.fingerprint(), invitation: device.invitation });
         self.revoked.drain(..self.revoked.len().saturating_sub(REVOKED_KEYS_MAX));
     }

@@ -249,3 +249,41 @@ fn a_site_rejects_only_certificates_that_are_known_to_have_expired() {
     }
     assert!(after(9_000, 9_000).accepts_certificate_validity(&current, 101 * DAY_MS));
 }
+
+/// Connects as `shop1` with the CA `key`, which the CA `former` has cross-signed.
+fn connect_after_rotation(state: &mut State, former: u8, key: u8, ticket: &str) -> Result<Decision, Rejection> {
+    let (former, next) = (pinned_ca_for_key(former), pinned_ca_for_key(key));
+    let hello = Hello { ticket: ticket.to_owned(), ..hello("shop1", key, None) };
+    let known = match state.site("shop1").is_some_and(|site| site.content.known.admits(&former)) {
+        true => former,
+        false => succession::known_predecessor(state, &hello, &next, &[next.clone(), former]).unwrap_or(next.clone()),
+    };
+    let ca = Digest::parse(&known.der().iter().map(|byte| format!("{byte:02x}")).collect::<String>()).unwrap();
+    let decision = present_hello(state, &Hello { ca, ..hello })?;
+    if let Some(op) = succession::follow(state, "shop1", &known, &next) {
+        apply_document_ops(state, |_| vec![op]);
+    }
+    Ok(decision)
+}
+
+#[test]
+fn a_hub_follows_the_rotation_of_a_site_and_then_rejects_the_former_ca() {
+    let state = &mut hub_state_with_invitation(1);
+    connect(state, "shop1", 1, Some(1)).unwrap();
+    assert_eq!(connect_after_rotation(state, 1, 2, ""), Ok(Decision::Accept));
+    assert_eq!(connect(state, "shop1", 2, None), Ok(Decision::Accept));
+    assert_eq!(connect(state, "shop1", 1, Some(1)), Err(Rejection::Revoked));
+    assert_eq!(connect_after_rotation(state, 1, 3, ""), Err(Rejection::Revoked));
+    assert_eq!(succession::follow(state, "shop1", &pinned_ca_for_key(2), &pinned_ca_for_key(1)), None);
+
+    apply_document_ops(state, |state| remove(state, "shop1", false).unwrap());
+    assert_eq!(connect_after_rotation(state, 2, 4, ""), Err(Rejection::Revoked));
+}
+
+#[test]
+fn a_restored_hub_recognizes_the_ticket_of_a_former_ca() {
+    let state = &mut hub_state_with_invitation(1);
+    let ticket = state.site_ticket("shop1", &pinned_ca_for_key(1), &Labels::new()).unwrap();
+    assert_eq!(connect_after_rotation(state, 1, 2, &ticket), Ok(Decision::Wait));
+    assert!(state.site("shop1").unwrap().content.known.is_pending(&pinned_ca_for_key(2)));
+}

@@ -118,6 +118,9 @@ pub struct HubUpdate {
     /// The advertised addresses of the hub's servers; empty if the site already has them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub server_addresses: Vec<SocketAddr>,
+    /// The CA that has replaced the hub's CA.
+    #[serde(rename = "CA", skip_serializing_if = "Option::is_none")]
+    pub ca: Option<PinnedCa>,
 }
 
 /// The trailer of the response to a [`HubUpdate`]. A site of version 0.7 responds without a trailer.

@@ -76,7 +76,14 @@ pub fn plan(members: &[Member], own_name: &str, forget_unknown: bool, state: &St
         let presence = if is_renamed { Presence::Gone } else { member.presence };
         [update_existing_node(member, state), reconcile_member(member, presence, &own, state)].into_iter().flatten()
     };
-    let mut commands: Vec<Command> = members.iter().flat_map(one_by_one).collect();
+    let mut expelled = state.expelled_nodes();
+    expelled.remove(&own_name.to_lowercase());
+    let accepted =
+        members.iter().filter(|member| expelled.is_empty() || !expelled.contains(&member.name.to_lowercase()));
+    let mut commands: Vec<Command> = accepted.flat_map(one_by_one).collect();
+    let expelled_agents =
+        expelled.iter().filter_map(|node| state.checks.get(&(fold_case(node), SERF_HEALTH.to_owned())));
+    commands.extend(expelled_agents.map(|check| deregister_node_command(&check.node)));
     if forget_unknown {
         let known: BTreeSet<String> = members.iter().map(|member| fold_case(&member.name)).chain([own]).collect();
         let agents = state.checks.values().filter(|check| check.id == SERF_HEALTH).map(|check| fold_case(&check.node));

@@ -4,7 +4,8 @@ use std::sync::{Arc, OnceLock};
 
 use agent_cluster::acl::AccessControl;
 use agent_cluster::ca::first_server::FirstServer;
-use agent_cluster::ca::{server_certificate, wan_port};
+use agent_cluster::ca::policy::CertificatePolicy;
+use agent_cluster::ca::{expulsion, server_certificate, wan_port};
 use agent_cluster::catalog::Catalog;
 use agent_cluster::leader::levels::FeatureLevels;
 use agent_cluster::leader::{self, propose, servers};
@@ -12,7 +13,6 @@ use agent_cluster::notify::{self, NotificationSender, Notifiers};
 use agent_cluster::wan::fleet::{Fleet, FleetDeps};
 use agent_cluster::wan::{self, Wan};
 use agent_cluster::{gossip, replication, rpc};
-use agent_core::ca::enrollment::AgentCa;
 use agent_core::state::State;
 use agent_core::store::Store;
 use agent_dns::{DnsResponder, LeaderDns, WanDns};
@@ -47,6 +47,7 @@ pub(super) struct ServerResources {
     started: Arc<OnceLock<Consensus>>,
     wan: Arc<Wan>,
     access: Arc<AccessControl>,
+    policy: Arc<CertificatePolicy>,
 }
 
 /// The components of a server.
@@ -54,8 +55,6 @@ pub(super) struct ServerParts {
     prepared: ServerResources,
     consensus: Consensus,
     catalog: Arc<RaftCatalog>,
-    /// The built-in CA, if it is in the log but not yet in the state.
-    logged_ca: Option<AgentCa>,
     acl: AclStartup,
 }
 
@@ -80,6 +79,7 @@ impl ServerResources {
         let pool = rpc::Pool::new(env.clone(), identity.clone());
         let (store, book) = (Arc::new(Store::new(State::default())), Arc::default());
         let levels = Arc::new(FeatureLevels::new(Arc::clone(&store)));
+        let policy = CertificatePolicy::attach(&identity.tls, Arc::clone(&store), Arc::clone(&env.clock));
         let who = &settings.identity;
         let wan_identity = wan::Identity {
             node: who.node_name.clone(),
@@ -102,6 +102,7 @@ impl ServerResources {
             started: Arc::default(),
             wan,
             access,
+            policy,
         })
     }
 
@@ -150,12 +151,7 @@ impl ServerResources {
         };
         let consensus = Consensus::start(config).await.map_err(AgentError::Raft)?;
         self.started.get_or_init(|| consensus.clone());
-        let logged_ca = match settings.config.agent_tls.verifies_without_tls_files()
-            && self.store.read(State::agent_ca).is_none()
-        {
-            true => server_certificate::read_ca_from_raft_log(disk, &identity.node_id).await,
-            false => None,
-        };
+        self.policy.recover(&self.identity.tls, settings.config.data_dir.as_deref(), disk, &identity.node_id).await;
         if let Some(known) = consensus.cluster_id() {
             // Cannot fail: the cell has not been set yet.
             let _ = self.cluster.set(known);
@@ -166,7 +162,7 @@ impl ServerResources {
             RaftCatalog { consensus: consensus.clone(), levels, store, metrics, access, node, pool: self.pool.clone() };
         let catalog = Arc::new(catalog);
         let acl = AclStartup::prepare(&self.access, consensus.cluster_id().is_some()).await;
-        Ok(ServerParts { prepared: self, consensus, catalog, logged_ca, acl })
+        Ok(ServerParts { prepared: self, consensus, catalog, acl })
     }
 }
 
@@ -189,8 +185,8 @@ impl ServerParts {
         sender: Option<Arc<dyn NotificationSender>>,
         running: &mut BackgroundTasks,
     ) -> Arc<ServerApi> {
-        let ServerParts { prepared, consensus, catalog, logged_ca, acl } = self;
-        let ServerResources { store, levels, listener, identity, pool, book, cluster, started: _, wan, access } =
+        let ServerParts { prepared, consensus, catalog, acl } = self;
+        let ServerResources { store, levels, listener, identity, pool, book, cluster, started: _, wan, access, policy } =
             prepared;
         let known_cluster = Arc::clone(&cluster);
         book.open(agent.gossip.clone(), settings.identity.datacenter.clone());
@@ -242,7 +238,7 @@ impl ServerParts {
             mesh_authority: settings.config.mesh_authority.clone(),
         });
         running.spawn_until_stopped(acl.run(Arc::clone(&api)));
-        running.spawn_until_stopped(maintain_certificates(Arc::clone(&api), settings.first_server.clone(), logged_ca));
+        running.spawn_until_stopped(maintain_certificates(Arc::clone(&api), settings.first_server.clone(), policy));
         running.spawn_until_stopped(agent_endpoints::acl::node_tokens::upkeep(Arc::clone(&api)));
         spawn_server_tasks(&api, &access, running);
         running.spawn_until_stopped(agent_endpoints::mesh::run(Arc::clone(&api), settings.config.mesh_entries.clone()));
@@ -296,15 +292,16 @@ fn spawn_server_tasks(api: &Arc<ServerApi>, access: &Arc<AccessControl>, running
     running.tasks.spawn(Arc::clone(&api.wan).persist_cache(running.until_stopped()));
 }
 
-/// Issues this server's certificate, and creates the built-in CA once the WAN port is needed. A CA from `lictor init`
-/// is stored before either can create another.
-async fn maintain_certificates(api: Arc<ServerApi>, first_server: Option<FirstServer>, logged_ca: Option<AgentCa>) {
+/// Issues this server's certificate, applies revocations, and creates the built-in CA once the WAN port is needed. A
+/// CA from `lictor init` is stored before either can create another.
+async fn maintain_certificates(api: Arc<ServerApi>, first_server: Option<FirstServer>, policy: Arc<CertificatePolicy>) {
     if let Some(first_server) = first_server {
-        first_server.hand_over(api.server(), logged_ca.is_some()).await;
+        first_server.hand_over(api.server(), policy.is_provisional()).await;
     }
     let issuer = api.certificate_issuer();
     tokio::join!(
-        server_certificate::run(&issuer, logged_ca),
+        server_certificate::run(&issuer, &policy),
+        expulsion::run(&api.store, &api.gossip),
         wan_port::open_when_needed(api.server(), &api.wan, &api.gossip, &api.agent_tls)
     );
 }

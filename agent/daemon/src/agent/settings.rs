@@ -259,6 +259,7 @@ fn member_identity(identity: &AgentIdentity, expect: u32) -> gossip::MemberIdent
         level: HIGHEST_SUPPORTED_LEVEL,
         wants: 0,
         wan_port: None,
+        ca: None,
     }
 }
 

@@ -12,8 +12,9 @@ use crate::certificate::Certificate;
 use crate::{TrustedRoots, version1};
 
 /// The maximum number of certificates that are read from a chain. It bounds the signature checks that an
-/// unauthenticated chain can cause.
-const CHAIN_MAX: usize = 8;
+/// unauthenticated chain can cause. A server sends its leaf certificate, its CA, and then one cross-signed
+/// certificate for each former CA. A restore may add former CAs beyond the limit for rotations.
+const CHAIN_MAX: usize = agent_core::ca::rotation::FORMER_CAS_MAX + 4;
 
 /// Verifies a chain against one CA like [`super::verify_with_ca`], but ignores the current time. Returns the leaf's
 /// names and its validity period in Unix milliseconds.

@@ -40,6 +40,8 @@ const REJECTION_READ_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) struct AcceptedSite {
     name: String,
     ca: PinnedCa,
+    /// The digest of the hub's CA that the handshake gives to the site.
+    hub_ca: Digest,
     /// The labels in the ticket that the handshake gives to the site.
     labels: Labels,
     /// The addresses of the hub's servers that the handshake gives to the site.
@@ -73,11 +75,11 @@ pub(super) async fn handshake(
     };
     let received = timeout(HELLO_TIMEOUT, receiving).await;
     let (hello, mut stream) = received.map_err(|_| "timed out waiting for the site's handshake")??;
-    let admitted = timeout(DECISION_TIMEOUT, admit(fleet, links, uplink, &hello)).await;
+    let admitted = timeout(DECISION_TIMEOUT, admit(fleet, links, uplink, &hello, Digest::of(&tls.authority))).await;
     let admitted = admitted.map_err(|_| "timed out registering the site")?;
     let verdict = match &admitted {
         Ok(AcceptedSite { presence: None, .. }) => Verdict::Pending,
-        Ok(site) => Verdict::Accepted(Box::new(build_welcome(fleet, tls, site))),
+        Ok(site) => Verdict::Accepted(Box::new(build_welcome(fleet, site))),
         Err(AdmitError::Rejected(reason)) => Verdict::Rejected(*reason),
         Err(AdmitError::Unavailable(_)) => Verdict::Unavailable,
     };
@@ -93,7 +95,13 @@ pub(super) async fn handshake(
     admitted.map_err(|error| format!("site {:.63}: {error}", hello.site.escape_debug().to_string()))
 }
 
-async fn admit(fleet: &Fleet, links: &Links, uplink: &Uplink, hello: &Hello) -> Result<AcceptedSite, AdmitError> {
+async fn admit(
+    fleet: &Fleet,
+    links: &Links,
+    uplink: &Uplink,
+    hello: &Hello,
+    hub_ca: Digest,
+) -> Result<AcceptedSite, AdmitError> {
     let name = &hello.site;
     if !is_valid_name(name) || !hello.server.is_valid() {
         return Err(Rejection::Malformed.into());
@@ -103,8 +111,17 @@ async fn admit(fleet: &Fleet, links: &Links, uplink: &Uplink, hello: &Hello) -> 
     let ca = fleet.authenticate(uplink, hello).ok_or(Rejection::Certificate)?;
     let reserved = [&fleet.identity.datacenter, &fleet.deps.access.settings.primary];
     let is_name_reserved = reserved.contains(&name) || links.is_pool_datacenter(name);
-    if !fleet.register(Applicant { hello, ca: &ca, address: uplink.address(), is_name_reserved }).await? {
-        return Ok(AcceptedSite { name: name.clone(), ca, labels: Labels::new(), servers: Vec::new(), presence: None });
+    let is_admitted = fleet.register(Applicant { hello, ca: &ca, address: uplink.address(), is_name_reserved }).await?;
+    let ca = Box::pin(fleet.follow_site_ca(uplink, hello, ca)).await?;
+    if !is_admitted {
+        return Ok(AcceptedSite {
+            name: name.clone(),
+            ca,
+            hub_ca,
+            labels: Labels::new(),
+            servers: Vec::new(),
+            presence: None,
+        });
     }
     let presence = ConnectionDetails {
         instance: hello.instance,
@@ -116,16 +133,23 @@ async fn admit(fleet: &Fleet, links: &Links, uplink: &Uplink, hello: &Hello) -> 
         }
     }
     let labels = fleet.site(name).map(|site| site.labels.clone()).unwrap_or_default();
-    Ok(AcceptedSite { name: name.clone(), ca, labels, servers: live_server_addresses(links), presence: Some(presence) })
+    Ok(AcceptedSite {
+        name: name.clone(),
+        ca,
+        hub_ca,
+        labels,
+        servers: live_server_addresses(links),
+        presence: Some(presence),
+    })
 }
 
-fn build_welcome(fleet: &Fleet, tls: &WanTls, site: &AcceptedSite) -> Welcome {
+fn build_welcome(fleet: &Fleet, site: &AcceptedSite) -> Welcome {
     Welcome {
         server: fleet.server_info(),
         wall_ms: fleet.env.clock.wall_ms(),
         configured_addresses: fleet.settings.addresses.clone(),
         server_addresses: site.servers.iter().map(SocketAddr::to_string).collect(),
-        ca: Digest::of(&tls.authority),
+        ca: site.hub_ca,
         next_ca: fleet.settings.next_ca.clone(),
         ticket: fleet
             .deps
@@ -137,7 +161,7 @@ fn build_welcome(fleet: &Fleet, tls: &WanTls, site: &AcceptedSite) -> Welcome {
 
 impl Fleet {
     /// Returns the CA that authenticates a connection for the claimed site name: the site's registered CA, or else the
-    /// CA that the connection presents.
+    /// former CA by which the hub knows the device, or else the CA that the connection presents.
     fn authenticate(&self, uplink: &Uplink, hello: &Hello) -> Option<PinnedCa> {
         let registered = self.site(&hello.site).and_then(|site| site.device.clone());
         let presented = uplink.chain.iter().find(|certificate| Digest::of(certificate) == hello.ca);
@@ -147,9 +171,10 @@ impl Fleet {
             let validity = verify_against_pinned_ca(&ca.der(), &uplink.chain, &hello.site, &self.identity).ok()?;
             Some((ca, is_external, validity))
         })?;
+        let former = (!is_external).then(|| self.known_predecessor(uplink, hello, &ca)).flatten();
         // Check the validity period only for an external CA. A site's own CA relies on the site's clock, which may be
         // wrong.
-        (!is_external || validity.contains(&self.env.clock.wall_ms())).then_some(ca)
+        (!is_external || validity.contains(&self.env.clock.wall_ms())).then(|| former.unwrap_or(ca))
     }
 
     /// Writes the applicant to the registry if necessary. Returns false if the applicant must wait for approval.
@@ -174,7 +199,7 @@ impl AcceptedSite {
     }
 
     async fn serve_connection(self, fleet: Arc<Fleet>, links: Arc<Links>, uplink: Uplink) {
-        let (AcceptedSite { name, ca, labels, servers, presence }, fleet) = (self, &fleet);
+        let (AcceptedSite { name, ca, hub_ca, labels, servers, presence }, fleet) = (self, &fleet);
         let Some(presence) = presence else {
             return Box::pin(keep_open_while_awaiting_approval(fleet, &name, &ca, &uplink)).await;
         };
@@ -191,6 +216,7 @@ impl AcceptedSite {
             reason = inbound::serve(fleet, &links, &uplink, RemoteEnd::Site(name.clone())) => reason,
             reason = fleet.renew_tickets(&name, &ca, labels, &uplink) => reason,
             reason = fleet.announce_new_servers(servers, &uplink) => reason,
+            reason = fleet.announce_new_ca(&links, hub_ca, &uplink) => reason,
             never = check_duplicate => never,
             never = fleet.count_traffic_periodically(&name, &uplink) => match never {},
         };

@@ -64,6 +64,8 @@ struct AnsweredHandshake {
     uplink: Uplink,
     /// The CA that authenticated the hub.
     ca: PinnedCa,
+    /// The digest of the CA that the site presented.
+    own_ca: Digest,
     verdict: Verdict,
 }
 
@@ -159,11 +161,11 @@ impl HubConnection {
 
     /// Connects, and returns how long the connection lasted.
     async fn connect_and_serve(&mut self, hub: &Hub, address: &str) -> Result<Duration, AttemptError> {
-        let AnsweredHandshake { uplink, ca, verdict } = self.connect(hub, address).await?;
+        let AnsweredHandshake { uplink, ca, own_ca, verdict } = self.connect(hub, address).await?;
         self.transports.record_connected(uplink.transport());
         let connected = Instant::now();
         match verdict {
-            Verdict::Accepted(welcome) => self.serve_hub_connection(&uplink, address, *welcome, ca).await?,
+            Verdict::Accepted(welcome) => self.serve_hub_connection(&uplink, address, *welcome, ca, own_ca).await?,
             Verdict::Pending => {
                 let fingerprint = self.own_fingerprint();
                 self.record_connection_failure(
@@ -245,7 +247,7 @@ impl HubConnection {
         };
         let verdict = uplink.unless_stalled(timeout(DECISION_TIMEOUT, send_hello(&uplink, &hello))).await?;
         let verdict = verdict.map_err(|_| attempt_error("the hub did not complete the handshake in time"))??;
-        Ok(AnsweredHandshake { uplink, ca, verdict })
+        Ok(AnsweredHandshake { uplink, ca, own_ca: hello.ca, verdict })
     }
 
     async fn serve_hub_connection(
@@ -254,13 +256,14 @@ impl HubConnection {
         dialed: &str,
         welcome: Welcome,
         verified_by: PinnedCa,
+        own_ca: Digest,
     ) -> Result<(), AttemptError> {
         let (fleet, name) = (&self.fleet, &self.name);
         if !welcome.server.is_valid() {
             return Err(attempt_error("the hub sent an invalid node name or version"));
         }
-        // A restored hub authenticates with a cross-signed certificate, and its welcome message names its current CA.
-        // Pin that CA if it is usable.
+        // After a rotation or a restore, a hub authenticates with a cross-signed certificate, and its welcome message
+        // names its current CA. Pin that CA if it is usable.
         let is_usable = |ca: &[u8]| verify_against_pinned_ca(ca, &uplink.chain, name, &fleet.identity).is_ok();
         let current = uplink.chain.iter().find(|ca| Digest::of(ca) == welcome.ca && is_usable(ca));
         let ca = current.map_or(verified_by, |ca| PinnedCa::new(ca));
@@ -290,6 +293,7 @@ impl HubConnection {
             reason = inbound::serve(fleet, &self.links, uplink, RemoteEnd::Hub(name.clone())) => reason,
             never = super::reporting::run(fleet, &self.links.deps.gossip, name, uplink) => match never {},
             reason = self.close_early_when_silent(uplink) => reason,
+            reason = fleet.close_after_own_rotation(&self.links, own_ca, uplink) => reason,
             reason = fleet.adapt_keep_alive(path, self.tcp_move) => reason,
             never = fleet.subscribe_to_desired_state(name, uplink) => match never {},
             never = fleet.send_values(name, uplink) => match never {},

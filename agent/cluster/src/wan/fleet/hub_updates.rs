@@ -20,13 +20,14 @@ use crate::wan::exchange::{read_up_to, write};
 use crate::wan::links::Links;
 
 const RECEIPT_BYTES_MAX: usize = 256;
+const CA_BYTES_MAX: usize = 4 << 10;
 
 /// The delay before an update that the site could not store is sent again.
-const BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(3600));
+pub(super) const BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(3600));
 
 /// The longest delay before a new server is announced. The delay spreads the sites' updates over time, and combines
 /// servers that join together into one update.
-const ANNOUNCEMENT_DELAY_MAX: Duration = Duration::from_secs(4);
+pub(super) const ANNOUNCEMENT_DELAY_MAX: Duration = Duration::from_secs(4);
 
 /// Returns the advertised addresses of this datacenter's live servers.
 pub(super) fn live_server_addresses(links: &Links) -> Vec<SocketAddr> {
@@ -105,7 +106,8 @@ impl Fleet {
 
     /// Stores the update in the trailer of a ping from the hub `name`. Returns the trailer of the response.
     pub(super) async fn store_hub_update(&self, name: &str, ping_trailer: &[u8]) -> io::Result<Vec<u8>> {
-        let Some(HubUpdate { ticket, server_addresses }) = trailer::decode(ping_trailer).map_err(io::Error::other)?
+        let Some(HubUpdate { ticket, server_addresses, ca }) =
+            trailer::decode(ping_trailer).map_err(io::Error::other)?
         else {
             return Ok(Vec::new());
         };
@@ -115,6 +117,14 @@ impl Fleet {
             }
             if self.update_hub_record(name, |hub| hub.ticket = ticket).await? {
                 tracing::info!(hub = name, "stored the hub's record of this site's labels");
+            }
+        }
+        if let Some(ca) = ca {
+            if ca.der().len() > CA_BYTES_MAX || !agent_tls::can_act_as_ca(&ca.der()) {
+                return Err(io::Error::other("the hub's new CA certificate is invalid"));
+            }
+            if self.update_hub_record(name, |hub| hub.replace_ca(ca)).await? {
+                tracing::info!(hub = name, "stored the hub's new CA");
             }
         }
         if !server_addresses.is_empty() {
@@ -154,7 +164,7 @@ impl Fleet {
     }
 }
 
-async fn send_update(uplink: &Uplink, update: HubUpdate) -> io::Result<Option<HubUpdateReceipt>> {
+pub(super) async fn send_update(uplink: &Uplink, update: HubUpdate) -> io::Result<Option<HubUpdateReceipt>> {
     let update = trailer::encode(&update);
     let exchange = async {
         let mut stream = uplink.open().await.map_err(io::Error::other)?;

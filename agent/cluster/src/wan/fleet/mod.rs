@@ -19,6 +19,7 @@
 //! reporting.rs    the site builds and sends its report
 //! reports.rs      the hub receives, shares and saves reports
 //! rollout.rs      the hub's leader drives staged rollouts
+//! rotation.rs     carries CA rotations across the connection
 //! history.rs      the events that the hub causes or observes
 //! status.rs       the sites as operators see them
 //! hub_updates.rs  tells a connected site its new ticket and the hub's new servers
@@ -51,6 +52,7 @@ mod reply;
 mod reporting;
 mod reports;
 mod rollout;
+mod rotation;
 mod siblings;
 mod status;
 mod traffic;

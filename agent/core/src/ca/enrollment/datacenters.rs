@@ -1,5 +1,7 @@
 //! The CAs of WAN-federated datacenters, and the rules for admitting a datacenter with an invitation.
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
 use super::{DATACENTER_CA_ID_PREFIX, Record, Refusal, encode_content, store_invitation_op};
@@ -8,6 +10,9 @@ use crate::fleet::{WanPoolExclusion, registry};
 use crate::state::State;
 use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
+
+/// The maximum length of [`DatacenterCa::replaced`]. The first entry always stays, because the invitation names it.
+const REPLACED_CAS_MAX: usize = 32;
 
 /// The CA that is trusted for one datacenter's name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,6 +24,10 @@ pub struct DatacenterCa {
     /// replaces the CA.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub inviter: bool,
+    /// The digests of the CAs that the datacenter has replaced, oldest first. They are never trusted again, although an
+    /// invitation in the configuration may still name one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replaced: Vec<Digest>,
 }
 
 /// A datacenter that presents an invitation. This type does not implement `Debug`, because it contains the secret.
@@ -74,18 +83,36 @@ fn put_datacenter_ca(datacenter: &str, ca: &Content<DatacenterCa>, index: Index)
 
 /// Trusts a CA for one datacenter's name. The write fails if the name already has a CA.
 pub fn trust_datacenter(datacenter: &str, authority: String) -> DocumentOp {
-    put_datacenter_ca(datacenter, &Content::new(DatacenterCa { authority, inviter: false }), 0)
+    put_datacenter_ca(datacenter, &Content::new(DatacenterCa { authority, inviter: false, replaced: Vec::new() }), 0)
 }
 
 /// Trusts the CA in an invitation that this datacenter has accepted. `None` if there is nothing to write.
 pub fn trust_inviting_datacenter(state: &State, datacenter: &str, authority: &str) -> Option<DocumentOp> {
-    let known = DatacenterCa { authority: authority.to_owned(), inviter: true };
+    let known = DatacenterCa { authority: authority.to_owned(), inviter: true, replaced: Vec::new() };
+    let digest = Digest::of(&STANDARD.decode(authority).unwrap_or_default());
     match state.datacenter_ca(datacenter) {
         _ if state.pool_exclusion(datacenter).is_some() => None,
-        Some(Record { content, .. }) if !content.known.inviter || content.known == known => None,
+        Some(Record { content, .. }) if !content.known.inviter || content.known.authority == authority => None,
+        Some(Record { content, .. }) if content.known.replaced.contains(&digest) => None,
         Some(Record { content, index }) => Some(put_datacenter_ca(datacenter, &Content { known, ..content }, index)),
         None => Some(put_datacenter_ca(datacenter, &Content::new(known), 0)),
     }
+}
+
+/// Trusts `next` in place of `former`, which has cross-signed it. Both are DER. Returns `None` unless `former` is the
+/// stored CA and `next` is new.
+pub fn follow_datacenter_ca(state: &State, datacenter: &str, former: &[u8], next: &[u8]) -> Option<DocumentOp> {
+    let Record { mut content, index } = state.datacenter_ca(datacenter)?;
+    let stored = &mut content.known;
+    if stored.authority != STANDARD.encode(former) || former == next || stored.replaced.contains(&Digest::of(next)) {
+        return None;
+    }
+    if stored.replaced.len() >= REPLACED_CAS_MAX {
+        stored.replaced.remove(1);
+    }
+    stored.replaced.push(Digest::of(former));
+    stored.authority = STANDARD.encode(next);
+    Some(put_datacenter_ca(datacenter, &content, index))
 }
 
 /// Returns the writes that admit a datacenter, or an empty list if the datacenter is already admitted. A rejection

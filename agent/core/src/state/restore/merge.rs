@@ -4,7 +4,7 @@
 //! A cluster's membership consists of the built-in CA, federated datacenters, sites with their policies, peers,
 //! invitations and revocations. A cluster that restores its own backup keeps its running membership, which is newer. A
 //! replacement cluster adopts the backup's membership in addition to its own, and the replacement's CA becomes a former
-//! CA that stays trusted.
+//! CA that stays trusted. A restore never undoes a CA rotation that the cluster knows of.
 
 use std::sync::Arc;
 
@@ -15,11 +15,11 @@ use crate::acl::node_token::is_node_token;
 use crate::acl::record::ANONYMOUS_ID;
 use crate::alert::declarations::alert_documents_after_restore;
 use crate::ca::enrollment::{AgentCa, SIGNING_CA_DOCUMENT_ID};
+use crate::ca::rotation::FORMER_CA_ID_PREFIX;
 use crate::digest::Digest;
 use crate::fleet::numbering::{RestoreFacts, reservation_document};
 use crate::fleet::rollout::hold::hold_documents;
 use crate::level::SAFE_ROLLOUTS;
-use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, Index, PluginIndexes, State, UnixMs};
 
 const MEMBERSHIP_COLLECTIONS: [Collection; 4] =
@@ -27,9 +27,6 @@ const MEMBERSHIP_COLLECTIONS: [Collection; 4] =
 
 const ACLS: [Collection; 5] =
     [Collection::AclToken, Collection::AclPolicy, Collection::AclRole, Collection::AuthMethod, Collection::BindingRule];
-
-/// The ID prefix of a CA that a restore replaced.
-const FORMER_CA_ID_PREFIX: &str = "former/";
 
 /// The setting that holds the [`MembershipAdoption`].
 const MEMBERSHIP_ADOPTION_SETTING_ID: &str = "adopted-backup";
@@ -45,17 +42,6 @@ struct MembershipAdoption {
     parent: String,
     /// The index of the backup.
     saved_index: Index,
-}
-
-impl State {
-    /// Returns the built-in CAs that restores replaced. Agents that joined before such a restore still depend on those
-    /// CAs.
-    pub fn former_cas(&self) -> Vec<AgentCa> {
-        let former = documents_in_collections(self, &[Collection::Authority])
-            .into_iter()
-            .filter(|document| is_former_ca(document));
-        former.filter_map(|document| Some(Content::parse(&document.text).ok()?.known)).collect()
-    }
 }
 
 /// Merges the surviving records of the running state `live` into the backup `saved`. The records of `saved` already
@@ -125,14 +111,23 @@ fn merge_alerts(saved: &mut State, live: &State) {
 /// Decides whether the cluster adopts the backup's membership. Returns `None` if the running membership stays.
 /// Otherwise returns the index of the earlier adoption that `next` supersedes, or zero if there is none.
 fn superseded_adoption(saved: &State, live: &State, next: &MembershipAdoption) -> Option<Index> {
-    let is_known = |ca: &AgentCa| live.agent_ca().as_ref() == Some(ca) || live.former_cas().contains(ca);
+    let is_known = |ca: &AgentCa| live.has_had_ca(&ca.certificate);
     let is_new = [Collection::Authority, Collection::Site].iter().all(|of| live.documents_change_index(*of) == 0);
+    if has_rotated_since(saved, live) {
+        return Some(last_adoption(live).map_or(0, |(_, adopted_at)| adopted_at));
+    }
     if is_new || saved.agent_ca().is_some_and(|ca| !is_known(&ca)) {
         return Some(0);
     }
     let (last, adopted_at) = last_adoption(live)?;
     let is_same_source = last.parent == next.parent && saved.agent_ca() == live.agent_ca();
     (is_same_source && last.saved_index < next.saved_index).then_some(adopted_at)
+}
+
+/// Whether the backup was saved after a rotation that replaced the running CA.
+fn has_rotated_since(saved: &State, live: &State) -> bool {
+    let (Some(backed_up), Some(running)) = (saved.agent_ca(), live.agent_ca()) else { return false };
+    live.level() >= SAFE_ROLLOUTS && saved.has_had_ca(&running.certificate) && !live.has_had_ca(&backed_up.certificate)
 }
 
 fn keep_membership(saved: &mut State, live: &State) {
@@ -145,8 +140,16 @@ fn keep_membership(saved: &mut State, live: &State) {
 /// Adds the running membership to the backup's membership, and records the adoption. Running records with the index
 /// `superseded` came from an earlier backup that this one replaces. Those records are dropped, except for CAs.
 fn adopt_membership(saved: &mut State, live: &State, superseded: Index, adoption: &MembershipAdoption) {
+    let is_backup_newer = has_rotated_since(saved, live);
     for document in documents_in_collections(live, &MEMBERSHIP_COLLECTIONS) {
+        // The running record might trust a CA or a key that the backup has withdrawn. After an adoption, only the
+        // records that came from the earlier backup are outdated.
         let is_ca = document.collection == Collection::Authority && document.id == SIGNING_CA_DOCUMENT_ID;
+        let is_inherited = is_ca || superseded == 0 || document.modify_index == superseded;
+        let is_outdated = is_inherited && saved.document(document.collection, &document.id).value.is_some();
+        if is_backup_newer && is_outdated {
+            continue;
+        }
         if is_ca && saved.agent_ca() != live.agent_ca() {
             let id = format!("{FORMER_CA_ID_PREFIX}{}", Digest::of(document.text.as_bytes()).hex());
             saved.documents.overwrite(Arc::new(Document { id, ..Document::clone(&document) }));

@@ -80,6 +80,19 @@ async fn inviting_a_server_or_a_datacenter_requires_acl_write() {
 }
 
 #[tokio::test]
+async fn rotating_the_ca_or_revoking_a_server_requires_acl_write() {
+    let (server, root) = start_server_with_acls().await;
+    let operator = create_token_with_rules(&server, &root, r#"operator = "write""#).await;
+    invite(&server, &root, json!({})).await.unwrap();
+    for (method, path, allowed) in
+        [(Method::POST, "/v1/operator/ca/rotate", None), (Method::PUT, "/v1/operator/revocation/one", Some(409))]
+    {
+        assert_eq!(server.call(&operator, method.clone(), path, Value::Null).await.err(), Some(403), "{path}");
+        assert_eq!(server.call(&root, method, path, Value::Null).await.err(), allowed, "{path}");
+    }
+}
+
+#[tokio::test]
 async fn accepting_the_invitation_of_a_datacenter_requires_acl_write() {
     let (server, root) = start_server_with_acls().await;
     let token = create_token_with_rules(&server, &root, r#"agent_prefix "" { policy = "write" }"#).await;
@@ -151,7 +164,7 @@ fn enroll_request(node: &str, key: &CertificateKeyPair) -> EnrollRequest {
 fn renewal_request(node: &str, key: &CertificateKeyPair, certificate: &str) -> EnrollRequest {
     let signature = STANDARD.encode(key.sign(&key.public_key_der()).unwrap());
     EnrollRequest {
-        renewal: Some(RenewalCredential { certificate: certificate.to_owned(), signature }),
+        renewal: Some(RenewalCredential { certificate: certificate.to_owned(), signature, accepts_new_ca: true }),
         ..enroll_request(node, key)
     }
 }

@@ -3,6 +3,7 @@
 use super::*;
 use crate::acl::enforcement::{BOOTSTRAP_SETTING_ID, is_unenforced_since_upgrade};
 use crate::ca::enrollment::{revoke_node_op, store_initial_ca, trust_datacenter, unrevoke_node_op};
+use crate::ca::rotation::{remove_former_ca, rotate};
 use crate::level::{RECOVERY, raise_level_command};
 use crate::state::tables::{DocumentOp, RestoreChunk};
 use crate::state::trial::StateHarness;
@@ -46,6 +47,36 @@ fn restoring_several_backups_in_any_order_keeps_the_sites_of_the_newest_one() {
         write(&mut new, vec![remove_site("dc3")]);
         restore(&mut new, &own_backup);
         assert!(site_names(&new).is_empty() && new.state.former_cas() == [ca("new")]);
+    }
+}
+
+#[test]
+fn restoring_a_backup_from_before_a_rotation_does_not_bring_back_the_former_ca() {
+    let mut own = cluster_with_documents(vec![store_initial_ca(ca("stolen"))]);
+    let backup = own.state.clone();
+    let rotation = rotate(&own.state, ca("next"), 1, 0).unwrap();
+    write(&mut own, rotation);
+    restore(&mut own, &backup);
+    assert!(own.state.agent_ca() == Some(ca("next")) && !own.state.former_ca_records()[0].is_trusted(1));
+
+    let removal = remove_former_ca(&own.state, &ca("stolen").fingerprint(), 1).unwrap();
+    write(&mut own, removal);
+    restore(&mut own, &backup);
+    assert!(own.state.agent_ca() == Some(ca("next")) && own.state.former_cas().is_empty());
+}
+
+#[test]
+fn a_withdrawn_ca_stays_withdrawn_whichever_backup_is_restored_first() {
+    let mut lost = cluster_with_documents(vec![store_initial_ca(ca("stolen"))]);
+    let older = lost.state.clone();
+    let rotation = rotate(&lost.state, ca("next"), 1, 0).unwrap();
+    write(&mut lost, rotation);
+    for backups in [[&older, &lost.state], [&lost.state, &older]] {
+        let mut new = cluster_with_documents(vec![store_initial_ca(ca("new"))]);
+        new.apply(raise_level_command(&new.state, SAFE_ROLLOUTS));
+        backups.into_iter().for_each(|backup| restore(&mut new, backup));
+        let trusted = new.state.former_ca_records().into_iter().filter(|former| former.is_trusted(1));
+        assert!(new.state.agent_ca() == Some(ca("next")) && trusted.map(|former| former.ca()).eq([ca("new")]));
     }
 }
 

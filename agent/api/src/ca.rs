@@ -1,0 +1,40 @@
+//! The responses of `/v1/operator/ca` and `/v1/operator/revocation`.
+
+use serde::{Deserialize, Serialize};
+
+/// The built-in CAs of a datacenter, and the progress of their rotation.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct CaList {
+    /// The current CA, followed by the former CAs from newest to oldest.
+    #[serde(rename = "CAs")]
+    pub cas: Vec<CaView>,
+    /// The agents in the catalog whose key the servers have not recorded.
+    pub unrecorded_nodes: Vec<String>,
+}
+
+/// One built-in CA.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct CaView {
+    /// The fingerprint of the certificate.
+    pub fingerprint: String,
+    /// `current`, `trusted` or `withdrawn`.
+    pub status: String,
+    /// When a `trusted` CA will be withdrawn, in RFC 3339 format; empty if no time is set.
+    pub trusted_until: String,
+    /// The nodes whose latest certificate comes from this CA.
+    pub nodes: Vec<String>,
+    /// The sites that have been offline since before this CA was replaced.
+    pub sites: Vec<String>,
+    /// The IDs of the usable invitations that pin this former CA.
+    pub invitations: Vec<String>,
+}
+
+/// The outcome of a revocation.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RevocationView {
+    /// The CAs, if the node was a server and the CA was therefore replaced.
+    pub rotation: Option<CaList>,
+}

@@ -1,0 +1,215 @@
+//! Replaces the built-in CA, and revokes nodes. The rules are in [`agent_core::ca::rotation`] and
+//! [`agent_core::ca::node_keys`].
+
+use std::time::Duration;
+
+use agent_core::acl::node_token;
+use agent_core::ca::enrollment::revoke_node_op;
+use agent_core::ca::node_keys::{QuorumError, check_quorum, expel_node};
+use agent_core::ca::rotation::{self, RotationError, check_rotation};
+use agent_core::leader::reconcile::Presence;
+use agent_core::level::SAFE_ROLLOUTS;
+use agent_core::state::State;
+use agent_core::state::document::OPS_MAX;
+use agent_core::state::tables::{DocumentOp, UnixMs};
+use agent_http::message::ApiError;
+use agent_raft::{Change, ChangeError};
+use agent_tls::AgentTls;
+use agent_tls::issue::IssueError;
+use hyper::StatusCode;
+
+use super::creation::generate_ca;
+use crate::gossip::{GossipHandle, roster};
+use crate::leader::levels::OutdatedAgents;
+use crate::{Server, ServerError};
+
+/// How long a rotation waits for the leader to raise the feature level.
+const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Why a rotation or a revocation failed.
+#[derive(Debug, thiserror::Error)]
+pub enum WithdrawalError {
+    /// The servers' certificates do not come from the built-in CA.
+    #[error("this datacenter uses certificate files, so lictor cannot replace its CA: install a new CA in ca_file")]
+    CertificateFiles,
+    /// The state does not allow the change.
+    #[error(transparent)]
+    Rotation(#[from] RotationError),
+    /// A server would ignore the withdrawal of a CA.
+    #[error(transparent)]
+    Outdated(#[from] OutdatedAgents),
+    /// The cluster cannot do without the server.
+    #[error("cannot revoke server {0}, because {1}")]
+    Quorum(String, QuorumError),
+    /// The servers could not reach each other without the former CAs.
+    #[error(
+        "cannot withdraw the CA, because too few servers are alive and have recorded their keys: start the servers"
+    )]
+    TooFewServers,
+    /// The server that generates the new key must not be the revoked server.
+    #[error("server {0} cannot revoke itself: send the request to another server with -http-addr")]
+    OwnName(String),
+    /// The server could not be removed from Raft.
+    #[error("could not remove the server from Raft: {0}; repeat the command")]
+    Membership(#[from] ChangeError),
+    /// The new CA could not be generated.
+    #[error(transparent)]
+    Issue(#[from] IssueError),
+    /// The feature level was not raised in time.
+    #[error("timed out waiting for the leader to enable CA rotation: repeat the command")]
+    LevelTimeout,
+    /// The state could not be read or written.
+    #[error(transparent)]
+    Server(#[from] ServerError),
+}
+
+impl From<WithdrawalError> for ApiError {
+    fn from(error: WithdrawalError) -> ApiError {
+        match error {
+            WithdrawalError::Server(error) => error.into(),
+            WithdrawalError::Rotation(RotationError::Unknown(_)) => ApiError::not_found(error.to_string()),
+            WithdrawalError::Membership(_) | WithdrawalError::Issue(_) | WithdrawalError::LevelTimeout => {
+                ApiError::internal(error.to_string())
+            }
+            _ => ApiError::new(StatusCode::CONFLICT, error.to_string()),
+        }
+    }
+}
+
+/// The parts of a server that withdraw certificates. Callers authorize first, and wait for a read barrier.
+pub struct Withdrawals<'a> {
+    /// The replicated state.
+    pub server: Server<'a>,
+    /// The server's TLS configuration.
+    pub tls: &'a AgentTls,
+    /// The gossip pool, which shows the live servers.
+    pub gossip: &'a GossipHandle,
+    /// The server's node name.
+    pub node_name: &'a str,
+}
+
+impl Withdrawals<'_> {
+    /// Whether a node has, or had, a copy of the CA's key. A node's record takes precedence over the Raft membership,
+    /// because any holder of the gossip key can claim to be a server.
+    pub fn has_ca_key(&self, node: &str) -> bool {
+        let is_member = || self.server.consensus.servers().iter().any(|server| server.node.eq_ignore_ascii_case(node));
+        self.server.read(|state| state.is_recorded_as_server(node)).unwrap_or_else(is_member)
+    }
+
+    /// Replaces the CA. The former CAs stay trusted for the `grace` period, or are withdrawn at once without one.
+    ///
+    /// # Errors
+    /// See [`WithdrawalError`].
+    pub async fn rotate(&self, grace: Option<Duration>) -> Result<(), WithdrawalError> {
+        self.check_rotation()?;
+        if grace.is_none() {
+            self.check_quorum_without("").map_err(|_| WithdrawalError::TooFewServers)?;
+        }
+        self.reach_feature_level().await?;
+        let Some(grace) = grace else { return self.replace_exposed_secrets().await };
+        let grace_ms = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
+        self.replace_ca(self.server.env.clock.wall_ms().saturating_add(grace_ms)).await
+    }
+
+    /// Revokes a client agent.
+    ///
+    /// # Errors
+    /// The revocation could not be written.
+    pub async fn revoke_client(&self, node: &str) -> Result<(), WithdrawalError> {
+        // Only an invitation ends an expulsion, so a datacenter that does not use invitations expels no node.
+        let uses_invitations = !self.tls.uses_certificate_files() && self.server.read(State::agent_ca).is_some();
+        self.write(|state| {
+            let revocation = if uses_invitations { expel_node(state, node, false) } else { vec![revoke_node_op(node)] };
+            Ok([revocation, node_token::delete_ops(state, node)].concat())
+        })
+        .await
+    }
+
+    /// Removes a server from Raft, revokes it, and withdraws the CAs whose keys it has.
+    ///
+    /// # Errors
+    /// See [`WithdrawalError`]. An interrupted revocation can be repeated.
+    pub async fn revoke_server(&self, node: &str) -> Result<(), WithdrawalError> {
+        self.check_rotation()?;
+        self.check_quorum_without(node).map_err(|cause| WithdrawalError::Quorum(node.to_owned(), cause))?;
+        if node.eq_ignore_ascii_case(self.node_name) {
+            return Err(WithdrawalError::OwnName(node.to_owned()));
+        }
+        self.reach_feature_level().await?;
+        // The removal may need the server's vote, so it precedes the revocation. Autopilot may add the server again in
+        // between, and the server must be gone before the log contains the new key.
+        self.remove_from_raft(node).await?;
+        self.write(|state| Ok(expel_node(state, node, true))).await?;
+        self.remove_from_raft(node).await?;
+        self.replace_exposed_secrets().await?;
+        self.write(|state| Ok(expel_node(state, node, false))).await
+    }
+
+    /// Deletes a former CA.
+    ///
+    /// # Errors
+    /// See [`WithdrawalError`].
+    pub async fn remove_former_ca(&self, fingerprint: &str) -> Result<(), WithdrawalError> {
+        let remove = |state: &State| rotation::remove_former_ca(state, fingerprint, self.server.env.clock.wall_ms());
+        self.server.read(remove)?;
+        self.reach_feature_level().await?;
+        self.write(remove).await
+    }
+
+    fn check_rotation(&self) -> Result<(), WithdrawalError> {
+        if self.tls.uses_certificate_files() {
+            return Err(WithdrawalError::CertificateFiles);
+        }
+        Ok(self.server.read(check_rotation)?)
+    }
+
+    async fn reach_feature_level(&self) -> Result<(), WithdrawalError> {
+        let reached = tokio::time::timeout(FEATURE_LEVEL_TIMEOUT, self.server.levels.try_reach_level(SAFE_ROLLOUTS));
+        Ok(reached.await.map_err(|_| WithdrawalError::LevelTimeout)??)
+    }
+
+    fn check_quorum_without(&self, node: &str) -> Result<(), QuorumError> {
+        let known = roster::servers_in_datacenter(&self.gossip.roster(), self.server.datacenter);
+        let works = |voter: &agent_raft::Server| {
+            known.iter().any(|found| found.server.id == voter.id && found.server.presence == Presence::Alive)
+                && self.server.read(|state| state.is_recorded_as_server(&voter.node)) == Some(true)
+        };
+        let servers = self.server.consensus.servers();
+        let remaining = servers.iter().filter(|server| server.voter && !server.node.eq_ignore_ascii_case(node));
+        check_quorum(&remaining.map(works).collect::<Vec<_>>())
+    }
+
+    async fn remove_from_raft(&self, node: &str) -> Result<(), ChangeError> {
+        for server in self.server.consensus.recorded_servers() {
+            if server.node.eq_ignore_ascii_case(node) {
+                self.server.consensus.change(&Change::Remove(server.id)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn replace_ca(&self, trusted_until_ms: UnixMs) -> Result<(), WithdrawalError> {
+        let (next, now_ms) = (generate_ca(self.server.env, self.server.datacenter)?, self.server.env.clock.wall_ms());
+        self.write(|state| rotation::rotate(state, next.clone(), now_ms, trusted_until_ms)).await?;
+        tracing::info!(fingerprint = next.fingerprint(), "replaced the built-in CA");
+        Ok(())
+    }
+
+    /// Replaces the secrets of a copy of the state that need no operator: the CAs and the node tokens.
+    async fn replace_exposed_secrets(&self) -> Result<(), WithdrawalError> {
+        self.replace_ca(0).await?;
+        for ops in self.server.read(node_token::delete_all_ops).chunks(OPS_MAX) {
+            self.server.update_documents(ops.to_vec()).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes the operations of `change`, and computes them again after a concurrent write.
+    async fn write(
+        &self,
+        change: impl Fn(&State) -> Result<Vec<DocumentOp>, RotationError>,
+    ) -> Result<(), WithdrawalError> {
+        while !self.server.write_documents(self.server.read(&change)?).await? {}
+        Ok(())
+    }
+}

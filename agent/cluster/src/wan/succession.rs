@@ -1,0 +1,64 @@
+//! Applies CA rotations and revocations to the open connections of the WAN pool.
+
+use agent_core::ca::enrollment::follow_datacenter_ca;
+use agent_core::state::tables::Collection;
+use agent_core::watch::Topic;
+use agent_tls::sites::verify_ignoring_dates;
+use agent_uplink::Uplink;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use rustls::pki_types::CertificateDer;
+
+use super::admission::{CA_WRITE_RETRY_DELAY, local_server};
+use super::links::Links;
+use super::trust::verify_against_pinned_ca;
+
+/// Resolves with a reason to close a connection to a server of `datacenter`, once its certificate is no longer accepted.
+pub(super) async fn until_distrusted(links: &Links, uplink: &Uplink, datacenter: &str) -> String {
+    let tls = &links.deps.tls;
+    let has_own_ca = stored_ca_if_issuer(links, uplink, datacenter).is_some() || tls.check_peer(&uplink.chain).is_err();
+    if datacenter == links.identity.datacenter || !has_own_ca {
+        return tls.until_peer_is_rejected(&uplink.chain).await.to_string();
+    }
+    let mut changed = links.deps.store.watch(&[Topic::documents(Collection::Authority)]);
+    // The CA of an inviting datacenter is stored after the handshake.
+    while stored_ca_if_issuer(links, uplink, datacenter).is_none() {
+        (&mut changed).await;
+    }
+    pin_successor(links, uplink, datacenter).await;
+    let stored = || links.deps.store.read(|state| state.datacenter_ca(datacenter)).map(|record| record.index);
+    loop {
+        let index = stored();
+        if index.is_some() && stored_ca_if_issuer(links, uplink, datacenter).is_none() {
+            return format!("datacenter {datacenter} has replaced the CA that authenticated this connection");
+        }
+        while stored() == index {
+            (&mut changed).await;
+        }
+    }
+}
+
+/// Returns the stored CA of `datacenter` if the connection's chain leads to that CA.
+fn stored_ca_if_issuer(links: &Links, uplink: &Uplink, datacenter: &str) -> Option<CertificateDer<'static>> {
+    let stored = links.deps.store.read(|state| state.datacenter_ca(datacenter))?;
+    let ca = CertificateDer::from(STANDARD.decode(stored.content.known.authority).ok()?);
+    verify_ignoring_dates(&ca, &uplink.chain).is_ok().then_some(ca)
+}
+
+/// Replaces the stored CA of `datacenter` if that CA has cross-signed a successor. A server with the built-in CA sends
+/// its leaf certificate, its current CA, and then its former CAs, so a chain in any other order changes nothing.
+async fn pin_successor(links: &Links, uplink: &Uplink, datacenter: &str) {
+    let [_, current, former @ ..] = &uplink.chain[..] else { return };
+    let is_self_signed_issuer = agent_tls::is_self_issued(current)
+        && verify_against_pinned_ca(current, &uplink.chain, datacenter, &links.identity).is_ok();
+    while is_self_signed_issuer
+        && let Some(stored) = stored_ca_if_issuer(links, uplink, datacenter).filter(|stored| former.contains(stored))
+        && let Some(op) = links.deps.store.read(|state| follow_datacenter_ca(state, datacenter, &stored, current))
+    {
+        match local_server(links).update_documents(vec![op]).await {
+            Ok(()) => return tracing::info!(datacenter, "stored the new CA of a federated datacenter"),
+            Err(error) => tracing::debug!(%error, "could not store the new CA of a federated datacenter; retrying"),
+        }
+        tokio::time::sleep(CA_WRITE_RETRY_DELAY).await;
+    }
+}

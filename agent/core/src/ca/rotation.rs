@@ -1,0 +1,246 @@
+//! Replaces the built-in CA, and keeps the record of the former CAs.
+//!
+//! Every former CA cross-signs the current CA, so an agent, a site or an invitation that pins a former CA still accepts
+//! the servers. The servers stop trusting a former CA after a grace period, except for the keys in
+//! [`super::node_keys`].
+
+use std::collections::BTreeSet;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Serialize};
+
+use super::enrollment::{AgentCa, Record, SIGNING_CA_DOCUMENT_ID, encode_content};
+use crate::digest::Digest;
+use crate::fleet::PinnedCa;
+use crate::fleet::registry::Site;
+use crate::state::State;
+use crate::state::document::Content;
+use crate::state::tables::{Collection, Document, DocumentOp, UnixMs};
+use crate::watch::Topic;
+
+/// The maximum number of former CAs. Each adds 2 certificates, about 800 bytes, to every handshake of a server.
+pub const FORMER_CAS_MAX: usize = 10;
+
+/// The gossip tag with the fingerprint of a server's CA. It exists only if there are former CAs, and tells client agents
+/// to renew their certificates. Consul has no such tag.
+pub const CA_TAG: &str = "ca";
+
+/// The ID prefix of a CA that a rotation or a restore replaced.
+pub(crate) const FORMER_CA_ID_PREFIX: &str = "former/";
+
+/// The ID prefix of the marker of a removed CA. The marker lets a restore recognize the cluster's own backups.
+const REMOVED_CA_ID_PREFIX: &str = "removed/";
+
+/// A CA that a rotation or a restore replaced. This type does not implement `Debug`, because it contains a private key.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct FormerCa {
+    certificate: String,
+    private_key: String,
+    /// When a rotation replaced the CA; zero if a restore replaced it.
+    #[serde(default)]
+    pub replaced_ms: UnixMs,
+    /// The end of the grace period. `None` after a restore, until the next rotation.
+    #[serde(default)]
+    pub trusted_until_ms: Option<UnixMs>,
+    /// The IDs of the invitations that pin this CA.
+    #[serde(default)]
+    invitations: BTreeSet<String>,
+}
+
+impl FormerCa {
+    /// The certificate and the key.
+    pub fn ca(&self) -> AgentCa {
+        AgentCa { certificate: self.certificate.clone(), private_key: self.private_key.clone() }
+    }
+
+    /// Whether every certificate of this CA is still accepted.
+    pub fn is_trusted(&self, now_ms: UnixMs) -> bool {
+        self.trusted_until_ms.is_none_or(|until_ms| now_ms < until_ms)
+    }
+}
+
+impl AgentCa {
+    /// The certificate as DER. If the stored text is invalid, the result is empty and so verifies nothing.
+    pub fn der(&self) -> Vec<u8> {
+        let digits: String = self.certificate.lines().filter(|line| !line.starts_with("-----")).collect();
+        STANDARD.decode(digits).unwrap_or_default()
+    }
+
+    /// The fingerprint by which operators identify the CA. A hub shows the same fingerprint for a site's device.
+    pub fn fingerprint(&self) -> String {
+        PinnedCa::new(&self.der()).fingerprint()
+    }
+}
+
+/// The users of a former CA, which are locked out if the CA is removed.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Dependents {
+    /// The nodes whose latest certificate comes from the CA.
+    pub nodes: Vec<String>,
+    /// The sites that have been offline since before the CA was replaced.
+    pub sites: Vec<String>,
+    /// The IDs of the usable invitations that pin the CA.
+    pub invitations: Vec<String>,
+}
+
+/// Why the CAs were not changed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RotationError {
+    /// There is nothing to replace.
+    #[error("this datacenter has no built-in CA")]
+    NoCa,
+    /// A peer identifies this cluster by its exact CA.
+    #[error(
+        "cannot replace the CA, because the peered cluster {0} pins it: delete each peering with `lictor peering \
+         delete`, repeat this command, and establish the peerings again"
+    )]
+    Peered(String),
+    /// The certificate chain cannot grow any further.
+    #[error(
+        "cannot replace the CA, because there are already {FORMER_CAS_MAX} former CAs: remove one with `lictor \
+         operator ca remove`"
+    )]
+    TooMany,
+    /// No former CA has this fingerprint.
+    #[error("no former CA has the fingerprint {0:?}: list the CAs with `lictor operator ca list`")]
+    Unknown(String),
+    /// The former CA has [`Dependents`].
+    #[error(
+        "cannot remove the CA, because nodes, sites or invitations still need it: list them with `lictor operator ca \
+         list`, and then reconnect, revoke, remove or cancel them"
+    )]
+    InUse,
+}
+
+impl State {
+    /// Returns the former CAs, newest first. Topic: `documents` of [`Collection::Authority`].
+    pub fn former_ca_records(&self) -> Vec<FormerCa> {
+        let mut all: Vec<_> = former_documents(self).map(|(_, record)| record.content.known).collect();
+        all.sort_by_key(|former| std::cmp::Reverse(former.replaced_ms));
+        all
+    }
+
+    /// Returns the certificates and keys of [`State::former_ca_records`].
+    pub fn former_cas(&self) -> Vec<AgentCa> {
+        self.former_ca_records().iter().map(FormerCa::ca).collect()
+    }
+
+    /// Returns the CAs whose certificates are all accepted: the current CA, and the former CAs in their grace period.
+    pub fn trusted_cas(&self, now_ms: UnixMs) -> Vec<AgentCa> {
+        let former = self.former_ca_records().into_iter().filter(|former| former.is_trusted(now_ms));
+        self.agent_ca().into_iter().chain(former.map(|former| former.ca())).collect()
+    }
+
+    /// Whether this PEM certificate is or was the datacenter's CA.
+    pub fn has_had_ca(&self, certificate: &str) -> bool {
+        self.agent_ca().into_iter().chain(self.former_cas()).any(|ca| ca.certificate == certificate)
+            || self.document(Collection::Authority, &id_of(REMOVED_CA_ID_PREFIX, certificate)).value.is_some()
+    }
+
+    /// Returns the value of [`CA_TAG`]. Topic: [`current_ca_topic`].
+    pub fn advertised_ca(&self) -> Option<String> {
+        self.documents_with_id_prefix(Collection::Authority, FORMER_CA_ID_PREFIX).next()?;
+        Some(self.agent_ca()?.fingerprint())
+    }
+
+    /// Returns the users of a former CA.
+    pub fn dependents_of(&self, former: &FormerCa, now_ms: UnixMs) -> Dependents {
+        let has_missed_rotation = |site: Site| {
+            site.device.is_some() && site.offline_since_ms.is_some_and(|since_ms| since_ms <= former.replaced_ms)
+        };
+        let sites = self.site_documents().filter(|(_, site)| Site::decode(site).is_some_and(has_missed_rotation));
+        Dependents {
+            nodes: self.nodes_with_certificate_from(&former.ca()),
+            sites: sites.map(|(name, _)| name.to_owned()).collect(),
+            invitations: usable_invitations(self, now_ms).intersection(&former.invitations).cloned().collect(),
+        }
+    }
+}
+
+/// Returns the topic that signals a change of the current CA.
+pub fn current_ca_topic() -> Topic {
+    Topic::document(Collection::Authority, SIGNING_CA_DOCUMENT_ID)
+}
+
+/// Checks that the CA can be replaced.
+///
+/// # Errors
+/// See [`RotationError`].
+pub fn check_rotation(state: &State) -> Result<(), RotationError> {
+    state.agent_ca().ok_or(RotationError::NoCa)?;
+    if let Some(peer) = state.peers().into_iter().next() {
+        return Err(RotationError::Peered(peer.name));
+    }
+    if former_documents(state).count() >= FORMER_CAS_MAX { Err(RotationError::TooMany) } else { Ok(()) }
+}
+
+/// Returns the operations that make `next` the current CA. The grace period of every former CA ends at
+/// `trusted_until_ms` at the latest. Pass zero if the keys were exposed.
+///
+/// # Errors
+/// As [`check_rotation`].
+pub fn rotate(
+    state: &State,
+    next: AgentCa,
+    now_ms: UnixMs,
+    trusted_until_ms: UnixMs,
+) -> Result<Vec<DocumentOp>, RotationError> {
+    check_rotation(state)?;
+    let AgentCa { certificate, private_key } = state.agent_ca().ok_or(RotationError::NoCa)?;
+    let (mut ops, mut invitations) = (Vec::new(), usable_invitations(state, now_ms));
+    for (id, Record { mut content, index }) in former_documents(state) {
+        let former = &mut content.known;
+        former.trusted_until_ms = Some(former.trusted_until_ms.unwrap_or(UnixMs::MAX).min(trusted_until_ms));
+        invitations.retain(|invitation| !former.invitations.contains(invitation));
+        ops.push(put(id, &content, index));
+    }
+    let (id, trusted_until_ms) = (id_of(FORMER_CA_ID_PREFIX, &certificate), Some(trusted_until_ms));
+    let former = FormerCa { certificate, private_key, replaced_ms: now_ms, trusted_until_ms, invitations };
+    let current_index = state.document(Collection::Authority, SIGNING_CA_DOCUMENT_ID).index;
+    ops.extend([put(&id, &Content::new(former), 0), put(SIGNING_CA_DOCUMENT_ID, &Content::new(next), current_index)]);
+    Ok(ops)
+}
+
+/// Returns the operations that delete a former CA and its key.
+///
+/// # Errors
+/// The CA is unknown or still in use.
+pub fn remove_former_ca(state: &State, fingerprint: &str, now_ms: UnixMs) -> Result<Vec<DocumentOp>, RotationError> {
+    let found = former_documents(state).find(|(_, record)| record.content.known.ca().fingerprint() == fingerprint);
+    let (id, Record { content, index }) = found.ok_or_else(|| RotationError::Unknown(fingerprint.to_owned()))?;
+    if state.dependents_of(&content.known, now_ms) != Dependents::default() {
+        return Err(RotationError::InUse);
+    }
+    let marker =
+        Document::new(Collection::Authority, &id_of(REMOVED_CA_ID_PREFIX, &content.known.certificate), "{}".into());
+    Ok(vec![
+        DocumentOp::Delete { collection: Collection::Authority, id: id.to_owned(), cas: Some(index) },
+        DocumentOp::Put { document: Box::new(marker), cas: None },
+    ])
+}
+
+/// Returns the IDs of the invitations that can still be presented. A replacement device reuses a site invitation.
+fn usable_invitations(state: &State, now_ms: UnixMs) -> BTreeSet<String> {
+    let single = state.invitations().filter(|(_, stored)| stored.used_by.is_none() && stored.until_ms >= now_ms);
+    let sites = state.site_invitations().filter(|(_, stored)| stored.until_ms >= now_ms);
+    single.map(|(id, _)| id).chain(sites.map(|(id, _)| id)).map(str::to_owned).collect()
+}
+
+/// Returns the former CAs with their document IDs.
+fn former_documents(state: &State) -> impl Iterator<Item = (&str, Record<FormerCa>)> {
+    state.documents_with_id_prefix(Collection::Authority, FORMER_CA_ID_PREFIX).filter_map(|(_, document)| {
+        let content = Content::parse(&document.text).ok()?;
+        Some((document.id.as_str(), Record { content, index: document.modify_index }))
+    })
+}
+
+fn id_of(prefix: &str, certificate: &str) -> String {
+    format!("{prefix}{}", Digest::of(certificate.as_bytes()).hex())
+}
+
+pub(super) fn put<T: Serialize>(id: &str, content: &Content<T>, index: u64) -> DocumentOp {
+    let document = Document::new(Collection::Authority, id, encode_content(content));
+    DocumentOp::Put { document: Box::new(document), cas: Some(index) }
+}

@@ -1,0 +1,99 @@
+//! Endpoints that list and rotate the built-in agent CA, and revoke nodes.
+
+use agent_api::ca::{CaList, CaView, RevocationView};
+use agent_api::site::timestamp;
+use agent_cluster::ca::rotation::Withdrawals;
+use agent_core::ca::rotation::{Dependents, FormerCa};
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
+
+use super::ServerApi;
+use super::routes::{Route, ServingLocation, route};
+
+pub(super) const ROUTES: &[Route] = &[
+    route!(GET "/v1/operator/ca" => list)
+        .needs(Access::Read, Resource::Operator)
+        .with_serving_location(ServingLocation::Ours),
+    route!(POST "/v1/operator/ca/rotate" => rotate)
+        .needs(Access::Write, Resource::Operator)
+        .with_serving_location(ServingLocation::Ours),
+    route!(DELETE "/v1/operator/ca/former/" => remove_former_ca)
+        .needs(Access::Write, Resource::Operator)
+        .with_serving_location(ServingLocation::Ours),
+    route!(PUT "/v1/operator/revocation/" => revoke_node)
+        .needs(Access::Write, Resource::Operator)
+        .with_serving_location(ServingLocation::Ours),
+];
+
+/// Waits until the state is current, because every decision of [`Withdrawals`] depends on it.
+async fn withdrawals(api: &ServerApi) -> Result<Withdrawals<'_>, ApiError> {
+    api.server().barrier().await?;
+    Ok(Withdrawals {
+        server: api.server(),
+        tls: &api.agent_tls,
+        gossip: &api.gossip,
+        node_name: &api.identity.node_name,
+    })
+}
+
+async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    api.server().barrier().await?;
+    Ok(Response::json(request, api.limits.pretty, &ca_list(api)))
+}
+
+async fn rotate(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    request.require(Access::Write, Resource::Acl)?;
+    // Every certificate of the former CA expires within one lifetime.
+    let grace = (!request.has_parameter("compromised")).then_some(api.limits.certificate_lifetime);
+    withdrawals(api).await?.rotate(grace).await?;
+    Ok(Response::json(request, api.limits.pretty, &ca_list(api)))
+}
+
+async fn remove_former_ca(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    request.require(Access::Write, Resource::Acl)?;
+    withdrawals(api).await?.remove_former_ca(request.path_after_pattern()).await?;
+    Ok(Response::json(request, api.limits.pretty, &true))
+}
+
+async fn revoke_node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let node = request.path_after_pattern();
+    if node.is_empty() {
+        return Err(ApiError::bad_request("Bad request: missing node name"));
+    }
+    let withdrawals = withdrawals(api).await?;
+    let is_server = withdrawals.has_ca_key(node);
+    if is_server {
+        request.require(Access::Write, Resource::Acl)?;
+        withdrawals.revoke_server(node).await?;
+    } else {
+        withdrawals.revoke_client(node).await?;
+    }
+    tracing::info!(node, server = is_server, "revoked a node");
+    Ok(match request.has_parameter("details") {
+        true => {
+            Response::json(request, api.limits.pretty, &RevocationView { rotation: is_server.then(|| ca_list(api)) })
+        }
+        false => Response::json(request, api.limits.pretty, &true),
+    })
+}
+
+fn ca_list(api: &ServerApi) -> CaList {
+    let (state, now_ms) = (api.store.snapshot(), api.env.clock.wall_ms());
+    let Some(ca) = state.agent_ca() else { return CaList::default() };
+    let (fingerprint, nodes) = (ca.fingerprint(), state.nodes_with_certificate_from(&ca));
+    let current = CaView { fingerprint, status: "current".to_owned(), nodes, ..CaView::default() };
+    let view = |former: FormerCa| {
+        let Dependents { nodes, sites, invitations } = state.dependents_of(&former, now_ms);
+        let is_trusted = former.is_trusted(now_ms);
+        CaView {
+            fingerprint: former.ca().fingerprint(),
+            status: if is_trusted { "trusted" } else { "withdrawn" }.to_owned(),
+            trusted_until: former.trusted_until_ms.filter(|_| is_trusted).map(timestamp).unwrap_or_default(),
+            nodes,
+            sites,
+            invitations,
+        }
+    };
+    let cas = [current].into_iter().chain(state.former_ca_records().into_iter().map(view)).collect();
+    CaList { cas, unrecorded_nodes: state.agents_without_recorded_key() }
+}
