@@ -93,6 +93,45 @@ fn invited_servers_and_clients_start_with_all_tls_verification_enabled() {
 }
 
 #[test]
+fn a_client_keeps_working_through_the_revocation_of_a_server_until_it_is_revoked_itself() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let server = start_server(folder.path());
+    let run = |words: &[&str]| {
+        let (succeeded, output) = server.run_cli(words);
+        assert!(succeeded, "{output}");
+        output
+    };
+    let settings = "server = true verify_incoming = true verify_outgoing = true";
+    let mut second = join_with(folder.path(), "second", &invite(&server, &["-server"]), settings);
+    second.wait_for_line("agent running!");
+    let mut client = join(folder.path(), "client", &invite(&server, &[]));
+    client.wait_for_line("agent running!");
+    let can_write = || request(client.address, "PUT", "/v1/kv/a", b"1").status == 200;
+    let wait_for_current_ca = |nodes: &[&str]| {
+        poll_until(AGENT_TIMEOUT, "certificates from the current CA", || {
+            (get(server.address, "/v1/operator/ca")["CAs"][0]["Nodes"] == serde_json::json!(nodes)).then_some(())
+        });
+    };
+    poll_until(AGENT_TIMEOUT, "successful write", || can_write().then_some(()));
+
+    assert!(run(&["operator", "ca", "rotate"]).contains("The new CA is"));
+    wait_for_current_ca(&["client", "first", "second"]);
+    assert!(run(&["operator", "ca", "list"]).contains("trusted until"));
+
+    assert!(run(&["revoke", "second"]).contains("Mesh CA"));
+    wait_for_current_ca(&["client", "first"]);
+    assert!(!run(&["operator", "raft", "list-peers"]).contains("second"));
+    assert!(!run(&["operator", "ca", "list"]).contains("trusted"));
+    second.kill();
+    poll_until(AGENT_TIMEOUT, "successful write", || can_write().then_some(()));
+
+    assert!(run(&["revoke", "client"]).contains("Revoked client"));
+    assert!(!can_write());
+    let (succeeded, output) = server.run_cli(&["revoke", "first"]);
+    assert!(!succeeded && output.contains("no other server is a voter"), "{output}");
+}
+
+#[test]
 fn invalid_invitations_are_rejected_with_the_reason() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let server = start_server(folder.path());

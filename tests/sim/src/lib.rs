@@ -3,11 +3,13 @@
 //! The simulations are [`world`] (one agent), [`cluster`] (Raft servers), [`agents`] (one datacenter), [`week`] (host
 //! failures at a small site), [`power_cut`] (the mesh of a site without power), [`federation`] (several datacenters),
 //! [`fleet`] (a hub and its sites), [`anti_entropy`] (the catalog after outages) and [`gossip`] (large gossip pools).
+//! [`certificates`] rotates CAs and revokes nodes.
 //! They share the simulated [`disk`], the HTTP [`client`], the [`invariants`] and the [`trace`]. See `README.md` for how
 //! to run them.
 
 pub mod agents;
 pub mod anti_entropy;
+pub mod certificates;
 pub mod client;
 pub mod clients;
 pub mod cluster;

@@ -3,6 +3,7 @@
 mod agent;
 mod agents;
 mod anti_entropy;
+mod certificates;
 mod cluster;
 mod dialing;
 mod federation;

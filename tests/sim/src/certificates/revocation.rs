@@ -1,0 +1,116 @@
+//! Scenarios in which a client agent or a server is stolen and revoked.
+
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::{ABSENT_CLIENT, ABSENT_SITE, CLIENT, FORGED_CLIENT, HUB, HUB_NAME, PROMPTLY, SITE, THIEF, World, simulate};
+use crate::federation::driver::Driver;
+use crate::federation::host::Address;
+use crate::world::Report;
+
+/// Revokes a running client, and invites its name again. A copy of its disk must stay rejected.
+pub fn run_client_revocation(seed: u64) -> Report {
+    simulate(seed, |world| {
+        world.install_hub()?;
+        world.add_servers(&HUB[1..3])?;
+        let invitation = world.invite(HUB[0], json!({}))?;
+        world.add_client(CLIENT, &invitation)?;
+        world.cut_power(&[CLIENT]);
+        world.steal(CLIENT)?;
+        world.expect_accepted(THIEF)?;
+
+        world.send_once(HUB[1], "PUT operator/revocation/client")?;
+        // The other servers apply the revocation with the next heartbeat.
+        world.run_for(Duration::from_secs(2))?;
+        world.expect_rejected(THIEF)?;
+        HUB[..3].iter().try_for_each(|server| world.expect_expelled(*server, CLIENT))?;
+
+        world.cut_power(&[THIEF]);
+        world.host(CLIENT).config["retry_join"] = json!([world.invite(HUB[0], json!({}))?]);
+        world.boot(&[CLIENT]);
+        world.wait_for(CLIENT, "PUT kv/probe", PROMPTLY, |_| true)?;
+        world.cut_power(&[CLIENT]);
+        world.boot(&[THIEF]);
+        world.expect_rejected(THIEF)
+    })
+}
+
+/// Revokes a hub's running first server while another server, a client and a site are off.
+pub fn run_server_revocation(seed: u64) -> Report {
+    simulate(seed, |world| {
+        let image = world.install_hub()?;
+        [SITE, ABSENT_SITE].into_iter().try_for_each(|site| world.add_datacenter(site, &image))?;
+        if world.send_once(HUB[0], "PUT operator/revocation/s0").is_ok() {
+            return Err("quorum: the only server was revoked".to_owned());
+        }
+        world.steal_ca_key()?;
+        world.add_servers(&HUB[1..])?;
+        for client in [CLIENT, ABSENT_CLIENT] {
+            let invitation = world.invite(HUB[1], json!({}))?;
+            world.add_client(client, &invitation)?;
+        }
+        world.ground.net.set_dns_name(HUB_NAME, HUB[1].ip());
+        world.restart(&[SITE]);
+        world.expect_hub(SITE, "operator")?;
+        let backup = world.request(HUB[1], "", "GET snapshot", "")?.body;
+        world.cut_power(&[HUB[3], ABSENT_CLIENT, ABSENT_SITE]);
+
+        world.request(HUB[1], "", "PUT operator/revocation/s0", "")?;
+        world.expect_current_ca(HUB[1], &[HUB[1], HUB[2], CLIENT])?;
+        world.expect_expelled(HUB[1], HUB[0])?;
+        world.expect_accepted(CLIENT)?;
+        world.expect_rejected(HUB[0])?;
+        world.expect_new_certificate_of_thief_to_be_rejected()?;
+
+        world.request(HUB[1], "", "PUT snapshot", backup)?;
+        world.restart(&[HUB[0], HUB[1], HUB[2]]);
+        world.boot(&[HUB[3], ABSENT_CLIENT]);
+        world.wait_for_voters(HUB[1], 3)?;
+        [HUB[3], ABSENT_CLIENT].into_iter().try_for_each(|node| world.expect_accepted(node))?;
+        world.expect_current_ca(HUB[1], &[HUB[3], ABSENT_CLIENT])?;
+        world.expect_rejected(HUB[0])?;
+        world.expect_only_uninformed_site_to_accept_thief()
+    })
+}
+
+impl World {
+    /// Gives [`FORGED_CLIENT`] an unexpired certificate from the stolen key, and lets it call the real servers.
+    fn expect_new_certificate_of_thief_to_be_rejected(&mut self) -> Result<(), String> {
+        let addresses: Vec<_> = self.hosts.iter().map(|host| host.node.ip()).collect();
+        let is_thief = |ip| [THIEF.ip(), FORGED_CLIENT.ip()].contains(&ip);
+        self.ground.net.set_partitions(&addresses, |from, to| is_thief(from) != is_thief(to));
+        self.host(FORGED_CLIENT).config["retry_join"] = json!([THIEF.ip()]);
+        self.boot(&[THIEF, FORGED_CLIENT]);
+        self.expect_accepted(FORGED_CLIENT)?;
+        // The revoked server would accept the certificate.
+        self.cut_power(&[THIEF, FORGED_CLIENT, HUB[0]]);
+        self.ground.net.set_partitions(&addresses, |_, _| false);
+        self.host(FORGED_CLIENT).config["retry_join"] = json!([HUB[1].ip()]);
+        self.boot(&[FORGED_CLIENT]);
+        self.expect_rejected(FORGED_CLIENT)?;
+        self.cut_power(&[FORGED_CLIENT]);
+        Ok(())
+    }
+
+    /// Lets the thief take over the hub's DNS name twice. A site accepts the thief only until it has reached the hub.
+    fn expect_only_uninformed_site_to_accept_thief(&mut self) -> Result<(), String> {
+        let addresses: Vec<_> = self.hosts.iter().map(|host| host.node.ip()).collect();
+        let is_site = |ip| [SITE.ip(), ABSENT_SITE.ip()].contains(&ip);
+        let is_cut = |from, to| from == THIEF.ip() && to != THIEF.ip() && !is_site(to);
+        self.ground.net.set_partitions(&addresses, |from, to| is_cut(from, to) || is_cut(to, from));
+        self.boot(&[THIEF]);
+        self.direct_sites_to(THIEF.ip());
+        self.expect_hub(ABSENT_SITE, "thief")?;
+        self.expect_no_hub(SITE)?;
+        self.direct_sites_to(HUB[1].ip());
+        [SITE, ABSENT_SITE].into_iter().try_for_each(|site| self.expect_hub(site, "operator"))?;
+        self.direct_sites_to(THIEF.ip());
+        self.expect_no_hub(ABSENT_SITE)
+    }
+
+    fn direct_sites_to(&mut self, hub: std::net::IpAddr) {
+        self.ground.net.set_dns_name(HUB_NAME, hub);
+        self.restart(&[SITE, ABSENT_SITE]);
+    }
+}

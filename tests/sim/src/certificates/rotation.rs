@@ -1,0 +1,157 @@
+//! Scenarios in which a hub, a site or a federated datacenter replaces its CA.
+
+use std::time::Duration;
+
+use agent_core::ca::rotation::FORMER_CAS_MAX;
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::{
+    ABSENT_CLIENT, ABSENT_SITE, CLIENT, FORGED_CLIENT, HUB, HUB_NAME, LIFETIME, Node, PROMPTLY, SITE, THIEF, World,
+    simulate,
+};
+use crate::federation::api::{Api, RECOVERY_TIMEOUT};
+use crate::federation::driver::Driver;
+use crate::federation::host::Address;
+use crate::world::Report;
+
+const ROTATE: &str = "POST operator/ca/rotate";
+const LATE_CLIENT: Node = Node::hub("late", 13);
+const LATE_SITE: Node = Node { datacenter: "late", name: "late-shop", number: 23 };
+
+/// Rotates a hub's CA as often as possible, under load, while a client and a site are off and invitations are unused.
+pub fn run_hub_rotation(seed: u64) -> Report {
+    simulate(seed, |world| {
+        let image = world.install_hub()?;
+        world.steal_ca_key()?;
+        world.add_servers(&HUB[1..3])?;
+        for (client, site) in [(CLIENT, SITE), (ABSENT_CLIENT, ABSENT_SITE)] {
+            let invitation = world.invite(HUB[0], json!({}))?;
+            world.add_client(client, &invitation)?;
+            world.add_datacenter(site, &image)?;
+        }
+        let unused = world.invite(HUB[0], json!({}))?;
+        world.cut_power(&[ABSENT_CLIENT, ABSENT_SITE]);
+
+        world.rotate_under_load()?;
+        world.run_for(LIFETIME)?;
+        world.boot(&[ABSENT_CLIENT, ABSENT_SITE, FORGED_CLIENT]);
+        world.expect_accepted(ABSENT_CLIENT)?;
+        world.expect_hub(ABSENT_SITE, "operator")?;
+        world.expect_rejected(FORGED_CLIENT)?;
+        world.add_client(LATE_CLIENT, &unused)?;
+        world.add_datacenter(LATE_SITE, &image)?;
+        world.expect_current_ca(HUB[0], &[HUB[0], HUB[1], HUB[2], CLIENT, ABSENT_CLIENT, LATE_CLIENT])?;
+
+        world.remove_former_cas()?;
+        world.restart(&[HUB[0], HUB[1], HUB[2], CLIENT, SITE, ABSENT_SITE]);
+        world.expect_accepted(CLIENT)?;
+        [SITE, ABSENT_SITE].into_iter().try_for_each(|site| world.expect_hub(site, "operator"))
+    })
+}
+
+/// Rotates a site's CA, first while the site is connected and then while its hub is down.
+pub fn run_site_rotation(seed: u64) -> Report {
+    simulate(seed, |world| {
+        let image = world.install_hub()?;
+        world.add_datacenter(SITE, &image)?;
+        world.steal(SITE)?;
+        world.cut_power(&[THIEF]);
+        world.send_once(SITE, ROTATE)?;
+        world.expect_hub_to_follow(PROMPTLY)?;
+
+        world.cut_power(&[HUB[0]]);
+        (1..FORMER_CAS_MAX).try_for_each(|_| world.send_once(SITE, ROTATE).map(drop))?;
+        world.boot(&[HUB[0]]);
+        world.expect_hub_to_follow(RECOVERY_TIMEOUT)?;
+
+        world.cut_power(&[SITE]);
+        world.boot(&[THIEF]);
+        world.expect_no_hub(THIEF)?;
+        world.request(THIEF, "", ROTATE, "")?;
+        world.restart(&[THIEF]);
+        world.expect_no_hub(THIEF)?;
+        world.boot(&[SITE]);
+        world.expect_hub_to_follow(RECOVERY_TIMEOUT)
+    })
+}
+
+/// Rotates the CAs of two federated datacenters. The invited one must then reject a thief of the inviter's first CA,
+/// although the invitation in its configuration still names that CA.
+pub fn run_federation_rotation(seed: u64) -> Report {
+    simulate(seed, |world| {
+        world.install_hub()?;
+        let invitation = world.invite(HUB[0], json!({ "Wan": true, "Addresses": [HUB_NAME] }))?;
+        world.steal_ca_key()?;
+        world.add_datacenter(SITE, &invitation)?;
+        for node in [HUB[0], SITE] {
+            let former = world.send_once(node, "POST operator/ca/rotate?compromised")?["CAs"][1]["Fingerprint"].take();
+            world.run_for(PROMPTLY * 2)?;
+            world.expect_hub(SITE, "operator")?;
+            if node == SITE {
+                world.send_once(SITE, &format!("DELETE operator/ca/former/{}", former.as_str().unwrap_or_default()))?;
+            }
+        }
+        world.restart(&[HUB[0], SITE]);
+        world.expect_hub(SITE, "operator")?;
+
+        world.cut_power(&[HUB[0]]);
+        world.ground.net.set_dns_name(HUB_NAME, THIEF.ip());
+        world.boot(&[THIEF]);
+        world.restart(&[SITE]);
+        world.expect_no_hub(SITE)
+    })
+}
+
+impl World {
+    /// Rotates the hub's CA up to the limit. Fails if a request of the client or the site fails meanwhile.
+    fn rotate_under_load(&mut self) -> Result<(), String> {
+        let api = Api::new(&self.ground);
+        let load = self.users.spawn(async move {
+            loop {
+                for (node, request) in [(CLIENT, "PUT kv/load"), (SITE, "GET kv/owner?consistent&dc=hub")] {
+                    if let Err(error) = api.send_ok(node, request, "").await {
+                        return error;
+                    }
+                }
+                sleep(Duration::from_millis(50)).await;
+            }
+        });
+        for _ in 0..FORMER_CAS_MAX {
+            self.run_for(Duration::from_millis(self.random.below(3_000)))?;
+            self.send_once(HUB[self.random.below(3) as usize], ROTATE)?;
+        }
+        self.expect_current_ca(HUB[0], &[HUB[0], HUB[1], HUB[2], CLIENT])?;
+        if self.send_once(HUB[0], ROTATE).is_ok() {
+            return Err("limit: the number of former CAs is unlimited".to_owned());
+        }
+        self.run_for(PROMPTLY)?;
+        load.abort();
+        // The join error only reports that the load was canceled.
+        self.users.block_on(load).map_or(Ok(()), |error| Err(format!("availability: {error}")))
+    }
+
+    /// Cancels all invitations, and removes all former CAs.
+    fn remove_former_cas(&mut self) -> Result<(), String> {
+        for (list, pointer, field, path) in [
+            ("GET operator/invitations", "", "ID", "invitation"),
+            ("GET operator/ca", "/CAs", "Fingerprint", "ca/former"),
+        ] {
+            let listed = self.send_once(HUB[0], list)?;
+            let items = listed.pointer(pointer).and_then(|items| items.as_array()).into_iter().flatten();
+            for id in items.filter(|item| item["Status"] != "current").filter_map(|item| item[field].as_str()) {
+                self.request(HUB[0], "", &format!("DELETE operator/{path}/{id}"), "")?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until the hub knows the site by its current CA, without a pending device, and serves the site.
+    fn expect_hub_to_follow(&mut self, limit: Duration) -> Result<(), String> {
+        let current = self.request(SITE, "", "GET operator/ca", "")?.json()["CAs"][0]["Fingerprint"].take();
+        self.wait_for(HUB[0], "GET sites", limit, move |sites| {
+            sites[0]["Device"]["Fingerprint"] == current && sites[0]["Pending"] == json!([])
+        })?;
+        self.expect_hub(SITE, "operator")
+    }
+}
