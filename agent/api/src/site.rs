@@ -234,3 +234,39 @@ pub struct InvitationView {
     /// Whether sites wait for approval.
     pub approve: bool,
 }
+
+/// An entry of `GET /v1/operator/invitations`, with the fields that were added after version 0.7.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+#[non_exhaustive]
+pub struct InvitationDetails {
+    /// The fields of version 0.7.
+    #[serde(flatten)]
+    pub invitation: InvitationView,
+    /// The number of client agents that may use the invitation at each site.
+    #[serde(default)]
+    pub clients: u32,
+}
+
+impl InvitationDetails {
+    /// Describes an invitation that admits `clients` client agents at each site.
+    pub fn new(invitation: InvitationView, clients: u32) -> InvitationDetails {
+        InvitationDetails { invitation, clients }
+    }
+}
+
+/// A client agent that has joined a site through the hub, in `GET /v1/sites/clients/NAME`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SiteClientView {
+    /// The node name.
+    pub node: String,
+    /// `admitted` or `pending`.
+    pub status: String,
+    /// The fingerprint of the device key.
+    pub fingerprint: String,
+    /// The ID of the invitation that the device presented.
+    pub invitation: String,
+    /// When the device got its status.
+    pub since: String,
+}

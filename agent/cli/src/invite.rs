@@ -1,6 +1,6 @@
 //! `invite`: enrolls a node, a datacenter or sites.
 
-use agent_api::site::{InvitationRequest, InvitationView};
+use agent_api::site::{InvitationDetails, InvitationRequest, InvitationView};
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
 use agent_core::ca::invitation::{Invitation, PREFIX, ServerEndpoint};
@@ -44,6 +44,10 @@ pub const COMMANDS: &[Command] = &[
             )
             .repeated(),
             FlagSpec::uint("uses", "With -site: the number of sites that may use the invitation. The default is 1."),
+            FlagSpec::uint(
+                "clients",
+                "With -site: the number of client agents that may also use the invitation at each site. The default is 0.",
+            ),
             FlagSpec::value(
                 "names",
                 "pattern",
@@ -52,7 +56,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::pair("label", "With -site: a label for the new sites. May be repeated.").repeated(),
             FlagSpec::bool(
                 "approve",
-                "With -site: require approval with `lictor site approve` before each site can join.",
+                "With -site: require approval with `lictor site approve` before each site or client agent can join.",
             ),
         ],
         run: Some(invite),
@@ -92,7 +96,12 @@ fn invite(run: &mut Invocation) -> Result<(), Failure> {
         labels: parse_label_flag(run, "label")?,
         approve: run.flags.bool("approve"),
     };
-    let call = Call::new("PUT", "/v1/operator/invitation".to_owned()).json(&serde_json::json!(body));
+    let mut body = serde_json::json!(body);
+    // Version 0.7 rejects the field.
+    if run.flags.uint("clients") > 0 {
+        body["Clients"] = u32::try_from(run.flags.uint("clients")).unwrap_or(u32::MAX).into();
+    }
+    let call = Call::new("PUT", "/v1/operator/invitation".to_owned()).json(&body);
     let made = run.client()?.fetch_json(call);
     let made = made.map_err(|error| Failure::new(format!("Error inviting: {error}")))?;
     let line = json_field_text(&made, "Invitation");
@@ -111,12 +120,14 @@ fn invite(run: &mut Invocation) -> Result<(), Failure> {
 
 fn list(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
-    let invitations: Vec<InvitationView> =
+    let invitations: Vec<InvitationDetails> =
         request_json(run, "listing invitations", Call::get("/v1/operator/invitations"))?;
-    let header = ["ID", "Kind", "Used", "Expires", "Approval", "Names", "Labels"].map(String::from).to_vec();
-    let row = |InvitationView { id, kind, expires, uses, used, names, labels, approve }| {
+    let header = ["ID", "Kind", "Used", "Expires", "Approval", "Names", "Labels", "Clients"].map(String::from).to_vec();
+    let row = |InvitationDetails { invitation, clients, .. }| {
+        let InvitationView { id, kind, expires, uses, used, names, labels, approve } = invitation;
+        let clients = if clients > 0 { format!("{clients} per site") } else { String::new() };
         let approval = if approve { "manual" } else { "automatic" }.to_owned();
-        vec![id, kind, format!("{used}/{uses}"), expires, approval, names, format_labels(&labels)]
+        vec![id, kind, format!("{used}/{uses}"), expires, approval, names, format_labels(&labels), clients]
     };
     print(run, &invitations, |all| {
         format_columns(&[header].into_iter().chain(all.iter().cloned().map(row)).collect::<Vec<_>>())

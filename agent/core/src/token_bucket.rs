@@ -30,6 +30,11 @@ impl TokenBucket {
         }
         is_allowed
     }
+
+    /// Takes back one counted event.
+    pub fn refund(&mut self) {
+        self.used = (self.used - 1.0).max(0.0);
+    }
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use crate::enrollment;
+use crate::fleet::site::clients::answer_application;
 use agent_cluster::client::DNS_STALE_AFTER;
 use agent_cluster::load_shedding::TunnelSlot;
 use agent_cluster::load_shedding::rate::RateLimitKind;
@@ -120,9 +121,12 @@ impl RpcHandlers for AgentRequests {
 
     fn enroll(&self, request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
         let api = Arc::clone(&self.api);
-        Box::pin(
-            async move { enrollment::handle_enroll_request(&api, &request).await.map_err(|error| error.to_string()) },
-        )
+        Box::pin(async move {
+            let Ok(application) = serde_json::from_slice(&request) else {
+                return enrollment::handle_enroll_request(&api, &request).await.map_err(|error| error.to_string());
+            };
+            serde_json::to_vec(&answer_application(&api, application).await).map_err(|error| error.to_string())
+        })
     }
 
     fn dns_remote(

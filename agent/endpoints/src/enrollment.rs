@@ -95,7 +95,7 @@ pub(crate) async fn enroll(
 }
 
 /// Records the key of an authorized request, and issues its certificate.
-async fn issue_certificate(
+pub(crate) async fn issue_certificate(
     api: &ServerApi,
     request: &EnrollRequest,
     public_key: &[u8],

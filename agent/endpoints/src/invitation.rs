@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use agent_api::site::{InvitationRequest, InvitationView, timestamp};
+use agent_api::site::{InvitationDetails, InvitationRequest, InvitationView, timestamp};
 use agent_cluster::ca::creation::get_or_create_agent_ca;
 use agent_cluster::gossip::roster;
 use agent_cluster::wan::PORT_DISABLED_ERROR;
@@ -12,6 +12,7 @@ use agent_core::ca::invitation::{Invitation, Invitee, Membership, SERVERS_MAX, S
 use agent_core::ca::invitation_options::InvitationOptions;
 use agent_core::digest::Digest;
 use agent_core::fleet::invitation::{SiteInvitation, become_hub, cancel};
+use agent_core::level::SAFE_ROLLOUTS;
 use agent_core::state::Command;
 use agent_core::state::document::Content;
 use agent_core::wan::Server;
@@ -22,6 +23,7 @@ use hyper::StatusCode;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde::Serialize;
+use serde_json::{Map, Value};
 
 use super::routes::{Route, ServingLocation, route};
 use super::{AgentIdentity, ServerApi};
@@ -54,25 +56,28 @@ fn bad_invitation_request(cause: impl Display) -> ApiError {
     ApiError::bad_request(format!("Bad request: {cause}"))
 }
 
-fn invitation_options(wanted: &InvitationRequest) -> InvitationOptions<'_> {
+/// Decodes a request, and its field `Clients`, which [`InvitationRequest`] cannot gain.
+fn decode_request(body: &[u8]) -> serde_json::Result<(InvitationRequest, u32)> {
+    let mut fields: Map<String, Value> = if body.is_empty() { Map::new() } else { serde_json::from_slice(body)? };
+    let clients = fields.remove("Clients").map(serde_json::from_value).transpose()?;
+    Ok((serde_json::from_value(fields.into())?, clients.unwrap_or(0)))
+}
+
+fn invitation_options(wanted: &InvitationRequest, clients: u32) -> InvitationOptions<'_> {
     let InvitationRequest { server, wan, site, ref ttl, ref addresses, uses, ref names, ref labels, approve } = *wanted;
-    let has_site_options = uses.is_some() || names.is_some() || approve || !labels.is_empty();
+    let has_site_options = uses.is_some() || names.is_some() || approve || !labels.is_empty() || clients > 0;
     InvitationOptions { server, wan, site, has_site_options, addresses, ttl }
 }
 
 async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let wanted = if request.body.is_empty() {
-        InvitationRequest::default()
-    } else {
-        serde_json::from_slice(&request.body).map_err(bad_invitation_request)?
-    };
+    let (wanted, clients) = decode_request(&request.body).map_err(bad_invitation_request)?;
     let is_for_datacenter = wanted.wan || wanted.site;
     if wanted.server || is_for_datacenter {
         // These invitations require `acl:write` because they give access to data. A server holds every token, another
         // datacenter sees the tokens that are sent to it, and site policies apply to a site.
         request.require(Access::Write, Resource::Acl)?;
     }
-    let ttl = invitation_options(&wanted).validate().map_err(bad_invitation_request)?;
+    let ttl = invitation_options(&wanted, clients).validate().map_err(bad_invitation_request)?;
     if is_for_datacenter && api.wan.port() == 0 {
         return Err(ApiError::new(StatusCode::CONFLICT, PORT_DISABLED_ERROR));
     }
@@ -85,7 +90,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     let random = || api.env.random.u64();
     let (id, secret) = (random(), (u128::from(random()) << 64 | u128::from(random())).to_be_bytes());
     let until_ms = api.env.clock.wall_ms().saturating_add(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
-    store(api, &wanted, id, Digest::of(&secret), until_ms).await?;
+    store(api, &wanted, clients, id, Digest::of(&secret), until_ms).await?;
     let (datacenter, mut addresses) = (api.identity.datacenter.clone(), wanted.addresses);
     if addresses.is_empty() && wanted.site {
         addresses.clone_from(&api.fleet.settings().addresses);
@@ -129,6 +134,7 @@ fn describe_membership(api: &ServerApi, is_for_server: bool, is_for_datacenter: 
 async fn store(
     api: &ServerApi,
     wanted: &InvitationRequest,
+    clients: u32,
     id: u64,
     secret: Digest,
     until_ms: u64,
@@ -146,8 +152,17 @@ async fn store(
         names: wanted.names.clone().unwrap_or_else(|| "*".to_owned()),
         labels: wanted.labels.clone(),
         approve: wanted.approve,
+        clients,
     };
     stored.check().map_err(bad_invitation_request)?;
+    if clients > 0 {
+        // Without a leader, the barrier fails, whereas the feature level would be awaited without a timeout.
+        api.server().barrier().await?;
+        let reached = api.levels.try_reach_level(SAFE_ROLLOUTS).await;
+        reached.map_err(|outdated| {
+            bad_invitation_request(format!("older servers cannot admit client agents: {outdated}"))
+        })?;
+    }
     let key = std::array::from_fn(|_| api.env.random.u64());
     update(api, |state| Ok(become_hub(state, key).into_iter().chain([stored.clone().create(id)]))).await
 }
@@ -168,10 +183,11 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
             used: stored.used_by.is_some().into(),
             ..InvitationView::default()
         });
+    let single = single.map(|view| InvitationDetails::new(view, 0));
     let sites = state.site_invitations().filter(|(_, stored)| stored.until_ms >= now_ms).map(|(id, stored)| {
-        let SiteInvitation { until_ms, uses, used, names, labels, approve, secret: _ } = stored;
+        let SiteInvitation { until_ms, uses, used, names, labels, approve, clients, secret: _ } = stored;
         let (id, kind, expires) = (id.to_owned(), "site".to_owned(), timestamp(until_ms));
-        InvitationView { id, kind, expires, uses, used, names, labels, approve }
+        InvitationDetails::new(InvitationView { id, kind, expires, uses, used, names, labels, approve }, clients)
     });
     Ok(Response::json(request, api.limits.pretty, &single.chain(sites).collect::<Vec<_>>()))
 }

@@ -60,6 +60,7 @@ mod system_roots;
 pub mod test_files;
 mod trusted_client;
 mod trusted_server;
+mod unverified;
 mod validate;
 mod version1;
 
@@ -80,4 +81,5 @@ pub use protocols::{CipherSuiteError, Protocols};
 pub use roots::{RootsError, TrustedRoots};
 pub use signer::{SignerError, names_of_signer};
 pub use sites::{VerifyError, WanTls};
+pub use unverified::connect_unverified;
 pub use validate::validate;

@@ -1,6 +1,7 @@
 //! mTLS between datacenters. The TLS handshake accepts any certificate, and the caller verifies it afterwards: an
 //! invited datacenter is unknown until it presents its invitation.
 
+mod statement;
 mod undated;
 
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use super::clock::now;
 use super::signatures::verifies_signatures;
 use super::{ConfigError, OwnCertificate, RootsError, TrustedRoots};
 
+pub use statement::{issuing_root, verify_statement};
 pub use undated::verify_ignoring_dates;
 
 /// The ALPN protocol between a site and its hub.

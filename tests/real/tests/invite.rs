@@ -180,3 +180,30 @@ fn auto_encrypt_issues_certificates_to_clients() {
         (request(client.address, "PUT", "/v1/kv/a", b"1").status == 200).then_some(())
     });
 }
+
+#[test]
+fn a_new_invitation_moves_a_client_to_new_servers_and_a_used_invitation_changes_nothing() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let wait_for_write = |client: &mut Agent, server: &Agent, key: &str| {
+        client.wait_for_line("agent running!");
+        let (path, address) = (format!("/v1/kv/{key}"), client.address);
+        poll_until(AGENT_TIMEOUT, "write", || (request(address, "PUT", &path, b"1").status == 200).then_some(()));
+        assert_eq!(request(server.address, "GET", &path, b"").status, 200);
+    };
+    let old = start_server(folder.path());
+    let used = invite(&old, &[]);
+    wait_for_write(&mut join(folder.path(), "client", &used), &old, "before");
+
+    let other_key = r#"-hcl=encrypt = "q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA=""#;
+    let mut new = Agent::start(Binary::Lictor, &["-dev", "-node=first", "-datacenter=plant-7", other_key]);
+    new.wait_for_leadership();
+    let mut client = join(folder.path(), "client", &invite(&new, &[]));
+    client.wait_for_line("the servers have a new CA");
+    wait_for_write(&mut client, &new, "moved");
+    client.kill();
+
+    let mut client = join_with(folder.path(), "client", &used, &format!(r#"retry_join = ["{}"]"#, new.address));
+    wait_for_write(&mut client, &new, "stayed");
+    let has_tried = |line: &String| line.contains("keeping the stored certificate");
+    poll_until(AGENT_TIMEOUT, "rejection", || client.output_lines().iter().any(has_tried).then_some(()));
+}

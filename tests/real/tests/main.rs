@@ -81,6 +81,7 @@ mod sdk;
 mod secure_example;
 mod session_checks;
 mod shortages;
+mod site_clients;
 mod site_reports;
 mod site_traffic;
 mod sites;

@@ -25,6 +25,7 @@ pub mod outside;
 pub mod power_cut;
 pub mod runtime;
 pub mod seeds;
+pub mod site_clients;
 pub mod trace;
 pub mod week;
 pub mod world;

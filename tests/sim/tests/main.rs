@@ -12,5 +12,6 @@ mod gossip;
 mod power_cut;
 mod raft;
 mod rollout;
+mod site_clients;
 mod stranding;
 mod week;

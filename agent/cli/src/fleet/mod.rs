@@ -4,6 +4,7 @@ pub(crate) mod history;
 pub mod hold;
 pub mod rollout;
 pub(crate) mod site;
+mod site_clients;
 pub(crate) mod site_status;
 mod site_traffic;
 pub(crate) mod window;

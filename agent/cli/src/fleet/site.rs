@@ -12,6 +12,7 @@ use serde_json::json;
 use crate::acl::load_argument_text;
 use crate::client::Call;
 use crate::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation};
+use crate::fleet::site_clients::{self, NODE};
 
 pub(crate) const FORMAT: FlagSpec =
     FlagSpec::value("format", "string", "The output format: pretty (the default) or json.");
@@ -37,20 +38,23 @@ pub const COMMANDS: &[Command] = &[
     },
     Command {
         name: "site approve",
-        synopsis: "Approve a site that is waiting to join",
+        synopsis: "Approve a site or a client agent that is waiting to join",
         about: "Approves a device (machine) that is waiting to join as a new site. Before you\n\
             approve it, check that the fingerprint shown by `site read` matches the\n\
-            fingerprint in the device's log.",
-        examples: &["site approve shop-17"],
-        flags: &[FINGERPRINT],
-        run: Some(|run| approve_device(run, "approve")),
+            fingerprint in the device's log.\n\n\
+            With -node, approves a client agent of the site, in place of any device that has its name.",
+        examples: &["site approve shop-17", "site approve -node=till-2 shop-17"],
+        flags: &[FINGERPRINT, NODE],
+        run: Some(
+            |run| if run.flags.is_set("node") { site_clients::approve(run) } else { approve_device(run, "approve") },
+        ),
         ..COMMAND_WITH_NAME_ARGUMENT
     },
     Command {
         name: "site replace",
         synopsis: "Replace the device (machine) that runs a site",
         about: "Moves a site to a new device (machine) that is waiting for approval, and revokes the old\n\
-                device's access. The site keeps its labels.",
+                device's access. The site keeps its labels and its client agents.",
         examples: &["site replace shop-17"],
         flags: &[FINGERPRINT],
         run: Some(|run| approve_device(run, "replace")),
@@ -58,13 +62,14 @@ pub const COMMANDS: &[Command] = &[
     },
     Command {
         name: "site remove",
-        synopsis: "Remove a site or a federated datacenter",
+        synopsis: "Remove a site, a client agent of a site, or a federated datacenter",
         about: "Disconnects a site or a federated datacenter, and rejects its future connections.\n\
             With -fingerprint, rejects one device that is waiting for approval instead.\n\
+            With -node, removes one client agent of the site for good, and revokes its certificate.\n\
             To make a site leave its hub, run this command on the site and pass the hub's name.",
-        examples: &["site remove shop-17"],
-        flags: &[FINGERPRINT],
-        run: Some(remove),
+        examples: &["site remove shop-17", "site remove -node=till-2 shop-17"],
+        flags: &[FINGERPRINT, NODE],
+        run: Some(|run| if run.flags.is_set("node") { site_clients::remove(run) } else { remove(run) }),
         ..COMMAND_WITH_NAME_ARGUMENT
     },
     Command {

@@ -1,10 +1,11 @@
 //! The `site` commands that show what sites report: `list`, `read`, `summary`, and the pass-through to one site.
 
 use agent_api::site::{
-    DeviceView, FleetSummary, Problem, RejectedRevision, ReportDetails, SiteDetails, format_megabytes,
+    DeviceView, FleetSummary, Problem, RejectedRevision, ReportDetails, SiteClientView, SiteDetails, format_megabytes,
 };
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
+use serde::Serialize;
 
 use crate::client::Call;
 use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
@@ -12,6 +13,7 @@ use crate::fleet::site::{
     COMMAND_WITH_NAME_ARGUMENT, FORMAT, call_with_escaped_name, format_labels, only_positional_argument,
     parse_label_flag, print, request_json, with_flag_as_query_parameter,
 };
+use crate::fleet::site_clients;
 use crate::fleet::window::{describe_site_window, site_window_note};
 use crate::monitor;
 use crate::table::{format_columns, format_pairs};
@@ -48,7 +50,7 @@ pub const COMMANDS: &[Command] = &[
         name: "site read",
         synopsis: "Show one site",
         about: "Shows a site's device (the machine that runs the site), its connection to the hub, its last\n\
-            report, and any devices that are waiting for approval.",
+            report, the client agents that joined through the hub, and any devices that are waiting for approval.",
         examples: &["site read shop-17"],
         flags: &[FORMAT],
         run: Some(read),
@@ -195,14 +197,25 @@ fn site_table_row(site: &SiteDetails) -> Vec<String> {
     ]
 }
 
+/// The output of `site read`.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct SiteWithClients {
+    #[serde(flatten)]
+    site: SiteDetails,
+    clients: Vec<SiteClientView>,
+}
+
 fn read(run: &mut Invocation) -> Result<(), Failure> {
     let site: SiteDetails = request_json(
         run,
         "reading the site",
         call_with_escaped_name("GET", "/v1/site", &only_positional_argument(run, "site name")?),
     )?;
-    print(run, &site, |site| {
-        let sections = [format_site_details(site)].into_iter().chain(site.report.iter().flat_map(report_sections));
+    let clients = site_clients::list(run, &site.name)?;
+    print(run, &SiteWithClients { site, clients }, |SiteWithClients { site, clients }| {
+        let sections = [format_site_details(site)].into_iter().chain(site_clients::format_table(clients));
+        let sections = sections.chain(site.report.iter().flat_map(report_sections));
         sections.map(|section| section.trim_end().to_owned()).collect::<Vec<_>>().join("\n\n")
     })
 }

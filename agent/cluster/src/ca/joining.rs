@@ -264,11 +264,16 @@ fn decode_credentials(answer: &[u8], key: &CertificateKeyPair) -> Result<Credent
     let answer: EnrollResponse = serde_json::from_slice(answer).map_err(EnrollError::Decode)?;
     // The response may name a successor of the pinned CA, which has authenticated the server.
     certificate_digest(&answer.authority)?;
+    Ok(credentials_from_response(answer, key))
+}
+
+/// Combines a response from an authenticated server with the key of the request.
+pub(super) fn credentials_from_response(answer: EnrollResponse, key: &CertificateKeyPair) -> Credentials {
     let chain = format!("{}{}", answer.certificate, answer.authority);
     let issued =
         IssuedCertificate { chain, key: key.pem(), authority: answer.authority, holders: CaCoverage::AllServers };
     let https = answer.https_chain.map(|chain| IssuedCertificate { chain, ..issued.clone() });
-    Ok(Credentials { agent: issued, https, gossip_keys: answer.gossip_keys })
+    Credentials { agent: issued, https, gossip_keys: answer.gossip_keys }
 }
 
 /// Returns the datacenter of an agent's certificate, taken from the certificate's name `ROLE.DATACENTER.DOMAIN`.

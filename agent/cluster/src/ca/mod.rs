@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `joining` | Redeems a new agent's invitation |
 //! | `renewal` | Renews a client agent's certificate |
+//! | `site_client` | Joins a site as a client agent, with the hub's invitation |
+//! | `reenrollment` | Gets a client agent a certificate from the CA of its new servers |
 //! | `certificate_file` | Stores certificates |
 //! | `creation` | Creates the CA on first use |
 //! | `first_server` | Forms a cluster with the CA that `lictor init` generated |
@@ -23,9 +25,11 @@ pub mod expulsion;
 pub mod first_server;
 pub mod joining;
 pub mod policy;
+pub mod reenrollment;
 pub mod renewal;
 pub mod rotation;
 pub mod server_certificate;
+pub mod site_client;
 mod timer;
 pub mod wan_port;
 

@@ -196,6 +196,18 @@ pub fn save_keyring(data_dir: &Path, keys: &[String]) -> Result<(), KeyringError
     GossipFiles::in_data_dir(data_dir).store_keys(&KeyRing::new(keys))
 }
 
+/// Stores the gossip keys of another cluster, like [`save_keyring`]. An empty list removes the stored keys.
+///
+/// # Errors
+/// A key is invalid, or the file cannot be written.
+pub fn replace_keyring(data_dir: &Path, keys: &[String]) -> Result<(), KeyringError> {
+    if !keys.is_empty() {
+        return save_keyring(data_dir, keys);
+    }
+    let path = GossipFiles::in_data_dir(data_dir).keys;
+    mirrored::remove(&path).map_err(|error| KeyringError::Write { path, error })
+}
+
 /// Encodes a key in Consul's format.
 pub fn encode_key(key: &Key) -> String {
     STANDARD.encode(key.bytes())

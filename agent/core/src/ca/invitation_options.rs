@@ -24,7 +24,7 @@ pub struct InvitationOptions<'a> {
     pub wan: bool,
     /// Whether the invitation is for sites.
     pub site: bool,
-    /// Whether any of `-uses`, `-names`, `-label` and `-approve` is set.
+    /// Whether any of `-uses`, `-clients`, `-names`, `-label` and `-approve` is set.
     pub has_site_options: bool,
     /// The addresses to dial instead of the servers' own addresses.
     pub addresses: &'a [String],
@@ -40,7 +40,7 @@ pub enum OptionsError {
     ServerWithDatacenter,
     #[error("-wan and -site cannot be combined")]
     WanWithSite,
-    #[error("-uses, -names, -label and -approve require -site")]
+    #[error("-clients, -uses, -names, -label and -approve require -site")]
     SiteOptionsWithoutSite,
     #[error("-address requires -site or -wan")]
     AddressWithoutDatacenter,

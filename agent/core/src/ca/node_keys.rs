@@ -179,6 +179,11 @@ pub fn admit_invited_node(state: &State, node: NodeKey<'_>, ca: &AgentCa) -> Vec
     record.into_iter().chain([unrevoke_node_op(node.node)]).collect()
 }
 
+/// Returns the operations that let an expelled client agent's name get certificates again. Earlier ones stay revoked.
+pub fn readmit_node(state: &State, node: &str) -> Vec<DocumentOp> {
+    update(state, node, |record| record.reinvited = true).into_iter().chain([unrevoke_node_op(node)]).collect()
+}
+
 /// Returns the operations that must be written before `ca` issues a certificate to `node`; often none.
 ///
 /// # Errors

@@ -13,6 +13,7 @@ use crate::watch::Topic;
 const PREFIX: &str = "invitation/";
 const TICKET_KEY_DOCUMENT_ID: &str = "ticket-key";
 const USES_MAX: u32 = 100_000;
+const CLIENTS_MAX: u32 = 200;
 
 /// An invitation for one or more sites.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,8 +31,11 @@ pub struct SiteInvitation {
     pub names: String,
     /// The labels that the invited sites receive.
     pub labels: Labels,
-    /// Whether each site waits for `site approve`.
+    /// Whether each site and each client agent waits for `site approve`.
     pub approve: bool,
+    /// The number of client agents that may use the invitation at each site.
+    #[serde(default, skip_serializing_if = "super::trailer::is_default")]
+    pub clients: u32,
 }
 
 /// Why a new site invitation is invalid.
@@ -40,6 +44,9 @@ pub enum InvalidInvitation {
     /// The number of uses is out of range.
     #[error("Uses must be from 1 to {USES_MAX}")]
     Uses,
+    /// The number of client agents is out of range.
+    #[error("Clients must be from 0 to {CLIENTS_MAX}")]
+    Clients,
     /// The pattern for site names is invalid.
     #[error(
         "Names must be a pattern such as shop-*. It may contain lowercase letters, digits, dashes, underscores \
@@ -59,6 +66,9 @@ impl SiteInvitation {
     pub fn check(&self) -> Result<(), InvalidInvitation> {
         if !(1..=USES_MAX).contains(&self.uses) {
             return Err(InvalidInvitation::Uses);
+        }
+        if self.clients > CLIENTS_MAX {
+            return Err(InvalidInvitation::Clients);
         }
         if !(1..=128).contains(&self.names.len())
             || !self.names.bytes().all(|byte| is_name_byte(byte) || b"*?".contains(&byte))

@@ -10,6 +10,7 @@ pub mod access;
 pub mod admission;
 pub mod applied;
 pub mod blob;
+pub mod clients;
 pub mod delivery;
 pub mod desired;
 pub mod dial;

@@ -12,7 +12,7 @@ use crate::state::{Command, Proposal, Reply, apply};
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
-fn apply_document_ops(state: &mut State, ops: impl FnOnce(&State) -> Vec<DocumentOp>) {
+pub(super) fn apply_document_ops(state: &mut State, ops: impl FnOnce(&State) -> Vec<DocumentOp>) {
     let (index, command) = (state.index + 1, Command::Documents(ops(state)));
     assert_eq!(apply(state, index, &Proposal { id: index.into(), now_ms: 1, command }).reply, Reply::Bool(true));
 }
@@ -21,13 +21,13 @@ fn parse_label_pairs(pairs: &str) -> Labels {
     pairs.split(' ').filter_map(|pair| pair.split_once('=')).map(|(key, value)| (key.into(), value.into())).collect()
 }
 
-fn invitation(uses: u32) -> SiteInvitation {
+pub(super) fn invitation(uses: u32) -> SiteInvitation {
     let (secret, labels) = (Digest::of(&[7; 16]), parse_label_pairs("ring=2"));
-    SiteInvitation { secret, until_ms: 1_000, uses, used: 0, names: "shop*".into(), labels, approve: false }
+    SiteInvitation { secret, until_ms: 1_000, uses, used: 0, names: "shop*".into(), labels, approve: false, clients: 0 }
 }
 
 /// Returns the state of a hub with one invitation, which has the ID 1 and allows `uses` uses.
-fn hub_state_with_invitation(uses: u32) -> State {
+pub(super) fn hub_state_with_invitation(uses: u32) -> State {
     let mut state = State::default();
     apply_document_ops(&mut state, |state| vec![become_hub(state, [1, 2, 3, 4]).unwrap(), invitation(uses).create(1)]);
     state
@@ -59,7 +59,7 @@ fn present_hello(state: &mut State, hello: &Hello) -> Result<Decision, Rejection
     decide(state, applicant, 500)
 }
 
-fn connect(state: &mut State, site: &str, key: u8, invitation: Option<u64>) -> Result<Decision, Rejection> {
+pub(super) fn connect(state: &mut State, site: &str, key: u8, invitation: Option<u64>) -> Result<Decision, Rejection> {
     present_hello(state, &hello(site, key, invitation))
 }
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use agent_cluster::ca::reenrollment::Reenrollment;
 use agent_cluster::gossip::{GossipHandle, RetryJoin, retry_join};
 use agent_compat::goflag::ParsedFlags;
 use agent_local::checks::SystemProber;
@@ -26,6 +27,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Interval;
 
 use super::changed_files::ConfigFileWatcher;
+use super::reenrollment::find_servers_on_lan;
 use super::settings::{self, Settings};
 use super::{Agent, AgentDependencies, address, banner};
 use crate::agent::disks::SystemDisks;
@@ -122,6 +124,8 @@ enum Event {
     JoinFailed(retry_join::RetriesExhausted),
     /// The host has gained its first routable address, or a replacement for the advertised address that it lost.
     OtherAddress(IpAddr),
+    /// The agent has stored a certificate from the CA of its new servers.
+    OtherCa,
 }
 
 /// How an agent ended.
@@ -130,7 +134,7 @@ enum ExitReason {
     Left,
     /// The agent stopped without leaving, and is expected to return.
     Stopped,
-    /// The agent restarts immediately in the same process, because the advertise address can only be chosen at startup.
+    /// The agent restarts immediately in the same process, because its advertise address or its cluster has changed.
     Again,
 }
 
@@ -164,13 +168,13 @@ async fn run_agent(
     settings.config.limits.memory_bytes_max = prepared.memory_limit;
     settings.limits.memory_bytes_max = prepared.memory_limit.unwrap_or(0);
     settings.load_first_server().map_err(|error| format!("could not read the CA of the new cluster: {error}"))?;
-    // Enrollment may wait for the clock to be set.
-    tokio::select! {
+    // Enrollment may wait for the clock to be set, or for approval.
+    let reenrollment = tokio::select! {
         biased;
-        enrolled = settings.enroll(&env, &*disks) => enrolled?,
+        enrolled = enroll(&mut settings, &env, &disks, &manager) => enrolled?,
         _ = signals.interrupt.recv() => return Ok(ExitReason::Stopped),
         _ = signals.terminate.recv() => return Ok(ExitReason::Stopped),
-    }
+    };
     settings.adjustable.summary = config.summary(&ignored, &[]);
     settings.template_destinations = super::templates::template_destination_paths(templates.as_ref());
     let (start_join, retry_join) = (settings.gossip.start_join.clone(), settings.gossip.retry_join.clone());
@@ -208,6 +212,7 @@ async fn run_agent(
     let (arguments, network) = (given.clone(), config.network.clone());
     let mut joining = std::pin::pin!(retry_join_until_failure(agent.gossip().clone(), retry_join, network.is_fallback));
     let mut other_address = std::pin::pin!(address::wait_for_new_address(&arguments, &network));
+    let mut other_ca = agent.wait_for_new_ca(reenrollment);
     let mut broken = agent.raft_failure();
     let files = ConfigFileWatcher::of(&given, &config);
     let mut running = MainLoop { given, config, files, manager, beats, signals };
@@ -221,18 +226,47 @@ async fn run_agent(
             () = watchdog_tick(&mut running.beats) => Event::Beat,
             () = running.files.next() => Event::FilesChanged,
             address = &mut other_address => Event::OtherAddress(address),
+            () = &mut other_ca => Event::OtherCa,
         };
         if let Some(end) = running.handle(&mut agent, event).await {
             break end;
         }
     };
-    drop(broken);
+    drop((broken, other_ca));
     // Report a restart as a reload. A service manager kills a process that keeps running after reporting a stop.
     running.manager.notify_state(if matches!(end, ExitReason::Again) { State::Reloading } else { State::Stopping });
     agent.shutdown().await;
     tracing::info!("shutdown complete");
     drop(pid_file);
     Ok(end)
+}
+
+/// Gets the agent's certificate, if it needs one. Returns the credentials with which the agent can enroll again.
+async fn enroll(
+    settings: &mut Settings,
+    env: &Env,
+    disks: &SystemDisks,
+    manager: &ServiceManager,
+) -> Result<Option<Reenrollment>, String> {
+    settings.enroll(env, disks).await?;
+    let reenrollment = settings.reenrollment(env, find_servers_on_lan)?;
+    let pending = match reenrollment {
+        Some(pending) if settings.issued.is_none() => pending,
+        enrolled => return Ok(enrolled),
+    };
+    // Approval may take days, and a service manager kills a process that takes too long to start.
+    manager.notify_state(State::Ready);
+    let (mut admission, mut beats) = (Box::pin(pending.wait_for_admission()), manager.watchdog_interval());
+    loop {
+        tokio::select! {
+            biased;
+            () = &mut admission => break,
+            () = watchdog_tick(&mut beats) => manager.notify_state(State::Beat),
+        }
+    }
+    settings.enroll(env, disks).await?;
+    // The admission has updated the device's files.
+    settings.reenrollment(env, find_servers_on_lan)
 }
 
 /// Retries joining the cluster. Resolves only on permanent failure, and never while the host has no network.
@@ -323,6 +357,10 @@ impl MainLoop {
             }
             Event::OtherAddress(address) => {
                 tracing::info!(%address, "this host now has a routable address: restarting the agent to advertise it");
+                Some(ExitReason::Again)
+            }
+            Event::OtherCa => {
+                tracing::info!("the servers have a new CA: restarting the agent with its new certificate");
                 Some(ExitReason::Again)
             }
             Event::RaftStopped(reason) => {

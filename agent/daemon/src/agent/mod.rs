@@ -5,6 +5,7 @@
 
 mod acl;
 mod address;
+mod announce;
 mod banner;
 mod certificates;
 mod changed_files;
@@ -16,6 +17,7 @@ mod fleet;
 mod gateways;
 mod host_addresses;
 mod last_known;
+mod reenrollment;
 mod reload;
 mod running;
 mod server;

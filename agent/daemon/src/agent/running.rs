@@ -13,7 +13,7 @@ use agent_runtime::telemetry::collector::Collector;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::{Settings, gateways, shortages, sidecars, stored_origins};
+use super::{Settings, announce, gateways, shortages, sidecars, stored_origins};
 use crate::config::checked::Containers;
 use crate::memory;
 
@@ -56,6 +56,9 @@ impl BackgroundTasks {
         }
         if let (Some(backup), Api::Server(server)) = (&settings.config.backup, &**api) {
             self.spawn_until_stopped(crate::backup::run(Arc::clone(server), backup.clone()));
+        }
+        if let (true, Api::Server(server)) = (settings.config.server.announce, &**api) {
+            self.spawn_until_stopped(announce::run(Arc::clone(server), settings.gossip.advertise));
         }
         if settings.config.runs_sidecars {
             self.run_proxies(api, |api, tasks| Box::pin(sidecars::supervise(api, tasks)));

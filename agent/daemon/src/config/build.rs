@@ -533,6 +533,10 @@ fn read_server_settings(document: &Document, dev: bool, warnings: &mut Vec<Strin
     if expect > 0 && !enabled {
         return refused("'bootstrap_expect > 0' requires 'server = true'".to_owned());
     }
+    let announce = document.bool("announce").unwrap_or(false);
+    if announce && !enabled {
+        return refused("'announce = true' requires 'server = true'".to_owned());
+    }
     match expect {
         0 if bootstrap => warnings.push("bootstrap = true: do not enable unless necessary".to_owned()),
         0 => {}
@@ -545,7 +549,7 @@ fn read_server_settings(document: &Document, dev: bool, warnings: &mut Vec<Strin
     // `bootstrap_expect = 1` is equivalent to bootstrap mode.
     let (bootstrap, bootstrap_expect) = if expect == 1 { (true, 0) } else { (bootstrap, expect) };
     let raft_multiplier = u32::try_from(raft_multiplier).expect("1 to 10");
-    Ok(Server { enabled, bootstrap, bootstrap_expect, raft_multiplier })
+    Ok(Server { enabled, bootstrap, bootstrap_expect, raft_multiplier, announce })
 }
 
 /// Reads the web UI settings. `-dev` enables the built-in UI unless a custom UI directory is set.

@@ -198,6 +198,8 @@ pub struct Server {
     pub bootstrap_expect: u32,
     /// The multiplier for Raft timeouts, 1 to 10.
     pub raft_multiplier: u32,
+    /// Whether this server answers multicast DNS queries.
+    pub announce: bool,
 }
 
 /// Request limits and timeouts.

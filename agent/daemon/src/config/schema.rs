@@ -81,6 +81,7 @@ static ROWS: &[Row] = &[
     Row("locality", Text, Ignored, &["region", "zone"]),
     // Joining and leaving.
     Row("", List, Used, &["retry_join", "start_join", "retry_join_wan", "start_join_wan"]),
+    Row("", Bool, Used, &["announce"]),
     Row("", List, Ignored, &["primary_gateways"]),
     Row("", Text, Used, &["retry_interval", "retry_interval_wan", "reconnect_timeout"]),
     Row("", Text, Ignored, &["primary_gateways_interval=30s"]),

@@ -10,6 +10,23 @@ use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
 
 const INSTANCES_MAX: usize = 32;
 const ADDRESSES_PER_HOST_MAX: usize = 8;
+const ATTRIBUTES_MAX: usize = 16;
+
+/// A resolved instance of a service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Instance {
+    /// The addresses of the instance.
+    pub addresses: Vec<SocketAddr>,
+    /// The `key=value` strings of the TXT record, if the responder has sent it unasked.
+    pub attributes: Vec<String>,
+}
+
+impl Instance {
+    /// The value of an attribute.
+    pub fn attribute(&self, key: &str) -> Option<&str> {
+        self.attributes.iter().find_map(|attribute| attribute.strip_prefix(key)?.strip_prefix('='))
+    }
+}
 
 /// The records of one service that have been received so far.
 pub struct Browser {
@@ -18,6 +35,8 @@ pub struct Browser {
     families: Vec<RecordType>,
     /// The host and port of each instance, once its SRV record has arrived.
     instances: BTreeMap<Name, Option<(Name, u16)>>,
+    /// The strings in the TXT records of the instances.
+    attributes: BTreeMap<Name, Vec<String>>,
     /// The addresses of the hosts that SRV records have named.
     hosts: BTreeMap<Name, BTreeSet<IpAddr>>,
 }
@@ -31,7 +50,13 @@ impl Browser {
         let service = Name::from_ascii(&query.name).map_err(|error| format!("invalid service name: {error}"))?;
         let families = [(query.v4, RecordType::A), (query.v6, RecordType::AAAA)];
         let families = families.into_iter().filter_map(|(is_used, kind)| is_used.then_some(kind)).collect();
-        Ok(Browser { service, families, instances: BTreeMap::new(), hosts: BTreeMap::new() })
+        Ok(Browser {
+            service,
+            families,
+            instances: BTreeMap::new(),
+            attributes: BTreeMap::new(),
+            hosts: BTreeMap::new(),
+        })
     }
 
     /// Returns a query packet for each missing record. With `browses`, also returns a query for the list of instances.
@@ -76,6 +101,11 @@ impl Browser {
                 }
                 return;
             }
+            RData::TXT(txt) if self.instances.contains_key(&record.name) => {
+                let strings = txt.txt_data.iter().take(ATTRIBUTES_MAX);
+                self.attributes.insert(record.name, strings.map(|text| String::from_utf8_lossy(text).into()).collect());
+                return;
+            }
             RData::A(address) => address.0.into(),
             // Gossip cannot use a link-local address, which needs an interface.
             RData::AAAA(address) if !address.0.is_unicast_link_local() => address.0.into(),
@@ -93,11 +123,18 @@ impl Browser {
 
     /// Every address of every resolved instance.
     pub fn addresses(&self) -> Vec<SocketAddr> {
-        let of_instance = |(host, port): &(Name, u16)| -> Vec<SocketAddr> {
-            self.hosts.get(host).into_iter().flatten().map(|address| SocketAddr::new(*address, *port)).collect()
-        };
-        let unique: BTreeSet<SocketAddr> = self.instances.values().flatten().flat_map(of_instance).collect();
+        let unique: BTreeSet<SocketAddr> = self.instances().into_iter().flat_map(|found| found.addresses).collect();
         unique.into_iter().collect()
+    }
+
+    /// Every instance whose SRV record has arrived.
+    pub fn instances(&self) -> Vec<Instance> {
+        let resolve = |(name, target): (&Name, &Option<(Name, u16)>)| {
+            let (host, port) = target.as_ref()?;
+            let addresses = self.hosts.get(host)?.iter().map(|address| SocketAddr::new(*address, *port)).collect();
+            Some(Instance { addresses, attributes: self.attributes.get(name).cloned().unwrap_or_default() })
+        };
+        self.instances.iter().filter_map(resolve).collect()
     }
 }
 

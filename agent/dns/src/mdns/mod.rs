@@ -1,10 +1,13 @@
-//! The multicast DNS client of `retry_join` (RFC 6762 and RFC 6763). It browses one service on every interface.
+//! Multicast DNS (RFC 6762 and RFC 6763): the client of `retry_join`, which browses one service on every interface, and
+//! the responder of `announce`.
 //!
 //! Each query is sent from port 5353 and from an ephemeral port. Responses to port 5353 are multicast, which host
 //! firewalls usually accept. Responses to the ephemeral port are unicast, and some responders send only unicast
 //! responses.
 
+mod announcement;
 mod browser;
+mod responder;
 
 use std::future::poll_fn;
 use std::io;
@@ -18,7 +21,9 @@ use tokio::io::ReadBuf;
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout_at};
 
-pub use browser::Browser;
+pub use announcement::{Announcement, SERVER_SERVICE};
+pub use browser::{Browser, Instance};
+pub use responder::respond;
 
 const PORT: u16 = 5353;
 const GROUP_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
@@ -41,6 +46,18 @@ type Link = (UdpSocket, SocketAddr);
 /// # Errors
 /// The service name is invalid, or no interface can send multicast packets.
 pub async fn browse(query: &MdnsQuery) -> Result<Vec<SocketAddr>, String> {
+    Ok(collect_responses(query).await?.addresses())
+}
+
+/// The instances that respond within the query's timeout.
+///
+/// # Errors
+/// As [`browse`].
+pub async fn browse_instances(query: &MdnsQuery) -> Result<Vec<Instance>, String> {
+    Ok(collect_responses(query).await?.instances())
+}
+
+async fn collect_responses(query: &MdnsQuery) -> Result<Browser, String> {
     let mut browser = Browser::new(query)?;
     let links = open_links(query);
     let end = Instant::now() + query.timeout;
@@ -59,21 +76,23 @@ pub async fn browse(query: &MdnsQuery) -> Result<Vec<SocketAddr>, String> {
         }
         let round_end = end.min(Instant::now() + QUERY_INTERVAL);
         while Instant::now() < round_end {
-            if let Ok(Some(length)) = timeout_at(round_end, receive(&links, &mut buffer)).await {
+            if let Ok(Some((_, length, sender))) = timeout_at(round_end, receive(&links, &mut buffer)).await
+                && sender.port() == PORT
+            {
                 browser.receive(&buffer[..length]);
             }
         }
     }
-    Ok(browser.addresses())
+    Ok(browser)
 }
 
-/// Receives the next packet on any socket, and returns its length; `None` if the packet is not from an mDNS responder.
-async fn receive(links: &[Link], buffer: &mut [u8]) -> Option<usize> {
+/// Receives the next packet on any socket, and returns the socket's position, the packet's length and its sender.
+async fn receive(links: &[Link], buffer: &mut [u8]) -> Option<(usize, usize, SocketAddr)> {
     poll_fn(|context| {
-        for (socket, _) in links {
+        for (position, (socket, _)) in links.iter().enumerate() {
             let mut packet = ReadBuf::new(buffer);
             if let Poll::Ready(sender) = socket.poll_recv_from(context, &mut packet) {
-                return Poll::Ready(sender.is_ok_and(|sender| sender.port() == PORT).then(|| packet.filled().len()));
+                return Poll::Ready(sender.ok().map(|sender| (position, packet.filled().len(), sender)));
             }
         }
         Poll::Pending
@@ -84,16 +103,21 @@ async fn receive(links: &[Link], buffer: &mut [u8]) -> Option<usize> {
 /// Opens the sockets for every interface. Skips the sockets that cannot be opened: an interface may lack multicast, or
 /// another process may own port 5353.
 fn open_links(query: &MdnsQuery) -> Vec<Link> {
-    let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
+    let links = usable_interfaces(&if_addrs::get_if_addrs().unwrap_or_default(), query.v4, query.v6).into_iter();
+    links.flat_map(|(index, is_v4)| [true, false].map(|is_member| open(index, is_v4, is_member))).flatten().collect()
+}
+
+/// Returns each combination of an interface's index and one of the wanted address families, which is true for IPv4.
+fn usable_interfaces(interfaces: &[if_addrs::Interface], v4: bool, v6: bool) -> Vec<(u32, bool)> {
     let usable = interfaces.iter().filter(|interface| !interface.is_loopback());
     let mut wanted: Vec<(u32, bool)> = usable
         .filter_map(|interface| Some((interface.index?, interface.ip().is_ipv4())))
-        .filter(|(_, is_v4)| if *is_v4 { query.v4 } else { query.v6 })
+        .filter(|(_, is_v4)| if *is_v4 { v4 } else { v6 })
         .collect();
     wanted.sort_unstable();
     wanted.dedup();
-    let links = wanted.into_iter().take(LINKS_MAX);
-    links.flat_map(|(index, is_v4)| [true, false].map(|is_member| open(index, is_v4, is_member))).flatten().collect()
+    wanted.truncate(LINKS_MAX);
+    wanted
 }
 
 /// Opens a socket that sends multicast on one interface. The default hop limit of 1 keeps the packets on the local

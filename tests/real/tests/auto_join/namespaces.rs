@@ -40,6 +40,26 @@ fn an_agent_retries_joining_until_a_server_is_announced_over_mdns() {
 }
 
 #[test]
+fn a_server_announces_itself_beside_another_responder_on_an_interface_that_gets_its_address_later() {
+    let (network, directory) = (Network::with_hosts(2), tempfile::tempdir().unwrap());
+    let host = network.host(1);
+    let ip = |words: &str| assert!(host.command(Path::new("ip")).args(words.split(' ')).status().unwrap().success());
+    let mut neighbor = Responder::start(host);
+    neighbor.toggle_instance("Shell", "_ssh._tcp", 22);
+    ip("address flush dev eth0");
+    ip(&format!("address add {}/32 dev lo", host.address));
+    let mut server = Agent::start_on_host(host, &[], &["-dev".to_owned(), "-hcl=announce = true".to_owned()]);
+    server.wait_for_leadership();
+    let join = "-retry-join=provider=mdns service=_lictor._tcp timeout=1s".to_owned();
+    let data_dir = format!("-data-dir={}", directory.path().display());
+    let mut client = Agent::start_on_host(network.host(0), &[], &["-node=finder".to_owned(), data_dir, join]);
+    client.wait_for_line("Join cluster failed");
+
+    ip(&format!("address add {}/24 dev eth0", host.address));
+    server.wait_for_line("finder");
+}
+
+#[test]
 fn a_pod_joins_with_its_service_account() {
     let (network, directory) = (Network::with_hosts(2), tempfile::tempdir().unwrap());
     let (pod, other) = (network.host(0), network.host(1));

@@ -7,9 +7,10 @@ use std::{fs, io};
 
 use agent_daemon::agent::Settings;
 use agent_daemon::config::{self, LoadedConfig};
-use agent_runtime::env::Random;
+use agent_runtime::env::{Env, Random};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tokio::runtime::Runtime;
 
 use super::api::{AGENT_TOKEN, REPLICATION_TOKEN, uuid};
 use super::plan::{Bug, Datacenter, Node, Plan};
@@ -102,7 +103,18 @@ impl<N: Address> Host<N> {
         life.kill_process();
     }
 
-    fn settings(&self) -> Settings {
+    pub fn data_dir(&self) -> &Path {
+        self.directory.path()
+    }
+
+    /// Returns the environment of a command on this host. The command runs on `runtime`.
+    pub fn env(&self, ground: &SharedEnvironment, runtime: &Runtime) -> Env {
+        let _entered = runtime.enter();
+        let network = HostNetwork { net: ground.net.clone(), host: self.node.ip().into() };
+        Env::new(Arc::new(self.wall.clone()), Arc::new(self.random.clone()), Arc::new(network))
+    }
+
+    pub fn settings(&self) -> Settings {
         let path = |name| self.directory.path().join(name);
         fs::write(path("config.json"), self.config.to_string()).expect("a writable directory");
         let LoadedConfig { config, definitions, .. } =

@@ -217,6 +217,7 @@ impl AcceptedSite {
             reason = fleet.renew_tickets(&name, &ca, labels, &uplink) => reason,
             reason = fleet.announce_new_servers(servers, &uplink) => reason,
             reason = fleet.announce_new_ca(&links, hub_ca, &uplink) => reason,
+            never = fleet.deliver_client_revocations(&name, &uplink) => match never {},
             never = check_duplicate => never,
             never = fleet.count_traffic_periodically(&name, &uplink) => match never {},
         };

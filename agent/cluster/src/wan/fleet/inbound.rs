@@ -9,7 +9,9 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use agent_core::fleet::clients::application::RelayedApplication;
 use agent_core::fleet::delivery::{ChunkId, FetchReply};
+use agent_core::fleet::trailer::{decode, encode};
 use agent_core::fleet::values::wire::OpenValueStream;
 use agent_core::fleet::wire::{Call, Operation, RuleSet, SiteRequest};
 use agent_core::token_bucket::TokenBucket;
@@ -214,10 +216,24 @@ impl Connection {
         Ok(())
     }
 
+    /// Returns the trailer of the response to a ping about a site's client agents; `None` for any other ping.
+    async fn serve_client_ping(&self, trailer: &[u8]) -> Option<Vec<u8>> {
+        Some(match &self.remote {
+            RemoteEnd::Hub(_) => encode(&self.fleet.store_client_revocations(decode(trailer).ok()??).await),
+            RemoteEnd::Site(name) => {
+                let RelayedApplication { client_application } = decode(trailer).ok()??;
+                encode(&self.fleet.answer_application(name, &client_application).await)
+            }
+        })
+    }
+
     async fn serve_ping(&self, trailer: &[u8], mut stream: Box<dyn Stream>) -> io::Result<()> {
+        if let Some(response) = Box::pin(self.serve_client_ping(trailer)).await {
+            return write(&mut stream, &(), &response).await;
+        }
         match &self.remote {
             RemoteEnd::Hub(name) => write(&mut stream, &(), &self.fleet.store_hub_update(name, trailer).await?).await,
-            RemoteEnd::Site(name) => match agent_core::fleet::trailer::decode(trailer) {
+            RemoteEnd::Site(name) => match decode(trailer) {
                 Ok(Some(request @ OpenValueStream { .. })) => {
                     let Ok(mut bucket) = self.values.try_lock() else { return Ok(()) };
                     Box::pin(self.fleet.receive_values(name, request, &mut bucket, stream)).await

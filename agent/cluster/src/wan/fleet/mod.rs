@@ -6,6 +6,7 @@
 //! dial.rs         the site's side: its leader keeps one connection to each hub
 //! first_contact.rs `lictor init` redeems an invitation before the site's server has started
 //! reachability.rs the site tests whether it could connect again
+//! clients.rs      the hub admits and revokes the client agents of a site
 //! connections.rs  the connections of this server and of the other local servers
 //! delivery/       sends the desired state to sites, and applies it there
 //! keep_alive.rs   the site adapts its keepalives to its NAT
@@ -35,6 +36,7 @@
 //! Work for one site never iterates over the other sites. Opening or closing a connection causes no Raft write.
 
 mod accept;
+mod clients;
 mod connections;
 mod delivery;
 mod dial;
@@ -70,6 +72,7 @@ use std::time::Duration;
 
 use agent_core::acl::rules::Rule;
 use agent_core::fleet::PinnedCa;
+use agent_core::fleet::clients::relay_limit::RelayLimit;
 use agent_core::fleet::hub::Stage;
 use agent_core::fleet::wire::ServerInfo;
 use agent_core::store::Store;
@@ -167,6 +170,7 @@ pub struct Fleet {
     delivery: delivery::Delivery,
     /// The lock that serializes admissions, which would otherwise compete for their invitation's record.
     admissions: tokio::sync::Mutex<()>,
+    relay_limit: parking_lot::Mutex<RelayLimit>,
     /// The endpoint and the current certificate, once the WAN port is open.
     endpoint: watch::Sender<Option<(Dialer, Arc<WanTls>)>>,
     attempts: watch::Sender<dial::HubConnectionAttempts>,
@@ -201,6 +205,7 @@ impl Fleet {
             tunnel_windows: Arc::default(),
             delivery: delivery::Delivery::default(),
             admissions: tokio::sync::Mutex::default(),
+            relay_limit: parking_lot::Mutex::default(),
             endpoint: watch::Sender::default(),
             attempts: watch::Sender::default(),
             server_addresses: watch::Sender::default(),

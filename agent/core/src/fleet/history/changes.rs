@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use super::event::{Change, EventKind};
-use crate::fleet::Labels;
 use crate::fleet::desired::RevisionHeader;
 use crate::fleet::policy::{self, SitePolicy};
 use crate::fleet::registry::{Device, Site};
 use crate::fleet::rollout::{Phase, Rollout, Stage};
 use crate::fleet::window::{self, Window};
+use crate::fleet::{Labels, clients};
 use crate::state::State;
 use crate::state::tables::Collection;
 
@@ -37,6 +37,10 @@ pub(super) fn between(before: &State, after: &State) -> Vec<Change> {
         let site = |state: &State| state.site(name).map(|record| record.content.known).unwrap_or_default();
         let (old, new) = (site(before), site(after));
         let found = site_change(&old, &new).into_iter().chain(emergency_relabeling(&old, &new));
+        // The removal of a site implies that of its client agents.
+        let clients =
+            (!new.removed).then(|| clients::registry::changes(&before.site_clients(name), &after.site_clients(name)));
+        let found = found.chain(clients.into_iter().flatten());
         changes.extend(found.map(|(kind, text)| Change::of_site(kind, None, name, &text)));
     }
     changes

@@ -38,6 +38,9 @@ pub enum EventKind {
     SiteLabeled,
     SiteRemoved,
     DeviceRejected,
+    ClientJoined,
+    ClientApproved,
+    ClientRemoved,
 }
 
 impl EventKind {
@@ -68,6 +71,9 @@ impl EventKind {
             EventKind::SiteLabeled => "site labeled",
             EventKind::SiteRemoved => "site removed",
             EventKind::DeviceRejected => "device rejected",
+            EventKind::ClientJoined => "client agent joined",
+            EventKind::ClientApproved => "client agent approved",
+            EventKind::ClientRemoved => "client agent removed",
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The site registry and the site policies of a hub.
 
+pub(crate) mod clients;
 mod convert;
 pub(crate) mod node_status;
 pub(crate) mod node_values;
@@ -10,6 +11,7 @@ mod values;
 
 use agent_api::site::Labels;
 use agent_core::acl::rules::unknown_resource_warning;
+use agent_core::fleet::clients::registry::remove_all as remove_all_clients;
 use agent_core::fleet::registry::{self, ChangeError};
 use agent_core::fleet::{hub, policy};
 use agent_core::state::State;
@@ -42,6 +44,9 @@ pub(crate) const ROUTES: &[Route] = &[
     operator_write_route(route!(DELETE "/v1/site/" => remove)),
     operator_write_route(route!(PUT "/v1/sites/approve/" => approve)),
     operator_write_route(route!(PUT "/v1/sites/replace/" => replace)),
+    operator_read_route(route!(GET "/v1/sites/clients/" => clients::list)),
+    operator_write_route(route!(PUT "/v1/sites/clients/" => clients::approve)),
+    operator_write_route(route!(DELETE "/v1/sites/clients/" => clients::remove)),
     operator_write_route(route!(PUT "/v1/sites/labels/" => relabel)),
     operator_write_route(route!(PUT "/v1/sites/convert/" => convert::handle_conversion_at_hub)),
     route!(PUT "/v1/internal/site/convert" => convert::handle_conversion_at_site)
@@ -110,7 +115,11 @@ async fn remove(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         )),
         Some(fingerprint) => Ok(vec![registry::reject(state, name, fingerprint).map_err(api_error)?]),
         None if state.hubs().any(|(hub, _)| hub == name) => Ok(hub::leave(state, name)),
-        None => registry::remove(state, name, is_in_pool).map_err(api_error),
+        None => {
+            let mut ops = registry::remove(state, name, is_in_pool).map_err(api_error)?;
+            ops.push(remove_all_clients(state, name, api.env.clock.wall_ms()));
+            Ok(ops)
+        }
     })
     .await?;
     tracing::info!(

@@ -1,0 +1,60 @@
+//! The parts of `site approve`, `site remove` and `site read` for the client agents that join a site through the hub.
+
+use agent_api::site::SiteClientView;
+use agent_compat::goflag::FlagSpec;
+
+use crate::command::{Failure, Invocation};
+use crate::fleet::site::{
+    call_with_escaped_name, only_positional_argument, request_json, with_flag_as_query_parameter,
+};
+use crate::table::format_columns;
+
+const PATH: &str = "/v1/sites/clients";
+
+pub(super) const NODE: FlagSpec =
+    FlagSpec::value("node", "name", "Act on this client agent of the site instead of on the site itself.");
+
+/// Sends a change of the node in `-node`. Returns the site's name, the node's name and the site's client agents.
+fn change(
+    run: &Invocation,
+    method: &'static str,
+    action: &str,
+) -> Result<(String, String, Vec<SiteClientView>), Failure> {
+    let site = only_positional_argument(run, "site name")?;
+    let call = with_flag_as_query_parameter(run, call_with_escaped_name(method, PATH, &site), "node");
+    let clients = request_json(run, action, with_flag_as_query_parameter(run, call, "fingerprint"))?;
+    Ok((site, run.flags.last("node").unwrap_or_default().to_owned(), clients))
+}
+
+pub(super) fn approve(run: &mut Invocation) -> Result<(), Failure> {
+    let (site, node, clients) = change(run, "PUT", "approving the client agent")?;
+    let approved = clients.iter().find(|client| client.node.eq_ignore_ascii_case(&node) && client.status == "admitted");
+    let fingerprint = approved.map(|client| client.fingerprint.as_str()).unwrap_or_default();
+    run.print_line(&format!("Approved device {fingerprint} as client agent {node} of site {site}"));
+    Ok(())
+}
+
+pub(super) fn remove(run: &mut Invocation) -> Result<(), Failure> {
+    let (site, node, _) = change(run, "DELETE", "removing the client agent")?;
+    let device = run.flags.last("fingerprint").map(|prefix| format!("device {prefix} of ")).unwrap_or_default();
+    run.print_line(&format!("Removed {device}client agent {node} from site {site}"));
+    Ok(())
+}
+
+/// Reads the client agents of a site. A hub of version 0.7 has none.
+pub(super) fn list(run: &Invocation, site: &str) -> Result<Vec<SiteClientView>, Failure> {
+    let failure = |error: String| Failure::new(format!("Error reading the site's client agents: {error}"));
+    let response = run.client()?.send(call_with_escaped_name("GET", PATH, site)).map_err(failure)?;
+    match response.status {
+        200 => serde_json::from_slice(&response.body).map_err(|error| failure(error.to_string())),
+        404 => Ok(Vec::new()),
+        status => Err(failure(format!("unexpected response code {status}"))),
+    }
+}
+
+/// Formats the table of a site's client agents. Returns `None` if there are none.
+pub(super) fn format_table(clients: &[SiteClientView]) -> Option<String> {
+    let header = ["Client agent", "Status", "Fingerprint", "Since"].map(String::from).to_vec();
+    let rows = clients.iter().cloned().map(|client| vec![client.node, client.status, client.fingerprint, client.since]);
+    (!clients.is_empty()).then(|| format_columns(&[header].into_iter().chain(rows).collect::<Vec<_>>()))
+}

@@ -1,0 +1,215 @@
+//! Gets a client agent a certificate from a CA that the agent does not know yet, as after its servers were replaced.
+//!
+//! The credential is a new invitation, or the device key of an agent that has joined a site through the hub. A TLS
+//! handshake on the LAN shows which CA a server has, so an outage of the servers causes no uplink traffic and no write.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::backoff::Backoff;
+use agent_core::ca::invitation::Invitation;
+use agent_core::digest::Digest;
+use agent_core::leader::reconcile::Presence;
+use agent_runtime::env::{BoxFuture, Env};
+use agent_tls::{AgentTls, IssuedCertificate};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use tokio::time::sleep;
+
+use super::joining::{ClockBehindPolicy, Credentials, Enrollee, redeem_invitation};
+use super::site_client::{
+    Answer, Applicant, ApplyError, Device, HubTrust, Membership, SERVERS_MAX, ServerConnection, on_blocking_thread,
+    store_credentials,
+};
+use crate::gossip::{GossipHandle, Roster, roster};
+
+/// The backoff after an attempt that has not used the uplink.
+const LAN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+
+/// The backoff after an attempt that has reached the hub, which costs about 1 kB on the uplink.
+const HUB_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
+
+const REJECTION_DELAY: Duration = Duration::from_secs(900);
+
+/// Looks for the RPC addresses of a site's servers on the LAN. The arguments are the names of the hub and the site.
+pub type FindServersFn = fn(String, String) -> BoxFuture<'static, Vec<SocketAddr>>;
+
+/// A client agent, and its credentials for enrolling again.
+pub struct Reenrollment {
+    /// The clock, network and random source.
+    pub env: Env,
+    /// This agent's identity.
+    pub applicant: Enrollee,
+    /// The datacenter.
+    pub datacenter: String,
+    /// The domain of the names in certificates.
+    pub domain: String,
+    /// Where the credentials are stored.
+    pub data_dir: PathBuf,
+    /// The configured invitation, if it [is for another CA](is_for_another_ca).
+    pub invitation: Option<Invitation>,
+    /// The device, if the agent has joined a site through the hub.
+    pub device: Option<Device>,
+    /// Finds the servers of the device's site.
+    pub find_servers: FindServersFn,
+}
+
+/// Whether an invitation names a CA that `held` does not know. The invitation may then be new, or older than a CA
+/// rotation. Only its servers can tell.
+pub fn is_for_another_ca(invitation: &Invitation, held: &IssuedCertificate) -> bool {
+    let known = [&held.chain, &held.authority].map(|pem| CertificateDer::pem_slice_iter(pem.as_bytes()));
+    !known.into_iter().flatten().flatten().any(|ca| Digest::of(&ca) == invitation.authority)
+}
+
+/// Why an attempt has brought no certificate.
+enum Failure {
+    /// A server has the CA that the agent already trusts.
+    SameCa,
+    /// No server was found, or the agent has no device key to apply with.
+    NoServer,
+    /// The application to this server has failed.
+    Apply(SocketAddr, ApplyError),
+}
+
+/// The delays between attempts, and the last reason that was logged.
+struct Retries {
+    lan: Backoff,
+    hub: Backoff,
+    logged: String,
+}
+
+impl Retries {
+    fn new() -> Retries {
+        Retries { lan: LAN_BACKOFF, hub: HUB_BACKOFF, logged: String::new() }
+    }
+
+    fn delay_after(&mut self, failure: &Failure) -> Duration {
+        match failure {
+            Failure::Apply(_, ApplyError::Rejected(_)) => REJECTION_DELAY,
+            Failure::Apply(_, ApplyError::Pending | ApplyError::Unconfirmed(_)) => self.hub.next_delay(),
+            Failure::Apply(..) | Failure::SameCa | Failure::NoServer => self.lan.next_delay(),
+        }
+    }
+
+    fn warn_once(&mut self, device: &Device, reason: String) {
+        if self.logged != reason {
+            tracing::warn!(site = device.site(), fingerprint = device.fingerprint(), "cannot join the site: {reason}");
+            self.logged = reason;
+        }
+    }
+}
+
+impl Reenrollment {
+    /// Applies until the hub admits the device, and stores the agent's first certificate. Returns at once if the agent
+    /// has no device key.
+    pub async fn wait_for_admission(&self) {
+        let Some(device) = &self.device else { return };
+        let mut retries = Retries::new();
+        while let Err(failure) = self.try_servers(Vec::new(), "").await {
+            let reason = match &failure {
+                Failure::Apply(server, error) => format!("{server}: {error}"),
+                Failure::SameCa | Failure::NoServer => "no server of the site responds on the LAN".to_owned(),
+            };
+            retries.warn_once(device, reason);
+            sleep(retries.delay_after(&failure)).await;
+        }
+    }
+
+    /// Resolves once a certificate from another CA and its gossip keys are stored. The agent must then restart.
+    pub async fn wait_for_new_ca(self, gossip: GossipHandle, tls: Arc<AgentTls>) {
+        let (mut retries, mut is_first) = (Retries::new(), true);
+        while !self.try_invitation(std::mem::take(&mut is_first)).await {
+            let live = self.live_servers(&gossip.roster());
+            let addresses = live.iter().map(|(_, address)| *address).collect();
+            let Err(failure) = self.try_servers(addresses, &tls.built_in_ca().unwrap_or_default()).await else {
+                return;
+            };
+            if let (Failure::Apply(server, error), Some(device)) = (&failure, &self.device) {
+                retries.warn_once(device, format!("{server} has another CA: {error}"));
+            }
+            if matches!(failure, Failure::SameCa) && !live.is_empty() {
+                retries = Retries::new();
+                let mut roster = gossip.roster();
+                while self.live_servers(&roster) == live {
+                    roster = gossip.roster_changed(roster.version).await;
+                }
+            }
+            sleep(retries.delay_after(&failure)).await;
+        }
+    }
+
+    /// The IDs and RPC addresses of the live servers. Without gossip encryption, they may belong to a new cluster.
+    fn live_servers(&self, roster: &Roster) -> Vec<(String, SocketAddr)> {
+        let servers = roster::servers_in_datacenter(roster, &self.datacenter).into_iter().map(|found| found.server);
+        servers.filter(|server| server.presence == Presence::Alive).map(|server| (server.id, server.address)).collect()
+    }
+
+    /// Returns whether the invitation was redeemed.
+    async fn try_invitation(&self, logs_failure: bool) -> bool {
+        let Some(invitation) = &self.invitation else { return false };
+        match redeem_invitation(&self.env, &self.applicant, invitation, ClockBehindPolicy::Fail).await {
+            Ok(credentials) => {
+                self.store(None, credentials).await;
+                true
+            }
+            Err(error) if logs_failure => {
+                tracing::info!(%error, "could not use the configured invitation; keeping the stored certificate");
+                false
+            }
+            Err(_) => false,
+        }
+    }
+
+    /// Applies to each server that has no certificate from the CAs in `trusted`, until the hub admits the device. Looks
+    /// for servers if none is given.
+    async fn try_servers(&self, mut servers: Vec<SocketAddr>, trusted: &str) -> Result<(), Failure> {
+        if let Some(Device { membership, .. }) = self.device.as_ref().filter(|_| servers.is_empty()) {
+            servers = (self.find_servers)(membership.hub.clone(), membership.site.clone()).await;
+            servers.truncate(SERVERS_MAX);
+            if !servers.contains(&membership.server) {
+                servers.push(membership.server);
+            }
+        }
+        let mut failure = Failure::NoServer;
+        for server in servers {
+            let Ok(connection) = ServerConnection::open(&self.env, server).await else { continue };
+            if connection.has_certificate_from(trusted) {
+                failure = Failure::SameCa;
+            } else if let Some(device) = &self.device {
+                match (self.apply(device, connection).await, &failure) {
+                    (Ok(()), _) => return Ok(()),
+                    // The response of a server that has reached the hub says more, and determines the delay.
+                    (Err(ApplyError::NotRelayed(_)), Failure::Apply(..)) => {}
+                    (Err(error), _) => failure = Failure::Apply(server, error),
+                }
+            }
+        }
+        Err(failure)
+    }
+
+    async fn apply(&self, device: &Device, connection: ServerConnection) -> Result<(), ApplyError> {
+        let Device { key, membership } = device;
+        let (node, domain, trust) = (&self.applicant.node, &self.domain, HubTrust::Pinned(&membership.hub_ca));
+        let applicant = Applicant { node, domain, hub: &membership.hub, site: Some(&membership.site), key, trust };
+        let Answer { membership, credentials } = connection.apply(&self.env, &applicant).await?;
+        self.store(Some(membership), credentials.ok_or(ApplyError::Pending)?).await;
+        Ok(())
+    }
+
+    /// Retries until the disk accepts the credentials, because an invitation cannot be redeemed twice.
+    async fn store(&self, membership: Option<Membership>, credentials: Credentials) {
+        let (enrolled, mut backoff) = (Arc::new((membership, credentials)), HUB_BACKOFF);
+        loop {
+            let enrolled = Arc::clone(&enrolled);
+            let storing = on_blocking_thread(&self.data_dir, move |data_dir| {
+                store_credentials(data_dir, enrolled.0.as_ref(), Some(&enrolled.1))
+            });
+            let Err(error) = storing.await else { break };
+            tracing::error!(%error, "could not store this agent's new certificate; retrying");
+            sleep(backoff.next_delay()).await;
+        }
+        tracing::info!(datacenter = self.datacenter, "obtained an agent certificate");
+    }
+}

@@ -1,0 +1,166 @@
+//! Stores a client agent's device key and its site under `tls/` in the data directory, readable only by their owner.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use agent_core::fleet::PinnedCa;
+use agent_core::fleet::clients::application::{DEVICE_KEY_BYTES, DeviceId};
+use agent_runtime::mirrored;
+use agent_tls::issue::{CertificateKeyPair, IssueError};
+use serde::{Deserialize, Serialize};
+
+use crate::ca::certificate_file::{CertificateFile, CertificateFileError};
+use crate::ca::joining::Credentials;
+use crate::gossip::{KeyringError, replace_keyring};
+
+/// Why a client agent's credentials cannot be loaded or stored.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum StorageError {
+    #[error("could not read {}: {error}", path.display())]
+    Read { path: PathBuf, error: io::Error },
+    #[error("{} is missing or damaged: empty the data directory, and join the site again", .0.display())]
+    Damaged(PathBuf),
+    #[error("could not write {}: {error}", path.display())]
+    Write { path: PathBuf, error: io::Error },
+    #[error("could not generate the device key: {0}")]
+    Key(IssueError),
+    #[error(transparent)]
+    Certificate(#[from] CertificateFileError),
+    #[error(transparent)]
+    Keyring(#[from] KeyringError),
+    #[error(transparent)]
+    Thread(#[from] tokio::task::JoinError),
+}
+
+/// The site that a device belongs to, as the hub has confirmed.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(in crate::ca) struct Membership {
+    pub hub: String,
+    /// The newest CA of the hub that the device has seen.
+    #[serde(rename = "HubCA")]
+    pub hub_ca: PinnedCa,
+    pub site: String,
+    /// The server that relayed the confirmation. It is tried even if multicast DNS finds nothing.
+    pub server: SocketAddr,
+}
+
+/// A device that has joined a site through the hub, or waits for approval.
+pub struct Device {
+    pub(in crate::ca) key: CertificateKeyPair,
+    pub(in crate::ca) membership: Membership,
+}
+
+impl Device {
+    /// Loads the device. Returns `None` if the agent has not joined a site through the hub. Blocks.
+    ///
+    /// # Errors
+    /// A file is unreadable or damaged.
+    pub fn load(data_dir: &Path) -> Result<Option<Device>, StorageError> {
+        let files = DeviceFiles::of(data_dir);
+        let Some(text) = read(&files.membership)? else { return Ok(None) };
+        let membership = serde_json::from_str(&text).map_err(|_| StorageError::Damaged(files.membership.clone()))?;
+        let key = files.load_key()?.ok_or(StorageError::Damaged(files.key))?;
+        Ok(Some(Device { key, membership }))
+    }
+
+    /// The name of the device's site.
+    pub fn site(&self) -> &str {
+        &self.membership.site
+    }
+
+    /// The fingerprint of the device key, as `site read` shows it.
+    pub fn fingerprint(&self) -> String {
+        fingerprint(&self.key)
+    }
+}
+
+/// The public key in the form that applications have: the curve point, with which its DER encoding ends.
+pub(super) fn public_key(key: &CertificateKeyPair) -> Vec<u8> {
+    let mut der = key.public_key_der();
+    der.split_off(der.len().saturating_sub(DEVICE_KEY_BYTES))
+}
+
+pub(super) fn fingerprint(key: &CertificateKeyPair) -> String {
+    DeviceId::of(&public_key(key)).fingerprint().to_owned()
+}
+
+pub(super) struct DeviceFiles {
+    directory: PathBuf,
+    key: PathBuf,
+    membership: PathBuf,
+}
+
+impl DeviceFiles {
+    pub fn of(data_dir: &Path) -> DeviceFiles {
+        let directory = data_dir.join("tls");
+        DeviceFiles { key: directory.join("device.key"), membership: directory.join("site.json"), directory }
+    }
+
+    fn load_key(&self) -> Result<Option<CertificateKeyPair>, StorageError> {
+        let parse =
+            |text: String| CertificateKeyPair::of_pem(&text).map_err(|_| StorageError::Damaged(self.key.clone()));
+        read(&self.key)?.map(parse).transpose()
+    }
+
+    /// Returns the device key, and whether it is new.
+    pub fn load_or_create_key(&self) -> Result<(CertificateKeyPair, bool), StorageError> {
+        if let Some(key) = self.load_key()? {
+            return Ok((key, false));
+        }
+        let key = CertificateKeyPair::generate().map_err(StorageError::Key)?;
+        write(&self.key, key.pem().as_bytes())?;
+        Ok((key, true))
+    }
+
+    /// Removes the device key, unless the device has joined a site with it.
+    pub fn remove_unused_key(&self) -> Result<(), StorageError> {
+        if read(&self.membership)?.is_none() {
+            mirrored::remove(&self.key).map_err(|error| StorageError::Write { path: self.key.clone(), error })?;
+            // This fails if the directory has other files, which must stay.
+            let _ = std::fs::remove_dir(&self.directory);
+        }
+        Ok(())
+    }
+}
+
+/// Stores the result of an enrollment. The certificate comes last: while it is missing or from another CA, the agent
+/// enrolls again.
+pub(in crate::ca) fn store_credentials(
+    data_dir: &Path,
+    membership: Option<&Membership>,
+    credentials: Option<&Credentials>,
+) -> Result<(), StorageError> {
+    if let Some(membership) = membership {
+        let text = serde_json::to_vec_pretty(membership).expect("strings can be serialized");
+        write(&DeviceFiles::of(data_dir).membership, &text)?;
+    }
+    if let Some(credentials) = credentials {
+        replace_keyring(data_dir, &credentials.gossip_keys)?;
+        CertificateFile::for_agent(data_dir).store(&credentials.agent)?;
+    }
+    Ok(())
+}
+
+/// Runs `work` with the data directory, without blocking the runtime.
+pub(in crate::ca) async fn on_blocking_thread<T: Send + 'static>(
+    data_dir: &Path,
+    work: impl FnOnce(&Path) -> Result<T, StorageError> + Send + 'static,
+) -> Result<T, StorageError> {
+    let data_dir = data_dir.to_owned();
+    tokio::task::spawn_blocking(move || work(&data_dir)).await?
+}
+
+fn read(path: &Path) -> Result<Option<String>, StorageError> {
+    match mirrored::read_to_string(path) {
+        Ok(text) => Ok(Some(text)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(StorageError::Read { path: path.to_owned(), error }),
+    }
+}
+
+fn write(path: &Path, bytes: &[u8]) -> Result<(), StorageError> {
+    mirrored::write(path, bytes).map_err(|error| StorageError::Write { path: path.to_owned(), error })
+}

@@ -1,0 +1,221 @@
+//! Carries the applications of a site's client agents to the hub, and the hub's revocations to the site. The rules are
+//! in [`agent_core::fleet::clients`].
+
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::acl::{Access, Default as DefaultPolicy, Permissions, Resource, node_token};
+use agent_core::backoff::Backoff;
+use agent_core::ca::eligibility::EligibilityError;
+use agent_core::ca::node_keys::{expel_node, readmit_node};
+use agent_core::digest::Digest;
+use agent_core::fleet::clients::admission::{Decision, Rejection, decide};
+use agent_core::fleet::clients::application::{
+    Application, Base64, ClientRevocations, HubSignature, Outcome, RelayedApplication, Revocation, RevocationReceipt,
+};
+use agent_core::fleet::clients::registry;
+use agent_core::fleet::trailer;
+use agent_core::fleet::wire::SiteRequest;
+use agent_runtime::env::Stream;
+use agent_tls::WanTls;
+use agent_uplink::Uplink;
+use serde::de::DeserializeOwned;
+use tokio::time::{sleep, timeout};
+
+use super::Fleet;
+use super::quota::with_transfer_timeout;
+use crate::ServerError;
+use crate::wan::exchange::{read_up_to, write};
+
+/// The timeout for the hub's decision. It ends before the client agent stops waiting.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(12);
+
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
+
+/// The backoff after a site has not confirmed a revocation.
+const REVOCATION_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(3600));
+
+/// Why a site's server does not relay an application.
+#[derive(Debug, thiserror::Error)]
+enum RelayError {
+    #[error("this server does not belong to site {site} of hub {hub}")]
+    OtherSite { hub: String, site: String },
+    #[error("the application is malformed, or was made for another server certificate")]
+    Invalid,
+    #[error(transparent)]
+    Ineligible(#[from] EligibilityError),
+    #[error("the site's wan.hub_policy does not let the hub admit this client agent: grant write on node {0:?}")]
+    HubPolicy(String),
+    #[error("the site is not connected to its hub: check `lictor site read` at the hub, and try again")]
+    Offline,
+    #[error("the site has relayed too many applications of client agents to its hub: try again in a few minutes")]
+    RateLimited,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum AdmitError {
+    #[error(transparent)]
+    Rejected(#[from] Rejection),
+    #[error("the hub is unavailable: {0}")]
+    Unavailable(#[from] ServerError),
+    #[error("the hub could not sign its decision: {0}")]
+    Signing(String),
+}
+
+/// Sends a ping with a trailer, and decodes the trailer of the response. Version 0.7 responds without one.
+async fn exchange<T: DeserializeOwned>(mut stream: Box<dyn Stream>, request: &[u8]) -> io::Result<Option<T>> {
+    write(&mut stream, &SiteRequest::Ping, request).await?;
+    // The response to a ping is encoded as zero bytes, so the whole message is the trailer.
+    trailer::decode(&read_up_to(&mut stream, RESPONSE_BYTES_MAX).await?).map_err(io::Error::other)
+}
+
+impl Fleet {
+    fn wan_tls(&self) -> Option<Arc<WanTls>> {
+        self.endpoint.borrow().as_ref().map(|(_, tls)| Arc::clone(tls))
+    }
+
+    /// On a site: asks the hub about an application from the LAN.
+    pub async fn relay_application(&self, application: &Application) -> Outcome {
+        if let Err(error) = self.check_relay(application) {
+            return Outcome::NotRelayed(error.to_string());
+        }
+        let (hub, request) = (&application.hub, RelayedApplication { client_application: application.clone() });
+        let relaying = async {
+            let route = self.connections.routes(hub).into_iter().next().ok_or(io::ErrorKind::NotConnected)?;
+            let (stream, _) = route.open(hub).await?;
+            exchange::<Outcome>(stream, &trailer::encode(&request)).await
+        };
+        let outcome = match timeout(RELAY_TIMEOUT, relaying).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            Ok(Some(outcome)) => outcome,
+            Ok(None) => Outcome::Rejected(format!("hub {hub} cannot admit client agents: upgrade it to lictor 0.8")),
+            Err(error) => Outcome::Unknown(format!("hub {hub} did not respond: {error}")),
+        };
+        if matches!(outcome, Outcome::Admitted(_) | Outcome::Pending(_) | Outcome::Removed(_)) {
+            self.relay_limit.lock().recognize(application.device());
+        }
+        outcome
+    }
+
+    fn check_relay(&self, application: &Application) -> Result<(), RelayError> {
+        let Application { hub, site, node, server, .. } = application;
+        if *site != self.identity.datacenter || !self.hubs().contains(hub) {
+            return Err(RelayError::OtherSite { hub: hub.clone(), site: site.clone() });
+        }
+        let tls = self.wan_tls().filter(|_| !self.connections.routes(hub).is_empty()).ok_or(RelayError::Offline)?;
+        let is_for_us = tls.own_chain().first().is_some_and(|own| Digest::of(own).as_bytes()[..] == server.0[..]);
+        if !is_for_us || !application.is_valid() {
+            return Err(RelayError::Invalid);
+        }
+        self.check_hub_may_manage(node)?;
+        if self.relay_limit.lock().admit(application, self.env.now()) { Ok(()) } else { Err(RelayError::RateLimited) }
+    }
+
+    /// Checks that a hub may admit and revoke a client agent with this node name.
+    fn check_hub_may_manage(&self, node: &str) -> Result<(), RelayError> {
+        let has_ca_key = self.deps.store.read(|state| state.is_recorded_as_server(node)) == Some(true);
+        if has_ca_key || self.deps.consensus.servers().iter().any(|server| server.node.eq_ignore_ascii_case(node)) {
+            return Err(EligibilityError::NameOfServer(node.to_owned()).into());
+        }
+        let limit = self.settings.hub_policy.clone().map(|rules| Permissions::new(rules, DefaultPolicy::Deny));
+        match limit.is_none_or(|limit| limit.allows(Access::Write, Resource::Node(node))) {
+            true => Ok(()),
+            false => Err(RelayError::HubPolicy(node.to_owned())),
+        }
+    }
+
+    /// On a hub: decides on an application that `site` has relayed.
+    pub(super) async fn answer_application(&self, site: &str, application: &Application) -> Outcome {
+        match self.admit_client(site, application).await {
+            Ok(outcome) => outcome,
+            Err(AdmitError::Rejected(reason @ Rejection::Removed)) => Outcome::Removed(reason.to_string()),
+            Err(AdmitError::Rejected(reason)) => Outcome::Rejected(reason.to_string()),
+            Err(error) => Outcome::Unknown(error.to_string()),
+        }
+    }
+
+    async fn admit_client(&self, site: &str, application: &Application) -> Result<Outcome, AdmitError> {
+        // A lagging server may not know about a removal.
+        self.server().barrier().await?;
+        let (mut turn, mut is_new) = (None, false);
+        let is_admitted = loop {
+            match self.deps.store.read(|state| decide(state, site, application, self.env.clock.wall_ms()))? {
+                Decision::Accept => break true,
+                Decision::Wait => break false,
+                Decision::Write(_) if turn.is_none() => turn = Some(self.admissions.lock().await),
+                Decision::Write(ops) => is_new = self.server().write_documents(self.with_history(ops)).await?,
+            }
+        };
+        if is_new && !is_admitted {
+            tracing::warn!(
+                node = application.node,
+                fingerprint = application.device().fingerprint(),
+                "a client agent is waiting for approval to join a site: see `lictor site read {site}`"
+            );
+        }
+        Ok(match (is_admitted, &application.invitation) {
+            (true, _) => Outcome::Admitted(self.sign(&application.statement(true))?),
+            (false, Some(_)) => Outcome::Pending(Some(self.sign(&application.statement(false))?)),
+            (false, None) => Outcome::Pending(None),
+        })
+    }
+
+    fn sign(&self, statement: &[u8]) -> Result<HubSignature, AdmitError> {
+        let tls = self.wan_tls().ok_or_else(|| AdmitError::Signing("the server has no certificate".to_owned()))?;
+        let signature = tls.sign_statement(statement).map_err(|error| AdmitError::Signing(error.to_string()))?;
+        let chain = tls.own_chain().iter().map(|certificate| Base64(certificate.to_vec())).collect();
+        Ok(HubSignature { signature: Base64(signature), chain })
+    }
+
+    /// On a hub: sends a connected site the revocations that it has not confirmed yet.
+    pub(super) async fn deliver_client_revocations(&self, site: &str, uplink: &Uplink) -> Infallible {
+        let (mut changed, mut backoff) = (self.deps.store.watch(&[registry::topic(site)]), REVOCATION_BACKOFF);
+        loop {
+            if self.deps.store.read(|state| state.site_clients(site).revocations.is_empty()) {
+                backoff.reset();
+                (&mut changed).await;
+            } else if let Err(error) = Box::pin(self.send_client_revocations(site, uplink)).await {
+                tracing::warn!(%error, "could not revoke the certificates of removed client agents; retrying");
+                Box::pin(sleep(backoff.next_delay())).await;
+            }
+        }
+    }
+
+    async fn send_client_revocations(&self, site: &str, uplink: &Uplink) -> io::Result<()> {
+        // A lagging server would repeat a revocation, after the node's next device has received a certificate.
+        self.server().barrier().await.map_err(io::Error::other)?;
+        let revoked_clients = self.deps.store.read(|state| state.site_clients(site).revocations);
+        let request = trailer::encode(&ClientRevocations { revoked_clients: revoked_clients.clone() });
+        let sending = async { exchange(uplink.open().await.map_err(io::Error::other)?, &request).await };
+        let Some(RevocationReceipt { is_stored: true }) = with_transfer_timeout(request.len(), sending).await? else {
+            return Err(io::Error::other("the site did not store the revocations"));
+        };
+        let confirmation = self.deps.store.read(|state| registry::confirm_revocations(state, site, &revoked_clients));
+        self.server().update_documents(vec![confirmation]).await.map_err(io::Error::other)
+    }
+
+    /// On a site: revokes the certificates of the client agents that the hub has removed.
+    pub(super) async fn store_client_revocations(&self, revocations: ClientRevocations) -> RevocationReceipt {
+        for (node, revocation) in revocations.revoked_clients {
+            if let Err(error) = self.check_hub_may_manage(&node) {
+                tracing::warn!(node, %error, "ignored the hub's removal of a client agent");
+            } else if let Err(error) = self.revoke_client(&node, revocation).await {
+                tracing::warn!(node, %error, "could not revoke a client agent that the hub has removed");
+                return RevocationReceipt { is_stored: false };
+            }
+        }
+        RevocationReceipt { is_stored: true }
+    }
+
+    async fn revoke_client(&self, node: &str, revocation: Revocation) -> Result<(), ServerError> {
+        self.server().update_documents(self.deps.store.read(|state| expel_node(state, node, false))).await?;
+        if revocation == Revocation::Replaced {
+            // The leader may not notice so short a revocation, and the new device must not share the old one's tokens.
+            let ops = self.deps.store.read(|state| [node_token::delete_ops(state, node), readmit_node(state, node)]);
+            self.server().update_documents(ops.concat()).await?;
+        }
+        tracing::info!(node, ?revocation, "revoked a client agent that the hub has removed");
+        Ok(())
+    }
+}

@@ -1,0 +1,19 @@
+//! The client agents of a site that join through the hub.
+//!
+//! Such an agent has a device key, which outlives the site's servers and their CA. It applies to any server on its LAN.
+//! The server relays the application to the hub, and issues a certificate if the hub admits the key. The hub signs its
+//! decision, which tells the agent that this server belongs to its site.
+//!
+//! ```text
+//! application.rs  the messages, and what their signatures cover
+//! admission.rs    the hub's decision
+//! registry.rs     the hub's records, and the operator's changes to them
+//! relay_limit.rs  how many applications a site's server relays
+//! ```
+
+pub mod admission;
+pub mod application;
+pub mod registry;
+pub mod relay_limit;
+#[cfg(test)]
+mod tests;

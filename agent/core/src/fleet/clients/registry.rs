@@ -1,0 +1,218 @@
+//! The hub's record of each site's client agents, and the operator's changes to those records.
+//!
+//! The record belongs to the site's name, not to the site's device, so `site replace` keeps it.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::application::{DeviceId, Revocation};
+use crate::ca::enrollment::Record;
+use crate::fleet::history::EventKind;
+use crate::fleet::{load, new_record, store};
+use crate::state::State;
+use crate::state::tables::{Collection, DocumentOp, UnixMs};
+use crate::watch::Topic;
+
+/// The maximum number of removed devices that are kept for a site. An older device needs an invitation, like a new one.
+const REMOVED_DEVICES_MAX: usize = 400;
+
+/// Whether a device may join its site.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ClientStatus {
+    /// The device waits for `site approve -node`.
+    Pending,
+    /// The device gets a certificate from any server of the site.
+    Admitted,
+    /// The device was removed, replaced or rejected, and is never admitted again.
+    Removed,
+}
+
+impl ClientStatus {
+    /// The name that operators see.
+    pub fn name(self) -> &'static str {
+        match self {
+            ClientStatus::Pending => "pending",
+            ClientStatus::Admitted => "admitted",
+            ClientStatus::Removed => "removed",
+        }
+    }
+}
+
+/// A device that has applied to be a client agent of a site.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct SiteClient {
+    /// The node name.
+    pub node: String,
+    /// The device.
+    #[serde(rename = "ID")]
+    pub id: DeviceId,
+    /// Whether the device may join.
+    pub status: ClientStatus,
+    /// The ID of the invitation that the device presented.
+    pub invitation: u64,
+    /// When the device got its status.
+    pub since_ms: UnixMs,
+}
+
+impl SiteClient {
+    pub(super) fn is_named(&self, node: &str) -> bool {
+        self.node.to_lowercase() == node.to_lowercase()
+    }
+}
+
+/// The client agents of one site.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SiteClients {
+    /// The devices, in the order in which they were added or removed.
+    pub devices: Vec<SiteClient>,
+    /// The revocations that the site has yet to confirm, by node name in lowercase.
+    pub revocations: BTreeMap<String, Revocation>,
+}
+
+impl SiteClients {
+    /// Removes the selected devices, and returns their previous records.
+    fn remove_where(&mut self, now_ms: UnixMs, is_selected: impl Fn(&SiteClient) -> bool) -> Vec<SiteClient> {
+        let is_removed = |known: &SiteClient| known.status == ClientStatus::Removed;
+        let selected: Vec<_> = self.devices.extract_if(.., |known| !is_removed(known) && is_selected(known)).collect();
+        let removed =
+            |known: &SiteClient| SiteClient { status: ClientStatus::Removed, since_ms: now_ms, ..known.clone() };
+        self.devices.extend(selected.iter().map(removed));
+        let excess = self.devices.iter().filter(|known| is_removed(known)).count().saturating_sub(REMOVED_DEVICES_MAX);
+        self.devices.extract_if(.., |known| is_removed(known)).take(excess).for_each(drop);
+        selected
+    }
+}
+
+/// A node of a site, as an operator names it.
+#[derive(Clone, Copy, Debug)]
+pub struct Selector<'a> {
+    /// The name of the site.
+    pub site: &'a str,
+    /// The node name.
+    pub node: &'a str,
+    /// A prefix of the device's fingerprint; empty for every device of the node.
+    pub fingerprint: &'a str,
+}
+
+impl Selector<'_> {
+    fn matches(&self, known: &SiteClient) -> bool {
+        known.is_named(self.node) && known.id.fingerprint().starts_with(self.fingerprint)
+    }
+}
+
+/// Why an operator's change was not made.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum ClientChangeError {
+    #[error(
+        "there is no matching client agent named {node:?} that joined {site} through the hub: list the client agents \
+         with `lictor site read {site}`"
+    )]
+    Unknown { site: String, node: String },
+    #[error(
+        "there is no matching client agent named {node:?} that waits for approval at {site}: list the client agents \
+         with `lictor site read {site}`"
+    )]
+    NotPending { site: String, node: String },
+    #[error("several devices are waiting for approval as node {node:?}: select one with -fingerprint")]
+    Ambiguous { node: String },
+}
+
+impl State {
+    /// The client agents of a site. Topic: [`topic`].
+    pub fn site_clients(&self, site: &str) -> SiteClients {
+        load_or_new(self, site).content.known
+    }
+}
+
+/// Returns the topic that signals a change to the client agents of a site.
+pub fn topic(site: &str) -> Topic {
+    Topic::document(Collection::Site, &document_id(site))
+}
+
+fn document_id(site: &str) -> String {
+    format!("clients/{site}")
+}
+
+pub(super) fn load_or_new(state: &State, site: &str) -> Record<SiteClients> {
+    load(state, &document_id(site)).unwrap_or_else(|| new_record(SiteClients::default()))
+}
+
+pub(super) fn save(site: &str, record: &Record<SiteClients>) -> DocumentOp {
+    store(&document_id(site), record)
+}
+
+/// Admits a pending device in place of any device that has its node name.
+///
+/// # Errors
+/// No single pending device matches.
+pub fn approve(state: &State, selector: Selector<'_>, now_ms: UnixMs) -> Result<DocumentOp, ClientChangeError> {
+    let (Selector { site, node, .. }, mut record) = (selector, load_or_new(state, selector.site));
+    let clients = &mut record.content.known;
+    let is_candidate = |known: &&mut SiteClient| known.status == ClientStatus::Pending && selector.matches(known);
+    let id = match &mut clients.devices.iter_mut().filter(is_candidate).collect::<Vec<_>>()[..] {
+        [] => return Err(ClientChangeError::NotPending { site: site.to_owned(), node: node.to_owned() }),
+        [approved] => {
+            (approved.status, approved.since_ms) = (ClientStatus::Admitted, now_ms);
+            approved.id.clone()
+        }
+        _ => return Err(ClientChangeError::Ambiguous { node: node.to_owned() }),
+    };
+    let is_predecessor = |known: &SiteClient| known.is_named(node) && known.id != id;
+    clients.remove_where(now_ms, |known| known.status == ClientStatus::Admitted && is_predecessor(known));
+    if clients.devices.iter().any(|known| known.status == ClientStatus::Removed && is_predecessor(known)) {
+        clients.revocations.insert(node.to_lowercase(), Revocation::Replaced);
+    }
+    Ok(save(site, &record))
+}
+
+/// Removes the matching devices of a node, whether they are admitted or pending.
+///
+/// # Errors
+/// No device matches.
+pub fn remove(state: &State, selector: Selector<'_>, now_ms: UnixMs) -> Result<DocumentOp, ClientChangeError> {
+    let (Selector { site, node, .. }, mut record) = (selector, load_or_new(state, selector.site));
+    let removed = record.content.known.remove_where(now_ms, |known| selector.matches(known));
+    if removed.is_empty() {
+        return Err(ClientChangeError::Unknown { site: site.to_owned(), node: node.to_owned() });
+    }
+    if removed.iter().any(|known| known.status == ClientStatus::Admitted) {
+        record.content.known.revocations.insert(node.to_lowercase(), Revocation::Removed);
+    }
+    Ok(save(site, &record))
+}
+
+/// Removes all client agents of a site that is being removed, so that they do not join a later site of that name. The
+/// operation also fails the removal if a device is admitted concurrently.
+pub fn remove_all(state: &State, site: &str, now_ms: UnixMs) -> DocumentOp {
+    let mut record = load_or_new(state, site);
+    match record.content.known.remove_where(now_ms, |_| true).is_empty() {
+        true => DocumentOp::Expect { collection: Collection::Site, id: document_id(site), index: record.index },
+        false => save(site, &record),
+    }
+}
+
+/// Forgets the revocations that a site has stored.
+pub fn confirm_revocations(state: &State, site: &str, stored: &BTreeMap<String, Revocation>) -> DocumentOp {
+    let mut record = load_or_new(state, site);
+    record.content.known.revocations.retain(|node, revocation| stored.get(node) != Some(revocation));
+    save(site, &record)
+}
+
+/// Describes the changes to the client agents of a site, for the history.
+pub(in crate::fleet) fn changes(old: &SiteClients, new: &SiteClients) -> Vec<(EventKind, String)> {
+    let describe = |device: &SiteClient| {
+        let before = old.devices.iter().find(|known| known.id == device.id).map(|known| known.status);
+        let kind = match (before, device.status) {
+            (None, ClientStatus::Admitted) => EventKind::ClientJoined,
+            (Some(ClientStatus::Pending), ClientStatus::Admitted) => EventKind::ClientApproved,
+            (Some(ClientStatus::Pending | ClientStatus::Admitted), ClientStatus::Removed) => EventKind::ClientRemoved,
+            _ => return None,
+        };
+        Some((kind, format!("node {}, device {}", device.node, device.id.fingerprint())))
+    };
+    new.devices.iter().filter_map(describe).collect()
+}

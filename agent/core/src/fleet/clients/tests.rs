@@ -1,0 +1,198 @@
+//! Tests of a client agent's lifecycle against the replicated state.
+
+use std::time::Duration;
+
+use ring::rand::SystemRandom;
+use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair};
+
+use super::admission::{Decision, PENDING_DEVICES_MAX, Rejection, decide};
+use super::application::{Application, Base64, Revocation};
+use super::registry::{ClientChangeError, Selector, approve, confirm_revocations, remove, remove_all};
+use super::relay_limit::RelayLimit;
+use crate::Instant;
+use crate::fleet::history::{self, EventKind, Filter, Origin};
+use crate::fleet::invitation::{SiteInvitation, cancel};
+use crate::fleet::registry;
+use crate::fleet::tests::{apply_document_ops, connect, hub_state_with_invitation, invitation};
+use crate::state::State;
+use crate::state::tables::DocumentOp;
+
+const SECRET: [u8; 16] = [7; 16];
+
+/// The ID of the invitation that admits two client agents.
+const IMAGE: u64 = 2;
+
+fn new_key() -> EcdsaKeyPair {
+    let (algorithm, random) = (&ECDSA_P256_SHA256_ASN1_SIGNING, SystemRandom::new());
+    let document = EcdsaKeyPair::generate_pkcs8(algorithm, &random).unwrap();
+    EcdsaKeyPair::from_pkcs8(algorithm, document.as_ref(), &random).unwrap()
+}
+
+fn application(node: &str, key: &EcdsaKeyPair, invitation: Option<u64>) -> Application {
+    let mut application = Application {
+        hub: "hub".into(),
+        site: "shop1".into(),
+        node: node.into(),
+        key: Base64(key.public_key().as_ref().to_vec()),
+        server: Base64(vec![1; 32]),
+        nonce: Base64(vec![2; 16]),
+        invitation: None,
+        signature: Base64::default(),
+    };
+    application.signature.0 = key.sign(&SystemRandom::new(), &application.signed_bytes()).unwrap().as_ref().to_vec();
+    if let Some(id) = invitation {
+        application.add_invitation(id, &SECRET);
+    }
+    application
+}
+
+fn hub_with_two_sites() -> State {
+    let mut state = hub_state_with_invitation(2);
+    connect(&mut state, "shop1", 1, Some(1)).unwrap();
+    connect(&mut state, "shop2", 2, Some(1)).unwrap();
+    apply_document_ops(&mut state, |_| vec![SiteInvitation { clients: 2, ..invitation(1) }.create(IMAGE)]);
+    state
+}
+
+fn write(state: &mut State, ops: impl FnOnce(&State) -> Vec<DocumentOp>) {
+    apply_document_ops(state, |state| history::with_events(state, ops(state), &Origin::hub(500)));
+}
+
+fn apply(state: &mut State, node: &str, key: &EcdsaKeyPair, invitation: Option<u64>) -> Result<Decision, Rejection> {
+    let application = application(node, key, invitation);
+    if let Decision::Write(ops) = decide(state, "shop1", &application, 500)? {
+        write(state, |_| ops);
+    }
+    decide(state, "shop1", &application, 500)
+}
+
+fn node(node: &str) -> Selector<'_> {
+    Selector { site: "shop1", node, fingerprint: "" }
+}
+
+fn confirm(state: &mut State, expected: Revocation) {
+    let revocations = state.site_clients("shop1").revocations;
+    assert_eq!(revocations, [("till".to_owned(), expected)].into());
+    write(state, |state| vec![confirm_revocations(state, "shop1", &revocations)]);
+}
+
+#[test]
+fn a_new_client_is_admitted_only_within_the_terms_of_a_valid_invitation() {
+    let (state, keys) = (&mut hub_with_two_sites(), [(); 3].map(|()| new_key()));
+    let image = SiteInvitation { clients: 2, ..invitation(1) };
+    let expired = SiteInvitation { until_ms: 499, ..image.clone() };
+    let other_sites = SiteInvitation { names: "depot*".into(), ..image.clone() };
+    let other_secret = SiteInvitation { secret: crate::digest::Digest::of(b"other"), ..image };
+    write(state, |_| vec![expired.create(3), other_sites.create(4), other_secret.create(5)]);
+    for (invitation, rejection) in [
+        (None, Rejection::NotInvited),
+        (Some(1), Rejection::NoClients),
+        (Some(3), Rejection::Expired),
+        (Some(4), Rejection::SiteNotAllowed),
+        (Some(5), Rejection::UnknownInvitation),
+    ] {
+        assert_eq!(apply(state, "a", &keys[0], invitation), Err(rejection));
+    }
+    assert_eq!(apply(state, "a", &keys[0], Some(IMAGE)), Ok(Decision::Accept));
+    assert_eq!(apply(state, "b", &keys[0], Some(IMAGE)), Err(Rejection::KeyInUse));
+    assert_eq!(apply(state, "b", &keys[1], Some(IMAGE)), Ok(Decision::Accept));
+    assert_eq!(apply(state, "c", &keys[2], Some(IMAGE)), Err(Rejection::Exhausted));
+    write(state, |state| vec![cancel(state, IMAGE).unwrap()]);
+    assert_eq!(apply(state, "a", &keys[0], None), Ok(Decision::Accept));
+    assert_eq!(apply(state, "c", &keys[2], Some(IMAGE)), Err(Rejection::UnknownInvitation));
+}
+
+#[test]
+fn an_application_cannot_be_changed_or_used_at_another_site() {
+    let (state, genuine) = (&hub_with_two_sites(), application("till", &new_key(), Some(IMAGE)));
+    assert_eq!(decide(state, "shop2", &genuine, 500), Err(Rejection::Malformed));
+    for changed in [
+        Application { site: "shop2".into(), ..genuine.clone() },
+        Application { node: "other".into(), ..genuine.clone() },
+        Application { server: Base64(vec![9; 32]), ..genuine.clone() },
+        Application { nonce: Base64(vec![9; 16]), ..genuine.clone() },
+    ] {
+        assert_eq!(decide(state, &changed.site, &changed, 500), Err(Rejection::Malformed));
+        assert_ne!(changed.statement(true), genuine.statement(true));
+    }
+    assert_ne!(genuine.statement(false), genuine.statement(true));
+    let copied_proof = Application { invitation: genuine.invitation, ..application("till", &new_key(), None) };
+    assert_eq!(decide(state, "shop1", &copied_proof, 500), Err(Rejection::UnknownInvitation));
+}
+
+#[test]
+fn an_invitation_with_approval_leaves_a_client_pending() {
+    let (state, key) = (&mut hub_with_two_sites(), new_key());
+    write(state, |_| vec![SiteInvitation { clients: 1, approve: true, ..invitation(1) }.create(3)]);
+    assert_eq!(apply(state, "till", &key, Some(3)), Ok(Decision::Wait));
+    assert!(matches!(approve(state, node("other"), 0), Err(ClientChangeError::NotPending { .. })));
+    write(state, |state| vec![approve(state, node("TILL"), 0).unwrap()]);
+    assert_eq!(apply(state, "till", &key, None), Ok(Decision::Accept));
+}
+
+#[test]
+fn a_device_with_a_used_name_needs_approval_and_then_displaces_its_predecessor() {
+    let (state, old, new) = (&mut hub_with_two_sites(), new_key(), [(); PENDING_DEVICES_MAX].map(|()| new_key()));
+    apply(state, "till", &old, Some(IMAGE)).unwrap();
+    apply(state, "other", &new_key(), Some(IMAGE)).unwrap();
+    new.iter().for_each(|key| assert_eq!(apply(state, "Till", key, Some(IMAGE)), Ok(Decision::Wait)));
+    assert_eq!(apply(state, "till", &new_key(), Some(IMAGE)), Err(Rejection::TooManyPending));
+    assert!(matches!(approve(state, node("till"), 0), Err(ClientChangeError::Ambiguous { .. })));
+
+    let device = application("till", &new[0], None).device();
+    write(state, |state| {
+        vec![approve(state, Selector { fingerprint: device.fingerprint(), ..node("till") }, 0).unwrap()]
+    });
+    assert_eq!(apply(state, "till", &old, Some(IMAGE)), Err(Rejection::Removed));
+    assert_eq!(apply(state, "till", &new[0], None), Ok(Decision::Wait));
+    confirm(state, Revocation::Replaced);
+    assert_eq!(apply(state, "till", &new[0], None), Ok(Decision::Accept));
+}
+
+#[test]
+fn a_removed_client_stays_out_and_frees_its_share_of_the_invitation() {
+    let (state, key) = (&mut hub_with_two_sites(), new_key());
+    apply(state, "till", &key, Some(IMAGE)).unwrap();
+    apply(state, "other", &new_key(), Some(IMAGE)).unwrap();
+    write(state, |state| vec![remove(state, node("till"), 0).unwrap()]);
+    confirm(state, Revocation::Removed);
+    assert!(matches!(remove(state, node("till"), 0), Err(ClientChangeError::Unknown { .. })));
+    assert_eq!(apply(state, "renamed", &key, Some(IMAGE)), Err(Rejection::Removed));
+    assert_eq!(apply(state, "till", &new_key(), Some(IMAGE)), Ok(Decision::Wait));
+    let events = history::events(state, Filter { site: Some("shop1"), revision: None });
+    assert_eq!(events.map(|event| event.kind).collect::<Vec<_>>(), [EventKind::ClientRemoved, EventKind::ClientJoined]);
+}
+
+#[test]
+fn clients_outlast_the_replacement_of_their_site_but_not_its_removal() {
+    let (state, key) = (&mut hub_with_two_sites(), new_key());
+    apply(state, "till", &key, Some(IMAGE)).unwrap();
+    connect(state, "shop1", 3, Some(1)).unwrap();
+    write(state, |state| vec![registry::approve(state, "shop1", "", true, 0).unwrap()]);
+    assert_eq!(apply(state, "till", &key, None), Ok(Decision::Accept));
+
+    write(state, |state| {
+        [registry::remove(state, "shop1", false).unwrap(), vec![remove_all(state, "shop1", 0)]].concat()
+    });
+    connect(state, "shop1", 4, Some(1)).unwrap();
+    write(state, |state| vec![registry::approve(state, "shop1", "", false, 0).unwrap()]);
+    assert_eq!(apply(state, "till", &key, Some(IMAGE)), Err(Rejection::Removed));
+}
+
+#[test]
+fn strangers_share_a_small_budget_that_recognized_devices_do_not_need() {
+    let (mut limit, template) = (RelayLimit::default(), application("till", &new_key(), None));
+    let device =
+        |node: String, key: u32| Application { node, key: Base64(key.to_be_bytes().into()), ..template.clone() };
+    let at = |seconds| Instant::from_start(Duration::from_secs(seconds));
+    for number in 0..200 {
+        let member = device(format!("till-{number}"), number);
+        assert!(limit.admit(&member, at(0)));
+        limit.recognize(member.device());
+    }
+    assert_eq!((1_000..1_100).filter(|key| limit.admit(&device("same".into(), *key), at(0))).count(), 6);
+    assert_eq!((1_000..1_100).filter(|key| limit.admit(&device(key.to_string(), *key), at(0))).count(), 24);
+    assert_eq!((0..100).filter(|_| limit.admit(&device("till-0".into(), 0), at(0))).count(), 12);
+    let in_a_day = (1..86_400).filter(|second| limit.admit(&device(second.to_string(), 1_000), at(*second))).count();
+    assert!((280..=288).contains(&in_a_day), "{in_a_day}");
+}

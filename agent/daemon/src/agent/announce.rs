@@ -1,0 +1,27 @@
+//! Announces a server over multicast DNS (`announce`), on every interface that the host has or gains.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use agent_dns::mdns::{self, Announcement};
+use agent_endpoints::ServerApi;
+
+use super::host_addresses::HostAddressWatcher;
+use crate::auto_join::server_attributes;
+
+/// Answers queries for the server with this gossip address, until the future is dropped.
+pub(super) async fn run(api: Arc<ServerApi>, gossip: SocketAddr) {
+    let announcement = match Announcement::new(&api.identity.node_id, gossip) {
+        Ok(announcement) => announcement,
+        Err(error) => return tracing::error!(%error, "could not announce this server over multicast DNS"),
+    };
+    let attributes = || server_attributes(&api.identity.datacenter, api.identity.rpc_port, &api.fleet.hubs());
+    let mut addresses = HostAddressWatcher::listen();
+    loop {
+        tokio::select! {
+            biased;
+            () = addresses.changed() => {}
+            never = mdns::respond(&api.env, &announcement, attributes) => match never {},
+        }
+    }
+}

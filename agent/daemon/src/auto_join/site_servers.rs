@@ -1,0 +1,84 @@
+//! Finds the servers of a site on the LAN. Any host can respond, so the result is only a hint.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use agent_core::auto_join::MdnsQuery;
+use agent_core::fleet::is_valid_name;
+use agent_dns::mdns::{self, Instance, SERVER_SERVICE};
+
+/// How long responses are collected. The query is sent twice in this time.
+const BROWSE_TIME: Duration = Duration::from_secs(3);
+
+/// Why the servers of a site were not found.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FindError {
+    #[error("could not look for the site's server: {0}")]
+    Multicast(String),
+    #[error(
+        "found no server of {0} on the local network: check that the server is running lictor 0.8 or later with \
+         `announce = true`, and that the firewalls allow UDP port 5353"
+    )]
+    NoServer(String),
+    #[error("found servers of several sites on the local network ({0}): select the site with -datacenter")]
+    SeveralSites(String),
+}
+
+/// The `key=value` strings with which a server announces its datacenter, its RPC port and its hubs.
+pub fn server_attributes(datacenter: &str, rpc_port: u16, hubs: &[String]) -> Vec<String> {
+    vec![format!("dc={datacenter}"), format!("port={rpc_port}"), format!("hub={}", hubs.join(","))]
+}
+
+/// Returns the RPC addresses of the servers that claim to belong to a site of `hub`, or to the given `site`.
+///
+/// # Errors
+/// There is no such server, or `site` is `None` and the servers belong to several sites.
+pub async fn find_site_servers(hub: &str, site: Option<&str>) -> Result<Vec<SocketAddr>, FindError> {
+    let query = MdnsQuery { name: SERVER_SERVICE.to_owned(), timeout: BROWSE_TIME, v4: true, v6: true };
+    select(&mdns::browse_instances(&query).await.map_err(FindError::Multicast)?, hub, site)
+}
+
+fn select(instances: &[Instance], hub: &str, site: Option<&str>) -> Result<Vec<SocketAddr>, FindError> {
+    let (mut sites, mut servers) = (BTreeSet::new(), BTreeSet::new());
+    for instance in instances {
+        let port = instance.attribute("port").and_then(|port| port.parse().ok());
+        if let (Some(datacenter), Some(hubs), Some(port)) = (instance.attribute("dc"), instance.attribute("hub"), port)
+            && is_valid_name(datacenter)
+            && hubs.split(',').any(|name| name == hub)
+            && site.is_none_or(|site| site.eq_ignore_ascii_case(datacenter))
+        {
+            sites.insert(datacenter);
+            servers.extend(instance.addresses.iter().map(|address| SocketAddr::new(address.ip(), port)));
+        }
+    }
+    if sites.len() > 1 {
+        return Err(FindError::SeveralSites(Vec::from_iter(sites).join(", ")));
+    }
+    if servers.is_empty() {
+        let wanted = site.map_or_else(|| format!("a site of hub {hub}"), |site| format!("site {site} of hub {hub}"));
+        return Err(FindError::NoServer(wanted));
+    }
+    Ok(servers.into_iter().collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn server(host: u8, datacenter: &str, hubs: &[&str]) -> Instance {
+        let hubs: Vec<String> = hubs.iter().map(|hub| (*hub).to_owned()).collect();
+        let addresses = vec![([10, 0, 0, host], 8301).into()];
+        Instance { addresses, attributes: server_attributes(datacenter, 8300, &hubs) }
+    }
+
+    #[test]
+    fn only_the_servers_of_one_site_of_the_hub_are_selected() {
+        let lan = [server(1, "shop", &["other", "hub"]), server(2, "office", &[]), server(3, "bakery", &["hub"])];
+        let shop = Ok(vec![SocketAddr::from(([10, 0, 0, 1], 8300))]);
+        assert_eq!(select(&lan[..2], "hub", None), shop);
+        assert_eq!(select(&lan, "hub", Some("Shop")), shop);
+        assert_eq!(select(&lan, "hub", None), Err(FindError::SeveralSites("bakery, shop".to_owned())));
+        assert!(matches!(select(&lan, "hub", Some("office")), Err(FindError::NoServer(_))));
+    }
+}

@@ -1,0 +1,110 @@
+//! The records with which a server describes itself, and the queries that ask for them. Performs no I/O.
+
+use std::net::SocketAddr;
+
+use hickory_proto::op::{Header, Message, MessageType, OpCode, Query};
+use hickory_proto::rr::rdata::{PTR, SRV, TXT};
+use hickory_proto::rr::{Name, RData, Record, RecordType};
+use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
+
+/// The service that servers announce.
+pub const SERVER_SERVICE: &str = "_lictor._tcp.local.";
+
+/// The TTL of the records, in seconds. It is short, because a server does not withdraw its records when it stops. It is
+/// also the longest TTL that a unicast response may have.
+const TTL: u32 = 10;
+
+/// The maximum number of questions that are read from a query.
+const QUESTIONS_MAX: u16 = 64;
+
+/// The maximum length of a string in a TXT record, in bytes.
+const ATTRIBUTE_BYTES_MAX: usize = 255;
+
+/// The instance of [`SERVER_SERVICE`] that a server announces.
+#[derive(Clone, Debug)]
+pub struct Announcement {
+    service: Name,
+    instance: Name,
+    host: Name,
+    gossip: SocketAddr,
+}
+
+impl Announcement {
+    /// Creates the announcement of the server with this node ID and gossip address. The names are derived from the ID,
+    /// so they conflict neither with other servers nor with the host name that Avahi announces.
+    ///
+    /// # Errors
+    /// The ID is not valid in a DNS name.
+    pub fn new(node_id: &str, gossip: SocketAddr) -> Result<Announcement, String> {
+        let name = |text: &str| Name::from_ascii(text).map_err(|error| format!("invalid name {text:?}: {error}"));
+        Ok(Announcement {
+            service: name(SERVER_SERVICE)?,
+            instance: name(&format!("lictor-{node_id}.{SERVER_SERVICE}"))?,
+            host: name(&format!("lictor-{node_id}.local."))?,
+            gossip,
+        })
+    }
+
+    /// Returns the ID of a query and its first question about this server; `None` for any other packet.
+    pub(super) fn find_question(&self, packet: &[u8]) -> Option<(u16, Query)> {
+        let mut decoder = BinDecoder::new(packet);
+        let Header { metadata, counts } = Header::read(&mut decoder).ok()?;
+        if metadata.message_type != MessageType::Query || metadata.op_code != OpCode::Query {
+            return None;
+        }
+        let mut questions = (0..counts.queries.min(QUESTIONS_MAX)).map_while(|_| Query::read(&mut decoder).ok());
+        questions.find(|question| self.has_answer(question)).map(|question| (metadata.id, question))
+    }
+
+    fn has_answer(&self, question: &Query) -> bool {
+        let address = if self.gossip.is_ipv4() { RecordType::A } else { RecordType::AAAA };
+        let (instance, host) = (&self.instance, &self.host);
+        [(&self.service, RecordType::PTR), (instance, RecordType::SRV), (instance, RecordType::TXT), (host, address)]
+            .into_iter()
+            .any(|(name, kind)| question.name == *name && [kind, RecordType::ANY].contains(&question.query_type))
+    }
+
+    /// Encodes a response with all records. A unicast response repeats the ID and the question of its query.
+    pub(super) fn response(&self, mut attributes: Vec<String>, unicast: Option<(u16, Query)>) -> Option<Vec<u8>> {
+        let mut message = Message::response(unicast.as_ref().map_or(0, |(id, _)| *id), OpCode::Query);
+        message.metadata.authoritative = true;
+        message.add_queries(unicast.map(|(_, question)| question));
+        attributes.retain(|attribute| attribute.len() <= ATTRIBUTE_BYTES_MAX);
+        let records = [
+            (&self.service, RData::PTR(PTR(self.instance.clone()))),
+            (&self.instance, RData::SRV(SRV::new(0, 0, self.gossip.port(), self.host.clone()))),
+            (&self.instance, RData::TXT(TXT::try_new(attributes.into_iter().map(String::into_bytes)).ok()?)),
+            (&self.host, RData::from(self.gossip.ip())),
+        ];
+        message.add_answers(records.map(|(name, data)| Record::from_rdata(name.clone(), TTL, data)));
+        message.to_vec().ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use agent_core::auto_join::MdnsQuery;
+
+    use super::*;
+    use crate::mdns::{Browser, Instance};
+
+    fn browser(service: &str) -> Browser {
+        Browser::new(&MdnsQuery { name: service.to_owned(), timeout: Duration::ZERO, v4: true, v6: true }).unwrap()
+    }
+
+    #[test]
+    fn one_response_tells_the_browser_everything_and_only_queries_for_the_service_get_one() {
+        let address = SocketAddr::from(([10, 0, 0, 1], 8301));
+        let (server, mut client) = (Announcement::new("7a1a", address).unwrap(), browser(SERVER_SERVICE));
+        let question = server.find_question(&client.queries(true)[0]).expect("the query is for the service");
+        let response = server.response(vec!["dc=shop".to_owned(), "x".repeat(256)], Some(question)).unwrap();
+        client.receive(&response);
+        assert_eq!(client.instances(), [Instance { addresses: vec![address], attributes: vec!["dc=shop".to_owned()] }]);
+
+        assert!(server.find_question(&response).is_none());
+        assert!(server.find_question(&browser("_ipp._tcp.local.").queries(true)[0]).is_none());
+        assert!(server.find_question(&[0; 5]).is_none());
+    }
+}

@@ -1,0 +1,286 @@
+//! Tills that join a shop through its hub: admission, approval, a replaced server, an offline hub and strangers.
+//!
+//! The simulated network has no multicast, so every till tries the addresses of both the old and the new server.
+
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use agent_cluster::ca::reenrollment::Reenrollment;
+use agent_cluster::ca::site_client::{JoinError, JoinRequest, Joined, join};
+use agent_core::ca::invitation::Invitation;
+use agent_runtime::env::{BoxFuture, Clock, Random};
+use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+use tokio::task::JoinHandle;
+
+use crate::agents::hosts::SharedEnvironment;
+use crate::federation::driver::{self, Driver, STEP_MS};
+use crate::federation::host::{Address, Host};
+use crate::outside::SimRandom;
+use crate::world::Report;
+
+const STEP_MS_MAX: u64 = 200;
+
+/// The time in which a till must notice a new server or an approval. It covers a few doublings of the backoff.
+const RETURN_TIME: Duration = Duration::from_secs(150);
+
+const GOSSIP_KEYS: [&str; 2] =
+    ["pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=", "q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA="];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Node {
+    Hub,
+    Server(u8),
+    Till(u8),
+}
+
+impl Address for Node {
+    fn name(self) -> String {
+        match self {
+            Node::Hub => "hub".to_owned(),
+            Node::Server(_) => "box".to_owned(),
+            Node::Till(number) => format!("till-{number}"),
+        }
+    }
+
+    fn ip(self) -> IpAddr {
+        IpAddr::from(match self {
+            Node::Hub => [10, 1, 0, 1],
+            Node::Server(number) => [10, 2, 0, 1 + number],
+            Node::Till(number) => [10, 2, 0, 100 + number],
+        })
+    }
+}
+
+const OLD: Node = Node::Server(0);
+const NEW: Node = Node::Server(1);
+
+fn find_both_servers(_hub: String, _site: String) -> BoxFuture<'static, Vec<SocketAddr>> {
+    Box::pin(async { [OLD, NEW].map(|server| SocketAddr::new(server.ip(), 8300)).to_vec() })
+}
+
+fn ensure(condition: bool, expectation: impl ToString) -> Result<(), String> {
+    if condition { Ok(()) } else { Err(format!("expected: {}", expectation.to_string())) }
+}
+
+struct Shop {
+    ground: SharedEnvironment,
+    random: SimRandom,
+    users: Runtime,
+    hosts: Vec<Host<Node>>,
+}
+
+fn simulate(seed: u64, story: fn(&mut Shop) -> Result<(), String>) -> Report {
+    let (ground, random, users) = driver::create_environment(seed);
+    let mut shop = Shop { ground, random, users, hosts: Vec::new() };
+    let broken = story(&mut shop).err().into_iter().collect();
+    shop.hosts.iter_mut().for_each(|host| host.cut_power(&shop.ground));
+    Report { digest: shop.ground.trace.digest(), broken, tail: shop.ground.trace.tail() }
+}
+
+/// A till outlasts an outage of its server, and follows a new server only after the hub has accepted that server.
+/// The hub rotates its CA in between.
+pub fn run_replacement(seed: u64) -> Report {
+    simulate(seed, |shop| {
+        let (image, till) = (shop.open(json!({}))?, Node::Till(0));
+        shop.add(till, json!({}));
+        let wall = shop.host(till).wall.clone();
+        wall.set_offset_ms(-wall.wall_ms().cast_signed());
+        let joined = shop.join(till, "till-0", &image)?.map_err(|error| error.to_string())?;
+        ensure(joined.site == "shop" && !joined.is_pending, "a till is admitted while its clock shows 1970")?;
+        wall.set_offset_ms(0);
+        let watcher = shop.start_till(till)?;
+
+        shop.cut_power(OLD);
+        shop.run_for(Duration::from_secs(60))?;
+        shop.boot(OLD);
+        shop.run_for(Duration::from_secs(40))?;
+        shop.request(till, "", "PUT kv/sale", "1")?;
+        ensure(!watcher.is_finished(), "an outage causes no enrollment")?;
+
+        shop.request(Node::Hub, "", "POST operator/ca/rotate", "")?;
+        shop.cut_power(OLD);
+        shop.start_server(NEW, &image);
+        shop.run_for(Duration::from_secs(60))?;
+        ensure(!watcher.is_finished(), "a server that waits for approval gets no tills")?;
+        shop.request(Node::Hub, "", &format!("DELETE operator/invitation/{:x}", image.id), "")?;
+        shop.request(Node::Hub, "", "PUT sites/replace/shop", "")?;
+        shop.wait_for(&watcher, "the till enrolls at the new server")?;
+        shop.cut_power(till);
+        shop.start_till(till).map(drop)
+    })
+}
+
+/// A till waits for approval through an outage of the hub. After its removal, the site revokes it.
+pub fn run_approval(seed: u64) -> Report {
+    simulate(seed, |shop| {
+        let (image, till) = (shop.open(json!({ "Approve": true }))?, Node::Till(0));
+        shop.add(till, json!({}));
+        let joined = shop.join(till, "till-0", &image)?.map_err(|error| error.to_string())?;
+        ensure(joined.is_pending, "the till is pending")?;
+        let repeated = shop.join(till, "till-0", &image)?.map_err(|error| error.to_string())?;
+        ensure(repeated == joined, "a repeated join keeps the device key")?;
+        let reenrollment = shop.reenrollment(till)?;
+        let waiting = shop.users.spawn(async move { reenrollment.wait_for_admission().await });
+        shop.run_for(Duration::from_secs(10))?;
+
+        shop.cut_power(Node::Hub);
+        shop.run_for(Duration::from_secs(120))?;
+        let late = Node::Till(1);
+        shop.add(late, json!({}));
+        let offline = shop.join(late, "till-1", &image)?;
+        ensure(matches!(offline, Err(JoinError::Unreachable(_))), format!("no hub, no admission: {offline:?}"))?;
+        ensure(shop.is_data_dir_empty(late) && !waiting.is_finished(), "no till has joined without the hub")?;
+
+        shop.boot(Node::Hub);
+        shop.request(Node::Hub, "", "GET kv/ready?dc=shop", "")?;
+        let approval = format!("PUT sites/clients/shop?node=till-0&fingerprint={}", joined.fingerprint);
+        shop.request(Node::Hub, "", &approval, "")?;
+        shop.wait_for(&waiting, "the approved till gets its certificate")?;
+        shop.start_till(till)?;
+
+        shop.request(Node::Hub, "", "DELETE sites/clients/shop?node=till-0", "")?;
+        shop.run_for(Duration::from_secs(5))?;
+        let store = shop.host(OLD).life.as_ref().and_then(|life| life.store());
+        ensure(store.is_some_and(|store| store.read(|state| state.is_revoked("till-0"))), "the site revokes the till")?;
+        let removed = shop.join(till, "till-0", &image)?;
+        ensure(matches!(removed, Err(JoinError::Rejected(_))), format!("a removed till stays out: {removed:?}"))
+    })
+}
+
+/// Hosts without the invitation's secret, and nodes that the site has revoked, do not join and cost little traffic.
+pub fn run_strangers(seed: u64) -> Report {
+    simulate(seed, |shop| {
+        let (image, till, stranger) = (shop.open(json!({}))?, Node::Till(0), Node::Till(1));
+        shop.add(till, json!({}));
+        shop.add(stranger, json!({}));
+        shop.join(till, "till-0", &image)?.map_err(|error| error.to_string())?;
+
+        let (guessed, before) =
+            (Invitation { secret: [0; 16], ..image.clone() }, shop.ground.net.uplink_bytes(OLD.ip()));
+        for attempt in 0..150 {
+            let result = shop.join(stranger, &format!("stranger-{attempt}"), &guessed)?;
+            ensure(result.is_err() && shop.is_data_dir_empty(stranger), format!("a stranger is rejected: {result:?}"))?;
+        }
+        let bytes = shop.ground.net.uplink_bytes(OLD.ip()) - before;
+        shop.ground.trace.note(format_args!("strangers have cost {bytes} bytes"));
+        ensure(bytes < 50_000, format!("strangers cost little traffic, not {bytes} bytes"))?;
+        shop.join(till, "till-0", &image)?.map_err(|error| format!("strangers have locked a till out: {error}"))?;
+
+        shop.request(OLD, "", "PUT operator/revocation/till-0", "")?;
+        let revoked = shop.join(till, "till-0", &image)?;
+        ensure(matches!(revoked, Err(JoinError::Rejected(_))), format!("a revoked till stays out: {revoked:?}"))
+    })
+}
+
+impl Shop {
+    /// Starts the hub and the shop's first server. Returns the invitation in the image, which has these further options.
+    fn open(&mut self, mut options: Value) -> Result<Invitation, String> {
+        self.add(Node::Hub, json!({ "datacenter": "hub", "server": true, "bootstrap": true }));
+        self.boot(Node::Hub);
+        (options["Site"], options["Clients"]) = (json!(true), json!(2));
+        let created = self.request(Node::Hub, "", "PUT operator/invitation", options.to_string())?.json();
+        let image = Invitation::parse(created["Invitation"].as_str().unwrap_or_default());
+        let image = image.map_err(|error| error.to_string())?;
+        self.start_server(OLD, &image);
+        if options["Approve"] == true {
+            self.request(Node::Hub, "", "PUT sites/approve/shop", "")?;
+        }
+        self.request(Node::Hub, "", "PUT kv/ready?dc=shop", "1").map(|_| image)
+    }
+
+    fn start_server(&mut self, node: Node, image: &Invitation) {
+        let (key, hub) = (GOSSIP_KEYS[usize::from(node == NEW)], [image.to_string()]);
+        self.add(node, json!({ "server": true, "bootstrap": true, "encrypt": key, "retry_join_wan": hub }));
+        self.ground.net.replace_nat(node.ip(), false);
+        self.boot(node);
+    }
+
+    /// Connects a host to the network, without starting its agent.
+    fn add(&mut self, node: Node, settings: Value) {
+        let mut config = json!({
+            "node_name": node.name(),
+            "datacenter": "shop",
+            "advertise_addr": node.ip(),
+            "client_addr": "0.0.0.0",
+            "ports": { "dns": -1 },
+            "verify_incoming": true,
+            "verify_outgoing": true,
+            "verify_server_hostname": true,
+        });
+        if let Node::Till(_) = node {
+            config["retry_join"] = json!([OLD.ip(), NEW.ip()]);
+        }
+        settings.as_object().into_iter().flatten().for_each(|(key, value)| config[key] = value.clone());
+        self.hosts.push(Host::with_config(node, config, self.random.u64(), &self.ground));
+        self.ground.net.boot(node.ip());
+    }
+
+    fn host(&self, node: Node) -> &Host<Node> {
+        self.hosts.iter().find(|host| host.node == node).expect("the host was added")
+    }
+
+    fn boot(&mut self, node: Node) {
+        self.hosts.iter_mut().filter(|host| host.node == node).for_each(|host| host.boot(&self.ground));
+    }
+
+    fn cut_power(&mut self, node: Node) {
+        self.hosts.iter_mut().filter(|host| host.node == node).for_each(|host| host.cut_power(&self.ground));
+    }
+
+    fn is_data_dir_empty(&self, node: Node) -> bool {
+        fs::read_dir(self.host(node).data_dir()).is_ok_and(|mut entries| entries.next().is_none())
+    }
+
+    /// Applies to the first server, as `lictor init` does.
+    fn join(&mut self, node: Node, name: &str, invitation: &Invitation) -> Result<Result<Joined, JoinError>, String> {
+        let (host, name, invitation) = (self.host(node), name.to_owned(), invitation.clone());
+        let (env, data_dir) = (host.env(&self.ground, &self.users), host.data_dir().to_owned());
+        self.complete(async move {
+            let request =
+                JoinRequest { node: &name, domain: "consul", invitation: &invitation, site: None, data_dir: &data_dir };
+            Ok(join(&env, request, &[SocketAddr::new(OLD.ip(), 8300)]).await)
+        })
+    }
+
+    fn reenrollment(&self, till: Node) -> Result<Reenrollment, String> {
+        let host = self.host(till);
+        let loaded = host.settings().reenrollment(&host.env(&self.ground, &self.users), find_both_servers)?;
+        loaded.ok_or_else(|| "the till has no device key".to_owned())
+    }
+
+    /// Starts a till and waits until it reaches a server. The returned task ends when the till would restart.
+    fn start_till(&mut self, till: Node) -> Result<JoinHandle<()>, String> {
+        self.boot(till);
+        self.request(till, "", "PUT kv/sale", "1")?;
+        let (reenrollment, life) = (self.reenrollment(till)?, self.host(till).life.as_ref());
+        let watcher = life.and_then(|life| life.with_agent(|agent| agent.wait_for_new_ca(Some(reenrollment))));
+        Ok(self.users.spawn(watcher.ok_or("the till is not running")?))
+    }
+
+    fn wait_for(&mut self, task: &JoinHandle<()>, expectation: &str) -> Result<(), String> {
+        let deadline_us = self.ground.clock.deadline_us(RETURN_TIME);
+        while !task.is_finished() && self.ground.clock.elapsed_us() < deadline_us {
+            self.step()?;
+        }
+        ensure(task.is_finished(), expectation)
+    }
+}
+
+impl Driver for Shop {
+    fn ground(&self) -> &SharedEnvironment {
+        &self.ground
+    }
+
+    fn users(&self) -> &Runtime {
+        &self.users
+    }
+
+    fn step(&mut self) -> Result<(), String> {
+        let next_us = self.ground.net.next_event_time_us().unwrap_or(u64::MAX);
+        let step_ms =
+            next_us.saturating_sub(self.ground.clock.elapsed_us()).div_ceil(1_000).clamp(STEP_MS, STEP_MS_MAX);
+        driver::advance(&self.ground, &mut self.hosts, &self.users, step_ms)
+    }
+}
