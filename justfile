@@ -144,6 +144,10 @@ real-rollout SITES="100": build
 real-pipeline SITES="50": build
     SITES={{SITES}} cargo test --workspace --test suite -- --nocapture rollout::pipeline::
 
+# Set up a hub, SHOPS shops behind NAT and their tills from one disk image, with `lictor init`. Needs root.
+real-shops SHOPS="20": plugins build
+    SHOPS={{SHOPS}} cargo test --workspace --test suite init::fleet::
+
 # Simulate gossip among MEMBERS agents and print the timings. 5,000 members need several minutes and 8 GB of memory.
 gossip MEMBERS="1000":
     GOSSIP_MEMBERS={{MEMBERS}} cargo test --release -p sim --test simulations -- --nocapture --test-threads 1 gossip::

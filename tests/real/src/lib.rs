@@ -12,6 +12,7 @@ pub mod command_case;
 pub mod devices;
 pub mod guests;
 pub mod http;
+pub mod machines;
 pub mod namespaces;
 pub mod plugins;
 pub mod pool;

@@ -1,5 +1,7 @@
 //! Extracts fenced code blocks from Markdown. Tests run the documented commands, so the documentation cannot drift.
 
+use regex::Regex;
+
 /// A fenced block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Block {
@@ -20,6 +22,20 @@ pub fn blocks(page: &str) -> Vec<Block> {
         blocks.push(Block { language: language.to_owned(), text });
     }
     blocks
+}
+
+/// Whether the expected lines occur in order. `...` matches any text, and the width of whitespace is ignored.
+///
+/// # Panics
+/// If an expected line is too long for a regular expression.
+pub fn contains_lines(output: &str, expected: &str) -> bool {
+    let normalize = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
+    let mut lines = output.lines().map(normalize);
+    expected.lines().all(|expected| {
+        let parts: Vec<_> = normalize(expected).split("...").map(regex::escape).collect();
+        let pattern = Regex::new(&format!("^{}$", parts.join(".*"))).expect("the text is escaped");
+        lines.any(|line| pattern.is_match(&line))
+    })
 }
 
 #[cfg(test)]

@@ -29,6 +29,7 @@ mod fleet_directory;
 mod fleet_history;
 mod https;
 mod import_consul;
+mod init;
 mod installer;
 mod invite;
 mod kill;

@@ -1,4 +1,4 @@
-//! Runs the example of `docs/security.md` as printed. Each machine is a loopback address and a directory.
+//! Runs the example without `init` in `docs/security.md` as printed. Each machine is a loopback address and a directory.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -51,7 +51,7 @@ fn the_secure_cluster_example_works_as_documented() {
     let copy = format!("install -D {:?} /etc/lictor/http_json.wasm", plugins::built_component_path("http_json"));
     expect_success(machines.run("client1", &copy));
 
-    let blocks = readme::blocks(PAGE);
+    let blocks = readme::blocks(PAGE.split_once("\n## Without init").expect("the second example").1);
     let [steps @ .., peers, results] = &blocks[..] else { panic!("the page ends with two blocks that verify") };
     let mut agents = Vec::new();
     for block in steps {

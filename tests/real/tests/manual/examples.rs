@@ -7,9 +7,8 @@ use std::process::Command;
 use std::{env, fs};
 
 use real::agent::Binary;
-use real::readme::blocks;
+use real::readme::{blocks, contains_lines};
 use real::tools::target_dir;
-use regex::Regex;
 
 use super::{read, task_pages};
 
@@ -56,7 +55,7 @@ pages! {
     site_reports: "docs/site-reports.md", "";
     measured_values: "docs/measured-values.md", "";
     federation: "docs/federation.md", "";
-    getting_started: "docs/getting-started.md", "";
+    first_service: "docs/first-service.md", "";
     storage: "docs/storage.md", "stopped_server";
     streams: "docs/streams.md", "running_agent -dev";
     templates: "docs/templates.md", "running_agent -dev";
@@ -66,8 +65,10 @@ pages! {
 
 #[test]
 fn every_page_with_an_example_is_tested() {
-    // The example of security.md spans four machines, so the `secure_example` module runs that example.
-    for page in task_pages().iter().filter(|page| *page != "docs/security.md") {
+    // These examples span several machines, so the modules `init` and `secure_example` run them.
+    for page in
+        task_pages().iter().filter(|page| !["docs/getting-started.md", "docs/security.md"].contains(&page.as_str()))
+    {
         assert_eq!(TESTED.contains(&page.as_str()), !extract_examples(page).is_empty(), "update `pages!` for {page}");
     }
 }
@@ -121,17 +122,6 @@ fn run(script: &str) -> String {
         panic!("{}:\n{output}\n{}", done.status, String::from_utf8_lossy(&logs.expect("sh runs").stdout));
     }
     output
-}
-
-/// Whether the expected lines occur in order. `...` matches any text, and the width of whitespace is ignored.
-fn contains_lines(output: &str, expected: &str) -> bool {
-    let normalize = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
-    let mut lines = output.lines().map(normalize);
-    expected.lines().all(|expected| {
-        let parts: Vec<_> = normalize(expected).split("...").map(regex::escape).collect();
-        let pattern = Regex::new(&format!("^{}$", parts.join(".*"))).expect("the text is escaped");
-        lines.any(|line| pattern.is_match(&line))
-    })
 }
 
 #[test]

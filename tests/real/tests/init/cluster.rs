@@ -1,0 +1,59 @@
+//! Runs the first example of `docs/security.md` as printed: three servers and a client agent.
+
+use std::collections::BTreeMap;
+
+use real::machines::{Internet, Machine};
+use real::readme;
+
+use super::{assert_closed_to_anonymous_callers, installed_image, kill_agent, wait_for, wait_for_clean_doctor};
+
+const PAGE: &str = include_str!("../../../../docs/security.md");
+
+#[test]
+fn three_servers_and_a_client_take_one_invite_and_one_init_each() {
+    let (internet, image) = (Internet::with_names(&[]), installed_image());
+    let names = ["server1", "server2", "server3", "client1"].into_iter().zip(2..);
+    let machines: BTreeMap<_, _> =
+        names.map(|(name, number)| (name, internet.add(Machine::boot(name, Some(&image)), number))).collect();
+    let (server1, server2, client1) = (&machines["server1"], &machines["server2"], &machines["client1"]);
+
+    // The operator copies the variables from the first server.
+    let (example, _) = PAGE.split_once("\n## Without init").expect("the second example");
+    for block in readme::blocks(example).iter().filter(|block| block.language == "sh") {
+        let variables = server1.expect(r#"export -p | grep -E ' (SERVER|CLIENT|WEB_)' || true"#);
+        let name = block.text.lines().next().unwrap().trim_start_matches("# ");
+        machines[name].expect(&format!("{variables}\nset -a\n{}", block.text));
+    }
+    wait_for(server1, "[ $(lictor operator raft list-peers | grep -c ' true ') = 3 ]");
+    wait_for(server1, "lictor catalog services | grep web");
+    server1.expect("lictor kv put config/a 1");
+    for machine in machines.values() {
+        wait_for_clean_doctor(machine);
+        assert_closed_to_anonymous_callers(machine);
+    }
+
+    let modes = server1.expect("cd /etc/lictor.d; stat -c '%n %a %U' init-secrets.hcl *.token /var/lib/lictor");
+    assert_eq!(
+        modes,
+        "init-secrets.hcl 600 lictor\nagent.token 600 root\nmanagement.token 600 root\n/var/lib/lictor 700 lictor"
+    );
+    for machine in [server2, client1] {
+        machine.expect("[ ! -e /etc/lictor.d/management.token ] && ! grep -r lictor-invitation /etc/lictor.d");
+    }
+
+    // The client's invitation listed only the first server.
+    let token = server1.expect("cat /etc/lictor.d/management.token");
+    kill_agent(server1);
+    client1.expect(
+        "id=$(cat /var/lib/lictor/agent.pid); kill -INT $id; while grep -qs . /proc/$id/cmdline; do sleep 0.1; done",
+    );
+    assert!(client1.expect("lictor init -start").contains("already initialized as a client agent"));
+    wait_for(client1, &format!("lictor kv get -token={token} config/a"));
+
+    // The first server returns to its cluster. With an empty disk, it does not form a second one.
+    server1.expect("lictor init -start");
+    wait_for(server1, "lictor kv get config/a");
+    kill_agent(server1);
+    let error = server1.expect("rm -r /var/lib/lictor/*; ! lictor init -start 2>&1");
+    assert!(error.contains("lacks the data that belongs to it"), "{error}");
+}

@@ -1,0 +1,108 @@
+//! A failed `init` prints one error and leaves nothing behind, and a repeated `init` changes nothing.
+
+use real::machines::{Internet, Machine};
+
+use super::{USE_MANAGEMENT_TOKEN, installed_image, wait_for};
+
+/// Lists every file and directory that `init` may touch, with the files' checksums.
+fn disk_state(machine: &Machine) -> String {
+    machine.expect("find /etc/lictor.d /var/lib/lictor* /srv/x -type f -exec md5sum {} + -o -print 2>/dev/null | sort")
+}
+
+#[track_caller]
+fn assert_fails_cleanly(machine: &Machine, command: &str, expected: &str) {
+    let (before, output) = (disk_state(machine), machine.run(command));
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{command}: {error}");
+    assert!(error.starts_with("Error initializing this host: ") && error.contains(expected), "{command}: {error}");
+    assert!(error.lines().count() == 1 && !error.contains("lictor-invitation:A"), "{command}: {error}");
+    assert_eq!(disk_state(machine), before, "{command}");
+}
+
+#[test]
+fn a_bad_invitation_or_an_unreachable_hub_leaves_nothing_behind() {
+    let (internet, image) = (Internet::with_names(&[]), installed_image());
+    let hub = internet.add(Machine::boot("hub1", Some(&image)), 2);
+    let host = internet.add(Machine::boot("shop-1", Some(&image)), 3);
+    hub.expect(&format!("lictor init -start -datacenter=hub; {USE_MANAGEMENT_TOKEN}"));
+    let invite = |flags: &str| hub.expect(&format!("lictor invite {flags}"));
+    let fails = |flags: &str, expected: &str| assert_fails_cleanly(&host, &format!("lictor init {flags}"), expected);
+
+    let (expiring_site, expiring_client) = (invite("-site -ttl=1s"), invite("-ttl=1s"));
+    let (site, client, canceled) = (invite("-site -names=shop-*"), invite(""), invite("-site"));
+    hub.expect(&format!("lictor invite cancel {canceled}"));
+    wait_for(&hub, "[ $(lictor invite list | wc -l) = 3 ]");
+    fails("-join=", "-join is empty");
+    fails("-join=10.88.0.2", "must start with");
+    fails(&site, "init takes only flags");
+    fails(&format!("-join={}", &site[..site.len() - 9]), "truncated");
+    fails("-join-file=missing", "no such file");
+    fails(&format!("-join={expiring_site}"), "expired");
+    fails(&format!("-join={expiring_client}"), "expired");
+    fails(&format!("-join={canceled}"), "unknown or was canceled");
+    fails(&format!("-join={}", invite("-wan")), "WAN federation");
+    fails(&format!("-join={site} -datacenter=depot"), "-names pattern");
+    fails(&format!("-join={site} -datacenter=hub"), "both named hub");
+    fails(&format!("-join={client} -role=server"), "for a client agent");
+    fails(&format!("-join={client} -datacenter=other"), "for datacenter hub");
+    fails(&format!("-join={}", invite("-site -address=10.88.0.2:9")), "could not reach the hub");
+    fails(&format!("-join={}", invite("-site -address=unknown.example.com")), "could not reach the hub");
+
+    // None of these may use up the invitation.
+    host.expect("mount -t tmpfs -o ro tmpfs /srv");
+    fails(&format!("-join={client} -config-dir=/srv/x"), "could not write /srv/x");
+    fails(&format!("-join={client} -config-dir=/etc/lictor.d/x -data-dir=/srv/x"), "could not write /srv/x");
+    host.expect("mount -t tmpfs -o size=4k tmpfs /srv; echo full >/srv/filler");
+    fails(&format!("-join={client} -config-dir=/etc/lictor.d/x -data-dir=/srv/x"), "no space left");
+    fails(&format!("-join={client} -hcl='acl {{ default_policy = \"allow\" }}'"), "acl.default_policy");
+    host.expect("echo 'tls { internal_rpc { verify_incoming = false } }' >/etc/lictor.d/a.hcl");
+    fails(&format!("-join={client}"), "a verify option");
+    host.expect("rm /etc/lictor.d/a.hcl");
+
+    let (start, end) = client.split_at(60);
+    host.expect(&format!("printf '\\xef\\xbb\\xbf\"%s\\r\\n  %s\"\\r\\n' {start} {end} >invitation"));
+    host.expect("lictor init -start -join-file=invitation; [ ! -e invitation ]");
+    wait_for(&hub, "lictor catalog nodes | grep shop-1");
+}
+
+#[test]
+fn init_never_replaces_a_cluster_or_joins_an_unsecured_one() {
+    let (internet, image) = (Internet::with_names(&[]), installed_image());
+    let [first, manual] =
+        [("first", 2), ("manual", 3)].map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
+    manual.expect("lictor agent -server -bootstrap -config-dir=/etc/lictor.d &>agent.log &");
+    wait_for(&manual, "lictor kv put key value");
+    let unsecured = manual.expect("lictor invite");
+    assert_fails_cleanly(&first, &format!("lictor init -join={unsecured}"), "lacks its own default-deny ACLs");
+    let error = manual.expect("! lictor init 2>&1; [ ! -e /etc/lictor.d/management.token ]; lictor kv get key");
+    assert!(error.contains("an agent that init did not set up"), "{error}");
+
+    let printed = first.expect("lictor init");
+    assert!(
+        printed.contains(USE_MANAGEMENT_TOKEN) && printed.contains("lictor agent -config-dir=/etc/lictor.d"),
+        "{printed}"
+    );
+    assert!(!printed.contains(&first.expect("cat /etc/lictor.d/management.token")));
+    assert_eq!(first.expect("lictor validate /etc/lictor.d 2>&1"), "Configuration is valid!");
+    let before = disk_state(&first);
+    assert!(first.expect("lictor init").contains("already initialized"));
+    assert_eq!(disk_state(&first), before);
+    assert_fails_cleanly(&first, "lictor init -datacenter=other", "already initialized in datacenter dc1");
+    assert_fails_cleanly(&first, &format!("lictor init -join={unsecured}"), "already initialized in datacenter dc1");
+    first.expect(&format!("lictor init -start; {USE_MANAGEMENT_TOKEN}; lictor kv put key value"));
+    first.expect("id=$(cat /var/lib/lictor/agent.pid); lictor init -start | grep \"process $id \"; lictor kv get key");
+}
+
+#[test]
+fn init_continues_after_an_interruption_that_used_up_the_invitation() {
+    let (internet, image) = (Internet::with_names(&[]), installed_image());
+    let hub = internet.add(Machine::boot("hub1", Some(&image)), 2);
+    hub.expect(&format!("lictor init -start -datacenter=hub; {USE_MANAGEMENT_TOKEN}"));
+    for (name, number, flags, listing) in [("client1", 3, "", "catalog nodes"), ("shop-1", 4, "-site", "site list")] {
+        let host = internet.add(Machine::boot(name, Some(&image)), number);
+        let init = format!("lictor init -join={}", hub.expect(&format!("lictor invite {flags}")));
+        // This is the state after a power cut just before the last rename.
+        host.expect(&format!("{init}; mv /etc/lictor.d/init.hcl{{,.new}}; {init} -start"));
+        wait_for(&hub, &format!("lictor {listing} | grep {name} | grep -v 'offline\\|pending'"));
+    }
+}

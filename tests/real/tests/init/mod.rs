@@ -1,0 +1,74 @@
+//! `lictor init`: from an empty machine to a secure cluster, hub, site or client agent of a site.
+
+mod cluster;
+mod errors;
+mod fleet;
+mod getting_started;
+
+use std::time::Duration;
+
+use real::machines::{Image, Machine, make_release};
+use real::pool::poll_until;
+
+/// Long enough for many unoptimized agents that share two cores.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+const USE_MANAGEMENT_TOKEN: &str = "export CONSUL_HTTP_TOKEN_FILE=/etc/lictor.d/management.token";
+
+/// Returns the disk of a machine on which `install.sh` has run.
+fn installed_image() -> Image {
+    let machine = Machine::boot("builder", None);
+    make_release(&machine.home().join("dist"), &["webhook"]);
+    machine.expect("sh dist/install.sh; rm -r dist");
+    machine.into_image()
+}
+
+/// Repeats a script until it succeeds. Shows its last output if it never does.
+fn wait_for(machine: &Machine, script: &str) {
+    let what = format!("success of `{script}` on {}", machine.name);
+    let wait = || {
+        poll_until(TIMEOUT, &what, || {
+            machine.run(&format!("{script} || {{ sleep 0.3; false; }}")).status.success().then_some(())
+        })
+    };
+    if std::panic::catch_unwind(std::panic::AssertUnwindSafe(wait)).is_err() {
+        machine.expect(script);
+        panic!("no {what} in time");
+    }
+}
+
+fn wait_for_clean_doctor(machine: &Machine) {
+    // The disk belongs to the host of the test.
+    wait_for(machine, "lictor doctor -skip=disk -token-file=/etc/lictor.d/agent.token");
+}
+
+/// Checks that a caller without a token can neither read nor write. The datacenter must have the key `config/a`.
+fn assert_closed_to_anonymous_callers(machine: &Machine) {
+    let request =
+        |arguments: &str| machine.expect(&format!("curl -s -w ' %{{http_code}}' localhost:8500/v1/{arguments}"));
+    let denied = [
+        "kv/config/a",
+        "kv/config/a -XPUT -d1",
+        "agent/self",
+        "agent/service/register -XPUT -d '{\"Name\": \"x\"}'",
+        "acl/bootstrap -XPUT",
+        "acl/tokens",
+        "operator/invitation -XPUT",
+        "snapshot",
+    ];
+    for arguments in denied {
+        let response = request(arguments);
+        assert!(response.ends_with(" 403"), "{}: {arguments}: {response}", machine.name);
+    }
+    for (path, empty) in [("catalog/nodes", "[]"), ("agent/members", "[]"), ("catalog/services", "{}")] {
+        assert_eq!(request(path).split_whitespace().collect::<Vec<_>>(), [empty, "200"], "{}: {path}", machine.name);
+    }
+    assert_eq!(machine.expect(&format!("dig @127.0.0.1 -p 8600 +short {}.node.consul", machine.name)), "");
+}
+
+/// Stops the agent as a power cut would.
+fn kill_agent(machine: &Machine) {
+    machine.expect(
+        "id=$(cat /var/lib/lictor/agent.pid); kill -9 $id; while grep -qs . /proc/$id/cmdline; do sleep 0.1; done",
+    );
+}
