@@ -39,7 +39,8 @@ fn start_server(lan: &Lan, image: &Image, name: &str, number: u8) -> (Machine, S
 
 fn apply(hub: &Machine, revision: &str) {
     std::fs::create_dir_all(hub.home().join("fleet")).expect("the directory is writable");
-    std::fs::write(hub.home().join("fleet/fleet.hcl"), FLEET.replace("REVISION", revision)).expect("the directory is writable");
+    std::fs::write(hub.home().join("fleet/fleet.hcl"), FLEET.replace("REVISION", revision))
+        .expect("the directory is writable");
     hub.expect("lictor fleet apply -detach fleet");
 }
 

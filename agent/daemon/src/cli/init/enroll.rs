@@ -6,6 +6,7 @@ use std::io;
 use agent_cluster::ca::certificate_file::CertificateFile;
 use agent_cluster::ca::first_server::FirstServer;
 use agent_cluster::ca::joining::{ClockBehindPolicy, Enrollee, redeem_invitation};
+use agent_cluster::ca::site_client::{self, JoinError, JoinRequest, Joined};
 use agent_cluster::gossip::save_keyring;
 use agent_cluster::wan::Identity;
 use agent_cluster::wan::fleet::first_contact::{Admission, FirstContactError, NewSite, redeem_site_invitation};
@@ -15,6 +16,7 @@ use agent_runtime::env::Env;
 use super::directories::Transaction;
 use super::error::InitError;
 use super::plan::{Kind, Plan};
+use crate::auto_join::find_site_servers;
 use crate::config::Config;
 
 /// The result of enrollment.
@@ -32,23 +34,22 @@ pub(super) fn enroll(
 ) -> Result<Enrollment, InitError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| FirstContactError::Local(error.to_string()))?;
-    let mut enrollment = Enrollment { datacenter: plan.datacenter.clone(), awaited_fingerprint: None };
-    match &plan.kind {
-        Kind::FirstServer => _ = create_ca(env, plan)?,
-        Kind::Member(invitation, _) => runtime.block_on(join_cluster(env, plan, config, invitation))?,
-        Kind::Site(invitation) => match runtime.block_on(join_hub(env, plan, config, invitation)) {
-            Ok(Admission::Accepted) => {}
-            Ok(Admission::Pending(fingerprint)) => enrollment.awaited_fingerprint = Some(fingerprint),
-            Err(error) => {
-                if matches!(error, InitError::Hub(FirstContactError::Undecided(_))) {
-                    transaction.keep_credentials();
-                }
-                return Err(error);
-            }
-        },
-        Kind::SiteClient(_) => return Err(InitError::Flags("a client agent needs an invitation from its site")),
+    let enrollment = |awaited_fingerprint| Enrollment { datacenter: plan.datacenter.clone(), awaited_fingerprint };
+    let result = runtime.block_on(async {
+        match &plan.kind {
+            Kind::FirstServer => create_ca(env, plan).map(|_| enrollment(None)),
+            Kind::Member(invitation, _) => join_cluster(env, plan, config, invitation).await.map(|()| enrollment(None)),
+            Kind::Site(invitation) => match join_hub(env, plan, config, invitation).await? {
+                Admission::Accepted => Ok(enrollment(None)),
+                Admission::Pending(fingerprint) => Ok(enrollment(Some(fingerprint))),
+            },
+            Kind::SiteClient(invitation) => join_site(env, plan, config, invitation).await,
+        }
+    });
+    if let Err(InitError::Hub(FirstContactError::Undecided(_)) | InitError::Site(JoinError::Unconfirmed(_))) = &result {
+        transaction.keep_credentials();
     }
-    Ok(enrollment)
+    result
 }
 
 fn create_ca(env: &Env, plan: &Plan) -> Result<FirstServer, InitError> {
@@ -81,4 +82,13 @@ async fn join_hub(env: &Env, plan: &Plan, config: &Config, invitation: &Invitati
     let bind = config.wan.bind.unwrap_or(config.network.bind);
     let site = NewSite { identity: &identity, ca: &ca, bind, settings: &settings };
     Ok(redeem_site_invitation(env, &site, invitation).await?)
+}
+
+async fn join_site(env: &Env, plan: &Plan, config: &Config, invitation: &Invitation) -> Result<Enrollment, InitError> {
+    let site = plan.is_datacenter_chosen.then_some(plan.datacenter.as_str());
+    let servers = find_site_servers(&invitation.datacenter, site).await?;
+    let request =
+        JoinRequest { node: &plan.node, domain: &config.dns.domain, invitation, site, data_dir: &plan.data_dir };
+    let Joined { site, is_pending, fingerprint } = site_client::join(env, request, &servers).await?;
+    Ok(Enrollment { datacenter: site, awaited_fingerprint: is_pending.then_some(fingerprint) })
 }

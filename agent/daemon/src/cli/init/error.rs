@@ -75,6 +75,10 @@ pub(super) enum InitError {
     Enroll(#[from] EnrollError),
     #[error("{0}")]
     Hub(#[from] FirstContactError),
+    #[error("{0}")]
+    FindSite(#[from] crate::auto_join::FindError),
+    #[error("could not join the site: {0}")]
+    Site(#[from] agent_cluster::ca::site_client::JoinError),
     #[error("the host is initialized, but {0}")]
     Start(String),
 }

@@ -172,6 +172,8 @@ pub(super) struct Plan {
     pub node: String,
     /// The datacenter. A client agent of a site may learn it only from the site's server.
     pub datacenter: String,
+    /// Whether a flag or a file has named the datacenter.
+    pub is_datacenter_chosen: bool,
     pub bind: Option<String>,
     pub wan_addresses: Vec<String>,
     pub uses_edge_profile: bool,
@@ -207,6 +209,7 @@ impl Plan {
         Ok(Plan {
             config_dir: options.config_dir.clone(),
             data_dir: data_dir.as_deref().unwrap_or(DATA_DIR_DEFAULT).into(),
+            is_datacenter_chosen: datacenter.is_some(),
             datacenter: kind.datacenter(datacenter, &node)?,
             bind: choose("bind", &options.bind, "bind_addr", bind)?,
             uses_edge_profile: profile.is_none() && is_small_host(),
