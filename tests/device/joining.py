@@ -90,7 +90,7 @@ class Device:
     def wait_for_first_boot(self) -> None:
         until("the agent's service", lambda: self.unit("lictor", "ActiveState") == "active")
         until("the end of lictor-init", lambda: self.unit("lictor-init", "ActiveState") != "activating")
-        assert self.unit("lictor-init", "Result") == "success", self.shell("journalctl -bu lictor-init")
+        assert self.unit("lictor-init", "Result") == "success", self.shell("journalctl -b -u lictor-init")
         self.shell(f"test ! -e {CONFIG}/invitation")
 
     def expect_secure(self, token_file: str) -> None:
@@ -125,7 +125,7 @@ def join_as_site(device: Device, hub: Server, invitation: str) -> None:
     hub.stop()
     device.reimage(invitation, "-node=device -datacenter=shop-1")
     device.machine.boot()
-    until("a failed attempt", lambda: "next attempt" in device.shell("journalctl -bu lictor-init"))
+    until("a failed attempt", lambda: "next attempt" in device.shell("journalctl -b -u lictor-init"))
     until("the end of the boot", lambda: device.unit("multi-user.target", "ActiveState") == "active")
     hub.start()
     device.wait_for_first_boot()
