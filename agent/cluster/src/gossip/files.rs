@@ -208,6 +208,11 @@ pub fn replace_keyring(data_dir: &Path, keys: &[String]) -> Result<(), KeyringEr
     mirrored::remove(&path).map_err(|error| KeyringError::Write { path, error })
 }
 
+/// Whether a data directory has a keyring, such as the one that came with an invitation.
+pub fn has_keyring(data_dir: &Path) -> bool {
+    GossipFiles::in_data_dir(data_dir).keys.exists()
+}
+
 /// Encodes a key in Consul's format.
 pub fn encode_key(key: &Key) -> String {
     STANDARD.encode(key.bytes())

@@ -39,7 +39,9 @@ use tokio::task::JoinSet;
 use self::published::LatestValue;
 
 pub use addresses::resolve;
-pub use files::{KeyError, KeyringError, KeyringParseError, decode_key, encode_key, replace_keyring, save_keyring};
+pub use files::{
+    KeyError, KeyringError, KeyringParseError, decode_key, encode_key, has_keyring, replace_keyring, save_keyring,
+};
 pub use handle::{GossipError, GossipHandle, JoinError, Roster};
 pub use settings::{MemberIdentity, PoolSettings, RetryJoin};
 pub use user_events::{ReceivedEvents, UserEventFilter};

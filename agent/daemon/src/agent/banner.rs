@@ -1,5 +1,6 @@
 //! The startup banner, printed before the first log line.
 
+use agent_cluster::gossip::has_keyring;
 use agent_core::API_VERSION;
 
 use crate::config::Config;
@@ -15,6 +16,7 @@ pub fn banner_text(name: &str, config: &Config, node_id: &str) -> String {
     let port = |port: Option<u16>| port.map_or_else(|| "-1".to_owned(), |port| port.to_string());
     let ports = &config.network.ports;
     let client: Vec<String> = config.network.http.iter().map(ToString::to_string).collect();
+    let has_stored_key = config.gossip.keyring_file && config.data_dir.as_deref().is_some_and(has_keyring);
     let rows = [
         ("Version", format!("'{}' (Consul API {API_VERSION})", env!("CARGO_PKG_VERSION"))),
         ("Node ID", format!("'{node_id}'")),
@@ -31,7 +33,7 @@ pub fn banner_text(name: &str, config: &Config, node_id: &str) -> String {
                 port(ports.dns)
             ),
         ),
-        ("Encrypt", format!("Gossip: {}", config.gossip.key.is_some())),
+        ("Encrypt", format!("Gossip: {}", config.gossip.key.is_some() || has_stored_key)),
         (
             "Cluster Addr",
             format!("{} (LAN: {}, RPC: {})", config.network.advertise, port(ports.serf_lan), port(ports.server)),

@@ -38,6 +38,7 @@ fn three_servers_and_a_client_take_one_invite_and_one_init_each() {
         "init-secrets.hcl 600 lictor\nagent.token 600 root\nmanagement.token 600 root\n/var/lib/lictor 700 lictor"
     );
     for machine in [server2, client1] {
+        machine.expect("grep 'Gossip: true' /var/lib/lictor/agent.log");
         machine.expect("[ ! -e /etc/lictor.d/management.token ] && ! grep -r lictor-invitation /etc/lictor.d");
     }
 

@@ -55,7 +55,7 @@ fn a_bad_invitation_or_an_unreachable_hub_leaves_nothing_behind() {
     host.expect("mount -t tmpfs -o size=4k tmpfs /srv; echo full >/srv/filler");
     fails(&format!("-join={client} -config-dir=/etc/lictor.d/x -data-dir=/srv/x"), "no space left");
     fails(&format!("-join={client} -hcl='acl {{ default_policy = \"allow\" }}'"), "acl.default_policy");
-    host.expect("echo 'tls { internal_rpc { verify_incoming = false } }' >/etc/lictor.d/a.hcl");
+    host.expect("echo 'tls { internal_rpc { verify_server_hostname = false } }' >/etc/lictor.d/a.hcl");
     fails(&format!("-join={client}"), "a verify option");
     host.expect("rm /etc/lictor.d/a.hcl");
 

@@ -244,6 +244,8 @@ impl Plan {
 
 fn first_overridden_setting(own: &Config, merged: &Config) -> Option<&'static str> {
     let (tls, acl) = (&merged.agent_tls, &merged.access);
+    let verification =
+        |Config { agent_tls: tls, .. }: &Config| (tls.verify_incoming, tls.verify_outgoing, tls.verify_server_name);
     let overridden = [
         ("data_dir", merged.data_dir != own.data_dir),
         ("node_name", merged.identity.node_name != own.identity.node_name),
@@ -257,7 +259,7 @@ fn first_overridden_setting(own: &Config, merged: &Config) -> Option<&'static st
         ("an encrypt_verify option", !(merged.gossip.verify_incoming && merged.gossip.verify_outgoing)),
         ("disable_keyring_file", !merged.gossip.keyring_file),
         ("an invitation in retry_join", merged.gossip.invitation.is_some()),
-        ("a verify option", !(tls.verify_incoming && tls.verify_outgoing && tls.verify_server_name)),
+        ("a verify option", verification(merged) != verification(own)),
         (
             "a certificate file for RPC",
             [&tls.cert_file, &tls.ca_file, &tls.ca_path].iter().any(|file| !file.is_empty()),

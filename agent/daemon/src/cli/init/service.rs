@@ -111,9 +111,19 @@ fn config_dir_flag(host: &InitializedHost) -> String {
     format!("-config-dir={}", host.config_dir.display())
 }
 
+fn recorded_process(host: &InitializedHost) -> Option<u32> {
+    fs::read_to_string(pid_file(host)).ok()?.trim().parse().ok()
+}
+
+/// Whether a process exists and is no zombie. Its command line would not tell, because it is empty during an `exec`.
+fn is_alive(id: u32) -> bool {
+    let status = fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
+    status.rsplit_once(") ").is_some_and(|(_, state)| !state.starts_with('Z'))
+}
+
 /// The ID of the process that an earlier `init` started, if it still runs.
 fn running_process(host: &InitializedHost) -> Option<u32> {
-    let id: u32 = fs::read_to_string(pid_file(host)).ok()?.trim().parse().ok()?;
+    let id = recorded_process(host)?;
     let arguments = fs::read(format!("/proc/{id}/cmdline")).ok()?;
     arguments.split(|byte| *byte == 0).any(|argument| argument == config_dir_flag(host).as_bytes()).then_some(id)
 }
@@ -142,7 +152,7 @@ pub(super) fn wait_until_ready(host: &InitializedHost, reachability: &Reachabili
     let Some(address) = host.config.network.http.first() else { return Ok(()) };
     let api = LocalApi { host, address, reachability };
     let manager = Manager::of(host);
-    let has_exited = || manager == Manager::None && running_process(host).is_none();
+    let has_exited = || manager == Manager::None && !recorded_process(host).is_some_and(is_alive);
     let is_ready = poll(READY_TIMEOUT, || has_exited() || api.is_ready());
     if !is_ready || has_exited() {
         let state = if is_ready { "has exited" } else { "has not reached a leader yet" };
