@@ -95,7 +95,7 @@ fn a_hub_its_shops_and_their_tills_come_from_one_image() {
             assert_has_no_copy_of(machine, &invitation);
         }
     }
-    wait_for(hub, &format!("[ $(lictor site list | grep online | grep -cw healthy) = {count} ]"));
+    wait_for(hub, &format!("[ $(lictor site list | grep online | grep -cw passing) = {count} ]"));
     for machine in &hubs {
         wait_for_clean_doctor(machine);
         assert_closed_to_anonymous_callers(machine);
