@@ -24,7 +24,7 @@ assignment "greeting" {
     limits { cpu = "20s" wall = "60s" }
   }
   check {
-    name     = "greeting"
+    name     = "NAME"
     plugin   = "script"
     interval = "5s"
     timeout  = "60s"
@@ -93,8 +93,8 @@ class Device:
         assert self.unit("lictor-init", "Result") == "success", self.shell("journalctl -b -u lictor-init")
         self.shell(f"test ! -e {CONFIG}/invitation")
 
-    def expect_secure(self, token_file: str) -> None:
-        until("a clean doctor", lambda: self.shell(f"lictor doctor -token-file={CONFIG}/{token_file}"))
+    def expect_secure(self, token_file: str, doctor_flags: str = "") -> None:
+        until("a clean doctor", lambda: self.shell(f"lictor doctor -token-file={CONFIG}/{token_file} {doctor_flags}"))
         for path in ("catalog/nodes", "catalog/services", "health/state/any", "agent/members", "agent/checks"):
             response = self.shell(f"busybox wget -qO- http://127.0.0.1:8500/v1/{path}")
             assert not json.loads(response), f"an anonymous caller reads {path}: {response}"
@@ -109,14 +109,15 @@ class QuietHandler(SimpleHTTPRequestHandler):
         pass
 
 
-def expect_script_check(hub: Server, site: str, node: str, greeting: str) -> None:
-    """Rolls out a script with a new output, so that no earlier result can pass for it."""
-    write("fleet/fleet.hcl", FLEET)
-    write("fleet/greeting.js", f'passing("{greeting}");')
+def expect_script_check(hub: Server, site: str, node: str, name: str) -> None:
+    """Rolls out a check with a new name, so that no earlier result can pass for it."""
+    write("fleet/fleet.hcl", FLEET.replace("NAME", name))
+    write("fleet/greeting.js", 'passing("hello");')
     hub.run("fleet", "apply", "-detach", "fleet")
 
     def has_run() -> bool:
-        return any(greeting in check["Output"] for check in hub.get(f"health/node/{node}?dc={site}") or [])
+        checks = hub.get(f"health/node/{node}?dc={site}") or []
+        return any(check["Name"] == name and "hello" in check["Output"] for check in checks)
 
     until(f"the hub's script check on {node}", has_run)
 
@@ -129,13 +130,13 @@ def join_as_site(device: Device, hub: Server, invitation: str) -> None:
     until("the end of the boot", lambda: device.unit("multi-user.target", "ActiveState") == "active")
     hub.start()
     device.wait_for_first_boot()
-    expect_script_check(hub, "shop-1", "device", "first boot")
+    expect_script_check(hub, "shop-1", "device", "first-boot")
     device.expect_secure("management.token")
     passed("a site: joined once the hub was reachable, erased the invitation, and runs the hub's script check")
 
     device.machine.cut_power()
     device.machine.boot()
-    expect_script_check(hub, "shop-1", "device", "second boot")
+    expect_script_check(hub, "shop-1", "device", "second-boot")
     device.expect_secure("management.token")
     assert device.unit("lictor-init", "ConditionResult") == "no"
     passed("the same after a power cut")
@@ -155,7 +156,7 @@ def join_as_till(device: Device, hub: Server, invitation: str) -> None:
     shop = Server("shop-2", SHOP_SERVER, f"-join={invitation}")
     device.machine.boot()
     device.wait_for_first_boot()
-    expect_script_check(hub, "shop-2", "till", "at the till")
+    expect_script_check(hub, "shop-2", "till", "at-the-till")
     device.expect_secure("agent.token")
     shop.stop()
     passed("a till: found its shop's server, joined with the same invitation, and runs the hub's script check")
@@ -166,7 +167,8 @@ def join_as_client(device: Device, hub: Server) -> None:
     device.machine.boot()
     device.wait_for_first_boot()
     until("the client agent in the catalog", lambda: hub.get("catalog/node/client"))
-    device.expect_secure("agent.token")
+    # This hub has only one server.
+    device.expect_secure("agent.token", "-skip=failure-tolerance")
     passed("a client agent of the hub's own cluster")
 
 
@@ -185,7 +187,7 @@ def main() -> None:
         assert "lictor init -start" in printed, printed
         passed(printed.splitlines()[0])
         hub = Server("hub", HOST)
-        invitation = hub.run("invite", "-site", "-uses=10")
+        invitation = hub.run("invite", "-site", "-uses=10", "-clients=1")
         if "site" in options.roles:
             join_as_site(device, hub, invitation)
         if "till" in options.roles:
