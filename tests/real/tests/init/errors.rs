@@ -61,6 +61,9 @@ fn a_bad_invitation_or_an_unreachable_hub_leaves_nothing_behind() {
 
     let (start, end) = client.split_at(60);
     host.expect(&format!("printf '\\xef\\xbb\\xbf\"%s\\r\\n  %s\"\\r\\n' {start} {end} >invitation"));
+    // The invitation stays until the service is enabled, so that the first-boot service tries again.
+    host.expect("mkdir -p /run/systemd/system /etc/systemd/system; touch /etc/systemd/system/lictor.service");
+    host.expect("! lictor init -start -join-file=invitation || exit 1; [ -e invitation ]; rm -r /run/systemd");
     host.expect("lictor init -start -join-file=invitation; [ ! -e invitation ]");
     wait_for(&hub, "lictor catalog nodes | grep shop-1");
 }

@@ -91,6 +91,10 @@ fn initialize_and_start(invocation: &mut Invocation) -> Result<(), InitError> {
         }
     };
     invocation.print_line(&next_steps::summary(&host, enrollment.is_some()));
+    // The first-boot service repeats this command only while the invitation exists, so enable the agent first.
+    if options.starts {
+        invocation.print_line(&service::start(&host)?);
+    }
     if let Some(Err(error)) = options.invitation_file.as_deref().map(directories::erase) {
         invocation.eprint_line(&format!(
             "Warning: could not erase the invitation in {error}. Anyone who obtains this disk can use the invitation \
@@ -98,11 +102,8 @@ fn initialize_and_start(invocation: &mut Invocation) -> Result<(), InitError> {
         ));
     }
     let awaited_fingerprint = enrollment.and_then(|enrollment| enrollment.awaited_fingerprint);
-    if options.starts {
-        invocation.print_line(&service::start(&host)?);
-        if awaited_fingerprint.is_none() {
-            service::wait_until_ready(&host, invocation.reachability)?;
-        }
+    if options.starts && awaited_fingerprint.is_none() {
+        service::wait_until_ready(&host, invocation.reachability)?;
     }
     invocation.print_line(&next_steps::instructions(&host, options.starts, awaited_fingerprint.as_deref()));
     Ok(())

@@ -104,6 +104,8 @@ pub(super) fn start(host: &InitializedHost) -> Result<String, InitError> {
         let (command, log) = (words.join(" "), manager.log_command(host));
         return Err(InitError::Start(format!("`{command}` failed: {cause}\nFor the agent's log, run: {log}")));
     }
+    // A power cut must not undo the enabling, which the service managers do not flush.
+    rustix::fs::sync();
     Ok("The service lictor is enabled and running.".to_owned())
 }
 
