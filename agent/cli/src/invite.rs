@@ -103,7 +103,10 @@ fn invite(run: &mut Invocation) -> Result<(), Failure> {
     }
     let call = Call::new("PUT", "/v1/operator/invitation".to_owned()).json(&body);
     let made = run.client()?.fetch_json(call);
-    let made = made.map_err(|error| Failure::new(format!("Error inviting: {error}")))?;
+    let made = made.map_err(|error| match error.contains("unknown field `Clients`") {
+        true => Failure::new("Error inviting: -clients needs lictor 0.8 or later on the hub's servers"),
+        false => Failure::new(format!("Error inviting: {error}")),
+    })?;
     let line = json_field_text(&made, "Invitation");
     run.print_line(&line);
     let is_local = |server: &ServerEndpoint| server.address.is_loopback();

@@ -4,9 +4,7 @@ use agent_api::site::SiteClientView;
 use agent_compat::goflag::FlagSpec;
 
 use crate::command::{Failure, Invocation};
-use crate::fleet::site::{
-    call_with_escaped_name, only_positional_argument, request_json, with_flag_as_query_parameter,
-};
+use crate::fleet::site::{call_with_escaped_name, only_positional_argument, with_flag_as_query_parameter};
 use crate::table::format_columns;
 
 const PATH: &str = "/v1/sites/clients";
@@ -22,7 +20,12 @@ fn change(
 ) -> Result<(String, String, Vec<SiteClientView>), Failure> {
     let site = only_positional_argument(run, "site name")?;
     let call = with_flag_as_query_parameter(run, call_with_escaped_name(method, PATH, &site), "node");
-    let clients = request_json(run, action, with_flag_as_query_parameter(run, call, "fingerprint"))?;
+    let failure = |error: String| Failure::new(format!("Error {action}: {error}"));
+    let response = run.client()?.send(with_flag_as_query_parameter(run, call, "fingerprint")).map_err(failure)?;
+    if response.status == 404 && response.body.is_empty() {
+        return Err(failure("-node needs lictor 0.8 or later on the hub's servers".to_owned()));
+    }
+    let clients = response.json().map_err(|error| failure(error.into()))?;
     Ok((site, run.flags.last("node").unwrap_or_default().to_owned(), clients))
 }
 
