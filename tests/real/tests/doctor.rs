@@ -77,7 +77,7 @@ fn a_healthy_secured_cluster_has_no_problems() {
     let text = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(2), "{output:?}");
     assert!(
-        text.contains("CRITICAL quorum: This agent cannot reach any server.") && text.contains("SKIPPED wan"),
+        text.contains("CRITICAL quorum: This agent cannot reach any server.") && !text.contains("SKIPPED"),
         "{text}"
     );
 }

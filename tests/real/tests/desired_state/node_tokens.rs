@@ -107,7 +107,7 @@ fn a_secured_site_runs_the_definitions_of_its_hub_without_configured_tokens() {
     shop.lab.wait_for_file_content("out/till.conf", "EUR 1 till");
     let passing = format!("/v1/health/service/till?passing&token={ROOT_TOKEN}");
     wait_for_json(&shop.server, &passing, |found| found[0]["Node"]["Node"] == "till");
-    let reports = format!("/v1/plugin/nodes/trivial?token={ROOT_TOKEN}");
+    let reports = format!("/v1/plugin/nodes/trivial--hub?token={ROOT_TOKEN}");
     wait_for_json(&shop.server, &reports, |nodes| {
         ["\"server\"", "\"till\""].iter().all(|name| nodes.to_string().contains(name))
     });

@@ -64,7 +64,8 @@ impl Fleet {
         require(self.site_index() == index, "an idle site writes")?;
 
         self.cut_power(&[TILL]);
-        self.apply_items(Vec::new(), Vec::new())?;
+        let prefix = Item { kind: ItemKind::Prefix, name: "config/".to_owned(), content: BlobRef::of(&[]) };
+        self.apply_items(vec![prefix], vec![Vec::new()])?;
         self.run_for(SETTLE_TIME)?;
         require(self.till_tokens().get(&Purpose::Hub).is_none(), "an absent till kept the token of a removed service")?;
 
