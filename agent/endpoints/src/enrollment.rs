@@ -107,11 +107,10 @@ pub(crate) async fn issue_certificate(
         agent_certificate_names(&request.node, request.server, &api.identity.datacenter, &api.identity.domain);
     let (mut gossip_keys, mut https_chain) = (Vec::new(), None);
     match grant {
-        Grant::Invitation | Grant::Approval => {
+        Grant::Invitation | Grant::Approval | Grant::Renewal(_) => {
             let keys = api.gossip.inspect(|machine| machine.keys().keys().map(encode_key).collect()).await;
             gossip_keys = keys.map_err(unavailable_error)?;
         }
-        Grant::Renewal(_) => {}
         Grant::Token => {
             names.uris.push(AUTO_ENCRYPT_URI.to_owned());
             if let Some(alternative) = &request.https {
@@ -125,7 +124,10 @@ pub(crate) async fn issue_certificate(
     let validity = validity_from_now(api.env.clock.wall_ms(), api.limits.certificate_lifetime);
     let certificate = signer.sign(public_key, &names, validity)?;
     tracing::info!(node = request.node, server = request.server, credential = grant.name(), "issued a certificate");
-    Ok(EnrollResponse { certificate, authority: authority.certificate, gossip_keys, https_chain })
+    let hub_cas = api.store.read(|state| {
+        state.hubs().filter_map(|(name, hub)| Some((name.to_owned(), hub.cas.first()?.fingerprint()))).collect()
+    });
+    Ok(EnrollResponse { certificate, authority: authority.certificate, gossip_keys, https_chain, hub_cas })
 }
 
 /// Records the key of a request if necessary, and returns the CA that signs the request.

@@ -112,6 +112,53 @@ pub fn run_replacement(seed: u64) -> Report {
     })
 }
 
+/// A till that was off during rotations of the gossip key and of the hub's CA catches up, and then survives the removal
+/// of the former CA.
+pub fn run_missed_rotations(seed: u64) -> Report {
+    simulate(seed, |shop| {
+        let (image, till) = (shop.open(json!({}))?, Node::Till(0));
+        shop.add(till, json!({}));
+        shop.join(till, "till-0", &image)?.map_err(|error| error.to_string())?;
+        shop.start_till(till)?.abort();
+        shop.cut_power(till);
+        shop.run_for(Duration::from_secs(60))?;
+
+        let [old_key, new_key] = GOSSIP_KEYS.map(|key| json!({ "Key": key }).to_string());
+        for (method, key) in [("POST", &new_key), ("PUT", &new_key), ("DELETE", &old_key)] {
+            shop.request(OLD, "", &format!("{method} operator/keyring"), key.clone())?;
+        }
+        shop.request(Node::Hub, "", "POST operator/ca/rotate", "")?;
+        shop.run_for(Duration::from_secs(10))?;
+        ensure(
+            shop.nodes_that_need_the_former_ca() == ["till-0.shop"],
+            "the hub knows that the till needs its former CA",
+        )?;
+
+        shop.boot(till);
+        shop.request(till, "", "GET agent/self", "")?;
+        let watcher = shop.watch_for_restart(till)?;
+        shop.wait_for(&watcher, "the till fetches the gossip key")?;
+        shop.cut_power(till);
+        let watcher = shop.start_till(till)?;
+        shop.run_for(Duration::from_secs(60))?;
+        ensure(!watcher.is_finished(), "the hub's new CA needs no restart")?;
+        ensure(shop.nodes_that_need_the_former_ca().is_empty(), "the till has pinned the hub's new CA")?;
+
+        let store = shop.host(Node::Hub).life.as_ref().and_then(|life| life.store()).ok_or("the hub is down")?;
+        let former = store.read(|state| state.former_cas()[0].fingerprint());
+        shop.request(Node::Hub, "", &format!("DELETE operator/invitation/{:x}", image.id), "")?;
+        shop.request(Node::Hub, "", &format!("DELETE operator/ca/former/{former}"), "")?;
+        let created =
+            shop.request(Node::Hub, "", "PUT operator/invitation", json!({ "Site": true }).to_string())?.json();
+        let spare =
+            Invitation::parse(created["Invitation"].as_str().unwrap_or_default()).map_err(|error| error.to_string())?;
+        shop.cut_power(OLD);
+        shop.start_server(NEW, &spare);
+        shop.request(Node::Hub, "", "PUT sites/replace/shop", "")?;
+        shop.wait_for(&watcher, "the till enrolls at the new server")
+    })
+}
+
 /// A till waits for approval through an outage of the hub. After its removal, the site revokes it.
 pub fn run_approval(seed: u64) -> Report {
     simulate(seed, |shop| {
@@ -254,6 +301,17 @@ impl Shop {
     fn start_till(&mut self, till: Node) -> Result<JoinHandle<()>, String> {
         self.boot(till);
         self.request(till, "", "PUT kv/sale", "1")?;
+        self.watch_for_restart(till)
+    }
+
+    fn nodes_that_need_the_former_ca(&self) -> Vec<String> {
+        let store = self.host(Node::Hub).life.as_ref().and_then(|life| life.store()).expect("the hub is running");
+        let mut nodes = store.read(|state| state.dependents_of(&state.former_ca_records()[0], 0).nodes);
+        nodes.retain(|node| node.ends_with(".shop"));
+        nodes
+    }
+
+    fn watch_for_restart(&mut self, till: Node) -> Result<JoinHandle<()>, String> {
         let (reenrollment, life) = (self.reenrollment(till)?, self.host(till).life.as_ref());
         let watcher = life.and_then(|life| life.with_agent(|agent| agent.wait_for_new_ca(Some(reenrollment))));
         Ok(self.users.spawn(watcher.ok_or("the till is not running")?))

@@ -1,6 +1,7 @@
 //! The requesting side of enrollment. An agent requests a certificate with an invitation, with `auto_encrypt`, or with
 //! its previous certificate.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -52,8 +53,10 @@ pub struct Credentials {
     pub agent: IssuedCertificate,
     /// The certificate for HTTPS, if the agent requested it. Servers that run lictor 0.6 issue no HTTPS certificate.
     pub https: Option<IssuedCertificate>,
-    /// The gossip keys; only for an invitation.
+    /// The gossip keys. Empty for `auto_encrypt`, and for a renewal at a server of version 0.7.
     pub gossip_keys: Vec<String>,
+    /// At a site, the fingerprint of each hub's CA, by hub name.
+    pub hub_cas: BTreeMap<String, String>,
 }
 
 /// Why a certificate request failed.
@@ -273,7 +276,7 @@ pub(super) fn credentials_from_response(answer: EnrollResponse, key: &Certificat
     let issued =
         IssuedCertificate { chain, key: key.pem(), authority: answer.authority, holders: CaCoverage::AllServers };
     let https = answer.https_chain.map(|chain| IssuedCertificate { chain, ..issued.clone() });
-    Credentials { agent: issued, https, gossip_keys: answer.gossip_keys }
+    Credentials { agent: issued, https, gossip_keys: answer.gossip_keys, hub_cas: answer.hub_cas }
 }
 
 /// Returns the datacenter of an agent's certificate, taken from the certificate's name `ROLE.DATACENTER.DOMAIN`.

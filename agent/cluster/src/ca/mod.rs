@@ -33,6 +33,7 @@ pub mod site_client;
 mod timer;
 pub mod wan_port;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_core::ca::enrollment::AlternativeNames;
@@ -112,6 +113,9 @@ pub struct EnrollResponse {
     /// The HTTPS certificate and its chain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub https_chain: Option<String>,
+    /// At a site, the fingerprint of each hub's CA, by hub name.
+    #[serde(rename = "HubCAs", default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub hub_cas: BTreeMap<String, String>,
 }
 
 /// Returns the names in an agent's certificate.

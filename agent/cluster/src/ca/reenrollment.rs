@@ -3,6 +3,8 @@
 //! The credential is a new invitation, or the device key of an agent that has joined a site through the hub. A TLS
 //! handshake on the LAN shows which CA a server has, so an outage of the servers causes no uplink traffic and no write.
 
+mod catch_up;
+
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,7 +18,7 @@ use agent_runtime::env::{BoxFuture, Env};
 use agent_tls::{AgentTls, IssuedCertificate};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::joining::{ClockBehindPolicy, Credentials, Enrollee, redeem_invitation};
 use super::site_client::{
@@ -65,8 +67,8 @@ pub fn is_for_another_ca(invitation: &Invitation, held: &IssuedCertificate) -> b
 
 /// Why an attempt has brought no certificate.
 enum Failure {
-    /// A server has the CA that the agent already trusts.
-    SameCa,
+    /// This server has the CA that the agent already trusts.
+    SameCa(SocketAddr),
     /// No server was found, or the agent has no device key to apply with.
     NoServer,
     /// The application to this server has failed.
@@ -89,7 +91,7 @@ impl Retries {
         match failure {
             Failure::Apply(_, ApplyError::Rejected(_)) => REJECTION_DELAY,
             Failure::Apply(_, ApplyError::Pending | ApplyError::Unconfirmed(_)) => self.hub.next_delay(),
-            Failure::Apply(..) | Failure::SameCa | Failure::NoServer => self.lan.next_delay(),
+            Failure::Apply(..) | Failure::SameCa(_) | Failure::NoServer => self.lan.next_delay(),
         }
     }
 
@@ -110,15 +112,16 @@ impl Reenrollment {
         while let Err(failure) = self.try_servers(Vec::new(), "").await {
             let reason = match &failure {
                 Failure::Apply(server, error) => format!("{server}: {error}"),
-                Failure::SameCa | Failure::NoServer => "no server of the site responds on the LAN".to_owned(),
+                Failure::SameCa(_) | Failure::NoServer => "no server of the site responds on the LAN".to_owned(),
             };
             retries.warn_once(device, reason);
             sleep(retries.delay_after(&failure)).await;
         }
     }
 
-    /// Resolves once a certificate from another CA and its gossip keys are stored. The agent must then restart.
-    pub async fn wait_for_new_ca(self, gossip: GossipHandle, tls: Arc<AgentTls>) {
+    /// Resolves once a certificate from another CA, or gossip keys that the agent has missed, are stored. The agent must
+    /// then restart.
+    pub async fn wait_for_new_ca(mut self, gossip: GossipHandle, tls: Arc<AgentTls>) {
         let (mut retries, mut is_first) = (Retries::new(), true);
         while !self.try_invitation(std::mem::take(&mut is_first)).await {
             let live = self.live_servers(&gossip.roster());
@@ -129,14 +132,26 @@ impl Reenrollment {
             if let (Failure::Apply(server, error), Some(device)) = (&failure, &self.device) {
                 retries.warn_once(device, format!("{server} has another CA: {error}"));
             }
-            if matches!(failure, Failure::SameCa) && !live.is_empty() {
-                retries = Retries::new();
-                let mut roster = gossip.roster();
-                while self.live_servers(&roster) == live {
-                    roster = gossip.roster_changed(roster.version).await;
+            match failure {
+                Failure::SameCa(server) if live.is_empty() && self.fetch_missed_gossip_keys(server, &gossip).await => {
+                    return;
                 }
+                Failure::SameCa(server) if !live.is_empty() => {
+                    retries = Retries::new();
+                    self.follow_hub_ca(server).await;
+                    // The timeout only starts the next check.
+                    let _ = timeout(catch_up::HUB_CA_CHECK_INTERVAL, self.wait_for_other_servers(&gossip, &live)).await;
+                }
+                _ => {}
             }
             sleep(retries.delay_after(&failure)).await;
+        }
+    }
+
+    async fn wait_for_other_servers(&self, gossip: &GossipHandle, live: &[(String, SocketAddr)]) {
+        let mut roster = gossip.roster();
+        while self.live_servers(&roster) == live {
+            roster = gossip.roster_changed(roster.version).await;
         }
     }
 
@@ -176,7 +191,7 @@ impl Reenrollment {
         for server in servers {
             let Ok(connection) = ServerConnection::open(&self.env, server).await else { continue };
             if connection.has_certificate_from(trusted) {
-                failure = Failure::SameCa;
+                failure = Failure::SameCa(server);
             } else if let Some(device) = &self.device {
                 match (self.apply(device, connection).await, &failure) {
                     (Ok(()), _) => return Ok(()),

@@ -77,7 +77,7 @@ impl AgentCa {
 /// The users of a former CA, which are locked out if the CA is removed.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Dependents {
-    /// The nodes whose latest certificate comes from the CA.
+    /// The nodes whose latest certificate comes from the CA, and the client agents of sites that have pinned it.
     pub nodes: Vec<String>,
     /// The sites that have been offline since before the CA was replaced.
     pub sites: Vec<String>,
@@ -151,8 +151,9 @@ impl State {
             site.device.is_some() && site.offline_since_ms.is_some_and(|since_ms| since_ms <= former.replaced_ms)
         };
         let sites = self.site_documents().filter(|(_, site)| Site::decode(site).is_some_and(has_missed_rotation));
+        let ca = former.ca();
         Dependents {
-            nodes: self.nodes_with_certificate_from(&former.ca()),
+            nodes: [self.nodes_with_certificate_from(&ca), self.site_clients_that_pin(&ca.fingerprint())].concat(),
             sites: sites.map(|(name, _)| name.to_owned()).collect(),
             invitations: usable_invitations(self, now_ms).intersection(&former.invitations).cloned().collect(),
         }

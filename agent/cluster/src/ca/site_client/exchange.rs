@@ -139,8 +139,17 @@ impl ServerConnection {
     }
 
     pub async fn apply(self, env: &Env, applicant: &Applicant<'_>) -> Result<Answer, ApplyError> {
+        self.apply_with_key(env, applicant, CertificateKeyPair::generate().map_err(not_relayed)?).await
+    }
+
+    /// Applies for a certificate with this key. The site's record of the node stays unchanged if it has the same key.
+    pub async fn apply_with_key(
+        self,
+        env: &Env,
+        applicant: &Applicant<'_>,
+        key: CertificateKeyPair,
+    ) -> Result<Answer, ApplyError> {
         let ServerConnection { address, stream, chain } = self;
-        let key = CertificateKeyPair::generate().map_err(not_relayed)?;
         let application = applicant.application(env, &chain)?;
         let request =
             LanRequest { client_application: application.clone(), certificate_key: Base64(key.public_key_der()) };

@@ -1,7 +1,7 @@
 //! Decides whether a client agent may join a site.
 //!
 //! Every device of a fleet may hold the same invitation, so an invitation is never enough to claim a node name that is
-//! or was in use. Only a valid invitation causes a write.
+//! or was in use. Only a valid invitation or an admitted device causes a write.
 
 use std::collections::BTreeSet;
 
@@ -69,8 +69,15 @@ pub fn decide(state: &State, site: &str, application: &Application, now_ms: Unix
     }
     let (mut record, device, node) = (load_or_new(state, site), application.device(), &application.node);
     let clients = &mut record.content.known;
-    if let Some(known) = clients.devices.iter().find(|known| known.id == device) {
-        return decide_for_known_device(clients, known, node);
+    let hub_ca = state.agent_ca().map(|ca| ca.fingerprint()).unwrap_or_default();
+    if let Some(position) = clients.devices.iter().position(|known| known.id == device) {
+        let decision = decide_for_known_device(clients, &clients.devices[position], node)?;
+        // An accepted device pins the hub's current CA, and no longer needs a former one.
+        if decision == Decision::Accept && clients.devices[position].hub_ca != hub_ca {
+            clients.devices[position].hub_ca = hub_ca;
+            return Ok(Decision::Write(vec![save(site, &record)]));
+        }
+        return Ok(decision);
     }
     let id = application.invitation.as_ref().ok_or(Rejection::NotInvited)?.id;
     let found = state.site_invitation(id).filter(|found| application.proves_invitation(found.content.known.secret));
@@ -79,7 +86,14 @@ pub fn decide(state: &State, site: &str, application: &Application, now_ms: Unix
     check_capacity(clients, node, id, found.content.known.clients)?;
     let needs_approval = found.content.known.approve || clients.devices.iter().any(|known| known.is_named(node));
     let status = if needs_approval { ClientStatus::Pending } else { ClientStatus::Admitted };
-    clients.devices.push(SiteClient { node: node.clone(), id: device, status, invitation: id, since_ms: now_ms });
+    clients.devices.push(SiteClient {
+        node: node.clone(),
+        id: device,
+        status,
+        invitation: id,
+        since_ms: now_ms,
+        hub_ca,
+    });
     // The write fails if the invitation is canceled or the site is removed concurrently.
     let expect = |id, index| DocumentOp::Expect { collection: Collection::Site, id, index };
     Ok(Decision::Write(vec![

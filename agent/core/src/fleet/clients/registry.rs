@@ -54,6 +54,9 @@ pub struct SiteClient {
     pub invitation: u64,
     /// When the device got its status.
     pub since_ms: UnixMs,
+    /// The fingerprint of the hub's built-in CA at the device's last application, which the device has pinned.
+    #[serde(rename = "HubCA", default)]
+    pub hub_ca: String,
 }
 
 impl SiteClient {
@@ -125,6 +128,16 @@ impl State {
     /// The client agents of a site. Topic: [`topic`].
     pub fn site_clients(&self, site: &str) -> SiteClients {
         load_or_new(self, site).content.known
+    }
+
+    /// The devices that have pinned the hub's CA with this fingerprint, as `NODE.SITE`.
+    pub(crate) fn site_clients_that_pin(&self, fingerprint: &str) -> Vec<String> {
+        let of_site = |site: &str| {
+            let mut devices = self.site_clients(site).devices;
+            devices.retain(|device| device.status != ClientStatus::Removed && device.hub_ca == fingerprint);
+            devices.iter().map(|device| format!("{}.{site}", device.node)).collect::<Vec<_>>()
+        };
+        self.site_documents().flat_map(|(site, _)| of_site(site)).collect()
     }
 }
 

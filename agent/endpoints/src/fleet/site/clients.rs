@@ -69,7 +69,7 @@ fn clients_response(api: &ServerApi, request: &Request) -> Response {
     let mut devices = api.store.read(|state| state.site_clients(request.path_after_pattern())).devices;
     devices.retain(|device| device.status != ClientStatus::Removed);
     devices.sort_by(|a, b| a.node.cmp(&b.node));
-    let view = |SiteClient { node, id, status, invitation, since_ms }| SiteClientView {
+    let view = |SiteClient { node, id, status, invitation, since_ms, hub_ca: _ }| SiteClientView {
         node,
         status: status.name().to_owned(),
         fingerprint: id.fingerprint().to_owned(),

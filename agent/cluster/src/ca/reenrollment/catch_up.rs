@@ -1,0 +1,70 @@
+//! Lets a client agent of a site catch up with rotations that leave its certificate valid.
+//!
+//! The agent asks its server with a certificate renewal, which stays on the LAN and writes nothing.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use agent_tls::issue::CertificateKeyPair;
+
+use super::Reenrollment;
+use crate::ca::certificate_file::CertificateFile;
+use crate::ca::joining::{Credentials, renew};
+use crate::ca::site_client::{
+    Applicant, Device, HubTrust, Membership, ServerConnection, on_blocking_thread, store_credentials,
+};
+use crate::gossip::{GossipHandle, encode_key};
+
+/// How often a running agent compares the hub's CA with the one that it has pinned.
+pub(super) const HUB_CA_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+
+impl Reenrollment {
+    /// Stores the server's gossip keys if the agent cannot gossip with its own. Returns whether it has stored them.
+    pub(super) async fn fetch_missed_gossip_keys(&self, server: SocketAddr, gossip: &GossipHandle) -> bool {
+        let Some(renewed) = self.renew_at(server).await else { return false };
+        let own = gossip.inspect(|machine| machine.keys().keys().map(encode_key).collect::<Vec<_>>()).await;
+        let (own, current) = (own.unwrap_or_default(), &renewed.gossip_keys);
+        let (Some(own_primary), Some(primary)) = (own.first(), current.first()) else { return false };
+        if own.contains(primary) && current.contains(own_primary) {
+            return false;
+        }
+        tracing::warn!("this agent has missed a rotation of the gossip key: restarting with the server's keys");
+        self.store(None, renewed).await;
+        true
+    }
+
+    /// Pins the hub's new CA after a rotation. The site's server only gives the hint, and the hub signs the proof.
+    pub(super) async fn follow_hub_ca(&mut self, server: SocketAddr) {
+        let (Some(renewed), Some(device)) = (self.renew_at(server).await, &self.device) else { return };
+        let Membership { hub, hub_ca, .. } = &device.membership;
+        if renewed.hub_cas.get(hub).is_none_or(|fingerprint| *fingerprint == hub_ca.fingerprint()) {
+            return;
+        }
+        match self.fetch_and_store_membership(device, server, &renewed).await {
+            Ok(membership) => self.device.iter_mut().for_each(|device| device.membership = membership.clone()),
+            Err(error) => tracing::warn!(%error, "could not learn the hub's new CA; retrying within a day"),
+        }
+    }
+
+    async fn renew_at(&self, server: SocketAddr) -> Option<Credentials> {
+        self.device.as_ref()?;
+        let held = CertificateFile::for_agent(&self.data_dir).load_or_warn().await?;
+        renew(&self.env, &self.applicant, [server], &held).await.ok()
+    }
+
+    async fn fetch_and_store_membership(
+        &self,
+        Device { key, membership }: &Device,
+        server: SocketAddr,
+        held: &Credentials,
+    ) -> Result<Membership, Box<dyn std::error::Error + Send + Sync>> {
+        let (node, domain, trust) = (&self.applicant.node, &self.domain, HubTrust::Pinned(&membership.hub_ca));
+        let applicant = Applicant { node, domain, hub: &membership.hub, site: Some(&membership.site), key, trust };
+        let certificate_key = CertificateKeyPair::of_pem(&held.agent.key)?;
+        let connection = ServerConnection::open(&self.env, server).await?;
+        let current = connection.apply_with_key(&self.env, &applicant, certificate_key).await?.membership;
+        let stored = current.clone();
+        on_blocking_thread(&self.data_dir, move |data_dir| store_credentials(data_dir, Some(&stored), None)).await?;
+        Ok(current)
+    }
+}
