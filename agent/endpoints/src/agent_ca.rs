@@ -51,7 +51,8 @@ async fn rotate(api: &ServerApi, request: &Request) -> Result<Response, ApiError
 
 async fn remove_former_ca(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     request.require(Access::Write, Resource::Acl)?;
-    withdrawals(api).await?.remove_former_ca(request.path_after_pattern()).await?;
+    let is_connected = |site: &str| api.fleet.is_connected(site);
+    withdrawals(api).await?.remove_former_ca(request.path_after_pattern(), &is_connected).await?;
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 
@@ -83,7 +84,8 @@ fn ca_list(api: &ServerApi) -> CaList {
     let (fingerprint, nodes) = (ca.fingerprint(), state.nodes_with_certificate_from(&ca));
     let current = CaView { fingerprint, status: "current".to_owned(), nodes, ..CaView::default() };
     let view = |former: FormerCa| {
-        let Dependents { nodes, sites, invitations } = state.dependents_of(&former, now_ms);
+        let Dependents { nodes, sites, invitations } =
+            state.dependents_of(&former, now_ms, &|site| api.fleet.is_connected(site));
         let is_trusted = former.is_trusted(now_ms);
         CaView {
             fingerprint: former.ca().fingerprint(),

@@ -306,7 +306,7 @@ impl Shop {
 
     fn nodes_that_need_the_former_ca(&self) -> Vec<String> {
         let store = self.host(Node::Hub).life.as_ref().and_then(|life| life.store()).expect("the hub is running");
-        let mut nodes = store.read(|state| state.dependents_of(&state.former_ca_records()[0], 0).nodes);
+        let mut nodes = store.read(|state| state.dependents_of(&state.former_ca_records()[0], 0, &|_| true).nodes);
         nodes.retain(|node| node.ends_with(".shop"));
         nodes
     }

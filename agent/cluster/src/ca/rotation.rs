@@ -145,12 +145,18 @@ impl Withdrawals<'_> {
         self.write(|state| Ok(expel_node(state, node, false))).await
     }
 
-    /// Deletes a former CA.
+    /// Deletes a former CA. `is_connected` says whether a site is connected now.
     ///
     /// # Errors
     /// See [`WithdrawalError`].
-    pub async fn remove_former_ca(&self, fingerprint: &str) -> Result<(), WithdrawalError> {
-        let remove = |state: &State| rotation::remove_former_ca(state, fingerprint, self.server.env.clock.wall_ms());
+    pub async fn remove_former_ca(
+        &self,
+        fingerprint: &str,
+        is_connected: &(dyn Fn(&str) -> bool + Sync),
+    ) -> Result<(), WithdrawalError> {
+        let remove = |state: &State| {
+            rotation::remove_former_ca(state, fingerprint, self.server.env.clock.wall_ms(), is_connected)
+        };
         self.server.read(remove)?;
         self.reach_feature_level().await?;
         self.write(remove).await

@@ -79,7 +79,7 @@ impl AgentCa {
 pub struct Dependents {
     /// The nodes whose latest certificate comes from the CA, and the client agents of sites that have pinned it.
     pub nodes: Vec<String>,
-    /// The sites that have been offline since before the CA was replaced.
+    /// The offline sites that are not known to have been online since the CA was replaced.
     pub sites: Vec<String>,
     /// The IDs of the usable invitations that pin the CA.
     pub invitations: Vec<String>,
@@ -145,12 +145,14 @@ impl State {
         Some(self.agent_ca()?.fingerprint())
     }
 
-    /// Returns the users of a former CA.
-    pub fn dependents_of(&self, former: &FormerCa, now_ms: UnixMs) -> Dependents {
-        let has_missed_rotation = |site: Site| {
-            site.device.is_some() && site.offline_since_ms.is_some_and(|since_ms| since_ms <= former.replaced_ms)
+    /// Returns the users of a former CA. `is_connected` says whether a site is connected now.
+    pub fn dependents_of(&self, former: &FormerCa, now_ms: UnixMs, is_connected: &dyn Fn(&str) -> bool) -> Dependents {
+        // The hub stores the time at which a site went offline only after some minutes.
+        let may_have_missed_rotation = |site: Site| {
+            site.device.is_some() && site.offline_since_ms.is_none_or(|since_ms| since_ms <= former.replaced_ms)
         };
-        let sites = self.site_documents().filter(|(_, site)| Site::decode(site).is_some_and(has_missed_rotation));
+        let offline = self.site_documents().filter(|(name, _)| !is_connected(name));
+        let sites = offline.filter(|(_, site)| Site::decode(site).is_some_and(may_have_missed_rotation));
         let ca = former.ca();
         Dependents {
             nodes: [self.nodes_with_certificate_from(&ca), self.site_clients_that_pin(&ca.fingerprint())].concat(),
@@ -208,10 +210,15 @@ pub fn rotate(
 ///
 /// # Errors
 /// The CA is unknown or still in use.
-pub fn remove_former_ca(state: &State, fingerprint: &str, now_ms: UnixMs) -> Result<Vec<DocumentOp>, RotationError> {
+pub fn remove_former_ca(
+    state: &State,
+    fingerprint: &str,
+    now_ms: UnixMs,
+    is_connected: &dyn Fn(&str) -> bool,
+) -> Result<Vec<DocumentOp>, RotationError> {
     let found = former_documents(state).find(|(_, record)| record.content.known.ca().fingerprint() == fingerprint);
     let (id, Record { content, index }) = found.ok_or_else(|| RotationError::Unknown(fingerprint.to_owned()))?;
-    if state.dependents_of(&content.known, now_ms) != Dependents::default() {
+    if state.dependents_of(&content.known, now_ms, is_connected) != Dependents::default() {
         return Err(RotationError::InUse);
     }
     let marker =

@@ -126,7 +126,7 @@ fn a_former_ca_is_removed_only_after_its_nodes_and_invitations_are_gone() {
     (1..=FORMER_CAS_MAX).for_each(|number| write(state, |state| rotate(state, ca(number), 10, 0).unwrap()));
     assert_eq!(check_rotation(state), Err(RotationError::TooMany));
 
-    let remove = |state: &State, number, now_ms| remove_former_ca(state, &ca(number).fingerprint(), now_ms);
+    let remove = |state: &State, number, now_ms| remove_former_ca(state, &ca(number).fingerprint(), now_ms, &|_| true);
     write(state, |state| remove(state, 1, 20).unwrap());
     assert_eq!((check_rotation(state), remove(state, 0, 600)), (Ok(()), Err(RotationError::InUse)));
     write(state, |state| expel_node(state, "web", false));

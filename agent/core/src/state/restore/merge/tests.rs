@@ -59,7 +59,7 @@ fn restoring_a_backup_from_before_a_rotation_does_not_bring_back_the_former_ca()
     restore(&mut own, &backup);
     assert!(own.state.agent_ca() == Some(ca("next")) && !own.state.former_ca_records()[0].is_trusted(1));
 
-    let removal = remove_former_ca(&own.state, &ca("stolen").fingerprint(), 1).unwrap();
+    let removal = remove_former_ca(&own.state, &ca("stolen").fingerprint(), 1, &|_| true).unwrap();
     write(&mut own, removal);
     restore(&mut own, &backup);
     assert!(own.state.agent_ca() == Some(ca("next")) && own.state.former_cas().is_empty());
