@@ -88,6 +88,10 @@ fn tills_join_with_the_invitation_of_their_shop_and_follow_its_new_server() {
     let site: Value = serde_json::from_str(&hub.run(&hub, &["site", "read", "-format=json", "shop"])).unwrap();
     assert_eq!([&site["Clients"][0]["Status"], &site["Clients"][1]["Status"]], ["admitted", "pending"]);
     assert!(instructions.contains(site["Clients"][1]["Fingerprint"].as_str().unwrap()), "{instructions}");
+    assert!(
+        hub.try_run(&hub, &["doctor", "-skip=failure-tolerance", "-skip=disk"]).is_err(),
+        "doctor reports the till"
+    );
     hub.run(&hub, &["site", "approve", "-node=till", "shop"]);
     spare.run(&new, &["kv", "put", "sale", "3"]);
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use agent_core::ca::enrollment::AlternativeNames;
 use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
+use agent_raft::ReadError;
 use agent_runtime::env::Env;
 use agent_tls::issue::{CertificateKeyPair, IssueError};
 use agent_tls::{AgentTls, CaCoverage, IssuedCertificate, PinnedError, connect_with_pinned_ca};
@@ -252,6 +253,10 @@ async fn request_certificate_from_any_server(
         };
         match answer {
             Ok(answer) => return decode_credentials(&answer, key),
+            // This server may be cut off or revoked, while the others have a leader.
+            Err(CallError::Refused(why)) if why == ReadError::NoLeader.to_string() => {
+                reasons.push(format!("{server}: {why}"))
+            }
             // The other servers would reject the request too.
             Err(CallError::Refused(why)) => return Err(EnrollError::Rejected(why)),
             Err(CallError::NotSent(why) | CallError::Lost(why)) => reasons.push(format!("{server}: {why}")),

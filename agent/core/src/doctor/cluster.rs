@@ -138,6 +138,13 @@ pub(super) fn check_wan(facts: &Facts, findings: &mut Findings<'_>) {
             "Run `lictor rollout status`, and then `lictor fleet apply` or `lictor rollout confirm`.",
         );
     }
+    if !federation.pending_clients.is_empty() {
+        findings.add(
+            Warning,
+            format!("These client agents of sites are waiting for approval: {}.", join_first_names(&federation.pending_clients)),
+            "Run `lictor site read SITE`, then `lictor site approve -node=NODE SITE` for each device that you recognize.",
+        );
+    }
     if federation.pending_devices > 0 {
         findings.add(
             Warning,

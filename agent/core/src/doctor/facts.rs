@@ -134,6 +134,8 @@ pub struct Federation {
     pub offline_sites: Vec<String>,
     /// The number of devices that wait for approval at this hub.
     pub pending_devices: usize,
+    /// The client agents of sites that wait for approval, as `NODE.SITE`.
+    pub pending_clients: Vec<String>,
     /// Whether this hub was restored, and sends its sites no desired state until an operator acts.
     pub is_delivery_on_hold: bool,
 }

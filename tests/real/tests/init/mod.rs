@@ -4,6 +4,7 @@ mod cluster;
 mod errors;
 mod fleet;
 mod getting_started;
+mod recovery;
 
 use std::time::Duration;
 

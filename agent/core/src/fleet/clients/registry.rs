@@ -132,10 +132,18 @@ impl State {
 
     /// The devices that have pinned the hub's CA with this fingerprint, as `NODE.SITE`.
     pub(crate) fn site_clients_that_pin(&self, fingerprint: &str) -> Vec<String> {
+        self.site_clients_where(&|device| device.status != ClientStatus::Removed && device.hub_ca == fingerprint)
+    }
+
+    /// The devices that wait for approval, as `NODE.SITE`.
+    pub fn pending_site_clients(&self) -> Vec<String> {
+        self.site_clients_where(&|device| device.status == ClientStatus::Pending)
+    }
+
+    fn site_clients_where(&self, is_selected: &dyn Fn(&SiteClient) -> bool) -> Vec<String> {
         let of_site = |site: &str| {
-            let mut devices = self.site_clients(site).devices;
-            devices.retain(|device| device.status != ClientStatus::Removed && device.hub_ca == fingerprint);
-            devices.iter().map(|device| format!("{}.{site}", device.node)).collect::<Vec<_>>()
+            let devices = self.site_clients(site).devices.into_iter().filter(is_selected);
+            devices.map(|device| format!("{}.{site}", device.node)).collect::<Vec<_>>()
         };
         self.site_documents().flat_map(|(site, _)| of_site(site)).collect()
     }

@@ -112,8 +112,9 @@ fn initialize_and_start(invocation: &mut Invocation) -> Result<(), InitError> {
 fn initialize(options: &Options) -> Result<Enrollment, InitError> {
     let env = Env::real();
     let mut plan = Plan::new(options)?;
-    let secrets = render::Secrets::generate(&env, &plan);
+    let mut secrets = render::Secrets::generate(&env, &plan);
     let config = plan.validate(&render::files(&plan, &secrets))?;
+    secrets.adopt_gossip_key(&config);
     let mut transaction = Transaction::begin(&plan, &render::files(&plan, &secrets))?;
     let enrollment = enroll::enroll(&env, &plan, &config, &mut transaction)?;
     plan.datacenter.clone_from(&enrollment.datacenter);

@@ -235,14 +235,14 @@ impl Plan {
         let config = config::load_with_unwritten(&unwritten, &self.other_files)?.config;
         // The same files without `init.local.hcl` show which values `init` has chosen.
         let own: Vec<_> = unwritten.iter().copied().filter(|(name, _)| *name != super::render::LOCAL_FILE).collect();
-        match first_overridden_setting(&config::load_with_unwritten(&own, &[])?.config, &config) {
+        match first_overridden_setting(&self.kind, &config::load_with_unwritten(&own, &[])?.config, &config) {
             Some(setting) => Err(InitError::ManagedSetting { setting, directory: self.config_dir.clone() }),
             None => Ok(config),
         }
     }
 }
 
-fn first_overridden_setting(own: &Config, merged: &Config) -> Option<&'static str> {
+fn first_overridden_setting(kind: &Kind, own: &Config, merged: &Config) -> Option<&'static str> {
     let (tls, acl) = (&merged.agent_tls, &merged.access);
     let verification =
         |Config { agent_tls: tls, .. }: &Config| (tls.verify_incoming, tls.verify_outgoing, tls.verify_server_name);
@@ -255,7 +255,8 @@ fn first_overridden_setting(own: &Config, merged: &Config) -> Option<&'static st
         ("acl.enabled or acl.default_policy", (acl.enabled, acl.default) != (own.access.enabled, own.access.default)),
         ("acl.tokens.initial_management", acl.first_secret != own.access.first_secret),
         ("primary_datacenter", !acl.primary.is_empty()),
-        ("encrypt", merged.gossip.key != own.gossip.key),
+        // A server that replaces a lost cluster needs that cluster's key. Sites must not share one through their image.
+        ("encrypt", merged.gossip.key != own.gossip.key && *kind != Kind::FirstServer),
         ("an encrypt_verify option", !(merged.gossip.verify_incoming && merged.gossip.verify_outgoing)),
         ("disable_keyring_file", !merged.gossip.keyring_file),
         ("an invitation in retry_join", merged.gossip.invitation.is_some()),

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use agent_cluster::gossip::encode_key;
 use agent_compat::hcl::quote;
 use agent_runtime::env::Env;
 use base64::Engine;
@@ -9,6 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use rand::Rng;
 
 use super::plan::{Kind, Plan};
+use crate::config::Config;
 
 /// The settings. The host is initialized once this file exists.
 pub(super) const MAIN_FILE: &str = "init.hcl";
@@ -49,6 +51,13 @@ impl Secrets {
         rand::rng().fill_bytes(&mut key);
         let cluster = plan.kind.is_first_server().then(|| (env.uuid(), STANDARD.encode(key)));
         Secrets { agent_token: env.uuid(), cluster }
+    }
+
+    /// Takes the gossip key from the whole configuration, so that the order of the files does not matter.
+    pub(super) fn adopt_gossip_key(&mut self, config: &Config) {
+        if let (Some((_, own)), Some(configured)) = (&mut self.cluster, &config.gossip.key) {
+            *own = encode_key(configured);
+        }
     }
 }
 

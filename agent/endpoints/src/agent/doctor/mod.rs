@@ -10,6 +10,7 @@ mod local;
 mod servers;
 
 use agent_core::doctor::{Facts, Failure, Federation, Gossip, diagnose};
+use agent_core::state::State;
 use agent_core::wan;
 use agent_gossip as gossip;
 use agent_http::message::authorize::{Access, Resource};
@@ -60,12 +61,15 @@ fn federation_facts(api: &Api) -> Federation {
     let Api::Server(server) = api else { return Federation::default() };
     let mut failures = server.wan.failures();
     let mut unreachable = Vec::new();
+    let suffix = format!(".{}", server.identity.datacenter);
+    let is_revoked =
+        |name: &str| name.strip_suffix(&suffix).is_some_and(|node| server.store.read(|state| state.is_expelled(node)));
     for (member, status) in server.wan.members() {
         // Use the pool status to decide whether a member has failed. Dial errors are not enough: a healthy member
         // behind NAT cannot be dialed.
         let address = member.address.to_string();
         let failure = failures.extract_if(.., |failure| failure.address == address).last();
-        if status == wan::pool::Status::Failed {
+        if status == wan::pool::Status::Failed && !is_revoked(&member.name) {
             let cause =
                 failure.map_or_else(|| "the server is marked as failed".to_owned(), |failure| failure.last_error);
             unreachable.push(Failure { subject: format!("{} at {address}", member.name), cause });
@@ -84,6 +88,7 @@ fn federation_facts(api: &Api) -> Federation {
         is_site: !server.fleet.hubs().is_empty(),
         offline_sites: server.fleet.sites().into_iter().filter(|site| !server.fleet.is_connected(site)).collect(),
         pending_devices: server.fleet.pending_device_count(),
+        pending_clients: server.store.read(State::pending_site_clients),
         is_delivery_on_hold: server.store.read(|state| state.delivery_hold().is_some()),
     }
 }
