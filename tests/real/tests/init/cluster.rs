@@ -39,7 +39,8 @@ fn three_servers_and_a_client_take_one_invite_and_one_init_each() {
     );
     for machine in [server2, client1] {
         machine.expect("grep 'Gossip: true' /var/lib/lictor/agent.log");
-        machine.expect("[ ! -e /etc/lictor.d/management.token ] && ! grep -r lictor-invitation /etc/lictor.d");
+        machine.expect("[ ! -e /etc/lictor.d/management.token ]");
+        assert!(!machine.expect("cat /etc/lictor.d/*").contains("lictor-invitation"), "{}", machine.name);
     }
 
     // The client's invitation listed only the first server.

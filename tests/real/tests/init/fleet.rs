@@ -107,7 +107,8 @@ fn a_hub_its_shops_and_their_tills_come_from_one_image() {
     let Shop { name, server, till, lan } = shops.remove(0);
     let visitor = lan.add(Machine::boot("visitor", Some(&installed)), 9);
     let sites_only = hub.expect("lictor invite -site");
-    assert!(!visitor.run(&format!("lictor init -role=client -join={sites_only}")).status.success());
+    let error = visitor.expect(&format!("! lictor init -role=client -join={sites_only} 2>&1"));
+    assert!(error.contains("the invitation admits no client agents"), "{error}");
 
     // The shop's server is replaced, and gets another address. Its till returns by itself.
     drop(server);
