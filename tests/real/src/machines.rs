@@ -156,9 +156,12 @@ impl Machine {
         ));
     }
 
+    /// Without its own MAC address, a bridge uses the lowest one of its ports. A machine that joins or leaves would then
+    /// make the ARP caches of the others wrong for half a minute.
     fn create_bridge(&self, address: Ipv4Addr) {
         self.expect(&format!(
-            "ip link add br0 type bridge mcast_snooping 0; ip address add {address}/24 dev br0; ip link set br0 up"
+            "ip link add br0 address 02:00:00:00:00:01 type bridge mcast_snooping 0
+             ip address add {address}/24 dev br0; ip link set br0 up"
         ));
     }
 }
