@@ -23,6 +23,7 @@ pub mod keep_alive;
 pub mod numbering;
 pub mod policy;
 pub mod registry;
+pub mod release;
 pub mod report;
 pub mod rollout;
 pub mod succession;

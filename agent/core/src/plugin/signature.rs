@@ -64,7 +64,12 @@ impl Signature {
 
     /// Whether the signature is valid for its key and the file with this digest.
     pub fn verifies(&self, digest: &Digest) -> bool {
-        UnparsedPublicKey::new(&ED25519, self.key.0).verify(&message_to_sign(digest), &self.bytes()).is_ok()
+        self.verifies_in_domain(DOMAIN_SEPARATION_PREFIX, digest)
+    }
+
+    /// Like [`Signature::verifies`], for a purpose that has its own prefix.
+    pub(crate) fn verifies_in_domain(&self, prefix: &[u8], digest: &Digest) -> bool {
+        UnparsedPublicKey::new(&ED25519, self.key.0).verify(&message_to_sign(prefix, digest), &self.bytes()).is_ok()
     }
 }
 
@@ -126,13 +131,18 @@ impl SigningKey {
 
     /// Signs the file with this digest.
     pub fn sign(&self, digest: &Digest) -> Signature {
-        let signature = self.0.sign(&message_to_sign(digest));
+        self.sign_in_domain(DOMAIN_SEPARATION_PREFIX, digest)
+    }
+
+    /// Like [`SigningKey::sign`], for a purpose that has its own prefix.
+    pub(crate) fn sign_in_domain(&self, prefix: &[u8], digest: &Digest) -> Signature {
+        let signature = self.0.sign(&message_to_sign(prefix, digest));
         Signature::new(self.public(), signature.as_ref().try_into().expect("an ed25519 signature has 64 bytes"))
     }
 }
 
-fn message_to_sign(digest: &Digest) -> Vec<u8> {
-    [DOMAIN_SEPARATION_PREFIX, digest.as_bytes()].concat()
+fn message_to_sign(prefix: &[u8], digest: &Digest) -> Vec<u8> {
+    [prefix, digest.as_bytes()].concat()
 }
 
 #[cfg(test)]

@@ -9,6 +9,8 @@ use super::item_id;
 use crate::fleet::NAME_LABEL;
 use crate::fleet::blob::BlobRef;
 use crate::fleet::desired::{Definition, Item, ItemKind, RevisionId};
+use crate::fleet::release::AssignedReleases;
+use crate::fleet::trailer::is_default;
 use crate::fleet::values::selection::ValueSelection;
 use crate::state::State;
 
@@ -54,6 +56,9 @@ pub struct NodeDefinitions {
     /// The values that the nodes send to the hub.
     #[serde(skip_serializing_if = "ValueSelection::is_empty")]
     pub values: ValueSelection,
+    /// The releases that the nodes should run.
+    #[serde(skip_serializing_if = "is_default")]
+    pub releases: AssignedReleases,
 }
 
 impl State {
@@ -75,6 +80,7 @@ impl State {
             definitions: DEFINITION_KINDS.into_iter().flat_map(items).map(decode).collect(),
             plugin_files: items(ItemKind::PluginFile).map(|item| (item.name, item.content)).collect(),
             values: self.value_selection(),
+            releases: self.assigned_releases(),
         }
     }
 }

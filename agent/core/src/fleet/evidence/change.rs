@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::key_reads::KeyReads;
-use crate::fleet::Labels;
 use crate::fleet::desired::{Bundle, Definition, ItemKind, RevisionId};
+use crate::fleet::{Labels, release};
 use crate::plugin::release::store_name;
 use crate::state::State;
 use crate::state::tables::{Collection, Index};
@@ -61,6 +61,10 @@ impl Change {
             if changed.contains(*name) || uses_changed_plugin(name, definition, &changed) {
                 change.add_affected(name, definition);
             }
+        }
+        // A release affects every node.
+        if changed.iter().any(|(kind, name)| *kind == ItemKind::Key && name.starts_with(release::KEY_PREFIX)) {
+            change.affected.insert(Labels::new());
         }
         change.add_readers(&definitions, &changed);
         truncate_list(&mut change.affected, selector_bytes);

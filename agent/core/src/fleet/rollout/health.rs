@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::digest::Digest;
 use crate::fleet::desired::RevisionId;
 use crate::fleet::evidence::Untested;
+use crate::fleet::release;
 use crate::fleet::report::{Attribution, Problem, ProblemKind, Report};
 use crate::fleet::trailer::is_default;
 
@@ -106,6 +107,10 @@ impl Baseline {
         if let Some(rejected) = report.rejected.as_ref().filter(|rejected| rejected.revision == revision) {
             return self.condition_after_rejection(&rejected.error, peers);
         }
+        // The other servers of the site would try the release one after the other before the site converges.
+        if let Some(problem) = self.new_release_problem(report).filter(|_| report.applied == revision) {
+            return Condition::Rejected(truncate_reason(format!("on node {}, {}", problem.node, problem.detail)));
+        }
         if report.applied != revision || !report.converged {
             return Condition::Updating;
         }
@@ -148,6 +153,13 @@ impl Baseline {
         let before = self.count.saturating_sub(if classified == 0 { 0 } else { self.failed_nodes });
         let after = report.fault_count().saturating_sub(classified);
         (after > before).then(|| format!("the number of problems rose from {before} to {after}"))
+    }
+
+    fn new_release_problem<'a>(&self, report: &'a Report) -> Option<&'a Problem> {
+        let is_complete = self.known.len() >= self.count as usize;
+        self.new_problems(report).find(|problem| {
+            is_complete && problem.kind == ProblemKind::Definition && problem.name.starts_with(release::PROBLEM_PREFIX)
+        })
     }
 
     fn new_problems<'a>(&self, report: &'a Report) -> impl Iterator<Item = &'a Problem> {

@@ -86,7 +86,8 @@ pub struct Timeout {
 }
 
 impl Timeout {
-    fn duration(self) -> Duration {
+    /// The timeout itself.
+    pub fn duration(self) -> Duration {
         match self.seconds {
             0 => TIMEOUT_DEFAULT,
             seconds => Duration::from_secs(seconds).clamp(TIMEOUT_MIN, TIMEOUT_MAX),

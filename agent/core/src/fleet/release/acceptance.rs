@@ -1,0 +1,120 @@
+//! Decides whether a node accepts the releases that its hub assigns. Nothing from the hub is trusted here.
+
+use super::record::{Compatibility, Record, ReleaseRef, Selection};
+use super::{AssignedReleases, Manifest, ManifestError, Part, PerPart, ReleaseKey, SignedRelease};
+
+/// What a node knows about itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeFacts {
+    /// The name of the node's datacenter.
+    pub site: String,
+    /// Whether the node is a server.
+    pub is_server: bool,
+    /// The architecture and flavor of the running binary, such as `aarch64-edge`.
+    pub platform: String,
+    /// `fleet.release_keys`.
+    pub configured_keys: Vec<ReleaseKey>,
+    /// The version of the installed binary.
+    pub installed_version: String,
+    /// What the running binary can read.
+    pub compatibility: Compatibility,
+}
+
+/// The releases that a node should run.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Candidate {
+    /// The releases. A part that the hub does not assign keeps its confirmed release, because a withdrawal must not
+    /// cause a downgrade.
+    pub selection: Selection,
+    /// The manifests of the assigned parts of the selection.
+    pub manifests: PerPart<Option<Manifest>>,
+}
+
+/// Why a node does not accept a release. The messages are short, because a site's report truncates them.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum Rejection {
+    /// The node permits no releases.
+    #[error("updates are off on this node: set fleet.release_keys in its configuration, or assign it no release")]
+    Disabled,
+    /// The text is not a release.
+    #[error(transparent)]
+    Invalid(#[from] ManifestError),
+    /// The release has no signature.
+    #[error("release {name} is not signed: create it with `lictor release create -key=FILE`")]
+    Unsigned { name: String },
+    /// No trusted key has signed the release.
+    #[error("release {name} is not signed with a trusted key: sign it with {expected}")]
+    UnknownKey { name: String, expected: ReleaseKey },
+    /// The signature of a trusted key is invalid.
+    #[error("release {name} was altered after it was signed: create it again")]
+    Altered { name: String },
+    /// The release is restricted to other sites.
+    #[error("release {name} is signed only for other sites: create it with -sites={site}")]
+    OtherSites { name: String, site: String },
+    /// The release lacks the part for which it is assigned.
+    #[error("release {name} has no {}", part.description())]
+    MissingPart { name: String, part: Part },
+    /// The release is not newer than the confirmed one.
+    #[error("release {name} is not newer than the confirmed one (sequence {confirmed}): to go back, create it again")]
+    Replayed { name: String, confirmed: u64 },
+    /// The release has no build for the node.
+    #[error("release {name} has no binary for {platform}: create it with that binary")]
+    MissingPlatform { name: String, platform: String },
+}
+
+impl Record {
+    /// Verifies the assigned releases.
+    ///
+    /// # Errors
+    /// Why the node does not accept one of them. It then installs neither.
+    pub fn accept(&self, assigned: &AssignedReleases, node: &NodeFacts) -> Result<Candidate, Rejection> {
+        let mut candidate = Candidate { selection: self.confirmed.clone(), ..Candidate::default() };
+        for part in Part::ALL {
+            let Some(text) = assigned.get(part) else { continue };
+            let first_key = *self.trusted_keys(&node.configured_keys).first().ok_or(Rejection::Disabled)?;
+            let release = SignedRelease::parse(text)?;
+            let reference = ReleaseRef::of(&release);
+            // A confirmed release stays valid after its key has been rotated out.
+            if self.confirmed.get(part).as_ref() != Some(&reference) {
+                if part == Part::Agent && reference.is_superseded_by(&node.installed_version) {
+                    continue;
+                }
+                verify_signature(&release, self.trusted_keys(&node.configured_keys), first_key)?;
+                self.check_applicable(&release.manifest, part, node)?;
+            }
+            *candidate.selection.get_mut(part) = Some(reference);
+            *candidate.manifests.get_mut(part) = Some(release.manifest);
+        }
+        Ok(candidate)
+    }
+
+    fn check_applicable(&self, manifest: &Manifest, part: Part, node: &NodeFacts) -> Result<(), Rejection> {
+        let (name, sequence, confirmed) = (manifest.name.clone(), manifest.sequence, *self.sequences.get(part));
+        let selects_site = |pattern: &String| agent_compat::go::matches(pattern, &node.site);
+        if !manifest.sites.is_empty() && !manifest.sites.iter().any(selects_site) {
+            Err(Rejection::OtherSites { name, site: node.site.clone() })
+        } else if !manifest.has(part) {
+            Err(Rejection::MissingPart { name, part })
+        } else if sequence <= confirmed {
+            Err(Rejection::Replayed { name, confirmed })
+        } else if part == Part::Agent && !manifest.builds.contains_key(&node.platform) {
+            Err(Rejection::MissingPlatform { name, platform: node.platform.clone() })
+        } else {
+            Ok(())
+        }
+    }
+}
+
+fn verify_signature(release: &SignedRelease, trusted: &[ReleaseKey], expected: ReleaseKey) -> Result<(), Rejection> {
+    let name = release.manifest.name.clone();
+    if trusted.iter().any(|key| release.is_signed_by(key)) {
+        Ok(())
+    } else if release.claimed_signers().any(|key| trusted.contains(&key)) {
+        Err(Rejection::Altered { name })
+    } else if release.claimed_signers().next().is_some() {
+        Err(Rejection::UnknownKey { name, expected })
+    } else {
+        Err(Rejection::Unsigned { name })
+    }
+}

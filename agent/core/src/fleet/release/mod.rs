@@ -1,0 +1,119 @@
+//! Releases: signed agent binaries and configuration fragments that a hub delivers, but cannot forge.
+//!
+//! ```text
+//! manifest.rs    what a release contains
+//! signature.rs   the signed form of a manifest, and the keys that nodes pin
+//! record.rs      what a node stores: its confirmed releases, and the releases on trial
+//! acceptance.rs  whether a node accepts the assigned releases
+//! updater.rs     the agent's rules: when to stage, try, confirm or leave a release
+//! supervisor.rs  the installed binary's rules: which release to start, and what an exit means
+//! turn.rs        lets the servers of a site restart one at a time
+//! ```
+//!
+//! A site has at most one release for each [`Part`]. The signed manifest travels as a key of the bundle, so plans,
+//! rollouts, windows and permissions treat it like any other key. The files travel separately, by digest.
+//!
+//! A new release is on *trial* until the node has *proven* it, by reaching the hub, and the hub has made the revision
+//! stable. Only then is it *confirmed*. Until then, the node can return to its previous release, and afterward it rejects
+//! all older ones.
+
+mod acceptance;
+mod manifest;
+mod record;
+mod signature;
+mod supervisor;
+#[cfg(test)]
+mod tests;
+mod turn;
+mod updater;
+
+use serde::{Deserialize, Serialize};
+
+pub use acceptance::{Candidate, NodeFacts, Rejection};
+pub use manifest::{Build, Encoding, FILE_BYTES_MAX, Manifest, ManifestError, Package, ReleaseFile};
+pub use record::{Compatibility, FailureCause, Record, ReleaseRef, Selection, Trial};
+pub use signature::{InvalidReleaseKey, ReleaseKey, SIGNED_RELEASE_BYTES_MAX, SignedRelease};
+pub use supervisor::{Exit, Launch, LaunchMode, Supervisor};
+pub use turn::{TurnDecision, TurnQueue, end_turn_ops};
+pub use updater::{Action, Assignment, HubContact, PROBLEM_PREFIX, StageError, TurnResult, UpdateStatus, Updater};
+
+use super::applied::item_id;
+use super::desired::ItemKind;
+use crate::state::State;
+
+/// The prefix of the keys that hold signed releases.
+pub const KEY_PREFIX: &str = "lictor-release/";
+
+/// A part of a node's installation that releases replace independently of the other part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Part {
+    /// The agent binary and its bundled plugins.
+    Agent,
+    /// The configuration fragment.
+    Config,
+}
+
+impl Part {
+    /// Both parts.
+    pub const ALL: [Part; 2] = [Part::Agent, Part::Config];
+
+    /// The key of the bundle that holds the release for this part. A release with both parts is in both keys.
+    pub fn key(self) -> &'static str {
+        match self {
+            Part::Agent => "lictor-release/agent",
+            Part::Config => "lictor-release/config",
+        }
+    }
+
+    /// The name in messages.
+    pub fn description(self) -> &'static str {
+        match self {
+            Part::Agent => "agent binary",
+            Part::Config => "configuration fragment",
+        }
+    }
+}
+
+/// One value for each [`Part`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct PerPart<T> {
+    /// The value for [`Part::Agent`].
+    pub agent: T,
+    /// The value for [`Part::Config`].
+    pub config: T,
+}
+
+impl<T> PerPart<T> {
+    /// The value for a part.
+    pub fn get(&self, part: Part) -> &T {
+        match part {
+            Part::Agent => &self.agent,
+            Part::Config => &self.config,
+        }
+    }
+
+    fn get_mut(&mut self, part: Part) -> &mut T {
+        match part {
+            Part::Agent => &mut self.agent,
+            Part::Config => &mut self.config,
+        }
+    }
+}
+
+/// The releases that a bundle assigns, each as the unverified text of a [`SignedRelease`].
+pub type AssignedReleases = PerPart<Option<String>>;
+
+impl State {
+    /// The releases of the applied bundle. Unreadable content becomes an empty text, which nodes report as invalid.
+    /// Topic: [`super::applied::topic`].
+    pub fn assigned_releases(&self) -> AssignedReleases {
+        let read = |part: Part| {
+            let item = self.applied_items(item_id(ItemKind::Key, part.key())).find(|item| item.name == part.key())?;
+            let is_bounded = item.content.size <= SIGNED_RELEASE_BYTES_MAX as u64;
+            let bytes = is_bounded.then(|| self.blob(&item.content)).flatten();
+            Some(bytes.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default())
+        };
+        PerPart { agent: read(Part::Agent), config: read(Part::Config) }
+    }
+}
