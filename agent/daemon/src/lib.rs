@@ -4,6 +4,7 @@
 //!   man pages and `docs/reference`.
 //! - [`config`] turns files and flags into validated values, with Consul's names, defaults and error messages.
 //! - [`agent`] is the composition root. Start reading at [`agent::Agent::start`].
+//! - [`release`] updates the agent from its hub, and supervises the updated agent.
 //! - `backup`, `memory` and `plugin_updates` are background tasks that span several subsystems.
 //!
 //! # Design rules
@@ -26,3 +27,4 @@ pub mod cli;
 pub mod config;
 mod memory;
 mod plugin_updates;
+pub mod release;

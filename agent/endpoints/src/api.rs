@@ -21,6 +21,7 @@ use agent_cluster::rpc::Pool;
 use agent_cluster::wan::Wan;
 use agent_cluster::wan::fleet::Fleet;
 use agent_core::doctor::ConfigSummary;
+use agent_core::fleet::release::UpdateStatus;
 use agent_core::fleet::report::NodeProgress;
 use agent_core::state::tables::SessionId;
 use agent_core::state::{ApplyResult, Command};
@@ -110,6 +111,8 @@ pub struct AgentApi {
     pub hub_templates: Arc<TemplateStates>,
     /// This node's progress in applying the definitions from a hub.
     pub hub_progress: watch::Sender<NodeProgress>,
+    /// This node's progress in installing the releases from a hub; `None` if it has no updater.
+    pub update_status: watch::Sender<Option<UpdateStatus>>,
     /// The log stream; `None` in the simulator.
     pub log: Option<LogStream>,
     /// The audit log, if it is enabled.

@@ -5,6 +5,7 @@
 
 use std::env;
 use std::io;
+use std::os::fd::AsFd;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
@@ -14,7 +15,9 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 
 /// The connection to the service manager, if there is one.
 pub struct ServiceManager {
-    socket: Option<(UnixDatagram, SocketAddr)>,
+    /// The socket, and the manager's address unless the socket is connected.
+    socket: Option<(UnixDatagram, Option<SocketAddr>)>,
+    heartbeat_interval: Option<Duration>,
 }
 
 /// A notification for the service manager.
@@ -31,6 +34,17 @@ pub enum State {
 }
 
 impl State {
+    /// Decodes a notification that [`ServiceManager::notify_state`] has sent.
+    pub fn parse(message: &[u8]) -> Option<State> {
+        match message.split(|byte| *byte == b'\n').next()? {
+            b"READY=1" => Some(State::Ready),
+            b"RELOADING=1" => Some(State::Reloading),
+            b"STOPPING=1" => Some(State::Stopping),
+            b"WATCHDOG=1" => Some(State::Beat),
+            _ => None,
+        }
+    }
+
     fn message(self) -> String {
         match self {
             State::Ready => "READY=1\n".to_owned(),
@@ -58,8 +72,18 @@ impl ServiceManager {
         match env::var("NOTIFY_SOCKET") {
             Ok(name) if !name.is_empty() => ServiceManager::at_socket(&name)
                 .map_err(|error| format!("could not use NOTIFY_SOCKET {name:?}: {error}")),
-            _ => Ok(ServiceManager { socket: None }),
+            _ => Ok(ServiceManager { socket: None, heartbeat_interval: None }),
         }
+    }
+
+    /// Uses a parent process that has passed a connected datagram socket as the standard input.
+    ///
+    /// # Errors
+    /// The standard input is closed.
+    pub fn on_standard_input(heartbeat_interval: Duration) -> io::Result<ServiceManager> {
+        let socket = UnixDatagram::from(io::stdin().as_fd().try_clone_to_owned()?);
+        socket.set_nonblocking(true)?;
+        Ok(ServiceManager { socket: Some((socket, None)), heartbeat_interval: Some(heartbeat_interval) })
     }
 
     fn at_socket(name: &str) -> io::Result<ServiceManager> {
@@ -69,28 +93,36 @@ impl ServiceManager {
         };
         let socket = UnixDatagram::unbound()?;
         socket.set_nonblocking(true)?;
-        Ok(ServiceManager { socket: Some((socket, address)) })
+        Ok(ServiceManager {
+            socket: Some((socket, Some(address))),
+            heartbeat_interval: heartbeat_interval_from_environment(),
+        })
     }
 
     /// Sends a notification. A failure is only logged.
     pub fn notify_state(&self, state: State) {
-        if let Some((socket, address)) = &self.socket
-            && let Err(error) = socket.send_to_addr(state.message().as_bytes(), address)
-        {
+        let sent = match &self.socket {
+            Some((socket, Some(address))) => socket.send_to_addr(state.message().as_bytes(), address),
+            Some((socket, None)) => socket.send(state.message().as_bytes()),
+            None => return,
+        };
+        if let Err(error) = sent {
             tracing::debug!(%error, ?state, "could not notify the service manager (systemd)");
         }
     }
 
     /// The interval at which to send [`State::Beat`]: half the watchdog timeout. `None` if the watchdog is disabled.
     pub fn watchdog_interval(&self) -> Option<Interval> {
-        self.socket.as_ref()?;
-        let number = |name| env::var(name).ok()?.parse::<u64>().ok();
-        let mine = number("WATCHDOG_PID").is_none_or(|id| id == u64::from(std::process::id()));
-        let limit = number("WATCHDOG_USEC").filter(|limit| mine && *limit > 1)?;
-        let mut beats = interval(Duration::from_micros(limit / 2));
+        let mut beats = interval(self.heartbeat_interval.filter(|period| !period.is_zero())?);
         beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Some(beats)
     }
+}
+
+fn heartbeat_interval_from_environment() -> Option<Duration> {
+    let number = |name| env::var(name).ok()?.parse::<u64>().ok();
+    let mine = number("WATCHDOG_PID").is_none_or(|id| id == u64::from(std::process::id()));
+    number("WATCHDOG_USEC").filter(|_| mine).map(|limit| Duration::from_micros(limit / 2))
 }
 
 #[cfg(test)]
@@ -119,6 +151,6 @@ mod tests {
     fn a_missing_service_manager_socket_is_ignored() {
         let manager = ServiceManager::at_socket("/nonexistent/notify").unwrap();
         manager.notify_state(State::Stopping);
-        assert!(ServiceManager { socket: None }.watchdog_interval().is_none());
+        assert!(ServiceManager { socket: None, heartbeat_interval: None }.watchdog_interval().is_none());
     }
 }

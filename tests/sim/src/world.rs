@@ -167,6 +167,7 @@ impl World {
             plugins: None,
             notification_sender: None,
             log: None,
+            updates: None,
         };
         let agent = start(settings, env, parts).await;
         self.scene.oracle.checks().booted = Instant::now();

@@ -51,6 +51,8 @@ pub struct MemberIdentity {
     pub wan_port: Option<u16>,
     /// The fingerprint of a server's CA, if that CA has replaced another.
     pub ca: Option<String>,
+    /// The name of the release that the agent runs in place of its installed version.
+    pub release: Option<String>,
 }
 
 impl MemberIdentity {
@@ -85,6 +87,9 @@ impl MemberIdentity {
         }
         if let Some(ca) = &self.ca {
             set(CA_TAG, ca.clone());
+        }
+        if let Some(release) = &self.release {
+            set("release", release.clone());
         }
         if let Some(cluster) = self.cluster {
             set(CLUSTER_TAG, format!("{cluster:032x}"));

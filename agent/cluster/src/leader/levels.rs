@@ -19,6 +19,8 @@ use tokio::sync::Notify;
 pub struct FeatureLevels {
     store: Arc<Store>,
     wanted: AtomicU32,
+    /// The level that replaces a lower one in this server's gossip tags.
+    advertised: AtomicU32,
     wished: Notify,
     /// The agents' levels as last observed. Set only after a level has been requested.
     view: ArcSwapOption<View>,
@@ -44,7 +46,14 @@ impl FeatureLevels {
     /// Creates a view of the level in `store`.
     pub fn new(store: Arc<Store>) -> FeatureLevels {
         let (wanted, view) = (AtomicU32::new(0), ArcSwapOption::empty());
-        FeatureLevels { store, wanted, wished: Notify::new(), view, looked: Notify::new() }
+        FeatureLevels {
+            store,
+            wanted,
+            advertised: AtomicU32::new(0),
+            wished: Notify::new(),
+            view,
+            looked: Notify::new(),
+        }
     }
 
     /// The feature level as applied on this server. It never decreases.
@@ -64,6 +73,17 @@ impl FeatureLevels {
             self.view.store(None);
             self.wished.notify_one();
         }
+    }
+
+    /// Raises the level that this server advertises. A server whose update was unconfirmed has advertised a lower one.
+    pub fn advertise_level(&self, level: Level) {
+        self.advertised.store(level, Ordering::Relaxed);
+        self.wished.notify_one();
+    }
+
+    /// The level from [`FeatureLevels::advertise_level`], or zero.
+    pub(crate) fn advertised_level(&self) -> Level {
+        self.advertised.load(Ordering::Relaxed)
     }
 
     /// Requests `level` and waits until it is reached. Waits indefinitely while older agents block the level.
@@ -116,7 +136,7 @@ impl FeatureLevels {
         if wanted == 0 || self.has_reached(wanted) { 0 } else { wanted }
     }
 
-    /// Resolves when this server requests a higher level than before.
+    /// Resolves when this server requests or advertises a higher level than before.
     pub(crate) async fn level_requested(&self) {
         self.wished.notified().await;
     }

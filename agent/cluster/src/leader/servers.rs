@@ -123,7 +123,7 @@ fn record_metrics(deps: &Deps, counted_term: &mut u64) {
     }
 }
 
-/// Publishes this server's cluster ID, requested feature level, WAN port and CA in its gossip tags. `told` holds the
+/// Publishes this server's cluster ID, feature levels, WAN port and CA in its gossip tags. `told` holds the
 /// values last published.
 async fn publish_gossip_tags(deps: &Deps, told: &mut gossip::MemberIdentity) {
     if let Some(cluster) = deps.consensus.cluster_id() {
@@ -132,11 +132,12 @@ async fn publish_gossip_tags(deps: &Deps, told: &mut gossip::MemberIdentity) {
     }
     let now = (deps.cluster.get().copied(), deps.levels.pending_level(), *deps.wan_port.borrow());
     let ca = deps.store.read(State::advertised_ca);
-    if now == (told.cluster, told.wants, told.wan_port) && ca == told.ca {
+    let level = told.level.max(deps.levels.advertised_level());
+    if now == (told.cluster, told.wants, told.wan_port) && ca == told.ca && level == told.level {
         return;
     }
     (told.cluster, told.wants, told.wan_port) = now;
-    told.ca = ca;
+    (told.ca, told.level) = (ca, level);
     match Tags::new(told.tags()) {
         Ok(tags) => {
             if let Err(error) = deps.gossip.set_tags(tags).await {

@@ -3,11 +3,11 @@
 //! [`run`] covers the lifetime of the process. [`super::Agent`] assembles the components, and [`super::settings`]
 //! derives their settings from the configuration.
 
+use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
 use agent_cluster::ca::reenrollment::Reenrollment;
 use agent_cluster::gossip::{GossipHandle, RetryJoin, retry_join};
@@ -22,58 +22,77 @@ use agent_runtime::env::{Env, ListenAddress, SystemClock};
 use agent_runtime::notify::{ServiceManager, State};
 use agent_runtime::telemetry::LogStream;
 use agent_runtime::{crash_guard, exhaustion, host_memory, open_files, reexec};
+use rustix::process::Signal;
 use tokio::runtime::Runtime;
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::Notify;
 use tokio::time::Interval;
 
 use super::changed_files::ConfigFileWatcher;
 use super::reenrollment::find_servers_on_lan;
 use super::settings::{self, Settings};
+use super::signals::{Signals, watchdog_tick};
 use super::{Agent, AgentDependencies, address, banner};
 use crate::agent::disks::SystemDisks;
 use crate::config::{self, Config, LoadedConfig, Reloadable};
+use crate::release::handover::{Handover, RESTART_EXIT_CODE};
+use crate::release::supervisor::Supervision;
+use crate::release::{UpdateDependencies, update_dependencies};
 
 /// Runs an agent until it leaves or is stopped. Returns the exit code, which is zero only after a graceful leave.
 /// `program` is the executable's name.
 pub fn run(given: &ParsedFlags, program: &str) -> u8 {
-    let name = banner::product_name(program);
-    match prepare(given, name) {
-        Ok((prepared, runtime, log)) => {
-            if let Some(data_dir) = &prepared.loaded.config.data_dir {
-                crash_guard::start(data_dir);
-            }
-            let end = runtime.block_on(run_until_exit(given.clone(), prepared, name, &log));
-            crash_guard::stop();
-            let code = u8::from(!matches!(end, ExitReason::Left));
-            if !matches!(end, ExitReason::Again) {
-                tracing::info!(code, "Exit code");
-            }
-            log.flush();
-            runtime.shutdown_background();
-            if matches!(end, ExitReason::Again) {
-                eprintln!("==> could not restart the agent: {}", reexec::restart_process());
-            }
-            code
+    let result = load_config(given).and_then(|loaded| match Supervision::if_needed(&loaded.config) {
+        Some(supervision) => {
+            drop(loaded);
+            supervision.run()
         }
-        Err(error) => {
-            eprintln!("==> {error}");
-            1
-        }
-    }
+        None => run_in_this_process(given, loaded, banner::product_name(program)),
+    });
+    result.unwrap_or_else(|error| {
+        eprintln!("==> {error}");
+        1
+    })
 }
 
-/// The configuration and the memory limit derived from it for this host.
-struct StartupConfig {
-    loaded: LoadedConfig,
-    memory_limit: Option<u64>,
-}
-
-/// Runs the startup steps that can fail before logging is set up.
-fn prepare(given: &ParsedFlags, name: &str) -> Result<(StartupConfig, Runtime, LogStream), String> {
+fn load_config(given: &ParsedFlags) -> Result<LoadedConfig, String> {
     if !given.positional.is_empty() {
         return Err(format!("Unexpected extra arguments: [{}]", given.positional.join(" ")));
     }
-    let mut loaded = config::load(given).map_err(|error| error.with_hints())?;
+    config::load(given).map_err(|error| error.with_hints())
+}
+
+fn run_in_this_process(given: &ParsedFlags, loaded: LoadedConfig, name: &str) -> Result<u8, String> {
+    let (prepared, runtime, log) = prepare(loaded, name)?;
+    if let Some(data_dir) = &prepared.loaded.config.data_dir {
+        crash_guard::start(data_dir);
+    }
+    let end = runtime.block_on(run_until_exit(given.clone(), prepared, name, &log));
+    crash_guard::stop();
+    let code = u8::from(!matches!(end, ExitReason::Left));
+    if !matches!(end, ExitReason::Again) {
+        tracing::info!(code, "Exit code");
+    }
+    log.flush();
+    runtime.shutdown_background();
+    match end {
+        ExitReason::Again if Handover::current().is_some() => Ok(RESTART_EXIT_CODE),
+        ExitReason::Again => Err(format!("could not restart the agent: {}", reexec::restart_process())),
+        ExitReason::Left | ExitReason::Stopped | ExitReason::Failed => Ok(code),
+    }
+}
+
+/// The configuration, and what is derived from it for this host and process.
+struct StartupConfig {
+    loaded: LoadedConfig,
+    memory_limit: Option<u64>,
+    manager: ServiceManager,
+    updates: UpdateDependencies,
+    /// Signals that the updater needs a restart.
+    restart: Arc<Notify>,
+}
+
+/// Runs the startup steps that can fail before logging is set up.
+fn prepare(mut loaded: LoadedConfig, name: &str) -> Result<(StartupConfig, Runtime, LogStream), String> {
     let configured = loaded.config.limits.memory_bytes_max;
     let memory_limit = host_memory::read().limit(configured);
     if configured.is_some() && memory_limit != configured {
@@ -91,6 +110,12 @@ fn prepare(given: &ParsedFlags, name: &str) -> Result<(StartupConfig, Runtime, L
         );
         loaded.warnings.push(warning);
     }
+    let manager = match Handover::current() {
+        Some(handover) => handover.attach().map_err(|error| format!("could not reach the supervisor: {error}"))?,
+        None => ServiceManager::from_environment()?,
+    };
+    let restart = Arc::new(Notify::new());
+    let updates = update_dependencies(&loaded.config, Arc::clone(&restart))?;
     open_files::raise_limit();
     let resources = loaded.config.resources;
     let workers = std::thread::available_parallelism().map_or(1, usize::from).min(resources.worker_threads_max);
@@ -104,7 +129,7 @@ fn prepare(given: &ParsedFlags, name: &str) -> Result<(StartupConfig, Runtime, L
     runtime.spawn(exhaustion::keep_blocking_thread_alive());
     let log = LogStream::install(&settings::log_options(&loaded.config.log, name), Arc::new(SystemClock))
         .map_err(|error| format!("could not open the log: {error}"))?;
-    Ok((StartupConfig { loaded, memory_limit }, runtime, log))
+    Ok((StartupConfig { loaded, memory_limit, manager, updates, restart }, runtime, log))
 }
 
 /// How long a leaving server waits to be removed from the Raft configuration.
@@ -126,6 +151,18 @@ enum Event {
     OtherAddress(IpAddr),
     /// The agent has stored a certificate from the CA of its new servers.
     OtherCa,
+    /// The updater has stored other releases to run.
+    OtherRelease,
+}
+
+impl Event {
+    fn of_signal(signal: Signal) -> Event {
+        match signal {
+            Signal::INT => Event::Interrupt,
+            Signal::TERM => Event::Terminate,
+            _ => Event::Hangup,
+        }
+    }
 }
 
 /// How an agent ended.
@@ -134,14 +171,29 @@ enum ExitReason {
     Left,
     /// The agent stopped without leaving, and is expected to return.
     Stopped,
-    /// The agent restarts immediately in the same process, because its advertise address or its cluster has changed.
+    /// The agent could not start or continue.
+    Failed,
+    /// The agent restarts immediately, because its advertise address, its cluster or its release has changed.
     Again,
+}
+
+impl ExitReason {
+    /// What the service manager is told before the shutdown.
+    fn notification(&self) -> State {
+        match self {
+            // A service manager kills a process that keeps running after reporting a stop.
+            ExitReason::Again => State::Reloading,
+            // After a stop, the supervisor would exit as well instead of replacing the release.
+            ExitReason::Failed if Handover::current().is_some() => State::Reloading,
+            ExitReason::Left | ExitReason::Stopped | ExitReason::Failed => State::Stopping,
+        }
+    }
 }
 
 async fn run_until_exit(given: ParsedFlags, prepared: StartupConfig, name: &str, log: &LogStream) -> ExitReason {
     run_agent(given, prepared, name, log).await.unwrap_or_else(|error| {
         tracing::error!(error = %error, "Error starting agent");
-        ExitReason::Stopped
+        ExitReason::Failed
     })
 }
 
@@ -151,8 +203,8 @@ async fn run_agent(
     name: &str,
     log: &LogStream,
 ) -> Result<ExitReason, String> {
-    let LoadedConfig { config, warnings, ignored, definitions, watches, templates, .. } = prepared.loaded;
-    let manager = ServiceManager::from_environment()?;
+    let StartupConfig { loaded, memory_limit, manager, updates, restart } = prepared;
+    let LoadedConfig { config, warnings, ignored, definitions, watches, templates, .. } = loaded;
     let expects_other_voters = !config.server.bootstrap && config.server.bootstrap_expect != 1;
     let on_damage = OnDamage::Repair { expects_other_voters };
     let env = Env::real();
@@ -165,15 +217,14 @@ async fn run_agent(
     }
     let mut signals = Signals::listen().map_err(|error| format!("could not install signal handlers: {error}"))?;
     let mut settings = Settings::of(&config, node_id, definitions, env.random.u64());
-    settings.config.limits.memory_bytes_max = prepared.memory_limit;
-    settings.limits.memory_bytes_max = prepared.memory_limit.unwrap_or(0);
+    settings.config.limits.memory_bytes_max = memory_limit;
+    settings.limits.memory_bytes_max = memory_limit.unwrap_or(0);
     settings.load_first_server().map_err(|error| format!("could not read the CA of the new cluster: {error}"))?;
     // Enrollment may wait for the clock to be set, or for approval.
     let reenrollment = tokio::select! {
         biased;
         enrolled = enroll(&mut settings, &env, &disks, &manager) => enrolled?,
-        _ = signals.interrupt.recv() => return Ok(ExitReason::Stopped),
-        _ = signals.terminate.recv() => return Ok(ExitReason::Stopped),
+        () = signals.stop_requested() => return Ok(ExitReason::Stopped),
     };
     settings.adjustable.summary = config.summary(&ignored, &[]);
     settings.template_destinations = super::templates::template_destination_paths(templates.as_ref());
@@ -188,6 +239,7 @@ async fn run_agent(
         plugins: Some(plugins),
         notification_sender,
         log: Some(log.clone()),
+        updates: Some(updates),
     };
     let mut agent = Agent::start(settings, env, parts).await.map_err(|error| error.to_string())?;
     agent.replace_discoverers(config.discover.clone()).await;
@@ -220,21 +272,21 @@ async fn run_agent(
         let event = tokio::select! {
             biased;
             reason = &mut broken => Event::RaftStopped(reason),
-            event = running.signals.next() => event,
+            signal = running.signals.next() => Event::of_signal(signal),
             reason = &mut joining => Event::JoinFailed(reason),
             Some(control) = agent.control.recv() => Event::Control(control),
             () = watchdog_tick(&mut running.beats) => Event::Beat,
             () = running.files.next() => Event::FilesChanged,
             address = &mut other_address => Event::OtherAddress(address),
             () = &mut other_ca => Event::OtherCa,
+            () = restart.notified() => Event::OtherRelease,
         };
         if let Some(end) = running.handle(&mut agent, event).await {
             break end;
         }
     };
     drop((broken, other_ca));
-    // Report a restart as a reload. A service manager kills a process that keeps running after reporting a stop.
-    running.manager.notify_state(if matches!(end, ExitReason::Again) { State::Reloading } else { State::Stopping });
+    running.manager.notify_state(end.notification());
     agent.shutdown().await;
     tracing::info!("shutdown complete");
     drop(pid_file);
@@ -278,14 +330,6 @@ async fn retry_join_until_failure(
     match retry_join::maintain_membership(pool, wanted, crate::auto_join::discover).await {
         Err(reason) if !has_no_network => reason,
         Ok(()) | Err(_) => std::future::pending().await,
-    }
-}
-
-/// Resolves when a watchdog notification is due. Never resolves if there is no watchdog.
-async fn watchdog_tick(beats: &mut Option<Interval>) {
-    match beats {
-        Some(beats) => _ = beats.tick().await,
-        None => std::future::pending().await,
     }
 }
 
@@ -353,7 +397,7 @@ impl MainLoop {
             Event::Terminate => Some(self.stop(agent, "terminated", self.config.leave.on_terminate).await),
             Event::JoinFailed(reason) => {
                 tracing::error!(error = %reason, "Retry join failed");
-                Some(ExitReason::Stopped)
+                Some(ExitReason::Failed)
             }
             Event::OtherAddress(address) => {
                 tracing::info!(%address, "this host now has a routable address: restarting the agent to advertise it");
@@ -363,9 +407,10 @@ impl MainLoop {
                 tracing::info!("the servers have a new CA: restarting the agent with its new certificate");
                 Some(ExitReason::Again)
             }
+            Event::OtherRelease => Some(ExitReason::Again),
             Event::RaftStopped(reason) => {
                 tracing::error!(error = %reason, "Raft has stopped because of an error; shutting down the agent");
-                Some(ExitReason::Stopped)
+                Some(ExitReason::Failed)
             }
         }
     }
@@ -462,31 +507,6 @@ async fn leave_cluster(agent: &Agent) {
                 "this server timed out removing itself from the Raft configuration; the other servers will remove it \
                  later"
             )
-        }
-    }
-}
-
-struct Signals {
-    hangup: Signal,
-    interrupt: Signal,
-    terminate: Signal,
-}
-
-impl Signals {
-    fn listen() -> io::Result<Signals> {
-        Ok(Signals {
-            hangup: signal(SignalKind::hangup())?,
-            interrupt: signal(SignalKind::interrupt())?,
-            terminate: signal(SignalKind::terminate())?,
-        })
-    }
-
-    async fn next(&mut self) -> Event {
-        tokio::select! {
-            biased;
-            _ = self.interrupt.recv() => Event::Interrupt,
-            _ = self.terminate.recv() => Event::Terminate,
-            _ = self.hangup.recv() => Event::Hangup,
         }
     }
 }

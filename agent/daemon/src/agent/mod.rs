@@ -24,6 +24,7 @@ mod server;
 pub mod settings;
 mod shortages;
 pub mod sidecars;
+pub(crate) mod signals;
 mod stored_origins;
 pub mod template_source;
 mod templates;
@@ -64,6 +65,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 
 use crate::agent::watches::run_watch;
+use crate::release::{UpdateDependencies, run_updater};
 use disks::Disks;
 
 pub use error::AgentError;
@@ -87,6 +89,8 @@ pub struct AgentDependencies {
     pub notification_sender: Option<Arc<dyn NotificationSender>>,
     /// The process log, for `/v1/agent/monitor`.
     pub log: Option<LogStream>,
+    /// Installs the releases from a hub; `None` if the agent ignores them.
+    pub updates: Option<UpdateDependencies>,
 }
 
 /// A running agent. Dropping it aborts every task immediately, as a crash would.
@@ -213,6 +217,7 @@ impl Agent {
     /// # Errors
     /// [`AgentError`].
     pub async fn start(mut settings: Settings, env: Env, parts: AgentDependencies) -> Result<Agent, AgentError> {
+        parts.updates.iter().for_each(|updates| updates.describe(&mut settings.gossip.identity));
         let listeners = listen(&settings, &env).await?;
         let https_tls = certificates::load_https_tls(&settings).await;
         let https_listeners = listen_with_tls(&settings, &env, &https_tls).await?;
@@ -264,6 +269,7 @@ impl Agent {
             templates: Arc::default(),
             hub_templates: Arc::default(),
             hub_progress: watch::Sender::default(),
+            update_status: watch::Sender::new(parts.updates.as_ref().map(|_| Default::default())),
             log: parts.log,
             audit,
             agent_tls,
@@ -286,6 +292,10 @@ impl Agent {
         }
         let hub = restored.start(&api);
         running.spawn_until_stopped(Arc::clone(&hub).run());
+        if let Some(updates) = parts.updates {
+            let (identity, assignments) = (settings.gossip.identity.clone(), hub.release_assignment.subscribe());
+            running.spawn_until_stopped(run_updater(Arc::clone(&api), updates, identity, assignments));
+        }
         let selections = hub.value_selection.subscribe();
         running.spawn_until_stopped(agent_endpoints::report_node_values(Arc::clone(&api), checks, selections));
         Ok(Agent {

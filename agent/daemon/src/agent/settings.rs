@@ -260,6 +260,7 @@ fn member_identity(identity: &AgentIdentity, expect: u32) -> gossip::MemberIdent
         wants: 0,
         wan_port: None,
         ca: None,
+        release: None,
     }
 }
 

@@ -25,6 +25,7 @@ async fn start_agent() -> Agent {
         plugins: None,
         notification_sender: None,
         log: None,
+        updates: None,
     };
     Agent::start(settings, Env::real(), parts).await.expect("an agent in memory starts")
 }
@@ -77,6 +78,7 @@ async fn the_agent_starts_even_if_the_extra_loopback_address_is_in_use() {
             plugins: None,
             notification_sender: None,
             log: None,
+            updates: None,
         };
         let agent = Agent::start(settings, Env::real(), parts).await.expect("it does without");
         assert_eq!((agent.http_addresses().len(), agent.dns().addresses().len()), (listeners, listeners - 1));
@@ -95,6 +97,7 @@ async fn the_error_for_a_port_in_use_names_the_address() {
         plugins: None,
         notification_sender: None,
         log: None,
+        updates: None,
     };
     let error = Agent::start(settings, Env::real(), parts).await.map(|_| ()).expect_err("the port is in use");
     assert!(

@@ -78,6 +78,7 @@ pub(super) fn build_config(
     let plugins = read_plugin_settings(&mut reader, &resources);
     let notifiers = super::notify::read_notify_blocks(&mut reader, &plugins.declared);
     let fleet = super::fleet::read_fleet_limits(&mut reader);
+    let release_keys = super::fleet::read_release_keys(&mut reader);
     let shared = super::shared::read_shared_resources(&mut reader);
     let backup = backup::read_backup_settings(&mut reader);
     let audit = super::audit::read_audit_sinks(&mut reader);
@@ -126,6 +127,7 @@ pub(super) fn build_config(
         checks,
         plugins,
         fleet,
+        release_keys,
         shared,
         notifiers,
         backup,

@@ -74,6 +74,8 @@ pub struct Config {
     pub plugins: Plugins,
     /// The actions that a hub is allowed to trigger on this node.
     pub fleet: super::FleetLimits,
+    /// The keys whose releases this node runs. Empty turns updates off.
+    pub release_keys: Vec<agent_core::fleet::release::ReleaseKey>,
     /// The `secret` blocks and `shared_ports`.
     pub shared: super::SharedResources,
     /// The `notify` blocks, by name.

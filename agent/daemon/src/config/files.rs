@@ -85,7 +85,7 @@ fn files_at(path: &Path, inline: Option<&Path>) -> Result<Vec<PathBuf>, ConfigEr
     Ok(files)
 }
 
-fn read_config_text(file: &Path) -> Result<String, ConfigError> {
+pub(super) fn read_config_text(file: &Path) -> Result<String, ConfigError> {
     let name = file.display();
     let failed = |error: std::io::Error| {
         ConfigError::new(format!("config: ReadFile failed on {name}: open {name}: {}", go_io_error_text(&error)))

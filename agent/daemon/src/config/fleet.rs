@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, PathBuf};
 
 use agent_core::fleet::is_valid_name;
+use agent_core::fleet::release::ReleaseKey;
 use agent_core::state::plugin::check_name;
 use agent_local::plugin::settings::{Grants, parse_grants};
 use serde_json::{Map, Value};
@@ -83,6 +84,16 @@ pub(super) fn read_fleet_limits(reader: &mut Reader<'_>) -> FleetLimits {
         allow_agent_api: document.bool("fleet.allow_agent_api").unwrap_or(false),
         dns_policy,
     }
+}
+
+pub(super) fn read_release_keys(reader: &mut Reader<'_>) -> Vec<ReleaseKey> {
+    let texts = reader.document.list("fleet.release_keys");
+    if !texts.is_empty() && reader.document.text("data_dir").is_none_or(str::is_empty) {
+        reader.mistakes.push("fleet.release_keys: releases are stored on disk, so set data_dir".to_owned());
+    }
+    let keys: Result<BTreeSet<ReleaseKey>, _> = texts.iter().map(|text| text.parse()).collect();
+    let keys = keys.inspect_err(|error| reader.mistakes.push(format!("fleet.release_keys: {error}")));
+    keys.unwrap_or_default().into_iter().collect()
 }
 
 fn parse_fleet_commands(blocks: &[Value]) -> Result<BTreeMap<String, Vec<String>>, String> {

@@ -17,6 +17,7 @@ mod fallback;
 mod files;
 mod flags;
 mod fleet;
+mod fragment;
 mod gossip;
 mod mesh;
 mod network;
@@ -53,11 +54,14 @@ pub(crate) use files::{LOCAL_CONFIG_PATH_VARIABLE, LOCAL_CONFIG_VARIABLE};
 pub use flags::agent_flags;
 pub(crate) use flags::flag_for;
 pub use fleet::FleetLimits;
+pub(crate) use fragment::check_fragment;
 pub use mesh::GatewaySettings;
 pub use reload::{ReloadDiff, Reloadable, reloadable_diff};
 pub use resources::Resources;
 pub use shared::SharedResources;
 pub(crate) use unsupported::REJECTED_SETTINGS;
+
+use crate::release::handover::Handover;
 
 use agent_api::definition::{self, DecodeError, Defaults, Source};
 use agent_api::watch::Watch;
@@ -130,8 +134,8 @@ impl Format {
     }
 }
 
-/// Loads the agent configuration: files in the order given, then flags, then `-hcl` fragments. Later sources override
-/// earlier ones.
+/// Loads the agent configuration: files in the order given, then the fragment of the running release, then flags, then
+/// `-hcl` fragments. Later sources override earlier ones.
 ///
 /// # Errors
 /// A source cannot be read, or the merged settings are invalid.
@@ -156,6 +160,9 @@ fn load_with_interfaces(given: &ParsedFlags, host: &[Interface]) -> Result<Loade
     let mut warnings = Vec::new();
     let mut document = if dev { build::dev_document() } else { Document::default() };
     files::read(&paths, format, &mut document, &mut warnings)?;
+    if let Some(path) = Handover::current().and_then(Handover::fragment) {
+        document.merge(fragment::read_fragment(&path)?);
+    }
     document.merge(flags::document_from_flags(given)?);
     for (position, fragment) in given.all("hcl").iter().enumerate() {
         let source = format!("flags-{position}.hcl");

@@ -97,6 +97,11 @@ impl Document {
         self.unknown_keys.iter().filter(|key| key.closest.is_some()).map(UnknownKey::to_string)
     }
 
+    /// Whether a key is set, whatever its type.
+    pub(super) fn has(&self, path: &str) -> bool {
+        lookup(&self.members, path).is_some()
+    }
+
     fn get(&self, path: &str, kind: Kind) -> Option<&Value> {
         debug_assert!(
             schema::key(path).is_some_and(|key| key.kind == kind),

@@ -152,6 +152,8 @@ static ROWS: &[Row] = &[
     Row("fleet", List, Used, &["template_directories", "usable_plugins", "replaceable_plugins", "http_methods"]),
     Row("fleet", Any, Used, &["commands", "plugin_allow"]),
     Row("fleet", Bool, Used, &["allow_proxies", "allow_agent_api"]),
+    // Updates from the hub.
+    Row("fleet", List, Used, &["release_keys"]),
     // The audit log.
     Row("audit", Bool, Used, &["enabled"]),
     Row("audit", Any, Used, &["sink"]),

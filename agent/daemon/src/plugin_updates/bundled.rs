@@ -10,6 +10,7 @@ use agent_core::plugin::release::{PORTABLE_TARGET, Platform};
 use agent_core::plugin::saved::Provenance;
 
 use super::offer::{NO_COMPILER_MESSAGE, Offer};
+use crate::release::handover::Handover;
 
 /// The default of `plugin_dir`.
 pub const DEFAULT_DIRECTORY: &str = "/usr/lib/lictor/plugins";
@@ -17,9 +18,19 @@ pub const DEFAULT_DIRECTORY: &str = "/usr/lib/lictor/plugins";
 /// Reads the first of `NAME.ARCHITECTURE.cwasm`, `NAME.wasm` and `NAME.portable.cwasm` that runs on `platform`. Returns
 /// `None` if none of these files exists. `name` must be a valid plugin name. Performs blocking I/O.
 ///
+/// The plugins of the running release take precedence over those in `directory`.
+///
 /// # Errors
 /// A file exists, but no file is usable.
 pub fn find(directory: &Path, name: &str, platform: &Platform) -> io::Result<Option<Offer>> {
+    let released = Handover::current().and_then(Handover::plugins);
+    match released.map(|released| find_in(&released, name, platform)).transpose()?.flatten() {
+        Some(offer) => Ok(Some(offer)),
+        None => find_in(directory, name, platform),
+    }
+}
+
+fn find_in(directory: &Path, name: &str, platform: &Platform) -> io::Result<Option<Offer>> {
     let extensions =
         [format!("{}.cwasm", platform.architecture), "wasm".to_owned(), format!("{PORTABLE_TARGET}.cwasm")];
     // Cargo replaces hyphens: the package `http-json` is built as `http_json.wasm`.

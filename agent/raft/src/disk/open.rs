@@ -15,7 +15,7 @@ use super::storage::Storage;
 use super::{database, journal, repair};
 
 /// The disk format that this build writes, which is also the newest format that it reads.
-pub(crate) const FORMAT_VERSION: u8 = 4;
+pub const FORMAT_VERSION: u8 = 4;
 
 /// The name of the Raft directory inside a data directory.
 pub(super) const RAFT_DIRECTORY_NAME: &str = "raft";

@@ -84,8 +84,14 @@ impl AgentProcess {
         runtime.spawn(async move {
             let HostDependencies { wall, random, network, disks, prober, notification_sender } = outside;
             let env = Env::new(Arc::new(wall), Arc::new(random), Arc::new(network));
-            let parts =
-                AgentDependencies { disks: Arc::new(disks), prober, plugins: None, notification_sender, log: None };
+            let parts = AgentDependencies {
+                disks: Arc::new(disks),
+                prober,
+                plugins: None,
+                notification_sender,
+                log: None,
+                updates: None,
+            };
             let put = |started| *taken.lock().unwrap_or_else(PoisonError::into_inner) = started;
             if let Err(error) = settings.enroll(&env, &*parts.disks).await {
                 return put(ProcessState::Failed(format!("does not start: {error}")));

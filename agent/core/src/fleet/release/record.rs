@@ -50,13 +50,18 @@ impl Selection {
         self.agent.iter().chain(&self.config)
     }
 
+    /// The names of the releases, such as `0.8.1+settings-3`.
+    pub fn name(&self) -> Option<String> {
+        match (&self.agent, &self.config) {
+            (None, None) => None,
+            (Some(agent), Some(config)) if agent.id != config.id => Some(format!("{}+{}", agent.name, config.name)),
+            (Some(release), _) | (None, Some(release)) => Some(release.name.clone()),
+        }
+    }
+
     /// Names the releases in a message.
     pub fn title(&self) -> String {
-        match (&self.agent, &self.config) {
-            (None, None) => "the installed version".to_owned(),
-            (Some(agent), Some(config)) if agent.id != config.id => format!("release {}+{}", agent.name, config.name),
-            (Some(release), _) | (None, Some(release)) => format!("release {}", release.name),
-        }
+        self.name().map_or_else(|| "the installed version".to_owned(), |name| format!("release {name}"))
     }
 }
 

@@ -19,6 +19,7 @@ use crate::Instant;
 use crate::backoff::Backoff;
 use crate::digest::Digest;
 use crate::fleet::desired::RevisionId;
+use crate::fleet::report::{NodeProgress, Problem, ProblemKind};
 
 /// The start of the name of the problem that a node reports about its assigned releases.
 pub const PROBLEM_PREFIX: &str = "lictor:release-";
@@ -124,6 +125,18 @@ pub struct UpdateStatus {
     pub problem: Option<(String, String)>,
 }
 
+impl UpdateStatus {
+    /// Adds the status to the node's progress with its definitions. A status about another revision is outdated.
+    pub fn add_to(&self, progress: &mut NodeProgress) {
+        let is_current = self.revision == progress.revision;
+        progress.settled &= is_current && self.is_settled;
+        if let Some((name, detail)) = self.problem.clone().filter(|_| is_current) {
+            let (kind, node, service) = (ProblemKind::Definition, String::new(), String::new());
+            progress.problems.insert(0, Problem { kind, node, service, name, detail });
+        }
+    }
+}
+
 /// Something that delays the update, and becomes a problem if it lasts.
 #[derive(Clone, Debug)]
 struct Obstacle {
@@ -179,7 +192,6 @@ impl Updater {
     pub fn new(node: NodeFacts, launch: Launch, stored: Record, now: Instant) -> Updater {
         let mut record = stored.clone();
         record.yield_to_installed(&node.installed_version);
-        // An agent that re-executes itself keeps its launch, although it may have confirmed the trial since.
         if record.trial.as_ref().is_some_and(|trial| trial.selection != launch.selection) {
             record.fail_trial(FailureCause::Uncertain, "was not started, because the data directory was not writable");
         }

@@ -29,6 +29,7 @@ use agent_cluster::acl::AccessControl;
 use agent_core::fleet::applied::NodeDefinitions;
 use agent_core::fleet::applied::confirmation::NodeGuard;
 use agent_core::fleet::applied::limits::{HubPermissions, SiteLimits};
+use agent_core::fleet::release::Assignment;
 use agent_core::fleet::report::LimitSummary;
 use agent_core::fleet::values::selection::ValueSelection;
 use agent_core::local::Input;
@@ -102,6 +103,7 @@ impl StoredHubDefinitions {
             data_dir,
             plugin_updates,
             value_selection: watch::Sender::new(received.values.clone()),
+            release_assignment: watch::Sender::default(),
             inputs: Mutex::new(Inputs { config, received, bundle: SiteBundle::Unconfirmed, guard, plugin_loops }),
             ledger,
             refetch: Arc::default(),
@@ -133,6 +135,8 @@ pub(super) struct HubDefinitions {
     guard_changed: Notify,
     /// The values that this node sends to the hub. It signals every change of the definitions, which may add checks.
     pub value_selection: watch::Sender<ValueSelection>,
+    /// The releases that this node should run; `None` until a server has responded.
+    pub release_assignment: watch::Sender<Option<Assignment>>,
     /// The record of the files and commands of the hub's templates.
     pub ledger: Ledger,
     /// Asks for the definitions to be fetched again, because they seem to be outdated.
@@ -169,6 +173,12 @@ impl HubDefinitions {
         } else if inputs.bundle == bundle {
             return;
         }
+        let (revision, timeout) = (received.revision, received.unconfirmed.unwrap_or_default().duration());
+        self.release_assignment.send_replace(Some(Assignment {
+            revision,
+            timeout,
+            releases: received.releases.clone(),
+        }));
         (inputs.received, inputs.bundle) = (received, bundle);
         self.replan(&mut inputs).await;
     }

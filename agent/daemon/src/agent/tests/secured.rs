@@ -37,6 +37,7 @@ impl SecuredServer {
             plugins: None,
             notification_sender: None,
             log: None,
+            updates: None,
         };
         let secured = SecuredServer { agent: Agent::start(settings, Env::real(), parts).await.unwrap(), rpc, wan };
         secured.api().wan.watch_open_port().wait_for(Option::is_some).await.unwrap();

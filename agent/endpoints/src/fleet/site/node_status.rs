@@ -49,7 +49,7 @@ pub(crate) enum StatusError {
 pub async fn run(api: Arc<Api>) {
     let (mut templates, mut progress) = (api.templates.changes(), api.hub_progress.subscribe());
     let mut plugins = api.plugins.as_ref().map(|plugins| plugins.changes());
-    let mut shortages = api.shortages.subscribe_to_changes();
+    let (mut shortages, mut update) = (api.shortages.subscribe_to_changes(), api.update_status.subscribe());
     let mut message = NodeMessage { instance: api.env.random.u64(), ..NodeMessage::default() };
     // A server sends its status even if it is the default. In most sites the server is the only node, and the site's
     // report would otherwise keep waiting for a status.
@@ -62,6 +62,7 @@ pub async fn run(api: Arc<Api>) {
                 tokio::select! {
                     biased;
                     _ = progress.changed() => {}
+                    _ = update.changed() => {}
                     _ = templates.changed() => {}
                     _ = shortages.changed() => {}
                     Some(_) = async { Some(plugins.as_mut()?.changed().await) } => {}
@@ -100,7 +101,10 @@ fn plugin_problem(slot: &PluginSlot) -> Option<Problem> {
 /// Builds this node's status. Reads the progress of applying the hub's definitions first. If that work is finished, the
 /// template and plugin results that are read next are therefore up to date.
 fn build_node_status(api: &Api) -> NodeStatus {
-    let progress = api.hub_progress.borrow().clone();
+    let mut progress = api.hub_progress.borrow().clone();
+    if let Some(update) = &*api.update_status.borrow() {
+        update.add_to(&mut progress);
+    }
     let mut problems: Vec<Problem> = api.shortages.all().into_iter().map(shortage_problem).collect();
     problems.extend(template_problems(&api.templates));
     let slots = api.plugins.as_ref().map(|plugins| plugins.slots()).unwrap_or_default();

@@ -1,0 +1,107 @@
+//! `DATA_DIR/releases`: the node's record, and one directory for each release. All functions block.
+//!
+//! A supervisor of an older version reads this layout, so it never changes.
+
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use agent_core::digest::Digest;
+use agent_core::fleet::release::{Record, ReleaseRef};
+use agent_runtime::durable_file;
+use serde::{Deserialize, Serialize};
+
+/// The record and its copy. Losing both would let a hub replay old releases.
+const RECORD_FILES: [&str; 2] = ["record.json", "record-copy.json"];
+
+/// The directory of a node's releases.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct ReleaseDirectory(PathBuf);
+
+impl ReleaseDirectory {
+    pub fn in_data_dir(data_dir: &Path) -> ReleaseDirectory {
+        ReleaseDirectory(data_dir.join("releases"))
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
+    pub fn binary(&self, release: &ReleaseRef) -> PathBuf {
+        self.0.join(release.id.hex()).join("lictor")
+    }
+
+    pub fn plugins(&self, release: &ReleaseRef) -> PathBuf {
+        self.0.join(release.id.hex()).join("plugins")
+    }
+
+    pub fn fragment(&self, release: &ReleaseRef) -> PathBuf {
+        self.0.join(release.id.hex()).join("config.hcl")
+    }
+
+    /// Reads the record, or its copy if the record is damaged.
+    pub fn load_record(&self) -> Record {
+        let read = |name: &&str| serde_json::from_slice(&durable_file::read_bounded(&self.0.join(name)).ok()?).ok();
+        RECORD_FILES.iter().find_map(read).unwrap_or_default()
+    }
+
+    /// Replaces the record atomically and durably.
+    pub fn store_record(&self, record: &Record) -> io::Result<()> {
+        let ([path, copy], json) = (RECORD_FILES.map(|name| self.0.join(name)), serde_json::to_vec(record)?);
+        create_private_directory(&self.0)?;
+        durable_file::replace_secret(&path, &json)
+            .map_err(|error| durable_file::add_file_name_to_error(&path, &error))?;
+        // The new record is in effect now, so the caller must not be told that the write has failed.
+        let _ = durable_file::replace_secret(&copy, &json);
+        Ok(())
+    }
+
+    /// Deletes the directories of all other releases.
+    pub fn keep_only(&self, releases: &[Digest]) -> io::Result<()> {
+        let Ok(entries) = fs::read_dir(&self.0) else { return Ok(()) };
+        for entry in entries {
+            let entry = entry?;
+            let id = Digest::parse(&entry.file_name().to_string_lossy());
+            if id.is_ok_and(|id| !releases.contains(&id)) {
+                fs::remove_dir_all(entry.path())?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Creates a directory and its missing parents, so that they survive a power cut.
+pub(super) fn create_private_directory(path: &Path) -> io::Result<()> {
+    let Some(parent) = path.parent().filter(|_| !path.is_dir()) else { return Ok(()) };
+    create_private_directory(parent)?;
+    DirBuilder::new().recursive(true).mode(0o700).create(path)?;
+    File::open(parent)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_damaged_record_is_replaced_by_its_copy() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let directory = ReleaseDirectory::in_data_dir(data_dir.path());
+        let record: Record = serde_json::from_str(r#"{"Sequences": {"Agent": 7, "Config": 3}}"#).unwrap();
+        directory.store_record(&record).unwrap();
+        fs::write(directory.path().join(RECORD_FILES[0]), [0; 40]).unwrap();
+        assert_ne!(record, Record::default());
+        assert_eq!(directory.load_record(), record);
+    }
+
+    #[test]
+    fn only_the_directories_of_unused_releases_are_deleted() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let directory = ReleaseDirectory::in_data_dir(data_dir.path());
+        let [used, unused] = [b"a", b"b"].map(|text| Digest::of(text));
+        let paths = [used.hex(), unused.hex(), "files".to_owned()].map(|name| directory.path().join(name));
+        paths.iter().for_each(|path| create_private_directory(&path.join("plugins")).unwrap());
+        directory.keep_only(&[used]).unwrap();
+        assert_eq!(paths.map(|path| path.exists()), [true, false, true]);
+    }
+}

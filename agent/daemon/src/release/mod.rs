@@ -1,0 +1,26 @@
+//! Runs the releases that a hub assigns. The rules are in [`agent_core::fleet::release`].
+//!
+//! ```text
+//! supervisor.rs    the installed binary starts a release's agent as its child, and replaces it if it fails
+//! handover.rs      what the supervisor tells that agent
+//! updater.rs       the agent's task, which performs the actions of the rules
+//! installation.rs  the updater's access to the real disk and process
+//! staging.rs       downloads and installs the files of a release, and tries its binary
+//! directory.rs     the record and the installed files in the data directory
+//! ```
+//!
+//! The installed binary is never written. It supervises only while the node has a release, and is the agent otherwise.
+
+mod directory;
+pub(crate) mod handover;
+mod installation;
+mod staging;
+pub(crate) mod supervisor;
+mod updater;
+
+pub(crate) use installation::update_dependencies;
+pub(crate) use updater::run_updater;
+pub use updater::{Installation, UpdateDependencies};
+
+/// The version of this binary.
+const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -1,0 +1,212 @@
+//! Downloads and installs the files of a release, and tries its binary while the current agent keeps running.
+//!
+//! A file gets its name only after it has been verified and synced, so staging can be interrupted at any point and
+//! repeated. Content that the node already has is copied or used as the base of a delta.
+
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Read};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_compat::duration::format_ms;
+use agent_core::digest::Digest;
+use agent_core::fleet::blob::BlobRef;
+use agent_core::fleet::release::{Candidate, Launch, Package, ReleaseFile, Selection, StageError};
+use agent_endpoints::Api;
+use agent_endpoints::fleet::release::{DownloadError, discard, download, stored_bytes};
+use agent_runtime::disk_space::available_bytes;
+use agent_runtime::process_group::ProcessGroup;
+use rustix::io::Errno;
+use tokio::io::AsyncReadExt;
+
+use super::directory::create_private_directory;
+use super::handover::{Handover, describe_exit, describe_spawn_error};
+use super::installation::DiskInstallation;
+use crate::release_package::unpack;
+
+/// The disk space that an update leaves to the agent's own data.
+const RESERVED_BYTES: u64 = 16 << 20;
+
+/// The longest time that a binary gets to validate the configuration.
+const VALIDATION_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// How much of a failed validation's output is reported.
+const OUTPUT_BYTES_MAX: u64 = 1024;
+
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// A file that is not installed yet.
+struct MissingFile {
+    path: PathBuf,
+    content: BlobRef,
+    /// The download; `None` if `local` has the content itself.
+    package: Option<Package>,
+    /// The file to copy, or the base of a delta.
+    local: Option<PathBuf>,
+}
+
+/// A package is verified before it is decoded, so invalid data is the fault of the release.
+fn stage_error(error: io::Error) -> StageError {
+    use io::ErrorKind::{InvalidData, InvalidInput, UnexpectedEof, Unsupported};
+    match error.kind() {
+        InvalidData | InvalidInput | UnexpectedEof | Unsupported => {
+            StageError::Unusable(format!("could not be unpacked: {error}"))
+        }
+        _ => StageError::Shortage(error.to_string()),
+    }
+}
+
+impl DiskInstallation {
+    pub(super) async fn install_files(&self, api: &Arc<Api>, candidate: &Candidate) -> Result<(), StageError> {
+        let wanted = self.files_of(candidate);
+        let plugin_directories: Vec<_> =
+            self.handover.plugins().into_iter().chain([self.installed_plugins.clone()]).collect();
+        let binaries = [PathBuf::from("/proc/self/exe"), self.handover.installed_binary.clone()];
+        let survey = self.on_disk(move |directory| {
+            let plugins = plugin_directories.iter().flat_map(fs::read_dir).flatten().flatten();
+            let local: Vec<PathBuf> = binaries.into_iter().chain(plugins.map(|entry| entry.path())).collect();
+            create_private_directory(directory.path())?;
+            Ok((find_missing_files(wanted, &local)?, available_bytes(directory.path())?))
+        });
+        let (missing, available) = survey.await.map_err(stage_error)?;
+        let mut download_bytes = 0;
+        for Package { blob, .. } in missing.iter().filter_map(|file| file.package) {
+            download_bytes += blob.size.saturating_sub(stored_bytes(api, blob).await);
+        }
+        let needed = download_bytes + missing.iter().map(|file| file.content.size).sum::<u64>();
+        if needed > 0 && needed + RESERVED_BYTES > available {
+            let (needed, available) = ((needed + RESERVED_BYTES).div_ceil(1 << 20), available >> 20);
+            return Err(StageError::Shortage(format!(
+                "the data directory needs {needed} MiB free, and has {available} MiB"
+            )));
+        }
+        if download_bytes > 0 {
+            tracing::info!(bytes = download_bytes, "release: downloading {}", candidate.selection.title());
+        }
+        for file in missing {
+            let package = match file.package {
+                Some(Package { blob, .. }) => Some(download(api, blob).await.map_err(|error| match error {
+                    DownloadError::Interrupted(cause) => StageError::Interrupted(cause),
+                    DownloadError::Disk(cause) => StageError::Shortage(cause),
+                })?),
+                None => None,
+            };
+            self.on_disk(move |_| file.install(package.as_deref())).await.map_err(stage_error)?;
+        }
+        discard(api).await;
+        Ok(())
+    }
+
+    /// Returns the files of the assigned releases, each with its place.
+    fn files_of(&self, Candidate { selection, manifests }: &Candidate) -> Vec<(PathBuf, ReleaseFile)> {
+        let (directory, mut files) = (&self.handover.directory, Vec::new());
+        let build = manifests.agent.as_ref().and_then(|manifest| manifest.builds.get(&self.platform));
+        if let Some((release, build)) = selection.agent.as_ref().zip(build) {
+            files.push((directory.binary(release), build.binary.clone()));
+            files
+                .extend(build.plugins.iter().map(|(name, file)| (directory.plugins(release).join(name), file.clone())));
+        }
+        let fragment = manifests.config.as_ref().and_then(|manifest| manifest.config.clone());
+        files.extend(selection.config.as_ref().map(|release| directory.fragment(release)).zip(fragment));
+        files
+    }
+
+    /// Lets the selected binary validate the configuration with the selected fragment. Most bad releases fail here,
+    /// without a restart.
+    pub(super) async fn try_binary(&self, selection: &Selection, timeout: Duration) -> Result<(), StageError> {
+        let mut handover: Handover = self.handover.clone();
+        handover.launch = Launch { selection: selection.clone(), ..Launch::default() };
+        let mut command = handover.command().map_err(stage_error)?;
+        let spawned =
+            command.arg("-validate").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
+        let mut child = spawned.map_err(|error| match Errno::from_io_error(&error) {
+            Some(Errno::AGAIN | Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::TXTBSY) => stage_error(error),
+            _ => StageError::Unusable(describe_spawn_error(&error)),
+        })?;
+        let (_group, mut output, limit) = (ProcessGroup::led_by(&child), Vec::new(), timeout.min(VALIDATION_TIME_MAX));
+        let validation = async {
+            if let Some(mut errors) = child.stderr.take() {
+                (&mut errors).take(OUTPUT_BYTES_MAX).read_to_end(&mut output).await?;
+                tokio::io::copy(&mut errors, &mut tokio::io::sink()).await?;
+            }
+            child.wait().await
+        };
+        let Ok(status) = tokio::time::timeout(limit, validation).await else {
+            return Err(StageError::Unusable(format!("hung for {}", format_ms(limit.as_secs() * 1000))));
+        };
+        let status = status.map_err(stage_error)?;
+        if status.success() {
+            return Ok(());
+        }
+        // The output can quote the node's own configuration, so it stays in the node's log.
+        tracing::warn!(output = ?String::from_utf8_lossy(&output), "release: the new agent rejects the configuration");
+        Err(StageError::Unusable(format!("{} when it validated the configuration", describe_exit(status))))
+    }
+}
+
+fn find_missing_files(wanted: Vec<(PathBuf, ReleaseFile)>, local: &[PathBuf]) -> io::Result<Vec<MissingFile>> {
+    let find = |content: &BlobRef| local.iter().find(|path| has_content(path, content)).cloned();
+    let plan = |(path, file): (PathBuf, ReleaseFile)| {
+        if let Some(copy) = find(&file.content) {
+            return Ok(MissingFile { path, content: file.content, package: None, local: Some(copy) });
+        }
+        let unsupported = || io::Error::new(io::ErrorKind::Unsupported, "this version knows none of its encodings");
+        let package = file.smallest_package(|base| find(base).is_some()).ok_or_else(unsupported)?;
+        Ok(MissingFile {
+            path,
+            content: file.content,
+            package: Some(package),
+            local: package.base.as_ref().and_then(find),
+        })
+    };
+    wanted.into_iter().filter(|(path, file)| !has_content(path, &file.content)).map(plan).collect()
+}
+
+fn has_content(path: &Path, content: &BlobRef) -> bool {
+    let digest = || {
+        let (mut file, mut buffer) = (File::open(path)?, vec![0; BUFFER_BYTES]);
+        let mut context = ring::digest::Context::new(&ring::digest::SHA256);
+        loop {
+            match file.read(&mut buffer)? {
+                0 => return io::Result::Ok(Digest::finish(context)),
+                length => context.update(&buffer[..length]),
+            }
+        }
+    };
+    fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() == content.size)
+        && digest().is_ok_and(|digest| digest == content.digest)
+}
+
+impl MissingFile {
+    /// Writes the file from its downloaded `package`, or from its local copy.
+    fn install(&self, package: Option<&Path>) -> io::Result<()> {
+        let directory = self.path.parent().expect("a file of a release is in a directory");
+        create_private_directory(directory)?;
+        let draft = directory.join(".draft");
+        let result = self.write(&draft, package).and_then(|()| fs::rename(&draft, &self.path));
+        // A draft that stays behind would prolong a shortage of disk space.
+        result.inspect_err(|_| _ = fs::remove_file(&draft))?;
+        File::open(directory)?.sync_all()
+    }
+
+    fn write(&self, draft: &Path, package: Option<&Path>) -> io::Result<()> {
+        let file = File::options().write(true).create(true).truncate(true).mode(0o700).open(draft)?;
+        let (mut out, local) =
+            (BufWriter::with_capacity(BUFFER_BYTES, file), self.local.as_ref().map(File::open).transpose()?);
+        match (package.zip(self.package), local) {
+            (Some((path, Package { encoding, .. })), base) => {
+                unpack(File::open(path)?, encoding, base, self.content.size, &mut out)?;
+            }
+            (None, Some(copy)) => _ = io::copy(&mut Read::take(copy, self.content.size), &mut out)?,
+            (None, None) => {}
+        }
+        out.into_inner()?.sync_all()?;
+        match has_content(draft, &self.content) {
+            true => Ok(()),
+            false => Err(io::Error::new(io::ErrorKind::InvalidData, "a file does not match its digest")),
+        }
+    }
+}

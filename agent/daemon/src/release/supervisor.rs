@@ -1,0 +1,266 @@
+//! The installed binary as the parent of a release's agent. The rules are in [`Supervisor`].
+//!
+//! The supervisor stays the service's main process. It forwards signals to the agent, and the agent's notifications to
+//! the service manager. It has one thread and does only small file operations, so it performs them inline.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use agent_compat::duration::format_ms;
+use agent_core::fleet::release::{Exit, FailureCause, LaunchMode, Record, Supervisor};
+use agent_runtime::notify::{ServiceManager, State};
+use agent_runtime::process_group::ProcessGroup;
+use rustix::net::{RecvFlags, recv};
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::net::UnixDatagram;
+use tokio::process::Child;
+use tokio::time::{Instant, Interval, sleep, sleep_until};
+
+use super::VERSION;
+use super::directory::ReleaseDirectory;
+use super::handover::{Handover, RESTART_EXIT_CODE, describe_exit, describe_spawn_error};
+use crate::agent::signals::{Signals, watchdog_tick};
+use crate::config::Config;
+
+/// The delay before a failed agent is started again.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+
+/// The agent sends this many heartbeats in the time for which it may be silent.
+const HEARTBEATS_PER_LIMIT: u32 = 4;
+
+/// A node that has a release, so that this process must supervise instead of being the agent.
+pub(crate) struct Supervision(ReleaseDirectory);
+
+impl Supervision {
+    /// Returns `None` if this process is the agent. Removing `fleet.release_keys` returns a node to its installed
+    /// version. Blocks.
+    pub fn if_needed(config: &Config) -> Option<Supervision> {
+        let is_permitted = !config.release_keys.is_empty() && Handover::current().is_none();
+        let directory = ReleaseDirectory::in_data_dir(config.data_dir.as_deref().filter(|_| is_permitted)?);
+        (!directory.load_record().is_unused()).then_some(Supervision(directory))
+    }
+
+    /// Supervises until the agent stops, and returns the agent's exit code.
+    pub fn run(self) -> Result<u8, String> {
+        let Supervision(directory) = self;
+        let lock = File::open(directory.path()).map_err(|error| format!("could not open the releases: {error}"))?;
+        if lock.try_lock().is_err() {
+            return Err(format!("another agent is using {}: stop it first", directory.path().display()));
+        }
+        let failed = |error: io::Error| format!("could not start the supervisor: {error}");
+        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?.block_on(async {
+            let manager = ServiceManager::from_environment()?;
+            let (beats, signals) = (manager.watchdog_interval(), Signals::listen().map_err(failed)?);
+            let handover = Handover::of_installed_binary(directory);
+            Ok(SupervisorLoop { rules: Supervisor::new(VERSION), handover, manager, beats, signals }.run().await)
+        })
+    }
+}
+
+/// The end of one agent process.
+enum Outcome {
+    /// The agent has stopped on request, with this exit code.
+    Stopped(u8),
+    Exited(Exit),
+}
+
+/// What the supervisor knows about the running agent.
+struct AgentProcess {
+    child: Child,
+    notifications: UnixDatagram,
+    started: Instant,
+    last_notified: Instant,
+    /// The last notification other than a heartbeat.
+    state: Option<State>,
+    is_asked_to_stop: bool,
+    /// Whether a reload waits for the agent to be ready. The signal would kill an agent that has no handler yet.
+    has_pending_reload: bool,
+}
+
+enum Event {
+    Notified(Option<State>),
+    Signaled(Signal),
+    Exited(io::Result<ExitStatus>),
+    Beat,
+    Deadline,
+}
+
+struct SupervisorLoop {
+    rules: Supervisor,
+    handover: Handover,
+    manager: ServiceManager,
+    beats: Option<Interval>,
+    signals: Signals,
+}
+
+impl SupervisorLoop {
+    async fn run(mut self) -> u8 {
+        let mut record = self.handover.directory.load_record();
+        loop {
+            self.choose_launch(&mut record);
+            let started = Instant::now();
+            let exit = match self.run_agent(&record).await {
+                Outcome::Stopped(code) => return code,
+                Outcome::Exited(exit) => exit,
+            };
+            record = self.handover.directory.load_record();
+            let may_continue = self.rules.record_exit(&mut record, &self.handover.launch, &exit, started.elapsed());
+            self.handover.previous_failure = None;
+            let Exit::Failed(reason) = exit else { continue };
+            eprintln!("==> {} {reason}", self.handover.launch.selection.title());
+            self.handover.previous_failure = Some(reason);
+            // The failure must be on the disk before a stop or a power cut can intervene.
+            self.store_if_changed(&mut record);
+            if !may_continue || !self.pause().await {
+                return 1;
+            }
+        }
+    }
+
+    fn choose_launch(&mut self, record: &mut Record) {
+        self.handover.launch = self.rules.next_launch(record);
+        if !self.store_if_changed(record) {
+            self.handover.launch = self.rules.next_launch(record);
+        }
+        self.handover.heartbeat_interval = Supervisor::silence_limit(record, true) / HEARTBEATS_PER_LIMIT;
+        // The service manager must not end a start that the supervisor is timing itself.
+        if self.handover.launch.mode == LaunchMode::Trial || self.handover.previous_failure.is_some() {
+            self.manager.notify_state(State::Ready);
+        }
+    }
+
+    /// Returns whether the record is on the disk. Otherwise its trial has ended.
+    fn store_if_changed(&self, record: &mut Record) -> bool {
+        let directory = &self.handover.directory;
+        if *record != directory.load_record()
+            && let Err(error) = directory.store_record(record)
+        {
+            eprintln!("==> could not store the state of the releases, so only a confirmed release can run: {error}");
+            record.fail_trial(FailureCause::Uncertain, "was not started, because the data directory was not writable");
+            return false;
+        }
+        true
+    }
+
+    /// Waits before a restart. Returns false if the service is stopped meanwhile.
+    async fn pause(&mut self) -> bool {
+        tokio::select! {
+            biased;
+            signal = self.signals.next() => signal == Signal::HUP,
+            () = sleep(RESTART_DELAY) => true,
+        }
+    }
+
+    async fn run_agent(&mut self, record: &Record) -> Outcome {
+        let mut agent = match AgentProcess::start(&self.handover) {
+            Ok(agent) => agent,
+            Err(error) => return Outcome::Exited(Exit::Failed(describe_spawn_error(&error))),
+        };
+        let (mut record, mut message, mut kill_reason) = (record.clone(), [0; 64], None);
+        loop {
+            let event = tokio::select! {
+                biased;
+                Ok(length) = agent.notifications.recv(&mut message) => Event::Notified(State::parse(&message[..length])),
+                signal = self.signals.next() => Event::Signaled(signal),
+                status = agent.child.wait() => Event::Exited(status),
+                () = watchdog_tick(&mut self.beats) => Event::Beat,
+                () = sleep_until(deadline(agent.timers(), &record).0), if kill_reason.is_none() => Event::Deadline,
+            };
+            match event {
+                Event::Notified(state) => state.into_iter().for_each(|state| agent.note(state, &self.manager)),
+                Event::Signaled(signal) => agent.forward(signal),
+                Event::Exited(status) => {
+                    // The runtime may not have noticed the last notifications yet.
+                    while let Ok((length, _)) = recv(&agent.notifications, &mut message[..], RecvFlags::DONTWAIT) {
+                        State::parse(&message[..length]).into_iter().for_each(|state| agent.note(state, &self.manager));
+                    }
+                    return agent.outcome(status, kill_reason);
+                }
+                Event::Beat => self.manager.notify_state(State::Beat),
+                Event::Deadline => {
+                    // The agent may have proven or confirmed its trial since.
+                    record = self.handover.directory.load_record();
+                    record.trial.take_if(|trial| trial.selection != self.handover.launch.selection);
+                    let (at, reason) = deadline(agent.timers(), &record);
+                    if at <= Instant::now() {
+                        drop(ProcessGroup::led_by(&agent.child));
+                        kill_reason = Some(reason);
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Returns when an agent must be killed, and why.
+fn deadline((started, last_notified, is_running): (Instant, Instant, bool), record: &Record) -> (Instant, String) {
+    let text = |limit: Duration| format_ms(limit.as_secs() * 1000);
+    let silence = Supervisor::silence_limit(record, is_running);
+    match Supervisor::proof_limit(record) {
+        Some(limit) if started + limit < last_notified + silence => {
+            (started + limit, format!("did not reach the hub for {}", text(limit)))
+        }
+        Some(_) | None => (last_notified + silence, format!("hung for {}", text(silence))),
+    }
+}
+
+impl AgentProcess {
+    fn start(handover: &Handover) -> io::Result<AgentProcess> {
+        let (notifications, agents_end) = UnixDatagram::pair()?;
+        let child = handover.command()?.stdin(OwnedFd::from(agents_end.into_std()?)).spawn()?;
+        let now = Instant::now();
+        let (state, is_asked_to_stop, has_pending_reload) = (None, false, false);
+        Ok(AgentProcess {
+            child,
+            notifications,
+            started: now,
+            last_notified: now,
+            state,
+            is_asked_to_stop,
+            has_pending_reload,
+        })
+    }
+
+    fn timers(&self) -> (Instant, Instant, bool) {
+        (self.started, self.last_notified, self.state == Some(State::Ready))
+    }
+
+    fn note(&mut self, state: State, manager: &ServiceManager) {
+        self.last_notified = Instant::now();
+        if state != State::Beat {
+            self.state = Some(state);
+            manager.notify_state(state);
+        }
+        if state == State::Ready && std::mem::take(&mut self.has_pending_reload) {
+            self.forward(Signal::HUP);
+        }
+    }
+
+    fn forward(&mut self, signal: Signal) {
+        self.is_asked_to_stop |= signal != Signal::HUP;
+        if signal == Signal::HUP && self.state != Some(State::Ready) {
+            self.has_pending_reload = true;
+        } else if let Some(id) = self.child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)) {
+            // This fails only if the agent has just exited.
+            let _ = kill_process(id, signal);
+        }
+    }
+
+    fn outcome(&self, status: io::Result<ExitStatus>, kill_reason: Option<String>) -> Outcome {
+        let code = status.as_ref().ok().and_then(ExitStatus::code);
+        if self.is_asked_to_stop || self.state == Some(State::Stopping) {
+            return Outcome::Stopped(u8::from(code != Some(0)));
+        }
+        Outcome::Exited(match (kill_reason, status) {
+            (Some(reason), _) => Exit::Failed(reason),
+            (None, _) if code == Some(RESTART_EXIT_CODE.into()) && self.state == Some(State::Reloading) => {
+                Exit::Restart
+            }
+            (None, Ok(status)) => Exit::Failed(describe_exit(status)),
+            (None, Err(error)) => Exit::Failed(format!("was lost: {error}")),
+        })
+    }
+}
