@@ -28,3 +28,4 @@ pub mod config;
 mod memory;
 mod plugin_updates;
 pub mod release;
+mod release_package;
