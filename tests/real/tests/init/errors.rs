@@ -43,6 +43,8 @@ fn a_bad_invitation_or_an_unreachable_hub_leaves_nothing_behind() {
     fails(&format!("-join={}", invite("-wan")), "WAN federation");
     fails(&format!("-join={site} -datacenter=depot"), "-names pattern");
     fails(&format!("-join={site} -datacenter=hub"), "both named hub");
+    fails(&format!("-join={site} -release-key=release.key"), "a release key must be the public key");
+    fails(&format!("-join={client} -release-key={}=", "A".repeat(43)), "only to the nodes of a site");
     fails(&format!("-join={client} -role=server"), "for a client agent");
     fails(&format!("-join={client} -datacenter=other"), "for datacenter hub");
     fails(&format!("-join={}", invite("-site -address=10.88.0.2:9")), "could not reach the hub");
@@ -108,4 +110,23 @@ fn init_continues_after_an_interruption_that_used_up_the_invitation() {
         host.expect(&format!("{init}; mv /etc/lictor.d/init.hcl{{,.new}}; {init} -start"));
         wait_for(&hub, &format!("lictor {listing} | grep {name} | grep -v 'offline\\|pending'"));
     }
+}
+
+#[test]
+fn a_pinned_release_key_survives_a_repeated_init() {
+    let (internet, image) = (Internet::with_names(&[]), installed_image());
+    let [hub, pinned, plain] = [("hub1", 2), ("shop-1", 3), ("shop-2", 4)]
+        .map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
+    let offer = "pass -release-key";
+    assert!(!hub.expect(&format!("lictor init -start -datacenter=hub; {USE_MANAGEMENT_TOKEN}")).contains(offer));
+    let init = format!("lictor init -join={}", hub.expect("lictor invite -site -uses=2"));
+    assert!(plain.expect(&init).contains(offer));
+
+    let [first, second, other] = ["A", "E", "I"].map(|last| format!("{}{last}=", "A".repeat(42)));
+    let pinning = format!("{init} -release-key={first} -release-key={second}");
+    for command in [&pinning, &pinning, &init] {
+        assert!(!pinned.expect(command).contains(offer), "{command}");
+        pinned.expect(&format!(r#"grep -Fx '  release_keys = ["{first}", "{second}"]' /etc/lictor.d/init.hcl"#));
+    }
+    assert_fails_cleanly(&pinned, &format!("{init} -release-key={other}"), "without the release key");
 }

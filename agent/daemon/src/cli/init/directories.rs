@@ -74,9 +74,12 @@ pub(super) fn find_initialized(options: &Options) -> Result<Option<InitializedHo
         && options.node.as_ref().is_none_or(|name| *name == identity.node_name)
         && options.data_dir.as_ref().is_none_or(|path| Path::new(path) == data_dir)
         && options.is_server.is_none_or(|is_server| is_server == record.is_server);
-    match agrees {
-        true => Ok(Some(host)),
-        false => Err(InitError::InitializedDifferently { datacenter: identity.datacenter.clone(), file, data_dir }),
+    if !agrees {
+        return Err(InitError::InitializedDifferently { datacenter: identity.datacenter.clone(), file, data_dir });
+    }
+    match options.release_keys.iter().find(|key| !host.config.release_keys.contains(key)) {
+        Some(&key) => Err(InitError::UnpinnedReleaseKey { key, file }),
+        None => Ok(Some(host)),
     }
 }
 

@@ -7,6 +7,7 @@ use agent_cluster::ca::joining::EnrollError;
 use agent_cluster::wan::fleet::first_contact::FirstContactError;
 use agent_compat::go;
 use agent_core::ca::invitation::{InvitationError, SiteError};
+use agent_core::fleet::release::{InvalidReleaseKey, ReleaseKey};
 
 use crate::config::ConfigError;
 
@@ -61,6 +62,14 @@ pub(super) enum InitError {
         file.display(), data_dir.display()
     )]
     InitializedDifferently { datacenter: String, file: PathBuf, data_dir: PathBuf },
+    #[error("-release-key: {0}")]
+    ReleaseKey(#[from] InvalidReleaseKey),
+    #[error(
+        "this host is already initialized without the release key {key}: add the key to fleet.release_keys in {}, and \
+         restart the agent",
+        file.display()
+    )]
+    UnpinnedReleaseKey { key: ReleaseKey, file: PathBuf },
     #[error("another `lictor init` is using {}: wait for it to finish", .0.display())]
     Locked(PathBuf),
     #[error("could not read {}: {}", path.display(), go::io_error(error))]

@@ -65,6 +65,12 @@ pub const COMMANDS: &[Command] = &[Command {
             "Public address at which sites reach this datacenter's servers. May be repeated.",
         )
         .repeated(),
+        FlagSpec::value(
+            "release-key",
+            "public key",
+            "At a site: let the hub update this node with releases that this key has signed. May be repeated.",
+        )
+        .repeated(),
         FlagSpec::value("hcl", "text", "Further settings in HCL, which are written to init.local.hcl."),
         FlagSpec::bool("start", "Enable and start the service, and wait until the agent is ready."),
     ],

@@ -3,7 +3,7 @@
 use agent_core::ca::invitation::Invitation;
 
 use super::directories::InitializedHost;
-use super::render::{AGENT_TOKEN_FILE, MANAGEMENT_TOKEN_FILE};
+use super::render::{AGENT_TOKEN_FILE, MAIN_FILE, MANAGEMENT_TOKEN_FILE};
 use super::service::Manager;
 
 fn hub_name(host: &InitializedHost) -> Option<String> {
@@ -69,6 +69,13 @@ pub(super) fn instructions(host: &InitializedHost, is_started: bool, awaited_fin
         let is_site_server = host.config_dir.join(MANAGEMENT_TOKEN_FILE).exists();
         let token = if is_site_server { MANAGEMENT_TOKEN_FILE } else { AGENT_TOKEN_FILE };
         steps.push(("To check this agent:".to_owned(), vec![export(token), "lictor doctor".to_owned()]));
+    }
+    // `init` gives a template directory to every node of a site, and to no other node.
+    if !host.config.fleet.template_directories.is_empty() && host.config.release_keys.is_empty() {
+        steps.push((
+            "To permit signed updates from the hub, pin the public key from `lictor release keygen`:".to_owned(),
+            vec![format!("set fleet.release_keys in {MAIN_FILE} here, and pass -release-key to init on new hosts")],
+        ));
     }
     let paragraphs = steps.iter().map(|(title, commands)| format!("\n{title}\n  {}", commands.join("\n  ")));
     paragraphs.collect::<Vec<_>>().join("\n")

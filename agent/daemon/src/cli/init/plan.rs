@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use agent_compat::goflag::ParsedFlags;
 use agent_core::ca::enrollment::check_node_name;
 use agent_core::ca::invitation::{Invitation, Invitee, Membership, check_can_be_site_of};
+use agent_core::fleet::release::ReleaseKey;
 use agent_runtime::durable_file::read_bounded;
 use agent_runtime::env::hostname;
 use agent_runtime::host_memory;
@@ -33,6 +34,7 @@ pub(super) struct Options {
     /// Whether `-role` is `server`; `None` without the flag.
     pub is_server: Option<bool>,
     pub addresses: Vec<String>,
+    pub release_keys: Vec<ReleaseKey>,
     pub hcl: Option<String>,
     /// The invitation. `None` if none is given, or if its file does not exist.
     pub invitation: Option<Invitation>,
@@ -66,6 +68,11 @@ impl Options {
                 Some(_) => return Err(InitError::Flags("-role must be server or client")),
             },
             addresses: flags.all("address").to_vec(),
+            release_keys: flags
+                .all("release-key")
+                .iter()
+                .map(|key| key.parse::<ReleaseKey>())
+                .collect::<Result<_, _>>()?,
             hcl: text("hcl"),
             invitation,
             invitation_file,
@@ -176,6 +183,8 @@ pub(super) struct Plan {
     pub is_datacenter_chosen: bool,
     pub bind: Option<String>,
     pub wan_addresses: Vec<String>,
+    /// The keys that may sign releases. They come only from the flags, because the hub must not choose them.
+    pub release_keys: Vec<ReleaseKey>,
     pub uses_edge_profile: bool,
     pub hcl: Option<String>,
     /// The configuration files that `init` does not own.
@@ -187,6 +196,9 @@ impl Plan {
         let kind = Kind::of(options)?;
         if !options.addresses.is_empty() && (!kind.is_server() || kind.is_at_site()) {
             return Err(InitError::Flags("-address applies only to the servers of a hub: remove it"));
+        }
+        if !options.release_keys.is_empty() && !kind.is_at_site() {
+            return Err(InitError::Flags("-release-key applies only to the nodes of a site: remove it"));
         }
         let other_files = other_config_files(&options.config_dir)?;
         let keys = ["data_dir", "node_name", "datacenter", "bind_addr", "profile"];
@@ -213,6 +225,7 @@ impl Plan {
             datacenter: kind.datacenter(datacenter, &node)?,
             bind: choose("bind", &options.bind, "bind_addr", bind)?,
             uses_edge_profile: profile.is_none() && is_small_host(),
+            release_keys: options.release_keys.clone(),
             hcl: options.hcl.clone(),
             kind,
             node,

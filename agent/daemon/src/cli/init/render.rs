@@ -165,6 +165,10 @@ fn join_section(plan: &Plan) -> Option<String> {
 }
 
 fn fleet_section(plan: &Plan) -> String {
+    let release_keys = match &plan.release_keys[..] {
+        [] => "# release_keys = [\"PUBLIC_KEY\"]".to_owned(),
+        keys => format!("release_keys = {}", list(keys.iter().map(ToString::to_string))),
+    };
     format!(
         r#"# What the hub may do on this node, besides assigning keys, policies, services and network checks.
 # Give every node of the site the same block.
@@ -174,6 +178,9 @@ fleet {{
 
   # DNS answers with the permissions of the hub's policy of this name. Without that policy, it answers nothing.
   dns_policy = "dns"
+
+  # The hub may update this node with releases that one of these keys has signed. See `lictor release keygen`.
+  {release_keys}
 
   # The hub's checks and templates may run these commands.
   # commands = {{ reload-till = ["systemctl", "reload", "till"] }}
