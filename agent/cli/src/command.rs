@@ -53,7 +53,9 @@ pub const GROUP_DEFAULTS: Command =
 impl Command {
     /// Whether this command accepts flags after positional arguments. Consul's commands do not.
     pub fn takes_flags_anywhere(&self) -> bool {
-        ["plugin ", "docs ", "site ", "invite ", "fleet ", "rollout "].iter().any(|group| self.name.starts_with(group))
+        ["plugin ", "docs ", "site ", "invite ", "fleet ", "rollout ", "release "]
+            .iter()
+            .any(|group| self.name.starts_with(group))
     }
 }
 

@@ -17,6 +17,7 @@ pub mod namespaces;
 pub mod plugins;
 pub mod pool;
 pub mod readme;
+pub mod releases;
 pub mod routed;
 pub mod servers;
 pub mod story;

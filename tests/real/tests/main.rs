@@ -73,6 +73,7 @@ mod plugins_tls_rollback;
 mod pool;
 mod power_cut;
 mod recover;
+mod release_commands;
 mod restrictions;
 mod rollout;
 mod rollout_gates;

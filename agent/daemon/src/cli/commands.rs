@@ -2,7 +2,7 @@
 
 use agent_cli::command::Command;
 
-use super::{agent, docs, fleet, init, plugin, raft_recover, raft_verify, services};
+use super::{agent, docs, fleet, init, plugin, raft_recover, raft_verify, release, services};
 
 /// The commands that need the agent's configuration, its storage or the plugin runtime.
 const COMMAND_GROUPS: &[&[Command]] = &[
@@ -13,6 +13,7 @@ const COMMAND_GROUPS: &[&[Command]] = &[
     plugin::COMMANDS,
     raft_recover::COMMANDS,
     raft_verify::COMMANDS,
+    release::COMMANDS,
     services::COMMANDS,
 ];
 

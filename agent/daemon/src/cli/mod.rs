@@ -14,6 +14,7 @@ mod init;
 mod plugin;
 pub mod raft_recover;
 pub mod raft_verify;
+mod release;
 mod services;
 mod typos;
 mod unsupported;

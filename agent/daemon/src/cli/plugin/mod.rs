@@ -38,7 +38,7 @@ pub use rows::COMMANDS;
 use crate::plugin_updates::bundled;
 
 /// Returns the command's only positional argument. `what` names the argument in errors.
-fn single_argument(run: &Invocation, what: &str) -> Result<String, Failure> {
+pub(super) fn single_argument(run: &Invocation, what: &str) -> Result<String, Failure> {
     match run.args() {
         [] => Err(Failure::new(format!("Missing {what} argument"))),
         [word] => Ok(word.clone()),
@@ -92,7 +92,7 @@ fn read_signature(path: &str) -> Result<Signature, Failure> {
 }
 
 /// Reads a file of at most `bytes_max` bytes.
-fn read(path: &str, bytes_max: u64) -> Result<Vec<u8>, Failure> {
+pub(super) fn read(path: &str, bytes_max: u64) -> Result<Vec<u8>, Failure> {
     let failed = |error: std::io::Error| Failure::new(format!("open {path}: {}", go::io_error(&error)));
     let mut bytes = Vec::new();
     File::open(path).map_err(failed)?.take(bytes_max + 1).read_to_end(&mut bytes).map_err(failed)?;

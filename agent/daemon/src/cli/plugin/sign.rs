@@ -8,7 +8,7 @@ use agent_cli::command::{Failure, Invocation};
 use agent_compat::go;
 use agent_core::digest::Digest;
 use agent_core::plugin::release::Release;
-use agent_core::plugin::signature::{self, SignatureError, SigningKey};
+use agent_core::plugin::signature::{self, PublicKey, SignatureError, SigningKey};
 use agent_local::plugin::trust::{format_sig_file, key_text, parse_key, signature_error_message};
 use agent_wasm::Host;
 use rand::Rng;
@@ -28,19 +28,25 @@ const KEY_BYTES_MAX: u64 = 4096;
 pub fn keygen(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
     let path = run.flags.last("out").unwrap_or(KEY_FILE).to_owned();
+    let key = write_new_key(&path)?;
+    run.eprint_line(&format!(
+        "Wrote the private key to {path}. Keep that file secret, and add this public key to plugin_trust:"
+    ));
+    run.print_line(&key_text(&key));
+    Ok(())
+}
+
+/// Generates a signing key, and writes it to a new file that only its owner can read.
+pub fn write_new_key(path: &str) -> Result<PublicKey, Failure> {
     let mut seed = [0; 32];
     rand::rng().fill_bytes(&mut seed);
     let (key, pkcs8) = SigningKey::from_seed(&seed);
     let pem = agent_tls::pem::encode("PRIVATE KEY", &pkcs8);
     // An existing file may be the only copy of a key that is in use.
-    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
+    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
     let written = file.and_then(|mut file| file.write_all(pem.as_bytes()).and_then(|()| file.sync_all()));
     written.map_err(|error| Failure::new(format!("could not write the key to {path}: {}", go::io_error(&error))))?;
-    run.eprint_line(&format!(
-        "Wrote the private key to {path}. Keep that file secret, and add this public key to plugin_trust:"
-    ));
-    run.print_line(&key_text(&key.public()));
-    Ok(())
+    Ok(key.public())
 }
 
 /// Runs `plugin sign`.
@@ -103,9 +109,14 @@ pub fn verify(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 pub(super) fn read_key(path: &str) -> Result<SigningKey, Failure> {
+    read_key_from(path, "plugin keygen")
+}
+
+/// Reads a private key. `command` is the command that creates such a key, for the error message.
+pub fn read_key_from(path: &str, command: &str) -> Result<SigningKey, Failure> {
     let failed = |reason: String| Failure::new(format!("{path}: {reason}"));
     let text = read(path, KEY_BYTES_MAX)?;
     let key = PrivatePkcs8KeyDer::from_pem_slice(&text);
-    let key = key.map_err(|_| failed("not a PEM private key; create a key with `lictor plugin keygen`".to_owned()))?;
+    let key = key.map_err(|_| failed(format!("not a PEM private key; create a key with `lictor {command}`")))?;
     SigningKey::from_pkcs8(key.secret_pkcs8_der()).map_err(|error| failed(error.to_string()))
 }

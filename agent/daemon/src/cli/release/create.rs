@@ -1,0 +1,209 @@
+//! `release create`: validates all inputs, then packs and signs them, and only then writes the directory.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+
+use agent_cli::command::{Failure, Invocation};
+use agent_compat::goflag::ParsedFlags;
+use agent_core::fleet::blob::BlobRef;
+use agent_core::fleet::release::{Build, Encoding, Manifest, Package, ReleaseFile, ReleaseKey, SignedRelease};
+use agent_core::plugin::signature::SigningKey;
+use agent_runtime::env::{Clock, SystemClock};
+
+use super::dist::{Dist, read_text};
+use super::{Contents, directory, show, warn};
+use crate::cli::plugin::sign::read_key_from;
+use crate::cli::plugin::single_argument;
+use crate::{config, release_package};
+
+/// 2026-01-01T00:00:00Z. An earlier clock is wrong, and nodes would reject its sequence number as a replay.
+const PLAUSIBLE_TIME_SECONDS_MIN: u64 = 1_767_225_600;
+
+const FRAGMENT_BYTES_MAX: u64 = 1 << 20;
+
+/// The builds of an earlier version, by platform.
+type Base = BTreeMap<String, Build>;
+
+pub(super) fn create(run: &mut Invocation) -> Result<(), Failure> {
+    let out = single_argument(run, "DIRECTORY")?;
+    directory::check_unused(&out)?;
+    let keys = read_keys(&run.flags)?;
+    let mut contents = Contents::default();
+    let mut manifest = describe(run, &out, &mut contents)?;
+    let signers: Vec<ReleaseKey> = keys.iter().map(|key| ReleaseKey(key.public())).collect();
+    if !manifest.trusted_keys.is_empty() && !signers.iter().any(|key| manifest.trusted_keys.contains(key)) {
+        warn(
+            run,
+            "no signing key is among the -trust keys. After this release, nodes accept only the -trust keys, so make \
+             sure that you have their private keys: sign with one of them too",
+        );
+    }
+    let (base_paths, mut bases) = (run.flags.all("base").to_vec(), Vec::new());
+    for path in base_paths {
+        let base = read_base(&path, &manifest, &mut contents)?;
+        if base.is_empty() && !manifest.builds.is_empty() {
+            warn(run, &format!("-base {path} adds no delta, because it has no binary for this release's platforms"));
+        }
+        bases.push(base);
+    }
+    let mut packer = Packer { contents: &contents, packages: BTreeMap::new(), downloads: Contents::default() };
+    let packed = packer.pack_release(run, &mut manifest, &bases);
+    packed.map_err(|error| Failure::new(format!("could not pack the release: {error}")))?;
+    directory::write(&out, &SignedRelease::sign(&manifest, &keys).map_err(Failure::new)?, &packer.downloads)?;
+    let signers: Vec<String> = signers.iter().map(ToString::to_string).collect();
+    run.print_line(&show::summary(&manifest, &signers));
+    run.print_line(&format!(
+        "\nWrote {out}. To roll it out, add `release = \"PATH\"` to an assignment, with the release's path in the \
+         fleet directory, and run `lictor fleet apply`."
+    ));
+    Ok(())
+}
+
+fn read_keys(flags: &ParsedFlags) -> Result<Vec<SigningKey>, Failure> {
+    match flags.all("key") {
+        [] => Err(Failure::new("-key is missing: specify the private key file from `lictor release keygen`")),
+        paths => paths.iter().map(|path| read_key_from(path, "release keygen")).collect(),
+    }
+}
+
+/// Reads the files into `contents`, and returns a valid manifest without packages.
+fn describe(run: &mut Invocation, out: &str, contents: &mut Contents) -> Result<Manifest, Failure> {
+    let flags = &run.flags;
+    if !flags.is_set("binaries") && !flags.is_set("config") {
+        return Err(Failure::new("the release would be empty: specify -binaries, -config, or both"));
+    }
+    let directory_name = Path::new(out).file_name().unwrap_or_default().to_string_lossy();
+    let trusted_keys: Result<Vec<ReleaseKey>, _> = flags.all("trust").iter().map(|key| key.parse()).collect();
+    let dist = flags.last("binaries").map(|path| Dist::read(path, contents)).transpose()?;
+    let Dist { version, builds, warnings } = dist.unwrap_or_default();
+    let manifest = Manifest {
+        name: flags.last("name").unwrap_or(&directory_name).to_owned(),
+        sequence: match flags.is_set("sequence") {
+            true => flags.uint("sequence"),
+            false => sequence_at(SystemClock.wall_ms() / 1000)?,
+        },
+        sites: parse_sites(flags.all("sites"))?,
+        trusted_keys: trusted_keys.map_err(|error| Failure::new(format!("-trust: {error}")))?,
+        version,
+        builds,
+        config: flags.last("config").map(read_fragment).transpose()?.map(|bytes| contents.insert_file(bytes)),
+    };
+    manifest.check().map_err(Failure::new)?;
+    warnings.iter().for_each(|warning| warn(run, warning));
+    Ok(manifest)
+}
+
+fn sequence_at(now_seconds: u64) -> Result<u64, Failure> {
+    match now_seconds >= PLAUSIBLE_TIME_SECONDS_MIN {
+        true => Ok(now_seconds),
+        false => Err(Failure::new("the clock of this machine is before 2026: set the clock, or specify -sequence")),
+    }
+}
+
+fn parse_sites(lists: &[String]) -> Result<Vec<String>, Failure> {
+    let patterns = lists.iter().flat_map(|list| list.split(','));
+    // The names of datacenters are in lower case.
+    let patterns: Vec<String> = patterns.map(|pattern| pattern.trim().to_ascii_lowercase()).collect();
+    // An unset shell variable must not make the release valid for all sites.
+    match patterns.iter().any(String::is_empty) {
+        true => Err(Failure::new("-sites has an empty pattern: list patterns such as shop-*, or remove the flag")),
+        false => Ok(patterns),
+    }
+}
+
+fn read_fragment(path: &str) -> Result<Vec<u8>, Failure> {
+    let text = read_text(path, FRAGMENT_BYTES_MAX)?;
+    config::check_fragment(path, &text).map_err(|error| Failure::new(error.with_hints()))?;
+    Ok(text.into_bytes())
+}
+
+/// Reads the builds of a `-base` that have a platform of `manifest` into `contents`.
+fn read_base(path: &str, manifest: &Manifest, contents: &mut Contents) -> Result<Base, Failure> {
+    let shared = |mut builds: Base| {
+        builds.retain(|platform, _| manifest.builds.contains_key(platform));
+        builds
+    };
+    if !directory::is_release(path) {
+        return Ok(shared(Dist::read(path, contents)?.builds));
+    }
+    let earlier = directory::read_release(path)?.manifest;
+    if earlier.sequence >= manifest.sequence {
+        return Err(Failure::new(format!(
+            "the sequence number {} is not above {}, which {path} has, so its nodes would reject the release: check \
+             the clock, or specify a higher -sequence",
+            manifest.sequence, earlier.sequence
+        )));
+    }
+    let builds = shared(earlier.builds);
+    for file in builds.values().flat_map(|build| build.plugins.values().chain([&build.binary])) {
+        contents.insert(directory::read_content(path, file)?);
+    }
+    Ok(builds)
+}
+
+/// Creates each package once, also if several builds share a file.
+struct Packer<'a> {
+    contents: &'a Contents,
+    /// The packages by content and base. `None` for a delta that is not smaller than the whole file's package.
+    packages: BTreeMap<(BlobRef, Option<BlobRef>), Option<Package>>,
+    downloads: Contents,
+}
+
+impl Packer<'_> {
+    fn pack_release(&mut self, run: &mut Invocation, manifest: &mut Manifest, bases: &[Base]) -> io::Result<()> {
+        for (platform, build) in &mut manifest.builds {
+            run.eprint_line(&format!("Packing {platform}..."));
+            let earlier: Vec<&Build> = bases.iter().filter_map(|base| base.get(platform)).collect();
+            self.pack_file(&mut build.binary, earlier.iter().map(|build| &build.binary).collect())?;
+            for (name, plugin) in &mut build.plugins {
+                self.pack_file(plugin, earlier.iter().filter_map(|build| build.plugins.get(name)).collect())?;
+            }
+        }
+        manifest.config.iter_mut().try_for_each(|fragment| self.pack_file(fragment, Vec::new()))
+    }
+
+    fn pack_file(&mut self, file: &mut ReleaseFile, bases: Vec<&ReleaseFile>) -> io::Result<()> {
+        for base in [None].into_iter().chain(bases.iter().map(|base| Some(base.content))) {
+            let key = (file.content, base);
+            let package = match self.packages.get(&key) {
+                Some(known) => *known,
+                None => self.pack(file, base)?,
+            };
+            self.packages.insert(key, package);
+            if let Some(package) = package.filter(|package| !file.packages.contains(package)) {
+                file.packages.push(package);
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates a package, and verifies it by unpacking it. The first package of `file` is the whole one.
+    fn pack(&mut self, file: &ReleaseFile, base: Option<BlobRef>) -> io::Result<Option<Package>> {
+        let contents = self.contents;
+        let (content, base_content) = (contents.get(&file.content), base.map(|base| contents.get(&base)));
+        let (encoding, bytes) = match base_content {
+            Some(base_content) => (Encoding::Delta, release_package::pack_delta(base_content, content)?),
+            None => release_package::pack(content)?,
+        };
+        if file.packages.first().is_some_and(|whole| whole.blob.size <= bytes.len() as u64) {
+            return Ok(None);
+        }
+        if release_package::unpack_bytes(&bytes, encoding, base_content, file.content.size)? != content {
+            return Err(io::Error::other("a package does not unpack to its content"));
+        }
+        Ok(Some(Package { blob: self.downloads.insert(bytes), encoding, base }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clock_before_2026_yields_no_sequence_number() {
+        let start = "2026-01-01T00:00:00Z".parse::<jiff::Timestamp>().unwrap().as_second().unsigned_abs();
+        assert_eq!(sequence_at(start), Ok(start));
+        assert!(sequence_at(start - 1).unwrap_err().message.contains("-sequence"));
+    }
+}

@@ -1,0 +1,169 @@
+//! Reads the files of a lictor version, as `cross/release-directory` writes them and users download them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read};
+
+use agent_cli::command::Failure;
+use agent_compat::{go, text};
+use agent_core::digest::Digest;
+use agent_core::fleet::release::{Build, FILE_BYTES_MAX};
+use agent_core::plugin::release::PORTABLE_TARGET;
+use flate2::read::GzDecoder;
+
+use super::Contents;
+use crate::cli::plugin::read;
+use crate::release_package::elf_architecture;
+
+const CHECKSUMS_FILE: &str = "SHA256SUMS";
+
+const CHECKSUMS_BYTES_MAX: u64 = 1 << 20;
+
+/// The directory of the bundled plugins in a support archive.
+const PLUGIN_PREFIX: &str = "common/usr/lib/lictor/plugins/";
+
+/// The builds of one version. Their files have no packages yet.
+#[derive(Default)]
+pub(super) struct Dist {
+    pub version: String,
+    pub builds: BTreeMap<String, Build>,
+    pub warnings: Vec<String>,
+}
+
+/// The parts of `lictor-VERSION-ARCHITECTURE-unknown-linux-musl-FLAVOR`.
+struct BinaryName<'a> {
+    file: &'a str,
+    version: &'a str,
+    architecture: &'a str,
+    flavor: &'a str,
+}
+
+impl<'a> BinaryName<'a> {
+    fn parse(file: &'a str) -> Option<BinaryName<'a>> {
+        let (start, flavor) = file.strip_prefix("lictor-")?.rsplit_once("-unknown-linux-musl-")?;
+        let (version, architecture) = start.rsplit_once('-')?;
+        matches!(flavor, "full" | "edge").then_some(BinaryName { file, version, architecture, flavor })
+    }
+
+    /// The endings of the plugin files that this binary can load, in the order of `plugin_updates::bundled`.
+    fn plugin_suffixes(&self) -> Vec<String> {
+        let component = (self.flavor == "full").then(|| ".wasm".to_owned());
+        let suffixes =
+            [Some(format!(".{}.cwasm", self.architecture)), component, Some(format!(".{PORTABLE_TARGET}.cwasm"))];
+        suffixes.into_iter().flatten().collect()
+    }
+}
+
+impl Dist {
+    /// Reads the binaries of `directory` and their plugins into `contents`.
+    pub(super) fn read(directory: &str, contents: &mut Contents) -> Result<Dist, Failure> {
+        let source = Source::open(directory)?;
+        let binaries: Vec<BinaryName> = source.names.iter().filter_map(|name| BinaryName::parse(name)).collect();
+        let Some(first) = binaries.first() else {
+            return Err(Failure::new(format!(
+                "{directory} has no lictor binary: it needs files named lictor-VERSION-ARCH-unknown-linux-musl-FLAVOR, \
+                 where FLAVOR is full or edge"
+            )));
+        };
+        if let Some(other) = binaries.iter().find(|binary| binary.version != first.version) {
+            return Err(Failure::new(format!(
+                "{directory} has binaries of the versions {} and {}: use a directory with one version",
+                first.version, other.version
+            )));
+        }
+        let mut dist = Dist { version: first.version.to_owned(), ..Dist::default() };
+        binaries.iter().try_for_each(|binary| dist.add_build(&source, binary, contents))?;
+        Ok(dist)
+    }
+
+    fn add_build(&mut self, source: &Source, name: &BinaryName, contents: &mut Contents) -> Result<(), Failure> {
+        let BinaryName { file, version, architecture, flavor } = *name;
+        let (platform, binary) = (format!("{architecture}-{flavor}"), source.read_verified(file)?);
+        if let Some(actual) = elf_architecture(&binary).filter(|actual| *actual != architecture) {
+            self.warnings.push(format!("{file} is a binary for {actual}, so {architecture} nodes cannot run it"));
+        }
+        let archive = format!("lictor-{version}-{architecture}-support.tar.gz");
+        let mut available = BTreeMap::new();
+        if source.names.contains(&archive) {
+            let failed = |error| Failure::new(format!("could not unpack {}/{archive}: {error}", source.directory));
+            available = read_plugins(&source.read_verified(&archive)?).map_err(failed)?;
+        } else {
+            self.warnings.push(format!("the release has no plugins for {platform}, because {archive} is missing"));
+        }
+        let (mut plugins, mut included) = (BTreeMap::new(), BTreeSet::new());
+        for suffix in name.plugin_suffixes() {
+            for (file, bytes) in &available {
+                if file.strip_suffix(&suffix).is_some_and(|plugin| included.insert(plugin)) {
+                    plugins.insert(file.clone(), contents.insert_file(bytes.clone()));
+                }
+            }
+        }
+        let components = available.keys().filter_map(|file| file.strip_suffix(".wasm"));
+        let omitted = components.filter(|plugin| !included.contains(plugin)).collect::<Vec<_>>().join(", ");
+        if !omitted.is_empty() {
+            self.warnings.push(format!("{platform} lacks the plugins that {archive} has not precompiled: {omitted}"));
+        }
+        self.builds.insert(platform, Build { binary: contents.insert_file(binary), plugins });
+        Ok(())
+    }
+}
+
+/// A directory of downloads.
+struct Source<'a> {
+    directory: &'a str,
+    names: BTreeSet<String>,
+    /// The text of [`CHECKSUMS_FILE`], if that file exists.
+    checksums: Option<String>,
+}
+
+impl<'a> Source<'a> {
+    fn open(directory: &'a str) -> Result<Source<'a>, Failure> {
+        let list = || -> io::Result<BTreeSet<String>> {
+            std::fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+        };
+        let names = list().map_err(|error| Failure::new(format!("open {directory}: {}", go::io_error(&error))))?;
+        let path = format!("{directory}/{CHECKSUMS_FILE}");
+        let checksums = names.contains(CHECKSUMS_FILE).then(|| read_text(&path, CHECKSUMS_BYTES_MAX)).transpose()?;
+        Ok(Source { directory, names, checksums })
+    }
+
+    fn read_verified(&self, name: &str) -> Result<Vec<u8>, Failure> {
+        let path = format!("{}/{name}", self.directory);
+        let bytes = read(&path, FILE_BYTES_MAX)?;
+        let Some(checksums) = &self.checksums else { return Ok(bytes) };
+        // `sha256sum` marks a file that it has read in binary mode with an asterisk.
+        let mut entries = checksums.lines().filter_map(|line| line.split_once(' '));
+        let problem = match entries.find(|(_, listed)| listed.trim_start_matches([' ', '*']) == name) {
+            Some((digest, _)) if Digest::parse(digest) == Ok(Digest::of(&bytes)) => return Ok(bytes),
+            Some(_) => "does not match its checksum in",
+            None => "is not listed in",
+        };
+        Err(Failure::new(format!("{path} {problem} {CHECKSUMS_FILE}: copy or download the files again")))
+    }
+}
+
+/// Reads and decodes a text file.
+pub(super) fn read_text(path: &str, bytes_max: u64) -> Result<String, Failure> {
+    let bytes = read(path, bytes_max)?;
+    let decoded = text::decode(&bytes).map_err(|error| Failure::new(format!("{path}: {error}")))?;
+    Ok(decoded.into_owned())
+}
+
+/// Returns the plugin files of a support archive by name.
+fn read_plugins(compressed: &[u8]) -> io::Result<BTreeMap<String, Vec<u8>>> {
+    // Only reading to the end verifies the checksum of gzip.
+    let mut unpacked = Vec::new();
+    if GzDecoder::new(compressed).take(FILE_BYTES_MAX + 1).read_to_end(&mut unpacked)? as u64 > FILE_BYTES_MAX {
+        return Err(io::Error::other(format!("its content is larger than {} MiB", FILE_BYTES_MAX >> 20)));
+    }
+    let (mut archive, mut plugins) = (tar::Archive::new(&unpacked[..]), BTreeMap::new());
+    for entry in archive.entries()? {
+        let mut entry = entry?;
+        let path = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
+        if let Some(name) = path.strip_prefix(PLUGIN_PREFIX).filter(|_| entry.header().entry_type().is_file()) {
+            let mut bytes = Vec::new();
+            entry.read_to_end(&mut bytes)?;
+            plugins.insert(name.to_owned(), bytes);
+        }
+    }
+    Ok(plugins)
+}

@@ -1,0 +1,35 @@
+//! Assigns any text to a node as a release. The node must reject it unless its key has signed it. The fuzzer cannot
+//! forge a signature, so the target also signs each valid manifest itself, to reach the later checks.
+#![no_main]
+
+use agent_core::fleet::release::{AssignedReleases, Compatibility, NodeFacts, Record, ReleaseKey, SignedRelease};
+use agent_core::plugin::signature::SigningKey;
+use libfuzzer_sys::fuzz_target;
+
+fuzz_target!(|bytes: &[u8]| {
+    let (text, key) = (String::from_utf8_lossy(bytes), SigningKey::from_seed(&[7; 32]).0);
+    let node = NodeFacts {
+        site: "shop-1".to_owned(),
+        is_server: true,
+        platform: "aarch64-edge".to_owned(),
+        configured_keys: vec![ReleaseKey(key.public())],
+        installed_version: "0.8.0".to_owned(),
+        compatibility: Compatibility { level: 1, disk_format: 1 },
+    };
+    let accept = |text: &str| {
+        let (agent, config) = (Some(text.to_owned()), Some(text.to_owned()));
+        let assignments = [AssignedReleases { agent, config: None }, AssignedReleases { agent: None, config }];
+        assignments.map(|assigned| Record::default().accept(&assigned, &node).unwrap_or_default())
+    };
+    assert!(accept(&text).iter().all(|candidate| candidate.selection.releases().next().is_none()));
+
+    let Ok(release) = SignedRelease::parse(&text) else { return };
+    let Ok(signed) = SignedRelease::sign(&release.manifest, &[key]) else { return };
+    let [agent, config] = accept(&signed);
+    if let Some(manifest) = agent.manifests.agent {
+        assert_eq!(manifest, release.manifest);
+        // A node uses these names as paths.
+        assert!(manifest.builds[&node.platform].plugins.keys().all(|name| !name.contains('/') && name != ".."));
+    }
+    assert!(config.manifests.config.is_none_or(|manifest| manifest.config.is_some()));
+});
