@@ -11,12 +11,14 @@
 //!   [`resolver`].
 //! - [`exhaustion`] notices a lack of descriptors or threads.
 //! - [`crash_guard`] finds the plugin or template that crashes the process.
+//! - [`crash_log`] keeps the recent log, and the last lines and the reason of a crash.
 //! - [`interfaces`] and [`sockaddr`] list the host's addresses and evaluate go-sockaddr expressions.
 
 pub mod accept;
 pub mod accounts;
 pub mod control;
 pub mod crash_guard;
+pub mod crash_log;
 pub mod dial;
 pub mod dns_exchange;
 pub mod draft_file;

@@ -13,6 +13,7 @@ pub mod blob;
 pub mod clients;
 pub mod delivery;
 pub mod desired;
+pub mod diagnostics;
 pub mod dial;
 pub mod evidence;
 pub mod handshake_limit;

@@ -21,7 +21,7 @@ use agent_runtime::durable_file::is_disk_shortage;
 use agent_runtime::env::{Env, ListenAddress, SystemClock};
 use agent_runtime::notify::{ServiceManager, State};
 use agent_runtime::telemetry::LogStream;
-use agent_runtime::{crash_guard, exhaustion, host_memory, open_files, reexec};
+use agent_runtime::{crash_guard, crash_log, exhaustion, host_memory, open_files, reexec};
 use rustix::process::Signal;
 use tokio::runtime::Runtime;
 use tokio::sync::Notify;
@@ -64,10 +64,12 @@ fn load_config(given: &ParsedFlags) -> Result<LoadedConfig, String> {
 fn run_in_this_process(given: &ParsedFlags, loaded: LoadedConfig, name: &str) -> Result<u8, String> {
     let (prepared, runtime, log) = prepare(loaded, name)?;
     if let Some(data_dir) = &prepared.loaded.config.data_dir {
+        crash_log::start(data_dir, prepared.loaded.config.fleet.allow_diagnostics);
         crash_guard::start(data_dir);
     }
     let end = runtime.block_on(run_until_exit(given.clone(), prepared, name, &log));
     crash_guard::stop();
+    crash_log::stop();
     let code = u8::from(!matches!(end, ExitReason::Left));
     if !matches!(end, ExitReason::Again) {
         tracing::info!(code, "Exit code");
@@ -193,6 +195,7 @@ impl ExitReason {
 async fn run_until_exit(given: ParsedFlags, prepared: StartupConfig, name: &str, log: &LogStream) -> ExitReason {
     run_agent(given, prepared, name, log).await.unwrap_or_else(|error| {
         tracing::error!(error = %error, "Error starting agent");
+        crash_log::set_failure(format!("the agent could not start: {error}"));
         ExitReason::Failed
     })
 }
@@ -397,6 +400,7 @@ impl MainLoop {
             Event::Terminate => Some(self.stop(agent, "terminated", self.config.leave.on_terminate).await),
             Event::JoinFailed(reason) => {
                 tracing::error!(error = %reason, "Retry join failed");
+                crash_log::set_failure(format!("the agent could not join its cluster: {reason}"));
                 Some(ExitReason::Failed)
             }
             Event::OtherAddress(address) => {
@@ -410,6 +414,7 @@ impl MainLoop {
             Event::OtherRelease => Some(ExitReason::Again),
             Event::RaftStopped(reason) => {
                 tracing::error!(error = %reason, "Raft has stopped because of an error; shutting down the agent");
+                crash_log::set_failure(format!("Raft stopped because of an error: {reason}"));
                 Some(ExitReason::Failed)
             }
         }

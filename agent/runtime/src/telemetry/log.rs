@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread;
 
+use agent_core::fleet::diagnostics::recent_log::LineOrigin;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Map, Value};
 use tokio::sync::mpsc::error::TrySendError;
@@ -24,6 +25,7 @@ use tracing_subscriber::registry::LookupSpan;
 
 use super::outputs::Outputs;
 use super::syslog::SyslogOptions;
+use crate::crash_log;
 use crate::env::Clock;
 
 /// The capacity of the writer thread's queue. New lines are dropped when the queue is full.
@@ -158,6 +160,8 @@ enum Line {
     Text(Level, String),
     /// Text for the console only, not for the log file.
     Console(String),
+    /// Saves the last lines for the report of a crash.
+    SaveCrashLog,
     /// Writes all earlier lines, then signals the sender.
     Flush(mpsc::Sender<()>),
 }
@@ -283,6 +287,17 @@ impl Shared {
         }
     }
 
+    fn add_to_recent_log(&self, record: &Record, statement: &'static Metadata<'static>) {
+        let origin = match record.level > Level::Info {
+            true => LineOrigin::Verbose,
+            false => LineOrigin::Statement(std::ptr::from_ref(statement).addr()),
+        };
+        if crash_log::push(origin, &record.text("")) {
+            // If the queue is full, the next save includes this line.
+            let _ = self.writer.try_send(Line::SaveCrashLog);
+        }
+    }
+
     fn write(&self, line: Line) {
         let dropped = self.dropped.swap(0, Ordering::Relaxed);
         if dropped > 0 {
@@ -356,6 +371,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogLayer {
             fields,
         };
         if level as u8 <= self.shared.level.load(Ordering::Relaxed) {
+            self.shared.add_to_recent_log(&record, event.metadata());
             self.shared.write(Line::Text(level, record.to_line(self.shared.json, "    ")));
         }
         self.shared.send_to_subscribers(&record);
@@ -506,6 +522,7 @@ impl Writer {
             match line {
                 Line::Text(level, text) => self.write(level, &text),
                 Line::Console(text) => self.write_to_console(&text),
+                Line::SaveCrashLog => crash_log::save(),
                 Line::Flush(done) => {
                     // Ignore errors: the console may be closed, or the caller may have stopped waiting.
                     let _ = self.console.flush();

@@ -1,0 +1,133 @@
+//! The diagnostics that a hub requests from the nodes of a site: their recent log, their crashes and `doctor`'s report.
+//!
+//! A site's leader sends each node a [`Query`], and returns one [`NodeDiagnostics`] for each node. Both are JSON.
+//! [`recent_log`] and [`crashes`] hold the rules for the data that a node keeps for such a query.
+
+pub mod crashes;
+pub mod recent_log;
+#[cfg(test)]
+mod tests;
+
+use serde::{Deserialize, Serialize};
+
+use super::trailer::{encode, is_default};
+use super::wire::RuleSet;
+use crate::doctor::{Problem, SkippedCheck};
+
+/// The maximum number of nodes that one request queries.
+pub const NODES_MAX: usize = 64;
+
+/// The size limit for the diagnostics of all nodes together, as JSON, in bytes. Uplinks are metered.
+pub const RESPONSE_BYTES_MAX: usize = 512 << 10;
+
+/// The size limit for a log line, the reason of a crash or an error, in bytes.
+const LINE_BYTES_MAX: usize = 1024;
+
+/// The diagnostics that a caller requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Subject {
+    /// The log lines and crashes of the recent past.
+    Logs {
+        /// The maximum age. The node measures it, because its clock may differ from the caller's.
+        age_ms_max: u64,
+    },
+    /// The report of `doctor`.
+    Doctor,
+}
+
+/// A leader's request to one node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Query {
+    /// A random number that the node repeats in its reply.
+    pub id: u64,
+    /// The requested diagnostics.
+    pub subject: Subject,
+    /// The caller's permissions. Every rule set must allow an access.
+    pub limits: Vec<RuleSet>,
+    /// The node's share of [`RESPONSE_BYTES_MAX`].
+    pub bytes_max: usize,
+}
+
+/// The diagnostics of one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NodeDiagnostics {
+    /// The node name.
+    pub node: String,
+    /// The node's version of lictor; empty if it is unknown.
+    pub version: String,
+    /// The release that the node runs; empty if it runs the installed binary.
+    pub release: String,
+    /// Why the node's diagnostics are missing; empty if they are present.
+    pub error: String,
+    /// Whether a size limit has removed a part of the requested data.
+    pub truncated: bool,
+    /// The log lines, oldest first.
+    #[serde(skip_serializing_if = "is_default")]
+    pub lines: Vec<String>,
+    /// The crashes, oldest first.
+    #[serde(skip_serializing_if = "is_default")]
+    pub crashes: Vec<Crash>,
+    /// The problems that `doctor` has found. Critical problems come first.
+    #[serde(skip_serializing_if = "is_default")]
+    pub problems: Vec<Problem>,
+    /// The checks of `doctor` that did not run.
+    #[serde(skip_serializing_if = "is_default")]
+    pub skipped: Vec<SkippedCheck>,
+}
+
+/// An agent process that did not stop in an orderly way.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Crash {
+    /// The time since the start that followed the crash. A killed process cannot record the time of its end.
+    pub age_ms: u64,
+    /// The version of lictor that crashed; empty if it is unknown.
+    pub version: String,
+    /// How the process ended.
+    pub reason: String,
+    /// The number of crashes between the previous listed crash and this one.
+    pub omitted: u32,
+    /// The last log lines of the process, oldest first.
+    pub lines: Vec<String>,
+}
+
+impl NodeDiagnostics {
+    /// The entry of a node whose diagnostics are missing.
+    pub fn from_error(error: impl ToString) -> NodeDiagnostics {
+        NodeDiagnostics { error: error.to_string(), ..NodeDiagnostics::default() }
+    }
+
+    /// Removes the oldest lines, and then the least urgent findings, until the JSON has at most `bytes_max` bytes.
+    pub fn shrink_to(&mut self, bytes_max: usize) {
+        self.error = printable_line(&self.error);
+        let mut excess = encode(&*self).len().saturating_sub(bytes_max);
+        self.truncated |= excess > 0;
+        remove_first(&mut self.lines, &mut excess);
+        for crash in &mut self.crashes {
+            remove_first(&mut crash.lines, &mut excess);
+        }
+        remove_first(&mut self.crashes, &mut excess);
+        remove_first(&mut self.skipped, &mut excess);
+        self.problems.reverse();
+        remove_first(&mut self.problems, &mut excess);
+        self.problems.reverse();
+    }
+}
+
+/// Removes items from the front until they make up for `excess_bytes` of JSON.
+fn remove_first<T: Serialize>(items: &mut Vec<T>, excess_bytes: &mut usize) {
+    items.retain(|item| {
+        if *excess_bytes == 0 {
+            return true;
+        }
+        *excess_bytes = excess_bytes.saturating_sub(encode(item).len());
+        false
+    });
+}
+
+/// Turns any text into one bounded line without control characters.
+fn printable_line(text: &str) -> String {
+    text[..text.floor_char_boundary(LINE_BYTES_MAX)].trim_end().replace(char::is_control, " ")
+}

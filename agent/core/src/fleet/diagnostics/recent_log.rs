@@ -1,0 +1,95 @@
+//! The bounded buffer of an agent's recent log lines, and the decision when to save its end for a crash.
+//!
+//! Both limits apply to each statement in the source code, so a statement that floods the log neither evicts the lines
+//! of the others, nor keeps them from being saved, nor wears out flash storage.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::printable_line;
+use crate::Instant;
+use crate::token_bucket::{Rate, TokenBucket};
+
+/// The size limit of the buffer, in bytes.
+pub(super) const BYTES_MAX: usize = 128 << 10;
+
+/// In a full buffer, an origin with more bytes than this replaces its own lines.
+const ORIGIN_BYTES_MAX: usize = BYTES_MAX / 4;
+
+/// The approximate memory that a line needs in addition to its text, in bytes.
+const LINE_OVERHEAD_BYTES: usize = 64;
+
+/// How often the lines of one statement cause a write: 10 times at once, and then every 15 minutes.
+const SAVE_RATE: Rate = Rate { per_second: 1.0 / 900.0, burst: 10.0 };
+
+/// The origin of a log line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LineOrigin {
+    /// Any statement at the debug or trace level. Such lines are never saved.
+    Verbose,
+    /// The statement with this identifier.
+    Statement(usize),
+}
+
+/// The recent log lines of one process.
+#[derive(Debug, Default)]
+pub struct RecentLog {
+    lines: VecDeque<Line>,
+    bytes: usize,
+    origins: BTreeMap<LineOrigin, OriginUse>,
+    /// The time of the newest line that was evicted.
+    evicted: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Line {
+    at: Instant,
+    origin: LineOrigin,
+    text: Box<str>,
+}
+
+#[derive(Debug, Default)]
+struct OriginUse {
+    bytes: usize,
+    saves: TokenBucket,
+}
+
+impl RecentLog {
+    /// Adds a line. Returns whether the caller should save [`RecentLog::last_lines`] now.
+    pub fn push(&mut self, origin: LineOrigin, text: &str, now: Instant) -> bool {
+        let text = printable_line(text).into_boxed_str();
+        let (bytes, used) = (text.len() + LINE_OVERHEAD_BYTES, self.origins.entry(origin).or_default());
+        used.bytes += bytes;
+        let should_save = origin != LineOrigin::Verbose && used.saves.try_take(SAVE_RATE, now);
+        self.bytes += bytes;
+        self.lines.push_back(Line { at: now, origin, text });
+        while self.bytes > BYTES_MAX {
+            self.evict_line();
+        }
+        should_save
+    }
+
+    /// Returns the lines up to a maximum age, oldest first, and whether any line of that period was evicted.
+    pub fn lines_within(&self, age_ms_max: u64, now: Instant) -> (Vec<String>, bool) {
+        let is_recent = |at: Instant| now.saturating_since(at).as_millis() <= u128::from(age_ms_max);
+        let lines = self.lines.iter().filter(|line| is_recent(line.at)).map(|line| line.text.to_string());
+        (lines.collect(), self.evicted.is_some_and(is_recent))
+    }
+
+    /// Returns the last `count` lines that are not verbose, oldest first.
+    pub fn last_lines(&self, count: usize) -> Vec<String> {
+        let newest = self.lines.iter().rev().filter(|line| line.origin != LineOrigin::Verbose).take(count);
+        let mut lines: Vec<String> = newest.map(|line| line.text.to_string()).collect();
+        lines.reverse();
+        lines
+    }
+
+    fn evict_line(&mut self) {
+        let flooding = self.origins.iter().find(|(_, used)| used.bytes > ORIGIN_BYTES_MAX).map(|(origin, _)| *origin);
+        let position = flooding.and_then(|origin| self.lines.iter().position(|line| line.origin == origin));
+        let Some(line) = self.lines.remove(position.unwrap_or(0)) else { return };
+        let bytes = line.text.len() + LINE_OVERHEAD_BYTES;
+        self.bytes -= bytes;
+        self.origins.entry(line.origin).or_default().bytes -= bytes;
+        self.evicted = self.evicted.max(Some(line.at));
+    }
+}
